@@ -3,6 +3,7 @@
 import contextlib
 import getpass
 import json
+import secrets
 import shlex
 import shutil
 import signal
@@ -16,14 +17,19 @@ import pytest
 from tests.multi.test_cluster_jobs import JOIN, environment
 from tests.test_clusters import recipe
 
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.requires("slurmctld", "slurmd", "sbatch", "munged"),
+]
+
 CONFIG = """
 ClusterName=test
 SlurmctldHost={host}(127.0.0.1)
 SlurmctldPort={ports[0]}
 SlurmUser={user}
 SlurmdUser={user}
-AuthType=auth/none
-CredType=cred/none
+AuthInfo=socket={folder}/munge.socket
+CommunicationParameters=NoCtldInAddrAny,NoInAddrAny
 StateSaveLocation={folder}
 SlurmdSpoolDir={folder}/spool
 SlurmctldPidFile={folder}/slurmctld.pid
@@ -60,9 +66,14 @@ def slurm(tmp_path_factory):
         return done.stdout
 
     step = shutil.which("slurmstepd") or "slurmstepd"
-    daemons = ["slurmctld", "-D"], ["slurmd", "-D", "-N", "localhost", "-d", step]
+    # A key of its own: else whoever reaches the ports could run programs as this user.
+    (folder / "munge.key").touch(0o600)
+    (folder / "munge.key").write_bytes(secrets.token_bytes(128))
+    files = [f"--{name}-file={folder}/munge.{name}" for name in ("key", "pid", "seed")]
+    munge = ["munged", "-F", "--force", f"--socket={folder}/munge.socket", *files]
+    node = ["slurmd", "-D", "-N", "localhost", "-d", step]
     with contextlib.ExitStack() as stack:
-        for command in daemons:
+        for command in munge, ["slurmctld", "-D"], node:
             log = stack.enter_context(open(folder / f"{command[0]}.log", "w"))
             daemon = subprocess.Popen(command, env=env, stdout=log, stderr=log)
             stack.callback(daemon.wait)
@@ -74,8 +85,6 @@ def slurm(tmp_path_factory):
         yield run
 
 
-@pytest.mark.slow
-@pytest.mark.requires("slurmctld", "slurmd", "sbatch")
 def test_tasks_join_and_a_batch_script_is_alone(slurm, tmp_path):
     program = tmp_path / "join.py"
     program.write_text(JOIN)
@@ -87,8 +96,6 @@ def test_tasks_join_and_a_batch_script_is_alone(slurm, tmp_path):
     assert out.read_text() == "0 of 1 takes all\n"
 
 
-@pytest.mark.slow
-@pytest.mark.requires("slurmctld", "slurmd", "sbatch")
 @pytest.mark.parametrize("page", ["health.md job.sh", "sharding.md train.sh"])
 def test_sbatch_takes_the_recipes(slurm, tmp_path, page):
     script = tmp_path / "job.sh"
@@ -97,8 +104,6 @@ def test_sbatch_takes_the_recipes(slurm, tmp_path, page):
     slurm("sbatch", "--test-only", *here, str(script))
 
 
-@pytest.mark.slow
-@pytest.mark.requires("slurmctld", "slurmd", "sbatch")
 def test_a_broken_node_is_drained(slurm):
     reason = "GPU 3 fell off the bus (XID 79); $(touch oops) 'b' \"c\" d"
     event = {"event": "hardware", "verdict": "broken", "node": "localhost"}
