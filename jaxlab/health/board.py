@@ -181,9 +181,9 @@ def read_board(path: str | Path, since: int | None = None) -> RankState:
         samples = []
         if since is not None:
             # An entry that was overwritten meanwhile has another index: it is left out.
-            data = os.pread(file_no, ring * _STRIDE, _RING)
             for index in range(max(since, state.count - ring, 0), state.count):
-                entry = _opened(_ENTRY, data[index % ring * _STRIDE :][:_STRIDE])
+                at = _RING + index % ring * _STRIDE
+                entry = _opened(_ENTRY, os.pread(file_no, _STRIDE, at))
                 if entry is not None and entry[0] == index:
                     samples.append(RankSample(*entry[1:]))
     return RankState(rank, pid, started, *state, samples)
