@@ -141,6 +141,7 @@ for _ in range(12):
 """
 
 
+@pytest.mark.slow
 @glibc
 def test_later_steps_ask_the_kernel_for_no_pages():
     said = subprocess.check_output([sys.executable, "-c", STEPS], timeout=600)

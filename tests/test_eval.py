@@ -36,6 +36,7 @@ def evaluate(run, capsys):
     return call
 
 
+@pytest.mark.slow
 def test_the_whole_of_a_file_is_evaluated(evaluate, run, tmp_path):
     text = " ".join(WORDS * 20)
     (tmp_path / "words.txt").write_text(text)

@@ -92,6 +92,7 @@ def test_replicas_that_train_apart():
         close(own, jax.jit(gradient)(params, rows), 2e-5)
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=25)
 @given(
     st.lists(st.integers(0, 2), min_size=30, max_size=30), st.sampled_from([1, 9, 30])

@@ -124,6 +124,7 @@ def test_bytes_are_a_tokenizer_that_transformers_opens(tmp_path):
     assert theirs.eos_token_id == ours.eos
 
 
+@pytest.mark.slow
 def test_what_cannot_be_exported_is_refused_before_anything_is_written(
     run, exported, tmp_path
 ):

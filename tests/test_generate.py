@@ -171,7 +171,7 @@ def test_the_cache_changes_no_logit(name, dtype):
         )
 
 
-@pytest.mark.parametrize("rows", slow_after(1, [3, 1]))
+@pytest.mark.parametrize("rows", slow_after(0, [3, 1]))
 def test_both_forms_of_the_cache_give_the_same(rows):
     model, params = make(SMALL)
     x, zero = tokens(rows, 5), np.int32(0)

@@ -6,6 +6,7 @@ process of its own.
 """
 
 import ast
+import functools
 import graphlib
 import json
 import subprocess
@@ -71,6 +72,7 @@ def files(*folders: str) -> list[Path]:
     return sorted(p for f in folders for p in (ROOT / f).rglob("*.py"))
 
 
+@functools.cache
 def imported(path: Path) -> set[str]:
     name = module_name(path)
     package = name if path.stem == "__init__" else name.rpartition(".")[0]

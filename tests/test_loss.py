@@ -165,6 +165,7 @@ def test_on_a_mesh_each_device_has_blocks_of_its_rows(small_blocks, sizes, block
         assert all(part.lstrip().startswith("ENTRY") for part in bodies)
 
 
+@pytest.mark.slow
 def test_replicas_that_train_apart_have_blocks_too(small_blocks):
     weights, batch = problem(0, b=8)
     mesh = make_mesh(MeshShape(replica=2), devices=jax.devices()[:2])

@@ -45,6 +45,7 @@ def test_what_cannot_be_weights_is_averaged_with_nobody(narrow, poison):
     assert np.isnan(state.replica_std[3]) and np.isnan(state.replica_std).sum() == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("narrow", [None, "bfloat16", "int8"])
 @pytest.mark.parametrize("dtype", ["float64", "complex64", "complex128", "bfloat16"])
 def test_weights_keep_their_type_and_digits(dtype, narrow):
@@ -135,6 +136,7 @@ def test_weights_in_the_state_of_schedule_free_move_with_the_others(make):
     assert apart < (1e-4 if make is diloco else 0.3) * moved
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("narrow", [None, "bfloat16", "int8"])
 def test_moments_are_averaged_with_the_same_partner(narrow):
     rng = np.random.default_rng(1)

@@ -264,6 +264,7 @@ def test_names_of_devices(kind, chip):
     assert hw.find(kind) is chip
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 8])
 def test_measured_on_cpu_everything_is_plain(count):
     found = hw.measure(jax.devices()[:count])

@@ -163,7 +163,7 @@ def test_bfloat16_is_summed_in_float32(form, result, watch):
     assert watch.complaints() == set()
 
 
-@pytest.mark.parametrize("form", slow_after(1, FORMS))
+@pytest.mark.parametrize("form", slow_after(0, FORMS))
 def test_one_of_two_axes_default_tiles_and_interpreter(form):
     op, plain = FORMS[form]
     x, w, target = arrays(2 * 2 * 6, 40, 20)

@@ -175,6 +175,7 @@ def test_compilers_hide_nine_of_ten_collectives(target, name):
     assert report.n_covered >= 0.9 * (report.n_async + len(report.synchronous))
 
 
+@pytest.mark.slow
 def test_a_flax_nnx_module_with_named_weights():
     args, mesh = arrays([(4, 16, 32)], [ROWS], False)
     results = []

@@ -42,6 +42,7 @@ def quiet(line):
     pass
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", FILES)
 def test_a_model_trains_resumes_and_is_evaluated(name, tmp_path):
     file = written(name, tmp_path)

@@ -71,7 +71,7 @@ MESHES = [
 ]
 
 
-@pytest.mark.parametrize(("shape", "fields"), slow_after(1, MESHES, 2))
+@pytest.mark.parametrize(("shape", "fields"), slow_after(0, MESHES, 2))
 def test_nothing_but_the_exchange_crosses_replicas(shape, fields):
     made = program_of(mesh=config.MeshShape(**shape), **fields)
     with jax.set_mesh(made.mesh):

@@ -215,6 +215,7 @@ def in_background(folder, names, **options):
     return thread, box
 
 
+@pytest.mark.slow
 def test_a_message_changes_what_runs(tmp_path):
     folder = tmp_path / "ws"
     thread, box = in_background(folder, "a b 1 seconds")

@@ -76,6 +76,7 @@ def in_turn(*answers):
 DELEGATE = ("delegate", {"agent": "trainer", "task": "train: a"})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name, answers, code",
     [
@@ -143,6 +144,7 @@ def test_a_server_that_recovers(tmp_path):
     assert ending.code == 0 and set(starts(tmp_path / "ws")) == {"a", "b"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["seconds", "fraction", "date", "limits"])
 def test_a_server_is_left_alone_for_as_long_as_it_asks(tmp_path, form):
     policy, free = by_policy(POLICY), []
@@ -412,6 +414,7 @@ def test_a_window_that_cannot_hold_the_task(tmp_path):
     assert "more than the model's window of 3000" in ending.why
 
 
+@pytest.mark.slow
 def test_the_policy_reads_a_digest(tmp_path):
     """In a window that has to be compacted the rules come to the same facts."""
     names = " ".join("abcde"[i % 5] + str(i % 10) for i in range(10))

@@ -94,6 +94,7 @@ def test_what_arms_share_is_said_once_and_the_rest_beside_their_results(made):
     assert all(texts.count(f"{{fact:p1.field.{name}}}") == 1 for name in SHARED)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("said", "edited"),
     [

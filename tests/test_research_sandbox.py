@@ -67,6 +67,7 @@ def test_no_secret_and_no_network(tmp_path, monkeypatch):
     assert "A_KEY" not in ran.output and ran.code == 1 and "Error" in ran.output
 
 
+@pytest.mark.slow
 @confined
 @pytest.mark.parametrize(
     "code",

@@ -122,6 +122,7 @@ def spooled(spec):
     return sorted(path.name for path in Path(spec.spool).glob("*.trajectory"))
 
 
+@pytest.mark.slow
 def test_a_rollout_is_handed_in_and_leaves_the_spool_when_it_is_stored(spec):
     with wire.listen(spec.keys) as channel:
         hub = FakeHub(channel, [ticket(4, "end"), ticket(5, "end", cap=1)])

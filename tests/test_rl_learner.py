@@ -113,7 +113,7 @@ def reference(table, old, ref, batch: Batch, objective: Objective, curation: Cur
 
 
 @pytest.mark.parametrize("cap", [1.0, 2.0, None])
-@pytest.mark.parametrize("seed", slow_after(1, range(3)))
+@pytest.mark.parametrize("seed", slow_after(0, range(3)))
 def test_gradient_is_that_of_the_objective(seed, cap):
     batch = example(seed)
     old, ref = weights(10), weights(11)

@@ -159,6 +159,7 @@ def test_probabilities_of_all_actions_sum_to_one():
     assert np.asarray(found.entropy)[rows, 2] == pytest.approx(entropy, abs=1e-4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("temperature", [1.0, 0.5])
 def test_what_acts_says_what_scoring_says(temperature):
     policy, params, act, score = built()

@@ -71,6 +71,7 @@ def observations():
     return screens[:, -1], before, instruction
 
 
+@pytest.mark.slow
 def test_tokens_are_as_likely_as_score_says(small):
     policy, params, _ = small
     images, before, instruction = observations()

@@ -184,6 +184,7 @@ def test_jit_equals_eager(params):
     jax.tree.map(close, (ours, metrics), (theirs, eager))
 
 
+@pytest.mark.slow
 def test_a_state_made_eagerly_can_be_donated(params):
     tx = optim.adamw(1e-2)
     state = new_state(jax.tree.map(jnp.copy, params), tx, True)

@@ -70,6 +70,7 @@ def test_a_run_leaves_what_it_promises(reference):
     assert len(events) == 1
 
 
+@pytest.mark.slow
 def test_saved_config_runs_again_to_the_same_numbers(reference, tmp_path):
     run, state = reference
     again = config.load(Path(run.out) / "config.json")

@@ -127,6 +127,7 @@ def test_a_step_leaves_frozen_weights_where_they_are(base, tmp_path, dtype):
     assert addresses(state.frozen) == places
 
 
+@pytest.mark.slow
 def test_the_memory_that_is_told_is_that_of_the_state(base, tmp_path):
     run = tuned(base, tmp_path, frozen_dtype="int8", ema=0.9)
     made, state = started(run)
@@ -215,6 +216,7 @@ def test_a_run_with_adapters_resumes_and_is_read_back(base, tmp_path):
     assert isinstance(written, str)
 
 
+@pytest.mark.slow
 def test_the_command_tunes_a_folder_and_writes_with_it(base, tmp_path, capsys):
     corpus = write_corpus(tmp_path / "corpus")
     out, words = tmp_path / "run", f"--init.path {base} --data.corpus {corpus}"

@@ -334,6 +334,7 @@ def test_a_supervisor_that_is_killed_for_good_leaves_no_orphans(job):
     assert gone([*workers, agent])
 
 
+@pytest.mark.slow
 def test_an_agent_that_is_killed_leaves_no_orphans_and_is_replaced(job):
     made = job()
     workers = made.steps(0)
