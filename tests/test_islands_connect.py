@@ -13,7 +13,7 @@ import pytest
 
 from jaxlab import cli
 from jaxlab.errors import UserError
-from jaxlab.islands import leases, status, words
+from jaxlab.islands import leases, parts, status, words
 from jaxlab.islands.boards import board_at
 from jaxlab.islands.connect import connect, group_keys
 from jaxlab.islands.peers import Message, Peers
@@ -78,6 +78,18 @@ def test_two_swap_arrays_of_any_dtype_and_fragments_at_once(join):
             np.testing.assert_array_equal(x, y)
 
 
+def test_what_is_asked_for_before_it_is_made_needs_no_second_asking(join, monkeypatch):
+    monkeypatch.setattr(parts, "LOST", float("inf"))
+    a, b = join("a"), join("b")
+
+    def late():
+        time.sleep(0.3)
+        return message(3)
+
+    got = both(lambda: a.swap(message(1), 30.0, late), lambda: b.swap(message(2), 30.0))
+    assert [x.weight for x in got] == [2.5, 3.5]
+
+
 def test_who_is_alone_is_told_so_in_time(join):
     a = join("a")
     assert a.swap(message(1), 0.3) is None
@@ -107,6 +119,7 @@ def test_arrays_of_another_form_are_refused_by_both(join, capfd):
     assert "has other arrays in fragment 0" in capfd.readouterr().err
 
 
+@pytest.mark.slow
 def test_a_newcomer_gets_the_state_of_the_most_advanced(join):
     a, b = join("a"), join("b")
     both(lambda: a.swap(message(1, 4), 30.0), lambda: b.swap(message(2, 9), 30.0))

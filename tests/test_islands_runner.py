@@ -1,6 +1,7 @@
 """Exchanges between the steps of a training, with islands in memory."""
 
 import threading
+import types
 from functools import partial
 
 import jax
@@ -123,3 +124,20 @@ def test_a_newcomer_can_ask_for_the_state_between_two_steps():
     assert together(told, step)[0] == 2.0
     with pytest.raises(RuntimeError, match="ended"):
         runner.between_steps(lambda state: state)
+
+
+def test_a_message_that_takes_longer_than_a_round_gets_the_time(monkeypatch):
+    class SlowLink(InMemory):
+        def swap(self, message, seconds, fresh=None):
+            echo = fresh()
+            clock.now += min(seconds, 60)
+            return echo if seconds > 60 else None
+
+    clock = types.SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
+    monkeypatch.setattr("jaxlab.islands.runner.time", clock)
+    sea, state = Sea(rounds={"b": 0}), begin(0.0)
+    runner = Runner(SlowLink(sea, "a"), exchange())
+    for step in range(1, 33):
+        state = runner.after(step, state)
+    runner.close()
+    assert runner.figures[:2] == (8, 4)  # 5, 10, 20 and 40 s are not enough

@@ -53,6 +53,8 @@ class Swap:
     """what was made for the last partner that was found"""
     made: int = 0
     """after which step"""
+    began: float = 0.0
+    """and when"""
 
 
 @dataclass
@@ -63,6 +65,8 @@ class Fragment:
     swap: Swap | None = None
     wanted: bool = False
     """an exchange is due"""
+    needs: float = 0.0
+    """seconds that the last message was under way, whether it arrived or not"""
 
 
 class Figures(NamedTuple):
@@ -173,7 +177,7 @@ class Runner:
                 self._alone(own)  # nobody has come for a round
             own.wanted = True
         if own.wanted and own.swap is None and (delay or self._has_company()):
-            own.swap = self._begin(own.number)
+            own.swap = self._begin(own)
         if own.wanted and delay == 0:
             if own.swap:
                 self._wait(own.swap.result)
@@ -185,23 +189,28 @@ class Runner:
     def _has_company(self) -> bool:
         return self._peers.place() is not None
 
-    def _begin(self, fragment: int) -> Swap:
-        """Looks for a partner, in a thread, for about a round."""
+    def _begin(self, own: Fragment) -> Swap:
+        """Looks for a partner, in a thread: for a round, or what a slow link needs."""
         pace = (time.monotonic() - self._since) / max(self._step - self._first, 1)
-        seconds = max(self._exchange.inner_steps * pace, SHORTEST)
-        swap = Swap(Future())
+        seconds = max(self._exchange.inner_steps * pace, SHORTEST, 2 * own.needs)
+        swap, fragment = Swap(Future()), own.number
 
         def make(state: Any) -> Any:
             swap.offer, swap.made = self._exchange.offer(state, fragment), self._step
+            swap.began = time.monotonic()
             return swap.offer.message
 
         def filled() -> Message:
             arrays = jax.tree.leaves(self.between_steps(make))
             return self._message(fragment, tuple(np.asarray(x) for x in arrays))
 
-        swap.result = self._threads.submit(
-            self._peers.swap, self._message(fragment, ()), seconds, filled
-        )
+        def swapped(empty: Message) -> Message | None:
+            received = self._peers.swap(empty, seconds, filled)
+            if swap.offer is not None:
+                own.needs = time.monotonic() - swap.began
+            return received
+
+        swap.result = self._threads.submit(swapped, self._message(fragment, ()))
         return swap
 
     def _message(self, fragment: int, arrays: tuple[np.ndarray, ...]) -> Message:

@@ -243,7 +243,7 @@ class Station:
                 self._state = matching.closed(self._state, fragment)
                 self._end(self._swaps.pop(fragment), offer)
             elif offer.phase == "paired" and swap.pair != pair:
-                swap.pair, swap.given, swap.pull = pair, None, None
+                swap.pair, swap.given, swap.pull, swap.asked = pair, None, None, {}
                 self._make(fragment, swap, now)
 
     def _end(self, swap: Swap, offer: matching.Offer) -> None:
@@ -281,6 +281,8 @@ class Station:
     ) -> None:
         if swap.pair == pair:  # else it was for somebody who has failed meanwhile
             swap.begin(message, now)
+            for word, name in swap.asked.items():
+                self._give(name, word, now)
 
     def _broke(self, fragment: int, swap: Swap, error: Exception, now: float) -> None:
         """The message could not be made."""
@@ -302,6 +304,7 @@ class Station:
             if (offer.number, offer.partner) == (word.number, name):
                 given = self._swaps[fragment].given
                 if given is None:
+                    self._swaps[fragment].asked[word] = name
                     return self._say([(name, words.Soon())])
                 data = given.part(word.index)
         if data:

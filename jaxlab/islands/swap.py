@@ -9,6 +9,7 @@ import numpy as np
 
 from jaxlab.islands.parts import Buffers, Pull, of_arrays, of_views
 from jaxlab.islands.peers import Message
+from jaxlab.islands.words import Get
 
 HEAD = struct.Struct("<qd32s")
 """before the arrays: round, weight, and a hash of their dtypes and shapes"""
@@ -26,6 +27,8 @@ class Swap:
         """the message, when it is made"""
         self.pull: Pull | None = None
         """what has come of the partner's"""
+        self.asked: dict[Get, str] = {}
+        """parts that were asked for before the message was made, and by whom"""
 
     def begin(self, message: Message, now: float) -> None:
         """Sends this, and makes room for a partner's message, which has its form."""
