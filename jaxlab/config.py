@@ -67,7 +67,7 @@ class Data:
 
 @dataclass(frozen=True)
 class Parallel:
-    """How devices exchange activations, where `mesh.tensor` is more than one."""
+    """How devices exchange activations, along `mesh.tensor` and `mesh.stage`."""
 
     overlap: Literal["off", "plain", "auto", "ring", "bidirectional", "best"] = "best"
     """off: as the compiler decides; plain: as the model's code says, with activations
@@ -75,6 +75,9 @@ class Parallel:
     bidirectional: the same in both directions; auto: whichever is predicted to be the
     fastest; best: auto on GPUs and TPUs where the model and the run allow it, else
     off"""
+    microbatches: int = 0
+    """parts of a batch that follow each other through a pipeline, at most: with more of
+    them its stages wait less; 0: four for each stage"""
 
     def chosen(self, model: Any, mesh: Any, length: int, freezes: bool) -> "Parallel":
         """The same with `best` replaced by what that is here.
@@ -429,6 +432,17 @@ def validate(run: Run, mesh: MeshShape) -> None:
         raise ConfigError(
             f"island and optimizer {type(run.optimizer).__name__} both average copies "
             "of the model: take AdamW or another optimizer of one copy"
+        )
+    if run.parallel.microbatches < 0:
+        raise ConfigError(
+            f"parallel.microbatches is {run.parallel.microbatches}, and must be at "
+            "least 1, or 0 (four for each stage)"
+        )
+    routing = run.optimizer.routing if isinstance(run.optimizer, NoLoCo) else "fixed"
+    if routing != "fixed" and mesh.stage == 1:
+        raise ConfigError(
+            f"optimizer.routing {routing} is between the stages of a pipeline, and "
+            "mesh.stage is 1: set --mesh.stage 2, or --optimizer.routing fixed"
         )
     check_rows(run, mesh)
     if hasattr(run.model, "check"):

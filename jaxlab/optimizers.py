@@ -104,6 +104,10 @@ class NoLoCo:
     exchange_inner: tuple[str, ...] = ()
     """fields of the inner optimizer's state that are averaged in an exchange, too, such
     as `mu nu`, the moments of Adam"""
+    routing: Literal["fixed", "round", "step"] = "fixed"
+    """with mesh.stage, where a stage of the pipeline sends its results: to its own
+    replica (fixed), to the partner of the next exchange (round), or to another replica
+    in each step (step)"""
 
     def learning_rate(self, steps: int) -> Any:
         """The inner optimizer's schedule."""
@@ -124,7 +128,8 @@ class NoLoCo:
         """
         from jaxlab.parallel.replicas import AXIS, apart
 
-        return apart(tx, mesh, self.outer(saved or mesh.shape[AXIS], seed))
+        outer = self.outer(saved or mesh.shape[AXIS], seed)
+        return apart(tx, mesh, outer, self.routing)
 
     def outer(self, replicas: int, seed: int) -> dict[str, Any]:
         """Arguments of `optim.noloco` and `optim.outer_step`."""

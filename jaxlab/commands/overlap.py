@@ -86,7 +86,7 @@ def open_mesh(target: str, shape: config.MeshShape) -> Any:
     try:
         overlap.target_mesh(target, {"devices": count})
         shape = config.resolve_mesh(shape, count)
-        return overlap.target_mesh(target, dataclasses.asdict(shape))
+        return overlap.target_mesh(target, shape.axes())
     except ValueError as error:
         raise ConfigError(f"--target: {error}") from error
     except RuntimeError as error:

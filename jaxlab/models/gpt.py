@@ -37,6 +37,7 @@ from jaxlab.models.rotary import rotate, turns
 from jaxlab.models.rotary import rotation as rotation
 from jaxlab.parallel.collectives import gather_rows, look_up, scatter_rows
 from jaxlab.parallel.mesh import constrain
+from jaxlab.training.model import Layers
 
 __getattr__ = names_of(__name__)
 
@@ -264,15 +265,8 @@ class GPT(nn.Module):
         return logits_btv if cache is None else (logits_btv, cache)
 
     def _blocks(self, added_nbtd, x_btd, cache, turn, *shared):
-        c, block, kinds = self.model, Block, self.model.kinds()
+        c, block, kinds = self.model, _block(self.model), self.model.kinds()
         deepen = partial(_deepen, added_nbtd)
-        if c.remat != "none":
-            dots = jax.checkpoint_policies.dots_with_no_batch_dims_saveable
-            block = nn.remat(
-                Block,
-                prevent_cse=not c.scan,
-                policy=dots if c.remat == "dots" else None,
-            )
         if c.scan:
             turn_of = _chosen(turn, kinds)
             layers = nn.scan(
@@ -302,6 +296,31 @@ class GPT(nn.Module):
             one: Any = block(c, self.by_hand, kind=kind, name=f"layer_{i}")
             x_btd, cache = deepen(i, *one(x_btd, cache, turn[kind], *shared, i))
         return x_btd, cache
+
+
+def _block(model: GPTSizes) -> Any:
+    """`Block`, computed again in the backward pass where the model says so."""
+    if model.remat == "none":
+        return Block
+    dots = jax.checkpoint_policies.dots_with_no_batch_dims_saveable
+    policy = dots if model.remat == "dots" else None
+    return nn.remat(Block, prevent_cse=not model.scan, policy=policy)
+
+
+def in_layers(model: GPTSizes) -> Layers:
+    """A model with `scan`, as a pipeline takes it."""
+
+    def layer(params: Any, x_btd: Array, segments_bt: Any, number: Array) -> Array:
+        positions_1t = jnp.arange(x_btd.shape[1])[None]
+        turn = _chosen(turns(model, positions_1t), model.kinds())(number)
+        given = x_btd, None, turn, None, None, segments_bt, number
+        return _block(model)(model).apply({"params": params}, *given)[0]
+
+    def after(params: Any, x_btd: Array) -> tuple[Any, Array]:
+        normed_btd = RMSNorm(model.norm_eps).apply({"params": params["norm"]}, x_btd)
+        return normed_btd, output_matrix(model, params)
+
+    return Layers("layers", partial(embed, model), layer, after)
 
 
 def _deepen(added_nbtd, layer, x_btd, cache):

@@ -85,6 +85,7 @@ class GPT(GPTSizes):
             ConfigError: one does not.
         """
         for value, name, size, axis in (
+            (self.layers, "model.layers", mesh.stage, "mesh.stage"),
             (self.width, "model.width", mesh.fsdp, "mesh.fsdp"),
             (self.heads, "model.heads", mesh.tensor, "mesh.tensor"),
             (self.kv_heads, "model.kv_heads", mesh.tensor, "mesh.tensor"),
@@ -135,6 +136,7 @@ class GPT(GPTSizes):
             lazy=True,
             features=features,
             logits=lambda x_btd, head: gpt.logits_of(model, x_btd, head),
+            layers=gpt.in_layers(model) if model.scan else None,
         )
 
 

@@ -76,7 +76,7 @@ def average_groups(
         held = [x + c for x, c in zip(own, changes, strict=True)]
         meant = with_kept(held, kept)
         messages = [encode(x, w) for x, w in zip(meant, wires, strict=True)]
-        received = _permute(messages, index, table_rsn[:, stage], axis_name)
+        received = permute(messages, index, table_rsn[:, stage], axis_name)
         both = messages, received
         apart, kept, paired = compared(meant, kept, wires, both, count, paired_n[me])
         changes = [
@@ -162,7 +162,7 @@ def shares(
     return paired_n, jnp.where(paired_n, share_n, 0), both_n
 
 
-def _permute(messages: Any, index: Any, table_rn: np.ndarray, axis_name: str) -> Any:
+def permute(messages: Any, index: Any, table_rn: np.ndarray, axis_name: str) -> Any:
     """Swaps messages along row `index`; one branch of the program for each row."""
     if table_rn.shape[1] == 1:
         return messages

@@ -60,7 +60,8 @@ def build(
     if model.apply_by_hand is None or model.names is None:
         raise ConfigError(
             f"parallel.overlap {how} needs a model whose build gives names and "
-            "apply_by_hand; --parallel.overlap off leaves it to the compiler"
+            "apply_by_hand, and no mesh.stage; --parallel.overlap off leaves it to the "
+            "compiler"
         )
     apply = model.apply_by_hand(mesh.shape[collectives.TENSOR])
     specs = collectives.param_specs(model.names)

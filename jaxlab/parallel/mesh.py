@@ -2,9 +2,9 @@
 
 A mesh has four axes: `replica` (copies of the model that may drift apart), `data`
 (copies in step), `fsdp` (parts of weights, optimizer state and batch) and `tensor`
-(parts of heads, MLP and vocabulary). Arrays name their dimensions ("embed", "mlp",
-...), and `RULES` says which mesh axis cuts a dimension of that name. XLA's partitioner
-does the rest.
+(parts of heads, MLP and vocabulary); that of a pipeline also has `stage`. Arrays name
+their dimensions ("embed", "mlp", ...), and `RULES` says which mesh axis cuts a
+dimension of that name. XLA's partitioner does the rest.
 """
 
 import math
@@ -22,6 +22,7 @@ __getattr__ = names_of(__name__)
 
 
 AXES = ("replica", "data", "fsdp", "tensor")
+STAGE = "stage"
 RULES: dict[str, str | tuple[str, ...]] = {
     "batch": ("replica", "data", "fsdp"),
     "embed": "fsdp",
@@ -29,6 +30,7 @@ RULES: dict[str, str | tuple[str, ...]] = {
     "kv_heads": "tensor",
     "mlp": "tensor",
     "vocab": "tensor",
+    "stage": STAGE,
 }
 """Name of a dimension -> mesh axes; names that are not here stay whole."""
 
@@ -88,14 +90,14 @@ def make_mesh(
         ConfigError: the axes do not multiply to the number of devices.
     """
     devices = jax.devices() if devices is None else devices
-    shape = resolve_mesh(shape, len(devices))
-    sizes = (shape.replica, shape.data, shape.fsdp, shape.tensor)
+    axes = resolve_mesh(shape, len(devices)).axes()
+    names, sizes = tuple(axes), tuple(axes.values())
     if delay is not None:
         from jaxlab.health.plan import plan_mesh
 
-        return plan_mesh(devices, delay, sizes, AXES)
-    kinds = (AxisType.Auto,) * len(AXES)
-    return jax.make_mesh(sizes, AXES, axis_types=kinds, devices=devices)
+        return plan_mesh(devices, delay, sizes, names)
+    kinds = (AxisType.Auto,) * len(names)
+    return jax.make_mesh(sizes, names, axis_types=kinds, devices=devices)
 
 
 def link_delays() -> np.ndarray:

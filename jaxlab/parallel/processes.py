@@ -109,7 +109,7 @@ def use_cpu_devices(shape: MeshShape, processes: int = 1) -> None:
     """
     if _devices_forced():
         return
-    sizes = (shape.replica, shape.data, shape.fsdp, shape.tensor)
+    sizes = shape.axes().values()
     # 0 where `mesh.data` is left open in a job of several processes.
     wanted = int(np.prod([max(size, 1) for size in sizes])) // processes
     if wanted > max(jax.config.jax_num_cpu_devices, 1):  # pyright: ignore

@@ -2,8 +2,8 @@
 
 State and metrics have a leading axis [replica, ...], but for the count, the key and the
 frozen weights that all replicas share. In the step only the exchange communicates
-between replicas: each reads its own rows of the batch, and metrics are put together on
-the host.
+between replicas, and a pipeline with routing: each reads its own rows of the batch, and
+metrics are put together on the host.
 """
 
 from collections.abc import Callable
@@ -16,8 +16,11 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jaxlab import optim
 from jaxlab.errors import ConfigError
+from jaxlab.optim.gossip import permute
+from jaxlab.optim.pairing import pairing_table, row_index
 from jaxlab.parallel import collectives
 from jaxlab.parallel.host_rows import to_host
+from jaxlab.parallel.stages import Swap
 from jaxlab.training.copies import Copies
 from jaxlab.training.state import beside_frozen, with_frozen
 from jaxlab.training.step import train_step, update
@@ -26,13 +29,14 @@ from jaxlab.training.weights import merged
 AXIS = "replica"
 
 
-def apart(tx: Any, mesh: Mesh, outer: dict[str, Any]) -> Copies:
+def apart(tx: Any, mesh: Mesh, outer: dict[str, Any], routing: str = "fixed") -> Copies:
     """What a program needs, to train replicas apart.
 
     Args:
         tx: optimizer of the steps between exchanges.
         mesh: with one place for each replica.
         outer: arguments of `optim.noloco`.
+        routing: between the stages of a pipeline; see `optimizers.NoLoCo`.
 
     Raises:
         ConfigError: replicas cannot hold together with these.
@@ -48,8 +52,14 @@ def apart(tx: Any, mesh: Mesh, outer: dict[str, Any]) -> Copies:
 
     def step(gradient: Any, shapes: Any, by_hand: bool, **options: Any) -> Any:
         options |= {"tx": tx, "exchange": partial(optim.outer_step, **outer)}
+
+        def one(state: Any, batch: Any) -> Any:
+            own = gradient
+            if routing != "fixed":
+                own = partial(gradient, swap=_swap(outer, routing, state.opt_state))
+            return train_step(state, batch, gradient=own, **options)
+
         if not by_hand:
-            one = partial(train_step, gradient=gradient, **options)
             return spread_step(one, shapes, mesh)
         # `gradient` is one flat shard_map over the mesh, and none may lie in another,
         # so the rest of the step has its own.
@@ -68,6 +78,16 @@ def apart(tx: Any, mesh: Mesh, outer: dict[str, Any]) -> Copies:
         exchanged=partial(exchange_metrics, outer),
         compared=evaluation_metrics,
     )
+
+
+def _swap(outer: dict[str, Any], routing: str, state: optim.NoLoCoState) -> Swap:
+    """Swaps with the partner of this round, or with one that is drawn for this step."""
+    pairing = "round_robin" if outer["pairing"] == "all" else outer["pairing"]
+    size, seed, group = (outer[name] for name in ("axis_size", "seed", "group_size"))
+    table_rn = pairing_table(pairing, size, seed, group)[:, 0]
+    every = outer["inner_steps"] if routing == "round" else 1
+    row = row_index(state.key, state.count // every, len(table_rn))
+    return partial(permute, index=row, table_rn=table_rn, axis_name=AXIS)
 
 
 def lead(shardings: Any, mesh: Mesh, replicas: int) -> Any:

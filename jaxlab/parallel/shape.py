@@ -8,7 +8,7 @@ from jaxlab.errors import ConfigError
 
 @dataclass(frozen=True)
 class MeshShape:
-    """How the devices share the work: their number is the product of the four.
+    """How the devices share the work: their number is the product of the axes.
 
     One of them may be -1, which takes the devices that are left.
     """
@@ -25,6 +25,14 @@ class MeshShape:
     tensor: int = 1
     """parts that the attention heads, the MLP and the vocabulary are cut into, which
     needs fast links between the devices"""
+    stage: int = 1
+    """parts that the layers are cut into, which pass their results on as a pipeline"""
+
+    def axes(self) -> dict[str, int]:
+        """Sizes by name, the slowest links first; `stage` only for a pipeline."""
+        sizes = dataclasses.asdict(self)
+        stage = {} if sizes.pop("stage") == 1 else {"stage": self.stage}
+        return {"replica": self.replica} | stage | sizes
 
 
 @dataclass(frozen=True)

@@ -18,6 +18,19 @@ Apply = Callable[..., Any]
 token, which must not see those of others."""
 
 
+class Layers(NamedTuple):
+    """A model's `features` in three parts, for a pipeline (`mesh.stage`)."""
+
+    stack: str
+    """entry of the weights that has those of all layers, as arrays [layer, ...]"""
+    before: Callable[[Any, Any], Any]
+    """takes weights and tokens, and gives what the first layer gets, [b, t, width]"""
+    layer: Callable[[Any, Any, Any, Any], Any]
+    """takes one layer's weights, its input, `segments` or None, and its number"""
+    after: Callable[[Any, Any], tuple[Any, Any]]
+    """takes weights and the last layer's result, and gives what `features` does"""
+
+
 class Model(NamedTuple):
     """A language model as pure functions."""
 
@@ -50,6 +63,8 @@ class Model(NamedTuple):
     shapes: Any = None
     """a tree like that of the weights, with their shapes and types, if it takes less
     than tracing `init`"""
+    layers: Layers | None = None
+    """only for `mesh.stage`, with `names` and `logits`"""
 
 
 def build_model(config: Any, vocab: int) -> Model:

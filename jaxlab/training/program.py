@@ -19,7 +19,8 @@ from jaxlab._compat import cpu_compiler_options
 from jaxlab._compat import use_compilation_cache as use_compilation_cache
 from jaxlab._moved import names_of
 from jaxlab.errors import ConfigError, UserError
-from jaxlab.parallel.mesh import link_delays, make_mesh
+from jaxlab.parallel.mesh import STAGE, link_delays, make_mesh
+from jaxlab.parallel.stages import Swap, staged
 from jaxlab.training import sampling, tuning
 from jaxlab.training.copies import Copies, one_model
 from jaxlab.training.model import (
@@ -152,6 +153,9 @@ def build(
         if weights is None:
             weights = jax.eval_shape(lambda: model.init(jax.random.key(run.seed)))
     tuned = tuning.choose(run, model, weights)
+    stages = mesh.shape.get(STAGE, 1)
+    routed = partial(staged, model, stages, run.parallel.microbatches)
+    model = routed()
     names, frozen_names = tuning.names_of_dimensions(tuned, model.names)
     model = tuning.reading(tuned, model)
 
@@ -186,7 +190,11 @@ def build(
         replicas_apart=copies.outer is not None,
     )
     apply = of_variables(model)
-    plain = partial(mean_gradient, apply=apply, z_loss=run.z_loss)
+
+    def plain(*given: Any, swap: Swap | None = None) -> Any:
+        how = of_variables(tuning.reading(tuned, routed(swap))) if swap else apply
+        return mean_gradient(*given, apply=how, z_loss=run.z_loss)
+
     step = copies.step(
         by_hand.gradient if by_hand else plain,
         shapes,
