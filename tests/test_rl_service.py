@@ -102,8 +102,13 @@ def test_workers_are_spread_over_the_devices_and_answer_alike():
     answers, used = [], []
     for index in range(9):
         answerer = Answerer(WorkerSpec(f"w{index}", index, None, run, space))
-        params = answerer.place(answerer.policy.init(jax.random.key(0)))
-        used += jax.tree.leaves(params)[0].devices()
+
+        def load(template, answerer=answerer):
+            params = answerer.policy.init(jax.random.key(0))
+            used.extend(jax.tree.leaves(params)[0].devices())
+            return params
+
+        params = answerer.read(load)
         (answer,) = answerer(params, asked, 0)
         answers.append([answer["tokens"].tolist(), answer["logp"].tolist()])
     devices = jax.local_devices()

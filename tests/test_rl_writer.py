@@ -7,7 +7,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
+from safetensors.numpy import load_file
 
+from jaxlab.config import LoRA
 from jaxlab.data import bpe
 from jaxlab.data.tokens import load_tokenizer
 from jaxlab.errors import ConfigError
@@ -32,6 +34,7 @@ from jaxlab.rl.policies.writer_sizes import WriterSizes
 from jaxlab.rl.store import Store
 from jaxlab.rl.tables import Member
 from jaxlab.rl.trajectory import collate, decode, encode, recall
+from tests.cases import campaign_after
 from tests.test_vision import EYES, TEXT
 
 SMALL = WriterSizes(
@@ -261,8 +264,9 @@ def test_patches_are_those_of_the_processor(size):
 
 
 @pytest.mark.slow
-def test_a_run_acts_trains_and_is_evaluated(tmp_path):
-    sizes = dataclasses.asdict(dataclasses.replace(SMALL, screens=2))
+@pytest.mark.parametrize("rank", campaign_after(1, [2, 0]))
+def test_a_run_acts_trains_and_is_evaluated(tmp_path, rank):
+    sizes = vars(dataclasses.replace(SMALL, screens=2, lora=LoRA(rank)))
     run = RLRun(
         out=str(tmp_path / "run"),
         steps=2,
@@ -282,3 +286,7 @@ def test_a_run_acts_trains_and_is_evaluated(tmp_path):
     assert seen is not None and (seen >= 0).all(1).any()
     report = evaluate_run(run.out, (), range(10**6, 10**6 + 2), ("policy",))
     assert set(report["success"]) == {"policy"}
+    files = sorted((tmp_path / "run/weights").glob("[0-9]*.safetensors"))
+    first, last = load_file(files[0]), load_file(files[-1])
+    changed = [name for name in first if (first[name] != last[name]).any()]
+    assert {".adapter." in name for name in changed} == {rank > 0}

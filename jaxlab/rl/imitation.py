@@ -21,10 +21,11 @@ from typing import Any
 import numpy as np
 
 from jaxlab import checkpoint
+from jaxlab.config import LoRA
 from jaxlab.errors import CheckpointError, UserError
 from jaxlab.rl.config import Cloning, Envs, RLRun
 from jaxlab.rl.env_host import make_env
-from jaxlab.rl.learner import cloning
+from jaxlab.rl.learner import cloning, weights_of
 from jaxlab.rl.planner import TRAINING_SEEDS
 from jaxlab.rl.play import demonstrations
 from jaxlab.rl.policies.api import Policy
@@ -153,13 +154,13 @@ def _imitated(
             nonlocal first, params
             state, first = _saved(saves, state) or (state, 0)
             send("trained", {"step": first - last - 1, "resumed": True})
-            params = state.params
+            params = weights_of(state)
             return state, first
 
         updates = cloning(run.cloning, policy, params, good, run.seed, begin)
         saving, offering = Pace(SAVED), Pace(OFFERED)
         for done, (state, figures) in enumerate(updates, 1):
-            number, params = first + done, state.params
+            number, params = first + done, weights_of(state)
             step = number - last - 1
             if number % LOGGED == 0 or number == last:
                 values = {name: float(figures[name]) for name in ("loss", "entropy")}
@@ -233,6 +234,7 @@ def _names(run: RLRun) -> tuple[str, str]:
         run.cloning, updates=0, batch=0, optimizer=Cloning().optimizer
     )
     expert = repr((FORMAT, run.seed, run.policy, envs, played))
+    expert = expert.replace(f", lora={LoRA()!r}", "")  # as before policies had adapters
     return _hash(expert), _hash(expert + repr(run.cloning))
 
 

@@ -29,6 +29,7 @@ from jaxlab.rl.trajectory import Batch, Trajectory, collate, padded_size, recall
 from jaxlab.training import step
 from jaxlab.training.state import State as TrainState
 from jaxlab.training.state import new_state
+from jaxlab.training.weights import merged, parted
 
 Score = Callable[..., Scored]
 """`Policy.score`."""
@@ -43,12 +44,12 @@ class State(NamedTuple):
 
     train: TrainState
     reference: Any
-    """weights of the frozen reference, those at the start; None: there is no KL"""
+    """the trained weights as they were at the start; None: there is no KL"""
 
     @property
     def params(self) -> Any:
         """The weights to act with."""
-        return self.train.params
+        return weights_of(self.train)
 
 
 class Fixed(NamedTuple):
@@ -77,11 +78,27 @@ def build(run: RLRun, policy: Policy) -> Learner:
     )
 
     def init(params: Any) -> State:
-        params = jax.tree.map(jnp.copy, params)  # the state is donated
-        reference = jax.tree.map(jnp.copy, params) if run.objective.beta else None
-        return State(new_state(params, tx, ema=False), reference)
+        train = _first_state(params, tx)
+        reference = jax.tree.map(jnp.copy, train.params) if run.objective.beta else None
+        return State(train, reference)
 
     return Learner(init, jax.jit(update, donate_argnums=0))
+
+
+def weights_of(train: TrainState) -> Any:
+    """All weights of the policy, trained or not."""
+    return merged(train.params, train.frozen)
+
+
+def _first_state(params: Any, tx: optax.GradientTransformation) -> TrainState:
+    """Where the weights have adapters, these alone are trained."""
+    trained, frozen = parted(jax.tree.map(jnp.copy, params))  # the state is donated
+    return new_state(trained, tx, ema=False, frozen=frozen)
+
+
+def _of_trained(score: Score, train: TrainState) -> Score:
+    """The score as a function of the weights that are trained."""
+    return lambda params, *steps: score(merged(params, train.frozen), *steps)
 
 
 def room(steps: int) -> int:
@@ -223,9 +240,9 @@ def dart_update(
         steps), `success` (mean reward of the steps), and those of `step.update`.
     """
     batch = jax.tree.map(jnp.asarray, batch)
-    passes = objective.passes
+    passes, score = objective.passes, _of_trained(score, state.train)
     fixed = settle(
-        state.params,
+        state.train.params,
         state.reference,
         batch,
         score=score,
@@ -285,7 +302,7 @@ def clone_update(
         """Sums over some of the steps."""
 
         def loss(weights: Any) -> tuple[jax.Array, dict[str, jax.Array]]:
-            now = _score(score, weights, rows, rows)
+            now = _score(_of_trained(score, train), weights, rows, rows)
             nll = -jnp.sum(jnp.where(rows.mask, now.logp, 0))
             entropy = jnp.where(rows.mask, now.entropy, 0).sum()
             return nll, jax.lax.stop_gradient({"loss": nll, "entropy": entropy})
@@ -331,7 +348,7 @@ def cloning(
     tx = config.optimizer.build(config.updates)
     how = {"score": policy.score, "tx": tx, "size": policy.part}
     update = jax.jit(partial(clone_update, **how), donate_argnums=0)
-    train, first = begin(new_state(jax.tree.map(jnp.copy, params), tx, ema=False))
+    train, first = begin(_first_state(params, tx))
     for number in range(first, config.updates):
         rng = np.random.default_rng((seed, number))
         rows = rng.integers(len(steps.tokens), size=config.batch)
@@ -349,7 +366,7 @@ def clone(
 ) -> Iterator[tuple[Any, dict[str, jax.Array]]]:
     """The same, with the weights alone."""
     for train, figures in cloning(config, policy, params, demonstrations, seed):
-        yield train.params, figures
+        yield weights_of(train), figures
 
 
 def _in_parts(

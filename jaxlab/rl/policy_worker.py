@@ -11,6 +11,7 @@ import os
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -92,8 +93,7 @@ def worker_main(
                 path = f"{spec.run.out}/{wanted['path']}"
                 # They may be gone where newer ones have come meanwhile.
                 with contextlib.suppress(FileNotFoundError):
-                    loaded = load(path, wanted["sha256"], answerer.template)
-                    params = answerer.place(loaded)
+                    params = answerer.read(partial(load, path, wanted["sha256"]))
                     version = wanted["version"]
                     if not answerer.warm:
                         answerer.warm_up(params)
@@ -127,6 +127,13 @@ class Answerer:
             return policy.act(params, images, instruction, keys, temperature)
 
         self._act = jax.jit(act)
+
+    def read(self, load: Callable[[Any], Any]) -> Any:
+        """What `load(template)` gives, which never lies on the learner's device."""
+        import jax
+
+        with jax.default_device(self.device):
+            return self.place(load(self.template))
 
     def place(self, params: Any) -> Any:
         """Weights on this worker's device, where it then acts."""

@@ -18,7 +18,7 @@ import numpy as np
 
 from jaxlab.errors import UserError
 from jaxlab.rl import queries, wire
-from jaxlab.rl.config import RLRun
+from jaxlab.rl.config import RLRun, WritingPolicy
 from jaxlab.rl.env_host import heartbeats
 from jaxlab.rl.planner import chooser
 from jaxlab.rl.store import Store
@@ -228,7 +228,10 @@ class Trainer:
 
     def _description(self) -> dict[str, Any]:
         policy = self.run.policy
-        return {"model": {"type": type(policy).__name__, **dataclasses.asdict(policy)}}
+        fields = dataclasses.asdict(policy)
+        if isinstance(policy, WritingPolicy) and not policy.lora.rank:
+            del fields["lora"]  # as before policies had adapters
+        return {"model": {"type": type(policy).__name__, **fields}}
 
 
 def unlike(step: int, rejected: int, best: float) -> str:

@@ -95,6 +95,22 @@ def merged(params: Any, frozen: Any) -> Any:
     return jax.tree.map(join, frozen, params, is_leaf=_is_leaf)
 
 
+def parted(weights: Any) -> tuple[Any, Any]:
+    """What `merged` takes: the adapters and the rest, or without any all and None."""
+
+    def each(of_adapted: Any, of_other: Any) -> Any:
+        return jax.tree.map(
+            lambda x: of_adapted(x) if isinstance(x, Adapted) else of_other(x),
+            weights,
+            is_leaf=_is_leaf,
+        )
+
+    adapters = each(lambda x: x.adapter, lambda x: None)
+    if not jax.tree.leaves(adapters):
+        return weights, None
+    return adapters, each(lambda x: x.base, lambda x: x)
+
+
 def arrays(weights: Any) -> Any:
     """The weights as plain arrays in float32, with the adapters merged."""
 

@@ -23,6 +23,7 @@ import numpy as np
 from jax.typing import ArrayLike
 from jaxtyping import Array, Bool, Float, Int, UInt8
 
+from jaxlab.config import LoRA, Run
 from jaxlab.data.tokens import load_tokenizer
 from jaxlab.errors import ConfigError
 from jaxlab.models import gpt, hf_vision, kernels, vision_language
@@ -36,6 +37,8 @@ from jaxlab.rl.policies.answers import Size
 from jaxlab.rl.policies.api import Acted, Policy, Scored, Seen
 from jaxlab.rl.policies.spoken import GRAMMARS
 from jaxlab.rl.policies.writer_sizes import WriterSizes
+from jaxlab.training import tuning
+from jaxlab.training.weights import merged
 
 PAPER = (0.92, 0.92, 0.92), (0.25, 0.25, 0.25)
 """mean and deviation of the colours for a model that begins with random weights: what
@@ -87,12 +90,19 @@ def build(config: WriterSizes, space: Any) -> Policy:
         writer, speech, tokens_of = _pretrained(config, config.folder, (width, height))
     model = writer.model
 
-    def init(key: jax.Array) -> Any:
+    def whole(key: jax.Array) -> Any:
         if config.folder is None:
             return jax.jit(partial(_random, model))(key)
         if isinstance(key, jax.core.Tracer):
             return vision_language.init_params(model, key)
         return hf_vision.load_params(config.folder)[1]
+
+    def init(key: jax.Array) -> Any:
+        params = whole(key)
+        if not config.lora.rank:
+            return params
+        own = jax.random.fold_in(key, 1)
+        return params | {"text": adapted(model.text, params["text"], config.lora, own)}
 
     def action(tokens: np.ndarray) -> Gesture:
         said = [int(token) for token in tokens if token >= 0 and token != writer.end]
@@ -169,6 +179,13 @@ def _random(model: VisionGPT, key: jax.Array) -> Any:
     params = vision_language.init_params(model, key)
     places = PLACES * params["vision"]["positions"]
     return params | {"vision": params["vision"] | {"positions": places}}
+
+
+def adapted(text: GPT, params: Any, lora: LoRA, key: jax.Array) -> Any:
+    """Weights of the language model with adapters, as `jaxlab train` gives them."""
+    run = Run(model=text, lora=lora, frozen_dtype="float32")
+    chosen = tuning.choose(run, text.build(text.vocab or 0), params)
+    return merged(*tuning.split(chosen, params, key))
 
 
 def _pretrained(config: WriterSizes, folder: str, screen: Size) -> Any:

@@ -1,7 +1,9 @@
 """What a policy that writes its actions is made of, as plain data."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal
+
+from jaxlab.config import LoRA
 
 
 @dataclass(frozen=True)
@@ -46,3 +48,4 @@ class WriterSizes:
     """pixels along a side of a patch"""
     merge: int = 2
     """patches along a side of the blocks that the language model sees as one token"""
+    lora: LoRA = field(default_factory=LoRA)
