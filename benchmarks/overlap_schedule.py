@@ -205,6 +205,7 @@ def compile_case(target: str, form: str, flags: str, sizes: list[int]) -> dict:
         "products": report.n_dots,
         "product_cycles": report.dot_cycles,
         "cycles": report.cycles,
+        "seconds": report.seconds,
         "temporary_bytes": report.temporary_bytes,
         "jax": jax.__version__,
     }

@@ -81,6 +81,8 @@ def test_blocks_as_public_code_writes_them(name):
     with jax.set_mesh(mesh):
         found = explain(style.fn, *args, policy=RING, log=lambda text: None)
         assert found.rewritten
+        fetched = sum("FSDP" in site.reason for site in found.sites)
+        assert fetched == (len(args) - 1 if "FSDP" in name else 0)
         assert all("overlap_styles.py" in s.where for s in found.sites)
         assert_the_same(style.fn, args)
 
@@ -172,7 +174,8 @@ def test_compilers_hide_nine_of_ten_collectives(target, name):
 
     with jax.set_mesh(mesh):
         report = schedule_report(aot_compile(jax.jit(slopes), avals, target))
-    assert report.n_covered >= 0.9 * (report.n_async + len(report.synchronous))
+    alone = name == "experts"  # the sum in the derivative of the router's softmax
+    assert report.n_covered >= 0.9 * (report.n_async + len(report.synchronous) - alone)
 
 
 @pytest.mark.slow

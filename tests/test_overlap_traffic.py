@@ -26,6 +26,20 @@ def test_a_reduce_scatter_in_a_custom_fusion_is_synchronous():
     assert report.sent_bytes == 2**21 * 7 // 8
 
 
+@pytest.mark.parametrize(
+    ("groups", "devices"),
+    [
+        ("{{0,4},{1,5},{2,6},{3,7}}", 2),
+        ("[2,4]<=[8]", 4),
+        ("mesh['axis_0'=2,'axis_1'=4] {'axis_0'}", 2),
+        ("mesh['a'=2,'b'=4], device_ids=([4,2]T(1,0)) {'a','b':(1)2}", 4),
+    ],
+)
+def test_bytes_are_those_of_the_group_however_it_is_written(groups, devices):
+    report = read(f"  %g = bf16[8] all-gather(%x), replica_groups={groups}, a={{0}}\n")
+    assert report.sent_bytes == 2**21 * (devices - 1)
+
+
 def test_a_collective_in_an_async_wrapper_is_a_window():
     start = (
         "  %s = ((bf16[1024,1024]), bf16[128,1024]) async-start(%x), calls=%wrapped\n"

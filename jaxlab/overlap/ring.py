@@ -140,6 +140,10 @@ class _Weights(NamedTuple):
     They are sums over the blocks if they take less than `SUMS`, and else one product of
     all blocks, which are copied into one array for that. Sums are in float32: in
     bfloat16 eight blocks double the error of a single product.
+
+    The blocks that come from both directions share a product here, which halves the
+    passes over the sums. Other products do not: XLA on TPU would copy their rows apart
+    again, for more cycles than it saves.
     """
 
     ring: Ring
@@ -155,6 +159,12 @@ class _Weights(NamedTuple):
         size = sum(a.shape[-1] for a in self.whole) * self.block.shape[-1] * 4
         return size < SUMS
 
+    @property
+    def _joined(self) -> bool:
+        # On v5e it saves no cycles, and leaves two transfers without a product.
+        chip = jax.sharding.get_abstract_mesh().abstract_device
+        return self.ring.both_ways and not (chip and chip.device_kind == "TPU v5 lite")
+
     def start(self):
         """Results of no block."""
         if self._summed:
@@ -168,6 +178,12 @@ class _Weights(NamedTuple):
             return self.ring.put(found, block, device, lane)
         ring, dtype = self.ring, jnp.promote_types(block.dtype, jnp.float32)
         rows = [ring.block(a, device, lane, ring.ways) for a in self.whole]
+        if self._joined:
+            if lane == 0:  # waits for the other one, of the same step
+                return found, [block, *rows]
+            found, first = found
+            both = zip(first, [block, *rows], strict=True)
+            block, *rows = (jnp.concatenate(two, ring.dim) for two in both)
         pairs = [(block, r) if self.left else (r, block) for r in rows]
         parts = [ring.dot_rows(x, y, dtype) for x, y in pairs]
         return parts if found is None else list(map(jnp.add, parts, found))

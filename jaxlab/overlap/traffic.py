@@ -6,6 +6,7 @@ the fusions of the products that it runs beside. What looks like communication a
 none of these is unknown.
 """
 
+import math
 import re
 from typing import Literal, NamedTuple
 
@@ -122,6 +123,12 @@ def _group(module: Module, made: Instruction) -> int:
     listed = re.search(r"replica_groups=\{\{([\d,]+)\}", made.attributes)
     if listed:
         return listed[1].count(",") + 1
+    # Or axes of a mesh, whole or in part: mesh['a'=2,'b'=4] {'a','b':(1)2}
+    named = re.search(r"replica_groups=mesh\[(.*?)\][^{]*\{(.*?)\}", made.attributes)
+    if named:
+        mesh = dict(re.findall(r"'(.+?)'=(\d+)", named[1]))
+        axes = re.findall(r"'(.+?)'(?::\(\d+\)(\d+))?", named[2])
+        return math.prod(int(part or mesh[axis]) for axis, part in axes)
     counted = re.search(r"replica_groups=\[\d+,(\d+)\]", made.attributes)
     return int(counted[1]) if counted else module.devices
 

@@ -170,10 +170,15 @@ def _computed(jaxpr: Any, consts: list[Any], args: Any, context: _Context) -> li
     def left(eqn: Any, reason: str) -> None:
         context.note(site(eqn, "skipped", reason=reason))
 
+    def fetched(eqn: Any, weights: Any) -> None:
+        what = f"all-gather to {weights.aval.str_short(short_dtypes=True)}"
+        reason = "weights that are cut for memory (FSDP): XLA chooses when they travel"
+        context.note(Site(what, _compat.where(eqn), "plain", reason=reason))
+
     def plain(*args: Any) -> list[Any]:
         return _evaluate(jaxpr, args[: len(consts)], args[len(consts) :], context)
 
-    hooks = written.Hooks(use, left)
+    hooks = written.Hooks(use, left, fetched)
     shardings = [*map(written.sharding_of, consts), *known]
     return derivative.written_out(plain, [*consts, *args], shardings, mesh, hooks)
 

@@ -24,6 +24,8 @@ class Hooks(NamedTuple):
     """computes a function with written-out collectives of arrays; None: better not"""
     left: Callable[[Any, str], None]
     """gets a product that stays as it was, and why"""
+    fetched: Callable[[Any, Any], None]
+    """gets an equation, and weights of it that XLA is left to gather (FSDP)"""
 
 
 def mesh_of(jaxpr: Any, shardings: Sequence[Any]) -> Mesh | None:
@@ -96,9 +98,14 @@ def evaluate(
         cuts = place(body, ends[0], ends[1], mesh)
         return evaluate(body, consts, args, cuts, mesh, hooks)
 
+    for eqn in (jaxpr.eqns[i] for i in sorted(_early(jaxpr, cuts))):
+        if _axes(eqn.invars[0], cuts) - _axes(eqn.outvars[0], cuts):
+            hooks.fetched(eqn, eqn.invars[0])
     for inside, eqns in _runs(jaxpr, cuts):
         if inside and any(e.primitive.name == "dot_general" for e in eqns):
             part = Part(eqns, _results(jaxpr, eqns), cuts, mesh)
+            for v in part.fetched:
+                hooks.fetched(next(e for e in eqns if v in _variables(e.invars)), v)
             found = hooks.use(part.mapped, [env[v] for v in part.needs])
             if found is not None:
                 env.update(zip(part.gives, found, strict=True))
