@@ -28,6 +28,7 @@ import numpy as np
 import optax
 
 from jaxlab import config, data, optim
+from jaxlab._compat import cpu_compiler_options
 from jaxlab.cli import parse_options, run_main
 from jaxlab.errors import ConfigError
 from jaxlab.models import gpt
@@ -43,12 +44,14 @@ ARMS: dict[str, dict[str, Any] | None] = {
     "diloco H25": dict(inner_steps=25, **ALL),
     "diloco H50": dict(inner_steps=50, momentum=0.3, **ALL),
     "diloco H25 nesterov": dict(inner_steps=25, **ALL, **NESTEROV),
+    "diloco H25 nesterov moments": dict(inner_steps=25, **ALL, **NESTEROV, **MOMENTS),
     "diloco H44 nesterov": dict(inner_steps=44, **ALL, **NESTEROV),
     "diloco H11 int8 nesterov": dict(inner_steps=11, **ALL, **INT8, **NESTEROV),
     "noloco H25": dict(inner_steps=25),
     "noloco H25 gamma 0": dict(inner_steps=25, gamma=0.0, check=False),
     "noloco H25 nesterov": dict(inner_steps=25, **NESTEROV),
     "noloco H25 nesterov moments": dict(inner_steps=25, **NESTEROV, **MOMENTS),
+    "noloco H25 nesterov nu": dict(inner_steps=25, **NESTEROV, exchange_inner=("nu",)),
     "noloco H25 groups of 4": dict(inner_steps=25, gamma=1.0, group_size=4),
     "noloco H25 nesterov groups of 4": dict(inner_steps=25, group_size=4, **NESTEROV),
     "noloco H12 bf16": dict(inner_steps=12, wire_dtype="bfloat16"),
@@ -84,6 +87,8 @@ class Options:
     """text; see jaxlab.config.Data"""
     curves: bool = False
     """keep the losses and standard deviations along the way"""
+    muon: bool = False
+    """Muon in place of AdamW (MuLoCo, arXiv 2505.23725), with updates of its size"""
 
 
 class Setting:
@@ -99,9 +104,12 @@ class Setting:
         held_out = data.eval_batches(
             tokens.eval, length=options.length, batch=128, limit=16
         )
-        self.held_out = [jax.tree.map(jnp.asarray, batch) for batch in held_out]
+        self.held_out = jax.tree.map(lambda *x: np.concatenate(x), *held_out)
         # The warm-up with which the figures in docs/noloco.md were measured.
         recipe = config.AdamW(lr=options.lr, warmup=100, warmup_from_zero=True)
+        if options.muon:
+            like_adamw = {"consistent_rms": 0.2, "weight_decay": 0.1}
+            recipe = config.Optax("contrib.muon", like_adamw, options.lr, warmup=100)
         self.rate = recipe.learning_rate(options.steps)
         self.inner = recipe.build(options.steps)
 
@@ -121,12 +129,9 @@ class Setting:
 
     def loss(self, params: Any) -> jax.Array:
         """Held-out loss of one model, nats per byte."""
-        total = count = jnp.float32(0)
-        for batch in self.held_out:
-            one = jax.tree.map(lambda x: x[0], batch)
-            _, (nll, number) = summed_loss(params, one, apply=self.apply, z_loss=0.0)
-            total, count = total + nll, count + number
-        return total / count
+        sums = partial(summed_loss, params, apply=self.apply, z_loss=0.0)
+        _, (nll, count) = jax.lax.map(sums, self.held_out)
+        return nll.sum() / count.sum()
 
 
 Arm = tuple[Any, Any, Callable[[Any, Any], Any]]
@@ -184,8 +189,11 @@ def replica_std(params: Any) -> jax.Array:
 def train(setting: Setting, name: str, seed: int, chunk: int = 25) -> dict[str, Any]:
     """One arm with one seed."""
     params, state, step = arm_of(setting, ARMS[name], seed)
+    options = (
+        cpu_compiler_options("float32") if jax.default_backend() == "cpu" else None
+    )
 
-    @partial(jax.jit, donate_argnums=(0, 1))
+    @partial(jax.jit, donate_argnums=(0, 1), compiler_options=options)
     def run_chunk(params, state, batches):
         def one(carry, batch):
             params, state = step(*carry, batch)

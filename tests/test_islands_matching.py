@@ -4,8 +4,8 @@ import collections
 
 import pytest
 
+from benchmarks.common.islands_world import World
 from jaxlab.islands import matching
-from tests.islands_world import World
 
 
 def names(count: int) -> list[str]:

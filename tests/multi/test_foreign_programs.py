@@ -139,6 +139,20 @@ def test_every_program_survives_one_fault_after_the_other(job, name):
     survives(job, name, signal.SIGKILL, signal.SIGSTOP)
 
 
+@pytest.mark.campaign
+@pytest.mark.skipif(not os.access("/sys/fs/cgroup/cpu", os.W_OK), reason="no quotas")
+@pytest.mark.parametrize("name", ["maxtext", "own"])
+def test_a_throttled_rank_is_named_and_the_program_goes_on(job, name, monkeypatch):
+    monkeypatch.syspath_prepend(ROOT / "benchmarks")
+    from common.faults import throttled
+
+    running = job(*ENDLESS[name])
+    generation, _ = running.steps()
+    with throttled(running.pid(1, generation), 0.02):
+        running.steps(generation + 1)
+    assert "NONCOMM_SLOW rank 1" in running.said()
+
+
 @pytest.mark.slow
 def test_a_program_may_be_silent(job):
     running = job(2, "silent.py", "2")

@@ -24,6 +24,7 @@ class World:
         self.ended: list[tuple[float, str, matching.Offer]] = []
         self.then: Callable[[str, matching.Offer], Any] = lambda name, offer: None
         self.pairs: collections.Counter = collections.Counter()
+        self.words = 0
 
     def at(self, seconds: float, what: Callable[[], None]) -> None:
         """Something happens so many seconds from now."""
@@ -85,11 +86,12 @@ class World:
         return self.delay * self.random.uniform(0.5, 1.5)
 
     def _send(self, name: str, other: str, word: matching.Word) -> None:
-        def hear():
+        def hear() -> None:
             if other not in self.dead:
                 state = self.states[other]
                 self._took(other, matching.heard(state, name, word, self.now))
 
+        self.words += 1
         self.at(self._late(), hear)
 
     def _arrive(self, name: str, offer: matching.Offer) -> None:
