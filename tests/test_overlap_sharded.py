@@ -174,8 +174,7 @@ def test_compilers_hide_nine_of_ten_collectives(target, name):
 
     with jax.set_mesh(mesh):
         report = schedule_report(aot_compile(jax.jit(slopes), avals, target))
-    alone = name == "experts"  # the sum in the derivative of the router's softmax
-    assert report.n_covered >= 0.9 * (report.n_async + len(report.synchronous) - alone)
+    assert report.n_covered >= 0.9 * (report.n_async + len(report.synchronous))
 
 
 @pytest.mark.slow
