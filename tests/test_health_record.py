@@ -207,6 +207,23 @@ def test_the_ring_keeps_the_newest(tmp_path_factory, ring, done, since):
     assert state.count == done
 
 
+def test_a_reader_who_is_overtaken_gets_no_gap(tmp_path, monkeypatch):
+    def steps(numbers):
+        for step in numbers:
+            recorder.enter(step)
+            recorder.exit()
+
+    def late(file, size, at, read=os.pread):
+        if at == board._RING + board._STRIDE:  # the first sample has been read
+            steps(range(5, 8))
+        return read(file, size, at)
+
+    with Recorder(tmp_path / "board", 0, ring=5) as recorder:
+        steps(range(5))
+        monkeypatch.setattr(os, "pread", late)
+        assert [s.step for s in read_board(recorder.path, since=0).samples] == [3, 4]
+
+
 def test_a_write_that_breaks_off_anywhere_leaves_the_state_before(recorder, clock):
     recorder.step(1)
     recorder.enter()

@@ -158,7 +158,7 @@ def read_board(path: str | Path, since: int | None = None) -> RankState:
       path: the file.
       since: number of the first sample to return, counted from 0; pass the last
         reading's `count` to get the new ones. Samples that the ring no longer has are
-        left out. None: no samples.
+        left out; the rest have no gap. None: no samples.
 
     Raises:
       FileNotFoundError: there is none (yet).
@@ -180,12 +180,13 @@ def read_board(path: str | Path, since: int | None = None) -> RankState:
         state = State(*max(whole)[1:])
         samples = []
         if since is not None:
-            # An entry that was overwritten meanwhile has another index: it is left out.
             for index in range(max(since, state.count - ring, 0), state.count):
                 at = _RING + index % ring * _STRIDE
                 entry = _opened(_ENTRY, os.pread(file_no, _STRIDE, at))
                 if entry is not None and entry[0] == index:
                     samples.append(RankSample(*entry[1:]))
+                else:  # the writer has come round; older samples would leave a gap
+                    samples.clear()
     return RankState(rank, pid, started, *state, samples)
 
 
