@@ -10,9 +10,9 @@ from jaxlab.health.steer import (
     Slot,
     SteerConfig,
     decide,
-    excused,
     next_members,
     restarted,
+    worth_telling,
 )
 
 SLOTS = tuple(Slot("a", i) for i in range(4))
@@ -110,14 +110,14 @@ def test_what_all_do_together_is_nobodys_fault(job, diagnosis):
     slots = job.members
     for now in range(0, 7200, 60):
         job, action = decide(job, diagnosis, float(now), 10)
-        assert action.kind == "continue" and excused(job)
+        assert action.kind == "continue" and not worth_telling(job)
     _, action = decide(job, diagnosis, 7200.0, 10)
     assert (action.kind, action.members, action.evict) == ("restart", slots, ())
 
 
 def test_a_job_that_is_stopped_as_a_whole_is_told_and_waited_for():
     job, action = after(found(Kind.FROZEN, (0, 1, 2, 3)), 299)
-    assert action.kind == "continue" and not excused(job)
+    assert action.kind == "continue" and worth_telling(job)
     _, action = after(found(Kind.FROZEN, (0, 1, 2, 3)), 1, job, now=301.0)
     assert (action.kind, action.members) == ("restart", SLOTS)
 
@@ -125,11 +125,11 @@ def test_a_job_that_is_stopped_as_a_whole_is_told_and_waited_for():
 def test_a_long_step_of_all_is_no_hang_where_the_links_answer():
     hang = found(Kind.COMM_HANG, scope="none")
     job, action = after(hang)
-    assert action.kind == "probe" and excused(job)
+    assert action.kind == "probe" and not worth_telling(job)
     job, action = after(hang._replace(scope="all"), 1, job, now=1.0)  # the answer
-    assert action.kind == "continue" and excused(job)
+    assert action.kind == "continue" and not worth_telling(job)
     job, action = after(hang, 290, job, now=2.0)
-    assert action.kind == "continue" and excused(job)
+    assert action.kind == "continue" and not worth_telling(job)
     _, action = after(hang, 1, job, now=301.0)
     assert (action.kind, action.members, action.evict) == ("restart", SLOTS, ())
 

@@ -159,17 +159,15 @@ def decide(
     return _without(job, blamed, now, step, config, str(diagnosis))
 
 
-def excused(job: Job) -> bool:
-    """Whether what is suspected names nobody, as where all pause together.
+def worth_telling(job: Job) -> bool:
+    """Whether people should hear of the suspicion although nothing is done yet.
 
-    It is not worth telling then: it may be a long step, or an evaluation.
+    Not where all pause together: that may be a long step, or an evaluation.
     """
     if job.suspicion is None:
         return False
     found = job.suspicion[0]
-    if found.kind == Kind.COMM_HANG:
-        return not (found.ranks or found.links)
-    return found.kind == Kind.NONCOMM_HANG and _all_alike(job, found)
+    return found.kind in SLOW or (found.kind == Kind.FROZEN and _all_alike(job, found))
 
 
 def _all_alike(job: Job, found: Diagnosis) -> bool:

@@ -396,7 +396,7 @@ class Supervisor:
             if self._watching:
                 self._withheld.add(diagnosis[:3])
             return self._act(found.diagnosis, board, self._clock(), found)
-        if ends or (diagnosis.kind in steer.SLOW and not steer.excused(job)):
+        if ends or steer.worth_telling(job):
             self._accuse(found or Found(diagnosis))
         if self._watching and action.kind in ("restart", "give_up", "reorder"):
             self._withheld.add(diagnosis[:3])

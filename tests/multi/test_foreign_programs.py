@@ -69,6 +69,11 @@ class Job:
 
         return self.until(found)
 
+    def goes_on(self):
+        before = self.said().count("step")
+        self.until(lambda: self.said().count("step") > before + 3)
+        assert "[restart]" not in self.said()
+
     def pid(self, rank, generation):
         def found():
             with contextlib.suppress(OSError, ValueError, LookupError):
@@ -103,7 +108,9 @@ def job(tmp_path):
 
 
 def survives(job, name, *faults):
-    running = job(*ENDLESS[name])
+    running = job(
+        *ENDLESS[name], options=["--steer.standstill", "5"] * (name == "flax")
+    )
     generation, _ = running.steps()
     for number in faults:
         rank = running.count - 1
@@ -149,8 +156,18 @@ def test_a_throttled_rank_is_named_and_the_program_goes_on(job, name, monkeypatc
     running = job(*ENDLESS[name])
     generation, _ = running.steps()
     with throttled(running.pid(1, generation), 0.02):
-        running.steps(generation + 1)
-    assert "NONCOMM_SLOW rank 1" in running.said()
+        running.until(lambda: "NONCOMM_SLOW rank 1" in running.said())
+        running.goes_on()
+
+
+@pytest.mark.slow
+def test_a_job_that_is_stopped_as_a_whole_is_told_and_waited_for(job):
+    running = job(*ENDLESS["flax"])
+    pid = running.pid(0, running.steps()[0])
+    os.kill(pid, signal.SIGSTOP)
+    running.until(lambda: "stopped by a signal" in running.said())
+    os.kill(pid, signal.SIGCONT)
+    running.goes_on()
 
 
 @pytest.mark.slow
