@@ -45,7 +45,7 @@ train: $(RUN)  ## train a language model on real text (CONFIG=configs/gpt_tiny.p
 	$(VENV)/bin/python scripts/train.py $(CONFIG) $(ARGS)
 
 test: $(DEV)  ## run the quick tests, some of each part (ARGS='-k mesh')
-	$(VENV)/bin/python -m pytest -m 'not slow and not requires' $(ARGS)
+	$(VENV)/bin/python -m pytest -m 'not (slow or requires or further)' $(ARGS)
 
 test-all: $(PEER)  ## run all tests, also against peers; says which it skips, and why
 	$(PEERS)/bin/python -m pytest $(ARGS)

@@ -92,6 +92,17 @@ def pytest_configure(config):
 LONGEST = "replicas train health_supervise overlap_schedule overlap_report".split()
 
 
+# Files that go further into a part than a newcomer's five minutes allow.
+FURTHER = """islands_connect loss noloco_program noloco_robust overlap_blocks rl_policy
+research_driver research_model research_paper research_patches research_plugin
+research_rules rl_spoken seeing tensor_parallel tuning health_look health_reports"""
+
+
+def pytest_itemcollected(item):
+    if item.path.stem.removeprefix("test_") in FURTHER.split():
+        item.add_marker("further")
+
+
 def pytest_collection_modifyitems(config, items):
     """Leaves out campaigns, if nobody asked, and puts the others in order.
 
