@@ -4,8 +4,8 @@
 
 DIR is a Qwen3-VL of Hugging Face, with its tokenizer. The settings are those that DART
 has published (arXiv 2509.23866 and its code): five screens, eight rollouts a task,
-thirty steps, a learning rate of 1e-7. The first GPU learns, which needs 20 bytes a
-parameter (43 GB for Qwen3-VL-2B) and the activations. The others act.
+thirty steps, a learning rate of 1e-7. The first GPU learns, the others act. With
+`--policy.lora.rank 16` it trains adapters alone, in a fourth of the memory.
 """
 
 from jaxlab.optimizers import AdamW

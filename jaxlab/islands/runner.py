@@ -22,6 +22,8 @@ from jaxlab.islands.peers import Message, Peers
 T = TypeVar("T")
 SHORTEST = 5.0
 """seconds for which an offer is open at least, however quick the steps are"""
+LONGEST = 3600.0
+"""seconds beyond which a link that stays silent is given no more time"""
 
 
 class Exchange(NamedTuple):
@@ -192,7 +194,8 @@ class Runner:
     def _begin(self, own: Fragment) -> Swap:
         """Looks for a partner, in a thread: for a round, or what a slow link needs."""
         pace = (time.monotonic() - self._since) / max(self._step - self._first, 1)
-        seconds = max(self._exchange.inner_steps * pace, SHORTEST, 2 * own.needs)
+        link = min(2 * own.needs, LONGEST)
+        seconds = max(self._exchange.inner_steps * pace, SHORTEST, link)
         swap, fragment = Swap(Future()), own.number
 
         def make(state: Any) -> Any:

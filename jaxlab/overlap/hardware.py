@@ -107,8 +107,7 @@ def _peak(device_kind: str) -> float:
 # estimates a block's product to take longer than its share of the whole one, in
 # benchmarks/overlap_schedule.py: 2.5 to 2.9 us on v5e, 3.7 to 6.8 on v5p, 0 to 1.5 on
 # v6e. Clocks: the peak over the operations of all matrix units in a cycle. Forms:
-# both ways round products take 1.33 (forward) and 1.70 (gradient) times the
-# cycles of the plain ones on v5p, and 1.67 on v6e, in the same table.
+# both ways round products take too many cycles on v5p and v6e, in the same table.
 _ONE_WAY = FORMS[:2]
 V5E = Hardware(
     "TPU v5e", _peak("TPU v5e"), 819e9, 50e9, 1e-6, True, 1.4e-6, 128, clock=1.5e9
@@ -263,6 +262,7 @@ def predict_backward(
     dual: Kind = "scatter" if kind == "gather" else "gather"
     beside = _Beside()
     if mode != "plain" and size > 1 and not (kind == "gather" and save_gathered):
+        # As on v5e. Elsewhere both ways share a product, and this errs towards plain.
         ways = 2 if mode == "bidirectional" else 1
         work = _copies(k if kind == "gather" else n, shape)
         if 4 * k * n <= SUMS:

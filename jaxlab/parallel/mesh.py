@@ -30,7 +30,7 @@ RULES: dict[str, str | tuple[str, ...]] = {
     "kv_heads": "tensor",
     "mlp": "tensor",
     "vocab": "tensor",
-    "stage": STAGE,
+    "pipeline_stage": STAGE,
 }
 """Name of a dimension -> mesh axes; names that are not here stay whole."""
 

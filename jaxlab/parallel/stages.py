@@ -49,7 +49,7 @@ def pipeline(
             first_sb = jax.lax.broadcasted_iota(jnp.int32, y_sb.shape, 0) == 0
             new_1b = x_mb[jnp.minimum(number, m - 1)][None]
             x_sb = jnp.where(first_sb, new_1b, jnp.roll(y_sb, 1, axis=0))
-            return constrain(x_sb, "stage", "batch")
+            return constrain(x_sb, "pipeline_stage", "batch")
 
         x_sb = jax.tree.map(hand_on, swap(y_sb) if swap else y_sb, x_mb)
         y_sb = jax.vmap(stage)(weights_s, x_sb)
@@ -112,7 +112,7 @@ def staged(
         return logits(*features(weights, tokens, segments))
 
     cut = jax.tree.map(
-        lambda names: ("stage", *names[1:]),
+        lambda names: ("pipeline_stage", *names[1:]),
         model.names[layers.stack],
         is_leaf=lambda x: isinstance(x, tuple),
     )
