@@ -1,14 +1,15 @@
 """What reinforcement learning teaches where no expert shows anything.
 
     python benchmarks/rl_teaches.py > rl_teaches.json
-    python benchmarks/rl_teaches.py --web --envs 8 --out runs/teaches_web > web.json
+    python benchmarks/rl_teaches.py --web --out runs/teaches_web > web.json
 
 A policy imitates the experts of some tasks (`configs/gui_teach.py`; with `--web`, of
 tasks of MiniWoB++ in a browser). From there each arm learns all tasks by DART, one
 process in lockstep, until its environments have acted so many times. Of the tasks held
 back it never gets an episode or a stored success of an expert. The arms: `all`, and
-without one piece of curation each: `-tasks` (tasks drawn by what they teach),
-`-rollouts`, `-length`, `-experience`, `-entropy` and `-importance`.
+without one piece of curation each: `-seeds` (a seed for each rollout), `-tasks` (tasks
+drawn by what they teach), `-rollouts`, `-length`, `-experience`, `-entropy` (the
+selection of actions by it) and `-importance`.
 
 The same held-out episodes are played before (imitation alone) and after, sampled as in
 training and with the likeliest actions (greedy). A gain is the mean over the tasks held
@@ -39,11 +40,15 @@ from jaxlab.errors import ConfigError
 from jaxlab.rl.config import Envs, GuiPolicy, RLRun
 from jaxlab.rl.learner import build, clone
 from jaxlab.rl.weights import load_weights, save_weights
+from jaxlab.system import allocator
 from jaxlab.system.files import write_text
 from jaxlab.training.program import use_compilation_cache
 
-ARMS: dict[str, dict[str, Any]] = {"all": {}, "-tasks": {"dynamic_tasks": False}} | {
-    f"-{piece}": off for piece, off in OFF.items()
+ARMS: dict[str, dict[str, Any]] = {
+    "all": {},
+    "-seeds": {"own_seeds": False},
+    "-tasks": {"dynamic_tasks": False},
+    **{f"-{piece}": off for piece, off in OFF.items()},
 }
 """by name, what is switched off"""
 WAYS = {"sampled": 1.0, "greedy": 0.0}
@@ -72,11 +77,11 @@ class Options:
     """runs of each arm"""
     arms: str = ""
     """names, with commas between them; empty: all"""
-    actions: int = 60000
+    actions: int = 40000
     """of all environments, in each run"""
     held_out: int = 100
     """episodes of an evaluation, of each task"""
-    envs: int = 32
+    envs: int = 8
     """environments that act together"""
     lr: float | None = None
     """learning rate of the updates; None: the config's"""
@@ -91,7 +96,9 @@ def base(options: Options, seed: int) -> RLRun:
             run,
             policy=GuiPolicy(cell=10, stride=5, patch=20),
             envs=Envs("jaxlab/MiniWoB-v0", tasks, hosts=1, slots=4, max_steps=10),
-            cloning=dataclasses.replace(run.cloning, tasks=WEB_SHOWN),
+            cloning=dataclasses.replace(
+                run.cloning, updates=400, episodes=900, again=(), tasks=WEB_SHOWN
+            ),
         )
     if options.lr is not None:
         optimizer = dataclasses.replace(run.optimizer, lr=options.lr)
@@ -226,14 +233,15 @@ def main(arguments: list[str]) -> None:
     os.environ["XLA_FLAGS"] = (
         "--xla_cpu_multi_thread_eigen=false intra_op_parallelism_threads=1"
     )
+    os.environ.update(allocator.tuned(os.environ) or {})
     open_folder(options)
     with ProcessPoolExecutor(os.cpu_count(), get_context("spawn")) as pool:
         seeds = range(options.seeds)
         starts = list(pool.map(start, [options] * options.seeds, seeds))
         jobs = [
             pool.submit(measure, options, seed, name, starts[seed]["sha256"])
-            for seed in seeds
             for name in chosen
+            for seed in seeds
         ]
         rows = [job.result() for job in as_completed(jobs)]
     rows.sort(key=lambda row: (chosen.index(row["arm"]), row["seed"]))

@@ -5,10 +5,10 @@
 
 It has the parts of Qwen3-VL, and says `Action: click(start_box='...')` like UI-TARS.
 First it imitates a scripted expert on `SHOWN`. On `HELD_BACK` it has no example, only
-its own episodes; whether these teach it the task has yet to be shown.
+its own episodes.
 """
 
-from jaxlab.optimizers import AdamW
+from jaxlab.optimizers import Optax
 from jaxlab.rl.config import (
     Cloning,
     Curation,
@@ -21,29 +21,37 @@ from jaxlab.rl.config import (
 
 SHOWN = ("color", "slider", "enter")
 HELD_BACK = ("click",)
+MUON: dict = {"consistent_rms": 0.2}
+"""updates of the size that AdamW's have"""
 
 
 def config() -> RLRun:
     """The run."""
     return RLRun(
         out="runs/gui_vlm_tiny",
-        steps=300,
+        steps=150,
         groups=8,
         policy=WritingPolicy(
-            answer=8, layers=2, width=96, eye_width=64, eye_heads=2, part=8
+            answer=8,
+            layers=2,
+            width=96,
+            eye_layers=2,
+            eye_width=64,
+            eye_heads=2,
+            part=8,
         ),
-        envs=Envs(tasks=SHOWN + HELD_BACK, hosts=1, slots=8, max_steps=6),
+        envs=Envs(tasks=SHOWN + HELD_BACK, hosts=1, slots=8, max_steps=4),
         rollout=Rollout(workers=1, buckets=(8,)),
         cloning=Cloning(
-            updates=1200,
+            updates=3000,
             batch=32,
-            episodes=4500,
-            again=("color", "color"),
-            optimizer=AdamW(lr=1e-3, weight_decay=0.0, warmup=100),
+            episodes=20000,
+            again=8 * ("color",) + 6 * ("enter",),
+            optimizer=Optax("contrib.muon", MUON, lr=2e-3, schedule="wsd"),
             tasks=SHOWN,
         ),
-        curation=Curation(dynamic_tasks=True, max_rejected=32),
+        curation=Curation(dynamic_tasks=True, own_seeds=True, max_rejected=32),
         # No KL: what the policy started from knows nothing of the task held back.
-        objective=Objective(beta=0.0, passes=2),
-        optimizer=AdamW(lr=3e-4, weight_decay=0.0, schedule="constant", warmup=5),
+        objective=Objective(beta=0.0),
+        optimizer=Optax("contrib.muon", MUON, lr=3e-4, schedule="constant", warmup=5),
     )

@@ -109,6 +109,9 @@ def reference(table, old, ref, batch: Batch, objective: Objective, curation: Cur
             value = weight * min(rho * a, clipped * a)
             value -= objective.beta * (np.exp(d) - d - 1)
             total -= value / len(members) / len(kept)
+            chances = np.exp(np.asarray(table, np.float64)[batch.instruction[s, 0], t])
+            chances /= chances.sum()
+            total += objective.entropy * (chances @ np.log(chances)) / len(kept)
     return total
 
 
@@ -119,7 +122,7 @@ def test_gradient_is_that_of_the_objective(seed, cap):
     old, ref = weights(10), weights(11)
     # Near the old policy, so that some ratios are clipped and some are not.
     now = {"table": old["table"] + 0.3 * weights(12)["table"]}
-    objective = Objective(beta=0.1)
+    objective = Objective(beta=0.1, entropy=0.2 * seed)
     curation = Curation(entropy_quantile=0.4, importance_cap=cap)
     fixed = settle(old, ref, batch, score=score, curation=curation)
     gradient, figures = jax.jit(

@@ -17,6 +17,7 @@ from jaxlab.rl.planner import (
     Planner,
     chooser,
     group_plan,
+    group_seeds,
     room,
     slots_free,
 )
@@ -144,6 +145,15 @@ def test_a_task_that_is_behind_goes_first(planner, tmp_path):
     store.publish(0, 0, "weights/0", "00")
     add_done(store, task="click")  # ready: the learner has enough of it
     assert {t.task for t in plan.plan(8, 0, 0)} == {"color"}
+
+
+@pytest.mark.parametrize(("own", "seeds"), [(False, 1), (True, 8)])
+def test_rollouts_of_a_group_may_have_seeds_of_their_own(planner, tmp_path, own, seeds):
+    curation = Curation(own_seeds=own)
+    plan, store = planner(tmp_path, curation=curation)
+    store.publish(0, 0, "weights/0", "00")
+    assert len({ticket.seed for ticket in plan.plan(8, 0, 0)}) == seeds
+    assert max(group_seeds(curation, TRAINING_SEEDS - 1, 8)) < TRAINING_SEEDS
 
 
 def test_a_task_that_teaches_begins_more_groups(planner, tmp_path):

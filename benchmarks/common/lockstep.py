@@ -29,7 +29,7 @@ from jaxlab.rl.curation import (
     task_chances,
 )
 from jaxlab.rl.learner import room
-from jaxlab.rl.planner import MEMORY
+from jaxlab.rl.planner import MEMORY, group_seeds
 from jaxlab.rl.play import Job, play
 from jaxlab.rl.policies.api import Learner, Policy
 from jaxlab.rl.trajectory import Trajectory, collate
@@ -196,8 +196,8 @@ def _group(run: RLRun, memory: Memory, group: int, rng: Random) -> list[Job]:
             curation.n_min,
             threshold=curation.threshold,
         )
-    seed, jobs = rng.randrange(HELD_OUT), []
-    for index in range(number):
+    seeds, jobs = group_seeds(curation, rng.randrange(HELD_OUT), number), []
+    for index, seed in enumerate(seeds):
         cap, draw = most, rng.random()
         if curation.dynamic_length:
             longest = memory.longest.get(task)

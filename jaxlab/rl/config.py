@@ -5,7 +5,7 @@ from typing import Any, Literal
 
 from jaxlab.config import Checkpoint
 from jaxlab.errors import ConfigError
-from jaxlab.optimizers import AdamW
+from jaxlab.optimizers import AdamW, Optax
 from jaxlab.rl.policies.sizes import GuiSizes
 from jaxlab.rl.policies.writer_sizes import WriterSizes
 from jaxlab.training import loggers
@@ -148,6 +148,9 @@ class Curation:
     dynamic_tasks: bool = False
     """begin more groups of tasks whose latest groups had unequal rewards, which alone
     teach; otherwise all tasks have equal turns"""
+    own_seeds: bool = False
+    """each rollout of a group has a seed of its own, so that a policy that still has to
+    learn to see meets more screens; otherwise all begin alike, as in DART"""
 
 
 @dataclass(frozen=True)
@@ -166,6 +169,9 @@ class Objective:
     passes: int = 1
     """optimizer steps on each batch; with 1 the ratio is 1, and clipping does
     nothing"""
+    entropy: float = 0.0
+    """weight of a reward for the entropy of actions, which keeps a policy trying out
+    others where it has no example; 0: none, as in DART"""
 
 
 @dataclass(frozen=True)
@@ -182,7 +188,9 @@ class Cloning:
     again: tuple[str, ...] = ()
     """tasks that get more of the episodes: each task has one share, and one more for
     every time that it is named here"""
-    optimizer: AdamW = field(default_factory=lambda: AdamW(lr=3e-3, weight_decay=0.0))
+    optimizer: AdamW | Optax = field(
+        default_factory=lambda: AdamW(lr=3e-3, weight_decay=0.0)
+    )
     """optimizer of the imitation"""
     tasks: tuple[str, ...] = ()
     """tasks that the expert shows; the others are learned without its episodes and
@@ -194,7 +202,7 @@ class RLRun:
     """One reinforcement learning run of an agent that uses a screen (DART).
 
     A rollout is an episode that the policy plays. The rollouts of a group have the same
-    task and seed, and their rewards are compared. An update trains on some groups, and
+    task, and their rewards are compared. An update trains on some groups, and
     publishes the next version of the weights.
     """
 
@@ -228,7 +236,7 @@ class RLRun:
     rollout: Rollout = field(default_factory=Rollout)
     curation: Curation = field(default_factory=Curation)
     objective: Objective = field(default_factory=Objective)
-    optimizer: AdamW = field(
+    optimizer: AdamW | Optax = field(
         default_factory=lambda: AdamW(schedule="constant", weight_decay=0.0)
     )
     checkpoint: Checkpoint = field(default_factory=lambda: Checkpoint(every=20))
@@ -291,7 +299,7 @@ def validate(run: RLRun) -> None:
         if not 0 <= share <= 1:
             raise ConfigError(f"{name} is {share}, and must lie between 0 and 1")
     policy, tower = run.policy, getattr(run.policy, "tower", None)
-    if tower is None and run.envs.tokenizer is not None:
+    if not (tower or getattr(policy, "folder", None)) and run.envs.tokenizer:
         raise ConfigError(
             f"envs.tokenizer {run.envs.tokenizer} without policy.tower, the folder of "
             "the language model that reads its tokens"

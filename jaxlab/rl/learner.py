@@ -162,6 +162,8 @@ def dart_gradient(
     """Gradient of `dart_loss` at the weights, and its figures.
 
     Steps that nobody recorded a log-probability of (NaN: demonstrations) have weight 1.
+    The loss is less `objective.entropy` times the mean entropy of a trained action,
+    which is the sum over its tokens.
     """
     whole = batch
 
@@ -192,7 +194,10 @@ def dart_gradient(
             )
             trained = batch.mask & fixed.keep[:, None]
             entropy = jnp.sum(jnp.where(trained, now.entropy, 0))
-            return value, figures | {"entropy": jax.lax.stop_gradient(entropy)}
+            if objective.entropy:
+                value -= objective.entropy * entropy / jnp.maximum(figures["steps"], 1)
+            told = jax.lax.stop_gradient({"loss": value, "entropy": entropy})
+            return value, figures | told
 
         gradient, figures = jax.grad(loss, has_aux=True)(params)
         counts = {name: figures.pop(name) for name in ("steps", "tokens", "entropy")}

@@ -9,7 +9,7 @@ what it waits for:
 - batch: nothing begins until the batch has ended and was trained;
 - lockstep: batch, and all environments step together (the hub holds the requests).
 
-All rollouts of a group have one task and seed, so who belongs to it is settled when it
+All rollouts of a group have one task, and who belongs to it is settled when it
 begins; other groups do not wait for a straggler.
 
 A group that begins now is trained after all that is pending, so the lag that it will
@@ -111,6 +111,11 @@ def group_plan(
             )
         plan.append((cap, curation.dynamic_length and draw < curation.probe_share))
     return plan
+
+
+def group_seeds(curation: Curation, first: int, number: int) -> list[int]:
+    """The seed of each rollout of a new group; none is held out."""
+    return [(first + i * curation.own_seeds) % TRAINING_SEEDS for i in range(number)]
 
 
 def chooser(curation: Curation, version: int, seed: int) -> Choose:
@@ -221,7 +226,8 @@ class Planner:
         seed = rng.randrange(TRAINING_SEEDS)
         stats = queries.task_stats(self.store.database, task)
         caps = group_plan(self.run.curation, stats, self.run.envs.max_steps, rng)
-        return self.store.add_group(task, seed, caps, self.version)
+        seeds = group_seeds(self.run.curation, seed, len(caps))
+        return self.store.add_group(task, seeds, caps, self.version)
 
     def _task(self, load: dict[str, int], begun: dict[str, int], number: int) -> str:
         """Of the next group: by chance, or the one whose last turn is longest ago.
