@@ -2,6 +2,8 @@
 
 import dataclasses
 import json
+import subprocess
+import sys
 
 import jax
 import jax.numpy as jnp
@@ -13,10 +15,12 @@ from jaxlab.config import LoRA
 from jaxlab.data import bpe
 from jaxlab.data.tokens import load_tokenizer
 from jaxlab.errors import ConfigError
+from jaxlab.models import hf_vision, vision_language
 from jaxlab.models.images import Preparation, prepare
 from jaxlab.optimizers import AdamW
 from jaxlab.rl import launch, learner
 from jaxlab.rl.config import Cloning, Curation, Envs, RLRun, Rollout, WritingPolicy
+from jaxlab.rl.envs import desktop_tasks
 from jaxlab.rl.envs import gestures as g
 from jaxlab.rl.envs.api import KEYS, Action, Kind
 from jaxlab.rl.envs.gesture_env import as_gesture
@@ -35,6 +39,7 @@ from jaxlab.rl.store import Store
 from jaxlab.rl.tables import Member
 from jaxlab.rl.trajectory import collate, decode, encode, recall
 from tests.cases import campaign_after
+from tests.test_rl_desktop import programs
 from tests.test_vision import EYES, TEXT
 
 SMALL = WriterSizes(
@@ -242,6 +247,33 @@ def test_a_pretrained_model_is_asked_in_its_chat_format(folder):
     )
     shapes = jax.eval_shape(policy.init, jax.random.key(0))
     assert shapes["text"]["embedding"].shape == (264, 32)
+
+
+@pytest.mark.slow
+@programs
+def test_gui_vlm_trains_the_model_of_a_folder_on_the_desktop(folder, tmp_path_factory):
+    out = tmp_path_factory.mktemp("gui_vlm")
+    model = hf_vision.load_config(folder)
+    params = jax.jit(lambda key: vision_language.init_params(model, key))(
+        jax.random.key(0)
+    )
+    hf_vision.save(out / "model", model, params, folder, dtype="float32")
+
+    def jaxlab(words):
+        command = [sys.executable, "-m", "jaxlab", *words.split()]
+        done = subprocess.run(command, cwd=out, capture_output=True, text=True)
+        assert done.returncode == 0, done.stdout + done.stderr
+
+    task = next(iter(desktop_tasks.TASKS))
+    jaxlab(f"""train gui_vlm --policy.folder model --out run --steps 1 --groups 1
+        --policy.answer 4 --policy.screens 2 --envs.tasks {task} --envs.max-steps 2
+        --envs.hosts 1 --envs.slots 1 --rollout.workers 1 --rollout.buckets 1
+        --curation.n-max 2 --curation.keep-uninformative""")
+    first, last = map(load_file, sorted(out.glob("run/weights/[0-9]*.safetensors")))
+    (table,) = (x for name, x in first.items() if "embedding" in name)
+    assert np.array_equal(table, params["text"]["embedding"])
+    assert all(np.isfinite(x).all() for x in last.values())
+    jaxlab("eval run --actors shuffled --seeds 1000000:1000001")
 
 
 def test_a_light_ground_is_nothing_to_a_new_model(small):

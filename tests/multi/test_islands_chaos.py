@@ -16,7 +16,7 @@ def benchmark(name, *arguments):
     return json.loads(done.stdout)
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 def test_islands_that_are_added_killed_frozen_and_cut_off_all_learn(links):
     options = "--islands 2 --steps 100 --faults 4 --every 5 --seeds"
     found = benchmark("islands_chaos.py", *options.split())

@@ -74,20 +74,22 @@ class DesktopEnv(GestureEnv):
     ) -> tuple[dict[str, Any], dict[str, Any]]:
         """Begins the episode of a seed; None: of the next random one.
 
+        With the option `shuffled` it has the instruction of the seed after it.
+
         Raises:
           Crash: the program did not start, also not on a new screen.
-          ValueError: no such task, or an option other than task.
+          ValueError: no such task, or an option other than task and shuffled.
         """
         super().reset(seed=seed)
         options = options or {}
-        if unknown := set(options) - {"task"}:
-            raise ValueError(f"no option {sorted(unknown)[0]!r}; give task")
+        if unknown := set(options) - {"task", "shuffled"}:
+            raise ValueError(f"no option {sorted(unknown)[0]!r}; give task or shuffled")
         task = options.get("task", self.task)
         begin(task, 0)
         self.task = task
         self._start(seed)
         self.scene = begin(task, self.seed)
-        self.text = self.scene.text
+        self.text = begin(task, self.seed + bool(options.get("shuffled"))).text
         try:
             self._open()
         except Crash:
