@@ -29,7 +29,7 @@ def config() -> RLRun:
     """The run."""
     return RLRun(
         out="runs/gui_vlm_tiny",
-        steps=150,
+        steps=400,
         groups=8,
         policy=WritingPolicy(
             answer=8,

@@ -113,6 +113,15 @@ def test_the_expert_solves(env, task):
 
 
 @programs
+def test_a_shuffled_episode_says_what_another_one_wants(env):
+    def said(seed, shuffled):
+        options = {"task": "editor-add", "shuffled": shuffled}
+        return env.reset(seed=seed, options=options)[0]["text"]
+
+    assert said(4, False) == said(3, True) != env.unwrapped.scene.text
+
+
+@programs
 def test_gestures_act_and_a_wrong_end_is_a_failure(env):
     env.reset(seed=3, options={"task": "editor-add"})
     inner = env.unwrapped
