@@ -266,7 +266,11 @@ class Drawn:
                 return x + jax.nn.softmax(jax.nn.relu(x), axis=self.pick.randrange(3))
             case "heads":
                 y = self.free(x).reshape(8, 8, 4, 4)
-                y = jnp.einsum("bthk,bshk->bhts", self.cut(y), self.free(y))
+                q = self.cut(y)
+                if self.explicit:  # JAX 0.12 wants the batches of both cut alike
+                    b, _, h, _ = jax.typeof(q).sharding.spec
+                    y = jax.sharding.reshard(y, P(b, None, h))
+                y = jnp.einsum("bthk,bshk->bhts", q, y)
                 return x + self.free(y).mean((1, 3))[..., None]
             case "swap":
                 return self.free(x.transpose(1, 0, 2))
