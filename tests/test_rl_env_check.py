@@ -42,6 +42,24 @@ def test_an_environment_that_is_fine(capsys):
     assert all(line.startswith("ok") for line in lines)
 
 
+class Easy(Coin):
+    """Says nothing, and is content with anything."""
+
+    def reset(self, **given):
+        return super().reset(**given)[0], {}
+
+    def step(self, action):
+        return self.look(), 1.0, True, False, {}
+
+    def judge(self):
+        return 1.0
+
+
+def test_an_environment_needs_no_instruction(capsys):
+    command.main(["check", f"{__name__}:Easy"])
+    assert "say them in info" in capsys.readouterr().out
+
+
 @pytest.mark.parametrize(
     "arguments, said",
     [

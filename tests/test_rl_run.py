@@ -210,3 +210,11 @@ def test_an_unknown_task_or_environment_is_named(tmp_path):
         launch.train(tiny(tmp_path, envs=Envs(id="jaxlab/Pics-v0")))
     with pytest.raises(ConfigError, match="envs.id nowhere:Red-v0.*PYTHONPATH="):
         launch.train(tiny(tmp_path, envs=Envs(id="nowhere:Red-v0")))
+
+
+@pytest.mark.slow
+def test_a_run_ends_when_nothing_fails_any_more(tmp_path):
+    envs = Envs("tests.test_rl_env_check:Easy", ("easy",), hosts=1, max_steps=1)
+    curation, lines = Curation(n_max=2, max_rejected=4), []
+    launch.train(tiny(tmp_path, groups=32, envs=envs, curation=curation), lines.append)
+    assert any(line.startswith("ends after update 0: no rollout") for line in lines)

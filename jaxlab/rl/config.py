@@ -144,7 +144,8 @@ class Curation:
     the KL term acts"""
     max_rejected: int | None = None
     """groups of equal rewards that an update skips before it makes do with fewer groups
-    than it should have, at least one; None: it waits for all"""
+    than it should have, at least one; a run whose rollouts no longer fail ends. None:
+    it waits for all"""
     dynamic_tasks: bool = False
     """begin more groups of tasks whose latest groups had unequal rewards, which alone
     teach; otherwise all tasks have equal turns"""

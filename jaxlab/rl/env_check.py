@@ -52,15 +52,16 @@ def _actions(env: Any) -> str:
 
 
 def _begun(env: Any, task: str, seed: int) -> Iterator[tuple[bool, str]]:
-    """Whether the task is told, and begins in the same way for the same seed."""
+    """How the task is told, and whether it begins alike for the same seed."""
     begun = time.monotonic()
     first, _ = env.reset(seed=seed, options={"task": task})
     seconds = time.monotonic() - begun
     text = str(first["text"])
+    hint = "; if goals differ and the picture does not show it, say them in info"
     yield (
-        text not in ("", task),
+        True,
         f"{task}: begins in {seconds:.2f} s and is told as {text!r}"
-        + ("" if text not in ("", task) else "; an instruction belongs into info"),
+        + (hint if text in ("", task) else ""),
     )
     again, _ = env.reset(seed=seed, options={"task": task})
     if not np.array_equal(first["image"], again["image"]) or text != again["text"]:

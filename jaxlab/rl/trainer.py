@@ -29,6 +29,8 @@ from jaxlab.rl.weights import prune, save_weights
 CONSUMER = "learner"
 NOTICES = tuple(16 * 4**power for power in range(12))
 """numbers of groups that taught nothing after which the user hears why"""
+MASTERED = 256
+"""groups in a row without a failure that end a run with `curation.max_rejected`"""
 
 
 class LearnerSpec(NamedTuple):
@@ -119,7 +121,8 @@ class Trainer:
             imitation.forget(run)
             kept = self.step
             while self.step < run.steps and not self.stopping.is_set():
-                self._update()
+                if not self._update():
+                    break
                 if keep.every and self.step % keep.every == 0:
                     self._save(saved)
                     kept = self.step
@@ -142,28 +145,36 @@ class Trainer:
             )
         return self.learner.init(params)
 
-    def _update(self) -> None:
-        """One update, once there are enough groups."""
+    def _update(self) -> bool:
+        """One update, once there are enough groups; False: the run ends without it."""
         run, begin, rejected = self.run, time.monotonic(), 0
         most = run.curation.max_rejected
         smallest = 1 if run.curation.keep_uninformative else 2
         choose = chooser(run.curation, self.version, run.seed)
 
-        best = 0.0
+        best, worst = 0.0, 1.0
 
         def counted(group: int, task: str, rewards: Any, pool: Any) -> Choice:
-            nonlocal rejected, best
+            nonlocal rejected, best, worst
             choice = choose(group, task, rewards, pool)
             rejected, best = rejected + (not choice.keep), max(best, *rewards)
+            worst = min(worst, *rewards)
             if not choice.keep and rejected in NOTICES:
-                line = unlike(self.step + 1, rejected, best)
+                line = unlike(self.step + 1, rejected, best, most is not None)
                 self.channel.send("line", {"line": line})
             return choice
 
         lease = None
         while lease is None:
             if self.stopping.is_set():
-                return
+                return False
+            if most is not None and rejected >= max(most, MASTERED) and worst >= 1:
+                line = (
+                    f"ends after update {self.step}: no rollout of {rejected} groups "
+                )
+                line += "has failed, so there is nothing to learn from"
+                self.channel.send("line", {"line": line})
+                return False
             lease = self.store.lease(
                 run.groups,
                 self.version,
@@ -207,6 +218,7 @@ class Trainer:
             },
         }
         self.channel.send("trained", body)
+        return True
 
     def _publish(self, lease: int | None) -> None:
         """Makes the weights known under the next version."""
@@ -234,18 +246,21 @@ class Trainer:
         return {"model": {"type": type(policy).__name__, **fields}}
 
 
-def unlike(step: int, rejected: int, best: float) -> str:
+def unlike(step: int, rejected: int, best: float, bounded: bool) -> str:
     """Why an update waits, and what helps.
 
     Args:
         step: the update.
         rejected: groups whose rewards were equal.
         best: the highest reward in them.
+        bounded: `curation.max_rejected` is set.
     """
     help = (
         "no rollout was worth anything: imitate an expert first (cloning), reward what "
         "leads there, or begin with an easier task"
         if best <= 0
+        else f"it needs one at least, and the run ends if {MASTERED} have no failure"
+        if bounded
         else "curation.max_rejected ends such a wait"
     )
     return (
