@@ -300,7 +300,8 @@ def validate(run: RLRun) -> None:
         if not 0 <= share <= 1:
             raise ConfigError(f"{name} is {share}, and must lie between 0 and 1")
     policy, tower = run.policy, getattr(run.policy, "tower", None)
-    if not (tower or getattr(policy, "folder", None)) and run.envs.tokenizer:
+    reader = tower or getattr(policy, "folder", None)
+    if reader is None and run.envs.tokenizer is not None:
         raise ConfigError(
             f"envs.tokenizer {run.envs.tokenizer} without policy.tower, the folder of "
             "the language model that reads its tokens"

@@ -171,8 +171,8 @@ class Trainer:
             if most is not None and rejected >= max(most, MASTERED) and worst >= 1:
                 line = (
                     f"ends after update {self.step}: no rollout of {rejected} groups "
+                    "has failed, so there is nothing to learn from"
                 )
-                line += "has failed, so there is nothing to learn from"
                 self.channel.send("line", {"line": line})
                 return False
             lease = self.store.lease(
