@@ -12,6 +12,7 @@ from jaxlab.rl.config import (
     Curation,
     Envs,
     GuiPolicy,
+    Objective,
     RLRun,
     Rollout,
     complete,
@@ -68,6 +69,7 @@ def changed(**fields) -> RLRun:
         (changed(curation=Curation(n_min=1)), "nothing to compare"),
         (changed(curation=Curation(entropy_quantile=2.0)), "between 0 and 1"),
         (changed(curation=Curation(max_rejected=0)), "max_rejected is 0"),
+        (changed(objective=Objective(entropy=float("nan"))), "entropy is nan"),
         (
             changed(curation=Curation(keep_uninformative=True, dynamic_tasks=True)),
             "set one of them",

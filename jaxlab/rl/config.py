@@ -296,6 +296,7 @@ def validate(run: RLRun) -> None:
         ("curation.probe_share", run.curation.probe_share),
         ("curation.entropy_quantile", run.curation.entropy_quantile),
         ("curation.threshold", run.curation.threshold),
+        ("objective.entropy", run.objective.entropy),
     ):
         if not 0 <= share <= 1:
             raise ConfigError(f"{name} is {share}, and must lie between 0 and 1")
