@@ -266,8 +266,9 @@ class Drawn:
                 return x + jax.nn.softmax(jax.nn.relu(x), axis=self.pick.randrange(3))
             case "heads":
                 y = self.free(x).reshape(8, 8, 4, 4)
-                q = self.cut(y)
-                if self.explicit:  # JAX 0.12 wants the batches of both cut alike
+                q, y = self.cut(y), self.free(y)
+                if self.explicit and jax.__version_info__ >= (0, 12):
+                    # It wants the batches of both cut alike.
                     b, _, h, _ = jax.typeof(q).sharding.spec
                     y = jax.sharding.reshard(y, P(b, None, h))
                 y = jnp.einsum("bthk,bshk->bhts", q, y)

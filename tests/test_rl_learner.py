@@ -115,14 +115,16 @@ def reference(table, old, ref, batch: Batch, objective: Objective, curation: Cur
     return total
 
 
-@pytest.mark.parametrize("cap", [1.0, 2.0, None])
+@pytest.mark.parametrize(
+    ("cap", "entropy"), [(1.0, 0.0), (2.0, 0.0), (None, 0.0), (1.0, 0.3)]
+)
 @pytest.mark.parametrize("seed", slow_after(0, range(3)))
-def test_gradient_is_that_of_the_objective(seed, cap):
+def test_gradient_is_that_of_the_objective(seed, cap, entropy):
     batch = example(seed)
     old, ref = weights(10), weights(11)
     # Near the old policy, so that some ratios are clipped and some are not.
     now = {"table": old["table"] + 0.3 * weights(12)["table"]}
-    objective = Objective(beta=0.1, entropy=0.2 * seed)
+    objective = Objective(beta=0.1, entropy=entropy)
     curation = Curation(entropy_quantile=0.4, importance_cap=cap)
     fixed = settle(old, ref, batch, score=score, curation=curation)
     gradient, figures = jax.jit(

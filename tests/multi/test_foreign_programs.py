@@ -157,7 +157,7 @@ def test_a_throttled_rank_is_named_and_the_program_goes_on(job, name, monkeypatc
     generation, _ = running.steps()
     with throttled(running.pid(1, generation), 0.02):
         running.until(lambda: "NONCOMM_SLOW rank 1" in running.said())
-        running.goes_on()
+        running.steps(generation + 1)
 
 
 @pytest.mark.slow
