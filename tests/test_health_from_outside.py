@@ -5,11 +5,20 @@ import subprocess
 import sys
 import time
 
+import numpy as np
 import pytest
 
 from jaxlab.health import stacks, steer, why
 from jaxlab.health.diagnosis import Diagnosis, Kind
-from jaxlab.health.from_outside import Onlooker, hanging, held_back, places, share
+from jaxlab.health.from_outside import (
+    Look,
+    Onlooker,
+    Pace,
+    hanging,
+    held_back,
+    places,
+    share,
+)
 from jaxlab.health.signs import Signs, signs_of
 from jaxlab.health.stacks import Frame, Process, Thread
 from jaxlab.health.steer import Job, Slot
@@ -43,6 +52,56 @@ def test_the_share_is_that_of_the_time_in_which_one_was_wanted():
     assert math.isnan(share(before, Signs(1.0, 9.0), 10.0))  # a process has ended
 
 
+def paced(*spells):
+    """What is found after spells of (seconds, signs a second of each rank)."""
+    pace, done = Pace(60.0), np.zeros((len(spells[0][1]), 3))
+    look = Look(0.0, dict.fromkeys(range(len(done)), Signs()))
+    for seconds, rates in spells:
+        for _ in range(seconds // 10):
+            done += 10 * np.array(rates)
+            signs = [Signs(float(a), float(b), int(c)) for a, b, c in done]
+            before, look = look, Look(look.at + 10, dict(enumerate(signs)))
+            found = pace.take(before, look)
+    return found.ranks, pace.slowdown
+
+
+WORKS, MUTE = (1.0, 0.0, 100), (1.0, 0.0, 0)
+STARVED = (0.1, 0.9, 0)
+
+
+@pytest.mark.parametrize(
+    ("usual", "then", "ranks", "times"),
+    [
+        ((MUTE, MUTE), ((0.1, 0, 0), STARVED), (1,), 10),  # the other sleeps
+        ((MUTE, MUTE), ((0.01, 0, 0), (0.01, 1, 0)), (1,), 100),  # nearly always
+        ((WORKS, MUTE), ((1.0, 0, 20), STARVED), (1,), 5),  # it spins, and writes less
+        ((WORKS,), ((0.1, 0.9, 10),), (0,), 10),  # alone
+        ((WORKS, MUTE), (WORKS, STARVED), (1,), 1),  # its GPU is still fed
+        ((MUTE, MUTE), (MUTE, STARVED), (1,), 1),  # nobody can tell
+        ((WORKS, MUTE), ((0.1, 0, 0), (0.05, 0.2, 0)), (1,), 1),  # it has time to rest
+        ((WORKS, MUTE), (MUTE, (4.0, 28, 0)), (1,), 1),  # it evaluates on 32 threads
+        ((WORKS, MUTE), ((0, 0, 0), (4.0, 28, 0)), (), 1),  # while the other sleeps
+        ((WORKS, MUTE), (STARVED, STARVED), (), 1),  # all alike
+    ],
+)
+def test_a_rank_that_is_held_back_slows_the_job_only_by_evidence(
+    usual, then, ranks, times
+):
+    assert paced((100, usual), (50, then)) == (ranks, 1)
+    assert paced((100, usual), (60, then)) == (ranks, pytest.approx(times))
+
+
+def test_an_evaluation_is_not_blamed_on_a_rank_that_has_long_done_no_harm():
+    harmless, evaluates = (WORKS, STARVED), ((0.1, 0, 0), STARVED)
+    assert paced((100, (WORKS, MUTE)), (3600, harmless), (300, evaluates))[1] < 1.1
+
+
+def test_what_is_slow_from_the_start_or_with_breaks_proves_nothing():
+    slow, well = ((0.1, 0, 10), STARVED), (WORKS, MUTE)
+    assert paced((600, slow)) == ((1,), 1)
+    assert paced((100, well), (50, slow), (10, well), (50, slow)) == ((1,), 1)
+
+
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 def test_the_threads_of_all_processes_of_a_worker_count(tmp_path):
     busy = "import os, time\nos.fork()\nwhile time.process_time() < 0.2: pass\n"
@@ -53,9 +112,12 @@ def test_the_threads_of_all_processes_of_a_worker_count(tmp_path):
         until = time.monotonic() + 60
         while signs_of(process.pid, log).ran < 0.4 and time.monotonic() < until:
             time.sleep(0.05)
-        found = signs_of(process.pid, log)
+        seen = {}
+        found = signs_of(process.pid, log, seen)
         os.killpg(process.pid, signal.SIGKILL)
     assert 0.4 <= found.ran < 2 and found.waited > 0 and found.written == 4
+    for _ in range(2):  # also when they have ended
+        assert found.ran <= signs_of(process.pid, log, seen).ran < found.ran + 0.2
 
 
 def standing(*frames, ran=0.0, written=7):

@@ -39,6 +39,7 @@ from jaxlab.health.diagnosis import Phase
 from jaxlab.health.hardware import Listener, node
 from jaxlab.health.probe import tcp_listener, tcp_probe
 from jaxlab.health.reports import told_delays
+from jaxlab.health.signs import Threads
 from jaxlab.health.stacks import STACKS
 from jaxlab.health.witness import ask, traced
 from jaxlab.system.channel import Channel, Keys, Message, connect
@@ -94,6 +95,8 @@ class Worker:
     """seconds that its last step took"""
     ends: int | None = None
     """a file descriptor that can be read once the process has ended"""
+    threads: Threads = field(default_factory=dict)
+    """for `signs.signs_of`"""
 
     def asked(self) -> float:
         """Seconds since the program was asked to stop; infinity: it was not."""

@@ -233,6 +233,9 @@ class DetectConfig:
     stall_unreported: float = 900.0
     """seconds without output after which a rank of a program that tells no steps hangs,
     if it stands idle elsewhere than where all others wait"""
+    slow_unreported: float = 60.0
+    """seconds for which a rank of a program that tells no steps must be kept from its
+    processor, and the job be slower for it, before the rank is left out"""
 
     def __post_init__(self) -> None:
         """Raises ValueError for a limit that cannot work."""

@@ -105,7 +105,8 @@ class Supervisor:
         self._blamed: tuple[Any, ...] = ()
         self._withheld: set[tuple[Any, ...]] = set()
         self._debuggers = Debuggers(self._journal)
-        self._onlooker = Onlooker(self._roster, self._detecting.stall_unreported)
+        limits = self._detecting.stall_unreported, self._detecting.slow_unreported
+        self._onlooker = Onlooker(self._roster, *limits)
         self._windowed, self._told = 0.0, -math.inf
         self._unwritten: list[Window] = []
         self._written = self._clock()
@@ -428,13 +429,12 @@ class Supervisor:
         """Duration of a step now, as a multiple of the healthy one."""
         healthy = self._baseline.step
         excess = float(np.max(self._slow.excess, initial=0.0))
-        return 1 + excess / healthy if healthy > 0 else 1.0
+        return 1 + excess / healthy if healthy > 0 else self._onlooker.pace.slowdown
 
     def _pace(self) -> float:
         """Seconds a step, as they are now."""
-        return (
-            self._baseline.step if self._baseline.step > 0 else 1
-        ) * self._slowdown()
+        healthy = self._baseline.step
+        return (healthy if healthy > 0 else 1) * self._slowdown()
 
     def _restart(self, action: Action, board: Board, now: float) -> None:
         """Kills what is left of this generation and starts the next one."""

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, Protocol, runtime_checkable
 
 from jaxlab.health import last_words, stacks
-from jaxlab.health.signs import signs_of
+from jaxlab.health.signs import Threads, signs_of
 
 
 @runtime_checkable
@@ -19,6 +19,7 @@ class Worker(Protocol):
     board: Path
     process: Any
     log: Any
+    threads: Threads
 
 
 def ask(
@@ -40,7 +41,7 @@ def ask(
         for worker in workers
         if seconds and worker.process.returncode is None
     }
-    logs = {w.rank: (w.process.pid, str(w.log.name)) for w in workers}
+    logs = {w.rank: (w.process.pid, str(w.log.name), w.threads) for w in workers}
 
     def find() -> None:
         found = stacks.take(running, seconds)
@@ -49,9 +50,9 @@ def ask(
                 rank,
                 found.get(rank, []),
                 last_words.last_words(_end_of(log)),
-                signs_of(pid, log),
+                signs_of(pid, log, threads),
             ]
-            for rank, (pid, log) in logs.items()
+            for rank, (pid, log, threads) in logs.items()
         ]
         tell({"id": number, "ranks": rows})
 

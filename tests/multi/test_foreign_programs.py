@@ -146,18 +146,41 @@ def test_every_program_survives_one_fault_after_the_other(job, name):
     survives(job, name, signal.SIGKILL, signal.SIGSTOP)
 
 
-@pytest.mark.campaign
-@pytest.mark.skipif(not os.access("/sys/fs/cgroup/cpu", os.W_OK), reason="no quotas")
-@pytest.mark.parametrize("name", ["maxtext", "own"])
-def test_a_throttled_rank_is_named_and_the_program_goes_on(job, name, monkeypatch):
+QUOTAS = pytest.mark.skipif(
+    not os.access("/sys/fs/cgroup/cpu", os.W_OK), reason="no quotas"
+)
+
+
+def slowed(job, name, monkeypatch, options=()):
     monkeypatch.syspath_prepend(ROOT / "benchmarks")
     from common.faults import throttled
 
-    running = job(*ENDLESS[name])
+    running = job(*ENDLESS[name], options=options)
     generation, _ = running.steps()
-    with throttled(running.pid(1, generation), 0.02):
-        running.until(lambda: "NONCOMM_SLOW rank 1" in running.said())
+    rank = running.count - 1
+    with throttled(running.pid(rank, generation), 0.02):
+        running.until(lambda: f"NONCOMM_SLOW rank {rank}" in running.said())
+        if rank:
+            running.until(lambda: "[restart] without local:1" in running.said())
+            assert "of its usual progress" in running.said()
+    if rank:
         running.steps(generation + 1)
+    else:  # there is no other place for it
+        running.goes_on()
+
+
+@pytest.mark.slow
+@QUOTAS
+def test_a_throttled_rank_is_left_out_and_the_program_goes_on(job, monkeypatch):
+    slowed(job, "maxtext", monkeypatch, ("--detect.slow-unreported", "15"))
+
+
+@pytest.mark.campaign
+@pytest.mark.requires("torch")
+@QUOTAS
+@pytest.mark.parametrize("name", ENDLESS)
+def test_a_throttled_rank_is_named_and_the_program_goes_on(job, name, monkeypatch):
+    slowed(job, name, monkeypatch)
 
 
 @pytest.mark.slow
