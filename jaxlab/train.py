@@ -182,6 +182,8 @@ def _train(
             settle()
             with watch("checkpoint"):
                 checkpoint.save(saved, step, alike.stored(state), description, scores)
+                if last or stopping:  # a supervisor waits for who says that it saves
+                    saved.wait()
         elif hot.due(step):
             settle()
             with watch("checkpoint"):

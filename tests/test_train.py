@@ -1,5 +1,6 @@
 """The training loop: same numbers whatever happens, and errors that help."""
 
+import contextlib
 import dataclasses
 import json
 import os
@@ -13,8 +14,10 @@ import numpy as np
 import pytest
 
 from jaxlab import config
+from jaxlab.checkpoint import manifest
 from jaxlab.config import Checkpoint, MeshShape
 from jaxlab.errors import ConfigError, UserError
+from jaxlab.health.worker import Monitor
 from jaxlab.system.files import locked_folder
 from jaxlab.train import train
 from jaxlab.training import program
@@ -225,6 +228,31 @@ def test_a_signalled_run_goes_on_to_the_same_weights(tmp_path, undisturbed, numb
     assert ours.step == theirs.step == 400
     equal(ours.params, theirs.params)
     assert losses(run.out) == losses(undisturbed.out)
+
+
+@pytest.mark.slow
+def test_a_run_that_stops_says_that_it_saves_until_all_is_on_disk(
+    tmp_path, monkeypatch
+):
+    """Else a supervisor kills it when its time is up, in the middle of the writing."""
+    run, write, on_disk = tiny(tmp_path), manifest.write, []
+
+    class Watched(Monitor):
+        def step(self, step):
+            if step == 3:
+                signal.raise_signal(signal.SIGTERM)
+
+        @contextlib.contextmanager
+        def pause(self, name):
+            yield
+            on_disk.append((name, Path(run.out, "checkpoints/3").exists()))
+
+    monkeypatch.setattr(manifest, "write", lambda *a: time.sleep(1) or write(*a))
+    monkeypatch.setattr(
+        "jaxlab.train.monitor", lambda: contextlib.nullcontext(Watched())
+    )
+    assert int(train(run, quiet).step) == 3
+    assert on_disk[-1] == ("checkpoint", True)
 
 
 @pytest.mark.slow
