@@ -1,6 +1,7 @@
 """Overlap of functions whose collectives XLA places: the same numbers and gradients."""
 
 import random
+import re
 
 import jax
 import jax.numpy as jnp
@@ -107,6 +108,31 @@ def test_a_sum_is_not_gathered_for_who_takes_only_its_rows(returned):
         assert got.sharding.is_equivalent_to(want.sharding, 2)
 
 
+@pytest.mark.parametrize("kind", slow_after(1, ["automatic", "explicit"]))
+def test_weights_with_heads_are_gathered_as_matrices(kind):
+    """Else a TPU gathers them beside no product."""
+    found = styles(Sizes(), devices())
+    style = found["attention, FSDP"]
+    fn = style.fn if kind == "automatic" else found["attention, explicit"].fn
+    args, mesh = arrays(style.shapes, style.specs, kind == "explicit")
+    with jax.set_mesh(mesh):
+        ring = jax.jit(overlap(fn, policy=RING)).lower(*args).compile()
+        np.testing.assert_allclose(ring(*args), jax.jit(fn)(*args), atol=1e-4)
+    gathered = re.findall(r"= f32\[([\d,]+)\]\S* all-gather", ring.as_text())
+    assert sorted(gathered) == ["32,8"] * 3 + ["8,32"]
+
+
+def test_the_sum_of_a_vector_stays_plain_and_is_named():
+    args, mesh = arrays([(16, 8), (8, 1)], [P(None, "tensor"), P("tensor")], True)
+
+    def f(x, w):
+        return jnp.matmul(x, w, out_sharding=P())
+
+    with jax.set_mesh(mesh):
+        (site,) = explain(f, *args, policy=RING, log=lambda text: None).sites
+    assert site.form == "plain" and "sums a vector" in site.reason
+
+
 def test_a_sum_is_cut_once_over_each_axis():
     rows, columns = (("tensor",), ()), ((), ("tensor",))
     assert placement.scattered(((), ()), ["tensor"], rows) == rows
@@ -149,32 +175,64 @@ def test_a_product_of_which_nothing_is_known_stays_and_is_named():
     assert "manual" not in text
 
 
-CHIPS = [(t, n) for n in NAMES for t in ("tpu:v5e:2x4", "cuda:h100:8")]
+TARGETS = "tpu:v5e:2x4", "cuda:h100:8"
+CHIPS = [(t, n) for n in NAMES for t in TARGETS]
+LARGE = Sizes(length=2048, width=1024, hidden=4096)
+
+
+def rings_for(target):
+    return Policy(mode="ring", chunks=2 if target.startswith("tpu") else 1)
+
+
+def assert_nine_of_ten(slopes, avals, target):
+    """Of all collectives, also those that have no product beside them."""
+    report = schedule_report(aot_compile(jax.jit(slopes), avals, target))
+    print(report)
+    assert not report.unknown and report.n_covered
+    assert report.n_covered >= 0.9 * (report.n_async + len(report.synchronous))
 
 
 @pytest.mark.slow
 @pytest.mark.requires("libtpu")
 @pytest.mark.parametrize(("target", "name"), campaign_after(1, CHIPS))
 def test_compilers_hide_nine_of_ten_collectives(target, name):
-    """Of those that have a product beside them, forward and backward."""
     there = target_mesh(target, {"data": 2, "tensor": 4})
-    sizes = Sizes(length=2048, width=1024, hidden=4096)
-    style = styles(sizes, there.devices)[name]
+    style = styles(LARGE, there.devices)[name]
     kind = AxisType.Explicit if style.explicit else AxisType.Auto
     mesh = Mesh(there.devices, AXES, axis_types=(kind,) * 2)
     avals = tuple(
         jax.ShapeDtypeStruct(shape, jnp.bfloat16, sharding=NamedSharding(mesh, spec))
         for shape, spec in zip(style.shapes, style.specs, strict=True)
     )
-    policy = Policy(mode="ring", chunks=2 if target.startswith("tpu") else 1)
-    ring = overlap(style.fn, policy=policy, on_skip="ignore")
+    ring = overlap(style.fn, policy=rings_for(target), on_skip="ignore")
 
     def slopes(*args):
         return jax.grad(lambda args: jnp.sum(ring(*args).astype(jnp.float32)))(args)
 
     with jax.set_mesh(mesh):
-        report = schedule_report(aot_compile(jax.jit(slopes), avals, target))
-    assert report.n_covered >= 0.9 * (report.n_async + len(report.synchronous))
+        assert_nine_of_ten(slopes, avals, target)
+
+
+@pytest.mark.campaign
+@pytest.mark.requires("libtpu")
+@pytest.mark.parametrize("target", TARGETS)
+def test_compilers_hide_nine_of_ten_collectives_of_an_nnx_module(target):
+    mesh = target_mesh(target, {"data": 2, "tensor": 4})
+    d, f = LARGE.width, LARGE.hidden
+    specs = {(4, 2048, d): ROWS, (d, f): P(None, "tensor"), (f, d): P("tensor")}
+    ring = overlap(Block.__call__, policy=rings_for(target), on_skip="error")
+
+    def placed(x):
+        sharding = NamedSharding(mesh, specs.get(x.shape, P()))
+        return jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=sharding)
+
+    def loss(block, x):
+        return jnp.sum(ring(block, x))
+
+    with jax.set_mesh(mesh), nnx.logical_axis_rules(RULES):
+        block = nnx.eval_shape(lambda: Block(LARGE))
+        avals = jax.tree.map(placed, (block, jax.ShapeDtypeStruct((4, 2048, d), "f")))
+        assert_nine_of_ten(nnx.grad(loss, argnums=(0, 1)), avals, target)
 
 
 @pytest.mark.slow

@@ -1,6 +1,7 @@
 """Equations as one device computes its part of them, with collectives written out."""
 
 import collections
+import itertools
 import math
 import os
 from collections.abc import Sequence
@@ -40,7 +41,7 @@ class Part:
         self.needs = [v for v in dict.fromkeys(takes) if v not in made]
         self.takers = collections.Counter([*takes, *gives])
         self.fetched = _fetched(eqns, {*self.needs}, cuts, mesh.sizes)
-        self.cuts = cuts | self.fetched
+        self.stored, self.cuts = cuts, cuts | self.fetched
         self.env: dict[Any, Held] = {}
         self.moved: dict[Any, Any] = {}
 
@@ -50,10 +51,11 @@ class Part:
             tuple(placement.spec_of(self.cuts[v]) for v in side)
             for side in (self.needs, self.gives)
         )
-        annotate = jax.sharding.reshard if self.mesh.typed else _constrained
         given = [
-            annotate(x, NamedSharding(self.mesh.mesh, s)) if v in self.fetched else x
-            for x, v, s in zip(arrays, self.needs, ins, strict=True)
+            _fetch(x, self.stored[v], self.cuts[v], self.mesh)
+            if v in self.fetched
+            else x
+            for x, v in zip(arrays, self.needs, strict=True)
         ]
         # Nobody differentiates it (see `derivative`), so nothing needs to be tracked.
         options: Any = dict(in_specs=ins, out_specs=outs, check_vma=False)
@@ -133,7 +135,25 @@ class Part:
         return _compat.bind(eqn, args, params)
 
 
-_constrained = lax.with_sharding_constraint
+def _fetch(x: Any, have: Cut, want: Cut, mesh: Mesh) -> Any:
+    """Has XLA gather weights, as a matrix where they can be seen as one.
+
+    With more dimensions, as heads, the compiler for TPU does it beside no product.
+    """
+
+    def cut_as(x: Any, shape: Sequence[int], cut: Sequence[tuple[str, ...]]) -> Any:
+        sharding = NamedSharding(mesh.mesh, placement.spec_of(tuple(cut)))
+        if mesh.typed:
+            x = lax.reshape(x, shape, out_sharding=sharding)
+            return jax.sharding.reshard(x, sharding)
+        return lax.with_sharding_constraint(x.reshape(shape), sharding)
+
+    # A dimension that nobody cuts joins the one before it.
+    firsts = [d for d in range(x.ndim) if not d or have[d] or want[d]]
+    shape = [math.prod(x.shape[a:b]) for a, b in itertools.pairwise([*firsts, x.ndim])]
+    flat = cut_as(x, shape, [have[d] for d in firsts])
+    flat = cut_as(flat, shape, [want[d] for d in firsts])
+    return cut_as(flat, x.shape, want) if mesh.typed else flat.reshape(x.shape)
 
 
 def _fetched(

@@ -121,6 +121,10 @@ def decide(
     moved = _moved(eqn)
     if moved.size * moved.dtype.itemsize < policy.min_bytes:
         return site(eqn, "plain", reason="under min_bytes"), None
+    whole = eqn.primitive.name not in (*sites.GATHERS, *sites.SCATTERS)
+    if whole and moved.size in moved.shape:
+        reason = "it sums a vector, whose product compilers make a pass over memory"
+        return site(eqn, "plain", reason=reason), None
     predicted: dict[str, Any] = {}
     mode, chunks = policy.mode, policy.chunks
     if mode == "auto":
