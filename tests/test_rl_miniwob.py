@@ -392,6 +392,42 @@ time.sleep(600)
 
 
 @needs_browser
+def test_pages_wait_for_their_next_turn_and_end_with_the_browser(monkeypatch):
+    monkeypatch.setattr(browsers, "WAITING", 2)
+    monkeypatch.setattr(miniwob, "BROWSERS", browsers.Browsers())
+    tasks = "click-test", "click-dialog", "click-tab"
+    with contextlib.closing(MiniWoBEnv(timeout=SLOW)) as env:
+
+        def begun(task):
+            image = env.reset(seed=3, options={"task": task})[0]["image"]
+            return env._tab, image.tobytes()
+
+        first = [begun(task) for task in tasks]
+        assert len({tab for tab, _ in first}) == 3
+        assert [begun(task) for task in tasks] == first
+        assert begun("click-button")[0] is first[2][0]  # no more are kept
+        first[0][0].close()  # as if it had crashed while it waited
+        assert solve(env, "click-test", 1) == 1.0
+        hung = env._tab
+        hung.dead = "no answer in time"
+        assert solve(env, "click-link", 1) == 1.0
+        assert hung.session not in hung.browser._tabs  # closed, and not kept
+        profile = env._tab.browser._profile
+    assert gone(str(profile))
+
+
+@needs_browser
+def test_instructions_are_cut_to_the_words_that_are_asked_for():
+    with contextlib.closing(MiniWoBEnv("click-tab", timeout=SLOW, words=3)) as env:
+        observation, _ = env.reset(seed=0)
+        assert observation in env.observation_space
+        said = [env.vocabulary[word] for word in observation["instruction"]]
+    assert said == ["Click", "on", "Tab"]
+    with pytest.raises(ValueError, match="words 0"):
+        MiniWoBEnv(words=0)
+
+
+@needs_browser
 def test_tabs_and_browsers_are_replaced_when_worn(monkeypatch):
     monkeypatch.setattr(miniwob, "TAB_EPISODES", 2)
     monkeypatch.setattr(browsers, "BROWSER_TABS", 2)

@@ -20,9 +20,9 @@ from jaxlab.rl.envs.miniwob_tasks import CHARACTERS, VOCABULARY, WORDS
 IDS = vocabulary_ids(VOCABULARY)
 
 
-def observe(image: np.ndarray, text: str) -> dict[str, Any]:
+def observe(image: np.ndarray, text: str, words: int = WORDS) -> dict[str, Any]:
     """An observation: a picture, uint8 [height, width, 3], and an instruction."""
-    return {"image": image, "instruction": encode(text, IDS, WORDS), "text": text}
+    return {"image": image, "instruction": encode(text, IDS, words), "text": text}
 
 
 def typed(
@@ -42,6 +42,7 @@ class BrowserEnv(gymnasium.Env[dict[str, Any], dict[str, Any]]):
       max_steps: actions before an episode is truncated; None: the task's limit.
       render_mode: "rgb_array" or None.
       size: height and width of the screen, pixels.
+      words: ids of an instruction in an observation; the rest is cut off.
     """
 
     metadata = {"render_modes": ["rgb_array"], "render_fps": 4}
@@ -54,13 +55,16 @@ class BrowserEnv(gymnasium.Env[dict[str, Any], dict[str, Any]]):
         max_steps: int | None,
         render_mode: str | None,
         size: tuple[int, int],
+        words: int = WORDS,
     ) -> None:
         if render_mode not in (None, "rgb_array"):
             raise ValueError(f"render_mode {render_mode!r}; give rgb_array")
+        if words < 1:
+            raise ValueError(f"words {words}; give at least 1")
         self.task, self.max_steps, self.render_mode = task, max_steps, render_mode
-        self.height, self.width = size
+        (self.height, self.width), self.words = size, words
         self.observation_space = observation_space(
-            self.height, self.width, len(VOCABULARY), WORDS, CHARACTERS
+            self.height, self.width, len(VOCABULARY), words, CHARACTERS
         )
         self.action_space = action_space(len(VOCABULARY))
         self.seed, self.text, self.outcome, self.raw_reward = -1, "", "none", 0.0
@@ -103,7 +107,7 @@ class BrowserEnv(gymnasium.Env[dict[str, Any], dict[str, Any]]):
         return self._observation(), reward, done, cut, self._info(clipped)
 
     def _observation(self) -> dict[str, Any]:
-        return observe(self._image, self.text)
+        return observe(self._image, self.text, self.words)
 
     def _info(self, clipped: bool) -> dict[str, Any]:
         return {

@@ -35,7 +35,7 @@ from jaxlab.rl.envs.api import (
 )
 from jaxlab.rl.envs.browser_env import IDS, BrowserEnv, typed
 from jaxlab.rl.envs.browser_env import observe as observe
-from jaxlab.rl.envs.browsers import BROWSERS
+from jaxlab.rl.envs.browsers import BROWSERS, Page
 from jaxlab.rl.envs.cdp import Command, Tab
 from jaxlab.rl.envs.miniwob_tasks import TASKS
 
@@ -107,6 +107,8 @@ class MiniWoBEnv(BrowserEnv):
         option of `reset`, too.
       render_mode: "rgb_array": the page, and the last place pointed at; or None.
       timeout: seconds that a step may take before the page counts as hung.
+      words: ids of an instruction in an observation; the rest is cut off. Where tasks
+        say little, fewer make a policy faster.
 
     Raises:
       UserError: MiniWoB++ or a browser is not installed.
@@ -120,8 +122,9 @@ class MiniWoBEnv(BrowserEnv):
         shuffled: bool = False,
         render_mode: str | None = None,
         timeout: float = 10.0,
+        words: int = miniwob_tasks.WORDS,
     ) -> None:
-        super().__init__(task, max_steps, render_mode, (HEIGHT, WIDTH))
+        super().__init__(task, max_steps, render_mode, (HEIGHT, WIDTH), words)
         if max_steps is not None and max_steps < 1:
             raise ValueError(f"max_steps {max_steps}; give at least 1")
         miniwob_tasks.page(task)  # an unknown task is told at once
@@ -231,6 +234,10 @@ class MiniWoBEnv(BrowserEnv):
 
     def _begin(self) -> None:
         """The page of the task, at the start of the seed's episode."""
+        # Pages without an expert may move, and would keep a processor busy meanwhile.
+        if self._tab is not None and self._loaded in TASKS.keys() - {self.task}:
+            page = Page(self._tab, self._loaded, self._episodes)
+            self._tab, self._loaded, self._episodes = BROWSERS.exchange(page, self.task)
         if self._tab is not None and self._episodes >= TAB_EPISODES:
             self._drop()
         if self._tab is None:
