@@ -70,6 +70,7 @@ def changed(**fields) -> RLRun:
         (changed(curation=Curation(entropy_quantile=2.0)), "between 0 and 1"),
         (changed(curation=Curation(max_rejected=0)), "max_rejected is 0"),
         (changed(objective=Objective(entropy=float("nan"))), "entropy is nan"),
+        (changed(cloning=Cloning(entropy=-1.0)), "cloning.entropy is -1"),
         (
             changed(curation=Curation(keep_uninformative=True, dynamic_tasks=True)),
             "set one of them",

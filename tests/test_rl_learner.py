@@ -309,10 +309,11 @@ def test_the_learner_keeps_its_reference_and_leaves_the_callers_weights():
 # ---------------------------------------------------------------------- imitation
 
 
-def test_cloning_is_the_likelihood_of_what_was_shown():
+@pytest.mark.parametrize("doubt", [0.0, 0.25])
+def test_cloning_is_the_likelihood_of_what_was_shown(doubt):
     batch, params = example(), weights(0)
     tx = optax.sgd(0.1)
-    update = partial(clone_update, score=score, tx=tx)
+    update = partial(clone_update, score=score, tx=tx, doubt=doubt)
     train, figures = jax.jit(update)(new_state(params, tx, ema=False), batch)
     table = params["table"].astype(np.float64)
     total, real = 0.0, batch.mask.any(1).sum()
@@ -322,6 +323,8 @@ def test_cloning_is_the_likelihood_of_what_was_shown():
         shares = np.exp(table[word, t]) / np.exp(table[word, t]).sum()
         total -= np.log(shares[token]) / real
         gradient[word, t] += (shares - (np.arange(CHOICES) == token)) / real
+        entropy = -shares @ np.log(shares)
+        gradient[word, t] += doubt * shares * (np.log(shares) + entropy) / real
     assert float(figures["loss"]) == pytest.approx(total, rel=1e-5)
     np.testing.assert_allclose(train.params["table"], table - 0.1 * gradient, atol=1e-6)
 

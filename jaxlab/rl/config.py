@@ -196,6 +196,9 @@ class Cloning:
     tasks: tuple[str, ...] = ()
     """tasks that the expert shows; the others are learned without its episodes and
     stored successes; none: all of envs.tasks"""
+    entropy: float = 0.0
+    """weight of a reward for the entropy of actions while they are imitated, so that
+    the policy still tries out what the expert never did; 0: none"""
 
 
 @dataclass(frozen=True)
@@ -297,6 +300,7 @@ def validate(run: RLRun) -> None:
         ("curation.entropy_quantile", run.curation.entropy_quantile),
         ("curation.threshold", run.curation.threshold),
         ("objective.entropy", run.objective.entropy),
+        ("cloning.entropy", run.cloning.entropy),
     ):
         if not 0 <= share <= 1:
             raise ConfigError(f"{name} is {share}, and must lie between 0 and 1")

@@ -231,12 +231,13 @@ def _names(run: RLRun) -> tuple[str, str]:
         envs, hosts=given.hosts, slots=given.slots, step_timeout=given.step_timeout
     )
     played = dataclasses.replace(
-        run.cloning, updates=0, batch=0, optimizer=Cloning().optimizer
+        run.cloning, updates=0, batch=0, optimizer=Cloning().optimizer, entropy=0.0
     )
     expert = repr((FORMAT, run.seed, run.policy, envs, played))
-    expert = expert.replace(f", lora={LoRA()!r}", "")  # as before policies had adapters
     return _hash(expert), _hash(expert + repr(run.cloning))
 
 
 def _hash(text: str) -> str:
+    # Stored runs have names from before there were these fields.
+    text = text.replace(f", lora={LoRA()!r}", "").replace(", entropy=0.0)", ")")
     return hashlib.sha256(text.encode()).hexdigest()[:12]

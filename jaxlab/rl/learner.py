@@ -290,11 +290,13 @@ def clone_update(
     score: Score,
     tx: optax.GradientTransformation,
     size: int | None = None,
+    doubt: float = 0.0,
 ) -> tuple[TrainState, dict[str, jax.Array]]:
     """One optimizer step of behaviour cloning.
 
     The loss is the negative log-likelihood of the demonstrated actions, nats a step:
-    the sum over an action's tokens, the mean over the steps.
+    the sum over an action's tokens, the mean over the steps. What is minimised is that
+    less `doubt` times their entropy (the confidence penalty of arXiv 1701.06548).
 
     Returns:
         the state after, and scalars: `loss`, `entropy` (nats, mean over the tokens),
@@ -310,7 +312,8 @@ def clone_update(
             now = _score(_of_trained(score, train), weights, rows, rows)
             nll = -jnp.sum(jnp.where(rows.mask, now.logp, 0))
             entropy = jnp.where(rows.mask, now.entropy, 0).sum()
-            return nll, jax.lax.stop_gradient({"loss": nll, "entropy": entropy})
+            told = jax.lax.stop_gradient({"loss": nll, "entropy": entropy})
+            return nll - doubt * entropy if doubt else nll, told
 
         return jax.grad(loss, has_aux=True)(train.params)
 
@@ -351,7 +354,12 @@ def cloning(
         raise ValueError(f"none of {len(demonstrations)} demonstrations succeeded")
     steps = collate([[one] for one in good], 0, screens=policy.screens)
     tx = config.optimizer.build(config.updates)
-    how = {"score": policy.score, "tx": tx, "size": policy.part}
+    how = {
+        "score": policy.score,
+        "tx": tx,
+        "size": policy.part,
+        "doubt": config.entropy,
+    }
     update = jax.jit(partial(clone_update, **how), donate_argnums=0)
     train, first = begin(_first_state(params, tx))
     for number in range(first, config.updates):
