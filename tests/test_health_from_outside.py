@@ -212,6 +212,16 @@ def test_a_program_that_does_not_work_with_fewer_processes_gets_them_back():
     assert steer.from_json(steer.to_json(job)).needed == 2
 
 
+@pytest.mark.parametrize(("needed", "least"), [(2, 1), (0, 2)])
+def test_a_slow_rank_stays_where_the_job_cannot_do_without_it(needed, least):
+    job = Job((Slot("a", 0), Slot("a", 1)), needed=needed)
+    slow = Diagnosis(Kind.NONCOMM_SLOW, (1,), (), "rank", "a quota", 1.0)
+    config = steer.SteerConfig(least=least)
+    assert steer.decide(job, slow, 0.0, 0, 50.0, config)[1].kind == "continue"
+    spared = job._replace(spares=(Slot("b", 0),))
+    assert steer.decide(spared, slow, 0.0, 0, 50.0, config)[1].evict == (Slot("a", 1),)
+
+
 def test_a_wait_for_another_thread_is_known_by_each_kernel_s_name():
     def waits(name):
         main = stacks.Thread("", (stacks.Frame("<module>", "train.py", 3),))

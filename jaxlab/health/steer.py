@@ -206,7 +206,8 @@ def _slow(job, diagnosis, now, step, slowdown, config) -> tuple[Job, Action]:
         action = Action("reorder", reason, job.members, (), diagnosis.links)
         return job, _exhausted(job, now, step, config, reason) or action
     after = next_members(job, diagnosis.ranks, now, config)
-    cost = len(job.members) / len(after) if after else float("inf")
+    enough = _dispensable(job, diagnosis.ranks, now, config)
+    cost = len(job.members) / len(after) if enough else float("inf")
     allowed = _may_evict(job, diagnosis.ranks, now, config)
     if not allowed or slowdown * (1 - config.gain) < cost:
         return job, CONTINUE
