@@ -13,8 +13,8 @@ selection of actions by it) and `-importance`.
 
 The same held-out episodes are played before (imitation alone) and after, sampled as in
 training and with the likeliest actions (greedy). A gain is the mean over the tasks held
-back, for each seed. Arms run side by side, one on each processor. What is done stays in
-`--out`: the same command goes on after an interruption.
+back, for each seed. Arms run side by side. What is done stays in `--out`: the same
+command goes on after an interruption. `cpu_s` leaves out the time of browsers.
 """
 
 import dataclasses
@@ -37,7 +37,7 @@ from benchmarks.rl_curation import OFF, spread
 from jaxlab.cli import parse_options, run_main
 from jaxlab.config import load, to_json
 from jaxlab.errors import ConfigError
-from jaxlab.rl.config import Envs, GuiPolicy, RLRun
+from jaxlab.rl.config import RLRun
 from jaxlab.rl.learner import build, clone
 from jaxlab.rl.weights import load_weights, save_weights
 from jaxlab.system import allocator
@@ -53,14 +53,7 @@ ARMS: dict[str, dict[str, Any]] = {
 """by name, what is switched off"""
 WAYS = {"sampled": 1.0, "greedy": 0.0}
 """temperatures of an evaluation"""
-WEB_SHOWN = (
-    *("click-button", "click-checkboxes", "click-collapsible-nodelay"),
-    *("click-test", "enter-text", "focus-text"),
-)
-WEB_HELD_BACK = (
-    *("click-color", "click-dialog-2", "click-option", "click-tab"),
-    *("click-widget", "identify-shape"),
-)
+WEB = "configs/gui_teach_web.py"
 
 
 @dataclass(frozen=True)
@@ -72,11 +65,11 @@ class Options:
     config: str = "configs/gui_teach.py"
     """the run that the arms are variants of; its cloning.tasks have an expert"""
     web: bool = False
-    """its settings on tasks of MiniWoB++, in a browser"""
+    """configs/gui_teach_web.py in its place: tasks of MiniWoB++, in a browser"""
     seeds: int = 3
     """runs of each arm"""
     arms: str = ""
-    """names, with commas between them; empty: all"""
+    """names, with commas between them; empty: all that differ from the run"""
     actions: int = 40000
     """of all environments, in each run"""
     held_out: int = 100
@@ -85,25 +78,23 @@ class Options:
     """environments that act together"""
     lr: float | None = None
     """learning rate of the updates; None: the config's"""
+    jobs: int | None = None
+    """runs side by side; None: one on each processor"""
 
 
 def base(options: Options, seed: int) -> RLRun:
     """The run that the arms of a seed are variants of."""
-    run: RLRun = load(options.config)
-    if options.web:
-        tasks = WEB_SHOWN + WEB_HELD_BACK
-        run = dataclasses.replace(
-            run,
-            policy=GuiPolicy(cell=10, stride=5, patch=20),
-            envs=Envs("jaxlab/MiniWoB-v0", tasks, hosts=1, slots=4, max_steps=10),
-            cloning=dataclasses.replace(
-                run.cloning, updates=400, episodes=900, again=(), tasks=WEB_SHOWN
-            ),
-        )
+    run: RLRun = load(WEB if options.web else options.config)
     if options.lr is not None:
         optimizer = dataclasses.replace(run.optimizer, lr=options.lr)
         run = dataclasses.replace(run, optimizer=optimizer)
     return dataclasses.replace(run, seed=seed)
+
+
+def arm(run: RLRun, name: str) -> RLRun:
+    """The run without what an arm switches off."""
+    curation = dataclasses.replace(run.curation, **ARMS[name])
+    return dataclasses.replace(run, curation=curation)
 
 
 def open_folder(options: Options) -> None:
@@ -162,6 +153,8 @@ def start(options: Options, seed: int) -> dict[str, Any]:
         "success": look(run, policy, params, envs, options),
     }
     write_text(file, json.dumps(row))
+    for env in envs:
+        env.close()
     return row
 
 
@@ -171,10 +164,7 @@ def measure(options: Options, seed: int, name: str, sha256: str) -> dict[str, An
     file = Path(options.out) / f"{name}-{seed}.json"
     if file.exists():
         return json.loads(file.read_text())
-    run, spent = base(options, seed), time.process_time()
-    run = dataclasses.replace(
-        run, curation=dataclasses.replace(run.curation, **ARMS[name])
-    )
+    run, spent = arm(base(options, seed), name), time.process_time()
     envs = make(run, options.envs)
     policy = run.policy.build(envs[0].observation_space)
     shapes = jax.eval_shape(policy.init, jax.random.key(0))
@@ -210,6 +200,8 @@ def measure(options: Options, seed: int, name: str, sha256: str) -> dict[str, An
         "curve": curve[:: max(len(curve) // 20, 1)],
     }
     write_text(file, json.dumps(row))
+    for env in envs:
+        env.close()
     return row
 
 
@@ -221,10 +213,13 @@ def mean(success: dict[str, Any], tasks: list[str]) -> float:
 def main(arguments: list[str]) -> None:
     """Measures and prints JSON."""
     options = parse_options(Options, arguments, "benchmarks/rl_teaches.py")
-    chosen = options.arms.split(",") if options.arms else list(ARMS)
+    run = base(options, 0)
+    same = [name for name in ARMS if arm(run, name) == run and name != "all"]
+    chosen = (
+        options.arms.split(",") if options.arms else [a for a in ARMS if a not in same]
+    )
     if unknown := sorted(set(chosen) - set(ARMS)):
         raise ConfigError(f"no arm {unknown[0]!r}; there are {', '.join(ARMS)}")
-    run = base(options, 0)
     groups = {
         "held_back": [t for t in run.envs.tasks if t not in run.cloning.tasks],
         "shown": list(run.cloning.tasks),
@@ -235,7 +230,7 @@ def main(arguments: list[str]) -> None:
     )
     os.environ.update(allocator.tuned(os.environ) or {})
     open_folder(options)
-    with ProcessPoolExecutor(os.cpu_count(), get_context("spawn")) as pool:
+    with ProcessPoolExecutor(options.jobs, get_context("spawn")) as pool:
         seeds = range(options.seeds)
         starts = list(pool.map(start, [options] * options.seeds, seeds))
         jobs = [
