@@ -151,13 +151,14 @@ QUOTAS = pytest.mark.skipif(
 )
 
 
-def slowed(job, name, monkeypatch, options=()):
+def slowed(job, name, monkeypatch, options=(), healthy=0.0):
     monkeypatch.syspath_prepend(ROOT / "benchmarks")
     from common.faults import throttled
 
     running = job(*ENDLESS[name], options=options)
     generation, _ = running.steps()
     rank = running.count - 1
+    time.sleep(healthy)
     with throttled(running.pid(rank, generation), 0.02):
         running.until(lambda: f"NONCOMM_SLOW rank {rank}" in running.said())
         if rank:
@@ -180,7 +181,9 @@ def test_a_throttled_rank_is_left_out_and_the_program_goes_on(job, monkeypatch):
 @QUOTAS
 @pytest.mark.parametrize("name", ENDLESS)
 def test_a_throttled_rank_is_named_and_the_program_goes_on(job, name, monkeypatch):
-    slowed(job, name, monkeypatch)
+    # Ranks that do not wait for each other show their pace only by their output, of
+    # which there must have been more than of the silent start.
+    slowed(job, name, monkeypatch, healthy=70.0 * (name in ("torch", "chatty")))
 
 
 @pytest.mark.slow
