@@ -1,7 +1,9 @@
 """Islands that swap over loopback: in threads, and as processes that fail."""
 
+import contextlib
 import itertools
 import json
+import queue
 import socket
 import threading
 import time
@@ -13,7 +15,7 @@ import pytest
 
 from jaxlab import cli
 from jaxlab.errors import UserError
-from jaxlab.islands import leases, parts, status, words
+from jaxlab.islands import leases, parts, post, status, words
 from jaxlab.islands.boards import board_at
 from jaxlab.islands.connect import connect, group_keys
 from jaxlab.islands.peers import Message, Peers
@@ -146,7 +148,7 @@ def test_who_cannot_live_together_is_told_why(join, tmp_path, monkeypatch):
         join("b", key=str(tmp_path / "new.key"))
     with monkeypatch.context() as patch:
         patch.setattr(leases, "VERSION", 7)
-        with pytest.raises(UserError, match="speaks version 1, and this one 7"):
+        with pytest.raises(UserError, match="speaks version 2, and this one 7"):
             join("b")
     monkeypatch.setattr(socket, "gethostname", lambda: "elsewhere")
     with pytest.raises(UserError, match="island b can be reached on elsewhere alone"):
@@ -166,6 +168,7 @@ def test_places_that_cannot_be_used(join, tmp_path):
             "no address of a server: Port": {"where": "redis://:x@:y", "key": key},
             "cannot listen at": {"address": mine},
             "'127.0.0.1:x' is no address": {"address": "127.0.0.1:x"},
+            "'127.0.0.1:65536' is no address": {"relay": "127.0.0.1:65536"},
         }.items():
             with pytest.raises(UserError, match=part):
                 join("a", **options)
@@ -174,6 +177,42 @@ def test_places_that_cannot_be_used(join, tmp_path):
 def swapped(a, b):
     """What two islands get from each other."""
     return both(lambda: a.swap(message(1), 30.0), lambda: b.swap(message(2), 30.0))
+
+
+@contextlib.contextmanager
+def relay(where, address="127.0.0.1:0"):
+    """A relay for the islands that meet there; its address."""
+    keys = group_keys(str(where))._replace(address=f"tcp://{address}")
+    bound, ended = queue.SimpleQueue(), threading.Event()
+    with ThreadPoolExecutor() as pool:
+        running = pool.submit(post.relay, keys, bound.put, ended.is_set)
+        try:
+            yield bound.get(timeout=30).removeprefix("tcp://")
+        finally:
+            ended.set()
+            running.result()
+
+
+def test_islands_at_a_relay_meet_each_other_and_those_without(join, tmp_path):
+    with relay(tmp_path / "group") as address:
+        a, b, c = join("a", relay=address), join("b", relay=address), join("c")
+        for pair in (a, b), (b, c), (c, a):
+            got = swapped(*pair)
+            assert [found.weight for found in got] == [2.5, 1.5]
+            np.testing.assert_array_equal(got[0].arrays[3], message(2).arrays[3])
+        b.leave()  # a is still to be reached at the same address
+        until(lambda: len(c._others) == 1)
+        assert all(swapped(a, c))
+    with relay(tmp_path / "group", address):  # started again
+        assert all(swapped(a, c))
+
+
+def test_a_relay_of_another_group_is_none(join, tmp_path, monkeypatch):
+    monkeypatch.setattr(post, "ANSWER", 0.5)
+    with relay(tmp_path / "other") as address:
+        with pytest.raises(UserError, match=f"no relay answers at {address}: start"):
+            join("a", relay=address)
+    assert not board_at(str(tmp_path / "group")).read()
 
 
 def lease_of(island, name, address):
@@ -300,3 +339,5 @@ def test_the_table_of_islands():
     assert " ".join(other) == (
         "b lives 12 0 4 s 3 a 1.23 MB 0 B 8 Mbit/s 10.0.0.1:5 on one"
     )
+    relayed = leases.Seen(lease._replace(relayed=True), 1.0)
+    assert status.table({"a": relayed}).endswith("one via 10.0.0.1:5")

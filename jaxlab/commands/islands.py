@@ -1,28 +1,62 @@
-"""Shows the islands that train one model together: who lives, how far, how linked.
+"""Shows the islands that train one model together, or relays between them.
 
-jaxlab islands status FOLDER
+jaxlab islands status FOLDER             # who lives, how far, how linked
 jaxlab islands status redis://HOST:PORT
+jaxlab islands relay --address HOST --key FILE
 """
 
-from jaxlab.cli import called
+from dataclasses import dataclass
+
+from jaxlab.cli import called, parse_options
 from jaxlab.errors import ConfigError, UserError
 
 
+@dataclass(frozen=True)
+class Relay:
+    """Hands on messages for islands that the others cannot reach, until Ctrl-C."""
+
+    address: str = "127.0.0.1"
+    """where it listens, as HOST or HOST:PORT; the port is 7377 if none is given"""
+    key: str = "runs/islands/islands.key"
+    """file with the key of the islands; it is made if it is not there"""
+
+
 def main(arguments: list[str]) -> None:
-    """Parses the command line and shows who lives."""
-    if not arguments or {"-h", "--help"} & {*arguments}:
+    """Parses the command line, and shows who lives or relays."""
+    prog = called("islands")
+    if arguments[:1] == ["relay"]:
+        relay(parse_options(Relay, arguments[1:], f"{prog} relay"))
+    elif not arguments or {"-h", "--help"} & {*arguments}:
         print(__doc__)
-        return
-    if len(arguments) != 2 or arguments[0] != "status":
+    elif len(arguments) == 2 and arguments[0] == "status":
+        status(arguments[1])
+    else:
         raise ConfigError(
-            f"usage: {called('islands')} status WHERE: the place where the islands "
-            "meet, which is a folder or redis://HOST:PORT"
+            f"usage: {prog} status WHERE, with the folder or redis://HOST:PORT where "
+            f"the islands meet; or {prog} relay"
         )
+
+
+def status(where: str) -> None:
+    """Prints a table of the islands that meet there."""
     from jaxlab.islands.boards import board_at
     from jaxlab.islands.leases import settle
     from jaxlab.islands.status import table
 
-    seen = settle(board_at(arguments[1], make=False))
+    seen = settle(board_at(where, make=False))
     if not seen:
-        raise UserError(f"no island has come to {arguments[1]}")
+        raise UserError(f"no island has come to {where}")
     print(table(seen))
+
+
+def relay(options: Relay) -> None:
+    """Relays until the process is ended."""
+    from jaxlab.islands import post
+    from jaxlab.islands.connect import PORT, endpoint, group_keys
+
+    def ready(address: str) -> None:
+        print(f"relay at {address.removeprefix('tcp://')} with the key {options.key}")
+
+    address = endpoint(options.address, PORT)
+    keys = group_keys("", options.key)
+    post.relay(keys._replace(address=address), ready, lambda: False)

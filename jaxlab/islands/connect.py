@@ -21,6 +21,9 @@ from jaxlab.islands.peers import Message
 from jaxlab.islands.station import Station
 from jaxlab.system import channel
 
+PORT = 7377
+"""of a relay, where none is named"""
+
 
 def connect(
     where: str,
@@ -28,6 +31,7 @@ def connect(
     fingerprint: str,
     *,
     address: str = "127.0.0.1",
+    relay: str = "",
     key: str = "",
     term: float = 10.0,
 ) -> "Island":
@@ -41,6 +45,7 @@ def connect(
             config's model and of its exchange.
         address: where the others reach this host, as HOST or HOST:PORT; it listens
             there alone.
+        relay: that of a relay (`post.relay`), through which they reach it instead.
         key: file with the group's key, which is made if it is not there; "": the one in
             the folder.
         term: seconds without a sign after which an island counts as gone.
@@ -57,11 +62,12 @@ def connect(
     lease = Lease(
         name, life, "", host, leases.VERSION, fingerprint, keys.master_public, term
     )
-    lease = lease._replace(address=_endpoint(address))
+    reached = endpoint(relay, PORT) if relay else endpoint(address)
+    lease = lease._replace(address=reached, relayed=bool(relay))
     for other in seen.values():
         if other.lives:
             _check(lease, other.lease)
-    station = Station(keys._replace(address=lease.address), life)
+    station = Station(keys._replace(address=lease.address), life, lease.relayed)
     lease = lease._replace(address=station.address)
     try:
         if name in seen:  # of an island that is gone
@@ -97,15 +103,19 @@ def group_keys(where: str, key: str = "") -> channel.Keys:
     return channel.read_keys(path)
 
 
-def _endpoint(address: str) -> str:
-    """`tcp://HOST:PORT` of HOST or HOST:PORT; port 0: any that is free."""
+def endpoint(address: str, usual: int = 0) -> str:
+    """`tcp://HOST:PORT` of HOST:PORT, or of HOST and the `usual` port; 0: a free one.
+
+    Raises:
+        ConfigError: it is neither.
+    """
     host, colon, port = address.rpartition(":")
-    host, port = (host, port) if colon else (address, "0")
+    host, port = (host, port) if colon else (address, str(usual))
     try:
         found = socket.gethostbyname(host)
     except OSError as error:
         raise ConfigError(f"there is no host {host!r}: {error}") from None
-    if not port.isdecimal():
+    if not port.isdecimal() or int(port) >= 2**16:
         raise ConfigError(f"{address!r} is no address: give HOST or HOST:PORT")
     return f"tcp://{found}:{port}"
 
@@ -136,9 +146,11 @@ def _check(mine: Lease, other: Lease) -> None:
         )
     for one, another in ((mine, other), (other, mine)):
         if one.host != another.host and one.address.startswith("tcp://127."):
+            whose = "relay's" if one.relayed else "host's"
             raise UserError(
                 f"island {one.name} can be reached on {one.host} alone, and "
-                f"{another.name} is on {another.host}: start it with its host's address"
+                f"{another.name} is on {another.host}: start it with its {whose} "
+                "address"
             )
 
 

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from jaxlab.islands.boards import Board
 
-VERSION = 1
+VERSION = 2
 """of what islands say to each other; others are refused"""
 BEATS = 5
 """times that a lease is renewed within its term"""
@@ -54,6 +54,8 @@ class Lease(NamedTuple):
     """bytes"""
     rate: float = 0.0
     """bytes a second that came in the last swap"""
+    relayed: bool = False
+    """`address` is that of a relay"""
 
 
 class Seen(NamedTuple):

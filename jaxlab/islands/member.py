@@ -79,6 +79,7 @@ def opened(
         settings.called(),
         _fingerprint(settings, made, description),
         address=settings.address,
+        relay=settings.relay,
         key=settings.key,
     )
     member = Member(settings, made, stored, description, say, peers)

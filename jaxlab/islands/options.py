@@ -49,6 +49,9 @@ class Island:
     exchange_inner: tuple[str, ...] = ()
     """fields of the optimizer's state that are averaged in an exchange, too, such as
     `mu nu`, the moments of Adam"""
+    relay: str = ""
+    """for a host that the others cannot reach: HOST or HOST:PORT of a relay that all of
+    them reach (`jaxlab islands relay`)"""
 
     def called(self) -> str:
         """The name, or that of the host."""

@@ -1,4 +1,4 @@
-"""The thread that talks with the other islands: sockets and data, no decisions.
+"""The thread that talks with the other islands: words and data, no decisions.
 
 Who swaps with whom, and when it counts, says `matching`; this sends what that wants
 said, and moves the messages.
@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from typing import Any, NamedTuple, TypeVar
 
-from jaxlab.islands import matching, words
+from jaxlab.islands import matching, post, words
 from jaxlab.islands.handover import Giver, Taker
 from jaxlab.islands.leases import Lease
 from jaxlab.islands.peers import Message
@@ -41,13 +41,8 @@ class Figures(NamedTuple):
 class Station:
     """An island's end of all connections; any thread may call what is public."""
 
-    def __init__(self, keys: channel.Keys, life: str) -> None:
-        """Listens at `keys.address`.
-
-        Raises:
-            UserError: that cannot be bound.
-        """
-        self._life = life
+    def __init__(self, keys: channel.Keys, life: str, relayed: bool = False) -> None:
+        """Takes what `post.opened` does, and raises what that raises."""
         self._state = matching.State()
         self._swaps: dict[int, Swap] = {}
         self._living: dict[str, Lease] = {}
@@ -66,7 +61,10 @@ class Station:
         self.figures = Figures()
         ready: Future[str] = Future()
         self._thread = threading.Thread(
-            target=self._run, args=(keys, ready), name="islands", daemon=True
+            target=self._run,
+            args=(post.opened(keys, life, relayed), ready),
+            name="islands",
+            daemon=True,
         )
         self._thread.start()
         self.address = ready.result()
@@ -136,15 +134,14 @@ class Station:
         with contextlib.suppress(OSError):  # it has left
             self._bell[1].send(b".")
 
-    def _run(self, keys: channel.Keys, ready: "Future[str]") -> None:
+    def _run(
+        self, sockets: contextlib.AbstractContextManager[post.Post], ready: Future[str]
+    ) -> None:
         try:
-            with (
-                channel.listen(keys, words.PACKED) as inbox,
-                channel.reach(keys, words.PACKED) as self._outlet,
-            ):
-                ready.set_result(inbox.address)
+            with sockets as self._post:
+                ready.set_result(self._post.address)
                 while not self._leaving or self._swaps:
-                    self._turn(inbox)
+                    self._turn()
                 self._say([(matching.ALL, words.Bye())])
         except BaseException as error:
             self._fault = error
@@ -154,15 +151,12 @@ class Station:
             for end in self._bell:
                 end.close()
 
-    def _turn(self, inbox: channel.Channel) -> None:
+    def _turn(self) -> None:
         """Waits for something to happen, and does what follows."""
-        for message in inbox.receive(
-            0.1 if self._swaps else 0.5, [self._bell[0].fileno()]
-        ):
-            found = words.read(message.kind, message.body)
-            name = self._names.get(found[0]) if found else None
-            if found and name:
-                self._heard(name, found[1], time.monotonic())
+        seconds = 0.1 if self._swaps else 0.5
+        for life, word in self._post.receive(seconds, [self._bell[0].fileno()]):
+            if name := self._names.get(life):
+                self._heard(name, word, time.monotonic())
         while not self._todo.empty():
             self._bell[0].recv(1)
             self._todo.get()(time.monotonic())
@@ -200,9 +194,8 @@ class Station:
         for name, lease in [*self._living.items()]:
             if name not in living or living[name].life != lease.life:
                 self._lose(name, now)
+        self._post.reach({lease.address for lease in living.values()})
         for name, lease in living.items():
-            if name not in self._living:
-                self._outlet.connect(lease.address, lease.life.encode())
             new = name not in self._living
             self._living[name], self._names[lease.life] = lease, name
             self._say(matching.greeting(self._state, name) if new else [])
@@ -210,7 +203,7 @@ class Station:
     def _lose(self, name: str, now: float) -> None:
         lease = self._living.pop(name)
         del self._names[lease.life]
-        self._outlet.disconnect(lease.address)
+        self._post.reach({other.address for other in self._living.values()})
         self._took(matching.lost(self._state, name, now), now)
 
     def _heard(self, name: str, word: words.Word, now: float) -> None:
@@ -344,7 +337,5 @@ class Station:
     def _say(self, sends: list[tuple[str, Any]]) -> None:
         for name, word in sends:
             for other in self._living if name == matching.ALL else [name]:
-                if other in self._living:
-                    to = self._living[other].life.encode()
-                    kind = type(word).__name__
-                    self._outlet.send(kind, words.body(self._life, word), to)
+                if lease := self._living.get(other):
+                    self._post.send(lease.address, lease.life, word)

@@ -14,7 +14,7 @@ def table(seen: Mapping[str, Seen]) -> str:
     most = max(living, default=-1)
     rows: list[tuple[str, ...]] = [(*HEAD, *TRAFFIC)]
     for name, (lease, quiet) in sorted(seen.items()):
-        started = lease.round >= 0
+        started, address = lease.round >= 0, lease.address.removeprefix("tcp://")
         rows.append(
             (
                 name,
@@ -27,7 +27,9 @@ def table(seen: Mapping[str, Seen]) -> str:
                 _bytes(lease.sent),
                 _bytes(lease.received),
                 f"{lease.rate * 8 / 1e6:.3g} Mbit/s" if lease.rate else "-",
-                f"{lease.address.removeprefix('tcp://')} on {lease.host}",
+                f"{lease.host} via {address}"
+                if lease.relayed
+                else f"{address} on {lease.host}",
             )
         )
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]

@@ -171,6 +171,8 @@ def listen(keys: Keys, codec: Codec = JSON) -> Iterator[Channel]:
         guard.configure_curve_callback("*", credentials_provider=_Known(keys))
         socket = context.socket(zmq.ROUTER)
         socket.setsockopt(zmq.ROUTER_MANDATORY, 1)  # to hear that an agent has gone
+        # An agent with a name may be back before its old connection is missed.
+        socket.setsockopt(zmq.ROUTER_HANDOVER, 1)
         socket.curve_server = True
         socket.curve_publickey = keys.master_public.encode()
         socket.curve_secretkey = keys.master_secret.encode()
@@ -199,9 +201,14 @@ class _Known:
 
 
 @contextlib.contextmanager
-def connect(keys: Keys, codec: Codec = JSON) -> Iterator[Channel]:
-    """An agent's end; connects again by itself as long as it lives."""
+def connect(keys: Keys, codec: Codec = JSON, name: bytes = b"") -> Iterator[Channel]:
+    """An agent's end; connects again by itself as long as it lives.
+
+    With a `name` the master can send to it under that, without having heard from it.
+    """
     with _agent(keys, codec, zmq.DEALER) as socket:
+        if name:
+            socket.setsockopt(zmq.ROUTING_ID, name)
         socket.connect(keys.address)
         yield Channel(socket, False, codec)
 

@@ -20,8 +20,8 @@ import numpy as np
 from jaxlab.islands.connect import connect
 from jaxlab.islands.peers import Message
 
-where, name, size, address = sys.argv[1:]
-island = connect(where, name, "model", term=2.0, address=address)
+where, name, size, address, relay = sys.argv[1:]
+island = connect(where, name, "model", term=2.0, address=address, relay=relay)
 island.share(lambda: name.encode() * 100)
 left = []
 signal.signal(signal.SIGTERM, lambda *_: left.append(island.leave()))
@@ -36,7 +36,7 @@ print(json.dumps("left"), flush=True)
 
 
 @contextlib.contextmanager
-def islands(where, names, size=10, hosts=()):
+def islands(where, names, size=10, hosts=(), relay=""):
     """Starts islands that swap until SIGTERM, and print the values they get.
 
     `hosts`: network namespace and address of each; none: all are on loopback.
@@ -47,7 +47,7 @@ def islands(where, names, size=10, hosts=()):
             names, hosts, fillvalue=("", "127.0.0.1")
         ):
             inside = ["ip", "netns", "exec", host] if host else []
-            command = [sys.executable, "-c", PROGRAM, where, name, size, address]
+            command = [sys.executable, "-c", PROGRAM, where, name, size, address, relay]
             found[name] = subprocess.Popen(
                 [*inside, *map(str, command)], stdout=subprocess.PIPE, text=True
             )
@@ -119,3 +119,26 @@ def test_a_link_that_is_cut_and_mended(links, tmp_path, monkeypatch):
                     while json.loads(process.stdout.readline()) is not None:
                         pass
                 made.join((0, 1))
+
+
+@pytest.mark.slow
+def test_hosts_that_cannot_reach_each_other_swap_through_a_relay(
+    links, tmp_path, monkeypatch
+):
+    monkeypatch.syspath_prepend(Path(__file__).parents[2] / "benchmarks")
+    from common.hosts import HEAD, full_mesh
+
+    with full_mesh(2) as made:
+        made.cut((0, 1))
+        command = ["ip", "netns", "exec", made.head, sys.executable, "-m", "jaxlab"]
+        command += ["islands", "relay", "--address", HEAD]
+        command += ["--key", str(tmp_path / "islands.key")]
+        with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as relay:
+            try:
+                assert relay.stdout.readline().startswith(f"relay at {HEAD}:7377 ")
+                hosts = [(name, "127.0.0.1") for name in made.names]
+                with islands(tmp_path, "ab", 2**20, hosts, HEAD) as found:
+                    assert swapped(found["a"]) == [ord("b")]
+                    assert swapped(found["b"]) == [ord("a")]
+            finally:
+                relay.kill()
