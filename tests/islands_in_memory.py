@@ -1,5 +1,6 @@
 """Islands of one process, which find each other in memory."""
 
+import itertools
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -25,6 +26,7 @@ class Sea:
     """by fragment"""
     rounds: dict[str, int] = field(default_factory=dict)
     """of those that live"""
+    tickets: itertools.count = field(default_factory=itertools.count)
     state: Callable[[], bytes] | None = None
 
 
@@ -60,6 +62,9 @@ class InMemory:
     def place(self) -> int | None:
         others = {k: v for k, v in self._sea.rounds.items() if k != self._name}
         return max(others.values(), default=None)
+
+    def ticket(self, kept=None) -> int:
+        return next(self._sea.tickets) if kept is None else kept
 
     def share(self, state) -> None:
         self._sea.state = state

@@ -135,6 +135,13 @@ def test_a_newcomer_gets_the_state_of_the_most_advanced(join):
     assert c.fetch(30.0) == states["b"]
 
 
+def test_no_ticket_is_given_twice(join):
+    islands = [join(name) for name in "abc"]
+    assert sorted(both(*(island.ticket for island in islands))) == [0, 1, 2]
+    islands[2].leave()
+    assert islands[0].ticket(kept=0) == 0 and join("c").ticket() == 3
+
+
 def test_who_cannot_live_together_is_told_why(join, tmp_path, monkeypatch):
     join("a")
     for name, fingerprint, part in [
@@ -276,6 +283,7 @@ def test_a_redis_server_may_restart_and_forget(join, tmp_path):
         place = {"where": f"{redis.address}#one", "key": str(tmp_path / "key")}
         a, b = join("a", **place), join("b", **place)
         join("a", where=f"{redis.address}#other", key=str(tmp_path / "other"))
+        assert [a.ticket(), b.ticket()] == [0, 1]
         until(lambda: a.place() == 0)  # it has seen the other
         redis.stop()
         with pytest.raises(UserError, match=f"127.0.0.1:{redis.port} fails") as error:
@@ -285,7 +293,7 @@ def test_a_redis_server_may_restart_and_forget(join, tmp_path):
         redis.start()
         until(lambda: len(board_at(place["where"]).read()) == 2)
         c = join("c", **place)
-        assert len(c._others) == 2
+        assert len(c._others) == 2 and c.ticket() == 2
         a.leave()
         assert {*board_at(place["where"]).read()} == {"b", "c"}
         b.leave()

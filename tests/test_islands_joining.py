@@ -2,6 +2,7 @@
 
 from unittest import mock
 
+import numpy as np
 import pytest
 
 from jaxlab import config
@@ -12,23 +13,22 @@ from tests.islands_in_memory import InMemory, Sea
 from tests.runs import tiny
 
 
-def test_islands_read_far_from_each_other():
-    turns = [joining.first_turn("first")]
-    for name in "abcdefg":
-        giver = max(range(len(turns)), key=lambda i: turns[i].width)
-        turns[giver], new = joining.split(turns[giver], name)
-        turns.append(new)
-    starts = sorted(turn.start for turn in turns)
-    ends = [*starts[1:], starts[0] + 1]
-    gaps = [end - start for start, end in zip(starts, ends, strict=True)]
-    assert len(turns) == 8 and min(gaps) > 0.02
-    assert all(0 <= turn.start < 1 for turn in turns)
+@pytest.mark.parametrize("count", [1, 2, 5, 12, 1000])
+def test_islands_read_far_from_each_other(count):
+    starts = sorted(joining.turn_of(ticket) for ticket in range(count))
+    assert starts[0] == 0 and np.diff([*starts, 1]).min() > 1 / (2 * count)
 
 
-def test_several_newcomers_may_get_the_same_state():
-    giver = joining.first_turn("first")
-    places = {joining.split(giver, name)[1].start for name in "abcdefg"}
-    assert len(places) == 7
+def test_an_island_keeps_its_place_and_takes_no_other(tmp_path):
+    sea = Sea()
+
+    def turn(name):
+        (tmp_path / name).mkdir(exist_ok=True)
+        return joining.turn(tmp_path / name, InMemory(sea, name))
+
+    assert [turn(name) for name in "ababc"] == [0, 0.5, 0, 0.5, 0.25]
+    (tmp_path / "c/island.json").write_text('{"start": 0.3, "width": 0.5}')  # no ticket
+    assert [turn("c"), turn("c")] == [0.3, 0.3]
 
 
 @pytest.mark.parametrize(

@@ -6,6 +6,7 @@ away for a while: no swap waits for it.
 
 import contextlib
 import functools
+import itertools
 import os
 import re
 import tempfile
@@ -43,6 +44,10 @@ class Board(Protocol):
 
     def remove(self, name: str) -> None:
         """Removes it, if it is there."""
+        ...
+
+    def ticket(self, least: int) -> int:
+        """A number from `least` on that nobody has got yet."""
         ...
 
 
@@ -96,6 +101,14 @@ class _Folder:
     def remove(self, name: str) -> None:
         self._try(lambda: (self._folder / name).unlink(missing_ok=True))
 
+    def ticket(self, least: int) -> int:
+        given = self._folder.with_name("tickets")
+        self._try(lambda: given.mkdir(exist_ok=True))
+        numbers = itertools.count(least)
+        return self._try(
+            lambda: next(n for n in numbers if write_new(given / str(n), b""))
+        )
+
     def _try(self, act: Callable[[], T]) -> T:
         try:
             return act()
@@ -123,7 +136,7 @@ def write_new(path: Path, data: bytes) -> bool:
 
 
 class _Redis:
-    """One hash, which the server forgets a day after the last change."""
+    """A hash and a counter; the server forgets each a day after its last change."""
 
     def __init__(self, where: str) -> None:
         parts = urlsplit(where)
@@ -158,6 +171,14 @@ class _Redis:
 
     def remove(self, name: str) -> None:
         self._try("hdel", self._key, name)
+
+    def ticket(self, least: int) -> int:
+        key = f"{self._key}:tickets"
+        given = self._try("incr", key)
+        if given <= least:
+            given = self._try("incr", key, least + 1 - given)
+        self._try("expire", key, 86400)
+        return given - 1
 
     def _try(self, command: str, *arguments: Any) -> Any:
         try:

@@ -177,7 +177,7 @@ class Island:
         self._lives = {lease.life, former.lease.life if former else ""}
         """of this island, and of the one that had the name"""
         self._left = threading.Event()
-        self._others = partners(lease, seen)
+        self._others, self._ticket = partners(lease, seen), -1
         self._station.meet(self._others)
         self._thread = threading.Thread(
             target=self._renew, args=(seen,), name="lease", daemon=True
@@ -196,6 +196,16 @@ class Island:
     def place(self) -> int | None:
         """See `Peers`."""
         return max((max(x.round, 0) for x in self._others.values()), default=None)
+
+    def ticket(self, kept: int | None = None) -> int:
+        """See `Peers`."""
+        self._ticket = self._board.ticket(self._tickets()) if kept is None else kept
+        return self._ticket
+
+    def _tickets(self) -> int:
+        """How many are known to be given out."""
+        known = [lease.tickets for lease in (self._lease, *self._others.values())]
+        return max(self._ticket + 1, *known)
 
     def share(self, state: Callable[[], bytes]) -> None:
         """See `Peers`. `state` is called in a thread of its own."""
@@ -216,7 +226,7 @@ class Island:
         last = time.monotonic()
         beat = self._lease.term / leases.BEATS
         while not self._left.wait(beat):
-            figures = self._station.figures._asdict()
+            figures = self._station.figures._asdict() | {"tickets": self._tickets()}
             self._lease = self._lease._replace(beat=self._lease.beat + 1, **figures)
             with contextlib.suppress(Away):
                 found = self._board.read()

@@ -1,64 +1,42 @@
-"""What a newcomer is given by an island that lives: its state, and a place in the text.
+"""What a newcomer gets: a place in the text, and the state of an island that lives.
 
 All islands read the same endless stream of the training text, each from a place of its
-own. The first one begins where the hash of its name says. Who gives its state to a
-newcomer also gives half of the text that lies before it, so that nobody trains on what
-another one has had before the text is used up.
+own. That follows from a ticket, which no other island of the group ever gets: 0, 1/2,
+1/4, 3/4, 1/8 of an epoch, and so on. So n islands begin at least 1/2n apart.
 """
 
-import hashlib
 import json
 import tempfile
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import jax
 import numpy as np
 
 from jaxlab.checkpoint import leaf_types, shards
+from jaxlab.islands.peers import Peers
 from jaxlab.system.files import write_text
 
 FILE = "island.json"
 
 
-class Turn(NamedTuple):
-    """Where an island reads, in shares of an epoch beyond the number of its step."""
+def turn(out: Path, peers: Peers) -> float:
+    """Where an island reads, in epochs beyond the number of its step.
 
-    start: float
-    width: float
-    """up to the next island, at least"""
-
-
-def first_turn(name: str) -> Turn:
-    """That of an island which finds no other."""
-    return Turn(_drawn(name), 1.0)
-
-
-def split(giver: Turn, name: str) -> tuple[Turn, Turn]:
-    """What a giver keeps, and what a newcomer gets: about the second half.
-
-    Where exactly depends on its name, since several may get the same state.
+    Its run folder keeps that from the first start on.
     """
-    begin = giver.start + giver.width * (0.4 + 0.2 * _drawn(name))
-    half = giver.width / 2
-    return giver._replace(width=half), Turn(begin % 1, half)
-
-
-def _drawn(name: str) -> float:
-    """A number from 0 to 1 that depends on a name alone."""
-    digest = hashlib.sha256(name.encode()).digest()
-    return int.from_bytes(digest[:6], "big") / 2**48
-
-
-def keep_turn(out: Path, turn: Turn) -> None:
-    """Writes it into the run folder, for the next start."""
-    write_text(out / FILE, json.dumps(turn._asdict()) + "\n")
-
-
-def kept_turn(out: Path) -> Turn | None:
-    """The one of the last start; None: this is the first."""
     path = out / FILE
-    return Turn(**json.loads(path.read_text())) if path.exists() else None
+    kept = json.loads(path.read_text()) if path.exists() else {}
+    ticket = peers.ticket(kept.get("ticket"))
+    start = kept.get("start", turn_of(ticket))
+    write_text(path, json.dumps({"start": start, "ticket": ticket}) + "\n")
+    return start
+
+
+def turn_of(ticket: int) -> float:
+    """Its binary digits, mirrored at the point (van der Corput's sequence)."""
+    digits = f"{ticket:b}"
+    return int(digits[::-1], 2) / 2 ** len(digits)
 
 
 def packed(state: Any, description: dict[str, Any]) -> bytes:

@@ -54,6 +54,8 @@ class Lease(NamedTuple):
     """bytes"""
     rate: float = 0.0
     """bytes a second that came in the last swap"""
+    tickets: int = 0
+    """so many are given out, at least; for a board that has forgotten it"""
     relayed: bool = False
     """`address` is that of a relay"""
 

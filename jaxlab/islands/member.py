@@ -162,7 +162,6 @@ class Member(Others):
         self._stored, self._description, self._say = stored, description, say
         self._name, self._out = settings.called(), Path(made.run.out)
         self._runner: Future[Runner] = Future()
-        self._turn = joining.first_turn(self._name)
         self._figures = Figures()
         self._untold: int | None = None
 
@@ -178,8 +177,7 @@ class Member(Others):
             found = self._fetched(restore, folder) or found
         else:
             self._say(f"island    {self._name} goes on from its own checkpoint")
-        self._turn = joining.kept_turn(self._out) or self._turn
-        joining.keep_turn(self._out, self._turn)
+        self.turn = joining.turn(self._out, self._peers)
         how, step = exchange(self._settings, self._made), found[1] if found else 0
         self._runner.set_result(Runner(self._peers, how, step, self._say))
         self._peers.share(self._state)
@@ -218,7 +216,6 @@ class Member(Others):
         self._say(
             f"island    {self._name} begins with another one's state, step {step}"
         )
-        self._turn = joining.split(joining.Turn(*description["turn"]), self._name)[1]
         found = restore()
         path.unlink(missing_ok=True)
         return found
@@ -239,15 +236,7 @@ class Member(Others):
         state = runner.between_steps(
             lambda state: jax.tree.map(jnp.copy, self._stored(state))
         )
-        given, self._turn = self._turn, joining.split(self._turn, "")[0]
-        joining.keep_turn(self._out, self._turn)
-        more = {"step": int(state.step), "turn": given}
-        return joining.packed(state, self._description | more)
-
-    @property
-    def turn(self) -> float:
-        """See `Others`."""
-        return self._turn.start
+        return joining.packed(state, self._description | {"step": int(state.step)})
 
     def after(self, step: int, state: Any, write: Write, ending: bool) -> Any:
         """Exchanges, if it is time; tells of it a step later, without waiting."""

@@ -54,6 +54,17 @@ class Peers(Protocol):
         """
         ...
 
+    def ticket(self, kept: int | None = None) -> int:
+        """A small number that no other island of the group has, or has had.
+
+        Args:
+            kept: the one of an earlier start, which stays.
+
+        Raises:
+            UserError: the place where the islands meet is away.
+        """
+        ...
+
     def share(self, state: Callable[[], bytes]) -> None:
         """From now on newcomers are given what `state` returns."""
         ...
