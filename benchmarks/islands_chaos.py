@@ -3,22 +3,22 @@
     python benchmarks/islands_chaos.py > islands_chaos.json    # as root, 15 minutes
 
 Each island is a `jaxlab train` of this file's config, in a network namespace with a
-link of 100 Mbit/s. A sleep after each step stands in for an accelerator's time. One
-group meets a fault every 20 s, which is taken back when the next one comes:
+link of 100 Mbit/s. A sleep after each step stands in for an accelerator's time. For
+each seed a group meets a fault every 20 s, which is taken back when the next one comes:
 
 - `kill`: SIGKILL; then the same command again.
 - `freeze`: SIGSTOP; then SIGCONT.
 - `cut`: its link is down, while its lease lives on; then up.
 - `add`: a newcomer, for which the one that came before it leaves by SIGTERM.
 
-Groups with other seeds train beside it, undisturbed. It is an error if an island fails,
-as at a loss that is not finite, or if none makes progress. `loss` is each island's own
-at its last step, in nats per byte of held-out text.
+Another one with that seed trains beside it, undisturbed. It is an error if an island
+fails, as at a loss that is not finite, or if none makes progress. `loss` is each
+island's own at its last step, in nats per byte of held-out text.
 """
 
-import collections
 import contextlib
 import dataclasses
+import itertools
 import json
 import os
 import random
@@ -28,6 +28,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -59,7 +60,9 @@ class Options:
     every: float = 20.0
     """seconds between two faults"""
     seeds: tuple[int, ...] = (0, 1, 2)
-    """of the undisturbed groups; that with faults has 0"""
+    """of the groups"""
+    undisturbed: bool = True
+    """whether there are groups without faults"""
     out: str = ""
     """new folder in which the runs are kept; default: one that goes with them"""
 
@@ -172,17 +175,21 @@ def fault(kind: str, group: Group, name: str, spare: int) -> Iterator[None]:
         yield
 
 
-def disturb(group: Group, spare: int, options: Options) -> dict[str, int]:
+def disturb(groups: list[Group], spares: range, options: Options) -> dict[str, int]:
     """Faults in turn, of islands that are drawn by lot; how many of each kind."""
-    first, lot, counts = [*group.processes], random.Random(0), collections.Counter()
-    group.wait(lambda: all(map(group.told, first)))
+    first, lot, counts = [*groups[0].processes], random.Random(0), Counter()
+    for group in groups:
+        group.wait(lambda group=group: all(map(group.told, first)))
     for number in range(options.faults):
-        if not {*first} <= {*group.running()}:
+        if not all({*first} <= {*group.running()} for group in groups):
             break
-        kind, name = FAULTS[number % len(FAULTS)], lot.choice(first)
-        steps = {other: group.told(other).get("step") for other in group.running()}
-        print(f"{steps}: {kind} {name * (kind != 'add')}", file=sys.stderr, flush=True)
-        with fault(kind, group, name, spare):
+        kind = FAULTS[number % len(FAULTS)]
+        with contextlib.ExitStack() as faults:
+            for group, spare in zip(groups, spares, strict=False):
+                name = lot.choice(first)
+                steps = {x: group.told(x).get("step") for x in group.running()}
+                print(f"{steps}: {kind} {name * (kind != 'add')}", file=sys.stderr)
+                faults.enter_context(fault(kind, group, name, spare))
             time.sleep(options.every)
         counts[kind] += 1
     return counts
@@ -192,27 +199,29 @@ def main(arguments: list[str]) -> None:
     """Trains and prints JSON."""
     options = parse_options(Options, arguments, "benchmarks/islands_chaos.py")
     namespaces.stop_on_signals()
-    seeds, groups = (0, *options.seeds), []
-    spare = len(seeds) * options.islands
+    kinds = ("chaos", "undisturbed")[: 1 + options.undisturbed]
+    groups: dict[str, list[Group]] = {kind: [] for kind in kinds}
+    each = options.islands + 1  # hosts of a group: one is for newcomers
+    wanted = [*itertools.product(kinds, options.seeds)]
     with contextlib.ExitStack() as stack:
-        _, hosts = stack.enter_context(namespaces.network(spare + 1))
+        _, hosts = stack.enter_context(namespaces.network(each * len(wanted)))
         for host in hosts:
             namespaces.shape(host, namespaces.INTERFACE, 100)
         out = Path(options.out or stack.enter_context(tempfile.TemporaryDirectory()))
-        for number, seed in enumerate(seeds):
-            group = Group(out / str(number), seed, options.steps, hosts)
-            groups.append(stack.enter_context(contextlib.closing(group)))
+        for number, (kind, seed) in enumerate(wanted):
+            group = Group(out / f"{kind}-{seed}", seed, options.steps, hosts)
+            groups[kind].append(stack.enter_context(contextlib.closing(group)))
             for i in range(options.islands):
-                group.start(f"i{i}", number * options.islands + i)
-        faults = disturb(groups[0], spare, options)
-        chaos, *undisturbed = (group.result() for group in groups)
+                group.start(f"i{i}", number * each + i)
+        spares = range(options.islands, len(hosts), each)
+        faults = disturb(groups["chaos"], spares, options)
+        results = {kind: [x.result() for x in some] for kind, some in groups.items()}
     report = {
         "benchmark": "islands_chaos",
         "machine": {"processor": processor(), "cores": os.cpu_count()},
         "options": dataclasses.asdict(options),
         "faults": faults,
-        "chaos": chaos,
-        "undisturbed": undisturbed,
+        **results,
     }
     print(json.dumps(report, indent=1))
 

@@ -18,10 +18,10 @@ def benchmark(name, *arguments):
 
 @pytest.mark.slow
 def test_islands_that_are_added_killed_frozen_and_cut_off_all_learn(links):
-    options = "--islands 2 --steps 100 --faults 4 --every 5 --seeds"
+    options = "--islands 2 --steps 100 --faults 4 --every 5 --seeds 0 --no-undisturbed"
     found = benchmark("islands_chaos.py", *options.split())
     assert found["faults"] == dict(add=1, kill=1, freeze=1, cut=1)
-    losses = found["chaos"]["loss"]
+    losses = found["chaos"][0]["loss"]
     assert len(losses) >= 2 and max(losses) < 3.5  # from 5.8
 
 
