@@ -4,9 +4,15 @@ import gymnasium
 import numpy as np
 import pytest
 from gymnasium import spaces
+from PIL import Image
 
 from jaxlab.commands import env as command
 from jaxlab.errors import UserError
+
+
+@pytest.fixture(autouse=True)
+def elsewhere(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
 
 
 class Coin(gymnasium.Env):
@@ -40,6 +46,10 @@ def test_an_environment_that_is_fine(capsys):
     assert lines[0] == "ok    screen: 32 x 48 pixels; actions: 2 buttons below it"
     assert "told as 'choose " in lines[1] and "the expert gets 1.00 in 1" in lines[3]
     assert all(line.startswith("ok") for line in lines)
+    assert lines[3].endswith("; see runs/env_check/oracle/coin-solved.png")
+    for line in lines[2:]:
+        colors = np.asarray(Image.open(line.partition("; see ")[2])).reshape(-1, 3)
+        assert (colors == 0).all(axis=1).mean() > 0.2  # the coin's screen is black
 
 
 class Easy(Coin):
@@ -55,8 +65,9 @@ class Easy(Coin):
         return 1.0
 
 
-def test_an_environment_needs_no_instruction(capsys):
-    command.main(["check", f"{__name__}:Easy"])
+def test_an_environment_needs_no_instruction(capsys, tmp_path):
+    command.main(["check", f"{__name__}:Easy", "--pictures", ""])
+    assert not [*tmp_path.iterdir()]
     assert "say them in info" in capsys.readouterr().out
 
 

@@ -3,6 +3,7 @@
 import contextlib
 import time
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -12,15 +13,19 @@ from jaxlab.rl.env_host import make_env
 from jaxlab.rl.envs.api import has_expert
 from jaxlab.rl.envs.screen import Screen, require_spaces
 from jaxlab.rl.evaluate import play_episode
+from jaxlab.rl.storyboard import Album, Scene
 from jaxlab.system.leftovers import own_programs
 
 
-def examine(envs: Envs, seed: int = 0) -> Iterator[tuple[bool, str]]:
+def examine(
+    envs: Envs, seed: int = 0, pictures: str = ""
+) -> Iterator[tuple[bool, str]]:
     """Says what a policy finds in each task: whether that is as it should be, and what.
 
     Args:
         envs: the environment and its tasks.
         seed: of the episodes.
+        pictures: folder in which they are drawn; empty: none.
 
     Raises:
         ConfigError: it cannot be trained on at all.
@@ -30,7 +35,7 @@ def examine(envs: Envs, seed: int = 0) -> Iterator[tuple[bool, str]]:
         yield True, f"screen: {_size(env.observation_space)}; {_actions(env)}"
         for task in envs.tasks:
             yield from _begun(env, task, seed)
-            yield from _played(env, envs, task, seed)
+            yield from _played(env, envs, task, seed, pictures)
 
 
 def _size(space: Any) -> str:
@@ -72,19 +77,24 @@ def _begun(env: Any, task: str, seed: int) -> Iterator[tuple[bool, str]]:
         )
 
 
-def _played(env: Any, envs: Envs, task: str, seed: int) -> Iterator[tuple[bool, str]]:
+def _played(
+    env: Any, envs: Envs, task: str, seed: int, pictures: str
+) -> Iterator[tuple[bool, str]]:
     """An episode of random actions, and one of the expert."""
     players = ["random"]
     if has_expert(env):
         players.append("oracle")
     for player in players:
-        one = play_episode(env, player, None, task, seed, envs.max_steps)
+        scenes: list[Scene] | None = [] if pictures else None
+        one = play_episode(env, player, None, task, seed, envs.max_steps, scenes)
+        words = getattr(env.unwrapped, "vocabulary", ())
+        drawn = scenes and Album(Path(pictures) / player).add(one, scenes, words)
         who = "the expert" if player == "oracle" else "chance"
         pace = one.seconds / max(one.steps, 1)
         yield (
             player == "random" or one.reward > 0,
             f"{task}: {who} gets {one.reward:.2f} in {one.steps} actions, "
-            f"{pace:.3f} s each",
+            f"{pace:.3f} s each" + (f"; see {drawn}" if drawn else ""),
         )
         low, high = envs.returns
         gained = getattr(env.unwrapped, "gained", low)

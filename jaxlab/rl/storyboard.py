@@ -161,8 +161,8 @@ class Album:
         episode: "Episode",
         scenes: Sequence[Scene],
         vocabulary: Sequence[str],
-    ) -> None:
-        """Draws an episode if there is none yet with a lower seed."""
+    ) -> Path | None:
+        """Draws an episode if there is none yet with a lower seed; gives the file."""
         end = "solved" if episode.success else "failed"
         path = self.folder / f"{_file_name(episode.task)}-{end}.png"
         if (
@@ -170,7 +170,7 @@ class Album:
             or episode.outcome == "crash"
             or self._seeds.get(path, episode.seed + 1) <= episode.seed
         ):
-            return
+            return None
         self._seeds[path], text = episode.seed, scenes[0].text
         captions = [
             f"{number}. {in_words(scene.action, text, vocabulary)}"
@@ -180,6 +180,7 @@ class Album:
         ]
         self.folder.mkdir(parents=True, exist_ok=True)
         draw(f"{episode.task}: {text}", scenes, captions).save(path, optimize=True)
+        return path
 
 
 def _file_name(task: str) -> str:
