@@ -52,6 +52,12 @@ def test_an_environment_that_is_fine(capsys):
         assert (colors == 0).all(axis=1).mean() > 0.2  # the coin's screen is black
 
 
+def test_a_folder_for_pictures_that_cannot_be_made(tmp_path):
+    (tmp_path / "file").touch()
+    with pytest.raises(UserError, match="Not a directory; give another --pictures"):
+        command.main(["check", f"{__name__}:Coin", "--pictures", "file"])
+
+
 class Easy(Coin):
     """Says nothing, and is content with anything."""
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
+from jaxlab.errors import UserError
 from jaxlab.rl.envs.api import ARGUMENTS, KEYS, Action, Kind, quoted
 
 if TYPE_CHECKING:
@@ -178,8 +179,14 @@ class Album:
             else ENDS.get(episode.outcome, episode.outcome)
             for number, scene in enumerate(scenes, 1)
         ]
-        self.folder.mkdir(parents=True, exist_ok=True)
-        draw(f"{episode.task}: {text}", scenes, captions).save(path, optimize=True)
+        picture = draw(f"{episode.task}: {text}", scenes, captions)
+        try:
+            self.folder.mkdir(parents=True, exist_ok=True)
+            picture.save(path, optimize=True)
+        except OSError as error:
+            raise UserError(
+                f"cannot write {path}: {error.strerror}; give another --pictures"
+            ) from error
         return path
 
 
