@@ -305,7 +305,11 @@ def test_the_command_shows_who_lives(join, tmp_path, capsys):
     cli.run_command(["islands", "status", str(tmp_path / "group")])
     head, row = capsys.readouterr().out.splitlines()
     assert head.startswith("island  state") and row.startswith("a       lives")
-    for typed, part in {("status", "none"): "no folder none", ("a",): "usage"}.items():
+    for typed, part in {
+        ("status", "none"): "no folder none",
+        ("relay", "--key", ""): "--key is empty",
+        ("a",): "usage",
+    }.items():
         with pytest.raises(UserError, match=part):
             cli.run_command(["islands", *typed])
 

@@ -57,6 +57,8 @@ def relay(options: Relay) -> None:
     def ready(address: str) -> None:
         print(f"relay at {address.removeprefix('tcp://')} with the key {options.key}")
 
+    if not options.key:
+        raise ConfigError("--key is empty: name the key file of the islands")
     address = endpoint(options.address, PORT)
     keys = group_keys("", options.key)
     post.relay(keys._replace(address=address), ready, lambda: False)
