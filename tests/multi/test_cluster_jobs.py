@@ -15,13 +15,15 @@ from tests.test_clusters import LAUNCHERS, OPEN_MPI, TASK_A_NODE
 
 ROOT = Path(__file__).parent.parent.parent
 JOIN = """
+import os
 import jax
 from jax._src import xla_bridge
 from jaxlab.config import Distributed, MeshShape
 from jaxlab.parallel.processes import placed, start_processes
 start_processes(placed(Distributed()), MeshShape())
 gpus = xla_bridge.CUDA_VISIBLE_DEVICES.value  # no GPU here has to be there
-print(jax.process_index(), "of", jax.process_count(), "takes", gpus, flush=True)
+# One write: unbuffered, a print's pieces mix with those of the other process.
+os.write(1, f"{jax.process_index()} of {jax.process_count()} takes {gpus}\\n".encode())
 """
 
 
