@@ -54,6 +54,9 @@ ARMS: dict[str, dict[str, Any] | None] = {
     "noloco H25 nesterov nu": dict(inner_steps=25, **NESTEROV, exchange_inner=("nu",)),
     "noloco H25 groups of 4": dict(inner_steps=25, gamma=1.0, group_size=4),
     "noloco H25 nesterov groups of 4": dict(inner_steps=25, group_size=4, **NESTEROV),
+    "noloco H25 nesterov moments groups of 4": dict(
+        inner_steps=25, group_size=4, **NESTEROV, **MOMENTS
+    ),
     "noloco H12 bf16": dict(inner_steps=12, wire_dtype="bfloat16"),
     "noloco H6 int8": dict(inner_steps=6, **INT8),
     "noloco H12 bf16 nesterov": dict(inner_steps=12, wire_dtype="bfloat16", **NESTEROV),
