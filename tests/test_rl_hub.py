@@ -17,18 +17,20 @@ from jaxlab.rl.config import Curation, Envs, RLRun, Rollout
 from jaxlab.rl.env_host import HostSpec, Slot
 from jaxlab.rl.hub import Counters, Hub, SlotView
 from jaxlab.rl.report import Report, describe, rows, strip, table
+from jaxlab.rl.router import NO_WEIGHTS
 from jaxlab.rl.store import Store
 from jaxlab.rl.tables import Choice, Ticket
 from jaxlab.rl.trials import ROUND
 
 
 class RandomWorker(threading.Thread):
-    """Answers requests, and loads whatever it is told to."""
+    """Answers requests, and loads what it is told to, unless that is gone."""
 
-    def __init__(self, keys, name):
+    def __init__(self, keys, name, gone=()):
         super().__init__(daemon=True)
         self.keys, self.name_, self.stopped = keys, name, threading.Event()
-        self.rng, self.version, self.batches = np.random.default_rng(0), -1, []
+        self.rng, self.version, self.batches = np.random.default_rng(0), NO_WEIGHTS, []
+        self.gone = gone
         self.start()
 
     def run(self):
@@ -38,7 +40,8 @@ class RandomWorker(threading.Thread):
                 asked = []
                 for message in channel.receive(0.05):
                     if message.kind == "load":
-                        self.version = message.body["version"]
+                        if message.body["version"] not in self.gone:
+                            self.version = message.body["version"]
                         told = {"name": self.name_, "version": self.version}
                         channel.send("loaded", told)
                     elif message.kind == "act":
@@ -221,6 +224,18 @@ def test_weights_that_still_imitate_are_tried_out_and_nothing_is_stored(stage):
         learner.send("trial", offer)  # too late
         stage.update()
     assert worker.version >= 0 and stage.hub.stored[-1].id >= 0
+    worker.stopped.set()
+
+
+@pytest.mark.parametrize("stage", [{"published": False}], indirect=True)
+def test_trials_whose_weights_are_gone_are_played_with_the_next(stage):
+    """As when an imitation goes on: its first offer is older than all that are kept."""
+    worker, trials = RandomWorker(stage.spec.keys, "w", gone=[-90]), stage.hub.trials
+    with wire.connect(stage.spec.keys) as learner:
+        for n in (-90, -20):
+            learner.send("trial", {"version": n, "step": n, "path": "", "sha256": ""})
+        stage.until(lambda: sum(map(len, trials.rewards.values())) == ROUND)
+    assert worker.version == -20
     worker.stopped.set()
 
 

@@ -386,9 +386,12 @@ class Hub:
 
     def _on_trial(self, peer: bytes, body: dict[str, Any]) -> None:
         """The learner offers weights that still imitate: how good are they?"""
-        if self.version < 0 and (tickets := self.trials.begin()):
+        if self.version >= 0:
+            return
+        tickets = self.trials.begin()
+        if tickets or not self.router.serving():  # the round's own may be gone
             self._send(self.router.publish(Version(**body)))
-            self.queue += tickets
+        self.queue += tickets
 
     def _on_line(self, peer: bytes, body: dict[str, Any]) -> None:
         self.lines.append(str(body["line"]))

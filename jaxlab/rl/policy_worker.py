@@ -6,7 +6,6 @@ key of its own, made of the run's seed, the rollout and the number of the action
 answer depends neither on the worker nor on what else is in the batch.
 """
 
-import contextlib
 import os
 import time
 from collections import deque
@@ -91,9 +90,11 @@ def worker_main(
                 rows, batches = rows + take, batches + 1
             if wanted is not None and not queue:  # what was asked before goes first
                 path = f"{spec.run.out}/{wanted['path']}"
-                # They may be gone where newer ones have come meanwhile.
-                with contextlib.suppress(FileNotFoundError):
+                try:
                     params = answerer.read(partial(load, path, wanted["sha256"]))
+                except FileNotFoundError:  # gone, since newer ones have come
+                    time.sleep(0.1)  # until the hub knows, it names the same again
+                else:
                     version = wanted["version"]
                     if not answerer.warm:
                         answerer.warm_up(params)
