@@ -160,6 +160,18 @@ def test_moments_are_averaged_with_the_same_partner(narrow):
     assert with_moments - weights == 2 * alone.size * (4 if narrow is None else 2)
 
 
+@pytest.mark.slow
+def test_moments_are_averaged_in_the_whole_of_a_larger_group():
+    grads = [jnp.asarray(np.random.default_rng(1).normal(size=(REPLICAS, 80)))] * 3
+    inner, settings = optax.adam(0.1), dict(axis_size=REPLICAS, group_size=REPLICAS)
+    tx = noloco(inner, inner_steps=3, exchange_inner=("mu", "nu"), **settings)
+    _, state = trained(tx, jnp.ones(80), grads)
+    _, apart = trained(noloco(inner, inner_steps=9, **settings), jnp.ones(80), grads)
+    for name in ("mu", "nu"):
+        own, got = (np.asarray(getattr(s.inner[0], name)) for s in (apart, state))
+        assert np.abs(got - own.mean(0)).max() <= 1e-5 * np.abs(own).max()
+
+
 def test_a_field_that_the_inner_optimizer_lacks_is_named():
     tx = noloco(optax.sgd(0.1), axis_size=2, exchange_inner=("nu",))
     with pytest.raises(ValueError, match="has no field nu"):
