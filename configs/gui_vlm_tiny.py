@@ -5,7 +5,7 @@
 
 It has the parts of Qwen3-VL, and says `Action: click(start_box='...')` like UI-TARS.
 First it imitates a scripted expert on `SHOWN`. On `HELD_BACK` it has no example, only
-its own episodes. With 9 million weights that takes 2 CPU cores about an hour.
+its own episodes. It has 9 million weights: on 2 CPU cores, allow two hours.
 """
 
 from jaxlab.optimizers import Optax
