@@ -10,7 +10,8 @@ would have on as many. H is the number of steps between exchanges.
 
 The paper (arXiv 2506.10911) gives NoLoCo half the H of DiLoCo; here every H is an arm.
 An arm's `loss` is that of the mean of the replicas' weights, `replica_loss` the mean
-of their own losses, in nats per byte on held-out documents.
+of their own losses, in nats per byte on held-out documents. `bytes` is what a replica
+sends per step, as a share of the float32 weights.
 """
 
 import dataclasses
@@ -47,6 +48,10 @@ ARMS: dict[str, dict[str, Any] | None] = {
     "diloco H25 nesterov moments": dict(inner_steps=25, **ALL, **NESTEROV, **MOMENTS),
     "diloco H44 nesterov": dict(inner_steps=44, **ALL, **NESTEROV),
     "diloco H11 int8 nesterov": dict(inner_steps=11, **ALL, **INT8, **NESTEROV),
+    "diloco H25 int8 nesterov": dict(inner_steps=25, **ALL, **INT8, **NESTEROV),
+    # The bytes of pairs at H 25, among 8 and among 16 replicas.
+    "diloco H45 int8 nesterov": dict(inner_steps=45, **ALL, **INT8, **NESTEROV),
+    "diloco H49 int8 nesterov": dict(inner_steps=49, **ALL, **INT8, **NESTEROV),
     "noloco H25": dict(inner_steps=25),
     "noloco H25 gamma 0": dict(inner_steps=25, gamma=0.0, check=False),
     "noloco H25 nesterov": dict(inner_steps=25, **NESTEROV),
@@ -61,6 +66,7 @@ ARMS: dict[str, dict[str, Any] | None] = {
     "noloco H6 int8": dict(inner_steps=6, **INT8),
     "noloco H12 bf16 nesterov": dict(inner_steps=12, wire_dtype="bfloat16", **NESTEROV),
     "noloco H6 int8 nesterov": dict(inner_steps=6, **INT8, **NESTEROV),
+    "noloco H25 int8 nesterov": dict(inner_steps=25, **INT8, **NESTEROV),
 }
 
 
@@ -92,6 +98,8 @@ class Options:
     """keep the losses and standard deviations along the way"""
     muon: bool = False
     """Muon in place of AdamW (MuLoCo, arXiv 2505.23725), with updates of its size"""
+    b1: float = 0.9
+    """momentum of AdamW"""
 
 
 class Setting:
@@ -109,7 +117,7 @@ class Setting:
         )
         self.held_out = jax.tree.map(lambda *x: np.concatenate(x), *held_out)
         # The warm-up with which the figures in docs/noloco.md were measured.
-        recipe = config.AdamW(lr=options.lr, warmup=100, warmup_from_zero=True)
+        recipe = config.AdamW(options.lr, options.b1, warmup=100, warmup_from_zero=True)
         if options.muon:
             like_adamw = {"consistent_rms": 0.2, "weight_decay": 0.1}
             recipe = config.Optax("contrib.muon", like_adamw, options.lr, warmup=100)
@@ -182,6 +190,18 @@ def arm_of(setting: Setting, hyper: dict[str, Any] | None, seed: int) -> Arm:
     return optim.replicate(params, o.replicas), state, step
 
 
+def bytes_of(setting: Setting, hyper: dict[str, Any] | None) -> float:
+    """What a replica sends per step, as a share of the float32 weights."""
+    outer = hyper or dict(inner_steps=1, **ALL)
+    if outer["inner_steps"] is None:
+        return 0.0
+    params = jax.eval_shape(partial(gpt.init_params, setting.model), jax.random.key(0))
+    sent = optim.exchange_bytes(
+        params, axis_size=setting.options.replicas, inner=setting.inner, **outer
+    )
+    return sent / outer["inner_steps"] / (4 * gpt.parameter_count(params))
+
+
 def replica_std(params: Any) -> jax.Array:
     """Standard deviation between replicas, root mean square over the weights."""
     leaves = jax.tree.leaves(params)
@@ -225,6 +245,7 @@ def train(setting: Setting, name: str, seed: int, chunk: int = 25) -> dict[str, 
         "seed": seed,
         "loss": float(mean_loss(params)),
         "replica_loss": float(jnp.mean(each_loss(params))),
+        "bytes": bytes_of(setting, ARMS[name]),
         "std_peak": peak,
         "std_last": stds[-1],
         "std_lr_correlation": correlation,
@@ -245,6 +266,7 @@ def summary(results: list[dict[str, Any]]) -> dict[str, Any]:
             "loss": statistics.mean(losses),
             "loss_sd": statistics.stdev(losses) if len(losses) > 1 else None,
             "replica_loss": statistics.mean(r["replica_loss"] for r in rows),
+            "bytes": rows[0]["bytes"],
             "std_peak": statistics.mean(r["std_peak"] for r in rows),
             "std_last": statistics.mean(r["std_last"] for r in rows),
         }
