@@ -64,9 +64,15 @@ fi
 
 echo "setting up $folder: jaxlab${extras:+[$extras]}, pinned by $pins ($name takes $time)"
 # shellcheck disable=SC2086  # $cuda is two words or none
-"$@" --constraint "$pins" $cuda --editable ".${extras:+[$extras]}" || case $extras in
-  *peers*) die "$name could not install the peers. Conflicting dependencies mean that it" \
-    "found only torch's CUDA build, which constraints/no-cuda.txt refuses: put torch's" \
-    "CPU wheel in a folder and name that by PIP_FIND_LINKS=FOLDER" ;;
+set -- "$@" --constraint "$pins" $cuda --editable
+"$@" ".${extras:+[$extras]}" || case ,$extras, in
+  *,peers,*)
+    echo "trying again without libtpu, which some package indexes do not have" >&2
+    "$@" ".[$(echo "$extras" | sed 's/peers/peers-no-tpu/')]" || die \
+      "$name could not install the peers. Conflicting dependencies mean that it" \
+      "found only torch's CUDA build, which constraints/no-cuda.txt refuses: put torch's" \
+      "CPU wheel in a folder and name that by PIP_FIND_LINKS=FOLDER"
+    echo "NO libtpu in $folder: nothing is compiled for TPUs, and those tests are" \
+      "skipped. Remove the folder to try again." >&2 ;;
   *) die "$name could not install jaxlab${extras:+[$extras]}: its error is above" ;;
 esac
