@@ -47,9 +47,10 @@ ARMS: dict[str, dict[str, Any] | None] = {
     "diloco H25 nesterov": dict(inner_steps=25, **ALL, **NESTEROV),
     "diloco H25 nesterov moments": dict(inner_steps=25, **ALL, **NESTEROV, **MOMENTS),
     "diloco H44 nesterov": dict(inner_steps=44, **ALL, **NESTEROV),
-    "diloco H11 int8 nesterov": dict(inner_steps=11, **ALL, **INT8, **NESTEROV),
     "diloco H25 int8 nesterov": dict(inner_steps=25, **ALL, **INT8, **NESTEROV),
-    # The bytes of pairs at H 25, among 8 and among 16 replicas.
+    # The bytes of pairs at H 6, among 8 and among 16 replicas; then those at H 25.
+    "diloco H11 int8 nesterov": dict(inner_steps=11, **ALL, **INT8, **NESTEROV),
+    "diloco H12 int8 nesterov": dict(inner_steps=12, **ALL, **INT8, **NESTEROV),
     "diloco H45 int8 nesterov": dict(inner_steps=45, **ALL, **INT8, **NESTEROV),
     "diloco H49 int8 nesterov": dict(inner_steps=49, **ALL, **INT8, **NESTEROV),
     "noloco H25": dict(inner_steps=25),

@@ -61,3 +61,15 @@ def test_replicas_come_together_as_the_learning_rate_falls(options):
     assert noloco["std_lr_correlation"] > 0.9
     assert diloco["std_last"] < 1e-6 < noloco["std_last"]
     assert local["std_last"] > local["std_peak"] / 2
+
+
+@pytest.mark.parametrize(("replicas", "every"), [(8, 45), (16, 49)])
+def test_where_bytes_are_called_equal_diloco_sends_no_fewer(replicas, every):
+    options = convergence.Options(replicas=replicas, corpus="stdlib")
+    sent = functools.partial(convergence.bytes_of, convergence.Setting(options))
+    arms = convergence.ARMS
+    assert sent(arms["dp"]) == pytest.approx(2 - 2 / replicas)  # a ring's all-reduce
+    assert sent(arms["noloco H25"]) == pytest.approx(1 / 25)
+    assert sent(arms["local"]) == 0
+    pairs = sent(arms["noloco H25 int8 nesterov"])
+    assert pairs <= sent(arms[f"diloco H{every} int8 nesterov"]) < 1.01 * pairs
