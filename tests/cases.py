@@ -20,3 +20,14 @@ def slow_after(fast: int, cases: Iterable, usual: int | None = None) -> list:
 def campaign_after(usual: int, cases: Iterable) -> list:
     """The cases; those after the first `usual` are for `make test-campaigns`."""
     return slow_after(usual, cases, usual)
+
+
+def with_compilers(cases: Iterable) -> list:
+    """Cases of `slow_after` that begin with a target, each needing its compiler."""
+    compilers = {"tpu": "libtpu", "cuda": "jax_cuda13_plugin"}
+
+    def marked(case):
+        needs = pytest.mark.requires(compilers[case.values[0].partition(":")[0]])
+        return pytest.param(*case.values, marks=[*case.marks, needs])
+
+    return [marked(case) for case in cases]

@@ -22,7 +22,7 @@ from jaxlab.overlap import (
     schedule_report,
     target_mesh,
 )
-from tests.cases import campaign_after, slow_after
+from tests.cases import campaign_after, slow_after, with_compilers
 from tests.overlap_programs import compiled
 from tests.overlap_styles import ROWS, RULES, Block, LinenBlock, Sizes, styles
 
@@ -193,8 +193,7 @@ def assert_nine_of_ten(slopes, avals, target):
 
 
 @pytest.mark.slow
-@pytest.mark.requires("libtpu")
-@pytest.mark.parametrize(("target", "name"), campaign_after(1, CHIPS))
+@pytest.mark.parametrize(("target", "name"), with_compilers(campaign_after(2, CHIPS)))
 def test_compilers_hide_nine_of_ten_collectives(target, name):
     there = target_mesh(target, {"data": 2, "tensor": 4})
     style = styles(LARGE, there.devices)[name]

@@ -7,7 +7,7 @@ import pytest
 
 from jaxlab.overlap import schedule_report
 from jaxlab.overlap.hardware import H100, V5E, Hardware
-from tests.cases import campaign_after
+from tests.cases import campaign_after, with_compilers
 
 # What libtpu and the CUDA plugin write, cut down. %x is bf16[1024,1024], 2 MiB.
 HEAD = Path(__file__).with_name("overlap_collectives.hlo").read_text()
@@ -220,10 +220,9 @@ def programs_that_cannot_be_kept():
 @pytest.mark.slow
 @pytest.mark.usefixtures("programs_that_cannot_be_kept")
 @pytest.mark.filterwarnings("ignore:Error reading persistent compilation cache")
-@pytest.mark.requires("libtpu", "jax_cuda13_plugin")
 @pytest.mark.parametrize(
     ("target", "rows"),
-    campaign_after(2, [(t, rows) for rows in (256, 8192) for t in TARGETS]),
+    with_compilers(campaign_after(2, [(t, n) for n in (256, 8192) for t in TARGETS])),
 )
 def test_every_kind_of_collective_is_found_bare_on_every_target(target, rows):
     kinds, compiled = planted(target, rows)
