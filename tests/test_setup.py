@@ -1,7 +1,13 @@
-"""What `make` installs with: the user's settings for pip reach uv."""
+"""What `make` installs with: the user's settings for pip, and what an index has."""
 
+import os
 import runpy
+import subprocess
+import sys
+import zipfile
 from pathlib import Path
+
+import pytest
 
 SCRIPT = Path(__file__).parents[1] / "scripts" / "pip_settings.py"
 
@@ -27,3 +33,47 @@ def test_settings_for_pip_become_variables_of_uv():
     assert variables("") == {"UV_INDEX_STRATEGY": "unsafe-best-match"}
     alone = variables("global.extra-index-url='file:///a'")
     assert alone["UV_INDEX"] == "https://pypi.org/simple file:///a"
+
+
+WHEEL = "toy-1-py3-none-any.whl"
+BACKEND = f"""
+import shutil
+
+def build_editable(folder, *_):
+    shutil.copy("{WHEEL}", folder)
+    return "{WHEEL}"
+"""
+
+
+def toy_project(folder, lacking):
+    """One that needs no index, but for a package in each of these extras."""
+    lines = ["Metadata-Version: 2.1", "Name: toy", "Version: 1"]
+    lines += [f"Provides-Extra: {extra}" for extra in ("peers", "peers-no-tpu")]
+    lines += [f"Requires-Dist: absent; extra == '{extra}'" for extra in lacking]
+    with zipfile.ZipFile(folder / WHEEL, "w") as wheel:
+        wheel.writestr("toy-1.dist-info/METADATA", "\n".join(lines))
+        wheel.writestr("toy-1.dist-info/WHEEL", "Wheel-Version: 1.0")
+        wheel.writestr("toy-1.dist-info/RECORD", "")
+    (folder / "backend.py").write_text(BACKEND)
+    (folder / "pyproject.toml").write_text(
+        "[build-system]\nrequires = []\nbuild-backend = 'backend'\nbackend-path = ['.']"
+    )
+    (folder / "constraints").mkdir()
+    (folder / "constraints" / "no-cuda.txt").touch()
+
+
+@pytest.mark.slow
+def test_only_where_libtpu_is_lacking_the_peers_come_without_it(tmp_path):
+    settings = dict(PYTHON=sys.executable, INSTALLER="pip", PIP_NO_INDEX="1")
+    settings["PINS"] = "constraints/no-cuda.txt"
+    command = ["sh", SCRIPT.with_name("setup.sh"), tmp_path / "env", "peers"]
+    found = []
+    for lacking in ([], ["peers"], ["peers", "peers-no-tpu"]):
+        folder = tmp_path / str(len(lacking))
+        folder.mkdir()
+        toy_project(folder, lacking)
+        done = subprocess.run(
+            command, cwd=folder, env=os.environ | settings, capture_output=True
+        )
+        found.append((done.returncode, b"NO libtpu" in done.stderr))
+    assert found == [(0, False), (0, True), (1, False)]
