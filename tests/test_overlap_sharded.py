@@ -212,9 +212,7 @@ def test_compilers_hide_nine_of_ten_collectives(target, name):
         assert_nine_of_ten(slopes, avals, target)
 
 
-@pytest.mark.campaign
-@pytest.mark.requires("libtpu")
-@pytest.mark.parametrize("target", TARGETS)
+@pytest.mark.parametrize("target", with_compilers(campaign_after(0, TARGETS)))
 def test_compilers_hide_nine_of_ten_collectives_of_an_nnx_module(target):
     mesh = target_mesh(target, {"data": 2, "tensor": 4})
     d, f = LARGE.width, LARGE.hidden
