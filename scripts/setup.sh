@@ -67,6 +67,7 @@ echo "setting up $folder: jaxlab${extras:+[$extras]}, pinned by $pins ($name tak
 set -- "$@" --constraint "$pins" $cuda --editable
 "$@" ".${extras:+[$extras]}" || case ,$extras, in
   *,peers,*)
+    [ -z "${PINS:-}" ] || die "$name could not install all peers, and pins need them all"
     echo "trying again without libtpu, which some package indexes do not have" >&2
     "$@" ".[$(echo "$extras" | sed 's/peers/peers-no-tpu/')]" || die \
       "$name could not install the peers. Conflicting dependencies mean that it" \

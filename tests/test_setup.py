@@ -59,13 +59,13 @@ def toy_project(folder, lacking):
         "[build-system]\nrequires = []\nbuild-backend = 'backend'\nbackend-path = ['.']"
     )
     (folder / "constraints").mkdir()
-    (folder / "constraints" / "no-cuda.txt").touch()
+    for name in ("no-cuda.txt", "py311.txt"):
+        (folder / "constraints" / name).touch()
 
 
 @pytest.mark.slow
 def test_only_where_libtpu_is_lacking_the_peers_come_without_it(tmp_path):
     settings = dict(PYTHON=sys.executable, INSTALLER="pip", PIP_NO_INDEX="1")
-    settings["PINS"] = "constraints/no-cuda.txt"
     command = ["sh", SCRIPT.with_name("setup.sh"), tmp_path / "env", "peers"]
     found = []
     for lacking in ([], ["peers"], ["peers", "peers-no-tpu"]):
@@ -77,3 +77,9 @@ def test_only_where_libtpu_is_lacking_the_peers_come_without_it(tmp_path):
         )
         found.append((done.returncode, b"NO libtpu" in done.stderr))
     assert found == [(0, False), (0, True), (1, False)]
+
+    settings["PINS"] = "constraints/no-cuda.txt"  # as `make constraints` calls it
+    done = subprocess.run(
+        command, cwd=tmp_path / "1", env=os.environ | settings, capture_output=True
+    )
+    assert done.returncode == 1 and b"pins need them all" in done.stderr
