@@ -1,9 +1,11 @@
 """Trajectories, their serialization, and padded training batches.
 
-A trajectory records, for each step of a rollout, the observation, the sampled tokens
-with their log-probabilities and entropies, and the policy version (weights may change
-mid-rollout). Its blob, on disk and on the network, is a zlib-compressed safetensors
-file, so it holds nothing executable.
+A trajectory records, for each step of a rollout, what the policy acted on (image,
+instruction and temperature), the sampled tokens with their log-probabilities and
+entropies, and the policy version (weights may change mid-rollout). Its blob, on disk
+and on the network, is a zlib-compressed safetensors file, so it holds nothing
+executable. Format 2 adds per-step instructions and temperatures. A trajectory that
+needs neither is written in format 1, since the pool identifies blobs by their hash.
 """
 
 import hashlib
@@ -44,6 +46,12 @@ class Step(NamedTuple):
     """seconds spent waiting for the action"""
     busy: float = 0.0
     """seconds spent in `env.step`"""
+    instruction: np.ndarray | None = None
+    """int32 [word]: the instruction's token ids; None: the trajectory's"""
+    text: str = ""
+    """the instruction"""
+    temperature: float = 1.0
+    """sampling temperature; 1 if an expert or a user acted"""
 
 
 class Trajectory(NamedTuple):
@@ -56,9 +64,9 @@ class Trajectory(NamedTuple):
     group: int
     """id of the group whose rewards it is compared with; -1: none"""
     text: str
-    """the instruction"""
+    """the first step's instruction"""
     instruction: np.ndarray
-    """int32 [word]: the instruction's token ids"""
+    """int32 [word]: its token ids"""
     images: np.ndarray
     """uint8 [step, height, width, 3]: before each action"""
     final: np.ndarray
@@ -91,6 +99,16 @@ class Trajectory(NamedTuple):
     """Unix time of the start"""
     seconds: float = 0.0
     """duration from reset to the last observation"""
+    texts: tuple[str, ...] | None = None
+    """each step's instruction; None: `text` throughout"""
+    instructions: np.ndarray | None = None
+    """int32 [step, word]: their token ids; None: `instruction` throughout"""
+    temperature: np.ndarray | None = None
+    """float32 [step]: sampling temperature; None: 1 throughout"""
+
+    def text_at(self, step: int) -> str:
+        """Returns the instruction of a step."""
+        return self.text if self.texts is None else self.texts[step]
 
     @property
     def mask(self) -> np.ndarray:
@@ -109,6 +127,13 @@ def stack_steps(steps: Sequence[Step], **fields: Any) -> Trajectory:
     def stack(name: str, dtype: DTypeLike) -> np.ndarray:
         return np.stack([np.asarray(getattr(step, name), dtype) for step in steps])
 
+    if steps[0].instruction is not None:
+        ids, texts = stack("instruction", np.int32), tuple(s.text for s in steps)
+        fields = {"instruction": ids[0], "text": texts[0]} | fields
+        if len(set(texts)) > 1 or (ids != ids[:1]).any():
+            fields |= {"instructions": ids, "texts": texts}
+    if any(step.temperature != 1 for step in steps):
+        fields["temperature"] = stack("temperature", np.float32)
     return Trajectory(
         images=stack("image", np.uint8),
         tokens=stack("tokens", np.int32),
@@ -134,7 +159,10 @@ _ARRAYS: dict[str, tuple[DTypeLike, str]] = {
     "worker": (np.int32, "s"),
     "wait": (np.float32, "s"),
     "busy": (np.float32, "s"),
+    "instructions": (np.int32, "sw"),
+    "temperature": (np.float32, "s"),
 }
+_OPTIONAL_ARRAYS = {"instructions", "temperature"}
 _SCALARS: dict[str, type] = {
     name: kind
     for name, kind in Trajectory.__annotations__.items()
@@ -149,8 +177,11 @@ def encode(trajectory: Trajectory) -> bytes:
     arrays = {
         name: np.ascontiguousarray(getattr(trajectory, name), dtype)
         for name, (dtype, _) in _ARRAYS.items()
+        if getattr(trajectory, name) is not None
     }
     scalars = {name: kind(getattr(trajectory, name)) for name, kind in _SCALARS.items()}
+    if _OPTIONAL_ARRAYS & set(arrays):
+        scalars |= {"format": 2, "texts": trajectory.texts}
     blob = save(arrays, {"trajectory": json.dumps(scalars, allow_nan=False)})
     # Level 1 shrinks screenshots about tenfold; level 6 takes four times as long.
     return zlib.compress(blob, 1)
@@ -203,16 +234,18 @@ def read_blob(path: Path, sha256: str) -> bytes:
 
 
 def _validate(arrays: dict[str, np.ndarray], scalars: object) -> Trajectory:
-    if not isinstance(scalars, dict) or set(scalars) != set(_SCALARS):
+    if not isinstance(scalars, dict) or {*scalars} - {"format", "texts"} != {*_SCALARS}:
         raise ValueError("trajectory blob: missing or unexpected fields")
-    if set(arrays) != set(_ARRAYS):
+    if (number := scalars.pop("format", 1)) not in (1, 2):
+        raise ValueError(f"trajectory blob: format {number!r} needs a newer jaxlab")
+    if set(arrays) | _OPTIONAL_ARRAYS != set(_ARRAYS):
         raise ValueError("trajectory blob: missing or unexpected arrays")
     for name, kind in _SCALARS.items():
         if type(scalars[name]) is not kind:
             raise ValueError(f"trajectory blob: {name} is {scalars[name]!r}")
     sizes: dict[str, int] = {"c": 3}
-    for name, (dtype, dims) in _ARRAYS.items():
-        array = arrays[name]
+    for name, array in arrays.items():
+        dtype, dims = _ARRAYS[name]
         if array.dtype != dtype or array.ndim != len(dims):
             raise ValueError(f"trajectory blob: {name} is {array.dtype}{array.shape}")
         for dim, size in zip(dims, array.shape, strict=True):
@@ -222,6 +255,10 @@ def _validate(arrays: dict[str, np.ndarray], scalars: object) -> Trajectory:
         raise ValueError(
             f"trajectory blob: {sizes['s']} steps and reward {scalars['reward']}"
         )
+    if (texts := scalars.get("texts")) is not None:
+        if type(texts) is not list or [*map(type, texts)] != [str] * sizes["s"]:
+            raise ValueError("trajectory blob: texts is not one string per step")
+        scalars["texts"] = tuple(texts)
     return Trajectory(**arrays, **scalars)
 
 
@@ -249,6 +286,8 @@ class Batch(NamedTuple):
     seen: np.ndarray | None = None
     """int32 [step, screen]: batch indices of each step's screenshot history, its own
     last, padded with -1. None: the policy has no history"""
+    temperature: np.ndarray | None = None
+    """float32 [step]: the temperature to score each step at; None: 1 throughout"""
 
 
 def collate(
@@ -278,6 +317,17 @@ def collate(
     def repeated(value: object, traj: Trajectory, dtype: DTypeLike) -> np.ndarray:
         return np.repeat(np.asarray(value, dtype)[None], traj.length, axis=0)
 
+    instructions = [
+        repeated(o.instruction, o, np.int32)
+        if o.instructions is None
+        else o.instructions
+        for _, o in flat
+    ]
+    temperatures = [
+        repeated(1, o, np.float32) if o.temperature is None else o.temperature
+        for _, o in flat
+    ]
+    tempered = any(traj.temperature is not None for _, traj in flat)
     mask = column([traj.mask for _, traj in flat], False)
     tokens = column([traj.tokens for _, traj in flat])
     entropy = [
@@ -300,7 +350,7 @@ def collate(
         )
     return Batch(
         images=column([traj.images for _, traj in flat]),
-        instruction=column([repeated(o.instruction, o, np.int32) for _, o in flat]),
+        instruction=column(instructions),
         tokens=np.where(mask, tokens, 0),
         mask=mask,
         logp=column([np.where(traj.mask, traj.logp, 0) for _, traj in flat]),
@@ -309,6 +359,7 @@ def collate(
         group=column([repeated(g, traj, np.int32) for g, traj in flat], -1),
         lag=column([values.astype(np.int32) for values in lag]),
         seen=history,
+        temperature=column(temperatures, 1) if tempered else None,
     )
 
 

@@ -19,8 +19,6 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import numpy as np
-
 from jaxlab.rl import messages
 from jaxlab.rl.config import Envs
 from jaxlab.rl.data_manager.trajectory import (
@@ -31,7 +29,7 @@ from jaxlab.rl.data_manager.trajectory import (
 )
 from jaxlab.rl.env_cluster.factory import make_env
 from jaxlab.rl.envs.action_conversion import to_env_action, unpack_action
-from jaxlab.rl.envs.api import clip_return, score_truncated_episode
+from jaxlab.rl.envs.api import clip_return, copy_observation, score_truncated_episode
 from jaxlab.system.files import write_bytes
 
 SLOT_STATES: tuple[str, ...] = ("busy", "reset", "wait_policy", "wait_task", "down")
@@ -131,6 +129,7 @@ class EnvSlot:
         self.timer.enter("reset")
         task = {"task": request["task"]}
         observation, _ = self.env.reset(seed=request["seed"], options=task)
+        observation = copy_observation(observation)
         steps: list[Step] = []
         reward, terminated, truncated = 0.0, False, False
         # An episode too long to store is truncated and scored in its current state.
@@ -143,9 +142,10 @@ class EnvSlot:
             wait = self.timer.enter("busy")
             previous = observation
             action = to_env_action(
-                self.env, unpack_action(response["action"]), str(previous["text"])
+                self.env, unpack_action(response["action"]), previous["text"]
             )
             observation, step_reward, terminated, truncated, _ = self.env.step(action)
+            observation = copy_observation(observation)
             reward += float(step_reward)
             self.steps += 1
             steps.append(
@@ -158,6 +158,9 @@ class EnvSlot:
                     response["worker"],
                     wait,
                     time.monotonic() - self.timer.since,
+                    previous["instruction"],
+                    previous["text"],
+                    response.get("temperature", 1.0),
                 )
             )
         unfinished = not terminated and not truncated
@@ -171,9 +174,7 @@ class EnvSlot:
             task=request["task"],
             seed=request["seed"],
             group=request["group"],
-            text=str(observation["text"]),
-            instruction=np.asarray(observation["instruction"], np.int32),
-            final=np.asarray(observation["image"]),
+            final=observation["image"],
             reward=clip_return(reward),
             truncated=not terminated,
             cap_truncated=capped,
@@ -207,7 +208,7 @@ class EnvSlot:
             "t": t,
             "image": observation["image"],
             "instruction": observation["instruction"],
-            "text": str(observation["text"]),
+            "text": observation["text"],
             "least": request["least"],
             "before": [(step.image, step.tokens) for step in history],
         }

@@ -30,6 +30,7 @@ from jaxlab.rl.envs.api import (
     Crash,
     Kind,
     clip_return,
+    copy_observation,
     expert_action,
     parse_action,
     score_truncated_episode,
@@ -94,7 +95,7 @@ def run_rollouts(
         if spec is not None:
             task = {"task": spec.task} | (options or {})
             observation, _ = envs[index].reset(seed=spec.seed, options=task)
-            slots[index] = ActiveEpisode(spec, observation, [])
+            slots[index] = ActiveEpisode(spec, copy_observation(observation), [])
 
     for index in range(len(envs)):
         start_next(index)
@@ -116,12 +117,12 @@ def run_rollouts(
         for index, slot in enumerate(slots):
             if slot is None:
                 continue
-            tokens, text = sampled.tokens[index], slot.observation.get("text", "")
+            tokens, text = sampled.tokens[index], slot.observation["text"]
             action = to_env_action(envs[index], policy.action(tokens), text)
-            image = slot.observation["image"]
             logp, entropy = sampled.logp[index], sampled.entropy[index]
-            slot.steps.append(Step(image, tokens, logp, entropy, version))
+            _record_step(slot, tokens, logp, entropy, version, temperature)
             observation, reward, terminated, truncated, _ = envs[index].step(action)
+            observation = copy_observation(observation)
             total = slot.total_reward + float(reward)
             done = terminated or truncated
             if done or len(slot.steps) >= slot.spec.limit:
@@ -159,23 +160,23 @@ def _run_expert_episode(
     """
     vocab_size = int(env.action_space["token"].n)  # pyright: ignore
     observation, _ = env.reset(seed=spec.seed, options={"task": spec.task})
-    slot = ActiveEpisode(spec, observation, [])
+    slot = ActiveEpisode(spec, copy_observation(observation), [])
     terminated, truncated, total = False, False, 0.0
     while not (terminated or truncated) and len(slot.steps) < spec.limit:
         expert = expert_action(env)
         if expert is None and not (slot.steps and supports_done(env)):
             break
         action = Action(Kind.DONE).to_dict() if expert is None else expert
-        text = str(observation.get("text", ""))
+        text = slot.observation["text"]
         parsed = parse_action(action, vocab_size)[0]
         tokens = policy.tokens(
             to_env_gesture(env, parsed, text) if policy.gestures else parsed
         )
         unknown = np.full(len(tokens), np.nan, np.float32)
-        image = slot.observation["image"]
-        slot.steps.append(Step(image, tokens, unknown, unknown, -1))
+        _record_step(slot, tokens, unknown, unknown, -1)
         executed = to_env_action(env, policy.action(tokens), text)
         observation, reward, terminated, truncated, _ = env.step(executed)
+        observation = copy_observation(observation)
         total += float(reward)
         slot = slot._replace(observation=observation)
         if expert is None and not total > 0:
@@ -251,6 +252,19 @@ def _step_keys(key: jax.Array, ids: jax.Array) -> jax.Array:
     return jax.vmap(fold)(ids)
 
 
+def _record_step(
+    slot: ActiveEpisode,
+    tokens: np.ndarray,
+    logp: np.ndarray,
+    entropy: np.ndarray,
+    version: int,
+    temperature: float = 1.0,
+) -> None:
+    seen = slot.observation
+    step = Step(seen["image"], tokens, logp, entropy, version, temperature=temperature)
+    slot.steps.append(step._replace(instruction=seen["instruction"], text=seen["text"]))
+
+
 def _to_trajectory(
     slot: ActiveEpisode,
     observation: dict[str, Any],
@@ -264,8 +278,6 @@ def _to_trajectory(
         "task": spec.task,
         "seed": spec.seed,
         "group": spec.group,
-        "text": str(slot.observation.get("text", "")),
-        "instruction": np.asarray(slot.observation["instruction"], np.int32),
         "final": observation["image"],
         "reward": clip_return(total_reward),
         "truncated": truncated,

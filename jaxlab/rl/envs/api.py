@@ -213,6 +213,16 @@ def observation_space(
     )
 
 
+def copy_observation(observation: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns a copy with the dtypes that are stored, since buffers may be reused."""
+    return {
+        **observation,
+        "image": np.array(observation["image"], np.uint8),
+        "instruction": np.array(observation["instruction"], np.int32),
+        "text": str(observation.get("text", "")),
+    }
+
+
 def supports_done(env: gymnasium.Env) -> bool:
     """Returns whether the environment's action space includes `Kind.DONE`."""
     space = env.action_space

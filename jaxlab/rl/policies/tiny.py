@@ -67,9 +67,15 @@ def build(width: int, space: Any) -> Policy:
         return SampledActions(tokens.astype(jnp.int32), *_score(kinds, cells, tokens))
 
     def score(
-        params: Params, images: Array, instruction: Array, tokens: Array, mask: Array
+        params: Params,
+        images: Array,
+        instruction: Array,
+        tokens: Array,
+        mask: Array,
+        temperature: ArrayLike = 1.0,
     ) -> ActionScores:
-        kinds, cells = logits(params, images, instruction)
+        scale = 1 / jnp.maximum(jnp.reshape(temperature, (-1, 1)), 1e-6)
+        kinds, cells = (scale * x for x in logits(params, images, instruction))
         return ActionScores(*_score(kinds, cells, jnp.where(mask, tokens, 0)))
 
     def action(tokens: np.ndarray) -> Action:

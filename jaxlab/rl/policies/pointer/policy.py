@@ -79,12 +79,18 @@ def build(config: GuiSizes, space: Any) -> Policy:
         return SampledActions(tokens, *(jnp.where(used, x, 0) for x in (logp, entropy)))
 
     def score(
-        params: Params, images: Array, instruction: Array, tokens: Array, mask: Array
+        params: Params,
+        images: Array,
+        instruction: Array,
+        tokens: Array,
+        mask: Array,
+        temperature: ArrayLike = 1.0,
     ) -> ActionScores:
+        inv_temperature = 1 / jnp.maximum(jnp.reshape(temperature, (-1, 1)), 1e-6)
         index = jnp.where(mask, tokens - jnp.array([0, NUM_KINDS, NUM_KINDS])[None], 0)
 
         def choose(position: int, logits: jax.Array) -> tuple[jax.Array, jax.Array]:
-            return index[:, position], logits
+            return index[:, position], logits * inv_temperature
 
         _, logp, entropy = forward(params, images, instruction, choose)
         return ActionScores(logp, entropy)
