@@ -25,7 +25,7 @@ from jaxlab.research.experimentation.fingerprint import (
     code_fingerprint,
     library_versions,
 )
-from jaxlab.research.patching import patches
+from jaxlab.research.patching import patches, snapshots
 from jaxlab.research.storage.journal import canonical_json, hash_json
 from jaxlab.research.tool import Context
 from jaxlab.research.types import Arm, ToolError
@@ -47,6 +47,11 @@ FIELD_LIMITS = {"steps": 10**7, "batch": 2**16, "length": 2**20, "accumulate": 2
 def plan_code_hash(plan: dict[str, Any]) -> str:
     """Returns the hash of the code behind a plan's `trainer` and `resolved` arms."""
     trainer, resolved = Path(plan["trainer"]), plan["resolved"].values()
+    if pinned := [a["snapshot"]["hash"] for a in resolved if "snapshot" in a]:
+        # The working tree may change; an installed jaxlab is outside the snapshot.
+        versions = library_versions() | package.installed_versions(["jaxlab"])
+        platforms = os.environ.get("JAX_PLATFORMS", "")
+        return hash_json({"snapshot": pinned[0], "versions": versions, "on": platforms})
     program_files = sorted({a["program"]["file"] for a in resolved if "program" in a})
     hashes = [external_programs.program_fingerprint(Path(f)) for f in program_files]
     arms = [a for a in resolved if "program" not in a]
@@ -101,6 +106,11 @@ def launch_spec(
     `resolved` comes from `resolve_arm`, `config` includes the seed, and `tree` is the
     patched copy of the project, if the arm has a patch.
     """
+    if "snapshot" in resolved:  # the user's own code, resolved inside its copy
+        plain = {k: v for k, v in resolved.items() if k != "snapshot"}
+        launch = launch_spec(plain, trainer, config, folder)
+        prefix = snapshots.import_prefix(resolved["snapshot"], "program" in resolved)
+        return launch | {"command": [*prefix, *launch["command"]]}
     if tree is not None:
         return _sandboxed_launch_spec(resolved, trainer, config, folder, tree)
     if "program" in resolved:
@@ -160,7 +170,8 @@ def _resolve_patched_arm(arm: Arm, context: Context) -> dict[str, Any]:
             f"arm {arm.name}: there is no patch {patch_id!r}; see propose_patch"
         )
     record = workspace.read_json(record_path)
-    resolved = resolve_arm(dataclasses.replace(arm, overrides=settings), context)
+    unpatched = dataclasses.replace(arm, overrides=settings)
+    resolved = _resolve_in_copy(unpatched, context, patch_id)
     change = {"patch": patch_id} | {k: v for k, v in record.items() if k != "id"}
     config = resolved["config"] | {"patch": patch_id}
     return resolved | {"config": config, "change": change}
@@ -175,11 +186,30 @@ def resolve_arm(arm: Arm, context: Context) -> dict[str, Any]:
     """
     if "patch" in arm.overrides:
         return _resolve_patched_arm(arm, context)
-    options = context.options
-    path = config_path(arm.config, context)
+    return _resolve_in_copy(arm, context, "")
+
+
+def _resolve_in_copy(arm: Arm, context: Context, patch: str) -> dict[str, Any]:
+    """Resolves an arm in the study's snapshot with `patch`, if the study has one."""
+    path, options = config_path(arm.config, context), context.options
+    if "snapshot" not in options:
+        return _resolve_config(arm, path, options, [])
+    base, root = context.workspace.root / patches.SNAPSHOT, options["snapshot"]["root"]
+    tree = patches.ensure_tree(context.workspace, patch, base, "") if patch else base
+    snapshot, name = options["snapshot"] | {"tree": str(tree)}, path.relative_to(root)
+    prefix = snapshots.import_prefix(snapshot, is_program=False)
+    resolved = _resolve_config(arm, tree / name, options, prefix)
+    if "program" in resolved:
+        resolved["program"]["original"] = str(base / name)
+    return resolved | {"snapshot": snapshot}
+
+
+def _resolve_config(
+    arm: Arm, path: Path, options: dict[str, Any], prefix: list[str]
+) -> dict[str, Any]:
     if path.suffix == ".toml":
         return external_programs.resolve_program_arm(path, arm)
-    command = [*trainer_command(trainer_path(options)), str(path)]
+    command = [*prefix, *trainer_command(trainer_path(options)), str(path)]
     for name, value in arm.overrides.items():
         if not re.fullmatch(r"[a-z_][a-z0-9_]*(\.[a-z_][a-z0-9_]*)*", name):
             raise ToolError(f"arm {arm.name}: {name!r} is no name of a field")

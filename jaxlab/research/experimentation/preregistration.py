@@ -141,7 +141,8 @@ def validate_plan(plan: Plan) -> None:
         raise ToolError("a name of an arm has _vs_, which comparisons have")
     if len(set(tests)) < len(tests):
         raise ToolError("two comparisons have one name")
-    if len(set(plan.seeds)) < len(plan.seeds) or len(plan.seeds) < 2:
+    fewest_seeds = 1 if plan.stage == "pilot" and plan.why else 2  # a try has a why
+    if len(set(plan.seeds)) < len(plan.seeds) or len(plan.seeds) < fewest_seeds:
         raise ToolError("a plan needs two seeds or more, no two alike")
     looks = list(plan.looks)
     if looks != sorted(set(looks)) or not looks or looks[-1] != len(plan.seeds):

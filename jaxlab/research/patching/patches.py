@@ -8,6 +8,7 @@ modified. Its runs and tests use the `sandbox`.
     patches/<id>.patch      the diff; the id is a prefix of its SHA-256
     patches/<id>.json       the rationale, files, line counts and tests passed
     trees/<id>-<code>/      the patched copy, while it is needed
+    snapshot/               if present, the project to patch; see `snapshots`
 """
 
 import difflib
@@ -23,7 +24,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path, PurePosixPath
 from typing import Any
 
-from jaxlab.research.patching import sandbox
+from jaxlab.research.patching import sandbox, tampering
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.types import ToolError
 
@@ -48,6 +49,8 @@ HARDWARE_PATHS = "/proc/cpuinfo", "/proc/meminfo", "/proc/stat", "/sys/devices/s
 OS_PATHS = "/usr/share/doc", "/usr/share/zoneinfo", "/etc/localtime", "/bin", "/usr/bin"
 JOURNAL = "journal.jsonl"
 """The file that identifies a study's workspace."""
+SNAPSHOT = "snapshot"
+"""Folder in a workspace that holds the project as it was when the study was opened."""
 CACHE = ".cache"
 """Folder in a copy where its runs cache compiled programs and tokenized data."""
 MAX_PATCH_LINES = 2_000
@@ -56,7 +59,7 @@ TEST_TIMEOUT_SECONDS = 600.0
 
 def repository_root(file: Path) -> Path:
     """Returns the root of a file's git repository, or raises `ToolError`."""
-    process = _git(["rev-parse", "--show-toplevel"], file.parent)
+    process = run_git(["rev-parse", "--show-toplevel"], file.parent)
     root = Path(process.stdout.strip())
     if process.returncode != 0 or str(file.relative_to(root)) not in project_files(
         root
@@ -71,21 +74,24 @@ def repository_root(file: Path) -> Path:
 def project_files(root: Path) -> list[str]:
     """Returns a project's tracked and unignored files, excluding study workspaces."""
     argv = ["ls-files", "-z", "--cached", "--others", "--exclude-standard"]
-    process = _git(argv, root)
+    process = run_git(argv, root)
     names = dict.fromkeys(name for name in process.stdout.split("\0") if name)
     studies = tuple(n[: -len(JOURNAL)] for n in names if n.endswith(f"/{JOURNAL}"))
     paths = {name: root / name for name in names if not name.startswith(studies)}
     return [name for name, p in paths.items() if p.is_file() and not p.is_symlink()]
 
 
-def edits_to_diff(root: Path, edits: Iterable[Mapping[str, str]]) -> str:
+def edits_to_diff(
+    root: Path, edits: Iterable[Mapping[str, str]], files: Sequence[str] | None = None
+) -> str:
     """Converts search-and-replace edits, each {file, old, new}, to a unified diff.
 
     `old` must occur exactly once, or `ToolError` is raised; "" creates the file.
+    `files` lists the project, by default as git does.
     """
     before: dict[str, str] = {}
     after: dict[str, str] = {}
-    files = project_files(root)
+    files = project_files(root) if files is None else files
     for edit in edits:
         name, old, new = (str(edit.get(key, "")) for key in ("file", "old", "new"))
         name = str(PurePosixPath(name))
@@ -120,8 +126,8 @@ def is_protected(name: str, rules: Sequence[str] = MEASURES) -> bool:
     """Returns whether a file is evaluation code, which a patch may not touch.
 
     As in .gitignore, the last matching pattern wins and a leading "!" exempts. `a.py`
-    also covers `a/*`, since a package shadows a module. Only paths are checked: this
-    does not stop permitted code from monkeypatching the process that it runs in.
+    also covers `a/*`, since a package shadows a module. Only paths are checked; see
+    also `tampering`.
     """
     for rule in reversed((*_STARTUP_HOOKS, *rules)):
         if rule.startswith("!"):
@@ -138,7 +144,7 @@ def _matches(name: str, patterns: Iterable[str]) -> bool:
 
 def _numstat(diff: str, *flags: str) -> list[list[str]]:
     """Returns [added, removed, path] for each file of a diff."""
-    process = _git(["apply", "--numstat", "-z", *flags, "-"], Path("/"), diff)
+    process = run_git(["apply", "--numstat", "-z", *flags, "-"], Path("/"), diff)
     rows = [row.split("\t") for row in process.stdout.split("\0") if row]
     if process.returncode != 0 or not rows:
         raise ToolError(
@@ -163,10 +169,7 @@ def validate_patch(diff: str, measures: Sequence[str] = MEASURES) -> dict[str, A
     for _, _, path in (*rows, *_numstat(diff, "--reverse")):
         name = posixpath.normpath(path)
         for role, forbidden in (
-            (
-                "a test, or which tests there are",
-                _matches(name, (*TEST_PATTERNS, *TEST_CONFIG_PATTERNS)),
-            ),
+            ("a test, or which tests there are", decides_tests(name)),
             ("how runs are measured", is_protected(name, measures)),
         ):
             if forbidden:
@@ -178,24 +181,49 @@ def validate_patch(diff: str, measures: Sequence[str] = MEASURES) -> dict[str, A
     }
 
 
+def changed_files(diff: str) -> list[str]:
+    """Returns the paths that a diff adds, changes or removes."""
+    rows = [*_numstat(diff), *_numstat(diff, "--reverse")] if diff else []
+    return list(dict.fromkeys(name for _, _, name in rows))
+
+
+def apply_patch(diff: str, tree: Path) -> None:
+    """Applies a diff, which may be empty, to a folder, or raises `ToolError`."""
+    process = run_git(["apply", "--whitespace=nowarn", "-"], tree, diff)
+    if diff and process.returncode != 0:
+        raise ToolError(f"the patch does not apply: {_first_line(process.stderr)}")
+
+
 def make_tree(root: Path, diff: str, tree: Path) -> None:
-    """Copies a project to `tree` and patches it; raises `ToolError` if that fails."""
+    """Copies a project or a workspace's snapshot to `tree`, and patches it.
+
+    Raises `ToolError` if the patch does not apply, or tampers with the measurement.
+    """
     staging = tree.with_name(f".{tree.name}")
     shutil.rmtree(staging, ignore_errors=True)
-    (staging / CACHE).mkdir(parents=True)
-    for name in project_files(root):
-        (staging / name).parent.mkdir(parents=True, exist_ok=True)
-        shutil.copyfile(root / name, staging / name)
-        shutil.copymode(root / name, staging / name)
-    process = _git(["apply", "--whitespace=nowarn", "-"], staging, diff)
-    if process.returncode != 0:
+    if root.name == SNAPSHOT and (root.parent / JOURNAL).exists():
+        shutil.copytree(root, staging, symlinks=True)
+    else:
+        (staging / CACHE).mkdir(parents=True)
+        for name in project_files(root):
+            (staging / name).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy2(root / name, staging / name)
+    try:
+        apply_patch(diff, staging)
+        tampering.check_files(root, staging, changed_files(diff))
+    except ToolError:
         shutil.rmtree(staging)
-        raise ToolError(f"the patch does not apply: {_first_line(process.stderr)}")
+        raise
     staging.rename(tree)
 
 
 def ensure_tree(workspace: Workspace, patch: str, root: Path, code: str) -> Path:
-    """Returns the copy of `root` (code hash `code`) with a patch; made if missing."""
+    """Returns the copy of `root` (code hash `code`) with a patch; made if missing.
+
+    If the workspace has a snapshot, that is copied instead.
+    """
+    if (workspace.root / SNAPSHOT).is_dir():
+        root, code = workspace.root / SNAPSHOT, SNAPSHOT
     tree = workspace.root / "trees" / f"{patch}-{code[:8]}"
     if not tree.is_dir():
         make_tree(root, workspace.read_text(f"patches/{patch}.patch"), tree)
@@ -205,6 +233,11 @@ def ensure_tree(workspace: Workspace, patch: str, root: Path, code: str) -> Path
 def is_test(name: str) -> bool:
     """Returns whether a file holds tests or their fixtures."""
     return _matches(name, TEST_PATTERNS)
+
+
+def decides_tests(name: str) -> bool:
+    """Returns whether a file holds tests, or decides which ones are collected."""
+    return _matches(name, (*TEST_PATTERNS, *TEST_CONFIG_PATTERNS))
 
 
 def remove_trees(workspace: Workspace) -> None:
@@ -258,7 +291,7 @@ def patch_hash(diff: str) -> str:
     return hashlib.sha256(diff.encode()).hexdigest()[:12]
 
 
-def _git(
+def run_git(
     argv: Sequence[str], folder: Path, text: str = ""
 ) -> subprocess.CompletedProcess[str]:
     """Runs git; `apply` ignores any repository that encloses `folder`."""

@@ -111,8 +111,17 @@ def paired_differences(
             with np.errstate(invalid="ignore", divide="ignore"):
                 arms = {arm: np.log(v) for arm, v in arms.items()}
         d = hypothesis_tests.contrast(arms, c["weights"])
-        by_comparison[c["name"]] = np.where(np.isfinite(d), d, math.nan)
+        d = np.where(np.isfinite(d), d, math.nan)
+        if plan.get("rules", 1) >= 3 and all(map(ignores_seed, arms.values())):
+            d[np.flatnonzero(np.isfinite(d))[1:]] = math.nan  # one draw, repeated
+        by_comparison[c["name"]] = d
     return by_comparison
+
+
+def ignores_seed(values: np.ndarray) -> bool:
+    """Returns whether there are several finite values, equal up to roundoff."""
+    finite = values[np.isfinite(values)]
+    return len(finite) > 1 and bool(np.ptp(finite) <= 1e-6 * np.abs(finite).max())
 
 
 def compute_verdicts(
@@ -179,7 +188,7 @@ def summarize(workspace: Workspace, plan: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def summarize_briefly(workspace: Workspace, plan: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns a plan's run counts by status and each comparison's outcome."""
+    """Returns a plan's run counts, each comparison's outcome and each arm's values."""
     full = summarize(workspace, plan)
     counts: dict[str, int] = {}
     for arm in full["runs"].values():
@@ -187,7 +196,20 @@ def summarize_briefly(workspace: Workspace, plan: Mapping[str, Any]) -> dict[str
             counts[name] = counts.get(name, 0) + count
     outcomes = {name: v["found"] for name, v in full["verdicts"].items()}
     stage, over = plan["stage"], full["over"]
-    return {"stage": stage, "over": over, "runs": counts, "found": outcomes}
+    summary = {"stage": stage, "over": over, "runs": counts, "found": outcomes}
+    if plan.get("rules", 1) < 3:  # strict replay hashes the summary
+        return summary
+    n_seeds = max(plan["looks"][: full["looks_taken"]], default=0)
+    table = {arm: v[:n_seeds] for arm, v in metric_by_arm(workspace, plan).items()}
+    summary["values"] = {arm: [*map(round_metric, v)] for arm, v in table.items()}
+    if all(map(ignores_seed, table.values())):
+        summary["warning"] = "the seed has no effect, so each arm is a single draw"
+    return summary
+
+
+def round_metric(value: float) -> float | None:
+    """Rounds to six significant digits, for display; None if it is not finite."""
+    return float(f"{value:.6g}") if math.isfinite(value) else None
 
 
 def _to_json(value: object) -> object:

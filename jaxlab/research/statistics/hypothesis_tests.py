@@ -18,13 +18,13 @@ from dataclasses import dataclass
 import numpy as np
 
 Floats = Sequence[float] | np.ndarray
-RULES = 2
-"""Version of the confidence interval rules; a stored plan keeps its own.
+RULES = 3
+"""Version of the analysis rules; a stored plan keeps its own.
 
 1: the t interval, at the look's level divided by the number of comparisons. 2: the
 interval dual to the test, at the level of its step in Holm's procedure, so it excludes
 zero exactly when a difference is claimed; for equivalent arms, the interval within the
-margin."""
+margin. 3: as 2, and arms that ignore their seed count as one pair."""
 
 
 def p_value(differences: Floats, test: str = "t") -> float:

@@ -1,0 +1,61 @@
+"""The attempts of an improvement loop, read from a study's journal."""
+
+import dataclasses
+from collections.abc import Sequence
+from typing import Any
+
+from jaxlab.research.storage.journal import Event, read_journal
+from jaxlab.research.storage.workspace import Workspace
+
+
+@dataclasses.dataclass(frozen=True)
+class Attempt:
+    """One tried change; number 0 is the baseline."""
+
+    n: int
+    plan: int
+    """Number of the pilot plan that ran it."""
+    parent: int | None
+    """The attempt that it builds on and was compared with."""
+    idea: str
+    settings: dict[str, Any]
+    """Settings that this attempt changed."""
+    files: list[str]
+    """Files that differ from the parent's."""
+    overrides: dict[str, Any]
+    """All changes since the baseline; `patch` is the id of the cumulative diff."""
+    status: str
+    """A run status: "done", or that of the first run that failed."""
+    score: float | None
+    """Mean metric over the exploration seeds; None if a run failed."""
+    step_seconds: float | None
+    """Median of `time/step`, if the runs log it."""
+    kept: bool
+    """Whether it beat its parent on the exploration seeds, and became the incumbent."""
+    confirmed: bool | None = None
+    """Whether its latest test on fresh seeds found a gain; None if it had none."""
+
+    @property
+    def arm(self) -> str:
+        """Its arm's name in plans."""
+        return arm_name(self.n)
+
+    name = arm
+
+
+def arm_name(n: int) -> str:
+    """Returns the name of attempt `n`'s arm."""
+    return f"try{n}" if n else "baseline"
+
+
+def fold_attempts(events: Sequence[Event]) -> list[Attempt]:
+    """Returns the attempts in a journal, in order."""
+    tests = [e.data for e in events if e.kind == "confirm"]
+    confirmed = {test["attempt"]: test["confirmed"] for test in tests}
+    tries = [e.data for e in events if e.kind == "try"]
+    return [Attempt(**row, confirmed=confirmed.get(row["n"])) for row in tries]
+
+
+def list_attempts(workspace: Workspace) -> list[Attempt]:
+    """Returns a study's attempts, in order."""
+    return fold_attempts(read_journal(workspace.root / "journal.jsonl"))
