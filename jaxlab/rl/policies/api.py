@@ -81,8 +81,9 @@ class Policy(NamedTuple):
     temperature)`; jittable. One key per example makes samples independent of batching.
     `temperature` is a scalar; 0 is greedy."""
     score: Callable[..., ActionScores]
-    """`score(params, images, instruction, tokens[batch, n], mask[batch, n])`, at
-    temperature 1; jittable and differentiable."""
+    """`score(params, images, instruction, tokens[batch, n], mask[batch, n],
+    temperature=1.0)`; jittable and differentiable. `temperature` is a scalar or
+    float32 [batch]."""
     action: Callable[[np.ndarray], Action | Gesture]
     """`action(tokens[n])` decodes on the host; must accept any output of `act`."""
     tokens: Callable[[Any], np.ndarray]
@@ -96,6 +97,24 @@ class Policy(NamedTuple):
     """Whether `action` and `tokens` use gestures instead of `Action`."""
     part: int | None = None
     """Micro-batch size for gradient accumulation; None: chosen for the device."""
+    encode: Callable[[Any, np.ndarray], np.ndarray] | None = None
+    """`encode(params, images[n, h, w, 3]) -> float32 [n, ...]` runs a frozen vision
+    encoder; not jittable. The other functions accept its result in place of images."""
+    shared: int = 1
+    """Responses per prompt in `score_shared`."""
+    score_shared: Callable[..., ActionScores] | None = None
+    """Like `score`, but with `tokens`, `mask` and the result [batch, shared, n], and
+    `temperature` [batch, shared]: responses share their prompt's forward pass."""
+    prefill: Callable[..., Any] | None = None
+    """`prefill(params, images, instruction) -> state`, the part of `act` that rollouts
+    with the same prompt share; jittable. Its arrays begin with the batch axis."""
+    decode: Callable[..., SampledActions] | None = None
+    """`decode(params, state, keys, temperature)`, the rest of `act`; jittable."""
+    calibrate: Callable[[Any, Sequence[np.ndarray]], Any] | None = None
+    """`calibrate(params, features) -> params` fits the initial weights to the results
+    of `encode` for some screens, one array per task."""
+    export: Callable[[Any], Any] | None = None
+    """`export(params)` returns a Hugging Face model's config and ordinary weights."""
 
 
 class Learner(NamedTuple):
