@@ -13,12 +13,18 @@ from jaxlab.research.experimentation import arms
 from jaxlab.research.llm.client import (
     ModelOptions,
     backend_context,
-    check_options,
+    check_model,
     find_secrets,
 )
+from jaxlab.research.llm.context import reply_text
 from jaxlab.research.manager import interventions
 from jaxlab.research.manager.driver import Driver, Gates, Settings, StudyOutcome
-from jaxlab.research.manager.registry import Registry, load_registry
+from jaxlab.research.manager.registry import (
+    PROTOCOL,
+    Registry,
+    configure_registry,
+    load_registry,
+)
 from jaxlab.research.manager.rule_model import make_policy
 from jaxlab.research.storage.journal import Event, is_locked, open_journal, read_journal
 from jaxlab.research.storage.state import fold_events
@@ -82,8 +88,9 @@ def run(
         )
     if not question.strip():
         raise ConfigError("the question is empty")
-    _check_model(model, settings.budget)
+    check_model(model, settings.budget.usd)
     all_options = {
+        "protocol": PROTOCOL,
         config_names.OPTION: list(shipped_configs()),
         **(options or {}),
         "model": _recorded_model_name(model),
@@ -94,6 +101,7 @@ def run(
     if named_configs := arms.mentioned_files(question):
         configs = [*all_options.get("configs", ()), *named_configs]
         all_options["configs"] = list(dict.fromkeys(configs))
+    parts = configure_registry(parts or load_registry(), all_options)
     ws = open_workspace(workspace, create=True, secrets=_secrets(model))
     all_options["taken_over"] = memory.import_runs(ws, all_options["past"])
     return _drive(ws, question, all_options, model, settings, parts, gates, say, fsync)
@@ -120,8 +128,8 @@ def resume(
 ) -> StudyOutcome:
     """Resumes a study from its journal, without repeating finished runs.
 
-    `model` and `settings` replace the stored ones, for example to raise the budget. The
-    other arguments are those of `run`.
+    A finished study continues if a message is waiting. `model` and `settings` replace
+    the stored ones, for example to raise the budget. The other arguments are `run`'s.
 
     Raises:
         UserError: there is no study, its journal was edited, or another process is
@@ -136,9 +144,11 @@ def resume(
     """
     ws = open_workspace(workspace)
     options = fold_events(read_journal(ws.root / "journal.jsonl")).options
+    _require_agents(options, workspace)
     model = model or options_from_json(ModelOptions, options["ask"])
     settings = settings or options_from_json(Settings, options["settings"])
-    _check_model(model, settings.budget)
+    check_model(model, settings.budget.usd)
+    parts = configure_registry(parts or load_registry(), options)
     ws = dataclasses.replace(ws, secrets=_secrets(model))
     return _drive(ws, "", options, model, settings, parts, gates, say, fsync)
 
@@ -163,14 +173,16 @@ def replay(
         ReplayMiss: the journal has no response for a request.
     """
     study = fold_events(read_journal(Path(recorded) / "journal.jsonl"))
+    _require_agents(study.options, recorded)
     model = options_from_json(ModelOptions, study.options["ask"])
     mode = "order" if order else "strict"
     model = dataclasses.replace(model, model=f"replay:{recorded}", replay=mode)
-    derived = "ask", "settings", "past", "taken_over", "model"
+    derived = "ask", "settings", "past", "taken_over", "model", "reviewed"
     options = {k: v for k, v in study.options.items() if k not in derived}
     settings = options_from_json(Settings, study.options["settings"])
     past = tuple(p["study"] for p in study.options["past"])
     options[config_names.OPTION] = list(config_names.listed_configs(study.options))
+    options.setdefault("protocol", 1)
     options["recorded"] = str(Path(recorded).resolve())
     return run(
         study.question,
@@ -268,8 +280,11 @@ def format_event(event: Event) -> str | None:
         case "human":
             text = " ".join((data["command"], data["target"], data["text"])).strip()
             return f"{data.get('sender') or 'user'}: {text}"
+        case "reply":
+            text = reply_text(data["message"])
+            return f"{event.agent}: {text}" if text else None
         case "ack":
-            return data["decision"]
+            return f"answer: {data['decision']}"
         case "run_start":
             return f"run {data['run']} started"
         case "run_end":
@@ -302,18 +317,16 @@ def _drive(
     options: dict[str, Any],
     model: ModelOptions,
     settings: Settings,
-    registry: Registry | None,
+    registry: Registry,
     gates: Gates | None,
     say: logs.Sink | None,
     fsync: Callable[[int], None],
 ) -> StudyOutcome:
     from jaxlab.research.review import checks  # slow to import
 
-    registry = registry or load_registry()
-    if options.get("allow_code"):
-        _allow_code(registry)
-    if options.get("literature"):
-        _allow_literature(registry)
+    can_review = any("record_review" in a.tools for a in registry.agents.values())
+    if "record_review" in registry.tools and not can_review:
+        options = options | {"reviewed": False}
     gates = gates or checks.run_gates
     path = ws.root / "journal.jsonl"
     with (
@@ -326,32 +339,12 @@ def _drive(
         return driver.drive(question, options)
 
 
-def _allow_code(registry: Registry) -> None:
-    from jaxlab.research.experimentation import code_tools
-    from jaxlab.research.patching import sandbox
-
-    if why := sandbox.check():
-        raise UserError(f"--allow-code needs a sandbox, which is unavailable: {why}")
-    tools = sandbox.run_code, *code_tools.TOOLS
-    registry.tool(*tools)
-    spec = registry.agents["experiment"]
-    names = (tool.name for tool in tools)
-    registry.agent(dataclasses.replace(spec, tools=(*spec.tools, *names)))
-
-
-def _allow_literature(registry: Registry) -> None:
-    if registry.literature is None:
-        raise ConfigError(
-            "literature=true needs a plug-in that provides a literature search, by "
-            "setting parts.literature in its entry point"
+def _require_agents(options: Mapping[str, Any], workspace: str | Path) -> None:
+    if "ask" not in options:
+        raise UserError(
+            f"{workspace} has no agents to resume or replay; continue it with "
+            "`jaxlab research try`, `confirm` or `paper`"
         )
-    from jaxlab.research.literature.ingest import make_search_tool
-
-    registry.tool(make_search_tool(registry.literature))
-    for name in ("ideation", "writer"):
-        spec = registry.agents[name]
-        tools = (*spec.tools, "search_literature")
-        registry.agent(dataclasses.replace(spec, tools=tools))
 
 
 def _recorded_model_name(model: ModelOptions) -> str:
@@ -365,15 +358,3 @@ def _recorded_model_name(model: ModelOptions) -> str:
 def _secrets(model: ModelOptions) -> tuple[str, ...]:
     key = os.environ.get(model.key_env, "")
     return tuple({*find_secrets(os.environ), *([key] if len(key) >= 8 else [])})
-
-
-def _check_model(model: ModelOptions, budget: Budget) -> None:
-    check_options(model)
-    free = model.model == "rule" or model.model.startswith("replay:")
-    if budget.usd is None or model.price is not None or free:
-        return
-    if model.base_url is not None:
-        raise ConfigError(
-            "--budget usd=... with --base-url needs --price IN OUT (USD per million "
-            "input and output tokens)"
-        )

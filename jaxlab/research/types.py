@@ -4,20 +4,20 @@ The driver writes these journal events:
 
 | kind | data |
 | --- | --- |
-| study | schema, question, options |
-| resume | since (number of events before it), settings |
+| study | schema, question, options; reviewed (false if no agent can review) |
+| resume | since (number of events before it), settings; reviewed |
 | finish | code (the exit code), status, why |
 | agent_start | session, agent, task, refs, call (the one that delegated) |
 | agent_end | session, status, summary, refs |
-| request | session, turn, key (hash of the request), characters |
+| request | session, turn, key (hash of the request), characters; reserved_usd |
 | reply | session, turn, message, usage |
-| model_error, interrupted | session, turn; of an error also attempt, text |
+| model_error, interrupted | session, turn; of an error also attempt, text, billable |
 | tool_start | session, call, tool, args |
 | tool_end | session, call, tool, status, result, refs |
 | remark | session, text (from the driver to the agent) |
 | compact | session, cut (`digest_end`), offload, history (see `state.Session`) |
 | human | message (its ID), command, text, target, sender |
-| ack | message, session, decision (the agent's next action) |
+| ack | message, session, decision (the agent's next action, or its words) |
 | approval_request | target, what; shown (long texts and code of the call) |
 | gate | gate, ok, findings |
 | closing | steps, refs (of the partial report) |
@@ -32,6 +32,9 @@ Tools write these with `Context.record`:
 | look | plan, look, found (verdicts by comparison) |
 | fact | plan, count, sha256 (of the ledger) |
 | note | id, type, text, refs |
+| goal | config, metric, direction, settings, seeds |
+| try | n, plan, arm, parent, idea, settings, files, overrides, status, value, kept |
+| confirm | plan, attempt, against, found, confirmed |
 """
 
 import dataclasses
@@ -217,6 +220,8 @@ class Budget:
     """Resource limits of a study, enforced by the driver; None: unlimited."""
 
     usd: float | None = None
+    """A request is sent only if its highest possible cost fits; one that is abandoned
+    counts at that cost."""
     tokens: int | None = None
     wall: float | None = None
     """Running time in seconds, summed over resumptions."""

@@ -122,14 +122,15 @@ def dashboard_state(root: Path) -> dict[str, Any]:
         curves = {run: read_curve(ws, run, metric) for run, _ in recent_runs}
         if any(len(points) > 1 for points in curves.values()):
             break  # otherwise no run has two evaluations yet
-    acks = [e.data for e in reversed(events) if e.kind == "ack"]
-    answers = {ack["message"]: ack["decision"] for ack in acks}  # the earliest wins
+    answers: dict[str, list[str]] = {}
+    for ack in (e.data for e in events if e.kind == "ack"):
+        answers.setdefault(ack["message"], []).append(ack["decision"])
     pdf = root / "paper/paper.pdf"
     return status | {
         "plan": plan,
         "metric": metric,
         "said": [
-            {"id": r.id, "text": r.text, "answer": answers.get(r.id)}
+            {"id": r.id, "text": r.text, "answer": " — ".join(answers.get(r.id, ()))}
             for r in current.remarks
         ],
         "sessions": [

@@ -12,7 +12,7 @@ import datetime
 import hashlib
 import importlib.util
 import ipaddress
-import os
+import math
 import re
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Literal
 from urllib.parse import urlsplit
 
 from jaxlab.errors import ConfigError, UserError, format_missing_extra
-from jaxlab.research.llm import prompted_tool_calls
+from jaxlab.research.llm import prompted_tool_calls, providers
 from jaxlab.research.llm.context import DEFAULT_CHARS_PER_TOKEN, count_characters
 from jaxlab.research.llm.server_compat import (
     has_images,
@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from pydantic_ai.exceptions import ModelHTTPError
     from pydantic_ai.messages import ModelMessage, ModelResponse
     from pydantic_ai.models import Model
+    from pydantic_ai.settings import ModelSettings
     from pydantic_ai.tools import ToolDefinition
 
 MAX_RETRY_DELAY_S = 3600.0
@@ -54,16 +55,19 @@ class ModelFailure(Exception):
         retryable: bool,
         too_long: bool = False,
         retry_after: float = 0.0,
+        billable: bool = True,
     ) -> None:
         """Describes the failure and how to recover from it.
 
         `retryable`: the same request may succeed later, after `retry_after` seconds if
         the server asks for that. `too_long`: a shorter request may succeed.
+        `billable`: the provider may have processed the request and charge for it.
         """
         super().__init__(text)
         self.retryable = retryable
         self.too_long = too_long
         self.retry_after = retry_after
+        self.billable = billable
 
 
 class ReplayMiss(UserError):
@@ -80,9 +84,9 @@ class ModelOptions:
     """rule (no LLM), replay:WORKSPACE, or a pydantic-ai model name such as openai:NAME
     or anthropic:NAME"""
     base_url: str | None = None
-    """URL of an OpenAI-compatible server, such as http://127.0.0.1:8000/v1"""
-    key_env: str = "OPENAI_API_KEY"
-    """environment variable that holds the API key"""
+    """URL of the server, such as http://127.0.0.1:8000/v1; None: the provider's"""
+    key_env: str = providers.DEFAULT_KEY_ENV
+    """environment variable that holds the API key, if not the provider's own"""
     allow_remote: bool = False
     """allow requests, which quote the study's files, to leave this machine"""
     window: int = 32_768
@@ -101,6 +105,8 @@ class ModelOptions:
     images: Literal["auto", "no"] = "auto"
     """auto: send pages and figures as images unless the server rejects them; no: send
     text only"""
+    temperature: float | None = None
+    """sampling temperature; None: the server's default"""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -143,18 +149,22 @@ class Backend:
         client: "AsyncOpenAI | None" = None,
     ) -> None:
         """Takes ownership of `client`, which `close` closes."""
-        self.options, self._model, self._client = options, model, client
-        self._runner = asyncio.Runner()
+        self.options, self._model = options, model
+        self._runner, self._stack = asyncio.Runner(), contextlib.AsyncExitStack()
+        if model is not None:
+            self._runner.run(self._stack.enter_async_context(model))
+        if client is not None:
+            self._stack.push_async_callback(client.close)
         # Fallbacks, which are switched when the server rejects a request.
         self._alternate_roles = False
         self._send_images = options.images == "auto"
         self._prompted_tools = False
         self._constrain_output = True
+        self._legacy_max_tokens = True
 
     def close(self) -> None:
         """Closes connections and the event loop."""
-        if self._client is not None:
-            self._runner.run(self._client.close())
+        self._runner.run(self._stack.aclose())
         self._runner.close()
 
     def request_turn(
@@ -173,7 +183,9 @@ class Backend:
         no_tool_calls = all(part.part_kind != "tool-call" for part in response.parts)
         counts = usage.input_tokens, count_characters(messages, ()), size
         dropped = no_tool_calls and prompted_tool_calls.dropped_tools(*counts)
-        if dropped and not self._prompted_tools:
+        # Hosted APIs keep the tools, and some do not count earlier reasoning as input.
+        thinks = any(p.part_kind == "thinking" for m in messages for p in m.parts)
+        if dropped and not thinks and not self._prompted_tools:
             self._prompted_tools = True
             raise ModelFailure(
                 f"the server read {usage.input_tokens} tokens for {size} characters, "
@@ -185,17 +197,34 @@ class Backend:
         if not usage.output_tokens:
             output_size = count_characters([response], ())
             usage.output_tokens = int(output_size / DEFAULT_CHARS_PER_TOKEN)
+        usage.unmeasured_requests = 0
         tokens = usage.input_tokens, usage.output_tokens
-        return Turn(dump_response(response), *tokens, self._cost_usd(response))
+        usd = self._cost_usd(response)
+        if usd is None:  # usage that the table rejects must not be free
+            usd = self.max_cost_usd(usage.input_tokens)
+        return Turn(dump_response(response), *tokens, usd or 0.0)
+
+    def max_cost_usd(self, input_tokens: int) -> float | None:
+        """Returns the most that a request can cost, or None if the price is unknown."""
+        from pydantic_ai.messages import ModelResponse
+        from pydantic_ai.usage import RequestUsage
+
+        usage = RequestUsage(
+            input_tokens=input_tokens,
+            cache_write_tokens=input_tokens,
+            output_tokens=self.options.answer,
+        )
+        return self._cost_usd(ModelResponse([], usage=usage))
 
     async def _request(self, messages, tools, poll) -> "ModelResponse":
+        from pydantic_ai import exceptions
         from pydantic_ai.direct import model_request
-        from pydantic_ai.exceptions import ModelHTTPError
         from pydantic_ai.models import ModelRequestParameters
         from pydantic_ai.output import OutputObjectDefinition
 
         assert self._model is not None
-        sent = normalize_messages(messages, self._alternate_roles, self._send_images)
+        fallbacks = self._alternate_roles, self._send_images
+        sent = normalize_messages(messages, *fallbacks, self._model.system)
         params = ModelRequestParameters(
             function_tools=list(tools), allow_text_output=True
         )
@@ -210,40 +239,47 @@ class Backend:
             model_request(
                 self._model,
                 sent,
-                model_settings={
-                    "max_tokens": self.options.answer,
-                    "temperature": 0.0,
-                    "timeout": self.options.timeout,
-                },
+                model_settings=self._settings(self._model),
                 model_request_parameters=params,
             )
         )
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + self.options.timeout
         try:
             while not request.done():
                 await asyncio.wait({request}, timeout=0.1)
                 if not request.done():
                     poll()
-                    if loop.time() > deadline:
-                        raise ModelFailure(
-                            f"no response within {self.options.timeout:g} s",
-                            retryable=True,
-                        )
             names = [tool.name for tool in tools]
             response, anywhere = request.result(), self._prompted_tools
             return prompted_tool_calls.parse_tool_calls(response, names, anywhere)
         except (Stopped, ModelFailure):
             raise
-        except ModelHTTPError as error:
+        except exceptions.ModelHTTPError as error:
             raise self._handle_http_error(error, messages) from None
         except Exception as error:  # a malformed response can raise anything
-            raise ModelFailure(f"{type(error).__name__}: {error}"[:300], True) from None
+            text = f"{type(error).__name__}: {error}"[:300]
+            misused = isinstance(error, exceptions.UserError)
+            unsent = misused or getattr(error, "phase", None) in ("pool", "connect")
+            raise ModelFailure(text, not misused, billable=not unsent) from None
         finally:
             if not request.done():
                 request.cancel()
                 with contextlib.suppress(BaseException):
                     await request
+
+    def _settings(self, model: "Model") -> "ModelSettings":
+        options = self.options
+        settings: Any = {
+            "max_tokens": options.answer,
+            "temperature": options.temperature,
+            "timeout": options.timeout,
+            "request_timeout": options.timeout,
+            "max_retries": 0,  # the driver retries, and journals every attempt
+            "cache": True,
+        }
+        for name, value in list(settings.items()):
+            if value is None or name in model.unsupported_settings:
+                del settings[name]
+        return settings
 
     def _handle_http_error(
         self, error: "ModelHTTPError", messages: Sequence["ModelMessage"]
@@ -255,8 +291,13 @@ class Backend:
         too_long = isinstance(error, exceptions.ModelContextWindowExceededError)
         too_long = too_long or (status in (400, 413) and "context" in body)
         transient = status in (408, 409, 425, 429) or status >= 500
+        hint = error.provider_retry_hint
         out_of_quota = isinstance(error, exceptions.ModelQuotaExceededError)
-        retryable = transient and not out_of_quota
+        retryable = (transient if hint is None else hint) and not out_of_quota
+        rejects_limit = "max_tokens" in body and "max_completion_tokens" in body
+        if rejects_limit and self._legacy_max_tokens and self._model is not None:
+            use_legacy_max_tokens(self._model, False)
+            self._legacy_max_tokens, retryable = False, True
         if requires_alternation(body) and not self._alternate_roles:
             self._alternate_roles = retryable = True
         if self._send_images and rejects_images(body) and has_images(messages):
@@ -270,18 +311,19 @@ class Backend:
         retry_after = error.retry_after or parse_retry_delay(error.headers or {})
         if retryable and retry_after > MAX_RETRY_DELAY_S:
             retryable, text = False, f"{text}; retry in {retry_after:.0f} s"
-        return ModelFailure(text, retryable, too_long, retry_after)
+        return ModelFailure(text, retryable, too_long, retry_after, billable=False)
 
-    def _cost_usd(self, response: "ModelResponse") -> float:
+    def _cost_usd(self, response: "ModelResponse") -> float | None:
         usage, price = response.usage, self.options.price
         if price is not None:
-            cost = usage.input_tokens * price[0] + usage.output_tokens * price[1]
-            return cost / 1e6
-        if self.options.model == "rule" or self.options.base_url is not None:
+            surcharge = (providers.CACHE_WRITE_FACTOR - 1) * usage.cache_write_tokens
+            cost = (usage.input_tokens + surcharge) * price[0]
+            return (cost + usage.output_tokens * price[1]) / 1e6
+        if self._model is None or self.options.model == "rule":
             return 0.0
-        with contextlib.suppress(LookupError, ValueError, AssertionError):
-            return float(response.cost().total_price)
-        return 0.0
+        if self.options.base_url is not None:
+            return None
+        return providers.look_up_cost(self._model, response)
 
 
 class ReplayBackend(Backend):
@@ -296,6 +338,12 @@ class ReplayBackend(Backend):
                 request_hash = event.data["key"]
             elif event.kind == "reply":
                 self._recorded.append((request_hash, event.data))
+        endings = [event.data["why"] for event in events if event.kind == "finish"]
+        self._reached_cap = bool(endings) and endings[-1].startswith("usd: with")
+
+    def max_cost_usd(self, input_tokens: int) -> float | None:
+        """Returns 0, or infinity at the request that the recording could not afford."""
+        return math.inf if self._reached_cap and not self._recorded else 0.0
 
     def request_turn(self, messages, tools, key, poll) -> Turn:
         """Returns the turn recorded for `key`, or the next one in `order` mode."""
@@ -338,22 +386,31 @@ def open_backend(
         from pydantic_ai.models.function import FunctionModel
 
         return Backend(options, FunctionModel(policy, model_name="rule"))
-    if options.base_url is not None:
-        return _open_server_backend(options, name)
-    from pydantic_ai.models import infer_model
+    model = providers.open_model(options.model, options.base_url, options.key_env)
+    return Backend(options, *model)
 
-    try:
-        model = infer_model(options.model)
-        model = use_legacy_max_tokens(model) if kind == "ollama" else model
-        return Backend(options, model)
-    except Exception as error:  # each provider raises its own exception types
-        raise ConfigError(f"--model {options.model}: {error}") from None
+
+def check_model(options: ModelOptions, usd_cap: float | None) -> None:
+    """Raises `ConfigError` unless the model opens and, under a cap, has a price."""
+    check_options(options)
+    if options.model == "rule" or options.model.startswith("replay:"):
+        return
+    model = providers.open_model(options.model, options.base_url, options.key_env)
+    with contextlib.closing(Backend(options, *model)) as backend:
+        if usd_cap is not None and backend.max_cost_usd(1) is None:
+            raise ConfigError(
+                f"--budget usd={usd_cap:g} needs the price of {options.model}, which "
+                "is unknown; pass --price IN OUT (USD per million input and output "
+                "tokens)"
+            )
 
 
 def check_options(options: ModelOptions) -> None:
     """Raises `ConfigError` for an invalid or disallowed model or a missing extra."""
     if importlib.util.find_spec("pydantic_ai") is None:
         raise ConfigError(format_missing_extra("a study", "research"))
+    if not all(0 <= usd < math.inf for usd in options.price or ()):
+        raise ConfigError(f"--price {options.price}: pass two amounts of at least 0")
     kind, _, name = options.model.partition(":")
     if options.model == "rule" or (kind == "replay" and name):
         return
@@ -374,32 +431,6 @@ def check_options(options: ModelOptions) -> None:
             f"--base-url {options.base_url} is not on this machine: pass "
             "--allow-remote to send it the study's data"
         )
-
-
-def _open_server_backend(options: ModelOptions, name: str) -> Backend:
-    """Connects to an OpenAI-compatible server. Retries are left to the driver."""
-    from openai import AsyncOpenAI
-    from pydantic_ai.models.openai import OpenAIChatModel
-    from pydantic_ai.providers.openai import OpenAIProvider
-
-    class Lenient(OpenAIChatModel):
-        def _validate_completion(self, response: Any) -> Any:
-            usage = response.usage
-            if usage and None in (usage.prompt_tokens, usage.completion_tokens):
-                response.usage = None  # treat partial usage as missing
-            return super()._validate_completion(response)
-
-    client = AsyncOpenAI(
-        base_url=options.base_url,
-        api_key=os.environ.get(options.key_env) or "none",
-        max_retries=0,
-        timeout=options.timeout,
-    )
-    model = Lenient(name, provider=OpenAIProvider(openai_client=client))
-    host = urlsplit(options.base_url or "").hostname or ""
-    is_openai = host.endswith((".openai.com", ".azure.com"))
-    model = model if is_openai else use_legacy_max_tokens(model)
-    return Backend(options, model, client)
 
 
 def parse_retry_delay(headers: Mapping[str, str]) -> float:
@@ -435,17 +466,22 @@ def _parse_reset_time(text: str) -> float:
 
 
 def dump_response(response: "ModelResponse") -> dict[str, Any]:
-    """Converts a response's text and tool calls to JSON, without times or URLs."""
-    parts: list[dict[str, Any]] = []
-    for part in response.parts:
-        if part.part_kind == "text":
-            parts.append({"part_kind": "text", "content": part.content})
-        elif part.part_kind == "tool-call":
-            names = "part_kind", "tool_name", "args", "tool_call_id"
-            parts.append({name: getattr(part, name) for name in names})
-    message = {"kind": "response", "parts": parts, "model_name": response.model_name}
-    truncated = response.finish_reason == "length"
-    return message | ({"finish_reason": "length"} if truncated else {})
+    """Converts a response to JSON, without usage, times or URLs.
+
+    It keeps reasoning, signatures and IDs, which providers require in later requests.
+    """
+    from pydantic_ai.messages import ModelMessagesTypeAdapter
+
+    (row,) = ModelMessagesTypeAdapter.dump_python([response], mode="json")
+    parts = [
+        {k: v for k, v in part.items() if v is not None or k == "args"}
+        for part in row["parts"]
+        if part["part_kind"] in ("text", "thinking", "tool-call")
+    ]
+    (row["provider_details"] or {}).pop("timestamp", None)
+    names = "kind", "model_name", "finish_reason", "provider_name", "provider_details"
+    message = {name: row[name] for name in (*names, "canonical_system") if row[name]}
+    return message | {"parts": parts}
 
 
 def request_key(

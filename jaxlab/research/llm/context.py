@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 from jaxlab.research.config_names import listed_configs
 from jaxlab.research.llm import images
+from jaxlab.research.llm.prompted_tool_calls import CALL_START
 from jaxlab.research.storage.state import Entry, Outcome, Remark, Reply, Session, Study
 from jaxlab.research.tool import Tool
 from jaxlab.research.types import AgentSpec, NeedsHuman, Ref
@@ -101,6 +102,14 @@ def task_prompt(session: Session) -> str:
 def format_user_message(remark: Remark) -> str:
     """Formats a user's message for the model."""
     return f"Message {remark.id} from a person: {remark.text}"
+
+
+def reply_text(message: Mapping[str, Any]) -> str:
+    """Returns the text of a journaled response, unless that only spells its calls."""
+    parts = message["parts"]
+    text = "".join(part["content"] for part in parts if part["part_kind"] == "text")
+    has_calls = any(part["part_kind"] == "tool-call" for part in parts)
+    return "" if has_calls and CALL_START.match(text) else text.strip()
 
 
 def build_messages(

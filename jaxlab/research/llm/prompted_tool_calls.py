@@ -20,6 +20,7 @@ TOOL_INSTRUCTIONS = (
     '{"tool": "NAME", "args": {"ARGUMENT": "VALUE"}}\nYour tools, with the schema of '
     "their arguments:\n"
 )
+CALL_START = re.compile(r"\s*(?:<\|?tool_call|```|\[?\s*\{)")
 MAX_CHARS_PER_TOKEN = 8.0
 """More characters per token than any text has, so input must have been dropped."""
 
@@ -76,7 +77,7 @@ def parse_tool_calls(
     if any(part.part_kind == "tool-call" for part in response.parts):
         return response
     text = "".join(p.content for p in response.parts if isinstance(p, TextPart))
-    if not anywhere and not re.match(r"\s*(?:<\|?tool_call|```|\[?\s*\{)", text):
+    if not anywhere and not CALL_START.match(text):
         return response
     calls = [
         ToolCallPart(name, args, f"spoken{i}")

@@ -9,9 +9,14 @@ if TYPE_CHECKING:
     from pydantic_ai.messages import ModelMessage
     from pydantic_ai.models import Model
 
+COMPATIBLE = "openai-compatible"
+"""The provider name of a server of which only the URL is known."""
+CALL_IDS = "call_ids"
+"""Key in a response's metadata: the provider's IDs of its calls, by the journal's."""
 
-def use_legacy_max_tokens(model: "Model") -> "Model":
-    """Makes the model send its output limit as `max_tokens`.
+
+def use_legacy_max_tokens(model: "Model", legacy: bool = True) -> "Model":
+    """Makes the model send its output limit as `max_tokens`, or undoes that.
 
     OpenAI renamed that field, and its newer models reject the old name. Ollama and
     others silently ignore the new name, and those that know it accept both.
@@ -19,7 +24,7 @@ def use_legacy_max_tokens(model: "Model") -> "Model":
     from pydantic_ai.profiles import merge_profile
     from pydantic_ai.profiles.openai import OpenAIModelProfile
 
-    profile = OpenAIModelProfile(openai_chat_supports_max_completion_tokens=False)
+    profile = OpenAIModelProfile(openai_chat_supports_max_completion_tokens=not legacy)
     model.profile = merge_profile(model.profile, profile)
     return model
 
@@ -44,20 +49,25 @@ def normalize_messages(
     messages: Sequence["ModelMessage"],
     alternate_roles: bool = False,
     send_images: bool = True,
+    provider: str = COMPATIBLE,
 ) -> list["ModelMessage"]:
     """Rewrites the messages into a form that every server accepts.
 
-    Tool call IDs become nine alphanumeric characters, which Mistral requires; Anthropic
-    rejects the dots in the journal's IDs. `alternate_roles` merges consecutive user
-    messages, for templates that require it. Mistral's does not count tool results as a
-    turn, so a filler response separates them from a following user message. Without
-    `send_images`, each image is replaced by a note.
+    A named `provider` gets its own tool call IDs back. Others become nine alphanumeric
+    characters, which Mistral requires; Anthropic rejects the dots in the journal's IDs.
+    `alternate_roles` merges consecutive user messages, for templates that require it.
+    Mistral's does not count tool results as a turn, so a filler response separates them
+    from a following user message. Without `send_images`, each image becomes a note.
     """
     from pydantic_ai.messages import ModelRequest, ModelResponse, TextPart
 
     ids: dict[str, str] = {}
     normalized: list[ModelMessage] = []
     for message in messages:
+        if getattr(message, "provider_name", None) == provider != COMPATIBLE:
+            for id, own_id in (message.metadata or {}).get(CALL_IDS, {}).items():
+                if own_id not in ids.values():
+                    ids[id] = own_id
         parts = [_with_portable_id(part, ids) for part in message.parts]
         parts = parts if send_images else [_without_image(part) for part in parts]
         if alternate_roles and isinstance(message, ModelRequest):

@@ -22,6 +22,14 @@ retelling them. When you are done, call finish with a short summary and the refe
 that matter; say what failed as plainly as what worked.
 """.strip()
 
+NEEDED_TOOLS = {
+    "experiment": "run_plan",
+    "curator": "compute_facts",
+    "writer": "draft_section",
+}
+"""The agents without whose work there is no paper, and the tool that marks each."""
+TAKE_OVER = "There is no agent {0.name!r}, so its work is yours: {0.purpose}"
+
 MANAGER = AgentSpec(
     "manager",
     "Leads the study: decides who does what next, and when it is done.",

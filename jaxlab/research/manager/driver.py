@@ -16,11 +16,18 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, get_args
 
-from jaxlab.research.llm import client, context
+from jaxlab.research.llm import client, context, server_compat
 from jaxlab.research.manager import budget, interventions
 from jaxlab.research.manager.interventions import Inbox
 from jaxlab.research.storage.journal import Event, Journal, JournalError, canonical_json
-from jaxlab.research.storage.state import Call, Session, Study, fold_events, format_call
+from jaxlab.research.storage.state import (
+    Call,
+    Remark,
+    Session,
+    Study,
+    fold_events,
+    format_call,
+)
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.tool import Context, Result, Tool, tool
 from jaxlab.research.types import (
@@ -125,19 +132,25 @@ class Driver:
         self, question: str, options: dict[str, Any], manager: str = "manager"
     ) -> StudyOutcome:
         """Starts or resumes the study, and runs it until it finishes or is stopped."""
+        unreviewed = {} if options.get("reviewed", True) else {"reviewed": False}
         if self.journal.events:
             data = {"since": len(self.journal.events), "settings": self.settings}
+            data |= unreviewed
             self._append("driver", "resume", **data)
             revert_report(self.ws)
         else:
             header = {"schema": 1, "question": question, "options": options}
-            self._append("driver", "study", **header)
+            self._append("driver", "study", **header, **unreviewed)
         try:
             with self._inbox.catch_signals():
                 root = self.study.sessions.get("s0")
                 if root is None:
                     root = self._open_session(manager, self.study.question, (), None)
                 self._run_session(root)
+                # A message reopens the manager's session, also after the study ended.
+                while interventions.has_unread_text(self.ws):
+                    self._inbox.process_messages()
+                    self._run_session(root)
             return self._end_study(0, "done", root.summary)
         except BudgetSpent as stop:
             self._terminate_runs()
@@ -174,7 +187,8 @@ class Driver:
             self._check_tokens(size)
             key = client.request_key(messages, tools)
             turn_id = {"session": session.id, "turn": session.turns}
-            self._append(spec.name, "request", **turn_id, key=key, characters=size)
+            request = {"key": key, "characters": size, **self._reserve_usd(size)}
+            self._append(spec.name, "request", **turn_id, **request)
             try:
                 turn = self.backend.request_turn(messages, tools, key, self._inbox.poll)
             except Interrupted:
@@ -183,14 +197,14 @@ class Driver:
                 return
             except client.ModelFailure as error:
                 failure, text = error, str(error)
-                details = {"attempt": attempt, "text": text}
+                details = {"attempt": attempt, "text": text, "billable": error.billable}
                 self._append(spec.name, "model_error", **turn_id, **details)
                 self._log(f"{spec.name}: model request failed: {text}")
                 if error.too_long:
                     fraction /= 2
                 elif not error.retryable:
                     break
-                else:
+                elif attempt + 1 < self.backend.options.attempts:
                     self._inbox.sleep(max(backoff, error.retry_after))
                     backoff *= 2
             else:
@@ -204,29 +218,42 @@ class Driver:
     def _record_reply(
         self, session: Session, spec: AgentSpec, turn: client.Turn
     ) -> None:
-        """Journals a response, and acknowledges the user messages that it follows."""
-        parts, calls = [], 0
+        """Journals a response, and answers the user messages that it follows."""
+        parts, ids = [], {}
         for part in turn.message["parts"]:
             if part["part_kind"] == "tool-call":  # a server's IDs may not be unique
-                id = f"{session.id}.{session.turns}.{calls}"
-                part, calls = part | {"tool_call_id": id}, calls + 1
+                id = f"{session.id}.{session.turns}.{len(ids)}"
+                part, ids[id] = part | {"tool_call_id": id}, part["tool_call_id"]
             parts.append(part)
-        answered = list(session.unanswered)
-        self._append(
+        metadata = {"metadata": {server_compat.CALL_IDS: ids}}
+        unanswered = list(session.unanswered)
+        event = self._append(
             spec.name,
             "reply",
             session=session.id,
             turn=session.turns,
-            message=turn.message | {"parts": parts},
+            message=metadata | turn.message | {"parts": parts},
             usage={"input": turn.tokens_in, "output": turn.tokens_out, "usd": turn.usd},
         )
         calls_text = ", ".join(map(format_call, session.pending())) or "no tool"
+        decision = f"{spec.name} read it and decided: {calls_text}"
+        for id in unanswered:
+            self._answer(session, id, decision)
+        if text := context.reply_text(event.data["message"]):
+            self._report_text(session, f"{spec.name}: {text}")
         self._log(f"{spec.name}: {calls_text}")
-        for id in answered:
-            decision = f"{spec.name} read it and decided: {calls_text}"
-            data = {"message": id, "session": session.id, "decision": decision}
-            self._append(spec.name, "ack", **data)
-            interventions.write_reply(self.ws, id, decision)
+
+    def _report_text(self, session: Session, line: str) -> None:
+        """Logs an agent's words, which answer the last message that it was sent."""
+        self._log(line)
+        remarks = [e for e in session.entries if isinstance(e, Remark)]
+        for remark in [r for r in remarks if r.origin == "human"][-1:]:
+            self._answer(session, remark.id, line)
+
+    def _answer(self, session: Session, message: str, text: str) -> None:
+        data = {"message": message, "session": session.id, "decision": text}
+        self._append(session.agent, "ack", **data)
+        interventions.write_reply(self.ws, message, text)
 
     def _run_call(self, session: Session, spec: AgentSpec, call: Call) -> None:
         was_started = call.id in self.study.started
@@ -351,7 +378,7 @@ class Driver:
     def _check_stuck(self, session: Session, spec: AgentSpec) -> None:
         """Ends a session that makes no progress; for the manager, ends the study."""
         why = budget.stuck_reason(session, self.study.last_progress)
-        out_of_turns = session.turns >= spec.max_turns
+        out_of_turns = session.turns - session.reopened_at >= spec.max_turns
         if why is None and not out_of_turns:
             if text := budget.next_reminder(session, self.backend.options.answer):
                 self._append("driver", "remark", session=session.id, text=text)
@@ -383,6 +410,22 @@ class Driver:
         projected = usage.tokens_in + usage.tokens_out + int(size / ratio)
         if cap is not None and projected > cap:
             raise BudgetSpent(f"tokens: with the next request {projected} of {cap}")
+
+    def _reserve_usd(self, size: int) -> dict[str, float]:
+        """Returns a request's reservation, its cost at one token per character.
+
+        Raises `BudgetSpent` if that could exceed the cap.
+        """
+        if (cap := self.settings.budget.usd) is None:
+            return {}
+        tokens = int(size / min(self._window().chars_per_token, 1.0))
+        reserved = self.backend.max_cost_usd(tokens) or 0.0
+        total = self.study.usage.usd + sum(self.study.reserved_usd) + reserved
+        if total > cap:
+            raise BudgetSpent(
+                f"usd: with the next request up to {total:.4g} of {cap:g}"
+            )
+        return {"reserved_usd": reserved}
 
     def _start_run(self, agent: str, run: str, /, **data: object) -> Event:
         limit, runs = self.settings.budget.runs, self.study.runs
@@ -424,7 +467,8 @@ class Driver:
         self, session: Session, status: str, summary: str, refs: Sequence[Ref]
     ) -> None:
         data = {"session": session.id, "status": status, "summary": summary}
-        self._append(session.agent, "agent_end", **data, refs=refs)
+        event = self._append(session.agent, "agent_end", **data, refs=refs)
+        self._report_text(session, f"{session.agent} {status}: {event.data['summary']}")
 
     def _end_study(self, code: int, status: str, why: str) -> StudyOutcome:
         self._terminate_runs()

@@ -19,7 +19,7 @@ from typing import Literal, get_args
 
 from jaxlab.errors import UserError
 from jaxlab.research.patching.patch_report import format_for_approval
-from jaxlab.research.storage.state import Call, Study
+from jaxlab.research.storage.state import TEXT_COMMANDS, Call, Study
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.types import Interrupted, NeedsHuman, StoppedByUser, ToolError
 
@@ -80,6 +80,11 @@ def unread_messages(ws: Workspace) -> list[Message]:
         else:
             unread.append(message)
     return unread
+
+
+def has_unread_text(ws: Workspace) -> bool:
+    """Returns whether an unread message asks something of the agents."""
+    return any(m.text and m.command in TEXT_COMMANDS for m in unread_messages(ws))
 
 
 def drain_inbox(

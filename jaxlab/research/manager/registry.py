@@ -8,15 +8,18 @@ itself, but their agents can call only the tools that their specs name.
 import dataclasses
 import importlib
 import importlib.metadata
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
 
-from jaxlab.errors import UserError
+from jaxlab.errors import ConfigError, UserError
 from jaxlab.research.manager import agents
 from jaxlab.research.manager.rule_model import Rule
 from jaxlab.research.tool import Tool
 from jaxlab.research.types import AgentSpec
 
 ENTRY_POINT_GROUP = "jaxlab.research"
+PROTOCOL = 2
+"""Version of the text that reaches models, which a study records as an option."""
 TOOL_MODULES = (
     "memory",
     "ideation.question_parser",
@@ -56,7 +59,11 @@ class Registry:
         self.rules[agent] = rule
 
     def remove(self, agent: str) -> None:
-        """Removes an agent."""
+        """Removes an agent.
+
+        The manager takes over the experiments, facts or writing if nobody else can do
+        them. Without a reviewer, the paper states that it was not reviewed.
+        """
         self.agents.pop(agent, None)
 
 
@@ -72,6 +79,68 @@ def builtin_registry() -> Registry:
     for name, rule in rules.RULES.items():
         registry.rule(name, rule)
     return registry
+
+
+def configure_registry(registry: Registry, options: Mapping[str, Any]) -> Registry:
+    """Returns a copy of `registry` whose agents have the tools that `options` allow.
+
+    Raises `UserError` if there is no manager, or an option cannot be honored.
+    """
+    if "manager" not in registry.agents:
+        raise ConfigError("a study needs an agent named 'manager'; replace it instead")
+    registry = dataclasses.replace(
+        registry, agents=dict(registry.agents), tools=dict(registry.tools)
+    )
+    is_current = options.get("protocol", 1) >= 2
+    if options.get("allow_code"):
+        from jaxlab.research.experimentation import code_tools
+        from jaxlab.research.patching import sandbox
+
+        if why := sandbox.check():
+            raise UserError(
+                f"--allow-code needs a sandbox, which is unavailable: {why}"
+            )
+        tools = sandbox.run_code, *code_tools.TOOLS
+        registry.tool(*tools)
+        names = [tool.name for tool in tools]
+        _grant(registry, ["experiment"], names)
+        if not _has_agent_for(registry, "experiment"):
+            _grant(registry, ["manager"], names)
+        if is_current:
+            _grant(registry, ["ideation", "writer", "reviewer"], ["read_code"])
+    if options.get("literature"):
+        if registry.literature is None:
+            raise ConfigError(
+                "literature=true needs a plug-in that provides a literature search, by "
+                "setting parts.literature in its entry point"
+            )
+        from jaxlab.research.literature.ingest import make_search_tool
+
+        registry.tool(make_search_tool(registry.literature))
+        _grant(registry, ["ideation", "writer"], ["search_literature"])
+    for spec in agents.AGENTS:
+        is_needed = agents.NEEDED_TOOLS.get(spec.name) in registry.tools
+        if is_current and is_needed and not _has_agent_for(registry, spec.name):
+            _grant(registry, ["manager"], spec.tools)
+            manager = registry.agents["manager"]
+            instructions = f"{manager.instructions}\n{agents.TAKE_OVER.format(spec)}"
+            turns = manager.max_turns + spec.max_turns
+            registry.agent(
+                dataclasses.replace(manager, instructions=instructions, max_turns=turns)
+            )
+    return registry
+
+
+def _has_agent_for(registry: Registry, role: str) -> bool:
+    tool = agents.NEEDED_TOOLS[role]
+    specs = registry.agents.values()
+    return role in registry.agents or any(tool in spec.tools for spec in specs)
+
+
+def _grant(registry: Registry, names: Sequence[str], tools: Sequence[str]) -> None:
+    for spec in filter(None, map(registry.agents.get, names)):
+        all_tools = tuple(dict.fromkeys((*spec.tools, *tools)))
+        registry.agent(dataclasses.replace(spec, tools=all_tools))
 
 
 def load_registry(registry: Registry | None = None) -> Registry:

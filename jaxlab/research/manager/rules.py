@@ -6,8 +6,10 @@ The task, note and summary texts are journaled, reach other agents, and are matc
 a study resumes; do not reword them.
 """
 
+import dataclasses
 from typing import Any
 
+from jaxlab.research.manager.agents import AGENTS, COMMON_TOOLS, NEEDED_TOOLS
 from jaxlab.research.manager.rule_model import (
     Action,
     CompletedCall,
@@ -31,7 +33,10 @@ def manager(view: TranscriptView) -> Action:
     for message in view.said:
         if message.id in handled or message.id in noted:
             continue
-        if _is_request(message.text) and _was_delegated(view, "experiment"):
+        can_delegate = "experiment" in view.agents and _was_delegated(
+            view, "experiment"
+        )
+        if _is_request(message.text) and can_delegate:
             task = f"Message {message.id}: {message.text}"
             return _delegate(view, "experiment", task)
         if not _is_request(message.text):
@@ -41,18 +46,46 @@ def manager(view: TranscriptView) -> Action:
     builtin_agents = {agent for agent, _ in TASKS}
     plugin_tasks = [(a, PLUGIN_TASK) for a in view.agents if a not in builtin_agents]
     for agent, task in (*TASKS[:2], *plugin_tasks, *TASKS[2:]):
-        if not _was_delegated(view, agent, since=_last_experiment(view)):
+        if agent not in view.agents:
+            if (action := _take_over(view, agent)) is not None:
+                return action
+        elif not _was_delegated(view, agent, since=_last_experiment(view)):
             return _delegate(view, agent, task)
-    rejected = [d for d in view.done if d.tool == "finish"]
-    last_delegation = [d for d in view.done if d.tool == "delegate"][-1]
-    if len(rejected) == 1 and view.done[-1] is rejected[0]:
-        return _delegate(view, "curator", RETRY_TASK)
-    if len(rejected) == 1 and last_delegation.args["task"] == RETRY_TASK:
-        order = ("curator", "writer", "proofreader", "reviewer")
-        if last_delegation.args["agent"] != order[-1]:
-            position = order.index(last_delegation.args["agent"])
-            return _delegate(view, order[position + 1], RETRY_TASK)
-    return view.finish("The paper is compiled and reviewed.", _paper_refs(view))
+    return _retry(view) or view.finish(_closing_summary(view), _paper_refs(view))
+
+
+def _take_over(view: TranscriptView, agent: str) -> Action | None:
+    """Returns the next step of a removed agent, if its work has fallen to this one."""
+    if NEEDED_TOOLS.get(agent) not in view.tools:
+        return None
+    (spec,) = (spec for spec in AGENTS if spec.name == agent)
+    tools = {*spec.tools} - {*COMMON_TOOLS, "read_question"}
+    since = 0 if agent == "experiment" else _last_experiment(view)
+    done = [d for d in view.done[since:] if d.tool in tools or _is_finding(d)]
+    action = RULES[agent](dataclasses.replace(view, done=tuple(done)))
+    return None if action.tool == "finish" else action
+
+
+def _is_finding(done: CompletedCall) -> bool:
+    text = str(done.args.get("text"))
+    return done.tool == "note" and text.startswith(("Plan ", "Cannot be done"))
+
+
+def _retry(view: TranscriptView) -> Action | None:
+    """Delegates the paper once more after the first `finish` that the gates reject."""
+    finishes = [i for i, d in enumerate(view.done) if d.tool == "finish"]
+    rejected = [i for i in finishes[-2:] if view.done[i].status != "ok"]
+    if not rejected or rejected != finishes[-1:]:
+        return None
+    for agent in ("curator", "writer", "proofreader", "reviewer"):
+        if agent in view.agents and not _was_delegated(view, agent, since=rejected[0]):
+            return _delegate(view, agent, RETRY_TASK)
+    return None
+
+
+def _closing_summary(view: TranscriptView) -> str:
+    reviewed = " and reviewed" if "reviewer" in view.agents else ""
+    return f"The paper is compiled{reviewed}."
 
 
 TASKS = (
@@ -207,7 +240,11 @@ def _was_delegated(view: TranscriptView, agent: str, since: int = 0) -> bool:
 
 
 def _last_experiment(view: TranscriptView) -> int:
-    calls = [i for i, d in enumerate(view.done) if d.args.get("agent") == "experiment"]
+    calls = [
+        i
+        for i, d in enumerate(view.done)
+        if d.args.get("agent") == "experiment" or d.tool == "run_plan"
+    ]
     return calls[-1] if calls else 0
 
 

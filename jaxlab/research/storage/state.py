@@ -63,6 +63,8 @@ class Remark:
 Entry = Reply | Outcome | Remark
 PROGRESS_KINDS = ("plan", "amendment", "run_end", "fact", "figure", "section", "paper")
 """Event kinds that count as progress for loop detection."""
+TEXT_COMMANDS = ("say", "interrupt")
+"""Commands whose text reopens a finished study."""
 
 
 @dataclasses.dataclass
@@ -93,6 +95,8 @@ class Session:
     """Loop detection starts here; advanced on resuming after failed gates."""
     history: Ref | None = None
     """The file that lists all references and calls, after a compaction."""
+    reopened_at: int = 0
+    """Number of turns before a user message last reopened the session."""
 
     def pending(self) -> list[Call]:
         """Returns the calls of the last turn that have no outcome yet."""
@@ -151,6 +155,8 @@ class Study:
     paused: float | None = None
     """Time at which the user paused the study; None if it is not paused."""
     _paused_seconds: float = 0.0
+    reserved_usd: list[float] = dataclasses.field(default_factory=list)
+    """The most that each request without a reply may have cost; see `Budget.usd`."""
 
     def apply(self, event: Event) -> None:
         """Updates the state with one event."""
@@ -191,6 +197,13 @@ class Study:
         session = self.sessions[data["session"]]
         session.status, session.summary = data["status"], data["summary"]
         session.result = tuple(Ref(**r) for r in data["refs"])
+        if session.unanswered:  # a message arrived during the last turn
+            self._reopen(session)
+
+    def _reopen(self, session: Session) -> None:
+        if session.call is None and session.status is not None:
+            session.status, session.reopened_at = None, session.turns
+            session.stuck_check_start = len(session.entries)
 
     def _on_reply(self, event: Event, data: dict[str, Any]) -> None:
         session = self.sessions[data["session"]]
@@ -198,6 +211,7 @@ class Study:
         session.entries.append(Reply(data["turn"], data["message"], calls))
         session.turns += 1
         session.unanswered = []
+        del self.reserved_usd[-1:]
         usage = data["usage"]
         self.usage.tokens_in += usage["input"]
         self.usage.tokens_out += usage["output"]
@@ -210,6 +224,11 @@ class Study:
     def _on_request(self, event: Event, data: dict[str, Any]) -> None:
         self.usage.requests += 1
         self.characters = data["characters"]
+        self.reserved_usd.append(data.get("reserved_usd", 0.0))
+
+    def _on_model_error(self, event: Event, data: dict[str, Any]) -> None:
+        if not data.get("billable"):
+            del self.reserved_usd[-1:]
 
     def _on_tool_start(self, event: Event, data: dict[str, Any]) -> None:
         self.started[data["call"]] = event.i
@@ -240,6 +259,8 @@ class Study:
         remark = Remark("human", data["message"], text)
         self.remarks.append(remark)
         for session in self.sessions.values():
+            if command in TEXT_COMMANDS:
+                self._reopen(session)
             if session.status is None:
                 session.entries.append(remark)
                 session.unanswered.append(data["message"])

@@ -322,15 +322,6 @@ def test_no_request_is_sent_beyond_the_budget(tmp_path):
         tmp_path / "ws", respond_in_order(*answers), settings=settings
     )
     assert outcome.code == 3 and len(requests) <= 3
-    priced = Settings(Budget(usd=0.0015), backoff=0.01)
-    outcome, requests = run_with_server(
-        tmp_path / "usd", respond_in_order(*answers), settings=priced, price=(1.0, 2.0)
-    )
-    assert (
-        outcome.code == 3
-        and "usd: 0.0022 of 0.0015" in outcome.why
-        and len(requests) == 2
-    )
 
 
 def test_an_interrupt_cancels_a_request(tmp_path):

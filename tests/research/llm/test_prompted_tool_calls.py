@@ -46,7 +46,7 @@ def run_single_agent(
         folder,
         parts=parts,
         gates=lambda ws, events: [GateResult("G0", True)],
-        model=ModelOptions("openai:small", url, **options),
+        model=ModelOptions("openai:small", url, temperature=0.0, **options),
         settings=Settings(Budget(turns=turns), backoff=0.01),
         say=str,
     )

@@ -30,6 +30,14 @@ class RawResponse(Exception):
         self.hang, self.cut = hang, cut
 
 
+class Request(dict):
+    """A request's JSON body, with its path and headers."""
+
+    def __init__(self, body, path, headers):
+        super().__init__(body)
+        self.path, self.headers = path, headers
+
+
 def count_tokens(text):
     """Counts one token per two characters, plus one per quote."""
     return len(text) // 2 + text.count('"')
@@ -72,7 +80,7 @@ def fake_server(answer):
 
         def do_POST(self):
             length = int(self.headers["content-length"])
-            body = json.loads(self.rfile.read(length))
+            body = Request(json.loads(self.rfile.read(length)), self.path, self.headers)
             requests.append(body)
             try:
                 status, headers, reply = 200, {}, json.dumps(answer(body)).encode()

@@ -1,0 +1,105 @@
+"""Creates the pydantic-ai model that `--model` names, and prices its requests."""
+
+import contextlib
+import dataclasses
+import inspect
+import os
+from typing import TYPE_CHECKING, Any
+from urllib.parse import urlsplit
+
+from jaxlab.errors import ConfigError
+from jaxlab.research.llm.server_compat import COMPATIBLE, use_legacy_max_tokens
+
+if TYPE_CHECKING:
+    from openai import AsyncOpenAI
+    from pydantic_ai.messages import ModelResponse
+    from pydantic_ai.models import Model
+
+DEFAULT_KEY_ENV = "OPENAI_API_KEY"
+CACHE_WRITE_FACTOR = 1.25
+"""Price of a token written to the prompt cache, relative to other input."""
+
+
+def open_model(
+    name: str, base_url: str | None, key_env: str
+) -> "tuple[Model, AsyncOpenAI | None]":
+    """Returns the model PROVIDER:NAME, and a client for the caller to close, if any.
+
+    The provider selects the API. With `base_url`, `openai` and unknown providers mean
+    Chat Completions, which local servers implement. Raises `ConfigError`.
+    """
+    from pydantic_ai import models, providers
+
+    kind, _, model_name = name.partition(":")
+    if key_env != DEFAULT_KEY_ENV and not os.environ.get(key_env):
+        raise ConfigError(f"--key-env {key_env}: export this variable with the API key")
+    key, client = os.environ.get(key_env), None
+
+    def create_provider(_: str) -> Any:
+        nonlocal client
+        if base_url is None and key_env == DEFAULT_KEY_ENV:
+            return providers.infer_provider(kind)
+        provider: Any = providers.infer_provider_class(kind)
+        if base_url is None:
+            return provider(api_key=key)
+        own_key = os.environ.get(f"{kind.upper()}_API_KEY")
+        own_key = own_key if key_env == DEFAULT_KEY_ENV else key
+        if "openai_client" not in inspect.signature(provider).parameters:
+            url = base_url.rstrip("/")
+            url = url.removesuffix("/v1") if kind == "anthropic" else url  # it adds one
+            return provider(base_url=url, api_key=own_key or "none")
+        from openai import AsyncOpenAI
+
+        client = AsyncOpenAI(base_url=base_url, api_key=own_key or key or "none")
+        return provider(openai_client=client)
+
+    try:
+        if base_url is not None and _means_chat_completions(kind):
+            return _open_chat_model(model_name, base_url, key or "none"), None
+        model = models.infer_model(name, create_provider)
+    except Exception as error:  # each provider raises its own exception types
+        hint = f"; for an OpenAI-compatible server, use openai:{model_name}"
+        cause = " ".join(str(error).split()) + (hint if base_url else "")
+        raise ConfigError(f"--model {name}: {cause}") from None
+    return use_legacy_max_tokens(model) if kind == "ollama" else model, client
+
+
+def _means_chat_completions(kind: str) -> bool:
+    from pydantic_ai.providers import infer_provider_class
+
+    try:
+        infer_provider_class(kind)
+    except ValueError:
+        return True
+    return kind in ("openai", "openai-chat")
+
+
+def _open_chat_model(name: str, base_url: str, key: str) -> "Model":
+    from pydantic_ai.models.openai import OpenAIChatModel
+    from pydantic_ai.providers.openai import OpenAIProvider
+    from pydantic_ai.providers.openai_compatible import OpenAICompatibleProvider
+
+    class Lenient(OpenAIChatModel):
+        def _validate_completion(self, response: Any) -> Any:
+            usage = response.usage
+            if usage and None in (usage.prompt_tokens, usage.completion_tokens):
+                response.usage = None  # treat partial usage as missing
+            return super()._validate_completion(response)
+
+    if (urlsplit(base_url).hostname or "").endswith((".openai.com", ".azure.com")):
+        return Lenient(name, provider=OpenAIProvider(base_url, key))
+    provider = OpenAICompatibleProvider(COMPATIBLE, base_url=base_url, api_key=key)
+    return use_legacy_max_tokens(Lenient(name, provider=provider))
+
+
+def look_up_cost(model: "Model", response: "ModelResponse") -> float | None:
+    """Returns a response's cost in USD by pydantic-ai's price table; None: unlisted.
+
+    A server may answer under a name that the table lacks, so the requested one is next.
+    """
+    source = {"provider_name": model.system, "provider_url": model.base_url}
+    for name in filter(None, (response.model_name, model.model_name)):
+        with contextlib.suppress(LookupError, ValueError):
+            named = dataclasses.replace(response, model_name=name, **source)
+            return float(named.cost().total_price)
+    return None

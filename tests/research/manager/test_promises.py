@@ -1,0 +1,125 @@
+"""Tests that users can talk to a study at any time, and remove any of its agents."""
+
+import json
+
+import pytest
+
+from jaxlab.errors import UserError
+from jaxlab.research.manager.registry import builtin_registry, configure_registry
+from jaxlab.research.patching import sandbox
+from jaxlab.research.study import resume, run, say, status
+from tests.research.llm.test_client import run_with_server
+from tests.research.support.server import chat_completion
+from tests.research.support.toy import drive, quiet, starts, toy_parts
+from tests.research.test_study import (
+    QUESTION,
+    assert_verifies,
+    events_of,
+    make_options,
+    text_of,
+)
+
+pytestmark = pytest.mark.further
+
+
+def test_an_agents_words_reach_the_user(tmp_path):
+    folder, ids = tmp_path / "ws", []
+    replies = [
+        chat_completion(("list_files", {})),
+        chat_completion(("past_findings", {}), text="Let me check."),
+        chat_completion(("finish", {"summary": "See plan 1."}), text="It was noisy."),
+    ]
+
+    def answer(body):
+        if not ids:
+            ids.append(say(folder, "Why this?"))
+        return replies.pop(0)
+
+    assert run_with_server(folder, answer, gates=lambda ws, events: [])[0].code == 0
+    answers = json.loads((folder / f"outbox/{ids[0]}.json").read_text())["answers"]
+    assert answers[1:] == [
+        "manager: Let me check.",
+        "manager: It was noisy.",
+        "manager done: See plan 1.",
+    ]
+    assert "manager: It was noisy." in status(folder)["last"]
+
+
+def test_finished_study_continues_after_each_message(tmp_path):
+    folder = tmp_path / "ws"
+    options = {"gates": lambda ws, events: []}
+    assert drive(folder, "a", **options).code == 0
+    for name in "bcde":
+        say(folder, f"also {name}")
+        assert drive(folder, **options).code == 0
+    assert starts(folder) == dict.fromkeys("abcde", 1)
+    assert status(folder)["messages"] == {"taken": 4, "waiting": 0}
+
+
+def test_message_during_the_last_turn_is_not_lost(tmp_path):
+    folder, parts = tmp_path / "ws", toy_parts()
+    manager = parts.rules["manager"]
+
+    def rule(view):
+        action = manager(view)
+        if action.tool == "finish" and not view.said:
+            say(folder, "also b")
+        return action
+
+    parts.rule("manager", rule)
+    assert drive(folder, "a", parts=parts, gates=lambda ws, events: []).code == 0
+    assert starts(folder) == {"a": 1, "b": 1}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "removed",
+    [
+        "ideation experiment curator writer proofreader reviewer",
+        *(
+            pytest.param(name, marks=pytest.mark.campaign)
+            for name in ("", "experiment", "curator", "writer", "reviewer")
+        ),
+    ],
+)
+def test_study_without_agents_finishes_and_takes_a_request(tmp_path, removed):
+    folder, parts = tmp_path / "ws", builtin_registry()
+    for name in removed.split():
+        parts.remove(name)
+    options = make_options(tmp_path) | {"seeds": 3}
+    outcome = run(QUESTION, folder, options=options, parts=parts, say=quiet)
+    assert outcome.code == 0, outcome
+    say(folder, "also try level=1.8")
+    outcome = resume(folder, parts=parts, say=quiet)
+    assert outcome.code == 0, outcome
+    assert_verifies(folder)
+    text = text_of(folder / "paper/paper.pdf")
+    assert "1.8" in text and ("not reviewed" in text) == ("reviewer" in removed)
+    started = {e.data["agent"] for e in events_of(folder) if e.kind == "agent_start"}
+    assert started == set(parts.agents)
+
+
+def test_a_study_needs_a_manager(tmp_path):
+    parts = toy_parts()
+    parts.remove("manager")
+    with pytest.raises(UserError, match="named 'manager'"):
+        drive(tmp_path / "ws", parts=parts)
+    assert not (tmp_path / "ws").exists()
+
+
+def test_who_may_read_and_change_the_code():
+    if why := sandbox.check():
+        pytest.skip(f"no sandbox here: {why}")
+
+    def holders(tool, parts, protocol=2):
+        options = {"allow_code": True, "protocol": protocol}
+        agents = configure_registry(parts, options).agents
+        return {name for name, spec in agents.items() if tool in spec.tools}
+
+    parts = builtin_registry()
+    readers = {"ideation", "experiment", "writer", "reviewer"}
+    assert holders("read_code", parts) == readers
+    assert holders("read_code", parts, protocol=1) == {"experiment"}
+    assert holders("propose_patch", parts) == {"experiment"}
+    parts.remove("experiment")
+    assert holders("propose_patch", parts) == {"manager"}
