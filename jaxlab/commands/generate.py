@@ -3,7 +3,7 @@
 jaxlab generate runs/gpt_tiny --prompt "def " --tokens 200
 jaxlab generate path/to/llama --prompt "Once" --temperature 0
 jaxlab generate HuggingFaceTB/SmolLM2-135M-Instruct --chat
-jaxlab generate path/to/qwen-vl --image screen.png --prompt "What does the button say?"
+jaxlab generate HuggingFaceTB/SmolVLM-256M-Instruct --image a.png --prompt "What is it?"
 """
 
 import contextlib
@@ -45,11 +45,15 @@ class Generation:
     code: str | None = None
     """Python file that defines the run's custom model or optimizer; it is executed"""
     image: tuple[Path, ...] = ()
-    """image files for a vision-language model (Qwen2.5-VL or Qwen3-VL from Hugging
-    Face); implies --chat
+    """image files for a vision-language model (SmolVLM, Qwen2.5-VL or Qwen3-VL from
+    Hugging Face); implies --chat
     """
     base: str | None = None
     """the run's base model (--init.path), if it has moved"""
+    tiles: bool = True
+    """let SmolVLM split each image into up to 16 tiles, if its processor does; without
+    them it is much faster, and sees less detail
+    """
 
 
 def main(arguments: list[str]) -> None:
@@ -59,9 +63,10 @@ def main(arguments: list[str]) -> None:
     from jaxlab.inference import generation
 
     images, base, prompt = (options.pop(name) for name in ("image", "base", "prompt"))
+    tiles = options.pop("tiles")
     if images:
         generation.reject_base(folder, base)
-        generator = generation.load_vlm_generator(folder, images)
+        generator = generation.load_vlm_generator(folder, images, tiles)
     else:
         generator = generation.load_generator(folder, code, base)
     if options.pop("chat") or images:

@@ -1,5 +1,6 @@
 """Text generation and chat from a run folder or a Hugging Face checkpoint."""
 
+import dataclasses
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -16,9 +17,10 @@ from jaxlab.core.state import weight_shardings
 from jaxlab.data import ChatText, Tokenizer, hub, load_tokenizer
 from jaxlab.data.chat import Template, end_of_turn_id
 from jaxlab.data.tokenizer import bos_ids, split_prompt, stream_decoder
-from jaxlab.errors import ConfigError
+from jaxlab.errors import ConfigError, UserError
 from jaxlab.models import gpt, hf
 from jaxlab.models.hf.base_model import fit_vocab, read_base
+from jaxlab.models.hf.config import find_config
 from jaxlab.models.kernels import on_cpu
 from jaxlab.parallel.mesh import make_mesh
 from jaxlab.storage import AnyPath
@@ -132,24 +134,41 @@ def load_generator(
 
 
 def load_vlm_generator(
-    folder: str | AnyPath, image_files: Sequence[str | Path]
+    folder: str | AnyPath, image_files: Sequence[str | Path], tiles: bool = True
 ) -> TextGenerator:
     """Loads a vision-language model together with the images to prompt it with.
 
-    `image_files` are in prompt order. Raises `UserError` if `folder` is not a Hugging
-    Face checkpoint of such a model, or a file is not an image.
+    `image_files` are in prompt order. Without `tiles`, SmolVLM sees only the overview
+    of each. Raises `UserError` if `folder` is not a Hugging Face checkpoint of such a
+    model, or a file is not an image.
     """
     from jaxlab.models import vlm
 
     use_compilation_cache()
+    if (hub.resolve(folder).folder / "adapter_config.json").exists():
+        raise UserError(f"{folder} is an adapter; export the run without --adapter")
+    if find_config(folder).is_file() and not hf.is_checkpoint(folder):
+        raise UserError(f"{folder} is a run; --image needs its `jaxlab export`")
     model, tokenizer = vlm.load_config(folder), load_tokenizer(folder)
     pixels = [*map(vlm.read_image, image_files)]
-    images = vlm.preprocess_images(pixels, vlm.load_image_config(folder))
+    settings = vlm.load_image_config(folder)
+    settings = dataclasses.replace(settings, split=settings.split and tiles)
+    images = vlm.preprocess_images(pixels, settings)
     # These models are trained in bfloat16, but float32 is faster on a CPU.
     dtype = "float32" if on_cpu() else "bfloat16"
     model, params = vlm.load_params(folder, dtype)
 
+    def add_tiles(prompt: Sequence[int]) -> list[int]:
+        """Replaces the chat template's token for each image by those of its tiles."""
+        texts = (vlm.format_image_tokens(image, settings) for image in pixels)
+        ids = []
+        for token in prompt:
+            text = next(texts, None) if token == model.image_token else None
+            ids += encode_prompt(text)[0] if text else [token]
+        return ids
+
     def generate_fn(prompts: Sequence[Sequence[int]], **options: Any) -> Iterator[Any]:
+        prompts = [*map(add_tiles, prompts)] if settings.tile else prompts
         return vlm.generate(model, params, prompts, images, **options)
 
     def encode_prompt(prompt: str) -> tuple[list[int], str]:
@@ -204,6 +223,12 @@ def stream_chat(
     """
     template, history = Template(generator.tokenizer), []
 
+    def add_turn(role: str, text: str) -> None:
+        # Some templates of vision-language models drop content that is not a list.
+        images = [{"type": "image"}] * (0 if history else num_images)
+        content = [*images, {"type": "text", "text": text}] if num_images else text
+        history.append({"role": role, "content": content})
+
     def answer() -> Iterator[str]:
         pieces = []
         text = template.text(history, ask=True)
@@ -211,12 +236,10 @@ def stream_chat(
         for piece in stream_completion(generator, ids, continues=False, **options):
             pieces.append(piece)
             yield piece
-        history.append({"role": "assistant", "content": "".join(pieces).strip()})
+        add_turn("assistant", "".join(pieces).strip())
 
     for question in questions:
-        images = [{"type": "image"}] * (0 if history else num_images)
-        content = [*images, {"type": "text", "text": question}] if images else question
-        history.append({"role": "user", "content": content})
+        add_turn("user", question)
         yield answer()
 
 

@@ -157,4 +157,13 @@ MULTIMODAL_TEXT_DEFAULTS: dict[str, dict[str, Any]] = {
         "max_window_layers": 80,
         "max_position_embeddings": 32768,
     },
+    "Idefics3ForConditionalGeneration": {
+        "architectures": ["LlamaForCausalLM"],
+        "vocab_size": 32000,
+        "hidden_size": 4096,
+        "intermediate_size": 11008,
+        "num_hidden_layers": 32,
+        "num_attention_heads": 32,
+        "max_position_embeddings": 2048,
+    },
 }

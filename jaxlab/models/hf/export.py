@@ -172,7 +172,7 @@ def write_safetensors(
     # Plan the shards first, so that only one file's arrays are in memory at a time.
     shards: list[list[tuple[str, Callable[[], np.ndarray]]]] = []
     total, size = 0, math.inf
-    for name, shape, fetch in _tensors_to_write(params, mapping_fn, jnp.dtype(dtype)):
+    for name, shape, fetch in list_tensors(params, mapping_fn, dtype):
         bytes_ = math.prod(shape) * jnp.dtype(dtype).itemsize
         if size + bytes_ > max_shard_size:
             shards.append([])
@@ -198,7 +198,9 @@ def write_safetensors(
         write_json(folder / "model.safetensors.index.json", index)
 
 
-def _tensors_to_write(params, mapping_fn, dtype):
+def list_tensors(
+    params: optax.Params, mapping_fn: Callable[[KeyPath], TensorMapping], dtype: str
+) -> Iterator[tuple[str, tuple[int, ...], Callable[[], np.ndarray]]]:
     """Yields each tensor's name, shape and a function that fetches it."""
 
     def fetch(x, position, mapping):
@@ -206,7 +208,7 @@ def _tensors_to_write(params, mapping_fn, dtype):
         array = array - np.float32(mapping.offset) if mapping.offset else array
         array = array.T if mapping.transposed else array
         array = array.reshape(mapping.shape or array.shape)
-        return np.ascontiguousarray(array.astype(dtype))
+        return np.ascontiguousarray(array.astype(jnp.dtype(dtype)))
 
     for path, x in jax.tree.leaves_with_path(params):
         mapping = mapping_fn(path)

@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -14,7 +15,7 @@ from jaxlab.models.gpt_config import GPT
 from jaxlab.models.hf.architectures import MULTIMODAL_TEXT_DEFAULTS
 from jaxlab.models.hf.base_model import BaseModel, inspect_model
 from jaxlab.models.hf.export import atomic_folder, write_json
-from jaxlab.models.hf.weight_map import get_tensor_mapping
+from jaxlab.models.hf.weight_map import get_tensor_mapping, multimodal_tensor_name
 from jaxlab.storage import AnyPath
 
 
@@ -39,14 +40,23 @@ def save_adapter(
         UserError: the run trained more than adapters, or `folder` is not empty or not
             writable.
     """
-    from safetensors.numpy import save_file
-
     if not any(isinstance(x, LowRank) for x in tuned.values()):
         raise UserError("the run has no adapters (--lora.rank); export the whole model")
     if isinstance(base, str):
         base = inspect_model(base)._replace(path=base) if base else BaseModel()
-    architectures = base.config.get("architectures") or ()
-    is_multimodal = any(name in MULTIMODAL_TEXT_DEFAULTS for name in architectures)
+    tensors, config = convert_adapters(model, tuned, base)
+    with atomic_folder(folder) as staging:
+        write_adapter(staging, tensors, config)
+        if tokenizer is not None:
+            tokenizer.save(staging / "tokenizer.json")
+
+
+def convert_adapters(
+    model: GPT, tuned: Mapping[str, Any], base: BaseModel
+) -> tuple[dict[str, np.ndarray], dict[str, Any]]:
+    """Returns peft's tensors and config; see `save_adapter`."""
+    architecture, *_ = base.config.get("architectures") or [""]
+    is_multimodal = architecture in MULTIMODAL_TEXT_DEFAULTS
     tensors: dict[str, np.ndarray] = {}
     modules: list[str] = []
     rank, scale = 0, 1.0
@@ -62,12 +72,12 @@ def save_adapter(
         for position, tensor in np.ndenumerate(get_tensor_mapping(path, model).names):
             module = str(tensor).removesuffix(".weight")
             if is_multimodal:
-                module = module.replace("model.", "model.language_model.", 1)
+                module = multimodal_tensor_name(module, architecture)
             modules.append(module)
             for letter, matrix in (("A", a[position]), ("B", b[position])):
                 key = f"base_model.model.{module}.lora_{letter}.weight"
                 tensors[key] = np.ascontiguousarray(matrix.T, np.float32)
-    config = {
+    return tensors, {
         "peft_type": "LORA",
         "task_type": "CAUSAL_LM",
         "base_model_name_or_path": base.name or base.path or "",
@@ -83,12 +93,16 @@ def save_adapter(
         "fan_in_fan_out": False,
         "inference_mode": True,
     }
-    with atomic_folder(folder) as staging:
-        path = staging / "adapter_model.safetensors"
-        save_file(tensors, path, metadata={"format": "pt"})
-        if tokenizer is not None:
-            tokenizer.save(staging / "tokenizer.json")
-        write_json(staging / "adapter_config.json", config)
+
+
+def write_adapter(
+    folder: Path, tensors: dict[str, np.ndarray], config: dict[str, Any]
+) -> None:
+    """Writes the result of `convert_adapters` into an existing folder."""
+    from safetensors.numpy import save_file
+
+    save_file(tensors, folder / "adapter_model.safetensors", metadata={"format": "pt"})
+    write_json(folder / "adapter_config.json", config)
 
 
 def _target_modules(modules: list[str], layers: int) -> list[str]:

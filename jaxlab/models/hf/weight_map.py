@@ -50,8 +50,15 @@ _TEXT_PREFIXES = {
     "language_model.model.": "model.",
     "language_model.lm_head.": "lm_head.",
     "model.language_model.": "model.",
+    "model.text_model.": "model.",
 }
-_VISION_PREFIXES = ("vision_tower.", "multi_modal_projector.", "visual.")
+_VISION_PREFIXES = (
+    "vision_tower.",
+    "multi_modal_projector.",
+    "visual.",
+    "vision_model.",
+    "connector.",
+)
 
 
 def text_tensor_name(name: str) -> str | None:
@@ -62,6 +69,12 @@ def text_tensor_name(name: str) -> str | None:
         if name.startswith(prefix):
             return replacement + name.removeprefix(prefix)
     return name
+
+
+def multimodal_tensor_name(name: str, architecture: str) -> str:
+    """Inverts `text_tensor_name`, with the names of transformers 5."""
+    module = "text_model" if architecture.startswith("Idefics3") else "language_model"
+    return name.replace("model.", f"model.{module}.", 1)
 
 
 class TensorMapping(NamedTuple):

@@ -1,4 +1,4 @@
-"""Vision-language models: Qwen3-VL and Qwen2.5-VL, with their image preprocessing."""
+"""Vision-language models (SmolVLM, Qwen3-VL, Qwen2.5-VL) and image preprocessing."""
 
 import lazy_loader as lazy
 

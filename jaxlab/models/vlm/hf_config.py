@@ -1,4 +1,4 @@
-"""Converts between `VisionGPT` and the `config.json` of Qwen3-VL or Qwen2.5-VL."""
+"""Converts between `VisionGPT` and the `config.json` of a checkpoint."""
 
 import dataclasses
 import math
@@ -19,13 +19,14 @@ from jaxlab.models.hf.config import (
     read_section,
     to_hf_config,
 )
+from jaxlab.models.vlm import idefics3
 from jaxlab.models.vlm.model import VisionGPT
 from jaxlab.models.vlm.vision_encoder import VisionSizes
 from jaxlab.storage import AnyPath
 
 
 class VLMArchitecture(NamedTuple):
-    """The features that distinguish one vision-language architecture."""
+    """The features that distinguish one of Qwen's vision-language architectures."""
 
     model_type: str
     defaults: dict[str, Any]
@@ -141,10 +142,13 @@ def load_config(folder: str | AnyPath) -> VisionGPT:
 def _parse_config(values: dict[str, Any], path: AnyPath) -> VisionGPT:
     names = values.get("architectures")
     name = str(names[0]) if isinstance(names, list) and names else ""
+    if name == idefics3.ARCHITECTURE:
+        return idefics3.parse_config(values, path)
     if name not in VLM_ARCHITECTURES:
         raise UserError(
             f"{path}: architectures {format_value(names)} is not a supported "
-            f"vision-language model; {' and '.join(VLM_ARCHITECTURES)} are"
+            f"vision-language model; {', '.join(VLM_ARCHITECTURES)} and "
+            f"{idefics3.ARCHITECTURE} are"
         )
     architecture = VLM_ARCHITECTURES[name]
     language = get_text_config(values, path)
@@ -227,14 +231,19 @@ def to_json(model: VisionGPT, dtype: str, context: int) -> dict[str, Any]:
     """Returns the config.json of a model; see `hf.config.to_hf_config`."""
     language = to_hf_config(model.text, None, dtype, context)
     path = Path("config.json")
-    for name, architecture in VLM_ARCHITECTURES.items():
-        values = _config_for_architecture(model, name, architecture, language)
+    candidates = [idefics3.format_config(model, language)]
+    if not model.vision.siglip:
+        candidates = [
+            _config_for_architecture(model, name, architecture, language)
+            for name, architecture in VLM_ARCHITECTURES.items()
+        ]
+    for values in candidates:
         if get_text_config(values, path)["architectures"] == language["architectures"]:
             if _same_architecture(_parse_config(values, path), model):
                 return values
     raise UserError(
-        "transformers has no such vision-language model: it is neither Qwen3-VL nor "
-        "Qwen2.5-VL, and cannot be exported to Hugging Face"
+        "transformers has no such vision-language model: it is not Qwen3-VL, "
+        "Qwen2.5-VL or Idefics3, and cannot be exported to Hugging Face"
     )
 
 

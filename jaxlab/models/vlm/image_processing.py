@@ -1,7 +1,8 @@
 """Image preprocessing for the vision encoder: resize, normalize, patchify.
 
 The output matches `transformers.Qwen2VLImageProcessorPil`: blocks of merge x merge
-patches in row-major order, and row-major patches within each block.
+patches in row-major order, and row-major patches within each block. For SmolVLM,
+whose images are split into tiles, each tile counts as an image.
 
 Shape suffixes: n patches, c values per patch (channel, time, row, column).
 """
@@ -15,6 +16,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from jaxlab.errors import UserError
+from jaxlab.models.vlm import tiling
 from jaxlab.storage import AnyPath
 
 Grid = tuple[int, int]
@@ -46,6 +48,12 @@ class ImageConfig:
     """Normalization mean of each RGB channel, on a scale of 0 to 1."""
     deviation: tuple[float, float, float] = (0.5, 0.5, 0.5)
     """Normalization standard deviation of each RGB channel."""
+    tile: int | None = None
+    """SmolVLM's square input size, in pixels. It replaces the limits on the area."""
+    split: bool = True
+    """With `tile`: whether a larger image gets tiles in addition to its overview."""
+    longest_edge: int | None = None
+    """With `tile`: the longer side is first scaled to this; None: it is kept."""
 
 
 def read_image(path: str | Path) -> np.ndarray:
@@ -90,14 +98,35 @@ def preprocess_images(
         ((16, 32),)
     """
     config = config or ImageConfig()
-    patchified = [_patchify(np.asarray(image), config) for image in images]
+    resized = (x for image in images for x in _resize(np.asarray(image), config))
+    patchified = [_patchify(image, config) for image in resized]
     size = 3 * config.frames * config.patch**2
     empty = np.zeros((0, size), np.float32)
     patches_nc = np.concatenate([empty, *(patches for patches, _ in patchified)])
     return ImagePatches(patches_nc, tuple(grid for _, grid in patchified))
 
 
-def _patchify(image: np.ndarray, config: ImageConfig) -> tuple[np.ndarray, Grid]:
+def format_image_tokens(image: Any, config: ImageConfig) -> str:
+    """Returns the text that stands for an image in a prompt.
+
+    It has one image token for each grid of `preprocess_images`.
+
+    Examples:
+        >>> import numpy as np
+        >>> from jaxlab.models import vlm
+        >>> from jaxlab.models.vlm.image_processing import ImageConfig
+        >>> image = np.zeros((64, 64, 3), np.uint8)
+        >>> vlm.format_image_tokens(image, ImageConfig(tile=512))
+        '<fake_token_around_image><global-img><image><fake_token_around_image>'
+    """
+    if config.tile is None:
+        return "<|vision_start|><|image_pad|><|vision_end|>"
+    settings = config.tile, config.longest_edge, config.split
+    return tiling.format_tiles(*tiling.count_tiles(np.shape(image)[:2], *settings))
+
+
+def _resize(image: np.ndarray, config: ImageConfig) -> list[np.ndarray]:
+    """Returns the resized image, or its tiles."""
     from PIL import Image
 
     if image.dtype != np.uint8 or image.ndim != 3 or image.shape[2] != 3:
@@ -105,12 +134,17 @@ def _patchify(image: np.ndarray, config: ImageConfig) -> tuple[np.ndarray, Grid]
             f"an image is {image.dtype}{list(image.shape)}, and must be "
             "uint8[height, width, 3]; Pillow's convert('RGB') makes one"
         )
+    if not image.size:
+        raise UserError(f"an image is {image.shape[0]} x {image.shape[1]}, so empty")
+    if config.tile is not None:
+        return tiling.split_image(image, config.tile, config.longest_edge, config.split)
     height, width = smart_resize(image.shape[0], image.shape[1], config)
-    if (height, width) != image.shape[:2]:
-        resized = Image.fromarray(image).resize(
-            (width, height), Image.Resampling.BICUBIC
-        )
-        image = np.asarray(resized)
+    resized = Image.fromarray(image).resize((width, height), Image.Resampling.BICUBIC)
+    return [np.asarray(resized)]
+
+
+def _patchify(image: np.ndarray, config: ImageConfig) -> tuple[np.ndarray, Grid]:
+    height, width, _ = image.shape
     mean, deviation = (np.array(x, np.float32) for x in (config.mean, config.deviation))
     x = (image.astype(np.float32) / 255 - mean[None, None]) / deviation[None, None]
     rows, columns = height // config.patch, width // config.patch
@@ -157,6 +191,12 @@ _FIXED_FIELDS = {
     "rescale_factor": 1 / 255,
     "resample": 3,  # bicubic
 }
+_TILED_FIXED_FIELDS = {
+    "do_rescale": True,
+    "do_normalize": True,
+    "rescale_factor": 1 / 255,
+    "resample": 1,  # Lanczos
+}
 # The defaults of transformers.
 _DEFAULTS = {
     "patch_size": 14,
@@ -166,6 +206,14 @@ _DEFAULTS = {
     "image_mean": [0.48145466, 0.4578275, 0.40821073],
     "image_std": [0.26862954, 0.26130258, 0.27577711],
 }
+_TILED_DEFAULTS = {
+    "do_resize": True,
+    "do_image_splitting": True,
+    "size": {"longest_edge": 4 * 364},
+    "max_image_size": {"longest_edge": 364},
+    "image_mean": [0.5] * 3,
+    "image_std": [0.5] * 3,
+}
 
 
 def load_image_config(folder: str | AnyPath) -> ImageConfig:
@@ -174,12 +222,19 @@ def load_image_config(folder: str | AnyPath) -> ImageConfig:
     Raises:
         UserError: the settings are missing or unsupported.
     """
+    from jaxlab.models.hf.config import find_config, read_optional_json
+
     path, stored = _read_processor_config(folder)
+    model = read_optional_json(find_config(folder))
+    tiled = "Idefics3" in str(model.get("architectures"))
+    values = _TILED_DEFAULTS if tiled else _DEFAULTS
+    values = values | {field: x for field, x in stored.items() if x is not None}
+    for field, supported in (_TILED_FIXED_FIELDS if tiled else _FIXED_FIELDS).items():
+        if values.get(field) not in (supported, None):
+            raise UserError(f"{path}: {field} {values[field]} is not supported")
     try:
-        values = _DEFAULTS | {field: x for field, x in stored.items() if x is not None}
-        for field, supported in _FIXED_FIELDS.items():
-            if values.get(field) not in (supported, None):
-                raise UserError(f"{path}: {field} {values[field]} is not supported")
+        if tiled:
+            return _parse_tiled(values, model)
         return ImageConfig(
             patch=int(values["patch_size"]),
             merge=int(values["merge_size"]),
@@ -190,7 +245,55 @@ def load_image_config(folder: str | AnyPath) -> ImageConfig:
             deviation=_parse_rgb(values["image_std"]),
         )
     except (AttributeError, KeyError, TypeError, ValueError) as error:
-        raise UserError(f"{path} is not a Qwen-VL config: {error!r}") from None
+        kind = "an Idefics3" if tiled else "a Qwen-VL"
+        raise UserError(f"{path} is not {kind} config: {error!r}") from None
+
+
+def _parse_tiled(values: dict[str, Any], model: dict[str, Any]) -> ImageConfig:
+    """Converts the settings of Idefics3, whose patch sizes are in config.json."""
+    patch = int(model["vision_config"].get("patch_size") or 32)
+    merge = int(model.get("scale_factor") or 2)
+    tile = int(values["max_image_size"]["longest_edge"])
+    if tile < 1 or tile % (patch * merge):
+        raise ValueError(f"max_image_size must be a multiple of {patch * merge}")
+    edge = int(values["size"]["longest_edge"]) if values["do_resize"] else None
+    if edge is not None and edge < 1:
+        raise ValueError("size must be positive")
+    return ImageConfig(
+        patch,
+        merge,
+        frames=1,
+        mean=_parse_rgb(values["image_mean"]),
+        deviation=_parse_rgb(values["image_std"]),
+        tile=tile,
+        split=bool(values["do_image_splitting"]),
+        longest_edge=edge,
+    )
+
+
+def write_image_config(folder: Path, config: ImageConfig) -> None:
+    """Updates the processor's files in `folder`, so that they load as `config`."""
+    from jaxlab.models.hf.config import read_optional_json
+    from jaxlab.models.hf.export import write_json
+
+    fields: dict[str, Any] = {"image_mean": config.mean, "image_std": config.deviation}
+    processor = read_optional_json(folder / "processor_config.json")
+    if config.tile is None:
+        least, most = config.min_pixels, config.max_pixels
+        fields["size"] = {"shortest_edge": least, "longest_edge": most}
+        fields |= {"min_pixels": least, "max_pixels": most}
+    else:
+        fields["do_resize"] = config.longest_edge is not None
+        fields["size"] = {"longest_edge": config.longest_edge or config.tile}
+        fields["do_image_splitting"] = config.split
+        fields["max_image_size"] = {"longest_edge": config.tile}
+        processor["image_seq_len"] = (config.tile // config.patch // config.merge) ** 2
+    if "image_processor" in processor:
+        processor["image_processor"] |= fields
+    if processor:
+        write_json(folder / "processor_config.json", processor)
+    if (path := folder / "preprocessor_config.json").exists():
+        write_json(path, read_optional_json(path) | fields)
 
 
 def _read_processor_config(

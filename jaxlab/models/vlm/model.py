@@ -1,6 +1,6 @@
-"""The vision-language model (VLM): Qwen3-VL or Qwen2.5-VL.
+"""The vision-language model (VLM): Qwen3-VL, Qwen2.5-VL or SmolVLM.
 
-The vision encoder's outputs replace the embeddings of the image tokens. Positions use
+The vision encoder's outputs replace the embeddings of the image tokens. Qwen uses
 multimodal RoPE (M-RoPE): an image's tokens share a time and differ in row and column.
 
 Shape suffixes: b batch, t sequence, n patches, c values per patch, m image tokens, d
@@ -38,8 +38,8 @@ class VisionGPT:
     vision: VisionSizes = VisionSizes()
     image_token: int = 151655
     """The id of the image placeholder, which occurs once per block of patches."""
-    sections: tuple[int, int, int] = (24, 20, 20)
-    """The numbers of M-RoPE frequencies for time, row and column."""
+    sections: tuple[int, ...] = (24, 20, 20)
+    """The numbers of M-RoPE frequencies for time, row and column; (): plain RoPE."""
     interleaved: bool = True
     """Whether the sections are interleaved, or contiguous as in Qwen2.5-VL."""
 
@@ -87,7 +87,7 @@ def multimodal_inputs(
     if not grids:
         return {}
     features_kmd = encode_images(model, params, patches_nc, grids)
-    return _merge_image_features(model, params, tokens_bt, features_kmd, grids)
+    return merge_image_features(model, params, tokens_bt, features_kmd, grids)
 
 
 def encode_images(
@@ -102,10 +102,14 @@ def encode_images(
     return features_kmd
 
 
-def _merge_image_features(
-    model, params, tokens_bt, features_kmd, grids
+def merge_image_features(
+    model: VisionGPT,
+    params: Mapping[str, Any],
+    tokens_bt: Int[Array, "b t"],
+    features_kmd: Float[Array, "k m d"],
+    grids: tuple[Grid, ...],
 ) -> dict[str, Array]:
-    """Scatters image features into the token embeddings, and computes positions."""
+    """Returns `multimodal_inputs`, given the result of `encode_images`."""
     is_image = tokens_bt.ravel() == model.image_token
     (index_m,) = jnp.nonzero(
         is_image, size=features_kmd.shape[1], fill_value=is_image.size
@@ -117,11 +121,11 @@ def _merge_image_features(
 
     x_btd = gpt.embed(model.text, params["text"], tokens_bt)
     added = [put(jnp.zeros_like(x_btd), extra_md) for extra_md in features_kmd[1:]]
-    positions_3bt = mrope_positions(model, tokens_bt, index_m, grids)
-    kwargs = {
-        "embeddings_btd": put(x_btd, features_kmd[0]).reshape(x_btd.shape),
-        "places_bte": jnp.moveaxis(positions_3bt, 0, -1)[..., _mrope_axes(model)],
-    }
+    kwargs = {"embeddings_btd": put(x_btd, features_kmd[0]).reshape(x_btd.shape)}
+    if model.sections:
+        positions_3bt = mrope_positions(model, tokens_bt, index_m, grids)
+        positions_bt3 = jnp.moveaxis(positions_3bt, 0, -1)
+        kwargs["places_bte"] = positions_bt3[..., _mrope_axes(model)]
     if added:
         kwargs["added_nbtd"] = jnp.stack(added).reshape(-1, *x_btd.shape)
     return kwargs
@@ -180,9 +184,10 @@ def expand_image_tokens(
     if count == sum(needed):
         return [[*map(int, row)] for row in prompts]
     if count != len(needed):
+        hint = ", by `format_image_tokens`" if model.vision.siglip else ""
         raise ConfigError(
             f"the prompts have {count} image tokens ({model.image_token}) for "
-            f"{len(needed)} images; use one for each"
+            f"{len(needed)} images; use one for each{hint}"
         )
     remaining = iter(needed)
     repeats = lambda token: next(remaining) if token == model.image_token else 1  # noqa: E731
@@ -190,7 +195,7 @@ def expand_image_tokens(
 
 
 _encode_jit = jax.jit(encode_images, static_argnames=("model", "grids"))
-_merge_jit = jax.jit(_merge_image_features, static_argnames=("model", "grids"))
+_merge_jit = jax.jit(merge_image_features, static_argnames=("model", "grids"))
 
 
 def _encode_separately(
@@ -219,7 +224,8 @@ def generate(
     Args:
         model: the config.
         params: its parameters.
-        prompts: token ids, with one `model.image_token` per image, or already expanded.
+        prompts: token ids, with `format_image_tokens` for each image, or already
+            expanded.
         images: from `preprocess_images`, in the order of the prompts.
         tokens: maximum number of new tokens.
         key: the PRNG key for sampling.
@@ -266,6 +272,8 @@ def _multimodal_programs(
         tokens_bt, _ = text.pad_prompts(prompts, padded)
         features_kmd = _encode_separately(model, params, images)
         kwargs = _merge_jit(model, params, tokens_bt, features_kmd, images.grids)
+        if not model.sections:
+            return kwargs, None
         # No prompt ends with an image, so all three axes agree from there on.
         return kwargs, kwargs["places_bte"][:, -1, 0] - padded
 

@@ -1,9 +1,10 @@
-"""The vision encoder (a ViT) of Qwen3-VL and Qwen2.5-VL.
+"""The vision encoder (a ViT) of Qwen3-VL, Qwen2.5-VL and SmolVLM.
 
 Attention stays within each image, and each block of merge x merge patches becomes one
 embedding. Qwen3-VL (arXiv 2511.21631) also feeds intermediate features to the first
 layers of the language model (DeepStack, arXiv 2406.04334). Qwen2.5-VL (arXiv
-2502.13923) uses window attention in most layers. Image sizes are static.
+2502.13923) uses window attention in most layers. SmolVLM (arXiv 2504.05299) uses
+SigLIP, and a linear connector. Image sizes are static.
 
 Shape suffixes: n patches of all images, c values per patch, d width, h heads, e head
 dimension, w windows, s slots per window, m blocks, k features per block, o width of the
@@ -11,7 +12,7 @@ language model.
 """
 
 import itertools
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Literal
@@ -69,6 +70,10 @@ class VisionSizes:
     """attention window size, in pixels; None: full attention"""
     full: tuple[int, ...] = ()
     """0-based blocks that use full attention despite `window`"""
+    siglip: bool = False
+    """SmolVLM's encoder: no RoPE, separate q, k and v, the nearest position embedding
+    instead of an interpolated one, and a linear connector as the patch merger
+    """
 
 
 def patch_coordinates(grid: Grid, merge: int) -> np.ndarray:
@@ -101,6 +106,31 @@ def _bilinear_weights(
     return index_n4, weight_n4.astype(np.float32)
 
 
+def _position_buckets(side: int, places: int) -> np.ndarray:
+    """Returns the position table's row for each of `side` rows of patches in SigLIP.
+
+    That is floor(i * places / side), with the float32 rounding of transformers.
+    """
+    fraction = np.arange(side, dtype=np.float32) * (np.float32(1) / np.float32(side))
+    bounds = (np.arange(1, places) / places).astype(np.float32)
+    return np.searchsorted(bounds, fraction, side="right")
+
+
+def use_corner_positions(
+    model: VisionSizes, params: Mapping[str, Any], side: int
+) -> dict[str, Any]:
+    """Makes SigLIP see a small image as the top left corner of a full-size one.
+
+    Otherwise its patches get positions from all over the table, as if they were far
+    apart, and SmolVLM misreads text. Only the table changes, so the result is an
+    ordinary checkpoint, for images of `side` x `side` patches.
+    """
+    buckets = _position_buckets(side, model.places)
+    source = np.searchsorted(buckets, np.arange(model.places), side="right") - 1
+    index = source[:, None] * model.places + source[None]
+    return {**params, "positions": params["positions"][index.ravel()]}
+
+
 class VisionBlock(nn.Module):
     """A ViT block: x + attention(norm(x)), then x + mlp(norm(x))."""
 
@@ -108,14 +138,17 @@ class VisionBlock(nn.Module):
 
     @nn.compact
     def __call__(
-        self, x_nd: Array, turn: RopeTables, attend: Callable[..., Array]
+        self, x_nd: Array, turn: RopeTables | None, attend: Callable[..., Array]
     ) -> Array:
         c = self.model
-        y_nd = linear(3 * c.width, ("embed", "heads"), "qkv")(norm(c, x_nd, "norm1"))
-        q_nhe, k_nhe, v_nhe = jnp.moveaxis(
-            y_nd.reshape(len(y_nd), 3, c.heads, c.width // c.heads), 1, 0
-        )
-        q_nhe, k_nhe = (apply_rope(x[None], turn)[0] for x in (q_nhe, k_nhe))
+        y_nd, names = norm(c, x_nd, "norm1"), ("embed", "heads")
+        if c.siglip:
+            qkv = [linear(c.width, names, name)(y_nd) for name in "qkv"]
+        else:
+            qkv = jnp.split(linear(3 * c.width, names, "qkv")(y_nd), 3, axis=1)
+        q_nhe, k_nhe, v_nhe = (x.reshape(len(x), c.heads, -1) for x in qkv)
+        if turn is not None:
+            q_nhe, k_nhe = (apply_rope(x[None], turn)[0] for x in (q_nhe, k_nhe))
         y_nd = attend(q_nhe, k_nhe, v_nhe).reshape(x_nd.shape)
         x_nd += linear(c.width, ("heads", "embed"), "out")(y_nd)
         y_nd = norm(c, x_nd, "norm2")
@@ -243,11 +276,7 @@ class VisionTower(nn.Module):
         x_nd = Linear(c.width, names, bias=bias, name="patches")(patches_nc)
         if c.places:
             x_nd += self._position_embeddings(grids).astype(x_nd.dtype)
-
-        coords_2n = np.concatenate([patch_coordinates(x, c.merge) for x in grids], 1)
-        frequency = base_frequencies(c.rope_theta, c.width // c.heads // 2)
-        angle = coords_2n[:, :, None] * frequency[None, None]
-        rope = rope_tables(jnp.asarray(np.concatenate(angle, axis=1)[None]))
+        rope = None if c.siglip else _axial_rope(grids, c)
         full_attention = local_attention = partial(_per_image_attention, grids)
         if c.window:
             local_attention = partial(_window_attention, window_indices(grids, c))
@@ -258,16 +287,36 @@ class VisionTower(nn.Module):
             if i in c.deep:
                 merger = Merger(c, whole=True, name=f"deep_{c.deep.index(i)}")
                 deepstack.append(merger(x_nd))
+        if c.siglip:  # a block's patches are consecutive, so this is the pixel shuffle
+            x_md = norm(c, x_nd, "norm").reshape(-1, c.merge**2 * c.width)
+            return Linear(c.out, names, name="connector")(x_md)[None]
         return jnp.stack([Merger(c, whole=False, name="merger")(x_nd), *deepstack])
 
     def _position_embeddings(self, grids: tuple[Grid, ...]) -> Array:
-        """Returns each patch's interpolated position embedding."""
+        """Returns each patch's position embedding."""
         c = self.model
-        index_n4, weight_n4 = _bilinear_weights(grids, c)
         init, shape = nn.initializers.normal(0.02), (c.places**2, c.width)
         names = (None, "embed")
         table = get_param(self, "positions", init, shape, names, jnp.float32, lazy=True)
+        if c.siglip:
+            return table[np.concatenate([_bucket_indices(x, c) for x in grids])]
+        index_n4, weight_n4 = _bilinear_weights(grids, c)
         return jnp.einsum("nid,ni->nd", table[index_n4], weight_n4)
+
+
+def _bucket_indices(grid: Grid, c: VisionSizes) -> np.ndarray:
+    """Returns each patch's index into SigLIP's position table, int[n]."""
+    row_n, column_n = patch_coordinates(grid, c.merge)
+    rows, columns = (_position_buckets(side, c.places) for side in grid)
+    return rows[row_n] * c.places + columns[column_n]
+
+
+def _axial_rope(grids: tuple[Grid, ...], c: VisionSizes) -> RopeTables:
+    """Returns RoPE tables with half of the frequencies for rows, half for columns."""
+    coords_2n = np.concatenate([patch_coordinates(x, c.merge) for x in grids], 1)
+    frequency = base_frequencies(c.rope_theta, c.width // c.heads // 2)
+    angle = coords_2n[:, :, None] * frequency[None, None]
+    return rope_tables(jnp.asarray(np.concatenate(angle, axis=1)[None]))
 
 
 def linear(features: int, names: tuple[str, str], name: str) -> Linear:
