@@ -9,7 +9,7 @@ from typing import Any
 
 from jaxlab.research.experimentation import arms, external_programs
 from jaxlab.research.experimentation.fingerprint import TRAINER
-from jaxlab.research.patching import patches
+from jaxlab.research.patching import patches, snapshots
 from jaxlab.research.tool import Context, Result, tool
 from jaxlab.research.types import ToolError
 
@@ -27,8 +27,9 @@ def read_code(
     optimizers are in jaxlab/optim/adamw.py and jaxlab/optimizers.py, the model in
     jaxlab/models/gpt.py.
     """
-    root, _ = find_project(context, of)
+    root, _ = find_project(context, of or _only_program(context))
     files = patches.project_files(root)
+    path = path.removeprefix(f"{root}/")
     path = path.strip("/.") if path.strip("./") == "" else path.strip("/")
     if path in files:
         text = (root / path).read_text(errors="replace").splitlines()
@@ -43,7 +44,7 @@ def read_code(
     return {"folder": path or ".", "has": sorted(entries)}
 
 
-# The example path is now tests/core/test_step.py, but strict replay hashes this text.
+# Protocol 1 offers this tool, whose text strict replay hashes; others `stack_patch`.
 @tool("idempotent")
 def propose_patch(
     context: Context,
@@ -64,12 +65,41 @@ def propose_patch(
     changed code by the override {"patch": ID}, beside an arm without it: {"name":
     "changed", "config": "configs/gpt_tiny.py", "overrides": {"patch": ID}}.
     """
-    root, protected = find_project(context, of)
+    return stack_patch(context, why, tests, edits, diff, of)
+
+
+@tool("idempotent", name="propose_patch")
+def stack_patch(
+    context: Context,
+    why: str,
+    tests: list[str],
+    edits: list[dict[str, str]] = [],  # noqa: B006
+    diff: str = "",
+    of: str = "",
+    parent: str = "",
+) -> Result:
+    """Makes a change to the code that `try` or an arm of a plan can run, and tests it.
+
+    Give `edits`, each {"file": path, "old": text that occurs once, "new": its
+    replacement} (an empty `old` creates the file), or a unified `diff`. With `parent`,
+    the ID of an earlier patch, they apply on top of it. `why` is one sentence for the
+    paper. `tests` are the project's own test files, or FILE::TEST, that cover the
+    change. They must pass, and neither they nor the measurement may be changed. `of`
+    names a program's TOML file. The result has the patch's ID, for `try`, or for an
+    arm's override {"patch": ID}.
+    """
+    root, protected = find_project(context, of or _only_program(context))
     if bool(edits) == bool(diff.strip()):
         raise ToolError("give either edits or a diff")
     if not 10 <= len(why := " ".join(why.split())) <= 400:
         raise ToolError("why takes a sentence, of 400 letters at most")
-    diff = diff if diff.strip() else patches.edits_to_diff(root, edits)
+    if parent:
+        if not context.workspace.exists(path := f"patches/{parent}.patch"):
+            raise ToolError(f"there is no patch {parent!r} to build on")
+        inherited = context.workspace.read_text(path)
+        diff = snapshots.stack_patch(root, inherited, edits, diff)
+    elif not diff.strip():
+        diff = patches.edits_to_diff(root, edits)
     diff = diff if diff.endswith("\n") else diff + "\n"
     changed = patches.validate_patch(diff, protected)
     patch_id, workspace = patches.patch_hash(diff), context.workspace
@@ -95,6 +125,13 @@ def propose_patch(
     refs = [workspace.ref(f"patches/{patch_id}.{end}") for end in ("patch", "json")]
     summary = {"patch": patch_id, "files": record["files"], "tests": record["tests"]}
     return Result(summary, tuple(refs))
+
+
+def _only_program(context: Context) -> str:
+    """Returns the program that a study is about, or "" unless it is exactly one."""
+    configs = context.options.get("configs", ())
+    is_default = context.options.get("protocol", 1) >= 2 and len(configs) == 1
+    return configs[0] if is_default and configs[0].endswith(".toml") else ""
 
 
 def find_project(context: Context, of: str) -> tuple[Path, tuple[str, ...]]:

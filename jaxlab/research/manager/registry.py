@@ -107,6 +107,7 @@ def configure_registry(registry: Registry, options: Mapping[str, Any]) -> Regist
         if not _has_agent_for(registry, "experiment"):
             _grant(registry, ["manager"], names)
         if is_current:
+            registry.tool(code_tools.stack_patch)
             _grant(registry, ["ideation", "writer", "reviewer"], ["read_code"])
     if options.get("literature"):
         if registry.literature is None:

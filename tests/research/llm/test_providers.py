@@ -31,13 +31,13 @@ def lead(tmp_path, monkeypatch):
     """
     answer = []
 
-    def lead(name, *answers, hosted=False, usd=None, turns=9, **options):
+    def lead(name, *answers, hosted=False, usd=None, **options):
         answer[:] = [respond_in_order(*answers)]
         requests.clear()
         model = ModelOptions(
             name, None if hosted else url, allow_remote=hosted, **options
         )
-        settings = Settings(Budget(usd=usd, turns=turns), backoff=0.0)
+        settings = Settings(Budget(usd=usd, turns=9), backoff=0.0)
         outcome = drive(tmp_path / "ws", model=model, settings=settings, gates=no_gates)
         return outcome, requests
 
@@ -91,7 +91,7 @@ def billed(call, tokens_in=3000, tokens_out=2048):
 @pytest.mark.parametrize("hosted", [False, True])
 def test_anthropic_gets_cache_marks_and_its_signatures_back(lead, tmp_path, hosted):
     name, first = "anthropic:claude-sonnet-4-5", anthropic_message(LIST)
-    assert lead(name, first, hosted=hosted, turns=1)[0].status == "budget"
+    assert lead(name, first, RawResponse(401, b"{}"), hosted=hosted)[0].code == 5
     last = anthropic_message(FINISH, cache_read_input_tokens=10_000)
     outcome, (request,) = lead(name, last, hosted=hosted)  # resumes from the journal
     assert outcome.code == 0 and request.path.startswith("/v1/messages")
@@ -104,7 +104,7 @@ def test_anthropic_gets_cache_marks_and_its_signatures_back(lead, tmp_path, host
     usd = fold_events(events_of(tmp_path / "ws")).usage.usd
     assert usd == pytest.approx(hosted * (2 * 0.003 + 2 * 0.0015 + 0.003))
     options = {"parts": toy_parts(), "gates": no_gates, "say": quiet}
-    assert replay(tmp_path / "ws", tmp_path / "again", **options).status == "budget"
+    assert replay(tmp_path / "ws", tmp_path / "again", **options).code == 0
 
 
 @pytest.mark.parametrize(

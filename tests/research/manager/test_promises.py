@@ -5,11 +5,13 @@ import json
 import pytest
 
 from jaxlab.errors import UserError
+from jaxlab.research.experimentation import code_tools
 from jaxlab.research.manager.registry import builtin_registry, configure_registry
 from jaxlab.research.patching import sandbox
 from jaxlab.research.study import resume, run, say, status
 from tests.research.llm.test_client import run_with_server
 from tests.research.support.server import chat_completion
+from tests.research.support.study import repository, study
 from tests.research.support.toy import drive, quiet, starts, toy_parts
 from tests.research.test_study import (
     QUESTION,
@@ -86,7 +88,7 @@ def test_study_without_agents_finishes_and_takes_a_request(tmp_path, removed):
     folder, parts = tmp_path / "ws", builtin_registry()
     for name in removed.split():
         parts.remove(name)
-    options = make_options(tmp_path) | {"seeds": 3}
+    options = make_options(tmp_path) | {"pilot": 2, "seeds": 3}
     outcome = run(QUESTION, folder, options=options, parts=parts, say=quiet)
     assert outcome.code == 0, outcome
     say(folder, "also try level=1.8")
@@ -123,3 +125,24 @@ def test_who_may_read_and_change_the_code():
     assert holders("propose_patch", parts) == {"experiment"}
     parts.remove("experiment")
     assert holders("propose_patch", parts) == {"manager"}
+
+
+def test_patches_stack_on_the_studys_only_program(tmp_path):
+    files = {
+        "fit.toml": 'command = "python fit.py"\nmetric = "y"\n',
+        "fit.py": "y = 1\n",
+    }
+    root = repository(tmp_path / "project", files)
+    with study(
+        tmp_path / "ws", configs=[str(root / "fit.toml")], protocol=2
+    ) as context:
+        assert code_tools.read_code(context, str(root / "fit.py"))["text"] == "y = 1"
+        parent = ""
+        for old, new in ("12", "23"):
+            edits = [{"file": "fit.py", "old": old, "new": new}]
+            result = code_tools.stack_patch(
+                context, "Raises y a bit.", [], edits, parent=parent
+            )
+            parent = result.value["patch"]
+        diff = context.workspace.read_text(f"patches/{parent}.patch")
+    assert diff.endswith("-y = 1\n+y = 3\n")
