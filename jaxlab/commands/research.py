@@ -1,6 +1,17 @@
-r"""Runs agents that answer a question with training experiments and write a paper.
+r"""Improves a metric or answers a question by experiments, and writes a verified paper.
 
-Start a study; its files go to the directory --workspace:
+Lead a study yourself, or let your coding agent; each command prints JSON:
+
+    jaxlab research open studies/a gpt_tiny        snapshot the code, run the baseline
+    jaxlab research try studies/a "IDEA" --set optimizer.lr=3e-3    or edit the code
+    jaxlab research confirm studies/a              test the best try on fresh seeds
+    jaxlab research facts studies/a                the values that a paper may state
+    jaxlab research paper studies/a paper.md       check and compile the paper
+    jaxlab research verify studies/a               recompute its results
+    jaxlab research mcp                            serve these six as MCP tools (stdio)
+    jaxlab research instructions                   print instructions for an agent
+
+Or let the built-in agents lead; the files go to the directory --workspace:
 
     jaxlab research run "Does gpt_noloco match gpt_diloco?" --workspace studies/a
     jaxlab research run --compare mine.py gpt_tiny --budget runs=24,wall=2h
@@ -17,7 +28,6 @@ While it runs, from another terminal:
 Afterwards:
 
     jaxlab research resume studies/a        continue after a crash, stop or limit
-    jaxlab research verify studies/a        recompute every number in the paper
     jaxlab research replay studies/a --into studies/b    replay it from its journal
     jaxlab research agents                  list the agents and their tools
 
@@ -26,11 +36,11 @@ The library that all studies can read and cite:
     jaxlab research library add refs.bib paper.pdf       add entries
     jaxlab research library                              list entries
 
-run, resume, replay, serve and log list their options with --help.
+The six verbs, run, resume, replay, serve and log list their options with --help.
 
 Exit codes of run, resume and replay: 0 the paper passed all checks; 3 stopped by a
-limit, the user or a signal; 4 a check failed; 5 user input is needed. verify exits with
-0 or 4. Usage errors exit with 2, and all other errors with 1.
+limit, the user or a signal; 4 a check failed; 5 user input is needed. paper and verify
+exit with 0 or 4. Usage errors exit with 2, and all other errors with 1.
 """
 
 import dataclasses
@@ -184,33 +194,88 @@ def main(arguments: list[str]) -> None:
     prog = program_name("research")
     if command in ("-h", "--help"):
         print(__doc__)
+    elif command in ("open", "try", "confirm", "facts", "paper", "verify"):
+        _call_verb(command, argv, prog)
+    elif command in ("mcp", "instructions"):
+        _serve_agent(command, argv)
     elif command == "run":
-        _run(parse_options(Run, argv, f"{prog} run"))
+        _run(parse_options(Run, _expand_allow_remote(argv), f"{prog} run"))
     elif command in ("say", "interrupt", "pause", "stop", "approve", "deny"):
         _send(command, argv)
     elif command == "resume" and _is_running(argv):
         _send(command, argv)
     elif command == "resume":
-        _resume(parse_options(Resume, argv, f"{prog} resume"))
+        _resume(parse_options(Resume, _expand_allow_remote(argv), f"{prog} resume"))
     elif command == "replay":
         _replay(parse_options(Replay, argv, f"{prog} replay"))
     elif command == "serve":
         _serve(parse_options(Serve, argv, f"{prog} serve"))
     elif command == "log":
         _log(parse_options(Log, argv, f"{prog} log"))
-    elif command in ("status", "cost", "verify"):
-        handlers = {"status": _status, "cost": _cost, "verify": _verify}
-        handlers[command](_single_workspace(argv))
+    elif command in ("status", "cost"):
+        {"status": _status, "cost": _cost}[command](_single_workspace(argv))
     elif command == "library" and argv[:1] == ["add"]:
         _add(parse_options(LibraryAdd, argv[1:], f"{prog} library add"))
-    elif command == "library" and not argv:
-        _library()
     elif command == "library":
-        raise ConfigError("library takes `add FILES`, or no arguments to list entries")
+        _library(argv)
     elif command == "agents":
         _agents()
     else:
         raise ConfigError(f"unknown command {command!r}; see {prog} --help")
+
+
+def _call_verb(name: str, argv: Sequence[str], prog: str) -> None:
+    from jaxlab.research import verb_flags, verbs
+    from jaxlab.system import logs
+
+    arguments = verb_flags.parse_arguments(verbs.VERBS[name], argv, f"{prog} {name}")
+    if name == "verify" and not arguments.pop("json", False):
+        if not _is_led_by_verbs(arguments["workspace"]):
+            return _verify(arguments["workspace"])
+    with logs.forward_to(lambda line: print(line, file=sys.stderr)):
+        result = verbs.VERBS[name](**arguments)
+    print(json.dumps(result, indent=1, ensure_ascii=False))
+    if not result.get("ok", True):
+        sys.exit(4)
+
+
+def _is_led_by_verbs(workspace: str) -> bool:
+    """Reads only the journal's first line, since `verify` reports a corrupt one."""
+    from jaxlab.research.storage.workspace import open_workspace
+
+    header = open_workspace(workspace).read_text("journal.jsonl").partition("\n")[0]
+    return '"led_by":"verbs"' in header
+
+
+def _reject_verb_study(workspace: str) -> None:
+    if Path(workspace, "journal.jsonl").is_file() and _is_led_by_verbs(workspace):
+        raise ConfigError(f"{workspace} has no built-in agents; continue it with try")
+
+
+def _serve_agent(command: str, argv: Sequence[str]) -> None:
+    from jaxlab.research import verbs
+
+    if {"-h", "--help"} & {*argv}:
+        print(__doc__)
+    elif argv:
+        raise ConfigError(f"{command} takes no arguments, but got {argv[0]!r}")
+    elif command == "instructions":
+        print(verbs.INSTRUCTIONS.read_text(), end="")
+    else:
+        from jaxlab.research import mcp_server
+
+        mcp_server.build_server().run("stdio")
+
+
+def _expand_allow_remote(argv: Sequence[str]) -> list[str]:
+    """Gives a bare --allow-remote or --no-allow-remote the value that tyro needs."""
+    values = {"--allow-remote": "True", "--no-allow-remote": "False"}
+    expanded = []
+    for argument, following in zip(argv, [*argv[1:], ""], strict=False):
+        value = values.get(argument.replace("_", "-"))
+        has_value = value == "True" and following.lower() in ("true", "false", "none")
+        expanded += ["--allow-remote", value] if value and not has_value else [argument]
+    return expanded
 
 
 def _run(flags: Run) -> None:
@@ -241,6 +306,7 @@ def _resume(flags: Resume) -> None:
     if not flags.workspace:
         raise ConfigError("resume takes a workspace, such as studies/h25")
     stored = fold_events(read_journal(Path(flags.workspace) / "journal.jsonl")).options
+    _reject_verb_study(flags.workspace)
     model, settings = _merge_options(flags, stored["ask"], stored["settings"])
     outcome = study.resume(flags.workspace, model=model, settings=settings, say=_print)
     _report_outcome(outcome, flags.workspace)
@@ -249,6 +315,7 @@ def _resume(flags: Resume) -> None:
 def _replay(flags: Replay) -> None:
     from jaxlab.research import study
 
+    _reject_verb_study(flags.workspace)
     outcome = study.replay(flags.workspace, flags.into, order=flags.order, say=_print)
     _report_outcome(outcome, flags.into)
 
@@ -318,6 +385,8 @@ def _question_from_options(options: dict[str, Any]) -> str:
 def _send(command: str, argv: Sequence[str]) -> None:
     from jaxlab.research import study
 
+    if argv:
+        _reject_verb_study(argv[0])
     has_target = command in ("approve", "deny")
     if len(argv) < (2 if has_target or command == "say" else 1):
         operand = " TARGET" if has_target else " TEXT" if command == "say" else ""
@@ -407,9 +476,11 @@ def _add(flags: LibraryAdd) -> None:
     print("\n".join(ingest.add_files(flags.files, library_dir)))
 
 
-def _library() -> None:
+def _library(argv: Sequence[str]) -> None:
     from jaxlab.research.literature import library
 
+    if argv:
+        raise ConfigError("library takes `add FILES`, or no arguments to list entries")
     user_entries = library.user_entries()
     print(f"{library.user_library_dir()}: {len(user_entries)} entries")
     sections = {"": user_entries, "bundled with jaxlab:": library.bundled_entries()}

@@ -4,6 +4,7 @@ Tool docstrings, errors and the notes' Markdown are hashed for replay; do not re
 them (see `manager.agents`).
 """
 
+import dataclasses
 import hashlib
 import json
 import re
@@ -12,6 +13,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from jaxlab.research import pdf
+from jaxlab.research.statistics.attempts import fold_attempts
 from jaxlab.research.storage.journal import Event, read_journal
 from jaxlab.research.storage.state import fold_events
 from jaxlab.research.storage.workspace import Workspace
@@ -95,7 +97,7 @@ def past_findings(context: Context, about: str = "") -> list[dict[str, Any]]:
     own_notes = [e.data for e in context.events() if e.kind == "note"]
     notes = [{"study": "this one", **data} for data in own_notes]
     for study in context.options.get("past", []):
-        notes += study["notes"]
+        notes += [n for n in study["notes"] if n not in notes]
     words = _keywords(about)
     return [n for n in notes if not words or words & _keywords(json.dumps(n))][:50]
 
@@ -122,30 +124,39 @@ def format_notes(events: Sequence[Event]) -> str:
 
 
 def summarize_study(root: str | Path) -> dict[str, Any]:
-    """Returns an earlier study's question, exit code, notes and finished runs.
+    """Returns an earlier study's question, exit code, notes, tries and finished runs.
 
-    The workspace is not modified. Each run has its result's hash, for `import_runs` to
-    verify. Raises `JournalError` if `root` is not a study or its journal was edited.
+    Notes and tries include those that it inherited. The workspace is not modified. Each
+    run has its result's hash, for `import_runs` to verify. Raises `JournalError` if
+    `root` is not a study or its journal was edited.
     """
     folder = require_local(root, "--past").resolve()
-    study = fold_events(read_journal(folder / "journal.jsonl"))
-    ws = Workspace(folder)
+    events = read_journal(folder / "journal.jsonl")
+    study, ws = fold_events(events), Workspace(folder)
     done = [r for r, status in study.runs.items() if status == "done"]
-    runs: list[Ref] = []
-    for run in done:
-        if ws.exists(f"runs/{run}/result.json"):
-            runs.append(ws.run_ref(run))
+    done += [
+        r["id"] for r in study.options.get("taken_over", ()) if r["id"] not in done
+    ]
+    runs = [ws.run_ref(run) for run in done if ws.exists(f"runs/{run}/result.json")]
+
+    def with_inherited(key: str, own: list[dict[str, Any]]) -> list[dict[str, Any]]:
+        past = study.options.get("past", ())
+        inherited = [row for earlier in past for row in earlier.get(key, ())]
+        return [*inherited, *({"study": str(folder), **row} for row in own)]
+
+    tries = [dataclasses.asdict(attempt) for attempt in fold_attempts(events)]
     return {
         "study": str(folder),
         "question": study.question,
         "ended": (study.finished or {}).get("code"),
-        "notes": [{"study": str(folder), **n} for n in study.notes],
+        "notes": with_inherited("notes", study.notes),
+        "tries": with_inherited("tries", tries),
         "runs": [ref.json() for ref in runs],
     }
 
 
 def import_runs(ws: Workspace, past: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Copies the finished runs of earlier studies, so that they are not repeated.
+    """Copies the patches and finished runs of earlier studies, for reuse.
 
     A run ID hashes the config, code and data, so it denotes the same run in any study.
     `past` holds results of `summarize_study`. Returns references to the copied runs,
@@ -154,6 +165,8 @@ def import_runs(ws: Workspace, past: Sequence[dict[str, Any]]) -> list[dict[str,
     imported = []
     for study in past:
         source = Workspace(Path(study["study"]))
+        for path in source.files("patches"):
+            ws.write_bytes(path, source.read_bytes(path))
         for row in study["runs"]:
             run, ref = row["id"], Ref(**row)
             if ws.exists(f"runs/{run}/result.json"):

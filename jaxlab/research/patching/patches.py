@@ -252,7 +252,7 @@ def sandboxed_command(
 
     It can also read `readable`, and write only to `folder` and the copy's cache.
     """
-    limits = sandbox.Limits(cpu=-1, memory=-1, file=-1, files=4096)
+    limits = sandbox.Limits(cpu=-1, memory=-1, file=-1, files=4096, processes=4096)
     read_paths = [tree, *map(Path, (*HARDWARE_PATHS, *OS_PATHS)), *readable]
     cache = tree / CACHE
     env = {"PYTHONPATH": tree, "HOME": folder, "TMPDIR": folder, "JAXLAB_CACHE": cache}
@@ -262,7 +262,9 @@ def sandboxed_command(
     return ["env", "PYTHONDONTWRITEBYTECODE=1", *variables, *sandboxed]
 
 
-def run_tests(tree: Path, tests: Sequence[str], env: Mapping[str, str]) -> str | None:
+def run_tests(
+    tree: Path, tests: Sequence[str], env: Mapping[str, str], data: Iterable[Path] = ()
+) -> str | None:
     """Runs tests in a copy; returns None if they pass, or else pytest's output."""
     folder = tree / CACHE / "tests"
     folder.mkdir(exist_ok=True)
@@ -270,7 +272,7 @@ def run_tests(tree: Path, tests: Sequence[str], env: Mapping[str, str]) -> str |
     argv += ["-p", "no:cacheprovider", "-p", "no:xdist", "-o", "addopts=", *tests]
     try:
         process = subprocess.run(
-            sandboxed_command(argv, tree, folder),
+            sandboxed_command(argv, tree, folder, data),
             cwd=tree,
             env=dict(env),
             capture_output=True,

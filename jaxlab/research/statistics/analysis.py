@@ -29,7 +29,7 @@ def has_finished(workspace: Workspace, run: str) -> bool:
     return (read_result(workspace, run) or {}).get("status") in FINAL_STATUSES
 
 
-def final_metric(workspace: Workspace, run: str, metric: str) -> float | None:
+def final_metric(workspace: Workspace, run: str, metric: str) -> int | float | None:
     """Returns the last value of a metric in a run's `metrics.jsonl`, or None."""
     for line in reversed(_metric_lines(workspace, run)):
         if metric in (row := json.loads(line)):

@@ -1,0 +1,87 @@
+"""Derives a verb's command line from its signature and docstring."""
+
+import argparse
+import inspect
+import json
+import sys
+import typing
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any, NoReturn
+
+import docstring_parser  # tyro's own docstring parser
+
+from jaxlab.errors import ConfigError
+
+POSITIONAL = "workspace", "config", "idea", "markdown"
+
+
+class _Parser(argparse.ArgumentParser):
+    def error(self, message: str) -> NoReturn:
+        raise ConfigError(f"{message}; see {self.prog} --help")
+
+
+def _parse_setting(text: str) -> tuple[str, Any]:
+    name, equals, value = text.partition("=")
+    if not equals or not name:
+        raise argparse.ArgumentTypeError(f"{text!r} is not FIELD=VALUE")
+    for parse in (int, float):
+        try:
+            number = parse(value)
+        except ValueError:
+            continue
+        return name, number if abs(number) < float("inf") else value
+    return name, {"true": True, "false": False}.get(value.lower(), value)
+
+
+def _read_file(path: str) -> str:
+    try:
+        return sys.stdin.read() if path == "-" else Path(path).read_text("utf-8-sig")
+    except (OSError, UnicodeDecodeError) as error:
+        raise argparse.ArgumentTypeError(f"cannot read {path}: {error}") from None
+
+
+def _parse_script(text: str) -> tuple[str, str]:
+    return Path(text).stem, _read_file(text)
+
+
+_MANY = {"nargs": "+", "action": "extend"}
+_SPECIAL: dict[str, dict[str, Any]] = {
+    "settings": {"type": _parse_setting, "metavar": "FIELD=VALUE", **_MANY},
+    "scripts": {"type": _parse_script, "metavar": "FILE.py", **_MANY},
+    "selectors": {"type": json.loads, "metavar": "JSON", **_MANY},
+    "past": {"metavar": "WORKSPACE", **_MANY},
+    "markdown": {"type": _read_file, "metavar": "FILE.md"},
+    "tree": {"action": argparse.BooleanOptionalAction},
+}
+
+
+def parse_arguments(
+    verb: Callable[..., Any], argv: Sequence[str], prog: str
+) -> dict[str, Any]:
+    """Returns the keyword arguments that `argv` gives, or raises `ConfigError`."""
+    doc = docstring_parser.parse(inspect.getdoc(verb) or "")
+    helps = {p.arg_name: (p.description or "").replace("%", "%%") for p in doc.params}
+    parser = _Parser(prog, description=doc.description, allow_abbrev=False)
+    for name, parameter in inspect.signature(verb).parameters.items():
+        kind, *_ = typing.get_args(parameter.annotation) or [parameter.annotation]
+        options = {"help": helps[name], **_SPECIAL.get(name, {"type": kind})}
+        default = parameter.default
+        if default is not parameter.empty and default and name != "tree":
+            options["help"] += f" (default: {default})"
+        if name in POSITIONAL:
+            optional = {} if default is parameter.empty else {"nargs": "?"}
+            parser.add_argument(name, **options, **optional)
+        else:
+            aliases = ["--set"] if name == "settings" else []
+            parser.add_argument(f"--{name}", *aliases, **options)
+    if verb.__name__ == "verify":
+        text = "print JSON for a study of the built-in agents too"
+        parser.add_argument("--json", action="store_true", help=text)
+    parsed = vars(parser.parse_intermixed_args(argv))
+    convert = {"settings": dict, "scripts": dict, "past": tuple}
+    return {
+        name: convert[name](value) if name in convert else value
+        for name, value in parsed.items()
+        if value is not None
+    }
