@@ -4,11 +4,13 @@
 only the standard library.
 """
 
+import contextlib
 import ctypes
 import json
 import os
 import resource
 import signal
+import struct
 import sys
 from collections.abc import Sequence
 
@@ -22,6 +24,8 @@ FS_RIGHTS = {1: (1 << 13) - 1, 2: (1 << 14) - 1, 3: (1 << 15) - 1, 5: (1 << 16) 
 ACCESS_TCP = 3  # bind and connect, from ABI 4
 SCOPES = 3  # signals and abstract sockets of outside processes, from ABI 6
 CLONE_NEWUSER, CLONE_NEWPID, CLONE_NEWNET = 0x10000000, 0x20000000, 0x40000000
+CLONE_NEWNS, CLONE_THREAD, MS_BIND = 0x20000, 0x10000, 0x1000
+CLONE_NAMESPACES = 0x7E020000  # all CLONE_NEW* flags
 PR_SET_PDEATHSIG, PR_SET_SECCOMP, PR_SET_NO_NEW_PRIVS = 1, 22, 38
 SYS_CLONE3 = 435
 # By machine: AUDIT_ARCH, the number of clone, and the denied system calls (fork, vfork,
@@ -33,27 +37,8 @@ SYSCALLS = {
 PROGRAM = "program.py"
 
 
-class _SockFilter(ctypes.Structure):
-    _fields_ = [
-        ("code", ctypes.c_uint16),
-        ("jt", ctypes.c_uint8),
-        ("jf", ctypes.c_uint8),
-        ("k", ctypes.c_uint32),
-    ]
-
-
 class _SockFprog(ctypes.Structure):
-    _fields_ = [("length", ctypes.c_uint16), ("filter", ctypes.POINTER(_SockFilter))]
-
-
-class _Ruleset(ctypes.Structure):
-    _fields_ = [(name, ctypes.c_uint64) for name in ("fs", "net", "scoped")]
-
-
-class _PathRule(ctypes.Structure):
-    _pack_ = 1
-    _layout_ = "ms"
-    _fields_ = [("allowed", ctypes.c_uint64), ("parent", ctypes.c_int32)]
+    _fields_ = [("length", ctypes.c_uint16), ("filter", ctypes.c_char_p)]
 
 
 def landlock_version() -> int:
@@ -83,11 +68,16 @@ def confine(folder: str, readable: Sequence[str], writable: Sequence[str] = ()) 
     if libc.unshare(CLONE_NEWUSER | CLONE_NEWPID | CLONE_NEWNET) != 0:
         error = ctypes.get_errno()
         raise OSError(error, f"cannot create namespaces: {os.strerror(error)}")
+    # multiprocessing needs /dev/shm. If this fails, Landlock denies the host's.
+    if not folder.startswith("/dev/shm/") and libc.unshare(CLONE_NEWNS) == 0:
+        libc.mount(
+            os.fsencode(folder), b"/dev/shm", None, ctypes.c_ulong(MS_BIND), None
+        )
     rights = FS_RIGHTS[max(v for v in FS_RIGHTS if v <= version)]
     net, scopes = ACCESS_TCP if version >= 4 else 0, SCOPES if version >= 6 else 0
-    ruleset = _Ruleset(rights, net, scopes)
+    ruleset = struct.pack("QQQ", rights, net, scopes)
     size = 8 if version < 4 else 16 if version < 6 else 24
-    fd = syscall(SYS_CREATE_RULESET, ctypes.byref(ruleset), ctypes.c_size_t(size), 0)
+    fd = syscall(SYS_CREATE_RULESET, ruleset, ctypes.c_size_t(size), 0)
     grants = [(path, rights & ~ACCESS_EXECUTE) for path in (folder, *writable)]
     grants += [(path, ACCESS_READ | ACCESS_EXECUTE) for path in readable]
     for path, allowed in grants:
@@ -97,8 +87,7 @@ def confine(folder: str, readable: Sequence[str], writable: Sequence[str] = ()) 
             continue
         if not os.path.isdir(path):
             allowed &= ACCESS_FILE
-        rule = _PathRule(allowed, parent)
-        syscall(SYS_ADD_RULE, fd, 1, ctypes.byref(rule), 0)
+        syscall(SYS_ADD_RULE, fd, 1, struct.pack("=Qi", allowed, parent), 0)
         os.close(parent)
     if libc.prctl(PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) != 0:
         raise OSError("cannot set no_new_privs")
@@ -106,11 +95,12 @@ def confine(folder: str, readable: Sequence[str], writable: Sequence[str] = ()) 
     os.close(fd)
 
 
-def forbid_processes() -> None:
+def forbid_processes(allow_fork: bool = False) -> None:
     """Installs a seccomp filter that allows new threads but no new processes.
 
-    This stops fork bombs, since RLIMIT_NPROC does not apply to root. Raises `OSError`
-    if the kernel rejects the filter, or on machines other than x86-64 and aarch64.
+    This stops fork bombs, since RLIMIT_NPROC does not apply to root. `allow_fork`
+    denies only new namespaces and tracing. Raises `OSError` if the kernel rejects the
+    filter, or on machines other than x86-64 and aarch64.
     """
     try:
         architecture, clone, denied = SYSCALLS[os.uname().machine]
@@ -118,22 +108,17 @@ def forbid_processes() -> None:
         raise OSError(f"no seccomp filter for {os.uname().machine}") from None
     load, jeq, jge, jset, ret = 0x20, 0x15, 0x35, 0x45, 0x06  # BPF opcodes
     allow, kill, eperm, enosys = 0x7FFF0000, 0x80000000, 0x50001, 0x50026
-    source = [(load, 4), (jeq, architecture, "kill"), (load, 0)]
-    source += [(jge, 0x40000000, "deny"), (jeq, SYS_CLONE3, "enosys")]
-    source += [(jeq, number, "deny") for number in denied]
-    source += [(jeq, clone, "clone"), (ret, allow)]
-    source += [(load, 16), (jset, 0x10000, "thread"), (ret, eperm), (ret, allow)]
-    source += [(ret, enosys), (ret, kill)]
-    last = len(source) - 1
-    labels = {"kill": last, "enosys": last - 1, "deny": last - 3, "thread": last - 2}
-    labels["clone"] = last - 5
-    instructions = []
-    for i, (opcode, k, *target) in enumerate(source):
-        jump = labels[target[0]] - i - 1 if target else 0
-        if_true, if_false = (0, jump) if target == ["kill"] else (jump, 0)
-        instructions.append(_SockFilter(opcode, if_true, if_false, k))
-    array = (_SockFilter * len(instructions))(*instructions)
-    program = _SockFprog(len(instructions), array)
+    # An instruction is (opcode, jump if true, jump if false, operand).
+    source = [(load, 0, 0, 4), (jeq, 1, 0, architecture), (ret, 0, 0, kill)]
+    source += [(load, 0, 0, 0), (jge, 0, 1, 0x40000000), (ret, 0, 0, eperm)]
+    source += [(jeq, 0, 1, SYS_CLONE3), (ret, 0, 0, enosys)]
+    for number in denied[-3:] if allow_fork else denied:
+        source += [(jeq, 0, 1, number), (ret, 0, 0, eperm)]
+    check = (jset, 0, 1, CLONE_NAMESPACES) if allow_fork else (jset, 1, 0, CLONE_THREAD)
+    source += [(jeq, 0, 3, clone), (load, 0, 0, 16), check, (ret, 0, 0, eperm)]
+    source += [(ret, 0, 0, allow)]
+    code = b"".join(struct.pack("HBBI", *instruction) for instruction in source)
+    program = _SockFprog(len(source), code)
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.prctl(PR_SET_SECCOMP, 2, ctypes.byref(program), 0, 0) != 0:
         raise OSError(ctypes.get_errno(), "the kernel rejected the seccomp filter")
@@ -145,6 +130,7 @@ def exec_confined(
     readable: Sequence[str],
     program: Sequence[str] = (),
     writable: Sequence[str] = (),
+    processes: int = 0,
 ) -> None:
     """Confines this process, runs `program` as its child and exits with its status.
 
@@ -161,10 +147,13 @@ def exec_confined(
         if limit >= 0:
             resource.setrlimit(kind, (limit, limit))
     confine(folder, readable, writable)
+    if processes:  # after `confine`, so that only the new user namespace counts
+        with contextlib.suppress(ValueError):  # the inherited limit is lower
+            resource.setrlimit(resource.RLIMIT_NPROC, (processes, processes))
     child = os.fork()
     if child == 0:
         ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
-        forbid_processes()
+        forbid_processes(allow_fork=processes > 0)
         argv = program or (sys.executable, "-I", f"{folder}/{PROGRAM}")
         os.execvp(argv[0], [*argv])
     status = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])

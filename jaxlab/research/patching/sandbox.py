@@ -4,7 +4,8 @@ Landlock (Linux 5.13 or later, unprivileged) lets the program read the interpret
 its own folder, and write only that folder. A new network namespace has no connections,
 a seccomp filter allows threads but no new processes, and rlimits bound CPU time,
 memory, open files and file size. The environment holds only PATH, HOME and TMPDIR. If
-the kernel lacks any of this the code is rejected: there is no weaker mode.
+the kernel lacks any of this the code is rejected: there is no weaker mode. A patched
+run may start processes, which are confined like it and end with it.
 
 `check` tests the sandbox with escape attempts against targets that it sets up itself;
 `run` calls it once per process.
@@ -51,6 +52,8 @@ class Limits:
     """Open file descriptors."""
     output: int = 200_000
     """Bytes of output to keep."""
+    processes: int = 0
+    """Processes and threads, unless run as root; 0: threads only."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -199,6 +202,7 @@ def confined_command(
     return [
         *(sys.executable, "-IS", launcher.__file__),
         *(str(folder), ",".join(map(str, bounds)), *map(json.dumps, lists)),
+        str(limits.processes),
     ]
 
 
