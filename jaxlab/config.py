@@ -639,6 +639,12 @@ _LATER_DEFAULTS = {
     "Health": {"monitor": True},
     "Island": {"may_differ": ()},
     "Data": {"columns": (), "overlong": "truncate", "mix": (), "allow_change": False},
+    "Envs": {"labels": False},
+    "Rollout": {"dtype": "float32"},
+    "RLRun": {
+        "mesh": {"type": "MeshShape", **vars(MeshShape())},
+        **{"trainers": 1, "frozen_dtype": "auto", "monitor": True},
+    },
 }
 """Fields added after 0.2.0. Studies hash `describe`, so it omits these defaults."""
 

@@ -9,7 +9,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-from jax.sharding import Mesh, NamedSharding, PartitionSpec
+from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
 
 from jaxlab.parallel.mesh import partition_spec
 
@@ -122,7 +122,9 @@ def state_shardings(
 
 
 def weight_shardings(
-    weights: chex.ArrayTree | None, names: chex.ArrayTree | None, mesh: Mesh
+    weights: chex.ArrayTree | None,
+    names: chex.ArrayTree | None,
+    mesh: Mesh | AbstractMesh,
 ) -> Any:
     """Returns each weight's sharding from its logical axis names; None replicates."""
     flat, tree = jax.tree.flatten(weights)
@@ -134,7 +136,7 @@ def weight_shardings(
 
 
 def _weight_sharding(
-    shape: tuple[int, ...], names: tuple[str | None, ...], mesh: Mesh
+    shape: tuple[int, ...], names: tuple[str | None, ...], mesh: Mesh | AbstractMesh
 ) -> NamedSharding:
     """Shards a weight along those of its named dimensions that the mesh divides."""
     axes = partition_spec(names)

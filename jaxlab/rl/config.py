@@ -1,5 +1,6 @@
 """Configuration of an RL run; `jaxlab.config` loads and saves it."""
 
+import math
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -7,6 +8,7 @@ from jaxlab.config import Checkpoint
 from jaxlab.core.model import implements
 from jaxlab.errors import ConfigError
 from jaxlab.optimizers import AdamW, Optax, SupportsReplicas
+from jaxlab.parallel.mesh_config import MeshShape, resolve_mesh
 from jaxlab.rl.policies.pointer.config import GuiSizes
 from jaxlab.rl.policies.vlm.config import WriterSizes
 from jaxlab.system.files import require_local
@@ -100,6 +102,9 @@ class Envs:
     returns: tuple[float, float] = (0.0, 1.0)
     """episode returns (or scores) that count as failure and as success, for an
     environment with its own spaces"""
+    labels: bool = False
+    """append the labels of the clickable elements, from the DOM, to the instruction;
+    policy.grammar label sets it"""
 
 
 @dataclass(frozen=True)
@@ -124,6 +129,9 @@ class Rollout:
     on-policy training"""
     attempts: int = 3
     """attempts at a rollout whose environment crashes, before it is dropped"""
+    dtype: Literal["float32", "bfloat16"] = "float32"
+    """dtype of the trained matrices in published versions; bfloat16 halves their size
+    and the workers' memory"""
 
 
 @dataclass(frozen=True)
@@ -259,11 +267,57 @@ class RLRun:
     loggers: tuple[Any, ...] = ("jsonl", "tensorboard")
     """metric loggers: jsonl, tensorboard, wandb; a Python config may also give its own
     functions and dataclasses"""
+    mesh: MeshShape = field(default_factory=MeshShape)
+    """the trainer's devices, set by mesh.fsdp and mesh.data; here a mesh.data of -1
+    takes as few as possible, since the rollout workers use the rest"""
+    trainers: int = 1
+    """number of trainer processes that share the mesh; on Ray, one per host"""
+    frozen_dtype: Literal["auto", "float32", "bfloat16"] = "auto"
+    """storage dtype of the matrices that LoRA freezes; auto: policy.dtype"""
+    monitor: bool = True
+    """split each trainer process's update time by cause, warn of stragglers and
+    slowdowns, and write both to monitor/ in the run folder"""
+
+
+_LAST_RELEASED_FIELD = {
+    Envs: "returns",
+    Cloning: "entropy",
+    GuiPolicy: "train_tower",
+    WritingPolicy: "lora",
+}
+"""The fields after these were added after 0.2.0."""
+
+
+def find_later_defaults(section: Any) -> dict[str, Any]:
+    """Returns the fields added after 0.2.0 that have their default values.
+
+    Checkpoints and cache keys omit them, so that stored runs resume.
+    """
+    for kind, last in _LAST_RELEASED_FIELD.items():
+        if isinstance(section, kind):
+            defaults = vars(kind())
+            later = list(defaults)[list(defaults).index(last) + 1 :]
+            return {x: defaults[x] for x in later if getattr(section, x) == defaults[x]}
+    return {}
+
+
+def resolve_trainer_mesh(run: RLRun) -> MeshShape:
+    """Returns the trainer's mesh; -1 gives each process as few devices as possible."""
+    needed = max(run.mesh.fsdp, 1) * max(run.mesh.data, 1)
+    free = run.mesh.data == -1
+    return resolve_mesh(run.mesh, math.lcm(needed, run.trainers) if free else needed)
+
+
+def count_trainer_devices(run: RLRun) -> int:
+    """Returns the number of devices of each trainer process."""
+    return math.prod(resolve_trainer_mesh(run).axes().values()) // run.trainers
 
 
 def resolve_defaults(run: RLRun) -> RLRun:
-    """Returns the run with `envs.tokenizer` defaulting to the policy's model folder."""
+    """Returns the run with the fields of `envs` that the policy implies."""
     policy = run.policy
+    if getattr(policy, "grammar", None) == "label":
+        run = replace(run, envs=replace(run.envs, labels=True))
     tower = getattr(policy, "tower", None) or getattr(policy, "folder", None)
     if tower is None or run.envs.tokenizer is not None:
         return run
@@ -280,12 +334,15 @@ def validate(run: RLRun) -> None:
     _check_curation(run)
     _check_tasks(run)
     _check_services(run)
+    _check_trainer(run)
 
 
 def _check_ranges(run: RLRun) -> None:
     minimums = {
         "steps": (run.steps, 0 if run.cloning.updates else 1),
         "groups": (run.groups, 1),
+        "trainers": (run.trainers, 1),
+        "mesh.fsdp": (run.mesh.fsdp, 1),
         "log_every": (run.log_every, 1),
         "objective.passes": (run.objective.passes, 1),
         "policy.screens": (getattr(run.policy, "screens", 1), 1),
@@ -307,6 +364,11 @@ def _check_ranges(run: RLRun) -> None:
     for name, (value, minimum) in minimums.items():
         if value < minimum:
             raise ConfigError(f"{name} is {value}; it must be at least {minimum}")
+    if not 0 < run.rollout.temperature < math.inf:
+        raise ConfigError(
+            f"rollout.temperature is {run.rollout.temperature}; it must be positive "
+            "and finite, because RL learns from sampled actions"
+        )
     limit = run.curation.max_rejected
     if limit is not None and limit < 1:
         raise ConfigError(f"curation.max_rejected is {limit}; use 1 or more, or None")
@@ -322,13 +384,34 @@ def _check_ranges(run: RLRun) -> None:
 
 
 def _check_optimizers(run: RLRun) -> None:
-    fields = {"optimizer": run.optimizer, "cloning.optimizer": run.cloning.optimizer}
-    for name, optimizer in fields.items():
+    named = {"optimizer": run.optimizer, "cloning.optimizer": run.cloning.optimizer}
+    for name, optimizer in named.items():
         if implements(optimizer, SupportsReplicas):
             raise ConfigError(
                 f"{name} {type(optimizer).__name__} trains replicas of a language "
                 "model, and an RL run has one trainer; use AdamW or Optax"
             )
+
+
+def _check_trainer(run: RLRun) -> None:
+    for axis in ("replica", "tensor", "stage"):
+        if (size := getattr(run.mesh, axis)) != 1:
+            raise ConfigError(
+                f"--mesh.{axis} is {size}, but an RL run shards only by --mesh.fsdp "
+                "and --mesh.data; use those"
+            )
+    mesh = resolve_trainer_mesh(run)
+    if mesh.data * mesh.fsdp % run.trainers:
+        raise ConfigError(
+            f"trainers {run.trainers} must divide the {mesh.data * mesh.fsdp} devices "
+            "of the mesh; change it, --mesh.fsdp or --mesh.data"
+        )
+    lora = getattr(run.policy, "lora", None)
+    if run.frozen_dtype != "auto" and not getattr(lora, "rank", 0):
+        raise ConfigError(
+            f"frozen_dtype is {run.frozen_dtype}, but no weights are frozen; set "
+            "--policy.lora.rank, or leave it at auto"
+        )
 
 
 def _check_envs(run: RLRun) -> None:

@@ -6,6 +6,7 @@ import functools
 import json
 import sys
 import time
+import uuid
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -178,7 +179,7 @@ def open_backend(run: RLRun) -> Backend:
 def add_processes(
     backend: Backend, run: RLRun, keys: messages.Keys, space: Space, mains: EntryPoints
 ) -> None:
-    """Registers the env hosts, rollout workers and trainer with the backend."""
+    """Registers the env hosts, rollout workers and trainers with the backend."""
     screens = run.policy.build(space).screens
     for index in range(run.envs.hosts):
         name = f"host{index}"
@@ -188,7 +189,11 @@ def add_processes(
         name = f"worker{index}"
         spec = WorkerSpec(name, index, keys, run, space)
         backend.add(name, mains.worker, spec)
-    backend.add("learner", mains.learner, TrainerSpec("learner", keys, run, space))
+    attempt = uuid.uuid4().hex
+    for index in range(run.trainers):
+        name = f"learner{index or ''}"
+        spec = TrainerSpec(name, keys, run, space, index, attempt)
+        backend.add(name, mains.learner, spec)
 
 
 class MainLoop:
@@ -251,7 +256,7 @@ class MainLoop:
     def _on_exit(self, name: str) -> None:
         process = self.backend.processes[name]
         code, crashes = process.code, len(process.deaths)
-        if name == "learner" and code == 0:
+        if name.startswith("learner") and code == 0:
             return  # it has finished normally
         self.coordinator.on_process_exit(name)
         if code == USER_ERROR_CODE:
@@ -264,6 +269,19 @@ class MainLoop:
                 "see above); stored data is kept, so rerun the same command to resume"
             )
         self.log(f"{name} exited with code {code}; restarting it")
+        if name.startswith("learner"):
+            self._restart_trainers(process.start_at)
+
+    def _restart_trainers(self, start_at: float) -> None:
+        """Restarts all trainer processes together, since none can rejoin a JAX job."""
+        attempt = uuid.uuid4().hex
+        for name, process in self.backend.processes.items():
+            if name.startswith("learner"):
+                if process.handle is not None:
+                    self.backend.kill(process.handle)
+                    self.coordinator.on_process_exit(name)
+                process.handle, process.start_at = None, start_at
+                process.spec = process.spec._replace(attempt=attempt)
 
     def _check_environments(self) -> None:
         envs, crashes = self.run.envs, self.coordinator.env_crashes

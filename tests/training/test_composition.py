@@ -55,7 +55,6 @@ REJECTIONS = {
     ("NoLoCo", "RL"): "NoLoCo .*RL run has one trainer",
     ("islands", "RL"): "RL run cannot be an island",
     ("overlap", "RL"): "--parallel.overlap",
-    ("FSDP", "RL"): "--mesh.fsdp",
     ("pipeline", "RL"): "--mesh.stage",
     ("scan", "RL"): "--model.scan",
     ("supervisor", "RL"): "without `jaxlab supervise`",
@@ -254,7 +253,7 @@ def test_rl_trains_resumes_and_evaluates(feature):
     assert done.returncode == 0, done.stdout
     assert json.loads(Path("run/eval/report.json").read_text())["step"] == 2
     done = run_jaxlab("export", "run", "exported")
-    assert done.stdout == "error: run is the run of an agent, not of a language model\n"
+    assert done.stdout.startswith("error: run is the run of an agent that transformers")
 
 
 def test_rl_config_with_replicas_is_rejected():

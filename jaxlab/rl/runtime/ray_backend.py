@@ -4,17 +4,42 @@ Ray only schedules the actors and reports their deaths; messages use the same en
 channel as on one machine. The run folder must be on a shared file system.
 """
 
+import math
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from jaxlab.errors import UserError, format_missing_extra
-from jaxlab.rl.config import RLRun
+from jaxlab.rl.config import RLRun, count_trainer_devices
 from jaxlab.rl.runtime.local_backend import Backend, ManagedProcess
 from jaxlab.system import logs, ray_cluster
 from jaxlab.system.process_tree import kill_children_on_exit
 
 logger = logs.get_logger(__name__)
+RESERVE_TIMEOUT_S = 120.0
+
+
+def plan_gpus(run: RLRun, gpus: Sequence[int]) -> tuple[int, float]:
+    """Returns the GPUs of each trainer process and of each rollout worker.
+
+    `gpus` has each host's number. The workers get one each of those that the trainers
+    leave, or equal fractions if there are fewer.
+
+    Raises:
+        UserError: the cluster has GPUs, but the trainers do not fit on them.
+    """
+    if not sum(gpus):
+        return 0, 0.0
+    each = count_trainer_devices(run)
+    if sum(count // each for count in gpus) < run.trainers:
+        raise UserError(
+            f"{run.trainers} trainer processes need {each} GPUs each on one host, but "
+            f"Ray's hosts have {[n for n in gpus if n]}; change --trainers, "
+            "--mesh.fsdp or --mesh.data"
+        )
+    left = sum(gpus) - each * run.trainers
+    share = 10_000 // math.ceil(run.rollout.workers / left) if left else 0
+    return each, share / 10_000  # Ray counts in units of 1e-4
 
 
 class ProcessActor:
@@ -35,7 +60,7 @@ class RayBackend(Backend):
     """Starts processes as Ray actors, on the cluster that `ray_cluster.join` selects.
 
     Raises UserError if Ray is missing or unreachable, or the cluster has several
-    machines and the run has no PostgreSQL store.
+    machines and the run has no PostgreSQL store, or it lacks the trainers' GPUs.
     """
 
     def __init__(self, run: RLRun) -> None:
@@ -45,7 +70,7 @@ class RayBackend(Backend):
         except ImportError:
             raise UserError(format_missing_extra("--engine ray", "cluster")) from None
         self._ray: Any = ray
-        num_actors = run.envs.hosts + run.rollout.workers + 1
+        num_actors = run.envs.hosts + run.rollout.workers + run.trainers
         address = run.ray_address
         options = {"log_to_driver": True, "ignore_reinit_error": True}
         try:
@@ -66,12 +91,43 @@ class RayBackend(Backend):
         self._cpus = int(ray.cluster_resources().get("CPU", 0) >= num_actors)
         # The second thread answers `pid` while the first runs `main`.
         self._actor = self._ray.remote(max_restarts=0, max_concurrency=2)(ProcessActor)
+        gpus = [int(x["Resources"].get("GPU", 0)) for x in ray.nodes() if x["Alive"]]
+        self._trainer_gpus, self._worker_gpus = plan_gpus(run, gpus)
+        self._trainer_group = self._reserve(run.trainers) if sum(gpus) else None
+        if sum(gpus) and not self._worker_gpus:
+            logger.warning(
+                f"warning: the trainers take all {sum(gpus)} GPUs of the cluster, so "
+                "the rollout workers run on CPUs; --engine local shares a host's GPUs"
+            )
+
+    def _reserve(self, trainers: int) -> Any:
+        """Reserves the trainers' GPUs at once, before workers spread over the hosts."""
+        util = self._ray.util
+        group = util.placement_group([{"GPU": self._trainer_gpus}] * trainers)
+        if not group.wait(RESERVE_TIMEOUT_S):
+            util.remove_placement_group(group)
+            raise UserError(
+                f"{trainers * self._trainer_gpus} GPUs for the trainers were not free "
+                f"within {RESERVE_TIMEOUT_S:.0f} s; `ray status` shows what uses them"
+            )
+        return group
 
     def start(self, process: ManagedProcess) -> Any:
-        """Starts an actor; the trainer gets a GPU if the cluster has one."""
-        gpus = self._ray.cluster_resources().get("GPU", 0)
-        num_gpus = 1 if process.name == "learner" and gpus else 0
-        actor = self._actor.options(num_cpus=self._cpus, num_gpus=num_gpus).remote()
+        """Starts an actor, which sees only the GPUs that it has reserved."""
+        from ray.util.scheduling_strategies import (  # pyright: ignore[reportMissingImports]
+            PlacementGroupSchedulingStrategy,
+        )
+
+        options: dict[str, Any] = {"num_cpus": self._cpus, "num_gpus": 0}
+        if process.name.startswith("worker"):
+            options["num_gpus"] = self._worker_gpus
+        elif process.name.startswith("learner") and self._trainer_group is not None:
+            bundle = PlacementGroupSchedulingStrategy(
+                self._trainer_group, process.spec.index
+            )
+            options = {"num_cpus": 0, "num_gpus": self._trainer_gpus}
+            options["scheduling_strategy"] = bundle
+        actor = self._actor.options(**options).remote()
         return actor, actor.main.remote(process.main, process.spec)
 
     def code(self, handle: Any) -> int | None:
@@ -98,5 +154,7 @@ class RayBackend(Backend):
     def stop(self, seconds: float, listen: Callable[[], None] = lambda: None) -> None:
         """Stops all actors, and the cluster if this process started it."""
         super().stop(seconds, listen)
+        if self._trainer_group is not None:
+            self._ray.util.remove_placement_group(self._trainer_group)
         if self._owned:
             self._ray.shutdown()

@@ -13,25 +13,30 @@ import shutil
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
+import jax
 import numpy as np
 import optax
 
 from jaxlab import checkpoint
 from jaxlab.config import LoRA
-from jaxlab.core.state import State
+from jaxlab.core.state import State, with_frozen
 from jaxlab.errors import CheckpointError, UserError
-from jaxlab.rl.config import Cloning, Envs, RLRun
+from jaxlab.parallel.multihost import broadcast_from_process_0
+from jaxlab.rl.config import Cloning, Envs, RLRun, find_later_defaults
 from jaxlab.rl.data_manager.scheduler import NUM_TRAINING_SEEDS
 from jaxlab.rl.data_manager.store import Store
 from jaxlab.rl.data_manager.trajectory import Trajectory
 from jaxlab.rl.env_cluster.factory import make_env
 from jaxlab.rl.env_cluster.local_rollout import collect_demonstrations
 from jaxlab.rl.policies.api import Policy
-from jaxlab.rl.rollout_service.weight_store import save_weights
+from jaxlab.rl.rollout_service.weight_store import delete_weights
+from jaxlab.rl.training.publisher import Publisher
 from jaxlab.rl.training.update import cloning_updates, full_params
+from jaxlab.training.loop.hosts import check_agreement
 
 FOLDER = "imitation"
 FORMAT_VERSION = 1
@@ -55,27 +60,35 @@ def run_behavior_cloning(
     store: Store,
     send: SendFn,
     stopped: Callable[[], bool],
+    publisher: Publisher | None = None,
 ) -> optax.Params:
     """Collects demonstrations, trains on them, and returns the cloned parameters.
 
     Needs `cloning.updates` above 0. Some successes go to the store's experience pool.
+    All trainer processes call it together; only process 0's `stopped` counts.
 
     Raises:
         SystemExit: `stopped` returned True; progress is saved for the next call.
         UserError: the expert never succeeds.
     """
     send("trained", {"step": -run.cloning.updates - 1, "shown": 0, "expert": {}})
-    _offer_weights(run, params, -run.cloning.updates - 1, send)
-    demos = list(_collect(run, policy, store, send, stopped))
-    if stopped():
+    offer = partial(_offer_weights, run, publisher or Publisher(run), send)
+    offer(params, -run.cloning.updates - 1)
+    demos, is_first = [], jax.process_index() == 0
+    if is_first:
+        demos = list(_collect(run, policy, store, send, stopped))
+    check_agreement({}, "")  # a barrier that, unlike a collective, may take hours
+    if broadcast_from_process_0(stopped):
         raise SystemExit
+    if not is_first:  # these come from process 0's cache
+        demos = list(_collect(run, policy, store, send, lambda: False))
     successes = [demo for demo in demos if demo.reward > 0]
     if not successes:
         raise UserError(
             f"the expert of {run.envs.id} solved none of its {len(demos)} episodes, so "
             "there is nothing to clone; inspect it with `jaxlab env check`"
         )
-    return _train(run, policy, params, successes, send, stopped)
+    return _train(run, policy, params, successes, send, stopped, offer)
 
 
 def delete_artifacts(run: RLRun) -> None:
@@ -90,7 +103,8 @@ def _collect(
     """Yields the expert's episodes and seeds the experience pool with successes."""
     config, per_task = run.cloning, run.curation.per_task
     tasks = config.tasks or run.envs.tasks
-    pool_quota = dict.fromkeys(tasks, per_task if run.curation.experience else 0)
+    fills_pool = run.curation.experience and jax.process_index() == 0
+    pool_quota = dict.fromkeys(tasks, per_task if fills_pool else 0)
     rewards, last_report = defaultdict(list), 0.0
     with contextlib.ExitStack() as stack:
         envs = [
@@ -129,6 +143,7 @@ def _train(
     successes: Sequence[Trajectory],
     send: SendFn,
     stopped: Callable[[], bool],
+    offer: Callable[[optax.Params, int], None],
 ) -> optax.Params:
     first, last = 0, run.cloning.updates
     folder = Path(run.out) / FOLDER / f"state-{_cache_keys(run)[1]}"
@@ -152,13 +167,17 @@ def _train(
             if update % LOG_EVERY == 0 or update == last:
                 values = {name: float(metrics[name]) for name in ("loss", "entropy")}
                 send("trained", {"step": step, "imitation": values})
-            if offer_throttle.due():
+            offer_due, save_due, stop = broadcast_from_process_0(
+                lambda: (offer_throttle.due(), save_throttle.due(), stopped())
+            )
+            if offer_due:
                 with offer_throttle:
-                    _offer_weights(run, params, step, send)
-            if save_throttle.due() or stopped():
+                    offer(params, step)
+            if save_due or stop:
                 with save_throttle:
-                    checkpoint.save(checkpoints, update, state, _DESCRIPTION)
-            if stopped():
+                    trained = with_frozen(state, None)
+                    checkpoint.save(checkpoints, update, trained, _DESCRIPTION)
+            if stop:
                 raise SystemExit
     return params
 
@@ -185,24 +204,30 @@ class Throttle:
 
 def _restore(checkpoints: checkpoint.Checkpoints, state: State) -> Any:
     """Returns the checkpointed (state, update), or None if there is none."""
+    target = with_frozen(state, None)
     try:
-        return checkpoint.restore(checkpoints, state, description=_DESCRIPTION)
+        restored = checkpoint.restore(
+            checkpoints, target, description=_DESCRIPTION, partial=True
+        )
     except CheckpointError:  # all are corrupt: restart from the cached demonstrations
         return None
+    return restored and (with_frozen(restored[0], state.frozen), restored[1])
 
 
-def _offer_weights(run: RLRun, params: optax.Params, step: int, send: SendFn) -> None:
+def _offer_weights(
+    run: RLRun, publisher: Publisher, send: SendFn, params: optax.Params, step: int
+) -> None:
     path = f"weights/{MONITORING_PREFIX}{step}.safetensors"
-    sha256 = save_weights(Path(run.out) / path, params)
+    sha256 = publisher.save(path, params)
     send("trial", {"version": step, "step": step, "path": path, "sha256": sha256})
     _prune_offers(run, 3)
 
 
 def _prune_offers(run: RLRun, keep: int) -> None:
-    paths = list((Path(run.out) / "weights").glob(f"{MONITORING_PREFIX}*"))
+    paths = list((Path(run.out) / "weights").glob(f"{MONITORING_PREFIX}*.safetensors"))
     paths.sort(key=lambda path: int(path.stem.removeprefix(MONITORING_PREFIX)))
     for path in paths[: max(len(paths) - keep, 0)]:
-        path.unlink(missing_ok=True)
+        delete_weights(path)
 
 
 def _cache_keys(run: RLRun) -> tuple[str, str]:
@@ -212,8 +237,17 @@ def _cache_keys(run: RLRun) -> tuple[str, str]:
     demo_config = dataclasses.replace(
         run.cloning, updates=0, batch=0, optimizer=Cloning().optimizer, entropy=0.0
     )
-    expert = repr((FORMAT_VERSION, run.seed, run.policy, envs, demo_config))
-    return _hash(expert), _hash(expert + repr(run.cloning))
+    sections = ", ".join(map(_format_section, (run.policy, envs, demo_config)))
+    expert = f"({FORMAT_VERSION}, {run.seed}, {sections})"
+    return _hash(expert), _hash(expert + _format_section(run.cloning))
+
+
+def _format_section(section: Any) -> str:
+    """Returns a config's `repr` without the later fields that have their defaults."""
+    text = repr(section)
+    for name, value in find_later_defaults(section).items():
+        text = text.replace(f", {name}={value!r}", "")
+    return text
 
 
 def _hash(text: str) -> str:

@@ -3,29 +3,44 @@
 Groups count as used only once a checkpoint trained on them is completely on disk. A
 restarted trainer resumes from its last checkpoint and publishes it under a new version,
 because workers have already acted with the lost ones.
+
+With `trainers` above 1 the processes form one JAX job and run this code in lockstep.
+Process 0 alone leases, records versions and reports, and broadcasts its decisions.
 """
 
 import contextlib
 import dataclasses
 import os
+import sys
 import threading
 import time
-from collections.abc import Callable, Sequence
+import traceback
+from collections.abc import Callable, Iterator, Sequence
+from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+import jax
 import numpy as np
 
+from jaxlab.core.lora import weight_name
+from jaxlab.core.param_types import merge_params, split_adapters
+from jaxlab.core.state import with_frozen, with_shardings
 from jaxlab.errors import UserError
+from jaxlab.health.worker import Monitor, monitor
+from jaxlab.parallel.multihost import broadcast_from_process_0, on_all_processes
 from jaxlab.rl import messages
-from jaxlab.rl.config import RLRun, WritingPolicy
+from jaxlab.rl.config import RLRun, WritingPolicy, find_later_defaults
 from jaxlab.rl.data_manager import queries
 from jaxlab.rl.data_manager.scheduler import make_group_filter
-from jaxlab.rl.data_manager.schema import GroupDecision, TrajectoryRef
+from jaxlab.rl.data_manager.schema import GroupDecision, Lease, PoolEntry, TrajectoryRef
 from jaxlab.rl.data_manager.store import Store
 from jaxlab.rl.data_manager.trajectory import collate
 from jaxlab.rl.messages import heartbeat_ticks
-from jaxlab.rl.rollout_service.weight_store import prune_weights, save_weights
+from jaxlab.rl.rollout_service import features
+from jaxlab.rl.rollout_service.weight_store import prune_weights
+from jaxlab.rl.runtime.local_backend import USER_ERROR_CODE
+from jaxlab.rl.training import sharding
 
 if TYPE_CHECKING:
     from jaxlab.checkpoint import Checkpoints
@@ -45,6 +60,10 @@ class TrainerSpec(NamedTuple):
     run: RLRun
     space: Any
     """The environments' observation space."""
+    index: int = 0
+    """Its rank among the trainer processes."""
+    attempt: str = ""
+    """Shared by the trainer processes that start together."""
 
 
 def trainer_main(spec: TrainerSpec) -> None:
@@ -54,9 +73,32 @@ def trainer_main(spec: TrainerSpec) -> None:
     store = Store(spec.run.out, spec.run.store)
     store.database.log_retries = False  # the main process already logs outages
     with store, messages.connect(spec.keys) as channel:
-        Trainer(spec, channel, store, stopping).train()
-        channel.send("finished", {})
+        with _join_job(spec):
+            Trainer(spec, channel, store, stopping).train()
+        if spec.index == 0:
+            channel.send("finished", {})
         stopping.wait(30.0)
+
+
+@contextlib.contextmanager
+def _join_job(spec: TrainerSpec) -> Iterator[None]:
+    """Runs the block as one of the trainer's processes.
+
+    After an error it exits at once, and the main process restarts them all. Otherwise
+    it would wait for the others at JAX's shutdown barrier, and they for it.
+    """
+    try:
+        sharding.join_trainers(spec.run, spec.index, spec.attempt, spec.keys.address)
+        yield
+    except Exception as error:
+        if spec.run.trainers == 1:
+            raise
+        expected = isinstance(error, UserError)
+        text = f"error: {error}" if expected else traceback.format_exc()
+        print(text, file=sys.stderr, flush=True)
+        os._exit(USER_ERROR_CODE if expected else 1)
+    finally:
+        jax.distributed.shutdown()
 
 
 def _heartbeat(spec: TrainerSpec, stopping: threading.Event) -> None:
@@ -67,7 +109,7 @@ def _heartbeat(spec: TrainerSpec, stopping: threading.Event) -> None:
         for _ in heartbeat_ticks(channel):
             body = {"name": spec.name, "pid": os.getpid(), "totals": {}}
             channel.send("beat", body)
-            if time.monotonic() - renewed > 10.0:
+            if spec.index == 0 and time.monotonic() - renewed > 10.0:
                 renewed = time.monotonic()
                 with contextlib.suppress(UserError):  # the main thread waits it out
                     store.renew(CONSUMER)
@@ -84,21 +126,30 @@ class Trainer:
         store: Store,
         stopping: threading.Event,
     ) -> None:
-        import jax
-
         from jaxlab.rl.training import update
+        from jaxlab.rl.training.publisher import Publisher
         from jaxlab.training.program import use_compilation_cache
 
         use_compilation_cache()
         self.run, self.channel, self.stopping = spec.run, channel, stopping
-        self.store = store
-        self.policy = self.run.policy.build(spec.space)
+        self.store, self.publisher = store, Publisher(spec.run)
+        self.mesh = sharding.make_trainer_mesh(self.run)
+        self.policy = features.cache_features(
+            self.run.policy.build(spec.space), Path(self.run.out) / "features"
+        )
+        if self.run.trainers > 1 and self.policy.encode is not None:
+            encode = sharding.encode_locally(self.policy.encode)
+            self.policy = self.policy._replace(encode=encode)
         self.learner = update.build_learner(self.run, self.policy)
         self.padded_size = update.padded_batch_size
         self.key = jax.random.key(self.run.seed)
         self.abstract = jax.eval_shape(
             lambda key: self.learner.init(self.policy.init(key)), self.key
         )
+        if self.mesh is not None:
+            shardings = sharding.fsdp_shardings(self.abstract, self.mesh)
+            self.abstract = with_shardings(self.abstract, shardings)
+        self.health = Monitor()
         self.step = 0
         self.state: Any = None
 
@@ -107,51 +158,121 @@ class Trainer:
         from jaxlab import checkpoint
         from jaxlab.rl.training import behavior_cloning
 
-        run = self.run
-        folder, config = Path(run.out) / "checkpoints", run.checkpoint
-        with checkpoint.open_checkpoints(
-            folder, keep_last=config.keep_last, keep_best=0
-        ) as checkpoints:
-            restored = checkpoint.restore(
-                checkpoints, self.abstract, description=self._description()
+        run, out, config = self.run, Path(self.run.out), self.run.checkpoint
+        with contextlib.ExitStack() as stack:
+            enter = stack.enter_context
+            if self.mesh is not None:
+                enter(jax.set_mesh(self.mesh))
+            checkpoints = enter(
+                checkpoint.open_checkpoints(
+                    out / "checkpoints", keep_last=config.keep_last, keep_best=0
+                )
             )
+            restored = self._restore(checkpoints)
             self.state, self.step = restored or (self._initial_state(), 0)
-            self.store.release(CONSUMER)
-            latest = queries.latest_version(self.store.database)
-            self.version = -1 if latest is None else latest.version
+            self.version = broadcast_from_process_0(self._release_leases)
             self._publish(None)
-            self.channel.send("trained", {"step": self.step, "resumed": True})
+            self._send("trained", {"step": self.step, "resumed": True})
             if restored is None:
                 self._save(checkpoints)  # so that cloning is never repeated
-            behavior_cloning.delete_artifacts(run)
+            broadcast_from_process_0(lambda: behavior_cloning.delete_artifacts(run))
+            if run.monitor:  # a profile of several updates would be huge
+                self.health = enter(monitor(out / "monitor", profile="never"))
             saved_step = self.step
-            while self.step < run.steps and not self.stopping.is_set():
-                if not self._update():
-                    break
+            while self.step < run.steps and self._update():
                 if config.every and self.step % config.every == 0:
                     self._save(checkpoints)
                     saved_step = self.step
             if self.step > saved_step:
                 self._save(checkpoints)
 
+    def _send(self, kind: str, body: dict[str, Any]) -> None:
+        if jax.process_index() == 0:
+            self.channel.send(kind, body)
+
+    def _release_leases(self) -> int:
+        """Frees the groups that no checkpoint includes; returns the latest version."""
+        self.store.release(CONSUMER)
+        latest = queries.latest_version(self.store.database)
+        return -1 if latest is None else latest.version
+
+    def _initial_params(self) -> Any:
+        from jax.experimental.multihost_utils import broadcast_one_to_all
+
+        from jaxlab.rl.training.update import cast_frozen
+
+        with sharding.on_host():
+            params = cast_frozen(self.run, self.policy.init(self.key))
+            params = features.calibrate_policy(self.run, self.policy, params)
+        if self.policy.calibrate is not None and jax.process_count() > 1:
+            trained, frozen = split_adapters(params)  # their screens may have differed
+            params = merge_params(broadcast_one_to_all(trained), frozen)
+        return sharding.place_weights(params)
+
     def _initial_state(self) -> Any:
         from jaxlab.rl.training import behavior_cloning
 
-        params = self.policy.init(self.key)
+        params = self._initial_params()
         if self.run.cloning.updates:
             params = behavior_cloning.run_behavior_cloning(
                 self.run,
                 self.policy,
                 params,
                 self.store,
-                self.channel.send,
+                self._send,
                 self.stopping.is_set,
+                self.publisher,
             )
         return self.learner.init(params)
 
-    def _update(self) -> bool:
-        """Waits for enough groups and runs one update; False: the run should end."""
-        run, start, rejected = self.run, time.monotonic(), 0
+    def _restore(self, checkpoints: "Checkpoints") -> tuple[Any, int] | None:
+        """Returns the latest checkpoint's state, on this mesh, and its step."""
+        from jaxlab import checkpoint
+        from jaxlab.checkpoint.manager import latest_description, latest_leaves
+
+        target, frozen = self.abstract, self.abstract.train.frozen
+        sha256 = latest_description(checkpoints).get("frozen")
+        stored = latest_leaves(checkpoints)
+
+        def as_stored(path: tuple, x: Any) -> Any:
+            dtype = stored.get(f"train/frozen/{weight_name(path)}", str(x.dtype))
+            return x.update(dtype=jax.numpy.dtype(dtype.partition("[")[0]))
+
+        # Up to 0.2.0, each checkpoint held the frozen weights, in float32.
+        frozen = None if sha256 else jax.tree.map_with_path(as_stored, frozen)
+        restored = checkpoint.restore(
+            checkpoints,
+            _replace_frozen(target, frozen),
+            description=self._description(),
+            partial=sha256 is not None,
+        )
+        if restored is None or sha256 is None:
+            return restored
+        return _replace_frozen(restored[0], self._load_frozen(sha256)), restored[1]
+
+    def _load_frozen(self, sha256: str) -> Any:
+        """Reads the frozen weights, or creates them again if their file is lost."""
+        frozen = None
+        with contextlib.suppress(OSError, ValueError):
+            frozen = self.publisher.read_frozen(sha256, self.abstract.params)
+        if on_all_processes(frozen is not None):
+            return sharding.place_weights(frozen)
+        params = self._initial_params()
+        self.publisher.save_frozen(params)
+        if self.publisher.frozen_sha256 != sha256:
+            raise UserError(
+                f"{self.publisher.frozen_path} was missing or corrupt, and the "
+                "initial weights are no longer those of this run; restore the file or "
+                "the pretrained model, or choose another run folder (--out)"
+            )
+        return split_adapters(params)[1]
+
+    def _poll_groups(self) -> Iterator[tuple[Lease | None, int]]:
+        """Yields a lease, None while there is none, and the count of rejected groups.
+
+        It ends if the run should end.
+        """
+        run, rejected = self.run, 0
         max_rejected = run.curation.max_rejected
         bounded = max_rejected is not None
         min_size = 1 if run.curation.keep_uninformative else 2
@@ -167,21 +288,18 @@ class Trainer:
             worst = min(worst, *rewards)
             if not decision.keep and rejected in NOTICE_COUNTS:
                 line = format_wait_notice(self.step + 1, rejected, best, bounded)
-                self.channel.send("line", {"line": line})
+                self._send("line", {"line": line})
             return decision
 
-        lease = None
-        while lease is None:
-            if self.stopping.is_set():
-                return False
+        while not self.stopping.is_set():
             accept_partial = max_rejected is not None and rejected >= max_rejected
             if accept_partial and rejected >= SOLVED_STREAK and worst >= 1:
                 line = (
                     f"stopping after update {self.step}: no rollout failed in "
                     f"{rejected} groups, so there is no learning signal left"
                 )
-                self.channel.send("line", {"line": line})
-                return False
+                self._send("line", {"line": line})
+                return
             lease = self.store.lease(
                 run.groups,
                 self.version,
@@ -191,20 +309,40 @@ class Trainer:
                 smallest=min_size,
                 least=1 if accept_partial else None,
             )
-            if lease is None:
-                time.sleep(0.02)
-        waited = time.monotonic() - start
-        loaded = [[(x, self.store.load(x)) for x in group] for group in lease.groups]
-        groups = [[traj for _, traj in group] for group in loaded]
-        steps = sum(traj.length for group in groups for traj in group)
-        screens = self.policy.screens
-        batch = collate(groups, self.version, self.padded_size(steps), screens)
-        self.state, metrics = self.learner.update(self.state, batch)
+            yield lease, rejected
+
+    def _wait_for_groups(self) -> tuple[Lease, int] | None:
+        """Returns process 0's lease and rejected count; None: the run should end."""
+        polls = self._poll_groups()
+        while poll := broadcast_from_process_0(lambda: next(polls, None)):
+            lease, rejected = poll
+            if lease is not None:  # a broadcast turns named tuples into lists
+                groups = tuple(tuple(map(_to_entry, group)) for group in lease[1])
+                return Lease(lease[0], groups), rejected
+            time.sleep(0.02)
+        return None
+
+    def _update(self) -> bool:
+        """Waits for enough groups and runs one update; False: the run should end."""
+        start = time.monotonic()
+        self.health.step(self.step + 1)
+        with self.health.pause("rollouts"):  # its length varies, and is no fault
+            leased = self._wait_for_groups()
+        if leased is None:
+            return False
+        (lease, rejected), waited = leased, time.monotonic() - start
+        with self.health.section("input"):
+            groups = [[self.store.load(x) for x in group] for group in lease.groups]
+            steps = sum(traj.length for group in groups for traj in group)
+            screens = self.policy.screens
+            batch = collate(groups, self.version, self.padded_size(steps), screens)
+        self.state, metrics = self.health.wrap(self.learner.update)(self.state, batch)
         values = {name: float(value) for name, value in metrics.items()}
         self.step += 1
         version = self.version
-        self._publish(lease.id)
-        entries = [pair for group in loaded for pair in group]
+        with self.health.section("publish"):
+            self._publish(lease.id)
+        entries = list(zip(chain(*lease.groups), chain(*groups), strict=True))
         # Trajectories injected from the pool do not count toward staleness.
         sampled = [traj for entry, traj in entries if isinstance(entry, TrajectoryRef)]
         lag = version - np.concatenate([traj.version for traj in sampled])
@@ -224,32 +362,49 @@ class Trainer:
                 "update_seconds": time.monotonic() - start - waited,
             },
         }
-        self.channel.send("trained", body)
+        self._send("trained", body)
         return True
 
     def _publish(self, lease: int | None) -> None:
-        version = self.version + 1
-        path = f"weights/{version}.safetensors"
-        folder = Path(self.run.out)
-        sha256 = save_weights(folder / path, self.state.params)
-        self.store.publish(version, self.step, path, sha256, lease)
-        self.version = version
-        prune_weights(folder / "weights", 4 + self.run.rollout.workers)
+        self.version += 1
+        path = f"weights/{self.version}.safetensors"
+        sha256 = self.publisher.save(path, self.state.params)
+        if jax.process_index() == 0:
+            self.store.publish(self.version, self.step, path, sha256, lease)
+            prune_weights(Path(self.run.out) / "weights", 4 + self.run.rollout.workers)
 
     def _save(self, checkpoints: "Checkpoints") -> None:
-        """Saves a checkpoint, then marks the groups behind it as used."""
+        """Saves all but the frozen weights, then marks the groups behind it as used."""
         from jaxlab import checkpoint
 
-        checkpoint.save(checkpoints, self.step, self.state, self._description())
-        checkpoints.wait()
-        self.store.acknowledge(self.version, CONSUMER)
+        state = _replace_frozen(self.state, None)
+        with self.health.pause("checkpoint"):
+            checkpoint.save(checkpoints, self.step, state, self._description())
+            checkpoints.wait()
+        if jax.process_index() == 0:
+            self.store.acknowledge(self.version, CONSUMER)
 
     def _description(self) -> dict[str, Any]:
         policy = self.run.policy
         fields = dataclasses.asdict(policy)
         if isinstance(policy, WritingPolicy) and not policy.lora.rank:
             del fields["lora"]  # matches checkpoints from before LoRA support
-        return {"model": {"type": type(policy).__name__, **fields}}
+        for name in find_later_defaults(policy):
+            del fields[name]
+        if self.run.frozen_dtype != "auto":
+            fields["frozen_dtype"] = self.run.frozen_dtype
+        frozen = self.publisher.frozen_sha256
+        model = {"type": type(policy).__name__, **fields}
+        return {"model": model} | ({} if frozen is None else {"frozen": frozen})
+
+
+def _replace_frozen(state: Any, frozen: Any) -> Any:
+    return state._replace(train=with_frozen(state.train, frozen))
+
+
+def _to_entry(fields: Sequence[Any]) -> TrajectoryRef | PoolEntry:
+    is_rollout = len(fields) == len(TrajectoryRef._fields)
+    return (TrajectoryRef if is_rollout else PoolEntry)._make(fields)
 
 
 def format_wait_notice(step: int, rejected: int, best: float, bounded: bool) -> str:

@@ -2,12 +2,14 @@
 
 An update takes a batch of complete groups. It first computes what does not depend on
 the changing weights (advantages, the entropy mask, and the old and reference
-log-probabilities), then takes `objective.passes` optimizer steps. Sharding the batch
-over a mesh along its step axis gives the same results.
+log-probabilities), then takes `objective.passes` optimizer steps. Under `jax.set_mesh`
+the state and each micro-batch are sharded, with the same results.
 """
 
+import inspect
+import math
 from collections.abc import Callable, Iterator, Sequence
-from functools import partial
+from functools import cache, partial
 from typing import Any, NamedTuple
 
 import jax
@@ -16,11 +18,14 @@ import numpy as np
 import optax
 from optax.microbatching import AccumulationType, microbatch
 
+from jaxlab._compat import cpu_compiler_options
 from jaxlab.core import step
+from jaxlab.core.model import compute_dtype
 from jaxlab.core.param_types import merge_params, split_adapters
 from jaxlab.core.state import State as TrainState
 from jaxlab.core.state import init_state
 from jaxlab.models import kernels
+from jaxlab.parallel.mesh import constrain
 from jaxlab.rl.algorithm.advantage import stepwise_advantage
 from jaxlab.rl.algorithm.curation import entropy_mask
 from jaxlab.rl.algorithm.loss import dart_loss
@@ -33,7 +38,15 @@ from jaxlab.rl.data_manager.trajectory import (
     padded_size,
 )
 from jaxlab.rl.policies.api import ActionScores, Learner, Policy
+from jaxlab.rl.training import batching
+from jaxlab.rl.training.sharding import (
+    constrain_state,
+    count_batch_shards,
+    create_sharded,
+)
+from jaxlab.system import logs
 
+logger = logs.get_logger(__name__)
 ScoreFn = Callable[..., ActionScores]
 """The signature of `Policy.score`."""
 
@@ -68,28 +81,87 @@ class BatchConstants(NamedTuple):
 
 
 def build_learner(run: RLRun, policy: Policy) -> Learner:
-    """Builds a run's `init` and jitted `update` functions."""
+    """Builds a run's `init` and jitted `update`, which use the mesh they are called on.
+
+    For a policy with `encode` or `shared`, `update` begins with work on the host.
+    """
     tx = run.optimizer.build(max(run.steps, 1) * run.objective.passes)
-    update = partial(
-        dart_update,
-        score=policy.score,
-        tx=tx,
-        objective=run.objective,
-        curation=run.curation,
-        size=policy.part,
-    )
+    score, size, block = _adapt_score(policy.score), policy.part, policy.shared
+    if block > 1:
+        assert policy.score_shared is not None
+        score = partial(batching.score_blocks, policy.score_shared, block)
+        if size or kernels.on_cpu():
+            size = math.ceil((size or CPU_MICROBATCH) / block) * block
+    options = {"objective": run.objective, "curation": run.curation, "size": size}
+    update = partial(dart_update, score=score, tx=tx, **options)
+    is_tuned = (
+        block > 1 and kernels.on_cpu()
+    )  # with options, it cannot be nested in jit
+    xla = cpu_compiler_options(compute_dtype(run.policy)) if is_tuned else None
+    update = jax.jit(update, donate_argnums=0, compiler_options=xla)
 
     def init(params: optax.Params) -> LearnerState:
-        train = _init_train_state(params, tx)
+        train = _init_train_state(cast_frozen(run, params), tx)
         reference = jax.tree.map(jnp.copy, train.params) if run.objective.beta else None
         return LearnerState(train, reference)
 
-    return Learner(init, jax.jit(update, donate_argnums=0))
+    def prepare_and_update(state: LearnerState, batch: Batch) -> Any:
+        if policy.encode is not None:
+            batch = batching.encode_screens(batch, partial(policy.encode, state.params))
+        if block > 1:
+            batch = batching.sort_by_prompt(batch, block, padded_batch_size)
+        return update(state, batch)
+
+    is_plain = policy.encode is None and block == 1
+    return Learner(
+        partial(create_sharded, init), update if is_plain else prepare_and_update
+    )
 
 
 def full_params(train: TrainState) -> Any:
     """Returns the trainable and frozen parameters as one tree."""
     return merge_params(train.params, train.frozen)
+
+
+def cast_matrices(weights: Any, dtype: str) -> Any:
+    """Casts the floating-point matrices; norm scales and biases stay as they are."""
+
+    def cast(x: Any) -> Any:
+        is_matrix = x.ndim > 1 and jnp.issubdtype(x.dtype, jnp.floating)
+        return x.astype(dtype) if is_matrix else x
+
+    return jax.tree.map(cast, weights)
+
+
+def cast_frozen(run: RLRun, params: optax.Params) -> Any:
+    """Returns a policy's weights with the frozen matrices in `run.frozen_dtype`."""
+    trained, frozen = split_adapters(params)
+    auto = run.frozen_dtype == "auto"
+    dtype = compute_dtype(run.policy) if auto else run.frozen_dtype
+    return merge_params(trained, cast_matrices(frozen, dtype))
+
+
+def _adapt_score(score: ScoreFn) -> ScoreFn:
+    """Lets a `score` without the argument `temperature` be called with one."""
+    try:
+        inspect.signature(score).bind(*range(6))
+    except TypeError:
+
+        def score_at_1(*arguments: Any) -> ActionScores:
+            if arguments[5:]:
+                _warn_of_temperature()
+            return score(*arguments[:5])
+
+        return score_at_1
+    return score
+
+
+@cache
+def _warn_of_temperature() -> None:
+    logger.warning(
+        "warning: the policy's score() takes no temperature, so actions sampled at "
+        "rollout.temperature are scored at 1; add it as its last argument"
+    )
 
 
 def _init_train_state(
@@ -167,21 +239,19 @@ def dart_gradient(
     """
     full_batch = batch
 
-    def on_microbatch(inputs: tuple[BatchConstants, Batch]) -> tuple[Any, jax.Array]:
-        """Returns a micro-batch's sums and its largest ratio."""
+    def on_microbatch(inputs: tuple[BatchConstants, Batch]) -> tuple[Any, Any]:
+        """Returns a micro-batch's sums and its maxima."""
         constants, batch = inputs
 
         def loss(theta: optax.Params) -> tuple[jax.Array, dict[str, jax.Array]]:
             scores = _score(score, theta, batch, full_batch)
             logp, old = scores.logp, constants.logp_old
             old = jax.lax.stop_gradient(logp) if old is None else old
-            unknown = jnp.isnan(batch.logp)
-            if curation.importance_cap is None:
-                unknown = jnp.ones_like(unknown)
+            rollout = jnp.where(jnp.isnan(batch.logp), old, batch.logp)
             value, metrics = dart_loss(
                 logp,
                 old,
-                jnp.where(unknown, old, batch.logp),
+                old if curation.importance_cap is None else rollout,
                 constants.logp_ref,
                 constants.advantage,
                 batch.mask,
@@ -196,26 +266,50 @@ def dart_gradient(
             entropy = jnp.sum(jnp.where(trained, scores.entropy, 0))
             if objective.entropy:
                 value -= objective.entropy * entropy / jnp.maximum(metrics["steps"], 1)
-            reported = jax.lax.stop_gradient({"loss": value, "entropy": entropy})
-            return value, metrics | reported
+            reported = {"loss": value, "entropy": entropy}
+            reported |= _measure_mismatch(old - rollout, batch, constants.keep)
+            return value, metrics | jax.lax.stop_gradient(reported)
 
         gradient, metrics = jax.grad(loss, has_aux=True)(params)
-        counts = {name: metrics.pop(name) for name in ("steps", "tokens", "entropy")}
+        summed = "steps", "tokens", "entropy", "mismatch_fresh", "fresh"
+        counts = {name: metrics.pop(name) for name in summed}
+        maxima = {
+            name: metrics.pop(name)[None] for name in ("ratio_max", "mismatch_max")
+        }
         del metrics["kept"]  # recomputed below over the full batch
-        max_ratio, steps = metrics.pop("ratio_max"), counts["steps"]
-        means = jax.tree.map(lambda x: steps * x, (gradient, metrics))
-        return (means, counts), max_ratio[None]
+        means = constrain_state(gradient), metrics
+        return (jax.tree.map(lambda x: counts["steps"] * x, means), counts), maxima
 
     valid = jnp.asarray(batch.mask).any(1)
     accumulator = AccumulationType.SUM, AccumulationType.CONCAT
-    (means, counts), max_ratio = _microbatched(
+    (means, counts), maxima = _microbatched(
         on_microbatch, (constants, batch), valid, accumulator, size
     )
     steps = jnp.maximum(counts["steps"], 1)
     gradient, metrics = jax.tree.map(lambda x: x / steps, means)
     counts["entropy"] /= jnp.maximum(counts["tokens"], 1)
     kept = counts["steps"] / jnp.maximum(valid.sum(), 1)
-    return gradient, metrics | counts | {"kept": kept, "ratio_max": max_ratio.max()}
+    counts["mismatch_fresh"] /= jnp.maximum(counts.pop("fresh"), 1)
+    return gradient, metrics | counts | {"kept": kept} | jax.tree.map(jnp.max, maxima)
+
+
+def _measure_mismatch(
+    log_weight: jax.Array, batch: Batch, keep: jax.Array
+) -> dict[str, jax.Array]:
+    """Returns statistics of |log(pi_old / pi_rollout)|, even without a correction.
+
+    `mismatch_fresh` is a sum over the `fresh` steps, those without staleness.
+    """
+    size = jnp.where(batch.mask, jnp.abs(log_weight), 0)
+    tokens = jnp.maximum(batch.mask.sum(1), 1)
+    kept, mean = keep & batch.mask.any(1), size.sum(1) / tokens
+    fresh = (batch.lag == 0) & (batch.mask & ~jnp.isnan(batch.logp)).any(1)
+    return {
+        "mismatch": jnp.where(kept, mean, 0).sum() / jnp.maximum(kept.sum(), 1),
+        "mismatch_max": size.max(),
+        "mismatch_fresh": jnp.where(fresh, mean, 0).sum(),
+        "fresh": fresh.sum(),
+    }
 
 
 def dart_update(
@@ -236,7 +330,9 @@ def dart_update(
     Returns:
         The new state and the last pass's metrics: those of `dart_loss` and the
         optimizer step, `entropy` (nats per trained token), `demonstrated` (fraction of
-        steps from demonstrations) and `success` (mean reward over steps).
+        steps from demonstrations), `success` (mean reward over steps), `mismatch_max`
+        (the largest of any token) and `mismatch_fresh` (the mean over steps without
+        staleness: above rounding, the trainer does not see what the policy saw).
     """
     batch = jax.tree.map(jnp.asarray, batch)
     passes, score = objective.passes, _bind_frozen(score, state.train)
@@ -274,7 +370,7 @@ def dart_update(
     steps = jnp.maximum(valid.sum(), 1)
     metrics["demonstrated"] = jnp.sum(jnp.isnan(batch.logp).any(1) & valid) / steps
     metrics["success"] = jnp.sum(jnp.where(valid, batch.reward, 0)) / steps
-    return LearnerState(train, state.reference), metrics
+    return constrain_state(LearnerState(train, state.reference)), metrics
 
 
 def cloning_step(
@@ -304,7 +400,8 @@ def cloning_step(
             reported = jax.lax.stop_gradient({"loss": nll, "entropy": entropy})
             return nll - entropy_coef * entropy if entropy_coef else nll, reported
 
-        return jax.grad(loss, has_aux=True)(train.params)
+        gradient, sums = jax.grad(loss, has_aux=True)(train.params)
+        return constrain_state(gradient), sums
 
     gradient, sums = _microbatched(
         on_microbatch, batch, valid, AccumulationType.SUM, size
@@ -315,7 +412,7 @@ def cloning_step(
     train, metrics = step.apply_gradient(
         train, gradient, nll, tx=tx, on_nonfinite="skip"
     )
-    return train, metrics | {"entropy": entropy}
+    return constrain_state(train), metrics | {"entropy": entropy}
 
 
 def cloning_updates(
@@ -336,11 +433,13 @@ def cloning_updates(
     if not successes:
         raise ValueError(f"none of {len(demonstrations)} demonstrations succeeded")
     steps = collate([[demo] for demo in successes], 0, screens=policy.screens)
+    if policy.encode is not None:
+        steps = batching.encode_screens(steps, partial(policy.encode, params))
     tx = config.optimizer.build(config.updates)
     options = {"tx": tx, "size": policy.part, "entropy_coef": config.entropy}
-    update = partial(cloning_step, score=policy.score, **options)
+    update = partial(cloning_step, score=_adapt_score(policy.score), **options)
     update = jax.jit(update, donate_argnums=0)
-    train, first = resume(_init_train_state(params, tx))
+    train, first = resume(create_sharded(partial(_init_train_state, tx=tx), params))
     for index in range(first, config.updates):
         rng = np.random.default_rng((seed, index))
         indices = rng.integers(len(steps.tokens), size=config.batch)
@@ -370,13 +469,14 @@ def _microbatched(
 ) -> Any:
     """Applies a function to micro-batches along the leading (step) axis of `inputs`.
 
-    Those that are all padding (`valid` is False) are skipped. `size` is in steps; None:
-    `CPU_MICROBATCH` on CPU, else the whole batch.
+    Those that are all padding (`valid` is False) are skipped. `size` is in steps per
+    device; None: `CPU_MICROBATCH` on CPU, else the whole batch.
     """
     inputs = jax.tree.map(jnp.asarray, inputs)
     size = size or (CPU_MICROBATCH if kernels.on_cpu() else None)
     if size is None:
         return function(inputs)
+    size *= count_batch_shards()
 
     def split(x: jax.Array) -> jax.Array:
         padding = [(0, -len(x) % size)] + [(0, 0)] * (x.ndim - 1)
@@ -395,4 +495,7 @@ def _score(
     score: ScoreFn, params: optax.Params, subset: Batch, batch: Batch
 ) -> ActionScores:
     params, subset = jax.tree.map(jnp.asarray, params), gather_history(subset, batch)
-    return score(params, subset.images, subset.instruction, subset.tokens, subset.mask)
+    inputs = [subset.images, subset.instruction, subset.tokens, subset.mask]
+    if subset.temperature is not None:  # a micro-batch is padded with zeros
+        inputs.append(jnp.where(subset.temperature > 0, subset.temperature, 1))
+    return score(params, *jax.tree.map(lambda x: constrain(x, "batch"), inputs))
