@@ -2,25 +2,31 @@
 
 Requests that arrive during one batch form the next, padded to a precompiled bucket
 size. Each request's PRNG key derives from the run's seed, the rollout and the step, so
-its action depends neither on the worker nor on the rest of the batch.
+its action depends neither on the worker nor on the rest of the batch. If the policy has
+a `prefill`, requests with the same prompt share it, also across batches.
 """
 
+import hashlib
 import os
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 import optax
 
+from jaxlab._compat import cpu_compiler_options
 from jaxlab.rl import messages
 from jaxlab.rl.config import RLRun
 from jaxlab.rl.envs.action_conversion import pack_action
 from jaxlab.rl.messages import COORDINATOR_TIMEOUT_S, HEARTBEAT_INTERVAL_S
 from jaxlab.rl.policies.api import build_image_input, stack_image_inputs
+from jaxlab.rl.rollout_service.features import cache_features
 from jaxlab.rl.rollout_service.router import NO_WEIGHTS
 from jaxlab.rl.rollout_service.weight_store import load_weights
 
@@ -103,23 +109,65 @@ class PolicyServer:
         use_compilation_cache()
         run, self.index = spec.run, spec.index
         self.buckets, self.space = run.rollout.buckets, spec.space
-        self.policy = run.policy.build(spec.space)
+        self.policy = cache_features(
+            run.policy.build(spec.space), Path(run.out) / "features"
+        )
         self.template = jax.eval_shape(self.policy.init, jax.random.key(0))
         self.compiled = False
         devices = jax.local_devices()  # the trainer uses the first
         self.device = devices[(self.index + 1) % len(devices)]
         root, policy = jax.random.key(run.seed), self.policy
-        temperature = run.rollout.temperature
+        self.temperature = temperature = float(run.rollout.temperature)
+
+        def derive_keys(ids: jax.Array) -> jax.Array:
+            return jax.vmap(
+                lambda i: jax.random.fold_in(jax.random.fold_in(root, i[0]), i[1])
+            )(ids)
 
         def act(
             params: optax.Params, images: object, instruction: jax.Array, ids: jax.Array
         ) -> Any:
-            keys = jax.vmap(
-                lambda i: jax.random.fold_in(jax.random.fold_in(root, i[0]), i[1])
-            )(ids)
-            return policy.act(params, images, instruction, keys, temperature)
+            return policy.act(
+                params, images, instruction, derive_keys(ids), temperature
+            )
 
-        self._act = jax.jit(act)
+        def decode(params: optax.Params, states: list[Any], ids: jax.Array) -> Any:
+            assert policy.decode is not None
+            state = jax.tree.map(lambda *rows: jnp.concatenate(rows), *states)
+            return policy.decode(params, state, derive_keys(ids), temperature)
+
+        self._act, self._decode = jax.jit(act), jax.jit(decode)
+        self._prefilled: dict[bytes, Any] = {}
+        self._prefilled_params: Any = None
+        if policy.prefill is not None:
+            dtype = getattr(run.policy, "dtype", "float32")
+            options = cpu_compiler_options(dtype, few_rows=True)
+            self._prefill = jax.jit(policy.prefill, compiler_options=options)
+
+    def _build_input(self, params: optax.Params, request: dict[str, Any]) -> Any:
+        """Returns a request's screenshots, or their features if the policy has any."""
+        image, history = request["image"], request.get("before", ())
+        if (encode := self.policy.encode) is not None:
+            image = encode(params, image[None])[0]
+            history = [(encode(params, x[None])[0], tokens) for x, tokens in history]
+        return build_image_input(self.policy, image, history)
+
+    def _prefill_once(
+        self, params: optax.Params, image: Any, instruction: np.ndarray
+    ) -> Any:
+        """Returns a prompt's state; keeps the latest ones until the weights change."""
+        if params is not self._prefilled_params:
+            self._prefilled, self._prefilled_params = {}, params
+        prompt = stack_image_inputs([image]), instruction[None]
+        content = b"".join(x.tobytes() for x in jax.tree.leaves(prompt))
+        digest = hashlib.sha256(content).digest()
+        state = self._prefilled.pop(digest, None)
+        if state is None:
+            state = self._prefill(params, *prompt)
+        self._prefilled[digest] = state
+        if len(self._prefilled) > self.buckets[-1]:
+            del self._prefilled[next(iter(self._prefilled))]
+        return state
 
     def load_params(self, load: Callable[[Any], Any]) -> Any:
         """Calls `load(template)` without allocating on the trainer's device."""
@@ -146,12 +194,15 @@ class PolicyServer:
         size = next(size for size in self.buckets if size >= len(batch))
         padded = [*batch, *[batch[-1]] * (size - len(batch))]
         ids = np.array([(r["rollout"] % 2**31, r["t"]) for r in padded], np.uint32)
-        images = [
-            build_image_input(self.policy, r["image"], r.get("before", ()))
-            for r in padded
-        ]
+        images = [self._build_input(params, r) for r in padded]
         instructions = np.stack([r["instruction"] for r in padded])
-        sampled = self._act(params, stack_image_inputs(images), instructions, ids)
+        if self.policy.prefill is None:
+            sampled = self._act(params, stack_image_inputs(images), instructions, ids)
+        else:
+            states = list(
+                map(partial(self._prefill_once, params), images, instructions)
+            )
+            sampled = self._decode(params, states, ids)
         tokens, logp, entropy = map(np.asarray, sampled)
         return [
             {
@@ -160,6 +211,7 @@ class PolicyServer:
                 "tokens": tokens[i],
                 "logp": logp[i],
                 "entropy": entropy[i],
+                "temperature": self.temperature,
                 "version": version,
                 "worker": self.index,
                 "action": pack_action(self.policy.action(tokens[i])),

@@ -21,7 +21,7 @@ import numpy as np
 from jaxlab.errors import UserError
 from jaxlab.rl.envs.api import KEYS, Action, Crash, Kind, extract_fields
 from jaxlab.rl.envs.base import BrowserEnv, text_to_type
-from jaxlab.rl.envs.web import miniwob, miniwob_tasks
+from jaxlab.rl.envs.web import labels, miniwob, miniwob_tasks
 from jaxlab.rl.envs.web.miniwob_tasks import TASKS
 
 # Flags that Debian's wrapper script /usr/bin/chromium passes on to the browser.
@@ -161,6 +161,12 @@ class FaramaEnv(BrowserEnv):
             answer = self._run_script(script, self.task, utterance)
         action = miniwob.parse_oracle_result(answer, self.text, rng)
         return None if action is None else action.to_dict()
+
+    def elements(self) -> list[labels.Element]:
+        """Returns the page's clickable elements, from the DOM; may raise `Crash`."""
+        script = labels.find_elements_js(miniwob.WIDTH, miniwob.HEIGHT)
+        with _as_crash():
+            return self._run_script(f"return {script}")
 
     def close(self) -> None:
         """Closes the browser."""

@@ -25,7 +25,7 @@ from jaxlab.errors import UserError, format_missing_extra
 from jaxlab.rl.envs.api import KEYS, Action, Crash, Kind, extract_fields, split_words
 from jaxlab.rl.envs.base import TOKEN_IDS, BrowserEnv, text_to_type
 from jaxlab.rl.envs.vocabulary import MAX_TOKENS
-from jaxlab.rl.envs.web import cdp, miniwob_tasks
+from jaxlab.rl.envs.web import cdp, labels, miniwob_tasks
 from jaxlab.rl.envs.web.browser_pool import BROWSER_POOL, Page
 from jaxlab.rl.envs.web.cdp import Command, Tab
 from jaxlab.rl.envs.web.miniwob_tasks import TASKS
@@ -188,6 +188,11 @@ class MiniWoBEnv(BrowserEnv):
         result = self._require_tab().evaluate(script, self.timeout)
         action = parse_oracle_result(result, self.text, rng)
         return None if action is None else action.to_dict()
+
+    def elements(self) -> list[labels.Element]:
+        """Returns the page's clickable elements, from the DOM; may raise `Crash`."""
+        script = labels.find_elements_js(WIDTH, HEIGHT)
+        return self._require_tab().evaluate(script, self.timeout)
 
     def render(self) -> Any:
         """Returns the page after the last action, as uint8 [210, 160, 3]."""

@@ -11,22 +11,30 @@ class WriterSizes:
     """Hyperparameters of the VLM policy; the fields of `rl.config.WritingPolicy`."""
 
     folder: str | None = None
-    """Hub name or folder of a Hugging Face vision-language model (Qwen3-VL);
+    """Hub name or folder of a Hugging Face vision-language model (SmolVLM, Qwen-VL);
     None: a small, randomly initialized one with the sizes below"""
     grammar: Literal[
-        "ui-tars", "ui-tars-1.5", "openai", "anthropic", "qwen2.5-vl", "qwen3-vl"
+        "ui-tars",
+        "ui-tars-1.5",
+        "openai",
+        "anthropic",
+        "qwen2.5-vl",
+        "qwen3-vl",
+        "label",
     ] = "ui-tars"
-    """action format, named after the model family that uses it"""
+    """action format, named after the model family that uses it; label: the response is
+    the beginning of the label to click, and the prompt lists the labels from the DOM"""
     screens: int = 1
     """history length: recent screenshots in the prompt, with the responses to them"""
     answer: int = 32
-    """maximum response length in tokens; a truncated response is a no-op"""
+    """maximum response length in tokens; a truncated action is a no-op"""
     thoughts: bool = True
     """prompt a pretrained model (policy.folder) for reasoning before each action"""
     pixels: int = 1280 * 720
-    """maximum pixels per screenshot; larger ones are downscaled"""
+    """maximum pixels per screenshot; larger ones are downscaled (SmolVLM: all are
+    resized to a square of at most this area)"""
     dtype: Literal["float32", "bfloat16"] = "float32"
-    """compute dtype (precision); the parameters are always float32"""
+    """compute dtype (precision); trained parameters are always float32"""
     remat: Literal["none", "block", "dots"] = "none"
     """rematerialization (gradient checkpointing) policy, to save memory"""
     part: int | None = None
@@ -49,3 +57,14 @@ class WriterSizes:
     merge: int = 2
     """spatial merge size: merge x merge patches become one language-model token"""
     lora: LoRA = field(default_factory=LoRA)
+    scan: bool = False
+    """scan over the language model's layers: compiles faster, runs slower on a CPU"""
+    cache_features: bool = False
+    """run the frozen vision encoder once per distinct screenshot, and share the result
+    between the workers and the trainer; requires lora.rank"""
+    shared: int = 1
+    """responses to the same prompt that share its forward pass in the trainer, such as
+    curation.n_max; above 1, the workers also prefill each distinct prompt only once"""
+    image_adapter: float = 0.0
+    """scale of a trained linear map on the image features that differ between a task's
+    screens, such as 0.3; requires SmolVLM and cache_features; 0: none"""

@@ -1,17 +1,20 @@
 """The VLM policy: a vision-language model that generates each action as text.
 
 The prompt is the instruction, then the recent screenshots with the responses to them.
-`act` decodes with a KV cache; `score` teacher-forces a response after the same prompt.
+`act` decodes with a KV cache; `score` teacher-forces a response after the same prompt,
+and `score_shared` several. All take screenshots, or their features from `encode`.
 Prompts differ in length, so all padding is moved behind the response, where causal
 attention hides it.
 
 Shape suffixes: b batch, s screenshots, l instruction length, p template tokens, t
-sequence, a response tokens, n patches, c patch features, d width, v vocabulary.
+sequence, r responses to a prompt, a response tokens, n patches, c patch features, i
+images, m image tokens, k features per image token, d width, v vocabulary.
 """
 
 import dataclasses
+import functools
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -22,6 +25,7 @@ import numpy as np
 from jax.typing import ArrayLike
 from jaxtyping import Array, Bool, Float, Int, UInt8
 
+from jaxlab._compat import cpu_compiler_options
 from jaxlab.config import LoRA, Run
 from jaxlab.core import lora as core_lora
 from jaxlab.core.param_types import merge_params
@@ -29,7 +33,7 @@ from jaxlab.data.tokenizer import load_tokenizer
 from jaxlab.errors import ConfigError
 from jaxlab.models import gpt, kernels, kv_cache
 from jaxlab.models.gpt_config import GPT
-from jaxlab.models.vlm import hf_checkpoint
+from jaxlab.models.vlm import hf_checkpoint, vision_encoder
 from jaxlab.models.vlm import model as vlm_model
 from jaxlab.models.vlm.image_processing import (
     Grid,
@@ -43,7 +47,7 @@ from jaxlab.rl.envs.gestures import Gesture
 from jaxlab.rl.policies import api
 from jaxlab.rl.policies.action_formats.parsing import ACTION_FORMATS
 from jaxlab.rl.policies.action_formats.types import Size
-from jaxlab.rl.policies.vlm import prompts
+from jaxlab.rl.policies.vlm import image_adapter, prompts
 from jaxlab.rl.policies.vlm.config import WriterSizes
 
 # Pixel statistics of a new model: a light background maps to about 0.
@@ -90,23 +94,7 @@ def build(config: WriterSizes, space: Any) -> api.Policy:
     spec, codec, tokenizer = _configure_random(config, screen, max_word_id)
     if config.folder is not None:
         spec, codec, tokenizer = _configure_pretrained(config, config.folder, screen)
-    model = spec.model
-
-    def init_base(key: jax.Array) -> Any:
-        if config.folder is None:
-            return jax.jit(partial(_init_random, model))(key)
-        if isinstance(key, jax.core.Tracer):
-            return vlm_model.init_params(model, key)
-        return hf_checkpoint.load_params(config.folder)[1]
-
-    def init(key: jax.Array) -> Any:
-        params = init_base(key)
-        if not config.lora.rank:
-            return params
-        text = add_lora(
-            model.text, params["text"], config.lora, jax.random.fold_in(key, 1)
-        )
-        return params | {"text": text}
+    _check_config(config, spec.model)
 
     def action(tokens: np.ndarray) -> Gesture:
         ids = [int(token) for token in tokens if token >= 0 and token != spec.eos]
@@ -121,8 +109,18 @@ def build(config: WriterSizes, space: Any) -> api.Policy:
             )
         return np.array(ids + [-1] * (config.answer - len(ids)), np.int32)
 
-    return api.Policy(
-        init,
+    def export(params: Mapping[str, Any]) -> hf_checkpoint.Checkpoint:
+        assert config.folder is not None
+        request = codec.describe(config.thoughts)
+        prompt = f"{{instruction}} {request}" if spec.model.vision.siglip else request
+        weights = image_adapter.merge_adapter(params)
+        return hf_checkpoint.Checkpoint(
+            spec.model, weights, spec.preprocessing, config.folder, prompt
+        )
+
+    calibrate = partial(image_adapter.calibrate_adapter, config.image_adapter)
+    policy = api.Policy(
+        partial(_init_params, config, spec),
         partial(act, spec),
         partial(score, spec),
         action,
@@ -131,6 +129,80 @@ def build(config: WriterSizes, space: Any) -> api.Policy:
         length=config.answer,
         gestures=True,
         part=config.part,
+        encode=_build_encoder(spec) if config.cache_features else None,
+        calibrate=calibrate if config.image_adapter else None,
+        export=None if config.folder is None else export,
+    )
+    if config.shared == 1:
+        return policy
+    return policy._replace(
+        shared=config.shared,
+        score_shared=partial(score_shared, spec),
+        prefill=partial(prefill, spec),
+        decode=partial(decode, spec),
+    )
+
+
+def _check_config(config: WriterSizes, model: VisionGPT) -> None:
+    if config.shared < 1:
+        raise ConfigError(f"policy.shared is {config.shared}; it must be at least 1")
+    if config.shared > 1 and config.answer > 1 and config.remat != "none":
+        if not config.scan:
+            raise ConfigError(
+                f"policy.shared {config.shared} trains through a KV cache, where "
+                f"policy.remat {config.remat} needs policy.scan; set that too"
+            )
+    if config.cache_features and not config.lora.rank:
+        raise ConfigError(
+            "policy.cache_features needs a frozen vision encoder; set policy.lora.rank"
+        )
+    if config.image_adapter and not (model.vision.siglip and config.cache_features):
+        raise ConfigError(
+            f"policy.image_adapter {config.image_adapter} requires SmolVLM and "
+            "policy.cache_features; set it to 0"
+        )
+
+
+def _init_params(config: WriterSizes, spec: VLMSpec, key: jax.Array) -> Any:
+    """Implements `Policy.init`. With LoRA, frozen matrices have the compute dtype."""
+    model, dtype = spec.model, config.dtype if config.lora.rank else "float32"
+
+    def store(path: Any, x: jax.Array) -> jax.Array:
+        return x.astype(dtype if x.ndim > 1 else "float32")
+
+    if config.folder is None or isinstance(key, jax.core.Tracer):
+        init = _init_random if config.folder is None else vlm_model.init_params
+        params = jax.tree.map_with_path(store, jax.jit(partial(init, model))(key))
+    else:
+        params = hf_checkpoint.read_params(config.folder, model, store)
+    if model.vision.siglip:
+        params["vision"] = vision_encoder.use_corner_positions(
+            model.vision, params["vision"], spec.grid[0]
+        )
+    if config.lora.rank:
+        key = jax.random.fold_in(key, 1)
+        params["text"] = add_lora(model.text, params["text"], config.lora, key)
+    if config.image_adapter:
+        params[image_adapter.KEY] = image_adapter.init_adapter(model.text.width)
+    return params
+
+
+def _build_encoder(spec: VLMSpec) -> Callable[[Any, np.ndarray], np.ndarray]:
+    """Returns `Policy.encode`, which compiles once and returns [i, k, m, d]."""
+
+    def encode_one(vision: Any, image: Array) -> Array:
+        patches_nc = patchify(image[None], spec.preprocessing, spec.size)
+        params, grids = {"vision": vision}, (spec.grid,)
+        features_kmd = vlm_model.encode_images(spec.model, params, patches_nc, grids)
+        return features_kmd.astype(jnp.float32)
+
+    @functools.cache
+    def jitted() -> Any:  # late, because choosing the options starts JAX's backend
+        options = cpu_compiler_options(spec.model.text.dtype)
+        return jax.jit(encode_one, compiler_options=options)
+
+    return lambda params, images: np.stack(
+        [np.asarray(jitted()(params["vision"], image)) for image in images]
     )
 
 
@@ -150,6 +222,7 @@ def _configure_random(config: WriterSizes, screen: Size, max_word_id: int) -> _S
         qk_norm=True,
         dtype=config.dtype,
         remat=config.remat,
+        scan=config.scan,
     )
     text = sizes.resolved(vocab + max_word_id + 1)
     vision = VisionSizes(
@@ -186,21 +259,29 @@ def _init_random(model: VisionGPT, key: jax.Array) -> Any:
 
 def add_lora(text: GPT, params: Mapping[str, Any], lora: LoRA, key: jax.Array) -> Any:
     """Adds LoRA adapters to the language model, as `jaxlab train` does."""
-    run = Run(model=text, lora=lora, frozen_dtype="float32")
+    run = Run(model=text, lora=lora, frozen_dtype=text.dtype)
     plan = core_lora.plan_tuning(run, text.build(text.vocab or 0), params)
     return merge_params(*core_lora.split_params(plan, params, key))
 
 
 def _configure_pretrained(config: WriterSizes, folder: str, screen: Size) -> _Setup:
     model, prep = hf_checkpoint.load_config(folder), load_image_config(folder)
-    text = dataclasses.replace(model.text, dtype=config.dtype, remat=config.remat)
+    text = dataclasses.replace(
+        model.text, dtype=config.dtype, remat=config.remat, scan=config.scan
+    )
     model = dataclasses.replace(model, text=text)
-    max_pixels = max(min(prep.max_pixels, config.pixels), prep.min_pixels)
-    prep = dataclasses.replace(prep, max_pixels=max_pixels)
-    size = smart_resize(screen[1], screen[0], prep)
+    if prep.tile is None:
+        max_pixels = max(min(prep.max_pixels, config.pixels), prep.min_pixels)
+        prep = dataclasses.replace(prep, max_pixels=max_pixels)
+        size, template = smart_resize(screen[1], screen[0], prep), prompts.chat_template
+    else:
+        block = prep.patch * prep.merge
+        side = min(max(math.isqrt(config.pixels) // block, 1) * block, prep.tile)
+        prep = dataclasses.replace(prep, tile=side, split=False, longest_edge=None)
+        size, template = (side, side), prompts.smolvlm_template
     codec = _make_codec(config.grammar, screen, size)
     tokenizer = load_tokenizer(folder)
-    prompt = prompts.chat_template(tokenizer, codec, config.thoughts)
+    prompt = template(tokenizer, codec, config.thoughts)
     eos, vocab = tokenizer.eos, tokenizer.vocab_size
     spec = VLMSpec(model, prep, size, prompt, -1, eos, vocab, config.answer)
     return spec, codec, tokenizer
@@ -208,6 +289,8 @@ def _configure_pretrained(config: WriterSizes, folder: str, screen: Size) -> _Se
 
 def _make_codec(name: str, screen: Size, size: Size) -> prompts.ResponseCodec:
     """Returns a codec for 0-1000 coordinates, or for pixels of (height, width)."""
+    if name == prompts.LABEL_FORMAT:
+        return prompts.ResponseCodec(name, screen)
     relative = ACTION_FORMATS[name].model_size(screen) == (1000, 1000)
     return prompts.ResponseCodec(name, screen, None if relative else (size[1], size[0]))
 
@@ -218,8 +301,10 @@ class PromptBatch(NamedTuple):
     tokens_bt: Int[Array, "b t"]
     length_b: Int[Array, " b"]
     """Number of tokens before the padding."""
-    patches_nc: Float[Array, "n c"]
+    patches_nc: Float[Array, "n c"] | None
     grids: tuple[Grid, ...]
+    features_ikmd: Float[Array, "i k m d"] | None = None
+    """Replaces `patches_nc` if the images are already encoded."""
 
 
 def build_prompts(
@@ -249,9 +334,15 @@ def build_prompts(
 
     append(prompt.head[None], True)
     instruction_bl = jnp.asarray(instruction_bl)
-    append(instruction_bl + spec.instruction_offset, instruction_bl > 0)
+    instruction = instruction_bl + spec.instruction_offset, instruction_bl > 0
+    if prompt.request is None:
+        append(*instruction)
     for i in range(screens):
         append(image_p[None], present_bs[:, i, None])
+        if prompt.request is not None and i == screens - 1:
+            append(*instruction)
+            append(prompt.request[None], True)
+        append(prompt.response_prefix[None], present_bs[:, i, None])
         if i < screens - 1:
             append(history_bsa[:, i], history_bsa[:, i] >= 0)
             append(prompt.turn_separator[None], present_bs[:, i, None])
@@ -263,8 +354,10 @@ def build_prompts(
     order_bs = jnp.argsort(~present_bs, axis=1, stable=True)
     frames = jnp.take_along_axis(screens_bshwc, order_bs[..., None, None, None], 1)
     frames = frames.reshape(-1, *frames.shape[2:])
-    patches_nc = patchify(frames, spec.preprocessing, spec.size)
     grids = (grid,) * (batch * screens)
+    if jnp.issubdtype(frames.dtype, jnp.floating):
+        return PromptBatch(tokens_bt, valid_bt.sum(1), None, grids, frames)
+    patches_nc = patchify(frames, spec.preprocessing, spec.size)
     return PromptBatch(tokens_bt, valid_bt.sum(1), patches_nc, grids)
 
 
@@ -272,11 +365,11 @@ def patchify(
     images: UInt8[ArrayLike, "i h w 3"], prep: ImageConfig, size: tuple[int, int]
 ) -> Float[Array, "n c"]:
     """Resizes to `size`, normalizes and patchifies on device, like the host version."""
-    width = size[1]
+    width, method = size[1], "cubic" if prep.tile is None else "lanczos3"
     x = jnp.asarray(images).astype(jnp.float32)
     if x.shape[1:3] != size:
         for shape in ((x.shape[1], width), size):  # Pillow rounds after each side
-            x = jax.image.resize(x, (len(x), *shape, 3), "cubic")
+            x = jax.image.resize(x, (len(x), *shape, 3), method)
             x = jnp.clip(jnp.round(x), 0, 255)
     mean, std = (jnp.array(v) for v in (prep.mean, prep.deviation))
     x = (x / 255 - mean[None, None, None]) / std[None, None, None]
@@ -288,6 +381,22 @@ def patchify(
     return x.reshape(-1, 3 * prep.frames * prep.patch**2)
 
 
+def _embed_prompts(
+    spec: VLMSpec, params: Mapping[str, Any], prompt_batch: PromptBatch
+) -> dict[str, Array]:
+    """Returns the keyword arguments that pass the images to `gpt.GPT`."""
+    model, (tokens_bt, _, patches_nc, grids, features_ikmd) = spec.model, prompt_batch
+    if features_ikmd is None:
+        assert patches_nc is not None
+        features_kmd = vlm_model.encode_images(model, params, patches_nc, grids)
+    else:
+        _, k, _, d = features_ikmd.shape
+        features_kmd = features_ikmd.swapaxes(0, 1).reshape(k, -1, d)
+    features_kmd = image_adapter.apply_adapter(params, features_kmd)
+    features_kmd = features_kmd.astype(model.text.dtype)
+    return vlm_model.merge_image_features(model, params, tokens_bt, features_kmd, grids)
+
+
 def score(
     spec: VLMSpec,
     params: Mapping[str, Any],
@@ -295,19 +404,72 @@ def score(
     instruction: Array,
     tokens: Int[Array, "b a"],
     mask: Bool[Array, "b a"],
+    temperature: ArrayLike | None = None,
 ) -> api.ActionScores:
     """Implements `Policy.score` with one teacher-forced forward pass."""
-    model, response_ba = spec.model, jnp.where(mask, tokens, -1)
+    response_ba = jnp.where(mask, tokens, -1)
     prompt_batch = build_prompts(spec, images, instruction, response_ba)
-    tokens_bt, length_b, patches_nc, grids = prompt_batch
-    x_btd = vlm_model.apply(model, params, tokens_bt, patches_nc, grids, features=True)
-    first_b = length_b - jnp.sum(mask, 1) - 1
+    first_b = prompt_batch.length_b - jnp.sum(mask, 1) - 1
     position_ba = first_b[:, None] + jnp.arange(mask.shape[1])[None]
+    logits_bav = _compute_logits_at(spec, params, prompt_batch, position_ba)
+    return _score_tokens(logits_bav, response_ba, temperature)
+
+
+def score_shared(
+    spec: VLMSpec,
+    params: Mapping[str, Any],
+    images: Images,
+    instruction: Array,
+    tokens: Int[Array, "b r a"],
+    mask: Bool[Array, "b r a"],
+    temperature: ArrayLike | None = None,
+) -> api.ActionScores:
+    """Implements `Policy.score_shared`: responses attend to their prompt's KV cache."""
+    response_bra = jnp.where(mask, tokens, -1)
+    batch, responses, length = response_bra.shape
+    state = prefill(spec, params, images, instruction)
+    logits_brav = jnp.repeat(state.logits_bv[:, None, None], responses, 1)
+    if length > 1:
+        state = jax.tree.map(lambda x: jnp.repeat(x, responses, 0), state)
+        inputs = jnp.maximum(response_bra[..., :-1], 0).reshape(-1, length - 1)
+        later, _ = _extend(spec, params, state, _swap_cache(state.cache), inputs, 0)
+        later = later.reshape(batch, responses, length - 1, -1)
+        logits_brav = jnp.concatenate([logits_brav, later], 2)
+    return _score_tokens(logits_brav, response_bra, temperature)
+
+
+def _compute_logits_at(
+    spec: VLMSpec,
+    params: Mapping[str, Any],
+    prompt_batch: PromptBatch,
+    position_ba: Int[Array, "b a"],
+) -> Float[Array, "b a v"]:
+    """Runs a forward pass without a cache, and returns the logits at some positions."""
+    inputs = _embed_prompts(spec, params, prompt_batch)
+    x_btd: Any = gpt.GPT(spec.model.text).apply(
+        {"params": params["text"]}, prompt_batch.tokens_bt, features=True, **inputs
+    )
     position_ba = jnp.minimum(position_ba, x_btd.shape[1] - 1)
     x_bad = jnp.take_along_axis(x_btd, position_ba[..., None], 1)
-    head_dv = gpt.output_matrix(model.text, params["text"])
-    logits_bav = _mask_logits(spec, gpt.compute_logits(model.text, x_bad, head_dv))
-    return api.ActionScores(*_logp_and_entropy(logits_bav, jnp.maximum(response_ba, 0)))
+    return _project(spec, params, x_bad)
+
+
+def _project(spec: VLMSpec, params: Mapping[str, Any], x_btd: Array) -> Array:
+    """Returns the masked logits of final hidden states."""
+    head_dv = gpt.output_matrix(spec.model.text, params["text"])
+    return _mask_logits(spec, gpt.compute_logits(spec.model.text, x_btd, head_dv))
+
+
+def _score_tokens(
+    logits: Array, tokens: Array, temperature: ArrayLike | None
+) -> api.ActionScores:
+    """Scores responses; `temperature` is a scalar, or has one value per response."""
+    if temperature is not None:
+        inverse = jnp.broadcast_to(
+            1 / jnp.maximum(temperature, 1e-6), tokens.shape[:-1]
+        )
+        logits *= inverse[..., None, None]
+    return api.ActionScores(*_logp_and_entropy(logits, jnp.maximum(tokens, 0)))
 
 
 def act(
@@ -318,19 +480,74 @@ def act(
     keys: Array,
     temperature: ArrayLike,
 ) -> api.SampledActions:
-    """Implements `Policy.act`: decodes until every response has ended."""
-    model, batch = spec.model, len(keys)
-    prompt_batch = build_prompts(spec, images, instruction)
-    inv_temperature = 1 / jnp.maximum(temperature, 1e-6)
-    cache, shift_b = _prefill(spec, params, prompt_batch)
-    forward = partial(_forward, model.text, params["text"])
+    """Implements `Policy.act`."""
+    state = prefill(spec, params, images, instruction)
+    return decode(spec, params, state, keys, temperature)
 
-    def step(state: tuple[Any, ...]) -> tuple[Any, ...]:
-        i, token_b, cache, ended_b, sampled = state
-        index_b1 = (prompt_batch.length_b - 1 + i)[:, None]
-        rope = (index_b1 + shift_b[:, None])[..., None]
-        logits_btv, cache = forward(cache, token_b[:, None], index_b1, places_bte=rope)
-        logits_bv = _mask_logits(spec, logits_btv[:, 0]) * inv_temperature
+
+class PrefillState(NamedTuple):
+    """All that decoding needs of a batch of prompts."""
+
+    logits_bv: Float[Array, "b v"]
+    """Logits of the response's first token; a one-token response needs no more."""
+    cache: Any = None
+    """The KV cache, with the batch axis before the layers."""
+    length_b: Any = None
+    shift_b: Any = None
+    """The RoPE position of the response's tokens, minus their index."""
+
+
+def prefill(
+    spec: VLMSpec, params: Mapping[str, Any], images: Images, instruction: Array
+) -> PrefillState:
+    """Implements `Policy.prefill`, in chunks of at most `PREFILL_CHUNK` tokens."""
+    prompt_batch = build_prompts(spec, images, instruction)
+    text, (batch, length) = spec.model.text, prompt_batch.tokens_bt.shape
+    last_b1 = prompt_batch.length_b[:, None] - 1
+    if spec.max_tokens == 1:
+        logits_b1v = _compute_logits_at(spec, params, prompt_batch, last_b1)
+        return PrefillState(logits_b1v[:, 0])
+    chunks = -(-length // PREFILL_CHUNK)
+    size = -(-length // chunks)
+    tokens_bt = jnp.pad(prompt_batch.tokens_bt, ((0, 0), (0, chunks * size - length)))
+    inputs = _embed_prompts(spec, params, prompt_batch._replace(tokens_bt=tokens_bt))
+
+    def step(i: ArrayLike, carry: tuple[Array, Any]) -> tuple[Array, Any]:
+        def take_chunk(x: Array, axis: int = -2) -> Array:
+            return jax.lax.dynamic_slice_in_dim(x, i * size, size, axis)
+
+        index_bt = jnp.broadcast_to(i * size + jnp.arange(size)[None], (batch, size))
+        chunk = {name: take_chunk(x) for name, x in inputs.items()} | {"features": True}
+        x_btd, cache = _forward(
+            text, params["text"], carry[1], take_chunk(tokens_bt, 1), index_bt, **chunk
+        )
+        last_btd = jnp.where((index_bt == last_b1)[..., None], x_btd, 0)
+        return carry[0] + last_btd.sum(1, keepdims=True), cache
+
+    cache = kv_cache.empty_cache(text, batch, chunks * size + spec.max_tokens)
+    carry = jnp.zeros((batch, 1, text.width), text.dtype), cache
+    x_b1d, cache = (
+        jax.lax.fori_loop(0, chunks, step, carry) if chunks > 1 else step(0, carry)
+    )
+    rope_b1 = last_b1
+    if "places_bte" in inputs:  # for text tokens, all M-RoPE coordinates are equal
+        rope_b1 = jnp.take_along_axis(inputs["places_bte"][..., 0], last_b1, 1)
+    logits_bv, shift_b = _project(spec, params, x_b1d)[:, 0], (rope_b1 - last_b1)[:, 0]
+    return PrefillState(logits_bv, _swap_cache(cache), prompt_batch.length_b, shift_b)
+
+
+def decode(
+    spec: VLMSpec,
+    params: Mapping[str, Any],
+    state: PrefillState,
+    keys: Array,
+    temperature: ArrayLike,
+) -> api.SampledActions:
+    """Implements `Policy.decode`: samples until every response has ended."""
+    inv_temperature = 1 / jnp.maximum(temperature, 1e-6)
+
+    def sample(i: ArrayLike, logits_bv: Array, ended_b: Array, sampled: Any) -> Any:
+        logits_bv *= inv_temperature
         keys_b = jax.vmap(jax.random.fold_in, (0, None))(keys, i)
         next_b = jax.vmap(jax.random.categorical)(keys_b, logits_bv).astype(jnp.int32)
         outputs = next_b, *_logp_and_entropy(logits_bv, next_b)
@@ -338,43 +555,45 @@ def act(
             buffer.at[:, i].set(jnp.where(ended_b, buffer[:, i], new))
             for buffer, new in zip(sampled, outputs, strict=True)
         )
-        return i + 1, next_b, cache, ended_b | (next_b == spec.eos), sampled
+        return next_b, ended_b | (next_b == spec.eos), sampled
 
-    shape, last_b1 = (batch, spec.max_tokens), prompt_batch.length_b[:, None] - 1
+    def step(carry: tuple[Any, ...]) -> tuple[Any, ...]:
+        i, cache, token_b, ended_b, sampled = carry
+        logits_b1v, cache = _extend(spec, params, state, cache, token_b[:, None], i - 1)
+        return i + 1, cache, *sample(i, logits_b1v[:, 0], ended_b, sampled)
+
+    shape = len(keys), spec.max_tokens
     empty = api.SampledActions(jnp.full(shape, -1), jnp.zeros(shape), jnp.zeros(shape))
-    last_b = jnp.take_along_axis(prompt_batch.tokens_bt, last_b1, 1)[:, 0]
-    start = 0, last_b, cache, jnp.zeros(batch, bool), empty
+    first = sample(0, state.logits_bv, jnp.zeros(len(keys), bool), empty)
+    if spec.max_tokens == 1:
+        return first[2]
     return jax.lax.while_loop(
-        lambda state: (state[0] < spec.max_tokens) & ~state[3].all(), step, start
+        lambda carry: (carry[0] < spec.max_tokens) & ~carry[3].all(),
+        step,
+        (1, _swap_cache(state.cache), *first),
     )[4]
 
 
-def _prefill(
-    spec: VLMSpec, params: Mapping[str, Any], prompt_batch: PromptBatch
-) -> tuple[kv_cache.KVCache, Array]:
-    """Returns the prompts' KV cache, and the M-RoPE position minus the token index."""
-    tokens_bt, length_b, patches_nc, grids = prompt_batch
-    model, (batch, length) = spec.model, tokens_bt.shape
-    chunks = -(-length // PREFILL_CHUNK)
-    size = -(-length // chunks)
-    tokens_bt = jnp.pad(tokens_bt, ((0, 0), (0, chunks * size - length)))
-    inputs = vlm_model.multimodal_inputs(model, params, tokens_bt, patches_nc, grids)
-    cache = kv_cache.empty_cache(model.text, batch, chunks * size + spec.max_tokens)
+def _extend(
+    spec: VLMSpec,
+    params: Mapping[str, Any],
+    state: PrefillState,
+    cache: kv_cache.KVCache,
+    tokens_bt: Array,
+    start: ArrayLike,
+) -> tuple[Array, kv_cache.KVCache]:
+    """Feeds a response's tokens from index `start`; returns their logits and cache."""
+    index_bt = state.length_b[:, None] + start + jnp.arange(tokens_bt.shape[1])[None]
+    rope = (index_bt + state.shift_b[:, None])[..., None]
+    logits_btv, cache = _forward(
+        spec.model.text, params["text"], cache, tokens_bt, index_bt, places_bte=rope
+    )
+    return _mask_logits(spec, logits_btv), cache
 
-    def step(i: ArrayLike, cache: kv_cache.KVCache) -> kv_cache.KVCache:
-        def take_chunk(x: Array, axis: int = -2) -> Array:
-            return jax.lax.dynamic_slice_in_dim(x, i * size, size, axis)
 
-        index_bt = jnp.broadcast_to(i * size + jnp.arange(size)[None], (batch, size))
-        chunk = {name: take_chunk(x) for name, x in inputs.items()} | {"features": True}
-        tokens = take_chunk(tokens_bt, 1)
-        return _forward(model.text, params["text"], cache, tokens, index_bt, **chunk)[1]
-
-    cache = jax.lax.fori_loop(0, chunks, step, cache) if chunks > 1 else step(0, cache)
-    # For text tokens, all three M-RoPE coordinates are equal.
-    last_b, rope_bt = length_b - 1, inputs["places_bte"][..., 0]
-    last_rope_b1 = jnp.take_along_axis(rope_bt, last_b[:, None], 1)
-    return cache, last_rope_b1[:, 0] - last_b
+def _swap_cache(cache: kv_cache.KVCache) -> kv_cache.KVCache:
+    """Swaps the layer and batch axes."""
+    return jax.tree.map(lambda x: x.swapaxes(0, 1), cache)
 
 
 def _forward(

@@ -1,8 +1,9 @@
 """Prompt templates, the response codec and the fallback tokenizer of the VLM policy.
 
 A prompt is the instruction, followed by each screenshot and the response to it. A
-pretrained model gets Qwen's ChatML, with a system prompt that describes the action
-format. A randomly initialized one gets only the environment's word ids.
+pretrained Qwen gets ChatML, with a system prompt that describes the action format.
+SmolVLM gets its own chat format, with the instruction after the newest screenshot. A
+randomly initialized model gets only the environment's word ids.
 """
 
 import functools
@@ -22,6 +23,10 @@ from jaxlab.rl.policies.action_formats.types import ParseError, Response, Size
 
 NO_OP = g.Wait(0.2)
 """The gesture of a response that cannot be parsed."""
+LABEL_FORMAT = "label"
+"""The action format whose response is a label, or its beginning."""
+LABEL_REQUEST = "Give a very brief answer."
+"""SmolVLM was trained to answer this with a word or two."""
 
 
 class ResponseCodec(NamedTuple):
@@ -33,6 +38,8 @@ class ResponseCodec(NamedTuple):
 
     def parse(self, text: str) -> g.Gesture:
         """Returns a response's gesture, or `NO_OP` unless it has exactly one."""
+        if self.action_format == LABEL_FORMAT:
+            return g.ClickLabel(text.strip())
         try:
             gestures = parsing.parse_response(text, *self).gestures
         except ParseError:
@@ -41,6 +48,13 @@ class ResponseCodec(NamedTuple):
 
     def format(self, gesture: g.Gesture) -> str:
         """Formats a gesture or its closest variant, or raises ConfigError."""
+        if self.action_format == LABEL_FORMAT:
+            if isinstance(gesture, g.ClickLabel):
+                return f" {gesture.label}"
+            raise ConfigError(
+                f"policy.grammar label cannot express {gesture}, so it cannot clone "
+                "an expert; set cloning.updates to 0"
+            )
         for variant in _variants(gesture):
             try:
                 return parsing.format_response(Response((variant,)), *self)
@@ -49,6 +63,12 @@ class ResponseCodec(NamedTuple):
         raise ConfigError(
             f"policy.grammar {self.action_format} cannot express {gesture}"
         )
+
+    def describe(self, thoughts: bool) -> str:
+        """Returns the text that explains the action format to a model."""
+        if self.action_format == LABEL_FORMAT:
+            return LABEL_REQUEST
+        return parsing.build_system_prompt(*self, thoughts=thoughts)
 
 
 def _variants(gesture: g.Gesture) -> Iterator[g.Gesture]:
@@ -132,6 +152,10 @@ class PromptTemplate(NamedTuple):
     image_prefix: np.ndarray
     image_suffix: np.ndarray
     turn_separator: np.ndarray
+    request: np.ndarray | None = None
+    """Follows the instruction, and both follow the newest image; None: the instruction
+    follows `head`."""
+    response_prefix: np.ndarray = np.zeros(0, np.int32)
 
 
 def minimal_template(tokenizer: Tokenizer) -> PromptTemplate:
@@ -144,12 +168,27 @@ def chat_template(
     tokenizer: Tokenizer, codec: ResponseCodec, thoughts: bool
 ) -> PromptTemplate:
     """Returns the template in Qwen's ChatML format."""
-    system_prompt = parsing.build_system_prompt(*codec, thoughts=thoughts)
+    system_prompt = codec.describe(thoughts)
     user, end_of_turn = "<|im_start|>user\n", "<|im_end|>\n"
     parts = (
         f"<|im_start|>system\n{system_prompt}{end_of_turn}{user}",
         "<|vision_start|>",
         f"<|vision_end|>{end_of_turn}<|im_start|>assistant\n",
         f"\n{user}",
+    )
+    return PromptTemplate(*(tokenizer.encode(ChatText(part)) for part in parts))
+
+
+def smolvlm_template(
+    tokenizer: Tokenizer, codec: ResponseCodec, thoughts: bool
+) -> PromptTemplate:
+    """Returns the template in SmolVLM's chat format, for images without tiles."""
+    parts = (
+        "<|im_start|>User:",
+        "<fake_token_around_image><global-img>",
+        "<fake_token_around_image>",
+        "\nUser:",
+        f" {codec.describe(thoughts)}",
+        "<end_of_utterance>\nAssistant:",
     )
     return PromptTemplate(*(tokenizer.encode(ChatText(part)) for part in parts))

@@ -1,0 +1,119 @@
+"""Actions by label: lists a page's clickable elements, and clicks the one named.
+
+The labels and their positions come from the DOM, not from the screenshot. A policy that
+acts this way decides what to click, but does not have to find it on the screen.
+"""
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import gymnasium
+import numpy as np
+from gymnasium import spaces
+
+from jaxlab.errors import ConfigError
+from jaxlab.rl.envs import api
+from jaxlab.rl.envs.api import Action, Kind
+from jaxlab.rl.envs.vocabulary import sanitize_instruction
+
+Element = Sequence[Any]
+"""An element's label, and the x and y of a point on it, normalized to [0, 1]."""
+MAX_CHARACTERS = 4096
+"""Limit on an instruction with its labels."""
+_CLICKABLE = (
+    "a, button, label, summary, input[type=button], input[type=submit], "
+    "[role=button], [role=link], [role=tab], .alink"
+)
+
+
+def find_elements_js(width: int, height: int) -> str:
+    """Returns JavaScript for the uncovered `Element`s on a screen of this size."""
+    return f"""[...document.querySelectorAll('{_CLICKABLE}')].flatMap((element) => {{
+      const box = element.getClientRects()[0];
+      if (!box) return [];
+      const x = box.left + box.width / 2, y = box.top + box.height / 2;
+      if (x >= {width} || y >= {height}) return [];
+      if (!element.contains(document.elementFromPoint(x, y))) return [];
+      return [[element.innerText || element.value || '', x / {width}, y / {height}]];
+    }})"""
+
+
+def match_label(response: str, labels: Sequence[str]) -> str | None:
+    """Returns the first label that equals the response, or else begins with it.
+
+    Case and a final period count only as long as some label matches with them.
+    """
+    loose = response.rstrip(".").casefold()
+    matches = (
+        *(label for label in labels if label == response),
+        *(label for label in labels if label.startswith(response)),
+        *(label for label in labels if label.casefold() == loose),
+        *(label for label in labels if label.casefold().startswith(loose)),
+    )
+    return matches[0] if loose and matches else None
+
+
+class ListLabels(gymnasium.Wrapper):
+    """Appends the labels of `env.unwrapped.elements()` to the instruction.
+
+    It becomes "Select A and click Submit. Buttons: A, B, Submit. Clicked: A." Of
+    several elements with one label, only the first can be clicked.
+    """
+
+    def __init__(self, env: gymnasium.Env) -> None:
+        super().__init__(env)
+        self._source: Any = env.unwrapped
+        if not hasattr(self._source, "elements"):
+            env.close()
+            raise ConfigError(
+                f"policy.grammar label needs the elements' labels, but "
+                f"{type(self._source).__name__} has no elements() method; add one "
+                "that returns a list of (label, x, y), or choose another grammar"
+            )
+        space = env.observation_space
+        assert isinstance(space, spaces.Dict)
+        text = spaces.Text(MAX_CHARACTERS, min_length=0, charset=api.PRINTABLE)
+        self.observation_space = spaces.Dict({**space.spaces, "text": text})
+        self._word_ids = api.vocabulary_ids(getattr(self._source, "vocabulary", ()))
+        self._points: dict[str, tuple[float, float]] = {}
+        self._clicked: list[str] = []
+
+    def resolve_label(self, response: str) -> Action:
+        """Returns a click on the element that a response names, or else a no-op."""
+        label = match_label(response, list(self._points))
+        if label is None:
+            return Action(Kind.WAIT)
+        return Action(Kind.CLICK, self._points[label])
+
+    def reset(
+        self, *, seed: int | None = None, options: dict[str, Any] | None = None
+    ) -> tuple[dict[str, Any], dict[str, Any]]:
+        """Starts an episode."""
+        observation, info = self.env.reset(seed=seed, options=options)
+        self._clicked = []
+        self._read_elements()
+        return self._add_labels(observation), info
+
+    def step(self, action: Any) -> tuple[dict[str, Any], Any, bool, bool, Any]:
+        """Applies an action, and records the label that it clicks."""
+        observation, reward, terminated, truncated, info = self.env.step(action)
+        if isinstance(action, Mapping) and action["kind"] == Kind.CLICK:
+            points = self._points.items()
+            self._clicked += [x for x, at in points if np.allclose(at, action["xy"])]
+        if not (terminated or truncated):
+            self._read_elements()
+        return self._add_labels(observation), reward, terminated, truncated, info
+
+    def _read_elements(self) -> None:
+        self._points = {}
+        for text, x, y in self._source.elements():
+            if label := sanitize_instruction(text):
+                self._points.setdefault(label, (float(x), float(y)))
+
+    def _add_labels(self, observation: dict[str, Any]) -> dict[str, Any]:
+        text = f"{observation['text']} Buttons: {', '.join(self._points) or 'none'}."
+        if self._clicked:
+            text += f" Clicked: {', '.join(self._clicked)}."
+        text, words = text[:MAX_CHARACTERS], len(observation["instruction"])
+        ids = api.encode_instruction(text, self._word_ids, words)
+        return observation | {"text": text, "instruction": ids}
