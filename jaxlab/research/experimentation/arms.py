@@ -18,6 +18,7 @@ from typing import Any
 
 from jaxlab.research.config_names import unlisted_configs
 from jaxlab.research.experimentation import external_programs
+from jaxlab.research.experimentation.environment import passed_secrets, run_environment
 from jaxlab.research.experimentation.fingerprint import (
     CHECKOUT,
     LM_LOOP,
@@ -25,17 +26,12 @@ from jaxlab.research.experimentation.fingerprint import (
     code_fingerprint,
     library_versions,
 )
-from jaxlab.research.patching import patches, snapshots
+from jaxlab.research.patching import patches, snapshots, untracked
 from jaxlab.research.storage.journal import canonical_json, hash_json
 from jaxlab.research.tool import Context
 from jaxlab.research.types import Arm, ToolError
 from jaxlab.system import package
 
-ALLOWED_ENV = re.compile(
-    r"PATH|HOME|USER|LANG|LC_\w+|TZ|TMPDIR|PYTHONPATH|VIRTUAL_ENV|LD_LIBRARY_PATH"
-    r"|OMP_NUM_THREADS|(JAX|XLA|JAXLAB|CUDA|NVIDIA|TPU)_\w+"
-)
-SECRET = re.compile(r"KEY|TOKEN|SECRET|PASSWORD|CREDENTIAL", re.IGNORECASE)
 # Fields that a plan may not set: they choose a run's outputs, inputs and peers.
 FORBIDDEN_FIELDS = re.compile(
     r"out|seed|store|engine|ray_address|profile|init(\..*)?|distributed(\..*)?"
@@ -76,12 +72,6 @@ def run_id(spec: dict[str, Any]) -> str:
     return hash_json({k: spec[k] for k in ("config", "code_hash", "data")})[:16]
 
 
-def run_environment() -> dict[str, str]:
-    """Returns the allow-listed environment variables that do not look like secrets."""
-    allowed = (name for name in os.environ if ALLOWED_ENV.fullmatch(name))
-    return {name: os.environ[name] for name in allowed if not SECRET.search(name)}
-
-
 def trainer_path(options: dict[str, Any]) -> Path:
     """Returns the training script: option `trainer`, or else jaxlab's own."""
     return Path(options.get("trainer") or TRAINER).resolve()
@@ -106,51 +96,63 @@ def launch_spec(
     `resolved` comes from `resolve_arm`, `config` includes the seed, and `tree` is the
     patched copy of the project, if the arm has a patch.
     """
-    if "snapshot" in resolved:  # the user's own code, resolved inside its copy
-        plain = {k: v for k, v in resolved.items() if k != "snapshot"}
-        launch = launch_spec(plain, trainer, config, folder)
-        prefix = snapshots.import_prefix(resolved["snapshot"], "program" in resolved)
-        return launch | {"command": [*prefix, *launch["command"]]}
-    if tree is not None:
-        return _sandboxed_launch_spec(resolved, trainer, config, folder, tree)
-    if "program" in resolved:
-        program = resolved["program"]
-        return external_programs.program_launch_spec(program, config, folder)
-    command = [*trainer_command(trainer), str(folder / "run.json")]
-    command += ["--code", resolved["code"]] if "code" in resolved else []
-    return {"command": [*command, "--out", str(folder)], "cwd": str(CHECKOUT)}
+    tree = Path(resolved["snapshot"]["tree"]) if "snapshot" in resolved else tree
+    launch = _launch_in_copy(resolved, trainer, config, folder, tree)
+    if score := resolved.get("program", {}).get("score"):
+        if "snapshot" in resolved:
+            tree = folder.parent.parent / patches.SNAPSHOT
+        elif tree and not (tree := tree.with_name(f"{tree.name}-base")).exists():
+            patches.make_tree(Path(resolved["change"]["root"]), "", tree)
+        scorer = {**resolved, "program": resolved["program"] | {"words": score}}
+        launch["score"] = _launch_in_copy(scorer, trainer, config, folder, tree)
+    return launch
 
 
-def _sandboxed_launch_spec(
+def _launch_in_copy(
     resolved: Mapping[str, Any],
     trainer: Path,
     config: dict[str, Any],
     folder: Path,
-    tree: Path,
+    tree: Path | None,
 ) -> dict[str, Any]:
-    """Returns `launch_spec` for patched code, sandboxed to write only to `work/`."""
-    root, work = Path(resolved["change"]["root"]), folder / "work"
-    data = [Path(v) for v in _iter_strings(config) if os.path.isabs(v)]
-    if "program" in resolved:
-        file = tree / Path(resolved["program"]["file"]).relative_to(root)
-        program = resolved["program"] | {"file": str(file)}
+    """Returns the launch settings of one command, which runs the code in `tree`.
+
+    A model's patch is sandboxed to write only to `work/`; the user's snapshot is not.
+    """
+    project = resolved.get("snapshot") or resolved.get("change") or {"root": "/"}
+    root, work = Path(project["root"]), folder / "work"
+    sandboxed = tree is not None and "snapshot" not in resolved
+    inputs = untracked.link_untracked(root, tree) if tree else []
+    if program := resolved.get("program"):
+        name = Path(program["file"]).relative_to(project.get("tree", root))
+        file, live = (tree or root) / name, (root / name).parent
+        program = program | {"file": str(file)}
         launch = external_programs.program_launch_spec(program, config, folder)
+        launch["links"] = (
+            {} if program["cwd"] else external_programs.input_links(file, live)
+        )
+        inputs += [live / path for path in external_programs.data_paths(file)]
     else:
-        script = _trainer_in_tree(trainer, root, tree)
-        command = [*trainer_command(script), str(folder / "run.json")]
+        if tree and sandboxed and trainer != TRAINER:  # jaxlab's is on PYTHONPATH
+            trainer = tree / trainer.relative_to(root)
+        command = [*trainer_command(trainer), str(folder / "run.json")]
         command += ["--code", resolved["code"]] if "code" in resolved else []
-        data.append(folder / "run.json")
-        data += [Path(resolved["code"])] if "code" in resolved else []
-        reads = {"path": str(work / "metrics.jsonl"), "kind": "jsonl", "metric": ""}
-        command += ["--out", str(work)]
-        launch = {"command": command, "cwd": str(tree), "reads": reads}
-    command = patches.sandboxed_command(launch["command"], tree, work, data)
-    return launch | {"command": command}
-
-
-def _trainer_in_tree(trainer: Path, root: Path, tree: Path) -> Path:
-    """Returns a trainer's path in a copy; jaxlab's own is found through PYTHONPATH."""
-    return trainer if trainer == TRAINER else tree / trainer.relative_to(root)
+        inputs += [folder / "run.json", Path(resolved.get("code", os.devnull))]
+        command += ["--out", str(work if sandboxed else folder)]
+        launch = {"command": command, "cwd": str(tree if sandboxed else CHECKOUT)}
+        if sandboxed:
+            metrics = str(work / "metrics.jsonl")
+            launch["reads"] = {"path": metrics, "kind": "jsonl", "metric": ""}
+    if tree is None:
+        return launch
+    prefix = snapshots.import_prefix(
+        {"root": str(root), "tree": str(tree)}, bool(program)
+    )
+    command = [*prefix, *launch["command"]]
+    if sandboxed:
+        inputs += [Path(v) for v in _iter_strings(config) if os.path.isabs(v)]
+        command = patches.sandboxed_command(command, tree, work, inputs)
+    return launch | {"command": command, "sandboxed": sandboxed}
 
 
 def _iter_strings(value: object) -> Iterator[str]:
@@ -173,6 +175,11 @@ def _resolve_patched_arm(arm: Arm, context: Context) -> dict[str, Any]:
     unpatched = dataclasses.replace(arm, overrides=settings)
     resolved = _resolve_in_copy(unpatched, context, patch_id)
     change = {"patch": patch_id} | {k: v for k, v in record.items() if k != "id"}
+    if "snapshot" in resolved:
+        change["root"] = resolved["snapshot"]["root"]
+    else:
+        file = resolved.get("program", {}).get("file") or trainer_path(context.options)
+        change["root"] = str(patches.repository_root(Path(file)))
     config = resolved["config"] | {"patch": patch_id}
     return resolved | {"config": config, "change": change}
 
@@ -197,11 +204,9 @@ def _resolve_in_copy(arm: Arm, context: Context, patch: str) -> dict[str, Any]:
     base, root = context.workspace.root / patches.SNAPSHOT, options["snapshot"]["root"]
     tree = patches.ensure_tree(context.workspace, patch, base, "") if patch else base
     snapshot, name = options["snapshot"] | {"tree": str(tree)}, path.relative_to(root)
+    untracked.link_untracked(Path(root), tree)
     prefix = snapshots.import_prefix(snapshot, is_program=False)
-    resolved = _resolve_config(arm, tree / name, options, prefix)
-    if "program" in resolved:
-        resolved["program"]["original"] = str(base / name)
-    return resolved | {"snapshot": snapshot}
+    return _resolve_config(arm, tree / name, options, prefix) | {"snapshot": snapshot}
 
 
 def _resolve_config(
@@ -220,7 +225,7 @@ def _resolve_config(
         command += _to_flags(name, value)
     code = code_fingerprint(trainer_path(options)) + path.read_text()
     try:
-        resolved = json.loads(_dry_run(tuple(command), code))
+        resolved = json.loads(_dry_run(tuple(command), code, passed_secrets(options)))
     except ToolError as error:
         raise ToolError(f"arm {arm.name}: {error}") from None
     config = resolved["config"]
@@ -236,14 +241,14 @@ def _resolve_config(
 
 
 @functools.lru_cache(64)
-def _dry_run(command: tuple[str, ...], code: str) -> str:
+def _dry_run(command: tuple[str, ...], code: str, secrets: tuple[str, ...]) -> str:
     """Returns a trainer's resolved config as JSON; `code` is only a cache key."""
     process = subprocess.run(
         [*command, "--dry-run"],
         capture_output=True,
         text=True,
         cwd=CHECKOUT,
-        env=run_environment(),
+        env=run_environment({"pass_env": secrets}),
         stdin=subprocess.DEVNULL,
         timeout=120,
     )

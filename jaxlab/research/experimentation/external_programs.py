@@ -14,6 +14,7 @@
 Each run has its own working directory, `{out}`. Arguments and fields that name a file
 next to the TOML file become absolute paths. Runs are repeated when a file that matches
 `files` changes (default `*.py`; relative to the TOML file, and * also matches "/").
+Those files and `data` are linked into `{out}`, so that relative paths reach them.
 """
 
 import dataclasses
@@ -39,6 +40,7 @@ LIMIT_NAMES = "wall and cpu (seconds), memory and disk (bytes)"
 RESERVED_NAMES = "seed", "out", "patch"
 PLACEHOLDER = re.compile(r"\{(\w+)\}")
 _SKIP_MARKERS = "pyvenv.cfg", "journal.jsonl"
+_DATA_VARIABLE = re.compile(r"(?!XDG_)(\w+_)?DATA(SETS?)?(_?(DIR|PATH|ROOT|HOME))?")
 SAFE_STRING = re.compile(r"[\w.,:=+-]*", re.ASCII)
 """A string that a plan may assign to a field: no shell syntax, and not a path."""
 
@@ -65,6 +67,10 @@ class Program:
     """Patterns of the files that the results depend on."""
     cwd: str = ""
     """Working directory, relative to the TOML file; "" means the run's own folder."""
+    data: list[str] = dataclasses.field(default_factory=list)
+    """Files and folders that it reads, relative to the TOML file; may use $NAME."""
+    score: str | list[str] = ""
+    """A second command, from the unchanged project, which alone writes the metrics."""
 
 
 def is_program_file(path: Path) -> bool:
@@ -91,7 +97,7 @@ def load_program(path: Path) -> Program:
             raise ToolError(f"{path.name} names no {name}; add {name} = ...")
     try:
         program = Program(**table)
-        argv = _argv_template(program)
+        argv = [*_argv_template(program), *_split(program.score)]
     except (TypeError, ValueError) as error:
         raise ToolError(f"{path.name}: {error}") from None
     _validate(program, argv, path.name)
@@ -116,6 +122,9 @@ def _validate(program: Program, argv: list[str], name: str) -> None:
             raise ToolError(f"{name}: {field!r} is no name for a field")
         if not isinstance(value, str | int | float):
             raise ToolError(f"{name}: field {field} is no number, text or truth value")
+    for key in ("files", "measures", "data"):
+        if not isinstance(value := getattr(program, key), list):
+            raise ToolError(f"{name}: {key} is a list, such as [{value!r}]")
     for limit, value in program.limits.items():
         if limit not in ("wall", "cpu", "memory", "disk") or not value > 0:
             raise ToolError(f"{name}: limit {limit} {value}: there are {LIMIT_NAMES}")
@@ -126,10 +135,13 @@ def _validate(program: Program, argv: list[str], name: str) -> None:
         )
 
 
+def _split(command: str | list[str]) -> list[str]:
+    return shlex.split(command) if isinstance(command, str) else [*map(str, command)]
+
+
 def _argv_template(program: Program) -> list[str]:
     """Returns the argv template, with a flag for each field that has no placeholder."""
-    command = program.command
-    argv = shlex.split(command) if isinstance(command, str) else [*map(str, command)]
+    argv = _split(program.command)
     used = {placeholder for arg in argv for placeholder in PLACEHOLDER.findall(arg)}
     for name in (*program.fields, "seed"):
         if name not in used:
@@ -159,7 +171,8 @@ def resolve_program_arm(path: Path, arm: Arm) -> dict[str, Any]:
             "metrics": program.metrics,
             "metric": program.metric,
             "cwd": program.cwd,
-        },
+        }
+        | ({"score": _split(program.score)} if program.score else {}),
     }
 
 
@@ -201,6 +214,32 @@ def program_launch_spec(
     }
 
 
+def data_paths(path: Path) -> list[Path]:
+    """Returns a program's `data`, and the values of variables named like DATA_DIR."""
+    names = [os.path.expandvars(name) for name in load_program(path).data]
+    names += [v for k, v in os.environ.items() if v and _DATA_VARIABLE.fullmatch(k)]
+    return [Path(os.path.expanduser(name)) for name in names]
+
+
+def input_links(path: Path, live: Path) -> dict[str, str]:
+    """Returns the target of each link to an input, by its path in a run's folder.
+
+    `path` may be in a copy of the project; `live` is its folder in the working tree.
+    """
+    program, base = load_program(path), path.parent
+    files = [
+        f.relative_to(p) for p in {base, live} for f in _matching_files(program, p)
+    ]
+    links: dict[Path, Path] = {}
+    for name in sorted({*data_paths(path), *files}):
+        inside = name.parts and not name.is_absolute() and ".." not in name.parts
+        is_output = Path(program.metrics).is_relative_to(name)
+        is_linked = any(parent in links for parent in name.parents)
+        if inside and not is_output and not is_linked and (base / name).exists():
+            links[name] = base / name
+    return {str(name): str(target) for name, target in links.items()}
+
+
 def _to_arg(value: object) -> str:
     return str(value).lower() if isinstance(value, bool) else str(value)
 
@@ -212,19 +251,17 @@ def _absolute_if_file(arg: str, base: Path) -> str:
 
 def program_fingerprint(path: Path) -> str:
     """Hashes a program's file names and contents; `ToolError` above `MAX_FILES`."""
-    sha, program, count = hashlib.sha256(), load_program(path), 0
-    argv = [*_argv_template(program), *map(_to_arg, program.fields.values())]
+    sha, program = hashlib.sha256(), load_program(path)
+    argv = [*_argv_template(program), *_split(program.score)]
+    argv += map(_to_arg, program.fields.values())
     named = {Path(p) for a in argv if (p := _absolute_if_file(a, path.parent)) != a}
-    for file in _walk_files(path.parent):
-        relative = str(file.relative_to(path.parent))
-        if any(fnmatch.fnmatchcase(relative, p) for p in program.files):
-            named.add(file)
-    for file in sorted({path, *named}):
-        if (count := count + 1) > MAX_FILES:
-            raise ToolError(
-                f"{path.name}: more than {MAX_FILES} files fit {program.files}; name "
-                'what decides its numbers, such as files = ["fit.py", "lib/*.py"]'
-            )
+    files = sorted({path, *named, *_matching_files(program, path.parent)})
+    if len(files) > MAX_FILES:
+        raise ToolError(
+            f"{path.name}: more than {MAX_FILES} files fit {program.files}; name "
+            'what decides its numbers, such as files = ["fit.py", "lib/*.py"]'
+        )
+    for file in files:
         status = file.stat()
         name = os.path.relpath(file, path.parent)
         contents = _file_hash(str(file), status.st_size, status.st_mtime_ns)
@@ -232,8 +269,8 @@ def program_fingerprint(path: Path) -> str:
     return sha.hexdigest()
 
 
-def _walk_files(folder: Path) -> Iterator[Path]:
-    """Yields files outside hidden folders, virtualenvs, caches and studies."""
+def _matching_files(program: Program, folder: Path) -> Iterator[Path]:
+    """Yields the `files` outside hidden folders, virtualenvs, caches and studies."""
     for parent, folders, names in os.walk(folder):
         folders[:] = [
             f
@@ -241,7 +278,10 @@ def _walk_files(folder: Path) -> Iterator[Path]:
             if not f.startswith((".", "__pycache__"))
             and not any(Path(parent, f, m).exists() for m in _SKIP_MARKERS)
         ]
-        yield from (Path(parent, name) for name in names)
+        for file in (Path(parent, name) for name in names):
+            relative = str(file.relative_to(folder))
+            if any(fnmatch.fnmatchcase(relative, p) for p in program.files):
+                yield file
 
 
 @functools.lru_cache(MAX_FILES)

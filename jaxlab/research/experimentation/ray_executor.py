@@ -6,14 +6,13 @@ driver finds it by name. The actor starts the same worker as a local run.
 
 import contextlib
 import importlib
-import os
 import subprocess
 import sys
 from pathlib import Path
 from typing import Any
 
 from jaxlab.errors import UserError, format_missing_extra
-from jaxlab.research.experimentation import arms, worker
+from jaxlab.research.experimentation import environment, worker
 
 
 class RayExecutor:
@@ -26,7 +25,7 @@ class RayExecutor:
             raise UserError(
                 format_missing_extra("--option executor=ray", "cluster")
             ) from None
-        ray = self._ray
+        ray, self._env = self._ray, environment.run_environment(options)
         self._resources = {
             "num_cpus": float(options.get("run_cpus", 1)),
             "num_gpus": float(options.get("run_gpus", 0)),
@@ -45,7 +44,7 @@ class RayExecutor:
             name=folder.name, lifetime="detached", max_concurrency=2, **self._resources
         )
         command = [sys.executable, "-I", "-S", worker.__file__, str(folder)]
-        actor.remote().run.remote(command, arms.run_environment())
+        actor.remote().run.remote(command, self._env)
 
     def running(self, folder: Path) -> bool:
         """Returns whether the run has an actor and no result yet."""
@@ -67,14 +66,15 @@ class _RunActor:
 
     def run(self, command: list[str], env: dict[str, str]) -> None:
         """Runs the worker to completion, then exits the actor."""
+        ray: Any = importlib.import_module("ray")
+        if gpus := ray.get_gpu_ids():
+            env = env | {"CUDA_VISIBLE_DEVICES": ",".join(map(str, gpus))}
         self._process = subprocess.Popen(command, env=env, start_new_session=True)
         self._process.wait()
-        ray: Any = importlib.import_module("ray")
         ray.actor.exit_actor()
 
     def end(self) -> None:
         """Sends SIGTERM to the worker, which terminates its trainer."""
         if self._process is not None:
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(self._process.pid, 15)
+            self._process.terminate()
             self._process.wait(worker.GRACE_SECONDS + 2)

@@ -17,9 +17,12 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Protocol, runtime_checkable
 
+import psutil
+
 from jaxlab.research import memory
 from jaxlab.research.experimentation import (
     arms,
+    environment,
     fork_server,
     preregistration,
     ray_executor,
@@ -32,8 +35,9 @@ from jaxlab.research.storage.journal import hash_json
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.tool import Context, Result, tool
 from jaxlab.research.types import Stopped, ToolError
-from jaxlab.system import package, process
+from jaxlab.system import logs, package, process
 
+logger = logs.get_logger(__name__)
 POLL_SECONDS = 0.05  # seconds between polls of the workers
 FORK_THRESHOLD = 2
 """With more new runs than this, they are started through the fork server."""
@@ -59,7 +63,8 @@ class Executor(Protocol):
 class LocalExecutor:
     """Runs workers on this machine, each in its own session."""
 
-    def __init__(self) -> None:
+    def __init__(self, options: dict[str, Any] | None = None) -> None:
+        self._env = environment.run_environment(options)
         self._started: dict[Path, process.Process] = {}
         self._fork_server: subprocess.Popen[str] | None = None
         self.sharing = False
@@ -71,8 +76,7 @@ class LocalExecutor:
         if self.sharing and fork_server.can_fork(command):
             return self._fork(folder)
         command = [sys.executable, "-I", "-S", worker.__file__, str(folder)]
-        worker_log, env = folder / "worker.log", arms.run_environment()
-        launched = process.launch(command, worker_log, folder, env)
+        launched = process.launch(command, folder / "worker.log", folder, self._env)
         # The worker writes this too, but the driver may die before it does.
         worker.write_process_file(folder, launched.pid, launched.started)
         self._started[folder] = launched
@@ -98,7 +102,7 @@ class LocalExecutor:
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.DEVNULL,
                 cwd=CHECKOUT,
-                env=arms.run_environment(),
+                env=self._env,
                 start_new_session=True,
                 text=True,
             )
@@ -112,10 +116,16 @@ class LocalExecutor:
         return any(process.is_alive(p) for p in self._processes(folder))
 
     def end(self, folder: Path) -> None:
-        """Terminates the worker's process group."""
+        """Terminates the worker and its descendants, also those in other groups."""
         for p in self._processes(folder):
+            descendants = []
             if process.is_alive(p):
-                process.terminate_groups(p)
+                with contextlib.suppress(psutil.Error):
+                    descendants = psutil.Process(p.pid).children(recursive=True)
+            process.terminate_groups(p)
+            for descendant in descendants:
+                with contextlib.suppress(psutil.Error):
+                    descendant.kill()
 
     def _processes(self, folder: Path) -> list[process.Process]:
         processes = [self._started[folder]] if folder in self._started else []
@@ -132,8 +142,8 @@ class ReplayExecutor(LocalExecutor):
     the recorded replies would no longer match.
     """
 
-    def __init__(self, study: str) -> None:
-        super().__init__()
+    def __init__(self, study: str, options: dict[str, Any] | None = None) -> None:
+        super().__init__(options)
         self._study = Workspace(Path(study))
 
     def has(self, run: str) -> bool:
@@ -152,15 +162,17 @@ class ReplayExecutor(LocalExecutor):
 def make_executor(options: dict[str, Any]) -> Executor:
     """Returns the replay executor, or the one that option `executor` selects."""
     if "recorded" in options:
-        return ReplayExecutor(options["recorded"])
+        return ReplayExecutor(options["recorded"], options)
     if options.get("executor", "local") == "ray":
         return ray_executor.RayExecutor(options)
-    return LocalExecutor()
+    return LocalExecutor(options)
 
 
 def max_concurrent_runs(options: dict[str, Any]) -> int:
-    """Returns the number of concurrent runs: option `parallel`, or half the cores."""
-    return int(options.get("parallel") or max(1, (os.cpu_count() or 1) // 2))
+    """Returns option `parallel`, at most one run per GPU slot; else half the cores."""
+    slots = 0 if "recorded" in options else len(environment.gpu_slots(options))
+    requested = int(options.get("parallel") or slots or (os.cpu_count() or 1) // 2 or 1)
+    return min(requested, slots or requested)
 
 
 @tool("idempotent")
@@ -217,45 +229,35 @@ def run_all(
 
     Returns False if it stopped early for a user's message; started runs continue.
     """
-    backend = make_executor(context.options)
+    backend, root = make_executor(context.options), context.workspace.root / "runs"
     max_active = max_concurrent_runs(context.options)
-    pending = list({run: (i, arm, run) for i, arm, run in wanted}.values())
-    active: list[tuple[int, str, str]] = []
-    new = [
-        r for _, _, r in pending if analysis.read_result(context.workspace, r) is None
-    ]
+    unfinished = {item[2]: item for item in wanted}
+    active: list[str] = []
+    new = [r for r in unfinished if analysis.read_result(context.workspace, r) is None]
     if isinstance(backend, LocalExecutor):
         backend.sharing = len(new) > FORK_THRESHOLD
     try:
         while True:
-            for item in list(pending):
-                folder = context.workspace.root / "runs" / item[2]
-                if _record_if_finished(context, item):
-                    pending.remove(item)
-                elif backend.running(folder):
-                    active.append(item)
-                    pending.remove(item)
-                elif len(active) < max_active:
-                    _start_run(context, backend, number, plan, item)
-                    active.append(item)
-                    pending.remove(item)
-            for item in list(active):
-                folder = context.workspace.root / "runs" / item[2]
-                if _record_if_finished(context, item):
-                    active.remove(item)
-                elif not backend.running(folder) and not _record_if_finished(
-                    context, item
-                ):
-                    active.remove(item)  # its worker died: start it again
-                    _handle_lost_worker(context, item)
-                    pending.append(item)
-            if not pending and not active:
+            previous = active
+            active = [run for run in unfinished if backend.running(root / run)]
+            for run in list(unfinished):
+                if run in previous and run not in active:
+                    _handle_exit(context, backend, run)
+                if _record_if_finished(context, run):
+                    del unfinished[run]
+            active = [run for run in active if run in unfinished]
+            waiting = [run for run in unfinished if run not in active]
+            for run in waiting[: max(0, max_active - len(active))]:
+                if (gpus := _find_free_gpus(context, backend)) is not None:
+                    _start_run(context, backend, number, plan, unfinished[run], gpus)
+                    active.append(run)
+            if not unfinished:
                 return True
             if context.poll():
                 return False
             time.sleep(POLL_SECONDS)
     except Stopped:
-        for _, _, run in active:
+        for run in active:
             _cancel(context, backend, run)
         patches.remove_trees(context.workspace)
         raise
@@ -264,12 +266,40 @@ def run_all(
             backend.close()
 
 
+def _find_free_gpus(context: Context, backend: Executor) -> dict[str, str] | None:
+    """Returns a GPU slot that no run of the study holds; None if all are taken."""
+    slots = (
+        [] if "recorded" in context.options else environment.gpu_slots(context.options)
+    )
+    if not slots:
+        return {}
+    for path in context.workspace.root.glob("runs/*/spec.json"):
+        if not path.with_name("result.json").exists() and backend.running(path.parent):
+            with contextlib.suppress(ValueError):
+                slots.remove(json.loads(path.read_text()).get("gpus"))
+    return next(iter(slots), None)
+
+
+def _log_environment(options: dict[str, Any]) -> None:
+    if names := environment.withheld_variables(options):
+        logger.info(
+            f"environment variables withheld from runs as secrets: {', '.join(names)}; "
+            "--option pass_env=NAME,NAME passes them"
+        )
+    if (n := max_concurrent_runs(options)) < int(options.get("parallel") or 0):
+        logger.info(
+            f"the GPUs allow {n} of {options['parallel']} parallel runs; --option "
+            "run_gpus=0.5 puts two on each, and run_gpus=0 assigns none"
+        )
+
+
 def _start_run(
     context: Context,
     backend: Executor,
     number: int,
     plan: dict[str, Any],
     item: tuple[int, str, str],
+    gpus: dict[str, str],
 ) -> None:
     i, arm, run = item
     resolved, workspace = plan["resolved"][arm], context.workspace
@@ -296,6 +326,9 @@ def _start_run(
         "keep_checkpoints": bool(context.options.get("keep_checkpoints")),
         "env": {"host": platform.node(), "python": platform.python_version()},
     } | arms.launch_spec(resolved, Path(plan["trainer"]), config, folder, tree)
+    spec["gpus"] = gpus
+    if spec.get("sandboxed"):  # a model's code receives no secrets
+        spec["unset"] = environment.passed_secrets(context.options)
     for name in ("result.json", "process.json"):  # left by a cancelled attempt
         if workspace.exists(f"runs/{run}/{name}"):
             (folder / name).rename(folder / f"{name}.{time.time_ns()}")
@@ -305,20 +338,22 @@ def _start_run(
     trainer_config = {k: v for k, v in config.items() if k != "patch"}
     workspace.write_json(f"runs/{run}/run.json", trainer_config)
     workspace.write_json(f"runs/{run}/spec.json", spec)
+    plans = [e.data.get("plan") for e in context.events() if e.kind == "run_start"]
+    if number not in plans and not is_recorded:
+        _log_environment(context.options)
     context.start_run(run, plan=number, arm=arm, seed=plan["seeds"][i])
     backend.start(folder)
 
 
-def _record_if_finished(context: Context, item: tuple[int, str, str]) -> bool:
+def _record_if_finished(context: Context, run: str) -> bool:
     """Returns whether a run has a final result, and if so records it in the journal."""
-    result = analysis.read_result(context.workspace, item[2])
-    if result is None or result["status"] not in analysis.FINAL_STATUSES:
-        return False
-    _record_end(context, item[2], result)
-    return True
+    if finished := analysis.has_finished(context.workspace, run):
+        _record_end(context, run)
+    return finished
 
 
-def _record_end(context: Context, run: str, result: dict[str, Any]) -> None:
+def _record_end(context: Context, run: str) -> None:
+    result = context.workspace.read_json(f"runs/{run}/result.json")
     ref = context.workspace.run_ref(run)
     for event in reversed(context.events()):
         same = event.data.get("run") == run and event.kind == "run_end"
@@ -335,8 +370,11 @@ def _record_end(context: Context, run: str, result: dict[str, Any]) -> None:
     )
 
 
-def _handle_lost_worker(context: Context, item: tuple[int, str, str]) -> None:
-    run = item[2]
+def _handle_exit(context: Context, backend: Executor, run: str) -> None:
+    """Cleans up after a worker that died; its run fails after the third time."""
+    if analysis.has_finished(context.workspace, run):
+        return
+    backend.end(context.workspace.root / "runs" / run)
     starts = [e.data.get("run") for e in context.events() if e.kind == "run_start"]
     if starts.count(run) >= 3:
         _write_result(context.workspace, run, "failed", "its worker died three times")
@@ -346,37 +384,29 @@ def _cancel(context: Context, backend: Executor, run: str) -> None:
     backend.end(context.workspace.root / "runs" / run)
     if analysis.read_result(context.workspace, run) is None:
         _write_result(context.workspace, run, "cancelled", "terminated by the driver")
-    result = analysis.read_result(context.workspace, run)
-    assert result is not None
-    _record_end(context, run, result)
+    _record_end(context, run)
 
 
 def _write_result(workspace: Workspace, run: str, status: str, reason: str) -> None:
     folder = workspace.root / "runs" / run
     spec = workspace.read_json(f"runs/{run}/spec.json")
-    now = time.time()
-    worker.write_result(folder, spec, now, status, reason, -1, 0, 0.0)
+    worker.write_result(folder, spec, time.time(), status, reason, -1, 0, 0.0)
 
 
 def _record_look(
     context: Context, plan: int, k: int, verdicts: dict[str, hypothesis_tests.Verdict]
 ) -> None:
-    for event in context.events():
-        if event.kind == "look" and (event.data["plan"], event.data["look"]) == (
-            plan,
-            k,
-        ):
-            return
-    outcomes = {name: v.found for name, v in verdicts.items()}
-    context.record("look", plan=plan, look=k, found=outcomes)
+    looks = [e.data for e in context.events() if e.kind == "look"]
+    if not any(look["plan"] == plan and look["look"] == k for look in looks):
+        outcomes = {name: v.found for name, v in verdicts.items()}
+        context.record("look", plan=plan, look=k, found=outcomes)
 
 
 @tool("pure")
 def run_status(context: Context, plan: int | None = None) -> dict[str, Any]:
     """How the plans stand: runs by status, looks taken, verdicts, live metrics."""
-    numbers = [e.data["n"] for e in context.events() if e.kind in ("plan", "amendment")]
-    if plan is not None:
-        numbers = [n for n in numbers if n == plan]
+    registered = preregistration.registration_events(context.events())
+    numbers = [n for n in registered if plan in (None, n)]
     backend, by_plan = make_executor(context.options), {}
     for n in numbers:
         body = preregistration.read_plan(context.workspace, n)
@@ -396,8 +426,8 @@ def run_status(context: Context, plan: int | None = None) -> dict[str, Any]:
 @tool("pure")
 def run_log(context: Context, run: str, lines: int = 40) -> str:
     """The end of a run's output."""
-    path = f"runs/{run}/stdout.log"
-    return "\n".join(context.workspace.read_text(path).splitlines()[-lines:])
+    output = context.workspace.read_text(f"runs/{run}/stdout.log").splitlines()
+    return "\n".join(output[max(0, len(output) - lines) :])
 
 
 @tool("idempotent")

@@ -2,7 +2,9 @@
 
 It is started as `python -I -S worker.py RUN_FOLDER` in its own session, so it outlives
 the driver and may import only the standard library. The folder's `spec.json` gives the
-command and limits. `result.json` is written atomically when the run is over:
+command, limits, GPUs and `links` to inputs, and may give a second command, `score`,
+whose metrics count instead. `result.json` is written atomically when the run and all
+processes that it started are over:
 
     status    done, failed, diverged, timeout or cancelled
     reason    one line, for any status but done
@@ -17,24 +19,27 @@ import ctypes
 import fcntl
 import functools
 import hashlib
-import importlib.util
 import json
 import os
 import resource
+import runpy
 import shutil
 import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, BinaryIO, Protocol, runtime_checkable
 
 GRACE_SECONDS = 10.0  # seconds between SIGTERM, on which a trainer saves, and SIGKILL
+_PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
 
 
 @runtime_checkable
 class _Child(Protocol):
+    pid: int
+
     def wait(self, timeout: float | None = None) -> int: ...
     def terminate(self) -> None: ...
     def kill(self) -> None: ...
@@ -54,6 +59,9 @@ def start(
     )
 
 
+_start_process = start
+
+
 def main(folder: Path, start: Callable[..., Any] = start) -> None:
     """Runs the command in `spec.json` with `start`, and writes `result.json`.
 
@@ -70,44 +78,80 @@ def main(folder: Path, start: Callable[..., Any] = start) -> None:
     for signum in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
         signal.signal(signum, lambda got, _: signals.append(got))
     limits, started, clock = spec["limits"], time.time(), time.monotonic()
+    os.environ.update(spec.get("gpus", {}))
+    for name in spec.get("unset", ()):
+        os.environ.pop(name, None)
+    _prctl(_PR_SET_CHILD_SUBREAPER, 1)  # orphans and daemons remain its descendants
+    peak, reads, work = 0, spec.get("reads"), folder / "work"
+
+    def execute(
+        stage: dict[str, Any], start: Callable[..., Any]
+    ) -> tuple[int, tuple[str, str] | None, int]:
+        nonlocal peak
+        os.environ["PWD"] = stage["cwd"]
+        try:
+            with _linked(work, stage.get("links", {})), open(log_path, "ab") as log:
+                offset, verdict, wait = log.tell(), None, 0.01
+                confine = functools.partial(_apply_limits, limits)
+                child = start(stage["command"], stage["cwd"], log, confine)
+                while not verdict and _wait(child, wait) is None and not signals:
+                    peak = max(peak, sum(_descendants(child).values()))
+                    wait, seconds = min(2 * wait, 0.5), time.monotonic() - clock
+                    verdict = _check_limits(limits, seconds, peak, _disk_usage(folder))
+                return _terminate_all(child), verdict, offset
+        except OSError as error:
+            return 127, ("failed", f"cannot start: {error}"), 0
+
     log_path = folder / "stdout.log"
-    log_offset = log_path.stat().st_size if log_path.exists() else 0
-    try:
-        with open(log_path, "ab") as log:
-            confine = functools.partial(_apply_limits, limits)
-            child = start(spec["command"], spec["cwd"], log, confine)
-    except OSError as error:
-        reason = f"cannot start: {error}"
-        write_result(folder, spec, started, "failed", reason, 127, 0, 0.0)
-        return
-    peak, verdict, wait = 0, None, 0.01
-    while (rc := _wait(child, wait)) is None:
-        wait = min(2 * wait, 0.5)
-        peak = max(peak, _group_rss(os.getpgid(0), os.getpid()))
-        seconds = time.monotonic() - clock
-        if signals:
-            verdict = "cancelled", f"stopped by {signal.Signals(signals[0]).name}"
-        elif seconds > limits["wall"]:
-            verdict = "timeout", f"took more than {limits['wall']:g} s"
-        elif peak > limits["memory"]:
-            verdict = "failed", f"used more than {limits['memory']} bytes of memory"
-        elif _disk_usage(folder) > limits["disk"]:
-            verdict = "failed", f"wrote more than {limits['disk']} bytes"
-        if verdict:
-            rc = _terminate(child)
-            break
+    rc, verdict, log_offset = execute(spec, start)
+    if "score" in spec and not (rc or verdict or signals):
+        if reads and Path(reads["path"]).is_relative_to(work):
+            _remove(work, Path(reads["path"]).relative_to(work))
+        rc, verdict, log_offset = execute(spec["score"], _start_process)
+    if signals:
+        verdict = "cancelled", f"stopped by {signal.Signals(signals[0]).name}"
     usage = resource.getrusage(resource.RUSAGE_CHILDREN)
     peak = max(peak, usage.ru_maxrss * 1024)
-    if signals and verdict is None:
-        verdict = "cancelled", f"stopped by {signal.Signals(signals[0]).name}"
-    reads = spec.get("reads")
     metrics_status = _convert_metrics(folder, reads, log_offset) if reads else None
     status, reason = verdict or classify_exit(folder, spec, rc, metrics_status)
     cpu = usage.ru_utime + usage.ru_stime
     write_result(folder, spec, started, status, reason, rc, peak, cpu)
     if status == "done" and not spec.get("keep_checkpoints"):
-        for parent in (folder, folder / "work"):
+        for parent in (folder, work):
             shutil.rmtree(parent / "checkpoints", ignore_errors=True)
+
+
+def _check_limits(
+    limits: dict[str, Any], seconds: float, memory: int, disk: int
+) -> tuple[str, str] | None:
+    if seconds > limits["wall"]:
+        return "timeout", f"took more than {limits['wall']:g} s"
+    if memory > limits["memory"]:
+        return "failed", f"used more than {limits['memory']} bytes of memory"
+    if disk > limits["disk"]:
+        return "failed", f"wrote more than {limits['disk']} bytes"
+    return None
+
+
+@contextlib.contextmanager
+def _linked(work: Path, links: dict[str, str]) -> Iterator[None]:
+    """Keeps a symbolic link in `work` to each target, by name, during this block."""
+    for name, target in links.items():
+        _remove(work, Path(name))
+        (work / name).parent.mkdir(parents=True, exist_ok=True)
+        (work / name).symlink_to(target)
+    yield
+    for name in links:
+        if (work / name).is_symlink():
+            _remove(work, Path(name))
+
+
+def _remove(path: Path, name: Path) -> None:
+    """Removes `path / name`, without following a link that the program has made."""
+    for part in name.parts:
+        if (path := path / part).is_symlink() or path.is_file():
+            return path.unlink()
+    shutil.rmtree(path, ignore_errors=True)
 
 
 def _convert_metrics(
@@ -118,18 +162,14 @@ def _convert_metrics(
     `reads` has the output's `path` and `kind` and the required `metric` ("" for a
     trainer). The first `log_offset` bytes of the log belong to an earlier attempt.
     """
-    source = Path(__file__).with_name("metric_parsers.py")
-    spec = importlib.util.spec_from_file_location("metric_parsers", source)
-    assert spec is not None and spec.loader is not None
-    parsers = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(parsers)
+    parsers = runpy.run_path(str(Path(__file__).with_name("metric_parsers.py")))
     path, metrics = Path(reads["path"]), folder / "metrics.jsonl"
     metrics.unlink(missing_ok=True)
     offset = log_offset if path == folder / "stdout.log" else 0
-    if error := parsers.convert_metrics(path, reads["kind"], offset, metrics):
+    if error := parsers["convert_metrics"](path, reads["kind"], offset, metrics):
         return "failed", error
     metric = reads["metric"]
-    return parsers.classify_metrics(metrics, metric) if metric else None
+    return parsers["classify_metrics"](metrics, metric) if metric else None
 
 
 def classify_exit(
@@ -157,6 +197,8 @@ def classify_exit(
             return "diverged", last
         if rc == -signal.SIGXCPU:
             return "failed", f"used more than {spec['limits']['cpu']:g} s of CPU"
+        if "links" in spec and ("No such file" in last or "Permission denied" in last):
+            last += "; list the program's inputs under `data` in its TOML file"
         return "failed", f"exit code {rc}: {last}"
     if metrics_status is not None:
         return metrics_status
@@ -227,8 +269,12 @@ def _apply_limits(limits: dict[str, float]) -> None:
     cpu = int(limits["cpu"])
     resource.setrlimit(resource.RLIMIT_CPU, (cpu, cpu + 5))
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+
+
+def _prctl(option: int, value: int) -> None:
     if sys.platform == "linux":
-        ctypes.CDLL(None).prctl(1, signal.SIGKILL)  # PR_SET_PDEATHSIG
+        ctypes.CDLL(None).prctl(option, value)
 
 
 def _wait(child: _Child, seconds: float) -> int | None:
@@ -237,22 +283,44 @@ def _wait(child: _Child, seconds: float) -> int | None:
     return None
 
 
-def _terminate(child: _Child) -> int:
+def _terminate_all(child: _Child) -> int:
+    """Ends the child and all other descendants; returns the child's exit code."""
+    deadline = time.monotonic() + GRACE_SECONDS
     child.terminate()
-    if _wait(child, GRACE_SECONDS) is None:
-        child.kill()
+    notified = {child.pid}
+    while time.monotonic() < deadline + GRACE_SECONDS:  # not all can be killed
+        running = _wait(child, 0.0) is None  # first, so that its orphans are listed
+        pids = _descendants(child).keys()
+        if not running and not pids:
+            break
+        if overdue := time.monotonic() > deadline:
+            child.kill()
+        for pid in pids if overdue else pids - notified:
+            with contextlib.suppress(OSError):
+                os.kill(pid, signal.SIGKILL if overdue else signal.SIGTERM)
+        notified.update(pids)
+        time.sleep(0.02)
     return child.wait()
 
 
-def _group_rss(group: int, excluded_pid: int) -> int:
-    page, total = os.sysconf("SC_PAGE_SIZE"), 0
-    for entry in Path("/proc").iterdir() if Path("/proc").is_dir() else ():
-        if entry.name.isdigit() and int(entry.name) != excluded_pid:
-            with contextlib.suppress(OSError, ValueError, IndexError):
-                fields = (entry / "stat").read_text().rpartition(")")[2].split()
-                if int(fields[2]) == group:
-                    total += int(fields[21]) * page
-    return total
+def _descendants(child: _Child) -> dict[int, int]:
+    """Returns the resident bytes of each live descendant by pid; reaps orphans."""
+    children: dict[int, list[tuple[int, str, int]]] = {}
+    for path in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError, ValueError, IndexError):
+            fields = (path / "stat").read_text().rpartition(")")[2].split()
+            entry = int(path.name), fields[0], int(fields[21])
+            children.setdefault(int(fields[1]), []).append(entry)
+    resident, stack = {}, children.pop(os.getpid(), [])
+    while stack:
+        pid, state, pages = stack.pop()
+        stack += children.pop(pid, [])
+        if state != "Z":
+            resident[pid] = pages * resource.getpagesize()
+        elif pid != child.pid:
+            with contextlib.suppress(ChildProcessError):
+                os.waitpid(pid, os.WNOHANG)
+    return resident
 
 
 def _disk_usage(folder: Path) -> int:
