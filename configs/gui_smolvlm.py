@@ -25,6 +25,7 @@ def config() -> RLRun:
             answer=1,
             pixels=256 * 256,
             lora=LoRA(rank=8, alpha=14.0, matrices="attention"),
+            scan=True,
             cache_features=True,
             shared=8,
             image_adapter=0.3,

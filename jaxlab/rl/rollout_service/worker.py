@@ -49,6 +49,8 @@ def worker_main(
     os.environ["XLA_FLAGS"] = (
         os.environ.get("XLA_FLAGS", "") + " --xla_cpu_multi_thread_eigen=false"
     )
+    if load is load_weights:  # reads the frozen weights only once
+        load = partial(load_weights, cache={})
     server = PolicyServer(spec)
     params: Any = None
     version, parent = NO_WEIGHTS, os.getppid()
@@ -114,8 +116,8 @@ class PolicyServer:
         )
         self.template = jax.eval_shape(self.policy.init, jax.random.key(0))
         self.compiled = False
-        devices = jax.local_devices()  # the trainer uses the first
-        self.device = devices[(self.index + 1) % len(devices)]
+        devices = jax.local_devices()  # the trainer uses the first ones
+        self.device = devices[-1 - self.index % len(devices)]
         root, policy = jax.random.key(run.seed), self.policy
         self.temperature = temperature = float(run.rollout.temperature)
 

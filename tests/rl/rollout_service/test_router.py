@@ -115,7 +115,7 @@ def test_workers_use_different_devices_and_agree():
         (answer,) = server(params, batch, 0)
         answers.append([answer["tokens"].tolist(), answer["logp"].tolist()])
     devices = jax.local_devices()
-    assert used == [*devices[1:], *devices[:2]]  # the first is the trainer's
+    assert used == [*devices[::-1], devices[-1]]  # the first are the trainer's
     assert all(answer == answers[0] for answer in answers)
 
 
