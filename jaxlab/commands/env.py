@@ -5,7 +5,7 @@ jaxlab env check CartPole-v1 --returns 0 500
 jaxlab env check my_env:MyEnv --tasks easy hard --max-steps 30
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.rl.config import Envs, RLRun, validate
@@ -35,7 +35,7 @@ def main(arguments: list[str]) -> None:
     default = Options(id=arguments[1], tasks=("task",)) if has_id else Options()
     envs = parse_options(Options, arguments[1 + has_id :], prog, default)
     require_local(envs.pictures, "--pictures")
-    validate(RLRun(envs=envs))
+    validate(RLRun(envs=replace(envs, tokenizer=None)))  # no policy has to match it
     failures = 0
     for passed, message in diagnose_env(envs, image_dir=envs.pictures):
         failures += not passed

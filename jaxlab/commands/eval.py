@@ -80,7 +80,8 @@ class AgentEvaluation:
     """
     actors: tuple[str, ...] = ("policy", "shuffled", "oracle", "random")
     """policies to roll out: the agent (policy), the agent with other episodes'
-    instructions (shuffled), a scripted expert (oracle), random actions (random)
+    instructions (shuffled) or screens (swapped), a scripted expert (oracle), random
+    actions (random)
     """
     env: str | None = None
     """gymnasium environment id; None: jaxlab/Farama-v0 for MiniWoB++, else the run's
@@ -96,6 +97,10 @@ class AgentEvaluation:
     """
     code: str | None = None
     """Python file that defines or imports the run's custom policy; it is executed"""
+    initial: bool = False
+    """evaluate the weights before any training, such as a pretrained model's; the
+    report goes to FOLDER/eval/initial/
+    """
 
 
 def main(arguments: list[str]) -> None:
@@ -208,6 +213,10 @@ def evaluate_agent(options: AgentEvaluation) -> dict[str, object]:
     from jaxlab import config
     from jaxlab.rl.evaluation import evaluate, report
 
+    if options.check and options.initial:
+        raise ConfigError(
+            "--check verifies the trained policy's report; omit --initial"
+        )
     if options.check:
         run = config.load(options.folder / "config.json")
         return report.verify_report(options.folder, run.store)
@@ -220,4 +229,5 @@ def evaluate_agent(options: AgentEvaluation) -> dict[str, object]:
         workers=options.workers,
         pictures=options.pictures,
         code=options.code,
+        initial=options.initial,
     )

@@ -1,13 +1,14 @@
 """Live metrics of a run, for TensorBoard, the terminal and the dashboard."""
 
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
 
 from jaxlab.rl.config import RLRun
+from jaxlab.rl.data_manager.queries import DROP_REASONS
 from jaxlab.rl.data_manager.trajectory import Trajectory
 from jaxlab.rl.env_cluster.host import SLOT_STATES
 from jaxlab.rl.runtime.coordinator import Coordinator
@@ -130,6 +131,10 @@ class RunStats:
         if self.lengths:
             values["rl/length"] = sum(self.lengths) / len(self.lengths)
             values["rl/cap_truncated"] = sum(self.capped) / len(self.capped)
+        values |= {f"rl/dropped/{reason}": 0.0 for reason in DROP_REASONS}
+        for (reason, task), count in coordinator.store_writer.dropped.items():
+            values[f"rl/dropped/{reason}"] += count
+            values[f"rl/dropped/{reason}/{task}"] = float(count)
         success = self.success_rates()
         values |= {f"rl/success/{task}": rate for task, rate in success.items()}
         if success:
@@ -195,6 +200,17 @@ def format_success(success: Mapping[str, float]) -> str:
     )
 
 
+def format_dropped(dropped: Mapping[tuple[str, str], int]) -> str:
+    """Formats counts by reason and task as one line: `9 stale (a 8, b 1); ...`."""
+    parts = []
+    for reason in DROP_REASONS:
+        counts = Counter({task: n for (r, task), n in dropped.items() if r == reason})
+        tasks = ", ".join(f"{t} {n}" for t, n in counts.most_common(MAX_LISTED_TASKS))
+        if counts:
+            parts.append(f"{counts.total()} {reason.replace('_', ' ')} ({tasks})")
+    return "; ".join(parts) or "none"
+
+
 def progress_summary(coordinator: Coordinator, stats: RunStats) -> dict[str, Any]:
     """Returns the phases, tasks, loss and hint as JSON for the dashboard."""
     success = task_success_rates(coordinator, stats)
@@ -257,5 +273,7 @@ def table_rows(
         cells[1:3] = [("expert success", format_success(stats.expert))]
     if phase.name == CLONING and stats.loss is not None:
         cells[2] = "loss", f"{stats.loss:.3f} nats per action"
+    if dropped := coordinator.store_writer.dropped:
+        cells.append(("dropped", format_dropped(dropped)))
     hint = stats.hint()
     return cells + ([("note", hint)] if hint else [])

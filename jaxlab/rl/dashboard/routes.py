@@ -90,10 +90,16 @@ class DashboardApp:
             return JSONResponse({"error": "there is no such episode"}, 404)
         decoded = [self.dashboard.policy.action(row) for row in traj.tokens]
         words = self.dashboard.vocabulary
-        actions = [to_display_action(x, traj.text, traj.final, words) for x in decoded]
+        actions = [
+            to_display_action(x, traj.text_at(t), traj.final, words)
+            for t, x in enumerate(decoded)
+        ]
         fields = ("task", "seed", "text", "source", "reward", "truncated")
         body = {name: getattr(traj, name) for name in fields} | {
-            "actions": [describe_action(x, traj.text, words) for x in actions],
+            "actions": [
+                describe_action(x, traj.text_at(t), words)
+                for t, x in enumerate(actions)
+            ],
             "places": [action_points(x) for x in actions],
             "versions": traj.version.tolist(),
         }

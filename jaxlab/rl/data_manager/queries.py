@@ -3,6 +3,8 @@
 from jaxlab.rl.data_manager.database import Database
 from jaxlab.rl.data_manager.schema import ModelVersion, TaskStats
 
+DROP_REASONS = ("stale", "equal_rewards", "crashed", "group_too_small")
+
 
 def latest_version(database: Database) -> ModelVersion | None:
     """Returns the most recently published weights, if any."""
@@ -31,6 +33,23 @@ def task_stats(database: Database, task: str, window: int = 64) -> TaskStats:
 def group_counts(database: Database) -> dict[str, int]:
     """Returns the number of groups in each state."""
     return dict(database.query("SELECT state, COUNT(*) FROM grouping GROUP BY state"))
+
+
+def dropped_rollouts(database: Database) -> dict[tuple[str, str], int]:
+    """Counts the rollouts that will never be trained on, by reason and task.
+
+    A group is too small if the others of its rollouts were stale or crashed.
+    """
+    rows = database.query(
+        "SELECT CASE WHEN rollout.state = 'FAILED' THEN 'crashed'"
+        " WHEN trajectory.stale = 1 THEN 'stale'"
+        " WHEN grouping.state = 'REJECTED' THEN 'equal_rewards'"
+        " WHEN grouping.state = 'STALE' THEN 'group_too_small' END,"
+        " rollout.task, COUNT(*) FROM rollout"
+        " JOIN grouping ON grouping.id = rollout.grouping"
+        " LEFT JOIN trajectory ON trajectory.rollout = rollout.id GROUP BY 1, 2"
+    )
+    return {(reason, task): count for reason, task, count in rows if reason}
 
 
 def pending_groups(database: Database) -> list[tuple[str, str, int, int]]:

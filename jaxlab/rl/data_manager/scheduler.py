@@ -11,7 +11,7 @@ by the free environments. The modes differ only in what they wait for:
 A group's task and members are fixed when it starts; other groups do not wait for its
 stragglers. A new group is trained after all pending ones, so its staleness is known in
 advance: pending groups / groups per batch. No group starts that would be too stale, and
-stragglers that still become so are dropped when they are leased.
+the trainer waits for stragglers or drops them (see `stragglers`).
 """
 
 from collections.abc import Callable, Sequence

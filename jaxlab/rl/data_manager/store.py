@@ -22,6 +22,7 @@ import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from jaxlab.rl.data_manager import stragglers
 from jaxlab.rl.data_manager.database import Transaction, connect, with_retry
 from jaxlab.rl.data_manager.schema import (
     TABLES,
@@ -241,6 +242,7 @@ class Store:
         seconds: float = 60.0,
         smallest: int = 2,
         least: int | None = None,
+        wait_for_stragglers: bool = False,
     ) -> Lease | None:
         """Reserves the oldest ready groups for training; returns None if too few.
 
@@ -254,6 +256,8 @@ class Store:
             seconds: the lease expires after this long unless renewed or published.
             smallest: minimum number of non-stale trajectories in a group.
             least: minimum number of groups to accept; None: `count`.
+            wait_for_stragglers: also return None while an update would make too many of
+                a slow task's unfinished rollouts stale.
         """
         with self.database.transaction() as tx:
             self._expire(tx)
@@ -289,6 +293,10 @@ class Store:
                     state = "REJECTED"
                 tx.execute("UPDATE grouping SET state = ? WHERE id = ?", state, group)
             if len(chosen) < (count if least is None else least):
+                return None
+            if wait_for_stragglers and stragglers.must_wait(
+                tx, count, version, max_lag
+            ):
                 return None
             [(lease,)] = tx.fetch_all(
                 "INSERT INTO lease (consumer, version, expires, state, created)"

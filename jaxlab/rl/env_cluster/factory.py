@@ -14,17 +14,20 @@ def make_env(envs: Envs) -> Any:
 
     Raises ConfigError if the id is unknown, or its spaces are unsupported.
     """
+    from jaxlab.rl.envs.web.labels import ListLabels
     from jaxlab.rl.envs.wrappers.screen import make_adapted_env
 
     arguments, first_task = envs.arguments, envs.tasks[0]
     try:
-        env = make_adapted_env(envs.id, arguments, first_task, envs.size, envs.returns)
+        env = make_adapted_env(
+            envs.id, arguments, first_task, envs.size, envs.returns, envs.tokens
+        )
     except ModuleNotFoundError as error:
         hint = "set PYTHONPATH=FOLDER to search another folder for modules"
         raise ConfigError(f"envs.id {envs.id}: {error}; {hint}") from error
     except (gymnasium.error.Error, ImportError, ConfigError) as error:
         raise ConfigError(f"envs.id {envs.id}: {error}") from error
-    return wrap_with_tokenizer(env, envs)
+    return wrap_with_tokenizer(ListLabels(env) if envs.labels else env, envs)
 
 
 def wrap_with_tokenizer(env: gymnasium.Env, envs: Envs) -> gymnasium.Env:

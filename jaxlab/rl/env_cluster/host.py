@@ -29,7 +29,7 @@ from jaxlab.rl.data_manager.trajectory import (
 )
 from jaxlab.rl.env_cluster.factory import make_env
 from jaxlab.rl.envs.action_conversion import to_env_action, unpack_action
-from jaxlab.rl.envs.api import clip_return, copy_observation, score_truncated_episode
+from jaxlab.rl.envs.api import copy_observation, score_episode
 from jaxlab.system.files import write_bytes
 
 SLOT_STATES: tuple[str, ...] = ("busy", "reset", "wait_policy", "wait_task", "down")
@@ -131,7 +131,7 @@ class EnvSlot:
         observation, _ = self.env.reset(seed=request["seed"], options=task)
         observation = copy_observation(observation)
         steps: list[Step] = []
-        reward, terminated, truncated = 0.0, False, False
+        reward, terminated, truncated, info = 0.0, False, False, {}
         # An episode too long to store is truncated and scored in its current state.
         max_steps = min(request["cap"], max_storable_steps(observation["image"]))
         while not terminated and not truncated and len(steps) < max_steps:
@@ -144,7 +144,9 @@ class EnvSlot:
             action = to_env_action(
                 self.env, unpack_action(response["action"]), previous["text"]
             )
-            observation, step_reward, terminated, truncated, _ = self.env.step(action)
+            observation, step_reward, terminated, truncated, info = self.env.step(
+                action
+            )
             observation = copy_observation(observation)
             reward += float(step_reward)
             self.steps += 1
@@ -165,9 +167,8 @@ class EnvSlot:
             )
         unfinished = not terminated and not truncated
         capped = unfinished and request["cap"] < self.spec.envs.max_steps
-        if unfinished:
-            self.timer.enter("busy")
-            reward += score_truncated_episode(self.env)
+        self.timer.enter("busy")
+        reward, _ = score_episode(self.env, reward, info, not unfinished)
         trajectory = stack_steps(
             steps,
             id=request["rollout"],
@@ -175,7 +176,7 @@ class EnvSlot:
             seed=request["seed"],
             group=request["group"],
             final=observation["image"],
-            reward=clip_return(reward),
+            reward=reward,
             truncated=not terminated,
             cap_truncated=capped,
             probe=request["probe"],

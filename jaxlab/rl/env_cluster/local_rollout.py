@@ -29,11 +29,10 @@ from jaxlab.rl.envs.api import (
     Action,
     Crash,
     Kind,
-    clip_return,
     copy_observation,
     expert_action,
     parse_action,
-    score_truncated_episode,
+    score_episode,
     supports_done,
 )
 from jaxlab.rl.policies.api import Policy, build_image_input, stack_image_inputs
@@ -121,12 +120,12 @@ def run_rollouts(
             action = to_env_action(envs[index], policy.action(tokens), text)
             logp, entropy = sampled.logp[index], sampled.entropy[index]
             _record_step(slot, tokens, logp, entropy, version, temperature)
-            observation, reward, terminated, truncated, _ = envs[index].step(action)
+            observation, reward, terminated, truncated, info = envs[index].step(action)
             observation = copy_observation(observation)
             total = slot.total_reward + float(reward)
-            done = terminated or truncated
+            done = bool(terminated or truncated)
             if done or len(slot.steps) >= slot.spec.limit:
-                total += 0.0 if done else score_truncated_episode(envs[index])
+                total, _ = score_episode(envs[index], total, info, done)
                 yield _to_trajectory(slot, observation, total, not terminated)
                 start_next(index)
             else:
@@ -161,7 +160,7 @@ def _run_expert_episode(
     vocab_size = int(env.action_space["token"].n)  # pyright: ignore
     observation, _ = env.reset(seed=spec.seed, options={"task": spec.task})
     slot = ActiveEpisode(spec, copy_observation(observation), [])
-    terminated, truncated, total = False, False, 0.0
+    terminated, truncated, total, info = False, False, 0.0, {}
     while not (terminated or truncated) and len(slot.steps) < spec.limit:
         expert = expert_action(env)
         if expert is None and not (slot.steps and supports_done(env)):
@@ -175,7 +174,7 @@ def _run_expert_episode(
         unknown = np.full(len(tokens), np.nan, np.float32)
         _record_step(slot, tokens, unknown, unknown, -1)
         executed = to_env_action(env, policy.action(tokens), text)
-        observation, reward, terminated, truncated, _ = env.step(executed)
+        observation, reward, terminated, truncated, info = env.step(executed)
         observation = copy_observation(observation)
         total += float(reward)
         slot = slot._replace(observation=observation)
@@ -183,7 +182,10 @@ def _run_expert_episode(
             return None
     if not slot.steps or not (terminated or truncated):
         return None
-    return _to_trajectory(slot, observation, total, truncated, id=-1, source="oracle")
+    total, _ = score_episode(env, total, info, True)
+    return _to_trajectory(
+        slot, observation, total, bool(truncated), id=-1, source="oracle"
+    )
 
 
 def collect_demonstrations(
@@ -279,7 +281,7 @@ def _to_trajectory(
         "seed": spec.seed,
         "group": spec.group,
         "final": observation["image"],
-        "reward": clip_return(total_reward),
+        "reward": total_reward,
         "truncated": truncated,
     }
     return stack_steps(slot.steps, **(fields | overrides))

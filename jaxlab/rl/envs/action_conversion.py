@@ -23,6 +23,8 @@ def to_env_action(
     """Converts a policy's output for `env.step`; `text` is the instruction."""
     if isinstance(output, Action):
         return output.to_dict()
+    if isinstance(output, g.ClickLabel):
+        return env.get_wrapper_attr("resolve_label")(output.label).to_dict()
     if isinstance(env.unwrapped, GestureEnv):
         return ImageGesture(output)
     height, width, _ = env.observation_space["image"].shape

@@ -23,6 +23,8 @@ KEYS = ("ENTER", "TAB", "ESCAPE", "BACKSPACE", "UP", "DOWN", "LEFT", "RIGHT")
 PAD, UNKNOWN = 0, 1
 """Ids of the padding token and of out-of-vocabulary words."""
 PRINTABLE = "".join(map(chr, range(32, 127)))
+SUCCESS_KEYS = ("success", "is_success")
+"""The conventional names of an explicit success flag."""
 _WORD = re.compile(r'\w+|"|[^\w\s"]')
 
 
@@ -213,6 +215,21 @@ def observation_space(
     )
 
 
+class ClickScreen(spaces.Box):
+    """The image space of an environment that has no use for typing, keys or waiting."""
+
+
+def kind_logit_bias(space: Any) -> np.ndarray:
+    """Returns a bias, float32 [kinds], that keeps a policy off actions without effect.
+
+    `space` is the observation space. The bias is finite, so that such actions in stored
+    trajectories can still be scored.
+    """
+    unused = Kind.TYPE, Kind.TYPE_FIELD, Kind.KEY, Kind.WAIT
+    clicks_only = isinstance(space["image"], ClickScreen)
+    return np.array([-30 * (clicks_only and k in unused) for k in Kind], np.float32)
+
+
 def copy_observation(observation: Mapping[str, Any]) -> dict[str, Any]:
     """Returns a copy with the dtypes that are stored, since buffers may be reused."""
     return {
@@ -232,9 +249,49 @@ def supports_done(env: gymnasium.Env) -> bool:
 
 def score_truncated_episode(env: gymnasium.Env) -> float:
     """Sends `Kind.DONE` to score a truncated episode; returns 0 if unsupported."""
+    return _end_episode(env, {})[0]
+
+
+def _end_episode(
+    env: gymnasium.Env, info: Mapping[str, Any]
+) -> tuple[float, Mapping[str, Any]]:
     if not supports_done(env):
-        return 0.0
-    return float(env.step(Action(Kind.DONE).to_dict())[1])
+        return 0.0, info
+    action = Action(Kind.DONE).to_dict()
+    if getattr(env.unwrapped, "ignores_done", False):
+        action["at_limit"] = True  # `ScreenAdapter` does not let a policy give up
+    _, reward, _, _, info = env.step(action)
+    return float(reward), info
+
+
+def score_episode(
+    env: gymnasium.Env, episode_return: float, info: Mapping[str, Any], ended: bool
+) -> tuple[float, Mapping[str, Any]]:
+    """Returns an episode's reward in [0, 1] and its final `info`.
+
+    An episode that the environment has not `ended` is scored in its current state. A
+    success flag in `info` overrules a return that contradicts it.
+    """
+    if not ended:
+        last_reward, info = _end_episode(env, info)
+        episode_return += last_reward
+    reward, flag = clip_return(episode_return), find_number(SUCCESS_KEYS, info)
+    if flag is not None and reward == float(flag < 1):
+        return clip_return(flag), info
+    return reward, info
+
+
+def find_number(names: Sequence[str], *sources: object) -> float | None:
+    """Returns the first key or attribute with one of the names that is one number."""
+    for source in sources:
+        for name in names:
+            is_mapping = isinstance(source, Mapping)
+            value = source.get(name) if is_mapping else getattr(source, name, None)
+            if getattr(value, "shape", None) in ((), (1,)):  # of any array library
+                value = value.item()  # pyright: ignore
+            if isinstance(value, (int, float)):
+                return float(value)
+    return None
 
 
 def clip_return(episode_return: float) -> float:
@@ -290,6 +347,12 @@ def encode_instruction(
         >>> encode_instruction("click the box", {"click": 2, "box": 3}, 4).tolist()
         [2, 1, 3, 0]
     """
+    ids = encode_words(text, word_ids)[:length]
+    return np.array(ids + [PAD] * (length - len(ids)), np.int32)
+
+
+def encode_words(text: str, word_ids: Mapping[str, int]) -> list[int]:
+    """Returns the ids of `encode_instruction`, neither truncated nor padded."""
     ids: list[int] = []
     spelled = False
     for word in split_words(text):
@@ -303,8 +366,7 @@ def encode_instruction(
         else:
             ids.append(UNKNOWN)
             spelled = False
-    ids = ids[:length]
-    return np.array(ids + [PAD] * (length - len(ids)), np.int32)
+    return ids
 
 
 def extract_fields(text: str) -> tuple[str, ...]:

@@ -39,6 +39,13 @@ class Click:
 
 
 @dataclass(frozen=True)
+class ClickLabel:
+    """Clicks the element whose label begins with a text; see `web.labels`."""
+
+    label: str
+
+
+@dataclass(frozen=True)
 class ButtonDown:
     """Presses and holds a mouse button."""
 
@@ -137,4 +144,5 @@ Gesture = (
     | Look
     | Done
     | Ask
+    | ClickLabel
 )

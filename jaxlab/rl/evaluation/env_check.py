@@ -10,8 +10,19 @@ import numpy as np
 
 from jaxlab.rl.config import Envs
 from jaxlab.rl.env_cluster.factory import make_env
-from jaxlab.rl.envs.api import has_expert
+from jaxlab.rl.envs.api import (
+    PAD,
+    SUCCESS_KEYS,
+    UNKNOWN,
+    copy_observation,
+    encode_words,
+    find_number,
+    has_expert,
+    split_words,
+    vocabulary_ids,
+)
 from jaxlab.rl.envs.wrappers.screen import ScreenAdapter, require_spaces
+from jaxlab.rl.envs.wrappers.tokenize import TokenizeInstruction
 from jaxlab.rl.evaluation.evaluate import run_episode
 from jaxlab.rl.evaluation.render import EpisodeGallery, Scene
 from jaxlab.system.process_tree import kill_children_on_exit
@@ -29,9 +40,11 @@ def diagnose_env(
         require_spaces(env, envs.id)
         height, width, _ = env.observation_space["image"].shape
         yield True, f"screen: {width} x {height} pixels; {_describe_actions(env)}"
+        scenes: list[Scene] = []
         for task in envs.tasks:
-            yield from _check_reset(env, task, seed)
-            yield from _check_episodes(env, envs, task, seed, image_dir)
+            yield from _check_reset(env, task, seed, scenes)
+            yield from _check_episodes(env, envs, task, seed, image_dir, scenes)
+        yield from _check_instructions(env, scenes)
 
 
 def _describe_actions(env: gymnasium.Env) -> str:
@@ -45,16 +58,26 @@ def _describe_actions(env: gymnasium.Env) -> str:
 
 
 def _check_reset(
-    env: gymnasium.Env, task: str, seed: int
+    env: gymnasium.Env, task: str, seed: int, scenes: list[Scene]
 ) -> Iterator[tuple[bool, str]]:
-    """Reports the task's instruction, and checks that reset is deterministic."""
+    """Reports the task's instruction, and checks the first observation."""
     start = time.monotonic()
-    first, _ = env.reset(seed=seed, options={"task": task})
-    seconds = time.monotonic() - start
-    text = str(first["text"])
+    observation, _ = env.reset(seed=seed, options={"task": task})
+    seconds, first = time.monotonic() - start, copy_observation(observation)
+    text = first["text"]
+    scenes.append(Scene(first["image"], text, None, first["instruction"]))
     hint = "; if the goal varies and the image does not show it, return it in info"
-    line = f"{task}: resets in {seconds:.2f} s; instruction {text!r}"
+    shown, _ = _read_instruction(env, scenes[-1])
+    line = f"{task}: resets in {seconds:.2f} s; instruction {shown!r}"
     yield True, line + (hint if text in ("", task) else "")
+    for name in ("image", "instruction"):
+        space, value = env.observation_space[name], np.asarray(observation[name])  # pyright: ignore
+        if not (space.contains(first[name]) and np.array_equal(value, first[name])):
+            yield (
+                False,
+                f"{task}: the {name} is {value.dtype}{list(value.shape)} from "
+                f"{value.min()} to {value.max()}; return one in its space {space}",
+            )
     second, _ = env.reset(seed=seed, options={"task": task})
     if not np.array_equal(first["image"], second["image"]) or text != second["text"]:
         yield (
@@ -65,27 +88,97 @@ def _check_reset(
 
 
 def _check_episodes(
-    env: gymnasium.Env, envs: Envs, task: str, seed: int, image_dir: str
+    env: gymnasium.Env,
+    envs: Envs,
+    task: str,
+    seed: int,
+    image_dir: str,
+    all_scenes: list[Scene],
 ) -> Iterator[tuple[bool, str]]:
     """Runs one episode of random actions and one of the expert, if there is one."""
     for actor in ("random", "oracle") if has_expert(env) else ("random",):
-        scenes: list[Scene] | None = [] if image_dir else None
+        scenes: list[Scene] = []
         episode = run_episode(env, actor, None, task, seed, envs.max_steps, scenes)
+        if episode.outcome == "crash":
+            yield False, f"{task}: action {episode.steps + 1} raised {episode.error}"
+            return
+        acted_on = scenes[:-1]
+        all_scenes += {scene.text: scene for scene in acted_on}.values()
         vocabulary = getattr(env.unwrapped, "vocabulary", ())
         gallery = EpisodeGallery(Path(image_dir) / actor)
-        image_path = scenes and gallery.add(episode, scenes, vocabulary)
-        label = "the expert" if actor == "oracle" else "a random policy"
+        image_path = image_dir and gallery.add(episode, scenes, vocabulary)
+        label = "the expert" if actor == "oracle" else "chance"
         step_time = episode.seconds / max(episode.steps, 1)
         yield (
             actor == "random" or episode.reward > 0,
             f"{task}: {label} gets {episode.reward:.2f} in {episode.steps} actions, "
             f"{step_time:.3f} s each" + (f"; see {image_path}" if image_path else ""),
         )
-        low, high = envs.returns
-        total = getattr(env.unwrapped, "inner_return", low)
-        if not low <= total <= high:
+        for number, scene in enumerate(acted_on, 1):
+            if scene.text != scenes[0].text:
+                shown, _ = _read_instruction(env, scene)
+                yield True, f"{task}: new instruction for action {number}: {shown!r}"
+                break
+        inner, (low, high) = env.unwrapped, envs.returns
+        if not isinstance(inner, ScreenAdapter):
+            continue
+        flag = find_number(SUCCESS_KEYS, inner.info, inner.inner_observation)
+        if flag is None and not low <= inner.inner_return <= high:
             yield (
                 False,
-                f"{task}: rewards add up to {total:g}, outside {low:g} to {high:g}; "
-                "set envs.returns to the returns of a failure and of a success",
+                f"{task}: rewards add up to {inner.inner_return:g}, outside {low:g} to "
+                f"{high:g}; set envs.returns to the returns of a failure and of a "
+                "success",
             )
+
+
+def _read_instruction(env: gymnasium.Env, scene: Scene) -> tuple[str, int]:
+    """Returns the part of an instruction that its ids hold, and the ids it needs."""
+    assert scene.instruction is not None
+    text, ids = scene.text, [int(i) for i in scene.instruction if i != PAD]
+    if isinstance(env, TokenizeInstruction):
+        needed = len(env.tokenizer.encode(text))
+        return env.tokenizer.decode([i - 1 for i in ids]), needed
+    words = split_words(text)
+    if isinstance(env.unwrapped, ScreenAdapter):
+        return text if len(ids) == len(words) else " ".join(words[: len(ids)]), len(
+            words
+        )
+    vocabulary = getattr(env.unwrapped, "vocabulary", ())
+    expected = encode_words(text, vocabulary_ids(vocabulary))
+    if ids == expected and UNKNOWN not in ids:
+        return text, len(ids)
+    shown = [vocabulary[i] if 0 <= i < len(vocabulary) else f"#{i}" for i in ids]
+    return " ".join(shown), len(expected if ids == expected[: len(ids)] else ids)
+
+
+def _check_instructions(
+    env: gymnasium.Env, scenes: list[Scene]
+) -> Iterator[tuple[bool, str]]:
+    """Checks that the policy can read all instructions, and tell them apart."""
+    length = env.observation_space["instruction"].shape[0]  # pyright: ignore
+    adapted = isinstance(env.unwrapped, ScreenAdapter)
+    own_ids = not (adapted or isinstance(env, TokenizeInstruction))
+    needed, text = max((_read_instruction(env, s)[1], s.text) for s in scenes)
+    if needed > length:
+        setting = "the length of its instruction space" if own_ids else "envs.tokens"
+        yield (
+            False,
+            f"the policy sees only {length} of the {needed} tokens of {text!r}; set "
+            f"{setting} to at least {needed}",
+        )
+        return
+    texts: dict[bytes, str] = {}
+    for scene in scenes:
+        # `Kind.TYPE_FIELD` types a quoted string without reading it.
+        parts = scene.text.split('"')[:: 2 if own_ids else 1]
+        text = " ".join(split_words('"'.join(parts))).lower()
+        other = texts.setdefault(np.asarray(scene.instruction).tobytes(), text)
+        if other != text:
+            yield (
+                False,
+                f"{other!r} and {text!r} have the same token ids, so the policy cannot "
+                "tell them apart; "
+                + ("extend the vocabulary" if own_ids else "reword one"),
+            )
+            return

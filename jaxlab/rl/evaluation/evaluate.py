@@ -8,7 +8,9 @@ browser, input and reward are independent of training. Four actors run the same 
 - oracle: the scripted expert, an upper bound (some problems have no solution);
 - random: uniformly random actions other than DONE, a lower bound.
 
-An episode whose browser crashes is retried once, then excluded and counted.
+On request, "swapped" runs the agent with the first screenshot of another episode
+throughout, a control for ignoring the screen. An episode whose environment raises is
+retried once in a new one, then excluded and counted.
 """
 
 import contextlib
@@ -19,7 +21,7 @@ import sys
 import threading
 import time
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from random import Random
@@ -40,19 +42,22 @@ from jaxlab.rl.envs.action_conversion import to_display_action, to_env_action
 from jaxlab.rl.envs.api import (
     KEYS,
     MAX_FIELDS,
+    SUCCESS_KEYS,
     Action,
     Crash,
     Kind,
-    clip_return,
+    copy_observation,
     expert_action,
+    find_number,
     has_expert,
     parse_action,
-    score_truncated_episode,
+    score_episode,
 )
 from jaxlab.rl.envs.base import ImageGesture
 from jaxlab.rl.evaluation.render import EpisodeGallery, Scene
 from jaxlab.rl.evaluation.report import Episode, summarize, write_report
-from jaxlab.rl.policies.api import build_image_input, stack_image_inputs
+from jaxlab.rl.policies.api import Policy, build_image_input, stack_image_inputs
+from jaxlab.rl.rollout_service.features import cache_features
 from jaxlab.rl.runtime.progress import (
     EVALUATION,
     LOG_INTERVAL_S,
@@ -66,6 +71,7 @@ from jaxlab.system.process_tree import kill_children_on_exit
 logger = logs.get_logger(__name__)
 _print_to_stderr = functools.partial(print, file=sys.stderr)
 ACTORS = ("policy", "shuffled", "oracle", "random")
+_KNOWN_ACTORS = (*ACTORS, "swapped")
 EVAL_ENVS = {"jaxlab/MiniWoB-v0": "jaxlab/Farama-v0"}
 """The environment that evaluates a policy, by its training environment."""
 
@@ -110,39 +116,54 @@ def evaluate(
     """Runs every actor on every task and seed; returns the episodes in that order.
 
     `make(task)` creates an environment; `workers` of them run at once, a thread each.
-    `actors` must be a subset of `ACTORS` (ConfigError otherwise); only "policy" and
-    "shuffled" need the agent `actor`. An episode is scored after `limit` steps (None:
+    `actors` must be of `ACTORS` or "swapped" (ConfigError otherwise); all but "oracle"
+    and "random" need the agent `actor`. An episode is scored after `limit` steps (None:
     the environment's limit) and passed to `on_episode`, by one thread at a time.
     `gallery` renders the first actor's episodes.
     """
     for name in actors:
-        if name not in ACTORS:
-            raise ConfigError(f"no actor {name!r}; choose from {', '.join(ACTORS)}")
+        if name not in _KNOWN_ACTORS:
+            known = ", ".join(_KNOWN_ACTORS)
+            raise ConfigError(f"no actor {name!r}; choose from {known}")
     size = max(-(-len(seeds) // workers), 1)
     chunks = [seeds[start : start + size] for start in range(0, len(seeds), size)]
     lock = threading.Lock()
 
+    def run_twice(
+        env: Any, name: str, task: str, seed: int, render: bool
+    ) -> tuple[Any, Episode, list[Scene] | None]:
+        """Runs an episode, again if it crashes; the environment is None if broken."""
+        error = ""
+        for _ in range(2):
+            try:
+                with _as_crash():
+                    env = make(task) if env is None else env
+            except Crash as crash:
+                error = str(crash)
+                continue
+            scenes: list[Scene] | None = [] if render else None
+            episode = run_episode(env, name, actor, task, seed, limit, scenes)
+            if episode.outcome != "crash":
+                return env, episode, scenes
+            _close(env)
+            env, error = None, episode.error
+        return None, Episode(name, task, seed, False, 0.0, 0, "crash", 0.0, error), None
+
     def run_job(job: tuple[str, str, Sequence[int]]) -> list[Episode]:
         name, task, chunk_seeds = job
-        episodes, env = [], make(task)
-        vocabulary = getattr(env.unwrapped, "vocabulary", ())
+        episodes, env = [], None
         render = gallery is not None and name == actors[0]
         try:
             for seed in chunk_seeds:
-                for attempt in (1, 2):
-                    scenes: list[Scene] | None = [] if render else None
-                    episode = run_episode(env, name, actor, task, seed, limit, scenes)
-                    if episode.outcome != "crash" or attempt == 2:
-                        break
-                    env.close()
-                    env = make(task)
+                env, episode, scenes = run_twice(env, name, task, seed, render)
                 episodes.append(episode)
                 with lock:
                     on_episode(episode)
-                    if gallery is not None and scenes:
+                    if gallery is not None and env is not None and scenes:
+                        vocabulary = getattr(env.unwrapped, "vocabulary", ())
                         gallery.add(episode, scenes, vocabulary)
         finally:
-            env.close()
+            _close(env)
         return episodes
 
     jobs = itertools.product(actors, tasks, chunks)
@@ -150,10 +171,24 @@ def evaluate(
         return [episode for chunk in pool.map(run_job, jobs) for episode in chunk]
 
 
+def _close(env: Any) -> None:
+    if env is not None:
+        with contextlib.suppress(Exception):  # it may be broken
+            env.close()
+
+
 def load_actor(
     folder: str | Path, run: RLRun, space: gymnasium.Space
 ) -> tuple[Actor, ModelVersion]:
-    """Returns a greedy actor with a run's latest weights, and their version.
+    """Returns a greedy actor with the weights of `load_policy`, and their version."""
+    policy, params, latest = load_policy(folder, run, space)
+    return build_actor(policy, params), latest
+
+
+def load_policy(
+    folder: str | Path, run: RLRun, space: gymnasium.Space
+) -> tuple[Policy, Any, ModelVersion]:
+    """Returns a run's policy, its latest weights and their version.
 
     Raises UserError if the run has published no weights, or they are corrupt.
     """
@@ -171,7 +206,14 @@ def load_actor(
         params = load_weights(Path(folder) / latest.path, latest.sha256, shapes)
     except (OSError, ValueError) as error:
         raise UserError(f"cannot load the weights of {folder}: {error}") from None
-    act = jax.jit(policy.act)
+    return policy, params, latest
+
+
+def build_actor(policy: Policy, params: Any) -> Actor:
+    """Returns the greedy actor of a policy with the given weights."""
+    import jax
+
+    policy, act = cache_features(policy), jax.jit(policy.act)
     keys = jax.random.split(jax.random.key(0), 1)  # unused at temperature 0
 
     class Greedy:
@@ -183,6 +225,8 @@ def load_actor(
 
         def act(self, observation: dict[str, Any]) -> Any:
             image, instruction = observation["image"], observation["instruction"]
+            if policy.encode is not None:
+                image = policy.encode(params, image[None])[0]
             inputs = build_image_input(policy, image, self.history)
             inputs = stack_image_inputs([inputs])
             sampled = act(params, inputs, instruction[None], keys, np.float32(0))
@@ -190,7 +234,7 @@ def load_actor(
             self.history = [*self.history, (image, tokens)][-policy.screens :]
             return policy.action(tokens)
 
-    return Greedy(), latest
+    return Greedy()
 
 
 def evaluate_run(
@@ -204,6 +248,7 @@ def evaluate_run(
     pictures: str | Path | None = None,
     say: logs.Sink | None = _print_to_stderr,
     code: str | Path | None = None,
+    initial: bool = False,
 ) -> dict[str, Any]:
     """Evaluates a run's latest policy, and writes the report to its `eval/` folder.
 
@@ -211,18 +256,20 @@ def evaluate_run(
         folder: the run folder.
         tasks: task names; empty: the run's tasks.
         seeds: held-out episode seeds, from 1,000,000 up.
-        actors: any of "policy", "shuffled", "oracle" and "random".
+        actors: any of "policy", "shuffled", "swapped", "oracle" and "random".
         env: gymnasium id; None: Farama's for MiniWoB++, otherwise the run's own.
         workers: number of environments that run at once.
         pictures: folder for images of the first actor's episodes; None: no images.
         say: receives progress and the result table; None: use `logging`.
         code: the Python file that defines or imports a custom policy; it is executed.
+        initial: evaluate the weights before any training, into `eval/initial/`.
 
     Returns:
         The report, whose "success" holds the success rates by actor and task.
 
     Raises:
-        UserError: the run has no weights, or a dependency is not installed.
+        UserError: the run has no weights, a dependency is not installed, or
+            every episode crashed.
         ConfigError: a task or actor is unknown.
     """
     path = require_local(folder, "the folder of an RL run") / "config.json"
@@ -230,10 +277,20 @@ def evaluate_run(
     tasks = tuple(tasks) or run.envs.tasks
     env_id = env or str(EVAL_ENVS.get(run.envs.id, run.envs.id))
     actor, latest = None, None
-    with kill_children_on_exit(), contextlib.closing(make_env(run.envs)) as train_env:
-        if {"policy", "shuffled"} & set(actors):
+    with kill_children_on_exit(), contextlib.ExitStack() as stack:
+        train_env = make_env(run.envs)
+        stack.callback(_close, train_env)
+        if initial:
+            import jax
+
+            policy = run.policy.build(train_env.observation_space)
+            actor = build_actor(policy, policy.init(jax.random.key(run.seed)))
+        elif set(actors) - {"oracle", "random"}:
             actor, latest = load_actor(folder, run, train_env.observation_space)
-        train_env.reset(seed=seeds[0], options={"task": tasks[0]})
+        for seed in seeds[:3]:  # the episodes report a failure
+            with contextlib.suppress(Crash), _as_crash():
+                train_env.reset(seed=seed, options={"task": tasks[0]})
+                break
         if not has_expert(train_env):
             actors = [name for name in actors if name != "oracle"]
 
@@ -265,6 +322,7 @@ def evaluate_run(
             limit=None if env_id.startswith("jaxlab/") else run.envs.max_steps,
             gallery=None if pictures is None else EpisodeGallery(pictures),
         )
+        _report_crashes(episodes)
         result = summarize(episodes)
         logger.info(format_table(result))
     report = {
@@ -275,7 +333,22 @@ def evaluate_run(
         "seeds": [seeds[0], seeds[-1] + 1],
         "success": result,
     }
-    return write_report(folder, report, episodes)
+    return write_report(folder, report, episodes, "eval/initial" if initial else "eval")
+
+
+def _report_crashes(episodes: Sequence[Episode]) -> None:
+    """Warns of crashed episodes; raises UserError if there are no others."""
+    crashed = [episode for episode in episodes if episode.outcome == "crash"]
+    if not crashed:
+        return
+    first = crashed[0]
+    cause = f"first {first.task}/{first.seed} with {first.error}"
+    if len(crashed) == len(episodes):
+        raise UserError(f"every episode crashed, {cause}; run `jaxlab env check`")
+    logger.warning(
+        f"{len(crashed)} of {len(episodes)} episodes crashed twice and are excluded, "
+        f"{cause}"
+    )
 
 
 def _progress_callback(total: int, bar: tqdm) -> Callable[[Episode], None]:
@@ -308,57 +381,84 @@ def run_episode(
     limit: int | None = None,
     scenes: list[Scene] | None = None,
 ) -> Episode:
-    """Runs one episode of the actor `name`, appending its frames to `scenes`."""
+    """Runs one episode of the actor `name`, appending its frames to `scenes`.
+
+    An exception of the environment gives the outcome "crash"; the actor's is raised.
+    """
     rng = Random(f"{task}/{seed}")
     start, steps = time.monotonic(), 0
-    info: dict[str, Any] = {}
-    total_reward, done = 0.0, False
+    info: Mapping[str, Any] = {}
+    total_reward, done, stuck = 0.0, False, False
     if hasattr(actor, "begin"):  # a stateful actor starts each episode afresh
         actor = actor.begin()  # pyright: ignore
-
-    def record(observation: dict[str, Any], action: Any) -> None:
-        if scenes is None:
-            return
-        image, text = observation["image"], str(observation["text"])
-        if isinstance(action, ImageGesture):
-            words = getattr(env.unwrapped, "vocabulary", ())
-            action = to_display_action(action.gesture, text, image, words)
-        elif action is not None:
-            action = parse_action(action, 1 << 30)[0]
-        scenes.append(Scene(image, text, action))
-
     try:
-        options = {"task": task, "shuffled": name == "shuffled"}
-        observation, _ = env.reset(seed=seed, options=options)
-        while not done:
-            if name == "oracle":
-                action = expert_action(env, rng)
-                if action is None:
-                    total_reward += score_truncated_episode(env)
-                    info = {} if total_reward > 0 else {"outcome": "stuck"}
-                    break
-            elif name == "random":
-                vocab_size = int(env.action_space["token"].n)
-                action = random_action(rng, vocab_size).to_dict()
-            else:
-                assert actor is not None
-                text = str(observation.get("text", ""))
-                action = to_env_action(env, actor.act(observation), text)
-            record(observation, action)
-            observation, reward, terminated, truncated, info = env.step(action)
-            total_reward += float(reward)
+        with _as_crash():
+            options, swap = {"task": task, "shuffled": name == "shuffled"}, {}
+            if name == "swapped":
+                other = copy_observation(env.reset(seed=seed ^ 1, options=options)[0])
+                swap = {"image": other["image"]}
+            observation = copy_observation(env.reset(seed=seed, options=options)[0])
+        while not done and steps != limit:
+            action = _choose_action(env, name, actor, observation | swap, rng)
+            if stuck := action is None:
+                break
+            if scenes is not None:
+                scenes.append(_make_scene(env, observation | swap, action))
+            with _as_crash():
+                observation, reward, terminated, truncated, info = env.step(action)
+                observation = copy_observation(observation)
+                total_reward += float(reward)
             steps += 1
-            done = terminated or truncated
-            if steps == limit and not done:
-                total_reward += score_truncated_episode(env)
-                info, done = {}, True
-        record(observation, None)
-    except Crash:
-        total_reward, info = 0.0, {"outcome": "crash"}
-    seconds, reward = time.monotonic() - start, clip_return(total_reward)
-    success = bool(info.get("success", reward >= 1))
-    outcome = str(info.get("outcome") or ("solved" if success else "failed"))
+            done = bool(terminated or truncated)
+        if scenes is not None:
+            scenes.append(_make_scene(env, observation, None))
+        with _as_crash():
+            reward, info = score_episode(env, total_reward, info, done)
+    except Crash as error:
+        seconds = time.monotonic() - start
+        return Episode(
+            name, task, seed, False, 0.0, steps, "crash", seconds, str(error)
+        )
+    flag, seconds = find_number(SUCCESS_KEYS, info), time.monotonic() - start
+    success = (reward if flag is None else flag) >= 1
+    outcome = str(done and info.get("outcome") or ("solved" if success else "failed"))
+    outcome = "stuck" if stuck and not reward else outcome
     return Episode(name, task, seed, success, reward, steps, outcome, seconds)
+
+
+@contextlib.contextmanager
+def _as_crash() -> Iterator[None]:
+    """Turns an environment's exception into `Crash`, unless the user must fix it."""
+    try:
+        yield
+    except (Crash, UserError):
+        raise
+    except Exception as error:
+        raise Crash(f"{type(error).__name__}: {error}") from error
+
+
+def _choose_action(
+    env: Any, name: str, actor: Actor | None, observation: dict[str, Any], rng: Random
+) -> Any:
+    """Returns the argument of `env.step`; None if the expert has no action."""
+    if name == "oracle":
+        with _as_crash():
+            return expert_action(env, rng)
+    if name == "random":
+        words = env.action_space.spaces.get("token")
+        return random_action(rng, 1 if words is None else int(words.n)).to_dict()
+    assert actor is not None
+    return to_env_action(env, actor.act(observation), observation["text"])
+
+
+def _make_scene(env: Any, observation: dict[str, Any], action: Any) -> Scene:
+    image, text = observation["image"], observation["text"]
+    if isinstance(action, ImageGesture):
+        words = getattr(env.unwrapped, "vocabulary", ())
+        action = to_display_action(action.gesture, text, image, words)
+    elif action is not None:
+        action = parse_action(action, 1 << 30)[0]
+    return Scene(image, text, action, observation["instruction"])
 
 
 def random_action(rng: Random, vocab_size: int) -> Action:
@@ -383,7 +483,10 @@ def format_table(result: dict[str, Any]) -> str:
     for task in tasks:
         cells = [result[actor]["tasks"][task] for actor in actors]
         formatted = [
-            f"{c['success']:.3f} ({c['low']:.2f} to {c['high']:.2f})" for c in cells
+            f"{c['success']:.3f} ({c['low']:.2f} to {c['high']:.2f})"
+            if c["episodes"]
+            else "crashed"
+            for c in cells
         ]
         rows.append(f"| {task} | " + " | ".join(formatted) + " |")
     means = [f"{result[actor]['mean']:.3f}" for actor in actors]

@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Sequence
+from itertools import pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -36,6 +37,8 @@ class Scene(NamedTuple):
     """the instruction"""
     action: Action | None
     """None for the final screenshot"""
+    instruction: np.ndarray | None = None
+    """int32 [word]: the instruction's token ids"""
 
 
 def describe_action(action: Action, text: str, vocabulary: Sequence[str] = ()) -> str:
@@ -166,10 +169,14 @@ class EpisodeGallery:
             return None
         self._seeds[path], text = episode.seed, scenes[0].text
         captions = [
-            f"{number}. {describe_action(scene.action, text, vocabulary)}"
+            f"{number}. "
+            + (f"[{scene.text}] " if scene.text != previous.text else "")
+            + describe_action(scene.action, scene.text, vocabulary)
             if scene.action is not None
             else END_CAPTIONS.get(episode.outcome, episode.outcome)
-            for number, scene in enumerate(scenes, 1)
+            for number, (previous, scene) in enumerate(
+                pairwise([scenes[0], *scenes]), 1
+            )
         ]
         image = draw_episode(f"{episode.task}: {text}", scenes, captions)
         try:

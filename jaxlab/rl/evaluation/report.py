@@ -30,6 +30,8 @@ class Episode(NamedTuple):
     outcome: str
     """solved, failed, limit, crash, or stuck (the oracle had no action)"""
     seconds: float
+    error: str = ""
+    """the exception, if it crashed"""
 
 
 def summarize(episodes: Iterable[Episode]) -> dict[str, Any]:
@@ -73,7 +75,10 @@ def _success_stats(episodes: Sequence[Episode]) -> dict[str, Any]:
 
 
 def write_report(
-    folder: str | Path, report: dict[str, Any], episodes: Sequence[Episode]
+    folder: str | Path,
+    report: dict[str, Any],
+    episodes: Sequence[Episode],
+    subfolder: str = "eval",
 ) -> dict[str, Any]:
     """Writes the report and episodes; returns it with `revision` and `store` added."""
     from jaxlab.training.run_info import collect_versions
@@ -84,10 +89,10 @@ def write_report(
         "revision": collect_versions()["revision"],
         "store": _digest(folder),
     }
-    (folder / "eval").mkdir(exist_ok=True)
+    (folder / subfolder).mkdir(parents=True, exist_ok=True)
     lines = [json.dumps(episode._asdict()) for episode in episodes]
-    write_text(folder / "eval" / "episodes.jsonl", "\n".join(lines) + "\n")
-    write_text(folder / "eval" / "report.json", json.dumps(stamped, indent=1) + "\n")
+    write_text(folder / subfolder / "episodes.jsonl", "\n".join(lines) + "\n")
+    write_text(folder / subfolder / "report.json", json.dumps(stamped, indent=1) + "\n")
     return stamped
 
 

@@ -5,6 +5,7 @@ writes and schedules rollouts on its own thread. The trainer reads the store and
 weights directly. The dashboard and the terminal display the state kept here.
 """
 
+import math
 import time
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -103,6 +104,8 @@ class Coordinator:
         """Messages for the user; drained by the main loop."""
         self._held: dict[str, tuple[bytes, dict[str, Any]]] = {}
         """In lockstep mode, the action requests that wait at the barrier."""
+        self._first_group = math.inf
+        """The first group that started at the current version."""
         self._start_time = time.monotonic()
         self._peers: dict[str, bytes] = {}
         """Channel addresses by process name."""
@@ -226,8 +229,10 @@ class Coordinator:
 
     def _send_rollout(self, slot: SlotState) -> None:
         assert slot.request is not None
-        # Outdated workers keep serving while others load, but only within max_lag.
-        min_version = max(self.version - min(self.run.rollout.max_lag, 1), 0)
+        # Outdated workers keep serving while others load, but not the groups that
+        # started since: those were admitted as if their actions had the new version.
+        lag = min(self.run.rollout.max_lag, slot.request.group < self._first_group)
+        min_version = max(self.version - lag, 0)
         if is_monitoring_rollout(slot.request.rollout):
             min_version = NO_WEIGHTS
         body = {**slot.request._asdict(), "least": min_version}
@@ -343,12 +348,14 @@ class Coordinator:
             kind, item = self.store_writer.outbox.get()
             if kind == "tickets":
                 self.queue += item[1]
+                if item[0] == self.version and item[1]:
+                    self._first_group = min(self._first_group, item[1][0].group)
             elif kind == "version":
                 if self.version < 0:  # RL starts: drop the monitoring rollouts
                     self.queue = [
                         t for t in self.queue if not is_monitoring_rollout(t.rollout)
                     ]
-                self.version = item.version
+                self.version, self._first_group = item.version, math.inf
                 self._send(self.router.publish(item))
             elif kind == "paused":
                 self.paused = item

@@ -27,6 +27,9 @@ class StoreWriter:
         self.outbox: queue.SimpleQueue[tuple[str, Any]] = queue.SimpleQueue()
         self.demand: tuple[int, int, int] = (0, 0, 0)
         """Numbers of live slots, running rollouts and queued rollouts."""
+        self.dropped: dict[tuple[str, str], int] = {}
+        """Rollouts that will never be trained on, by reason and task."""
+        self._next_count = 0.0
         self.failure: BaseException | None = None
         self.thread = threading.Thread(target=self._main, daemon=True, name="keeper")
 
@@ -51,7 +54,10 @@ class StoreWriter:
             items = self._drain_inbox()
             self._write(store, pool, items)
             if any(kind == "stop" for kind, _ in items):
+                self._count_dropped(store)
                 return
+            if time.monotonic() > self._next_count:
+                self._count_dropped(store)
             if self.run.keep_blobs is not None and time.monotonic() - last_prune > 10.0:
                 last_prune = time.monotonic()
                 prune_blobs(store, self.run.keep_blobs)
@@ -65,6 +71,12 @@ class StoreWriter:
                     slots, running, queued = self.demand
                     self.demand = (slots, running, queued + len(requests))
                     self.outbox.put(("tickets", (scheduler.version, requests)))
+
+    def _count_dropped(self, store: Store) -> None:
+        """Recounts, and schedules the next count so that they take 1 % of the time."""
+        start = time.monotonic()
+        self.dropped = queries.dropped_rollouts(store.database)
+        self._next_count = start + 100 * min(time.monotonic() - start, 5.0)
 
     def _drain_inbox(self) -> list[tuple[str, Any]]:
         items = []

@@ -68,6 +68,18 @@ def test_blob_round_trip(steps, seed, capped, reward):
     assert encode(decoded) == encode(traj)
 
 
+def test_per_step_inputs_survive_and_are_collated():
+    ids = np.arange(6, dtype=np.int32).reshape(2, 3)
+    temperature = np.array([0.5, 1], np.float32)
+    traj = example(2, texts=("a", "b"), instructions=ids, temperature=temperature)
+    assert same(traj, decode(encode(traj)))
+    batch = collate([[example(1), traj]], 9, 4)
+    assert batch.instruction[:3].tolist() == [[3, 1, 0], *ids.tolist()]
+    assert batch.temperature.tolist() == [1, 0.5, 1, 1]
+    with pytest.raises(ValueError, match="one string per step"):
+        decode(encode(traj._replace(texts=("a",))))
+
+
 def test_unknown_log_probabilities_survive():
     traj = example()._replace(logp=np.full((3, 4), np.nan, np.float32))
     assert np.isnan(decode(encode(traj)).logp).all()
@@ -111,7 +123,7 @@ def test_decompression_bomb_is_rejected():
 def test_inconsistent_arrays_are_rejected(change, match):
     fields = decode(encode(example()))._asdict() | change
     arrays = {k: v for k, v in fields.items() if isinstance(v, np.ndarray)}
-    scalars = {k: v for k, v in fields.items() if k not in arrays}
+    scalars = {k: v for k, v in fields.items() if k not in arrays and v is not None}
     blob = save(arrays, {"trajectory": json.dumps(scalars)})
     with pytest.raises(ValueError, match=match):
         decode(zlib.compress(blob))

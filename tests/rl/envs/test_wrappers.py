@@ -8,7 +8,7 @@ from gymnasium import spaces
 from jaxlab.errors import ConfigError
 from jaxlab.rl.config import Envs, RLRun
 from jaxlab.rl.env_cluster.factory import make_env
-from jaxlab.rl.envs.api import Action, Kind
+from jaxlab.rl.envs.api import Action, Kind, score_episode
 from jaxlab.rl.envs.wrappers import observations
 from jaxlab.rl.envs.wrappers.actions import build_controls
 from jaxlab.rl.envs.wrappers.screen import ScreenAdapter, hash_words
@@ -155,10 +155,8 @@ def test_button_clicks_step_the_wrapped_env():
     assert (reward, terminated, info["outcome"]) == (0, False, "")
     env.step(Action(Kind.KEY).to_dict())
     assert env.env.unwrapped.actions == [2]
-    _, reward, terminated, _, info = env.step(Action(Kind.DONE).to_dict())
-    assert (
-        terminated and reward == pytest.approx(0.5 / 3) and info["outcome"] == "failed"
-    )
+    reward, info = score_episode(env, 0.0, info, ended=False)
+    assert reward == pytest.approx(0.5 / 3) and info["outcome"] == "failed"
 
 
 def test_expert_selects_a_button_before_clicking():
@@ -195,13 +193,11 @@ def test_quitting_early_does_not_avoid_negative_rewards():
     env = ScreenAdapter(
         RecordingEnv(box(64, 64, 3), spaces.Discrete(3)), returns=(-2.0, 1.5)
     )
-    for action, expected in ((Kind.DONE, 0.0), (Kind.CLICK, 1.0)):
-        env.env.unwrapped.actions.clear()
-        env.reset(seed=0)
-        terminated = False
-        while not terminated:
-            _, reward, terminated, _, _ = env.step(Action(action).to_dict())
-        assert reward == expected and not env.has_expert
+    env.reset(seed=0)
+    assert score_episode(env, 0.0, {}, ended=False)[0] == 0
+    env.reset(seed=0)
+    rewards = [env.step(Action(Kind.CLICK).to_dict())[1] for _ in range(3)]
+    assert rewards == [0, 0, 1] and not env.has_expert
 
 
 def test_env_without_image_is_rendered_or_rejected():
@@ -243,3 +239,79 @@ def test_env_with_task_argument_is_recreated_per_task():
     for task in ("one", "two", "one"):
         observation, _ = env.reset(seed=0, options={"task": task})
         assert observation["text"] == f"do {task}"
+
+
+def test_done_ends_only_a_solved_or_submitted_episode():
+    env = ScreenAdapter(RecordingEnv(box(64, 64, 3), spaces.Discrete(3)))
+    click, done = Action(Kind.CLICK).to_dict(), Action(Kind.DONE).to_dict()
+    env.reset(seed=0)
+    results = [env.step(action)[1:3] for action in (done, click, done, click, done)]
+    assert results == [(0, False)] * 4 + [(1, True)]
+    env.env.unwrapped.judge = lambda: 0.25
+    env.reset(seed=0)
+    assert env.step(done)[1:3] == (0.25, True)
+
+
+@pytest.mark.parametrize(
+    "kind", [bool, int, float, np.float32, np.array, np.atleast_1d]
+)
+@pytest.mark.parametrize("returns", [(-50.0, 0.0), (0.0, 500.0)])
+def test_success_flag_is_not_scaled(kind, returns):
+    env = ScreenAdapter(RecordingEnv(box(64, 64, 3), spaces.Discrete(3)), (), returns)
+    for flag in (0, 1):
+        assert env.score(None, {"is_success": kind(flag)}) == flag
+        assert env.score({"success": kind(flag)}, {"score": -25}) == flag
+
+
+@pytest.mark.parametrize(
+    "total, flag, expected", [(3.0, 0, 0), (-2.0, 1, 1), (0.5, 0, 0.5), (0.9, 1, 0.9)]
+)
+def test_success_flag_overrules_a_contradicting_return(total, flag, expected):
+    info = {"is_success": np.float32(flag)}
+    assert score_episode(gymnasium.Env(), total, info, ended=True)[0] == expected
+
+
+class Talking(RecordingEnv):
+    """Returns the given `info`s; one with the key "self" sets its `goal` instead."""
+
+    def __init__(self, infos):
+        super().__init__(box(64, 64, 3), spaces.Discrete(2))
+        self.infos = iter(infos)
+
+    def reset(self, *, seed=None, options=None):
+        return self.observe(), self.step(0)[4]
+
+    def step(self, action):
+        info = next(self.infos)
+        if "self" in info:
+            self.goal = info["self"]
+        return self.observe(), 0.0, False, False, info
+
+
+class OwnName(ScreenAdapter):
+    def instruction(self, observation, info):
+        return info["order"]
+
+
+@pytest.mark.parametrize(
+    "adapter, infos, expected",
+    [
+        (ScreenAdapter, [{"goal": "a"}, {}, {"goal": "b"}, {"goal": ""}], "aabb"),
+        (ScreenAdapter, [{"goal": "a"}, {"text": "x"}, {"instruction": "b"}], "aab"),
+        (ScreenAdapter, [{"self": "a"}, {"goal": "b"}, {}, {"self": "c"}], "abbc"),
+        (ScreenAdapter, [{}, {"text": "b"}], "tb"),
+        (OwnName, [{"order": "a"}, {}, {"order": "b"}, {}], "aabb"),
+    ],
+)
+def test_instruction_follows_the_environment(adapter, infos, expected):
+    env = adapter(Talking(infos))
+    seen = [env.reset(seed=0, options={"task": "t"})[0]]
+    seen += [env.step(Action(Kind.CLICK).to_dict())[0] for _ in infos[1:]]
+    assert "".join(x["text"] for x in seen) == expected
+    assert (seen[-1]["instruction"] == hash_words(expected[-1])).all()
+
+
+def test_shuffled_instruction_is_not_replaced_by_the_true_one():
+    env = ScreenAdapter(Talking([{"goal": "other"}, {"goal": "a"}, {"goal": "b"}]))
+    env.reset(seed=0, options={"shuffled": True})
+    assert env.step(Action(Kind.CLICK).to_dict())[0]["text"] == "other"

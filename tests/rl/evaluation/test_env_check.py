@@ -8,6 +8,8 @@ from PIL import Image
 
 from jaxlab.commands import env as command
 from jaxlab.errors import UserError
+from jaxlab.rl.envs.api import action_space, encode_instruction, observation_space
+from jaxlab.rl.envs.pix.tasks import TASKS
 
 
 @pytest.fixture(autouse=True)
@@ -93,3 +95,85 @@ def test_problems_are_reported(arguments, expected, capsys):
         command.main([arg.replace("envs.", "") for arg in argv])
     wrong = [t for t in capsys.readouterr().out.splitlines() if t.startswith("WRONG")]
     assert any(expected in line for line in wrong)
+
+
+class Wordy(Coin):
+    """Gives a long instruction after its first action, and pays -1 for each."""
+
+    expert_action = None
+
+    def step(self, action):
+        info = {"goal": "please " * 39 + "stop", "is_success": 0.0}
+        return self.look(), -1.0, False, False, info
+
+
+class Native(gymnasium.Env):
+    """Has jaxlab's spaces, one buffer, and the fault that its task names."""
+
+    vocabulary = ("", "?", "go")
+    observation_space = observation_space(16, 16, 3, words=2, characters=16)
+    action_space = action_space(3)
+
+    def __init__(self):
+        self.image = np.zeros((16, 16, 3), np.uint8)
+
+    def reset(self, *, seed=None, options=None):
+        self.fault = options["task"]
+        self.image += self.fault == "unseeded"
+        image = self.image + 0.5 if self.fault == "float" else self.image
+        ids = encode_instruction(text := f"go {self.fault}", {"go": 2}, 2)
+        self.seen = {"image": image, "instruction": ids, "text": text}
+        return self.seen, {}
+
+    def step(self, action):
+        if self.fault == "raise":
+            raise OSError("no display")
+        return self.seen, 0.0, True, False, {}
+
+
+def check(capsys, env, *flags):
+    """Returns whether the check passes, and its output."""
+    try:
+        command.main(["check", f"{__name__}:{env}", "--pictures", "", *flags])
+    except UserError:
+        return False, capsys.readouterr().out
+    return True, capsys.readouterr().out
+
+
+def test_truncated_instruction_is_shown_as_the_policy_sees_it(capsys):
+    passed, output = check(capsys, "Wordy")
+    assert not passed and "set envs.tokens to at least 40" in output
+    assert f": '{'please ' * 31}please'\n" in output
+    passed, output = check(capsys, "Wordy", "--tokens", "40")
+    assert passed and "please stop'" in output and "chance gets 0.00" in output
+
+
+@pytest.mark.parametrize(
+    "tasks, expected",
+    [
+        (["unseeded"], "two resets with the same seed differ"),
+        (["float"], "the image is float64[16, 16, 3] from 0.5 to 0.5"),
+        (["raise"], "action 1 raised OSError: no display"),
+        (["up", "down"], "'go up' and 'go down' have the same token ids"),
+        (["go go"], "sees only 2 of the 3 tokens"),
+    ],
+)
+def test_faults_of_a_native_env_are_reported(tasks, expected, capsys):
+    passed, output = check(capsys, "Native", "--tasks", *tasks)
+    assert not passed and expected in output
+
+
+def test_built_in_env_passes(capsys):
+    command.main(
+        [
+            "check",
+            "jaxlab/Pix-v0",
+            "--pictures",
+            "",
+            "--max-steps",
+            "30",
+            "--tasks",
+            *TASKS,
+        ]
+    )
+    assert "WRONG" not in capsys.readouterr().out

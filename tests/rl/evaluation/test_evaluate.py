@@ -121,14 +121,15 @@ def test_policy_and_baseline_actors():
         evaluate.evaluate(lambda task: env, None, ["click"], seeds, ["expert"])
 
 
-def test_crashed_episode_is_retried_and_never_scored():
+@pytest.mark.parametrize("error", [Crash, ConnectionError])
+def test_crashed_episode_is_retried_and_never_scored(error):
     class Fragile(PixEnv):
         crashes = {1_000_001: 1, 1_000_002: 2}
 
         def reset(self, *, seed=None, options=None):
             if self.crashes.get(seed, 0):
                 self.crashes[seed] -= 1
-                raise Crash("gone")
+                raise error("gone")
             return super().reset(seed=seed, options=options)
 
     created: list[str] = []
@@ -143,7 +144,56 @@ def test_crashed_episode_is_retried_and_never_scored():
     assert [e.outcome for e in episodes] == ["solved", "solved", "crash", "solved"]
     rate = summarize(episodes)["oracle"]["tasks"]["click"]
     assert (rate["success"], rate["episodes"], rate["crashes"]) == (1.0, 3, 1)
-    assert len(created) == 3
+    assert len(created) == 4  # one after each crash
+
+
+class Unreliable(PixEnv):
+    """Raises in `reset`, `step` or `close`, depending on the seed."""
+
+    def reset(self, *, seed=None, options=None):
+        if seed == 1_000_000:
+            raise TimeoutError("no answer")
+        return super().reset(seed=seed, options=options)
+
+    def step(self, action):
+        if self.episode.seed == 1_000_001:
+            raise ConnectionError("gone")
+        return super().step(action)
+
+    def close(self):
+        if getattr(self, "episode", None) and self.episode.seed == 1_000_001:
+            raise ConnectionError("still gone")
+
+
+@pytest.mark.slow
+def test_evaluation_survives_exceptions_and_reports_them(tmp_path):
+    run, lines = RLRun(envs=Envs(f"{__name__}:Unreliable")), []
+    config.save(run, tmp_path / "config.json")
+    seeds = range(1_000_000, 1_000_004)
+    report = evaluate.evaluate_run(
+        tmp_path, (), seeds, ["policy"], say=lines.append, initial=True
+    )
+    counts = report["success"]["policy"]["all"]
+    assert (counts["episodes"], counts["crashes"], report["step"]) == (2, 2, 0)
+    assert any("click/1000000 with TimeoutError: no answer" in line for line in lines)
+    assert (tmp_path / "eval" / "initial" / "report.json").exists()
+    with pytest.raises(UserError, match="every episode crashed.*ConnectionError: gone"):
+        evaluate.evaluate_run(tmp_path, (), seeds[1:2], ["random"])
+
+
+def test_swapped_actor_sees_another_screen_and_its_errors_are_raised():
+    seen = []
+
+    class Broken:
+        def act(self, observation):
+            seen.append(observation)
+            raise ZeroDivisionError
+
+    with pytest.raises(ZeroDivisionError):
+        evaluate.evaluate(PixEnv, Broken(), ["click"], [1_000_000], ["swapped"])
+    own, other = (PixEnv().reset(seed=1_000_000 + i)[0] for i in (0, 1))
+    assert seen[0]["text"] == own["text"]
+    assert np.array_equal(seen[0]["image"], other["image"])
 
 
 def test_random_actions_cover_every_kind_but_done():

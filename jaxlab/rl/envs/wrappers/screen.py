@@ -14,15 +14,16 @@ from gymnasium import spaces
 
 from jaxlab.errors import ConfigError
 from jaxlab.rl.envs import api
-from jaxlab.rl.envs.api import ARGUMENTS, PAD, UNKNOWN, Action, Kind
+from jaxlab.rl.envs.api import ARGUMENTS, UNKNOWN, Action, Kind
 from jaxlab.rl.envs.wrappers import observations
 from jaxlab.rl.envs.wrappers.actions import build_controls
+from jaxlab.rl.envs.wrappers.tokenize import pad_instruction
 
 INSTRUCTION_KEYS = (
     *("instruction", "goal", "mission", "utterance"),
     *("task_description", "prompt", "text"),
 )
-SCORE_KEYS = ("success", "is_success", "score")
+SCORE_KEYS = (*api.SUCCESS_KEYS, "score")
 SCORE_METHODS = ("judge", "evaluate")
 EXPERT_KEYS = ("oracle_action", "expert_action")
 """The conventional names of instructions, scores, scoring methods and experts."""
@@ -34,16 +35,19 @@ MAX_SIDE, SIDE_MULTIPLE = 160, 8
 class ScreenAdapter(gymnasium.Env[dict[str, Any], dict[str, Any]]):
     """Presents a gymnasium environment as a GUI: its image, with action buttons below.
 
-    The only reward is at the end: the environment's score, or else its return.
-    `Kind.DONE` ends the episode; typing and waiting are no-ops. Runs apply this adapter
-    automatically. If the instruction, score or expert has an unconventional name,
-    register a subclass that overrides `instruction`, `score` or `expert`.
+    The only reward is at the end: the environment's success flag, else its score, else
+    its return. Typing and waiting are no-ops. So is `Kind.DONE` before the task is
+    solved, unless the environment has a scoring method to submit the episode to. Runs
+    apply this adapter automatically. If the instruction, score or expert has an
+    unconventional name, register a subclass that overrides `instruction`, `score` or
+    `expert`.
 
     Args:
         env: has an image in its observations, or the render mode rgb_array.
         size: screen height and width, buttons included; empty: derived from the image.
         returns: the returns or scores that are mapped to 0 and to 1.
         remake: creates the environment for another task; None: pass it to `reset`.
+        tokens: maximum instruction length, in words and punctuation marks.
 
     Raises:
         ConfigError: if there is no image, or the action space is unsupported.
@@ -68,8 +72,9 @@ class ScreenAdapter(gymnasium.Env[dict[str, Any], dict[str, Any]]):
         size: tuple[int, ...] = (),
         returns: tuple[float, float] = (0.0, 1.0),
         remake: Callable[[str], gymnasium.Env] | None = None,
+        tokens: int = INSTRUCTION_TOKENS,
     ) -> None:
-        self.env, self.returns, self.remake = env, returns, remake
+        self.env, self.returns, self.remake, self.tokens = env, returns, remake, tokens
         self.task = str(getattr(env.unwrapped, "task", ""))
         self.controls = build_controls(env.action_space)
         self.image_layout = observations.find_image(env.observation_space)
@@ -80,27 +85,40 @@ class ScreenAdapter(gymnasium.Env[dict[str, Any], dict[str, Any]]):
                 f"a screen of {width} x {height} has no room above the "
                 f"{self.controls.height} pixels of its buttons"
             )
-        self.observation_space = api.observation_space(
-            height, width, VOCAB_SIZE, INSTRUCTION_TOKENS, INSTRUCTION_CHARACTERS
+        space: Any = api.observation_space(
+            height, width, VOCAB_SIZE, tokens, INSTRUCTION_CHARACTERS
         )
+        space["image"] = api.ClickScreen(0, 255, (height, width, 3), np.uint8)
+        self.observation_space = space
         self.action_space = api.action_space(VOCAB_SIZE)
         self.text, self.inner_return, self.selected_button = "", 0.0, 0
         self.inner_done = False
         """Whether the wrapped environment has ended the episode."""
         self.inner_observation: Any = None
         self.info: Mapping[str, Any] = {}
+        self._shuffled = False
+        self._episode_info: dict[str, Any] = {}
+        """The latest value of every key that `info` has had in this episode."""
+        self._instructions: dict[tuple[int, str], str] = {}
+        """The latest text of every possible instruction, by source and name."""
 
     # ------------------------------------------------------ hooks for subclasses
 
     def instruction(self, observation: Any, info: Mapping[str, Any]) -> str:
-        """Returns the episode's instruction; if empty, the task's name is used."""
+        """Returns the current instruction; if empty, the previous or the task's name.
+
+        It is called after every step, with the latest value of every key of `info`.
+        """
         unwrapped = self.env.unwrapped
         return str(_lookup(INSTRUCTION_KEYS, str, info, observation, unwrapped) or "")
 
     def score(self, observation: Any, info: Mapping[str, Any]) -> float:
         """Returns the final score of the episode, in [0, 1]."""
-        number_types = bool, np.bool_, int, float, np.number
-        score = _lookup(SCORE_KEYS, number_types, info, observation)
+        if (flag := api.find_number(api.SUCCESS_KEYS, info, observation)) is not None:
+            return api.clip_return(flag)
+        score = _lookup(("score",), (bool, np.bool_), info, observation)
+        if score is None:
+            score = api.find_number(("score",), info, observation)
         if score is None and (method := _find_method(self.env, SCORE_METHODS)):
             score = method()
         if isinstance(score, (bool, np.bool_)):
@@ -124,19 +142,21 @@ class ScreenAdapter(gymnasium.Env[dict[str, Any], dict[str, Any]]):
         """Starts an episode; the option `shuffled` shows another's instruction."""
         super().reset(seed=seed)
         options = dict(options or {})
-        shuffled = options.pop("shuffled", False)
+        self._shuffled = options.pop("shuffled", False)
         task = str(options.get("task", self.task))
         if self.remake is not None and task != self.task:
             self.env.close()
             self.env = self.remake(task)
         self.task, self.text, self.inner_return, self.selected_button = task, "", 0.0, 0
         self.inner_done = False
-        if shuffled:
+        if self._shuffled:
             other_episode = self.env.reset(seed=(seed or 0) + 2**24, options=options)
             self.text = self.instruction(*other_episode)
         observation, self.info = self.env.reset(seed=seed, options=options)
         self.inner_observation = observation
         self.text = self.text or self.instruction(observation, self.info) or task
+        self._episode_info, self._instructions = dict(self.info), {}
+        self._find_new_instruction()
         return self._observe(), dict(self.info)
 
     def step(
@@ -144,18 +164,30 @@ class ScreenAdapter(gymnasium.Env[dict[str, Any], dict[str, Any]]):
     ) -> tuple[dict[str, Any], float, bool, bool, dict[str, Any]]:
         """Maps a click to an action of the wrapped environment, and steps it."""
         parsed, _ = api.parse_action(action, VOCAB_SIZE)
-        terminated, truncated = parsed.kind is Kind.DONE, False
+        terminated = truncated = False
+        if parsed.kind is Kind.DONE:
+            terminated = action.get("at_limit") or not self.ignores_done
+            terminated = (
+                terminated or self.score(self.inner_observation, self.info) >= 1
+            )
         inner_action = self._to_inner_action(parsed)
         if inner_action is not None:
             result = self.env.step(inner_action)
             self.inner_observation, reward, terminated, truncated, self.info = result
             self.inner_return += float(reward)
             self.inner_done = bool(terminated or truncated)
+            if not self._shuffled:
+                self.text = self._find_new_instruction() or self.text
         done = bool(terminated or truncated)
         score = self.score(self.inner_observation, self.info) if done else 0.0
         outcome = "solved" if score >= 1 else "limit" if truncated else "failed"
         info = {**self.info, "success": score >= 1, "outcome": outcome if done else ""}
         return self._observe(), score, bool(terminated), bool(truncated), info
+
+    @property
+    def ignores_done(self) -> bool:
+        """Whether `Kind.DONE` is a no-op until the task is solved."""
+        return _find_method(self.env, SCORE_METHODS) is None
 
     @property
     def has_expert(self) -> bool:
@@ -189,6 +221,29 @@ class ScreenAdapter(gymnasium.Env[dict[str, Any], dict[str, Any]]):
         if (method := _find_method(self.env, ("abort",))) is not None:
             method()
 
+    def _find_new_instruction(self) -> str:
+        """Returns the instruction if the last step gave a new one; else maybe "".
+
+        A name that ranks below the episode's instruction, such as a `text` next to a
+        `goal`, does not replace it.
+        """
+        if type(self).instruction is not ScreenAdapter.instruction:
+            self._episode_info |= self.info
+            return self.instruction(self.inner_observation, self._episode_info)
+        sources = self.info, self.inner_observation, self.env.unwrapped
+        current = {
+            n for (_, n), text in self._instructions.items() if text == self.text
+        }
+        last = max(map(INSTRUCTION_KEYS.index, current), default=len(INSTRUCTION_KEYS))
+        changed = []
+        for index, source in enumerate(sources):
+            for rank, name in enumerate(INSTRUCTION_KEYS):
+                text = _lookup((name,), str, source)
+                if text and text != self._instructions.get((index, name)):
+                    self._instructions[index, name] = text
+                    changed += [str(text)] if rank <= last else []
+        return changed[0] if changed else ""
+
     def _to_inner_action(self, action: Action) -> Any:
         """Returns the wrapped environment's action, or None for a no-op."""
         if "xy" not in ARGUMENTS[action.kind]:
@@ -210,7 +265,8 @@ class ScreenAdapter(gymnasium.Env[dict[str, Any], dict[str, Any]]):
         if self.controls.height:
             selected = self.selected_button if self.controls.pointer_dims else None
             image = np.concatenate([image, self.controls.draw(self.width, selected)])
-        return {"image": image, "instruction": hash_words(self.text), "text": self.text}
+        ids = hash_words(self.text, self.tokens)
+        return {"image": image, "instruction": ids, "text": self.text}
 
     def _default_size(self) -> tuple[int, int]:
         if self.image_layout is not None:
@@ -230,14 +286,14 @@ class ScreenAdapter(gymnasium.Env[dict[str, Any], dict[str, Any]]):
         return height + self.controls.height, width
 
 
-def hash_words(text: str) -> np.ndarray:
-    """Hashes words to token ids, int32 [INSTRUCTION_TOKENS], without a vocabulary."""
+def hash_words(text: str, length: int = INSTRUCTION_TOKENS) -> np.ndarray:
+    """Hashes words to token ids, int32 [length], without a vocabulary."""
     first = UNKNOWN + 1
     ids = [
         first + zlib.crc32(word.lower().encode()) % (VOCAB_SIZE - first)
-        for word in api.split_words(text)[:INSTRUCTION_TOKENS]
+        for word in api.split_words(text)
     ]
-    return np.array(ids + [PAD] * (INSTRUCTION_TOKENS - len(ids)), np.int32)
+    return pad_instruction(ids, length)
 
 
 def has_spaces(env: gymnasium.Env) -> bool:
@@ -271,12 +327,13 @@ def make_adapted_env(
     task: str,
     size: tuple[int, ...] = (),
     returns: tuple[float, float] = (0.0, 1.0),
+    tokens: int = INSTRUCTION_TOKENS,
 ) -> gymnasium.Env:
     """Creates the environment `name`, a gymnasium id or `module:factory`, for `api`.
 
-    Its constructor gets `arguments`, and `task` only if it requires one. `size` and
-    `returns` are as in `ScreenAdapter`. Raises ConfigError if it cannot be adapted, or
-    the constructor rejects the arguments.
+    Its constructor gets `arguments`, and `task` only if it requires one. `size`,
+    `returns` and `tokens` are as in `ScreenAdapter`. Raises ConfigError if it cannot be
+    adapted, or the constructor rejects the arguments.
     """
     kwargs = dict(arguments)
     try:
@@ -306,7 +363,7 @@ def make_adapted_env(
             env = _construct(name, kwargs)
         takes_task = "task" in inspect.signature(type(env.unwrapped)).parameters
         remake = partial(_remake, name, kwargs) if takes_task else None
-        return ScreenAdapter(env, size, returns, remake)
+        return ScreenAdapter(env, size, returns, remake, tokens)
     except BaseException:
         env.close()
         raise

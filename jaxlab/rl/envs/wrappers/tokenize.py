@@ -1,11 +1,18 @@
 """Tokenizes instructions for a policy with a pretrained language model."""
 
+import functools
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 import gymnasium
 import numpy as np
 from gymnasium import spaces
+
+from jaxlab.rl.envs.api import PAD
+from jaxlab.system import logs
+
+logger = logs.get_logger(__name__)
 
 
 class TokenizeInstruction(gymnasium.ObservationWrapper):
@@ -26,7 +33,20 @@ class TokenizeInstruction(gymnasium.ObservationWrapper):
 
     def observation(self, observation: dict[str, Any]) -> dict[str, Any]:
         """Tokenizes the text; ids are offset by 1, so that 0 is padding."""
-        tokens = self.tokenizer.encode(observation["text"])[: self.length]
-        padded = np.zeros(self.length, np.int32)
-        padded[: len(tokens)] = np.asarray(tokens, np.int32) + 1
-        return observation | {"instruction": padded}
+        ids = [int(token) + 1 for token in self.tokenizer.encode(observation["text"])]
+        return observation | {"instruction": pad_instruction(ids, self.length)}
+
+
+def pad_instruction(ids: Sequence[int], length: int) -> np.ndarray:
+    """Pads or truncates token ids to int32 [length]; warns once if it truncates."""
+    if len(ids) > length:
+        _warn_of_truncation(length)
+    return np.array([*ids[:length], *[PAD] * (length - len(ids))], np.int32)
+
+
+@functools.cache
+def _warn_of_truncation(length: int) -> None:
+    logger.warning(
+        f"an instruction is longer than envs.tokens {length}, so the policy does not "
+        "see its end; increase it (`jaxlab env check` shows what the policy sees)"
+    )

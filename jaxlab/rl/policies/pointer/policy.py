@@ -11,6 +11,7 @@ from jax.typing import ArrayLike
 
 from jaxlab.errors import ConfigError
 from jaxlab.models import gpt, hf
+from jaxlab.rl.envs.api import kind_logit_bias
 from jaxlab.rl.policies.api import ActionScores, Policy, SampledActions
 from jaxlab.rl.policies.pointer import network
 from jaxlab.rl.policies.pointer.action_tokens import NUM_KINDS, ActionTokens
@@ -34,13 +35,16 @@ def build(config: GuiSizes, space: Any) -> Policy:
     tokenizer = ActionTokens(height // config.cell, width // config.cell, typeable)
     encoder = None if config.tower is None else hf.load_config(config.tower)
     model = network.PointerPolicy(config, vocab, NUM_KINDS, tokenizer.others, encoder)
-    allowed = tokenizer.argument_mask()
+    allowed, kind_bias = tokenizer.argument_mask(), kind_logit_bias(space)[None]
 
     def forward(
         params: Params, images: Array, instruction: Array, choose: network.Choose
     ) -> tuple[jax.Array, ...]:
+        def biased(position: int, logits: jax.Array) -> tuple[jax.Array, jax.Array]:
+            return choose(position, logits if position else logits + kind_bias)
+
         inputs = jnp.asarray(images), jnp.asarray(instruction)
-        outputs: Any = model.apply({"params": params}, *inputs, allowed, choose)
+        outputs: Any = model.apply({"params": params}, *inputs, allowed, biased)
         return tuple(jnp.stack(per_token, 1) for per_token in outputs)
 
     @jax.jit
