@@ -193,10 +193,6 @@ def test_v2_study_replays_to_the_same_paper(extract, mode):
         pytest.skip(f"no sandbox here: {reason}")
     extract("v2", "patch_study")
     subprocess.run(["git", "init", "--quiet", "project"], check=True)
-    if mode == "strict":
-        # The patch's record has the project's absolute path, and requests cite its
-        # hash. With the record in place, the replay does not write another one.
-        shutil.copytree("studies/patch/patches", "replayed/patches")
     process = replay_study("studies/patch", *(["--order"] if mode == "order" else []))
     assert process.returncode == 0, process.stdout
     files = "plans/*.json", "patches/*.patch", "facts/ledger.json", "paper/main.*"

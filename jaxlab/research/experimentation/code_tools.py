@@ -7,9 +7,9 @@ import shutil
 from pathlib import Path
 from typing import Any
 
-from jaxlab.research.experimentation import arms, external_programs
+from jaxlab.research.experimentation import arms, environment, external_programs
 from jaxlab.research.experimentation.fingerprint import TRAINER
-from jaxlab.research.patching import patches, snapshots
+from jaxlab.research.patching import patches, snapshots, untracked
 from jaxlab.research.tool import Context, Result, tool
 from jaxlab.research.types import ToolError
 
@@ -109,19 +109,23 @@ def stack_patch(
     if not tests and any(patches.is_test(name) for name in files):
         raise ToolError("name the project's tests that cover the change")
     workspace.write_text(f"patches/{patch_id}.patch", diff)
-    if not workspace.exists(f"patches/{patch_id}.json"):
-        call_hash, env = patches.patch_hash(context.call), arms.run_environment()
+    path = f"patches/{patch_id}.json"
+    if (recorded := context.options.get("recorded")) and Path(recorded, path).exists():
+        workspace.write_bytes(path, Path(recorded, path).read_bytes())
+    if not workspace.exists(path):
+        env = environment.run_environment(context.options | {"pass_env": ()})
+        call_hash = patches.patch_hash(context.call)
         tree = patches.ensure_tree(workspace, patch_id, root, call_hash)
+        data = untracked.link_untracked(root, tree)
         try:
-            failure = patches.run_tests(tree, tests, env) if tests else None
+            failure = patches.run_tests(tree, tests, env, data) if tests else None
         finally:
             shutil.rmtree(tree)
         if failure:
             raise ToolError(f"the tests fail with this patch: {failure}")
-        record = {"id": patch_id, "why": why, "tests": tests, "root": str(root)}
-        record |= changed
-        workspace.write_json(f"patches/{patch_id}.json", record)
-    record = workspace.read_json(f"patches/{patch_id}.json")
+        record = {"id": patch_id, "why": why, "tests": tests}
+        workspace.write_json(path, record | changed)
+    record = workspace.read_json(path)
     refs = [workspace.ref(f"patches/{patch_id}.{end}") for end in ("patch", "json")]
     summary = {"patch": patch_id, "files": record["files"], "tests": record["tests"]}
     return Result(summary, tuple(refs))
