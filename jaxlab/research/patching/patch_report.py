@@ -70,6 +70,10 @@ def format_for_approval(
             text = workspace.read_text(f"patches/{patch_id}.patch")
             header = f"arm {arm} runs the code with patches/{patch_id}.patch:"
             lines.append(f"{header}\n{text}")
+    if tool in ("open", "try"):
+        lines.append(f"settings: {args.get('settings') or {}}")
+        if workspace.exists(path := f"patches/{args.get('patch')}.patch"):
+            lines.append(f"it runs the code with {path}:\n{workspace.read_text(path)}")
     return "\n".join(lines)
 
 
