@@ -21,6 +21,7 @@ from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.tool import Context, Result, tool
 from jaxlab.research.types import GateResult, ToolError
 from jaxlab.research.writeup import build_pdf, disclosures, facts, figures, manuscript
+from jaxlab.research.writeup.markdown import render
 
 Events = Sequence[Event]
 # Exceptions that reading a tampered file can raise.
@@ -79,25 +80,36 @@ def _check_run_ids(plan: dict[str, Any], n: int) -> Iterator[str]:
 
 
 def check_runs(workspace: Workspace, events: Events) -> Iterator[str]:
-    """G2: every planned run finished or was not needed, and the paper reports all."""
-    path = build_pdf.MANUSCRIPT_PATH
+    """G2: every planned run finished or was not needed, and the paper reports all.
+
+    A Markdown paper does so in its appendix, which G4 regenerates. That also reports
+    unfinished plans, which only agents can be sent back to finish.
+    """
+    path, markdown = build_pdf.MANUSCRIPT_PATH, facts.uses_markdown(workspace)
     text = workspace.read_text(path) if workspace.exists(path) else ""
-    for placeholder in disclosures.missing_placeholders(workspace, text):
+    for placeholder in (
+        () if markdown else disclosures.missing_placeholders(workspace, text)
+    ):
         yield f"the paper does not say {placeholder}"
     statuses = [e.data.get("status") for e in events if e.kind == "finish"]
     out_of_budget = "budget" in statuses
     for n, plan in preregistration.active_plans(workspace, events).items():
         state = analysis.summarize(workspace, plan)
-        if not (state["over"] or out_of_budget):
+        excused = markdown and not (plan["comparisons"] and _has_agents(events))
+        if not (state["over"] or out_of_budget or excused):
             looks = f"{state['looks_taken']} of {len(plan['looks'])}"
             yield f"plan {n}: {looks} looks taken"
-        for status in ("", *_statuses(state)):
+        for status in () if markdown else ("", *_statuses(state)):
             fact_id = f"p{n}.runs" + (f".{status.replace(' ', '_')}" if status else "")
             if f"{{fact:{fact_id}}}" not in text:
                 yield f"the paper does not say {{fact:{fact_id}}}"
         for runs in plan["runs"].values():
             for run in runs:
                 yield from _check_run_files(workspace, events, plan, run)
+
+
+def _has_agents(events: Events) -> bool:
+    return any(event.kind == "agent_start" for event in events)
 
 
 def _statuses(state: dict[str, Any]) -> list[str]:
@@ -131,7 +143,7 @@ def _check_run_files(
 
 def check_facts(workspace: Workspace, _: Events) -> Iterator[str]:
     """G3: every fact in the ledger equals its recomputed value."""
-    entries = workspace.facts()
+    entries, workspace = workspace.facts(), facts.CachedWorkspace(workspace)
     if not entries:
         yield "there are no facts"
     for fact in entries:
@@ -143,14 +155,14 @@ def check_facts(workspace: Workspace, _: Events) -> Iterator[str]:
 
 
 def check_numbers(workspace: Workspace, _: Events) -> Iterator[str]:
-    """G4: the text has no literal numbers, and each number in the PDF has a source."""
+    """G4: no result is typed, and the PDF is what the manuscript and the facts make."""
+    markdown = facts.uses_markdown(workspace)
     for finding in build_pdf.lint_manuscript(workspace):
         if "typed" in finding or "invisible" in finding or "no fact" in finding:
             yield finding
-    footer = workspace.read_json(build_pdf.BUILD_INFO_PATH)["footer"]
-    for name, text in build_pdf.render_sources(workspace, footer).items():
-        if workspace.read_bytes(f"paper/{name}") != text.encode():
-            yield f"paper/{name} is not what the manuscript makes"
+        elif markdown and " is said" not in finding:
+            yield finding
+    yield from _check_sources(workspace)
     rebuilt, spans = build_pdf.compile_typst(workspace)
     stored = workspace.read_bytes("paper/paper.pdf")
     chars = pdf.read_chars(stored)
@@ -165,17 +177,44 @@ def check_numbers(workspace: Workspace, _: Events) -> Iterator[str]:
     ledger = facts.load_ledger(workspace)
     fact_spans = [span for span in spans if span.kind == "fact"]
     for span, actual in zip(fact_spans, pdf.span_texts(fact_spans, chars), strict=True):
-        expected = "".join(facts.format_fact(ledger[span.id]).split())
+        name, _, fmt = span.id.partition(":")
+        fact = facts.with_format(ledger[name], fmt)
+        expected = "".join(facts.format_fact(fact).split())
         if actual != expected:
             location = f"paper.pdf, page {span.start[0]}"
             yield f"{location}: {actual!r} for {span.id}, which is {expected!r}"
-    for number in pdf.trace_numbers(chars, spans):
+    for number in () if markdown else pdf.trace_numbers(chars, spans):
         if not number.kind:
             yield f"paper.pdf, page {number.page}: {number.text!r} has no source"
 
 
+def _check_sources(workspace: Workspace) -> Iterator[str]:
+    build = workspace.read_json(build_pdf.BUILD_INFO_PATH)
+    stale = "; the study went on since, so write the paper again"
+    markdown = facts.uses_markdown(workspace)
+    if (
+        markdown
+        and f"p{max(history.load_plans(workspace))}.runs"
+        not in facts.load_ledger(workspace)
+    ):
+        yield f"the paper lacks the latest plan{stale}"
+        return
+    missing = build.get("missing", "")
+    sources = build_pdf.render_sources(workspace, build["footer"], None, missing)
+    for name, text in sources.items():
+        stored = workspace.read_text(f"paper/{name}")
+        if markdown and build["formulas"] != build_pdf.formula_version():
+            stored, text = render.FORMULA.sub("", stored), render.FORMULA.sub("", text)
+        if stored != text:
+            yield f"paper/{name} is not what the manuscript makes"
+
+
 def check_figures(workspace: Workspace, _: Events) -> Iterator[str]:
     """G5: the figures match their runs."""
+    if facts.uses_markdown(workspace):
+        for name in build_pdf.included_figures(workspace):
+            yield from figures.check_figure(workspace, name)
+        return
     included = [b["figure"] for b in _blocks(workspace) if "figure" in b]
     files = workspace.files("figures")
     stored = [f.split("/")[1][:-5] for f in files if f.endswith(".json")]
@@ -188,6 +227,8 @@ def check_claims(workspace: Workspace, events: Events) -> Iterator[str]:
     for finding in build_pdf.lint_manuscript(workspace):
         if " is said" in finding or "name the arm" in finding:
             yield finding
+    if facts.uses_markdown(workspace):
+        return  # the appendix has every claim
     text = workspace.read_text(build_pdf.MANUSCRIPT_PATH)
     for n, plan in preregistration.active_plans(workspace, events).items():
         for c in (
@@ -199,6 +240,8 @@ def check_claims(workspace: Workspace, events: Events) -> Iterator[str]:
 
 def check_citations(workspace: Workspace, _: Events) -> Iterator[str]:
     """G7: every citation is in the stored bibliography."""
+    if facts.uses_markdown(workspace):
+        return  # G4 reports unknown keys with the rest of the lint
     stored = library.citable_entries(workspace)
     for location, text in manuscript.iter_texts(build_pdf.load_manuscript(workspace)):
         for piece in manuscript.parse(text):
@@ -212,7 +255,11 @@ def _matches_plan(planned: dict[str, Any], actual: dict[str, Any]) -> bool:
     if isinstance(model, dict) and isinstance(filled, dict):
         kept = {k: None if model.get(k, 0) is None else v for k, v in filled.items()}
         actual = actual | {"model": kept}
-    return planned == actual
+    # A patch is applied to the code; the trainer has no such field.
+    return (
+        planned == actual
+        or {k: v for k, v in planned.items() if k != "patch"} == actual
+    )
 
 
 def _check_budgets(workspace: Workspace, plan: dict[str, Any], n: int) -> Iterator[str]:
@@ -227,7 +274,9 @@ def check_method(workspace: Workspace, events: Events) -> Iterator[str]:
     """G8: the runs used the planned configs, patches and budgets."""
     for n, plan in preregistration.active_plans(workspace, events).items():
         yield from _check_budgets(workspace, plan, n)
-        yield from patch_report.check_patches(workspace, plan, n)
+        for finding in patch_report.check_patches(workspace, plan, n):
+            if not (facts.uses_markdown(workspace) and "does not say" in finding):
+                yield finding  # an appendix names every patch
         for i, arm, run in preregistration.iter_runs(plan):
             if analysis.read_result(workspace, run) is None:
                 continue
@@ -255,13 +304,13 @@ def check_pdf(workspace: Workspace, events: Events) -> Iterator[str]:
     text = "".join(c.text for c in pdf.read_chars(body))
     if len(text) < 500:
         yield f"paper.pdf has {len(text)} letters"
-    if "??" in text or "\ufffd" in text:
+    if not facts.uses_markdown(workspace) and ("??" in text or "\ufffd" in text):
         yield "paper.pdf has open references or letters without a font"
     options = events[0].data.get("options", {}) if events else {}
     footer = build_pdf.authorship_footer(options)
     if workspace.read_json(build_pdf.BUILD_INFO_PATH)["footer"] != footer:
         yield "the footer does not say who wrote the paper"
-    elif footer.replace(" ", "") not in text:
+    elif footer.isascii() and "".join(footer.split()) not in text:
         yield "paper.pdf does not say who wrote it"
 
 
@@ -269,7 +318,7 @@ def check_review(workspace: Workspace, events: Events) -> Iterator[str]:
     """G10: the latest review is of the current text and has no open blockers.
 
     A partial report, written when the budget ran out, is labeled as such and needs no
-    review until the study resumes.
+    review until the study resumes. Nor does a study without a reviewer need one.
     """
     last = next((e for e in reversed(events) if e.kind in ("closing", "resume")), None)
     if last is not None and last.kind == "closing":
@@ -279,7 +328,10 @@ def check_review(workspace: Workspace, events: Events) -> Iterator[str]:
             return
     numbers = [int(f[8:-5]) for f in workspace.files("reviews") if f[8:-5].isdigit()]
     if not numbers:
-        yield "the paper was not reviewed"
+        starts = [e.data for e in events if e.kind in ("study", "resume")]
+        no_agents = facts.uses_markdown(workspace) and not _has_agents(events)
+        if not no_agents and (not starts or starts[-1].get("reviewed", True)):
+            yield "the paper was not reviewed"
         return
     review = workspace.read_json(f"reviews/{max(numbers)}.json")
     if review["paper_sha256"] != workspace.ref(build_pdf.MANUSCRIPT_PATH).sha256:

@@ -26,7 +26,7 @@ class Report:
     findings: tuple[str, ...]
     """One line per problem, prefixed with its gate; empty if the study verifies."""
     numbers: tuple[pdf.Number, ...] = ()
-    """Every number in the PDF, with its source."""
+    """Every number in the PDF, with its source; "text" if an author typed it."""
     facts: int = 0
     runs: int = 0
     """Number of runs whose files were checked."""
@@ -87,7 +87,7 @@ def _check_file_hashes(workspace: Workspace, events: Sequence[Event]) -> Iterato
             if (
                 isinstance(ref, dict)
                 and ref.get("kind") == "file"
-                and event.kind in ("tool_end", "closing")
+                and event.kind in ("tool_end", "closing", "fact", "paper")
                 and event.data.get("tool") != "read"  # the file may change after a read
                 and ref.get("sha256")
             ):
@@ -108,7 +108,8 @@ def _traced_numbers(
         return []
     _, spans = build_pdf.compile_typst(workspace)
     chars = pdf.read_chars(workspace.read_bytes("paper/paper.pdf"))
-    return pdf.trace_numbers(chars, spans)
+    numbers = pdf.trace_numbers(chars, spans)
+    return [n if n.kind else n._replace(kind="text") for n in numbers]
 
 
 def _ledger_or_empty(workspace: Workspace) -> dict[str, Any]:

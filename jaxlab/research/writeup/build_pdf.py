@@ -1,7 +1,7 @@
 """Tools that edit the manuscript and compile it to Typst, LaTeX and PDF.
 
-Nothing is compiled while `manuscript.lint` has findings, so a PDF never contains a
-literal number, an unknown citation or an unsupported claim.
+Nothing is compiled while the lint has findings, such as a typed result, an unknown
+citation or an unsupported claim.
 """
 
 import json
@@ -19,8 +19,9 @@ from jaxlab.research.experimentation import preregistration
 from jaxlab.research.literature import library
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.tool import Context, Result, tool
-from jaxlab.research.types import ToolError
-from jaxlab.research.writeup import facts, manuscript, templates, typeset
+from jaxlab.research.types import Ref, ToolError
+from jaxlab.research.writeup import facts, figures, manuscript, templates, typeset
+from jaxlab.research.writeup.markdown import appendix, fonts, lint, render, syntax
 from jaxlab.system.package import installed_versions
 
 MANUSCRIPT_PATH = "paper/paper.json"
@@ -35,10 +36,39 @@ def load_manuscript(workspace: Workspace) -> manuscript.Document:
 
 
 def lint_manuscript(workspace: Workspace) -> list[str]:
-    """Returns the manuscript's lint findings; see `manuscript.lint`."""
-    keys = list(library.citable_entries(workspace))
+    """Returns the manuscript's lint findings; see `markdown.lint`."""
     document = load_manuscript(workspace)
+    if facts.uses_markdown(workspace):
+        return lint_markdown(workspace, syntax.parse_document(document))
+    keys = list(library.citable_entries(workspace))
     return manuscript.lint(document, facts.load_ledger(workspace), keys)
+
+
+def lint_markdown(workspace: Workspace, parts: list[syntax.Part]) -> list[str]:
+    """Returns the findings of parsed Markdown, computing the facts that it names."""
+    ledger, wanted = facts.load_ledger(workspace), syntax.placeholders(parts, "fact")
+    claims = (c.partition("/") for c in syntax.placeholders(parts, "claim"))
+    if not ledger or {
+        *wanted,
+        *(f"p{n}.verdict.{c}.found" for n, _, c in claims),
+    } - set(ledger):
+        ledger = facts.refresh_facts(workspace, wanted)
+    shown = syntax.list_floats(parts)["figure"]
+    available = figures.list_figures(workspace) if shown else []
+    return lint.lint(parts, ledger, library.citable_entries(workspace), available)
+
+
+def parse_paper(workspace: Workspace) -> tuple[list[syntax.Part], syntax.Part]:
+    """Returns the parsed parts of a Markdown manuscript, and its generated appendix."""
+    parts = syntax.parse_document(load_manuscript(workspace))
+    shown, ledger = syntax.list_floats(parts)["figure"], facts.load_ledger(workspace)
+    return parts, syntax.parse(appendix.format_appendix(workspace, ledger, shown))
+
+
+def included_figures(workspace: Workspace) -> list[str]:
+    """Returns the figures that a Markdown paper and its appendix show."""
+    parts, generated = parse_paper(workspace)
+    return list(dict.fromkeys(syntax.list_floats([*parts, generated])["figure"]))
 
 
 def check_no_symlinks(workspace: Workspace) -> None:
@@ -51,13 +81,23 @@ def check_no_symlinks(workspace: Workspace) -> None:
 
 
 def render_sources(
-    workspace: Workspace, footer: str, layout: int | None = None
+    workspace: Workspace, footer: str, layout: int | None = None, missing: str = ""
 ) -> dict[str, str]:
     """Returns the compilers' input files, by name within `paper/`.
 
     `layout` is a key of `typeset.LAYOUTS`, by default the one that the paper was built
-    with. Raises `ToolError` if a fact, figure or bibliography entry is missing.
+    with. In a Markdown paper, the characters in `missing` are printed as code points.
+    Raises `ToolError` if a fact, figure or bibliography entry is missing.
     """
+    if facts.uses_markdown(workspace):
+        parts, generated = parse_paper(workspace)
+        paper = parts, generated, facts.load_ledger(workspace), footer, missing
+        keys = syntax.placeholders(parts, "cite")
+        return {
+            "main.typ": render.render(*paper),
+            "main.tex": render.render(*paper, latex=True),
+            "refs.bib": library.format_bibliography(workspace, keys),
+        }
     if layout is None:
         is_built = workspace.exists(BUILD_INFO_PATH)
         build = workspace.read_json(BUILD_INFO_PATH) if is_built else {}
@@ -83,7 +123,8 @@ def compile_typst(workspace: Workspace) -> tuple[bytes, list[pdf.Span]]:
         raise UserError(format_missing_extra("a paper", "research")) from None
     check_no_symlinks(workspace)
     root = str(workspace.root)
-    compiler = typst.Compiler(root=root, ignore_system_fonts=True)
+    embedded = [str(workspace.root / fonts.FOLDER)]
+    compiler = typst.Compiler(root=root, font_paths=embedded, ignore_system_fonts=True)
     main, pdf_bytes = str(workspace.root / "paper/main.typ"), b""
     try:
         pdf_bytes = compiler.compile(main, timestamp=0)
@@ -127,7 +168,15 @@ def compile_latex(workspace: Workspace) -> tuple[bytes, list[str]]:
 def authorship_footer(options: dict[str, Any]) -> str:
     """Returns the page footer that states who wrote the paper."""
     rule_based = str(options.get("model", "rule")) == "rule"
-    return typeset.RULE_BASED_FOOTER if rule_based else typeset.LLM_FOOTER
+    if options.get("protocol", 1) < 2:
+        return typeset.RULE_BASED_FOOTER if rule_based else typeset.LLM_FOOTER
+    footer = "Written by a language model's agents."
+    if options.get("author") or options.get("led_by") == "verbs":
+        footer = f"Led and written by {options.get('author') or 'an external agent'}."
+    elif rule_based:
+        footer = typeset.RULE_BASED_FOOTER
+    footer += "" if options.get("reviewed", True) else " It was not reviewed."
+    return f"{footer} Numbers in blue are recomputed from the study's records."
 
 
 @tool("idempotent")
@@ -141,6 +190,9 @@ def draft_section(
     sets it at once.
     """
     plans = preregistration.active_plans(context.workspace, context.events())
+    untested = plans and not any(p["comparisons"] for p in plans.values())
+    if plan is None and untested and facts.uses_markdown(context.workspace):
+        plan = max(plans)  # its values are all that there is to report
     main = templates.select_main_plan(plans) if plan is None else plan
     draft = templates.render_section(context.workspace, section, main, plans)
     texts = json.dumps(draft["blocks"])
@@ -184,11 +236,8 @@ def write_section(context: Context, title: str, blocks: list[dict[str, Any]]) ->
             sections = document["sections"]
             document["sections"] = [s for s in sections if s["title"] != title]
     manuscript.check_schema(document)
-    ledger = facts.load_ledger(workspace)
-    keys = list(library.citable_entries(workspace))
-    problems = manuscript.lint(document, ledger, keys)
     ref = workspace.write_json(MANUSCRIPT_PATH, document)
-    return Result({"findings": problems[:10]}, (ref,))
+    return Result({"findings": lint_manuscript(workspace)[:10]}, (ref,))
 
 
 SECTION_ORDER = ("Introduction", "Related work", "Method", "Results", "Follow-up")
@@ -212,25 +261,33 @@ def compile_paper(context: Context) -> Result:
     problems = lint_manuscript(workspace)
     if problems:
         raise ToolError("\n".join(problems[:20]))
-    footer = authorship_footer(context.options)
-    refs = []
-    for name, text in render_sources(workspace, footer, typeset.LATEST_LAYOUT).items():
+    markdown, footer = (
+        facts.uses_markdown(workspace),
+        authorship_footer(context.options),
+    )
+    missing, refs = _prepare_markdown(workspace, footer) if markdown else ("", [])
+    layout = render.LAYOUT if markdown else typeset.LATEST_LAYOUT
+    for name, text in render_sources(workspace, footer, layout, missing).items():
         refs.append(workspace.write_text(f"paper/{name}", text))
     pdf_bytes, spans = compile_typst(workspace)
     chars = pdf.read_chars(pdf_bytes)
     numbers = pdf.trace_numbers(chars, spans)
     untraced = [n for n in numbers if not n.kind]
-    if untraced:
+    if untraced and not markdown:
         raise ToolError(f"the number {untraced[0].text!r} of the PDF has no source")
     refs.append(workspace.write_bytes("paper/paper.pdf", pdf_bytes))
     build = {
         "footer": footer,
-        "layout": typeset.LATEST_LAYOUT,
+        "layout": layout,
         "versions": tool_versions(),
         "pages": max((c.page for c in chars), default=0),
         "numbers": len(numbers),
         "facts": sum(n.kind == "fact" for n in numbers),
     }
+    if markdown:
+        warning = f"no installed font has {missing!r}, so code points are printed"
+        build |= {"missing": missing, "warnings": [warning] if missing else []}
+        build["formulas"] = formula_version()
     refs.append(workspace.write_json(BUILD_INFO_PATH, build))
     value = build | {"latex": "no TeX here", "filled": pdf.page_fill(pdf_bytes)}
     if shutil.which("pdflatex"):
@@ -241,6 +298,23 @@ def compile_paper(context: Context) -> Result:
         except (ToolError, subprocess.TimeoutExpired) as error:
             value["latex"] = f"failed: {error}"
     return Result(value, tuple(refs))
+
+
+def _prepare_markdown(workspace: Workspace, footer: str) -> tuple[str, list[Ref]]:
+    """Updates a paper's facts, figures and fonts; returns glyphless characters too."""
+    parts = syntax.parse_document(load_manuscript(workspace))
+    ledger = facts.refresh_facts(workspace, syntax.placeholders(parts, "fact"))
+    refs = [facts.write_ledger(workspace, ledger)]
+    for name in included_figures(workspace):
+        refs += figures.write_figure(workspace, name)
+    text = "".join(render_sources(workspace, footer).values())
+    missing, font_refs = fonts.embed_fonts(workspace, text)
+    return missing, [*refs, *font_refs]
+
+
+def formula_version() -> str | None:
+    """Returns the version of the package that parses formulas."""
+    return installed_versions(["latex2mathml"]).get("latex2mathml")
 
 
 def tool_versions() -> dict[str, str]:

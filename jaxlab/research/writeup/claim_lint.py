@@ -145,6 +145,16 @@ def is_cited_finding(sentence: str, arms: frozenset[str] = frozenset()) -> bool:
     return kinds == {"cite"} and not _THIS_STUDY.search(sentence) and not words & arms
 
 
+def asserted_text(plain: str) -> str:
+    """Returns a sentence without its questions, hypotheses and settings."""
+    if _QUESTION.match(plain):
+        return ""
+    confirmed = not _REFUTED.search(plain) and _CONFIRMED.search(_IF.sub(" ", plain))
+    # A confirmed hypothesis states a result.
+    stripped = plain if confirmed else _HYPOTHETICAL.sub(" ", plain)
+    return _ABOUT_SETTINGS.sub(" ", stripped)
+
+
 def find_result_words(sentence: str) -> dict[str, str]:
     """Returns the words of a sentence that state a result, by category.
 
@@ -154,13 +164,7 @@ def find_result_words(sentence: str) -> dict[str, str]:
     plain = PLACEHOLDER.sub(" ", sentence)
     if _QUESTION.match(plain):
         return {}
-    refuted = _REFUTED.search(plain)
-    confirmed = not refuted and _CONFIRMED.search(_IF.sub(" ", plain))
-    if confirmed and _HYPOTHETICAL.search(plain):
-        stripped = plain  # a confirmed hypothesis states a result
-    else:
-        stripped = _HYPOTHETICAL.sub(" ", plain)
-    stripped = _ABOUT_SETTINGS.sub(" ", stripped)
+    refuted, stripped = _REFUTED.search(plain), asserted_text(plain)
     used = {name: m[0] for name in _WORDS if (m := _WORDS[name].search(stripped))}
     if _NONE.search(plain) and set(used) <= {"differs"}:
         used = {"none": "no detectable difference"}

@@ -20,17 +20,28 @@ checked. Operation names and their parameters are stored in ledgers; `?` is opti
 | study | i, part | an earlier study's question, findings or number of reused runs |
 | made | | number of finished runs in the study, of any status |
 | measured | arm, what | mean steps, tokens or time per run |
-| mean, sd | arm | statistics of the metric over successful runs (sd: ddof=1) |
-| value | arm, seed | the metric of one run |
+| mean, sd | arm, metric?, over? | statistics over successful runs (sd: ddof=1) |
+| difference, relative | arms: [a, b], metric?, over? | paired a − b; as a share of b |
+| value | arm, seed, metric? | the metric of one run |
+| contrast | comparison | what a comparison estimates, as text |
+| design | | single, contrast, sweep, or unseeded if the seed has no effect |
+| script | name, key | a value that a recorded script prints; see `scripts` |
 | spread | arms: [a, b] | standard deviation of the paired difference, for a pilot |
 | verdict | comparison, part | a `hypothesis_tests.Verdict` field, boot_low, boot_high |
 | cost | part | seconds, cpu_seconds or longest, over the plan's runs |
+
+`metric` is any logged one or "seconds", by default the plan's. `over` reduces a run's
+values by mean, median, min or max; by default the last one is used.
 """
 
+import contextlib
 import dataclasses
+import functools
+import itertools
+import json
 import math
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
 import numpy as np
@@ -40,14 +51,21 @@ from jaxlab.research.patching import patch_report
 from jaxlab.research.statistics import analysis, history, hypothesis_tests
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.tool import Context, Result, tool
-from jaxlab.research.types import Fact, ToolError
+from jaxlab.research.types import Fact, Ref, ToolError
+from jaxlab.research.writeup import scripts
 
 LEDGER = "facts/ledger.json"
 FORMAT = re.compile(r"\+?\.\d[feg%]|d|s|p")
 PLAN_OPS = ("question", "plan", "arm", "setting", "field", "change")
 PLAN_OPS += history.PLAN_OPS
 """Operations that depend on no run's metrics."""
+TESTED_OPS = ("mean", "value", "difference", "relative", "verdict")
+"""Operations whose value for a plan's own metric is evidence that its tests judge."""
+RESULT_OPS = (*TESTED_OPS, "sd", "measured", "cost", "script")
 Value = float | int | str
+Ledger = Mapping[str, Mapping[str, Any]]
+Spec = tuple[str, dict[str, Any]]
+_REDUCTIONS = {"mean": np.mean, "median": np.median, "min": np.min, "max": np.max}
 _VERDICT_FIELDS = (
     "found",
     "look",
@@ -59,6 +77,27 @@ _VERDICT_FIELDS = (
     "p_adjusted",
     "p_equivalence",
 )
+
+
+class CachedWorkspace(Workspace):
+    """A view that reads each file once, for computing many facts in a row."""
+
+    def __init__(self, workspace: Workspace) -> None:
+        super().__init__(workspace.root, workspace.secrets)
+        for name in ("exists", "files", "read_text", "read_json"):
+            object.__setattr__(self, name, functools.cache(getattr(workspace, name)))
+
+
+def uses_markdown(workspace: Workspace) -> bool:
+    """Returns whether a study is of protocol 2 or later, whose papers are Markdown.
+
+    Earlier studies keep their facts, wording and layout, so that they replay.
+    """
+    if not workspace.exists("journal.jsonl"):
+        return False
+    with (workspace.root / "journal.jsonl").open("rb") as journal:
+        first = json.loads(journal.readline() or "{}")
+    return first.get("data", {}).get("options", {}).get("protocol", 1) >= 2
 
 
 def _question(_: Workspace, plan: Mapping[str, Any]) -> Value:
@@ -164,33 +203,185 @@ def _measured(
     return value
 
 
-def _finite_metrics(
-    workspace: Workspace, plan: Mapping[str, Any], arm: str
+def _run_value(
+    workspace: Workspace, run: str, metric: str, over: str | None = None
+) -> float | int | None:
+    if over is None:
+        value = analysis.final_metric(workspace, run, metric)
+        if value is None and metric == "seconds":
+            return (analysis.read_result(workspace, run) or {}).get("seconds")
+        return value
+    if over not in _REDUCTIONS:
+        raise ToolError(
+            f"over is {over!r}, and must be one of {', '.join(_REDUCTIONS)}"
+        )
+    rows = analysis.read_metrics(workspace, run)
+    values = [row[metric] for row in rows if metric in row]
+    return float(_REDUCTIONS[over](values)) if values else None
+
+
+def _arm_values(
+    workspace: Workspace,
+    plan: Mapping[str, Any],
+    arm: str,
+    metric: str | None = None,
+    over: str | None = None,
 ) -> np.ndarray:
-    _require_arm(plan, arm)
-    values = analysis.metric_by_arm(workspace, plan)[arm]
+    """Returns a metric of an arm's runs, float64[seeds]; NaN for unsuccessful ones."""
+    runs = _require_arm(plan, arm)
+    done = history.successful_runs(workspace, plan, arm)
+    values = {r: _run_value(workspace, r, metric or plan["metric"], over) for r in done}
+    for run, value in values.items():
+        if not isinstance(value, int | float) or not math.isfinite(value):
+            logged = ", ".join(other_metrics(workspace, plan)) or "no other"
+            raise ToolError(f"run {run} has no finite {metric}; the plan has {logged}")
+    return np.array([values.get(run, math.nan) for run in runs], np.float64)
+
+
+def other_metrics(workspace: Workspace, plan: Mapping[str, Any]) -> list[str]:
+    """Returns the metrics that a plan's runs log beside its own."""
+    runs = [history.successful_runs(workspace, plan, arm)[:1] for arm in plan["runs"]]
+    rows = [
+        row for run in sum(runs, []) for row in analysis.read_metrics(workspace, run)
+    ]
+    return sorted({name for row in rows for name in row} - {"step", plan["metric"]})
+
+
+def _finite(values: np.ndarray, arm: str, single: bool = False) -> np.ndarray:
     values = values[np.isfinite(values)]
-    if len(values) < 2:
+    if len(values) < (1 if single else 2):
         raise ToolError(f"arm {arm} has fewer than two finished runs")
     return values
 
 
-def _mean(workspace: Workspace, plan: Mapping[str, Any], arm: str) -> Value:
-    return float(_finite_metrics(workspace, plan, arm).mean())
+def _mean(workspace: Workspace, plan: Mapping[str, Any], arm: str, **of: str) -> Value:
+    values = _arm_values(workspace, plan, arm, **of)
+    return float(_finite(values, arm, uses_markdown(workspace)).mean())
 
 
-def _sd(workspace: Workspace, plan: Mapping[str, Any], arm: str) -> Value:
-    return float(_finite_metrics(workspace, plan, arm).std(ddof=1))
+def _sd(workspace: Workspace, plan: Mapping[str, Any], arm: str, **of: str) -> Value:
+    return float(_finite(_arm_values(workspace, plan, arm, **of), arm).std(ddof=1))
 
 
-def _value(workspace: Workspace, plan: Mapping[str, Any], arm: str, seed: int) -> Value:
+def _paired_means(
+    workspace: Workspace, plan: Mapping[str, Any], arms: list[str], of: dict[str, str]
+) -> tuple[float, float]:
+    values = np.array([_arm_values(workspace, plan, arm, **of) for arm in arms])
+    if len(arms) != 2 or not (paired := np.isfinite(values).all(axis=0)).any():
+        raise ToolError("this needs two arms that ended well on the same seed")
+    return float(values[0, paired].mean()), float(values[1, paired].mean())
+
+
+def _difference(
+    workspace: Workspace, plan: Mapping[str, Any], arms: list[str], **of: str
+) -> Value:
+    a, b = _paired_means(workspace, plan, arms, of)
+    return a - b
+
+
+def _relative(
+    workspace: Workspace, plan: Mapping[str, Any], arms: list[str], **of: str
+) -> Value:
+    a, b = _paired_means(workspace, plan, arms, of)
+    if not b:
+        raise ToolError(f"the mean of arm {arms[1]} is zero")
+    return (a - b) / abs(b)
+
+
+def swept_values(plan: Mapping[str, Any]) -> tuple[str, dict[str, float]] | None:
+    """Returns the one number in which three or more arms differ: field and values."""
+    configs = {
+        arm: dict(flatten_config(r["config"])) for arm, r in plan["resolved"].items()
+    }
+    fields = dict.fromkeys(field for arm in plan["arms"] for field in arm["overrides"])
+    columns = {
+        f: {arm: config.get(f) for arm, config in configs.items()} for f in fields
+    }
+    varied = [(f, c) for f, c in columns.items() if len(set(map(str, c.values()))) > 1]
+    if len(varied) != 1 or len(configs) < 3:
+        return None
+    field, column = varied[0]
+    numbers = {a: float(v) for a, v in column.items() if type(v) in (int, float)}  # pyright: ignore
+    return (field, numbers) if len(set(numbers.values())) == len(configs) else None
+
+
+def flatten_config(
+    config: Mapping[str, Any], prefix: str = ""
+) -> Iterator[tuple[str, object]]:
+    """Yields the dotted name and the value of each field."""
+    for name, value in config.items():
+        if isinstance(value, dict):
+            yield from flatten_config(value, f"{prefix}{name}.")
+        else:
+            yield f"{prefix}{name}", value
+
+
+def _design(workspace: Workspace, plan: Mapping[str, Any]) -> Value:
+    if all(
+        map(analysis.ignores_seed, analysis.metric_by_arm(workspace, plan).values())
+    ):
+        return "unseeded"
+    if len(plan["arms"]) == 1:
+        return "single"
+    return "sweep" if swept_values(plan) else "contrast"
+
+
+def _contrast(_: Workspace, plan: Mapping[str, Any], comparison: str) -> Value:
+    spec = next((c for c in plan["comparisons"] if c["name"] == comparison), None)
+    if spec is None:
+        raise ToolError(f"the plan has no comparison {comparison!r}")
+    log = "log " if spec["scale"] == "log" else ""
+    weights = {arm: w for arm, w in spec["weights"].items() if w}
+    order = sorted(weights, key=lambda arm: -weights[arm])
+    if [weights[arm] for arm in order] == [1, -1]:
+        return f"{log}{order[0]} − {log}{order[1]}"
+    sweep = swept_values(plan)
+    field, factors = sweep or ("the varied setting", plan["factors"])
+    if log and all(isinstance(x, int | float) and x > 0 for x in factors.values()):
+        trend = hypothesis_tests.trend_weights(factors) if len(factors) > 1 else {}
+        if trend and all(
+            math.isclose(w, weights.get(a, 0), abs_tol=1e-9) for a, w in trend.items()
+        ):
+            return f"slope of log {plan['metric']} on log {field}"
+    terms = [
+        f"{'+' if weights[a] > 0 else '−'} {abs(weights[a]):.3g}·{log}{a}"
+        for a in order
+    ]
+    formula = " ".join(terms).replace(" 1·", " ").removeprefix("+ ")
+    return f"contrast {formula} of {plan['metric']}"
+
+
+def compared_arms(ledger: Ledger, plan: int, comparison: str) -> tuple[str, str] | None:
+    """Returns (a, b) if a comparison is a minus b, whatever its name."""
+    a, versus, b = comparison.partition("_vs_")
+    contrast = str(ledger.get(f"p{plan}.contrast.{comparison}", {}).get("value"))
+    if match := re.fullmatch(r"(?:log )?(\S+) − (?:log )?(\S+)", contrast):
+        return match[1], match[2]
+    return (a, b) if versus else None
+
+
+def _script(workspace: Workspace, _: Mapping[str, Any], name: str, key: str) -> Value:
+    values = scripts.script_values(workspace, name)
+    if key not in values:
+        raise ToolError(f"script {name} prints {', '.join(values)}, but no {key!r}")
+    return values[key]
+
+
+def _value(
+    workspace: Workspace,
+    plan: Mapping[str, Any],
+    arm: str,
+    seed: int,
+    metric: str | None = None,
+) -> Value:
     runs = _require_arm(plan, arm)
     if seed not in plan["seeds"]:
         raise ToolError(f"the plan has no seed {seed}")
     run = runs[plan["seeds"].index(seed)]
-    value = analysis.final_metric(workspace, run, plan["metric"])
+    metric = metric or str(plan["metric"])
+    value = _run_value(workspace, run, metric)
     if value is None:
-        raise ToolError(f"run {run} has no {plan['metric']}")
+        raise ToolError(f"run {run} has no {metric}")
     return value if math.isfinite(value) else str(value)
 
 
@@ -264,10 +455,22 @@ _OPS: dict[str, tuple[Callable[..., Value], str]] = {
     "verdict": (_verdict, "+.3g"),
     "cost": (_cost, ".3g"),
 }
+_LATER_OPS: dict[str, tuple[Callable[..., Value], str]] = {
+    "difference": (_difference, "+.3g"),
+    "relative": (_relative, "+.1%"),
+    "contrast": (_contrast, "s"),
+    "design": (_design, "s"),
+    "script": (_script, ".4g"),
+}
+"""Operations since protocol 2."""
 
 
 def fact_id(plan: int, op: str, **selector: object) -> str:
     """Returns a fact's id, such as p1.verdict.b_vs_a.mean."""
+    if op == "script":
+        return f"script.{selector['name']}.{selector['key']}"
+    if "metric" in selector:  # keeps names in other alphabets distinct
+        selector["metric"] = ascii(str(selector["metric"]))[1:-1]
     parts = [f"p{plan}", op, *map(str, _flatten(selector.values()))]
     return re.sub(r"[^\w.=+-]", "_", ".".join(parts), flags=re.ASCII)
 
@@ -284,15 +487,20 @@ def compute(
     fmt: str | None = None,
 ) -> Fact:
     """Computes a fact; raises `ToolError` for a bad op or selector, or missing data."""
-    if op not in _OPS:
-        raise ToolError(f"no operation {op!r}; there are {', '.join(_OPS)}")
+    markdown = uses_markdown(workspace)
+    ops = _OPS | _LATER_OPS if markdown else _OPS
+    if op not in ops:
+        raise ToolError(f"no operation {op!r}; there are {', '.join(ops)}")
+    selector = dict(sorted(selector.items()))  # as stored, which decides the id
     body: dict[str, Any] = preregistration.read_plan(workspace, plan) | {"n": plan}
     try:
-        value = _OPS[op][0](workspace, body, **selector)
+        value = ops[op][0](workspace, body, **selector)
     except TypeError as error:
         raise ToolError(f"{op}: {error}") from None
     if isinstance(value, float) and not math.isfinite(value):
         value = str(value)
+    if markdown and isinstance(value, int | float):
+        fmt = fmt or _format_by_size(op, selector, value)
     fmt = fmt or _default_format(op, selector, value)
     if not FORMAT.fullmatch(fmt) or (isinstance(value, str) and fmt != "s"):
         raise ToolError(f"format {fmt!r} is none for {value!r}")
@@ -303,6 +511,20 @@ def compute(
     unit = "s" if op == "cost" else None
     inputs = (f"plan:{plan}", *dict.fromkeys(runs))
     return Fact(fact_id(plan, op, **selector), value, unit, op, inputs, selector, fmt)
+
+
+def _format_by_size(
+    op: str, selector: dict[str, Any], value: float | int
+) -> str | None:
+    """Returns a format that suits a result's magnitude; None: the operation's own."""
+    if op == "difference" or selector.get("part") in ("mean", "low", "high"):
+        decimals = 2 - math.floor(math.log10(abs(value) or 1))  # three digits
+        return f"+.{max(decimals, 0)}f" if decimals < 7 else "+.2e"
+    if op not in ("mean", "value", "script"):
+        return None
+    if abs(value) >= 1000:
+        return ".0f"
+    return ".4g" if "metric" in selector or abs(value) < 0.01 else None
 
 
 def _default_format(op: str, selector: dict[str, Any], value: Value) -> str:
@@ -317,13 +539,18 @@ def _default_format(op: str, selector: dict[str, Any], value: Value) -> str:
         return ".0%"
     if op == "cost" and value >= 100:
         return ".0f"
-    return ".6g" if isinstance(value, int) else _OPS[op][1]
+    return ".6g" if isinstance(value, int) else (_OPS | _LATER_OPS)[op][1]
+
+
+def plan_number(fact: Mapping[str, Any]) -> int:
+    """Returns the number of the plan that a ledger entry belongs to."""
+    return int(str(fact["inputs"][0]).removeprefix("plan:"))
 
 
 def recompute(workspace: Workspace, fact: Mapping[str, Any]) -> str | None:
     """Recomputes a ledger entry; describes the mismatch, or returns None if equal."""
     try:
-        plan = int(str(fact["inputs"][0]).removeprefix("plan:"))
+        plan = plan_number(fact)
         computed = compute(workspace, plan, fact["op"], fact["selector"], fact["fmt"])
         expected = dataclasses.asdict(computed) | {"inputs": list(computed.inputs)}
     except (
@@ -350,6 +577,16 @@ def _values_equal(a: object, b: object) -> bool:
 
 NON_FINITE_TEXT = {"inf": "∞", "-inf": "−∞", "nan": "not known"}
 """Display text for the non-finite values of a verdict."""
+
+
+def with_format(fact: Mapping[str, Any], fmt: str) -> Mapping[str, Any]:
+    """Returns a fact with an author's format, such as ".2f", "abs" or "abs.1%"."""
+    if not fmt:
+        return fact
+    value, spec = fact["value"], fmt.removeprefix("abs") or fact["fmt"].lstrip("+")
+    if isinstance(value, str) or not re.fullmatch(r"\+?\.\d[feg%]", spec):
+        raise ToolError(f"{fact['id']} cannot have the format {fmt!r}; try .2f or abs")
+    return {**fact, "fmt": spec, "value": abs(value) if fmt[:3] == "abs" else value}
 
 
 def format_fact(fact: Mapping[str, Any]) -> str:
@@ -415,7 +652,76 @@ def standard_specs(workspace: Workspace, plan: int) -> list[tuple[str, dict[str,
         usable = [a for a in arms if statuses[a].count("done") > 1]
         specs += [("spread", {"arms": [a, arms[0]]}) for a in usable if a != arms[0]]
     specs += [("cost", {"part": part}) for part in ("seconds", "cpu_seconds")]
-    return [*specs, *history.fact_specs(workspace, plans, plan)]
+    specs += history.fact_specs(workspace, plans, plan)
+    return [
+        *specs,
+        *(_later_specs(workspace, body) if uses_markdown(workspace) else ()),
+    ]
+
+
+def _later_specs(workspace: Workspace, plan: Mapping[str, Any]) -> Iterator[Spec]:
+    """Yields the default facts that protocol 2 added."""
+    yield "design", {}
+    metrics = [{}, *({"metric": name} for name in other_metrics(workspace, plan))]
+    for arm, of in itertools.product(plan["runs"], metrics):
+        yield "mean", {"arm": arm, **of}
+    for comparison in plan["comparisons"]:
+        yield "contrast", {"comparison": comparison["name"]}
+        weights = comparison["weights"]
+        if sorted(weights.values()) == [-1, 1]:
+            yield "relative", {"arms": sorted(weights, key=weights.get, reverse=True)}
+
+
+def _optional_specs(workspace: Workspace, plan: Mapping[str, Any]) -> Iterator[Spec]:
+    """Yields the facts that are computed only if a paper names them."""
+    names = [plan["metric"], *other_metrics(workspace, plan), "seconds"]
+    metrics = [{}, *({"metric": name} for name in names)]
+    reduced = [{"metric": name, "over": over} for name in names for over in _REDUCTIONS]
+    for arm, resolved in plan["resolved"].items():
+        for of in (*metrics, *reduced):
+            yield from ((op, {"arm": arm, **of}) for op in ("mean", "sd"))
+            for op, other in itertools.product(
+                ("difference", "relative"), plan["runs"]
+            ):
+                yield op, {"arms": [arm, other], **of}
+        for of, seed in itertools.product(metrics, plan["seeds"]):
+            yield "value", {"arm": arm, **of, "seed": seed}
+        for field, _ in flatten_config(resolved["config"]):
+            yield "setting", {"arm": arm, "field": field}
+
+
+def refresh_facts(
+    workspace: Workspace, wanted: Iterable[str] = ()
+) -> dict[str, dict[str, Any]]:
+    """Returns the ledger as of now, with the default facts and the ids in `wanted`.
+
+    Facts without data are left out. A failing script raises `ToolError`.
+    """
+    workspace = CachedWorkspace(workspace)
+    plans, wanted = history.load_plans(workspace), set(wanted)
+    stored = load_ledger(workspace)
+    specs = [(plan_number(f), f["op"], f["selector"]) for f in stored.values()]
+    for n, plan in plans.items():
+        specs += [(n, *spec) for spec in standard_specs(workspace, n)]
+        if any(name.startswith(f"p{n}.") for name in wanted - set(stored)):
+            optional = _optional_specs(workspace, plan)
+            specs += [(n, op, s) for op, s in optional if fact_id(n, op, **s) in wanted]
+    for name in scripts.load_scripts(workspace):
+        keys = scripts.script_values(workspace, name)
+        specs += [(1, "script", {"name": name, "key": key}) for key in keys]
+    ledger = {}
+    for name, spec in {fact_id(n, op, **s): (n, op, s) for n, op, s in specs}.items():
+        with contextlib.suppress(ToolError):
+            fact = dataclasses.asdict(compute(workspace, *spec))
+            # An unchanged fact keeps the format that it was requested in.
+            unchanged = name in stored and stored[name]["value"] == fact["value"]
+            ledger[name] = fact | {"fmt": stored[name]["fmt"]} if unchanged else fact
+    return ledger
+
+
+def write_ledger(workspace: Workspace, ledger: Ledger) -> Ref:
+    """Stores the facts, sorted by id."""
+    return workspace.write_json(LEDGER, {"facts": [ledger[k] for k in sorted(ledger)]})
 
 
 STATUSES = "done", "failed", "diverged", "timeout", "cancelled", "planned", "no metric"
@@ -435,7 +741,7 @@ def compute_facts(
     Without a plan: of all plans. Each of `facts` is {op, selector, fmt}; values are
     computed, never given.
     """
-    workspace = context.workspace
+    workspace = CachedWorkspace(context.workspace)
     registrations = preregistration.registration_events(context.events())
     if facts and plan is None:
         raise ToolError("which plan are these facts of?")
@@ -454,8 +760,7 @@ def compute_facts(
                 if facts:
                     raise
                 skipped += 1
-    merged = load_ledger(workspace) | computed
-    ref = workspace.write_json(LEDGER, {"facts": [merged[k] for k in sorted(merged)]})
+    ref = write_ledger(workspace, load_ledger(workspace) | computed)
     context.record("fact", plan=plan, count=len(computed), sha256=ref.sha256)
     value: dict[str, Any] = {"computed": len(computed), "skipped": skipped}
     if facts:
@@ -467,7 +772,7 @@ def compute_facts(
 def list_facts(context: Context, plan: int | None = None) -> dict[str, str]:
     """The ledger: ids and how each value reads."""
     entries = load_ledger(context.workspace)
-    prefix = "p" if plan is None else f"p{plan}."
+    prefix = "" if plan is None else f"p{plan}."
     return {k: format_fact(f) for k, f in entries.items() if k.startswith(prefix)}
 
 

@@ -5,6 +5,7 @@ is drawn as paths and cannot be extracted from the PDF, so images are compared b
 byte. With a different matplotlib version, only the data are compared.
 """
 
+import contextlib
 import csv
 import functools
 import io
@@ -20,15 +21,16 @@ import numpy as np
 from jaxlab.errors import UserError, format_missing_extra
 from jaxlab.research.experimentation import preregistration
 from jaxlab.research.experimentation.fingerprint import TRAINER
-from jaxlab.research.statistics import analysis
+from jaxlab.research.statistics import analysis, attempts, history
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.tool import Context, Result, tool
-from jaxlab.research.types import ToolError
+from jaxlab.research.types import Ref, ToolError
 from jaxlab.research.writeup import facts
+from jaxlab.research.writeup.markdown import fonts
 
 TableLists = tuple[list[str], list[list[Any]]]  # a mutable `Table`
 Table = tuple[tuple[str, ...], tuple[tuple[Any, ...], ...]]
-NAME_PATTERN = re.compile(r"(curves|arms|effects)-p(\d+)")
+NAME_PATTERN = re.compile(r"(curves|arms|effects|sweep)-p(\d+)")
 UNITS = {
     "eval/loss": "nats per token",
     "train/loss": "nats per token",
@@ -46,16 +48,20 @@ def figure_data(workspace: Workspace, figure: str) -> Table:
     """Returns the header and rows of a figure's data.
 
     For plan 1, `figure` is curves-p1 (the metric's mean and range over seeds, by step),
-    arms-p1 (each run's final metric) or effects-p1 (differences and intervals). Raises
-    `ToolError` if the name is invalid or there are no data yet.
+    arms-p1 (each run's final metric), sweep-p1 (the same by the swept setting) or
+    effects-p1 (differences and intervals); "progress" shows an improvement loop. Raises
+    `ToolError` if the name is invalid or there are no data for it.
     """
+    if figure == "progress" and (tries := attempts.list_attempts(workspace)):
+        rows = ((a.n, a.score, a.kept, a.confirmed) for a in tries)
+        return ("attempt", "score", "kept", "confirmed"), tuple(rows)
     match = NAME_PATTERN.fullmatch(figure)
     if match is None:
         raise ToolError(f"no figure {figure!r}: curves-pN, arms-pN or effects-pN")
     n = int(match[2])
     plan = preregistration.read_plan(workspace, n)
-    build = {"curves": _curves, "arms": _arms, "effects": _effects}[match[1]]
-    header, rows = build(workspace, plan, n)
+    build = {"curves": _curves, "arms": _arms, "effects": _effects, "sweep": _sweep}
+    header, rows = build[match[1]](workspace, plan, n)
     if not rows:
         raise ToolError(f"figure {figure} has no data yet")
     return tuple(header), tuple(map(tuple, rows))
@@ -75,6 +81,9 @@ def _curves(workspace: Workspace, plan: dict[str, Any], _: int) -> TableLists:
         for step, values in sorted(by_step.items()):
             bounds = min(values), max(values)
             rows.append([arm, step, len(values), float(np.mean(values)), *bounds])
+    if rows and len({row[0] for row in rows}) == len(rows):
+        if facts.uses_markdown(workspace):
+            raise ToolError(f"each run logs {plan['metric']} once, which is no curve")
     return ["arm", "step", "runs", "mean", "lowest", "highest"], rows
 
 
@@ -85,6 +94,13 @@ def _arms(workspace: Workspace, plan: dict[str, Any], _: int) -> TableLists:
             if math.isfinite(value):
                 rows.append([arm, seed, float(value)])
     return ["arm", "seed", plan["metric"]], rows
+
+
+def _sweep(workspace: Workspace, plan: dict[str, Any], n: int) -> TableLists:
+    if (sweep := facts.swept_values(plan)) is None:
+        raise ToolError(f"plan {n} does not sweep one number over three or more arms")
+    (field, values), (header, rows) = sweep, _arms(workspace, plan, n)
+    return [field, *header[1:]], sorted([values[arm], *rest] for arm, *rest in rows)
 
 
 def _effects(workspace: Workspace, plan: dict[str, Any], n: int) -> TableLists:
@@ -108,7 +124,7 @@ def to_csv(data: Table) -> str:
 
 @functools.lru_cache(64)  # every run of the gates redraws all figures
 def draw(figure: str, data: Table, metric: str, form: str) -> bytes:
-    """Renders `figure_data` at text width, as "svg" or "pdf", with axis label `metric`.
+    """Renders `figure_data` at text width as svg, pdf or png; `metric` labels it.
 
     The result is deterministic for a given matplotlib version.
     """
@@ -121,8 +137,10 @@ def draw(figure: str, data: Table, metric: str, form: str) -> bytes:
     kind, rows = figure.partition("-")[0], data[1]
     with matplotlib.rc_context(style):
         names = list(dict.fromkeys(row[0] for row in rows))
-        lines = sum(label.count("\n") + 1 for label in short_labels(names))
-        height = 2.5 if kind == "curves" else 0.7 + 0.15 * (len(names) + lines)
+        by_name, height = kind in ("arms", "effects"), 2.5
+        if by_name:
+            lines = sum(label.count("\n") + 1 for label in short_labels(names))
+            height = 0.7 + 0.15 * (len(names) + lines)
         fig = Figure(figsize=(6.4, height), layout="constrained")
         axes: Any = fig.subplots()
         if kind == "curves":
@@ -133,17 +151,25 @@ def draw(figure: str, data: Table, metric: str, form: str) -> bytes:
         elif kind == "arms":
             _draw_values(axes, rows, names)
             axes.set(xlabel=metric)
+        elif kind == "sweep":
+            _draw_sweep(axes, rows, names)
+            axes.set(xlabel=_drawable(data[0][0]), ylabel=metric)
+        elif kind == "progress":
+            _draw_progress(axes, rows)
+            axes.set(xlabel="attempt", ylabel=metric)
+            fig.legend(frameon=False, loc="outside right upper")
         else:
             _draw_effects(axes, rows)
             axes.set(xlabel=f"difference of {metric}")
-        if kind != "curves":
+        if by_name:
             axes.set_yticks(range(len(names)), short_labels(names))
             axes.set(ylim=(len(names) - 0.4, -0.6))
         for side in ("top", "right"):
             axes.spines[side].set_visible(False)
         out = io.BytesIO()
         stamp = {"Date": None} if form == "svg" else {"CreationDate": None}
-        fig.savefig(out, format=form, metadata=stamp)
+        options: Any = {"dpi": 150} if form == "png" else {"metadata": stamp}
+        fig.savefig(out, format=form, **options)
     return out.getvalue()
 
 
@@ -163,6 +189,62 @@ def _draw_values(axes: Any, rows: Sequence[Any], names: Sequence[str]) -> None:
         values = [row[2] for row in rows if row[0] == name]
         axes.plot(values, [i] * len(values), "o", ms=5, alpha=0.5, color=_color(i))
         axes.plot([np.mean(values)], [i], "|", ms=18, mew=2, color=_color(i))
+
+
+def _draw_sweep(axes: Any, rows: Sequence[Any], values: Sequence[float]) -> None:
+    means = [np.mean([row[2] for row in rows if row[0] == x]) for x in values]
+    xs, _, ys = zip(*rows, strict=True)
+    axes.plot(xs, ys, "o", ms=4, alpha=0.4, color=_color(0))
+    axes.plot(values, means, color=_color(0))
+    if values[0] > 0 and values[-1] >= 8 * values[0]:
+        axes.set_xscale("log")
+    axes.minorticks_off()
+    if len(values) <= 12:
+        axes.set_xticks(values, [f"{x:g}" for x in values])
+
+
+def _draw_progress(axes: Any, rows: Sequence[Any]) -> None:
+    scores = {n: score for n, score, _, _ in rows if score is not None}
+    kept = [n for n, _, is_kept, _ in rows if n in scores and (is_kept or not n)]
+    gain = scores[kept[-1]] - scores[kept[0]] if kept else 0.0
+    # One bad attempt would flatten the plot.
+    far = [n for n in scores if gain and (scores[kept[0]] - scores[n]) / gain > 3]
+    if kept:
+        best = [scores[n] for n in (*kept, kept[-1])]
+        line = {"where": "post", "color": _color(0), "label": "best so far"}
+        axes.step([*kept, rows[-1][0]], best, **line)
+    ring, gray = {"mfc": "none", "ms": 11, "mew": 1.5}, {"color": "0.55", "ms": 4}
+    tested = {ok: [row[0] for row in rows if row[3] is ok] for ok in (True, False)}
+    for label, numbers, marker, style in (
+        ("kept", kept, "o", {"color": _color(0), "ms": 5}),
+        ("discarded", set(scores) - set(kept), "o", gray),
+        ("confirmed", tested[True], "o", ring | {"color": _color(2)}),
+        ("not confirmed", tested[False], "s", ring | {"color": _color(1)}),
+    ):
+        if xs := [n for n in scores if n in numbers and n not in far]:
+            axes.plot(xs, [scores[n] for n in xs], marker, label=label, **style)
+    edge = gray | {"transform": axes.get_xaxis_transform(), "clip_on": False}
+    failed = [row[0] for row in rows if row[1] is None]
+    for label, xs, marker in (
+        ("off scale", far, "^v"[gain > 0]),
+        ("failed", failed, "x"),
+    ):
+        if xs:
+            axes.plot(xs, [int(gain <= 0)] * len(xs), marker, label=label, **edge)
+    axes.set_xlim(-0.5, rows[-1][0] + 0.5)
+    axes.margins(y=0.1)
+    axes.xaxis.get_major_locator().set_params(integer=True, min_n_ticks=1)
+
+
+def _drawable(label: str) -> str:
+    """Returns a label that matplotlib draws as text, with glyphs that its font has."""
+    from matplotlib import font_manager
+
+    font = font_manager.get_font(font_manager.findfont("DejaVu Sans"))
+    chars = (
+        c if font.get_char_index(ord(c)) else fonts.format_code_point(c) for c in label
+    )
+    return "".join(chars).replace("$", r"\$")
 
 
 def _draw_effects(axes: Any, rows: Sequence[Any]) -> None:
@@ -232,10 +314,39 @@ def check_figure(workspace: Workspace, figure: str) -> list[str]:
 def _metadata(workspace: Workspace, data: Table, figure: str) -> dict[str, Any]:
     import matplotlib
 
-    plan = preregistration.read_plan(workspace, int(figure.rpartition("-p")[2]))
+    if figure == "progress":
+        n = attempts.list_attempts(workspace)[0].plan
+    else:
+        n = int(figure.rpartition("-p")[2])
+    label = axis_label(preregistration.read_plan(workspace, n))
+    label = _drawable(label) if facts.uses_markdown(workspace) else label
     metadata = {"figure": figure, "columns": list(data[0]), "rows": len(data[1])}
     renderer = {"matplotlib": matplotlib.__version__, "drawing": DRAWING_VERSION}
-    return metadata | {"metric": axis_label(plan)} | renderer
+    return metadata | {"metric": label} | renderer
+
+
+def list_figures(workspace: Workspace) -> list[str]:
+    """Returns the names of the figures for which a study has data."""
+    kinds = "curves", "arms", "sweep", "effects"
+    workspace = facts.CachedWorkspace(workspace)
+    names = [f"{kind}-p{n}" for n in history.load_plans(workspace) for kind in kinds]
+    available = []
+    for name in ("progress", *names):
+        with contextlib.suppress(ToolError):
+            figure_data(workspace, name)
+            available.append(name)
+    return available
+
+
+def write_figure(workspace: Workspace, name: str) -> list[Ref]:
+    """Draws a figure into `figures/`, beside its data; "progress" also as a PNG."""
+    data = figure_data(workspace, name)
+    metadata = _metadata(workspace, data, name)
+    refs = [workspace.write_text(f"figures/{name}.csv", to_csv(data))]
+    for form in ("svg", "pdf", "png") if name == "progress" else ("svg", "pdf"):
+        image = draw(name, data, metadata["metric"], form)
+        refs.append(workspace.write_bytes(f"figures/{name}.{form}", image))
+    return [*refs, workspace.write_json(f"figures/{name}.json", metadata)]
 
 
 @tool("idempotent")
@@ -246,22 +357,19 @@ def make_figures(
     workspace = context.workspace
     plans = preregistration.active_plans(workspace, context.events())
     tested = [n for n, p in plans.items() if p["comparisons"]]
+    kinds = "curves", "arms", "effects"
+    if facts.uses_markdown(workspace):
+        tested, kinds = tested or list(plans)[-1:], (*kinds, "sweep")
     numbers = tested if plan is None else [plan]
-    defaults = [f"{k}-p{n}" for n in numbers for k in ("curves", "arms", "effects")]
+    defaults = [f"{kind}-p{n}" for n in numbers for kind in kinds]
     written, refs = [], []
     for name in figures or defaults:
         try:
-            data = figure_data(workspace, name)
+            refs += write_figure(workspace, name)
         except ToolError:
             if figures:
                 raise
             continue
-        metadata = _metadata(workspace, data, name)
-        refs.append(workspace.write_text(f"figures/{name}.csv", to_csv(data)))
-        for form in ("svg", "pdf"):
-            image = draw(name, data, metadata["metric"], form)
-            refs.append(workspace.write_bytes(f"figures/{name}.{form}", image))
-        refs.append(workspace.write_json(f"figures/{name}.json", metadata))
         written.append(name)
     return Result({"figures": written}, tuple(refs))
 

@@ -9,10 +9,12 @@ placeholders:
     {cite:KEY}               an entry of the local bibliography
     {figure:ID} {table:ID}   cross-references
 
+In new studies the texts are Markdown, which `markdown.lint` checks. For the others,
 `lint` rejects digits (except in names such as bfloat16), number words, and comparative
 words ("better", "faster") in a sentence without a supporting claim; see `claim_lint`.
 """
 
+import difflib
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -62,29 +64,39 @@ def _split_terms(text: str) -> Iterator[Inline]:
 def expand_claim(value: str, ledger: Facts) -> list[Inline]:
     """Expands the claim "PLAN/NAME" into text and facts, or raises `ToolError`."""
     # Do not reword: `verify` rebuilds stored papers from these strings.
-    plan, verdict, arms = _parse_claim(value, ledger)
+    plan, verdict, arms = parse_claim(value, ledger)
     f = {p: Inline("fact", verdict[p]) for p in verdict}
-    metric = Inline("fact", _require_fact(ledger, f"p{plan}.plan.metric"))
+    metric = Inline("fact", require_fact(ledger, f"p{plan}.plan.metric"))
     outcome = ledger[verdict["found"]]["value"]
+    contrast = f"p{plan}.contrast.{value.partition('/')[2]}"
     if outcome == "unstable" or ledger[verdict["n"]]["value"] < 2:
-        return _inconclusive_claim(plan, arms, outcome == "unstable", ledger)
-    numbers = _inlines(": mean difference ", f["mean"], ", ", f["level"], " interval ")
+        return _inconclusive_claim(plan, arms, outcome == "unstable", contrast, ledger)
+    estimate = "mean difference"
+    if contrast in ledger and not arms:
+        estimate = "estimate"
+    elif contrast in ledger and str(ledger[contrast]["value"]).startswith("log "):
+        estimate = "mean log ratio"
+    numbers = _inlines(f": {estimate} ", f["mean"], ", ", f["level"], " interval ")
     numbers += _inlines(f["low"], " to ", f["high"], ", ", f["n"])
     numbers += _inlines(" pairs, corrected p ", f["p_adjusted"])
+    if arms is None and contrast in ledger:
+        sign = {"higher": "positive", "lower": "negative", "equivalent": "negligible"}
+        lead = f" is {sign.get(outcome, 'not detectably different from zero')}"
+        return _inlines("the ", Inline("fact", contrast), lead, *numbers)
     if arms is None:
         lead = {
             "higher": "the slope is positive",
             "lower": "the slope is negative",
         }.get(outcome, "no detectable difference from a slope of nought")
         return [metric, Inline("text", f": {lead}"), *numbers]
-    a, b = (Inline("fact", _require_fact(ledger, f"p{plan}.arm.{arm}")) for arm in arms)
+    a, b = (Inline("fact", require_fact(ledger, f"p{plan}.arm.{arm}")) for arm in arms)
     if outcome in ("higher", "lower"):
-        direction = ledger[_require_fact(ledger, f"p{plan}.plan.direction")]["value"]
+        direction = ledger[require_fact(ledger, f"p{plan}.plan.direction")]["value"]
         is_better = outcome == direction
         lead = _inlines(a, f" has a {outcome} ", metric, " than ", b)
         lead.append(Inline("text", f", which is {'better' if is_better else 'worse'}"))
     elif outcome == "equivalent":
-        margin = Inline("fact", _require_fact(ledger, f"p{plan}.plan.min_effect"))
+        margin = Inline("fact", require_fact(ledger, f"p{plan}.plan.min_effect"))
         lead = [a, Inline("text", " and "), b, Inline("text", " are equivalent in ")]
         lead += [metric, Inline("text", " within "), margin, Inline("text", " (p ")]
         lead += [f["p_equivalence"], Inline("text", ")")]
@@ -94,37 +106,60 @@ def expand_claim(value: str, ledger: Facts) -> list[Inline]:
     return [*lead, *numbers]
 
 
+def format_claim(value: str, ledger: Facts) -> str:
+    """Returns the claim "PLAN/NAME" as a paper prints it."""
+    return "".join(
+        facts.format_fact(ledger[text]) if kind == "fact" else text
+        for kind, text in expand_claim(value, ledger)
+    )
+
+
 def _inlines(*parts: str | Inline) -> list[Inline]:
     return [Inline("text", p) if isinstance(p, str) else p for p in parts]
 
 
 def _inconclusive_claim(
-    plan: int, arms: tuple[str, str] | None, diverged: bool, ledger: Facts
+    plan: int,
+    arms: tuple[str, str] | None,
+    diverged: bool,
+    contrast: str,
+    ledger: Facts,
 ) -> list[Inline]:
     reason = "runs diverged" if diverged else "too few runs ended well"
     subject = [Inline("text", "the slope")]
+    if contrast in ledger:
+        subject = _inlines("the ", Inline("fact", contrast))
+        if (
+            not diverged
+            and ledger.get(f"p{plan}.design", {}).get("value") == "unseeded"
+        ):
+            reason = "the seed has no effect, so that each arm is a single draw"
     if arms is not None:
-        a, b = (Inline("fact", _require_fact(ledger, f"p{plan}.arm.{x}")) for x in arms)
+        a, b = (Inline("fact", require_fact(ledger, f"p{plan}.arm.{x}")) for x in arms)
         subject = [a, Inline("text", " and "), b]
     verb = "compared" if arms else "judged"
     return [*subject, Inline("text", f" cannot be {verb}, since {reason}")]
 
 
-def _parse_claim(
+def parse_claim(
     value: str, ledger: Facts
 ) -> tuple[int, dict[str, str], tuple[str, str] | None]:
+    """Returns a claim's plan, its verdict's fact ids, and its arms if it is a pair."""
     number, _, name = value.partition("/")
     if not number.isdigit():
         raise ToolError(f"{{claim:{value}}} is not PLAN/NAME")
     plan = int(number)
     parts = "found", "mean", "low", "high", "level", "n", "p_adjusted", "p_equivalence"
     ids = {p: facts.fact_id(plan, "verdict", comparison=name, part=p) for p in parts}
-    verdict = {part: _require_fact(ledger, fact) for part, fact in ids.items()}
-    a, versus, b = name.partition("_vs_")
-    return plan, verdict, (a, b) if versus else None
+    verdict = {part: require_fact(ledger, fact) for part, fact in ids.items()}
+    return plan, verdict, facts.compared_arms(ledger, plan, name)
 
 
-def _require_fact(ledger: Facts, fact: str) -> str:
+def require_fact(ledger: Facts, fact: str, suggest: bool = False) -> str:
+    """Returns a fact's id, or raises `ToolError`, with similar ids if `suggest`."""
+    if fact not in ledger and suggest:
+        similar = ", ".join(difflib.get_close_matches(fact, ledger)) or "none"
+        raise ToolError(f"there is no fact {fact}; similar ones: {similar}")
     if fact not in ledger:
         raise ToolError(f"there is no fact {fact}; compute the plan's facts first")
     return fact
@@ -149,7 +184,7 @@ def expand(text: str, ledger: Facts, capitals: bool = True) -> list[Inline]:
             pieces += expanded
         else:
             if piece.kind == "fact":
-                _require_fact(ledger, piece.value)
+                require_fact(ledger, piece.value)
             pieces.append(piece)
     return pieces
 
@@ -255,7 +290,7 @@ def _lint_claims(text: str, ledger: Facts) -> Iterator[str]:
             yield f"{next(iter(words.values()))!r} is said without a {{claim:...}}"
         for value in claims if words else ():
             try:
-                plan, verdict, pair = _parse_claim(value, ledger)
+                plan, verdict, pair = parse_claim(value, ledger)
             except ToolError:
                 continue  # `lint` has reported it
             outcome = ledger[verdict["found"]]["value"]

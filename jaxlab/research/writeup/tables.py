@@ -1,6 +1,6 @@
 """Table and figure blocks for the templates: settings, results, tests and runs.
 
-Rewording captions or headers breaks the replay of stored studies.
+Any rewording needs an entry in `templates.RELEASED_WORDING`.
 """
 
 from collections.abc import Mapping
@@ -99,13 +99,17 @@ def results_blocks(
         }
     ]
     if verdicts := analysis.compute_verdicts(workspace, dict(plan)):
-        blocks.append(_tests_table(list(verdicts), n))
+        blocks.append(_tests_table(list(verdicts), n, ledger))
     captions = {
-        "curves": f"{{fact:p{n}.plan.metric}} in the course of training: mean over the "
+        "curves": f"{{fact:p{n}.plan.metric}} by step: mean over the "
         "seeds, and from the lowest run to the highest.",
         "arms": f"The last {{fact:p{n}.plan.metric}} of every run; bars are means.",
+        "sweep": f"The last {{fact:p{n}.plan.metric}} of every run against the swept "
+        "setting; the line joins the means.",
         "effects": "Each comparison with its interval.",
     }
+    if workspace.exists(f"figures/sweep-p{n}.svg"):
+        del captions["arms"]  # the same points
     if len(verdicts) < 2:
         del captions["effects"]  # it would be a single dot
     for kind, caption in captions.items():
@@ -114,19 +118,21 @@ def results_blocks(
     return blocks
 
 
-def _tests_table(names: list[str], n: int) -> Block:
+def _tests_table(names: list[str], n: int, ledger: Ledger) -> Block:
     rows = []
     for name in names:
         f = f"{{fact:p{n}.verdict.{name}."
         a, versus, b = name.partition("_vs_")
         pair = f"{{fact:p{n}.arm.{a}}} − {{fact:p{n}.arm.{b}}}" if versus else "slope"
+        if f"p{n}.contrast.{name}" in ledger:
+            pair = f"{{fact:p{n}.contrast.{name}}}"
         cells = [pair, f"{f}mean}}", f"{f}low}} to {f}high}}", f"{f}level}}"]
         cells += [f"{f}n}}", f"{f}p}}", f"{f}p_adjusted}}"]
         rows.append(cells)
     header = ["comparison", "mean", "interval", "covers", "pairs", "p", "corrected p"]
     return {
         "table": f"tests-p{n}",
-        "caption": "The first arm's mean less the second's, with its interval, how "
+        "caption": "The estimate of each comparison, with its interval, how "
         "often such an interval covers the truth, and p before and after correction.",
         "header": header,
         "rows": rows,

@@ -1,11 +1,12 @@
 """Templates that draft a paper's sections from its plans, facts and library.
 
-A section with no content has no blocks. Drafts are tool results, so rewording their
-text breaks the replay of stored studies.
+A section with no content has no blocks. Drafts are tool results, so any rewording needs
+an entry in `RELEASED_WORDING`, or stored studies no longer replay.
 """
 
+import json
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from jaxlab.research.literature import related_work
@@ -36,6 +37,28 @@ SECTIONS = (
 UNTESTED_TEXT = "Too few runs have ended for any test, so that the question is open."
 CITATION_QUERIES = ("student", "holm", "landemets")
 """Queries for the templates' citations, to pass to `cite` before compiling."""
+RELEASED_WORDING = {
+    "we ran these arms": "we trained these arms",
+    "Each arm was run with": "Each arm was trained with",
+    "Runs of one seed are paired.": "Runs of one seed are paired: they share the order "
+    "of the data.",
+    "runs came first; the appendix lists its arms.": "runs showed how far seeds "
+    "scatter the result, and so how many are needed.",
+    "sign-flip test": "sign-flip test {cite:student1908}",
+    "ends the plan": "ends the training",
+    "by step: mean": "in the course of training: mean",
+    "The estimate of each comparison": "The first arm's mean less the second's",
+    "these settings are unstable": "these settings are at the edge of what can be "
+    "trained",
+    "computed. More seeds will not tell them apart": "computed, as a schedule that "
+    "never leaves its warm-up. Longer runs may tell them apart, more seeds will not",
+    "these settings and this data; the appendix lists all that was tried.": "these "
+    "configs, this data and this length of training; nothing was tried beyond them.",
+    "This text comes from templates, which offer no mechanism and do not": "The text "
+    "was put together from templates by a rule-based driver. It has no ideas of its "
+    "own, offers no mechanism, and did not",
+}
+"""The phrases that studies of protocol 1 get instead of today's."""
 
 
 def select_main_plan(plans: Plans) -> int:
@@ -60,6 +83,11 @@ def render_section(
     if f"p{plan}.question" not in ledger or plan not in plans:
         raise ToolError(f"compute the facts of plan {plan} first")
     title, blocks = _TEMPLATES[section](workspace, plans, plan, ledger)
+    if not facts.uses_markdown(workspace):
+        text = json.dumps(blocks)
+        for phrase, released in RELEASED_WORDING.items():
+            text = text.replace(phrase, released)
+        blocks = json.loads(text)
     return {"title": title, "blocks": blocks}
 
 
@@ -85,9 +113,10 @@ def _abstract(workspace: Workspace, plans: Plans, n: int, ledger: Ledger) -> Sec
         when = f"when {{fact:p{n}.before.own}} of them had ended"
     elif plans[n]["amends"] is not None:
         when = "in a plan that was amended on the way"
+    arms = "one arm" if len(plans[n]["arms"]) == 1 else f"{{fact:p{n}.plan.arms}} arms"
     text = (
         f"We asked: {{fact:p{n}.question}} {' '.join(claims)} We planned "
-        f"{{fact:p{n}.runs}} runs of {{fact:p{n}.plan.arms}} arms {when}; "
+        f"{{fact:p{n}.runs}} runs of {arms} {when}; "
         f"{_describe_outcomes(ledger, n, _all_complete(workspace, {n: plans[n]}))}."
     )
     all_plans = history.load_plans(workspace)
@@ -100,7 +129,7 @@ def _answer(plan: Mapping[str, Any], n: int, ledger: Ledger) -> str:
     """Returns a plan's claims, led by the best arm if it wins every comparison."""
     names = _tested_comparisons(plan, n, ledger)
     if not names:
-        return UNTESTED_TEXT
+        return _untested_answer(plan, n, ledger)
     claims = [f"{{claim:{n}/{name}}}" for name in names]
     baselines = {name.partition("_vs_")[2] for name in names}
     outcomes = {ledger.get(f"p{n}.verdict.{x}.found", {}).get("value") for x in names}
@@ -114,6 +143,19 @@ def _answer(plan: Mapping[str, Any], n: int, ledger: Ledger) -> str:
         best = f"{{fact:p{n}.arm.{baselines.pop()}}}"
         return f"{best} is the best of these arms: {', and '.join(claims)}."
     return " ".join(f"{claim}." for claim in claims)
+
+
+def _untested_answer(plan: Mapping[str, Any], n: int, ledger: Ledger) -> str:
+    """Returns the means of a plan without comparisons, else that it is undecided."""
+    means = [
+        f"{{fact:p{n}.mean.{arm}}} for {{fact:p{n}.arm.{arm}}}"
+        for arm in (a["name"] for a in plan["arms"])
+        if f"p{n}.mean.{arm}" in ledger
+    ]
+    if plan["comparisons"] or not means or f"p{n}.design" not in ledger:
+        return UNTESTED_TEXT
+    text = f"The mean {{fact:p{n}.plan.metric}} is {', '.join(means)}."
+    return text if len(plan["arms"]) == 1 else f"{text} No difference was tested."
 
 
 def _tested_comparisons(plan: Mapping[str, Any], n: int, ledger: Ledger) -> list[str]:
@@ -141,10 +183,12 @@ def _introduction(_: Workspace, plans: Plans, n: int, ledger: Ledger) -> Section
     why = " ".join(subject.why for subject in subjects)
     arms = ", ".join(f"{{fact:p{n}.arm.{a['name']}}}" for a in plan["arms"])
     text = (
-        f"We asked: {{fact:p{n}.question}} To answer it we trained these arms and "
+        f"We asked: {{fact:p{n}.question}} To answer it we ran these arms and "
         f"compared their {{fact:p{n}.plan.metric}}, where {{fact:p{n}.plan.direction}} "
         f"is the aim: {arms}."
     )
+    if len(plan["arms"]) == 1:
+        why, text = "", f"We asked: {{fact:p{n}.question}} To answer it we ran {arms}."
     for m in (m for m in _later_plans(plans, n) if f"p{m}.question" in ledger):
         others = [f"{{fact:p{m}.arm.{a['name']}}}" for a in plans[m]["arms"]]
         text += f" Another plan compares {' and '.join(others)}."
@@ -163,7 +207,7 @@ def _differing_fields(plan: Mapping[str, Any]) -> list[str]:
     """Returns the config types and dotted field names in which the arms differ."""
     arms = [plan["resolved"][arm["name"]]["config"] for arm in plan["arms"]]
     varied = dict.fromkeys(k for a in plan["arms"] for k in a["overrides"])
-    flat = [dict(_flatten(config)) for config in arms]
+    flat = [dict(facts.flatten_config(config)) for config in arms]
     differing = [
         name
         for name in dict.fromkeys([*varied, *flat[0]])
@@ -175,23 +219,13 @@ def _differing_fields(plan: Mapping[str, Any]) -> list[str]:
     return types + [name for name in differing if not name.startswith(prefixes or "?")]
 
 
-def _flatten(
-    config: Mapping[str, Any], prefix: str = ""
-) -> Iterator[tuple[str, object]]:
-    for name, value in config.items():
-        if isinstance(value, dict):
-            yield from _flatten(value, f"{prefix}{name}.")
-        else:
-            yield f"{prefix}{name}", value
-
-
 def _method(_: Workspace, plans: Plans, n: int, ledger: Ledger) -> Section:
     pilots = [m for m in plans if m < n and plans[m]["stage"] == "pilot"]
     text = ""
     if pilots and f"p{pilots[-1]}.runs" in ledger:
         text = (
-            f"A pilot of {{fact:p{pilots[-1]}.runs}} runs showed how far seeds scatter "
-            "the result, and so how many are needed. "
+            f"A pilot of {{fact:p{pilots[-1]}.runs}} runs came first; the appendix "
+            "lists its arms. "
         )
     return "Method", _protocol(plans[n], n, ledger, text)
 
@@ -202,15 +236,21 @@ def _protocol(
     _, shared = tables.partition_fields(plan, n, ledger)
     first = plan["arms"][0]["name"]
     text = (
-        f"{lead}Each arm was trained with {{fact:p{n}.plan.seeds}} seeds at most. "
-        "Runs of one seed are paired: they share the order of the data."
+        f"{lead}Each arm was run with {{fact:p{n}.plan.seeds}} seeds at most. "
+        "Runs of one seed are paired."
     )
+    subject = "All arms share"
+    if len(plan["arms"]) == 1:
+        text, subject = (
+            f"{lead}We made {{fact:p{n}.runs}} runs, one per seed.",
+            "They share",
+        )
     if shared:
         settings = [
             f"{name} {tables.setting_cell(ledger, n, first, field)}"
             for field, name in shared.items()
         ]
-        text += f" All arms share these settings: {', '.join(settings)}."
+        text += f" {subject} these settings: {', '.join(settings)}."
     blocks = [{"text": text}, *tables.settings_table(plan, n, ledger)]
     blocks += [{"text": p} for p in patch_report.patch_paragraphs(plan, n)]
     if plan["comparisons"]:
@@ -220,12 +260,13 @@ def _protocol(
 
 def _describe_tests(plan: dict[str, Any], n: int) -> str:
     f = f"{{fact:p{n}.plan."
-    test = "Student's paired test" if plan["test"] == "t" else "a paired sign-flip test"
-    text = f"The arms are compared by {test} {{cite:student1908}}"
+    student = "Student's paired test {cite:student1908}"
+    test = student if plan["test"] == "t" else "a paired sign-flip test"
+    text = f"The arms are compared by {test}"
     if len(plan["looks"]) > 1:
         text += (
             f", at {f}looks}} looks fixed beforehand, of which the first that settles "
-            "the question ends the training {cite:landemets1983}"
+            "the question ends the plan {cite:landemets1983}"
         )
     if len(plan["comparisons"]) > 1:
         text += (
@@ -245,7 +286,7 @@ def _results(workspace: Workspace, plans: Plans, n: int, ledger: Ledger) -> Sect
     tested = _tested_comparisons(plans[n], n, ledger)
     claims = [f"{{claim:{n}/{name}}}." for name in tested]
     summary = {"items": claims} if len(claims) > 1 else {"text": "".join(claims)}
-    summary = summary if claims else {"text": UNTESTED_TEXT}
+    summary = summary if claims else {"text": _untested_answer(plans[n], n, ledger)}
     return "Results", [summary, *tables.results_blocks(workspace, plans[n], n, ledger)]
 
 
@@ -270,10 +311,17 @@ def _discussion(_: Workspace, plans: Plans, n: int, ledger: Ledger) -> Section:
                 outcome = "unstable" if outcome == "unstable" else "failed"
             elif _all_zero(ledger, f"p{m}.verdict.{c['name']}"):
                 outcome = "alike"
-            a, versus, b = c["name"].partition("_vs_")
-            pair = f"{{fact:p{m}.arm.{a}}} and {{fact:p{m}.arm.{b}}}"
+            arms = facts.compared_arms(ledger, m, c["name"])
+            pair = " and ".join(f"{{fact:p{m}.arm.{arm}}}" for arm in arms or ())
+            if not arms and f"p{m}.contrast.{c['name']}" in ledger:
+                pair = f"the {{fact:p{m}.contrast.{c['name']}}}"
+                outcome = (
+                    "negligible" if outcome in ("equivalent", "alike") else outcome
+                )
+            if ledger.get(f"p{m}.design", {}).get("value") == "unseeded":
+                outcome = "unseeded" if outcome == "failed" else outcome
             text = _INTERPRETATIONS.get(outcome, _INTERPRETATIONS["undecided"]).format(
-                pair=pair if versus else "the slope",
+                pair=pair or "the slope",
                 effect=f"{f}mean}}",
                 low=f"{f}low}}",
                 high=f"{f}high}}",
@@ -303,11 +351,14 @@ _INTERPRETATIONS = {
     "equivalent": "Between {pair} one may choose by other things, such as speed or "
     "memory: what is left between them is too little to matter",
     "unstable": "For {pair} the question is open, since runs diverged; that is a "
-    "result as well: these settings are at the edge of what can be trained",
+    "result as well: these settings are unstable",
+    "negligible": "For {pair} any effect is too small to matter",
+    "unseeded": "For {pair} the question is open: the seed has no effect, so repeated "
+    "runs show nothing of how results vary",
     "failed": "For {pair} the question is open, since too few runs ended well",
     "alike": "In every pair, runs of {pair} ended alike to the last digit: what sets "
-    "them apart changed nothing that was computed, as a schedule that never leaves its "
-    "warm-up. Longer runs may tell them apart, more seeds will not",
+    "them apart changed nothing that was computed. More seeds will not tell them "
+    "apart",
     "undecided": "For {pair} the question is open: effects from {low} to {high} agree "
     "with what was seen, and more seeds would narrow that",
 }
@@ -315,15 +366,17 @@ _INTERPRETATIONS = {
 
 def _limits(_: Workspace, plans: Plans, n: int, ledger: Ledger) -> Section:
     items = [
-        "The result holds for these configs, this data and this length of training; "
-        "nothing was tried beyond them.",
-        "The text was put together from templates by a rule-based driver. It has no "
-        "ideas of its own, offers no mechanism, and did not search the literature.",
+        "The result holds for these settings and this data; the appendix lists all "
+        "that was tried.",
+        "This text comes from templates, which offer no mechanism and do not search "
+        "the literature.",
     ]
     return "Limits", [{"items": items}]
 
 
 def _runs(workspace: Workspace, plans: Plans, n: int, ledger: Ledger) -> Section:
+    if facts.uses_markdown(workspace):
+        return "Runs", []  # the appendix has them
     items = disclosures.required_disclosures(workspace)
     changes = [{"items": items}] if items else []
     complete = _all_complete(workspace, plans)

@@ -1,4 +1,4 @@
-"""Renders the manuscript as Typst source, from which the PDF is built, and as LaTeX.
+"""Renders a plain-text manuscript as Typst and LaTeX; for Markdown see `markdown`.
 
 Both show the same facts in the same order. Anything that can put a number on the page
 is a span with an id and a kind (fact, name, label, cite, page or reference), and Typst
@@ -21,12 +21,16 @@ LLM_FOOTER = (
     "Written by a language model's agents; every number is recomputed from its runs."
 )
 
-_SPAN_MACROS = """\
+SPAN_MACROS = """\
 #let mark(..what) = box(width: 0pt)[#metadata(what.pos())<span>]
 #let long(kind, id, body) = mark(kind, id, "start") + body + mark(kind, id, "end")
 #let span(kind, id, body) = box(long(kind, id, body))
 #set document(title: TITLE, date: none)
 """
+SPAN_QUERY = (
+    "#context [#metadata(query(<span>).map(m => (m.value, "
+    "m.location().position())))<spans>]"
+)
 
 LAYOUTS = {
     1: """\
@@ -66,7 +70,7 @@ LAYOUTS = {
 LATEST_LAYOUT = max(LAYOUTS)
 BREAK = "\n\n"
 
-_LATEX = r"""\documentclass[a4paper]{article}
+LATEX_PREAMBLE = r"""\documentclass[a4paper]{article}
 \usepackage[utf8]{inputenc}
 \usepackage[T1]{fontenc}
 \usepackage[margin=2.5cm]{geometry}
@@ -96,14 +100,14 @@ class _TypstWriter:
 
     def inline(self, piece: Inline) -> str:
         if piece.kind == "text":
-            return f"#{_quote(piece.value)}"
+            return f"#{quote(piece.value)}"
         kind, text = _span_content(piece, self.ledger, self.numbers)
         self.spans.append((kind, piece.value, text))
-        key = _quote(piece.value)
+        key = quote(piece.value)
         if piece.kind == "cite":
             return f'#span("cite", {key}, cite(label({key})))'
         form = "long" if len(text) > 30 else "span"
-        return f"#{form}({_quote(kind)}, {key}, {_quote(text)})"
+        return f"#{form}({quote(kind)}, {key}, {quote(text)})"
 
     def line(self, text: str) -> str:
         return "".join(map(self.inline, expand(text, self.ledger, self.layout > 1)))
@@ -111,7 +115,7 @@ class _TypstWriter:
     def caption(self, kind: str, block: dict[str, Any]) -> str:
         name, label = block[kind], str(self.numbers[kind, block[kind]])
         self.spans.append(("label", name, label))
-        head = f'{kind.capitalize()} #span("label", {_quote(name)}, {_quote(label)}): '
+        head = f'{kind.capitalize()} #span("label", {quote(name)}, {quote(label)}): '
         return f"#align(center, text(9pt)[{head}{self.line(block['caption'])}])"
 
     def table(self, block: dict[str, Any]) -> str:
@@ -133,7 +137,7 @@ class _TypstWriter:
         elif "table" in block:
             parts = [self.table(block), self.caption("table", block)]
         else:
-            path = _quote(f"../figures/{block['figure']}.svg")
+            path = quote(f"../figures/{block['figure']}.svg")
             image = f"image({path}, width: {'80%' if self.layout == 1 else '100%'})"
             parts = [f"#align(center, {image})", self.caption("figure", block)]
         if self.layout == 1:
@@ -157,8 +161,8 @@ def to_typst(
     """Renders a document as Typst source, to be compiled in `paper/`."""
     writer = _TypstWriter(document, ledger, layout)
     line, spans = writer.line, writer.spans
-    head = _SPAN_MACROS + LAYOUTS[layout]
-    rows = [head.replace("TITLE", _quote("paper")).replace("FOOTER", _quote(footer))]
+    head = SPAN_MACROS + LAYOUTS[layout]
+    rows = [head.replace("TITLE", quote("paper")).replace("FOOTER", quote(footer))]
     title = line(document["title"])
     size = 16 if layout == 1 or len(spans[0][2] if spans else title) < 80 else 13
     rows.append(f'#align(center, text({size}pt, weight: "bold")[{title}])')
@@ -170,10 +174,7 @@ def to_typst(
     if layout > 1:
         rows.append("#place.flush()")  # figures come before the references
     end = '#mark("bibliography", "", "end")'
-    span_query = (
-        "#context [#metadata(query(<span>).map(m => (m.value, "
-        "m.location().position())))<spans>]"
-    )
+    span_query = SPAN_QUERY
     if layout > 1:  # placed out of flow, so that they cannot start a new page
         end, span_query = f"#place(dy: 1em)[{end}]", f"#place[{span_query}]"
     if bibliography:
@@ -184,7 +185,7 @@ def to_typst(
     return Source(BREAK.join(rows) + "\n", spans)
 
 
-def _quote(text: str) -> str:
+def quote(text: str) -> str:
     """Quotes text as a Typst string literal, in which nothing is markup."""
     escaped = text.replace("\\", "\\\\").replace('"', '\\"').replace("\n", "\\n")
     return f'"{escaped}"'
@@ -203,14 +204,14 @@ def to_latex(
 
     def inline(piece: Inline) -> str:
         if piece.kind == "text":
-            return _escape_latex(piece.value)
+            return escape_latex(piece.value)
         kind, text = _span_content(piece, ledger, numbers)
         spans.append((kind, piece.value, text))
         if piece.kind == "cite":
             return f"\\cite{{{piece.value}}}"
         if kind == "fact":
-            return f"\\jlfact{{{_detokenized(piece.value)}}}{{{_escape_latex(text)}}}"
-        return _escape_latex(text)
+            return f"\\jlfact{{{_detokenized(piece.value)}}}{{{escape_latex(text)}}}"
+        return escape_latex(text)
 
     def line(text: str) -> str:
         return "".join(map(inline, expand(text, ledger, layout > 1)))
@@ -220,7 +221,7 @@ def to_latex(
         spans.append(("label", name, label))
         return f"\\par\\smallskip\\small {kind_title} {label}: {line(text)}"
 
-    rows = [_LATEX + "\\begin{document}"]
+    rows = [LATEX_PREAMBLE + "\\begin{document}"]
     rows.append(
         f"\\begin{{center}}\\Large\\bfseries {line(document['title'])}\\end{{center}}"
     )
@@ -252,7 +253,7 @@ def to_latex(
                 )
     if bibliography:
         rows.append("\\bibliographystyle{plain}\n\\bibliography{refs}")
-    rows.append(f"\\par\\medskip\\noindent\\footnotesize {_escape_latex(footer)}")
+    rows.append(f"\\par\\medskip\\noindent\\footnotesize {escape_latex(footer)}")
     rows.append("\\end{document}")
     return Source("\n\n".join(rows) + "\n", spans)
 
@@ -270,7 +271,7 @@ _LATEX_ESCAPES = {
 } | {c: "\\" + c for c in "&%$#_{}"}
 
 
-def _escape_latex(text: str) -> str:
+def escape_latex(text: str) -> str:
     """Escapes text for LaTeX; characters outside Latin-1 become "?"."""
     plain = "".join(_LATEX_ESCAPES.get(c, c) for c in text)
     return plain.encode("latin-1", "replace").decode("latin-1")

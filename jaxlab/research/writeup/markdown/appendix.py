@@ -1,0 +1,153 @@
+"""Generates a paper's appendix, which lists everything that its study tried.
+
+It is rendered from the plans and the journal, never stored in the manuscript, so an
+author cannot leave anything out. `verify` regenerates it: do not reword it.
+"""
+
+from collections.abc import Collection, Iterator, Mapping
+from typing import Any
+
+from jaxlab.research.statistics import analysis, attempts, history
+from jaxlab.research.storage.workspace import Workspace
+from jaxlab.research.writeup import disclosures, facts, scripts, tables
+from jaxlab.research.writeup.manuscript import Facts
+from jaxlab.research.writeup.markdown.syntax import escape, fence, format_block
+
+MAX_DIFF_LINES = 120
+PROGRESS_CAPTION = (
+    "Every attempt on the exploration seeds, and the best so far. The best of many "
+    "attempts is optimistic; only the tests on fresh seeds are evidence."
+)
+
+
+def format_appendix(workspace: Workspace, ledger: Facts, shown: Collection[str]) -> str:
+    """Returns the appendix as Markdown; `shown` are the figures of the main text."""
+    plans = history.load_plans(workspace)
+    if not plans:
+        return ""
+    blocks = [
+        "## Appendix: everything that was tried",
+        "This appendix is generated from the study's records. Pilots and attempts "
+        "explore: their results are not tested, and are optimistic where the best was "
+        "picked.",
+    ]
+    tries = attempts.list_attempts(workspace)
+    if tries:
+        blocks += _attempts_table(tries, ledger)
+        if len(tries) > 1 and "progress" not in shown:
+            blocks.append(f"![{PROGRESS_CAPTION}](progress)")
+    others = {n: p for n, p in plans.items() if n not in {a.plan for a in tries}}
+    if others:
+        blocks += _arms_table(workspace, others, ledger, {a.arm for a in tries})
+    if tests := list(_tests(workspace, plans)):
+        blocks += ["### Tests", format_block({"items": tests})]
+    if items := disclosures.required_disclosures(workspace):
+        blocks += ["### History", format_block({"items": items})]
+    blocks += _patches(workspace, others)
+    for name, code in scripts.load_scripts(workspace).items():
+        blocks += [f"### Script {escape(name)}", fence(code, "python")]
+    return "\n\n".join(blocks)
+
+
+def _cell(ledger: Facts, n: int, op: str, **selector: object) -> str:
+    name = facts.fact_id(n, op, **selector)
+    return f"{{fact:{name}}}" if name in ledger else "–"
+
+
+def _table(caption: str, header: dict[str, str], rows: list[list[str]]) -> list[str]:
+    lines = (f"| {' | '.join(row)} |" for row in (header, header.values(), *rows))
+    return [f"Table: {caption}", "\n".join(lines)]
+
+
+def _format_settings(settings: Mapping[str, Any]) -> str:
+    return ", ".join(f"{name}={value}" for name, value in settings.items())
+
+
+def _attempts_table(tries: list[attempts.Attempt], ledger: Facts) -> list[str]:
+    rows = []
+    for a in tries:
+        changes = "; ".join(filter(None, [_format_settings(a.settings), *a.files]))
+        outcome = "kept" if a.kept else "discarded"
+        outcome = outcome if a.status == "done" else tables.STATUS_TITLES[a.status]
+        outcome += {True: ", confirmed", False: ", not confirmed", None: ""}[
+            a.confirmed
+        ]
+        parent = "" if a.parent is None else attempts.arm_name(a.parent)
+        idea = escape(a.idea) + (f" *({escape(changes)})*" if changes else "")
+        mean = _cell(ledger, a.plan, "mean", arm=a.arm)
+        runs = _cell(ledger, a.plan, "runs", arm=a.arm, status="done")
+        rows.append([a.arm, parent, idea, runs, mean, outcome if a.n else ""])
+    metric = f"{{fact:p{tries[0].plan}.plan.metric}}"
+    header = {"attempt": "-", "from": "-", "idea and change": "-", "runs": "-:"}
+    caption = f"All attempts, with their mean {metric} on the exploration seeds."
+    return _table(caption, header | {metric: "-:", "outcome": "-"}, rows)
+
+
+def _arms_table(
+    workspace: Workspace, plans: history.Plans, ledger: Facts, described: set[str]
+) -> list[str]:
+    rows, all_plans = [], history.load_plans(workspace)
+    metrics = list(dict.fromkeys(escape(plan["metric"]) for plan in plans.values()))
+    for n, plan in plans.items():
+        label = f"{n}, {plan['stage']}"
+        label += ", amended" if history.amendment_of(all_plans, n) else ""
+        label += f", {escape(plan['metric'])}" if len(metrics) > 1 else ""
+        over = analysis.summarize(workspace, plan)["over"]
+        titles = tables.STATUS_TITLES | ({} if over else {"planned": "not run"})
+        for arm, statuses in analysis.run_statuses(workspace, plan).items():
+            counts = [
+                f"{_cell(ledger, n, 'runs', arm=arm, status=status)} {title}"
+                for status, title in titles.items()
+                if status in statuses
+            ]
+            name = escape(arm)
+            if arm not in described:
+                settings = history.format_overrides(plan, arm)
+                name += "" if settings == arm else f" *({escape(settings)})*"
+            values = [_cell(ledger, n, op, arm=arm) for op in ("mean", "sd")]
+            rows.append([label, name, ", ".join(counts), *values])
+    header = {"plan": "-", "arm": "-", "runs": "-", "mean": "-:", "s.d.": "-:"}
+    caption = (
+        f"The arms of all {'other ' if described else ''}plans, with the mean and "
+        f"standard deviation of {' or '.join(metrics)} over the runs that ended well."
+    )
+    return _table(caption, header, rows)
+
+
+def _tests(workspace: Workspace, plans: history.Plans) -> Iterator[str]:
+    for n, plan in plans.items():
+        verdicts = history.plan_verdicts(workspace, plans, n)
+        test = "paired *t*-test" if plan["test"] == "t" else "paired sign-flip test"
+        lead = f"Plan {n} ({test}, $\\alpha$ = {{fact:p{n}.plan.alpha}})."
+        for name in (comparison["name"] for comparison in plan["comparisons"]):
+            untested = f"The test {escape(name)} was planned and not completed"
+            yield f"{lead} {f'{{claim:{n}/{name}}}' if name in verdicts else untested}."
+
+
+def _patches(workspace: Workspace, plans: history.Plans) -> Iterator[str]:
+    """Yields a section for each patch of `plans`; the last one shows its diff."""
+    changes = {
+        resolved["change"]["patch"]: (arm, resolved["change"])
+        for plan in plans.values()
+        for arm, resolved in plan["resolved"].items()
+        if "change" in resolved
+    }
+    latest = [
+        plan["resolved"][arm["name"]].get("change", {}).get("patch")
+        for plan in list(plans.values())[-1:]
+        for arm in plan["arms"]
+    ]
+    for patch, (arm, change) in changes.items():
+        yield f"### Code of {escape(arm)}"
+        text = (
+            f"Patch {patch} (“{change['why']}”) adds {change['added']} lines to "
+            f"{', '.join(change['files'])} and removes {change['removed']}."
+        )
+        tests = ", ".join(change["tests"])
+        yield escape(f"{text} It passed {tests}." if tests else text)
+        diff = workspace.read_text(f"patches/{patch}.patch")
+        if (
+            patch == next(filter(None, latest), None)
+            and diff.count("\n") <= MAX_DIFF_LINES
+        ):
+            yield fence(diff, "diff")

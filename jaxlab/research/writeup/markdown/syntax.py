@@ -1,0 +1,183 @@
+"""Parses a paper's Markdown, and converts it to and from the stored manuscript."""
+
+import functools
+import re
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+from jaxlab.errors import UserError, format_missing_extra
+from jaxlab.research.types import ToolError
+from jaxlab.research.writeup import claim_lint, manuscript
+
+SYNTAX = """\
+Write Markdown: `# Title`, `## Abstract`, further sections, lists, tables, code, and \
+TeX mathematics in $...$ or $$...$$. Methods, settings, counts and formulas are free \
+text. Only results are bound to the runs:
+- {fact:ID} prints a measured value; {fact:ID:.2f} sets its format, {fact:ID:abs} \
+drops its sign. Besides the listed ids there are pN.mean.ARM, pN.sd.ARM, \
+pN.difference.ARM.OTHER and pN.relative.ARM.OTHER (in percent), each also with .METRIC \
+(any logged one, with _ for /, or seconds) and then .mean, .median, .min or .max over \
+a run instead of its last value; pN.value.ARM.SEED; pN.setting.ARM.FIELD; and \
+script.NAME.KEY.
+- {claim:N/NAME} prints a test's result as a clause. A paragraph that calls an arm \
+better or worse needs a claim or fact that agrees.
+- ![caption](FIGURE) shows a listed figure, and {figure:FIGURE} refers to it. A \
+paragraph `Table: caption {#name}` labels a table for {table:name}.
+- {cite:KEY} cites an entry of the library.
+The references and an appendix of everything that was tried are added."""
+
+CAPTION = re.compile(r"Table: +(.*?)(?: *\{#([\w-]+)\})?", re.DOTALL)
+MATH = ("math_inline", "math_inline_double", "math_block", "amsmath")
+_INLINE = {
+    "placeholder": claim_lint.PLACEHOLDER,
+    "math_inline": re.compile(r"\\\((.+?)\\\)", re.DOTALL),
+    "math_inline_double": re.compile(r"\\\[(.+?)\\\]", re.DOTALL),
+}
+
+
+class Part(NamedTuple):
+    """A parsed piece of a paper."""
+
+    location: str
+    """Its name in findings; empty: they give line numbers."""
+    tree: Any
+    """A `markdown_it.tree.SyntaxTreeNode`."""
+
+
+@functools.cache
+def _parser() -> Any:
+    try:
+        from markdown_it import MarkdownIt
+        from mdit_py_plugins.amsmath import amsmath_plugin
+        from mdit_py_plugins.dollarmath import dollarmath_plugin
+    except ImportError:
+        raise UserError(format_missing_extra("a paper", "research")) from None
+    parser = MarkdownIt("commonmark", {"html": False, "typographer": True})
+    parser.enable(["table", "strikethrough", "smartquotes"]).use(amsmath_plugin)
+    strict = dict.fromkeys(("allow_labels", "allow_space", "allow_digits"), False)
+    parser.use(dollarmath_plugin, double_inline=True, **strict)  # "$5" stays text
+    parser.inline.ruler.before("escape", "placeholder", _match_inline)
+    return parser
+
+
+def _match_inline(state: Any, silent: bool) -> bool:
+    for kind, pattern in _INLINE.items():
+        if match := pattern.match(state.src, state.pos, state.posMax):
+            if not silent:
+                content = match[0] if kind == "placeholder" else match[1]
+                state.push(kind, "", 0).content = content
+            state.pos = match.end()
+            return True
+    return False
+
+
+def parse(text: str, location: str = "") -> Part:
+    """Parses Markdown; HTML in it is text."""
+    tokens = _parser().parse(text)
+    from markdown_it.tree import SyntaxTreeNode
+
+    return Part(location, SyntaxTreeNode(tokens))
+
+
+def read_placeholder(text: str) -> tuple[str, str, str]:
+    """Splits `{kind:id:format}` into its three parts; the format may be empty."""
+    kind, name, *fmt = (part.strip() for part in text[1:-1].split(":", 2))
+    return kind, name, "".join(fmt)
+
+
+def placeholders(parts: list[Part], kind: str) -> list[str]:
+    """Returns the distinct ids of one kind that occur outside code, in order."""
+    nodes = (node for part in parts for node in part.tree.walk())
+    texts = [node.content for node in nodes if node.type in ("placeholder", *MATH)]
+    matches = claim_lint.PLACEHOLDER.finditer("\n".join(texts))
+    ids = (read_placeholder(match[0])[1] for match in matches if match[1] == kind)
+    return list(dict.fromkeys(ids))
+
+
+def figure_name(image: Any) -> str:
+    """Returns the figure that an image node shows, also if it is given as a path."""
+    return re.sub(r"^(\.\./)?figures/|\.(svg|pdf|png)$", "", str(image.attrs["src"]))
+
+
+def match_caption(node: Any) -> re.Match[str] | None:
+    """Matches a paragraph that is a table's caption; the groups are text and label."""
+    is_paragraph = node is not None and node.type == "paragraph"
+    return CAPTION.fullmatch(node.children[0].content) if is_paragraph else None
+
+
+def list_floats(parts: list[Part]) -> dict[str, list[str]]:
+    """Returns the labels of the figures and of the captioned tables, in order."""
+    nodes = [node for part in parts for node in part.tree.walk()]
+    return {
+        "figure": [figure_name(node) for node in nodes if node.type == "image"],
+        "table": [match[2] or "" for node in nodes if (match := match_caption(node))],
+    }
+
+
+def to_document(text: str) -> manuscript.Document:
+    """Splits Markdown into title, abstract and sections, or raises `ToolError`."""
+    nodes, lines = parse(text).tree.children, text.split("\n")
+    if not nodes or nodes[0].type != "heading":
+        raise ToolError("line 1: a paper starts with its title, as `# Title`")
+    headings = [node for node in nodes[1:] if node.type == "heading"]
+    top = min((node.tag for node in headings), default="")
+    headings = [nodes[0], *(node for node in headings if node.tag == top)]
+    ends = [*(node.map[0] for node in headings[1:]), len(lines)]
+    (title, abstract), *sections = (
+        (node.children[0].content, "\n".join(lines[node.map[1] : end]).strip("\n"))
+        for node, end in zip(headings, ends, strict=True)
+    )
+    if sections and sections[0][0].lower() == "abstract":
+        title, abstract = f"{title}\n\n{abstract}".strip(), sections.pop(0)[1]
+    blocks = [{"title": name, "blocks": [{"text": body}]} for name, body in sections]
+    return {"title": title, "abstract": abstract, "sections": blocks}
+
+
+def iter_markdown(document: manuscript.Document) -> Iterator[tuple[str, str]]:
+    """Yields (location, Markdown) for the title, abstract, headings and blocks."""
+    yield "title", f"# {document['title']}"  # a second paragraph is a byline
+    yield "abstract", document["abstract"]
+    for i, section in enumerate(document["sections"]):
+        yield f"sections[{i}].title", f"## {' '.join(section['title'].split())}"
+        for j, block in enumerate(section["blocks"]):
+            yield f"sections[{i}].blocks[{j}]", format_block(block)
+
+
+def parse_document(document: manuscript.Document) -> list[Part]:
+    """Parses each part of a manuscript; the first two are title and abstract."""
+    return [parse(text, location) for location, text in iter_markdown(document)]
+
+
+def format_block(block: dict[str, Any]) -> str:
+    """Returns a block of a manuscript as Markdown."""
+    if "text" in block:
+        return block["text"]
+    if "items" in block:
+        return "\n".join("- " + item.replace("\n", "\n  ") for item in block["items"])
+    caption = " ".join(block["caption"].split())
+    if "figure" in block:
+        return f"![{caption}]({block['figure']})"
+    rows = [block["header"], ["-"] * len(block["header"]), *block["rows"]]
+    cells = [[" ".join(c.split()).replace("|", r"\|") for c in row] for row in rows]
+    table = "".join(f"| {' | '.join(row)} |\n" for row in cells)
+    return f"{table}\nTable: {caption} {{#{block['table']}}}"
+
+
+def escape(text: str) -> str:
+    """Returns Markdown that shows `text` literally, on one line."""
+    return re.sub(
+        r"[!-/:-@\[-`{-~]", lambda m: f"&#{ord(m[0])};", " ".join(text.split())
+    )
+
+
+def fence(code: str, language: str) -> str:
+    """Returns a code block that nothing in `code` can close."""
+    ticks = "``" + max(re.findall("`+", code), default="`", key=len)
+    return f"{ticks}{language}\n{code.rstrip()}\n{ticks}"
+
+
+def parse_inline(text: str) -> Any:
+    """Returns the syntax tree of one line, in which nothing starts a block."""
+    from markdown_it.tree import SyntaxTreeNode
+
+    return SyntaxTreeNode(_parser().parseInline(text))

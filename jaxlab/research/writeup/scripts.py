@@ -1,0 +1,98 @@
+"""Recorded scripts, which derive facts from a study's runs.
+
+A script is Python source in `scripts/NAME.py`. It runs in the sandbox beside
+`runs.json`, and prints one JSON object as its last line; each entry becomes the fact
+script.NAME.KEY. `verify` runs it again, and the paper's appendix prints it.
+
+`runs.json` is a list with an entry for each finished run of each plan: plan, stage,
+arm, seed, status, seconds, config, and metrics (the rows of its `metrics.jsonl`).
+"""
+
+import functools
+import json
+import math
+import re
+import tempfile
+from pathlib import Path
+
+from jaxlab.research.experimentation import preregistration
+from jaxlab.research.patching import sandbox
+from jaxlab.research.statistics import analysis, history
+from jaxlab.research.storage.workspace import Workspace
+from jaxlab.research.types import Ref, ToolError
+
+Values = dict[str, float | int | str]
+_NAME = re.compile(r"\w[\w-]{0,60}", re.ASCII)
+# BLAS threads reserve address space, and their number can change a sum's last digits.
+_PRELUDE = "import os; os.environ['OPENBLAS_NUM_THREADS'] = '1'; "
+
+
+def load_scripts(workspace: Workspace) -> dict[str, str]:
+    """Returns the recorded scripts' sources, by name."""
+    paths = [path for path in workspace.files("scripts") if path.endswith(".py")]
+    sources = {Path(path).stem: workspace.read_text(path) for path in paths}
+    return {name: code for name, code in sources.items() if code.strip()}
+
+
+def record_script(workspace: Workspace, name: str, code: str) -> Ref:
+    """Stores a script if two runs of it agree; empty `code` withdraws it."""
+    if not _NAME.fullmatch(name):
+        raise ToolError(f"script {name!r}: a name has letters, digits, _ and - only")
+    runs = _format_runs(workspace)
+    if code.strip() and _run_cached(name, code, runs) != _run(name, code, runs):
+        raise ToolError(
+            f"script {name} printed different values in two runs, so they cannot be "
+            "verified; seed its random numbers and measure no times in it"
+        )
+    return workspace.write_text(f"scripts/{name}.py", code)
+
+
+def script_values(workspace: Workspace, name: str) -> Values:
+    """Returns what a recorded script prints for the study's runs as they are now."""
+    code = workspace.read_text(f"scripts/{name}.py")
+    return _run_cached(name, code, _format_runs(workspace))
+
+
+def _format_runs(workspace: Workspace) -> str:
+    rows = []
+    for n, plan in history.load_plans(workspace).items():
+        for i, arm, run in preregistration.iter_runs(plan):
+            if result := analysis.read_result(workspace, run):
+                row = {"plan": n, "stage": plan["stage"], "arm": arm}
+                row |= {"seed": plan["seeds"][i], "seconds": result["seconds"]}
+                row["status"] = analysis.run_status(workspace, plan, run)
+                row["config"] = plan["resolved"][arm]["config"]
+                rows.append(row | {"metrics": analysis.read_metrics(workspace, run)})
+    return json.dumps(rows)
+
+
+def _run(name: str, code: str, runs: str) -> Values:
+    program = f"{_PRELUDE}exec(compile({code!r}, {name + '.py'!r}, 'exec'))"
+    with tempfile.TemporaryDirectory() as folder:
+        Path(folder, "runs.json").write_text(runs)
+        try:
+            result = sandbox.run(program, Path(folder))
+        except sandbox.SandboxError as error:
+            raise ToolError(f"script {name}: {error}") from None
+    lines = result.output.strip().splitlines()
+    if result.code:
+        cause = "it ran out of time" if result.timed_out else " ".join(lines[-3:])
+        raise ToolError(f"script {name} failed: {' '.join(cause.split())[-300:]}")
+    starts = [i for i, line in enumerate(lines) if line.startswith("{")] or [0]
+    try:
+        values = dict(json.loads("\n".join(lines[starts[-1] :])).items())
+    except (ValueError, AttributeError):
+        values = {}
+    scalars = all(isinstance(v, str | int | float) for v in values.values())
+    if not values or not scalars or not all(map(_NAME.fullmatch, values)):
+        raise ToolError(
+            f"script {name} must end by printing a JSON object of numbers or strings, "
+            f"with letters, digits, _ and - in its keys; it printed {lines[-1:]}"
+        )
+    return {
+        key: str(v) if isinstance(v, float) and not math.isfinite(v) else v
+        for key, v in values.items()
+    }
+
+
+_run_cached = functools.lru_cache(8)(_run)  # one run serves all of a script's facts
