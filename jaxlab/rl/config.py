@@ -90,7 +90,8 @@ class Envs:
     tokenizer: str | None = None
     """folder with the tokenizer.json for policy.tower; None: the model's own folder"""
     tokens: int = 32
-    """maximum instruction length for policy.tower, in tokens; the rest is truncated"""
+    """maximum instruction length in tokens, for a tokenizer or an environment with its
+    own spaces; the rest is truncated, with a warning"""
     step_timeout: float = 30.0
     """seconds allowed for one step or reset; after that the environment is replaced and
     its rollout retried"""

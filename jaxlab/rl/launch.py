@@ -22,6 +22,7 @@ from jaxlab.rl.dashboard.metrics import (
     build_table,
     describe_trajectory,
     filmstrip,
+    format_dropped,
     format_status,
     table_rows,
 )
@@ -360,5 +361,7 @@ class MainLoop:
         drain()  # receives the last trajectories
         self.coordinator.store_writer.inbox.put(("stop", None))
         self.coordinator.store_writer.thread.join(20.0)
+        if dropped := self.coordinator.store_writer.dropped:
+            self.log(f"dropped rollouts: {format_dropped(dropped)}")
         if self._writer is not None:
             self._writer.close()

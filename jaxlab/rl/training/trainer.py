@@ -308,6 +308,7 @@ class Trainer:
                 consumer=CONSUMER,
                 smallest=min_size,
                 least=1 if accept_partial else None,
+                wait_for_stragglers=True,
             )
             yield lease, rejected
 
