@@ -5,6 +5,8 @@ Before the first run it is estimated from the model's FLOPs and this CPU's speed
 is accurate to a factor of about two.
 """
 
+import itertools
+import json
 import math
 import statistics
 import time
@@ -15,12 +17,7 @@ from typing import Any
 import numpy as np
 
 from jaxlab.research.experimentation import preregistration, runner
-from jaxlab.research.statistics import (
-    alpha_spending,
-    analysis,
-    history,
-    hypothesis_tests,
-)
+from jaxlab.research.statistics import alpha_spending, analysis, hypothesis_tests
 from jaxlab.research.storage.journal import read_journal
 from jaxlab.research.tool import Context, tool
 
@@ -37,9 +34,8 @@ def run_seconds(
     context: Context, configs: Iterable[Mapping[str, Any]] = ()
 ) -> float | None:
     """Returns the mean seconds per run, measured or estimated; None if unknown."""
-    workspace = context.workspace
-    paths = [path for path in workspace.files("runs") if RESULT_SUFFIX in path]
-    results = map(workspace.read_json, paths)
+    paths = context.workspace.root.glob(f"runs/*{RESULT_SUFFIX}")
+    results = [json.loads(path.read_text()) for path in paths]
     durations = [result["seconds"] for result in results if result["status"] == "done"]
     if durations:
         return statistics.fmean(durations)
@@ -149,16 +145,13 @@ def forecast(
     alpha that is left; without `alpha` the test has half of it.
     """
     registered = preregistration.read_plan(context.workspace, plan)
-    plans = history.load_plans(context.workspace)
-    total = float(context.options.get("alpha", 0.05))
-    remaining = alpha_spending.remaining_alpha(context.workspace, plans, total)
+    remaining = preregistration.remaining_alpha(context)
     alpha = alpha_spending.default_alpha(remaining) if alpha is None else alpha
     values = analysis.metric_by_arm(context.workspace, registered)
-    names, pairs = list(values), {}
-    for i, a in enumerate(names):
-        for b in names[i + 1 :]:
-            d = values[a] - values[b]
-            pairs[f"{a}_vs_{b}"] = _pair_statistics(d[np.isfinite(d)], effect, alpha)
+    pairs = {}
+    for a, b in itertools.combinations(values, 2):
+        d = values[a] - values[b]
+        pairs[f"{a}_vs_{b}"] = _pair_statistics(d[np.isfinite(d)], effect, alpha)
     seeds = [str(seed) for seed in registered["seeds"]]
     rows = {
         arm: dict(zip(seeds, map(_finite_or_none, row), strict=True))

@@ -6,35 +6,37 @@ follow-up comes after it. All plans share the question's alpha, which bounds the
 family-wise error rate.
 """
 
+import functools
 import math
 import re
+import tempfile
 from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
 
-from jaxlab.research.experimentation import preregistration
-from jaxlab.research.experimentation.arms import plan_code_hash
+from jaxlab.research.config_names import OPTION
+from jaxlab.research.experimentation import preregistration, runner
+from jaxlab.research.experimentation.arms import mentioned_files, plan_code_hash
 from jaxlab.research.ideation import cost_estimate
 from jaxlab.research.ideation.question_parser import (
     QuestionError,
     config_fields,
     parse_question,
-    parse_settings,
+    read_question,
+    read_settings,
     resolve_config,
     resolve_field,
     sanitize_name,
     setting_name,
 )
-from jaxlab.research.statistics import (
-    alpha_spending,
-    analysis,
-    history,
-    hypothesis_tests,
-)
+from jaxlab.research.statistics import alpha_spending, analysis, hypothesis_tests
+from jaxlab.research.storage.journal import open_journal
 from jaxlab.research.storage.state import fold_events
+from jaxlab.research.storage.workspace import open_workspace
 from jaxlab.research.tool import Context, Result, tool
 from jaxlab.research.types import BudgetSpent
+from jaxlab.system.package import shipped_configs
 
 PILOT = cost_estimate.PILOT_SEEDS
 POWER = 0.9
@@ -100,9 +102,28 @@ def propose_next(context: Context, request: str = "") -> dict[str, Any]:
     return _propose_follow_up(context, experiment, n, body)
 
 
+def preview_plan(question: str, options: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the experiment that the rules read in a question, and its cost.
+
+    It starts no study and no run. Raises `NeedsHuman` if the question is rejected.
+    """
+    configs = [*options.get("configs", ()), *mentioned_files(question)]
+    options = {OPTION: list(shipped_configs()), **options}
+    options["configs"] = list(dict.fromkeys(configs))
+    with tempfile.TemporaryDirectory() as folder:
+        workspace = open_workspace(folder, create=True)
+        with open_journal(workspace.root / "journal.jsonl") as journal:
+            events = [journal.append("driver", "study", question=question)]
+            record = functools.partial(journal.append, "driver")
+            context = Context(
+                workspace, "", "", options, record, lambda: events, record, bool
+            )
+            takes = read_question(context)["takes"]
+            return parse_question(context) | {"takes": takes}
+
+
 def _latest_plan(context: Context) -> tuple[int, dict[str, Any]] | None:
-    kinds = ("plan", "amendment")
-    numbers = [e.data["n"] for e in context.events() if e.kind in kinds]
+    numbers = list(preregistration.registration_events(context.events()))
     if not numbers:
         return None
     return numbers[-1], preregistration.read_plan(context.workspace, numbers[-1])
@@ -214,7 +235,7 @@ def _runs_left(context: Context) -> int | None:
 
 
 def _max_seeds(context: Context, arms: int, pilot: dict[str, Any]) -> int:
-    max_seeds = int(context.options.get("seeds", 20))
+    max_seeds = int(context.options.get("seeds", cost_estimate.MAX_SEEDS))
     if (remaining := _runs_left(context)) is not None:
         max_seeds = min(max_seeds, remaining // arms)
     wall = context.options.get("settings", {}).get("budget", {}).get("wall")
@@ -223,7 +244,7 @@ def _max_seeds(context: Context, arms: int, pilot: dict[str, Any]) -> int:
     durations = [r["seconds"] for r in results if r and r["status"] == "done"]
     if wall is not None and durations:
         used = fold_events(context.events()).active_seconds(context.events()[-1].t)
-        concurrency = int(context.options.get("parallel", 1))
+        concurrency = runner.max_concurrent_runs(context.options)
         remaining = max(0.0, 0.8 * wall - used) * concurrency
         max_seeds = min(max_seeds, int(remaining / (max(durations) * arms)))
     if max_seeds < 3:
@@ -251,7 +272,8 @@ def _propose_follow_up(
     numbers = sorted(v for v in factors.values() if isinstance(v, int | float))
     if len(numbers) < 2 or factors[best] not in (numbers[0], numbers[-1]):
         return {"next": "none", "why": "the best value is within the sweep"}
-    overrides = _find_arm(body, best)["overrides"]
+    best_arm = next(arm for arm in body["arms"] if arm["name"] == best)
+    overrides = best_arm["overrides"]
     field = next(k for k, v in overrides.items() if v == factors[best])
     edge, inner = numbers[:2] if factors[best] == numbers[0] else numbers[:-3:-1]
     next_value: Any = edge * edge / inner
@@ -261,20 +283,16 @@ def _propose_follow_up(
         next_value = float(f"{next_value:.2g}")
     if next_value in numbers:
         return {"next": "none", "why": "the sweep cannot be extended by a whole number"}
-    arm = dict(_find_arm(body, best))
-    arm["name"] = setting_name(field, next_value)
+    arm = best_arm | {"name": setting_name(field, next_value)}
     arm["overrides"] = overrides | {field: next_value}
     seeds = min(len(body["seeds"]), _max_seeds(context, 1, body))
-    plans = history.load_plans(context.workspace)
-    remaining = alpha_spending.remaining_alpha(
-        context.workspace, plans, experiment["alpha"]
-    )
+    remaining = preregistration.remaining_alpha(context)
     return {
         "next": "follow-up",
         "why": f"{best} is at the edge of the sweep",
         "plan": _shared_fields(experiment)
         | {
-            "arms": [_find_arm(body, best), arm],
+            "arms": [best_arm, arm],
             "factors": {best: factors[best], arm["name"]: next_value},
             "comparisons": _comparisons_with(best, [arm["name"], best]),
             "seeds": body["seeds"][:seeds],
@@ -327,10 +345,6 @@ def _propose_lower_lr(
     }
 
 
-def _find_arm(body: Mapping[str, Any], name: str) -> dict[str, Any]:
-    return next(a for a in body["arms"] if a["name"] == name)
-
-
 def _propose_amendment(
     context: Context,
     experiment: dict[str, Any],
@@ -341,12 +355,16 @@ def _propose_amendment(
         raise QuestionError("there is no plan yet to amend")
     n, body = plan
     arms, factors = list(body["arms"]), dict(body["factors"])
-    settings = dict(parse_settings(request))
-    if match := re.search(r"\bdrop\s+(\S+)", request, re.IGNORECASE):
-        arms = [a for a in arms if a["name"] != match[1].strip(".,")]
+    text = re.sub(r"^\S+: |,? (?:please|too|as well)\b", "", request).rstrip(".,!? ")
+    listed = re.search(r"[\w.-]+\s*=.*", text)
+    if match := re.search(r"\bdrop\s+(.+)", text, re.IGNORECASE):
+        arms = [a for a in arms if a["name"] != match[1]]
         if len(arms) == len(body["arms"]):
             raise QuestionError(f"plan {n} has no arm {match[1]!r}")
-    elif re.search(r"\b(also|try|add)\b", request, re.IGNORECASE) and settings:
+    elif re.search(r"\b(also|try|add)\b", text, re.IGNORECASE) and listed:
+        # Also rejects "also compare CONFIG with FIELD=VALUE" and "try 9 steps at x=1".
+        has_more = re.search(r"\d|_|\bcompare\b", text[: listed.start()])
+        settings = read_settings(text if has_more else listed[0])
         base = arms[-1] if experiment["reference"] is None else arms[0]
         fields = config_fields(base["config"], context)
         overrides = {
@@ -356,8 +374,8 @@ def _propose_amendment(
         arms.append(base | {"name": name, "overrides": base["overrides"] | overrides})
         if factors and len(overrides) == 1:
             factors[name] = next(iter(overrides.values()))
-    elif match := re.search(r"\balso compare\s+(\S+)", request, re.IGNORECASE):
-        config = resolve_config(match[1].strip(".,"), context)
+    elif match := re.search(r"\balso compare\s+(\S+)$", text, re.IGNORECASE):
+        config = resolve_config(match[1], context)
         name = sanitize_name(config.rpartition("/")[2].removesuffix(".py"))
         arms.append({"name": name, "config": config, "overrides": {}})
     else:

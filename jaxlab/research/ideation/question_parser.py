@@ -7,22 +7,20 @@ In "does A with FIELD=VALUE match B" the setting applies to A only. A setting at
 of the question applies to all arms that have the field, unless A has its own settings
 or is the same config; so does the option `set`. "At equal tokens" adjusts each arm's
 steps. The options compare, sweep, ablate, scale, metric, direction and min_effect can
-express the same. The parser never guesses: it reports what is missing.
+express the same. The parser never guesses: it reports what is missing or left over.
 """
 
-import contextlib
 import re
 from collections.abc import Mapping
-from functools import partial
 from pathlib import Path
 from typing import Any
 
 from jaxlab.research.config_names import unlisted_configs
 from jaxlab.research.experimentation.arms import resolve_arm, shipped_configs
-from jaxlab.research.ideation import cost_estimate, question_rewriter
+from jaxlab.research.ideation import cost_estimate, question_check, question_rewriter
 from jaxlab.research.statistics import matched_budget
 from jaxlab.research.tool import Context, tool
-from jaxlab.research.types import Arm, NeedsHuman, ToolError
+from jaxlab.research.types import Arm, NeedsHuman, ToolError, to_jsonable
 
 # Shown to the model, so hashed for strict replay.
 FORMS = """\
@@ -40,8 +38,25 @@ HIGHER_IS_BETTER = re.compile(
 FIELD_ALIASES = {"H": "inner_steps"}
 MAX_NAME_LENGTH = 38
 """Arm names longer than this omit the settings that all arms share."""
-_VALUE = r"[-+]?[\w.]+(?:[-+]\d+)?"
-_SETTING = re.compile(rf"\b([A-Za-z_][\w.]*)\s*=\s*({_VALUE})")
+_SETTING = re.compile(r"\b([A-Za-z_][\w.-]*)\s*=\s*([^\s,;]*[\w%])")
+_ITEM = r"[\w.-]+\s*=\s*[^\s,=]+"
+_SETTINGS = rf"{_ITEM}(?:(?:\s*,\s*|,?\s+and\s+){_ITEM})*"
+_ARM = rf"([\w./-]+)((?:\s+(?:at|with)\s+{_SETTINGS})?)"
+_SEPARATOR = r"(?:,?\s+(?:and|with|to|vs\.?|versus|against)\s+|\s*,\s*)"
+_PAIR = (
+    rf"(?:does|do|is|can|will|could)\s+{_ARM}\s+(?:match(?:es)?|beat|outperform"
+    r"|equal|improve (?:on|over)|differ from|do (?:better|worse) than"
+    r"|(?:better|worse|as good|different|lower|higher)\s+(?:than|as|from)"
+    rf"|train (?:better|worse) than|vs\.?)\s+{_ARM}"
+)
+_BOOKKEEPING = "evaluate", "checkpoint", "sample", "health", "distributed", "island"
+"""Sections of a config whose fields, such as `every`, are ordinary words."""
+_MODIFIERS = {
+    "min_effect": r"\bwithin\s+(\d*\.?\d+(?:e-?\d+)?)(?!\S*[\w%])"
+    rf"(?!{question_rewriter.UNITS}|\s*(?:percent|steps?|tokens|seconds)\b)",
+    "metric": r"\b(?:by|judged by|in)\s+([a-z]+/[a-z_]+)",
+    "corpus": r"\bon\s+(stdlib|pydocs|linuxdocs)\b",
+}
 
 
 class QuestionError(ToolError):
@@ -55,23 +70,15 @@ def read_question(context: Context) -> dict[str, Any]:
     Also asks the training script whether it can run each arm here, so that a corpus or
     a library that is missing is told before anything is planned.
     """
-    rule_based = str(context.options.get("model", "rule")) == "rule"
+    remedy, forms = f"Forms that the rule policy can read:\n{FORMS}", {"forms": FORMS}
     try:
         experiment = parse_question(context)
-    except ToolError as error:
-        if rule_based:
-            raise NeedsHuman(
-                f"{error}\nForms that the rule policy can read:\n{FORMS}"
-            ) from None
-        return {"ok": False, "missing": str(error), "forms": FORMS}
-    try:
+        remedy, forms = "Fix this, then run `jaxlab research resume`.", {}
         resolved = [resolve_arm(Arm(**arm), context) for arm in experiment["arms"]]
     except ToolError as error:
-        if rule_based:
-            raise NeedsHuman(
-                f"{error}\nFix this, then run `jaxlab research resume`."
-            ) from None
-        return {"ok": False, "missing": str(error)}
+        if context.options.get("model", "rule") == "rule":
+            raise NeedsHuman(f"{error}\n{remedy}") from None
+        return {"ok": False, "missing": str(error)} | forms
     arms = [arm["name"] for arm in experiment["arms"]]
     configs = [arm["config"] for arm in resolved]
     return {
@@ -87,12 +94,22 @@ def parse_question(context: Context) -> dict[str, Any]:
     """Returns the question's experiment (kind, arms, ...), or raises `ToolError`."""
     options = context.options
     text = " ".join(str(context.events()[0].data["question"]).split())
-    parsed = _parse_request(text, context)
-    common = dict(options.get("set", {})) | parsed["common"]
+    core, modifiers = _strip_modifiers(text)
+    parsed = _parse_options(options) or _parse_form(core)
+    by_options = "by_options" in parsed
+    if not parsed or not (by_options or _names_configs(parsed, context)):
+        # For example "is bf16 as good as f32", where neither side is a config.
+        parsed = _parse_free_text(core, parsed, context)
+    modifiers |= _strip_modifiers(parsed.get("read_as", ""))[1]
+    common = dict(options.get("set", {})) | parsed.get("common", {})
+    if "corpus" in modifiers:
+        common["data.corpus"] = modifiers["corpus"]
     arms, factors = _build_arms(parsed, common, context)
+    if by_options and _is_checked(context):
+        _check_against_arms(core, arms, context)
     resolved = resolve_arm(arms[-1], context)  # a program names its metric
     default_metric = resolved.get("metric", "eval/loss")
-    metric = str(options.get("metric") or parsed["metric"] or default_metric)
+    metric = str(options.get("metric") or modifiers.get("metric", default_metric))
     if metric == resolved.get("metric"):
         options = {"direction": resolved["direction"]} | options
     arms = matched_budget.match_budgets(
@@ -100,143 +117,175 @@ def parse_question(context: Context) -> dict[str, Any]:
         matched_budget.matched_resource(text),
         lambda arm: resolve_arm(arm, context)["config"],
     )
-    kind = parsed["kind"]
+    kind, margin = parsed["kind"], modifiers.get("min_effect")
     return {
         "kind": kind,
-        "arms": [
-            {"name": a.name, "config": a.config, "overrides": a.overrides} for a in arms
-        ],
-        "reference": {"sweep": None, "scale": None}.get(kind, _reference(kind, arms)),
+        "arms": to_jsonable(arms),
+        "reference": {"compare": arms[-1].name, "ablate": arms[0].name}.get(kind),
         "factors": factors,
         "metric": metric,
         "direction": _direction(metric, options),
-        "min_effect": options.get("min_effect", parsed["min_effect"]),
+        "min_effect": options.get("min_effect", margin and float(margin)),
         "alpha": float(options.get("alpha", 0.05)),
         "read_as": parsed.get("read_as", text),
     }
 
 
-def _parse_request(text: str, context: Context) -> dict[str, Any]:
-    options = context.options
-    defaults = {"common": {}, "values": []}
-    defaults |= dict.fromkeys(("min_effect", "metric", "field"))
-    for name in ("sweep", "scale", "ablate"):
-        if option := options.get(name):
-            option = [option] if isinstance(option, str) else list(option)
-            base = options.get("compare") or options.get("config")
-            if not base:
-                raise QuestionError(
-                    f"--{name} needs the config to vary: --compare CONFIG"
-                )
-            configs = [base] if isinstance(base, str) else list(base)
-            if name == "ablate":
-                settings = dict(parse_settings(", ".join(option)))
-                parsed = {"kind": name, "configs": configs[:1], "values": settings}
-                return defaults | parsed
-            if len(option) > 1:
-                raise QuestionError(
-                    f"one field at a time: {name} {option[0]!r} or {option[1]!r}"
-                )
-            field, _, values = option[0].partition("=")
-            values = [_parse_literal(v) for v in values.split(",") if v.strip()]
-            parsed = {"kind": name, "configs": configs[:1], "field": field.strip()}
-            return defaults | parsed | {"values": values}
-    if option := options.get("compare"):
-        per_arm = [{}] * len(option)
-        return defaults | {"kind": "compare", "configs": list(option), "own": per_arm}
-    parsed = _parse_text(text, context)
-    if not all(_is_config(word, context) for word in parsed["configs"]):
-        # For example "is bf16 as good as f32", where neither side is a config.
-        with contextlib.suppress(QuestionError):
-            parsed = _parse_free_text(text, parsed["common"], context)
-    return defaults | parsed
+def _strip_modifiers(text: str) -> tuple[str, dict[str, str]]:
+    """Returns a question without its budget and `_MODIFIERS`, and their values."""
+    text, modifiers = matched_budget.EQUAL_BUDGET.sub(" ", text.rstrip("?.! ")), {}
+    for name, pattern in _MODIFIERS.items():
+        if match := re.search(pattern, text):
+            modifiers[name], text = match[1], text.replace(match[0], " ")
+    return " ".join(text.split()).rstrip(", "), modifiers
 
 
-def _parse_text(text: str, context: Context) -> dict[str, Any]:
-    parsed: dict[str, Any] = {}
-    text = text.strip().rstrip("?.! ")
-    if match := re.search(r"\bwithin\s+([\d.]+(?:e-?\d+)?)\b", text):
-        parsed["min_effect"] = float(match[1])
-        text = text.replace(match[0], " ")
-    if match := re.search(r"\b(?:by|judged by|in)\s+([a-z]+/[a-z_]+)", text):
-        parsed["metric"] = match[1]
-        text = text.replace(match[0], " ")
-    common: dict[str, Any] = {}
-    if match := re.search(r"\bon\s+(stdlib|pydocs|linuxdocs)\b", text):
-        common["data.corpus"] = match[1]
-        text = text.replace(match[0], " ")
-    text = " ".join(matched_budget.EQUAL_BUDGET.sub(" ", text).split())
-    settings_pattern = (
-        r"((?:\s+(?:at|with)\s+[\w.]+\s*=\s*[^\s,]+(?:\s*,\s*[\w.]+\s*=\s*[^\s,]+)*)?)"
+def _parse_options(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the experiment that the options describe; empty if they describe none."""
+    kinds = [name for name in ("sweep", "scale", "ablate") if options.get(name)]
+    configs = _to_list(
+        options.get("compare") or (kinds and options.get("config")) or []
     )
-    name = r"([\w./-]+)"
-    pair = re.match(
-        rf"(?:does|do|is|can|will|could)\s+{name}{settings_pattern}\s+(?:match(?:es)?|beat|outperform"
-        rf"|equal|improve (?:on|over)|differ from|do (?:better|worse) than"
-        rf"|(?:better|worse|as good|different|lower|higher)\s+(?:than|as|from)"
-        rf"|train (?:better|worse) than|vs\.?)\s+{name}{settings_pattern}$",
-        text,
-        re.IGNORECASE,
-    )
-    if pair:
-        a, settings_a, b, settings_b = pair.groups()
-        per_arm = [dict(parse_settings(s)) for s in (settings_a, settings_b)]
-        parsed |= {"kind": "compare", "common": common}
-        return parsed | {"configs": [a, b], "own": per_arm}
-    if match := re.match(rf"compare\s+(.+?){settings_pattern}$", text, re.IGNORECASE):
-        separator = r"\s*,\s*|\s+(?:and|with|to|vs\.?|versus|against)\s+"
-        names = re.split(separator, match[1])
-        names = [n for n in names if n and "=" not in n]
-        common |= dict(parse_settings(match[2]))
-        per_arm: list[dict[str, Any]] = [{} for _ in names]
-        parsed |= {"kind": "compare", "common": common}
-        return parsed | {"configs": names, "own": per_arm}
-    match = re.match(
-        rf"(sweep|scale)\s+([\w.]+)\s+(?:over|in|at|=)\s*(.+?)\s+(?:of|for)\s+{name}{settings_pattern}$",
-        text,
-        re.IGNORECASE,
-    )
-    if match:
-        kind, field, values, config, settings = match.groups()
-        items = re.split(r"\s*,\s*|\s+and\s+", values)
-        numbers = [_parse_literal(item) for item in items if item]
-        common |= dict(parse_settings(settings))
-        parsed |= {"kind": kind.lower(), "common": common}
-        return parsed | {"configs": [config], "field": field, "values": numbers}
-    if match := re.match(
-        rf"ablate\s+(.+?)\s+(?:of|in)\s+{name}{settings_pattern}$", text, re.IGNORECASE
+    parsed = {"kind": [*kinds, "compare"][0], "configs": configs, "by_options": True}
+    if not kinds:
+        return parsed | {"own": [{} for _ in configs]} if configs else {}
+    if not configs:
+        raise QuestionError(f"--{kinds[0]} needs the config to vary: --compare CONFIG")
+    if len(configs) > 1 or len(kinds) > 1:
+        raise QuestionError(
+            f"a study varies one config in one way, not {' and '.join(configs)} by "
+            f"{' and '.join(kinds)}; ask a question for each"
+        )
+    option = _to_list(options[kinds[0]])
+    if kinds == ["ablate"]:
+        return parsed | {"values": read_settings(", ".join(option))}
+    if len(option) > 1:
+        raise QuestionError(
+            f"one field at a time: {kinds[0]} {option[0]!r} or {option[1]!r}"
+        )
+    field, _, values = option[0].partition("=")
+    return parsed | {"field": field.strip(), "values": _parse_values(values)}
+
+
+def _to_list(value: Any) -> list[str]:
+    return [value] if isinstance(value, str) else list(value)
+
+
+def _parse_form(text: str) -> dict[str, Any]:
+    """Returns the experiment of a question in one of the `FORMS`; else it is empty."""
+
+    def match(pattern: str) -> re.Match[str] | None:
+        return re.fullmatch(pattern, text, re.IGNORECASE)
+
+    if pair := match(_PAIR):
+        arms = [pair.group(1, 2), pair.group(3, 4)]
+    elif listed := match(rf"compare\s+({_ARM}(?:{_SEPARATOR}{_ARM})*)"):
+        arms = re.findall(rf"{_ARM}(?:{_SEPARATOR}|$)", listed[1], re.IGNORECASE)
+    elif sweep := match(
+        rf"(sweep|scale)\s+([\w.]+)\s+(?:over|in|at|=)\s*(.+?)\s+(?:of|for)\s+{_ARM}"
     ):
-        parsed |= {"kind": "ablate", "common": common | dict(parse_settings(match[3]))}
-        ablations = dict(parse_settings(match[1]))
-        return parsed | {"configs": [match[2]], "values": ablations}
-    return parsed | {"common": common} | _parse_free_text(text, common, context)
+        kind, field, values, config, common = sweep.groups()
+        parsed = {"kind": kind.lower(), "field": field, "values": _parse_values(values)}
+        return parsed | {"configs": [config], "common": read_settings(common)}
+    elif ablation := match(rf"ablate\s+(.+?)\s+(?:of|in)\s+{_ARM}"):
+        values, config, common = ablation.groups()
+        parsed = {"kind": "ablate", "values": read_settings(values)}
+        return parsed | {"configs": [config], "common": read_settings(common)}
+    else:
+        return {}
+    own = [read_settings(settings) for _, settings in arms]
+    return {"kind": "compare", "configs": [name for name, _ in arms], "own": own}
 
 
 def _parse_free_text(
-    text: str, common: dict[str, Any], context: Context
+    text: str, literal: dict[str, Any], context: Context
 ) -> dict[str, Any]:
+    """Returns the experiment of a rewritten question; failing that, `literal`."""
     configs = _available_configs(context)
     user_configs = [Path(c).stem for c in context.options.get("configs", ())]
-    default_config = user_configs[0] if len(user_configs) == 1 else "gpt_tiny"
+    default = user_configs[0] if len(user_configs) == 1 else "gpt_tiny"
 
     def fields(config: str) -> dict[str, Any]:
         return config_fields(config, context)
 
-    if rewritten := question_rewriter.rewrite_question(
-        text, configs, fields, default_config
-    ):
-        parsed = _parse_text(rewritten, context)
-        return parsed | {"common": common | parsed["common"], "read_as": rewritten}
-    default_fields = partial(fields, configs.get(default_config, default_config))
-    suggestion = question_rewriter.suggest_question(
-        text, default_fields, default_config
+    def suggest(name: str) -> str | None:
+        path = configs.get(name, name)
+        return question_rewriter.suggest_question(text, lambda: fields(path), name)
+
+    form = question_rewriter.rewrite_question(text, configs, fields, default) or ""
+    if not (parsed := _parse_form(_strip_modifiers(form)[0])):
+        if literal:
+            return literal  # its error names the unknown config
+        hint = "write one, or give --compare CONFIG CONFIG or --sweep FIELD=VALUE,VALUE"
+        hint = f"the nearest is {nearest!r}" if (nearest := suggest(default)) else hint
+        raise QuestionError(
+            f"the rule policy cannot read {text[:120]!r}: no comparison, sweep, "
+            f"ablation or scaling in a form that it knows; {hint}"
+        )
+    names, values = parsed["configs"], {}
+    for name in names:
+        for field, value in fields(configs[name]).items():
+            if field.rpartition(".")[0].split(".")[0] not in _BOOKKEEPING:
+                leaf = field.rpartition(".")[2]
+                values[leaf] = value if values.get(leaf, value) == value else None
+    metric = resolve_arm(Arm("x", configs[names[0]]), context).get("metric", "loss")
+    known = [*names, str(context.options.get("metric") or metric)]
+    rest = question_check.find_unaccounted(text, form, values, known)
+    if rest and _is_checked(context):
+        example = (len(set(names)) == 1 and suggest(names[0])) or form
+        raise QuestionError(
+            f"the rule policy cannot account for {rest!r} in {text[:120]!r}; type the "
+            f"experiment as in {example!r}, with each setting as FIELD=VALUE"
+        )
+    return parsed | {"read_as": form}
+
+
+def _is_checked(context: Context) -> bool:
+    """Returns False for a begun study of jaxlab 0.2.0, which keeps its reading."""
+    has_begun = "recorded" in context.options or any(
+        event.kind == "plan" for event in context.events()
     )
-    hint = "write one, or give --compare CONFIG CONFIG or --sweep FIELD=VALUE,VALUE"
-    hint = f"the nearest is {suggestion!r}" if suggestion else hint
-    raise QuestionError(
-        f"the rule policy cannot read {text[:120]!r}: no comparison, sweep, ablation "
-        f"or scaling in a form that it knows; {hint}"
+    return context.options.get("protocol", 1) >= 2 or not has_begun
+
+
+def _check_against_arms(text: str, arms: list[Arm], context: Context) -> None:
+    """Rejects a number or setting of the question that no arm from the options has."""
+    fields = [config_fields(arm.config, context) | arm.overrides for arm in arms]
+    have = [(k.rpartition(".")[2], v) for arm in fields for k, v in arm.items()]
+    for name, value in re.findall(r"(?<![^\s,])(?:([\w.]+)=)?([^\s,;]+)", text):
+        leaf, value = (
+            FIELD_ALIASES.get(name, name).split(".")[-1],
+            _parse_literal(value),
+        )
+        is_named = name or not isinstance(value, str | bool)
+        if is_named and not any(v == value and leaf in ("", k) for k, v in have):
+            raise QuestionError(
+                f"the question has {name}{'=' * bool(name)}{value}, but no arm that "
+                "the options describe does; ask without them, as in 'does A with "
+                "FIELD=VALUE match B'"
+            )
+
+
+def read_settings(text: str) -> dict[str, Any]:
+    """Returns a list of NAME=VALUE; `QuestionError` if any of it would be dropped."""
+    settings = dict(pairs := parse_settings(text))
+    rest = re.sub(
+        r"\b(?:and|at|with)\b|[,;.!?]", " ", _SETTING.sub(" ", text), flags=re.I
     )
+    if settings and rest.strip() or len(settings) < len(pairs):
+        raise QuestionError(
+            f"cannot read the settings {text.strip()!r}; write FIELD=VALUE, ... with "
+            "each field once, or: sweep FIELD over V1, V2 of CONFIG"
+        )
+    return settings
+
+
+def _parse_values(text: str) -> list[int | float | str]:
+    items = re.split(r",?\s+and\s+|\s*,\s*", text.strip())
+    has_thousands = re.search(r"\d,\d{3}\b", text) and re.search(r",\s|,0\d\d", text)
+    if has_thousands or any(" " in item for item in items):
+        raise QuestionError(f"cannot read the values {text!r}; write them as 500, 2000")
+    return [_parse_literal(item) for item in items if item]
 
 
 def parse_settings(text: str) -> list[tuple[str, Any]]:
@@ -267,10 +316,6 @@ def _direction(metric: str, options: Mapping[str, Any]) -> str:
     )
 
 
-def _reference(kind: str, arms: list[Arm]) -> str:
-    return arms[-1].name if kind == "compare" else arms[0].name
-
-
 def _build_arms(
     parsed: Mapping[str, Any], common: dict[str, Any], context: Context
 ) -> tuple[list[Arm], dict[str, Any]]:
@@ -281,7 +326,7 @@ def _build_arms(
     if kind == "compare":
         return _comparison_arms(configs, fields, list(parsed["own"]), common), {}
     config = configs[0]
-    shared = {resolve_field(k, fields[config], config): v for k, v in common.items()}
+    shared = _resolve_fields(common, fields[config], config)
     if kind == "ablate":
         if not parsed["values"]:
             raise QuestionError(
@@ -332,10 +377,9 @@ def _comparison_arms(
         per_arm = [{k: v for k, v in s.items() if k not in same} for s in per_arm]
     arms = []
     for config, own in zip(configs, per_arm, strict=True):
-        own = {resolve_field(k, fields[config], config): v for k, v in own.items()}
-        shared = {
-            resolve_field(k, fields[config], config): v for k, v in common.items()
-        }
+        own, shared = (
+            _resolve_fields(s, fields[config], config) for s in (own, common)
+        )
         arms.append(Arm(_arm_name(config, own), config, shared | own))
     return _with_unique_names(arms)
 
@@ -360,25 +404,25 @@ def _available_configs(context: Context) -> dict[str, str]:
     return stems | {Path(c).stem: str(c) for c in context.options.get("configs", ())}
 
 
-def _is_config(word: str, context: Context) -> bool:
+def _names_configs(parsed: Mapping[str, Any], context: Context) -> bool:
     try:
-        return bool(resolve_config(word, context))
+        return all(resolve_config(word, context) for word in parsed["configs"])
     except QuestionError:
         return False
 
 
 def config_fields(config: str, context: Context) -> dict[str, Any]:
     """Returns a config's resolved values by dotted field name."""
-    flat: dict[str, Any] = {}
+    return _flatten(resolve_arm(Arm("x", config), context)["config"], "")
 
-    def walk(value: Mapping[str, Any], prefix: str) -> None:
-        for key, item in value.items():
-            if isinstance(item, dict):
-                walk(item, f"{prefix}{key}.")
-            elif key != "type":
-                flat[prefix + key] = item
 
-    walk(resolve_arm(Arm("x", config), context)["config"], "")
+def _flatten(config: Mapping[str, Any], prefix: str) -> dict[str, Any]:
+    flat = {}
+    for key, item in config.items():
+        if isinstance(item, dict):
+            flat |= _flatten(item, f"{prefix}{key}.")
+        elif key != "type":
+            flat[prefix + key] = item
     return flat
 
 
@@ -392,6 +436,15 @@ def resolve_field(word: str, fields: Mapping[str, Any], config: str) -> str:
         hint = f"; it has {', '.join(matches)}" if matches else ""
         raise QuestionError(f"{config} has no single field {word!r}{hint}")
     return matches[0]
+
+
+def _resolve_fields(
+    settings: Mapping[str, Any], fields: Mapping[str, Any], config: str
+) -> dict[str, Any]:
+    resolved = {resolve_field(k, fields, config): v for k, v in settings.items()}
+    if len(resolved) < len(settings):
+        raise QuestionError(f"two of {', '.join(settings)} are one field; give it once")
+    return resolved
 
 
 def _has_fields(fields: Mapping[str, Any], settings: Mapping[str, Any]) -> bool:

@@ -117,16 +117,17 @@ def rewrite_question(
     text = " ".join(question.split())
     if OUT_OF_SCOPE.search(text.lower()):
         return None
-    named = [n for n in configs if re.search(rf"\b{re.escape(n)}\b", text, re.I)]
-    for words, name in CONFIG_ALIASES.items():
-        if name in configs and name not in named:
-            if re.search(rf"(?<!_)\b{words}\b", text, re.IGNORECASE):
-                named.append(name)
-    named.sort(key=lambda name: _first_mention(text, name))
+    spellings = {name: name for name in configs} | CONFIG_ALIASES
+    mentions = sorted(
+        (match.start(), name)
+        for words, name in spellings.items()
+        if (match := re.search(rf"\b{re.escape(words)}\b", text, re.IGNORECASE))
+    )
+    named = [*dict.fromkeys(name for _, name in mentions if name in configs)]
     metric = " by time/tokens_per_second" if SPEED.search(text.lower()) else ""
     groups = [_normalize_settings(group) for group in GROUP.findall(text)]
-    high, text = _strip_high_lr(GROUP.sub(" ", text).lower())
-    topics = _find_topics(text)
+    high, text = strip_high_lr(GROUP.sub(" ", text).lower())
+    topics = find_topics(text)
     if groups and not topics:
         config = named[0] if named else default_config
         unambiguous = len(named) < 2 and len(groups) < 3
@@ -157,21 +158,16 @@ def suggest_question(
     question: str, fields: Callable[[], Mapping[str, Any]], config: str = "gpt_tiny"
 ) -> str | None:
     """Suggests a parsable question about the first topic that `question` mentions."""
-    if not (topics := _find_topics(question.lower())):
+    if not (topics := find_topics(question.lower())):
         return None
     values = {name.rpartition(".")[2]: value for name, value in fields().items()}
     for topic in topics:
-        request = _vary_topic("what", topic, values)
+        request = _vary_topic("" if topic.values else "what", topic, values)
         if isinstance(request, str):
             return f"{request} of {topic.config or config}"
         if request:
             return _format_comparison(topic.config or config, request)
     return None
-
-
-def _first_mention(text: str, name: str) -> int:
-    words = [name, *(w for w, n in CONFIG_ALIASES.items() if n == name)]
-    return min(i for w in words if (i := text.lower().find(w.lower())) >= 0)
 
 
 def _normalize_settings(group: str) -> str:
@@ -193,13 +189,13 @@ def _format_comparison(config: str, groups: list[str]) -> str:
     return f"does {config}{first} match {config}{second}"
 
 
-def _strip_high_lr(text: str) -> tuple[bool, str]:
+def strip_high_lr(text: str) -> tuple[bool, str]:
     """Returns whether the text asks for a high learning rate, and the rest of it."""
     pattern = r"\b(?:at|with) (?:a )?(?:high|large)(?:er)? learning rates?\b"
     return bool(re.search(pattern, text)), re.sub(pattern, " ", text)
 
 
-def _find_topics(text: str) -> list[Topic]:
+def find_topics(text: str) -> list[Topic]:
     """Returns the topics that the text mentions; two choices of a field identify it."""
     for topic in TOPICS:
         names = [n for n, pattern in topic.values.items() if re.search(pattern, text)]
@@ -235,6 +231,8 @@ def _vary_topic(
         matches = {n: re.search(p, text) for n, p in topic.values.items()}
         named = sorted((m.start(), n) for n, m in matches.items() if m)
         chosen = [name for _, name in named] or list(topic.values)
+        if len(chosen) > 2 and (named or ASKS_FOR_VALUE.search(text)):
+            return f"sweep {field} over {', '.join(chosen)}"
         return [f"{field}={name}" for name in chosen[:2]]
     numbers = list(dict.fromkeys(NUMBER.findall(text)))
     if len(numbers) == 2 and re.search(r"\bfrom\b.+\bto\b", text):
@@ -283,6 +281,6 @@ def _format_scaled(value: int | float | str, factor: float) -> str:
 
 
 def _format_value(value: object) -> str:
-    if isinstance(value, bool) or not _is_number(value):
-        return str(value).lower() if isinstance(value, bool) else str(value)
-    return f"{value:g}"
+    if isinstance(value, bool):
+        return str(value).lower()
+    return f"{value:g}" if _is_number(value) else str(value)

@@ -9,9 +9,9 @@ import time
 import pytest
 
 from jaxlab.errors import UserError
+from jaxlab.research.manager.registry import configure_registry
 from jaxlab.research.patching import launcher, sandbox
 from jaxlab.research.patching.sandbox import Limits, run
-from jaxlab.research.study import _allow_code
 from tests.research.support.toy import toy_parts
 
 UNAVAILABLE = sandbox.check()
@@ -145,7 +145,7 @@ def test_code_is_rejected_without_landlock(tmp_path, monkeypatch):
         with pytest.raises(UserError, match="the kernel has no Landlock"):
             run("print(1)", tmp_path)
         with pytest.raises(UserError, match="--allow-code.*the kernel has no Landlock"):
-            _allow_code(toy_parts())
+            configure_registry(toy_parts(), {"allow_code": True})
     finally:
         sandbox.check.cache_clear()
 
