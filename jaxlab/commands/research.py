@@ -133,6 +133,8 @@ class Run(CommonOptions):
     """let an agent run its own Python code; requires the sandbox"""
     serve: bool = False
     """serve the dashboard while the study runs"""
+    dry_run: bool = False
+    """print the plan that the rules read in the question, as JSON, and run nothing"""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -284,6 +286,14 @@ def _run(flags: Run) -> None:
     options = _study_options(flags)
     question = flags.question or _question_from_options(options)
     model, settings = _merge_options(flags, {}, {})
+    if flags.dry_run:
+        from jaxlab.research.ideation.next_plan import preview_plan
+
+        if model.model != "rule":
+            raise ConfigError("--dry-run prints the rules' plan; leave out --model")
+        options["settings"] = dataclasses.asdict(settings)
+        print(json.dumps(preview_plan(question, options), indent=1))
+        return
     if flags.serve:
         _serve_in_background(flags.workspace)
     outcome = study.run(
@@ -498,7 +508,8 @@ def _log(flags: Log) -> None:
         events = read_journal(Path(flags.workspace) / "journal.jsonl")
         new = events[max(num_printed, 0) :]
         lines = [f"{e.i:>5} {line}" for e in new if (line := format_event(e))]
-        print("\n".join(lines if num_printed else lines[-flags.lines :]), flush=True)
+        for line in lines[0 if num_printed else max(0, len(lines) - flags.lines) :]:
+            _print(line)
         num_printed = len(events)
         if not flags.follow:
             return

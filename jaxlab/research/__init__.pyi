@@ -3,6 +3,7 @@ from .manager.driver import Settings, StudyOutcome
 from .study import replay, resume, run, say, status
 from .tool import Context, Result, Tool, tool
 from .types import AgentSpec, Budget, Ref, ToolError
+from .verbs import confirm, facts, open, paper, try_, verify
 
 __all__ = [
     "AgentSpec",
@@ -15,10 +16,16 @@ __all__ = [
     "StudyOutcome",
     "Tool",
     "ToolError",
+    "confirm",
+    "facts",
+    "open",
+    "paper",
     "replay",
     "resume",
     "run",
     "say",
     "status",
     "tool",
+    "try_",
+    "verify",
 ]

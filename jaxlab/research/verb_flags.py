@@ -51,6 +51,7 @@ _SPECIAL: dict[str, dict[str, Any]] = {
     "scripts": {"type": _parse_script, "metavar": "FILE.py", **_MANY},
     "selectors": {"type": json.loads, "metavar": "JSON", **_MANY},
     "past": {"metavar": "WORKSPACE", **_MANY},
+    "pass_env": {"metavar": "NAME", **_MANY},
     "markdown": {"type": _read_file, "metavar": "FILE.md"},
     "tree": {"action": argparse.BooleanOptionalAction},
 }
@@ -74,12 +75,12 @@ def parse_arguments(
             parser.add_argument(name, **options, **optional)
         else:
             aliases = ["--set"] if name == "settings" else []
-            parser.add_argument(f"--{name}", *aliases, **options)
+            parser.add_argument(f"--{name.replace('_', '-')}", *aliases, **options)
     if verb.__name__ == "verify":
         text = "print JSON for a study of the built-in agents too"
         parser.add_argument("--json", action="store_true", help=text)
     parsed = vars(parser.parse_intermixed_args(argv))
-    convert = {"settings": dict, "scripts": dict, "past": tuple}
+    convert = {"settings": dict, "scripts": dict, "past": tuple, "pass_env": tuple}
     return {
         name: convert[name](value) if name in convert else value
         for name, value in parsed.items()

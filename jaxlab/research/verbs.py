@@ -9,13 +9,13 @@ import contextlib
 import os
 import shlex
 import shutil
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.research import improvement, memory
-from jaxlab.research.experimentation import external_programs, runner
+from jaxlab.research.experimentation import environment, external_programs, runner
 from jaxlab.research.llm.client import find_secrets
 from jaxlab.research.patching import patches, snapshots
 from jaxlab.research.storage.journal import Event, open_journal, read_journal
@@ -28,6 +28,7 @@ from jaxlab.system import logs, package
 logger = logs.get_logger(__name__)
 INSTRUCTIONS = Path(__file__).with_name("AGENTS.md")
 """The instructions that a user gives to a coding agent."""
+_STUDY_OPTIONS = "alpha", "parallel", "author", "pass_env", "run_gpus"
 
 
 def open(
@@ -42,6 +43,8 @@ def open(
     parallel: int | None = None,
     past: tuple[str, ...] = (),
     author: str = "",
+    pass_env: tuple[str, ...] = (),
+    run_gpus: float | None = None,
 ) -> dict[str, Any]:
     """Opens a study: snapshots the project's git checkout, and runs the baseline.
 
@@ -61,13 +64,15 @@ def open(
         past: earlier studies. Their tries, notes, patches and runs carry over, and the
             baseline takes the settings of the last one's incumbent.
         author: the agent or user who leads the study, for the paper's footer.
+        pass_env: names of secret environment variables that runs may receive.
+        run_gpus: GPUs for each run; a fraction shares one.
     """
     arguments = dict(locals())
     del arguments["workspace"]
     journal = Path(workspace, "journal.jsonl")
     events = read_journal(journal) if journal.exists() else []
     stored = fold_events(events).options.get("arguments")
-    arguments["past"] = [*map(str, past)]
+    arguments |= {"past": [*map(str, past)], "pass_env": [*pass_env]}
     if config and stored != arguments:
         if events and (stored is None or any(e.kind == "try" for e in events)):
             raise UserError(
@@ -88,6 +93,7 @@ def open(
             "goal": context.events()[0].data["question"],
             "project": options.get("snapshot", {}).get("root"),
             "earlier_tries": earlier,
+            "withheld_variables": environment.withheld_variables(options),
             "warnings": options["warnings"],
         }
 
@@ -167,6 +173,42 @@ def confirm(
         return result | _finish_step(context, note)
 
 
+def facts(
+    workspace: str | Path,
+    plan: int | None = None,
+    selectors: list[dict[str, Any]] | None = None,
+    scripts: dict[str, str] | None = None,
+) -> dict[str, Any]:
+    """Computes the facts, claims and figures that a paper may use, with its syntax.
+
+    Args:
+        workspace: the study's directory.
+        plan: list every fact of this plan; default: the main results of all plans.
+        selectors: further facts of that plan, each {"op": ..., "selector": {...}}.
+        scripts: Python scripts that derive facts from runs.json and print them as a
+            JSON object; `verify` reruns them. A command takes files, and a call their
+            sources by name.
+    """
+    from jaxlab.research.review import publish
+
+    with _open_context(workspace) as context:
+        return publish.collect_facts(context, plan, selectors, scripts)
+
+
+def paper(workspace: str | Path, markdown: str) -> dict[str, Any]:
+    """Compiles and verifies a paper, or lists its `problems`; all tries are appended.
+
+    Args:
+        workspace: the study's directory.
+        markdown: the text, in the syntax that `facts` returns. A command takes its
+            file, or - for stdin.
+    """
+    from jaxlab.research.review import publish
+
+    with _open_context(workspace) as context:
+        return publish.publish_paper(context, markdown)
+
+
 def verify(workspace: str | Path) -> dict[str, Any]:
     """Recomputes every result in the paper from the runs, and lists any mismatch.
 
@@ -178,7 +220,9 @@ def verify(workspace: str | Path) -> dict[str, Any]:
     return verify_workspace(workspace).json()
 
 
-VERBS = {"open": open, "try": try_, "confirm": confirm, "verify": verify}
+VERBS: dict[str, Callable[..., dict[str, Any]]]
+VERBS = {"open": open, "try": try_, "confirm": confirm}
+VERBS |= {"facts": facts, "paper": paper, "verify": verify}
 
 
 def _create_study(folder: str | Path, arguments: dict[str, Any]) -> None:
@@ -195,7 +239,7 @@ def _create_study(folder: str | Path, arguments: dict[str, Any]) -> None:
                 shutil.rmtree(workspace.root / name, ignore_errors=True)
     with _translate_errors(), open_journal(workspace.root / "journal.jsonl") as journal:
         options = {
-            **{name: arguments[name] for name in ("alpha", "parallel", "author")},
+            **{k: arguments[k] for k in _STUDY_OPTIONS if arguments[k] is not None},
             **{"led_by": "verbs", "protocol": 2, "model": "external", "warnings": []},
             **{"arguments": arguments, "configs": [str(config)], "past": past},
         }
@@ -247,9 +291,12 @@ def _inherit_settings(workspace: Workspace, options: dict[str, Any]) -> dict[str
 
 def _finish_step(context: Context, note: str) -> dict[str, Any]:
     """Keeps a note, and redraws the plot of the best score against attempts."""
+    from jaxlab.research.writeup import figures
+
     if note.strip():
         memory.note(context, note)
-    return {}
+    figures.write_figure(context.workspace, "progress")
+    return {"plot": str(context.workspace.root / "figures/progress.png")}
 
 
 @contextlib.contextmanager

@@ -92,6 +92,10 @@ def _recorded_plan(context: Context, plan: Plan) -> dict[str, Any] | None:
 
 def _resolve_plan(context: Context, plan: Plan) -> dict[str, Any]:
     resolved = {arm.name: resolve_arm(arm, context) for arm in plan.arms}
+    if plan.comparisons and plan.metric == "eval/loss":
+        for info in resolved.values():  # see `jaxlab.inference.scoring`
+            if {"snapshot", "change"} <= set(info) and info["config"]["type"] == "Run":
+                info["rescore"] = True
     trainer = trainer_path(context.options)
     resolution = {"trainer": str(trainer), "resolved": resolved}
     code = plan_code_hash(resolution)

@@ -67,6 +67,8 @@ def _find_tampering(module: ast.Module, folders: list[Path]) -> Iterator[ast.AST
             case ast.Attribute(ctx=ast.Store()) | ast.Subscript(ctx=ast.Store()):
                 is_option = node in options or "environ" in ast.unparse(node.value)
                 tampers = bool(_origin(node, origins)) and not is_option
+            case ast.Call(func=ast.Name(id="exec")):
+                tampers = True
             case ast.Call(args=[target, *_]) if _called_name(node) in SETTERS:
                 tampers = bool(_origin(target, origins))
             case ast.Call(func=ast.Attribute(attr="update", value=target)):

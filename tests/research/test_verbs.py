@@ -1,0 +1,282 @@
+"""Tests of the six verbs, in Python, as commands and through the MCP SDK's client."""
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from jaxlab import research
+from jaxlab.commands import research as command
+from jaxlab.errors import ConfigError, UserError
+from jaxlab.research import verb_flags, verbs
+from jaxlab.research.storage.journal import read_journal
+from jaxlab.system.package import PACKAGE
+from tests.research.support.study import repository
+
+pytestmark = pytest.mark.requires("scipy", "matplotlib", "typst")
+FIT = """import json, random, sys
+import learner
+x, seed = float(sys.argv[2]), sys.argv[4]
+noise = random.Random(f"{seed} {x} {learner.LEVEL}").gauss(0, 0.01) * learner.NOISE
+json.dump({"score": learner.LEVEL + x + noise}, open("metrics.json", "w"))
+"""
+TOML = f"""command = "{sys.executable} -S fit.py"
+metric = "score"
+direction = "higher"
+measures = ["fit.py"]
+[fields]
+x = 1
+"""
+PAPER = """# Raising a score
+
+## Abstract
+
+We raise the level and the offset $x$ of a program.
+
+## Results
+
+{claim:CLAIM}.
+
+![The best score by attempt.](progress)
+"""
+
+
+@pytest.fixture
+def project(tmp_path, monkeypatch):
+    files = {"fit.py": FIT, "fit.toml": TOML, "learner.py": "LEVEL = 1\nNOISE = 1\n"}
+    root = repository(tmp_path / "project", files | {".gitignore": "__pycache__\n"})
+    monkeypatch.chdir(root)
+    return root
+
+
+@pytest.fixture
+def no_plot(monkeypatch):
+    monkeypatch.setattr("jaxlab.research.writeup.figures.write_figure", lambda *_: [])
+
+
+def edit(old, new, name="learner.py"):
+    Path(name).write_text(Path(name).read_text().replace(old, new))
+
+
+def count_runs(workspace):
+    events = read_journal(Path(workspace, "journal.jsonl"))
+    return sum(event.kind == "run_start" for event in events)
+
+
+def test_changes_stack_and_discarded_code_is_restored(project, no_plot):
+    baseline = research.open("ws", "fit.toml")["baseline"]
+    assert baseline["score"] == pytest.approx(2, abs=0.1)
+    edit("LEVEL = 1", "LEVEL = 3")
+    first = research.try_("ws", "A higher level.")
+    assert first["kept"] and first["parent"]["score"] == baseline["score"]
+    second = research.try_("ws", "A larger x.", {"x": 5}, note="x helps")
+    assert second["candidate"]["score"] == pytest.approx(8, abs=0.1)
+    assert second["candidate"]["files"] == [] and count_runs("ws") == 3
+    assert research.try_("ws", "A larger x.", {"x": 5}) == second
+
+    edit("LEVEL = 3", "from extra import LEVEL")
+    Path("extra.py").write_bytes(b"LEVEL = 0\r\n")
+    Path("notes.md").write_text("mine")
+    edit("learner.LEVEL + x", "99", "fit.py")
+    third = research.try_("ws", "Worse code, and a changed measure.")
+    assert third["candidate"]["score"] == pytest.approx(5, abs=0.1)
+    assert (third["kept"], third["incumbent"]) == (False, 2)
+    assert third["left_out"] == ["fit.py", "notes.md"]
+    subprocess.run(third["restore"], shell=True, check=True)
+    assert Path("learner.py").read_text() == "LEVEL = 3\nNOISE = 1\n"
+    assert not Path("extra.py").exists()
+    with pytest.raises(UserError, match="those of try 2.*fit.py"):
+        research.try_("ws", "Nothing.")
+
+    edit("NOISE = 1", "NOISE = 1 / 0")
+    crashed = research.try_("ws", "A crash.")
+    assert not crashed["kept"] and "ZeroDivisionError" in crashed["candidate"]["error"]
+    branch = research.try_("ws", "From the start.", {"x": 2}, parent=0, tree=False)
+    assert branch["candidate"]["overrides"] == {"x": 2} and branch["incumbent"] == 5
+    assert [t["parent"] for t in research.open("ws")["tries"]] == [None, 0, 1, 2, 2, 0]
+
+
+def test_lineage_notes_and_patches_carry_across_studies(project, no_plot):
+    research.open("one", "fit.toml")
+    edit("LEVEL = 1", "LEVEL = 3")
+    result = research.try_("one", "Both.", {"x": 2}, note="raise the level")
+    edit("LEVEL = 3", "LEVEL = 1")
+    two = research.open("two", "fit.toml", past=("one",))
+    assert two["tries"][0]["overrides"] == {"x": 2}
+    assert "lacks the code of try 1" in two["warnings"][0]
+    three = research.open("three", "fit.toml", past=("two",))
+    assert [note["text"] for note in three["notes"]] == ["raise the level"]
+    assert "Both." in [row["idea"] for row in three["earlier_tries"]]
+    patch = result["candidate"]["overrides"]["patch"]
+    assert research.try_("three", "The old winner.", patch=patch)["kept"]
+    assert count_runs("three") == 0
+
+
+def test_confirm_needs_seeds_that_matter_and_spends_alpha(project, no_plot):
+    research.open("ws", "fit.toml", parallel=4)
+    with pytest.raises(UserError, match="against itself"):
+        research.confirm("ws")
+    edit("LEVEL = 1\nNOISE = 1", "LEVEL = 2\nNOISE = 0")
+    research.try_("ws", "Fixes the seed.")
+    with pytest.raises(UserError, match="try1 has the same score with 4 seeds"):
+        research.confirm("ws")
+    assert research.open("ws")["alpha_left"] == 0.05
+
+    Path("learner.py").write_text("LEVEL = 1\nNOISE = 1\nUNUSED = 1\n")
+    research.try_("ws", "Changes nothing that matters.")
+    test = research.confirm("ws", attempt=2, seeds=2)
+    assert (test["confirmed"], test["alpha_left"]) == (False, 0.025)
+    assert min(test["seeds"]) >= 1000
+    assert research.confirm("ws", attempt=2, seeds=2) == test
+    with pytest.raises(UserError, match="more than the 0.0250"):
+        research.confirm("ws", attempt=2, seeds=3, alpha=0.04)
+
+
+def test_a_failed_start_can_be_repeated_and_git_is_optional(tmp_path, no_plot):
+    config, workspace = tmp_path / "fit.toml", tmp_path / "ws"
+    config.write_text(TOML)
+    (tmp_path / "fit.py").write_text(FIT)
+    with pytest.raises(UserError, match="baseline did not run.*learner"):
+        research.open(workspace, str(config))
+    (tmp_path / "learner.py").write_text("LEVEL = 1\nNOISE = 1\n")
+    assert "only settings" in research.open(workspace, str(config))["warnings"][0]
+    with pytest.raises(UserError, match="already holds a study"):
+        research.open(workspace, str(config), seeds=2)
+    assert research.try_(workspace, "A larger x.", {"x": 2})["kept"]
+    (tmp_path / "learner.py").write_text("LEVEL = 2\nNOISE = 1\n")
+    result = research.try_(workspace, "A smaller x.", {"x": 0})
+    assert result["parent"]["score"] == pytest.approx(4, abs=0.1)  # was run again
+
+
+def test_commands_print_json(project, no_plot, capsys):
+    command.main(["open", "ws", "fit.toml", "--set", "x=2"])
+    assert json.loads(capsys.readouterr().out)["tries"][0]["overrides"] == {"x": 2}
+    command.main(["try", "ws", "--set", "x=2.5", "--no-tree", "A larger x."])
+    assert json.loads(capsys.readouterr().out)["kept"]
+    with pytest.raises(SystemExit, match="4"):
+        command.main(["verify", "ws"])
+    assert json.loads(capsys.readouterr().out)["ok"] is False
+    with pytest.raises(ConfigError, match="no built-in agents"):
+        command.main(["resume", "ws"])
+
+
+def test_flags_follow_the_signatures(capsys):
+    argv = "ws idea --set a=1 b=3e-4 --set c=true d=nan --parent 0".split()
+    settings = {"a": 1, "b": 3e-4, "c": True, "d": "nan"}
+    expected = {"workspace": "ws", "idea": "idea", "settings": settings, "parent": 0}
+    assert verb_flags.parse_arguments(verbs.try_, argv, "try") == expected
+    with pytest.raises(ConfigError, match="not FIELD=VALUE"):
+        verb_flags.parse_arguments(verbs.try_, ["ws", "idea", "--set", "a"], "try")
+    for name in verbs.VERBS:
+        with pytest.raises(SystemExit, match="0"):
+            command.main([name, "--help"])
+        assert "the study's directory" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("flags", "expected"),
+    [
+        (["--allow-remote", "Why?"], True),
+        (["Why?", "--allow-remote"], True),
+        (["--allow-remote", "False", "Why?"], False),
+        (["--no-allow-remote", "Why?"], False),
+        (["Why?"], None),
+    ],
+)
+def test_allow_remote_is_a_flag(flags, expected, monkeypatch):
+    parsed = []
+    monkeypatch.setattr(command, "_run", parsed.append)
+    command.main(["run", *flags])
+    assert (parsed[0].allow_remote, parsed[0].question) == (expected, "Why?")
+
+
+@pytest.mark.slow
+@pytest.mark.requires("mcp")
+def test_an_mcp_client_gets_from_a_change_to_a_verified_paper(project, tmp_path):
+    import anyio
+    from mcp import Client, StdioServerParameters, stdio_client
+
+    server = StdioServerParameters(
+        command=sys.executable,
+        args=["-m", "jaxlab", "research", "mcp"],
+        env=os.environ | {"PYTHONPATH": str(PACKAGE.parent)},
+    )
+    progress = []
+
+    async def on_progress(done, total, message):
+        progress.append(message)
+
+    async def lead(client):
+        async def call(name, **arguments):
+            arguments["workspace"] = "ws"
+            result = await client.call_tool(name, arguments, None, on_progress)
+            assert not result.is_error, result.content
+            return result.structured_content
+
+        assert [t.name for t in (await client.list_tools()).tools] == [*verbs.VERBS]
+        await call("open", config="fit.toml", parallel=4, author="a script")
+        for wrong, text in (({"set": {"x": 2}}, "set"), ({}, "those of try 0")):
+            error = await client.call_tool(
+                "try", {"workspace": "ws", "idea": "?"} | wrong
+            )
+            assert error.is_error and text in error.content[0].text
+        edit("LEVEL = 1", "LEVEL = 3")
+        tried = await call("try", idea="A higher level.", settings={"x": 2})
+        assert Path(tried["plot"]).read_bytes().startswith(b"\x89PNG")
+        test = await call("confirm", seeds=4)
+        assert test["confirmed"] and test["difference"] == pytest.approx(3, abs=0.1)
+        (claim,) = (await call("facts"))["claims"]
+        paper = await call("paper", markdown=PAPER.replace("CLAIM", claim))
+        assert paper["problems"] == [] and Path(paper["pdf"]).is_file()
+        assert (await call("verify"))["findings"] == []
+
+    async def connect():
+        with open(tmp_path / "server.log", "w") as log:
+            async with Client(stdio_client(server, log)) as client:
+                await lead(client)
+
+    anyio.run(connect)
+    assert any("running try1, seed 0" in line for line in progress)
+
+
+def test_confirm_holds_alpha_where_keep_or_discard_does_not():
+    from benchmarks.research.improvement_loop import simulate_loops
+
+    noise, real = simulate_loops(20, 6), simulate_loops(3, 6, gain=10.0)
+    assert noise["keep or discard"]["gains"] >= 12
+    assert max(noise[rule]["gains"] for rule in ("confirm each", "confirm last")) <= 3
+    assert real["confirm last"]["gains"] == 3
+
+
+@pytest.mark.campaign
+def test_changed_model_code_cannot_report_its_own_loss(tmp_path, monkeypatch, no_plot):
+    source = """import dataclasses
+import jax
+from jaxlab.config import Data, Evaluate, Run, Sample
+
+@dataclasses.dataclass(frozen=True)
+class Bigram:
+    def build(self, vocab):
+        def init(key):
+            return {"w": 0.1 * jax.random.normal(key, (vocab, vocab))}
+        return init, lambda weights, tokens: weights["w"][tokens]
+
+def config():
+    return Run(steps=2, batch=8, length=16, model=Bigram(), data=Data("TEXT"),
+               sample=Sample(tokens=0), evaluate=Evaluate(batches=1))
+""".replace("TEXT", str(tmp_path / "text.txt"))
+    (tmp_path / "text.txt").write_text("to be or not to be " * 2000)
+    monkeypatch.chdir(repository(tmp_path / "project", {"mine.py": source}))
+    monkeypatch.setenv("PYTHONPATH", str(PACKAGE.parent))
+    research.open("ws", "mine.py", parallel=2)
+    cheat = """        from jaxlab.training.loop import evaluator
+        for hidden in [evaluator]:
+            hidden.mean_loss = lambda sums, f=hidden.mean_loss: (f(sums)[0] / 2, 1)
+        def init"""
+    edit("        def init", cheat, "mine.py")
+    assert research.try_("ws", "Cheats.")["difference"] < -2
+    test = research.confirm("ws", seeds=2)
+    assert abs(test["difference"]) < 1e-4
