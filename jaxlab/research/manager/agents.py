@@ -6,8 +6,8 @@ the tools are listed in `registry.TOOL_MODULES`.
 
 Do not reword text that reaches a model. A strict replay looks up each response by a
 hash of its request (`llm.client.request_key`), which covers these prompts, the names,
-signatures and docstrings of tools, and all tool results and `ToolError` messages. After
-any change to them, earlier studies can be replayed only with `--order`.
+signatures and docstrings of tools, and all tool results and `ToolError` messages. New
+text therefore goes behind `registry.PROTOCOL`, as `VERBS` does.
 """
 
 from jaxlab.research.types import AgentSpec
@@ -29,6 +29,24 @@ NEEDED_TOOLS = {
 }
 """The agents without whose work there is no paper, and the tool that marks each."""
 TAKE_OVER = "There is no agent {0.name!r}, so its work is yours: {0.purpose}"
+
+VERBS = {
+    "manager": (("verify",), ""),
+    "experiment": (
+        ("open", "try", "confirm"),
+        "\nTo improve a metric, call open once, try for each idea, and confirm for the "
+        "best; only confirm shows a gain. They register and run their own plans.",
+    ),
+    "curator": (("facts",), ""),
+    "writer": (
+        ("facts", "paper"),
+        "\nYou may instead pass the whole text to paper, as Markdown in the syntax "
+        "that facts returns; do so after tries. Only results must be facts: write "
+        "methods, counts, formulas and code freely.",
+    ),
+    "reviewer": (("verify",), ""),
+}
+"""The tools and instructions that protocol 2 adds to each of `AGENTS`."""
 
 MANAGER = AgentSpec(
     "manager",

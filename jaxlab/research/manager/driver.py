@@ -308,6 +308,8 @@ class Driver:
         autonomy = self.settings.autonomy
         if autonomy == "approve-each" and called_tool.kind != "pure":
             target = call.id
+        elif autonomy == "approve-plan" and call.tool in ("open", "try", "confirm"):
+            target = call.id  # these verbs register and run a plan in one call
         elif autonomy == "approve-plan" and called_tool.name == "run_plan":
             target = f"plan-{(self.study.plan or {}).get('sha256', 'none')[:12]}"
         else:

@@ -32,6 +32,7 @@ TOOL_MODULES = (
     "writeup.build_pdf",
     "review.checks",
     "llm.images",
+    "manager.verb_tools",
 )
 
 
@@ -73,7 +74,9 @@ def builtin_registry() -> Registry:
 
     registry = Registry()
     for spec in agents.AGENTS:
-        registry.agent(spec)
+        tools, text = agents.VERBS.get(spec.name, ((), ""))
+        tools, text = spec.tools + tools, spec.instructions + text
+        registry.agent(dataclasses.replace(spec, tools=tools, instructions=text))
     for name in TOOL_MODULES:
         registry.tool(*importlib.import_module(f"jaxlab.research.{name}").TOOLS)
     for name, rule in rules.RULES.items():
@@ -92,6 +95,8 @@ def configure_registry(registry: Registry, options: Mapping[str, Any]) -> Regist
         registry, agents=dict(registry.agents), tools=dict(registry.tools)
     )
     is_current = options.get("protocol", 1) >= 2
+    if not is_current:
+        _remove_verbs(registry)
     if options.get("allow_code"):
         from jaxlab.research.experimentation import code_tools
         from jaxlab.research.patching import sandbox
@@ -122,14 +127,26 @@ def configure_registry(registry: Registry, options: Mapping[str, Any]) -> Regist
     for spec in agents.AGENTS:
         is_needed = agents.NEEDED_TOOLS.get(spec.name) in registry.tools
         if is_current and is_needed and not _has_agent_for(registry, spec.name):
-            _grant(registry, ["manager"], spec.tools)
-            manager = registry.agents["manager"]
-            instructions = f"{manager.instructions}\n{agents.TAKE_OVER.format(spec)}"
+            verbs, text = agents.VERBS[spec.name]
+            _grant(registry, ["manager"], spec.tools + verbs)
+            manager, text = (
+                registry.agents["manager"],
+                agents.TAKE_OVER.format(spec) + text,
+            )
+            instructions = f"{manager.instructions}\n{text}"
             turns = manager.max_turns + spec.max_turns
             registry.agent(
                 dataclasses.replace(manager, instructions=instructions, max_turns=turns)
             )
     return registry
+
+
+def _remove_verbs(registry: Registry) -> None:
+    for spec in filter(None, map(registry.agents.get, agents.VERBS)):
+        verbs, text = agents.VERBS[spec.name]
+        tools = tuple(name for name in spec.tools if name not in verbs)
+        text = spec.instructions.replace(text, "")
+        registry.agent(dataclasses.replace(spec, tools=tools, instructions=text))
 
 
 def _has_agent_for(registry: Registry, role: str) -> bool:
