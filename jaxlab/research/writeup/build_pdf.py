@@ -17,6 +17,7 @@ from jaxlab.errors import UserError, format_missing_extra
 from jaxlab.research import pdf
 from jaxlab.research.experimentation import preregistration
 from jaxlab.research.literature import library
+from jaxlab.research.statistics import history
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.tool import Context, Result, tool
 from jaxlab.research.types import Ref, ToolError
@@ -192,7 +193,10 @@ def draft_section(
     plans = preregistration.active_plans(context.workspace, context.events())
     untested = plans and not any(p["comparisons"] for p in plans.values())
     if plan is None and untested and facts.uses_markdown(context.workspace):
-        plan = max(plans)  # its values are all that there is to report
+        ran = [
+            n for n in plans if history.finished_runs(context.workspace, {n: plans[n]})
+        ]
+        plan = max(ran, default=None)  # its values are all that there is to report
     main = templates.select_main_plan(plans) if plan is None else plan
     draft = templates.render_section(context.workspace, section, main, plans)
     texts = json.dumps(draft["blocks"])

@@ -211,7 +211,7 @@ def _draw_progress(axes: Any, rows: Sequence[Any]) -> None:
     far = [n for n in scores if gain and (scores[kept[0]] - scores[n]) / gain > 3]
     if kept:
         best = [scores[n] for n in (*kept, kept[-1])]
-        line = {"where": "post", "color": _color(0), "label": "best so far"}
+        line = {"where": "post", "color": _color(0), "label": "incumbent"}
         axes.step([*kept, rows[-1][0]], best, **line)
     ring, gray = {"mfc": "none", "ms": 11, "mew": 1.5}, {"color": "0.55", "ms": 4}
     tested = {ok: [row[0] for row in rows if row[3] is ok] for ok in (True, False)}

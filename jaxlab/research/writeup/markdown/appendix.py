@@ -15,7 +15,7 @@ from jaxlab.research.writeup.markdown.syntax import escape, fence, format_block
 
 MAX_DIFF_LINES = 120
 PROGRESS_CAPTION = (
-    "Every attempt on the exploration seeds, and the best so far. The best of many "
+    "Every attempt on the exploration seeds, and the incumbent. The best of many "
     "attempts is optimistic; only the tests on fresh seeds are evidence."
 )
 
@@ -64,7 +64,7 @@ def _format_settings(settings: Mapping[str, Any]) -> str:
 
 
 def _attempts_table(tries: list[attempts.Attempt], ledger: Facts) -> list[str]:
-    rows = []
+    rows, timed = [], any(a.step_seconds for a in tries)
     for a in tries:
         changes = "; ".join(filter(None, [_format_settings(a.settings), *a.files]))
         outcome = "kept" if a.kept else "discarded"
@@ -76,11 +76,13 @@ def _attempts_table(tries: list[attempts.Attempt], ledger: Facts) -> list[str]:
         idea = escape(a.idea) + (f" *({escape(changes)})*" if changes else "")
         mean = _cell(ledger, a.plan, "mean", arm=a.arm)
         runs = _cell(ledger, a.plan, "runs", arm=a.arm, status="done")
-        rows.append([a.arm, parent, idea, runs, mean, outcome if a.n else ""])
+        step = [f"{a.step_seconds:#.3g}" if a.step_seconds else "–"] * timed
+        rows.append([a.arm, parent, idea, runs, mean, *step, outcome if a.n else ""])
     metric = f"{{fact:p{tries[0].plan}.plan.metric}}"
     header = {"attempt": "-", "from": "-", "idea and change": "-", "runs": "-:"}
     caption = f"All attempts, with their mean {metric} on the exploration seeds."
-    return _table(caption, header | {metric: "-:", "outcome": "-"}, rows)
+    header |= {metric: "-:"} | ({"s/step": "-:"} if timed else {}) | {"outcome": "-"}
+    return _table(caption, header, rows)
 
 
 def _arms_table(

@@ -80,6 +80,9 @@ _FORMS = {
         r"\bibliographystyle{plain}\bibliography{refs}",
     ),
 }
+_LATEX_PUNCTUATION = str.maketrans(
+    {"‘": "`", "’": "'", "“": "``", "”": "''", "–": "--", "—": "---", "…": "..."}
+)
 _SHORT = 700
 """A paragraph of fewer characters is not split across pages."""
 
@@ -102,7 +105,7 @@ class _Writer:
     def text(self, text: str) -> str:
         self.printed += text
         if self.latex:
-            return escape_latex(text)
+            return escape_latex(text.translate(_LATEX_PUNCTUATION))
         long_words = re.compile(r"\S{24,}")  # such as arms' names; they may wrap
         breakable = long_words.sub(_mark_breaks, re.sub(r"[ \t\r\n\0]+", " ", text))
         return "#box()".join(f"#{quote(piece)}" for piece in breakable.split("\0"))
@@ -160,8 +163,11 @@ class _Writer:
 
     def render_inline(self, node: Any) -> str:
         match node.type:
-            case "text" | "text_special" | "softbreak":
-                return self.text(" " if node.type == "softbreak" else node.content)
+            case "text" | "text_special":
+                return self.text(node.content)
+            case "softbreak":
+                before = getattr(node.previous_sibling, "type", "")
+                return "" if before == "math_inline_double" else self.text(" ")
             case "placeholder":
                 return self.placeholder(node.content)
             case "code_inline":
@@ -232,7 +238,9 @@ class _Writer:
         body = [[self.line(cell) for cell in row] for row in rows[1:]]
         if self.latex:
             columns = rf"p{{{0.8 / len(head):.2f}\linewidth}}" * len(head)
-            first, *lines = (" & ".join(row) + " \\\\\n" for row in (head, *body))
+            first, *lines = (
+                "{}" + " & ".join(row) + " \\\\\n" for row in (head, *body)
+            )
             content = f"\\hline\n{first}\\hline\n{''.join(lines)}\\hline"
             return (
                 rf"{{\small\begin{{longtable}}{{{columns}}}{content}\end{{longtable}}}}"

@@ -16,7 +16,7 @@ _OUTCOMES = (
     r"|(?:success|failure|error) rate|throughput|latency|memory|speed(?:-?up)?|runtime"
     r"|(?:step|run|running|training|wall(?:[- ]clock)?) time|tokens per second"
 )
-_STATISTICS = r"improvement|reduction|gain|effect|gap|difference|mean|p-value|interval"
+_STATISTICS = r"improvement|reduction|gain|effect|gap|difference|mean|p-value"
 _NUMBER = r"(?<![\w.,-])[-+−]?(?:\d[\d,]*(?:\.\d+)?|\.\d+)(?:e[-+−]?\d+)?(?!\d|[.,]\d)"
 _WORDS = r"two|three|four|five|six|seven|eight|nine|ten|twelve|\w+teen|\w+ty|a hundred"
 _UNIT = r"%|×|(?:x|times|percent\w*|points?|nats?|bits|m?s|seconds|minutes|[kmg]i?b)\b"
@@ -73,6 +73,8 @@ _STATEMENTS = (
     r"\bBE(?:n't)?\s+DEGREE(?P<word>better|worse|best|worst|faster|slower)\b"
     r"(?=\s*(?:[.,;:!(§]|$)|\s+(?:than|on|at|in|by|with|of|arms?|and)\b)",
     r"\b(?P<word>help(?:s|ed)?|hurts?|improve[sd]?)(?:\s+\w+ly)?\s*(?:[.,;:!(§]|$)",
+    r"\b(?P<word>best|worst)\s+(?:arm|try|attempt|variant)\s+(?:is|was)\s+(?:ARM)\b",
+    r"\b(?P<word>(?:more|less) accurate|fewer (?:steps|tokens) than)\b",
     r"\b(?P<word>improve[sd]?)\s+(?:up)?(?:on|over)\b",
     r"\b(?P<word>CHANGE|same|equal|comparable)\s+DETERMINER(?P<outcome>OUTCOME)\b",
     r"(?<![\w-])(?P<outcome>OUTCOME)(?:\s+(?:of|for|with)(?:\s+\S+){1,3}?)??\s+"
@@ -84,7 +86,8 @@ _STATEMENTS = (
 )
 _CATEGORIES = {
     "significant": r".*significant.*",
-    "better": rf"{_GOOD}|outperform\w*|beats?|surpass\w*|wins|won|superior|help\w*",
+    "better": rf"{_GOOD}|more accurate|outperform\w*"
+    r"|beats?|surpass\w*|wins|won|superior|help\w*",
     "worse": rf"{_BAD}|underperform\w*|inferior",
     "equivalent": r"(?:the )?same|equal|comparable|equivalent|on par",
     "higher": rf"{_UP}|highest",
@@ -99,6 +102,10 @@ _NO_RESULT = re.compile(
     r"\b(?:best|lowest|highest)\b"
     r"|\b(?:when|unless|until|once)\b[^,;]*\b(?:keep|kept|stop\w*|discard\w*)\b"
     r"|\b(?:keep|kept|stop\w*|discard\w*)\b[^,;]*\b(?:when|unless|until|once)\b[^,;]*"
+    r"|\b(?:goal|aim|objective|purpose)\s+(?:is|was)\b[^,;]*"
+    r"|\bthat\s+(?:improve|lower|reduce|raise|increase|decrease)s?\b"
+    r"|(?<!has )(?<!had )(?<!gives )(?<!gave )(?<!reaches )(?<!reached )"
+    r"\bthe\s+(?:best|lowest|highest)(?=\s+(?:loss|score|accuracy|error|reward)\b)"
     r"|\b(?:rate|schedule|weight|decay|temperature|momentum)\s+(?:reach\w+|ends at)\b",
     re.IGNORECASE,
 )
