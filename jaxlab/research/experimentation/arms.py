@@ -105,6 +105,13 @@ def launch_spec(
             patches.make_tree(Path(resolved["change"]["root"]), "", tree)
         scorer = {**resolved, "program": resolved["program"] | {"words": score}}
         launch["score"] = _launch_in_copy(scorer, trainer, config, folder, tree)
+    elif resolved.get("rescore"):
+        changed, base = resolved["snapshot"], folder.parent.parent / patches.SNAPSHOT
+        script = package.PACKAGE / "inference/scoring.py"
+        command = snapshots.import_prefix(changed | {"tree": str(base)}, False)
+        command += [sys.executable, str(script), str(folder), resolved.get("code", "")]
+        command += snapshots.import_prefix(changed, False)
+        launch["score"] = {"command": command, "cwd": str(CHECKOUT)}
     return launch
 
 

@@ -325,8 +325,10 @@ def _start_run(
         "limits": preregistration.LIMITS | resolved.get("limits", {}) | plan["limits"],
         "keep_checkpoints": bool(context.options.get("keep_checkpoints")),
         "env": {"host": platform.node(), "python": platform.python_version()},
-    } | arms.launch_spec(resolved, Path(plan["trainer"]), config, folder, tree)
-    spec["gpus"] = gpus
+        "gpus": gpus,
+    }
+    if not is_recorded:  # a recorded run's project need not exist
+        spec |= arms.launch_spec(resolved, Path(plan["trainer"]), config, folder, tree)
     if spec.get("sandboxed"):  # a model's code receives no secrets
         spec["unset"] = environment.passed_secrets(context.options)
     for name in ("result.json", "process.json"):  # left by a cancelled attempt
