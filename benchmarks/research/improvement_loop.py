@@ -13,6 +13,7 @@ python -m benchmarks.research.improvement_loop --loops 200 --tries 30
 
 import argparse
 import dataclasses
+import functools
 import hashlib
 import json
 import platform
@@ -33,6 +34,7 @@ from jaxlab.research.types import Arm, Ref
 from jaxlab.rl.algorithm.intervals import wilson_interval
 
 ALPHA = 0.05
+parse_json = functools.lru_cache(1024)(json.loads)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -44,6 +46,10 @@ class MemoryWorkspace(Workspace):
     def read_bytes(self, relative: str) -> bytes:
         """Reads a file."""
         return self.contents[relative]
+
+    def read_json(self, relative: str) -> Any:
+        """Reads a JSON file, which is parsed only once."""
+        return parse_json(self.contents[relative])
 
     def exists(self, relative: str) -> bool:
         """Returns whether there is such a file."""

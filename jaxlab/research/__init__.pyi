@@ -3,7 +3,8 @@ from .manager.driver import Settings, StudyOutcome
 from .study import replay, resume, run, say, status
 from .tool import Context, Result, Tool, tool
 from .types import AgentSpec, Budget, Ref, ToolError
-from .verbs import confirm, facts, open, paper, try_, verify
+from .verbs import confirm, facts, paper, try_, verify
+from .verbs import open as open
 
 __all__ = [
     "AgentSpec",
@@ -18,7 +19,6 @@ __all__ = [
     "ToolError",
     "confirm",
     "facts",
-    "open",
     "paper",
     "replay",
     "resume",

@@ -47,7 +47,7 @@ We raise the level and the offset $x$ of a program.
 @pytest.fixture
 def project(tmp_path, monkeypatch):
     files = {"fit.py": FIT, "fit.toml": TOML, "learner.py": "LEVEL = 1\nNOISE = 1\n"}
-    root = repository(tmp_path / "project", files | {".gitignore": "__pycache__\n"})
+    root = repository(tmp_path / "project", files | {".gitignore": "*.pyc\n*.jsonl\n"})
     monkeypatch.chdir(root)
     return root
 

@@ -76,7 +76,8 @@ def project_files(root: Path) -> list[str]:
     argv = ["ls-files", "-z", "--cached", "--others", "--exclude-standard"]
     process = run_git(argv, root)
     names = dict.fromkeys(name for name in process.stdout.split("\0") if name)
-    studies = tuple(n[: -len(JOURNAL)] for n in names if n.endswith(f"/{JOURNAL}"))
+    folders = {*(parent for name in names for parent in PurePosixPath(name).parents)}
+    studies = tuple(f"{f}/" for f in folders if (root / f / JOURNAL).exists())
     paths = {name: root / name for name in names if not name.startswith(studies)}
     return [name for name, p in paths.items() if p.is_file() and not p.is_symlink()]
 
@@ -210,7 +211,10 @@ def make_tree(root: Path, diff: str, tree: Path) -> None:
             shutil.copy2(root / name, staging / name)
     try:
         apply_patch(diff, staging)
-        tampering.check_files(root, staging, changed_files(diff))
+        names = changed_files(diff)
+        tampering.check_files(root, staging, names)
+        for name in names:  # bytecode misses an edit of equal size in the same second
+            shutil.rmtree((staging / name).with_name("__pycache__"), ignore_errors=True)
     except ToolError:
         shutil.rmtree(staging)
         raise

@@ -1,0 +1,132 @@
+"""Recomputes a run's held-out loss in a process that the model's code cannot affect.
+
+`jaxlab research confirm` runs this on arms whose code was changed:
+
+    python -P scoring.py RUN_FOLDER CODE [PREFIX...]
+
+A child process, started with the argv PREFIX that selects the changed code, loads the
+checkpoint and maps tokens to logits. This process owns the targets, checks that the
+model is causal, computes the loss, and replaces the last `eval/loss` in metrics.jsonl.
+CODE is the file that defines the config's own classes, or "".
+"""
+
+import json
+import subprocess
+import sys
+from collections.abc import Callable, Iterable
+from multiprocessing.connection import Connection, Pipe
+from pathlib import Path
+
+import numpy as np
+
+from jaxlab import config_json, data
+from jaxlab.errors import UserError
+from jaxlab.system.files import write_text
+from jaxlab.training.inputs import load_tokens
+
+Predict = Callable[[np.ndarray], np.ndarray]
+"""Maps int32[2, length], tokens and their document ids, to logits [length, vocab]."""
+LEAK_TOLERANCE = 0.05
+"""Nats by which later tokens may change a prediction, as roundoff in bfloat16 can."""
+
+
+def score_batches(predict: Predict, batches: Iterable[data.Batch]) -> float:
+    """Returns the mean loss of batches of one sequence; `UserError` if not causal."""
+    total = count = 0.0
+    for i, batch in enumerate(batches):
+        tokens, targets, mask = (x[0, 0] for x in batch[:3])
+        segments = batch.segments_abt
+        inputs = np.stack(
+            [tokens, np.ones_like(mask) if segments is None else segments[0, 0]]
+        )
+        losses = _cross_entropy(predict(inputs.astype(np.int32)), targets)
+        if i < 4:
+            prefix = (i + 1) * len(tokens) // 5 | 1
+            inputs[0, prefix:] = tokens[prefix:] == 0  # any other token
+            changed = _cross_entropy(predict(inputs.astype(np.int32)), targets)
+            if np.abs(changed - losses)[:prefix].max() > LEAK_TOLERANCE:
+                raise UserError(
+                    "the model is not causal: it sees the tokens to predict"
+                )
+        total, count = total + float(losses @ mask), count + float(mask.sum())
+    return total / count
+
+
+def _cross_entropy(logits: np.ndarray, targets: np.ndarray) -> np.ndarray:
+    shifted = logits.astype(np.float64) - logits.max(axis=1, keepdims=True)
+    log_norm = np.log(np.exp(shifted).sum(axis=1))
+    return log_norm - shifted[np.arange(len(targets)), targets]
+
+
+def rescore_run(folder: Path, code: str, prefix: list[str]) -> float:
+    """Scores a run's checkpoint on the held-out data that its run.json selects."""
+    run = json.loads((folder / "run.json").read_text())  # its model may be unknown here
+    options = config_json.from_json(run["data"])
+    tokens = load_tokens(options, options.corpus)
+    is_isolated = options.isolate_documents or tokens.flags("eval") is not None
+    batches = data.eval_batches(
+        tokens.eval,
+        length=run["length"],
+        batch=1,
+        limit=run["evaluate"]["batches"] * run["batch"] // run["accumulate"] or None,
+        eos=tokens.tokenizer.eos if is_isolated else None,
+        flags=tokens.flags("eval"),
+        overlong=options.overlong,
+    )
+    ours, theirs = Pipe()
+    argv = [sys.executable, "-P", __file__, "--serve", str(folder), code]
+    argv.append(str(theirs.fileno()))
+
+    def predict(inputs: np.ndarray) -> np.ndarray:
+        ours.send_bytes(inputs.tobytes())
+        return np.frombuffer(ours.recv_bytes(), np.float32).reshape(run["length"], -1)
+
+    with subprocess.Popen([*prefix, *argv], pass_fds=[theirs.fileno()]), ours:
+        theirs.close()
+        try:
+            return score_batches(predict, batches)
+        except (EOFError, ConnectionError):
+            raise UserError("the trained model could not be run for scoring") from None
+
+
+def serve_logits(folder: str, code: str, fd: str) -> None:
+    """Answers `Predict` requests on the connection `fd` until it is closed."""
+    import jax
+
+    from jaxlab.core.model import build_model, takes_segments
+    from jaxlab.training.trained import load_trained
+
+    trained = load_trained(folder, code or None)
+    apply = build_model(trained.model, trained.tokenizer.vocab_size).apply
+
+    @jax.jit
+    def forward(params: object, inputs: jax.Array) -> jax.Array:
+        options = {"segments": inputs[1:]} if takes_segments(apply) else {}
+        return apply(params, inputs[:1], **options)
+
+    with Connection(int(fd)) as connection:
+        while True:
+            try:
+                inputs = np.frombuffer(connection.recv_bytes(), np.int32).reshape(2, -1)
+            except EOFError:
+                return
+            logits = np.asarray(forward(trained.params, inputs), np.float32)
+            connection.send_bytes(logits.tobytes())
+
+
+def main(arguments: list[str]) -> None:
+    """Rescores a run and rewrites its final `eval/loss`."""
+    folder, code, *prefix = arguments
+    loss, path = rescore_run(Path(folder), code, prefix), Path(folder, "metrics.jsonl")
+    rows = [json.loads(line) for line in path.read_text().splitlines()]
+    last = next((row for row in reversed(rows) if "eval/loss" in row), rows[-1])
+    print(f"eval/loss {loss:.6f}; the run reported {last.get('eval/loss')}")
+    last["eval/loss"] = loss if np.isfinite(loss) else "NaN"
+    write_text(path, "".join(json.dumps(row) + "\n" for row in rows))
+
+
+if __name__ == "__main__":
+    try:
+        serve_logits(*sys.argv[2:]) if sys.argv[1] == "--serve" else main(sys.argv[1:])
+    except UserError as error:
+        sys.exit(str(error))
