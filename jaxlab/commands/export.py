@@ -2,8 +2,10 @@
 
 jaxlab export runs/finetune_hf my-model
 jaxlab export runs/lora my-adapter --adapter
+jaxlab export runs/gui_smolvlm my-agent
 """
 
+import contextlib
 import dataclasses
 import os
 import sys
@@ -18,6 +20,13 @@ from jaxlab.system.flags import parse_options, program_name
 if TYPE_CHECKING:
     from jaxlab.config import Run
     from jaxlab.models.hf.base_model import BaseModel
+    from jaxlab.models.vlm.hf_checkpoint import Checkpoint
+    from jaxlab.rl.config import RLRun
+
+_ROUNDING_WARNING = (
+    "warning: merging into bfloat16 can round away much of a short LoRA run's "
+    "update; --dtype float32 or --adapter keeps all of it"
+)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -25,6 +34,7 @@ class Export:
     """Exports a trained run as a folder that transformers, vLLM and llama.cpp can load.
 
     It holds the weights, the tokenizer, its chat template and the generation config.
+    Of an RL run, it holds the latest policy, its image processor and its prompt.
     """
 
     run: Annotated[str | Path, tyro.conf.Positional, tyro.conf.arg(metavar="RUN")]
@@ -33,7 +43,7 @@ class Export:
     """output folder or bucket URL, new or empty"""
     dtype: Literal["auto", "float32", "bfloat16"] = "auto"
     """dtype of the weights; auto: bfloat16 if that is the compute dtype or the dtype of
-    the base checkpoint, else float32
+    a language model's base checkpoint, else float32
     """
     shard_size: float = 5.0
     """maximum size of a weights file, in GB"""
@@ -43,32 +53,28 @@ class Export:
     code: str | None = None
     """Python file that defines the run's custom optimizer; it is executed"""
     base: str | None = None
-    """the run's base model (--init.path), if it has moved"""
+    """the run's base model (--init.path or --policy.folder), if it has moved"""
 
 
 def main(arguments: list[str]) -> None:
     """Exports the run that the command line names."""
     options = parse_options(Export, arguments, program_name("export"))
-    from jaxlab.models.hf.base_model import read_base
+    from jaxlab.config import Run
     from jaxlab.models.hf.export import check_empty_folder
     from jaxlab.storage import as_path
 
     check_empty_folder(options.folder)  # before the weights are read
     run = _load_exportable_run(options.run, options.code)
-    base = read_base(options.run, run.init.path, run.out, options.base)
-    if base.missing:
-        print(
-            f"warning: cannot read the base model {base.path}, so the export lacks its "
-            "context length and stop tokens; set init.path in the run's config.json",
-            file=sys.stderr,
-        )
-    (_write_adapter if options.adapter else _write_model)(options, base)
+    if isinstance(run, Run):
+        _write_language_model(options, run)
+    else:
+        _write_policy(options, run)
     files = as_path(os.path.expanduser(options.folder)).iterdir()
     size = sum(path.stat().st_size for path in files)
     print(f"wrote {options.folder}, {size / 1e6:,.1f} MB")
 
 
-def _load_exportable_run(folder: str | Path, code: str | None) -> "Run":
+def _load_exportable_run(folder: str | Path, code: str | None) -> "Run | RLRun":
     """Returns a run's config; raises `UserError` if transformers lacks its model."""
     from jaxlab import config
     from jaxlab.data.hub import is_hub_name
@@ -83,13 +89,33 @@ def _load_exportable_run(folder: str | Path, code: str | None) -> "Run":
         raise UserError(f"{folder} is already a Hugging Face checkpoint")
     run = config.load(config_path, code)
     if not isinstance(run, config.Run):
-        raise UserError(f"{folder} is the run of an agent, not of a language model")
+        from jaxlab.rl.config import WritingPolicy
+
+        if not isinstance(run.policy, WritingPolicy) or run.policy.folder is None:
+            raise UserError(
+                f"{folder} is the run of an agent that transformers does not support; "
+                "only a pretrained VLM (--policy.folder) can be exported"
+            )
+        return run
     if type(run.model) is not config.GPT:
         raise UserError(
             f"{folder} has a custom model, which transformers does not support; only "
             "jaxlab's GPT can be exported"
         )
     return run
+
+
+def _write_language_model(options: Export, run: "Run") -> None:
+    from jaxlab.models.hf.base_model import read_base
+
+    base = read_base(options.run, run.init.path, run.out, options.base)
+    if base.missing:
+        print(
+            f"warning: cannot read the base model {base.path}, so the export lacks its "
+            "context length and stop tokens; set init.path in the run's config.json",
+            file=sys.stderr,
+        )
+    (_write_adapter if options.adapter else _write_model)(options, base)
 
 
 def _write_adapter(options: Export, base: "BaseModel") -> None:
@@ -115,11 +141,7 @@ def _write_model(options: Export, base: "BaseModel") -> None:
     dtypes = {sizes.dtype, base.config.get("dtype"), base.config.get("torch_dtype")}
     dtype = "bfloat16" if "bfloat16" in dtypes else "float32"
     if options.dtype == "auto" and dtype == "bfloat16" and model.run.lora.rank:
-        print(
-            "warning: merging into bfloat16 can round away much of a short LoRA run's "
-            "update; --dtype float32 or --adapter keeps all of it",
-            file=sys.stderr,
-        )
+        print(_ROUNDING_WARNING, file=sys.stderr)
     generation = {k: v for k, v in base.generation_config.items() if k[:1] != "_"}
     hf.save(
         options.folder,
@@ -130,4 +152,62 @@ def _write_model(options: Export, base: "BaseModel") -> None:
         context=max(model.run.length, base.context),
         max_shard_size=int(options.shard_size * 1e9),
         generation=generation | {"eos_token_id": base.stop_ids},
+    )
+
+
+def _write_policy(options: Export, run: "RLRun") -> None:
+    """Exports the weights that `jaxlab eval` evaluates: the latest published ones."""
+    from jaxlab.models import hf
+    from jaxlab.models.vlm import hf_checkpoint, peft_export
+    from jaxlab.rl.config import WritingPolicy
+    from jaxlab.rl.env_cluster.factory import make_env
+    from jaxlab.rl.evaluation.evaluate import load_policy
+    from jaxlab.system.files import require_local
+
+    folder = require_local(options.run, "the folder of an RL run")
+    sizes = cast(WritingPolicy, run.policy)  # see _load_exportable_run
+    base = options.base or str(sizes.folder)
+    if not hf.is_checkpoint(base):
+        raise UserError(f"the base model is not in {base}; pass its folder as --base")
+    run = dataclasses.replace(run, policy=dataclasses.replace(sizes, folder=base))
+    with contextlib.closing(
+        make_env(dataclasses.replace(run.envs, tokenizer=base))
+    ) as env:
+        policy, params, version = load_policy(folder, run, env.observation_space)
+    assert policy.export
+    checkpoint = policy.export(params)
+    card = _format_card(checkpoint, run, version.step)
+    if options.adapter:
+        peft_export.save_adapter(options.folder, checkpoint, card)
+        return
+    if options.dtype == "auto" and sizes.dtype == "bfloat16" and sizes.lora.rank:
+        print(_ROUNDING_WARNING, file=sys.stderr)
+    hf_checkpoint.save(
+        options.folder,
+        checkpoint.model,
+        checkpoint.params,
+        base,
+        dtype=sizes.dtype if options.dtype == "auto" else options.dtype,
+        max_shard_size=int(options.shard_size * 1e9),
+        image_config=checkpoint.image_config,
+        card=card,
+    )
+
+
+def _format_card(checkpoint: "Checkpoint", run: "RLRun", step: int) -> str:
+    """Returns a README.md with what the processor lacks: the prompt and the actions."""
+    from jaxlab.rl.config import WritingPolicy
+
+    sizes = cast(WritingPolicy, run.policy)
+    layout = "The user's turn is the instruction, then the screenshot. System prompt:"
+    if checkpoint.model.vision.siglip:
+        layout = "The user's turn is the screenshot, then this text:"
+    return (
+        f"# A GUI agent\n\n`{checkpoint.base}` after {step} updates of reinforcement "
+        f"learning with jaxlab, on {', '.join(run.envs.tasks)} of `{run.envs.id}`.\n\n"
+        f"{layout}\n\n```text\n{checkpoint.prompt}\n```\n\n"
+        "The instruction is the `text` of the environment's observation.\n\n"
+        f"- Screenshots in a prompt, each with the response to it: {sizes.screens}\n"
+        f"- Action format: `{sizes.grammar}`\n"
+        f"- Decoding: `do_sample=False, max_new_tokens={sizes.answer}`\n"
     )

@@ -4,7 +4,7 @@ from functools import partial
 from typing import Any
 
 import jax
-import jax.numpy as jnp
+import numpy as np
 from jax.tree_util import KeyPath
 
 from jaxlab.core.param_types import AdaptedMatrix
@@ -77,7 +77,7 @@ def _differs(params: Any, path: KeyPath, stored: jax.Array) -> bool:
     for key in path:
         params = params[key.key]
     weight = params.base if _is_adapted(params) else params
-    return not jnp.array_equal(weight, stored.astype(weight.dtype))
+    return not np.array_equal(weight, np.asarray(stored).astype(weight.dtype))
 
 
 def _is_adapted(x: object) -> bool:

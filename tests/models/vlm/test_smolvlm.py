@@ -28,11 +28,11 @@ SPECIALS = [
     *("<fake_token_around_image>", "<global-img>"),
     *(f"<row_{i}_col_{j}>" for i in (1, 2) for j in (1, 2)),
 ]
-WORDS = ["[UNK]", "user", "assistant", *"abcdefghij"]
+WORDS = ["[UNK]", "User", "Assistant", ":", *"abcdefghij"]
 TEMPLATE = (
-    "<|im_start|>{% for m in messages %}{{ m.role }} {% for x in m.content %}"
+    "<|im_start|>{% for m in messages %}{{ m.role | title }}:{% for x in m.content %}"
     "{{ x.text if x.type == 'text' else '<image>' }}{% endfor %}<end_of_utterance>"
-    "{% endfor %}{{ 'assistant' if add_generation_prompt }}"
+    "{% endfor %}{{ 'Assistant:' if add_generation_prompt }}"
 )
 apply = jax.jit(vlm_model.apply, static_argnums=(0, 4))
 
@@ -251,6 +251,7 @@ def test_real_weights_match_transformers(tiles, tmp_path, capsys, record_propert
     import torch
     import transformers
 
+    torch.set_num_threads(1)
     image, question = draw_button("Submit"), "What does the button say?"
     processor = transformers.AutoProcessor.from_pretrained(MODEL)
     reference = transformers.AutoModelForImageTextToText.from_pretrained(
