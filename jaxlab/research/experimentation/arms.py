@@ -152,9 +152,8 @@ def _launch_in_copy(
             launch["reads"] = {"path": metrics, "kind": "jsonl", "metric": ""}
     if tree is None:
         return launch
-    prefix = snapshots.import_prefix(
-        {"root": str(root), "tree": str(tree)}, bool(program)
-    )
+    is_script = bool(program) or trainer != TRAINER
+    prefix = snapshots.import_prefix({"root": str(root), "tree": str(tree)}, is_script)
     command = [*prefix, *launch["command"]]
     if sandboxed:
         inputs += [Path(v) for v in _iter_strings(config) if os.path.isabs(v)]

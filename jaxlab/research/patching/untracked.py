@@ -23,7 +23,10 @@ def link_untracked(root: Path, tree: Path) -> list[Path]:
     readable = []
     for name in sorted({*ignored, *special}):
         link, target = tree / name, (root / name).resolve()
-        if link.name == "__pycache__" or tree.is_relative_to(target):
+        in_study = any(
+            (root / p / "journal.jsonl").exists() for p in Path(name).parents[:-1]
+        )
+        if in_study or link.name == "__pycache__" or tree.is_relative_to(target):
             continue
         if target.is_relative_to(root) and target != root / name:
             target = os.path.relpath(target, (root / name).parent)  # into the copy

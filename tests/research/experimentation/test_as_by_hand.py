@@ -13,7 +13,7 @@ from jaxlab.research.experimentation import (
     preregistration,
     runner,
 )
-from jaxlab.research.patching import sandbox
+from jaxlab.research.patching import sandbox, untracked
 from jaxlab.research.statistics import analysis
 from jaxlab.research.types import Interrupted
 from jaxlab.system import logs
@@ -211,6 +211,22 @@ def test_relative_paths_reach_the_inputs(tmp_path, monkeypatch, named_by):
         run, _ = run_pilot(context, toml)
     assert run["loss"] == 5 if named_by else "under `data`" in run["reason"]
     assert not list(tmp_path.glob("ws/runs/*/work/**/rows.txt"))
+
+
+def test_copy_links_untracked_files_but_not_the_study_around_it(tmp_path):
+    make_project(tmp_path, "")
+    root = tmp_path / "project"
+    tree = root / "studies/a/snapshot"
+    tree.mkdir(parents=True)
+    (tree.parent / "journal.jsonl").touch()
+    (root / "alias.py").symlink_to(root / "fit.py")
+    for _ in range(2):  # the second call sees the links of the first
+        assert untracked.link_untracked(root, tree) == [root / "data"]
+    assert {path.name: path.resolve() for path in tree.iterdir()} == {
+        ".env": root / ".env",
+        "alias.py": tree / "fit.py",
+        "data": root / "data",
+    }
 
 
 @needs_sandbox
