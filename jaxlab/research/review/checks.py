@@ -190,14 +190,10 @@ def check_numbers(workspace: Workspace, _: Events) -> Iterator[str]:
 
 def _check_sources(workspace: Workspace) -> Iterator[str]:
     build = workspace.read_json(build_pdf.BUILD_INFO_PATH)
-    stale = "; the study went on since, so write the paper again"
-    markdown = facts.uses_markdown(workspace)
-    if (
-        markdown
-        and f"p{max(history.load_plans(workspace))}.runs"
-        not in facts.load_ledger(workspace)
-    ):
-        yield f"the paper lacks the latest plan{stale}"
+    markdown, ledger = facts.uses_markdown(workspace), facts.load_ledger(workspace)
+    later = [n for n in history.load_plans(workspace) if f"p{n}.runs" not in ledger]
+    if markdown and later:
+        yield f"plan {later[0]} came after the paper; write the paper again"
         return
     missing = build.get("missing", "")
     sources = build_pdf.render_sources(workspace, build["footer"], None, missing)

@@ -301,7 +301,7 @@ def swept_values(plan: Mapping[str, Any]) -> tuple[str, dict[str, float]] | None
     if len(varied) != 1 or len(configs) < 3:
         return None
     field, column = varied[0]
-    numbers = {a: float(v) for a, v in column.items() if type(v) in (int, float)}  # pyright: ignore
+    numbers = {a: float(v) for a, v in column.items() if isinstance(v, int | float)}
     return (field, numbers) if len(set(numbers.values())) == len(configs) else None
 
 
