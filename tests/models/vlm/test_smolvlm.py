@@ -12,6 +12,7 @@ import pytest
 from PIL import Image, ImageDraw, ImageFont
 
 from jaxlab.commands.generate import main as generate_command
+from jaxlab.data import ChatText, load_tokenizer
 from jaxlab.errors import UserError
 from jaxlab.models import hf, vlm
 from jaxlab.models.vlm import model as vlm_model
@@ -244,9 +245,26 @@ def draw_button(label):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "tiles", [False, pytest.param(True, marks=pytest.mark.campaign)]
-)
+def test_real_processor_matches_transformers():
+    import transformers
+
+    image = draw_button("Submit")
+    processor = transformers.AutoProcessor.from_pretrained(MODEL)
+    expected = encode_question(processor, [image], "Why?")
+    config = vlm.load_image_config(MODEL)
+    patches_nc, grids = vlm.preprocess_images([image], config)
+    question = vlm.format_image_tokens(image, config) + "Why?"
+    prompt = ChatText(f"<|im_start|>User:{question}<end_of_utterance>\nAssistant:")
+    ids = load_tokenizer(MODEL).encode(prompt).tolist()
+    expanded = vlm_model.expand_image_tokens(vlm.load_config(MODEL), [ids], grids)
+    assert expanded == expected.input_ids.tolist()
+    pixels = expected.pixel_values.numpy().reshape(2 * 4 + 1, 3, 8, 4, 16, 8, 4, 16)
+    pixels = pixels.transpose(0, 2, 5, 3, 6, 1, 4, 7).reshape(patches_nc.shape)
+    np.testing.assert_allclose(patches_nc, pixels, atol=1e-6)
+
+
+@pytest.mark.campaign  # CI compares the real weights after RL, in tests/rl/policies
+@pytest.mark.parametrize("tiles", [False, True])
 def test_real_weights_match_transformers(tiles, tmp_path, capsys, record_property):
     import torch
     import transformers
