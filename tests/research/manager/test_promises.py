@@ -7,6 +7,11 @@ import pytest
 from jaxlab.errors import UserError
 from jaxlab.research.experimentation import code_tools
 from jaxlab.research.manager.registry import builtin_registry, configure_registry
+from jaxlab.research.manager.rule_model import (
+    CompletedCall,
+    TranscriptView,
+    UserMessage,
+)
 from jaxlab.research.patching import sandbox
 from jaxlab.research.study import resume, run, say, status
 from tests.research.llm.test_client import run_with_server
@@ -22,6 +27,16 @@ from tests.research.test_study import (
 )
 
 pytestmark = pytest.mark.further
+
+STEPS = {
+    "ideation": None,
+    "experiment": "run_plan",
+    "curator": "make_figures",
+    "writer": "draft_section",
+    "proofreader": None,
+    "reviewer": None,
+}
+"""The agents in the rules' order, and a tool that the manager calls in their place."""
 
 
 def test_an_agents_words_reach_the_user(tmp_path):
@@ -73,17 +88,33 @@ def test_message_during_the_last_turn_is_not_lost(tmp_path):
     assert starts(folder) == {"a": 1, "b": 1}
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "removed",
-    [
-        "ideation experiment curator writer proofreader reviewer",
-        *(
-            pytest.param(name, marks=pytest.mark.campaign)
-            for name in ("", "experiment", "curator", "writer", "reviewer")
-        ),
-    ],
-)
+@pytest.mark.parametrize("removed", ["", *STEPS])
+def test_rules_do_or_skip_a_removed_agents_work(removed):
+    """Follows the manager to its `finish`, and again after a request."""
+    parts = builtin_registry()
+    parts.remove(removed)
+    agents = configure_registry(parts, {"protocol": 2}).agents
+    tools, others = agents.pop("manager").tools, dict.fromkeys(agents, "")
+    done, said = [], ()
+    for first in (0, 1):
+        start = len(done)
+        while len(done) == start or done[-1].tool != "finish":
+            view = TranscriptView("manager", "?", (), tools, others, tuple(done), said)
+            action = parts.rules["manager"](view)
+            assert action.tool in (*tools, "finish") and len(done) < 80
+            is_new = all(d.tool != "follow_up" for d in done[start:])
+            data = {"next": "run" if is_new else "none", "plan_number": first + 1}
+            done.append(CompletedCall(action.tool, action.args, "ok", data))
+        steps = [d.args.get("agent", d.tool) for d in done[start:]]
+        expected = [STEPS[name] if name == removed else name for name in STEPS][first:]
+        expected = [step for step in expected if step]
+        assert [step for step in dict.fromkeys(steps) if step in expected] == expected
+        assert removed not in steps
+        said = (UserMessage("m1", "also try x=3", len(done)),)
+
+
+@pytest.mark.campaign
+@pytest.mark.parametrize("removed", ["", *STEPS, " ".join(STEPS)])
 def test_study_without_agents_finishes_and_takes_a_request(tmp_path, removed):
     folder, parts = tmp_path / "ws", builtin_registry()
     for name in removed.split():
