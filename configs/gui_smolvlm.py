@@ -17,7 +17,7 @@ def config() -> RLRun:
     """Returns the run's configuration."""
     return RLRun(
         out="runs/gui_smolvlm",
-        steps=60,
+        steps=40,
         groups=4,
         policy=WritingPolicy(
             folder="HuggingFaceTB/SmolVLM-256M-Instruct",
@@ -28,6 +28,7 @@ def config() -> RLRun:
             scan=True,
             cache_features=True,
             shared=8,
+            part=32,  # four prompts at once
             image_adapter=0.3,
         ),
         envs=Envs(
@@ -36,18 +37,18 @@ def config() -> RLRun:
             hosts=1,
             slots=8,
             max_steps=1,
-            tokens=24,
+            tokens=24,  # just this task's instruction and labels
         ),
         rollout=Rollout(workers=1, buckets=(8,), max_lag=1),
         # Groups are cheap at any size, since their rollouts share a forward pass. Those
-        # with equal rewards are kept for the entropy bonus.
+        # with equal rewards are kept for the exploration bonus.
         curation=Curation(
             dynamic_rollouts=False,
             experience=False,
             entropy_quantile=0.0,
             keep_uninformative=True,
         ),
-        objective=Objective(beta=0.0, entropy=0.05),
+        objective=Objective(beta=0.0, entropy=0.3),
         optimizer=AdamW(
             lr=5e-4, b2=0.999, weight_decay=0.0, schedule="constant", warmup=0
         ),

@@ -69,6 +69,8 @@ class ActionScores(NamedTuple):
     """Log-probabilities, float32 [batch, tokens]; any finite value where masked."""
     entropy: Any
     """Entropies in nats, float32 [batch, tokens]."""
+    bonus: Any = None
+    """What `objective.entropy` rewards, float32 [batch, tokens]; None: the entropy."""
 
 
 class Policy(NamedTuple):

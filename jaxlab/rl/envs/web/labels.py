@@ -20,6 +20,7 @@ Element = Sequence[Any]
 """An element's label, and the x and y of a point on it, normalized to [0, 1]."""
 MAX_CHARACTERS = 4096
 """Limit on an instruction with its labels."""
+LABELS_PREFIX, CLICKED_PREFIX = " Buttons:", " Clicked:"
 _CLICKABLE = (
     "a, button, label, summary, input[type=button], input[type=submit], "
     "[role=button], [role=link], [role=tab], .alink"
@@ -111,9 +112,10 @@ class ListLabels(gymnasium.Wrapper):
                 self._points.setdefault(label, (float(x), float(y)))
 
     def _add_labels(self, observation: dict[str, Any]) -> dict[str, Any]:
-        text = f"{observation['text']} Buttons: {', '.join(self._points) or 'none'}."
+        labels = ", ".join(self._points) or "none"
+        text = f"{observation['text']}{LABELS_PREFIX} {labels}."
         if self._clicked:
-            text += f" Clicked: {', '.join(self._clicked)}."
+            text += f"{CLICKED_PREFIX} {', '.join(self._clicked)}."
         text, words = text[:MAX_CHARACTERS], len(observation["instruction"])
         ids = api.encode_instruction(text, self._word_ids, words)
         return observation | {"text": text, "instruction": ids}

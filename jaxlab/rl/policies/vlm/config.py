@@ -23,7 +23,8 @@ class WriterSizes:
         "label",
     ] = "ui-tars"
     """action format, named after the model family that uses it; label: the response is
-    the beginning of the label to click, and the prompt lists the labels from the DOM"""
+    the beginning of the label to click, the prompt lists the labels from the DOM, and
+    objective.entropy rewards their mean log-probability"""
     screens: int = 1
     """history length: recent screenshots in the prompt, with the responses to them"""
     answer: int = 32

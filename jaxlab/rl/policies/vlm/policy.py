@@ -47,7 +47,7 @@ from jaxlab.rl.envs.gestures import Gesture
 from jaxlab.rl.policies import api
 from jaxlab.rl.policies.action_formats.parsing import ACTION_FORMATS
 from jaxlab.rl.policies.action_formats.types import Size
-from jaxlab.rl.policies.vlm import image_adapter, prompts
+from jaxlab.rl.policies.vlm import image_adapter, label_bonus, prompts
 from jaxlab.rl.policies.vlm.config import WriterSizes
 
 # Pixel statistics of a new model: a light background maps to about 0.
@@ -74,6 +74,8 @@ class VLMSpec(NamedTuple):
     """Responses contain only token ids below this."""
     max_tokens: int
     """Maximum response length in tokens."""
+    labels: label_bonus.LabelSyntax | None = None
+    """For a pretrained model that acts by label."""
 
     @property
     def grid(self) -> Grid:
@@ -284,6 +286,8 @@ def _configure_pretrained(config: WriterSizes, folder: str, screen: Size) -> _Se
     prompt = template(tokenizer, codec, config.thoughts)
     eos, vocab = tokenizer.eos, tokenizer.vocab_size
     spec = VLMSpec(model, prep, size, prompt, -1, eos, vocab, config.answer)
+    if config.grammar == prompts.LABEL_FORMAT:
+        spec = spec._replace(labels=label_bonus.find_syntax(tokenizer))
     return spec, codec, tokenizer
 
 
@@ -412,7 +416,7 @@ def score(
     first_b = prompt_batch.length_b - jnp.sum(mask, 1) - 1
     position_ba = first_b[:, None] + jnp.arange(mask.shape[1])[None]
     logits_bav = _compute_logits_at(spec, params, prompt_batch, position_ba)
-    return _score_tokens(logits_bav, response_ba, temperature)
+    return _score_tokens(spec, instruction, logits_bav, response_ba, temperature)
 
 
 def score_shared(
@@ -435,7 +439,7 @@ def score_shared(
         later, _ = _extend(spec, params, state, _swap_cache(state.cache), inputs, 0)
         later = later.reshape(batch, responses, length - 1, -1)
         logits_brav = jnp.concatenate([logits_brav, later], 2)
-    return _score_tokens(logits_brav, response_bra, temperature)
+    return _score_tokens(spec, instruction, logits_brav, response_bra, temperature)
 
 
 def _compute_logits_at(
@@ -461,7 +465,11 @@ def _project(spec: VLMSpec, params: Mapping[str, Any], x_btd: Array) -> Array:
 
 
 def _score_tokens(
-    logits: Array, tokens: Array, temperature: ArrayLike | None
+    spec: VLMSpec,
+    instruction_bl: Array,
+    logits: Array,
+    tokens: Array,
+    temperature: ArrayLike | None,
 ) -> api.ActionScores:
     """Scores responses; `temperature` is a scalar, or has one value per response."""
     if temperature is not None:
@@ -469,7 +477,14 @@ def _score_tokens(
             1 / jnp.maximum(temperature, 1e-6), tokens.shape[:-1]
         )
         logits *= inverse[..., None, None]
-    return api.ActionScores(*_logp_and_entropy(logits, jnp.maximum(tokens, 0)))
+    scores = api.ActionScores(*_logp_and_entropy(logits, jnp.maximum(tokens, 0)))
+    if spec.labels is None:
+        return scores
+    logp_bv = jax.nn.log_softmax(logits[..., 0, :]).reshape(-1, logits.shape[-1])
+    ids_bl = jnp.repeat(instruction_bl - 1, len(logp_bv) // len(instruction_bl), 0)
+    first = label_bonus.compute_bonus(spec.labels, ids_bl, logp_bv)
+    bonus = jnp.zeros(tokens.shape).at[..., 0].set(first.reshape(tokens.shape[:-1]))
+    return scores._replace(bonus=bonus)
 
 
 def act(

@@ -52,8 +52,8 @@ class ResponseCodec(NamedTuple):
             if isinstance(gesture, g.ClickLabel):
                 return f" {gesture.label}"
             raise ConfigError(
-                f"policy.grammar label cannot express {gesture}, so it cannot clone "
-                "an expert; set cloning.updates to 0"
+                f"policy.grammar label cannot express {gesture}, so it cannot learn "
+                "from demonstrations; set cloning.updates to 0"
             )
         for variant in _variants(gesture):
             try:
