@@ -3,8 +3,7 @@
     jaxlab train gui_teach
 
 The policy clones a scripted expert on `EXPERT_TASKS`, and learns `RL_ONLY_TASKS` from
-its own rollouts alone. `python -m benchmarks.rl.without_expert` measures the gain, with
-an ablation of each curation technique.
+its own rollouts alone. `python -m benchmarks.rl.without_expert` measures the gain.
 """
 
 from jaxlab.config import Optax
@@ -33,7 +32,7 @@ def config() -> RLRun:
             optimizer=Optax("contrib.muon", MUON, lr=6e-3, schedule="wsd"),
             tasks=EXPERT_TASKS,
         ),
-        curation=Curation(dynamic_tasks=True, own_seeds=True, max_rejected=32),
+        curation=Curation(max_rejected=32),
         # No KL penalty: the reference policy has never seen the RL-only tasks.
         # An entropy bonus of 0.1 makes it forget everything.
         objective=Objective(beta=0.0, entropy=0.02),

@@ -44,8 +44,7 @@ def config() -> RLRun:
             tasks=EXPERT_TASKS,
             entropy=0.25,
         ),
-        # Round robin: `dynamic_tasks` would delay each task's first success.
-        curation=Curation(own_seeds=True, max_rejected=32),
+        curation=Curation(max_rejected=32),
         objective=Objective(beta=0.0, entropy=0.005),
         optimizer=Optax("contrib.muon", MUON, lr=2e-3, schedule="constant", warmup=5),
     )

@@ -53,7 +53,7 @@ def config() -> RLRun:
             optimizer=Optax("contrib.muon", MUON, lr=1e-3, schedule="wsd"),
             tasks=EXPERT_TASKS,
         ),
-        curation=Curation(dynamic_tasks=True, own_seeds=True, max_rejected=32),
+        curation=Curation(max_rejected=32),
         # No KL penalty: the reference policy has never seen the RL-only task.
         objective=Objective(beta=0.0),
         optimizer=Optax("contrib.muon", MUON, lr=1.5e-4, schedule="constant", warmup=5),

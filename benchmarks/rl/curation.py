@@ -1,58 +1,65 @@
-"""Ablation of DART's curation techniques, at equal environment steps.
+"""Ablation of DART's curation, in conditions under which each technique acts.
 
     python -m benchmarks.rl.curation > rl_curation.json
 
-A task's arms start from the same weakly cloned policy, take the same number of actions,
-and are evaluated on the same held-out episodes, sampled as in training:
+One policy trains on six Pix tasks of mixed difficulty, with 30-step limits and rollout
+weights that are 8 updates stale. It starts from `gui_teach`'s behavior cloning, which
+covers only two of the tasks, and keeps that config's optimizer and objective. As in the
+paper, all runs share one initial policy, and the pool starts with expert successes.
 
-- `choose` (multi-step): `all`; leave-one-out `-rollouts` (dynamic rollout number),
-  `-length` (dynamic length), `-experience` (pool) and `-entropy` (step selection);
-  `none`; and cumulative `+rollouts` and `+length` (adding the pool gives `-entropy`);
-- `click` (one step): `on-policy` (importance weights of 1) and `on-policy-none` (also
-  no curation); `lag2` (staleness 2, as in a decoupled run); and the larger mismatches
-  `int8` (quantized weights) and `lag8`, each with truncated importance weights
-  (`/tis`), none (`/no`) and untruncated ones (`/is`);
-- `slider` (hardly solved at the start): `hard` and `hard-experience` (no pool).
+The arms are `all`, each technique disabled (`-length`, ...), `none`, and jaxlab's two
+additions enabled (`+dynamic_tasks`, `+own_seeds`). Each gets the same CPU time, without
+compilation, so a technique that saves actions gains updates. Runs are then scored on
+the same held-out episodes, with sampled actions. `minus_all` is paired by seed, with a
+95 % t interval. `acts` has the fractions of groups shrunk, rollouts truncated by the
+dynamic cap, trained groups with a pooled success and steps dropped for low entropy, and
+1 minus the mean importance weight.
 
-`minus_first` is an arm's success minus that of its task's first arm, paired by seed.
-With three seeds only large differences are meaningful, so the standard deviation is
-printed too. Arms run in parallel, one per CPU.
+Every finished run is kept in `--out`, so the same command resumes. Processes with
+different `--seeds` can share that folder once it has the initial policy.
 """
 
 import dataclasses
+import functools
 import json
 import os
 import statistics
 import sys
 import time
-from collections import deque
+from collections import Counter
 from collections.abc import Callable
-from concurrent.futures import ProcessPoolExecutor, as_completed
 from dataclasses import dataclass
-from functools import partial
-from multiprocessing import get_context
+from pathlib import Path
 from typing import Any
 
 import jax
 import jax.numpy as jnp
-import numpy as np
+from scipy import stats
 
 from benchmarks.rl.support.evaluation import (
+    cache_json,
     evaluate,
     expert_demos,
     log,
     make_envs,
+    open_results,
+    summarize,
     versions,
 )
 from benchmarks.rl.support.lockstep import train
 from jaxlab.cli import run_main
-from jaxlab.config import load
-from jaxlab.rl.config import Cloning, Curation, RLRun
+from jaxlab.config import load, to_json
+from jaxlab.errors import ConfigError
+from jaxlab.rl.config import Cloning, Curation, Envs, RLRun
+from jaxlab.rl.policies.api import Learner
+from jaxlab.rl.rollout_service.weight_store import load_weights, save_weights
 from jaxlab.rl.training.update import build_learner, clone_policy
 from jaxlab.system.flags import parse_options
 from jaxlab.training.program import use_compilation_cache
 
-OFF: dict[str, dict[str, Any]] = {
+TASKS = ("click", "enter", "radio", "tab", "color", "choose")
+MAX_STEPS = 30
+OFF: dict[str, Any] = {
     "rollouts": {"dynamic_rollouts": False},
     "length": {"dynamic_length": False},
     "experience": {"experience": False},
@@ -60,257 +67,195 @@ OFF: dict[str, dict[str, Any]] = {
     "importance": {"importance_cap": None},
 }
 """The config overrides that disable each technique."""
-TECHNIQUES = tuple(OFF)
-CLONED = ("click", "color", "open", "tab", "choose")
-"""The tasks on which the initial policy is cloned."""
+ARMS = {
+    "all": Curation(),
+    **{f"-{name}": Curation(**off) for name, off in OFF.items()},
+    "none": Curation(**{k: v for off in OFF.values() for k, v in off.items()}),
+    "+dynamic_tasks": Curation(dynamic_tasks=True),
+    "+own_seeds": Curation(own_seeds=True),
+}
 
 
 @dataclass(frozen=True)
 class Options:
     """Runs the curation ablation and prints JSON."""
 
-    config: str = "configs/gui_pix.py"
-    """base config of the arms"""
-    seeds: int = 3
-    """runs of each arm"""
-    actions: float = 1.0
-    """multiplier on each task's budget of environment steps"""
-    held_out: int = 300
-    """evaluation episodes per task"""
-    envs: int = 32
-    """number of environments, stepped as one batch"""
+    out: str = "runs/curation"
+    """folder for results; the same command resumes from it"""
+    seeds: tuple[int, ...] = (0, 1, 2, 3, 4)
+    """each arm runs once with each"""
     arms: str = ""
-    """comma-separated arm names; empty: all"""
+    """comma-separated arm names besides `all`; empty: every arm"""
+    seconds: float = 30.0
+    """CPU seconds of RL per run"""
+    staleness: int = 8
+    """updates by which the rollout weights trail the trainer's"""
+    held_out: int = 64
+    """evaluation episodes per task"""
+    config: str = "configs/gui_teach.py"
+    """supplies the policy, its behavior cloning, the optimizer and the objective"""
 
 
-@dataclass(frozen=True)
 class Study:
-    """A task with its initial policy and training hyperparameters."""
+    """The configuration, environments and compiled programs that all runs share."""
 
-    task: str
-    cloning: int
-    """behavior cloning updates of the initial policy"""
-    groups: int
-    """groups per DART update"""
-    lr: float
-    passes: int
-    actions: int
+    def __init__(self, options: Options) -> None:
+        base: RLRun = load(options.config)
+        self.options, self.base = options, base
+        self.run = dataclasses.replace(
+            base,
+            envs=Envs(
+                tasks=TASKS, max_steps=MAX_STEPS, arguments={"max_steps": MAX_STEPS}
+            ),
+            cloning=Cloning(episodes=len(TASKS) * base.curation.per_task),
+        )
+        # Few, because idle environments pad the batch while the last episode finishes.
+        self.envs = make_envs(self.run, 4)
+        self.policy = base.policy.build(self.envs[0].observation_space)
+        self.act = jax.jit(self.policy.act)
+        self.compile_s = 0.0
+        self._learners: dict[Curation, Learner] = {}
 
+    def evaluate(self, params: Any, episodes: int) -> dict[str, float]:
+        """Returns the held-out success rate of each task."""
+        inputs = (
+            self.policy,
+            self.act,
+            jax.device_put(jax.device_get(params)),
+            self.envs,
+        )
+        result = evaluate(*inputs, TASKS, episodes, temperature=1.0)
+        return {task: result[task]["success"] for task in TASKS}
 
-CHOOSE = Study("choose", cloning=600, groups=16, lr=3e-4, passes=4, actions=30000)
-CLICK = Study("click", cloning=300, groups=24, lr=1e-3, passes=1, actions=20000)
-SLIDER = Study("slider", cloning=600, groups=8, lr=1e-3, passes=1, actions=20000)
-
-
-@dataclass(frozen=True)
-class Arm:
-    """A variant of the run."""
-
-    study: Study
-    curation: Curation
-    acting: Callable[[], Callable[[Any], Any]] | None = None
-    """creates the function that maps the trainer's weights to the rollout weights"""
-
-
-def without(*techniques: str) -> Curation:
-    """Returns the default curation with the given techniques disabled."""
-    off: dict[str, Any] = {}
-    for technique in techniques:
-        off |= OFF[technique]
-    return dataclasses.replace(Curation(), **off)
-
-
-def int8() -> Callable[[Any], Any]:
-    """Returns a function that quantizes each array to 255 symmetric levels."""
-
-    @jax.jit
-    def quantize(params: Any) -> Any:
-        def quantize_leaf(x: Any) -> Any:
-            scale = jnp.maximum(jnp.abs(x).max(), 1e-12) / 127
-            return jnp.round(x / scale) * scale
-
-        return jax.tree.map(quantize_leaf, params)
-
-    return quantize
-
-
-def lag(versions: int) -> Callable[[], Callable[[Any], Any]]:
-    """Returns a factory of functions that delay the weights by `versions` updates."""
-
-    def create() -> Callable[[Any], Any]:
-        past: deque[Any] = deque(maxlen=versions + 1)
-
-        def delay(params: Any) -> Any:
-            past.append(jax.tree.map(np.asarray, params))
-            return past[0]
-
-        return delay
-
-    return create
-
-
-def arms() -> dict[str, Arm]:
-    """Returns all arms by name; each task's first arm is its baseline."""
-    by_name = {"all": Arm(CHOOSE, Curation())}
-    for name in TECHNIQUES[:-1]:
-        by_name[f"-{name}"] = Arm(CHOOSE, without(name))
-    by_name["none"] = Arm(CHOOSE, without(*TECHNIQUES))
-    for index, name in enumerate(TECHNIQUES[:2]):
-        by_name[f"+{name}"] = Arm(CHOOSE, without(*TECHNIQUES[index + 1 :]))
-    untruncated = dataclasses.replace(Curation(), importance_cap=float("inf"))
-    variants = {"tis": Curation(), "no": without("importance"), "is": untruncated}
-    by_name["on-policy"] = Arm(CLICK, Curation())
-    by_name["on-policy-none"] = Arm(CLICK, without(*TECHNIQUES))
-    by_name["lag2"] = Arm(CLICK, Curation(), lag(2))
-    for mismatch, acting in (("int8", int8), ("lag8", lag(8))):
-        for variant, curation in variants.items():
-            by_name[f"{mismatch}/{variant}"] = Arm(CLICK, curation, acting)
-    by_name["hard"] = Arm(SLIDER, Curation())
-    by_name["hard-experience"] = Arm(SLIDER, without("experience"))
-    return by_name
-
-
-def clone_initial_policies(options: Options, seed: int) -> tuple[RLRun, dict[int, Any]]:
-    """Returns a seed's run, and its cloned weights by number of cloning updates."""
-    use_compilation_cache()
-    base: RLRun = load(options.config)
-    run = dataclasses.replace(
-        base, seed=seed, steps=1000, envs=dataclasses.replace(base.envs, tasks=CLONED)
-    )
-    policy = run.policy.build(make_envs(run, 1)[0].observation_space)
-    demos, weights = expert_demos(policy, run), {}
-    for number in {study.cloning for study in (CHOOSE, CLICK, SLIDER)}:
-        cloning = dataclasses.replace(run.cloning, updates=number)
-        params = policy.init(jax.random.key(seed))
-        for last, _ in clone_policy(cloning, policy, params, demos, seed):
+    def clone(self, path: Path) -> dict[str, Any]:
+        """Clones the initial policy, saves it at `path` and evaluates it."""
+        start, demos = time.process_time(), expert_demos(self.policy, self.base)
+        params = self.policy.init(jax.random.key(0))
+        for last, _ in clone_policy(self.base.cloning, self.policy, params, demos, 0):
             params = last
-        weights[number] = jax.device_get(params)
-    return run, weights
+        return {
+            "sha256": save_weights(path, params),
+            "tasks": self.evaluate(params, self.options.held_out),
+            "total_cpu_s": round(time.process_time() - start, 1),
+        }
+
+    def learner(self, curation: Curation) -> Learner:
+        """Returns an arm's learner, which adds its compilation time to `compile_s`."""
+        curation = Curation(  # all that an update depends on
+            entropy_quantile=curation.entropy_quantile,
+            importance_cap=curation.importance_cap,
+        )
+        if curation not in self._learners:
+            run = dataclasses.replace(self.run, curation=curation)
+            learner = build_learner(run, self.policy)
+            update = self._compile_first(learner.update)
+            self._learners[curation] = learner._replace(update=update)
+        return self._learners[curation]
+
+    def _compile_first(self, update: Callable[..., Any]) -> Callable[..., Any]:
+        compiled_sizes = set()
+
+        def compile_and_update(state: Any, batch: Any) -> Any:
+            if len(batch.tokens) not in compiled_sizes:
+                start = time.process_time()
+                # Twice, as an updated state may have other types than the initial one.
+                copy, _ = update(jax.tree.map(jnp.copy, state), batch)
+                jax.block_until_ready(update(copy, batch))
+                compiled_sizes.add(len(batch.tokens))
+                self.compile_s += time.process_time() - start
+            return update(state, batch)
+
+        return compile_and_update
+
+    def measure(self, params: Any, arm: str, seed: int) -> dict[str, Any]:
+        """Trains one arm with one seed, and returns its row of results."""
+        options, begun = self.options, time.process_time()
+        run = dataclasses.replace(self.run, seed=seed, curation=ARMS[arm])
+        learner, demos = self.learner(run.curation), expert_demos(self.policy, run)
+        state, totals = learner.init(params), Counter[str]()
+        self.evaluate(params, 1)  # compiles the policy
+        rounds = train(
+            run, self.policy, learner, state, self.envs, demos, options.staleness
+        )
+        start = time.process_time() - self.compile_s
+        while (spent := time.process_time() - self.compile_s - start) < options.seconds:
+            state, metrics, totals["actions"] = next(rounds)
+            totals.update({**metrics, "updates": "loss" in metrics})
+        tasks = self.evaluate(state.params, options.held_out)
+        updates = max(totals["updates"], 1)
+        acts = {
+            "rollouts": totals["shrunk"] / (totals["groups"] + totals["rejected"]),
+            "length": totals["capped"] / totals["rollouts"],
+            "experience": totals["injected"] / max(totals["groups"], 1),
+            "entropy": 1 - totals["steps"] / max(totals["batch_steps"], 1),
+            "importance": 1 - totals["weight"] / updates,
+        }
+        return {
+            "arm": arm,
+            "seed": seed,
+            "success": statistics.fmean(tasks.values()),
+            "tasks": tasks,
+            "acts": acts,
+            "mismatch": totals["mismatch"] / updates,
+            **{name: totals[name] for name in ("updates", "rollouts", "actions")},
+            "cpu_s": round(spent, 1),
+            "total_cpu_s": round(time.process_time() - begun, 1),
+        }
 
 
-def measure(
-    run: RLRun, starts: dict[int, Any], name: str, options: Options
-) -> dict[str, Any]:
-    """Trains one arm with one seed, and returns its row of results."""
-    use_compilation_cache()
-    arm = arms()[name]
-    study, params = arm.study, starts[arm.study.cloning]
-    run = dataclasses.replace(
-        run,
-        groups=study.groups,
-        envs=dataclasses.replace(run.envs, tasks=(study.task,)),
-        objective=dataclasses.replace(run.objective, passes=study.passes),
-        optimizer=dataclasses.replace(run.optimizer, lr=study.lr),
-        curation=arm.curation,
-        cloning=Cloning(episodes=run.curation.per_task),
-    )
-    envs = make_envs(run, options.envs)
-    policy = run.policy.build(envs[0].observation_space)
-    act, learner, cpu = (
-        jax.jit(policy.act),
-        build_learner(run, policy),
-        time.process_time(),
-    )
-    state = learner.init(params)
-    acting = None if arm.acting is None else arm.acting()
-    demos = expert_demos(policy, run)
-    rounds = train(run, policy, learner, state, envs, demos, acting)
-    sampled, metrics, actions, updates, injected = [], {}, 0, 0, 0
-    while actions < options.actions * study.actions:
-        state, metrics, actions = next(rounds)
-        sampled.append(metrics["sampled_success"])
-        updates += "loss" in metrics
-        injected += int(metrics["injected"])
-    before, after = (
-        evaluate(
-            policy, act, weights, envs, [study.task], options.held_out, temperature=1
-        )[study.task]["success"]
-        for weights in (params, state.params)
-    )
-    kept = ("weight", "truncated", "mismatch", "kl", "entropy", "grad_norm")
+def summarize_arm(rows: list[Any], baseline: list[Any]) -> dict[str, Any]:
+    """Returns an arm's means over seeds, and its paired difference from `all`."""
+    pairs = zip(rows, baseline, strict=True)
+    difference = summarize([a["success"] - b["success"] for a, b in pairs])
+    if difference["sd"] is not None:
+        half = stats.t.ppf(0.975, len(rows) - 1) * difference["sd"] / len(rows) ** 0.5
+        difference["interval"] = [
+            round(difference["mean"] + x, 4) for x in (-half, half)
+        ]
     return {
-        "arm": name,
-        "seed": run.seed,
-        "task": study.task,
-        "start": before,
-        "success": after,
-        "sampled_mean": round(float(np.mean(sampled)), 4),
-        "actions": actions,
-        "updates": updates,
-        "injected": injected,
-        "cpu_s": round(time.process_time() - cpu, 1),
-        "last": {name: round(metrics[name], 5) for name in kept if name in metrics},
-    }
-
-
-def summarize(values: list[float]) -> dict[str, Any]:
-    """Returns the mean, the sample standard deviation and the values."""
-    deviation = statistics.stdev(values) if len(values) > 1 else None
-    rounded = [round(value, 4) for value in values]
-    return {
-        "mean": round(statistics.fmean(values), 4),
-        "sd": None if deviation is None else round(deviation, 4),
-        "values": rounded,
+        "success": summarize([row["success"] for row in rows]),
+        "minus_all": difference,
+        "acts": {k: summarize([row["acts"][k] for row in rows])["mean"] for k in OFF},
+        **{
+            name: summarize([row[name] for row in rows])["mean"]
+            for name in ("updates", "actions", "mismatch", "cpu_s")
+        },
     }
 
 
 def main(arguments: list[str]) -> None:
     """Runs the benchmark and prints the results as JSON."""
     options = parse_options(Options, arguments, "python -m benchmarks.rl.curation")
-    known = arms()
-    chosen = options.arms.split(",") if options.arms else list(known)
-    unknown = sorted(set(chosen) - set(known))
-    if unknown:
-        raise ValueError(f"no arm {unknown[0]!r}; there are {', '.join(known)}")
-    # The pool's processes read this when they start computing: one thread each.
-    os.environ["XLA_FLAGS"] = (
-        "--xla_cpu_multi_thread_eigen=false intra_op_parallelism_threads=1"
-    )
-    rows: list[dict[str, Any]] = []
-    with ProcessPoolExecutor(os.cpu_count(), get_context("spawn")) as pool:
-        starts = list(
-            pool.map(partial(clone_initial_policies, options), range(options.seeds))
-        )
-        jobs = [
-            pool.submit(measure, run, weights, name, options)
-            for run, weights in starts
-            for name in chosen
-        ]
-        for job in as_completed(jobs):
-            row = job.result()
-            rows.append(row)
-            log(
-                f"{len(rows)}/{len(jobs)} {row['arm']} seed {row['seed']}:"
-                f" {row['start']:.3f} to {row['success']:.3f}, {row['last']}"
-            )
-    rows.sort(key=lambda row: (chosen.index(row["arm"]), row["seed"]))
-    summary: dict[str, dict[str, Any]] = {}
-    first: dict[str, list[float]] = {}
-    for name in chosen:
-        arm_rows = [row for row in rows if row["arm"] == name]
-        reached = [row["success"] for row in arm_rows]
-        task = known[name].study.task
-        baseline = first.setdefault(task, reached)
-        differences = [a - b for a, b in zip(reached, baseline, strict=True)]
-        summary[name] = {
-            "task": task,
-            "start": summarize([row["start"] for row in arm_rows]),
-            "success": summarize(reached),
-            "minus_first": summarize(differences),
-        }
-    json.dump(
-        {
-            "benchmark": "rl_curation",
-            "machine": {"cores": os.cpu_count(), "load": os.getloadavg()[0]},
-            "versions": versions(),
-            "options": dataclasses.asdict(options),
-            "studies": [dataclasses.asdict(study) for study in (CHOOSE, CLICK, SLIDER)],
-            "summary": summary,
-            "rows": rows,
-        },
-        sys.stdout,
-        indent=2,
-    )
+    arms = ["all", *options.arms.split(",")] if options.arms else list(ARMS)
+    if unknown := sorted(set(arms) - set(ARMS)):
+        raise ConfigError(f"no arm {unknown[0]!r}; there are {', '.join(ARMS)}")
+    os.environ["XLA_FLAGS"] = "--xla_cpu_multi_thread_eigen=false"
+    use_compilation_cache()
+    study, out = Study(options), Path(options.out)
+    settings = dataclasses.replace(options, out="", seeds=(), arms="")
+    open_results(out, [dataclasses.asdict(settings), to_json(study.base)])
+    weights = out / "start.safetensors"
+    start = cache_json(out / "start.json", functools.partial(study.clone, weights))
+    shapes = jax.eval_shape(study.policy.init, jax.random.key(0))
+    params = load_weights(weights, start["sha256"], shapes)
+    log(f"before RL: {start['tasks']}")
+    rows: dict[str, list[Any]] = {arm: [] for arm in arms}
+    for seed in options.seeds:  # interleaved, so that other load affects all arms alike
+        for arm in rows:
+            measure = functools.partial(study.measure, params, arm, seed)
+            row = cache_json(out / f"{arm}-{seed}.json", measure)
+            rows[arm].append(row)
+            log(f"{arm} seed {seed}: {row['success']:.3f} in {row['updates']} updates")
+    report = {
+        "benchmark": "rl_curation",
+        "machine": {"cores": os.cpu_count(), "load": os.getloadavg()[0]},
+        "versions": versions(),
+        "options": dataclasses.asdict(options),
+        "start": start | {"success": statistics.fmean(start["tasks"].values())},
+        "summary": {arm: summarize_arm(rows[arm], rows["all"]) for arm in rows},
+        "rows": rows,
+    }
+    json.dump(report, sys.stdout, indent=2)
     print()
 
 

@@ -3,14 +3,12 @@
     python -m benchmarks.rl.without_expert > rl_teaches.json
     python -m benchmarks.rl.without_expert --web --out runs/teaches_web > web.json
 
-A policy is cloned on some tasks (`configs/gui_teach.py`; MiniWoB++ with `--web`). Each
-arm then trains on all tasks with synchronous DART, for a fixed number of environment
-steps. The held-back tasks never get an expert trajectory. The arms are `all` and the
-ablations `-seeds` (per-rollout seeds), `-tasks` (dynamic task sampling), `-rollouts`,
-`-length`, `-experience`, `-entropy` (step selection) and `-importance`.
+A policy is cloned on some tasks (`configs/gui_teach.py`; MiniWoB++ with `--web`). It
+then trains on all tasks with synchronous DART, for a fixed number of environment steps.
+The held-back tasks never get an expert trajectory.
 
 The same held-out episodes are run before and after RL, both sampled and greedy. A gain
-is one seed's mean over the held-back tasks. Arms run in parallel, and results are
+is one seed's mean over the held-back tasks. Seeds run in parallel, and results are
 cached in `--out`, so the same command resumes. `cpu_s` excludes browser time.
 """
 
@@ -20,7 +18,7 @@ import os
 import statistics
 import sys
 import time
-from concurrent.futures import ProcessPoolExecutor, as_completed
+from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass
 from multiprocessing import get_context
 from pathlib import Path
@@ -28,18 +26,18 @@ from typing import Any
 
 import jax
 
-from benchmarks.rl.curation import OFF, summarize
 from benchmarks.rl.support.evaluation import (
     evaluate,
     expert_demos,
     log,
     make_envs,
+    open_results,
+    summarize,
     versions,
 )
 from benchmarks.rl.support.lockstep import train
 from jaxlab.cli import run_main
 from jaxlab.config import load, to_json
-from jaxlab.errors import ConfigError
 from jaxlab.rl.config import RLRun
 from jaxlab.rl.rollout_service.weight_store import load_weights, save_weights
 from jaxlab.rl.training.update import build_learner, clone_policy
@@ -48,13 +46,6 @@ from jaxlab.system.files import write_text
 from jaxlab.system.flags import parse_options
 from jaxlab.training.program import use_compilation_cache
 
-ARMS: dict[str, dict[str, Any]] = {
-    "all": {},
-    "-seeds": {"own_seeds": False},
-    "-tasks": {"dynamic_tasks": False},
-    **{f"-{piece}": off for piece, off in OFF.items()},
-}
-"""The curation overrides of each arm."""
 TEMPERATURES = {"sampled": 1.0, "greedy": 0.0}
 """Evaluation temperatures."""
 WEB = "configs/gui_teach_web.py"
@@ -67,13 +58,11 @@ class Options:
     out: str = "runs/teaches"
     """folder for results; the same command resumes from it"""
     config: str = "configs/gui_teach.py"
-    """base config of the arms; its cloning.tasks have an expert"""
+    """the run; its cloning.tasks have an expert"""
     web: bool = False
     """use configs/gui_teach_web.py instead: MiniWoB++ tasks in a browser"""
     seeds: int = 3
-    """runs of each arm"""
-    arms: str = ""
-    """comma-separated arm names; empty: all that differ from the base config"""
+    """number of runs"""
     actions: int = 40000
     """environment steps per run"""
     held_out: int = 100
@@ -84,6 +73,10 @@ class Options:
     """learning rate of the updates; None: the config's"""
     jobs: int | None = None
     """parallel runs; None: one per CPU"""
+    own_seeds: bool = False
+    """sets curation.own_seeds"""
+    dynamic_tasks: bool = False
+    """sets curation.dynamic_tasks"""
 
 
 def base(options: Options, seed: int) -> RLRun:
@@ -92,33 +85,10 @@ def base(options: Options, seed: int) -> RLRun:
     if options.lr is not None:
         optimizer = dataclasses.replace(run.optimizer, lr=options.lr)
         run = dataclasses.replace(run, optimizer=optimizer)
-    return dataclasses.replace(run, seed=seed)
-
-
-def arm(run: RLRun, name: str) -> RLRun:
-    """Returns the run with an arm's overrides."""
-    curation = dataclasses.replace(run.curation, **ARMS[name])
-    return dataclasses.replace(run, curation=curation)
-
-
-def open_folder(options: Options) -> None:
-    """Creates the output folder, or checks that its results are comparable.
-
-    Raises:
-        ConfigError: it was created with different options.
-    """
-    file = Path(options.out) / "options.json"
-    run = dataclasses.replace(base(options, 0), out="")
-    expected = {"run": to_json(run)} | {
-        name: getattr(options, name) for name in ("actions", "held_out", "envs")
-    }
-    if not file.exists():
-        file.parent.mkdir(parents=True, exist_ok=True)
-        write_text(file, json.dumps(expected))
-    elif json.loads(file.read_text()) != json.loads(json.dumps(expected)):
-        raise ConfigError(
-            f"{options.out} has runs with other options; give another --out"
-        )
+    curation = dataclasses.replace(
+        run.curation, own_seeds=options.own_seeds, dynamic_tasks=options.dynamic_tasks
+    )
+    return dataclasses.replace(run, seed=seed, curation=curation)
 
 
 def evaluate_all(
@@ -166,13 +136,13 @@ def clone_initial_policy(options: Options, seed: int) -> dict[str, Any]:
     return row
 
 
-def measure(options: Options, seed: int, name: str, sha256: str) -> dict[str, Any]:
-    """Trains one arm with one seed, and returns its row of results."""
+def measure(options: Options, seed: int, sha256: str) -> dict[str, Any]:
+    """Trains with one seed, and returns its row of results."""
     use_compilation_cache()
-    file = Path(options.out) / f"{name}-{seed}.json"
+    file = Path(options.out) / f"trained-{seed}.json"
     if file.exists():
         return json.loads(file.read_text())
-    run, spent = arm(base(options, seed), name), time.process_time()
+    run, spent = base(options, seed), time.process_time()
     envs = make_envs(run, options.envs)
     policy = run.policy.build(envs[0].observation_space)
     shapes = jax.eval_shape(policy.init, jax.random.key(0))
@@ -197,9 +167,8 @@ def measure(options: Options, seed: int, name: str, sha256: str) -> dict[str, An
             | {key: round(metrics[key], 4) for key in kept if key in metrics}
         )
         if len(curve) % 10 == 0:
-            log(f"{name} seed {seed}: {totals} {curve[-1]}")
+            log(f"seed {seed}: {totals} {curve[-1]}")
     row = {
-        "arm": name,
         "seed": seed,
         "actions": actions,
         **totals,
@@ -223,12 +192,6 @@ def main(arguments: list[str]) -> None:
     prog = "python -m benchmarks.rl.without_expert"
     options = parse_options(Options, arguments, prog)
     run = base(options, 0)
-    same = [name for name in ARMS if arm(run, name) == run and name != "all"]
-    chosen = (
-        options.arms.split(",") if options.arms else [a for a in ARMS if a not in same]
-    )
-    if unknown := sorted(set(chosen) - set(ARMS)):
-        raise ConfigError(f"no arm {unknown[0]!r}; there are {', '.join(ARMS)}")
     groups = {
         "held_back": [t for t in run.envs.tasks if t not in run.cloning.tasks],
         "shown": list(run.cloning.tasks),
@@ -238,25 +201,20 @@ def main(arguments: list[str]) -> None:
         "--xla_cpu_multi_thread_eigen=false intra_op_parallelism_threads=1"
     )
     os.environ.update(allocator.tuned_environment(os.environ) or {})
-    open_folder(options)
+    settings = [to_json(run), options.actions, options.held_out, options.envs]
+    open_results(Path(options.out), settings)
     with ProcessPoolExecutor(options.jobs, get_context("spawn")) as pool:
         seeds = range(options.seeds)
         starts = list(pool.map(clone_initial_policy, [options] * options.seeds, seeds))
-        jobs = [
-            pool.submit(measure, options, seed, name, starts[seed]["sha256"])
-            for name in chosen
-            for seed in seeds
-        ]
-        rows = [job.result() for job in as_completed(jobs)]
-    rows.sort(key=lambda row: (chosen.index(row["arm"]), row["seed"]))
+        hashes = [start["sha256"] for start in starts]
+        rows = list(pool.map(measure, [options] * options.seeds, seeds, hashes))
 
-    def gains(name: str, decoding: str, tasks: list[str]) -> dict[str, Any]:
+    def gains(decoding: str, tasks: list[str]) -> dict[str, Any]:
         return summarize(
             [
                 mean(row["success"][decoding], tasks)
                 - mean(starts[row["seed"]]["success"][decoding], tasks)
                 for row in rows
-                if row["arm"] == name
             ]
         )
 
@@ -276,14 +234,10 @@ def main(arguments: list[str]) -> None:
             for decoding in TEMPERATURES
         },
         "gain": {
-            name: {
-                decoding: {
-                    subset: gains(name, decoding, tasks)
-                    for subset, tasks in groups.items()
-                }
-                for decoding in TEMPERATURES
+            decoding: {
+                subset: gains(decoding, tasks) for subset, tasks in groups.items()
             }
-            for name in chosen
+            for decoding in TEMPERATURES
         },
         "starts": starts,
         "rows": rows,

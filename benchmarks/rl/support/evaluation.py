@@ -1,15 +1,19 @@
 """Environments, demonstrations and evaluation for the learning benchmarks."""
 
+import json
 import platform
+import statistics
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from importlib.metadata import version
+from pathlib import Path
 from typing import Any
 
 import gymnasium
 import jax
 import numpy as np
 
+from jaxlab.errors import ConfigError
 from jaxlab.rl.algorithm.intervals import wilson_interval
 from jaxlab.rl.config import FIRST_EVAL_SEED, RLRun
 from jaxlab.rl.data_manager.trajectory import Trajectory
@@ -20,6 +24,7 @@ from jaxlab.rl.env_cluster.local_rollout import (
     run_rollouts,
 )
 from jaxlab.rl.policies.api import Policy
+from jaxlab.system.files import write_text
 
 
 def make_envs(run: RLRun, count: int) -> list[gymnasium.Env]:
@@ -93,6 +98,30 @@ def evaluate(
             "high": round(high, 4),
         }
     return result
+
+
+def summarize(values: list[float]) -> dict[str, Any]:
+    """Returns the mean, the sample standard deviation and the values."""
+    return {
+        "mean": round(statistics.fmean(values), 4),
+        "sd": round(statistics.stdev(values), 4) if len(values) > 1 else None,
+        "values": [round(value, 4) for value in values],
+    }
+
+
+def cache_json(path: Path, compute: Callable[[], Any]) -> Any:
+    """Returns the JSON at `path`, after computing and writing it if it is missing."""
+    if not path.exists():
+        write_text(path, json.dumps(compute()))
+    return json.loads(path.read_text())
+
+
+def open_results(folder: Path, settings: object) -> None:
+    """Creates a folder of results; raises ConfigError if it has other settings."""
+    folder.mkdir(parents=True, exist_ok=True)
+    stored = cache_json(folder / "options.json", lambda: settings)
+    if stored != json.loads(json.dumps(settings)):
+        raise ConfigError(f"{folder} has runs with other options; give another --out")
 
 
 def log(line: str) -> None:

@@ -4,7 +4,7 @@ It repeats the steps of `jaxlab.rl.train` in sequence: rollouts, curation, updat
 """
 
 import time
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from random import Random
@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 import gymnasium
 import jax
+import numpy as np
 
 from jaxlab.rl.algorithm.curation import (
     Experience,
@@ -62,13 +63,11 @@ class CurationState:
             self.rewards[traj.task].append(traj.reward)
             self.capped[traj.task].append(capped)
             if traj.reward > 0:
-                self.longest[traj.task] = max(
-                    self.longest.get(traj.task, 0), traj.length
-                )
                 self.store(f"own-{traj.id}", traj, version, run.curation.per_task)
 
     def store(self, name: str, traj: Trajectory, version: int, per_task: int) -> None:
-        """Adds a success to the experience pool."""
+        """Adds a success to the experience pool, and records its length."""
+        self.longest[traj.task] = max(self.longest.get(traj.task, 0), traj.length)
         item = Experience(traj.task, name, Source(traj.source), version)
         self.pool = pool_add(self.pool, item, per_task)
         self.stored[name] = traj
@@ -93,7 +92,7 @@ def train(
     state: Any,
     envs: Sequence[gymnasium.Env],
     demonstrations: Sequence[Trajectory] = (),
-    acting: Any = None,
+    staleness: int = 0,
 ) -> Iterator[Round]:
     """Yields updates indefinitely.
 
@@ -104,7 +103,7 @@ def train(
         state: the initial learner state.
         envs: environments, stepped as one batch.
         demonstrations: initial contents of the experience pool.
-        acting: maps the trainer's weights to the rollout weights; None: identity.
+        staleness: updates by which the rollout weights trail the trainer's.
     """
     curation, curation_state, rng = (
         run.curation,
@@ -113,13 +112,17 @@ def train(
     )
     act, key = jax.jit(policy.act), jax.random.key(run.seed)
     actions = started = waves = version = 0
+    updated = True
     for number, traj in enumerate(demonstrations):
         if traj.reward > 0:
             curation_state.store(f"shown-{number}", traj, 0, curation.per_task)
+    published: deque[Any] = deque(maxlen=staleness + 1)
     while True:
+        if updated:
+            published.append(jax.device_put(jax.tree.map(np.array, state.params)))
         kept: list[list[Trajectory]] = []
         rollouts: list[Trajectory] = []
-        injected = used = rejected = 0
+        injected = used = rejected = shrunk = capped = 0
         start = time.process_time()
         for _ in range(MAX_WAVES):
             missing = run.groups - len(kept)
@@ -129,15 +132,14 @@ def train(
                 for spec in _plan_group(run, curation_state, group, rng)
             ]
             started, waves = started + missing, waves + 1
-            params = state.params if acting is None else acting(state.params)
             wave = run_rollouts(
                 policy,
-                params,
+                published[0],
                 envs,
                 specs,
                 jax.random.fold_in(key, waves),
                 temperature=run.rollout.temperature,
-                version=version,
+                version=version + 1 - len(published),
                 act=act,
             )
             finished = sorted(wave, key=lambda traj: traj.id)
@@ -155,6 +157,8 @@ def train(
                 )
                 curation_state.outcomes.append((members[0].task, keep))
                 rejected += not keep
+                shrunk += len(members) < curation.n_max
+                capped += sum(curation_state.capped[members[0].task][-len(members) :])
                 if keep:
                     kept.append(members + extra)
                     used, injected = used + size, injected + len(extra)
@@ -162,7 +166,7 @@ def train(
                 break
         rollout_end = time.process_time()
         metrics: dict[str, float] = {}
-        if kept:
+        if updated := bool(kept):
             batch = collate(kept, version, padded_batch_size(used))
             state, raw = learner.update(state, batch)
             metrics = {name: float(x) for name, x in jax.device_get(raw).items()}
@@ -175,6 +179,8 @@ def train(
             "groups": len(kept),
             "injected": injected,
             "rejected": rejected,
+            "shrunk": shrunk,
+            "capped": capped,
             "batch_steps": used,
             "act_cpu_s": rollout_end - start,
             "learn_cpu_s": time.process_time() - rollout_end,
