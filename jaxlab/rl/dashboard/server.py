@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from jaxlab.errors import ConfigError
 from jaxlab.rl.config import Envs, RLRun
 from jaxlab.rl.dashboard.metrics import RunStats, progress_summary
 from jaxlab.rl.dashboard.routes import DashboardApp
@@ -125,7 +126,11 @@ class Dashboard:
                 height, width = frame.image.shape[:2]
                 rest = frame.text, width, height, self.vocabulary
                 action = action_to_gesture(action, *rest)
-            tokens = self.policy.tokens(action)
+            try:
+                tokens = self.policy.tokens(action)
+            except ConfigError as error:  # must not end the run
+                coordinator.log_lines.append(f"ignored a dashboard action: {error}")
+                return
             action = self.policy.action(tokens)
             coordinator.act(slot, command["rollout"], command["t"], tokens, action)
 
