@@ -76,9 +76,11 @@ class CommonOptions:
     PROVIDER:NAME: an LLM, such as openai:qwen3
     replay:WORKSPACE: the responses recorded in another study"""
     base_url: str | None = None
-    """URL of an OpenAI-compatible server, such as http://127.0.0.1:8000/v1"""
+    """URL of the model's server, such as http://127.0.0.1:8000/v1; with openai:NAME,
+    any OpenAI-compatible one"""
     key_env: str | None = None
-    """environment variable that holds the API key; default: OPENAI_API_KEY"""
+    """environment variable that holds the API key; default: the provider's, such as
+    OPENAI_API_KEY"""
     allow_remote: bool | None = None
     """allow a remote model server, which receives the study's data"""
     window: int | None = None
@@ -104,6 +106,8 @@ class CommonOptions:
     approve-each: every tool call that is not read-only"""
     patience: float | None = None
     """seconds to wait for an approval before exiting with code 5; default: 60"""
+    temperature: float | None = dataclasses.field(default=None, kw_only=True)
+    """sampling temperature of the model; default: the server's"""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -343,7 +347,10 @@ def _merge_options(
     overrides.pop("budget", None)
     settings = options_from_json(Settings, {**stored_settings, **overrides})
     if flags.budget is not None:
-        settings = dataclasses.replace(settings, budget=parse_budget(flags.budget))
+        budget = parse_budget(flags.budget)
+        if budget.usd is None:  # raising another limit does not lift the dollar cap
+            budget = dataclasses.replace(budget, usd=settings.budget.usd)
+        settings = dataclasses.replace(settings, budget=budget)
     if settings.autonomy not in ("full", "approve-plan", "approve-each"):
         raise ConfigError(
             f"--autonomy {settings.autonomy!r} must be one of full, approve-plan, "

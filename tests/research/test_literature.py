@@ -130,7 +130,7 @@ def test_missing_and_unsupported_files_are_rejected(tmp_path, library_dir, name)
 
 def test_literature_search_needs_a_plugin_and_an_option(tmp_path, library_dir):
     from jaxlab.research import study as studies
-    from jaxlab.research.manager.registry import builtin_registry
+    from jaxlab.research.manager.registry import builtin_registry, configure_registry
 
     parts = builtin_registry()
     with pytest.raises(ConfigError, match="parts.literature"):
@@ -139,6 +139,8 @@ def test_literature_search_needs_a_plugin_and_an_option(tmp_path, library_dir):
     assert not any("search_literature" in a.tools for a in parts.agents.values())
     parts.literature = lambda query: f"@misc{{q, title={{{query}}}, abstract={{Yes}}}}"
     studies.run("?", tmp_path / "ws", options=options, parts=parts, say=str)
+    assert "search_literature" not in parts.tools  # a later study does not inherit it
+    parts = configure_registry(parts, options)
     assert "search_literature" in parts.agents["writer"].tools
     with study(tmp_path / "other") as context:
         result = parts.tools["search_literature"].fn(context, query="warm-up")
