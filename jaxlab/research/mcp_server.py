@@ -6,32 +6,32 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
-import anyio.from_thread
-import anyio.to_thread
-from mcp.server.mcpserver import Context, MCPServer
-from mcp.server.mcpserver.exceptions import ToolError
-from mcp.server.mcpserver.tools import Tool
-
-from jaxlab import __version__
 from jaxlab.errors import UserError
 from jaxlab.research import verbs
-from jaxlab.system import logs
+from jaxlab.system import logs, package
 
 
-def build_server() -> MCPServer:
-    """Returns the server; its `run` method serves until stdin closes."""
+def build_server() -> Any:
+    """Returns the SDK's `MCPServer`; its `run` method serves until stdin closes."""
+    from mcp.server.mcpserver import MCPServer
+
     lock = threading.Lock()
     return MCPServer(
         "jaxlab-research",
         instructions=verbs.INSTRUCTIONS.read_text(),
-        version=__version__,
+        version=package.installed_versions(["jaxlab"]).get("jaxlab", ""),
         tools=[_to_tool(name, verb, lock) for name, verb in verbs.VERBS.items()],
         log_level="WARNING",
     )
 
 
-def _to_tool(name: str, verb: Callable[..., Any], lock: Any) -> Tool:
+def _to_tool(name: str, verb: Callable[..., Any], lock: Any) -> Any:
     """Wraps a verb. Calls take turns, so a retry after a timeout gets the result."""
+    import anyio.from_thread
+    import anyio.to_thread
+    from mcp.server.mcpserver import Context
+    from mcp.server.mcpserver.exceptions import ToolError
+    from mcp.server.mcpserver.tools import Tool
 
     async def call(context: Context, **arguments: Any) -> dict[str, Any]:
         count = itertools.count(1)
