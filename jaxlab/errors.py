@@ -12,6 +12,7 @@ __all__ = ["CheckpointError", "ConfigError", "UserError"]
 EXTRAS = {
     "research": (
         "matplotlib",
+        "mcp",
         "pydantic",
         "pydantic_ai",
         "pypdfium2",
