@@ -265,7 +265,9 @@ def dart_gradient(
             trained = batch.mask & constants.keep[:, None]
             entropy = jnp.sum(jnp.where(trained, scores.entropy, 0))
             if objective.entropy:
-                value -= objective.entropy * entropy / jnp.maximum(metrics["steps"], 1)
+                bonus = scores.entropy if scores.bonus is None else scores.bonus
+                bonus = jnp.sum(jnp.where(trained, bonus, 0))
+                value -= objective.entropy * bonus / jnp.maximum(metrics["steps"], 1)
             reported = {"loss": value, "entropy": entropy}
             reported |= _measure_mismatch(old - rollout, batch, constants.keep)
             return value, metrics | jax.lax.stop_gradient(reported)
