@@ -1,11 +1,10 @@
-"""Estimates the memory use of `gui_vlm` on an H100, by ahead-of-time compilation.
+"""Estimates the memory use of `gui_vlm_7b` on H100s, by ahead-of-time compilation.
 
     python -m benchmarks.rl.vlm_memory > vlm_memory.json    # needs the extra `peers`
 
-Compiles the update of the largest batch, for full fine-tuning and for LoRA, and `act`
-for a worker's largest batch. The model has the sizes of Qwen3-VL-2B; no weights are
-loaded and nothing is run. Without a GPU there is no cuDNN attention, which would need
-less memory.
+Compiles the update of the largest batch on the config's mesh, for full fine-tuning and
+for LoRA, and `act` for a worker's largest batch. No weights are loaded and nothing is
+run. Without a GPU there is no cuDNN attention, which would need less memory.
 """
 
 import dataclasses
@@ -13,7 +12,8 @@ import json
 import sys
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, Literal
+from unittest import mock
 
 import chex
 import jax
@@ -21,45 +21,94 @@ import numpy as np
 
 from jaxlab import config
 from jaxlab.cli import run_main
-from jaxlab.core.state import parameter_count
+from jaxlab.core.state import parameter_count, with_shardings
+from jaxlab.models import kernels
 from jaxlab.models.vlm import model as vlm_model
-from jaxlab.models.vlm.image_processing import ImageConfig
+from jaxlab.models.vlm.image_processing import ImageConfig, smart_resize
 from jaxlab.models.vlm.vision_encoder import VisionSizes
 from jaxlab.overlap import aot_compile, target_mesh
+from jaxlab.rl.config import resolve_trainer_mesh
 from jaxlab.rl.data_manager.trajectory import Batch
 from jaxlab.rl.policies.api import ObservationHistory, Policy
 from jaxlab.rl.policies.vlm import policy, prompts
 from jaxlab.rl.policies.vlm.config import WriterSizes
 from jaxlab.rl.training import update as training_update
+from jaxlab.rl.training.sharding import fsdp_shardings
 from jaxlab.system.flags import parse_options
 
-TARGET, VOCAB = "cuda:h100:1", 151_936
-TEXT = config.GPT(layers=28, width=2048, heads=16, kv_heads=8, mlp=6144, qk_norm=True)
-VISION = VisionSizes(layers=24, width=1024, mlp=4096, out=2048, deep=(5, 11, 17))
+XLA = {
+    "xla_gpu_enable_triton_gemm": False,
+    "xla_disable_hlo_passes": "triton-softmax-rewriter",
+    "xla_backend_optimization_level": 0,
+    "xla_gpu_disable_gpuasm_optimizations": True,
+}
+"""Without a GPU to tune on, Triton's kernels compile slowly or not at all. Optimizing
+the other kernels takes long too, and comes after the buffers are assigned."""
+MODELS = {
+    "gui_vlm": vlm_model.VisionGPT(  # Qwen3-VL-2B
+        config.GPT(
+            layers=28, width=2048, heads=16, kv_heads=8, mlp=6144, qk_norm=True
+        ).resolved(151_936),
+        VisionSizes(layers=24, width=1024, mlp=4096, out=2048, deep=(5, 11, 17)),
+    ),
+    "gui_vlm_7b": vlm_model.VisionGPT(  # Qwen2.5-VL-7B, the base of UI-TARS-1.5-7B
+        config.GPT(
+            layers=28,
+            width=3584,
+            heads=28,
+            kv_heads=4,
+            mlp=18944,
+            tied=False,
+            biases=("qkv",),
+        ).resolved(152_064),
+        VisionSizes(
+            layers=32,
+            width=1280,
+            mlp=3420,
+            out=3584,
+            patch=14,
+            places=0,
+            deep=(),
+            norm="rms",
+            activation="swiglu",
+            window=112,
+            full=(7, 15, 23, 31),
+        ),
+        sections=(16, 24, 24),
+        interleaved=False,
+    ),
+}
 
 
 @dataclasses.dataclass(frozen=True)
 class Options:
-    """Prints the memory use of gui_vlm's compiled programs in GiB, as JSON."""
+    """Prints the memory use of a config's programs in GiB per GPU, as JSON."""
 
+    config: Literal["gui_vlm", "gui_vlm_7b"] = "gui_vlm_7b"
+    """the shipped config"""
     screen: tuple[int, int] = (480, 640)
-    """height and width, multiples of 32"""
+    """height and width of a screenshot"""
     system: int = 500
     """length of the system prompt in tokens"""
     ranks: tuple[int, ...] = (0, 16)
     """LoRA ranks; 0: full fine-tuning"""
+    act: bool = True
+    """also compile a rollout worker's program"""
 
 
 def build_policy(sizes: WriterSizes, rank: int, options: Options) -> Policy:
     """Builds the config's policy without a tokenizer, for compilation only."""
-    text = dataclasses.replace(TEXT, dtype=sizes.dtype, remat=sizes.remat, tied=True)
-    model = vlm_model.VisionGPT(text.resolved(VOCAB), VISION)
+    model = MODELS[options.config]
+    text = dataclasses.replace(model.text, dtype=sizes.dtype, remat=sizes.remat)
+    model, images = (
+        dataclasses.replace(model, text=text),
+        ImageConfig(model.vision.patch),
+    )
     prompt = prompts.PromptTemplate(
         *(np.ones(n, np.int32) for n in (options.system, 1, 6, 4))
     )
-    spec = policy.VLMSpec(
-        model, ImageConfig(), options.screen, prompt, -1, 0, VOCAB, sizes.answer
-    )
+    size = smart_resize(*options.screen, images)
+    spec = policy.VLMSpec(model, images, size, prompt, -1, 0, text.vocab, sizes.answer)
 
     def init(key: jax.Array) -> Any:
         params = vlm_model.init_params(model, key)
@@ -71,14 +120,21 @@ def build_policy(sizes: WriterSizes, rank: int, options: Options) -> Policy:
 
 
 def measure_memory(
-    function: Callable[..., Any], *shapes: chex.ArrayTree
+    function: Callable[..., Any],
+    shape: config.MeshShape,
+    state: chex.ArrayTree,
+    *inputs: chex.ArrayTree,
 ) -> dict[str, float]:
-    """Returns a compiled function's device memory in GiB."""
-    mesh = target_mesh(TARGET, {"device": 1})
+    """Returns GiB per GPU for a function of a sharded state and replicated inputs."""
+    target = f"cuda:h100:{shape.data * shape.fsdp}"
+    mesh = target_mesh(target, shape.axes())
     replicated = jax.NamedSharding(mesh, jax.P())
-    shapes = jax.tree.map(lambda x: x.update(sharding=replicated), shapes)
-    with jax.set_mesh(mesh):
-        memory = aot_compile(function, shapes, TARGET, options={}).memory_analysis()
+    shapes = (
+        with_shardings(state, fsdp_shardings(state, mesh)),
+        *jax.tree.map(lambda x: x.update(sharding=replicated), inputs),
+    )
+    with jax.set_mesh(mesh), mock.patch.object(kernels, "on_cpu", lambda: False):
+        memory = aot_compile(function, shapes, target, options=XLA).memory_analysis()
     results = memory.output_size_in_bytes - memory.alias_size_in_bytes
     sizes = {
         "arguments": memory.argument_size_in_bytes,
@@ -92,7 +148,7 @@ def measure_memory(
 def main(arguments: list[str]) -> None:
     """Compiles and prints JSON."""
     options = parse_options(Options, arguments, "benchmarks.rl.vlm_memory")
-    run, struct = config.load("gui_vlm"), jax.ShapeDtypeStruct
+    run, struct = config.load(options.config), jax.ShapeDtypeStruct
     screens, answer, words = run.policy.screens, run.policy.answer, run.envs.tokens
     steps = training_update.padded_batch_size(
         run.groups * run.curation.n_max * run.envs.max_steps
@@ -112,8 +168,16 @@ def main(arguments: list[str]) -> None:
         vlm_policy = build_policy(run.policy, rank, options)
         params = jax.eval_shape(vlm_policy.init, jax.random.key(0))
         init, update = training_update.build_learner(run, vlm_policy)
-        memory = measure_memory(update, jax.eval_shape(init, params), batch)
-        report[f"update, rank {rank}"] = memory | {"weights": parameter_count(params)}
+        state = jax.eval_shape(init, params)
+        memory = measure_memory(update, resolve_trainer_mesh(run), state, batch)
+        cast = partial(training_update.cast_matrices, dtype=run.rollout.dtype)
+        version = jax.tree.leaves(jax.eval_shape(cast, state.train.params))
+        report[f"update, rank {rank}"] = memory | {
+            "weights": parameter_count(params),
+            "version": round(
+                sum(x.size * x.dtype.itemsize for x in version) / 2**30, 2
+            ),
+        }
     batch_size = run.rollout.buckets[-1]
     history = ObservationHistory(
         struct((batch_size, screens, *options.screen, 3), "uint8"),
@@ -125,7 +189,9 @@ def main(arguments: list[str]) -> None:
         struct((batch_size, 2), "uint32"),
         struct((), "float32"),
     )
-    report["act"] = measure_memory(vlm_policy.act, params, *inputs)
+    if options.act:
+        params, one = jax.eval_shape(cast, state.params), config.MeshShape(data=1)
+        report["act"] = measure_memory(vlm_policy.act, one, params, *inputs)
     print(json.dumps(report, indent=1))
 
 

@@ -27,6 +27,7 @@ from jaxlab.models.gpt_config import GPT
 from jaxlab.models.vlm import vision_encoder
 from jaxlab.models.vlm.image_processing import Grid, ImagePatches
 from jaxlab.models.vlm.vision_encoder import VisionSizes, VisionTower
+from jaxlab.parallel.mesh import constrain, count_shards
 
 
 @dataclass(frozen=True)
@@ -98,8 +99,17 @@ def encode_images(
 ) -> Float[Array, "k m d"]:
     """Runs the vision encoder; see `vision_encoder.VisionTower`."""
     encoder = VisionTower(model.vision, model.text.dtype)
-    features_kmd: Any = encoder.apply({"params": params["vision"]}, patches_nc, grids)
-    return features_kmd
+    encode: Any = functools.partial(encoder.apply, {"params": params["vision"]})
+    shards = count_shards("batch", len(grids)) if len(set(grids)) == 1 else 1
+    if shards == 1:
+        return encode(patches_nc, grids)
+    # Indices into the patches of all images would make XLA gather them on each device.
+    patches_snc = constrain(
+        patches_nc.reshape(shards, -1, patches_nc.shape[1]), "batch"
+    )
+    features_skmd = jax.vmap(lambda x: encode(x, grids[::shards]))(patches_snc)
+    features_ksmd = constrain(features_skmd, "batch").swapaxes(0, 1)
+    return features_ksmd.reshape(len(features_ksmd), -1, features_ksmd.shape[-1])
 
 
 def merge_image_features(

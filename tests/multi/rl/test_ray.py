@@ -23,17 +23,32 @@ def ray_run(out):
 
 
 def train(out):
-    """Trains, and kills the env host after the first update."""
+    """Trains on a cluster of 2 logical GPUs, and kills the env host midway."""
+    import ray
+
     from jaxlab.rl import launch
 
-    watch = killer("host0")
+    ray.init(num_cpus=3, num_gpus=2, include_dashboard=False)
+    kill, visible = killer("host0"), {}
+
+    def watch(coordinator, backend):
+        if coordinator.version >= 1 and not visible:
+            for name, process in backend.processes.items():
+                call = process.handle[0].__ray_call__.remote(
+                    lambda _: ray.get_gpu_ids()
+                )
+                visible[name] = [int(x) for x in ray.get(call)]
+        kill(coordinator, backend)
+
     launch.train(ray_run(out), print, watch)
-    assert not watch.left
+    assert not kill.left
+    assert visible.pop("host0") == []
+    assert sorted(visible.values()) == [[0], [1]], visible
 
 
 @pytest.mark.slow
 @pytest.mark.requires("ray")
-def test_ray_run_survives_actor_death(tmp_path):
+def test_ray_actors_reserve_gpus_and_one_may_die(tmp_path):
     """Uses a subprocess, because Ray emits thread and socket warnings."""
     program = f"from {__name__} import train; train({str(tmp_path / 'run')!r})"
     result = subprocess.run(

@@ -13,15 +13,24 @@ import pytest
 from safetensors import safe_open
 
 from jaxlab import checkpoint
-from jaxlab.config import MeshShape
+from jaxlab.config import LoRA, MeshShape, describe
 from jaxlab.core.param_types import AdaptedMatrix, LowRank
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.optimizers import AdamW, Optax
 from jaxlab.rl import messages
-from jaxlab.rl.config import Curation, Objective, RLRun, Rollout, TinyPolicy, validate
+from jaxlab.rl.config import (
+    Curation,
+    Objective,
+    RLRun,
+    Rollout,
+    TinyPolicy,
+    WritingPolicy,
+    validate,
+)
 from jaxlab.rl.data_manager import queries
 from jaxlab.rl.data_manager.store import Store
 from jaxlab.rl.data_manager.trajectory import Batch
+from jaxlab.rl.envs.pix.env import PixEnv
 from jaxlab.rl.policies.api import ActionScores, Policy
 from jaxlab.rl.rollout_service import weight_store
 from jaxlab.rl.runtime.ray_backend import plan_gpus
@@ -123,6 +132,31 @@ def test_fsdp_update_equals_that_of_one_device(expected):
     chex.assert_trees_all_close(jax.device_get((state, metrics)), expected, atol=1e-5)
     for x in jax.tree.leaves(state):
         assert x.addressable_data(0).size == x.size // (2 if x.ndim > 1 else 1)
+
+
+@pytest.mark.campaign
+@pytest.mark.parametrize("rank", [2, 0])
+def test_fsdp_update_of_a_vlm_equals_that_of_one_device(rank):
+    space = PixEnv("color").observation_space
+    sizes = {"layers": 1, "width": 24, "heads": 2, "eye_layers": 1, "eye_width": 16}
+    sizes |= {"eye_heads": 2, "patch": 16, "screens": 2, "answer": TOKENS, "part": 1}
+    config = WritingPolicy(**sizes, lora=LoRA(rank))
+    objective = Objective(beta=0.0, entropy=0.1)
+    run = RLRun(
+        policy=config, optimizer=SGD, objective=objective, mesh=MeshShape(fsdp=4)
+    )
+    policy, rng = config.build(space), np.random.default_rng(0)
+    batch = example()._replace(
+        images=rng.integers(0, 256, (STEPS, 64, 64, 3), np.uint8),
+        instruction=rng.integers(0, 9, (STEPS, 4), np.int32),
+    )
+    params = policy.init(jax.random.key(0))
+    learner = update.build_learner(run, policy)
+    expected = jax.device_get(learner.update(learner.init(params), batch))
+    with jax.set_mesh(sharding.make_trainer_mesh(run)):
+        got = learner.update(learner.init(sharding.place_weights(params)), batch)
+    assert expected[1]["grad_norm"] > 0.01
+    chex.assert_trees_all_close(jax.device_get(got), expected, rtol=1e-4, atol=1e-5)
 
 
 def test_cached_features_and_shared_prompts_give_the_same_update(expected):
@@ -262,6 +296,11 @@ def test_large_versions_are_sharded_verified_and_pruned(tmp_path, monkeypatch):
 
 
 # ---------------------------------------------------------------------- settings
+
+
+def test_later_fields_at_their_defaults_are_left_out_of_a_description():
+    assert not {"mesh", "trainers", "monitor"} & set(describe(RLRun())["config"])
+    assert "mesh" in describe(RLRun(mesh=MeshShape(fsdp=2)))["config"]
 
 
 @pytest.mark.parametrize(
