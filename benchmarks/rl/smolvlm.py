@@ -32,7 +32,7 @@ from benchmarks.rl.support.evaluation import log, versions
 from jaxlab.cli import run_main
 from jaxlab.config import load, to_json
 from jaxlab.errors import ConfigError, UserError
-from jaxlab.rl.config import RLRun
+from jaxlab.rl.config import RLRun, resolve_defaults
 from jaxlab.rl.env_cluster.factory import make_env
 from jaxlab.rl.envs.api import expert_action
 from jaxlab.rl.envs.gestures import ClickLabel
@@ -108,7 +108,8 @@ def measure_constant(options: Options, run: RLRun, task: str) -> dict[str, Any]:
     """Returns the best constant answer of a task, and its success rate."""
     seeds = range(options.first, options.first + options.episodes)
     counts = Counter[str]()
-    with make_env(dataclasses.replace(run.envs, tasks=(task,))) as env:
+    envs = dataclasses.replace(resolve_defaults(run).envs, tasks=(task,))
+    with make_env(envs) as env:
         for seed in seeds:
             env.reset(seed=seed, options={"task": task})
             if (action := expert_action(env)) is not None:

@@ -98,10 +98,10 @@ class ListLabels(gymnasium.Wrapper):
     def step(self, action: Any) -> tuple[dict[str, Any], Any, bool, bool, Any]:
         """Applies an action, and records the label that it clicks."""
         observation, reward, terminated, truncated, info = self.env.step(action)
-        if isinstance(action, Mapping) and action["kind"] == Kind.CLICK:
-            points = self._points.items()
-            self._clicked += [x for x, at in points if np.allclose(at, action["xy"])]
         if not (terminated or truncated):
+            if isinstance(action, Mapping) and action["kind"] == Kind.CLICK:
+                xy, points = action["xy"], self._points.items()
+                self._clicked += [label for label, at in points if np.allclose(at, xy)]
             self._read_elements()
         return self._add_labels(observation), reward, terminated, truncated, info
 
