@@ -99,11 +99,11 @@ class Options:
 def build_policy(sizes: WriterSizes, rank: int, options: Options) -> Policy:
     """Builds the config's policy without a tokenizer, for compilation only."""
     model = MODELS[options.config]
-    text = dataclasses.replace(model.text, dtype=sizes.dtype, remat=sizes.remat)
-    model, images = (
-        dataclasses.replace(model, text=text),
-        ImageConfig(model.vision.patch),
+    text = dataclasses.replace(
+        model.text, dtype=sizes.dtype, remat=sizes.remat, scan=sizes.scan
     )
+    model = dataclasses.replace(model, text=text)
+    images = ImageConfig(model.vision.patch)
     prompt = prompts.PromptTemplate(
         *(np.ones(n, np.int32) for n in (options.system, 1, 6, 4))
     )

@@ -212,7 +212,7 @@ class AgentSpec:
     """Names of the tools that it may call, in addition to `finish`."""
     max_turns: int = 40
     model: str | None = None
-    """None: the study's model."""
+    """Not supported: all agents use the study's model, and setting it warns."""
 
 
 @dataclasses.dataclass(frozen=True)

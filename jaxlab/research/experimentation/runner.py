@@ -268,9 +268,8 @@ def run_all(
 
 def _find_free_gpus(context: Context, backend: Executor) -> dict[str, str] | None:
     """Returns a GPU slot that no run of the study holds; None if all are taken."""
-    slots = (
-        [] if "recorded" in context.options else environment.gpu_slots(context.options)
-    )
+    options = context.options
+    slots = [] if "recorded" in options else environment.gpu_slots(options)
     if not slots:
         return {}
     for path in context.workspace.root.glob("runs/*/spec.json"):

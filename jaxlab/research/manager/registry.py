@@ -16,7 +16,9 @@ from jaxlab.research.manager import agents
 from jaxlab.research.manager.rule_model import Rule
 from jaxlab.research.tool import Tool
 from jaxlab.research.types import AgentSpec
+from jaxlab.system import logs
 
+logger = logs.get_logger(__name__)
 ENTRY_POINT_GROUP = "jaxlab.research"
 PROTOCOL = 2
 """Version of the text that reaches models, which a study records as an option."""
@@ -94,6 +96,12 @@ def configure_registry(registry: Registry, options: Mapping[str, Any]) -> Regist
     registry = dataclasses.replace(
         registry, agents=dict(registry.agents), tools=dict(registry.tools)
     )
+    for spec in registry.agents.values():
+        if spec.model is not None:
+            logger.warning(
+                f"warning: agent {spec.name} asks for {spec.model}, but all agents use "
+                "the study's model; choose that with --model"
+            )
     is_current = options.get("protocol", 1) >= 2
     if not is_current:
         _remove_verbs(registry)
@@ -129,10 +137,8 @@ def configure_registry(registry: Registry, options: Mapping[str, Any]) -> Regist
         if is_current and is_needed and not _has_agent_for(registry, spec.name):
             verbs, text = agents.VERBS[spec.name]
             _grant(registry, ["manager"], spec.tools + verbs)
-            manager, text = (
-                registry.agents["manager"],
-                agents.TAKE_OVER.format(spec) + text,
-            )
+            manager = registry.agents["manager"]
+            text = agents.TAKE_OVER.format(spec) + text
             instructions = f"{manager.instructions}\n{text}"
             turns = manager.max_turns + spec.max_turns
             registry.agent(

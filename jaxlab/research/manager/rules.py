@@ -33,10 +33,8 @@ def manager(view: TranscriptView) -> Action:
     for message in view.said:
         if message.id in handled or message.id in noted:
             continue
-        can_delegate = "experiment" in view.agents and _was_delegated(
-            view, "experiment"
-        )
-        if _is_request(message.text) and can_delegate:
+        has_run = "experiment" in view.agents and _was_delegated(view, "experiment")
+        if _is_request(message.text) and has_run:
             task = f"Message {message.id}: {message.text}"
             return _delegate(view, "experiment", task)
         if not _is_request(message.text):

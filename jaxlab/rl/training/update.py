@@ -94,9 +94,8 @@ def build_learner(run: RLRun, policy: Policy) -> Learner:
             size = math.ceil((size or CPU_MICROBATCH) / block) * block
     options = {"objective": run.objective, "curation": run.curation, "size": size}
     update = partial(dart_update, score=score, tx=tx, **options)
-    is_tuned = (
-        block > 1 and kernels.on_cpu()
-    )  # with options, it cannot be nested in jit
+    # With compiler options, it cannot be nested in another jit.
+    is_tuned = block > 1 and kernels.on_cpu()
     xla = cpu_compiler_options(compute_dtype(run.policy)) if is_tuned else None
     update = jax.jit(update, donate_argnums=0, compiler_options=xla)
 
