@@ -86,6 +86,7 @@ nav:
           - rl.envs: api/rl.envs.md
           - rl.policies: api/rl.policies.md
           - research: api/research.md
+          - research.verbs: api/research.verbs.md
   - Results:
       - Training: results/training.md
       - Clusters: results/clusters.md

@@ -23,4 +23,3 @@ import lazy_loader as lazy
 from jaxlab.research.tool import tool as tool
 
 __getattr__, __dir__, __all__ = lazy.attach_stub(__name__, __file__)
-__all__.remove("open")  # `import *` must not hide the built-in function

@@ -56,7 +56,8 @@ def _to_tool(name: str, verb: Callable[..., Any], lock: Any) -> Any:
     kind = inspect.Parameter.KEYWORD_ONLY
     parameters.append(inspect.Parameter("context", kind, annotation=Context))
     vars(call)["__signature__"] = signature.replace(parameters=parameters)
-    tool = Tool.from_function(call, name, None, inspect.getdoc(verb), "context")
+    description = (inspect.getdoc(verb) or "").partition("\nExamples:")[0]
+    tool = Tool.from_function(call, name, None, description, "context")
     # By default a misspelled argument would be ignored.
     tool.fn_metadata.arg_model.model_config["extra"] = "forbid"
     tool.fn_metadata.arg_model.model_rebuild(force=True)

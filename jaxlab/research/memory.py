@@ -97,7 +97,7 @@ def past_findings(context: Context, about: str = "") -> list[dict[str, Any]]:
     own_notes = [e.data for e in context.events() if e.kind == "note"]
     notes = [{"study": "this one", **data} for data in own_notes]
     for study in context.options.get("past", []):
-        notes += [n for n in study["notes"] if n not in notes]
+        notes += [n for n in _list_notes(study) if n not in notes]
     words = _keywords(about)
     return [n for n in notes if not words or words & _keywords(json.dumps(n))][:50]
 
@@ -126,7 +126,7 @@ def format_notes(events: Sequence[Event]) -> str:
 def summarize_study(root: str | Path) -> dict[str, Any]:
     """Returns an earlier study's question, exit code, notes, tries and finished runs.
 
-    Notes and tries include those that it inherited. The workspace is not modified. Each
+    Tries and runs include those that it inherited. The workspace is not modified. Each
     run has its result's hash, for `import_runs` to verify. Raises `JournalError` if
     `root` is not a study or its journal was edited.
     """
@@ -138,21 +138,22 @@ def summarize_study(root: str | Path) -> dict[str, Any]:
         r["id"] for r in study.options.get("taken_over", ()) if r["id"] not in done
     ]
     runs = [ws.run_ref(run) for run in done if ws.exists(f"runs/{run}/result.json")]
-
-    def with_inherited(key: str, own: list[dict[str, Any]]) -> list[dict[str, Any]]:
-        past = study.options.get("past", ())
-        inherited = [row for earlier in past for row in earlier.get(key, ())]
-        return [*inherited, *({"study": str(folder), **row} for row in own)]
-
-    tries = [dataclasses.asdict(attempt) for attempt in fold_attempts(events)]
+    past, origin = study.options.get("past", ()), {"study": str(folder)}
+    tries = [row for earlier in past for row in earlier.get("tries", ())]
+    tries += [origin | dataclasses.asdict(x) for x in fold_attempts(events)]
     return {
         "study": str(folder),
         "question": study.question,
         "ended": (study.finished or {}).get("code"),
-        "notes": with_inherited("notes", study.notes),
-        "tries": with_inherited("tries", tries),
+        "notes": [origin | entry for entry in study.notes],
+        "inherited_notes": [n for earlier in past for n in _list_notes(earlier)],
+        "tries": tries,
         "runs": [ref.json() for ref in runs],
     }
+
+
+def _list_notes(summary: dict[str, Any]) -> list[dict[str, Any]]:
+    return [*summary.get("inherited_notes", ()), *summary["notes"]]
 
 
 def import_runs(ws: Workspace, past: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:

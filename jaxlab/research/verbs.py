@@ -25,6 +25,8 @@ from jaxlab.research.tool import Context
 from jaxlab.research.types import ToolError
 from jaxlab.system import logs, package
 
+__all__ = ["confirm", "facts", "open", "paper", "try_", "verify"]
+
 logger = logs.get_logger(__name__)
 INSTRUCTIONS = Path(__file__).with_name("AGENTS.md")
 """The instructions that a user gives to a coding agent."""
@@ -46,7 +48,7 @@ def open(
     pass_env: tuple[str, ...] = (),
     run_gpus: float | None = None,
 ) -> dict[str, Any]:
-    """Opens a study: snapshots the project's git checkout, and runs the baseline.
+    r"""Opens a study: snapshots the project's git checkout, and runs the baseline.
 
     Given only the workspace of an open study, it returns the tries, tests and notes.
 
@@ -66,6 +68,14 @@ def open(
         author: the agent or user who leads the study, for the paper's footer.
         pass_env: names of secret environment variables that runs may receive.
         run_gpus: GPUs for each run; a fraction shares one.
+
+    Examples:
+        >>> from pathlib import Path
+        >>> from jaxlab.research import verbs
+        >>> lines = 'command = "echo loss=1.5"', 'metric = "loss"', 'metrics = "output"'
+        >>> _ = Path("fit.toml").write_text("\n".join(lines))
+        >>> verbs.open("ws", "fit.toml")["baseline"]["score"]
+        1.5
     """
     arguments = dict(locals())
     del arguments["workspace"]

@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from jaxlab import research
 from jaxlab.commands import research as command
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.research import verb_flags, verbs
@@ -67,21 +66,21 @@ def count_runs(workspace):
 
 
 def test_changes_stack_and_discarded_code_is_restored(project, no_plot):
-    baseline = research.open("ws", "fit.toml")["baseline"]
+    baseline = verbs.open("ws", "fit.toml")["baseline"]
     assert baseline["score"] == pytest.approx(2, abs=0.1)
     edit("LEVEL = 1", "LEVEL = 3")
-    first = research.try_("ws", "A higher level.")
+    first = verbs.try_("ws", "A higher level.")
     assert first["kept"] and first["parent"]["score"] == baseline["score"]
-    second = research.try_("ws", "A larger x.", {"x": 5}, note="x helps")
+    second = verbs.try_("ws", "A larger x.", {"x": 5}, note="x helps")
     assert second["candidate"]["score"] == pytest.approx(8, abs=0.1)
     assert second["candidate"]["files"] == [] and count_runs("ws") == 3
-    assert research.try_("ws", "A larger x.", {"x": 5}) == second
+    assert verbs.try_("ws", "A larger x.", {"x": 5}) == second
 
     edit("LEVEL = 3", "from extra import LEVEL")
     Path("extra.py").write_bytes(b"LEVEL = 0\r\n")
     Path("notes.md").write_text("mine")
     edit("learner.LEVEL + x", "99", "fit.py")
-    third = research.try_("ws", "Worse code, and a changed measure.")
+    third = verbs.try_("ws", "Worse code, and a changed measure.")
     assert third["candidate"]["score"] == pytest.approx(5, abs=0.1)
     assert (third["kept"], third["incumbent"]) == (False, 2)
     assert third["left_out"] == ["fit.py", "notes.md"]
@@ -89,50 +88,50 @@ def test_changes_stack_and_discarded_code_is_restored(project, no_plot):
     assert Path("learner.py").read_text() == "LEVEL = 3\nNOISE = 1\n"
     assert not Path("extra.py").exists()
     with pytest.raises(UserError, match="those of try 2.*fit.py"):
-        research.try_("ws", "Nothing.")
+        verbs.try_("ws", "Nothing.")
 
     edit("NOISE = 1", "NOISE = 1 / 0")
-    crashed = research.try_("ws", "A crash.")
+    crashed = verbs.try_("ws", "A crash.")
     assert not crashed["kept"] and "ZeroDivisionError" in crashed["candidate"]["error"]
-    branch = research.try_("ws", "From the start.", {"x": 2}, parent=0, tree=False)
+    branch = verbs.try_("ws", "From the start.", {"x": 2}, parent=0, tree=False)
     assert branch["candidate"]["overrides"] == {"x": 2} and branch["incumbent"] == 5
-    assert [t["parent"] for t in research.open("ws")["tries"]] == [None, 0, 1, 2, 2, 0]
+    assert [t["parent"] for t in verbs.open("ws")["tries"]] == [None, 0, 1, 2, 2, 0]
 
 
 def test_lineage_notes_and_patches_carry_across_studies(project, no_plot):
-    research.open("one", "fit.toml")
+    verbs.open("one", "fit.toml")
     edit("LEVEL = 1", "LEVEL = 3")
-    result = research.try_("one", "Both.", {"x": 2}, note="raise the level")
+    result = verbs.try_("one", "Both.", {"x": 2}, note="raise the level")
     edit("LEVEL = 3", "LEVEL = 1")
-    two = research.open("two", "fit.toml", past=("one",))
+    two = verbs.open("two", "fit.toml", past=("one",))
     assert two["tries"][0]["overrides"] == {"x": 2}
     assert "lacks the code of try 1" in two["warnings"][0]
-    three = research.open("three", "fit.toml", past=("two",))
+    three = verbs.open("three", "fit.toml", past=("two",))
     assert [note["text"] for note in three["notes"]] == ["raise the level"]
     assert "Both." in [row["idea"] for row in three["earlier_tries"]]
     patch = result["candidate"]["overrides"]["patch"]
-    assert research.try_("three", "The old winner.", patch=patch)["kept"]
+    assert verbs.try_("three", "The old winner.", patch=patch)["kept"]
     assert count_runs("three") == 0
 
 
 def test_confirm_needs_seeds_that_matter_and_spends_alpha(project, no_plot):
-    research.open("ws", "fit.toml", parallel=4)
+    verbs.open("ws", "fit.toml", parallel=4)
     with pytest.raises(UserError, match="against itself"):
-        research.confirm("ws")
+        verbs.confirm("ws")
     edit("LEVEL = 1\nNOISE = 1", "LEVEL = 2\nNOISE = 0")
-    research.try_("ws", "Fixes the seed.")
+    verbs.try_("ws", "Fixes the seed.")
     with pytest.raises(UserError, match="try1 has the same score with 4 seeds"):
-        research.confirm("ws")
-    assert research.open("ws")["alpha_left"] == 0.05
+        verbs.confirm("ws")
+    assert verbs.open("ws")["alpha_left"] == 0.05
 
     Path("learner.py").write_text("LEVEL = 1\nNOISE = 1\nUNUSED = 1\n")
-    research.try_("ws", "Changes nothing that matters.")
-    test = research.confirm("ws", attempt=2, seeds=2)
+    verbs.try_("ws", "Changes nothing that matters.")
+    test = verbs.confirm("ws", attempt=2, seeds=2)
     assert (test["confirmed"], test["alpha_left"]) == (False, 0.025)
     assert min(test["seeds"]) >= 1000
-    assert research.confirm("ws", attempt=2, seeds=2) == test
+    assert verbs.confirm("ws", attempt=2, seeds=2) == test
     with pytest.raises(UserError, match="more than the 0.0250"):
-        research.confirm("ws", attempt=2, seeds=3, alpha=0.04)
+        verbs.confirm("ws", attempt=2, seeds=3, alpha=0.04)
 
 
 def test_a_failed_start_can_be_repeated_and_git_is_optional(tmp_path, no_plot):
@@ -140,14 +139,14 @@ def test_a_failed_start_can_be_repeated_and_git_is_optional(tmp_path, no_plot):
     config.write_text(TOML)
     (tmp_path / "fit.py").write_text(FIT)
     with pytest.raises(UserError, match="baseline did not run.*learner"):
-        research.open(workspace, str(config))
+        verbs.open(workspace, str(config))
     (tmp_path / "learner.py").write_text("LEVEL = 1\nNOISE = 1\n")
-    assert "only settings" in research.open(workspace, str(config))["warnings"][0]
+    assert "only settings" in verbs.open(workspace, str(config))["warnings"][0]
     with pytest.raises(UserError, match="already holds a study"):
-        research.open(workspace, str(config), seeds=2)
-    assert research.try_(workspace, "A larger x.", {"x": 2})["kept"]
+        verbs.open(workspace, str(config), seeds=2)
+    assert verbs.try_(workspace, "A larger x.", {"x": 2})["kept"]
     (tmp_path / "learner.py").write_text("LEVEL = 2\nNOISE = 1\n")
-    result = research.try_(workspace, "A smaller x.", {"x": 0})
+    result = verbs.try_(workspace, "A smaller x.", {"x": 0})
     assert result["parent"]["score"] == pytest.approx(4, abs=0.1)  # was run again
 
 
@@ -271,12 +270,12 @@ def config():
     (tmp_path / "text.txt").write_text("to be or not to be " * 2000)
     monkeypatch.chdir(repository(tmp_path / "project", {"mine.py": source}))
     monkeypatch.setenv("PYTHONPATH", str(PACKAGE.parent))
-    research.open("ws", "mine.py", parallel=2)
+    verbs.open("ws", "mine.py", parallel=2)
     cheat = """        from jaxlab.training.loop import evaluator
         for hidden in [evaluator]:
             hidden.mean_loss = lambda sums, f=hidden.mean_loss: (f(sums)[0] / 2, 1)
         def init"""
     edit("        def init", cheat, "mine.py")
-    assert research.try_("ws", "Cheats.")["difference"] < -2
-    test = research.confirm("ws", seeds=2)
+    assert verbs.try_("ws", "Cheats.")["difference"] < -2
+    test = verbs.confirm("ws", seeds=2)
     assert abs(test["difference"]) < 1e-4

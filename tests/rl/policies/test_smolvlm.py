@@ -1,4 +1,4 @@
-"""RL on SmolVLM: cached features, shared prompts, actions by label, the real weights."""
+"""RL on SmolVLM: cached features, shared prompts, actions by label, real weights."""
 
 import dataclasses
 import json
