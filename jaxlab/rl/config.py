@@ -103,7 +103,7 @@ class Envs:
     returns: tuple[float, float] = (0.0, 1.0)
     """episode returns (or scores) that count as failure and as success, for an
     environment with its own spaces"""
-    labels: bool = False
+    labels: bool = field(default=False, kw_only=True)
     """append the labels of the clickable elements, from the DOM, to the instruction;
     policy.grammar label sets it"""
 
