@@ -2,7 +2,8 @@
 
     jaxlab train gpt_tiny        (or: make train)
 
-`gpt_bytes` takes three times as long, and generates better Python.
+The settings come from the study in docs/results/research.md. `gpt_bytes` takes three
+times as long.
 """
 
 from jaxlab.config import GPT, AdamW, Checkpoint, Data, Evaluate, Run, Sample
@@ -15,9 +16,19 @@ def config() -> Run:
         steps=800,
         batch=8,
         length=128,
-        model=GPT(layers=4, width=192, heads=2),
+        model=GPT(
+            layers=4, width=192, heads=2, tied=False, qk_norm=True, rope_theta=300.0
+        ),
         data=Data(corpus="stdlib", tokenizer="bpe:2048"),
-        optimizer=AdamW(lr=5e-3, warmup=40, end_factor=0.05),
+        optimizer=AdamW(
+            lr=5e-3,
+            b1=0.6,
+            b2=0.99,
+            schedule="wsd",
+            warmup=100,
+            decay_share=0.6,
+            end_factor=0.0,
+        ),
         evaluate=Evaluate(every=400, batches=8),
         checkpoint=Checkpoint(every=200),
         sample=Sample(

@@ -131,9 +131,9 @@ def test_boolean_flags_accept_true_and_false(flag, value, spell, joined):
 
 
 def test_boolean_flags_still_work_without_a_value():
-    flags = ["--model.scan", "--model.no-tied", "--profile", "false"]
+    flags = ["--model.scan", "--model.no-qk-norm", "--profile", "false"]
     run = config.parse(["gpt_tiny", *flags])
-    assert (run.model.scan, run.model.tied, run.profile) == (True, False, False)
+    assert (run.model.scan, run.model.qk_norm, run.profile) == (True, False, False)
 
 
 @pytest.mark.parametrize(
@@ -280,7 +280,7 @@ def test_optimizer_flag_wraps_or_replaces_and_keeps_the_settings():
 
     muon = parse("gpt_tiny --optimizer muon").optimizer
     assert (muon.name, muon.options["weight_decay"]) == ("contrib.muon", 0.1)
-    assert (muon.lr, muon.warmup, muon.end_factor) == (5e-3, 40, 0.05)
+    assert (muon.lr, muon.warmup, muon.end_factor) == (5e-3, 100, 0.0)
     assert parse("gpt_tiny --optimizer lion").optimizer.name == "lion"
     assert parse("gui_pix --optimizer muon").optimizer.name == "contrib.muon"
     assert parse("gpt_noloco --optimizer noloco") == config.load("gpt_noloco")
