@@ -69,8 +69,18 @@ class ActionScores(NamedTuple):
     """Log-probabilities, float32 [batch, tokens]; any finite value where masked."""
     entropy: Any
     """Entropies in nats, float32 [batch, tokens]."""
-    bonus: Any = None
-    """What `objective.entropy` rewards, float32 [batch, tokens]; None: the entropy."""
+
+
+class ScoresWithBonus(NamedTuple):
+    """The `ActionScores` of a policy that has its own exploration bonus."""
+
+    logp: Any
+    entropy: Any
+    bonus: Any
+    """Replaces the entropy in `objective.entropy`, float32 [batch, tokens]."""
+
+
+Scores = ActionScores | ScoresWithBonus
 
 
 class Policy(NamedTuple):
@@ -82,7 +92,7 @@ class Policy(NamedTuple):
     """`act(params, images[batch, h, w, 3], instruction[batch, length], keys[batch],
     temperature)`; jittable. One key per example makes samples independent of batching.
     `temperature` is a scalar; 0 is greedy."""
-    score: Callable[..., ActionScores]
+    score: Callable[..., Scores]
     """`score(params, images, instruction, tokens[batch, n], mask[batch, n],
     temperature=1.0)`; jittable and differentiable. `temperature` is a scalar or
     float32 [batch]."""
@@ -104,7 +114,7 @@ class Policy(NamedTuple):
     encoder; not jittable. The other functions accept its result in place of images."""
     shared: int = 1
     """Responses per prompt in `score_shared`."""
-    score_shared: Callable[..., ActionScores] | None = None
+    score_shared: Callable[..., Scores] | None = None
     """Like `score`, but with `tokens`, `mask` and the result [batch, shared, n], and
     `temperature` [batch, shared]: responses share their prompt's forward pass."""
     prefill: Callable[..., Any] | None = None

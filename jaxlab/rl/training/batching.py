@@ -8,7 +8,7 @@ import jax
 import numpy as np
 
 from jaxlab.rl.data_manager.trajectory import Batch
-from jaxlab.rl.policies.api import ActionScores
+from jaxlab.rl.policies.api import Scores
 
 
 def find_distinct_screens(batch: Batch) -> tuple[np.ndarray, np.ndarray]:
@@ -60,13 +60,13 @@ def sort_by_prompt(batch: Batch, block: int, pad: Callable[[int], int]) -> Batch
 
 
 def score_blocks(
-    score_shared: Callable[..., ActionScores],
+    score_shared: Callable[..., Scores],
     block: int,
     params: Any,
     images: Any,
     instruction: Any,
     *answers: Any,
-) -> ActionScores:
+) -> Scores:
     """Implements `Policy.score` by `score_shared`, for steps from `sort_by_prompt`."""
     prompts = jax.tree.map(lambda x: x[::block], (images, instruction))
     blocks = (x.reshape(-1, block, *x.shape[1:]) for x in answers)

@@ -37,7 +37,7 @@ from jaxlab.rl.data_manager.trajectory import (
     gather_history,
     padded_size,
 )
-from jaxlab.rl.policies.api import ActionScores, Learner, Policy
+from jaxlab.rl.policies.api import Learner, Policy, Scores
 from jaxlab.rl.training import batching
 from jaxlab.rl.training.sharding import (
     constrain_state,
@@ -47,7 +47,7 @@ from jaxlab.rl.training.sharding import (
 from jaxlab.system import logs
 
 logger = logs.get_logger(__name__)
-ScoreFn = Callable[..., ActionScores]
+ScoreFn = Callable[..., Scores]
 """The signature of `Policy.score`."""
 
 CPU_MICROBATCH = 4
@@ -146,7 +146,7 @@ def _adapt_score(score: ScoreFn) -> ScoreFn:
         inspect.signature(score).bind(*range(6))
     except TypeError:
 
-        def score_at_1(*arguments: Any) -> ActionScores:
+        def score_at_1(*arguments: Any) -> Scores:
             if arguments[5:]:
                 _warn_of_temperature()
             return score(*arguments[:5])
@@ -264,7 +264,7 @@ def dart_gradient(
             trained = batch.mask & constants.keep[:, None]
             entropy = jnp.sum(jnp.where(trained, scores.entropy, 0))
             if objective.entropy:
-                bonus = scores.entropy if scores.bonus is None else scores.bonus
+                bonus = getattr(scores, "bonus", scores.entropy)
                 bonus = jnp.sum(jnp.where(trained, bonus, 0))
                 value -= objective.entropy * bonus / jnp.maximum(metrics["steps"], 1)
             reported = {"loss": value, "entropy": entropy}
@@ -492,9 +492,7 @@ def _microbatched(
     return accumulate(jax.tree.map(split, inputs))
 
 
-def _score(
-    score: ScoreFn, params: optax.Params, subset: Batch, batch: Batch
-) -> ActionScores:
+def _score(score: ScoreFn, params: optax.Params, subset: Batch, batch: Batch) -> Scores:
     params, subset = jax.tree.map(jnp.asarray, params), gather_history(subset, batch)
     inputs = [subset.images, subset.instruction, subset.tokens, subset.mask]
     if subset.temperature is not None:  # a micro-batch is padded with zeros

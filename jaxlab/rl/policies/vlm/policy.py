@@ -409,7 +409,7 @@ def score(
     tokens: Int[Array, "b a"],
     mask: Bool[Array, "b a"],
     temperature: ArrayLike | None = None,
-) -> api.ActionScores:
+) -> api.Scores:
     """Implements `Policy.score` with one teacher-forced forward pass."""
     response_ba = jnp.where(mask, tokens, -1)
     prompt_batch = build_prompts(spec, images, instruction, response_ba)
@@ -427,7 +427,7 @@ def score_shared(
     tokens: Int[Array, "b r a"],
     mask: Bool[Array, "b r a"],
     temperature: ArrayLike | None = None,
-) -> api.ActionScores:
+) -> api.Scores:
     """Implements `Policy.score_shared`: responses attend to their prompt's KV cache."""
     response_bra = jnp.where(mask, tokens, -1)
     batch, responses, length = response_bra.shape
@@ -470,7 +470,7 @@ def _score_tokens(
     logits: Array,
     tokens: Array,
     temperature: ArrayLike | None,
-) -> api.ActionScores:
+) -> api.Scores:
     """Scores responses; `temperature` is a scalar, or has one value per response."""
     if temperature is not None:
         inverse = jnp.broadcast_to(
@@ -484,7 +484,7 @@ def _score_tokens(
     ids_bl = jnp.repeat(instruction_bl - 1, len(logp_bv) // len(instruction_bl), 0)
     first = label_bonus.compute_bonus(spec.labels, ids_bl, logp_bv)
     bonus = jnp.zeros(tokens.shape).at[..., 0].set(first.reshape(tokens.shape[:-1]))
-    return scores._replace(bonus=bonus)
+    return api.ScoresWithBonus(*scores, bonus)
 
 
 def act(
