@@ -105,10 +105,10 @@ def test_failing_expert_is_reported(tmp_path, monkeypatch):
 
 
 def without_reward(step):
-    """Wraps an `env.step` to give zero reward."""
+    """Wraps an `env.step` to give zero reward, and report no success."""
 
     def wrapper(self, action):
-        observation, _, *rest = step(self, action)
-        return observation, 0.0, *rest
+        observation, _, *ended, info = step(self, action)
+        return observation, 0.0, *ended, info | {"success": False}
 
     return wrapper
