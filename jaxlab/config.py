@@ -20,6 +20,7 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Any, Literal
 
 from jaxlab import storage
+from jaxlab._moved.later_fields import omit_later_defaults
 from jaxlab.config_json import from_json, read_json, to_json
 from jaxlab.core.model import (
     Model,
@@ -629,33 +630,7 @@ def describe(run: Any) -> dict[str, Any]:
 
     data = getattr(run, "data", None)  # an RL config has no corpus
     version = corpus_version(data.corpus) if isinstance(data, Data) else None
-    return {"config": _omit_later_defaults(to_json(run)), "data": version}
-
-
-_LATER_DEFAULTS = {
-    "Run": {"epochs": None},
-    "Init": {"revision": None},
-    "Optax": {"muon_per_layer": True},
-    "Health": {"monitor": True},
-    "Island": {"may_differ": ()},
-    "Data": {"columns": (), "overlong": "truncate", "mix": (), "allow_change": False},
-    "Envs": {"labels": False},
-    "Rollout": {"dtype": "float32"},
-    "RLRun": {
-        "mesh": {"type": "MeshShape", **vars(MeshShape())},
-        **{"trainers": 1, "frozen_dtype": "auto", "monitor": True},
-    },
-}
-"""Fields added after 0.2.0. Studies hash `describe`, so it omits these defaults."""
-
-
-def _omit_later_defaults(tree: Any) -> Any:
-    if not isinstance(tree, dict) or "file" in tree:  # a class of the user's
-        return tree
-    defaults = _LATER_DEFAULTS.get(tree.get("type", ""), {}).items()
-    return {
-        k: _omit_later_defaults(v) for k, v in tree.items() if (k, v) not in defaults
-    }
+    return {"config": omit_later_defaults(to_json(run)), "data": version}
 
 
 # ----------------------------------------------------------------- checks

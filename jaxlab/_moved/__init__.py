@@ -11,6 +11,8 @@ are listed as data, in five tables:
 - `adapters.ADAPTERS`: types that a redesign replaced. Their released forms, and other
   internals that are no longer used, are in `jaxlab._legacy`.
 
+`later_fields` keeps new config fields out of the hashes that stored studies hold.
+
 `import jaxlab` installs an import hook that applies a module's entries right after the
 module has run. Nothing is imported before it is used, and nothing warns: the promise
 has no end date, and a warning is an error under `-W error`.

@@ -11,6 +11,7 @@ import hashlib
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
+from jaxlab._moved.later_fields import omit_later_defaults
 from jaxlab.research import pdf
 from jaxlab.research.experimentation import preregistration
 from jaxlab.research.literature import library
@@ -247,6 +248,7 @@ def check_citations(workspace: Workspace, _: Events) -> Iterator[str]:
 
 def _matches_plan(planned: dict[str, Any], actual: dict[str, Any]) -> bool:
     """Compares configs, ignoring `model` fields that the trainer fills in."""
+    planned, actual = omit_later_defaults(planned), omit_later_defaults(actual)
     model, filled = (x.get("model") for x in (planned, actual))
     if isinstance(model, dict) and isinstance(filled, dict):
         kept = {k: None if model.get(k, 0) is None else v for k, v in filled.items()}

@@ -15,6 +15,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from jaxlab import config
 from jaxlab.research import memory, pdf
 from jaxlab.research.experimentation import preregistration, runner
 from jaxlab.research.experimentation.arms import run_environment
@@ -113,6 +114,15 @@ def test_config_mismatch_is_detected(finished_study, tmp_path, original, edited)
     assert findings == [f"run {path.parent.name} did not train what plan 1 says"]
 
 
+@pytest.mark.parametrize("name", ["gpt_tiny", "gpt_islands", "gui_pix", "gui_vlm_tiny"])
+def test_the_config_that_the_trainer_saves_matches_its_plan(name):
+    run = config.load(name)
+    planned, saved = config.describe(run)["config"], config.to_json(run)
+    planned, saved = json.loads(json.dumps([planned, saved]))
+    assert planned != saved and checks._matches_plan(planned, saved)
+    assert not checks._matches_plan(planned, saved | {"epochs": 1, "trainers": 2})
+
+
 def test_finished_study_verifies(finished_study):
     report = verify.verify(finished_study)
     assert report.findings == ()
@@ -178,9 +188,9 @@ def test_agents_read_the_paper_and_shipped_configs(finished_study, tmp_path):
     shutil.copytree(finished_study, tmp_path / "ws")
     with study(tmp_path / "ws") as context:
         paper = memory.read(context, path="paper/paper.pdf", length=16000).value["text"]
-        config = memory.read(context, path="configs/gpt_tiny.py").value["text"]
+        source = memory.read(context, path="configs/gpt_tiny.py").value["text"]
     assert paper.startswith("[page 1 of ") and "Abstract" in paper
-    assert "def config()" in config
+    assert "def config()" in source
 
 
 def test_pdf_numbers_match_an_independent_computation(finished_study):

@@ -1,0 +1,36 @@
+"""The config fields added after 0.2.0, with their defaults.
+
+Studies hash a config's JSON, so a new field would give every stored run another id.
+"""
+
+from typing import Any
+
+LATER_DEFAULTS = {
+    "Run": {"epochs": None},
+    "Init": {"revision": None},
+    "Optax": {"muon_per_layer": True},
+    "Health": {"monitor": True},
+    "Island": {"may_differ": ()},
+    "Data": {"columns": (), "overlong": "truncate", "mix": (), "allow_change": False},
+    "Envs": {"labels": False},
+    "Rollout": {"dtype": "float32"},
+    "WritingPolicy": dict(scan=False, cache_features=False, shared=1, image_adapter=0),
+    "RLRun": {
+        "mesh": dict(type="MeshShape", replica=1, data=-1, fsdp=1, tensor=1, stage=1),
+        "trainers": 1,
+        "frozen_dtype": "auto",
+        "monitor": True,
+    },
+}
+
+
+def omit_later_defaults(tree: Any) -> Any:
+    """Returns a config's JSON without the later fields that have their defaults."""
+    if not isinstance(tree, dict) or "file" in tree:  # a class of the user's
+        return tree
+    defaults = LATER_DEFAULTS.get(tree.get("type", ""), {}).items()
+    return {
+        name: omit_later_defaults(value)
+        for name, value in tree.items()
+        if (name, tuple(value) if isinstance(value, list) else value) not in defaults
+    }
