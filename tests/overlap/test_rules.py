@@ -31,7 +31,7 @@ POLICIES = [Policy(mode="ring")] * 3
 POLICIES += [Policy(mode="bidirectional"), Policy(mode="ring", chunks=2)]
 POOL = 2048
 """Elements of the array that all weights are taken from."""
-MISCOMPILED = {1919}
+MISCOMPILED = {707, 1919}
 """Seeds whose baseline XLA partitions wrongly; their reference is not sharded."""
 REGRESSIONS = {
     66: "a padding value that varies over devices",
