@@ -11,7 +11,7 @@ from jaxlab.research.writeup import build_pdf
 from tests.research.support.study import study
 from tests.support import ROOT
 
-PAPER = ROOT / "docs/figures/research_null.pdf"
+PAPER = ROOT / "docs/figures/research_paper.pdf"
 
 MESSY_BIBTEX = r"""% made by hand since 2009
 @string{jmlr = "Journal of Machine Learning Research"}

@@ -23,7 +23,7 @@ from tests.research.support.study import study
 from tests.research.support.toy import drive, toy_parts
 from tests.support import ROOT
 
-PAPER = ROOT / "docs/figures/research_null.pdf"
+PAPER = ROOT / "docs/figures/research_paper.pdf"
 
 
 def run_with_paper(folder, answer, /, **options):
