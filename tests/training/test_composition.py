@@ -107,7 +107,7 @@ def write_command(features, name="gpt_tiny"):
         flags |= {"Muon": "--optimizer.inner muon"} if "Muon" in features else {}
     if "islands" in features:
         flags["islands"] += f" --island.inner-steps {cells.INNER_STEPS}"
-    if "pipeline" in features and not custom:
+    if "pipeline" in features and not custom and "RL" not in features:
         flags["scan"] = FLAGS["scan"]
     if "supervisor" in features and "RL" not in features:
         flags["supervisor"] = f"--mesh.data {1 if 'islands' in features else 2}"
