@@ -71,8 +71,8 @@ def parse_arguments(
         if default is not parameter.empty and default and name != "tree":
             options["help"] += f" (default: {default})"
         if name in POSITIONAL:
-            optional = {} if default is parameter.empty else {"nargs": "?"}
-            parser.add_argument(name, **options, **optional)
+            nargs: Any = None if default is parameter.empty else "?"
+            parser.add_argument(name, nargs=nargs, **options)
         else:
             aliases = ["--set"] if name == "settings" else []
             parser.add_argument(f"--{name.replace('_', '-')}", *aliases, **options)

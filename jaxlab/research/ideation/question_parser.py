@@ -253,10 +253,8 @@ def _check_against_arms(text: str, arms: list[Arm], context: Context) -> None:
     fields = [config_fields(arm.config, context) | arm.overrides for arm in arms]
     have = [(k.rpartition(".")[2], v) for arm in fields for k, v in arm.items()]
     for name, value in re.findall(r"(?<![^\s,])(?:([\w.]+)=)?([^\s,;]+)", text):
-        leaf, value = (
-            FIELD_ALIASES.get(name, name).split(".")[-1],
-            _parse_literal(value),
-        )
+        leaf = (FIELD_ALIASES.get(name) or name).split(".")[-1]
+        value = _parse_literal(value)
         is_named = name or not isinstance(value, str | bool)
         if is_named and not any(v == value and leaf in ("", k) for k, v in have):
             raise QuestionError(

@@ -178,8 +178,8 @@ def check_numbers(workspace: Workspace, _: Events) -> Iterator[str]:
     ledger = facts.load_ledger(workspace)
     fact_spans = [span for span in spans if span.kind == "fact"]
     for span, actual in zip(fact_spans, pdf.span_texts(fact_spans, chars), strict=True):
-        name, _, fmt = span.id.partition(":")
-        fact = facts.with_format(ledger[name], fmt)
+        name, *fmt = span.id.split(":", 1)
+        fact = facts.with_format(ledger[name], "".join(fmt))
         expected = "".join(facts.format_fact(fact).split())
         if actual != expected:
             location = f"paper.pdf, page {span.start[0]}"

@@ -119,14 +119,13 @@ def read_weights(
     expected = _flatten(template)
     for name, leaf in expected.items():
         x = arrays.get(name)
-        matches = x is not None and x.shape == leaf.shape
-        if not (matches and (x.dtype == leaf.dtype or _are_storage_dtypes(x, leaf))):
+        if x is None or x.shape != leaf.shape or not _have_compatible_dtypes(x, leaf):
             raise ValueError(f"weights {path} do not match this policy at {name}")
     return jax.tree.structure(template).unflatten(arrays[name] for name in expected)
 
 
-def _are_storage_dtypes(*arrays: Any) -> bool:
-    return all(x.dtype in _STORAGE_DTYPES for x in arrays)
+def _have_compatible_dtypes(a: Any, b: Any) -> bool:
+    return a.dtype == b.dtype or {a.dtype, b.dtype} <= _STORAGE_DTYPES
 
 
 def _read_file(

@@ -111,7 +111,7 @@ def _has_mesh() -> bool:
     return "fsdp" in jax.sharding.get_abstract_mesh().shape
 
 
-def constrain_state(tree: chex.ArrayTree) -> Any:
+def constrain_state(tree: Any) -> Any:
     """Constrains weights, gradients or a state to `fsdp_shardings`, under `jit`."""
     if not _has_mesh():
         return tree
@@ -119,14 +119,14 @@ def constrain_state(tree: chex.ArrayTree) -> Any:
     return jax.lax.with_sharding_constraint(tree, shardings)
 
 
-def create_sharded(create: Callable[[Any], Any], params: chex.ArrayTree) -> Any:
+def create_sharded(create: Callable[[Any], Any], params: Any) -> Any:
     """Returns the state `create(params)`, no device ever holding all of it."""
     if not _has_mesh():
         return create(params)
     return jax.jit(lambda params: constrain_state(create(params)))(params)
 
 
-def place_weights(weights: chex.ArrayTree) -> Any:
+def place_weights(weights: Any) -> Any:
     """Copies weights to the devices; on a mesh, each process must have them all."""
     if not _has_mesh():
         return jax.tree.map(jax.numpy.asarray, weights)

@@ -252,7 +252,7 @@ class Trainer:
 
     def _load_frozen(self, sha256: str) -> Any:
         """Reads the frozen weights, or creates them again if their file is lost."""
-        frozen = None
+        frozen: Any = None
         with contextlib.suppress(OSError, ValueError):
             frozen = self.publisher.read_frozen(sha256, self.abstract.params)
         if on_all_processes(frozen is not None):

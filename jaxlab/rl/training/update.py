@@ -132,7 +132,7 @@ def cast_matrices(weights: Any, dtype: str) -> Any:
     return jax.tree.map(cast, weights)
 
 
-def cast_frozen(run: RLRun, params: optax.Params) -> Any:
+def cast_frozen(run: RLRun, params: Any) -> Any:
     """Returns a policy's weights with the frozen matrices in `run.frozen_dtype`."""
     trained, frozen = split_adapters(params)
     auto = run.frozen_dtype == "auto"

@@ -8,6 +8,7 @@ import io
 import logging
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.types import Ref
@@ -43,8 +44,9 @@ def _find_missing(chars: str, folder: Path) -> str:
 
     pages = "#pagebreak()".join(f'#"\\u{{{ord(c):x}}}"' for c in "\ufdd0" + chars)
     source = f"#set page(width: 2em, height: 2em, margin: 0pt)\n{pages}".encode()
+    paths: Any = [str(folder)]
     images = typst.compile(
-        source, format="svg", font_paths=[str(folder)], ignore_system_fonts=True
+        source, format="svg", font_paths=paths, ignore_system_fonts=True
     )
     assert isinstance(images, list)
     return "".join(c for c, x in zip(chars, images[1:], strict=True) if x == images[0])

@@ -101,8 +101,9 @@ def figure_name(image: Any) -> str:
 
 def match_caption(node: Any) -> re.Match[str] | None:
     """Matches a paragraph that is a table's caption; the groups are text and label."""
-    is_paragraph = node is not None and node.type == "paragraph"
-    return CAPTION.fullmatch(node.children[0].content) if is_paragraph else None
+    if node is None or node.type != "paragraph":
+        return None
+    return CAPTION.fullmatch(node.children[0].content)
 
 
 def list_floats(parts: list[Part]) -> dict[str, list[str]]:

@@ -449,7 +449,7 @@ def _compute_logits_at(
     position_ba: Int[Array, "b a"],
 ) -> Float[Array, "b a v"]:
     """Runs a forward pass without a cache, and returns the logits at some positions."""
-    inputs = _embed_prompts(spec, params, prompt_batch)
+    inputs: Any = _embed_prompts(spec, params, prompt_batch)
     x_btd: Any = gpt.GPT(spec.model.text).apply(
         {"params": params["text"]}, prompt_batch.tokens_bt, features=True, **inputs
     )
