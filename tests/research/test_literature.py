@@ -1,7 +1,6 @@
 """Tests the bundled bibliography and the import of users' BibTeX files and PDFs."""
 
 import re
-import shutil
 
 import pytest
 
@@ -9,9 +8,6 @@ from jaxlab.errors import ConfigError, UserError
 from jaxlab.research.literature import ingest, library, related_work
 from jaxlab.research.writeup import build_pdf
 from tests.research.support.study import study
-from tests.support import ROOT
-
-PAPER = ROOT / "docs/figures/research_paper.pdf"
 
 MESSY_BIBTEX = r"""% made by hand since 2009
 @string{jmlr = "Journal of Machine Learning Research"}
@@ -101,12 +97,12 @@ def test_duplicates_are_merged_and_key_clashes_renamed(tmp_path, library_dir):
 
 
 def test_pdf_is_attached_by_title(tmp_path, library_dir):
-    shutil.copy(PAPER, tmp_path / "download (3).pdf")
+    import typst
+
+    title = "A paper whose file has no title metadata"
+    (tmp_path / "download (3).pdf").write_bytes(typst.compile(title.encode()))
     with pytest.raises(UserError, match="also pass a .bib file"):
         ingest.add_files([tmp_path / "download (3).pdf"], library.user_library_dir())
-    from jaxlab.research import pdf
-
-    title = pdf.extract_text(PAPER.read_bytes()).splitlines()[1].strip()
     (tmp_path / "r.bib").write_text(f"@misc{{null, title={{{title}}}, author={{J}}}}")
     files = [tmp_path / "download (3).pdf", tmp_path / "r.bib"]
     assert ingest.add_files(files, library.user_library_dir())[-1].startswith("null: ")
