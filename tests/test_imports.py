@@ -269,7 +269,7 @@ def test_code_fingerprint_covers_the_trainer():
         found |= ahead
         ahead = set().union(*(graph[name] for name in ahead)) - found
     parts = {name.split(".")[1] for name in found - {"jaxlab"}}
-    no_numbers = {"errors", "health", "storage", "system"}
+    no_numbers = {"_moved", "errors", "health", "storage", "system"}
     assert parts == {*LANGUAGE_MODEL} | no_numbers
 
 
