@@ -1,6 +1,7 @@
 """The config fields added after 0.2.0, with their defaults.
 
-Studies hash a config's JSON, so a new field would give every stored run another id.
+Studies hash a config's JSON, and RL runs store its fields in checkpoints and cache
+keys. Both omit these defaults, so that stored runs keep their ids and resume.
 """
 
 from typing import Any
@@ -22,6 +23,17 @@ LATER_DEFAULTS = {
         "monitor": True,
     },
 }
+
+
+def find_later_defaults(section: Any) -> dict[str, Any]:
+    """Returns the later fields of a config dataclass that have their defaults."""
+    return {
+        name: getattr(section, name)
+        for kind in type(section).__mro__
+        if kind.__module__.startswith("jaxlab.")
+        for name, default in LATER_DEFAULTS.get(kind.__name__, {}).items()
+        if getattr(section, name) == default
+    }
 
 
 def omit_later_defaults(tree: Any) -> Any:

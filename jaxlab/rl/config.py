@@ -280,28 +280,6 @@ class RLRun:
     slowdowns, and write both to monitor/ in the run folder"""
 
 
-_LAST_RELEASED_FIELD = {
-    Envs: "returns",
-    Cloning: "entropy",
-    GuiPolicy: "train_tower",
-    WritingPolicy: "lora",
-}
-"""The fields after these were added after 0.2.0."""
-
-
-def find_later_defaults(section: Any) -> dict[str, Any]:
-    """Returns the fields added after 0.2.0 that have their default values.
-
-    Checkpoints and cache keys omit them, so that stored runs resume.
-    """
-    for kind, last in _LAST_RELEASED_FIELD.items():
-        if isinstance(section, kind):
-            defaults = vars(kind())
-            later = list(defaults)[list(defaults).index(last) + 1 :]
-            return {x: defaults[x] for x in later if getattr(section, x) == defaults[x]}
-    return {}
-
-
 def resolve_trainer_mesh(run: RLRun) -> MeshShape:
     """Returns the trainer's mesh; -1 gives each process as few devices as possible."""
     needed = max(run.mesh.fsdp, 1) * max(run.mesh.data, 1)

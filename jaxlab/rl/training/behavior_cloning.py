@@ -22,11 +22,12 @@ import numpy as np
 import optax
 
 from jaxlab import checkpoint
+from jaxlab._moved.later_fields import find_later_defaults
 from jaxlab.config import LoRA
 from jaxlab.core.state import State, with_frozen
 from jaxlab.errors import CheckpointError, UserError
 from jaxlab.parallel.multihost import broadcast_from_process_0
-from jaxlab.rl.config import Cloning, Envs, RLRun, find_later_defaults
+from jaxlab.rl.config import Cloning, Envs, RLRun
 from jaxlab.rl.data_manager.scheduler import NUM_TRAINING_SEEDS
 from jaxlab.rl.data_manager.store import Store
 from jaxlab.rl.data_manager.trajectory import Trajectory

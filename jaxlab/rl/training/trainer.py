@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import jax
 import numpy as np
 
+from jaxlab._moved.later_fields import find_later_defaults
 from jaxlab.core.lora import weight_name
 from jaxlab.core.param_types import merge_params, split_adapters
 from jaxlab.core.state import with_frozen, with_shardings
@@ -30,7 +31,7 @@ from jaxlab.errors import UserError
 from jaxlab.health.worker import Monitor, monitor
 from jaxlab.parallel.multihost import broadcast_from_process_0, on_all_processes
 from jaxlab.rl import messages
-from jaxlab.rl.config import RLRun, WritingPolicy, find_later_defaults
+from jaxlab.rl.config import RLRun, WritingPolicy
 from jaxlab.rl.data_manager import queries
 from jaxlab.rl.data_manager.scheduler import make_group_filter
 from jaxlab.rl.data_manager.schema import GroupDecision, Lease, PoolEntry, TrajectoryRef
