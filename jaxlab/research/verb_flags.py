@@ -36,8 +36,14 @@ def _parse_setting(text: str) -> tuple[str, Any]:
 
 def _read_file(path: str) -> str:
     try:
-        return sys.stdin.read() if path == "-" else Path(path).read_text("utf-8-sig")
-    except (OSError, UnicodeDecodeError) as error:
+        if path == "-":
+            return sys.stdin.read()
+        is_utf16 = Path(path).read_bytes()[:2] in (b"\xff\xfe", b"\xfe\xff")
+        return Path(path).read_text("utf-16" if is_utf16 else "utf-8-sig")
+    except UnicodeDecodeError:
+        message = f"{path} is not UTF-8; save it in that encoding"
+        raise argparse.ArgumentTypeError(message) from None
+    except OSError as error:
         raise argparse.ArgumentTypeError(f"cannot read {path}: {error}") from None
 
 

@@ -175,6 +175,17 @@ def test_flags_follow_the_signatures(capsys):
         assert "the study's directory" in capsys.readouterr().out
 
 
+def test_a_paper_is_decoded_or_rejected_with_the_remedy(tmp_path):
+    path, text = tmp_path / "paper.md", "# Café\n"
+    for encoding in ("utf-8", "utf-8-sig", "utf-16"):
+        path.write_text(text, encoding, newline="\r\n")
+        parsed = verb_flags.parse_arguments(verbs.paper, ["ws", str(path)], "paper")
+        assert parsed["markdown"] == text
+    path.write_text(text, "cp1252")
+    with pytest.raises(ConfigError, match="not UTF-8; save it"):
+        verb_flags.parse_arguments(verbs.paper, ["ws", str(path)], "paper")
+
+
 @pytest.mark.parametrize(
     ("flags", "expected"),
     [
