@@ -150,6 +150,22 @@ def test_a_failed_start_can_be_repeated_and_git_is_optional(tmp_path, no_plot):
     assert result["parent"]["score"] == pytest.approx(4, abs=0.1)  # was run again
 
 
+def test_an_edit_within_the_same_second_is_run(tmp_path, monkeypatch, no_plot):
+    monkeypatch.delenv("PYTHONDONTWRITEBYTECODE", raising=False)
+    monkeypatch.chdir(tmp_path)
+    files = {"fit.py": FIT, "fit.toml": TOML, "learner.py": "LEVEL = 1\nNOISE = 1\n"}
+    for name, text in files.items():
+        Path(name).write_text(text)
+    second = int(Path("learner.py").stat().st_mtime)
+    verbs.open("ws", "fit.toml")
+    edit("LEVEL = 1", "LEVEL = 5")
+    (cached,) = Path("__pycache__").glob("learner.*.pyc")
+    os.utime(cached, (second + 0.1,) * 2)
+    os.utime("learner.py", (second + 0.2,) * 2)
+    result = verbs.try_("ws", "A larger x.", {"x": 2})
+    assert result["candidate"]["score"] == pytest.approx(7, abs=0.1)
+
+
 def test_commands_print_json(project, no_plot, capsys):
     command.main(["open", "ws", "fit.toml", "--set", "x=2"])
     assert json.loads(capsys.readouterr().out)["tries"][0]["overrides"] == {"x": 2}

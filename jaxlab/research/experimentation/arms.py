@@ -134,6 +134,7 @@ def _launch_in_copy(
         name = Path(program["file"]).relative_to(project.get("tree", root))
         file, live = (tree or root) / name, (root / name).parent
         program = program | {"file": str(file)}
+        external_programs.remove_stale_bytecode(file)
         launch = external_programs.program_launch_spec(program, config, folder)
         launch["links"] = (
             {} if program["cwd"] else external_programs.input_links(file, live)

@@ -17,6 +17,7 @@ next to the TOML file become absolute paths. Runs are repeated when a file that 
 Those files and `data` are linked into `{out}`, so that relative paths reach them.
 """
 
+import contextlib
 import dataclasses
 import fnmatch
 import functools
@@ -238,6 +239,18 @@ def input_links(path: Path, live: Path) -> dict[str, str]:
         if inside and not is_output and not is_linked and (base / name).exists():
             links[name] = base / name
     return {str(name): str(target) for name, target in links.items()}
+
+
+def remove_stale_bytecode(path: Path) -> None:
+    """Removes the bytecode of each of a program's `files` that was edited since.
+
+    Python would run it after an edit of equal size within the same second.
+    """
+    for file in _matching_files(load_program(path), path.parent):
+        for cached in file.with_name("__pycache__").glob(f"{file.stem}.*.pyc"):
+            with contextlib.suppress(OSError):
+                if cached.stat().st_mtime_ns <= file.stat().st_mtime_ns:
+                    cached.unlink()
 
 
 def _to_arg(value: object) -> str:
