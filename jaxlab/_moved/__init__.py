@@ -11,7 +11,8 @@ are listed as data, in five tables:
 - `adapters.ADAPTERS`: types that a redesign replaced. Their released forms, and other
   internals that are no longer used, are in `jaxlab._legacy`.
 
-`later_fields` keeps new config fields out of the hashes that stored studies hold.
+`later_fields` keeps new config fields out of the hashes that stored studies hold, and
+`protocols` routes their papers to the code that wrote them.
 
 `import jaxlab` installs an import hook that applies a module's entries right after the
 module has run. Nothing is imported before it is used, and nothing warns: the promise

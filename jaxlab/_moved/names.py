@@ -1130,7 +1130,7 @@ NAMES: dict[str, dict[str, str]] = {
         "stored": "citable_entries",
     },
     "jaxlab.research.literature.related_work": {
-        "cited": "cited_keys",
+        "cited": "jaxlab._legacy.research:cited_keys",
         "of_fields": "subjects_for_fields",
     },
     "jaxlab.research.llm.client": {
@@ -1325,6 +1325,9 @@ NAMES: dict[str, dict[str, str]] = {
         "reviewed": "check_review",
         "runs_accounted": "check_runs",
     },
+    "jaxlab.research.review.verify": {
+        "VerifyError": "jaxlab._legacy.research:VerifyError"
+    },
     "jaxlab.research.statistics.alpha_spending": {
         "LEAST": "MIN_ALPHA",
         "held": "reserved_alpha",
@@ -1396,6 +1399,7 @@ NAMES: dict[str, dict[str, str]] = {
         "told": "format_event",
     },
     "jaxlab.research.types": {
+        "RunRecord": "jaxlab._legacy.research:RunRecord",
         "PER_MESSAGE": "DELEGATIONS_PER_MESSAGE",
         "StoppedByPerson": "StoppedByUser",
         "plain": "to_jsonable",
@@ -1414,15 +1418,16 @@ NAMES: dict[str, dict[str, str]] = {
     },
     "jaxlab.research.writeup.claim_lint": {
         "MARK": "PLACEHOLDER",
-        "literals": "find_literals",
+        "TERMS": "jaxlab._legacy.manuscript:TERMS",
+        "literals": "jaxlab._legacy.manuscript:find_literals",
         "of_others": "is_cited_finding",
-        "results": "find_result_words",
+        "results": "jaxlab._legacy.manuscript:find_result_words",
         "sentences": "split_sentences",
     },
     "jaxlab.research.writeup.disclosures": {
-        "MARK": "PLACEHOLDER",
+        "MARK": "jaxlab._legacy.papers:PLACEHOLDER",
         "in_all": "total_runs_sentence",
-        "missing": "missing_placeholders",
+        "missing": "jaxlab._legacy.papers:missing_placeholders",
         "told": "required_disclosures",
     },
     "jaxlab.research.writeup.facts": {
@@ -1445,6 +1450,9 @@ NAMES: dict[str, dict[str, str]] = {
     "jaxlab.research.writeup.manuscript": {
         "check_shape": "check_schema",
         "claim": "expand_claim",
+        "expand": "jaxlab._legacy.manuscript:expand",
+        "lint": "jaxlab._legacy.manuscript:lint",
+        "parse": "jaxlab._legacy.manuscript:parse",
         "texts": "iter_texts",
     },
     "jaxlab.research.writeup.partial_report": {
@@ -1460,25 +1468,27 @@ NAMES: dict[str, dict[str, str]] = {
         "count": "count_fact_id",
         "fields": "partition_fields",
         "results": "results_blocks",
-        "runs": "runs_table",
+        "runs": "jaxlab._legacy.papers:runs_table",
         "setting": "setting_cell",
         "settings": "settings_table",
     },
     "jaxlab.research.writeup.templates": {
         "CITED": "CITATION_QUERIES",
-        "METHODS": "METHOD_CITATIONS",
+        "METHODS": "jaxlab._legacy.papers:METHOD_CITATIONS",
         "Made": "Section",
         "UNJUDGED": "UNTESTED_TEXT",
         "draft": "render_section",
         "main_plan": "select_main_plan",
     },
     "jaxlab.research.writeup.typeset": {
-        "NEWEST": "LATEST_LAYOUT",
-        "OTHER": "LLM_FOOTER",
-        "RULE_BASED": "RULE_BASED_FOOTER",
-        "cited": "citation_keys",
-        "latex": "to_latex",
-        "typst": "to_typst",
+        "LAYOUTS": "jaxlab._legacy.typeset:LAYOUTS",
+        "NEWEST": "jaxlab._legacy.typeset:LATEST_LAYOUT",
+        "OTHER": "jaxlab._legacy.typeset:LLM_FOOTER",
+        "RULE_BASED": "jaxlab.research.writeup.build_pdf:RULE_BASED_FOOTER",
+        "Source": "jaxlab._legacy.typeset:Source",
+        "cited": "jaxlab._legacy.typeset:citation_keys",
+        "latex": "jaxlab._legacy.typeset:to_latex",
+        "typst": "jaxlab._legacy.typeset:to_typst",
     },
     "jaxlab.rl": {
         "expire": "jaxlab.rl.algorithm.curation:pool_expire",

@@ -153,22 +153,6 @@ class Plan:
 
 
 @dataclasses.dataclass(frozen=True)
-class RunRecord:
-    """The contents of a run's `result.json`."""
-
-    run_id: str
-    spec_hash: str
-    code_hash: str
-    status: Literal["done", "failed", "diverged", "timeout", "cancelled"]
-    metrics: str
-    """Path of metrics.jsonl in the workspace."""
-    started: float
-    ended: float
-    rc: int
-    env: dict[str, str] = dataclasses.field(default_factory=dict)
-
-
-@dataclasses.dataclass(frozen=True)
 class Fact:
     """A value that a paper may state, with its derivation from files."""
 

@@ -36,7 +36,8 @@ def library_dir(tmp_path, monkeypatch):
 
 def test_subjects_cite_only_bundled_entries():
     bundled = library.bundled_entries()
-    assert set(related_work.cited_keys(related_work.SUBJECTS)) <= set(bundled)
+    known = " ".join(subject.known for subject in related_work.SUBJECTS)
+    assert set(re.findall(r"\{cite:([^{}]+)\}", known)) <= set(bundled)
     assert all(re.search(r"\bannote = ", entry.bibtex) for entry in bundled.values())
     assert all(re.search(r"\byear = ", entry.bibtex) for entry in bundled.values())
 

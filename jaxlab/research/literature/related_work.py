@@ -7,8 +7,7 @@ The sentences appear in tool results, which are hashed for replay; do not reword
 (see `manager.agents`).
 """
 
-import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from typing import NamedTuple
 
 
@@ -168,9 +167,3 @@ def subjects_for_fields(names: Iterable[str], limit: int = 3) -> list[Subject]:
             if name.rpartition(".")[2] in subject.fields.split():
                 matches.setdefault(subject.fields, subject)
     return list(matches.values())[:limit]
-
-
-def cited_keys(subjects: Sequence[Subject]) -> list[str]:
-    """Returns the distinct keys that the subjects' sentences cite."""
-    text = " ".join(s.known for s in subjects)
-    return list(dict.fromkeys(re.findall(r"\{cite:([^{}]+)\}", text)))

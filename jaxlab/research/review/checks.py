@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from jaxlab._moved.later_fields import omit_later_defaults
+from jaxlab._moved.protocols import by_protocol, uses_markdown
 from jaxlab.research import pdf
 from jaxlab.research.experimentation import preregistration
 from jaxlab.research.literature import library
@@ -21,8 +22,8 @@ from jaxlab.research.storage.journal import Event, hash_json
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.tool import Context, Result, tool
 from jaxlab.research.types import GateResult, ToolError
-from jaxlab.research.writeup import build_pdf, disclosures, facts, figures, manuscript
-from jaxlab.research.writeup.markdown import render
+from jaxlab.research.writeup import build_pdf, facts, figures
+from jaxlab.research.writeup.markdown import render, syntax
 
 Events = Sequence[Event]
 # Exceptions that reading a tampered file can raise.
@@ -80,46 +81,38 @@ def _check_run_ids(plan: dict[str, Any], n: int) -> Iterator[str]:
                 yield f"plan {n}: run {run} of arm {arm} is not the run planned"
 
 
+@by_protocol
 def check_runs(workspace: Workspace, events: Events) -> Iterator[str]:
-    """G2: every planned run finished or was not needed, and the paper reports all.
+    """G2: every planned run finished or was not needed, and its files are unchanged.
 
-    A Markdown paper does so in its appendix, which G4 regenerates. That also reports
-    unfinished plans, which only agents can be sent back to finish.
+    The appendix reports unfinished plans; only agents can be sent back to finish one.
     """
-    path, markdown = build_pdf.MANUSCRIPT_PATH, facts.uses_markdown(workspace)
-    text = workspace.read_text(path) if workspace.exists(path) else ""
-    for placeholder in (
-        () if markdown else disclosures.missing_placeholders(workspace, text)
-    ):
-        yield f"the paper does not say {placeholder}"
-    statuses = [e.data.get("status") for e in events if e.kind == "finish"]
-    out_of_budget = "budget" in statuses
     for n, plan in preregistration.active_plans(workspace, events).items():
-        state = analysis.summarize(workspace, plan)
-        excused = markdown and not (plan["comparisons"] and _has_agents(events))
-        if not (state["over"] or out_of_budget or excused):
-            looks = f"{state['looks_taken']} of {len(plan['looks'])}"
-            yield f"plan {n}: {looks} looks taken"
-        for status in () if markdown else ("", *_statuses(state)):
-            fact_id = f"p{n}.runs" + (f".{status.replace(' ', '_')}" if status else "")
-            if f"{{fact:{fact_id}}}" not in text:
-                yield f"the paper does not say {{fact:{fact_id}}}"
+        if plan["comparisons"] and _has_agents(events):
+            yield from check_looks(workspace, events, plan, n)
         for runs in plan["runs"].values():
             for run in runs:
-                yield from _check_run_files(workspace, events, plan, run)
+                yield from check_run_files(workspace, events, plan, run)
+
+
+def check_looks(
+    workspace: Workspace, events: Events, plan: dict[str, Any], n: int
+) -> Iterator[str]:
+    """Yields a finding if a plan is unfinished although there was budget left."""
+    state = analysis.summarize(workspace, plan)
+    endings = [e.data.get("status") for e in events if e.kind == "finish"]
+    if not state["over"] and "budget" not in endings:
+        yield f"plan {n}: {state['looks_taken']} of {len(plan['looks'])} looks taken"
 
 
 def _has_agents(events: Events) -> bool:
     return any(event.kind == "agent_start" for event in events)
 
 
-def _statuses(state: dict[str, Any]) -> list[str]:
-    return sorted({s for counts in state["runs"].values() for s in counts})
-
-
-def _check_run_files(
+def check_run_files(
     workspace: Workspace, events: Events, plan: dict[str, Any], run: str
 ) -> Iterator[str]:
+    """Yields a finding for each file of a run that differs from the journal's hash."""
     result = analysis.read_result(workspace, run)
     if result is None:
         return
@@ -155,15 +148,22 @@ def check_facts(workspace: Workspace, _: Events) -> Iterator[str]:
         yield "the ledger has an id twice"
 
 
+@by_protocol
 def check_numbers(workspace: Workspace, _: Events) -> Iterator[str]:
     """G4: no result is typed, and the PDF is what the manuscript and the facts make."""
-    markdown = facts.uses_markdown(workspace)
-    for finding in build_pdf.lint_manuscript(workspace):
-        if "typed" in finding or "invisible" in finding or "no fact" in finding:
-            yield finding
-        elif markdown and " is said" not in finding:
-            yield finding
-    yield from _check_sources(workspace)
+    yield from (x for x in build_pdf.lint_manuscript(workspace) if " is said" not in x)
+    ledger = facts.load_ledger(workspace)
+    if later := [
+        n for n in history.load_plans(workspace) if f"p{n}.runs" not in ledger
+    ]:
+        yield f"plan {later[0]} came after the paper; write the paper again"
+    else:
+        yield from check_sources(workspace)
+    yield from check_pages(workspace)
+
+
+def check_pages(workspace: Workspace) -> Iterator[str]:
+    """Yields each difference between the PDF and what its source and facts give."""
     rebuilt, spans = build_pdf.compile_typst(workspace)
     stored = workspace.read_bytes("paper/paper.pdf")
     chars = pdf.read_chars(stored)
@@ -184,66 +184,44 @@ def check_numbers(workspace: Workspace, _: Events) -> Iterator[str]:
         if actual != expected:
             location = f"paper.pdf, page {span.start[0]}"
             yield f"{location}: {actual!r} for {span.id}, which is {expected!r}"
-    for number in () if markdown else pdf.trace_numbers(chars, spans):
-        if not number.kind:
+    if not uses_markdown(workspace):
+        for number in (n for n in pdf.trace_numbers(chars, spans) if not n.kind):
             yield f"paper.pdf, page {number.page}: {number.text!r} has no source"
 
 
-def _check_sources(workspace: Workspace) -> Iterator[str]:
+def check_sources(workspace: Workspace) -> Iterator[str]:
+    """Yields a finding for each compiler input that the manuscript does not give."""
     build = workspace.read_json(build_pdf.BUILD_INFO_PATH)
-    markdown, ledger = facts.uses_markdown(workspace), facts.load_ledger(workspace)
-    later = [n for n in history.load_plans(workspace) if f"p{n}.runs" not in ledger]
-    if markdown and later:
-        yield f"plan {later[0]} came after the paper; write the paper again"
-        return
-    missing = build.get("missing", "")
+    missing, version = build.get("missing", ""), build_pdf.formula_version()
     sources = build_pdf.render_sources(workspace, build["footer"], None, missing)
     for name, text in sources.items():
         stored = workspace.read_text(f"paper/{name}")
-        if markdown and build["formulas"] != build_pdf.formula_version():
+        if uses_markdown(workspace) and build["formulas"] != version:
             stored, text = render.FORMULA.sub("", stored), render.FORMULA.sub("", text)
         if stored != text:
             yield f"paper/{name} is not what the manuscript makes"
 
 
+@by_protocol
 def check_figures(workspace: Workspace, _: Events) -> Iterator[str]:
     """G5: the figures match their runs."""
-    if facts.uses_markdown(workspace):
-        for name in build_pdf.included_figures(workspace):
-            yield from figures.check_figure(workspace, name)
-        return
-    included = [b["figure"] for b in _blocks(workspace) if "figure" in b]
-    files = workspace.files("figures")
-    stored = [f.split("/")[1][:-5] for f in files if f.endswith(".json")]
-    for name in dict.fromkeys([*included, *stored]):
+    for name in build_pdf.included_figures(workspace):
         yield from figures.check_figure(workspace, name)
 
 
+@by_protocol
 def check_claims(workspace: Workspace, events: Events) -> Iterator[str]:
-    """G6: comparative words have a supporting claim, and every claim is reported."""
-    for finding in build_pdf.lint_manuscript(workspace):
-        if " is said" in finding or "name the arm" in finding:
-            yield finding
-    if facts.uses_markdown(workspace):
-        return  # the appendix has every claim
-    text = workspace.read_text(build_pdf.MANUSCRIPT_PATH)
-    for n, plan in preregistration.active_plans(workspace, events).items():
-        for c in (
-            plan["comparisons"] if analysis.compute_verdicts(workspace, plan) else ()
-        ):
-            if f"{{claim:{n}/{c['name']}}}" not in text:
-                yield f"the paper does not say {{claim:{n}/{c['name']}}}"
+    """G6: comparative words have a supporting claim; the appendix has every claim."""
+    yield from (x for x in build_pdf.lint_manuscript(workspace) if " is said" in x)
 
 
+@by_protocol
 def check_citations(workspace: Workspace, _: Events) -> Iterator[str]:
     """G7: every citation is in the stored bibliography."""
-    if facts.uses_markdown(workspace):
-        return  # G4 reports unknown keys with the rest of the lint
     stored = library.citable_entries(workspace)
-    for location, text in manuscript.iter_texts(build_pdf.load_manuscript(workspace)):
-        for piece in manuscript.parse(text):
-            if piece.kind == "cite" and piece.value not in stored:
-                yield f"{location}: {piece.value!r} is not in the stored bibliography"
+    parts = syntax.parse_document(build_pdf.load_manuscript(workspace))
+    for key in (k for k in syntax.placeholders(parts, "cite") if k not in stored):
+        yield f"{key!r} is not in the stored bibliography"
 
 
 def _matches_plan(planned: dict[str, Any], actual: dict[str, Any]) -> bool:
@@ -273,7 +251,7 @@ def check_method(workspace: Workspace, events: Events) -> Iterator[str]:
     for n, plan in preregistration.active_plans(workspace, events).items():
         yield from _check_budgets(workspace, plan, n)
         for finding in patch_report.check_patches(workspace, plan, n):
-            if not (facts.uses_markdown(workspace) and "does not say" in finding):
+            if not (uses_markdown(workspace) and "does not say" in finding):
                 yield finding  # an appendix names every patch
         for i, arm, run in preregistration.iter_runs(plan):
             if analysis.read_result(workspace, run) is None:
@@ -302,7 +280,7 @@ def check_pdf(workspace: Workspace, events: Events) -> Iterator[str]:
     text = "".join(c.text for c in pdf.read_chars(body))
     if len(text) < 500:
         yield f"paper.pdf has {len(text)} letters"
-    if not facts.uses_markdown(workspace) and ("??" in text or "\ufffd" in text):
+    if not uses_markdown(workspace) and ("??" in text or "\ufffd" in text):
         yield "paper.pdf has open references or letters without a font"
     options = events[0].data.get("options", {}) if events else {}
     footer = build_pdf.authorship_footer(options)
@@ -327,7 +305,7 @@ def check_review(workspace: Workspace, events: Events) -> Iterator[str]:
     numbers = [int(f[8:-5]) for f in workspace.files("reviews") if f[8:-5].isdigit()]
     if not numbers:
         starts = [e.data for e in events if e.kind in ("study", "resume")]
-        no_agents = facts.uses_markdown(workspace) and not _has_agents(events)
+        no_agents = uses_markdown(workspace) and not _has_agents(events)
         if not no_agents and (not starts or starts[-1].get("reviewed", True)):
             yield "the paper was not reviewed"
         return
@@ -339,11 +317,6 @@ def check_review(workspace: Workspace, events: Events) -> Iterator[str]:
     for item in REVIEW_ITEMS:
         if review["checklist"].get(item) is not True:
             yield f"the review does not confirm {item!r}"
-
-
-def _blocks(workspace: Workspace) -> list[dict[str, Any]]:
-    sections = build_pdf.load_manuscript(workspace)["sections"]
-    return [block for section in sections for block in section["blocks"]]
 
 
 GATES: dict[str, Callable[[Workspace, Events], Iterator[str]]] = {

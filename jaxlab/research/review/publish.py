@@ -3,6 +3,7 @@
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from jaxlab._moved.protocols import uses_markdown
 from jaxlab.research.literature import library
 from jaxlab.research.review import verify
 from jaxlab.research.statistics import history
@@ -111,7 +112,7 @@ def publish_paper(context: Context, markdown: str) -> dict[str, Any]:
 
 
 def _require_plans(context: Context) -> history.Plans:
-    if not ledgers.uses_markdown(context.workspace):
+    if not uses_markdown(context.workspace):
         raise ToolError(
             "this study was started by an earlier release, whose papers are not in "
             "Markdown; open a new one with this one as its past"

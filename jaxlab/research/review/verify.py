@@ -10,7 +10,6 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from jaxlab.errors import UserError
 from jaxlab.research import pdf
 from jaxlab.research.review import checks
 from jaxlab.research.storage.journal import Event, JournalError, read_journal
@@ -46,12 +45,6 @@ class Report:
             "runs": self.runs,
             "numbers": {k: kinds.count(k) for k in sorted(set(kinds))},
         }
-
-
-class VerifyError(UserError):
-    """A workspace failed verification."""
-
-    exit_code = 4
 
 
 def verify(root: str | Path) -> Report:

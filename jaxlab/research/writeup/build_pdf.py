@@ -13,6 +13,7 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
+from jaxlab._moved.protocols import by_protocol, uses_markdown
 from jaxlab.errors import UserError, format_missing_extra
 from jaxlab.research import pdf
 from jaxlab.research.experimentation import preregistration
@@ -21,12 +22,15 @@ from jaxlab.research.statistics import history
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.tool import Context, Result, tool
 from jaxlab.research.types import Ref, ToolError
-from jaxlab.research.writeup import facts, figures, manuscript, templates, typeset
+from jaxlab.research.writeup import facts, figures, manuscript, templates
 from jaxlab.research.writeup.markdown import appendix, fonts, lint, render, syntax
 from jaxlab.system.package import installed_versions
 
 MANUSCRIPT_PATH = "paper/paper.json"
 BUILD_INFO_PATH = "paper/build.json"
+RULE_BASED_FOOTER = (
+    "Written by a rule-based driver, not by a person or a language model."
+)
 
 
 def load_manuscript(workspace: Workspace) -> manuscript.Document:
@@ -36,13 +40,10 @@ def load_manuscript(workspace: Workspace) -> manuscript.Document:
     return document
 
 
+@by_protocol
 def lint_manuscript(workspace: Workspace) -> list[str]:
     """Returns the manuscript's lint findings; see `markdown.lint`."""
-    document = load_manuscript(workspace)
-    if facts.uses_markdown(workspace):
-        return lint_markdown(workspace, syntax.parse_document(document))
-    keys = list(library.citable_entries(workspace))
-    return manuscript.lint(document, facts.load_ledger(workspace), keys)
+    return lint_markdown(workspace, syntax.parse_document(load_manuscript(workspace)))
 
 
 def lint_markdown(workspace: Workspace, parts: list[syntax.Part]) -> list[str]:
@@ -81,35 +82,41 @@ def check_no_symlinks(workspace: Workspace) -> None:
                 raise ToolError(f"{name} is a symbolic link; remove it")
 
 
+@by_protocol
 def render_sources(
     workspace: Workspace, footer: str, layout: int | None = None, missing: str = ""
 ) -> dict[str, str]:
     """Returns the compilers' input files, by name within `paper/`.
 
-    `layout` is a key of `typeset.LAYOUTS`, by default the one that the paper was built
-    with. In a Markdown paper, the characters in `missing` are printed as code points.
-    Raises `ToolError` if a fact, figure or bibliography entry is missing.
+    `layout` selects among those of plain-text papers; Markdown has one. The characters
+    in `missing` are printed as code points. Raises `ToolError` if a fact, figure or
+    bibliography entry is missing.
     """
-    if facts.uses_markdown(workspace):
-        parts, generated = parse_paper(workspace)
-        paper = parts, generated, facts.load_ledger(workspace), footer, missing
-        keys = syntax.placeholders(parts, "cite")
-        return {
-            "main.typ": render.render(*paper),
-            "main.tex": render.render(*paper, latex=True),
-            "refs.bib": library.format_bibliography(workspace, keys),
-        }
-    if layout is None:
-        is_built = workspace.exists(BUILD_INFO_PATH)
-        build = workspace.read_json(BUILD_INFO_PATH) if is_built else {}
-        layout = int(build.get("layout", 1 if build else typeset.LATEST_LAYOUT))
-    document, ledger = load_manuscript(workspace), facts.load_ledger(workspace)
-    keys = typeset.citation_keys(manuscript.iter_texts(document), ledger)
+    parts, generated = parse_paper(workspace)
+    paper = parts, generated, facts.load_ledger(workspace), footer, missing
+    keys = syntax.placeholders(parts, "cite")
     return {
-        "main.typ": typeset.to_typst(document, ledger, footer, bool(keys), layout).text,
-        "main.tex": typeset.to_latex(document, ledger, footer, bool(keys), layout).text,
+        "main.typ": render.render(*paper),
+        "main.tex": render.render(*paper, latex=True),
         "refs.bib": library.format_bibliography(workspace, keys),
     }
+
+
+@by_protocol
+def prepare_build(
+    workspace: Workspace, footer: str
+) -> tuple[dict[str, Any], list[Ref]]:
+    """Updates a paper's facts, figures and fonts; returns its settings and files."""
+    parts = syntax.parse_document(load_manuscript(workspace))
+    ledger = facts.refresh_facts(workspace, syntax.placeholders(parts, "fact"))
+    refs = [facts.write_ledger(workspace, ledger)]
+    for name in included_figures(workspace):
+        refs += figures.write_figure(workspace, name)
+    text = "".join(render_sources(workspace, footer).values())
+    missing, font_refs = fonts.embed_fonts(workspace, text)
+    warning = f"no installed font has {missing!r}, so code points are printed"
+    build = {"layout": render.LAYOUT, "formulas": formula_version(), "missing": missing}
+    return build | {"warnings": [warning] if missing else []}, [*refs, *font_refs]
 
 
 def compile_typst(workspace: Workspace) -> tuple[bytes, list[pdf.Span]]:
@@ -169,13 +176,13 @@ def compile_latex(workspace: Workspace) -> tuple[bytes, list[str]]:
 def authorship_footer(options: dict[str, Any]) -> str:
     """Returns the page footer that states who wrote the paper."""
     rule_based = str(options.get("model", "rule")) == "rule"
+    footer = "Written by a language model's agents"
     if options.get("protocol", 1) < 2:
-        return typeset.RULE_BASED_FOOTER if rule_based else typeset.LLM_FOOTER
-    footer = "Written by a language model's agents."
+        footer += "; every number is recomputed from its runs."
+        return RULE_BASED_FOOTER if rule_based else footer
+    footer = RULE_BASED_FOOTER if rule_based else f"{footer}."
     if options.get("author") or options.get("led_by") == "verbs":
         footer = f"Led and written by {options.get('author') or 'an external agent'}."
-    elif rule_based:
-        footer = typeset.RULE_BASED_FOOTER
     footer += "" if options.get("reviewed", True) else " It was not reviewed."
     return f"{footer} Numbers in blue are recomputed from the study's records."
 
@@ -192,7 +199,7 @@ def draft_section(
     """
     plans = preregistration.active_plans(context.workspace, context.events())
     untested = plans and not any(p["comparisons"] for p in plans.values())
-    if plan is None and untested and facts.uses_markdown(context.workspace):
+    if plan is None and untested and uses_markdown(context.workspace):
         ran = [
             n for n in plans if history.finished_runs(context.workspace, {n: plans[n]})
         ]
@@ -265,33 +272,26 @@ def compile_paper(context: Context) -> Result:
     problems = lint_manuscript(workspace)
     if problems:
         raise ToolError("\n".join(problems[:20]))
-    markdown, footer = (
-        facts.uses_markdown(workspace),
-        authorship_footer(context.options),
-    )
-    missing, refs = _prepare_markdown(workspace, footer) if markdown else ("", [])
-    layout = render.LAYOUT if markdown else typeset.LATEST_LAYOUT
-    for name, text in render_sources(workspace, footer, layout, missing).items():
+    footer = authorship_footer(context.options)
+    build, refs = prepare_build(workspace, footer)
+    settings = footer, build["layout"], build.get("missing", "")
+    for name, text in render_sources(workspace, *settings).items():
         refs.append(workspace.write_text(f"paper/{name}", text))
     pdf_bytes, spans = compile_typst(workspace)
     chars = pdf.read_chars(pdf_bytes)
     numbers = pdf.trace_numbers(chars, spans)
     untraced = [n for n in numbers if not n.kind]
-    if untraced and not markdown:
+    if untraced and not uses_markdown(workspace):
         raise ToolError(f"the number {untraced[0].text!r} of the PDF has no source")
     refs.append(workspace.write_bytes("paper/paper.pdf", pdf_bytes))
     build = {
         "footer": footer,
-        "layout": layout,
+        **build,
         "versions": tool_versions(),
         "pages": max((c.page for c in chars), default=0),
         "numbers": len(numbers),
         "facts": sum(n.kind == "fact" for n in numbers),
     }
-    if markdown:
-        warning = f"no installed font has {missing!r}, so code points are printed"
-        build |= {"missing": missing, "warnings": [warning] if missing else []}
-        build["formulas"] = formula_version()
     refs.append(workspace.write_json(BUILD_INFO_PATH, build))
     value = build | {"latex": "no TeX here", "filled": pdf.page_fill(pdf_bytes)}
     if shutil.which("pdflatex"):
@@ -302,18 +302,6 @@ def compile_paper(context: Context) -> Result:
         except (ToolError, subprocess.TimeoutExpired) as error:
             value["latex"] = f"failed: {error}"
     return Result(value, tuple(refs))
-
-
-def _prepare_markdown(workspace: Workspace, footer: str) -> tuple[str, list[Ref]]:
-    """Updates a paper's facts, figures and fonts; returns glyphless characters too."""
-    parts = syntax.parse_document(load_manuscript(workspace))
-    ledger = facts.refresh_facts(workspace, syntax.placeholders(parts, "fact"))
-    refs = [facts.write_ledger(workspace, ledger)]
-    for name in included_figures(workspace):
-        refs += figures.write_figure(workspace, name)
-    text = "".join(render_sources(workspace, footer).values())
-    missing, font_refs = fonts.embed_fonts(workspace, text)
-    return missing, [*refs, *font_refs]
 
 
 def formula_version() -> str | None:

@@ -1,19 +1,15 @@
 """Disclosures that every paper must make about how its study was conducted.
 
 They cover amendments, dropped arms, what was known when a plan was registered, earlier
-studies, and measured budgets. The templates use these sentences, and gate G2 requires
-their facts and claims in any manuscript. Rewording them breaks the replay of stored
-studies.
+studies, and measured budgets. The appendix prints them; rewording them breaks the
+verification of stored papers.
 """
 
-import re
 from collections.abc import Iterator
 
 from jaxlab.research.statistics import history, matched_budget
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.writeup.facts import fact_id
-
-PLACEHOLDER = re.compile(r"\{(?:fact|claim):[^{}]*\}")
 
 
 def required_disclosures(workspace: Workspace) -> list[str]:
@@ -31,12 +27,6 @@ def required_disclosures(workspace: Workspace) -> list[str]:
             items += _prior_knowledge(plans, n)
         items += _dropped_arms(workspace, plans, n)
     return items
-
-
-def missing_placeholders(workspace: Workspace, text: str) -> Iterator[str]:
-    """Yields the required placeholders that the manuscript `text` lacks."""
-    required = PLACEHOLDER.findall("\n".join(required_disclosures(workspace)))
-    yield from (item for item in dict.fromkeys(required) if item not in text)
 
 
 def _fact(n: int, op: str, **selector: object) -> str:

@@ -38,7 +38,6 @@ import contextlib
 import dataclasses
 import functools
 import itertools
-import json
 import math
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -46,6 +45,7 @@ from typing import Any
 
 import numpy as np
 
+from jaxlab._moved.protocols import uses_markdown
 from jaxlab.research.experimentation import preregistration
 from jaxlab.research.patching import patch_report
 from jaxlab.research.statistics import analysis, history, hypothesis_tests
@@ -86,18 +86,6 @@ class CachedWorkspace(Workspace):
         super().__init__(workspace.root, workspace.secrets)
         for name in ("exists", "files", "read_text", "read_json"):
             object.__setattr__(self, name, functools.cache(getattr(workspace, name)))
-
-
-def uses_markdown(workspace: Workspace) -> bool:
-    """Returns whether a study is of protocol 2 or later, whose papers are Markdown.
-
-    Earlier studies keep their facts, wording and layout, so that they replay.
-    """
-    if not workspace.exists("journal.jsonl"):
-        return False
-    with (workspace.root / "journal.jsonl").open("rb") as journal:
-        first = json.loads(journal.readline() or "{}")
-    return first.get("data", {}).get("options", {}).get("protocol", 1) >= 2
 
 
 def _question(_: Workspace, plan: Mapping[str, Any]) -> Value:

@@ -18,6 +18,7 @@ from typing import Any
 
 import numpy as np
 
+from jaxlab._moved.protocols import uses_markdown
 from jaxlab.errors import UserError, format_missing_extra
 from jaxlab.research.experimentation import preregistration
 from jaxlab.research.experimentation.fingerprint import TRAINER
@@ -82,7 +83,7 @@ def _curves(workspace: Workspace, plan: dict[str, Any], _: int) -> TableLists:
             bounds = min(values), max(values)
             rows.append([arm, step, len(values), float(np.mean(values)), *bounds])
     if rows and len({row[0] for row in rows}) == len(rows):
-        if facts.uses_markdown(workspace):
+        if uses_markdown(workspace):
             raise ToolError(f"each run logs {plan['metric']} once, which is no curve")
     return ["arm", "step", "runs", "mean", "lowest", "highest"], rows
 
@@ -319,7 +320,7 @@ def _metadata(workspace: Workspace, data: Table, figure: str) -> dict[str, Any]:
     else:
         n = int(figure.rpartition("-p")[2])
     label = axis_label(preregistration.read_plan(workspace, n))
-    label = _drawable(label) if facts.uses_markdown(workspace) else label
+    label = _drawable(label) if uses_markdown(workspace) else label
     metadata = {"figure": figure, "columns": list(data[0]), "rows": len(data[1])}
     renderer = {"matplotlib": matplotlib.__version__, "drawing": DRAWING_VERSION}
     return metadata | {"metric": label} | renderer
@@ -358,7 +359,7 @@ def make_figures(
     plans = preregistration.active_plans(workspace, context.events())
     tested = [n for n, p in plans.items() if p["comparisons"]]
     kinds = "curves", "arms", "effects"
-    if facts.uses_markdown(workspace):
+    if uses_markdown(workspace):
         tested, kinds = tested or list(plans)[-1:], (*kinds, "sweep")
     numbers = tested if plan is None else [plan]
     defaults = [f"{kind}-p{n}" for n in numbers for kind in kinds]

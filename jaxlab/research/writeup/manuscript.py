@@ -1,26 +1,17 @@
-"""The manuscript format, in which every number is a reference to a computed fact.
+"""The stored form of a manuscript, and the wording of its claims.
 
 `paper/paper.json` is {title, abstract, sections: [{title, blocks}]}. A block is {text},
-{items}, {table, caption, header, rows} or {figure, caption}. Text is plain, with these
-placeholders:
-
-    {fact:ID}                the value of a fact
-    {claim:PLAN/NAME}        the full statement of a comparison's test result
-    {cite:KEY}               an entry of the local bibliography
-    {figure:ID} {table:ID}   cross-references
-
-In new studies the texts are Markdown, which `markdown.lint` checks. For the others,
-`lint` rejects digits (except in names such as bfloat16), number words, and comparative
-words ("better", "faster") in a sentence without a supporting claim; see `claim_lint`.
+{items}, {table, caption, header, rows} or {figure, caption}. Texts are Markdown with
+the placeholders that `markdown.syntax.SYNTAX` describes.
 """
 
 import difflib
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
 from jaxlab.research.types import ToolError
-from jaxlab.research.writeup import claim_lint, facts
+from jaxlab.research.writeup import facts
 
 Document = dict[str, Any]
 Facts = Mapping[str, Mapping[str, Any]]
@@ -30,35 +21,9 @@ class Inline(NamedTuple):
     """A segment of a text."""
 
     kind: str
-    """One of text, name, fact, claim, cite, figure or table."""
+    """Either text or fact."""
     value: str
     """The literal text, or the id."""
-
-
-def parse(text: str) -> list[Inline]:
-    """Splits a text into segments; raises `ToolError` for a stray brace."""
-    pieces, offset = [], 0
-    for match in claim_lint.PLACEHOLDER.finditer(text):
-        pieces += _split_terms(text[offset : match.start()])
-        pieces.append(Inline(match[1], match[2].strip()))
-        offset = match.end()
-    pieces += _split_terms(text[offset:])
-    for piece in pieces:
-        if piece.kind == "text" and re.search(r"[{}]", piece.value):
-            raise ToolError(f"a stray brace in {piece.value.strip()[:60]!r}")
-    return pieces
-
-
-def _split_terms(text: str) -> Iterator[Inline]:
-    """Splits literal text around technical names that contain digits."""
-    offset = 0
-    for match in claim_lint.TERMS.finditer(text):
-        if match.start() > offset:
-            yield Inline("text", text[offset : match.start()])
-        yield Inline("name", match[0])
-        offset = match.end()
-    if offset < len(text):
-        yield Inline("text", text[offset:])
 
 
 def expand_claim(value: str, ledger: Facts) -> list[Inline]:
@@ -165,38 +130,6 @@ def require_fact(ledger: Facts, fact: str, suggest: bool = False) -> str:
     return fact
 
 
-def expand(text: str, ledger: Facts, capitals: bool = True) -> list[Inline]:
-    """Parses a text and expands its claims; an unknown fact raises `ToolError`.
-
-    With `capitals`, a claim that starts a sentence is capitalized.
-    """
-    pieces: list[Inline] = []
-    for piece in parse(text):
-        if piece.kind == "claim":
-            expanded = expand_claim(piece.value, ledger)
-            if (
-                capitals
-                and expanded[0].kind == "text"
-                and _at_sentence_start(pieces, ledger)
-            ):
-                first = expanded[0].value
-                expanded[0] = Inline("text", first[0].upper() + first[1:])
-            pieces += expanded
-        else:
-            if piece.kind == "fact":
-                require_fact(ledger, piece.value)
-            pieces.append(piece)
-    return pieces
-
-
-def _at_sentence_start(pieces: list[Inline], ledger: Facts) -> bool:
-    before = "".join(
-        str(ledger[piece.value]["value"]) if piece.kind == "fact" else piece.value
-        for piece in pieces[-2:]
-    ).rstrip()
-    return not before or before[-1] in ".?!"
-
-
 def iter_texts(document: Document) -> Iterator[tuple[str, str]]:
     """Yields (location, text) for every string in a document."""
     yield "title", document["title"]
@@ -250,66 +183,3 @@ _BLOCK_KEYS = {
     frozenset(["table", "caption", "header", "rows"]),
     frozenset(["figure", "caption"]),
 }
-
-
-def lint(document: Document, ledger: Facts, keys: Sequence[str] = ()) -> list[str]:
-    """Returns one line per problem in a document's text; `keys` may be cited."""
-    findings = []
-    blocks = [block for section in document["sections"] for block in section["blocks"]]
-    labels = {b[kind] for b in blocks for kind in ("figure", "table") if kind in b}
-    for location, text in iter_texts(document):
-        try:
-            pieces = parse(text)
-            expand(text, ledger)
-        except ToolError as error:
-            findings.append(f"{location}: {error}")
-            continue
-        for kind, value in pieces:
-            if kind == "text":
-                problems = claim_lint.find_literals(value)
-                findings += [f"{location}: {problem}" for problem in problems]
-            elif kind == "cite" and value not in keys:
-                problem = f"{value!r} is not in the stored bibliography"
-                findings.append(f"{location}: {problem}")
-            elif kind in ("figure", "table") and value not in labels:
-                findings.append(f"{location}: there is no {kind} {value!r}")
-        findings += [f"{location}: {problem}" for problem in _lint_claims(text, ledger)]
-    return findings
-
-
-def _lint_claims(text: str, ledger: Facts) -> Iterator[str]:
-    """Yields a finding for each result word that no claim in its sentence supports."""
-    arms = frozenset(str(f["value"]) for f in ledger.values() if f["op"] == "arm")
-    for sentence in claim_lint.split_sentences(text):
-        words = claim_lint.find_result_words(sentence)
-        if words and claim_lint.is_cited_finding(sentence, arms):
-            continue
-        placeholders = claim_lint.PLACEHOLDER.finditer(sentence)
-        claims = [m[2] for m in placeholders if m[1] == "claim"]
-        if words and not claims:
-            yield f"{next(iter(words.values()))!r} is said without a {{claim:...}}"
-        for value in claims if words else ():
-            try:
-                plan, verdict, pair = parse_claim(value, ledger)
-            except ToolError:
-                continue  # `lint` has reported it
-            outcome = ledger[verdict["found"]]["value"]
-            supported = _result_category(ledger, plan, outcome)
-            subject = re.search(rf"\{{fact:p{plan}\.arm\.([^{{}}]*)\}}", sentence)
-            if pair and subject and subject[1] == pair[1]:
-                opposite = {"better": "worse", "worse": "better"}
-                supported = opposite.get(supported, supported)
-            differs = {"differs"} if supported in ("better", "worse") else set()
-            unsupported = set(words) - {supported, "tested"} - differs
-            if unsupported:
-                word = words[next(iter(unsupported))]
-                yield f"{word!r} is said, but {{claim:{value}}} is {supported!r}"
-            elif words.keys() & {"better", "worse"} and pair and not subject:
-                yield f"name the arm that is meant, as {{fact:p{plan}.arm.NAME}}"
-
-
-def _result_category(ledger: Facts, plan: int, outcome: str) -> str:
-    if outcome in ("higher", "lower"):
-        direction = ledger.get(f"p{plan}.plan.direction", {}).get("value")
-        return "better" if outcome == direction else "worse"
-    return {"equivalent": "equivalent"}.get(outcome, "none")

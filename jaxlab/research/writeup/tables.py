@@ -1,6 +1,6 @@
-"""Table and figure blocks for the templates: settings, results, tests and runs.
+"""Table and figure blocks for the templates: settings, results and tests.
 
-Any rewording needs an entry in `templates.RELEASED_WORDING`.
+Any rewording needs an entry in `_legacy.papers.RELEASED_WORDING`.
 """
 
 from collections.abc import Mapping
@@ -135,31 +135,5 @@ def _tests_table(names: list[str], n: int, ledger: Ledger) -> Block:
         "caption": "The estimate of each comparison, with its interval, how "
         "often such an interval covers the truth, and p before and after correction.",
         "header": header,
-        "rows": rows,
-    }
-
-
-def runs_table(ledger: Ledger, numbers: list[int], complete: bool) -> Block:
-    """Returns the run counts of plans `numbers`, with a column per observed status.
-
-    `complete` means that the skipped runs were not needed.
-    """
-    with_facts = [n for n in numbers if f"p{n}.runs" in ledger]
-    statuses = [
-        s
-        for s in STATUS_TITLES
-        if any(ledger.get(count_fact_id(n, s), {}).get("value") for n in with_facts)
-    ]
-    rows = []
-    for n in with_facts:
-        counts = [count_fact_id(n, status) for status in statuses]
-        ids = [f"p{n}.plan.stage", f"p{n}.runs", *counts]
-        rows.append([f"{{fact:{i}}}" for i in [*ids, f"p{n}.cost.seconds"]])
-    titles = STATUS_TITLES if complete else STATUS_TITLES | {"planned": "not run"}
-    return {
-        "table": "runs",
-        "caption": "All planned runs and what became of them, with their time together "
-        "in seconds.",
-        "header": ["plan", "planned", *(titles[s] for s in statuses), "time"],
         "rows": rows,
     }

@@ -1,14 +1,14 @@
 """Templates that draft a paper's sections from its plans, facts and library.
 
 A section with no content has no blocks. Drafts are tool results, so any rewording needs
-an entry in `RELEASED_WORDING`, or stored studies no longer replay.
+an entry in `_legacy.papers.RELEASED_WORDING`, or stored studies no longer replay.
 """
 
-import json
 import math
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from jaxlab._moved.protocols import by_protocol
 from jaxlab.research.literature import related_work
 from jaxlab.research.patching import patch_report
 from jaxlab.research.statistics import analysis, history
@@ -16,9 +16,6 @@ from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.types import ToolError
 from jaxlab.research.writeup import disclosures, facts, tables
 from jaxlab.research.writeup.tables import Block, Ledger
-
-METHOD_CITATIONS = ("student1908", "holm1979", "landemets1983")
-
 
 Plans = dict[int, dict[str, Any]]
 Section = tuple[str, list[Block]]
@@ -37,28 +34,6 @@ SECTIONS = (
 UNTESTED_TEXT = "Too few runs have ended for any test, so that the question is open."
 CITATION_QUERIES = ("student", "holm", "landemets")
 """Queries for the templates' citations, to pass to `cite` before compiling."""
-RELEASED_WORDING = {
-    "we ran these arms": "we trained these arms",
-    "Each arm was run with": "Each arm was trained with",
-    "Runs of one seed are paired.": "Runs of one seed are paired: they share the order "
-    "of the data.",
-    "runs came first; the appendix lists its arms.": "runs showed how far seeds "
-    "scatter the result, and so how many are needed.",
-    "sign-flip test": "sign-flip test {cite:student1908}",
-    "ends the plan": "ends the training",
-    "by step: mean": "in the course of training: mean",
-    "The estimate of each comparison": "The first arm's mean less the second's",
-    "these settings are unstable": "these settings are at the edge of what can be "
-    "trained",
-    "computed. More seeds will not tell them apart": "computed, as a schedule that "
-    "never leaves its warm-up. Longer runs may tell them apart, more seeds will not",
-    "these settings and this data; the appendix lists all that was tried.": "these "
-    "configs, this data and this length of training; nothing was tried beyond them.",
-    "This text comes from templates, which offer no mechanism and do not": "The text "
-    "was put together from templates by a rule-based driver. It has no ideas of its "
-    "own, offers no mechanism, and did not",
-}
-"""The phrases that studies of protocol 1 get instead of today's."""
 
 
 def select_main_plan(plans: Plans) -> int:
@@ -69,6 +44,7 @@ def select_main_plan(plans: Plans) -> int:
     return next((n for n in tested if plans[n]["stage"] != "follow-up"), tested[0])
 
 
+@by_protocol
 def render_section(
     workspace: Workspace, section: str, plan: int, plans: Plans
 ) -> dict[str, Any]:
@@ -83,11 +59,6 @@ def render_section(
     if f"p{plan}.question" not in ledger or plan not in plans:
         raise ToolError(f"compute the facts of plan {plan} first")
     title, blocks = _TEMPLATES[section](workspace, plans, plan, ledger)
-    if not facts.uses_markdown(workspace):
-        text = json.dumps(blocks)
-        for phrase, released in RELEASED_WORDING.items():
-            text = text.replace(phrase, released)
-        blocks = json.loads(text)
     return {"title": title, "blocks": blocks}
 
 
@@ -95,7 +66,7 @@ def _later_plans(plans: Plans, n: int) -> list[int]:
     return [m for m in plans if m > n and plans[m]["comparisons"]]
 
 
-def _all_complete(workspace: Workspace, plans: Plans) -> bool:
+def all_complete(workspace: Workspace, plans: Plans) -> bool:
     """Returns whether all plans are complete, so that skipped runs were not needed."""
     return all(analysis.summarize(workspace, plan)["over"] for plan in plans.values())
 
@@ -117,7 +88,7 @@ def _abstract(workspace: Workspace, plans: Plans, n: int, ledger: Ledger) -> Sec
     text = (
         f"We asked: {{fact:p{n}.question}} {' '.join(claims)} We planned "
         f"{{fact:p{n}.runs}} runs of {arms} {when}; "
-        f"{_describe_outcomes(ledger, n, _all_complete(workspace, {n: plans[n]}))}."
+        f"{_describe_outcomes(ledger, n, all_complete(workspace, {n: plans[n]}))}."
     )
     all_plans = history.load_plans(workspace)
     if _later_plans(plans, n) and f"p{max(all_plans)}.made" in ledger:
@@ -374,28 +345,6 @@ def _limits(_: Workspace, plans: Plans, n: int, ledger: Ledger) -> Section:
     return "Limits", [{"items": items}]
 
 
-def _runs(workspace: Workspace, plans: Plans, n: int, ledger: Ledger) -> Section:
-    if facts.uses_markdown(workspace):
-        return "Runs", []  # the appendix has them
-    items = disclosures.required_disclosures(workspace)
-    changes = [{"items": items}] if items else []
-    complete = _all_complete(workspace, plans)
-    text = (
-        "A comparison uses the pairs of seeds whose runs all ended well; an arm that "
-        "diverged is not judged by what is left of it."
-    )
-    if any(ledger.get(f"p{m}.runs.planned", {}).get("value") for m in plans):
-        text += (
-            " Planned runs were not needed where an earlier look had settled all."
-            if complete
-            else " Runs that were not made are for want of budget."
-        )
-    if not any(fact["op"] == "left_out" for fact in ledger.values()):
-        text = f"No run is left out. {text}"
-    table = tables.runs_table(ledger, list(plans), complete)
-    return "Runs", [{"text": text}, table, *changes]
-
-
 _TEMPLATES: dict[str, Callable[[Workspace, Plans, int, Ledger], Section]] = {
     "title": _title,
     "abstract": _abstract,
@@ -406,5 +355,5 @@ _TEMPLATES: dict[str, Callable[[Workspace, Plans, int, Ledger], Section]] = {
     "follow-up": _follow_up,
     "discussion": _discussion,
     "limits": _limits,
-    "runs": _runs,
+    "runs": lambda *_: ("Runs", []),  # the appendix has them
 }

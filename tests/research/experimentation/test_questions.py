@@ -196,7 +196,7 @@ def test_each_setting_of_a_comparison_reaches_its_arm(read):
 
 def test_begun_study_of_an_earlier_release_keeps_its_reading(tmp_path, configs):
     question = "Does a batch of 16 help after 3 epochs?"
-    with study(tmp_path, question, configs=configs) as context:
+    with study(tmp_path, question, configs=configs, protocol=1) as context:
         context.record("plan", n=1)
         assert question_parser.parse_question(context)["kind"] == "compare"
 

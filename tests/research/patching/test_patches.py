@@ -132,7 +132,8 @@ def test_read_code_lists_and_reads_files(project):
         assert excerpt["text"] == "    return x + seed / 10" and excerpt["lines"] == 2
         with pytest.raises(ToolError, match="there is no 'no.py'"):
             code_tools.read_code(context, "no.py", of=config)
-        builtin = code_tools.read_code(context, "jaxlab/optim")
+        assert code_tools.read_code(context) == listed  # the study's only program
+        builtin = code_tools.read_code(context, "jaxlab/optim", of="gpt_tiny")
         assert "jaxlab/optim/adamw.py" in builtin["has"]
 
 

@@ -6,6 +6,7 @@ import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
+from jaxlab.research.manager.registry import PROTOCOL
 from jaxlab.research.storage.journal import open_journal
 from jaxlab.research.storage.workspace import open_workspace
 from jaxlab.research.tool import Context
@@ -46,10 +47,13 @@ def study(
     root: Path, question="Is b as good as a?", poll=lambda: False, **options
 ) -> Iterator[Context]:
     """Yields a tool context like the driver's, with its own journal."""
+    version = {"protocol": options.get("protocol", PROTOCOL)}
     workspace = open_workspace(root, create=True)
     with open_journal(workspace.root / "journal.jsonl") as journal:
         if not journal.events:
-            journal.append("driver", "study", schema=1, question=question, options={})
+            journal.append(
+                "driver", "study", schema=1, question=question, options=version
+            )
 
         def record(kind, **data):
             return journal.append("test", kind, **data)
@@ -61,7 +65,7 @@ def study(
             workspace=workspace,
             agent="test",
             call="1",
-            options={"trainer": str(TRAINER), "parallel": 4, **options},
+            options={"trainer": str(TRAINER), "parallel": 4, **version, **options},
             record=record,
             events=lambda: journal.events,
             start_run=start_run,
