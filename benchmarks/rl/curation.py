@@ -86,7 +86,7 @@ class Options:
     """each arm runs once with each"""
     arms: str = ""
     """comma-separated arm names besides `all`; empty: every arm"""
-    seconds: float = 30.0
+    seconds: float = 100.0
     """CPU seconds of RL per run"""
     staleness: int = 8
     """updates by which the rollout weights trail the trainer's"""
