@@ -9,6 +9,7 @@ repository's scripts, configs and docs. A block that cannot run here has a title
 
 import os
 import re
+import shlex
 import subprocess
 import sys
 from pathlib import Path
@@ -65,7 +66,8 @@ def check_command(command: str, targets: set[str], root: Path) -> str | None:
     """Returns an error if a command names a missing target, script or config."""
     argv = command.split("#")[0].split()
     if argv[:1] == ["make"]:
-        goals = [w for w in argv[1:] if "=" not in w and not w.startswith("-")]
+        words = shlex.split(command, comments=True)[1:]
+        goals = [w for w in words if "=" not in w and not w.startswith("-")]
         missing = [goal for goal in goals if goal not in targets]
         return f"no target {missing[0]} in the Makefile" if missing else None
     if argv[:3] == ["python", "-m", "jaxlab"]:

@@ -1,7 +1,8 @@
-"""Measures how much RL improves the pretrained SmolVLM, without an expert.
+r"""Measures how much RL improves the pretrained SmolVLM, without an expert.
 
     python -m benchmarks.rl.smolvlm > smolvlm.json
-    python -m benchmarks.rl.smolvlm --config gui_smolvlm_tasks --episodes 50 > four.json
+    python -m benchmarks.rl.smolvlm --config gui_smolvlm_tasks --episodes 50 \
+        --seeds 1 2 3 > four.json
 
 Each seed runs `jaxlab train`, then `jaxlab eval`: greedy, in Farama's environments. The
 same held-out episodes are run before RL, after it, and after it with another episode's
@@ -50,7 +51,7 @@ class Options:
     out: str = "runs/smolvlm"
     """folder for runs and results; the same command resumes from it"""
     seeds: tuple[int, ...] = (0, 1, 2)
-    """training seeds; the settings were chosen on seeds from 100 up"""
+    """training seeds; settings were chosen on 100 and up, for four tasks also on 0"""
     episodes: int = 200
     """evaluation episodes per task"""
     first: int = 3_000_000
