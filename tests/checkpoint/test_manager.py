@@ -419,7 +419,8 @@ def test_newer_format_is_not_taken_for_corruption(tmp_path):
 def test_format_1_is_read_in_part_and_verified(folder, tmp_path_factory):
     sample = tmp_path_factory.mktemp("sample")
     with tarfile.open(ROOT / "tests/promises/v2/island.tar.xz") as archive:
-        archive.extractall(sample, filter="data")
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)
+        archive.extractall(sample)
     source = sample / "runs/b/checkpoints/2000"
     for path in filter(Path.is_file, source.rglob("*")):
         storage.copy_file(path, folder / "2000" / path.relative_to(source))

@@ -405,7 +405,8 @@ def main(folder: Path, samples: list[str]) -> None:
     jax.config.update("jax_num_cpu_devices", 8)
     for sample in samples or READERS[folder.name]:
         with tarfile.open(folder / f"{sample}.tar.xz") as archive:
-            archive.extractall(filter="data")
+            archive.extraction_filter = getattr(tarfile, "data_filter", None)
+            archive.extractall()
         text = json.dumps(read(folder.name, sample), indent=1) + "\n"
         (folder / f"{sample}.json").write_text(text)
 

@@ -36,7 +36,8 @@ def extract(tmp_path, monkeypatch):
 
     def extract_sample(version, sample):
         with tarfile.open(SAMPLES / version / f"{sample}.tar.xz") as archive:
-            archive.extractall(tmp_path, filter="data")
+            archive.extraction_filter = getattr(tarfile, "data_filter", None)
+            archive.extractall(tmp_path)
 
     return extract_sample
 
