@@ -15,9 +15,6 @@ from jaxlab.research.writeup.typeset import (
     quote,
 )
 
-LLM_FOOTER = (
-    "Written by a language model's agents; every number is recomputed from its runs."
-)
 LAYOUTS = {
     1: """\
 #set page(paper: "a4", margin: 2.5cm, footer: context {

@@ -1483,7 +1483,7 @@ NAMES: dict[str, dict[str, str]] = {
     "jaxlab.research.writeup.typeset": {
         "LAYOUTS": "jaxlab._legacy.typeset:LAYOUTS",
         "NEWEST": "jaxlab._legacy.typeset:LATEST_LAYOUT",
-        "OTHER": "jaxlab._legacy.typeset:LLM_FOOTER",
+        "OTHER": "jaxlab.research.writeup.build_pdf:LLM_FOOTER",
         "RULE_BASED": "jaxlab.research.writeup.build_pdf:RULE_BASED_FOOTER",
         "Source": "jaxlab._legacy.typeset:Source",
         "cited": "jaxlab._legacy.typeset:citation_keys",

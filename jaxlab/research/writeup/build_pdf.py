@@ -31,6 +31,9 @@ BUILD_INFO_PATH = "paper/build.json"
 RULE_BASED_FOOTER = (
     "Written by a rule-based driver, not by a person or a language model."
 )
+LLM_FOOTER = (
+    "Written by a language model's agents; every number is recomputed from its runs."
+)
 
 
 def load_manuscript(workspace: Workspace) -> manuscript.Document:
@@ -176,11 +179,11 @@ def compile_latex(workspace: Workspace) -> tuple[bytes, list[str]]:
 def authorship_footer(options: dict[str, Any]) -> str:
     """Returns the page footer that states who wrote the paper."""
     rule_based = str(options.get("model", "rule")) == "rule"
-    footer = "Written by a language model's agents"
     if options.get("protocol", 1) < 2:
-        footer += "; every number is recomputed from its runs."
-        return RULE_BASED_FOOTER if rule_based else footer
-    footer = RULE_BASED_FOOTER if rule_based else f"{footer}."
+        return RULE_BASED_FOOTER if rule_based else LLM_FOOTER
+    footer = (
+        RULE_BASED_FOOTER if rule_based else "Written by a language model's agents."
+    )
     if options.get("author") or options.get("led_by") == "verbs":
         footer = f"Led and written by {options.get('author') or 'an external agent'}."
     footer += "" if options.get("reviewed", True) else " It was not reviewed."
