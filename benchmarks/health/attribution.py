@@ -21,7 +21,6 @@ import gc
 import itertools
 import json
 import os
-import platform
 import socket
 import statistics
 import subprocess
@@ -34,6 +33,7 @@ from typing import Any
 
 import numpy as np
 
+from benchmarks.common.report import print_report
 from jaxlab.cli import run_main
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.system.flags import parse_options
@@ -206,13 +206,11 @@ def main(arguments: list[str]) -> None:
     report = {
         "benchmark": "health_attribution",
         "options": dataclasses.asdict(options),
-        "system": platform.platform(),
-        "cpus": os.cpu_count(),
         "correct": sum(trial["correct"] for trial in trials) / len(trials),
         "by_cause": by_cause,
         "wrong": [trial for trial in trials if not trial["correct"]],
     }
-    print(json.dumps(report, indent=1))
+    print_report(report)
 
 
 if __name__ == "__main__":

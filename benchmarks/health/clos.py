@@ -10,15 +10,15 @@ are not tuned away. See docs/results/health.md.
 """
 
 import dataclasses
-import json
 import statistics
 from collections.abc import Sequence
 from typing import Any, get_args
 
 import numpy as np
 
+from benchmarks.common.report import print_report
 from jaxlab.cli import run_main
-from jaxlab.health.planning.clos_simulator import (
+from jaxlab.experimental.clos_simulator import (
     Clos,
     Failover,
     Uplink,
@@ -242,7 +242,7 @@ def main(arguments: list[str]) -> None:
     """Runs all scenarios and prints JSON."""
     options = parse_options(Options, arguments, "python -m benchmarks.health.clos")
     clos = Clos(qps=options.qps, failover=options.failover)
-    print(json.dumps(build_report(clos, options.seeds), indent=1))
+    print_report(build_report(clos, options.seeds))
 
 
 if __name__ == "__main__":

@@ -9,8 +9,8 @@ checkpoints. The baseline restarts on exit, from the same checkpoints.
 """
 
 import dataclasses
-import json
 
+from benchmarks.common.report import print_report
 from benchmarks.health.support.simulated import Fault, Program, simulate
 from jaxlab.cli import run_main
 from jaxlab.system.flags import parse_options
@@ -54,7 +54,7 @@ def main(arguments: list[str]) -> None:
         {"hours": hours} | {arm: 1 - mean[arm] / (3600 * hours) for arm in mean}
         for hours in options.hours
     ]
-    print(json.dumps({"simulated": True, "seconds_lost": lost, "goodput": goodput}))
+    print_report({"simulated": True, "seconds_lost": lost, "goodput": goodput})
 
 
 if __name__ == "__main__":

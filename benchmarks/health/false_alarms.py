@@ -21,7 +21,6 @@ import dataclasses
 import json
 import math
 import os
-import platform
 import random
 import subprocess
 import sys
@@ -33,6 +32,7 @@ from typing import Any
 
 from benchmarks.common.hosts import full_mesh
 from benchmarks.common.namespaces import stop_on_signals
+from benchmarks.common.report import print_report
 from benchmarks.health.fault_injection import (
     ACTIONS,
     HEALTHY_MBIT,
@@ -71,7 +71,7 @@ class Options:
     burst: float = 0.2
     """fraction of the time in which `nasty` loads all CPUs"""
     summary: bool = False
-    """only read the output, and print the table"""
+    """only read the output, and print the summary"""
 
 
 @contextlib.contextmanager
@@ -190,41 +190,27 @@ def count_incidents(rows: Sequence[list[Any]], gap: float = 60.0) -> int:
     return sum(not i or t - times[i - 1] > gap for i, t in enumerate(times))
 
 
-def format_table(rows: Sequence[dict[str, Any]]) -> str:
-    """Formats alarms and actions per hour as Markdown."""
-    lines = [
-        "| arm | hours | steps | bursts | diagnoses | incidents | per hour (95 %) "
-        "| acted on | per hour (95 %) | load |",
-        "|---|---|---|---|---|---|---|---|---|---|",
-    ]
-    for arm in ARMS:
-        arm_rows = [row for row in rows if row["arm"] == arm]
-        if not arm_rows:
-            continue
-        hours = math.fsum(row["seconds"] for row in arm_rows) / 3600
-        num_alarms = sum(len(row["alarms"]) for row in arm_rows)
-        counts = (
-            sum(count_incidents(row["alarms"]) for row in arm_rows),
-            sum(len(row["actions"]) for row in arm_rows),
-        )
-        rates = [
-            f"{r:.2g} ({a:.2g}-{b:.2g})"
-            for r, a, b in (poisson_rate(c, hours) for c in counts)
-        ]
-        load = (
-            math.fsum(row["load"] * row["seconds"] for row in arm_rows) / hours / 3600
-        )
-        lines.append(
-            f"| {arm} | {hours:.2f} | {sum(r['steps'] for r in arm_rows)} "
-            f"| {sum(r['bursts'] for r in arm_rows)} | {num_alarms} "
-            f"| {counts[0]} | {rates[0]} "
-            f"| {counts[1]} | {rates[1]} | {load:.1f} |"
-        )
-    return "\n".join([*lines, "", f"{os.cpu_count()} CPUs; {platform.platform()}."])
+def summarize(rows: Sequence[dict[str, Any]]) -> dict[str, Any]:
+    """Returns one arm's incidents and actions per hour, with 95 % intervals."""
+    hours = math.fsum(row["seconds"] for row in rows) / 3600
+
+    def summarize_count(count: int) -> dict[str, Any]:
+        rate, *interval = poisson_rate(count, hours)
+        return {"count": count, "per_hour": rate, "interval": interval}
+
+    return {
+        "hours": hours,
+        "steps": sum(row["steps"] for row in rows),
+        "bursts": sum(row["bursts"] for row in rows),
+        "diagnoses": sum(len(row["alarms"]) for row in rows),
+        "incidents": summarize_count(sum(count_incidents(r["alarms"]) for r in rows)),
+        "actions": summarize_count(sum(len(row["actions"]) for row in rows)),
+        "load": math.fsum(row["load"] * row["seconds"] for row in rows) / hours / 3600,
+    }
 
 
 def main(arguments: list[str]) -> None:
-    """Runs the arms and prints the table."""
+    """Runs the arms and prints the summary."""
     options = parse_options(
         Options, arguments, "python -m benchmarks.health.false_alarms"
     )
@@ -249,7 +235,8 @@ def main(arguments: list[str]) -> None:
             )
             if row["stopped"]:
                 raise KeyboardInterrupt
-    print(format_table(read_results(path)))
+    by_arm = {arm: [r for r in read_results(path) if r["arm"] == arm] for arm in ARMS}
+    print_report({"arms": {arm: summarize(x) for arm, x in by_arm.items() if x}})
 
 
 if __name__ == "__main__":

@@ -33,13 +33,12 @@ import dataclasses
 import json
 import math
 import os
-import platform
 import random
 import sys
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -53,6 +52,7 @@ from benchmarks.common.faults import (
 )
 from benchmarks.common.hosts import full_mesh
 from benchmarks.common.namespaces import stop_on_signals
+from benchmarks.common.report import print_report
 from benchmarks.health.support.supervised import Job, Policy, Workload, run_job
 from jaxlab.cli import run_main
 from jaxlab.errors import ConfigError, UserError
@@ -105,11 +105,11 @@ class Options:
     job: str = ""
     """folder for the job's files; default: a temporary one"""
     summary: bool = False
-    """only read the output, and print the tables"""
+    """only read the output, and print the summary"""
     rows: bool = False
-    """only read the output, and print the fields that the tables need, as JSON lines"""
+    """only read the output, and print the summarized fields as JSON lines"""
     evict_after: float = SteerConfig.evict_after
-    """the supervisor's --steer.evict-after"""
+    """the supervisor's --recovery.evict-after"""
 
 
 # ---------------------------------------------------------------------- injections
@@ -276,70 +276,47 @@ def is_correct(row: dict[str, Any]) -> bool:
     }
 
 
-def _format_accuracy(hits: int, count: int) -> str:
-    low, high = wilson_interval(hits, count)
-    return f"{hits}/{count} ({low:.0%}-{high:.0%})"
+def _summarize_accuracy(hits: int, count: int) -> dict[str, Any]:
+    interval = [round(x, 2) for x in wilson_interval(hits, count)]
+    return {"hits": hits, "interval": interval}
 
 
-def _format_percentiles(values: Sequence[float]) -> str:
-    if not values:
-        return "-"
-    p50, p90 = np.percentile(values, [50, 90])
-    return f"{p50:.1f} / {p90:.1f}"
+def _summarize_seconds(
+    rows: Sequence[dict[str, Any]], end: str, start: str = ""
+) -> dict[str, float] | None:
+    """Returns percentiles of the time to `end`, from `start` or the injection."""
+    if not rows:
+        return None
+    seconds = [r[end]["seconds"] - (r[start]["seconds"] if start else 0) for r in rows]
+    p50, p90 = np.percentile(seconds, [50, 90]).round(1).tolist()
+    return {"p50": p50, "p90": p90}
 
 
-def format_tables(rows: Sequence[dict[str, Any]]) -> str:
-    """Formats the confusion matrix, accuracies and latencies as Markdown."""
+def _summarize_trials(rows: Sequence[dict[str, Any]]) -> dict[str, Any]:
+    detected = [r for r in rows if r["first"] and r["fault"] != "clean"]
+    recovered = [r for r in detected if r["recovered"]]
+    kinds = sum(diagnosed_kind(r) == r["expected"] for r in rows)
+    return {
+        "trials": len(rows),
+        "diagnosed_as": Counter(map(diagnosed_kind, rows)),
+        "kind": _summarize_accuracy(kinds, len(rows)),
+        "kind_and_location": _summarize_accuracy(sum(map(is_correct, rows)), len(rows)),
+        "seconds": {
+            "first_alarm": _summarize_seconds(detected, "first"),
+            "located": _summarize_seconds(detected, "verdict"),
+            "resumed": _summarize_seconds(recovered, "recovered"),
+            "diagnosis": _summarize_seconds(detected, "verdict", "first"),
+            "restart": _summarize_seconds(recovered, "recovered", "action"),
+        },
+        "load": round(float(np.median([r["load"] for r in rows])), 1),
+    }
 
-    def of(key: str) -> Callable[[dict], float]:
-        return lambda row: row[key]["seconds"]
 
-    columns = sorted({diagnosed_kind(r) for r in rows} | {r["expected"] for r in rows})
-    faults = [name for name in EXPECTED_KINDS if any(r["fault"] == name for r in rows)]
-    lines = [f"| fault | {' | '.join(columns)} |", "|---" * (len(columns) + 1) + "|"]
-    for name in faults:
-        counts = Counter(diagnosed_kind(r) for r in rows if r["fault"] == name)
-        cells = [str(counts[c] or "") for c in columns]
-        lines.append(f"| {name} ({EXPECTED_KINDS[name]}) | {' | '.join(cells)} |")
-    lines += [
-        "",
-        "| fault | kind correct | kind and location correct | first alarm, s p50 / p90 "
-        "| located, s | resumed, s | diagnosis, s | restart, s |",
-        "|---|---|---|---|---|---|---|---|",
-    ]
-    for name in [*faults, "all faults"]:
-        selected = [
-            r
-            for r in rows
-            if r["fault"] == name or (name == "all faults" and r["fault"] != "clean")
-        ]
-        if not selected:
-            continue
-        detected = [r for r in selected if r["first"] and r["fault"] != "clean"]
-        recovered = [r for r in detected if r["recovered"]]
-        diagnosis_times = [
-            r["verdict"]["seconds"] - r["first"]["seconds"] for r in detected
-        ]
-        restart_times = [
-            r["recovered"]["seconds"] - r["action"]["seconds"] for r in recovered
-        ]
-        kinds = sum(diagnosed_kind(r) == r["expected"] for r in selected)
-        lines.append(
-            f"| {name} | {_format_accuracy(kinds, len(selected))} "
-            f"| {_format_accuracy(sum(map(is_correct, selected)), len(selected))} "
-            f"| {_format_percentiles([*map(of('first'), detected)])} "
-            f"| {_format_percentiles([*map(of('verdict'), detected)])} "
-            f"| {_format_percentiles([*map(of('recovered'), recovered)])} "
-            f"| {_format_percentiles(diagnosis_times)} "
-            f"| {_format_percentiles(restart_times)} |"
-        )
-    load = [r["load"] for r in rows]
-    lines += [
-        "",
-        f"{len(rows)} injections on {os.cpu_count()} CPUs, load average "
-        f"{_format_percentiles(load)} (p50 / p90); {platform.platform()}.",
-    ]
-    return "\n".join(lines)
+def summarize(rows: Sequence[dict[str, Any]]) -> dict[str, Any]:
+    """Returns the diagnoses, accuracies and latencies of each fault and of all."""
+    groups = {name: [r for r in rows if r["fault"] == name] for name in EXPECTED_KINDS}
+    groups["all faults"] = [r for r in rows if r["fault"] != "clean"]
+    return {name: _summarize_trials(group) for name, group in groups.items() if group}
 
 
 def read_results(path: Path) -> list[dict[str, Any]]:
@@ -353,7 +330,7 @@ def read_results(path: Path) -> list[dict[str, Any]]:
 
 
 def compact_result(row: dict[str, Any]) -> dict[str, Any]:
-    """Keeps only the fields of a result that the tables need."""
+    """Keeps only the fields of a result that the summary needs."""
     kept = {k: row[k] for k in ("fault", "seed", "expected", "victim")}
     kept["load"] = round(row["load"], 1)
     for key in ("first", "verdict", "action", "recovered"):
@@ -366,7 +343,7 @@ def compact_result(row: dict[str, Any]) -> dict[str, Any]:
 
 
 def main(arguments: list[str]) -> None:
-    """Injects and prints the tables."""
+    """Injects and prints the summary."""
     options = parse_options(
         Options, arguments, "python -m benchmarks.health.fault_injection"
     )
@@ -389,7 +366,7 @@ def main(arguments: list[str]) -> None:
         pending += [(fault, seed) for fault in order if (fault, seed) not in done]
     if not options.summary:
         run_campaign(options, pending)
-    print(format_tables(read_results(path)))
+    print_report({"faults": summarize(read_results(path))})
 
 
 if __name__ == "__main__":

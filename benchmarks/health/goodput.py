@@ -1,6 +1,6 @@
 """Measures goodput with and without C4, under one fault every 15 minutes.
 
-    python -m benchmarks.health.goodput   # as root; all arms in turn, 5.3 hours
+    python -m benchmarks.health.goodput   # as root; 2.5 hours
     python -m benchmarks.health.goodput --arms supervised --back-to-back
     python -m benchmarks.health.goodput --summary
 
@@ -9,7 +9,8 @@ in random order. Each fault starts at a random time in the first minute of its s
 is removed when the slot ends or a supervised job recovers. The supervisor has its
 default options; with shorter slots, its hourly limits are scaled to match. Arms:
 
-- `quiet`: one supervised slot without faults, as the reference.
+- `quiet`: a supervised minute without faults, as the reference. It runs first and
+  alone; the other two then run side by side.
 - `supervised`: the same job with faults.
 - `plain`: the same faults without C4, under a launcher like torchrun or SLURM: when a
   process exits, it kills the others and restarts from the checkpoint. It notices no
@@ -26,8 +27,8 @@ checkpoint every 200 steps, and on SIGTERM.
 import contextlib
 import dataclasses
 import json
+import multiprocessing
 import os
-import platform
 import random
 import signal
 import socket
@@ -39,8 +40,6 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import numpy as np
-
 from benchmarks.common.faults import (
     JobLayout,
     find_ring_links,
@@ -48,7 +47,9 @@ from benchmarks.common.faults import (
     sample_victim,
 )
 from benchmarks.common.hosts import Hosts, full_mesh
+from benchmarks.common.machine import bootstrap_interval
 from benchmarks.common.namespaces import address, stop_on_signals
+from benchmarks.common.report import print_report
 from benchmarks.health.fault_injection import (
     EXPECTED_KINDS,
     HEALTHY_MBIT,
@@ -79,6 +80,7 @@ SPARES = 3
 """Enough to replace the hosts that are evicted before the first is readmitted."""
 BASELINE_S = 14.0
 """Seconds of healthy steps from which the supervisor learns its baseline."""
+QUIET_S = 60.0
 ARMS = ("quiet", "supervised", "plain")
 FAULTS = tuple(kind for kind in EXPECTED_KINDS if kind != "clean")
 
@@ -101,7 +103,7 @@ class Options:
     summary: bool = False
     """only read the output, and print the summary"""
     evict_after: float = SteerConfig.evict_after
-    """the supervisor's --steer.evict-after"""
+    """the supervisor's --recovery.evict-after"""
     profile: bool = False
     """the supervisor's --profile"""
     step_seconds: float = 0.1
@@ -258,7 +260,7 @@ def open_arm(arm: str, options: Options, hosts: Hosts, folder: Path) -> Iterator
             def with_c4(index: int, begin: float) -> dict[str, Any]:
                 end = begin + options.slot
                 if arm == "quiet":
-                    return run_quiet_slot(job, begin, end)
+                    return run_quiet_slot(job, begin, begin + QUIET_S)
                 fault, delay = schedule[index]
                 if not options.back_to_back:
                     time.sleep(max(begin + delay - time.time(), 0))
@@ -336,6 +338,21 @@ def measure(arm: str, options: Options) -> None:
             begin = end
 
 
+def measure_arms(options: Options) -> None:
+    """Runs the reference alone, and then the arms with faults at the same time."""
+    if "quiet" in options.arms:
+        measure("quiet", options)
+    fork = multiprocessing.get_context("fork").Process  # namespaces are named by pid
+    arms = [arm for arm in options.arms if arm != "quiet"]
+    children = [fork(target=measure, args=(a, options), daemon=True) for a in arms]
+    for child in children:
+        child.start()
+    for child in children:
+        child.join()
+    if any(child.exitcode for child in children):
+        raise UserError(f"an arm has failed; {options.out} has its complete slots")
+
+
 # ------------------------------------------------------------------------ summary
 
 
@@ -344,18 +361,11 @@ def throughput(rows: Sequence[dict[str, Any]]) -> float:
     return sum(r["steps"] for r in rows) / max(sum(r["seconds"] for r in rows), 1e-9)
 
 
-def bootstrap_interval(values: Sequence[float]) -> tuple[float, float]:
-    """Returns a 95 % bootstrap interval of the mean over slots."""
-    resamples = np.random.default_rng(0).choice(values, (10_000, len(values)))
-    low, high = np.quantile(resamples.mean(axis=1), (0.025, 0.975))
-    return float(low), float(high)
-
-
 def summarize(rows: Sequence[dict[str, Any]]) -> dict[str, Any]:
     """Returns each arm's faults and, given the quiet arm, its goodput."""
     by_arm = {arm: [row for row in rows if row["arm"] == arm] for arm in ARMS}
     quiet = by_arm.pop("quiet")
-    summary: dict[str, Any] = {"cpus": os.cpu_count(), "system": platform.platform()}
+    summary: dict[str, Any] = {}
     if reference := throughput(quiet):
         alarms = sum(row["diagnoses"] for row in quiet)
         summary["quiet"] = {"steps_per_second": reference, "false_alarms": alarms}
@@ -385,9 +395,9 @@ def main(arguments: list[str]) -> None:
     if options.back_to_back and options.arms != ("supervised",):
         raise ConfigError("--back-to-back needs --arms supervised")
     stop_on_signals()
-    for arm in () if options.summary else options.arms:
-        measure(arm, options)
-    print(json.dumps(summarize(read_results(Path(options.out))), indent=2))
+    if not options.summary:
+        measure_arms(options)
+    print_report(summarize(read_results(Path(options.out))))
 
 
 if __name__ == "__main__":

@@ -9,9 +9,7 @@ its first step, and all of it is lost that was not spent on the last run of a st
 """
 
 import dataclasses
-import json
 import math
-import os
 import random
 import subprocess
 import sys
@@ -21,6 +19,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+from benchmarks.common.report import print_report
 from benchmarks.health.support.supervised import job_environment
 from jaxlab.cli import run_main
 from jaxlab.system.flags import parse_options
@@ -109,7 +108,7 @@ def main(arguments: list[str]) -> None:
         jobs = list(pool.map(lambda seed: measure_job(seed, options), seeds))
     total = {key: sum(job[key] for job in jobs) for key in jobs[0]}
     total["fraction_lost"] = total["seconds_lost"] / total["seconds"]
-    print(json.dumps(total | {"load": os.getloadavg()[1], "jobs": jobs}))
+    print_report(total | {"jobs": jobs})
 
 
 if __name__ == "__main__":

@@ -26,7 +26,6 @@ import dataclasses
 import itertools
 import json
 import os
-import platform
 import subprocess
 import sys
 import tempfile
@@ -38,6 +37,8 @@ from typing import Any
 
 import numpy as np
 
+from benchmarks.common.machine import bootstrap_interval
+from benchmarks.common.report import print_report
 from jaxlab.cli import run_main
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.system.flags import parse_options
@@ -169,12 +170,11 @@ def train(options: Options, folder: Path) -> None:
 
 def median_with_interval(values: np.ndarray) -> dict[str, Any]:
     """Returns the median and its bootstrap interval."""
-    resamples = np.random.default_rng(0).choice(values, (10_000, len(values)))
-    low, high = np.quantile(np.median(resamples, axis=1), (0.025, 0.975))
+    low, high = bootstrap_interval(values, np.median)
     middle = float(np.median(values))
     return {
         "median": round(middle, 6),
-        "interval": [round(float(low), 6), round(float(high), 6)],
+        "interval": [round(low, 6), round(high, 6)],
     }
 
 
@@ -265,9 +265,6 @@ def main(arguments: list[str]) -> None:
     report = {
         "benchmark": "health_overhead",
         "options": dataclasses.asdict(options),
-        "system": platform.platform(),
-        "cpus": os.cpu_count(),
-        "python": platform.python_version(),
         "goal": GOAL,
         **results,
         "meets": {
@@ -276,7 +273,7 @@ def main(arguments: list[str]) -> None:
             if name in results
         },
     }
-    print(json.dumps(report, indent=1))
+    print_report(report)
 
 
 if __name__ == "__main__":

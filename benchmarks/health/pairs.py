@@ -24,7 +24,6 @@ from typing import Any
 import numpy as np
 
 from benchmarks.common.hosts import full_mesh
-from benchmarks.common.machine import cpu_model
 from benchmarks.common.namespaces import (
     START_SECONDS,
     Job,
@@ -32,6 +31,7 @@ from benchmarks.common.namespaces import (
     stop_on_signals,
     summary,
 )
+from benchmarks.common.report import print_report
 from jaxlab.cli import run_main
 from jaxlab.system.flags import parse_options
 
@@ -137,7 +137,7 @@ def main(arguments: list[str]) -> None:
         hosts = stack.enter_context(full_mesh(options.processes, options.rate))
         job = Job(list(hosts.names), __file__, log)
         stack.callback(job.close)
-        versions = job.answers(START_SECONDS)[0]
+        job.answers(START_SECONDS)
         cases = {"healthy": measure_case(job, options)}
         for link in SLOW_LINKS:
             hosts.slow(link, options.slow_rate)
@@ -145,13 +145,9 @@ def main(arguments: list[str]) -> None:
     report = {
         "benchmark": "health_pairs",
         "options": dataclasses.asdict(options),
-        "cpu": cpu_model(),
-        "cpus": os.cpu_count(),
-        "load": os.getloadavg(),
-        **versions,
         "cases": cases,
     }
-    print(json.dumps(report, indent=1))
+    print_report(report)
 
 
 if __name__ == "__main__":

@@ -19,7 +19,6 @@ import functools
 import itertools
 import json
 import os
-import platform
 import sys
 import tempfile
 import time
@@ -35,6 +34,7 @@ from benchmarks.common.namespaces import (
     stop_on_signals,
     summary,
 )
+from benchmarks.common.report import print_report
 from jaxlab.cli import run_main
 from jaxlab.system.flags import parse_options
 
@@ -150,21 +150,16 @@ def main(arguments: list[str]) -> None:
         hosts = stack.enter_context(full_mesh(options.processes, options.rate))
         job = Job(list(hosts.names), __file__, log)
         stack.callback(job.close)
-        versions = job.answers(START_SECONDS)[0]
+        job.answers(START_SECONDS)
         node = [link for link in hosts.links() if 2 in link]
         cases = {"healthy": [], "slow link": [(1, 2), (2, 1)], "slow host": node}
         results = {k: measure_case(job, hosts, v, options) for k, v in cases.items()}
     report = {
         "benchmark": "health_plan",
         "options": dataclasses.asdict(options),
-        "system": platform.platform(),
-        "cpus": os.cpu_count(),
-        "load": os.getloadavg(),
-        "python": platform.python_version(),
-        **versions,
         "cases": results,
     }
-    print(json.dumps(report, indent=1, default=list))
+    print_report(report)
 
 
 if __name__ == "__main__":

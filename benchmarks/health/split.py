@@ -16,9 +16,6 @@ if it is installed.
 
 import dataclasses
 import importlib.util
-import json
-import os
-import platform
 import tempfile
 import time
 from collections.abc import Callable
@@ -30,6 +27,7 @@ import optax
 from flax import linen, nnx
 from flax.training.train_state import TrainState
 
+from benchmarks.common.report import print_report
 from jaxlab.cli import run_main
 from jaxlab.health import monitor
 from jaxlab.health.detectors.step_times.step_log import read_times
@@ -170,14 +168,12 @@ def main(arguments: list[str]) -> None:
     report = {
         "benchmark": "health_split",
         "options": dataclasses.asdict(options),
-        "system": platform.platform(),
-        "cpus": os.cpu_count(),
         "loops": {
             name: {where: run_trial(loop, where, options) for where in CAUSE_BY_DELAY}
             for name, loop in loops.items()
         },
     }
-    print(json.dumps(report, indent=1))
+    print_report(report)
 
 
 if __name__ == "__main__":

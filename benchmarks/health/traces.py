@@ -15,6 +15,7 @@ from pathlib import Path
 
 import numpy as np
 
+from benchmarks.common.report import print_report
 from jaxlab.health.detectors.step_times.anomalies import (
     FindingsState,
     find_anomalies,
@@ -80,7 +81,7 @@ def main() -> None:
                 logs_over_limit=int(max(offline, stream) > allowed),
             )
     result = {"bytedance": stragglers, "nanogpt": dict(sorted(counts.items()))}
-    print(json.dumps(result | {"ms_per_update": round(1e3 * cpu / calls, 2)}, indent=1))
+    print_report(result | {"ms_per_update": round(1e3 * cpu / calls, 2)})
 
 
 if __name__ == "__main__":

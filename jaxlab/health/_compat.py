@@ -5,6 +5,7 @@ import threading
 from collections.abc import Iterator
 from typing import Any
 
+import jax
 from jax._src.lib import _jax, _profiler  # pyright: ignore
 from jax._src.profiler import _profile_state
 
@@ -33,8 +34,16 @@ def coordination_service(address: str, processes: int) -> Iterator[None]:
         service.shutdown()
 
 
+def make_profile_options() -> Any:
+    """Returns the cheapest profiler options that still record XLA's operations."""
+    options = jax.profiler.ProfileOptions()
+    options.host_tracer_level, options.python_tracer_level = 1, 0
+    options.enable_hlo_proto = False
+    return options
+
+
 @contextlib.contextmanager
-def capture_profile_if_free(options: Any) -> Iterator[list[Any]]:
+def capture_profile_if_free() -> Iterator[list[Any]]:
     """Profiles a block, unless the program itself profiles during any part of it.
 
     A process can run only one profiler session. This one is not started while the
@@ -57,7 +66,7 @@ def capture_profile_if_free(options: Any) -> Iterator[list[Any]]:
     with _profile_state.lock:
         names = "profile_session", "session"  # in jax 0.10 and 0.12
         if not any(getattr(_profile_state, name, None) for name in names):
-            sessions.append(create_session(options))
+            sessions.append(create_session(make_profile_options()))
             _profiler.ProfilerSession = give_way
     try:
         yield profiles

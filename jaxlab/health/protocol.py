@@ -8,7 +8,7 @@ peers in JAX's shutdown, and `timeout` is how long JAX lets them go on without i
 
 Message kinds, as command -> reply: "start"; "end" (SIGTERM); "kill" -> "killed"; "tell"
 (diagnostics) -> "told"; "request" (profile) -> "looked"; "probe" -> "probed"; "who" ->
-"hello"; "ping"; "bye". Agents also send "report", and "failed" if a command fails.
+"hello"; "warned"; "ping"; "bye". Agents also send "report", and "failed" after errors.
 """
 
 import math
@@ -35,6 +35,8 @@ MTBF_ENV = "JAXLAB_HEALTH_MTBF"
 """Environment variable that holds the estimated seconds between the job's faults."""
 REQUEST_FILE, RESPONSE_FILE = "request.json", "looked.json"
 """Beside the status file: a profile request to all ranks, and rank 0's response."""
+WARNED_FILE = "warned"
+"""Beside the status file: touched when the supervisor warns of a slowdown."""
 MAX_PROFILE_STEPS = 20
 """Maximum number of profiled steps; the first only marks the start of the second."""
 MAX_UNREPORTED_STEPS = 64

@@ -219,7 +219,7 @@ class DetectConfig:
     link_false_alarms: float = 1e-3
     """false alarm probability for healthy, log-normal links with `link_spread`"""
 
-    stall_unreported: float = 900.0
+    uninstrumented_timeout: float = 900.0
     """hang timeout for uninstrumented programs: seconds without output while a rank
     is idle at a different stack than the waiting ranks
     """

@@ -1,5 +1,7 @@
 """Tests the scoring and statistics of the health benchmarks."""
 
+import json
+
 import numpy as np
 import pytest
 from hypothesis import given
@@ -49,7 +51,7 @@ def test_missed_faults_and_false_alarms_are_incorrect():
     assert [is_correct(r) for r in (missed, quiet, false_alarm)] == [False, True, False]
 
 
-def test_compact_results_give_the_same_tables():
+def test_compact_results_give_the_same_summary():
     events = [
         make_event("diagnosis", 100.12, "crash", ranks=[3]),
         make_event("restart", 100.13),
@@ -57,9 +59,23 @@ def test_compact_results_give_the_same_tables():
     ]
     results = [make_result("kill", Victim((3,)), events, seed=i) for i in range(3)]
     compact = [fault_injection.compact_result(r) for r in results]
-    text = fault_injection.format_tables(compact)
-    assert text == fault_injection.format_tables(results)
-    assert "| kill | 3/3 (44%-100%) | 3/3 (44%-100%) | 0.1 / 0.1 |" in text
+    summary = fault_injection.summarize(compact)
+    assert summary == fault_injection.summarize(results)
+    kill = summary["kill"]
+    assert (kill["trials"], kill["diagnosed_as"]) == (3, {"crash": 3})
+    assert kill["kind"] == {"hits": 3, "interval": [0.44, 1.0]}
+    assert kill["kind_and_location"] == kill["kind"]
+    assert kill["seconds"]["first_alarm"] == {"p50": 0.1, "p90": 0.1}
+
+
+def test_false_alarms_are_reported_as_json(tmp_path, capsys, monkeypatch):
+    monkeypatch.setattr(false_alarms, "stop_on_signals", lambda: None)
+    row = dict(arm="clean", seconds=1800.0, steps=9, bursts=0, load=1.0, actions=[])
+    (tmp_path / "rows").write_text(json.dumps(row | {"alarms": [[1.0], [2.0]]}))
+    false_alarms.main(["--summary", "--out", str(tmp_path / "rows")])
+    report = json.loads(capsys.readouterr().out)
+    assert report["arms"]["clean"]["incidents"]["per_hour"] == 2
+    assert report["versions"]["numpy"] == np.__version__
 
 
 @pytest.mark.parametrize(

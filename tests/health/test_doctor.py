@@ -6,7 +6,7 @@ import jax
 import numpy as np
 import pytest
 
-from jaxlab.commands.health import doctor
+from jaxlab.commands import doctor
 from jaxlab.errors import ConfigError
 from jaxlab.health.doctor import measure, report
 from jaxlab.health.measurement.link_probe import sampled_schedule

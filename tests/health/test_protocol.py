@@ -16,7 +16,7 @@ from jaxlab.health.detectors.straggler import init_baseline
 from jaxlab.health.types import Diagnosis, Kind, Phase, RankSample, align
 from jaxlab.system.process import cpu_time
 
-pytestmark = pytest.mark.further
+pytestmark = pytest.mark.extended
 
 PARSE_ERRORS = (KeyError, TypeError, ValueError)
 """The errors that `Roster` catches; any other would crash the supervisor."""

@@ -184,7 +184,7 @@ CASES += [(f, size) for f in (reshaped, gated) for size in (2, 3, 8)]
 
 @pytest.mark.parametrize(
     ("f", "size"),
-    slow_after(2, CASES, len(FUNCTIONS)),
+    slow_after(2, CASES, usual=8),
     ids=lambda x: getattr(x, "__name__", x),
 )
 def test_values_and_gradients_match(f, size):

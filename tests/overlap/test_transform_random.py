@@ -443,7 +443,7 @@ def test_seeded_program_matches(seed):
     check(seeded(seed), Variant(POLICIES[seed + 1], inside=seed % 2 == 0, around=True))
 
 
-@pytest.mark.slow
+@pytest.mark.campaign
 def test_generated_programs_cover_all_ops_and_are_rewritten():
     """Otherwise the tests above could pass without rewriting anything."""
     forms, rings, seen = (collections.Counter() for _ in range(3))

@@ -25,6 +25,7 @@ class Fault(NamedTuple):
     "crash", "stop" and "hang" happen once. "stall" (one rank) and "pause" (all) are the
     program's own: they take `seconds` whenever that step runs. "slow" (the host),
     "slow_out" (its links) and "link" add `seconds` to every step that uses them.
+    So does "starved", a lack of CPU that delays the host inside the collective.
     """
 
     kind: str
@@ -93,7 +94,9 @@ class Cluster(Channel):
             self._reply(host, "probed", id=body["id"], delay=delay)
         elif kind == "tell" and host in self.members:
             process = 1, "python", "S", "", [("main", [("load", "train.py", 7)])]
-            row = self.members[host], [process], ("", [], [], False), (0, 0, 0)
+            waited = self.now * self._delay("starved") * (host == VICTIM)
+            stats = 0.02 * self.now, waited, 0
+            row = self.members[host], [process], ("", [], [], False), stats
             self._reply(host, "told", id=body["id"], ranks=[row])
         return True
 
@@ -114,7 +117,7 @@ class Cluster(Channel):
         self._inbox.append(Message(sender.encode(), kind, body))
 
     def _active(self) -> list[Fault]:
-        lasting = "slow", "slow_out", "link"
+        lasting = "slow", "slow_out", "link", "starved"
         begun = [fault for fault in self.faults if fault.step <= self._step]
         return [f for f in begun if f.step == self._step or f.kind in lasting]
 
@@ -135,6 +138,7 @@ class Cluster(Channel):
         while ring and not self._has_exited:
             end = max(map(self._arrival, ring)) + 0.2 * program.step_time
             end += max(map(self._link_delay, ring, ring[1:] + ring[:1]))
+            end += self._delay("starved") * (VICTIM in ring)
             if end > self.now:
                 break
             for host in ring:

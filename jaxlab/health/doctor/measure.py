@@ -10,10 +10,10 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jaxlab.health.doctor._compat import gather, get_coordinator_host
 from jaxlab.health.doctor.report import DeviceRate
 from jaxlab.health.measurement import link_probe
 from jaxlab.health.measurement.socket_probe import Address, tcp_listener, tcp_probe
+from jaxlab.system.coordination import all_gather, get_coordinator_host
 
 MATMUL_SECONDS = 1.0
 CONNECT_TIMEOUT_S = 5.0
@@ -23,7 +23,7 @@ PEERS_AT_ONCE = 64
 
 def gather_hosts() -> list[str]:
     """Returns each rank's host name."""
-    return gather("hosts", socket.gethostname())
+    return all_gather("doctor/hosts", socket.gethostname())
 
 
 def measure_devices() -> list[DeviceRate]:
@@ -48,7 +48,11 @@ def measure_devices() -> list[DeviceRate]:
         DeviceRate(rank, i, device.device_kind, flops / fastest[i])
         for i, device in enumerate(devices)
     ]
-    return [DeviceRate(*entry) for entries in gather("rates", own) for entry in entries]
+    return [
+        DeviceRate(*entry)
+        for entries in all_gather("doctor/rates", own)
+        for entry in entries
+    ]
 
 
 def find_dead_links() -> np.ndarray:
@@ -62,7 +66,9 @@ def find_dead_links() -> np.ndarray:
         return dead
     coordinator = get_coordinator_host()
     own = _find_source_address(coordinator)
-    addresses, tokens = zip(*gather("ip", [own, secrets.token_hex(16)]), strict=True)
+    addresses, tokens = zip(
+        *all_gather("doctor/ip", [own, secrets.token_hex(16)]), strict=True
+    )
     token = tokens[0].encode()
     # The coordinator's host may know itself by a loopback address. The other hosts then
     # reach its processes as they reach the coordinator.
@@ -70,7 +76,7 @@ def find_dead_links() -> np.ndarray:
     if loopback[rank] and not all(loopback):
         own = "::" if ":" in addresses[loopback.index(False)] else "0.0.0.0"
     with tcp_listener(token, own) as listener:
-        ports = gather("ports", listener.address[1])
+        ports = all_gather("doctor/ports", listener.address[1])
         peers = [
             (coordinator if loopback[i] and not loopback[rank] else addresses[i], port)
             for i, port in enumerate(ports)
@@ -79,7 +85,7 @@ def find_dead_links() -> np.ndarray:
         pending = [(rank + k) % n for k in range(1, n)]
         for _ in range(2):  # a busy host may miss one attempt
             pending = _find_unreachable(pending, peers, token)
-        for source, destinations in enumerate(gather("dead", pending)):
+        for source, destinations in enumerate(all_gather("doctor/dead", pending)):
             dead[source, destinations] = True
     return dead
 

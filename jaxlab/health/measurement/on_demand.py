@@ -98,10 +98,7 @@ class OnDemandProfiler:
             return
         self._profile, self._active = contextlib.ExitStack(), request
         self._steps_left = request["steps"]
-        options = jax.profiler.ProfileOptions()
-        options.host_tracer_level, options.python_tracer_level = 1, 0
-        options.enable_hlo_proto = False
-        self._profiles = self._profile.enter_context(capture_profile_if_free(options))
+        self._profiles = self._profile.enter_context(capture_profile_if_free())
         self._paused = self._profile.enter_context(measure_pauses())
 
     def _after_step(self, out: chex.ArrayTree) -> None:

@@ -35,6 +35,7 @@ import jax
 import numpy as np
 from jax.experimental import multihost_utils
 
+from jaxlab.health._compat import make_profile_options
 from jaxlab.health.types import Window
 
 # Instructions are named after HLO operations or, under shard_map, JAX primitives.
@@ -362,13 +363,10 @@ def capture_profile() -> Iterator[list[Any]]:
 
     Steps that are dispatched in the block must also finish in it.
     """
-    options = jax.profiler.ProfileOptions()
-    options.host_tracer_level, options.python_tracer_level = 1, 0
-    options.enable_hlo_proto = False
     profiles: list[Any] = []
     # A private folder, or processes on one host would overwrite each other's files.
     with tempfile.TemporaryDirectory(prefix="jaxlab-profile-") as folder:
-        with jax.profiler.trace(folder, profiler_options=options):
+        with jax.profiler.trace(folder, profiler_options=make_profile_options()):
             yield profiles
         for file in sorted(Path(folder).rglob("*.xplane.pb")):
             profiles.append(jax.profiler.ProfileData.from_file(str(file)))

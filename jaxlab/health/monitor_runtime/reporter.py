@@ -27,6 +27,7 @@ from jaxlab.health.monitor_runtime.log_folder import LogFolder
 from jaxlab.health.monitor_runtime.summary import format_summary
 from jaxlab.health.monitor_runtime.timeline import Step, Timeline, is_ready
 from jaxlab.health.monitor_runtime.watchdog import find_hangs
+from jaxlab.health.protocol import WARNED_FILE
 from jaxlab.system import logs
 
 logger = logs.get_logger(__name__)
@@ -35,9 +36,11 @@ MIN_PERIOD_S, MAX_PERIOD_S = 1.0, 10.0
 """Bounds of the time between reports, which is a tenth of the monitor's age."""
 LAST_REPORT_S = 2.0  # that rank 0 waits at the end for the other ranks' steps
 CLOSE_TIMEOUT_S = 10.0
+SAME_FAULT_S = 30.0  # between the supervisor's and the monitor's finding of a slowdown
 MIN_SUMMARY_STEPS = 20
 PROFILE_CALLS, PROFILE_TIMEOUT_S, MAX_PROFILES = 6, 120.0, 8
 
+_SLOW_KINDS = "straggler", "slowdown", "input_stall"
 _sessions = itertools.count()  # equal on all ranks
 
 
@@ -65,6 +68,7 @@ class Reporter:
         self._collectives: dict[int, dict[int, float]] = {}
         self._waits: slow_device.DeviceWaits | None = None
         self._slow_since = 0
+        self._held = collections.deque[tuple[float, Finding]]()
         self._count, self._seconds = 0, collections.defaultdict[str, float](float)
         self._compiled = collections.deque[RankStep](maxlen=1000)
         # Hangs have their own thread, since a file system that hangs stops this one.
@@ -105,6 +109,7 @@ class Reporter:
             is_last = self._stop.wait(period)
             with self._log_failure("report some steps"):
                 self._report(is_last)
+            self._release_warnings(is_last)
             age = time.monotonic() - self._started
             period = min(max(age / 10, MIN_PERIOD_S), MAX_PERIOD_S)
         if self._folder is not None:
@@ -199,7 +204,9 @@ class Reporter:
         for x in findings:
             # A hang that has ended reappears as a stall of one step.
             is_stall = x.first_step == x.last_step and x.kind != "loss_spike"
-            if not (is_stall and any(abs(x.first_step - at) <= 1 for at in hangs)):
+            if self._timeline.recorder and x.kind in _SLOW_KINDS and not is_stall:
+                self._held.append((time.time(), x))
+            elif not (is_stall and any(abs(x.first_step - at) <= 1 for at in hangs)):
                 logger.warning(f"warning: {x}")
         self._findings += findings
         if self._folder is not None:
@@ -210,6 +217,20 @@ class Reporter:
             since.append(int(times.steps[0]))
         if since and self._profile != "never":
             self._request_profile(client, since[0])
+
+    def _release_warnings(self, is_last: bool) -> None:
+        """Logs the held findings; only their cause if the supervisor has warned."""
+        while self._held and (recorder := self._timeline.recorder):
+            (found_at, finding), warned_at = self._held[0], -math.inf
+            with contextlib.suppress(OSError):
+                warned_at = recorder.path.with_name(WARNED_FILE).stat().st_mtime
+            if warned_at < found_at - SAME_FAULT_S:
+                if not is_last and time.time() < found_at + SAME_FAULT_S:
+                    return
+                logger.warning(f"warning: {finding}")
+            elif finding.cause:
+                logger.warning(f"most of that slowdown is {finding.cause} time")
+            self._held.popleft()
 
     def _find_recompiled(self, first: float = -math.inf, last: float = math.inf) -> str:
         """Returns the function that took longest to compile in a range of steps."""

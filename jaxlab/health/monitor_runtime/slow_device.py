@@ -10,7 +10,6 @@ Shape suffixes in names: t is the step, n the rank.
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
-import jax
 import numpy as np
 
 from jaxlab.health._compat import capture_profile_if_free
@@ -40,10 +39,7 @@ def measure_collectives(wait_for_steps: Callable[[], object]) -> dict[int, float
     """
     if is_capturing():
         return {}
-    options = jax.profiler.ProfileOptions()
-    options.host_tracer_level, options.python_tracer_level = 1, 0
-    options.enable_hlo_proto = False
-    with capture_profile_if_free(options) as profiles:
+    with capture_profile_if_free() as profiles:
         wait_for_steps()
     programs = [
         {

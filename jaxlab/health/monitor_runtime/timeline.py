@@ -122,6 +122,11 @@ class Timeline(StepTimer):
     def record_loss(self, loss: Any) -> None:
         """Attaches a loss, unread, to the current step."""
         if self._step is not None and not isinstance(loss, Tracer):
+            if isinstance(loss, jax.Array) and not loss.is_fully_replicated:
+                # JAX lists an array's shards on first use, without a lock. If the
+                # reporter's thread did that, the loop could see half of the list.
+                with contextlib.suppress(RuntimeError):  # deleted
+                    _ = loss.addressable_shards
             self._step.loss = loss
 
     @contextlib.contextmanager

@@ -297,6 +297,10 @@ class Roster:
         body = {"id": request_id, "kind": kind, "step": step, "steps": steps}
         self._broadcast("request", body)
 
+    def announce_warning(self) -> None:
+        """Keeps the program's monitor from repeating the warning of a slowdown."""
+        self._broadcast("warned", {})
+
     def dismiss_agents(self, done: bool = False) -> None:
         """Dismisses the agents, which kill their workers; `done` reports success."""
         self._broadcast("bye", {"done": done})

@@ -28,7 +28,10 @@ from jaxlab.health.supervisor.progress import estimate_restart_cost
 from jaxlab.health.supervisor.reporting.event_log import Downtime, EventLog, Goodput
 from jaxlab.health.supervisor.root_cause import Finding, RootCauseAnalyzer
 from jaxlab.health.supervisor.shutdown import EXIT_STOPPED, GracefulStop, StopRequest
-from jaxlab.health.supervisor.uninstrumented import UninstrumentedDetector
+from jaxlab.health.supervisor.uninstrumented import (
+    UninstrumentedDetector,
+    probe_starvation,
+)
 from jaxlab.health.types import (
     DetectConfig,
     Diagnosis,
@@ -52,6 +55,7 @@ FINAL_OUTPUT_S = 60.0
 """Seconds for which the rest of a job's output is displayed after its end."""
 _POLL_S = 0.4
 _SMOOTHING_S = 5.0
+_STARVATION_PROBE_S = 2.0
 _STEPS_TO_STOP = 3  # until the ranks have agreed on a step to save, and reached it
 
 
@@ -68,7 +72,7 @@ class _Generation:
     ) -> None:
         self.baseline = straggler.init_baseline(config)
         self.stragglers = straggler.init_slow(n, config)
-        limits = config.stall_unreported, config.slow_unreported
+        limits = config.uninstrumented_timeout, config.slow_unreported
         self.uninstrumented = UninstrumentedDetector(roster, *limits)
         self.profiles = ProfileRequests(roster, event_log, clock)
         self.exits = ExitTracker(roster, clock)
@@ -560,6 +564,8 @@ class Supervisor:
         if kind in HANG_KINDS and not finding.lines:
             located = self._analyze(diagnosis).diagnosis
             diagnosis = located if located.kind == kind else diagnosis
+        if kind in steer.SLOW_KINDS:
+            self._roster.announce_warning()
         gen.warned_at[key] = now
         self._state = self._state._replace(reported=key, last_report=str(diagnosis))
         fields = {"kind": kind, "ranks": ranks, "links": links}
@@ -650,7 +656,8 @@ class Supervisor:
             self._record("looked", str(early))
             return early
         if not self._profile:
-            return self._gen.profiles.probe_hosts(self._goodput.step)
+            links = self._gen.profiles.probe_hosts(self._goodput.step)
+            return links or probe_starvation(self._roster, _STARVATION_PROBE_S)
         self._gen.profiles.request(kind, now, self._gen.step_time())
         return None
 

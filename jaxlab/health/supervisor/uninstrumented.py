@@ -73,6 +73,18 @@ def detect_starvation(
     return Diagnosis(Kind.NONCOMM_SLOW, starved, (), "rank", text, confidence)
 
 
+def probe_starvation(roster: Any, seconds: float) -> Diagnosis | None:
+    """Locates a known slowdown in ranks that are starved of CPU, if there are any."""
+    before = roster.collect_diagnostics(0.0)
+    roster.receive_until(lambda: False, seconds)
+    after = roster.collect_diagnostics(0.0)
+    interval = seconds / 10  # a lower minimum demand, as the others mostly wait
+    ranks = before.keys() & after.keys()
+    shares = {r: cpu_share(before[r].stats, after[r].stats, interval) for r in ranks}
+    diagnosis = detect_starvation(shares)
+    return diagnosis if diagnosis.ranks else None
+
+
 class StatsSample(NamedTuple):
     """The process statistics of all ranks at one time."""
 

@@ -2,13 +2,6 @@
 
 from typing import Any
 
-from jax._src import distributed
-
-
-def get_coordination_client() -> Any:
-    """Returns the client of the key-value store that `jax.distributed` started."""
-    return distributed.global_state.client
-
 
 def get_compiler_options(lowered: Any) -> dict[str, Any]:
     """Returns the `compiler_options` of the `jax.jit` that was lowered."""

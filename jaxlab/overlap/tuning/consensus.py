@@ -6,15 +6,12 @@ device is blocked in a collective. All processes call these functions in the sam
 
 import concurrent.futures
 import itertools
-import json
 import threading
 import time
 from collections.abc import Callable
 from typing import Any, TypeVar
 
-import jax
-
-from jaxlab.overlap.tuning._compat import get_coordination_client
+from jaxlab.system import coordination
 
 T = TypeVar("T")
 
@@ -36,7 +33,7 @@ class BlockedError(Exception):
 
 def all_gather(value: Any) -> list[Any]:
     """Returns every process's JSON value, in the order of their indices."""
-    return _exchange(_next_key(), value)
+    return coordination.all_gather(_next_key(), value, _BARRIER_TIMEOUT_MS)
 
 
 def run_on_hosts(action: Callable[[], T]) -> T:
@@ -75,7 +72,8 @@ def run_on_devices(action: Callable[[], T]) -> T:
     threading.Thread(target=work, name="jaxlab-tuning", daemon=True).start()
     blocked = not _wait(future, key)
     error = None if blocked else future.exception()
-    outcomes = _exchange(key, [error and _describe(error), blocked])
+    outcome = [error and _describe(error), blocked]
+    outcomes = coordination.all_gather(key, outcome, _BARRIER_TIMEOUT_MS)
     reason = _format_failures([failure for failure, _ in outcomes])
     if any(blocked for _, blocked in outcomes):
         raise BlockedError(reason)
@@ -90,7 +88,8 @@ def _wait(future: concurrent.futures.Future, key: str) -> bool:
     while not concurrent.futures.wait([future], POLL_INTERVAL_S).done:
         if deadline is not None and time.monotonic() > deadline:
             return False
-        if deadline is None and any(failure for failure, _ in _read(key)):
+        outcomes = coordination.read_gathered(key) if deadline is None else []
+        if any(failure for failure, _ in outcomes):
             deadline = time.monotonic() + GRACE_S
     return True
 
@@ -110,23 +109,6 @@ def _format_failures(failures: list[str | None]) -> str:
     if len(set(failures)) == 1:
         return failures[0] or ""
     return next(f"{text} (process {i})" for i, text in enumerate(failures) if text)
-
-
-def _exchange(key: str, value: Any) -> list[Any]:
-    if jax.process_count() == 1:
-        return [value]
-    client, index = get_coordination_client(), jax.process_index()
-    client.key_value_set(f"{key}/{index}", json.dumps([index, value]))
-    client.wait_at_barrier(key, _BARRIER_TIMEOUT_MS)
-    return _read(key)
-
-
-def _read(key: str) -> list[Any]:
-    """Returns the values that processes have sent so far."""
-    if jax.process_count() == 1:
-        return []
-    entries = get_coordination_client().key_value_dir_get(key)
-    return [value for _, value in sorted(json.loads(text) for _, text in entries)]
 
 
 def _next_key() -> str:

@@ -22,6 +22,8 @@ from jaxlab.health.detectors.straggler import (
 from jaxlab.health.types import DetectConfig, Kind, Window
 from tests.support.cases import campaign_after
 
+pytestmark = pytest.mark.extended
+
 CFG = DetectConfig()
 STEP = 0.25  # seconds; so a block has two steps
 LOCAL, COMM = 0.15, 0.1
@@ -215,7 +217,7 @@ def test_severe_slowdown_is_detected_after_a_few_steps_but_not_one(n, steps):
     assert seen == [(Kind.HEALTHY, ())] * (steps - 1) + [(Kind.NONCOMM_SLOW, (1,))]
 
 
-@pytest.mark.parametrize("kind", campaign_after(3, sorted(NOISES)))
+@pytest.mark.parametrize("kind", campaign_after(1, sorted(NOISES)))
 @pytest.mark.parametrize("steps", campaign_after(1, [2_000, 15_000]))
 def test_false_alarms_are_at_most_the_stated_rate(kind, steps):
     cfg = DetectConfig(false_alarms_per_hour=4.0)

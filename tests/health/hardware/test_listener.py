@@ -24,6 +24,12 @@ from jaxlab.health.hardware.listener import (
     visible_gpus,
 )
 from jaxlab.health.hardware.nvml import GpuMonitor
+from tests.health.support.hardware import (
+    library,
+    write_files,
+)
+
+__all__ = ["library"]  # a fixture
 
 GIB = 2**20  # in kB
 ROWS = (Path(__file__).parents[1] / "support/kernel_log.txt").read_text().splitlines()
@@ -128,13 +134,6 @@ class Clock:
         return self.now
 
 
-def write_files(root, files):
-    for name, text in files.items():
-        path = root / name
-        path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_text(str(text))
-
-
 PORT = "sys/class/infiniband/mlx5_0/ports/1"
 CARD = "sys/class/net/eth0"
 
@@ -202,15 +201,6 @@ def test_node_name_comes_from_the_scheduler(monkeypatch):
     assert node_name() == "n7"
     monkeypatch.setenv("NODE_NAME", "pool-1")
     assert node_name() == "pool-1"
-
-
-@pytest.fixture(scope="module")
-def library(tmp_path_factory):
-    """Compiles the fake NVML library, `nvml.c`."""
-    out = tmp_path_factory.mktemp("nvml") / "libnvidia-ml.so.1"
-    source = Path(__file__).parents[1] / "support/nvml.c"
-    subprocess.run(["gcc", "-shared", "-fPIC", "-o", out, source], check=True)
-    return str(out)
 
 
 def poll_until(listener, done):

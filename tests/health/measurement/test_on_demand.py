@@ -22,7 +22,7 @@ from jaxlab.health.measurement.on_demand import (
 from jaxlab.health.measurement.recorder import Recorder
 from jaxlab.health.types import Kind
 
-pytestmark = pytest.mark.further
+pytestmark = pytest.mark.extended
 
 T = 5
 PARSE_ERRORS = (KeyError, TypeError, ValueError)
@@ -285,11 +285,11 @@ def test_profile_gives_way_to_the_programs_own(tmp_path):
     def own(name):
         return jax.profiler.trace(str(tmp_path / name), profiler_options=options)
 
-    with own("before"), capture_profile_if_free(options) as skipped:
+    with own("before"), capture_profile_if_free() as skipped:
         pass
-    with capture_profile_if_free(options) as dropped, own("during"):
+    with capture_profile_if_free() as dropped, own("during"):
         pass
-    with capture_profile_if_free(options) as taken:
+    with capture_profile_if_free() as taken:
         pass
     with own("after"):
         pass

@@ -30,6 +30,8 @@ from jaxlab.health.types import Phase, RankSample, align
 from jaxlab.system.process import read_state
 from tests.support import ROOT
 
+pytestmark = pytest.mark.extended
+
 
 class FakeClock:
     """A fake clock."""

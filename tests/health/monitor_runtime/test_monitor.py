@@ -12,8 +12,9 @@ from tensorboard.backend.event_processing.event_accumulator import EventAccumula
 
 from jaxlab import storage
 from jaxlab.errors import UserError
-from jaxlab.health import monitor
+from jaxlab.health import Finding, monitor
 from jaxlab.health.detectors.step_times.step_log import read_times
+from jaxlab.health.protocol import STATUS_FILE_ENV, WARNED_FILE
 
 
 def run_spiking_loop(logdir):
@@ -86,6 +87,24 @@ def test_hang_is_reported_with_its_line(monkeypatch, caplog):
         [*map(health.wrap(abs), health.iterate(load()))]
     assert health.findings[0][:3] == ("hang", (), 2)
     assert caplog.text.count(f"at step 2; it waits in load ({__file__}:") == 1
+
+
+@pytest.mark.parametrize("has_warned", [False, True])
+def test_supervisors_warning_is_not_repeated(has_warned, tmp_path, monkeypatch, caplog):
+    slowdown = Finding("slowdown", (), 0, 9, 1.0, "steps are slow", "input")
+    results = iter([[slowdown]])
+    monkeypatch.setattr(
+        "jaxlab.health.monitor_runtime.reporter.update_findings",
+        lambda state, times, interval: (state, next(results, [])),
+    )
+    monkeypatch.setenv(STATUS_FILE_ENV, str(tmp_path / "status"))
+    with monitor() as health:
+        [*map(health.wrap(abs), range(10))]
+        if has_warned:
+            (tmp_path / WARNED_FILE).touch()
+    assert health.findings == [slowdown]
+    assert caplog.text.count("warning: steps are slow") == (not has_warned)
+    assert caplog.text.count("that slowdown is input time") == has_warned
 
 
 def test_debug_nans_still_raises():

@@ -167,3 +167,23 @@ def test_limits_for_hangs_follow_the_program(clock):
         (5, 400),
     ]
     assert re.search(r"in test_limits\w+ \(.*test_timeline.py:\d+\)", str(hangs[0]))
+
+
+def test_two_threads_can_read_a_recorded_loss():
+    """A garbage collection inside JAX is where another thread would take over."""
+    mesh = jax.make_mesh((4,), ("replica",))
+    x = jax.device_put(np.arange(4.0), jax.NamedSharding(mesh, jax.P("replica")))
+    thresholds, shard_counts = gc.get_threshold(), set()
+    with monitor() as health:
+        step_fn = health.wrap(jax.jit(lambda x: x + 1))
+        for allocations in range(1, 40):
+            health.record_loss(loss := step_fn(x))
+            gc.collect(0)
+            gc.callbacks.append(lambda *_, y=loss: shard_counts.add(len(y._arrays)))
+            gc.set_threshold(allocations)
+            try:
+                np.asarray(loss)
+            finally:
+                gc.callbacks.pop()
+                gc.set_threshold(*thresholds)
+    assert shard_counts == {4}

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from tensorboard.summary import Writer
 
-from jaxlab.commands.health.analyze import main
+from jaxlab.commands.analyze import main
 from jaxlab.errors import UserError
 from jaxlab.health import find_anomalies
 from jaxlab.health.offline.sources import load_trace

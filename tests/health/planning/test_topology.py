@@ -22,6 +22,8 @@ from jaxlab.optim import partners
 from jaxlab.optim.pairing import check_table
 from tests.support.cases import campaign_after
 
+pytestmark = pytest.mark.extended
+
 # Few distinct values, so that ties are common.
 DELAYS = st.sampled_from([1e-3, 2e-3, 2.5e-3, 0.1, 7.0])
 
@@ -82,7 +84,7 @@ def test_cost_is_invariant_to_node_permutation(delay, names):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("n", campaign_after(1, [8, 9, 10]))
-@pytest.mark.parametrize("kind", ["random", "one way", "clustered"])
+@pytest.mark.parametrize("kind", campaign_after(1, ["random", "one way", "clustered"]))
 def test_ring_search_matches_exact_solution(monkeypatch, n, kind):
     both_ways = kind != "one way"
     for seed in range(3):

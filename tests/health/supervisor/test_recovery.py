@@ -36,6 +36,7 @@ def test_second_hang_evicts(kind):
     ("fault", "location", "without"),
     [
         ("slow", ("noncomm_slow", (0,), ()), ["a"]),
+        ("starved", ("noncomm_slow", (0,), ()), ["a"]),
         ("slow_out", ("comm_slow", (0,), ()), ["a"]),
         ("link", ("comm_slow", (), ((0, 1),)), []),
     ],

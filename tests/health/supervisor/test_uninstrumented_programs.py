@@ -159,6 +159,7 @@ def test_drained_host_exits_nonzero_and_the_job_continues(supervised, tmp_path):
         assert (process.wait(TIMEOUT_S), a.wait(TIMEOUT_S)) == (0, 0)
 
 
+@pytest.mark.extended
 def test_distributed_initialize_joins_the_job(supervised, request):
     """Even if its arguments were written for another launcher."""
     closed = socket.socket()  # bound but not listening: refuses connections
@@ -178,6 +179,7 @@ def test_distributed_initialize_joins_the_job(supervised, request):
     assert "found [0, 1]" in log.read_text()
 
 
+@pytest.mark.extended
 def test_descendants_die_when_the_agent_is_killed(tmp_path):
     program = (
         "import subprocess, sys\n"

@@ -13,7 +13,7 @@ from typing import NamedTuple
 import pytest
 
 from jaxlab.health.supervisor.node.agent import free_port
-from tests.multi.health.test_supervise import TIMEOUT_S, environment
+from tests.health.support.jobs import TIMEOUT_S, environment
 from tests.support import ROOT
 
 PRELUDE = """

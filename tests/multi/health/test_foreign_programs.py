@@ -38,7 +38,7 @@ class Job:
         command = [sys.executable, ROOT / "scripts/supervise.py", "--local", str(count)]
         # JAX catches SIGTERM even if the program has no handler.
         command += ["--health", "health", "--grace", "1", *options]
-        command += ["--steer.evict-after", "0", "--"]
+        command += ["--recovery.evict-after", "0", "--"]
         with open(folder / "log", "wb") as log:
             self.process = subprocess.Popen(
                 [*command, sys.executable, PROGRAMS / script, *args],
@@ -109,7 +109,7 @@ def job(tmp_path):
 
 def assert_survives(job, name, *faults):
     running = job(
-        *ENDLESS[name], options=["--steer.standstill", "5"] * (name == "flax")
+        *ENDLESS[name], options=["--recovery.standstill", "5"] * (name == "flax")
     )
     generation, _ = running.steps()
     for signum in faults:
@@ -210,7 +210,7 @@ def test_program_error_is_reported_and_not_retried(job):
 
 @pytest.mark.slow
 def test_hang_is_detected_without_instrumentation(job):
-    options = ("--detect.stall-unreported", "10")
+    options = ("--detect.uninstrumented-timeout", "10")
     running = job(2, "hangs_once.py", options=options)
     assert running.process.wait(TIMEOUT_S) == 0
     assert "NONCOMM_HANG rank 1" in running.output()

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.health.hardware.test_listener import library, write_files
-from tests.multi.health.test_supervise import environment
+from tests.health.support.hardware import library, write_files
+from tests.health.support.jobs import environment
 from tests.support import ROOT
 
 __all__ = ["library"]

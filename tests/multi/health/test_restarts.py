@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from jaxlab.health.protocol import STARTUP_S
-from tests.multi.health.test_supervise import AT_ONCE, IDLE, TIMEOUT_S, job, root_causes
+from tests.health.support.jobs import AT_ONCE, IDLE, TIMEOUT_S, job, root_causes
 
 __all__ = ["job"]  # a fixture
 
@@ -63,7 +63,7 @@ with monitor(profile="never") as health:
 
 
 @pytest.mark.slow
-def test_slow_job_saves_before_its_restart(job):  # noqa: F811
+def test_slow_job_saves_before_its_restart(job):
     command = [sys.executable, "-c", SLOW_UNTIL_RESTARTED]
     supervised = job("--grace", "60", processes=2, command=command)
     assert supervised.process.wait(TIMEOUT_S) == 0
@@ -73,8 +73,8 @@ def test_slow_job_saves_before_its_restart(job):  # noqa: F811
     assert steps == [*range(1, len(steps) + 1)]
 
 
-@pytest.mark.slow
-def test_job_recovers_from_an_exception_and_sigstop(job, tmp_path):  # noqa: F811
+@pytest.mark.campaign
+def test_job_recovers_from_an_exception_and_sigstop(job, tmp_path):
     command = [sys.executable, "-c", FAILS_ONCE, str(STARTUP_S + 1)]
     supervised = job(*AT_ONCE, processes=2, command=command)
     os.kill(supervised.pids(1)[1], signal.SIGSTOP)
@@ -87,7 +87,7 @@ def test_job_recovers_from_an_exception_and_sigstop(job, tmp_path):  # noqa: F81
 
 
 @pytest.mark.slow
-def test_error_that_repeats_at_the_same_step_is_retried_once(job):  # noqa: F811
+def test_error_that_repeats_at_the_same_step_is_retried_once(job):
     supervised = job(processes=2, command=[sys.executable, "-c", FAILS_AT_A_STEP])
     assert supervised.process.wait(TIMEOUT_S) == 1
     assert root_causes(supervised) == [("crash", [1])] * 2
@@ -96,8 +96,8 @@ def test_error_that_repeats_at_the_same_step_is_retried_once(job):  # noqa: F811
 
 
 @pytest.mark.slow
-def test_stalled_rank_is_reported_then_evicted_then_readmitted(job):  # noqa: F811
-    options = ["--steer.evict-after", "3", "--steer.readmit-after", "1"]
+def test_stalled_rank_is_reported_then_evicted_then_readmitted(job):
+    options = ["--recovery.evict-after", "3", "--recovery.readmit-after", "1"]
     supervised = job(*options, "--sizes", "1", "4", processes=4, command=IDLE)
     os.kill(supervised.pids(0)[1], signal.SIGSTOP)
     assert len(supervised.pids(1)) == 1 and len(supervised.pids(2)) == 4

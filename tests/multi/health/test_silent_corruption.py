@@ -6,7 +6,8 @@ import sys
 import pytest
 
 from jaxlab.training import trained
-from tests.multi.health.test_supervise import IGNORE_LOAD, ROOT, TIMEOUT_S, job
+from tests.health.support.jobs import IGNORE_LOAD, TIMEOUT_S, job
+from tests.support import ROOT
 
 __all__ = ["job"]  # a fixture
 
@@ -15,10 +16,10 @@ __all__ = ["job"]  # a fixture
 def test_corrupt_rank_is_evicted_and_the_job_resumes(job, tmp_path):
     run = tmp_path / "run"
     trainer = [sys.executable, str(ROOT / "tests/support/flipped.py")]
-    args = f"""train gpt_tiny --out {run} --batch 6 --length 16 --steps 40
+    args = f"""train gpt_tiny --out {run} --batch-size 6 --seq-len 16 --steps 40
     --model.layers 1 --model.width 16 --model.heads 2 --model.mlp 32 --log-every 20
     --evaluate.every 0 --evaluate.batches 1 --sample.tokens 0
-    --checkpoint.every 20 --health.compare-every 10""".split()
+    --checkpoint.every 20 --health.sdc-check-every 10""".split()
     fault = "1", "3", "25"  # rank 1 of 3, after step 25
     supervised = job(*IGNORE_LOAD.split(), command=[*trainer, *fault, *args])
     assert supervised.process.wait(TIMEOUT_S) == 0

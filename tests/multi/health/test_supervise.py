@@ -10,7 +10,6 @@ import subprocess
 import sys
 import threading
 import time
-from pathlib import Path
 
 import chex
 import psutil
@@ -18,118 +17,22 @@ import pytest
 
 from jaxlab.health.supervisor.reporting.event_log import format_status
 from jaxlab.training import trained
+from tests.health.support.jobs import (
+    AT_ONCE,
+    IDLE,
+    IGNORE_LOAD,
+    TIMEOUT_S,
+    WORKER,
+    Job,
+    environment,
+    job,
+    root_causes,
+)
 from tests.support import ROOT
 
+__all__ = ["job"]  # a fixture
+
 pytestmark = pytest.mark.early
-
-WORKER = Path(__file__).parent / "worker.py"
-TIMEOUT_S = 300.0  # seconds; these waits take one or two on an idle machine
-IGNORE_LOAD = "--steer.gain 1 --steer.settle 4 --steer.mtbf inf"
-"""Detects with the default thresholds, but only warns of what a busy machine causes.
-
-Nor does the machine's speed decide whether there is a snapshot to resume from.
-"""
-AT_ONCE = ("--steer.evict-after", "0", *IGNORE_LOAD.split())
-IDLE = ["sleep", "3600"]
-"""A worker for the tests in which only its process matters."""
-
-
-def environment(**more):
-    """Returns the environment of a supervised job."""
-    return os.environ | {"JAX_PLATFORMS": "cpu", "PYTHONPATH": str(ROOT)} | more
-
-
-class Job:
-    """A supervised job in a folder."""
-
-    def __init__(self, folder, *options, steps=10**6, processes=3, command=None):
-        self.folder, self.health = folder, folder / "health"
-        worker = command or [sys.executable, str(WORKER), str(folder), str(steps)]
-        script = [sys.executable, str(ROOT / "scripts/supervise.py")]
-        # JAX catches SIGTERM, so these workers do not exit on it.
-        flags = ["--health", str(self.health), "--grace", "1"]
-        if "--hosts" not in options:
-            flags += ["--local", str(processes)]
-        self.command = [*script, *flags, *options, "--", *worker]
-        self.start()
-
-    def start(self):
-        self.process = subprocess.Popen(
-            self.command,
-            env=environment(),
-            cwd=self.folder,
-            stdout=subprocess.DEVNULL,
-            start_new_session=True,
-        )
-
-    def events(self, kind=None):
-        with contextlib.suppress(FileNotFoundError):
-            lines = (self.health / "events.jsonl").read_text().splitlines()
-            rows = [json.loads(line) for line in lines]
-            return [r for r in rows if kind is None or r["event"] == kind]
-        return []
-
-    def status(self):
-        return json.loads((self.health / "status.json").read_text())
-
-    def wait(self, done, description):
-        until = time.monotonic() + TIMEOUT_S
-        while time.monotonic() < until:
-            with contextlib.suppress(FileNotFoundError, IndexError, KeyError):
-                if done():
-                    return
-            time.sleep(0.05)
-        raise AssertionError(f"no {description}: {self.events()}")
-
-    def steps(self, generation):
-        """Waits until a generation has done some steps; returns its workers' pids."""
-
-        def stepping():
-            status = self.status()
-            same = status["generation"] == generation
-            return same and all(row["step"] > 5 for row in status["ranks"])
-
-        self.wait(stepping, f"steps of generation {generation}")
-        return [row["pid"] for row in self.status()["ranks"]]
-
-    def pids(self, generation):
-        """Waits until a generation has been launched; returns its workers' pids."""
-
-        def launched():
-            status = self.status()
-            same = status["generation"] == generation
-            return same and all(row["pid"] for row in status["ranks"])
-
-        self.wait(launched, f"processes of generation {generation}")
-        return [row["pid"] for row in self.status()["ranks"]]
-
-    def stop(self):
-        if self.process.poll() is None:
-            self.process.send_signal(signal.SIGTERM)
-        try:
-            return self.process.wait(30)
-        finally:
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(self.process.pid, signal.SIGKILL)
-
-
-@pytest.fixture
-def job(tmp_path):
-    jobs = []
-
-    def make(*options, **more):
-        jobs.append(Job(tmp_path, *options, **more))
-        return jobs[-1]
-
-    yield make
-    for supervised in jobs:
-        supervised.stop()
-
-
-def root_causes(supervised):
-    """Returns the kind and ranks of each diagnosis that is more than a warning."""
-    events = supervised.events("diagnosis")
-    return [(event["kind"], event["ranks"]) for event in events if event["lines"]]
 
 
 def is_alive(pid):
@@ -241,13 +144,15 @@ def test_trainer_resumes_identically_on_fewer_processes(job, tmp_path):
     """The result equals that of resuming the checkpoint with that process count."""
     run = tmp_path / "run"
     sizes = "--model.layers 1 --model.width 16 --model.heads 2 --model.mlp 32"
-    training = "--batch 4 --length 16 --steps 300 --log-every 100 --evaluate.every 0 "
+    training = (
+        "--batch-size 4 --seq-len 16 --steps 300 --log-every 100 --evaluate.every 0 "
+    )
     training += "--evaluate.batches 16"
     checkpoints = "--checkpoint.every 50 --checkpoint.keep-last 99 --sample.tokens 0"
     command = [sys.executable, "-m", "jaxlab", "train", "gpt_tiny", "--out", str(run)]
     command += f"{sizes} {training} {checkpoints}".split()
     # It declares checkpoints, so it is restarted early.
-    options = f"{IGNORE_LOAD} --steer.crashes 1".split()
+    options = f"{IGNORE_LOAD} --recovery.crashes 1".split()
     supervised = job(*options, processes=2, command=command)
     pids = supervised.pids(0)
     supervised.wait(
@@ -269,7 +174,7 @@ def test_trainer_resumes_identically_on_fewer_processes(job, tmp_path):
     command[command.index(str(run))] = str(reference)
     # The same global batch of 4, in micro-batches of the earlier per-process size.
     args = supervised.events("start")[1]["text"].partition(", with ")[2].split()
-    assert args == ["--accumulate", "2", "--evaluate.batches", "32"]
+    assert args == ["--grad-accum-steps", "2", "--evaluate.batches", "32"]
     command += args
     subprocess.run(command, env=environment(), check=True, stdout=subprocess.DEVNULL)
     actual, expected = (trained.load_trained(folder) for folder in (run, reference))
@@ -287,7 +192,7 @@ def test_trainer_straggler_is_identified(tmp_path):
     for attempt in range(3):
         folder = tmp_path / str(attempt)
         folder.mkdir()
-        options = "--profile", "--steer.evict-after", "0"
+        options = "--profile", "--recovery.evict-after", "0"
         supervised = Job(folder, *options, processes=2, command=small_trainer(folder))
         try:
             suspects = throttle_rank_one(supervised)
@@ -301,7 +206,7 @@ def test_trainer_straggler_is_identified(tmp_path):
 
 @pytest.mark.campaign
 def test_trainer_resumes_from_an_automatic_snapshot(job, tmp_path):
-    options = "--steer.gain 1 --steer.mtbf 1".split()
+    options = "--recovery.gain 1 --recovery.mtbf 1".split()
     supervised = job(*options, processes=2, command=small_trainer(tmp_path))
     folder = tmp_path / "run/checkpoints/snapshots"
     supervised.wait(lambda: len([*folder.glob("*.snapshot")]) >= 2, "snapshot")
@@ -312,7 +217,7 @@ def test_trainer_resumes_from_an_automatic_snapshot(job, tmp_path):
 
 def small_trainer(folder):
     sizes = "--model.layers 1 --model.width 64 --model.heads 2 --model.mlp 256"
-    numbers = "--batch 8 --length 64 --steps 1000000 --evaluate.every 0"
+    numbers = "--batch-size 8 --seq-len 64 --steps 1000000 --evaluate.every 0"
     command = [sys.executable, str(ROOT / "scripts/train.py")]
     command += [str(ROOT / "configs/gpt_tiny.py"), "--out", str(folder / "run")]
     return command + f"{sizes} {numbers} --checkpoint.every 10000".split()

@@ -7,7 +7,7 @@ import pytest
 from benchmarks.overlap import calibrate
 from jaxlab.overlap.analysis.calibration import H100 as RATES
 from jaxlab.overlap.analysis.cost_model import H100
-from tests.overlap.analysis.test_hlo_traffic import MATMUL, analyze
+from tests.overlap.support.traffic import MATMUL, analyze
 
 RING = "source_target_pairs={{0,1},{1,2}}"
 GROUP = "replica_groups=[1,8]<=[8]"

@@ -1,21 +1,13 @@
 """Tests that every form of collective is found, and none wrongly counts as hidden."""
 
 import collections
-from pathlib import Path
 
 import pytest
 
 from jaxlab.overlap import schedule_report
-from jaxlab.overlap.analysis.cost_model import H100, V5E, Hardware
+from jaxlab.overlap.analysis.cost_model import H100
+from tests.overlap.support.traffic import HEAD, MATMUL, analyze
 from tests.support.cases import campaign_after, with_compilers
-
-# Abridged output of libtpu and the CUDA plugin. %x is bf16[1024,1024], 2 MiB.
-HEAD = (Path(__file__).parents[1] / "support/collectives.hlo").read_text()
-MATMUL = '  %dot.1 = bf16[1024,1024] convolution(%x, %x), "estimated_cycles":"75000"\n'
-
-
-def analyze(*lines, hardware: Hardware | None = V5E):
-    return schedule_report(HEAD + "".join(lines) + "}\n", hardware)
 
 
 def test_a_reduce_scatter_in_a_custom_fusion_is_synchronous():

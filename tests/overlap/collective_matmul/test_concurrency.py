@@ -24,7 +24,7 @@ POLICIES = (
 )
 
 
-@pytest.mark.further
+@pytest.mark.extended
 @pytest.mark.parametrize("policy", campaign_after(1, POLICIES))
 def test_each_step_is_a_computation_with_a_long_queue(policy, monkeypatch):
     monkeypatch.setattr(concurrency, "has_blocking_transfers", lambda: True)

@@ -120,6 +120,7 @@ def test_matches_the_baseline_and_float64(form, size, options):
         np.testing.assert_allclose(grads[1], np.asarray(x).T @ cotangent, atol=5e-5)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize("dim", slow_after(1, [-2, 0, 1], 1))
 def test_any_dimension_but_the_last_can_be_sharded(form, dim):
@@ -131,6 +132,7 @@ def test_any_dimension_but_the_last_can_be_sharded(form, dim):
     jax.tree.map(partial(np.testing.assert_allclose, atol=1e-5), grads, expected_grads)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("form", slow_after(1, FORMS))
 def test_bfloat16_accumulates_in_the_preferred_dtype(form):
     op, baseline = FORMS[form]

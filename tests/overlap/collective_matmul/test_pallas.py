@@ -169,6 +169,7 @@ def test_bfloat16_accumulates_in_float32(form, result, watch):
     assert watch.problems() == set()
 
 
+@pytest.mark.campaign
 @pytest.mark.parametrize("form", slow_after(0, FORMS, 1))
 def test_defaults_on_one_of_two_mesh_axes(form):
     op, baseline = FORMS[form]
@@ -214,7 +215,7 @@ def test_gradient_through_the_gathered_input(save):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("form", "mode"), [("gather", "eager"), ("scatter", "on_wait")]
+    ("form", "mode"), campaign_after(1, [("gather", "eager"), ("scatter", "on_wait")])
 )
 def test_tiles_share_semaphores_above_the_limit(form, mode, watch, monkeypatch):
     monkeypatch.setattr(pallas_kernels, "MAX_SEMAPHORES", 5)
@@ -236,7 +237,7 @@ SYMPTOMS = {  # the expected symptoms in each of MODES
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", campaign_after(1, MODES))
-@pytest.mark.parametrize(("form", "dropped"), SYMPTOMS)
+@pytest.mark.parametrize(("form", "dropped"), campaign_after(1, SYMPTOMS))
 def test_removing_any_wait_is_detected(form, dropped, mode, watch, monkeypatch):
     """The gather overwrites nothing, so only its semaphore count can be wrong."""
     monkeypatch.setattr(pallas_kernels, dropped, lambda *_: None)

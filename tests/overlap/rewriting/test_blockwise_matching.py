@@ -21,7 +21,7 @@ from jaxlab.overlap import (
 from tests.overlap.support.programs import compiled
 from tests.support.cases import slow_after
 
-pytestmark = pytest.mark.further
+pytestmark = pytest.mark.extended
 
 RING = Policy(mode="ring")
 

@@ -82,7 +82,7 @@ NAMES = [
 ]
 
 
-@pytest.mark.parametrize("name", slow_after(1, NAMES, 5))
+@pytest.mark.parametrize("name", slow_after(1, NAMES, usual=3))
 def test_common_sharding_styles_match(name):
     style = styles(Sizes(), devices())[name]
     args, mesh = arrays(style.shapes, style.specs, style.explicit)
@@ -115,6 +115,7 @@ def test_sum_is_not_gathered_if_consumers_need_only_shards(returned):
         assert actual.sharding.is_equivalent_to(expected.sharding, 2)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", slow_after(1, ["automatic", "explicit"]))
 def test_weights_with_heads_are_gathered_as_matrices(kind):
     """Otherwise a TPU does not overlap their gather."""
@@ -146,6 +147,7 @@ def test_sum_is_scattered_once_per_axis():
     assert propagation.scatter_sharding(columns, ["tensor"], rows) == columns
 
 
+@pytest.mark.extended
 def test_lowering_is_deterministic():
     style = styles(Sizes(), devices())["mlp, automatic"]
     args, _ = arrays(style.shapes, style.specs, False)

@@ -11,13 +11,13 @@ import pytest
 from hypothesis import given, settings
 
 from jaxlab import storage
-from jaxlab.commands.health.analyze import main
+from jaxlab.commands.analyze import main
 from jaxlab.errors import UserError
 from jaxlab.health.detectors.step_times.step_log import append_times, format_times
 from jaxlab.health.measurement import profiler
 from jaxlab.health.offline.sources import load_trace
 from jaxlab.health.offline.step_csv import parse_csv
-from tests.health.detectors.step_times.test_anomalies import FAULTS, simulate
+from tests.health.support.step_times import FAULTS, simulate
 from tests.support import ROOT
 
 TABLE = "step,step_seconds,own_seconds_rank_8,own_seconds_rank_0\n1200,1.5,1.25,0.5\n"
@@ -115,7 +115,7 @@ def test_run_folder_prefers_the_step_log_to_the_metrics(tmp_path, analyze):
     ]
 
 
-@pytest.mark.further
+@pytest.mark.extended
 def test_run_folders_of_earlier_releases(tmp_path, analyze):
     for archive in (ROOT / "tests/promises").glob("v*/*.tar.xz"):
         with tarfile.open(archive) as tar:

@@ -1,4 +1,4 @@
-"""Experimental: a flow-level simulator of training traffic on a Clos network.
+"""A flow-level simulator of training traffic on a Clos network.
 
 It estimates the gain from C4's traffic planning (C4P in arXiv 2406.04594). Each NIC
 bonds two ports, each on its own leaf switch (a plane). Spine switches connect the

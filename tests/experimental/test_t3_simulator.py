@@ -9,8 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from benchmarks.overlap import simulate as bench
-from jaxlab.overlap.analysis import t3_simulator
-from jaxlab.overlap.analysis.t3_simulator import Hardware, Sublayer, simulate
+from jaxlab.experimental import t3_simulator
+from jaxlab.experimental.t3_simulator import Hardware, Sublayer, simulate
 from tests.support.cases import slow_after
 
 FREE = 1e30  # an effectively infinite rate
@@ -235,7 +235,7 @@ def test_invalid_arguments_raise():
         simulate(case, DEFAULT, "magic")  # pyright: ignore[reportArgumentType]
 
 
-@pytest.mark.slow
+@pytest.mark.campaign
 def test_comparison_with_the_paper():
     """Checks which results agree with the paper, and that the others are reported."""
     report = bench.compare(DEFAULT)

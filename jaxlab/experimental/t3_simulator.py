@@ -1,4 +1,4 @@
-"""Experimental: a discrete-event simulator of T3's hardware (arXiv 2401.16677).
+"""A discrete-event simulator of T3's hardware (arXiv 2401.16677).
 
 It models a tensor-parallel GEMM whose result is all-reduced over a ring. The baseline
 runs the GEMM, a reduce-scatter and an all-gather in sequence; T3 sends each piece of

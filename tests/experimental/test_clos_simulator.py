@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 from scipy.optimize import linprog
 
 from benchmarks.health import clos as bench
-from jaxlab.health.planning import clos_simulator as net
-from jaxlab.health.planning.clos_simulator import Clos, Uplink, max_min_rates
+from jaxlab.experimental import clos_simulator as net
+from jaxlab.experimental.clos_simulator import Clos, Uplink, max_min_rates
 
 SMALL = Clos(nodes=4, nics=2, spines=4, qps=4)
 PAIRS = [(0, 1), (2, 3)]
@@ -335,7 +335,7 @@ def test_adapting_without_a_fault_changes_nothing():
 # ------------------------------------------------------------------------ the paper
 
 
-@pytest.mark.slow
+@pytest.mark.campaign
 def test_benchmark_labels_fitted_and_predicted_results(capsys):
     bench.main(["--seeds", "3"])
     printed = json.loads(capsys.readouterr().out)
