@@ -10,7 +10,7 @@ of the smallest links and boxes: an expert restricted to it fails 49 of 3200 epi
 """
 
 from jaxlab.config import AdamW
-from jaxlab.rl.config import Cloning, Curation, Envs, GuiPolicy, Objective, RLRun
+from jaxlab.rl.config import Cloning, Curation, Envs, Objective, PointerPolicy, RLRun
 
 TASKS = (
     "click-button",
@@ -46,9 +46,11 @@ def config() -> RLRun:
         out="runs/gui_miniwob",
         steps=60,
         groups=8,
-        policy=GuiPolicy(cell=10, stride=5, patch=20),
+        policy=PointerPolicy(cell=10, stride=5, patch=20),
         envs=Envs(id="jaxlab/MiniWoB-v0", tasks=TASKS, hosts=1, slots=4, max_steps=10),
-        cloning=Cloning(updates=5000, batch=32, episodes=12800, again=OVERSAMPLED),
+        cloning=Cloning(
+            updates=5000, batch_size=32, episodes=12800, oversample_tasks=OVERSAMPLED
+        ),
         curation=Curation(max_rejected=32),
         objective=Objective(beta=0.01, passes=2),
         # At 3e-4, RL undoes some of the cloning, above all in identify-shape.

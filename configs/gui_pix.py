@@ -2,12 +2,11 @@
 
     jaxlab train gui_pix
 
-It starts with behavior cloning of a scripted expert, and continues with RL. `python -m
-benchmarks.rl.learning` measures each stage against controls.
+It starts with behavior cloning of a scripted expert, and continues with RL.
 """
 
 from jaxlab.config import AdamW
-from jaxlab.rl.config import Cloning, Curation, Envs, GuiPolicy, Objective, RLRun
+from jaxlab.rl.config import Cloning, Curation, Envs, Objective, PointerPolicy, RLRun
 
 
 def config() -> RLRun:
@@ -16,9 +15,9 @@ def config() -> RLRun:
         out="runs/gui_pix",
         steps=60,
         groups=16,
-        policy=GuiPolicy(),
+        policy=PointerPolicy(),
         envs=Envs(tasks=("click", "check", "enter"), max_steps=12),
-        cloning=Cloning(updates=2000, batch=32, episodes=6000),
+        cloning=Cloning(updates=2000, batch_size=32, episodes=6000),
         curation=Curation(max_rejected=32),
         objective=Objective(beta=0.01, passes=2),
         optimizer=AdamW(lr=3e-4, weight_decay=0.0, schedule="constant", warmup=5),

@@ -1,6 +1,6 @@
 """DART with a pretrained vision-language model on desktop tasks, on 8 GPUs.
 
-    jaxlab train gui_vlm --policy.folder DIR
+    jaxlab train gui_vlm --policy.model DIR
 
 DIR is a Hugging Face Qwen3-VL checkpoint with its tokenizer. The settings are DART's
 (arXiv 2509.23866 and its code): a history of five screenshots, eight rollouts per task,
@@ -15,7 +15,7 @@ from jaxlab.rl.config import (
     Objective,
     RLRun,
     Rollout,
-    WritingPolicy,
+    VLMPolicy,
 )
 from jaxlab.rl.envs import DESKTOP_TASKS
 
@@ -26,14 +26,14 @@ def config() -> RLRun:
         out="runs/gui_vlm",
         steps=200,
         groups=6,
-        policy=WritingPolicy(
-            folder="Qwen3-VL-2B-Instruct",
-            grammar="qwen3-vl",
-            screens=5,
-            answer=500,
+        policy=VLMPolicy(
+            model="Qwen3-VL-2B-Instruct",
+            action_format="qwen3-vl",
+            history_length=5,
+            max_new_tokens=500,
             dtype="bfloat16",
             remat="block",
-            part=1,
+            micro_batch_size=1,
         ),
         envs=Envs(
             id="jaxlab/Desktop-v0",

@@ -19,7 +19,7 @@ def config() -> RLRun:
     return replace(
         run,
         out="runs/gui_vlm_7b",
-        policy=replace(run.policy, folder=model, grammar="ui-tars-1.5", scan=True),
+        policy=replace(run.policy, model=model, action_format="ui-tars-1.5", scan=True),
         mesh=MeshShape(fsdp=8),
         rollout=replace(run.rollout, workers=8, dtype="bfloat16"),
     )

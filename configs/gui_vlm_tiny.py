@@ -16,7 +16,7 @@ from jaxlab.rl.config import (
     Objective,
     RLRun,
     Rollout,
-    WritingPolicy,
+    VLMPolicy,
 )
 
 EXPERT_TASKS = ("color", "slider", "enter")
@@ -33,23 +33,23 @@ def config() -> RLRun:
         out="runs/gui_vlm_tiny",
         steps=200,
         groups=4,
-        policy=WritingPolicy(
-            answer=8,
+        policy=VLMPolicy(
+            max_new_tokens=8,
             layers=6,
             width=320,
             heads=5,
-            eye_layers=3,
-            eye_width=128,
-            eye_heads=4,
-            part=16,
+            vision_layers=3,
+            vision_width=128,
+            vision_heads=4,
+            micro_batch_size=16,
         ),
         envs=Envs(tasks=EXPERT_TASKS + RL_ONLY_TASKS, hosts=1, slots=8, max_steps=4),
         rollout=Rollout(workers=1, buckets=(8,)),
         cloning=Cloning(
             updates=1600,
-            batch=32,
+            batch_size=32,
             episodes=20000,
-            again=8 * ("color",) + 6 * ("enter",),
+            oversample_tasks=8 * ("color",) + 6 * ("enter",),
             optimizer=Optax("contrib.muon", MUON, lr=1e-3, schedule="wsd"),
             tasks=EXPERT_TASKS,
         ),

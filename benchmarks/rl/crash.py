@@ -13,9 +13,7 @@ long after each kill all environments were back.
 import argparse
 import contextlib
 import hashlib
-import json
 import os
-import platform
 import random
 import signal
 import statistics
@@ -23,11 +21,12 @@ import tempfile
 import time
 from pathlib import Path
 
+from benchmarks.common.report import print_report
 from benchmarks.rl.support.fake_latency import audited_host
 from jaxlab import config
 from jaxlab.optimizers import AdamW
 from jaxlab.rl import launch
-from jaxlab.rl.config import Curation, Envs, GuiPolicy, RLRun, Rollout, TinyPolicy
+from jaxlab.rl.config import Curation, Envs, PointerPolicy, RLRun, Rollout, TinyPolicy
 from jaxlab.rl.data_manager import queries
 from jaxlab.rl.data_manager.store import Store
 from jaxlab.rl.data_manager.trajectory import decode
@@ -41,7 +40,7 @@ CHROMIUM = Envs(
     slots=3,
     max_steps=6,
 )
-SMALL = GuiPolicy(
+SMALL = PointerPolicy(
     cell=5, stride=5, patch=10, pool=2, features=4, width=8, heads=2, layers=1
 )
 
@@ -179,29 +178,24 @@ def main() -> None:
         if not marks:
             raise SystemExit("it was interrupted before anything was killed")
         result = audit(run)
-    machine = f"{platform.machine()}, {os.cpu_count()} CPUs, load {os.getloadavg()[0]}"
     hosts = [
         s
         for s, (_, n) in zip(recovery_times, kills, strict=True)
         if n.startswith("host")
     ]
-    print(
-        json.dumps(
-            {
-                "benchmark": "rl_crash",
-                "machine": machine,
-                "options": vars(options),
-                "kills": [name for _, name in kills],
-                "versions_at_kills": progress,
-                "seconds_until_all_slots_are_back": {
-                    "each": [round(s, 2) for s in recovery_times],
-                    "median_after_a_host": statistics.median(hosts) if hosts else None,
-                    "longest": max(recovery_times, default=0.0),
-                },
-            }
-            | result,
-            indent=1,
-        )
+    print_report(
+        {
+            "benchmark": "rl_crash",
+            "options": vars(options),
+            "kills": [name for _, name in kills],
+            "versions_at_kills": progress,
+            "seconds_until_all_slots_are_back": {
+                "each": [round(s, 2) for s in recovery_times],
+                "median_after_a_host": statistics.median(hosts) if hosts else None,
+                "longest": max(recovery_times, default=0.0),
+            },
+        }
+        | result
     )
 
 

@@ -14,8 +14,6 @@ unmodified (`gymnasium.make("miniwob/...")`), runs 1 and 4 browsers. Times inclu
 resets and screenshots. `memory` is the total PSS of our browsers in bytes.
 """
 
-import json
-import os
 import statistics
 import sys
 import threading
@@ -27,7 +25,7 @@ from typing import Any
 
 import numpy as np
 
-from benchmarks.common.machine import cpu_model
+from benchmarks.common.report import print_report
 from jaxlab.cli import run_main
 from jaxlab.rl import config
 from jaxlab.rl.envs.api import Action, Kind
@@ -197,19 +195,14 @@ def measure_rates(options: Options) -> dict[str, Any]:
 def main(arguments: list[str]) -> None:
     """Measures and prints JSON."""
     options = parse_options(Options, arguments, "benchmarks.rl.miniwob_env")
-    load = os.getloadavg()[0]  # background load, before the benchmark adds to it
     browser = Browser()
-    result: dict[str, Any] = {
-        "machine": {"cpu": cpu_model(), "cores": os.cpu_count(), "load": load},
-        "browser": browser.version,
-    }
+    result: dict[str, Any] = {"browser": browser.version}
     browser.close()
     if options.rate:
         result["rate"] = measure_rates(options)
     if options.episodes:
         result["ceilings"] = measure_ceilings(options)
-    json.dump(result, sys.stdout, indent=1)
-    print()
+    print_report(result, "miniwob", "selenium")
 
 
 if __name__ == "__main__":

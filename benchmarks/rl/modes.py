@@ -13,14 +13,13 @@ rounds, from the first update on. Environment times are measured in their hosts.
 
 import argparse
 import dataclasses
-import json
 import os
-import platform
 import statistics
 import tempfile
 import time
 from dataclasses import dataclass
 
+from benchmarks.common.report import print_report
 from benchmarks.rl.support import fake_latency
 from benchmarks.rl.support.fake_latency import (
     SCALE,
@@ -193,20 +192,15 @@ def main() -> None:
                 "updates_per_minute",
             )
         }
-    print(
-        json.dumps(
-            {
-                "benchmark": "rl_modes",
-                "options": vars(options),
-                "regime": dataclasses.asdict(regime),
-                "machine": f"{platform.machine()}, {os.cpu_count()} CPUs",
-                "load": os.getloadavg()[0],
-                "medians": medians,
-                "ratios": ratios,
-                "rounds": rounds,
-            },
-            indent=1,
-        )
+    print_report(
+        {
+            "benchmark": "rl_modes",
+            "options": vars(options),
+            "regime": dataclasses.asdict(regime),
+            "medians": medians,
+            "ratios": ratios,
+            "rounds": rounds,
+        }
     )
 
 

@@ -11,25 +11,19 @@ often in these episodes. CPU time covers all processes of training, the browser
 included. Finished stages are kept in `--out`, so the same command resumes.
 """
 
-import contextlib
 import dataclasses
 import json
 import math
-import os
 import statistics
-import subprocess
-import sys
 from collections import Counter
-from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-import psutil
-
-from benchmarks.common.machine import cpu_model
-from benchmarks.rl.support.evaluation import log, versions
+from benchmarks.common.report import print_report
+from benchmarks.rl.support.commands import measure_training, run_jaxlab
+from benchmarks.rl.support.evaluation import cache_json
 from jaxlab.cli import run_main
 from jaxlab.config import load, to_json
 from jaxlab.errors import ConfigError, UserError
@@ -38,7 +32,6 @@ from jaxlab.rl.env_cluster.factory import make_env
 from jaxlab.rl.envs.api import expert_action
 from jaxlab.rl.envs.gestures import ClickLabel
 from jaxlab.rl.evaluation.evaluate import run_episode
-from jaxlab.system.files import write_text
 from jaxlab.system.flags import parse_options
 
 
@@ -58,51 +51,23 @@ class Options:
     """seed of the first evaluation episode; the settings were chosen on lower ones"""
 
 
-def run_jaxlab(*arguments: object, on_cpu: Callable[[float], object] = float) -> None:
-    """Runs a command; reports the CPU seconds of its process tree twice a second."""
-    command = [sys.executable, "-m", "jaxlab", *map(str, arguments)]
-    log(" ".join(command[2:]))
-    seconds: dict[psutil.Process, float] = {}
-    with psutil.Popen(command, stdout=sys.stderr) as root:
-        while root.poll() is None:
-            with contextlib.suppress(psutil.Error):  # one has just exited
-                for process in (root, *root.children(recursive=True)):
-                    seconds[process] = sum(process.cpu_times()[:2])
-            on_cpu(sum(seconds.values()))
-            with contextlib.suppress(subprocess.TimeoutExpired, psutil.TimeoutExpired):
-                root.wait(0.5)
-    if root.returncode:
-        raise UserError(f"`{' '.join(command[2:])}` failed; rerun to resume")
-
-
-def run_stage(path: Path, compute: Callable[[], Any]) -> Any:
-    """Returns the JSON stored in `path`, after computing it if it is missing."""
-    if not path.exists():
-        write_text(path, json.dumps(compute()))
-    return json.loads(path.read_text())
-
-
 def train(options: Options, seed: int, out: Path) -> float:
     """Trains one seed; returns the CPU minutes, with those of interrupted attempts."""
-    path = out.with_suffix(".cpu")
-    spent = run_stage(path, float)
-    run_jaxlab(
-        *("train", options.config, "--seed", seed, "--out", out),
-        on_cpu=lambda seconds: write_text(path, str(spent + seconds)),
-    )
+    minutes = measure_training(options.config, out, "--seed", seed)
     last = json.loads((out / "metrics.jsonl").read_text().splitlines()[-1])["step"]
     if last < load(options.config).steps:
         raise UserError(f"{out} stopped after update {last}; rerun to resume")
-    return round(float(path.read_text()) / 60, 1)
+    return round(minutes, 1)
 
 
 def evaluate(options: Options, out: Path, initial: bool) -> dict[str, Any]:
-    """Returns the success rates of `jaxlab eval`, by actor."""
+    """Returns the success rates of `jaxlab eval` by actor, and its "seen" entry."""
     seeds = f"{options.first}:{options.first + options.episodes}"
     flags = ("--initial",) if initial else ("swapped",)
     run_jaxlab("eval", out, "--seeds", seeds, "--actors", "policy", *flags)
     report = out / ("eval/initial" if initial else "eval") / "report.json"
-    return json.loads(report.read_text())["success"]
+    result = json.loads(report.read_text())
+    return result["success"] | {"seen": result["seen"]}
 
 
 def measure_constant(options: Options, run: RLRun, task: str) -> dict[str, Any]:
@@ -132,23 +97,23 @@ def main(arguments: list[str]) -> None:
     run, folder = load(options.config), Path(options.out) / Path(options.config).stem
     folder.mkdir(parents=True, exist_ok=True)
     setup = json.loads(json.dumps([to_json(run), options.episodes, options.first]))
-    if run_stage(folder / "setup.json", lambda: setup) != setup:
+    if cache_json(folder / "setup.json", lambda: setup) != setup:
         raise ConfigError(f"{folder} has runs with other options; give another --out")
 
     def measure_seed(seed: int) -> dict[str, Any]:
         out = folder / f"seed{seed}"
-        minutes = run_stage(
+        minutes = cache_json(
             out.with_suffix(".train.json"), lambda: train(options, seed, out)
         )
-        success = run_stage(
+        success = cache_json(
             out.with_suffix(".eval.json"), lambda: evaluate(options, out, False)
         )
         return {"seed": seed, "cpu_minutes": minutes, **success}
 
     rows = [measure_seed(seed) for seed in options.seeds]
     first = folder / f"seed{options.seeds[0]}"  # new adapters change nothing
-    before = run_stage(folder / "before.json", lambda: evaluate(options, first, True))
-    constant = run_stage(
+    before = cache_json(folder / "before.json", lambda: evaluate(options, first, True))
+    constant = cache_json(
         folder / "constant.json",
         lambda: {task: measure_constant(options, run, task) for task in run.envs.tasks},
     )
@@ -161,16 +126,13 @@ def main(arguments: list[str]) -> None:
     }
     report = {
         "benchmark": "rl_smolvlm",
-        "machine": {"cpu": cpu_model(), "cores": os.cpu_count()},
-        "versions": versions(),
         "options": dataclasses.asdict(options),
         "mean": {name: round(value, 4) for name, value in means.items()},
         "before": before["policy"],
         "constant": constant,
         "rows": rows,
     }
-    json.dump(report, sys.stdout, indent=2)
-    print()
+    print_report(report, "flax")
 
 
 if __name__ == "__main__":

@@ -8,7 +8,6 @@ run. Without a GPU there is no cuDNN attention, which would need less memory.
 """
 
 import dataclasses
-import json
 import sys
 from collections.abc import Callable
 from functools import partial
@@ -19,6 +18,7 @@ import chex
 import jax
 import numpy as np
 
+from benchmarks.common.report import print_report
 from jaxlab import config
 from jaxlab.cli import run_main
 from jaxlab.core.state import parameter_count, with_shardings
@@ -31,7 +31,7 @@ from jaxlab.rl.config import resolve_trainer_mesh
 from jaxlab.rl.data_manager.trajectory import Batch
 from jaxlab.rl.policies.api import ObservationHistory, Policy
 from jaxlab.rl.policies.vlm import policy, prompts
-from jaxlab.rl.policies.vlm.config import WriterSizes
+from jaxlab.rl.policies.vlm.config import VLMSizes
 from jaxlab.rl.training import update as training_update
 from jaxlab.rl.training.sharding import fsdp_shardings
 from jaxlab.system.flags import parse_options
@@ -96,7 +96,7 @@ class Options:
     """also compile a rollout worker's program"""
 
 
-def build_policy(sizes: WriterSizes, rank: int, options: Options) -> Policy:
+def build_policy(sizes: VLMSizes, rank: int, options: Options) -> Policy:
     """Builds the config's policy without a tokenizer, for compilation only."""
     model = MODELS[options.config]
     text = dataclasses.replace(
@@ -108,7 +108,9 @@ def build_policy(sizes: WriterSizes, rank: int, options: Options) -> Policy:
         *(np.ones(n, np.int32) for n in (options.system, 1, 6, 4))
     )
     size = smart_resize(*options.screen, images)
-    spec = policy.VLMSpec(model, images, size, prompt, -1, 0, text.vocab, sizes.answer)
+    spec = policy.VLMSpec(
+        model, images, size, prompt, -1, 0, text.vocab, sizes.max_new_tokens
+    )
 
     def init(key: jax.Array) -> Any:
         params = vlm_model.init_params(model, key)
@@ -116,7 +118,7 @@ def build_policy(sizes: WriterSizes, rank: int, options: Options) -> Policy:
         return params | {"text": text}
 
     act, score = partial(policy.act, spec), partial(policy.score, spec)
-    return Policy(init, act, score, None, None, part=sizes.part)
+    return Policy(init, act, score, None, None, micro_batch_size=sizes.micro_batch_size)
 
 
 def measure_memory(
@@ -149,7 +151,11 @@ def main(arguments: list[str]) -> None:
     """Compiles and prints JSON."""
     options = parse_options(Options, arguments, "benchmarks.rl.vlm_memory")
     run, struct = config.load(options.config), jax.ShapeDtypeStruct
-    screens, answer, words = run.policy.screens, run.policy.answer, run.envs.tokens
+    screens, answer, words = (
+        run.policy.history_length,
+        run.policy.max_new_tokens,
+        run.envs.tokens,
+    )
     steps = training_update.padded_batch_size(
         run.groups * run.curation.n_max * run.envs.max_steps
     )
@@ -192,7 +198,7 @@ def main(arguments: list[str]) -> None:
     if options.act:
         params, one = jax.eval_shape(cast, state.params), config.MeshShape(data=1)
         report["act"] = measure_memory(vlm_policy.act, one, params, *inputs)
-    print(json.dumps(report, indent=1))
+    print_report(report)
 
 
 if __name__ == "__main__":

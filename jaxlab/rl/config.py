@@ -4,13 +4,15 @@ import math
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Literal
 
+from jaxlab._moved.fields import get_policy_field
 from jaxlab.config import Checkpoint
 from jaxlab.core.model import implements
 from jaxlab.errors import ConfigError
 from jaxlab.optimizers import AdamW, Optax, SupportsReplicas
 from jaxlab.parallel.mesh_config import MeshShape, resolve_mesh
-from jaxlab.rl.policies.pointer.config import GuiSizes
-from jaxlab.rl.policies.vlm.config import WriterSizes
+from jaxlab.rl.policies.pointer.config import PointerSizes
+from jaxlab.rl.policies.vlm.config import VLMSizes
+from jaxlab.rl.seeds import FIRST_EVAL_SEED as FIRST_EVAL_SEED
 from jaxlab.system.files import require_local
 from jaxlab.training import loggers
 
@@ -22,18 +24,16 @@ if TYPE_CHECKING:
 __all__ = [
     "Cloning",
     "Curation",
+    "ElementPolicy",
     "Envs",
-    "GuiPolicy",
+    "PointerPolicy",
     "Objective",
     "RLRun",
     "Rollout",
     "TinyPolicy",
-    "WritingPolicy",
+    "VLMPolicy",
     "validate",
 ]
-
-FIRST_EVAL_SEED = 1_000_000
-"""Training uses episode seeds below this; evaluation starts here."""
 
 
 @dataclass(frozen=True)
@@ -51,7 +51,7 @@ class TinyPolicy:
 
 
 @dataclass(frozen=True)
-class GuiPolicy(GuiSizes):
+class PointerPolicy(PointerSizes):
     """A pointer network that maps a screenshot and an instruction to an action."""
 
     def build(self, space: "Space") -> "Policy":
@@ -62,7 +62,7 @@ class GuiPolicy(GuiSizes):
 
 
 @dataclass(frozen=True)
-class WritingPolicy(WriterSizes):
+class VLMPolicy(VLMSizes):
     """A vision-language model (VLM) policy that generates its actions as text."""
 
     def build(self, space: "Space") -> "Policy":
@@ -70,6 +70,23 @@ class WritingPolicy(WriterSizes):
         from jaxlab.rl.policies.vlm import policy
 
         return policy.build(self, space)
+
+
+@dataclass(frozen=True)
+class ElementPolicy:
+    """Scores the valid actions on a page's elements; it reads text, not pixels."""
+
+    text_encoder: str | None = "sentence-transformers/all-MiniLM-L6-v2"
+    """Hub name or folder of a BERT sentence encoder, which stays frozen; None: hashed
+    character trigrams, which need no download"""
+    hidden_size: int = 64
+    """width of the scoring network"""
+
+    def build(self, space: "Space") -> "Policy":
+        """Builds the policy, whose weights do not depend on the observation space."""
+        from jaxlab.rl.policies.element import policy
+
+        return policy.build(self.hidden_size)
 
 
 @dataclass(frozen=True)
@@ -88,7 +105,7 @@ class Envs:
     max_steps: int = 10
     """actions after which an episode is truncated"""
     tokenizer: str | None = None
-    """folder with the tokenizer.json for policy.tower; None: the model's own folder"""
+    """folder with the tokenizer.json for policy.text_encoder; None: the model's own"""
     tokens: int = 32
     """maximum instruction length in tokens, for a tokenizer or an environment with its
     own spaces; the rest is truncated, with a warning"""
@@ -105,7 +122,22 @@ class Envs:
     environment with its own spaces"""
     labels: bool = field(default=False, kw_only=True)
     """append the labels of the clickable elements, from the DOM, to the instruction;
-    policy.grammar label sets it"""
+    policy.action_format label sets it"""
+    elements: bool = field(default=False, kw_only=True)
+    """act on the page's elements instead of pixels; ElementPolicy and
+    policy.action_format element set it"""
+    screenshots: Literal["plain", "marked", "none"] = field(
+        default="plain", kw_only=True
+    )
+    """with elements; marked: each one gets a box and its id (Set-of-Mark); none: no
+    screenshot is taken, which is faster"""
+    max_actions: int = field(default=128, kw_only=True)
+    """with elements: maximum number of valid actions that the policy chooses from; the
+    rest are dropped, with a warning"""
+    page_format: Literal["features", "prompt"] | None = field(
+        default=None, kw_only=True
+    )
+    """with elements: how a page is encoded for the policy, which sets this"""
 
 
 @dataclass(frozen=True)
@@ -203,11 +235,11 @@ class Cloning:
 
     updates: int = 0
     """optimizer steps of behavior cloning; 0: RL starts from the initial weights"""
-    batch: int = 64
+    batch_size: int = 64
     """batch size, in expert actions"""
     episodes: int = 1000
     """expert demonstrations over all tasks; some also seed the experience pool"""
-    again: tuple[str, ...] = ()
+    oversample_tasks: tuple[str, ...] = ()
     """tasks to oversample: each task has weight 1, plus 1 per mention here"""
     optimizer: AdamW | Optax = field(
         default_factory=lambda: AdamW(lr=3e-3, weight_decay=0.0)
@@ -253,9 +285,11 @@ class RLRun:
     """where the processes run: on this machine or on a Ray cluster"""
     ray_address: str | None = None
     """Ray cluster address; None: RAY_ADDRESS, a local `ray start`, or a new cluster"""
-    page: int | None = None
+    dashboard_port: int | None = None
     """port of the web dashboard on 127.0.0.1; 0: any free port; None: no dashboard"""
-    policy: TinyPolicy | GuiPolicy | WritingPolicy = field(default_factory=TinyPolicy)
+    policy: TinyPolicy | PointerPolicy | VLMPolicy | ElementPolicy = field(
+        default_factory=TinyPolicy
+    )
     cloning: Cloning = field(default_factory=Cloning)
     envs: Envs = field(default_factory=Envs)
     rollout: Rollout = field(default_factory=Rollout)
@@ -278,6 +312,9 @@ class RLRun:
     monitor: bool = True
     """split each trainer process's update time by cause, warn of stragglers and
     slowdowns, and write both to monitor/ in the run folder"""
+    max_env_steps: int | None = None
+    """also end the run once its finished rollouts have this many actions, trained on or
+    not; None: no limit"""
 
 
 def resolve_trainer_mesh(run: RLRun) -> MeshShape:
@@ -295,12 +332,27 @@ def count_trainer_devices(run: RLRun) -> int:
 def resolve_defaults(run: RLRun) -> RLRun:
     """Returns the run with the fields of `envs` that the policy implies."""
     policy = run.policy
-    if getattr(policy, "grammar", None) == "label":
+    if get_policy_field(policy, "action_format") == "label":
         run = replace(run, envs=replace(run.envs, labels=True))
-    tower = getattr(policy, "tower", None) or getattr(policy, "folder", None)
-    if tower is None or run.envs.tokenizer is not None:
+    if page_format := _find_page_format(policy):
+        envs = replace(run.envs, elements=True, page_format=page_format)
+        run = replace(run, envs=envs)
+    text_model = _find_text_model(policy)
+    if text_model is None or run.envs.tokenizer is not None:
         return run
-    return replace(run, envs=replace(run.envs, tokenizer=tower))
+    return replace(run, envs=replace(run.envs, tokenizer=text_model))
+
+
+def _find_page_format(policy: object) -> Literal["features", "prompt"] | None:
+    if isinstance(policy, ElementPolicy):
+        return "features"
+    return "prompt" if get_policy_field(policy, "action_format") == "element" else None
+
+
+def _find_text_model(policy: object) -> str | None:
+    if isinstance(policy, ElementPolicy):
+        return policy.text_encoder
+    return get_policy_field(policy, "text_encoder") or get_policy_field(policy, "model")
 
 
 def validate(run: RLRun) -> None:
@@ -309,6 +361,7 @@ def validate(run: RLRun) -> None:
     loggers.check_loggers(run.loggers)
     _check_ranges(run)
     _check_optimizers(run)
+    _check_elements(run)
     _check_envs(run)
     _check_curation(run)
     _check_tasks(run)
@@ -324,14 +377,17 @@ def _check_ranges(run: RLRun) -> None:
         "mesh.fsdp": (run.mesh.fsdp, 1),
         "log_every": (run.log_every, 1),
         "objective.passes": (run.objective.passes, 1),
-        "policy.screens": (getattr(run.policy, "screens", 1), 1),
-        "policy.answer": (getattr(run.policy, "answer", 1), 1),
+        "policy.history_length": (get_policy_field(run.policy, "history_length", 1), 1),
+        "policy.max_new_tokens": (get_policy_field(run.policy, "max_new_tokens", 1), 1),
         "cloning.updates": (run.cloning.updates, 0),
-        "cloning.batch": (run.cloning.batch, 1),
+        "cloning.batch_size": (run.cloning.batch_size, 1),
         "cloning.episodes": (run.cloning.episodes, 1),
         "envs.hosts": (run.envs.hosts, 1),
         "envs.slots": (run.envs.slots, 1),
         "envs.max_steps": (run.envs.max_steps, 1),
+        "envs.max_actions": (run.envs.max_actions, 2),
+        "max_env_steps": (1 if run.max_env_steps is None else run.max_env_steps, 1),
+        "policy.hidden_size": (getattr(run.policy, "hidden_size", 1), 1),
         "envs.tokens": (run.envs.tokens, 1),
         "rollout.workers": (run.rollout.workers, 1),
         "rollout.max_lag": (run.rollout.max_lag, 0),
@@ -393,18 +449,46 @@ def _check_trainer(run: RLRun) -> None:
         )
 
 
-def _check_envs(run: RLRun) -> None:
-    policy, tower = run.policy, getattr(run.policy, "tower", None)
-    text_model = tower or getattr(policy, "folder", None)
-    if text_model is None and run.envs.tokenizer is not None:
+def _check_elements(run: RLRun) -> None:
+    envs, page_format = run.envs, _find_page_format(run.policy)
+    if page_format is None:
+        is_builtin = isinstance(run.policy, TinyPolicy | PointerPolicy | VLMPolicy)
+        for name in ("elements", "screenshots", "max_actions", "page_format"):
+            is_set = getattr(envs, name) != getattr(Envs(), name)
+            if is_set and (is_builtin or not envs.elements):
+                raise ConfigError(
+                    f"envs.{name} {getattr(envs, name)} requires a policy that acts by "
+                    "element; use ElementPolicy or policy.action_format element"
+                )
+        return
+    implied = {"page_format": page_format, "tokenizer": _find_text_model(run.policy)}
+    for name, value in (implied | {"labels": False}).items():
+        if getattr(envs, name) not in (None, value):
+            raise ConfigError(
+                f"envs.{name} is {getattr(envs, name)}, but this policy needs {value}; "
+                "leave it unset"
+            )
+    if page_format == "prompt" and envs.screenshots == "none":
         raise ConfigError(
-            f"envs.tokenizer {run.envs.tokenizer} requires policy.tower, the folder of "
-            "the language model that consumes its tokens"
+            "envs.screenshots is none, but a VLM policy needs them; use marked or plain"
         )
-    if isinstance(policy, GuiPolicy) and tower is not None and policy.typed is None:
+
+
+def _check_envs(run: RLRun) -> None:
+    policy, encoder = run.policy, get_policy_field(run.policy, "text_encoder")
+    if _find_text_model(policy) is None and run.envs.tokenizer is not None:
         raise ConfigError(
-            "policy.tower requires policy.typed, the size of the environment's typing "
-            "vocabulary: len(env.unwrapped.vocabulary)"
+            f"envs.tokenizer {run.envs.tokenizer} requires policy.text_encoder, the "
+            "folder of the language model that consumes its tokens"
+        )
+    if (
+        isinstance(policy, PointerPolicy)
+        and encoder is not None
+        and policy.typed is None
+    ):
+        raise ConfigError(
+            "policy.text_encoder requires policy.typed, the size of the environment's "
+            "typing vocabulary: len(env.unwrapped.vocabulary)"
         )
     if not run.envs.step_timeout > 0:
         raise ConfigError(
@@ -442,17 +526,17 @@ def _check_tasks(run: RLRun) -> None:
     expert_tasks = run.cloning.tasks or run.envs.tasks
     if len(set(expert_tasks)) != len(expert_tasks):
         raise ConfigError(
-            f"cloning.tasks {expert_tasks} has duplicates; use cloning.again"
+            f"cloning.tasks {expert_tasks} has duplicates; use cloning.oversample_tasks"
         )
     expert_field = "cloning.tasks" if run.cloning.tasks else "envs.tasks"
     for name, tasks, allowed, field_name in (
         ("tasks", expert_tasks, run.envs.tasks, "envs.tasks"),
-        ("again", run.cloning.again, expert_tasks, expert_field),
+        ("oversample_tasks", run.cloning.oversample_tasks, expert_tasks, expert_field),
     ):
         for task in set(tasks) - set(allowed):
             raise ConfigError(
                 f"cloning.{name} names {task}, which is not in {field_name}; "
-                f"pass --cloning.{name} without a value to clear it"
+                f"pass --cloning.{name.replace('_', '-')} without a value to clear it"
             )
 
 

@@ -30,9 +30,9 @@ from jaxlab.rl.dashboard.server import serve
 from jaxlab.rl.data_manager import retention
 from jaxlab.rl.data_manager.store import Store
 from jaxlab.rl.data_manager.trajectory import Trajectory
-from jaxlab.rl.env_cluster.factory import make_env
+from jaxlab.rl.env_cluster.factory import describe_lower_limit, make_env
 from jaxlab.rl.env_cluster.host import HostSpec, host_main
-from jaxlab.rl.envs.api import expert_action, has_expert
+from jaxlab.rl.envs.api import Crash, expert_action, has_expert
 from jaxlab.rl.envs.wrappers.screen import require_spaces
 from jaxlab.rl.policies.pretrained import pin_hub_models
 from jaxlab.rl.rollout_service.worker import WorkerSpec, worker_main
@@ -70,7 +70,7 @@ print_line = functools.partial(print, flush=True)
 
 def train(
     run: RLRun,
-    say: logs.Sink | None = print_line,
+    log_fn: logs.Sink | None = print_line,
     watch: Callable[[Coordinator, Backend], None] | None = None,
     mains: EntryPoints = DEFAULT_ENTRY_POINTS,
 ) -> None:
@@ -80,7 +80,7 @@ def train(
 
     Args:
         run: the configuration.
-        say: receives each log message; None: use the application's `logging` setup.
+        log_fn: receives each log message; None: use the application's `logging` setup.
         watch: called with the coordinator and the backend on every loop iteration.
         mains: the processes' main functions; benchmarks substitute their own.
 
@@ -97,11 +97,12 @@ def train(
     run = resolve_defaults(run)
     validate(run)
     run = pin_hub_models(run)
-    space = probe_env(run)
-    with logs.forward_to(say), contextlib.ExitStack() as stack:
+    with logs.forward_to(log_fn), contextlib.ExitStack() as stack:
+        space = probe_env(run)
         stack.enter_context(locked_folder(run.out))
         out = Path(run.out)
-        write_run_info(run, out)
+        if not (out / "config.json").exists():  # otherwise once the trainer accepts it
+            write_run_info(run, out)
         with Store(out, run.store) as store:
             retention.delete_orphan_blobs(store)
         signals = stack.enter_context(catch_stop_signals())
@@ -113,7 +114,9 @@ def train(
         absolute = dataclasses.replace(run, out=str(out.absolute()), loggers=())
         add_processes(backend, absolute, keys._replace(master_secret=""), space, mains)
         loop = MainLoop(run, coordinator, backend, logger.info)
-        dashboard = None if run.page is None else stack.enter_context(serve(run))
+        dashboard = (
+            None if run.dashboard_port is None else stack.enter_context(serve(run))
+        )
         if dashboard is not None:
             logger.info(f"dashboard: {dashboard.address}")
         try:
@@ -151,10 +154,15 @@ def probe_env(run: RLRun) -> Space:
                 expert_ok = expert_ok or (expert and expert_action(env) is not None)
         except ValueError as error:
             raise ConfigError(f"envs.tasks: {error}") from error
+        except Crash as error:
+            raise UserError(f"envs.id {run.envs.id}: {error}") from error
+        if warning := describe_lower_limit(env, run.envs):
+            logger.warning(warning)
         if not expert_ok:
             raise ConfigError(
                 f"cloning.updates is {run.cloning.updates}, but {run.envs.id} has no "
-                "expert to clone; add an oracle_action() method, or set it to 0"
+                "expert to clone; add an oracle_action() method or a WebProblem's "
+                "solution, or set it to 0"
             )
         run.policy.build(env.observation_space)
         return env.observation_space
@@ -181,7 +189,7 @@ def add_processes(
     backend: Backend, run: RLRun, keys: messages.Keys, space: Space, mains: EntryPoints
 ) -> None:
     """Registers the env hosts, rollout workers and trainers with the backend."""
-    screens = run.policy.build(space).screens
+    screens = run.policy.build(space).history_length
     for index in range(run.envs.hosts):
         name = f"host{index}"
         spool = str(Path(run.out) / "spool" / name)
@@ -311,6 +319,7 @@ class MainLoop:
             if self._writer is not None:
                 self._writer.close()
             out, configured = Path(self.run.out), self.run.loggers
+            write_run_info(self.run, out)
             self._writer = metrics.open_writer(out, body["step"], configured)
             self._writer.add(loggers.open_loggers(configured, out))
             return

@@ -9,7 +9,7 @@ import pytest
 from gymnasium import spaces
 
 from jaxlab.rl import messages
-from jaxlab.rl.config import Envs, GuiPolicy, RLRun, Rollout, TinyPolicy
+from jaxlab.rl.config import Envs, PointerPolicy, RLRun, Rollout, TinyPolicy
 from jaxlab.rl.data_manager.trajectory import collate, decode
 from jaxlab.rl.env_cluster.factory import make_env
 from jaxlab.rl.env_cluster.host import EnvSlot, HostSpec
@@ -17,11 +17,11 @@ from jaxlab.rl.env_cluster.local_rollout import EpisodeSpec, run_expert, run_rol
 from jaxlab.rl.envs.api import Action, Kind, action_space, observation_space
 from jaxlab.rl.rollout_service.worker import PolicyServer, WorkerSpec
 from jaxlab.rl.training.update import build_learner
-from tests.rl.env_cluster.test_host import FakeCoordinator, rollout_request
+from tests.rl.support.coordinator import FakeCoordinator, rollout_request
 
 STEPS, EPISODES = 3, 4
 TEXTS = [f"step {t}" for t in range(STEPS)]
-POINTER = GuiPolicy(features=4, width=8, heads=2, stride=4, patch=4)
+POINTER = PointerPolicy(features=4, width=8, heads=2, stride=4, patch=4)
 
 
 def screenshot(t):

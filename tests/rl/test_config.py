@@ -11,8 +11,8 @@ from jaxlab.rl.config import (
     Cloning,
     Curation,
     Envs,
-    GuiPolicy,
     Objective,
+    PointerPolicy,
     RLRun,
     Rollout,
     resolve_defaults,
@@ -54,14 +54,18 @@ def run_with(**fields) -> RLRun:
         (run_with(envs=Envs(tasks=("a", "a"))), "duplicates"),
         (run_with(envs=Envs(step_timeout=0.0)), "step_timeout"),
         (run_with(steps=0), "steps is 0"),
-        (run_with(cloning=Cloning(again=("a",))), "again names a,.* envs.tasks;"),
+        (
+            run_with(cloning=Cloning(oversample_tasks=("a",))),
+            "oversample_tasks names a,.* envs.tasks;",
+        ),
         (run_with(cloning=Cloning(tasks=("a",))), "tasks names a,"),
         (run_with(cloning=Cloning(tasks=("click", "click"))), "has duplicates; use"),
         (
             run_with(
-                envs=Envs(tasks=("a", "b")), cloning=Cloning(tasks=("a",), again=("b",))
+                envs=Envs(tasks=("a", "b")),
+                cloning=Cloning(tasks=("a",), oversample_tasks=("b",)),
             ),
-            "again names b, which is not in cloning.tasks",
+            "oversample_tasks names b, which is not in cloning.tasks",
         ),
         (run_with(rollout=Rollout(buckets=(4, 1))), "ascend"),
         (run_with(rollout=Rollout(max_lag=-1)), "max_lag is -1"),
@@ -78,9 +82,12 @@ def run_with(**fields) -> RLRun:
         (run_with(store="mysql://x"), "postgresql://"),
         (run_with(ray_address="auto"), "requires --engine ray"),
         (run_with(ray_address="auto", engine="ray"), "may span machines"),
-        (run_with(envs=Envs(tokenizer="a")), "envs.tokenizer a requires policy.tower"),
         (
-            run_with(policy=GuiPolicy(tower="a"), envs=Envs(tokenizer="a")),
+            run_with(envs=Envs(tokenizer="a")),
+            "envs.tokenizer a requires policy.text_encoder",
+        ),
+        (
+            run_with(policy=PointerPolicy(text_encoder="a"), envs=Envs(tokenizer="a")),
             "requires policy.typed",
         ),
     ],
@@ -95,7 +102,7 @@ def test_default_config_is_valid():
 
 
 def test_tokenizer_defaults_to_tower_folder():
-    with_tower = run_with(policy=GuiPolicy(tower="a", typed=1))
+    with_tower = run_with(policy=PointerPolicy(text_encoder="a", typed=1))
     resolved = resolve_defaults(with_tower)
     validate(resolved)
     assert resolved.envs.tokenizer == "a" and resolve_defaults(resolved) == resolved

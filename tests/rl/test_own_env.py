@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from tests.support import ROOT
-from tests.test_docs import blocks
+from tests.support.markdown import blocks
 
 
 @pytest.mark.campaign

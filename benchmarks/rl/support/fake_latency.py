@@ -8,7 +8,6 @@ import hashlib
 import math
 import os
 import time
-from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from random import Random
@@ -23,7 +22,6 @@ from jaxlab.rl.envs.api import observation_space
 from jaxlab.rl.envs.web.miniwob import MiniWoBEnv
 from jaxlab.rl.policies import tiny
 from jaxlab.rl.rollout_service import worker
-from jaxlab.rl.rollout_service.weight_store import load_weights
 from jaxlab.rl.training import update
 from jaxlab.rl.training.trainer import TrainerSpec, trainer_main
 
@@ -139,22 +137,10 @@ class LatentPolicyServer(worker.PolicyServer):
         return responses
 
 
-def latent_worker(
-    spec: worker.WorkerSpec, load: Callable[[str, str, Any], Any] = load_weights
-) -> None:
+def latent_worker(spec: worker.WorkerSpec) -> None:
     """A rollout worker whose batches take `LatentPolicy.act` seconds."""
     worker.PolicyServer = LatentPolicyServer
-    worker.worker_main(spec, load)
-
-
-def slow_worker(spec: worker.WorkerSpec) -> None:
-    """Runs a `latent_worker` that takes 0.6 s to load weights, like a large model."""
-
-    def load(path: Any, sha256: str, template: Any) -> Any:
-        time.sleep(0.6)
-        return load_weights(path, sha256, template)
-
-    latent_worker(spec, load)
+    worker.worker_main(spec)
 
 
 def audited_host(spec: host.HostSpec) -> None:

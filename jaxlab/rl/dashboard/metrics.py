@@ -11,6 +11,8 @@ from jaxlab.rl.config import RLRun
 from jaxlab.rl.data_manager.queries import DROP_REASONS
 from jaxlab.rl.data_manager.trajectory import Trajectory
 from jaxlab.rl.env_cluster.host import SLOT_STATES
+from jaxlab.rl.envs.elements import extract_instruction
+from jaxlab.rl.envs.marks import BLANK_SHAPE, to_display_image
 from jaxlab.rl.runtime.coordinator import Coordinator
 from jaxlab.rl.runtime.progress import (
     CLONING,
@@ -84,6 +86,9 @@ class RunStats:
             self.loss = body.get("imitation", {}).get("loss", self.loss)
             self.progress.update(CLONING, step + self.run.cloning.updates + 1, now)
         else:
+            if (limit := self.run.max_env_steps) and (used := body.get("env_steps")):
+                expected = max(step * limit // used, step)  # updates within the budget
+                self.progress.totals[LEARNING] = min(expected, self.run.steps)
             self.progress.update(LEARNING, step, now)
 
     def record_update(self, metrics: Mapping[str, float]) -> None:
@@ -144,6 +149,9 @@ class RunStats:
 
 def filmstrip(trajectory: Trajectory, max_steps: int = 8) -> np.ndarray:
     """Joins the first `max_steps` screenshots and the final one; uint8 [h, w, 3]."""
+    if trajectory.final.shape == BLANK_SHAPE:  # one wireframe, since drawing is slow
+        last_page = trajectory.text_at(trajectory.length - 1)
+        return to_display_image(trajectory.final, last_page)
     frames = [*trajectory.images[:max_steps], trajectory.final]
     gap = np.full((frames[0].shape[0], 2, 3), 255, np.uint8)
     parts = [part for frame in frames for part in (frame, gap)]
@@ -156,7 +164,8 @@ def describe_trajectory(trajectory: Trajectory) -> str:
     actions = [" ".join(map(str, row[row >= 0])) for row in traj.tokens]
     listed = "\n".join(f"{t + 1}. `{action}`" for t, action in enumerate(actions))
     return (
-        f"{traj.task}, seed {traj.seed}: {traj.text}\n\n{listed}\n\n"
+        f"{traj.task}, seed {traj.seed}: {extract_instruction(traj.text)}\n\n"
+        f"{listed}\n\n"
         f"reward {traj.reward:.2f}, versions {versions.min()} to {versions.max()}"
     )
 
@@ -173,7 +182,7 @@ def format_no_reward_hint(run: RLRun, episodes: int, at_limit: float) -> str:
         else "",
         "" if run.cloning.updates else "behavior cloning first (cloning.updates)",
         "an easier task",
-        "solving a few episodes manually (--page 0, Take over)",
+        "solving a few episodes manually (--dashboard-port 0, Take over)",
     ]
     return (
         f"none of {episodes} episodes has earned a reward, so there is no learning "

@@ -2,6 +2,7 @@
 
 import functools
 import io
+from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -13,6 +14,14 @@ from jaxlab.rl.data_manager.schema import TrajectoryRef
 from jaxlab.rl.data_manager.store import Store
 from jaxlab.rl.envs.action_conversion import to_display_action
 from jaxlab.rl.envs.api import parse_action
+from jaxlab.rl.envs.elements import (
+    decode_page,
+    extract_instruction,
+    format_action,
+    list_actions,
+)
+from jaxlab.rl.envs.gestures import ElementAction
+from jaxlab.rl.envs.marks import to_display_image
 from jaxlab.rl.evaluation.render import action_points, describe_action
 from jaxlab.system import web
 
@@ -59,12 +68,21 @@ class DashboardApp:
             | {
                 "image": view.image is not None,
                 "trial": is_monitoring_rollout(view.rollout),
+                "text": extract_instruction(view.text),
+                "choices": self._list_choices(view.text) if view.taken else [],
             }
             for name, view in snapshot.slots.items()
         }
         body = {"slots": slots, "tasks": snapshot.tasks, "figures": snapshot.stats}
         body |= snapshot.progress
         return body | ({"actions": snapshot.actions} if first else {})
+
+    def _list_choices(self, text: str) -> list[tuple[str, dict[str, Any]]]:
+        """Returns the description and fields of each valid action by element."""
+        if (page := decode_page(text)) is None:
+            return []
+        actions = list_actions(page)[: self.dashboard.run.envs.max_actions]
+        return [(format_action(page, action), asdict(action)) for action in actions]
 
     async def _frame(self, request: "Request") -> Any:
         from starlette.responses import Response
@@ -73,7 +91,7 @@ class DashboardApp:
         view = self.dashboard.snapshot.slots.get(name)
         if view is None or view.image is None:
             return Response(status_code=404)
-        return await _png(view.image)
+        return await _png(view.image, view.text)
 
     async def _episodes(self, request: "Request") -> Any:
         from starlette.concurrency import run_in_threadpool
@@ -94,13 +112,16 @@ class DashboardApp:
             to_display_action(x, traj.text_at(t), traj.final, words)
             for t, x in enumerate(decoded)
         ]
-        fields = ("task", "seed", "text", "source", "reward", "truncated")
+        fields = ("task", "seed", "source", "reward", "truncated")
         body = {name: getattr(traj, name) for name in fields} | {
+            "text": extract_instruction(traj.text),
             "actions": [
                 describe_action(x, traj.text_at(t), words)
                 for t, x in enumerate(actions)
             ],
-            "places": [action_points(x) for x in actions],
+            "places": [
+                action_points(x, traj.text_at(t)) for t, x in enumerate(actions)
+            ],
             "versions": traj.version.tolist(),
         }
         return JSONResponse(body)
@@ -111,7 +132,8 @@ class DashboardApp:
         traj, t = await self._load(request), request.path_params["t"]
         if traj is None or t > traj.length:
             return Response(status_code=404)
-        return await _png(traj.final if t == traj.length else traj.images[t])
+        image = traj.final if t == traj.length else traj.images[t]
+        return await _png(image, traj.text_at(min(t, traj.length - 1)))
 
     async def _command(self, request: "Request") -> Any:
         from starlette.responses import JSONResponse
@@ -191,13 +213,18 @@ def parse_command(
         raise ValueError("a command needs do (pause, take, release or act) and a slot")
     command = {"do": kind, "slot": body["slot"]}
     if kind == "act":
-        action, _ = parse_action(body["action"], len(vocabulary))
+        if run.envs.elements:
+            fields = body["action"]
+            indices = int(fields["element"]), int(fields["choice"])
+            action = ElementAction(str(fields["kind"]), *indices)
+        else:
+            action, _ = parse_action(body["action"], len(vocabulary))
         command |= {name: int(body[name]) for name in ("rollout", "t")}
         command["action"] = action
     return command
 
 
-async def _png(image: np.ndarray) -> Any:
+async def _png(image: np.ndarray, text: str) -> Any:
     from starlette.concurrency import run_in_threadpool
     from starlette.responses import Response
 
@@ -205,7 +232,8 @@ async def _png(image: np.ndarray) -> Any:
         from PIL import Image
 
         data = io.BytesIO()
-        Image.fromarray(np.ascontiguousarray(image)).save(data, "PNG", compress_level=1)
+        pixels = np.ascontiguousarray(to_display_image(image, text))
+        Image.fromarray(pixels).save(data, "PNG", compress_level=1)
         return data.getvalue()
 
     return Response(await run_in_threadpool(encode), media_type="image/png")

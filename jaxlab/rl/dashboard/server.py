@@ -1,6 +1,6 @@
 """A run's web dashboard: live environments, episode replay and manual control.
 
-    jaxlab train gui_pix --page 0     # prints the address
+    jaxlab train gui_pix --dashboard-port 0     # prints the address
 
 The user can pause tasks and take over an environment. Manual actions pass through the
 policy's action tokens, and a success joins the experience pool with source `human`.
@@ -27,6 +27,7 @@ from jaxlab.rl.env_cluster.factory import make_env
 from jaxlab.rl.envs.action_conversion import to_display_action, unpack_action
 from jaxlab.rl.envs.api import ARGUMENTS, KEYS, MAX_FIELDS
 from jaxlab.rl.envs.base import action_to_gesture
+from jaxlab.rl.envs.elements import decode_page, list_actions
 from jaxlab.rl.evaluation.render import action_points, describe_action
 from jaxlab.rl.runtime.coordinator import Coordinator
 from jaxlab.system import web
@@ -42,7 +43,7 @@ class SlotSnapshot(NamedTuple):
     task: str
     seed: int
     text: str
-    """the instruction"""
+    """the instruction, or the serialized page"""
     t: int
     """actions so far"""
     action: str
@@ -122,7 +123,10 @@ class Dashboard:
         elif kind == "act" and slot in self._last_action:
             self._last_action[slot] = time.monotonic()
             action, frame = command["action"], coordinator.slots[slot].frame
-            if self.policy.gestures and frame is not None:
+            if frame is not None and (page := decode_page(frame.text)):
+                if action not in list_actions(page)[: self.run.envs.max_actions]:
+                    return  # the page has changed since
+            elif self.policy.gestures and frame is not None:
                 height, width = frame.image.shape[:2]
                 rest = frame.text, width, height, self.vocabulary
                 action = action_to_gesture(action, *rest)
@@ -159,7 +163,7 @@ class Dashboard:
                 name in coordinator.manual_slots,
                 coordinator.manual_slots.get(name) is not None,
                 -1 if request is None else request.rollout,
-                () if action is None else action_points(action),
+                () if action is None else action_points(action, frame.text),
             )
         tasks = [
             {"task": task, "paused": task in coordinator.paused}
@@ -181,11 +185,11 @@ class Dashboard:
 
 @contextlib.contextmanager
 def serve(run: RLRun) -> Iterator[Dashboard]:
-    """Serves the dashboard on port `run.page`; call its `tick` from the main loop.
+    """Serves the dashboard on `run.dashboard_port`; the main loop calls its `tick`.
 
     Raises ConfigError if the port is in use, or the extra `web` is not installed.
     """
-    listener = web.listen(run.page or 0)
+    listener = web.listen(run.dashboard_port or 0)
     dashboard = Dashboard(run, secrets.token_urlsafe(24), listener.getsockname()[1])
     with web.serve_in_thread(DashboardApp(dashboard).build(), listener):
         yield dashboard

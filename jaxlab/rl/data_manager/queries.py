@@ -30,6 +30,11 @@ def task_stats(database: Database, task: str, window: int = 64) -> TaskStats:
     )
 
 
+def count_env_steps(database: Database) -> int:
+    """Returns the number of actions in all finished rollouts."""
+    return int(database.query("SELECT SUM(steps) FROM trajectory")[0][0] or 0)
+
+
 def group_counts(database: Database) -> dict[str, int]:
     """Returns the number of groups in each state."""
     return dict(database.query("SELECT state, COUNT(*) FROM grouping GROUP BY state"))

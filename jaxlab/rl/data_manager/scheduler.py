@@ -166,7 +166,7 @@ class RolloutScheduler:
         rows = queries.pending_groups(self.store.database)
         # Read second, so that it includes any update that has consumed pending groups.
         self.latest = queries.latest_version(self.store.database)
-        if self.latest is None:
+        if self.latest is None or self.run.steps == 0:  # cloning needs no rollouts
             return requests
         synchronous = mode in ("batch", "lockstep") or max_lag == 0
         counts = {

@@ -39,6 +39,7 @@ from jaxlab.rl.data_manager.trajectory import (
     read_blob,
     write_blob,
 )
+from jaxlab.rl.envs.elements import hash_problem
 from jaxlab.system.files import require_local
 
 GroupFilter = Callable[
@@ -180,6 +181,7 @@ class Store:
                     self._clock(),
                 )
                 tx.execute_many("INSERT INTO step VALUES (?, ?, ?, ?, ?, ?, ?)", steps)
+                _insert_problems(tx, [traj])
                 self._finish_rollout(tx, group)
                 if traj.reward > 0:
                     self._add_success(tx, traj, path, sha256, experience)
@@ -407,7 +409,14 @@ class Store:
         path, sha256 = write_blob(self.folder, stem, blob)
         with self.database.transaction() as tx:
             tx.execute(_INSERT_TASK, trajectory.task)
+            _insert_problems(tx, [trajectory])
             return self._add_success(tx, trajectory, path, sha256, per_task)
+
+    @with_retry
+    def record_problems(self, trajectories: Sequence[Trajectory]) -> None:
+        """Records that training saw the problems of episodes that are not stored."""
+        with self.database.transaction() as tx:
+            _insert_problems(tx, trajectories)
 
     @with_retry
     def experience(self, task: str) -> list[PoolEntry]:
@@ -462,6 +471,13 @@ class Store:
                 "INSERT INTO event (at, kind, body) VALUES (?, ?, ?)",
                 *(self._clock(), kind, json.dumps(body)),
             )
+
+
+def _insert_problems(tx: Transaction, trajectories: Sequence[Trajectory]) -> None:
+    tx.execute_many(
+        "INSERT INTO problem VALUES (?, ?, ?) ON CONFLICT DO NOTHING",
+        [(x.task, x.seed, hash_problem(x.text, x.images[0])) for x in trajectories],
+    )
 
 
 def _read_pool(tx: Transaction, task: str) -> list[PoolEntry]:

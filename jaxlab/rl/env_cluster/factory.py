@@ -7,6 +7,10 @@ import gymnasium
 import jaxlab.rl.envs  # noqa: F401 (registers the built-in environments)
 from jaxlab.errors import ConfigError
 from jaxlab.rl.config import Envs
+from jaxlab.rl.envs.base import BrowserEnv
+from jaxlab.rl.envs.pix.env import PixEnv
+from jaxlab.rl.envs.web.labels import ListLabels
+from jaxlab.rl.envs.wrappers.screen import ScreenAdapter, make_adapted_env
 
 
 def make_env(envs: Envs) -> Any:
@@ -14,9 +18,6 @@ def make_env(envs: Envs) -> Any:
 
     Raises ConfigError if the id is unknown, or its spaces are unsupported.
     """
-    from jaxlab.rl.envs.web.labels import ListLabels
-    from jaxlab.rl.envs.wrappers.screen import make_adapted_env
-
     arguments, first_task = envs.arguments, envs.tasks[0]
     try:
         env = make_adapted_env(
@@ -27,11 +28,46 @@ def make_env(envs: Envs) -> Any:
         raise ConfigError(f"envs.id {envs.id}: {error}; {hint}") from error
     except (gymnasium.error.Error, ImportError, ConfigError) as error:
         raise ConfigError(f"envs.id {envs.id}: {error}") from error
+    inner: Any = env.unwrapped
+    if isinstance(inner, BrowserEnv | PixEnv) and inner.max_steps is None:
+        inner.max_steps = envs.max_steps  # instead of the task's default
+    if envs.elements:
+        if not env.has_wrapper_attr("use_elements"):
+            env.close()
+            raise ConfigError(
+                f"envs.id {envs.id} has no actions by element; use jaxlab/MiniWoB-v0, "
+                "jaxlab/BrowserGym-v0 or a WebAppEnv, or a policy that acts on pixels"
+            )
+        env.get_wrapper_attr("use_elements")(envs.screenshots)
     return wrap_with_tokenizer(ListLabels(env) if envs.labels else env, envs)
 
 
+def describe_lower_limit(env: gymnasium.Env, envs: Envs) -> str:
+    """Returns a warning if the environment's own step limit is below the config's."""
+    inner = env.unwrapped.env if isinstance(env.unwrapped, ScreenAdapter) else env
+    limits = {
+        "max_steps": getattr(inner.unwrapped, "max_steps", None),
+        "max_episode_steps": getattr(inner.spec, "max_episode_steps", None),
+    }
+    for name, limit in limits.items():
+        if isinstance(limit, int) and 0 < limit < envs.max_steps:
+            return (
+                f"envs.max_steps is {envs.max_steps}, but {envs.id} truncates episodes "
+                f"at its own {name} {limit}; raise that in envs.arguments"
+            )
+    return ""
+
+
 def wrap_with_tokenizer(env: gymnasium.Env, envs: Envs) -> gymnasium.Env:
-    """Wraps an environment to tokenize instructions with `envs.tokenizer`, if set."""
+    """Wraps an environment to encode its instructions or pages for the policy."""
+    if envs.page_format == "features":
+        from jaxlab.rl.policies.element.features import PageFeatures
+
+        return PageFeatures(env, envs.tokenizer, envs.max_actions)
+    if envs.page_format == "prompt":
+        from jaxlab.rl.policies.vlm.element_format import PagePrompt
+
+        return PagePrompt(env, envs.tokenizer, envs.tokens, envs.max_actions)
     if envs.tokenizer is None:
         return env
     from jaxlab.rl.envs.wrappers.tokenize import TokenizeInstruction

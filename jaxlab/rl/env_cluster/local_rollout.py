@@ -35,6 +35,8 @@ from jaxlab.rl.envs.api import (
     score_episode,
     supports_done,
 )
+from jaxlab.rl.envs.elements import decode_page
+from jaxlab.rl.envs.gestures import ElementAction
 from jaxlab.rl.policies.api import Policy, build_image_input, stack_image_inputs
 
 EPISODES_PER_CHUNK = 20
@@ -102,7 +104,9 @@ def run_rollouts(
         blank = next(slot.observation for slot in slots if slot is not None)
         observations = [blank if slot is None else slot.observation for slot in slots]
         steps = [[] if slot is None else slot.steps for slot in slots]
-        histories = [[(s.image, s.tokens) for s in x[-policy.screens :]] for x in steps]
+        histories = [
+            [(s.image, s.tokens) for s in x[-policy.history_length :]] for x in steps
+        ]
         images = [
             build_image_input(policy, obs["image"], history)
             for obs, history in zip(observations, histories, strict=True)
@@ -165,12 +169,13 @@ def _run_expert_episode(
         expert = expert_action(env)
         if expert is None and not (slot.steps and supports_done(env)):
             break
-        action = Action(Kind.DONE).to_dict() if expert is None else expert
-        text = slot.observation["text"]
-        parsed = parse_action(action, vocab_size)[0]
-        tokens = policy.tokens(
-            to_env_gesture(env, parsed, text) if policy.gestures else parsed
-        )
+        action, text = expert, slot.observation["text"]
+        if action is None and decode_page(text) is not None:
+            action = ElementAction("finish")
+        if not isinstance(action, ElementAction):
+            action = parse_action(action or Action(Kind.DONE).to_dict(), vocab_size)[0]
+            action = to_env_gesture(env, action, text) if policy.gestures else action
+        tokens = policy.tokens(action)
         unknown = np.full(len(tokens), np.nan, np.float32)
         _record_step(slot, tokens, unknown, unknown, -1)
         executed = to_env_action(env, policy.action(tokens), text)
@@ -209,8 +214,8 @@ def collect_demonstrations(
     again.
     """
     specs = [
-        EpisodeSpec(i, tasks[i * len(tasks) // count], episode_seed, limit=limit)
-        for i, episode_seed in enumerate(sample_seeds(seed, count, max_seed))
+        EpisodeSpec(i, *problem, limit=limit)
+        for i, problem in enumerate(sample_problems(tasks, count, seed, max_seed))
     ]
     chunks = [
         specs[start : start + EPISODES_PER_CHUNK]
@@ -237,6 +242,14 @@ def collect_demonstrations(
     with ThreadPoolExecutor(len(envs)) as pool:
         for demos in pool.map(run_chunk, itertools.count(), chunks):
             yield from demos
+
+
+def sample_problems(
+    tasks: Sequence[str], count: int, seed: int, max_seed: int
+) -> list[tuple[str, int]]:
+    """Returns the task and seed of each of `count` demonstrations."""
+    seeds = sample_seeds(seed, count, max_seed)
+    return [(tasks[i * len(tasks) // count], seeds[i]) for i in range(count)]
 
 
 def sample_seeds(seed: int, count: int, max_seed: int) -> list[int]:

@@ -11,6 +11,7 @@ from .desktop.osworld import OSWorldEnv
 from .desktop.tasks import DESKTOP_TASKS
 from .gestures import Click, Drag, Point, Press, Scroll, Type
 from .pix.env import PixEnv
+from .web.app import WebAppEnv, WebProblem
 from .wrappers.screen import ScreenAdapter
 
 __all__ = [
@@ -28,6 +29,8 @@ __all__ = [
     "ScreenAdapter",
     "Scroll",
     "Type",
+    "WebAppEnv",
+    "WebProblem",
     "action_space",
     "encode_instruction",
     "observation_space",

@@ -14,15 +14,18 @@ from jaxlab.rl.envs import gestures as g
 from jaxlab.rl.envs.api import Action, Kind, extract_fields
 from jaxlab.rl.envs.base import KEYSYMS, GestureEnv, ImageGesture, action_to_gesture
 
+DisplayAction = Action | g.ElementAction | g.ClickLabel
 _GESTURE_TYPES = {kind.__name__: kind for kind in g.Gesture.__args__}
 
 
 def to_env_action(
     env: Any, output: Action | g.Gesture, text: str
-) -> dict[str, Any] | ImageGesture:
+) -> dict[str, Any] | ImageGesture | g.ElementAction:
     """Converts a policy's output for `env.step`; `text` is the instruction."""
     if isinstance(output, Action):
         return output.to_dict()
+    if isinstance(output, g.ElementAction):
+        return output
     if isinstance(output, g.ClickLabel):
         return env.get_wrapper_attr("resolve_label")(output.label).to_dict()
     if isinstance(env.unwrapped, GestureEnv):
@@ -72,9 +75,9 @@ def gesture_to_action(
 
 def to_display_action(
     output: Action | g.Gesture, text: str, image: np.ndarray, vocabulary: Sequence[str]
-) -> Action:
-    """Converts a policy's output to an `Action`, for display."""
-    if isinstance(output, Action):
+) -> DisplayAction:
+    """Converts a policy's output for display."""
+    if isinstance(output, DisplayAction):
         return output
     return gesture_to_action(output, text, image.shape[1], image.shape[0], vocabulary)
 

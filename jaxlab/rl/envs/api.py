@@ -17,6 +17,8 @@ import gymnasium
 import numpy as np
 from gymnasium import spaces
 
+from jaxlab.rl.envs.gestures import ElementAction
+
 MAX_FIELDS = 4
 """Number of quoted strings that `TYPE_FIELD` can address."""
 KEYS = ("ENTER", "TAB", "ESCAPE", "BACKSPACE", "UP", "DOWN", "LEFT", "RIGHT")
@@ -215,6 +217,17 @@ def observation_space(
     )
 
 
+class AnyText(spaces.Text):
+    """The space of all strings."""
+
+    def __init__(self) -> None:
+        super().__init__(4096, min_length=0, charset=PRINTABLE)  # bounds its samples
+
+    def contains(self, x: Any) -> bool:
+        """Returns whether `x` is a string."""
+        return isinstance(x, str)
+
+
 class ClickScreen(spaces.Box):
     """The image space of an environment that has no use for typing, keys or waiting."""
 
@@ -310,7 +323,7 @@ def has_expert(env: gymnasium.Env) -> bool:
 
 def expert_action(
     env: gymnasium.Env, rng: Random | None = None
-) -> dict[str, Any] | None:
+) -> dict[str, Any] | ElementAction | None:
     """Returns the expert's next action, or None if it has none.
 
     If the environment's `oracle_action` takes an argument, it receives `rng` to

@@ -29,7 +29,13 @@ from jaxlab.rl.envs.gestures import (
     Type,
     Wait,
 )
-from jaxlab.rl.envs.vocabulary import MAX_CHARACTERS, MAX_TOKENS, VOCABULARY
+from jaxlab.rl.envs.vocabulary import (
+    MAX_CHARACTERS,
+    MAX_TOKENS,
+    VOCABULARY,
+    quote_groups,
+    sanitize_instruction,
+)
 
 TOKEN_IDS = vocabulary_ids(VOCABULARY)
 
@@ -61,6 +67,8 @@ class BrowserEnv(gymnasium.Env[dict[str, Any], dict[str, Any]]):
     metadata = {"render_modes": ["rgb_array"], "render_fps": 4}
     vocabulary = VOCABULARY
     """Tokens by id, for instructions and `Kind.TYPE`."""
+    full_text = ""
+    """A web page's instruction in any script; `text` is its beginning, in ASCII."""
 
     def __init__(
         self,
@@ -92,6 +100,11 @@ class BrowserEnv(gymnasium.Env[dict[str, Any], dict[str, Any]]):
         if seed is None:
             seed = int(self.np_random.integers(2**31))
         self.seed, self.outcome, self.raw_reward, self.actions = seed, "", 0.0, 0
+
+    def _set_instruction(self, utterance: object, quote_pattern: str = r"$^") -> None:
+        self.text = sanitize_instruction(utterance, quote_pattern)
+        words = utterance[: 2**13].split() if isinstance(utterance, str) else ()
+        self.full_text = quote_groups(" ".join(words), quote_pattern)
 
     def _parse_action(self, action: Mapping[str, Any]) -> tuple[Action, bool]:
         """Counts a step; returns the action and whether a coordinate was clipped."""

@@ -46,6 +46,18 @@ class ClickLabel:
 
 
 @dataclass(frozen=True)
+class ElementAction:
+    """Acts on an element of a page, or on the page itself; see `envs.elements`."""
+
+    kind: str
+    """click, type (replaces a field's text), select, scroll_up, scroll_down, finish"""
+    element: int = -1
+    """The element's id, for click, type and select."""
+    choice: int = -1
+    """Index into `Page.values` for type, or into `Element.options` for select."""
+
+
+@dataclass(frozen=True)
 class ButtonDown:
     """Presses and holds a mouse button."""
 
@@ -145,4 +157,5 @@ Gesture = (
     | Done
     | Ask
     | ClickLabel
+    | ElementAction
 )

@@ -27,8 +27,13 @@ def sanitize_instruction(utterance: object, quote_pattern: str = r"$^") -> str:
     text = utterance if isinstance(utterance, str) else ""
     text = " ".join(text[: 4 * MAX_CHARACTERS].split())
     text = "".join(c if c in PRINTABLE else "?" for c in text)
-    if match := re.search(quote_pattern, text):
+    return quote_groups(text, quote_pattern)[:MAX_CHARACTERS]
+
+
+def quote_groups(text: str, pattern: str) -> str:
+    """Puts the groups of a regular expression's first match in quotation marks."""
+    if match := re.search(pattern, text):
         for group in range(match.re.groups, 0, -1):
             start, end = match.span(group)
             text = f'{text[:start]}"{text[start:end]}"{text[end:]}'
-    return text[:MAX_CHARACTERS]
+    return text

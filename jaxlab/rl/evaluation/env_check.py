@@ -9,11 +9,12 @@ import gymnasium
 import numpy as np
 
 from jaxlab.rl.config import Envs
-from jaxlab.rl.env_cluster.factory import make_env
+from jaxlab.rl.env_cluster.factory import describe_lower_limit, make_env
 from jaxlab.rl.envs.api import (
     PAD,
     SUCCESS_KEYS,
     UNKNOWN,
+    Crash,
     copy_observation,
     encode_words,
     find_number,
@@ -21,6 +22,14 @@ from jaxlab.rl.envs.api import (
     split_words,
     vocabulary_ids,
 )
+from jaxlab.rl.envs.elements import (
+    decode_page,
+    extract_instruction,
+    format_element,
+    hash_problem,
+    list_actions,
+)
+from jaxlab.rl.envs.web.app import WebAppEnv
 from jaxlab.rl.envs.wrappers.screen import ScreenAdapter, require_spaces
 from jaxlab.rl.envs.wrappers.tokenize import TokenizeInstruction
 from jaxlab.rl.evaluation.evaluate import run_episode
@@ -39,12 +48,23 @@ def diagnose_env(
     with kill_children_on_exit(), contextlib.closing(make_env(envs)) as env:
         require_spaces(env, envs.id)
         height, width, _ = env.observation_space["image"].shape
-        yield True, f"screen: {width} x {height} pixels; {_describe_actions(env)}"
+        screen = "none" if envs.screenshots == "none" else f"{width} x {height} pixels"
+        actions = "actions: by element" if envs.elements else _describe_actions(env)
+        yield True, f"screen: {screen}; {actions}"
+        if warning := describe_lower_limit(env, envs):
+            yield True, warning
         scenes: list[Scene] = []
         for task in envs.tasks:
-            yield from _check_reset(env, task, seed, scenes)
+            try:
+                yield from _check_reset(env, task, seed, scenes)
+            except Crash as error:
+                yield False, f"{task}: {error}"
+                return
             yield from _check_episodes(env, envs, task, seed, image_dir, scenes)
-        yield from _check_instructions(env, scenes)
+        if envs.elements:
+            yield _check_action_count(envs, scenes)
+        else:
+            yield from _check_instructions(env, scenes)
 
 
 def _describe_actions(env: gymnasium.Env) -> str:
@@ -78,12 +98,14 @@ def _check_reset(
                 f"{task}: the {name} is {value.dtype}{list(value.shape)} from "
                 f"{value.min()} to {value.max()}; return one in its space {space}",
             )
-    second, _ = env.reset(seed=seed, options={"task": task})
-    if not np.array_equal(first["image"], second["image"]) or text != second["text"]:
+    if isinstance(env.unwrapped, WebAppEnv) and env.unwrapped.is_solved():
+        yield False, f"{task}: the success check is true before the first action"
+    second = copy_observation(env.reset(seed=seed, options={"task": task})[0])
+    if len({hash_problem(x["text"], x["image"]) for x in (first, second)}) > 1:
         yield (
             False,
             f"{task}: two resets with the same seed differ, so rollouts cannot be "
-            "compared; draw all randomness from self.np_random",
+            "compared; draw all randomness from self.np_random, or a WebAppEnv's rng",
         )
 
 
@@ -114,8 +136,11 @@ def _check_episodes(
             f"{task}: {label} gets {episode.reward:.2f} in {episode.steps} actions, "
             f"{step_time:.3f} s each" + (f"; see {image_path}" if image_path else ""),
         )
+        if episode.outcome == "stuck" and (page := decode_page(scenes[-1].text)):
+            listed = ", ".join(map(format_element, page.elements))
+            yield False, f"{task}: the expert has no action among {listed}"
         for number, scene in enumerate(acted_on, 1):
-            if scene.text != scenes[0].text:
+            if extract_instruction(scene.text) != extract_instruction(scenes[0].text):
                 shown, _ = _read_instruction(env, scene)
                 yield True, f"{task}: new instruction for action {number}: {shown!r}"
                 break
@@ -132,8 +157,17 @@ def _check_episodes(
             )
 
 
+def _check_action_count(envs: Envs, scenes: list[Scene]) -> tuple[bool, str]:
+    pages = [decode_page(scene.text) for scene in scenes]
+    most = max(len(list_actions(page)) for page in pages if page)
+    fits, line = most <= envs.max_actions, f"pages have up to {most} valid actions"
+    return fits, line + ("" if fits else f"; raise envs.max_actions {envs.max_actions}")
+
+
 def _read_instruction(env: gymnasium.Env, scene: Scene) -> tuple[str, int]:
     """Returns the part of an instruction that its ids hold, and the ids it needs."""
+    if page := decode_page(scene.text):
+        return page.instruction, 0
     assert scene.instruction is not None
     text, ids = scene.text, [int(i) for i in scene.instruction if i != PAD]
     if isinstance(env, TokenizeInstruction):

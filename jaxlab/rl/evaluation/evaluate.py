@@ -1,7 +1,7 @@
 """Evaluates an agent's success rate on held-out seeds, next to baselines.
 
-MiniWoB++ is scored with Farama's environments and Selenium, one browser per task, so
-browser, input and reward are independent of training. Four actors run the same seeds:
+On pixels, MiniWoB++ is scored with Farama's environments and Selenium, so browser,
+input and reward are independent of training. Four actors run the same seeds:
 
 - policy: the agent;
 - shuffled: the agent with another seed's instruction, a control for ignoring it;
@@ -54,8 +54,11 @@ from jaxlab.rl.envs.api import (
     score_episode,
 )
 from jaxlab.rl.envs.base import ImageGesture
+from jaxlab.rl.envs.elements import decode_page, hash_problem, list_actions
+from jaxlab.rl.envs.gestures import ElementAction
 from jaxlab.rl.evaluation.render import EpisodeGallery, Scene
-from jaxlab.rl.evaluation.report import Episode, summarize, write_report
+from jaxlab.rl.evaluation.report import Episode, summarize, summarize_seen, write_report
+from jaxlab.rl.evaluation.seen import mark_seen
 from jaxlab.rl.policies.api import Policy, build_image_input, stack_image_inputs
 from jaxlab.rl.rollout_service.features import cache_features
 from jaxlab.rl.runtime.progress import (
@@ -231,7 +234,7 @@ def build_actor(policy: Policy, params: Any) -> Actor:
             inputs = stack_image_inputs([inputs])
             sampled = act(params, inputs, instruction[None], keys, np.float32(0))
             tokens = np.asarray(sampled.tokens[0])
-            self.history = [*self.history, (image, tokens)][-policy.screens :]
+            self.history = [*self.history, (image, tokens)][-policy.history_length :]
             return policy.action(tokens)
 
     return Greedy()
@@ -245,8 +248,8 @@ def evaluate_run(
     *,
     env: str | None = None,
     workers: int = 1,
-    pictures: str | Path | None = None,
-    say: logs.Sink | None = _print_to_stderr,
+    render_dir: str | Path | None = None,
+    log_fn: logs.Sink | None = _print_to_stderr,
     code: str | Path | None = None,
     initial: bool = False,
 ) -> dict[str, Any]:
@@ -257,15 +260,17 @@ def evaluate_run(
         tasks: task names; empty: the run's tasks.
         seeds: held-out episode seeds, from 1,000,000 up.
         actors: any of "policy", "shuffled", "swapped", "oracle" and "random".
-        env: gymnasium id; None: Farama's for MiniWoB++, otherwise the run's own.
+        env: gymnasium id; None: Farama's for MiniWoB++ on pixels, else the run's own.
         workers: number of environments that run at once.
-        pictures: folder for images of the first actor's episodes; None: no images.
-        say: receives progress and the result table; None: use `logging`.
+        render_dir: folder for images of the first actor's episodes; None: no images.
+        log_fn: receives progress and the result table; None: use `logging`.
         code: the Python file that defines or imports a custom policy; it is executed.
         initial: evaluate the weights before any training, into `eval/initial/`.
 
     Returns:
-        The report, whose "success" holds the success rates by actor and task.
+        The report, whose "success" holds the success rates by actor and task. Its
+        "seen" holds the "fraction" of the problems that occurred in training, and the
+        success rates on the "unseen" ones.
 
     Raises:
         UserError: the run has no weights, a dependency is not installed, or
@@ -275,7 +280,9 @@ def evaluate_run(
     path = require_local(folder, "the folder of an RL run") / "config.json"
     run = config.load(path, code)
     tasks = tuple(tasks) or run.envs.tasks
-    env_id = env or str(EVAL_ENVS.get(run.envs.id, run.envs.id))
+    needs_own_env = run.envs.elements or "held_out" in run.envs.arguments
+    independent_env = None if needs_own_env else EVAL_ENVS.get(run.envs.id)
+    env_id = env or independent_env or run.envs.id
     actor, latest = None, None
     with kill_children_on_exit(), contextlib.ExitStack() as stack:
         train_env = make_env(run.envs)
@@ -310,7 +317,7 @@ def evaluate_run(
 
     total = len(actors) * len(tasks) * len(seeds)
     bar = tqdm(total=total, unit="episode", disable=None)
-    with bar, logs.forward_to(say), kill_children_on_exit():
+    with bar, logs.forward_to(log_fn), kill_children_on_exit():
         episodes = evaluate(
             make,
             actor,
@@ -319,12 +326,19 @@ def evaluate_run(
             actors,
             workers=workers,
             on_episode=_progress_callback(total, bar),
-            limit=None if env_id.startswith("jaxlab/") else run.envs.max_steps,
-            gallery=None if pictures is None else EpisodeGallery(pictures),
+            limit=run.envs.max_steps,
+            gallery=None if render_dir is None else EpisodeGallery(render_dir),
         )
         _report_crashes(episodes)
         result = summarize(episodes)
         logger.info(format_table(result))
+        try:
+            with _as_crash():
+                episodes = mark_seen(folder, run, episodes, env_id == independent_env)
+        except (Crash, UserError) as error:  # the success rates are still valid
+            logger.warning(f"cannot compare the problems with training's: {error}")
+        if seen := summarize_seen(episodes):
+            logger.info(_format_seen(seen))
     report = {
         "run": str(folder),
         "step": latest.step if latest else 0,
@@ -332,8 +346,15 @@ def evaluate_run(
         "env": env_id,
         "seeds": [seeds[0], seeds[-1] + 1],
         "success": result,
+        "seen": seen,
     }
     return write_report(folder, report, episodes, "eval/initial" if initial else "eval")
+
+
+def _format_seen(seen: dict[str, Any]) -> str:
+    line = f"{seen['fraction']:.1%} of {seen['problems']} problems occurred in training"
+    rates = [f"{name} {x['all']['success']:.3f}" for name, x in seen["unseen"].items()]
+    return line + (f"; success on the others: {', '.join(rates)}" if rates else "")
 
 
 def _report_crashes(episodes: Sequence[Episode]) -> None:
@@ -398,6 +419,7 @@ def run_episode(
                 other = copy_observation(env.reset(seed=seed ^ 1, options=options)[0])
                 swap = {"image": other["image"]}
             observation = copy_observation(env.reset(seed=seed, options=options)[0])
+        problem = hash_problem(observation["text"], observation["image"])
         while not done and steps != limit:
             action = _choose_action(env, name, actor, observation | swap, rng)
             if stuck := action is None:
@@ -423,7 +445,10 @@ def run_episode(
     success = (reward if flag is None else flag) >= 1
     outcome = str(done and info.get("outcome") or ("solved" if success else "failed"))
     outcome = "stuck" if stuck and not reward else outcome
-    return Episode(name, task, seed, success, reward, steps, outcome, seconds)
+    problem = "" if name == "shuffled" else problem
+    return Episode(
+        name, task, seed, success, reward, steps, outcome, seconds, problem=problem
+    )
 
 
 @contextlib.contextmanager
@@ -445,6 +470,9 @@ def _choose_action(
         with _as_crash():
             return expert_action(env, rng)
     if name == "random":
+        if (page := decode_page(observation["text"])) is not None:
+            finish, *others = list_actions(page)
+            return rng.choice(others or [finish])
         words = env.action_space.spaces.get("token")
         return random_action(rng, 1 if words is None else int(words.n)).to_dict()
     assert actor is not None
@@ -456,7 +484,7 @@ def _make_scene(env: Any, observation: dict[str, Any], action: Any) -> Scene:
     if isinstance(action, ImageGesture):
         words = getattr(env.unwrapped, "vocabulary", ())
         action = to_display_action(action.gesture, text, image, words)
-    elif action is not None:
+    elif not isinstance(action, ElementAction | None):
         action = parse_action(action, 1 << 30)[0]
     return Scene(image, text, action, observation["instruction"])
 

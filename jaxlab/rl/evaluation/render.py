@@ -2,14 +2,22 @@
 
 import re
 from collections.abc import Sequence
-from itertools import pairwise
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
 from jaxlab.errors import UserError
+from jaxlab.rl.envs.action_conversion import DisplayAction
 from jaxlab.rl.envs.api import ARGUMENTS, KEYS, Action, Kind, extract_fields
+from jaxlab.rl.envs.elements import (
+    Page,
+    decode_page,
+    extract_instruction,
+    format_action,
+)
+from jaxlab.rl.envs.gestures import ClickLabel, ElementAction
+from jaxlab.rl.envs.marks import load_font, to_display_image
 from jaxlab.system.files import require_local
 
 if TYPE_CHECKING:
@@ -34,18 +42,24 @@ class Scene(NamedTuple):
     image: np.ndarray
     """uint8 [height, width, 3]"""
     text: str
-    """the instruction"""
-    action: Action | None
+    """the instruction, or the serialized page"""
+    action: DisplayAction | None
     """None for the final screenshot"""
     instruction: np.ndarray | None = None
     """int32 [word]: the instruction's token ids"""
 
 
-def describe_action(action: Action, text: str, vocabulary: Sequence[str] = ()) -> str:
+def describe_action(
+    action: DisplayAction, text: str, vocabulary: Sequence[str] = ()
+) -> str:
     """Describes an action without its coordinates: `type "FIG"`, `press ENTER`.
 
     Typed text comes from the instruction `text` (its quoted fields) or `vocabulary`.
     """
+    if isinstance(action, ElementAction):
+        return format_action(decode_page(text) or Page(text), action)
+    if isinstance(action, ClickLabel):
+        return f'click "{action.label}"'
     kind = action.kind
     if kind is Kind.KEY:
         return f"press {KEYS[action.key]}"
@@ -63,8 +77,15 @@ def _kind_name(kind: Kind) -> str:
     return kind.name.lower().replace("_", " ")
 
 
-def action_points(action: Action) -> tuple[tuple[float, float], ...]:
-    """Returns an action's coordinates, normalized to [0, 1]."""
+def action_points(
+    action: DisplayAction, text: str = ""
+) -> tuple[tuple[float, float], ...]:
+    """Returns an action's coordinates, normalized to [0, 1]; `text` holds its page."""
+    if isinstance(action, ElementAction) and (page := decode_page(text)):
+        boxes = [e.box for e in page.elements if e.id == action.element]
+        return tuple(((x0 + x1) / 2, (y0 + y1) / 2) for x0, y0, x1, y1 in boxes)
+    if not isinstance(action, Action):
+        return ()
     points = {"xy": action.xy, "to": action.to}
     return tuple(points[name] for name in ARGUMENTS[action.kind] if name in points)
 
@@ -76,9 +97,10 @@ def draw_episode(
     per_row: int = TILES_PER_ROW,
 ) -> "Image":
     """Draws equally sized screenshots with captions, `per_row` in each row."""
-    from PIL import Image, ImageDraw, ImageFont
+    from PIL import Image, ImageDraw
 
-    font: Any = ImageFont.load_default(FONT_SIZE)
+    font = load_font(FONT_SIZE, title + "".join(captions))
+    scenes = [s._replace(image=to_display_image(s.image, s.text)) for s in scenes]
     height, width = scenes[0].image.shape[:2]
     size = _tile_size(height, width)
     columns = min(len(scenes), per_row)
@@ -104,9 +126,9 @@ def draw_episode(
 
 def _tile_size(height: int, width: int) -> tuple[int, int]:
     """Returns the display size (width, height); upscales by integer factors only."""
-    scale = (
-        max(round(TILE_WIDTH / width), 1) if width < TILE_WIDTH else TILE_WIDTH / width
-    )
+    scale = max(round(TILE_WIDTH / width), 1)
+    if width >= TILE_WIDTH:  # text stays legible at half its size
+        scale = max(TILE_WIDTH / width, 0.5 if width > 800 else 0)
     return round(width * scale), round(height * scale)
 
 
@@ -118,7 +140,10 @@ def _draw_tile(scene: Scene, size: tuple[int, int]) -> "Image":
     image = Image.fromarray(np.ascontiguousarray(scene.image)).resize(size, resampling)
     if scene.action is not None:
         draw = ImageDraw.Draw(image)
-        points = [(x * size[0], y * size[1]) for x, y in action_points(scene.action)]
+        points = [
+            (x * size[0], y * size[1])
+            for x, y in action_points(scene.action, scene.text)
+        ]
         if len(points) > 1:
             draw.line(points, MARK_COLOR, 3)
         for (x, y), radius in zip(points, (9, 4), strict=False):
@@ -167,24 +192,25 @@ class EpisodeGallery:
             or self._seeds.get(path, episode.seed + 1) <= episode.seed
         ):
             return None
-        self._seeds[path], text = episode.seed, scenes[0].text
+        self._seeds[path] = episode.seed
+        goals = [extract_instruction(scene.text) for scene in scenes]
         captions = [
             f"{number}. "
-            + (f"[{scene.text}] " if scene.text != previous.text else "")
+            + (f"[{goal}] " if goal != previous else "")
             + describe_action(scene.action, scene.text, vocabulary)
             if scene.action is not None
             else END_CAPTIONS.get(episode.outcome, episode.outcome)
-            for number, (previous, scene) in enumerate(
-                pairwise([scenes[0], *scenes]), 1
+            for number, (scene, previous, goal) in enumerate(
+                zip(scenes, [goals[0], *goals], goals, strict=False), 1
             )
         ]
-        image = draw_episode(f"{episode.task}: {text}", scenes, captions)
+        image = draw_episode(f"{episode.task}: {goals[0]}", scenes, captions)
         try:
             self.folder.mkdir(parents=True, exist_ok=True)
             image.save(path, optimize=True)
         except OSError as error:
             raise UserError(
-                f"cannot write {path}: {error.strerror}; pass another --pictures"
+                f"cannot write {path}: {error.strerror}; pass another --render-dir"
             ) from error
         return path
 

@@ -32,6 +32,10 @@ class Episode(NamedTuple):
     seconds: float
     error: str = ""
     """the exception, if it crashed"""
+    problem: str = ""
+    """content hash of the first observation; empty if the instruction was shuffled"""
+    seen: bool | None = None
+    """whether the problem occurred in training; None: unknown"""
 
 
 def summarize(episodes: Iterable[Episode]) -> dict[str, Any]:
@@ -57,6 +61,18 @@ def summarize(episodes: Iterable[Episode]) -> dict[str, Any]:
             "tasks": tasks,
         }
     return result
+
+
+def summarize_seen(episodes: Sequence[Episode]) -> dict[str, Any] | None:
+    """Returns the fraction of problems seen in training, and a summary of the rest."""
+    seen = {(e.task, e.seed): e.seen for e in episodes if e.seen is not None}
+    if not seen:
+        return None
+    return {
+        "fraction": round(sum(seen.values()) / len(seen), 4),
+        "problems": len(seen),
+        "unseen": summarize(episode for episode in episodes if episode.seen is False),
+    }
 
 
 def _success_stats(episodes: Sequence[Episode]) -> dict[str, Any]:
@@ -116,7 +132,7 @@ def verify_report(folder: str | Path, address: str | None = None) -> dict[str, A
         raise UserError(f"{folder} has no evaluation yet: run one first") from None
     except (ValueError, TypeError, KeyError) as error:
         raise UserError(f"{folder}/eval is corrupt ({error}): evaluate again") from None
-    if summarize(episodes) != success:
+    if summarize(episodes) != success or summarize_seen(episodes) != report.get("seen"):
         raise UserError(
             f"{folder}/eval/report.json does not match episodes.jsonl: evaluate again"
         )

@@ -28,14 +28,14 @@ def build_image_input(
 ) -> Any:
     """Returns one step's unbatched input: the image, or an `ObservationHistory`.
 
-    `history` holds the (image, action tokens) of at least the last `policy.screens - 1`
-    steps, or of all steps if the episode is shorter.
+    `history` holds the (image, action tokens) of at least the last
+    `policy.history_length - 1` steps, or of all steps if the episode is shorter.
     """
-    if policy.screens == 1:
+    if policy.history_length == 1:
         return image
-    history = history[-(policy.screens - 1) :]
+    history = history[-(policy.history_length - 1) :]
     padding = image, np.full(policy.length, -1, np.int32)
-    history = [*[padding] * (policy.screens - 1 - len(history)), *history]
+    history = [*[padding] * (policy.history_length - 1 - len(history)), *history]
     return ObservationHistory(
         np.stack([*(screen for screen, _ in history), image]),
         np.stack([answer for _, answer in history]),
@@ -100,19 +100,19 @@ class Policy(NamedTuple):
     """`action(tokens[n])` decodes on the host; must accept any output of `act`."""
     tokens: Callable[[Any], np.ndarray]
     """`tokens(action) -> int32 [n]` encodes a demonstration, rounded to the grid."""
-    screens: int = 1
+    history_length: int = 1
     """Number of recent screenshots that it sees. With more than one, `act` and `score`
     receive an `ObservationHistory` as `images`."""
     length: int = 0
-    """Tokens per action; needed if `screens` is more than one."""
+    """Tokens per action; needed if `history_length` is more than one."""
     gestures: bool = False
     """Whether `action` and `tokens` use gestures instead of `Action`."""
-    part: int | None = None
+    micro_batch_size: int | None = None
     """Micro-batch size for gradient accumulation; None: chosen for the device."""
     encode: Callable[[Any, np.ndarray], np.ndarray] | None = None
     """`encode(params, images[n, h, w, 3]) -> float32 [n, ...]` runs a frozen vision
     encoder; not jittable. The other functions accept its result in place of images."""
-    shared: int = 1
+    responses_per_prompt: int = 1
     """Responses per prompt in `score_shared`."""
     score_shared: Callable[..., Scores] | None = None
     """Like `score`, but with `tokens`, `mask` and the result [batch, shared, n], and

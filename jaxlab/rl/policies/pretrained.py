@@ -7,7 +7,13 @@ from typing import Any
 
 from jaxlab.data import hub
 
-_FIELDS = (("policy", "folder"), ("policy", "tower"), ("envs", "tokenizer"))
+_FIELDS = (
+    ("policy", "folder"),
+    ("policy", "tower"),
+    ("policy", "text_encoder"),
+    ("envs", "tokenizer"),
+)
+"""The fields that may name a Hub model, as config.json spells them."""
 
 
 def pin_hub_models(run: Any) -> Any:

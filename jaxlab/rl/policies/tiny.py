@@ -28,7 +28,7 @@ def build(width: int, space: Any) -> Policy:
     if screen_height % GRID or screen_width % GRID:
         raise ConfigError(
             f"TinyPolicy needs screen sides that are multiples of {GRID}, not "
-            f"{screen_width} x {screen_height}: set policy=GuiPolicy(...)"
+            f"{screen_width} x {screen_height}: set policy=PointerPolicy(...)"
         )
     vocab_size = int(space["instruction"].high.max()) + 1
 

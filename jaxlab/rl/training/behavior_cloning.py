@@ -22,6 +22,7 @@ import numpy as np
 import optax
 
 from jaxlab import checkpoint
+from jaxlab._moved.fields import to_stored_repr
 from jaxlab._moved.later_fields import find_later_defaults
 from jaxlab.config import LoRA
 from jaxlab.core.state import State, with_frozen
@@ -78,6 +79,7 @@ def run_behavior_cloning(
     demos, is_first = [], jax.process_index() == 0
     if is_first:
         demos = list(_collect(run, policy, store, send, stopped))
+        store.record_problems(demos)
     check_agreement({}, "")  # a barrier that, unlike a collective, may take hours
     if broadcast_from_process_0(stopped):
         raise SystemExit
@@ -115,7 +117,7 @@ def _collect(
         demos = collect_demonstrations(
             policy,
             envs,
-            tasks + config.again,
+            tasks + config.oversample_tasks,
             config.episodes,
             run.seed,
             limit=run.envs.max_steps,
@@ -236,7 +238,7 @@ def _cache_keys(run: RLRun) -> tuple[str, str]:
     ignored = {k: getattr(Envs(), k) for k in ("hosts", "slots", "step_timeout")}
     envs = dataclasses.replace(run.envs, **ignored)
     demo_config = dataclasses.replace(
-        run.cloning, updates=0, batch=0, optimizer=Cloning().optimizer, entropy=0.0
+        run.cloning, updates=0, batch_size=0, optimizer=Cloning().optimizer, entropy=0.0
     )
     sections = ", ".join(map(_format_section, (run.policy, envs, demo_config)))
     expert = f"({FORMAT_VERSION}, {run.seed}, {sections})"
@@ -245,7 +247,7 @@ def _cache_keys(run: RLRun) -> tuple[str, str]:
 
 def _format_section(section: Any) -> str:
     """Returns a config's `repr` without the later fields that have their defaults."""
-    text = repr(section)
+    text = to_stored_repr(section)
     for name, value in find_later_defaults(section).items():
         text = text.replace(f", {name}={value!r}", "")
     return text
@@ -253,5 +255,7 @@ def _format_section(section: Any) -> str:
 
 def _hash(text: str) -> str:
     # Omit the defaults of fields added later, so that stored runs keep their keys.
-    text = text.replace(f", lora={LoRA()!r}", "").replace(", entropy=0.0)", ")")
+    text = text.replace(f", lora={to_stored_repr(LoRA())}", "").replace(
+        ", entropy=0.0)", ")"
+    )
     return hashlib.sha256(text.encode()).hexdigest()[:12]

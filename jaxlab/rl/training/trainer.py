@@ -9,7 +9,6 @@ Process 0 alone leases, records versions and reports, and broadcasts its decisio
 """
 
 import contextlib
-import dataclasses
 import os
 import sys
 import threading
@@ -23,6 +22,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import jax
 import numpy as np
 
+from jaxlab._moved.fields import get_stored_type, to_stored_dict
 from jaxlab._moved.later_fields import find_later_defaults
 from jaxlab.core.lora import weight_name
 from jaxlab.core.param_types import merge_params, split_adapters
@@ -31,7 +31,7 @@ from jaxlab.errors import UserError
 from jaxlab.health.worker import Monitor, monitor
 from jaxlab.parallel.multihost import broadcast_from_process_0, on_all_processes
 from jaxlab.rl import messages
-from jaxlab.rl.config import RLRun, WritingPolicy
+from jaxlab.rl.config import RLRun, VLMPolicy
 from jaxlab.rl.data_manager import queries
 from jaxlab.rl.data_manager.scheduler import make_group_filter
 from jaxlab.rl.data_manager.schema import GroupDecision, Lease, PoolEntry, TrajectoryRef
@@ -147,6 +147,7 @@ class Trainer:
         self.learner = update.build_learner(self.run, self.policy)
         self.padded_size = update.padded_batch_size
         self.key = jax.random.key(self.run.seed)
+        self.env_steps = 0  # counted only if `max_env_steps` is set
         self.abstract = jax.eval_shape(
             lambda key: self.learner.init(self.policy.init(key)), self.key
         )
@@ -295,7 +296,7 @@ class Trainer:
                 self._send("line", {"line": line})
             return decision
 
-        while not self.stopping.is_set():
+        while not self.stopping.is_set() and self._check_budget():
             accept_partial = max_rejected is not None and rejected >= max_rejected
             if accept_partial and rejected >= SOLVED_STREAK and worst >= 1:
                 line = (
@@ -315,6 +316,18 @@ class Trainer:
                 wait_for_stragglers=True,
             )
             yield lease, rejected
+
+    def _check_budget(self) -> bool:
+        """Returns whether `max_env_steps` allows another update; logs it if not."""
+        limit = self.run.max_env_steps
+        if limit is None:
+            return True
+        self.env_steps = queries.count_env_steps(self.store.database)
+        if self.env_steps < limit:
+            return True
+        line = f"stopping after update {self.step}: reached max_env_steps {limit}"
+        self._send("line", {"line": line})
+        return False
 
     def _wait_for_groups(self) -> tuple[Lease, int] | None:
         """Returns process 0's lease and rejected count; None: the run should end."""
@@ -339,7 +352,7 @@ class Trainer:
         with self.health.section("input"):
             groups = [[self.store.load(x) for x in group] for group in lease.groups]
             steps = sum(traj.length for group in groups for traj in group)
-            screens = self.policy.screens
+            screens = self.policy.history_length
             batch = collate(groups, self.version, self.padded_size(steps), screens)
         self.state, metrics = self.health.wrap(self.learner.update)(self.state, batch)
         values = {name: float(value) for name, value in metrics.items()}
@@ -353,6 +366,7 @@ class Trainer:
         lag = version - np.concatenate([traj.version for traj in sampled])
         body = {
             "step": self.step,
+            "env_steps": self.env_steps,
             "version": self.version,
             "metrics": values,
             "figures": {
@@ -391,15 +405,15 @@ class Trainer:
 
     def _description(self) -> dict[str, Any]:
         policy = self.run.policy
-        fields = dataclasses.asdict(policy)
-        if isinstance(policy, WritingPolicy) and not policy.lora.rank:
+        fields = to_stored_dict(policy)
+        if isinstance(policy, VLMPolicy) and not policy.lora.rank:
             del fields["lora"]  # matches checkpoints from before LoRA support
         for name in find_later_defaults(policy):
             del fields[name]
         if self.run.frozen_dtype != "auto":
             fields["frozen_dtype"] = self.run.frozen_dtype
         frozen = self.publisher.frozen_sha256
-        model = {"type": type(policy).__name__, **fields}
+        model = {"type": get_stored_type(type(policy)), **fields}
         return {"model": model} | ({} if frozen is None else {"frozen": frozen})
 
 

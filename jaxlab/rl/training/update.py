@@ -83,10 +83,14 @@ class BatchConstants(NamedTuple):
 def build_learner(run: RLRun, policy: Policy) -> Learner:
     """Builds a run's `init` and jitted `update`, which use the mesh they are called on.
 
-    For a policy with `encode` or `shared`, `update` begins with work on the host.
+    With `encode` or `responses_per_prompt`, `update` begins with work on the host.
     """
     tx = run.optimizer.build(max(run.steps, 1) * run.objective.passes)
-    score, size, block = _adapt_score(policy.score), policy.part, policy.shared
+    score, size, block = (
+        _adapt_score(policy.score),
+        policy.micro_batch_size,
+        policy.responses_per_prompt,
+    )
     if block > 1:
         assert policy.score_shared is not None
         score = partial(batching.score_blocks, policy.score_shared, block)
@@ -433,17 +437,21 @@ def cloning_updates(
     successes = [demo for demo in demonstrations if demo.reward > 0]
     if not successes:
         raise ValueError(f"none of {len(demonstrations)} demonstrations succeeded")
-    steps = collate([[demo] for demo in successes], 0, screens=policy.screens)
+    steps = collate([[demo] for demo in successes], 0, screens=policy.history_length)
     if policy.encode is not None:
         steps = batching.encode_screens(steps, partial(policy.encode, params))
     tx = config.optimizer.build(config.updates)
-    options = {"tx": tx, "size": policy.part, "entropy_coef": config.entropy}
+    options = {
+        "tx": tx,
+        "size": policy.micro_batch_size,
+        "entropy_coef": config.entropy,
+    }
     update = partial(cloning_step, score=_adapt_score(policy.score), **options)
     update = jax.jit(update, donate_argnums=0)
     train, first = resume(create_sharded(partial(_init_train_state, tx=tx), params))
     for index in range(first, config.updates):
         rng = np.random.default_rng((seed, index))
-        indices = rng.integers(len(steps.tokens), size=config.batch)
+        indices = rng.integers(len(steps.tokens), size=config.batch_size)
         batch = jax.tree.map(lambda x, r=indices: x[r], steps)
         train, metrics = update(train, gather_history(batch, steps))
         yield train, metrics

@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from jaxlab.rl.config import Envs, Rollout
-from tests.rl.test_launch import check_store, killer, tiny
+from tests.rl.support.runs import check_store, killer, tiny
 from tests.support import ROOT
 
 

@@ -13,7 +13,7 @@ from jaxlab.rl.data_manager import queries
 from jaxlab.rl.data_manager.store import Store
 from jaxlab.rl.rollout_service import weight_store
 from jaxlab.rl.training.trainer import trainer_main
-from tests.rl.test_launch import check_store, killer, synchronous, tiny
+from tests.rl.support.runs import check_store, killer, synchronous, tiny
 
 
 def sharded_run(out):

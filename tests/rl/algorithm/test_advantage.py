@@ -86,6 +86,7 @@ def test_equal_rewards_and_singleton_groups_have_zero_advantage(value):
     assert not stepwise_advantage(np.array([value, 5.0]), np.array([0, 1])).any()
 
 
+@pytest.mark.extended
 def test_empty_input_other_dtypes_and_stopped_gradient():
     assert stepwise_advantage(np.zeros(0), np.zeros(0, int)).shape == (0,)
     group = np.array([1, 1, 2, 2])

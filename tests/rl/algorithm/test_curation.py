@@ -29,6 +29,8 @@ from jaxlab.rl import (
     task_probabilities,
 )
 
+pytestmark = pytest.mark.extended
+
 rates = st.floats(0, 1)
 
 
@@ -367,6 +369,7 @@ def test_entropy_mask_keeps_stated_fraction_and_ties():
     assert entropy_mask(np.array([1.0, math.nan, 2.0]), quantile=0.9)[1]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("dtype", [jnp.bfloat16, jnp.float16, jnp.float32, jnp.int32])
 def test_entropy_mask_accepts_any_real_dtype(dtype):
     entropy = jnp.array([0, 1, 2, 3, 4, 4], dtype)

@@ -164,6 +164,7 @@ def test_loss_matches_reference_in_float64(ratio):
             assert float(metrics["kl"]) == 0
 
 
+@pytest.mark.extended
 @RATIOS
 def test_gradient_matches_finite_differences(ratio):
     """Central differences of the reference are independent of JAX's autodiff."""
@@ -186,7 +187,7 @@ def test_gradient_matches_finite_differences(ratio):
         assert np.abs(gradient).max() > 1e-3
 
 
-@pytest.mark.slow
+@pytest.mark.campaign
 def test_gradient_of_the_token_ratio_by_check_grads():
     with jax.enable_x64(True):
         logp, *rest = batch(4, dtype=np.float64, steps=6, tokens=3)

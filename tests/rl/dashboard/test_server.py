@@ -22,7 +22,7 @@ from jaxlab.rl.data_manager.store import Store
 from jaxlab.rl.envs.api import action_space, observation_space
 from jaxlab.rl.envs.web import adapters
 from jaxlab.rl.runtime.coordinator import Coordinator
-from tests.rl.evaluation.test_evaluate import selenium_skip_reason
+from tests.rl.support.requirements import selenium_skip_reason
 from tests.support import ROOT
 
 TIMEOUT_S = 240.0
@@ -32,7 +32,7 @@ from jaxlab.rl.config import *
 
 def config():
     return RLRun(
-        out={out!r}, steps=100000, groups=1, page=0,
+        out={out!r}, steps=100000, groups=1, dashboard_port=0,
         envs=Envs(tasks=("click", "check"), hosts=1, slots=2, max_steps=6),
         rollout=Rollout(workers=1, buckets=(1,)),
         curation=Curation(n_max=2, dynamic_rollouts=False, dynamic_length=False),

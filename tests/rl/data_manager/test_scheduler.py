@@ -23,7 +23,7 @@ from jaxlab.rl.data_manager.scheduler import (
 )
 from jaxlab.rl.data_manager.schema import PoolEntry, TaskStats
 from jaxlab.rl.data_manager.store import Store
-from tests.rl.data_manager.test_store import add_done, finish, lease
+from tests.rl.support.store import add_done, finish, lease
 
 small = st.integers(0, 12)
 

@@ -17,7 +17,16 @@ from jaxlab.rl.data_manager import queries
 from jaxlab.rl.data_manager.retention import delete_orphan_blobs, prune_blobs
 from jaxlab.rl.data_manager.schema import GroupDecision
 from jaxlab.rl.data_manager.store import Store
-from tests.rl.data_manager.test_trajectory import example, same
+from tests.rl.support.store import (
+    Clock,
+    add,
+    add_done,
+    counts,
+    example,
+    finish,
+    lease,
+    same,
+)
 from tests.support.fork_server import start_forked
 from tests.support.postgres import find_binaries, pooler, server
 
@@ -47,13 +56,6 @@ def address(request):
     return None if request.param == "sqlite" else request.getfixturevalue(request.param)
 
 
-class Clock:
-    now = 1000.0
-
-    def __call__(self):
-        return self.now
-
-
 @pytest.fixture
 def clock():
     return Clock()
@@ -63,43 +65,6 @@ def clock():
 def store(address, tmp_path, clock):
     with Store(tmp_path / "run", address, clock) as store:
         yield store
-
-
-def keep_all(group, task, rewards, pool):
-    return GroupDecision(True)
-
-
-def lease(
-    store, count=1, version=0, max_lag=2, choose=keep_all, consumer="a", **options
-):
-    return store.lease(count, version, max_lag, choose, consumer=consumer, **options)
-
-
-def add(store, task="click", seed=3, size=2, version=0):
-    return store.add_group(task, seed, [(10, False)] * size, version)
-
-
-def finish(store, request, reward=1.0, version=0, steps=2, **fields):
-    traj = example(steps, seed=request.rollout, id=request.rollout, task=request.task)
-    traj = traj._replace(
-        seed=request.seed,
-        group=request.group,
-        reward=reward,
-        version=np.full(steps, version, np.int32),
-        **fields,
-    )
-    return traj, store.put(traj)
-
-
-def add_done(store, rewards=(1.0, 0.0), version=0, **options):
-    requests = add(store, size=len(rewards), **options)
-    for request, reward in zip(requests, rewards, strict=True):
-        finish(store, request, reward, version)
-    return requests
-
-
-def counts(store):
-    return queries.group_counts(store.database)
 
 
 def test_group_lifecycle(store):
@@ -439,3 +404,11 @@ def test_corrupt_database_error_names_the_file(tmp_path):
     (tmp_path / "store.db").write_text("no database" * 1000)
     with pytest.raises(UserError, match="store.db"):
         Store(tmp_path)
+
+
+def test_an_older_store_gets_the_table_of_problems(store, address):
+    with store.database.transaction() as tx:
+        tx.execute("DROP TABLE problem")
+    with Store(store.folder, address) as reopened:
+        reopened.record_problems([example(), example()])
+        assert reopened.database.query("SELECT COUNT(*) FROM problem") == [(1,)]

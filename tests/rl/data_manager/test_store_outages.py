@@ -14,7 +14,7 @@ from jaxlab.rl.data_manager.database import Transaction
 from jaxlab.rl.data_manager.schema import GroupDecision
 from jaxlab.rl.data_manager.store import Store
 from jaxlab.rl.runtime.store_writer import StoreWriter
-from tests.rl.data_manager.test_store import Clock, add, add_done, counts, lease
+from tests.rl.support.store import Clock, add, add_done, counts, lease
 from tests.support import postgres
 
 pytestmark = pytest.mark.slow  # independent of the JAX version

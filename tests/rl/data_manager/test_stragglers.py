@@ -10,7 +10,7 @@ from jaxlab.rl.dashboard.metrics import format_dropped
 from jaxlab.rl.data_manager import queries
 from jaxlab.rl.data_manager.scheduler import RolloutScheduler, make_group_filter
 from jaxlab.rl.data_manager.store import Store
-from tests.rl.data_manager.test_store import add, add_done, finish, lease
+from tests.rl.support.store import add, add_done, finish, lease
 
 
 @pytest.fixture

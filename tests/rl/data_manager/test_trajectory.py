@@ -10,52 +10,13 @@ from hypothesis import strategies as st
 from safetensors.numpy import save
 
 from jaxlab.rl.data_manager.trajectory import (
-    Step,
-    Trajectory,
     collate,
     decode,
     encode,
     max_storable_steps,
     padded_size,
-    stack_steps,
 )
-
-
-def example(steps=3, seed=0, **fields) -> Trajectory:
-    rng = np.random.default_rng(seed)
-
-    def step(t):
-        ends = rng.integers(1, 4)
-        tokens = np.where(np.arange(4) < ends, rng.integers(0, 9, 4), -1)
-        return Step(
-            rng.integers(0, 255, (8, 6, 3), np.uint8),
-            tokens,
-            -rng.random(4),
-            rng.random(4),
-            version=5 + t,
-            worker=1,
-            wait=0.25,
-            busy=0.5,
-        )
-
-    defaults = {
-        "id": 7,
-        "task": "click",
-        "seed": 11,
-        "group": 2,
-        "text": "PRESS ONE",
-        "instruction": np.array([3, 1, 0], np.int32),
-        "final": np.zeros((8, 6, 3), np.uint8),
-        "reward": 0.5,
-    }
-    return stack_steps([step(t) for t in range(steps)], **(defaults | fields))
-
-
-def same(a: Trajectory, b: Trajectory) -> bool:
-    return all(
-        np.array_equal(x, y) if isinstance(x, np.ndarray) else x == y
-        for x, y in zip(a, b, strict=True)
-    )
+from tests.rl.support.store import example, same
 
 
 @given(st.integers(1, 5), st.integers(0, 99), st.booleans(), st.floats(0, 1))

@@ -19,6 +19,8 @@ from jaxlab.rl.envs.api import Action, Crash, Kind, action_space
 from jaxlab.rl.envs.pix.env import PixEnv, start_episode, step_episode
 from jaxlab.rl.evaluation.evaluate import evaluate
 
+pytestmark = pytest.mark.extended
+
 SPACE = PixEnv("color").observation_space
 
 
@@ -91,9 +93,9 @@ def test_options_reach_the_environment():
 
 @pytest.mark.parametrize("task", ["click", "check", "enter", "drag", "form"])
 def test_expert_actions_round_trip_through_policy_tokens(task):
-    from jaxlab.rl.config import GuiPolicy
+    from jaxlab.rl.config import PointerPolicy
 
-    policy = GuiPolicy().build(SPACE)
+    policy = PointerPolicy().build(SPACE)
     specs = [EpisodeSpec(i, task, i) for i in range(6)]
     one = list(run_expert(policy, PixEnv(task), specs))
     two = list(run_expert(policy, PixEnv(task), specs))

@@ -18,11 +18,10 @@ from jaxlab.rl.envs.desktop.tasks import DESKTOP_TASKS, read_files, sample_scene
 from jaxlab.rl.envs.gestures import Click, Done, Drag, Move, Point, Press, Scroll, Type
 from jaxlab.rl.policies.pointer.action_tokens import ActionTokens
 from jaxlab.system.process_tree import find_marked
+from tests.rl.support.requirements import PROGRAMS, programs
 from tests.support.cases import slow_after
 
-PROGRAMS = "Xvfb", "xdotool", "matchbox-window-manager", "xterm"
 needs_display = pytest.mark.requires(*PROGRAMS)
-programs = pytest.mark.requires(*PROGRAMS, "l3afpad", "xfe", "gnumeric")
 
 
 def test_gestures_convert_to_xdotool_args():

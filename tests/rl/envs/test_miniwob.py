@@ -29,31 +29,17 @@ from jaxlab.rl.envs.api import (
     extract_fields,
 )
 from jaxlab.rl.envs.vocabulary import VOCABULARY
-from jaxlab.rl.envs.web import browser_pool, cdp, chromium, miniwob, miniwob_tasks
+from jaxlab.rl.envs.web import browser_pool, cdp, chromium, miniwob
 from jaxlab.rl.envs.web.browser_pool import BROWSER_POOL
 from jaxlab.rl.envs.web.miniwob import MiniWoBEnv, decode_screenshot, to_input_events
 from jaxlab.rl.envs.web.miniwob_tasks import TASKS, format_instruction
+from tests.rl.support.requirements import TIMEOUT_S, needs_browser
 from tests.support import ROOT
 from tests.support.cases import campaign_after
 
 pytestmark = pytest.mark.slow  # independent of the JAX version
 
-TIMEOUT_S = 60.0
-"""Generous, since these tests do not measure speed and the machine may be busy."""
 HELD_OUT = 1_000_000
-
-
-def skip_reason() -> str:
-    """Returns the reason to skip the browser tests; empty if there is none."""
-    try:
-        chromium.find_browser()
-        miniwob_tasks.html_root()
-    except UserError as error:
-        return str(error)
-    return ""
-
-
-needs_browser = pytest.mark.skipif(bool(skip_reason()), reason=skip_reason())
 
 
 @pytest.fixture(scope="module")

@@ -308,6 +308,7 @@ def digest(task: str, seeds: range) -> str:
     return hasher.hexdigest()
 
 
+@pytest.mark.extended
 def test_a_seed_gives_the_same_episode_in_another_process():
     here = {task: digest(task, range(3)) for task in TASKS}
     program = """

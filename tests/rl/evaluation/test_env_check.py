@@ -3,13 +3,15 @@
 import gymnasium
 import numpy as np
 import pytest
-from gymnasium import spaces
 from PIL import Image
 
 from jaxlab.commands import env as command
 from jaxlab.errors import UserError
 from jaxlab.rl.envs.api import action_space, encode_instruction, observation_space
 from jaxlab.rl.envs.pix.tasks import TASKS
+from tests.rl.support.envs import Coin
+
+ENVS = "tests.rl.support.envs"
 
 
 @pytest.fixture(autouse=True)
@@ -17,33 +19,8 @@ def in_tmp_path(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
-class Coin(gymnasium.Env):
-    """A valid environment, unless `chance` makes its reset ignore the seed."""
-
-    observation_space = spaces.Box(0, 255, (32, 32, 3), np.uint8)
-    action_space = spaces.Discrete(2)
-
-    def __init__(self, chance=0, worth=1.0):
-        self.chance, self.worth = chance, worth
-
-    def reset(self, *, seed=None, options=None):
-        super().reset(seed=seed)
-        self.side = int(self.np_random.integers(2))
-        self.chance += self.chance > 0
-        return self.look(), {"goal": f"choose {self.side}"}
-
-    def look(self):
-        return np.full((32, 32, 3), self.chance, np.uint8)
-
-    def step(self, action):
-        return self.look(), self.worth * (action == self.side), True, False, {}
-
-    def expert_action(self):
-        return self.side
-
-
 def test_valid_env_passes(capsys):
-    command.main(["check", f"{__name__}:Coin", "--tasks", "coin"])
+    command.main(["check", f"{ENVS}:Coin", "--tasks", "coin"])
     lines = capsys.readouterr().out.splitlines()
     assert (
         lines[0] == "ok    screen: 32 x 48 pixels; actions: 2 buttons below the image"
@@ -59,25 +36,12 @@ def test_valid_env_passes(capsys):
 
 def test_unwritable_image_folder_is_reported(tmp_path):
     (tmp_path / "file").touch()
-    with pytest.raises(UserError, match="Not a directory; pass another --pictures"):
-        command.main(["check", f"{__name__}:Coin", "--pictures", "file"])
-
-
-class Easy(Coin):
-    """Has no instruction, and rewards any action."""
-
-    def reset(self, **kwargs):
-        return super().reset(**kwargs)[0], {}
-
-    def step(self, action):
-        return self.look(), 1.0, True, False, {}
-
-    def judge(self):
-        return 1.0
+    with pytest.raises(UserError, match="Not a directory; pass another --render-dir"):
+        command.main(["check", f"{ENVS}:Coin", "--render-dir", "file"])
 
 
 def test_instruction_is_optional(capsys, tmp_path):
-    command.main(["check", f"{__name__}:Easy", "--pictures", ""])
+    command.main(["check", f"{ENVS}:Easy", "--render-dir", ""])
     assert not [*tmp_path.iterdir()]
     assert "return it in info" in capsys.readouterr().out
 
@@ -90,7 +54,7 @@ def test_instruction_is_optional(capsys, tmp_path):
     ],
 )
 def test_problems_are_reported(arguments, expected, capsys):
-    argv = ["check", f"{__name__}:Coin", "--envs.arguments", *arguments]
+    argv = ["check", f"{ENVS}:Coin", "--envs.arguments", *arguments]
     with pytest.raises(UserError, match="would prevent learning"):
         command.main([arg.replace("envs.", "") for arg in argv])
     wrong = [t for t in capsys.readouterr().out.splitlines() if t.startswith("WRONG")]
@@ -134,7 +98,7 @@ class Native(gymnasium.Env):
 def check(capsys, env, *flags):
     """Returns whether the check passes, and its output."""
     try:
-        command.main(["check", f"{__name__}:{env}", "--pictures", "", *flags])
+        command.main(["check", f"{__name__}:{env}", "--render-dir", "", *flags])
     except UserError:
         return False, capsys.readouterr().out
     return True, capsys.readouterr().out
@@ -168,7 +132,7 @@ def test_built_in_env_passes(capsys):
         [
             "check",
             "jaxlab/Pix-v0",
-            "--pictures",
+            "--render-dir",
             "",
             "--max-steps",
             "30",

@@ -22,7 +22,6 @@ from jaxlab.rl.config import Envs, RLRun
 from jaxlab.rl.data_manager.store import Store
 from jaxlab.rl.envs.api import KEYS, Action, Crash, Kind
 from jaxlab.rl.envs.pix.env import PixEnv
-from jaxlab.rl.envs.web import adapters
 from jaxlab.rl.envs.web.adapters import BrowserGymEnv, FaramaEnv, browsergym_action
 from jaxlab.rl.envs.web.miniwob import MiniWoBEnv
 from jaxlab.rl.evaluation import evaluate
@@ -30,18 +29,10 @@ from jaxlab.rl.evaluation import report as reports
 from jaxlab.rl.evaluation.evaluate import format_table
 from jaxlab.rl.evaluation.report import Episode, summarize
 from jaxlab.rl.rollout_service.weight_store import save_weights
+from tests.rl.support.requirements import selenium_skip_reason
 from tests.support import ROOT
 
 TIMEOUT_S = 60.0
-
-
-def selenium_skip_reason() -> str:
-    """Returns why Farama's environments cannot run; empty if they can."""
-    try:
-        with adapters.selenium_paths():
-            return ""
-    except UserError as error:
-        return str(error)
 
 
 needs_selenium = pytest.mark.skipif(
@@ -171,7 +162,7 @@ def test_evaluation_survives_exceptions_and_reports_them(tmp_path):
     config.save(run, tmp_path / "config.json")
     seeds = range(1_000_000, 1_000_004)
     report = evaluate.evaluate_run(
-        tmp_path, (), seeds, ["policy"], say=lines.append, initial=True
+        tmp_path, (), seeds, ["policy"], log_fn=lines.append, initial=True
     )
     counts = report["success"]["policy"]["all"]
     assert (counts["episodes"], counts["crashes"], report["step"]) == (2, 2, 0)
@@ -270,6 +261,7 @@ def test_inconsistent_report_is_rejected(tmp_path):
         reports.verify_report(tmp_path)
 
 
+@pytest.mark.extended
 def test_missing_run_is_reported_before_bad_options(tmp_path):
     command = (sys.executable, "scripts/eval.py", f"{tmp_path}/no", "--seeds", "1:3")
     root = ROOT
@@ -340,7 +332,7 @@ def test_farama_env_matches_our_miniwob_env():
         assert "dialog" in other[0]["text"]
 
 
-@pytest.mark.slow
+@pytest.mark.campaign
 @needs_selenium
 def test_experts_solve_tasks_in_faramas_browser():
     episodes = evaluate.evaluate(

@@ -19,7 +19,14 @@ from jaxlab.data import tokenizer as data_tokenizer
 from jaxlab.errors import ConfigError
 from jaxlab.models import gpt, hf
 from jaxlab.rl import launch
-from jaxlab.rl.config import Curation, Envs, GuiPolicy, RLRun, Rollout, resolve_defaults
+from jaxlab.rl.config import (
+    Curation,
+    Envs,
+    PointerPolicy,
+    RLRun,
+    Rollout,
+    resolve_defaults,
+)
 from jaxlab.rl.env_cluster.factory import make_env
 from jaxlab.rl.envs.api import (
     ARGUMENTS,
@@ -37,9 +44,9 @@ from jaxlab.rl.policies.pointer import network
 from jaxlab.rl.policies.pointer.action_tokens import MAX_ACTION_TOKENS, ActionTokens
 from tests.support.cases import campaign_after
 
-pytestmark = pytest.mark.further
+pytestmark = pytest.mark.extended
 
-SMALL = GuiPolicy(cell=4, stride=2, patch=6, features=4, width=8, layers=1, heads=2)
+SMALL = PointerPolicy(cell=4, stride=2, patch=6, features=4, width=8, layers=1, heads=2)
 WORDS = 12
 SPACE = observation_space(16, 20, WORDS, 5, 64)
 GRID = ActionTokens(4, 5, WORDS)
@@ -208,6 +215,7 @@ def test_sample_frequencies_match_log_probabilities():
         assert abs(np.mean(kinds == kind) - probability) < 4.5 * deviation + 1e-3
 
 
+@pytest.mark.slow
 def test_samples_are_independent_of_batch_order():
     policy, params, act, _ = build_policy()
     images, instruction = random_inputs(64)
@@ -357,7 +365,7 @@ def test_incompatible_sizes_are_rejected(change, message):
 
 def test_builds_for_browser_sized_screens():
     space = observation_space(210, 160, 300, 40, 64)
-    policy = GuiPolicy(cell=5, stride=5, patch=20, pool=4).build(space)
+    policy = PointerPolicy(cell=5, stride=5, patch=20, pool=4).build(space)
     params = jax.eval_shape(policy.init, jax.random.key(0))
     images = jax.ShapeDtypeStruct((3, 210, 160, 3), jnp.uint8)
     instruction = jax.ShapeDtypeStruct((3, 40), jnp.int32)
@@ -383,7 +391,7 @@ def checkpoint(tmp_path):
     return tmp_path, model, params
 
 
-@pytest.mark.slow
+@pytest.mark.campaign
 def test_training_run_with_text_encoder(checkpoint, tmp_path):
     """Hosts tokenize, and the workers and the learner run the text encoder."""
     folder, _, _ = checkpoint
@@ -392,7 +400,9 @@ def test_training_run_with_text_encoder(checkpoint, tmp_path):
         out=str(tmp_path / "run"),
         steps=1,
         groups=1,
-        policy=GuiPolicy(**sizes, tower=str(folder), typed=len(PixEnv.vocabulary)),
+        policy=PointerPolicy(
+            **sizes, text_encoder=str(folder), typed=len(PixEnv.vocabulary)
+        ),
         envs=Envs(
             tasks=("color",),
             hosts=1,
@@ -419,8 +429,8 @@ def test_text_encoder_is_loaded_and_optionally_trained(checkpoint, train):
     env = TokenizeInstruction(PixEnv("click"), folder, 12)
     typed = len(PixEnv.vocabulary)
     sizes = {"features": 4, "width": 8, "heads": 2, "stride": 4}
-    policy = GuiPolicy(
-        **sizes, tower=str(folder), train_tower=train, typed=typed
+    policy = PointerPolicy(
+        **sizes, text_encoder=str(folder), train_text_encoder=train, typed=typed
     ).build(env.observation_space)
     params = policy.init(jax.random.key(0))
     chex.assert_trees_all_equal(params["tower"], weights)

@@ -12,7 +12,7 @@ from jaxlab import config, rl
 from jaxlab.commands.export import main as export_command
 from jaxlab.config import LoRA
 from jaxlab.errors import ConfigError
-from jaxlab.rl.config import Envs, RLRun, Rollout, WritingPolicy
+from jaxlab.rl.config import Envs, RLRun, Rollout, VLMPolicy
 from jaxlab.rl.data_manager.schema import TrajectoryRef
 from jaxlab.rl.data_manager.store import Store
 from jaxlab.rl.env_cluster.factory import make_env
@@ -26,35 +26,27 @@ from jaxlab.rl.policies.vlm import image_adapter, label_bonus
 from jaxlab.rl.policies.vlm.prompts import PieceTokenizer
 from jaxlab.rl.rollout_service import features
 from jaxlab.rl.rollout_service.worker import PolicyServer, WorkerSpec
-from tests.models.vlm.test_smolvlm import encode_question
-from tests.rl.envs.test_miniwob import needs_browser
-from tests.rl.policies.test_vlm import SMALL
+from tests.models.support.smolvlm import encode_question
+from tests.rl.support.policies import SMALL, random_params
+from tests.rl.support.requirements import needs_browser
 from tests.support.cases import campaign_after
 
 SPACE = observation_space(32, 32, 20, words=4, characters=16)
 SHARING = dataclasses.replace(
-    WritingPolicy(**vars(SMALL)),
-    grammar="label",
-    screens=1,
-    answer=3,
+    VLMPolicy(**vars(SMALL)),
+    action_format="label",
+    history_length=1,
+    max_new_tokens=3,
     lora=LoRA(2),
     cache_features=True,
-    shared=2,
+    responses_per_prompt=2,
 )
-
-
-def random_params(policy):
-    rng = np.random.default_rng(0)
-    return jax.tree.map(
-        lambda x: np.float32(1.0 * (x.ndim < 2) + rng.normal(0, 0.2, x.shape)),
-        jax.eval_shape(policy.init, jax.random.key(0)),
-    )
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("answer", campaign_after(1, [3, 1]))
 def test_sharing_changes_no_result_and_computes_each_prompt_once(tmp_path, answer):
-    sizes = dataclasses.replace(SHARING, answer=answer)
+    sizes = dataclasses.replace(SHARING, max_new_tokens=answer)
     rollout = Rollout(buckets=(3,), temperature=0.7)
     run = RLRun(out=str(tmp_path), policy=sizes, rollout=rollout)
     server = PolicyServer(WorkerSpec("worker", 0, None, run, SPACE))
@@ -145,7 +137,7 @@ def test_image_adapter_acts_only_on_differences_and_merges():
     [
         ({"lora": LoRA()}, "set policy.lora.rank"),
         ({"image_adapter": 0.3}, "requires SmolVLM"),
-        ({"shared": 0}, "at least 1"),
+        ({"responses_per_prompt": 0}, "at least 1"),
         ({"remat": "block"}, "needs policy.scan"),
     ],
 )
@@ -207,7 +199,7 @@ def test_labels_solve_a_task_of_two_steps():
         assert env.reset(seed=3)[0]["text"] == first["text"]
 
 
-@pytest.mark.slow
+@pytest.mark.campaign
 @pytest.mark.requires("torch", "transformers")
 @needs_browser
 def test_gui_smolvlm_trains_evaluates_and_answers_in_transformers(tmp_path):
@@ -231,7 +223,7 @@ def test_gui_smolvlm_trains_evaluates_and_answers_in_transformers(tmp_path):
     assert metrics["rl/loss"] > metrics["rl/policy_loss"]  # the labels' bonus, below 0
     assert (tmp_path / "run/weights/1.safetensors").stat().st_size < 10**7
     seeds = [10**6]
-    report = evaluate_run(run.out, (), seeds, ("policy",), env=run.envs.id, say=None)
+    report = evaluate_run(run.out, (), seeds, ("policy",), env=run.envs.id, log_fn=None)
     assert report["step"] == 1 and report["success"]["policy"]["all"]["episodes"] == 1
 
     with Store(run.out) as store:

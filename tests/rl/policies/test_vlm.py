@@ -24,7 +24,7 @@ from jaxlab.models.vlm.image_processing import (
 )
 from jaxlab.optimizers import AdamW
 from jaxlab.rl import launch
-from jaxlab.rl.config import Cloning, Curation, Envs, RLRun, Rollout, WritingPolicy
+from jaxlab.rl.config import Cloning, Curation, Envs, RLRun, Rollout, VLMPolicy
 from jaxlab.rl.data_manager.schema import TrajectoryRef
 from jaxlab.rl.data_manager.store import Store
 from jaxlab.rl.data_manager.trajectory import collate, decode, encode, gather_history
@@ -45,24 +45,13 @@ from jaxlab.rl.evaluation.evaluate import evaluate_run
 from jaxlab.rl.policies.action_formats.parsing import ACTION_FORMATS
 from jaxlab.rl.policies.api import build_image_input, stack_image_inputs
 from jaxlab.rl.policies.vlm import policy as vlm_policy
-from jaxlab.rl.policies.vlm.config import WriterSizes
+from jaxlab.rl.policies.vlm.config import VLMSizes
 from jaxlab.rl.policies.vlm.prompts import NO_OP, ResponseCodec, build_piece_tokenizer
 from jaxlab.rl.training import update
-from tests.models.vlm.test_model import ARCHITECTURES
-from tests.rl.envs.test_desktop import programs
+from tests.models.support.vlm import ARCHITECTURES
+from tests.rl.support.policies import SMALL
+from tests.rl.support.requirements import programs
 from tests.support.cases import campaign_after
-
-SMALL = WriterSizes(
-    screens=3,
-    answer=8,
-    layers=1,
-    width=24,
-    heads=2,
-    eye_layers=1,
-    eye_width=16,
-    eye_heads=2,
-    patch=16,
-)
 
 
 @pytest.fixture(scope="module")
@@ -149,14 +138,14 @@ def test_learner_inputs_match_rollout_inputs(small):
     assert collate([rollouts], 0).seen is None
 
 
-@pytest.mark.slow
+@pytest.mark.campaign
 def test_behavior_cloning_lowers_the_loss(small):
     policy, params, env = small
     jobs = [EpisodeSpec(i, "color", i, limit=4) for i in range(6)]
     demonstrations = list(run_expert(policy, env, jobs))
     assert [trajectory.reward for trajectory in demonstrations] == [1.0] * 6
     fast = AdamW(lr=1e-2, weight_decay=0.0, warmup=1, schedule="constant")
-    config = Cloning(updates=8, batch=8, optimizer=fast)
+    config = Cloning(updates=8, batch_size=8, optimizer=fast)
     losses = [
         float(metrics["loss"])
         for _, metrics in update.clone_policy(config, policy, params, demonstrations, 0)
@@ -205,8 +194,8 @@ def test_unparseable_response_is_a_no_op(small):
 
 def test_too_short_response_limit_raises():
     space = PixEnv().observation_space
-    policy = vlm_policy.build(dataclasses.replace(SMALL, answer=4), space)
-    with pytest.raises(ConfigError, match="policy.answer is 4"):
+    policy = vlm_policy.build(dataclasses.replace(SMALL, max_new_tokens=4), space)
+    with pytest.raises(ConfigError, match="policy.max_new_tokens is 4"):
         policy.tokens(g.Click(g.Point(3, 4)))
 
 
@@ -247,8 +236,12 @@ def folder(tmp_path):
 
 @pytest.mark.slow
 def test_pretrained_prompt_uses_chatml(folder):
-    config = WriterSizes(
-        folder=str(folder), grammar="qwen3-vl", screens=3, answer=16, pixels=256
+    config = VLMSizes(
+        model=str(folder),
+        action_format="qwen3-vl",
+        history_length=3,
+        max_new_tokens=16,
+        pixels=256,
     )
     space = dict(PixEnv().observation_space.items())
     policy = vlm_policy.build(config, space)
@@ -290,11 +283,11 @@ def test_gui_vlm_trains_a_pretrained_model_on_the_desktop(folder, tmp_path_facto
         assert result.returncode == 0, result.stdout + result.stderr
 
     task = next(iter(tasks.DESKTOP_TASKS))
-    jaxlab(f"""train gui_vlm --policy.folder model --out run --steps 1 --groups 1
+    jaxlab(f"""train gui_vlm --policy.model model --out run --steps 1 --groups 1
         --policy.pixels 256 --envs.tokens 16
-        --policy.answer 4 --policy.screens 2 --envs.tasks {task} --envs.max-steps 2
-        --envs.hosts 1 --envs.slots 1 --rollout.workers 1 --rollout.buckets 1
-        --curation.n-max 2 --curation.keep-uninformative""")
+        --policy.max-new-tokens 4 --policy.history-length 2 --envs.tasks {task}
+        --envs.max-steps 2 --envs.hosts 1 --envs.slots 1 --rollout.workers 1
+        --rollout.buckets 1 --curation.n-max 2 --curation.keep-uninformative""")
     first, last = map(load_file, sorted(out.glob("run/weights/[0-9]*.safetensors")))
     (table,) = (x for name, x in first.items() if "embedding" in name)
     assert np.array_equal(table, params["text"]["embedding"])
@@ -333,13 +326,13 @@ def test_patchify_matches_host_preprocessing(size):
 @pytest.mark.slow
 @pytest.mark.parametrize("rank", campaign_after(1, [2, 0]))
 def test_training_run_and_evaluation(tmp_path, rank):
-    sizes = vars(dataclasses.replace(SMALL, screens=2, lora=LoRA(rank)))
+    sizes = vars(dataclasses.replace(SMALL, history_length=2, lora=LoRA(rank)))
     run = RLRun(
         out=str(tmp_path / "run"),
         steps=2,
         groups=2,
-        policy=WritingPolicy(**sizes),
-        cloning=Cloning(updates=2, batch=4, episodes=6),
+        policy=VLMPolicy(**sizes),
+        cloning=Cloning(updates=2, batch_size=4, episodes=6),
         envs=Envs(tasks=("slider",), hosts=1, slots=2, max_steps=3),
         rollout=Rollout(workers=1, max_lag=0, buckets=(2,)),
         curation=Curation(n_max=2, keep_uninformative=True),

@@ -227,6 +227,7 @@ def test_no_request_is_lost_or_answered_twice(events):
 # ----------------------------------------------------------------- messages
 
 
+@pytest.mark.extended
 @given(
     st.recursive(
         st.none()

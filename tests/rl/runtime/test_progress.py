@@ -84,6 +84,13 @@ def episode(reward: float, length: int = 9) -> Any:
     return mock.Mock(spec=Trajectory, reward=reward, **fields)
 
 
+@pytest.mark.parametrize(("used", "total"), [(100, 20), (1, 1000)])
+def test_progress_expects_the_updates_that_the_env_steps_allow(used, total):
+    stats = RunStats(RLRun(steps=1000, max_env_steps=500))
+    stats.record_progress({"step": 4, "env_steps": used})
+    assert stats.progress.phases(0.0)[-1][1:3] == (4, total)
+
+
 def test_run_without_reward_gets_a_hint():
     run = RLRun(envs=Envs(tasks=("a",), max_steps=9))
     stats = RunStats(run)

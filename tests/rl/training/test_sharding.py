@@ -24,7 +24,7 @@ from jaxlab.rl.config import (
     RLRun,
     Rollout,
     TinyPolicy,
-    WritingPolicy,
+    VLMPolicy,
     validate,
 )
 from jaxlab.rl.data_manager import queries
@@ -36,6 +36,8 @@ from jaxlab.rl.rollout_service import weight_store
 from jaxlab.rl.runtime.ray_backend import plan_gpus
 from jaxlab.rl.training import sharding, update
 from jaxlab.rl.training.trainer import Trainer, TrainerSpec
+
+pytestmark = pytest.mark.extended
 
 WIDTH, TOKENS, CHOICES, STEPS = 12, 2, 8, 19
 SGD = Optax("sgd", lr=0.5, schedule="constant", warmup=0)
@@ -81,7 +83,9 @@ class Adapted(TinyPolicy):
             head = AdaptedMatrix(draw(WIDTH, size), adapter)
             return {"head": head, "bias": draw(size)}
 
-        return Policy(init, score, score, score, score, screens=2, part=1)
+        return Policy(
+            init, score, score, score, score, history_length=2, micro_batch_size=1
+        )
 
 
 POLICY = Adapted().build(None)
@@ -138,9 +142,21 @@ def test_fsdp_update_equals_that_of_one_device(expected):
 @pytest.mark.parametrize("rank", [2, 0])
 def test_fsdp_update_of_a_vlm_equals_that_of_one_device(rank):
     space = PixEnv("color").observation_space
-    sizes = {"layers": 1, "width": 24, "heads": 2, "eye_layers": 1, "eye_width": 16}
-    sizes |= {"eye_heads": 2, "patch": 16, "screens": 2, "answer": TOKENS, "part": 1}
-    config = WritingPolicy(**sizes, lora=LoRA(rank))
+    sizes = {
+        "layers": 1,
+        "width": 24,
+        "heads": 2,
+        "vision_layers": 1,
+        "vision_width": 16,
+    }
+    sizes |= {
+        "vision_heads": 2,
+        "patch": 16,
+        "history_length": 2,
+        "max_new_tokens": TOKENS,
+        "micro_batch_size": 1,
+    }
+    config = VLMPolicy(**sizes, lora=LoRA(rank))
     objective = Objective(beta=0.0, entropy=0.1)
     run = RLRun(
         policy=config, optimizer=SGD, objective=objective, mesh=MeshShape(fsdp=4)
@@ -167,7 +183,7 @@ def test_cached_features_and_shared_prompts_give_the_same_update(expected):
         return encode(params, images)
 
     policy = POLICY._replace(
-        encode=counting_encode, shared=2, score_shared=score_shared
+        encode=counting_encode, responses_per_prompt=2, score_shared=score_shared
     )
     got = jax.device_get(take_update(policy=policy))
     chex.assert_trees_all_close(got, expected, atol=1e-5)

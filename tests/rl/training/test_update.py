@@ -356,7 +356,7 @@ def test_cloning_reduces_loss_deterministically():
     policy = TinyPolicy().build(env.observation_space)
     params = policy.init(jax.random.key(0))
     demonstrations = expert_demos(policy)
-    run = Cloning(updates=60, batch=16, optimizer=AdamW(lr=0.05, weight_decay=0.0))
+    run = Cloning(updates=60, batch_size=16, optimizer=AdamW(lr=0.05, weight_decay=0.0))
 
     def losses():
         return [

@@ -146,6 +146,11 @@ function renderManual() {
   $('manual-text').textContent = slot.text;
   $('manual-state').textContent = awaitsAction(slot)
     ? `your action ${slot.t + 1}` : 'waiting for the environment';
+  $('manual').classList.toggle('by-element', slot.choices.length > 0);
+  renderList($('manual-choices'), 'choice', slot.choices, (button, [description, action]) => {
+    button.textContent = description;
+    button.onclick = () => submit(action);
+  });
   const quoted = slot.text.split('"').filter((_, i) => i % 2);
   [...$('manual-fields').children].forEach((button, i) => {
     button.hidden = i >= quoted.length;
@@ -158,12 +163,13 @@ function renderManual() {
   }
 }
 
-async function act(kind, rest) {
+const act = (kind, rest) => submit({ kind: Object.keys(actionSpace.kinds).indexOf(kind), ...rest });
+
+async function submit(action) {
   const slot = snapshot.slots[manual.slot];
   if (!awaitsAction(slot)) return;
-  const number = Object.keys(actionSpace.kinds).indexOf(kind);
   const { rollout, t } = slot;
-  const command = { do: 'act', slot: manual.slot, rollout, t, action: { kind: number, ...rest } };
+  const command = { do: 'act', slot: manual.slot, rollout, t, action };
   if (await sendCommand(command)) manual.acted = requestId({ rollout, t });
   renderManual();
 }
@@ -253,3 +259,8 @@ for (const name of ['live', 'stored']) $(`show-${name}`).onclick = () => {
   }
   if (name === 'stored') listEpisodes();
 };
+
+// A web application's window is illegible at the size that suits MiniWoB++.
+document.addEventListener('load', ({ target }) => {
+  if (target.naturalWidth > 512) document.body.classList.add('large-screens');
+}, true);

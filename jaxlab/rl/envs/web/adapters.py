@@ -7,6 +7,7 @@ the tokenizer, and takes clicks, screenshots and rewards from Farama and Seleniu
 
 import contextlib
 import importlib
+import io
 import os
 import shutil
 import time
@@ -21,8 +22,11 @@ import numpy as np
 from jaxlab.errors import UserError
 from jaxlab.rl.envs.api import KEYS, Action, Crash, Kind, extract_fields
 from jaxlab.rl.envs.base import BrowserEnv, text_to_type
+from jaxlab.rl.envs.gestures import ElementAction
 from jaxlab.rl.envs.web import labels, miniwob, miniwob_tasks
 from jaxlab.rl.envs.web.miniwob_tasks import TASKS
+from jaxlab.rl.envs.web.page_env import OBSERVE_JS, PageEnv, load_page_script
+from jaxlab.rl.envs.web.playwright_thread import PlaywrightThread
 
 # Flags that Debian's wrapper script /usr/bin/chromium passes on to the browser.
 _CHROMIUM_FLAGS = (
@@ -114,9 +118,8 @@ class FaramaEnv(BrowserEnv):
                 observation, _ = self._inner.instance.get_observation(
                     use_cached_fields=True
                 )
-        self.text = miniwob_tasks.format_instruction(
-            self.task, observation["utterance"]
-        )
+        pattern = miniwob_tasks.get_quote_pattern(self.task)
+        self._set_instruction(observation["utterance"], pattern)
         self._image = np.asarray(observation["screenshot"], np.uint8)
         return self._observation(), self._info(False)
 
@@ -203,23 +206,22 @@ class FaramaEnv(BrowserEnv):
         return [] if name is None else [self._make_action(name, **at)]
 
 
-class BrowserGymEnv(BrowserEnv):
-    """A BrowserGym task (arXiv 2412.05467) from pixels (`jaxlab/BrowserGym-v0`).
+class BrowserGymEnv(PageEnv):
+    """A BrowserGym task (arXiv 2412.05467), as `jaxlab/BrowserGym-v0`.
 
-    Playwright allows only one thread per process, so set `envs.slots` to 1. BrowserGym
-    starts a second browser for its chat; without `playwright install`, link a Chromium
-    at `PLAYWRIGHT_BROWSERS_PATH/chromium-1117/chrome-linux/chrome`.
+    It runs in BrowserGym's own browser, whose network access is not restricted. The
+    reward is the sum of the task's rewards.
 
     Args:
-        task: an id such as "browsergym/miniwob.click-dialog", for which the module
-            `browsergym.miniwob` is imported.
+        task: a registered id, such as "browsergym/miniwob.click-dialog". With
+            "module:id", the module that registers it is imported first.
         size: height and width in pixels to which screenshots are resized.
         max_steps: steps before an episode is truncated; None: 20.
         render_mode: "rgb_array" or None.
         **kwargs: passed to BrowserGym's environment.
 
     Raises:
-        UserError: if BrowserGym or the task's package is not installed.
+        UserError: if BrowserGym is not installed, or the task is not registered.
     """
 
     def __init__(
@@ -232,76 +234,122 @@ class BrowserGymEnv(BrowserEnv):
         **kwargs: Any,
     ) -> None:
         super().__init__(task, max_steps, render_mode, size)
-        self._kwargs = kwargs
+        _import_task(task)
+        self._kwargs, self._screen_size = kwargs, size
         self._inner: Any = None
-        self._open(task)
-
-    def _open(self, task: str) -> None:
-        package = task.removeprefix("browsergym/").partition(".")[0]
-        try:
-            importlib.import_module(f"browsergym.{package}")
-            actions = importlib.import_module("browsergym.core.action.highlevel")
-        except ImportError as error:
-            raise UserError(
-                f"{task} needs BrowserGym ({error}), which pins Playwright: in a "
-                f"separate virtualenv, pip install jaxlab browsergym-{package} and "
-                "playwright install chromium"
-            ) from None
-        # The default action set has element ids only, and no coordinates.
-        action_set = actions.HighLevelActionSet(("coord", "bid"), multiaction=True)
-        kwargs = {"action_mapping": action_set.to_python_code} | self._kwargs
-        if self._inner is not None:
-            self._inner.close()
-        self._inner = gymnasium.make(task, disable_env_checker=True, **kwargs)
-        self.task, self._screen_size = task, (self.height, self.width)
+        self._thread = PlaywrightThread()
 
     def reset(
         self, *, seed: int | None = None, options: dict[str, Any] | None = None
     ) -> tuple[dict[str, Any], dict[str, Any]]:
-        """Starts the episode for `seed`, or a random one if it is None."""
+        """Starts the episode for `seed` (None: random); raises `Crash` on failure."""
         super().reset(seed=seed)
-        if (task := (options or {}).get("task", self.task)) != self.task:
-            self._open(task)
+        options = options or {}
         self._start_episode(seed)
-        observation, _ = self._inner.reset(seed=self.seed)
-        self._update_observation(observation)
+        task, shuffled = options.get("task", self.task), bool(options.get("shuffled"))
+        self._thread.call(self._reset_task, task, shuffled)
         return self._observation(), self._info(False)
 
     def step(
-        self, action: Mapping[str, Any]
+        self, action: Mapping[str, Any] | ElementAction
     ) -> tuple[dict[str, Any], float, bool, bool, dict[str, Any]]:
-        """Applies an action; raises like `FaramaEnv.step`, except for `Crash`."""
-        parsed, clipped = self._parse_action(action)
-        done = parsed.kind is Kind.DONE
-        if not done:
-            call = browsergym_action(
-                parsed,
-                self._screen_size,
-                text_to_type(parsed, extract_fields(self.text)),
-            )
-            observation, reward, done, _, _ = self._inner.step(call)
-            self._update_observation(observation)
-            self.raw_reward = float(reward) if done else 0.0
-        return self._finish_step(
-            done, self.max_steps or miniwob_tasks.DEFAULT_STEP_LIMIT, clipped
-        )
+        """Applies an action; raises like `FaramaEnv.step`."""
+        parsed, clipped = self._parse_step(action)
+        done = isinstance(parsed, Action) and parsed.kind is Kind.DONE
+        done = done or self._thread.call(self._execute, parsed)
+        limit = self.max_steps or miniwob_tasks.DEFAULT_STEP_LIMIT
+        earned = self.actions >= limit and self.raw_reward > 0
+        return self._finish_step(done or earned, limit, clipped)
+
+    def elements(self) -> list[labels.Element]:
+        """Returns the page's clickable elements, for actions by label."""
+        page = self._inner.unwrapped.page
+        script = labels.find_elements_js(**page.viewport_size)
+        return self._thread.call(page.evaluate, script)
 
     def close(self) -> None:
         """Closes the browser."""
-        self._inner.close()
+        inner, self._inner = self._inner, None
+        try:
+            if inner is not None:
+                self._thread.call(inner.close)
+        finally:
+            self._thread.close()
+
+    def _open(self, task: str) -> None:
+        if self._inner is not None and task == self.task:
+            return
+        task_id = _import_task(task)
+        actions = importlib.import_module("browsergym.core.action.highlevel")
+        # The default action set has element ids only, and no coordinates.
+        action_set = actions.HighLevelActionSet(("coord", "bid"), multiaction=True)
+        kwargs = {"action_mapping": action_set.to_python_code} | self._kwargs
+        if self.by_element:  # skips BrowserGym's screenshot and accessibility tree
+            kwargs["use_raw_page_output"] = True
+        if self._inner is not None:
+            self._inner.close()
+        self._inner = gymnasium.make(task_id, disable_env_checker=True, **kwargs)
+        self.task = task
+
+    def _reset_task(self, task: str, shuffled: bool) -> None:
+        self._open(task)
+        with self._thread.lend_to_browsergym():
+            other = self._inner.reset(seed=self.seed ^ 2**30)[0] if shuffled else None
+            observation, _ = self._inner.reset(seed=self.seed)
+        pattern = miniwob_tasks.get_quote_pattern(task.rpartition(".")[2])
+        self._set_instruction((other or observation)["goal"], pattern)
+        self._update_observation(observation)
+
+    def _execute(self, action: Action | str) -> bool:
+        if isinstance(action, str):
+            call, api = "noop(0)", importlib.import_module("playwright.sync_api")
+            with contextlib.suppress(api.Error):  # a navigation interrupts the script
+                self._inner.unwrapped.page.evaluate(action)
+        else:
+            typed = text_to_type(action, extract_fields(self.full_text))
+            call = browsergym_action(action, self._screen_size, typed)
+        observation, reward, terminated, truncated, _ = self._inner.step(call)
+        self._update_observation(observation)
+        self.raw_reward += float(reward)
+        return bool(terminated or truncated)
 
     def _update_observation(self, observation: Mapping[str, Any]) -> None:
         from PIL import Image
 
-        screen = np.asarray(observation["screenshot"], np.uint8)[..., :3]
-        self._screen_size = screen.shape[0], screen.shape[1]
+        if self.by_element:
+            page = observation["page"]
+            self._read_page(page.evaluate(load_page_script() + OBSERVE_JS))
+            if self.screenshots == "none":
+                return
+            screen = Image.open(io.BytesIO(page.screenshot()))
+        else:
+            screen = Image.fromarray(np.asarray(observation["screenshot"], np.uint8))
+        self._screen_size = screen.height, screen.width
         size = self.width, self.height
-        self._image = np.array(
-            Image.fromarray(screen).resize(size, Image.Resampling.BOX)
+        self._image = np.array(screen.convert("RGB").resize(size, Image.Resampling.BOX))
+
+
+def _import_task(task: str) -> str:
+    """Imports the module that registers a BrowserGym task, and returns its id."""
+    module, _, name = task.rpartition(":")
+    name = name.removeprefix("browsergym/")
+    task_id, package = f"browsergym/{name}", name.partition(".")[0]
+    cause = ""
+    try:
+        importlib.import_module("browsergym.core")
+        if module or task_id not in gymnasium.registry:
+            importlib.import_module(module or f"browsergym.{package}")
+    except ImportError as error:
+        cause = f" ({error})"
+    if task_id not in gymnasium.registry:
+        raise UserError(
+            f"the task {task_id} is not registered{cause}; for a benchmark, pip "
+            f"install jaxlab browsergym-{package}; for your own task, install "
+            f"browsergym-core and name its module, as in my_tasks:{task_id}"
         )
-        self.text = miniwob_tasks.format_instruction(
-            self.task.rpartition(".")[2], observation["goal"]
-        )
+    if package == "miniwob" and "MINIWOB_URL" not in os.environ:
+        os.environ["MINIWOB_URL"] = f"{miniwob_tasks.html_root().as_uri()}/miniwob/"
+    return task_id
 
 
 def browsergym_action(action: Action, screen: tuple[int, int], typed: str) -> str:

@@ -2,6 +2,8 @@
 
 import atexit
 import threading
+from collections.abc import Callable
+from functools import partial
 from typing import NamedTuple
 
 from jaxlab.rl.envs.api import Crash
@@ -26,7 +28,8 @@ class Page(NamedTuple):
 class BrowserPool:
     """A reference-counted browser, which runs while any of its tabs is in use."""
 
-    def __init__(self) -> None:
+    def __init__(self, launch: Callable[[], Browser] = Browser) -> None:
+        self._launch = launch
         self._lock = threading.Lock()
         self._ref_counts: dict[Browser, int] = {}
         self._closed_tabs = 0
@@ -47,7 +50,7 @@ class BrowserPool:
                     self._idle.pop().tab.close()
                 if old is not None and not self._ref_counts[old]:
                     self._close_browser(old)
-                self._current, self._closed_tabs = Browser(), 0
+                self._current, self._closed_tabs = self._launch(), 0
                 self._ref_counts[self._current] = 0
             browser = self._current
             self._ref_counts[browser] += 1
@@ -121,4 +124,10 @@ class BrowserPool:
 
 
 BROWSER_POOL = BrowserPool()
-atexit.register(BROWSER_POOL.shutdown)
+ELEMENT_POOLS = {
+    screenshots: BrowserPool(partial(Browser, screenshots=screenshots))
+    for screenshots in (False, True)
+}
+"""The pools of tabs prepared for actions by element, by whether they are painted."""
+for _pool in (BROWSER_POOL, *ELEMENT_POOLS.values()):
+    atexit.register(_pool.shutdown)

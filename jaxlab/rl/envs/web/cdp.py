@@ -18,7 +18,7 @@ import shutil
 import signal
 import threading
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -32,7 +32,9 @@ VIEWPORT = 160, 210
 MAX_MESSAGE_BYTES = 2**26
 Command = tuple[str, Mapping[str, Any]]
 """A CDP method and its parameters."""
-_CLIP = {"x": 0, "y": 0, "width": VIEWPORT[0], "height": VIEWPORT[1], "scale": 1}
+SLOW_REQUEST_S = 5.0
+"""A page's own requests are awaited this long, since a long poll never ends."""
+_STORAGE = "cookies,local_storage,indexeddb,service_workers,cache_storage,file_systems"
 
 
 class Browser:
@@ -40,11 +42,25 @@ class Browser:
 
     `timeout` is in seconds, for the browser to start or a tab to open. Raises UserError
     if no browser is installed, and `Crash` if it fails to start.
+
+    With `origins`, as from `chromium.parse_origin`, it is a web application's browser:
+    it can reach those, and accepts dialogs. `size` is the window's width and height;
+    None: MiniWoB++'s. Without `screenshots`, it renders fewer frames.
     """
 
-    def __init__(self, executable: str | None = None, timeout: float = 30.0) -> None:
+    def __init__(
+        self,
+        executable: str | None = None,
+        timeout: float = 30.0,
+        origins: Sequence[str] = (),
+        size: tuple[int, int] | None = None,
+        screenshots: bool = True,
+    ) -> None:
         path = executable or chromium.find_browser()
-        self.timeout = timeout
+        self.timeout, self.origins = timeout, origins
+        self._layout, (width, height) = size or (WIDTH, HEIGHT), size or VIEWPORT
+        self._window = {"width": width, "height": height}
+        self._clip = {"x": 0, "y": 0, "scale": 1, **self._window}
         self.failure = ""
         """The reason why the browser is dead; empty while it is alive."""
         self._tabs: dict[str, Tab] = {}
@@ -53,7 +69,7 @@ class Browser:
         self._lock = threading.Lock()
         self._profile, self._profile_lock = chromium.make_profile()
         self.pid, self._read_fd, self._write_fd = chromium.launch_browser(
-            path, self._profile
+            path, self._profile, origins, screenshots
         )
         self._reader = threading.Thread(target=self._read_loop, daemon=True)
         self._reader.start()
@@ -120,7 +136,8 @@ class Browser:
         Raises `Crash` if the browser is dead, or on a timeout.
         """
         context = self.call(("Target.createBrowserContext", {}))[0]["browserContextId"]
-        shape = {"width": WIDTH, "height": HEIGHT, "browserContextId": context}
+        width, height = self._layout
+        shape = {"width": width, "height": height, "browserContextId": context}
         create = "Target.createTarget", {"url": "about:blank", **shape}
         target = self.call(create)[0]["targetId"]
         attach = "Target.attachToTarget", {"targetId": target, "flatten": True}
@@ -130,15 +147,19 @@ class Browser:
         # Lay out the full page behind a window the size of the screenshot. Clipping a
         # larger window makes Chromium lay out the page twice, which doubles the time
         # and closes open dropdowns.
-        page = {"width": WIDTH, "height": HEIGHT, "deviceScaleFactor": 1}
-        window = {"viewport": _CLIP, "dontSetVisibleSize": True, "mobile": False}
+        page = {"width": width, "height": height, "deviceScaleFactor": 1}
+        window = {"viewport": self._clip, "dontSetVisibleSize": True, "mobile": False}
+        if self.origins:  # an application's window shows its whole layout
+            window = {"mobile": False}
+        # The flags block an application's other requests, without a round trip each.
+        pattern = {"resourceType": "Document"} if self.origins else {"urlPattern": "*"}
         tab.call(
             ("Page.enable", {}),
             ("Inspector.enable", {}),
-            ("Fetch.enable", {"patterns": [{"urlPattern": "*"}]}),
+            ("Fetch.enable", {"patterns": [pattern]}),
             ("Network.enable", {"maxTotalBufferSize": 0}),
             ("Emulation.setDeviceMetricsOverride", {**page, **window}),
-            ("Emulation.setVisibleSize", {"width": VIEWPORT[0], "height": VIEWPORT[1]}),
+            ("Emulation.setVisibleSize", self._window),
             ("Emulation.setFocusEmulationEnabled", {"enabled": True}),
             timeout=self.timeout,
         )
@@ -242,21 +263,40 @@ class Browser:
         if method in ("Inspector.targetCrashed", "Inspector.detached"):
             self._mark_tab_dead(tab, "the page crashed")
         elif method == "Page.javascriptDialogOpening":
-            self._send("Page.handleJavaScriptDialog", {"accept": False}, session)
+            answer = {"accept": bool(self.origins)}
+            self._send("Page.handleJavaScriptDialog", answer, session)
         elif method == "Fetch.requestPaused":
             request = {"requestId": params["requestId"]}
-            if params["request"]["url"].startswith((tab.folder, "about:", "data:")):
+            url = params["request"]["url"]
+            listed = chromium.parse_origin(url) in self.origins
+            if listed or url.startswith((tab.folder, "about:", "data:")):
                 self._send("Fetch.continueRequest", request, session)
             else:
-                request["errorReason"] = "BlockedByClient"
+                # An aborted navigation keeps the current page.
+                request["errorReason"] = (
+                    "Aborted" if self.origins else "BlockedByClient"
+                )
                 self._send("Fetch.failRequest", request, session)
-        elif method == "Network.requestWillBeSent":
+        elif (
+            method == "Network.requestWillBeSent"
+            and params.get("type") != "EventSource"
+        ):
             tab._loading.add(params["requestId"])
             tab._requests += 1
         elif method in ("Network.loadingFinished", "Network.loadingFailed"):
             tab._loading.discard(params["requestId"])
         elif method == "Page.frameNavigated" and "parentId" not in params["frame"]:
             tab._loading.clear()  # the old page's requests get no completion events
+        elif self.origins and params.get("frameId") == tab.target:
+            # Page.frameRequestedNavigation precedes the reply to the action behind it.
+            requested = params.get("disposition") == "currentTab"
+            if requested or method == "Page.frameStartedLoading":
+                tab._requests += 1
+                tab._loading.add("navigation")  # expires if it never starts
+                tab._navigating |= not requested
+            elif method == "Page.frameStoppedLoading":
+                tab._navigating = False
+                tab._loading.discard("navigation")
 
     def _send(
         self, method: str, parameters: Mapping[str, Any], session: str | None = None
@@ -294,7 +334,7 @@ class Tab:
         self.failure = ""
         """The reason why the tab is dead; empty while it is alive."""
         self._loading: set[str] = set()
-        self._requests = 0
+        self._requests, self._navigating = 0, False
 
     def call(self, *commands: Command, timeout: float) -> list[dict[str, Any]]:
         """Like `Browser.call` for this tab; a `Crash` marks the tab as dead."""
@@ -306,18 +346,71 @@ class Tab:
             self.failure = self.failure or str(error)
             raise
 
-    def evaluate(self, expression: str, timeout: float) -> Any:
+    def evaluate(self, expression: str, timeout: float, wait: bool = False) -> Any:
         """Returns the JSON value of a JavaScript expression, which is untrusted.
 
-        Raises `Crash` like `call`, and ValueError if the expression throws.
+        With `wait`, a promise is awaited. Raises `Crash` like `call`, and ValueError if
+        the expression throws.
         """
-        params = {"expression": expression, "returnByValue": True}
+        params = {"expression": expression, "returnByValue": True, "awaitPromise": wait}
         reply = self.call(("Runtime.evaluate", params), timeout=timeout)[0]
         if "exceptionDetails" in reply:
             details = reply["exceptionDetails"]
             thrown = details.get("exception", {}).get("description", details["text"])
             raise ValueError(f"the page threw {str(thrown)[:200]}")
         return reply["result"].get("value")
+
+    def evaluate_settled(self, expression: str, timeout: float, first: str = "") -> Any:
+        """Returns an expression's awaited value once the page has stopped loading.
+
+        The promise `first` is awaited before it, once and in the same round trip.
+        Raises `Crash` like `call`, and if the page loads or throws until the timeout.
+        """
+        deadline = time.monotonic() + timeout
+        patience = time.monotonic() + min(SLOW_REQUEST_S, timeout / 2)
+        reason = "the page never stops loading"
+        while time.monotonic() < deadline:
+            if overdue := time.monotonic() > patience:
+                self._loading.clear()
+            if self._navigating or self._loading:
+                self.call(timeout=0.0)  # sends nothing; raises if the page is dead
+                time.sleep(0.003)
+                continue
+            script = f"{first}.then(() => {expression})" if first else expression
+            requests, first = self._requests, ""
+            try:
+                value = self.evaluate(script, timeout, wait=True)
+            except ValueError as error:  # as during a navigation
+                reason = str(error)
+                time.sleep(0.01)
+                continue
+            if self._requests == requests or overdue and not self._navigating:
+                return value
+        self.failure = reason
+        raise Crash(reason)
+
+    def start_session(
+        self, url: str, cookies: Mapping[str, str], timeout: float
+    ) -> None:
+        """Opens a URL with empty storage and only these cookies, or raises `Crash`."""
+        clear = "Runtime.evaluate", {"expression": "sessionStorage.clear()"}
+        self.call(clear, timeout=timeout)
+        if "#" in url:  # otherwise the document might stay
+            self.load("about:blank", "true", timeout)
+        clear_origins = [
+            ("Storage.clearDataForOrigin", {"origin": origin, "storageTypes": _STORAGE})
+            for origin in self.browser.origins
+        ]
+        self.call(*clear_origins, timeout=timeout)
+        for name, value in cookies.items():
+            cookie = {"name": name, "value": value, "url": url, "path": "/"}
+            self.call(("Network.setCookie", cookie), timeout=timeout)
+        navigation = self.call(("Page.navigate", {"url": url}), timeout=timeout)[0]
+        if error := navigation.get("errorText"):
+            raise Crash(
+                f"{url} did not load ({error}); start the application, and list any "
+                "address that it redirects to in origins"
+            )
 
     def load(self, url: str, ready: str, timeout: float) -> None:
         """Navigates to a URL and waits until the expression `ready` is true.
@@ -336,14 +429,20 @@ class Tab:
         self.failure = f"{url} did not load: {reason}"
         raise Crash(self.failure)
 
+    def capture(self, *first: Command, timeout: float) -> bytes:
+        """Runs the commands `first`, and returns a PNG of the window as it is."""
+        params: dict[str, Any] = {"format": "png", "optimizeForSpeed": True}
+        if not self.browser.origins:  # a clip does not follow a scrolling document
+            params["clip"] = self.browser._clip
+        replies = self.call(*first, ("Page.captureScreenshot", params), timeout=timeout)
+        return base64.b64decode(replies[-1]["data"])
+
     def screenshot(self, *first: Command, timeout: float) -> bytes:
         """Runs the commands `first`, waits for pending loads and returns a PNG.
 
         Raises `Crash` like `call`, or if the page is still loading at the timeout.
         """
         deadline = time.monotonic() + timeout
-        params = {"format": "png", "optimizeForSpeed": True, "clip": _CLIP}
-        commands = [*first, ("Page.captureScreenshot", params)]
         while True:
             requests = self._requests
             while self._loading:
@@ -351,13 +450,13 @@ class Tab:
                     self.failure = "the page never stops loading"
                 self.call(timeout=0.0)  # sends nothing; raises if the page is dead
                 time.sleep(0.001)
-            data = self.call(*commands, timeout=deadline - time.monotonic())[-1]["data"]
+            png = self.capture(*first, timeout=deadline - time.monotonic())
             # CSS images are requested when first painted. This round trip ensures that
             # the events of such requests have arrived.
             self.evaluate("0", deadline - time.monotonic())
             if self._requests == requests:
-                return base64.b64decode(data)
-            commands = commands[-1:]
+                return png
+            first = ()
 
     def close(self) -> None:
         """Closes the tab and fails calls pending in other threads; idempotent."""

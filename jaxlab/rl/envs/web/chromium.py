@@ -1,17 +1,22 @@
 """Finds and launches Chromium, and manages its profile folder and processes.
 
 The browser has no network access: it runs in an empty network namespace where the
-system allows that, and its flags route every request to a closed port.
+system allows that, and its flags route every request to a proxy that does not
+exist. A browser for a web application has no namespace, and only the listed origins
+bypass that proxy.
 """
 
 import contextlib
 import fcntl
 import functools
 import os
+import re
 import shutil
 import subprocess
 import tempfile
+from collections.abc import Sequence
 from pathlib import Path
+from urllib.parse import urlsplit
 
 from jaxlab.errors import UserError
 from jaxlab.system.process import read_all_stats
@@ -33,14 +38,12 @@ _FLAGS = (
     "--disable-dev-shm-usage",
     "--disable-extensions",
     "--disable-smooth-scrolling",
-    "--disable-features=Translate,MediaRouter,OptimizationHints",
+    # Without the last three, a navigation reuses its frame and takes less CPU time.
+    "--disable-features=Translate,MediaRouter,OptimizationHints,"
+    "RenderDocument,BackForwardCache,PaintHolding",
     "--disable-background-timer-throttling",
     "--disable-renderer-backgrounding",
     "--disable-backgrounding-occluded-windows",
-    # A screenshot waits for the next frame, so uncap the frame rate. (On-demand frames,
-    # HeadlessExperimental.beginFrame, are slower and hang with 8 tabs.)
-    "--disable-frame-rate-limit",
-    "--disable-gpu-vsync",
     # Partial rasterization changes pixels at rounded corners, which would make an
     # episode's first screenshot depend on the previous episode.
     "--disable-partial-raster",
@@ -50,12 +53,36 @@ _FLAGS = (
     "--mute-audio",
     "--lang=en-US",
     "--js-flags=--max-old-space-size=512",
-    # Block all network access, including loopback.
-    "--proxy-server=http://127.0.0.1:9",
-    "--proxy-bypass-list=<-loopback>",
-    "--host-resolver-rules=MAP * ~NOTFOUND",
     "--force-webrtc-ip-handling-policy=disable_non_proxied_udp",
 )
+# A screenshot waits for the next frame, so uncap the frame rate. (On-demand frames,
+# HeadlessExperimental.beginFrame, are slower and hang with 8 tabs.)
+_SCREENSHOT_FLAGS = ("--disable-frame-rate-limit", "--disable-gpu-vsync")
+
+
+def parse_origin(url: str) -> str:
+    """Returns "scheme://host:port" of an http or https URL; empty for anything else."""
+    try:
+        parts = urlsplit(url)
+        default_port = {"http": 80, "https": 443}[parts.scheme]
+        host, port = (parts.hostname or "").encode("idna").decode(), parts.port
+    except (ValueError, KeyError):
+        return ""
+    if not re.fullmatch(r"[\w:][\w.:-]*", host):  # flags give * , and ; a meaning
+        return ""
+    host = f"[{host}]" if ":" in host else host
+    return f"{parts.scheme}://{host}:{port or default_port}"
+
+
+def _network_flags(origins: Sequence[str]) -> tuple[str, ...]:
+    """Returns flags that block all but the origins and their WebSockets."""
+    sockets = [origin.replace("http", "ws", 1) for origin in origins]
+    hosts = "".join(f", EXCLUDE {urlsplit(origin).hostname}" for origin in origins)
+    return (
+        "--proxy-server=http://proxy.invalid",
+        f"--proxy-bypass-list={';'.join(['<-loopback>', *origins, *sockets])}",
+        f"--host-resolver-rules=MAP * ~NOTFOUND{hosts}",
+    )
 
 
 def find_browser() -> str:
@@ -86,14 +113,16 @@ def network_isolation_prefix() -> tuple[str, ...]:
     return ()
 
 
-def launch_browser(path: str, profile: Path) -> tuple[int, int, int]:
+def launch_browser(
+    path: str, profile: Path, origins: Sequence[str] = (), screenshots: bool = True
+) -> tuple[int, int, int]:
     """Launches the browser; returns its pid and the fds to read from and write to."""
     # Chromium's sandbox does not run as root.
     root = ("--no-sandbox",) if os.geteuid() == 0 else ()
-    profile_flag = f"--user-data-dir={profile}"
-    return _spawn(
-        (*network_isolation_prefix(), path, *_FLAGS, *root, profile_flag, "about:blank")
-    )
+    prefix = () if origins else network_isolation_prefix()
+    flags = (*_FLAGS, *_network_flags(origins), *root, f"--user-data-dir={profile}")
+    flags += _SCREENSHOT_FLAGS if screenshots else ()
+    return _spawn((*prefix, path, *flags, "about:blank"))
 
 
 def _spawn(argv: tuple[str, ...]) -> tuple[int, int, int]:

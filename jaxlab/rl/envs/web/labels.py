@@ -14,7 +14,7 @@ from gymnasium import spaces
 from jaxlab.errors import ConfigError
 from jaxlab.rl.envs import api
 from jaxlab.rl.envs.api import Action, Kind
-from jaxlab.rl.envs.vocabulary import sanitize_instruction
+from jaxlab.rl.envs.wrappers.screen import ScreenAdapter, hash_words
 
 Element = Sequence[Any]
 """An element's label, and the x and y of a point on it, normalized to [0, 1]."""
@@ -55,26 +55,27 @@ def match_label(response: str, labels: Sequence[str]) -> str | None:
 
 
 class ListLabels(gymnasium.Wrapper):
-    """Appends the labels of `env.unwrapped.elements()` to the instruction.
+    """Appends the labels of the environment's `elements()` to the instruction.
 
-    It becomes "Select A and click Submit. Buttons: A, B, Submit. Clicked: A." Of
-    several elements with one label, only the first can be clicked.
+    It becomes "Select A and click Submit. Buttons: A, B, Submit. Clicked: A." Equal
+    labels are numbered in front ("Delete, 2 Delete"), so their first tokens differ.
     """
 
     def __init__(self, env: gymnasium.Env) -> None:
         super().__init__(env)
         self._source: Any = env.unwrapped
-        if not hasattr(self._source, "elements"):
+        self._adapted = isinstance(self._source, ScreenAdapter)
+        if self._find_owner() is None:
+            inner = self._source.env if self._adapted else env
             env.close()
             raise ConfigError(
-                f"policy.grammar label needs the elements' labels, but "
-                f"{type(self._source).__name__} has no elements() method; add one "
+                f"policy.action_format label needs the elements' labels, but "
+                f"{type(inner.unwrapped).__name__} has no elements() method; add one "
                 "that returns a list of (label, x, y), or choose another grammar"
             )
         space = env.observation_space
         assert isinstance(space, spaces.Dict)
-        text = spaces.Text(MAX_CHARACTERS, min_length=0, charset=api.PRINTABLE)
-        self.observation_space = spaces.Dict({**space.spaces, "text": text})
+        self.observation_space = spaces.Dict({**space.spaces, "text": api.AnyText()})
         self._word_ids = api.vocabulary_ids(getattr(self._source, "vocabulary", ()))
         self._points: dict[str, tuple[float, float]] = {}
         self._clicked: list[str] = []
@@ -105,17 +106,34 @@ class ListLabels(gymnasium.Wrapper):
             self._read_elements()
         return self._add_labels(observation), reward, terminated, truncated, info
 
+    def _find_owner(self) -> gymnasium.Env | None:
+        """Returns the environment that has `elements`, maybe inside the adapter."""
+        envs = [self.env, self._source.env] if self._adapted else [self.env]
+        return next((env for env in envs if env.has_wrapper_attr("elements")), None)
+
     def _read_elements(self) -> None:
-        self._points = {}
-        for text, x, y in self._source.elements():
-            if label := sanitize_instruction(text):
-                self._points.setdefault(label, (float(x), float(y)))
+        self._points, owner, y_scale = {}, self._find_owner(), 1.0
+        assert owner is not None
+        if owner is not self.env:  # the adapter draws its buttons below the image
+            y_scale /= 1 + self._source.controls.height / self._source.height
+        for text, x, y in owner.get_wrapper_attr("elements")():
+            # Commas separate the labels.
+            name = " ".join(str(text or "")[:256].split()).replace(", ", " ")
+            label, number = (name := name or "unnamed"), 1
+            while label in self._points:
+                number += 1
+                label = f"{number} {name}"
+            self._points[label] = float(x), float(y) * y_scale
 
     def _add_labels(self, observation: dict[str, Any]) -> dict[str, Any]:
         labels = ", ".join(self._points) or "none"
-        text = f"{observation['text']}{LABELS_PREFIX} {labels}."
+        goal = getattr(self._source, "full_text", "") or observation["text"]
+        text = f"{goal}{LABELS_PREFIX} {labels}."
         if self._clicked:
             text += f"{CLICKED_PREFIX} {', '.join(self._clicked)}."
         text, words = text[:MAX_CHARACTERS], len(observation["instruction"])
-        ids = api.encode_instruction(text, self._word_ids, words)
+        if self._adapted:
+            ids = hash_words(text, words)
+        else:
+            ids = api.encode_instruction(text, self._word_ids, words)
         return observation | {"text": text, "instruction": ids}

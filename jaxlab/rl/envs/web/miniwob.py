@@ -23,12 +23,21 @@ import numpy as np
 
 from jaxlab.errors import UserError, format_missing_extra
 from jaxlab.rl.envs.api import KEYS, Action, Crash, Kind, extract_fields, split_words
-from jaxlab.rl.envs.base import TOKEN_IDS, BrowserEnv, text_to_type
+from jaxlab.rl.envs.base import TOKEN_IDS, text_to_type
+from jaxlab.rl.envs.elements import hash_problem, list_actions, resolve_text
+from jaxlab.rl.envs.gestures import ElementAction
 from jaxlab.rl.envs.vocabulary import MAX_TOKENS
 from jaxlab.rl.envs.web import cdp, labels, miniwob_tasks
-from jaxlab.rl.envs.web.browser_pool import BROWSER_POOL, Page
+from jaxlab.rl.envs.web.browser_pool import (
+    BROWSER_POOL,
+    ELEMENT_POOLS,
+    BrowserPool,
+    Page,
+)
 from jaxlab.rl.envs.web.cdp import Command, Tab
-from jaxlab.rl.envs.web.miniwob_tasks import TASKS
+from jaxlab.rl.envs.web.miniwob_tasks import ELEMENT_TASKS, TASKS
+from jaxlab.rl.envs.web.page_env import HIDE_JS, OBSERVE_JS, PageEnv, load_page_script
+from jaxlab.rl.seeds import FIRST_EVAL_SEED
 
 WIDTH, HEIGHT = cdp.VIEWPORT
 SCROLL_PIXELS = 60
@@ -77,6 +86,28 @@ _START_EPISODE_JS = """((seed, shown) => {
   const result = core.getUtterance();
   return [result.utterance || result, query.innerHTML, WOB_TASK_READY];
 })"""
+# The score display beside the page is never observed, so it need not be updated.
+_PREPARE_ELEMENTS_JS = f"""
+core.countdownTimer = core.updateDisplay = core.reloadDisplay = core.canvasClear =
+  core.clearTimer = console.log = () => {{}};
+document.body.removeEventListener('click', core.canvasDrawClick);
+core.cover_div.style.pointerEvents = 'none';
+Object.assign(jaxlabPage.settings, {{
+  size: [{WIDTH}, {HEIGHT}],
+  ignore: '#query, #reward-display, #sync-task-cover, .ui-helper-hidden-accessible',
+  enter: false,
+  maxTimerMs: location.href.endsWith('-nodelay.html') ? 1 : 500,
+}});"""
+# Some pages keep these from the previous episode.
+_CLEAN_JS = """
+window.jQuery?.datepicker?._hideDatepicker();
+for (const e of document.querySelectorAll('#wrap, #wrap *')) {
+  if (e.scrollTop) e.scrollTop = 0;
+  if (e.matches('input.error')) e.classList.remove('error');
+}"""
+_SNAPSHOT_JS = f"""[WOB_DONE_GLOBAL, WOB_RAW_REWARD_GLOBAL, {OBSERVE_JS},
+  [...document.querySelectorAll('#query :is(b, .bold)')].map((e) => e.textContent)]"""
+_MAX_RESAMPLES = 200
 _RESULT_JS = "[WOB_DONE_GLOBAL, WOB_RAW_REWARD_GLOBAL]"
 # Autocomplete suggestions appear on a timer after a key press.
 _FLUSH_TIMERS = {
@@ -86,7 +117,7 @@ _FLUSH_TIMERS = {
 _KEYBOARD_KINDS = (Kind.TYPE, Kind.TYPE_FIELD, Kind.KEY)
 
 
-class MiniWoBEnv(BrowserEnv):
+class MiniWoBEnv(PageEnv):
     """A MiniWoB++ task in headless Chromium (`jaxlab/MiniWoB-v0`).
 
     `info` has `task`, `seed`, `success` (a raw reward of 1), `raw_reward` in [-1, 1],
@@ -101,6 +132,8 @@ class MiniWoBEnv(BrowserEnv):
         timeout: seconds per step before the page is considered hung.
         words: length to which instructions are padded or truncated, in tokens. A
             smaller value makes the policy faster.
+        held_out: the fraction of problems, by content hash, that is reserved for
+            evaluation seeds. A seed whose problem is on the wrong side gets another.
 
     Raises:
         UserError: if MiniWoB++ or a browser is not installed.
@@ -115,13 +148,16 @@ class MiniWoBEnv(BrowserEnv):
         render_mode: str | None = None,
         timeout: float = 10.0,
         words: int = MAX_TOKENS,
+        held_out: float = 0.0,
     ) -> None:
         super().__init__(task, max_steps, render_mode, (HEIGHT, WIDTH), words)
         if max_steps is not None and max_steps < 1:
             raise ValueError(f"max_steps {max_steps} must be at least 1")
+        if not 0 <= held_out < 1:
+            raise ValueError(f"held_out {held_out} must be at least 0 and below 1")
         miniwob_tasks.task_page(task)  # fail early on an unknown task
         _import_pillow()
-        self.shuffled, self.timeout = shuffled, timeout
+        self.shuffled, self.timeout, self.held_out = shuffled, timeout, held_out
         self._pointer: tuple[float, float] | None = None
         self._tab: Tab | None = None
         self._loaded_task, self._episodes, self._utterance = "", 0, ""
@@ -146,27 +182,28 @@ class MiniWoBEnv(BrowserEnv):
         self._start_episode(seed)
         self._pointer = None
         try:
-            self._reset_page()
+            self._sample_problem()
         except Crash:
             self._close_tab()
             try:
-                self._reset_page()
+                self._sample_problem()
             except Crash:
                 self.outcome = "crash"
                 raise
         return self._observation(), self._info(False)
 
     def step(
-        self, action: Mapping[str, Any]
+        self, action: Mapping[str, Any] | ElementAction
     ) -> tuple[dict[str, Any], float, bool, bool, dict[str, Any]]:
         """Applies an action.
 
         Raises like `PixEnv.step`, and `Crash` if the page dies or hangs; the episode is
         then lost.
         """
-        parsed, clipped = self._parse_action(action)
-        uses_pointer = parsed.kind <= Kind.DRAG or parsed.kind in _SCROLLS
-        self._pointer = parsed.xy if uses_pointer else None
+        parsed, clipped = self._parse_step(action)
+        if isinstance(parsed, Action):
+            uses_pointer = parsed.kind <= Kind.DRAG or parsed.kind in _SCROLLS
+            self._pointer = parsed.xy if uses_pointer else None
         limit = self.max_steps or TASKS.get(self.task, miniwob_tasks.DEFAULT_STEP_LIMIT)
         try:
             done = self._execute(parsed)
@@ -175,17 +212,25 @@ class MiniWoBEnv(BrowserEnv):
             raise
         return self._finish_step(done, limit, clipped)
 
-    def oracle_action(self, rng: Random | None = None) -> dict[str, Any] | None:
+    def oracle_action(
+        self, rng: Random | None = None
+    ) -> dict[str, Any] | ElementAction | None:
         """Returns the expert's action, or None if there is no expert or no next step.
 
         With `rng`, clicks go to a random point of an element instead of the central
         one. May raise `Crash`, like `step`.
         """
-        if self.outcome or self.task not in TASKS:
+        if self.outcome or not self._is_scripted(self.task):
             return None
         arguments = json.dumps(self.task), json.dumps(self._utterance)
         script = f"({load_oracles()})[{arguments[0]}]({arguments[1]})"
         result = self._require_tab().evaluate(script, self.timeout)
+        if self.by_element:
+            valid = {
+                (action.kind, action.element, resolve_text(self.page, action)): action
+                for action in list_actions(self.page)
+            }
+            return valid.get(tuple(result)) if isinstance(result, list) else None
         action = parse_oracle_result(result, self.text, rng)
         return None if action is None else action.to_dict()
 
@@ -210,6 +255,14 @@ class MiniWoBEnv(BrowserEnv):
         self._close_tab()
         self.outcome = self.outcome or "closed"
 
+    @property
+    def _pool(self) -> BrowserPool:
+        painted = self.screenshots != "none"
+        return ELEMENT_POOLS[painted] if self.by_element else BROWSER_POOL
+
+    def _is_scripted(self, task: str) -> bool:
+        return task in TASKS or self.by_element and task in ELEMENT_TASKS
+
     def _require_tab(self) -> Tab:
         if self._tab is None:
             raise Crash("the environment has no page; reset")
@@ -218,19 +271,35 @@ class MiniWoBEnv(BrowserEnv):
     def _close_tab(self) -> None:
         tab, self._tab, self._loaded_task = self._tab, None, ""
         if tab is not None:
-            BROWSER_POOL.close(tab)
+            self._pool.close(tab)
 
-    def _reset_page(self) -> None:
+    def _sample_problem(self) -> None:
+        """Starts the seed's first problem that is on its side of `held_out`."""
+        for attempt in range(_MAX_RESAMPLES):
+            self._reset_page(self.seed + attempt * 2**32)
+            if not self.held_out:
+                return
+            observation = self._observation()
+            digest = hash_problem(observation["text"], observation["image"])
+            reserved = int(digest[:8], 16) < self.held_out * 16**8
+            if reserved == (self.seed >= FIRST_EVAL_SEED):
+                return
+        raise ValueError(
+            f"{self.task} has too few problems for held_out {self.held_out}; omit it"
+        )
+
+    def _reset_page(self, seed: int) -> None:
         # Only cache tasks with an expert; the others may animate and use CPU when idle.
-        if self._tab is not None and self._loaded_task in TASKS.keys() - {self.task}:
+        cache = self._loaded_task != self.task and self._is_scripted(self._loaded_task)
+        if self._tab is not None and cache:
             page = Page(self._tab, self._loaded_task, self._episodes)
-            page = BROWSER_POOL.exchange(page, self.task)
+            page = self._pool.exchange(page, self.task)
             self._tab, self._loaded_task, self._episodes = page
         if self._tab is not None and self._episodes >= MAX_TAB_EPISODES:
             self._close_tab()
         if self._tab is None:
             root = miniwob_tasks.html_root().as_uri() + "/"
-            self._tab, self._episodes = BROWSER_POOL.open(root), 0
+            self._tab, self._episodes = self._pool.open(root), 0
         tab = self._tab
         try:
             if self._loaded_task != self.task:
@@ -238,9 +307,10 @@ class MiniWoBEnv(BrowserEnv):
             query_html = None
             if self.shuffled:
                 # The offset keeps this distinct from all seeds in use.
-                script = f"{_START_EPISODE_JS}({self.seed + 2**40}, null)"
+                script = f"{_START_EPISODE_JS}({seed + 2**40}, null)"
                 query_html = tab.evaluate(script, self.timeout)[1]
-            begin = f"{_START_EPISODE_JS}({self.seed}, {json.dumps(query_html)})"
+            begin = f"{_START_EPISODE_JS}({seed}, {json.dumps(query_html)})"
+            begin = _CLEAN_JS + begin if self.by_element else begin
             self._utterance, _, ready = tab.evaluate(begin, self.timeout)
             deadline = time.monotonic() + self.timeout
             while ready is not True:
@@ -248,37 +318,62 @@ class MiniWoBEnv(BrowserEnv):
                     raise ValueError("the task never became ready")
                 time.sleep(0.01)
                 ready = tab.evaluate("WOB_TASK_READY", self.timeout)
-            self._capture(_mouse_event("mouseMoved", _OFF_PAGE))
+            pattern = miniwob_tasks.get_quote_pattern(self.task)
+            self._set_instruction(self._utterance, pattern)
+            if self.by_element:
+                self._observe_elements()
+            else:
+                self._capture(_mouse_event("mouseMoved", _OFF_PAGE))
         except (ValueError, TypeError, IndexError) as error:
             tab.failure = f"{self.task}: {error}"
             raise Crash(tab.failure) from None
         self._episodes += 1
-        self.text = miniwob_tasks.format_instruction(self.task, self._utterance)
 
     def _load(self, tab: Tab) -> None:
         url = miniwob_tasks.task_page(self.task).as_uri()
         tab.load(url, READY_JS, max(self.timeout, 30.0))
         tab.evaluate(_PREPARE_JS, self.timeout)
+        if self.by_element:
+            hide = HIDE_JS if self.screenshots == "none" else ""
+            tab.evaluate(load_page_script() + _PREPARE_ELEMENTS_JS + hide, self.timeout)
         self._loaded_task = self.task
 
     def _capture(self, *first: Command) -> None:
         png = self._require_tab().screenshot(*first, timeout=self.timeout)
         self._image = decode_screenshot(png)
 
-    def _execute(self, action: Action) -> bool:
-        """Executes an action, updates image and raw reward, and returns `done`."""
-        if action.kind is Kind.DONE:
-            return True
+    def _observe_elements(self, first: str = "") -> tuple[Any, Any]:
+        """Awaits the script `first`, updates the page, and returns done and reward."""
+        result = self._require_tab().evaluate_settled(_SNAPSHOT_JS, self.timeout, first)
+        done, raw, snapshot, emphasized = result
+        self._read_page(snapshot, emphasized)
+        if self.screenshots != "none":
+            self._capture()
+        return done, raw
+
+    def _send_input(self, action: Action) -> Any:
+        """Sends an action's events, observes, and returns done and reward."""
         tab = self._require_tab()
         if action.kind is Kind.WAIT:
             time.sleep(0.2)
+        if commands := to_input_events(action, extract_fields(self.text)):
+            tab.call(*commands, timeout=self.timeout)
+        if action.kind in _KEYBOARD_KINDS:
+            tab.call(("Runtime.evaluate", _FLUSH_TIMERS), timeout=self.timeout)
+        if self.by_element:
+            return self._observe_elements()
+        self._capture()
+        return tab.evaluate(_RESULT_JS, self.timeout)
+
+    def _execute(self, action: Action | str) -> bool:
+        """Executes an action, updates image and raw reward, and returns `done`."""
         try:
-            if commands := to_input_events(action, extract_fields(self.text)):
-                tab.call(*commands, timeout=self.timeout)
-            if action.kind in _KEYBOARD_KINDS:
-                tab.call(("Runtime.evaluate", _FLUSH_TIMERS), timeout=self.timeout)
-            self._capture()
-            done, raw = tab.evaluate(_RESULT_JS, self.timeout)
+            if isinstance(action, str):
+                done, raw = self._observe_elements(action)
+            elif action.kind is Kind.DONE:
+                return True
+            else:
+                done, raw = self._send_input(action)
             if done is True:
                 self.raw_reward = min(max(float(raw), -1.0), 1.0)
         except (ValueError, TypeError):  # the tab has navigated away from the task
@@ -286,9 +381,11 @@ class MiniWoBEnv(BrowserEnv):
         return done is True
 
 
-def to_input_events(action: Action, fields: tuple[str, ...]) -> list[Command]:
+def to_input_events(
+    action: Action, fields: tuple[str, ...], size: tuple[int, int] = cdp.VIEWPORT
+) -> list[Command]:
     """Converts a non-DONE action to CDP input events; TYPE_FIELD uses `fields`."""
-    kind, at = action.kind, to_pixel(action.xy)
+    kind, at = action.kind, to_pixel(action.xy, size)
     if kind in (Kind.CLICK, Kind.DOUBLE_CLICK):
         events = [_mouse_event("mouseMoved", at)]
         for count in range(1, 2 + (kind is Kind.DOUBLE_CLICK)):
@@ -298,7 +395,7 @@ def to_input_events(action: Action, fields: tuple[str, ...]) -> list[Command]:
             ]
         return events
     if kind is Kind.DRAG:
-        to = to_pixel(action.to)
+        to = to_pixel(action.to, size)
         path = [
             tuple(a + (b - a) * s / 4 for a, b in zip(at, to, strict=True))
             for s in range(1, 5)
@@ -317,13 +414,15 @@ def to_input_events(action: Action, fields: tuple[str, ...]) -> list[Command]:
     if kind is Kind.KEY:
         return _key_events(*_KEYS[KEYS[action.key]])
     text = text_to_type(action, fields)
-    return [event for c in text for event in _key_events(c, ord(c.upper()), c)]
+    return [event for c in text for event in _key_events(c, ord(c.upper()[0]), c)]
 
 
-def to_pixel(point: tuple[float, float]) -> tuple[float, float]:
+def to_pixel(
+    point: tuple[float, float], size: tuple[int, int] = cdp.VIEWPORT
+) -> tuple[float, float]:
     """Converts normalized coordinates to pixels inside the screen."""
-    x, y = point
-    return min(x * WIDTH, WIDTH - 0.5), min(y * HEIGHT, HEIGHT - 0.5)
+    (x, y), (width, height) = point, size
+    return min(x * width, width - 0.5), min(y * height, height - 0.5)
 
 
 def _mouse_event(kind: str, at: tuple[float, ...], **params: object) -> Command:
@@ -373,10 +472,10 @@ def _pick_point(points: list[list[float]], rng: Random | None) -> tuple[float, f
     return float(x / WIDTH), float(y / HEIGHT)
 
 
-def decode_screenshot(png: bytes) -> np.ndarray:
-    """Decodes a PNG to uint8 [210, 160, 3]; raises `Crash` on any other size."""
+def decode_screenshot(png: bytes, size: tuple[int, int] = cdp.VIEWPORT) -> np.ndarray:
+    """Decodes a PNG to uint8 [height, width, 3]; raises `Crash` on any other size."""
     with _import_pillow().open(io.BytesIO(png), formats=("PNG",)) as image:
-        if image.size != (WIDTH, HEIGHT):
+        if image.size != size:
             raise Crash(f"the screenshot has the wrong size, {image.size} pixels")
         return np.array(image.convert("RGB"))
 
@@ -386,7 +485,7 @@ def draw_pointer(image: np.ndarray, pointer: tuple[float, float] | None) -> np.n
     image = image.copy()
     if pointer is not None:
         x, y = to_pixel(pointer)
-        rows, columns = np.ogrid[:HEIGHT, :WIDTH]
+        rows, columns = np.ogrid[: image.shape[0], : image.shape[1]]
         distance = np.hypot(rows - y, columns - x)
         image[(distance > 4) & (distance < 6.5)] = (255, 0, 160)
     return image

@@ -3,7 +3,9 @@
 // The result is null if nothing is left to do, or an object with these keys:
 //   do: the action kind; at, to: candidate points, preferably grid cell centers;
 //   text: the text to type; key: the key to press.
+// On a page prepared for actions by element, it is [kind, element id, text] instead.
 (() => {
+  const page = window.jaxlabPage;
   const WIDTH = 160, HEIGHT = 210, CELL = 5;
   const all = (selector) => [...document.querySelectorAll(selector)];
   const one = (selector) => document.querySelector(selector);
@@ -27,7 +29,10 @@
     if (!found.length) look(0.5, 1);
     return found;
   };
+  const byElement = (kind, element, value = '') =>
+    element && page.find(element) >= 0 ? [kind, page.find(element), value] : null;
   const act = (kind, element, rest) => {
+    if (page) return /SCROLL/.test(kind) ? [kind.toLowerCase(), -1, ''] : byElement(kind.toLowerCase(), element);
     const at = element ? points(element) : [];
     return at.length ? { do: kind, at, ...rest } : null;
   };
@@ -36,6 +41,7 @@
   // Next action to make a field hold `value` (entered as `typed`); null once it does.
   const fill = (field, value, typed = value) => {
     if (!field || field.value === value) return null;
+    if (page) return byElement('type', field, typed);
     if (document.activeElement !== field) return click(field);
     if (!typed.startsWith(field.value)) return key('BACKSPACE');
     return { do: 'TYPE', text: typed.slice(field.value.length) };
@@ -102,6 +108,7 @@
   const choose = (select, label) => {
     const at = select.selectedIndex, to = [...select.options].findIndex((o) => text(o) === label);
     if (at === to) return null;
+    if (page) return byElement('select', select, label);
     return document.activeElement === select ? key(at < to ? 'DOWN' : 'UP') : key('TAB');
   };
   const slide = (q) => {
@@ -284,5 +291,52 @@
       return best.classList.contains('hidden') ? click(best) : click(one('#submit'));
     },
   };
-  return oracles;
+  if (!page) return oracles;
+
+  const reach = (element) => click(element) || scrollTo(element, one('#area'));
+  const pickDate = (q) => {
+    const [date, month, day] = q.match(/(\d+)\/(\d+)\/\d+/);
+    if (!one('#ui-datepicker-div').offsetHeight)
+      return one('#datepicker').value === date ? null : reach(one('#datepicker'));
+    const shown = Number(one('td[data-month]').dataset.month) + 1;
+    if (shown !== Number(month)) return click(one(`.ui-datepicker-${shown > month ? 'prev' : 'next'}`));
+    return click(labelled('td[data-month] a', String(Number(day))));
+  };
+  const posts = (q) => {
+    const user = q.match(/@\S+/)[0], count = q.match(/on (\d+)/)?.[1];
+    const wanted = all(`.controls .${words(q)[0].toLowerCase()}`)
+      .filter((e) => text(e.closest('.media').querySelector('.username')) === user).slice(0, count);
+    const wrong = all('.controls span').find((e) => e.matches('.active') !== wanted.includes(e));
+    return reach(wrong || one('#area button'));
+  };
+  return {
+    ...oracles,
+    'choose-date-nodelay': (q) => pickDate(q) || submit(),
+    'social-media-all': posts,
+    'social-media-some': posts,
+    'order-food': (q) => {
+      const [, count, type] = q.match(/Order (\d) items that are (.*)/) || [];
+      const first = one(`.types img[alt="${type}"]`)?.closest('.food-item');
+      for (const item of all('.food-item')) {
+        const wanted = type ? count * (item === first) : Number(q.includes(item.dataset.item.trim()));
+        const missing = wanted - item.dataset.quantity;
+        if (missing) return reach(item.querySelector(missing > 0 ? '.add' : '.remove'));
+      }
+      return reach(one('#area button'));
+    },
+    'book-flight-nodelay': (q) => {
+      const [goal, ...cities] = all('#query .bold').map((e) => e.textContent);
+      if (one('#menu.hide')) {
+        const name = goal === 'cheapest' ? 'price' : 'duration';
+        const [best] = all(`[data-${name}]`).sort((a, b) => a.dataset[name] - b.dataset[name]);
+        return reach(best.closest('.flight').querySelector('button'));
+      }
+      for (const [i, field] of all('#flight-from, #flight-to').entries()) {
+        if (DOMESTIC_FLIGHTS.includes(field.value) && field.value.includes(cities[i])) continue;
+        const offered = all('.ui-menu-item').find((e) => e.offsetHeight && text(e).includes(cities[i]));
+        return fill(field, cities[i]) || click(offered) || act('SCROLL_DOWN');
+      }
+      return pickDate(q) || reach(one('#search'));
+    },
+  };
 })()

@@ -68,6 +68,11 @@ TASKS: dict[str, int] = {
 }
 """Step limits of the tasks that have a scripted expert. click-menu and
 click-scroll-list need a hover or a held key, which the action space lacks."""
+ELEMENT_TASKS = (
+    *("book-flight-nodelay", "choose-date-nodelay", "order-food"),
+    *("social-media-all", "social-media-some"),
+)
+"""Further tasks that have an expert for actions by element."""
 DEFAULT_STEP_LIMIT = 20
 """Step limit of all other tasks."""
 # Patterns for text that must be typed but that the instruction does not quote.
@@ -105,4 +110,9 @@ def task_page(task: str) -> Path:
 
 def format_instruction(task: str, utterance: object) -> str:
     """Returns a page's utterance, sanitized and with the text to type in quotes."""
-    return sanitize_instruction(utterance, _QUOTE_PATTERNS.get(task, r"$^"))
+    return sanitize_instruction(utterance, get_quote_pattern(task))
+
+
+def get_quote_pattern(task: str) -> str:
+    """Returns a pattern whose groups are the unquoted text that a task must type."""
+    return _QUOTE_PATTERNS.get(task, r"$^")

@@ -1,1 +1,1 @@
-"""The pointer policy (`GuiPolicy`): a small network that is trained from scratch."""
+"""The pointer policy (`PointerPolicy`): a small network, trained from scratch."""

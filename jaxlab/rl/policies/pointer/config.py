@@ -4,8 +4,8 @@ from dataclasses import dataclass
 
 
 @dataclass(frozen=True)
-class GuiSizes:
-    """Hyperparameters of the pointer network; the fields of `rl.config.GuiPolicy`."""
+class PointerSizes:
+    """Hyperparameters of the pointer network; the fields of `PointerPolicy`."""
 
     cell: int = 4
     """size of a click-grid cell in pixels; divides the screen's height and width"""
@@ -24,10 +24,10 @@ class GuiSizes:
     heads: int = 4
     """attention heads per block"""
     typed: int | None = None
-    """vocabulary size of the TYPE action, required with policy.tower; None: the
+    """vocabulary size of the TYPE action, required with policy.text_encoder; None: the
     instruction's vocabulary size"""
-    tower: str | None = None
+    text_encoder: str | None = None
     """folder of a Hugging Face language model to use as the text encoder; None: word
     embeddings, trained from scratch"""
-    train_tower: bool = True
-    """fine-tune the text encoder (policy.tower) instead of freezing it"""
+    train_text_encoder: bool = True
+    """fine-tune the text encoder (policy.text_encoder) instead of freezing it"""

@@ -28,7 +28,7 @@ from jaxtyping import Array, Bool, Float, Int, UInt8
 
 from jaxlab.models import gpt, kernels, rotary
 from jaxlab.models.gpt_config import GPT
-from jaxlab.rl.policies.pointer.config import GuiSizes
+from jaxlab.rl.policies.pointer.config import PointerSizes
 
 Choose = Callable[[int, Array], tuple[Array, Array]]
 """`choose(position, logits_bn) -> (index_b, logits_bn)`: selects the token at a
@@ -150,7 +150,7 @@ class Dense(nn.Module):
 class PointerPolicy(nn.Module):
     """The pointer network; the module docstring describes its architecture."""
 
-    config: GuiSizes
+    config: PointerSizes
     words: int
     """Instruction vocabulary size; id 0 is padding."""
     kinds: int
@@ -283,7 +283,7 @@ class PointerPolicy(nn.Module):
         if self.tower is not None:
             tokens_bl = jnp.maximum(instruction_bl - 1, 0)
             hidden_blh = gpt.GPT(self.tower, name="tower")(tokens_bl, features=True)
-            if not self.config.train_tower:
+            if not self.config.train_text_encoder:
                 hidden_blh = jax.lax.stop_gradient(hidden_blh)
             embed_bld = Dense(d, name="said_by_tower")(hidden_blh.astype(jnp.float32))
             return embed_bld, embed_bld

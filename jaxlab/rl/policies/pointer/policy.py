@@ -15,16 +15,16 @@ from jaxlab.rl.envs.api import kind_logit_bias
 from jaxlab.rl.policies.api import ActionScores, Policy, SampledActions
 from jaxlab.rl.policies.pointer import network
 from jaxlab.rl.policies.pointer.action_tokens import NUM_KINDS, ActionTokens
-from jaxlab.rl.policies.pointer.config import GuiSizes
+from jaxlab.rl.policies.pointer.config import PointerSizes
 
 Array = jax.Array | np.ndarray
 Params = Mapping[str, Any]
 
 
-def build(config: GuiSizes, space: Any) -> Policy:
+def build(config: PointerSizes, space: Any) -> Policy:
     """Builds the policy for an observation space of `envs.api`.
 
-    With a text encoder (`tower`), instructions must come from `TokenizeInstruction`,
+    With a text encoder, instructions must come from `TokenizeInstruction`,
     and `init` loads its weights. Under tracing, only their shapes are meaningful.
     Raises ConfigError for incompatible sizes, and UserError for an unreadable encoder.
     """
@@ -33,7 +33,9 @@ def build(config: GuiSizes, space: Any) -> Policy:
     vocab = int(space["instruction"].high.max()) + 1
     typeable = vocab if config.typed is None else config.typed
     tokenizer = ActionTokens(height // config.cell, width // config.cell, typeable)
-    encoder = None if config.tower is None else hf.load_config(config.tower)
+    encoder = (
+        None if config.text_encoder is None else hf.load_config(config.text_encoder)
+    )
     model = network.PointerPolicy(config, vocab, NUM_KINDS, tokenizer.others, encoder)
     allowed, kind_bias = tokenizer.argument_mask(), kind_logit_bias(space)[None]
 
@@ -55,11 +57,11 @@ def build(config: GuiSizes, space: Any) -> Policy:
 
     def init(key: jax.Array) -> Params:
         params = init_network(key)
-        if encoder is not None and config.tower is not None:
+        if encoder is not None and config.text_encoder is not None:
             if isinstance(key, jax.core.Tracer):  # under `jax.eval_shape`
                 params["tower"] = gpt.init_params(encoder, key)
             else:
-                params["tower"] = hf.load_params(config.tower, encoder)[1]
+                params["tower"] = hf.load_params(config.text_encoder, encoder)[1]
         return params
 
     def act(
@@ -108,7 +110,7 @@ def _token_mask(allowed: np.ndarray, kind: jax.Array) -> jax.Array:
     return jnp.stack([jnp.ones_like(kind, bool), second[kind], third[kind]], 1)
 
 
-def validate_sizes(config: GuiSizes, height: int, width: int) -> None:
+def validate_sizes(config: PointerSizes, height: int, width: int) -> None:
     """Raises ConfigError, naming both sizes, if two are incompatible."""
     sizes = {
         "the screen's height": height,

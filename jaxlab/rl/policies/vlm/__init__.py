@@ -1,1 +1,1 @@
-"""The VLM policy (`WritingPolicy`), which generates its actions as text."""
+"""The VLM policy (`VLMPolicy`), which generates its actions as text."""

@@ -7,13 +7,13 @@ from jaxlab.config import LoRA
 
 
 @dataclass(frozen=True)
-class WriterSizes:
-    """Hyperparameters of the VLM policy; the fields of `rl.config.WritingPolicy`."""
+class VLMSizes:
+    """Hyperparameters of the VLM policy; the fields of `rl.config.VLMPolicy`."""
 
-    folder: str | None = None
+    model: str | None = None
     """Hub name or folder of a Hugging Face vision-language model (SmolVLM, Qwen-VL);
     None: a small, randomly initialized one with the sizes below"""
-    grammar: Literal[
+    action_format: Literal[
         "ui-tars",
         "ui-tars-1.5",
         "openai",
@@ -21,16 +21,19 @@ class WriterSizes:
         "qwen2.5-vl",
         "qwen3-vl",
         "label",
+        "element",
     ] = "ui-tars"
     """action format, named after the model family that uses it; label: the response is
     the beginning of the label to click, the prompt lists the labels from the DOM, and
-    objective.entropy rewards their mean log-probability"""
-    screens: int = 1
+    objective.entropy rewards their mean log-probability; element: the prompt lists the
+    page's elements, and decoding is constrained to the valid actions on them"""
+    history_length: int = 1
     """history length: recent screenshots in the prompt, with the responses to them"""
-    answer: int = 32
+    max_new_tokens: int = 32
     """maximum response length in tokens; a truncated action is a no-op"""
     thoughts: bool = True
-    """prompt a pretrained model (policy.folder) for reasoning before each action"""
+    """prompt a pretrained model (policy.model) for reasoning before each action;
+    label and element have none"""
     pixels: int = 1280 * 720
     """maximum pixels per screenshot; larger ones are downscaled (SmolVLM: all are
     resized to a square of at most this area)"""
@@ -38,7 +41,7 @@ class WriterSizes:
     """compute dtype (precision); trained parameters are always float32"""
     remat: Literal["none", "block", "dots"] = "none"
     """rematerialization (gradient checkpointing) policy, to save memory"""
-    part: int | None = None
+    micro_batch_size: int | None = None
     """micro-batch size for gradient accumulation, in responses; None: a few on a CPU,
     the whole batch on accelerators"""
     layers: int = 3
@@ -47,11 +50,11 @@ class WriterSizes:
     """hidden size of the language model"""
     heads: int = 4
     """attention heads of the language model"""
-    eye_layers: int = 3
+    vision_layers: int = 3
     """transformer blocks of the vision encoder"""
-    eye_width: int = 96
+    vision_width: int = 96
     """hidden size of the vision encoder"""
-    eye_heads: int = 3
+    vision_heads: int = 3
     """attention heads of the vision encoder"""
     patch: int = 8
     """patch size in pixels"""
@@ -63,7 +66,7 @@ class WriterSizes:
     cache_features: bool = False
     """run the frozen vision encoder once per distinct screenshot, and share the result
     between the workers and the trainer; requires lora.rank"""
-    shared: int = 1
+    responses_per_prompt: int = 1
     """responses to the same prompt that share its forward pass in the trainer, such as
     curation.n_max; above 1, the workers also prefill each distinct prompt only once"""
     image_adapter: float = 0.0

@@ -29,7 +29,7 @@ from jaxlab._compat import cpu_compiler_options
 from jaxlab.config import LoRA, Run
 from jaxlab.core import lora as core_lora
 from jaxlab.core.param_types import merge_params
-from jaxlab.data.tokenizer import load_tokenizer
+from jaxlab.data.tokenizer import byte_tokenizer, load_tokenizer
 from jaxlab.errors import ConfigError
 from jaxlab.models import gpt, kernels, kv_cache
 from jaxlab.models.gpt_config import GPT
@@ -47,8 +47,14 @@ from jaxlab.rl.envs.gestures import Gesture
 from jaxlab.rl.policies import api
 from jaxlab.rl.policies.action_formats.parsing import ACTION_FORMATS
 from jaxlab.rl.policies.action_formats.types import Size
-from jaxlab.rl.policies.vlm import image_adapter, label_bonus, prompts
-from jaxlab.rl.policies.vlm.config import WriterSizes
+from jaxlab.rl.policies.vlm import (
+    constraint,
+    element_format,
+    image_adapter,
+    label_bonus,
+    prompts,
+)
+from jaxlab.rl.policies.vlm.config import VLMSizes
 
 # Pixel statistics of a new model: a light background maps to about 0.
 PIXEL_MEAN_STD = (0.92, 0.92, 0.92), (0.25, 0.25, 0.25)
@@ -76,6 +82,8 @@ class VLMSpec(NamedTuple):
     """Maximum response length in tokens."""
     labels: label_bonus.LabelSyntax | None = None
     """For a pretrained model that acts by label."""
+    prompt_length: int | None = None
+    """With actions by element, where an instruction's valid responses begin."""
 
     @property
     def grid(self) -> Grid:
@@ -84,7 +92,7 @@ class VLMSpec(NamedTuple):
         return self.size[0] // patch, self.size[1] // patch
 
 
-def build(config: WriterSizes, space: Any) -> api.Policy:
+def build(config: VLMSizes, space: Any) -> api.Policy:
     """Builds the policy for an observation space of `envs.api`.
 
     With a pretrained model, instructions must come from `TokenizeInstruction`, and
@@ -94,9 +102,11 @@ def build(config: WriterSizes, space: Any) -> api.Policy:
     height, width, _ = space["image"].shape
     screen, max_word_id = (width, height), int(space["instruction"].high.max())
     spec, codec, tokenizer = _configure_random(config, screen, max_word_id)
-    if config.folder is not None:
-        spec, codec, tokenizer = _configure_pretrained(config, config.folder, screen)
+    if config.model is not None:
+        spec, codec, tokenizer = _configure_pretrained(config, config.model, screen)
     _check_config(config, spec.model)
+    if config.action_format == element_format.NAME:
+        spec = spec._replace(prompt_length=space["instruction"].prompt_length)
 
     def action(tokens: np.ndarray) -> Gesture:
         ids = [int(token) for token in tokens if token >= 0 and token != spec.eos]
@@ -104,20 +114,20 @@ def build(config: WriterSizes, space: Any) -> api.Policy:
 
     def tokens(gesture: Gesture) -> np.ndarray:
         ids = [*tokenizer.encode(codec.format(gesture)), spec.eos]
-        if len(ids) > config.answer:
+        if len(ids) > config.max_new_tokens:
             raise ConfigError(
-                f"policy.answer is {config.answer}, but {gesture} takes {len(ids)} "
-                "tokens; increase it"
+                f"policy.max_new_tokens is {config.max_new_tokens}, but {gesture} "
+                f"takes {len(ids)} tokens; increase it"
             )
-        return np.array(ids + [-1] * (config.answer - len(ids)), np.int32)
+        return np.array(ids + [-1] * (config.max_new_tokens - len(ids)), np.int32)
 
     def export(params: Mapping[str, Any]) -> hf_checkpoint.Checkpoint:
-        assert config.folder is not None
+        assert config.model is not None
         request = codec.describe(config.thoughts)
         prompt = f"{{instruction}} {request}" if spec.model.vision.siglip else request
         weights = image_adapter.merge_adapter(params)
         return hf_checkpoint.Checkpoint(
-            spec.model, weights, spec.preprocessing, config.folder, prompt
+            spec.model, weights, spec.preprocessing, config.model, prompt
         )
 
     calibrate = partial(image_adapter.calibrate_adapter, config.image_adapter)
@@ -127,33 +137,47 @@ def build(config: WriterSizes, space: Any) -> api.Policy:
         partial(score, spec),
         action,
         tokens,
-        screens=config.screens,
-        length=config.answer,
+        history_length=config.history_length,
+        length=config.max_new_tokens,
         gestures=True,
-        part=config.part,
+        micro_batch_size=config.micro_batch_size,
         encode=_build_encoder(spec) if config.cache_features else None,
         calibrate=calibrate if config.image_adapter else None,
-        export=None if config.folder is None else export,
+        export=None if config.model is None else export,
     )
-    if config.shared == 1:
+    if config.responses_per_prompt == 1:
         return policy
     return policy._replace(
-        shared=config.shared,
+        responses_per_prompt=config.responses_per_prompt,
         score_shared=partial(score_shared, spec),
         prefill=partial(prefill, spec),
         decode=partial(decode, spec),
     )
 
 
-def _check_config(config: WriterSizes, model: VisionGPT) -> None:
-    if config.shared < 1:
-        raise ConfigError(f"policy.shared is {config.shared}; it must be at least 1")
-    if config.shared > 1 and config.answer > 1 and config.remat != "none":
+def _check_config(config: VLMSizes, model: VisionGPT) -> None:
+    if config.responses_per_prompt < 1:
+        raise ConfigError(
+            f"policy.responses_per_prompt is {config.responses_per_prompt}; "
+            "it must be at least 1"
+        )
+    if (
+        config.responses_per_prompt > 1
+        and config.max_new_tokens > 1
+        and config.remat != "none"
+    ):
         if not config.scan:
             raise ConfigError(
-                f"policy.shared {config.shared} trains through a KV cache, where "
-                f"policy.remat {config.remat} needs policy.scan; set that too"
+                f"policy.responses_per_prompt {config.responses_per_prompt} trains "
+                f"through a KV cache, where policy.remat {config.remat} needs "
+                "policy.scan; set that too"
             )
+    needed = element_format.RESPONSE_TOKENS
+    if config.action_format == element_format.NAME and config.max_new_tokens < needed:
+        raise ConfigError(
+            f"policy.max_new_tokens is {config.max_new_tokens}, which could truncate "
+            f"an action of policy.action_format element; set it to {needed}"
+        )
     if config.cache_features and not config.lora.rank:
         raise ConfigError(
             "policy.cache_features needs a frozen vision encoder; set policy.lora.rank"
@@ -165,18 +189,18 @@ def _check_config(config: WriterSizes, model: VisionGPT) -> None:
         )
 
 
-def _init_params(config: WriterSizes, spec: VLMSpec, key: jax.Array) -> Any:
+def _init_params(config: VLMSizes, spec: VLMSpec, key: jax.Array) -> Any:
     """Implements `Policy.init`. With LoRA, frozen matrices have the compute dtype."""
     model, dtype = spec.model, config.dtype if config.lora.rank else "float32"
 
     def store(path: Any, x: jax.Array) -> jax.Array:
         return x.astype(dtype if x.ndim > 1 else "float32")
 
-    if config.folder is None or isinstance(key, jax.core.Tracer):
-        init = _init_random if config.folder is None else vlm_model.init_params
+    if config.model is None or isinstance(key, jax.core.Tracer):
+        init = _init_random if config.model is None else vlm_model.init_params
         params = jax.tree.map_with_path(store, jax.jit(partial(init, model))(key))
     else:
-        params = hf_checkpoint.read_params(config.folder, model, store)
+        params = hf_checkpoint.read_params(config.model, model, store)
     if model.vision.siglip:
         params["vision"] = vision_encoder.use_corner_positions(
             model.vision, params["vision"], spec.grid[0]
@@ -211,11 +235,12 @@ def _build_encoder(spec: VLMSpec) -> Callable[[Any, np.ndarray], np.ndarray]:
 _Setup = tuple[VLMSpec, prompts.ResponseCodec, prompts.Tokenizer]
 
 
-def _configure_random(config: WriterSizes, screen: Size, max_word_id: int) -> _Setup:
+def _configure_random(config: VLMSizes, screen: Size, max_word_id: int) -> _Setup:
     prep = ImageConfig(config.patch, config.merge, 1, 1, config.pixels, *PIXEL_MEAN_STD)
     size = smart_resize(screen[1], screen[0], prep)
-    codec = _make_codec(config.grammar, screen, size)
-    tokenizer = prompts.build_piece_tokenizer(codec)
+    codec = _make_codec(config.action_format, screen, size)
+    by_element = config.action_format == element_format.NAME
+    tokenizer = byte_tokenizer() if by_element else prompts.build_piece_tokenizer(codec)
     eos, vocab = tokenizer.eos, tokenizer.vocab_size
     sizes = GPT(
         layers=config.layers,
@@ -228,10 +253,10 @@ def _configure_random(config: WriterSizes, screen: Size, max_word_id: int) -> _S
     )
     text = sizes.resolved(vocab + max_word_id + 1)
     vision = VisionSizes(
-        layers=config.eye_layers,
-        width=config.eye_width,
-        heads=config.eye_heads,
-        mlp=4 * config.eye_width,
+        layers=config.vision_layers,
+        width=config.vision_width,
+        heads=config.vision_heads,
+        mlp=4 * config.vision_width,
         out=config.width,
         patch=config.patch,
         frames=1,
@@ -239,17 +264,19 @@ def _configure_random(config: WriterSizes, screen: Size, max_word_id: int) -> _S
         places=max(size) // config.patch,
         deep=(),
     )
-    if config.eye_width % (4 * config.eye_heads):
+    if config.vision_width % (4 * config.vision_heads):
         raise ConfigError(
-            f"policy.eye_width {config.eye_width} is not a multiple of 4 times "
-            f"policy.eye_heads {config.eye_heads}"
+            f"policy.vision_width {config.vision_width} is not a multiple of 4 times "
+            f"policy.vision_heads {config.vision_heads}"
         )
     assert text.head_dim
     third = text.head_dim // 2 // 3
     sections = text.head_dim // 2 - 2 * third, third, third
     model = VisionGPT(text, vision, vocab + max_word_id, sections)
     prompt = prompts.minimal_template(tokenizer)
-    spec = VLMSpec(model, prep, size, prompt, vocab - 1, eos, vocab, config.answer)
+    spec = VLMSpec(
+        model, prep, size, prompt, vocab - 1, eos, vocab, config.max_new_tokens
+    )
     return spec, codec, tokenizer
 
 
@@ -266,7 +293,7 @@ def add_lora(text: GPT, params: Mapping[str, Any], lora: LoRA, key: jax.Array) -
     return merge_params(*core_lora.split_params(plan, params, key))
 
 
-def _configure_pretrained(config: WriterSizes, folder: str, screen: Size) -> _Setup:
+def _configure_pretrained(config: VLMSizes, folder: str, screen: Size) -> _Setup:
     model, prep = hf_checkpoint.load_config(folder), load_image_config(folder)
     text = dataclasses.replace(
         model.text, dtype=config.dtype, remat=config.remat, scan=config.scan
@@ -281,19 +308,19 @@ def _configure_pretrained(config: WriterSizes, folder: str, screen: Size) -> _Se
         side = min(max(math.isqrt(config.pixels) // block, 1) * block, prep.tile)
         prep = dataclasses.replace(prep, tile=side, split=False, longest_edge=None)
         size, template = (side, side), prompts.smolvlm_template
-    codec = _make_codec(config.grammar, screen, size)
+    codec = _make_codec(config.action_format, screen, size)
     tokenizer = load_tokenizer(folder)
     prompt = template(tokenizer, codec, config.thoughts)
     eos, vocab = tokenizer.eos, tokenizer.vocab_size
-    spec = VLMSpec(model, prep, size, prompt, -1, eos, vocab, config.answer)
-    if config.grammar == prompts.LABEL_FORMAT:
+    spec = VLMSpec(model, prep, size, prompt, -1, eos, vocab, config.max_new_tokens)
+    if config.action_format == prompts.LABEL_FORMAT:
         spec = spec._replace(labels=label_bonus.find_syntax(tokenizer))
     return spec, codec, tokenizer
 
 
 def _make_codec(name: str, screen: Size, size: Size) -> prompts.ResponseCodec:
     """Returns a codec for 0-1000 coordinates, or for pixels of (height, width)."""
-    if name == prompts.LABEL_FORMAT:
+    if name in (prompts.LABEL_FORMAT, element_format.NAME):
         return prompts.ResponseCodec(name, screen)
     relative = ACTION_FORMATS[name].model_size(screen) == (1000, 1000)
     return prompts.ResponseCodec(name, screen, None if relative else (size[1], size[0]))
@@ -337,7 +364,7 @@ def build_prompts(
         masks.append(jnp.broadcast_to(valid, shape))
 
     append(prompt.head[None], True)
-    instruction_bl = jnp.asarray(instruction_bl)
+    instruction_bl = jnp.asarray(instruction_bl)[:, : spec.prompt_length]
     instruction = instruction_bl + spec.instruction_offset, instruction_bl > 0
     if prompt.request is None:
         append(*instruction)
@@ -464,6 +491,17 @@ def _project(spec: VLMSpec, params: Mapping[str, Any], x_btd: Array) -> Array:
     return _mask_logits(spec, gpt.compute_logits(spec.model.text, x_btd, head_dv))
 
 
+def _read_valid_responses(spec: VLMSpec, instruction_bl: Array) -> Array | None:
+    """Returns int32 [b, responses, a], padded with -1; None: any response is valid."""
+    if spec.prompt_length is None:
+        return None
+    length = element_format.RESPONSE_TOKENS
+    ids = instruction_bl[:, spec.prompt_length :].reshape(
+        len(instruction_bl), -1, length
+    )
+    return jnp.pad(ids, ((0, 0), (0, 0), (0, spec.max_tokens - length))) - 1
+
+
 def _score_tokens(
     spec: VLMSpec,
     instruction_bl: Array,
@@ -472,6 +510,8 @@ def _score_tokens(
     temperature: ArrayLike | None,
 ) -> api.Scores:
     """Scores responses; `temperature` is a scalar, or has one value per response."""
+    if (valid := _read_valid_responses(spec, instruction_bl)) is not None:
+        logits = jax.vmap(constraint.mask_responses)(logits, valid, tokens)
     if temperature is not None:
         inverse = jnp.broadcast_to(
             1 / jnp.maximum(temperature, 1e-6), tokens.shape[:-1]
@@ -510,6 +550,8 @@ class PrefillState(NamedTuple):
     length_b: Any = None
     shift_b: Any = None
     """The RoPE position of the response's tokens, minus their index."""
+    valid_responses: Any = None
+    """The result of `_read_valid_responses`."""
 
 
 def prefill(
@@ -548,7 +590,8 @@ def prefill(
     if "places_bte" in inputs:  # for text tokens, all M-RoPE coordinates are equal
         rope_b1 = jnp.take_along_axis(inputs["places_bte"][..., 0], last_b1, 1)
     logits_bv, shift_b = _project(spec, params, x_b1d)[:, 0], (rope_b1 - last_b1)[:, 0]
-    return PrefillState(logits_bv, _swap_cache(cache), prompt_batch.length_b, shift_b)
+    cache, valid = _swap_cache(cache), _read_valid_responses(spec, instruction)
+    return PrefillState(logits_bv, cache, prompt_batch.length_b, shift_b, valid)
 
 
 def decode(
@@ -562,6 +605,9 @@ def decode(
     inv_temperature = 1 / jnp.maximum(temperature, 1e-6)
 
     def sample(i: ArrayLike, logits_bv: Array, ended_b: Array, sampled: Any) -> Any:
+        if state.valid_responses is not None:
+            mask = jax.vmap(constraint.mask_next_token, (0, 0, 0, None))
+            logits_bv = mask(logits_bv, state.valid_responses, sampled.tokens, i)
         logits_bv *= inv_temperature
         keys_b = jax.vmap(jax.random.fold_in, (0, None))(keys, i)
         next_b = jax.vmap(jax.random.categorical)(keys_b, logits_bv).astype(jnp.int32)

@@ -20,6 +20,7 @@ from jaxlab.rl.envs.api import KEYS, PRINTABLE, Action, Kind
 from jaxlab.rl.envs.base import action_to_gesture
 from jaxlab.rl.policies.action_formats import parsing
 from jaxlab.rl.policies.action_formats.types import ParseError, Response, Size
+from jaxlab.rl.policies.vlm import element_format
 
 NO_OP = g.Wait(0.2)
 """The gesture of a response that cannot be parsed."""
@@ -40,6 +41,8 @@ class ResponseCodec(NamedTuple):
         """Returns a response's gesture, or `NO_OP` unless it has exactly one."""
         if self.action_format == LABEL_FORMAT:
             return g.ClickLabel(text.strip())
+        if self.action_format == element_format.NAME:
+            return element_format.parse_response(text)
         try:
             gestures = parsing.parse_response(text, *self).gestures
         except ParseError:
@@ -52,22 +55,28 @@ class ResponseCodec(NamedTuple):
             if isinstance(gesture, g.ClickLabel):
                 return f" {gesture.label}"
             raise ConfigError(
-                f"policy.grammar label cannot express {gesture}, so it cannot learn "
-                "from demonstrations; set cloning.updates to 0"
+                f"policy.action_format label cannot express {gesture}, so it cannot "
+                "learn from demonstrations; use element, or set cloning.updates to 0"
             )
+        if self.action_format == element_format.NAME:
+            if isinstance(gesture, g.ElementAction):
+                return element_format.format_response(gesture)
+            raise ConfigError(f"policy.action_format element cannot express {gesture}")
         for variant in _variants(gesture):
             try:
                 return parsing.format_response(Response((variant,)), *self)
             except ValueError:
                 continue
         raise ConfigError(
-            f"policy.grammar {self.action_format} cannot express {gesture}"
+            f"policy.action_format {self.action_format} cannot express {gesture}"
         )
 
     def describe(self, thoughts: bool) -> str:
         """Returns the text that explains the action format to a model."""
         if self.action_format == LABEL_FORMAT:
             return LABEL_REQUEST
+        if self.action_format == element_format.NAME:
+            return element_format.REQUEST
         return parsing.build_system_prompt(*self, thoughts=thoughts)
 
 
@@ -115,7 +124,7 @@ class PieceTokenizer:
         pieces = self._piece.findall(text)
         if "".join(pieces) != text:
             raise ConfigError(
-                f"a policy without policy.folder cannot encode {text!r}: its tokenizer "
+                f"a policy without policy.model cannot encode {text!r}: its tokenizer "
                 "has only printable ASCII characters"
             )
         return np.array([self._ids[piece] for piece in pieces], np.int32)

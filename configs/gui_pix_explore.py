@@ -1,13 +1,13 @@
 """DART on ten Pix tasks, six of them without any demonstrations.
 
-    jaxlab train gui_teach
+    jaxlab train gui_pix_explore
 
 The policy clones a scripted expert on `EXPERT_TASKS`, and learns `RL_ONLY_TASKS` from
-its own rollouts alone. `python -m benchmarks.rl.without_expert` measures the gain.
+its own rollouts alone.
 """
 
 from jaxlab.config import Optax
-from jaxlab.rl.config import Cloning, Curation, Envs, GuiPolicy, Objective, RLRun
+from jaxlab.rl.config import Cloning, Curation, Envs, Objective, PointerPolicy, RLRun
 
 EXPERT_TASKS = ("click", "check", "enter", "load")
 """`load` covers the interface's whole vocabulary; the others a third of it."""
@@ -22,13 +22,13 @@ def config() -> RLRun:
         out="runs/gui_teach",
         steps=400,
         groups=4,
-        policy=GuiPolicy(),
+        policy=PointerPolicy(),
         envs=Envs(tasks=EXPERT_TASKS + RL_ONLY_TASKS, max_steps=6),
         cloning=Cloning(
             updates=1000,
-            batch=32,
+            batch_size=32,
             episodes=8000,
-            again=("load",),
+            oversample_tasks=("load",),
             optimizer=Optax("contrib.muon", MUON, lr=6e-3, schedule="wsd"),
             tasks=EXPERT_TASKS,
         ),

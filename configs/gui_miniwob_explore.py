@@ -1,14 +1,13 @@
-"""`gui_teach` on MiniWoB++ in Chromium: six tasks with an expert, six without.
+"""`gui_pix_explore` on MiniWoB++ in Chromium: six tasks with an expert, six without.
 
-    jaxlab train gui_teach_web      # needs the extra gui and Chromium
+    jaxlab train gui_miniwob_explore      # needs the extra gui and Chromium
 
 Behavior cloning is short and has an entropy bonus (`cloning.entropy`): a policy that is
-confident on its six tasks never clicks a tab, and so never learns to. `python -m
-benchmarks.rl.without_expert --web` measures the gain from RL.
+confident on its six tasks never clicks a tab, and so never learns to.
 """
 
 from jaxlab.config import Optax
-from jaxlab.rl.config import Cloning, Curation, Envs, GuiPolicy, Objective, RLRun
+from jaxlab.rl.config import Cloning, Curation, Envs, Objective, PointerPolicy, RLRun
 
 EXPERT_TASKS = (
     *("click-button", "click-collapsible-nodelay", "click-dialog"),
@@ -28,7 +27,7 @@ def config() -> RLRun:
         out="runs/gui_teach_web",
         steps=200,
         groups=4,
-        policy=GuiPolicy(cell=10, stride=5, patch=20),
+        policy=PointerPolicy(cell=10, stride=5, patch=20),
         envs=Envs(
             "jaxlab/MiniWoB-v0",
             EXPERT_TASKS + RL_ONLY_TASKS,
@@ -38,7 +37,7 @@ def config() -> RLRun:
         ),
         cloning=Cloning(
             updates=120,
-            batch=32,
+            batch_size=32,
             episodes=600,
             optimizer=Optax("contrib.muon", MUON, lr=6e-3, schedule="wsd"),
             tasks=EXPERT_TASKS,

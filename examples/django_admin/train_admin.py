@@ -1,0 +1,24 @@
+"""Trains the policy of `gui_web` on Django's admin."""
+
+from dataclasses import replace
+
+from jaxlab.config import load
+from jaxlab.rl.config import Envs
+
+
+def config():
+    """Returns the run's configuration."""
+    run = load("gui_web")
+    envs = Envs(
+        id="admin_env:make",
+        tasks=("email", "staff", "delete"),
+        hosts=1,
+        slots=2,
+        max_steps=8,
+        step_timeout=120.0,
+        screenshots="none",
+    )
+    cloning = replace(run.cloning, episodes=3, updates=4)  # a weak start
+    return replace(
+        run, out="runs/admin", envs=envs, cloning=cloning, max_env_steps=3000
+    )

@@ -1,0 +1,107 @@
+"""The base class of web environments that also accept actions by element."""
+
+import functools
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from gymnasium import spaces
+
+from jaxlab.rl.envs import elements
+from jaxlab.rl.envs.api import Action, AnyText, Crash, Kind
+from jaxlab.rl.envs.base import BrowserEnv
+from jaxlab.rl.envs.elements import Page, PastAction
+from jaxlab.rl.envs.gestures import ElementAction
+from jaxlab.rl.envs.marks import BLANK_SHAPE, draw_marks
+
+OBSERVE_JS = "JSON.stringify(jaxlabPage.observe())"
+"""Evaluates to a snapshot; CDP returns a string much faster than nested arrays."""
+HIDE_JS = "document.documentElement.style.opacity = 0"
+"""Keeps the layout, and saves the time to paint it."""
+
+
+@functools.cache
+def load_page_script() -> str:
+    """Returns the JavaScript that defines `jaxlabPage`; it is idempotent."""
+    return Path(__file__).with_name("page.js").read_text()
+
+
+class PageEnv(BrowserEnv):
+    """Keeps the `Page` and its history; subclasses run the scripts in a browser."""
+
+    by_element = False
+    screenshots = "plain"
+    page = Page("")
+    _history: tuple[PastAction, ...] = ()
+
+    def use_elements(self, screenshots: str = "plain") -> None:
+        """Makes observations describe the page; call it before the first `reset`.
+
+        `screenshots` is plain, marked (with the elements' boxes and ids) or none.
+        """
+        if screenshots not in ("plain", "marked", "none"):
+            raise ValueError(
+                f"screenshots {screenshots!r} must be plain, marked or none"
+            )
+        self.by_element, self.screenshots = True, screenshots
+        space: Any = self.observation_space
+        space["text"] = AnyText()
+        if screenshots == "none":
+            self._image = np.zeros(BLANK_SHAPE, np.uint8)
+            space["image"] = spaces.Box(0, 255, BLANK_SHAPE, np.uint8)
+
+    def _start_episode(self, seed: int | None) -> None:
+        super()._start_episode(seed)
+        self._history = ()
+
+    def _parse_step(
+        self, action: Mapping[str, Any] | ElementAction
+    ) -> tuple[Action | str, bool]:
+        """Like `_parse_action`, but an action by element becomes a script to await."""
+        if not isinstance(action, ElementAction):
+            return self._parse_action(action)
+        if not self.by_element:
+            raise ValueError("an action by element needs envs.elements; set it")
+        self._count_step()
+        if action not in elements.list_actions(self.page):
+            return "Promise.resolve()", False
+        if action.kind == "finish":
+            return Action(Kind.DONE), False
+        past = PastAction(action.kind, text=elements.resolve_text(self.page, action))
+        if action.element >= 0:
+            target = self.page.elements[action.element]
+            past = past._replace(role=target.role, name=target.name)
+        request = asdict(action) | {"text": past.text, "step": len(self._history)}
+        self._history += (past,)
+        return f"jaxlabPage.act({json.dumps(request)})", False
+
+    def _read_page(self, snapshot: Any, emphasized: Sequence[str] = ()) -> None:
+        """Updates `page` from the result of `OBSERVE_JS`; see `extract_values`."""
+        try:
+            fields = json.loads(snapshot)
+            targets = dict(enumerate(fields["targets"]))
+            self.page = Page(
+                self.full_text,
+                elements.parse_elements(fields["elements"]),
+                elements.extract_values(self.full_text, emphasized),
+                fields["text"],
+                tuple(fields["scrolls"]),
+                tuple(
+                    past._replace(element=targets.get(step, -1))
+                    for step, past in enumerate(self._history)
+                ),
+                tuple(fields["size"]),
+            )
+        except (ValueError, TypeError, KeyError) as error:
+            raise Crash(f"cannot list the page's elements: {error!r}") from None
+
+    def _observation(self) -> dict[str, Any]:
+        observation = super()._observation()
+        if self.by_element:
+            observation["text"] = elements.encode_page(self.page)
+        if self.screenshots == "marked":
+            observation["image"] = draw_marks(self._image, self.page)
+        return observation

@@ -1,0 +1,1 @@
+"""The element policy (`ElementPolicy`), which scores the valid actions of a page."""

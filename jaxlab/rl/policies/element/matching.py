@@ -1,0 +1,79 @@
+"""Exact comparisons of a page's texts with the instruction.
+
+Sentence embeddings blur what web tasks depend on: names, codes and numbers. These
+features report where such a text occurs, and leave its meaning to the policy.
+"""
+
+import functools
+import re
+
+MAX_VALUES, MAX_NUMBERS = 4, 3
+"""The first so many values and numbers of an instruction get their own features."""
+_WORD = re.compile(r"(?<!\w)-\d+|[^\W_]+")
+_NUMERAL = re.compile(r"(-?\d{1,18})(?:st|nd|rd|th)?")
+_NUMBER_WORDS = {
+    word: number
+    for words in (
+        "one two three four five six seven eight nine ten",
+        "first second third fourth fifth sixth seventh eighth ninth tenth",
+        "january february march april may june july august september october "
+        "november december",
+    )
+    for number, word in enumerate(words.split(), 1)
+}
+
+
+@functools.lru_cache(2**14)
+def split_words(text: str) -> tuple[str, ...]:
+    """Returns a text's words and numerals, without case and punctuation."""
+    return tuple(_WORD.findall(text.casefold()))
+
+
+@functools.lru_cache(2**14)
+def parse_numbers(text: str) -> tuple[int, ...]:
+    """Returns a text's integers; English number words and months count too."""
+    numbers = (
+        int(match[1]) if (match := _NUMERAL.fullmatch(x)) else _NUMBER_WORDS.get(x)
+        for x in split_words(text)
+    )
+    return tuple(number for number in numbers if number is not None)
+
+
+def contains_phrase(text: str, phrase: str) -> bool:
+    """Returns whether the phrase has words, and they occur in a row in the text."""
+    inner, outer = (" ".join(split_words(x)) for x in (phrase, text))
+    if not inner.isascii():  # some scripts have no spaces between words
+        return inner in outer
+    return bool(inner) and f" {inner} " in f" {outer} "
+
+
+def match_words(instruction: str, values: tuple[str, ...], text: str) -> list[float]:
+    """Returns how much of a text the instruction has, and which values the text has."""
+    words, has_value = {*split_words(text)}, [contains_phrase(text, x) for x in values]
+    shared = words.intersection(split_words(instruction))
+    features = (
+        bool(text),
+        len(shared) / max(len(words), 1),
+        contains_phrase(instruction, text),
+        len(shared) > 0,
+        len(shared) > 1,
+        any(has_value),
+        *(has_value + [False] * MAX_VALUES)[:MAX_VALUES],
+    )
+    return [float(x) for x in features]
+
+
+def compare_numbers(instruction: str, text: str) -> list[float]:
+    """Returns whether a text's first number is <, = or > each in the instruction."""
+    features = [0.0] * (3 * MAX_NUMBERS)
+    for number in parse_numbers(text)[:1]:
+        for index, target in enumerate(parse_numbers(instruction)[:MAX_NUMBERS]):
+            features[3 * index + (number >= target) + (number > target)] = 1.0
+    return features
+
+
+def find_lead_in(instruction: str, value: str) -> str:
+    """Returns the two words before a value, which often name its field."""
+    match = re.search(rf"(?<!\w){re.escape(value)}(?!\w)", instruction)
+    start = match.start() if match and value else 0
+    return " ".join(split_words(instruction[:start])[-2:])

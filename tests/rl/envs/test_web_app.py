@@ -1,0 +1,251 @@
+"""Tests of actions by element in Chromium: an application, MiniWoB++ and BrowserGym."""
+
+import contextlib
+import http.server
+import threading
+from random import Random
+
+import pytest
+
+from jaxlab import config, rl
+from jaxlab.rl.config import (
+    FIRST_EVAL_SEED,
+    Curation,
+    ElementPolicy,
+    Envs,
+    RLRun,
+    Rollout,
+)
+from jaxlab.rl.env_cluster.factory import make_env
+from jaxlab.rl.envs import Action, Crash, Kind, WebAppEnv, WebProblem
+from jaxlab.rl.envs.elements import decode_page, list_actions
+from jaxlab.rl.envs.gestures import ElementAction
+from jaxlab.rl.envs.web import chromium
+from jaxlab.rl.envs.web.miniwob_tasks import ELEMENT_TASKS
+from jaxlab.rl.evaluation.evaluate import run_episode
+from tests.rl.support.requirements import TIMEOUT_S, needs_browser
+from tests.support.cases import campaign_after
+
+pytestmark = [pytest.mark.slow, needs_browser]
+
+
+class Handler(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        self.server.requests.append(self.path)
+        target = self.path.partition("/redirect?")[2]
+        self.send_response(302 if target else 200)
+        self.send_header("Location", target)
+        self.send_header("Content-Type", "text/html; charset=utf-8")
+        self.end_headers()
+        with contextlib.suppress(OSError):
+            self.wfile.write(f"<!doctype html><body>{self.server.html}".encode())
+
+    def log_message(self, *_):
+        pass
+
+
+@contextlib.contextmanager
+def serve():
+    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+        server.url = f"http://127.0.0.1:{server.server_port}"
+        server.html, server.requests = "", []
+        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+        try:
+            yield server
+        finally:
+            server.shutdown()
+
+
+@pytest.fixture(scope="module")
+def app():
+    """Yields a server whose `env` starts its `problem`, and may reach `listed`."""
+    with serve() as server, serve() as server.listed:
+        options = {"size": (300, 400), "timeout": TIMEOUT_S}
+        with WebAppEnv(
+            server.url,
+            lambda *_: server.problem,
+            origins=[server.listed.url],
+            **options,
+        ) as server.env:
+            server.env.use_elements("marked")
+            yield server
+
+
+def solve(app, html, *problem, **options):
+    app.html, app.problem = html, WebProblem(*problem, **options)
+    episode = run_episode(app.env, "oracle", None, "task", 0)
+    assert episode.success, (episode, app.env.page)
+
+
+def test_only_visible_enabled_controls_are_listed(app):
+    app.problem = WebProblem("Öffne", "false")
+    app.html = """<label>Größe <input value=1></label> <button disabled>a</button>
+        <label><input type=checkbox checked hidden>同意</label> <a href=/ hidden>b</a>
+        <p style="position:relative"><button>covered</button>
+        <i style="position:absolute;inset:0"></i></p> <b id=x>own</b> <p id=y></p>
+        <script>x.addEventListener('click', () => {});
+        y.attachShadow({mode: 'open'}).innerHTML = '<button>shadow</button>'</script>"""
+    observation, _ = app.env.reset(seed=0)
+    assert observation in app.env.observation_space
+    page = decode_page(observation["text"])
+    assert page.instruction == "Öffne"
+    assert [element[:5] for element in page.elements] == [
+        (0, "textbox", "Größe", ("editable",), "1"),
+        (1, "checkbox", "同意", ("checked",), ""),
+        (2, "button", "own", (), ""),
+        (3, "button", "shadow", (), ""),
+    ]
+    assert decode_page(app.env.step(ElementAction("click", 9))[0]["text"]) == page
+    page = decode_page(app.env.step(ElementAction("click", 1))[0]["text"])
+    assert page.elements[1].state == () and page.history[0].element == 1
+    left, top, *_ = page.elements[0].box
+    app.env.step(Action(Kind.CLICK, (left + 0.02, top + 0.02)).to_dict())
+    assert "focused" in app.env.page.elements[0].state
+    assert app.env.step(ElementAction("finish"))[1:3] == (0.0, True)
+
+
+def test_form_is_filled_scrolled_and_submitted_by_one_of_equal_buttons(app):
+    html = """<form onsubmit="return confirm('?')" target=_blank>
+        <input name=a aria-label=Name value=old>
+        <select name=b title=Size><option>S<option>L</select>
+        <ul style="padding-top:500px;background:red">
+        <li>one <button name=c>削除</button>
+        <li>two <button name=d>削除</button></ul></form>"""
+    steps = ("type", "Name", "ë"), ("select", "Size", "L"), ("click", "削除", "two")
+    solve(app, html, 'Enter "ë"', lambda: "/?a=%C3%AB&b=L&d=" in app.requests, steps)
+    assert "scroll_down" in [past.kind for past in app.env.page.history]
+    app.env.reset(seed=0)
+    image = app.env.step(ElementAction("scroll_down"))[0]["image"]
+    assert image[5, 200].tolist() == [255, 0, 0]
+
+
+def test_step_awaits_timers_and_requests_and_reset_clears_storage(app):
+    html = """<input id=x title=New><script>
+        const clean = !localStorage.a && !sessionStorage.a && document.cookie == 'id=7';
+        localStorage.a = sessionStorage.a = document.cookie = 'a=1';
+        const save = async () => document.title = await (await fetch('/')).text();
+        x.onkeydown = (e) => { if (e.key == 'Enter') setTimeout(save, 50) }</script>"""
+    steps = [("type", "New", "milk"), ("click", "Enter")]
+    for path in ("", "", "#/all"):
+        success = "clean && document.title"
+        solve(app, html, "Add milk", success, steps, path, cookies={"id": "7"})
+
+
+def test_only_listed_origins_are_reached(app):
+    with serve() as other:
+        html = f"""<img src={other.url}/image><iframe src={other.url}/frame></iframe>
+            <img src=/redirect?{other.url}/image> <a href={other.url}>out</a>
+            <a href=/redirect?{other.url}>via</a> <a href={app.listed.url}/in>in</a>
+            <script>fetch('{other.url}'); new WebSocket('ws{other.url[4:]}');
+            new WebSocket('ws{app.listed.url[4:]}/socket');
+            navigator.sendBeacon('{other.url}'); open('{other.url}')</script>"""
+        steps = [("click", name) for name in ("out", "via", "in")]
+        solve(app, html, "Go", "location.pathname == '/in'", steps)
+        app.problem = WebProblem("Go", "false", path=f"/redirect?{other.url}")
+        with pytest.raises(Crash, match="did not load.*origins"):
+            app.env.reset(seed=0)
+    assert other.requests == [] and "/socket" in app.listed.requests
+
+
+def test_episode_has_the_application_alone_and_a_crash_loses_only_it(app):
+    app.html, app.problem = "", WebProblem("Go", "false")
+    app.env.reset(seed=0)
+    with WebAppEnv(app.url, pytest.fail, timeout=0.05) as second:
+        with pytest.raises(Crash, match="busy"):
+            second.reset(seed=0)
+    app.env.abort()
+    with pytest.raises(Crash):
+        app.env.step(ElementAction("click", 0))
+    solve(app, "<a href=/b>b</a>", "Go", "location.pathname == '/b'", [("click", "b")])
+
+
+@pytest.fixture(scope="module")
+def miniwob():
+    arguments = {"timeout": TIMEOUT_S, "held_out": 0.25}
+    options = {"max_steps": 30, "elements": True, "screenshots": "none"}
+    with make_env(Envs("jaxlab/MiniWoB-v0", arguments=arguments, **options)) as env:
+        yield env
+
+
+@pytest.mark.parametrize(
+    "task",
+    campaign_after(1, [*ELEMENT_TASKS, "click-checkboxes-large", "choose-list"]),
+)
+def test_expert_solves_miniwob_whatever_came_before(miniwob, task):
+    for seed in range(2):
+        first, rng = miniwob.reset(seed=seed, options={"task": task})[0], Random(seed)
+        for _ in range(5):
+            if miniwob.step(rng.choice(list_actions(miniwob.unwrapped.page)[1:]))[2]:
+                break
+        assert miniwob.reset(seed=seed)[0]["text"] == first["text"]
+        assert run_episode(miniwob, "oracle", None, task, seed).success
+
+
+def test_held_out_problems_never_occur_in_training(miniwob):
+    def sample(first):
+        seeds, task = range(first, first + 15), {"task": "use-spinner"}
+        return {miniwob.reset(seed=s, options=task)[0]["text"] for s in seeds}
+
+    assert not sample(0) & sample(FIRST_EVAL_SEED)  # the task has 20 problems
+
+
+OWN_TASK = """
+from browsergym.core.registration import register_task
+from browsergym.core.task import AbstractBrowserTask
+
+class Add(AbstractBrowserTask):
+    def setup(self, page):
+        page.set_content("<button onclick='document.title = 1'>Añadir</button>")
+        return "Añade uno.", {}
+
+    def validate(self, page, chat_messages):
+        return float(page.title() == "1"), page.title() == "1", "", {}
+
+register_task("todo.add", Add)
+"""
+
+
+@pytest.fixture
+def own_task(tmp_path, monkeypatch):
+    """Returns the name of a user's BrowserGym task, whose browsers are offline."""
+    browser, offline = tmp_path / "browser", "'--host-resolver-rules=MAP * ~NOTFOUND'"
+    browser.write_text(f'#!/bin/sh\nexec {chromium.find_browser()} {offline} "$@"\n')
+    browser.chmod(0o755)
+    monkeypatch.setenv("CHROMIUM", str(browser))
+    monkeypatch.setenv("PLAYWRIGHT_BROWSERS_PATH", str(tmp_path))
+    (tmp_path / "own_task.py").write_text(OWN_TASK)
+    monkeypatch.syspath_prepend(tmp_path)
+    return "own_task:browsergym/todo.add"
+
+
+def browsergym_envs(task, **fields):
+    arguments = {"slow_mo": 0, "pre_observation_delay": 0.0, "timeout": 60_000}
+    options = {"hosts": 1, "slots": 2, "max_steps": 1, "step_timeout": 240.0}
+    return Envs(
+        "jaxlab/BrowserGym-v0", (task,), arguments=arguments, **options | fields
+    )
+
+
+@pytest.mark.requires("browsergym")
+def test_own_browsergym_task_is_evaluated(own_task, tmp_path):
+    envs = browsergym_envs(own_task, elements=True, screenshots="marked")
+    config.save(RLRun(envs=envs), tmp_path / "config.json")
+    report = rl.evaluate_run(tmp_path, (), [FIRST_EVAL_SEED], ["random"])
+    assert report["success"]["random"]["mean"] == 1  # there is one button
+
+
+@pytest.mark.campaign
+@pytest.mark.requires("browsergym")
+def test_own_browsergym_task_trains_in_several_threads(own_task, tmp_path):
+    run = RLRun(
+        out=str(tmp_path / "run"),
+        steps=1,
+        groups=1,
+        policy=ElementPolicy(text_encoder=None),
+        envs=browsergym_envs(own_task, screenshots="none"),
+        rollout=Rollout(workers=1, buckets=(1,)),
+        curation=Curation(n_max=2, keep_uninformative=True),
+    )
+    rl.train(run)
+    report = rl.evaluate_run(run.out, (), [FIRST_EVAL_SEED], ["policy"])
+    assert report["step"] == 1 and report["seen"]["fraction"] == 1

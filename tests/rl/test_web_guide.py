@@ -1,0 +1,112 @@
+"""Follows docs/web_app.md on Django's admin: check, train, watch and evaluate."""
+
+import contextlib
+import importlib
+import json
+import os
+import re
+import subprocess
+import sys
+import time
+import urllib.request
+
+import pytest
+
+from jaxlab import rl
+from jaxlab.commands import env as env_command
+from jaxlab.rl.envs.web import cdp
+from tests.rl.support.requirements import needs_browser
+from tests.support import ROOT
+from tests.support.markdown import blocks
+
+EXAMPLE, TIMEOUT_S = ROOT / "examples/django_admin", 400.0
+SHORT_RUN = """--dashboard-port 0 --policy.text-encoder None --envs.tasks delete
+    --envs.slots 1 --envs.max-steps 4 --cloning.episodes 1 --cloning.updates 1
+    --groups 1 --curation.n-max 2 --curation.keep-uninformative --loggers jsonl"""
+
+
+def test_guide_shows_the_example():
+    shown = {i: code for i, _, code in blocks((ROOT / "docs/web_app.md").read_text())}
+    for path in EXAMPLE.glob("*.py"):
+        assert shown[f'python title="{path.name}"'] == path.read_text().strip()
+
+
+@pytest.fixture
+def check(tmp_path, monkeypatch, capsys):
+    """Returns a function that runs `jaxlab env check` and returns its output."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(EXAMPLE)
+
+    def run(*options):
+        env_command.main(["check", str(EXAMPLE / "train_admin.py"), *options])
+        return capsys.readouterr().out
+
+    return run
+
+
+@pytest.mark.slow
+def test_site_requires_the_session(monkeypatch):
+    monkeypatch.syspath_prepend(EXAMPLE)
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    with importlib.import_module("admin_env").make() as env:
+        with opener.open(f"{env.url}auth/user/") as response:
+            assert response.url.startswith(f"{env.url}login/")
+
+
+@pytest.mark.campaign
+@needs_browser
+def test_all_solutions_work(check):
+    assert check().count("the expert gets 1.00 in 4 actions") == 3
+
+
+@pytest.mark.slow
+@needs_browser
+def test_check_train_watch_and_evaluate(check, tmp_path):
+    assert "expert gets 1.00 in 4" in check("--tasks", "email", "--max-steps", "4")
+
+    def wait_for(condition):
+        deadline = time.monotonic() + TIMEOUT_S
+        while not (result := condition()):
+            assert run.poll() is None and time.monotonic() < deadline, log.read_text()
+            time.sleep(0.2)
+        return result
+
+    log = tmp_path / "log"
+    command = [sys.executable, "-m", "jaxlab", "train", EXAMPLE / "train_admin.py"]
+    environment = os.environ | {"PYTHONPATH": str(ROOT)}
+    with log.open("w") as out:
+        command += SHORT_RUN.split()
+        run = subprocess.Popen(command, stdout=out, stderr=out, env=environment)
+    try:
+        address = wait_for(lambda: re.search(r"(http\S+)/\?\S+\n", log.read_text()))
+        wait_for(lambda: "update 1/" in log.read_text())
+        browser = cdp.Browser(None, TIMEOUT_S, [address[1]], (900, 900), False)
+        with contextlib.closing(browser):
+            tab = browser.open("about:")
+            tab.start_session(address[0].strip(), {}, TIMEOUT_S)
+            use_dashboard(lambda js: wait_for(lambda: tab.evaluate(js, TIMEOUT_S)))
+    finally:
+        run.terminate()
+        run.wait()
+
+    report = rl.evaluate_run("runs/admin", (), [1_000_000], ["policy"])
+    assert report["step"] >= 1 and report["seen"]["fraction"] == 0
+
+
+def use_dashboard(wait_for):
+    """Takes over the environment for one action, and replays the demonstration."""
+
+    def find(selector, then):
+        return wait_for(f"(e => e && ({then}))(document.querySelector({selector!r}))")
+
+    assert find("#live .text", "e.textContent").startswith("Delete the user")
+    find(".take:enabled", "!e.click()")
+    find("#manual-state", "e.textContent.startsWith('your action')")
+    rollout = "snapshot.slots[manual.slot].rollout"
+    before = json.dumps(wait_for(f"String({rollout})"))
+    find("#manual-choices button", "e.textContent == 'finish' && !e.click()")
+    wait_for(f"{rollout} != {before}")
+    find("#show-stored", "!e.click()")
+    find("tr[data-episode='pool/1']", "!e.click()")
+    assert '"Yes, I’m sure"' in find("#replay-actions", "e.textContent")
+    assert find("#replay-image", "e.naturalWidth") == 1280
