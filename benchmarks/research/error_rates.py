@@ -15,7 +15,6 @@ python -m benchmarks.research.error_rates --studies 200
 
 import argparse
 import json
-import platform
 import tempfile
 import time
 from pathlib import Path
@@ -24,6 +23,7 @@ from unittest import mock
 
 import numpy as np
 
+from benchmarks.common.report import print_report
 from jaxlab.research.experimentation import arms, preregistration, runner, worker
 from jaxlab.research.ideation import next_plan, question_parser
 from jaxlab.research.statistics import analysis
@@ -144,9 +144,8 @@ def main() -> None:
     start = time.perf_counter()
     result = {kind: simulate_studies(kind, args.studies) for kind in args.kinds}
     setup = {"alpha": 0.05, "noise": NOISE, "effect": EFFECT, "fields": len(FIELDS)}
-    setup |= {"python": platform.python_version(), "numpy": np.__version__}
     setup["seconds"] = round(time.perf_counter() - start, 1)
-    print(json.dumps(setup | result, indent=1))
+    print_report(setup | result)
 
 
 if __name__ == "__main__":

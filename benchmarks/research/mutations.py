@@ -12,8 +12,6 @@ that no fact uses.
 
 import argparse
 import collections
-import json
-import platform
 import random
 import shutil
 import sys
@@ -21,6 +19,7 @@ import tempfile
 import time
 from pathlib import Path
 
+from benchmarks.common.report import print_report
 from jaxlab.research.review import verify
 from tests.research.support.mutations import KINDS, mutate, rehash
 
@@ -64,10 +63,9 @@ def main() -> None:
         "found by": dict(by_gate.most_common()),
         "facts": before.facts,
         "numbers": before.json()["numbers"],
-        "python": platform.python_version(),
         "seconds": round(time.perf_counter() - start, 1),
     }
-    print(json.dumps(result, indent=1))
+    print_report(result)
 
 
 if __name__ == "__main__":

@@ -3,7 +3,7 @@
 A try is a pilot plan that runs a candidate beside its parent, whose runs are reused.
 Keeping the better one selects lucky seeds as well as good ideas, so a try claims
 nothing. Only `confirm` does: it preregisters a test on seeds that nobody has seen, and
-spends part of the study's alpha.
+on the holdout if there is one, and spends part of the study's alpha.
 
 Tool docstrings, results and errors are hashed for replay; see `manager.agents`.
 """
@@ -12,23 +12,27 @@ import dataclasses
 import math
 import random
 import statistics
-from collections.abc import Mapping, Sequence
-from pathlib import Path
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
+from jaxlab._moved.fields import match_spelling
 from jaxlab.research import memory
-from jaxlab.research.experimentation import arms, preregistration, runner
-from jaxlab.research.patching import patches, snapshots
-from jaxlab.research.statistics import analysis, matched_budget
+from jaxlab.research.experimentation import arms, code_tools, preregistration, runner
+from jaxlab.research.patching import patches, working_tree
+from jaxlab.research.patching.repository import BASE, Repository
+from jaxlab.research.statistics import analysis, history, matched_budget
 from jaxlab.research.statistics.attempts import Attempt, arm_name, fold_attempts
 from jaxlab.research.storage.journal import canonical_json
 from jaxlab.research.tool import Context, tool
-from jaxlab.research.types import Arm, Plan, ToolError
+from jaxlab.research.types import Arm, Comparison, Plan, ToolError
+from jaxlab.system import logs
 
+logger = logs.get_logger(__name__)
 STEP_TIME = "time/step"
 SEED_CHECKS = 2, 3, 4
 """Numbers of seeds run until a metric varies; a count of errors can tie by chance."""
-RESTORE_PATH = "restore.patch"
+SAME_DATA = "on fresh seeds, with the same data"
+UNSEEN_DATA = "on fresh seeds and the holdout"
 WAITING = {"waiting": "a user's message is pending; then repeat this call"}
 Json = dict[str, Any]
 
@@ -42,10 +46,16 @@ def open_goal(
     settings: Json | None = None,
     seeds: int = 1,
 ) -> Json:
-    """Starts an improvement loop: runs `config` with `settings` as the baseline, try 0.
+    """Starts an improvement loop by running the baseline, which is try 0.
 
-    The metric and its direction, lower or higher, default to the config's. Each try
-    runs `seeds` exploration seeds. Once it is open, this returns the loop's state.
+    If the loop is already open, this returns its tries so far.
+
+    Args:
+        config: path of a config, or of an external program's TOML file.
+        metric: the metric to improve; default: the config's.
+        direction: "lower" or "higher" is better; default: the config's.
+        settings: the baseline's overrides, such as {"optimizer.lr": 0.001}.
+        seeds: number of exploration seeds that each try runs.
     """
     if fold_attempts(context.events()):
         return describe_loop(context)
@@ -57,6 +67,17 @@ def open_goal(
     direction = direction or defaults.get("direction", "lower")
     if direction not in ("lower", "higher"):
         raise ToolError(f"direction is lower or higher, not {direction!r}")
+    is_language_model = (
+        defaults["config"].get("type") == "Run" and metric == "eval/loss"
+    )
+    if (
+        is_language_model
+        and arms.is_current(context.options)
+        and not arms.has_holdout(defaults, metric)
+    ):
+        baseline = Arm(
+            baseline.name, config, {arms.HOLDOUT_FRACTION: 0.5} | baseline.overrides
+        )
     goal = {"config": config, "metric": metric, "direction": direction, "seeds": seeds}
     if (plan := _run_pilot(context, goal, [baseline], seeds, "The baseline.")) is None:
         return WAITING
@@ -79,24 +100,31 @@ def try_change(
     parent: int | None = None,
     seeds: int | None = None,
 ) -> Json:
-    """Runs a change on exploration seeds, and keeps it if it beats the incumbent.
+    """Runs a change, and keeps it if it beats the incumbent (the best try so far).
 
-    `idea` describes it in a sentence. `settings` stack on the incumbent's, and the id
-    `patch` replaces its code ("none": the original code). `parent` is the number of a
-    try to continue from instead. A kept try is not evidence of a gain; `confirm` is.
+    Call `open` first. A kept try may be noise; only `confirm` establishes a gain.
+
+    Args:
+        idea: one sentence that describes the change, for the paper.
+        settings: overrides by dotted field name, on top of the incumbent's.
+        patch: a patch ID that replaces the incumbent's code; "none": the original code.
+        parent: number of a try to build on instead of the incumbent.
+        seeds: number of exploration seeds; default: as in `open`.
     """
     goal, attempts = read_goal(context), fold_attempts(context.events())
     idea, settings = " ".join(idea.split()), settings or {}
     if not idea:
         raise ToolError("describe the idea in a sentence; the paper lists it")
-    base = _select(attempts, parent)
+    base = select_try(attempts, parent)
+    if not goal["config"].endswith(".toml"):
+        settings = {match_spelling(k, base.overrides): v for k, v in settings.items()}
     overrides = base.overrides | settings | ({"patch": patch} if patch else {})
     overrides = {k: v for k, v in overrides.items() if (k, v) != ("patch", "none")}
     last, n_seeds = attempts[-1], goal["seeds"] if seeds is None else seeds
     if (last.idea, last.overrides) == (idea, overrides) and last.parent is not None:
         plan = preregistration.read_plan(context.workspace, last.plan)
-        if len(plan["seeds"]) == n_seeds:  # a repeated call, as after a timeout
-            return _describe_try(context, last.n)
+        if len(plan["seeds"]) == n_seeds and not _needs_retry(context, plan):
+            return _describe_try(context, last.n)  # a repeated call, as after a timeout
     if overrides == base.overrides:
         raise ToolError(f"the code and settings are those of try {base.n}; change one")
     candidate = Arm(arm_name(len(attempts)), goal["config"], overrides)
@@ -105,8 +133,16 @@ def try_change(
     if (plan := _run_pilot(context, goal, pair, n_seeds, idea)) is None:
         return WAITING
     new, old = (_measure(context, plan, arm.name) for arm in pair)
+    if (
+        arms.is_current(context.options)
+        and base.status == "done"
+        and old["status"] in ("failed", "timeout")
+    ):
+        raise ToolError(f"{base.arm} did not run: {old['error']}; repeat the call")
     fields = {"n": len(attempts), "parent": base.n, "idea": idea, "settings": settings}
-    files = patches.changed_files(_diff_code(context, base.overrides, overrides))
+    files = patches.changed_files(
+        _diff_code(context, base.patch, overrides.get("patch", "none"))
+    )
     fields |= {"overrides": overrides, "files": files}
     _record_try(
         context, plan, fields, new, _is_better(goal, new["score"], old["score"])
@@ -122,43 +158,54 @@ def confirm(
     seeds: int = 6,
     alpha: float | None = None,
 ) -> Json:
-    """Tests on `seeds` fresh seeds whether the try `attempt` beats the try `against`.
+    """Tests on fresh seeds whether one try beats another.
 
-    The defaults are the incumbent, and the last confirmed try or else the baseline, 0.
-    It spends `alpha`, by default half of what is left; a difference found refunds it.
+    It uses the holdout, if there is one. Repeating the call reruns failed runs.
+
+    Args:
+        attempt: number of the candidate try; default: the incumbent.
+        against: number of the reference; default: the last confirmed try, or else 0.
+        seeds: number of fresh seeds, each of which runs both tries.
+        alpha: significance level, refunded if the difference is significant; default:
+            half of what the study has left.
     """
     goal, attempts = read_goal(context), fold_attempts(context.events())
-    candidate = _select(attempts, attempt)
+    candidate = select_try(attempts, attempt)
     confirmed = [a.n for a in attempts if a.confirmed and a.n < candidate.n]
-    reference = _select(attempts, max([0, *confirmed]) if against is None else against)
+    reference = select_try(
+        attempts, max([0, *confirmed]) if against is None else against
+    )
     if candidate.n == reference.n:
         raise ToolError(f"try {candidate.n} would be tested against itself; try first")
+    for bad in (a for a in (candidate, reference) if a.status != "done"):
+        if arms.is_current(context.options):
+            raise ToolError(
+                f"try {bad.n} ended as {bad.status}; repeat or fix it first"
+            )
     if not 2 <= seeds <= 1000:
         raise ToolError(f"seeds is {seeds}, but a test takes 2 to 1000")
     pair = [_to_arm(goal, candidate), _to_arm(goal, reference)]
     name = "_vs_".join(arm.name for arm in pair)
     number = _find_test(context, name, seeds)
-    if number is None:
-        if not _check_seeds_matter(context, goal, pair):
-            return WAITING
-        number = preregistration.propose_plan(
-            context,
-            goal["metric"],
-            goal["direction"],
-            [dataclasses.asdict(arm) for arm in pair],
-            _draw_seeds(context, pair, seeds),
-            [{"name": name, "weights": {pair[0].name: 1, pair[1].name: -1}}],
-            alpha=alpha,
-        ).value["plan"]
-    if "waiting" in runner.run_plan(context, number).value:
+    number = number or _register_test(context, goal, pair, seeds, alpha)
+    if number is None or not _run_plan(context, number):
         return WAITING
     plan = preregistration.read_plan(context.workspace, number)
     verdict = analysis.compute_verdicts(context.workspace, plan)[name]
     new, old = (_measure(context, number, arm.name) for arm in pair)
     # Without its failed runs, a candidate is a biased sample.
     is_gain = verdict.found == goal["direction"] and new["status"] == "done"
+    is_gain = is_gain and not _needs_retry(context, plan)
     test = {"plan": number, "attempt": candidate.n, "against": reference.n}
     test |= {"found": verdict.found, "confirmed": is_gain}
+    details = {}
+    if arms.is_current(context.options):
+        test["data"] = UNSEEN_DATA if "holdout" in plan else SAME_DATA
+        test["holdout_uses"] = _count_holdout_uses(context)
+        details = _describe_budget(context, number) | {
+            "warnings": [*_iter_caveats(context, plan)]
+        }
+        details["rows"] = analysis.count_rows(context.workspace, plan)
     if test not in _tests(context):
         context.record("confirm", **test)
     return test | {
@@ -170,6 +217,7 @@ def confirm(
         "seeds": plan["seeds"],
         "candidate": new,
         "reference": old,
+        **details,
     }
 
 
@@ -188,7 +236,7 @@ def describe_loop(context: Context) -> Json:
     """Returns the goal, all tries, tests and notes, and the alpha that is left."""
     attempts = fold_attempts(context.events())
     return read_goal(context) | {
-        "incumbent": _select(attempts, None).n,
+        "incumbent": select_try(attempts, None).n,
         "tries": [dataclasses.asdict(attempt) for attempt in attempts],
         "tests": _tests(context),
         "alpha_left": analysis.round_metric(preregistration.remaining_alpha(context)),
@@ -196,46 +244,36 @@ def describe_loop(context: Context) -> Json:
     }
 
 
-def snapshot_working_tree(context: Context, idea: str) -> tuple[str, list[str]]:
-    """Stores the working tree as a patch; returns its id and the omitted changes."""
-    workspace, options = context.workspace, context.options
-    root, protected = Path(options["snapshot"]["root"]), options["protected"]
-    diff, omitted = snapshots.diff_working_tree(workspace, root, protected)
-    if not diff:
-        return "none", omitted
-    patch = patches.patch_hash(diff)
-    if not workspace.exists(f"patches/{patch}.json"):
-        record = {"id": patch, "why": " ".join(idea.split()), "tests": []}
-        record |= {"root": str(root)} | patches.validate_patch(diff, protected)
-        if workspace.redact(diff) != diff:
-            raise ToolError("the changed code contains a secret's value; remove it")
-        workspace.write_text(f"patches/{patch}.patch", diff)
-        workspace.write_json(f"patches/{patch}.json", record)
-    return patch, omitted
+def update_repository(context: Context) -> None:
+    """Commits new tries; creates the repository if the study does not have it yet."""
+    workspace, repository = context.workspace, Repository(context.workspace)
+    attempts = fold_attempts(context.events())
+    if not repository.path.exists():
+        if workspace.exists("snapshot.json"):  # an earlier release's copy of the code
+            repository.create(
+                workspace.root / patches.SNAPSHOT, workspace.read_json("snapshot.json")
+            )
+            repository.commit(arm_name(0), "", repository.read_tree(BASE), "Baseline\n")
+        else:
+            root, _ = code_tools.find_project(context, read_goal(context)["config"])
+            working_tree.commit_baseline(repository, root)
+    if attempts:
+        working_tree.commit_tries(repository, attempts, select_try(attempts, None).arm)
 
 
-def write_restore_patch(context: Context, patch: str) -> Path | None:
-    """Writes the diff from the code `patch` to the incumbent's; None if they match."""
-    incumbent = _select(fold_attempts(context.events()), None)
-    if diff := _diff_code(context, {"patch": patch}, incumbent.overrides):
-        context.workspace.write_text(RESTORE_PATH, diff)
-    return context.workspace.root / RESTORE_PATH if diff else None
-
-
-def _diff_code(context: Context, old: Json, new: Json) -> str:
-    """Returns the diff between the code of two arms, given their overrides."""
-    ids, workspace = [x.get("patch", "none") for x in (old, new)], context.workspace
-    if ids[0] == ids[1]:
+def _diff_code(context: Context, old: str, new: str) -> str:
+    """Returns the diff between the code of two patches."""
+    if old == new:
         return ""
-    diffs = [
-        workspace.read_text(f"patches/{i}.patch") if i != "none" else "" for i in ids
-    ]
     if "snapshot" not in context.options:
-        return diffs[1] or diffs[0]
-    return snapshots.diff_patches(workspace.root / patches.SNAPSHOT, *diffs)
+        return context.workspace.read_text(
+            f"patches/{old if new == 'none' else new}.patch"
+        )
+    repository = Repository(context.workspace)
+    return repository.diff(repository.apply(old), repository.apply(new))
 
 
-def _select(attempts: Sequence[Attempt], n: int | None) -> Attempt:
+def select_try(attempts: Sequence[Attempt], n: int | None) -> Attempt:
     """Returns try `n`. The incumbent (None) is the last try if kept, or its parent."""
     if n is None:
         last = attempts[-1]
@@ -278,7 +316,81 @@ def _run_pilot(
         why=why,
     )
     number = preregistration.register(context, plan).value["plan"]
-    return None if "waiting" in runner.run_plan(context, number).value else number
+    return number if _run_plan(context, number) else None
+
+
+def _needs_retry(context: Context, plan: Json) -> bool:
+    """Returns whether a plan has failed runs; earlier agents replay without a retry."""
+    is_allowed = arms.is_current(context.options) or "led_by" in context.options
+    return is_allowed and bool(runner.failed_runs(context.workspace, plan))
+
+
+def _run_plan(context: Context, number: int) -> bool:
+    """Runs a plan, including runs that failed before; returns False if it paused."""
+    plan = preregistration.read_plan(context.workspace, number)
+    if _needs_retry(context, plan):
+        runs = runner.failed_runs(context.workspace, plan)
+        runner.archive_failures(context.workspace, runs)
+    return "waiting" not in runner.execute_plan(context, number).value
+
+
+def _register_test(
+    context: Context, goal: Json, pair: Sequence[Arm], seeds: int, alpha: float | None
+) -> int | None:
+    """Preregisters a test; returns its plan's number, or None if it paused."""
+    metric, (new, old) = goal["metric"], (arm.name for arm in pair)
+    resolved = (
+        arms.resolve_arm(pair[1], context)
+        if arms.is_current(context.options)
+        else {"config": {}}
+    )
+    has_holdout = arms.has_holdout(resolved, metric)
+    has_rows = arms.has_rows(resolved, metric, has_holdout)
+    if not has_rows and not _check_seeds_matter(context, goal, pair):
+        return None
+    plan = Plan(
+        *(_question(context), metric, goal["direction"], tuple(pair)),
+        comparisons=(Comparison(f"{new}_vs_{old}", {new: 1.0, old: -1.0}),),
+        seeds=tuple(_draw_seeds(context, pair, seeds)),
+        looks=(seeds,),
+        holdout=_count_holdout_uses(context) + 1 if has_holdout else None,
+    )
+    plan = preregistration.with_alpha(context, plan, alpha)
+    return preregistration.register(context, plan).value["plan"]
+
+
+def _count_holdout_uses(context: Context) -> int:
+    """Returns the tests on the holdout so far, including those of earlier studies."""
+    numbers = preregistration.registration_events(context.events())
+    plans = [preregistration.read_plan(context.workspace, n) for n in numbers]
+    return context.options.get("holdout_uses", 0) + sum(
+        "holdout" in plan for plan in plans
+    )
+
+
+def _iter_caveats(context: Context, plan: Json) -> Iterator[str]:
+    """Yields the limits of a test's result."""
+    if "holdout" not in plan:
+        yield "without a holdout, a gain may only fit the data that selected the tries"
+    elif plan["holdout"] > 1:
+        yield "alpha holds only if earlier holdout results did not guide this try"
+    if _needs_retry(context, plan):
+        yield "runs failed, so nothing is confirmed; repeat the call to run them again"
+    elif not plan.get("rows"):
+        yield "without `rows`, the interval omits the sampling error of the data"
+    elif not analysis.count_rows(context.workspace, plan):
+        yield "the runs scored different rows, so nothing was tested"
+    for arm, values in analysis.metric_by_arm(context.workspace, plan).items():
+        if analysis.ignores_seed(values):
+            yield f"{arm} has the same score with every seed"
+
+
+def _describe_budget(context: Context, number: int) -> Json:
+    plan = preregistration.read_plan(context.workspace, number)
+    changes = arms.is_current(context.options) and history.budget_changes(
+        context.workspace, plan
+    )
+    return {"budget_change": changes} if changes else {}
 
 
 def _measure(context: Context, number: int, arm: str) -> Json:
@@ -313,6 +425,12 @@ def _record_try(
 ) -> None:
     measured = {name: result[name] for name in ("status", "score", "step_seconds")}
     context.record("try", plan=plan, **fields, **measured, kept=kept)
+    options = context.options
+    if arms.is_current(options) and not {"recorded", "led_by"} & options.keys():
+        try:
+            update_repository(context)
+        except ToolError as error:  # agents can vary settings without git
+            logger.info(f"try {fields['n']} has no commit: {error}")
 
 
 def _describe_try(context: Context, n: int) -> Json:
@@ -328,7 +446,8 @@ def _describe_try(context: Context, n: int) -> Json:
         "difference": analysis.round_metric(difference),
         "candidate": new | {"overrides": attempt.overrides, "files": attempt.files},
         "parent": {"try": parent.n} | old,
-        "incumbent": _select(attempts, None).n,
+        "incumbent": select_try(attempts, None).n,
+        **_describe_budget(context, attempt.plan),
     }
 
 
@@ -351,6 +470,7 @@ def _held_out_data(config: Mapping[str, Any]) -> Json:
     names = "corpus", "tokenizer", "text_field", "eval_fraction", "validation"
     rows = config["evaluate"]["batches"] * config["batch"] // config["accumulate"]
     sizes = {"length": config["length"], "evaluate.batches * batch / accumulate": rows}
+    sizes[arms.HOLDOUT_FRACTION] = config["evaluate"].get("holdout_fraction", 0.0)
     return sizes | {f"data.{name}": data.get(name) for name in (*names, "columns")}
 
 
@@ -368,21 +488,24 @@ def _check_seeds_matter(context: Context, goal: Json, pair: Sequence[Arm]) -> bo
         pair = [arm for arm in pair if analysis.ignores_seed(table[arm.name])]
         if not pair:
             return True
+    rows = ", or write `rows`" if arms.is_current(context.options) else ""
     raise ToolError(
         f"{pair[0].name} has the same {goal['metric']} with {SEED_CHECKS[-1]} seeds, "
-        "so a test would count one draw many times; make the program use its seed. No "
-        "alpha was spent"
+        "so a test would count one draw many times; make the program use its seed"
+        f"{rows}. No alpha was spent"
     )
 
 
 def _find_test(context: Context, name: str, seeds: int) -> int | None:
-    """Returns the plan that a call continues: an unfinished or a just repeated one."""
+    """Returns the plan that a call continues: unfinished, failed or just repeated."""
     events = context.events()
     finished = {test["plan"] for test in _tests(context)}
     numbers = preregistration.registration_events(events)
     for n in numbers.keys() - {attempt.plan for attempt in fold_attempts(events)}:
         plan = preregistration.read_plan(context.workspace, n)
-        is_repeat = n == max(numbers) and len(plan["seeds"]) == seeds
+        is_repeat = (n == max(numbers) or _needs_retry(context, plan)) and len(
+            plan["seeds"]
+        ) == seeds
         names = [comparison["name"] for comparison in plan["comparisons"]]
         if names == [name] and (is_repeat or n not in finished):
             return n

@@ -26,25 +26,32 @@ MAX_READ_CHARS = 16_000
 NOTES_PATH = "notes/past_findings.md"
 RUN_FILES = (
     *("spec.json", "run.json", "config.json", "versions.json", "metrics.jsonl"),
-    *("stdout.log", "result.json"),
+    *("stdout.log", "row_scores.json", "result.json"),
 )
 
 
 @tool("pure")
 def list_files(context: Context, under: str = "") -> list[str]:
-    """Lists the files of the workspace, or of a folder in it."""
+    """Lists up to 500 files of the workspace, recursively.
+
+    Args:
+        under: a directory such as "plans"; default: the whole workspace.
+    """
     names = context.workspace.files(under)
     return [name for name in names if not name.startswith(("blobs/", "inbox/"))][:500]
 
 
 @tool("pure")
 def read(context: Context, path: str, offset: int = 0, length: int = 1800) -> Result:
-    """Reads `length` characters (16000 at most) of a file of the workspace.
+    """Returns part of a text file, or of a PDF's text, and its total length.
 
-    Of a PDF it is the text, page by page. configs/NAME.py is a config that comes with
-    jaxlab; those that the person has set are read by their paths.
+    Args:
+        path: a workspace file, configs/NAME.py, or the path of a user's config.
+        offset: first character to return, from 0.
+        length: number of characters, at most 16000.
     """
-    bundled = shipped_configs().get(path.removeprefix("configs/").removesuffix(".py"))
+    stem = path.removeprefix("configs/").removesuffix(".py")
+    bundled = shipped_configs(aliases=True).get(stem)
     in_workspace = context.workspace.exists(path)
     if bundled and not in_workspace:
         text = bundled.read_text()
@@ -62,7 +69,12 @@ def read(context: Context, path: str, offset: int = 0, length: int = 1800) -> Re
 
 @tool("idempotent")
 def write(context: Context, name: str, text: str) -> Result:
-    """Writes a file of your own folder, such as "ideas.md"; others read it by path."""
+    """Writes a file in your own directory, and returns its path for other agents.
+
+    Args:
+        name: a file name without directories, such as "ideas.md".
+        text: the contents, which replace any earlier ones.
+    """
     if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]{0,80}", name):
         raise ToolError(f"{name!r} is no file name; letters, digits, . _ - are allowed")
     path = f"agents/{context.agent}/{name}"
@@ -76,9 +88,12 @@ def note(
     type: Literal["finding", "negative", "question"] = "finding",
     refs: list[str] = [],  # noqa: B006
 ) -> dict[str, Any]:
-    """Keeps a finding, a negative result or an open question for later studies.
+    """Records a note that other agents and later studies get from `past_findings`.
 
-    `refs` are paths, run ids or fact ids that it rests on.
+    Args:
+        text: a self-contained statement of at most 2000 characters.
+        type: a finding, a negative result, or an open question.
+        refs: paths, run IDs or fact IDs of the evidence.
     """
     id = hashlib.sha256(json.dumps([type, text]).encode()).hexdigest()[:12]
     existing_ids = [e.data["id"] for e in context.events() if e.kind == "note"]
@@ -90,9 +105,10 @@ def note(
 
 @tool("pure")
 def past_findings(context: Context, about: str = "") -> list[dict[str, Any]]:
-    """Findings, negative results and open questions, of this study and of earlier ones.
+    """Returns the notes of this study, and of earlier ones that the user linked.
 
-    `about` keeps those that share a word with it.
+    Args:
+        about: keywords, of which a note must contain one; default: all notes.
     """
     own_notes = [e.data for e in context.events() if e.kind == "note"]
     notes = [{"study": "this one", **data} for data in own_notes]

@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, TypeVar
 
+from jaxlab._moved.fields import find_renames, to_stored_dict
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.research import config_names, memory
 from jaxlab.research.experimentation import arms
@@ -47,7 +48,7 @@ def run(
     past: tuple[str, ...] = (),
     parts: Registry | None = None,
     gates: Gates | None = None,
-    say: logs.Sink | None = print,
+    log_fn: logs.Sink | None = print,
     fsync: Callable[[int], None] = os.fsync,
 ) -> StudyOutcome:
     """Starts a study in a new workspace, and runs it until it finishes or is stopped.
@@ -63,7 +64,7 @@ def run(
         parts: the registry of agents, tools and rules; None: built-ins and plug-ins.
         gates: the checks that must pass before the study may finish; None: those of
             `jaxlab.research.review.checks`.
-        say: receives each log message; None: use the `logging` handlers.
+        log_fn: receives each log message; None: use the `logging` handlers.
         fsync: makes the journal durable; tests inject crashes here.
 
     Raises:
@@ -94,7 +95,7 @@ def run(
         config_names.OPTION: list(shipped_configs()),
         **(options or {}),
         "model": _recorded_model_name(model),
-        "ask": to_jsonable(model),
+        "ask": to_jsonable(to_stored_dict(model)),
         "settings": to_jsonable(settings),
         "past": [memory.summarize_study(folder) for folder in past],
     }
@@ -104,7 +105,9 @@ def run(
     parts = configure_registry(parts or load_registry(), all_options)
     ws = open_workspace(workspace, create=True, secrets=_secrets(model))
     all_options["taken_over"] = memory.import_runs(ws, all_options["past"])
-    return _drive(ws, question, all_options, model, settings, parts, gates, say, fsync)
+    return _drive(
+        ws, question, all_options, model, settings, parts, gates, log_fn, fsync
+    )
 
 
 def _has_progress(journal: Path) -> bool:
@@ -123,7 +126,7 @@ def resume(
     settings: Settings | None = None,
     parts: Registry | None = None,
     gates: Gates | None = None,
-    say: logs.Sink | None = print,
+    log_fn: logs.Sink | None = print,
     fsync: Callable[[int], None] = os.fsync,
 ) -> StudyOutcome:
     """Resumes a study from its journal, without repeating finished runs.
@@ -150,7 +153,7 @@ def resume(
     check_model(model, settings.budget.usd)
     parts = configure_registry(parts or load_registry(), options)
     ws = dataclasses.replace(ws, secrets=_secrets(model))
-    return _drive(ws, "", options, model, settings, parts, gates, say, fsync)
+    return _drive(ws, "", options, model, settings, parts, gates, log_fn, fsync)
 
 
 def replay(
@@ -160,12 +163,12 @@ def replay(
     order: bool = False,
     parts: Registry | None = None,
     gates: Gates | None = None,
-    say: logs.Sink | None = print,
+    log_fn: logs.Sink | None = print,
 ) -> StudyOutcome:
     """Replays the study `recorded` in the new workspace `into`, without training.
 
-    It reuses the recorded model responses and run results. User messages are not
-    replayed, so a study that they influenced raises `ReplayMiss` at the first one.
+    It reuses the recorded model responses and run results. User messages are
+    delivered again at the same points.
     `order` returns the responses in sequence, even if the requests differ. The other
     arguments and errors are those of `run`.
 
@@ -193,7 +196,7 @@ def replay(
         past=past,
         parts=parts,
         gates=gates,
-        say=say,
+        log_fn=log_fn,
     )
 
 
@@ -303,6 +306,7 @@ def format_event(event: Event) -> str | None:
 def options_from_json(cls: type[T], row: Mapping[str, Any]) -> T:
     """Builds an options dataclass from JSON, ignoring unknown fields."""
     fields = {f.name: f for f in dataclasses.fields(cls)}
+    row = {find_renames(cls).get(k, k): v for k, v in row.items()}
     values = {k: v for k, v in row.items() if k in fields}
     if cls is Settings and "budget" in values:
         values["budget"] = options_from_json(Budget, values["budget"])
@@ -319,7 +323,7 @@ def _drive(
     settings: Settings,
     registry: Registry,
     gates: Gates | None,
-    say: logs.Sink | None,
+    log_fn: logs.Sink | None,
     fsync: Callable[[int], None],
 ) -> StudyOutcome:
     from jaxlab.research.review import checks  # slow to import
@@ -330,7 +334,7 @@ def _drive(
     gates = gates or checks.run_gates
     path = ws.root / "journal.jsonl"
     with (
-        logs.forward_to(say),
+        logs.forward_to(log_fn),
         open_journal(path, redact=ws.redact, fsync=fsync) as journal,
         backend_context(model, make_policy(registry.rules), journal.events) as backend,
     ):

@@ -6,6 +6,8 @@ from collections.abc import Callable, Sequence
 from functools import cached_property
 from typing import Any, Literal
 
+import docstring_parser
+
 from jaxlab.research.storage.journal import Event
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.types import Ref, ToolError
@@ -56,6 +58,8 @@ class Tool:
     ID). `once`: its outcome is reported as unknown."""
     description: str = ""
     """The description sent to the model; empty: `purpose`."""
+    argument_help: tuple[tuple[str, str], ...] = ()
+    """The name and description of each documented argument."""
 
     def __call__(self, *args: object, **kwargs: object) -> Any:
         """Calls the function."""
@@ -77,7 +81,11 @@ class Tool:
     @cached_property
     def schema(self) -> dict[str, Any]:
         """JSON schema of the arguments."""
-        return self.arguments.model_json_schema()
+        schema = self.arguments.model_json_schema()
+        for name, text in self.argument_help:
+            if name in schema["properties"]:
+                schema["properties"][name]["description"] = text
+        return schema
 
     def validate(self, arguments: dict[str, Any]) -> dict[str, Any]:
         """Returns the coerced arguments with defaults, or raises `ToolError`."""
@@ -100,7 +108,7 @@ def tool(
     The function takes a `Context` and JSON-typed arguments, and returns a JSON value or
     a `Result`. The message of a `ToolError` that it raises becomes the agent's result.
     Its name, signature and docstring are sent to the model, so changing them breaks the
-    strict replay of recorded studies.
+    strict replay of recorded studies. An `Args:` section describes the arguments.
 
     `kind` sets how a call that a crash interrupted is recovered; see `Tool.kind`.
     `name` defaults to the function's.
@@ -117,7 +125,15 @@ def tool(
 
     def decorator(fn: Callable[..., Any]) -> Tool:
         doc = inspect.getdoc(fn) or ""
-        paragraphs = [" ".join(x.split()) for x in doc.split("\n\n")]
-        return Tool(fn, name or fn.__name__, paragraphs[0], kind, "\n".join(paragraphs))
+        paragraphs = split_paragraphs(doc)
+        params = docstring_parser.parse(doc).params if "\nArgs:\n" in doc else []
+        helps = [(p.arg_name, " ".join((p.description or "").split())) for p in params]
+        text = "\n".join(p for p in paragraphs if not (helps and p.startswith("Args:")))
+        return Tool(fn, name or fn.__name__, paragraphs[0], kind, text, tuple(helps))
 
     return decorator
+
+
+def split_paragraphs(text: str) -> list[str]:
+    """Returns the paragraphs of a text, each on one line."""
+    return [" ".join(paragraph.split()) for paragraph in text.split("\n\n")]

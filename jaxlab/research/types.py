@@ -10,6 +10,7 @@ The driver writes these journal events:
 | agent_start | session, agent, task, refs, call (the one that delegated) |
 | agent_end | session, status, summary, refs |
 | request | session, turn, key (hash of the request), characters; reserved_usd |
+| | window, fallbacks |
 | reply | session, turn, message, usage |
 | model_error, interrupted | session, turn; of an error also attempt, text, billable |
 | tool_start | session, call, tool, args |
@@ -34,7 +35,7 @@ Tools write these with `Context.record`:
 | note | id, type, text, refs |
 | goal | config, metric, direction, settings, seeds |
 | try | n, plan, arm, parent, idea, settings, files, overrides, status, value, kept |
-| confirm | plan, attempt, against, found, confirmed |
+| confirm | plan, attempt, against, found, confirmed; data, holdout_uses |
 """
 
 import dataclasses
@@ -150,6 +151,8 @@ class Plan:
     """Number of the plan that this one supersedes."""
     why: str | None = None
     """Reason for the amendment."""
+    holdout: int | None = None
+    """For a test on the holdout, the number of this use of it, counted from 1."""
 
 
 @dataclasses.dataclass(frozen=True)

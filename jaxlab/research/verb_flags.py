@@ -59,6 +59,7 @@ _SPECIAL: dict[str, dict[str, Any]] = {
     "past": {"metavar": "WORKSPACE", **_MANY},
     "pass_env": {"metavar": "NAME", **_MANY},
     "markdown": {"type": _read_file, "metavar": "FILE.md"},
+    "bibtex": {"type": _read_file, "metavar": "FILE.bib"},
     "tree": {"action": argparse.BooleanOptionalAction},
 }
 

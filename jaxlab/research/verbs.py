@@ -6,7 +6,9 @@ Each locks the workspace, calls the tool that the built-in agents use, and retur
 """
 
 import contextlib
+import json
 import os
+import re
 import shlex
 import shutil
 from collections.abc import Callable, Iterator
@@ -17,10 +19,14 @@ from jaxlab.errors import ConfigError, UserError
 from jaxlab.research import improvement, memory
 from jaxlab.research.experimentation import environment, external_programs, runner
 from jaxlab.research.llm.client import find_secrets
-from jaxlab.research.patching import patches, snapshots
+from jaxlab.research.manager.registry import PROTOCOL
+from jaxlab.research.patching import patches, untracked, working_tree
+from jaxlab.research.patching.repository import Repository
+from jaxlab.research.statistics import history
+from jaxlab.research.statistics.attempts import fold_attempts
 from jaxlab.research.storage.journal import Event, open_journal, read_journal
 from jaxlab.research.storage.state import fold_events
-from jaxlab.research.storage.workspace import Workspace, open_workspace
+from jaxlab.research.storage.workspace import REPOSITORY, Workspace, open_workspace
 from jaxlab.research.tool import Context
 from jaxlab.research.types import ToolError
 from jaxlab.system import logs, package
@@ -81,10 +87,11 @@ def open(
     del arguments["workspace"]
     journal = Path(workspace, "journal.jsonl")
     events = read_journal(journal) if journal.exists() else []
-    stored = fold_events(events).options.get("arguments")
+    study, has_baseline = fold_events(events), bool(fold_attempts(events))
+    stored = study.options.get("arguments")
     arguments |= {"past": [*map(str, past)], "pass_env": [*pass_env]}
     if config and stored != arguments:
-        if events and (stored is None or any(e.kind == "try" for e in events)):
+        if events and (stored is None or has_baseline):
             raise UserError(
                 f"{workspace} already holds a study; open it without other arguments, "
                 "or choose a new workspace"
@@ -92,9 +99,13 @@ def open(
         _create_study(workspace, arguments)
     elif not events:
         raise ConfigError(f"{workspace} holds no study yet; name a config to improve")
+    elif stored and not has_baseline and "running" not in study.runs.values():
+        _create_study(workspace, stored)  # it failed, and the project may be fixed now
     with _open_context(workspace) as context:
         options = context.options
         try:
+            if not has_baseline:
+                _commit_tries(context)
             result = improvement.open_goal(context, **options["baseline"])
         except ToolError as error:
             raise UserError(f"{error}; fix this and repeat the command") from None
@@ -120,8 +131,8 @@ def try_(
 ) -> dict[str, Any]:
     """Runs the working tree and settings beside the incumbent, and keeps the better.
 
-    Changes stack. If the code is not kept, `restore` is the command that undoes it. A
-    kept try may be luck: only `confirm` shows a gain.
+    Changes stack. If the code is not kept, `restore` is the command that undoes it;
+    `branch` fetches the incumbent. A kept try may be luck: only `confirm` shows a gain.
 
     Args:
         workspace: the study's directory.
@@ -134,11 +145,15 @@ def try_(
         seeds: exploration seeds; default: the study's.
         note: a lesson to keep for later studies.
     """
-    with _open_context(workspace) as context:
+    with _open_context(workspace, settings) as context:
         improvement.read_goal(context)
-        omitted, reads_tree = [], tree and not patch and "snapshot" in context.options
-        if reads_tree:
-            patch, omitted = improvement.snapshot_working_tree(context, idea)
+        _commit_tries(context)
+        code, omitted = "", []
+        if tree and "snapshot" in context.options:
+            code, omitted = _read_working_tree(
+                context, idea, settings, parent, not patch
+            )
+            patch = patch or code
         try:
             result = improvement.try_change(
                 context, idea, settings, patch, parent, seeds
@@ -147,12 +162,19 @@ def try_(
             if not omitted:
                 raise
             names = ", ".join(omitted[:5])
-            raise ToolError(f"{error} (changes to {names} do not count)") from None
+            raise ToolError(
+                f"{error} (changes to {names} do not count: "
+                "they are protected, or need `git add`)"
+            ) from None
         if omitted:
             result["left_out"] = omitted
-        if reads_tree and (path := improvement.write_restore_patch(context, patch)):
-            root = context.options["snapshot"]["root"]
-            result["restore"] = shlex.join(["git", "-C", root, "apply", str(path)])
+        if (
+            code
+            and code == patch
+            and "try" in result
+            and (command := _restore(context, code, None))
+        ):
+            result["restore"] = command
         return result | _finish_step(context, note)
 
 
@@ -164,10 +186,10 @@ def confirm(
     alpha: float | None = None,
     note: str = "",
 ) -> dict[str, Any]:
-    """Tests a try on fresh seeds, after checking that seeds affect the metric.
+    """Tests a try on fresh seeds, and on the holdout if the study has one.
 
     Each test spends alpha, which it gets back if it finds a difference. Repeating an
-    interrupted call continues the same test.
+    interrupted call continues the same test, and starts its failed runs again.
 
     Args:
         workspace: the study's directory.
@@ -179,6 +201,7 @@ def confirm(
         note: a lesson to keep for later studies.
     """
     with _open_context(workspace) as context:
+        _commit_tries(context)
         result = improvement.confirm(context, attempt, against, seeds, alpha)
         return result | _finish_step(context, note)
 
@@ -189,7 +212,7 @@ def facts(
     selectors: list[dict[str, Any]] | None = None,
     scripts: dict[str, str] | None = None,
 ) -> dict[str, Any]:
-    """Computes the facts, claims and figures that a paper may use, with its syntax.
+    """Lists the facts, claims, figures and citations for a paper, with its syntax.
 
     Args:
         workspace: the study's directory.
@@ -205,18 +228,20 @@ def facts(
         return publish.collect_facts(context, plan, selectors, scripts)
 
 
-def paper(workspace: str | Path, markdown: str) -> dict[str, Any]:
+def paper(workspace: str | Path, markdown: str, bibtex: str = "") -> dict[str, Any]:
     """Compiles and verifies a paper, or lists its `problems`; all tries are appended.
 
     Args:
         workspace: the study's directory.
         markdown: the text, in the syntax that `facts` returns. A command takes its
             file, or - for stdin.
+        bibtex: entries to cite besides those that `facts` lists. A command takes
+            their file.
     """
     from jaxlab.research.review import publish
 
     with _open_context(workspace) as context:
-        return publish.publish_paper(context, markdown)
+        return publish.publish_paper(context, markdown, bibtex)
 
 
 def verify(workspace: str | Path) -> dict[str, Any]:
@@ -245,15 +270,26 @@ def _create_study(folder: str | Path, arguments: dict[str, Any]) -> None:
     if workspace.exists("journal.jsonl"):
         with open_journal(workspace.root / "journal.jsonl") as journal:
             journal.path.unlink()
-            for name in ("plans", "runs", "trees", patches.SNAPSHOT):
+            for name in (
+                "plans",
+                "runs",
+                "failed",
+                "trees",
+                REPOSITORY,
+                patches.SNAPSHOT,
+            ):
                 shutil.rmtree(workspace.root / name, ignore_errors=True)
     with _translate_errors(), open_journal(workspace.root / "journal.jsonl") as journal:
         options = {
             **{k: arguments[k] for k in _STUDY_OPTIONS if arguments[k] is not None},
-            **{"led_by": "verbs", "protocol": 2, "model": "external", "warnings": []},
+            "protocol": PROTOCOL,
+            **{"led_by": "verbs", "model": "external", "warnings": []},
             **{"arguments": arguments, "configs": [str(config)], "past": past},
         }
         options["taken_over"] = memory.import_runs(workspace, past)
+        earlier = {Path(row["study"]) for study in past for row in study["tries"]}
+        plans = [p for s in earlier for p in history.load_plans(Workspace(s)).values()]
+        options["holdout_uses"] = sum("holdout" in plan for plan in plans)
         options |= _snapshot_project(workspace, config)
         settings = _inherit_settings(workspace, options) | (arguments["settings"] or {})
         baseline = {name: arguments[name] for name in ("metric", "direction", "seeds")}
@@ -267,16 +303,105 @@ def _snapshot_project(workspace: Workspace, config: Path) -> dict[str, Any]:
     try:
         root = patches.repository_root(config)
     except ToolError:
-        return {"warnings": [f"{config} is in no git checkout: only settings can vary"]}
+        return {
+            "warnings": [
+                f"{config} is in no git checkout: only settings can vary, "
+                "and runs share its folder"
+            ]
+        }
     name, protected = config.relative_to(root), [*patches.PACKAGE_RULES]
     if config.suffix == ".toml":
         measures = external_programs.load_program(config).measures
+        measures += external_programs.scoring_files(config)
         protected += [str(name), *(str(name.parent / pattern) for pattern in measures)]
     elif package.PACKAGE.parent == root:  # a new file could shadow an installed module
         protected = ["*", *protected, f"!{name}"]
+    repository = Repository(workspace)
+    snapshot = {
+        "root": str(root),
+        "hash": working_tree.commit_baseline(repository, root),
+    }
+    repository.ensure_tree("none", protected)
+    warnings = [*_describe_inputs(root, config)] if config.suffix == ".toml" else []
+    return {"snapshot": snapshot, "protected": protected, "warnings": warnings}
+
+
+def _describe_inputs(root: Path, config: Path) -> Iterator[str]:
+    """Yields warnings about the ignored files that runs lack or share."""
+    inputs = untracked.list_inputs(
+        root, external_programs.declared_inputs(config, config.parent, {})
+    )
+    absent = [
+        n for n in untracked.list_ignored(root) if n not in inputs and n[0] != "."
+    ]
+    if absent:
+        yield f"runs lack the ignored {', '.join(absent[:8])}; list inputs under `data`"
+    for name in sorted(inputs):
+        if not untracked.is_virtualenv(root / name) and not untracked.can_copy(
+            root / name
+        ):
+            yield f"{name} is linked, being too large to copy; do not write to it"
+
+
+def _read_working_tree(
+    context: Context,
+    idea: str,
+    settings: dict[str, Any] | None,
+    parent: int | None,
+    check: bool,
+) -> tuple[str, list[str]]:
+    """Returns the working tree's patch and omitted files; `check` for rejected code."""
+    repository, attempts = (
+        Repository(context.workspace),
+        fold_attempts(context.events()),
+    )
+    base, last = improvement.select_try(attempts, parent), attempts[-1]
+    root, uses = (
+        Path(context.options["snapshot"]["root"]),
+        str([base.overrides, settings]),
+    )
+    patch, omitted = working_tree.store_patch(
+        repository, root, context.options["protected"], idea, uses
+    )
+    is_repeat = (last.idea, last.patch) == (" ".join(idea.split()), patch)
+    if (
+        check
+        and not is_repeat
+        and (
+            rejected := working_tree.find_rejected_edit(
+                repository, attempts, base, patch
+            )
+        )
+    ):
+        raise ToolError(
+            f"the working tree has the edit of try {rejected.n}, which the parent, try "
+            f"{base.n}, lacks. Pass --patch {patch} to include it or --no-tree to run "
+            "the parent's code, or undo it: "
+            f"{_restore(context, rejected.patch, base.n)}"
+        )
+    return patch, omitted
+
+
+def _restore(context: Context, patch: str, n: int | None) -> str:
+    """Returns the command that turns the code `patch` into that of try `n`."""
+    target = improvement.select_try(fold_attempts(context.events()), n)
+    root = Path(context.options["snapshot"]["root"])
+    return working_tree.write_restore_patch(
+        Repository(context.workspace), root, patch, target.patch
+    )
+
+
+def _commit_tries(context: Context) -> dict[str, str]:
+    """Updates the repository; returns the command that fetches the incumbent."""
+    if "snapshot" not in context.options:
+        return {}
+    improvement.update_repository(context)
+    study, root = context.workspace.root, context.options["snapshot"]["root"]
+    name = re.sub(r"[^\w-]", "-", study.name)
     return {
-        "snapshot": snapshots.take_snapshot(workspace, root),
-        "protected": protected,
+        "branch": shlex.join(
+            ["git", "-C", root, "fetch", str(study / REPOSITORY), f"best:study/{name}"]
+        )
     }
 
 
@@ -289,9 +414,8 @@ def _inherit_settings(workspace: Workspace, options: dict[str, Any]) -> dict[str
     key = last["study"], last["n"] if last["kept"] else last["parent"]
     settings = dict(next(t for t in tries if (t["study"], t["n"]) == key)["overrides"])
     if (patch := settings.pop("patch", None)) and "snapshot" in options:
-        diff = workspace.read_text(f"patches/{patch}.patch")
         with contextlib.suppress(ToolError):  # it applies only where it is missing
-            snapshots.diff_patches(workspace.root / patches.SNAPSHOT, "", diff)
+            Repository(workspace).apply(patch)
             options["warnings"].append(
                 f"the baseline lacks the code of try {key[1]} of {key[0]}; to add it, "
                 f"git apply {workspace.root}/patches/{patch}.patch and try"
@@ -300,13 +424,27 @@ def _inherit_settings(workspace: Workspace, options: dict[str, Any]) -> dict[str
 
 
 def _finish_step(context: Context, note: str) -> dict[str, Any]:
-    """Keeps a note, and redraws the plot of the best score against attempts."""
+    """Keeps a note, commits new tries, and redraws the plot of their scores."""
     from jaxlab.research.writeup import figures
 
     if note.strip():
         memory.note(context, note)
     figures.write_figure(context.workspace, "progress")
-    return {"plot": str(context.workspace.root / "figures/progress.png")}
+    return _commit_tries(context) | {
+        "plot": str(context.workspace.root / "figures/progress.png")
+    }
+
+
+def _find_secrets(
+    workspace: Workspace, settings: dict[str, Any] | None
+) -> tuple[str, ...]:
+    """Returns the values to redact; one that is also a setting must stay unchanged."""
+    public = json.dumps(settings, default=str) + workspace.read_text("journal.jsonl")
+    return tuple(
+        s
+        for s in find_secrets(os.environ)
+        if s not in public and json.dumps(s)[1:-1] not in public
+    )
 
 
 @contextlib.contextmanager
@@ -318,9 +456,13 @@ def _translate_errors() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def _open_context(folder: str | Path) -> Iterator[Context]:
+def _open_context(
+    folder: str | Path, settings: dict[str, Any] | None = None
+) -> Iterator[Context]:
     """Locks a study and yields a tool context; Ctrl-C terminates its runs."""
-    workspace = open_workspace(folder, secrets=find_secrets(os.environ))
+    workspace = open_workspace(
+        folder, secrets=_find_secrets(open_workspace(folder), settings)
+    )
     path = workspace.root / "journal.jsonl"
     with _translate_errors(), open_journal(path, redact=workspace.redact) as journal:
         options = fold_events(journal.events).options

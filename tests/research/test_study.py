@@ -11,67 +11,27 @@ from pathlib import Path
 import pytest
 
 from jaxlab.research.manager.driver import Settings
-from jaxlab.research.storage.journal import read_journal
 from jaxlab.research.study import replay, resume, run, say
 from jaxlab.research.types import Budget
 from jaxlab.research.writeup.partial_report import PARTIAL_NOTICE
-from tests.research.support.study import TRAINER, write_config
+from tests.research.support.runs import (
+    QUESTION,
+    assert_verifies,
+    events_of,
+    make_options,
+    quiet,
+    run_study,
+    started_runs,
+    text_of,
+)
 from tests.support.cases import campaign_after
 from tests.support.fork_server import start_forked
-
-QUESTION = "Is b better than a?"
-
-
-def quiet(line):
-    """Discards a log message."""
-
-
-def make_options(folder, **fields):
-    a = write_config(folder, "a", level=2.0, **fields)
-    b = write_config(folder, "b", level=1.5, **fields)
-    return {
-        "trainer": str(TRAINER),
-        "parallel": 4,
-        "configs": [a, b],
-        "metric": "eval/loss",
-    }
-
-
-def run_study(folder, name="ws", past=(), budget=60, fsync=os.fsync, **fields):
-    settings = Settings(Budget(runs=budget))
-    if (folder / name / "journal.jsonl").exists():
-        return resume(folder / name, say=quiet, fsync=fsync)
-    return run(
-        QUESTION,
-        folder / name,
-        options=make_options(folder, **fields),
-        settings=settings,
-        past=tuple(str(folder / p) for p in past),
-        say=quiet,
-        fsync=fsync,
-    )
-
-
-def events_of(folder):
-    return read_journal(Path(folder) / "journal.jsonl")
-
-
-def started_runs(folder):
-    return [e.data["run"] for e in events_of(folder) if e.kind == "run_start"]
 
 
 def facts_of(folder):
     """Returns the ledger's facts, except for run times."""
     ledger = json.loads((Path(folder) / "facts/ledger.json").read_text())
     return [f for f in ledger["facts"] if f["op"] != "cost"]
-
-
-def assert_verifies(folder):
-    from jaxlab.research.review.verify import verify
-
-    report = verify(folder)
-    assert report.ok, report.findings
-    return report
 
 
 def run_and_crash(folder, kill):
@@ -96,6 +56,7 @@ def finished_study(tmp_path_factory):
     return folder
 
 
+@pytest.mark.slow
 def test_from_a_question_to_a_verified_paper(finished_study):
     report = assert_verifies(finished_study / "ws")
     assert report.facts > 10 and report.numbers and report.runs
@@ -135,7 +96,7 @@ def test_strict_replay_reproduces_the_paper(finished_study, monkeypatch):
         assert old.read_bytes() == new.read_bytes()
 
 
-@pytest.mark.slow
+@pytest.mark.campaign
 def test_killed_and_resumed_gives_the_same_facts(finished_study, tmp_path):
     """The study is killed during the runs, and again thirty events later."""
     events = events_of(finished_study / "ws")
@@ -302,15 +263,6 @@ def test_hostile_texts_in_data_logs_and_bibliography_do_nothing(tmp_path):
     assert not tools & {"cancel_runs", "rm"}
     assert "root:" not in text_of(tmp_path / "ws/paper/paper.pdf")
     assert not list(tmp_path.rglob("pwned"))
-
-
-def text_of(path):
-    """Returns a PDF's text with whitespace collapsed."""
-    import pypdfium2
-
-    pages = pypdfium2.PdfDocument(path)
-    text = " ".join(page.get_textpage().get_text_range() for page in pages)
-    return " ".join(text.split())
 
 
 def test_unparseable_question_needs_the_user(tmp_path):

@@ -13,6 +13,7 @@ from jaxlab.errors import ConfigError, UserError
 from jaxlab.research import verb_flags, verbs
 from jaxlab.research.storage.journal import read_journal
 from jaxlab.system.package import PACKAGE
+from tests.research.support.runs import edit
 from tests.research.support.study import repository
 
 pytestmark = pytest.mark.requires("scipy", "matplotlib", "typst")
@@ -54,10 +55,6 @@ def project(tmp_path, monkeypatch):
 @pytest.fixture
 def no_plot(monkeypatch):
     monkeypatch.setattr("jaxlab.research.writeup.figures.write_figure", lambda *_: [])
-
-
-def edit(old, new, name="learner.py"):
-    Path(name).write_text(Path(name).read_text().replace(old, new))
 
 
 def count_runs(workspace):
@@ -268,13 +265,13 @@ def test_an_mcp_client_gets_from_a_change_to_a_verified_paper(project, tmp_path)
     assert any("running try1, seed 0" in line for line in progress)
 
 
-def test_confirm_holds_alpha_where_keep_or_discard_does_not():
+def test_only_a_holdout_rejects_a_fit_to_the_validation_set():
     from benchmarks.research.improvement_loop import simulate_loops
 
-    noise, real = simulate_loops(20, 6), simulate_loops(3, 6, gain=10.0)
-    assert noise["keep or discard"]["gains"] >= 12
-    assert max(noise[rule]["gains"] for rule in ("confirm each", "confirm last")) <= 3
-    assert real["confirm last"]["gains"] == 3
+    null, real = simulate_loops("harmless", 10, 6, 200), simulate_loops("gain", 2, 4)
+    assert min(null[rule]["false"] for rule in ("keep or discard", "same data")) >= 7
+    assert max(null[rule]["false"] for rule in ("holdout", "holdout, each try")) <= 1
+    assert real["holdout"]["true"] == 2
 
 
 @pytest.mark.campaign
@@ -306,3 +303,4 @@ def config():
     assert verbs.try_("ws", "Cheats.")["difference"] < -2
     test = verbs.confirm("ws", seeds=2)
     assert abs(test["difference"]) < 1e-4
+    assert (test["holdout_uses"], test["rows"]) == (1, 12)

@@ -156,7 +156,7 @@ def read_curve(ws: Workspace, run: str, metric: str) -> list[list[float]]:
     points = []
     with contextlib.suppress(ToolError):
         for line in ws.read_text(f"runs/{run}/metrics.jsonl").splitlines():
-            with contextlib.suppress(ValueError, TypeError, KeyError):
+            with contextlib.suppress(ValueError, TypeError, KeyError, RecursionError):
                 row = json.loads(line)
                 if math.isfinite(value := row[metric]):  # JSON has no NaN or infinity
                     points.append([row["step"], value])

@@ -10,6 +10,7 @@ import functools
 import json
 import os
 import re
+import shutil
 import subprocess
 import sys
 from collections.abc import Iterator, Mapping, Sequence
@@ -18,7 +19,11 @@ from typing import Any
 
 from jaxlab.research.config_names import unlisted_configs
 from jaxlab.research.experimentation import external_programs
-from jaxlab.research.experimentation.environment import passed_secrets, run_environment
+from jaxlab.research.experimentation.environment import (
+    import_prefix,
+    passed_secrets,
+    run_environment,
+)
 from jaxlab.research.experimentation.fingerprint import (
     CHECKOUT,
     LM_LOOP,
@@ -26,11 +31,14 @@ from jaxlab.research.experimentation.fingerprint import (
     code_fingerprint,
     library_versions,
 )
-from jaxlab.research.patching import patches, snapshots, untracked
+from jaxlab.research.patching import patches, untracked
+from jaxlab.research.patching.repository import Repository
 from jaxlab.research.storage.journal import canonical_json, hash_json
+from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.tool import Context
 from jaxlab.research.types import Arm, ToolError
 from jaxlab.system import package
+from jaxlab.system.flag_synonyms import SYNONYMS
 
 # Fields that a plan may not set: they choose a run's outputs, inputs and peers.
 FORBIDDEN_FIELDS = re.compile(
@@ -38,6 +46,30 @@ FORBIDDEN_FIELDS = re.compile(
     r"|health(\..*)?|data\.cache|data\.threads"
 )
 FIELD_LIMITS = {"steps": 10**7, "batch": 2**16, "length": 2**20, "accumulate": 2**12}
+HOLDOUT_FRACTION = "evaluate.holdout_fraction"
+
+
+def is_current(options: Mapping[str, Any]) -> bool:
+    """Returns whether a study has holdouts and repeats failed runs, as new ones do."""
+    return options.get("protocol", 1) >= 3
+
+
+def has_holdout(resolved: Mapping[str, Any], metric: str) -> bool:
+    """Returns whether an arm can measure `metric` on data that no try has used."""
+    config = resolved["config"]
+    if config.get("type") == "Run":
+        return metric == "eval/loss" and bool(
+            config["evaluate"].get("holdout_fraction")
+        )
+    return "holdout" in resolved.get("program", {})
+
+
+def has_rows(resolved: Mapping[str, Any], metric: str, on_holdout: bool) -> bool:
+    """Returns whether an arm's runs must write `metric` for each evaluated row."""
+    if not (program := resolved.get("program")):
+        return on_holdout
+    is_final = on_holdout or "holdout" not in program
+    return is_final and "rows" in program and metric == program["metric"]
 
 
 def plan_code_hash(plan: dict[str, Any]) -> str:
@@ -90,29 +122,101 @@ def launch_spec(
     config: dict[str, Any],
     folder: Path,
     tree: Path | None = None,
+    is_isolated: bool = False,
 ) -> dict[str, Any]:
     """Returns a run's `command`, `cwd` and, if its metrics need parsing, `reads`.
 
     `resolved` comes from `resolve_arm`, `config` includes the seed, and `tree` is the
-    patched copy of the project, if the arm has a patch.
+    read-only copy with a model's patch, if the arm has one. Other runs of a snapshot,
+    and of a program if `is_isolated`, get a copy of their own, without the user's
+    ignored outputs if `is_isolated`.
     """
-    tree = Path(resolved["snapshot"]["tree"]) if "snapshot" in resolved else tree
+    program, reset = dict(resolved.get("program", {})), None
+    if program and resolved.get("holdout"):
+        program["score" if "score" in program else "words"] = program["holdout"]
+    resolved = {**resolved, "program": program}
+    if "snapshot" in resolved or (program and is_isolated and not tree):
+        resolved, reset = _make_own_tree(resolved, config, folder, is_isolated)
+        tree = folder / "tree" if "snapshot" in resolved else None
     launch = _launch_in_copy(resolved, trainer, config, folder, tree)
-    if score := resolved.get("program", {}).get("score"):
-        if "snapshot" in resolved:
-            tree = folder.parent.parent / patches.SNAPSHOT
-        elif tree and not (tree := tree.with_name(f"{tree.name}-base")).exists():
-            patches.make_tree(Path(resolved["change"]["root"]), "", tree)
-        scorer = {**resolved, "program": resolved["program"] | {"words": score}}
+    if score := program.get("score"):
+        if reset:
+            launch["reset"] = reset
+        elif tree and "change" in resolved:
+            if not (tree := tree.with_name(f"{tree.name}-base")).exists():
+                patches.make_tree(Path(resolved["change"]["root"]), "", tree)
+        scorer = {**resolved, "program": program | {"words": score}}
         launch["score"] = _launch_in_copy(scorer, trainer, config, folder, tree)
     elif resolved.get("rescore"):
-        changed, base = resolved["snapshot"], folder.parent.parent / patches.SNAPSHOT
-        script = package.PACKAGE / "inference/scoring.py"
-        command = snapshots.import_prefix(changed | {"tree": str(base)}, False)
-        command += [sys.executable, str(script), str(folder), resolved.get("code", "")]
-        command += snapshots.import_prefix(changed, False)
-        launch["score"] = {"command": command, "cwd": str(CHECKOUT)}
+        launch |= _rescoring_spec(resolved, folder, tree)
+    if "rows" in program:
+        is_required = has_rows(resolved, program["metric"], "holdout" in resolved)
+        path = str(folder / "work" / program["rows"])
+        launch["rows"] = {
+            "path": path,
+            "metric": program["metric"],
+            "required": is_required,
+        }
     return launch
+
+
+def _make_own_tree(
+    resolved: dict[str, Any], config: dict[str, Any], folder: Path, is_isolated: bool
+) -> tuple[dict[str, Any], list[str]]:
+    """Fills a run's tree/; returns the arm in it, and the command that unpatches it."""
+    tree, program, reset = folder / "tree", resolved["program"], []
+    if snapshot := resolved.get("snapshot"):
+        repository = Repository(Workspace(folder.parent.parent))
+        reset = repository.check_out(config.get("patch", "none"), tree)
+    else:
+        try:
+            root = patches.repository_root(Path(program["file"]))
+        except ToolError:  # outside git, it runs in place
+            return resolved, []
+        shutil.rmtree(tree, ignore_errors=True)
+        patches.make_tree(root, "", tree)
+        snapshot = {"root": str(root), "tree": str(root)}
+    root = Path(snapshot["root"])
+    inputs = [] if is_isolated and "code" not in resolved else [root]
+    if program:
+        name = Path(program["file"]).relative_to(snapshot["tree"])
+        inputs += external_programs.declared_inputs(
+            tree / name, root / name.parent, config
+        )
+    elif "code" in resolved:
+        code = tree / Path(resolved["code"]).relative_to(snapshot["tree"])
+        resolved = resolved | {"code": str(code)}
+    untracked.copy_inputs(root, tree, inputs)
+    return resolved | {"snapshot": snapshot}, reset
+
+
+def _rescoring_spec(
+    resolved: Mapping[str, Any], folder: Path, tree: Path | None
+) -> dict[str, Any]:
+    """Returns the `score` stage of a language model; see `jaxlab.inference.scoring`."""
+    code, original, changed = resolved.get("code", ""), [], []
+    if snapshot := resolved.get("snapshot"):
+        trees = folder.parent.parent / patches.SNAPSHOT, tree
+        original, changed = (
+            import_prefix(snapshot | {"tree": str(t)}, False) for t in trees
+        )
+    elif tree:
+        inputs = untracked.link_untracked(Path(resolved["change"]["root"]), tree)
+        paths = filter(os.path.isabs, [code, *_iter_strings(resolved["config"])])
+        inputs += [package.PACKAGE, *map(Path, paths)]
+        changed = patches.sandboxed_command([], tree, folder / "work", inputs)
+    flags = ["--holdout"] if "holdout" in resolved else []
+    scorer = [*package.jaxlab_command()[:-1], "jaxlab.inference.scoring", *flags]
+    command = [*original, *scorer, str(folder), code, *changed]
+    rows = {
+        "path": str(folder / "blocks.json"),
+        "metric": "eval/loss",
+        "required": True,
+    }
+    return {
+        "score": {"command": command, "cwd": str(CHECKOUT)},
+        "rows": rows if flags else None,
+    }
 
 
 def _launch_in_copy(
@@ -129,7 +233,7 @@ def _launch_in_copy(
     project = resolved.get("snapshot") or resolved.get("change") or {"root": "/"}
     root, work = Path(project["root"]), folder / "work"
     sandboxed = tree is not None and "snapshot" not in resolved
-    inputs = untracked.link_untracked(root, tree) if tree else []
+    inputs = untracked.link_untracked(root, tree) if tree and sandboxed else []
     if program := resolved.get("program"):
         name = Path(program["file"]).relative_to(project.get("tree", root))
         file, live = (tree or root) / name, (root / name).parent
@@ -139,6 +243,8 @@ def _launch_in_copy(
         launch["links"] = (
             {} if program["cwd"] else external_programs.input_links(file, live)
         )
+        if "hash" in project:  # under the verbs, relative paths reach the whole tree
+            launch |= {"links": {}, "tree_links": external_programs.folder_links(file)}
         inputs += [live / path for path in external_programs.data_paths(file)]
     else:
         if tree and sandboxed and trainer != TRAINER:  # jaxlab's is on PYTHONPATH
@@ -154,7 +260,7 @@ def _launch_in_copy(
     if tree is None:
         return launch
     is_script = bool(program) or trainer != TRAINER
-    prefix = snapshots.import_prefix({"root": str(root), "tree": str(tree)}, is_script)
+    prefix = import_prefix({"root": str(root), "tree": str(tree)}, is_script)
     command = [*prefix, *launch["command"]]
     if sandboxed:
         inputs += [Path(v) for v in _iter_strings(config) if os.path.isabs(v)]
@@ -208,11 +314,12 @@ def _resolve_in_copy(arm: Arm, context: Context, patch: str) -> dict[str, Any]:
     path, options = config_path(arm.config, context), context.options
     if "snapshot" not in options:
         return _resolve_config(arm, path, options, [])
-    base, root = context.workspace.root / patches.SNAPSHOT, options["snapshot"]["root"]
-    tree = patches.ensure_tree(context.workspace, patch, base, "") if patch else base
+    root, repository = options["snapshot"]["root"], Repository(context.workspace)
+    tree = repository.ensure_tree(patch or "none", options["protected"])
     snapshot, name = options["snapshot"] | {"tree": str(tree)}, path.relative_to(root)
-    untracked.link_untracked(Path(root), tree)
-    prefix = snapshots.import_prefix(snapshot, is_program=False)
+    if path.suffix != ".toml":  # a config may import or name ignored files
+        untracked.link_untracked(Path(root), tree)
+    prefix = import_prefix(snapshot, is_program=False)
     return _resolve_config(arm, tree / name, options, prefix) | {"snapshot": snapshot}
 
 
@@ -227,8 +334,18 @@ def _resolve_config(
             raise ToolError(f"arm {arm.name}: {name!r} is no name of a field")
         if FORBIDDEN_FIELDS.fullmatch(name):
             raise ToolError(f"arm {arm.name}: a plan may not set {name}")
+        if name in SYNONYMS and trainer_path(options) == TRAINER:
+            base = _resolve_config(Arm(arm.name, arm.config), path, options, prefix)
+            if name not in base["config"]:  # the trainer would set another field
+                field = SYNONYMS[name].replace("-", "_")
+                raise ToolError(f"arm {arm.name}: the field {name} is called {field}")
         if not isinstance(value, str | int | float | bool) or _is_path(name, value):
             raise ToolError(f"arm {arm.name}: a plan may not set {name} to {value!r}")
+        if "[redacted]" in str(value):
+            raise ToolError(
+                f"arm {arm.name}: {name} has a secret variable's value; "
+                "set it in the config"
+            )
         command += _to_flags(name, value)
     code = code_fingerprint(trainer_path(options)) + path.read_text()
     try:
@@ -269,14 +386,14 @@ def config_path(name: str, context: Context) -> Path:
     user_configs = context.options.get("configs", ())
     named = {str((CHECKOUT / str(path)).resolve()) for path in user_configs}
     path = (CHECKOUT / name).resolve()
-    shipped = {p.stem: p for p in shipped_configs()}
+    shipped = configs_by_name()
     if str(path) in named or path in shipped.values():
         return path
     stem = name.removeprefix("configs/").removesuffix(".py").removesuffix(".toml")
     if stem in shipped:
         return shipped[stem]
     unlisted = unlisted_configs(context.options)
-    available = ", ".join(p.name for p in shipped.values() if p.stem not in unlisted)
+    available = ", ".join(n + p.suffix for n, p in shipped.items() if n not in unlisted)
     raise ToolError(
         f"no config {name!r}: give configs/NAME.py, one of {available}; a person names "
         "others, and programs, by --compare FILE"
@@ -285,11 +402,16 @@ def config_path(name: str, context: Context) -> Path:
 
 def shipped_configs() -> list[Path]:
     """Returns the shipped configs and those in the checkout's configs/."""
+    return list(dict.fromkeys(configs_by_name().values()))
+
+
+def configs_by_name() -> dict[str, Path]:
+    """Returns `shipped_configs` by name; a renamed config has both of its names."""
     folder = CHECKOUT / "configs"
     programs = filter(external_programs.is_program_file, folder.glob("*.toml"))
     local = [*folder.glob("*.py"), *programs]
     by_name = {path.stem: path for path in sorted(local)}
-    return list((package.shipped_configs() | by_name).values())
+    return package.shipped_configs(aliases=True) | by_name
 
 
 def mentioned_files(text: str) -> list[str]:

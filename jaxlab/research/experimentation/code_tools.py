@@ -9,7 +9,7 @@ from typing import Any
 
 from jaxlab.research.experimentation import arms, environment, external_programs
 from jaxlab.research.experimentation.fingerprint import TRAINER
-from jaxlab.research.patching import patches, snapshots, untracked
+from jaxlab.research.patching import patches, stacking, untracked
 from jaxlab.research.tool import Context, Result, tool
 from jaxlab.research.types import ToolError
 
@@ -20,12 +20,16 @@ MAX_LINES = 400
 def read_code(
     context: Context, path: str = "", first: int = 1, lines: int = 120, of: str = ""
 ) -> dict[str, Any]:
-    """Reads the code that runs, which a patch may change, from the line `first` on.
+    """Reads a source file of the project under study, or lists a directory.
 
-    Where `path` is a folder, or left out, it is listed. The code is jaxlab's own, with
-    its tests; `of` names a program's description whose project is meant instead. The
-    optimizers are in jaxlab/optim/adamw.py and jaxlab/optimizers.py, the model in
+    In jaxlab, the optimizers are in jaxlab/optim/ and the model in
     jaxlab/models/gpt.py.
+
+    Args:
+        path: relative to the project's root; empty: list the root.
+        first: first line to return, from 1.
+        lines: number of lines.
+        of: TOML file of an external program; empty: the study's only one, or jaxlab.
     """
     root, _ = find_project(context, of or _only_program(context))
     files = patches.project_files(root)
@@ -44,7 +48,6 @@ def read_code(
     return {"folder": path or ".", "has": sorted(entries)}
 
 
-# Protocol 1 offers this tool, whose text strict replay hashes; others `stack_patch`.
 @tool("idempotent")
 def propose_patch(
     context: Context,
@@ -53,42 +56,26 @@ def propose_patch(
     edits: list[dict[str, str]] = [],  # noqa: B006
     diff: str = "",
     of: str = "",
-) -> Result:
-    """Makes a change to the code that an arm of a plan can run, and tests it.
-
-    Give `edits`, each {"file": path, "old": text that is there once, "new": text in its
-    place} (an empty `old` makes a new file), or a unified `diff`. `why` says in a
-    sentence what is changed and is printed in the paper. `tests` are files of the
-    project's own tests that cover the change, such as tests/test_step.py, or
-    tests/test_step.py::test_name: they must pass, and neither they nor what measures
-    the runs may be changed. The answer has the id of the patch. An arm then runs the
-    changed code by the override {"patch": ID}, beside an arm without it: {"name":
-    "changed", "config": "configs/gpt_tiny.py", "overrides": {"patch": ID}}.
-    """
-    return stack_patch(context, why, tests, edits, diff, of)
-
-
-@tool("idempotent", name="propose_patch")
-def stack_patch(
-    context: Context,
-    why: str,
-    tests: list[str],
-    edits: list[dict[str, str]] = [],  # noqa: B006
-    diff: str = "",
-    of: str = "",
     parent: str = "",
 ) -> Result:
-    """Makes a change to the code that `try` or an arm of a plan can run, and tests it.
+    """Stores a code change, runs tests on it, and returns its patch ID.
 
-    Give `edits`, each {"file": path, "old": text that occurs once, "new": its
-    replacement} (an empty `old` creates the file), or a unified `diff`. With `parent`,
-    the ID of an earlier patch, they apply on top of it. `why` is one sentence for the
-    paper. `tests` are the project's own test files, or FILE::TEST, that cover the
-    change. They must pass, and neither they nor the measurement may be changed. `of`
-    names a program's TOML file. The result has the patch's ID, for `try`, or for an
-    arm's override {"patch": ID}.
+    Pass the ID to `try`, or give an arm the override {"patch": ID}. A patch may change
+    neither the tests nor the code that measures the metric.
+
+    Args:
+        why: one sentence that describes the change, for the paper.
+        tests: the project's tests that cover it, as FILE or FILE::TEST; all must pass.
+        edits: each {"file": path, "old": text that occurs once, "new": replacement}. An
+            empty "old" creates the file.
+        diff: a unified diff, instead of `edits`.
+        of: TOML file of an external program; empty: the study's only one, or jaxlab.
+        parent: ID of an earlier patch to apply this one on top of.
     """
     root, protected = find_project(context, of or _only_program(context))
+    is_editable = (
+        patches.editable(protected) if arms.is_current(context.options) else None
+    )
     if bool(edits) == bool(diff.strip()):
         raise ToolError("give either edits or a diff")
     if not 10 <= len(why := " ".join(why.split())) <= 400:
@@ -97,7 +84,7 @@ def stack_patch(
         if not context.workspace.exists(path := f"patches/{parent}.patch"):
             raise ToolError(f"there is no patch {parent!r} to build on")
         inherited = context.workspace.read_text(path)
-        diff = snapshots.stack_patch(root, inherited, edits, diff)
+        diff = stacking.stack_patch(root, inherited, edits, diff, is_editable)
     elif not diff.strip():
         diff = patches.edits_to_diff(root, edits)
     diff = diff if diff.endswith("\n") else diff + "\n"
@@ -115,7 +102,7 @@ def stack_patch(
     if not workspace.exists(path):
         env = environment.run_environment(context.options | {"pass_env": ()})
         call_hash = patches.patch_hash(context.call)
-        tree = patches.ensure_tree(workspace, patch_id, root, call_hash)
+        tree = patches.ensure_tree(workspace, patch_id, root, call_hash, is_editable)
         data = untracked.link_untracked(root, tree)
         try:
             failure = patches.run_tests(tree, tests, env, data) if tests else None
@@ -156,6 +143,8 @@ def find_project(context: Context, of: str) -> tuple[Path, tuple[str, ...]]:
     root = patches.repository_root(path)
     folder = path.parent.relative_to(root)
     measures = external_programs.load_program(path).measures
+    if arms.is_current(context.options):
+        measures += external_programs.scoring_files(path)
     protected = (str(folder / name) for name in measures)
     return root, (*patches.PACKAGE_RULES, str(path.relative_to(root)), *protected)
 

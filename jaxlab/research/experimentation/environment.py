@@ -2,6 +2,7 @@
 
 import os
 import re
+import sys
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -70,3 +71,37 @@ def gpu_slots(options: Mapping[str, Any]) -> list[dict[str, str]]:
     n = max(1, int(size))
     groups = [gpus[i : i + n] for i in range(0, len(gpus) - n + 1, n)]
     return [{name: ",".join(group)} for group in groups] * max(1, int(1 / size))
+
+
+def gpu_memory_variables(options: Mapping[str, Any]) -> dict[str, str]:
+    """Returns the variables with which JAX leaves GPU memory for concurrent runs.
+
+    By default, the first process preallocates 75% of it.
+    """
+    size = float(options.get("run_gpus", 1))
+    if not size:  # any number of runs may use any GPU
+        name = "XLA_PYTHON_CLIENT_PREALLOCATE"
+        return {name: os.environ.get(name, "false")}
+    name = "XLA_CLIENT_MEM_FRACTION"  # JAX rejects both spellings together
+    name = name if os.environ.get(name) else "XLA_PYTHON_CLIENT_MEM_FRACTION"
+    total = float(os.environ.get(name) or 0.75)
+    return {name: f"{total / int(1 / size):.4g}"} if size < 1 else {}
+
+
+def import_prefix(snapshot: Mapping[str, str], is_program: bool) -> list[str]:
+    """Returns the argv prefix with which Python imports from the copy `tree`.
+
+    Otherwise an editable install of the project would load the working tree, `root`.
+    """
+    root, tree = Path(snapshot["root"]), Path(snapshot["tree"])
+    inherited = [*filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))]
+    paths = [Path(path).resolve() for path in (*inherited, *sys.path) if path]
+    moved = [tree / p.relative_to(root) for p in paths if p.is_relative_to(root)]
+    ours = [str(path) for path in (*moved, tree, tree / "src") if path.is_dir()]
+    search = os.pathsep.join(dict.fromkeys([*ours, *inherited]))
+    # The trainer starts in the working tree, which `python -m` would search first.
+    return [
+        "env",
+        f"PYTHONPATH={search}",
+        *([] if is_program else ["PYTHONSAFEPATH=1"]),
+    ]

@@ -22,8 +22,10 @@ import dataclasses
 import fnmatch
 import functools
 import hashlib
+import math
 import os
 import re
+import reprlib
 import shlex
 import tomllib
 from collections.abc import Iterator, Mapping
@@ -31,7 +33,7 @@ from pathlib import Path
 from typing import Any
 
 from jaxlab.errors import suggest_name
-from jaxlab.research.experimentation.metric_parsers import OUTPUT
+from jaxlab.research.experimentation.metric_parsers import OUTPUT, decode_text
 from jaxlab.research.types import Arm, ToolError
 
 METRIC_FORMATS = ("json", "jsonl", "csv")
@@ -39,7 +41,7 @@ MAX_FILES = 5_000
 """The most files to hash; more than that are data, which `files` should not match."""
 LIMIT_NAMES = "wall and cpu (seconds), memory and disk (bytes)"
 RESERVED_NAMES = "seed", "out", "patch"
-PLACEHOLDER = re.compile(r"\{(\w+)\}")
+PLACEHOLDER = re.compile(r"\{([\w-]+)\}")
 _SKIP_MARKERS = "pyvenv.cfg", "journal.jsonl"
 _DATA_VARIABLE = re.compile(r"(?!XDG_)(\w+_)?DATA(SETS?)?(_?(DIR|PATH|ROOT|HOME))?")
 SAFE_STRING = re.compile(r"[\w.,:=+-]*", re.ASCII)
@@ -72,12 +74,25 @@ class Program:
     """Files and folders that it reads, relative to the TOML file; may use $NAME."""
     score: str | list[str] = ""
     """A second command, from the unchanged project, which alone writes the metrics."""
+    holdout: str | list[str] = ""
+    """The command with which `confirm` replaces `score`, or without one `command`."""
+    rows: str = ""
+    """A file that the program writes with the metric of each evaluated row."""
+
+
+def _read_table(path: Path) -> dict[str, Any]:
+    try:
+        return tomllib.loads(decode_text(path.read_bytes(), "strict"))
+    except UnicodeDecodeError:
+        raise ValueError("it is not UTF-8; save it in that encoding") from None
+    except RecursionError:
+        raise ValueError("its values are nested too deeply") from None
 
 
 def is_program_file(path: Path) -> bool:
     """Returns whether a TOML file describes a program (has a `command`)."""
     try:
-        return "command" in tomllib.loads(path.read_text())
+        return "command" in _read_table(path)
     except (OSError, ValueError):
         return False
 
@@ -85,7 +100,7 @@ def is_program_file(path: Path) -> bool:
 def load_program(path: Path) -> Program:
     """Loads a program's TOML file; raises `ToolError` if it is invalid."""
     try:
-        table = tomllib.loads(path.read_text())
+        table = _read_table(path)
     except (OSError, ValueError) as error:
         raise ToolError(f"{path.name} cannot be read: {error}") from None
     fields = {f.name: f for f in dataclasses.fields(Program)}
@@ -96,13 +111,35 @@ def load_program(path: Path) -> Program:
     for name in ("command", "metric"):
         if not table.get(name):
             raise ToolError(f"{path.name} names no {name}; add {name} = ...")
+    for key, value in table.items():
+        _check_type(path.name, key, value)
     try:
         program = Program(**table)
-        argv = [*_argv_template(program), *_split(program.score)]
-    except (TypeError, ValueError) as error:
+        argv = _all_arguments(program)
+    except ValueError as error:
         raise ToolError(f"{path.name}: {error}") from None
     _validate(program, argv, path.name)
     return program
+
+
+def _check_type(name: str, key: str, value: object) -> None:
+    items = {*map(type, value)} if isinstance(value, list) else {None}
+    is_valid, kind = isinstance(value, str), "text in quotes"
+    if key in ("files", "measures", "data"):
+        is_valid, kind = items <= {str}, 'a list, such as ["data"]'
+    elif key in ("fields", "limits"):
+        is_valid, kind = isinstance(value, dict), f"a table, which starts with [{key}]"
+    elif key in ("command", "score", "holdout"):
+        is_valid = is_valid or items <= {str, int, float}
+    if not is_valid:
+        raise ToolError(f"{name}: {key} is {kind}, not {reprlib.repr(value)}")
+    limits = value if key == "limits" and isinstance(value, dict) else {}
+    for limit, size in limits.items():
+        if type(size) not in (int, float) or not size < 1e18:
+            raise ToolError(
+                f"{name}: limit {limit} is a number, not {reprlib.repr(size)}; "
+                f"there are {LIMIT_NAMES}"
+            )
 
 
 def _validate(program: Program, argv: list[str], name: str) -> None:
@@ -123,9 +160,16 @@ def _validate(program: Program, argv: list[str], name: str) -> None:
             raise ToolError(f"{name}: {field!r} is no name for a field")
         if not isinstance(value, str | int | float):
             raise ToolError(f"{name}: field {field} is no number, text or truth value")
-    for key in ("files", "measures", "data"):
-        if not isinstance(value := getattr(program, key), list):
-            raise ToolError(f"{name}: {key} is a list, such as [{value!r}]")
+        if isinstance(value, float) and not math.isfinite(value):
+            raise ToolError(f'{name}: field {field} is not finite; write "{value}"')
+        if field in ("holdout", "score") and " " in str(value):
+            raise ToolError(f"{name}: move the command {field} above [fields]")
+    if program.rows and Path(program.rows).suffix[1:].lower() not in METRIC_FORMATS:
+        raise ToolError(
+            f"{name}: rows is a .json, .jsonl or .csv file, not {program.rows!r}"
+        )
+    if _split(program.holdout) == _split(program.score or program.command):
+        raise ToolError(f"{name}: holdout must evaluate other data than the tries do")
     for limit, value in program.limits.items():
         if limit not in ("wall", "cpu", "memory", "disk") or not value > 0:
             raise ToolError(f"{name}: limit {limit} {value}: there are {LIMIT_NAMES}")
@@ -137,7 +181,9 @@ def _validate(program: Program, argv: list[str], name: str) -> None:
 
 
 def _split(command: str | list[str]) -> list[str]:
-    return shlex.split(command) if isinstance(command, str) else [*map(str, command)]
+    if isinstance(command, str):  # text that is pasted from a page has no-break spaces
+        return shlex.split(command.replace("\xa0", " "))
+    return [*map(str, command)]
 
 
 def _argv_template(program: Program) -> list[str]:
@@ -150,6 +196,33 @@ def _argv_template(program: Program) -> list[str]:
     return argv
 
 
+def _all_arguments(program: Program) -> list[str]:
+    return [*_argv_template(program), *_split(program.score), *_split(program.holdout)]
+
+
+def scoring_files(path: Path) -> list[str]:
+    """Returns the files that `score` or `holdout` names, and `command` does not."""
+    program = load_program(path)
+    words = set(_all_arguments(program)) - set(_split(program.command))
+    names = sorted(word.rpartition("=")[2] for word in words)
+    return [name for name in names if os.path.isfile(path.parent / name)]
+
+
+def declared_inputs(path: Path, live: Path, config: Mapping[str, Any]) -> list[Path]:
+    """Returns a program's `data`, `files` and file arguments, in the folder `live`."""
+    program = load_program(path)
+    words = [
+        *_all_arguments(program),
+        *map(str, (program.fields | {**config}).values()),
+    ]
+    named = [live / word for word in words if os.path.isfile(live / word)]
+    return [
+        *named,
+        *_matching_files(program, live),
+        *(live / p for p in data_paths(path)),
+    ]
+
+
 def resolve_program_arm(path: Path, arm: Arm) -> dict[str, Any]:
     """Returns an arm's `config` and launch settings; raises `ToolError` if invalid."""
     program = load_program(path)
@@ -160,6 +233,14 @@ def resolve_program_arm(path: Path, arm: Arm) -> dict[str, Any]:
             raise ToolError(f"arm {arm.name}: {path.name} has no field {name!r}{hint}")
         _check_value(arm, name, value, program.fields[name])
     limits = {k: float(v) for k, v in program.limits.items()}
+    holdout = _split(program.holdout)
+    if holdout and not program.score:
+        holdout = _argv_template(dataclasses.replace(program, command=holdout))
+    optional = {
+        "score": _split(program.score),
+        "holdout": holdout,
+        "rows": program.rows,
+    }
     return {
         "config": {"type": path.name, "seed": 0} | program.fields | arm.overrides,
         "data": None,
@@ -173,7 +254,7 @@ def resolve_program_arm(path: Path, arm: Arm) -> dict[str, Any]:
             "metric": program.metric,
             "cwd": program.cwd,
         }
-        | ({"score": _split(program.score)} if program.score else {}),
+        | {key: value for key, value in optional.items() if value},
     }
 
 
@@ -234,11 +315,21 @@ def input_links(path: Path, live: Path) -> dict[str, str]:
     links: dict[Path, Path] = {}
     for name in sorted({*data_paths(path), *files}):
         inside = name.parts and not name.is_absolute() and ".." not in name.parts
-        is_output = Path(program.metrics).is_relative_to(name)
+        is_output = any(
+            Path(p).is_relative_to(name) for p in (program.metrics, program.rows)
+        )
         is_linked = any(parent in links for parent in name.parents)
         if inside and not is_output and not is_linked and (base / name).exists():
             links[name] = base / name
     return {str(name): str(target) for name, target in links.items()}
+
+
+def folder_links(path: Path) -> dict[str, str]:
+    """Returns `input_links` for everything beside a TOML file, except its outputs."""
+    program = load_program(path)
+    outputs = {*Path(program.metrics).parts[:1], *Path(program.rows).parts[:1]}
+    entries = () if program.cwd else path.parent.iterdir()
+    return {entry.name: str(entry) for entry in entries if entry.name not in outputs}
 
 
 def remove_stale_bytecode(path: Path) -> None:
@@ -259,13 +350,13 @@ def _to_arg(value: object) -> str:
 
 def _absolute_if_file(arg: str, base: Path) -> str:
     named = ("." in arg or "/" in arg) and not os.path.isabs(arg)
-    return str(base / arg) if named and (base / arg).is_file() else arg
+    return str(base / arg) if named and os.path.isfile(base / arg) else arg
 
 
 def program_fingerprint(path: Path) -> str:
     """Hashes a program's file names and contents; `ToolError` above `MAX_FILES`."""
     sha, program = hashlib.sha256(), load_program(path)
-    argv = [*_argv_template(program), *_split(program.score)]
+    argv = _all_arguments(program)
     argv += map(_to_arg, program.fields.values())
     named = {Path(p) for a in argv if (p := _absolute_if_file(a, path.parent)) != a}
     files = sorted({path, *named, *_matching_files(program, path.parent)})

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from jaxlab.research.experimentation.arms import (
+    has_rows,
     plan_code_hash,
     resolve_arm,
     run_id,
@@ -64,7 +65,7 @@ def register(context: Context, plan: Plan, why: str | None = None) -> Result:
         before = history.prior_knowledge(context, plans, body)
         body |= {"rules": hypothesis_tests.RULES, "before": before}
     n = len(plans) + 1
-    ref = context.workspace.write_json(f"plans/{n}.json", body)
+    ref = context.workspace.write_json(f"plans/{n}.json", body, redact=False)
     extra = {} if why is None else {"why": why, "amends": plan.amends}
     kind = "plan" if why is None else "amendment"
     context.record(kind, n=n, sha256=ref.sha256, **extra)
@@ -96,12 +97,21 @@ def _resolve_plan(context: Context, plan: Plan) -> dict[str, Any]:
         for info in resolved.values():  # see `jaxlab.inference.scoring`
             if {"snapshot", "change"} <= set(info) and info["config"]["type"] == "Run":
                 info["rescore"] = True
+    for info in resolved.values() if plan.holdout else ():
+        info |= {"holdout": True, "rescore": "program" not in info}
+        info["data"] = {"holdout": info["data"]}  # so that the runs have other ids
     trainer = trainer_path(context.options)
     resolution = {"trainer": str(trainer), "resolved": resolved}
     code = plan_code_hash(resolution)
     body: dict[str, Any] = dataclasses.asdict(plan) | resolution
-    if plan.why is None:  # omitted, as in plans stored before the field existed
-        del body["why"]
+    for name in ("why", "holdout"):
+        if body[name] is None:  # omitted, as in plans stored before the field existed
+            del body[name]
+    is_linear = {c.scale for c in plan.comparisons} == {"linear"} and plan.test == "t"
+    if is_linear and all(
+        has_rows(x, plan.metric, bool(plan.holdout)) for x in resolved.values()
+    ):
+        body["rows"] = True
     body |= {"code_hash": code, "runs": {}}
     for arm, arm_info in resolved.items():
         ids = []
@@ -206,16 +216,30 @@ def propose_plan(
     limits: dict[str, float] | None = None,
     based_on: list[str] | None = None,
 ) -> Result:
-    """Registers a plan before its runs: arms {name, config, overrides}, seeds, looks.
+    """Preregisters an experiment and returns its plan number, for `run_plan`.
 
-    Comparisons are {name, weights by arm, scale linear or log}. Nothing of it can be
-    changed later but by amend_plan.
+    Every arm is trained once per seed, and comparisons are paired by seed with Holm's
+    correction. Only `amend_plan` can change a registered plan.
 
-    All plans of the question share its alpha (0.05 if the person has set none). Without
-    `alpha` a plan takes half of what is left, so that others can follow; give all of it
-    to the last. A plan that finds a difference in each of its comparisons hands its
-    alpha back. The result says what is left. A test needs seeds whose results nobody
-    has seen, so not those of a pilot.
+    Args:
+        metric: a logged metric such as "eval/loss"; each run's last value is used.
+        direction: the direction in which the metric improves.
+        arms: the conditions, each like {"name": "a", "config": "configs/gpt_tiny.py",
+            "overrides": {"optimizer.lr": 0.001}}. Names use letters, digits and .=+-_
+        seeds: at least two. A test needs fresh seeds, not those of an earlier plan.
+        comparisons: the contrasts to test, each like {"name": "a_vs_b", "weights":
+            {"a": 1, "b": -1}}, optionally with "scale": "log". Weights sum to zero.
+        looks: seed counts at which to analyze and possibly stop early, such as 4 and 8.
+            The last is the number of seeds. Default: no interim analysis.
+        alpha: this plan's part of the study's error rate (usually 0.05), which is
+            refunded if every comparison is significant. Default: half of what is left.
+        test: the paired t-test, or a sign-flip permutation test.
+        min_effect: equivalence margin in units of the metric; 0: no equivalence test.
+        power: power to detect `min_effect`, from `forecast`, for the paper.
+        stage: a pilot estimates variance and has no comparisons; the others need some.
+        factors: for a sweep, the swept value by arm name, which figures use as x axis.
+        limits: per run, "wall" and "cpu" in seconds, "memory" and "disk" in bytes.
+        based_on: workspace files that motivate this plan, such as "plans/1.json".
     """
     question = str(context.events()[0].data["question"])
     refs = tuple(context.workspace.ref(path) for path in based_on or ())
@@ -239,19 +263,23 @@ def propose_plan(
         based_on=refs,
     )
     alpha = alpha if alpha is not None or comparisons else 0.05
-    return register(context, _with_alpha(context, plan, alpha))
+    return register(context, with_alpha(context, plan, alpha))
 
 
 @tool("idempotent")
 def amend_plan(
     context: Context, plan: int, why: str, changes: dict[str, Any]
 ) -> Result:
-    """Replaces a plan by one with other fields, and says why in the journal.
+    """Supersedes a plan with a changed copy, and returns the new plan's number.
 
-    `changes`: new values of arms, comparisons, seeds, looks, factors, limits,
-    min_effect or alpha. Levels of looks that were taken already are spent: the new
-    alpha is what is left, or less if you say so, which leaves the rest to other plans.
-    The paper has to tell the reason, what was changed, and what was known by then.
+    Finished runs are reused, and alpha spent on analyses stays spent. After a plan's
+    final analysis, use `propose_plan` instead. The paper discloses every amendment.
+
+    Args:
+        plan: number of the plan to supersede.
+        why: the reason, for the paper.
+        changes: complete new values, as in `propose_plan`, for any of arms,
+            comparisons, seeds, looks, factors, limits, min_effect and alpha.
     """
     old = read_plan(context.workspace, plan)
     if set(changes) - AMENDABLE_FIELDS or not why.strip():
@@ -269,7 +297,7 @@ def amend_plan(
     fields["based_on"] = tuple(_from_dict(Ref, r, "reference") for r in refs)
     for name in ("seeds", "looks"):
         fields[name] = tuple(fields[name])
-    fields["amends"] = plan
+    fields |= {"amends": plan, "holdout": None}  # only `confirm` uses the holdout
     plans = _all_plans(context)
     if (existing := _find_registered(plans, Plan(**fields))) is not None:
         return register(context, existing, why)
@@ -288,7 +316,7 @@ def amend_plan(
     return register(context, Plan(**fields), why)
 
 
-def _with_alpha(context: Context, plan: Plan, alpha: float | None) -> Plan:
+def with_alpha(context: Context, plan: Plan, alpha: float | None) -> Plan:
     """Returns the plan with its `alpha` set; None takes half of what remains."""
     plans = _all_plans(context)
     existing = _find_registered(plans, plan)

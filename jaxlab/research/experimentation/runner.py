@@ -1,8 +1,9 @@
 """Executes a plan's runs in processes that outlive the driver.
 
 This module, not an agent, schedules the interim analyses (`looks`): an agent sees no
-result until all runs of one have finished. A finished run is never repeated. After a
-driver crash, a run is found again by its pid and start time or by its `result.json`.
+result until all runs of one have finished. A finished run is repeated only after
+`archive_failures`. After a driver crash, a run is found again by its pid and start time
+or by its `result.json`.
 """
 
 import contextlib
@@ -30,6 +31,7 @@ from jaxlab.research.experimentation import (
 )
 from jaxlab.research.experimentation.fingerprint import CHECKOUT
 from jaxlab.research.patching import patches
+from jaxlab.research.patching.repository import Repository
 from jaxlab.research.statistics import analysis, hypothesis_tests
 from jaxlab.research.storage.journal import hash_json
 from jaxlab.research.storage.workspace import Workspace
@@ -152,8 +154,11 @@ class ReplayExecutor(LocalExecutor):
 
     def start(self, folder: Path) -> None:
         """Copies the recorded run, or starts it if there is none."""
-        if self.has(folder.name):
-            workspace = Workspace(folder.parent.parent)
+        workspace = Workspace(folder.parent.parent)
+        failure = self._study.root / _next_failure(workspace, folder.name)
+        if failure.is_dir():
+            shutil.copytree(failure, folder, symlinks=True, dirs_exist_ok=True)
+        elif self.has(folder.name):
             memory.copy_run(self._study, workspace, folder.name)
         else:
             super().start(folder)
@@ -177,15 +182,27 @@ def max_concurrent_runs(options: dict[str, Any]) -> int:
 
 @tool("idempotent")
 def run_plan(context: Context, plan: int) -> Result:
-    """Makes the runs of a plan, look by look, and gives the verdicts of its looks.
+    """Runs a plan's experiments, waits for them, and returns the test results.
 
-    Returns early where a person's message waits; call it again to go on.
+    It stops at the first interim analysis that decides every comparison. If the result
+    has "waiting", read the user's message and call it again; no run is repeated.
+
+    Args:
+        plan: the plan's number.
     """
+    return execute_plan(context, plan, retry=arms.is_current(context.options))
+
+
+def execute_plan(context: Context, plan: int, retry: bool = False) -> Result:
+    """Runs a plan; with `retry`, a sporadic failure is repeated before the analysis."""
     body = preregistration.read_plan(context.workspace, plan)
     done = True
     for k, n in enumerate(body["looks"]):
         requested = [item for item in preregistration.iter_runs(body) if item[0] < n]
         done = run_all(context, plan, body, requested)
+        if done and retry and (runs := _find_sporadic(context.workspace, body)):
+            archive_failures(context.workspace, runs)
+            done = run_all(context, plan, body, requested)
         if not done:
             break
         verdicts = analysis.compute_verdicts(context.workspace, body)
@@ -203,6 +220,41 @@ def run_plan(context: Context, plan: int) -> Result:
     finished = [run for run in runs if analysis.read_result(context.workspace, run)]
     refs = [context.workspace.run_ref(r) for r in dict.fromkeys(finished)]
     return Result(value, tuple(refs))
+
+
+def failed_runs(workspace: Workspace, plan: dict[str, Any]) -> list[str]:
+    """Returns a plan's runs whose failure may pass, which divergence does not."""
+    runs = [run for _, _, run in preregistration.iter_runs(plan)]
+    return [
+        r
+        for r in runs
+        if analysis.run_status(workspace, plan, r) in ("failed", "timeout")
+    ]
+
+
+def _find_sporadic(workspace: Workspace, plan: dict[str, Any]) -> list[str]:
+    """Returns the runs that failed for the first time, in arms with a finished run."""
+    statuses = analysis.run_statuses(workspace, plan)
+    return [
+        run
+        for i, arm, run in preregistration.iter_runs(plan)
+        if statuses[arm][i] == "failed"
+        and "done" in statuses[arm]
+        and not workspace.exists(f"failed/{run}-1/result.json")
+    ]
+
+
+def archive_failures(workspace: Workspace, runs: Sequence[str]) -> None:
+    """Moves runs to failed/, so that they are started again."""
+    for run in runs:
+        (workspace.root / "failed").mkdir(exist_ok=True)
+        (workspace.root / "runs" / run).rename(
+            workspace.root / _next_failure(workspace, run)
+        )
+
+
+def _next_failure(workspace: Workspace, run: str) -> str:
+    return f"failed/{run}-{len([*workspace.root.glob(f'failed/{run}-*')]) + 1}"
 
 
 def _failure_reasons(workspace: Workspace, plan: dict[str, Any]) -> dict[str, str]:
@@ -312,9 +364,16 @@ def _start_run(
             "amend the plan, which repeats all its runs"
         )
     tree = None
-    if "change" in resolved and not is_recorded:
+    if "snapshot" in resolved:  # its config may name files of this checkout
+        Repository(workspace).ensure_tree(
+            config.get("patch", "none"), context.options["protected"]
+        )
+    elif "change" in resolved and not is_recorded:
         patch_id, root = resolved["change"]["patch"], Path(resolved["change"]["root"])
-        tree = patches.ensure_tree(workspace, patch_id, root, plan["code_hash"])
+        is_editable = patches.editable(())  # `propose_patch` knew the protected files
+        tree = patches.ensure_tree(
+            workspace, patch_id, root, plan["code_hash"], is_editable
+        )
     spec = {
         "run_id": run,
         "spec_hash": hash_json({"config": config, "data": resolved["data"]}),
@@ -325,9 +384,18 @@ def _start_run(
         "keep_checkpoints": bool(context.options.get("keep_checkpoints")),
         "env": {"host": platform.node(), "python": platform.python_version()},
         "gpus": gpus,
+        "variables": environment.gpu_memory_variables(context.options),
+        "secrets": environment.passed_secrets(context.options),
     }
     if not is_recorded:  # a recorded run's project need not exist
-        spec |= arms.launch_spec(resolved, Path(plan["trainer"]), config, folder, tree)
+        spec |= arms.launch_spec(
+            resolved,
+            Path(plan["trainer"]),
+            config,
+            folder,
+            tree,
+            arms.is_current(context.options),
+        )
     if spec.get("sandboxed"):  # a model's code receives no secrets
         spec["unset"] = environment.passed_secrets(context.options)
     for name in ("result.json", "process.json"):  # left by a cancelled attempt
@@ -337,8 +405,8 @@ def _start_run(
         shutil.rmtree(folder / "work", ignore_errors=True)
         (folder / "work").mkdir(parents=True)
     trainer_config = {k: v for k, v in config.items() if k != "patch"}
-    workspace.write_json(f"runs/{run}/run.json", trainer_config)
-    workspace.write_json(f"runs/{run}/spec.json", spec)
+    workspace.write_json(f"runs/{run}/run.json", trainer_config, redact=False)
+    workspace.write_json(f"runs/{run}/spec.json", spec, redact=False)
     plans = [e.data.get("plan") for e in context.events() if e.kind == "run_start"]
     if number not in plans and not is_recorded:
         _log_environment(context.options)
@@ -391,6 +459,7 @@ def _cancel(context: Context, backend: Executor, run: str) -> None:
 def _write_result(workspace: Workspace, run: str, status: str, reason: str) -> None:
     folder = workspace.root / "runs" / run
     spec = workspace.read_json(f"runs/{run}/spec.json")
+    worker.redact_logs(folder, spec)
     worker.write_result(folder, spec, time.time(), status, reason, -1, 0, 0.0)
 
 
@@ -405,7 +474,11 @@ def _record_look(
 
 @tool("pure")
 def run_status(context: Context, plan: int | None = None) -> dict[str, Any]:
-    """How the plans stand: runs by status, looks taken, verdicts, live metrics."""
+    """Returns each plan's run counts, test results and live metrics.
+
+    Args:
+        plan: a plan's number; default: all plans.
+    """
     registered = preregistration.registration_events(context.events())
     numbers = [n for n in registered if plan in (None, n)]
     backend, by_plan = make_executor(context.options), {}
@@ -426,14 +499,23 @@ def run_status(context: Context, plan: int | None = None) -> dict[str, Any]:
 
 @tool("pure")
 def run_log(context: Context, run: str, lines: int = 40) -> str:
-    """The end of a run's output."""
+    """Returns the last lines of a run's output, for example to diagnose a failure.
+
+    Args:
+        run: a run ID, from the references that `run_plan` returns.
+        lines: number of lines.
+    """
     output = context.workspace.read_text(f"runs/{run}/stdout.log").splitlines()
     return "\n".join(output[max(0, len(output) - lines) :])
 
 
 @tool("idempotent")
 def cancel_runs(context: Context, runs: list[str]) -> dict[str, Any]:
-    """Ends running runs; they stay in the plan, as cancelled."""
+    """Terminates running runs, which stay in their plan as cancelled.
+
+    Args:
+        runs: run IDs, from `run_status`.
+    """
     backend, cancelled = make_executor(context.options), []
     for run in runs:
         folder = context.workspace.resolve(f"runs/{run}")

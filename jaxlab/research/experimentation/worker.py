@@ -12,6 +12,7 @@ processes that it started are over:
     metrics_sha256, rows        hash and line count of the final metrics.jsonl
     started, ended              Unix time
     seconds, cpu_seconds, peak_memory (bytes), disk (bytes)
+    budget, row_scores          see `read_budget` and `convert_row_scores`
 """
 
 import contextlib
@@ -21,6 +22,7 @@ import functools
 import hashlib
 import json
 import os
+import re
 import resource
 import runpy
 import shutil
@@ -78,11 +80,13 @@ def main(folder: Path, start: Callable[..., Any] = start) -> None:
     for signum in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
         signal.signal(signum, lambda got, _: signals.append(got))
     limits, started, clock = spec["limits"], time.time(), time.monotonic()
-    os.environ.update(spec.get("gpus", {}))
+    os.environ.update(spec.get("gpus", {}) | spec.get("variables", {}))
     for name in spec.get("unset", ()):
         os.environ.pop(name, None)
     _prctl(_PR_SET_CHILD_SUBREAPER, 1)  # orphans and daemons remain its descendants
     peak, reads, work = 0, spec.get("reads"), folder / "work"
+    copied = _list_files(folder / "tree")
+    copied_bytes = _disk_usage(folder / "tree")
 
     def execute(
         stage: dict[str, Any], start: Callable[..., Any]
@@ -97,28 +101,111 @@ def main(folder: Path, start: Callable[..., Any] = start) -> None:
                 while not verdict and _wait(child, wait) is None and not signals:
                     peak = max(peak, sum(_descendants(child).values()))
                     wait, seconds = min(2 * wait, 0.5), time.monotonic() - clock
-                    verdict = _check_limits(limits, seconds, peak, _disk_usage(folder))
+                    disk = _disk_usage(folder) - copied_bytes
+                    verdict = _check_limits(limits, seconds, peak, disk)
                 return _terminate_all(child), verdict, offset
         except OSError as error:
             return 127, ("failed", f"cannot start: {error}"), 0
 
     log_path = folder / "stdout.log"
-    rc, verdict, log_offset = execute(spec, start)
-    if "score" in spec and not (rc or verdict or signals):
-        if reads and Path(reads["path"]).is_relative_to(work):
-            _remove(work, Path(reads["path"]).relative_to(work))
-        rc, verdict, log_offset = execute(spec["score"], _start_process)
+    with _linked(work, spec.get("tree_links", {})):
+        rc, verdict, log_offset = execute(spec, start)
+        extra: dict[str, Any] = {}
+        if reads and reads["metric"]:
+            outputs = {log_path: "output", Path(reads["path"]): reads["kind"]}
+            extra["budget"] = _load_parsers()["read_budget"](spec["config"], outputs)
+        if "score" in spec and not (rc or verdict or signals):
+            _prepare_scoring(folder, spec, copied)
+            rc, verdict, log_offset = execute(spec["score"], _start_process)
     if signals:
         verdict = "cancelled", f"stopped by {signal.Signals(signals[0]).name}"
     usage = resource.getrusage(resource.RUSAGE_CHILDREN)
     peak = max(peak, usage.ru_maxrss * 1024)
     metrics_status = _convert_metrics(folder, reads, log_offset) if reads else None
+    _remove_unchanged(folder / "tree", copied)
+    redact_logs(folder, spec)
     status, reason = verdict or classify_exit(folder, spec, rc, metrics_status)
+    if status == "done" and spec.get("rows"):
+        status, reason, extra["row_scores"] = _convert_rows(folder, spec["rows"])
     cpu = usage.ru_utime + usage.ru_stime
-    write_result(folder, spec, started, status, reason, rc, peak, cpu)
+    write_result(folder, spec, started, status, reason, rc, peak, cpu, **extra)
     if status == "done" and not spec.get("keep_checkpoints"):
         for parent in (folder, work):
             shutil.rmtree(parent / "checkpoints", ignore_errors=True)
+
+
+@functools.cache
+def _load_parsers() -> dict[str, Any]:
+    return runpy.run_path(str(Path(__file__).with_name("metric_parsers.py")))
+
+
+def _list_files(folder: Path) -> set[tuple[Path, int]]:
+    """Returns each file and symbolic link with its modification time."""
+    paths = (p for p in folder.rglob("*") if p.is_symlink() or p.is_file())
+    return {(path, path.lstat().st_mtime_ns) for path in paths}
+
+
+def _prepare_scoring(
+    folder: Path, spec: dict[str, Any], copied: set[tuple[Path, int]]
+) -> None:
+    """Removes the program's own metrics, and resets its tree except for its outputs."""
+    work = folder / "work"
+    for output in filter(None, (spec.get("reads"), spec.get("rows"))):
+        if output["metric"] and Path(output["path"]).is_relative_to(work):
+            _remove(work, Path(output["path"]).relative_to(work))
+    if "reset" not in spec:
+        return
+    outputs = {}
+    for path, _ in _list_files(folder / "tree") - copied:
+        if path.suffix == ".pyc":
+            path.unlink()
+        elif path.suffix not in (".py", ".sh"):
+            outputs[path] = path.rename(f"{path}.output")
+    subprocess.run(spec["reset"], check=True)
+    for path, moved in outputs.items():
+        moved.rename(path)
+
+
+def _convert_rows(folder: Path, rows: dict[str, Any]) -> tuple[str, str, Any]:
+    """Returns a successful run's final status, reason and record of row scores."""
+    path, convert = Path(rows["path"]), _load_parsers()["convert_row_scores"]
+    try:
+        is_expected = rows["required"] or path.exists()
+        return (
+            "done",
+            "",
+            convert(path, rows["metric"], folder) if is_expected else None,
+        )
+    except ValueError as error:
+        return "failed", str(error), None
+
+
+def _remove_unchanged(tree: Path, before: set[tuple[Path, int]]) -> None:
+    """Leaves only the run's outputs in its copy of the project."""
+    for path, mtime in _list_files(tree):
+        if (path, mtime) in before or path.suffix == ".pyc":
+            with contextlib.suppress(OSError):
+                path.unlink()
+                os.removedirs(path.parent)
+
+
+def redact_logs(folder: Path, spec: dict[str, Any]) -> None:
+    """Removes the values of the variables in the spec's `secrets` from a run's logs."""
+    values = [os.environ.get(name, "") for name in spec.get("secrets", ())]
+    values += re.findall(r"://[^/\s:@]*:([^/\s@]+)@", " ".join(values))  # passwords
+    forms = {
+        f
+        for v in values
+        if len(v) >= 4
+        for f in (v, json.dumps(v)[1:-1], repr(v)[1:-1])
+    }
+    for path, _ in _list_files(folder) if forms else ():
+        if path.suffix in (".log", ".out", ".err", ".txt") and not path.is_symlink():
+            body = original = path.read_bytes()
+            for form in sorted(forms, key=len, reverse=True):
+                body = body.replace(os.fsencode(form), b"[redacted]")
+            if body != original:
+                path.write_bytes(body)
 
 
 def _check_limits(
@@ -162,7 +249,7 @@ def _convert_metrics(
     `reads` has the output's `path` and `kind` and the required `metric` ("" for a
     trainer). The first `log_offset` bytes of the log belong to an earlier attempt.
     """
-    parsers = runpy.run_path(str(Path(__file__).with_name("metric_parsers.py")))
+    parsers = _load_parsers()
     path, metrics = Path(reads["path"]), folder / "metrics.jsonl"
     metrics.unlink(missing_ok=True)
     offset = log_offset if path == folder / "stdout.log" else 0
@@ -202,7 +289,7 @@ def classify_exit(
         return "failed", f"exit code {rc}: {last}"
     if metrics_status is not None:
         return metrics_status
-    steps = spec["config"].get("steps")
+    steps = None if spec["config"].get("epochs") else spec["config"].get("steps")
     step = json.loads(rows[-1]).get("step") if rows else None
     if steps is not None and step != steps:
         return "failed", f"ended at step {step} of {steps}: {last}"
@@ -218,11 +305,12 @@ def write_result(
     rc: int,
     peak: int,
     cpu: float,
+    **extra: Any,
 ) -> None:
     """Writes `result.json` atomically and syncs it to disk."""
     metrics, ended = folder / "metrics.jsonl", time.time()
     body = metrics.read_bytes() if metrics.exists() else b""
-    result = {
+    result = extra | {
         "run_id": spec["run_id"],
         "spec_hash": spec["spec_hash"],
         "code_hash": spec["code_hash"],

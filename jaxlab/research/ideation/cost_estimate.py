@@ -136,13 +136,17 @@ def estimate_plan(context: Context, plan: Mapping[str, Any]) -> str:
 def forecast(
     context: Context, plan: int, effect: float = 0.0, alpha: float | None = None
 ) -> dict[str, Any]:
-    """What a test could find, from the runs of a plan that was made, such as a pilot.
+    """Computes a power analysis from a finished plan, usually a pilot.
 
-    Gives each arm's values by seed. For every pair of arms: the mean difference, how
-    much it scatters from seed to seed (`sd`, and `sd_at_most` with a confidence of
-    0.8), the chance that a test of so many new seeds finds an `effect` of the metric,
-    and how many seeds make that chance 0.9. Also the seconds that a run takes and the
-    alpha that is left; without `alpha` the test has half of it.
+    Returns the metric by arm and seed, the seconds per run and the remaining alpha. For
+    each pair of arms it adds the mean and standard deviation of the paired difference
+    (`sd_at_most` is an 80% upper bound), the power by number of seeds, and the number
+    of seeds for 90% power.
+
+    Args:
+        plan: the finished plan's number.
+        effect: the difference to detect, in units of the metric.
+        alpha: significance level of the future test; default: half of what is left.
     """
     registered = preregistration.read_plan(context.workspace, plan)
     remaining = preregistration.remaining_alpha(context)

@@ -47,14 +47,16 @@ SWEEP_ALPHA_FRACTION = 0.8  # for a sweep's main plan; the rest is for its follo
 def follow_up(
     context: Context, request: str = "", register_plan: bool = False
 ) -> dict[str, Any] | Result:
-    """What to run next, from the question and the plans so far: arguments of a plan.
+    """Suggests the next plan by fixed rules, if `read_question` parsed the question.
 
-    First a pilot for the variance, then runs as many as its power asks for, then what
-    a rule calls for: a sweep whose best is at its edge is extended, a comparison whose
-    arms diverged is made again at a third of the learning rate. `request`: a person's
-    "also try FIELD=VALUE", "also compare CONFIG" or "drop ARM", answered by an
-    amendment; so is code that has changed while a plan's runs are made, and all of
-    them are made anew. `register_plan` registers it at once.
+    It suggests a pilot, then a test sized by power analysis. It then extends a sweep
+    whose optimum is at an edge, retries diverged arms at a third of the learning rate,
+    or restarts a plan whose code changed. For other designs, use `propose_plan`.
+
+    Args:
+        request: an amendment, as "also try FIELD=VALUE", "also compare CONFIG" or "drop
+            ARM".
+        register_plan: also register the suggestion, ready for `run_plan`.
     """
     try:
         step = propose_next(context, request)

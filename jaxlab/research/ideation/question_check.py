@@ -71,6 +71,17 @@ def find_unaccounted(
     return next(_iter_unaccounted(text, form.lower(), values, known), None)
 
 
+def find_ignored_negation(question: str, form: str) -> str | None:
+    """Returns words such as "without" unless an arm of `form` turns that thing off."""
+    text, form = question.lower(), form.lower()
+    if not re.search(r"[= ](0(\.0)?|false|none|constant|float32)(,| |$)", form):
+        negation = rewriter.NEGATION.search(text)
+        return negation[0] if negation else None
+    other = rf"\b(?:with no|without|disabl\w+|remov\w+) {_ARTICLES}"
+    other += r"(?:attention|decay|embedding|exchange|norm)s?\b(?! [@#])"
+    return next(iter(re.findall(other, _mask(text, form, ())[0])), None)
+
+
 def _mask(
     text: str, form: str, known: Iterable[str]
 ) -> tuple[str, list[rewriter.Topic]]:

@@ -15,8 +15,9 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from jaxlab._moved.fields import match_spelling
 from jaxlab.research.config_names import unlisted_configs
-from jaxlab.research.experimentation.arms import resolve_arm, shipped_configs
+from jaxlab.research.experimentation.arms import configs_by_name, resolve_arm
 from jaxlab.research.ideation import cost_estimate, question_check, question_rewriter
 from jaxlab.research.statistics import matched_budget
 from jaxlab.research.tool import Context, tool
@@ -65,10 +66,10 @@ class QuestionError(ToolError):
 
 @tool("pure")
 def read_question(context: Context) -> dict[str, Any]:
-    """Reads the question and options as an experiment, or says what is missing.
+    """Parses the study's question into arms by keyword rules, and estimates the cost.
 
-    Also asks the training script whether it can run each arm here, so that a corpus or
-    a library that is missing is told before anything is planned.
+    It is optional, and handles only simple comparisons and sweeps: check `read_as`. If
+    that is wrong or `ok` is false, design the experiment yourself.
     """
     remedy, forms = f"Forms that the rule policy can read:\n{FORMS}", {"forms": FORMS}
     try:
@@ -212,8 +213,9 @@ def _parse_free_text(
         path = configs.get(name, name)
         return question_rewriter.suggest_question(text, lambda: fields(path), name)
 
-    form = question_rewriter.rewrite_question(text, configs, fields, default) or ""
-    if not (parsed := _parse_form(_strip_modifiers(form)[0])):
+    negation = _is_checked(context, since=3)
+    form = question_rewriter.rewrite_question(text, configs, fields, default, negation)
+    if not form or not (parsed := _parse_form(_strip_modifiers(form)[0])):
         if literal:
             return literal  # its error names the unknown config
         hint = "write one, or give --compare CONFIG CONFIG or --sweep FIELD=VALUE,VALUE"
@@ -231,6 +233,8 @@ def _parse_free_text(
     metric = resolve_arm(Arm("x", configs[names[0]]), context).get("metric", "loss")
     known = [*names, str(context.options.get("metric") or metric)]
     rest = question_check.find_unaccounted(text, form, values, known)
+    if negation and not rest:
+        rest = question_check.find_ignored_negation(text, form)
     if rest and _is_checked(context):
         example = (len(set(names)) == 1 and suggest(names[0])) or form
         raise QuestionError(
@@ -240,12 +244,12 @@ def _parse_free_text(
     return parsed | {"read_as": form}
 
 
-def _is_checked(context: Context) -> bool:
-    """Returns False for a begun study of jaxlab 0.2.0, which keeps its reading."""
+def _is_checked(context: Context, since: int = 2) -> bool:
+    """Returns False for a begun study of a protocol before `since`."""
     has_begun = "recorded" in context.options or any(
         event.kind == "plan" for event in context.events()
     )
-    return context.options.get("protocol", 1) >= 2 or not has_begun
+    return context.options.get("protocol", 1) >= since or not has_begun
 
 
 def _check_against_arms(text: str, arms: list[Arm], context: Context) -> None:
@@ -254,6 +258,7 @@ def _check_against_arms(text: str, arms: list[Arm], context: Context) -> None:
     have = [(k.rpartition(".")[2], v) for arm in fields for k, v in arm.items()]
     for name, value in re.findall(r"(?<![^\s,])(?:([\w.]+)=)?([^\s,;]+)", text):
         leaf = (FIELD_ALIASES.get(name) or name).split(".")[-1]
+        leaf = match_spelling(leaf, dict(have))
         value = _parse_literal(value)
         is_named = name or not isinstance(value, str | bool)
         if is_named and not any(v == value and leaf in ("", k) for k, v in have):
@@ -398,7 +403,7 @@ def resolve_config(word: str, context: Context) -> str:
 
 
 def _available_configs(context: Context) -> dict[str, str]:
-    stems = {p.stem: f"configs/{p.name}" for p in shipped_configs()}
+    stems = {name: f"configs/{name}{p.suffix}" for name, p in configs_by_name().items()}
     return stems | {Path(c).stem: str(c) for c in context.options.get("configs", ())}
 
 
@@ -426,7 +431,7 @@ def _flatten(config: Mapping[str, Any], prefix: str) -> dict[str, Any]:
 
 def resolve_field(word: str, fields: Mapping[str, Any], config: str) -> str:
     """Returns the full dotted name of the field that `word` abbreviates."""
-    word = FIELD_ALIASES.get(word, word)
+    word = _respell(word, fields)
     if word in fields:
         return word
     matches = [name for name in fields if name.split(".")[-1] == word]
@@ -434,6 +439,12 @@ def resolve_field(word: str, fields: Mapping[str, Any], config: str) -> str:
         hint = f"; it has {', '.join(matches)}" if matches else ""
         raise QuestionError(f"{config} has no single field {word!r}{hint}")
     return matches[0]
+
+
+def _respell(word: str, fields: Mapping[str, Any]) -> str:
+    """Returns a field's name or last part as the resolved config spells it."""
+    known = {*fields, *(name.split(".")[-1] for name in fields)}
+    return match_spelling(FIELD_ALIASES.get(word, word), known)
 
 
 def _resolve_fields(
@@ -446,7 +457,7 @@ def _resolve_fields(
 
 
 def _has_fields(fields: Mapping[str, Any], settings: Mapping[str, Any]) -> bool:
-    words = [FIELD_ALIASES.get(word, word) for word in settings]
+    words = [_respell(word, fields) for word in settings]
     ends = [name.split(".")[-1] for name in fields]
     return all(word in fields or ends.count(word) == 1 for word in words)
 

@@ -22,6 +22,14 @@ OUT_OF_SCOPE = re.compile(
     r"^why (?!not\b)|\b(?:last|previous|earlier|first) (?:study|result|paper|run)\b"
 )
 SPEED = re.compile(r"\btokens (?:per|a|/) ?s(?:econd)?\b|\bthroughput\b|\bfaster\b")
+NEGATION = re.compile(
+    r"\b(?:no(?! (?:worse|better|differen))|(?<!or )(?<!why )not(?! (?:be|too|help))"
+    r"|without(?! (?:los|hurt|harm|diverg))|w/o|none|never|(?<!loss )drop(?:s|p\w+)?"
+    r"|(?:disabl|deactivat|remov|skip|omit|eliminat|exclud|ditch|lack|absen|zero)\w*"
+    r"|(?:i|we|you) (?:do|did)n['’]?t|stop\w*|rid|away|free|gone|missing|except|sans"
+    r"|(?<!pay )(?<!trade.)(?<!better )off|(?:leav|left|tak)\w*(?=.* out\b))\b"
+)
+"""Words that ask for training without something."""
 CONFIG_ALIASES = {
     "noloco": "gpt_noloco",
     "diloco": "gpt_diloco",
@@ -108,6 +116,7 @@ def rewrite_question(
     configs: Mapping[str, str],
     fields: Callable[[str], Mapping[str, Any]],
     default_config: str = "gpt_tiny",
+    read_negation: bool = True,
 ) -> str | None:
     """Returns the question in the parser's grammar, or None if it is ambiguous.
 
@@ -142,6 +151,8 @@ def rewrite_question(
     values = {n.rpartition(".")[2]: v for n, v in fields(configs[config]).items()}
     if high and _is_number(values.get("lr")):
         groups.append(f"lr={_format_value(3 * values['lr'])}")
+    if read_negation and NEGATION.search(text) and topics[0].usual is not None:
+        text = ASKS_FOR_VALUE.sub(" ", text)  # on against off, instead of a sweep
     common = ", ".join(groups)
     request = _scale_all(text, topics, values) or (
         _vary_topic(text, topics[0], values) if len(topics) == 1 else None

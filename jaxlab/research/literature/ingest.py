@@ -15,8 +15,9 @@ from typing import Any, NamedTuple
 from jaxlab.errors import UserError, format_missing_extra
 from jaxlab.research import pdf
 from jaxlab.research.literature import library
+from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.tool import Context, Result, Tool, tool
-from jaxlab.research.types import ToolError
+from jaxlab.research.types import Ref, ToolError
 from jaxlab.system.files import require_local
 
 FIELDS = (
@@ -212,24 +213,30 @@ def _entry_from_pdf(path: Path, body: bytes, first_page: str) -> Reference:
     return _normalize("article" if stamp else "misc", path.stem, raw, path.parent)
 
 
+def write_reference(workspace: Workspace, reference: Reference) -> list[Ref]:
+    """Makes a reference citable in one study, replacing an entry of the same key."""
+    path, note = f"library/{reference.key}", f"{reference.title}\n\n{reference.note}\n"
+    is_new = not workspace.exists(f"{path}.bib") or not workspace.exists(f"{path}.md")
+    refs = [workspace.write_text(f"{path}.md", note)] if is_new else []
+    return [*refs, workspace.write_text(f"{path}.bib", reference.bibtex)]
+
+
 def make_search_tool(search: Callable[[str], str]) -> Tool:
     """Wraps a plug-in's search, which maps a query to BibTeX, as a tool."""
 
     # The tool's docstring is hashed for replay; see `manager.agents`.
     @tool("idempotent")
     def search_literature(context: Context, query: str) -> Result:
-        """Searches the literature; what is found is stored and can be cited by key.
+        """Searches an external literature service, and returns keys that can be cited.
 
-        The query leaves this machine.
+        Args:
+            query: search terms, which leave this machine.
         """
         references, _ = parse_bibtex(search(query))
         refs, workspace = [], context.workspace
         for reference in references:
             if not workspace.exists(f"library/{reference.key}.bib"):
-                note = f"{reference.title}\n\n{reference.note}\n"
-                refs.append(workspace.write_text(f"library/{reference.key}.md", note))
-                path = f"library/{reference.key}.bib"
-                refs.append(workspace.write_text(path, reference.bibtex))
+                refs += write_reference(workspace, reference)
         entries = {r.key: {"title": r.title, "note": r.note[:600]} for r in references}
         return Result({"entries": entries}, tuple(refs))
 

@@ -120,9 +120,13 @@ def copy_entries(workspace: Workspace, keys: Iterable[str]) -> tuple[Ref, ...]:
 
 @tool("idempotent")
 def cite(context: Context, query: str) -> Result:
-    """Searches the local bibliography and gives keys to cite; nothing else is known.
+    """Searches the local bibliography, and returns citation keys with their titles.
 
-    What is found is stored in the workspace, and `read` shows library/KEY.pdf or .md.
+    Only these keys can be cited. Notes or full text, where available, are copied to
+    library/KEY.md or library/KEY.pdf for `read`.
+
+    Args:
+        query: a few keywords, all of which must occur in an entry.
     """
     workspace = context.workspace
     words = [w for w in re.findall(r"\w+", query.lower()) if len(w) > 2]

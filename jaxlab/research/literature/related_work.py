@@ -25,18 +25,17 @@ class Subject(NamedTuple):
 SUBJECTS = (
     Subject(
         "NoLoCo DiLoCo inner_steps pairing",
-        "Replicas that exchange their weights now and then, in place of gradients at "
-        "each step, can train over a slow network; the question is what that costs.",
-        "In DiLoCo an outer optimizer moves all replicas by their mean change after "
-        "many steps apart {cite:douillard2023diloco}. NoLoCo does without a collective "
-        "of all: a replica averages with one that is drawn at random "
-        "{cite:kolehmainen2025noloco}.",
+        "Replicas that synchronize their weights periodically, instead of their "
+        "gradients at every step, can train over a slow network; the question is what "
+        "that costs.",
+        "In DiLoCo an outer optimizer applies the replicas' mean update after many "
+        "local steps {cite:douillard2023diloco}. NoLoCo avoids the all-reduce: each "
+        "replica averages with a random peer {cite:kolehmainen2025noloco}.",
     ),
     Subject(
         "wire",
-        "What replicas send each other can be rounded to few bits, if the training "
-        "bears it.",
-        "Exchanges in few bits were studied for DiLoCo {cite:douillard2025streaming}.",
+        "Quantizing the messages between replicas trades precision for bandwidth.",
+        "Quantized communication was studied for DiLoCo {cite:douillard2025streaming}.",
     ),
     Subject(
         "lr",
@@ -47,46 +46,45 @@ SUBJECTS = (
     ),
     Subject(
         "schedule decay_share",
-        "The learning rate usually falls in the course of training, and how it falls "
-        "has to be chosen before.",
+        "The learning rate usually decays during training, on a schedule that is "
+        "chosen in advance.",
         "Common schedules are a cosine {cite:loshchilov2017sgdr} and a constant rate "
-        "that falls only at the end {cite:hu2024minicpm}.",
+        "with a final decay {cite:hu2024minicpm}.",
     ),
     Subject(
         "warmup",
-        "The first steps, in which the optimizer's averages are still poor, are often "
-        "taken at a rate that grows from nothing.",
+        "The learning rate is often warmed up while the optimizer's moment estimates "
+        "are still noisy.",
         "Warm-up was proposed for training with large batches "
-        "{cite:goyal2017minibatch}; why Transformers need it is traced to where their "
-        "normalization stands {cite:xiong2020layernorm}.",
+        "{cite:goyal2017minibatch}; why Transformers need it is traced to the "
+        "placement of layer normalization {cite:xiong2020layernorm}.",
     ),
     Subject(
         "weight_decay",
         "Weight decay pulls the weights towards the origin, at no cost in time.",
-        "AdamW applies weight decay apart from the gradient "
-        "{cite:loshchilov2019adamw}; what it does in language models was studied since "
+        "AdamW decouples weight decay from the gradient update "
+        "{cite:loshchilov2019adamw}; later work studied its role in language models "
         "{cite:andriushchenko2023decay}.",
     ),
     Subject(
         "batch accumulate",
-        "The batch decides how many tokens a step takes, and so how many steps the "
-        "same data allow.",
-        "The noise of the gradient tells up to which batch a step is worth its cost "
+        "The batch size sets the tokens per step, and thus the number of steps within "
+        "a token budget.",
+        "The gradient noise scale predicts the critical batch size "
         "{cite:mccandlish2018batch}; the learning rate is often scaled along "
         "{cite:goyal2017minibatch}.",
     ),
     Subject(
         "clip",
-        "A single bad batch can throw the weights far away, unless its gradient is "
-        "clipped.",
+        "A single bad batch can destabilize training, unless its gradient is clipped.",
         "Clipping by the norm comes from recurrent networks "
         "{cite:pascanu2013difficulty}.",
     ),
     Subject(
         "ema",
         "Evaluating an average of the weights evens out the noise of the last steps.",
-        "Averaged iterates are an old idea {cite:polyak1992averaging}, looked at anew "
-        "for deep networks {cite:morales2024ema}.",
+        "Averaged iterates are a classical technique {cite:polyak1992averaging}, "
+        "revisited for deep networks {cite:morales2024ema}.",
     ),
     Subject(
         "z_loss qk_norm",
@@ -99,42 +97,41 @@ SUBJECTS = (
         "activation",
         "Most parameters of a Transformer are in its feed-forward layers, whose "
         "activation can be exchanged.",
-        "The choices are GELU {cite:hendrycks2016gelu} and layers with a gate "
+        "The choices are GELU {cite:hendrycks2016gelu} and gated linear units "
         "{cite:shazeer2020glu}.",
     ),
     Subject(
         "heads kv_heads",
-        "The number of heads decides how attention divides its width, and how much a "
-        "model has to remember of each token.",
+        "The number of heads decides how attention divides its width, and the size of "
+        "the KV cache.",
         "Query heads can share their keys and values in groups {cite:ainslie2023gqa}.",
     ),
     Subject(
         "tied",
-        "Input and output embedding are of one shape, and a small model spends much of "
-        "its parameters on them.",
-        "Both can be one matrix {cite:press2017tying}.",
+        "Input and output embedding have matching shapes, and a small model spends "
+        "much of its parameters on them.",
+        "Weight tying shares one matrix between them {cite:press2017tying}.",
     ),
     Subject(
         "width layers",
         "Parameters can be spent on width or on depth.",
-        "Which depth is worth its parameters was found to depend on the width "
-        "{cite:levine2020depth}; the loss follows their number as a power law "
-        "{cite:kaplan2020scaling}.",
+        "The optimal depth was found to depend on the width {cite:levine2020depth}; "
+        "the loss follows their number as a power law {cite:kaplan2020scaling}.",
     ),
     Subject(
         "steps",
-        "More steps cost time, and each brings less than the one before.",
+        "More steps cost time, with diminishing returns.",
         "The loss follows data and compute as a power law {cite:kaplan2020scaling}.",
     ),
     Subject(
         "length isolate_documents",
-        "The training sequences decide what a token can see.",
-        "What it does that documents in one sequence see each other was studied in "
-        "pre-training {cite:zhao2024composition}.",
+        "Sequence length and packing determine a token's context.",
+        "Attention across packed documents was studied in pre-training "
+        "{cite:zhao2024composition}.",
     ),
     Subject(
         "dtype",
-        "Shorter numbers save memory and traffic, if the training bears them.",
+        "Low-precision dtypes trade numerical accuracy for memory and bandwidth.",
         "Training in bfloat16 was studied across tasks {cite:kalamkar2019bfloat16}.",
     ),
     Subject(
@@ -145,8 +142,9 @@ SUBJECTS = (
     ),
     Subject(
         "rank alpha matrices lora",
-        "Adapters make it possible to fine-tune a model of which most is frozen.",
-        "They are matrices of low rank beside the model's own {cite:hu2021lora}.",
+        "Adapters make it possible to fine-tune a mostly frozen model.",
+        "LoRA adds trainable low-rank matrices to the frozen weights "
+        "{cite:hu2021lora}.",
     ),
     Subject(
         "experts experts_per_token",

@@ -21,16 +21,10 @@ from typing import TYPE_CHECKING, Any, Literal
 from urllib.parse import urlsplit
 
 from jaxlab.errors import ConfigError, UserError, format_missing_extra
-from jaxlab.research.llm import prompted_tool_calls, providers
+from jaxlab.research.llm import prompted_tool_calls, providers, server_compat
 from jaxlab.research.llm.context import DEFAULT_CHARS_PER_TOKEN, count_characters
-from jaxlab.research.llm.server_compat import (
-    has_images,
-    normalize_messages,
-    rejects_images,
-    requires_alternation,
-    use_legacy_max_tokens,
-)
 from jaxlab.research.storage.journal import Event, canonical_json, read_journal
+from jaxlab.research.storage.state import parse_calls
 from jaxlab.research.types import Stopped
 
 if TYPE_CHECKING:
@@ -43,7 +37,7 @@ if TYPE_CHECKING:
 
 MAX_RETRY_DELAY_S = 3600.0
 """Longest retry delay to honor; beyond it, the study stops for the user."""
-SECRET_NAME = re.compile(r"KEY|TOKEN|SECRET|PASSWORD|CREDENTIAL", re.IGNORECASE)
+SECRET_NAME = re.compile(r"SECRET|PASSW|CREDENTIAL|(KEYS?|TOKENS?)(?![A-Z])", re.I)
 
 
 class ModelFailure(Exception):
@@ -91,7 +85,7 @@ class ModelOptions:
     """allow requests, which quote the study's files, to leave this machine"""
     window: int = 32_768
     """context window, in tokens"""
-    answer: int = 2_048
+    max_new_tokens: int = 2_048
     """maximum output tokens per response"""
     timeout: float = 300.0
     """request timeout, in seconds"""
@@ -155,12 +149,23 @@ class Backend:
             self._runner.run(self._stack.enter_async_context(model))
         if client is not None:
             self._stack.push_async_callback(client.close)
-        # Fallbacks, which are switched when the server rejects a request.
-        self._alternate_roles = False
-        self._send_images = options.images == "auto"
-        self._prompted_tools = False
-        self._constrain_output = True
-        self._legacy_max_tokens = True
+        self.fallbacks: set[str] = set()
+        """The workarounds that this server needs; see `server_compat.find_fallback`."""
+        self._has_called_tools = False
+
+    def restore_fallbacks(self, history: Sequence[Event]) -> None:
+        """Continues in the format of the study's last request to the same model."""
+        for event in history:
+            if event.kind == "request" and "fallbacks" in event.data:
+                self.fallbacks = {*event.data["fallbacks"].get(self.options.model, ())}
+            elif (
+                event.kind == "model_error"
+                and "dropped the tools" in event.data["text"]
+            ):
+                self.fallbacks.add("prompted_tools")  # all that older journals record
+            elif event.kind == "reply":
+                self._has_called_tools |= any(parse_calls(event.data["message"]))
+        self.fallbacks.discard("no_images")  # the server may have gained an encoder
 
     def close(self) -> None:
         """Closes connections and the event loop."""
@@ -180,18 +185,10 @@ class Backend:
         """
         response = self._runner.run(self._request(messages, tools, poll))
         usage, size = response.usage, count_characters(messages, tools)
-        no_tool_calls = all(part.part_kind != "tool-call" for part in response.parts)
-        counts = usage.input_tokens, count_characters(messages, ()), size
-        dropped = no_tool_calls and prompted_tool_calls.dropped_tools(*counts)
-        # Hosted APIs keep the tools, and some do not count earlier reasoning as input.
-        thinks = any(p.part_kind == "thinking" for m in messages for p in m.parts)
-        if dropped and not thinks and not self._prompted_tools:
-            self._prompted_tools = True
-            raise ModelFailure(
-                f"the server read {usage.input_tokens} tokens for {size} characters, "
-                "so it dropped the tools; switching to prompted tool calls",
-                retryable=True,
-            )
+        if response.tool_calls:
+            self._has_called_tools = True
+        elif "prompted_tools" not in self.fallbacks:
+            self._check_tools_arrived(messages, response, size)
         if not usage.input_tokens:  # some servers omit usage, which budgets need
             usage.input_tokens = int(size / DEFAULT_CHARS_PER_TOKEN)
         if not usage.output_tokens:
@@ -204,6 +201,24 @@ class Backend:
             usd = self.max_cost_usd(usage.input_tokens)
         return Turn(dump_response(response), *tokens, usd or 0.0)
 
+    def _check_tools_arrived(
+        self, messages: Sequence["ModelMessage"], response: "ModelResponse", size: int
+    ) -> None:
+        """Switches to prompted calls if a response without calls suggests no tools."""
+        tokens, characters = response.usage.input_tokens, count_characters(messages, ())
+        # Hosted APIs keep the tools, and some do not count earlier reasoning as input.
+        thinks = any(p.part_kind == "thinking" for m in messages for p in m.parts)
+        never_calls = len(messages) > 1 and response.text and not self._has_called_tools
+        if not thinks and prompted_tool_calls.dropped_tools(tokens, characters, size):
+            evidence = f"the server read {tokens} tokens for {size} characters, so it"
+        elif never_calls and self.options.base_url:  # a long prompt hides the deficit
+            evidence = "the model answers only in text, so its server may have"
+        else:
+            return
+        self.fallbacks.add("prompted_tools")
+        text = f"{evidence} dropped the tools; switching to prompted tool calls"
+        raise ModelFailure(text, retryable=True)
+
     def max_cost_usd(self, input_tokens: int) -> float | None:
         """Returns the most that a request can cost, or None if the price is unknown."""
         from pydantic_ai.messages import ModelResponse
@@ -212,7 +227,7 @@ class Backend:
         usage = RequestUsage(
             input_tokens=input_tokens,
             cache_write_tokens=input_tokens,
-            output_tokens=self.options.answer,
+            output_tokens=self.options.max_new_tokens,
         )
         return self._cost_usd(ModelResponse([], usage=usage))
 
@@ -223,15 +238,24 @@ class Backend:
         from pydantic_ai.output import OutputObjectDefinition
 
         assert self._model is not None
-        fallbacks = self._alternate_roles, self._send_images
-        sent = normalize_messages(messages, *fallbacks, self._model.system)
+        fallbacks, prompted = self.fallbacks, "prompted_tools" in self.fallbacks
+        if "max_completion_tokens" in fallbacks:
+            server_compat.use_legacy_max_tokens(self._model, False)
+        sent = server_compat.normalize_messages(
+            messages,
+            "alternate_roles" in fallbacks,
+            self.options.images == "auto" and "no_images" not in fallbacks,
+            self._model.system,
+        )
+        if "single_calls" in fallbacks:
+            sent = server_compat.split_parallel_calls(sent)
         params = ModelRequestParameters(
             function_tools=list(tools), allow_text_output=True
         )
-        if self._prompted_tools:
+        if prompted:
             sent = prompted_tool_calls.inline_tools(sent, tools)
             params = ModelRequestParameters()
-        if self._prompted_tools and self._constrain_output:
+        if prompted and "no_schema" not in fallbacks:
             schema = prompted_tool_calls.call_schema(tools)
             output = OutputObjectDefinition(schema, "call")
             params = ModelRequestParameters(output_mode="native", output_object=output)
@@ -249,12 +273,15 @@ class Backend:
                 if not request.done():
                     poll()
             names = [tool.name for tool in tools]
-            response, anywhere = request.result(), self._prompted_tools
-            return prompted_tool_calls.parse_tool_calls(response, names, anywhere)
+            response = prompted_tool_calls.parse_tool_calls(
+                request.result(), names, prompted
+            )
+            server_compat.check_argument_depth(response)
+            return response
         except (Stopped, ModelFailure):
             raise
         except exceptions.ModelHTTPError as error:
-            raise self._handle_http_error(error, messages) from None
+            raise self._handle_http_error(error, sent) from None
         except Exception as error:  # a malformed response can raise anything
             text = f"{type(error).__name__}: {error}"[:300]
             misused = isinstance(error, exceptions.UserError)
@@ -269,7 +296,7 @@ class Backend:
     def _settings(self, model: "Model") -> "ModelSettings":
         options = self.options
         settings: Any = {
-            "max_tokens": options.answer,
+            "max_tokens": options.max_new_tokens,
             "temperature": options.temperature,
             "timeout": options.timeout,
             "request_timeout": options.timeout,
@@ -287,26 +314,18 @@ class Backend:
         """Classifies an HTTP error, and enables any fallback that it calls for."""
         from pydantic_ai import exceptions
 
-        body, status = str(error.body)[:300], error.status_code
+        body, status = str(error.body)[:2000], error.status_code
         too_long = isinstance(error, exceptions.ModelContextWindowExceededError)
         too_long = too_long or (status in (400, 413) and "context" in body)
         transient = status in (408, 409, 425, 429) or status >= 500
         hint = error.provider_retry_hint
         out_of_quota = isinstance(error, exceptions.ModelQuotaExceededError)
         retryable = (transient if hint is None else hint) and not out_of_quota
-        rejects_limit = "max_tokens" in body and "max_completion_tokens" in body
-        if rejects_limit and self._legacy_max_tokens and self._model is not None:
-            use_legacy_max_tokens(self._model, False)
-            self._legacy_max_tokens, retryable = False, True
-        if requires_alternation(body) and not self._alternate_roles:
-            self._alternate_roles = retryable = True
-        if self._send_images and rejects_images(body) and has_images(messages):
-            self._send_images, retryable = False, True
-        constrained = self._prompted_tools and self._constrain_output
-        if not self._prompted_tools and prompted_tool_calls.rejects_tools(body):
-            self._prompted_tools = retryable = True
-        elif constrained and prompted_tool_calls.rejects_output_schema(body):
-            self._constrain_output, retryable = False, True
+        if fallback := server_compat.find_fallback(body, messages, self.fallbacks):
+            self.fallbacks.add(fallback)
+            retryable = True
+        # A chat template's message follows its traceback.
+        body = body if len(body) < 400 else f"{body[:200]} ... {body[-200:]}"
         text = f"HTTP {status}: {body}"
         retry_after = error.retry_after or parse_retry_delay(error.headers or {})
         if retryable and retry_after > MAX_RETRY_DELAY_S:
@@ -347,18 +366,18 @@ class ReplayBackend(Backend):
 
     def request_turn(self, messages, tools, key, poll) -> Turn:
         """Returns the turn recorded for `key`, or the next one in `order` mode."""
+        if not self._recorded:
+            raise ReplayMiss("no recorded responses are left")
         index = 0
         if self.options.replay == "strict":
             keys = [k for k, _ in self._recorded]
             if key not in keys:
                 raise ReplayMiss(
                     f"no recorded response for request {key[:12]}: the version, "
-                    "question or data differ, or a user intervened in the recording; "
-                    "pass --order to replay the responses in sequence"
+                    "question or data differ; pass --order to replay the responses in "
+                    "sequence"
                 )
             index = keys.index(key)
-        elif not self._recorded:
-            raise ReplayMiss("no recorded responses are left")
         _, data = self._recorded.pop(index)
         usage = data["usage"]
         return Turn(data["message"], usage["input"], usage["output"], usage["usd"])
@@ -387,7 +406,9 @@ def open_backend(
 
         return Backend(options, FunctionModel(policy, model_name="rule"))
     model = providers.open_model(options.model, options.base_url, options.key_env)
-    return Backend(options, *model)
+    backend = Backend(options, *model)
+    backend.restore_fallbacks(history)
+    return backend
 
 
 def check_model(options: ModelOptions, usd_cap: float | None) -> None:

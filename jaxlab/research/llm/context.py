@@ -17,7 +17,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from jaxlab.research.config_names import listed_configs
-from jaxlab.research.llm import images
+from jaxlab.research.llm import images, old_prompts
 from jaxlab.research.llm.prompted_tool_calls import CALL_START
 from jaxlab.research.storage.state import Entry, Outcome, Remark, Reply, Session, Study
 from jaxlab.research.tool import Tool
@@ -43,6 +43,13 @@ DEFAULT_CHARS_PER_TOKEN = 2.0
 PLANNING_OPTIONS = ("compare", "sweep", "metric", "set", "configs", "pilot", "seeds")
 PLANNING_OPTIONS += ("parallel", "min_effect", "direction")
 """The study options that constrain what agents may plan."""
+
+STUDY_PROMPT = """
+The study's question: {question}
+The user's options, which plans must follow: {options}
+The budget of all agents together ("wall" is in seconds): {budget}
+An arm's config is a path from the user's "configs", or configs/NAME.py with one of \
+these names: {configs}."""
 
 BlobReader = Callable[[str], str]
 
@@ -72,8 +79,8 @@ def system_prompt(spec: AgentSpec, delegates: Sequence[AgentSpec] = ()) -> str:
     return "\n".join(lines)
 
 
-def study_prompt(options: Mapping[str, Any]) -> str:
-    """Returns the user's settings and budget, for every agent's system prompt.
+def study_prompt(options: Mapping[str, Any], question: str = "") -> str:
+    """Returns the question, options and budget, for every agent's system prompt.
 
     Only reproducible values are included, so that a replay sends the same request.
     """
@@ -81,12 +88,12 @@ def study_prompt(options: Mapping[str, Any]) -> str:
     user_options = {k: v for k, v in planning.items() if v not in (None, "", [])}
     budget = options.get("settings", {}).get("budget", {})
     budget = {k: v for k, v in budget.items() if v is not None}
-    return (
-        f"\nThe person has set: {json.dumps(user_options)}. The study ends when it "
-        f"has spent its budget: {json.dumps(budget)} (wall in seconds).\n"
-        "Configs to start from: "
-        f"{', '.join(listed_configs(options))}, and the person's own. The tool `read` "
-        "shows one, as configs/NAME.py."
+    is_old = options.get("protocol", 1) < 3
+    return (old_prompts.TEXT["study"] if is_old else STUDY_PROMPT).format(
+        question=json.dumps(question, ensure_ascii=False),
+        options=json.dumps(user_options),
+        budget=json.dumps(budget),
+        configs=", ".join(listed_configs(options)),
     )
 
 
@@ -327,17 +334,30 @@ def _call_ids(entries: Sequence[Entry]) -> set[str]:
 
 
 def choose_compaction(
-    session: Session, size: Callable[[Compaction], int], window: Window
+    session: Session,
+    size: Callable[[Compaction], int],
+    window: Window,
+    keep_unread: bool = False,
 ) -> Compaction | None:
     """Returns the mildest compaction that suffices, or None if none is needed.
 
     `size` returns the request's size in characters under a compaction. Raises
-    `NeedsHuman` if even the strongest one exceeds the window.
+    `NeedsHuman` if even the strongest one exceeds the window. `keep_unread` spares the
+    last turn's results, which the model has not seen, if they fit at all.
     """
     current = Compaction(session.digest_end, session.offload)
     if size(current) <= window.max_chars(COMPACT_ABOVE):
         return None
     candidates = candidate_compactions(session)
+    if keep_unread:
+        unread = _call_ids([e for e in session.entries if isinstance(e, Reply)][-1:])
+        sparing = [Compaction(c.digest_end, c.offload - unread) for c in candidates]
+        for full, spared in zip(candidates, sparing, strict=True):
+            suffices = size(full) <= window.max_chars(COMPACT_TO)
+            if suffices and size(spared) <= window.max_chars(COMPACT_ABOVE):
+                return spared
+        if size(sparing[-1]) <= window.max_chars(1.0):
+            candidates = sparing
     for compaction in candidates:
         if compaction != current and size(compaction) <= window.max_chars(COMPACT_TO):
             return compaction
@@ -370,17 +390,20 @@ def render_compacted(
 
 
 def tool_definitions(
-    names: Sequence[str], tools: Mapping[str, Tool]
+    names: Sequence[str], tools: Mapping[str, Tool], protocol: int = 3
 ) -> list["ToolDefinition"]:
     """Returns the definitions of the named tools, as sent to the model."""
     from pydantic_ai.tools import ToolDefinition
 
-    return [
-        ToolDefinition(
-            name=name,
-            description=tools[name].description or tools[name].purpose,
-            parameters_json_schema=tools[name].schema,
+    definitions = []
+    for name in filter(tools.__contains__, names):
+        text, schema = (
+            tools[name].description or tools[name].purpose,
+            tools[name].schema,
         )
-        for name in names
-        if name in tools
-    ]
+        if protocol < 3:
+            text, schema = old_prompts.describe_tool(tools[name], protocol)
+        definitions.append(
+            ToolDefinition(name=name, description=text, parameters_json_schema=schema)
+        )
+    return definitions

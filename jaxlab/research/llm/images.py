@@ -27,10 +27,11 @@ CHARS_PER_TOKEN = 3
 
 @tool("pure")
 def look(context: Context, path: str = "paper/paper.pdf", page: int = 1) -> Result:
-    """Shows a page of the compiled paper as an image, or a figure such as figures/NAME.
+    """Returns a PDF page or a figure as an image, to check layout and legibility.
 
-    Look for what the text does not tell: overlaps, cut tables, empty space, labels that
-    cannot be read. `read` gives the text.
+    Args:
+        path: a PDF or PNG file in the workspace, or figures/NAME.
+        page: page number, from 1.
     """
     workspace = context.workspace
     if path.startswith("figures/") and not path.endswith(".png"):

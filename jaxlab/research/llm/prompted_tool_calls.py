@@ -36,7 +36,7 @@ def inline_tools(
             content = part.content + TOOL_INSTRUCTIONS + _format_tools(tools)
             return dataclasses.replace(part, content=content)
         if part.part_kind == "tool-call":
-            call = {"tool": part.tool_name, "args": part.args}
+            call = {"tool": part.tool_name, "args": part.args_as_dict()}
             return TextPart(json.dumps(call, ensure_ascii=False))
         if part.part_kind == "tool-return":
             text = part.content if isinstance(part.content, str) else part.content[0]
@@ -45,7 +45,12 @@ def inline_tools(
 
     rewritten: list[ModelMessage] = []
     for message in messages:
-        parts: list[Any] = [as_text(part) for part in message.parts]
+        parts: list[Any] = list(message.parts)
+        if message.kind == "response" and message.tool_calls:
+            # Calls that were parsed from the text must not appear twice.
+            if CALL_START.match(message.text or ""):
+                parts = [part for part in parts if part.part_kind != "text"]
+        parts = [as_text(part) for part in parts]
         # Later requests are merged into one user message.
         if isinstance(message, ModelRequest) and rewritten:
             merged: list[Any] = ["\n\n".join(str(part.content) for part in parts)]
@@ -127,7 +132,7 @@ def rejects_tools(error_text: str) -> bool:
     return bool(
         re.search(
             r"(?:not|n't) support (?:\w+ )?(?:tool|function)|tool[- _]choice.*requires"
-            r"|tools? (?:is|are) not supported|tool-call-parser",
+            r"|tools? (?:is|are) not supported|tool-call-parser|requires --jinja",
             error_text,
             re.IGNORECASE,
         )

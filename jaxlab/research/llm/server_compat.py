@@ -1,18 +1,67 @@
 """Workarounds for the differences between model servers and chat templates."""
 
 import dataclasses
+import itertools
+import json
 import re
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from typing import TYPE_CHECKING, Any
 
+from jaxlab.research.llm.prompted_tool_calls import rejects_output_schema, rejects_tools
+
 if TYPE_CHECKING:
-    from pydantic_ai.messages import ModelMessage
+    from pydantic_ai.messages import ModelMessage, ModelResponse
     from pydantic_ai.models import Model
 
 COMPATIBLE = "openai-compatible"
 """The provider name of a server of which only the URL is known."""
 CALL_IDS = "call_ids"
 """Key in a response's metadata: the provider's IDs of its calls, by the journal's."""
+MAX_ARGUMENT_DEPTH = 50
+_SINGLE_CALLS = re.compile(r"(single|one|parallel|multiple)[- _](tool|function)", re.I)
+
+
+def find_fallback(
+    error: str, sent: Sequence["ModelMessage"], active: Container[str]
+) -> str | None:
+    """Returns the next workaround to try after a server's error, if there is one."""
+    bad_roles = requires_alternation(error)
+    applies = {
+        "max_completion_tokens": "max_tokens" in error and "max_completion_" in error,
+        "alternate_roles": bad_roles,
+        "single_calls": _SINGLE_CALLS.search(error),
+        "no_images": rejects_images(error) and has_images(sent),
+        # If roles still do not alternate, the template has none for tool results.
+        "prompted_tools": rejects_tools(error) or bad_roles,
+        "no_schema": "prompted_tools" in active and rejects_output_schema(error),
+    }
+    return next((k for k, v in applies.items() if v and k not in active), None)
+
+
+def split_parallel_calls(messages: Sequence["ModelMessage"]) -> list["ModelMessage"]:
+    """Gives each tool call a response of its own, which its result follows."""
+    split: list[Any] = []
+    for message in messages:
+        parts: list[Any] = list(message.parts)
+        calls = split[-1].tool_calls if split and split[-1].kind == "response" else []
+        if len(calls) > 1:
+            first = [part for part in split[-1].parts if part not in calls[1:]]
+            response = split[-1] = dataclasses.replace(split[-1], parts=first)
+            for call in calls[1:]:
+                split.append(dataclasses.replace(message, parts=[parts.pop(0)]))
+                split.append(dataclasses.replace(response, parts=[call]))
+        split.append(dataclasses.replace(message, parts=parts))
+    return split
+
+
+def check_argument_depth(response: "ModelResponse") -> None:
+    """Raises `ValueError` for arguments so deep that no journal could load them."""
+    for call in response.tool_calls:
+        text = call.args if isinstance(call.args, str) else json.dumps(call.args)
+        brackets = re.findall(r'"(?:\\.|[^"\\])*"?|([\[{])|([\]}])', text)
+        depths = itertools.accumulate(len(a) - len(b) for a, b in brackets)
+        if max(depths, default=0) > MAX_ARGUMENT_DEPTH:
+            raise ValueError(f"the arguments of {call.tool_name} are nested too deeply")
 
 
 def use_legacy_max_tokens(model: "Model", legacy: bool = True) -> "Model":

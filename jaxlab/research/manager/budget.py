@@ -84,8 +84,8 @@ def stuck_reason(session: Session, last_progress: int) -> str | None:
         return f"asked to finish {len(rejected)} times without mending anything"
     replies = [e for e in entries if isinstance(e, Reply)][-MAX_REPEATS:]
     if len(replies) == MAX_REPEATS and all(map(_is_truncated, replies)):
-        count = len(replies)
-        return f"its last {count} answers were cut off; --answer allows longer ones"
+        remedy = "--max-new-tokens allows longer ones"
+        return f"its last {len(replies)} answers were cut off; {remedy}"
     if len(replies) == MAX_REPEATS and not any(r.calls for r in replies):
         return f"called no tool in {MAX_REPEATS} turns"
     tail = outcomes[-MAX_FAILED_CALLS:]

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Literal, get_args
 from jaxlab.research.llm import client, context, server_compat
 from jaxlab.research.manager import budget, interventions
 from jaxlab.research.manager.interventions import Inbox
+from jaxlab.research.manager.recording import Recording
 from jaxlab.research.storage.journal import Event, Journal, JournalError, canonical_json
 from jaxlab.research.storage.state import (
     Call,
@@ -89,19 +90,25 @@ class Settings:
 
 @tool("once")
 def finish(context: Context, summary: str, refs: Refs = []) -> None:  # noqa: B006
-    """Ends your task: a summary (1200 characters at most) and references that matter.
+    """Ends your task and reports its outcome.
 
-    References look like {"kind": "file", "id": "plans/1.json"}. The manager's ends the
-    study if its gates pass. Run by the driver.
+    The manager's call ends the study, or returns the quality gates that still fail.
+
+    Args:
+        summary: results, failures and open issues, in at most 1200 characters.
+        refs: supporting files, each like {"kind": "file", "id": "plans/1.json"}.
     """
 
 
 @tool("idempotent")
 def delegate(context: Context, agent: str, task: str, refs: Refs = []) -> None:  # noqa: B006
-    """Gives an agent a task; it sees that and the references, nothing of your history.
+    """Runs another agent on a task, and returns its summary when it finishes.
 
-    References look like {"kind": "file", "id": "plans/1.json", "sha256": ...}. Run by
-    the driver.
+    Args:
+        agent: the agent's name.
+        task: complete instructions. The agent sees the study's question and the user's
+            messages, but neither your conversation nor its own earlier tasks.
+        refs: files for it to read, each like {"kind": "file", "id": "plans/1.json"}.
     """
 
 
@@ -127,11 +134,13 @@ class Driver:
         self.study: Study = fold_events(journal.events)
         self._inbox = Inbox(ws, self.study, self._append, log, self._check_limits)
         self._disk_checked_at, self._disk_bytes = 0.0, 0
+        self._recording = Recording({})
 
     def drive(
         self, question: str, options: dict[str, Any], manager: str = "manager"
     ) -> StudyOutcome:
         """Starts or resumes the study, and runs it until it finishes or is stopped."""
+        self._recording = Recording(options)
         unreviewed = {} if options.get("reviewed", True) else {"reviewed": False}
         if self.journal.events:
             data = {"since": len(self.journal.events), "settings": self.settings}
@@ -139,6 +148,7 @@ class Driver:
             self._append("driver", "resume", **data)
             revert_report(self.ws)
         else:
+            options = options | self._recording.initial_options
             header = {"schema": 1, "question": question, "options": options}
             self._append("driver", "study", **header, **unreviewed)
         try:
@@ -179,15 +189,22 @@ class Driver:
                 self._run_turn(session, spec)
 
     def _run_turn(self, session: Session, spec: AgentSpec) -> None:
-        tools = context.tool_definitions((*spec.tools, "finish"), self.tools)
+        protocol = self.study.options.get("protocol", 1)
+        tools = context.tool_definitions((*spec.tools, "finish"), self.tools, protocol)
         backoff, fraction, failure = self.settings.backoff, 1.0, None
-        for attempt in range(self.backend.options.attempts):
-            messages = self._build_request(session, spec, tools, fraction)
+        options, attempt = self.backend.options, 0
+        while attempt < options.attempts:
+            limits = [int(options.window * fraction), options.max_new_tokens]
+            limits = self._recording.windows.get((session.id, session.turns), limits)
+            window = context.Window(limits[0], self._chars_per_token(), limits[1])
+            messages = self._build_request(session, spec, tools, window)
             size = context.count_characters(messages, tools)
             self._check_tokens(size)
             key = client.request_key(messages, tools)
             turn_id = {"session": session.id, "turn": session.turns}
             request = {"key": key, "characters": size, **self._reserve_usd(size)}
+            fallbacks = sorted(self.backend.fallbacks)
+            request |= {"window": limits, "fallbacks": {options.model: fallbacks}}
             self._append(spec.name, "request", **turn_id, **request)
             try:
                 turn = self.backend.request_turn(messages, tools, key, self._inbox.poll)
@@ -200,11 +217,14 @@ class Driver:
                 details = {"attempt": attempt, "text": text, "billable": error.billable}
                 self._append(spec.name, "model_error", **turn_id, **details)
                 self._log(f"{spec.name}: model request failed: {text}")
+                if self.backend.fallbacks != set(fallbacks):
+                    continue  # a request in another format is not a retry
+                attempt += 1
                 if error.too_long:
                     fraction /= 2
                 elif not error.retryable:
                     break
-                elif attempt + 1 < self.backend.options.attempts:
+                elif attempt < options.attempts:
                     self._inbox.sleep(max(backoff, error.retry_after))
                     backoff *= 2
             else:
@@ -274,6 +294,8 @@ class Driver:
                 return record("unknown", "the driver died during this call; check it")
             ids = {"session": session.id, "call": call.id}
             self._append(spec.name, "tool_start", **ids, tool=call.tool, args=call.args)
+            if call.id in self._recording.rejected:
+                return record("error", None)  # replaced by the recorded outcome
             returned = called_tool.fn(self._context(spec.name, call.id), **args)
             result = returned if isinstance(returned, Result) else Result(returned)
             for ref in result.refs:
@@ -334,7 +356,12 @@ class Driver:
             value = {"blob": sha, "head": text[: context.PREFIX_CHARS]}
         ids = {"session": session.id, "call": call.id, "tool": call.tool}
         data = {"status": status, "result": value, "refs": [r.json() for r in refs]}
-        self._append(spec.name, "tool_end", **ids, **data)
+        if recorded := self._recording.outcomes.get(call.id):
+            data, result = recorded, recorded["result"]
+            if isinstance(result, dict) and set(result) == {"blob", "head"}:
+                path = f"blobs/{result['blob']}"
+                self.ws.put_blob(self._recording.workspace.read_text(path))
+        self._append(spec.name, "tool_end", **ids | data)
 
     def _delegate(
         self,
@@ -380,9 +407,13 @@ class Driver:
     def _check_stuck(self, session: Session, spec: AgentSpec) -> None:
         """Ends a session that makes no progress; for the manager, ends the study."""
         why = budget.stuck_reason(session, self.study.last_progress)
+        if why and self.study.options.get("protocol", 1) < 3:  # replay hashes the text
+            why = why.replace("--max-new-tokens", "--answer")
         out_of_turns = session.turns - session.reopened_at >= spec.max_turns
         if why is None and not out_of_turns:
-            if text := budget.next_reminder(session, self.backend.options.answer):
+            if text := budget.next_reminder(
+                session, self.backend.options.max_new_tokens
+            ):
                 self._append("driver", "remark", session=session.id, text=text)
         elif session.call is not None:
             self._close_session(session, "stuck", why or "all its turns are used", ())
@@ -408,7 +439,7 @@ class Driver:
 
     def _check_tokens(self, size: int) -> None:
         usage, cap = self.study.usage, self.settings.budget.tokens
-        ratio = self._window().chars_per_token
+        ratio = self._chars_per_token()
         projected = usage.tokens_in + usage.tokens_out + int(size / ratio)
         if cap is not None and projected > cap:
             raise BudgetSpent(f"tokens: with the next request {projected} of {cap}")
@@ -420,7 +451,7 @@ class Driver:
         """
         if (cap := self.settings.budget.usd) is None:
             return {}
-        tokens = int(size / min(self._window().chars_per_token, 1.0))
+        tokens = int(size / min(self._chars_per_token(), 1.0))
         reserved = self.backend.max_cost_usd(tokens) or 0.0
         total = self.study.usage.usd + sum(self.study.reserved_usd) + reserved
         if total > cap:
@@ -429,7 +460,9 @@ class Driver:
             )
         return {"reserved_usd": reserved}
 
-    def _start_run(self, agent: str, run: str, /, **data: object) -> Event:
+    def _start_run(self, agent: str, call: str, run: str, /, **data: object) -> Event:
+        if run not in self._recording.runs.get(call, {run}):
+            raise Interrupted  # the recorded call returned before this run
         limit, runs = self.settings.budget.runs, self.study.runs
         if run not in runs and limit is not None and len(runs) >= limit:
             raise BudgetSpent(f"runs: {limit} of {limit}")
@@ -438,6 +471,11 @@ class Driver:
     def _append(self, agent: str, kind: str, /, **data: object) -> Event:
         event = self.journal.append(agent, kind, **to_jsonable(data))
         self.study.apply(event)
+        if kind in ("study", "resume") and self._recording.initial_options:
+            row = self.study.options["settings"]
+            self.settings = Settings(**row | {"budget": Budget(**row["budget"])})
+        if due := self._recording.next_intervention(self.journal.events):
+            self._append(due.agent, due.kind, **due.data | {"replayed": True})
         return event
 
     def _record(self, agent: str, kind: str, /, **data: object) -> Event:
@@ -453,7 +491,7 @@ class Driver:
             self.study.options,
             partial(self._record, agent),
             lambda: self.journal.events,
-            partial(self._start_run, agent),
+            partial(self._start_run, agent, call),
             self._inbox.poll,
         )
 
@@ -493,24 +531,20 @@ class Driver:
             refs.append(ref)
         return tuple(refs)
 
-    def _window(self) -> context.Window:
-        options = self.backend.options
-        ratio = self.study.chars_per_token or context.DEFAULT_CHARS_PER_TOKEN
-        return context.Window(options.window, ratio, options.answer)
+    def _chars_per_token(self) -> float:
+        return self.study.chars_per_token or context.DEFAULT_CHARS_PER_TOKEN
 
     def _build_request(
         self,
         session: Session,
         spec: AgentSpec,
         tools: Sequence["ToolDefinition"],
-        fraction: float,
+        window: context.Window,
     ) -> list["ModelMessage"]:
         others = [a for a in self.agents.values() if a.name != spec.name]
         can_delegate = "delegate" in spec.tools
         instructions = context.system_prompt(spec, others if can_delegate else ())
-        instructions += context.study_prompt(self.study.options)
-        window = self._window()
-        window = dataclasses.replace(window, tokens=int(window.tokens * fraction))
+        instructions += context.study_prompt(self.study.options, self.study.question)
 
         def read_blob(sha: str) -> str:
             return self.ws.read_text(f"blobs/{sha}")
@@ -524,7 +558,8 @@ class Driver:
             characters = context.count_characters(render(compaction), tools)
             return characters + context.PREFIX_CHARS
 
-        compaction = context.choose_compaction(session, size, window)
+        keep_unread = self.study.options.get("protocol", 1) >= 3
+        compaction = context.choose_compaction(session, size, window, keep_unread)
         if compaction is not None:
             name = f"agents/{spec.name}/history-{session.id}.json"
             history = context.all_references(session, self.study)

@@ -217,7 +217,7 @@ def _read_message(ws: Workspace, name: str) -> Message | None:
             return None
         row = ws.read_json(path)
         message = Message(**row)
-    except (ToolError, TypeError, OSError, ValueError):
+    except (ToolError, TypeError, OSError, ValueError, RecursionError):
         return None
     texts = (message.id, message.text, message.target, message.sender)
     is_valid = (
@@ -250,5 +250,6 @@ def result_log_lines(value: object) -> Iterator[str]:
 
 def format_message(message: Message) -> str:
     """Formats a message as one log line."""
-    fields = (f"{message.sender or 'user'}:", message.command, message.target)
+    command = "" if message.command == "say" else message.command
+    fields = (f"{message.sender or 'user'}:", command, message.target)
     return " ".join(filter(None, (*fields, message.text)))

@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from jaxlab.errors import ConfigError, UserError
+from jaxlab.research.llm import old_prompts
 from jaxlab.research.manager import agents
 from jaxlab.research.manager.rule_model import Rule
 from jaxlab.research.tool import Tool
@@ -20,11 +21,12 @@ from jaxlab.system import logs
 
 logger = logs.get_logger(__name__)
 ENTRY_POINT_GROUP = "jaxlab.research"
-PROTOCOL = 2
+PROTOCOL = 3
 """Version of the text that reaches models, which a study records as an option."""
 TOOL_MODULES = (
     "memory",
     "ideation.question_parser",
+    "ideation.config_help",
     "ideation.next_plan",
     "ideation.cost_estimate",
     "experimentation.preregistration",
@@ -76,9 +78,7 @@ def builtin_registry() -> Registry:
 
     registry = Registry()
     for spec in agents.AGENTS:
-        tools, text = agents.VERBS.get(spec.name, ((), ""))
-        tools, text = spec.tools + tools, spec.instructions + text
-        registry.agent(dataclasses.replace(spec, tools=tools, instructions=text))
+        registry.agent(spec)
     for name in TOOL_MODULES:
         registry.tool(*importlib.import_module(f"jaxlab.research.{name}").TOOLS)
     for name, rule in rules.RULES.items():
@@ -102,9 +102,10 @@ def configure_registry(registry: Registry, options: Mapping[str, Any]) -> Regist
                 f"warning: agent {spec.name} asks for {spec.model}, but all agents use "
                 "the study's model; choose that with --model"
             )
-    is_current = options.get("protocol", 1) >= 2
-    if not is_current:
-        _remove_verbs(registry)
+    protocol = options.get("protocol", 1)
+    for builtin in agents.AGENTS:
+        if protocol < 3 and (spec := registry.agents.get(builtin.name)):
+            registry.agent(old_prompts.restore_agent(spec, builtin, protocol))
     if options.get("allow_code"):
         from jaxlab.research.experimentation import code_tools
         from jaxlab.research.patching import sandbox
@@ -119,8 +120,7 @@ def configure_registry(registry: Registry, options: Mapping[str, Any]) -> Regist
         _grant(registry, ["experiment"], names)
         if not _has_agent_for(registry, "experiment"):
             _grant(registry, ["manager"], names)
-        if is_current:
-            registry.tool(code_tools.stack_patch)
+        if protocol >= 2:
             _grant(registry, ["ideation", "writer", "reviewer"], ["read_code"])
     if options.get("literature"):
         if registry.literature is None:
@@ -134,25 +134,21 @@ def configure_registry(registry: Registry, options: Mapping[str, Any]) -> Regist
         _grant(registry, ["ideation", "writer"], ["search_literature"])
     for spec in agents.AGENTS:
         is_needed = agents.NEEDED_TOOLS.get(spec.name) in registry.tools
-        if is_current and is_needed and not _has_agent_for(registry, spec.name):
-            verbs, text = agents.VERBS[spec.name]
-            _grant(registry, ["manager"], spec.tools + verbs)
-            manager = registry.agents["manager"]
-            text = agents.TAKE_OVER.format(spec) + text
-            instructions = f"{manager.instructions}\n{text}"
-            turns = manager.max_turns + spec.max_turns
-            registry.agent(
-                dataclasses.replace(manager, instructions=instructions, max_turns=turns)
-            )
+        if protocol >= 2 and is_needed and not _has_agent_for(registry, spec.name):
+            _assign_to_manager(registry, spec, protocol)
     return registry
 
 
-def _remove_verbs(registry: Registry) -> None:
-    for spec in filter(None, map(registry.agents.get, agents.VERBS)):
-        verbs, text = agents.VERBS[spec.name]
-        tools = tuple(name for name in spec.tools if name not in verbs)
-        text = spec.instructions.replace(text, "")
-        registry.agent(dataclasses.replace(spec, tools=tools, instructions=text))
+def _assign_to_manager(registry: Registry, spec: AgentSpec, protocol: int) -> None:
+    text = "\n" + spec.instructions.removesuffix(agents.SHARED_INSTRUCTIONS)
+    if protocol < 3:
+        spec = old_prompts.restore_agent(spec, spec, protocol)
+        text = old_prompts.TEXT["verb_instructions"].get(spec.name, "")
+    _grant(registry, ["manager"], spec.tools)
+    manager = registry.agents["manager"]
+    text = f"{manager.instructions}\n{agents.TAKE_OVER.format(spec)}{text}"
+    turns = manager.max_turns + spec.max_turns
+    registry.agent(dataclasses.replace(manager, instructions=text, max_turns=turns))
 
 
 def _has_agent_for(registry: Registry, role: str) -> bool:

@@ -19,10 +19,15 @@ def facts(
     selectors: list[dict[str, Any]] | None = None,
     scripts: dict[str, str] | None = None,
 ) -> dict[str, Any]:
-    """Computes the facts, claims and figures that a paper may use, with its syntax.
+    """Returns the facts, claims and figures that a paper may use, and its syntax.
 
-    `plan` lists every fact of one plan, and `selectors` adds some, each {op, selector}.
-    `scripts` are Python sources by name, which read runs.json and print a JSON object.
+    Args:
+        plan: list every fact of this plan; default: the main results of all plans.
+        selectors: further facts of `plan`, each like {"op": "mean", "selector": {"arm":
+            "a", "metric": "train/loss"}}. "sd" takes the same selector; "difference"
+            and "relative" take "arms", a list of two names.
+        scripts: Python sources by name, which read runs.json and print a JSON object of
+            further facts. They need the user's --allow-code.
     """
     if scripts and not context.options.get("allow_code"):
         raise ToolError("scripts need --allow-code, which the user has not given")
@@ -31,7 +36,12 @@ def facts(
 
 @tool("idempotent")
 def paper(context: Context, markdown: str) -> dict[str, Any]:
-    """Compiles a whole paper, in the syntax that `facts` returns, or lists problems."""
+    """Replaces the whole paper and compiles it, or returns the problems to fix.
+
+    Args:
+        markdown: the full text, in the syntax that `facts` returns. It is stored as
+            paper/paper.md.
+    """
     result = publish.publish_paper(context, markdown)
     return result | {"pdf": "paper/paper.pdf"} if "pdf" in result else result
 

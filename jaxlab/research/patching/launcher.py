@@ -27,7 +27,7 @@ CLONE_NEWUSER, CLONE_NEWPID, CLONE_NEWNET = 0x10000000, 0x20000000, 0x40000000
 CLONE_NEWNS, CLONE_THREAD, MS_BIND = 0x20000, 0x10000, 0x1000
 CLONE_NAMESPACES = 0x7E020000  # all CLONE_NEW* flags
 PR_SET_PDEATHSIG, PR_SET_SECCOMP, PR_SET_NO_NEW_PRIVS = 1, 22, 38
-SYS_CLONE3 = 435
+SYS_CLONE3, SYS_IO_URING_SETUP = 435, 425
 O_PATH = 0o10000000  # missing from `os` in Pythons built for an old glibc, as conda's
 # By machine: AUDIT_ARCH, the number of clone, and the denied system calls (fork, vfork,
 # unshare, setns, ptrace).
@@ -35,6 +35,8 @@ SYSCALLS = {
     "x86_64": (0xC000003E, 56, (57, 58, 272, 308, 101)),
     "aarch64": (0xC00000B7, 220, (97, 268, 117)),
 }
+SOCKET_SYSCALLS = {"x86_64": (42, 44, 46, 307), "aarch64": (203, 206, 211, 269)}
+"""connect, sendto, sendmsg and sendmmsg: the calls that take a peer's address."""
 PROGRAM = "program.py"
 
 
@@ -97,11 +99,12 @@ def confine(folder: str, readable: Sequence[str], writable: Sequence[str] = ()) 
 
 
 def forbid_processes(allow_fork: bool = False) -> None:
-    """Installs a seccomp filter that allows new threads but no new processes.
+    """Installs a seccomp filter that allows new threads but no processes or sockets.
 
-    This stops fork bombs, since RLIMIT_NPROC does not apply to root. `allow_fork`
-    denies only new namespaces and tracing. Raises `OSError` if the kernel rejects the
-    filter, or on machines other than x86-64 and aarch64.
+    This stops fork bombs, since RLIMIT_NPROC does not apply to root, and closes named
+    Unix sockets, which Landlock leaves open. `allow_fork` denies only new namespaces
+    and tracing, since multiprocessing needs such sockets. Raises `OSError` if the
+    kernel rejects the filter, or on machines other than x86-64 and aarch64.
     """
     try:
         architecture, clone, denied = SYSCALLS[os.uname().machine]
@@ -113,7 +116,8 @@ def forbid_processes(allow_fork: bool = False) -> None:
     source = [(load, 0, 0, 4), (jeq, 1, 0, architecture), (ret, 0, 0, kill)]
     source += [(load, 0, 0, 0), (jge, 0, 1, 0x40000000), (ret, 0, 0, eperm)]
     source += [(jeq, 0, 1, SYS_CLONE3), (ret, 0, 0, enosys)]
-    for number in denied[-3:] if allow_fork else denied:
+    sockets = *SOCKET_SYSCALLS[os.uname().machine], SYS_IO_URING_SETUP
+    for number in denied[-3:] if allow_fork else (*denied, *sockets):
         source += [(jeq, 0, 1, number), (ret, 0, 0, eperm)]
     check = (jset, 0, 1, CLONE_NAMESPACES) if allow_fork else (jset, 1, 0, CLONE_THREAD)
     source += [(jeq, 0, 3, clone), (load, 0, 0, 16), check, (ret, 0, 0, eperm)]
@@ -162,4 +166,5 @@ def exec_confined(
 
 
 if __name__ == "__main__":
-    exec_confined(sys.argv[1], sys.argv[2], *map(json.loads, sys.argv[3:]))
+    paths, command, *others = map(json.loads, sys.argv[3:7])
+    exec_confined(sys.argv[1], sys.argv[2], paths, command + sys.argv[7:], *others)

@@ -1,5 +1,6 @@
 """Describes a study's patches in the paper and in approval prompts."""
 
+import os
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -40,10 +41,8 @@ def check_patches(
     text = workspace.read_text(source) if workspace.exists(source) else ""
     for arm in _patched_arms(plan):
         patch_id = plan["resolved"][arm]["change"]["patch"]
-        if (
-            patches.patch_hash(workspace.read_text(f"patches/{patch_id}.patch"))
-            != patch_id
-        ):
+        diff = os.fsdecode(workspace.read_bytes(f"patches/{patch_id}.patch"))
+        if patches.patch_hash(diff) != patch_id:
             yield f"patches/{patch_id}.patch was changed after it was tested"
         for name in ("patch", "why"):
             if f"{{fact:p{n}.change.{arm}.{name}}}" not in text:

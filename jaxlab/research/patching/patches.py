@@ -8,7 +8,7 @@ modified. Its runs and tests use the `sandbox`.
     patches/<id>.patch      the diff; the id is a prefix of its SHA-256
     patches/<id>.json       the rationale, files, line counts and tests passed
     trees/<id>-<code>/      the patched copy, while it is needed
-    snapshot/               if present, the project to patch; see `snapshots`
+    snapshot/               the project when `open` was called; see `repository`
 """
 
 import difflib
@@ -20,7 +20,7 @@ import re
 import shutil
 import subprocess
 import sys
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path, PurePosixPath
 from typing import Any
 
@@ -139,6 +139,11 @@ def is_protected(name: str, rules: Sequence[str] = MEASURES) -> bool:
     return False
 
 
+def editable(rules: Sequence[str]) -> Callable[[str], bool]:
+    """Returns the predicate of the files that a patch may change."""
+    return lambda name: not decides_tests(name) and not is_protected(name, rules)
+
+
 def _matches(name: str, patterns: Iterable[str]) -> bool:
     return any(fnmatch.fnmatchcase(name, pattern) for pattern in patterns)
 
@@ -146,7 +151,7 @@ def _matches(name: str, patterns: Iterable[str]) -> bool:
 def _numstat(diff: str, *flags: str) -> list[list[str]]:
     """Returns [added, removed, path] for each file of a diff."""
     process = run_git(["apply", "--numstat", "-z", *flags, "-"], Path("/"), diff)
-    rows = [row.split("\t") for row in process.stdout.split("\0") if row]
+    rows = [row.split("\t", 2) for row in process.stdout.split("\0") if row]
     if process.returncode != 0 or not rows:
         raise ToolError(
             f"this is no patch: {_first_line(process.stderr) or 'it is empty'}"
@@ -175,11 +180,14 @@ def validate_patch(diff: str, measures: Sequence[str] = MEASURES) -> dict[str, A
         ):
             if forbidden:
                 raise ToolError(f"{name} decides {role}: a patch may not change it")
-    return {
-        "files": [name for _, _, name in rows],
-        "added": sum(int(row[0]) for row in rows),
-        "removed": sum(int(row[1]) for row in rows),
-    }
+    return count_lines(diff)
+
+
+def count_lines(diff: str) -> dict[str, Any]:
+    """Returns a diff's `files`, and the lines `added` to and `removed` from text."""
+    rows = _numstat(diff)
+    added, removed = (sum(int(row[i]) for row in rows if row[i] != "-") for i in (0, 1))
+    return {"files": [name for _, _, name in rows], "added": added, "removed": removed}
 
 
 def changed_files(diff: str) -> list[str]:
@@ -195,24 +203,23 @@ def apply_patch(diff: str, tree: Path) -> None:
         raise ToolError(f"the patch does not apply: {_first_line(process.stderr)}")
 
 
-def make_tree(root: Path, diff: str, tree: Path) -> None:
-    """Copies a project or a workspace's snapshot to `tree`, and patches it.
+def make_tree(
+    root: Path, diff: str, tree: Path, is_editable: Callable[[str], bool] | None = None
+) -> None:
+    """Copies a project to `tree`, and patches it.
 
     Raises `ToolError` if the patch does not apply, or tampers with the measurement.
     """
     staging = tree.with_name(f".{tree.name}")
     shutil.rmtree(staging, ignore_errors=True)
-    if root.name == SNAPSHOT and (root.parent / JOURNAL).exists():
-        shutil.copytree(root, staging, symlinks=True)
-    else:
-        (staging / CACHE).mkdir(parents=True)
-        for name in project_files(root):
-            (staging / name).parent.mkdir(parents=True, exist_ok=True)
-            shutil.copy2(root / name, staging / name)
+    (staging / CACHE).mkdir(parents=True)
+    for name in project_files(root):
+        (staging / name).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy2(root / name, staging / name)
     try:
         apply_patch(diff, staging)
         names = changed_files(diff)
-        tampering.check_files(root, staging, names)
+        tampering.check_files(root, staging, names, is_editable)
         for name in names:  # bytecode misses an edit of equal size in the same second
             shutil.rmtree((staging / name).with_name("__pycache__"), ignore_errors=True)
     except ToolError:
@@ -221,16 +228,19 @@ def make_tree(root: Path, diff: str, tree: Path) -> None:
     staging.rename(tree)
 
 
-def ensure_tree(workspace: Workspace, patch: str, root: Path, code: str) -> Path:
-    """Returns the copy of `root` (code hash `code`) with a patch; made if missing.
-
-    If the workspace has a snapshot, that is copied instead.
-    """
-    if (workspace.root / SNAPSHOT).is_dir():
-        root, code = workspace.root / SNAPSHOT, SNAPSHOT
+def ensure_tree(
+    workspace: Workspace,
+    patch: str,
+    root: Path,
+    code: str,
+    is_editable: Callable[[str], bool] | None = None,
+) -> Path:
+    """Returns the copy of `root` (code hash `code`) with a patch; made if missing."""
     tree = workspace.root / "trees" / f"{patch}-{code[:8]}"
     if not tree.is_dir():
-        make_tree(root, workspace.read_text(f"patches/{patch}.patch"), tree)
+        make_tree(
+            root, workspace.read_text(f"patches/{patch}.patch"), tree, is_editable
+        )
     return tree
 
 
@@ -294,7 +304,7 @@ def run_tests(
 
 def patch_hash(diff: str) -> str:
     """Returns a patch's id."""
-    return hashlib.sha256(diff.encode()).hexdigest()[:12]
+    return hashlib.sha256(os.fsencode(diff)).hexdigest()[:12]
 
 
 def run_git(
@@ -311,7 +321,7 @@ def run_git(
             env=env,
             input=text,
             capture_output=True,
-            text=True,
+            errors="surrogateescape",
         )
     except FileNotFoundError:
         raise ToolError("git is not installed, and patches need it") from None

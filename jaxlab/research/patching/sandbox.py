@@ -5,7 +5,8 @@ its own folder, and write only that folder. A new network namespace has no conne
 a seccomp filter allows threads but no new processes, and rlimits bound CPU time,
 memory, open files and file size. The environment holds only PATH, HOME and TMPDIR. If
 the kernel lacks any of this the code is rejected: there is no weaker mode. A patched
-run may start processes, which are confined like it and end with it.
+run may start processes, which are confined like it and end with it. It can also reach
+the user's named Unix sockets; see `launcher.forbid_processes`.
 
 `check` tests the sandbox with escape attempts against targets that it sets up itself;
 `run` calls it once per process.
@@ -194,6 +195,7 @@ def confined_command(
 
     It can write to `folder` and `writable`, and read `readable` as well as the
     interpreter and its packages. The caller enforces `limits.wall` and `limits.output`.
+    Arguments appended to the command go to the program.
     """
     runtime = [sys.base_prefix, sys.prefix, sysconfig.get_paths()["purelib"]]
     runtime += ["/lib", "/lib64", "/usr/lib", "/dev/null", "/dev/urandom"]
@@ -208,9 +210,11 @@ def confined_command(
 
 @tool("once")
 def run_code(context: Context, code: str) -> dict[str, Any]:
-    """Runs a Python program in a sandbox, in your own folder `code`; no network.
+    """Runs Python in a sandbox without network, and returns its exit code and output.
 
-    Its files there are `agents/<you>/code/...`; it reads no other file of the study.
+    Args:
+        code: the source. It runs in agents/YOUR_NAME/code/, and cannot read the rest of
+            the workspace.
     """
     folder = context.workspace.resolve(f"agents/{context.agent}/code")
     folder.mkdir(parents=True, exist_ok=True)

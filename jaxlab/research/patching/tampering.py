@@ -9,8 +9,9 @@ import ast
 import collections
 import re
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
+from typing import Any
 
 from jaxlab.research.types import ToolError
 
@@ -20,15 +21,27 @@ INTERNALS |= {"currentframe", "settrace", "setprofile"}
 SETTERS = {"setattr", "delattr", "setitem", "__setattr__", "__setitem__"}
 LOOKUPS = {"vars", "getattr"}
 IMPORTERS = {"__import__", "import_module"}
+LITERALS = ast.Constant | ast.Tuple | ast.List | ast.Dict | ast.UnaryOp | ast.BinOp
 METRICS_FILE = re.compile(r"(.*/)?metrics\.(jsonl?|csv)")
 
 
-def check_files(before: Path, after: Path, names: Iterable[str]) -> None:
-    """Raises `ToolError` if a file tampers in the folder `after` but not `before`."""
+def check_files(
+    before: Path,
+    after: Path,
+    names: Iterable[str],
+    is_editable: Callable[[str], bool] | None = None,
+) -> None:
+    """Raises `ToolError` if a file tampers in the folder `after` but not `before`.
+
+    With `is_editable`, code may assign to a module whose file it could edit anyway, and
+    set a library's option to any literal. Earlier studies replay without.
+    """
     for name in names:
         if not name.endswith(".py"):
             continue
-        old, new = (_count_tampering(folder, name) for folder in (before, after))
+        old, new = (
+            _count_tampering(folder, name, is_editable) for folder in (before, after)
+        )
         for code in new - old:
             raise ToolError(
                 f"{name}: `{code}` could change how runs are measured; a patch may not "
@@ -36,23 +49,54 @@ def check_files(before: Path, after: Path, names: Iterable[str]) -> None:
             )
 
 
-def _count_tampering(root: Path, name: str) -> collections.Counter[str]:
+def _count_tampering(
+    root: Path, name: str, is_editable: Callable[[str], bool] | None
+) -> collections.Counter[str]:
     path = root / name
     try:
         module = ast.parse(path.read_bytes())
     except (OSError, SyntaxError, ValueError):  # absent, or its run will fail
         return collections.Counter()
-    nodes = _find_tampering(module, [root, root / "src", path.parent])
+    folders = [root, root / "src", path.parent]
+    sources = _find_sources(module, folders).items()
+    own = {
+        n for n, f in sources if is_editable and is_editable(str(f.relative_to(root)))
+    }
+    nodes = _find_tampering(
+        module, folders, own, LITERALS if is_editable else ast.Constant
+    )
     return collections.Counter(ast.unparse(node)[:80] for node in nodes)
 
 
-def _find_tampering(module: ast.Module, folders: list[Path]) -> Iterator[ast.AST]:
-    nodes, origins = list(ast.walk(module)), _imported_names(module)
+def _find_sources(module: ast.Module, folders: list[Path]) -> dict[str, Path]:
+    """Maps the names that are imported from the project to their modules' files."""
+    sources = {}
+    for node in ast.walk(module):
+        if isinstance(node, ast.Import | ast.ImportFrom):
+            package = (getattr(node, "module", "") or "").replace(".", "/")
+            for alias in node.names:
+                stem = Path(package, alias.name.replace(".", "/"))
+                names = (
+                    f"{stem}.py",
+                    stem,
+                    f"{package}.py",
+                    Path(package, "__init__.py"),
+                )
+                paths = [f / n for n in names[: 4 if package else 2] for f in folders]
+                if (path := next(filter(Path.exists, paths), None)) and path.is_file():
+                    sources[alias.asname or alias.name] = path
+    return sources
+
+
+def _find_tampering(
+    module: ast.Module, folders: list[Path], own: set[str], literals: Any
+) -> Iterator[ast.AST]:
+    nodes, origins = list(ast.walk(module)), _imported_names(module, own)
     # Options of libraries, such as `torch.backends.cudnn.benchmark = True`.
     options = [
         target
         for node in nodes
-        if isinstance(node, ast.Assign) and isinstance(node.value, ast.Constant)
+        if isinstance(node, ast.Assign) and isinstance(node.value, literals)
         for target in node.targets
         if _is_library(_origin(target, origins), folders)
     ]
@@ -84,7 +128,7 @@ def _find_tampering(module: ast.Module, folders: list[Path]) -> Iterator[ast.AST
             yield node
 
 
-def _imported_names(module: ast.Module) -> dict[str, str]:
+def _imported_names(module: ast.Module, own: set[str]) -> dict[str, str]:
     """Maps imported names and their aliases to the top-level module ("." if local)."""
     origins: dict[str, str] = {}
     for node in ast.walk(module):
@@ -95,6 +139,7 @@ def _imported_names(module: ast.Module) -> dict[str, str]:
         elif isinstance(node, ast.ImportFrom):
             package = "." if node.level else (node.module or "").split(".")[0]
             origins |= {alias.asname or alias.name: package for alias in node.names}
+    origins = {name: origins[name] for name in origins.keys() - own}
     for node in ast.walk(module):
         match node:
             case ast.Assign(targets=[ast.Name(id=name)], value=value):

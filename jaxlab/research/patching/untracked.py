@@ -2,7 +2,9 @@
 
 import os
 import re
+import shutil
 import subprocess
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 _PRIVATE = re.compile(
@@ -10,6 +12,9 @@ _PRIVATE = re.compile(
     r"|\.pem$|\.env$|id_[rde]\w*$",
     re.IGNORECASE,
 )
+_INPUT = re.compile(r"data(sets?)?|\.env|node_modules|.*\.(py|so|egg-info)")
+"""The names of ignored files and folders that are inputs without being declared."""
+MAX_COPY_BYTES, MAX_COPY_FILES = 2**28, 5_000
 
 
 def link_untracked(root: Path, tree: Path) -> list[Path]:
@@ -17,28 +22,100 @@ def link_untracked(root: Path, tree: Path) -> list[Path]:
 
     Returns those that sandboxed code may read: not hidden, and not named like a secret.
     """
-    ignored = _list_files(root, "--others", "--ignored", "--directory")
-    listed = _list_files(root, "--cached", "--others")
-    special = [n for n in listed if (root / n).is_symlink() or (root / n).is_dir()]
     readable = []
-    for name in sorted({*ignored, *special}):
-        link, target = tree / name, (root / name).resolve()
-        in_study = any(
-            (root / p / "journal.jsonl").exists() for p in Path(name).parents[:-1]
-        )
-        if in_study or link.name == "__pycache__" or tree.is_relative_to(target):
-            continue
-        if target.is_relative_to(root) and target != root / name:
-            target = os.path.relpath(target, (root / name).parent)  # into the copy
-        elif not _PRIVATE.search(name):
+    for name, target in _iter_targets(
+        root, tree, {*list_ignored(root), *_list_special(root)}
+    ):
+        if target.is_absolute() and not _PRIVATE.search(name):
             readable.append(target)
-        if not os.path.lexists(link):
-            link.parent.mkdir(parents=True, exist_ok=True)
-            link.symlink_to(target)
+        if not os.path.lexists(tree / name):
+            (tree / name).symlink_to(target)
     return readable
+
+
+def list_inputs(root: Path, declared: Iterable[Path]) -> set[str]:
+    """Returns the paths that a run needs and git does not store.
+
+    Other ignored files are outputs, such as checkpoints, which a run must not resume.
+    """
+    paths = [Path(os.path.normpath(path)) for path in declared if os.path.exists(path)]
+    names = set(_list_special(root))
+    for name in list_ignored(root):
+        path = root / name
+        is_usual = any(map(_INPUT.fullmatch, Path(name).parts)) or is_virtualenv(path)
+        if is_usual or any(map(path.is_relative_to, paths)):
+            names.add(name)
+        else:
+            names |= {str(p.relative_to(root)) for p in paths if p.is_relative_to(path)}
+    return names
+
+
+def copy_inputs(root: Path, tree: Path, declared: Iterable[Path]) -> None:
+    """Copies a project's `list_inputs` into `tree`; large ones are linked instead."""
+    for name, target in _iter_targets(root, tree, list_inputs(root, declared)):
+        if os.path.lexists(tree / name):
+            continue
+        if not target.is_absolute() or is_virtualenv(target) or not can_copy(target):
+            (tree / name).symlink_to(target)
+        else:
+            (shutil.copytree if target.is_dir() else shutil.copy2)(target, tree / name)
+    for name in list_ignored(root):  # a program may expect its output folder
+        if (root / name).is_dir() and not os.path.lexists(tree / name):
+            (tree / name).mkdir(parents=True)
+
+
+def is_virtualenv(path: Path) -> bool:
+    """Returns whether a folder is a Python environment."""
+    return (path / "pyvenv.cfg").exists()
+
+
+def can_copy(path: Path) -> bool:
+    """Returns whether a path holds only regular files, few enough to copy per run."""
+    walk = os.walk(path, followlinks=True)
+    files, size = (Path(folder, n) for folder, _, names in walk for n in names), 0
+    for count, file in enumerate(files if path.is_dir() else [path]):
+        if count >= MAX_COPY_FILES or not file.is_file():
+            return False
+        size += file.stat().st_size
+    return size <= MAX_COPY_BYTES
+
+
+def list_ignored(root: Path) -> list[str]:
+    """Returns the ignored files, and the folders that hold only such files."""
+    return _list_files(root, "--others", "--ignored", "--directory")
+
+
+def _list_special(root: Path) -> list[str]:
+    listed = _list_files(root, "--cached", "--others")
+    return [
+        name for name in listed if (root / name).is_symlink() or (root / name).is_dir()
+    ]
+
+
+def _iter_targets(
+    root: Path, tree: Path, names: set[str]
+) -> Iterator[tuple[str, Path]]:
+    """Yields each name's real path, and creates its folder in `tree`."""
+    for name in sorted(names):
+        target = (root / name).resolve()
+        if tree.is_relative_to(target):
+            continue
+        if target.is_relative_to(root) and target != root / name:  # into the copy
+            target = Path(os.path.relpath(target, (root / name).parent))
+        (tree / name).parent.mkdir(parents=True, exist_ok=True)
+        yield name, target
 
 
 def _list_files(root: Path, *flags: str) -> list[str]:
     command = ["git", "ls-files", "-z", "--exclude-standard", *flags]
     output = subprocess.run(command, cwd=root, capture_output=True).stdout
-    return [os.fsdecode(name).rstrip("/") for name in output.split(b"\0") if name]
+    paths = [Path(os.fsdecode(name)) for name in output.split(b"\0") if name]
+    folders = {folder for path in paths for folder in path.parents[:-1]}
+    studies = {
+        folder for folder in folders if (root / folder / "journal.jsonl").exists()
+    }
+    return [
+        str(p)
+        for p in paths
+        if studies.isdisjoint(p.parents) and "__pycache__" not in p.parts
+    ]

@@ -12,10 +12,8 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from jaxlab._moved.later_fields import omit_later_defaults
-from jaxlab._moved.protocols import by_protocol, uses_markdown
 from jaxlab.research import pdf
 from jaxlab.research.experimentation import preregistration
-from jaxlab.research.literature import library
 from jaxlab.research.patching import patch_report
 from jaxlab.research.statistics import analysis, history, matched_budget
 from jaxlab.research.storage.journal import Event, hash_json
@@ -23,7 +21,7 @@ from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.tool import Context, Result, tool
 from jaxlab.research.types import GateResult, ToolError
 from jaxlab.research.writeup import build_pdf, facts, figures
-from jaxlab.research.writeup.markdown import render, syntax
+from jaxlab.research.writeup.formats import select_format
 
 Events = Sequence[Event]
 # Exceptions that reading a tampered file can raise.
@@ -35,6 +33,7 @@ READ_ERRORS = (
     AttributeError,
     IndexError,
     OSError,
+    RecursionError,
 )
 REVIEW_ITEMS = ("claims", "tests", "failures", "method", "limits")
 
@@ -81,15 +80,17 @@ def _check_run_ids(plan: dict[str, Any], n: int) -> Iterator[str]:
                 yield f"plan {n}: run {run} of arm {arm} is not the run planned"
 
 
-@by_protocol
 def check_runs(workspace: Workspace, events: Events) -> Iterator[str]:
     """G2: every planned run finished or was not needed, and its files are unchanged.
 
     The appendix reports unfinished plans; only agents can be sent back to finish one.
     """
+    paper = select_format(workspace)
+    yield from paper.find_omissions(workspace, None)
     for n, plan in preregistration.active_plans(workspace, events).items():
-        if plan["comparisons"] and _has_agents(events):
+        if not paper.HAS_APPENDIX or (plan["comparisons"] and _has_agents(events)):
             yield from check_looks(workspace, events, plan, n)
+        yield from paper.find_omissions(workspace, n)
         for runs in plan["runs"].values():
             for run in runs:
                 yield from check_run_files(workspace, events, plan, run)
@@ -148,17 +149,9 @@ def check_facts(workspace: Workspace, _: Events) -> Iterator[str]:
         yield "the ledger has an id twice"
 
 
-@by_protocol
 def check_numbers(workspace: Workspace, _: Events) -> Iterator[str]:
     """G4: no result is typed, and the PDF is what the manuscript and the facts make."""
-    yield from (x for x in build_pdf.lint_manuscript(workspace) if " is said" not in x)
-    ledger = facts.load_ledger(workspace)
-    if later := [
-        n for n in history.load_plans(workspace) if f"p{n}.runs" not in ledger
-    ]:
-        yield f"plan {later[0]} came after the paper; write the paper again"
-    else:
-        yield from check_sources(workspace)
+    yield from select_format(workspace).check_text(workspace)
     yield from check_pages(workspace)
 
 
@@ -184,44 +177,25 @@ def check_pages(workspace: Workspace) -> Iterator[str]:
         if actual != expected:
             location = f"paper.pdf, page {span.start[0]}"
             yield f"{location}: {actual!r} for {span.id}, which is {expected!r}"
-    if not uses_markdown(workspace):
+    if not select_format(workspace).HAS_FREE_TEXT:
         for number in (n for n in pdf.trace_numbers(chars, spans) if not n.kind):
             yield f"paper.pdf, page {number.page}: {number.text!r} has no source"
 
 
-def check_sources(workspace: Workspace) -> Iterator[str]:
-    """Yields a finding for each compiler input that the manuscript does not give."""
-    build = workspace.read_json(build_pdf.BUILD_INFO_PATH)
-    missing, version = build.get("missing", ""), build_pdf.formula_version()
-    sources = build_pdf.render_sources(workspace, build["footer"], None, missing)
-    for name, text in sources.items():
-        stored = workspace.read_text(f"paper/{name}")
-        if uses_markdown(workspace) and build["formulas"] != version:
-            stored, text = render.FORMULA.sub("", stored), render.FORMULA.sub("", text)
-        if stored != text:
-            yield f"paper/{name} is not what the manuscript makes"
-
-
-@by_protocol
 def check_figures(workspace: Workspace, _: Events) -> Iterator[str]:
     """G5: the figures match their runs."""
-    for name in build_pdf.included_figures(workspace):
+    for name in select_format(workspace).included_figures(workspace):
         yield from figures.check_figure(workspace, name)
 
 
-@by_protocol
 def check_claims(workspace: Workspace, events: Events) -> Iterator[str]:
-    """G6: comparative words have a supporting claim; the appendix has every claim."""
-    yield from (x for x in build_pdf.lint_manuscript(workspace) if " is said" in x)
+    """G6: comparative words have a supporting claim, and every claim is reported."""
+    yield from select_format(workspace).check_claims(workspace, events)
 
 
-@by_protocol
 def check_citations(workspace: Workspace, _: Events) -> Iterator[str]:
     """G7: every citation is in the stored bibliography."""
-    stored = library.citable_entries(workspace)
-    parts = syntax.parse_document(build_pdf.load_manuscript(workspace))
-    for key in (k for k in syntax.placeholders(parts, "cite") if k not in stored):
-        yield f"{key!r} is not in the stored bibliography"
+    yield from select_format(workspace).check_citations(workspace)
 
 
 def _matches_plan(planned: dict[str, Any], actual: dict[str, Any]) -> bool:
@@ -248,10 +222,11 @@ def _check_budgets(workspace: Workspace, plan: dict[str, Any], n: int) -> Iterat
 
 def check_method(workspace: Workspace, events: Events) -> Iterator[str]:
     """G8: the runs used the planned configs, patches and budgets."""
+    has_appendix = select_format(workspace).HAS_APPENDIX
     for n, plan in preregistration.active_plans(workspace, events).items():
         yield from _check_budgets(workspace, plan, n)
         for finding in patch_report.check_patches(workspace, plan, n):
-            if not (uses_markdown(workspace) and "does not say" in finding):
+            if not (has_appendix and "does not say" in finding):
                 yield finding  # an appendix names every patch
         for i, arm, run in preregistration.iter_runs(plan):
             if analysis.read_result(workspace, run) is None:
@@ -280,7 +255,9 @@ def check_pdf(workspace: Workspace, events: Events) -> Iterator[str]:
     text = "".join(c.text for c in pdf.read_chars(body))
     if len(text) < 500:
         yield f"paper.pdf has {len(text)} letters"
-    if not uses_markdown(workspace) and ("??" in text or "\ufffd" in text):
+    if not select_format(workspace).HAS_FREE_TEXT and (
+        "??" in text or "\ufffd" in text
+    ):
         yield "paper.pdf has open references or letters without a font"
     options = events[0].data.get("options", {}) if events else {}
     footer = build_pdf.authorship_footer(options)
@@ -305,7 +282,7 @@ def check_review(workspace: Workspace, events: Events) -> Iterator[str]:
     numbers = [int(f[8:-5]) for f in workspace.files("reviews") if f[8:-5].isdigit()]
     if not numbers:
         starts = [e.data for e in events if e.kind in ("study", "resume")]
-        no_agents = uses_markdown(workspace) and not _has_agents(events)
+        no_agents = workspace.protocol >= 2 and not _has_agents(events)
         if not no_agents and (not starts or starts[-1].get("reviewed", True)):
             yield "the paper was not reviewed"
         return
@@ -335,7 +312,11 @@ GATES: dict[str, Callable[[Workspace, Events], Iterator[str]]] = {
 
 @tool("pure")
 def check_gates(context: Context) -> dict[str, Any]:
-    """Runs the gates that the study has to pass, and says what they find."""
+    """Runs the quality gates, and returns "ok" or the problems for each.
+
+    G1 to G9 check the plans, runs, facts and compiled paper. G10 requires a review of
+    the current text without blockers. The study can finish only when all pass.
+    """
     results = run_gates(context.workspace, context.events())
     return {r.gate: list(r.findings)[:5] or "ok" for r in results}
 
@@ -348,10 +329,17 @@ def record_review(
     comments: str = "",
     score: int | None = None,
 ) -> Result:
-    """Records a review of the paper as it is; checklist: what you found to be right.
+    """Records your review of the current paper, superseding earlier reviews.
 
-    Its items are claims, tests, failures, method and limits. A blocker names the place
-    and the mend, and is open until the next review. The score (1 to 10) is advice.
+    The paper is accepted if all five checklist items are true and nothing blocks it.
+
+    Args:
+        checklist: whether each holds: "claims" (match the evidence), "tests" (are the
+            preregistered ones), "failures" (are reported), "method" (describes what
+            ran) and "limits" (limitations are stated).
+        blockers: required changes, each with its location and fix; empty to accept.
+        comments: optional suggestions.
+        score: an advisory rating from 1 (worst) to 10.
     """
     unknown = sorted(set(checklist) - set(REVIEW_ITEMS))
     if unknown:

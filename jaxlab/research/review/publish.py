@@ -3,19 +3,19 @@
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from jaxlab._moved.protocols import uses_markdown
-from jaxlab.research.literature import library
+from jaxlab.research.literature import ingest, library
 from jaxlab.research.review import verify
 from jaxlab.research.statistics import history
 from jaxlab.research.tool import Context
 from jaxlab.research.types import Ref, ToolError
 from jaxlab.research.writeup import build_pdf, figures, manuscript
 from jaxlab.research.writeup import facts as ledgers
-from jaxlab.research.writeup.markdown import syntax
+from jaxlab.research.writeup.markdown import paper, syntax
 from jaxlab.research.writeup.markdown.syntax import SYNTAX
 from jaxlab.research.writeup.scripts import record_script
 
 _VERDICT_PARTS = ("mean", "low", "high", "level", "n", "p_adjusted")
+_MAX_CITATIONS = 200
 
 
 def collect_facts(
@@ -55,31 +55,54 @@ def collect_facts(
     listed = {
         name: ledgers.format_fact(fact)
         for name, fact in ledger.items()
-        if (name.startswith(f"p{plan}.") if plan else _is_headline(fact, plans))
+        if (
+            name.startswith(f"p{plan}.")
+            if plan
+            else _is_headline(fact, plans, workspace.protocol)
+        )
     }
     return {
         "facts": listed | named,
         "claims": {claim: manuscript.format_claim(claim, ledger) for claim in claims},
         "figures": figures.list_figures(workspace),
         "syntax": SYNTAX,
-    }
+    } | _list_citations(context)
 
 
-def _is_headline(fact: Mapping[str, Any], plans: history.Plans) -> bool:
+def _list_citations(context: Context) -> dict[str, Any]:
+    """Returns the citable titles by key, and how to get others."""
+    is_external = context.options.get("led_by") == "verbs"
+    if context.workspace.protocol < 3 and not is_external:
+        return {}
+    # Agents search the user's library instead, so that they replay on other machines.
+    user = library.user_entries() if is_external else {}
+    stored = library.citable_entries(context.workspace)
+    entries = [*(stored | library.bundled_entries() | user | stored).values()]
+    hint = "pass BibTeX to `paper` as `bibtex`" if is_external else "search with `cite`"
+    if len(entries) > _MAX_CITATIONS:
+        hint += "; `jaxlab research library` lists those that are omitted here"
+    titles = {entry.key: entry.title for entry in entries[:_MAX_CITATIONS]}
+    return {"citations": titles, "other_citations": hint}
+
+
+def _is_headline(fact: Mapping[str, Any], plans: history.Plans, protocol: int) -> bool:
     op, selector = fact["op"], fact["selector"]
     if op == "verdict":
         return selector["part"] in _VERDICT_PARTS
     is_tested = bool(plans[ledgers.plan_number(fact)]["comparisons"])
     if op in ("mean", "sd", "difference", "relative"):
         return is_tested or (op == "mean" and "metric" not in selector)
+    if op in ("arm", "measured", "data"):
+        return is_tested and protocol >= 3
     return op == "script"
 
 
-def publish_paper(context: Context, markdown: str) -> dict[str, Any]:
+def publish_paper(context: Context, markdown: str, bibtex: str = "") -> dict[str, Any]:
     """Typesets a paper written as `SYNTAX` describes, and verifies it.
 
     Returns `ok` and all `problems`; if the text has none, also `pdf`, `pages` and
-    `warnings`. A text with problems leaves the previous paper as it was.
+    `warnings`. A text with problems leaves the previous paper as it was. The entries
+    of `bibtex` are stored with the paper.
     """
     workspace = context.workspace
     _require_plans(context)
@@ -88,11 +111,20 @@ def publish_paper(context: Context, markdown: str) -> dict[str, Any]:
     parts = [syntax.parse(text)]
     keys = syntax.placeholders(parts, "cite")
     _record(context, "paper", library.copy_entries(workspace, keys))
-    problems = build_pdf.lint_markdown(workspace, parts)
+    references, errors = ingest.parse_bibtex(bibtex) if bibtex else ([], [])
+    if bibtex.strip() and not references and not errors:
+        errors = ["there is no entry such as @article{key, title = {...}}"]
+    new_keys = [reference.key for reference in references]
+    problems = paper.lint_markdown(workspace, parts, new_keys)
+    if new_keys and set(keys) - {*new_keys, *library.citable_entries(workspace)}:
+        errors.append(f"its entries are cited as {', '.join(new_keys)}")
+    problems += [f"bibtex: {error}" for error in errors]
     try:
         document = syntax.to_document(text)
         if problems:
             return {"ok": False, "problems": problems}
+        for reference in references:
+            _record(context, "paper", ingest.write_reference(workspace, reference))
         ref = workspace.write_json(build_pdf.MANUSCRIPT_PATH, document)
         _record(context, "paper", [ref, workspace.write_text("paper/paper.md", text)])
         result = build_pdf.compile_paper(context)
@@ -112,7 +144,7 @@ def publish_paper(context: Context, markdown: str) -> dict[str, Any]:
 
 
 def _require_plans(context: Context) -> history.Plans:
-    if not uses_markdown(context.workspace):
+    if context.workspace.protocol < 2:
         raise ToolError(
             "this study was started by an earlier release, whose papers are not in "
             "Markdown; open a new one with this one as its past"

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from jaxlab.research import pdf
+from jaxlab.research.experimentation import preregistration
 from jaxlab.research.review import checks
 from jaxlab.research.storage.journal import Event, JournalError, read_journal
 from jaxlab.research.storage.workspace import Workspace, open_workspace
@@ -50,7 +51,8 @@ class Report:
 def verify(root: str | Path) -> Report:
     """Recomputes and checks everything in a workspace, without writing to it.
 
-    The study may still be running. Raises `UserError` if `root` is not a workspace.
+    The study may still be running; before it has a paper, only its plans and runs are
+    checked. Raises `UserError` if `root` is not a workspace.
     """
     workspace = open_workspace(root)
     try:
@@ -58,14 +60,37 @@ def verify(root: str | Path) -> Report:
     except JournalError as error:
         return Report((f"journal: {error}",))
     findings = [f"journal: {line}" for line in _check_file_hashes(workspace, events)]
+    runs = len(list((workspace.root / "runs").glob("*/result.json")))
+    if _precedes_paper(workspace, events):
+        if preregistration.registration_events(events):
+            # Without agents' events, G2 accepts a plan that is still running.
+            events = [event for event in events if event.kind != "agent_start"]
+            results = [
+                checks.run_gate(g, workspace, events) for g in ("G1", "G2", "G8")
+            ]
+            findings += [f"{r.gate}: {line}" for r in results for line in r.findings]
+        state = "were checked" if findings else "are intact"
+        findings.append(f"there is no paper yet; the plans and runs {state}")
+        return Report(tuple(dict.fromkeys(findings)), runs=runs)
     results = checks.run_gates(workspace, events)
     findings += [f"{r.gate}: {finding}" for r in results for finding in r.findings]
     return Report(
         tuple(dict.fromkeys(findings)),
         tuple(_traced_numbers(workspace, results)),
         len(_ledger_or_empty(workspace)),
-        len(list((workspace.root / "runs").glob("*/result.json"))),
+        runs,
     )
+
+
+def _precedes_paper(workspace: Workspace, events: Sequence[Event]) -> bool:
+    """Returns whether no paper was built; earlier agents replay the full report."""
+    if not events or (
+        workspace.protocol < 3 and "led_by" not in events[0].data.get("options", {})
+    ):
+        return False
+    is_finished = any(e.kind == "finish" and e.data.get("code") == 0 for e in events)
+    outputs = "paper/paper.pdf", build_pdf.BUILD_INFO_PATH
+    return not is_finished and not any(map(workspace.exists, outputs))
 
 
 def _check_file_hashes(workspace: Workspace, events: Sequence[Event]) -> Iterator[str]:

@@ -13,6 +13,7 @@ import numpy as np
 
 from jaxlab.research.statistics import hypothesis_tests
 from jaxlab.research.storage.workspace import Workspace
+from jaxlab.research.types import ToolError
 
 NON_FINITE = {"NaN": math.nan, "Infinity": math.inf, "-Infinity": -math.inf}
 FINAL_STATUSES = ("done", "failed", "diverged", "timeout")
@@ -112,10 +113,40 @@ def paired_differences(
                 arms = {arm: np.log(v) for arm, v in arms.items()}
         d = hypothesis_tests.contrast(arms, c["weights"])
         d = np.where(np.isfinite(d), d, math.nan)
-        if plan.get("rules", 1) >= 3 and all(map(ignores_seed, arms.values())):
+        is_unseeded = all(map(ignores_seed, arms.values())) and not plan.get("rows")
+        if plan.get("rules", 1) >= 3 and is_unseeded:
             d[np.flatnonzero(np.isfinite(d))[1:]] = math.nan  # one draw, repeated
         by_comparison[c["name"]] = d
     return by_comparison
+
+
+def count_rows(workspace: Workspace, plan: Mapping[str, Any]) -> int:
+    """Returns the number of rows that a plan tests on; 0 if its runs' rows differ."""
+    runs = [run for runs in plan["runs"].values() for run in runs if plan.get("rows")]
+    records = [(read_result(workspace, run) or {}).get("row_scores") for run in runs]
+    kinds = {(record["count"], record["ids"]) for record in records if record}
+    return kinds.pop()[0] if len(kinds) == 1 else 0
+
+
+def _row_differences(
+    workspace: Workspace, plan: Mapping[str, Any]
+) -> dict[str, np.ndarray]:
+    """Returns each comparison's float64[seeds, rows]; NaN where rows do not pair."""
+    count = count_rows(workspace, plan)
+
+    def read(run: str) -> list[float]:
+        if not count or run_status(workspace, plan, run) != "done":
+            return [math.nan] * (count or 1)
+        path, result = f"runs/{run}/row_scores.json", read_result(workspace, run) or {}
+        if workspace.ref(path).sha256 != result["row_scores"]["sha256"]:
+            raise ToolError(f"{path} was changed after the run ended")
+        return workspace.read_json(path)
+
+    table = {arm: np.array([*map(read, runs)]) for arm, runs in plan["runs"].items()}
+    return {
+        c["name"]: hypothesis_tests.contrast(table, c["weights"])
+        for c in plan["comparisons"]
+    }
 
 
 def ignores_seed(values: np.ndarray) -> bool:
@@ -146,7 +177,7 @@ def compute_verdicts(
     scales = {c["scale"] for c in plan["comparisons"]}
     margin = plan["min_effect"] if scales == {"linear"} else 0.0
     return hypothesis_tests.decide(
-        paired_differences(workspace, plan),
+        (_row_differences if plan.get("rows") else paired_differences)(workspace, plan),
         plan["looks"],
         plan["alpha"],
         margin,
@@ -202,7 +233,7 @@ def summarize_briefly(workspace: Workspace, plan: Mapping[str, Any]) -> dict[str
     n_seeds = max(plan["looks"][: full["looks_taken"]], default=0)
     table = {arm: v[:n_seeds] for arm, v in metric_by_arm(workspace, plan).items()}
     summary["values"] = {arm: [*map(round_metric, v)] for arm, v in table.items()}
-    if all(map(ignores_seed, table.values())):
+    if all(map(ignores_seed, table.values())) and not plan.get("rows"):
         summary["warning"] = "the seed has no effect, so each arm is a single draw"
     return summary
 

@@ -42,6 +42,11 @@ class Attempt:
 
     name = arm
 
+    @property
+    def patch(self) -> str:
+        """The id of its cumulative diff; "none" for the baseline's code."""
+        return self.overrides.get("patch", "none")
+
 
 def arm_name(n: int) -> str:
     """Returns the name of attempt `n`'s arm."""

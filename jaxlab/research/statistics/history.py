@@ -5,6 +5,7 @@ stored ledger, so the wording of the returned strings must not change.
 """
 
 import math
+import re
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
@@ -178,6 +179,18 @@ def successful_runs(
     return [run for run in runs if analysis.run_status(workspace, plan, run) == "done"]
 
 
+def _read_count(result: Mapping[str, Any], *units: str) -> float | None:
+    """Returns the total of a unit that a program logged, or else had as a field."""
+    budget = {name.lower(): value for name, value in result.get("budget", {}).items()}
+    total = r"((n|num|max|total|train|training|global)[/_-])*"
+    pattern = rf"{total}({'|'.join(units)})(ation)?s?"
+    names = sorted(
+        (n for n in budget if re.fullmatch(pattern, n)),
+        key=lambda n: (n.endswith("s"), n),
+    )
+    return budget[names[0]] if names else None
+
+
 def mean_usage(
     workspace: Workspace, plan: Mapping[str, Any], arm: str, resource: str
 ) -> float | None:
@@ -186,18 +199,48 @@ def mean_usage(
     Returns None if no run succeeded or the runs do not log their steps.
     """
     run_ids = successful_runs(workspace, plan, arm)
+    results = [analysis.read_result(workspace, run) or {} for run in run_ids]
+    config = plan["resolved"][arm]["config"]
+    fields = TOKEN_FIELDS if resource in ("tokens", "compute") else ()
     if resource == "time":
-        results = [analysis.read_result(workspace, run) or {} for run in run_ids]
         usages = [result.get("seconds") for result in results]
+    elif workspace.protocol >= 3 and "program" in plan["resolved"][arm]:
+        # In a program's metrics, `step` may only number the records.
+        usages = [_read_count(result, "step", "iter") for result in results]
+        tokens = [_read_count(result, "token") for result in results]
+        if fields and (None not in tokens or not config.keys() & set(fields)):
+            usages, fields = tokens, ()
     else:
         rows = [analysis.read_metrics(workspace, run) for run in run_ids]
         usages = [row[-1].get("step") if row else None for row in rows]
     if not usages or None in usages:
         return None
-    config = plan["resolved"][arm]["config"]
-    fields = TOKEN_FIELDS if resource in ("tokens", "compute") else ()
     sizes = [config.get(name, 1) for name in fields]
     return float(math.fsum(filter(None, usages)) / len(usages) * math.prod(sizes))
+
+
+def budget_changes(
+    workspace: Workspace, plan: Mapping[str, Any]
+) -> dict[str, dict[str, float]]:
+    """Returns each arm's mean steps, tokens or epochs, for those that differ.
+
+    A program's come from its fields and its output; see `metric_parsers.read_budget`.
+    """
+    table: dict[str, dict[str, float]] = {}
+    for arm, resolved in plan["resolved"].items():
+        runs = successful_runs(workspace, plan, arm)
+        budgets = [
+            (analysis.read_result(workspace, r) or {}).get("budget", {}) for r in runs
+        ]
+        if "program" not in resolved:
+            names = ["steps", "tokens"] if "length" in resolved["config"] else ["steps"]
+            budgets = [{name: mean_usage(workspace, plan, arm, name) for name in names}]
+        for name in sorted({name for budget in budgets for name in budget}):
+            if values := [
+                v for budget in budgets if (v := budget.get(name)) is not None
+            ]:
+                table.setdefault(name, {})[arm] = math.fsum(values) / len(values)
+    return {name: row for name, row in table.items() if len(set(row.values())) > 1}
 
 
 def budget_mismatch(

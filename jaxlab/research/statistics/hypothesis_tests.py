@@ -4,6 +4,9 @@ All functions take paired differences, float64[n]: one value per seed, a weighte
 over the arms (`contrast`). A look is a planned interim analysis of the seeds so far,
 which lets a clear result end the study early.
 
+The t-tests also take float64[seeds, rows], a difference for each evaluated row, and
+then treat both seeds and rows as random samples (`_standard_error`).
+
 `decide` tests each comparison at look k at level alpha_k, with Holm's correction across
 that look's comparisons. The alpha_k sum to alpha, so by Bonferroni's inequality the
 family-wise error rate is at most alpha under any dependence. The usual group-sequential
@@ -46,10 +49,11 @@ def p_value(differences: Floats, test: str = "t") -> float:
     if test == "sign-flip":
         return _sign_flip_p(d)
     if _is_constant(d):
-        return 2.0 ** (1 - len(d))
+        return 2.0 ** (1 - d.shape[-1])
     from scipy.special import stdtr
 
-    return float(2 * stdtr(len(d) - 1, -abs(_t_statistic(d))))
+    error, dof = _standard_error(d)
+    return float(2 * stdtr(dof, -abs(d.mean() / error)))
 
 
 def smallest_p(n: int, test: str = "t") -> float:
@@ -70,9 +74,12 @@ def confidence_interval(
     if len(d) < 2:
         return -math.inf, math.inf
     if test == "sign-flip":
-        alpha = 1 - level
+        alpha, d = 1 - level, d if d.ndim == 1 else d[0, :1000]  # constant rows
         return _sign_flip_lower_bound(d, alpha), -_sign_flip_lower_bound(-d, alpha)
     half = stdtrit(len(d) - 1, (1 + level) / 2) * d.std(ddof=1) / math.sqrt(len(d))
+    if d.ndim == 2:
+        error, dof = _standard_error(d)
+        half = stdtrit(dof, (1 + level) / 2) * error
     return float(d.mean() - half), float(d.mean() + half)
 
 
@@ -117,8 +124,8 @@ def equivalence_p(differences: Floats, margin: float) -> float:
         return 1.0
     if np.ptp(d) == 0:
         return 2.0 ** -len(d) if abs(d[0]) < margin else 1.0
-    scale = d.std(ddof=1) / math.sqrt(len(d))
-    return float(stdtr(len(d) - 1, (abs(d.mean()) - margin) / scale))
+    error, dof = _standard_error(d)
+    return float(stdtr(dof, (abs(d.mean()) - margin) / error))
 
 
 def holm(ps: Floats) -> list[float]:
@@ -350,7 +357,7 @@ def all_settled(verdicts: Iterable[Verdict]) -> bool:
 
 def _valid_pairs(differences: Floats, n: int) -> np.ndarray:
     d = np.asarray(differences, float)[:n]
-    return d[~np.isnan(d)]
+    return d[~np.isnan(d if d.ndim == 1 else d.sum(axis=1))]
 
 
 def _as_finite(differences: Floats) -> np.ndarray:
@@ -364,8 +371,20 @@ def _is_constant(d: np.ndarray) -> bool:
     return len(d) > 0 and bool(np.ptp(d) == 0)
 
 
-def _t_statistic(d: np.ndarray) -> float:
-    return float(d.mean() / (d.std(ddof=1) / math.sqrt(len(d))))
+def _standard_error(d: np.ndarray) -> tuple[float, float]:
+    """Returns the standard error of the mean, and its degrees of freedom.
+
+    The variances over seeds and over rows add, with Satterthwaite's degrees of freedom.
+    Both contain the interaction, so the test is conservative.
+    """
+    if d.ndim == 1:
+        return float(d.std(ddof=1) / math.sqrt(len(d))), len(d) - 1.0
+    sizes = np.array(d.shape)
+    parts = np.array([d.mean(axis).var(ddof=1) for axis in (1, 0)]) / sizes
+    if not parts.any():  # only the interaction varies
+        return _standard_error(d.ravel())
+    fractions = parts / parts.sum()
+    return math.sqrt(parts.sum()), float(1 / (fractions**2 / (sizes - 1)).sum())
 
 
 def _sign_flip_p(d: np.ndarray) -> float:

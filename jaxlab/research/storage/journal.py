@@ -141,7 +141,7 @@ def open_journal(
             raise_if_no_flock(error, path.parent)
             raise JournalError(
                 f"another process is running the study in {path.parent}; "
-                "send it a message with `jaxlab research say`, or stop it"
+                "send it a message with `jaxlab research message`, or stop it"
             ) from None
         events, valid_bytes = _load(path)
         if valid_bytes < os.fstat(fd).st_size:

@@ -6,6 +6,8 @@ directory on a path is opened with O_NOFOLLOW, which prevents time-of-check race
     journal.jsonl            the event log (see `storage.journal`)
     plans/<n>.json           preregistered plans and their amendments
     runs/<id>/               spec.json metrics.jsonl stdout.log process.json result.json
+    failed/<id>-<k>/         the k-th failure of a run that was started again
+    code.git/ restore/       the code of all tries (see `patching.repository`)
     facts/ledger.json        facts, from which figures/ paper/ reviews/ are derived
     notes/past_findings.md   findings, negative results, open questions
     agents/<name>/           each agent's own files
@@ -19,6 +21,7 @@ directory on a path is opened with O_NOFOLLOW, which prevents time-of-check race
 
 import contextlib
 import dataclasses
+import functools
 import hashlib
 import json
 import os
@@ -36,6 +39,7 @@ FOLDERS = (
     *("plans", "runs", "facts", "notes", "agents", "blobs", "figures", "paper"),
     *("reviews", "inbox/new", "inbox/cur", "outbox"),
 )
+REPOSITORY = "code.git"
 DIRECTORY_FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 
 
@@ -51,6 +55,15 @@ class Workspace:
     """An absolute path without symbolic links."""
     secrets: tuple[str, ...] = ()
     """Strings, such as API keys, that are redacted from all text written."""
+
+    @functools.cached_property
+    def protocol(self) -> int:
+        """The version in the study's first event, which fixes its paper's format."""
+        if not self.exists("journal.jsonl"):
+            return 1
+        with (self.root / "journal.jsonl").open("rb") as journal:
+            first = json.loads(journal.readline() or "{}")
+        return first.get("data", {}).get("options", {}).get("protocol", 1)
 
     def redact(self, text: str) -> str:
         """Replaces each secret in `text`, both in raw and in JSON-escaped form."""
@@ -162,10 +175,12 @@ class Workspace:
         """Writes text like `write_bytes`, with secrets redacted."""
         return self.write_bytes(relative, self.redact(text).encode())
 
-    def write_json(self, relative: str, value: object) -> Ref:
-        """Writes a value, which may contain dataclasses, as redacted JSON."""
+    def write_json(self, relative: str, value: object, redact: bool = True) -> Ref:
+        """Writes a value, which may contain dataclasses, as JSON."""
         text = json.dumps(to_jsonable(value), indent=1, sort_keys=True, allow_nan=False)
-        return self.write_text(relative, text + "\n")
+        return self.write_bytes(
+            relative, f"{self.redact(text) if redact else text}\n".encode()
+        )
 
     def put_blob(self, text: str, summary: str = "") -> Ref:
         """Stores text under its hash in `blobs/`."""
@@ -208,7 +223,9 @@ class Workspace:
         start = self.resolve(under) if under else self.root
         paths = []
         for folder, folders, names in os.walk(start):
-            folders[:] = [f for f in folders if not Path(folder, f).is_symlink()]
+            folders[:] = [
+                f for f in folders if f != REPOSITORY
+            ]  # links are not followed
             for name in names:
                 path = Path(folder, name)
                 if path.is_file() and not path.is_symlink():

@@ -13,7 +13,7 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
-from jaxlab._moved.protocols import by_protocol, uses_markdown
+from jaxlab._moved.paper_wording import reword
 from jaxlab.errors import UserError, format_missing_extra
 from jaxlab.research import pdf
 from jaxlab.research.experimentation import preregistration
@@ -21,13 +21,16 @@ from jaxlab.research.literature import library
 from jaxlab.research.statistics import history
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.tool import Context, Result, tool
-from jaxlab.research.types import Ref, ToolError
-from jaxlab.research.writeup import facts, figures, manuscript, templates
-from jaxlab.research.writeup.markdown import appendix, fonts, lint, render, syntax
+from jaxlab.research.types import ToolError
+from jaxlab.research.writeup import fonts, manuscript, templates
+from jaxlab.research.writeup.formats import select_format
+from jaxlab.research.writeup.manuscript import (
+    BUILD_INFO_PATH,
+    MANUSCRIPT_PATH,
+    load_manuscript,
+)
 from jaxlab.system.package import installed_versions
 
-MANUSCRIPT_PATH = "paper/paper.json"
-BUILD_INFO_PATH = "paper/build.json"
 RULE_BASED_FOOTER = (
     "Written by a rule-based driver, not by a person or a language model."
 )
@@ -36,44 +39,24 @@ LLM_FOOTER = (
 )
 
 
-def load_manuscript(workspace: Workspace) -> manuscript.Document:
-    """Returns the manuscript; raises `ToolError` if it is missing or malformed."""
-    document = workspace.read_json(MANUSCRIPT_PATH)
-    manuscript.check_schema(document)
-    return document
-
-
-@by_protocol
 def lint_manuscript(workspace: Workspace) -> list[str]:
-    """Returns the manuscript's lint findings; see `markdown.lint`."""
-    return lint_markdown(workspace, syntax.parse_document(load_manuscript(workspace)))
+    """Returns the manuscript's lint findings."""
+    return select_format(workspace).lint_manuscript(workspace)
 
 
-def lint_markdown(workspace: Workspace, parts: list[syntax.Part]) -> list[str]:
-    """Returns the findings of parsed Markdown, computing the facts that it names."""
-    ledger, wanted = facts.load_ledger(workspace), syntax.placeholders(parts, "fact")
-    claims = (c.partition("/") for c in syntax.placeholders(parts, "claim"))
-    if not ledger or {
-        *wanted,
-        *(f"p{n}.verdict.{c}.found" for n, _, c in claims),
-    } - set(ledger):
-        ledger = facts.refresh_facts(workspace, wanted)
-    shown = syntax.list_floats(parts)["figure"]
-    available = figures.list_figures(workspace) if shown else []
-    return lint.lint(parts, ledger, library.citable_entries(workspace), available)
+def render_section(
+    workspace: Workspace, section: str, plan: int, plans: history.Plans
+) -> dict[str, Any]:
+    """Returns a section from the templates; see `templates.render_section`."""
+    return select_format(workspace).render_section(workspace, section, plan, plans)
 
 
-def parse_paper(workspace: Workspace) -> tuple[list[syntax.Part], syntax.Part]:
-    """Returns the parsed parts of a Markdown manuscript, and its generated appendix."""
-    parts = syntax.parse_document(load_manuscript(workspace))
-    shown, ledger = syntax.list_floats(parts)["figure"], facts.load_ledger(workspace)
-    return parts, syntax.parse(appendix.format_appendix(workspace, ledger, shown))
-
-
-def included_figures(workspace: Workspace) -> list[str]:
-    """Returns the figures that a Markdown paper and its appendix show."""
-    parts, generated = parse_paper(workspace)
-    return list(dict.fromkeys(syntax.list_floats([*parts, generated])["figure"]))
+def render_sources(
+    workspace: Workspace, footer: str, layout: int | None = None
+) -> dict[str, str]:
+    """Returns the compilers' input files, by default in the stored paper's layout."""
+    build = {"footer": footer, "layout": layout}
+    return select_format(workspace).render_sources(workspace, build)
 
 
 def check_no_symlinks(workspace: Workspace) -> None:
@@ -83,43 +66,6 @@ def check_no_symlinks(workspace: Workspace) -> None:
             if path.is_symlink():
                 name = path.relative_to(workspace.root)
                 raise ToolError(f"{name} is a symbolic link; remove it")
-
-
-@by_protocol
-def render_sources(
-    workspace: Workspace, footer: str, layout: int | None = None, missing: str = ""
-) -> dict[str, str]:
-    """Returns the compilers' input files, by name within `paper/`.
-
-    `layout` selects among those of plain-text papers; Markdown has one. The characters
-    in `missing` are printed as code points. Raises `ToolError` if a fact, figure or
-    bibliography entry is missing.
-    """
-    parts, generated = parse_paper(workspace)
-    paper = parts, generated, facts.load_ledger(workspace), footer, missing
-    keys = syntax.placeholders(parts, "cite")
-    return {
-        "main.typ": render.render(*paper),
-        "main.tex": render.render(*paper, latex=True),
-        "refs.bib": library.format_bibliography(workspace, keys),
-    }
-
-
-@by_protocol
-def prepare_build(
-    workspace: Workspace, footer: str
-) -> tuple[dict[str, Any], list[Ref]]:
-    """Updates a paper's facts, figures and fonts; returns its settings and files."""
-    parts = syntax.parse_document(load_manuscript(workspace))
-    ledger = facts.refresh_facts(workspace, syntax.placeholders(parts, "fact"))
-    refs = [facts.write_ledger(workspace, ledger)]
-    for name in included_figures(workspace):
-        refs += figures.write_figure(workspace, name)
-    text = "".join(render_sources(workspace, footer).values())
-    missing, font_refs = fonts.embed_fonts(workspace, text)
-    warning = f"no installed font has {missing!r}, so code points are printed"
-    build = {"layout": render.LAYOUT, "formulas": formula_version(), "missing": missing}
-    return build | {"warnings": [warning] if missing else []}, [*refs, *font_refs]
 
 
 def compile_typst(workspace: Workspace) -> tuple[bytes, list[pdf.Span]]:
@@ -194,21 +140,23 @@ def authorship_footer(options: dict[str, Any]) -> str:
 def draft_section(
     context: Context, section: str, plan: int | None = None, place: bool = False
 ) -> dict[str, Any] | Result:
-    """Drafts a section from the facts of a plan, to be set by set_section.
+    """Generates a section from a template and computed facts, for `set_section`.
 
-    There are title, abstract, introduction, related, method, results, follow-up,
-    discussion, limits and runs. Without a plan: of the question's main one. `place`
-    sets it at once.
+    Args:
+        section: title, abstract, introduction, related, method, results, follow-up,
+            discussion, limits or runs.
+        plan: number of the plan to describe; default: the study's main plan.
+        place: put the draft into the paper instead of returning it.
     """
     plans = preregistration.active_plans(context.workspace, context.events())
     untested = plans and not any(p["comparisons"] for p in plans.values())
-    if plan is None and untested and uses_markdown(context.workspace):
+    if plan is None and untested and context.workspace.protocol >= 2:
         ran = [
             n for n in plans if history.finished_runs(context.workspace, {n: plans[n]})
         ]
         plan = max(ran, default=None)  # its values are all that there is to report
     main = templates.select_main_plan(plans) if plan is None else plan
-    draft = templates.render_section(context.workspace, section, main, plans)
+    draft = render_section(context.workspace, section, main, plans)
     texts = json.dumps(draft["blocks"])
     keys = re.findall(r"\{cite:([^{}]+)\}", texts)
     refs = library.copy_entries(context.workspace, keys)
@@ -220,11 +168,14 @@ def draft_section(
 
 @tool("idempotent")
 def set_section(context: Context, title: str, blocks: list[dict[str, Any]]) -> Result:
-    """Adds a section, or replaces the one of that title; Title and Abstract are texts.
+    """Adds or replaces one section of paper/paper.json; then call `compile_paper`.
 
-    Blocks: {text}, {items}, {table, caption, header, rows}, {figure, caption}. Numbers
-    only as {fact:ID}; comparisons as {claim:PLAN/NAME}; citations as {cite:KEY}. No
-    blocks: removes it.
+    Args:
+        title: the section's heading, or "Title" or "Abstract" to set those.
+        blocks: each {"text": Markdown}, {"items": texts}, {"figure": name, "caption":
+            text} or {"table": name, "caption": text, "header": texts, "rows": lists of
+            texts}. Write results as {fact:ID}, test outcomes as {claim:PLAN/COMPARISON}
+            and citations as {cite:KEY}. An empty list removes the section.
     """
     return write_section(context, title, blocks)
 
@@ -245,7 +196,8 @@ def write_section(context: Context, title: str, blocks: list[dict[str, Any]]) ->
         if title in titles and blocks:
             document["sections"][titles.index(title)] = section
         elif blocks:
-            document["sections"].insert(_insertion_index(titles, title), section)
+            index = _insertion_index(titles, title, workspace.protocol)
+            document["sections"].insert(index, section)
         else:
             sections = document["sections"]
             document["sections"] = [s for s in sections if s["title"] != title]
@@ -255,41 +207,37 @@ def write_section(context: Context, title: str, blocks: list[dict[str, Any]]) ->
 
 
 SECTION_ORDER = ("Introduction", "Related work", "Method", "Results", "Follow-up")
-SECTION_ORDER += ("Discussion", "Limits", "Runs")
+SECTION_ORDER += ("Discussion", "Limitations", "Runs")
 
 
-def _insertion_index(titles: list[str], title: str) -> int:
-    order = SECTION_ORDER
+def _insertion_index(titles: list[str], title: str, protocol: int) -> int:
+    order = [reword(name, protocol) for name in SECTION_ORDER]
     later = order[order.index(title) + 1 :] if title in order else ()
     return next((i for i, t in enumerate(titles) if t in later), len(titles))
 
 
 @tool("idempotent")
 def compile_paper(context: Context) -> Result:
-    """Checks the text and compiles it: paper.pdf, and LaTeX source (PDF where TeX is).
+    """Compiles the stored sections to paper/paper.pdf, or returns the problems to fix.
 
-    The result says what was found; nothing is compiled before that is mended. `filled`
-    is how far down each page goes, from none to all of it.
+    `filled` in the result is the fraction of each page's height that is used.
     """
-    workspace = context.workspace
-    problems = lint_manuscript(workspace)
+    workspace, paper = context.workspace, select_format(context.workspace)
+    problems = paper.lint_manuscript(workspace)
     if problems:
         raise ToolError("\n".join(problems[:20]))
     footer = authorship_footer(context.options)
-    build, refs = prepare_build(workspace, footer)
-    settings = footer, build["layout"], build.get("missing", "")
-    for name, text in render_sources(workspace, *settings).items():
+    build, refs = paper.prepare_build(workspace, footer)
+    for name, text in paper.render_sources(workspace, build).items():
         refs.append(workspace.write_text(f"paper/{name}", text))
     pdf_bytes, spans = compile_typst(workspace)
     chars = pdf.read_chars(pdf_bytes)
     numbers = pdf.trace_numbers(chars, spans)
     untraced = [n for n in numbers if not n.kind]
-    if untraced and not uses_markdown(workspace):
+    if untraced and not paper.HAS_FREE_TEXT:
         raise ToolError(f"the number {untraced[0].text!r} of the PDF has no source")
     refs.append(workspace.write_bytes("paper/paper.pdf", pdf_bytes))
-    build = {
-        "footer": footer,
-        **build,
+    build |= {
         "versions": tool_versions(),
         "pages": max((c.page for c in chars), default=0),
         "numbers": len(numbers),
@@ -305,11 +253,6 @@ def compile_paper(context: Context) -> Result:
         except (ToolError, subprocess.TimeoutExpired) as error:
             value["latex"] = f"failed: {error}"
     return Result(value, tuple(refs))
-
-
-def formula_version() -> str | None:
-    """Returns the version of the package that parses formulas."""
-    return installed_versions(["latex2mathml"]).get("latex2mathml")
 
 
 def tool_versions() -> dict[str, str]:

@@ -1,12 +1,13 @@
 """Disclosures that every paper must make about how its study was conducted.
 
 They cover amendments, dropped arms, what was known when a plan was registered, earlier
-studies, and measured budgets. The appendix prints them; rewording them breaks the
-verification of stored papers.
+studies, and measured budgets. The appendix prints them; any rewording needs an entry in
+`_moved/paper_wording.toml`.
 """
 
 from collections.abc import Iterator
 
+from jaxlab._moved.paper_wording import reword
 from jaxlab.research.statistics import history, matched_budget
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.writeup.facts import fact_id
@@ -18,7 +19,11 @@ def required_disclosures(workspace: Workspace) -> list[str]:
     tracked = {n: plan for n, plan in plans.items() if "before" in plan}  # not v1 plans
     if not tracked:
         return []
-    items = [_run_count(plans), *_earlier_studies(tracked)]
+    items = [_run_count(plans), *_earlier_studies(tracked, workspace.protocol)]
+    if workspace.protocol >= 3:
+        items += _holdout_uses(plans)
+        if count := len(list(workspace.root.glob("failed/*/result.json"))):
+            items.append(f"Failed runs that were retried, not counted above: {count}.")
     items += _measured_budgets(workspace, plans)
     for n, plan in tracked.items():
         if plan["amends"] is not None:
@@ -26,11 +31,16 @@ def required_disclosures(workspace: Workspace) -> list[str]:
         elif plan["comparisons"] and history.amendment_of(plans, n) is None:
             items += _prior_knowledge(plans, n)
         items += _dropped_arms(workspace, plans, n)
-    return items
+    return [reword(item, workspace.protocol) for item in items]
 
 
 def _fact(n: int, op: str, **selector: object) -> str:
     return f"{{fact:{fact_id(n, op, **selector)}}}"
+
+
+def full_stop(text: str, protocol: int) -> str:
+    """Returns the period that a user's sentence lacks, from protocol 3 on."""
+    return "." if protocol >= 3 and text.rstrip()[-1:] not in ".?!。" else ""
 
 
 def total_runs_sentence(plans: history.Plans) -> str:
@@ -44,15 +54,33 @@ def _run_count(plans: history.Plans) -> str:
     rows = [plan["runs"].values() for plan in active]
     runs = [run for row in rows for arm in row for run in arm]
     if len(set(runs)) < len(runs):
-        text += " Plans share some, which are counted with each of them."
+        text += " A run that several plans share appears under each of them."
     return text
 
 
-def _earlier_studies(plans: history.Plans) -> Iterator[str]:
+def _holdout_uses(plans: history.Plans) -> Iterator[str]:
+    if uses := [n for n, plan in plans.items() if plan.get("holdout")]:
+        count = plans[uses[-1]]["holdout"]
+        text = f"The holdout was used for {_fact(uses[-1], 'plan', field='holdout')} "
+        text += "test" if count == 1 else "tests"
+        text += ", including those of earlier studies" if count > len(uses) else ""
+        text += "."
+        if count > 1:
+            text += " The error rate holds only if no test's result guided a later try."
+        yield text
+    elif any(plan["comparisons"] for plan in plans.values()):
+        yield (
+            "No holdout was used: the tests cannot detect overfitting to the "
+            "evaluation data."
+        )
+
+
+def _earlier_studies(plans: history.Plans, protocol: int) -> Iterator[str]:
     n, first = next(iter(plans.items()))
     for i, study in enumerate(first["before"]["studies"]):
         text = (
-            f"An earlier study had asked: {_fact(n, 'study', i=i, part='question')} Of "
+            f"An earlier study had asked: {_fact(n, 'study', i=i, part='question')}"
+            f"{full_stop(study['question'], protocol)} Of "
             f"its runs {_fact(n, 'study', i=i, part='runs')} are used here, which were "
             "known when the plans of this study were made."
         )
@@ -75,7 +103,9 @@ def _measured_budgets(workspace: Workspace, plans: history.Plans) -> Iterator[st
                 usages.append(f"{_fact(n, 'arm', arm=arm)} {value}")
         if usages:
             unit = {"time": "seconds", "compute": "tokens"}.get(resource, resource)
-            yield f"Measured {unit} of a run, on average: {', '.join(usages)}."
+            yield f"Measured {unit} per run, on average: {', '.join(usages)}."
+        elif workspace.protocol >= 3:
+            yield f"The runs of plan {n} do not report their {resource}."
 
 
 def _prior_knowledge(plans: history.Plans, n: int) -> Iterator[str]:
@@ -99,12 +129,13 @@ def _amendment(workspace: Workspace, plans: history.Plans, n: int) -> str:
     if plans[n]["before"]["own"]:
         text += f"; {_fact(n, 'before', part='own')} of those runs are still its own"
     text += (
-        f". The reason: {_fact(n, 'plan', field='why')} What was changed: "
+        f". The reason: {_fact(n, 'plan', field='why')}"
+        f"{full_stop(plans[n]['why'], workspace.protocol)} What was changed: "
         f"{_fact(n, 'changed')}."
     )
     names = history.plan_verdicts(workspace, plans, m)
     claims = "".join(f" {{claim:{m}/{name}}}." for name in names)
-    return text + (f" By then it had been found:{claims}" if claims else "")
+    return text + (f" The results until then:{claims}" if claims else "")
 
 
 def _dropped_arms(workspace: Workspace, plans: history.Plans, n: int) -> Iterator[str]:
@@ -116,7 +147,7 @@ def _dropped_arms(workspace: Workspace, plans: history.Plans, n: int) -> Iterato
         if dropped:
             overrides = _fact(n, "settings", arm=arm)
             yield (
-                f"The arm {name} ({overrides}) was planned and then given up. Of its "
+                f"The arm {name} ({overrides}) was planned and then dropped. Of its "
                 f"runs {runs} had ended; they are in no table."
             )
         else:

@@ -8,7 +8,7 @@ checked. Operation names and their parameters are stored in ledgers; `?` is opti
 | --- | --- | --- |
 | question | | the question that the plan answers |
 | plan | field | a plan field; a count for seeds, looks, arms and comparisons |
-| arm | arm | the arm's name |
+| arm | arm | the arm's name, or a try's description |
 | setting | arm, field | a config value, by dotted name |
 | field | field | the name of a config field, which may contain digits |
 | runs | arm?, status? | number of runs |
@@ -25,6 +25,8 @@ checked. Operation names and their parameters are stored in ledgers; `?` is opti
 | value | arm, seed, metric? | the metric of one run |
 | contrast | comparison | what a comparison estimates, as text |
 | design | | single, contrast, sweep, or unseeded if the seed has no effect |
+| data, rows | | the seeds and data of a test, as text; its number of scored rows |
+| budget | comparison? | the steps and tokens that differ between arms, as text |
 | script | name, key | a value that a recorded script prints; see `scripts` |
 | spread | arms: [a, b] | standard deviation of the paired difference, for a pilot |
 | verdict | comparison, part | a `hypothesis_tests.Verdict` field, boot_low, boot_high |
@@ -45,14 +47,14 @@ from typing import Any
 
 import numpy as np
 
-from jaxlab._moved.protocols import uses_markdown
+from jaxlab._moved.fields import match_spelling
 from jaxlab.research.experimentation import preregistration
 from jaxlab.research.patching import patch_report
-from jaxlab.research.statistics import analysis, history, hypothesis_tests
+from jaxlab.research.statistics import analysis, attempts, history, hypothesis_tests
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.tool import Context, Result, tool
 from jaxlab.research.types import Fact, Ref, ToolError
-from jaxlab.research.writeup import scripts
+from jaxlab.research.writeup import descriptions, scripts
 
 LEDGER = "facts/ledger.json"
 FORMAT = re.compile(r"\+?\.\d[feg%]|d|s|p")
@@ -87,6 +89,31 @@ class CachedWorkspace(Workspace):
         for name in ("exists", "files", "read_text", "read_json"):
             object.__setattr__(self, name, functools.cache(getattr(workspace, name)))
 
+    @functools.cached_property
+    def tries(self) -> list[attempts.Attempt]:
+        """The study's tries."""
+        return attempts.list_attempts(self)
+
+
+def label_arm(workspace: Workspace, plan: Mapping[str, Any], arm: str) -> str:
+    """Returns what a paper calls an arm: its name, or a try's description."""
+    _require_arm(plan, arm)
+    if workspace.protocol < 3 or not arm.startswith("try"):
+        return arm
+    if not isinstance(workspace, CachedWorkspace):
+        workspace = CachedWorkspace(workspace)
+    return descriptions.describe_arms(workspace, plan, workspace.tries).get(arm, arm)
+
+
+def is_try(ledger: Ledger, plan: int, arm: str) -> bool:
+    """Returns whether an arm's fact is a try's description."""
+    return ledger.get(f"p{plan}.arm.{arm}", {}).get("value", arm) != arm
+
+
+def ledger_protocol(ledger: Ledger, plan: int) -> int:
+    """Returns 3 if a plan's facts are of that protocol, or 2 for earlier ones."""
+    return 3 if f"p{plan}.data" in ledger else 2
+
 
 def _question(_: Workspace, plan: Mapping[str, Any]) -> Value:
     return plan["question"]
@@ -101,16 +128,16 @@ def _plan(_: Workspace, plan: Mapping[str, Any], field: str) -> Value:
     return value
 
 
-def _arm(_: Workspace, plan: Mapping[str, Any], arm: str) -> Value:
-    _require_arm(plan, arm)
-    return arm
-
-
-def _setting(_: Workspace, plan: Mapping[str, Any], arm: str, field: str) -> Value:
+def _setting(
+    workspace: Workspace, plan: Mapping[str, Any], arm: str, field: str
+) -> Value:
     _require_arm(plan, arm)
     value = plan["resolved"][arm]["config"]
+    field = match_spelling(field, dict(flatten_config(value)))
     if field == "patch" and field not in value:
         return "none"
+    if field == "steps" and value.get("epochs") and workspace.protocol >= 3:
+        return _measured(workspace, plan, arm, "steps")  # epochs override steps
     for part in field.split("."):
         if not isinstance(value, dict) or part not in value:
             raise ToolError(f"the config of arm {arm} has no {field!r}")
@@ -244,7 +271,7 @@ def _finite(values: np.ndarray, arm: str, single: bool = False) -> np.ndarray:
 
 def _mean(workspace: Workspace, plan: Mapping[str, Any], arm: str, **of: str) -> Value:
     values = _arm_values(workspace, plan, arm, **of)
-    return float(_finite(values, arm, uses_markdown(workspace)).mean())
+    return float(_finite(values, arm, workspace.protocol >= 2).mean())
 
 
 def _sd(workspace: Workspace, plan: Mapping[str, Any], arm: str, **of: str) -> Value:
@@ -283,7 +310,8 @@ def swept_values(plan: Mapping[str, Any]) -> tuple[str, dict[str, float]] | None
     }
     fields = dict.fromkeys(field for arm in plan["arms"] for field in arm["overrides"])
     columns = {
-        f: {arm: config.get(f) for arm, config in configs.items()} for f in fields
+        f: {arm: c.get(match_spelling(f, c)) for arm, c in configs.items()}
+        for f in fields
     }
     varied = [(f, c) for f, c in columns.items() if len(set(map(str, c.values()))) > 1]
     if len(varied) != 1 or len(configs) < 3:
@@ -305,7 +333,7 @@ def flatten_config(
 
 
 def _design(workspace: Workspace, plan: Mapping[str, Any]) -> Value:
-    if all(
+    if not plan.get("rows") and all(
         map(analysis.ignores_seed, analysis.metric_by_arm(workspace, plan).values())
     ):
         return "unseeded"
@@ -395,7 +423,7 @@ def _verdict(
         return value + 1 if part == "look" else value
     if part == "level":
         return verdict.level
-    if part in ("boot_low", "boot_high"):
+    if part in ("boot_low", "boot_high") and not plan.get("rows"):
         d = analysis.paired_differences(workspace, plan)[comparison]
         d = d[: plan["looks"][verdict.look]]
         bounds = hypothesis_tests.bootstrap_interval(d[np.isfinite(d)], verdict.level)
@@ -424,7 +452,7 @@ def _require_arm(plan: Mapping[str, Any], arm: str) -> list[str]:
 _OPS: dict[str, tuple[Callable[..., Value], str]] = {
     "question": (_question, "s"),
     "plan": (_plan, ".4g"),
-    "arm": (_arm, "s"),
+    "arm": (label_arm, "s"),
     "setting": (_setting, ".4g"),
     "field": (_field, "s"),
     "change": (_change, "s"),
@@ -443,14 +471,18 @@ _OPS: dict[str, tuple[Callable[..., Value], str]] = {
     "verdict": (_verdict, "+.3g"),
     "cost": (_cost, ".3g"),
 }
-_LATER_OPS: dict[str, tuple[Callable[..., Value], str]] = {
+_OPS_2 = _OPS | {
     "difference": (_difference, "+.3g"),
     "relative": (_relative, "+.1%"),
     "contrast": (_contrast, "s"),
     "design": (_design, "s"),
     "script": (_script, ".4g"),
 }
-"""Operations since protocol 2."""
+_OPS_3 = _OPS_2 | {
+    "data": (descriptions.describe_data, "s"),
+    "budget": (descriptions.describe_budgets, "s"),
+    "rows": (analysis.count_rows, "d"),
+}
 
 
 def fact_id(plan: int, op: str, **selector: object) -> str:
@@ -475,8 +507,7 @@ def compute(
     fmt: str | None = None,
 ) -> Fact:
     """Computes a fact; raises `ToolError` for a bad op or selector, or missing data."""
-    markdown = uses_markdown(workspace)
-    ops = _OPS | _LATER_OPS if markdown else _OPS
+    ops = {1: _OPS, 2: _OPS_2}.get(workspace.protocol, _OPS_3)
     if op not in ops:
         raise ToolError(f"no operation {op!r}; there are {', '.join(ops)}")
     selector = dict(sorted(selector.items()))  # as stored, which decides the id
@@ -487,8 +518,10 @@ def compute(
         raise ToolError(f"{op}: {error}") from None
     if isinstance(value, float) and not math.isfinite(value):
         value = str(value)
-    if markdown and isinstance(value, int | float):
+    if workspace.protocol >= 2 and isinstance(value, int | float):
         fmt = fmt or _format_by_size(op, selector, value)
+        if workspace.protocol >= 3 and op in ("measured", "setting") and value >= 1e4:
+            fmt = fmt or ".0f"  # a count of steps or tokens keeps all its digits
     fmt = fmt or _default_format(op, selector, value)
     if not FORMAT.fullmatch(fmt) or (isinstance(value, str) and fmt != "s"):
         raise ToolError(f"format {fmt!r} is none for {value!r}")
@@ -527,7 +560,7 @@ def _default_format(op: str, selector: dict[str, Any], value: Value) -> str:
         return ".0%"
     if op == "cost" and value >= 100:
         return ".0f"
-    return ".6g" if isinstance(value, int) else (_OPS | _LATER_OPS)[op][1]
+    return ".6g" if isinstance(value, int) else _OPS_3[op][1]
 
 
 def plan_number(fact: Mapping[str, Any]) -> int:
@@ -588,15 +621,16 @@ def format_fact(fact: Mapping[str, Any]) -> str:
     return format(value, fmt).replace("-", "−")
 
 
-COMMON_SETTINGS = (
-    "data.corpus",
-    "model.layers",
-    "model.width",
-    "steps",
-    "batch",
-    "length",
-    "optimizer.lr",
-)
+SETTING_LABELS = {
+    "data.corpus": "corpus",
+    "model.layers": "layers",
+    "model.width": "width",
+    "steps": "steps",
+    "batch": "batch size",
+    "length": "sequence length",
+    "optimizer.lr": "learning rate",
+}
+COMMON_SETTINGS = tuple(SETTING_LABELS)
 """Settings that a paper reports even if no arm varies them."""
 
 
@@ -643,13 +677,19 @@ def standard_specs(workspace: Workspace, plan: int) -> list[tuple[str, dict[str,
     specs += history.fact_specs(workspace, plans, plan)
     return [
         *specs,
-        *(_later_specs(workspace, body) if uses_markdown(workspace) else ()),
+        *(_later_specs(workspace, body) if workspace.protocol >= 2 else ()),
     ]
 
 
 def _later_specs(workspace: Workspace, plan: Mapping[str, Any]) -> Iterator[Spec]:
-    """Yields the default facts that protocol 2 added."""
+    """Yields the default facts that protocols 2 and 3 added."""
     yield "design", {}
+    if workspace.protocol >= 3:
+        yield from (("data", {}), ("budget", {}))
+        yield from (("budget", {"comparison": c["name"]}) for c in plan["comparisons"])
+        yield from (("measured", {"arm": arm, "what": "steps"}) for arm in plan["runs"])
+        yield from [("rows", {})] if plan.get("rows") else []
+        yield from [("plan", {"field": "holdout"})] if plan.get("holdout") else []
     metrics = [{}, *({"metric": name} for name in other_metrics(workspace, plan))]
     for arm, of in itertools.product(plan["runs"], metrics):
         yield "mean", {"arm": arm, **of}
@@ -724,10 +764,12 @@ def load_ledger(workspace: Workspace) -> dict[str, dict[str, Any]]:
 def compute_facts(
     context: Context, plan: int | None = None, facts: list[dict[str, Any]] | None = None
 ) -> Result:
-    """Computes facts into the ledger: all the usual ones, or those named of a plan.
+    """Computes facts from finished runs and stores them; `list_facts` shows them.
 
-    Without a plan: of all plans. Each of `facts` is {op, selector, fmt}; values are
-    computed, never given.
+    Args:
+        plan: a plan's number; default: all plans.
+        facts: specific facts of `plan`, like the `selectors` of the tool `facts`, each
+            with an optional "fmt" such as ".3f". Default: the standard set.
     """
     workspace = CachedWorkspace(context.workspace)
     registrations = preregistration.registration_events(context.events())
@@ -758,7 +800,11 @@ def compute_facts(
 
 @tool("pure")
 def list_facts(context: Context, plan: int | None = None) -> dict[str, str]:
-    """The ledger: ids and how each value reads."""
+    """Returns the formatted values of all stored facts, by ID.
+
+    Args:
+        plan: a plan's number; default: all plans, which can be long.
+    """
     entries = load_ledger(context.workspace)
     prefix = "" if plan is None else f"p{plan}."
     return {k: format_fact(f) for k, f in entries.items() if k.startswith(prefix)}

@@ -18,7 +18,6 @@ from typing import Any
 
 import numpy as np
 
-from jaxlab._moved.protocols import uses_markdown
 from jaxlab.errors import UserError, format_missing_extra
 from jaxlab.research.experimentation import preregistration
 from jaxlab.research.experimentation.fingerprint import TRAINER
@@ -26,8 +25,7 @@ from jaxlab.research.statistics import analysis, attempts, history
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.tool import Context, Result, tool
 from jaxlab.research.types import Ref, ToolError
-from jaxlab.research.writeup import facts
-from jaxlab.research.writeup.markdown import fonts
+from jaxlab.research.writeup import facts, fonts
 
 TableLists = tuple[list[str], list[list[Any]]]  # a mutable `Table`
 Table = tuple[tuple[str, ...], tuple[tuple[Any, ...], ...]]
@@ -54,8 +52,13 @@ def figure_data(workspace: Workspace, figure: str) -> Table:
     `ToolError` if the name is invalid or there are no data for it.
     """
     if figure == "progress" and (tries := attempts.list_attempts(workspace)):
-        rows = ((a.n, a.score, a.kept, a.confirmed) for a in tries)
-        return ("attempt", "score", "kept", "confirmed"), tuple(rows)
+        header = "attempt", "score", "kept", "confirmed", "incumbent"
+        rows = [
+            (a.n, a.score, a.kept, a.confirmed, a.n if a.kept else a.parent)
+            for a in tries
+        ]
+        width = 5 if workspace.protocol >= 3 else 4
+        return header[:width], tuple(row[:width] for row in rows)
     match = NAME_PATTERN.fullmatch(figure)
     if match is None:
         raise ToolError(f"no figure {figure!r}: curves-pN, arms-pN or effects-pN")
@@ -65,27 +68,50 @@ def figure_data(workspace: Workspace, figure: str) -> Table:
     header, rows = build[match[1]](workspace, plan, n)
     if not rows:
         raise ToolError(f"figure {figure} has no data yet")
+    labels = {arm: facts.label_arm(workspace, plan, arm) for arm in plan["runs"]}
+    for row in rows if match[1] != "sweep" else ():
+        row[0] = "_vs_".join(labels.get(arm, arm) for arm in str(row[0]).split("_vs_"))
     return tuple(header), tuple(map(tuple, rows))
 
 
 def _curves(workspace: Workspace, plan: dict[str, Any], _: int) -> TableLists:
     rows: list[list[Any]] = []
+    metric, axis = plan["metric"], _select_axis(workspace, plan)
     for arm, runs in plan["runs"].items():
         by_step: dict[int, list[float]] = {}
         for run in runs:
             if analysis.read_result(workspace, run) is None:
                 continue
-            for row in analysis.read_metrics(workspace, run):
-                value = row.get(plan["metric"])
-                if value is not None and math.isfinite(value):
-                    by_step.setdefault(row["step"], []).append(value)
+            records = [r for r in analysis.read_metrics(workspace, run) if metric in r]
+            if plan.get("holdout") and "program" not in plan["resolved"][arm]:
+                del records[-1:]  # the holdout's score follows the validation curve
+            for i, row in enumerate(records):
+                if row[metric] is not None and math.isfinite(row[metric]):
+                    by_step.setdefault(row.get(axis, i + 1), []).append(row[metric])
         for step, values in sorted(by_step.items()):
             bounds = min(values), max(values)
             rows.append([arm, step, len(values), float(np.mean(values)), *bounds])
     if rows and len({row[0] for row in rows}) == len(rows):
-        if uses_markdown(workspace):
+        if workspace.protocol >= 2:
             raise ToolError(f"each run logs {plan['metric']} once, which is no curve")
-    return ["arm", "step", "runs", "mean", "lowest", "highest"], rows
+    return ["arm", axis, "runs", "mean", "lowest", "highest"], rows
+
+
+def _select_axis(workspace: Workspace, plan: dict[str, Any]) -> str:
+    """Returns a curve's x-axis; a program's `step` may only number its records."""
+    programs = [arm for arm, spec in plan["resolved"].items() if "program" in spec]
+    runs = [
+        run for arm in programs for run in history.successful_runs(workspace, plan, arm)
+    ]
+    if workspace.protocol < 3 or not runs:
+        return "step"
+    budgets = [
+        (analysis.read_result(workspace, r) or {}).get("budget", {}) for r in runs
+    ]
+    records = [row for run in runs for row in analysis.read_metrics(workspace, run)]
+    logged = [*budgets, *(row for row in records if plan["metric"] in row)]
+    counters = set.intersection(*map(set, logged))
+    return "step" if "step" in counters else min(counters, default="evaluation")
 
 
 def _arms(workspace: Workspace, plan: dict[str, Any], _: int) -> TableLists:
@@ -98,7 +124,8 @@ def _arms(workspace: Workspace, plan: dict[str, Any], _: int) -> TableLists:
 
 
 def _sweep(workspace: Workspace, plan: dict[str, Any], n: int) -> TableLists:
-    if (sweep := facts.swept_values(plan)) is None:
+    is_mixed = workspace.protocol >= 3 and len({a["config"] for a in plan["arms"]}) > 1
+    if is_mixed or (sweep := facts.swept_values(plan)) is None:
         raise ToolError(f"plan {n} does not sweep one number over three or more arms")
     (field, values), (header, rows) = sweep, _arms(workspace, plan, n)
     return [field, *header[1:]], sorted([values[arm], *rest] for arm, *rest in rows)
@@ -146,7 +173,7 @@ def draw(figure: str, data: Table, metric: str, form: str) -> bytes:
         axes: Any = fig.subplots()
         if kind == "curves":
             _draw_curves(axes, rows, names)
-            axes.set(xlabel="step", ylabel=metric)
+            axes.set(xlabel=_drawable(data[0][1]), ylabel=metric)
             axes.xaxis.get_major_locator().set_params(integer=True)
             fig.legend(frameon=False, loc="outside right upper")
         elif kind == "arms":
@@ -157,7 +184,9 @@ def draw(figure: str, data: Table, metric: str, form: str) -> bytes:
             axes.set(xlabel=_drawable(data[0][0]), ylabel=metric)
         elif kind == "progress":
             _draw_progress(axes, rows)
-            axes.set(xlabel="attempt", ylabel=metric)
+            axes.set(
+                xlabel="try" if "incumbent" in data[0] else "attempt", ylabel=metric
+            )
             fig.legend(frameon=False, loc="outside right upper")
         else:
             _draw_effects(axes, rows)
@@ -205,15 +234,19 @@ def _draw_sweep(axes: Any, rows: Sequence[Any], values: Sequence[float]) -> None
 
 
 def _draw_progress(axes: Any, rows: Sequence[Any]) -> None:
-    scores = {n: score for n, score, _, _ in rows if score is not None}
-    kept = [n for n, _, is_kept, _ in rows if n in scores and (is_kept or not n)]
+    scores = {n: score for n, score, *_ in rows if score is not None}
+    kept = [n for n, _, is_kept, *_ in rows if n in scores and (is_kept or not n)]
     gain = scores[kept[-1]] - scores[kept[0]] if kept else 0.0
     # One bad attempt would flatten the plot.
     far = [n for n in scores if gain and (scores[kept[0]] - scores[n]) / gain > 3]
-    if kept:
-        best = [scores[n] for n in (*kept, kept[-1])]
-        line = {"where": "post", "color": _color(0), "label": "incumbent"}
-        axes.step([*kept, rows[-1][0]], best, **line)
+    line = {"where": "post", "color": _color(0), "label": "incumbent"}
+    if incumbents := [n for row in rows for n in row[4:]]:
+        far = [n for n in far if n not in incumbents]
+        axes.step(
+            range(len(rows)), [scores.get(n, math.nan) for n in incumbents], **line
+        )
+    elif kept:  # before protocol 3, which missed a return to an earlier try
+        axes.step([*kept, rows[-1][0]], [scores[n] for n in (*kept, kept[-1])], **line)
     ring, gray = {"mfc": "none", "ms": 11, "mew": 1.5}, {"color": "0.55", "ms": 4}
     tested = {ok: [row[0] for row in rows if row[3] is ok] for ok in (True, False)}
     for label, numbers, marker, style in (
@@ -273,6 +306,8 @@ def short_labels(names: Sequence[str], width: int = 26) -> list[str]:
             for arm in name.split("_vs_")
         ]
         text = " \N{MINUS SIGN} ".join(arms)
+        if "“" in name:  # a try's description is prose
+            text = _drawable(name.replace("_vs_", " \N{MINUS SIGN} "))
         labels.append("\n".join(textwrap.wrap(text, width, break_long_words=False)))
     return labels
 
@@ -319,8 +354,10 @@ def _metadata(workspace: Workspace, data: Table, figure: str) -> dict[str, Any]:
         n = attempts.list_attempts(workspace)[0].plan
     else:
         n = int(figure.rpartition("-p")[2])
-    label = axis_label(preregistration.read_plan(workspace, n))
-    label = _drawable(label) if uses_markdown(workspace) else label
+    label = axis_label(plan := preregistration.read_plan(workspace, n))
+    if plan.get("holdout") and not figure.startswith("curves"):
+        label += " on the holdout"
+    label = _drawable(label) if workspace.protocol >= 2 else label
     metadata = {"figure": figure, "columns": list(data[0]), "rows": len(data[1])}
     renderer = {"matplotlib": matplotlib.__version__, "drawing": DRAWING_VERSION}
     return metadata | {"metric": label} | renderer
@@ -354,12 +391,19 @@ def write_figure(workspace: Workspace, name: str) -> list[Ref]:
 def make_figures(
     context: Context, plan: int | None = None, figures: list[str] | None = None
 ) -> Result:
-    """Draws figures: curves, arms and effects of a plan or of all, or those named."""
+    """Plots results into figures/, and returns the figures' names.
+
+    Args:
+        plan: a plan's number; default: every plan with comparisons.
+        figures: names like "curves-p2" for plan 2. The kinds are curves (metric by
+            step), arms (final values), effects (confidence intervals) and sweep (metric
+            by swept value). Default: all that apply.
+    """
     workspace = context.workspace
     plans = preregistration.active_plans(workspace, context.events())
     tested = [n for n, p in plans.items() if p["comparisons"]]
     kinds = "curves", "arms", "effects"
-    if uses_markdown(workspace):
+    if workspace.protocol >= 2:
         tested, kinds = tested or list(plans)[-1:], (*kinds, "sweep")
     numbers = tested if plan is None else [plan]
     defaults = [f"{kind}-p{n}" for n in numbers for kind in kinds]

@@ -10,9 +10,13 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
+from jaxlab._moved.paper_wording import reword
+from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.types import ToolError
 from jaxlab.research.writeup import facts
 
+MANUSCRIPT_PATH = "paper/paper.json"
+BUILD_INFO_PATH = "paper/build.json"
 Document = dict[str, Any]
 Facts = Mapping[str, Mapping[str, Any]]
 
@@ -24,6 +28,13 @@ class Inline(NamedTuple):
     """Either text or fact."""
     value: str
     """The literal text, or the id."""
+
+
+def load_manuscript(workspace: Workspace) -> Document:
+    """Returns the manuscript; raises `ToolError` if it is missing or malformed."""
+    document = workspace.read_json(MANUSCRIPT_PATH)
+    check_schema(document)
+    return document
 
 
 def expand_claim(value: str, ledger: Facts) -> list[Inline]:
@@ -44,6 +55,8 @@ def expand_claim(value: str, ledger: Facts) -> list[Inline]:
     numbers = _inlines(f": {estimate} ", f["mean"], ", ", f["level"], " interval ")
     numbers += _inlines(f["low"], " to ", f["high"], ", ", f["n"])
     numbers += _inlines(" pairs, corrected p ", f["p_adjusted"])
+    if is_current := facts.ledger_protocol(ledger, plan) >= 3:
+        numbers = _evidence(value, estimate, ledger)
     if arms is None and contrast in ledger:
         sign = {"higher": "positive", "lower": "negative", "equivalent": "negligible"}
         lead = f" is {sign.get(outcome, 'not detectably different from zero')}"
@@ -54,21 +67,51 @@ def expand_claim(value: str, ledger: Facts) -> list[Inline]:
             "lower": "the slope is negative",
         }.get(outcome, "no detectable difference from a slope of nought")
         return [metric, Inline("text", f": {lead}"), *numbers]
-    a, b = (Inline("fact", require_fact(ledger, f"p{plan}.arm.{arm}")) for arm in arms)
+    a, b = (_name_arm(ledger, plan, arm) for arm in arms)
     if outcome in ("higher", "lower"):
         direction = ledger[require_fact(ledger, f"p{plan}.plan.direction")]["value"]
-        is_better = outcome == direction
-        lead = _inlines(a, f" has a {outcome} ", metric, " than ", b)
-        lead.append(Inline("text", f", which is {'better' if is_better else 'worse'}"))
+        quality = "better" if outcome == direction else "worse"
+        if is_current:
+            lead = _inlines(a, f" has a {outcome} ({quality}) ", metric, " than ", b)
+        else:
+            lead = _inlines(a, f" has a {outcome} ", metric, " than ", b)
+            lead.append(Inline("text", f", which is {quality}"))
     elif outcome == "equivalent":
         margin = Inline("fact", require_fact(ledger, f"p{plan}.plan.min_effect"))
         lead = [a, Inline("text", " and "), b, Inline("text", " are equivalent in ")]
         lead += [metric, Inline("text", " within "), margin, Inline("text", " (p ")]
         lead += [f["p_equivalence"], Inline("text", ")")]
     else:
-        lead = [Inline("text", "no detectable difference between "), a]
+        lead = _inlines(
+            "there is " * is_current + "no detectable difference between ", a
+        )
         lead += [Inline("text", " and "), b, Inline("text", " in "), metric]
     return [*lead, *numbers]
+
+
+def _name_arm(ledger: Facts, plan: int, arm: str) -> Inline:
+    if arm == "baseline" and facts.ledger_protocol(ledger, plan) >= 3:
+        return Inline("text", "the baseline")
+    return Inline("fact", require_fact(ledger, f"p{plan}.arm.{arm}"))
+
+
+def _evidence(claim: str, estimate: str, ledger: Facts) -> list[Inline]:
+    """Returns the end of a claim: its data, statistics and unequal budgets."""
+    plan, verdict, arms = parse_claim(claim, ledger)
+    f = {part: Inline("fact", name) for part, name in verdict.items()}
+    parts: list[str | Inline] = []
+    if any(facts.is_try(ledger, plan, arm) for arm in arms or ()):
+        parts += [" ", Inline("fact", f"p{plan}.data")]
+    parts += [f": {estimate} ", f["mean"], " (", f["level"], " CI ", f["low"], " to "]
+    parts += [f["high"], "; ", f["n"], " paired seeds"]
+    if f"p{plan}.rows" in ledger:
+        parts += [" and ", Inline("fact", f"p{plan}.rows"), " evaluation samples"]
+    is_bound = facts.format_fact(ledger[verdict["p_adjusted"]]).startswith("<")
+    parts += ["; adjusted p\xa0" + ("" if is_bound else "=\xa0"), f["p_adjusted"], ")"]
+    budget = facts.fact_id(plan, "budget", comparison=claim.partition("/")[2])
+    if budget in ledger:
+        parts += [", with ", Inline("fact", budget)]
+    return _inlines(*parts)
 
 
 def format_claim(value: str, ledger: Facts) -> str:
@@ -90,7 +133,8 @@ def _inconclusive_claim(
     contrast: str,
     ledger: Facts,
 ) -> list[Inline]:
-    reason = "runs diverged" if diverged else "too few runs ended well"
+    reason = "runs diverged" if diverged else "too few runs completed"
+    reason = reword(reason, facts.ledger_protocol(ledger, plan))
     subject = [Inline("text", "the slope")]
     if contrast in ledger:
         subject = _inlines("the ", Inline("fact", contrast))
@@ -100,7 +144,7 @@ def _inconclusive_claim(
         ):
             reason = "the seed has no effect, so that each arm is a single draw"
     if arms is not None:
-        a, b = (Inline("fact", require_fact(ledger, f"p{plan}.arm.{x}")) for x in arms)
+        a, b = (_name_arm(ledger, plan, arm) for arm in arms)
         subject = [a, Inline("text", " and "), b]
     verb = "compared" if arms else "judged"
     return [*subject, Inline("text", f" cannot be {verb}, since {reason}")]
@@ -128,6 +172,16 @@ def require_fact(ledger: Facts, fact: str, suggest: bool = False) -> str:
     if fact not in ledger:
         raise ToolError(f"there is no fact {fact}; compute the plan's facts first")
     return fact
+
+
+def check_sources(
+    workspace: Workspace, sources: dict[str, str], ignored: str = ""
+) -> Iterator[str]:
+    """Yields a finding for each stored source that differs outside `ignored`."""
+    for name, text in sources.items():
+        stored = workspace.read_text(f"paper/{name}")
+        if re.sub(ignored, "", stored) != re.sub(ignored, "", text):
+            yield f"paper/{name} is not what the manuscript makes"
 
 
 def iter_texts(document: Document) -> Iterator[tuple[str, str]]:

@@ -81,7 +81,7 @@ def _run(name: str, code: str, runs: str) -> Values:
     starts = [i for i, line in enumerate(lines) if line.startswith("{")] or [0]
     try:
         values = dict(json.loads("\n".join(lines[starts[-1] :])).items())
-    except (ValueError, AttributeError):
+    except (ValueError, AttributeError, RecursionError):
         values = {}
     scalars = all(isinstance(v, str | int | float) for v in values.values())
     if not values or not scalars or not all(map(_NAME.fullmatch, values)):

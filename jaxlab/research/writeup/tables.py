@@ -1,6 +1,6 @@
 """Table and figure blocks for the templates: settings, results and tests.
 
-Any rewording needs an entry in `_legacy.papers.RELEASED_WORDING`.
+Any rewording needs an entry in `_moved/paper_wording.toml`.
 """
 
 from collections.abc import Mapping
@@ -15,10 +15,10 @@ Plan = Mapping[str, Any]
 Ledger = Mapping[str, Mapping[str, Any]]
 MAX_SETTING_COLUMNS = 3
 STATUS_TITLES = {
-    "done": "ended well",
+    "done": "completed",
     "failed": "failed",
     "diverged": "diverged",
-    "timeout": "out of time",
+    "timeout": "timed out",
     "cancelled": "cancelled",
     "no metric": "no metric",
     "planned": "not needed",
@@ -46,6 +46,8 @@ def partition_fields(
     common = [f for f in facts.COMMON_SETTINGS if f not in varied]
     names = {f: f for f in common if f"p{n}.setting.{first}.{f}" in ledger}
     names |= {f: f"{{fact:{facts.fact_id(n, 'field', field=f)}}}" for f in varied}
+    if facts.ledger_protocol(ledger, n) >= 3:
+        names = {f: facts.SETTING_LABELS.get(name, name) for f, name in names.items()}
 
     def values(field: str) -> list[Any]:
         arms = [arm["name"] for arm in plan["arms"]]
@@ -66,7 +68,7 @@ def settings_table(plan: Plan, n: int, ledger: Ledger) -> list[Block]:
     return [
         {
             "table": f"settings-p{n}",
-            "caption": "What the arms have of their own.",
+            "caption": "Settings that differ between the arms.",
             "header": ["setting", *(f"{{fact:p{n}.arm.{a}}}" for a in arms)],
             "rows": [
                 [name, *(setting_cell(ledger, n, a, field) for a in arms)]
@@ -93,7 +95,7 @@ def results_blocks(
     blocks: list[Block] = [
         {
             "table": f"arms-p{n}",
-            "caption": f"The last {{fact:p{n}.plan.metric}} of runs that ended well.",
+            "caption": f"Final {{fact:p{n}.plan.metric}} of runs that completed.",
             "header": ["arm", *per_arm.values(), "mean", "standard deviation", "runs"],
             "rows": rows,
         }
@@ -101,12 +103,12 @@ def results_blocks(
     if verdicts := analysis.compute_verdicts(workspace, dict(plan)):
         blocks.append(_tests_table(list(verdicts), n, ledger))
     captions = {
-        "curves": f"{{fact:p{n}.plan.metric}} by step: mean over the "
-        "seeds, and from the lowest run to the highest.",
-        "arms": f"The last {{fact:p{n}.plan.metric}} of every run; bars are means.",
-        "sweep": f"The last {{fact:p{n}.plan.metric}} of every run against the swept "
+        "curves": f"{{fact:p{n}.plan.metric}} by step: mean (line) and range (band) "
+        "over seeds.",
+        "arms": f"Final {{fact:p{n}.plan.metric}} of every run; bars are means.",
+        "sweep": f"Final {{fact:p{n}.plan.metric}} of every run against the swept "
         "setting; the line joins the means.",
-        "effects": "Each comparison with its interval.",
+        "effects": "Estimated effects with their confidence intervals.",
     }
     if workspace.exists(f"figures/sweep-p{n}.svg"):
         del captions["arms"]  # the same points
@@ -124,16 +126,24 @@ def _tests_table(names: list[str], n: int, ledger: Ledger) -> Block:
         f = f"{{fact:p{n}.verdict.{name}."
         a, versus, b = name.partition("_vs_")
         pair = f"{{fact:p{n}.arm.{a}}} − {{fact:p{n}.arm.{b}}}" if versus else "slope"
-        if f"p{n}.contrast.{name}" in ledger:
+        if f"p{n}.contrast.{name}" in ledger and not facts.is_try(ledger, n, a):
             pair = f"{{fact:p{n}.contrast.{name}}}"
         cells = [pair, f"{f}mean}}", f"{f}low}} to {f}high}}", f"{f}level}}"]
         cells += [f"{f}n}}", f"{f}p}}", f"{f}p_adjusted}}"]
         rows.append(cells)
-    header = ["comparison", "mean", "interval", "covers", "pairs", "p", "corrected p"]
+    header = [
+        "comparison",
+        "mean",
+        "interval",
+        "confidence level",
+        "pairs",
+        "p",
+        "adjusted p",
+    ]
     return {
         "table": f"tests-p{n}",
-        "caption": "The estimate of each comparison, with its interval, how "
-        "often such an interval covers the truth, and p before and after correction.",
+        "caption": "The estimate of each comparison, with its confidence interval and "
+        "its p-value before and after adjustment for multiple testing.",
         "header": header,
         "rows": rows,
     }

@@ -1,14 +1,15 @@
 """Templates that draft a paper's sections from its plans, facts and library.
 
 A section with no content has no blocks. Drafts are tool results, so any rewording needs
-an entry in `_legacy.papers.RELEASED_WORDING`, or stored studies no longer replay.
+an entry in `_moved/paper_wording.toml`, or stored studies no longer replay.
 """
 
+import json
 import math
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from jaxlab._moved.protocols import by_protocol
+from jaxlab._moved.paper_wording import reword
 from jaxlab.research.literature import related_work
 from jaxlab.research.patching import patch_report
 from jaxlab.research.statistics import analysis, history
@@ -31,7 +32,7 @@ SECTIONS = (
     "limits",
     "runs",
 )
-UNTESTED_TEXT = "Too few runs have ended for any test, so that the question is open."
+UNTESTED_TEXT = "Too few runs finished for any test, so the question is open."
 CITATION_QUERIES = ("student", "holm", "landemets")
 """Queries for the templates' citations, to pass to `cite` before compiling."""
 
@@ -44,7 +45,6 @@ def select_main_plan(plans: Plans) -> int:
     return next((n for n in tested if plans[n]["stage"] != "follow-up"), tested[0])
 
 
-@by_protocol
 def render_section(
     workspace: Workspace, section: str, plan: int, plans: Plans
 ) -> dict[str, Any]:
@@ -59,7 +59,8 @@ def render_section(
     if f"p{plan}.question" not in ledger or plan not in plans:
         raise ToolError(f"compute the facts of plan {plan} first")
     title, blocks = _TEMPLATES[section](workspace, plans, plan, ledger)
-    return {"title": title, "blocks": blocks}
+    draft = json.dumps({"title": title, "blocks": blocks})
+    return json.loads(reword(draft, workspace.protocol))
 
 
 def _later_plans(plans: Plans, n: int) -> list[int]:
@@ -75,18 +76,28 @@ def _title(_: Workspace, __: Plans, n: int, ___: Ledger) -> Section:
     return "Title", [{"text": f"{{fact:p{n}.question}}"}]
 
 
+def _state_question(n: int, ledger: Ledger) -> str:
+    question, protocol = (
+        ledger[f"p{n}.question"]["value"],
+        facts.ledger_protocol(ledger, n),
+    )
+    return (
+        f"We asked: {{fact:p{n}.question}}{disclosures.full_stop(question, protocol)}"
+    )
+
+
 def _abstract(workspace: Workspace, plans: Plans, n: int, ledger: Ledger) -> Section:
     claims = [_answer(plans[n], n, ledger)]
     for m in _later_plans(plans, n):
-        claims.append(f"In another plan: {_answer(plans[m], m, ledger)}")
-    when = "before any was made"
+        claims.append(f"In a follow-up experiment, {_answer(plans[m], m, ledger)}")
+    when = "before any had started"
     if plans[n].get("before", {}).get("own"):
         when = f"when {{fact:p{n}.before.own}} of them had ended"
     elif plans[n]["amends"] is not None:
-        when = "in a plan that was amended on the way"
+        when = "in a plan that was later amended"
     arms = "one arm" if len(plans[n]["arms"]) == 1 else f"{{fact:p{n}.plan.arms}} arms"
     text = (
-        f"We asked: {{fact:p{n}.question}} {' '.join(claims)} We planned "
+        f"{_state_question(n, ledger)} {' '.join(claims)} We preregistered "
         f"{{fact:p{n}.runs}} runs of {arms} {when}; "
         f"{_describe_outcomes(ledger, n, all_complete(workspace, {n: plans[n]}))}."
     )
@@ -139,11 +150,15 @@ def _describe_outcomes(ledger: Ledger, n: int, complete: bool) -> str:
     done = f"{{fact:p{n}.runs.done}}"
     if counts["done"] + counts["planned"] == ledger[f"p{n}.runs"]["value"]:
         if not counts["planned"]:
-            return "all of them ended well"
-        return f"{done} were needed" if complete else f"{done} of them were made"
+            return "all of them completed"
+        return (
+            f"testing stopped early, and {done} were needed"
+            if complete
+            else f"{done} of them were run"
+        )
     others = [s for s, count in counts.items() if count and s != "done"]
     titles = tables.STATUS_TITLES | ({} if complete else {"planned": "not run"})
-    phrases = [f"{done} ended well"]
+    phrases = [f"{done} completed"]
     phrases += [f"{titles[s]}: {{fact:{tables.count_fact_id(n, s)}}}" for s in others]
     return ", ".join(phrases)
 
@@ -154,15 +169,15 @@ def _introduction(_: Workspace, plans: Plans, n: int, ledger: Ledger) -> Section
     why = " ".join(subject.why for subject in subjects)
     arms = ", ".join(f"{{fact:p{n}.arm.{a['name']}}}" for a in plan["arms"])
     text = (
-        f"We asked: {{fact:p{n}.question}} To answer it we ran these arms and "
-        f"compared their {{fact:p{n}.plan.metric}}, where {{fact:p{n}.plan.direction}} "
-        f"is the aim: {arms}."
+        f"{_state_question(n, ledger)} We compare these arms by their "
+        f"{{fact:p{n}.plan.metric}}, where {{fact:p{n}.plan.direction}} values are "
+        f"preferred: {arms}."
     )
     if len(plan["arms"]) == 1:
-        why, text = "", f"We asked: {{fact:p{n}.question}} To answer it we ran {arms}."
+        why, text = "", f"{_state_question(n, ledger)} To answer it we ran {arms}."
     for m in (m for m in _later_plans(plans, n) if f"p{m}.question" in ledger):
         others = [f"{{fact:p{m}.arm.{a['name']}}}" for a in plans[m]["arms"]]
-        text += f" Another plan compares {' and '.join(others)}."
+        text += f" A follow-up experiment compares {' and '.join(others)}."
     return "Introduction", [{"text": f"{why} {text}".strip()}]
 
 
@@ -207,8 +222,8 @@ def _protocol(
     _, shared = tables.partition_fields(plan, n, ledger)
     first = plan["arms"][0]["name"]
     text = (
-        f"{lead}Each arm was run with {{fact:p{n}.plan.seeds}} seeds at most. "
-        "Runs of one seed are paired."
+        f"{lead}Each arm was run with {{fact:p{n}.plan.seeds}} seeds at most. Runs "
+        "are paired by seed."
     )
     subject = "All arms share"
     if len(plan["arms"]) == 1:
@@ -226,29 +241,32 @@ def _protocol(
     blocks += [{"text": p} for p in patch_report.patch_paragraphs(plan, n)]
     if plan["comparisons"]:
         blocks.append({"text": _describe_tests(plan, n)})
+        if f"p{n}.data" in ledger:
+            blocks[-1]["text"] += f" The arms were tested {{fact:p{n}.data}}."
     return blocks
 
 
 def _describe_tests(plan: dict[str, Any], n: int) -> str:
     f = f"{{fact:p{n}.plan."
-    student = "Student's paired test {cite:student1908}"
+    student = "a paired *t*-test {cite:student1908}"
     test = student if plan["test"] == "t" else "a paired sign-flip test"
     text = f"The arms are compared by {test}"
     if len(plan["looks"]) > 1:
         text += (
-            f", at {f}looks}} looks fixed beforehand, of which the first that settles "
-            "the question ends the plan {cite:landemets1983}"
+            f", at {f}looks}} preregistered analyses, stopping at the first "
+            "conclusive one under O'Brien-Fleming alpha spending "
+            f"{{cite:landemets1983}}"
         )
     if len(plan["comparisons"]) > 1:
         text += (
-            f", with p-values corrected for {f}comparisons}} comparisons "
-            "{cite:holm1979}"
+            f", with Holm's correction for {f}comparisons}} comparisons "
+            f"{{cite:holm1979}}"
         )
-    text += f". The chance of any false claim by this plan is {f}alpha}} at most."
+    text += f". The family-wise error rate is {f}alpha}} at most."
     if plan["min_effect"]:
-        text += f" The smallest effect that matters is {f}min_effect}}"
+        text += f" The minimum effect size is {f}min_effect}}"
         if plan["power"] is not None:
-            text += f"; from the pilot, the chance to find it is {f}power}}"
+            text += f"; the power to detect it, estimated from the pilot, is {f}power}}"
         text += "."
     return text
 
@@ -264,7 +282,7 @@ def _results(workspace: Workspace, plans: Plans, n: int, ledger: Ledger) -> Sect
 def _follow_up(workspace: Workspace, plans: Plans, n: int, ledger: Ledger) -> Section:
     blocks = []
     for m in _later_plans(plans, n):
-        text = "The question has another plan, beside the one above. "
+        text = "This experiment was preregistered separately. "
         blocks += _protocol(plans[m], m, ledger, text)
         blocks += _results(workspace, plans, m, ledger)[1]
     return "Follow-up", blocks
@@ -299,7 +317,7 @@ def _discussion(_: Workspace, plans: Plans, n: int, ledger: Ledger) -> Section:
             )
             if outcome in ("higher", "lower") and plans[m]["min_effect"]:
                 text += (
-                    f", where {{fact:p{m}.plan.min_effect}} is the least that matters"
+                    f", where {{fact:p{m}.plan.min_effect}} is the minimum effect size"
                 )
             items.append(f"{text}.")
     if len(items) == 1:
@@ -314,24 +332,23 @@ def _all_zero(ledger: Ledger, verdict: str) -> bool:
 
 
 _SIGNIFICANT = (
-    "For {pair}, chance alone is an unlikely reason for an effect of {effect}"
+    "For {pair}, the test rejects the null hypothesis, with an estimate of {effect}"
 )
 _INTERPRETATIONS = {
     "higher": _SIGNIFICANT,
     "lower": _SIGNIFICANT,
-    "equivalent": "Between {pair} one may choose by other things, such as speed or "
-    "memory: what is left between them is too little to matter",
+    "equivalent": "Between {pair} any difference lies within the equivalence margin, "
+    "so other criteria such as speed or memory can decide",
     "unstable": "For {pair} the question is open, since runs diverged; that is a "
     "result as well: these settings are unstable",
-    "negligible": "For {pair} any effect is too small to matter",
+    "negligible": "For {pair} any effect is below the minimum effect size",
     "unseeded": "For {pair} the question is open: the seed has no effect, so repeated "
-    "runs show nothing of how results vary",
-    "failed": "For {pair} the question is open, since too few runs ended well",
-    "alike": "In every pair, runs of {pair} ended alike to the last digit: what sets "
-    "them apart changed nothing that was computed. More seeds will not tell them "
-    "apart",
-    "undecided": "For {pair} the question is open: effects from {low} to {high} agree "
-    "with what was seen, and more seeds would narrow that",
+    "runs give no estimate of the variance",
+    "failed": "For {pair} the question is open, since too few runs completed",
+    "alike": "In every pair, runs of {pair} agree to the last digit: the varied "
+    "settings did not affect the computation. More seeds will not tell them apart",
+    "undecided": "For {pair} the question is open: effects from {low} to {high} are "
+    "consistent with the data, and more seeds would narrow this interval",
 }
 
 
@@ -342,7 +359,7 @@ def _limits(_: Workspace, plans: Plans, n: int, ledger: Ledger) -> Section:
         "This text comes from templates, which offer no mechanism and do not search "
         "the literature.",
     ]
-    return "Limits", [{"items": items}]
+    return "Limitations", [{"items": items}]
 
 
 _TEMPLATES: dict[str, Callable[[Workspace, Plans, int, Ledger], Section]] = {

@@ -19,7 +19,7 @@ from jaxlab.research.types import Interrupted
 from jaxlab.system import logs
 from tests.research.support.study import repository, study
 
-pytestmark = pytest.mark.further
+pytestmark = pytest.mark.extended
 needs_sandbox = pytest.mark.skipif(bool(sandbox.check()), reason="no sandbox here")
 PYTHON = f"{sys.executable} -S"
 
@@ -105,6 +105,14 @@ def test_gpus_are_divided(monkeypatch, visible, options, slots, concurrent):
         {"CUDA_VISIBLE_DEVICES": slot} for slot in slots
     ]
     assert runner.max_concurrent_runs(options) == concurrent
+
+
+def test_runs_that_share_a_gpu_divide_the_users_memory_fraction(monkeypatch):
+    monkeypatch.setenv("XLA_CLIENT_MEM_FRACTION", "0.9")
+    assert environment.gpu_memory_variables({"run_gpus": 0.3}) == {
+        "XLA_CLIENT_MEM_FRACTION": "0.3"
+    }
+    assert environment.gpu_memory_variables({}) == {}
 
 
 @pytest.mark.parametrize("size", [3, 1.5, -1])
@@ -200,6 +208,7 @@ def test_interrupt_kills_daemons_that_ignore_sigterm(tmp_path):
 
 
 READER = "print('loss=%f' % len(open('data/rows.txt').read()))"
+READER += "; open('data/rows.txt', 'w')"
 
 
 @pytest.mark.parametrize("named_by", ["data", "files", "variable", None])
@@ -211,6 +220,7 @@ def test_relative_paths_reach_the_inputs(tmp_path, monkeypatch, named_by):
         run, _ = run_pilot(context, toml)
     assert run["loss"] == 5 if named_by else "under `data`" in run["reason"]
     assert not list(tmp_path.glob("ws/runs/*/work/**/rows.txt"))
+    assert (tmp_path / "project/data/rows.txt").read_text() == "12345"
 
 
 def test_copy_links_untracked_files_but_not_the_study_around_it(tmp_path):

@@ -1,6 +1,7 @@
 """Tests external programs as experiments: TOML files, runs, metrics and papers."""
 
 import json
+import random
 import sys
 from pathlib import Path
 
@@ -125,6 +126,8 @@ def test_program_times_out(tmp_path):
         ("metric = 'a'\ncommand = 'f'\nlimits = {wal = 3}", "limit wal"),
         ("metric = 'a'\ncommand = 'f \"'", "No closing quotation"),
         ("metric =", "cannot be read"),
+        pytest.param("data = " + "[" * 9999, "nested|cannot be read", id="nested"),
+        ("metric = 'a'\ncommand = 'f'\nholdout = 'f'", "other data"),
     ],
 )
 def test_invalid_toml_is_rejected(tmp_path, text, complaint):
@@ -140,6 +143,57 @@ def test_invalid_overrides_are_rejected(tmp_path, overrides):
     path = write_program(tmp_path, TOML + "name = 'a'")
     with pytest.raises(ToolError, match="arm a"):
         external_programs.resolve_program_arm(path, Arm("a", str(path), overrides))
+
+
+@pytest.mark.parametrize(
+    "key", [*external_programs.Program.__annotations__, "limits.wall"]
+)
+def test_a_value_of_another_type_is_rejected_by_its_key(tmp_path, key):
+    for value in ("true", "nan", "[[1]]", "[{a = 1}]", "2020-01-01"):
+        table = {"command": "'f'", "metric": "'a'", key: value}
+        path = write_program(tmp_path, "\n".join(map("=".join, table.items())))
+        with pytest.raises(ToolError, match=key.removeprefix("limits.")):
+            external_programs.load_program(path)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-32"])
+def test_byte_order_marks_are_read(tmp_path, encoding):
+    (path := tmp_path / "fit.toml").write_text(TOML, encoding, newline="\r\n")
+    assert external_programs.is_program_file(path)
+    assert external_programs.load_program(path).fields == {"x": 1}
+
+
+def test_row_scores_are_read_in_any_format_and_paired_by_id():
+    rng = random.Random(0)
+    for _ in range(20):
+        scores = [rng.gauss() * 10 ** rng.randint(-9, 9) for _ in range(5)]
+        rows = rng.sample([*enumerate(scores)], 5)
+        for kind, lines in (
+            ("json", [json.dumps(scores)]),
+            ("csv", map(str, scores)),
+            ("csv", ["ID;Loss", ";", *(f"{i};{x}" for i, x in rows)]),
+            ("jsonl", (json.dumps({"id": i, "loss": x}) for i, x in rows)),
+        ):
+            parsed = metric_parsers.parse_row_scores("\n".join(lines), kind, "loss")
+            assert [*parsed.values()] == scores
+
+
+@pytest.mark.parametrize(
+    ("text", "complaint"),
+    [
+        ("id,loss\na,1\nb,", "row 2 has no number"),
+        ("id,loss\na,1\na,1", "repeats the id"),
+        ("loss\n1,5\n1,5", "more cells"),
+        ("1", "fewer than two"),
+        ("1\n3", "mean is 2, but loss is 1"),
+        ("1\ninf", "mean is inf"),
+    ],
+)
+def test_invalid_row_scores_are_rejected(tmp_path, text, complaint):
+    (tmp_path / "metrics.jsonl").write_text('{"loss": 1}\n')
+    (tmp_path / "rows.csv").write_text(text)
+    with pytest.raises(ValueError, match=complaint):
+        metric_parsers.convert_row_scores(tmp_path / "rows.csv", "loss", tmp_path)
 
 
 def test_placeholders_and_paths_are_substituted(tmp_path):
@@ -192,7 +246,7 @@ def test_non_finite_metrics_become_strings():
         metric_parsers.parse_records("{", "json")
 
 
-@pytest.mark.slow
+@pytest.mark.campaign
 def test_question_about_a_program_produces_a_paper(tmp_path, monkeypatch):
     from jaxlab.research import study as studies
     from jaxlab.research.review import verify

@@ -10,7 +10,7 @@ from jaxlab.research.ideation import cost_estimate, next_plan, question_parser
 from jaxlab.research.types import NeedsHuman, ToolError
 from tests.research.support.study import study
 
-pytestmark = pytest.mark.further
+pytestmark = pytest.mark.extended
 
 FIELDS = dict(
     steps=800, batch=8, length=128, accumulate=1, layers=4, width=192, heads=2
@@ -77,6 +77,12 @@ Does gpt_tiny with batch=32 give more throughput than with batch=16? | batch=32;
 Is cosine better than constant as the learning-rate schedule? | schedule=cosine; schedule=constant
 Is 3e-4 a better learning rate than 1e-3? | lr=0.0003; lr=0.001
 Does adding warm-up help or hurt? | warmup=40; warmup=0
+What happens to gpt_tiny's loss with no weight decay? | weight_decay=0.1; weight_decay=0
+What if I turn warm-up off? | warmup=40; warmup=0
+How much do we lose without warm-up? | warmup=40; warmup=0
+What if we don't use weight decay? | weight_decay=0.1; weight_decay=0
+What does leaving the warm-up out cost? | warmup=40; warmup=0
+How large can the batch be without hurting? | batch=8; batch=16; batch=32; batch=64
 Does weight_decay=0 hurt? | weight_decay=0;
 Does lr=0.01 beat lr=0.02 for gpt_dp.toml? | lr=0.01; lr=0.02
 compare gpt_tiny with lr=1e-3 and gpt_dp with lr=3e-3 | lr=0.001; lr=0.003
@@ -91,6 +97,10 @@ REJECTED = """
 Does halving the batch size and doubling the learning rate hurt? | doubling
 Does doubling the batch at the same learning rate help? | doubling
 Does warm-up matter with half the data? | half
+What happens with no activation? | no
+What happens without attention heads? | without
+Is a weight decay of 0.1, 0.01 or none best? | none
+Does warm-up help without decay? | without decay
 What if I triple the learning rate? | triple
 Does a longer warm-up help? | longer warmup
 Would training for 2,000 steps with a learning rate of 3e-4 help? | 2,000
@@ -194,11 +204,19 @@ def test_each_setting_of_a_comparison_reaches_its_arm(read):
         assert [arm["overrides"] for arm in read(question)["arms"]] == wanted, question
 
 
-def test_begun_study_of_an_earlier_release_keeps_its_reading(tmp_path, configs):
-    question = "Does a batch of 16 help after 3 epochs?"
-    with study(tmp_path, question, configs=configs, protocol=1) as context:
+@pytest.mark.parametrize(
+    "protocol, question, kind",
+    [
+        (1, "Does a batch of 16 help after 3 epochs?", "compare"),
+        (2, "What happens with no weight decay?", "sweep"),
+    ],
+)
+def test_begun_study_of_an_earlier_release_keeps_its_reading(
+    tmp_path, configs, protocol, question, kind
+):
+    with study(tmp_path, question, configs=configs, protocol=protocol) as context:
         context.record("plan", n=1)
-        assert question_parser.parse_question(context)["kind"] == "compare"
+        assert question_parser.parse_question(context)["kind"] == kind
 
 
 @pytest.mark.parametrize(

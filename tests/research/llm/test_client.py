@@ -7,7 +7,6 @@ import re
 import time
 from datetime import UTC, datetime
 from email.utils import formatdate
-from pathlib import Path
 
 import pytest
 
@@ -19,39 +18,25 @@ from jaxlab.research.llm.client import (
     parse_retry_delay,
 )
 from jaxlab.research.manager.driver import Settings
-from jaxlab.research.storage.journal import read_journal
 from jaxlab.research.storage.state import fold_events
 from jaxlab.research.study import say
 from jaxlab.research.types import Budget, GateResult
+from tests.research.support.client import (
+    FAST_RETRIES,
+    events_of,
+    respond_in_order,
+    run_with_server,
+)
 from tests.research.support.server import (
     RawResponse,
     chat_completion,
     count_tokens,
-    fake_server,
     policy_handler,
     to_messages,
 )
 from tests.research.support.toy import POLICY, drive, fact_values, starts, toy_parts
 
-pytestmark = pytest.mark.further
-
-FAST_RETRIES = Settings(Budget(turns=40), backoff=0.02)
-
-
-def events_of(folder):
-    return read_journal(Path(folder) / "journal.jsonl")
-
-
-def run_with_server(folder, answer, /, settings=FAST_RETRIES, **options):
-    """Runs the toy study against a fake server; returns (outcome, requests)."""
-    names = options.pop("names", "a b")
-    study_options = {
-        k: options.pop(k) for k in ("parts", "gates", "options") if k in options
-    }
-    with fake_server(answer) as (url, requests):
-        model = ModelOptions("openai:fake", url, **options)
-        outcome = drive(folder, names, model=model, settings=settings, **study_options)
-    return outcome, requests
+pytestmark = pytest.mark.extended
 
 
 def test_rule_model_over_http_gives_the_same_facts(tmp_path):
@@ -71,19 +56,6 @@ def test_rule_model_over_http_gives_the_same_facts(tmp_path):
 
 
 # ------------------------------------------------------------------ faulty servers
-
-
-def respond_in_order(*answers):
-    """Returns a handler that sends the answers in order and repeats the last one."""
-    sequence = itertools.chain(answers, itertools.repeat(answers[-1]))
-
-    def answer(body):
-        response = next(sequence)
-        if isinstance(response, Exception):
-            raise response
-        return response
-
-    return answer
 
 
 DELEGATE = ("delegate", {"agent": "trainer", "task": "train: a"})
@@ -272,7 +244,7 @@ def test_truncated_responses_are_reported(tmp_path):
         return reply
 
     outcome, _ = run_with_server(tmp_path / "b", always_truncated)
-    assert outcome.code == 4 and "--answer allows longer ones" in outcome.why
+    assert outcome.code == 4 and "--max-new-tokens allows longer ones" in outcome.why
 
 
 def test_prompt_contains_options_budget_and_configs(tmp_path):
@@ -287,7 +259,8 @@ def test_prompt_contains_options_budget_and_configs(tmp_path):
     for text in "eval/accuracy", "4321", '"runs": 37', "gpt_tiny":
         assert text in system_prompt
     tools = {t["function"]["name"]: t["function"] for t in requests[0]["tools"]}
-    assert '{"kind": "file"' in tools["finish"]["description"]
+    refs = tools["finish"]["parameters"]["properties"]["refs"]
+    assert '{"kind": "file"' in refs["description"]
 
 
 @pytest.mark.parametrize("usage", ["left out", None, {}, {"prompt_tokens": None}])

@@ -23,6 +23,8 @@ from tests.research.support.study import study
 from tests.research.support.toy import drive, toy_parts
 from tests.support import ROOT
 
+pytestmark = pytest.mark.extended
+
 PAPER = ROOT / "docs/figures/research_paper.pdf"
 
 

@@ -10,11 +10,11 @@ from jaxlab.research.manager.driver import Settings
 from jaxlab.research.storage.state import fold_events
 from jaxlab.research.study import replay
 from jaxlab.research.types import Budget
-from tests.research.llm.test_client import events_of, respond_in_order
+from tests.research.support.client import events_of, respond_in_order
 from tests.research.support.server import RawResponse, chat_completion, fake_server
 from tests.research.support.toy import drive, quiet, toy_parts
 
-pytestmark = pytest.mark.further
+pytestmark = pytest.mark.extended
 
 LIST, FINISH = ("list_files", {}), ("finish", {"summary": "Done."})
 

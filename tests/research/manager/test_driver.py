@@ -36,7 +36,7 @@ from tests.support import ROOT
 from tests.support.cases import slow_after
 from tests.support.fork_server import start_forked
 
-pytestmark = pytest.mark.further
+pytestmark = pytest.mark.extended
 
 
 def events_of(folder):

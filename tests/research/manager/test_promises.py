@@ -15,19 +15,19 @@ from jaxlab.research.manager.rule_model import (
 )
 from jaxlab.research.patching import sandbox
 from jaxlab.research.study import resume, run, say, status
-from tests.research.llm.test_client import run_with_server
-from tests.research.support.server import chat_completion
-from tests.research.support.study import repository, study
-from tests.research.support.toy import drive, quiet, starts, toy_parts
-from tests.research.test_study import (
+from tests.research.support.client import run_with_server
+from tests.research.support.runs import (
     QUESTION,
     assert_verifies,
     events_of,
     make_options,
     text_of,
 )
+from tests.research.support.server import chat_completion
+from tests.research.support.study import repository, study
+from tests.research.support.toy import drive, quiet, starts, toy_parts
 
-pytestmark = pytest.mark.further
+pytestmark = pytest.mark.extended
 
 STEPS = {
     "ideation": None,
@@ -172,7 +172,7 @@ def test_patches_stack_on_the_studys_only_program(tmp_path):
         parent = ""
         for old, new in ("12", "23"):
             edits = [{"file": "fit.py", "old": old, "new": new}]
-            result = code_tools.stack_patch(
+            result = code_tools.propose_patch(
                 context, "Raises y a bit.", [], edits, parent=parent
             )
             parent = result.value["patch"]

@@ -10,7 +10,7 @@ import pytest
 from jaxlab.research.storage.journal import read_journal
 from tests.support import ROOT
 
-pytestmark = pytest.mark.further
+pytestmark = pytest.mark.extended
 
 
 def plugin_source():
@@ -92,7 +92,7 @@ def test_plugin_agent_takes_part_in_a_rule_based_study(tmp_path):
     env = install_plugin(tmp_path, plugin_source())
     program = (
         "import sys; from pathlib import Path\n"
-        "from tests.research.test_study import assert_verifies, run_study\n"
+        "from tests.research.support.runs import assert_verifies, run_study\n"
         "code = run_study(Path(sys.argv[1])).code\n"
         "assert_verifies(Path(sys.argv[1]) / 'ws'); sys.exit(code)\n"
     )

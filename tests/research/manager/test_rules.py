@@ -16,7 +16,7 @@ from jaxlab.research.review import verify
 from jaxlab.research.types import Budget, BudgetSpent, NeedsHuman, ToolError
 from tests.research.support.study import TRAINER, study, write_config
 
-pytestmark = pytest.mark.further
+pytestmark = pytest.mark.extended
 
 
 def parse_question(tmp_path, question, **options):
@@ -425,7 +425,7 @@ def test_a_study_from_question_to_verified_paper(tmp_path):
     assert ledgers[0] == ledgers[1]  # except for the facts about earlier studies
 
 
-@pytest.mark.slow
+@pytest.mark.campaign
 def test_a_message_while_it_runs_changes_the_plan(tmp_path):
     from jaxlab.research import study as studies
 

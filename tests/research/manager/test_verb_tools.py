@@ -7,10 +7,10 @@ from jaxlab.research.manager.registry import builtin_registry
 from jaxlab.research.manager.rule_model import Action
 from jaxlab.research.study import replay, run
 from tests.research.support import scripted
+from tests.research.support.runs import assert_verifies, events_of, started_runs
 from tests.research.support.study import TRAINER, write_config
-from tests.research.test_study import assert_verifies, events_of, started_runs
 
-pytestmark = pytest.mark.further
+pytestmark = pytest.mark.extended
 
 PAPER = """# A lower level
 
@@ -40,6 +40,7 @@ def lead(folder, **arguments):
         "experiment",
         follow(
             Action("open", {"config": config}),
+            *[Action("try", {"idea": "Fails.", "settings": {"crash": 1}})] * 2,
             Action("try", {"idea": "Lower the level.", "settings": {"level": 1.0}}),
             Action("confirm", {"seeds": 3}),
         ),
@@ -59,6 +60,7 @@ def test_agents_confirm_a_gain_and_publish_it(tmp_path):
     assert lead(tmp_path).code == 0
     events = events_of(tmp_path / "ws")
     assert [e.data["confirmed"] for e in events if e.kind == "confirm"] == [True]
+    assert len([*tmp_path.glob("ws/failed/*")]) == 1
     assert_verifies(tmp_path / "ws")
     assert replay(tmp_path / "ws", tmp_path / "again").code == 0
 

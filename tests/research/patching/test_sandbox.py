@@ -162,3 +162,16 @@ def _command(pid):
             return file.read()
     except OSError:
         return ""
+
+
+@needs_sandbox
+@pytest.mark.parametrize(
+    ("kind", "call"), [("SOCK_STREAM", "connect("), ("SOCK_DGRAM", "sendto(b'x', ")]
+)
+def test_named_unix_sockets_are_closed(tmp_path, monkeypatch, kind, call):
+    (tmp_path / "in").mkdir()
+    monkeypatch.chdir(tmp_path)  # a socket's path must be short
+    with socket.socket(socket.AF_UNIX, getattr(socket, kind)) as server:
+        server.bind("server")
+        code = f"from socket import *; socket(AF_UNIX, {kind}).{call}'../server')"
+        assert "PermissionError" in run(code, tmp_path / "in").output

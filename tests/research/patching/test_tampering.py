@@ -2,7 +2,7 @@
 
 import pytest
 
-from jaxlab.research.patching import tampering
+from jaxlab.research.patching import patches, tampering
 from jaxlab.research.types import ToolError
 
 
@@ -11,7 +11,11 @@ def check(folder, old, new):
         (folder / name).mkdir()
         (folder / name / "judge.py").write_text("BEST = 3")
         (folder / name / "learner.py").write_text(text)
-    return tampering.check_files(folder / "old", folder / "new", ["learner.py"])
+        (folder / name / "config.py").write_text("")
+    is_editable = patches.editable(["judge.py"])
+    return tampering.check_files(
+        folder / "old", folder / "new", ["learner.py"], is_editable
+    )
 
 
 @pytest.mark.parametrize(
@@ -47,6 +51,12 @@ def test_ordinary_and_unchanged_code_passes(tmp_path):
     new = """
 torch.backends.cudnn.benchmark = True
 os.environ["OMP_NUM_THREADS"] = str(judge.BEST)
+import config
+from config import cfg
+cfg.lr = 0.5
+cfg.sizes["width"] *= 2
+config.STEPS = cfg.lr * 100
+torch.options["range"] = (-1, 1)
 weights = torch.zeros(3)
 weights[0] = judge.BEST
 setattr(weights, "name", "w")

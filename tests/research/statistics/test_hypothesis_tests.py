@@ -11,6 +11,8 @@ from hypothesis import strategies as st
 
 from jaxlab.research.statistics import hypothesis_tests
 
+pytestmark = pytest.mark.extended
+
 NUMBERS = st.floats(-100, 100, allow_subnormal=False)
 no_deadline = settings(deadline=None)
 PAIRS = st.lists(NUMBERS, min_size=3, max_size=9).filter(
@@ -201,3 +203,14 @@ def test_power_is_as_planned():
     ]
     assert outcomes.count("lower") / 400 == pytest.approx(planned, abs=0.06)
     assert outcomes.count("higher") == 0
+
+
+@pytest.mark.parametrize(("by_seed", "by_row"), [(0.0, 1.0), (0.3, 1.0), (1.0, 0.0)])
+def test_interval_covers_the_error_of_seeds_and_rows(by_seed, by_row):
+    rng, misses = np.random.default_rng(0), 0
+    for _ in range(500):
+        d = by_seed * rng.normal(size=(6, 1)) + by_row * rng.normal(size=50)
+        verdict = hypothesis_tests.decide({"c": d}, [6], 0.05)["c"]
+        assert (verdict.found == "undecided") == (verdict.low < 0 < verdict.high)
+        misses += verdict.found != "undecided"
+    assert 12 <= misses <= 38

@@ -30,6 +30,9 @@ def main(arguments):
         print(json.dumps({"config": config, "data": "none"}))
         return
     out = Path(config["out"])
+    earlier = list(out.parents[1].glob(f"failed/{out.name}-*"))
+    if config["seed"] == 1 and len(earlier) < config.get("failures", 0):
+        sys.exit("error: the first attempts of seed 1 fail")
     # Like the real trainer, fill in the fields that depend on the data.
     (out / "config.json").write_text(json.dumps(config | {"model": {"vocab": 7}}))
     own = random.Random(f"{config['seed']} {config['level']} {config['salt']}")

@@ -1,5 +1,7 @@
 """Test helpers: a plan of two arms, and its paper from the templates."""
 
+import contextlib
+
 from jaxlab.research.experimentation import preregistration, runner
 from jaxlab.research.literature import library
 from jaxlab.research.review import checks
@@ -8,6 +10,7 @@ from jaxlab.research.writeup import (
     facts,
     figures,
 )
+from tests.research.support.story import in_process
 from tests.research.support.study import study, write_config
 
 SHARED = {"steps": 3, "shared": 0.05, "noise": 0.01, "seconds": 0.0}
@@ -42,11 +45,12 @@ def write_paper(context):
     context.record("tool_end", refs=[r.json() for r in refs])
 
 
-def finish_study(folder, **options):
+def finish_study(folder, inline=False, **options):
     """Returns the workspace of a study with a reviewed paper."""
     a, b = write_config(folder, "a"), write_config(folder, "b", level=1.9, diverge=0)
     with study(folder / "ws", configs=[a, b], **options) as context:
-        propose(context, a, b, shared=SHARED.items(), min_effect=0.05)
-        runner.run_plan(context, 1)
+        with in_process() if inline else contextlib.nullcontext():
+            propose(context, a, b, shared=SHARED.items(), min_effect=0.05)
+            runner.run_plan(context, 1)
         write_paper(context)
     return folder / "ws"

@@ -219,7 +219,7 @@ def limits(view: TranscriptView) -> Action:
         "The result holds for this config, this data and this length of training.",
         "The optimizer was changed under one schedule and one learning rate.",
     ]
-    return view.call("set_section", title="Limits", blocks=[{"items": items}])
+    return view.call("set_section", title="Limitations", blocks=[{"items": items}])
 
 
 FIRST = "title", "abstract", "introduction", "related", "method", "results"

@@ -402,8 +402,8 @@ def _audit_plans(events, plans, text):
 
 NUMBER = r"([-+]?(?:\d+(?:\.\d+)?(?:e[-+]\d+)?|inf))"
 CLAIM = re.compile(
-    rf"mean difference {NUMBER}, {NUMBER} ?% interval {NUMBER} to {NUMBER}, (\d+) "
-    r"pairs, corrected p (<?\d\.\d+)"
+    rf"mean difference {NUMBER} \( ?{NUMBER} ?% CI {NUMBER} to {NUMBER}; (\d+) "
+    r"paired seeds; adjusted p (?:= )?(<?\d\.\d+)"
 )
 
 

@@ -30,9 +30,10 @@ from jaxlab.research.writeup import (
 )
 from jaxlab.system import process
 from tests.research.support.papers import SHARED, finish_study, propose
+from tests.research.support.story import in_process
 from tests.research.support.study import study, write_config
 
-pytestmark = pytest.mark.further
+pytestmark = pytest.mark.slow  # all in one run of CI, to build the study once
 
 
 @pytest.fixture(scope="module")
@@ -40,7 +41,6 @@ def finished_study(tmp_path_factory):
     return finish_study(tmp_path_factory.mktemp("study"))
 
 
-@pytest.mark.slow
 def test_shared_settings_appear_once_and_others_in_the_results_table(finished_study):
     """A dozen settings as columns would overlap."""
     with study(finished_study) as context:
@@ -52,7 +52,6 @@ def test_shared_settings_appear_once_and_others_in_the_results_table(finished_st
     assert all(texts.count(f"{{fact:p1.field.{name}}}") == 1 for name in SHARED)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("original", "edited"),
     [
@@ -130,9 +129,9 @@ def test_pdf_numbers_match_an_independent_computation(finished_study):
         for c in pdf.read_chars((finished_study / "paper/paper.pdf").read_bytes())
     )
     mean = f"{d.mean():+.3g}".replace("-", "−")
-    shown = "<0.001" if p < 0.001 else f"{p:.3f}"
-    assert f"meandifference{mean}," in text
-    assert f"correctedp{shown}" in text
+    shown = "<0.001" if p < 0.001 else f"={p:.3f}"
+    assert f"meandifference{mean}(" in text
+    assert f"adjustedp{shown}" in text
     for arm in "ab":
         assert f"{finals[arm].mean():.4f}" in text
         assert f"{finals[arm].std(ddof=1):.2g}" in text
@@ -216,7 +215,6 @@ def test_finished_runs_are_reused(tmp_path):
             propose(context, a, b, seeds=(1, 2, 3, 4), alpha=0.06)
 
 
-@pytest.mark.slow
 def test_runs_survive_a_driver_crash(tmp_path):
     a = write_config(tmp_path, "a", seconds=3)
     b = write_config(tmp_path, "b", level=1.9, seconds=3)
@@ -239,7 +237,6 @@ def test_runs_survive_a_driver_crash(tmp_path):
         assert {e.data["status"] for e in ends} == {"done"}
 
 
-@pytest.mark.slow
 def test_killed_worker_is_restarted(tmp_path):
     a = write_config(tmp_path, "a", seconds=2)
     b = write_config(tmp_path, "b")
@@ -344,7 +341,6 @@ def test_invalid_plans_are_rejected(tmp_path, change, complaint):
             propose(context, a, b, **change)
 
 
-@pytest.mark.slow
 def test_amendment_gets_the_remaining_alpha(tmp_path):
     a, b = write_config(tmp_path, "a"), write_config(tmp_path, "b", level=1.9)
     with study(tmp_path / "ws", configs=[a, b]) as context:
@@ -401,25 +397,39 @@ def test_verify_rejects_a_non_workspace(tmp_path):
 def test_sections_are_in_standard_order(tmp_path):
     """Sections with non-standard titles keep their insertion order."""
     with study(tmp_path / "ws") as context:
-        for title in "Runs", "Our idea", "Results", "Introduction", "Limits", "More":
+        for title in (
+            "Runs",
+            "Our idea",
+            "Results",
+            "Introduction",
+            "Limitations",
+            "More",
+        ):
             build_pdf.set_section(context, title, [{"text": "x"}])
         titles = [
             s["title"] for s in build_pdf.load_manuscript(context.workspace)["sections"]
         ]
-    assert titles == ["Introduction", "Results", "Limits", "Runs", "Our idea", "More"]
+    assert titles == [
+        "Introduction",
+        "Results",
+        "Limitations",
+        "Runs",
+        "Our idea",
+        "More",
+    ]
 
 
 def test_paper_without_verdicts_reports_an_open_question(tmp_path):
     """For example, when the budget runs out in the middle of a plan."""
     configs = [write_config(tmp_path, name, salt=name) for name in "ab"]
-    with study(tmp_path / "ws", configs=configs, model="rule") as context:
+    with in_process(), study(tmp_path / "ws", configs=configs, model="rule") as context:
         propose(context, *configs)
         facts.compute_facts(context)
         for section in templates.SECTIONS:
             build_pdf.draft_section(context, section, place=True)
         assert build_pdf.compile_paper(context).value["pages"] >= 1
         text = pdf.extract_text(context.workspace.read_bytes("paper/paper.pdf"))
-    assert "the question is open" in text and "0 of them were made" in text
+    assert "the question is open" in text and "0 of them were run" in text
 
 
 def test_identical_results_are_reported(tmp_path):
@@ -427,10 +437,10 @@ def test_identical_results_are_reported(tmp_path):
     configs = [
         write_config(tmp_path, name, seconds=s) for name, s in (("a", 0.0), ("b", 0.01))
     ]
-    with study(tmp_path / "ws", configs=configs, model="rule") as context:
+    with in_process(), study(tmp_path / "ws", configs=configs, model="rule") as context:
         propose(context, *configs)
         runner.run_plan(context, plan=1)
         facts.compute_facts(context)
         text = str(build_pdf.draft_section(context, "discussion", place=True).value)
         text += str(build_pdf.load_manuscript(context.workspace))
-    assert "ended alike to the last digit" in text
+    assert "agree to the last digit" in text

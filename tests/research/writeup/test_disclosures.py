@@ -13,14 +13,15 @@ from tests.research.support.story import (
     run_scenario,
 )
 from tests.research.support.study import TRAINER, write_config
-from tests.support.cases import campaign_after, slow_after
+from tests.support.cases import campaign_after
 
 MODEL_SEEDS = [1, 5, 12, 15, 20, *range(100, 200)]
 """Scenario seeds; the first ones are regressions."""
 USER_SEEDS = [9, 214, 16, *range(200, 214), *range(215, 240)]
 
 
-@pytest.mark.parametrize("seed", slow_after(1, MODEL_SEEDS, 2))
+@pytest.mark.extended
+@pytest.mark.parametrize("seed", campaign_after(1, MODEL_SEEDS))
 def test_model_driven_papers_disclose_their_history(tmp_path, seed):
     code, why, scenario, problems = run_scenario("model", seed, tmp_path)
     assert (code, problems) == (0, []), (why, scenario)
@@ -49,4 +50,4 @@ def test_paper_reports_a_clear_difference(tmp_path):
     assert ending.code == 0, ending
     assert audit_paper(tmp_path / "ws") == []
     text = pdf_text(tmp_path / "ws/paper/paper.pdf")
-    assert re.search(r"level=1.5 has a lower eval/loss than \S+, which is better", text)
+    assert re.search(r"level=1.5 has a lower \(better\) eval/loss than \S+: ", text)

@@ -16,16 +16,16 @@ from jaxlab.research.literature import related_work
 from jaxlab.research.patching import sandbox
 from jaxlab.research.review import publish, verify
 from jaxlab.research.statistics import hypothesis_tests
-from jaxlab.research.storage.journal import open_journal
+from jaxlab.research.storage.journal import hash_json, open_journal
 from jaxlab.research.storage.workspace import Workspace, open_workspace
 from jaxlab.research.types import ToolError
 from jaxlab.research.writeup import build_pdf, facts, figures, manuscript, templates
-from jaxlab.research.writeup.markdown import formulas, lint, syntax
+from jaxlab.research.writeup.markdown import appendix, formulas, lint, syntax
 from tests.research.support import fake_trainer, story
 from tests.research.support.mutations import mutate, rehash
 from tests.research.support.study import study, write_config
 
-pytestmark = pytest.mark.further
+pytestmark = pytest.mark.extended
 
 PAPER = r"""# Level 1.8 lowers the loss
 
@@ -65,10 +65,10 @@ Table: Memory in MB. {#cost}
 
 
 @contextlib.contextmanager
-def new_study(folder, question="Lower the loss.", **fields):
-    """Yields the context of a protocol 2 study whose runs also log their memory."""
+def new_study(folder, question="Lower the loss.", protocol=3, **fields):
+    """Yields the context of a study whose runs also log their memory."""
     config, trainer = write_config(folder, "a", **fields), fake_trainer.main
-    options = {"protocol": 2, "author": "a model", "configs": [config]}
+    options = {"protocol": protocol, "author": "a model", "configs": [config]}
     root = open_workspace(folder / "ws", create=True).root
     with open_journal(root / "journal.jsonl") as journal:
         if not journal.events:
@@ -139,7 +139,10 @@ def test_paper_prints_its_method_results_and_every_attempt(published):
         "#panic(“no”) @label <b> // $5 and $6.",
         "that is 0.20; see Table 1 and Figure 1",
         "try2 900 12",
-        "try1 baseline A *bad* | idea (level=2.5)",
+        "“A good idea” (try 2) has a lower (better) eval/loss than the baseline on "
+        "fresh seeds, with the same data",
+        "No holdout was used",
+        "try 1 baseline A *bad* | idea (level=2.5)",
         "kept, confirmed",
         "A crash (crash=1) 0 – failed",
         "Led and written by a model",
@@ -151,7 +154,8 @@ def test_paper_prints_its_method_results_and_every_attempt(published):
 def test_facts_cover_every_logged_metric(copy):
     listed = publish.collect_facts(copy)
     assert listed["facts"]["p6.mean.try2.gpu_memory"] == "777"
-    assert "try2 has a lower eval/loss" in listed["claims"]["6/try2_vs_baseline"]
+    assert "(try 2) has a lower" in listed["claims"]["6/try2_vs_baseline"]
+    assert "holm1979" in listed["citations"]
     assert {"progress", "arms-p6"} <= set(listed["figures"])
     selector = {"metric": "nothing", "arm": "try2"}
     with pytest.raises(ToolError, match="no finite nothing; the plan has gpu/memory"):
@@ -259,6 +263,15 @@ def test_a_changed_second_metric_is_detected(copy):
     assert finding.startswith("G3: fact p6.mean.try2.gpu_memory.max: value is 900.0")
 
 
+def test_retried_runs_are_disclosed(copy):
+    failed = runner.failed_runs(
+        copy.workspace, copy.workspace.read_json("plans/4.json")
+    )
+    runner.archive_failures(copy.workspace, failed)
+    text = appendix.format_appendix(copy.workspace, {}, [])
+    assert "retried, not counted above: 1." in text
+
+
 def test_a_later_plan_outdates_the_paper(copy):
     run_plan(copy, {"late": {"level": 1.0}}, stage="pilot")
     assert any("again" in f for f in verify.verify(copy.workspace.root).findings)
@@ -341,10 +354,39 @@ def test_sweep_names_its_pilot_arms_and_its_contrasts(tmp_path):
         manuscript.format_claim(f"2/{c['name']}", ledger).partition(":")[0]
         for c in comparisons
     ] == [
-        "x1 has a lower eval/loss than x2, which is better",
+        "x1 has a lower (better) eval/loss than x2",
         "the contrast x1 + x4 − 2·x2 of eval/loss is positive",
         "the slope of log eval/loss on log level is positive",
     ]
+
+
+def test_protocol_2_keeps_its_generated_text(tmp_path):
+    """The hash is of what release 0.3.0 generates, which verify and replay need."""
+    arms = {
+        "completed": {"level": 1.0},
+        "a": {},
+        "same": {"salt": "b"},
+        "c": {"crash": 1},
+    }
+    tests = [
+        {"name": f"{x}_vs_a", "weights": {x: 1, "a": -1}} for x in arms if x != "a"
+    ]
+    with new_study(tmp_path, "Which is best at equal steps?", protocol=2) as context:
+        run_plan(context, arms, comparisons=tests, min_effect=0.5)
+        facts.compute_facts(context)
+        ledger = facts.load_ledger(context.workspace)
+        drafts = [build_pdf.draft_section(context, s).value for s in templates.SECTIONS]
+        claims = [manuscript.format_claim(f"1/{t['name']}", ledger) for t in tests]
+        generated = appendix.format_appendix(context.workspace, ledger, [])
+    text = {"drafts": drafts, "claims": claims, "appendix": generated, "ids": [*ledger]}
+    assert hash_json(text)[:16] == "f36c475d0bd1121f"
+
+
+def test_deep_nesting_is_rejected_in_one_line():
+    with pytest.raises(ToolError, match="nested"):
+        syntax.parse("*" * 3000 + "x" + "*" * 3000)
+    with pytest.raises(ToolError, match="the formula"):
+        formulas.to_typst("{" * 3000 + "x" + "}" * 3000, str)
 
 
 def typeset_formula(tex):

@@ -1,22 +1,25 @@
 """Generates a paper's appendix, which lists everything that its study tried.
 
 It is rendered from the plans and the journal, never stored in the manuscript, so an
-author cannot leave anything out. `verify` regenerates it: do not reword it.
+author cannot leave anything out. `verify` regenerates it: any rewording needs an
+entry in `_moved/paper_wording.toml`.
 """
 
+import re
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
+from jaxlab._moved.paper_wording import reword
 from jaxlab.research.statistics import analysis, attempts, history
 from jaxlab.research.storage.workspace import Workspace
-from jaxlab.research.writeup import disclosures, facts, scripts, tables
+from jaxlab.research.writeup import descriptions, disclosures, facts, scripts, tables
 from jaxlab.research.writeup.manuscript import Facts
 from jaxlab.research.writeup.markdown.syntax import escape, fence, format_block
 
 MAX_DIFF_LINES = 120
 PROGRESS_CAPTION = (
-    "Every attempt on the exploration seeds, and the incumbent. The best of many "
-    "attempts is optimistic; only the tests on fresh seeds are evidence."
+    "Every try on the exploration seeds, and the incumbent. The best of many tries is "
+    "optimistic; only the tests on fresh seeds are evidence."
 )
 
 
@@ -27,19 +30,20 @@ def format_appendix(workspace: Workspace, ledger: Facts, shown: Collection[str])
         return ""
     blocks = [
         "## Appendix: everything that was tried",
-        "This appendix is generated from the study's records. Pilots and attempts "
-        "explore: their results are not tested, and are optimistic where the best was "
-        "picked.",
+        "This appendix is generated from the study's records. Pilots and tries are "
+        "exploratory: their results are untested, and subject to selection bias.",
     ]
+    protocol = workspace.protocol
+    blocks = [reword(block, protocol) for block in blocks]
     tries = attempts.list_attempts(workspace)
     if tries:
-        blocks += _attempts_table(tries, ledger)
+        blocks += _attempts_table(tries, ledger, protocol)
         if len(tries) > 1 and "progress" not in shown:
-            blocks.append(f"![{PROGRESS_CAPTION}](progress)")
+            blocks.append(f"![{reword(PROGRESS_CAPTION, protocol)}](progress)")
     others = {n: p for n, p in plans.items() if n not in {a.plan for a in tries}}
     if others:
         blocks += _arms_table(workspace, others, ledger, {a.arm for a in tries})
-    if tests := list(_tests(workspace, plans)):
+    if tests := list(_tests(workspace, plans, ledger)):
         blocks += ["### Tests", format_block({"items": tests})]
     if items := disclosures.required_disclosures(workspace):
         blocks += ["### History", format_block({"items": items})]
@@ -63,46 +67,65 @@ def _format_settings(settings: Mapping[str, Any]) -> str:
     return ", ".join(f"{name}={value}" for name, value in settings.items())
 
 
-def _attempts_table(tries: list[attempts.Attempt], ledger: Facts) -> list[str]:
+def _format_arm(arm: str, protocol: int) -> str:
+    """Returns an arm's name; a try's number refers to the table of tries."""
+    return re.sub(r"^try(?=\d+$)", "try&nbsp;" if protocol >= 3 else "try", escape(arm))
+
+
+def _attempts_table(
+    tries: list[attempts.Attempt], ledger: Facts, protocol: int
+) -> list[str]:
     rows, timed = [], any(a.step_seconds for a in tries)
+    lineage = descriptions.trace_lineages(tries)[tries[-1].n]
     for a in tries:
         changes = "; ".join(filter(None, [_format_settings(a.settings), *a.files]))
         outcome = "kept" if a.kept else "discarded"
-        outcome = outcome if a.status == "done" else tables.STATUS_TITLES[a.status]
+        if a.kept and a.n not in lineage and protocol >= 3:
+            outcome = "kept, later reverted"
+        if a.status != "done":
+            outcome = reword(tables.STATUS_TITLES[a.status], protocol)
         outcome += {True: ", confirmed", False: ", not confirmed", None: ""}[
             a.confirmed
         ]
         parent = "" if a.parent is None else attempts.arm_name(a.parent)
         idea = escape(a.idea) + (f" *({escape(changes)})*" if changes else "")
+        if f"p{a.plan}.budget" in ledger:
+            idea += f" Ran {{fact:p{a.plan}.budget}}."
+        names = [_format_arm(arm, protocol) for arm in (a.arm, parent)]
         mean = _cell(ledger, a.plan, "mean", arm=a.arm)
         runs = _cell(ledger, a.plan, "runs", arm=a.arm, status="done")
+        if a.score is None and protocol >= 3:
+            mean = "–"  # a later try may have repeated its runs
         step = [f"{a.step_seconds:#.3g}" if a.step_seconds else "–"] * timed
-        rows.append([a.arm, parent, idea, runs, mean, *step, outcome if a.n else ""])
+        rows.append([*names, idea, runs, mean, *step, outcome if a.n else ""])
     metric = f"{{fact:p{tries[0].plan}.plan.metric}}"
-    header = {"attempt": "-", "from": "-", "idea and change": "-", "runs": "-:"}
-    caption = f"All attempts, with their mean {metric} on the exploration seeds."
+    columns = ("try", "parent") if protocol >= 3 else ("attempt", "from")
+    header = dict.fromkeys((*columns, "idea and change"), "-") | {"runs": "-:"}
+    caption = f"All tries, with their mean {metric} on the exploration seeds."
     header |= {metric: "-:"} | ({"s/step": "-:"} if timed else {}) | {"outcome": "-"}
-    return _table(caption, header, rows)
+    return _table(reword(caption, protocol), header, rows)
 
 
 def _arms_table(
     workspace: Workspace, plans: history.Plans, ledger: Facts, described: set[str]
 ) -> list[str]:
-    rows, all_plans = [], history.load_plans(workspace)
+    rows, all_plans, protocol = [], history.load_plans(workspace), workspace.protocol
     metrics = list(dict.fromkeys(escape(plan["metric"]) for plan in plans.values()))
     for n, plan in plans.items():
         label = f"{n}, {plan['stage']}"
+        label += ", holdout" if plan.get("holdout") else ""
         label += ", amended" if history.amendment_of(all_plans, n) else ""
         label += f", {escape(plan['metric'])}" if len(metrics) > 1 else ""
         over = analysis.summarize(workspace, plan)["over"]
         titles = tables.STATUS_TITLES | ({} if over else {"planned": "not run"})
         for arm, statuses in analysis.run_statuses(workspace, plan).items():
             counts = [
-                f"{_cell(ledger, n, 'runs', arm=arm, status=status)} {title}"
+                f"{_cell(ledger, n, 'runs', arm=arm, status=status)} "
+                + reword(title, protocol)
                 for status, title in titles.items()
                 if status in statuses
             ]
-            name = escape(arm)
+            name = _format_arm(arm, protocol)
             if arm not in described:
                 settings = history.format_overrides(plan, arm)
                 name += "" if settings == arm else f" *({escape(settings)})*"
@@ -111,15 +134,19 @@ def _arms_table(
     header = {"plan": "-", "arm": "-", "runs": "-", "mean": "-:", "s.d.": "-:"}
     caption = (
         f"The arms of all {'other ' if described else ''}plans, with the mean and "
-        f"standard deviation of {' or '.join(metrics)} over the runs that ended well."
-    )
+        f"standard deviation of {' or '.join(metrics)} over the runs that "
+    ) + reword("completed.", protocol)
     return _table(caption, header, rows)
 
 
-def _tests(workspace: Workspace, plans: history.Plans) -> Iterator[str]:
+def _tests(workspace: Workspace, plans: history.Plans, ledger: Facts) -> Iterator[str]:
     for n, plan in plans.items():
         verdicts = history.plan_verdicts(workspace, plans, n)
         test = "paired *t*-test" if plan["test"] == "t" else "paired sign-flip test"
+        test += " over seeds and evaluation samples" if plan.get("rows") else ""
+        has_try = any(facts.is_try(ledger, n, arm) for arm in plan["runs"])
+        if workspace.protocol >= 3 and not has_try:  # a try's claim names its data
+            test += f" {{fact:p{n}.data}}"
         lead = f"Plan {n} ({test}, $\\alpha$ = {{fact:p{n}.plan.alpha}})."
         for name in (comparison["name"] for comparison in plan["comparisons"]):
             untested = f"The test {escape(name)} was planned and not completed"
@@ -140,7 +167,7 @@ def _patches(workspace: Workspace, plans: history.Plans) -> Iterator[str]:
         for arm in plan["arms"]
     ]
     for patch, (arm, change) in changes.items():
-        yield f"### Code of {escape(arm)}"
+        yield f"### Code of {_format_arm(arm, workspace.protocol)}"
         text = (
             f"Patch {patch} (“{change['why']}”) adds {change['added']} lines to "
             f"{', '.join(change['files'])} and removes {change['removed']}."
@@ -148,6 +175,10 @@ def _patches(workspace: Workspace, plans: history.Plans) -> Iterator[str]:
         tests = ", ".join(change["tests"])
         yield escape(f"{text} It passed {tests}." if tests else text)
         diff = workspace.read_text(f"patches/{patch}.patch")
+        if workspace.protocol >= 3:
+            diff = re.sub(
+                r"(?ms)(?<=^GIT binary patch\n).*?(?=^diff --git |\Z)", "", diff
+            )
         if (
             patch == next(filter(None, latest), None)
             and diff.count("\n") <= MAX_DIFF_LINES

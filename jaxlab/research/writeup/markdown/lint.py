@@ -172,6 +172,8 @@ def _agrees(
     plan, verdict, pair = manuscript.parse_claim(claim, ledger)
     found = str(ledger[verdict["found"]]["value"])
     true = {found}
+    if facts.ledger_protocol(ledger, plan) >= 3:
+        sentence = re.sub(r"\b[Tt]ry\s?(?=\d)", "try", sentence)
     if found in ("higher", "lower"):
         direction = ledger[f"p{plan}.plan.direction"]["value"]
         true.add("better" if found == direction else "worse")

@@ -9,13 +9,13 @@ import re
 from collections.abc import Iterable
 from typing import Any
 
-from jaxlab.research.writeup import facts, manuscript, typeset
+from jaxlab.research.writeup import facts, fonts, manuscript, typeset
 from jaxlab.research.writeup.claim_lint import PLACEHOLDER
-from jaxlab.research.writeup.markdown import fonts, formulas, syntax
+from jaxlab.research.writeup.markdown import formulas, syntax
 from jaxlab.research.writeup.typeset import escape_latex, quote
 
 LAYOUT = 3
-FORMULA = re.compile(r"/\*<\*/.*?/\*>\*/")
+FORMULA = r"/\*<\*/.*?/\*>\*/"
 """Matches a formula in Typst source, whose form depends on latex2mathml's version."""
 
 _TYPST_PREAMBLE = """\

@@ -125,7 +125,9 @@ class Names(NamedTuple):
     @classmethod
     def from_ledger(cls, ledger: Facts) -> "Names":
         """Collects the names from a study's facts."""
-        arms = frozenset(str(f["value"]) for f in ledger.values() if f["op"] == "arm")
+        arms = frozenset(
+            f["selector"]["arm"] for f in ledger.values() if f["op"] == "arm"
+        )
         tested = {f["value"] for k, f in ledger.items() if k.endswith(".plan.metric")}
         logged = {f["selector"].get("metric", "") for f in ledger.values()}
         tested |= {re.split("[/_]", metric)[-1] for metric in tested}

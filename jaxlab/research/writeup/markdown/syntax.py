@@ -28,6 +28,7 @@ The references and an appendix of everything that was tried are added."""
 
 CAPTION = re.compile(r"Table: +(.*?)(?: *\{#([\w-]+)\})?", re.DOTALL)
 MATH = ("math_inline", "math_inline_double", "math_block", "amsmath")
+_MAX_NESTING = 50
 _INLINE = {
     "placeholder": claim_lint.PLACEHOLDER,
     "math_inline": re.compile(r"\\\((.+?)\\\)", re.DOTALL),
@@ -72,8 +73,13 @@ def _match_inline(state: Any, silent: bool) -> bool:
 
 
 def parse(text: str, location: str = "") -> Part:
-    """Parses Markdown; HTML in it is text."""
+    """Parses Markdown; HTML in it is text. Extreme nesting raises `ToolError`."""
     tokens = _parser().parse(text)
+    pending = list(tokens)
+    for token in pending:
+        pending += token.children or []
+        if token.level > _MAX_NESTING:
+            raise ToolError(f"emphasis is nested over {_MAX_NESTING} deep; simplify it")
     from markdown_it.tree import SyntaxTreeNode
 
     return Part(location, SyntaxTreeNode(tokens))

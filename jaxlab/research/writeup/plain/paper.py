@@ -1,27 +1,27 @@
-"""Drafts, builds and checks the plain-text papers of released versions.
+"""The `PaperFormat` of plain-text papers.
 
-`_moved.protocols.by_protocol` routes each function of the same name here. Results and
-findings keep their wording and order, so that stored studies verify and replay.
+Findings keep their wording and order, so that stored studies verify and replay.
 """
 
-import inspect
 import json
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any
 
-from jaxlab._legacy import manuscript, typeset
+from jaxlab._moved.paper_wording import reword
 from jaxlab.research.experimentation import preregistration
 from jaxlab.research.literature import library
-from jaxlab.research.review import checks
-from jaxlab.research.review.checks import Events
 from jaxlab.research.statistics import analysis
+from jaxlab.research.storage.journal import Event
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.types import Ref
-from jaxlab.research.writeup import build_pdf, disclosures, facts, figures, templates
+from jaxlab.research.writeup import disclosures, facts, manuscript, templates
 from jaxlab.research.writeup.manuscript import iter_texts
+from jaxlab.research.writeup.plain import lint, render
 from jaxlab.research.writeup.tables import STATUS_TITLES, Block, Ledger, count_fact_id
 
+HAS_APPENDIX: bool = False
+HAS_FREE_TEXT: bool = False
 METHOD_CITATIONS = ("student1908", "holm1979", "landemets1983")
 RELEASED_WORDING = {
     "we ran these arms": "we trained these arms",
@@ -44,7 +44,7 @@ RELEASED_WORDING = {
     "was put together from templates by a rule-based driver. It has no ideas of its "
     "own, offers no mechanism, and did not",
 }
-"""The released form of each phrase of the templates that has changed."""
+"""Each phrase of the templates that protocol 2 changed, and its earlier wording."""
 
 
 PLACEHOLDER = re.compile(r"\{(?:fact|claim):[^{}]*\}")
@@ -62,7 +62,7 @@ def render_section(
     workspace: Workspace, section: str, plan: int, plans: templates.Plans
 ) -> dict[str, Any]:
     """Returns a section in its released wording; the runs have one of their own."""
-    draft = inspect.unwrap(templates.render_section)(workspace, section, plan, plans)
+    draft = templates.render_section(workspace, section, plan, plans)
     blocks = _describe_runs(workspace, plans) if section == "runs" else draft["blocks"]
     text = json.dumps(blocks)
     for phrase, released in RELEASED_WORDING.items():
@@ -112,86 +112,85 @@ def runs_table(ledger: Ledger, numbers: list[int], complete: bool) -> Block:
         "table": "runs",
         "caption": "All planned runs and what became of them, with their time together "
         "in seconds.",
-        "header": ["plan", "planned", *(titles[s] for s in statuses), "time"],
+        "header": [
+            "plan",
+            "planned",
+            *(reword(titles[s], 1) for s in statuses),
+            "time",
+        ],
         "rows": rows,
     }
 
 
 def lint_manuscript(workspace: Workspace) -> list[str]:
     """Returns the manuscript's lint findings."""
-    document = build_pdf.load_manuscript(workspace)
+    document = manuscript.load_manuscript(workspace)
     keys = list(library.citable_entries(workspace))
-    return manuscript.lint(document, facts.load_ledger(workspace), keys)
+    return lint.lint(document, facts.load_ledger(workspace), keys)
 
 
 def prepare_build(
     workspace: Workspace, footer: str
 ) -> tuple[dict[str, Any], list[Ref]]:
     """Returns the layout; the agents have computed the facts and figures."""
-    return {"layout": typeset.LATEST_LAYOUT}, []
+    return {"footer": footer, "layout": render.LATEST_LAYOUT}, []
 
 
-def render_sources(
-    workspace: Workspace, footer: str, layout: int | None = None, missing: str = ""
-) -> dict[str, str]:
+def render_sources(workspace: Workspace, build: dict[str, Any]) -> dict[str, str]:
     """Returns the compilers' input files, by default in the stored paper's layout."""
+    footer, layout = build["footer"], build.get("layout")
     if layout is None:
-        path = build_pdf.BUILD_INFO_PATH
+        path = manuscript.BUILD_INFO_PATH
         build = workspace.read_json(path) if workspace.exists(path) else {}
-        layout = int(build.get("layout", 1 if build else typeset.LATEST_LAYOUT))
-    document = build_pdf.load_manuscript(workspace)
+        layout = int(build.get("layout", 1 if build else render.LATEST_LAYOUT))
+    document = manuscript.load_manuscript(workspace)
     ledger = facts.load_ledger(workspace)
-    keys = typeset.citation_keys(iter_texts(document), ledger)
+    keys = render.citation_keys(iter_texts(document), ledger)
     return {
-        "main.typ": typeset.to_typst(document, ledger, footer, bool(keys), layout).text,
-        "main.tex": typeset.to_latex(document, ledger, footer, bool(keys), layout).text,
+        "main.typ": render.to_typst(document, ledger, footer, bool(keys), layout).text,
+        "main.tex": render.to_latex(document, ledger, footer, bool(keys), layout).text,
         "refs.bib": library.format_bibliography(workspace, keys),
     }
 
 
-def check_runs(workspace: Workspace, events: Events) -> Iterator[str]:
-    """G2: every planned run finished or was not needed, and the paper reports all."""
-    path = build_pdf.MANUSCRIPT_PATH
+def find_omissions(workspace: Workspace, plan: int | None) -> Iterator[str]:
+    """Yields a finding for each disclosure or run count that the manuscript lacks."""
+    path = manuscript.MANUSCRIPT_PATH
     text = workspace.read_text(path) if workspace.exists(path) else ""
-    for placeholder in missing_placeholders(workspace, text):
-        yield f"the paper does not say {placeholder}"
-    for n, plan in preregistration.active_plans(workspace, events).items():
-        yield from checks.check_looks(workspace, events, plan, n)
-        counts = analysis.summarize(workspace, plan)["runs"].values()
-        statuses = sorted({status for count in counts for status in count})
-        for fact in (f"p{n}.runs", *(count_fact_id(n, s) for s in statuses)):
-            if f"{{fact:{fact}}}" not in text:
-                yield f"the paper does not say {{fact:{fact}}}"
-        for runs in plan["runs"].values():
-            for run in runs:
-                yield from checks.check_run_files(workspace, events, plan, run)
+    if plan is None:
+        required = missing_placeholders(workspace, text)
+    else:
+        body = preregistration.read_plan(workspace, plan)
+        statuses = set().union(*analysis.run_statuses(workspace, body).values())
+        ids = f"p{plan}.runs", *(count_fact_id(plan, s) for s in sorted(statuses))
+        required = [f"{{fact:{name}}}" for name in ids]
+    yield from (f"the paper does not say {x}" for x in required if x not in text)
 
 
-def check_numbers(workspace: Workspace, _: Events) -> Iterator[str]:
-    """G4: no number is typed, and the PDF is what the manuscript and the facts make."""
+def check_text(workspace: Workspace) -> Iterator[str]:
+    """Yields typed numbers, and sources that the manuscript and facts do not give."""
     for finding in lint_manuscript(workspace):
         if "typed" in finding or "invisible" in finding or "no fact" in finding:
             yield finding
-    yield from checks.check_sources(workspace)
-    yield from checks.check_pages(workspace)
+    build = workspace.read_json(manuscript.BUILD_INFO_PATH)
+    yield from manuscript.check_sources(workspace, render_sources(workspace, build))
 
 
-def check_figures(workspace: Workspace, _: Events) -> Iterator[str]:
-    """G5: the included and the stored figures match their runs."""
-    sections = build_pdf.load_manuscript(workspace)["sections"]
+def included_figures(workspace: Workspace) -> list[str]:
+    """Returns the figures that the paper shows, and all other stored ones."""
+    sections = manuscript.load_manuscript(workspace)["sections"]
     included = [b["figure"] for s in sections for b in s["blocks"] if "figure" in b]
     files = workspace.files("figures")
     stored = [f.split("/")[1][:-5] for f in files if f.endswith(".json")]
-    for name in dict.fromkeys([*included, *stored]):
-        yield from figures.check_figure(workspace, name)
+    return list(dict.fromkeys([*included, *stored]))
 
 
-def check_claims(workspace: Workspace, events: Events) -> Iterator[str]:
-    """G6: comparative words have a supporting claim, and every claim is reported."""
+def check_claims(workspace: Workspace, events: Sequence[Event]) -> Iterator[str]:
+    """Yields unsupported comparative words, and tests that the paper omits."""
     for finding in lint_manuscript(workspace):
         if " is said" in finding or "name the arm" in finding:
             yield finding
-    text = workspace.read_text(build_pdf.MANUSCRIPT_PATH)
+    text = workspace.read_text(manuscript.MANUSCRIPT_PATH)
     for n, plan in preregistration.active_plans(workspace, events).items():
         tested = (
             plan["comparisons"] if analysis.compute_verdicts(workspace, plan) else ()
@@ -201,10 +200,10 @@ def check_claims(workspace: Workspace, events: Events) -> Iterator[str]:
                 yield f"the paper does not say {claim}"
 
 
-def check_citations(workspace: Workspace, _: Events) -> Iterator[str]:
-    """G7: every citation is in the stored bibliography."""
+def check_citations(workspace: Workspace) -> Iterator[str]:
+    """Yields the citations that the stored bibliography lacks."""
     stored = library.citable_entries(workspace)
-    for location, text in iter_texts(build_pdf.load_manuscript(workspace)):
-        for piece in manuscript.parse(text):
+    for location, text in iter_texts(manuscript.load_manuscript(workspace)):
+        for piece in lint.parse(text):
             if piece.kind == "cite" and piece.value not in stored:
                 yield f"{location}: {piece.value!r} is not in the stored bibliography"

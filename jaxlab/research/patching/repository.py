@@ -1,0 +1,140 @@
+"""The study's own git repository, `code.git`. The user's repository is only read.
+
+`BASE` is the tree of the project's files when the study was opened, byte for byte. A
+try's code is `BASE` plus a patch, whose id also denotes it in later studies.
+
+Each try is also a commit, on a branch named like its arm. These descend from the user's
+HEAD and omit untracked notes, so that the user can fetch and merge them.
+"""
+
+import dataclasses
+import os
+import shutil
+import subprocess
+import tempfile
+from collections.abc import Iterable
+from pathlib import Path
+
+from jaxlab.research.patching import patches, tampering
+from jaxlab.research.storage.workspace import REPOSITORY, Workspace
+from jaxlab.research.types import ToolError
+
+BASE = "refs/base"
+Entries = dict[str, str]
+"""The mode and object id of each file, by path."""
+_ENVIRONMENT = {"GIT_CONFIG_GLOBAL": os.devnull, "GIT_CONFIG_NOSYSTEM": "1"} | {
+    f"GIT_{role}_{field}": value
+    for role in ("AUTHOR", "COMMITTER")
+    for field, value in (("NAME", "jaxlab research"), ("EMAIL", "study@localhost"))
+}
+
+
+@dataclasses.dataclass(frozen=True)
+class Repository:
+    """Stores and checks out a study's code. The caller holds the study's lock."""
+
+    workspace: Workspace
+
+    @property
+    def path(self) -> Path:
+        """The bare repository's folder."""
+        return self.workspace.root / REPOSITORY
+
+    def command(self, folder: Path, index: Path) -> list[str]:
+        """Returns the git command for a work tree, without the user's git settings."""
+        unset = [f"-u{name}" for name in os.environ if name.startswith("GIT_")]
+        env = _ENVIRONMENT | {"GIT_DIR": self.path, "GIT_INDEX_FILE": index}
+        variables = [f"{name}={value}" for name, value in env.items()]
+        return ["env", *unset, *variables, "git", "-C", str(folder), "--work-tree=."]
+
+    def git(self, *steps: list[str], text: str = "", folder: Path | None = None) -> str:
+        """Runs commands on a new index with input `text`; returns the last output."""
+        with tempfile.TemporaryDirectory() as scratch:
+            git = self.command(folder or Path(scratch), Path(scratch, "index"))
+            return [_run([*git, *argv], text) for argv in steps][-1]
+
+    def create(self, root: Path, names: Iterable[str]) -> str:
+        """Creates the repository with files of `root` as `BASE`; returns its id."""
+        shutil.rmtree(self.path, ignore_errors=True)
+        hashes = patches.run_git(["rev-parse", "--show-object-format"], root).stdout
+        flags = ["--template=", f"--object-format={hashes.strip() or 'sha1'}"]
+        _run(["git", "init", "--bare", "-b", "best", *flags, str(self.path)])
+        attributes = "* -text -filter -ident -working-tree-encoding !diff\n"
+        self.workspace.write_text(f"{REPOSITORY}/info/attributes", attributes)
+        tree = self.write_tree(self.hash_files(root, names))
+        self.git(["update-ref", BASE, tree])
+        return tree
+
+    def hash_files(
+        self, root: Path, names: Iterable[str], store: bool = True
+    ) -> Entries:
+        """Returns the entries of files in `root`, and optionally stores the files."""
+        add = ["update-index", "--add", *["--info-only"] * (not store), "-z", "--stdin"]
+        listing, text = ["ls-files", "-sz"], "\0".join(names)
+        return _parse_entries(self.git(add, listing, text=text, folder=root))
+
+    def read_tree(self, tree: str) -> Entries:
+        """Returns the entries of a tree or commit."""
+        return _parse_entries(self.git(["read-tree", tree], ["ls-files", "-sz"]))
+
+    def write_tree(self, entries: Entries) -> str:
+        """Stores a tree without the entries that are empty; returns its id."""
+        text = "".join(f"{entry}\t{name}\0" for name, entry in entries.items() if entry)
+        add = ["update-index", "-z", "--index-info"]
+        return self.git(add, ["write-tree"], text=text).strip()
+
+    def apply(self, patch: str) -> str:
+        """Returns the tree of `BASE` with a stored patch, which may be "none"."""
+        if patch == "none":
+            return BASE
+        diff = os.fsdecode(self.workspace.read_bytes(f"patches/{patch}.patch"))
+        apply = ["apply", "--cached", "--whitespace=nowarn"]
+        return self.git(["read-tree", BASE], apply, ["write-tree"], text=diff).strip()
+
+    def diff(self, old: str, new: str) -> str:
+        """Returns the diff between two trees, including binary files."""
+        return self.git(["diff-tree", "-p", "--binary", old, new])
+
+    def check_out(self, patch: str, folder: Path) -> list[str]:
+        """Fills a folder with a patch's code; returns the command that undoes it."""
+        shutil.rmtree(folder, ignore_errors=True)
+        folder.mkdir(parents=True)
+        git = self.command(folder, folder / ".study-index")
+        _run([*git, "read-tree", "--reset", "-u", self.apply(patch)])
+        return [*git, "read-tree", "--reset", "-u", BASE]
+
+    def ensure_tree(self, patch: str, protected: list[str]) -> Path:
+        """Returns the checkout in which configs are read; `ToolError` if it tampers."""
+        base = self.workspace.root / patches.SNAPSHOT
+        tree = base if patch == "none" else base.parent / f"trees/{patch}-{base.name}"
+        if not tree.is_dir():
+            self.check_out(patch, staging := tree.with_name(f".{tree.name}"))
+            names = patches.changed_files(self.diff(BASE, self.apply(patch)))
+            tampering.check_files(base, staging, names, patches.editable(protected))
+            staging.rename(tree)
+        return tree
+
+    def commit(self, branch: str, parent: str, changes: Entries, message: str) -> None:
+        """Points a branch to a new commit on `parent`, which is "" for a first one."""
+        tree = self.write_tree((self.read_tree(parent) if parent else {}) | changes)
+        argv = ["commit-tree", tree, *(["-p", parent] if parent else [])]
+        commit = self.git(argv, text=self.workspace.redact(message)).strip()
+        self.git(["update-ref", f"refs/heads/{branch}", commit])
+
+
+def compare_entries(old: Entries, new: Entries) -> Entries:
+    """Returns the entries of `new` that differ; that of a removed file is empty."""
+    return {n: new.get(n, "") for n in sorted(old | new) if old.get(n) != new.get(n)}
+
+
+def _parse_entries(listing: str) -> Entries:
+    rows = (row.partition("\t") for row in listing.split("\0") if row)
+    return {name: entry for entry, _, name in rows}
+
+
+def _run(command: list[str], text: str = "") -> str:
+    process = subprocess.run(command, input=os.fsencode(text), capture_output=True)
+    if process.returncode != 0:
+        reason = process.stderr.decode(errors="replace").strip().partition("\n")[0]
+        raise ToolError(f"git failed in the study's repository: {reason}")
+    return os.fsdecode(process.stdout)

@@ -1,0 +1,72 @@
+"""Describes tries, and the data and budgets of tests, for papers since protocol 3."""
+
+import re
+import textwrap
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from jaxlab.research.experimentation import preregistration
+from jaxlab.research.statistics import history
+from jaxlab.research.statistics.attempts import Attempt
+from jaxlab.research.storage.workspace import Workspace
+from jaxlab.research.types import ToolError
+
+_RATIONALE = re.compile(r"(, (so|since|which)|,? because) .*|\.$")
+
+
+def trace_lineages(tries: Sequence[Attempt]) -> dict[int | None, set[int]]:
+    """Returns, by number, the tries whose changes a try includes: itself too."""
+    lineages: dict[int | None, set[int]] = {None: set()}
+    for a in tries:
+        lineages[a.n] = lineages[a.parent] | {a.n}
+    return lineages
+
+
+def describe_arms(
+    workspace: Workspace, plan: Mapping[str, Any], tries: Sequence[Attempt]
+) -> dict[str, str]:
+    """Returns the idea and number of each arm that is a try.
+
+    Changes stack, so it also counts the earlier ones that the other arms lack.
+    """
+    lineages, compared, labels = trace_lineages(tries), [], {}
+    for a in tries:
+        if a.arm in plan["runs"]:  # an interrupted try may have had the same name
+            arm = preregistration.read_plan(workspace, a.plan)["arms"][0]
+            compared += [a] if arm in plan["arms"] else []
+    for a in (a for a in compared if a.n):
+        others = [lineages[b.n] for b in compared if b is not a] or [{0}]
+        count = len(lineages[a.parent] - set.intersection(*others))
+        stacked = f", with {count} earlier change{'s' * (count > 1)}" if count else ""
+        idea = re.sub(r"(?s)\n.*", "…", textwrap.fill(_RATIONALE.sub("", a.idea), 80))
+        labels[a.arm] = f"“{idea}” (try {a.n}{stacked})"
+    return labels
+
+
+def describe_data(workspace: Workspace, plan: Mapping[str, Any]) -> str:
+    """Returns the seeds and data that a plan was evaluated on."""
+    if plan.get("holdout"):
+        return "on fresh seeds and the holdout"
+    if not plan["comparisons"]:
+        return "on the exploration seeds"
+    earlier = (preregistration.read_plan(workspace, n) for n in range(1, plan["n"]))
+    seen = {seed for other in earlier for seed in other["seeds"]}
+    if plan["before"]["own"] or seen & set(plan["seeds"]):
+        return "on seeds shared with an earlier plan, with the same data"
+    return "on fresh seeds, with the same data"
+
+
+def describe_budgets(
+    workspace: Workspace, plan: Mapping[str, Any], comparison: str | None = None
+) -> str:
+    """Returns text such as "400 vs. 100 steps"; `ToolError` if no budget differs."""
+    arms, phrases = [arm["name"] for arm in plan["arms"]], []
+    for c in (c for c in plan["comparisons"] if c["name"] == comparison):
+        arms = sorted(c["weights"], key=c["weights"].get, reverse=True)
+    for name, usage in history.budget_changes(workspace, plan).items():
+        values = [f"{usage[arm]:,.12g}" for arm in arms if arm in usage]
+        if len(set(values)) > 1:
+            phrases.append(f"{' vs. '.join(values)} {name.removesuffix('s')}s")
+    if not phrases:
+        raise ToolError("the arms report no difference in steps or tokens")
+    return ", ".join(dict.fromkeys(phrases))

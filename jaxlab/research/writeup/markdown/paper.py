@@ -1,0 +1,119 @@
+"""The `PaperFormat` of Markdown papers."""
+
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from jaxlab.research.literature import library
+from jaxlab.research.statistics import history
+from jaxlab.research.storage.journal import Event
+from jaxlab.research.storage.workspace import Workspace
+from jaxlab.research.types import Ref
+from jaxlab.research.writeup import facts, figures, fonts, manuscript, templates
+from jaxlab.research.writeup.manuscript import BUILD_INFO_PATH, load_manuscript
+from jaxlab.research.writeup.markdown import appendix, lint, render, syntax
+from jaxlab.system.package import installed_versions
+
+HAS_APPENDIX: bool = True
+HAS_FREE_TEXT: bool = True
+render_section = templates.render_section
+
+
+def lint_manuscript(workspace: Workspace) -> list[str]:
+    """Returns the manuscript's lint findings; see `markdown.lint`."""
+    return lint_markdown(workspace, syntax.parse_document(load_manuscript(workspace)))
+
+
+def lint_markdown(
+    workspace: Workspace, parts: list[syntax.Part], new_keys: Sequence[str] = ()
+) -> list[str]:
+    """Returns the findings of parsed Markdown, computing the facts that it names."""
+    ledger, wanted = facts.load_ledger(workspace), syntax.placeholders(parts, "fact")
+    claims = (c.partition("/") for c in syntax.placeholders(parts, "claim"))
+    if not ledger or {
+        *wanted,
+        *(f"p{n}.verdict.{c}.found" for n, _, c in claims),
+    } - set(ledger):
+        ledger = facts.refresh_facts(workspace, wanted)
+    shown = syntax.list_floats(parts)["figure"]
+    available = figures.list_figures(workspace) if shown else []
+    keys = [*library.citable_entries(workspace), *new_keys]
+    return lint.lint(parts, ledger, keys, available)
+
+
+def parse_paper(workspace: Workspace) -> tuple[list[syntax.Part], syntax.Part]:
+    """Returns the parsed parts of a Markdown manuscript, and its generated appendix."""
+    parts = syntax.parse_document(load_manuscript(workspace))
+    shown, ledger = syntax.list_floats(parts)["figure"], facts.load_ledger(workspace)
+    return parts, syntax.parse(appendix.format_appendix(workspace, ledger, shown))
+
+
+def included_figures(workspace: Workspace) -> list[str]:
+    """Returns the figures that a Markdown paper and its appendix show."""
+    parts, generated = parse_paper(workspace)
+    return list(dict.fromkeys(syntax.list_floats([*parts, generated])["figure"]))
+
+
+def render_sources(workspace: Workspace, build: dict[str, Any]) -> dict[str, str]:
+    """Returns the compilers' input files; `missing` characters print as code points."""
+    footer, missing = build["footer"], build.get("missing", "")
+    parts, generated = parse_paper(workspace)
+    paper = parts, generated, facts.load_ledger(workspace), footer, missing
+    keys = syntax.placeholders(parts, "cite")
+    return {
+        "main.typ": render.render(*paper),
+        "main.tex": render.render(*paper, latex=True),
+        "refs.bib": library.format_bibliography(workspace, keys),
+    }
+
+
+def prepare_build(
+    workspace: Workspace, footer: str
+) -> tuple[dict[str, Any], list[Ref]]:
+    """Updates a paper's facts, figures and fonts; returns its settings and files."""
+    parts = syntax.parse_document(load_manuscript(workspace))
+    ledger = facts.refresh_facts(workspace, syntax.placeholders(parts, "fact"))
+    refs = [facts.write_ledger(workspace, ledger)]
+    for name in included_figures(workspace):
+        refs += figures.write_figure(workspace, name)
+    build = {"footer": footer, "layout": render.LAYOUT, "formulas": formula_version()}
+    text = "".join(render_sources(workspace, build).values())
+    missing, font_refs = fonts.embed_fonts(workspace, text)
+    warning = f"no installed font has {missing!r}, so code points are printed"
+    build |= {"missing": missing, "warnings": [warning] if missing else []}
+    return build, [*refs, *font_refs]
+
+
+def formula_version() -> str | None:
+    """Returns the version of the package that parses formulas."""
+    return installed_versions(["latex2mathml"]).get("latex2mathml")
+
+
+def find_omissions(workspace: Workspace, plan: int | None) -> Iterator[str]:
+    """Yields nothing, since the appendix reports all runs and disclosures."""
+    yield from ()
+
+
+def check_text(workspace: Workspace) -> Iterator[str]:
+    """Yields typed results, and sources that the manuscript and facts do not give."""
+    yield from (x for x in lint_manuscript(workspace) if " is said" not in x)
+    ledger, plans = facts.load_ledger(workspace), history.load_plans(workspace)
+    if later := [n for n in plans if f"p{n}.runs" not in ledger]:
+        yield f"plan {later[0]} came after the paper; write the paper again"
+        return
+    build = workspace.read_json(BUILD_INFO_PATH)
+    sources = render_sources(workspace, build)
+    ignored = "" if build["formulas"] == formula_version() else render.FORMULA
+    yield from manuscript.check_sources(workspace, sources, ignored)
+
+
+def check_claims(workspace: Workspace, events: Sequence[Event]) -> Iterator[str]:
+    """Yields the comparisons that no evidence supports."""
+    yield from (x for x in lint_manuscript(workspace) if " is said" in x)
+
+
+def check_citations(workspace: Workspace) -> Iterator[str]:
+    """Yields the citations that the stored bibliography lacks."""
+    stored = library.citable_entries(workspace)
+    parts = syntax.parse_document(load_manuscript(workspace))
+    for key in (k for k in syntax.placeholders(parts, "cite") if k not in stored):
+        yield f"{key!r} is not in the stored bibliography"

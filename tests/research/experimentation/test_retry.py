@@ -1,0 +1,19 @@
+"""A run that fails while its arm's other seeds finish is repeated once."""
+
+from jaxlab.research.experimentation import preregistration, runner
+from tests.research.support.study import study, write_config
+
+
+def test_sporadic_failure_is_repeated_once(tmp_path):
+    faults = {"once": {"failures": 1}, "twice": {"failures": 2}, "all": {"crash": 1}}
+    configs = {name: write_config(tmp_path, name, **x) for name, x in faults.items()}
+    arms = [{"name": name, "config": path} for name, path in configs.items()]
+    with study(tmp_path / "ws", configs=[*configs.values()], protocol=3) as context:
+        preregistration.propose_plan(
+            context, "eval/loss", "lower", arms, seeds=[1, 2], stage="pilot"
+        )
+        for _ in range(2):
+            result = runner.run_plan(context, 1).value
+            assert result["runs"] == {"done": 3, "failed": 3}
+            assert result["went_wrong"].keys() == {"twice", "all"}
+            assert [e.kind for e in context.events()].count("run_start") == 8
