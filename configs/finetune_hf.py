@@ -45,8 +45,8 @@ def config() -> Run:
     return Run(
         out="runs/finetune_hf",
         steps=500,
-        batch=8,
-        length=512,
+        batch_size=8,
+        seq_len=512,
         model=GPT(dtype=auto("bfloat16"), remat=auto("dots")),
         data=Data(corpus="stdlib", tokenizer="init", isolate_documents=True),
         optimizer=AdamW(lr=2e-5, b2=0.99, weight_decay=0.0, warmup=20, end_factor=0.0),
@@ -64,7 +64,7 @@ def adapt_to_flags(run: Run, previous: Run | None, on_cpu: bool) -> Run:
     model, optimizer = run.model, get_inner(run)
     assert isinstance(model, GPT) and isinstance(optimizer, AdamW | Optax)
     # Scanned layers are one array, in which a pattern cannot select a layer.
-    patterns = f"{run.trainable or ''} {run.lora.matrices or ''}"
+    patterns = f"{run.trainable or ''} {run.lora.target_modules or ''}"
     scan = not re.search(r"layer(?!s)|\d|\\d", patterns)
     dtype = auto("float32") if on_cpu else model.dtype
     lr = LORA_LR if run.lora.rank else optimizer.lr

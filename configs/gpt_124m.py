@@ -15,9 +15,9 @@ def config() -> Run:
     return Run(
         out="runs/gpt_124m",
         steps=20_000,
-        batch=256,
-        accumulate=auto(8),
-        length=2048,
+        batch_size=256,
+        grad_accum_steps=auto(8),
+        seq_len=2048,
         z_loss=1e-4,
         model=GPT(
             layers=12,

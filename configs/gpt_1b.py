@@ -16,9 +16,9 @@ def config() -> Run:
     return Run(
         out="runs/gpt_1b",
         steps=100_000,
-        batch=512,
-        accumulate=auto(8),
-        length=2048,
+        batch_size=512,
+        grad_accum_steps=auto(8),
+        seq_len=2048,
         z_loss=1e-4,
         model=GPT(
             layers=22,

@@ -13,8 +13,8 @@ def config() -> Run:
     return Run(
         out="runs/gpt_bytes",
         steps=600,
-        batch=16,
-        length=256,
+        batch_size=16,
+        seq_len=256,
         model=GPT(layers=4, width=192, heads=6, kv_heads=2),
         data=Data(corpus="stdlib", tokenizer="bytes"),
         optimizer=AdamW(lr=3e-3, warmup=50),

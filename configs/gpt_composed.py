@@ -26,8 +26,8 @@ def config() -> Run:
     return Run(
         out="runs/gpt_composed",
         steps=300,
-        batch=16,
-        length=128,
+        batch_size=16,
+        seq_len=128,
         model=GPT(layers=4, width=128, heads=4, kv_heads=2, scan=True),
         optimizer=NoLoCo(
             inner=AdamW(lr=3e-3, b1=0.6, warmup=30),

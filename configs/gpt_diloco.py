@@ -14,8 +14,8 @@ def config() -> Run:
     return Run(
         out="runs/gpt_diloco",
         steps=600,
-        batch=32,
-        length=128,
+        batch_size=32,
+        seq_len=128,
         model=GPT(layers=4, width=128, heads=4, kv_heads=2),
         optimizer=NoLoCo(
             inner=AdamW(lr=3e-3, warmup=50),

@@ -15,8 +15,8 @@ def config() -> Run:
     return Run(
         out="runs/gpt_gossip",
         steps=600,
-        batch=32,
-        length=128,
+        batch_size=32,
+        seq_len=128,
         model=GPT(layers=4, width=128, heads=4, kv_heads=2),
         optimizer=Gossip(inner=AdamW(lr=3e-3, b1=0.0, warmup=50)),
         mesh=MeshShape(replica=8, data=1),

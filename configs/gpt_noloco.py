@@ -15,15 +15,15 @@ def config() -> Run:
     return Run(
         out="runs/gpt_noloco",
         steps=600,
-        batch=32,
-        length=128,
+        batch_size=32,
+        seq_len=128,
         model=GPT(layers=4, width=128, heads=4, kv_heads=2),
         optimizer=NoLoCo(
             inner=AdamW(lr=3e-3, b1=0.6, warmup=50),
             inner_steps=6,
             momentum=0.6,
             nesterov=True,
-            wire="int8",
+            comm_dtype="int8",
             error_feedback=True,
         ),
         mesh=MeshShape(replica=8, data=1),

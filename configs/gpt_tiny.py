@@ -14,8 +14,8 @@ def config() -> Run:
     return Run(
         out="runs/gpt_tiny",
         steps=800,
-        batch=8,
-        length=128,
+        batch_size=8,
+        seq_len=128,
         model=GPT(
             layers=4, width=192, heads=2, tied=False, qk_norm=True, rope_theta=300.0
         ),
@@ -26,7 +26,7 @@ def config() -> Run:
             b2=0.99,
             schedule="wsd",
             warmup=100,
-            decay_share=0.6,
+            decay_fraction=0.6,
             end_factor=0.0,
         ),
         evaluate=Evaluate(every=400, batches=8),

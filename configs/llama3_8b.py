@@ -1,7 +1,7 @@
 """Llama 3 8B's architecture at 8,192 tokens, for 8 to 64 H100s.
 
     jaxlab train llama3_8b --data.corpus "/data/*.jsonl" --data.tokenizer tokenizer.json
-    jaxlab train llama3_8b --accumulate 1 ...    # on 32 or 64 GPUs
+    jaxlab train llama3_8b --grad-accum-steps 1 ...    # on 32 or 64 GPUs
 
 A step has 1 M tokens, in 4 micro-batches on one node of 8 GPUs. Each node shards
 weights and optimizer state over its GPUs (FSDP), and the nodes are data-parallel. The
@@ -17,9 +17,9 @@ def config() -> Run:
     return Run(
         out="runs/llama3_8b",
         steps=100_000,
-        batch=128,
-        accumulate=auto(4),
-        length=8192,
+        batch_size=128,
+        grad_accum_steps=auto(4),
+        seq_len=8192,
         model=GPT(
             vocab=128_256,
             layers=32,

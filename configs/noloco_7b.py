@@ -16,8 +16,8 @@ def config() -> Run:
     return Run(
         out="runs/noloco_7b",
         steps=25_000,
-        batch=2048,
-        length=1024,
+        batch_size=2048,
+        seq_len=1024,
         model=GPT(
             vocab=128_256,
             layers=32,

@@ -20,6 +20,7 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Any, Literal
 
 from jaxlab import storage
+from jaxlab._moved.fields import rename_flag
 from jaxlab._moved.later_fields import omit_later_defaults
 from jaxlab.config_json import from_json, read_json, to_json
 from jaxlab.core.model import (
@@ -47,6 +48,7 @@ from jaxlab.optimizers import (
 from jaxlab.parallel.mesh_config import Distributed, MeshShape, check_multiple
 from jaxlab.system.allocator import is_cpu_only
 from jaxlab.system.auto import auto
+from jaxlab.system.flag_synonyms import translate_flag
 from jaxlab.system.package import find_config
 
 if TYPE_CHECKING:
@@ -189,7 +191,7 @@ class Health:
     plan_mesh: bool = False
     """probe the links between processes at start-up, and order the devices so that mesh
     neighbours avoid slow links"""
-    compare_every: int = 100
+    sdc_check_every: int = 100
     """steps between checks for silent data corruption, which compare replicated arrays
     across devices, name the faulty device and stop without saving; also runs before
     each save; 0: never"""
@@ -206,6 +208,16 @@ class Evaluate:
     """steps between evaluations; 0: only at the end"""
     batches: int = 16
     """maximum number of batches in an evaluation; 0: all held-out data"""
+    holdout_fraction: float = 0.0
+    """fraction of the held-out data that training does not evaluate on, and which
+    `jaxlab research confirm` uses"""
+
+    def __post_init__(self) -> None:
+        if not 0 <= self.holdout_fraction < 1:
+            raise ConfigError(
+                f"evaluate.holdout_fraction is {self.holdout_fraction}, but must be at "
+                "least 0 and below 1"
+            )
 
 
 @dataclass(frozen=True)
@@ -332,7 +344,7 @@ class LoRA:
     rate of full fine-tuning; 0: no LoRA"""
     alpha: float = 32.0
     """LoRA alpha: adapters are scaled by alpha / rank"""
-    matrices: str | None = None
+    target_modules: str | None = None
     """regular expression for the matrices to adapt (target modules), such as
     attention/[qv]; None: all but the embedding, output head and expert router"""
 
@@ -352,11 +364,11 @@ class Run:
     """total optimizer steps, including those before a resume"""
     seed: int = 0
     """random seed of the initialization, the data order and the samples"""
-    batch: int = 16
+    batch_size: int = 16
     """global batch size, in sequences"""
-    length: int = 256
+    seq_len: int = 256
     """sequence length, in tokens"""
-    accumulate: int = auto(1)
+    grad_accum_steps: int = auto(1)
     """gradient accumulation steps (micro-batches per optimizer step); unless you set
     it, it grows until the step fits the accelerator"""
     z_loss: float = 0.0
@@ -510,6 +522,7 @@ def parse(argv: Sequence[str], prog: str = "jaxlab train") -> Any:
 
     `--optimizer NAME` and `--optimizer.inner NAME` select an optimizer, and any
     `--island` flag makes the run an island; their fields are then flags as well.
+    Other trainers' flags, such as `--learning-rate`, work where they mean the same.
 
     Defaults may depend on the flags: a config file's optional function
     `adapt_to_flags(run, previous, on_cpu)` gets the run with the flags applied, the run
@@ -544,10 +557,14 @@ def parse(argv: Sequence[str], prog: str = "jaxlab train") -> Any:
             f"usage: {prog} CONFIG [--field value ...], such as: {prog} gpt_tiny "
             "--steps 60 (`jaxlab configs` lists the configs)"
         )
+    flags = [translate_flag(flag, base) for flag in flags]
     run = _apply_flags(base, flags, f"{prog} CONFIG")
     if adapt := getattr(module, "adapt_to_flags", None):
         base = adapt(run, _load_previous(run.out), is_cpu_only(os.environ))
         run = _apply_flags(base, flags, f"{prog} CONFIG")
+    optimizer = get_inner(getattr(run, "optimizer", None))
+    if isinstance(optimizer, Optax) and any(".options" in flag for flag in flags):
+        optimizer.check_options()
     return _choose_duration(run, flags)
 
 
@@ -623,7 +640,8 @@ def _select_optimizer(base: Any, flags: Sequence[str]) -> tuple[Any, list[str]]:
 def _forward_to_inner(flag: str, optimizer: OuterOptimizer) -> str:
     """Rewrites `--optimizer.lr` to `--optimizer.inner.lr`, if only that exists."""
     rest = flag.removeprefix("--optimizer.")
-    name = rest.partition("=")[0].replace("-", "_").removeprefix("no_")
+    path = rename_flag(f"--{rest}", optimizer.inner)[2:].partition("=")[0]
+    name = path.partition(".")[0].replace("-", "_").removeprefix("no_")
     is_inner = name in getattr(optimizer.inner, "__dataclass_fields__", ())
     if rest == flag or not is_inner or hasattr(optimizer, name):
         return flag
@@ -674,7 +692,7 @@ def resolve_model(model: ModelConfig, tokenizer_vocab: int) -> ModelConfig:
 
 def validate(run: Run, mesh: MeshShape) -> None:
     """Raises ConfigError on out-of-range or incompatible fields of a resolved run."""
-    for name in ("steps", "batch", "length", "accumulate", "log_every"):
+    for name in ("steps", "batch_size", "seq_len", "grad_accum_steps", "log_every"):
         if getattr(run, name) < 1:
             raise ConfigError(f"{name} is {getattr(run, name)}, and must be at least 1")
     if run.ema is not None and not 0 < run.ema < 1:
@@ -689,9 +707,9 @@ def validate(run: Run, mesh: MeshShape) -> None:
             f"checkpoint.snapshot_seconds is {run.checkpoint.snapshot_seconds}, and "
             "must be 0 (none) or a number of seconds"
         )
-    if run.health.compare_every < 0:
+    if run.health.sdc_check_every < 0:
         raise ConfigError(
-            f"health.compare_every is {run.health.compare_every}, and must be a "
+            f"health.sdc_check_every is {run.health.sdc_check_every}, and must be a "
             "number of steps, or 0 (never)"
         )
     check_strategy(run)
@@ -710,10 +728,10 @@ def validate(run: Run, mesh: MeshShape) -> None:
     if implements(run.model, SupportsMeshCheck):
         run.model.check(mesh)
     mode = run.parallel.overlap
-    if run.parallel.is_manual and run.length % mesh.tensor:
+    if run.parallel.is_manual and run.seq_len % mesh.tensor:
         raise ConfigError(
-            f"length {run.length} is not a multiple of mesh.tensor {mesh.tensor}, but "
-            f"parallel.overlap {mode} shards the sequence dimension; change either "
+            f"seq_len {run.seq_len} is not a multiple of mesh.tensor {mesh.tensor}, "
+            f"but parallel.overlap {mode} shards the sequence dimension; change either "
             "value, or pass --parallel.overlap off"
         )
 
@@ -742,8 +760,13 @@ def check_epochs(run: Run) -> None:
 def check_batch_size(run: Run, mesh: MeshShape) -> None:
     """Raises ConfigError unless the batch can be sharded over a resolved mesh."""
     shards = mesh.replica * mesh.data * mesh.fsdp
-    micro_batch = run.batch // run.accumulate
-    check_multiple(run.batch, "batch", run.accumulate, "accumulate")
+    micro_batch = run.batch_size // run.grad_accum_steps
     check_multiple(
-        micro_batch, "batch / accumulate", shards, "mesh.replica x data x fsdp"
+        run.batch_size, "batch_size", run.grad_accum_steps, "grad_accum_steps"
+    )
+    check_multiple(
+        micro_batch,
+        "batch_size / grad_accum_steps",
+        shards,
+        "mesh.replica x data x fsdp",
     )

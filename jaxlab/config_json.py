@@ -14,23 +14,16 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Literal, NoReturn, Protocol
 
+from jaxlab._moved.fields import CLASSES, find_renames, get_stored_name, get_stored_type
+from jaxlab._moved.later_fields import OLD_DEFAULTS, ORIGINAL_FIELDS
 from jaxlab.errors import ConfigError, suggest_name
 from jaxlab.system.auto import unmark
 
 CONFIG_MODULES = ("jaxlab.config", "jaxlab.rl.config")
 """The modules whose dataclasses a saved config may name."""
-OLD_DEFAULTS: dict[str, dict[str, Any]] = {"AdamW": {"warmup_from_zero": True}}
-"""Values of fields that older saved configs lack, if they differ from the default."""
 
 MAX_BYTES, MAX_DEPTH = 2**24, 100
 """The limits of a config file; real ones have a few kilobytes and five levels."""
-
-ORIGINAL_FIELDS = {
-    "GPT": "vocab layers width heads kv_heads head_dim mlp activation tied qk_norm"
-    " rope_theta rope_scaling norm_eps scan remat dtype",
-    "RopeScaling": "factor low_freq_factor high_freq_factor original_length",
-}
-"""The fields that these classes had when checkpoints first recorded their model."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -56,15 +49,22 @@ class UnloadedConfig:
         self.build()
 
 
-def to_json(value: object) -> Any:
-    """Converts a config to JSON; each dataclass has its class name as `type`."""
+def to_json(value: object, stored: bool = True) -> Any:
+    """Converts a config to JSON; each dataclass has its class name as `type`.
+
+    With `stored`, fields have the names of the file format; otherwise, for display,
+    those of the flags. `from_json` reads both.
+    """
     if isinstance(value, UnloadedConfig):
         return value.entry
     if isinstance(value, tuple):
-        return tuple(map(to_json, value))
+        return tuple(to_json(item, stored) for item in value)
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
         fields = {f.name: getattr(value, f.name) for f in dataclasses.fields(value)}
-        return _identify(type(value)) | {k: to_json(v) for k, v in fields.items()}
+        return _identify(type(value)) | {
+            get_stored_name(value, k) if stored else k: to_json(v, stored)
+            for k, v in fields.items()
+        }
     return _identify(value) if callable(value) else unmark(value)
 
 
@@ -78,7 +78,9 @@ def to_checkpoint_json(value: object) -> Any:
     original = ORIGINAL_FIELDS.get(type(value).__name__)
     default = type(value)() if original else value
     return _identify(type(value)) | {
-        field.name: to_checkpoint_json(getattr(value, field.name))
+        get_stored_name(value, field.name): to_checkpoint_json(
+            getattr(value, field.name)
+        )
         for field in dataclasses.fields(value)
         if not original
         or field.name in original.split()
@@ -89,7 +91,7 @@ def to_checkpoint_json(value: object) -> Any:
 def _identify(target: Any) -> dict[str, Any]:
     """Returns the name of a class or function, and its file if it is not jaxlab's."""
     try:
-        name = {"type": target.__name__}
+        name = {"type": get_stored_type(target)}
         if target.__module__.partition(".")[0] == "jaxlab":
             return name
         return name | {"file": Path(inspect.getfile(target)).name}
@@ -159,10 +161,16 @@ def from_json(
     if not isinstance(cls, type):
         return cls  # a function
     hints = typing.get_type_hints(cls)
-    fields = {}
+    fields, renames = {}, find_renames(cls)
     for name, item in (OLD_DEFAULTS.get(cls.__name__, {}) | value).items():
         if name in ("type", "file"):
             continue
+        if renames.get(name) in value:
+            raise ConfigError(
+                f"{where} has both {name} and {renames[name]}, two names of one field; "
+                "remove either"
+            )
+        name = renames.get(name, name)
         if name not in hints:
             raise ConfigError(
                 f"{where}: {cls.__name__} has no field {name!r}"
@@ -181,7 +189,7 @@ def from_json(
 
 def _find_dataclass(name: str) -> Any:
     for module in CONFIG_MODULES:
-        cls = vars(importlib.import_module(module)).get(name)
+        cls = vars(importlib.import_module(module)).get(CLASSES.get(name, name))
         if dataclasses.is_dataclass(cls):
             return cls
     return None

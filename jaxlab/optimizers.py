@@ -5,6 +5,7 @@ Configs are parsed without JAX, so it is imported only where an optimizer is bui
 
 from __future__ import annotations
 
+import inspect
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, Protocol, cast, runtime_checkable
@@ -83,7 +84,7 @@ class AdamW:
     a linear decay) or constant"""
     warmup: int = 50
     """learning rate warmup steps"""
-    decay_share: float = 0.2
+    decay_fraction: float = 0.2
     """with wsd: fraction of the steps in which the learning rate decays"""
     end_factor: float = 0.1
     """with cosine and wsd: final learning rate, as a fraction of the peak"""
@@ -100,7 +101,7 @@ class AdamW:
             steps,
             schedule=self.schedule,
             warmup=self.warmup,
-            decay_share=self.decay_share,
+            decay_fraction=self.decay_fraction,
             end_factor=self.end_factor,
             from_zero=self.warmup_from_zero,
         )
@@ -148,7 +149,7 @@ class NoLoCo:
     exchange: Literal["fused", "pair"] = "fused"
     """payload per weight: one value (fused), or two as in the NoLoCo paper (pair); the
     result is the same"""
-    wire: Literal["float32", "bfloat16", "int8"] = "float32"
+    comm_dtype: Literal["float32", "bfloat16", "int8"] = "float32"
     """communication dtype of the exchange"""
     error_feedback: bool = False
     """add the bfloat16 or int8 quantization error to the next exchange"""
@@ -204,7 +205,7 @@ class NoLoCo:
             "group_size": self.group_size,
             "seed": seed,
             "exchange": self.exchange,
-            "wire_dtype": None if self.wire == "float32" else self.wire,
+            "wire_dtype": None if self.comm_dtype == "float32" else self.comm_dtype,
             "error_feedback": self.error_feedback,
             "exchange_inner": self.exchange_inner,
         }
@@ -266,8 +267,9 @@ class Optax:
 
     name: str = "adamw"
     """name of the optimizer in optax, such as adafactor, lion or contrib.muon"""
-    options: dict[str, float | int | bool | str] = field(default_factory=dict)
-    """keyword arguments of the optimizer, other than the learning rate"""
+    options: dict[str, float | int | bool | str | None] = field(default_factory=dict)
+    """keyword arguments of the optimizer, other than the learning rate; KEY VALUE pairs
+    on the command line are added to those of the config"""
     lr: float = 1e-3
     """peak learning rate"""
     clip: float | None = 1.0
@@ -277,7 +279,7 @@ class Optax:
     a linear decay) or constant"""
     warmup: int = 50
     """learning rate warmup steps"""
-    decay_share: float = 0.2
+    decay_fraction: float = 0.2
     """with wsd: fraction of the steps in which the learning rate decays"""
     end_factor: float = 0.1
     """with cosine and wsd: final learning rate, as a fraction of the peak"""
@@ -298,14 +300,7 @@ class Optax:
         """
         import optax
 
-        factory = optax
-        for part in self.name.split("."):
-            factory = getattr(factory, part, None)
-        if not callable(factory):
-            names = [*dir(optax), *(f"contrib.{name}" for name in dir(optax.contrib))]
-            hint = suggest_name(self.name, [*OPTIMIZER_NAMES, *names])
-            raise ConfigError(f"optimizer.name: optax has no {self.name}{hint}")
-        options = self.options | options
+        factory, options = self._find_factory(), self.options | options
         try:
             tx: Any = factory(learning_rate=self.learning_rate(steps), **options)
         except TypeError as error:
@@ -313,8 +308,31 @@ class Optax:
         clip = [] if self.clip is None else [optax.clip_by_global_norm(self.clip)]
         return optax.with_extra_args_support(optax.chain(*clip, tx))
 
+    def check_options(self) -> None:
+        """Raises ConfigError if an option is text where optax has a number or bool."""
+        for name, value in self.options.items():
+            if isinstance(value, str):
+                parameter = inspect.signature(self._find_factory()).parameters.get(name)
+                if parameter and isinstance(parameter.default, int | float):
+                    raise ConfigError(
+                        f"optimizer.options {name} is {value!r}, and must be a value "
+                        f"like {parameter.default}"
+                    )
 
-SCHEDULE_FIELDS = ("schedule", "warmup", "decay_share", "end_factor")
+    def _find_factory(self) -> Any:
+        import optax
+
+        factory = optax
+        for part in self.name.split("."):
+            factory = getattr(factory, part, None)
+        if not callable(factory):
+            names = [*dir(optax), *(f"contrib.{name}" for name in dir(optax.contrib))]
+            hint = suggest_name(self.name, [*OPTIMIZER_NAMES, *names])
+            raise ConfigError(f"optimizer.name: optax has no {self.name}{hint}")
+        return factory
+
+
+SCHEDULE_FIELDS = ("schedule", "warmup", "decay_fraction", "end_factor")
 """The fields that define a learning rate schedule."""
 OPTIMIZER_NAMES = ("adamw", "muon", "gossip", "noloco", "diloco")
 """The names that `choose_optimizer` knows besides those of optax."""

@@ -36,7 +36,7 @@ the device.
 
 
 def train(
-    run: config.Run, say: logs.Sink | None = print, callback: Callback | None = None
+    run: config.Run, log_fn: logs.Sink | None = print, callback: Callback | None = None
 ) -> State:
     """Trains a language model for `run.steps` or `run.epochs`, resuming if it can.
 
@@ -44,8 +44,8 @@ def train(
 
     Args:
         run: the config.
-        say: receives process 0's log messages, while warnings go to stderr. None leaves
-            both to the handlers of the `logging` logger "jaxlab".
+        log_fn: receives process 0's log messages, while warnings go to stderr. None
+            leaves both to the handlers of the `logging` logger "jaxlab".
         callback: called after each step; see `Callback`.
 
     Returns:
@@ -63,7 +63,7 @@ def train(
         >>> _ = Path("text.txt").write_text("to be or not to be " * 2000)
         >>> run = Run(
         ...     steps=2,
-        ...     length=16,
+        ...     seq_len=16,
         ...     model=GPT(layers=1, width=16, heads=2),
         ...     data=Data("text.txt"),
         ...     sample=Sample(tokens=0),
@@ -72,7 +72,7 @@ def train(
         step 1
         step 2
     """
-    sink = None if say is None else ignore_write_errors(say)
+    sink = None if log_fn is None else ignore_write_errors(log_fn)
     with logs.forward_to(sink, stderr_level=logging.WARNING), open_job(run) as job:
         job, state, resume_step = restore_or_init(job)
         run, start = job.program.run, resume_step or 0

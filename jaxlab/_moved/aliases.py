@@ -9,22 +9,29 @@ from typing import Any
 
 from jaxlab._moved.adapters import ADAPTERS
 from jaxlab._moved.arguments import ARGUMENTS
+from jaxlab._moved.fields import FIELDS, find_renames
 from jaxlab._moved.members import MEMBERS
 from jaxlab._moved.modules import MODULES
 from jaxlab._moved.names import NAMES
 
+_TABLES = NAMES, FIELDS, MEMBERS, ARGUMENTS, ADAPTERS
 _METHODS = FunctionType, classmethod, staticmethod
 
 
 def needs_aliases(module: str) -> bool:
     """Returns whether any table has entries for a module."""
-    return any(module in table for table in (NAMES, MEMBERS, ARGUMENTS, ADAPTERS))
+    return any(module in table for table in _TABLES)
 
 
 def add_aliases(module: ModuleType) -> None:
     """Makes a module that has just run answer to its released names."""
     module.__class__ = _Module
     scope = vars(module)
+    for name, renames in FIELDS.get(module.__name__, {}).items():
+        if isinstance(scope[name], type):
+            _alias_fields(scope[name], renames)
+        else:
+            scope[name] = _accept_keywords(scope[name], renames)
     for name, renames in MEMBERS.get(module.__name__, {}).items():
         _alias_members(scope[name], renames)
     for name, converter in ADAPTERS.get(module.__name__, {}).items():
@@ -136,6 +143,68 @@ class _Forward:
         setattr(instance, self._name, value)
 
 
+class _ForwardField(_Forward):
+    """A `_Forward` that lets `object.__setattr__` write to a frozen dataclass."""
+
+    def __set__(self, instance: Any, value: Any) -> None:
+        object.__setattr__(instance, self._name, value)
+
+
+def _alias_fields(cls: Any, renames: Mapping[str, str]) -> None:
+    """Adds old field names to a NamedTuple, or to a dataclass and its subclasses."""
+    import inspect  # too slow for every `import jaxlab`
+
+    for old, new in renames.items():
+        setattr(cls, old, _ForwardField(new))
+    if issubclass(cls, tuple):
+        for name in ("__new__", "_replace"):
+            setattr(cls, name, _accept_keywords(getattr(cls, name), renames))
+        return
+
+    # `@dataclass` writes a subclass's `__init__` after `__init_subclass__` has run.
+    @functools.wraps(cls.__init__)
+    def wrap_init(kind: Any, /, *args: Any, **kwargs: Any) -> Any:
+        for owner in kind.__mro__:
+            init = vars(owner).get("__init__")
+            if init and not hasattr(init, "renames") and find_renames(owner):
+                own = inspect.signature(init).parameters  # it may be handwritten
+                names = {k: v for k, v in find_renames(owner).items() if v in own}
+                owner.__init__ = _accept_keywords(init, names)
+        return object.__new__(kind)
+
+    def adopt_defaults(subclass: Any, **options: Any) -> None:
+        super(cls, subclass).__init_subclass__(**options)
+        hints = subclass.__annotations__
+        for old in renames.keys() & hints.keys():
+            hints[renames[old]] = hints.pop(old)
+        for old in renames.keys() & vars(subclass).keys():
+            setattr(subclass, renames[old], vars(subclass)[old])
+            delattr(subclass, old)
+
+    def unpickle(instance: Any, state: dict[str, Any]) -> None:
+        names = find_renames(type(instance))
+        vars(instance).update({names.get(k, k): value for k, value in state.items()})
+
+    cls.__new__, cls.__setstate__ = staticmethod(wrap_init), unpickle
+    cls.__init_subclass__ = classmethod(adopt_defaults)
+
+
+def _accept_keywords(
+    function: Callable[..., Any], renames: Mapping[str, str]
+) -> Callable[..., Any]:
+    """Wraps a function so that it accepts old keywords as well as new ones."""
+
+    @functools.wraps(function)
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        # The old keyword wins: `dataclasses.replace` passes the new one as well.
+        for old in renames.keys() & kwargs.keys():
+            kwargs[renames[old]] = kwargs.pop(old)
+        return function(*args, **kwargs)
+
+    vars(wrapper)["renames"] = renames
+    return wrapper
+
+
 def _alias_members(cls: Any, renames: Mapping[str, str]) -> None:
     """Adds old member names to a class; subclasses may override either name."""
     for old, new in renames.items():
@@ -167,20 +236,15 @@ def _alias_method_arguments(cls: Any, name: str, renames: Mapping[str, str]) -> 
 def _alias_arguments(
     function: Callable[..., Any], renames: Mapping[str, str]
 ) -> Callable[..., Any]:
-    """Wraps a function so that it accepts old keywords as well as new ones.
+    """Wraps a function as `_accept_keywords` does, and reports the released signature.
 
-    The wrapper reports the released signature, which `jax.jit(static_argnames=...)`
-    and other callers that inspect it were written against.
+    `jax.jit(static_argnames=...)` and other callers that inspect it were written
+    against that one.
     """
     import inspect  # too slow for every `import jaxlab`
 
-    @functools.wraps(function)
-    def wrapper(*args: Any, **kwargs: Any) -> Any:
-        # The old keyword wins: `dataclasses.replace` passes the new one as well.
-        for old in renames.keys() & kwargs.keys():
-            kwargs[renames[old]] = kwargs.pop(old)
-        return function(*args, **kwargs)
-
+    wrapper = _accept_keywords(function, renames)
+    del vars(wrapper)["renames"]  # the signature has them
     signature, old_names = (
         inspect.signature(function),
         {v: k for k, v in renames.items()},

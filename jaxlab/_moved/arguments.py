@@ -107,7 +107,7 @@ ARGUMENTS: dict[str, dict[str, dict[str, str]]] = {
         "run_agent": {"wishes": "stop_signals"},
         "start": {"boards": "status_dir", "order": "spec"},
     },
-    "jaxlab.health.planning.clos_simulator": {
+    "jaxlab.experimental.clos_simulator": {
         "Paths.__new__": {"arrives": "target_port", "leaves": "source_port"}
     },
     "jaxlab.health.planning.ring_search": {
@@ -732,3 +732,6 @@ ARGUMENTS: dict[str, dict[str, dict[str, str]]] = {
     "jaxlab.training.signals": {"stop_agreed": {"asked": "signals"}},
     "jaxlab.training.throughput": {"StepTimer.__init__": {"made": "program"}},
 }
+
+RESEARCH_COMMANDS = {"say": "message"}
+"""Subcommands of `jaxlab research`, by their old names."""

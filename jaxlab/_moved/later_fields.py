@@ -1,19 +1,37 @@
-"""The config fields added after 0.2.0, with their defaults.
+"""The config fields that were added after a release had stored their class.
 
 Studies hash a config's JSON, and RL runs store its fields in checkpoints and cache
-keys. Both omit these defaults, so that stored runs keep their ids and resume.
+keys. Both omit such fields at their defaults, so that stored runs keep their ids and
+resume. All names here are the stored ones.
 """
 
 from typing import Any
 
+from jaxlab._moved.fields import get_stored_type
+
+OLD_DEFAULTS: dict[str, dict[str, Any]] = {"AdamW": {"warmup_from_zero": True}}
+"""Values of fields that older saved configs lack, if they differ from the default."""
+ORIGINAL_FIELDS = {
+    "GPT": "vocab layers width heads kv_heads head_dim mlp activation tied qk_norm"
+    " rope_theta rope_scaling norm_eps scan remat dtype",
+    "RopeScaling": "factor low_freq_factor high_freq_factor original_length",
+}
+"""The fields that these classes had when checkpoints first recorded their model."""
 LATER_DEFAULTS = {
     "Run": {"epochs": None, "deterministic": False, "trainable_tokens": None},
     "Init": {"revision": None},
     "Optax": {"muon_per_layer": True},
+    "Evaluate": {"holdout_fraction": 0.0},
     "Health": {"monitor": True},
     "Island": {"may_differ": ()},
     "Data": {"columns": (), "overlong": "truncate", "mix": (), "allow_change": False},
-    "Envs": {"labels": False},
+    "Envs": {
+        "labels": False,
+        "elements": False,
+        "screenshots": "plain",
+        "max_actions": 128,
+        "page_format": None,
+    },
     "Rollout": {"dtype": "float32"},
     "WritingPolicy": dict(scan=False, cache_features=False, shared=1, image_adapter=0),
     "RLRun": {
@@ -21,8 +39,10 @@ LATER_DEFAULTS = {
         "trainers": 1,
         "frozen_dtype": "auto",
         "monitor": True,
+        "max_env_steps": None,
     },
 }
+"""The fields added after 0.2.0, with their defaults."""
 
 
 def find_later_defaults(section: Any) -> dict[str, Any]:
@@ -31,7 +51,7 @@ def find_later_defaults(section: Any) -> dict[str, Any]:
         name: getattr(section, name)
         for kind in type(section).__mro__
         if kind.__module__.startswith("jaxlab.")
-        for name, default in LATER_DEFAULTS.get(kind.__name__, {}).items()
+        for name, default in LATER_DEFAULTS.get(get_stored_type(kind), {}).items()
         if getattr(section, name) == default
     }
 

@@ -61,7 +61,7 @@ MEMBERS: dict[str, dict[str, dict[str, str]]] = {
             "writing": "log_thread",
         }
     },
-    "jaxlab.health.planning.clos_simulator": {
+    "jaxlab.experimental.clos_simulator": {
         "Paths": {"arrives": "target_port", "leaves": "source_port"}
     },
     "jaxlab.health.protocol": {

@@ -3,6 +3,8 @@
 An old name maps to `"new_name"` in the same module, or to `"module:new_name"`.
 """
 
+from jaxlab._moved.fields import CLASSES
+
 NAMES: dict[str, dict[str, str]] = {
     "jaxlab.checkpoint": {
         "CheckpointError": "jaxlab.errors:CheckpointError",
@@ -343,7 +345,7 @@ NAMES: dict[str, dict[str, str]] = {
         "END": "EXIT_TIMEOUT_S",
         "agents": "ray_agent_launcher",
     },
-    "jaxlab.health.planning.clos_simulator": {
+    "jaxlab.experimental.clos_simulator": {
         "Moment": "AdaptiveState",
         "adapt": "simulate_adaptive",
         "ecmp": "route_ecmp",
@@ -803,7 +805,7 @@ NAMES: dict[str, dict[str, str]] = {
         "compiler_options": "jaxlab.overlap.analysis.aot:compiler_options",
         "target_mesh": "jaxlab.overlap.analysis.aot:target_mesh",
     },
-    "jaxlab.overlap.analysis.t3_simulator": {"React": "Callback", "run": "simulate"},
+    "jaxlab.experimental.t3_simulator": {"React": "Callback", "run": "simulate"},
     "jaxlab.overlap.collective_matmul.pallas_kernels": {"SEMAPHORES": "MAX_SEMAPHORES"},
     "jaxlab.overlap.collective_matmul.permute": {
         "UNROLLED": "MAX_UNROLLED",
@@ -1419,16 +1421,16 @@ NAMES: dict[str, dict[str, str]] = {
     },
     "jaxlab.research.writeup.claim_lint": {
         "MARK": "PLACEHOLDER",
-        "TERMS": "jaxlab._legacy.manuscript:TERMS",
-        "literals": "jaxlab._legacy.manuscript:find_literals",
+        "TERMS": "jaxlab.research.writeup.plain.lint:TERMS",
+        "literals": "jaxlab.research.writeup.plain.lint:find_literals",
         "of_others": "is_cited_finding",
-        "results": "jaxlab._legacy.manuscript:find_result_words",
+        "results": "jaxlab.research.writeup.plain.lint:find_result_words",
         "sentences": "split_sentences",
     },
     "jaxlab.research.writeup.disclosures": {
-        "MARK": "jaxlab._legacy.papers:PLACEHOLDER",
+        "MARK": "jaxlab.research.writeup.plain.paper:PLACEHOLDER",
         "in_all": "total_runs_sentence",
-        "missing": "jaxlab._legacy.papers:missing_placeholders",
+        "missing": "jaxlab.research.writeup.plain.paper:missing_placeholders",
         "told": "required_disclosures",
     },
     "jaxlab.research.writeup.facts": {
@@ -1451,9 +1453,9 @@ NAMES: dict[str, dict[str, str]] = {
     "jaxlab.research.writeup.manuscript": {
         "check_shape": "check_schema",
         "claim": "expand_claim",
-        "expand": "jaxlab._legacy.manuscript:expand",
-        "lint": "jaxlab._legacy.manuscript:lint",
-        "parse": "jaxlab._legacy.manuscript:parse",
+        "expand": "jaxlab.research.writeup.plain.lint:expand",
+        "lint": "jaxlab.research.writeup.plain.lint:lint",
+        "parse": "jaxlab.research.writeup.plain.lint:parse",
         "texts": "iter_texts",
     },
     "jaxlab.research.writeup.partial_report": {
@@ -1469,27 +1471,27 @@ NAMES: dict[str, dict[str, str]] = {
         "count": "count_fact_id",
         "fields": "partition_fields",
         "results": "results_blocks",
-        "runs": "jaxlab._legacy.papers:runs_table",
+        "runs": "jaxlab.research.writeup.plain.paper:runs_table",
         "setting": "setting_cell",
         "settings": "settings_table",
     },
     "jaxlab.research.writeup.templates": {
         "CITED": "CITATION_QUERIES",
-        "METHODS": "jaxlab._legacy.papers:METHOD_CITATIONS",
+        "METHODS": "jaxlab.research.writeup.plain.paper:METHOD_CITATIONS",
         "Made": "Section",
         "UNJUDGED": "UNTESTED_TEXT",
-        "draft": "render_section",
+        "draft": "jaxlab.research.writeup.build_pdf:render_section",
         "main_plan": "select_main_plan",
     },
     "jaxlab.research.writeup.typeset": {
-        "LAYOUTS": "jaxlab._legacy.typeset:LAYOUTS",
-        "NEWEST": "jaxlab._legacy.typeset:LATEST_LAYOUT",
+        "LAYOUTS": "jaxlab.research.writeup.plain.render:LAYOUTS",
+        "NEWEST": "jaxlab.research.writeup.plain.render:LATEST_LAYOUT",
         "OTHER": "jaxlab.research.writeup.build_pdf:LLM_FOOTER",
         "RULE_BASED": "jaxlab.research.writeup.build_pdf:RULE_BASED_FOOTER",
-        "Source": "jaxlab._legacy.typeset:Source",
-        "cited": "jaxlab._legacy.typeset:citation_keys",
-        "latex": "jaxlab._legacy.typeset:to_latex",
-        "typst": "jaxlab._legacy.typeset:to_typst",
+        "Source": "jaxlab.research.writeup.plain.render:Source",
+        "cited": "jaxlab.research.writeup.plain.render:citation_keys",
+        "latex": "jaxlab.research.writeup.plain.render:to_latex",
+        "typst": "jaxlab.research.writeup.plain.render:to_typst",
     },
     "jaxlab.rl": {
         "expire": "jaxlab.rl.algorithm.curation:pool_expire",
@@ -1506,7 +1508,11 @@ NAMES: dict[str, dict[str, str]] = {
     "jaxlab.rl.algorithm.loss": {
         "stepwise_advantage": "jaxlab.rl.algorithm.advantage:stepwise_advantage"
     },
-    "jaxlab.rl.config": {"HELD_OUT": "FIRST_EVAL_SEED", "complete": "resolve_defaults"},
+    "jaxlab.rl.config": {
+        "HELD_OUT": "FIRST_EVAL_SEED",
+        "complete": "resolve_defaults",
+        **CLASSES,
+    },
     "jaxlab.rl.dashboard.metrics": {
         "HOPELESS": "NO_REWARD_EPISODES",
         "LISTED": "MAX_LISTED_TASKS",
@@ -1850,12 +1856,14 @@ NAMES: dict[str, dict[str, str]] = {
         "KINDS": "NUM_KINDS",
         "LENGTH": "MAX_ACTION_TOKENS",
     },
+    "jaxlab.rl.policies.pointer.config": {"GuiSizes": "PointerSizes"},
     "jaxlab.rl.policies.pointer.network": {
         "aligned": "stack_row_column_max",
         "around": "neighborhood_max",
         "patches": "extract_patches",
     },
     "jaxlab.rl.policies.pointer.policy": {"check": "validate_sizes"},
+    "jaxlab.rl.policies.vlm.config": {"WriterSizes": "VLMSizes"},
     "jaxlab.rl.policies.vlm.policy": {
         "CHUNK": "PREFILL_CHUNK",
         "Laid": "PromptBatch",

@@ -20,9 +20,10 @@ from typing import Any, NamedTuple
 
 import jax
 
-from jaxlab.checkpoint import _compat, chunks, layout, manifest, orbax_io
+from jaxlab.checkpoint import chunks, layout, manifest, orbax_io
 from jaxlab.errors import UserError
 from jaxlab.storage import AnyPath, check_lock, copy_file
+from jaxlab.system import coordination
 from jaxlab.system.logs import get_logger
 
 logger = get_logger(__name__)
@@ -60,9 +61,9 @@ def start_save(request: SaveRequest) -> Future[None]:
 def _save(request: SaveRequest, key: str) -> None:
     try:
         if process := jax.process_index():
-            _unpack(_compat.receive(f"{key}/started"))
-            _compat.publish(f"{key}/{process}", _attempt(lambda: _follow(request)))
-            _unpack(_compat.receive(f"{key}/committed"))
+            _unpack(coordination.receive(f"{key}/started"))
+            coordination.publish(f"{key}/{process}", _attempt(lambda: _follow(request)))
+            _unpack(coordination.receive(f"{key}/committed"))
         else:
             peers = _Peers(key)
             outcome = _attempt(lambda: _lead(request, peers))
@@ -82,13 +83,15 @@ class _Peers:
     def announce(self, outcome: str) -> None:
         """Sends the outcome of the current stage; the others stop after a failure."""
         if self._others:
-            _compat.publish(f"{self._key}/{next(self._stages)}", outcome)
+            coordination.publish(f"{self._key}/{next(self._stages)}", outcome)
 
     def run_together(self, write: Callable[[], Files]) -> list[Files]:
         """Lets all processes write, waits for all, and returns the files of each."""
         self.announce(_attempt(lambda: None))
         own = _attempt(write)
-        rest = [_compat.receive(f"{self._key}/{i}", delete=True) for i in self._others]
+        rest = [
+            coordination.receive(f"{self._key}/{i}", delete=True) for i in self._others
+        ]
         return [_unpack(receipt) for receipt in (own, *rest)]
 
 

@@ -16,8 +16,5 @@ COMMANDS = {
     "overlap": "tune how a train step overlaps collectives, or report its schedule",
 }
 """Each command's name and its help line."""
-MODULES = {
-    name: f"{__name__}.{'health.' * (name in ('analyze', 'doctor'))}{name}"
-    for name in COMMANDS
-}
+MODULES = {name: f"{__name__}.{name}" for name in COMMANDS}
 """Each command's module."""

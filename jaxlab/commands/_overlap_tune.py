@@ -93,8 +93,8 @@ def make_random_batch(program: "Program") -> "Batch":
     from jaxlab.parallel.host_batch import local_rows, put_batch
 
     run, mesh = program.run, program.mesh
-    rows = run.batch // run.accumulate
-    local, shape = local_rows(mesh, rows), (run.accumulate, rows, run.length + 1)
+    rows = run.batch_size // run.grad_accum_steps
+    local, shape = local_rows(mesh, rows), (run.grad_accum_steps, rows, run.seq_len + 1)
     tokens = np.random.default_rng(0).integers(program.vocab, size=shape, dtype="int32")
     inputs, targets = tokens[:, local, :-1], tokens[:, local, 1:]
     documents = 1 + np.cumsum(inputs % 64 == 0, axis=-1, dtype=np.int32)
@@ -156,11 +156,13 @@ def build_baseline(run: config.Run) -> "Program":
     """Builds the program that `jaxlab train` runs if nothing has been tuned."""
     from jaxlab.training.fit.job import build_fitted_program
     from jaxlab.training.inputs import load_tokens, resolve_init
+    from jaxlab.training.program import make_job_mesh
 
     parallel = dataclasses.replace(run.parallel, overlap="off")
     run = resolve_init(dataclasses.replace(run, parallel=parallel))
     # The corpus may determine the vocabulary.
-    return build_fitted_program(run, load_tokens(run.data, run.data.corpus))
+    tokens = load_tokens(run.data, run.data.corpus)
+    return build_fitted_program(run, tokens, make_job_mesh(run))
 
 
 def main(arguments: list[str]) -> None:

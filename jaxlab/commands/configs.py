@@ -12,6 +12,8 @@ from jaxlab.system.files import require_local
 from jaxlab.system.flags import program_name
 from jaxlab.system.package import find_config, shipped_configs
 
+GUI_STARTING_POINTS = ("gui_pix", "gui_smolvlm", "gui_web")
+
 
 def main(arguments: list[str]) -> None:
     """Lists the shipped configs, or copies one."""
@@ -31,8 +33,10 @@ def _list() -> None:
     width = max(map(len, shipped)) + 2
     for name, path in shipped.items():
         first, *_ = (ast.get_docstring(ast.parse(path.read_text())) or " ").splitlines()
-        print(f"{name:{width}}{first}")
-    print("\nTrain one: jaxlab train NAME. Edit one: jaxlab configs copy NAME .")
+        label = f"{name} *" if name in GUI_STARTING_POINTS else name
+        print(f"{label:{width}}{first}")
+    print("\n* For a GUI agent, start from one of these.")
+    print("Train one: jaxlab train NAME. Edit one: jaxlab configs copy NAME .")
 
 
 def _copy(name: str, to: str = ".") -> None:

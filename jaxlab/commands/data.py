@@ -49,11 +49,11 @@ class Arguments:
     """ROLE=COLUMN for columns with unusual names, such as prompt=Frage"""
     mix: tuple[str, ...] = ()
     """further corpora to tokenize with the same tokenizer, each as CORPUS=FRACTION"""
-    length: int | None = None
+    seq_len: int | None = None
     """sequence length: also report how conversations are packed, truncated and dropped
     """
     overlong: Literal["truncate", "drop", "split"] = "truncate"
-    """conversations longer than --length: truncate at a turn, drop, or split"""
+    """conversations longer than --seq-len: truncate at a turn, drop, or split"""
     hosts: int = 1
     """number of hosts that run this command and share the work through --cache"""
     host: int = 0
@@ -65,10 +65,10 @@ class Arguments:
 def main(arguments: list[str]) -> None:
     """Prepares and verifies the token files, and prints a summary."""
     args = parse_options(Arguments, arguments, program_name("data"))
-    if args.length is not None and args.length < 1:
-        raise ConfigError(f"--length is {args.length}; it must be at least 1")
-    if args.length is None and args.overlong != "truncate":
-        raise ConfigError(f"--overlong {args.overlong} needs --length")
+    if args.seq_len is not None and args.seq_len < 1:
+        raise ConfigError(f"--seq-len is {args.seq_len}; it must be at least 1")
+    if args.seq_len is None and args.overlong != "truncate":
+        raise ConfigError(f"--overlong {args.overlong} needs --seq-len")
     tokens = data.load(
         args.corpus,
         args.tokenizer,
@@ -90,5 +90,5 @@ def main(arguments: list[str]) -> None:
         within = "" if count is None else f" in {count:,} {unit}"
         print(f"{split}: {tokens.meta['tokens'][split]:,} tokens{within}")
     print(f"vocabulary: {tokens.tokenizer.vocab_size:,}")
-    for line in data.describe_corpus(tokens, args.length, args.overlong):
+    for line in data.describe_corpus(tokens, args.seq_len, args.overlong):
         print(line)

@@ -8,12 +8,13 @@ jaxlab eval runs/gpt_tiny --corpus book.txt
 jaxlab eval runs/gpt_tiny --tasks arc_easy my_task.yaml
 
 For a GUI agent: its success rate on held-out episodes, compared with an expert, a
-random policy and the agent given shuffled instructions. MiniWoB++ is scored by Farama's
-own environments, in a browser driven by Selenium.
+random policy and the agent given shuffled instructions. It also reports the fraction of
+the problems that occurred in training, and the success rate on the others. On pixels,
+MiniWoB++ is scored by Farama's own environments, in a browser driven by Selenium.
 
 jaxlab eval runs/gui_miniwob --tasks click-dialog --seeds 1000000:1000200
 jaxlab eval runs/gui_miniwob --check
-jaxlab eval runs/gui_miniwob --actors policy --pictures episodes
+jaxlab eval runs/gui_miniwob --actors policy --render-dir episodes
 """
 
 import dataclasses
@@ -94,7 +95,7 @@ class AgentEvaluation:
     """number of parallel environments"""
     check: bool = False
     """recompute the last report from its saved episodes, without new rollouts"""
-    pictures: Path | None = None
+    render_dir: Path | None = None
     """folder for screenshots annotated with actions: for each task, one successful and
     one failed episode of the first of --actors
     """
@@ -183,12 +184,12 @@ def evaluate_tasks(options: Evaluation) -> dict[str, object]:
     model = _load_model(options)
     if _is_hf_checkpoint(options.folder):
         base = inspect_model(options.folder)
-        length = base.context or model.run.length
+        length = base.context or model.run.seq_len
     else:
         base = read_base(
             options.folder, model.run.init.path, model.run.out, options.base
         )
-        length = max(base.context, model.run.length)
+        length = max(base.context, model.run.seq_len)
     results = eval_harness.evaluate(
         model,
         options.tasks,
@@ -230,7 +231,7 @@ def evaluate_agent(options: AgentEvaluation) -> dict[str, object]:
         options.actors,
         env=options.env,
         workers=options.workers,
-        pictures=options.pictures,
+        render_dir=options.render_dir,
         code=options.code,
         initial=options.initial,
     )

@@ -56,7 +56,7 @@ class Export:
     code: str | None = None
     """Python file that defines the run's custom optimizer; it is executed"""
     base: str | None = None
-    """the run's base model (--init.path or --policy.folder), if it has moved"""
+    """the run's base model (--init.path or --policy.model), if it has moved"""
     step: int | Literal["best"] | None = None
     """the run's checkpoint: a step, or best for the lowest eval/loss; None: the latest
     """
@@ -102,12 +102,12 @@ def _load_exportable_run(folder: str | Path, code: str | None) -> "Run | RLRun":
         raise UserError(f"{folder} is already a Hugging Face checkpoint")
     run = config.load(config_path, code)
     if not isinstance(run, config.Run):
-        from jaxlab.rl.config import WritingPolicy
+        from jaxlab.rl.config import VLMPolicy
 
-        if not isinstance(run.policy, WritingPolicy) or run.policy.folder is None:
+        if not isinstance(run.policy, VLMPolicy) or run.policy.model is None:
             raise UserError(
                 f"{folder} is the run of an agent that transformers does not support; "
-                "only a pretrained VLM (--policy.folder) can be exported"
+                "only a pretrained VLM (--policy.model) can be exported"
             )
         return run
     if type(run.model) is not config.GPT:
@@ -229,7 +229,7 @@ def _write_model(
         print(_ROUNDING_WARNING, file=sys.stderr)
     settings = {
         "dtype": dtype if options.dtype == "auto" else options.dtype,
-        "context": max(run.length, base.context),
+        "context": max(run.seq_len, base.context),
         "max_shard_size": int(options.shard_size * 1e9),
     }
     with_vision = bool(base.multimodal_architecture) and not options.text_only
@@ -245,17 +245,17 @@ def _write_policy(options: Export, run: "RLRun") -> None:
     """Exports the weights that `jaxlab eval` evaluates: the latest published ones."""
     from jaxlab.models import hf
     from jaxlab.models.vlm import hf_checkpoint, peft_export
-    from jaxlab.rl.config import WritingPolicy
+    from jaxlab.rl.config import VLMPolicy
     from jaxlab.rl.env_cluster.factory import make_env
     from jaxlab.rl.evaluation.evaluate import load_policy
     from jaxlab.system.files import require_local
 
     folder = require_local(options.run, "the folder of an RL run")
-    sizes = cast(WritingPolicy, run.policy)  # see _load_exportable_run
-    base = options.base or str(sizes.folder)
+    sizes = cast(VLMPolicy, run.policy)  # see _load_exportable_run
+    base = options.base or str(sizes.model)
     if not hf.is_checkpoint(base):
         raise UserError(f"the base model is not in {base}; pass its folder as --base")
-    run = dataclasses.replace(run, policy=dataclasses.replace(sizes, folder=base))
+    run = dataclasses.replace(run, policy=dataclasses.replace(sizes, model=base))
     with contextlib.closing(
         make_env(dataclasses.replace(run.envs, tokenizer=base))
     ) as env:
@@ -282,9 +282,9 @@ def _write_policy(options: Export, run: "RLRun") -> None:
 
 def _format_card(checkpoint: "Checkpoint", run: "RLRun", step: int) -> str:
     """Returns a README.md with what the processor lacks: the prompt and the actions."""
-    from jaxlab.rl.config import WritingPolicy
+    from jaxlab.rl.config import VLMPolicy
 
-    sizes = cast(WritingPolicy, run.policy)
+    sizes = cast(VLMPolicy, run.policy)
     layout = "The user's turn is the instruction, then the screenshot. System prompt:"
     if checkpoint.model.vision.siglip:
         layout = "The user's turn is the screenshot, then this text:"
@@ -293,7 +293,8 @@ def _format_card(checkpoint: "Checkpoint", run: "RLRun", step: int) -> str:
         f"learning with jaxlab, on {', '.join(run.envs.tasks)} of `{run.envs.id}`.\n\n"
         f"{layout}\n\n```text\n{checkpoint.prompt}\n```\n\n"
         "The instruction is the `text` of the environment's observation.\n\n"
-        f"- Screenshots in a prompt, each with the response to it: {sizes.screens}\n"
-        f"- Action format: `{sizes.grammar}`\n"
-        f"- Decoding: `do_sample=False, max_new_tokens={sizes.answer}`\n"
+        "- Screenshots in a prompt, each with the response to it: "
+        f"{sizes.history_length}\n"
+        f"- Action format: `{sizes.action_format}`\n"
+        f"- Decoding: `do_sample=False, max_new_tokens={sizes.max_new_tokens}`\n"
     )

@@ -155,7 +155,9 @@ def compile_step(
             compiled = overlap.aot_compile(built.step, avals, target, options={})
         except jax.errors.JaxRuntimeError as error:
             lines = str(error).splitlines()
-            remedy = "; raise --accumulate" if "RESOURCE_EXHAUSTED" in lines[0] else ""
+            remedy = (
+                "; raise --grad-accum-steps" if "RESOURCE_EXHAUSTED" in lines[0] else ""
+            )
             raise UserError(f"{form} for {target}: {lines[0]}{remedy}") from error
         seconds = time.monotonic() - start
         sites = overlap.explain(
@@ -327,14 +329,14 @@ def main(arguments: list[str]) -> None:
     if (gpu := aot.find_gpu(target)) and peak > gpu.memory_gib * 2**30:
         notes.append(
             f"{peak / 2**30:.1f} GiB exceed the device's {gpu.memory_gib:g}, so the "
-            "scheduler trades overlap for memory: raise --accumulate"
+            "scheduler trades overlap for memory: raise --grad-accum-steps"
         )
     report = {
         "target": target,
         "mesh": " x ".join(f"{k} {v}" for k, v in mesh.shape.items() if v > 1),
-        "micro_batches": run.accumulate,
-        "rows": run.batch // run.accumulate,
-        "length": run.length,
+        "micro_batches": run.grad_accum_steps,
+        "rows": run.batch_size // run.grad_accum_steps,
+        "length": run.seq_len,
         "forms": forms,
         "notes": notes,
     }

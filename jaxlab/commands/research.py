@@ -20,7 +20,7 @@ While it runs, from another terminal:
 
     jaxlab research status studies/a        progress; see also cost, and log --follow
     jaxlab research serve studies/a         web dashboard
-    jaxlab research say studies/a "also try lr=3e-4"
+    jaxlab research message studies/a "also try lr=3e-4"
     jaxlab research interrupt studies/a     also terminates the current training runs
     jaxlab research pause studies/a         until resume or stop
     jaxlab research approve studies/a PLAN  or deny; `status` lists pending requests
@@ -53,6 +53,7 @@ from typing import TYPE_CHECKING, Annotated, Any, cast
 
 import tyro
 
+from jaxlab._moved.arguments import RESEARCH_COMMANDS
 from jaxlab.errors import ConfigError
 from jaxlab.system.files import require_local
 from jaxlab.system.flags import parse_options, program_name
@@ -85,7 +86,7 @@ class CommonOptions:
     """allow a remote model server, which receives the study's data"""
     window: int | None = None
     """context window of the model, in tokens; default: 32768"""
-    answer: int | None = None
+    max_new_tokens: int | None = None
     """maximum output tokens per response, including reasoning; default: 2048"""
     images: str | None = None
     """send the paper's pages and figures as images:
@@ -197,7 +198,7 @@ class LibraryAdd:
 def main(arguments: list[str]) -> None:
     """Dispatches to the subcommand named by the first argument."""
     command, argv = (arguments[0], arguments[1:]) if arguments else ("--help", [])
-    prog = program_name("research")
+    command, prog = RESEARCH_COMMANDS.get(command, command), program_name("research")
     if command in ("-h", "--help"):
         print(__doc__)
     elif command in ("open", "try", "confirm", "facts", "paper", "verify"):
@@ -206,7 +207,7 @@ def main(arguments: list[str]) -> None:
         _serve_agent(command, argv)
     elif command == "run":
         _run(parse_options(Run, _expand_allow_remote(argv), f"{prog} run"))
-    elif command in ("say", "interrupt", "pause", "stop", "approve", "deny"):
+    elif command in ("message", "interrupt", "pause", "stop", "approve", "deny"):
         _send(command, argv)
     elif command == "resume" and _is_running(argv):
         _send(command, argv)
@@ -307,7 +308,7 @@ def _run(flags: Run) -> None:
         settings=settings,
         options=options,
         past=flags.past,
-        say=_print,
+        log_fn=_print,
     )
     _report_outcome(outcome, flags.workspace)
 
@@ -322,7 +323,9 @@ def _resume(flags: Resume) -> None:
     stored = fold_events(read_journal(Path(flags.workspace) / "journal.jsonl")).options
     _reject_verb_study(flags.workspace)
     model, settings = _merge_options(flags, stored["ask"], stored["settings"])
-    outcome = study.resume(flags.workspace, model=model, settings=settings, say=_print)
+    outcome = study.resume(
+        flags.workspace, model=model, settings=settings, log_fn=_print
+    )
     _report_outcome(outcome, flags.workspace)
 
 
@@ -330,7 +333,9 @@ def _replay(flags: Replay) -> None:
     from jaxlab.research import study
 
     _reject_verb_study(flags.workspace)
-    outcome = study.replay(flags.workspace, flags.into, order=flags.order, say=_print)
+    outcome = study.replay(
+        flags.workspace, flags.into, order=flags.order, log_fn=_print
+    )
     _report_outcome(outcome, flags.into)
 
 
@@ -374,6 +379,8 @@ def _study_options(flags: Run) -> dict[str, Any]:
             options[name] = json.loads(value)
         except ValueError:
             options[name] = value
+        except RecursionError:
+            raise ConfigError(f"--option {name} is nested too deeply") from None
     if user_configs := _resolve_user_configs(flags.compare):
         options["compare"] = [user_configs.get(name, name) for name in flags.compare]
         options["configs"] = [*user_configs.values(), *options.get("configs", ())]
@@ -405,12 +412,13 @@ def _send(command: str, argv: Sequence[str]) -> None:
     if argv:
         _reject_verb_study(argv[0])
     has_target = command in ("approve", "deny")
-    if len(argv) < (2 if has_target or command == "say" else 1):
-        operand = " TARGET" if has_target else " TEXT" if command == "say" else ""
+    if len(argv) < (2 if has_target or command == "message" else 1):
+        operand = " TARGET" if has_target else " TEXT" if command == "message" else ""
         raise ConfigError(f"{command} takes a WORKSPACE{operand}")
     target = argv[1] if has_target else ""
     text = " ".join(argv[2 if has_target else 1 :])
-    id = study.say(argv[0], text, command=cast("Command", command), target=target)
+    stored = cast("Command", "say" if command == "message" else command)
+    id = study.say(argv[0], text, command=stored, target=target)
     is_running = study.status(argv[0])["state"] in ("running", "paused")
     suffix = "" if is_running else "; it will be read when the study resumes"
     print(f"sent {id}{suffix}")

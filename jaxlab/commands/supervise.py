@@ -46,7 +46,7 @@ class Options:
     $ jaxlab supervise status runs/gpt_tiny/health
     $ jaxlab supervise dump runs/gpt_tiny/health
 
-    To list the thresholds for detection (--detect.*) and restarts (--steer.*):
+    To list the thresholds for detection (--detect.*) and restarts (--recovery.*):
     $ jaxlab supervise limits
     """
 
@@ -72,9 +72,9 @@ class Options:
     """port at which the hosts reach this machine; 0: any free port"""
     sizes: tuple[int, ...] | None = None
     """allowed process counts for elastic restarts; default: all that fit the mesh"""
-    least: int = 1
+    min_processes: int = 1
     """minimum number of processes; with fewer, the job gives up"""
-    gather: float = 60.0
+    connect_timeout: float = 60.0
     """seconds to wait for the hosts to connect"""
     patience: float = 30.0
     """seconds without a supervisor after which the hosts kill their processes"""
@@ -99,7 +99,7 @@ class Limits:
     """Thresholds of `jaxlab supervise` for detecting faults and for giving up."""
 
     detect: DetectConfig = DetectConfig()
-    steer: SteerConfig = SteerConfig()
+    recovery: SteerConfig = SteerConfig()
 
 
 @dataclasses.dataclass(frozen=True)
@@ -213,10 +213,10 @@ def _supervise(options: _All, command: list[str]) -> int:
     for name, count in counts.items():
         if count is not None and count < 1:
             raise ConfigError(f"--{name} is {count}, and must be at least 1")
-    if not options.steer.mtbf > 0:
+    if not options.recovery.mtbf > 0:
         raise ConfigError(
-            f"--steer.mtbf is {options.steer.mtbf:g}, and must be a positive number of "
-            "seconds, or inf for no automatic snapshots"
+            f"--recovery.mtbf is {options.recovery.mtbf:g}, and must be a positive "
+            "number of seconds, or inf for no automatic snapshots"
         )
     hosts = _read_hosts(options)
     slots = {name: count for name, (count, _) in hosts.items()}
@@ -271,9 +271,9 @@ def _supervise(options: _All, command: list[str]) -> int:
             folder,
             event_log,
             steer_config=dataclasses.replace(
-                options.steer,
-                sizes=options.sizes or options.steer.sizes or sizes,
-                least=max(options.least, options.steer.least),
+                options.recovery,
+                sizes=options.sizes or options.recovery.sizes or sizes,
+                least=max(options.min_processes, options.recovery.least),
             ),
             detect_config=options.detect,
             extra_args=extra_args,
@@ -282,7 +282,7 @@ def _supervise(options: _All, command: list[str]) -> int:
             profile=options.profile,
         )
         stack.enter_context(_on_stop_signal(supervisor.stop))
-        return supervisor.run(slots, options.gather)
+        return supervisor.run(slots, options.connect_timeout)
 
 
 def _close_quietly(close: Callable[[], object]) -> None:

@@ -74,8 +74,8 @@ def plan_tuning(run: Any, model: Model, shapes: chex.ArrayTree) -> TuningPlan:
         return TuningPlan(dict.fromkeys(names, WeightRole()), tree, 0, 1.0)
 
     axis_names = [None] * len(flat)
-    if model.names is not None:
-        axis_names = tree.flatten_up_to(model.names)
+    if model.logical_axes is not None:
+        axis_names = tree.flatten_up_to(model.logical_axes)
     model_dtype = compute_dtype(run.model)
     dtype = model_dtype if run.frozen_dtype == "auto" else run.frozen_dtype
     if dtype == "int8" and not model.lazy:
@@ -102,7 +102,10 @@ def plan_tuning(run: Any, model: Model, shapes: chex.ArrayTree) -> TuningPlan:
     if lora.rank:
         matrices = [name for name in names if is_matrix[name]]
         default = {name for name in matrices if is_hidden[name]}
-        adapted = _match_names("lora.matrices", lora.matrices, matrices) or default
+        adapted = (
+            _match_names("lora.target_modules", lora.target_modules, matrices)
+            or default
+        )
 
     def role(name: str) -> WeightRole:
         if name in trained:

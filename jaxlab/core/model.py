@@ -54,11 +54,11 @@ class Model(NamedTuple):
     init: Callable[[Any], Any]
     """Initializes the weights, a pytree of float32 arrays, from a random key."""
     apply: Apply
-    names: Any = None
+    logical_axes: Any = None
     """Logical axis names, such as ("embed", "mlp"): a tuple for each weight, in a tree
     like the weights. `parallel.RULES` maps them to mesh axes. None: all weights are
     replicated."""
-    apply_by_hand: Callable[[int], Apply] | None = None
+    apply_manual: Callable[[int], Apply] | None = None
     """For `parallel.overlap`: takes the tensor-parallel degree and returns the
     per-device `apply`, with manual collectives (`jaxlab.parallel.collectives`)."""
     generate: Callable[..., Any] | None = None
@@ -77,7 +77,7 @@ class Model(NamedTuple):
     shapes: Any = None
     """Shapes and dtypes of the weights, if that is faster than tracing `init`."""
     layers: Layers | None = None
-    """For pipeline parallelism (`mesh.stage`), together with `names` and `logits`."""
+    """For pipeline parallelism (`mesh.stage`), with `logical_axes` and `logits`."""
     vocab_major_logits: Callable[[Any, Any], Any] | None = None
     """`logits` as [vocab, b, t], for the chunked loss on CPU. If the head is stored as
     [vocab, width], that takes 0.6 of the time."""

@@ -90,8 +90,9 @@ def state_shardings(
 
     Args:
         abstract: shapes of the state (`jax.eval_shape` of `init_state`).
-        names: logical axis names of the weights, as in `Model.names`. A dimension that
-            the mesh does not divide is replicated; None replicates everything.
+        names: logical axis names of the weights, as in `Model.logical_axes`. A
+            dimension that the mesh does not divide is replicated; None replicates
+            everything.
         tx: the optimizer; unused, since its state is enough.
         mesh: the job's mesh.
         frozen_names: logical axis names of the frozen weights.

@@ -23,7 +23,7 @@ import numpy as np
 
 from jaxlab.data.encode import IN_LOSS
 from jaxlab.data.packing import Overlong, Packing, find_spans, pack, token_offsets
-from jaxlab.data.shards.arrays import ShardedArray, TokenArray
+from jaxlab.data.sharded_array import ShardedArray, TokenArray
 from jaxlab.data.token_files import MixedCorpus, Tokens
 from jaxlab.errors import ConfigError, UserError
 
@@ -311,7 +311,7 @@ def _index_training_sequences(
     if flags is not None and len(tokens) > 1:
         raise UserError(
             f"no conversation has a response that fits into sequence length {length}"
-            f" (--data.overlong {overlong}): raise --length"
+            f" (--data.overlong {overlong}): raise --seq-len"
         )
     if not len(tokens):
         raise UserError(

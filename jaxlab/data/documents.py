@@ -3,12 +3,11 @@
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
-from jaxlab.data import readers
+from jaxlab.data import id_columns, readers
 from jaxlab.data.chat import layouts
 from jaxlab.data.chat.messages import Messages
 from jaxlab.data.chat.turns import Renderer, join_pair
 from jaxlab.data.report import Report
-from jaxlab.data.shards import id_columns
 from jaxlab.errors import UserError
 from jaxlab.storage import AnyPath
 

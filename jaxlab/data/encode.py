@@ -20,8 +20,8 @@ import numpy as np
 
 from jaxlab.data.chat import Conversation
 from jaxlab.data.corpora import Document
+from jaxlab.data.id_columns import TokenIds
 from jaxlab.data.report import DOCUMENT_START, IN_LOSS
-from jaxlab.data.shards.id_columns import TokenIds
 from jaxlab.data.splits import Split, plan_split, split_from_name
 from jaxlab.data.tokenizer import ChatText, Tokenizer, bos_ids, train_bpe
 from jaxlab.errors import UserError

@@ -15,7 +15,7 @@ from typing import Literal, NamedTuple
 import numpy as np
 
 from jaxlab.data.encode import DOCUMENT_START, IN_LOSS
-from jaxlab.data.shards.arrays import ShardedArray, TokenArray
+from jaxlab.data.sharded_array import ShardedArray, TokenArray
 
 Overlong = Literal["truncate", "drop", "split"]
 """The treatment of a conversation that is longer than a sequence.

@@ -41,7 +41,7 @@ def load_hf_as_trained(folder: str | AnyPath) -> "trained.TrainedModel":
     model, params = _load_sharded(folder, fit_vocab(model, tokenizer.vocab_size))
     run = config.Run(
         model=model,
-        length=512,
+        seq_len=512,
         init=config.Init(str(folder)),
         data=config.Data(tokenizer=str(folder)),
     )
@@ -131,7 +131,7 @@ def load_generator(
         )
         size = tokenizer.vocab_size
         generate_fn = partial(
-            sampling.get_generate_fn(build_model(model, size), run.length), params
+            sampling.get_generate_fn(build_model(model, size), run.seq_len), params
         )
         encode_prompt = partial(split_prompt, tokenizer)
     size = min(tokenizer.vocab_size, size)

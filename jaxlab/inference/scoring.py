@@ -1,13 +1,14 @@
 """Recomputes a run's held-out loss in a process that the model's code cannot affect.
 
-`jaxlab research confirm` runs this on arms whose code was changed:
+`jaxlab research confirm` runs this on the holdout, and on arms whose code was changed:
 
-    python -P scoring.py RUN_FOLDER CODE [PREFIX...]
+    python -P -m jaxlab.inference.scoring [--holdout] RUN_FOLDER CODE [PREFIX...]
 
 A child process, started with the argv PREFIX that selects the changed code, loads the
 checkpoint and maps tokens to logits. This process owns the targets, checks that the
 model is causal, computes the loss, and replaces the last `eval/loss` in metrics.jsonl.
-CODE is the file that defines the config's own classes, or "".
+CODE is the file that defines the config's own classes, or "". With --holdout it uses
+the data that `evaluate.holdout_fraction` reserves, and also writes blocks.json.
 """
 
 import json
@@ -23,16 +24,24 @@ from jaxlab import config_json, data
 from jaxlab.errors import UserError
 from jaxlab.system.files import write_text
 from jaxlab.training.inputs import load_tokens
+from jaxlab.training.inputs.held_out import select_held_out
 
 Predict = Callable[[np.ndarray], np.ndarray]
 """Maps int32[2, length], tokens and their document ids, to logits [length, vocab]."""
 LEAK_TOLERANCE = 0.05
 """Nats by which later tokens may change a prediction, as roundoff in bfloat16 can."""
+BLOCKS = 32
+"""Neighboring sequences are correlated, so the sampling error comes from blocks."""
+MIN_HOLDOUT_SEQUENCES = 256
 
 
-def score_batches(predict: Predict, batches: Iterable[data.Batch]) -> float:
-    """Returns the mean loss of batches of one sequence; `UserError` if not causal."""
-    total = count = 0.0
+def score_batches(predict: Predict, batches: Iterable[data.Batch]) -> np.ndarray:
+    """Returns a score for each block of consecutive batches, each of one sequence.
+
+    The scores' mean is the loss per token: a block's deviation from it is weighted by
+    its number of tokens. Raises `UserError` if the model is not causal.
+    """
+    sums = []
     for i, batch in enumerate(batches):
         tokens, targets, mask = (x[0, 0] for x in batch[:3])
         segments = batch.segments_abt
@@ -48,8 +57,11 @@ def score_batches(predict: Predict, batches: Iterable[data.Batch]) -> float:
                 raise UserError(
                     "the model is not causal: it sees the tokens to predict"
                 )
-        total, count = total + float(losses @ mask), count + float(mask.sum())
-    return total / count
+        sums.append((float(losses @ mask), float(mask.sum())))
+    blocks = np.array_split(np.array(sums), min(BLOCKS, len(sums)))
+    totals, counts = np.array([block.sum(axis=0) for block in blocks]).T
+    loss = totals.sum() / counts.sum()
+    return loss + (totals - loss * counts) / counts.mean()
 
 
 def _cross_entropy(logits: np.ndarray, targets: np.ndarray) -> np.ndarray:
@@ -58,23 +70,30 @@ def _cross_entropy(logits: np.ndarray, targets: np.ndarray) -> np.ndarray:
     return log_norm - shifted[np.arange(len(targets)), targets]
 
 
-def rescore_run(folder: Path, code: str, prefix: list[str]) -> float:
+def rescore_run(
+    folder: Path, code: str, prefix: list[str], holdout: bool
+) -> np.ndarray:
     """Scores a run's checkpoint on the held-out data that its run.json selects."""
     run = json.loads((folder / "run.json").read_text())  # its model may be unknown here
     options = config_json.from_json(run["data"])
     tokens = load_tokens(options, options.corpus)
+    fraction = run["evaluate"].get("holdout_fraction", 0.0)
+    tokens = select_held_out(tokens, fraction, holdout)
+    limit = run["evaluate"]["batches"] * run["batch"] // run["accumulate"] or None
     is_isolated = options.isolate_documents or tokens.flags("eval") is not None
     batches = data.eval_batches(
         tokens.eval,
         length=run["length"],
         batch=1,
-        limit=run["evaluate"]["batches"] * run["batch"] // run["accumulate"] or None,
+        limit=None if holdout else limit,
         eos=tokens.tokenizer.eos if is_isolated else None,
         flags=tokens.flags("eval"),
         overlong=options.overlong,
     )
+    if holdout and limit:  # an even sample of all its documents
+        batches = batches[:: len(batches) // max(limit, MIN_HOLDOUT_SEQUENCES) or 1]
     ours, theirs = Pipe()
-    argv = [sys.executable, "-P", __file__, "--serve", str(folder), code]
+    argv = [sys.executable, "-P", __file__, "--serve", str(_find_output(folder)), code]
     argv.append(str(theirs.fileno()))
 
     def predict(inputs: np.ndarray) -> np.ndarray:
@@ -87,6 +106,11 @@ def rescore_run(folder: Path, code: str, prefix: list[str]) -> float:
             return score_batches(predict, batches)
         except (EOFError, ConnectionError):
             raise UserError("the trained model could not be run for scoring") from None
+
+
+def _find_output(folder: Path) -> Path:
+    """Returns the trainer's folder; a sandboxed one can write only to work/."""
+    return folder / "work" if (folder / "work").is_dir() else folder
 
 
 def serve_logits(folder: str, code: str, fd: str) -> None:
@@ -116,8 +140,12 @@ def serve_logits(folder: str, code: str, fd: str) -> None:
 
 def main(arguments: list[str]) -> None:
     """Rescores a run and rewrites its final `eval/loss`."""
-    folder, code, *prefix = arguments
-    loss, path = rescore_run(Path(folder), code, prefix), Path(folder, "metrics.jsonl")
+    holdout = arguments[0] == "--holdout"
+    folder, code, *prefix = arguments[holdout:]
+    scores = rescore_run(Path(folder), code, prefix, holdout)
+    if holdout:
+        write_text(Path(folder, "blocks.json"), json.dumps(scores.tolist()))
+    loss, path = float(scores.mean()), _find_output(Path(folder)) / "metrics.jsonl"
     rows = [json.loads(line) for line in path.read_text().splitlines()]
     last = next((row for row in reversed(rows) if "eval/loss" in row), rows[-1])
     print(f"eval/loss {loss:.6f}; the run reported {last.get('eval/loss')}")

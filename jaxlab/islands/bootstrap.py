@@ -101,7 +101,7 @@ def locate_final(where: str, fingerprint: str, profile: Profile) -> Path | None:
         return None
     key = json.dumps([fingerprint, profile.steps, profile.settings], sort_keys=True)
     name = f"final-{hashlib.sha256(key.encode()).hexdigest()[:8]}.snapshot"
-    return require_local(where, "--island.where, unless it is redis://,") / name
+    return require_local(where, "--island.rendezvous, unless it is redis://,") / name
 
 
 def _read_json(path: Path) -> dict[str, Any]:

@@ -22,7 +22,7 @@ class Island:
 
     name: str = ""
     """unique name of this island; empty: the hostname"""
-    where: str = "runs/islands"
+    rendezvous: str = "runs/islands"
     """rendezvous store for peer discovery: a shared directory or redis://HOST:PORT"""
     address: str = "127.0.0.1"
     """address at which peers reach this host, as HOST or HOST:PORT"""
@@ -35,7 +35,7 @@ class Island:
     Streaming DiLoCo)"""
     delay: int = 5
     """training steps that overlap with an exchange; 0: exchanges block"""
-    wire: Literal["float32", "bfloat16", "int8"] = "int8"
+    comm_dtype: Literal["float32", "bfloat16", "int8"] = "int8"
     """communication dtype; error feedback adds the quantization error to the next
     message"""
     outer_lr: float = 0.7
@@ -69,8 +69,8 @@ class Island:
             "momentum": self.momentum,
             "gamma": self.gamma,
             "nesterov": self.nesterov,
-            "wire_dtype": None if self.wire == "float32" else self.wire,
-            "error_feedback": self.wire != "float32",
+            "wire_dtype": None if self.comm_dtype == "float32" else self.comm_dtype,
+            "error_feedback": self.comm_dtype != "float32",
             "exchange_inner": self.exchange_inner,
         }
 

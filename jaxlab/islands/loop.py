@@ -40,7 +40,7 @@ def join(
         steps: length of the run, the same on all islands.
         start: steps that `params` has been trained for, when resuming.
         hyperparameters: JSON values that must be equal on all islands, by name.
-        **settings: fields of `Island`, such as `name`, `where` and `inner_steps`.
+        **settings: fields of `Island`, such as `name`, `rendezvous` and `inner_steps`.
 
     Raises:
         UserError: the settings are invalid or differ from a live island's; see also
@@ -50,7 +50,7 @@ def join(
         >>> import jax.numpy as jnp
         >>> from jaxlab import islands
         >>> params = {"w": jnp.zeros(2)}
-        >>> island = islands.join(params, steps=3, name="a", where="own-loop")
+        >>> island = islands.join(params, steps=3, name="a", rendezvous="own-loop")
         >>> for step in island:
         ...     params = island.sync({"w": params["w"] + 1})
         >>> params["w"].tolist()
@@ -90,11 +90,13 @@ class IslandLoop:
             raise ConfigError(f"island: {error}") from error
         self._config, self._init_outer = config, tx.init
         name, fingerprint = config.resolved_name(), _fingerprint(trained, config)
-        self._final_path = bootstrap.locate_final(config.where, fingerprint, profile)
+        self._final_path = bootstrap.locate_final(
+            config.rendezvous, fingerprint, profile
+        )
         root = {bootstrap.identify_weights(trained): start}
         self._start = clock.Progress(clock.make_id(name), start, profile.steps, root)
         self._peers = connect_peers(
-            config.where,
+            config.rendezvous,
             name,
             fingerprint,
             address=config.address,
@@ -226,7 +228,7 @@ def _fingerprint(trained: Any, config: Island) -> str:
     digest = hashlib.sha256(json.dumps(shared).encode()).hexdigest()[:8]
     return (
         f"a loop with {sum(x.size for x in leaves):,} weights, in {config.fragments} x "
-        f"{config.wire} every {config.inner_steps} steps ({digest})"
+        f"{config.comm_dtype} every {config.inner_steps} steps ({digest})"
     )
 
 

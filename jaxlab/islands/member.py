@@ -15,6 +15,7 @@ import chex
 import jax
 import optax
 
+from jaxlab._moved.fields import get_stored_name
 from jaxlab.config_json import to_json
 from jaxlab.core.state import State, parameter_count, with_frozen
 from jaxlab.errors import ConfigError, UserError
@@ -91,7 +92,7 @@ def open_member(
             "be a single process; start each as a separate island with its own name"
         )
     peers = connect_peers(
-        settings.where,
+        settings.rendezvous,
         settings.resolved_name(),
         _fingerprint(settings, program, description),
         address=settings.address,
@@ -124,8 +125,8 @@ def _fingerprint(
         f"{description['model'].get('type', 'a model')} of "
         f"{parameter_count(program.weight_shapes):,} weights "
         f"with seed {program.run.seed}, in "
-        f"{settings.fragments} x {settings.wire} every {settings.inner_steps} steps "
-        f"({digest.hexdigest()[:8]})"
+        f"{settings.fragments} x {settings.comm_dtype} every {settings.inner_steps} "
+        f"steps ({digest.hexdigest()[:8]})"
     )
 
 
@@ -137,16 +138,17 @@ def _build_profile(
     for name in ("optimizer", "z_loss", "ema", "lora", "trainable"):
         values |= _flatten_config(name, to_json(getattr(run, name)))
     values["init"] = description.get("frozen", {}).get("fingerprint", "")[:12]
-    for pattern in settings.may_differ:
+    patterns = tuple(get_stored_name(run, name) for name in settings.may_differ)
+    for pattern in patterns:
         if not any(profiles.covers(pattern, name) for name in ("steps", *values)):
             raise ConfigError(
                 f"island.may_differ has {pattern}, which islands do not compare; "
                 f"choose from steps, {', '.join(values)}"
             )
     is_strict = bootstrap.is_strict(require_local(run.out, "--out of an island"))
-    may_differ = tuple(settings.may_differ) if is_strict else (profiles.ANYTHING,)
+    may_differ = patterns if is_strict else (profiles.ANYTHING,)
     values = json.loads(json.dumps(values, default=str))  # as peers will read them
-    return profiles.Profile(run.steps, run.batch * run.length, values, may_differ)
+    return profiles.Profile(run.steps, run.batch_size * run.seq_len, values, may_differ)
 
 
 def _flatten_config(name: str, value: Any) -> dict[str, Any]:
@@ -210,7 +212,9 @@ def build_exchange(settings: Any, program: ProgramSpec) -> ExchangeSpec:
         settings.inner_steps,
         settings.fragments,
         settings.delay,
-        weight=float(settings.inner_steps * program.run.batch * program.run.length),
+        weight=float(
+            settings.inner_steps * program.run.batch_size * program.run.seq_len
+        ),
         skip=skip,
     )
 
@@ -285,7 +289,9 @@ class Member(NoPeers):
 
         arguments = self._settings, self._program, self._description
         final_path = bootstrap.locate_final(
-            self._settings.where, _fingerprint(*arguments), _build_profile(*arguments)
+            self._settings.rendezvous,
+            _fingerprint(*arguments),
+            _build_profile(*arguments),
         )
         state_format = StateFormat(self._to_saved, replace, self._description)
         return Group(

@@ -117,9 +117,9 @@ class GPT(GPTSizes):
         return Model(
             init=lambda key: gpt.init_params(model, key),
             apply=apply,
-            names=gpt.param_axis_names(model),
+            logical_axes=gpt.param_axis_names(model),
             shapes=gpt.param_shapes(model),
-            apply_by_hand=make_manual_apply,
+            apply_manual=make_manual_apply,
             generate=lambda *args, **options: generate.generate_tokens(
                 model, *args, **options
             ),

@@ -13,7 +13,7 @@ def learning_rate(
     *,
     schedule: Literal["cosine", "wsd", "constant"] = "cosine",
     warmup: int = 0,
-    decay_share: float = 0.2,
+    decay_fraction: float = 0.2,
     end_factor: float = 0.1,
     from_zero: bool = False,
 ) -> optax.Schedule:
@@ -26,7 +26,7 @@ def learning_rate(
             1608.03983); "wsd" (warm-up, stable, decay; arXiv 2404.06395) is constant
             with a linear decay at the end; "constant" does not decay.
         warmup: warm-up steps, capped at `steps`.
-        decay_share: fraction of the steps over which "wsd" decays.
+        decay_fraction: fraction of the steps over which "wsd" decays.
         end_factor: final learning rate as a fraction of the peak.
         from_zero: start the warm-up at 0, which makes the first step a no-op.
 
@@ -41,7 +41,7 @@ def learning_rate(
     if schedule == "cosine":
         decay = optax.cosine_decay_schedule(lr, decay_steps, alpha=end_factor)
     elif schedule == "wsd":
-        tail = max(int(steps * decay_share), 1)
+        tail = max(int(steps * decay_fraction), 1)
         decay = optax.join_schedules(
             [
                 optax.constant_schedule(lr),

@@ -8,7 +8,7 @@ import contextlib
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Protocol, runtime_checkable
+from typing import Any, Protocol, TypeVar, runtime_checkable
 
 import chex
 import jax
@@ -27,6 +27,17 @@ Restore = Callable[[], tuple[State, int] | None]
 """Returns the latest state in the run folder and its step, or None."""
 WriteScalars = Callable[[int, Mapping[str, float]], object]
 """Writes the metrics of a step."""
+_Method = TypeVar("_Method")
+
+
+def accepts_counts(make_step: _Method) -> _Method:
+    """Declares that a `make_step` takes a `gradient` that also returns token counts.
+
+    It marks the method, not the class, so that a subclass's own `make_step` does not
+    inherit the declaration and still receives the pair (gradient, loss).
+    """
+    make_step.accepts_counts = True  # pyright: ignore[reportAttributeAccessIssue]
+    return make_step
 
 
 @runtime_checkable
@@ -130,7 +141,7 @@ class Strategy(Protocol):
         """Builds the train step.
 
         Args:
-            gradient: computes the gradient and the loss.
+            gradient: computes the gradient and the loss; see also `accepts_counts`.
             shapes: shapes of the state of all replicas.
             manual: `gradient` is a `shard_map` with manual collectives.
             options: keywords of `core.apply_gradient`.
@@ -189,6 +200,7 @@ class DataParallel:
     def resize(self, state: State, count: int) -> State:
         return state
 
+    @accepts_counts
     def make_step(
         self, gradient: Gradient, shapes: State, manual: bool, **options: Any
     ) -> StepFn:

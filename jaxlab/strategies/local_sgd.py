@@ -27,7 +27,7 @@ from jaxlab.optim.gossip import permute
 from jaxlab.optim.pairing import pairing_table, row_index
 from jaxlab.parallel import collectives
 from jaxlab.parallel.host_batch import to_host
-from jaxlab.strategies.base import DataParallel, EvalFn, StepFn
+from jaxlab.strategies.base import DataParallel, EvalFn, StepFn, accepts_counts
 from jaxlab.strategies.pipeline_parallel import Route
 
 AXIS = "replica"
@@ -52,6 +52,7 @@ class LocalSGD(DataParallel):
     def resize(self, state: State, count: int) -> State:
         return bypass_frozen(optim.resize)(state, axis_size=count)
 
+    @accepts_counts
     def make_step(
         self, gradient: Gradient, shapes: State, manual: bool, **options: Any
     ) -> StepFn:

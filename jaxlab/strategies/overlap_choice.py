@@ -10,7 +10,7 @@ from jaxlab.config_json import to_json
 from jaxlab.parallel.xla_options import has_local_gpu_rings
 from jaxlab.strategies.base import ProgramSpec
 
-_STEP_FIELDS = ("model", "batch", "length", "accumulate")
+_STEP_FIELDS = ("model", "batch_size", "seq_len", "grad_accum_steps")
 """With the shapes of the state, the fields of a run that determine a step's time."""
 
 
@@ -40,7 +40,8 @@ def describe_setup(program: ProgramSpec, mesh: Mesh) -> dict[str, str]:
     ]
     axes = " x ".join(f"{name} {n}" for name, n in mesh.shape.items() if n > 1)
     text = (
-        f"train step of {type(run.model).__name__}, {run.batch} x {run.length} tokens, "
+        f"train step of {type(run.model).__name__}, "
+        f"{run.batch_size} x {run.seq_len} tokens, "
         f"mesh {axes}, fingerprint {store.hash_text(json.dumps(facts, default=str))}"
     )
     return store.describe_setup(text, list(mesh.devices.flat))

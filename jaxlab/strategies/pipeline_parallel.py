@@ -70,7 +70,7 @@ def pipeline_model(
     """Returns the model with its layers in a pipeline.
 
     Args:
-        model: needs `layers`, `logits` and `names`, unless there is one stage.
+        model: needs `layers`, `logits` and `logical_axes`, unless there is one stage.
         stages: the number of stages.
         microbatches: the maximum number of micro-batches; 0: four per stage.
         route: see `run_pipeline`.
@@ -81,7 +81,7 @@ def pipeline_model(
     if stages == 1:
         return model
     layers, logits = model.layers, model.logits
-    if layers is None or logits is None or model.names is None:
+    if layers is None or logits is None or model.logical_axes is None:
         raise ConfigError(
             f"mesh.stage {stages} needs a model with stacked layers: for a GPT set "
             "--model.scan; another model's build must return layers, logits and names"
@@ -121,12 +121,12 @@ def pipeline_model(
 
     stage_names = jax.tree.map(
         lambda names: ("pipeline_stage", *names[1:]),
-        model.names[layers.stack],
+        model.logical_axes[layers.stack],
         is_leaf=lambda x: isinstance(x, tuple),
     )
-    names = {**model.names, layers.stack: stage_names}
+    names = {**model.logical_axes, layers.stack: stage_names}
     return model._replace(
-        apply=apply, features=features, names=names, apply_by_hand=None
+        apply=apply, features=features, logical_axes=names, apply_manual=None
     )
 
 

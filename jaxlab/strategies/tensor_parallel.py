@@ -50,7 +50,7 @@ def build_manual_gradient(
 
     Args:
         mode: a value of `config.Parallel.overlap` with manual collectives.
-        model: a model with `apply_by_hand` and `names`.
+        model: a model with `apply_manual` and `logical_axes`.
         params: shapes of one replica's weights.
         mesh: the run's mesh.
         rows: sequences in a micro-batch.
@@ -63,14 +63,14 @@ def build_manual_gradient(
     Raises:
         ConfigError: the model does not support manual collectives.
     """
-    if model.apply_by_hand is None or model.names is None:
+    if model.apply_manual is None or model.logical_axes is None:
         raise ConfigError(
             f"parallel.overlap {mode} needs a model whose build returns names and "
-            "apply_by_hand, and no mesh.stage; pass --parallel.overlap off to let the "
+            "apply_manual, and no mesh.stage; pass --parallel.overlap off to let the "
             "compiler insert the collectives"
         )
-    apply = model.apply_by_hand(mesh.shape[collectives.TENSOR])
-    specs = collectives.param_specs(model.names)
+    apply = model.apply_manual(mesh.shape[collectives.TENSOR])
+    specs = collectives.param_specs(model.logical_axes)
 
     def forward(
         params: optax.Params, tokens_bt: jax.Array, segments_bt: jax.Array | None

@@ -16,14 +16,14 @@ class _AutoStr(str):
 
 
 def auto(value: int | str) -> Any:
-    """Marks a value of `accumulate`, `model.remat` or `model.dtype` as a preference.
+    """Marks `grad_accum_steps`, `model.remat` or `model.dtype` as a preference.
 
     On an accelerator, the trainer replaces it if the device lacks the dtype, or if the
     step does not fit into its memory. The defaults of these fields are marked.
 
     Examples:
         >>> from jaxlab import config
-        >>> config.Run(accumulate=config.auto(4)).accumulate
+        >>> config.Run(grad_accum_steps=config.auto(4)).grad_accum_steps
         4
     """
     return _AutoStr(value) if isinstance(value, str) else _AutoInt(value)

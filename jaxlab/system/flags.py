@@ -9,7 +9,9 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
+from jaxlab._moved.fields import rename_flag
 from jaxlab.errors import ConfigError
+from jaxlab.system.dict_flags import apply_dict_flags
 
 
 def program_name(command: str) -> str:
@@ -37,7 +39,10 @@ def parse_options(
     """
     import tyro
 
-    defaults: dict[str, Any] = {} if default is None else {"default": default}
+    arguments = [rename_flag(x, cls if default is None else default) for x in arguments]
+    defaults: dict[str, Any] = {}
+    if default is not None:
+        defaults["default"], arguments = apply_dict_flags(default, arguments)
     if {"-h", "--help"} & {*arguments}:
         _unwrap_help(cls if default is None else default)
     errors = io.StringIO()

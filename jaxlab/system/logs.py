@@ -1,8 +1,8 @@
-"""Logging: one logger a module, the rank of this process, and `say=` as a sink.
+"""Logging: one logger a module, the rank of this process, and `log_fn=` as a sink.
 
-Modules log through `get_logger(__name__)`. An entry point with a `say` argument runs
-inside `forward_to(say)`, so its messages reach that function, which is `print` by
-default, however the application has configured `logging`. With `say=None` they reach
+Modules log through `get_logger(__name__)`. An entry point with a `log_fn` argument runs
+inside `forward_to(log_fn)`, so its messages reach that function, which is `print` by
+default, however the application has configured `logging`. With `log_fn=None` they reach
 the application's handlers instead.
 """
 

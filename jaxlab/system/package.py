@@ -4,19 +4,24 @@ import sys
 from collections.abc import Iterable
 from pathlib import Path
 
+from jaxlab._moved.fields import CONFIGS
 from jaxlab.errors import ConfigError, suggest_name
 
 PACKAGE = Path(__file__).resolve().parents[1]
 
 
-def shipped_configs() -> dict[str, Path]:
+def shipped_configs(aliases: bool = False) -> dict[str, Path]:
     """Returns the paths of the bundled configs, by name.
 
     They are inside an installed package, and next to the package in a checkout.
+    With `aliases`, a renamed config also appears under its released name.
     """
     inside = PACKAGE / "configs"
     folder = inside if inside.is_dir() else PACKAGE.parent / "configs"
-    return {path.stem: path for path in sorted(folder.glob("*.py"))}
+    paths = {path.stem: path for path in folder.glob("*.py")}
+    if aliases:
+        paths |= {old: paths[new] for old, new in CONFIGS.items() if new in paths}
+    return dict(sorted(paths.items()))
 
 
 def find_config(name: str | Path) -> Path:
@@ -28,10 +33,12 @@ def find_config(name: str | Path) -> Path:
     for file in (path, Path(f"{path}.py")):
         if file.is_file():
             return file
-    shipped = shipped_configs() if str(path.parent) in (".", "configs") else {}
+    shipped = (
+        shipped_configs(aliases=True) if str(path.parent) in (".", "configs") else {}
+    )
     stem = path.name.removesuffix(".py")
-    if stem in shipped:
-        return shipped[stem]
+    if file := shipped.get(stem):
+        return file
     names = [*shipped, *(file.stem for file in path.parent.glob("*.py"))]
     hint = suggest_name(path.name, [n + path.name.removeprefix(stem) for n in names])
     if shipped and not hint:

@@ -54,22 +54,24 @@ def same_batch_flags(
     examples at once than on the mesh `before`, which `run` was written for. Both meshes
     are resolved, and the size of `now` must divide the batch.
     """
-    is_fitted = is_auto(run.accumulate) and isinstance(run.model, config.GPT)
+    is_fitted = is_auto(run.grad_accum_steps) and isinstance(run.model, config.GPT)
     if is_fitted and not is_cpu_only(os.environ):
         return []  # the trainer fits the micro-batches to the new mesh
     original_shards, shards = (m.replica * m.data * m.fsdp for m in (before, now))
-    per_device = run.batch // run.accumulate // original_shards
-    for accumulate in range(run.accumulate, run.batch + 1, run.accumulate):
-        micro_batch = run.batch // accumulate
+    per_device = run.batch_size // run.grad_accum_steps // original_shards
+    for accumulate in range(
+        run.grad_accum_steps, run.batch_size + 1, run.grad_accum_steps
+    ):
+        micro_batch = run.batch_size // accumulate
         if (
-            run.batch % accumulate
+            run.batch_size % accumulate
             or micro_batch % shards
             or micro_batch // shards > per_device
         ):
             continue
-        if accumulate == run.accumulate:
+        if accumulate == run.grad_accum_steps:
             return []
-        flags = ["--accumulate", str(accumulate)]
-        batches = run.evaluate.batches * (accumulate // run.accumulate)
+        flags = ["--grad-accum-steps", str(accumulate)]
+        batches = run.evaluate.batches * (accumulate // run.grad_accum_steps)
         return flags + ["--evaluate.batches", str(batches)] * bool(batches)
     return []

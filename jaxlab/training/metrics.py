@@ -266,7 +266,7 @@ def _read_rows(path: AnyPath) -> list[tuple[str, dict[str, Any]]]:
         try:
             row = json.loads(line)
             int(row["step"])
-        except (ValueError, TypeError, KeyError):
+        except (ValueError, TypeError, KeyError, RecursionError):
             raise UserError(
                 f"{path}, line {number} is no row of metrics; remove that line"
             ) from None

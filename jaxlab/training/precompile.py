@@ -122,7 +122,7 @@ def make_compilers(
     run, sharding = program.run, batch_sharding(program.mesh)
 
     def batch(count: int) -> Any:
-        rows = run.batch // run.accumulate
+        rows = run.batch_size // run.grad_accum_steps
         return jax.tree.map(
             lambda leaf: jax.ShapeDtypeStruct(
                 (count, rows, leaf[1]), leaf[0], sharding=sharding
@@ -133,7 +133,7 @@ def make_compilers(
 
     def step() -> None:
         with jax.set_mesh(program.mesh):
-            program.step.lower(program.abstract, batch(run.accumulate)).compile()
+            program.step.lower(program.abstract, batch(run.grad_accum_steps)).compile()
 
     def evaluate() -> None:
         state = program.abstract

@@ -4,7 +4,6 @@ Training, evaluation, generation and the benchmarks all start here, so the state
 created and sharded in one way only.
 """
 
-import dataclasses
 from collections.abc import Callable
 from functools import cache, partial
 from typing import Any, NamedTuple
@@ -21,34 +20,26 @@ from jaxlab.core import lora
 from jaxlab.core.model import (
     Model,
     VariablesApply,
-    build_model,
-    check_segments,
     compute_dtype,
-    implements,
 )
 from jaxlab.core.param_types import merge_params
 from jaxlab.core.state import (
     State,
-    init_state,
-    state_shardings,
-    weight_shardings,
-    with_shardings,
 )
-from jaxlab.core.step import eval_step, mean_gradient, split_micro_batches
+from jaxlab.core.step import Gradient, eval_step, mean_gradient, split_micro_batches
 from jaxlab.data import Batch
 from jaxlab.errors import ConfigError
-from jaxlab.optimizers import SupportsReplicas, build_optimizer
-from jaxlab.parallel.mesh import STAGE, make_mesh, measure_link_delays
+from jaxlab.parallel.mesh import make_mesh, measure_link_delays
 from jaxlab.parallel.xla_options import (
     concurrent_permute_options,
     deterministic_options,
     step_compiler_options,
 )
-from jaxlab.strategies.base import DataParallel, EvalFn, StepFn, Strategy
-from jaxlab.strategies.local_sgd import LocalSGD
-from jaxlab.strategies.pipeline_parallel import Route, pipeline_model
+from jaxlab.strategies.base import EvalFn, StepFn, Strategy
+from jaxlab.strategies.pipeline_parallel import Route
 from jaxlab.training.inputs import load_tokens as load_tokens
 from jaxlab.training.inputs import resolve_init as resolve_init
+from jaxlab.training.state_plan import StatePlan, plan_state
 
 CPU_MICRO_BATCH_TOKENS = 1024
 """Tokens that one CPU device computes at a time: more take memory and are no faster."""
@@ -125,129 +116,112 @@ def build_program(
         1
     """
     mesh = make_job_mesh(run) if mesh is None else mesh
-    run = dataclasses.replace(run, model=config.resolve_model(run.model, vocab))
-    model = build_model(run.model, vocab)
-    strategy = _build_strategy(run, model, mesh, replicas_saved, pairs)
-    if run.data.isolate_documents:
-        check_segments(model.apply, type(run.model).__name__)
+    return assemble_program(plan_state(run, vocab, mesh, replicas_saved, pairs), best)
 
-    with jax.set_mesh(mesh):
-        # The key is created inside the trace, since the mesh's devices may be absent.
-        weights = model.shapes
-        if weights is None:
-            weights = jax.eval_shape(lambda: model.init(jax.random.key(run.seed)))
-    plan = lora.plan_tuning(run, model, weights)
-    stages = mesh.shape.get(STAGE, 1)
-    pipelined = partial(pipeline_model, model, stages, run.parallel.microbatches)
-    model = pipelined()
-    names, frozen_names = lora.split_axis_names(plan, model.names)
-    model = lora.adapt_model(plan, model)
 
-    def from_weights(weights: chex.ArrayTree) -> State:
-        key = jax.random.fold_in(jax.random.key(run.seed), 1)
-        params, frozen = lora.split_params(plan, weights, key)
-        return init_state(params, strategy.tx, run.ema is not None, frozen)
-
-    def from_seed() -> State:
-        return from_weights(model.init(jax.random.key(run.seed)))
-
-    with jax.set_mesh(mesh):
-        replica = jax.eval_shape(from_weights, weights)
-    replica_shardings = state_shardings(replica, names, strategy.tx, mesh, frozen_names)
-    shardings, merge = (
-        strategy.replicate_shardings(replica_shardings),
-        strategy.make_merge(replica_shardings.params),
-    )
-    shapes = jax.eval_shape(strategy.replicate, replica)
-
-    has_frozen = replica.frozen is not None
-    parallel = run.parallel.resolve(model, mesh, run.length, has_frozen, best)
+def assemble_program(plan: StatePlan, best: str = "off") -> Program:
+    """Builds the jitted functions of a planned state; see `build_program`."""
+    run, mesh, model, strategy = plan.run, plan.mesh, plan.model, plan.strategy
+    has_frozen = plan.replica_shapes.frozen is not None
+    parallel = run.parallel.resolve(model, mesh, run.seq_len, has_frozen, best)
     if has_frozen and parallel.is_manual:
         raise ConfigError(
             f"parallel.overlap {parallel.overlap} trains all weights: unset "
             "lora.rank and trainable, or set --parallel.overlap off"
         )
-    # A user's own `make_step` expects the pair (gradient, loss).
-    make_step = getattr(strategy.make_step, "__func__", None)
-    with_counts = make_step in (DataParallel.make_step, LocalSGD.make_step)
-    manual = parallel.build(
-        model,
-        replica.params,
-        mesh,
-        rows=run.batch // run.accumulate,
-        length=run.length,
-        z_loss=run.z_loss,
-        replicas_apart=strategy.outer is not None,
-        with_counts=with_counts,
-    )
-    apply, tokens = VariablesApply(model), _micro_batch_tokens(run, mesh)
-
-    def gradient(
-        params: chex.ArrayTree, batch: Batch, *frozen: Any, swap: Route | None = None
-    ) -> tuple[Any, ...]:
-        apply_fn = (
-            VariablesApply(lora.adapt_model(plan, pipelined(swap))) if swap else apply
-        )
-        return mean_gradient(
-            params,
-            batch if tokens is None else split_micro_batches(batch, tokens),
-            *frozen,
-            apply=apply_fn,
-            z_loss=run.z_loss,
-            with_counts=with_counts,
-        )
-
-    manual_gradient = manual.gradient if manual else None
-    step = strategy.make_step(
-        manual_gradient or gradient,
-        shapes,
-        manual_gradient is not None,
-        ema=run.ema,
-        on_nonfinite=run.on_nonfinite,
-    )
-    evaluate = partial(eval_step, apply=apply, tokens=tokens)
-    compiler_options = (
-        manual.compiler_options
-        if manual and manual_gradient
-        else step_compiler_options(parallel.overlap, mesh)
-    )
-    if mesh.devices.flat[0].platform == "cpu":
-        compiler_options = cpu_compiler_options(compute_dtype(run.model))
-    if isinstance(run.optimizer, config.Gossip):
-        compiler_options = (compiler_options or {}) | concurrent_permute_options(mesh)
     repeatable = deterministic_options(mesh) if run.deterministic else {}
+    step, overlap_report = _build_step(plan, parallel, repeatable)
+    tokens = _micro_batch_tokens(run, mesh)
+    evaluate = partial(eval_step, apply=VariablesApply(model), tokens=tokens)
+    merge = strategy.make_merge(plan.replica_shardings.params)
+
+    def from_params(weights: chex.ArrayTree) -> State:
+        return strategy.replicate(plan.init_replica(weights))
+
     return Program(
         run=run,
         mesh=mesh,
-        abstract=with_shardings(shapes, shardings),
-        init=jax.jit(lambda: strategy.replicate(from_seed()), out_shardings=shardings),
+        abstract=plan.abstract,
+        init=jax.jit(
+            lambda: from_params(model.init(jax.random.key(run.seed))),
+            out_shardings=plan.shardings,
+        ),
         from_params=jax.jit(
-            lambda weights: strategy.replicate(from_weights(weights)),
-            out_shardings=shardings,
+            from_params,
+            out_shardings=plan.shardings,
             donate_argnums=(0,) if has_frozen else (),
         ),
-        step=jax.jit(
-            step,
-            donate_argnums=0,
-            out_shardings=(shardings, None),
-            compiler_options=(compiler_options or {}) | repeatable,
-        ),
+        step=step,
         evaluate=jax.jit(evaluate, compiler_options=repeatable),
         weights=lambda state: merge_params(
             merge(state.params if state.ema is None else state.ema), state.frozen
         ),
         outer=strategy.outer,
         evaluate_each=strategy.make_replica_eval(evaluate),
-        overlap_report=cache(manual.report) if manual and manual.report else None,
+        overlap_report=overlap_report,
         model=model,
-        vocab=vocab,
+        vocab=plan.vocab,
         strategy=strategy,
-        weight_shapes=with_shardings(
-            weights, weight_shardings(weights, model.names, mesh)
-        ),
-        tuning=plan,
+        weight_shapes=plan.weight_shapes,
+        tuning=plan.tuning,
         overlap_mode=parallel.overlap,
     )
+
+
+def _build_step(
+    plan: StatePlan, parallel: config.Parallel, extra_options: dict[str, Any]
+) -> tuple[StepFn, Callable[[], object] | None]:
+    """Returns the jitted train step and `Program.overlap_report`."""
+    run, mesh, strategy = plan.run, plan.mesh, plan.strategy
+    with_counts = getattr(strategy.make_step, "accepts_counts", False)
+    manual = parallel.build(
+        plan.model,
+        plan.replica_shapes.params,
+        mesh,
+        rows=run.batch_size // run.grad_accum_steps,
+        length=run.seq_len,
+        z_loss=run.z_loss,
+        replicas_apart=strategy.outer is not None,
+        with_counts=with_counts,
+    )
+    if manual and manual.gradient:
+        gradient, is_manual = manual.gradient, True
+        options = manual.compiler_options
+    else:
+        gradient, is_manual = _build_gradient(plan, with_counts), False
+        options = step_compiler_options(parallel.overlap, mesh)
+    if mesh.devices.flat[0].platform == "cpu":
+        options = cpu_compiler_options(compute_dtype(run.model))
+    if isinstance(run.optimizer, config.Gossip):
+        options = (options or {}) | concurrent_permute_options(mesh)
+    step = jax.jit(
+        strategy.make_step(
+            gradient, plan.shapes, is_manual, ema=run.ema, on_nonfinite=run.on_nonfinite
+        ),
+        donate_argnums=0,
+        out_shardings=(plan.shardings, None),
+        compiler_options=(options or {}) | extra_options,
+    )
+    return step, cache(manual.report) if manual and manual.report else None
+
+
+def _build_gradient(plan: StatePlan, with_counts: bool) -> Gradient:
+    """Returns the gradient function whose collectives the compiler inserts."""
+    tokens = _micro_batch_tokens(plan.run, plan.mesh)
+
+    def gradient(
+        params: chex.ArrayTree, batch: Batch, *frozen: Any, swap: Route | None = None
+    ) -> tuple[Any, ...]:
+        return mean_gradient(
+            params,
+            batch if tokens is None else split_micro_batches(batch, tokens),
+            *frozen,
+            apply=VariablesApply(plan.route_model(swap) if swap else plan.model),
+            z_loss=plan.run.z_loss,
+            with_counts=with_counts,
+        )
+
+    return gradient
 
 
 def make_job_mesh(run: config.Run) -> Mesh:
@@ -272,23 +246,3 @@ def _micro_batch_tokens(run: config.Run, mesh: Mesh) -> int | None:
         return None
     # Each micro-batch adds to the entire gradient, which is small with LoRA.
     return CPU_MICRO_BATCH_TOKENS // (2 if run.lora.rank else 1)
-
-
-def _build_strategy(
-    run: config.Run,
-    model: Model,
-    mesh: Mesh,
-    replicas_saved: int | None,
-    pairs: np.ndarray | None,
-) -> Strategy:
-    config.check_strategy(run)
-    stack = model.layers.stack if model.layers else None
-    tx = build_optimizer(run.optimizer, run.steps, stack)
-    source = run.island or run.optimizer
-    if pairs is not None:
-        if not isinstance(source, config.NoLoCo):
-            raise ConfigError(f"pairs are for NoLoCo, not for {type(source).__name__}")
-        return source.replicas(tx, mesh, run.seed, replicas_saved, pairs)
-    if implements(source, SupportsReplicas):
-        return source.replicas(tx, mesh, run.seed, replicas_saved)
-    return DataParallel(tx)

@@ -21,26 +21,26 @@ BATCHES_FILE = "batches.json"
 
 
 def stream_offset(run: config.Run, start: int, total: int | None = None) -> int:
-    """Returns how many sequences the data stream is ahead of `start * run.batch`.
+    """Returns how many sequences the data stream is ahead of `start * run.batch_size`.
 
     It also records the current batch size, so call it on one process only. With
     `total`, the sequences of `run.epochs`, the last step may have a smaller batch.
     """
     segments = _read_segments(run, start)
-    consumed = _count_consumed(segments, start, run.batch)
-    if not segments or segments[-1][1] != run.batch:
-        segments.append([start, run.batch])
-    if total is not None and (last_batch := (total - consumed) % run.batch):
+    consumed = _count_consumed(segments, start, run.batch_size)
+    if not segments or segments[-1][1] != run.batch_size:
+        segments.append([start, run.batch_size])
+    if total is not None and (last_batch := (total - consumed) % run.batch_size):
         segments.append([run.steps - 1, last_batch])
     path = storage.as_path(run.out) / BATCHES_FILE
     storage.write_text(path, json.dumps(segments) + "\n")
-    return consumed - start * run.batch
+    return consumed - start * run.batch_size
 
 
 def count_steps(run: config.Run, start: int, total: int) -> int:
     """Returns the step after which a run at `start` has seen `total` sequences."""
-    consumed = _count_consumed(_read_segments(run, start), start, run.batch)
-    return max(start + math.ceil((total - consumed) / run.batch), 1)
+    consumed = _count_consumed(_read_segments(run, start), start, run.batch_size)
+    return max(start + math.ceil((total - consumed) / run.batch_size), 1)
 
 
 def _read_segments(run: config.Run, start: int) -> list[list[int]]:
@@ -50,7 +50,7 @@ def _read_segments(run: config.Run, start: int) -> list[list[int]]:
     if path.is_file():
         segments = json.loads(path.read_text())
     elif start and (before := load_previous_config(run)) is not None:
-        segments = [[0, before.batch]]
+        segments = [[0, before.batch_size]]
     return [[first, batch] for first, batch in segments if first < start]
 
 

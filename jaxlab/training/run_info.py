@@ -30,10 +30,10 @@ def format_banner(
 ) -> Iterator[str]:
     """Yields the lines logged before the first step: devices, mesh, model, data."""
     run, device = program.run, jax.devices()[0]
-    per_step, dtype = run.batch * run.length, compute_dtype(run.model)
+    per_step, dtype = run.batch_size * run.seq_len, compute_dtype(run.model)
     if run.epochs is None:
-        sequences = data.count_sequences(tokens, run.length, run.data.overlong)
-        epochs = run.steps * run.batch / sequences
+        sequences = data.count_sequences(tokens, run.seq_len, run.data.overlong)
+        epochs = run.steps * run.batch_size / sequences
         duration = f"{run.steps} steps are {epochs:.2f} epochs"
     else:
         duration = f"--epochs {run.epochs:g} makes {run.steps} steps"
@@ -61,9 +61,10 @@ def format_banner(
         f"data      {run.data.corpus}: {len(tokens.train):,} tokens to train on, "
         f"{len(tokens.eval):,} held out, vocabulary {tokens.tokenizer.vocab_size}"
     )
-    for line in data.describe_corpus(tokens, run.length, run.data.overlong):
+    for line in data.describe_corpus(tokens, run.seq_len, run.data.overlong):
         yield f"{'':10}{line}"
-    yield f"step      {run.batch} x {run.length} = {per_step:,} tokens; {duration}"
+    shape = f"{run.batch_size} x {run.seq_len}"
+    yield f"step      {shape} = {per_step:,} tokens; {duration}"
     warmup = getattr(get_inner(run.optimizer), "warmup", None)
     if run.epochs is not None and isinstance(warmup, int) and warmup >= run.steps > 1:
         yield (
@@ -110,7 +111,7 @@ def find_ineffective_settings(program: Program) -> Iterator[str]:
     if run.parallel.microbatches and "stage" not in sizes:
         yield "parallel.microbatches has no effect without --mesh.stage 2 or more"
     if run.lora != config.LoRA() and not run.lora.rank:
-        yield "lora.alpha and lora.matrices have no effect without --lora.rank"
+        yield "lora.alpha and lora.target_modules have no effect without --lora.rank"
     if run.frozen_dtype != "auto" and program.abstract.frozen is None:
         yield "frozen_dtype has no effect without --lora.rank or --trainable"
 
@@ -163,10 +164,10 @@ def make_epoch_metric(
     run: config.Run, tokens: Tokens, offset: int
 ) -> Callable[[int], dict[str, float]]:
     """Returns a function from a step to the epochs done; see `resume.stream_offset`."""
-    sequences = data.count_sequences(tokens, run.length, run.data.overlong)
+    sequences = data.count_sequences(tokens, run.seq_len, run.data.overlong)
     limit = run.epochs or math.inf  # the last batch is masked beyond it
     return lambda step: {
-        "train/epoch": min((offset + step * run.batch) / sequences, limit)
+        "train/epoch": min((offset + step * run.batch_size) / sequences, limit)
     }
 
 
@@ -210,7 +211,7 @@ def write_run_files(
 ) -> None:
     """Writes the config, tokenizer and versions that reproduce the run."""
     run = program.run
-    text = json.dumps(config.to_json(run), indent=1)
+    text = json.dumps(config.to_json(run, stored=False), indent=1)
     writer.text(start, "config", f"```json\n{text}\n```")
     writer.hparams(flatten_config(config.to_json(run)), trial_id=run.out)
     writer.layout(_make_layout(program))

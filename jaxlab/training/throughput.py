@@ -76,11 +76,11 @@ class StepTimer:
     ):
         """Starts at step `start`; `pause` wraps evaluations and checkpoints."""
         run = program.run
-        self._tokens = run.batch * run.length
+        self._tokens = run.batch_size * run.seq_len
         flops = program.model.flops or (
             lambda _: 6 * parameter_count(program.weight_shapes)
         )
-        per_token = flops(run.length) - skipped_gradient_flops(program)
+        per_token = flops(run.seq_len) - skipped_gradient_flops(program)
         self._flops = self._tokens * per_token
         device = jax.devices()[0]
         # Virtual CPU devices share the cores by which each of them is rated.

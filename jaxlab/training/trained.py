@@ -62,7 +62,7 @@ def load_trained(
         >>> _ = Path("text.txt").write_text("to be or not to be " * 2000)
         >>> model = config.GPT(layers=1, width=16, heads=2)
         >>> text = config.Data("text.txt")
-        >>> _ = train(config.Run("run", 1, length=16, model=model, data=text), None)
+        >>> _ = train(config.Run("run", 1, seq_len=16, model=model, data=text), None)
         >>> training.load_trained("run").step
         1
     """
@@ -137,7 +137,7 @@ def held_out_loss(
     model = build_model(trained.model, trained.tokenizer.vocab_size)
     held_out = data.eval_batches(
         tokens.eval,
-        length=run.length,
+        length=run.seq_len,
         batch=rows,
         limit=batches or None,
         eos=document_end(run, model, tokens),

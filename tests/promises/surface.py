@@ -26,6 +26,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import tyro
+
+from jaxlab._moved.fields import find_renames
 from tests.support.api import PUBLIC_MODULES
 
 PARSERS = (
@@ -79,6 +82,13 @@ VARIABLE = re.compile(r"(JAXLAB|JAX|SLURM|OMPI|PMI|TPU|JOB|MINIWOB|OPENAI)_[A-Z_
 # ------------------------------------------------------------------------- modules
 
 
+def released_name(function: Any, parameter: str) -> str:
+    """Returns the released keyword that a function or class maps to a parameter."""
+    is_class = inspect.isclass(function)
+    renames = find_renames(function) if is_class else getattr(function, "renames", {})
+    return next((old for old, new in renames.items() if new == parameter), parameter)
+
+
 def parameters(function: Any, first: int = 0) -> str:
     """Formats the parameters of a function, from index `first` on.
 
@@ -90,7 +100,11 @@ def parameters(function: Any, first: int = 0) -> str:
         return "(*args, **kwargs)"
     empty = inspect.Parameter.empty
     bare = [
-        p.replace(annotation=empty, default=empty if p.default is empty else ...)
+        p.replace(
+            name=released_name(function, p.name),
+            annotation=empty,
+            default=empty if p.default is empty else ...,
+        )
         for p in list(signature.parameters.values())[first:]
     ]
     text = str(signature.replace(parameters=bare, return_annotation=empty))
@@ -104,7 +118,8 @@ def choices(function: Any) -> Iterator[tuple[str, list[str]]]:
             parts = (hint, *typing.get_args(hint))
             literals = [p for p in parts if typing.get_origin(p) is typing.Literal]
             if literals:
-                yield name, [str(c) for p in literals for c in typing.get_args(p)]
+                values = [str(c) for p in literals for c in typing.get_args(p)]
+                yield released_name(function, name), values
 
 
 def describe(name: str, value: Any) -> Iterator[tuple[str, Any]]:
@@ -165,8 +180,11 @@ def modules(known: dict[str, dict[str, Any]]) -> dict[str, dict[str, Any]]:
 # ------------------------------------------------------------------- command lines
 
 
-def output(command: str) -> str:
-    """Returns a script's output; a fork runs it, to reuse this process's imports."""
+def output(command: str, echo: bool = False) -> str:
+    """Returns a script's output; a fork runs it, to reuse this process's imports.
+
+    With `echo`, the script prints the arguments that reach its parser, and exits.
+    """
     read, write = os.pipe()
     child = os.fork()
     if child == 0:
@@ -174,6 +192,8 @@ def output(command: str) -> str:
         os.dup2(write, 2)
         os.close(read)
         sys.argv = command.split()
+        if echo:
+            tyro.cli = lambda cls, args, **options: sys.exit(print(*args))
         try:
             runpy.run_path(sys.argv[0], run_name="__main__")
         except SystemExit:
@@ -218,6 +238,18 @@ def flags(text: str) -> dict[str, str]:
     return types
 
 
+def accepted_flags(command: str, known: set[str]) -> dict[str, str]:
+    """Returns the flags in the help, and the `known` ones rewritten to those."""
+    listed = flags(output(f"{command} --help"))
+    if unlisted := sorted(x for x in known - listed.keys() if x.startswith("--")):
+        command = command.removesuffix(" limits")  # which only prints the help
+        parsed = output(" ".join([command, *unlisted]), echo=True).split()
+        for old, new in zip(unlisted[::-1], parsed[::-1], strict=False):
+            if new in listed:
+                listed[old] = listed[new]
+    return listed
+
+
 # ------------------------------------------------------------------------ the rest
 
 
@@ -243,17 +275,20 @@ def texts(known: dict[str, Any]) -> dict[str, list[str]]:
     }
 
 
-def command_lines() -> dict[str, Any]:
+def command_lines(released: dict[str, set[str]]) -> dict[str, Any]:
     """Returns each script's flags, and the subcommands that are accepted."""
     from jaxlab import config
 
     with tempfile.TemporaryDirectory() as agent:
         config.save(config.load("configs/gui_pix.py"), f"{agent}/config.json")
-        helps = {c: output(f"{c.replace('AGENT', agent)} --help") for c in PARSERS}
+        accepted = {
+            c: accepted_flags(c.replace("AGENT", agent), released.get(c, set()))
+            for c in PARSERS
+        }
     # Without --dry-run, train.py would train its default config.
     dry = {c: f"{c} --dry-run" if "train.py" in c else c for c in COMMANDS}
     known = [c for c in COMMANDS if not REJECTED.search(output(dry[c]))]
-    return {"flags": {c: flags(text) for c, text in helps.items()}, "commands": known}
+    return {"flags": accepted, "commands": known}
 
 
 def surface(known: dict[str, Any]) -> dict[str, Any]:
@@ -266,7 +301,7 @@ def surface(known: dict[str, Any]) -> dict[str, Any]:
     targets = re.findall(r"^([a-z0-9-]+):.*##", Path("Makefile").read_text(), re.M)
     settings = re.findall(r"^([A-Z]+) +\?=", Path("Makefile").read_text(), re.M)
     return {
-        **command_lines(),
+        **command_lines(known.get("flags", {})),
         **texts(known),
         "modules": modules(known.get("modules", {})),
         "environments": sorted(i for i in gymnasium.registry if i.startswith("jaxlab")),
@@ -280,10 +315,12 @@ def surface(known: dict[str, Any]) -> dict[str, Any]:
 if __name__ == "__main__":
     os.environ |= {"JAXLAB_ALLOCATOR": "default", "JAX_PLATFORMS": "cpu"}
     os.environ["COLUMNS"] = "100"  # more, and there are two flags in a row
-    known: dict[str, Any] = {"modules": {}, "routes": []}
+    known: dict[str, Any] = {"modules": {}, "routes": [], "flags": {}}
     for path in sys.argv[1:]:
         release = json.loads(Path(path).read_text())
         known["routes"] += release["routes"]
+        for command, names in release["flags"].items():
+            known["flags"].setdefault(command, set()).update(names)
         for name, names in release["modules"].items():
             known["modules"].setdefault(name, {}).update(names)
     print(json.dumps(surface(known), indent=0, sort_keys=True))

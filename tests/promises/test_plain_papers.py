@@ -7,7 +7,6 @@ from functools import partial
 
 import pytest
 
-from jaxlab._legacy import manuscript, typeset
 from jaxlab.research import pdf
 from jaxlab.research.experimentation import preregistration, runner
 from jaxlab.research.review import checks, verify
@@ -16,16 +15,17 @@ from jaxlab.research.writeup import (
     build_pdf,
     facts,
 )
+from jaxlab.research.writeup.plain import lint, render
 from tests.research.support.mutations import mutate, rehash
 from tests.research.support.papers import SHARED, finish_study, write_paper
 from tests.research.support.study import study, write_config
 
-pytestmark = pytest.mark.further
+pytestmark = pytest.mark.slow  # all in one run of CI, to build the study once
 
 
 @pytest.fixture(scope="module")
 def finished_study(tmp_path_factory):
-    return finish_study(tmp_path_factory.mktemp("study"), protocol=1)
+    return finish_study(tmp_path_factory.mktemp("study"), inline=True, protocol=1)
 
 
 def test_every_number_has_a_source(finished_study):
@@ -35,7 +35,6 @@ def test_every_number_has_a_source(finished_study):
     assert kinds["fact"] > 30 and not {"none", "text"} & {*kinds}
 
 
-@pytest.mark.slow
 def test_dropped_arm_is_disclosed(tmp_path):
     """An arm dropped after a look stays in the paper, with its result."""
     levels = {"a": 2.0, "b": 1.99, "c": 1.0}
@@ -74,7 +73,6 @@ def test_dropped_arm_is_disclosed(tmp_path):
     assert "No run is left out" not in source and "before any was made" not in source
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_verify_detects_every_mutation(finished_study, tmp_path, seed):
     """Some edits are followed by `rehash`, so that the journal matches them."""
@@ -94,8 +92,8 @@ def test_verify_detects_every_mutation(finished_study, tmp_path, seed):
 def test_typst_and_latex_have_the_same_spans(finished_study):
     ws = open_workspace(finished_study)
     text, ledger = build_pdf.load_manuscript(ws), facts.load_ledger(ws)
-    one = typeset.to_typst(text, ledger, "x")
-    other = typeset.to_latex(text, ledger, "x")
+    one = render.to_typst(text, ledger, "x")
+    other = render.to_latex(text, ledger, "x")
     assert one.spans == other.spans
     ids = re.findall(r"\\jlfact\{\\detokenize\{([^}]*)\}", other.text)
     assert ids == [i for kind, i, _ in one.spans if kind == "fact"]
@@ -105,7 +103,7 @@ def test_typst_and_latex_have_the_same_spans(finished_study):
 def test_latex_compiles_with_the_same_facts(finished_study):
     ws = open_workspace(finished_study)
     body, order = build_pdf.compile_latex(ws)
-    spans = typeset.to_typst(
+    spans = render.to_typst(
         build_pdf.load_manuscript(ws), facts.load_ledger(ws), "x"
     ).spans
     assert body.startswith(b"%PDF")
@@ -132,16 +130,14 @@ def test_latex_compiles_with_the_same_facts(finished_study):
 )
 def test_lint_rejects_unsupported_text(finished_study, text, finding):
     ledger = facts.load_ledger(open_workspace(finished_study))
-    findings = manuscript.lint({"title": "t", "abstract": text, "sections": []}, ledger)
+    findings = lint.lint({"title": "t", "abstract": text, "sections": []}, ledger)
     assert any(finding in f for f in findings), findings
 
 
 def test_lint_accepts_supported_claims(finished_study):
     ledger = facts.load_ledger(open_workspace(finished_study))
     text = "{fact:p1.arm.b} is better: {claim:1/b_vs_a}. The mean is {fact:p1.mean.b}."
-    assert (
-        manuscript.lint({"title": "t", "abstract": text, "sections": []}, ledger) == []
-    )
+    assert lint.lint({"title": "t", "abstract": text, "sections": []}, ledger) == []
 
 
 @pytest.mark.parametrize(
@@ -180,7 +176,7 @@ def test_lint_accepts_supported_claims(finished_study):
 )
 def test_lint_tells_results_from_other_statements(text, is_result):
     document = {"title": "t", "abstract": text, "sections": []}
-    findings = manuscript.lint(document, {}, ["x"])
+    findings = lint.lint(document, {}, ["x"])
     assert bool(findings) == is_result, findings
 
 
@@ -193,8 +189,6 @@ def test_no_page_is_empty(tmp_path):
         blocks = [{"text": "See {cite:a}."}, {"items": ["A line."] * lines}]
         sections = [{"title": "Limits", "blocks": blocks}]
         document = {"title": "A", "abstract": "B", "sections": sections}
-        (tmp_path / "main.typ").write_text(
-            typeset.to_typst(document, {}, "footer").text
-        )
+        (tmp_path / "main.typ").write_text(render.to_typst(document, {}, "footer").text)
         pdf_bytes = typst.compile(str(tmp_path / "main.typ"))
         assert min(pdf.page_fill(pdf_bytes)) > 0.05, lines

@@ -40,6 +40,7 @@ CONFIG = "modules", "jaxlab.config"
 TRAIN = "flags", "scripts/train.py configs/gpt_tiny.py"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("where", "value", "line"),
     [

@@ -15,7 +15,7 @@ from starlette.routing import Route
 
 from jaxlab.errors import ConfigError
 from jaxlab.system import web
-from tests.multi.research.test_page import CHROMIUM, Tab
+from tests.support.browser import CHROMIUM, Tab
 
 TOKEN = "a-token"
 

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from jaxlab import storage
-from jaxlab.data.shards.arrays import Shard, ShardedArray, TokenArray, map_files
+from jaxlab.data.sharded_array import Shard, ShardedArray, TokenArray, map_files
 from jaxlab.data.tokenizer import Tokenizer, load_tokenizer
 from jaxlab.errors import UserError
 

@@ -26,8 +26,8 @@ from jaxlab import storage
 from jaxlab.data import corpora, encode
 from jaxlab.data.chat import Conversation, get_chat_template, make_renderer
 from jaxlab.data.corpora import CorpusFile, Document
+from jaxlab.data.id_columns import TokenIds
 from jaxlab.data.report import Report
-from jaxlab.data.shards.id_columns import TokenIds
 from jaxlab.data.splits import name_hash, split_from_name
 from jaxlab.data.token_files import folder as layout
 from jaxlab.data.token_files import spool

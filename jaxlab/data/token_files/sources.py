@@ -14,7 +14,7 @@ import numpy as np
 from jaxlab import storage
 from jaxlab.data import corpora
 from jaxlab.data.readers import wrap_read_errors
-from jaxlab.data.shards import bin_files
+from jaxlab.data.token_files import bin_files
 from jaxlab.data.token_files.cache import (
     CacheEntry,
     check_eval_fraction,

@@ -11,7 +11,7 @@ import numpy as np
 from jaxlab import storage
 from jaxlab.data.chat import Conversation
 from jaxlab.data.documents import Document
-from jaxlab.data.shards.id_columns import TokenIds
+from jaxlab.data.id_columns import TokenIds
 
 
 def write_through(

@@ -114,7 +114,7 @@ def load_group_keys(where: str, key: str = "") -> channel.Keys:
     if key:
         path = require_local(key, "the key file")
     else:
-        path = require_local(where, "--island.where, unless it is redis://,")
+        path = require_local(where, "--island.rendezvous, unless it is redis://,")
         path /= "islands.key"
     if not path.exists():
         try:
@@ -156,7 +156,7 @@ def _check_compatible(own: Lease, other: Lease) -> None:
         raise UserError(
             f"island {other.name} has a different configuration ({other.fingerprint}; "
             f"here {own.fingerprint}): use the same config on both, or start a "
-            "separate group with another --island.where"
+            "separate group with another --island.rendezvous"
         )
     for local, remote in ((own, other), (other, own)):
         if local.host != remote.host and local.address.startswith("tcp://127."):

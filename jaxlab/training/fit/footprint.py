@@ -42,7 +42,7 @@ def abstract_batch(program: Program, segments: bool = False) -> Batch:
     It has segment ids if the run isolates documents, or with `segments`.
     """
     run = program.run
-    shape = run.accumulate, run.batch // run.accumulate, run.length
+    shape = run.grad_accum_steps, run.batch_size // run.grad_accum_steps, run.seq_len
     sharding = batch_sharding(program.mesh)
     tokens, weights = (
         jax.ShapeDtypeStruct(shape, dtype, sharding=sharding)

@@ -1,33 +1,76 @@
 """Builds a run's program for the devices of the running job."""
 
 import math
-from functools import partial
+from collections.abc import Callable
 
 import jax
+import numpy as np
+from jax.sharding import Mesh
 
 from jaxlab import config, data
 from jaxlab.core.model import document_end
 from jaxlab.parallel.multihost import all_gather_text
+from jaxlab.strategies import overlap_choice
 from jaxlab.system import logs
 from jaxlab.training import resume
 from jaxlab.training.fit import search
 from jaxlab.training.fit.footprint import Footprint, format_gib, measure_step
-from jaxlab.training.program import Program, build_valid_program, make_job_mesh
+from jaxlab.training.program import Program, assemble_program
+from jaxlab.training.state_plan import StatePlan, plan_state
 
 logger = logs.get_logger(__name__)
 
 
-def build_fitted_program(run: config.Run, tokens: data.Tokens) -> Program:
-    """Builds the program, and on accelerators fits it to them and logs the result.
+def build_fitted_program(
+    run: config.Run, tokens: data.Tokens, mesh: Mesh, pairs: np.ndarray | None = None
+) -> Program:
+    """Builds the program with its tuned overlap mode, and logs the choices.
 
-    All processes must call it together. A step that seems too large is still tried.
+    It is built once, unless the step exceeds an accelerator's memory and a smaller
+    candidate is left. All processes must call it together.
     """
-    mesh, limit = make_job_mesh(run), read_memory_limit()
+    limit, overlap_reason = read_memory_limit(), None
     if previous := resume.load_resumed_config(run):
         run = search.keep_choice(run, previous, on_cpu=limit is None)
-    build = partial(build_valid_program, vocab=tokens.tokenizer.vocab_size, mesh=mesh)
-    if limit is None:
-        return build(run)
+
+    def build(candidate: config.Run) -> Program:
+        nonlocal overlap_reason  # the last candidate built is the one that runs
+        plan = plan_state(candidate, tokens.tokenizer.vocab_size, mesh, pairs=pairs)
+        config.validate(plan.run, config.MeshShape(**mesh.shape))
+        best, overlap_reason = _choose_overlap(plan)
+        return assemble_program(plan, best)
+
+    program = build(run) if limit is None else _fit(run, tokens, mesh, limit, build)
+    if overlap_reason:
+        logger.info(f"overlap   {overlap_reason}")
+    return program
+
+
+def _choose_overlap(plan: StatePlan) -> tuple[str, str | None]:
+    """Returns the mode that `best` stands for, and the reason if there was a choice.
+
+    All processes must call it together.
+    """
+    modes = overlap_choice.list_modes(plan.mesh)
+    if plan.run.parallel.overlap != "best" or len(modes) == 1:
+        return "off", None
+    tuning = overlap_choice.load_choice(plan, plan.mesh)
+    if tuning is None:
+        return "off", (
+            "off: XLA inserts the collectives, as `jaxlab overlap tune` has no result "
+            "for this step, devices and versions"
+        )
+    return tuning.winner, f"{tuning.summarize()}, as tuned on {tuning.date}"
+
+
+def _fit(
+    run: config.Run,
+    tokens: data.Tokens,
+    mesh: Mesh,
+    limit: float,
+    build: Callable[[config.Run], Program],
+) -> Program:
+    """Fits the step to `limit` bytes a device; only warns if none fits."""
 
     def measure(program: Program) -> Footprint:
         corpora = [tokens, *(other.tokens for other in tokens.mix)]

@@ -54,9 +54,9 @@ def keep_choice(run: config.Run, previous: config.Run, on_cpu: bool) -> config.R
         return run
     names = [name for name in ("dtype", "remat") if is_auto(getattr(model, name))]
     run = _with_model(run, **{name: getattr(before, name) for name in names})
-    if on_cpu or not is_auto(run.accumulate):
+    if on_cpu or not is_auto(run.grad_accum_steps):
         return run
-    return _with_accumulate(run, previous.accumulate)
+    return _with_accumulate(run, previous.grad_accum_steps)
 
 
 def list_candidates(run: config.Run, mesh: Mesh) -> Iterator[config.Run]:
@@ -71,11 +71,13 @@ def list_candidates(run: config.Run, mesh: Mesh) -> Iterator[config.Run]:
             run = _with_model(run, dtype=choose_dtype(mesh.devices.flat[0]))
         if is_auto(model.remat):
             remats = REMAT_ORDER[REMAT_ORDER.index(model.remat) + 1 :]
-    sequences = max(run.batch // math.prod(mesh.shape[x] for x in RULES["batch"]), 1)
-    counts = [run.accumulate]
-    if is_auto(run.accumulate) and run.accumulate > 0:
-        counts = _list_accumulations(run.accumulate, sequences)
-    tokens = sequences * run.length
+    sequences = max(
+        run.batch_size // math.prod(mesh.shape[x] for x in RULES["batch"]), 1
+    )
+    counts = [run.grad_accum_steps]
+    if is_auto(run.grad_accum_steps) and run.grad_accum_steps > 0:
+        counts = _list_accumulations(run.grad_accum_steps, sequences)
+    tokens = sequences * run.seq_len
     efficient = counts[:1] + [n for n in counts[1:] if tokens >= n * EFFICIENT_TOKENS]
     yield from (_with_accumulate(run, n) for n in efficient)
     for remat in remats:
@@ -100,11 +102,11 @@ def _with_model(run: config.Run, **fields: Any) -> config.Run:
 
 def _with_accumulate(run: config.Run, count: int) -> config.Run:
     """Sets the micro-batches; an evaluation, which counts them, keeps its size."""
-    if count == run.accumulate:
+    if count == run.grad_accum_steps:
         return run
-    batches = math.ceil(run.evaluate.batches * count / run.accumulate)
+    batches = math.ceil(run.evaluate.batches * count / run.grad_accum_steps)
     evaluate = replace(run.evaluate, batches=batches)
-    return replace(run, accumulate=auto(count), evaluate=evaluate)
+    return replace(run, grad_accum_steps=auto(count), evaluate=evaluate)
 
 
 def fit_program(
@@ -147,12 +149,15 @@ def _is_too_large(candidate: config.Run, last: Fit) -> bool:
     if len(remats) > 1 or math.isinf(temporary):
         return state > last.budget
     # At best, all temporary memory shrinks with the micro-batch.
-    return state + temporary * before.accumulate / candidate.accumulate > last.budget
+    return (
+        state + temporary * before.grad_accum_steps / candidate.grad_accum_steps
+        > last.budget
+    )
 
 
 def format_flags(run: config.Run) -> str:
     """Returns the flags that fix the settings which may be chosen."""
-    flags = f"--accumulate {run.accumulate}"
+    flags = f"--grad-accum-steps {run.grad_accum_steps}"
     if isinstance(run.model, config.GPT):
         flags += f" --model.remat {run.model.remat} --model.dtype {run.model.dtype}"
     return flags
@@ -169,9 +174,9 @@ def suggest_remedies(run: config.Run) -> str:
     """Lists the flags that would lower a run's memory, as far as they apply."""
     is_frozen = bool(run.lora.rank or run.trainable)
     remedies = {
-        "a larger --accumulate": run.accumulate < run.batch,
+        "a larger --grad-accum-steps": run.grad_accum_steps < run.batch_size,
         "--model.remat block": getattr(run.model, "remat", "block") != "block",
-        "a shorter --length": True,
+        "a shorter --seq-len": True,
         "--lora.rank 16": run.init.path is not None and not is_frozen,
         "--frozen-dtype int8": is_frozen and run.frozen_dtype != "int8",
     }

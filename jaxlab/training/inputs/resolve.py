@@ -6,8 +6,8 @@ from jaxlab import config, data, storage
 from jaxlab.data import hub
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.system import logs
+from jaxlab.system.coordination import get_process_position
 from jaxlab.training import saved_run
-from jaxlab.training._compat import get_process_position
 
 logger = logs.get_logger(__name__)
 

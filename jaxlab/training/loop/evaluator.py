@@ -15,8 +15,7 @@ from jaxlab.core.state import State
 from jaxlab.core.step import mean_loss
 from jaxlab.data.tokenizer import Tokenizer, decode_completion, split_prompt
 from jaxlab.errors import UserError
-from jaxlab.system import allocator
-from jaxlab.training._compat import get_coordination_client
+from jaxlab.system import allocator, coordination
 from jaxlab.training.program import Program
 
 _AGREEMENT_TIMEOUT_MS = 10_000
@@ -62,7 +61,7 @@ def _has_failed_everywhere(task: str) -> bool:
     if jax.process_count() > 1:
         key = f"jaxlab/failed-{task}/{next(_failure_numbers)}"
         try:
-            get_coordination_client().wait_at_barrier(key, _AGREEMENT_TIMEOUT_MS)
+            coordination.get_client().wait_at_barrier(key, _AGREEMENT_TIMEOUT_MS)
         except jax.errors.JaxRuntimeError:
             return False
     return True
@@ -107,7 +106,7 @@ def generate_sample(
     else:
         prompt, space = [int(i) for i in question], ""
         prefix = tokenizer.decode(question)
-    generated = sampling.get_generate_fn(program.model, program.run.length)(
+    generated = sampling.get_generate_fn(program.model, program.run.seq_len)(
         params,
         [prompt or [tokenizer.eos]],
         tokens=options.tokens,

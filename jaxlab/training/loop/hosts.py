@@ -7,7 +7,6 @@ are blocked in a collective. With a single process, nothing here does anything.
 
 import contextlib
 import itertools
-import json
 import os
 import socket
 import sys
@@ -21,7 +20,7 @@ import jax
 
 from jaxlab import config, storage
 from jaxlab.errors import UserError
-from jaxlab.training._compat import get_coordination_client
+from jaxlab.system import coordination
 from jaxlab.training.run_info import flatten_config
 
 HOST_SPECIFIC = (
@@ -44,9 +43,10 @@ _rounds = itertools.count()  # keeps keys unique; equal on all processes
 
 def check_same_config(run: config.Run) -> None:
     """Raises UserError on all processes unless they have the same settings."""
+    fields = flatten_config(config.to_json(run, stored=False), complete=True)
     settings = {
         name: value
-        for name, value in flatten_config(config.to_json(run), complete=True).items()
+        for name, value in fields.items()
         if name not in HOST_SPECIFIC and name.partition(".")[0] not in HOST_SPECIFIC
     }
     check_agreement(settings, "start all of them with the same config and flags")
@@ -117,7 +117,7 @@ def fail_together() -> Iterator[None]:
     if jax.process_count() == 1:
         yield
         return
-    client, key, left = get_coordination_client(), _next_key(), threading.Event()
+    client, key, left = coordination.get_client(), _next_key(), threading.Event()
 
     def read_failure() -> str | None:
         with contextlib.suppress(jax.errors.JaxRuntimeError):  # the service has ended
@@ -151,7 +151,7 @@ def _exit_process(reason: str) -> NoReturn:
         print(f"error: {reason}", file=sys.stderr, flush=True)
         sys.stdout.flush()
     # The failed process waits for all others at JAX's shutdown barrier.
-    leave = threading.Thread(target=get_coordination_client().shutdown, daemon=True)
+    leave = threading.Thread(target=coordination.get_client().shutdown, daemon=True)
     leave.start()
     leave.join(SHUTDOWN_TIMEOUT_S)
     os._exit(1)
@@ -159,12 +159,8 @@ def _exit_process(reason: str) -> NoReturn:
 
 def _gather(value: Any) -> dict[str, Any]:
     """Returns every process's JSON value by its name, in the order of the indices."""
-    client, key = get_coordination_client(), _next_key()
-    entry = json.dumps([jax.process_index(), _process_name(), value])
-    client.key_value_set(f"{key}/{jax.process_index()}", entry)
-    client.wait_at_barrier(key, _BARRIER_TIMEOUT_MS)
-    entries = sorted(json.loads(text) for _, text in client.key_value_dir_get(key))
-    return {name: value for _, name, value in entries}
+    entry = [_process_name(), value]
+    return dict(coordination.all_gather(_next_key(), entry, _BARRIER_TIMEOUT_MS))
 
 
 def _next_key() -> str:

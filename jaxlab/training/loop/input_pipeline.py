@@ -7,6 +7,7 @@ from functools import partial
 from jaxlab import data
 from jaxlab.core.model import document_end
 from jaxlab.parallel.host_batch import local_rows, put_batch
+from jaxlab.training.inputs.held_out import select_held_out
 from jaxlab.training.program import Program
 
 
@@ -15,7 +16,7 @@ def open_input_pipelines(
 ) -> tuple[Iterator, Callable[[], Iterator]]:
     """Returns the training batches from `start` on, and a factory of held-out ones."""
     run = program.run
-    rows = run.batch // run.accumulate
+    rows = run.batch_size // run.grad_accum_steps
     local = local_rows(program.mesh, rows)
     # If one corpus of a mixture needs its documents isolated, all get segment ids.
     corpora = [tokens, *(other.tokens for other in tokens.mix)]
@@ -23,11 +24,11 @@ def open_input_pipelines(
     eos = next((end for end in ends if end is not None), None)
     training = data.train_batches(
         tokens.train,
-        length=run.length,
-        batch=run.batch,
+        length=run.seq_len,
+        batch=run.batch_size,
         seed=run.seed,
         rows=local,
-        accumulate=run.accumulate,
+        accumulate=run.grad_accum_steps,
         eos=eos,
         offset=offset,
         flags=tokens.flags("train"),
@@ -36,9 +37,10 @@ def open_input_pipelines(
         epochs=None if run.island else run.epochs,
         mix=tokens.mix,
     )
+    tokens = select_held_out(tokens, run.evaluate.holdout_fraction)
     held_out = data.eval_batches(
         tokens.eval,
-        length=run.length,
+        length=run.seq_len,
         batch=rows,
         rows=local,
         eos=eos,

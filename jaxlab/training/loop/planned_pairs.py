@@ -10,44 +10,42 @@ from typing import Any
 
 import jax
 import numpy as np
+from jax.sharding import Mesh
 
 from jaxlab import config, storage
 from jaxlab.errors import UserError
 from jaxlab.health.planning.pairing import measure_pairing
 from jaxlab.parallel.multihost import broadcast_from_process_0
 from jaxlab.system import logs
-from jaxlab.training.program import Program, build_program
 
 logger = logs.get_logger(__name__)
 
 PAIRS_FILE = "pairs.json"
 
 
-def apply_planned_pairs(program: Program) -> Program:
-    """Rebuilds the program with planned pairs, if its optimizer is set to use them.
+def resolve_pairs(
+    optimizer: object, mesh: Mesh, seed: int, out: str
+) -> np.ndarray | None:
+    """Returns the table of partners; None unless the optimizer config needs one.
 
     The links are measured unless the run has a plan for this number of replicas. All
     processes must call it together.
     """
-    run, mesh = program.run, program.mesh
-    if not isinstance(run.optimizer, config.NoLoCo):
-        return program
-    if run.optimizer.pairing != "planned":
-        return program
-    path, replicas = storage.as_path(run.out) / PAIRS_FILE, mesh.shape["replica"]
+    if not isinstance(optimizer, config.NoLoCo) or optimizer.pairing != "planned":
+        return None
+    path, replicas = storage.as_path(out) / PAIRS_FILE, mesh.shape["replica"]
     plan = broadcast_from_process_0(partial(_read_plan, path))
     if plan is None or plan["replicas"] != replicas:
-        pairing = measure_pairing(mesh, seed=run.seed)
+        pairing = measure_pairing(mesh, seed=seed)
         table = None if isinstance(pairing, str) else pairing.tolist()
         plan = {"replicas": replicas, "table": table}
         if jax.process_index() == 0:
             storage.write_text(path, json.dumps(plan) + "\n")
     if plan["table"] is None:
         logger.info(f"pairs     no link was slow, so all pairs are used ({path})")
-        return program
+        return None
     logger.info(f"pairs     {len(plan['table'])} rounds over fast links ({path})")
-    pairs, best = np.array(plan["table"]), program.overlap_mode
-    return build_program(run, program.vocab, mesh=mesh, pairs=pairs, best=best)
+    return np.array(plan["table"])
 
 
 def _read_plan(path: storage.AnyPath) -> dict[str, Any] | None:

@@ -33,14 +33,13 @@ from jaxlab.training.inputs.trainable_tokens import choose_trainable_tokens
 from jaxlab.training.loop import evaluator, hosts, snapshot_schedule
 from jaxlab.training.loop.checkpointer import Checkpointer
 from jaxlab.training.loop.input_pipeline import open_input_pipelines
-from jaxlab.training.loop.planned_pairs import apply_planned_pairs
-from jaxlab.training.loop.progress import log_while_busy, progress_bar
+from jaxlab.training.loop.planned_pairs import resolve_pairs
+from jaxlab.training.loop.progress import log_while_busy, profile_step, progress_bar
 from jaxlab.training.loop.silent_corruption import ReplicaConsistencyCheck
 from jaxlab.training.loop.step_metrics import StepMetrics
 from jaxlab.training.loop.step_runner import StepRunner
-from jaxlab.training.loop.tuned_overlap import apply_tuned_overlap
 from jaxlab.training.metrics import open_writer
-from jaxlab.training.program import Program
+from jaxlab.training.program import Program, make_job_mesh
 from jaxlab.training.signals import catch_stop_signals, choose_preempted_exit_code
 from jaxlab.training.throughput import StepTimer
 
@@ -108,34 +107,42 @@ def open_job(run: config.Run) -> Iterator[Job]:
 
 
 def _build_job(run: config.Run, health: Monitor, stack: contextlib.ExitStack) -> Job:
+    """Resolves the config, builds the program from it, and opens its stores."""
     enter, before = stack.enter_context, provenance.read_provenance(run.out)
     with log_while_busy("preparing the base model and the data"):
         run, tokens, inputs = _load_inputs(run, before)
-    options, folder = run.checkpoint, storage.as_path(run.out) / "checkpoints"
-    with log_while_busy("building the program"):
         run, total = _derive_steps(resume.pin_optimizer(run), tokens)
-        program = build_fitted_program(run, tokens)
-        program = apply_planned_pairs(apply_tuned_overlap(program))
+    with log_while_busy("building the program"):
+        mesh = make_job_mesh(run)
+        pairs = resolve_pairs(run.optimizer, mesh, run.seed, run.out)
+        program = build_fitted_program(run, tokens, mesh, pairs)
         enter(jax.set_mesh(program.mesh))
         step_fn = enter(precompile.precompile_fallbacks(program, health))
         program = program._replace(step=health.wrap(step_fn))
 
         description = restore.describe_checkpoint(program, tokens.tokenizer.fingerprint)
-        seconds = options.snapshot_seconds or snapshot_schedule.read_mtbf()
-        local = options.snapshot_folder
-        snapshots = enter(
-            open_snapshots(folder / "snapshots", seconds, logger.info, local=local)
-        )
-        checkpoints = checkpoint.open_checkpoints(
-            folder, keep_last=options.keep_last, keep_best=options.keep_best
-        )
-        stack.callback(checkpoints.close)
+        checkpoints, snapshots = _open_stores(run.checkpoint, run.out, stack)
     select = partial(restore.to_checkpoint, program)
     peers = enter(
         program.strategy.open_peers(program, select, description, logger.info)
     )
     stores = checkpoints, snapshots, description
     return Job(program, tokens, health, *stores, peers, inputs, before, total)
+
+
+def _open_stores(
+    options: config.Checkpoint, out: str, stack: contextlib.ExitStack
+) -> tuple[checkpoint.Checkpoints, Snapshots]:
+    folder, local = storage.as_path(out) / "checkpoints", options.snapshot_folder
+    seconds = options.snapshot_seconds or snapshot_schedule.read_mtbf()
+    snapshots = stack.enter_context(
+        open_snapshots(folder / "snapshots", seconds, logger.info, local=local)
+    )
+    checkpoints = checkpoint.open_checkpoints(
+        folder, keep_last=options.keep_last, keep_best=options.keep_best
+    )
+    stack.callback(checkpoints.close)
+    return checkpoints, snapshots
 
 
 def _load_inputs(
@@ -164,7 +171,7 @@ def _derive_steps(
     """Sets `steps` from `epochs`, if given; also returns the sequences in those."""
     if run.epochs is None:
         return run, None
-    total = data.count_sequences(tokens, run.length, run.data.overlong, run.epochs)
+    total = data.count_sequences(tokens, run.seq_len, run.data.overlong, run.epochs)
     folder = storage.as_path(run.out) / "checkpoints"
 
     def count() -> int:
@@ -198,17 +205,17 @@ def restore_or_init(job: Job) -> tuple[Job, State, int | None]:
     return job, state, step
 
 
-def _schedule_snapshots(program: Program) -> snapshot_schedule.SnapshotSchedule | None:
+def _schedule_snapshots(
+    options: config.Checkpoint, saved: State
+) -> snapshot_schedule.SnapshotSchedule | None:
     """Returns the schedule of snapshots; None if `Snapshots.due` can decide."""
     mtbf = snapshot_schedule.read_mtbf()
-    options = program.run.checkpoint
     seconds = float(options.snapshot_seconds)
     if seconds > 0 and jax.process_count() > 1 and not options.snapshot_folder:
         # Each process would decide alone, but the check before a save is a collective.
         return snapshot_schedule.SnapshotSchedule(mtbf, 0.0, interval=seconds)
     if seconds or not mtbf:
         return None
-    saved = restore.to_checkpoint(program, program.abstract)
     return snapshot_schedule.SnapshotSchedule(
         mtbf, snapshot_schedule.estimate_cost(saved)
     )
@@ -231,7 +238,7 @@ def open_loop(job: Job, state: State, resume_step: int | None) -> Iterator[Loop]
             partial(resume.stream_offset, run, start, total)
         )
         epoch_metric = run_info.make_epoch_metric(run, tokens, offset)
-        offset += int(peers.data_offset * len(tokens.train)) // run.length
+        offset += int(peers.data_offset * len(tokens.train)) // run.seq_len
         if folder is not None:
             provenance.write_provenance(run.out, job.inputs)
         run_info.write_run_files(program, tokens, writer, start)
@@ -244,7 +251,8 @@ def open_loop(job: Job, state: State, resume_step: int | None) -> Iterator[Loop]
         overlap_metrics = run_info.make_overlap_metrics(program)
         timer = StepTimer(program, start, health.pause)
         stores = job.checkpoints, job.snapshots, job.description
-        schedule = _schedule_snapshots(program)
+        saved = restore.to_checkpoint(program, program.abstract)
+        schedule = _schedule_snapshots(run.checkpoint, saved)
         checkpointer = Checkpointer(*stores, sdc, timer, writer.flush, schedule)
 
         compiling = iter([log_while_busy("compiling and running the first evaluation")])
@@ -254,7 +262,7 @@ def open_loop(job: Job, state: State, resume_step: int | None) -> Iterator[Loop]
             with timer("data"), health.section("input"):
                 return next(batches)
 
-        run_step = StepRunner(program.step, run, start, timer)
+        run_step = StepRunner(program.step, start, timer, partial(profile_step, run))
 
         def train_step(
             step: int, state: State, batch: data.Batch

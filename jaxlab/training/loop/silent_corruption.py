@@ -1,8 +1,9 @@
 """Detects silent data corruption by comparing replicated arrays across devices.
 
 A device with faulty memory or arithmetic changes weights without raising an error. The
-replicated arrays of the train state are therefore compared every `health.compare_every`
-steps and before every save, so a run always resumes from uncorrupted weights.
+replicated arrays of the train state are therefore compared every
+`health.sdc_check_every` steps and before every save, so a run always resumes from
+uncorrupted weights.
 """
 
 import socket
@@ -36,7 +37,7 @@ class ReplicaConsistencyCheck:
     ) -> None:
         """Checks the initial state, which also compiles the hash function."""
         self._program, self._health, self._log = program, health, log
-        self._every = program.run.health.compare_every
+        self._every = program.run.health.sdc_check_every
         self._comparator = (
             make_replica_comparator(program.abstract) if self._every else None
         )

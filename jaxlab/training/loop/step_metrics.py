@@ -80,7 +80,7 @@ class StepMetrics:
             self._writer.scalars(step, scalars | self._schedules(step) | times)
             self._log_line(step, loss, times["time/tokens_per_second"])
         elif (seconds := time.monotonic() - self._last_line[1]) > MAX_SILENCE_S:
-            tokens = (step - self._last_line[0]) * run.batch * run.length
+            tokens = (step - self._last_line[0]) * run.batch_size * run.seq_len
             self._log_line(step, loss, tokens / seconds)
 
     def skip(self, steps: int, state: State) -> None:

@@ -1,13 +1,15 @@
 """Runs the jitted train step, and accounts for the time that it takes to compile."""
 
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+
 import jax
 
-from jaxlab import config
 from jaxlab.core.state import State
 from jaxlab.data import Batch
 from jaxlab.parallel import cpu_dispatch
 from jaxlab.strategies.base import StepFn
-from jaxlab.training.loop.progress import log_while_busy, profile_step
+from jaxlab.training.loop.progress import log_while_busy
 from jaxlab.training.throughput import StepTimer
 
 
@@ -15,9 +17,15 @@ class StepRunner:
     """Calls the train step of a run that resumed after step `start`."""
 
     def __init__(
-        self, step_fn: StepFn, run: config.Run, start: int, timer: StepTimer
+        self,
+        step_fn: StepFn,
+        start: int,
+        timer: StepTimer,
+        profile: Callable[[int], AbstractContextManager[None]],
     ) -> None:
-        self._step_fn, self._run, self._start, self._timer = step_fn, run, start, timer
+        """`profile(n)` surrounds this process's nth step."""
+        self._step_fn, self._start = step_fn, start
+        self._timer, self._profile = timer, profile
         self._calls = 0
 
     def __call__(
@@ -27,7 +35,7 @@ class StepRunner:
         self._calls += 1  # an island's step may skip ahead
         if step == self._start + 1:
             return self._run_first(state, batch)
-        with profile_step(self._run, self._calls):
+        with self._profile(self._calls):
             return self._step_fn(state, batch)
 
     def _run_first(

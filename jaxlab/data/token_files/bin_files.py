@@ -12,7 +12,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from jaxlab import storage
-from jaxlab.data.shards.arrays import Shard, ShardedArray, map_files
+from jaxlab.data.sharded_array import Shard, ShardedArray, map_files
 from jaxlab.data.splits import SPLIT_KEYWORDS
 from jaxlab.errors import UserError
 

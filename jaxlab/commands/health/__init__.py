@@ -1,1 +1,0 @@
-"""The commands that diagnose a run or a cluster."""

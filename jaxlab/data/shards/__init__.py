@@ -1,1 +1,0 @@
-"""Token ids that other tools wrote, and arrays that span many files."""

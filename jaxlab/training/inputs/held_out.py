@@ -1,0 +1,46 @@
+"""Divides the held-out tokens into a validation split and a holdout."""
+
+import numpy as np
+
+from jaxlab import data
+from jaxlab.data.packing import find_spans
+from jaxlab.data.sharded_array import ShardedArray, TokenArray
+from jaxlab.errors import ConfigError
+
+
+def select_held_out(
+    tokens: data.Tokens, fraction: float, holdout: bool = False
+) -> data.Tokens:
+    """Returns `tokens` with only the validation split as `eval`, or only the holdout.
+
+    The holdout is about the last `fraction` of the held-out tokens. It starts with a
+    document, unless plain text has no boundary near that point.
+    """
+    if not fraction:
+        return tokens
+    ids, flags = tokens.eval, tokens.flags("eval")
+    target = round(len(ids) * (1 - fraction))
+    if flags is None:
+        reach = min(target // 2, (len(ids) - target) // 2, 2**20)
+        nearby = ids[target - reach : target + reach]
+        starts = target - reach + 1 + np.flatnonzero(nearby == tokens.tokenizer.eos)
+        starts = starts if len(starts) else np.array([target])
+    else:
+        starts = find_spans(flags)[0]
+    starts = starts[(starts >= 2) & (starts <= len(ids) - 2)]
+    if not len(starts):
+        raise ConfigError(
+            f"evaluate.holdout_fraction is {fraction}, but the held-out data is too "
+            "small to divide; raise data.eval_fraction, or set it to 0"
+        )
+    start = int(starts[abs(starts - target).argmin()])
+
+    def select(array: TokenArray) -> TokenArray:
+        if isinstance(array, ShardedArray):
+            return array.split(start)[holdout]  # a slice would read it
+        return array[start:] if holdout else array[:start]
+
+    meta = tokens.meta
+    if flags is not None:
+        meta = meta | {"flags": meta["flags"] | {"eval": select(flags)}}
+    return tokens._replace(eval=select(ids), meta=meta)

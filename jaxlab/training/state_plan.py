@@ -1,0 +1,132 @@
+"""Builds a run's model and strategy, and the shapes and shardings of its train state.
+
+This is the first half of `build_program`. It does not depend on `parallel.overlap`, so
+start-up can use the state's shapes to look up the tuned mode before it builds the step.
+"""
+
+import dataclasses
+from collections.abc import Callable
+from typing import NamedTuple
+
+import chex
+import jax
+import numpy as np
+from jax.sharding import Mesh
+
+from jaxlab import config
+from jaxlab.core import lora
+from jaxlab.core.model import Model, build_model, check_segments, implements
+from jaxlab.core.state import (
+    State,
+    init_state,
+    state_shardings,
+    weight_shardings,
+    with_shardings,
+)
+from jaxlab.errors import ConfigError
+from jaxlab.optimizers import SupportsReplicas, build_optimizer
+from jaxlab.parallel.mesh import STAGE
+from jaxlab.strategies.base import DataParallel, Strategy
+from jaxlab.strategies.pipeline_parallel import Route, pipeline_model
+
+
+class StatePlan(NamedTuple):
+    """The inputs of a run's jitted functions; `Program` describes the shared fields."""
+
+    run: config.Run
+    mesh: Mesh
+    vocab: int
+    model: Model
+    strategy: Strategy
+    tuning: lora.TuningPlan
+    weight_shapes: chex.ArrayTree
+    route_model: Callable[[Route], Model]
+    """Returns `model` with its pipeline's activations routed between replicas."""
+    init_replica: Callable[[chex.ArrayTree], State]
+    """Creates one replica's state from weights."""
+    replica_shapes: State
+    replica_shardings: State
+    shapes: State
+    """Shapes of the state of all replicas."""
+    shardings: State
+
+    @property
+    def abstract(self) -> State:
+        """Shapes and shardings of the train state."""
+        return with_shardings(self.shapes, self.shardings)
+
+
+def plan_state(
+    run: config.Run,
+    vocab: int,
+    mesh: Mesh,
+    replicas_saved: int | None = None,
+    pairs: np.ndarray | None = None,
+) -> StatePlan:
+    """Plans a run's state without allocating it; see `build_program`'s arguments."""
+    run = dataclasses.replace(run, model=config.resolve_model(run.model, vocab))
+    base = build_model(run.model, vocab)
+    strategy = _build_strategy(run, base, mesh, replicas_saved, pairs)
+    if run.data.isolate_documents:
+        check_segments(base.apply, type(run.model).__name__)
+
+    weights = base.shapes
+    if weights is None:
+        # The key is created inside the trace, since the mesh's devices may be absent.
+        with jax.set_mesh(mesh):
+            weights = jax.eval_shape(lambda: base.init(jax.random.key(run.seed)))
+    tuning = lora.plan_tuning(run, base, weights)
+    stages, microbatches = mesh.shape.get(STAGE, 1), run.parallel.microbatches
+    pipelined = pipeline_model(base, stages, microbatches)
+    names, frozen_names = lora.split_axis_names(tuning, pipelined.logical_axes)
+    model = lora.adapt_model(tuning, pipelined)
+
+    def route_model(route: Route) -> Model:
+        routed = pipeline_model(base, stages, microbatches, route)
+        return lora.adapt_model(tuning, routed)
+
+    def init_replica(weights: chex.ArrayTree) -> State:
+        key = jax.random.fold_in(jax.random.key(run.seed), 1)
+        params, frozen = lora.split_params(tuning, weights, key)
+        return init_state(params, strategy.tx, run.ema is not None, frozen)
+
+    with jax.set_mesh(mesh):
+        replica = jax.eval_shape(init_replica, weights)
+    replica_shardings = state_shardings(replica, names, strategy.tx, mesh, frozen_names)
+    return StatePlan(
+        run=run,
+        mesh=mesh,
+        vocab=vocab,
+        model=model,
+        strategy=strategy,
+        tuning=tuning,
+        weight_shapes=with_shardings(
+            weights, weight_shardings(weights, model.logical_axes, mesh)
+        ),
+        route_model=route_model,
+        init_replica=init_replica,
+        replica_shapes=replica,
+        replica_shardings=replica_shardings,
+        shapes=jax.eval_shape(strategy.replicate, replica),
+        shardings=strategy.replicate_shardings(replica_shardings),
+    )
+
+
+def _build_strategy(
+    run: config.Run,
+    model: Model,
+    mesh: Mesh,
+    replicas_saved: int | None,
+    pairs: np.ndarray | None,
+) -> Strategy:
+    config.check_strategy(run)
+    stack = model.layers.stack if model.layers else None
+    tx = build_optimizer(run.optimizer, run.steps, stack)
+    source = run.island or run.optimizer
+    if pairs is not None:
+        if not isinstance(source, config.NoLoCo):
+            raise ConfigError(f"pairs are for NoLoCo, not for {type(source).__name__}")
+        return source.replicas(tx, mesh, run.seed, replicas_saved, pairs)
+    if implements(source, SupportsReplicas):
+        return source.replicas(tx, mesh, run.seed, replicas_saved)
+    return DataParallel(tx)
