@@ -20,7 +20,6 @@ import contextlib
 import dataclasses
 import itertools
 import json
-import os
 import random
 import signal
 import statistics
@@ -34,7 +33,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.common import namespaces
-from benchmarks.common.machine import cpu_model
+from benchmarks.common.report import print_report
 from jaxlab.cli import run_main
 from jaxlab.config import GPT, AdamW, Checkpoint, Evaluate, Island, Run, Sample
 from jaxlab.errors import UserError
@@ -76,8 +75,8 @@ def slow_down(step: int, values: dict[str, float]) -> None:
 def config() -> Run:
     """Returns an island's run config."""
     return Run(
-        batch=4,
-        length=64,
+        batch_size=4,
+        seq_len=64,
         log_every=1,
         model=GPT(layers=2, width=64, heads=4),
         optimizer=AdamW(lr=4e-3, warmup=50),
@@ -224,12 +223,11 @@ def main(arguments: list[str]) -> None:
         }
     report = {
         "benchmark": "islands_chaos",
-        "machine": {"processor": cpu_model(), "cores": os.cpu_count()},
         "options": dataclasses.asdict(options),
         "faults": faults,
         **results,
     }
-    print(json.dumps(report, indent=1))
+    print_report(report)
 
 
 if __name__ == "__main__":

@@ -21,7 +21,6 @@ step times of `alone`, if all links are equal.
 import dataclasses
 import functools
 import json
-import os
 import statistics
 import sys
 import tempfile
@@ -32,7 +31,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.common import namespaces
-from benchmarks.common.machine import cpu_model
+from benchmarks.common.report import print_report
 from benchmarks.noloco.support import clock
 from jaxlab import config
 from jaxlab.cli import run_main
@@ -73,17 +72,17 @@ def arm_config(arm: str, processes: int, width: int) -> config.Run:
     """Returns an arm's run config."""
     adam = config.AdamW(lr=3e-3, warmup=5, schedule="constant")
     model = config.GPT(layers=2, width=width, heads=4)
-    run = config.Run(batch=BATCH_SIZE, length=LENGTH, model=model, optimizer=adam)
+    run = config.Run(batch_size=BATCH_SIZE, seq_len=LENGTH, model=model, optimizer=adam)
     if arm == "alone":
         return run
     if arm.startswith("islands"):
         delay = 2 if arm == "islands" else 0
-        island = config.Island(inner_steps=ROUND, delay=delay, wire="float32")
+        island = config.Island(inner_steps=ROUND, delay=delay, comm_dtype="float32")
         return dataclasses.replace(run, island=island)
     pairing = "all" if arm == "diloco" else "round_robin"
     return dataclasses.replace(
         run,
-        batch=BATCH_SIZE * processes,
+        batch_size=BATCH_SIZE * processes,
         mesh=config.MeshShape(replica=processes),
         optimizer=adam if arm == "dp" else config.NoLoCo(adam, ROUND, pairing=pairing),
     )
@@ -109,7 +108,7 @@ def serve(index: int, processes: int) -> None:
     @functools.cache
     def build(arm: str, width: int) -> tuple[Any, Any]:
         run = arm_config(arm, processes, width)
-        devices = jax.local_devices() if run.batch == BATCH_SIZE else None
+        devices = jax.local_devices() if run.batch_size == BATCH_SIZE else None
         mesh = make_mesh(run.mesh, devices=devices)
         compiled = program.build_program(run, tokens.tokenizer.vocab_size, mesh=mesh)
         return compiled, run.island and member.build_exchange(run.island, compiled)
@@ -124,11 +123,11 @@ def serve(index: int, processes: int) -> None:
         arm: str, steps: int, sleeps: list[float], folder: str, width: int
     ) -> Iterator[dict]:
         compiled, exchange = build(arm, width)
-        rows = local_rows(compiled.mesh, compiled.run.batch)
+        rows = local_rows(compiled.mesh, compiled.run.batch_size)
 
         def step(state: Any, number: int) -> Any:
             own = text[number * processes + index]
-            batch = put_batch(compiled.mesh, own, compiled.run.batch, rows)
+            batch = put_batch(compiled.mesh, own, compiled.run.batch_size, rows)
             return jax.block_until_ready(compiled.step(state, batch)[0])
 
         with jax.set_mesh(compiled.mesh), ExitStack() as stack:
@@ -146,7 +145,10 @@ def serve(index: int, processes: int) -> None:
                 open(f"{folder}/steps", "ab", buffering=0)
             )
             yield {}
-            start, is_independent = time.monotonic(), compiled.run.batch == BATCH_SIZE
+            start, is_independent = (
+                time.monotonic(),
+                compiled.run.batch_size == BATCH_SIZE,
+            )
             while (
                 step_counter.tell() < steps * processes
                 if is_independent
@@ -253,11 +255,10 @@ def main(arguments: list[str]) -> None:
                 print(json.dumps(row), file=sys.stderr, flush=True)
     report = {
         "benchmark": "islands_links",
-        "machine": {"processor": cpu_model(), "cores": os.cpu_count()},
         "options": dataclasses.asdict(options),
         "rows": rows,
     }
-    print(json.dumps(report, indent=1))
+    print_report(report)
 
 
 if __name__ == "__main__":

@@ -24,6 +24,7 @@ from functools import partial
 
 import numpy as np
 
+from benchmarks.common.report import print_report
 from benchmarks.islands.support.simulator import World
 from jaxlab.cli import run_main
 from jaxlab.system.flags import parse_options
@@ -103,7 +104,7 @@ def main(arguments: list[str]) -> None:
         rows.append({k: round(v, 3) for k, v in simulate(count, options).items()})
         print(json.dumps(rows[-1]), file=sys.stderr, flush=True)
     report = {"benchmark": "islands_many", "options": dataclasses.asdict(options)}
-    print(json.dumps(report | {"rows": rows}, indent=1))
+    print_report(report | {"rows": rows})
 
 
 if __name__ == "__main__":

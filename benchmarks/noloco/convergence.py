@@ -28,6 +28,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
+from benchmarks.common.report import print_report
 from jaxlab import config, data, optim, optimizers
 from jaxlab._compat import cpu_compiler_options
 from jaxlab.cli import run_main
@@ -78,7 +79,7 @@ class Options:
     """inner steps"""
     rows: int = 4
     """per-replica batch size, in sequences"""
-    length: int = 64
+    seq_len: int = 64
     """sequence length, in bytes"""
     lr: float = 4e-3
     """peak learning rate of AdamW: linear warm-up, cosine decay to a tenth"""
@@ -105,7 +106,7 @@ class Setting:
         self.apply = gpt.GPT(self.model).apply
         self.tokens = tokens
         held_out = data.eval_batches(
-            tokens.eval, length=options.length, batch=128, limit=16
+            tokens.eval, length=options.seq_len, batch=128, limit=16
         )
         self.held_out = jax.tree.map(lambda *x: np.concatenate(x), *held_out)
         # The results in docs/results/noloco.md were measured with this warm-up.
@@ -123,13 +124,13 @@ class Setting:
         o = self.options
         dataset = data.train_batches(
             self.tokens.train,
-            length=o.length,
+            length=o.seq_len,
             batch=o.replicas * o.rows,
             seed=seed,
         )
         for first in range(0, o.steps, chunk):
             steps = [dataset[i] for i in range(first, min(first + chunk, o.steps))]
-            shape = (len(steps), o.replicas, o.rows, o.length)
+            shape = (len(steps), o.replicas, o.rows, o.seq_len)
             yield jax.tree.map(lambda *x, s=shape: np.stack(x).reshape(s), *steps)
 
     def loss(self, params: optax.Params) -> jax.Array:
@@ -278,11 +279,10 @@ def main(arguments: list[str]) -> None:
     report = {
         "options": dataclasses.asdict(options),
         "parameters": num_params,
-        "versions": {"jax": jax.__version__, "optax": optax.__version__},
         "summary": summarize(results),
         "runs": results,
     }
-    print(json.dumps(report, indent=1))
+    print_report(report, "optax")
 
 
 if __name__ == "__main__":

@@ -12,16 +12,13 @@ which it sends no more. All methods get equally many trials, on another seed.
 
 import contextlib
 import dataclasses
-import json
 import math
 from collections.abc import Callable
 from functools import cache, partial
 from typing import Any, Literal
 
-import jax
-
-from benchmarks.common.machine import cpu_model
 from benchmarks.common.namespaces import stop_on_signals
+from benchmarks.common.report import print_report
 from benchmarks.common.router import Links
 from benchmarks.noloco.support import live, simulate, step_times
 from benchmarks.noloco.support.arms import Arm, Rates, count_bytes
@@ -191,8 +188,8 @@ def main(arguments: list[str]) -> None:
         "live": lambda: repeat_live(task, out),
         "bytes": lambda: [x for n in (4, 16) for x in compare_by_bytes(task, out, n)],
     }
-    report = {"benchmark": "gossip", "machine": cpu_model(), "jax": jax.__version__}
-    print(json.dumps(report | {name: parts[name]() for name in options.parts}))
+    report = {"benchmark": "gossip"}
+    print_report(report | {name: parts[name]() for name in options.parts})
 
 
 if __name__ == "__main__":

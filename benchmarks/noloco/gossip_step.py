@@ -9,7 +9,6 @@ and counts the matmuls that run during each permute; nothing runs on a GPU.
 """
 
 import dataclasses
-import json
 import os
 import time
 from typing import Any, Literal
@@ -17,7 +16,8 @@ from typing import Any, Literal
 import jax
 import jax.numpy as jnp
 
-from benchmarks.common.machine import cpu_model, median_and_range
+from benchmarks.common.machine import median_and_range
+from benchmarks.common.report import print_report
 from jaxlab import config, overlap
 from jaxlab.cli import run_main
 from jaxlab.commands._overlap_tune import make_random_batch
@@ -44,7 +44,7 @@ class Options:
 def read_schedule() -> dict[str, Any]:
     """Compiles one layer of `gpt_124m`, for links that XLA knows to be slow."""
     os.environ["XLA_FLAGS"] = SLOW_LINK
-    flags = "--model.layers 1 --batch 8 --accumulate 1 --optimizer gossip"
+    flags = "--model.layers 1 --batch-size 8 --grad-accum-steps 1 --optimizer gossip"
     run = config.parse(["gpt_124m", *flags.split()])
     program = build_program(run, 2048, mesh=open_mesh(TARGET, run.mesh))
     with aot.trace_for(program.mesh):
@@ -60,7 +60,7 @@ def read_schedule() -> dict[str, Any]:
 
 def make_step(optimizer: str) -> Any:
     """Returns a function that takes a step, with the usual batch a replica."""
-    flags = f"gpt_tiny --batch 16 --mesh.replica 2 --optimizer {optimizer}"
+    flags = f"gpt_tiny --batch-size 16 --mesh.replica 2 --optimizer {optimizer}"
     program = build_program(config.parse(flags.split()), 2048)
     state = jax.tree.map(
         lambda x: jax.device_put(jnp.full(x.shape, 0.01, x.dtype), x.sharding),
@@ -107,7 +107,7 @@ def main(arguments: list[str]) -> None:
     )
     jax.config.update("jax_platforms", "cpu")
     result = measure_cost() if options.part == "cost" else read_schedule()
-    print(json.dumps({"machine": cpu_model(), "jax": jax.__version__, **result}))
+    print_report(result)
 
 
 if __name__ == "__main__":

@@ -17,6 +17,7 @@ import sys
 import time
 from typing import Any
 
+from benchmarks.common.report import print_report
 from jaxlab.cli import run_main
 from jaxlab.errors import UserError
 from jaxlab.system.flags import parse_options
@@ -166,7 +167,7 @@ def main(arguments: list[str]) -> None:
             results.append(result)
             print(json.dumps(result), file=sys.stderr, flush=True)
     report = {"options": dataclasses.asdict(options), "cases": results}
-    print(json.dumps(report, indent=1))
+    print_report(report)
 
 
 if __name__ == "__main__":

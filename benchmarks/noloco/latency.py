@@ -16,12 +16,12 @@ Both ignore bandwidth; `benchmarks.noloco.links` measures that.
 """
 
 import dataclasses
-import json
 import math
 import sys
 
 import numpy as np
 
+from benchmarks.common.report import print_report
 from jaxlab.cli import run_main
 from jaxlab.system.flags import parse_options
 
@@ -145,7 +145,7 @@ def measure(options: Options) -> dict:
 def main(arguments: list[str]) -> None:
     """Computes and prints JSON."""
     options = parse_options(Options, arguments, "python -m benchmarks.noloco.latency")
-    print(json.dumps(measure(options), indent=1))
+    print_report(measure(options))
 
 
 if __name__ == "__main__":

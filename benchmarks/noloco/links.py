@@ -34,7 +34,6 @@ import functools
 import itertools
 import json
 import os
-import platform
 import statistics
 import sys
 import tempfile
@@ -55,6 +54,7 @@ from benchmarks.common.namespaces import (
     stop_on_signals,
     summary,
 )
+from benchmarks.common.report import print_report
 from jaxlab.cli import run_main
 from jaxlab.errors import UserError
 from jaxlab.system.flags import parse_options
@@ -338,12 +338,9 @@ def main(arguments: list[str]) -> None:
     report = {
         "benchmark": "noloco_links",
         "options": dataclasses.asdict(options),
-        "system": platform.platform(),
-        "cpus": os.cpu_count(),
-        "python": platform.python_version(),
         "jobs": {n: measure_job(n, options) for n in options.processes},
     }
-    print(json.dumps(report, indent=1))
+    print_report(report)
 
 
 if __name__ == "__main__":

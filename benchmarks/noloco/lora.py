@@ -17,7 +17,7 @@ import sys
 from pathlib import Path
 from typing import Any, Literal
 
-from benchmarks.common.machine import cpu_model
+from benchmarks.common.report import print_report
 from benchmarks.training.finetune import make_conversations
 from jaxlab import config, optim, training
 from jaxlab.cli import run_main
@@ -43,7 +43,7 @@ class Options:
     """LoRA rank; 0 trains all weights"""
     steps: int = 48
     """steps, each of one sequence per replica"""
-    length: int = 64
+    seq_len: int = 64
     """sequence length, in tokens"""
     inner_steps: int = 6
     """steps between exchanges (H)"""
@@ -64,8 +64,8 @@ def build_run(method: str, options: Options) -> config.Run:
         "data.eval-fraction": 0.1,
         "lora.rank": options.rank,
         "steps": 1 if method == "base" else options.steps,
-        "batch": options.replicas,
-        "length": options.length,
+        "batch-size": options.replicas,
+        "seq-len": options.seq_len,
         "seed": options.seed,
         "optimizer.lr": 1e-12 if method == "base" else options.lr,
         "model.remat": "none",
@@ -78,7 +78,7 @@ def build_run(method: str, options: Options) -> config.Run:
     if method in ("base", "dp"):
         return run
     outer = config.NoLoCo(
-        run.optimizer, options.inner_steps, wire="int8", error_feedback=True
+        run.optimizer, options.inner_steps, comm_dtype="int8", error_feedback=True
     )
     if method == "float32":
         outer = config.NoLoCo(run.optimizer, options.inner_steps)
@@ -127,11 +127,10 @@ def main(arguments: list[str]) -> None:
     ]
     report = {
         "benchmark": "noloco_lora",
-        "machine": cpu_model(),
         "options": dataclasses.asdict(options),
         "rows": rows,
     }
-    print(json.dumps(report, indent=1))
+    print_report(report)
 
 
 if __name__ == "__main__":

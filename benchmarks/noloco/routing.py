@@ -17,6 +17,7 @@ from typing import Any
 import jax
 import numpy as np
 
+from benchmarks.common.report import print_report
 from benchmarks.noloco.convergence import replica_std
 from jaxlab import config, data
 from jaxlab.cli import run_main
@@ -80,7 +81,7 @@ def main(arguments: list[str]) -> None:
         rows.append(train(*arm, options))
         print(json.dumps(rows[-1]), file=sys.stderr, flush=True)
     report = {"benchmark": "noloco_routing", "options": dataclasses.asdict(options)}
-    print(json.dumps(report | {"rows": rows}, indent=1))
+    print_report(report | {"rows": rows})
 
 
 if __name__ == "__main__":

@@ -15,12 +15,11 @@ Each method is tuned with the same number of trials, on `--tuning-seed` in the s
 """
 
 import dataclasses
-import json
 import statistics
 from collections.abc import Iterator
 from typing import Any
 
-from benchmarks.common.machine import cpu_model
+from benchmarks.common.report import print_report
 from benchmarks.noloco.support import clock, replay
 from benchmarks.noloco.support.cache import load_or_run
 from benchmarks.noloco.support.task import (
@@ -49,6 +48,10 @@ class Options:
 
     methods: tuple[str, ...] = METHODS
     """methods to compare"""
+    settings: tuple[str, ...] = SETTINGS
+    """equal workers, a slow one, preemptions, and training without the slow worker"""
+    tune: bool = True
+    """tune each method; otherwise all use the search's starting point"""
     seeds: tuple[int, ...] = (0, 1, 2)
     """reported seeds, for initialization, data order and pairing"""
     tuning_seed: int = 100
@@ -190,7 +193,9 @@ def summarize(runs: list[dict[str, Any]]) -> Iterator[dict[str, Any]]:
             "loss": round(statistics.mean(losses), 4),
             "losses": losses,
             "seconds_to_diloco_loss": [
-                time_to_reach(x, targets[reference, x["seed"]]) for x in own if targets
+                time_to_reach(x, targets[reference, x["seed"]])
+                for x in own
+                if (reference, x["seed"]) in targets
             ],
         }
 
@@ -199,24 +204,25 @@ def main(arguments: list[str]) -> None:
     """Tunes, trains and prints JSON."""
     prog = "python -m benchmarks.noloco.time_to_loss"
     options = parse_options(Options, arguments, prog)
-    if unknown := sorted({*options.methods} - {*METHODS}):
-        raise ConfigError(f"unknown {unknown[0]!r}; choose from {', '.join(METHODS)}")
+    for given, known in (options.methods, METHODS), (options.settings, SETTINGS):
+        if unknown := sorted({*given} - {*known}):
+            raise ConfigError(f"unknown {unknown[0]!r}; choose from {', '.join(known)}")
     if options.tuning_seed in options.seeds:
         raise ConfigError("--tuning-seed is one of --seeds; choose another")
     use_compilation_cache()
     experiment = Experiment(options)
-    trials = {method: experiment.tune(method) for method in options.methods}
+    trials = {x: experiment.tune(x) for x in options.methods if options.tune}
+    best = {method: min(rows)[1] for method, rows in trials.items()}
     runs = [
         {"setting": setting, "method": method, "seed": seed}
-        | experiment.run(method, setting, min(trials[method])[1], seed)
+        | experiment.run(method, setting, best.get(method, HParams()), seed)
         for seed in options.seeds
-        for setting in SETTINGS
+        for setting in options.settings
         for method in options.methods
         if setting != "three" or method in ("diloco", "islands")
     ]
     report = {
         "benchmark": "noloco_time_to_loss",
-        "machine": cpu_model(),
         "options": dataclasses.asdict(options),
         "parameters": parameter_count(experiment.task.shapes),
         "bytes": {x: experiment.task.bytes_sent(x, WORKERS) for x in options.methods},
@@ -227,7 +233,7 @@ def main(arguments: list[str]) -> None:
         "summary": list(summarize(runs)),
         "runs": runs,
     }
-    print(json.dumps(report, indent=1))
+    print_report(report)
 
 
 if __name__ == "__main__":

@@ -8,7 +8,6 @@ in `jaxlab.overlap.analysis.calibration`. See docs/results/overlap.md.
 
 import collections
 import dataclasses
-import json
 import math
 import mmap
 import re
@@ -20,6 +19,7 @@ from typing import Any
 
 import numpy as np
 
+from benchmarks.common.report import print_report
 from jaxlab.cli import run_main
 from jaxlab.overlap.analysis import calibration, cost_model
 from jaxlab.overlap.analysis.cost_model import H100
@@ -135,7 +135,7 @@ def main(arguments: list[str]) -> None:
     if options.fit and plugins:
         fits = {k: fit_line(v) for k, v in sorted(read_tables(plugins[0]).items())}
     held_out, rings = compare(list_held_out()), compare(list_pytorch_rings())
-    print(json.dumps(dict(held_out=held_out, pytorch_rings=rings, fits=fits), indent=1))
+    print_report(dict(held_out=held_out, pytorch_rings=rings, fits=fits))
 
 
 if __name__ == "__main__":

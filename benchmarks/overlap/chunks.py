@@ -11,11 +11,11 @@ not transfer to accelerators.
 """
 
 import dataclasses
-import json
 import statistics
 import time
 from typing import Any
 
+from benchmarks.common.report import print_report
 from jaxlab.cli import run_main
 from jaxlab.errors import UserError
 from jaxlab.system.flags import parse_options
@@ -181,7 +181,7 @@ def run(options: Options) -> dict[str, Any]:
 def main(arguments: list[str]) -> None:
     """Measures and prints JSON."""
     options = parse_options(Options, arguments, "python -m benchmarks.overlap.chunks")
-    print(json.dumps(run(options), indent=1))
+    print_report(run(options))
 
 
 if __name__ == "__main__":

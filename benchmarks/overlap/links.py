@@ -17,7 +17,6 @@ goes to stderr, and JSON to stdout. See docs/results/overlap.md.
 import collections
 import contextlib
 import dataclasses
-import json
 import os
 import random
 import sys
@@ -26,10 +25,9 @@ from collections.abc import Iterator
 from statistics import median
 from typing import Any
 
-import jax
-
 from benchmarks.common import namespaces
-from benchmarks.common.machine import cpu_model, median_and_range
+from benchmarks.common.machine import median_and_range
+from benchmarks.common.report import print_report
 from benchmarks.overlap.support import worker
 from benchmarks.overlap.support.workloads import CASES
 from jaxlab.cli import run_main
@@ -127,7 +125,7 @@ def measure_case(workers: Workers, case: str, options: Options, folder: str) -> 
     balanced, rows, profiles = 8e-3 * size * WIRE_BYTES_PER_BYTE / compute, [], {}
     for factor in (1.0, *options.factors):
         limit_links(workers.names, factor * balanced)
-        communication = workers.time(size, "send")
+        communication = min(workers.time(size, "send") for _ in range(3))
         rounds = options.rounds if factor == 1 else -(-options.rounds // 3)
         times, best = time_rounds(workers, baselines, rings, rounds)
         baselines = [best]
@@ -205,8 +203,7 @@ def main(arguments: list[str]) -> None:
             os.makedirs(folder := options.programs or temporary, exist_ok=True)
             workers.answers(namespaces.START_SECONDS)
             results |= {x: measure_case(workers, x, options, folder) for x in cases}
-    machine = {"cpu": cpu_model(), "cores": os.cpu_count(), "jax": jax.__version__}
-    print(json.dumps(machine | {"cases": results}))
+    print_report({"cases": results})
 
 
 if __name__ == "__main__":

@@ -16,6 +16,7 @@ import time
 from pathlib import Path
 from typing import Any
 
+from benchmarks.common.report import print_report
 from jaxlab.cli import run_main
 from jaxlab.errors import UserError
 from jaxlab.system.flags import parse_options
@@ -122,7 +123,7 @@ def main(arguments: list[str]) -> None:
         return
     options = parse_options(Options, arguments, "python -m benchmarks.overlap.pallas")
     cases = [run_case(*target, options) for target in TARGETS]
-    print(json.dumps({"sizes": dataclasses.asdict(options), "cases": cases}, indent=1))
+    print_report({"sizes": dataclasses.asdict(options), "cases": cases})
 
 
 if __name__ == "__main__":

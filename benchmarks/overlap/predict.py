@@ -24,6 +24,7 @@ from functools import partial
 from typing import Any
 from unittest import mock
 
+from benchmarks.common.report import print_report
 from benchmarks.overlap.calibrate import H100_COPY_ENGINES
 from benchmarks.overlap.schedule import GPU
 from jaxlab import config
@@ -159,7 +160,8 @@ CASES: dict[str, Callable[[str], Step]] = {
     "llama3_70b_trainer": partial(
         build_trainer_step,
         "llama3_8b --model.layers 8 --model.width 8192 --model.heads 64 "
-        f"--model.mlp 28672 --batch 4 --length 2048 --accumulate 1 {_TENSOR_8}",
+        "--model.mlp 28672 --batch-size 4 --seq-len 2048 "
+        f"--grad-accum-steps 1 {_TENSOR_8}",
     ),
     "llama3_70b_layers": _LLAMA_70B,
     "llama3_70b_layers_one_sequence": partial(_LLAMA_70B, batch=1, length=8192),
@@ -233,11 +235,10 @@ def main(arguments: list[str]) -> None:
     if unknown := [case for case in options.cases if case not in CASES]:
         raise UserError(f"there is no case {unknown[0]}; choose from {list(CASES)}")
     os.environ.setdefault("JAX_PLATFORMS", "cpu")
-    import jax
 
     cases = {case: predict_case(case, COLUMNS) for case in options.cases}
-    report = {"what": "prediction", "target": GPU, "jax": jax.__version__}
-    print(json.dumps(report | {"cases": cases}, indent=1))
+    report = {"what": "prediction", "target": GPU}
+    print_report(report | {"cases": cases})
 
 
 if __name__ == "__main__":

@@ -24,6 +24,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
+from benchmarks.common.report import print_report
 from jaxlab.cli import run_main
 from jaxlab.errors import UserError
 from jaxlab.system.flags import parse_options
@@ -220,7 +221,7 @@ def main(arguments: list[str]) -> None:
         results.append(run_case(*case, options))
         print(json.dumps(results[-1]), file=sys.stderr, flush=True)
     report = {"sizes": dataclasses.asdict(options), "cases": results}
-    print(json.dumps(report, indent=1))
+    print_report(report)
 
 
 if __name__ == "__main__":

@@ -9,13 +9,13 @@ sensitivity; mismatches are not tuned away. See docs/design/overlap.md.
 """
 
 import dataclasses
-import json
 import statistics
 from collections.abc import Sequence
 from typing import Any, NamedTuple, get_args
 
+from benchmarks.common.report import print_report
 from jaxlab.cli import run_main
-from jaxlab.overlap.analysis.t3_simulator import (
+from jaxlab.experimental.t3_simulator import (
     Hardware,
     Policy,
     Result,
@@ -254,7 +254,7 @@ def main(arguments: list[str]) -> None:
     """Runs all sublayers and prints JSON."""
     options = parse_options(Options, arguments, "python -m benchmarks.overlap.simulate")
     hardware = Hardware(efficiency=options.efficiency, link_rate=options.link_rate)
-    print(json.dumps(compare(hardware), indent=1))
+    print_report(compare(hardware))
 
 
 if __name__ == "__main__":

@@ -9,7 +9,6 @@ seconds of `jax.jit(f).trace(...)`, and of that and lowering; nothing is compile
 
 import dataclasses
 import functools
-import json
 import statistics
 import time
 from collections.abc import Callable
@@ -21,7 +20,8 @@ from jax import lax
 from jax.sharding import AxisType, NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from benchmarks.common.machine import cpu_model, median_and_range
+from benchmarks.common.machine import median_and_range
+from benchmarks.common.report import print_report
 from jaxlab.cli import run_main
 from jaxlab.overlap import Policy, explain, overlap
 from jaxlab.system.flags import parse_options
@@ -137,9 +137,9 @@ def main(arguments: list[str]) -> None:
     options = parse_options(Options, arguments, "python -m benchmarks.overlap.tracing")
     jax.config.update("jax_platforms", "cpu")
     jax.config.update("jax_num_cpu_devices", 4)
-    setup = {"cpu": cpu_model(), "jax": jax.__version__} | dataclasses.asdict(options)
+    setup = dataclasses.asdict(options)
     results = {style: measure(style, options) for style in STYLES}
-    print(json.dumps(setup | results, indent=1))
+    print_report(setup | results)
 
 
 if __name__ == "__main__":

@@ -15,6 +15,7 @@ import tempfile
 from typing import Any
 
 from benchmarks.common import namespaces
+from benchmarks.common.report import print_report
 from benchmarks.overlap.links import limit_links, open_network
 from jaxlab.cli import run_main
 from jaxlab.errors import UserError
@@ -23,7 +24,7 @@ from jaxlab.system.flags import parse_options
 PROCESSES, TIMEOUT_S = 4, 900
 FLAGS = (
     "gpt_bytes --model.layers 1 --model.width 512 --model.heads 8 --model.kv-heads 8 "
-    "--model.mlp 4096 --batch 4 --length 128 --mesh.data 1 --json --seconds 0 "
+    "--model.mlp 4096 --batch-size 4 --seq-len 128 --mesh.data 1 --json --seconds 0 "
     f"--mesh.tensor {PROCESSES} --distributed.processes {PROCESSES} "
     f"--distributed.coordinator {namespaces.address(0)}:7700"
 )
@@ -71,7 +72,7 @@ def main(arguments: list[str]) -> None:
     namespaces.stop_on_signals()
     with tempfile.TemporaryDirectory() as cache:
         results = {x: run_tune(x, options.candidates, cache) for x in options.mbit}
-    print(json.dumps(results, indent=1))
+    print_report({"mbit": results})
 
 
 if __name__ == "__main__":

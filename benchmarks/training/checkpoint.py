@@ -14,10 +14,10 @@ import subprocess
 import sys
 import tempfile
 from collections import defaultdict
-from importlib.metadata import version
 from pathlib import Path
 
-from benchmarks.common.machine import cpu_model, median_and_range
+from benchmarks.common.machine import median_and_range
+from benchmarks.common.report import print_report
 from jaxlab.cli import run_main
 from jaxlab.system.flags import parse_options
 
@@ -94,7 +94,7 @@ def measure(checkout: Path, cache: Path, *argv: object) -> dict[str, float]:
 def main(arguments: list[str]) -> None:
     """Runs the benchmark."""
     program = "python -m benchmarks.training.checkpoint"
-    options, load = parse_options(Options, arguments, program), os.getloadavg()[0]
+    options = parse_options(Options, arguments, program)
     sides: dict[str, Path] = dict.fromkeys(
         ("jaxlab", "orbax"), Path(__file__).parents[2]
     )
@@ -118,15 +118,13 @@ def main(arguments: list[str]) -> None:
                     seconds[side][name].append(value)
     result = {
         "benchmark": "checkpoint",
-        "machine": {"cpu": cpu_model(), "cores": os.cpu_count(), "load": load},
-        "versions": {name: version(name) for name in ("jax", "orbax-checkpoint")},
         "options": dataclasses.asdict(options),
         "seconds": {
             side: {name: median_and_range(x) for name, x in times.items()}
             for side, times in seconds.items()
         },
     }
-    print(json.dumps(result, indent=2))
+    print_report(result, "orbax-checkpoint")
 
 
 if __name__ == "__main__":

@@ -17,11 +17,11 @@ import tempfile
 import time
 from dataclasses import dataclass
 from functools import partial
-from importlib.metadata import version
 from pydoc_data.topics import topics
 from typing import Any
 
-from benchmarks.common.machine import cpu_model, median_and_range
+from benchmarks.common.machine import median_and_range
+from benchmarks.common.report import print_report
 from jaxlab import data
 from jaxlab.cli import run_main
 from jaxlab.data import hub
@@ -144,8 +144,7 @@ def main(arguments: list[str]) -> None:
     )
     with contextlib.redirect_stdout(sys.stderr):
         results = measure(options)
-    machine = {"cpu": cpu_model(), "cores": os.cpu_count(), "trl": version("trl")}
-    print(json.dumps(machine | results, indent=2))
+    print_report(results, "trl")
 
 
 if __name__ == "__main__":

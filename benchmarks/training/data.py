@@ -22,7 +22,6 @@ process, for a corpus and for one ten times as large.
 import contextlib
 import json
 import os
-import platform
 import statistics
 import subprocess
 import sys
@@ -30,14 +29,14 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from importlib.metadata import version
 from itertools import count
 from pathlib import Path
 
 import grain
 import numpy as np
 
-from benchmarks.common.machine import cpu_model, median_and_range
+from benchmarks.common.machine import median_and_range
+from benchmarks.common.report import print_report
 from jaxlab.cli import run_main
 from jaxlab.data import Batch, prefetch, train_batches
 from jaxlab.system.flags import parse_options
@@ -213,7 +212,6 @@ def measure_tokenizing(megabytes: float, rounds: int) -> dict:
 def main(arguments: list[str]) -> None:
     """Writes a token file, measures, and prints JSON."""
     options = parse_options(Options, arguments, "python -m benchmarks.training.data")
-    load = os.getloadavg()[0]  # background load, sampled before measuring
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder, "train.bin")
         ids = np.random.default_rng(0).integers(0, 2**16, TOKENS, dtype=np.uint16)
@@ -224,19 +222,15 @@ def main(arguments: list[str]) -> None:
             for name, (batch, length) in SHAPES.items()
             if options.batches
         }
-    packages = {name: version(name) for name in ("numpy", "grain")}
     result = {
         "benchmark": "data",
-        "machine": {"cpu": cpu_model(), "cores": os.cpu_count(), "load": load},
-        "versions": {"python": platform.python_version()} | packages,
         "tokens": TOKENS,
         "rounds": options.rounds,
         "shapes": shapes,
     }
     if options.megabytes:
         result["tokenizing"] = measure_tokenizing(options.megabytes, options.rounds)
-    json.dump(result, sys.stdout, indent=2)
-    print()
+    print_report(result, "grain")
 
 
 if __name__ == "__main__":

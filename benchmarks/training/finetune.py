@@ -1,7 +1,7 @@
 """LoRA fine-tuning on CPU: `jaxlab train finetune_hf` against TRL with peft.
 
 python -m benchmarks.training.finetune > finetune.json
-python -m benchmarks.training.finetune --batch 8 --length 512 --rounds 1
+python -m benchmarks.training.finetune --batch-size 8 --seq-len 512 --rounds 1
 
 Every measurement is a new process with empty compilation and token caches, and the arms
 take turns. All train adapters on every matrix of the layers, in float32, on the same
@@ -20,7 +20,6 @@ import importlib.metadata
 import inspect
 import json
 import os
-import platform
 import random
 import subprocess
 import sys
@@ -30,7 +29,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from benchmarks.common.machine import cpu_model, median_and_range
+from benchmarks.common.machine import median_and_range
+from benchmarks.common.report import print_report
 from jaxlab.cli import run_main
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.system import allocator
@@ -55,9 +55,9 @@ class Options:
     """name on the Hub"""
     rank: int = 16
     """LoRA rank"""
-    batch: int = 4
+    batch_size: int = 4
     """packed sequences a step"""
-    length: int = 256
+    seq_len: int = 256
     """tokens a sequence"""
     steps: int = 4
     """steps of a run, the first included"""
@@ -94,13 +94,13 @@ def train_jaxlab(options: Options, corpus: Path, report: Report) -> None:
     from jaxlab.train import train
 
     flags = f"--init.path {options.model} --lora.rank {options.rank} "
-    flags += f"--batch {options.batch} --length {options.length} "
+    flags += f"--batch-size {options.batch_size} --seq-len {options.seq_len} "
     flags += f"--steps {options.steps} --optimizer.lr {LR}"
     run = config.parse(["finetune_hf", "--data.corpus", str(corpus), *flags.split()])
 
     def callback(step: int, state: Any, metrics: Any) -> None:
         jax.block_until_ready(state)
-        report(options.batch * options.length)
+        report(options.batch_size * options.seq_len)
 
     train(run, callback=callback)
 
@@ -114,7 +114,7 @@ def packing_efficiency(options: Options, corpus: Path) -> float:
     tokens = data.open_tokens(data.prepare(str(corpus), options.model, cache=cache))
     flags = tokens.flags("train")
     assert flags is not None
-    return 1 - pack(flags, options.length).padding
+    return 1 - pack(flags, options.seq_len).padding
 
 
 def train_trl(options: Options, corpus: Path, report: Report, tuned: bool) -> None:
@@ -125,13 +125,13 @@ def train_trl(options: Options, corpus: Path, report: Report, tuned: bool) -> No
     talks = [json.loads(line)["messages"] for line in corpus.read_text().splitlines()]
     tokenizer = transformers.AutoTokenizer.from_pretrained(options.model)
     lengths = [*map(len, tokenizer.apply_chat_template(talks)["input_ids"])]
-    per_step = round(options.batch * options.length * len(talks) / sum(lengths))
+    per_step = round(options.batch_size * options.seq_len * len(talks) / sum(lengths))
     settings: dict[str, Any] = {"per_device_train_batch_size": per_step}
     if tuned:
         settings = {
             "packing": True,
             "per_device_train_batch_size": 1,
-            "gradient_accumulation_steps": options.batch,
+            "gradient_accumulation_steps": options.batch_size,
             "gradient_checkpointing": False,
         }
     counts = []
@@ -153,7 +153,7 @@ def train_trl(options: Options, corpus: Path, report: Report, tuned: bool) -> No
         trl.SFTConfig(
             "out",
             max_steps=options.steps,
-            max_length=options.length,
+            max_length=options.seq_len,
             learning_rate=LR,
             use_cpu=True,
             bf16=False,
@@ -257,9 +257,6 @@ def measure(options: Options, folder: Path) -> dict[str, Any]:
 
     return {
         "options": dataclasses.asdict(options),
-        "machine": {"cpus": cores, "processor": cpu_model()},
-        "versions": {"python": platform.python_version()}
-        | {name: importlib.metadata.version(name) for name in PACKAGES},
         "arms": {arm: summarize(lambda row, k, arm=arm: row[arm][k]) for arm in arms},
         # Per round, not of the medians: both arms had the same noise.
         "jaxlab_over": {
@@ -275,7 +272,7 @@ def main(arguments: list[str]) -> None:
     if options.steps < 2:
         raise ConfigError(f"--steps is {options.steps}, and must be at least 2")
     with tempfile.TemporaryDirectory() as folder:
-        print(json.dumps(measure(options, Path(folder)), indent=1))
+        print_report(measure(options, Path(folder)), *PACKAGES)
 
 
 if __name__ == "__main__":

@@ -12,7 +12,6 @@ import contextlib
 import dataclasses
 import json
 import os
-import platform
 import subprocess
 import sys
 import tempfile
@@ -23,7 +22,8 @@ from typing import Annotated, Any
 
 import tyro
 
-from benchmarks.common.machine import cpu_model, median_and_range
+from benchmarks.common.machine import median_and_range
+from benchmarks.common.report import print_report
 from jaxlab.cli import run_main
 from jaxlab.errors import UserError
 from jaxlab.system.flags import parse_options
@@ -201,8 +201,6 @@ def measure(options: Options, arguments: list[str]) -> dict[str, Any]:
         starts = [first_token_seconds(options, cache) for _ in range(4)]
     return {
         "options": dataclasses.asdict(options) | {"folder": str(options.folder)},
-        "machine": {"cpus": os.cpu_count(), "processor": cpu_model()},
-        "versions": {"python": platform.python_version()} | versions(),
         "tokens_per_second": {
             name: {
                 rows: median_and_range([rows * options.tokens / x for x in times])
@@ -214,15 +212,6 @@ def measure(options: Options, arguments: list[str]) -> dict[str, Any]:
             "nothing_cached": starts[0],
             "warm": median_and_range(starts[1:]),
         },
-    }
-
-
-def versions() -> dict[str, str]:
-    """Returns the versions of the measured libraries."""
-    from importlib.metadata import version
-
-    return {
-        name: version(name) for name in ("jax", "torch", "transformers", "xllamacpp")
     }
 
 
@@ -238,7 +227,7 @@ def main(arguments: list[str]) -> None:
             path = random_model(Path(folder) / "random")
             options = dataclasses.replace(options, folder=path)
             arguments = [str(path), *arguments]
-        print(json.dumps(measure(options, arguments), indent=1))
+        print_report(measure(options, arguments), "torch", "transformers", "xllamacpp")
 
 
 def random_model(folder: Path) -> Path:

@@ -8,8 +8,7 @@ import json
 import tempfile
 from pathlib import Path
 
-import jax
-
+from benchmarks.common.report import print_report
 from jaxlab import config
 from jaxlab.commands import _dry_run
 from jaxlab.data.tokenizer import byte_tokenizer
@@ -41,7 +40,8 @@ def make_arguments(name: str, folder: Path) -> list[str]:
 
 
 def main() -> None:
-    """Prints one line of JSON for each run."""
+    """Prints the settings and memory of each run."""
+    rows = []
     for name, target in TARGETS.items():
         with tempfile.TemporaryDirectory() as folder:
             run = config.parse(make_arguments(name, Path(folder)))
@@ -51,13 +51,13 @@ def main() -> None:
         row = {
             "run": name,
             "target": target,
-            "jax": jax.__version__,
             "settings": format_flags(fit.program.run),
             "attention": fit.footprint.attention,
             "gib": {purpose: round(x / 2**30, 2) for purpose, x in sizes.items()},
             "fits": prediction.fits,
         }
-        print(json.dumps(row), flush=True)
+        rows.append(row)
+    print_report({"runs": rows})
 
 
 if __name__ == "__main__":

@@ -15,13 +15,14 @@ import sys
 from typing import Any
 from unittest import mock
 
+from benchmarks.common.report import print_report
 from jaxlab import config
 from jaxlab.cli import run_main
 from jaxlab.commands import overlap as command
 from jaxlab.errors import UserError
 from jaxlab.system.flags import parse_options
 
-TARGETS = {8: ("cuda:h100:8", []), 64: ("cuda:h100:8x8", ["--accumulate", "1"])}
+TARGETS = {8: ("cuda:h100:8", []), 64: ("cuda:h100:8x8", ["--grad-accum-steps", "1"])}
 """The compilation target and the config's flags, by number of GPUs."""
 CUDNN_CHECK = "jax._src.cudnn.fused_attention_stablehlo.check_cudnn_version"
 
@@ -92,7 +93,7 @@ def compile_step(gpus: int, options: str) -> dict[str, Any]:
     with jax.set_mesh(mesh), mock.patch(CUDNN_CHECK, lambda: 91000):
         avals = program.abstract, command.abstract_batch(program)
         compiled = aot_compile(step, avals, target, options=xla_options)
-    case = {"gpus": gpus, "options": options, "jax": jax.__version__}
+    case = {"gpus": gpus, "options": options}
     return case | summarize(compiled)
 
 
@@ -109,7 +110,7 @@ def main(arguments: list[str]) -> None:
         for options in chosen.options:
             results.append(compile_step(gpus, options))
             print(json.dumps(results[-1]), file=sys.stderr, flush=True)
-    print(json.dumps(results, indent=1))
+    print_report({"cases": results})
 
 
 if __name__ == "__main__":

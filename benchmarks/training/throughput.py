@@ -2,7 +2,7 @@
 
 python -m benchmarks.training.throughput > throughput.json
 python -m benchmarks.training.throughput --dtype bfloat16 --activation swiglu
-python -m benchmarks.training.throughput --preset 124m --dtype bfloat16 --length 2048
+python -m benchmarks.training.throughput --preset 124m --dtype bfloat16 --seq-len 2048
 python3.12 -m benchmarks.training.throughput --torch-python .venv-peers/bin/python
 
 All arms train the same weights on the same batches with the same mathematics:
@@ -21,7 +21,6 @@ import contextlib
 import dataclasses
 import json
 import os
-import platform
 import resource
 import statistics
 import subprocess
@@ -34,7 +33,7 @@ from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
-from benchmarks.common.machine import cpu_model
+from benchmarks.common.report import print_report
 from jaxlab import config
 from jaxlab.cli import run_main
 from jaxlab.errors import UserError
@@ -61,9 +60,9 @@ class Options:
     """MLP of the model"""
     dtype: Literal["float32", "bfloat16"] = "float32"
     """compute type"""
-    batch: int = 16
+    batch_size: int = 16
     """sequences a step"""
-    length: int = 256
+    seq_len: int = 256
     """tokens a sequence"""
     rounds: int = 5
     """interleaved rounds; medians and extremes are reported"""
@@ -71,6 +70,10 @@ class Options:
     """steps of an arm in a round"""
     torch: bool = True
     """compare with torch, where it is installed"""
+    untuned: bool = True
+    """on CPU, also measure torch without jaxlab's malloc settings"""
+    first_step: bool = True
+    """also measure the time to the first step, with a cold and a warm cache"""
     torch_python: str = ""
     """interpreter that has torch and jaxlab; default: the one that runs this"""
 
@@ -86,7 +89,7 @@ def batch_of(options: Options, step: int) -> np.ndarray:
     """Returns a step's tokens, int32[batch, length + 1], from a skewed distribution."""
     random = np.random.default_rng(step)
     vocab = PRESETS[options.preset]["vocab"]
-    uniform = random.random((options.batch, options.length + 1))
+    uniform = random.random((options.batch_size, options.seq_len + 1))
     return (vocab * uniform**3).astype(np.int32)
 
 
@@ -126,8 +129,8 @@ def jaxlab_arm(options: Options, weights: Path) -> Arm:
     run = config.Run(
         model=model_of(options),
         optimizer=optimizer,
-        batch=options.batch,
-        length=options.length,
+        batch_size=options.batch_size,
+        seq_len=options.seq_len,
         mesh=config.MeshShape(data=1),
     )
     start_processes(run.distributed, run.mesh)
@@ -183,7 +186,7 @@ def torch_arm(options: Options, weights: Path, compiled: bool) -> Arm:
     train = torch_gpt.make_step(
         model_of(options),
         weights,
-        length=options.length,
+        length=options.seq_len,
         lr=LR,
         weight_decay=DECAY,
         compiled=compiled,
@@ -217,7 +220,7 @@ def loop_seconds(options: Options, folder: Path, nth: int) -> float:
     from jaxlab.training.metrics import read_jsonl
 
     run = loop_run(options, folder / f"loop_{nth}")
-    train(run, say=lambda line: None)
+    train(run, log_fn=lambda line: None)
     return read_jsonl(Path(run.out) / "metrics.jsonl")[1]["time/step"]
 
 
@@ -227,8 +230,8 @@ def loop_run(options: Options, out: Path) -> config.Run:
         out=str(out),
         steps=2 * options.steps,
         log_every=options.steps,
-        batch=options.batch,
-        length=options.length,
+        batch_size=options.batch_size,
+        seq_len=options.seq_len,
         model=model_of(options),
         optimizer=config.AdamW(lr=LR, schedule="constant", warmup=0),
         evaluate=config.Evaluate(every=0, batches=1),
@@ -267,7 +270,7 @@ def work(kind: str, options: Options, folder: Path) -> None:
     )
     losses = [arm.wait(arm.step(index)) for index in range(CHECKED_STEPS)]
     print(json.dumps({"losses": losses, "versions": arm.versions}), file=replies)
-    model, rows = model_of(options), options.batch * options.length
+    model, rows = model_of(options), options.batch_size * options.seq_len
     side = 2048 if options.preset == "tiny" else 8192
     matmuls = [
         (2 * m * k * n, arm.gemm(m, k, n))
@@ -386,7 +389,8 @@ def arms_of(options: Options) -> list[str]:
         if shutil.which("c++") or shutil.which("g++"):
             peers.append("torch_compile")
         on_cpu = allocator.is_cpu_only(os.environ)
-        arms += peers + [f"{peer}_tuned" for peer in peers if on_cpu]
+        arms += peers if options.untuned or not on_cpu else []
+        arms += [f"{peer}_tuned" for peer in peers if on_cpu]
     return arms
 
 
@@ -396,7 +400,7 @@ def measure(options: Options, folder: Path) -> dict[str, Any]:
 
     arms, rounds = arms_of(options), []
     with contextlib.ExitStack() as stack:
-        ask, checked, versions = {}, {}, {"python": platform.python_version()}
+        ask, checked, versions = {}, {}, {}
         for arm in arms:
             ask[arm] = stack.enter_context(worker(arm, options, folder))
             ready = ask[arm]("")
@@ -413,8 +417,8 @@ def measure(options: Options, folder: Path) -> dict[str, Any]:
             rounds.append({arm: ask[arm]("go") for arm in arms})
             print(json.dumps(rounds[-1]), file=sys.stderr)
 
-    tokens = options.batch * options.length
-    flops = train_flops_per_token(model_of(options), options.length)
+    tokens = options.batch_size * options.seq_len
+    flops = train_flops_per_token(model_of(options), options.seq_len)
     gemm = max(answer["gemm"] for row in rounds for answer in row.values())
     results = {}
     for arm in arms:
@@ -433,12 +437,7 @@ def measure(options: Options, folder: Path) -> dict[str, Any]:
         }
     return {
         "options": dataclasses.asdict(options),
-        "machine": {
-            "system": platform.platform(),
-            "cpus": os.cpu_count(),
-            "processor": cpu_model(),
-        },
-        "versions": versions,
+        "worker_versions": versions,
         "losses": checked,
         "gemm_flops": gemm,
         "flops_per_token": flops,
@@ -446,6 +445,7 @@ def measure(options: Options, folder: Path) -> dict[str, Any]:
         "first_step_seconds": {
             name: first_step_seconds(options, folder, name)
             for name in ("nothing_cached", "warm")
+            if options.first_step
         },
     }
 
@@ -454,7 +454,7 @@ def main(arguments: list[str]) -> None:
     """Measures and prints JSON."""
     options = parse_options(Options, arguments, "benchmarks/training/throughput.py")
     with tempfile.TemporaryDirectory() as folder:
-        print(json.dumps(measure(options, Path(folder)), indent=1))
+        print_report(measure(options, Path(folder)))
 
 
 if __name__ == "__main__":

@@ -24,9 +24,9 @@ class Cluster:
     """Time to compute one worker's batch."""
     mbit: float = 100.0
     restart_seconds: float = 3.3
-    """Time from a fault to the next step, as in docs/results/health.md."""
+    """Assumed time from a fault to the next step."""
     lost_seconds: float = 0.5
-    """Work since the last snapshot, as measured there."""
+    """Assumed work since the last snapshot."""
 
     def transfer_seconds(self, num_bytes: float) -> float:
         """Returns the time that a worker needs to send this many bytes."""

@@ -22,7 +22,7 @@ from jaxlab.training.fit.footprint import abstract_batch
 TOKENS, WIDTH, HIDDEN = 1024, 1024, 8192
 TRAIN_FLAGS = (
     "gpt_bytes --model.layers 2 --model.scan --model.width 768 --model.heads 12 "
-    "--model.kv-heads 12 --model.mlp 2048 --batch 8 --length 128 --mesh.data 1"
+    "--model.kv-heads 12 --model.mlp 2048 --batch-size 8 --seq-len 128 --mesh.data 1"
 )
 PUBLIC_MODEL, PROMPT_TOKENS = "HuggingFaceTB/SmolLM2-135M-Instruct", 384
 
@@ -78,10 +78,10 @@ def build_public_model(mode: str) -> Workload:
     run = dataclasses.replace(_parse_run("off"), model=sizes)
     program: Any = build_program(run, sizes.vocab)
     model, mesh, weights = program.model, program.mesh, program.weight_shapes
-    apply = model.apply if mode == "off" else model.apply_by_hand(mesh.size)
+    apply = model.apply if mode == "off" else model.apply_manual(mesh.size)
     forward = _apply_mode(lambda params, ids: apply(params, ids[0], None), mode)
     if mode != "off":
-        specs = collectives.param_specs(model.names)
+        specs = collectives.param_specs(model.logical_axes)
         logits = partition_spec(("batch", None, "vocab"))
         forward = collectives.shard_map_over_mesh(forward, specs, logits, mesh)
     ids = np.arange(PROMPT_TOKENS, dtype=np.int32).reshape(1, 1, -1)

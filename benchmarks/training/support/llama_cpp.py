@@ -21,9 +21,13 @@ _SIZES = {
 }
 
 
-def write_gguf(folder: Path, path: Path) -> None:
-    """Converts a checkpoint to GGUF, with a dummy vocabulary (prompts are ids)."""
+def write_gguf(folder: Path, path: Path, chat: bool = False) -> None:
+    """Converts a checkpoint to GGUF, with a dummy vocabulary (prompts are ids).
+
+    With `chat` it has SmolLM2's own tokenizer and chat template instead.
+    """
     import gguf
+    import ml_dtypes  # noqa: F401  (lets NumPy read bfloat16)
     from safetensors.numpy import load_file
 
     config = json.loads((folder / "config.json").read_text())
@@ -34,8 +38,18 @@ def write_gguf(folder: Path, path: Path) -> None:
     writer.add_rope_freq_base(float(rope["rope_theta"]))
     writer.add_tokenizer_model("gpt2")
     writer.add_tokenizer_pre("smollm")
-    writer.add_token_list([f"<{i}>" for i in range(config["vocab_size"])])
-    writer.add_token_merges(["< 0"])
+    if chat:
+        tokenizer = json.loads((folder / "tokenizer.json").read_bytes())
+        ids = tokenizer["model"]["vocab"]
+        types = [gguf.TokenType.NORMAL] * len(ids)
+        for token in tokenizer["added_tokens"]:
+            types[token["id"]] = gguf.TokenType.CONTROL
+        writer.add_token_list(sorted(ids, key=ids.get))
+        writer.add_token_types(types)
+        gguf.SpecialVocab(folder, load_merges=True).add_to_gguf(writer)
+    else:
+        writer.add_token_list([f"<{i}>" for i in range(config["vocab_size"])])
+        writer.add_token_merges(["< 0"])
 
     names = gguf.get_tensor_name_map(gguf.MODEL_ARCH.LLAMA, config["num_hidden_layers"])
     heads = {"q_proj": "num_attention_heads", "k_proj": "num_key_value_heads"}
