@@ -3,9 +3,12 @@ site_description: JAX training over slow links, on unreliable hardware, and for 
 docs_dir: docs
 site_dir: site
 exclude_docs: |
-  /hooks.py
+  *.py
+  !figures/gossip_small.py
   __pycache__/
-hooks: [docs/hooks.py]
+hooks: [docs/hooks.py, docs/command_help.py]
+extra:
+  polyfills: [assets/iframe-worker.js]
 
 theme:
   name: material
@@ -33,6 +36,8 @@ nav:
       - Overview: index.md
       - First run: getting-started.md
       - Examples: examples.md
+      - Troubleshooting: troubleshooting.md
+      - Glossary: glossary.md
   - Guides:
       - Training:
           - Configs: configs.md
@@ -56,9 +61,12 @@ nav:
           - "C4: analyze a run": analyze.md
           - "C4: the supervisor": supervisor.md
           - "DART: GUI agents": rl.md
+          - "DART: your web application": web_app.md
           - Desktop environments: desktop.md
           - "freephdlabor: research agents": research.md
   - Reference:
+      - Commands: reference/commands.md
+      - Environment variables: reference/environment.md
       - T3: reference/overlap.md
       - C4: reference/health.md
       - DART: reference/rl.md
@@ -101,6 +109,7 @@ nav:
       - Dependencies: dependencies.md
       - NoLoCo: design/noloco.md
       - T3: design/overlap.md
+      - C4: design/health.md
       - DART: design/rl.md
       - freephdlabor: design/research.md
 
@@ -116,6 +125,7 @@ markdown_extensions:
 
 plugins:
   - search
+  - offline # links and search work when the site is opened from disk
   - mkdocstrings:
       handlers:
         python:

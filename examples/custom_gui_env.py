@@ -48,7 +48,7 @@ def main() -> None:
     """Checks the environment, trains, and compares with a random policy."""
     shutil.rmtree(OUT, ignore_errors=True)  # otherwise the run would resume
     check = [sys.executable, "-m", "jaxlab", "env", "check", ENV_ID]
-    check += ["--pictures", str(OUT / "check")]
+    check += ["--render-dir", str(OUT / "check")]
     subprocess.run(check, cwd=Path(__file__).parent, check=True)
 
     run = RLRun(
@@ -64,7 +64,7 @@ def main() -> None:
     rl.train(run)
 
     seeds = range(1_000_000, 1_000_100)  # training uses smaller seeds
-    report = rl.evaluate_run(OUT, ["red"], seeds, ["policy", "random"], say=None)
+    report = rl.evaluate_run(OUT, ["red"], seeds, ["policy", "random"], log_fn=None)
     for actor, success in report["success"].items():
         print(f"held-out success, {actor}: {success['mean']:.2f}")
 

@@ -54,7 +54,7 @@ def config() -> Run:
     return Run(
         out="runs/examples/custom_model",
         steps=200,
-        length=64,
+        seq_len=64,
         log_every=100,
         model=WindowMLP(),
         optimizer=AdamW(lr=2e-2, warmup=10),

@@ -67,6 +67,9 @@ if __name__ == "__main__":
         supervise += ["--health", str(OUT / "health")]
         # Longer timeouts than the defaults, so that a busy laptop raises no alarm.
         supervise += ["--detect.stall-min", "4", "--detect.silent-after", "4"]
-        supervise += ["--steer.evict-after", "0"]  # by default it waits three minutes
+        supervise += [
+            "--recovery.evict-after",
+            "0",
+        ]  # by default it waits three minutes
         env = os.environ | {"JAX_PLATFORMS": "cpu"}
         sys.exit(subprocess.call([*supervise, "--", sys.executable, __file__], env=env))

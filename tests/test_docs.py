@@ -16,30 +16,15 @@ from pathlib import Path
 
 import pytest
 
+from docs.command_help import format_reference
 from jaxlab.commands import COMMANDS
 from jaxlab.system.package import shipped_configs
 from tests.support import ROOT
 from tests.support.cases import slow_after
+from tests.support.markdown import blocks, commands
 
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
-FENCE = re.compile(r"^(?P<indent> *)```(?P<info>.*)$")
 TIMEOUT = 600  # seconds; long examples belong in scripts/
-
-
-def blocks(text: str) -> list[tuple[str, int, str]]:
-    """Returns the fenced blocks as (info string, number of its first line, code)."""
-    result, start, info, indent = [], None, "", ""
-    lines = text.splitlines()
-    for number, line in enumerate(lines):
-        fence = FENCE.match(line)
-        if fence and start is None:
-            start, info, indent = number + 1, fence["info"].strip(), fence["indent"]
-        elif fence and not fence["info"].strip():
-            code = [row.removeprefix(indent) for row in lines[start:number]]
-            result.append((info, start + 1, "\n".join(code)))
-            start = None
-    assert start is None, f"the block of line {start} does not end"
-    return result
 
 
 def program(text: str) -> str:
@@ -50,16 +35,6 @@ def program(text: str) -> str:
             lines = code.splitlines()
             source_lines[first - 1 : first - 1 + len(lines)] = lines
     return "\n".join(source_lines)
-
-
-def commands(text: str) -> list[tuple[int, str]]:
-    """Returns (line number, command) of a page's bash blocks, continuations joined."""
-    result = []
-    for info, first, code in blocks(text):
-        if info.split()[:1] == ["bash"]:
-            joined = code.replace("\\\n", " ")
-            result += [(first, line.strip()) for line in joined.splitlines()]
-    return result
 
 
 def check_command(command: str, targets: set[str], root: Path) -> str | None:
@@ -198,6 +173,26 @@ def test_files_named_in_the_architecture_exist():
         if not (ROOT / path).exists() and not [*(ROOT / "jaxlab").rglob(path)]
     ]
     assert len(named) > 20 and not missing
+
+
+@pytest.mark.slow
+def test_command_reference_has_each_commands_help():
+    sections = re.split(r"^#+ jaxlab (.*)\n", format_reference(), flags=re.MULTILINE)
+    helps = dict(zip(sections[1::2], sections[2::2], strict=True))
+    assert helps.keys() > COMMANDS.keys()
+    assert not [x for x in helps if f"jaxlab {x.split()[0]}" not in helps[x]]
+    assert "--optimizer.bits" in helps["train gpt_gossip"]
+    assert [x for x in helps if "  --model.layers " in helps[x]] == ["train"]
+    for page in "troubleshooting.md", "glossary.md", "reference/environment.md":
+        flags = re.findall(r"--[a-z][\w.-]+", (ROOT / "docs" / page).read_text())
+        assert not [x for x in flags if x != "--debug" and x not in "".join(sections)]
+
+
+def test_environment_variables_are_those_of_the_source():
+    find = re.compile(r"\bJAXLAB_[A-Z_]+").findall
+    source = "".join(path.read_text() for path in (ROOT / "jaxlab").rglob("*.py"))
+    page = (ROOT / "docs/reference/environment.md").read_text()
+    assert set(find(page)) == set(find(source))
 
 
 def test_readme_links_exist():

@@ -23,7 +23,7 @@ from selenium import webdriver
 from selenium.webdriver.support.wait import WebDriverWait
 
 FIGURES = Path(__file__).resolve().parent
-COMMON = """gpt_tiny --steps 300 --model.layers 2 --model.width 64 --length 64
+COMMON = """gpt_tiny --steps 300 --model.layers 2 --model.width 64 --seq-len 64
 --data.tokenizer bytes --evaluate.every 50 --sample.tokens 60"""
 RUNS = {
     "lr_1e-3": "--optimizer.lr 1e-3",
