@@ -13,10 +13,10 @@ ARGS   ?=
 
 .DEFAULT_GOAL := help
 .PHONY: help train test test-all test-campaigns test-device lint format bench docs e2e installed constraints clean
-# One after the other, also under `make -j`: two pips in one folder spoil it.
+# Run targets serially, even under `make -j`: concurrent installs corrupt an environment.
 .NOTPARALLEL:
 
-# An environment is ready for a purpose when its stamp is newer than these.
+# Each set of extras has a stamp file, and is reinstalled when one of these is newer.
 SOURCES := pyproject.toml $(wildcard constraints/*.txt)
 comma   := ,
 RUN     := $(VENV)/.ready-run$(addprefix -,$(EXTRAS))
@@ -46,10 +46,10 @@ train: $(RUN)  ## train a language model on real text (CONFIG=configs/gpt_tiny.p
 	$(VENV)/bin/python scripts/train.py $(CONFIG) $(ARGS)
 
 test: $(DEV)  ## run the quick tests, some of each package (ARGS='-k mesh')
-	$(VENV)/bin/python -m pytest -m 'not (slow or requires or further)' \
+	$(VENV)/bin/python -m pytest -m 'not (slow or requires or extended)' \
 	  $(addprefix --part=,$(PART)) $(ARGS)
 
-test-all: $(PEER)  ## run all tests, also against peers (PART=health: of one package)
+test-all: $(PEER)  ## run all tests, including baselines (PART=health: one package)
 	$(PEERS)/bin/python -m pytest $(addprefix --part=,$(PART)) $(ARGS)
 
 test-campaigns: $(PEER)  ## repeat checks with more cases and seeds; takes hours
@@ -67,7 +67,7 @@ format: $(DEV)  ## format the code and apply ruff's fixes
 	$(VENV)/bin/ruff check --fix
 	$(VENV)/bin/ruff format
 
-# The peers' plugins for absent accelerators warn at start unless the platform is set.
+# Plugins for absent accelerators warn at start-up unless the platform is set.
 bench: export JAX_PLATFORMS ?= $(if $(EXTRAS),,cpu)
 bench: $(PEER)  ## run the benchmarks (BENCH=benchmarks/training/data.py); each prints JSON
 	@test -n '$(BENCH)' || { echo 'benchmarks/ holds none yet' >&2; exit 1; }
@@ -80,13 +80,13 @@ bench: $(PEER)  ## run the benchmarks (BENCH=benchmarks/training/data.py); each 
 docs: $(DOCS)  ## build the documentation into site/; a warning is an error
 	NO_MKDOCS_2_WARNING=1 $(VENV)/bin/mkdocs build --strict
 
-e2e: $(RUN)  ## the whole program once: train, kill -9, resume, compare
+e2e: $(RUN)  ## run the end-to-end check: train, kill -9, resume, compare
 	$(VENV)/bin/python tests/e2e/end_to_end.py $(ARGS)
 
 installed: $(RUN)  ## install the wheel elsewhere with the newest versions, and use it
 	$(VENV)/bin/python tests/e2e/installed.py $(ARGS)
 
-constraints:  ## pin the newest versions there are for PYTHON in constraints/
+constraints:  ## pin the latest versions for PYTHON in constraints/
 	rm -rf .venv-pins
 	PYTHON='$(PYTHON)' PINS=constraints/no-cuda.txt \
 	  sh scripts/setup.sh .venv-pins dev,docs,peers,cluster

@@ -11,6 +11,7 @@ import os
 import random
 import shutil
 import typing
+from pathlib import Path
 from unittest import mock
 
 import chex
@@ -24,6 +25,12 @@ import pytest
 with mock.patch("random.getrandbits", random.Random().getrandbits):
     beartype = importlib.import_module("beartype")
 
+pytest.register_assert_rewrite(
+    *(
+        f"tests.{path.parent.name}.support"
+        for path in Path(__file__).parent.glob("*/support")
+    )
+)
 pytest_plugins = [
     "tests.support.compilation_cache",
     "tests.support.device",
@@ -137,11 +144,16 @@ def pytest_collection_modifyitems(config, items):
     items.sort(key=order)
 
 
-def pytest_collection_finish():
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
     """Spares the garbage collector the modules and tests, which stay to the end."""
+    gc.disable()
+    result = yield
     gc.collect()
     gc.freeze()
     gc.set_threshold(20_000)  # tracing allocates many objects that are not garbage
+    gc.enable()
+    return result
 
 
 def pytest_runtest_setup(item):

@@ -11,7 +11,7 @@ import pytest
 from tests.support import ROOT
 from tests.support.api import PUBLIC_MODULES, public_names
 
-pytestmark = pytest.mark.further
+pytestmark = pytest.mark.extended
 
 RIDDLE = re.compile(r"(What|Which|Who|How|Where|Whether)\b")
 
@@ -32,6 +32,7 @@ def examples(name, value):
 def test_about_250_names_are_public():
     """0.3.0 reached the limit and its names must stay, so each new one is listed."""
     added = {"Gossip", "auto", "compressed_gossip"}
+    added |= {"ElementPolicy", "WebAppEnv", "WebProblem"}
     names = [name for module in PUBLIC_MODULES for name in public_names(module)]
     assert added <= {*names}
     assert 200 <= len(names) - len(added) <= 280

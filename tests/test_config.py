@@ -49,7 +49,7 @@ def test_json_is_exact(lr, seed, scaling, kv_heads):
 
 def test_steps_flag_overrides_epochs_of_a_config_but_not_of_a_flag(tmp_path):
     config.save(Run(epochs=2.0), path := tmp_path / "run.json")
-    assert config.parse([str(path), "--batch", "4"]).epochs == 2
+    assert config.parse([str(path), "--batch-size", "4"]).epochs == 2
     run = config.parse([str(path), "--steps=7"])
     assert (run.steps, run.epochs) == (7, None)
     with pytest.raises(ConfigError, match="--steps 7 and --epochs 1 both"):
@@ -235,9 +235,13 @@ def test_invalid_meshes_are_rejected(shape, devices, words):
 @pytest.mark.parametrize(
     "change, mesh, words",
     [
-        ({"batch": 12}, MeshShape(data=8), ["12", "mesh", "8"]),
-        ({"batch": 16, "accumulate": 3}, MeshShape(data=1), ["16", "accumulate 3"]),
-        ({"batch": 16, "accumulate": 4}, MeshShape(data=8), ["4", "8"]),
+        ({"batch_size": 12}, MeshShape(data=8), ["12", "mesh", "8"]),
+        (
+            {"batch_size": 16, "grad_accum_steps": 3},
+            MeshShape(data=1),
+            ["16", "grad_accum_steps 3"],
+        ),
+        ({"batch_size": 16, "grad_accum_steps": 4}, MeshShape(data=8), ["4", "8"]),
         ({}, MeshShape(data=1, tensor=8), ["model.heads 4", "mesh.tensor 8"]),
         ({}, MeshShape(data=1, fsdp=3, replica=1), ["16", "3"]),
         ({"steps": 0}, MeshShape(data=1), ["steps"]),
@@ -315,7 +319,7 @@ def test_island_flags_turn_it_on_and_off(capsys):
     assert parse("gpt_islands --no-island").island is None
     with pytest.raises(SystemExit):
         parse("gpt_tiny --help")
-    assert "--island.where" in capsys.readouterr().out
+    assert "--island.rendezvous" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(

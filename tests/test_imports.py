@@ -8,6 +8,7 @@ import ast
 import collections
 import functools
 import graphlib
+import importlib.util
 import json
 import os
 import subprocess
@@ -68,7 +69,8 @@ def module_name(path: Path) -> str:
 def imports(source: str, package: str) -> Iterator[str]:
     """Yields the full name of everything that a module of `package` imports.
 
-    `from a import b` yields `a.b`: b may be a module.
+    `from a import b` yields `a.b`: b may be a module. A dynamic import counts if it
+    names a module of jaxlab; other packages are imported that way if they are optional.
     """
     for node in ast.walk(ast.parse(source)):
         if isinstance(node, ast.Import):
@@ -77,6 +79,19 @@ def imports(source: str, package: str) -> Iterator[str]:
             base = package.split(".")[: -(node.level - 1) or None] if node.level else []
             base += [node.module] if node.module else []
             yield from (".".join([*base, alias.name]) for alias in node.names)
+        elif isinstance(name := dynamic_import(node), ast.Constant):
+            module = importlib.util.resolve_name(str(name.value), package)
+            yield from [module] if within(module, "jaxlab") else []
+
+
+def dynamic_import(node: ast.AST) -> ast.expr | None:
+    """Returns the expression for the module's name, if `node` calls an importer."""
+    if not isinstance(node, ast.Call):
+        return None
+    function = getattr(node.func, "attr", getattr(node.func, "id", ""))
+    if function not in ("import_module", "__import__"):
+        return None
+    return [*node.args, *(k.value for k in node.keywords if k.arg == "name")][0]
 
 
 def files(*folders: str) -> list[Path]:
@@ -119,6 +134,9 @@ from . import pairing
 from ..errors import UserError
 def f():
     from flax import linen
+    importlib.import_module("jaxlab._legacy.gossip").f()
+    import_module(name=".noloco", package=__package__)
+    __import__("jaxlab.train")
 """
     assert set(imports(source, "jaxlab.optim")) == {
         "jax.numpy",
@@ -126,6 +144,9 @@ def f():
         "jaxlab.optim.pairing",
         "jaxlab.errors.UserError",
         "flax.linen",
+        "jaxlab._legacy.gossip",
+        "jaxlab.optim.noloco",
+        "jaxlab.train",
     }
     assert standalone_offences("optim", {"jaxlab.config.Run", "jax.lax", "json"}) == {
         "jaxlab.config.Run"
@@ -260,6 +281,27 @@ def test_modules_have_no_import_cycle():
     assert len(graph) > 150 and not cycles(graph)
 
 
+def test_only_loaders_import_a_computed_name():
+    """The import graph cannot follow such an import, so it could hide a cycle."""
+    loaders = {
+        module_name(path)
+        for path in files("jaxlab")
+        if "import_" in (source := path.read_text())
+        for node in ast.walk(ast.parse(source))
+        if not isinstance(dynamic_import(node), ast.Constant | None)
+    }
+    assert loaders <= {
+        "jaxlab._moved.aliases",
+        "jaxlab._moved.importer",
+        "jaxlab.cli",
+        "jaxlab.config_json",
+        "jaxlab.research.experimentation.fork_server",
+        "jaxlab.research.manager.registry",
+        "jaxlab.rl.envs.web.adapters",
+        "jaxlab.rl.envs.wrappers.screen",
+    }
+
+
 def test_code_fingerprint_covers_the_trainer():
     """The code fingerprint must cover every package that training imports."""
     from jaxlab.research.experimentation.fingerprint import LANGUAGE_MODEL
@@ -294,7 +336,7 @@ def test_siblings_have_no_import_cycle_at_any_depth():
 LAYERS = [
     "_compat _moved config_json errors system",
     "storage",
-    "data health optim overlap research",
+    "data experimental health optim overlap research",
     "parallel",
     "checkpoint core",
     "models strategies",

@@ -97,7 +97,7 @@ def test_run_folder_has_config_metrics_and_checkpoints(reference):
     }
     assert expected <= rows[6].keys()
     assert rows[1]["time/compile"] > 0
-    assert rows[6]["train/loss_tokens"] == run.batch * run.length
+    assert rows[6]["train/loss_tokens"] == run.batch_size * run.seq_len
     assert rows[1]["train/token_accuracy"] < rows[6]["train/token_accuracy"] < 1
     assert losses(out)[-1] < losses(out)[0]
     versions = json.loads((out / "versions.json").read_text())
@@ -164,6 +164,7 @@ def test_loop_keeps_its_order_and_traces_the_step_once(
     )
 
 
+@pytest.mark.extended
 def test_metrics_are_read_only_after_the_next_step_is_dispatched(
     reference, tmp_path, monkeypatch
 ):
@@ -333,10 +334,12 @@ def test_every_mesh_gives_the_same_curve(reference, tmp_path, shape):
     np.testing.assert_allclose(losses(run.out), losses(reference[0].out), rtol=2e-5)
 
 
-@pytest.mark.slow
+@pytest.mark.campaign
 def test_accumulation_on_another_mesh_gives_the_same_curve(reference, tmp_path):
     out, mesh = str(tmp_path / "run"), MeshShape(fsdp=4, tensor=2)
-    train(dataclasses.replace(reference[0], out=out, mesh=mesh, accumulate=2), quiet)
+    train(
+        dataclasses.replace(reference[0], out=out, mesh=mesh, grad_accum_steps=2), quiet
+    )
     np.testing.assert_allclose(losses(out), losses(reference[0].out), rtol=2e-5)
 
 
@@ -350,7 +353,7 @@ def test_resumes_onto_another_mesh(reference, finished):
     np.testing.assert_allclose(losses(finished.out), expected, rtol=2e-5)
 
 
-@pytest.mark.slow
+@pytest.mark.campaign
 def test_two_processes_give_the_same_curve(reference, tmp_path):
     alone = reference[0]
     pair = dataclasses.replace(
@@ -392,7 +395,7 @@ def uninterrupted_run(tmp_path_factory):
     return run
 
 
-@pytest.mark.slow
+@pytest.mark.campaign
 @pytest.mark.parametrize(
     "number", campaign_after(1, [signal.SIGKILL, signal.SIGTERM, signal.SIGINT])
 )
@@ -504,7 +507,7 @@ def test_indivisible_mesh_is_rejected_before_compilation(tmp_path):
 
 def test_sequence_longer_than_the_corpus_is_rejected(tmp_path):
     with pytest.raises(UserError, match="1000000"):
-        train(tiny(tmp_path, length=1_000_000), quiet)
+        train(tiny(tmp_path, seq_len=1_000_000), quiet)
 
 
 @pytest.mark.slow
@@ -583,6 +586,7 @@ def test_sample_is_logged(with_extras):
     assert "def " in event.tensor_proto.string_val[0].decode()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("function", ["mean_loss", "generate_sample"])
 def test_a_failing_evaluation_is_reported_after_a_save(
     reference, tmp_path, monkeypatch, function

@@ -26,6 +26,7 @@ def proxy(bucket, s3_server, monkeypatch):
         yield server
 
 
+@pytest.mark.campaign
 def test_saves_and_restores_survive_random_faults(proxy, bucket):
     state = {"w": jnp.zeros(1000)}
     with storage.locked_folder(bucket), checkpoint.open_checkpoints(bucket) as manager:
@@ -48,7 +49,7 @@ def test_run_ends_in_the_weights_of_an_undisturbed_one(proxy, bucket, tmp_path):
         settings = config.Run(
             out=str(out),
             steps=saves,
-            length=16,
+            seq_len=16,
             model=config.GPT(layers=1, width=16, heads=2),
             data=config.Data(str(tmp_path / "text.txt"), cache=str(tmp_path / "cache")),
             evaluate=config.Evaluate(every=0, batches=1),

@@ -11,7 +11,6 @@ from pathlib import Path
 import jax
 import jax.numpy as jnp
 import numpy as np
-import optax
 import orbax.checkpoint as ocp
 import pytest
 from hypothesis import given
@@ -28,13 +27,12 @@ from jaxlab.checkpoint import (
     restore,
     save,
 )
-from jaxlab.core.state import init_state
 from jaxlab.errors import CheckpointError, ConfigError, UserError
+from tests.checkpoint.support.states import MODEL, abstract, make_state
 from tests.support import ROOT
 from tests.support.runs import run_ranks, without_gloo_lines
 
 NEEDS_SERVER = pytest.mark.requires("weed", "obstore")
-MODEL = {"model": {"layers": 4, "rope": {"theta": 1e4}}, "tokenizer": "abc"}
 
 
 @pytest.fixture(params=["local", pytest.param("bucket", marks=NEEDS_SERVER)])
@@ -45,27 +43,8 @@ def folder(request, tmp_path):
     return storage.as_path(request.getfixturevalue("bucket"))
 
 
-def make_state(seed=0, width=64):
-    params = {
-        "w": jax.random.normal(jax.random.key(seed), (width, 8)),
-        "bf16": jnp.arange(8, dtype=jnp.bfloat16) + seed,
-        # Values that text or a cast would lose: a NaN payload, -0, a subnormal.
-        "odd": jnp.array(
-            np.array([0x7FC12345, 0x80000000, 1, 0xFF800000], np.uint32).view("f4")
-        ),
-    }
-    tx = optax.chain(optax.clip_by_global_norm(1.0), optax.adamw(1e-3))
-    return init_state(params, tx, ema=False)._replace(step=jnp.int32(seed))
-
-
 def as_bytes(state):
     return [np.asarray(x).tobytes() for x in jax.tree.leaves(state)]
-
-
-def abstract(state, sharding=None):
-    return jax.tree.map(
-        lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=sharding), state
-    )
 
 
 def save_all(folder, steps, **options):

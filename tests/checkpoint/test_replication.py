@@ -20,7 +20,7 @@ from jaxlab.checkpoint.snapshot import open_snapshots
 from jaxlab.config import Checkpoint, Evaluate, MeshShape
 from jaxlab.errors import UserError
 from jaxlab.training import trained
-from tests.checkpoint.test_snapshot import flip_bit
+from tests.checkpoint.support.states import flip_bit
 from tests.support.runs import (
     finish,
     launch,

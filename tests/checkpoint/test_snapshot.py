@@ -36,6 +36,7 @@ from jaxlab.config import Checkpoint, Evaluate
 from jaxlab.errors import UserError
 from jaxlab.train import train
 from jaxlab.training import trained
+from tests.checkpoint.support.states import flip_bit
 from tests.support.runs import (
     finish,
     launch,
@@ -95,12 +96,6 @@ def read_back(snapshots, after=-1, log=print, description=MODEL, state=None):
 
 def list_files(folder):
     return sorted(path.name for path in Path(folder).iterdir())
-
-
-def flip_bit(path, where):
-    data = bytearray(path.read_bytes())
-    data[int(where * (len(data) - 1))] ^= 16
-    path.write_bytes(data)
 
 
 # --------------------------------------------------------------------------- writing

@@ -14,7 +14,7 @@ from tests.support.cases import slow_after
 pytestmark = pytest.mark.early
 
 SMALL = (
-    "configs/gpt_tiny.py --mesh.data 1 --batch 8 --length 512 --model.layers 2 "
+    "configs/gpt_tiny.py --mesh.data 1 --batch-size 8 --seq-len 512 --model.layers 2 "
     "--model.width 512 --model.heads 8 --model.kv-heads 8 --model.mlp 2048 "
     "--model.dtype bfloat16 --model.scan"
 ).split()
@@ -92,6 +92,7 @@ def test_train_step_is_fully_overlapped_on_gpu():
 TINY = "configs/gpt_tiny.py"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("arguments", "code", "words"),
     slow_after(

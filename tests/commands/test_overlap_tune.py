@@ -16,7 +16,7 @@ from jaxlab.training.program import build_program
 from tests.overlap.tuning.planted import plant_times
 from tests.support import runs
 
-pytestmark = pytest.mark.further
+pytestmark = pytest.mark.extended
 
 
 @pytest.fixture
@@ -78,7 +78,7 @@ def test_result_is_keyed_by_what_changes_the_step(run):
     assert key() == key(steps=9, seed=1, out="b", optimizer=config.AdamW(lr=1.0))
     changes = [
         {},
-        dict(accumulate=2),
+        dict(grad_accum_steps=2),
         dict(model=dataclasses.replace(run.model, remat="block")),
         dict(mesh=config.MeshShape(fsdp=2, tensor=2)),
         dict(lora=config.LoRA(rank=2)),
@@ -88,7 +88,7 @@ def test_result_is_keyed_by_what_changes_the_step(run):
 
 @pytest.mark.parametrize(
     ("fields", "reason"),
-    [(dict(length=15), "length 15 is not"), (dict(trainable="norm"), "all weights")],
+    [(dict(seq_len=15), "seq_len 15 is not"), (dict(trainable="norm"), "all weights")],
 )
 def test_mode_that_the_run_does_not_support_is_rejected(run, fields, reason):
     baseline = _overlap_tune.build_baseline(dataclasses.replace(run, **fields))

@@ -40,7 +40,7 @@ def research(capsys):
         (["run", "q", "--model", "gpt"], "PROVIDER:NAME"),
         (["run", "q", "--model", "openai:x", "--base-url", "http://10.1.1.1/v1"],
          "--allow-remote"),
-        (["say", "ws"], "say takes a WORKSPACE TEXT"),
+        (["say", "ws"], "message takes a WORKSPACE TEXT"),
         (["approve", "ws"], "approve takes a WORKSPACE TARGET"),
         (["status"], "expected one workspace"),
     ],
@@ -95,9 +95,9 @@ def test_installed_package_includes_configs_and_trainer(tmp_path):
         assert "gpt_noloco" in process.stderr
 
 
-@pytest.mark.parametrize("command", ["status", "cost", "log", "resume", "say"])
+@pytest.mark.parametrize("command", ["status", "cost", "log", "resume", "message"])
 def test_missing_study_is_an_error(research, tmp_path, command):
-    process = research(command, tmp_path, *(["hello"] if command == "say" else []))
+    process = research(command, tmp_path, *(["hello"] if command == "message" else []))
     assert process.returncode == 1 and process.stderr.startswith("error: ")
 
 

@@ -17,7 +17,7 @@ from tests.support import ROOT
 
 SCRIPT = ROOT / "scripts/supervise.py"
 RUN = ["python", "scripts/train.py", "configs/gpt_tiny.py"]
-THIRDS = ["--accumulate", "3"]
+THIRDS = ["--grad-accum-steps", "3"]
 
 
 @pytest.fixture
@@ -119,14 +119,15 @@ def test_other_programs_are_not_mistaken_for_jaxlab_train(tmp_path, monkeypatch)
         Path("a"),
         (1, 2),
         [],
-        ["--accumulate", "2", "--evaluate.batches", "16"],
+        ["--grad-accum-steps", "2", "--evaluate.batches", "16"],
     )
 
 
 def test_help_names_every_option():
     command = [sys.executable, str(SCRIPT), "--help"]
     output = subprocess.check_output(command, text=True, timeout=600, cwd=ROOT)
-    names = "local hosts ray nproc launch health address port sizes least gather"
+    names = "local hosts ray nproc launch health address port sizes"
+    names += " min-processes connect-timeout"
     names += " patience grace hook metrics watch profile"
     assert all(f"--{name}" in output for name in names.split())
 
@@ -134,14 +135,14 @@ def test_help_names_every_option():
 def test_all_limits_are_options(supervise):
     code, output, _ = supervise("limits")
     fields = [f"detect.{f.name}" for f in dataclasses.fields(DetectConfig)]
-    fields += [f"steer.{f.name}" for f in dataclasses.fields(SteerConfig)]
+    fields += [f"recovery.{f.name}" for f in dataclasses.fields(SteerConfig)]
     assert code == 0
     assert [f for f in fields if f"--{f.replace('_', '-')} " not in output] == []
 
 
 def test_host_without_an_agent_is_reported(supervise, tmp_path):
     (tmp_path / "hosts.txt").write_text("far 127.0.0.1  # nobody starts its agent\n")
-    options = ["--launch", "", "--gather", "0.2", "--health", "h"]
+    options = ["--launch", "", "--connect-timeout", "0.2", "--health", "h"]
     code, output, errors = supervise("--hosts", "hosts.txt", *options, "--", "true")
     assert code == 1 and "no agent on far" in output
     assert errors == ["error: no agent connected within 0.2 s: check the hosts"]

@@ -25,7 +25,7 @@ def parse(flags):
         ("--lora.rank 16 --epochs 1", (True, "float32", 3e-4, 0)),
         ("--trainable layer_29/", (False, "float32", 2e-5, 20)),
         ("--trainable norm|layers/mlp", (True, "float32", 2e-5, 20)),
-        ("--lora.rank 2 --lora.matrices _[12]/mlp", (False, "float32", 3e-4, 0)),
+        ("--lora.rank 2 --lora.target-modules _[12]/mlp", (False, "float32", 3e-4, 0)),
         (
             "--lora.rank 16 --model.no-scan --model.dtype bfloat16 --optimizer.lr 2e-5 "
             "--optimizer.warmup 20",

@@ -42,7 +42,7 @@ from jaxlab.training.program import build_program, resolve_init
 from tests.support.cases import campaign_after
 from tests.support.runs import losses, tiny, write_corpus
 
-pytestmark = pytest.mark.further
+pytestmark = pytest.mark.extended
 
 assert_trees_equal = partial(jax.tree.map, np.testing.assert_array_equal)
 LORA = config.LoRA(rank=2)
@@ -102,7 +102,7 @@ def test_frozen_weights_reach_the_device_in_their_storage_dtype(base, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("experts", [0, 4])
+@pytest.mark.parametrize("experts", campaign_after(1, [0, 4]))
 def test_lora_starts_at_the_base_model_and_matches_the_dense_gradient(
     tmp_path, experts
 ):
@@ -181,7 +181,9 @@ def test_reported_memory_matches_the_state(base, tmp_path):
 @pytest.mark.slow
 def test_int8_weights_are_never_dequantized_all_at_once(tmp_path):
     shape = config.GPT(layers=4, width=128, heads=2, mlp=512, vocab=320)
-    run = tiny(tmp_path, model=shape, lora=config.LoRA(2, matrices="0/attention/q"))
+    run = tiny(
+        tmp_path, model=shape, lora=config.LoRA(2, target_modules="0/attention/q")
+    )
 
     def temporary(dtype):
         stored = dataclasses.replace(run, frozen_dtype=dtype)
@@ -266,7 +268,7 @@ def test_commands_fine_tune_and_generate(base, tmp_path, capsys):
     corpus = write_corpus(tmp_path / "corpus")
     out, flags = tmp_path / "run", f"--init.path {base} --data.corpus {corpus}"
     flags += f" --out {out} --data.cache {tmp_path} --lora.rank 2 --frozen-dtype int8"
-    flags += " --steps 2 --length 16 --sample.tokens 0"
+    flags += " --steps 2 --seq-len 16 --sample.tokens 0"
     run_command(["train", "finetune_hf", *flags.split()])
     output = capsys.readouterr().out
     assert "LoRA of rank 2 on 14 matrices" in output and "step 2/2: eval/loss" in output
@@ -352,7 +354,10 @@ def test_trainable_pattern_on_a_random_model(tmp_path):
     [
         ({"trainable": "layer_7"}, "'layer_7' matches no .*layer_0/mlp/up/kernel"),
         ({"trainable": "("}, "not a regular expression"),
-        ({"lora": config.LoRA(2, matrices="norm")}, "lora.matrices 'norm' matches no"),
+        (
+            {"lora": config.LoRA(2, target_modules="norm")},
+            "lora.target_modules 'norm' matches no",
+        ),
         ({"lora": config.LoRA(-1)}, "lora.rank is -1"),
     ],
     ids=str,
@@ -379,7 +384,7 @@ def test_custom_model_receives_plain_arrays(tmp_path):
 
             return init, apply
 
-    run = tiny(tmp_path, model=Own(), lora=config.LoRA(2, matrices="square"))
+    run = tiny(tmp_path, model=Own(), lora=config.LoRA(2, target_modules="square"))
     program, state = initialize(run)
     assert isinstance(merge_params(state.params, state.frozen)["square"], AdaptedMatrix)
     state, metrics = program.step(state, make_batch())

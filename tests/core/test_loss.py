@@ -20,7 +20,7 @@ from jaxlab.data import Batch
 from jaxlab.parallel.mesh import make_mesh
 from jaxlab.parallel.mesh_config import MeshShape
 
-pytestmark = pytest.mark.further
+pytestmark = pytest.mark.extended
 
 D, V = 6, 37
 

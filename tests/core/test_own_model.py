@@ -16,6 +16,7 @@ from jaxlab.inference.generation import stream_text
 from jaxlab.train import train
 from jaxlab.training import trained
 from jaxlab.training.program import build_program
+from tests.core.support.pair import Pair
 from tests.support import ROOT
 from tests.support.cases import campaign_after
 from tests.support.runs import metrics, tiny
@@ -121,7 +122,7 @@ def test_axis_names_shard_the_weights_without_changing_the_loss(tmp_path):
     assert moment.sharding == state.params["up"].sharding
 
 
-@pytest.mark.slow
+@pytest.mark.campaign
 @pytest.mark.parametrize(
     "name", campaign_after(1, ["adafactor", "contrib.muon", "lion"])
 )
@@ -167,12 +168,3 @@ def test_invalid_model_configs_are_reported():
     with pytest.raises(ConfigError, match="takes no `segments`"):
         run = config.Run(data=config.Data(isolate_documents=True), model=Pair())
         build_program(run, 257)
-
-
-@dataclasses.dataclass(frozen=True)
-class Pair:
-    def build(self, vocab):
-        def apply(weights, tokens):
-            return jax.nn.one_hot(tokens, vocab) * weights["scale"]
-
-        return lambda key: {"scale": jax.numpy.ones(())}, apply

@@ -109,7 +109,7 @@ def test_z_loss_changes_the_gradient_but_not_the_reported_loss(params):
 
 def run_program(params, batch, devices, **fields):
     """Returns the metrics of a run's first step, and its evaluation sums before it."""
-    run = config.Run(model=MODEL, batch=8, accumulate=2, length=8, **fields)
+    run = config.Run(model=MODEL, batch_size=8, grad_accum_steps=2, seq_len=8, **fields)
     mesh = make_mesh(run.mesh, devices=jax.devices()[:devices])
     program = programs.build_program(run, 64, mesh=mesh)
     params, batch = jax.device_get((params, batch))
@@ -126,7 +126,7 @@ BOTH = TWO_REPLICAS | MANUAL | {"mesh": config.MeshShape(replica=2, tensor=2)}
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("devices", "fields"),
-    campaign_after(3, [(1, {}), (2, TWO_REPLICAS), (4, BOTH), (2, MANUAL)]),
+    campaign_after(2, [(1, {}), (2, TWO_REPLICAS), (4, BOTH), (2, MANUAL)]),
 )
 def test_step_counts_tokens_in_the_loss_and_correct_ones(
     params, monkeypatch, devices, fields
@@ -241,7 +241,7 @@ def test_optimizer_equals_numpy_with_schedule_clip_and_mask():
 @settings(deadline=None, max_examples=25)
 def test_schedules_equal_their_formulas(kind, steps, warmup):
     rate = optim.learning_rate(
-        2.0, steps, schedule=kind, warmup=warmup, decay_share=0.25, end_factor=0.1
+        2.0, steps, schedule=kind, warmup=warmup, decay_fraction=0.25, end_factor=0.1
     )
     warmup = min(warmup, steps)
     rest, tail = max(steps - warmup, 1), max(int(steps * 0.25), 1)
@@ -274,7 +274,7 @@ def run_steps(params, batches, jit=True, **options):
     return state, metrics
 
 
-@pytest.mark.slow
+@pytest.mark.campaign
 def test_jit_equals_eager(params):
     batches = [make_batch(i) for i in range(2)]
     jit_state, metrics = run_steps(params, batches, ema=0.9)

@@ -281,7 +281,7 @@ def test_the_command_prints_the_counts_and_a_loss_mask(tmp_path, capsys):
     rows = [{"Frage": "6 x 7?", "Antwort": 42, "id": 1}] * 8
     rows += [{"Frage": "?", "Antwort": None}, {"Frage": "?" * 99, "Antwort": "no"}]
     corpus = write_rows(tmp_path / "a.jsonl", rows)
-    options = "--columns prompt=Frage response=Antwort --length 32 --cache"
+    options = "--columns prompt=Frage response=Antwort --seq-len 32 --cache"
     run_data([corpus, *options.split(), str(tmp_path)])
     output = capsys.readouterr().out
     assert "  context '6 x 7?\\n'\n  loss    '42'\n" in output

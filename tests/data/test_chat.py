@@ -12,13 +12,9 @@ from jaxlab.data import chat
 from jaxlab.data.tokenizer import load_tokenizer
 from jaxlab.errors import UserError
 from jaxlab.train import train
-from tests.data.test_tokenizer import write_definition
+from tests.data.support.tokenizers import CHATML, write_definition
 from tests.support.runs import tiny
 
-CHATML = (
-    "{% for m in messages %}<|im_start|>{{ m.role }}\n{{ m.content }}<|im_end|>\n"
-    "{% endfor %}{% if add_generation_prompt %}<|im_start|>assistant\n{% endif %}"
-)
 CONVERSATION = [
     {"role": "user", "content": "hello"},
     {"role": "assistant", "content": "world"},
@@ -247,7 +243,7 @@ def test_finetuned_model_chats(tokenizer, tmp_path, capsys, monkeypatch):
     run = tiny(
         tmp_path,
         steps=40,
-        length=32,
+        seq_len=32,
         data=config.Data(
             write_conversations(tmp_path / "talk.jsonl", 40),
             str(tokenizer),

@@ -191,7 +191,7 @@ def test_losses_are_reported_and_no_fitting_conversation_raises():
     )
     flags = parse_flags(["......x"] * 3)
     tokens, options = np.arange(21), {"length": 4, "batch": 1, "flags": flags}
-    with pytest.raises(UserError, match="fits into sequence length 4.*raise --length"):
+    with pytest.raises(UserError, match="fits into sequence length 4.*raise --seq-len"):
         train_batches(tokens, seed=0, **options)
     held_out = eval_batches(tokens, overlong="truncate", **options)
     assert sum(batch.mask_abt.sum() for batch in held_out) == 3

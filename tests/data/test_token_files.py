@@ -133,6 +133,7 @@ def test_cache_location_follows_the_environment(corpus, tmp_path, monkeypatch):
 names = st.lists(st.text(min_size=1, max_size=5), min_size=2, max_size=40, unique=True)
 
 
+@pytest.mark.extended
 @given(names=names, fraction=st.floats(0.001, 0.999))
 @quick
 def test_each_split_gets_a_document(names, fraction):
@@ -396,6 +397,7 @@ def test_a_batch_holds_sequences_and_their_next_tokens():
     assert np.array_equal(batch.targets_abt, batch.inputs_abt + 1)
 
 
+@pytest.mark.extended
 @given(
     n=st.integers(2, 120),
     length=st.integers(1, 9),
@@ -623,7 +625,7 @@ def test_the_script_prepares_and_reports(corpus, cache):
             pytest.param(*case, marks=pytest.mark.campaign)
             for case in (
                 (["stdlib", "--eval-fraction", "2"], 2, "the eval fraction is 2.0"),
-                (["stdlib", "--overlong", "drop"], 2, "drop needs --length"),
+                (["stdlib", "--overlong", "drop"], 2, "drop needs --seq-len"),
                 ([], 2, "CORPUS"),
             )
         ),

@@ -19,9 +19,8 @@ from jaxlab import data, storage
 from jaxlab.commands import data as command
 from jaxlab.data import encode
 from jaxlab.data.corpora import read_documents
-from jaxlab.data.shards import bin_files
-from jaxlab.data.shards.arrays import Shard, ShardedArray
-from jaxlab.data.token_files import job
+from jaxlab.data.sharded_array import Shard, ShardedArray
+from jaxlab.data.token_files import bin_files, job
 from jaxlab.errors import ConfigError, UserError
 from tests.support import ROOT
 
@@ -269,6 +268,7 @@ def load_mixture(*mix):
     return data.load("a", mix=mix)
 
 
+@pytest.mark.extended
 def test_a_mixture_has_its_fractions_and_resumes_at_any_step():
     tokens = load_mixture("b=0.3", "c=0.1")
     options = {"length": 4, "seed": 0, "mix": tokens.mix}
@@ -356,6 +356,7 @@ def test_parts_concatenate_to_the_tokens_of_one_pass(encoded_parts):
     assert read_files(folder) == read_files("whole")
 
 
+@pytest.mark.extended
 def test_hosts_share_a_cache_without_flock(monkeypatch):
     def unsupported(*_):
         raise OSError(errno.ENOSYS, "Function not implemented")
@@ -455,7 +456,7 @@ def test_shards_in_a_bucket_give_the_same_batches(bucket):
 def test_the_command_reports_counts_and_the_loss_mask(capsys):
     rows = [{"prompt": "?" * size, "completion": "yes"} for size in [2] * 30 + [40] * 9]
     write_rows("a.jsonl", rows)
-    command.main(["a.jsonl", "--length", "16"])
+    command.main(["a.jsonl", "--seq-len", "16"])
     output = capsys.readouterr().out
     for text in (
         "39 read, 39 used",
@@ -484,8 +485,8 @@ def test_a_mixture_in_a_bucket_trains_like_a_local_one(bucket):
         run = config.Run(
             out=f"run{number}",
             epochs=1.0,
-            batch=8,
-            length=48,
+            batch_size=8,
+            seq_len=48,
             model=config.GPT(layers=1, width=16, heads=2),
             data=config.Data(str(folder), cache=cache, mix=("pairs=0.25",)),
             sample=config.Sample(tokens=0),

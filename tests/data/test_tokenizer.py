@@ -19,6 +19,7 @@ from jaxlab.data.tokenizer import (
     train_bpe,
 )
 from jaxlab.errors import ConfigError, UserError
+from tests.data.support.tokenizers import write_definition
 from tests.support import ROOT
 
 TEXTS = ["the quick brown fox", "the lazy dog und der schnelle Fuchs €", "the\tthe\n"]
@@ -148,19 +149,6 @@ def test_fingerprints_are_distinct_and_deterministic():
     ]
     assert len({tokenizer.fingerprint for tokenizer in tokenizers}) == 4
     assert BPE.fingerprint == train_bpe(iter(TEXTS * 3), 300).fingerprint
-
-
-def write_definition(path, model, specials, **parts):
-    """Writes a tokenizer.json that all versions of the library can read."""
-    flags = ("single_word", "lstrip", "rstrip", "normalized")
-    tokens = [
-        dict.fromkeys(flags, False) | {"id": i, "content": token, "special": True}
-        for i, token in enumerate(specials)
-    ]
-    empty = ("normalizer", "pre_tokenizer", "post_processor", "decoder")
-    definition = dict.fromkeys(("truncation", "padding", *empty)) | parts
-    definition |= {"version": "1.0", "added_tokens": tokens, "model": model}
-    (path / "tokenizer.json").write_text(json.dumps(definition))
 
 
 def write_hub_tokenizer(path, specials=("<s>", "<|im_end|>", "</s>"), config=None):

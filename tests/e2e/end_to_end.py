@@ -46,7 +46,7 @@ def command(out: Path) -> list[str]:
 def last_step(out: Path) -> int:
     """Returns the latest step in a run's metrics, or 0 if there are none."""
     path = out / "metrics.jsonl"
-    lines = path.read_text().splitlines() if path.exists() else []
+    lines = path.read_text().split("\n")[:-1] if path.exists() else []
     return json.loads(lines[-1])["step"] if lines else 0
 
 

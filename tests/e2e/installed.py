@@ -17,7 +17,9 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 TEXT = "def greet(name):\n    return 'hello ' + name\n\n\n" * 200
-TRAIN = "jaxlab train gpt_tiny --steps 4 --batch 2 --length 64 --data.corpus text.txt"
+TRAIN = (
+    "jaxlab train gpt_tiny --steps 4 --batch-size 2 --seq-len 64 --data.corpus text.txt"
+)
 COMMANDS = [
     "jaxlab configs",
     f"{TRAIN} --out bytes --data.tokenizer bytes",

@@ -20,13 +20,13 @@ from jaxlab.inference.eval_harness import Harness
 from jaxlab.inference.generation import load_generator
 from jaxlab.train import train
 from jaxlab.training import trained
-from tests.data.test_tokenizer_hf import llama_2
+from tests.data.support.tokenizers import llama_2
 from tests.support.runs import ROOT, WORDS, tiny, write_corpus
 
 
 @pytest.fixture(scope="module")
 def run(tmp_path_factory):
-    run_config = tiny(tmp_path_factory.mktemp("eval"), steps=30, length=32)
+    run_config = tiny(tmp_path_factory.mktemp("eval"), steps=30, seq_len=32)
     train(run_config, lambda line: None)
     return run_config.out
 
@@ -177,7 +177,7 @@ def test_likelihoods_match_the_model(run):
     from lm_eval.api.instance import Instance
 
     model = trained.load_trained(run)
-    harness = Harness(model, model.run.length)
+    harness = Harness(model, model.run.seq_len)
     text, rest = "def return", " self value"
     request = [Instance("loglikelihood", {}, (text + " ", rest[1:]), 0)]
 

@@ -19,12 +19,10 @@ from jaxlab.models.vlm.image_processing import (
     preprocess_images,
     read_image,
 )
-from tests.data.test_chat import CHATML
-from tests.data.test_tokenizer import write_definition
-from tests.models.vlm.test_hf_checkpoint import SIZES
-from tests.models.vlm.test_model import random_images
+from tests.data.support.tokenizers import CHATML, write_definition
+from tests.models.support.vlm import SIZES, random_images
 
-pytestmark = pytest.mark.further
+pytestmark = pytest.mark.extended
 
 
 @pytest.fixture(scope="module")
@@ -80,6 +78,7 @@ def test_command_answers_a_question_about_images(checkpoint, capsys):
     assert capsys.readouterr().out.split() == expected.split() != []
 
 
+@pytest.mark.slow
 def test_invalid_image_or_text_only_model_raises(checkpoint, tmp_path):
     _, _, folder = checkpoint
     screen, note = str(folder.parent / "screen.png"), tmp_path / "note.txt"

@@ -16,14 +16,19 @@ from jaxlab.data import load_tokenizer
 from jaxlab.errors import UserError
 from jaxlab.models import vlm
 from jaxlab.models.vlm import hf_checkpoint, peft_export
-from jaxlab.rl.config import Envs, RLRun, WritingPolicy
+from jaxlab.rl.config import Envs, RLRun, VLMPolicy
 from jaxlab.rl.data_manager.store import Store
 from jaxlab.rl.env_cluster.factory import make_env
 from jaxlab.rl.policies.vlm.policy import add_lora
 from jaxlab.rl.rollout_service.weight_store import save_weights
-from tests.models.vlm import test_model
-from tests.models.vlm.test_model import random_images, reference  # noqa: F401
-from tests.models.vlm.test_smolvlm import encode_question, save_tiny_smolvlm
+from tests.models.support.smolvlm import encode_question, save_tiny_smolvlm
+from tests.models.support.vlm import (  # noqa: F401
+    IMAGE_CONFIG,
+    batch,
+    random_images,
+    reference,
+    torch_inputs,
+)
 
 pytestmark = [pytest.mark.requires("torch", "transformers", "peft"), pytest.mark.slow]
 
@@ -48,10 +53,10 @@ def agent(tmp_path_factory):
     """
     base, folder = tmp_path_factory.mktemp("base"), tmp_path_factory.mktemp("run")
     save_tiny_smolvlm(base)
-    sizes = WritingPolicy(
-        folder=str(base),
-        grammar="label",
-        answer=4,
+    sizes = VLMPolicy(
+        model=str(base),
+        action_format="label",
+        max_new_tokens=4,
         pixels=16 * 16,
         lora=config.LoRA(2, alpha=3.0),
         scan=True,
@@ -112,7 +117,7 @@ def test_exported_policy_acts_the_same(agent, flags, tmp_path):
 def test_moved_base_is_found_by_its_flag(agent, tmp_path):
     folder = shutil.copytree(agent[0], tmp_path / "run")
     path = folder / "config.json"
-    base = config.load(path).policy.folder
+    base = config.load(path).policy.model
     path.write_text(path.read_text().replace(base, str(tmp_path / "gone")))
     argv = [str(folder), str(tmp_path / "new"), "--dtype", "bfloat16"]
     with pytest.raises(UserError, match=r"gone.*--base"):
@@ -121,7 +126,7 @@ def test_moved_base_is_found_by_its_flag(agent, tmp_path):
     assert vlm.load_image_config(tmp_path / "new").tile == 16
 
 
-@pytest.mark.parametrize("changes", [{}, {"policy": WritingPolicy()}])
+@pytest.mark.parametrize("changes", [{}, {"policy": VLMPolicy()}])
 def test_policy_without_a_pretrained_model_is_rejected(changes, tmp_path):
     config.save(RLRun(out=str(tmp_path), **changes), tmp_path / "config.json")
     with pytest.raises(UserError, match="only a pretrained VLM"):
@@ -140,7 +145,7 @@ def test_qwen_adapter_equals_the_merged_model(reference, tmp_path):  # noqa: F81
     original, base = reference[0], shutil.copytree(reference[1], tmp_path / "base")
     (base / "preprocessor_config.json").write_text('{"patch_size": 4, "max_pixels": 9}')
     model, params = vlm.load_params(base)
-    images = dataclasses.replace(test_model.IMAGE_CONFIG, max_pixels=512)
+    images = dataclasses.replace(IMAGE_CONFIG, max_pixels=512)
     checkpoint = hf_checkpoint.Checkpoint(model, params, images, str(base))
     with pytest.raises(UserError, match="no adapters"):
         peft_export.save_adapter(tmp_path / "adapter", checkpoint)
@@ -152,7 +157,7 @@ def test_qwen_adapter_equals_the_merged_model(reference, tmp_path):  # noqa: F81
     vlm.save(merged, model, params, base, dtype="float32", image_config=images)
     assert vlm.load_image_config(merged) == images
 
-    inputs = test_model.torch_inputs(*test_model.batch(model))
+    inputs = torch_inputs(*batch(model))
     with torch.no_grad():
         adapted = peft.AutoPeftModel.from_pretrained(tmp_path / "adapter")(**inputs)
         expected = type(original).from_pretrained(merged)(**inputs).logits

@@ -76,8 +76,8 @@ def test_lineage_is_cut_back_to_the_restored_step(tmp_path):
         (dict(optimizer=config.AdamW(lr=1.0, warmup=2)), {"optimizer.lr": False}),
         (dict(steps=7), {"steps": False}),
         (dict(z_loss=0.1), {"z_loss": False}),
-        (dict(batch=16), {}),
-        (dict(batch=16, steps=3), {}),  # the same tokens
+        (dict(batch_size=16), {}),
+        (dict(batch_size=16, steps=3), {}),  # the same tokens
         (dict(steps=7, island=Island(may_differ=("steps",))), {"steps": True}),
         (
             dict(optimizer=config.Optax(lr=1e-2, warmup=2)),

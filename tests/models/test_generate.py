@@ -21,7 +21,7 @@ from jaxlab.errors import ConfigError
 from jaxlab.models import generate, gpt, hf, kv_cache
 from jaxlab.models.kv_cache import empty_backend_cache
 from jaxlab.parallel.mesh import make_mesh, partition_spec
-from tests.models.test_gpt import MODELS, SMALL, forward, make_model, tokens
+from tests.models.support.gpt import MODELS, SMALL, forward, make_model, tokens
 from tests.support.cases import slow_after
 
 ONE_LAYER = dataclasses.replace(SMALL, layers=1)
@@ -230,6 +230,7 @@ def test_sequences_in_a_batch_are_independent():
     np.testing.assert_array_equal(alone[0], sampled[0])
 
 
+@pytest.mark.extended
 def test_generation_resumes_from_a_prefix():
     model, params = make_model(ONE_LAYER)
 
@@ -262,6 +263,7 @@ def test_few_shapes_are_compiled():
     assert before == (generate.decode._cache_size(), generate.prefill._cache_size())
 
 
+@pytest.mark.extended
 def test_aot_compiled_programs_match_and_do_not_recompile():
     model, params = make_model(ONE_LAYER)
     expected = generate_array(model, params, **SAMPLING)
@@ -273,6 +275,7 @@ def test_aot_compiled_programs_match_and_do_not_recompile():
     assert before == (generate.decode._cache_size(), generate.prefill._cache_size())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", MODELS)
 def test_param_shapes_match_init(name):
     for scan in (False, True):
@@ -408,6 +411,7 @@ def run(capsys, *arguments):
     return stop.value.code, *capsys.readouterr()
 
 
+@pytest.mark.extended
 def test_command_streams_text(checkpoint, capsys):
     argv = (checkpoint, "--prompt", "déf ", "--tokens", 20, "--top-k", 200)
     code, first, errors = run(capsys, *argv, "--seed", 1)

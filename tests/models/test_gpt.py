@@ -5,7 +5,6 @@ shares only the parameters with the model.
 """
 
 import dataclasses
-import functools
 from functools import partial
 
 import chex
@@ -18,49 +17,9 @@ from hypothesis import strategies as st
 
 from jaxlab import config
 from jaxlab.core import state
-from jaxlab.models import gpt, gpt_sizes, kernels, kv_cache
+from jaxlab.models import gpt, kernels, kv_cache
+from tests.models.support.gpt import MODELS, SMALL, forward, make_model, tokens
 from tests.support.cases import slow_after
-
-SMALL = config.GPT(layers=2, width=16, heads=4, kv_heads=2, mlp=24, vocab=32)
-MODELS = {
-    "gqa": SMALL,
-    "gelu-untied": dataclasses.replace(
-        SMALL, activation="gelu", tied=False, kv_heads=None
-    ),
-    "qk_norm-scan": dataclasses.replace(
-        SMALL, qk_norm=True, scan=True, kv_heads=1, head_dim=6
-    ),
-    "rope_scaling": dataclasses.replace(
-        SMALL,
-        head_dim=16,
-        rope_theta=100.0,
-        rope_scaling=gpt_sizes.RopeScaling(4.0, 1.0, 4.0, original_length=16),
-    ),
-}
-
-
-def make_model(model, seed=0):
-    """Returns a resolved config and random parameters, none of them 0 or 1."""
-    model = config.resolve_model(model, 32)
-    shapes = jax.eval_shape(lambda: gpt.init_params(model, jax.random.key(0)))
-    rng = np.random.default_rng(seed)
-
-    def weight(path, x):
-        mean, deviation = (1, 0.1) if path[-1].key == "scale" else (0, 0.3)
-        return jnp.asarray(rng.normal(mean, deviation, x.shape), jnp.float32)
-
-    return model, jax.tree.map_with_path(weight, shapes)
-
-
-@functools.cache
-def forward(model):
-    """Returns the jitted forward pass, shared between tests."""
-    return jax.jit(gpt.GPT(model).apply)
-
-
-def tokens(*shape, seed=0):
-    return np.random.default_rng(seed).integers(0, 32, shape, np.int32)
-
 
 # ------------------------------------------------------- float64 reference
 
@@ -152,6 +111,7 @@ def test_logits_match_float64_reference(name):
     np.testing.assert_allclose(got, expected, rtol=2e-5, atol=2e-5)
 
 
+@pytest.mark.extended
 def test_bfloat16_computes_in_bfloat16_and_stays_close():
     model, params = make_model(SMALL)
     x = tokens(2, 9)
@@ -331,6 +291,7 @@ def test_cache_aliasing_padding_preserves_results(rows, d, f, padded):
     tree_close(got, expected, 1e-5)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("t", "window", "document"), slow_after(1, [(391, 150, 200), (700, None, None)])
 )
@@ -347,6 +308,7 @@ def test_block_causal_attention_skips_masked_keys(t, window, document):
     assert few["flops"] < 0.75 * all_["flops"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "mask,heads,kv_heads,dtype",
     slow_after(

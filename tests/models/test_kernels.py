@@ -37,7 +37,7 @@ def test_flash_attention_matches_attention(window, segmented):
     np.testing.assert_allclose(flash, ours, rtol=1e-5, atol=1e-5)
 
 
-@pytest.mark.further
+@pytest.mark.extended
 @pytest.mark.parametrize("window, document", [(None, None), (100, None), (None, 70)])
 def test_selected_kernel_matches_float32_attention(window, document):
     """Under `make test-device`, this runs cuDNN's or the splash kernel."""

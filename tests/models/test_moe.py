@@ -16,7 +16,7 @@ from jaxlab.models import gpt
 from jaxlab.models.moe import sort_into_blocks
 from jaxlab.parallel.host_batch import batch_sharding
 from jaxlab.parallel.mesh import partition_spec
-from tests.strategies.test_tensor_parallel import (
+from tests.strategies.support.gradients import (
     SMALL,
     close,
     make_batch,
@@ -65,7 +65,7 @@ def test_manual_collectives_match_one_device():
     close(got, on_one_device(model)(params, batch), 2e-5)
 
 
-@pytest.mark.slow
+@pytest.mark.campaign
 def test_independent_replicas_match_one_device():
     """Runs under a `shard_map` over `replica`; the other axes stay automatic."""
     model = config.resolve_model(MIXTURE, 64)

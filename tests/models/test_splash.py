@@ -152,7 +152,9 @@ RUNS = {
 def test_train_steps_lower_for_tpu_without_attention_logits(monkeypatch, name):
     monkeypatch.setattr(kernels, "get_target_platform", lambda: "tpu")
     data = config.Data(isolate_documents=True)
-    run = config.Run(batch=4, length=2048, data=data, **{"model": MODEL} | RUNS[name])
+    run = config.Run(
+        batch_size=4, seq_len=2048, data=data, **{"model": MODEL} | RUNS[name]
+    )
     program = build_program(run, 256)
     with jax.set_mesh(program.mesh):
         step = jax.jit(inspect.unwrap(program.step))  # without the CPU's options
@@ -169,7 +171,7 @@ def test_train_steps_lower_for_tpu_without_attention_logits(monkeypatch, name):
 def test_train_steps_match_those_with_xla_attention(monkeypatch, name):
     options = {"model": MODEL} | RUNS[name]
     options["model"] = dataclasses.replace(options["model"], width=32, dtype="float32")
-    run = config.Run(batch=4, length=128, **options)
+    run = config.Run(batch_size=4, seq_len=128, **options)
     tokens = np.random.default_rng(0).integers(256, size=(1, 4, 128), dtype=np.int32)
     batch = Batch(tokens, tokens[..., ::-1], np.ones(tokens.shape, "f4"), None)
 

@@ -9,8 +9,9 @@ import pytest
 from jaxlab import optim
 from jaxlab.islands import join
 from jaxlab.optim import islands
+from tests.support.cases import campaign_after
 
-pytestmark = pytest.mark.further
+pytestmark = pytest.mark.extended
 
 RNG = np.random.default_rng(0)
 WEIGHTS = (0.04 * RNG.standard_normal((64, 192))).astype("float32")
@@ -38,7 +39,9 @@ def spread(params):
     return np.sqrt(np.var(params, axis=0).mean())
 
 
-@pytest.mark.parametrize("settings", [INT8, dict(wire_dtype="int8", exchange="pair")])
+@pytest.mark.parametrize(
+    "settings", campaign_after(1, [INT8, dict(wire_dtype="int8", exchange="pair")])
+)
 def test_int8_keeps_replicas_within_twice_the_spread_of_float32(settings):
     quantized, exact = train(**settings), train()
     assert spread(quantized) < 2 * spread(exact) < 0.2 * spread(UPDATES.sum(0))
@@ -70,7 +73,7 @@ def test_weights_loaded_after_init_survive():
 
 
 def test_weights_loaded_after_join_survive(tmp_path):
-    settings = dict(name="a", where=str(tmp_path), inner_steps=2, delay=0)
+    settings = dict(name="a", rendezvous=str(tmp_path), inner_steps=2, delay=0)
     island, params = join(jnp.zeros(3), steps=6, **settings), jnp.ones(3)
     for _ in island:
         params = island.sync(params)

@@ -52,6 +52,7 @@ def on_devices(f, state, more=0):
     return jax.jit(jax.shard_map(f, mesh=mesh, in_specs=in_specs, out_specs=specs))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("wire", [None, "int8"])
 def test_lockstep_islands_equal_replicas_of_one_program(wire):
     outer = dict(
@@ -127,6 +128,7 @@ def jitted_functions(settings):
     )
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("settings", SETTINGS)
 @hypothesis.given(
     weights=st.lists(st.floats(0.1, 10), min_size=2, max_size=5),

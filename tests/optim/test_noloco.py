@@ -24,7 +24,7 @@ from jaxlab.optim import (
     resize,
 )
 from tests.optim.support.noloco_reference import groups_of, outer_round
-from tests.support.cases import slow_after
+from tests.support.cases import campaign_after, slow_after
 
 TREE = {"a": (3, 4), "b": {"c": (5,), "d": ()}}
 
@@ -68,7 +68,7 @@ def float_type(x64):
 
 @pytest.mark.parametrize(
     ("x64", "pairing", "group", "replicas", "nesterov", "exchange"),
-    slow_after(
+    campaign_after(
         2,
         [
             (True, "round_robin", 2, 7, True, "pair"),
@@ -83,7 +83,6 @@ def float_type(x64):
             (True, "random", 8, 8, False, "fused"),
             (True, "round_robin", 2, 1, False, "fused"),
         ],
-        4,
     ),
 )
 def test_matches_the_reference_equations(
@@ -151,7 +150,7 @@ def one_exchange(phi, theta, m, replicas, **settings):
     return jax.jit(stacked)(theta, state)
 
 
-@pytest.mark.slow
+@pytest.mark.campaign
 @hypothesis.settings(max_examples=6, derandomize=True)  # each compiles
 @hypothesis.given(
     seed=st.integers(0, 2**31),

@@ -29,7 +29,7 @@ from jaxlab.optim.pairing import MAX_ROWS, key_data, pairing_table, row_index
 from jaxlab.overlap.analysis.hlo_collectives import branches, collectives
 from tests.support.cases import campaign_after, slow_after
 
-pytestmark = pytest.mark.further
+pytestmark = pytest.mark.extended
 
 REPLICAS = 8
 WIDTHS = (16, 32, 8)
@@ -122,7 +122,7 @@ def flatten(tree):
 
 @pytest.mark.parametrize(
     "settings",
-    slow_after(
+    campaign_after(
         1,
         [
             {},
@@ -131,7 +131,6 @@ def flatten(tree):
             dict(exchange="pair", nesterov=True),
             dict(group_size=4),
         ],
-        3,
     ),
 )
 def test_vmap_equals_shard_map_bit_for_bit(settings):
@@ -415,7 +414,7 @@ def test_varying_count_raises_at_trace_time():
         tx.update(params, wrong, params)
 
 
-@pytest.mark.slow
+@pytest.mark.campaign
 @pytest.mark.parametrize("replicas", [8])
 def test_state_survives_jit_eager_and_abstract_init(replicas):
     tx = noloco(optax.adam(1e-2), axis_size=replicas, inner_steps=2)

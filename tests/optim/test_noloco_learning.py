@@ -15,7 +15,7 @@ from tests.support.cases import campaign_after
 pytestmark = pytest.mark.slow
 
 SHORT = convergence.Options(
-    steps=400, rows=1, length=32, layers=1, width=16, lr=1e-2, corpus="stdlib"
+    steps=400, rows=1, seq_len=32, layers=1, width=16, lr=1e-2, corpus="stdlib"
 )
 FULL = convergence.Options(steps=1000, rows=2, corpus="stdlib")
 BOTH = pytest.mark.parametrize(
@@ -34,6 +34,7 @@ def train_arm(options, arm):
         jax.config.update("jax_disable_most_optimizations", True)
 
 
+@pytest.mark.campaign
 @BOTH
 def test_noloco_loss_is_close_to_diloco(options):
     noloco, diloco = (
@@ -54,6 +55,7 @@ def test_loss_is_worse_without_the_gossip_term():
     assert train_arm(FULL, "noloco H25")["loss"] < without["loss"] - 0.05
 
 
+@pytest.mark.campaign
 @BOTH
 def test_replicas_converge_as_the_learning_rate_decays(options):
     noloco, diloco, local = (

@@ -23,7 +23,7 @@ from jaxlab.optim import (
 )
 from tests.support.cases import campaign_after
 
-pytestmark = pytest.mark.further
+pytestmark = pytest.mark.extended
 
 REPLICAS = 4
 
@@ -56,7 +56,7 @@ def test_corrupt_replica_is_not_averaged(wire_dtype, poison):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("wire_dtype", [None, "bfloat16", "int8"])
+@pytest.mark.parametrize("wire_dtype", campaign_after(1, [None, "bfloat16", "int8"]))
 @pytest.mark.parametrize("dtype", ["float64", "complex64", "complex128", "bfloat16"])
 def test_parameters_keep_their_dtype_and_precision(dtype, wire_dtype):
     with jax.enable_x64(True):

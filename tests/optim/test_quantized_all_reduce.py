@@ -68,8 +68,9 @@ def test_error_feedback_cancels_quantization_error():
     """For a constant payload, the running mean approaches the exact mean."""
     tree, rounds = random_tree(4, "float32"), 40
     residual, total = jax.tree.map(jnp.zeros_like, tree), 0.0
+    jitted = jax.jit(all_reduce, static_argnums=1)
     for _ in range(rounds):
-        mean, residual, _ = all_reduce(tree, "int8", residual)
+        mean, residual, _ = jitted(tree, "int8", residual)
         total += np.asarray(mean["a"][0], np.float64)
     expected = np.asarray(tree["a"], np.float64).mean(0)
     single_round_error = np.abs(

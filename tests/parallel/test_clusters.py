@@ -18,25 +18,10 @@ from jaxlab.errors import UserError
 from jaxlab.parallel import clusters, distributed
 from jaxlab.parallel.clusters import Job
 from jaxlab.system.flags import parse_options
-from tests.test_docs import ROOT, blocks
+from tests.parallel.support.clusters import LAUNCHERS, OPEN_MPI, TASK_A_NODE, recipe
 
-LAUNCHERS = "SLURM OMPI PMI MPI_ TPU MEGASCALE JAX_NUM JAX_LOCAL RAY JOB_ KUBERNETES"
 GPUS = {"CUDA_VISIBLE_DEVICES": "0,1,2,3"}
 
-# SLURM 22.05.8: `srun --nodes=2 --ntasks-per-node=1`, the second task.
-TASK_A_NODE = {
-    "SLURM_JOB_ID": "1",
-    "SLURM_NTASKS": "2",
-    "SLURM_NTASKS_PER_NODE": "1",
-    "SLURM_PROCID": "1",
-    "SLURM_LOCALID": "0",
-    "SLURM_NODEID": "1",
-    "SLURM_STEP_ID": "0",
-    "SLURM_STEP_NODELIST": "n[0-1]",
-    "SLURM_STEP_NUM_NODES": "2",
-    "SLURM_STEP_NUM_TASKS": "2",
-    "SLURM_STEP_TASKS_PER_NODE": "1(x2)",
-}
 # `srun --nodes=2 --ntasks=5`, the last task.
 TWO_TASKS_PER_NODE = TASK_A_NODE | {
     "SLURM_NTASKS": "5",
@@ -63,13 +48,6 @@ SHELL = BATCH | {
     "SLURM_STEP_NUM_NODES": "1",
     "SLURM_STEP_NUM_TASKS": "1",
     "SLURM_STEP_TASKS_PER_NODE": "1",
-}
-# `mpirun -n 2`, the second process.
-OPEN_MPI = {
-    "OMPI_COMM_WORLD_SIZE": "2",
-    "OMPI_COMM_WORLD_RANK": "1",
-    "OMPI_COMM_WORLD_LOCAL_SIZE": "2",
-    "OMPI_COMM_WORLD_LOCAL_RANK": "1",
 }
 OPEN_MPI_4 = OPEN_MPI | {
     "OMPI_MCA_orte_hnp_uri": "1361969152.0;tcp://127.0.0.1:55917",
@@ -220,13 +198,6 @@ def test_kubernetes_job_size_from_the_api(monkeypatch):
 
 
 # ------------------------------------------------------------------ recipes in docs/
-
-
-def recipe(page: str, title: str) -> str:
-    """Returns the code block with that title."""
-    result = blocks((ROOT / "docs" / page).read_text())
-    (text,) = [code for info, _, code in result if f'title="{title}"' in info]
-    return text + "\n"
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ from jaxlab.config import MeshShape
 from jaxlab.parallel.mesh import make_mesh
 from jaxlab.parallel.mesh_config import resolve_mesh
 from jaxlab.parallel.xla_options import gpu_compiler_options
-from tests.parallel.test_slices import gpus
+from tests.parallel.support.devices import gpus
 
 
 def test_gradient_collectives_are_pipelined_unless_the_user_decides(monkeypatch):
@@ -27,7 +27,7 @@ def test_gradient_collectives_are_pipelined_unless_the_user_decides(monkeypatch)
     assert remaining.endswith("reduce_scatter")
 
 
-@pytest.mark.parametrize("devices, flags", [(8, []), (64, ["--accumulate", "1"])])
+@pytest.mark.parametrize("devices, flags", [(8, []), (64, ["--grad-accum-steps", "1"])])
 def test_llama3_8b_fits_its_meshes(devices, flags):
     run = config.parse(["llama3_8b", *flags])
     model = config.resolve_model(run.model, 32768)

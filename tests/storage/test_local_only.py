@@ -19,7 +19,7 @@ from tests.support.s3_server import loopback_environment
         "supervise status s3://b/health",
         "supervise dump s3://b/health",
         "train gui_pix --out S3://b/run",
-        "env check CartPole-v1 --pictures s3://b/images",
+        "env check CartPole-v1 --render-dir s3://b/images",
         "configs copy gpt_tiny s3://b/mine.py",
         "islands status s3://b/group",
         "islands relay --key s3://b/key",

@@ -36,15 +36,15 @@ def noloco_config(**fields):
 
 def tiny(tmp_path, replica=8, **fields):
     mesh = config.MeshShape(replica=replica, data=1)
-    base = dict(mesh=mesh, optimizer=noloco_config(), batch=16, steps=10)
+    base = dict(mesh=mesh, optimizer=noloco_config(), batch_size=16, steps=10)
     return runs.tiny(tmp_path, **base | fields)
 
 
 def make_program(**fields):
     run = config.Run(
         model=config.GPT(layers=2, width=32, heads=4, mlp=64, vocab=320),
-        batch=16,
-        length=16,
+        batch_size=16,
+        seq_len=16,
         optimizer=noloco_config(inner_steps=2),
     )
     return build_program(dataclasses.replace(run, **fields), 320)
@@ -52,23 +52,23 @@ def make_program(**fields):
 
 def make_batch(program, seed=0):
     run = program.run
-    rows = run.batch // run.accumulate
+    rows = run.batch_size // run.grad_accum_steps
     tokens = np.random.default_rng(seed).integers(
-        0, 300, (run.accumulate, rows, run.length + 1), np.int32
+        0, 300, (run.grad_accum_steps, rows, run.seq_len + 1), np.int32
     )
     ones = np.ones(tokens[..., 1:].shape, np.float32)
     return Batch(tokens[..., :-1], tokens[..., 1:], ones, None)
 
 
 def put(program, batch):
-    rows = program.run.batch // program.run.accumulate
+    rows = program.run.batch_size // program.run.grad_accum_steps
     return put_batch(program.mesh, batch, rows, local_rows(program.mesh, rows))
 
 
 MESHES = [
     (dict(replica=8, data=1), {}),
     (dict(replica=4, data=1, fsdp=2), {}),
-    (dict(replica=2, data=2, fsdp=2), dict(accumulate=2)),
+    (dict(replica=2, data=2, fsdp=2), dict(grad_accum_steps=2)),
     (dict(replica=2, data=1, fsdp=2, tensor=2), dict(ema=0.9)),
     (
         dict(replica=2, data=1, fsdp=2, tensor=2),
@@ -316,7 +316,7 @@ def test_bad_outer_settings_fail_before_compilation(tmp_path):
     assert "it must be below 1.6154" in err
 
 
-@pytest.mark.slow
+@pytest.mark.campaign
 def test_non_finite_loss_stops_and_keeps_the_last_checkpoint(tmp_path):
     bad = config.AdamW(lr=1e30, warmup=0, clip=None, schedule="constant")
     run = tiny(tmp_path, optimizer=noloco_config(inner=bad), steps=6)

@@ -15,7 +15,7 @@ from jaxlab.parallel.mesh import make_mesh
 from jaxlab.strategies.pipeline_parallel import run_pipeline
 from jaxlab.train import train
 from jaxlab.training.program import build_program
-from tests.strategies.test_tensor_parallel import make_batch
+from tests.strategies.support.gradients import make_batch
 from tests.support import runs
 from tests.support.cases import slow_after
 
@@ -54,7 +54,7 @@ def run_steps(run, steps, **sizes):
     with jax.set_mesh(program.mesh):
         state = program.init()
         for step in range(steps):
-            batch = make_batch(run.accumulate, 8, segments=True, seed=step)
+            batch = make_batch(run.grad_accum_steps, 8, segments=True, seed=step)
             batch = batch._replace(mask_abt=np.ones_like(batch.mask_abt))
             batch = jax.device_put(batch, batch_sharding(program.mesh))
             state, metrics = program.step(state, batch)
@@ -73,10 +73,10 @@ def assert_close(actual, expected):
         [
             (dict(stage=2, fsdp=2, tensor=2), dict(remat="block", tied=False), {}),
             (dict(stage=4, data=2), dict(window=4, pattern=("window", "full")), {}),
-            (dict(stage=2), {}, dict(lora=config.LoRA(rank=2), accumulate=2)),
+            (dict(stage=2), {}, dict(lora=config.LoRA(rank=2), grad_accum_steps=2)),
             (dict(stage=2), dict(experts=4), {}),
         ],
-        usual=2,
+        usual=1,
     ),
 )
 def test_pipeline_matches_one_device(sizes, model, fields):

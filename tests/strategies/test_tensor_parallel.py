@@ -9,101 +9,31 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from jax.sharding import AxisType, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from jaxlab import config
 from jaxlab.core.loss import cross_entropy
-from jaxlab.core.step import mean_gradient
-from jaxlab.data import Batch
 from jaxlab.errors import ConfigError
 from jaxlab.models import gpt, gpt_sizes
 from jaxlab.parallel import collectives
-from jaxlab.parallel.host_batch import batch_sharding, local_rows, put_batch
-from jaxlab.parallel.mesh import AXES, partition_spec
+from jaxlab.parallel.host_batch import local_rows, put_batch
 from jaxlab.parallel.xla_options import step_compiler_options
 from jaxlab.strategies.overlap_choice import list_modes
 from jaxlab.train import train
 from jaxlab.training.program import build_program
+from tests.strategies.support.gradients import (
+    SMALL,
+    close,
+    make_batch,
+    manual_gradient,
+    mesh_of,
+    on_one_device,
+    weights,
+)
 from tests.support import runs
-from tests.support.cases import slow_after
+from tests.support.cases import campaign_after
 
-pytestmark = pytest.mark.further
-
-SMALL = config.GPT(layers=2, width=32, heads=8, kv_heads=8, mlp=64, vocab=64)
-
-
-def mesh_of(**sizes):
-    shape = [sizes.get(name, 1) for name in AXES]
-    devices = jax.devices()[: int(np.prod(shape))]
-    kinds = (AxisType.Auto,) * len(AXES)
-    return jax.make_mesh(shape, AXES, axis_types=kinds, devices=devices)
-
-
-def make_batch(a=1, b=4, t=16, segments=False, seed=0):
-    rng = np.random.default_rng(seed)
-    random_ints = lambda n: rng.integers(0, n, (a, b, t), np.int32)  # noqa: E731
-    mask = (rng.random((a, b, t)) > 0.2).astype(np.float32)
-    return Batch(
-        random_ints(64),
-        random_ints(64),
-        mask,
-        np.sort(random_ints(3)) if segments else None,
-    )
-
-
-def manual_gradient(model, mesh, **options):
-    """Returns the jitted `mean_gradient` with manual collectives, on global arrays."""
-    names = gpt.param_axis_names(model)
-    specs = collectives.param_specs(names)
-    per_device_model = gpt.GPT(
-        gpt.per_device_config(model, mesh.shape["tensor"]), by_hand=True
-    )
-    gradient = partial(
-        mean_gradient,
-        apply=per_device_model.apply,
-        row_axes=collectives.get_batch_axes(independent_replicas=False),
-        **options,
-    )
-    mapped = collectives.shard_map_over_mesh(gradient, specs, (specs, P()), mesh)
-    shardings = jax.tree.map(
-        lambda n: NamedSharding(mesh, partition_spec(n)),
-        names,
-        is_leaf=lambda n: isinstance(n, tuple),
-    )
-
-    def run(params, batch):
-        with jax.set_mesh(mesh):
-            params = jax.device_put(params, shardings)
-            batch = jax.device_put(batch, batch_sharding(mesh))
-            return jax.jit(mapped, out_shardings=(shardings, None))(params, batch)
-
-    return run
-
-
-def on_one_device(model, **options):
-    return jax.jit(partial(mean_gradient, apply=gpt.GPT(model).apply, **options))
-
-
-@partial(jax.jit, static_argnums=0)
-def weights(model):
-    """Returns random weights, none of them at a special value."""
-    key = jax.random.key(1)
-    return jax.tree.map(
-        lambda x: 1.5 * x + 0.1 * jax.random.normal(key, x.shape),
-        gpt.init_params(model, jax.random.key(0)),
-    )
-
-
-def close(actual, expected, tolerance):
-    """Asserts that each array is within `tolerance` of its largest entry."""
-
-    def check(path, a, b):
-        a, b = np.asarray(a), np.asarray(b)
-        worst = np.abs(a - b).max() / np.abs(b).max()
-        assert worst <= tolerance, f"{jax.tree_util.keystr(path)}: {worst:.1e}"
-
-    jax.tree.map_with_path(check, actual, expected)
+pytestmark = pytest.mark.extended
 
 
 ALL = dict(data=2, fsdp=2, tensor=2)
@@ -135,7 +65,7 @@ CASES = {
 
 @pytest.mark.parametrize(
     ("sizes", "fields", "rows"),
-    slow_after(1, CASES.values(), usual=3),
+    campaign_after(1, CASES.values()),
     ids=CASES.keys(),
 )
 def test_loss_and_gradient_match_one_device(sizes, fields, rows):
@@ -162,10 +92,10 @@ def test_model_family_features_work_with_manual_collectives():
 
     norm_over_heads = dataclasses.replace(SMALL, qk_norm=True, qk_norm_over="heads")
     with pytest.raises(ConfigError, match="model.qk_norm_over heads needs all heads"):
-        norm_over_heads.build(64).apply_by_hand(2)
+        norm_over_heads.build(64).apply_manual(2)
 
 
-@pytest.mark.slow
+@pytest.mark.campaign
 def test_bfloat16_is_as_close_to_float32_as_on_one_device():
     exact = config.resolve_model(dataclasses.replace(SMALL, scan=True), 64)
     model = dataclasses.replace(exact, dtype="bfloat16", remat="dots")
@@ -228,8 +158,8 @@ def test_embedding_lookup_in_a_sharded_table():
 def build(overlap, mesh, **fields):
     run = config.Run(
         model=config.GPT(layers=1, width=32, heads=4, mlp=64, vocab=320),
-        batch=16,
-        length=16,
+        batch_size=16,
+        seq_len=16,
         steps=6,
         optimizer=config.AdamW(lr=1e-2, warmup=2),
         mesh=config.MeshShape(**mesh),
@@ -241,11 +171,11 @@ def build(overlap, mesh, **fields):
 def training_curve(program, steps=6):
     """Returns the loss, gradient norm and weight norm of each step."""
     values, run = [], program.run
-    rows = run.batch // run.accumulate
+    rows = run.batch_size // run.grad_accum_steps
     with jax.set_mesh(program.mesh):
         state = program.init()
         for seed in range(steps):
-            batch = make_batch(run.accumulate, rows, run.length, seed=seed)
+            batch = make_batch(run.grad_accum_steps, rows, run.seq_len, seed=seed)
             local = local_rows(program.mesh, rows)
             state, scalars = program.step(
                 state, put_batch(program.mesh, batch, rows, local)
@@ -262,16 +192,18 @@ def training_curve(program, steps=6):
 
 GOSSIP = config.NoLoCo(inner=config.AdamW(lr=1e-2, warmup=2), inner_steps=2)
 PROGRAMS = {
-    "adamw": (ALL, dict(accumulate=2, ema=0.9, z_loss=1e-3)),
+    "adamw": (ALL, dict(grad_accum_steps=2, ema=0.9, z_loss=1e-3)),
     "noloco": (
         dict(replica=2, data=1, fsdp=2, tensor=2),
-        dict(optimizer=GOSSIP, accumulate=2, on_nonfinite="skip"),
+        dict(optimizer=GOSSIP, grad_accum_steps=2, on_nonfinite="skip"),
     ),
 }
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("mesh", "fields"), PROGRAMS.values(), ids=PROGRAMS.keys())
+@pytest.mark.parametrize(
+    ("mesh", "fields"), campaign_after(1, PROGRAMS.values()), ids=PROGRAMS.keys()
+)
 def test_manual_collectives_match_the_partitioner(mesh, fields):
     actual, expected = (
         training_curve(build(mode, mesh, **fields)) for mode in ("plain", "off")
@@ -315,8 +247,10 @@ def test_batch_is_not_replicated():
 def test_ring_overlap_matches_plain_collectives():
     """Also with independent replicas, and FSDP within each."""
     mesh = dict(replica=2, data=1, fsdp=2, tensor=2)
-    ring = build("ring", mesh, optimizer=GOSSIP, accumulate=2)
-    expected = training_curve(build("plain", mesh, optimizer=GOSSIP, accumulate=2), 4)
+    ring = build("ring", mesh, optimizer=GOSSIP, grad_accum_steps=2)
+    expected = training_curve(
+        build("plain", mesh, optimizer=GOSSIP, grad_accum_steps=2), 4
+    )
     near = partial(np.testing.assert_allclose, rtol=1e-5)
     jax.tree.map(near, training_curve(ring, 4), expected)
     assert ring.overlap_report is not None
@@ -360,7 +294,7 @@ def test_run_with_manual_collectives_resumes_without_them(tmp_path):
 @pytest.mark.parametrize(
     ("change", "words"),
     [
-        (dict(length=30), ["length 30", "mesh.tensor 4", "overlap ring", "off"]),
+        (dict(seq_len=30), ["seq_len 30", "mesh.tensor 4", "overlap ring", "off"]),
         (dict(model=config.GPT(width=48, heads=6, vocab=64)), ["heads 6"]),
         (dict(model=dataclasses.replace(SMALL, kv_heads=2)), ["kv_heads 2"]),
         (dict(model=dataclasses.replace(SMALL, mlp=66)), ["mlp 66", "mesh.tensor 4"]),
@@ -375,7 +309,7 @@ def test_indivisible_sizes_are_rejected(change, words):
         config.validate(run, config.MeshShape(data=1, tensor=4))
     assert all(word in str(caught.value) for word in words)
     off = dataclasses.replace(run, parallel=config.Parallel())
-    if "length" in change:
+    if "seq_len" in change:
         config.validate(off, config.MeshShape(data=1, tensor=4))
 
 

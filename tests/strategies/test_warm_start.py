@@ -14,12 +14,14 @@ from jaxlab.errors import UserError
 from jaxlab.train import train
 from jaxlab.training import restore, resume, trained
 from jaxlab.training.program import build_program
-from tests.core.test_own_model import Pair
+from tests.core.support.pair import Pair
 from tests.support import runs
-from tests.training.test_saved_run import MODEL, TOKENIZER, make_program
+from tests.training.support.programs import MODEL, TOKENIZER, make_program
+
+pytestmark = pytest.mark.extended
 
 STEP = 7
-FEEDBACK = config.NoLoCo(wire="int8", error_feedback=True)
+FEEDBACK = config.NoLoCo(comm_dtype="int8", error_feedback=True)
 STRATEGIES = {
     "dp": {},
     "noloco": {"optimizer": config.NoLoCo(), "mesh": config.MeshShape(replica=4)},
@@ -153,12 +155,14 @@ def test_muon_run_of_0_2_resumes_with_adam_on_its_stacked_layers(tmp_path):
     chex.assert_trees_all_equal(load(build_program(run, program.vocab))[0], stored)
 
 
-@pytest.mark.slow
+@pytest.mark.campaign
 def test_run_trains_on_through_every_strategy(tmp_path):
     """With SGD and an outer step that only averages, each equals data parallelism."""
     sgd = config.Optax("sgd", lr=0.5, warmup=0, clip=None, schedule="constant")
     outer = {"inner_steps": 1, "outer_lr": 1.0, "momentum": 0.0}
-    island = config.Island(where=str(tmp_path), delay=0, wire="float32", **outer)
+    island = config.Island(
+        rendezvous=str(tmp_path), delay=0, comm_dtype="float32", **outer
+    )
     run = runs.tiny(tmp_path, model=Pair(), optimizer=sgd, steps=8)
     phases = [
         {"steps": 2},

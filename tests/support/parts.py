@@ -14,11 +14,22 @@ OTHER_FILES = {
     "overlap": ["commands/test_overlap", "benchmarks/test_overlap"],
     "research": ["commands/test_research"],
     "training": ["test_train", "test_config", "test_cli"],
-    "docs": ["test_docs", "test_examples", "test_api"],
+    "docs": ["test_docs", "test_examples", "test_api", "test_notebook"],
 }
 """Prefixes of the files that belong to a package without being in its folder."""
-PLAIN_PYTHON = {"data", "docs", "project", "research", "storage"}
-"""The parts whose quick tests hardly depend on the version of JAX."""
+VERSION_SENSITIVE = {
+    "checkpoint",
+    "core",
+    "overlap",
+    "parallel",
+    "promises",
+    "training",
+}
+"""The parts whose quick tests CI runs with both the oldest and the newest JAX.
+
+The other parts run their quick tests with the newest, and their slow tests with the
+oldest.
+"""
 
 
 def part_of(path: Path) -> str:
@@ -49,7 +60,7 @@ def pytest_ignore_collect(collection_path, config):
 
 
 def pytest_itemcollected(item):
-    if item.path.is_relative_to(TESTS) and part_of(item.path) in PLAIN_PYTHON:
+    if item.path.is_relative_to(TESTS) and part_of(item.path) not in VERSION_SENSITIVE:
         item.add_marker("any_jax")
 
 

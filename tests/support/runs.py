@@ -39,8 +39,8 @@ def tiny(tmp_path: Path, **fields) -> config.Run:
     run = config.Run(
         out=str(tmp_path / "run"),
         steps=6,
-        batch=8,
-        length=16,
+        batch_size=8,
+        seq_len=16,
         log_every=1,
         model=model,
         optimizer=config.AdamW(lr=1e-2, warmup=2),
@@ -57,11 +57,15 @@ def tiny(tmp_path: Path, **fields) -> config.Run:
     return dataclasses.replace(run, **fields)
 
 
+def read_rows(path: Path) -> list[dict]:
+    """Parses a JSON Lines file, except for a last line that is still being written."""
+    return [json.loads(line) for line in path.read_bytes().split(b"\n")[:-1]]
+
+
 def metrics(out: str | Path) -> dict[int, dict[str, float]]:
     """Returns the rows of metrics.jsonl, merged by step."""
     rows: dict[int, dict[str, float]] = {}
-    for line in (Path(out) / "metrics.jsonl").read_text().splitlines():
-        row = json.loads(line)
+    for row in read_rows(Path(out) / "metrics.jsonl"):
         rows.setdefault(row["step"], {}).update(row)
     return rows
 

@@ -1,8 +1,8 @@
 """The table of docs/composition.md: each pair of features works, or is rejected early.
 
 A combination that works is trained, crashed, resumed, evaluated and exported, and must
-end with the weights of `support.reference`. A few combinations cover all pairs; the
-campaign also runs each pair alone.
+end with the weights of `support.reference`. CI's combinations cover all features. The
+campaign adds combinations that cover all pairs, and runs each pair alone.
 """
 
 import itertools
@@ -28,7 +28,7 @@ from jaxlab.models import hf
 from jaxlab.rl import config as rl
 from jaxlab.train import train
 from jaxlab.training import build_program, load_trained, run_info
-from tests.core.test_own_model import Pair
+from tests.core.support.pair import Pair
 from tests.support import ROOT, runs
 from tests.training.support import cells, reference
 
@@ -38,7 +38,7 @@ FLAGS = {
     "NoLoCo": "--optimizer noloco --mesh.replica 2",
     # With fewer bits, a rounding error that flips one would exceed the tolerance.
     "gossip": "--optimizer gossip --optimizer.bits 8 --mesh.replica 2",
-    "islands": "--island.where meet --island.delay 0 --island.wire float32",
+    "islands": "--island.rendezvous meet --island.delay 0 --island.comm-dtype float32",
     "overlap": "--mesh.tensor 2 --parallel.overlap ring",
     "FSDP": "--mesh.fsdp 2",
     "pipeline": "--mesh.stage 2",
@@ -68,13 +68,15 @@ PAIRS = list(itertools.combinations(FLAGS, 2))
 SUPPORTED = [pair for pair in PAIRS if pair not in REJECTIONS]
 COMPOSED = ("NoLoCo", "overlap", "scan", "supervisor")
 """The features of `jaxlab supervise -- jaxlab train gpt_composed`."""
-COMBINATIONS = [
+IN_CI = [
+    ("gossip", "FSDP", "pipeline", "LoRA", "scan"),
+    ("islands", "FSDP", "pipeline", "LoRA", "Muon", "custom", "supervisor"),
+]
+IN_CAMPAIGN = [
     ("NoLoCo", "FSDP", "pipeline", "LoRA", "scan", "Muon"),
     ("islands", "overlap", "FSDP", "scan", "Muon"),
     ("NoLoCo", "overlap", "custom"),
-    ("gossip", "FSDP", "pipeline", "LoRA", "scan"),
     ("gossip", "overlap", "Muon", "custom", "supervisor"),
-    ("islands", "FSDP", "pipeline", "LoRA", "Muon", "custom", "supervisor"),
 ]
 EVIDENCE = {
     "NoLoCo": "noloco/partner_of_1",
@@ -199,10 +201,11 @@ def test_table_in_the_docs_lists_these_results():
 def test_combinations_cover_the_supported_pairs():
     covered = {
         pair
-        for features in (*COMBINATIONS, COMPOSED)
+        for features in (*IN_CI, *IN_CAMPAIGN, COMPOSED)
         for pair in itertools.combinations(features, 2)
     }
     assert covered == {pair for pair in SUPPORTED if "RL" not in pair}
+    assert set(COMPOSED).union(*IN_CI) == set(FLAGS) - {"RL"}
 
 
 @pytest.mark.parametrize("pair", REJECTIONS, ids="+".join)
@@ -221,7 +224,8 @@ def test_pair_is_rejected_in_one_line_before_compilation(pair, caplog):
 
 @pytest.mark.parametrize(
     "features",
-    [pytest.param(x, marks=pytest.mark.slow) for x in COMBINATIONS]
+    [pytest.param(x, marks=pytest.mark.slow) for x in IN_CI]
+    + [pytest.param(x, marks=pytest.mark.campaign) for x in IN_CAMPAIGN]
     + [pytest.param(x, marks=pytest.mark.campaign) for x in SUPPORTED if "RL" not in x],
     ids="+".join,
 )
@@ -282,7 +286,7 @@ def test_rl_config_with_replicas_is_rejected():
         ({"mesh": config.MeshShape(fsdp=2)}, "mesh.fsdp 2 shards no weight"),
         ({"mesh": config.MeshShape(tensor=2)}, "mesh.tensor 2 shards no weight"),
         ({"parallel": config.Parallel(microbatches=2)}, "without --mesh.stage"),
-        ({"lora": config.LoRA(matrices="up")}, "without --lora.rank"),
+        ({"lora": config.LoRA(target_modules="up")}, "without --lora.rank"),
         ({"frozen_dtype": "int8"}, "frozen_dtype has no effect"),
     ],
 )

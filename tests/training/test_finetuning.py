@@ -9,8 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.support import ROOT
+from tests.support.markdown import blocks, commands
 from tests.support.runs import losses, xla_flags
-from tests.test_docs import ROOT, blocks, commands
 
 PAGE = (ROOT / "docs/huggingface.md").read_text()
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
@@ -43,7 +44,14 @@ def test_documented_commands_fine_tune_a_hub_model(tmp_path, monkeypatch):
     ]
     Path("talks.jsonl").write_text("\n".join(rows))
     argvs = [shlex.split(command)[1:] for _, command in commands(PAGE)][:4]
-    argvs[0] += ["--batch", "1", "--length", "64", "--sample.tokens", "0"]  # saves time
+    argvs[0] += [
+        "--batch-size",
+        "1",
+        "--seq-len",
+        "64",
+        "--sample.tokens",
+        "0",
+    ]  # saves time
     argvs[2] += ["--dtype", "float32"]  # bfloat16 would round away so short a training
     settings = {"PYTHONPATH": str(ROOT), "JAXLAB_CACHE": "cache"}
     process = subprocess.run(

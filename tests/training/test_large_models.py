@@ -11,15 +11,16 @@ from jaxlab.optim import islands
 from jaxlab.training import run_info
 from jaxlab.training.fit.footprint import abstract_batch
 from jaxlab.training.program import build_program
+from tests.support.cases import campaign_after
 
-pytestmark = pytest.mark.further
+pytestmark = pytest.mark.extended
 
 SIZES = {
     8: "",
     70: "--model.layers 80 --model.width 8192 --model.heads 64 --model.mlp 28672",
 }
 REPLICAS = "--mesh.replica 2 --optimizer"
-INT8 = "--optimizer.wire int8 --optimizer.error-feedback"
+INT8 = "--optimizer.comm-dtype int8 --optimizer.error-feedback"
 OPTIMIZERS = {
     "adamw": "--ema 0.99",
     "muon": "--optimizer muon",
@@ -35,7 +36,7 @@ def build(billions, flags=""):
     return build_program(config.parse(arguments), 128_256)
 
 
-@pytest.mark.parametrize("billions", SIZES)
+@pytest.mark.parametrize("billions", campaign_after(1, SIZES))
 @pytest.mark.parametrize("optimizer", OPTIMIZERS)
 def test_step_and_its_metrics(optimizer, billions):
     program = build(billions, OPTIMIZERS[optimizer])

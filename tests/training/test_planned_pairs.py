@@ -12,8 +12,8 @@ from jaxlab.errors import ConfigError, UserError
 from jaxlab.health.planning.pairing import choose_pairing
 from jaxlab.optim import partners
 from jaxlab.train import train
-from jaxlab.training.loop.planned_pairs import apply_planned_pairs
-from jaxlab.training.program import build_program
+from jaxlab.training.loop.planned_pairs import resolve_pairs
+from jaxlab.training.program import build_program, make_job_mesh
 from tests.support import runs
 
 
@@ -70,17 +70,18 @@ def test_run_follows_its_stored_plan(tmp_path):
 
 @pytest.mark.slow
 def test_links_are_measured_for_a_new_number_of_replicas(tmp_path):
-    program = build_program(make_run(tmp_path), 320)
-    path = Path(program.run.out) / "pairs.json"
+    run = make_run(tmp_path)
+    arguments = run.optimizer, make_job_mesh(run), run.seed, run.out
+    path = Path(run.out) / "pairs.json"
     path.parent.mkdir()
     path.write_text(json.dumps({"replicas": 2, "table": [[1, 0]]}))
-    pairing = apply_planned_pairs(program).outer["pairing"]
+    pairing = build_program(run, 320, pairs=resolve_pairs(*arguments)).outer["pairing"]
     plan = json.loads(path.read_text())
     assert plan["replicas"] == 4
     assert np.asarray(pairing).tolist() == (plan["table"] or "round_robin")
     path.write_text("[]")
     with pytest.raises(UserError, match="pairs.json is corrupt .* delete it"):
-        apply_planned_pairs(program)
+        resolve_pairs(*arguments)
 
 
 def test_larger_groups_are_rejected(tmp_path):

@@ -25,7 +25,7 @@ def test_smaller_job_finds_its_step_in_the_cache(tmp_path, monkeypatch):
     monkeypatch.setenv("JAX_PERSISTENT_CACHE_MIN_ENTRY_SIZE_BYTES", "0")
     final_eval, final_checkpoint = Evaluate(every=0, batches=1), Checkpoint(every=0)
     run = tiny(tmp_path, steps=30, evaluate=final_eval, checkpoint=final_checkpoint)
-    fallback_flags = ["--accumulate", "2", "--evaluate.batches", "2"]
+    fallback_flags = ["--grad-accum-steps", "2", "--evaluate.batches", "2"]
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{free.getsockname()[1]}"
@@ -54,36 +54,39 @@ def test_smaller_job_finds_its_step_in_the_cache(tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     ("shape", "batch", "accumulate", "processes", "left", "words"),
     [
-        ({}, 16, 1, 4, 2, "--accumulate 2 --evaluate.batches 32"),
+        ({}, 16, 1, 4, 2, "--grad-accum-steps 2 --evaluate.batches 32"),
         ({}, 16, 1, 4, 4, ""),
-        ({}, 24, 1, 4, 3, "--accumulate 2 --evaluate.batches 32"),
-        ({}, 12, 1, 4, 1, "--accumulate 4 --evaluate.batches 64"),
-        ({"tensor": 2}, 8, 1, 4, 2, "--accumulate 2 --evaluate.batches 32"),
-        ({"replica": 2}, 8, 1, 4, 2, "--accumulate 2 --evaluate.batches 32"),
+        ({}, 24, 1, 4, 3, "--grad-accum-steps 2 --evaluate.batches 32"),
+        ({}, 12, 1, 4, 1, "--grad-accum-steps 4 --evaluate.batches 64"),
+        ({"tensor": 2}, 8, 1, 4, 2, "--grad-accum-steps 2 --evaluate.batches 32"),
+        ({"replica": 2}, 8, 1, 4, 2, "--grad-accum-steps 2 --evaluate.batches 32"),
     ],
 )
 def test_fewer_devices_keep_the_global_and_per_device_batch(
     tmp_path, shape, batch, accumulate, processes, left, words
 ):
-    run = Run(batch=batch, accumulate=accumulate, mesh=MeshShape(**shape))
+    run = Run(batch_size=batch, grad_accum_steps=accumulate, mesh=MeshShape(**shape))
     allowed = feasible_meshes(run, processes)
     now = allowed[left]
     flags = same_batch_flags(run, allowed[processes], now)
     assert flags == words.split()
     if flags:
-        changed = dataclasses.replace(run, accumulate=int(flags[1]))
+        changed = dataclasses.replace(run, grad_accum_steps=int(flags[1]))
         check_batch_size(changed, now)
         with pytest.raises(ConfigError):
-            check_batch_size(dataclasses.replace(run, accumulate=5), now)
+            check_batch_size(dataclasses.replace(run, grad_accum_steps=5), now)
 
 
 def test_feasible_process_counts_divide_the_batch():
-    assert sorted(feasible_meshes(Run(batch=16), 4)) == [1, 2, 4]
-    assert sorted(feasible_meshes(Run(batch=24), 4)) == [1, 2, 3, 4]
-    assert sorted(feasible_meshes(Run(batch=16, mesh=MeshShape(fsdp=2)), 4)) == [2, 4]
+    assert sorted(feasible_meshes(Run(batch_size=16), 4)) == [1, 2, 4]
+    assert sorted(feasible_meshes(Run(batch_size=24), 4)) == [1, 2, 3, 4]
+    assert sorted(feasible_meshes(Run(batch_size=16, mesh=MeshShape(fsdp=2)), 4)) == [
+        2,
+        4,
+    ]
     assert sorted(feasible_meshes(Run(mesh=MeshShape(data=4)), 4)) == [1, 2, 4]
     assert sorted(feasible_meshes(Run(mesh=MeshShape(data=8)), 4)) == [1, 2, 4]
     with pytest.raises(ConfigError, match="needs 2 devices, and there are 4"):
         feasible_meshes(Run(mesh=MeshShape(data=2)), 4)
     with pytest.raises(ConfigError, match="16 is not a multiple of"):
-        feasible_meshes(Run(batch=16), 3)
+        feasible_meshes(Run(batch_size=16), 3)

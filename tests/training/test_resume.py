@@ -16,7 +16,7 @@ def test_changed_batch_size_neither_skips_nor_repeats_data(tmp_path):
     tokens = np.arange(4 * 400 + 1, dtype=np.uint16)  # an epoch: 400 sequences of 4
     seen, start = [], 0
     for batch, steps in (4, 20), (8, 5), (20, 2), (4, 60):
-        run = config.Run(out=str(tmp_path), batch=batch)
+        run = config.Run(out=str(tmp_path), batch_size=batch)
         offset = resume.stream_offset(run, start)
         batches = data.train_batches(
             tokens, length=4, batch=batch, seed=0, offset=offset
@@ -26,15 +26,18 @@ def test_changed_batch_size_neither_skips_nor_repeats_data(tmp_path):
         start += steps
     assert len(seen) == 400 and set(seen) == {*range(0, 1600, 4)}
     # Resuming from an earlier checkpoint discards the later segments.
-    assert resume.stream_offset(config.Run(out=str(tmp_path), batch=8), 22) == 96 - 176
+    assert (
+        resume.stream_offset(config.Run(out=str(tmp_path), batch_size=8), 22)
+        == 96 - 176
+    )
     segments = json.loads((tmp_path / resume.BATCHES_FILE).read_text())
     assert segments == [[0, 4], [20, 8]]
 
 
 def test_older_run_takes_its_batch_size_from_its_config(tmp_path):
-    run = config.Run(out=str(tmp_path), batch=4)
+    run = config.Run(out=str(tmp_path), batch_size=4)
     config.save(run, tmp_path / "config.json")
-    assert resume.stream_offset(dataclasses.replace(run, batch=8), 10) == 40 - 80
+    assert resume.stream_offset(dataclasses.replace(run, batch_size=8), 10) == 40 - 80
 
 
 @pytest.mark.slow

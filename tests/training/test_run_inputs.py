@@ -41,8 +41,8 @@ def original(tmp_path_factory):
         run = tiny(
             Path(),
             epochs=1.0,
-            batch=72,
-            length=64,
+            batch_size=72,
+            seq_len=64,
             init=config.Init(NAME),
             optimizer=config.AdamW(warmup=0),
             evaluate=config.Evaluate(every=0, batches=1),
@@ -81,10 +81,10 @@ def read_files(folder):
 @pytest.mark.slow
 def test_epochs_set_the_steps_and_can_be_raised(run, capsys):
     tokens = load_tokens(run.data, run.data.corpus)
-    sequences = data.count_sequences(tokens, run.length, run.data.overlong)
-    steps, rows = math.ceil(sequences / run.batch), metrics(run.out)
-    assert sequences % run.batch and max(rows) == steps > 1
-    assert rows[1]["train/epoch"] == run.batch / sequences
+    sequences = data.count_sequences(tokens, run.seq_len, run.data.overlong)
+    steps, rows = math.ceil(sequences / run.batch_size), metrics(run.out)
+    assert sequences % run.batch_size and max(rows) == steps > 1
+    assert rows[1]["train/epoch"] == run.batch_size / sequences
     assert rows[steps]["train/epoch"] == 1
     schedule = run.optimizer.learning_rate(steps)
     assert rows[steps]["train/learning_rate"] == pytest.approx(schedule(steps - 1))
@@ -101,11 +101,11 @@ def test_epochs_set_the_steps_and_can_be_raised(run, capsys):
 
 
 def test_epochs_follow_a_changed_batch_size(tmp_path):
-    run = config.Run(out=str(tmp_path), batch=8, steps=13)
+    run = config.Run(out=str(tmp_path), batch_size=8, steps=13)
     assert resume.count_steps(run, 0, 100) == 13
     resume.stream_offset(run, 0, 100)
     assert resume.count_steps(run, 5, 100) == resume.count_steps(run, 13, 100) == 13
-    assert resume.count_steps(dataclasses.replace(run, batch=4), 5, 100) == 5 + 15
+    assert resume.count_steps(dataclasses.replace(run, batch_size=4), 5, 100) == 5 + 15
 
 
 @pytest.mark.parametrize("epochs", [0.0, -1.0, math.nan, math.inf])

@@ -12,22 +12,11 @@ import orbax.checkpoint as ocp
 import pytest
 
 from jaxlab import checkpoint, config, storage
-from jaxlab.data import byte_tokenizer
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.training import restore, saved_run, trained
-from jaxlab.training.program import build_program, resolve_init
+from tests.training.support.programs import MODEL, TOKENIZER, make_program
 
-MODEL = config.GPT(layers=2, width=16, heads=2, mlp=32, vocab=320, dtype="float32")
 LAYERS = ("layer_0", "layer_1")
-TOKENIZER = byte_tokenizer()
-
-
-def make_program(out, base=None, **fields):
-    run = config.Run(str(out), **{"model": MODEL} | fields)
-    if base is not None:
-        init, data = config.Init(str(base)), config.Data(tokenizer="init")
-        run = resolve_init(dataclasses.replace(run, init=init, data=data))
-    return build_program(run, TOKENIZER.vocab_size)
 
 
 def store_run(program, step=1):

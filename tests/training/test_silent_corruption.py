@@ -36,7 +36,7 @@ def test_two_replicas_give_no_majority(tmp_path, monkeypatch):
         mesh=config.MeshShape(data=2, fsdp=4),
         checkpoint=config.Checkpoint(every=0),
         evaluate=config.Evaluate(every=0),
-        health=config.Health(compare_every=2),
+        health=config.Health(sdc_check_every=2),
     )
     monkeypatch.setattr(setup, "ReplicaConsistencyCheck", flipping(3, 5))
     with pytest.raises(UserError, match=r"between steps 2 and 4 .* devices 1, 5: "):

@@ -12,14 +12,14 @@ from jaxlab.models import hf
 from jaxlab.models.hf.token_rows import find_untrained_tokens
 from jaxlab.train import train
 from jaxlab.training.inputs.trainable_tokens import choose_trainable_tokens
-from tests.data.test_tokenizer_hf import llama_3
-from tests.models.hf.test_export import SHAPE, write_conversations
-from tests.models.test_gpt import make_model
+from tests.data.support.tokenizers import llama_3
+from tests.models.support.gpt import make_model
+from tests.models.support.hf import SHAPE, write_conversations
 from tests.support.cases import slow_after
 from tests.support.runs import tiny
 
 
-@pytest.mark.further
+@pytest.mark.extended
 def test_untrained_rows_are_found(tmp_path):
     model, params = make_model(SHAPE.resolved(64))
     table = np.array(params["embedding"]) + 1  # real rows share a large mean
@@ -28,7 +28,7 @@ def test_untrained_rows_are_found(tmp_path):
     assert find_untrained_tokens(str(tmp_path), range(65)) == [5, 6, 7, 20, 64]
 
 
-@pytest.mark.further
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("fields", "message"),
     [
@@ -72,7 +72,7 @@ def test_lora_learns_to_stop(tmp_path, capsys, tied, mesh, fields):
     run = tiny(
         tmp_path,
         steps=60,
-        length=64,
+        seq_len=64,
         init=config.Init(str(tmp_path / "base")),
         model=config.GPT(scan=True),
         mesh=config.MeshShape(**mesh),

@@ -16,7 +16,7 @@ from jaxlab.models.hf import base_files, base_model
 from jaxlab.models.hf.export import atomic_folder
 from jaxlab.train import train
 from jaxlab.training import saved_run
-from tests.data.test_tokenizer_hf import llama_2, llama_3
+from tests.data.support.tokenizers import llama_2, llama_3
 from tests.support.hub_server import mock_hub as mock_hub
 from tests.support.runs import metrics, tiny
 
@@ -129,7 +129,7 @@ def test_missing_base_is_reported_or_found(run, tmp_path, capsys, request):
         has_vision("wrong", "--base", str(tmp_path / "text"))
 
 
-@pytest.mark.further
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("write_tokenizer", "copied"),
     [(llama_3, {"tokenizer.model", "merges.txt"}), (llama_2, set())],

@@ -16,19 +16,12 @@ from jaxlab.errors import UserError
 from jaxlab.models import hf
 from jaxlab.models.hf.peft_export import save_adapter
 from jaxlab.train import train
-from tests.data.test_tokenizer_hf import llama_2, llama_3, make_conversation
-from tests.models.test_gpt import make_model
+from tests.data.support.tokenizers import llama_2, llama_3
+from tests.models.support.gpt import make_model
+from tests.models.support.hf import SHAPE, reply, write_conversations
 from tests.support.hub_server import forget_revisions
 from tests.support.hub_server import mock_hub as mock_hub
 from tests.support.runs import tiny
-
-SHAPE = config.GPT(layers=2, width=32, heads=2, kv_heads=1, mlp=64)
-
-
-def write_conversations(path, question="hello", answer="world"):
-    row = json.dumps({"messages": make_conversation(question, answer)}) + "\n"
-    path.write_text(row * 40)
-    return str(path)
 
 
 @pytest.fixture(scope="module")
@@ -40,7 +33,7 @@ def run(tmp_path_factory):
     run_config = tiny(
         folder,
         steps=60,
-        length=64,
+        seq_len=64,
         model=SHAPE,
         data=config.Data(
             write_conversations(folder / "a.jsonl"), tokenizer, cache=str(folder / "c")
@@ -58,19 +51,6 @@ def exported(run):
     folder = f"{run}-exported"
     run_command(["export", run, folder, "--shard-size", "1e-5"])
     return folder
-
-
-def reply(model, tokenizer, question="hello"):
-    """Returns the response of a transformers model, and its last token."""
-    inputs = tokenizer.apply_chat_template(
-        make_conversation(question),
-        add_generation_prompt=True,
-        return_tensors="pt",
-        return_dict=True,
-    )
-    out = model.generate(**inputs, do_sample=False, max_new_tokens=20)[0]
-    new = out[inputs["input_ids"].shape[1] :]
-    return tokenizer.decode(new, skip_special_tokens=True), int(new[-1])
 
 
 @pytest.mark.requires("transformers")
@@ -169,7 +149,7 @@ def fine_tune(tmp_path, base, **fields):
     talks = write_conversations(tmp_path / "a.jsonl")
     run_config = tiny(
         tmp_path,
-        length=64,
+        seq_len=64,
         init=config.Init(base),
         model=config.GPT(scan=True),
         lora=config.LoRA(rank=4),

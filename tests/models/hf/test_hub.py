@@ -14,11 +14,11 @@ from jaxlab.data.tokenizer import load_tokenizer
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.models import hf
 from jaxlab.models.hf import base_model
-from jaxlab.rl.config import RLRun, WritingPolicy, resolve_defaults
+from jaxlab.rl.config import RLRun, VLMPolicy, resolve_defaults
 from jaxlab.rl.policies.pretrained import pin_hub_models
 from jaxlab.system import files
-from tests.data.test_tokenizer_hf import qwen
-from tests.models.test_gpt import SMALL, make_model
+from tests.data.support.tokenizers import qwen
+from tests.models.support.gpt import SMALL, make_model
 from tests.support.hub_server import TOKEN, forget_revisions
 from tests.support.hub_server import mock_hub as mock_hub
 
@@ -94,9 +94,9 @@ def test_revisions(published, mock_hub):
 
 
 def test_rl_run_keeps_to_its_commit(published, mock_hub, tmp_path):
-    run = resolve_defaults(RLRun(out=str(tmp_path), policy=WritingPolicy(folder=NAME)))
+    run = resolve_defaults(RLRun(out=str(tmp_path), policy=VLMPolicy(model=NAME)))
     pinned = pin_hub_models(run)
-    assert pinned.policy.folder == pinned.envs.tokenizer == hub.resolve(NAME).spec
+    assert pinned.policy.model == pinned.envs.tokenizer == hub.resolve(NAME).spec
     (published / "README.md").write_text("new")
     mock_hub.publish(NAME, published)
     forget_revisions()

@@ -10,8 +10,8 @@ from jaxlab.core.param_types import materialize, merge_params
 from jaxlab.errors import UserError
 from jaxlab.models import hf
 from jaxlab.models.hf.peft_export import save_adapter
-from tests.models.hf.test_architectures import torch_logits
-from tests.models.test_gpt import make_model
+from tests.models.support.gpt import make_model
+from tests.models.support.hf import torch_logits
 from tests.support.cases import campaign_after
 
 MIXTRAL = {"experts": 3, "experts_per_token": 2}
@@ -72,7 +72,7 @@ def test_adapter_matches_merged_weights(tmp_path, sizes, matrices, fields):
     np.testing.assert_allclose(*logits, atol=1e-4, rtol=1e-4)
 
 
-@pytest.mark.further
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("sizes", "matrices", "trainable", "reason"),
     [

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.models.hf.test_export import reply
+from tests.models.support.hf import reply
 from tests.support import ROOT
 
 pytestmark = [pytest.mark.campaign, pytest.mark.requires("datasets", "transformers")]
@@ -41,7 +41,7 @@ def exported(tmp_path_factory):
     talks.save_to_disk(str(folder / "talks"))
     flags = f"""--init.path HuggingFaceTB/SmolLM2-135M-Instruct --out {folder}/run
      --data.corpus {folder}/talks --data.cache {folder}/cache --lora.rank 8
-     --optimizer.lr 1e-3 --steps 12 --batch 2 --length 64 --sample.tokens 0
+     --optimizer.lr 1e-3 --steps 12 --batch-size 2 --seq-len 64 --sample.tokens 0
      --evaluate.every 4 --checkpoint.every 4""".split()
     run_python("scripts/train.py", "finetune_hf", *flags)
     run_python("scripts/export.py", folder / "run", folder / "model", "--step=best")

@@ -12,29 +12,15 @@ from jaxlab.models import hf
 from jaxlab.models.vlm import hf_checkpoint, vision_encoder
 from jaxlab.models.vlm.image_processing import load_image_config, preprocess_images
 from jaxlab.models.vlm.vision_encoder import (
-    VisionSizes,
     patch_coordinates,
     window_indices,
 )
-from tests.models.vlm.test_model import (
+from tests.models.support.vlm import (
     ARCHITECTURES,
+    SIZES,
     random_images,
     reference,  # noqa: F401
     requires_transformers,
-)
-
-SIZES = VisionSizes(
-    layers=1,
-    width=8,
-    heads=2,
-    mlp=8,
-    out=8,
-    patch=4,
-    places=0,
-    deep=(),
-    norm="rms",
-    activation="swiglu",
-    window=16,
 )
 
 

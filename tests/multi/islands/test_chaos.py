@@ -16,7 +16,7 @@ def run_benchmark(name, *arguments):
     return json.loads(process.stdout)
 
 
-@pytest.mark.slow
+@pytest.mark.campaign
 def test_islands_learn_despite_joins_kills_freezes_and_partitions(links):
     options = "--islands 2 --steps 100 --faults 4 --every 5 --seeds 0 --no-undisturbed"
     report = run_benchmark("chaos", *options.split())

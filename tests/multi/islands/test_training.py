@@ -36,7 +36,7 @@ def config():
         Path("."),
         steps=100_000,
         optimizer=AdamW(lr=3e-3, warmup=2, schedule="constant"),
-        island=Island(inner_steps=20, fragments=2, delay=2, where="islands"),
+        island=Island(inner_steps=20, fragments=2, delay=2, rendezvous="islands"),
         evaluate=Evaluate(every=0),
         checkpoint=Checkpoint(every=50),
         loggers=("jsonl", slow_down),

@@ -45,7 +45,7 @@ def test_exchange_matches_the_simulation_and_the_byte_count(links):
     assert sent["all_reduce"] == 24 * 2**20
 
 
-@pytest.mark.slow
+@pytest.mark.campaign
 @pytest.mark.parametrize("number", campaign_after(1, [signal.SIGINT, signal.SIGTERM]))
 def test_interrupted_run_cleans_up(links, number):
     # The job is running once it logs "compiled", and would take minutes.

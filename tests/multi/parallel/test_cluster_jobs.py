@@ -1,8 +1,6 @@
 """Processes started by launchers connect to each other and take their own GPUs."""
 
 import contextlib
-import json
-import os
 import random
 import socket
 import subprocess
@@ -10,53 +8,14 @@ import sys
 
 import pytest
 
-from tests.parallel.test_clusters import LAUNCHERS, OPEN_MPI, TASK_A_NODE
-from tests.support import ROOT
+from tests.parallel.support.clusters import (
+    JOIN,
+    OPEN_MPI,
+    TASK_A_NODE,
+    check_health_tools,
+    environment,
+)
 from tests.support.cases import slow_after
-
-JOIN = """
-import os
-import jax
-from jax._src import xla_bridge
-from jaxlab.config import Distributed, MeshShape
-from jaxlab.parallel.distributed import resolve_distributed, start_processes
-start_processes(resolve_distributed(Distributed()), MeshShape())
-gpus = xla_bridge.CUDA_VISIBLE_DEVICES.value  # needs no real GPU
-# One write: unbuffered, a print's pieces mix with those of the other process.
-os.write(1, f"{jax.process_index()} of {jax.process_count()} takes {gpus}\\n".encode())
-"""
-MONITOR = """
-import time
-import jax
-from benchmarks.health.attribution import build_step
-from jaxlab.health import monitor
-jax.distributed.initialize()
-deadline = time.monotonic() + 120
-with monitor(profile="never") as health:
-    step_fn, found = health.wrap(build_step()), []
-    while not step_fn(0.0, bool(found) or time.monotonic() > deadline):
-        with health.section("input"):
-            time.sleep(0.2 * jax.process_index())
-        found = [x.ranks for x in health.findings if x.cause == "input"]
-if found:
-    print("waiting for data:", *found[0])
-"""
-# The processes share CPUs, so their matmul rates mean nothing.
-DOCTOR = [sys.executable, "-m", "jaxlab", "doctor", "--json", "--min-rate", "0"]
-
-
-def check_health_tools(launch):
-    """Runs the monitor and the doctor through a function that starts two processes."""
-    assert launch(sys.executable, "-c", MONITOR).endswith("waiting for data: 1\n")
-    report = json.loads(launch(*DOCTOR))
-    assert [device["rank"] for device in report["devices"]] == [0, 1]
-
-
-def environment():
-    """Returns the environment without any launcher's variables."""
-    prefixes = (*LAUNCHERS.split(), "XLA_FLAGS", "JAX_COORD", "JAX_PROCESS")
-    kept = {k: v for k, v in os.environ.items() if not k.startswith(prefixes)}
-    return kept | {"JAX_PLATFORMS": "cpu", "PYTHONPATH": str(ROOT)}
 
 
 def srun(index, port):

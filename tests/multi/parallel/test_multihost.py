@@ -8,7 +8,7 @@ import pytest
 
 from jaxlab import checkpoint
 from jaxlab.parallel.multihost import FIRST_ROUND_BYTES
-from tests.checkpoint.test_manager import MODEL, make_state
+from tests.checkpoint.support.states import MODEL, make_state
 from tests.support.runs import run_ranks, without_gloo_lines
 
 RANKS = 2
@@ -72,7 +72,7 @@ RESTORE = """
     import json, sys
     import jax
     from jaxlab.checkpoint.manager import list_steps, open_checkpoints, restore
-    from tests.checkpoint.test_manager import MODEL, abstract, make_state
+    from tests.checkpoint.support.states import MODEL, abstract, make_state
 
     port, rank, folder = int(sys.argv[1]), int(sys.argv[2]), sys.argv[3]
     jax.distributed.initialize(f"localhost:{port}", 2, rank)
@@ -85,7 +85,7 @@ RESTORE = """
 """
 
 
-@pytest.mark.slow
+@pytest.mark.campaign
 def test_all_ranks_resume_from_a_thousand_checkpoints(tmp_path):
     count, loss = 1000, 2.34567891
     assert len(json.dumps([[step, loss] for step in range(count)])) > FIRST_ROUND_BYTES

@@ -15,7 +15,7 @@ from unittest import mock
 import pytest
 
 from jaxlab.system import ray_cluster
-from tests.multi.parallel.test_cluster_jobs import environment
+from tests.parallel.support.clusters import environment
 from tests.support.cases import campaign_after
 
 pytestmark = [pytest.mark.slow, pytest.mark.requires("ray")]

@@ -14,8 +14,12 @@ import time
 
 import pytest
 
-from tests.multi.parallel.test_cluster_jobs import JOIN, check_health_tools, environment
-from tests.parallel.test_clusters import recipe
+from tests.parallel.support.clusters import (
+    JOIN,
+    check_health_tools,
+    environment,
+    recipe,
+)
 
 pytestmark = [
     pytest.mark.slow,

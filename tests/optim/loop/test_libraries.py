@@ -19,13 +19,6 @@ from jaxlab.optim import (
     replicate_state,
     replicate_step,
 )
-from tests.optim.loop.test_step import (
-    X,
-    Y,
-    check_collectives,
-    count_distinct,
-    make_mesh,
-)
 from tests.optim.support.regression import (
     FEATURES,
     INITIAL,
@@ -36,8 +29,15 @@ from tests.optim.support.regression import (
     squared_error,
     train_reference,
 )
+from tests.optim.support.replicas import (
+    X,
+    Y,
+    check_collectives,
+    count_distinct,
+    make_mesh,
+)
 
-pytestmark = pytest.mark.further
+pytestmark = pytest.mark.extended
 
 REPLICAS, DECAY = 4, 0.5
 EXPECTED, LOSSES = train_reference(REPLICAS, make_batches())

@@ -8,7 +8,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from jax.sharding import AxisType, Mesh, NamedSharding
+from jax.sharding import AxisType, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from jaxlab.optim import (
@@ -33,40 +33,21 @@ from tests.optim.support.regression import (
     squared_error,
     train_reference,
 )
+from tests.optim.support.replicas import (
+    X,
+    Y,
+    check_collectives,
+    count_distinct,
+    make_mesh,
+)
+from tests.support.cases import campaign_after
 
-pytestmark = pytest.mark.further
-
-X, Y = make_batches(1)[0]
-
-
-def make_mesh(kind=AxisType.Auto, **sizes):
-    shape = tuple(sizes.values())
-    devices = np.array(jax.devices()[: np.prod(shape)]).reshape(shape)
-    return Mesh(devices, tuple(sizes), axis_types=(kind,) * len(shape))
+pytestmark = pytest.mark.extended
 
 
 def start(tx, replicas, w=INITIAL):
     w = jnp.asarray(w)
     return replicate_state((w, tx.init(w)), replicas)
-
-
-def count_distinct(rows):
-    return len(np.unique(np.asarray(rows), axis=0))
-
-
-def check_collectives(lowered, devices_per_replica):
-    """Checks that only conditional permutes cross replicas, and returns them."""
-
-    def crosses(op):
-        groups = [*op.pairs, *op.groups]
-        replicas = [{d // devices_per_replica for d in group} for group in groups]
-        return not groups or any(len(group) > 1 for group in replicas)
-
-    across = [op for op in collectives(lowered.compile().as_text()) if crosses(op)]
-    assert {(op.kind, op.conditional) for op in across} == {
-        ("collective-permute", True)
-    }
-    return across
 
 
 def test_matches_the_reference_in_float64():
@@ -156,7 +137,7 @@ def test_donates_as_the_step_does_and_resumes_from_host_arrays():
     np.testing.assert_allclose(state[0], expected, atol=1e-5)
 
 
-@pytest.mark.parametrize("num_devices", [4, 1])
+@pytest.mark.parametrize("num_devices", campaign_after(1, [4, 1]))
 def test_each_kind_of_argument(num_devices, monkeypatch):
     """The step has control flow that `shard_map`'s own type check would reject."""
     monkeypatch.setattr(jax, "devices", lambda: jax.local_devices()[:num_devices])

@@ -28,7 +28,7 @@ pytestmark = [
 ]
 
 CARDS = ("t4", "rtx4090", "a100", "h100")
-BASE = "gpt_1b --batch 16"
+BASE = "gpt_1b --batch-size 16"
 VARIANTS = {
     "adamw": BASE,
     "noloco": f"{BASE} --optimizer noloco --mesh.replica 2",
@@ -90,7 +90,7 @@ def test_bfloat16_on_a_t4_gets_neither_cudnn_nor_the_hosts_kernels():
 
 
 def test_evaluation_of_each_replica_has_flash_attention():
-    program = build(f"{VARIANTS['noloco']} --accumulate 1", "cuda:a100:4")
+    program = build(f"{VARIANTS['noloco']} --grad-accum-steps 1", "cuda:a100:4")
     arguments = program.abstract.params, footprint.abstract_batch(program), None
     with aot.trace_for(program.mesh):
         check_kernels(program.evaluate_each.lower(*arguments).as_text(), True)
@@ -114,7 +114,7 @@ def test_gossip_overlaps_with_matmuls_on_h100s():
     "name, flags, kernel",
     [
         pytest.param("SmolLM2-1.7B", "", "XLA's attention", marks=pytest.mark.campaign),
-        ("Llama-3-8B", "--accumulate 4 --model.remat block", FLASH),
+        ("Llama-3-8B", "--grad-accum-steps 4 --model.remat block", FLASH),
         pytest.param("Llama-3-8B", "", FLASH, marks=pytest.mark.campaign),
         pytest.param("noloco_7b", "", FLASH, marks=pytest.mark.campaign),
     ],

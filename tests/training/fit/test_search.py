@@ -24,36 +24,44 @@ from tests.support.runs import metrics, tiny
 
 def list_choices(run):
     mesh = jax.make_mesh((1, 2, 1), ("replica", "data", "fsdp"))
-    return [(x.accumulate, x.model.remat) for x in search.list_candidates(run, mesh)]
+    return [
+        (x.grad_accum_steps, x.model.remat) for x in search.list_candidates(run, mesh)
+    ]
 
 
 @pytest.mark.parametrize(
     "flags, expected",
     [
         ("", [(1, "none"), (2, "none"), (2, "dots"), (2, "block"), (4, "block")]),
-        ("--accumulate 1", [(1, "none"), (1, "dots"), (1, "block")]),
+        ("--grad-accum-steps 1", [(1, "none"), (1, "dots"), (1, "block")]),
         ("--model.remat none", [(1, "none"), (2, "none"), (4, "none")]),
         ("--island", [(1, "none"), (2, "none"), (4, "none")]),
-        ("--accumulate=1 --model.remat dots", [(1, "dots")]),
+        ("--grad-accum-steps=1 --model.remat dots", [(1, "dots")]),
     ],
 )
 def test_only_what_the_user_left_open_is_chosen(flags, expected):
-    run = config.parse(f"gpt_tiny --length 2048 {flags}".split())
+    run = config.parse(f"gpt_tiny --seq-len 2048 {flags}".split())
     assert list_choices(run) == expected
 
 
 def test_values_in_python_and_in_saved_configs_are_fixed(tmp_path):
     config.save(config.load("gpt_1b"), tmp_path / "run.json")
-    written = config.Run(accumulate=1, model=config.GPT(remat="none", dtype="float32"))
+    written = config.Run(
+        grad_accum_steps=1, model=config.GPT(remat="none", dtype="float32")
+    )
     for run in written, config.load(tmp_path / "run.json"):
-        assert not any(map(is_auto, (run.accumulate, run.model.remat, run.model.dtype)))
+        assert not any(
+            map(is_auto, (run.grad_accum_steps, run.model.remat, run.model.dtype))
+        )
     assert repr(written) == repr(config.Run())
 
 
 @settings(derandomize=True, max_examples=50)
 @given(st.integers(1, 300), st.integers(1, 20), st.integers(1, 9000))
 def test_micro_batches_divide_the_batch_down_to_one_sequence(rows, preferred, length):
-    run = config.Run(batch=2 * rows, accumulate=config.auto(preferred), length=length)
+    run = config.Run(
+        batch_size=2 * rows, grad_accum_steps=config.auto(preferred), seq_len=length
+    )
     counts = [count for count, _ in list_choices(run)]
     assert all(rows % count == 0 for count in counts)
     assert counts == sorted(counts)
@@ -65,14 +73,14 @@ def test_fitted_run_has_the_same_losses_and_resumes_with_its_choice(
     tmp_path, monkeypatch
 ):
     """The CPU stands in for an accelerator, with its compiler's real memory figures."""
-    run = tiny(tmp_path, batch=16, steps=2, evaluate=config.Evaluate(batches=1))
+    run = tiny(tmp_path, batch_size=16, steps=2, evaluate=config.Evaluate(batches=1))
     unlimited = dataclasses.replace(run, out=str(tmp_path / "unlimited"))
     train(unlimited, None)
     peak = footprint.measure_step(build_program(run, 257)).peak
     monkeypatch.setattr(job, "read_memory_limit", lambda: 0.1 * peak)
     lines = []
     train(run, lines.append)
-    chosen = "settings  --accumulate 2 --model.remat block --model.dtype float32"
+    chosen = "settings  --grad-accum-steps 2 --model.remat block --model.dtype float32"
     assert chosen in lines
     for tag in "train/loss", "eval/loss":
         actual, expected = (metrics(x.out)[2][tag] for x in (run, unlimited))

@@ -74,7 +74,7 @@ class Blocks:
             init,
             make_apply(False),
             names,
-            apply_by_hand=lambda devices: make_apply(True),
+            apply_manual=lambda devices: make_apply(True),
             features=features,
             logits=logits,
             layers=Layers(
@@ -123,8 +123,8 @@ def make_run(name, custom, supervised):
         run,
         out="run",
         steps=STEPS,
-        batch=8,
-        length=16,
+        batch_size=8,
+        seq_len=16,
         log_every=1,
         model=Blocks() if custom else model,
         optimizer=optimizer,
@@ -142,8 +142,8 @@ def make_rl_run(custom, lora):
 
     policy = OwnPolicy() if custom else rl.TinyPolicy()
     if lora:
-        sizes = dict(eye_layers=1, eye_width=16, eye_heads=2, patch=16)
-        policy = rl.WritingPolicy(answer=8, layers=1, width=24, heads=2, **sizes)
+        sizes = dict(vision_layers=1, vision_width=16, vision_heads=2, patch=16)
+        policy = rl.VLMPolicy(max_new_tokens=8, layers=1, width=24, heads=2, **sizes)
     return rl.RLRun(
         out="run",
         steps=2,

@@ -122,9 +122,9 @@ def train(run):
     fast, states = stack([params] * count), [jax.jit(tx.init)(params)] * count
     slow, momentum = fast, jax.tree.map(np.zeros_like, fast)
     initial, history = fast, []
-    sizes = {"length": run.length, "batch": run.batch}
+    sizes = {"length": run.seq_len, "batch": run.batch_size}
     batches = data.train_batches(tokens.train, **sizes, seed=run.seed)
-    owner_b = np.arange(run.batch) // (run.batch // count)
+    owner_b = np.arange(run.batch_size) // (run.batch_size // count)
     for step in range(1, run.steps + 1):
         batch, replicas = batches[step - 1], []
         for i in range(count):

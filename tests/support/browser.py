@@ -1,0 +1,76 @@
+"""Drives a tab of a headless Chromium."""
+
+import itertools
+import json
+import os
+import shutil
+import subprocess
+import time
+
+CHROMIUM = os.environ.get("CHROMIUM") or shutil.which("chromium")
+
+
+class Tab:
+    """A Chromium tab, controlled by the DevTools protocol over a pipe."""
+
+    def __init__(self, url, profile):
+        to_read, self._write = os.pipe()
+        self._read, to_write = os.pipe()
+        flags = [
+            "--headless",
+            "--no-sandbox",
+            "--disable-gpu",
+            "--no-first-run",
+            "--disable-dev-shm-usage",
+            "--remote-debugging-pipe",
+            f"--user-data-dir={profile}",
+        ]
+        shell = f'exec "$0" "$@" 3<&{to_read} 4>&{to_write}'
+        self._browser = subprocess.Popen(
+            ["bash", "-c", shell, CHROMIUM, *flags],
+            pass_fds=(to_read, to_write),
+            stderr=subprocess.DEVNULL,
+            stdout=subprocess.DEVNULL,
+        )
+        os.close(to_read)
+        os.close(to_write)
+        self._ids, self._rest, self._session = itertools.count(1), b"", None
+        target = self.call("Target.createTarget", url=url)["targetId"]
+        attached = self.call("Target.attachToTarget", targetId=target, flatten=True)
+        self._session = attached["sessionId"]
+
+    def call(self, method, **params):
+        id = next(self._ids)
+        row = {"id": id, "method": method, "params": params}
+        if self._session:
+            row["sessionId"] = self._session
+        os.write(self._write, json.dumps(row).encode() + b"\0")
+        while True:
+            while b"\0" not in self._rest:
+                piece = os.read(self._read, 1 << 20)
+                assert piece, "the browser went away"
+                self._rest += piece
+            line, _, self._rest = self._rest.partition(b"\0")
+            answer = json.loads(line)
+            if answer.get("id") == id:
+                assert "error" not in answer, answer
+                return answer["result"]
+
+    def get(self, expression):
+        result = self.call("Runtime.evaluate", expression=expression, awaitPromise=True)
+        return result["result"].get("value")
+
+    def wait_for(self, expression, seconds=60):
+        deadline = time.monotonic() + seconds
+        while not (value := self.get(expression)):
+            assert time.monotonic() < deadline, (
+                expression,
+                self.get("document.body.innerText"),
+            )
+            time.sleep(0.1)
+        return value
+
+    def close(self):
+        os.close(self._write)
+        self._browser.wait(20)
+        os.close(self._read)
