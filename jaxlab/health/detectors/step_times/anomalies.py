@@ -11,7 +11,7 @@ from typing import NamedTuple
 import numpy as np
 
 from jaxlab.health.detectors.step_times import history
-from jaxlab.health.detectors.step_times.history import CONTEXT, Anomaly, Table
+from jaxlab.health.detectors.step_times.history import CONTEXT, WASTE, Anomaly, Table
 from jaxlab.health.detectors.step_times.loss_spikes import (
     MEMORY,
     Losses,
@@ -160,8 +160,21 @@ def _run_detectors(table: Table, stalls: Table, brief: bool) -> list[Anomaly]:
         find_stragglers(table, unit, min_steps),
         find_slowdowns(table, unit),
     ):
+        found = [_restate_as_waste(x, table, unit) for x in found]
         anomalies += [x for x in found if not any(_is_same(y, x) for y in anomalies)]
     return anomalies
+
+
+def _restate_as_waste(anomaly: Anomaly, table: Table, unit: float) -> Anomaly:
+    """Returns the waste that explains a slowdown or straggler, or else the anomaly.
+
+    A cause need explain only half of the lost time, so the other detectors can reach
+    their thresholds before `find_waste`. The warning must not depend on that order.
+    """
+    if anomaly.cause not in WASTE or anomaly.kind not in ("slowdown", "straggler"):
+        return anomaly
+    matches = (x for x in find_waste(table, unit / 2) if _is_same(x, anomaly))
+    return next((x for x in matches if x.lost >= anomaly.lost / 2), anomaly)
 
 
 def _update_losses(

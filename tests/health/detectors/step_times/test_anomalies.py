@@ -41,6 +41,19 @@ def test_fault_is_explained_once(name, seed):
         assert summarize(stream(times, chunk)[0]) == [(kind, ranks)]
 
 
+@pytest.mark.parametrize("n", [1, 4])
+@pytest.mark.parametrize("also_on_host", [0.0, 0.01, 0.05, 0.12])
+def test_first_warning_of_an_input_stall_is_the_specific_one(n, also_on_host):
+    """The step slows down by more than the wait, so other detectors notice first."""
+    is_last = np.arange(n) == n - 1
+    wait, work = (from_step(100, x * is_last) for x in (0.15, also_on_host))
+    times = simulate(130, n, base=0.02, input=wait, host=work)
+    for chunk in (1, 2, 3, 5):
+        [finding] = stream(times, chunk)[0]
+        assert finding[:3] == ("input_stall", (3,) if n > 1 else (), 100)
+        assert "waited 0.15 s per step for data since step 100" in str(finding)
+
+
 HEALTHY = {
     "steady": dict(),
     "first steps compile": dict(compilation=lambda t: 30.0 * (t < 2)),
