@@ -196,6 +196,8 @@ def _dump_with_signal(
         os.kill(process.pid, DUMP_SIGNAL)
         text, changed = b"", time.monotonic()
         while (now := time.monotonic()) < deadline:
+            if not (text or find_py_spy()) and read_state(process.pid)[0] == "R":
+                changed = now  # it may be waiting for a CPU, and there is no fallback
             more = file.read()
             text, changed = text + more, now if more else changed
             if now - changed > (DUMP_QUIET_S if text else DUMP_START_S):

@@ -171,11 +171,20 @@ def test_lost_connection_is_not_a_primary_failure():
 LOOPS = """
 import signal, sys, time
 def wait():
+    print("ready", flush=True)
     while True:
         time.sleep(0.01)
 if "own" in sys.argv:
     signal.signal(signal.SIGRTMAX - 2, lambda *_: sys.exit("the program's own"))
-print("ready", flush=True)
+if "starved" in sys.argv:  # runnable, but slow to take the signal
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGRTMAX - 2])
+    print("ready", flush=True)
+    while not signal.sigpending():
+        pass
+    end = time.monotonic() + 0.6
+    while time.monotonic() < end:
+        pass
+    signal.pthread_sigmask(signal.SIG_SETMASK, [])
 wait()
 """
 
@@ -211,6 +220,12 @@ def test_stacks_are_dumped_without_py_spy(tmp_path, monkeypatch):
         while read_state(process.pid)[0] != "T":
             time.sleep(0.01)
         assert stacks.dump_stacks({3: (process.pid, board)}, 20.0)[3][0].threads == ()
+
+
+def test_dump_waits_for_a_starved_process(tmp_path, monkeypatch):
+    monkeypatch.setattr(stacks, "find_py_spy", lambda: None)
+    with looping(tmp_path, "starved") as (process, board):
+        assert stacks.dump_stacks({0: (process.pid, board)}, 20.0)[0][0].threads
 
 
 @pytest.mark.parametrize(("arguments", "prepared"), [(["own"], True), ([], False)])
