@@ -180,7 +180,8 @@ class GpuMonitor:
                 if fields is None:
                     self._events.append(xid_event(79, gpu.bus))
                     continue
-                before, previous[gpu.bus] = previous.get(gpu.bus, fields), fields
+                before = previous.get(gpu.bus, fields)
+                previous[gpu.bus] = before | fields  # a field may fail to be read once
                 self._events.extend(events_from_fields(gpu.bus, before, fields))
                 query = functools.partial(_query, gpu)
                 self._events.extend(throttle_events(gpu.bus, query))
