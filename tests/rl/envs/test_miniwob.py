@@ -10,6 +10,7 @@ import threading
 import time
 from pathlib import Path
 from random import Random
+from unittest import mock
 
 import gymnasium
 import numpy as np
@@ -105,6 +106,21 @@ def test_missing_browser_error_names_the_package(monkeypatch, tmp_path):
     monkeypatch.setenv("CHROMIUM", "nobrowser")
     with pytest.raises(UserError, match="no browser 'nobrowser'"):
         chromium.find_browser()
+
+
+def test_new_profile_is_not_taken_for_a_stale_one(monkeypatch, tmp_path):
+    monkeypatch.setattr(chromium.tempfile, "tempdir", str(tmp_path))
+    flock = chromium.fcntl.flock
+
+    def start_another_first(*arguments):
+        monkeypatch.setattr(chromium.fcntl, "flock", flock)
+        os.close(chromium.make_profile()[1])
+        flock(*arguments)
+
+    monkeypatch.setattr(chromium.fcntl, "flock", start_another_first)
+    folder, lock_fd = chromium.make_profile()
+    os.close(lock_fd)
+    assert folder.exists()
 
 
 def test_instructions_quote_the_text_to_type():
@@ -334,9 +350,9 @@ def test_killed_process_loses_only_one_episode(victim):
         env.reset(seed=0)
         browser = env._tab.browser
         for pid in chromium.list_process_group(browser.pid):
-            line = Path(f"/proc/{pid}/cmdline").read_bytes()
-            if (b"--type=renderer" in line) if victim == "renderer" else True:
-                with contextlib.suppress(ProcessLookupError):
+            with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+                line = Path(f"/proc/{pid}/cmdline").read_bytes()
+                if victim == "browser" or b"--type=renderer" in line:
                     os.kill(pid, signal.SIGKILL)
         start = time.monotonic()
         with pytest.raises(Crash, match="crashed|exited"):
@@ -347,6 +363,14 @@ def test_killed_process_loses_only_one_episode(victim):
         with pytest.raises(gymnasium.error.ResetNeeded):
             env.step(Action(Kind.WAIT).to_dict())
         assert solve(env, "click-test", 1) == 1.0
+
+
+@needs_browser
+def test_pending_call_may_return_while_the_browser_closes(load_html):
+    browser = load_html("").browser
+    browser._replies[0] = None, mock.Mock(put=lambda _: browser._replies.pop(0))
+    browser.close()
+    assert not browser._replies
 
 
 @needs_browser

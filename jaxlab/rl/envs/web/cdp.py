@@ -196,7 +196,8 @@ class Browser:
     def _mark_dead(self, reason: str) -> None:
         with self._lock:
             self.failure = self.failure or reason
-            for _, reply_queue in self._replies.values():
+            # A woken caller removes its entries without the lock.
+            for _, reply_queue in list(self._replies.values()):
                 reply_queue.put(self.failure)
 
     def _write(self, message: bytes, deadline: float) -> None:

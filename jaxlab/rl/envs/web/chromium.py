@@ -165,8 +165,9 @@ def make_profile(prefix: str = _PREFIX) -> tuple[Path, int]:
             finally:
                 os.close(lock_fd)
     folder = Path(tempfile.mkdtemp(prefix=prefix))
-    lock_fd = os.open(folder / "held", os.O_RDWR | os.O_CREAT, 0o600)
+    lock_fd = os.open(folder / "new", os.O_RDWR | os.O_CREAT, 0o600)
     fcntl.flock(lock_fd, fcntl.LOCK_EX)
+    (folder / "new").rename(folder / "held")  # unlocked, it would look stale
     return folder, lock_fd
 
 
