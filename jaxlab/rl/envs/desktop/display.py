@@ -214,6 +214,8 @@ class Display:
         non_ascii = _find_non_ascii(text)
         if non_ascii <= self._remapped:
             return
+        if self._remapped:  # programs must first read the keys of the old mapping
+            self.settle(patience=3.0)
         keys = zip(_SPARE_KEYCODES, sorted(non_ascii), strict=False)
         symbols = "".join(f"key <I{k}> {{ [ U{ord(c):04X} ] }};" for k, c in keys)
         self._run_tool(
