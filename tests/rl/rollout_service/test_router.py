@@ -4,7 +4,7 @@ import collections
 import contextlib
 import os
 import threading
-import time
+import types
 
 import jax
 import numpy as np
@@ -295,7 +295,8 @@ def test_peer_without_key_is_ignored():
 
 def test_slow_compilation_does_not_time_out_worker(monkeypatch, tmp_path):
     """Time spent loading or compiling does not count toward the timeout."""
-    monkeypatch.setattr(worker_module, "COORDINATOR_TIMEOUT_S", 0.5)
+    clock = types.SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
+    monkeypatch.setattr(worker_module, "time", clock)
     monkeypatch.setattr(worker_module, "HEARTBEAT_INTERVAL_S", 0.05)
     exits = []
     monkeypatch.setattr(worker_module.os, "_exit", exits.append)
@@ -305,22 +306,20 @@ def test_slow_compilation_does_not_time_out_worker(monkeypatch, tmp_path):
     spec = WorkerSpec("worker0", 0, messages.new_keys(), run, space)
 
     def load(path, sha256, template):
-        time.sleep(0.6)
+        clock.now += 2 * worker_module.COORDINATOR_TIMEOUT_S
         return jax.tree.map(lambda x: np.zeros(x.shape, x.dtype), template)
 
     with messages.listen(spec.keys) as channel:
         thread = threading.Thread(target=worker_module.worker_main, args=(spec, load))
         thread.start()
         kinds = []
-        while "loaded" not in kinds:
+        while kinds[-2:] != ["loaded", "beat"]:  # it checks the timeout after a beat
             for message in channel.receive(0.05):
                 kinds.append(message.kind)
                 if message.kind == "serve":
                     body = {"path": "x", "sha256": "", "version": 0}
                     channel.send("load", body, message.sender)
                     worker = message.sender
-        time.sleep(0.2)
-        assert not exits
         channel.send("stop", {}, worker)
         thread.join(10)
     assert not thread.is_alive() and not exits
