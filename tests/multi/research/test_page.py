@@ -12,7 +12,7 @@ import pytest
 
 from jaxlab.research.storage.journal import read_journal
 from jaxlab.research.types import GateResult
-from tests.research.support.toy import drive, toy_gates
+from tests.research.support.toy import drive, release_runs, toy_gates
 from tests.support import ROOT
 from tests.support.browser import CHROMIUM, Tab
 
@@ -72,6 +72,7 @@ def test_dashboard_shows_and_steers_a_study(tmp_path, folder):
             rows = [{"step": i, "train/loss": 5 / i} for i in range(1, 5)]
             rows.append({"step": 5, "train/loss": float("nan")})  # must be skipped
             text = "".join(json.dumps(row) + "\n" for row in rows)
+            (folder / "runs/a").mkdir(exist_ok=True)  # a run is journaled first
             (folder / "runs/a/metrics.jsonl").write_text(text + '{"torn')
             tab.wait_for("document.querySelectorAll('#curves polyline').length == 1")
             assert "4\t1.250" in tab.get("document.getElementById('runs').innerText")
@@ -86,9 +87,7 @@ def test_dashboard_shows_and_steers_a_study(tmp_path, folder):
             messages = tab.get("document.getElementById('said').innerText")
             assert hostile in messages and "read it and decided: train(" in messages
             assert tab.get("document.images.length") == 0
-            (folder / "runs/d").mkdir()
-            (folder / "runs/d/go").touch()
-            (folder / "runs/a/go").touch()
+            release_runs(folder, "a", "d")
             thread.join(60)
             assert result["e"].code == 0
             tab.wait_for("document.title.startsWith('ended')")

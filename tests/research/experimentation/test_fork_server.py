@@ -39,9 +39,7 @@ def test_forked_runs_report_status_and_outlive_the_server(tmp_path):
         executor.start(folder)
         assert executor.running(folder)
     deadline = time.monotonic() + 120
-    while time.monotonic() < deadline and any(
-        not (f / "result.json").exists() for f in (good, bad, late)
-    ):
+    while time.monotonic() < deadline and any(map(executor.running, (good, bad, late))):
         time.sleep(0.05)
     executor.close()
     results = {

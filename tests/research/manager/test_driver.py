@@ -27,6 +27,7 @@ from tests.research.support.toy import (
     drive,
     fact_values,
     quiet,
+    release_runs,
     run_and_crash,
     starts,
     toy_gates,
@@ -183,7 +184,7 @@ def test_edited_journal_is_rejected(tmp_path):
 
 def test_second_driver_is_locked_out(tmp_path):
     folder = tmp_path / "ws"
-    thread = threading.Thread(target=drive, args=(folder, "a 2 seconds"))
+    thread = threading.Thread(target=drive, args=(folder, "a 60 seconds"))
     thread.start()
     wait_for(folder, "run_start")
     with pytest.raises(JournalError, match="another process is running"):
@@ -220,9 +221,11 @@ def run_in_thread(folder, names, **options):
 @pytest.mark.slow
 def test_a_message_changes_what_runs(tmp_path):
     folder = tmp_path / "ws"
-    thread, result = run_in_thread(folder, "a b 1 seconds")
+    thread, result = run_in_thread(folder, "a b 60 seconds")
     wait_for(folder, "run_start")
     id = say(folder, "also d")
+    wait_for(folder, "ack")
+    release_runs(folder, "a", "b", "d")
     thread.join(120)
     assert result["ending"].code == 0
     assert sorted(starts(folder)) == ["a", "b", "d"]
@@ -240,7 +243,8 @@ def test_an_interrupt_ends_the_running_processes(tmp_path):
     thread, result = run_in_thread(folder, "a 60 seconds")
     wait_for(folder, "run_start")
     deadline = time.monotonic() + 20
-    while not (folder / "runs/a/starts").exists() and time.monotonic() < deadline:
+    files = folder / "runs/a/starts", folder / "runs/a/process.json"
+    while not all(map(Path.exists, files)) and time.monotonic() < deadline:
         time.sleep(0.01)
     pid = json.loads((folder / "runs/a/process.json").read_text())["pid"]
     os.kill(pid, 0)
@@ -269,7 +273,7 @@ def test_messages_to_a_stopped_study_apply_on_resume(tmp_path):
 
 def test_pause_and_resume(tmp_path):
     folder = tmp_path / "ws"
-    thread, result = run_in_thread(folder, "a b c")
+    thread, result = run_in_thread(folder, "a b c 60 seconds")
     wait_for(folder, "agent_start")
     say(folder, "", command="pause")
     event = wait_for(folder, "human")
@@ -277,6 +281,7 @@ def test_pause_and_resume(tmp_path):
     assert events_of(folder)[-1].i == event.i
     assert status(folder)["state"] == "paused"
     say(folder, "", command="resume")
+    release_runs(folder, "a", "b", "c")
     thread.join(120)
     assert result["ending"].code == 0 and status(folder)["state"] == "ended"
     study, last = fold_events(events_of(folder)), events_of(folder)[-1].t

@@ -60,6 +60,8 @@ def await_run(context, name, seconds):
     if ws.exists(f"runs/{name}/process.json"):
         job = process.Process(**ws.read_json(f"runs/{name}/process.json"))
     if job is None or not process.is_alive(job):
+        if ws.exists(f"runs/{name}/result.json"):  # it has just finished
+            return True
         context.start_run(name)
         folder = ws.root / "runs" / name
         folder.mkdir(exist_ok=True)
@@ -210,6 +212,13 @@ def drive(folder, names="a b c", **options):
     if Path(folder, "journal.jsonl").exists():
         return resume(folder, **options)
     return run(f"train: {names}", folder, **options)
+
+
+def release_runs(folder, *names):
+    """Makes these runs finish at once, even if they start later."""
+    for name in names:
+        Path(folder, "runs", name).mkdir(exist_ok=True)
+        Path(folder, "runs", name, "go").touch()
 
 
 def quiet(line):
