@@ -112,19 +112,21 @@ def test_error_in_fresh_reaches_the_caller(join):
         raise ValueError("no weights")
 
     with ThreadPoolExecutor() as pool:
-        other = pool.submit(lambda: b.swap(message(2), 1.5))
+        other = pool.submit(lambda: b.swap(message(2), 30.0))
         with pytest.raises(ValueError, match="no weights"):
             a.swap(message(1), 30.0, broken)
+        b.leave()
         assert other.result() is None
 
 
 def test_mismatched_array_layouts_are_rejected_by_both(join, caplog):
     a, b = join("a"), join("b")
     other = Message(0, 0, 1.0, (np.zeros(3, np.float32),))
-    received = run_concurrently(
-        lambda: a.swap(message(1), 1.5), lambda: b.swap(other, 1.5)
-    )
-    assert received == [None, None]
+    with ThreadPoolExecutor() as pool:
+        swaps = pool.submit(a.swap, message(1), 30.0), pool.submit(b.swap, other, 30.0)
+        wait_until(lambda: "different dtypes" in caplog.text or swaps[0].done())
+        run_concurrently(a.leave, b.leave)  # a transfer in progress would finish
+    assert [swap.result() for swap in swaps] == [None, None]
     assert "has different dtypes or shapes in fragment 0" in caplog.text
 
 

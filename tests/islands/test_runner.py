@@ -2,6 +2,7 @@
 
 import threading
 import types
+from concurrent.futures import wait
 from functools import partial
 
 import jax
@@ -50,6 +51,11 @@ def train(group, name, number, steps, spec, end=True):
         theta = jax.tree.map(lambda x: x + 1, state[0])
         final = end and step == steps
         state = runner.advance(step, (theta, state[1]), final)
+        # A delayed exchange never blocks, so an island could finish before they meet.
+        if peers.place() is not None and not runner.stats.bytes:
+            results = [f.pending.result for f in runner._fragments if f.pending]
+            while wait(results, 0.001).not_done:
+                runner.serve(state)
     runner.close()
     return state, runner.stats
 
@@ -78,7 +84,8 @@ def resting_point(state):
 
 @pytest.mark.parametrize(("fragments", "delay"), [(1, 0), (2, 1)])
 def test_exchanges_preserve_the_weighted_mean(fragments, delay):
-    group, spec = InMemoryGroup(), make_spec(fragments, delay, weight=3.0)
+    group = InMemoryGroup(rounds={"a": -1, "b": -1})  # so that neither starts alone
+    spec = make_spec(fragments, delay, weight=3.0)
     other = make_spec(fragments, delay, weight=1.0)
     (one, stats), (two, _) = run_concurrently(
         lambda: train(group, "a", 0.0, 16, spec),

@@ -6,6 +6,7 @@ import json
 import signal
 import subprocess
 import sys
+import threading
 
 import numpy as np
 import pytest
@@ -85,14 +86,18 @@ def test_crash_during_a_transfer_costs_at_most_one_round(tmp_path, number):
     island = connect_peers(str(tmp_path), "z", "model", term=2.0)
     size = 2**23
     message = Message(0, 0, 1.0, (np.zeros(size, np.int32),))
+    interrupted = threading.Event()
     with islands(tmp_path, "a", size) as first:
 
         def interrupt_partner():
             """Signals the partner after pairing, before its chunks have arrived."""
             first["a"].send_signal(number)
+            interrupted.set()
             return message
 
-        assert island.swap(message, 5.0, interrupt_partner) is None
+        while not interrupted.is_set():  # the partner may still be starting
+            assert first["a"].poll() is None
+            assert island.swap(message, 5.0, interrupt_partner) is None
         with islands(tmp_path, "b", size) as second:
             received = None
             while received is None:
