@@ -1,7 +1,6 @@
 """Tests on-demand profiles: attributing a slowdown, and parsing requests."""
 
 import json
-import signal
 import subprocess
 import sys
 import time
@@ -21,6 +20,7 @@ from jaxlab.health.measurement.on_demand import (
 )
 from jaxlab.health.measurement.recorder import Recorder
 from jaxlab.health.types import Kind
+from tests.health.support.signals import pause_process
 
 pytestmark = pytest.mark.extended
 
@@ -125,11 +125,7 @@ def test_pauses_measure_time_under_sigstop():
         process.stdout.readline()
         stopped = 0.0
         for _ in range(5):
-            begin = time.monotonic()
-            process.send_signal(signal.SIGSTOP)
-            time.sleep(0.2)
-            process.send_signal(signal.SIGCONT)
-            stopped += time.monotonic() - begin
+            stopped += pause_process(process, 0.2)
             time.sleep(0.1)
         measured = float(process.communicate("\n")[0])
     assert measured > 0.8 * stopped  # a busy machine adds further pauses

@@ -28,6 +28,7 @@ from jaxlab.health.measurement.recorder import Recorder, instrument, watch
 from jaxlab.health.measurement.status_file import read_job_status, read_status_file
 from jaxlab.health.types import Phase, RankSample, align
 from jaxlab.system.process import read_state
+from tests.health.support.signals import pause_process
 from tests.support import ROOT
 
 pytestmark = pytest.mark.extended
@@ -103,13 +104,9 @@ def test_sample_records_time_under_sigstop(tmp_path):
         stopped = [0.0, 0.0]
         for step in range(2):
             process.stdout.readline()
-            begin = time.monotonic()
             for _ in range(5 * step):
-                process.send_signal(signal.SIGSTOP)
-                time.sleep(0.2)
-                process.send_signal(signal.SIGCONT)
+                stopped[step] += pause_process(process, 0.2)
                 time.sleep(0.02)
-            stopped[step] = (time.monotonic() - begin) * step
             process.stdin.write("\n")
             process.stdin.flush()
         process.stdout.readline()
@@ -380,7 +377,7 @@ for line in sys.stdin:
     # A call through CDLL releases the GIL; one through PyDLL holds it.
     kind = ctypes.CDLL if line == "released\\n" else ctypes.PyDLL
     print("sleeping", flush=True)
-    kind(None).sleep(3)
+    kind(None).sleep(600)  # until the fixture kills it
 """
 
 
@@ -459,7 +456,7 @@ def test_native_code_holding_gil_stops_heartbeat(writer, how, beats):
     _, ask, path = writer
     assert ask(how) == "sleeping"
     beat, before = [], read_status_file(path).heartbeat
-    for _ in range(3):  # within the 3 s of the native call
+    for _ in range(3):
         time.sleep(0.7)
         now = read_status_file(path).heartbeat
         beat.append(now > before)
@@ -715,9 +712,14 @@ def test_a_profile_has_every_collective_of_every_device(program):
 def test_late_device_waits_least(late):
     mesh = jax.make_mesh((4, 2), ("data", "tensor"), axis_types=(AxisType.Auto,) * 2)
     scalar = jax.ShapeDtypeStruct((), np.float32)
+    arrivals = threading.Semaphore(0)
 
     def sleep(device, x):
-        time.sleep(0.05 * float(device == late))
+        if int(device) == late:
+            assert all(arrivals.acquire(timeout=30) for _ in range(mesh.size - 1))
+            time.sleep(0.05)
+        else:
+            arrivals.release()
         return x
 
     def body(x):

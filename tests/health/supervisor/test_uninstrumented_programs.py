@@ -41,6 +41,13 @@ def wait_for(done):
     return result
 
 
+def wait_for_pids(folder):
+    """Waits until both ranks have printed a line that ends in their pid."""
+    logs = [folder / f"health/logs/g0-r{rank}.log" for rank in range(2)]
+    wait_for(lambda: all(x.exists() and x.read_text().endswith("\n") for x in logs))
+    return [int(x.read_text().split()[-1]) for x in logs]
+
+
 def environment():
     return os.environ | {"JAX_PLATFORMS": "cpu", "PYTHONPATH": str(ROOT)}
 
@@ -119,9 +126,7 @@ def test_watch_mode_never_restarts_and_returns_the_jobs_exit_code(supervised, tm
         "    sys.exit(3)\n"
     )
     log, process = supervised(program, "--local", "2", "--watch")
-    output = tmp_path / "health/logs/g0-r1.log"
-    wait_for(lambda: output.exists() and output.read_text().endswith("\n"))
-    pid = int(output.read_text().split()[1])
+    pid = wait_for_pids(tmp_path)[1]
     os.kill(pid, signal.SIGSTOP)
     wait_for(lambda: "FROZEN rank 1" in log.read_text())
     os.kill(pid, signal.SIGCONT)
@@ -139,7 +144,7 @@ def test_drained_host_exits_nonzero_and_the_job_continues(supervised, tmp_path):
     """Kubernetes restarts a failed pod, but not a completed one."""
     (tmp_path / "hosts").write_text("a 127.0.0.1\nb 127.0.0.1\n")
     log, process = supervised(SAVES, "--hosts", "hosts", "--launch", "")
-    keys, logs = tmp_path / "health/agent.key", tmp_path / "health/logs"
+    keys = tmp_path / "health/agent.key"
     wait_for(keys.exists)
     command = [sys.executable, ROOT / "scripts/supervise.py", "agent", "--keys", keys]
     command += ["--folder", tmp_path / "health", "--host"]
@@ -149,8 +154,7 @@ def test_drained_host_exits_nonzero_and_the_job_continues(supervised, tmp_path):
             for name in "ab"
         )
         stack.callback(process.kill)
-        wait_for(lambda: (logs / "g0-r1.log").exists())
-        wait_for(lambda: "step 1" in (logs / "g0-r1.log").read_text())
+        wait_for_pids(tmp_path)
         b.send_signal(signal.SIGTERM)
         assert b.wait(TIMEOUT_S) == 1
         wait_for(lambda: "generation 1: 1 process on a:0" in log.read_text())
@@ -197,7 +201,9 @@ def test_descendants_die_when_the_agent_is_killed(tmp_path):
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     with subprocess.Popen(command, **pipes) as process:
         assert process.stdout and process.stdout.readline() == b"started\n"
-        assert len(process_tree.find_marked(agent._env_marker(tmp_path))) == 1
+        # Popen returns before the kernel has set up the child's environment.
+        marked = wait_for(lambda: process_tree.find_marked(agent._env_marker(tmp_path)))
+        assert len(marked) == 1
         process.kill()
     wait_for(lambda: not process_tree.find_marked(agent._env_marker(tmp_path)))
 

@@ -381,22 +381,27 @@ def test_the_late_process_arrives_last_in_an_instrumented_step(pair):
 @pytest.mark.parametrize("how", campaign_after(1, ["split", "whole"]))
 def test_rank_stuck_in_host_code_is_detected(pair, how):
     pair.ask(do="train", steps=5, late=-1, seconds=0, how=how)
-    baseline, kinds = Baseline(DetectConfig(), step=0.02), set()
-    request = dict(do="train", steps=1, late=1, seconds=6, how=how)
-    for process in pair.processes:
-        process.stdin.write(json.dumps(request).encode() + b"\n")
-        process.stdin.flush()
-    end = time.monotonic() + 5.5
-    while Kind.NONCOMM_HANG not in kinds and time.monotonic() < end:
+    baseline, end = Baseline(DetectConfig(), step=0.02), time.monotonic() + 60
+
+    def request_step(rank):
+        request = dict(do="train", steps=1, late=-1, seconds=0, how=how)
+        pair.processes[rank].stdin.write(json.dumps(request).encode() + b"\n")
+        pair.processes[rank].stdin.flush()
+
+    request_step(0)  # rank 1 stays in host code, reading its stdin
+    result = None
+    while result is None or result.kind == Kind.HEALTHY:
+        assert time.monotonic() < end, str(result)
         time.sleep(0.1)
-        now = time.monotonic()
-        result = detect_stall(
-            read_job_status(pair.status_paths, pair.pids, now), now, baseline
-        )
-        kinds.add(result.kind)
-    assert kinds == {Kind.HEALTHY, Kind.NONCOMM_HANG}
-    assert result.ranks == (1,), str(result)
+        status = read_job_status(pair.status_paths, pair.pids, time.monotonic())
+        if (status.enter_seq - status.exit_seq).tolist() == [1, 0]:
+            # The clock is the older heartbeat, so a descheduled rank is not frozen.
+            result = detect_stall(status, float(status.heartbeat.min()), baseline)
+    request_step(1)
     first, second = pair.answers(60)  # and then the job continues
+    at_entry = detect_stall(status, float(status.progress[0]), baseline)
+    assert at_entry.kind == Kind.HEALTHY, str(at_entry)
+    assert (result.kind, result.ranks) == (Kind.NONCOMM_HANG, (1,)), str(result)
     assert first == second
 
 
