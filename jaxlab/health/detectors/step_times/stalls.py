@@ -35,7 +35,11 @@ def find_waste(table: Table, unit: float) -> list[Anomaly]:
         symptom, min_steps, units = _WASTE_RULES[name]
         spent_rn = table.causes[name]
         lost_r = np.minimum(spent_rn.max(1), sums["seconds"])
-        for rows in find_spans(lost_r, sums["seconds"], WASTE[name], units * unit):
+        spans = sorted(find_spans(lost_r, sums["seconds"], WASTE[name], units * unit))
+        # A recent, unrelated pause dilutes the fraction, though the waste continues.
+        if spans and _continues(lost_r / sums["count"], spans[-1]):
+            spans[-1] = slice(spans[-1].start, len(lost_r))
+        for rows in spans:
             lost, count = lost_r[rows].sum(), sums["count"][rows].sum()
             # Even a prefetched batch takes a moment to hand over.
             if sums[name][rows].sum() < min_steps or lost < 2e-3 * count:
@@ -49,6 +53,12 @@ def find_waste(table: Table, unit: float) -> list[Anomaly]:
             )
             anomalies.append(anomaly)
     return anomalies
+
+
+def _continues(per_step_r: np.ndarray, rows: slice) -> bool:
+    """Returns whether few rows follow a span, and each loses at least half as much."""
+    span, rest = per_step_r[rows], per_step_r[rows.stop :]
+    return len(rest) < len(span) and bool(np.all(rest >= span.mean() / 2))
 
 
 def find_stalls(table: Table, stalls: Table, unit: float) -> list[Anomaly]:

@@ -54,6 +54,14 @@ def test_first_warning_of_an_input_stall_is_the_specific_one(n, also_on_host):
         assert "waited 0.15 s per step for data since step 100" in str(finding)
 
 
+@pytest.mark.parametrize("at", [114, 116, 119])
+def test_unrelated_pause_does_not_end_an_input_stall(at):
+    wait, pause = from_step(100, 0.15), lambda t: 3.0 * (t == at)
+    times = simulate(120, n=1, base=0.03, input=wait, device=pause)
+    [finding] = find_anomalies(times)
+    assert finding[:4] == ("input_stall", (), 100, 119) and "since" in str(finding)
+
+
 HEALTHY = {
     "steady": dict(),
     "first steps compile": dict(compilation=lambda t: 30.0 * (t < 2)),
