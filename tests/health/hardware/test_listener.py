@@ -1,5 +1,7 @@
 """Tests hardware events, with lines from real kernel logs and a fake NVML library."""
 
+import collections
+import contextlib
 import json
 import os
 import signal
@@ -13,7 +15,7 @@ import pytest
 from hypothesis import given, settings
 
 from jaxlab.health import drain
-from jaxlab.health.hardware import counters
+from jaxlab.health.hardware import counters, nvml
 from jaxlab.health.hardware.events import OOM_KIND, parse_event
 from jaxlab.health.hardware.kernel_log import KernelLog, parse_line
 from jaxlab.health.hardware.listener import (
@@ -261,6 +263,22 @@ def test_events_of_the_jobs_gpus_are_reported(library, tmp_path, monkeypatch):
         assert (event.kind, event.verdict, event.slot) == ("xid 119", "broken", 1)
     finally:
         listener.close()
+
+
+@pytest.mark.requires("gcc")
+def test_memory_error_is_reported_after_a_failed_reading(
+    library, tmp_path, monkeypatch
+):
+    monkeypatch.setenv("NVML_STAND_IN", str(tmp_path))
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0")
+    write_files(tmp_path, {"bus-1": 0x17, "kmsg": ""})
+    # By bus, since the thread of an earlier test may still read its own GPUs.
+    readings = collections.defaultdict(lambda: iter([{4: 2}, {}]))
+    monkeypatch.setattr(nvml, "_read_fields", lambda x: next(readings[x.bus], {4: 3}))
+    log, gpus = KernelLog(tmp_path / "kmsg"), GpuMonitor(library, 0.05)
+    with contextlib.closing(Listener(log, gpus, tmp_path)) as listener:
+        (event,) = poll_until(listener, bool)
+    assert event.text == "GPU 1 had an uncorrectable memory error"
 
 
 def test_oom_kills_are_all_reported_and_repeats_deduplicated(tmp_path):
