@@ -30,7 +30,9 @@ from jaxlab.training.fit.footprint import abstract_batch
 from jaxlab.training.program import build_program
 
 TARGET, ROUNDS = "cuda:h100:4x1", 12
-SLOW_LINK = "--xla_gpu_analytical_latency_estimator_options=nic_speed_gbps=0.1"
+SLOW_LINK = (
+    "--xla_gpu_analytical_latency_estimator_options=nic_speed_gbps=0.1,gpus_per_node=1"
+)
 
 
 @dataclasses.dataclass(frozen=True)

@@ -107,7 +107,7 @@ def test_gossip_overlaps_with_matmuls_on_h100s():
     )
     report = json.loads(subprocess.check_output(command, cwd=ROOT))
     assert report["synchronous"] == 0
-    assert min(report["matmuls_during_each_permute"]) > 0
+    assert min(report["matmuls_during_each_permute"]) == report["matmuls"] > 0
 
 
 @pytest.mark.parametrize(
