@@ -35,7 +35,8 @@ def find_waste(table: Table, unit: float) -> list[Anomaly]:
         symptom, min_steps, units = _WASTE_RULES[name]
         spent_rn = table.causes[name]
         lost_r = np.minimum(spent_rn.max(1), sums["seconds"])
-        spans = sorted(find_spans(lost_r, sums["seconds"], WASTE[name], units * unit))
+        spans = find_spans(lost_r, sums["seconds"], WASTE[name], units * unit)
+        spans.sort(key=lambda rows: rows.start)
         # A recent, unrelated pause dilutes the fraction, though the waste continues.
         if spans and _continues(lost_r / sums["count"], spans[-1]):
             spans[-1] = slice(spans[-1].start, len(lost_r))
