@@ -301,7 +301,8 @@ def _handle_crash(job, ranks, now, step, config, reason) -> tuple[Job, Action]:
     if readmitted:
         job = job._replace(needed=len(job.members) + len(readmitted))
         text = f"the job fails with {len(job.members)} processes: {reason}"
-        return job, Action("restart", text, (*job.members, *readmitted))
+        action = Action("restart", text, (*job.members, *readmitted))
+        return job, _check_hourly_limit(job, now, config, text) or action
     job, repeated = _count_failures(job, ranks, now, config)
     return _restart_without(job, repeated, now, step, config, reason)
 
@@ -353,11 +354,19 @@ def _may_evict(job, ranks, now, config) -> bool:
     return len(recent) + len(ranks) <= config.evictions_per_hour
 
 
-def _check_restart_limits(job, now, step, config, reason) -> Action | None:
+def _check_hourly_limit(
+    job: Job, now: float, config: SteerConfig, reason: str
+) -> Action | None:
     restarts = [r for r in job.restarts if now - r[0] < 3600]
     if len(restarts) >= config.restarts_per_hour:
         text = f"{len(restarts)} restarts within an hour; the last: {reason}"
         return Action("give_up", text)
+    return None
+
+
+def _check_restart_limits(job, now, step, config, reason) -> Action | None:
+    if exhausted := _check_hourly_limit(job, now, config, reason):
+        return exhausted
     # For a program that reports no steps, running for an hour counts as progress.
     stuck = [
         (at, done)

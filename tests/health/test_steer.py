@@ -320,6 +320,13 @@ EVENTS = st.lists(st.tuples(KINDS, RANKS, st.floats(0, 600)), max_size=60)
         *[(Kind.NONCOMM_SLOW, (0,), 10.0)] * 3,
     ]
 )
+@example(  # the sixth restart would readmit a slot
+    [
+        (Kind.NONCOMM_SLOW, (0,), 0.0),
+        (Kind.CRASH, (0,), 300.0),
+        *[(Kind.CRASH, ranks, 0.0) for ranks in ((), (), (0,), ())],
+    ]
+)
 @given(EVENTS)
 def test_slots_are_conserved_and_limits_hold(events):
     config = at_once(evictions_per_hour=3, restarts_per_hour=5, without_progress=99)
