@@ -75,10 +75,8 @@ def cpu_compiler_options(dtype: str, few_rows: bool = False) -> dict[str, Any]:
     {} if the user has set these flags, or XLA lacks them.
     """
     flags = os.environ.get("XLA_FLAGS", "")
-    ynnpack, onednn = (
-        "xla_cpu_experimental_ynn_fusion_type",
-        "xla_cpu_experimental_onednn_custom_call",
-    )
+    ynnpack = "xla_cpu_experimental_ynn_fusion_type"
+    onednn = "xla_cpu_experimental_onednn_custom_call"
     cpu = _read_cpuinfo()
     intel = "GenuineIntel" in cpu
     avx2_only = "avx2" in cpu and "avx512f" not in cpu and dtype == "float32"

@@ -544,7 +544,8 @@ def parse(argv: Sequence[str], prog: str = "jaxlab train") -> Any:
         >>> config.parse(["gpt_tiny", "--optimizer.lr", "1e-4"]).optimizer.lr
         0.0001
     """
-    base, flags = Run(), list(argv)
+    base = Run()
+    flags = list(argv)
     code = module = None
     if "--code" in flags[:-1]:
         index = flags.index("--code")
@@ -630,7 +631,8 @@ def _select_optimizer(base: Any, flags: Sequence[str]) -> tuple[Any, list[str]]:
     if inner_name:
         inner = choose_optimizer(optimizer.inner, inner_name)
         optimizer = dataclasses.replace(optimizer, inner=inner)
-    mesh, given = base.mesh, {flag.partition("=")[0] for flag in flags}
+    mesh = base.mesh
+    given = {flag.partition("=")[0] for flag in flags}
     if name and mesh.replica == 1 and not given & {"--mesh.replica", "--mesh.data"}:
         mesh = dataclasses.replace(mesh, replica=mesh.data, data=1)
     run = dataclasses.replace(base, optimizer=optimizer, mesh=mesh)
@@ -738,7 +740,8 @@ def validate(run: Run, mesh: MeshShape) -> None:
 
 def check_strategy(run: Run) -> None:
     """Raises ConfigError if more than one setting averages replicas of the model."""
-    name, inner = type(run.optimizer).__name__, get_inner(run.optimizer)
+    name = type(run.optimizer).__name__
+    inner = get_inner(run.optimizer)
     if run.island and implements(run.optimizer, SupportsReplicas):
         raise ConfigError(
             f"island and optimizer {name} both average replicas of the model; pass "

@@ -37,7 +37,8 @@ class UnloadedConfig:
 
     def build(self, *_: object) -> NoReturn:
         """Raises a ConfigError that explains how to load the real config."""
-        kind, file = self.entry["type"], self.entry["file"]
+        kind = self.entry["type"]
+        file = self.entry["file"]
         raise ConfigError(
             f"{self.where} is {kind} of the file {file}, which is only run if you name "
             f"it: --code {file}"
@@ -148,7 +149,8 @@ def from_json(
         return [from_json(item, where, own) for item in value]
     if not (isinstance(value, dict) and "type" in value):
         return value
-    name, file = value["type"], value.get("file")
+    name = value["type"]
+    file = value.get("file")
     if not isinstance(name, str):
         raise ConfigError(f"{where}.type is {name!r:.40}, not the name of a config")
     cls: Any = (own or {}).get(name) if file else _find_dataclass(name)
@@ -161,7 +163,8 @@ def from_json(
     if not isinstance(cls, type):
         return cls  # a function
     hints = typing.get_type_hints(cls)
-    fields, renames = {}, find_renames(cls)
+    fields = {}
+    renames = find_renames(cls)
     for name, item in (OLD_DEFAULTS.get(cls.__name__, {}) | value).items():
         if name in ("type", "file"):
             continue

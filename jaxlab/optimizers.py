@@ -300,7 +300,8 @@ class Optax:
         """
         import optax
 
-        factory, options = self._find_factory(), self.options | options
+        factory = self._find_factory()
+        options = self.options | options
         try:
             tx: Any = factory(learning_rate=self.learning_rate(steps), **options)
         except TypeError as error:
@@ -368,7 +369,8 @@ def choose_optimizer(current: Any, name: str) -> Any:
     keep its learning rate, schedule and clipping; adamw and muon also keep its weight
     decay. Gossip has its own momentum, so AdamW's is turned off while it is wrapped.
     """
-    name, inner = name.lower(), get_inner(current)
+    name = name.lower()
+    inner = get_inner(current)
     if name == "gossip":
         plain = replace(inner, b1=0.0) if isinstance(inner, AdamW) else inner
         return current if isinstance(current, Gossip) else Gossip(plain)

@@ -75,7 +75,8 @@ def train(
     sink = None if log_fn is None else ignore_write_errors(log_fn)
     with logs.forward_to(sink, stderr_level=logging.WARNING), open_job(run) as job:
         job, state, resume_step = restore_or_init(job)
-        run, start = job.program.run, resume_step or 0
+        run = job.program.run
+        start = resume_step or 0
         if start >= run.steps:
             flag = "--steps" if run.epochs is None else "--epochs"
             logger.info(
@@ -92,7 +93,8 @@ def _run_steps(
 ) -> State:
     step = start
     while step < run.steps:
-        previous, step = step, step + 1
+        previous = step
+        step = step + 1
         state, metrics = loop.train_step(step, state, loop.next_batch(step))
         loop.metrics.push(step, state, metrics)  # raises if a step was not finite
         loop.sdc.check(step, state)  # silent data corruption

@@ -8,7 +8,11 @@ from typing import Any
 from jaxlab.health.hardware.events import HardwareEvent
 from jaxlab.health.hardware.nvml import FIELDS, LIBRARY, Gpu, throttle_events
 
-MISSING, TIMEOUT, LOST, XIDS, CELSIUS = 13, 10, 15, 8, 0
+MISSING = 13
+TIMEOUT = 10
+LOST = 15
+XIDS = 8
+CELSIUS = 0
 
 
 class Info(ctypes.Structure):
@@ -76,7 +80,8 @@ class Driver:
         count = c_uint()
         self.call("nvmlDeviceGetCount_v2", byref(count))
         for index in range(count.value):
-            handle, info = ctypes.c_void_p(), Info()
+            handle = ctypes.c_void_p()
+            info = Info()
             code = self.call("nvmlDeviceGetHandleByIndex_v2", index, byref(handle))
             code = code or self.call("nvmlDeviceGetPciInfo_v3", handle, byref(info))
             if not code and handle.value is not None:

@@ -22,7 +22,8 @@ class _PeerSync:
 
     def __init__(self, others: Any) -> None:
         self._others = others
-        self.initial_state, self.sync = others.joined, others.after
+        self.initial_state = others.joined
+        self.sync = others.after
 
     @property
     def data_offset(self) -> float:

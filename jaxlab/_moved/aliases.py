@@ -112,7 +112,9 @@ def _released_function(
 ) -> Callable[..., Any]:
     """Returns a renamed function under its old name, by which it is also pickled."""
     wrapper = _alias_arguments(function, ARGUMENTS[module][name])
-    wrapper.__module__, wrapper.__name__, wrapper.__qualname__ = module, name, name
+    wrapper.__module__ = module
+    wrapper.__name__ = name
+    wrapper.__qualname__ = name
     return wrapper
 
 
@@ -185,7 +187,8 @@ def _alias_fields(cls: Any, renames: Mapping[str, str]) -> None:
         names = find_renames(type(instance))
         vars(instance).update({names.get(k, k): value for k, value in state.items()})
 
-    cls.__new__, cls.__setstate__ = staticmethod(wrap_init), unpickle
+    cls.__new__ = staticmethod(wrap_init)
+    cls.__setstate__ = unpickle
     cls.__init_subclass__ = classmethod(adopt_defaults)
 
 
@@ -245,10 +248,8 @@ def _alias_arguments(
 
     wrapper = _accept_keywords(function, renames)
     del vars(wrapper)["renames"]  # the signature has them
-    signature, old_names = (
-        inspect.signature(function),
-        {v: k for k, v in renames.items()},
-    )
+    signature = inspect.signature(function)
+    old_names = {v: k for k, v in renames.items()}
     parameters = [
         parameter.replace(name=old_names.get(name, name))
         for name, parameter in signature.parameters.items()

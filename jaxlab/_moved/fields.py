@@ -131,9 +131,11 @@ def to_stored_dict(section: Any) -> dict[str, Any]:
 
 def to_stored_repr(section: Any) -> str:
     """Returns `repr(section)` with the released names."""
-    cls, text = type(section), repr(section)
+    cls = type(section)
+    text = repr(section)
     for name in getattr(cls, "__dataclass_fields__", ()):
-        value, stored = getattr(section, name, None), get_stored_name(section, name)
+        value = getattr(section, name, None)
+        stored = get_stored_name(section, name)
         for before in "( ":
             shown = f"{before}{name}={value!r}"
             text = text.replace(shown, f"{before}{stored}={to_stored_repr(value)}")
@@ -148,7 +150,8 @@ def rename_flag(argument: str, options: Any) -> str:
     parts = []
     for part in flag[2:].split("."):
         cls = options if isinstance(options, type) else type(options)
-        name, renames = part.replace("-", "_"), find_renames(cls)
+        name = part.replace("-", "_")
+        renames = find_renames(cls)
         renames |= {f"no_{old}": f"no_{new}" for old, new in renames.items()}
         parts.append(renames[name].replace("_", "-") if name in renames else part)
         name = renames.get(name, name)

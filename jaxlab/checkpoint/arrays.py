@@ -21,8 +21,10 @@ def copy_to_host(state: chex.ArrayTree, names: Sequence[str]) -> list[Block]:
 
     Each distinct shard has one writer, and process 0 writes NumPy arrays.
     """
-    process, count = jax.process_index(), jax.process_count()
-    blocks, on_device = [], []
+    process = jax.process_index()
+    count = jax.process_count()
+    blocks = []
+    on_device = []
     for name, x in zip(names, jax.tree.leaves(state), strict=True):
         if not isinstance(x, jax.Array):
             if process == 0:

@@ -71,13 +71,15 @@ def choose_chunk_shape(block: Block) -> list[int]:
 
 def batch_leaves(sizes: Mapping[str, int]) -> Iterator[list[str]]:
     """Groups leaves into batches of about `BATCH_BYTES`."""
-    batch, total = [], 0
+    batch = []
+    total = 0
     for number, (leaf, size) in enumerate(sizes.items(), 1):
         batch.append(leaf)
         total += size
         if total >= BATCH_BYTES or number == len(sizes):
             yield batch
-            batch, total = [], 0
+            batch = []
+            total = 0
 
 
 def write_blocks(

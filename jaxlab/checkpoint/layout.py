@@ -143,7 +143,8 @@ def remove(root: AnyPath, step: int) -> None:
 
 def quarantine(root: AnyPath, step: int) -> str:
     """Moves a checkpoint into `damaged/`, and returns its name there."""
-    name, count = str(step), 1
+    name = str(step)
+    count = 1
     while (root / QUARANTINE / name).exists():
         count += 1
         name = f"{step}-{count}"
@@ -151,7 +152,8 @@ def quarantine(root: AnyPath, step: int) -> str:
         (root / QUARANTINE).mkdir(exist_ok=True)
         (root / str(step)).rename(root / QUARANTINE / name)
         return name
-    source, target = root / str(step), root / QUARANTINE / name
+    source = root / str(step)
+    target = root / QUARANTINE / name
 
     def copy(file: Any) -> None:
         storage.copy_file(file, target / str(file.relative_to(source)))

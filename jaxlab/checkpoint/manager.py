@@ -175,7 +175,8 @@ class _LazyOrbaxManager:
     """Forwards to orbax's own manager, which is slow to import and seldom needed."""
 
     def __init__(self, checkpoints: Checkpoints) -> None:
-        self._checkpoints, self._manager = checkpoints, None
+        self._checkpoints = checkpoints
+        self._manager = None
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):  # probes by `copy`, `inspect` and the like
@@ -398,7 +399,8 @@ def _restore_step(
     log: Sink,
 ) -> Any:
     """Restores one checkpoint; raises `CorruptionError` on all processes or on none."""
-    folder, path = manager.root / str(step), manager.folder / str(step)
+    folder = manager.root / str(step)
+    path = manager.folder / str(step)
     leaves = leaf_types(target)
 
     def verify() -> bool:
@@ -425,7 +427,9 @@ def _restore_step(
 def _run_on_all_processes(work: Callable[[], Any], path: AnyPath) -> Any:
     """Returns `work()`, or raises the same error everywhere if it fails anywhere."""
     kinds = [CheckpointError, UserError, CorruptionError]  # the most severe first
-    result, failure, report = None, None, ""
+    result = None
+    failure = None
+    report = ""
     try:
         result = work()
     except Exception as error:
@@ -468,7 +472,8 @@ def check_compatible(
     """Raises a UserError that names the first field where two JSON values differ."""
     if isinstance(saved, dict) and isinstance(expected, dict):
         for key in [*expected, *(key for key in saved if key not in expected)]:
-            old, new = saved.get(key, "absent"), expected.get(key, "absent")
+            old = saved.get(key, "absent")
+            new = expected.get(key, "absent")
             check_compatible(old, new, f"{field}.{key}", path)
     elif saved != expected:
         raise UserError(

@@ -189,7 +189,8 @@ def restore(folder: AnyPath, target: chex.ArrayTree) -> Any:
     if not targets:
         return target
     with layout.local_workspace(folder) as local, chunks.translate_errors(reading=True):
-        metadata, reader = _read_tree_metadata(folder), None
+        metadata = _read_tree_metadata(folder)
+        reader = None
         if local != folder:
             layout.write_file(local, layout.TREE_METADATA, metadata)
             reader = chunks.Reader(folder)

@@ -91,12 +91,16 @@ def plan_writes(
     """
     load = Counter[int]()
     replicate = len(set(domains)) > 1
-    mesh, peer_of = _find_mesh(leaves), {}
+    mesh = _find_mesh(leaves)
+    peer_of = {}
     if replicate and mesh is not None:
         devices = list(mesh.devices.flat)
         pairs = peer_permutation([domains[d.process_index] for d in devices])
         peer_of = {devices[i]: devices[j] for i, j in pairs or ()}
-    own, received, sent, unreplicated = [], [], set(), set()
+    own = []
+    received = []
+    sent = set()
+    unreplicated = set()
 
     def assign(processes: Iterable[int], size: int) -> int:
         writer = min(processes, key=lambda p: (load[p], p))
@@ -194,7 +198,8 @@ def _broadcast_file(path: Path, size: int, source: int, receives: bool) -> None:
     Every process must finish the collective even if its disk fails, so unreadable data
     is sent as zeros, which the shard checksums then expose.
     """
-    tmp_path, sends = path.with_suffix(".part"), jax.process_index() == source
+    tmp_path = path.with_suffix(".part")
+    sends = jax.process_index() == source
     chunk_size = min(CHUNK_BYTES, next_power_of_two(size))
     with contextlib.ExitStack() as stack:
         reader = writer = None

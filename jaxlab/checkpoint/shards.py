@@ -81,7 +81,9 @@ def write_file(
     `header.shards` is ignored. The file is not fsynced: it survives a crash of the
     process, and after a power failure the checksums reveal lost data.
     """
-    shards, blobs, offset = [], [], 0
+    shards = []
+    blobs = []
+    offset = 0
     for leaf, bounds, data in pieces:
         blob = np.ascontiguousarray(data).reshape(-1).view(np.uint8)
         digest = hashlib.sha256(blob.data).hexdigest()
@@ -113,7 +115,8 @@ def read_header(path: AnyPath) -> tuple[Header, int]:
         prefix = file.read(len(MAGIC) + 40)
         if len(prefix) < len(MAGIC) + 40 or not prefix.startswith(MAGIC):
             raise ValueError("not a snapshot file")
-        digest, size = prefix[len(MAGIC) : -8], int.from_bytes(prefix[-8:], "little")
+        digest = prefix[len(MAGIC) : -8]
+        size = int.from_bytes(prefix[-8:], "little")
         if size > path.stat().st_size:
             raise ValueError("the header is corrupt")
         text = file.read(size)
@@ -150,7 +153,8 @@ def read_index(paths: Sequence[AnyPath]) -> SnapshotIndex:
     An unreadable file is skipped if other files hold replicas of its shards. Raises
     ValueError, naming the bad file, if the snapshot is incomplete or inconsistent.
     """
-    headers, errors = [], []
+    headers = []
+    errors = []
     for path in paths:
         try:
             headers.append((path, *read_header(path)))
@@ -250,7 +254,8 @@ def load_state(
 
         return jax.make_array_from_callback(x.shape, x.sharding, lookup, dtype=x.dtype)
 
-    named, arrays = list(zip(names, leaves, strict=True)), []
+    named = list(zip(names, leaves, strict=True))
+    arrays = []
     for start in range(0, len(named), layout.THREADS):  # bounds the host's memory
         batch = slice(start, start + layout.THREADS)
         arrays += map(to_device, leaves[batch], layout.map_threads(load, named[batch]))

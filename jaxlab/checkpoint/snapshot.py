@@ -291,7 +291,8 @@ def open_snapshots(
     launch_id, run_name = broadcast_from_process_0(
         lambda: [secrets.token_hex(4), _local_run_name(folder)]
     )
-    local_folder, failure = Path(local), ""
+    local_folder = Path(local)
+    failure = ""
     try:
         local_folder = Path(_expand_path(local)) / run_name
         _prepare_folder(local_folder)
@@ -472,7 +473,8 @@ def restore_snapshot(
     """
     while latest := _find_latest(snapshots, after, log):
         (step, count, _), paths, _ = latest
-        state, problem = None, ""
+        state = None
+        problem = ""
         try:
             index, path = read_index(paths), snapshots.folder / f"{step}-*"
             model = json.loads(json.dumps(description)).get("model")

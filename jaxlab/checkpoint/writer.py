@@ -77,7 +77,8 @@ class _Peers:
     """The other processes of one save, as process 0 sees them."""
 
     def __init__(self, key: str) -> None:
-        self._key, self._others = key, range(1, jax.process_count())
+        self._key = key
+        self._others = range(1, jax.process_count())
         self._stages = iter(("started", "committed"))
 
     def announce(self, outcome: str) -> None:
@@ -116,7 +117,8 @@ def _unpack(message: str) -> Any:
 
 def _run_orbax(request: SaveRequest, local: Path, peers: _Peers | None) -> Files:
     """Saves with orbax in `local`, and returns the files of the databases."""
-    folder, files = layout.staging_folder(request.root, request.step), {}
+    folder = layout.staging_folder(request.root, request.step)
+    files = {}
     name = f"{layout.STATE}/ocdbt.process_{jax.process_index()}"
 
     def write(specs: dict[str, Any], context: Any) -> None:
@@ -136,7 +138,8 @@ def _run_orbax(request: SaveRequest, local: Path, peers: _Peers | None) -> Files
         files.update(entry for part in written for entry in part.items())
 
     with chunks.translate_errors(), ThreadPoolExecutor(1, "checkpoint") as pool:
-        record, start = json.loads(request.record), partial(pool.submit, write)
+        record = json.loads(request.record)
+        start = partial(pool.submit, write)
         orbax_io.save(local, request.names, request.shards, record, start)
     return files
 
@@ -183,7 +186,8 @@ def _stage(request: SaveRequest, peers: _Peers) -> None:
 
 
 def _lead(request: SaveRequest, peers: _Peers) -> None:
-    root, step = request.root, request.step
+    root = request.root
+    step = request.step
     check_lock(root)  # orbax's writes do not
     layout.remove_incomplete(root, request.existing)
     if layout.is_committed(root / str(step)):

@@ -44,7 +44,8 @@ def predict(run: config.Run, target: str) -> Prediction:
     Raises:
         UserError: the target or the config is invalid, or there is no compiler.
     """
-    mesh, gpu = open_mesh(target, run.mesh), aot.find_gpu(target)
+    mesh = open_mesh(target, run.mesh)
+    gpu = aot.find_gpu(target)
     # The TPU compiler enforces its limit itself.
     limit = gpu.memory_gib * 2**30 * _read_fraction() if gpu else math.inf
     run = resolve_init(run)
@@ -74,7 +75,8 @@ def _read_fraction() -> float:
 
 def list_memory(prediction: Prediction) -> dict[str, int | float]:
     """Returns a device's bytes by purpose, followed by the two peaks."""
-    state, footprint = prediction.fit.program.abstract, prediction.fit.footprint
+    state = prediction.fit.program.abstract
+    footprint = prediction.fit.footprint
     return {
         "trainable weights": device_bytes(state.params),
         "frozen weights": device_bytes(state.frozen or ()),
@@ -88,8 +90,10 @@ def list_memory(prediction: Prediction) -> dict[str, int | float]:
 
 def format_prediction(prediction: Prediction, target: str) -> Iterator[str]:
     """Yields the lines of the report."""
-    fit, program = prediction.fit, prediction.fit.program
-    run, mesh = program.run, program.mesh
+    fit = prediction.fit
+    program = prediction.fit.program
+    run = program.run
+    mesh = program.mesh
     kind = mesh.devices.flat[0].device_kind
     yield f"target    {mesh.size} x {kind}; compiled, not run"
     yield f"mesh      {run_info.format_axes(mesh)}"
@@ -101,7 +105,8 @@ def format_prediction(prediction: Prediction, target: str) -> Iterator[str]:
     for purpose, size in list_memory(prediction).items():
         if size:
             yield f"{size / 2**30:16.2f} GiB  {purpose}"
-    remedies, budget = search.suggest_remedies(run), "the device's memory"
+    remedies = search.suggest_remedies(run)
+    budget = "the device's memory"
     if gpu := aot.find_gpu(target):
         budget = format_gib(fit.budget)
         yield (

@@ -92,11 +92,14 @@ def make_random_batch(program: "Program") -> "Batch":
     from jaxlab.data import Batch
     from jaxlab.parallel.host_batch import local_rows, put_batch
 
-    run, mesh = program.run, program.mesh
+    run = program.run
+    mesh = program.mesh
     rows = run.batch_size // run.grad_accum_steps
-    local, shape = local_rows(mesh, rows), (run.grad_accum_steps, rows, run.seq_len + 1)
+    local = local_rows(mesh, rows)
+    shape = (run.grad_accum_steps, rows, run.seq_len + 1)
     tokens = np.random.default_rng(0).integers(program.vocab, size=shape, dtype="int32")
-    inputs, targets = tokens[:, local, :-1], tokens[:, local, 1:]
+    inputs = tokens[:, local, :-1]
+    targets = tokens[:, local, 1:]
     documents = 1 + np.cumsum(inputs % 64 == 0, axis=-1, dtype=np.int32)
     segments = documents if run.data.isolate_documents else None
     batch = Batch(inputs, targets, np.ones(inputs.shape, np.float32), segments)
@@ -111,7 +114,8 @@ def build_step(baseline: "Program", mode: Any) -> Any:
     if mode == baseline.overlap_mode:
         return baseline.step
     parallel = dataclasses.replace(baseline.run.parallel, overlap=mode)
-    run, mesh = dataclasses.replace(baseline.run, parallel=parallel), baseline.mesh
+    run = dataclasses.replace(baseline.run, parallel=parallel)
+    mesh = baseline.mesh
     try:
         config.validate(run, config.MeshShape(**mesh.shape))
         program = build_program(run, baseline.vocab, mesh=mesh)

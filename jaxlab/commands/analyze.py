@@ -72,7 +72,8 @@ def _format_summary(times: "StepTimes") -> str:
 
     from jaxlab.health.detectors.step_times.sentences import format_seconds
 
-    total, n = float(np.nansum(times.seconds)), len(times.rank_ids)
+    total = float(np.nansum(times.seconds))
+    n = len(times.rank_ids)
     median = format_seconds(float(np.nanmedian(times.seconds)))
     ranks = f" on {n} ranks" * (n > 1)
     text = (

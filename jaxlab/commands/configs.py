@@ -40,7 +40,8 @@ def _list() -> None:
 
 
 def _copy(name: str, to: str = ".") -> None:
-    source, target = find_config(name), require_local(to, "the copy of a config")
+    source = find_config(name)
+    target = require_local(to, "the copy of a config")
     if target.is_dir():
         target /= source.name
     try:

@@ -92,19 +92,22 @@ def _measure(options: Doctor) -> Any:
     from jaxlab.health.measurement.link_probe import choose_payload_bytes
     from jaxlab.parallel.distributed import resolve_distributed, start_processes
 
-    job, seconds = resolve_distributed(options.distributed), options.timeout
+    job = resolve_distributed(options.distributed)
+    seconds = options.timeout
     with _deadline(
         seconds,
         f"joining the job at {job.coordinator or 'the detected address'}",
         "a process has not started, or cannot reach process 0",
     ):
         start_processes(job, MeshShape())
-        platform, hosts = jax.default_backend(), measure.gather_hosts()
+        platform = jax.default_backend()
+        hosts = measure.gather_hosts()
     with _deadline(seconds, "timing matmuls", "a device or a process hangs"):
         devices = measure.measure_devices()
     with _deadline(seconds, "connecting the hosts", "a link to process 0 has died"):
         dead = measure.find_dead_links()
-    kib, delay = options.payload_kib, np.full(dead.shape, np.nan)
+    kib = options.payload_kib
+    delay = np.full(dead.shape, np.nan)
     nbytes = 1024 * kib if kib else choose_payload_bytes(platform)
     cause = "all hosts connect over TCP, so check the network that collectives use"
     if not dead.any():

@@ -166,7 +166,8 @@ def _fetch_origin(base: "BaseModel", run: "Run", weights: bool) -> "AnyPath | No
 
     if not base.config and not base.missing:  # trained from scratch
         return None
-    spec, reason = base.spec, "it has moved or changed; pass its folder as --base"
+    spec = base.spec
+    reason = "it has moved or changed; pass its folder as --base"
     # A base that moved together with the run is where the config now points.
     candidates = [base] if base.name else [base, base._replace(path=run.init.path)]
     for candidate in [] if base.missing else candidates:

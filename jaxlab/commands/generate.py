@@ -62,11 +62,13 @@ class Generation:
 def main(arguments: list[str]) -> None:
     """Parses the command line and prints the prompt and its continuation."""
     options = vars(parse_options(Generation, arguments, program_name("generate")))
-    folder, code = options.pop("folder"), options.pop("code")
+    folder = options.pop("folder")
+    code = options.pop("code")
     from jaxlab.inference import generation
 
     images, base, prompt = (options.pop(name) for name in ("image", "base", "prompt"))
-    tiles, step = options.pop("tiles"), options.pop("step")
+    tiles = options.pop("tiles")
+    step = options.pop("step")
     if images:
         generation.reject_run_options(folder, base, step)
         generator = generation.load_vlm_generator(folder, images, tiles)

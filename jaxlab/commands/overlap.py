@@ -72,7 +72,9 @@ class ExposedCollective(NamedTuple):
 
 def parse(arguments: list[str]) -> Options:
     """Parses a config and flags as `jaxlab train` does, or raises ConfigError."""
-    base, flags, prog = config.Run(), list(arguments), program_name("overlap")
+    base = config.Run()
+    flags = list(arguments)
+    prog = program_name("overlap")
     if flags and not flags[0].startswith("-"):
         base = config.load(flags.pop(0))
     elif not set(flags) & {"-h", "--help"}:
@@ -167,7 +169,8 @@ def compile_step(
             log=lambda text: None,
         ).sites
         forward: Any = built.overlap_report() if built.overlap_report else None
-    report, memory = overlap.schedule_report(compiled), compiled.memory_analysis()
+    report = overlap.schedule_report(compiled)
+    memory = compiled.memory_analysis()
     exposed = find_exposed(report, compiled.as_text() or "", sites)
     return {
         "asynchronous": report.n_async,
@@ -196,7 +199,8 @@ def find_exposed(
     """
     from jaxlab.overlap.analysis import hlo
 
-    stacks, bodies = hlo.parse_stacks(text), hlo.parse(text).computations.values()
+    stacks = hlo.parse_stacks(text)
+    bodies = hlo.parse(text).computations.values()
     instructions = {name: i for body in bodies for name, i in body.items()}
     empty_windows = {w.name: w.kind for w in report.windows if not w.dots}
     exposed = []
@@ -309,7 +313,8 @@ def main(arguments: list[str]) -> None:
     from jaxlab.overlap.analysis import aot
     from jaxlab.training import program
 
-    target, run = options.target, program.resolve_init(options)
+    target = options.target
+    run = program.resolve_init(options)
     mesh = open_mesh(target, run.mesh)
     if mesh.shape["tensor"] == 1:
         raise ConfigError(

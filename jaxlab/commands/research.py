@@ -198,7 +198,8 @@ class LibraryAdd:
 def main(arguments: list[str]) -> None:
     """Dispatches to the subcommand named by the first argument."""
     command, argv = (arguments[0], arguments[1:]) if arguments else ("--help", [])
-    command, prog = RESEARCH_COMMANDS.get(command, command), program_name("research")
+    command = RESEARCH_COMMANDS.get(command, command)
+    prog = program_name("research")
     if command in ("-h", "--help"):
         print(__doc__)
     elif command in ("open", "try", "confirm", "facts", "paper", "verify"):
@@ -434,7 +435,8 @@ def _status(workspace: str) -> None:
     from jaxlab.research import study
 
     status = study.status(workspace)
-    active, usage = status["active"], status["usage"]
+    active = status["active"]
+    usage = status["usage"]
     print(status["question"])
     line = "{state}, {events} events, last {age:.0f} s ago".format_map(status)
     if status["state"] == "running" and active:

@@ -375,7 +375,8 @@ def _on_stop_signal(callback: Callable[[str], None]) -> Iterator[None]:
 
     def handle(number: int, frame: FrameType | None) -> None:
         nonlocal last
-        now, before = time.monotonic(), last
+        now = time.monotonic()
+        before = last
         last = now
         if now - before > 1 and not (number == SIGHUP and before > -math.inf):
             callback(signal.Signals(number).name)

@@ -36,7 +36,8 @@ def main(arguments: list[str]) -> None:
     """Parses the command line and trains."""
     from jaxlab import config
 
-    dry, target = "--dry-run" in arguments, None
+    dry = "--dry-run" in arguments
+    target = None
     if any(x.partition("=")[0] == "--target" for x in arguments):
         target, arguments = _take_target(arguments)
     run = config.parse(

@@ -145,7 +145,8 @@ def _sum_chunks(loss_fn, chunks, axes, argnums, x_btd, head, targets_bt, mask_bt
         return totals, (dx_btd, dhead)
 
     if axes:
-        sharded, replicated = PartitionSpec(axes), PartitionSpec()
+        sharded = PartitionSpec(axes)
+        replicated = PartitionSpec()
         per_device = jax.shard_map(
             per_device,
             in_specs=(sharded, replicated, sharded, sharded),
@@ -207,7 +208,8 @@ def zeros_like_result(function: Callable[..., Any], *arguments: Any) -> Any:
     """Returns zeros to add a function's results to, also inside a `shard_map`."""
 
     def zeros(aval):
-        x, varying = jnp.zeros(aval.shape, aval.dtype), aval.manual_axis_type.varying
+        x = jnp.zeros(aval.shape, aval.dtype)
+        varying = aval.manual_axis_type.varying
         return collectives.mark_varying(x, tuple(sorted(varying))) if varying else x
 
     jaxpr, shapes = jax.make_jaxpr(function, return_shape=True)(*arguments)

@@ -63,8 +63,10 @@ def plan_tuning(run: Any, model: Model, shapes: chex.ArrayTree) -> TuningPlan:
     Raises:
         ConfigError: a pattern matches no weight, or fields are incompatible.
     """
-    lora, flat = run.lora, jax.tree.leaves_with_path(shapes)
-    names, tree = [weight_name(path) for path, _ in flat], jax.tree.structure(shapes)
+    lora = run.lora
+    flat = jax.tree.leaves_with_path(shapes)
+    names = [weight_name(path) for path, _ in flat]
+    tree = jax.tree.structure(shapes)
     if lora.rank < 0:
         raise ConfigError(f"lora.rank is {lora.rank}, and must be at least 0")
     tokens = tuple(sorted({*(getattr(run, "trainable_tokens", None) or ())}))
@@ -224,7 +226,8 @@ def split_params(
     """
     leaves = dict(zip(plan.roles, plan.tree.flatten_up_to(weights), strict=True))
     adapters = _init_adapters(plan, [x.shape for x in leaves.values()], key)
-    params, frozen = [], []
+    params = []
+    frozen = []
     for index, (name, role) in enumerate(plan.roles.items()):
         adapter = adapters.get(index)
         if (axis := role.token_axis) is not None:
@@ -262,10 +265,12 @@ def split_axis_names(plan: TuningPlan, names: chex.ArrayTree) -> tuple[Any, Any]
     """Splits the model's logical axis names as `split_params` splits its weights."""
     if names is None:
         return None, None
-    params, frozen = [], []
+    params = []
+    frozen = []
     leaves = plan.tree.flatten_up_to(names)
     for axes, role in zip(leaves, plan.roles.values(), strict=True):
-        in_axes, out_axes = (*axes[:-1], None), (*axes[:-2], None, *axes[-1:])
+        in_axes = (*axes[:-1], None)
+        out_axes = (*axes[:-2], None, *axes[-1:])
         trained = LowRank(in_axes, out_axes, plan.scale) if role.adapted else None
         if role.token_axis is not None:
             trained = TokenRows({str(x): (None,) for x in plan.tokens}, role.token_axis)

@@ -51,7 +51,8 @@ def sample_token(
     # At most 0 before the division, so that no temperature overflows.
     logits = logits_bv.astype(jnp.float32)
     logits = (logits - jnp.max(logits, axis=-1, keepdims=True)) / temperature
-    vocab, sample = logits.shape[-1], partial(_sample_candidates, key_b, top_p=top_p)
+    vocab = logits.shape[-1]
+    sample = partial(_sample_candidates, key_b, top_p=top_p)
     count = min(top_k or vocab, vocab)
     if top_p == 1:
         return (
@@ -99,7 +100,8 @@ def _sample_candidates(
 
 def _argmax(x_bn: Float[Array, "b n"]) -> Int[Array, " b"]:
     """Returns the first maximum's index; `jnp.argmax` is three times slower on CPU."""
-    max_b1, last = jnp.max(x_bn, axis=-1, keepdims=True), x_bn.shape[-1] - 1
+    max_b1 = jnp.max(x_bn, axis=-1, keepdims=True)
+    last = x_bn.shape[-1] - 1
     index_bn = jax.lax.broadcasted_iota(jnp.int32, x_bn.shape, 1)
     return jnp.min(jnp.where(x_bn == max_b1, index_bn, last), axis=-1)
 

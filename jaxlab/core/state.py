@@ -64,7 +64,8 @@ def init_state(
     """Returns the train state before the first step; `ema` adds a moving average."""
     average = jax.tree.map(jnp.copy, params) if ema else None
     # Two zeros: one buffer cannot be donated twice.
-    step, skipped = jnp.zeros((), jnp.int32), jnp.zeros((), jnp.int32)
+    step = jnp.zeros((), jnp.int32)
+    skipped = jnp.zeros((), jnp.int32)
     state = TrainState(step, params, tx.init(params), average, skipped)
     return with_frozen(state, frozen)
 

@@ -161,7 +161,8 @@ def apply_gradient(
         The new state, and the scalars `loss`, `grad_norm`, `param_norm`, `finite` and
         `skipped` (steps so far); with `exchange` also `replica_std`.
     """
-    frozen, state = state.frozen, with_frozen(state, None)
+    frozen = state.frozen
+    state = with_frozen(state, None)
     norm = optax.tree.norm(gradient)
     finite = jnp.isfinite(loss) & jnp.isfinite(norm)
     updates, opt_state = tx.update(gradient, state.opt_state, state.params)

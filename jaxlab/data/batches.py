@@ -346,7 +346,8 @@ def _gather_mixed(
     corpora: Sequence[_Sequences], corpus_ab: np.ndarray, index_ab: np.ndarray
 ) -> Batch:
     """Gathers each example from its corpus."""
-    corpus_of, indices = corpus_ab.ravel(), index_ab.ravel()
+    corpus_of = corpus_ab.ravel()
+    indices = index_ab.ravel()
     parts = [
         corpora[corpus].gather(indices[corpus_of == corpus])
         for corpus in np.unique(corpus_of).tolist()
@@ -397,7 +398,8 @@ def _gather_packed(
     offsets, segments = token_offsets(packing, sequences_ab.ravel())
     valid = segments > 0
     used = offsets[valid]
-    inputs, targets = np.zeros(valid.shape, np.int32), np.zeros(valid.shape, np.int32)
+    inputs = np.zeros(valid.shape, np.int32)
+    targets = np.zeros(valid.shape, np.int32)
     inputs[valid], targets[valid] = tokens[np.stack([used, used + 1])]
     mask = np.zeros(valid.shape, np.float32)
     mask[valid] = flags[used + 1] & IN_LOSS > 0

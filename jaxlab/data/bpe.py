@@ -126,7 +126,8 @@ def _learn_merges(
     As in the library, a merged pair keeps its count, and is counted again when another
     merge produces an existing symbol ("aa" + "a" after "a" + "aa").
     """
-    spellings, frequencies = list(words), list(words.values())
+    spellings = list(words)
+    frequencies = list(words.values())
     counts: defaultdict[str, int] = defaultdict(int)
     words_by_pair: defaultdict[str, list[int]] = defaultdict(list)
     for i, word in enumerate(spellings):

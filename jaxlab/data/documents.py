@@ -85,7 +85,8 @@ def _read_records(
     is_arrow = readers.format_suffix(file.path) in (".parquet", ".arrow")
     unit = "row" if is_arrow else "line"
     for count, record in enumerate(records):
-        row, position = record.values, f"{unit} {readers.get_line(record)}"
+        row = record.values
+        position = f"{unit} {readers.get_line(record)}"
         notes = [f"unused column: {name}" for name in names or () if name not in row]
         try:
             texts = _convert_record(row, options, mapping, notes)
@@ -122,9 +123,11 @@ def _convert_record(
     """
     field = options.text_field
     try:
-        text, has_text = readers.get_field(row, field), True
+        text = readers.get_field(row, field)
+        has_text = True
     except KeyError:
-        text, has_text = None, False
+        text = None
+        has_text = False
     has_text = has_text and not mapping
     # A table of texts and conversations has empty cells for the other kind.
     if not has_text or (text in (None, "") and field == "text"):

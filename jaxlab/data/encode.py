@@ -27,7 +27,8 @@ from jaxlab.data.tokenizer import ChatText, Tokenizer, bos_ids, train_bpe
 from jaxlab.errors import UserError
 
 # Characters per chunk, and per batch of chunks that are tokenized in parallel.
-_CHUNK_CHARACTERS, _BATCH_CHARACTERS = 2**18, 2**22
+_CHUNK_CHARACTERS = 2**18
+_BATCH_CHARACTERS = 2**22
 _BPE_CHARACTERS = 2**28  # training on more text costs time and changes few merges
 
 
@@ -185,13 +186,15 @@ def _write_chunks(
         texts = [chunk for chunk in batch if not isinstance(chunk.text, TokenIds)]
         encoded = iter(_encode_chunks(tokenizer, texts))
         for chunk in batch:
-            sink, text = sinks[chunk.split], chunk.text
+            sink = sinks[chunk.split]
+            text = chunk.text
             sink.documents += chunk.last
             if isinstance(text, TokenIds):  # stored as given, without BOS or EOS
                 in_loss = True if text.in_loss is None else text.in_loss
                 sink.write(text.ids.astype(dtype), in_loss, first=True)
                 continue
-            ids, chat = next(encoded), isinstance(text, ChatText)
+            ids = next(encoded)
+            chat = isinstance(text, ChatText)
             if not chat and (note := special_in(text)):
                 special[note] += 1
             # Chat-formatted text brings its own BOS and EOS.
@@ -211,7 +214,8 @@ def _encode_chunks(tokenizer: Tokenizer, chunks: list[_Chunk]) -> list[np.ndarra
     chunks are then encoded after a newline, whose tokens are removed again.
     """
     newline = tokenizer.encode("\n")
-    joint, separate = tokenizer.encode("\na"), [*newline, *tokenizer.encode("a")]
+    joint = tokenizer.encode("\na")
+    separate = [*newline, *tokenizer.encode("a")]
     if joint.tolist() == separate or joint[: newline.size].tolist() != newline.tolist():
         return tokenizer.encode_batch([chunk.text for chunk in chunks])
     texts = [
@@ -326,13 +330,15 @@ def _chunk_conversation(split: str, text: Conversation) -> Iterator[_Chunk]:
 
 
 def _batch_chunks(chunks: Iterable[_Chunk]) -> Iterator[list[_Chunk]]:
-    batch, characters = [], 0
+    batch = []
+    characters = 0
     for chunk in chunks:
         batch.append(chunk)
         characters += len(chunk.text)
         if characters >= _BATCH_CHARACTERS:
             yield batch
-            batch, characters = [], 0
+            batch = []
+            characters = 0
     if batch:
         yield batch
 

@@ -26,7 +26,9 @@ from jaxlab.system import logs
 
 logger = logs.get_logger(__name__)
 
-_INFO, _SPLITS, _STATE = "dataset_info.json", "dataset_dict.json", "state.json"
+_INFO = "dataset_info.json"
+_SPLITS = "dataset_dict.json"
+_STATE = "state.json"
 _SYNTAX = "OWNER/NAME[@REVISION][:CONFIG[:SPLIT]]"
 
 

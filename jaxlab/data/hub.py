@@ -142,7 +142,8 @@ def _request_in_time(request: Callable[[], Any], is_cached: bool) -> Any:
     from huggingface_hub import constants
     from huggingface_hub.utils import httpx
 
-    timeout, future = constants.HF_HUB_ETAG_TIMEOUT, Future()
+    timeout = constants.HF_HUB_ETAG_TIMEOUT
+    future = Future()
     if is_cached and "HF_HUB_ETAG_TIMEOUT" not in os.environ:
         timeout = min(timeout, _CACHED_TIMEOUT_S)
 
@@ -167,7 +168,8 @@ def _probe_listing(name: str, commit: str, kind: str, is_cached: bool) -> None:
 
     def request() -> None:  # `list_repo_tree` would keep retrying after the deadline
         url = f"{constants.ENDPOINT}/api/{kind}s/{name}/tree/{commit}"
-        headers, timeout = utils.build_hf_headers(), _OUTAGE_S
+        headers = utils.build_hf_headers()
+        timeout = _OUTAGE_S
         response = utils.get_session().get(url, headers=headers, timeout=timeout)
         utils.hf_raise_for_status(response)
 
@@ -182,7 +184,8 @@ def _find_commit(name: str, revision: str, cache: Path, kind: str = "model") -> 
     from huggingface_hub import HfApi, errors
     from huggingface_hub.utils import httpx
 
-    api, cached = HfApi(), None
+    api = HfApi()
+    cached = None
     where: dict[str, Any] = {"revision": revision, "repo_type": kind}
     look_up = functools.partial(api.resolve_revision, name, **where)
     describe = functools.partial(api.repo_info, name, timeout=_OUTAGE_S, **where)

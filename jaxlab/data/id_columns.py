@@ -48,8 +48,10 @@ def parse_ids(
             break
     else:
         return None
-    ids, used = _parse_integers(row, name, None), {name}
-    kept, in_loss = np.ones(len(ids), bool), np.ones(len(ids), bool)
+    ids = _parse_integers(row, name, None)
+    used = {name}
+    kept = np.ones(len(ids), bool)
+    in_loss = np.ones(len(ids), bool)
     for kind in sorted(lists.keys() & {*_MASK_COLUMNS, "attention_mask", "labels"}):
         values = _parse_integers(row, lists[kind], len(ids))
         used.add(lists[kind])

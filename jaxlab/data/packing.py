@@ -82,7 +82,8 @@ def pack(flags: TokenArray, length: int, overlong: Overlong = "split") -> Packin
     """
     spans = find_spans(flags)
     document_starts = spans.document_starts
-    kept, counts = np.diff(document_starts, append=len(flags)), ()
+    kept = np.diff(document_starts, append=len(flags))
+    counts = ()
     if overlong != "split":
         kept, counts = _fit_documents(spans, kept, length, overlong)
     targets = np.maximum(kept - 1, 0)
@@ -94,7 +95,8 @@ def pack(flags: TokenArray, length: int, overlong: Overlong = "split") -> Packin
     sizes = np.minimum(np.repeat(targets, num_chunks) - skipped, length)
 
     longest_first = np.argsort(-sizes, kind="stable")
-    starts, sizes = starts[longest_first], sizes[longest_first]
+    starts = starts[longest_first]
+    sizes = sizes[longest_first]
     sequence = _best_fit(np.bincount(sizes, minlength=length + 1), length)
     longest = np.unique(sequence, return_index=True)[1]
     rank = np.empty_like(longest)
@@ -144,7 +146,8 @@ def token_offsets(
     for row, sequence in enumerate(sequences.tolist()):
         if sequence < packing.sequences:
             chunks = slice(*packing.bounds[sequence : sequence + 2])
-            starts, sizes = packing.starts[chunks], packing.sizes[chunks]
+            starts = packing.starts[chunks]
+            sizes = packing.sizes[chunks]
             ends = sizes.cumsum()
             used = np.arange(ends[-1])
             offsets[row, : len(used)] = used + np.repeat(starts - ends + sizes, sizes)
@@ -162,7 +165,8 @@ def _scan(flags: TokenArray) -> Spans:
     previous = False  # whether the token before the block is in the loss
     for offset in range(0, len(flags), _SCAN_SIZE):
         block = flags[offset : offset + _SCAN_SIZE]
-        is_start, in_loss = block & DOCUMENT_START > 0, block & IN_LOSS > 0
+        is_start = block & DOCUMENT_START > 0
+        in_loss = block & IN_LOSS > 0
         is_start[0] |= offset == 0
         after_loss = np.append(previous, in_loss[:-1])
         continues = in_loss & after_loss & ~is_start

@@ -156,7 +156,8 @@ def stream_text(file: AnyPath, encoding: str | None = None) -> Iterator[str]:
         if encoding is not None:
             offset = offset if codecs.lookup(encoding).name in codec else 0
             codec = encoding
-        decoder, data = codecs.getincrementaldecoder(codec)(), data[offset:]
+        decoder = codecs.getincrementaldecoder(codec)()
+        data = data[offset:]
         while True:
             buffered = len(decoder.getstate()[0])
             try:
@@ -176,7 +177,9 @@ def stream_text(file: AnyPath, encoding: str | None = None) -> Iterator[str]:
 
 def read_text(file: AnyPath, encoding: str | None = None) -> str:
     """Returns a file's decoded text, unless it is compressed beyond `MAX_EXPANSION`."""
-    chunks, size, limit = [], 0, MAX_RECORD_CHARACTERS
+    chunks = []
+    size = 0
+    limit = MAX_RECORD_CHARACTERS
     for chunk in stream_text(file, encoding):
         chunks.append(chunk)
         size += len(chunk)
@@ -193,7 +196,8 @@ def split_lines(chunks: Iterator[str], limit: int | None = None) -> Iterator[str
 
     A line is yielded unfinished as soon as it exceeds `limit` characters.
     """
-    newlines, pending = io.IncrementalNewlineDecoder(None, translate=True), []
+    newlines = io.IncrementalNewlineDecoder(None, translate=True)
+    pending = []
     for chunk in itertools.chain(chunks, [None]):
         text = newlines.decode(chunk or "", final=chunk is None)
         first, *rest = text.split("\n")
@@ -260,8 +264,12 @@ def _read_json(
     file: AnyPath, fields: Collection[str], encoding: str | None
 ) -> Iterator[Record]:
     """Yields concatenated JSON records, or those of one array, in any layout."""
-    chunks, decode = stream_text(file, encoding), json.JSONDecoder().raw_decode
-    text, pos, line, in_array = "", 0, 1, None
+    chunks = stream_text(file, encoding)
+    decode = json.JSONDecoder().raw_decode
+    text = ""
+    pos = 0
+    line = 1
+    in_array = None
     while True:
         start = pos
         pos = _JSON_SEPARATORS.match(text, pos).end()  # pyright: ignore[reportOptionalMemberAccess]
@@ -271,7 +279,8 @@ def _read_json(
             pos += in_array
             continue
         if in_array and text[pos : pos + 1] == "]":
-            in_array, pos = False, pos + 1
+            in_array = False
+            pos = pos + 1
             continue
         try:
             value, end = decode(text, pos)
@@ -282,7 +291,8 @@ def _read_json(
                 raise _too_large(file, f"line {line}") from None
             more = min(size, MAX_RECORD_CHARACTERS - size)
             if at_end and (chunk := _read_more(chunks, more)):
-                text, pos = text[pos:] + chunk, 0
+                text = text[pos:] + chunk
+                pos = 0
                 continue
             if pos == len(text):
                 return

@@ -19,10 +19,13 @@ from jaxlab.data.tokenizer import Tokenizer
 
 IN_LOSS, DOCUMENT_START = 1, 2
 """Bits of a token's flags: included in the loss; first token of a document."""
-IN_THE_LOSS, AS_CONTEXT = "response in the loss", "response as context"
+IN_THE_LOSS = "response in the loss"
+AS_CONTEXT = "response as context"
 _UNUSED = "unused column: "
 _MAX_NOTES = 200  # notes quote the data, so there could be as many as records
-_EXAMPLE_TOKENS, _EXAMPLE_PARTS, _EXAMPLE_WIDTH = 2**16, 8, 240
+_EXAMPLE_TOKENS = 2**16
+_EXAMPLE_PARTS = 8
+_EXAMPLE_WIDTH = 240
 
 
 @dataclasses.dataclass
@@ -65,7 +68,8 @@ class Report:
     @classmethod
     def from_json(cls, value: Mapping[str, Any]) -> Report:
         """Inverts `to_json`."""
-        first, skipped = dict(value["first"]), list(value["skipped_files"])
+        first = dict(value["first"])
+        skipped = list(value["skipped_files"])
         return cls(value["rows"], Counter(value["notes"]), first, skipped)
 
     def lines(self) -> Iterator[str]:
@@ -106,7 +110,8 @@ def format_example(
         runs = list(itertools.pairwise(edges))
         yield f"example with its loss mask ({mask.sum():,} of {len(mask):,} tokens):"
         for a, b in runs[:_EXAMPLE_PARTS]:
-            text, half = decode(ids[start + a : start + b]), _EXAMPLE_WIDTH // 2
+            text = decode(ids[start + a : start + b])
+            half = _EXAMPLE_WIDTH // 2
             if len(text) > _EXAMPLE_WIDTH:
                 text = f"{text[:half]} \u2026 {text[-half:]}"
             yield f"  {'loss   ' if mask[a] else 'context'} {text!r}"

@@ -72,7 +72,8 @@ class ShardedArray:
 
     def split(self, index: int) -> tuple[ShardedArray, ShardedArray]:
         """Returns the elements before `index` and the rest, without reading them."""
-        head, tail = [], []
+        head = []
+        tail = []
         for shard, start in zip(self.shards, self._bounds.tolist(), strict=False):
             size = min(max(index - start, 0), shard.size)
             offset = shard.offset + size * np.dtype(shard.dtype).itemsize
@@ -92,7 +93,9 @@ class ShardedArray:
                 count = min(size, self.shards[number].size - within)
                 target = values[filled : filled + count]
                 ranges.setdefault(number, []).append((within, target))
-                start, size, filled = start + count, size - count, filled + count
+                start = start + count
+                size = size - count
+                filled = filled + count
                 number += 1
         map_files(
             lambda number: self._fill(self.shards[number], ranges[number]),

@@ -122,7 +122,10 @@ def plan_split(documents: Iterable[tuple[str, str]], fraction: float) -> Split:
     is held out and the one with the highest is not.
     """
     chats = 0
-    count, characters, lowest, highest = 0, 0, 2**64, 0
+    count = 0
+    characters = 0
+    lowest = 2**64
+    highest = 0
     named: Counter[str] = Counter()
     for name, text in documents:
         count += 1

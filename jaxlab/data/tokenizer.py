@@ -198,10 +198,12 @@ def split_prompt(tokenizer: Tokenizer, prompt: str) -> tuple[list[int], str]:
     prompt that ends in a lone space token is out of distribution. The space is dropped,
     and the completion supplies it.
     """
-    start, space = bos_ids(tokenizer), ""
+    start = bos_ids(tokenizer)
+    space = ""
     joins_space = len(tokenizer.encode("a a")) == len(tokenizer.encode("a")) + 1
     if prompt[1:].endswith(" ") and joins_space:
-        prompt, space = prompt[:-1], " "
+        prompt = prompt[:-1]
+        space = " "
     ids = tokenizer.encode(prompt).tolist()
     return ids if start and ids[: len(start)] == start else [*start, *ids], space
 
@@ -240,10 +242,13 @@ def stream_decoder(
         # with some decoders, to one for each byte.
         incomplete = min(len(text) - len(text.rstrip("\ufffd")), 3)
         ready = text[: len(text) - incomplete]
-        new, emitted = ready[emitted:], max(emitted, len(ready))
+        new = ready[emitted:]
+        emitted = max(emitted, len(ready))
         if text and not incomplete:
             # Keep these ids as context: some decoders drop the first token's space.
-            context, ids, emitted = ids, [], 0
+            context = ids
+            ids = []
+            emitted = 0
             context_text = tokenizer.decode(context)
         elif not text and context_text:
             ids = []  # a special token
@@ -334,7 +339,8 @@ class _SubwordTokenizer:
         }
         # SmolLM2 declares a chat marker as its BOS token.
         template = str(self.settings.get("chat_template"))
-        markers, others = [], []
+        markers = []
+        others = []
         for name in self._special:
             chat = name not in generic or (name in template and name not in _GENERIC)
             (markers if chat else others).append(re.escape(name))

@@ -116,7 +116,8 @@ def max_min_rates(capacity: np.ndarray, routes: np.ndarray) -> np.ndarray:
     Raises:
         ValueError: a flow has no links to bound its rate, or a link is unknown.
     """
-    capacity, routes = np.asarray(capacity, float), np.asarray(routes, int)
+    capacity = np.asarray(capacity, float)
+    routes = np.asarray(routes, int)
     used = routes >= 0
     if (~used.any(1)).any():
         raise ValueError(f"flow {int((~used.any(1)).argmax())} has no link")
@@ -125,7 +126,8 @@ def max_min_rates(capacity: np.ndarray, routes: np.ndarray) -> np.ndarray:
     # Padding maps to an extra link of infinite capacity.
     route = np.where(used, routes, len(capacity))
     spare = np.append(capacity, np.inf)
-    rate, unsaturated = np.zeros(len(route)), np.ones(len(route), bool)
+    rate = np.zeros(len(route))
+    unsaturated = np.ones(len(route), bool)
     level = 0.0
     while unsaturated.any():
         count = np.bincount(route[unsaturated].ravel(), minlength=len(spare))
@@ -176,7 +178,8 @@ def flow_links(clos: Clos, flows: Flows, paths: Paths) -> np.ndarray:
     core = clos.pods * clos.spines * clos.cores
     egress = (flows.source * clos.nics + flows.nic) * clos.ports + paths.source_port
     ingress = (flows.target * clos.nics + flows.nic) * clos.ports + paths.target_port
-    src, dst = flows.source % clos.groups, flows.target % clos.groups
+    src = flows.source % clos.groups
+    dst = flows.target % clos.groups
     uses_spine = _uses_spine(clos, flows, paths)
     uplink = (src * clos.ports + paths.source_port) * clos.spines + paths.spine
     downlink = (dst * clos.ports + paths.target_port) * clos.spines + paths.spine
@@ -219,7 +222,8 @@ def route_planned(clos: Clos, flows: Flows) -> Paths:
     for stream in np.unique(key := pair * clos.ports + port):
         members = np.flatnonzero(key == stream)
         position[members] = np.arange(len(members))
-    spine, round_ = position % clos.spines, position // clos.spines
+    spine = position % clos.spines
+    round_ = position // clos.spines
     return Paths(port, port, spine, round_ % clos.cores)
 
 
@@ -314,7 +318,8 @@ def _reroute(
     dead: Sequence[Uplink],
     drop: float,
 ) -> Paths:
-    capacity, spine = capacities(clos), paths.spine.copy()
+    capacity = capacities(clos)
+    spine = paths.spine.copy()
     uses_spine = _uses_spine(clos, flows, paths)
     for flow in moving[uses_spine[moving]]:
         route = flow_links(clos, flows, paths._replace(spine=spine))

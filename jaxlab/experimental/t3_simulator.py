@@ -190,9 +190,11 @@ def _run_events(
     Stages run in sequence, and so do transfers. The callbacks `finished` (a stage
     ended) and `arrived` (a piece arrived) return the transfers that become ready.
     """
-    waiting, queue = deque(stages), deque(sends)
+    waiting = deque(stages)
+    queue = deque(sends)
     in_flight: list[tuple[float, Tag, float]] = []
-    stage, transfer = None, None
+    stage = None
+    transfer = None
     # Remaining fill, compute time and memory traffic of the stage and the transfer.
     fill = work = reads = wire = moves = 0.0
     now = computed = sent = received = memory = 0.0
@@ -230,7 +232,8 @@ def _run_events(
         if fill:
             fill = _consume(fill, dt * stage_rate)
         else:
-            work, reads = _consume(work, dt), _consume(reads, dt * stage_rate)
+            work = _consume(work, dt)
+            reads = _consume(reads, dt * stage_rate)
         if stage is not None and not (fill or work or reads):
             computed = now
             queue.extend(finished(stage.tag))
@@ -276,7 +279,8 @@ def _stages(sublayer: Sublayer, hardware: Hardware, *, fused: bool) -> list[_Sta
     """
     stages: list[_Stage] = []
     seen = 0.0  # bytes of the right operand that have been read at least once
-    size, tile = sublayer.itemsize, hardware.tile
+    size = sublayer.itemsize
+    tile = hardware.tile
     stage_area = float(
         hardware.compute_units * tile * tile
     )  # output elements per stage
@@ -284,7 +288,8 @@ def _stages(sublayer: Sublayer, hardware: Hardware, *, fused: bool) -> list[_Sta
     left_bytes = float(sublayer.m * sublayer.k * size)
     right_bytes = float(sublayer.k * sublayer.n * size)
     for i in range(sublayer.devices):
-        remaining, piece = chunk, 0
+        remaining = chunk
+        piece = 0
         while remaining > 1e-6 * chunk:
             area = min(stage_area, remaining)
             fraction = area / (sublayer.m * sublayer.n)
@@ -436,7 +441,8 @@ def _traffic(sublayer: Sublayer, hardware: Hardware, policy: Policy) -> Traffic:
     1 chunks arrive, and T3 reads only N - 2, since the first comes straight from the
     GEMM.
     """
-    count, chunk = sublayer.devices, sublayer.chunk
+    count = sublayer.devices
+    chunk = sublayer.chunk
     fused = policy in ("t3", "t3_mca")
     near_memory = fused or policy == "ideal_nmc"
     reads, writes = _gemm_traffic(sublayer, hardware, fused=near_memory)

@@ -37,7 +37,8 @@ def coordination_service(address: str, processes: int) -> Iterator[None]:
 def make_profile_options() -> Any:
     """Returns the cheapest profiler options that still record XLA's operations."""
     options = jax.profiler.ProfileOptions()
-    options.host_tracer_level, options.python_tracer_level = 1, 0
+    options.host_tracer_level = 1
+    options.python_tracer_level = 0
     options.enable_hlo_proto = False
     return options
 
@@ -52,7 +53,8 @@ def capture_profile_if_free() -> Iterator[list[Any]]:
     """
     profiles: list[Any] = []
     sessions: list[Any] = []
-    create_session, lock = _profiler.ProfilerSession, threading.Lock()
+    create_session = _profiler.ProfilerSession
+    lock = threading.Lock()
 
     def stop() -> list[Any]:
         with lock:

@@ -18,7 +18,8 @@ def drain_command(event: Mapping[str, Any], slurm: bool) -> Sequence[str]:
     """Returns the command that drains an event's node; () if none is needed."""
     if event.get("event") != "hardware" or event.get("verdict") != "broken":
         return ()
-    node, reason = str(event["node"]), str(event["reason"])
+    node = str(event["node"])
+    reason = str(event["reason"])
     if slurm:
         args = f"nodename={node}", "state=drain", f"reason={reason}"
         return "scontrol", "update", *args

@@ -164,7 +164,8 @@ def is_computing(state: Mapping[str, Any]) -> bool:
     if "began" not in state or state["stopped"]:
         return False
     start, start_cpu = state["began"]
-    seconds, cpu = state["told"] - start, state["used"] - start_cpu
+    seconds = state["told"] - start
+    cpu = state["used"] - start_cpu
     return seconds >= BUSY_WINDOW_S and cpu >= BUSY_CORES * seconds
 
 
@@ -209,7 +210,8 @@ def build_job_status(
 
     codes = [state.get("code") for state in by_rank]
     phase = column("phase", Phase.STARTING, int)
-    enter, leave = column("enter_seq", 0, int), column("exit_seq", 0, int)
+    enter = column("enter_seq", 0, int)
+    leave = column("exit_seq", 0, int)
     busy = np.array([is_computing(state) for state in by_rank], bool)
     phase[busy & (phase == Phase.STEP) & (enter == leave)] = Phase.OTHER
     failed = np.array([bool(code) for code in codes], bool)

@@ -148,7 +148,8 @@ def decide(
     seconds that a restart would take to get back to `step`.
     """
     config = config or SteerConfig()
-    kind, ranks = diagnosis.kind, diagnosis.ranks
+    kind = diagnosis.kind
+    ranks = diagnosis.ranks
     if kind == Kind.HEALTHY:
         return _clear_suspicion(job, now, config), CONTINUE
     job = _update_suspicion(job, diagnosis, now)
@@ -287,7 +288,8 @@ def _handle_slowdown(job, diagnosis, now, step, slowdown, config) -> tuple[Job, 
 
 def _cover_links(links: tuple[tuple[int, int], ...]) -> tuple[int, ...]:
     """Returns a greedy vertex cover: few ranks that together touch every link."""
-    uncovered, cover = list(links), []
+    uncovered = list(links)
+    cover = []
     while uncovered:
         ends = [rank for link in uncovered for rank in link]
         busiest = max(sorted(set(ends)), key=lambda r: (ends.count(r), r))

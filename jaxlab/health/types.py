@@ -326,7 +326,8 @@ def align(
     begin = np.fmax(start, previous_exit)
     arrive = np.maximum(enter, begin)
     frozen = np.minimum(paused, leave - arrive)
-    local, wait = arrive - begin + frozen, leave - arrive - frozen
+    local = arrive - begin + frozen
+    wait = leave - arrive - frozen
     valid = np.isfinite(rows).all(1) & (phase == Phase.STEP)
     valid &= (enter >= start) & (leave >= arrive) & (paused >= 0)
     kept = np.flatnonzero(valid)
@@ -342,14 +343,16 @@ def align(
     common = rank_counts == len(np.unique(rank[kept]))
     row_index = np.cumsum(common) - 1
     is_common = common[row]
-    kept, row = kept[is_common], row_index[row[is_common]]
+    kept = kept[is_common]
+    row = row_index[row[is_common]]
 
     def table(values: np.ndarray) -> np.ndarray:
         out = np.full((int(common.sum()), n), np.nan)
         out[row, rank[kept]] = values[kept]
         return out
 
-    wait_tn, local_tn = table(wait), table(local)
+    wait_tn = table(wait)
+    local_tn = table(local)
     return Window(
         local=local_tn,
         wait=wait_tn,
@@ -364,7 +367,8 @@ def _unwrap_epochs(number: np.ndarray, rank: np.ndarray) -> np.ndarray:
     if not ((np.diff(number) < 0) & (np.diff(rank) == 0)).any():
         return number
     number = np.nan_to_num(number, posinf=0, neginf=0)
-    span, logs = np.ptp(number) + 1, []
+    span = np.ptp(number) + 1
+    logs = []
     for log in np.split(number, np.flatnonzero(np.diff(rank)) + 1):
         height = log - log.min()
         restarts = (height[1:] < height[:-1]) & (2 * height[1:] <= height[:-1])

@@ -121,7 +121,8 @@ class _TimingMonitor(Monitor):
     def __init__(self, timeline: Any) -> None:
         from jaxlab.health.monitor_runtime.preemption import poll_sigterm
 
-        self._timeline, self._recorder = timeline, timeline.recorder
+        self._timeline = timeline
+        self._recorder = timeline.recorder
         self._block_profiler = self._make_profiler()
         self._save_requests = poll_sigterm(lambda: timeline.step_number)
 
@@ -136,7 +137,8 @@ class _TimingMonitor(Monitor):
 
     @contextlib.contextmanager
     def pause(self, name: str) -> Iterator[None]:
-        recorder, phase = self._recorder, PAUSE_PHASES.get(name, Phase.OTHER)
+        recorder = self._recorder
+        phase = PAUSE_PHASES.get(name, Phase.OTHER)
         with self.section(name if name in PAUSE_PHASES else "pause"):
             with recorder.phase(phase) if recorder else contextlib.nullcontext():
                 yield
@@ -252,7 +254,8 @@ def monitor(
     from jaxlab.health.monitor_runtime.reporter import Reporter
 
     folder = None if logdir is None else LogFolder(logdir)
-    reporter, error = None, None
+    reporter = None
+    error = None
     try:
         with _open_monitor(has_reporter=True) as health:
             health.findings = findings = list[Finding]()

@@ -66,7 +66,9 @@ class Harness:
         chat: bool = False,
     ) -> None:
         super().__init__()
-        self.trained, self.length, self.chat = trained, length, chat
+        self.trained = trained
+        self.length = length
+        self.chat = chat
         self.tokenizer = trained.tokenizer
         self.model = build_model(trained.model, self.tokenizer.vocab_size)
         stop_ids = {self.tokenizer.eos, end_of_turn_id(self.tokenizer), *ends}
@@ -173,7 +175,8 @@ class Harness:
     ) -> tuple[list[int], list[int]]:
         """Encodes both texts, moving trailing whitespace to the continuation."""
         stripped = context.rstrip()
-        continuation, context = context[len(stripped) :] + continuation, stripped
+        continuation = context[len(stripped) :] + continuation
+        context = stripped
         context_ids, all_ids = map(self._encode, (context, context + continuation))
         if not context:
             context_ids = bos_ids(self.tokenizer) or [self.tokenizer.eos]
@@ -192,7 +195,8 @@ class Harness:
             width = min(bucket_length(sizes[order[0]]), self.length + 1)
             vocab = self.tokenizer.vocab_size
             rows = int(np.clip(_MAX_LOGITS // (width * vocab), 1, 32))
-            batch, order = order[:rows], order[rows:]
+            batch = order[:rows]
+            order = order[rows:]
             tokens_bt = np.zeros((rows, width), np.int32)
             scored_bt = np.zeros((rows, width - 1), bool)
             for row, index in enumerate(batch):
@@ -217,7 +221,8 @@ class Harness:
         seed: int,
     ) -> list[str]:
         """Generates one batch of completions."""
-        texts, done = [""] * len(prompts), [False] * len(prompts)
+        texts = [""] * len(prompts)
+        done = [False] * len(prompts)
         # A chat's answer is a text of its own; any other continues the prompt.
         decoders = [
             stream_decoder(self.tokenizer, () if self.chat else x) for x in prompts
@@ -274,7 +279,8 @@ def evaluate(
     class HarnessLM(Harness, LM):
         """The harness accepts only subclasses of `LM`."""
 
-    model, manager = HarnessLM(trained, *options), TaskManager()
+    model = HarnessLM(trained, *options)
+    manager = TaskManager()
     task_specs: list[Any] = []
     for task in tasks:
         if Path(task).suffix in (".yaml", ".yml"):

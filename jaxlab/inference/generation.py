@@ -37,7 +37,8 @@ def load_hf_as_trained(folder: str | AnyPath) -> "trained.TrainedModel":
     """
     from jaxlab.training import trained
 
-    model, tokenizer = hf.load_config(folder), load_tokenizer(folder)
+    model = hf.load_config(folder)
+    tokenizer = load_tokenizer(folder)
     model, params = _load_sharded(folder, fit_vocab(model, tokenizer.vocab_size))
     run = config.Run(
         model=model,
@@ -53,7 +54,8 @@ def _load_sharded(folder: str | AnyPath, model: config.GPT) -> tuple[config.GPT,
     shardings = None
     if jax.device_count() > 1:
         mesh = make_mesh(config.MeshShape(data=1, fsdp=jax.device_count()))
-        shapes, names = models.param_shapes(model), gpt.param_axis_names(model)
+        shapes = models.param_shapes(model)
+        names = gpt.param_axis_names(model)
         shardings = weight_shardings(shapes, names, mesh)
     return hf.load_params(folder, model, shardings)
 
@@ -104,7 +106,8 @@ def load_generator(
         tokenizer = load_tokenizer(folder)
         if loading.done():  # finishing this early means an error: raise it now
             loading.result()
-        stop_ids, size = hf.load_eos_ids(folder) or tokenizer.eos, model.vocab or 0
+        stop_ids = hf.load_eos_ids(folder) or tokenizer.eos
+        size = model.vocab or 0
 
         def encode_prompt(prompt: str) -> tuple[list[int], str]:
             ids = tokenizer.encode(ChatText(prompt)).tolist()
@@ -155,7 +158,8 @@ def load_vlm_generator(
         raise UserError(f"{folder} is an adapter; export the run without --adapter")
     if find_config(folder).is_file() and not hf.is_checkpoint(folder):
         raise UserError(f"{folder} is a run; --image needs its `jaxlab export`")
-    model, tokenizer = vlm.load_config(folder), load_tokenizer(folder)
+    model = vlm.load_config(folder)
+    tokenizer = load_tokenizer(folder)
     pixels = [*map(vlm.read_image, image_files)]
     settings = vlm.load_image_config(folder)
     settings = dataclasses.replace(settings, split=settings.split and tiles)
@@ -227,7 +231,8 @@ def stream_chat(
     Raises:
         UserError: the tokenizer has no chat template.
     """
-    template, history = Template(generator.tokenizer), []
+    template = Template(generator.tokenizer)
+    history = []
 
     def add_turn(role: str, text: str) -> None:
         # Some templates of vision-language models drop content that is not a list.

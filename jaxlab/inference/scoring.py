@@ -145,7 +145,8 @@ def main(arguments: list[str]) -> None:
     scores = rescore_run(Path(folder), code, prefix, holdout)
     if holdout:
         write_text(Path(folder, "blocks.json"), json.dumps(scores.tolist()))
-    loss, path = float(scores.mean()), _find_output(Path(folder)) / "metrics.jsonl"
+    loss = float(scores.mean())
+    path = _find_output(Path(folder)) / "metrics.jsonl"
     rows = [json.loads(line) for line in path.read_text().splitlines()]
     last = next((row for row in reversed(rows) if "eval/loss" in row), rows[-1])
     print(f"eval/loss {loss:.6f}; the run reported {last.get('eval/loss')}")

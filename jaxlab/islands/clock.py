@@ -89,13 +89,15 @@ def rescale(progress: Progress, steps: int) -> Progress:
 
 def find_common_step(a: Progress, b: Progress) -> int | None:
     """Returns the step of the latest common ancestor, in the steps of `a`."""
-    ours, theirs = _lineage(a), _lineage(rescale(b, a.steps))
+    ours = _lineage(a)
+    theirs = _lineage(rescale(b, a.steps))
     return max((min(ours[k], theirs[k]) for k in ours if k in theirs), default=None)
 
 
 def inherit_ancestors(own: Progress, partner: Progress) -> dict[str, int]:
     """Returns an island's ancestors after it has taken in the partner's weights."""
-    ours, theirs = own.ancestors, _lineage(rescale(partner, own.steps))
+    ours = own.ancestors
+    theirs = _lineage(rescale(partner, own.steps))
     latest = {k: max(ours.get(k, 0), theirs.get(k, 0)) for k in {*ours, *theirs}}
     recent = sorted(latest, key=lambda k: (-latest[k], k))[:MAX_ANCESTORS]
     return {k: latest[k] for k in recent}

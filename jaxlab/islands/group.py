@@ -54,9 +54,12 @@ class Group:
         log: logs.Sink,
     ) -> None:
         """Starts at `progress`; `final_path` keeps the final model for latecomers."""
-        self._peers, self._exchange, self._format = peers, exchange, state_format
+        self._peers = peers
+        self._exchange = exchange
+        self._format = state_format
         self._network = peers if isinstance(peers, GroupPeers) else None
-        self._final_path, self._log = final_path, log
+        self._final_path = final_path
+        self._log = log
         self._name = clock.island_name(progress.island)
         self._runner = Runner(peers, exchange, progress.step, logger.warning, progress)
         self._next_final_check = self._failed_fetches = 0
@@ -149,7 +152,8 @@ class Group:
                 adopted = self._adopt_from(source, state)
                 if adopted is not state and self.is_done:
                     return adopted
-                state, self._failed_fetches = adopted, self._failed_fetches + 1
+                state = adopted
+                self._failed_fetches = self._failed_fetches + 1
             self._runner.serve(state)
             time.sleep(POLL_S)
         self._poll_stages(TRAINING)
@@ -228,7 +232,8 @@ class Group:
 
     def _adopt(self, path: Path, state: Any) -> Any:
         """Loads a serialized state, and moves the clock up to it."""
-        index, target = shards.read_index([path]), self._format.select(state)
+        index = shards.read_index([path])
+        target = self._format.select(state)
         if index.leaves != leaf_types(target):
             raise ValueError("its arrays are not those of this island")
         own = self.progress

@@ -88,8 +88,10 @@ class IslandLoop:
             tx = islands.island_optimizer(optax.identity(), **outer)
         except ValueError as error:
             raise ConfigError(f"island: {error}") from error
-        self._config, self._init_outer = config, tx.init
-        name, fingerprint = config.resolved_name(), _fingerprint(trained, config)
+        self._config = config
+        self._init_outer = tx.init
+        name = config.resolved_name()
+        fingerprint = _fingerprint(trained, config)
         self._final_path = bootstrap.locate_final(
             config.rendezvous, fingerprint, profile
         )
@@ -106,7 +108,9 @@ class IslandLoop:
         )
         self.index = self._peers.ticket()
         self._group: Group | None = None
-        self._step, self._is_in_step, self._has_warned = start, False, False
+        self._step = start
+        self._is_in_step = False
+        self._has_warned = False
 
     def __iter__(self) -> Iterator[int]:
         try:
@@ -127,7 +131,8 @@ class IslandLoop:
         """
         if not self._is_in_step:
             raise ConfigError("call island.sync once a step, in `for step in island`")
-        self._is_in_step, trees = False, (params, *others)
+        self._is_in_step = False
+        trees = (params, *others)
         arrays = _list_arrays(trees)
         if self._group is None:  # only now, as weights may be loaded after `join`
             self._outer = self._init_outer(_select_trained(params))

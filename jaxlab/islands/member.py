@@ -134,7 +134,8 @@ def _build_profile(
     settings: Any, program: ProgramSpec, description: dict[str, Any]
 ) -> profiles.Profile:
     """Collects the hyperparameters that the fingerprint does not cover."""
-    run, values = program.run, {}
+    run = program.run
+    values = {}
     for name in ("optimizer", "z_loss", "ema", "lora", "trainable"):
         values |= _flatten_config(name, to_json(getattr(run, name)))
     values["init"] = description.get("frozen", {}).get("fingerprint", "")[:12]
@@ -232,8 +233,12 @@ class Member(NoPeers):
         peers: Peers,
     ) -> None:
         """Takes the arguments of `open_member`, and the connected peers."""
-        self._settings, self._program, self._peers = settings, program, peers
-        self._to_saved, self._description, self._log = to_saved, description, log
+        self._settings = settings
+        self._program = program
+        self._peers = peers
+        self._to_saved = to_saved
+        self._description = description
+        self._log = log
         self._name = settings.resolved_name()
         self._out = require_local(program.run.out, "--out of an island")
         self._group: Future[Group] = Future()
@@ -252,7 +257,8 @@ class Member(NoPeers):
         self.data_offset = bootstrap.assign_data_offset(
             self._out, self._peers, self._name, self._log
         )
-        restored, peer_round = restore(), self._peers.place()
+        restored = restore()
+        peer_round = self._peers.place()
         progress = self._load_progress(restored)
         exchange = build_exchange(self._settings, self._program)
         if restored is None or self._is_behind(restored[1], peer_round):
@@ -274,7 +280,8 @@ class Member(NoPeers):
 
     def _load_progress(self, restored: tuple[State, int] | None) -> Progress:
         """Returns the clock and the lineage of the state in the run folder."""
-        run, step = self._program.run, restored[1] if restored else 0
+        run = self._program.run
+        step = restored[1] if restored else 0
         ancestors = bootstrap.load_ancestors(self._out, step)
         if restored is None:
             ancestors[clock.ROOT + Path(run.init.path or "").name] = 0
@@ -343,14 +350,17 @@ class Member(NoPeers):
 
     def sync(self, step: int, state: State, write: WriteScalars, final: bool) -> State:
         """Advances the exchanges; logs metrics a step late to avoid blocking."""
-        group, before = self._group.result(), self._stats
+        group = self._group.result()
+        before = self._stats
         state = group.sync(step, state, final)
         self._save_lineage(group.progress)
         if self._unlogged_step is not None:
             write(self._unlogged_step, stats_to_metrics(before))
-        step, stats = group.progress.step, group.runner.stats
+        step = group.progress.step
+        stats = group.runner.stats
         is_new = (stats.rounds, stats.adoptions) != (before.rounds, before.adoptions)
-        self._stats, self._unlogged_step = stats, step if is_new else None
+        self._stats = stats
+        self._unlogged_step = step if is_new else None
         if is_new and (final or group.is_done):
             write(step, stats_to_metrics(stats))
         return state

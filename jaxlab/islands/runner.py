@@ -113,13 +113,17 @@ class Runner:
         """Starts after `step` steps, with the clock `progress`; `log` gets warnings."""
         self.progress = progress
         self._fetch_request: str | None = None
-        self._peers, self._spec, self._log = peers, exchange, log
+        self._peers = peers
+        self._spec = exchange
+        self._log = log
         self._fragments = [FragmentState(i) for i in range(exchange.fragments)]
         self._threads = ThreadPoolExecutor(exchange.fragments + 1, "island")
         self._requests: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
-        self._closed, self._last_warning = False, ""
+        self._closed = False
+        self._last_warning = ""
         self._state: Any = None
-        self._step, self._first_step = step, step
+        self._step = step
+        self._first_step = step
         self._start_time = time.monotonic()
         self.stats = ExchangeStats()
 
@@ -145,7 +149,8 @@ class Runner:
                     self._wait(fragment.pending.result)
                     self._finish_exchange(fragment, fragment.pending)
             self._closed = True
-        state, self._state = self._state, None
+        state = self._state
+        self._state = None
         return state
 
     def serve(self, state: Any) -> None:
@@ -157,7 +162,8 @@ class Runner:
 
     def take_fetch_request(self) -> str | None:
         """Returns, once, the partner whose whole state this island should adopt."""
-        name, self._fetch_request = self._fetch_request, None
+        name = self._fetch_request
+        self._fetch_request = None
         return name
 
     def restart(self, progress: Progress) -> None:
@@ -229,12 +235,14 @@ class Runner:
         link_timeout = min(2 * fragment.transfer_seconds, MAX_LINK_TIMEOUT_S)
         round_time = self._spec.inner_steps * step_time
         timeout = max(round_time, MIN_TIMEOUT_S, link_timeout)
-        pending, index = PendingExchange(Future()), fragment.number
+        pending = PendingExchange(Future())
+        index = fragment.number
 
         def build_offer(state: chex.ArrayTree) -> chex.ArrayTree:
             pending.offer = self._spec.offer(state, index)
             pending.offer_step = self._step
-            pending.offer_time, pending.is_stale = time.monotonic(), False
+            pending.offer_time = time.monotonic()
+            pending.is_stale = False
             if own := self.progress:
                 pending.progress = own._replace(step=own.step - fragment.lag)
             return pending.offer.message
@@ -270,7 +278,9 @@ class Runner:
         if received is None or pending.is_stale:
             return
         sent = sum(x.nbytes for x in jax.tree.leaves(pending.offer.message))
-        plan, partner, distance = MergePlan(), None, None
+        plan = MergePlan()
+        partner = None
+        distance = None
         if pending.progress is not None:
             inner_steps = self._spec.inner_steps
             partner = received.progress or clock.estimate_progress(

@@ -206,7 +206,8 @@ def compile_generation(
 @functools.cache
 def _compile(model, rows, size, temperature, top_k, top_p, vocab) -> Programs:
     int32 = partial(jax.ShapeDtypeStruct, dtype=jnp.int32)
-    params, per_sequence = gpt.param_shapes(model), int32((rows,))
+    params = gpt.param_shapes(model)
+    per_sequence = int32((rows,))
     cache = jax.eval_shape(lambda: empty_backend_cache(model, rows, size.slots))
     key = jax.eval_shape(lambda: jax.random.key(0))
     sampling = {"temperature": temperature, "top_k": top_k, "top_p": top_p}
@@ -283,7 +284,8 @@ def generate_tokens(
     """
     _check_arguments(model, prompts, tokens, temperature, top_k, top_p)
     sampling = {"temperature": temperature, "top_k": top_k, "top_p": top_p}
-    model, sampling = _without_remat(model), sampling | {"vocab": vocab}
+    model = _without_remat(model)
+    sampling = sampling | {"vocab": vocab}
     programs = programs or Programs(
         partial(prefill, model), partial(decode, model, **sampling)
     )
@@ -317,7 +319,8 @@ def _check_arguments(model, prompts, tokens, temperature, top_k, top_p):
 def _decode_loop(model, params, prompts, tokens, key, programs, eos):
     if not tokens:
         return
-    rows, (chunk, padded, slots) = len(prompts), choose_shapes(prompts, tokens)
+    rows = len(prompts)
+    (chunk, padded, slots) = choose_shapes(prompts, tokens)
     tokens_bt, length_b = pad_prompts(prompts, padded)
     cache = _new_backend_cache(model, len(tokens_bt), slots)
     for start in range(0, padded, chunk):

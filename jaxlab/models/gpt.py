@@ -64,7 +64,8 @@ class Attention(nn.Module):
                 enabled = c.qk_norm and name != "v" and c.qk_norm_over == over
                 return RMSNorm(c.norm_eps, name=f"{name}_norm")(x) if enabled else x
 
-            size, bias = count * c.head_dim, "qkv" in c.biases
+            size = count * c.head_dim
+            bias = "qkv" in c.biases
             x = linear(size, ("embed", axis), bias=bias, name=name)(x_btd)
             x = norm(x, "heads").reshape(b, t, count, c.head_dim)
             return norm(constrain(x, "batch", None, axis, None), "head")
@@ -73,7 +74,8 @@ class Attention(nn.Module):
         k_btke = heads("k", c.kv_heads, "kv_heads")
         v_btke = heads("v", c.kv_heads, "kv_heads")
         if turn_bte is not None:
-            q_bthe, k_btke = apply_rope(q_bthe, turn_bte), apply_rope(k_btke, turn_bte)
+            q_bthe = apply_rope(q_bthe, turn_bte)
+            k_btke = apply_rope(k_btke, turn_bte)
         scales = c.scales
 
         def attend_window(window, q_bthe, k_btke, v_btke, cache):
@@ -96,7 +98,8 @@ class Attention(nn.Module):
             has_window_l = jnp.array([window is not None for window in windows])
             branches = partial(attend_window, c.window), partial(attend_window, None)
             out_bthe, cache = jax.lax.cond(has_window_l[layer], *branches, *operands)
-        variance, bias = 1 / (2 * c.layers), "out" in c.biases
+        variance = 1 / (2 * c.layers)
+        bias = "out" in c.biases
         out = linear(c.width, ("heads", "embed"), variance, bias=bias, name="out")
         y_btd = out(out_bthe.reshape(b, t, -1))
         return scatter_sequence(y_btd, self.by_hand), cache
@@ -147,7 +150,8 @@ class Block(nn.Module):
         segments_bt=None,
         layer=0,
     ):
-        c, by_hand = self.model, self.by_hand
+        c = self.model
+        by_hand = self.by_hand
 
         def norm(x_btd, name, where):
             enabled = c.norms in (where, "both")
@@ -224,7 +228,8 @@ class GPT(nn.Module):
             Logits float32[b, t, v], rounded to the compute dtype, or hidden states
             [b, t, d] in that dtype. With a cache, the pair (output, cache).
         """
-        c, by_hand = self.model, self.by_hand
+        c = self.model
+        by_hand = self.by_hand
         assert c.vocab, "resolve the config first"
         tokens_only = cache is None and embeddings_btd is None and added_nbtd is None
         assert not by_hand or tokens_only, "manual collectives take only token ids"
@@ -264,7 +269,9 @@ class GPT(nn.Module):
         return logits_btv if cache is None else (logits_btv, cache)
 
     def _apply_blocks(self, added_nbtd, x_btd, cache, rope, *shared):
-        c, block, kinds = self.model, _block_class(self.model), self.model.kinds()
+        c = self.model
+        block = _block_class(self.model)
+        kinds = self.model.kinds()
         deepstack = partial(_add_deepstack, added_nbtd)
         if c.scan:
             rope_at = _rope_by_layer(rope, kinds)

@@ -20,7 +20,8 @@ class GPT(GPTSizes):
         Raises:
             ConfigError: the sizes are inconsistent, or too small for the vocabulary.
         """
-        heads, kv_heads = self.heads, self.kv_heads or self.heads
+        heads = self.heads
+        kv_heads = self.kv_heads or self.heads
         if heads % kv_heads:
             raise ConfigError(
                 f"model.heads {heads} is not a multiple of model.kv_heads {kv_heads}"

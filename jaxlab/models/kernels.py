@@ -26,7 +26,8 @@ from jaxlab.parallel.mesh import constrain, get_target_platform
 from jaxlab.system.device_specs import is_before_ampere
 
 MASKED = -1e30  # finite, so that a fully masked row does not become NaN
-PAGE_BYTES, CACHE_LINE_BYTES = 4096, 64
+PAGE_BYTES = 4096
+CACHE_LINE_BYTES = 64
 MIN_BLOCK_QUERIES, MAX_QUERY_BLOCKS = 128, 4
 """Block-causal attention on CPU: minimum queries per block, and maximum blocks."""
 
@@ -54,14 +55,16 @@ def _pad_against_aliasing(x: Array, w: Array) -> tuple[Array, Array]:
     a third. XLA fuses the padding of x into adjacent loops, but copies w, so this pays
     off only with many rows and an unsharded w.
     """
-    (rows, d), f = x.shape, w.shape[1]
+    (rows, d) = x.shape
+    f = w.shape[1]
 
     def padding(width: int, other: int) -> int:
         aliased = width * x.dtype.itemsize % PAGE_BYTES == 0
         line = CACHE_LINE_BYTES // x.dtype.itemsize
         return line if aliased and rows >= 4 * other else 0
 
-    pad_d, pad_f = padding(d, f), padding(f, d)
+    pad_d = padding(d, f)
+    pad_f = padding(f, d)
     if not (pad_d or pad_f) or jax.sharding.get_abstract_mesh().size > 1:
         return x, w
     return jnp.pad(x, ((0, 0), (0, pad_d))), jnp.pad(w, ((0, pad_d), (0, pad_f)))
@@ -163,7 +166,8 @@ def attention(
     """
     e = q_bthe.shape[-1]
     factor: float = scale or e**-0.5
-    qkv, causal = (q_bthe, k_bske, v_bske), mask_bts is None
+    qkv = (q_bthe, k_bske, v_bske)
+    causal = mask_bts is None
     if plain is None:
         plain = not on_cpu()
     platform = get_target_platform()
@@ -193,7 +197,8 @@ def attention(
     # Keep batch and KV heads as separate dimensions so that both can stay sharded.
     # Queries that share a KV head form the rows of one matrix.
     q_bkgte = q_bthe.swapaxes(1, 2).reshape(b, k, h // k, t, e)
-    k_bkse, v_bkse = k_bske.swapaxes(1, 2), v_bske.swapaxes(1, 2)
+    k_bkse = k_bske.swapaxes(1, 2)
+    v_bkse = v_bske.swapaxes(1, 2)
     # Each block of queries skips the keys that the causal mask hides from all of it.
     blocks = min(max(t // MIN_BLOCK_QUERIES, 1), MAX_QUERY_BLOCKS) if causal else 1
     outputs = []
@@ -250,7 +255,8 @@ def _try_cudnn(
     shapes = tuple(jax.ShapeDtypeStruct(x.shape, x.dtype) for x in qkv)
     if not _cudnn_supports(get_target_device(), shapes, segments_bt is not None):
         return None
-    mesh, (q, k, v) = jax.sharding.get_abstract_mesh(), qkv
+    mesh = jax.sharding.get_abstract_mesh()
+    (q, k, v) = qkv
     if mesh.size == 1 or len(mesh.manual_axes) == len(mesh.axis_names):
         return flash(q, k, v, segments_bt)
     if shards_evenly(len(q), k.shape[2]):

@@ -92,7 +92,8 @@ def cached_attention(
             cache.k_lbske.at[layer, rows_b1, positions_bt].set(k_btke),
             cache.v_lbske.at[layer, rows_b1, positions_bt].set(v_btke),
         )
-        k_bske, v_bske = cache.k_lbske[layer], cache.v_lbske[layer]
+        k_bske = cache.k_lbske[layer]
+        v_bske = cache.v_lbske[layer]
     slots_1s = jnp.arange(k_bske.shape[1])[None]
     mask_bts = kernels.causal_mask(
         positions_bt, slots_1s, window=options.pop("window", None)

@@ -65,7 +65,8 @@ class Linear(nn.Module):
         return y + self._bias(x.dtype).reshape(_broadcast_shape(y)) if self.bias else y
 
     def _bias(self, dtype: DTypeLike) -> Array:
-        names, zeros = self.names[1:], nn.initializers.zeros
+        names = self.names[1:]
+        zeros = nn.initializers.zeros
         bias = get_param(
             self, "bias", zeros, (self.features,), names, dtype, self.by_hand
         )

@@ -38,7 +38,8 @@ class Experts(nn.Module):
 
     @nn.compact
     def __call__(self, x_btd: Float[Array, "b t d"]) -> Float[Array, "b t d"]:
-        c, hidden = self.model, self.model.mlp
+        c = self.model
+        hidden = self.model.mlp
         assert hidden, "resolve the config first"
         x_btd = gather_sequence(x_btd, self.by_hand)
         names = ("embed", "expert")
@@ -93,7 +94,8 @@ def _apply_experts(activation, matrices, x_md, choice_mk, prob_mk):
     """Dispatches tokens to their experts and combines the outputs."""
     gate_ndf, up_ndf, down_nfd = matrices
     blocks = sort_into_blocks(choice_mk.reshape(-1), len(gate_ndf))
-    row_q, slot_r = blocks.row_sc.reshape(-1), blocks.place_r
+    row_q = blocks.row_sc.reshape(-1)
+    slot_r = blocks.place_r
     x_rd = jnp.repeat(x_md, choice_mk.shape[1], axis=0)
     x_scd = _permute_rows(x_rd, row_q, slot_r).reshape(*blocks.row_sc.shape, -1)
     h_scf = activation(_expert_matmul(x_scd, gate_ndf, blocks.expert_s))

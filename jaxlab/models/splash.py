@@ -24,7 +24,8 @@ def is_supported(q_bthe: Any, k_bske: Any) -> bool:
     It does not if a sequence is shorter than one block, or if devices would repeat each
     other's work because the mesh does not shard the batch and the heads evenly.
     """
-    (b, t, _, _), (_, s, k, _) = q_bthe.shape, k_bske.shape
+    (b, t, _, _) = q_bthe.shape
+    (_, s, k, _) = k_bske.shape
     if t != s or t < LANES or q_bthe.dtype not in (jnp.bfloat16, jnp.float32):
         return False
     if jax.sharding.get_abstract_mesh().empty:

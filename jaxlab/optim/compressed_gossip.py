@@ -131,7 +131,8 @@ def compressed_gossip(
             optax.tree.zeros_like(mask_params(params, None), state_dtype)
             for _ in range(1 + len(neighbor_table(axis_size)))
         )
-        count, std = jnp.zeros((), jnp.int32), jnp.zeros((), jnp.float32)
+        count = jnp.zeros((), jnp.int32)
+        std = jnp.zeros((), jnp.float32)
         return GossipState(count, inner.init(params), lag, tuple(unsent), std)
 
     def update(
@@ -176,7 +177,8 @@ def gossip_step(
 
         return jax.tree.leaves(map_present(pick, state.lag, tree))
 
-    own, unsent = select(updates), [jax.tree.leaves(x) for x in state.unsent]
+    own = select(updates)
+    unsent = [jax.tree.leaves(x) for x in state.unsent]
     due = [_widen(x) for x in unsent[0]]
     if not settings.overlap:
         due = [x + u for x, u in zip(due, own, strict=True)]
@@ -220,7 +222,8 @@ def _exchange(
     settings: GossipSettings, values: list[jax.Array], count: jax.Array
 ) -> tuple[list[jax.Array], list[jax.Array]]:
     """Returns this replica's and its partner's decoded values; zeros if skipped."""
-    table_rn, bits = neighbor_table(settings.axis_size), settings.bits
+    table_rn = neighbor_table(settings.axis_size)
+    bits = settings.bits
     parts = [low_bit.pack(*low_bit.encode(x, bits)) for x in values]
     bounds = list(itertools.pairwise(np.cumsum([0, *map(len, parts)]).tolist()))
     padding = (0, -bounds[-1][1] % len(table_rn)), (0, 0)

@@ -105,7 +105,8 @@ def block_layout(shape: tuple[int, ...]) -> tuple[tuple[int, ...], tuple[int, ..
 
     Dimensions are split but never merged, so a sharded array is not resharded.
     """
-    size, last = 1, len(shape) - 1
+    size = 1
+    last = len(shape) - 1
     if shape and (shape[-1] >= MIN_ROW_LENGTH or math.prod(shape) < SMALL_ARRAY_SIZE):
         return shape, (-1,)
     for axis in reversed(range(len(shape))):

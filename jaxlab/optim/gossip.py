@@ -65,7 +65,8 @@ def average_groups(
         index = row_index(*choice, rows)
         partner_sn = jnp.asarray(table_rsn)[index]
     else:
-        index, partner_sn = choice, jnp.asarray(table_rsn[choice])
+        index = choice
+        partner_sn = jnp.asarray(table_rsn[choice])
     if alive is not None and weight is not None and stages > 1:
         # `weight` applies to halves of a group and `alive` to pairs: no mean is exact.
         raise ValueError("alive and weight can be combined only with group_size 2")
@@ -73,7 +74,8 @@ def average_groups(
 
     param_leaves, payload_def = jax.tree.flatten(payload)
     extra_leaves, extras_def = jax.tree.flatten(extras)
-    own, num_params = [*param_leaves, *extra_leaves], len(param_leaves)
+    own = [*param_leaves, *extra_leaves]
+    num_params = len(param_leaves)
     wire_dtypes = leaf_wire_dtypes(wire_dtype, num_params, len(extra_leaves))
     changes = [jnp.zeros_like(x) for x in own]
     residuals = jax.tree.leaves(residual)

@@ -108,7 +108,8 @@ def start_exchange(
         fragments: number of fragments that each parameter is split into.
         **outer: see `island_optimizer`.
     """
-    settings, split = _make_settings(outer), (fragment, fragments)
+    settings = _make_settings(outer)
+    split = (fragment, fragments)
     outer_round = (state.count - 1) // inner_steps
     hparams = outer_update.hparams_at(settings, outer_round)
     local = _extract_fragment(settings, theta, state, split)
@@ -160,7 +161,8 @@ def finish_exchange(
     """
     settings = _make_settings(outer)
     if received is None:
-        received, weights = jax.tree.leaves(pending.message), (weights[0], 0.0)
+        received = jax.tree.leaves(pending.message)
+        weights = (weights[0], 0.0)
     split = fragment, fragments
     hparams = outer_update.hparams_at(settings, pending.outer_round)
     local = _extract_fragment(settings, theta, state, split)

@@ -36,9 +36,11 @@ def encode(x: jax.Array, bits: int) -> tuple[jax.Array, jax.Array]:
 
     A block with a non-finite value has a non-finite scale.
     """
-    blocks, padding = _block_shape(x.shape), -x.size % BLOCK_SIZE
+    blocks = _block_shape(x.shape)
+    padding = -x.size % BLOCK_SIZE
     x = jnp.pad(x.ravel(), (0, padding)) if padding else x
-    x_gkb, half = x.reshape(*blocks, 8 // bits, BLOCK_SIZE * bits // 8), 2 ** (bits - 1)
+    x_gkb = x.reshape(*blocks, 8 // bits, BLOCK_SIZE * bits // 8)
+    half = 2 ** (bits - 1)
     if bits in SPACING:
         square_g = jnp.square(x_gkb).mean((-2, -1))
         if padding:
@@ -69,7 +71,8 @@ def decode(
     codes_g1b = codes_gb.reshape(*blocks, 1, codes_gb.shape[-1]).astype(jnp.int32)
     level_gkb = ((codes_g1b >> shift_k1) & (2**bits - 1)).astype(jnp.float32)
     scale_g11 = scale_g.reshape(*blocks, 1, 1).astype(jnp.float32)
-    x, size = (level_gkb - (2**bits - 1) / 2) * scale_g11, math.prod(shape)
+    x = (level_gkb - (2**bits - 1) / 2) * scale_g11
+    size = math.prod(shape)
     return (x if x.size == size else x.ravel()[:size]).reshape(shape)
 
 

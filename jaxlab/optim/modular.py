@@ -60,9 +60,11 @@ def subtract(x: jax.Array, own: Message, other: Message) -> compression.Differen
     sent, own_step, _ = _decode(own, x.reshape(shape), axes)
     received, other_step, is_valid = _decode(other, sent, axes)
     is_valid &= _decode(own, received, axes)[2]  # as the partner finds
-    own_fine, other_fine = own[1] < 0, other[1] < 0
+    own_fine = own[1] < 0
+    other_fine = other[1] < 0
     is_flagged = (_to_bits(own[1]) | _to_bits(other[1])) % 2 == 1
-    is_coarse, gap = own_fine | other_fine | is_flagged, received - sent
+    is_coarse = own_fine | other_fine | is_flagged
+    gap = received - sent
     # If a plain row is too coarse, a difference of one step is only its rounding.
     is_noise = is_coarse & ~(own_fine & other_fine)
     is_noise &= jnp.abs(gap) <= 0.51 * (own_step + other_step)
@@ -77,7 +79,8 @@ def _decode(
     message: Message, near: jax.Array, axes: tuple[int, ...]
 ) -> tuple[jax.Array, jax.Array, jax.Array]:
     """Returns the values closest to `near`; and each row's step and validity."""
-    codes, header = jnp.reshape(message[0], near.shape), _to_bits(message[1])
+    codes = jnp.reshape(message[0], near.shape)
+    header = _to_bits(message[1])
     is_fine = message[1] < 0
     step = _to_float(((header >> CHECKSUM_BITS) & 0xFF) << 23)
     step = jnp.where(is_fine, step, _to_float(header >> 1 << 1))

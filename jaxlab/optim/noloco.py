@@ -446,7 +446,8 @@ def _exchange(
     outer_round = state.count // inner_steps - 1
     hparams = outer_update.hparams_at(settings, outer_round)
     beta, _, gamma = hparams
-    slow, residual = carry["slow"], carry["residual"]
+    slow = carry["slow"]
+    residual = carry["residual"]
     delta, scaled, payload = outer_update.outer_message(
         hparams, mask_params(theta, settings.mask), slow
     )

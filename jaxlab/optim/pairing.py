@@ -152,7 +152,8 @@ def row_index(
     key: jax.Array, outer_round: int | np.integer | jax.Array, rows: int
 ) -> jax.Array:
     """Returns the table row of a (possibly traced) round. `key` is from `key_data`."""
-    epoch, position = outer_round // rows, outer_round % rows
+    epoch = outer_round // rows
+    position = outer_round % rows
     epoch_key = jax.random.fold_in(
         jax.random.wrap_key_data(key, impl="threefry2x32"), epoch
     )

@@ -41,7 +41,8 @@ def average_all(
     active = fraction_n[jax.lax.axis_index(axis_name)] > 0
     mean_of = partial(_quantized_mean, axis_name=axis_name, fraction_n=fraction_n)
     errors = residual or jax.tree.map(jnp.zeros_like, payload)
-    (own, treedef), old_errors = jax.tree.flatten(payload), jax.tree.leaves(errors)
+    (own, treedef) = jax.tree.flatten(payload)
+    old_errors = jax.tree.leaves(errors)
     pairs = [mean_of(x + e, wire_dtype) for x, e in zip(own, old_errors, strict=True)]
     mean = [jnp.where(active, a, x) for (a, _), x in zip(pairs, own, strict=True)]
     if residual:
@@ -69,7 +70,8 @@ def _quantized_mean(
         stacked = jnp.stack([x.real, x.imag])
         mean, error = _quantized_mean(stacked, wire_dtype, axis_name, fraction_n)
         return jax.lax.complex(*mean), jax.lax.complex(*error)
-    replicas, rank = len(fraction_n), jax.lax.axis_index(axis_name)
+    replicas = len(fraction_n)
+    rank = jax.lax.axis_index(axis_name)
     chunks = jnp.pad(x.ravel(), (0, -x.size % (replicas * BLOCK_SIZE)))
     chunks = chunks.reshape(replicas, -1, BLOCK_SIZE)
 

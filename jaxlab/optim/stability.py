@@ -43,7 +43,9 @@ def moment_matrix(
     nesterov: bool = False,
 ) -> np.ndarray:
     """Returns the 3 x 3 matrix that maps (A, C, D) to their next values."""
-    a, g, p = momentum, gamma, mixing_fraction(axis_size, group_size)
+    a = momentum
+    g = gamma
+    p = mixing_fraction(axis_size, group_size)
     d = np.array([g * g * p, -2 * a * g * p, a * a])
     if nesterov:
         c = [-g * p + (1 + a) * g * g * p, a - g * p * a * (1 + 2 * a), a**3]

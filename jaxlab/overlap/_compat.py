@@ -76,7 +76,9 @@ def abstract_arg(aval: Any) -> object:
     sharding = getattr(aval, "sharding", None)
     if sharding is None or AxisType.Explicit not in sharding.mesh.axis_types:
         return aval
-    shape, dtype, weak = aval.shape, aval.dtype, aval.weak_type
+    shape = aval.shape
+    dtype = aval.dtype
+    weak = aval.weak_type
     return jax.ShapeDtypeStruct(shape, dtype, sharding=sharding, weak_type=weak)
 
 
@@ -163,7 +165,8 @@ def make_jit_eqn(jaxpr: Jaxpr, consts: Sequence[object], name: str) -> JaxprEqn:
     with jax.disable_jit(False):
         (template,) = jax.make_jaxpr(jax.jit(lambda: jax.numpy.zeros(1)))().eqns
     closed: Any = core.ClosedJaxpr(jaxpr, list(consts))
-    n_in, n_out = len(closed.in_avals), len(closed.out_avals)
+    n_in = len(closed.in_avals)
+    n_out = len(closed.out_avals)
     params = template.params | dict(
         jaxpr=closed,
         name=name,

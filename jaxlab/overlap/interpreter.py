@@ -57,7 +57,8 @@ def trace_function(
         return [x for x in out if is_array(x)]
 
     def rebuild(outputs: Sequence[Any]) -> Any:
-        remaining, (out_tree, static) = iter(outputs), static_outputs
+        remaining = iter(outputs)
+        (out_tree, static) = static_outputs
         merged = [next(remaining) if s is None else s[0] for s in static]
         return jax.tree.unflatten(out_tree, merged)
 
@@ -128,7 +129,8 @@ def _plan_rings(
     jaxpr: Jaxpr, graph: Graph, context: Context
 ) -> dict[int, tuple[Match, dict[str, Any]]]:
     """Records each collective, and returns the matches to rewrite and their options."""
-    plans, sizes = {}, _axis_sizes(context.policy)
+    plans = {}
+    sizes = _axis_sizes(context.policy)
 
     def plan(match: Match) -> bool:
         eqn = jaxpr.eqns[match.index]
@@ -138,7 +140,8 @@ def _plan_rings(
             jaxpr, match, size, context.policy, context.hidden_by, not is_region
         )
         if settings is not None and (reason := _find_obstacle(jaxpr, graph, match)):
-            site, settings = make_site(eqn, "skipped", reason=reason), None
+            site = make_site(eqn, "skipped", reason=reason)
+            settings = None
         context.record(site._replace(times=context.times))
         if settings is not None:
             plans[match.index] = match, settings
@@ -164,7 +167,8 @@ def _find_obstacle(jaxpr: Jaxpr, graph: Graph, match: Match) -> str:
 def _covered_eqns(jaxpr: Jaxpr, graph: Graph, match: Match) -> list[int]:
     """Returns the equations between a ring's inputs and its results."""
     inputs = {*_compat.variables(_ring_inputs(jaxpr, match))}
-    todo, covered = _replaced_eqns(match), set()
+    todo = _replaced_eqns(match)
+    covered = set()
     while todo:
         i = todo.pop()
         if i not in covered:
@@ -198,7 +202,8 @@ def _run_ring(
 
     if key not in context.traces:
         context.traces[key] = jax.jit(ring)
-    arrays, variables = list(map(read, inputs)), list(numbers)
+    arrays = list(map(read, inputs))
+    variables = list(numbers)
     with _compat.eqn_context(jaxpr.eqns[match.index]):
         return {variables[n]: y for n, y in context.traces[key](*arrays).items()}
 

@@ -151,5 +151,6 @@ def _constrain_variables(module: Any, nnx: Any) -> None:
             continue
         spec = nnx.get_partition_spec({"it": variable})["it"].get_value()
         if {a for axes in spec for a in jax.tree.leaves(axes)} <= {*mesh.axis_names}:
-            value, sharding = variable.get_value(), NamedSharding(mesh, spec)
+            value = variable.get_value()
+            sharding = NamedSharding(mesh, spec)
             variable.set_value(lax.with_sharding_constraint(value, sharding))

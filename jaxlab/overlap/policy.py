@@ -145,7 +145,8 @@ def choose_form(
     Returns:
         Its site, and the options for `rewrite.emit`, or None to leave it unchanged.
     """
-    eqn, matmuls = jaxpr.eqns[match.index], match.matmuls
+    eqn = jaxpr.eqns[match.index]
+    matmuls = match.matmuls
     first_matmul = jaxpr.eqns[matmuls[0].index]
     full_aval = match_cost.unsharded_aval(eqn)
     if full_aval.size * full_aval.dtype.itemsize < policy.min_bytes:
@@ -155,7 +156,8 @@ def choose_form(
         reason = "it reduces a vector, whose matmul is a memory-bound pass"
         return make_site(eqn, "plain", reason=reason), None
     predicted: dict[str, Any] = {}
-    mode, chunks = policy.mode, policy.chunks
+    mode = policy.mode
+    chunks = policy.chunks
     if mode == "auto":
         hardware = policy.hardware or local_hardware()
         if hardware is None:
@@ -179,12 +181,15 @@ def choose_form(
         reason = "plain is predicted to be as fast" if predicted else "set by policy"
         return make_site(eqn, "plain", reason=reason, **predicted), None
     if mode == "pallas":
-        reason, chunks = _pallas_unsupported(match, eqn, first_matmul), 1
+        reason = _pallas_unsupported(match, eqn, first_matmul)
+        chunks = 1
     else:
         rows = match.factor.size // size
         n = chunks * (1 + (mode == "bidirectional"))
         if rows % n and policy.mode == "auto":
-            mode, chunks, n = "ring", 1, 1
+            mode = "ring"
+            chunks = 1
+            n = 1
         reason = f"{rows} rows do not divide into {n} chunks" if rows % n else ""
     if reason:
         return make_site(eqn, "skipped", reason=reason), None

@@ -23,10 +23,8 @@ def describe_eqns(
 
     key: list[Hashable] = [v.aval for v in inputs]
     for eqn in eqns:
-        operands, types = (
-            tuple(map(describe, eqn.invars)),
-            [v.aval for v in eqn.outvars],
-        )
+        operands = tuple(map(describe, eqn.invars))
+        types = [v.aval for v in eqn.outvars]
         key.append((eqn.primitive, eqn.ctx, operands, *eqn.params.items(), *types))
         for v in eqn.outvars:
             numbers[v] = len(numbers)

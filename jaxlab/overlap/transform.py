@@ -175,7 +175,9 @@ def _run(jaxpr: Jaxpr, args: list[Any], context: Context) -> list[Any]:
     if interpreter.has_collective(jaxpr):
         trace = functools.partial(_trace_rings, jaxpr, args)
         if traced := _attempt(jaxpr, trace, context):
-            jaxpr, args, call = traced[0], [*traced[1], *args], _compat.call_as_jit
+            jaxpr = traced[0]
+            args = [*traced[1], *args]
+            call = _compat.call_as_jit
     shardings = list(map(partitioner.concrete_sharding, args))
     meshes = partitioner.find_meshes(jaxpr, shardings) if matmul else []
     if matmul is None or not meshes:
@@ -192,7 +194,8 @@ def _run(jaxpr: Jaxpr, args: list[Any], context: Context) -> list[Any]:
         propagation.from_named_sharding(s, v.aval.shape, mesh.sizes) for s, v in pairs
     ]
     partition = functools.partial(_partition, mesh=mesh, context=context)
-    outs, forced = [None] * len(jaxpr.outvars), context.policy.mode in OVERLAPPED_FORMS
+    outs = [None] * len(jaxpr.outvars)
+    forced = context.policy.mode in OVERLAPPED_FORMS
     if forced and any(map(_compat.is_differentiated, args)):
         # Only the two passes of the derivative run, and they are partitioned anyway.
         program = vjp.Partitioned(jaxpr, jaxpr, ins, outs)
@@ -294,10 +297,12 @@ class _RegionRewriter:
     """The `partitioner.Rewriter` that puts rings into regions."""
 
     def __init__(self, context: Context, devices: int):
-        self.context, self.devices = context, devices
+        self.context = context
+        self.devices = devices
 
     def rewrite_region(self, offer: partitioner.Offer, times: int) -> JaxprEqn | None:
-        traces, hidden_by = self.context.traces, 0.0
+        traces = self.context.traces
+        hidden_by = 0.0
         if self.context.policy.mode == "auto":
             hidden_by = independent_flops(offer.jaxpr, offer.indices) / self.devices
         if (offer.key, hidden_by) not in traces:

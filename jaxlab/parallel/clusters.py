@@ -81,7 +81,8 @@ def _slurm(env: Env) -> Job:
 
 def _slurm_host(env: Env) -> tuple[int, int]:
     """Parses the tasks per node, which are listed as in `4(x2),3`."""
-    tasks, nodes = _slurm(env).processes or 1, _read_int(env, "SLURM_STEP_NUM_NODES", 1)
+    tasks = _slurm(env).processes or 1
+    nodes = _read_int(env, "SLURM_STEP_NUM_NODES", 1)
     listed = env.get("SLURM_STEP_TASKS_PER_NODE") or f"{-(-tasks // nodes)}(x{nodes})"
     groups = re.findall(r"(\d+)(?:\(x(\d+)\))?", listed)
     counts = [int(count) for count, times in groups for _ in range(int(times or 1))]

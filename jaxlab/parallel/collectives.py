@@ -26,7 +26,8 @@ from jaxtyping import Array, Bool, Float, Int
 
 from jaxlab.parallel.mesh import RULES, constrain, count_shards, partition_spec
 
-TENSOR, FSDP = "tensor", "fsdp"
+TENSOR = "tensor"
+FSDP = "fsdp"
 
 # ------------------------------------------------------- inside the shard_map
 
@@ -97,7 +98,8 @@ def _take_rows(table_vd: jax.Array, index_bt: jax.Array) -> jax.Array:
 
 @_take_rows.defjvp
 def _take_rows_jvp(primals, tangents):
-    (table_vd, index_bt), (tangent_vd, _) = primals, tangents
+    (table_vd, index_bt) = primals
+    (tangent_vd, _) = tangents
     wide_vd = tangent_vd.astype(jnp.promote_types(table_vd.dtype, jnp.float32))
     if count_shards("embed", table_vd.shape[1]) > 1:
         # Transposed, this is a reduce-scatter. Without it, the cast keeps XLA from

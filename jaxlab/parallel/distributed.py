@@ -79,9 +79,11 @@ def find_unused_accelerator() -> str | None:
     if is_chosen or is_hidden or jax.default_backend() != "cpu":
         return None
     if glob.glob("/dev/nvidia[0-9]*") or glob.glob("/usr/lib/wsl/lib/libcuda.so*"):
-        kind, extra = "an NVIDIA GPU", "'.[gpu]' ('.[cuda12]' with a driver before 580)"
+        kind = "an NVIDIA GPU"
+        extra = "'.[gpu]' ('.[cuda12]' with a driver before 580)"
     elif _compat.count_local_tpus():
-        kind, extra = "a TPU", "'.[tpu]'"
+        kind = "a TPU"
+        extra = "'.[tpu]'"
     else:
         return None
     return (

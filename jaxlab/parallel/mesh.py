@@ -52,7 +52,8 @@ def _auto_axis_sizes() -> dict[str, int]:
 
 def count_shards(name: str, size: int) -> int:
     """Returns the number of shards that `constrain` gives a dimension."""
-    axes, automatic = RULES[name], _auto_axis_sizes()
+    axes = RULES[name]
+    automatic = _auto_axis_sizes()
     axes = (axes,) if isinstance(axes, str) else axes
     return math.gcd(size, math.prod(automatic.get(axis, 1) for axis in axes))
 
@@ -103,7 +104,8 @@ def make_mesh(
     """
     devices = jax.devices() if devices is None else devices
     axes = resolve_mesh(shape, len(devices)).axes()
-    names, sizes = tuple(axes), tuple(axes.values())
+    names = tuple(axes)
+    sizes = tuple(axes.values())
     if delay is not None and len(group_by_slice(devices)) == 1:
         from jaxlab.health.planning.topology import plan_mesh
 

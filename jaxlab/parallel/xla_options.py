@@ -21,7 +21,8 @@ def gpu_compiler_options(mesh: jax.sharding.Mesh) -> dict[str, Any]:
     """
     if mesh.devices.flat[0].platform != "gpu" or mesh.size == 1:
         return {}
-    flags, options = os.environ.get("XLA_FLAGS", ""), {}
+    flags = os.environ.get("XLA_FLAGS", "")
+    options = {}
     for collective in PIPELINED:
         if f"pipelined_{collective}" in flags or f"pipeline_{collective}" in flags:
             continue
@@ -45,10 +46,8 @@ def has_local_gpu_rings(mesh: jax.sharding.Mesh) -> bool:
     """Returns whether the devices along `tensor` are GPUs of a single process."""
     if mesh.devices.flat[0].platform != "gpu":
         return False
-    grid, axis = (
-        mesh.devices.reshape(*mesh.shape.values()),
-        [*mesh.shape].index("tensor"),
-    )
+    grid = mesh.devices.reshape(*mesh.shape.values())
+    axis = [*mesh.shape].index("tensor")
     rings = grid.swapaxes(axis, -1).reshape(-1, grid.shape[axis])
     return all(len({d.process_index for d in ring}) == 1 for ring in rings)
 

@@ -111,8 +111,10 @@ def try_change(
         parent: number of a try to build on instead of the incumbent.
         seeds: number of exploration seeds; default: as in `open`.
     """
-    goal, attempts = read_goal(context), fold_attempts(context.events())
-    idea, settings = " ".join(idea.split()), settings or {}
+    goal = read_goal(context)
+    attempts = fold_attempts(context.events())
+    idea = " ".join(idea.split())
+    settings = settings or {}
     if not idea:
         raise ToolError("describe the idea in a sentence; the paper lists it")
     base = select_try(attempts, parent)
@@ -120,7 +122,8 @@ def try_change(
         settings = {match_spelling(k, base.overrides): v for k, v in settings.items()}
     overrides = base.overrides | settings | ({"patch": patch} if patch else {})
     overrides = {k: v for k, v in overrides.items() if (k, v) != ("patch", "none")}
-    last, n_seeds = attempts[-1], goal["seeds"] if seeds is None else seeds
+    last = attempts[-1]
+    n_seeds = goal["seeds"] if seeds is None else seeds
     if (last.idea, last.overrides) == (idea, overrides) and last.parent is not None:
         plan = preregistration.read_plan(context.workspace, last.plan)
         if len(plan["seeds"]) == n_seeds and not _needs_retry(context, plan):
@@ -169,7 +172,8 @@ def confirm(
         alpha: significance level, refunded if the difference is significant; default:
             half of what the study has left.
     """
-    goal, attempts = read_goal(context), fold_attempts(context.events())
+    goal = read_goal(context)
+    attempts = fold_attempts(context.events())
     candidate = select_try(attempts, attempt)
     confirmed = [a.n for a in attempts if a.confirmed and a.n < candidate.n]
     reference = select_try(
@@ -246,7 +250,8 @@ def describe_loop(context: Context) -> Json:
 
 def update_repository(context: Context) -> None:
     """Commits new tries; creates the repository if the study does not have it yet."""
-    workspace, repository = context.workspace, Repository(context.workspace)
+    workspace = context.workspace
+    repository = Repository(context.workspace)
     attempts = fold_attempts(context.events())
     if not repository.path.exists():
         if workspace.exists("snapshot.json"):  # an earlier release's copy of the code
@@ -338,7 +343,8 @@ def _register_test(
     context: Context, goal: Json, pair: Sequence[Arm], seeds: int, alpha: float | None
 ) -> int | None:
     """Preregisters a test; returns its plan's number, or None if it paused."""
-    metric, (new, old) = goal["metric"], (arm.name for arm in pair)
+    metric = goal["metric"]
+    (new, old) = (arm.name for arm in pair)
     resolved = (
         arms.resolve_arm(pair[1], context)
         if arms.is_current(context.options)
@@ -397,7 +403,8 @@ def _measure(context: Context, number: int, arm: str) -> Json:
     """Returns an arm's status, mean metric, values by seed and times in a plan."""
     workspace = context.workspace
     plan = preregistration.read_plan(workspace, number)
-    runs, values = plan["runs"][arm], analysis.metric_by_arm(workspace, plan)[arm]
+    runs = plan["runs"][arm]
+    values = analysis.metric_by_arm(workspace, plan)[arm]
     rows = [row for run in runs for row in analysis.read_metrics(workspace, run)]
     results = [analysis.read_result(workspace, run) or {} for run in runs]
     summary = {
@@ -435,7 +442,8 @@ def _record_try(
 
 def _describe_try(context: Context, n: int) -> Json:
     attempts = fold_attempts(context.events())
-    attempt, parent = attempts[n], attempts[attempts[n].parent or 0]
+    attempt = attempts[n]
+    parent = attempts[attempts[n].parent or 0]
     new, old = (_measure(context, attempt.plan, a.arm) for a in (attempt, parent))
     difference = math.nan
     if new["score"] is not None and old["score"] is not None:

@@ -148,13 +148,15 @@ def summarize_study(root: str | Path) -> dict[str, Any]:
     """
     folder = require_local(root, "--past").resolve()
     events = read_journal(folder / "journal.jsonl")
-    study, ws = fold_events(events), Workspace(folder)
+    study = fold_events(events)
+    ws = Workspace(folder)
     done = [r for r, status in study.runs.items() if status == "done"]
     done += [
         r["id"] for r in study.options.get("taken_over", ()) if r["id"] not in done
     ]
     runs = [ws.run_ref(run) for run in done if ws.exists(f"runs/{run}/result.json")]
-    past, origin = study.options.get("past", ()), {"study": str(folder)}
+    past = study.options.get("past", ())
+    origin = {"study": str(folder)}
     tries = [row for earlier in past for row in earlier.get("tries", ())]
     tries += [origin | dataclasses.asdict(x) for x in fold_attempts(events)]
     return {
@@ -185,7 +187,8 @@ def import_runs(ws: Workspace, past: Sequence[dict[str, Any]]) -> list[dict[str,
         for path in source.files("patches"):
             ws.write_bytes(path, source.read_bytes(path))
         for row in study["runs"]:
-            run, ref = row["id"], Ref(**row)
+            run = row["id"]
+            ref = Ref(**row)
             if ws.exists(f"runs/{run}/result.json"):
                 continue
             source.check(ref)

@@ -56,7 +56,8 @@ def read_chars(pdf: bytes) -> list[Char]:
     try:
         document = pypdfium2.PdfDocument(pdf)
         for number, page in enumerate(document, 1):
-            height, text = page.get_height(), page.get_textpage()
+            height = page.get_height()
+            text = page.get_textpage()
             x, y = ctypes.c_double(), ctypes.c_double()
             for i in range(text.count_chars()):
                 code = raw.FPDFText_GetUnicode(text, i)
@@ -109,7 +110,8 @@ def page_fill(pdf: bytes) -> list[float]:
 
 def parse_spans(queried: Sequence[Any]) -> list[Span]:
     """Parses Typst's query results, each [[kind, id, "start" | "end"], position]."""
-    closed, unclosed = [], []
+    closed = []
+    unclosed = []
     for (kind, name, edge), position in queried:
         point = (int(position["page"]), _pt(position["y"]), _pt(position["x"]))
         if edge == "start":
@@ -177,7 +179,8 @@ def _adjacent(a: Char, b: Char) -> bool:
 
 def first_difference(a: Sequence[Char], b: Sequence[Char]) -> str | None:
     """Describes the first differing character or position, or returns None."""
-    order_a, order_b = sorted(a), sorted(b)
+    order_a = sorted(a)
+    order_b = sorted(b)
     for i, (char_a, char_b) in enumerate(zip(order_a, order_b, strict=False)):
         distance = max(abs(char_a.x - char_b.x), abs(char_a.y - char_b.y))
         if (char_a.page, char_a.text) != (

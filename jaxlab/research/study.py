@@ -338,7 +338,9 @@ def _drive(
         open_journal(path, redact=ws.redact, fsync=fsync) as journal,
         backend_context(model, make_policy(registry.rules), journal.events) as backend,
     ):
-        agents, tools, log = registry.agents, registry.tools, logger.info
+        agents = registry.agents
+        tools = registry.tools
+        log = logger.info
         driver = Driver(ws, journal, agents, tools, backend, gates, settings, log)
         return driver.drive(question, options)
 

@@ -87,7 +87,8 @@ def open(
     del arguments["workspace"]
     journal = Path(workspace, "journal.jsonl")
     events = read_journal(journal) if journal.exists() else []
-    study, has_baseline = fold_events(events), bool(fold_attempts(events))
+    study = fold_events(events)
+    has_baseline = bool(fold_attempts(events))
     stored = study.options.get("arguments")
     arguments |= {"past": [*map(str, past)], "pass_env": [*pass_env]}
     if config and stored != arguments:
@@ -148,7 +149,8 @@ def try_(
     with _open_context(workspace, settings) as context:
         improvement.read_goal(context)
         _commit_tries(context)
-        code, omitted = "", []
+        code = ""
+        omitted = []
         if tree and "snapshot" in context.options:
             code, omitted = _read_working_tree(
                 context, idea, settings, parent, not patch
@@ -309,7 +311,8 @@ def _snapshot_project(workspace: Workspace, config: Path) -> dict[str, Any]:
                 "and runs share its folder"
             ]
         }
-    name, protected = config.relative_to(root), [*patches.PACKAGE_RULES]
+    name = config.relative_to(root)
+    protected = [*patches.PACKAGE_RULES]
     if config.suffix == ".toml":
         measures = external_programs.load_program(config).measures
         measures += external_programs.scoring_files(config)
@@ -351,15 +354,12 @@ def _read_working_tree(
     check: bool,
 ) -> tuple[str, list[str]]:
     """Returns the working tree's patch and omitted files; `check` for rejected code."""
-    repository, attempts = (
-        Repository(context.workspace),
-        fold_attempts(context.events()),
-    )
-    base, last = improvement.select_try(attempts, parent), attempts[-1]
-    root, uses = (
-        Path(context.options["snapshot"]["root"]),
-        str([base.overrides, settings]),
-    )
+    repository = Repository(context.workspace)
+    attempts = fold_attempts(context.events())
+    base = improvement.select_try(attempts, parent)
+    last = attempts[-1]
+    root = Path(context.options["snapshot"]["root"])
+    uses = str([base.overrides, settings])
     patch, omitted = working_tree.store_patch(
         repository, root, context.options["protected"], idea, uses
     )
@@ -396,7 +396,8 @@ def _commit_tries(context: Context) -> dict[str, str]:
     if "snapshot" not in context.options:
         return {}
     improvement.update_repository(context)
-    study, root = context.workspace.root, context.options["snapshot"]["root"]
+    study = context.workspace.root
+    root = context.options["snapshot"]["root"]
     name = re.sub(r"[^\w-]", "-", study.name)
     return {
         "branch": shlex.join(

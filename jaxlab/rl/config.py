@@ -450,7 +450,8 @@ def _check_trainer(run: RLRun) -> None:
 
 
 def _check_elements(run: RLRun) -> None:
-    envs, page_format = run.envs, _find_page_format(run.policy)
+    envs = run.envs
+    page_format = _find_page_format(run.policy)
     if page_format is None:
         is_builtin = isinstance(run.policy, TinyPolicy | PointerPolicy | VLMPolicy)
         for name in ("elements", "screenshots", "max_actions", "page_format"):
@@ -475,7 +476,8 @@ def _check_elements(run: RLRun) -> None:
 
 
 def _check_envs(run: RLRun) -> None:
-    policy, encoder = run.policy, get_policy_field(run.policy, "text_encoder")
+    policy = run.policy
+    encoder = get_policy_field(run.policy, "text_encoder")
     if _find_text_model(policy) is None and run.envs.tokenizer is not None:
         raise ConfigError(
             f"envs.tokenizer {run.envs.tokenizer} requires policy.text_encoder, the "

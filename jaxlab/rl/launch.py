@@ -211,8 +211,12 @@ class MainLoop:
     def __init__(
         self, run: RLRun, coordinator: Coordinator, backend: Backend, log: logs.Sink
     ) -> None:
-        self.run, self.coordinator, self.backend = run, coordinator, backend
-        self.stats, self.step, self._log = RunStats(run), 0, log
+        self.run = run
+        self.coordinator = coordinator
+        self.backend = backend
+        self.stats = RunStats(run)
+        self.step = 0
+        self._log = log
         self._writer: Any = None
         self._live: Any = None
         self._last_poll = self._last_redraw = self._last_image = 0.0
@@ -234,16 +238,19 @@ class MainLoop:
             for name in self.backend.poll():
                 self._on_exit(name)
             self._check_environments()
-        stored, self.coordinator.stored = self.coordinator.stored, []
+        stored = self.coordinator.stored
+        self.coordinator.stored = []
         self.stats.record_trajectories(stored)
         if stored:
             self._latest = stored[-1]
-        lines, self.coordinator.log_lines = self.coordinator.log_lines, []
+        lines = self.coordinator.log_lines
+        self.coordinator.log_lines = []
         for line in lines:
             self.stats.wait_notice = self._last_hint = line
             self.log(line)
         self.stats.record_startup(self.coordinator)
-        reports, self.coordinator.trainer_reports = self.coordinator.trainer_reports, []
+        reports = self.coordinator.trainer_reports
+        self.coordinator.trainer_reports = []
         for body in reports:
             self._on_trainer_report(body)
         if self._live is None and now - self._last_log > LOG_INTERVAL_S:
@@ -255,7 +262,8 @@ class MainLoop:
             )
 
     def _log_status(self) -> None:
-        hint, crashes = self.stats.hint(), self.coordinator.env_crashes
+        hint = self.stats.hint()
+        crashes = self.coordinator.env_crashes
         suffix = f"; {crashes} env crashes since the last episode" if crashes else ""
         self.log(format_status(self.coordinator, self.stats) + suffix)
         if hint and hint != self._last_hint:
@@ -264,7 +272,8 @@ class MainLoop:
 
     def _on_exit(self, name: str) -> None:
         process = self.backend.processes[name]
-        code, crashes = process.code, len(process.deaths)
+        code = process.code
+        crashes = len(process.deaths)
         if name.startswith("learner") and code == 0:
             return  # it has finished normally
         self.coordinator.on_process_exit(name)
@@ -289,11 +298,13 @@ class MainLoop:
                 if process.handle is not None:
                     self.backend.kill(process.handle)
                     self.coordinator.on_process_exit(name)
-                process.handle, process.start_at = None, start_at
+                process.handle = None
+                process.start_at = start_at
                 process.spec = process.spec._replace(attempt=attempt)
 
     def _check_environments(self) -> None:
-        envs, crashes = self.run.envs, self.coordinator.env_crashes
+        envs = self.run.envs
+        crashes = self.coordinator.env_crashes
         if crashes > 10 * envs.hosts * envs.slots:
             raise UserError(
                 f"environments of {envs.id} crashed {crashes} times without finishing "
@@ -318,7 +329,8 @@ class MainLoop:
         if body.get("resumed"):
             if self._writer is not None:
                 self._writer.close()
-            out, configured = Path(self.run.out), self.run.loggers
+            out = Path(self.run.out)
+            configured = self.run.loggers
             write_run_info(self.run, out)
             self._writer = metrics.open_writer(out, body["step"], configured)
             self._writer.add(loggers.open_loggers(configured, out))

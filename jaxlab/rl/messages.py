@@ -95,7 +95,8 @@ def heartbeat_ticks(channel: Channel) -> Iterator[None]:
 
     Exits the process if its parent is gone or the coordinator times out.
     """
-    parent, last_received = os.getppid(), time.monotonic()
+    parent = os.getppid()
+    last_received = time.monotonic()
     while True:
         yield
         deadline = time.monotonic() + HEARTBEAT_INTERVAL_S

@@ -25,9 +25,11 @@ class AppendStream:
     closed = False
 
     def __init__(self, folder: BucketPath, upload: Callable[[bytes], None]) -> None:
-        self._folder, self._upload = folder, upload
+        self._folder = folder
+        self._upload = upload
         self._pending: list[bytes] = []
-        self._uploading, self._stop = threading.Lock(), threading.Event()
+        self._uploading = threading.Lock()
+        self._stop = threading.Event()
         threading.Thread(target=self._run, name="upload", daemon=True).start()
 
     def write(self, data: bytes | str) -> None:
@@ -52,7 +54,8 @@ class AppendStream:
         self.sync()
 
     def _run(self) -> None:
-        start, delay = time.monotonic(), MIN_SECONDS
+        start = time.monotonic()
+        delay = MIN_SECONDS
         while not self._stop.wait(delay):
             try:
                 self.sync()

@@ -55,7 +55,8 @@ class RangeError(StorageError):
 
 def request(scheme: str, bucket: str, key: str, call: Callable[[Any], T]) -> T:
     """Returns `call(client)`, which must be safe to repeat; `key` is for messages."""
-    connection, url = _connect(scheme, bucket, key), f"{scheme}://{bucket}/{key}"
+    connection = _connect(scheme, bucket, key)
+    url = f"{scheme}://{bucket}/{key}"
     from obstore import exceptions
 
     try:
@@ -92,7 +93,8 @@ class _Connection:
         from obstore.exceptions import BaseError
 
         seconds = RETRY_SECONDS if self.has_answered else CONNECT_SECONDS
-        start, repeat = time.monotonic(), 0
+        start = time.monotonic()
+        repeat = 0
         while True:
             try:
                 return self._call_with_renewal(call, seconds)

@@ -120,7 +120,8 @@ def _hide_summaries(file: Any, last_step: int) -> None:
 
 def _find_summaries(file: Any) -> Iterator[tuple[int, int, int, int]]:
     """Yields each summary's step, record offset, event size and field tag offset."""
-    offset, end = 0, file.seek(0, os.SEEK_END)
+    offset = 0
+    end = file.seek(0, os.SEEK_END)
     file.seek(0)
     # A record: length, its checksum (4 bytes), the event, its checksum (4 bytes).
     while len(head := file.read(12 + 32)) > 12:

@@ -51,7 +51,8 @@ def write_bytes(path: str | AnyPath, data: Buffer | Iterable[Buffer]) -> None:
 
 def copy_file(source: str | AnyPath, target: str | AnyPath) -> None:
     """Copies a file atomically and in bounded memory; creates the target's folder."""
-    source, target = as_path(source), as_path(target)
+    source = as_path(source)
+    target = as_path(target)
     check_lock(target)
     if isinstance(target, Path):
         target.parent.mkdir(parents=True, exist_ok=True)
@@ -105,7 +106,8 @@ def read_ranges(
 
 def _fetch_ranges(path: BucketPath, ranges: list[tuple[int, int]]) -> list[bytes]:
     # obstore's own coalescing panics if the object is too short.
-    starts, ends = [], []
+    starts = []
+    ends = []
     for start, size in sorted(x for x in ranges if x[1]):
         if ends and start <= ends[-1] + _COALESCE_BYTES:
             ends[-1] = max(ends[-1], start + size)

@@ -88,7 +88,8 @@ def _flock(file: Any) -> bool:
 
 @contextlib.contextmanager
 def _hold(path: AnyPath, wait: bool) -> Iterator["_Lease"]:
-    lease, stop = _Lease(path), threading.Event()
+    lease = _Lease(path)
+    stop = threading.Event()
     lease.acquire(wait)
 
     def keep_renewing() -> None:
@@ -111,7 +112,9 @@ class _Lease:
     """One process's claim to a lock file."""
 
     def __init__(self, path: AnyPath) -> None:
-        self.path, self.seconds, self.lost = path, LEASE_SECONDS, False
+        self.path = path
+        self.seconds = LEASE_SECONDS
+        self.lost = False
         self._token = uuid.uuid4().hex
         self._version: Any = None
         self._renewed = 0.0
@@ -119,11 +122,14 @@ class _Lease:
 
     def acquire(self, wait: bool) -> None:
         """Takes the lease once it is free or expired; `wait` also for a live holder."""
-        watched, since = None, 0.0
+        watched = None
+        since = 0.0
         while True:
             record, self._version = _read(self.path)
             if self._version != watched:
-                first, watched, since = watched is None, self._version, time.monotonic()
+                first = watched is None
+                watched = self._version
+                since = time.monotonic()
                 if _is_held(record) and (first or not wait):
                     self._report_holder(record, alive=not first)
             if not _is_held(record) or time.monotonic() - since > record["seconds"]:
@@ -178,7 +184,8 @@ class _Lease:
             stored, version = _read(self.path)
             if stored != record:
                 return False
-        self._version, self._renewed = version, started
+        self._version = version
+        self._renewed = started
         return True
 
 

@@ -16,7 +16,8 @@ from jaxlab.storage import clients
 from jaxlab.system.files import is_url
 
 _SCHEMES = {"s3": "s3", "s3a": "s3", "gs": "gs", "gcs": "gs"}
-_MIN_READ, _MAX_READ = 64 << 10, 16 << 20
+_MIN_READ = 64 << 10
+_MAX_READ = 16 << 20
 T = TypeVar("T")
 
 
@@ -243,8 +244,12 @@ class _RangeReader(io.RawIOBase):
     """Reads one version of an object; the read-ahead grows while reads are in order."""
 
     def __init__(self, path: BucketPath) -> None:
-        self.name, self._path, self._stat = str(path), path, path.stat()
-        self._position, self._start, self._block = 0, 0, memoryview(b"")
+        self.name = str(path)
+        self._path = path
+        self._stat = path.stat()
+        self._position = 0
+        self._start = 0
+        self._block = memoryview(b"")
 
     def readable(self) -> bool:
         return True
@@ -285,4 +290,5 @@ class _RangeReader(io.RawIOBase):
             options["if_match"] = f'"{self._stat.etag}"'
         key = self._path.key
         block = self._path.request(lambda c: c.get(key, options=options).bytes())
-        self._start, self._block = start, memoryview(block)
+        self._start = start
+        self._block = memoryview(block)

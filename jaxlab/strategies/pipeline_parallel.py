@@ -80,7 +80,8 @@ def pipeline_model(
     """
     if stages == 1:
         return model
-    layers, logits = model.layers, model.logits
+    layers = model.layers
+    logits = model.logits
     if layers is None or logits is None or model.logical_axes is None:
         raise ConfigError(
             f"mesh.stage {stages} needs a model with stacked layers: for a GPT set "

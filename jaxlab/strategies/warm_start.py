@@ -57,10 +57,12 @@ def make_target(abstract: State, stored: Layout, wanted: Layout) -> State:
     def restack(x: jax.ShapeDtypeStruct) -> jax.ShapeDtypeStruct:
         sharding: Any = x.sharding
         first = int(wanted.replicas is not None)
-        shape, spec = x.shape[first:], tuple(sharding.spec)[first:]
+        shape = x.shape[first:]
+        spec = tuple(sharding.spec)[first:]
         if count := stored.replicas:
             axes = _choose_replica_axes(sharding.mesh.shape, count)
-            shape, spec = (count, *shape), (axes, *spec)
+            shape = (count, *shape)
+            spec = (axes, *spec)
         sharding = NamedSharding(sharding.mesh, PartitionSpec(*spec))
         return jax.ShapeDtypeStruct(shape, x.dtype, sharding=sharding)
 

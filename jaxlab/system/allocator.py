@@ -73,7 +73,8 @@ def limit_heap_growth(call: Callable[..., T], size: int) -> Callable[..., T]:
     """
     if not _has_glibc() or size < 32 << 20:
         return call
-    libc, last_address = ctypes.CDLL(None), 0
+    libc = ctypes.CDLL(None)
+    last_address = 0
     libc.malloc.restype = ctypes.c_size_t
 
     def wrapper(*args: object) -> T:

@@ -99,7 +99,9 @@ class Channel:
 
     def __init__(self, socket: zmq.Socket, is_router: bool, codec: Codec) -> None:
         """Wraps a socket; `is_router` marks an end that has many peers."""
-        self._socket, self._is_router, self._codec = socket, is_router, codec
+        self._socket = socket
+        self._is_router = is_router
+        self._codec = codec
         self.num_dropped = 0
         """Number of malformed messages dropped."""
 
@@ -145,7 +147,8 @@ class Channel:
     def _decode(self, sender: bytes, data: bytes) -> Message | None:
         try:
             envelope = self._codec.loads(data)
-            kind, body = envelope["kind"], envelope["body"]
+            kind = envelope["kind"]
+            body = envelope["body"]
         except (ValueError, TypeError, KeyError, RecursionError):
             return None
         if not isinstance(kind, str) or not isinstance(body, dict):

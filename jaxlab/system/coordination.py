@@ -31,7 +31,8 @@ def get_coordinator_host() -> str:
 
 def all_gather(key: str, value: Any, timeout_ms: int = 2**31 - 1) -> list[Any]:
     """Returns every process's JSON value, in the order of their indices."""
-    client, (index, size) = get_client(), get_process_position()
+    client = get_client()
+    (index, size) = get_process_position()
     if client is None or size == 1:
         return [value]
     client.key_value_set(f"{key}/{index}", json.dumps([index, value]))

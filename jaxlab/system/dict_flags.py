@@ -20,7 +20,8 @@ def apply_dict_flags(
 
     Only dicts whose values may be booleans, numbers and text alike are affected.
     """
-    arguments, changes = list(arguments), {}
+    arguments = list(arguments)
+    changes = {}
     for field in dataclasses.fields(options):
         flag = prefix + field.name.replace("_", "-")
         if not any(x.replace("_", "-").startswith(flag) for x in arguments):
@@ -43,7 +44,9 @@ def apply_dict_flags(
 def _update(
     entries: dict[str, Any], arguments: list[str], flag: str, allows_none: bool
 ) -> tuple[dict[str, Any], list[str]]:
-    entries, pending, others = dict(entries), list(arguments), []
+    entries = dict(entries)
+    pending = list(arguments)
+    others = []
     while pending:
         argument = pending.pop(0)
         name, equals, attached = argument.partition("=")

@@ -66,7 +66,9 @@ def take_option(arguments: Sequence[str], flag: str) -> tuple[str | None, list[s
     Raises:
         ConfigError: the flag has no value.
     """
-    value, others, pending = None, [], iter(arguments)
+    value = None
+    others = []
+    pending = iter(arguments)
     for argument in pending:
         name, equals, attached = argument.partition("=")
         if name != flag:
@@ -84,7 +86,8 @@ def _boolean_flags(options: Any, prefix: str = "") -> Iterator[tuple[str, bool]]
         options if isinstance(options, type) else type(options)
     )
     for field in dataclasses.fields(options):
-        name, hint = prefix + field.name.replace("_", "-"), hints[field.name]
+        name = prefix + field.name.replace("_", "-")
+        hint = hints[field.name]
         inner = getattr(options, field.name, field.default_factory)
         if hint in (bool, bool | None):
             yield f"--{name}", hint is not bool
@@ -97,7 +100,9 @@ def _expand_booleans(arguments: Sequence[str], options: object) -> list[str]:
     values = {"true", "false"}
     if not any(x.rpartition("=")[2].lower() in values for x in arguments):
         return list(arguments)
-    optional, expanded, pending = dict(_boolean_flags(options)), [], list(arguments)
+    optional = dict(_boolean_flags(options))
+    expanded = []
+    pending = list(arguments)
     while pending:
         argument = pending.pop(0)
         flag, equals, value = argument.partition("=")

@@ -47,7 +47,8 @@ def kill_marked(
     Sends SIGTERM during the first `grace` seconds, then SIGKILL for up to `timeout`
     seconds. The pids in `exclude` are spared.
     """
-    start, signaled = time.monotonic(), set()
+    start = time.monotonic()
+    signaled = set()
     while remaining := set(find_marked(marker, pipe)) - {*exclude}:
         elapsed = time.monotonic() - start
         if elapsed > grace + timeout:
@@ -89,7 +90,8 @@ def kill_children_on_exit() -> Iterator[None]:
 
     They receive SIGTERM, and SIGKILL one second later.
     """
-    previous, value = os.environ.get(OWNER_ENV), f"{os.getpid()}-{time.time_ns()}"
+    previous = os.environ.get(OWNER_ENV)
+    value = f"{os.getpid()}-{time.time_ns()}"
     with watchdog(f"{OWNER_ENV}={value}", grace=1.0):
         os.environ[OWNER_ENV] = value
         try:

@@ -161,7 +161,8 @@ def _authenticate(connection: "HTTPConnection", token: str) -> "Response | None"
     """Returns a rejection or the cookie-setting redirect; None admits the request."""
     from starlette.responses import PlainTextResponse, RedirectResponse
 
-    headers, host = connection.headers, connection.headers.get("host", "")
+    headers = connection.headers
+    host = connection.headers.get("host", "")
     if not (host_match := _HOST.fullmatch(host)):  # prevents DNS rebinding
         return PlainTextResponse("open it as 127.0.0.1 or localhost\n", 400)
     # Browsers send a host's cookies to all its ports, so the name includes the port.
@@ -180,6 +181,7 @@ def _authenticate(connection: "HTTPConnection", token: str) -> "Response | None"
     response = RedirectResponse("/", 303)
     if headers.get("sec-fetch-site") == "cross-site":
         # After a cross-site link, a redirect would omit the cookie; a refresh sends it.
-        response.status_code, response.headers["refresh"] = 200, "0; url=/"
+        response.status_code = 200
+        response.headers["refresh"] = "0; url=/"
     response.set_cookie(cookie, token, httponly=True, samesite="strict")
     return response

@@ -56,7 +56,8 @@ class Writer:
         from tensorboard.compat.proto import event_pb2
         from tensorboard.summary.writer.record_writer import RecordWriter
 
-        self._rows, self._events = rows, RecordWriter(events)
+        self._rows = rows
+        self._events = RecordWriter(events)
         self._streams = [x for x in (rows, events) if isinstance(x, AppendStream)]
         self._loggers: list[Logger] = []
         protos: Any = event_pb2

@@ -42,7 +42,9 @@ def precompile_fallbacks(program: Program, health: Monitor) -> Iterator[StepFn]:
     if not sizes or jax.devices()[0].platform != "cpu":
         yield program.step
         return
-    stopped, calls, threads = threading.Event(), itertools.count(1), []
+    stopped = threading.Event()
+    calls = itertools.count(1)
+    threads = []
 
     def step(state: State, batch: Batch) -> tuple[State, dict[str, jax.Array]]:
         if next(calls) == 2:  # this job's own step is compiled by now
@@ -119,7 +121,8 @@ def make_compilers(
 
     `batch_spec` is a pytree like a batch, with (dtype, sequence length) for each array.
     """
-    run, sharding = program.run, batch_sharding(program.mesh)
+    run = program.run
+    sharding = batch_sharding(program.mesh)
 
     def batch(count: int) -> Any:
         rows = run.batch_size // run.grad_accum_steps

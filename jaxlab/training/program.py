@@ -121,7 +121,10 @@ def build_program(
 
 def assemble_program(plan: StatePlan, best: str = "off") -> Program:
     """Builds the jitted functions of a planned state; see `build_program`."""
-    run, mesh, model, strategy = plan.run, plan.mesh, plan.model, plan.strategy
+    run = plan.run
+    mesh = plan.mesh
+    model = plan.model
+    strategy = plan.strategy
     has_frozen = plan.replica_shapes.frozen is not None
     parallel = run.parallel.resolve(model, mesh, run.seq_len, has_frozen, best)
     if has_frozen and parallel.is_manual:
@@ -172,7 +175,9 @@ def _build_step(
     plan: StatePlan, parallel: config.Parallel, extra_options: dict[str, Any]
 ) -> tuple[StepFn, Callable[[], object] | None]:
     """Returns the jitted train step and `Program.overlap_report`."""
-    run, mesh, strategy = plan.run, plan.mesh, plan.strategy
+    run = plan.run
+    mesh = plan.mesh
+    strategy = plan.strategy
     with_counts = getattr(strategy.make_step, "accepts_counts", False)
     manual = parallel.build(
         plan.model,
@@ -185,10 +190,12 @@ def _build_step(
         with_counts=with_counts,
     )
     if manual and manual.gradient:
-        gradient, is_manual = manual.gradient, True
+        gradient = manual.gradient
+        is_manual = True
         options = manual.compiler_options
     else:
-        gradient, is_manual = _build_gradient(plan, with_counts), False
+        gradient = _build_gradient(plan, with_counts)
+        is_manual = False
         options = step_compiler_options(parallel.overlap, mesh)
     if mesh.devices.flat[0].platform == "cpu":
         options = cpu_compiler_options(compute_dtype(run.model))

@@ -153,7 +153,8 @@ def _read_converted(
     log: Sink,
 ) -> tuple[State, int] | None:
     """Reads a state of any strategy, and converts it to the program's."""
-    abstract, out = to_checkpoint(program, program.abstract), program.run.out
+    abstract = to_checkpoint(program, program.abstract)
+    out = program.run.out
     replicas = program.outer["axis_size"] if program.outer else None
     wanted = warm_start.parse_layout(manager.leaf_types(abstract), replicas)
     same_weights = stored.weights == wanted.weights  # if not, `read` raises
@@ -215,7 +216,8 @@ def initial_state(program: Program) -> State:
 
 def _load_init_weights(program: Program, convert: Callable[..., Any]) -> chex.ArrayTree:
     """Loads `init.path`, converting each weight as soon as it has been read."""
-    run, has_frozen = program.run, program.abstract.frozen is not None
+    run = program.run
+    has_frozen = program.abstract.frozen is not None
     transform = partial(convert, program.tuning) if has_frozen else None
     if saved_run.is_run(run.init.path):
         weights = _load_base_run(program)
@@ -229,7 +231,8 @@ def _load_base_run(program: Program) -> chex.ArrayTree:
     """Returns the weights of the run at `init.path`, on this program's devices."""
     run = program.run
     folder = saved_run.to_folder(run.init.path or "")
-    base, step = saved_run.load_config(folder), saved_run.parse_step(run.init)
+    base = saved_run.load_config(folder)
+    step = saved_run.parse_step(run.init)
     if not isinstance(base.model, config.GPT):  # only this run has the user's class
         base = dataclasses.replace(base, model=run.model)
     is_stacked = saved_run.stored_description(folder).get("replicas") is not None

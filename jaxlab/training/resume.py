@@ -56,9 +56,11 @@ def _read_segments(run: config.Run, start: int) -> list[list[int]]:
 
 def _count_consumed(segments: list[list[int]], start: int, batch: int) -> int:
     """Counts the sequences of the first `start` steps; unrecorded ones had `batch`."""
-    consumed, segment_end = 0, start
+    consumed = 0
+    segment_end = start
     for first, size in reversed(segments):
-        consumed, segment_end = consumed + (segment_end - first) * size, first
+        consumed = consumed + (segment_end - first) * size
+        segment_end = first
     return consumed + segment_end * batch
 
 
@@ -96,7 +98,8 @@ def describe_lr_jump(run: config.Run, start: int) -> str | None:
     before = load_previous_config(run) if start else None
     if before is None or before.steps == run.steps:
         return None
-    old_optimizer, optimizer = get_inner(before.optimizer), get_inner(run.optimizer)
+    old_optimizer = get_inner(before.optimizer)
+    optimizer = get_inner(run.optimizer)
     try:
         if not implements(old_optimizer, SupportsSchedule) or not implements(
             optimizer, SupportsSchedule

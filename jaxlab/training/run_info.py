@@ -29,8 +29,10 @@ def format_banner(
     program: Program, tokens: Tokens, resume_step: int | None
 ) -> Iterator[str]:
     """Yields the lines logged before the first step: devices, mesh, model, data."""
-    run, device = program.run, jax.devices()[0]
-    per_step, dtype = run.batch_size * run.seq_len, compute_dtype(run.model)
+    run = program.run
+    device = jax.devices()[0]
+    per_step = run.batch_size * run.seq_len
+    dtype = compute_dtype(run.model)
     if run.epochs is None:
         sequences = data.count_sequences(tokens, run.seq_len, run.data.overlong)
         epochs = run.steps * run.batch_size / sequences
@@ -49,11 +51,13 @@ def format_banner(
     millions = count_weights(program) / 1e6
     yield f"model     {millions:.2f} M parameters, computed in {dtype}"
     if program.outer and isinstance(run.optimizer, config.Gossip):
-        count, bits = program.outer["axis_size"], run.optimizer.bits
+        count = program.outer["axis_size"]
+        bits = run.optimizer.bits
         yield f"replicas  {count}, exchanging {bits}-bit differences in every step"
     elif program.outer:
         count = program.outer["axis_size"]
-        every, pairing = program.outer["inner_steps"], program.outer["pairing"]
+        every = program.outer["inner_steps"]
+        pairing = program.outer["pairing"]
         pairing = pairing if isinstance(pairing, str) else "planned"
         yield f"replicas  {count}, exchanging every {every} steps ({pairing})"
     yield from _format_overlap(program)
@@ -88,7 +92,8 @@ def format_axes(mesh: jax.sharding.Mesh) -> str:
 
 def find_ineffective_settings(program: Program) -> Iterator[str]:
     """Yields a message for each setting that has no effect without another one."""
-    run, sizes = program.run, program.mesh.shape
+    run = program.run
+    sizes = program.mesh.shape
     if program.outer and program.outer["axis_size"] == 1:
         yield (
             "mesh.replica is 1, so the optimizer has no replicas to average, and all "
@@ -123,10 +128,13 @@ def count_weights(program: Program) -> int:
 
 def format_trainable(program: Program) -> Iterator[str]:
     """Yields the trainable weight count and the state's memory, if any are frozen."""
-    run, state, plan = program.run, program.abstract, program.tuning
+    run = program.run
+    state = program.abstract
+    plan = program.tuning
     if state.frozen is None:
         return
-    count, total = parameter_count(state.params), count_weights(program)
+    count = parameter_count(state.params)
+    total = count_weights(program)
     count //= program.outer["axis_size"] if program.outer else 1
     leaves = zip(
         jax.tree.leaves(program.weight_shapes), plan.roles.values(), strict=True
@@ -184,7 +192,8 @@ def make_overlap_metrics(program: Program) -> dict[str, float]:
 
 def _format_overlap(program: Program) -> Iterator[str]:
     """Yields the lines on `parallel.overlap`, unless it is off."""
-    mode, platform = program.overlap_mode, program.mesh.devices.flat[0].platform
+    mode = program.overlap_mode
+    platform = program.mesh.devices.flat[0].platform
     if mode in ("xla", "maxtext"):
         options = "MaxText's options" if mode == "maxtext" else "XLA's default options"
         note = ", which change nothing on CPU" if platform == "cpu" else ""

@@ -69,7 +69,8 @@ def find_best_step(folder: AnyPath) -> int:
     Raises:
         UserError: no checkpoint was saved at a step with a finite evaluation.
     """
-    root, losses = folder / "checkpoints", {}
+    root = folder / "checkpoints"
+    losses = {}
     steps = layout.list_committed(root)
     for step in reversed(steps):
         path = root / str(step) / layout.DESCRIPTION
@@ -155,7 +156,8 @@ def resolve_run_init(run: config.Run) -> config.Run:
 
 def _choose_tokenizer(spec: str, base_spec: str, folder: AnyPath) -> str:
     """Returns the tokenizer to use, and rejects one whose ids cannot be the base's."""
-    stored, trains = folder / "tokenizer.json", spec.startswith("bpe:")
+    stored = folder / "tokenizer.json"
+    trains = spec.startswith("bpe:")
     if spec == "init" or (trains and spec == base_spec):
         return str(stored)
     if trains or (

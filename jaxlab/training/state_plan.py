@@ -76,7 +76,8 @@ def plan_state(
         with jax.set_mesh(mesh):
             weights = jax.eval_shape(lambda: base.init(jax.random.key(run.seed)))
     tuning = lora.plan_tuning(run, base, weights)
-    stages, microbatches = mesh.shape.get(STAGE, 1), run.parallel.microbatches
+    stages = mesh.shape.get(STAGE, 1)
+    microbatches = run.parallel.microbatches
     pipelined = pipeline_model(base, stages, microbatches)
     names, frozen_names = lora.split_axis_names(tuning, pipelined.logical_axes)
     model = lora.adapt_model(tuning, pipelined)

@@ -39,7 +39,8 @@ def _measure_flops(device: Any, dtype: str) -> float:
         for size in (1024, 8192):  # the second only if the first is too fast to time
             a = jax.device_put(np.ones((size, size), jnp.dtype(dtype)), device)
             matmul(a, a).block_until_ready()
-            best, deadline = math.inf, time.perf_counter() + 0.1
+            best = math.inf
+            deadline = time.perf_counter() + 0.1
             while time.perf_counter() < deadline:
                 begin = time.perf_counter()
                 matmul(a, a).block_until_ready()
@@ -86,7 +87,9 @@ class StepTimer:
         # Virtual CPU devices share the cores by which each of them is rated.
         count = jax.process_count() if device.platform == "cpu" else program.mesh.size
         self._peak = peak_flops(device, compute_dtype(run.model)) * count
-        self._clock, self._since, self._step = clock, clock(), start
+        self._clock = clock
+        self._since = clock()
+        self._step = start
         self._pause = pause
         self._spent: dict[str, float] = dict.fromkeys(("data", *self._EXCLUDED), 0.0)
 
@@ -114,6 +117,7 @@ class StepTimer:
             "time/tokens_per_second": self._tokens / seconds,
             "time/mfu": self._flops / seconds / self._peak,
         }
-        self._since, self._step = now, step
+        self._since = now
+        self._step = step
         self._spent = dict.fromkeys(self._spent, 0.0)
         return scalars

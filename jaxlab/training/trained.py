@@ -67,7 +67,8 @@ def load_trained(
         1
     """
     run, restored = _restore_run(folder, code, step, base=base, sharded=sharded)
-    model, params = restored.program.run.model, restored.merge()
+    model = restored.program.run.model
+    params = restored.merge()
     return TrainedModel(run, model, params, restored.tokenizer, restored.step)
 
 
@@ -145,7 +146,8 @@ def held_out_loss(
         overlong=run.data.overlong,
     )
     evaluate = jax.jit(partial(eval_step, apply=VariablesApply(model)))
-    sums, size = [], 0
+    sums = []
+    size = 0
     for batch in held_out:
         sums.append(evaluate(trained.params, jax.tree.map(jnp.asarray, batch)))
         targets = batch.targets_abt[batch.mask_abt > 0]

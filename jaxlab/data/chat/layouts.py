@@ -91,7 +91,8 @@ class _Row:
     """A record's columns by folded name, which tracks those that are used."""
 
     def __init__(self, row: Mapping[str, Any], mapping: Mapping[str, str]):
-        self._row, self._mapping = row, mapping
+        self._row = row
+        self._mapping = mapping
         self._mapped: dict[str, Any] = {}
         self.used: set[str | None] = set()
         for part, column in mapping.items():
@@ -148,7 +149,8 @@ def parse_conversation(
     Raises:
         UserError: the conversation is malformed.
     """
-    columns, notes = columns or {}, [] if notes is None else notes
+    columns = columns or {}
+    notes = [] if notes is None else notes
     try:
         source = _Row(row, columns)
     except KeyError:
@@ -221,7 +223,8 @@ def _find_pair(row: _Row) -> tuple[str, str] | None:
     pairs = [p for p in _PAIRS if p[0] in prompts and row.has("response", p[1])]
 
     def count_blanks(pair: tuple[str, str]) -> int:
-        prompt, response = row.peek("prompt", pair[0]), row.peek("response", pair[1])
+        prompt = row.peek("prompt", pair[0])
+        response = row.peek("response", pair[1])
         return is_blank(prompt) + 2 * is_blank(response)
 
     return min(pairs, key=count_blanks, default=None)
@@ -233,7 +236,8 @@ def _take_pair(
     """Reads a prompt column and a response column."""
     if (pair := _find_pair(row)) is None:
         return None
-    prompt, response = row.take("prompt", pair[0]), row.take("response", pair[1])
+    prompt = row.take("prompt", pair[0])
+    response = row.take("response", pair[1])
     if (turns := _as_turns(prompt)) is not None:
         context = normalize_messages(turns, notes, columns)
         return Messages(_append_response(context, response, columns, notes))

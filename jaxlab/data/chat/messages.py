@@ -110,7 +110,9 @@ def _parse_literal(text: str) -> Any:
     The outermost array has no commas, so Python would join its strings. An inner one is
     `array([...], dtype=object)`. One that NumPy shortened with `...` raises TypeError.
     """
-    source, after_value, has_array = [], False, False
+    source = []
+    after_value = False
+    has_array = False
     for token in _LITERAL_TOKEN.findall(text):
         if token.startswith(",") and token != ",":  # the dtype
             continue

@@ -157,7 +157,8 @@ class Template:
                 history = self.text(messages[:index], **values)
                 before = self.text(messages[:index], True, **values)
             else:  # a template may not accept an empty conversation
-                history, begins = "", after.find(header)
+                history = ""
+                begins = after.find(header)
                 before = after[: begins + len(header)] if header and begins >= 0 else ""
             # The generation prompt may open a "<think>" block that the text lacks.
             start = len(os.path.commonprefix([before, rendered]))

@@ -204,9 +204,12 @@ class _Dialog:
         messages: list[Message],
         record: Messages,
     ):
-        self._template, self._dialect, self._messages = template, dialect, messages
+        self._template = template
+        self._dialect = dialect
+        self._messages = messages
         self._converted = [_convert(message, dialect) for message in messages]
-        self._tools, self._values = record.tools, record.values
+        self._tools = record.tools
+        self._values = record.values
         self._lost: dict[tuple[int, int], list[str]] = {}
 
     def _render(
@@ -245,7 +248,8 @@ class _Dialog:
             if pending is None and documents[0][1]:
                 pending = _Turn(whole, ()), count
             self._check_context(range(index + 1, checked), pending, notes)
-            pending, checked = (turn, index + 1), index
+            pending = (turn, index + 1)
+            checked = index
         if pending is not None:
             self._check_context(range(checked), pending, notes)
             self._check_tools(whole, notes)
@@ -336,7 +340,8 @@ class _Dialog:
             text: their rendering.
             region: the part of it in which the message belongs.
         """
-        message, lost = self._messages[index], []
+        message = self._messages[index]
+        lost = []
         for field, value in message.items():
             if field in _LINK_FIELDS or is_blank(value):
                 continue

@@ -31,7 +31,8 @@ _SIGNATURES = {
 }
 _OTHER_SUFFIXES = (".npy", ".npz", ".pt", ".pkl", ".h5", ".mds", ".ds", ".tfrecord")
 _FULLY_HASHED_TOKENS = 2**24
-_SAMPLES_PER_SHARD, _SAMPLE_TOKENS = 16, 1024
+_SAMPLES_PER_SHARD = 16
+_SAMPLE_TOKENS = 1024
 _SPLIT_BY_WORD = {
     word: split for split, words in SPLIT_KEYWORDS.items() for word in words.split()
 }
@@ -99,7 +100,8 @@ def hash_ids(ids: ShardedArray) -> str:
     if len(ids) <= _FULLY_HASHED_TOKENS:
         digest.update(ids[:].astype("<u4").data)
         return digest.hexdigest()
-    first, starts = 0, []
+    first = 0
+    starts = []
     for shard in ids.shards:
         last = first + shard.size - _SAMPLE_TOKENS
         starts.append(np.linspace(first, last, _SAMPLES_PER_SHARD, dtype=np.int64))
@@ -148,7 +150,8 @@ def _has_offset_table(size: int, head: bytes) -> bool:
     words = np.frombuffer(head, "<u4", len(head) // 4).astype(np.int64)
     if len(words) < 3 or not words[0]:
         return False
-    count, offsets = words[0], words[1 : words[0] + 2]
+    count = words[0]
+    offsets = words[1 : words[0] + 2]
     ends = offsets[-1] == size if len(offsets) > count else offsets[-1] < size
     return bool(
         ends and offsets[0] >= 4 * (count + 2) and (np.diff(offsets) >= 0).all()

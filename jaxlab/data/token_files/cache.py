@@ -93,7 +93,8 @@ def prepare(
     )
     folder = entry.fill(Workers(*hosts, ray))
     if folder != entry.folder:  # a release's folder stays in use if it was right
-        old, new = _read_meta(entry.folder), _read_meta(folder)
+        old = _read_meta(entry.folder)
+        new = _read_meta(folder)
         flags = [
             f"{split}.flags" for split in old["sha256"] if old.get("conversations")
         ]
@@ -154,7 +155,8 @@ class CacheEntry:
         A release may have read the same records differently. Another folder is then
         written beside its folder, unless a run of 0.2 needs that (`keep_outdated`).
         """
-        key, folder = self._key, self.folder
+        key = self._key
+        folder = self.folder
         if is_complete(folder):
             meta = _read_meta(folder)
             if (keep_outdated and "report" not in meta) or not corpora.is_outdated(

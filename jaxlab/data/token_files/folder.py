@@ -25,7 +25,8 @@ SINGLE_FILES, IN_PARTS = 1, 2
 """The values of "format" in meta.json."""
 SPLITS = ("train", "eval")
 # Larger splits are checked only by size, unless `verify` is set.
-_HASHED_BYTES, _HASHED_BUCKET_BYTES = 2**30, 2**26
+_HASHED_BYTES = 2**30
+_HASHED_BUCKET_BYTES = 2**26
 _REMEDY = "delete the folder and prepare the corpus again"
 
 
@@ -138,7 +139,8 @@ def _open_split(
     """Checks and opens a split's ids (`suffix` "bin") or its flags ("flags")."""
     dtype = np.dtype(meta["dtype"] if suffix == "bin" else np.uint8)
     checksums = "sha256" if suffix == "bin" else "flags_sha256"
-    name, remote = f"{split}.{suffix}", storage.is_url(folder)
+    name = f"{split}.{suffix}"
+    remote = storage.is_url(folder)
     files = [(folder / name, meta)]
     if meta["format"] == IN_PARTS:
         files = [
@@ -151,7 +153,8 @@ def _open_split(
 
     def check(file: tuple[storage.AnyPath, dict[str, Any]]) -> Shard:
         path, part = file
-        size, expected = path.stat().st_size, part["tokens"][split] * dtype.itemsize
+        size = path.stat().st_size
+        expected = part["tokens"][split] * dtype.itemsize
         if size != expected:
             raise UserError(f"{path} has {size} bytes instead of {expected}: {_REMEDY}")
         if verify and checksums in part and _hash(path) != part[checksums][split]:

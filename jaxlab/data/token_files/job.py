@@ -139,7 +139,8 @@ def _remove_work(job: _Job) -> None:
 
 
 def _group_files(files: Sequence[CorpusFile]) -> list[list[CorpusFile]]:
-    parts, size = [], _PART_BYTES
+    parts = []
+    size = _PART_BYTES
     for file in files:
         if size >= _PART_BYTES:
             parts.append([])
@@ -151,9 +152,11 @@ def _group_files(files: Sequence[CorpusFile]) -> list[list[CorpusFile]]:
 
 def _run_passes(job: _Job, run_tasks: RunTasks) -> tuple[_Job, dict[str, Any]]:
     """Encodes all parts; returns the job with its tokenizer, and meta.json."""
-    count, fraction = len(job.parts), job.key["eval_fraction"]
+    count = len(job.parts)
+    fraction = job.key["eval_fraction"]
     scans = run_tasks(partial(_run_once, job, "scan", _scan_part), count, "reading")
-    report, totals = Report(), Counter()
+    report = Report()
+    totals = Counter()
     for scan in scans:
         report.merge(Report.from_json(scan["report"]))
         totals.update(scan["counts"])
@@ -221,7 +224,8 @@ def _make_read_options(job: _Job) -> corpora.ReadOptions:
     render = None
     if job.tokenizer is not None and get_chat_template(job.tokenizer.value):
         render = make_renderer(job.tokenizer.value)
-    field, encoding = job.key["text_field"], job.key.get("encoding")
+    field = job.key["text_field"]
+    encoding = job.key.get("encoding")
     return corpora.ReadOptions(field, encoding, render, job.columns)
 
 
@@ -231,7 +235,9 @@ def _name_spool(file: CorpusFile) -> str:
 
 def _scan_part(job: _Job, number: int) -> dict[str, Any]:
     """Counts a part's documents, and finds the extremes of their names' hashes."""
-    options, report, counts = _make_read_options(job), Report(), Counter()
+    options = _make_read_options(job)
+    report = Report()
+    counts = Counter()
     extremes: dict[str, list[int]] = {}
     spooled: list[str] = []
 
@@ -277,7 +283,8 @@ def _choose_cutoff(scans: Sequence[dict[str, Any]], fraction: float) -> int | No
         [value for scan in scans for value in scan["extremes"].get(kind, ())]
         for kind in ("usual", "other")
     )
-    lowest, highest = min(usual or other), max(usual or other)
+    lowest = min(usual or other)
+    highest = max(usual or other)
     if lowest == highest:
         return None
     return min(max(round(fraction * 2**64), lowest + 1), highest)
@@ -309,7 +316,8 @@ def _read_labeled(
 def _train_bpe(characters: int, job: _Job, _: int) -> dict[str, str]:
     files = [file for part in job.parts for file in part]
     documents = _read_labeled(job, files, "training BPE")
-    fraction, vocab = job.key["eval_fraction"], job.key["tokenizer"]
+    fraction = job.key["eval_fraction"]
+    vocab = job.key["tokenizer"]
     tokenizer = encode.fit_bpe(documents, fraction, characters, vocab)
     return _PortableTokenizer(tokenizer).to_files()
 
@@ -346,7 +354,8 @@ def _commit(job: _Job, meta: dict[str, Any]) -> None:
             storage.write_text(job.folder / name, text)
         _write_meta(job.folder, meta | {"format": layout.IN_PARTS})
         return
-    work, parts = Path(str(job.work)), meta.pop("parts")
+    work = Path(str(job.work))
+    parts = meta.pop("parts")
     temporary = Path(tempfile.mkdtemp(dir=work))
     try:
         job.tokenizer.value.save(temporary / "tokenizer.json")

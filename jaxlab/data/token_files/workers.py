@@ -66,7 +66,8 @@ def _run_on_host(workers: Workers, task: Task, count: int, label: str) -> list[A
 
 
 def _run_on_ray(ray: Any, task: Task, count: int, label: str) -> list[Any]:
-    remote, shared = ray.remote(_call), ray.put(task)
+    remote = ray.remote(_call)
+    shared = ray.put(task)
     futures = [remote.remote(shared, number) for number in range(count)]
     # After a failure the others are not cancelled: Ray may abort if one is just ending.
     try:

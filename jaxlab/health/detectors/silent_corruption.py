@@ -125,7 +125,10 @@ def make_replica_comparator(like: chex.ArrayTree) -> ReplicaComparator | None:
     Raises:
         ValueError: the arrays are on different meshes.
     """
-    leaf_indices, names, specs, first_holders = [], [], [], []
+    leaf_indices = []
+    names = []
+    specs = []
+    first_holders = []
     mesh: Any = None
     for index, (path, x) in enumerate(jax.tree.leaves_with_path(like)):
         sharding = getattr(x, "sharding", None)

@@ -38,7 +38,8 @@ def cover_faulty_cells(bad: np.ndarray, measured: np.ndarray) -> FaultyCells:
     most bad cells (rows win ties) is selected first, and its cells are removed. It
     needs at least two remaining bad cells, and three quarters of its measured ones.
     """
-    bad, measured = bad.copy(), measured.copy()
+    bad = bad.copy()
+    measured = measured.copy()
     selected: tuple[list[int], list[int]] = ([], [])
     counts = [(bad.sum(1 - axis), measured.sum(1 - axis)) for axis in (0, 1)]
     while True:
@@ -154,7 +155,8 @@ def classify_matrix(
 def find_slow_cells(delay: np.ndarray) -> np.ndarray:
     """Returns bool[n, n]: the finite delays that `classify_matrix` finds slow."""
     delay, measured, _ = _validate(delay, None)
-    usable, slow = measured & np.isfinite(delay) & (delay > 0), np.zeros_like(measured)
+    usable = measured & np.isfinite(delay) & (delay > 0)
+    slow = np.zeros_like(measured)
     if usable.any():
         log_delay = np.log(delay[usable])
         slow[usable] = log_delay >= _forward_search(log_delay, DetectConfig())[2]
@@ -234,7 +236,8 @@ def _diagnose_cells(
     bad: np.ndarray, measured: np.ndarray, hang: bool, evidence: str, confidence: float
 ) -> Diagnosis:
     rows, columns, points = cover_faulty_cells(bad, measured)
-    sent, received = bad[list(rows)].sum(), bad[:, list(columns)].sum()
+    sent = bad[list(rows)].sum()
+    received = bad[:, list(columns)].sum()
     scope = "point"
     if rows or columns:
         scope = "row" if sent >= received else "column"

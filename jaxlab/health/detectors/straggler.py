@@ -110,7 +110,8 @@ def _average_blocks(
                 f"{pending.shape[1] // 3 - 1}: start with a new baseline and state"
             )
         rows = np.concatenate([pending, rows])
-    starts, elapsed = [0], 0.0
+    starts = [0]
+    elapsed = 0.0
     for t, seconds in enumerate(rows[:, -1]):
         elapsed += 0.0 if math.isnan(seconds) else seconds
         if elapsed >= cfg.block * (1 - 1e-9):
@@ -214,7 +215,8 @@ def _undo_level_shift(baseline: Baseline, blocks: np.ndarray) -> Baseline:
     if baseline.former is None:
         return baseline
     step = float(nanmedian(baseline.former[:, -1], axis=0))
-    limit, count = step * (1 + baseline.cfg.min_slowdown), baseline.fast_blocks
+    limit = step * (1 + baseline.cfg.min_slowdown)
+    count = baseline.fast_blocks
     for seconds in blocks[:, -1]:
         count = count + 1 if seconds <= limit else 0
     if count < _MIN_FAST_BLOCKS:
@@ -270,7 +272,8 @@ class SlowState(NamedTuple):
 def init_slow(n: int, cfg: DetectConfig = DetectConfig()) -> SlowState:  # noqa: B008
     """Returns the initial state of the straggler test for n ranks."""
     del cfg  # needed by `update_slow` only
-    zeros, false = np.zeros(n + 2), np.zeros(n + 2, bool)
+    zeros = np.zeros(n + 2)
+    false = np.zeros(n + 2, bool)
     return SlowState(
         log_evidence=np.full(n + 2, -np.inf),
         active=false,
@@ -298,12 +301,16 @@ def excess_and_margin(
     `block` has the columns of `step_statistics`, and `baseline` must be warmed up. Both
     results are float64[n+2], in seconds per step; NaN if unknown.
     """
-    center, scale = baseline.center, baseline.scale
+    center = baseline.center
+    scale = baseline.scale
     assert center is not None and scale is not None
     n = len(center) // 3 - 1
     delta = block - center
-    busy, relative, late = delta[:n], delta[n : 2 * n], delta[2 * n : 3 * n]
-    excess, margin = np.full(n + 2, np.nan), np.empty(n + 2)
+    busy = delta[:n]
+    relative = delta[n : 2 * n]
+    late = delta[2 * n : 3 * n]
+    excess = np.full(n + 2, np.nan)
+    margin = np.empty(n + 2)
     excess[:n] = np.fmin(np.minimum(busy, relative), late)
     excess[n] = delta[-3]
     if n > 1:
@@ -330,7 +337,8 @@ def _transition_probabilities(chain: np.ndarray, cfg: DetectConfig) -> np.ndarra
     The configured values are lower bounds. Counts are pooled across ranks, so a host
     that has had no load burst yet is expected to behave like the others.
     """
-    trials, hits = chain[::2], chain[1::2]
+    trials = chain[::2]
+    hits = chain[1::2]
     floor = np.full(trials.shape, cfg.chance)
     floor[1] = cfg.persistence
     floor[1, -2] = cfg.persistence_all
@@ -453,7 +461,8 @@ def _is_costly(anomaly: Anomaly, findings: FindingsState) -> bool:
     assert table is not None
     if anomaly.lost < max(_COSTLY_FRACTION * anomaly.seconds, _COSTLY_S):
         return False
-    length, age = anomaly.end - anomaly.start, findings.summarized - anomaly.end
+    length = anomaly.end - anomaly.start
+    age = findings.summarized - anomaly.end
     if anomaly.kind == "periodic_stall":
         return age <= length / 3
     if anomaly.kind not in ("drift", "straggler") or age > 8:
@@ -528,11 +537,20 @@ def _diagnose(state: SlowState, baseline: Baseline, cfg: DetectConfig) -> Diagno
     if len(ranks):
         # Once one rank has an alarm, half the threshold suffices to name another.
         ranks = np.flatnonzero(state.log_evidence[:n] > limit / 2)
-        kind, scope, flagged, subject = Kind.NONCOMM_SLOW, "rank", ranks, "local work"
+        kind = Kind.NONCOMM_SLOW
+        scope = "rank"
+        flagged = ranks
+        subject = "local work"
     elif state.active[n]:
-        kind, scope, flagged, subject = Kind.NONCOMM_SLOW, "all", [n], "all ranks' work"
+        kind = Kind.NONCOMM_SLOW
+        scope = "all"
+        flagged = [n]
+        subject = "all ranks' work"
     elif state.active[n + 1]:
-        kind, scope, flagged, subject = Kind.COMM_SLOW, "none", [n + 1], "communication"
+        kind = Kind.COMM_SLOW
+        scope = "none"
+        flagged = [n + 1]
+        subject = "communication"
     else:
         confidence = float(np.clip(1 - state.log_evidence.max() / limit, 0, 1))
         evidence = f"a step takes {format_ms(step)}"
@@ -558,7 +576,9 @@ def detect_slow_from_start(baseline: Baseline) -> Diagnosis:
     """
     if baseline.center is None:
         return Diagnosis(Kind.UNKNOWN, evidence="the baseline is not ready")
-    cfg, center, scale = baseline.cfg, baseline.center, baseline.scale
+    cfg = baseline.cfg
+    center = baseline.center
+    scale = baseline.scale
     assert scale is not None
     n = len(center) // 3 - 1
     lag = np.fmin(center[n : 2 * n], center[2 * n : 3 * n])

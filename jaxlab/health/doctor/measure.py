@@ -28,14 +28,16 @@ def gather_hosts() -> list[str]:
 
 def measure_devices() -> list[DeviceRate]:
     """Returns the rate of each device's fastest matmul; local ones take turns."""
-    devices, on_cpu = jax.local_devices(), jax.default_backend() == "cpu"
+    devices = jax.local_devices()
+    on_cpu = jax.default_backend() == "cpu"
     size, dtype = (384, jnp.float32) if on_cpu else (8192, jnp.bfloat16)
     # Random values, since an accelerator draws less power on constant ones.
     x = np.random.default_rng(0).standard_normal((size, size), np.float32).astype(dtype)
     square = jax.jit(lambda x: x @ x)
     inputs = [jax.device_put(x, device) for device in devices]
     jax.block_until_ready([square(x) for x in inputs])  # compiles
-    fastest, end = [math.inf] * len(devices), time.monotonic() + MATMUL_SECONDS
+    fastest = [math.inf] * len(devices)
+    end = time.monotonic() + MATMUL_SECONDS
     repeats = 0
     while repeats < 5 or time.monotonic() < end:
         repeats += 1
@@ -43,7 +45,8 @@ def measure_devices() -> list[DeviceRate]:
             begin = time.perf_counter()
             square(x).block_until_ready()
             fastest[i] = min(fastest[i], time.perf_counter() - begin)
-    rank, flops = jax.process_index(), 2 * size**3
+    rank = jax.process_index()
+    flops = 2 * size**3
     own = [
         DeviceRate(rank, i, device.device_kind, flops / fastest[i])
         for i, device in enumerate(devices)
@@ -60,7 +63,8 @@ def find_dead_links() -> np.ndarray:
 
     It connects all pairs over TCP, since a collective would hang on a dead link.
     """
-    n, rank = jax.process_count(), jax.process_index()
+    n = jax.process_count()
+    rank = jax.process_index()
     dead = np.zeros((n, n), bool)
     if n == 1:
         return dead

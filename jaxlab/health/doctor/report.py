@@ -51,7 +51,8 @@ class Outlier(NamedTuple):
 
 def find_outliers(measured: Measurements, min_rate: float) -> list[Outlier]:
     """Returns dead links, slow links, and devices below `min_rate` of the median."""
-    hosts, delay = np.array(measured.hosts), measured.delay
+    hosts = np.array(measured.hosts)
+    delay = measured.delay
     names = [f"rank {rank} ({host})" for rank, host in enumerate(measured.hosts)]
     outliers = list(_describe_dead(measured.dead, names))
     # Links within hosts are faster, so they are compared only with each other.
@@ -84,11 +85,13 @@ def _describe_dead(dead: np.ndarray, names: list[str]) -> Iterator[Outlier]:
 
 
 def _describe_slow(delay: np.ndarray, names: list[str]) -> Iterator[Outlier]:
-    slow, measured = find_slow_cells(delay), ~np.isnan(delay)
+    slow = find_slow_cells(delay)
+    measured = ~np.isnan(delay)
     rows, columns, points = cover_faulty_cells(slow, measured)
 
     def compare(seconds: Any) -> str:
-        typical, usual = np.median(seconds), np.median(delay[measured & ~slow])
+        typical = np.median(seconds)
+        usual = np.median(delay[measured & ~slow])
         return f"{1e3 * typical:.3g} ms instead of {1e3 * usual:.3g} ms"
 
     for i in rows:
@@ -132,7 +135,8 @@ def format_report(
     yield f"job       {n} process(es) on {len(set(measured.hosts))} host(s)"
     for kind, devices in _group_by_kind(measured.devices).items():
         rates = [device.flops for device in devices]
-        usual, slowest = statistics.median_high(rates), min(rates)
+        usual = statistics.median_high(rates)
+        slowest = min(rates)
         yield (
             f"matmul    {len(rates)} x {kind}: median {_format_rate(usual)}, "
             f"slowest {_format_rate(slowest)}"
@@ -148,7 +152,8 @@ def format_report(
 
 
 def _format_links(measured: Measurements) -> Iterator[str]:
-    delay, n = measured.delay, len(measured.delay)
+    delay = measured.delay
+    n = len(measured.delay)
     seconds = delay[~np.isnan(delay)]
     if not seconds.size:
         reason = "there is one process" if n == 1 else "some are dead"

@@ -28,7 +28,8 @@ class HardwareEvent(NamedTuple):
 
 def parse_event(row: Mapping[str, Any]) -> HardwareEvent:
     """Parses a reported event; raises KeyError, TypeError or ValueError if invalid."""
-    slot, pid = row.get("slot"), row.get("pid")
+    slot = row.get("slot")
+    pid = row.get("pid")
     if any(n is not None and type(n) is not int for n in (slot, pid)):
         raise ValueError("a hardware event's slot and pid must be integers")
     if row["verdict"] not in get_args(Verdict):

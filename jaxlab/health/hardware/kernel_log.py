@@ -176,7 +176,8 @@ class KernelLog:
 
     def __init__(self, path: Path = KMSG, follow: Sequence[str] = JOURNAL) -> None:
         """Opens `path` at its end or, failing that, reads from the command `follow`."""
-        self.open_error, self._partial = "", b""
+        self.open_error = ""
+        self._partial = b""
         self._process: subprocess.Popen[bytes] | None = None
         self._fd = -1
         try:

@@ -65,9 +65,12 @@ class Listener:
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         """Starts listening from now on; `root` is the folder with `sys` and `proc`."""
-        self._log, self._gpus = log or KernelLog(), gpus or GpuMonitor()
-        self._root, self._clock = root, clock
-        self._memory_limit, self._total_memory = 0, _read_total_memory(root)
+        self._log = log or KernelLog()
+        self._gpus = gpus or GpuMonitor()
+        self._root = root
+        self._clock = clock
+        self._memory_limit = 0
+        self._total_memory = _read_total_memory(root)
         self._ports = counters.read_ports(root)
         self._kills: dict[counters.Counter, int] = {}
         self._next_poll = self._counters_read_at = clock()
@@ -94,7 +97,8 @@ class Listener:
             events += [event] if event else []
         is_due = now - self._counters_read_at >= COUNTER_PERIOD_S
         if ended or is_due or not self._pids.issuperset(pids):
-            self._counters_read_at, self._pids = now, frozenset(pids)
+            self._counters_read_at = now
+            self._pids = frozenset(pids)
             events += self._poll_counters(pids, now, events)
         if not events:
             return []
@@ -112,7 +116,8 @@ class Listener:
         kills = self._kills | counters.read_oom_kills(pids, self._root)
         port_events = counters.events_from_increases(self._ports, ports)
         oom_events = counters.events_from_increases(self._kills, kills)
-        self._ports, self._kills = ports, kills
+        self._ports = ports
+        self._kills = kills
         if self._log.read_error and not self._log_error_reported:
             self._log_error_reported = True
             text = f"cannot read the kernel log: {self._log.read_error}"

@@ -144,7 +144,8 @@ class GpuMonitor:
         """Starts the thread, which exits if `library` cannot be loaded."""
         self.indices: dict[str, int] | None = None
         """The index of each GPU by PCI address; None until they have been listed."""
-        self._library, self._period = library, period
+        self._library = library
+        self._period = period
         self._events: collections.deque[HardwareEvent] = collections.deque(maxlen=1000)
         self._closed = threading.Event()
         threading.Thread(target=self._run, name="jaxlab-gpus", daemon=True).start()

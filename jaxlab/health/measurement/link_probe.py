@@ -39,7 +39,8 @@ def all_pairs_schedule(n: int) -> list[Round]:
     if n < 1:
         raise ValueError(f"n is {n}; it must be at least 1")
     size = n + n % 2
-    ring, rounds = list(range(size)), []
+    ring = list(range(size))
+    rounds = []
     for _ in range(size - 1):
         pairs = [(ring[k], ring[size - 1 - k]) for k in range(size // 2)]
         forward = tuple((i, j) for i, j in pairs if max(i, j) < n)
@@ -202,7 +203,8 @@ def ppermute_probe(
             ones.shape, sharding, lambda index: np.array(ones[index])
         )
 
-    payload, scalar = make_payload(nbytes // 4), make_payload(1)
+    payload = make_payload(nbytes // 4)
+    scalar = make_payload(1)
     local = [d for d in rank_of if d.process_index == jax.process_index()]
     fastest: dict[tuple[Any, int], float] = {}
 
@@ -234,7 +236,8 @@ def ppermute_probe(
             if not suspect:
                 break
             measure(suspect, reps, threads)
-            before, delay = delay, _gather_delays(fastest, rank_of, n)
+            before = delay
+            delay = _gather_delays(fastest, rank_of, n)
             if not (delay < 0.8 * before)[high].any():
                 break  # the slow pairs stayed slow, so it was not noise
     return delay

@@ -48,7 +48,8 @@ class OnDemandProfiler:
 
     def __init__(self, request: str | Path, result: str | Path, recorder: Recorder):
         """Requests are read from the file `request`; rank 0 writes to `result`."""
-        self._request, self._result = str(request), Path(result)
+        self._request = str(request)
+        self._result = Path(result)
         self._recorder = recorder
         self._request_mtime = 0
         self._pending: dict[str, Any] | None = None
@@ -96,7 +97,8 @@ class OnDemandProfiler:
                 delay = ppermute_probe(make_process_mesh())
             self._reply(request["id"], {"delay": encode_delays(delay)})
             return
-        self._profile, self._active = contextlib.ExitStack(), request
+        self._profile = contextlib.ExitStack()
+        self._active = request
         self._steps_left = request["steps"]
         self._profiles = self._profile.enter_context(capture_profile_if_free())
         self._paused = self._profile.enter_context(measure_pauses())

@@ -195,7 +195,8 @@ def _infer_executions(
     most = min(least + max(least // 4, 1), 2 * least - 1)
     once = {name: count for name, count in counts.items() if count <= most}
     first = _find_first_operation(events, once)
-    begins, seen = [events[0][0]], set()
+    begins = [events[0][0]]
+    seen = set()
     for begin, _, name in events:
         # What precedes the first start is a remnant, unless it is most of an execution.
         if name in seen or (name == first and 2 * len(seen) > len(once)):
@@ -220,7 +221,8 @@ def _find_first_operation(
         return max(idle, key=idle.__getitem__)
     # If the profile starts within an execution, that one's beginning is missing: the
     # first of the rarest operations then alternates with the earliest.
-    earliest, rarest = next(iter(counts)), min(counts, key=counts.__getitem__)
+    earliest = next(iter(counts))
+    rarest = min(counts, key=counts.__getitem__)
     order = [name for _, _, name in events if name in (earliest, rarest)]
     return rarest if all(a != b for a, b in itertools.pairwise(order)) else earliest
 
@@ -262,9 +264,12 @@ def _summarize_execution(
     events: list[tuple[float, float, str]], known: frozenset[str] | None
 ) -> Execution:
     seconds: dict[str, float] = defaultdict(float)
-    busy, barrier, until = 0.0, 0.0, events[0][0]
+    busy = 0.0
+    barrier = 0.0
+    until = events[0][0]
     for begin, end, name in events:
-        busy, until = busy + max(end - max(begin, until), 0), max(until, end)
+        busy = busy + max(end - max(begin, until), 0)
+        until = max(until, end)
         short = name.partition(" ")[0].lstrip("%")
         if name == _TPU_BARRIER:
             barrier += end - begin
@@ -314,7 +319,8 @@ def collective_times(
             "the processes profiled different programs, or have different numbers of "
             f"devices: name one module; here {busiest} with {', '.join(names)}"
         )
-    steps, ids = int(summary[:, 0].min()), sorted(by_device)
+    steps = int(summary[:, 0].min())
+    ids = sorted(by_device)
     durations = np.zeros((steps, len(ids), len(names) + 2), np.float32)
     for column, device in enumerate(ids):
         last = by_device[device][-steps - 1 :]
@@ -341,7 +347,9 @@ def _summarize(
     devices: np.ndarray,
     processes: np.ndarray,
 ) -> CollectiveTimes:
-    step, barrier, by_op = durations[:, :, 0], durations[:, :, 1], durations[:, :, 2:]
+    step = durations[:, :, 0]
+    barrier = durations[:, :, 1]
+    by_op = durations[:, :, 2:]
     fastest = by_op.min(axis=1, keepdims=True)
     total = by_op.sum(axis=2) + barrier
     return CollectiveTimes(

@@ -99,8 +99,11 @@ class Recorder:
         """
         if period <= 0 or not 0 < ring <= MAX_RING_SIZE or not 0 <= rank < 2**32:
             raise ValueError(f"rank {rank}, period {period}, ring {ring}: out of range")
-        self.path, self.rank, self.ring = Path(path), rank, ring
-        self._clock, self._period = clock, period
+        self.path = Path(path)
+        self.rank = rank
+        self.ring = ring
+        self._clock = clock
+        self._period = period
         self._lock = threading.RLock()
         self._sequence = itertools.count(1)
         # Collectives entered but not yet left: step, entry time, phase, and the
@@ -110,11 +113,13 @@ class Recorder:
         self._timers: set[StepTimer] = set()
         now = self._begin = clock()
         self._paused = self._paused_begin = 0.0
-        self._heartbeat_due, self._fast_until = math.inf, -math.inf
+        self._heartbeat_due = math.inf
+        self._fast_until = -math.inf
         # The fields of `State`, which change too often to rebuild a tuple.
         self._heartbeat = self._progress = now
         self._entered = self._exited = 0
-        self._step, self._phase = -1, int(Phase.STARTING)
+        self._step = -1
+        self._phase = int(Phase.STARTING)
         self._numbered = self._in_gc = False
         self._map = create_status_file(self.path, rank, ring)
         self._publish()
@@ -231,7 +236,8 @@ class Recorder:
             self._begin, self._paused_begin = now, self._paused
             if not self._map.closed:
                 write_sample(self._map, self._exited, self.ring, sample)
-            self._exited, self._progress = self._exited + 1, now
+            self._exited = self._exited + 1
+            self._progress = now
             self._publish()
 
     def _next_step(self) -> int:
@@ -248,7 +254,8 @@ class Recorder:
             if self._phase != Phase.STEP:
                 # A pause does not count towards the next step.
                 self._begin, self._paused_begin = now, self._paused
-            self._phase, self._progress = int(phase), now
+            self._phase = int(phase)
+            self._progress = now
             self._publish()
 
     def _publish(self) -> None:
@@ -263,18 +270,21 @@ class Recorder:
         now = time.monotonic()  # the heartbeat thread's clock; `_clock` may differ
         if now - self._heartbeat_due > PAUSE_THRESHOLD_S:
             self._paused += now - self._heartbeat_due
-            self._heartbeat_due, self._fast_until = now, now + FAST_HEARTBEAT_DURATION_S
+            self._heartbeat_due = now
+            self._fast_until = now + FAST_HEARTBEAT_DURATION_S
         return now
 
     def _heartbeat_loop(self) -> None:
-        interval, written = self._period, 0.0
+        interval = self._period
+        written = 0.0
         self._heartbeat_due = time.monotonic() + interval
         while not self._map.closed:
             time.sleep(interval)
             with self._lock:
                 now = self._account_pause()
                 if now - written >= self._period / 2:
-                    self._heartbeat, written = self._clock(), now
+                    self._heartbeat = self._clock()
+                    written = now
                     self._publish()
                 fast = FAST_HEARTBEAT_PERIOD_S if now < self._fast_until else math.inf
                 interval = min(fast, self._period)
@@ -320,7 +330,9 @@ class StepTimer:
     @contextlib.contextmanager
     def dispatch(self, enter: bool = True) -> Iterator[Dispatch]:
         """Encloses the dispatch of a step; `enter`: its collective begins with that."""
-        recorder, thread, dispatch = self.recorder, threading.get_ident(), Dispatch()
+        recorder = self.recorder
+        thread = threading.get_ident()
+        dispatch = Dispatch()
         if recorder is not None:
             tag = recorder._phase
             dispatch = Dispatch(recorder._next_step(), tag, tag == Phase.STARTING)
@@ -338,7 +350,8 @@ class StepTimer:
         """Called in a thread that begins or ends tracing, lowering or compiling."""
         dispatch = self.dispatches.get(threading.get_ident())
         if self.recorder is not None and dispatch and dispatch.tag == Phase.STEP:
-            dispatch.tag, dispatch.compiles = Phase.OTHER, True
+            dispatch.tag = Phase.OTHER
+            dispatch.compiles = True
             self.recorder._set_phase(Phase.STARTING)
 
     def when_ready(self, array: Any, callback: Callable[[bool], object]) -> None:
@@ -435,7 +448,8 @@ def instrument(
         marker or the metrics contain no array, or if the metrics were donated.
     """
     timer = StepTimer(recorder).attach()
-    pick_marker, pick = _make_marker_picker(False), _make_marker_picker()
+    pick_marker = _make_marker_picker(False)
+    pick = _make_marker_picker()
 
     def step_fn(state: chex.ArrayTree, batch: chex.ArrayTree) -> tuple[Any, Any]:
         with timer.dispatch(enter=False) as call:
@@ -475,7 +489,8 @@ def watch(
         ...     float(watch(jax.jit(lambda x: x + 1), recorder)(1.0))
         2.0
     """
-    timer, pick = StepTimer(recorder).attach(), _make_marker_picker()
+    timer = StepTimer(recorder).attach()
+    pick = _make_marker_picker()
 
     def watched(*args: Any, **kwargs: Any) -> Any:
         with timer.dispatch() as call:

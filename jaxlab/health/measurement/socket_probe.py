@@ -15,11 +15,13 @@ import numpy as np
 
 Address = tuple[str, int]  # host, port
 
-_NONCE_BYTES, _PROOF_BYTES = 32, hashlib.sha256().digest_size
+_NONCE_BYTES = 32
+_PROOF_BYTES = hashlib.sha256().digest_size
 _HEADER = struct.Struct("<QI")  # payload size in bytes, number of payloads
 _MAX_PAYLOAD_BYTES, _MAX_REPS = 2**28, 1000  # limits that a listener enforces
 _MAX_CLIENTS = 256  # concurrent connections that a listener serves
-_CHUNK_BYTES, _MAX_PARALLEL_CONNECTS = 2**16, 64
+_CHUNK_BYTES = 2**16
+_MAX_PARALLEL_CONNECTS = 64
 
 
 class Listener:
@@ -170,7 +172,9 @@ def _time_payloads(
     sock: socket.socket, nbytes: int, reps: int, timeout: float
 ) -> float:
     """Returns the fastest round trip in seconds, or inf if there is no reply."""
-    deadline, payload, fastest = time.monotonic() + timeout, bytes(nbytes), np.inf
+    deadline = time.monotonic() + timeout
+    payload = bytes(nbytes)
+    fastest = np.inf
     try:
         sock.sendall(_HEADER.pack(nbytes, reps))
         for _ in range(reps):

@@ -23,7 +23,8 @@ from jaxlab.errors import UserError
 from jaxlab.health.types import JobStatus, Phase, RankSample
 from jaxlab.system.process import DEAD_STATES, read_state
 
-MAGIC, VERSION = b"JLBOARD\n", 2
+MAGIC = b"JLBOARD\n"
+VERSION = 2
 _HEADER = struct.Struct("<8sIIIIQ")  # magic, version, rank, pid, ring size, start time
 _SLOT = struct.Struct("<QddQQqqQ")  # sequence, then the fields of `State`
 _ENTRY = struct.Struct("<Qqdddqd")  # index, then the fields of `RankSample`
@@ -86,7 +87,8 @@ def _write_with_crc(
 
 
 def _unpack_with_crc(layout: struct.Struct, data: bytes) -> tuple | None:
-    body, checksum = data[: layout.size], data[layout.size : layout.size + _CRC.size]
+    body = data[: layout.size]
+    checksum = data[layout.size : layout.size + _CRC.size]
     if len(checksum) < _CRC.size or _CRC.unpack(checksum)[0] != zlib.crc32(body):
         return None
     return layout.unpack(body)
@@ -116,7 +118,8 @@ def create_status_file(path: Path, rank: int, ring: int) -> mmap.mmap:
     """Atomically creates this process's status file, and maps it into memory."""
     if path.exists():
         _parse_header(path, path.read_bytes()[:_RING_OFFSET])
-    pid, started = os.getpid(), read_state(os.getpid())[1]
+    pid = os.getpid()
+    started = read_state(os.getpid())[1]
     header = _pack_with_crc(_HEADER, MAGIC, VERSION, rank, pid, ring, started)
     blank = header.ljust(_RING_OFFSET + ring * _STRIDE, b"\0")
     try:
@@ -217,7 +220,8 @@ def read_job_status(
             state = None
         if state and 0 < state.started < started:
             # The rank is dead and its pid was reused, or the file is stale.
-            alive, state = alive and state.pid != pid, None
+            alive = alive and state.pid != pid
+            state = None
         s = state or State(np.nan, now, 0, 0, -1, Phase.STARTING, 0)
         fields = (s.heartbeat, s.progress, s.enter_seq, s.exit_seq, s.phase, s.step)
         rows.append((alive, process_state in ("T", "t"), *fields))

@@ -56,7 +56,8 @@ def may_run_inline(name: str, output: Any) -> bool:
     XLA's CPU client runs a program inside the call if it has callbacks or seems cheap,
     which one with loops or custom calls need not be.
     """
-    device, name = next(iter(output.devices())), re.sub(r"[\W_]", "", f"jit{name}")
+    device = next(iter(output.devices()))
+    name = re.sub(r"[\W_]", "", f"jit{name}")
     if device.platform != "cpu":
         return False
     text = "".join(

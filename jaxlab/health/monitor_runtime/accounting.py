@@ -60,14 +60,18 @@ def split_steps(
 ) -> tuple[Sweep, list[dict[str, float]]]:
     """Returns the seconds by cause of consecutive steps that end at the given times."""
     ordered = sorted((*sweep.later, *events), key=lambda event: event[0])
-    now, active, position, steps = sweep.time, list(sweep.active), 0, []
+    now = sweep.time
+    active = list(sweep.active)
+    position = 0
+    steps = []
     for end in ends:
         seconds: dict[str, float] = {}
         stop = bisect.bisect(ordered, end, position, key=lambda event: event[0])
         for time, name, begins in (*ordered[position:stop], (end, "", False)):
             if time > now:
                 cause = _choose_cause(active)
-                seconds[cause], now = seconds.get(cause, 0.0) + time - now, time
+                seconds[cause] = seconds.get(cause, 0.0) + time - now
+                now = time
             if begins:
                 active.append(name)
             elif name in active:

@@ -31,7 +31,8 @@ class Mailbox:
 
     def __init__(self, session: int) -> None:
         """`session` tells apart the monitors that a process opens one after another."""
-        self._prefix, self._sent = f"jaxlab/monitor/{session}", 0
+        self._prefix = f"jaxlab/monitor/{session}"
+        self._sent = 0
 
     def send(self, client: Any, message: Message) -> None:
         """Posts a message for rank 0."""
@@ -95,7 +96,8 @@ class Aligner:
     def pop(self, now: float) -> list[list[RankStep | None]]:
         """Returns, by rank, the steps that are complete or overdue at time `now`."""
         by_rank: list[list[RankStep | None]] = [[] for _ in self._queues]
-        first, reached = self._queues[0], min(self._latest)
+        first = self._queues[0]
+        reached = min(self._latest)
         if first:
             self._arrivals.append((now, first[-1][:2]))
         while self._arrivals and self._arrivals[0][0] <= now - PATIENCE_S:

@@ -82,7 +82,8 @@ class LogFolder:
         folder.mkdir(parents=True, exist_ok=True)
         events = open_event_file(folder)
         if not isinstance(folder, Path):
-            stamp, counts = time.time_ns(), itertools.count()
+            stamp = time.time_ns()
+            counts = itertools.count()
 
             def upload(lines: bytes) -> None:
                 name = f"steps.{stamp}.{next(counts):07d}.jsonl"

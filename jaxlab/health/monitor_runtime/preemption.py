@@ -19,7 +19,8 @@ def poll_sigterm(get_step: Callable[[], int]) -> Generator[bool, None, None]:
         while not multihost_utils.reached_preemption_sync_point(next(steps)):
             yield False
         yield from itertools.repeat(True)
-    pid, received = os.getpid(), []
+    pid = os.getpid()
+    received = []
 
     def record(signum: int, frame: FrameType | None) -> None:
         received.append(signum)

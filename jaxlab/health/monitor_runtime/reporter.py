@@ -38,7 +38,9 @@ LAST_REPORT_S = 2.0  # that rank 0 waits at the end for the other ranks' steps
 CLOSE_TIMEOUT_S = 10.0
 SAME_FAULT_S = 30.0  # between the supervisor's and the monitor's finding of a slowdown
 MIN_SUMMARY_STEPS = 20
-PROFILE_CALLS, PROFILE_TIMEOUT_S, MAX_PROFILES = 6, 120.0, 8
+PROFILE_CALLS = 6
+PROFILE_TIMEOUT_S = 120.0
+MAX_PROFILES = 8
 
 _SLOW_KINDS = "straggler", "slowdown", "input_stall"
 _sessions = itertools.count()  # equal on all ranks
@@ -55,21 +57,28 @@ class Reporter:
         findings: list[Finding],
     ) -> None:
         """Starts the threads, which append to `findings` on rank 0."""
-        self._timeline, self._folder, self._findings = timeline, folder, findings
-        self._profile, self._mailbox = profile, Mailbox(next(_sessions))
-        self._started, self._patience = time.monotonic(), LAST_REPORT_S
-        self._stop, self._failures = threading.Event(), set[str]()
+        self._timeline = timeline
+        self._folder = folder
+        self._findings = findings
+        self._profile = profile
+        self._mailbox = Mailbox(next(_sessions))
+        self._started = time.monotonic()
+        self._patience = LAST_REPORT_S
+        self._stop = threading.Event()
+        self._failures = set[str]()
         self._job = get_job()[1:]
         self._sweep: accounting.Sweep | None = None
         self._profiles_requested = self._profiles_taken = 0
         # The rest is rank 0's.
         self._aligner: Aligner | None = None
-        self._detectors, self._device_seconds = FindingsState(), 0.0
+        self._detectors = FindingsState()
+        self._device_seconds = 0.0
         self._collectives: dict[int, dict[int, float]] = {}
         self._waits: slow_device.DeviceWaits | None = None
         self._slow_since = 0
         self._held = collections.deque[tuple[float, Finding]]()
-        self._count, self._seconds = 0, collections.defaultdict[str, float](float)
+        self._count = 0
+        self._seconds = collections.defaultdict[str, float](float)
         self._compiled = collections.deque[RankStep](maxlen=1000)
         # Hangs have their own thread, since a file system that hangs stops this one.
         targets = [self._run] + [self._report_hangs] * (timeline.recorder is None)
@@ -94,7 +103,8 @@ class Reporter:
         if logs.has_sink():  # the trainer's output ends with its own result
             return
         if self._count >= MIN_SUMMARY_STEPS and self._timeline.call_count:
-            seconds, function = dict(self._seconds), self._find_recompiled()
+            seconds = dict(self._seconds)
+            function = self._find_recompiled()
             logger.warning(format_summary(seconds, self._count - 1, function))
 
     def _report_hangs(self) -> None:
@@ -104,7 +114,8 @@ class Reporter:
                 self._findings += [finding] * (self._job[0] == 0)
 
     def _run(self) -> None:
-        is_last, period = False, MIN_PERIOD_S
+        is_last = False
+        period = MIN_PERIOD_S
         while not is_last:
             is_last = self._stop.wait(period)
             with self._log_failure("report some steps"):
@@ -163,7 +174,8 @@ class Reporter:
 
     def _take_steps(self, is_last: bool) -> list[RankStep]:
         """Removes the finished steps from the timeline, and splits them by cause."""
-        queue, steps = self._timeline.steps, list[Step]()
+        queue = self._timeline.steps
+        steps = list[Step]()
         for _ in range(len(queue)):
             if not all(call.is_done for call in queue[0].calls):
                 break
@@ -190,7 +202,8 @@ class Reporter:
 
     def _judge(self, times: StepTimes, client: Any) -> None:
         """Runs the detectors on new steps, and writes both."""
-        findings, is_first = [], not self._detectors.count
+        findings = []
+        is_first = not self._detectors.count
         with self._log_failure("run the detectors"):
             findings += self._read_profiles(times)
             if self._waits is not None:
@@ -221,7 +234,8 @@ class Reporter:
     def _release_warnings(self, is_last: bool) -> None:
         """Logs the held findings; only their cause if the supervisor has warned."""
         while self._held and (recorder := self._timeline.recorder):
-            (found_at, finding), warned_at = self._held[0], -math.inf
+            (found_at, finding) = self._held[0]
+            warned_at = -math.inf
             with contextlib.suppress(OSError):
                 warned_at = recorder.path.with_name(WARNED_FILE).stat().st_mtime
             if warned_at < found_at - SAME_FAULT_S:
@@ -260,7 +274,8 @@ class Reporter:
     def _request_profile(self, client: Any, since: int) -> None:
         if self._profiles_requested < MAX_PROFILES and self._timeline.uses_jax:
             self._profiles_requested += 1
-            self._slow_since, self._collectives = since, {}
+            self._slow_since = since
+            self._collectives = {}
             if client is not None:
                 self._mailbox.request_profile(client, self._profiles_requested)
 
@@ -278,7 +293,8 @@ class Reporter:
         return {}
 
     def _wait_for_steps(self) -> None:
-        timeline, deadline = self._timeline, time.monotonic() + PROFILE_TIMEOUT_S
+        timeline = self._timeline
+        deadline = time.monotonic() + PROFILE_TIMEOUT_S
         target = timeline.finished_count + PROFILE_CALLS
         while timeline.finished_count < target and time.monotonic() < deadline:
             if self._stop.wait(0.05):

@@ -74,7 +74,8 @@ def apply_waits(
 ) -> tuple[DeviceWaits | None, StepTimes]:
     """Moves the waits from device to peers; returns None once the device recovers."""
     assert times.causes is not None and times.own is not None
-    device_tn, peers_tn = times.causes["device"], times.causes["peers"]
+    device_tn = times.causes["device"]
+    peers_tn = times.causes["peers"]
     wait_tn = np.clip(device_tn + peers_tn - waits.device_n, 0.0, waits.wait_n)
     moved_tn = np.clip(wait_tn - peers_tn, 0.0, device_tn)
     moved = {"device": device_tn - moved_tn, "peers": peers_tn + moved_tn}
@@ -95,7 +96,8 @@ def describe_slow_devices(
     ranks = tuple(rank for rank, devices in enumerate(by_rank) if slow & set(devices))
     if delay < _min_wait(times) or all(slow >= set(by_rank[rank]) for rank in ranks):
         return None
-    fraction, last = min(delay / np.median(times.seconds), 1.0), int(times.steps[-1])
+    fraction = min(delay / np.median(times.seconds), 1.0)
+    last = int(times.steps[-1])
     ids = format_list(sorted(slow))
     who = f"devices {ids} have" if len(slow) > 1 else f"device {ids} has"
     message = (

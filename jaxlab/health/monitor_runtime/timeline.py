@@ -73,13 +73,16 @@ class Timeline(StepTimer):
         """Calls that have returned, and those whose output has become ready."""
         self.progress = 0
         """Changes whenever the loop is seen to advance."""
-        self.training_thread, self.uses_jax = threading.get_ident(), False
+        self.training_thread = threading.get_ident()
+        self.uses_jax = False
         self._step: Step | None = None
         self._first_fn: object = None
-        self._numbered, self._pauses = False, 0
+        self._numbered = False
+        self._pauses = 0
         self._compiling: dict[int, list[float]] = {}  # start times, by thread
         self._inline: dict[str, bool] = {}  # by function name
-        self._gc_start, self._last_gc = math.inf, (0.0, 0.0)
+        self._gc_start = math.inf
+        self._last_gc = (0.0, 0.0)
         self._last_end = self._usual = 0.0  # of computations
         super().__init__(recorder)
         gc.callbacks.append(self._on_gc)
@@ -165,7 +168,8 @@ class Timeline(StepTimer):
             self.when_ready(_pick(_find_arrays(out)), lambda _: self._finish(dispatch))
             return out
         self._count_step(step_fn)
-        call, launched = Call(time.monotonic()), set[int]()
+        call = Call(time.monotonic())
+        launched = set[int]()
 
         def on_launch(fun: Any, out: Any) -> None:
             if not self.is_paused and (arrays := _find_arrays(out)):
@@ -190,8 +194,10 @@ class Timeline(StepTimer):
 
     def _add_launch(self, call: Call, fun: Any, output: Any) -> None:
         """Records a computation. `fun` is None if it may have taken the whole call."""
-        since, now = call.returned, time.monotonic()
-        call.returned, name = now, getattr(fun, "__name__", "")
+        since = call.returned
+        now = time.monotonic()
+        call.returned = now
+        name = getattr(fun, "__name__", "")
         self.uses_jax |= output is not None
         if not is_ready(output):
             self._inline.setdefault(name, False)
@@ -220,7 +226,8 @@ class Timeline(StepTimer):
             self.training_thread = threading.get_ident()
 
     def _open_step(self, number: int | None) -> None:
-        now, last = time.monotonic(), self._step
+        now = time.monotonic()
+        last = self._step
         self._close_step(now)
         epoch, previous = (last.epoch, last.number) if last else (0, -1)
         if number is None or abs(number) >= 2**62:
@@ -240,7 +247,8 @@ class Timeline(StepTimer):
         self.call_count += 1
 
     def _on_ready(self, call: Call, launched: float, is_seen: bool) -> None:
-        end, start = time.monotonic(), max(self._last_end, launched)
+        end = time.monotonic()
+        start = max(self._last_end, launched)
         # A collection holds the GIL, so it hides when the output became ready.
         gc_start, gc_end = self._last_gc
         gc_start = gc_start if end - gc_end < 0.01 else self._gc_start
@@ -248,7 +256,8 @@ class Timeline(StepTimer):
             end = min(max(gc_start, start + self._usual), end)
         elif is_seen:
             self._usual = end - start
-        self._last_end, call.ready = end, end if is_seen else math.nan
+        self._last_end = end
+        call.ready = end if is_seen else math.nan
         self.events.append((end, IN_FLIGHT, False))
 
     def _finish(self, dispatch: Dispatch, call: Call | None = None) -> None:
@@ -261,7 +270,8 @@ class Timeline(StepTimer):
     def _on_gc(self, phase: str, info: dict[str, int]) -> None:
         if self.recorder is not None:
             self.recorder.on_gc(phase, info)
-        now, start = time.monotonic(), self._gc_start
+        now = time.monotonic()
+        start = self._gc_start
         if phase == "start":
             self._gc_start = now
             return
@@ -273,7 +283,9 @@ class Timeline(StepTimer):
     def on_compilation(self, name: str, begins: bool) -> None:
         """Records the training thread's compilations; nested ones count as one."""
         super().on_compilation(name, begins)
-        now, step, thread = time.monotonic(), self._step, threading.get_ident()
+        now = time.monotonic()
+        step = self._step
+        thread = threading.get_ident()
         if begins and thread == self.training_thread:
             self._compiling.setdefault(thread, []).append(now)
         elif not begins and self._compiling.get(thread):

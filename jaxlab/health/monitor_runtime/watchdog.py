@@ -23,17 +23,24 @@ def find_hangs(timeline: Timeline, sleep: Callable[[float], bool]) -> Iterator[F
     so that a process that was suspended does not seem to have hung.
     """
     limits = {False: HANG_S, True: PAUSED_HANG_S}
-    progress, waited, is_paused, is_reported = timeline.progress, 0.0, True, False
+    progress = timeline.progress
+    waited = 0.0
+    is_paused = True
+    is_reported = False
     while not sleep(1.0):
         if progress != timeline.progress:
             limits[is_paused] = max(limits[is_paused], 2 * waited)
-            progress, waited, is_reported = timeline.progress, 0.0, False
+            progress = timeline.progress
+            waited = 0.0
+            is_reported = False
             continue
         waited += 1.0
         is_paused = timeline.is_paused or not timeline.finished_count
         if waited < limits[is_paused or timeline.finished_count < 2] or is_reported:
             continue
-        is_reported, (_, rank, size), step = True, get_job(), timeline.step_number
+        is_reported = True
+        (_, rank, size) = get_job()
+        step = timeline.step_number
         message = (
             f"{f'rank {rank}' if size > 1 else 'the job'} has made no progress for "
             f"{format_seconds(waited)} at step {step:,}; it waits in "

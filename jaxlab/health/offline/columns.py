@@ -13,7 +13,8 @@ from jaxlab.health.detectors.step_times.times import StepTimes
 from jaxlab.health.offline.rows import Rows, to_step_times
 from jaxlab.health.types import format_list
 
-_STEP, _UNIT = "(?:step|iter|iteration|batch)", "(?:s|secs?|seconds|ms)"
+_STEP = "(?:step|iter|iteration|batch)"
+_UNIT = "(?:s|secs?|seconds|ms)"
 _PREFIX = "(?:(?:train|trainer|training|perf|metrics|timing|learning)_)*"
 _EITHER = (
     f"(?:(?:train_|elapsed_|total_)?time|elapsed|duration|dt|seconds|ms)(?:_{_UNIT})?"
@@ -94,8 +95,10 @@ def parse_table(
     rows: Rows = {"step": np.arange(len(records), dtype=float)}
     for role, column in chosen.items():
         rows[role] = _parse_column(cells[role], column, role, decimal, name)
-    role, notes = "clock" if "clock" in chosen else "seconds", []
-    column, values = chosen[role], rows.pop(role)
+    role = "clock" if "clock" in chosen else "seconds"
+    notes = []
+    column = chosen[role]
+    values = rows.pop(role)
     if re.fullmatch(_PREFIX + _EITHER, column) and not _rises(values):
         role = "seconds"
     rows[role] = values * _find_unit(column, values)
@@ -166,7 +169,8 @@ def _parse_column(
     """Parses a column's numbers; NaN where a value is missing."""
     thousands = "[,.]" if role == "step" else "," if decimal == "." else r"\."
     grouped = re.compile(rf"[1-9]\d{{0,2}}(?:(?:{thousands}|[\s'’])\d{{3}})+(?!\d)")
-    values, limit = [], 1e19 if role == "clock" else 1e15
+    values = []
+    limit = 1e19 if role == "clock" else 1e15
     for line, cell in cells:
         text = unicodedata.normalize("NFKC", cell).replace("\N{MINUS SIGN}", "-")
         if match := grouped.match(text):

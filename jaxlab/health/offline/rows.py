@@ -41,11 +41,13 @@ def to_step_times(rows: Rows, name: str) -> tuple[StepTimes, tuple[str, ...]]:
         rows = _select(rows, rows["seconds"] > 0)
         count_r = _count_steps(rows["step"], are_means="input" in rows)
     known_r = rows["seconds"] > 0
-    rows, count_r = _select(rows, known_r), count_r[known_r].astype(np.int64)
+    rows = _select(rows, known_r)
+    count_r = count_r[known_r].astype(np.int64)
     if not len(count_r):
         raise UserError(f"{name} has no row with a positive step time")
     if count_r.sum(dtype=float) > max(MAX_STEPS, len(count_r)):
-        rows["seconds"], count_r = rows["seconds"] * count_r, np.ones_like(count_r)
+        rows["seconds"] = rows["seconds"] * count_r
+        count_r = np.ones_like(count_r)
         notes.append(f"there are over {MAX_STEPS:,} steps, so each row counts as one")
     elif ranks and count_r.max() > 1:
         count_r = np.ones_like(count_r)
@@ -110,7 +112,8 @@ def _expand(rows: Rows, count_r: np.ndarray) -> StepTimes:
     The excess of one or two rows over their neighbors is a stall, and so goes to a
     row's first step. A morphological opening removes such peaks, but no level shift.
     """
-    mean_r, end_r = rows["seconds"], np.cumsum(count_r)
+    mean_r = rows["seconds"]
+    end_r = np.cumsum(count_r)
     lowest = sliding_window_view(np.pad(mean_r, 2, "reflect"), 3).min(1)
     usual_r = sliding_window_view(lowest, 3).max(1)
     usual_r = np.where(mean_r > STALL_RATIO * usual_r, usual_r, mean_r)

@@ -97,7 +97,8 @@ def _load_profiles(files: list[AnyPath]) -> Trace:
 
 
 def _load_text(path: AnyPath, pattern: str | None = None) -> Trace:
-    content, name = path.read_bytes(), str(path)
+    content = path.read_bytes()
+    name = str(path)
     log = parse_log(decode_text(content, name), name, pattern)
     return Trace(*(log or parse_csv(content, name)))
 
@@ -122,7 +123,8 @@ def _load_events(files: list[AnyPath]) -> Trace:
 
     def rank_tag(tag: str) -> tuple:
         # Megatron also logs each scalar against the number of samples.
-        steps, is_loss = np.unique(series[tag][:, 1]), tag.lower().endswith("loss")
+        steps = np.unique(series[tag][:, 1])
+        is_loss = tag.lower().endswith("loss")
         return bool(_EVALUATION.match(tag)), -len(steps), not is_loss, steps[-1]
 
     tag = min(series, key=rank_tag)

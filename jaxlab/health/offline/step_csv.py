@@ -47,7 +47,8 @@ def _find_header(lines: list[str]) -> tuple[int, str, list[str]]:
 
     The last line with most known columns wins, since "Step time" may be a title.
     """
-    best, most = (len(lines), ",", []), (1, -1)
+    best = (len(lines), ",", [])
+    most = (1, -1)
     for index, line in enumerate(lines[:100]):
         if best[2] and line[:1].isdigit():
             break
@@ -70,7 +71,8 @@ def _find_header(lines: list[str]) -> tuple[int, str, list[str]]:
 
 def _read_rows(text: str, name: str) -> tuple[list[str], dict[int, dict[str, str]]]:
     """Returns the header, and each row's cells by its line number."""
-    lines, rows = list(io.StringIO(text.replace("\0", "").rstrip("\x1a"), None)), {}
+    lines = list(io.StringIO(text.replace("\0", "").rstrip("\x1a"), None))
+    rows = {}
     try:
         index, delimiter, header = _find_header(lines)
         body = lines[index + 1 :]

@@ -59,7 +59,8 @@ def _match_lines(lines: list[str], pattern: str) -> Records:
         raise ConfigError(f"--pattern is no regular expression: {error}") from None
     if "step" not in regex.groupindex:
         raise ConfigError(r"--pattern needs a group for the step: (?P<step>\d+)")
-    records, extras = {}, dict(_ANYWHERE)
+    records = {}
+    extras = dict(_ANYWHERE)
     if choose_columns([*regex.groupindex]):
         del extras["timestamp"]
     for number, line in enumerate(lines, 1):

@@ -55,7 +55,8 @@ def measure_pairing(
 
 def choose_pairing(delay: np.ndarray, seed: int = 0) -> str | np.ndarray:
     """Returns the result of `measure_pairing` for measured delays, float[n, n]."""
-    n, cost = len(delay), link_delays(quantize_delays(delay), both_ways=True)
+    n = len(delay)
+    cost = link_delays(quantize_delays(delay), both_ways=True)
     if len(np.unique(cost[~np.eye(n, dtype=bool)])) <= 1:
         return "round_robin"  # mixes best
     return plan_pairs(cost, min(n // 2, MAX_ROWS), seed=seed, shuffle=True)
@@ -103,7 +104,9 @@ def plan_pairs(
         return np.zeros((1, 1), np.int32)
     # For odd n, add a dummy node; its partner is left unpaired.
     unused = np.pad(edge, (0, n % 2))
-    rng, replicas, table = np.random.default_rng(seed), np.arange(n), []
+    rng = np.random.default_rng(seed)
+    replicas = np.arange(n)
+    table = []
     component = replicas.copy()  # each replica's connected component, by lowest index
     while len(table) < min_rows or component.any():
         order = rng.permutation(len(unused)) if shuffle else np.arange(len(unused))
@@ -114,7 +117,8 @@ def plan_pairs(
                 raise ValueError(f"{subject} is left")
             raise ValueError(format_unreachable(edge, subject))
         partner = np.empty(len(unused), int)
-        partner[pairs], partner[pairs[:, ::-1]] = pairs[:, ::-1], pairs
+        partner[pairs] = pairs[:, ::-1]
+        partner[pairs[:, ::-1]] = pairs
         unused[partner, np.arange(len(unused))] = np.inf
         row = np.where(partner[:n] < n, partner[:n], replicas)
         table.append(row)
@@ -168,7 +172,8 @@ def _exact_matching(
 
 
 def _greedy_matching(edge: np.ndarray) -> list[tuple[int, int]]:
-    free, pairs = np.ones(len(edge), bool), []
+    free = np.ones(len(edge), bool)
+    pairs = []
     for index in np.argsort(edge, axis=None, kind="stable"):
         i, j = divmod(int(index), len(edge))
         if i != j and free[i] and free[j]:
@@ -195,14 +200,17 @@ def _search_pairs(
         candidate = _improve_pairs(kicked, edge)
         candidate_value = edge[candidate[::2], candidate[1::2]].sum()
         if candidate_value < value - 1e-9:
-            best, value = candidate, candidate_value
+            best = candidate
+            value = candidate_value
     return best
 
 
 def _improve_pairs(order: np.ndarray, edge: np.ndarray) -> np.ndarray:
-    order, min_gain = order.copy(), rounding_tolerance(edge)
+    order = order.copy()
+    min_gain = rounding_tolerance(edge)
     while True:
-        a, b = order[::2], order[1::2]
+        a = order[::2]
+        b = order[1::2]
         used = edge[a, b]
         old = used[:, None] + used
         straight = edge[np.ix_(a, a)] + edge[np.ix_(b, b)] - old  # (a, a'), (b, b')

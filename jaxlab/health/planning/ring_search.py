@@ -156,7 +156,8 @@ def _held_karp(edge: np.ndarray, combine: Callable) -> tuple[float, np.ndarray]:
     mask = (1 << n) - 1
     ends = combine(cost[mask], edge[1:, 0])
     last = int(ends.argmin())
-    best, order = float(ends[last]), [last]
+    best = float(ends[last])
+    order = [last]
     if not math.isfinite(best):
         return best, np.arange(n + 1)
     while mask := mask & ~(1 << last):
@@ -168,17 +169,21 @@ def _held_karp(edge: np.ndarray, combine: Callable) -> tuple[float, np.ndarray]:
 def bottleneck_lower_bound(edge: np.ndarray) -> float:
     """Returns the minimum spanning tree's slowest link (Prim), a bound for any ring."""
     near = np.minimum(edge, edge.T)
-    distance, in_tree, slowest = near[0].copy(), np.zeros(len(edge), bool), 0.0
+    distance = near[0].copy()
+    in_tree = np.zeros(len(edge), bool)
+    slowest = 0.0
     in_tree[0] = True
     for _ in range(len(edge) - 1):
         k = int(np.where(in_tree, np.inf, distance).argmin())
         slowest = max(slowest, float(distance[k]))
-        in_tree[k], distance = True, np.minimum(distance, near[k])
+        in_tree[k] = True
+        distance = np.minimum(distance, near[k])
     return slowest
 
 
 def _nearest_neighbour(edge: np.ndarray, first: int) -> np.ndarray:
-    order, unvisited = [first], np.ones(len(edge), bool)
+    order = [first]
+    unvisited = np.ones(len(edge), bool)
     for _ in range(len(edge) - 1):
         unvisited[order[-1]] = False
         choice = np.where(unvisited, edge[order[-1]], np.inf)
@@ -251,7 +256,8 @@ def _search_ring(
         candidate = _improve_ring(kicked, edge)
         candidate_value = edge[candidate, np.roll(candidate, -1)].sum()
         if candidate_value < value - 1e-9:
-            best, value = candidate, candidate_value
+            best = candidate
+            value = candidate_value
     return best
 
 
@@ -276,7 +282,8 @@ def _two_opt(
     order: np.ndarray, between: np.ndarray, min_gain: float
 ) -> np.ndarray | None:
     n = len(order)
-    forward, backward = np.diag(between, 1), np.diag(between, -1)
+    forward = np.diag(between, 1)
+    backward = np.diag(between, -1)
     reversal_cost = np.concatenate([[0.0], np.cumsum(backward - forward)])
     after = np.append(forward, between[-1, 0])  # cost of each position's outgoing link
     shifted = np.roll(between, (-1, -1), (0, 1))
@@ -301,7 +308,8 @@ def _or_opt(
     before = between[(position + 1) % n, position]
     best = (-min_gain, 0, 0, 0, False)
     for length in range(1, min(3, n - 3) + 1):
-        last, left = (position + length - 1) % n, (position - 1) % n
+        last = (position + length - 1) % n
+        left = (position - 1) % n
         right = (last + 1) % n
         freed = between[left, right] - after[left] - after[last]
         reversal_cost = sum(
@@ -322,6 +330,7 @@ def _or_opt(
     if not length:
         return None
     rolled = np.roll(order, -i)
-    segment, rest = rolled[:length], rolled[length:]
+    segment = rolled[:length]
+    rest = rolled[length:]
     k = (gap - i) % n - length + 1
     return np.concatenate([rest[:k], segment[::-1] if reverse else segment, rest[k:]])

@@ -123,7 +123,8 @@ def grid_cost(
     Raises:
         ValueError: `delay`, `grid` or `weights` is invalid.
     """
-    edge, grid = link_delays(delay, both_ways), np.asarray(grid, int)
+    edge = link_delays(delay, both_ways)
+    grid = np.asarray(grid, int)
     if sorted(grid.ravel().tolist()) != list(range(len(edge))):
         raise ValueError(f"the grid is not a permutation of {len(edge)} nodes")
     return _grid_cost(grid.ravel(), *_axis_links(edge, grid.shape, weights))
@@ -186,7 +187,8 @@ def plan_mesh(
     Raises:
         ValueError: as for `plan_grid`, or `delay` fits neither devices nor processes.
     """
-    edge, n = link_delays(delay, both_ways), len(devices)
+    edge = link_delays(delay, both_ways)
+    n = len(devices)
     if hosts is None and len(edge) == n:
         hosts = range(n)
     elif hosts is None:
@@ -275,7 +277,8 @@ def _plan_grid(
         planned = _exhaustive_grid(len(edge), links, successors, noise)
     else:
         planned = _search_grid(identity, shape, links, successors, noise, seed)
-    before, after = cost(identity), cost(planned)
+    before = cost(identity)
+    after = cost(planned)
     if not math.isfinite(after.worst):
         raise ValueError(format_unreachable(edge, f"no mesh of shape {shape}"))
     return (planned if is_better(after, before, noise) else identity).reshape(shape)
@@ -290,7 +293,8 @@ def _exhaustive_grid(
     grids = np.array([(0, *rest) for rest in itertools.permutations(range(1, n))])
     used = [e[grids, grids[:, s]] for e, s in zip(links, successors, strict=True)]
     flat = np.concatenate(used, axis=1)
-    worst, total = flat.max(1), flat.sum(1)
+    worst = flat.max(1)
+    total = flat.sum(1)
     near_best = worst <= (1 + noise) * worst.min()
     return grids[near_best][np.lexsort((worst[near_best], total[near_best]))[0]]
 
@@ -304,7 +308,8 @@ def _search_grid(
     seed: int,
 ) -> np.ndarray:
     """Reorders slices along each axis, then single nodes, until neither helps."""
-    n, rng = grid.size, np.random.default_rng(seed)
+    n = grid.size
+    rng = np.random.default_rng(seed)
     cost = partial(_grid_cost, links=links, successors=successors)
     kicks = max(3, 400 // n)
     search = partial(_search_swaps, successors=successors, rng=rng, kicks=kicks)
@@ -355,12 +360,14 @@ def _search_swaps(
         candidate = _improve_grid(kicked, links, successors)
         candidate_value = _grid_cost(candidate, links, successors).total
         if candidate_value < value - 1e-9:
-            best, value = candidate, candidate_value
+            best = candidate
+            value = candidate_value
     return best
 
 
 def _improve_grid(grid: np.ndarray, links: PerAxis, successors: PerAxis) -> np.ndarray:
-    grid, cells = grid.copy(), np.arange(grid.size)
+    grid = grid.copy()
+    cells = np.arange(grid.size)
     predecessors = [np.argsort(after) for after in successors]
     min_gain = max(map(rounding_tolerance, links))
     while True:

@@ -73,7 +73,8 @@ class DepartureTracker:
     """Tracks the ranks of a generation that have left, and the others' last work."""
 
     def __init__(self, roster: Roster) -> None:
-        self._roster, self._has_noticed = roster, False
+        self._roster = roster
+        self._has_noticed = False
         self.left_at: dict[int, float] = {}
         """When each rank that has failed or finished did so."""
         self._locations: dict[int, StackLocation] = {}
@@ -142,9 +143,11 @@ class DepartureTracker:
         self._checked_at = now
         reports = self._roster.collect_diagnostics(uninstrumented.STACK_DUMP_TIMEOUT_S)
         locations = uninstrumented.update_locations(self._locations, reports, now)
-        self._locations, blocked = {}, set()
+        self._locations = {}
+        blocked = set()
         for rank, location in locations.items():
-            stats, seconds = reports[rank].stats, now - location.since
+            stats = reports[rank].stats
+            seconds = now - location.since
             used = stats.cpu_time - location.stats.cpu_time
             if used > uninstrumented.MAX_IDLE_CPU * seconds:
                 location = location._replace(since=now, stats=stats)

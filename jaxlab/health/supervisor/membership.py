@@ -39,8 +39,11 @@ class Roster:
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         """`start_agent` launches a host's agent; `show` receives rank 0's output."""
-        self._channel, self._event_log, self._clock = channel, event_log, clock
-        self._show, self._start_agent = show, start_agent
+        self._channel = channel
+        self._event_log = event_log
+        self._clock = clock
+        self._show = show
+        self._start_agent = start_agent
         self.agents: dict[str, protocol.AgentInfo] = {}
         self.rank_states: dict[int, dict[str, Any]] = {}
         """The latest state of each rank; see `protocol`."""
@@ -56,7 +59,8 @@ class Roster:
         self._lost_hosts: frozenset[str] = frozenset()
         self._leaving: dict[str, float] = {}
         self._relaunched: set[str] = set()
-        self._generation, self._members = -1, ()
+        self._generation = -1
+        self._members = ()
         self._launched_at = clock()
         self._killed: set[str] = set()
         self._delays: dict[str, np.ndarray] = {}
@@ -78,7 +82,8 @@ class Roster:
             self.receive(0.05)
 
     def _handle(self, message: Message) -> None:
-        body, now = message.body, self._clock()
+        body = message.body
+        now = self._clock()
         if message.kind == "hello":
             self._register_agent(message, now)
             return
@@ -138,7 +143,8 @@ class Roster:
 
     def job_status(self) -> JobStatus:
         """Returns the state of all ranks, with times on this roster's clock."""
-        n, now = len(self._members), self._clock()
+        n = len(self._members)
+        now = self._clock()
         return protocol.build_job_status(self.rank_states, n, self._launched_at, now)
 
     def exit_codes(self) -> list[int | None]:
@@ -187,7 +193,8 @@ class Roster:
         self.absent = frozenset(lost | {*self._leaving})
         if now - self._launched_at < HOST_TIMEOUT_S:
             return ()
-        n, since = len(self._members), now - HOST_TIMEOUT_S
+        n = len(self._members)
+        since = now - HOST_TIMEOUT_S
         unreported = protocol.find_unreported(self.rank_states, n, since)
         codes = self.exit_codes()
         return tuple(rank for rank in unreported if codes[rank] != 0)
@@ -220,9 +227,11 @@ class Roster:
         return True
 
     def _reset(self, generation: int, members: Sequence[Slot]) -> None:
-        self._generation, self._members = generation, tuple(members)
+        self._generation = generation
+        self._members = tuple(members)
         self._launched_at = self._clock()
-        self.rank_states, self.responses = {}, []
+        self.rank_states = {}
+        self.responses = []
         self.samples = {rank: [] for rank in range(len(members))}
         count = max(
             self.step_counts.values(), key=lambda c: c.total, default=StepCount()
@@ -239,7 +248,8 @@ class Roster:
     ) -> None:
         """Runs `command` in each slot, in rank order, with extra env `variables`."""
         self._reset(generation, members)
-        first, n = self.agents[members[0].host], len(members)
+        first = self.agents[members[0].host]
+        n = len(members)
         # A single process needs no coordinator.
         coordinator = {"address": f"{first.address}:{first.port}", "processes": n}
         env = {**(variables or {}), "JAX_NUM_PROCESSES": str(n)}
@@ -311,7 +321,8 @@ class Roster:
         The agents get `seconds` to read stacks; 0 skips them. Ranks on unresponsive
         hosts are omitted.
         """
-        self._diagnostics, self._request_id = {}, self._request_id + 1
+        self._diagnostics = {}
+        self._request_id = self._request_id + 1
         body = {"id": self._request_id, "seconds": seconds}
         self._broadcast("tell", body)
         self._wait_for_replies(self._diagnostics, seconds)
@@ -342,8 +353,10 @@ class Roster:
 
         Returns float64[n, n] seconds between ranks; inf: no response; NaN: same host.
         """
-        hosts, self._delays = self._member_hosts(), {}
-        agents, self._request_id = [self.agents[h] for h in hosts], self._request_id + 1
+        hosts = self._member_hosts()
+        self._delays = {}
+        agents = [self.agents[h] for h in hosts]
+        self._request_id = self._request_id + 1
         for agent in agents:
             peers = [None if a is agent else [a.address, a.probe_port] for a in agents]
             body = {"peers": peers, "timeout": seconds, "id": self._request_id}
@@ -371,7 +384,8 @@ class ExitTracker:
     """Determines which ranks of a generation exited first."""
 
     def __init__(self, roster: Roster, clock: Callable[[], float]) -> None:
-        self._roster, self._clock = roster, clock
+        self._roster = roster
+        self._clock = clock
         self._first_exit: tuple[float, tuple[int, ...]] | None = None
         self.launched_at = -math.inf
 
@@ -396,5 +410,6 @@ class ExitTracker:
         exited_at = self._first_exit[0] if self._first_exit else math.inf
         if self._clock() - exited_at < EXIT_SETTLE_S:
             return None
-        states, runtime = self._roster.rank_states, exited_at - self.launched_at
+        states = self._roster.rank_states
+        runtime = exited_at - self.launched_at
         return protocol.find_non_retryable(states, runtime, first_attempt)

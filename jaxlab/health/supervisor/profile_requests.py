@@ -44,7 +44,9 @@ class ProfileRequests:
     def __init__(
         self, roster: Roster, event_log: EventLog, clock: Callable[[], float]
     ) -> None:
-        self._roster, self._event_log, self._clock = roster, event_log, clock
+        self._roster = roster
+        self._event_log = event_log
+        self._clock = clock
         self._request_id = int(time.time())  # above the ids of earlier generations
         self._pending: PendingRequest | None = None
         self._baseline: Any = None  # an `on_demand.ProfileTimes`
@@ -96,14 +98,16 @@ class ProfileRequests:
         if diagnosis.kind != Kind.HEALTHY or self._baseline is None:
             return
         if diagnosis.confidence >= 0.5:
-            self._early_result, self.cooldown_until = None, -math.inf
+            self._early_result = None
+            self.cooldown_until = -math.inf
         elif self._pending is None and now > self._early_cooldown_until:
             self._early_cooldown_until = now + COOLDOWN_S
             self.request("profile", now, step_time, early=True)
 
     def pop_early_result(self) -> Diagnosis | None:
         """Returns and clears the result of an early profile."""
-        diagnosis, self._early_result = self._early_result, None
+        diagnosis = self._early_result
+        self._early_result = None
         return diagnosis
 
     def expire(self, now: float) -> None:
@@ -133,7 +137,9 @@ class ProfileRequests:
 
         if self._pending is None or int(body["id"]) != self._pending.id:
             return None
-        kind, early, self._pending = self._pending.kind, self._pending.early, None
+        kind = self._pending.kind
+        early = self._pending.early
+        self._pending = None
         if "busy" in body:
             self.cooldown_until = self._clock() + COOLDOWN_S
             self._event_log.record("blind", text="the program is profiling itself")
@@ -167,10 +173,12 @@ class ProfileRequests:
 
     def probe_hosts(self, step: int) -> Diagnosis | None:
         """Locates slow links with the agents' probe; a second one must confirm them."""
-        delay, diagnosis = PROBE_TIMEOUT_S, None
+        delay = PROBE_TIMEOUT_S
+        diagnosis = None
         for _ in range(2):
             delay = np.minimum(delay, self._roster.probe_links(PROBE_TIMEOUT_S))
-            self.delay, diagnosis = delay, slow_link.classify_matrix(delay)
+            self.delay = delay
+            diagnosis = slow_link.classify_matrix(delay)
             if diagnosis.kind != Kind.COMM_SLOW:
                 return None
         self._event_log.write_delays(step, self.delay)

@@ -42,7 +42,8 @@ class RootCauseAnalyzer:
 
     def __init__(self, roster: Roster, folder: Path) -> None:
         """Reports are written below `folder`, the job's health folder."""
-        self._roster, self._folder = roster, folder
+        self._roster = roster
+        self._folder = folder
 
     def analyze(
         self, diagnosis: Diagnosis, job: Job, status: JobStatus, now: float, step: int
@@ -117,7 +118,8 @@ class RootCauseAnalyzer:
         diagnostics: Mapping[int, RankDiagnostics],
         job: Job,
     ) -> Finding:
-        rank, states = ranks[0], self._roster.rank_states
+        rank = ranks[0]
+        states = self._roster.rank_states
         hosts = dict.fromkeys(job.members[r].host for r in ranks)
         text = f"rank {format_list(ranks)} {outcome} on {format_list([*hosts])}"
         crash = Diagnosis(Kind.CRASH, ranks, (), "rank", text, 1.0)

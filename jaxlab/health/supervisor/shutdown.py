@@ -43,7 +43,9 @@ class GracefulStop:
         final_only: bool = False,
     ) -> None:
         """Gives workers `grace` seconds; `final_only` ignores host and worker stops."""
-        self._roster, self._event_log, self._grace = roster, event_log, grace
+        self._roster = roster
+        self._event_log = event_log
+        self._grace = grace
         self._final_only = final_only
         self._signal = ""
         self._request: StopRequest | None = None
@@ -59,7 +61,8 @@ class GracefulStop:
 
     def begin(self, request: StopRequest, step: int) -> None:
         """Asks the workers to save and exit."""
-        self._request, seconds = request, round(request.deadline - request.since, 1)
+        self._request = request
+        seconds = round(request.deadline - request.since, 1)
         text = f"{request.reason}: the processes have {seconds:g} s to save; "
         text += "a second signal kills them" if request.final else "then restarting"
         self._event_log.record("stop", step, text)
@@ -89,7 +92,8 @@ class GracefulStop:
         return request.deadline + CHECKPOINT_GRACE_S * any(saving)
 
     def _new_request(self, now: float) -> StopRequest | None:
-        deadline, current = now + self._grace, self._request
+        deadline = now + self._grace
+        current = self._request
         if self._signal and not (current and current.final):
             exited = current is not None and current.exited
             return StopRequest(self._signal, True, now, deadline, exited)

@@ -80,7 +80,9 @@ class _Generation:
         self.crash: Finding | None = None
         self.debuggers = DebuggerTracker(event_log)
         self.unwritten: list[Window] = []
-        self.window_at, self.status_at, self.metrics_at = 0.0, -math.inf, clock()
+        self.window_at = 0.0
+        self.status_at = -math.inf
+        self.metrics_at = clock()
         self.started_at = self.stepped_at = clock()
         self.first_step_at: float | None = None
         self.usable_since = math.inf
@@ -131,12 +133,17 @@ class Supervisor:
         checkpoint when they must stop. `watch_only` reports faults without acting.
         `profile` allows profiles and link probes inside the program.
         """
-        self._command, self._extra_args = list(command), extra_args
+        self._command = list(command)
+        self._extra_args = extra_args
         self._job_file = folder / "job.json"
         self._steer = steer_config or SteerConfig()
         self._detect = detect_config or DetectConfig()
-        self._grace, self._watch_only, self._profile = grace, watch_only, profile
-        self._roster, self._event_log, self._clock = roster, event_log, clock
+        self._grace = grace
+        self._watch_only = watch_only
+        self._profile = profile
+        self._roster = roster
+        self._event_log = event_log
+        self._clock = clock
         self._hardware = HardwareHistory(event_log)
         self._stopper = GracefulStop(roster, event_log, grace, final_only=watch_only)
         self._analyzer = RootCauseAnalyzer(roster, folder)
@@ -161,7 +168,9 @@ class Supervisor:
         Raises:
             UserError: no agent connected, or too few for the job.
         """
-        code, outcome, self._hosts = None, "failed", hosts
+        code = None
+        outcome = "failed"
+        self._hosts = hosts
         try:
             self._start(hosts, gather)
             while code is None:
@@ -212,7 +221,8 @@ class Supervisor:
 
     def _reset(self, job: Job) -> None:
         self._state = decisions.start_generation(self._state, job)
-        n, config = max(len(job.members), 1), self._detect
+        n = max(len(job.members), 1)
+        config = self._detect
         self._gen = _Generation(n, self._roster, self._event_log, config, self._clock)
 
     def _launch(self, job: Job) -> None:
@@ -238,14 +248,16 @@ class Supervisor:
 
     def _poll(self, now: float, host_timeout: float) -> int | None:
         """Runs one iteration of the loop; returns the exit code if the job is over."""
-        roster, gen = self._roster, self._gen
+        roster = self._roster
+        gen = self._gen
         self._hardware.record(roster.host_events, self._job, self._goodput.step, now)
         if stop := self._stopper.poll(now, self._goodput.step):
             self._publish_status(roster.job_status(), now)
             return self._finish_stop(stop, now, host_timeout) if stop.exited else None
         if decisions.is_complete(roster.exit_codes()):
             return self._finish("done", "all processes are done", 0)
-        lost, status = self._update_job(), self._read_status(now)
+        lost = self._update_job()
+        status = self._read_status(now)
         self._publish_status(status, now)
         gen.profiles.expire(now)
         gen.departures.update(now)
@@ -302,7 +314,8 @@ class Supervisor:
 
     def _handle_crash(self, status: JobStatus, now: float) -> int | None:
         """Reports a crash at once, and acts when the other ranks' work has ended."""
-        gen, states = self._gen, self._roster.rank_states
+        gen = self._gen
+        states = self._roster.rank_states
         if gen.crash is None:
             dead = tuple(np.flatnonzero(~status.alive).tolist())
             if not dead:
@@ -312,7 +325,8 @@ class Supervisor:
                 return self._respond(cause, urgent=True)
             self._report(finding)
             gen.crash = finding
-        ranks, config = gen.crash.diagnosis.ranks, self._steer
+        ranks = gen.crash.diagnosis.ranks
+        config = self._steer
         is_killed = any((states[rank]["code"] or 0) < 0 for rank in ranks)
         is_last_work = self._watch_only or exits.has_failed_at_end(states, ranks)
         limit = config.pause if is_last_work else config.evict_after
@@ -338,8 +352,10 @@ class Supervisor:
         return cause if is_stall and len(cause.ranks) < len(self._job.members) else None
 
     def _describe_failure(self, crash: Finding) -> exits.Failure:
-        rank, gen = crash.diagnosis.ranks[0], self._gen
-        state, count = self._roster.rank_states[rank], self._roster.step_counts[rank]
+        rank = crash.diagnosis.ranks[0]
+        gen = self._gen
+        state = self._roster.rank_states[rank]
+        count = self._roster.step_counts[rank]
         runtime = min(gen.departures.left_at.values()) - gen.started_at
         if "step" not in state:
             return exits.Failure(crash.error, runtime)
@@ -350,7 +366,8 @@ class Supervisor:
         self, ranks: tuple[int, ...], failure: exits.Failure
     ) -> str:
         """Returns why a restart would not help after a crash; "" if it may."""
-        states, config = self._roster.rank_states, self._steer
+        states = self._roster.rank_states
+        config = self._steer
         if self._hardware.broken_slots(self._clock(), config) & {*self._job.members}:
             return ""  # evicting these may fix it
         first_attempt = self._goodput.step == 0 and self._job.generation == 0
@@ -364,7 +381,9 @@ class Supervisor:
 
     def _estimate_restart_cost(self, now: float, is_running: bool) -> float:
         """Returns the seconds that a restart costs; a running job may save first."""
-        gen, job, states = self._gen, self._job, self._roster.rank_states.values()
+        gen = self._gen
+        job = self._job
+        states = self._roster.rank_states.values()
         if is_running and any(s.get("phase") == Phase.CHECKPOINT for s in states):
             return math.inf
         until = job.suspicion[1] if job.suspicion else now
@@ -380,7 +399,9 @@ class Supervisor:
 
     def _consider_growth(self, status: JobStatus, now: float) -> None:
         """Stops a healthy job to restart it on more slots, once that pays off."""
-        gen, job, config = self._gen, self._job, self._steer
+        gen = self._gen
+        job = self._job
+        config = self._steer
         members = steer.next_members(job, (), now, config)
         broken = self._hardware.broken_slots(now, config) - {*job.members}
         if len(members) <= len(job.members) or broken & {*members}:
@@ -408,7 +429,8 @@ class Supervisor:
 
     def _read_status(self, now: float) -> JobStatus:
         """Returns the ranks' state, without debugger pauses and follow-on exits."""
-        gen, states = self._gen, self._roster.rank_states
+        gen = self._gen
+        states = self._roster.rank_states
         status = gen.debuggers.discount_pause(self._roster.job_status(), states, now)
         if gen.debuggers.is_active(now):
             n = len(self._job.members)
@@ -426,7 +448,8 @@ class Supervisor:
 
     def _write_status(self, status: JobStatus, now: float, outcome: str = "") -> None:
         pids = {rank: s.get("pid") for rank, s in self._roster.rank_states.items()}
-        last, codes = self._state.last_report, self._roster.exit_codes()
+        last = self._state.last_report
+        codes = self._roster.exit_codes()
         self._event_log.write_status(
             self._job, status, pids, self._goodput, last, now, outcome, codes
         )
@@ -438,13 +461,15 @@ class Supervisor:
             return self._finish("stopped", text, EXIT_STOPPED)
         self._update_job()
         self._pop_window(now)
-        job, action = self._job, stop.action
+        job = self._job
+        action = stop.action
         is_growth = action is not None and job.suspicion is None
         saves = [s.get("saved", -math.inf) for s in self._roster.rank_states.values()]
         if action and job.has_checkpoints:
             self._has_failed_to_save = not any(at >= stop.since for at in saves)
         if action is None or job.absent & {slot.host for slot in action.members}:
-            until, config = stop.deadline + timeout, self._steer
+            until = stop.deadline + timeout
+            config = self._steer
             action = decisions.decide_after_stop(job, stop.reason, now, until, config)
         if action.kind == "give_up":
             return self._finish("give_up", action.reason, 1)
@@ -456,7 +481,8 @@ class Supervisor:
 
     def _update_job(self) -> Diagnosis | None:
         """Updates the job from the reports; returns a crash of unreported ranks."""
-        ranks, job = self._roster.check_liveness(), self._job
+        ranks = self._roster.check_liveness()
+        job = self._job
         known = {s.host for s in (*job.members, *job.spares, *dict(job.evicted))}
         late = [host for host in self._hosts if host not in known]
         late = [host for host in late if host in self._roster.agents]
@@ -472,7 +498,9 @@ class Supervisor:
 
     def _diagnose(self, status: JobStatus, now: float) -> Diagnosis | None:
         """Runs the detectors, most urgent first; None if there is nothing to act on."""
-        gen, profiles, suspicion = self._gen, self._gen.profiles, self._job.suspicion
+        gen = self._gen
+        profiles = self._gen.profiles
+        suspicion = self._job.suspicion
         is_slow = suspicion is not None and suspicion[0].kind in steer.SLOW_KINDS
         baseline = gen.baseline
         if is_slow and baseline.step > 0:  # a straggler's steps are not hangs
@@ -497,21 +525,25 @@ class Supervisor:
 
     def _pop_window(self, now: float) -> Window | None:
         """Accounts for the new steps; returns those that the detectors can use."""
-        gen, logs = self._gen, self._roster.samples
-        has_samples, step = any(logs.values()), self._roster.completed_step()
+        gen = self._gen
+        logs = self._roster.samples
+        has_samples = any(logs.values())
+        step = self._roster.completed_step()
         if (window := protocol.pop_window(logs)) is not None:
             self._account_for_steps(window, now)
         if has_samples and step is not None:  # steps that compile are in no window
             self._goodput = self._goodput._replace(step=max(step, self._goodput.step))
             logs |= {r: [x for x in log if x.step > step] for r, log in logs.items()}
-            gen.first_step_at, gen.stepped_at = gen.first_step_at or now, now
+            gen.first_step_at = gen.first_step_at or now
+            gen.stepped_at = now
         return window
 
     def _account_for_steps(self, window: Window, now: float) -> None:
         gen = self._gen
         if self._open_restart is not None:
             spent = self._open_restart._replace(reinit=now - gen.started_at)
-            downtime, fields = self._goodput.downtime.plus(spent), spent._asdict()
+            downtime = self._goodput.downtime.plus(spent)
+            fields = spent._asdict()
             self._goodput = self._goodput._replace(downtime=downtime)
             self._open_restart = None
             causes = ", ".join(f"{k} {v:.2f} s" for k, v in fields.items() if v)
@@ -522,7 +554,8 @@ class Supervisor:
         if now - gen.metrics_at >= METRICS_PERIOD_S:
             joined = Window(*map(np.concatenate, zip(*gen.unwritten, strict=True)))
             self._event_log.write_metrics(joined, self._goodput, now)
-            gen.unwritten, gen.metrics_at = [], now
+            gen.unwritten = []
+            gen.metrics_at = now
 
     def _detect_stragglers(self, window: Window, now: float) -> Diagnosis:
         gen = self._gen
@@ -549,12 +582,14 @@ class Supervisor:
         return diagnosis
 
     def _annotate(self, diagnosis: Diagnosis) -> Diagnosis:
-        states, now = self._roster.rank_states, self._clock()
+        states = self._roster.rank_states
+        now = self._clock()
         return self._hardware.annotate_diagnosis(diagnosis, self._job, states, now)
 
     def _report(self, finding: Finding) -> None:
         """Logs a warning once in a while, and a root cause once."""
-        gen, now = self._gen, self._clock()
+        gen = self._gen
+        now = self._clock()
         diagnosis = self._annotate(finding.diagnosis)
         kind, ranks, links = key = diagnosis[:3]
         is_recent = now - gen.warned_at.get(key, -math.inf) < REPEAT_WARNING_S
@@ -572,7 +607,8 @@ class Supervisor:
         self._record("diagnosis", str(diagnosis), **fields, lines=finding.lines)
 
     def _analyze(self, diagnosis: Diagnosis) -> Finding:
-        status, step = self._roster.job_status(), self._goodput.step
+        status = self._roster.job_status()
+        step = self._goodput.step
         return self._analyzer.analyze(diagnosis, self._job, status, self._clock(), step)
 
     def _respond(
@@ -582,8 +618,11 @@ class Supervisor:
 
         `urgent` means that the fault cannot clear by itself any more.
         """
-        diagnosis, status = self._annotate(diagnosis), self._roster.job_status()
-        config, step, now = self._steer, self._goodput.step, self._clock()
+        diagnosis = self._annotate(diagnosis)
+        status = self._roster.job_status()
+        config = self._steer
+        step = self._goodput.step
+        now = self._clock()
         broken = self._hardware.broken_slots(now, config)
         is_broken = any(self._job.members[rank] in broken for rank in diagnosis.ranks)
         # The hang of an uninstrumented program has outlasted its own, long timeout.
@@ -592,7 +631,8 @@ class Supervisor:
             config = dataclasses.replace(config, evict_after=0.0)
 
         def policy(job: Job) -> tuple[Job, Action]:
-            slowdown, states = self._gen.slowdown(), self._roster.rank_states
+            slowdown = self._gen.slowdown()
+            states = self._roster.rank_states
             cost = self._estimate_restart_cost(now, diagnosis.kind in steer.SLOW_KINDS)
             result = steer.decide(job, diagnosis, now, step, slowdown, config, cost)
             return self._hardware.evict_broken_slots(*result, states, now, config)
@@ -605,7 +645,8 @@ class Supervisor:
             investigated=finding is not None,
             now=now,
         )
-        self._state, action = decision.state, decision.action
+        self._state = decision.state
+        action = decision.action
         if decision.investigate:
             return self._investigate(diagnosis, urgent)
         is_measurement = action.kind in ("profile", "probe")
@@ -625,7 +666,8 @@ class Supervisor:
         return None
 
     def _investigate(self, diagnosis: Diagnosis, urgent: bool) -> int | None:
-        ranks, states = diagnosis.ranks, self._roster.rank_states
+        ranks = diagnosis.ranks
+        states = self._roster.rank_states
         have_left = bool(ranks) and {*ranks} <= self._gen.departures.left_at.keys()
         if diagnosis.kind == Kind.NONCOMM_HANG and have_left:
             if any(states[rank]["timeout"] for rank in ranks):
@@ -681,7 +723,8 @@ class Supervisor:
         self._record(action.kind, f"{where}: {action.reason}", without=without)
         if job.has_checkpoints and job.suspicion[0].kind in steer.SLOW_KINDS:
             return self._save_first(action._replace(reason="the job is slow"))
-        since, status = job.suspicion[1], self._roster.job_status()
+        since = job.suspicion[1]
+        status = self._roster.job_status()
         self._roster.kill_workers()
         self._relaunch(action, since, max(since - float(status.progress.max()), 0.0))
 

@@ -62,7 +62,8 @@ def detect_starvation(
     upper_half = sorted(known.values())[len(known) // 2 :]
     usual, label = (float(np.median(upper_half)), "others") if known else (math.nan, "")
     if len(known) == 1:
-        usual, label = earlier_share, "earlier"
+        usual = earlier_share
+        label = "earlier"
     starved = tuple(sorted(r for r in known if known[r] < STARVED_FRACTION * usual))
     if not starved or 2 * len(starved) > max(len(shares), 2):
         return HEALTHY
@@ -127,7 +128,8 @@ class StarvationTracker:
 
     def update(self, before: StatsSample, now: StatsSample) -> Diagnosis:
         """Diagnoses starvation in the interval between two polls."""
-        seconds, recent = now.time - before.time, counter_rates(before, now)
+        seconds = now.time - before.time
+        recent = counter_rates(before, now)
         baseline = np.median(self._baseline or [recent], axis=0)
         ran, waited, _ = baseline.sum(axis=1)
         # A rank that starts many threads also waits for CPUs, but its CPU time rises.
@@ -136,7 +138,8 @@ class StarvationTracker:
         shares = {
             r: cpu_share(before.stats[r], now.stats[r], seconds) for r in now.stats
         }
-        diagnosis, self.slowdown = detect_starvation(shares, earlier), 1.0
+        diagnosis = detect_starvation(shares, earlier)
+        self.slowdown = 1.0
         if not diagnosis.ranks:
             self._starved = None
             self._baseline.append(recent)
@@ -225,7 +228,8 @@ class UninstrumentedDetector:
     def __init__(
         self, roster: Any, limit: float, patience: float = DetectConfig.slow_unreported
     ) -> None:
-        self._roster, self._limit = roster, limit
+        self._roster = roster
+        self._limit = limit
         self._next_poll = self._last_output = self._next_stack_dump = -math.inf
         self._first_poll = math.inf
         self._last = StatsSample(-math.inf, {})
@@ -248,10 +252,12 @@ class UninstrumentedDetector:
         stats = {rank: report.stats for rank, report in reports.items()}
         if sorted(stats) != list(range(len(rows))):
             return self._diagnosis  # a host is late; the next interval covers this one
-        before, self._last = self._last, StatsSample(now, stats)
+        before = self._last
+        self._last = StatsSample(now, stats)
         same_ranks = before.stats.keys() == stats.keys()
         if not same_ranks or counter_rates(before, self._last)[2].any():
-            self._last_output, self._locations = now, {}
+            self._last_output = now
+            self._locations = {}
         self._diagnosis = (
             self.starvation.update(before, self._last) if same_ranks else HEALTHY
         )

@@ -14,7 +14,8 @@ def format_status(observed: Mapping[str, ObservedLease]) -> str:
     latest_round = max(live_rounds, default=-1)
     rows: list[tuple[str, ...]] = [(*PROGRESS_COLUMNS, *TRAFFIC_COLUMNS)]
     for name, (lease, age) in sorted(observed.items()):
-        started, address = lease.round >= 0, lease.address.removeprefix("tcp://")
+        started = lease.round >= 0
+        address = lease.address.removeprefix("tcp://")
         rows.append(
             (
                 name,

@@ -63,7 +63,8 @@ class Buffers(NamedTuple):
             view_start = self.ends[view_index] - len(view)
             piece = view[start - view_start : stop - view_start]
             yield piece
-            start, view_index = start + len(piece), view_index + 1
+            start = start + len(piece)
+            view_index = view_index + 1
 
 
 def buffers_from_arrays(arrays: Sequence[np.ndarray]) -> Buffers:
@@ -84,7 +85,8 @@ class Download:
     def __init__(self, buffers: Buffers, now: float) -> None:
         self.buffers = buffers
         self.started_at = self.last_activity = now
-        self._next_index, self._requested_at = 0, dict[int, float]()
+        self._next_index = 0
+        self._requested_at = dict[int, float]()
         self._window = 4.0
 
     @property

@@ -77,8 +77,10 @@ def connect_peers(
     keys = load_group_keys(where, key)
     store = open_store(where)
     observed = leases.discover_members(store)
-    incarnation, host = secrets.token_hex(8), socket.gethostname()
-    version, public_key = leases.PROTOCOL_VERSION, keys.master_public
+    incarnation = secrets.token_hex(8)
+    host = socket.gethostname()
+    version = leases.PROTOCOL_VERSION
+    public_key = keys.master_public
     lease = Lease(name, incarnation, "", host, version, fingerprint, public_key, term)
     own_address = resolve_endpoint(relay or address, RELAY_PORT if relay else 0)
     lease = lease._replace(address=own_address, relayed=bool(relay))
@@ -194,12 +196,15 @@ class NetworkPeers:
         profile: Profile | None = None,
         entries: Mapping[str, bytes] | None = None,
     ) -> None:
-        self._io_thread, self._store, self._lease = io_thread, store, lease
+        self._io_thread = io_thread
+        self._store = store
+        self._lease = lease
         predecessor = observed.get(lease.name)
         self._incarnations = {lease.life, predecessor.lease.life if predecessor else ""}
         """Incarnation IDs of this island and of its predecessor with the same name."""
         self._left = threading.Event()
-        self._profile, self._ticket = profile, -1
+        self._profile = profile
+        self._ticket = -1
         self._profiles: dict[str, Profile] = {}
         self._warnings: set[str] = set()
         self._update_peers(observed, entries or {})
@@ -294,14 +299,16 @@ class NetworkPeers:
         self, observed: Mapping[str, ObservedLease], entries: Mapping[str, bytes]
     ) -> None:
         """Selects the live peers; those that joined at once with this one may clash."""
-        peers, known = {}, {}
+        peers = {}
+        known = {}
         for name, lease in compatible_peers(self._lease, observed).items():
             profile = profiles.decode_profile(entries.get(name, b""))
             if profile := profile if name in entries else self._profiles.get(name):
                 known[name] = profile
             if self._accepts(name, profile):
                 peers[name] = lease
-        self._peers, self._profiles = peers, known
+        self._peers = peers
+        self._profiles = known
         self._io_thread.update_peers(peers)
 
     def _accepts(self, name: str, profile: Profile | None) -> bool:

@@ -21,7 +21,8 @@ class Transfer:
     """An offered message, and the buffers that receive the partner's."""
 
     def __init__(self, message: Message, fresh: Callable[[], Message] | None) -> None:
-        self.message, self.fresh = message, fresh
+        self.message = message
+        self.fresh = fresh
         self.result: Future[Message | None] = Future()
         self.pair: tuple[int, int] = (0, 0)
         """IDs of the own and the partner's offer that the buffers belong to."""
@@ -51,7 +52,8 @@ class Transfer:
     def partner_message(self) -> Message:
         """Returns the partner's message once it is complete."""
         outer_round, weight, _ = HEADER.unpack(self._header)
-        fragment, progress = self.message.fragment, self.partner_progress
+        fragment = self.message.fragment
+        progress = self.partner_progress
         return Message(outer_round, fragment, weight, self._arrays, progress)
 
 

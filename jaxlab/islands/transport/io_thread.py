@@ -87,7 +87,8 @@ class IOThread:
         self, message: Message, seconds: float, fresh: Callable[[], Message] | None
     ) -> Message | None:
         """See `Peers`."""
-        transfer, deadline = Transfer(message, fresh), time.monotonic() + seconds
+        transfer = Transfer(message, fresh)
+        deadline = time.monotonic() + seconds
         begin = partial(self._open_offer, transfer, deadline=deadline)
         return self._wait(transfer.result, begin)
 
@@ -107,7 +108,8 @@ class IOThread:
         """See `Peers`."""
 
         def begin(now: float) -> None:
-            self._state_sender.state, self._shared_at = state, now
+            self._state_sender.state = state
+            self._shared_at = now
             self.stats = self.stats._replace(shares=True)
 
         self._call_soon(begin)
@@ -220,7 +222,8 @@ class IOThread:
         self._last_offer_time = now
         self.stats = self.stats._replace(round=transfer.message.round, pace=interval)
         self._transfers[fragment] = transfer
-        state, offer_id = self._state, random.getrandbits(62)
+        state = self._state
+        offer_id = random.getrandbits(62)
         transition = matchmaking.open_offer(
             state, fragment, offer_id, now, deadline, self._last_transfer_s
         )
@@ -234,7 +237,8 @@ class IOThread:
         self._transport.set_peers({lease.address for lease in live_peers.values()})
         for name, lease in live_peers.items():
             new = name not in self._peers
-            self._peers[name], self._names[lease.life] = lease, name
+            self._peers[name] = lease
+            self._names[lease.life] = name
             self._send(matchmaking.announce_offers(self._state, name) if new else [])
 
     def _remove_peer(self, name: str, now: float) -> None:
@@ -283,7 +287,8 @@ class IOThread:
                 self._state = matchmaking.remove_offer(self._state, fragment)
                 self._finish_transfer(self._transfers.pop(fragment), offer)
             elif offer.phase == "paired" and transfer.pair != offer.pair:
-                transfer.pair, transfer.early_requests = offer.pair, {}
+                transfer.pair = offer.pair
+                transfer.early_requests = {}
                 transfer.outgoing = transfer.download = transfer.partner_progress = None
                 self._start_transfer(fragment, transfer, now)
 
@@ -299,7 +304,8 @@ class IOThread:
         """Starts a transfer. `fresh` may be slow, so it runs in another thread."""
         if transfer.fresh is None:
             return transfer.start(transfer.message, now)
-        pair, fresh = transfer.pair, transfer.fresh
+        pair = transfer.pair
+        fresh = transfer.fresh
 
         def build() -> None:
             try:
@@ -331,7 +337,8 @@ class IOThread:
             self._apply(matchmaking.withdraw_offer(self._state, fragment), now)
 
     def _request_chunks(self, fragment: int, now: float) -> None:
-        offer, transfer = self._state.offers[fragment], self._transfers[fragment]
+        offer = self._state.offers[fragment]
+        transfer = self._transfers[fragment]
         if transfer.download is not None and transfer.pair == offer.pair:
             missing = transfer.download.next_requests(now)
             requests = [messages.Get(offer.partner_number, i) for i in missing]

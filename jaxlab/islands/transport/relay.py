@@ -27,7 +27,9 @@ class Transport:
         inbox: channel.Channel,
         outlet: channel.MultiChannel,
     ) -> None:
-        self._incarnation, self._inbox, self._outlet = incarnation, inbox, outlet
+        self._incarnation = incarnation
+        self._inbox = inbox
+        self._outlet = outlet
         self._routing_ids: dict[str, bytes] = {}
         """ZeroMQ routing ID of each connection, by address."""
         self.address = address
@@ -69,7 +71,8 @@ def open_transport(
         if relayed:
             routing_id = incarnation.encode()
             connection = channel.connect(keys, messages.CODEC, name=routing_id)
-            inbox, address = stack.enter_context(connection), keys.address
+            inbox = stack.enter_context(connection)
+            address = keys.address
             inbox.send("Echo", {"to": incarnation})
             if not inbox.receive(ECHO_TIMEOUT_S):
                 raise UserError(

@@ -78,7 +78,8 @@ class StateSender:
 
     def _serialize(self, state: Callable[[], bytes], requested_at: float) -> None:
         try:
-            data, now = buffers_from_views([memoryview(state())]), time.monotonic()
+            data = buffers_from_views([memoryview(state())])
+            now = time.monotonic()
             entry = {random.getrandbits(62): CachedState(data, now, now, requested_at)}
             self._cache = {**self._cache, **entry}
         except Exception as error:  # the joining island will try another peer
@@ -103,8 +104,10 @@ class StateReceiver:
     ) -> None:
         """Picks a peer, or `only`. The caller may update `live_peers` in place."""
         self._only = only
-        self._live_peers, self._attempts = live_peers, collections.Counter[str]()
-        self.result, self._deadline = result, deadline
+        self._live_peers = live_peers
+        self._attempts = collections.Counter[str]()
+        self.result = result
+        self._deadline = deadline
         self._try_next_peer(now)
         if not self._source:
             result.set_result(None)
@@ -141,7 +144,8 @@ class StateReceiver:
             if not 0 < packet.size <= MAX_STATE_BYTES:
                 self._try_next_peer(now)
                 return self.tick(now)
-            self._number, self._memory = packet.number, io.BytesIO()
+            self._number = packet.number
+            self._memory = io.BytesIO()
             self._memory.seek(packet.size - 1)
             self._memory.write(b"\0")
             buffers = buffers_from_views([self._memory.getbuffer()])
@@ -170,6 +174,8 @@ class StateReceiver:
         sources.sort(key=lambda x: (self._attempts[x.name], -(x.round // 2)))
         self._source = sources[0].name if sources else ""
         self._attempts.update([self._source] if sources else [])
-        self._last_received, self._last_request = now, now - 2 * RETRANSMIT_S
+        self._last_received = now
+        self._last_request = now - 2 * RETRANSMIT_S
         self._download: Download | None = None
-        self._number, self._memory = 0, io.BytesIO()
+        self._number = 0
+        self._memory = io.BytesIO()

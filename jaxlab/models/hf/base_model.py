@@ -73,7 +73,8 @@ def inspect_model(name_or_path: str | AnyPath) -> BaseModel:
         config, generation = (read_optional_json(source.folder / x) for x in hub.CONFIG)
     else:
         inherited = _read_record(source.folder) or BaseModel()
-        config, generation = inherited.config, inherited.generation_config
+        config = inherited.config
+        generation = inherited.generation_config
     path = None if source.name else source.spec
     return BaseModel(source.name, source.revision, path, config, generation)
 
@@ -95,7 +96,8 @@ def read_base(
     if moved_to is not None:
         return inspect_model(moved_to)
     # Both settings were relative to one working directory, which `out` reveals.
-    here, ending = os.path.abspath(str(folder)), os.sep + os.path.normpath(out)
+    here = os.path.abspath(str(folder))
+    ending = os.sep + os.path.normpath(out)
     directories = [here.removesuffix(ending) or os.sep] if here.endswith(ending) else []
     for directory in *directories, "":
         path = Path(directory, os.path.expanduser(init_path)).absolute()

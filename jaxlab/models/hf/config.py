@@ -85,7 +85,8 @@ def get_text_config(values: dict, path: AnyPath) -> dict[str, Any]:
     if name not in MULTIMODAL_TEXT_DEFAULTS:
         return values
     # Early Qwen2.5-VL configs are flat; later ones set weight tying in text_config.
-    is_qwen2_5, defaults = name.startswith("Qwen2_5"), MULTIMODAL_TEXT_DEFAULTS[name]
+    is_qwen2_5 = name.startswith("Qwen2_5")
+    defaults = MULTIMODAL_TEXT_DEFAULTS[name]
     is_flat = is_qwen2_5 and values.get("text_config") is None
     text_config = values if is_flat else read_section(values, path, "text_config")
     field = "tie_word_embeddings"
@@ -115,7 +116,8 @@ def from_hf_config(values: dict, path: AnyPath) -> GPT:
             )
     integer = partial(read_integer, values, path)
     number = partial(read_float, values, path)
-    width, heads = integer("hidden_size"), integer("num_attention_heads")
+    width = integer("hidden_size")
+    heads = integer("num_attention_heads")
     field = "hidden_activation" if "hidden_activation" in extra else "hidden_act"
     activation = _ACTIVATIONS.get(values.get(field) or "silu")
     if activation is None:
@@ -155,7 +157,8 @@ def from_hf_config(values: dict, path: AnyPath) -> GPT:
 
 def _find_architecture(values: dict, path: AnyPath) -> str:
     by_type = {arch.fields["model_type"]: name for name, arch in ARCHITECTURES.items()}
-    kind, names = str(values.get("model_type")), values.get("architectures")
+    kind = str(values.get("model_type"))
+    names = values.get("architectures")
     if not isinstance(names, list) or not names:
         names = [by_type.get(kind, kind)]
     name = str(names[0])
@@ -399,7 +402,8 @@ def _config_for_architecture(
 ) -> dict[str, Any]:
     """Expresses `model` as closely as the architecture with these `fields` can."""
     assert model.head_dim
-    scales, kinds = model.scales, model.kinds()
+    scales = model.scales
+    kinds = model.kinds()
     activations = {ours: theirs for theirs, ours in _ACTIVATIONS.items()}
     activation = activations.get(model.activation, "silu")
     attention = scales.attention or model.head_dim**-0.5

@@ -203,14 +203,16 @@ def write_safetensors(
 
     # Plan the shards first, so that only one file's arrays are in memory at a time.
     shards: list[list[tuple[str, Callable[[], np.ndarray]]]] = []
-    total, size = 0, math.inf
+    total = 0
+    size = math.inf
     for name, shape, fetch in *list_tensors(params, mapping_fn, dtype), *extra:
         bytes_ = math.prod(shape) * jnp.dtype(dtype).itemsize
         if size + bytes_ > max_shard_size:
             shards.append([])
             size = 0
         shards[-1].append((name, fetch))
-        total, size = total + bytes_, size + bytes_
+        total = total + bytes_
+        size = size + bytes_
     names = ["model.safetensors"]
     if len(shards) > 1:
         names = [

@@ -194,7 +194,8 @@ def _shard_by_rows(
     count = lambda axes: math.prod(sharding.mesh.shape[axis] for axis in axes)  # noqa: E731
     if count(columns) == 1 or shape[row_axis] % count(rows + columns):
         return sharding
-    spec[row_axis], spec[column_axis] = rows + columns, None
+    spec[row_axis] = rows + columns
+    spec[column_axis] = None
     return sharding.update(spec=PartitionSpec(*spec))
 
 
@@ -349,7 +350,8 @@ def _check_tensors(
     expected = shape[mapping.names.ndim :]
     expected = expected[::-1] if mapping.transposed else expected
     for name in mapping.names.flat:
-        actual, dtype = tuple(tensors[name].shape), tensors[name].dtype
+        actual = tuple(tensors[name].shape)
+        dtype = tensors[name].dtype
         if actual != expected:
             raise UserError(
                 f"{folder}: tensor {name} is {list(actual)}, but config.json implies "

@@ -54,10 +54,14 @@ def convert_adapters(
     adapters = [x for x in tuned.values() if isinstance(x, LowRank)]
     if not adapters:
         raise UserError("the run has no adapters (--lora.rank); export the whole model")
-    rank, scale = adapters[0].a.shape[-1], adapters[0].scale
+    rank = adapters[0].a.shape[-1]
+    scale = adapters[0].scale
     architecture = base.multimodal_architecture
     tensors: dict[str, np.ndarray] = {}
-    targets, expert_targets, saved_modules, token_ids = [], set(), set(), {}
+    targets = []
+    expert_targets = set()
+    saved_modules = set()
+    token_ids = {}
     for name, value in _complete_experts(model, tuned, rank).items():
         _check_expressible(model, tuned, name)
         mapping = get_tensor_mapping(tuple(map(DictKey, name.split("/"))), model)
@@ -71,7 +75,8 @@ def convert_adapters(
                 arrays = _convert_token_rows(value, base, str(tensor))
             elif isinstance(value, LowRank):
                 key = "lora_embedding_{}" if name == "embedding" else "lora_{}.weight"
-                a, b = value.a[position], value.b[position]
+                a = value.a[position]
+                b = value.b[position]
                 arrays = {key.format("A"): a.T, key.format("B"): b.T}
                 if _is_expert(model, name):
                     expert_targets.add(module.rpartition(".")[2])
@@ -138,7 +143,8 @@ def _complete_experts(
             and _is_expert(model, name)
             and name.split("/")[2] in kinds
         ):
-            a, b = (*shape[:-1], rank), (*shape[:-2], rank, shape[-1])
+            a = (*shape[:-1], rank)
+            b = (*shape[:-2], rank, shape[-1])
             completed[name] = LowRank(np.zeros(a), np.zeros(b), 1.0)
     return completed
 
@@ -149,7 +155,8 @@ def _check_expressible(model: GPT, tuned: Mapping[str, Any], name: str) -> None:
     def is_trained(name: str) -> bool:
         return isinstance(tuned.get(name), jax.Array | np.ndarray)
 
-    module, problem = name.rpartition("/")[0], None
+    module = name.rpartition("/")[0]
+    problem = None
     if name == "embedding" and model.tied and isinstance(tuned[name], LowRank):
         problem = "LoRA on a tied embedding"
     elif is_trained(name) and _is_expert(model, name):

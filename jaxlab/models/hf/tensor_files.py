@@ -39,13 +39,15 @@ class StoredTensor(NamedTuple):
 
     def read(self, rows: range) -> np.ndarray:
         """Reads consecutive rows, with one request."""
-        dtype, row_shape = FLOAT_DTYPES[self.dtype], self.shape[1:]
+        dtype = FLOAT_DTYPES[self.dtype]
+        row_shape = self.shape[1:]
         stored = self.shape[0] - (0 if self.padding is None else len(self.padding))
         start, stop = min(rows.start, stored), min(rows.stop, stored)
         size = math.prod(row_shape) * dtype.itemsize
         data = b""
         if start < stop:
-            first, length = self.offset + start * size, (stop - start) * size
+            first = self.offset + start * size
+            length = (stop - start) * size
             (data,) = read_ranges(self.path, [first], [length])
         values = np.frombuffer(data, dtype).reshape(stop - start, *row_shape)
         if self.padding is None or rows.stop <= stored:
@@ -114,9 +116,11 @@ def _parse_header(path: AnyPath, size: int) -> dict[str, StoredTensor]:
         raise ValueError("it has no complete header")
     header = json.loads(read_ranges(path, [8], [length])[0])
     header.pop("__metadata__", None)
-    tensors, end = {}, 0
+    tensors = {}
+    end = 0
     for name, entry in sorted(header.items(), key=lambda x: x[1]["data_offsets"]):
-        (first, last), shape = entry["data_offsets"], entry["shape"]
+        (first, last) = entry["data_offsets"]
+        shape = entry["shape"]
         dtype = FLOAT_DTYPES.get(entry["dtype"])
         fits = dtype is None or last - first == math.prod(shape) * dtype.itemsize
         if first != end or not fits:

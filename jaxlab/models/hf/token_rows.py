@@ -10,7 +10,8 @@ from jaxlab.models.hf.config import load_config
 from jaxlab.models.hf.loader import open_tensors
 from jaxlab.models.hf.tensor_files import FLOAT_DTYPES, StoredTensor
 
-EMBEDDING, HEAD = "model.embed_tokens.weight", "lm_head.weight"
+EMBEDDING = "model.embed_tokens.weight"
+HEAD = "lm_head.weight"
 _NEIGHBORS = 64
 _UNTRAINED_DISTANCE = 0.1
 """As a fraction of the rows' median distance from their mean. In SmolLM2-Instruct,

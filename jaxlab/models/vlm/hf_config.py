@@ -185,7 +185,8 @@ def _parse_vision_config(
         for field, x in vision_config.items()
         if field in known and x is not None
     }
-    rope, positions_key = values.get("rope_parameters", {}), "num_position_embeddings"
+    rope = values.get("rope_parameters", {})
+    positions_key = "num_position_embeddings"
     fields: dict[str, Any] = {
         attribute: read_integer(values, path, field)
         for attribute, field in _INTEGER_FIELDS.items()

@@ -147,7 +147,8 @@ def _patchify(image: np.ndarray, config: ImageConfig) -> tuple[np.ndarray, Grid]
     height, width, _ = image.shape
     mean, deviation = (np.array(x, np.float32) for x in (config.mean, config.deviation))
     x = (image.astype(np.float32) / 255 - mean[None, None]) / deviation[None, None]
-    rows, columns = height // config.patch, width // config.patch
+    rows = height // config.patch
+    columns = width // config.patch
     side = config.merge, config.patch
     x = x.reshape(rows // config.merge, *side, columns // config.merge, *side, 3)
     x = x.transpose(0, 3, 1, 4, 6, 2, 5)  # block, patch in block, channel, pixel
@@ -169,7 +170,8 @@ def smart_resize(height: int, width: int, config: ImageConfig) -> tuple[int, int
             f"an image is {height} x {width}; one side may be at most 200 times the "
             "other"
         )
-    block, area = config.patch * config.merge, height * width
+    block = config.patch * config.merge
+    area = height * width
     fit = [round(side / block) * block for side in (height, width)]
     if math.prod(fit) > config.max_pixels:
         shrink = math.sqrt(area / config.max_pixels)
@@ -279,7 +281,8 @@ def write_image_config(folder: Path, config: ImageConfig) -> None:
     fields: dict[str, Any] = {"image_mean": config.mean, "image_std": config.deviation}
     processor = read_optional_json(folder / "processor_config.json")
     if config.tile is None:
-        least, most = config.min_pixels, config.max_pixels
+        least = config.min_pixels
+        most = config.max_pixels
         fields["size"] = {"shortest_edge": least, "longest_edge": most}
         fields |= {"min_pixels": least, "max_pixels": most}
     else:

@@ -153,13 +153,15 @@ def mrope_positions(
     position, which then advances by the image's longer side. `index_m` has the indices
     of the image tokens in the flattened batch.
     """
-    offsets, steps = [], []
+    offsets = []
+    steps = []
     for grid in grids:
         rows, columns = (side // model.vision.merge for side in grid)
         row_m, column_m = np.indices((rows, columns)).reshape(2, -1)
         offsets.append(np.stack([0 * row_m, row_m, column_m]))
         steps.append([0] * (rows * columns - 1) + [max(rows, columns)])
-    step_m, offset_3m = np.concatenate(steps), np.concatenate(offsets, axis=1)
+    step_m = np.concatenate(steps)
+    offset_3m = np.concatenate(offsets, axis=1)
     b, t = tokens_bt.shape
     step_bt = jnp.ones(b * t, jnp.int32).at[index_m].set(step_m).reshape(b, t)
     start_bt = jnp.cumsum(step_bt, axis=1) - step_bt

@@ -28,7 +28,8 @@ def save_adapter(
         UserError: the language model has no LoRA matrices or differs in other weights,
             or `folder` is not empty or not writable.
     """
-    model, params = checkpoint.model, checkpoint.params
+    model = checkpoint.model
+    params = checkpoint.params
     leaves = jax.tree.leaves_with_path(params["text"], is_leaf=_is_adapted)
     tuned = {_format_path(path): x.adapter for path, x in leaves if _is_adapted(x)}
     if not tuned:

@@ -90,7 +90,8 @@ def _bilinear_weights(
 
     The corners of the image are aligned with those of the table.
     """
-    indices, weights = [], []
+    indices = []
+    weights = []
     for grid in grids:
         last = np.maximum(np.array(grid) - 1, 1)[:, None]
         coordinate = patch_coordinates(grid, c.merge) * np.float32(c.places - 1) / last
@@ -141,7 +142,8 @@ class VisionBlock(nn.Module):
         self, x_nd: Array, turn: RopeTables | None, attend: Callable[..., Array]
     ) -> Array:
         c = self.model
-        y_nd, names = norm(c, x_nd, "norm1"), ("embed", "heads")
+        y_nd = norm(c, x_nd, "norm1")
+        names = ("embed", "heads")
         if c.siglip:
             qkv = [linear(c.width, names, name)(y_nd) for name in "qkv"]
         else:
@@ -164,9 +166,11 @@ def _per_image_attention(
     grids: tuple[Grid, ...], q_nhe: Array, k_nhe: Array, v_nhe: Array
 ) -> Array:
     """Attends within each image; consecutive images of one size are batched."""
-    start, parts = 0, []
+    start = 0
+    parts = []
     for (rows, columns), group in itertools.groupby(grids):
-        size, count = rows * columns, len([*group])
+        size = rows * columns
+        count = len([*group])
         end = start + count * size
         qkv = (
             x[start:end].reshape(count, size, *x.shape[1:])
@@ -206,13 +210,15 @@ def window_indices(
     """
     assert c.window
     side = c.window // c.patch // c.merge * c.merge
-    first, window_ids = 0, []
+    first = 0
+    window_ids = []
     for grid in grids:
         row_n, column_n = patch_coordinates(grid, c.merge) // side
         window_ids.append(first + row_n * (column_n.max() + 1) + column_n)
         first = window_ids[-1].max() + 1
     window_n = np.concatenate(window_ids)
-    order_n, size_w = np.argsort(window_n, kind="stable"), np.bincount(window_n)
+    order_n = np.argsort(window_n, kind="stable")
+    size_w = np.bincount(window_n)
     valid_ws = np.arange(size_w.max())[None] < size_w[:, None]
     patch_ws = len(window_n) + np.arange(valid_ws.size).reshape(valid_ws.shape)
     patch_ws[valid_ws] = order_n
@@ -272,7 +278,8 @@ class VisionTower(nn.Module):
         """
         c = self.model
         patches_nc = patches_nc.astype(self.dtype)
-        bias, names = c.places > 0, ("mlp", "embed")
+        bias = c.places > 0
+        names = ("mlp", "embed")
         x_nd = Linear(c.width, names, bias=bias, name="patches")(patches_nc)
         if c.places:
             x_nd += self._position_embeddings(grids).astype(x_nd.dtype)
@@ -295,7 +302,8 @@ class VisionTower(nn.Module):
     def _position_embeddings(self, grids: tuple[Grid, ...]) -> Array:
         """Returns each patch's position embedding."""
         c = self.model
-        init, shape = nn.initializers.normal(0.02), (c.places**2, c.width)
+        init = nn.initializers.normal(0.02)
+        shape = (c.places**2, c.width)
         names = (None, "embed")
         table = get_param(self, "positions", init, shape, names, jnp.float32, lazy=True)
         if c.siglip:

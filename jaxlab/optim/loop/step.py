@@ -102,7 +102,9 @@ class ReplicatedStep:
         shared_args: Collection[int | str],
     ):
         functools.update_wrapper(self, step, updated=())
-        self._step, self._layout, self._signature = step, layout, inspect_step(step)
+        self._step = step
+        self._layout = layout
+        self._signature = inspect_step(step)
         self._state_args = None if state_args is None else _as_tuple(state_args)
         self._shared_args = _as_tuple(shared_args)
         self._programs: dict[Any, _Program] = {}
@@ -152,7 +154,8 @@ class ReplicatedStep:
     def _build(
         self, num_positional: int, arguments: Sequence[Argument], values: list[Any]
     ) -> _Program:
-        layout, shared_args = self._layout, self._shared_args
+        layout = self._layout
+        shared_args = self._shared_args
         is_state = find_state(arguments, values, self._state_args, shared_args)
         roles = assign_roles(arguments, values, is_state, shared_args, layout.size)
         inputs, skeleton = trees.partition(values)
@@ -260,7 +263,8 @@ def _map_over_replicas(
 
     if mesh is None:
         return on_one_device
-    sharded, replicated = PartitionSpec(axis), PartitionSpec()
+    sharded = PartitionSpec(axis)
+    replicated = PartitionSpec()
     return jax.shard_map(
         per_shard,
         mesh=mesh,
@@ -281,7 +285,8 @@ def _call_in_lockstep(
     per-replica inputs shows whether a shared output depends on them.
     """
     jaxpr, shapes = jax.make_jaxpr(call, return_shape=True)(*arrays)
-    flat_call, varying = jax.extend.core.jaxpr_as_fun(jaxpr), []
+    flat_call = jax.extend.core.jaxpr_as_fun(jaxpr)
+    varying = []
 
     def run(*arrays: Any) -> Any:
         return jax.tree.unflatten(jax.tree.structure(shapes), flat_call(*arrays))

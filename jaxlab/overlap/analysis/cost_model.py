@@ -241,7 +241,8 @@ def predict_backward(
     scatter's is a gather ring. A reduce's does not communicate.
     """
     rows, k, n, size = (shape[name] for name in ("rows", "k", "n", "size"))
-    itemsize, hardware = shape["itemsize"], shape["hardware"]
+    itemsize = shape["itemsize"]
+    hardware = shape["hardware"]
     transposed: Shape = {**shape, "k": n, "n": k}
     weights = _matmul_time(k, rows, n, itemsize, hardware) + hardware.launch
     if kind == "reduce":
@@ -286,7 +287,8 @@ def choose_fastest(
             total += _surrounding_seconds(kind, mode, backward, surroundings, shape)
         return total + (predict_backward(kind, **form, **shape) if backward else 0.0)
 
-    rows, size = shape["rows"], shape["size"]
+    rows = shape["rows"]
+    size = shape["size"]
     plain = seconds("plain", 1)
     best = Choice("plain", 1, plain, plain)
     if size == 1 or not shape["hardware"].overlaps:
@@ -306,7 +308,8 @@ def _surrounding_seconds(
 ) -> float:
     """Returns the time that the surroundings add to a form; negative if they hide."""
     rows, k, n, size = (shape[name] for name in ("rows", "k", "n", "size"))
-    hardware, plain = shape["hardware"], mode == "plain"
+    hardware = shape["hardware"]
+    plain = mode == "plain"
     communicates_backward = backward and kind != "reduce"
     copied = around.plain_copy_bytes if plain else around.ring_copy_bytes
     per_pass = (1 if plain else size) * (around.num_matmuls - 1) * hardware.launch
@@ -347,7 +350,8 @@ def _seconds(kind: Kind, mode: Mode, chunks: int, side: _SideWork, shape: Shape)
             f"chunks is {chunks} for mode {mode!r}; use at least 1, and 1 for plain"
         )
     rows, k, n, size = (shape[name] for name in ("rows", "k", "n", "size"))
-    itemsize, hardware = shape["itemsize"], shape["hardware"]
+    itemsize = shape["itemsize"]
+    hardware = shape["hardware"]
     columns = k if kind == "gather" else n
     block = rows / size * columns * itemsize
     gather = _plain_seconds("gather", block, size, hardware) + hardware.launch
@@ -407,7 +411,8 @@ _HLO_NAMES = dict(gather="all-gather", scatter="reduce-scatter", reduce="all-red
 
 def _plain_seconds(kind: Kind, block: float, size: int, hardware: Hardware) -> float:
     """Returns the seconds of XLA's own collective on all links, without launches."""
-    passes, directions = 1 + (kind == "reduce"), 2 if hardware.both_ways else 1
+    passes = 1 + (kind == "reduce")
+    directions = 2 if hardware.both_ways else 1
     ideal = passes * (size - 1) * block / (directions * hardware.link_rate)
     if hardware.calibration is None:
         return ideal + passes * (size - 1) * hardware.latency
@@ -426,7 +431,8 @@ def _ring_step_seconds(
         each_way = ((block + side) / 2, num_chunks // 2 + bool(side))
         other = each_way
     else:
-        each_way, other = (block, num_chunks), (side, int(bool(side)))
+        each_way = (block, num_chunks)
+        other = (side, int(bool(side)))
     seconds = [
         transfers * permute_time(carried / transfers, hardware)
         for carried, transfers in (each_way, other)
@@ -437,7 +443,8 @@ def _ring_step_seconds(
 
 def permute_time(nbytes: float, hardware: Hardware) -> float:
     """Returns the seconds of one permute."""
-    ideal, transport = nbytes / hardware.link_rate, hardware.transport
+    ideal = nbytes / hardware.link_rate
+    transport = hardware.transport
     return transport.seconds(ideal) if transport else ideal + hardware.latency
 
 

@@ -79,7 +79,8 @@ _HEAD = re.compile(r"^(ENTRY )?%?([\w.-]+) \(.*\{\s*$")
 def parse(text: str) -> Module:
     """Parses the output of `compiled.as_text()`."""
     computations: dict[str, Computation] = {}
-    entry, body = "", {}
+    entry = ""
+    body = {}
     for line in text.splitlines():
         if head := _HEAD.match(line):
             body = computations[head[2]] = {}
@@ -149,8 +150,10 @@ def parse_stacks(text: str) -> Stacks:
             for n, row in table(title).items()
         }
 
-    files, functions = table("FileNames"), table("FunctionNames")
-    locations, frames = records("FileLocations"), records("StackFrames")
+    files = table("FileNames")
+    functions = table("FunctionNames")
+    locations = records("FileLocations")
+    frames = records("StackFrames")
 
     def stack(n: int) -> list[tuple[str, str]]:
         callers = []
@@ -167,7 +170,9 @@ def parse_stacks(text: str) -> Stacks:
 
 def source_functions(name: str, instructions: Computation, stacks: Stacks) -> list[str]:
     """Returns the functions of the nearest operands that have source information."""
-    functions, seen, todo = [], set(), [name]
+    functions = []
+    seen = set()
+    todo = [name]
     while todo:
         instruction = instructions.get(todo.pop())
         if instruction is None or instruction.name in seen:

@@ -76,7 +76,8 @@ def branches(text: str) -> list[tuple[str, ...]]:
 
 
 def _reachable(module: hlo.Module, through_conditionals: bool) -> set[str]:
-    seen, todo = set(), [module.entry]
+    seen = set()
+    todo = [module.entry]
     while todo:
         name = todo.pop()
         if name in seen or name not in module.computations:
@@ -90,7 +91,8 @@ def _reachable(module: hlo.Module, through_conditionals: bool) -> set[str]:
 
 def _result_bytes(instruction: hlo.Instruction) -> int:
     """Returns the result's size, without the operands that an async start returns."""
-    op, nbytes = instruction.op, hlo.array_bytes(instruction.shape)
+    op = instruction.op
+    nbytes = hlo.array_bytes(instruction.shape)
     if op == "collective-permute-start":  # (operand, result, contexts)
         return nbytes[1]
     if op in ("all-gather-start", "reduce-scatter-start", "all-to-all-start"):

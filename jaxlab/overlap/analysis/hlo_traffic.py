@@ -129,7 +129,8 @@ def transfer_time(
     module: Module, part: CollectivePart, hardware: Hardware
 ) -> tuple[float, tuple[int, ...]]:
     """Returns a collective's duration in isolation, and its link directions (1, -1)."""
-    sent, inst = sent_bytes(module, part), part.instruction
+    sent = sent_bytes(module, part)
+    inst = part.instruction
     dirs = (1, -1) if hardware.both_ways else (1,)
     steps = 1
     if part.kind == "collective-permute" and hardware.both_ways:
@@ -139,7 +140,8 @@ def transfer_time(
     elif part.kind in ("all-gather", "reduce-scatter", "all-reduce"):
         passes = 2 if part.kind == "all-reduce" else 1
         steps = (_group_size(module, inst) - 1) * passes
-    ideal, rates = sent / len(dirs) / hardware.link_rate, hardware.calibration
+    ideal = sent / len(dirs) / hardware.link_rate
+    rates = hardware.calibration
     if rates is None or not sent:
         return ideal + steps * hardware.latency, dirs
     if part.kind == "collective-permute":

@@ -43,7 +43,9 @@ def independent_flops(jaxpr: Jaxpr, indices: Iterable[int]) -> float:
     if jaxpr not in _ORDERS:
         _ORDERS[jaxpr] = _order_matmuls(jaxpr)
     flops, related = _ORDERS[jaxpr]
-    mask, own, total = 0, 0.0, 0.0
+    mask = 0
+    own = 0.0
+    total = 0.0
     for i in indices:
         mask |= related[i]
         own += flops.get(i, 0.0)

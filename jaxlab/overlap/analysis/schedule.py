@@ -113,7 +113,8 @@ class Report(NamedTuple):
         if self.transfers:
             sent = f"sent per device: {self.sent_bytes / 2**20:,.1f} MiB"
             if self.seconds is not None and self.exposed_seconds is not None:
-                exposed, total = self.exposed_seconds * 1e3, self.seconds * 1e3
+                exposed = self.exposed_seconds * 1e3
+                total = self.seconds * 1e3
                 sent += f"; predicted: {exposed:.3f} ms exposed, {total:.3f} ms total"
                 sent += f" (model error {self.error:.0%})" if self.error else ""
             lines.append(sent)
@@ -194,7 +195,8 @@ class _Clock:
     """
 
     def __init__(self):
-        self.now, self.rest = 0.0, 0.0
+        self.now = 0.0
+        self.rest = 0.0
         self.links = {1: 0.0, -1: 0.0}
         self.pending: dict[str, _Pending] = {}
         self.parts: dict[str, str] = {}
@@ -219,7 +221,8 @@ class _ScheduleWalker:
     """Walks a module in schedule order and collects the report's data."""
 
     def __init__(self, module: Module, hardware: Hardware | None):
-        self.module, self.hardware = module, hardware
+        self.module = module
+        self.hardware = hardware
         self.windows: list[Window] = []
         self.synchronous: list[tuple[str, str]] = []
         self.unknown: list[tuple[str, str]] = []

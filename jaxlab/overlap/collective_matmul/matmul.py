@@ -96,7 +96,8 @@ def all_gather_matmul(
             blocks = ring.empty_outputs(x, ws)
             epilogue, hoisted = jax.closure_convert(epilogue, *blocks)
             constants = cast_varying(hoisted, axis_name)
-        (x,), ws = cast_varying((x,), axis_name), cast_varying(ws, axis_name)
+        (x,) = cast_varying((x,), axis_name)
+        ws = cast_varying(ws, axis_name)
         outputs: Any = gather_ring(
             ring, epilogue, return_gathered, save_gathered, x, ws, constants
         )
@@ -153,7 +154,8 @@ def matmul_reduce_scatter(
         ...     jax.jit(layer)(jnp.ones((2, 8)), jnp.ones((8, 1))).tolist()
         [[16.0], [16.0]]
     """
-    xs, ws = _as_tuple(x), _as_tuple(w)
+    xs = _as_tuple(x)
+    ws = _as_tuple(w)
     options = bidirectional, precision, preferred_element_type, axis_index_groups
     ring = _make_ring(xs, ws, axis_name, dim, chunks, *options)
     rows = xs[0].shape[ring.dim]
@@ -169,7 +171,8 @@ def matmul_reduce_scatter(
         tiling: dict[str, Any] = dict(scatter_dimension=ring.dim, tiled=True)
         y = lax.psum_scatter(y, axis_name, axis_index_groups=ring.groups, **tiling)
     else:
-        xs, ws = cast_varying(xs, axis_name), cast_varying(ws, axis_name)
+        xs = cast_varying(xs, axis_name)
+        ws = cast_varying(ws, axis_name)
         y: Any = scatter_ring(ring, xs, ws)
     return y if epilogue is None else epilogue(y)
 
@@ -193,17 +196,20 @@ def matmul_all_reduce(
     all-gather; the result is replicated. If the next operations are row-wise,
     `matmul_reduce_scatter` and a later `all_gather_matmul` overlap both halves.
     """
-    xs, ws = _as_tuple(x), _as_tuple(w)
+    xs = _as_tuple(x)
+    ws = _as_tuple(w)
     options = bidirectional, precision, preferred_element_type, axis_index_groups
     ring = _make_ring(xs, ws, axis_name, dim, chunks, *options)
-    rows, blocks = xs[0].shape[ring.dim], ring.size * ring.num_chunks
+    rows = xs[0].shape[ring.dim]
+    blocks = ring.size * ring.num_chunks
     reason = _indivisible("rows of x", rows, blocks, "devices x chunks")
     if ring.size == 1 or reason:
         _warn_skipped("matmul_all_reduce", reason)
         y = permute.sum_arrays(map(ring.dot, xs, ws))
         y = lax.psum(y, axis_name, axis_index_groups=ring.groups)
     else:
-        xs, ws = cast_varying(xs, axis_name), cast_varying(ws, axis_name)
+        xs = cast_varying(xs, axis_name)
+        ws = cast_varying(ws, axis_name)
         y: Any = reduce_ring(ring, xs, ws)
     return y if epilogue is None else epilogue(y)
 

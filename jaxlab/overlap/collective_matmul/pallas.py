@@ -187,7 +187,8 @@ def pallas_all_gather_matmul(
     dtypes = precision, preferred_element_type
     plan, x, w = _make_plan(x, w, axis_name, *dtypes, tiles, collective_id, interpret)
     if plan.size == 1:
-        y, gathered = plan.dot(x, w).astype(plan.out_dtype), x
+        y = plan.dot(x, w).astype(plan.out_dtype)
+        gathered = x
     else:
         outputs: Any = _all_gather(plan, return_gathered, save_gathered, x, w)
         y, gathered = outputs
@@ -227,7 +228,8 @@ def _make_plan(x, w, axis_name, precision, result, tiles, collective_id, interpr
         raise ValueError(
             f"tiles {tiles} must be multiples of {(unit, LANES, LANES)} for {dtype}"
         )
-    axes, axis_index = mesh.axis_names, mesh.axis_names.index(axis_name)
+    axes = mesh.axis_names
+    axis_index = mesh.axis_names.index(axis_name)
     if collective_id is None:
         collective_id = axis_index
     if interpret is None:

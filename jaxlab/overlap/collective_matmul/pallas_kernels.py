@@ -123,11 +123,14 @@ def _scatter_kernel(plan, grid, coords_ref, x_ref, w_ref, y_ref, inbox_ref, *scr
     """
     acc_ref, incoming_ref, stage_ref, load_sem, send_sems, recv_sems, free_sem = scratch
     s, i, j, k = (pl.program_id(d) for d in range(4))
-    (_, rows, columns, inner), last = grid, plan.size - 1
+    (_, rows, columns, inner) = grid
+    last = plan.size - 1
     per_sem = pl.cdiv(2 * rows * columns, MAX_SEMAPHORES)
     tile = i * columns + j
     step = s * rows * columns + tile
-    recv_slot, send_slot, slot = lax.rem(s, 2), lax.rem(s + 1, 2), lax.rem(step, 2)
+    recv_slot = lax.rem(s, 2)
+    send_slot = lax.rem(s + 1, 2)
+    slot = lax.rem(step, 2)
     load = pltpu.make_async_copy(inbox_ref.at[recv_slot, tile], incoming_ref, load_sem)
     pl.when(step + k == 0)(lambda: _barrier(plan, coords_ref))
 
@@ -146,7 +149,8 @@ def _scatter_kernel(plan, grid, coords_ref, x_ref, w_ref, y_ref, inbox_ref, *scr
 
     @pl.when(k == inner - 1)
     def _():
-        stage, send = stage_ref.at[slot], send_sems.at[slot]
+        stage = stage_ref.at[slot]
+        send = send_sems.at[slot]
         pl.when(step >= 2)(lambda: _wait_sent(stage, send))
 
         @pl.when(s == 0)
@@ -167,7 +171,8 @@ def _scatter_kernel(plan, grid, coords_ref, x_ref, w_ref, y_ref, inbox_ref, *scr
 
         @pl.when(s < last)
         def _():
-            target, right = inbox_ref.at[send_slot, tile], plan.neighbor(coords_ref, 1)
+            target = inbox_ref.at[send_slot, tile]
+            right = plan.neighbor(coords_ref, 1)
             recv = recv_sems.at[send_slot, lax.div(tile, per_sem)]
             pltpu.make_async_remote_copy(stage, target, send, recv, right).start()
 
@@ -185,9 +190,11 @@ def _scatter_kernel(plan, grid, coords_ref, x_ref, w_ref, y_ref, inbox_ref, *scr
 
 def scatter(plan: Plan, x: jax.Array, w: jax.Array) -> jax.Array:
     """Reduce-scatters [m, k] @ [k, n] to [m / N, n]."""
-    block_rows, (k, n) = x.shape[0] // plan.size, w.shape
+    block_rows = x.shape[0] // plan.size
+    (k, n) = w.shape
     plan, grid = plan.fit_tiles(block_rows, k, n, x.dtype)
-    (_, rows, columns, inner), (tm, tk, tn) = grid, plan.tiles
+    (_, rows, columns, inner) = grid
+    (tm, tk, tn) = plan.tiles
     x = _pad(x.reshape(plan.size, block_rows, k), (plan.size, rows * tm, inner * tk))
 
     def block_of_x(s, i, j, k, me):
@@ -218,7 +225,8 @@ def _gather_kernel(plan, grid, coords_ref, x_ref, w_ref, y_ref, gathered_ref, *s
     forwarded to device i - 1 before they are multiplied.
     """
     acc_ref, tile_ref, load_sems, send_sem, recv_sems = scratch
-    me, last = coords_ref[plan.axis_index], plan.size - 1
+    me = coords_ref[plan.axis_index]
+    last = plan.size - 1
     s, i, j, k = (pl.program_id(d) for d in range(4))
     _, rows, columns, inner = grid
     per_sem = pl.cdiv(plan.size * rows, MAX_SEMAPHORES)
@@ -235,7 +243,8 @@ def _gather_kernel(plan, grid, coords_ref, x_ref, w_ref, y_ref, gathered_ref, *s
 
     def receive(s, i):
         """Waits for all row tiles that share a semaphore, and forwards them."""
-        recv, group = lax.div(i, per_sem), (i, jnp.minimum(i + per_sem, rows))
+        recv = lax.div(i, per_sem)
+        group = (i, jnp.minimum(i + per_sem, rows))
 
         @pl.loop(*group)
         def _(index):
@@ -243,7 +252,8 @@ def _gather_kernel(plan, grid, coords_ref, x_ref, w_ref, y_ref, gathered_ref, *s
 
         @pl.when(s < last)
         def _():
-            remote_sem, left = recv_sems.at[s + 1, recv], plan.neighbor(coords_ref, -1)
+            remote_sem = recv_sems.at[s + 1, recv]
+            left = plan.neighbor(coords_ref, -1)
 
             @pl.loop(*group)
             def _(index):
@@ -292,9 +302,11 @@ def _gather_kernel(plan, grid, coords_ref, x_ref, w_ref, y_ref, gathered_ref, *s
 
 def gather(plan: Plan, x: jax.Array, w: jax.Array) -> tuple[jax.Array, jax.Array]:
     """Returns all_gather([m, k]) @ [k, n], which is [N m, n], and the gathered x."""
-    block_rows, (k, n) = x.shape[0], w.shape
+    block_rows = x.shape[0]
+    (k, n) = w.shape
     plan, grid = plan.fit_tiles(block_rows, k, n, x.dtype)
-    (_, rows, columns, inner), (tm, tk, tn) = grid, plan.tiles
+    (_, rows, columns, inner) = grid
+    (tm, tk, tn) = plan.tiles
 
     def block_of_y(s, i, j, k, me):
         return lax.rem(me[plan.axis_index] + s, plan.size) * rows + i, j
@@ -317,14 +329,16 @@ def gather(plan: Plan, x: jax.Array, w: jax.Array) -> tuple[jax.Array, jax.Array
 
 def _call(plan: Plan, grid, kernel, x, w, outs, specs, scratch):
     """Pads w and calls the kernel. `specs` are for the padded x and the outputs."""
-    (tm, tk, tn), (_, _, columns, inner) = plan.tiles, grid
+    (tm, tk, tn) = plan.tiles
+    (_, _, columns, inner) = grid
     w = _pad(w, (inner * tk, columns * tn))
     w_spec = pl.BlockSpec((tk, tn), lambda s, i, j, k, me: (k, j))
     # Pass all mesh coordinates: under check_vma, Pallas cannot fill in missing ones
     # (JAX 0.10.2: "Unimplemented primitive ... pvary").
     me = jnp.stack([lax.axis_index(axis) for axis in plan.axes])
     vary = jax.typeof(x).manual_axis_type
-    itemsize, num_matmuls = x.dtype.itemsize, math.prod(grid)
+    itemsize = x.dtype.itemsize
+    num_matmuls = math.prod(grid)
     # Two buffers per input, three outputs, the accumulator, and compiler headroom.
     vmem = 3 * itemsize * tk * (tm + tn) + tm * tn * (16 + 3 * plan.out_dtype.itemsize)
     return pl.pallas_call(

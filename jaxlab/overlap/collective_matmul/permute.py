@@ -107,7 +107,8 @@ class Ring(NamedTuple):
         self, x: jax.Array, y: jax.Array, dtype: DTypeLike | None = None
     ) -> jax.Array:
         """Computes x^T y, contracting all leading dimensions."""
-        rows, dtype = tuple(range(x.ndim - 1)), dtype or self.accum_dtype
+        rows = tuple(range(x.ndim - 1))
+        dtype = dtype or self.accum_dtype
         options: Any = dict(precision=self.precision, preferred_element_type=dtype)
         return lax.dot_general(x, y, ((rows, rows), ((), ())), **options)
 
@@ -240,7 +241,8 @@ def circulate_sums(ring: Ring, compute, ws, side_gather=(None, None, None)):
     `results = visit(results, index)` runs in each of the `size - 1` steps that send.
     """
     x, visit, results = side_gather
-    two_phase, sum_shape = ring.phases == 2, ()
+    two_phase = ring.phases == 2
+    sum_shape = ()
 
     def run_phase(s, phase, ws, received, chunks, results):
         nonlocal sum_shape
@@ -249,7 +251,8 @@ def circulate_sums(ring: Ring, compute, ws, side_gather=(None, None, None)):
         for i in range(per_phase):
             position = ring.peer(-ring.direction(i) * (s + 1)), phase * per_phase + i
             terms.append(compute(position, ws))
-        sums, sum_shape = list(map(_as_matrix, terms)), terms[0].shape
+        sums = list(map(_as_matrix, terms))
+        sum_shape = terms[0].shape
         sums = _add_received(sums, received)
         for chunk, block in enumerate(chunks):
             device = ring.peer(ring.direction(chunk) * s)
@@ -263,7 +266,8 @@ def circulate_sums(ring: Ring, compute, ws, side_gather=(None, None, None)):
 
     def step(s, state, last=False):
         sums, received, ws, chunks, results = state
-        incoming, output = [], None
+        incoming = []
+        output = None
         for phase in range(ring.phases):
             (arrived, sent), (sums, results) = transfer_during(
                 functools.partial(run_phase, s, phase, ws, received, chunks, results),
@@ -277,7 +281,8 @@ def circulate_sums(ring: Ring, compute, ws, side_gather=(None, None, None)):
                 continue
             received, sums, ws = lax.optimization_barrier((sent, sums, ws))
             if not two_phase:
-                sums, received = _add_received(sums, received), []
+                sums = _add_received(sums, received)
+                received = []
         if last:
             output = output if two_phase else _store_chunks(ring, sums, sum_shape)
             return output, results

@@ -93,7 +93,8 @@ def _gather(ring: Ring, epilogue, keep: bool, pre_epilogue: bool, x, ws, constan
 
 def _map_over_blocks(ring: Ring, epilogue, num_outputs: int):
     """Vmaps an epilogue, which was traced at the shape of one block, over blocks."""
-    dim, count = ring.dim, ring.size * ring.num_directions
+    dim = ring.dim
+    count = ring.size * ring.num_directions
 
     def apply(*arrays):
         def split_blocks(a):
@@ -145,14 +146,16 @@ class _WeightGrads(NamedTuple):
         """Returns the initial accumulator."""
         if self._blockwise:
             return None
-        ring, block = self.ring, self.shard
+        ring = self.ring
+        block = self.shard
         return ring.empty(block, ring.size, block.shape[-1], block.dtype)
 
     def visit(self, acc, block, device, chunk):
         """Adds one chunk to the accumulator."""
         if not self._blockwise:
             return self.ring.put_chunk(acc, block, device, chunk)
-        ring, dtype = self.ring, jnp.promote_types(block.dtype, jnp.float32)
+        ring = self.ring
+        dtype = jnp.promote_types(block.dtype, jnp.float32)
         count = ring.num_directions
         rows = [ring.get_chunk(a, device, chunk, count) for a in self.stationary]
         if self._merge_directions:
@@ -229,7 +232,8 @@ def _gather_ring_backward(ring: Ring, epilogue, keep, save, saved, cotangents):
     else:
         mapped = _map_over_blocks(ring, epilogue, len(ws))
         grads = _vjp_of_used_outputs(mapped, (*pre_epilogue, *constants), dys)
-        dys, dconstants = grads[: len(ws)], grads[len(ws) :]
+        dys = grads[: len(ws)]
+        dconstants = grads[len(ws) :]
     addend = dgathered if keep and not isinstance(dgathered, SymbolicZero) else None
     if save and concurrency.has_blocking_transfers() and ring.size <= MAX_UNROLLED:
         side_work = None, functools.partial(_add_grad_part, ring, gathered, dys), None

@@ -69,7 +69,8 @@ def match_after_gather(
     Returns:
         The match, or the reason that there is none ("" if no matmul is adjacent).
     """
-    eqns, gathered = graph.eqns, graph.eqns[i].outvars[0]
+    eqns = graph.eqns
+    gathered = graph.eqns[i].outvars[0]
     row_dims: VarRowDims = {gathered: dim}
     mixed: dict[Atom, str] = {}
     steps: dict[int, Step] = {}
@@ -77,7 +78,8 @@ def match_after_gather(
     reason = ""
     for j in range(i + 1, len(eqns)):
         eqn = eqns[j]
-        name, arrays = eqn.primitive.name, variables(eqn.invars)
+        name = eqn.primitive.name
+        arrays = variables(eqn.invars)
         operands = [(k, a) for k, a in enumerate(eqn.invars) if a in arrays]
         uses = {k: row_dims[a] for k, a in operands if a in row_dims}
         blockers = [mixed[a] for a in arrays if a in mixed]
@@ -108,7 +110,8 @@ def match_after_gather(
 
 def _ancestors(graph: Graph, steps: dict[int, Step], matmuls: list[int]) -> set[int]:
     """Returns the matmuls and the steps that they depend on."""
-    todo, needed = list(matmuls), set()
+    todo = list(matmuls)
+    needed = set()
     while todo:
         j = todo.pop()
         if j in needed or j not in steps:
@@ -123,7 +126,8 @@ def match_before_sum(
     graph: Graph, i: int, dim: int, size: int, claimed: set[int]
 ) -> BlockwiseMatch | str:
     """Matches row-wise equations from matmuls to a sum; see `match_after_gather`."""
-    eqns, total = graph.eqns, graph.eqns[i].invars[0]
+    eqns = graph.eqns
+    total = graph.eqns[i].invars[0]
     steps: dict[int, Step] = {}
     seen: set[tuple[int, int]] = set()
     reasons: list[str] = []
@@ -197,7 +201,8 @@ def _keeps_most_elements(eqn: JaxprEqn) -> bool:
 
 def _follows_matmul(graph: Graph, eqn: JaxprEqn) -> bool:
     """Returns whether an operand comes from a matmul, through transparent ops."""
-    todo, seen = list(eqn.invars), set()
+    todo = list(eqn.invars)
+    seen = set()
     while todo:
         a = todo.pop()
         j = None if isinstance(a, Literal) else graph.producer.get(a)
@@ -253,13 +258,16 @@ def _build_match(
     `internal` has the row dimensions of the variables that the steps or the ring
     produce, and `collective` that of the collective's array.
     """
-    eqns, inputs, linear = graph.eqns, {}, True
+    eqns = graph.eqns
+    inputs = {}
+    linear = True
     ((array, dim),) = collective.items()
     assert dim is not None
     sizes = [array.aval.shape[dim]]
     order = [steps[j] for j in sorted(steps)]
     for step in order:
-        eqn, uses = eqns[step.index], []
+        eqn = eqns[step.index]
+        uses = []
         sizes += [] if step.dim is None else [eqn.outvars[0].aval.shape[step.dim]]
         for k, (a, row_dim) in enumerate(zip(eqn.invars, step.row_dims, strict=True)):
             if isinstance(a, Literal):

@@ -39,7 +39,8 @@ class BlockFn(NamedTuple):
         self, inputs: Arrays, fixed: Arrays, device: Index, chunk: Index, ring: Ring
     ) -> list[Any]:
         """Slices the inputs for one chunk of one device's block."""
-        index, count = device * ring.num_chunks + chunk, ring.size * ring.num_chunks
+        index = device * ring.num_chunks + chunk
+        count = ring.size * ring.num_chunks
         shared = iter(fixed)
         return [
             next(shared) if dim is None else rowwise.slice_block(x, dim, index, count)
@@ -145,7 +146,8 @@ def _gather_backward(ring: Ring, fn: BlockFn, keep: bool, saved, cotangents):
     dys, dgathered = cotangents
     # An unused output must not be differentiated: 0 * inf would give NaN.
     used = [i for i, dy in enumerate(dys) if not isinstance(dy, SymbolicZero)]
-    fn, dys = fn.select_outputs(used), [dys[i] for i in used]
+    fn = fn.select_outputs(used)
+    dys = [dys[i] for i in used]
     count = ring.size * ring.num_chunks
     sums = [dy for (dim, _), dy in zip(fn.results, dys, strict=True) if dim is None]
 
@@ -153,7 +155,8 @@ def _gather_backward(ring: Ring, fn: BlockFn, keep: bool, saved, cotangents):
         """Returns this device's term of dx for one chunk of one device's block."""
         device, chunk = position
         shared, summed_dys = fixed
-        index, kept = device * ring.num_chunks + chunk, iter(summed_dys)
+        index = device * ring.num_chunks + chunk
+        kept = iter(summed_dys)
         blocks = fn.slice_inputs(inputs, shared, device, chunk, ring)
         block_dys = [
             next(kept) if dim is None else rowwise.slice_block(dy, dim, index, count)
@@ -170,13 +173,15 @@ def _gather_backward(ring: Ring, fn: BlockFn, keep: bool, saved, cotangents):
             return dx
         return dx + ring.get_chunk(dgathered, device, chunk, ring.num_chunks)
 
-    dx, side_gather = None, (None, None, None)
+    dx = None
+    side_gather = (None, None, None)
     if gathered is None and any(mask[1:]):  # regather x for the inputs' VJP
         side_gather = x, ring.put_chunk, ring.empty(x, ring.size, None, x.dtype)
     if mask[0]:
         fixed = fn.shared_inputs(inputs), sums
         dx, regathered = permute.circulate_sums(ring, term, fixed, side_gather)
-        dx, gathered = dx.astype(x.dtype), regathered if gathered is None else gathered
+        dx = dx.astype(x.dtype)
+        gathered = regathered if gathered is None else gathered
     if not any(mask[1:]):
         return dx, [None] * len(inputs)
     # JAX cannot transpose a pad for its padding value alone, so x is included.
@@ -200,7 +205,8 @@ def blockwise_reduce_scatter(ring: Ring, fn: BlockFn, inputs: Arrays):
 
 
 def _scatter_forward(ring: Ring, fn: BlockFn, inputs: Arrays):
-    values, mask = custom_vjp_primal_tree_values(inputs), _find_perturbed(inputs)
+    values = custom_vjp_primal_tree_values(inputs)
+    mask = _find_perturbed(inputs)
     return blockwise_reduce_scatter(ring, fn, values), (values, mask)
 
 
@@ -211,7 +217,8 @@ def _scatter_backward(ring: Ring, fn: BlockFn, saved, dy):
     ring = ring._replace(num_chunks=ring.num_directions)
     dims = zip(mask, fn.row_dims, strict=True)
     has_rows = [wanted and dim is not None and dim >= 0 for wanted, dim in dims]
-    shared, any_shared = fn.shared_inputs(inputs), any(fn.shared_inputs(mask))
+    shared = fn.shared_inputs(inputs)
+    any_shared = any(fn.shared_inputs(mask))
 
     def visit(acc, block, fixed, device, chunk):
         grads, gathered = acc
@@ -252,7 +259,8 @@ def blockwise_all_reduce(ring: Ring, fn: BlockFn, inputs: Arrays):
 
 
 def _reduce_forward(ring: Ring, fn: BlockFn, inputs: Arrays):
-    values, mask = custom_vjp_primal_tree_values(inputs), _find_perturbed(inputs)
+    values = custom_vjp_primal_tree_values(inputs)
+    mask = _find_perturbed(inputs)
     return blockwise_all_reduce(ring, fn, values), (values, mask)
 
 

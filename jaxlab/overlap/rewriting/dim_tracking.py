@@ -59,7 +59,8 @@ def reshape(layout: Layout, shape: Sequence[int]) -> Layout | None:
     for size in shape:
         dim: list[Factor] = []
         while extent(dim) < size:
-            factor, needed = remaining.pop(0), size // extent(dim)
+            factor = remaining.pop(0)
+            needed = size // extent(dim)
             if factor.size > needed:
                 if size % extent(dim) or factor.size % needed:
                     return None
@@ -75,7 +76,8 @@ def reshape(layout: Layout, shape: Sequence[int]) -> Layout | None:
 
 def propagate(eqn: _compat.JaxprEqn, layout: Layout) -> Layout | None:
     """Returns the layout after a reshape, transpose or cast; None for other ops."""
-    name, params = eqn.primitive.name, eqn.params
+    name = eqn.primitive.name
+    params = eqn.params
     shape = getattr(eqn.outvars[0].aval, "shape", None) if eqn.outvars else None
     if shape is None or (name == "convert_element_type" and _quantizes(eqn)):
         return None

@@ -59,7 +59,8 @@ class Epilogue(NamedTuple):
 
 def find_epilogue(graph: Graph, i: int, matmuls: Sequence[Any]) -> Epilogue:
     """Finds the epilogue of all-gather `i`, given its `matching.MatmulOperand`s."""
-    eqns, ring = graph.eqns, {i, *(p.index for p in matmuls)}
+    eqns = graph.eqns
+    ring = {i, *(p.index for p in matmuls)}
     outs = [eqns[p.index].outvars[0] for p in matmuls]
     layouts = [(p.side, p.free, outs[n].aval.shape) for n, p in enumerate(matmuls)]
     matmul_of: dict[Atom, int] = dict(zip(outs, range(len(matmuls)), strict=True))
@@ -69,7 +70,8 @@ def find_epilogue(graph: Graph, i: int, matmuls: Sequence[Any]) -> Epilogue:
     scalars: dict[int, list[Atom]] = {}
     rows: dict[int, list[RowBroadcast]] = {}
     for j in range(min(p.index for p in matmuls) + 1, len(eqns)):
-        eqn, args = eqns[j], _compat.variables(eqns[j].invars)
+        eqn = eqns[j]
+        args = _compat.variables(eqns[j].invars)
         fused_args = [a for a in args if a in matmul_of]
         if not fused_args or not is_elementwise(eqn):
             continue
@@ -89,7 +91,9 @@ def find_epilogue(graph: Graph, i: int, matmuls: Sequence[Any]) -> Epilogue:
         component = set().union(*(components[matmul_of[a]] for a in fused_args))
         components |= dict.fromkeys(component, component)
         matmul_of |= dict.fromkeys(eqn.outvars, matmul)
-        candidates[j], scalars[j], rows[j] = matmul, [*scalar_args], broadcasts
+        candidates[j] = matmul
+        scalars[j] = [*scalar_args]
+        rows[j] = broadcasts
     # If the results are larger than the matmul outputs, the ring outputs the latter.
     results: list[tuple[Atom, int]] = []
     fused: list[int] = []
@@ -100,7 +104,8 @@ def find_epilogue(graph: Graph, i: int, matmuls: Sequence[Any]) -> Epilogue:
         matmul_outputs = [outs[n] for n in sorted(component)]
         floats = all(jnp.issubdtype(v.aval.dtype, jnp.floating) for v in outputs)
         if not outputs or not floats or _bytes(outputs) > _bytes(matmul_outputs):
-            outputs, chosen = matmul_outputs, []
+            outputs = matmul_outputs
+            chosen = []
         results += [(v, matmul_of[v]) for v in outputs]
         fused += chosen
     fused.sort()
@@ -139,12 +144,14 @@ def _match_broadcast(
 ) -> RowBroadcast | None:
     """Matches an operand that is broadcast over all rows of a matmul's output."""
     side, free, shape = layout
-    source, dims = a, tuple(range(a.aval.ndim))
+    source = a
+    dims = tuple(range(a.aval.ndim))
     j = graph.producer.get(a)
     if j is not None and graph.eqns[j].primitive.name == "broadcast_in_dim":
         eqn = graph.eqns[j]
         if len(eqn.invars) == 1 and not isinstance(eqn.invars[0], Literal):
-            source, dims = eqn.invars[0], eqn.params["broadcast_dimensions"]
+            source = eqn.invars[0]
+            dims = eqn.params["broadcast_dimensions"]
     sizes = dict(zip(dims, source.aval.shape, strict=True))
     if any(sizes.get(d, 1) != 1 for d in _row_dims(side, free, shape)):
         return None
@@ -168,7 +175,8 @@ def build_epilogue(
     values = {a: read(a) for a in spec.scalars}
     columns = {}
     for a, index, source, dims in spec.rows:
-        matmul, full_shape = match.matmuls[index], outs[index].aval.shape
+        matmul = match.matmuls[index]
+        full_shape = outs[index].aval.shape
         rows = _row_dims(matmul.side, matmul.free, full_shape)
         shape = [1 if d in rows else n for d, n in enumerate(full_shape)]
         columns[a] = lax.broadcast_in_dim(read(source), shape, dims).reshape(-1)
@@ -176,7 +184,8 @@ def build_epilogue(
     def epilogue(*blocks: jax.Array) -> tuple[jax.Array, ...]:
         env = dict(zip(outs, blocks, strict=True)) | values
         for j, index in spec.steps:
-            eqn, shape = jaxpr.eqns[j], blocks[index].shape
+            eqn = jaxpr.eqns[j]
+            shape = blocks[index].shape
             for a in eqn.invars:
                 if not isinstance(a, Literal) and a in columns:
                     last = (len(shape) - 1,)

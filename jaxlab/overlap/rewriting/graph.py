@@ -22,7 +22,8 @@ class Graph:
 
     def depends_on(self, start: Iterable[Atom], targets: set[int]) -> bool:
         """Returns whether any variable in `start` depends on a target equation."""
-        todo, seen = list(start), set()
+        todo = list(start)
+        seen = set()
         while todo:
             i = self.producer.get(todo.pop())
             if i is None or i in seen or i < min(targets):

@@ -27,8 +27,10 @@ def unsharded_aval(eqn: JaxprEqn) -> ShapedArray:
 
 def cost_shape(jaxpr: Jaxpr, match: Match, size: int) -> dict[str, Any]:
     """Models a match as one matmul with the same FLOPs and traffic."""
-    eqn, dots = jaxpr.eqns[match.index], [jaxpr.eqns[p.index] for p in match.matmuls]
-    full, kind = unsharded_aval(eqn), collective_kind(eqn)
+    eqn = jaxpr.eqns[match.index]
+    dots = [jaxpr.eqns[p.index] for p in match.matmuls]
+    full = unsharded_aval(eqn)
+    kind = collective_kind(eqn)
     if isinstance(match, BlockwiseMatch):
         rows = full.shape[match.factor.dim]
     else:
@@ -52,7 +54,8 @@ def describe_surroundings(
 ) -> Surroundings:
     """Returns the work next to a match that the shape of its matmul does not show."""
     eqn = jaxpr.eqns[match.index]
-    full, kind = unsharded_aval(eqn), collective_kind(eqn)
+    full = unsharded_aval(eqn)
+    kind = collective_kind(eqn)
     nbytes = full.size * full.dtype.itemsize
     if isinstance(match, BlockwiseMatch):
         copied = sum(_nbytes(v) for v, dim in match.inputs if dim is not None)

@@ -96,7 +96,8 @@ def collective_axis(eqn: JaxprEqn) -> Axis | None:
 
 def group_size(eqn: JaxprEqn, sizes: dict[str, int]) -> int:
     """Returns a collective's group size; 1 if its axes are not all in `sizes`."""
-    axis, groups = collective_axis(eqn), eqn.params.get("axis_index_groups")
+    axis = collective_axis(eqn)
+    groups = eqn.params.get("axis_index_groups")
     if axis is None or not set(axis_names(axis)) <= set(sizes):
         return 1
     if groups is not None:
@@ -153,10 +154,12 @@ def _match_blockwise(
     graph: Graph, i: int, size: int, claimed: set[int], failure: Skipped
 ) -> BlockwiseMatch | Skipped:
     """Tries the blockwise matcher after the canonical one has failed."""
-    eqn, reason = graph.eqns[i], ""
+    eqn = graph.eqns[i]
+    reason = ""
     if len(eqn.invars) != 1 or isinstance(eqn.invars[0], Literal):
         return failure
-    matcher, dims = blockwise_matching.match_before_sum, range(eqn.invars[0].aval.ndim)
+    matcher = blockwise_matching.match_before_sum
+    dims = range(eqn.invars[0].aval.ndim)
     if eqn.primitive.name in GATHERS:
         matcher = blockwise_matching.match_after_gather
         dims = [eqn.params["all_gather_dimension"]]
@@ -187,9 +190,12 @@ def _match_gather(
     graph: Graph, i: int, size: int, claimed: set[int]
 ) -> GatherMatch | Skipped:
     eqn = graph.eqns[i]
-    dim, out = eqn.params["all_gather_dimension"], eqn.outvars[0]
+    dim = eqn.params["all_gather_dimension"]
+    out = eqn.outvars[0]
     matmuls: list[MatmulOperand] = []
-    keep, reasons, cast = False, [], False
+    keep = False
+    reasons = []
+    cast = False
     todo = [(out, dim_tracking.identity_layout(out.aval.shape))]
     while todo:
         var, layout = todo.pop()
@@ -217,7 +223,8 @@ def _match_gather(
     if cast and keep:
         return Skipped(i, "it is used in two dtypes", True)
     matmuls.sort(key=lambda p: p.index)
-    first, chosen = matmuls[0], []
+    first = matmuls[0]
+    chosen = []
     for p in matmuls:
         others = [a for s, a in enumerate(graph.eqns[p.index].invars) if s != p.side]
         dependent = graph.depends_on(variables(others), {i, *(c.index for c in chosen)})
@@ -260,7 +267,8 @@ def _match_operand(graph, i, j, var, layout, dim) -> MatmulOperand | str:
 
 
 def _can_share_ring(graph: Graph, a: MatmulOperand, b: MatmulOperand) -> bool:
-    first, second = graph.eqns[a.index], graph.eqns[b.index]
+    first = graph.eqns[a.index]
+    second = graph.eqns[b.index]
     same = [first.params[k] == second.params[k] for k in MATMUL_PARAMS]
     dtypes = first.invars[a.side].aval.dtype == second.invars[b.side].aval.dtype
     return (a.rows, a.inner) == (b.rows, b.inner) and dtypes and all(same)
@@ -280,8 +288,10 @@ def _collect_terms(
         if j is None:
             biases.append(Bias(var, (), (), ()))
             continue
-        eqn, shape = graph.eqns[j], var.aval.shape
-        name, layout = eqn.primitive.name, _layout_after(path, shape)
+        eqn = graph.eqns[j]
+        shape = var.aval.shape
+        name = eqn.primitive.name
+        layout = _layout_after(path, shape)
         single_use = len(graph.consumers[var]) == 1 and var not in graph.outputs
         if name in ("add", "add_any") and single_use and _has_full_rank(eqn, shape):
             dims = tuple(range(len(shape)))
@@ -391,7 +401,8 @@ def _is_row_invariant(bias: Bias, eqn: JaxprEqn, scatters: bool) -> bool:
         return True
     if not (factors := bias.layout[eqn.params["scatter_dimension"]]):
         return False
-    dim, source_shape = factors[0].dim, bias.source.aval.shape
+    dim = factors[0].dim
+    source_shape = bias.source.aval.shape
     return dim not in bias.dims or source_shape[bias.dims.index(dim)] == 1
 
 

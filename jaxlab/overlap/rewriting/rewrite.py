@@ -40,10 +40,12 @@ def emit(
 
 def emit_gather(jaxpr, match, read, options) -> dict[Atom, Any]:
     """Emits an all-gather, its matmuls and their epilogue."""
-    eqn, size = jaxpr.eqns[match.index], _ring_size(options)
+    eqn = jaxpr.eqns[match.index]
+    size = _ring_size(options)
     first = match.matmuls[0]
     order = (*first.rows, *first.inner)
-    x, dim = read(eqn.invars[0]), eqn.params["all_gather_dimension"]
+    x = read(eqn.invars[0])
+    dim = eqn.params["all_gather_dimension"]
     if not eqn.params["tiled"]:
         x = jnp.expand_dims(x, dim)
     dtype = jaxpr.eqns[first.index].invars[first.side].aval.dtype
@@ -95,10 +97,14 @@ def _as_weight_matrix(w, dot: JaxprEqn, side: int) -> Any:
 
 def emit_sum(jaxpr, match, read, options) -> dict[Atom, Any]:
     """Emits matmuls and their reduce-scatter or psum."""
-    eqn, size = jaxpr.eqns[match.index], _ring_size(options)
+    eqn = jaxpr.eqns[match.index]
+    size = _ring_size(options)
     scatters = eqn.primitive.name in SCATTERS
     out = eqn.outvars[0].aval
-    xs, ws, order, owned = [], [], (), ()
+    xs = []
+    ws = []
+    order = ()
+    owned = ()
     for term in match.matmuls:
         dot = jaxpr.eqns[term.index]
         contract = dot.params["dimension_numbers"][0]
@@ -117,11 +123,13 @@ def emit_sum(jaxpr, match, read, options) -> dict[Atom, Any]:
             x = x.reshape((*x.shape[: len(free)], k))
             x = dim_tracking.to_factors(x, (*local_factors, inner))
             sides.append((x.reshape((*(f.size for f in own_factors), k)), own_factors))
-        (x, own_factors), (w, other_factors) = sides[term.owner], sides[1 - term.owner]
+        (x, own_factors) = sides[term.owner]
+        (w, other_factors) = sides[1 - term.owner]
         xs.append(x)
         ws.append(jnp.moveaxis(w, -1, 0).reshape((w.shape[-1], -1)))
         if not order:
-            order, owned = (*own_factors, *other_factors), own_factors
+            order = (*own_factors, *other_factors)
+            owned = own_factors
     term = match.matmuls[0]
     # Send partial sums in the dtype of the original collective.
     options = options | dict(preferred_element_type=eqn.invars[0].aval.dtype)
@@ -136,7 +144,8 @@ def emit_sum(jaxpr, match, read, options) -> dict[Atom, Any]:
         major = None
         if scatters:
             major = bias.layout[eqn.params["scatter_dimension"]][0]
-            shard_size, axis = major.size // size, flat.index(major)
+            shard_size = major.size // size
+            axis = flat.index(major)
             broadcast = lax.slice_in_dim(broadcast, 0, shard_size, axis=axis)
         total += dim_tracking.from_factors(broadcast, flat, bias.layout, major, size)
     return {eqn.outvars[0]: total.reshape(out.shape)}
@@ -149,13 +158,15 @@ def _ring_size(options: dict[str, Any]) -> int:
 
 def _psum(x: Any, options: dict[str, Any]) -> Any:
     """Computes a psum, also of an array that is replicated over some of the axes."""
-    axis, groups = options["axis_name"], options.get("axis_index_groups")
+    axis = options["axis_name"]
+    groups = options.get("axis_index_groups")
     if groups is not None:
         (x,) = permute.cast_varying((x,), axis)
         return lax.all_gather(x, axis, axis_index_groups=groups).sum(0)
     if not permute.tracks_variance(axis):
         return lax.psum(x, axis)
-    axes, varying = permute.axis_names(axis), jax.typeof(x).manual_axis_type.varying
+    axes = permute.axis_names(axis)
+    varying = jax.typeof(x).manual_axis_type.varying
     summed = tuple(name for name in axes if name in varying)
     x = lax.psum(x, summed) if summed else x
     return x * math.prod(lax.axis_size(name) for name in axes if name not in varying)
@@ -163,7 +174,8 @@ def _psum(x: Any, options: dict[str, Any]) -> Any:
 
 def emit_blockwise(jaxpr, match, read, options) -> dict[Atom, Any]:
     """Emits a blockwise match."""
-    eqn, size = jaxpr.eqns[match.index], _ring_size(options)
+    eqn = jaxpr.eqns[match.index]
+    size = _ring_size(options)
     gathers = eqn.primitive.name in GATHERS
     num_directions = 2 if options["mode"] == "bidirectional" else 1
     config = options["chunks"] * num_directions, num_directions == 2, None, None
@@ -219,7 +231,8 @@ def _gather_matmul(
         return outputs if keep else (outputs, None)
     from jaxlab.overlap.collective_matmul.pallas import pallas_all_gather_matmul
 
-    flat, gathered = _flatten_rows(x, dim), None
+    flat = _flatten_rows(x, dim)
+    gathered = None
     # The kernel takes a single weight matrix, so concatenate them.
     y: Any = pallas_all_gather_matmul(
         flat, jnp.concatenate(ws, 1), axis_name, return_gathered=keep, **settings

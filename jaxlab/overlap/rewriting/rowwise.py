@@ -75,7 +75,8 @@ def _reshape(params: dict, dim: int, shapes: list, out: Shape) -> RowDims | None
 
 
 def _broadcast(params: dict, dim: int, shapes: list, out: Shape) -> RowDims | None:
-    dims, rest = tuple(params["broadcast_dimensions"]), [None for _ in shapes[1:]]
+    dims = tuple(params["broadcast_dimensions"])
+    rest = [None for _ in shapes[1:]]
     source_dim = dims.index(dim) if dim in dims else None
     has_rows = source_dim is not None and shapes[0][source_dim] == out[dim]
     return [source_dim if has_rows else None, *rest]
@@ -162,7 +163,8 @@ def eval_block(
 
     `dim` is the result's row dimension, or None if the rows are contracted.
     """
-    name, overrides = eqn.primitive.name, {}
+    name = eqn.primitive.name
+    overrides = {}
     if dim is None:  # the blocks' results are accumulated, in at least float32
         wide = jnp.promote_types(eqn.outvars[0].aval.dtype, jnp.float32)
         floats = jnp.issubdtype(eqn.outvars[0].aval.dtype, jnp.floating)

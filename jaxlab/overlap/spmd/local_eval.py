@@ -43,13 +43,17 @@ class Region:
     ):
         defined = {v for e in eqns for v in e.outvars}
         uses = [a for e in eqns for a in e.invars if not isinstance(a, Literal)]
-        self.eqns, self.outputs, self.mesh, self.sizes = eqns, outputs, mesh, mesh.sizes
+        self.eqns = eqns
+        self.outputs = outputs
+        self.mesh = mesh
+        self.sizes = mesh.sizes
         self.inputs = [v for v in dict.fromkeys(uses) if v not in defined]
         self.use_counts = collections.Counter([*uses, *outputs])
         self.fsdp_weights = _find_fsdp_weights(
             eqns, {*self.inputs}, shardings, mesh.sizes
         )
-        self.input_shardings, self.shardings = shardings, shardings | self.fsdp_weights
+        self.input_shardings = shardings
+        self.shardings = shardings | self.fsdp_weights
         self.env: dict[Atom, LocalShard] = {}
         self.resharded: dict[tuple[Atom, DimAxes], jax.Array] = {}
 
@@ -108,7 +112,8 @@ class Region:
 
     def _eval_eqn(self, eqn: JaxprEqn) -> list[LocalShard]:
         """Computes the local shards of an equation's results."""
-        target, rule = self.shardings[eqn.outvars[0]], sharding_rules.rule_for(eqn)
+        target = self.shardings[eqn.outvars[0]]
+        rule = sharding_rules.rule_for(eqn)
         if rule is None:
             (x,) = eqn.invars
             single_use = not isinstance(x, Literal) and self.use_counts[x] == 1

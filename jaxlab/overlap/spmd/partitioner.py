@@ -86,7 +86,8 @@ def infer_mesh(
     meshes = find_meshes(jaxpr, shardings)
     if len(meshes) != 1:
         return None
-    (mesh,), explicit = meshes, _is_explicit(meshes[0])
+    (mesh,) = meshes
+    explicit = _is_explicit(meshes[0])
     return MeshInfo(
         mesh.abstract_mesh if explicit else mesh, dict(mesh.shape), explicit
     )
@@ -104,7 +105,8 @@ def concrete_sharding(array: object) -> NamedSharding | None:
 
 def _find_annotations(jaxpr: Jaxpr) -> Iterator[NamedSharding]:
     for eqn in iter_global_eqns(jaxpr):
-        name, p = eqn.primitive.name, eqn.params
+        name = eqn.primitive.name
+        p = eqn.params
         if name in ANNOTATIONS or name in _compat.JITS:
             given = p.get("sharding"), p.get("dst_sharding"), *p.get("in_shardings", ())
             given += p.get("out_shardings", ())
@@ -209,7 +211,8 @@ def partition(
                 continue
             if not call and not is_region:
                 inner = _partition_eqn(eqn, shardings, mesh, rewriter, times)
-                changed, eqn = changed or inner is not eqn, inner
+                changed = changed or inner is not eqn
+                eqn = inner
             args = [
                 a if isinstance(a, Literal) else dropped.get(a, a) for a in eqn.invars
             ]
@@ -240,7 +243,8 @@ def constrain_pads(jaxpr: Jaxpr, mesh: MeshInfo) -> Jaxpr:
             continue
         free = PartitionSpec.UNCONSTRAINED
         spec = PartitionSpec(*(None if pinned else free for pinned in unsafe))
-        sharding, padded = NamedSharding(mesh.mesh, spec), Var(eqn.outvars[0].aval)
+        sharding = NamedSharding(mesh.mesh, spec)
+        padded = Var(eqn.outvars[0].aval)
         before = inlining.make_annotation(eqn.invars[0], sharding, eqn)
         pad = eqn.replace([*before.outvars, eqn.invars[1]], [padded])
         after = inlining.make_annotation(padded, sharding, eqn)
@@ -285,7 +289,8 @@ def _offer(
         call: Any = rewriter.rewrite_region(offer, times)
     if call is None:
         return None
-    info, ctx = matmuls[0].source_info, matmuls[0].ctx
+    info = matmuls[0].source_info
+    ctx = matmuls[0].ctx
     return call.replace(region.inputs, outputs, source_info=info, ctx=ctx)
 
 
@@ -315,12 +320,14 @@ def _partition_eqn(
         rewriter.report_skipped(eqn, NOT_INLINED)
         return eqn
     ins, outs = propagation.body_shardings(body, shardings, shardings)
-    times, changed = times * eqn.params.get("length", 1), []
+    times = times * eqn.params.get("length", 1)
+    changed = []
 
     def partition_body(parameter: str, jaxpr: Jaxpr) -> Jaxpr:
         if parameter == "cond_jaxpr":
             return jaxpr
-        inferred, gathers = infer_shardings(jaxpr, ins, outs, mesh), {}
+        inferred = infer_shardings(jaxpr, ins, outs, mesh)
+        gathers = {}
         result = partition(jaxpr, inferred, mesh, rewriter, gathers, times)
         changed.append(result is not jaxpr)
         return result.replace(outvars=jaxpr.outvars) if gathers else result

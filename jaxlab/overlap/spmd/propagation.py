@@ -117,7 +117,8 @@ def partition_eqn(
         preferred_labels |= dict.fromkeys(axes, label)
     for axis in preferred_labels:
         claims.setdefault(axis, [])
-    capacity, assigned = sharding_rules.shard_limits(rule, eqn), {}
+    capacity = sharding_rules.shard_limits(rule, eqn)
+    assigned = {}
     for axis, claimants in claims.items():
         candidates = [label for label in claimants if label is not None]
         label = preferred_labels.get(axis)
@@ -193,13 +194,17 @@ class Body(NamedTuple):
 
 def nested_body(eqn: JaxprEqn) -> Body | None:
     """Returns the body of a scan, remat, cond or while; None for other equations."""
-    name, p = eqn.primitive.name, eqn.params
+    name = eqn.primitive.name
+    p = eqn.params
     if name in ("scan", "checkpoint", "remat2"):
-        body, operands = p["jaxpr"], eqn.invars
+        body = p["jaxpr"]
+        operands = eqn.invars
     elif name == "cond":
-        body, operands = p["branches"][0], eqn.invars[1:]
+        body = p["branches"][0]
+        operands = eqn.invars[1:]
     elif name == "while":
-        body, operands = p["body_jaxpr"], eqn.invars[p["cond_nconsts"] :]
+        body = p["body_jaxpr"]
+        operands = eqn.invars[p["cond_nconsts"] :]
     else:
         return None
     jaxpr = _compat.open_jaxpr(body)[0]

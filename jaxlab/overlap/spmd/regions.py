@@ -97,7 +97,8 @@ def share_gathers(
         if name != "dot_general" or not is_local(eqn, shardings, mesh):
             eqns.append(eqn)
             continue
-        operands, plan = list(eqn.invars), plan_eqn(eqn, shardings, mesh)
+        operands = list(eqn.invars)
+        plan = plan_eqn(eqn, shardings, mesh)
         for side, (x, needed) in enumerate(zip(eqn.invars, plan.ins, strict=True)):
             lost = find_lost_axes(propagation.lookup(x, shardings), needed)
             if all(mesh.sizes[axis] == 1 for axis in lost):
@@ -137,7 +138,8 @@ def find_weight_prep(jaxpr: Jaxpr, shardings: Shardings) -> set[int]:
             for e in consumers.get(v, [])
         )
 
-    ready, indices = {*jaxpr.invars, *jaxpr.constvars}, set()
+    ready = {*jaxpr.invars, *jaxpr.constvars}
+    indices = set()
     for i, eqn in enumerate(jaxpr.eqns):
         if eqn.primitive.name in DATA_MOVEMENT and {*variables(eqn.invars)} <= ready:
             v = eqn.outvars[0]
@@ -164,7 +166,9 @@ class _Neighbors:
     """Links equations to the operands whose region they share, in program order."""
 
     def __init__(self, jaxpr: Jaxpr, shardings: Shardings, mesh: MeshInfo):
-        self.eqns, self.shardings, self.mesh = jaxpr.eqns, shardings, mesh
+        self.eqns = jaxpr.eqns
+        self.shardings = shardings
+        self.mesh = mesh
         operands = (a for e in jaxpr.eqns for a in e.invars)
         self.uses = collections.Counter(variables((*operands, *jaxpr.outvars)))
         self.gathered: dict[Atom, _Gathered] = {}
@@ -180,7 +184,8 @@ class _Neighbors:
 
     def visit(self, i: int) -> None:
         eqn = self.eqns[i]
-        name, args = eqn.primitive.name, variables(eqn.invars)
+        name = eqn.primitive.name
+        args = variables(eqn.invars)
         tracked = self.gathered, self.partial, self.blockwise
         starts = name == "dot_general" or name in ANNOTATIONS
         if not starts and not any(a in kind for a in args for kind in tracked):
@@ -191,9 +196,11 @@ class _Neighbors:
         if name == "dot_general":
             self._visit_matmul(i)
         elif name in ANNOTATIONS and (dims := self._find_gathered_dims(eqn)):
-            self.links[i], self.gathered[out] = [], _Gathered(i, dims)
+            self.links[i] = []
+            self.gathered[out] = _Gathered(i, dims)
         elif self._defers_sum(eqn):
-            self.links[i], self.partial[out] = args, self.partial[args[0]]
+            self.links[i] = args
+            self.partial[out] = self.partial[args[0]]
         elif any(a in self.partial for a in args):
             return
         elif any(a in self.blockwise for a in args):
@@ -205,7 +212,8 @@ class _Neighbors:
 
     def _visit_matmul(self, i: int) -> None:
         eqn = self.eqns[i]
-        plan, out = plan_eqn(eqn, self.shardings, self.mesh), eqn.outvars[0]
+        plan = plan_eqn(eqn, self.shardings, self.mesh)
+        out = eqn.outvars[0]
         axes = frozenset(a for a in plan.unreduced if self.mesh.sizes[a] > 1)
         current = tuple(propagation.lookup(a, self.shardings) for a in eqn.invars)
         if axes or any(map(find_lost_axes, current, plan.ins)):
@@ -252,7 +260,8 @@ class _Neighbors:
 
     def _visit_prologue(self, i: int, sources: list[Var]) -> None:
         eqn = self.eqns[i]
-        x, rule = sources[0], sharding_rules.rule_for(eqn)
+        x = sources[0]
+        rule = sharding_rules.rule_for(eqn)
         gather, dims = self.gathered[x]
         if rule is not None:
             labels = rule.ins[[a is x for a in eqn.invars].index(True)]
@@ -260,7 +269,8 @@ class _Neighbors:
             dims = {d for d, label in enumerate(rule.outs[0]) if label in kept}
         out = eqn.outvars[0]
         if dims and _mesh_axes(out, self.shardings) == _mesh_axes(x, self.shardings):
-            self.links[i], self.gathered[out] = sources, _Gathered(gather, dims)
+            self.links[i] = sources
+            self.gathered[out] = _Gathered(gather, dims)
 
     def finish(self) -> dict[int, list[Var]]:
         """Returns each equation of a region, and its operands from that region."""
@@ -268,7 +278,8 @@ class _Neighbors:
         for i, x in self.contractions:
             if self.gathered[x].gather not in self.has_rows:
                 self.links.setdefault(i, []).append(x)
-        links, needed = {}, set()
+        links = {}
+        needed = set()
         for i in sorted(self.links, reverse=True):
             out = self.eqns[i].outvars[0]
             if out in needed or out not in self.gathered:
@@ -281,14 +292,16 @@ def group_regions(
     jaxpr: Jaxpr, shardings: Shardings, mesh: MeshInfo, excluded: set[int]
 ) -> list[tuple[bool, list[int]]]:
     """Orders the equations in groups: regions (True), and what is between them."""
-    eqns, neighbors = jaxpr.eqns, _Neighbors(jaxpr, shardings, mesh)
+    eqns = jaxpr.eqns
+    neighbors = _Neighbors(jaxpr, shardings, mesh)
     for i in range(len(eqns)):
         if i not in excluded:
             neighbors.visit(i)
     links = neighbors.finish()
     producer = {v: i for i, eqn in enumerate(eqns) for v in eqn.outvars}
     # Any path that leaves a region ends at a higher level, so regions form no cycle.
-    levels, last_effect = [], 0
+    levels = []
+    last_effect = 0
     consumers: dict[int, list[tuple[int, bool]]] = collections.defaultdict(list)
     for i, eqn in enumerate(eqns):
         level = int(i in links)

@@ -43,7 +43,8 @@ def local_params(
     for name in ("sharding", "out_sharding"):
         if name in params:
             params[name] = None
-    name, global_shapes = eqn.primitive.name, [a.aval.shape for a in eqn.invars[:1]]
+    name = eqn.primitive.name
+    global_shapes = [a.aval.shape for a in eqn.invars[:1]]
     if name == "broadcast_in_dim":
         params["shape"] = out
     elif name == "reshape":
@@ -85,7 +86,8 @@ def _along(parameter: str) -> Callable[[JaxprEqn], ShardingRule]:
 
 def _reduction(reduction: str) -> Callable[[JaxprEqn], ShardingRule]:
     def rule(eqn: JaxprEqn) -> ShardingRule:
-        axes, ndim = eqn.params["axes"], eqn.invars[0].aval.ndim
+        axes = eqn.params["axes"]
+        ndim = eqn.invars[0].aval.ndim
         labels = tuple(d if reduction or d not in axes else None for d in range(ndim))
         kept = tuple(d for d in range(ndim) if d not in axes)
         return ShardingRule((labels,), (kept,), reduction)
@@ -99,7 +101,8 @@ def _transpose(eqn: JaxprEqn) -> ShardingRule:
 
 
 def _broadcast(eqn: JaxprEqn) -> ShardingRule:
-    source, shape = eqn.invars[0].aval.shape, eqn.outvars[0].aval.shape
+    source = eqn.invars[0].aval.shape
+    shape = eqn.outvars[0].aval.shape
     dims = eqn.params["broadcast_dimensions"]
     same = (
         int(d) if n == shape[d] else None for n, d in zip(source, dims, strict=True)
@@ -109,7 +112,8 @@ def _broadcast(eqn: JaxprEqn) -> ShardingRule:
 
 def _reshape(eqn: JaxprEqn) -> ShardingRule:
     """A dimension can be sharded along its major factor, if the reshape keeps it."""
-    old, new = eqn.invars[0].aval.shape, eqn.outvars[0].aval.shape
+    old = eqn.invars[0].aval.shape
+    new = eqn.outvars[0].aval.shape
     layout = dim_tracking.reshape(dim_tracking.identity_layout(old), new)
     ins: list[Any] = [None] * len(old)
     outs: list[Any] = [None] * len(new)
@@ -130,7 +134,8 @@ def _squeeze(eqn: JaxprEqn) -> ShardingRule:
 
 def _slice(eqn: JaxprEqn) -> ShardingRule:
     """Only dimensions that are not sliced can be sharded."""
-    old, new = eqn.invars[0].aval.shape, eqn.outvars[0].aval.shape
+    old = eqn.invars[0].aval.shape
+    new = eqn.outvars[0].aval.shape
     steps = eqn.params.get("strides") or (1,) * len(old)
     same = [a == b and s == 1 for a, b, s in zip(old, new, steps, strict=True)]
     labels = tuple(d if s else None for d, s in enumerate(same))
@@ -168,7 +173,8 @@ def _dot(eqn: JaxprEqn) -> ShardingRule:
 
 def _gather(eqn: JaxprEqn) -> ShardingRule:
     """Handles embedding lookups and similar gathers."""
-    dnums, sizes = eqn.params["dimension_numbers"], eqn.params["slice_sizes"]
+    dnums = eqn.params["dimension_numbers"]
+    sizes = eqn.params["slice_sizes"]
     table, indices = (a.aval.shape for a in eqn.invars)
     dropped = {*dnums.collapsed_slice_dims, *dnums.operand_batching_dims}
     ins: list[Any] = [

@@ -52,7 +52,8 @@ def call_partitioned(
     program: Partitioned, args: Sequence[Any], partition: Partition
 ) -> list[Any]:
     """Evaluates a program, and returns its outputs followed by their copies."""
-    original, rewritten = program.original, program.rewritten
+    original = program.original
+    rewritten = program.rewritten
     if rewritten is None:
         return _compat.evaluate(original, *args)
 
@@ -141,7 +142,8 @@ def _linearize(
     unknown = [None] * len(jaxpr.outvars)
     program = partition(jaxpr, [*[None] * len(consts), *ins], unknown, ())
     results = call_partitioned(program, [*consts, *primals], partition)
-    n, end = len(traced["constant"]), len(jaxpr.outvars)
+    n = len(traced["constant"])
+    end = len(jaxpr.outvars)
     ys = results[:n]
     live = [
         i

@@ -109,14 +109,16 @@ def calibrate(
     """Returns what a candidate must compute, from the baseline's two calls."""
     expected = {}
     for path, values in baseline.outputs.items():
-        norm, source = _norm(values), None
+        norm = _norm(values)
+        source = None
         # `args[0]["w"]` may be the source of `outputs[1]["w"]`, and of `outputs["w"]`.
         for name, before in baseline.inputs.items():
             matches = path[len(path) - len(name) + 1 :] == name[1:]
             if matches and (before.shape, before.dtype) == (values.shape, values.dtype):
                 update = _norm(_subtract(values, before))
                 if update < 0.75 * norm or (source is None and not before.any()):
-                    norm, source = update, name
+                    norm = update
+                    source = name
         noise = _subtract(perturbed.outputs[path], values)
         if source is not None:
             noise -= _subtract(perturbed.inputs[source], baseline.inputs[source])
@@ -134,7 +136,8 @@ def compare(
 ) -> None:
     """Raises RejectedError if an array of `outputs`, called `what`, is wrong."""
     for path, (values, before, norm, limit) in expected.items():
-        name, actual = what + jax.tree_util.keystr(path), outputs[path]
+        name = what + jax.tree_util.keystr(path)
+        actual = outputs[path]
         finite = np.isfinite(_widen(values)) & np.isfinite(_widen(actual))
         rest = _widen(values[~finite]), _widen(actual[~finite])
         if not np.array_equal(*rest, equal_nan=True):

@@ -61,7 +61,8 @@ def run_on_devices(action: Callable[[], T]) -> T:
         RejectedError: see `run_on_hosts`.
         BlockedError: on all processes. The devices cannot be used again.
     """
-    key, future = _next_key(), concurrent.futures.Future()
+    key = _next_key()
+    future = concurrent.futures.Future()
 
     def work() -> None:
         try:

@@ -94,7 +94,9 @@ def estimate_speedup(baseline: Sequence[float], times: Sequence[float]) -> Speed
     no distribution and so tolerates outliers.
     """
     ratios = sorted(b / t for b, t in zip(baseline, times, strict=False))
-    count, excluded, tail = len(ratios), 0, 1
+    count = len(ratios)
+    excluded = 0
+    tail = 1
     while (tail := tail + math.comb(count, excluded + 1)) <= SIGNIFICANCE * 2**count:
         excluded += 1
     return Speedup(statistics.median(ratios), ratios[excluded], ratios[-1 - excluded])

@@ -86,7 +86,9 @@ class _Search:
     """The candidates that are still in the search, and the reasons of the others."""
 
     def __init__(self, baseline: str, workload: Workload, setup: dict[str, str]):
-        self._baseline, self._workload, self._setup = baseline, workload, setup
+        self._baseline = baseline
+        self._workload = workload
+        self._setup = setup
         self._blocking = store.load_blocking(setup)
         self._rejected = dict(self._blocking)
         self._trials: dict[str, Trial] = {}
@@ -133,7 +135,8 @@ class _Search:
 
     def time_rounds(self, deadline: float) -> None:
         """Calls each candidate once a round, in an order that changes every round."""
-        running, next_report = list(self._trials), 0.0
+        running = list(self._trials)
+        next_report = 0.0
         self._times = {name: [] for name in running}
         for index in range(MAX_ROUNDS):
             if index >= result.MIN_ROUNDS:
@@ -141,7 +144,8 @@ class _Search:
                 if len(running) == 1 or any(all_gather(time.monotonic() > deadline)):
                     return
             if (now := time.monotonic()) >= next_report:
-                next_report, left = now + PROGRESS_INTERVAL_S, max(deadline - now, 0)
+                next_report = now + PROGRESS_INTERVAL_S
+                left = max(deadline - now, 0)
                 names = ", ".join(running)
                 logger.info(f"timing {names}: round {index + 1}, {left:.0f} s left")
             for name in np.random.default_rng(index).permutation(running).tolist():
@@ -190,7 +194,8 @@ class _Search:
                     f"candidate {name} failed and left other processes waiting in a "
                     f"collective: {error}; tune again, which will skip it"
                 ) from error
-            self._rejected[name], self._has_garbage = str(error), True
+            self._rejected[name] = str(error)
+            self._has_garbage = True
             logger.info(f"{name} is not timed: {error}")
 
 

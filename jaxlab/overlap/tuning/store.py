@@ -70,7 +70,9 @@ def from_json(stored: Any) -> Tuning:
         if stored["format"] != FORMAT:
             raise ValueError(f"it has format {stored['format']!r:.20}, not {FORMAT}")
         rows = [Row(**x | {"speedup": Speedup(**x["speedup"])}) for x in stored["rows"]]
-        setup, date, notes = stored["setup"], stored["date"], tuple(stored["notes"])
+        setup = stored["setup"]
+        date = stored["date"]
+        notes = tuple(stored["notes"])
         tuning = Tuning(stored["winner"], tuple(rows), setup, date, notes)
         timed = [row.name for row in rows if not row.rejected]
         if tuning.winner not in timed or not isinstance(date, str):
@@ -92,7 +94,8 @@ def save(tuning: Tuning) -> bool:
 
 def load(setup: dict[str, str], names: Collection[str]) -> Tuning | None:
     """Returns the newest result of any process whose winner is among `names`."""
-    path, local = locate(setup), None
+    path = locate(setup)
+    local = None
     try:
         tuning = from_json(json.loads(path.read_bytes()))
         if tuning.setup != setup or tuning.winner not in list(names):

@@ -126,7 +126,8 @@ def _place_args(trial: Trial, workload: Workload, noise: float = 0.0) -> Any:
 
 
 def _check_memory(trial: Trial) -> None:
-    needed, free = count_bytes(trial, arguments=False), measure_free_bytes()
+    needed = count_bytes(trial, arguments=False)
+    free = measure_free_bytes()
     if free is not None and needed > free:
         raise RejectedError(
             f"out of memory: needs {needed / 2**20:,.0f} MiB more on each device, and "

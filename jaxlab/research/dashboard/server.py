@@ -39,7 +39,8 @@ def serve(workspace: str, port: int = 0, log: logs.Sink = print) -> None:
     Raises:
         ConfigError: the extra is not installed, or the port is in use.
     """
-    listener, token = web.listen(port), secrets.token_urlsafe(24)
+    listener = web.listen(port)
+    token = secrets.token_urlsafe(24)
     with (
         contextlib.suppress(KeyboardInterrupt),
         web.serve_in_thread(make_app(workspace, token), listener),
@@ -54,7 +55,8 @@ def make_app(workspace: str, token: str) -> "Starlette":
     from starlette.responses import JSONResponse, Response
     from starlette.routing import Route
 
-    root, files = Path(workspace), web.static_endpoint(PAGE.parent)
+    root = Path(workspace)
+    files = web.static_endpoint(PAGE.parent)
 
     async def state(request: Request) -> Response:
         return JSONResponse(await asyncio.to_thread(dashboard_state, root))
@@ -77,7 +79,8 @@ def make_app(workspace: str, token: str) -> "Starlette":
             return Response("too long", 413)
         try:
             row = await request.json()
-            command, text = row["command"], row.get("text", "")
+            command = row["command"]
+            text = row.get("text", "")
             target = row.get("target", "")
             texts = (command, text, target)
             all_text = all(isinstance(t, str) for t in texts)
@@ -112,7 +115,8 @@ def dashboard_state(root: Path) -> dict[str, Any]:
         return {"state": "edited", "question": str(error)}
     except UserError:
         return {"state": "not begun", "question": f"{root} has no study yet"}
-    ws, current = Workspace(root.resolve()), fold_events(events)
+    ws = Workspace(root.resolve())
+    current = fold_events(events)
     plan = None
     with contextlib.suppress(ToolError, KeyError, TypeError):
         plan = ws.read_json(f"plans/{(current.plan or {})['n']}.json")

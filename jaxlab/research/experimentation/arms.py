@@ -74,7 +74,8 @@ def has_rows(resolved: Mapping[str, Any], metric: str, on_holdout: bool) -> bool
 
 def plan_code_hash(plan: dict[str, Any]) -> str:
     """Returns the hash of the code behind a plan's `trainer` and `resolved` arms."""
-    trainer, resolved = Path(plan["trainer"]), plan["resolved"].values()
+    trainer = Path(plan["trainer"])
+    resolved = plan["resolved"].values()
     if pinned := [a["snapshot"]["hash"] for a in resolved if "snapshot" in a]:
         # The working tree may change; an installed jaxlab is outside the snapshot.
         versions = library_versions() | package.installed_versions(["jaxlab"])
@@ -131,7 +132,8 @@ def launch_spec(
     and of a program if `is_isolated`, get a copy of their own, without the user's
     ignored outputs if `is_isolated`.
     """
-    program, reset = dict(resolved.get("program", {})), None
+    program = dict(resolved.get("program", {}))
+    reset = None
     if program and resolved.get("holdout"):
         program["score" if "score" in program else "words"] = program["holdout"]
     resolved = {**resolved, "program": program}
@@ -164,7 +166,9 @@ def _make_own_tree(
     resolved: dict[str, Any], config: dict[str, Any], folder: Path, is_isolated: bool
 ) -> tuple[dict[str, Any], list[str]]:
     """Fills a run's tree/; returns the arm in it, and the command that unpatches it."""
-    tree, program, reset = folder / "tree", resolved["program"], []
+    tree = folder / "tree"
+    program = resolved["program"]
+    reset = []
     if snapshot := resolved.get("snapshot"):
         repository = Repository(Workspace(folder.parent.parent))
         reset = repository.check_out(config.get("patch", "none"), tree)
@@ -194,7 +198,9 @@ def _rescoring_spec(
     resolved: Mapping[str, Any], folder: Path, tree: Path | None
 ) -> dict[str, Any]:
     """Returns the `score` stage of a language model; see `jaxlab.inference.scoring`."""
-    code, original, changed = resolved.get("code", ""), [], []
+    code = resolved.get("code", "")
+    original = []
+    changed = []
     if snapshot := resolved.get("snapshot"):
         trees = folder.parent.parent / patches.SNAPSHOT, tree
         original, changed = (
@@ -231,12 +237,14 @@ def _launch_in_copy(
     A model's patch is sandboxed to write only to `work/`; the user's snapshot is not.
     """
     project = resolved.get("snapshot") or resolved.get("change") or {"root": "/"}
-    root, work = Path(project["root"]), folder / "work"
+    root = Path(project["root"])
+    work = folder / "work"
     sandboxed = tree is not None and "snapshot" not in resolved
     inputs = untracked.link_untracked(root, tree) if tree and sandboxed else []
     if program := resolved.get("program"):
         name = Path(program["file"]).relative_to(project.get("tree", root))
-        file, live = (tree or root) / name, (root / name).parent
+        file = (tree or root) / name
+        live = (root / name).parent
         program = program | {"file": str(file)}
         external_programs.remove_stale_bytecode(file)
         launch = external_programs.program_launch_spec(program, config, folder)
@@ -278,7 +286,8 @@ def _iter_strings(value: object) -> Iterator[str]:
 
 def _resolve_patched_arm(arm: Arm, context: Context) -> dict[str, Any]:
     settings = dict(arm.overrides)
-    patch_id, workspace = str(settings.pop("patch")), context.workspace
+    patch_id = str(settings.pop("patch"))
+    workspace = context.workspace
     record_path = f"patches/{patch_id}.json"
     if not re.fullmatch(r"[0-9a-f]{12}", patch_id) or not workspace.exists(record_path):
         raise ToolError(
@@ -311,12 +320,15 @@ def resolve_arm(arm: Arm, context: Context) -> dict[str, Any]:
 
 def _resolve_in_copy(arm: Arm, context: Context, patch: str) -> dict[str, Any]:
     """Resolves an arm in the study's snapshot with `patch`, if the study has one."""
-    path, options = config_path(arm.config, context), context.options
+    path = config_path(arm.config, context)
+    options = context.options
     if "snapshot" not in options:
         return _resolve_config(arm, path, options, [])
-    root, repository = options["snapshot"]["root"], Repository(context.workspace)
+    root = options["snapshot"]["root"]
+    repository = Repository(context.workspace)
     tree = repository.ensure_tree(patch or "none", options["protected"])
-    snapshot, name = options["snapshot"] | {"tree": str(tree)}, path.relative_to(root)
+    snapshot = options["snapshot"] | {"tree": str(tree)}
+    name = path.relative_to(root)
     if path.suffix != ".toml":  # a config may import or name ignored files
         untracked.link_untracked(Path(root), tree)
     prefix = import_prefix(snapshot, is_program=False)
@@ -419,7 +431,8 @@ def mentioned_files(text: str) -> list[str]:
 
     `fit.toml` and `mine.py` name files, and `fit` means fit.toml if that exists.
     """
-    shipped, paths = shipped_configs(), []
+    shipped = shipped_configs()
+    paths = []
     for word in re.findall(r"[\w./-]{0,200}\w", text):
         path = Path(word)
         path = path if path.suffix in (".py", ".toml") else Path(f"{path}.toml")

@@ -37,7 +37,8 @@ def read_code(
     path = path.strip("/.") if path.strip("./") == "" else path.strip("/")
     if path in files:
         text = (root / path).read_text(errors="replace").splitlines()
-        begin, count = max(first, 1), max(min(lines, MAX_LINES), 1)
+        begin = max(first, 1)
+        count = max(min(lines, MAX_LINES), 1)
         excerpt = "\n".join(text[begin - 1 :][:count])
         return {"path": path, "lines": len(text), "first": begin, "text": excerpt}
     descendants = [name for name in files if not path or name.startswith(f"{path}/")]
@@ -89,7 +90,8 @@ def propose_patch(
         diff = patches.edits_to_diff(root, edits)
     diff = diff if diff.endswith("\n") else diff + "\n"
     changed = patches.validate_patch(diff, protected)
-    patch_id, workspace = patches.patch_hash(diff), context.workspace
+    patch_id = patches.patch_hash(diff)
+    workspace = context.workspace
     files = patches.project_files(root)
     if unknown := [t for t in tests if t.partition("::")[0] not in files]:
         raise ToolError(f"there is no test {unknown[0]!r}; read_code lists the files")

@@ -93,7 +93,8 @@ def import_prefix(snapshot: Mapping[str, str], is_program: bool) -> list[str]:
 
     Otherwise an editable install of the project would load the working tree, `root`.
     """
-    root, tree = Path(snapshot["root"]), Path(snapshot["tree"])
+    root = Path(snapshot["root"])
+    tree = Path(snapshot["tree"])
     inherited = [*filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))]
     paths = [Path(path).resolve() for path in (*inherited, *sys.path) if path]
     moved = [tree / p.relative_to(root) for p in paths if p.is_relative_to(root)]

@@ -124,11 +124,14 @@ def load_program(path: Path) -> Program:
 
 def _check_type(name: str, key: str, value: object) -> None:
     items = {*map(type, value)} if isinstance(value, list) else {None}
-    is_valid, kind = isinstance(value, str), "text in quotes"
+    is_valid = isinstance(value, str)
+    kind = "text in quotes"
     if key in ("files", "measures", "data"):
-        is_valid, kind = items <= {str}, 'a list, such as ["data"]'
+        is_valid = items <= {str}
+        kind = 'a list, such as ["data"]'
     elif key in ("fields", "limits"):
-        is_valid, kind = isinstance(value, dict), f"a table, which starts with [{key}]"
+        is_valid = isinstance(value, dict)
+        kind = f"a table, which starts with [{key}]"
     elif key in ("command", "score", "holdout"):
         is_valid = is_valid or items <= {str, int, float}
     if not is_valid:
@@ -273,7 +276,8 @@ def program_launch_spec(
     program: Mapping[str, Any], config: Mapping[str, Any], folder: Path
 ) -> dict[str, Any]:
     """Returns a run's `command`, `cwd` and `reads`; the program writes to `work/`."""
-    out, base = folder / "work", Path(program["file"]).parent
+    out = folder / "work"
+    base = Path(program["file"]).parent
     values = {k: _absolute_if_file(_to_arg(v), base) for k, v in config.items()}
     values["out"] = str(out)
 
@@ -308,7 +312,8 @@ def input_links(path: Path, live: Path) -> dict[str, str]:
 
     `path` may be in a copy of the project; `live` is its folder in the working tree.
     """
-    program, base = load_program(path), path.parent
+    program = load_program(path)
+    base = path.parent
     files = [
         f.relative_to(p) for p in {base, live} for f in _matching_files(program, p)
     ]
@@ -355,7 +360,8 @@ def _absolute_if_file(arg: str, base: Path) -> str:
 
 def program_fingerprint(path: Path) -> str:
     """Hashes a program's file names and contents; `ToolError` above `MAX_FILES`."""
-    sha, program = hashlib.sha256(), load_program(path)
+    sha = hashlib.sha256()
+    program = load_program(path)
     argv = _all_arguments(program)
     argv += map(_to_arg, program.fields.values())
     named = {Path(p) for a in argv if (p := _absolute_if_file(a, path.parent)) != a}

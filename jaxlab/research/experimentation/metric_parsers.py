@@ -94,7 +94,8 @@ def parse_row_scores(text: str, kind: str, metric: str) -> dict[str, float]:
 
     A row is a number, or a record with the key `metric`.
     """
-    scores, name = {}, metric.lower()
+    scores = {}
+    name = metric.lower()
     if kind == "csv" and dict(_flatten_numbers(text.strip().partition("\n")[0], name)):
         text = f"{name}\n{text}"  # numbers without a header
     for i, row in enumerate(_iter_objects(text, kind), 1):
@@ -102,7 +103,8 @@ def parse_row_scores(text: str, kind: str, metric: str) -> dict[str, float]:
         if any(key is None and any(extra) for key, extra in row.items()):
             raise ValueError(f"row {i} has more cells than the header")
         cells = {str(k).strip().lower(): str(v).strip() for k, v in row.items()}
-        cell, key = cells.get(name, ""), cells.get("id", f"{i:012}")
+        cell = cells.get(name, "")
+        key = cells.get("id", f"{i:012}")
         if key in scores:
             raise ValueError(f"row {i} repeats the id {key!r}")
         try:
@@ -138,7 +140,8 @@ def convert_row_scores(path: Path, metric: str, folder: Path) -> dict[str, Any]:
         raise ValueError(
             f"{path.name} must list each row's {metric}: {reason}"
         ) from None
-    last[metric], body = mean, json.dumps([*scores.values()])
+    last[metric] = mean
+    body = json.dumps([*scores.values()])
     metrics.write_text("".join(json.dumps(row) + "\n" for row in records))
     (folder / "row_scores.json").write_text(body)
     sha, ids = (

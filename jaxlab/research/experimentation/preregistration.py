@@ -176,7 +176,8 @@ def validate_plan(plan: Plan) -> None:
 
 
 def _check_comparisons(plan: Plan) -> None:
-    names, looks = [arm.name for arm in plan.arms], plan.looks
+    names = [arm.name for arm in plan.arms]
+    looks = plan.looks
     for c in plan.comparisons:
         a, versus, b = c.name.partition("_vs_")
         if versus and c.weights != {a: 1, b: -1}:
@@ -354,7 +355,8 @@ def _all_plans(context: Context) -> dict[int, dict[str, Any]]:
 
 def remaining_alpha(context: Context) -> float:
     """Returns the part of the question's alpha that no registered plan reserves."""
-    plans, total = _all_plans(context), _total_alpha(context)
+    plans = _all_plans(context)
+    total = _total_alpha(context)
     return alpha_spending.remaining_alpha(context.workspace, plans, total)
 
 

@@ -25,7 +25,8 @@ class RayExecutor:
             raise UserError(
                 format_missing_extra("--option executor=ray", "cluster")
             ) from None
-        ray, self._env = self._ray, environment.run_environment(options)
+        ray = self._ray
+        self._env = environment.run_environment(options)
         self._resources = {
             "num_cpus": float(options.get("run_cpus", 1)),
             "num_gpus": float(options.get("run_gpus", 0)),

@@ -108,7 +108,8 @@ class LocalExecutor:
                 start_new_session=True,
                 text=True,
             )
-        server, requests = self._fork_server, self._fork_server.stdin
+        server = self._fork_server
+        requests = self._fork_server.stdin
         worker.write_process_file(folder, server.pid, process.read_state(server.pid)[1])
         with contextlib.suppress(OSError):  # the server died; the run will be retried
             print(folder, file=requests, flush=True)
@@ -281,7 +282,8 @@ def run_all(
 
     Returns False if it stopped early for a user's message; started runs continue.
     """
-    backend, root = make_executor(context.options), context.workspace.root / "runs"
+    backend = make_executor(context.options)
+    root = context.workspace.root / "runs"
     max_active = max_concurrent_runs(context.options)
     unfinished = {item[2]: item for item in wanted}
     active: list[str] = []
@@ -353,7 +355,8 @@ def _start_run(
     gpus: dict[str, str],
 ) -> None:
     i, arm, run = item
-    resolved, workspace = plan["resolved"][arm], context.workspace
+    resolved = plan["resolved"][arm]
+    workspace = context.workspace
     config = resolved["config"] | {"seed": plan["seeds"][i]}
     folder = workspace.root / "runs" / run
     is_recorded = isinstance(backend, ReplayExecutor) and backend.has(run)
@@ -369,7 +372,8 @@ def _start_run(
             config.get("patch", "none"), context.options["protected"]
         )
     elif "change" in resolved and not is_recorded:
-        patch_id, root = resolved["change"]["patch"], Path(resolved["change"]["root"])
+        patch_id = resolved["change"]["patch"]
+        root = Path(resolved["change"]["root"])
         is_editable = patches.editable(())  # `propose_patch` knew the protected files
         tree = patches.ensure_tree(
             workspace, patch_id, root, plan["code_hash"], is_editable
@@ -481,7 +485,8 @@ def run_status(context: Context, plan: int | None = None) -> dict[str, Any]:
     """
     registered = preregistration.registration_events(context.events())
     numbers = [n for n in registered if plan in (None, n)]
-    backend, by_plan = make_executor(context.options), {}
+    backend = make_executor(context.options)
+    by_plan = {}
     for n in numbers:
         body = preregistration.read_plan(context.workspace, n)
         live = {}
@@ -516,7 +521,8 @@ def cancel_runs(context: Context, runs: list[str]) -> dict[str, Any]:
     Args:
         runs: run IDs, from `run_status`.
     """
-    backend, cancelled = make_executor(context.options), []
+    backend = make_executor(context.options)
+    cancelled = []
     for run in runs:
         folder = context.workspace.resolve(f"runs/{run}")
         if backend.running(folder):

@@ -35,7 +35,8 @@ from pathlib import Path
 from typing import Any, BinaryIO, Protocol, runtime_checkable
 
 GRACE_SECONDS = 10.0  # seconds between SIGTERM, on which a trainer saves, and SIGKILL
-_PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
+_PR_SET_PDEATHSIG = 1
+_PR_SET_CHILD_SUBREAPER = 36
 
 
 @runtime_checkable
@@ -79,12 +80,16 @@ def main(folder: Path, start: Callable[..., Any] = start) -> None:
     signals: list[int] = []
     for signum in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
         signal.signal(signum, lambda got, _: signals.append(got))
-    limits, started, clock = spec["limits"], time.time(), time.monotonic()
+    limits = spec["limits"]
+    started = time.time()
+    clock = time.monotonic()
     os.environ.update(spec.get("gpus", {}) | spec.get("variables", {}))
     for name in spec.get("unset", ()):
         os.environ.pop(name, None)
     _prctl(_PR_SET_CHILD_SUBREAPER, 1)  # orphans and daemons remain its descendants
-    peak, reads, work = 0, spec.get("reads"), folder / "work"
+    peak = 0
+    reads = spec.get("reads")
+    work = folder / "work"
     copied = _list_files(folder / "tree")
     copied_bytes = _disk_usage(folder / "tree")
 
@@ -95,12 +100,15 @@ def main(folder: Path, start: Callable[..., Any] = start) -> None:
         os.environ["PWD"] = stage["cwd"]
         try:
             with _linked(work, stage.get("links", {})), open(log_path, "ab") as log:
-                offset, verdict, wait = log.tell(), None, 0.01
+                offset = log.tell()
+                verdict = None
+                wait = 0.01
                 confine = functools.partial(_apply_limits, limits)
                 child = start(stage["command"], stage["cwd"], log, confine)
                 while not verdict and _wait(child, wait) is None and not signals:
                     peak = max(peak, sum(_descendants(child).values()))
-                    wait, seconds = min(2 * wait, 0.5), time.monotonic() - clock
+                    wait = min(2 * wait, 0.5)
+                    seconds = time.monotonic() - clock
                     disk = _disk_usage(folder) - copied_bytes
                     verdict = _check_limits(limits, seconds, peak, disk)
                 return _terminate_all(child), verdict, offset
@@ -168,7 +176,8 @@ def _prepare_scoring(
 
 def _convert_rows(folder: Path, rows: dict[str, Any]) -> tuple[str, str, Any]:
     """Returns a successful run's final status, reason and record of row scores."""
-    path, convert = Path(rows["path"]), _load_parsers()["convert_row_scores"]
+    path = Path(rows["path"])
+    convert = _load_parsers()["convert_row_scores"]
     try:
         is_expected = rows["required"] or path.exists()
         return (
@@ -250,7 +259,8 @@ def _convert_metrics(
     trainer). The first `log_offset` bytes of the log belong to an earlier attempt.
     """
     parsers = _load_parsers()
-    path, metrics = Path(reads["path"]), folder / "metrics.jsonl"
+    path = Path(reads["path"])
+    metrics = folder / "metrics.jsonl"
     metrics.unlink(missing_ok=True)
     offset = log_offset if path == folder / "stdout.log" else 0
     if error := parsers["convert_metrics"](path, reads["kind"], offset, metrics):
@@ -308,7 +318,8 @@ def write_result(
     **extra: Any,
 ) -> None:
     """Writes `result.json` atomically and syncs it to disk."""
-    metrics, ended = folder / "metrics.jsonl", time.time()
+    metrics = folder / "metrics.jsonl"
+    ended = time.time()
     body = metrics.read_bytes() if metrics.exists() else b""
     result = extra | {
         "run_id": spec["run_id"],
@@ -399,7 +410,8 @@ def _descendants(child: _Child) -> dict[int, int]:
             fields = (path / "stat").read_text().rpartition(")")[2].split()
             entry = int(path.name), fields[0], int(fields[21])
             children.setdefault(int(fields[1]), []).append(entry)
-    resident, stack = {}, children.pop(os.getpid(), [])
+    resident = {}
+    stack = children.pop(os.getpid(), [])
     while stack:
         pid, state, pages = stack.pop()
         stack += children.pop(pid, [])

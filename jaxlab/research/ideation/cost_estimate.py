@@ -66,7 +66,8 @@ def training_flops(config: Mapping[str, Any]) -> float | None:
 
 def measure_cpu_flops(size: int = 512) -> float:
     """Measures the CPU's float32 matmul throughput in FLOP/s."""
-    a, durations = np.ones((size, size), np.float32), []
+    a = np.ones((size, size), np.float32)
+    durations = []
     for _ in range(4):
         start = time.perf_counter()
         np.dot(a, a)
@@ -108,7 +109,8 @@ def estimate_question(
     context: Context, kind: str, configs: Sequence[Mapping[str, Any]]
 ) -> str:
     """Estimates the cost of a question's pilot, main plan and follow-up."""
-    options, arms = context.options, len(configs)
+    options = context.options
+    arms = len(configs)
     pilot = int(options.get("pilot", PILOT_SEEDS))
     max_seeds = int(options.get("seeds", MAX_SEEDS))
     high = arms * (pilot + max_seeds) + (max_seeds if kind == "sweep" else 0)
@@ -170,7 +172,8 @@ def forecast(
 def _pair_statistics(d: np.ndarray, effect: float, alpha: float) -> dict[str, Any]:
     if len(d) < 2:
         return {"pairs": len(d)}
-    sd, bound = float(d.std(ddof=1)), hypothesis_tests.sd_bound(d)
+    sd = float(d.std(ddof=1))
+    bound = hypothesis_tests.sd_bound(d)
     stats = {"pairs": len(d), "mean": float(d.mean()), "sd": sd, "sd_at_most": bound}
     if not effect or not alpha:
         return stats

@@ -65,7 +65,8 @@ def follow_up(
     if not register_plan or step["next"] in ("none", "run"):
         return step
     if step["next"] == "amend":
-        plan, changes = step["plan_number"], step["changes"]
+        plan = step["plan_number"]
+        changes = step["changes"]
         registration = preregistration.amend_plan(
             context, plan=plan, why=step["why"], changes=changes
         )
@@ -170,7 +171,8 @@ def _propose_main(
         factors = {a["name"]: experiment["factors"][a["name"]] for a in arms}
         weights = hypothesis_tests.trend_weights(factors)
         comparisons = [{"name": "slope", "weights": weights, "scale": "log"}]
-        effect, differences = 0.0, []
+        effect = 0.0
+        differences = []
     else:
         comparisons = _comparisons_with(reference, [a["name"] for a in arms])
         effect = experiment["min_effect"] or _default_min_effect(usable[reference])
@@ -356,7 +358,8 @@ def _propose_amendment(
     if plan is None:
         raise QuestionError("there is no plan yet to amend")
     n, body = plan
-    arms, factors = list(body["arms"]), dict(body["factors"])
+    arms = list(body["arms"])
+    factors = dict(body["factors"])
     text = re.sub(r"^\S+: |,? (?:please|too|as well)\b", "", request).rstrip(".,!? ")
     listed = re.search(r"[\w.-]+\s*=.*", text)
     if match := re.search(r"\bdrop\s+(.+)", text, re.IGNORECASE):

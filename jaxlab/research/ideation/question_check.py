@@ -73,7 +73,8 @@ def find_unaccounted(
 
 def find_ignored_negation(question: str, form: str) -> str | None:
     """Returns words such as "without" unless an arm of `form` turns that thing off."""
-    text, form = question.lower(), form.lower()
+    text = question.lower()
+    form = form.lower()
     if not re.search(r"[= ](0(\.0)?|false|none|constant|float32)(,| |$)", form):
         negation = rewriter.NEGATION.search(text)
         return negation[0] if negation else None
@@ -152,7 +153,8 @@ def _check_settings(text: str, form: str) -> Iterator[str]:
 
 def _check_factors(text: str, topics: list[rewriter.Topic]) -> Iterator[str]:
     """Yields a doubling or halving unless it is the only one, and covers all fields."""
-    factors, rest = re.findall(_FACTOR, text), _SCALED.sub("", text)
+    factors = re.findall(_FACTOR, text)
+    rest = _SCALED.sub("", text)
     if factors and (
         len({factor.startswith("hal") for factor in factors}) > 1
         or re.search(f"@|{_FACTOR}", rest)
@@ -176,7 +178,9 @@ def _check_numbers(
     for i, token in enumerate(tokens):
         if not re.search(r"\d", token) or (token in words and token[0].isalpha()):
             continue
-        number, before, noun = _to_number(token), tokens[i - 1], tokens[i + 1]
+        number = _to_number(token)
+        before = tokens[i - 1]
+        noun = tokens[i + 1]
         fixed = values.get(noun, values.get(noun.removesuffix("s")))
         has_unit = bool(re.fullmatch(f"{unit}s?", noun))
         is_near = "@" in (tokens[i - 2], before, noun) or "@" in tokens[i + 2 : i + 4]

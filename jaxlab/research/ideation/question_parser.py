@@ -71,10 +71,12 @@ def read_question(context: Context) -> dict[str, Any]:
     It is optional, and handles only simple comparisons and sweeps: check `read_as`. If
     that is wrong or `ok` is false, design the experiment yourself.
     """
-    remedy, forms = f"Forms that the rule policy can read:\n{FORMS}", {"forms": FORMS}
+    remedy = f"Forms that the rule policy can read:\n{FORMS}"
+    forms = {"forms": FORMS}
     try:
         experiment = parse_question(context)
-        remedy, forms = "Fix this, then run `jaxlab research resume`.", {}
+        remedy = "Fix this, then run `jaxlab research resume`."
+        forms = {}
         resolved = [resolve_arm(Arm(**arm), context) for arm in experiment["arms"]]
     except ToolError as error:
         if context.options.get("model", "rule") == "rule":
@@ -118,7 +120,8 @@ def parse_question(context: Context) -> dict[str, Any]:
         matched_budget.matched_resource(text),
         lambda arm: resolve_arm(arm, context)["config"],
     )
-    kind, margin = parsed["kind"], modifiers.get("min_effect")
+    kind = parsed["kind"]
+    margin = modifiers.get("min_effect")
     return {
         "kind": kind,
         "arms": to_jsonable(arms),
@@ -134,10 +137,12 @@ def parse_question(context: Context) -> dict[str, Any]:
 
 def _strip_modifiers(text: str) -> tuple[str, dict[str, str]]:
     """Returns a question without its budget and `_MODIFIERS`, and their values."""
-    text, modifiers = matched_budget.EQUAL_BUDGET.sub(" ", text.rstrip("?.! ")), {}
+    text = matched_budget.EQUAL_BUDGET.sub(" ", text.rstrip("?.! "))
+    modifiers = {}
     for name, pattern in _MODIFIERS.items():
         if match := re.search(pattern, text):
-            modifiers[name], text = match[1], text.replace(match[0], " ")
+            modifiers[name] = match[1]
+            text = text.replace(match[0], " ")
     return " ".join(text.split()).rstrip(", "), modifiers
 
 
@@ -224,7 +229,8 @@ def _parse_free_text(
             f"the rule policy cannot read {text[:120]!r}: no comparison, sweep, "
             f"ablation or scaling in a form that it knows; {hint}"
         )
-    names, values = parsed["configs"], {}
+    names = parsed["configs"]
+    values = {}
     for name in names:
         for field, value in fields(configs[name]).items():
             if field.rpartition(".")[0].split(".")[0] not in _BOOKKEEPING:
@@ -324,7 +330,8 @@ def _build_arms(
 ) -> tuple[list[Arm], dict[str, Any]]:
     """Returns the arms and, for a sweep or scaling study, each arm's varied value."""
     configs = [resolve_config(word, context) for word in parsed["configs"]]
-    kind, factors = parsed["kind"], {}
+    kind = parsed["kind"]
+    factors = {}
     fields = {c: config_fields(c, context) for c in configs}
     if kind == "compare":
         return _comparison_arms(configs, fields, list(parsed["own"]), common), {}
@@ -367,7 +374,8 @@ def _comparison_arms(
 ) -> list[Arm]:
     if len(configs) < 2:
         raise QuestionError("what is it to be compared with? Name a second config")
-    first, last = configs[0], configs[-1]
+    first = configs[0]
+    last = configs[-1]
     if (
         first != last
         and not any(per_arm[:-1])

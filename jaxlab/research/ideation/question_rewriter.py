@@ -189,7 +189,8 @@ def _normalize_settings(group: str) -> str:
     pairs = dict(
         re.split(r"\s*=\s*", item, maxsplit=1) for item in re.findall(SETTING, group)
     )
-    batch, accumulate = pairs.get("batch", ""), pairs.get("accumulate", "")
+    batch = pairs.get("batch", "")
+    accumulate = pairs.get("accumulate", "")
     if batch.isdecimal() and accumulate.isdecimal() and int(batch) < int(accumulate):
         pairs["batch"] = str(int(batch) * int(accumulate))
     return ", ".join(f"{name}={value}" for name, value in pairs.items())
@@ -237,7 +238,8 @@ def _vary_topic(
     text: str, topic: Topic, values: Mapping[str, Any]
 ) -> list[str] | str | None:
     """Returns two settings to compare, or a sweep, for a single topic."""
-    field, current = topic.field, values.get(topic.field)
+    field = topic.field
+    current = values.get(topic.field)
     if topic.values:
         matches = {n: re.search(p, text) for n, p in topic.values.items()}
         named = sorted((m.start(), n) for n, m in matches.items() if m)

@@ -86,7 +86,8 @@ def parse_bibtex(
     logging.getLogger("bibtexparser").setLevel(logging.CRITICAL)  # errors are returned
     decoding = LatexDecodingMiddleware(keep_braced_groups=True)
     bibliography = parse_string(text, append_middleware=[decoding])
-    references, errors = [], []
+    references = []
+    errors = []
     for entry in bibliography.entries:
         raw = {field.key.lower(): str(field.value) for field in entry.fields}
         if "title" in raw:
@@ -161,7 +162,8 @@ def _linked_pdf(value: str, base_dir: Path | None) -> Path | None:
 
 def _store_entry(reference: Reference, library_dir: Path) -> str:
     """Stores an entry. An existing one with the same title only gains a missing PDF."""
-    key, titles = reference.key, dict(_titles(library_dir))
+    key = reference.key
+    titles = dict(_titles(library_dir))
     for letter in ("", *"bcdefghijkl"):
         key = reference.key + letter
         if titles.get(key) in (None, _normalize_title(reference.title)):
@@ -215,7 +217,8 @@ def _entry_from_pdf(path: Path, body: bytes, first_page: str) -> Reference:
 
 def write_reference(workspace: Workspace, reference: Reference) -> list[Ref]:
     """Makes a reference citable in one study, replacing an entry of the same key."""
-    path, note = f"library/{reference.key}", f"{reference.title}\n\n{reference.note}\n"
+    path = f"library/{reference.key}"
+    note = f"{reference.title}\n\n{reference.note}\n"
     is_new = not workspace.exists(f"{path}.bib") or not workspace.exists(f"{path}.md")
     refs = [workspace.write_text(f"{path}.md", note)] if is_new else []
     return [*refs, workspace.write_text(f"{path}.bib", reference.bibtex)]
@@ -233,7 +236,8 @@ def make_search_tool(search: Callable[[str], str]) -> Tool:
             query: search terms, which leave this machine.
         """
         references, _ = parse_bibtex(search(query))
-        refs, workspace = [], context.workspace
+        refs = []
+        workspace = context.workspace
         for reference in references:
             if not workspace.exists(f"library/{reference.key}.bib"):
                 refs += write_reference(workspace, reference)

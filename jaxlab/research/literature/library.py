@@ -43,7 +43,8 @@ def parse_entries(text: str) -> Iterator[Entry]:
     Entries with TeX commands other than accents are dropped, since TeX would run them.
     """
     for match in re.finditer(r"@(\w+)\s*\{\s*([^\s,{}]+)\s*,", text):
-        depth, end = 1, match.end()
+        depth = 1
+        end = match.end()
         while end < len(text) and depth:
             depth += {"{": 1, "}": -1}.get(text[end], 0)
             end += 1

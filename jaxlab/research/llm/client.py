@@ -143,8 +143,10 @@ class Backend:
         client: "AsyncOpenAI | None" = None,
     ) -> None:
         """Takes ownership of `client`, which `close` closes."""
-        self.options, self._model = options, model
-        self._runner, self._stack = asyncio.Runner(), contextlib.AsyncExitStack()
+        self.options = options
+        self._model = model
+        self._runner = asyncio.Runner()
+        self._stack = contextlib.AsyncExitStack()
         if model is not None:
             self._runner.run(self._stack.enter_async_context(model))
         if client is not None:
@@ -184,7 +186,8 @@ class Backend:
         Raises `ModelFailure` on a server error, invalid data or a timeout.
         """
         response = self._runner.run(self._request(messages, tools, poll))
-        usage, size = response.usage, count_characters(messages, tools)
+        usage = response.usage
+        size = count_characters(messages, tools)
         if response.tool_calls:
             self._has_called_tools = True
         elif "prompted_tools" not in self.fallbacks:
@@ -205,7 +208,8 @@ class Backend:
         self, messages: Sequence["ModelMessage"], response: "ModelResponse", size: int
     ) -> None:
         """Switches to prompted calls if a response without calls suggests no tools."""
-        tokens, characters = response.usage.input_tokens, count_characters(messages, ())
+        tokens = response.usage.input_tokens
+        characters = count_characters(messages, ())
         # Hosted APIs keep the tools, and some do not count earlier reasoning as input.
         thinks = any(p.part_kind == "thinking" for m in messages for p in m.parts)
         never_calls = len(messages) > 1 and response.text and not self._has_called_tools
@@ -238,7 +242,8 @@ class Backend:
         from pydantic_ai.output import OutputObjectDefinition
 
         assert self._model is not None
-        fallbacks, prompted = self.fallbacks, "prompted_tools" in self.fallbacks
+        fallbacks = self.fallbacks
+        prompted = "prompted_tools" in self.fallbacks
         if "max_completion_tokens" in fallbacks:
             server_compat.use_legacy_max_tokens(self._model, False)
         sent = server_compat.normalize_messages(
@@ -314,7 +319,8 @@ class Backend:
         """Classifies an HTTP error, and enables any fallback that it calls for."""
         from pydantic_ai import exceptions
 
-        body, status = str(error.body)[:2000], error.status_code
+        body = str(error.body)[:2000]
+        status = error.status_code
         too_long = isinstance(error, exceptions.ModelContextWindowExceededError)
         too_long = too_long or (status in (400, 413) and "context" in body)
         transient = status in (408, 409, 425, 429) or status >= 500
@@ -329,11 +335,13 @@ class Backend:
         text = f"HTTP {status}: {body}"
         retry_after = error.retry_after or parse_retry_delay(error.headers or {})
         if retryable and retry_after > MAX_RETRY_DELAY_S:
-            retryable, text = False, f"{text}; retry in {retry_after:.0f} s"
+            retryable = False
+            text = f"{text}; retry in {retry_after:.0f} s"
         return ModelFailure(text, retryable, too_long, retry_after, billable=False)
 
     def _cost_usd(self, response: "ModelResponse") -> float | None:
-        usage, price = response.usage, self.options.price
+        usage = response.usage
+        price = self.options.price
         if price is not None:
             surcharge = (providers.CACHE_WRITE_FACTOR - 1) * usage.cache_write_tokens
             cost = (usage.input_tokens + surcharge) * price[0]

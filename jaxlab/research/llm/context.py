@@ -27,7 +27,8 @@ if TYPE_CHECKING:
     from pydantic_ai.messages import ModelMessage
     from pydantic_ai.tools import ToolDefinition
 
-COMPACT_ABOVE, COMPACT_TO = 0.75, 0.5
+COMPACT_ABOVE = 0.75
+COMPACT_TO = 0.5
 MAX_INLINE_CHARS = 2_000
 """Length above which a tool result is stored as a blob and may be truncated."""
 PREFIX_CHARS = 400
@@ -151,7 +152,8 @@ def build_messages(
     for entry in session.entries[session.digest_end :]:
         if isinstance(entry, Reply):
             rendered.append(ModelRequest(parts + remarks))
-            parts, remarks = [], []
+            parts = []
+            remarks = []
             message = _truncate_reply(entry, session.offload)
             rendered += ModelMessagesTypeAdapter.validate_python([message])
         elif isinstance(entry, Outcome):
@@ -381,9 +383,11 @@ def render_compacted(
     window: Window,
 ) -> list["ModelMessage"]:
     """Renders a session's messages under a compaction."""
-    digest_end, offload = compaction.digest_end, compaction.offload
+    digest_end = compaction.digest_end
+    offload = compaction.offload
     compacted = dataclasses.replace(session, digest_end=digest_end, offload=offload)
-    max_chars, summary = window.max_chars(DIGEST_FRACTION), None
+    max_chars = window.max_chars(DIGEST_FRACTION)
+    summary = None
     if compaction.digest_end:
         summary = build_digest(compacted, study, digest_end, session.history, max_chars)
     return build_messages(compacted, instructions, read_blob, summary)
@@ -397,10 +401,8 @@ def tool_definitions(
 
     definitions = []
     for name in filter(tools.__contains__, names):
-        text, schema = (
-            tools[name].description or tools[name].purpose,
-            tools[name].schema,
-        )
+        text = tools[name].description or tools[name].purpose
+        schema = tools[name].schema
         if protocol < 3:
             text, schema = old_prompts.describe_tool(tools[name], protocol)
         definitions.append(

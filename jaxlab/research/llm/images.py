@@ -38,7 +38,8 @@ def look(context: Context, path: str = "paper/paper.pdf", page: int = 1) -> Resu
         path = f"{path.removesuffix('.svg').removesuffix('.pdf')}.pdf"
     body = workspace.read_bytes(path)
     if path.endswith(".png"):
-        png, pages = body, 1
+        png = body
+        pages = 1
         _png_size(png)  # raises unless it is a PNG
     else:
         png, pages = render_page(body, page)

@@ -18,9 +18,11 @@ VERBS = ("open", "try", "confirm", "facts", "paper", "verify")
 
 def restore_agent(spec: AgentSpec, builtin: AgentSpec, protocol: int) -> AgentSpec:
     """Reverts what `spec` has of the `builtin` agent, and keeps a plug-in's changes."""
-    text, later_tools = TEXT["instructions"][spec.name] + TEXT["shared"], VERBS
+    text = TEXT["instructions"][spec.name] + TEXT["shared"]
+    later_tools = VERBS
     if protocol == 2:
-        text, later_tools = text + TEXT["verb_instructions"].get(spec.name, ""), ()
+        text = text + TEXT["verb_instructions"].get(spec.name, "")
+        later_tools = ()
     dropped = {*later_tools, *TEXT["later_tools"]} & {*builtin.tools}
     return dataclasses.replace(
         spec,
@@ -32,7 +34,8 @@ def restore_agent(spec: AgentSpec, builtin: AgentSpec, protocol: int) -> AgentSp
 
 def describe_tool(tool: Tool, protocol: int) -> tuple[str, dict[str, Any]]:
     """Returns a tool's description, and its schema without argument descriptions."""
-    text, schema = tool.description or tool.purpose, tool.arguments.model_json_schema()
+    text = tool.description or tool.purpose
+    schema = tool.arguments.model_json_schema()
     if tool.name in TEXT["tools"] and tool.fn.__module__.startswith("jaxlab."):
         text = TEXT["tools"][tool.name]
         later_arguments = TEXT["later_arguments"].get(tool.name, [])

@@ -94,7 +94,8 @@ def parse_tool_calls(
 
 
 def _extract_calls(text: str) -> list[tuple[str, Any]]:
-    calls, position = [], 0
+    calls = []
+    position = 0
     while (start := text.find("{", position)) >= 0:
         try:
             call, position = json.JSONDecoder().raw_decode(text, start)

@@ -33,7 +33,8 @@ def open_model(
     kind, _, model_name = name.partition(":")
     if key_env != DEFAULT_KEY_ENV and not os.environ.get(key_env):
         raise ConfigError(f"--key-env {key_env}: export this variable with the API key")
-    key, client = os.environ.get(key_env), None
+    key = os.environ.get(key_env)
+    client = None
 
     def create_provider(_: str) -> Any:
         nonlocal client

@@ -126,14 +126,19 @@ class Driver:
         settings: Settings,
         log: Callable[[str], object],
     ) -> None:
-        self.ws, self.journal, self.backend = ws, journal, backend
-        self.agents, self.settings = agents, settings
-        self._gates, self._log = gates, log
+        self.ws = ws
+        self.journal = journal
+        self.backend = backend
+        self.agents = agents
+        self.settings = settings
+        self._gates = gates
+        self._log = log
         bound_delegate = dataclasses.replace(delegate, fn=self._delegate)
         self.tools = {**tools, "finish": finish, "delegate": bound_delegate}
         self.study: Study = fold_events(journal.events)
         self._inbox = Inbox(ws, self.study, self._append, log, self._check_limits)
-        self._disk_checked_at, self._disk_bytes = 0.0, 0
+        self._disk_checked_at = 0.0
+        self._disk_bytes = 0
         self._recording = Recording({})
 
     def drive(
@@ -191,8 +196,11 @@ class Driver:
     def _run_turn(self, session: Session, spec: AgentSpec) -> None:
         protocol = self.study.options.get("protocol", 1)
         tools = context.tool_definitions((*spec.tools, "finish"), self.tools, protocol)
-        backoff, fraction, failure = self.settings.backoff, 1.0, None
-        options, attempt = self.backend.options, 0
+        backoff = self.settings.backoff
+        fraction = 1.0
+        failure = None
+        options = self.backend.options
+        attempt = 0
         while attempt < options.attempts:
             limits = [int(options.window * fraction), options.max_new_tokens]
             limits = self._recording.windows.get((session.id, session.turns), limits)
@@ -213,7 +221,8 @@ class Driver:
                 self._terminate_runs()
                 return
             except client.ModelFailure as error:
-                failure, text = error, str(error)
+                failure = error
+                text = str(error)
                 details = {"attempt": attempt, "text": text, "billable": error.billable}
                 self._append(spec.name, "model_error", **turn_id, **details)
                 self._log(f"{spec.name}: model request failed: {text}")
@@ -239,7 +248,8 @@ class Driver:
         self, session: Session, spec: AgentSpec, turn: client.Turn
     ) -> None:
         """Journals a response, and answers the user messages that it follows."""
-        parts, ids = [], {}
+        parts = []
+        ids = {}
         for part in turn.message["parts"]:
             if part["part_kind"] == "tool-call":  # a server's IDs may not be unique
                 id = f"{session.id}.{session.turns}.{len(ids)}"
@@ -357,7 +367,8 @@ class Driver:
         ids = {"session": session.id, "call": call.id, "tool": call.tool}
         data = {"status": status, "result": value, "refs": [r.json() for r in refs]}
         if recorded := self._recording.outcomes.get(call.id):
-            data, result = recorded, recorded["result"]
+            data = recorded
+            result = recorded["result"]
             if isinstance(result, dict) and set(result) == {"blob", "head"}:
                 path = f"blobs/{result['blob']}"
                 self.ws.put_blob(self._recording.workspace.read_text(path))
@@ -426,7 +437,8 @@ class Driver:
             raise GatesFailed(f"the manager is stuck ({why}); {details}")
 
     def _check_limits(self, between_turns: bool = False) -> None:
-        limits, now = self.settings.budget, time.monotonic()
+        limits = self.settings.budget
+        now = time.monotonic()
         disk_check_due = between_turns or now - self._disk_checked_at > 2
         if limits.disk is not None and disk_check_due:
             self._disk_checked_at, self._disk_bytes = now, self.ws.size()
@@ -438,7 +450,8 @@ class Driver:
             raise BudgetSpent(why)
 
     def _check_tokens(self, size: int) -> None:
-        usage, cap = self.study.usage, self.settings.budget.tokens
+        usage = self.study.usage
+        cap = self.settings.budget.tokens
         ratio = self._chars_per_token()
         projected = usage.tokens_in + usage.tokens_out + int(size / ratio)
         if cap is not None and projected > cap:
@@ -463,7 +476,8 @@ class Driver:
     def _start_run(self, agent: str, call: str, run: str, /, **data: object) -> Event:
         if run not in self._recording.runs.get(call, {run}):
             raise Interrupted  # the recorded call returned before this run
-        limit, runs = self.settings.budget.runs, self.study.runs
+        limit = self.settings.budget.runs
+        runs = self.study.runs
         if run not in runs and limit is not None and len(runs) >= limit:
             raise BudgetSpent(f"runs: {limit} of {limit}")
         return self._append(agent, "run_start", run=run, **data)

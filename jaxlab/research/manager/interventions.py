@@ -95,7 +95,8 @@ def drain_inbox(
     `append(agent, kind, **data)` writes an event. It is skipped for `journaled_ids`, so
     a crash cannot duplicate a message.
     """
-    new, cur = ws.root / "inbox/new", ws.root / "inbox/cur"
+    new = ws.root / "inbox/new"
+    cur = ws.root / "inbox/cur"
     for message in unread_messages(ws):
         if message.id not in journaled_ids:
             row = dataclasses.asdict(message)
@@ -116,8 +117,11 @@ class Inbox:
         log: Callable[[str], object],
         check_limits: Callable[[], None],
     ) -> None:
-        self._ws, self._study, self._append = ws, study, append
-        self._log, self._check_limits = log, check_limits
+        self._ws = ws
+        self._study = study
+        self._append = append
+        self._log = log
+        self._check_limits = check_limits
         self._signals: list[int] = []
         self._polled_at = 0.0
         self._has_unread = False
@@ -200,7 +204,8 @@ class Inbox:
         def on_signal(signum: int, frame: FrameType | None) -> None:
             self._signals.append(signum)
 
-        signums, previous = (signal.SIGINT, signal.SIGTERM), []
+        signums = (signal.SIGINT, signal.SIGTERM)
+        previous = []
         with contextlib.suppress(ValueError):  # not in the main thread
             previous = [signal.signal(n, on_signal) for n in signums]
         try:

@@ -37,7 +37,8 @@ class Recording:
             self._load(read_journal(self.workspace.root / "journal.jsonl"))
 
     def _load(self, events: Sequence[Event]) -> None:
-        study, position = Study(), 0
+        study = Study()
+        position = 0
         self.initial_options["settings"] = events[0].data["options"]["settings"]
         for event in events[:-1] if events[-1].kind == "finish" else events:
             study.apply(event)
@@ -51,12 +52,14 @@ class Recording:
                 "delegate",
                 "finish",
             ):
-                call, status = data["call"], data["status"]
+                call = data["call"]
+                status = data["status"]
                 if status != "ok" and study.started.get(call) == event.i - 1:
                     self.rejected.add(call)
                 in_flight = {"running", "cancelled"} & {*study.runs.values()}
                 if in_flight or status != "ok" or data["tool"] in _READERS:
-                    self.outcomes[call], self.runs[call] = data, set(study.runs)
+                    self.outcomes[call] = data
+                    self.runs[call] = set(study.runs)
 
     def next_intervention(self, events: Sequence[Event]) -> Event | None:
         """Returns the recorded event that is due after the replay's `events`."""

@@ -143,7 +143,10 @@ def _default_rule(view: TranscriptView) -> Action:
 
 def parse_transcript(messages: Sequence[Any], tools: Sequence[str]) -> TranscriptView:
     """Parses a transcript in the format of `jaxlab.research.llm.context`."""
-    agent, task, task_refs, agents = "", "", [], {}
+    agent = ""
+    task = ""
+    task_refs = []
+    agents = {}
     done: list[CompletedCall] = []
     user_messages: dict[str, UserMessage] = {}
     calls: dict[str, tuple[str, dict[str, Any]]] = {}
@@ -175,7 +178,8 @@ def parse_transcript(messages: Sequence[Any], tools: Sequence[str]) -> Transcrip
                 name, args = calls[part.tool_call_id]
                 row = _parse_result(part.content)
                 refs = tuple(row.get("refs", ()))
-                status, data = row["status"], row.get("data")
+                status = row["status"]
+                data = row.get("data")
                 done.append(CompletedCall(name, args, status, data, refs))
     said = tuple(user_messages.values())
     return TranscriptView(

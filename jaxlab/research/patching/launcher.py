@@ -15,7 +15,9 @@ import sys
 from collections.abc import Sequence
 
 # Landlock system calls and linux/landlock.h constants (same on x86-64 and aarch64).
-SYS_CREATE_RULESET, SYS_ADD_RULE, SYS_RESTRICT_SELF = 444, 445, 446
+SYS_CREATE_RULESET = 444
+SYS_ADD_RULE = 445
+SYS_RESTRICT_SELF = 446
 ACCESS_READ = (1 << 2) | (1 << 3)  # READ_FILE | READ_DIR
 ACCESS_EXECUTE = 1 << 0
 ACCESS_FILE = ACCESS_EXECUTE | (1 << 1) | (1 << 2) | (1 << 14)  # write, read, truncate
@@ -23,11 +25,18 @@ ACCESS_FILE = ACCESS_EXECUTE | (1 << 1) | (1 << 2) | (1 << 14)  # write, read, t
 FS_RIGHTS = {1: (1 << 13) - 1, 2: (1 << 14) - 1, 3: (1 << 15) - 1, 5: (1 << 16) - 1}
 ACCESS_TCP = 3  # bind and connect, from ABI 4
 SCOPES = 3  # signals and abstract sockets of outside processes, from ABI 6
-CLONE_NEWUSER, CLONE_NEWPID, CLONE_NEWNET = 0x10000000, 0x20000000, 0x40000000
-CLONE_NEWNS, CLONE_THREAD, MS_BIND = 0x20000, 0x10000, 0x1000
+CLONE_NEWUSER = 0x10000000
+CLONE_NEWPID = 0x20000000
+CLONE_NEWNET = 0x40000000
+CLONE_NEWNS = 0x20000
+CLONE_THREAD = 0x10000
+MS_BIND = 0x1000
 CLONE_NAMESPACES = 0x7E020000  # all CLONE_NEW* flags
-PR_SET_PDEATHSIG, PR_SET_SECCOMP, PR_SET_NO_NEW_PRIVS = 1, 22, 38
-SYS_CLONE3, SYS_IO_URING_SETUP = 435, 425
+PR_SET_PDEATHSIG = 1
+PR_SET_SECCOMP = 22
+PR_SET_NO_NEW_PRIVS = 38
+SYS_CLONE3 = 435
+SYS_IO_URING_SETUP = 425
 O_PATH = 0o10000000  # missing from `os` in Pythons built for an old glibc, as conda's
 # By machine: AUDIT_ARCH, the number of clone, and the denied system calls (fork, vfork,
 # unshare, setns, ptrace).
@@ -77,7 +86,8 @@ def confine(folder: str, readable: Sequence[str], writable: Sequence[str] = ()) 
             os.fsencode(folder), b"/dev/shm", None, ctypes.c_ulong(MS_BIND), None
         )
     rights = FS_RIGHTS[max(v for v in FS_RIGHTS if v <= version)]
-    net, scopes = ACCESS_TCP if version >= 4 else 0, SCOPES if version >= 6 else 0
+    net = ACCESS_TCP if version >= 4 else 0
+    scopes = SCOPES if version >= 6 else 0
     ruleset = struct.pack("QQQ", rights, net, scopes)
     size = 8 if version < 4 else 16 if version < 6 else 24
     fd = syscall(SYS_CREATE_RULESET, ruleset, ctypes.c_size_t(size), 0)
@@ -111,7 +121,10 @@ def forbid_processes(allow_fork: bool = False) -> None:
     except KeyError:
         raise OSError(f"no seccomp filter for {os.uname().machine}") from None
     load, jeq, jge, jset, ret = 0x20, 0x15, 0x35, 0x45, 0x06  # BPF opcodes
-    allow, kill, eperm, enosys = 0x7FFF0000, 0x80000000, 0x50001, 0x50026
+    allow = 0x7FFF0000
+    kill = 0x80000000
+    eperm = 0x50001
+    enosys = 0x50026
     # An instruction is (opcode, jump if true, jump if false, operand).
     source = [(load, 0, 0, 4), (jeq, 1, 0, architecture), (ret, 0, 0, kill)]
     source += [(load, 0, 0, 0), (jge, 0, 1, 0x40000000), (ret, 0, 0, eperm)]

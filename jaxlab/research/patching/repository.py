@@ -70,7 +70,8 @@ class Repository:
     ) -> Entries:
         """Returns the entries of files in `root`, and optionally stores the files."""
         add = ["update-index", "--add", *["--info-only"] * (not store), "-z", "--stdin"]
-        listing, text = ["ls-files", "-sz"], "\0".join(names)
+        listing = ["ls-files", "-sz"]
+        text = "\0".join(names)
         return _parse_entries(self.git(add, listing, text=text, folder=root))
 
     def read_tree(self, tree: str) -> Entries:

@@ -92,7 +92,8 @@ def check() -> str | None:
     if launcher.landlock_version() < 1:
         return "the kernel has no Landlock (needs Linux 5.13 or later)"
     with tempfile.TemporaryDirectory() as scratch:
-        inside, outside = Path(scratch, "in"), Path(scratch, "out")
+        inside = Path(scratch, "in")
+        outside = Path(scratch, "out")
         inside.mkdir()
         outside.mkdir()
         (outside / "secret").write_text("secret")

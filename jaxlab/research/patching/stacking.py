@@ -18,7 +18,8 @@ def stack_patch(
 ) -> str:
     """Returns one diff against `root`: the diff `parent`, then `edits` or `diff`."""
     with tempfile.TemporaryDirectory() as scratch:
-        tree, inherited = Path(scratch, "tree"), patches.changed_files(parent)
+        tree = Path(scratch, "tree")
+        inherited = patches.changed_files(parent)
         patches.make_tree(root, parent, tree, is_editable)
         if not diff.strip():
             names = {*patches.project_files(root), *inherited}

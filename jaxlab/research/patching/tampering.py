@@ -91,7 +91,8 @@ def _find_sources(module: ast.Module, folders: list[Path]) -> dict[str, Path]:
 def _find_tampering(
     module: ast.Module, folders: list[Path], own: set[str], literals: Any
 ) -> Iterator[ast.AST]:
-    nodes, origins = list(ast.walk(module)), _imported_names(module, own)
+    nodes = list(ast.walk(module))
+    origins = _imported_names(module, own)
     # Options of libraries, such as `torch.backends.cudnn.benchmark = True`.
     options = [
         target

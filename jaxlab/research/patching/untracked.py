@@ -14,7 +14,8 @@ _PRIVATE = re.compile(
 )
 _INPUT = re.compile(r"data(sets?)?|\.env|node_modules|.*\.(py|so|egg-info)")
 """The names of ignored files and folders that are inputs without being declared."""
-MAX_COPY_BYTES, MAX_COPY_FILES = 2**28, 5_000
+MAX_COPY_BYTES = 2**28
+MAX_COPY_FILES = 5_000
 
 
 def link_untracked(root: Path, tree: Path) -> list[Path]:
@@ -72,7 +73,8 @@ def is_virtualenv(path: Path) -> bool:
 def can_copy(path: Path) -> bool:
     """Returns whether a path holds only regular files, few enough to copy per run."""
     walk = os.walk(path, followlinks=True)
-    files, size = (Path(folder, n) for folder, _, names in walk for n in names), 0
+    files = (Path(folder, n) for folder, _, names in walk for n in names)
+    size = 0
     for count, file in enumerate(files if path.is_dir() else [path]):
         if count >= MAX_COPY_FILES or not file.is_file():
             return False

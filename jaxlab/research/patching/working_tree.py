@@ -23,9 +23,11 @@ def store_patch(
     Those are tests, `protected` files, and untracked notes or new untracked files that
     neither the code nor the text `uses` names.
     """
-    workspace, base = repository.workspace, repository.read_tree(BASE)
+    workspace = repository.workspace
+    base = repository.read_tree(BASE)
     present = repository.hash_files(root, patches.project_files(root), store=False)
-    changes, is_editable = compare_entries(base, present), patches.editable(protected)
+    changes = compare_entries(base, present)
+    is_editable = patches.editable(protected)
     doubtful = [n for n in changes if n not in base or n.endswith(NOTES)]
     unrelated = _find_unrelated(root, doubtful, uses)
     omitted = [name for name in changes if name in unrelated or not is_editable(name)]
@@ -34,10 +36,8 @@ def store_patch(
         return "none", omitted
     for name in changes.keys() & present.keys():
         old = workspace.root / patches.SNAPSHOT / name
-        before, after = (
-            old.read_bytes() if name in base else b"",
-            (root / name).read_bytes(),
-        )
+        before = old.read_bytes() if name in base else b""
+        after = (root / name).read_bytes()
         if any(
             s in after and s not in before for s in map(os.fsencode, workspace.secrets)
         ):
@@ -118,7 +118,8 @@ def write_restore_patch(repository: Repository, root: Path, old: str, new: str) 
 def commit_baseline(repository: Repository, root: Path) -> str:
     """Creates the repository from the user's HEAD and working tree; returns `BASE`."""
     tree = repository.create(root, patches.project_files(root))
-    branch, changes = arm_name(0), repository.read_tree(BASE)
+    branch = arm_name(0)
+    changes = repository.read_tree(BASE)
     fetch = ["fetch", "--depth=1", "--no-tags", "--no-auto-gc", ".", f"HEAD:{branch}"]
     if patches.run_git([f"--git-dir={repository.path}", *fetch], root).returncode:
         repository.commit(branch, "", changes, "Add the project\n")  # it has no commit

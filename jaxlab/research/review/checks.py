@@ -138,7 +138,8 @@ def check_run_files(
 
 def check_facts(workspace: Workspace, _: Events) -> Iterator[str]:
     """G3: every fact in the ledger equals its recomputed value."""
-    entries, workspace = workspace.facts(), facts.CachedWorkspace(workspace)
+    entries = workspace.facts()
+    workspace = facts.CachedWorkspace(workspace)
     if not entries:
         yield "there are no facts"
     for fact in entries:
@@ -200,7 +201,8 @@ def check_citations(workspace: Workspace, _: Events) -> Iterator[str]:
 
 def _matches_plan(planned: dict[str, Any], actual: dict[str, Any]) -> bool:
     """Compares configs, ignoring `model` fields that the trainer fills in."""
-    planned, actual = omit_later_defaults(planned), omit_later_defaults(actual)
+    planned = omit_later_defaults(planned)
+    actual = omit_later_defaults(actual)
     model, filled = (x.get("model") for x in (planned, actual))
     if isinstance(model, dict) and isinstance(filled, dict):
         kept = {k: None if model.get(k, 0) is None else v for k, v in filled.items()}

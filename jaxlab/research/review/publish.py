@@ -86,7 +86,8 @@ def _list_citations(context: Context) -> dict[str, Any]:
 
 
 def _is_headline(fact: Mapping[str, Any], plans: history.Plans, protocol: int) -> bool:
-    op, selector = fact["op"], fact["selector"]
+    op = fact["op"]
+    selector = fact["selector"]
     if op == "verdict":
         return selector["part"] in _VERDICT_PARTS
     is_tested = bool(plans[ledgers.plan_number(fact)]["comparisons"])

@@ -137,7 +137,8 @@ def _row_differences(
     def read(run: str) -> list[float]:
         if not count or run_status(workspace, plan, run) != "done":
             return [math.nan] * (count or 1)
-        path, result = f"runs/{run}/row_scores.json", read_result(workspace, run) or {}
+        path = f"runs/{run}/row_scores.json"
+        result = read_result(workspace, run) or {}
         if workspace.ref(path).sha256 != result["row_scores"]["sha256"]:
             raise ToolError(f"{path} was changed after the run ended")
         return workspace.read_json(path)
@@ -226,7 +227,8 @@ def summarize_briefly(workspace: Workspace, plan: Mapping[str, Any]) -> dict[str
         for name, count in arm.items():
             counts[name] = counts.get(name, 0) + count
     outcomes = {name: v["found"] for name, v in full["verdicts"].items()}
-    stage, over = plan["stage"], full["over"]
+    stage = plan["stage"]
+    over = full["over"]
     summary = {"stage": stage, "over": over, "runs": counts, "found": outcomes}
     if plan.get("rules", 1) < 3:  # strict replay hashes the summary
         return summary

@@ -29,7 +29,8 @@ def prior_knowledge(
     The keys are `runs` (the study's finished runs), `own` (those of them in `new`),
     `looks` (completed by the plan that it amends) and `studies` (earlier studies used).
     """
-    workspace, options = context.workspace, context.options
+    workspace = context.workspace
+    options = context.options
     own_runs = {run for runs in new["runs"].values() for run in runs}
     others = {r for p in plans.values() for runs in p["runs"].values() for r in runs}
     ended = {run for run in own_runs | others if analysis.has_finished(workspace, run)}
@@ -64,7 +65,8 @@ def fact_specs(
     workspace: Workspace, plans: Plans, n: int
 ) -> list[tuple[str, dict[str, Any]]]:
     """Returns (operation, selector) for each fact that discloses a plan's history."""
-    plan, specs = plans[n], []
+    plan = plans[n]
+    specs = []
     for arm in plan["runs"]:
         if arm in dropped_arms(plans, n) or unused_runs(workspace, plans, n, arm):
             specs += [("left_out", {"arm": arm}), ("settings", {"arm": arm})]
@@ -94,7 +96,8 @@ def plan_verdicts(
 
     Later plans may have completed its other runs since.
     """
-    taken, new = analysis.completed_looks(workspace, plans[n]), amendment_of(plans, n)
+    taken = analysis.completed_looks(workspace, plans[n])
+    new = amendment_of(plans, n)
     if new is not None and "before" in new:
         taken = taken[: new["before"]["looks"]]
     return analysis.compute_verdicts(workspace, plans[n], taken)
@@ -146,7 +149,8 @@ def describe_amendment(old: Mapping[str, Any], new: Mapping[str, Any]) -> str:
         elif arm not in old["resolved"]:
             changes.append(f"with {arm} ({format_overrides(new, arm)})")
         elif _config_key(old, arm) != _config_key(new, arm):
-            before, now = format_overrides(old, arm), format_overrides(new, arm)
+            before = format_overrides(old, arm)
+            now = format_overrides(new, arm)
             changes.append(f"{arm} has {now}, not {before}")
     tests = [{c["name"]: c["weights"] for c in p["comparisons"]} for p in (old, new)]
     if tests[0] != tests[1]:
@@ -209,7 +213,8 @@ def mean_usage(
         usages = [_read_count(result, "step", "iter") for result in results]
         tokens = [_read_count(result, "token") for result in results]
         if fields and (None not in tokens or not config.keys() & set(fields)):
-            usages, fields = tokens, ()
+            usages = tokens
+            fields = ()
     else:
         rows = [analysis.read_metrics(workspace, run) for run in run_ids]
         usages = [row[-1].get("step") if row else None for row in rows]
@@ -256,5 +261,6 @@ def budget_mismatch(
         1 + (TIME_TOLERANCE if resource == "time" else 1e-9)
     ):
         return None
-    least, most = usage[low], usage[high]
+    least = usage[low]
+    most = usage[high]
     return f"at equal {resource}, {low} took {least:.6g} and {high} {most:.6g}"

@@ -131,7 +131,8 @@ def equivalence_p(differences: Floats, margin: float) -> float:
 def holm(ps: Floats) -> list[float]:
     """Returns Holm-adjusted p-values (Holm 1979), in the input order."""
     order = np.argsort(ps, kind="stable")
-    adjusted, running_max = [0.0] * len(order), 0.0
+    adjusted = [0.0] * len(order)
+    running_max = 0.0
     for rank, i in enumerate(order):
         running_max = max(running_max, min(1.0, (len(order) - rank) * float(ps[i])))
         adjusted[i] = running_max
@@ -415,7 +416,8 @@ def _sign_flip_lower_bound(d: np.ndarray, level: float) -> float:
     if _is_constant(d):
         return float(d[0])
     _check_sign_flip_size(d)
-    sums, sizes = np.zeros(1), np.zeros(1)
+    sums = np.zeros(1)
+    sizes = np.zeros(1)
     for value in d:
         sums = np.concatenate([sums, sums + value])
         sizes = np.concatenate([sizes, sizes + 1])

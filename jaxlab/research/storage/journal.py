@@ -75,9 +75,12 @@ class Journal:
         fsync: Callable[[int], None],
         clock: Callable[[], float],
     ) -> None:
-        self.path, self.events = path, events
-        self._fd, self._redact = fd, redact
-        self._fsync, self._clock = fsync, clock
+        self.path = path
+        self.events = events
+        self._fd = fd
+        self._redact = redact
+        self._fsync = fsync
+        self._clock = clock
 
     def now(self) -> float:
         """Returns the current time on the clock that timestamps events."""

@@ -160,9 +160,11 @@ class Study:
 
     def apply(self, event: Event) -> None:
         """Updates the state with one event."""
-        data, kind = event.data, event.kind
+        data = event.data
+        kind = event.kind
         if kind in ("study", "resume"):
-            self._wall_before, self._started_at = self.usage.wall, event.t
+            self._wall_before = self.usage.wall
+            self._started_at = event.t
             self.paused = None
         self.usage.wall = self.wall(event.t)
         handler = getattr(self, f"_on_{kind}", None)
@@ -172,7 +174,8 @@ class Study:
             self.last_progress = event.i
 
     def _on_study(self, event: Event, data: dict[str, Any]) -> None:
-        self.question, self.options = data["question"], data["options"]
+        self.question = data["question"]
+        self.options = data["options"]
 
     def _on_resume(self, event: Event, data: dict[str, Any]) -> None:
         if "settings" in data:  # for example a larger budget, which tools read too
@@ -195,14 +198,16 @@ class Study:
 
     def _on_agent_end(self, event: Event, data: dict[str, Any]) -> None:
         session = self.sessions[data["session"]]
-        session.status, session.summary = data["status"], data["summary"]
+        session.status = data["status"]
+        session.summary = data["summary"]
         session.result = tuple(Ref(**r) for r in data["refs"])
         if session.unanswered:  # a message arrived during the last turn
             self._reopen(session)
 
     def _reopen(self, session: Session) -> None:
         if session.call is None and session.status is not None:
-            session.status, session.reopened_at = None, session.turns
+            session.status = None
+            session.reopened_at = session.turns
             session.stuck_check_start = len(session.entries)
 
     def _on_reply(self, event: Event, data: dict[str, Any]) -> None:
@@ -248,7 +253,8 @@ class Study:
 
     def _on_human(self, event: Event, data: dict[str, Any]) -> None:
         self.messages.add(data["message"])
-        command, text = data["command"], data["text"]
+        command = data["command"]
+        text = data["text"]
         if command in ("approve", "deny"):
             self.approvals[data["target"]] = command == "approve"
         elif command != "say":
@@ -287,7 +293,8 @@ class Study:
 
     def _on_compact(self, event: Event, data: dict[str, Any]) -> None:
         session = self.sessions[data["session"]]
-        session.digest_end, session.offload = data["cut"], frozenset(data["offload"])
+        session.digest_end = data["cut"]
+        session.offload = frozenset(data["offload"])
         session.history = Ref(**data["history"])
 
     def _on_finish(self, event: Event, data: dict[str, Any]) -> None:
@@ -349,5 +356,6 @@ def parse_calls(message: dict[str, Any]) -> Iterable[Call]:
                 args = None
         args = {} if args is None and raw_args in ("null", "") else args
         is_object = isinstance(args, dict)
-        id, tool = part["tool_call_id"], part["tool_name"]
+        id = part["tool_call_id"]
+        tool = part["tool_name"]
         yield Call(id, tool, args) if is_object else Call(id, tool, None, raw_args)

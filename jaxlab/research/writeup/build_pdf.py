@@ -82,7 +82,8 @@ def compile_typst(workspace: Workspace) -> tuple[bytes, list[pdf.Span]]:
     root = str(workspace.root)
     embedded = [str(workspace.root / fonts.FOLDER)]
     compiler = typst.Compiler(root=root, font_paths=embedded, ignore_system_fonts=True)
-    main, pdf_bytes = str(workspace.root / "paper/main.typ"), b""
+    main = str(workspace.root / "paper/main.typ")
+    pdf_bytes = b""
     try:
         pdf_bytes = compiler.compile(main, timestamp=0)
         assert isinstance(pdf_bytes, bytes)
@@ -222,7 +223,8 @@ def compile_paper(context: Context) -> Result:
 
     `filled` in the result is the fraction of each page's height that is used.
     """
-    workspace, paper = context.workspace, select_format(context.workspace)
+    workspace = context.workspace
+    paper = select_format(context.workspace)
     problems = paper.lint_manuscript(workspace)
     if problems:
         raise ToolError("\n".join(problems[:20]))

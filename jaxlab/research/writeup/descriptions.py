@@ -29,7 +29,9 @@ def describe_arms(
 
     Changes stack, so it also counts the earlier ones that the other arms lack.
     """
-    lineages, compared, labels = trace_lineages(tries), [], {}
+    lineages = trace_lineages(tries)
+    compared = []
+    labels = {}
     for a in tries:
         if a.arm in plan["runs"]:  # an interrupted try may have had the same name
             arm = preregistration.read_plan(workspace, a.plan)["arms"][0]
@@ -60,7 +62,8 @@ def describe_budgets(
     workspace: Workspace, plan: Mapping[str, Any], comparison: str | None = None
 ) -> str:
     """Returns text such as "400 vs. 100 steps"; `ToolError` if no budget differs."""
-    arms, phrases = [arm["name"] for arm in plan["arms"]], []
+    arms = [arm["name"] for arm in plan["arms"]]
+    phrases = []
     for c in (c for c in plan["comparisons"] if c["name"] == comparison):
         arms = sorted(c["weights"], key=c["weights"].get, reverse=True)
     for name, usage in history.budget_changes(workspace, plan).items():

@@ -143,7 +143,8 @@ def _dropped_arms(workspace: Workspace, plans: history.Plans, n: int) -> Iterato
         dropped = arm in history.dropped_arms(plans, n)
         if not dropped and not history.unused_runs(workspace, plans, n, arm):
             continue
-        name, runs = _fact(n, "arm", arm=arm), _fact(n, "left_out", arm=arm)
+        name = _fact(n, "arm", arm=arm)
+        runs = _fact(n, "left_out", arm=arm)
         if dropped:
             overrides = _fact(n, "settings", arm=arm)
             yield (

@@ -604,7 +604,8 @@ def with_format(fact: Mapping[str, Any], fmt: str) -> Mapping[str, Any]:
     """Returns a fact with an author's format, such as ".2f", "abs" or "abs.1%"."""
     if not fmt:
         return fact
-    value, spec = fact["value"], fmt.removeprefix("abs") or fact["fmt"].lstrip("+")
+    value = fact["value"]
+    spec = fmt.removeprefix("abs") or fact["fmt"].lstrip("+")
     if isinstance(value, str) or not re.fullmatch(r"\+?\.\d[feg%]", spec):
         raise ToolError(f"{fact['id']} cannot have the format {fmt!r}; try .2f or abs")
     return {**fact, "fmt": spec, "value": abs(value) if fmt[:3] == "abs" else value}
@@ -612,7 +613,8 @@ def with_format(fact: Mapping[str, Any], fmt: str) -> Mapping[str, Any]:
 
 def format_fact(fact: Mapping[str, Any]) -> str:
     """Formats a fact's value for a paper, with a Unicode minus sign."""
-    value, fmt = fact["value"], fact["fmt"]
+    value = fact["value"]
+    fmt = fact["fmt"]
     if fmt == "s":
         verbatim = fact["op"] != "verdict" or str(value) not in NON_FINITE_TEXT
         return str(value) if verbatim else NON_FINITE_TEXT[str(value)]
@@ -726,7 +728,8 @@ def refresh_facts(
     Facts without data are left out. A failing script raises `ToolError`.
     """
     workspace = CachedWorkspace(workspace)
-    plans, wanted = history.load_plans(workspace), set(wanted)
+    plans = history.load_plans(workspace)
+    wanted = set(wanted)
     stored = load_ledger(workspace)
     specs = [(plan_number(f), f["op"], f["selector"]) for f in stored.values()]
     for n, plan in plans.items():

@@ -76,7 +76,8 @@ def figure_data(workspace: Workspace, figure: str) -> Table:
 
 def _curves(workspace: Workspace, plan: dict[str, Any], _: int) -> TableLists:
     rows: list[list[Any]] = []
-    metric, axis = plan["metric"], _select_axis(workspace, plan)
+    metric = plan["metric"]
+    axis = _select_axis(workspace, plan)
     for arm, runs in plan["runs"].items():
         by_step: dict[int, list[float]] = {}
         for run in runs:
@@ -127,7 +128,8 @@ def _sweep(workspace: Workspace, plan: dict[str, Any], n: int) -> TableLists:
     is_mixed = workspace.protocol >= 3 and len({a["config"] for a in plan["arms"]}) > 1
     if is_mixed or (sweep := facts.swept_values(plan)) is None:
         raise ToolError(f"plan {n} does not sweep one number over three or more arms")
-    (field, values), (header, rows) = sweep, _arms(workspace, plan, n)
+    (field, values) = sweep
+    (header, rows) = _arms(workspace, plan, n)
     return [field, *header[1:]], sorted([values[arm], *rest] for arm, *rest in rows)
 
 
@@ -162,10 +164,12 @@ def draw(figure: str, data: Table, metric: str, form: str) -> bytes:
     except ImportError:
         raise UserError(format_missing_extra("a figure", "research")) from None
     style: Any = {"svg.hashsalt": "jaxlab", "svg.fonttype": "path", "font.size": 9}
-    kind, rows = figure.partition("-")[0], data[1]
+    kind = figure.partition("-")[0]
+    rows = data[1]
     with matplotlib.rc_context(style):
         names = list(dict.fromkeys(row[0] for row in rows))
-        by_name, height = kind in ("arms", "effects"), 2.5
+        by_name = kind in ("arms", "effects")
+        height = 2.5
         if by_name:
             lines = sum(label.count("\n") + 1 for label in short_labels(names))
             height = 0.7 + 0.15 * (len(names) + lines)
@@ -247,7 +251,8 @@ def _draw_progress(axes: Any, rows: Sequence[Any]) -> None:
         )
     elif kept:  # before protocol 3, which missed a return to an earlier try
         axes.step([*kept, rows[-1][0]], [scores[n] for n in (*kept, kept[-1])], **line)
-    ring, gray = {"mfc": "none", "ms": 11, "mew": 1.5}, {"color": "0.55", "ms": 4}
+    ring = {"mfc": "none", "ms": 11, "mew": 1.5}
+    gray = {"color": "0.55", "ms": 4}
     tested = {ok: [row[0] for row in rows if row[3] is ok] for ok in (True, False)}
     for label, numbers, marker, style in (
         ("kept", kept, "o", {"color": _color(0), "ms": 5}),
@@ -404,10 +409,12 @@ def make_figures(
     tested = [n for n, p in plans.items() if p["comparisons"]]
     kinds = "curves", "arms", "effects"
     if workspace.protocol >= 2:
-        tested, kinds = tested or list(plans)[-1:], (*kinds, "sweep")
+        tested = tested or list(plans)[-1:]
+        kinds = (*kinds, "sweep")
     numbers = tested if plan is None else [plan]
     defaults = [f"{kind}-p{n}" for n in numbers for kind in kinds]
-    written, refs = [], []
+    written = []
+    refs = []
     for name in figures or defaults:
         try:
             refs += write_figure(workspace, name)

@@ -28,7 +28,8 @@ def embed_fonts(workspace: Workspace, text: str) -> tuple[str, list[Ref]]:
         sorted(c for c in set(text) if not (" " <= c <= "~" or c.isspace()))
     )
     folder = workspace.root / FOLDER
-    missing, first = _find_missing(chars, folder), len(workspace.files(FOLDER))
+    missing = _find_missing(chars, folder)
+    first = len(workspace.files(FOLDER))
     refs = [
         workspace.write_bytes(f"{FOLDER}/{i}.otf", body)
         for i, body in enumerate(_subset_fonts(missing) if missing else (), first)
@@ -68,7 +69,8 @@ def _subset_fonts(chars: str) -> Iterator[bytes]:
             body = io.BytesIO(Path(entry.fname).read_bytes())
             font = ttLib.TTFont(body, fontNumber=0, recalcTimestamp=False)
             if covered := wanted & set(font.getBestCmap() or ()):
-                subsetter, out = subset.Subsetter(), io.BytesIO()
+                subsetter = subset.Subsetter()
+                out = io.BytesIO()
                 subsetter.populate(unicodes=covered)
                 subsetter.subset(font)
                 font.save(out)

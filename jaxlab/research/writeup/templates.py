@@ -77,10 +77,8 @@ def _title(_: Workspace, __: Plans, n: int, ___: Ledger) -> Section:
 
 
 def _state_question(n: int, ledger: Ledger) -> str:
-    question, protocol = (
-        ledger[f"p{n}.question"]["value"],
-        facts.ledger_protocol(ledger, n),
-    )
+    question = ledger[f"p{n}.question"]["value"]
+    protocol = facts.ledger_protocol(ledger, n)
     return (
         f"We asked: {{fact:p{n}.question}}{disclosures.full_stop(question, protocol)}"
     )
@@ -174,7 +172,8 @@ def _introduction(_: Workspace, plans: Plans, n: int, ledger: Ledger) -> Section
         f"preferred: {arms}."
     )
     if len(plan["arms"]) == 1:
-        why, text = "", f"{_state_question(n, ledger)} To answer it we ran {arms}."
+        why = ""
+        text = f"{_state_question(n, ledger)} To answer it we ran {arms}."
     for m in (m for m in _later_plans(plans, n) if f"p{m}.question" in ledger):
         others = [f"{{fact:p{m}.arm.{a['name']}}}" for a in plans[m]["arms"]]
         text += f" A follow-up experiment compares {' and '.join(others)}."
@@ -227,10 +226,8 @@ def _protocol(
     )
     subject = "All arms share"
     if len(plan["arms"]) == 1:
-        text, subject = (
-            f"{lead}We made {{fact:p{n}.runs}} runs, one per seed.",
-            "They share",
-        )
+        text = f"{lead}We made {{fact:p{n}.runs}} runs, one per seed."
+        subject = "They share"
     if shared:
         settings = [
             f"{name} {tables.setting_cell(ledger, n, first, field)}"

@@ -54,7 +54,8 @@ class RunStats:
         """The latest behavior cloning loss, in nats per action."""
         self.wait_notice = ""
         """The reason why the current update is waiting, if any."""
-        self.best, self.at_limit = 0.0, 0
+        self.best = 0.0
+        self.at_limit = 0
         self._last_totals: dict[str, float] = {}
         self._last_time = time.monotonic()
 
@@ -77,7 +78,8 @@ class RunStats:
 
     def record_progress(self, body: Mapping[str, Any]) -> None:
         """Records a trainer report; behavior cloning has negative steps."""
-        now, step = time.monotonic(), body["step"]
+        now = time.monotonic()
+        step = body["step"]
         self.wait_notice = ""
         if "shown" in body:
             self.expert = body["expert"]
@@ -109,11 +111,13 @@ class RunStats:
     def scalars(self, coordinator: Coordinator) -> dict[str, float]:
         """Returns the metrics since the last call, by TensorBoard tag."""
         totals = {**coordinator.slot_seconds()}
-        hosts, workers = coordinator.hosts.total(), coordinator.workers.total()
+        hosts = coordinator.hosts.total()
+        workers = coordinator.workers.total()
         totals |= {"steps": hosts.get("steps", 0.0), "rollouts": float(self.stored)}
         totals |= {f"worker_{k}": v for k, v in workers.items()}
         now = time.monotonic()
-        seconds, self._last_time = max(now - self._last_time, 1e-9), now
+        seconds = max(now - self._last_time, 1e-9)
+        self._last_time = now
         delta = {
             k: max(v - self._last_totals.get(k, 0.0), 0.0) for k, v in totals.items()
         }
@@ -160,7 +164,8 @@ def filmstrip(trajectory: Trajectory, max_steps: int = 8) -> np.ndarray:
 
 def describe_trajectory(trajectory: Trajectory) -> str:
     """Formats a trajectory's task, instruction, actions and reward as Markdown."""
-    traj, versions = trajectory, trajectory.version
+    traj = trajectory
+    versions = trajectory.version
     actions = [" ".join(map(str, row[row >= 0])) for row in traj.tokens]
     listed = "\n".join(f"{t + 1}. `{action}`" for t, action in enumerate(actions))
     return (
@@ -264,7 +269,8 @@ def table_rows(
     coordinator: Coordinator, stats: RunStats, step: int
 ) -> list[tuple[str, str]]:
     """Returns the (label, value) rows of the live table after `step` updates."""
-    run, slots = stats.run, coordinator.slots.values()
+    run = stats.run
+    slots = coordinator.slots.values()
     working = sum(slot.request is not None for slot in slots)
     router = coordinator.router
     versions = sorted(w.version for w in router.workers.values() if w.version >= 0)

@@ -129,7 +129,8 @@ class DashboardApp:
     async def _screenshot(self, request: "Request") -> Any:
         from starlette.responses import Response
 
-        traj, t = await self._load(request), request.path_params["t"]
+        traj = await self._load(request)
+        t = request.path_params["t"]
         if traj is None or t > traj.length:
             return Response(status_code=404)
         image = traj.final if t == traj.length else traj.images[t]
@@ -141,7 +142,8 @@ class DashboardApp:
         try:
             if int(request.headers.get("content-length", 0)) > 10_000:
                 raise ValueError("the request is too large")
-            body, dashboard = await request.json(), self.dashboard
+            body = await request.json()
+            dashboard = self.dashboard
             command = parse_command(body, dashboard.run, dashboard.vocabulary)
             dashboard.commands.put(command)
         except (
@@ -157,7 +159,8 @@ class DashboardApp:
     async def _load(self, request: "Request") -> Any:
         from starlette.concurrency import run_in_threadpool
 
-        kind, episode_id = request.path_params["kind"], request.path_params["id"]
+        kind = request.path_params["kind"]
+        episode_id = request.path_params["id"]
         return await run_in_threadpool(self._read_episode, kind, episode_id)
 
     def _list(self, task: str | None) -> list[dict[str, Any]]:
@@ -205,7 +208,8 @@ def parse_command(
         raise ValueError("the command must be a JSON object")
     kind = body.get("do")
     if kind == "pause":
-        task, paused = body.get("task"), body.get("paused")
+        task = body.get("task")
+        paused = body.get("paused")
         if task not in run.envs.tasks or not isinstance(paused, bool):
             raise ValueError(f"no task {task!r} in this run")
         return {"do": "pause", "task": task, "paused": paused}

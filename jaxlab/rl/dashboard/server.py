@@ -76,7 +76,9 @@ class Dashboard:
     """The state that the main loop and the web server share."""
 
     def __init__(self, run: RLRun, token: str, port: int) -> None:
-        self.run, self.token, self.port = run, token, port
+        self.run = run
+        self.token = token
+        self.port = port
         self.commands: queue.SimpleQueue[dict[str, Any]] = queue.SimpleQueue()
         self.snapshot = Snapshot({}, [], {}, {})
         self.space, self._vocabulary = _probe_env(run.envs)
@@ -111,7 +113,8 @@ class Dashboard:
             self.snapshot = self._take_snapshot(coordinator)._replace(progress=progress)
 
     def _apply(self, coordinator: Coordinator, command: dict[str, Any]) -> None:
-        kind, slot = command["do"], command.get("slot", "")
+        kind = command["do"]
+        slot = command.get("slot", "")
         if kind == "pause":
             coordinator.pause(command["task"], command["paused"])
         elif kind == "take" and slot in coordinator.slots:
@@ -122,7 +125,8 @@ class Dashboard:
             self._last_action.pop(slot, None)
         elif kind == "act" and slot in self._last_action:
             self._last_action[slot] = time.monotonic()
-            action, frame = command["action"], coordinator.slots[slot].frame
+            action = command["action"]
+            frame = coordinator.slots[slot].frame
             if frame is not None and (page := decode_page(frame.text)):
                 if action not in list_actions(page)[: self.run.envs.max_actions]:
                     return  # the page has changed since
@@ -144,9 +148,11 @@ class Dashboard:
         return self.run.policy.build(self.space)
 
     def _take_snapshot(self, coordinator: Coordinator) -> Snapshot:
-        slots, words = {}, self.vocabulary
+        slots = {}
+        words = self.vocabulary
         for name, slot in sorted(coordinator.slots.items()):
-            request, frame = slot.request, slot.frame
+            request = slot.request
+            frame = slot.frame
             if frame is None:
                 continue
             action = None

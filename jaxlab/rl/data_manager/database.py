@@ -64,7 +64,8 @@ class Database:
     """A database connection for one thread; create it with `connect`."""
 
     def __init__(self, address: str, schema: str) -> None:
-        self.address, self.schema = address, schema
+        self.address = address
+        self.schema = schema
         self.is_postgres = address.startswith("postgresql://")
         self.retry_timeout = 0.0
         """Seconds for which `retry` waits for an unavailable server."""
@@ -83,7 +84,8 @@ class Database:
         if self._current is not None:
             yield self._current
             return
-        tx, txid = self.retry(self._begin), None
+        tx = self.retry(self._begin)
+        txid = None
         self._current = tx
         try:
             yield tx
@@ -112,7 +114,9 @@ class Database:
         """
         if self._current is not None:
             return work()
-        first_failure, delay, logged = None, 0.05, not self.log_retries
+        first_failure = None
+        delay = 0.05
+        logged = not self.log_retries
         while True:
             try:
                 return work()
@@ -204,7 +208,8 @@ class Transaction:
     """Executes statements within an open transaction."""
 
     def __init__(self, cursor: Any, is_postgres: bool) -> None:
-        self._cursor, self._is_postgres = cursor, is_postgres
+        self._cursor = cursor
+        self._is_postgres = is_postgres
         self._has_writes = False
         self.skip_locked = " FOR UPDATE SKIP LOCKED" if is_postgres else ""
         """Suffix for a SELECT whose rows no concurrent transaction may claim."""

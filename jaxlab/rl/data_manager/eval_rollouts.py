@@ -31,7 +31,8 @@ class MonitoringRollouts:
     """Schedules monitoring rollouts and tracks their rewards."""
 
     def __init__(self, run: RLRun, clock: Callable[[], float] = time.monotonic) -> None:
-        self.run, self._clock = run, clock
+        self.run = run
+        self._clock = clock
         self.rewards = {task: deque(maxlen=SUCCESS_WINDOW) for task in run.envs.tasks}
         self._count = 0
         self._unfinished: set[int] = set()
@@ -44,13 +45,15 @@ class MonitoringRollouts:
         now = self._clock()
         if self._unfinished or now < self._idle_until:
             return []
-        tasks, envs = self.run.envs.tasks, self.run.envs
+        tasks = self.run.envs.tasks
+        envs = self.run.envs
         requests = []
         for _ in range(max(EPISODES_PER_ROUND, len(tasks))):
             self._count += 1
             task = tasks[self._count % len(tasks)]
             rng = Random(f"{self.run.seed}/trial/{self._count}")
-            seed, rollout = rng.randrange(FIRST_EVAL_SEED), -1 - self._count
+            seed = rng.randrange(FIRST_EVAL_SEED)
+            rollout = -1 - self._count
             requests.append(
                 RolloutRequest(rollout, -1, task, seed, envs.max_steps, False)
             )

@@ -98,7 +98,8 @@ def plan_group(
         )
     plan = []
     for _ in range(size):
-        draw, cap = rng.random(), max_steps
+        draw = rng.random()
+        cap = max_steps
         if curation.dynamic_length:
             cap = length_cap(
                 stats.longest, max_steps, draw=draw, probe_share=curation.probe_share
@@ -149,7 +150,8 @@ class RolloutScheduler:
     """Starts groups of rollouts. All persistent state is in the store."""
 
     def __init__(self, run: RLRun, store: Store) -> None:
-        self.run, self.store = run, store
+        self.run = run
+        self.store = store
         self.started = queries.started_group_counts(store.database)
         self.latest: ModelVersion | None = None
 
@@ -162,7 +164,8 @@ class RolloutScheduler:
         """Starts as many groups as capacity allows, and returns their rollouts."""
         requests: list[RolloutRequest] = []
         started = dict(self.started)
-        mode, max_lag = self.run.rollout.mode, self.run.rollout.max_lag
+        mode = self.run.rollout.mode
+        max_lag = self.run.rollout.max_lag
         rows = queries.pending_groups(self.store.database)
         # Read second, so that it includes any update that has consumed pending groups.
         self.latest = queries.latest_version(self.store.database)

@@ -157,7 +157,8 @@ class Store:
         self, trajectory: Trajectory, path: str, sha256: str, experience: int | None
     ) -> bool:
         """Writes a trajectory's rows (the second half of `put`)."""
-        traj, rollout = trajectory, trajectory.id
+        traj = trajectory
+        rollout = trajectory.id
         steps = [
             (rollout, i, int(traj.version[i]), int(traj.worker[i]), int(mask.sum()))
             + (float(traj.logp[i][mask].sum()), float(traj.entropy[i][mask].mean()))

@@ -128,7 +128,8 @@ def stack_steps(steps: Sequence[Step], **fields: Any) -> Trajectory:
         return np.stack([np.asarray(getattr(step, name), dtype) for step in steps])
 
     if steps[0].instruction is not None:
-        ids, texts = stack("instruction", np.int32), tuple(s.text for s in steps)
+        ids = stack("instruction", np.int32)
+        texts = tuple(s.text for s in steps)
         fields = {"instruction": ids[0], "text": texts[0]} | fields
         if len(set(texts)) > 1 or (ids != ids[:1]).any():
             fields |= {"instructions": ids, "texts": texts}
@@ -338,7 +339,8 @@ def collate(
     lag = [np.where(traj.version < 0, 0, version - traj.version) for _, traj in flat]
     history = None
     if screens > 1:
-        offsets, starts = np.arange(1 - screens, 1), np.cumsum([0, *map(_length, flat)])
+        offsets = np.arange(1 - screens, 1)
+        starts = np.cumsum([0, *map(_length, flat)])
         positions = [
             np.arange(traj.length)[:, None] + offsets[None] for _, traj in flat
         ]
@@ -375,7 +377,8 @@ def gather_history(subset: Batch, batch: Batch) -> Batch:
     """
     if subset.seen is None:
         return subset
-    previous, valid = subset.seen[:, :-1], subset.seen[:, :-1, None] >= 0
+    previous = subset.seen[:, :-1]
+    valid = subset.seen[:, :-1, None] >= 0
     actions = (batch.tokens[previous] + 1) * (batch.mask[previous] & valid) - 1
     return subset._replace(
         images=ObservationHistory(batch.images[subset.seen], actions), seen=None

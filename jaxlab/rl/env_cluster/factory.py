@@ -18,7 +18,8 @@ def make_env(envs: Envs) -> Any:
 
     Raises ConfigError if the id is unknown, or its spaces are unsupported.
     """
-    arguments, first_task = envs.arguments, envs.tasks[0]
+    arguments = envs.arguments
+    first_task = envs.tasks[0]
     try:
         env = make_adapted_env(
             envs.id, arguments, first_task, envs.size, envs.returns, envs.tokens

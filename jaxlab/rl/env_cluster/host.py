@@ -56,7 +56,8 @@ class StateTimer:
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
-        self.state, self.since = "down", clock()
+        self.state = "down"
+        self.since = clock()
         self._totals = dict.fromkeys(SLOT_STATES, 0.0)
 
     def enter(self, state: str) -> float:
@@ -64,7 +65,8 @@ class StateTimer:
         now = self._clock()
         seconds = now - self.since
         self._totals[self.state] += seconds
-        self.state, self.since = state, now
+        self.state = state
+        self.since = now
         return seconds
 
     def totals(self) -> dict[str, float]:
@@ -77,7 +79,8 @@ class EnvSlot:
     """One environment and the thread that drives it."""
 
     def __init__(self, spec: HostSpec, index: int) -> None:
-        self.spec, self.name = spec, f"{spec.name}/{index}"
+        self.spec = spec
+        self.name = f"{spec.name}/{index}"
         self.timer = StateTimer()
         self.abandoned = threading.Event()
         self.episodes = self.steps = 0
@@ -114,7 +117,8 @@ class EnvSlot:
         self.rollout = -1
 
     def _close(self) -> None:
-        env, self.env = self.env, None
+        env = self.env
+        self.env = None
         try:
             if env is not None:
                 env.close()
@@ -125,13 +129,17 @@ class EnvSlot:
         self.timer.enter("wait_task")
         request = self._request(channel, "run", {"kind": "free"})
         self.rollout = request["rollout"]
-        started, start_time = time.time(), time.monotonic()
+        started = time.time()
+        start_time = time.monotonic()
         self.timer.enter("reset")
         task = {"task": request["task"]}
         observation, _ = self.env.reset(seed=request["seed"], options=task)
         observation = copy_observation(observation)
         steps: list[Step] = []
-        reward, terminated, truncated, info = 0.0, False, False, {}
+        reward = 0.0
+        terminated = False
+        truncated = False
+        info = {}
         # An episode too long to store is truncated and scored in its current state.
         max_steps = min(request["cap"], max_storable_steps(observation["image"]))
         while not terminated and not truncated and len(steps) < max_steps:
@@ -202,7 +210,8 @@ class EnvSlot:
         steps: list[Step],
         observation: dict[str, Any],
     ) -> dict[str, Any]:
-        t, history = len(steps), steps[max(len(steps) - self.spec.screens + 1, 0) :]
+        t = len(steps)
+        history = steps[max(len(steps) - self.spec.screens + 1, 0) :]
         body = {
             "kind": "act",
             "rollout": request["rollout"],

@@ -120,9 +120,11 @@ def run_rollouts(
         for index, slot in enumerate(slots):
             if slot is None:
                 continue
-            tokens, text = sampled.tokens[index], slot.observation["text"]
+            tokens = sampled.tokens[index]
+            text = slot.observation["text"]
             action = to_env_action(envs[index], policy.action(tokens), text)
-            logp, entropy = sampled.logp[index], sampled.entropy[index]
+            logp = sampled.logp[index]
+            entropy = sampled.entropy[index]
             _record_step(slot, tokens, logp, entropy, version, temperature)
             observation, reward, terminated, truncated, info = envs[index].step(action)
             observation = copy_observation(observation)
@@ -164,12 +166,16 @@ def _run_expert_episode(
     vocab_size = int(env.action_space["token"].n)  # pyright: ignore
     observation, _ = env.reset(seed=spec.seed, options={"task": spec.task})
     slot = ActiveEpisode(spec, copy_observation(observation), [])
-    terminated, truncated, total, info = False, False, 0.0, {}
+    terminated = False
+    truncated = False
+    total = 0.0
+    info = {}
     while not (terminated or truncated) and len(slot.steps) < spec.limit:
         expert = expert_action(env)
         if expert is None and not (slot.steps and supports_done(env)):
             break
-        action, text = expert, slot.observation["text"]
+        action = expert
+        text = slot.observation["text"]
         if action is None and decode_page(text) is not None:
             action = ElementAction("finish")
         if not isinstance(action, ElementAction):

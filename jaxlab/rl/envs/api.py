@@ -288,7 +288,8 @@ def score_episode(
     if not ended:
         last_reward, info = _end_episode(env, info)
         episode_return += last_reward
-    reward, flag = clip_return(episode_return), find_number(SUCCESS_KEYS, info)
+    reward = clip_return(episode_return)
+    flag = find_number(SUCCESS_KEYS, info)
     if flag is not None and reward == float(flag < 1):
         return clip_return(flag), info
     return reward, info

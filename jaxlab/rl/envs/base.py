@@ -82,13 +82,19 @@ class BrowserEnv(gymnasium.Env[dict[str, Any], dict[str, Any]]):
             raise ValueError(f"render_mode {render_mode!r} must be rgb_array or None")
         if words < 1:
             raise ValueError(f"words {words} must be at least 1")
-        self.task, self.max_steps, self.render_mode = task, max_steps, render_mode
-        (self.height, self.width), self.words = size, words
+        self.task = task
+        self.max_steps = max_steps
+        self.render_mode = render_mode
+        (self.height, self.width) = size
+        self.words = words
         self.observation_space = observation_space(
             self.height, self.width, len(VOCABULARY), words, MAX_CHARACTERS
         )
         self.action_space = action_space(len(VOCABULARY))
-        self.seed, self.text, self.outcome, self.raw_reward = -1, "", "none", 0.0
+        self.seed = -1
+        self.text = ""
+        self.outcome = "none"
+        self.raw_reward = 0.0
         self.actions = 0
         self._image = np.zeros((self.height, self.width, 3), np.uint8)
 
@@ -99,7 +105,10 @@ class BrowserEnv(gymnasium.Env[dict[str, Any], dict[str, Any]]):
     def _start_episode(self, seed: int | None) -> None:
         if seed is None:
             seed = int(self.np_random.integers(2**31))
-        self.seed, self.outcome, self.raw_reward, self.actions = seed, "", 0.0, 0
+        self.seed = seed
+        self.outcome = ""
+        self.raw_reward = 0.0
+        self.actions = 0
 
     def _set_instruction(self, utterance: object, quote_pattern: str = r"$^") -> None:
         self.text = sanitize_instruction(utterance, quote_pattern)

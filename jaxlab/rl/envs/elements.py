@@ -123,10 +123,12 @@ def list_actions(page: Page) -> list[ElementAction]:
     actions = [ElementAction(kind) for kind in ("finish", *page.scrolls)]
     for element in page.elements:
         if element.options:
-            kind, choices = "select", element.options
+            kind = "select"
+            choices = element.options
         else:
             actions.append(ElementAction("click", element.id))
-            kind, choices = "type", page.values if "editable" in element.state else ()
+            kind = "type"
+            choices = page.values if "editable" in element.state else ()
         actions += [ElementAction(kind, element.id, i) for i in range(len(choices))]
     return actions
 

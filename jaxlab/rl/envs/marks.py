@@ -51,7 +51,8 @@ def to_display_image(image: np.ndarray, text: str) -> np.ndarray:
     scale = max(_MIN_WIDTH // width, 1)
     canvas = Image.new("RGB", (scale * width, scale * height), "white")
     labels = [e.value or e.name or e.hint for e in page.elements]
-    draw, font = ImageDraw.Draw(canvas), load_font(12 + 2 * scale, "".join(labels))
+    draw = ImageDraw.Draw(canvas)
+    font = load_font(12 + 2 * scale, "".join(labels))
     for element, label in zip(page.elements, labels, strict=True):
         left, top, right, bottom = box = _scale_box(element, canvas.size)
         draw.rectangle(box, "#90caf9" if "checked" in element.state else "#eeeeee")

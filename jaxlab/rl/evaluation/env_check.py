@@ -83,7 +83,8 @@ def _check_reset(
     """Reports the task's instruction, and checks the first observation."""
     start = time.monotonic()
     observation, _ = env.reset(seed=seed, options={"task": task})
-    seconds, first = time.monotonic() - start, copy_observation(observation)
+    seconds = time.monotonic() - start
+    first = copy_observation(observation)
     text = first["text"]
     scenes.append(Scene(first["image"], text, None, first["instruction"]))
     hint = "; if the goal varies and the image does not show it, return it in info"
@@ -144,7 +145,8 @@ def _check_episodes(
                 shown, _ = _read_instruction(env, scene)
                 yield True, f"{task}: new instruction for action {number}: {shown!r}"
                 break
-        inner, (low, high) = env.unwrapped, envs.returns
+        inner = env.unwrapped
+        (low, high) = envs.returns
         if not isinstance(inner, ScreenAdapter):
             continue
         flag = find_number(SUCCESS_KEYS, inner.info, inner.inner_observation)
@@ -160,7 +162,8 @@ def _check_episodes(
 def _check_action_count(envs: Envs, scenes: list[Scene]) -> tuple[bool, str]:
     pages = [decode_page(scene.text) for scene in scenes]
     most = max(len(list_actions(page)) for page in pages if page)
-    fits, line = most <= envs.max_actions, f"pages have up to {most} valid actions"
+    fits = most <= envs.max_actions
+    line = f"pages have up to {most} valid actions"
     return fits, line + ("" if fits else f"; raise envs.max_actions {envs.max_actions}")
 
 
@@ -169,7 +172,8 @@ def _read_instruction(env: gymnasium.Env, scene: Scene) -> tuple[str, int]:
     if page := decode_page(scene.text):
         return page.instruction, 0
     assert scene.instruction is not None
-    text, ids = scene.text, [int(i) for i in scene.instruction if i != PAD]
+    text = scene.text
+    ids = [int(i) for i in scene.instruction if i != PAD]
     if isinstance(env, TokenizeInstruction):
         needed = len(env.tokenizer.encode(text))
         return env.tokenizer.decode([i - 1 for i in ids]), needed

@@ -149,12 +149,14 @@ def evaluate(
             if episode.outcome != "crash":
                 return env, episode, scenes
             _close(env)
-            env, error = None, episode.error
+            env = None
+            error = episode.error
         return None, Episode(name, task, seed, False, 0.0, 0, "crash", 0.0, error), None
 
     def run_job(job: tuple[str, str, Sequence[int]]) -> list[Episode]:
         name, task, chunk_seeds = job
-        episodes, env = [], None
+        episodes = []
+        env = None
         render = gallery is not None and name == actors[0]
         try:
             for seed in chunk_seeds:
@@ -227,7 +229,8 @@ def build_actor(policy: Policy, params: Any) -> Actor:
             return Greedy()
 
         def act(self, observation: dict[str, Any]) -> Any:
-            image, instruction = observation["image"], observation["instruction"]
+            image = observation["image"]
+            instruction = observation["instruction"]
             if policy.encode is not None:
                 image = policy.encode(params, image[None])[0]
             inputs = build_image_input(policy, image, self.history)
@@ -283,7 +286,8 @@ def evaluate_run(
     needs_own_env = run.envs.elements or "held_out" in run.envs.arguments
     independent_env = None if needs_own_env else EVAL_ENVS.get(run.envs.id)
     env_id = env or independent_env or run.envs.id
-    actor, latest = None, None
+    actor = None
+    latest = None
     with kill_children_on_exit(), contextlib.ExitStack() as stack:
         train_env = make_env(run.envs)
         stack.callback(_close, train_env)
@@ -407,14 +411,18 @@ def run_episode(
     An exception of the environment gives the outcome "crash"; the actor's is raised.
     """
     rng = Random(f"{task}/{seed}")
-    start, steps = time.monotonic(), 0
+    start = time.monotonic()
+    steps = 0
     info: Mapping[str, Any] = {}
-    total_reward, done, stuck = 0.0, False, False
+    total_reward = 0.0
+    done = False
+    stuck = False
     if hasattr(actor, "begin"):  # a stateful actor starts each episode afresh
         actor = actor.begin()  # pyright: ignore
     try:
         with _as_crash():
-            options, swap = {"task": task, "shuffled": name == "shuffled"}, {}
+            options = {"task": task, "shuffled": name == "shuffled"}
+            swap = {}
             if name == "swapped":
                 other = copy_observation(env.reset(seed=seed ^ 1, options=options)[0])
                 swap = {"image": other["image"]}
@@ -441,7 +449,8 @@ def run_episode(
         return Episode(
             name, task, seed, False, 0.0, steps, "crash", seconds, str(error)
         )
-    flag, seconds = find_number(SUCCESS_KEYS, info), time.monotonic() - start
+    flag = find_number(SUCCESS_KEYS, info)
+    seconds = time.monotonic() - start
     success = (reward if flag is None else flag) >= 1
     outcome = str(done and info.get("outcome") or ("solved" if success else "failed"))
     outcome = "stuck" if stuck and not reward else outcome
@@ -480,7 +489,8 @@ def _choose_action(
 
 
 def _make_scene(env: Any, observation: dict[str, Any], action: Any) -> Scene:
-    image, text = observation["image"], observation["text"]
+    image = observation["image"]
+    text = observation["text"]
     if isinstance(action, ImageGesture):
         words = getattr(env.unwrapped, "vocabulary", ())
         action = to_display_action(action.gesture, text, image, words)

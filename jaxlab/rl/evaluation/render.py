@@ -31,7 +31,9 @@ TILE_WIDTH, TILES_PER_ROW = 260, 6
 """Approximate width of a screenshot in pixels, and screenshots per row."""
 GAP, FONT_SIZE = 14, 15
 """Spacing between screenshots and font size, in pixels."""
-TEXT_COLOR, BACKGROUND, MARK_COLOR = (20, 20, 20), (255, 255, 255), (255, 0, 160)
+TEXT_COLOR = (20, 20, 20)
+BACKGROUND = (255, 255, 255)
+MARK_COLOR = (255, 0, 160)
 
 END_CAPTIONS = {"limit": "truncated: step limit", "stuck": "no action available"}
 

@@ -127,7 +127,8 @@ def verify_report(folder: str | Path, address: str | None = None) -> dict[str, A
         report = json.loads((folder / "eval" / "report.json").read_text())
         lines = (folder / "eval" / "episodes.jsonl").read_text().splitlines()
         episodes = [Episode(**json.loads(line)) for line in lines]
-        weights, success = report["weights"], report["success"]
+        weights = report["weights"]
+        success = report["success"]
     except FileNotFoundError:
         raise UserError(f"{folder} has no evaluation yet: run one first") from None
     except (ValueError, TypeError, KeyError) as error:

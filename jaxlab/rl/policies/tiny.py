@@ -43,7 +43,8 @@ def build(width: int, space: Any) -> Policy:
     def logits(params: Params, images: Array, instruction: Array) -> tuple[Array, ...]:
         batch, h, w, _ = images.shape
         patches = images.reshape(batch, GRID, h // GRID, GRID, w // GRID, 3) / 255.0
-        mean, std = patches.mean((2, 4)), patches.std((2, 4))
+        mean = patches.mean((2, 4))
+        std = patches.std((2, 4))
         cells = jnp.concatenate([mean, std, jnp.ones_like(mean[..., :1])], -1)
         is_word = (instruction > 0)[..., None]
         query = (params["words"][instruction] * is_word).sum(1)
@@ -95,7 +96,8 @@ def build(width: int, space: Any) -> Policy:
 
 def _score(kinds: Array, cells: Array, tokens: Array) -> tuple[jax.Array, jax.Array]:
     """Returns the log-probability and entropy of each token, both [batch, 2]."""
-    logp, entropy = [], []
+    logp = []
+    entropy = []
     for position, logits in enumerate((kinds, cells)):
         log_probs = jax.nn.log_softmax(logits)
         chosen = jnp.maximum(tokens[:, position], 0)

@@ -30,7 +30,9 @@ def cache_features(policy: Policy, folder: Path | None = None) -> Policy:
 
     The cache is in `folder`, where processes can share it; None: in memory.
     """
-    encode, memory, lock = policy.encode, dict[str, np.ndarray](), threading.Lock()
+    encode = policy.encode
+    memory = dict[str, np.ndarray]()
+    lock = threading.Lock()
     if encode is None:
         return policy
 
@@ -71,7 +73,8 @@ def calibrate_policy(run: RLRun, policy: Policy, params: Any) -> Any:
     """Applies `policy.calibrate`, if any, to the first screens of training episodes."""
     if policy.calibrate is None or policy.encode is None:
         return params
-    rng, features = Random(f"{run.seed}/calibration"), []
+    rng = Random(f"{run.seed}/calibration")
+    features = []
     with contextlib.closing(make_env(run.envs)) as env:
         for task in run.envs.tasks:
             images = [

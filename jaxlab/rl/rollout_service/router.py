@@ -140,7 +140,8 @@ class Router:
         worker = self.workers.get(name)
         if worker is None:
             return []
-        worker.version, worker.loading = version, None
+        worker.version = version
+        worker.loading = None
         return self._sync_weights() + self.dispatch()
 
     def publish(self, version: ModelVersion) -> list[OutgoingMessage]:

@@ -42,14 +42,18 @@ def save_weights(path: Path, params: optax.Params, frozen: str | None = None) ->
         params: arrays with any sharding; None for those in `FROZEN_FILE`.
         frozen: the SHA-256 of `FROZEN_FILE` in the same folder, if it has the others.
     """
-    shards, size = [{}], 0
+    shards = [{}]
+    size = 0
     for name, x in _flatten(params).items():
         if size and size + x.nbytes > MAX_SHARD_BYTES:
-            shards, size = [*shards, {}], 0
-        shards[-1][name], size = x, size + x.nbytes
+            shards = [*shards, {}]
+            size = 0
+        shards[-1][name] = x
+        size = size + x.nbytes
     parts = {} if frozen is None else {FROZEN_FILE: frozen}
     if len(shards) > 1:
-        parts, shards = parts | _write_shards(path, shards), [{}]
+        parts = parts | _write_shards(path, shards)
+        shards = [{}]
     arrays = jax.tree.map(gather_to_host, shards[0])
     return broadcast_from_process_0(lambda: _write_file(path, arrays, parts))
 

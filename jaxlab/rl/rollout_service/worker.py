@@ -53,11 +53,15 @@ def worker_main(
         load = partial(load_weights, cache={})
     server = PolicyServer(spec)
     params: Any = None
-    version, parent = NO_WEIGHTS, os.getppid()
-    busy, served, batches = 0.0, 0, 0
+    version = NO_WEIGHTS
+    parent = os.getppid()
+    busy = 0.0
+    served = 0
+    batches = 0
     with messages.connect(spec.keys) as channel:
         channel.send("serve", {"name": spec.name, "pid": os.getpid()})
-        last_beat, silent = time.monotonic(), 0.0
+        last_beat = time.monotonic()
+        silent = 0.0
         queue: deque[dict[str, Any]] = deque()
         to_load: dict[str, Any] | None = None
         while True:
@@ -87,7 +91,8 @@ def worker_main(
                 for response in server(params, batch, version):
                     channel.send("acted", {"name": spec.name, **response})
                 busy += time.monotonic() - start
-                served, batches = served + size, batches + 1
+                served = served + size
+                batches = batches + 1
             if to_load is not None and not queue:  # earlier requests go first
                 path = f"{spec.run.out}/{to_load['path']}"
                 try:
@@ -109,8 +114,10 @@ class PolicyServer:
         from jaxlab.training.program import use_compilation_cache
 
         use_compilation_cache()
-        run, self.index = spec.run, spec.index
-        self.buckets, self.space = run.rollout.buckets, spec.space
+        run = spec.run
+        self.index = spec.index
+        self.buckets = run.rollout.buckets
+        self.space = spec.space
         self.policy = cache_features(
             run.policy.build(spec.space), Path(run.out) / "features"
         )
@@ -118,7 +125,8 @@ class PolicyServer:
         self.compiled = False
         devices = jax.local_devices()  # the trainer uses the first ones
         self.device = devices[-1 - self.index % len(devices)]
-        root, policy = jax.random.key(run.seed), self.policy
+        root = jax.random.key(run.seed)
+        policy = self.policy
         self.temperature = temperature = float(run.rollout.temperature)
 
         def derive_keys(ids: jax.Array) -> jax.Array:
@@ -138,7 +146,8 @@ class PolicyServer:
             state = jax.tree.map(lambda *rows: jnp.concatenate(rows), *states)
             return policy.decode(params, state, derive_keys(ids), temperature)
 
-        self._act, self._decode = jax.jit(act), jax.jit(decode)
+        self._act = jax.jit(act)
+        self._decode = jax.jit(decode)
         self._prefilled: dict[bytes, Any] = {}
         self._prefilled_params: Any = None
         if policy.prefill is not None:
@@ -148,7 +157,8 @@ class PolicyServer:
 
     def _build_input(self, params: optax.Params, request: dict[str, Any]) -> Any:
         """Returns a request's screenshots, or their features if the policy has any."""
-        image, history = request["image"], request.get("before", ())
+        image = request["image"]
+        history = request.get("before", ())
         if (encode := self.policy.encode) is not None:
             image = encode(params, image[None])[0]
             history = [(encode(params, x[None])[0], tokens) for x, tokens in history]
@@ -159,7 +169,8 @@ class PolicyServer:
     ) -> Any:
         """Returns a prompt's state; keeps the latest ones until the weights change."""
         if params is not self._prefilled_params:
-            self._prefilled, self._prefilled_params = {}, params
+            self._prefilled = {}
+            self._prefilled_params = params
         prompt = stack_image_inputs([image]), instruction[None]
         content = b"".join(x.tobytes() for x in jax.tree.leaves(prompt))
         digest = hashlib.sha256(content).digest()

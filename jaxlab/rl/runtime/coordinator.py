@@ -79,12 +79,14 @@ class Coordinator:
     """Routes messages between env hosts, rollout workers, trainer and store writer."""
 
     def __init__(self, run: RLRun, channel: messages.Channel) -> None:
-        self.run, self.channel = run, channel
+        self.run = run
+        self.channel = channel
         self.router = Router(run.rollout.sync)
         self.store_writer = StoreWriter(run)
         self.monitoring = MonitoringRollouts(run)
         self.slots: dict[str, SlotState] = {}
-        self.hosts, self.workers = Counters(), Counters()
+        self.hosts = Counters()
+        self.workers = Counters()
         self.manual_slots: dict[str, tuple[bytes, dict[str, Any]] | None] = {}
         """Slots that the user has taken over, each with its pending action request."""
         self.paused: set[str] = set()
@@ -195,7 +197,8 @@ class Coordinator:
         self.channel.send("stored", {"rollout": rollout}, peer)
 
     def _on_died(self, peer: bytes, body: dict[str, Any]) -> None:
-        self.env_crashes, self.last_env_error = self.env_crashes + 1, str(body["error"])
+        self.env_crashes = self.env_crashes + 1
+        self.last_env_error = str(body["error"])
         slot = self.slots.get(body["slot"])
         request = slot.request if slot is not None else None
         if slot is None or request is None:
@@ -243,7 +246,8 @@ class Coordinator:
         """Releases the held requests once every running environment has sent one."""
         running = sum(slot.request is not None for slot in self.slots.values())
         if self._held and len(self._held) >= running:
-            held, self._held = self._held, {}
+            held = self._held
+            self._held = {}
             for peer, body in held.values():
                 self._send(self.router.submit(peer, body))
 
@@ -256,7 +260,8 @@ class Coordinator:
     def _on_acted(self, peer: bytes, body: dict[str, Any]) -> None:
         self.num_actions += 1
         for slot in self.slots.values():
-            request, frame = slot.request, slot.frame
+            request = slot.request
+            frame = slot.frame
             if request is not None and request.rollout == body["rollout"] and frame:
                 slot.frame = frame._replace(action=body["action"])
         self._send(self.router.complete(body["name"], body))
@@ -355,7 +360,8 @@ class Coordinator:
                     self.queue = [
                         t for t in self.queue if not is_monitoring_rollout(t.rollout)
                     ]
-                self.version, self._first_group = item.version, math.inf
+                self.version = item.version
+                self._first_group = math.inf
                 self._send(self.router.publish(item))
             elif kind == "paused":
                 self.paused = item

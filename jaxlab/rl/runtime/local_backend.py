@@ -21,8 +21,10 @@ from typing import Any
 from jaxlab.errors import UserError
 from jaxlab.system.process_tree import kill_children_on_exit
 
-RESTART_DELAY_S, MAX_RESTART_DELAY_S = 0.5, 30.0
-CRASH_WINDOW_S, MAX_CRASHES = 60.0, 5
+RESTART_DELAY_S = 0.5
+MAX_RESTART_DELAY_S = 30.0
+CRASH_WINDOW_S = 60.0
+MAX_CRASHES = 5
 MIN_UPTIME_S = 3.0
 USER_ERROR_CODE = 2
 """Exit code after an error that the user has to fix."""
@@ -66,11 +68,13 @@ class Backend(ABC):
 
     def poll(self) -> list[str]:
         """Starts the processes that are due, and returns those that have just died."""
-        now, died = time.monotonic(), []
+        now = time.monotonic()
+        died = []
         for process in self.processes.values():
             code = None if process.handle is None else self.code(process.handle)
             if code is not None:
-                process.code, process.handle = code, None
+                process.code = code
+                process.handle = None
                 if code >= 0 or now - process.start_at < MIN_UPTIME_S:
                     process.deaths.append(now)
                 while process.deaths and now - process.deaths[0] > CRASH_WINDOW_S:
@@ -79,7 +83,8 @@ class Backend(ABC):
                 died.append(process.name)
             if process.handle is None and now >= process.start_at:
                 process.handle = self.start(process)
-                process.start_at, process.starts = now, process.starts + 1
+                process.start_at = now
+                process.starts = process.starts + 1
         return died
 
     def stop(self, seconds: float, listen: Callable[[], None] = lambda: None) -> None:

@@ -5,13 +5,11 @@ from collections import deque
 from collections.abc import Mapping
 from typing import NamedTuple
 
-START, EXPERT, CLONING, LEARNING, EVALUATION = (
-    "startup",
-    "expert demonstrations",
-    "behavior cloning",
-    "reinforcement learning",
-    "evaluation",
-)
+START = "startup"
+EXPERT = "expert demonstrations"
+CLONING = "behavior cloning"
+LEARNING = "reinforcement learning"
+EVALUATION = "evaluation"
 LOG_INTERVAL_S = 30.0
 """Time between progress lines when the output is not a terminal."""
 ETA_WINDOW = 50
@@ -56,7 +54,8 @@ class ProgressTracker:
         """Returns the estimated seconds left in the current phase; None if unknown."""
         if not self._updates:
             return None
-        (first_time, first), (last_time, last) = self._updates[0], self._updates[-1]
+        (first_time, first) = self._updates[0]
+        (last_time, last) = self._updates[-1]
         if last == first or last_time <= first_time:
             return None
         remaining = self.totals[self.current] - last
@@ -66,7 +65,8 @@ class ProgressTracker:
     def phases(self, at: float) -> list[Phase]:
         """Returns a snapshot of every phase."""
         names = list(self.totals)
-        current, phases = names.index(self.current), []
+        current = names.index(self.current)
+        phases = []
         for index, (name, total) in enumerate(self.totals.items()):
             active = index == current
             done = self.done if active else total if index < current else 0

@@ -49,7 +49,8 @@ class StoreWriter:
         store.requeue()
         self.outbox.put(("tickets", (scheduler.version, store.queued())))
         self.outbox.put(("paused", queries.paused_tasks(store.database)))
-        last_plan, last_prune = 0.0, time.monotonic()
+        last_plan = 0.0
+        last_prune = time.monotonic()
         while True:
             items = self._drain_inbox()
             self._write(store, pool, items)

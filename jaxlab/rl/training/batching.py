@@ -35,21 +35,25 @@ def sort_by_prompt(batch: Batch, block: int, pad: Callable[[int], int]) -> Batch
     A prompt is the instruction, the screen and its history. Blocks are filled up with
     padding that repeats their prompt, and the batch to at least `pad(steps)`.
     """
-    screen, by_prompt = find_distinct_screens(batch)[1], defaultdict(list)
+    screen = find_distinct_screens(batch)[1]
+    by_prompt = defaultdict(list)
     for step in np.flatnonzero(batch.group >= 0):
         past = np.zeros(0, int) if batch.seen is None else batch.seen[step, :-1]
         past = past[past >= 0]
         history = screen[past], batch.tokens[past], batch.mask[past]
         prompt = screen[step], batch.instruction[step], *history
         by_prompt[tuple(x.tobytes() for x in prompt)].append(step)
-    order, real = [], []
+    order = []
+    real = []
     for steps in by_prompt.values():
         real += range(len(order), len(order) + len(steps))
         order += steps + steps[:1] * (-len(steps) % block)
     size = pad(len(order))
     order = np.array(order + order[:1] * (size + -size % block - len(order)))
-    is_real, position = np.zeros(len(order), bool), np.zeros(len(screen), np.int32)
-    is_real[real], position[order[real]] = True, real
+    is_real = np.zeros(len(order), bool)
+    position = np.zeros(len(screen), np.int32)
+    is_real[real] = True
+    position[order[real]] = real
     result = jax.tree.map(lambda x: x[order], batch)
     seen = result.seen
     return result._replace(

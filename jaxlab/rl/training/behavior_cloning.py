@@ -43,7 +43,9 @@ from jaxlab.training.loop.hosts import check_agreement
 FOLDER = "imitation"
 FORMAT_VERSION = 1
 """Version of the folder's format; data of another version is regenerated."""
-SAVE_INTERVAL_S, OFFER_INTERVAL_S, REPORT_INTERVAL_S = 30.0, 10.0, 0.5
+SAVE_INTERVAL_S = 30.0
+OFFER_INTERVAL_S = 10.0
+REPORT_INTERVAL_S = 0.5
 OVERHEAD_RATIO = 20
 """Saving and offering weights each take at most 1 / this of the wall time."""
 LOG_EVERY = 20
@@ -76,7 +78,8 @@ def run_behavior_cloning(
     send("trained", {"step": -run.cloning.updates - 1, "shown": 0, "expert": {}})
     offer = partial(_offer_weights, run, publisher or Publisher(run), send)
     offer(params, -run.cloning.updates - 1)
-    demos, is_first = [], jax.process_index() == 0
+    demos = []
+    is_first = jax.process_index() == 0
     if is_first:
         demos = list(_collect(run, policy, store, send, stopped))
         store.record_problems(demos)
@@ -104,11 +107,13 @@ def _collect(
     run: RLRun, policy: Policy, store: Store, send: SendFn, stopped: Callable[[], bool]
 ) -> Iterator[Trajectory]:
     """Yields the expert's episodes and seeds the experience pool with successes."""
-    config, per_task = run.cloning, run.curation.per_task
+    config = run.cloning
+    per_task = run.curation.per_task
     tasks = config.tasks or run.envs.tasks
     fills_pool = run.curation.experience and jax.process_index() == 0
     pool_quota = dict.fromkeys(tasks, per_task if fills_pool else 0)
-    rewards, last_report = defaultdict(list), 0.0
+    rewards = defaultdict(list)
+    last_report = 0.0
     with contextlib.ExitStack() as stack:
         envs = [
             stack.enter_context(contextlib.closing(make_env(run.envs)))
@@ -148,7 +153,8 @@ def _train(
     stopped: Callable[[], bool],
     offer: Callable[[optax.Params, int], None],
 ) -> optax.Params:
-    first, last = 0, run.cloning.updates
+    first = 0
+    last = run.cloning.updates
     folder = Path(run.out) / FOLDER / f"state-{_cache_keys(run)[1]}"
     with checkpoint.open_checkpoints(folder, keep_last=1, keep_best=0) as checkpoints:
 
@@ -165,7 +171,8 @@ def _train(
         save_throttle = Throttle(SAVE_INTERVAL_S)
         offer_throttle = Throttle(OFFER_INTERVAL_S)
         for num_updates, (state, metrics) in enumerate(updates, 1):
-            update, params = first + num_updates, full_params(state)
+            update = first + num_updates
+            params = full_params(state)
             step = update - last - 1
             if update % LOG_EVERY == 0 or update == last:
                 values = {name: float(metrics[name]) for name in ("loss", "entropy")}

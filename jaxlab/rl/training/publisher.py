@@ -19,7 +19,8 @@ class Publisher:
     """Writes the files of `weight_store`; all trainer processes call it together."""
 
     def __init__(self, run: RLRun) -> None:
-        self.folder, self.dtype = Path(run.out), run.rollout.dtype
+        self.folder = Path(run.out)
+        self.dtype = run.rollout.dtype
         self.frozen_path = self.folder / "weights" / FROZEN_FILE
         self.frozen_sha256: str | None = None
         """The checksum of the frozen weights, once they are stored."""

@@ -52,7 +52,8 @@ def join_trainers(run: RLRun, index: int, attempt: str, main_address: str) -> No
         write_text(path, _find_free_address(main_address))
     while path.name not in os.listdir(path.parent):  # NFS may cache a failed `exists`
         time.sleep(0.05)
-    address, count = path.read_text(), count_trainer_devices(run)
+    address = path.read_text()
+    count = count_trainer_devices(run)
     first = index * count if run.engine == "local" else 0  # Ray hides the other GPUs
     os.environ["JAX_LOCAL_DEVICE_IDS"] = ",".join(map(str, range(first, first + count)))
     os.environ["JAX_COORDINATOR_BIND_ADDRESS"] = address
@@ -75,7 +76,8 @@ def make_trainer_mesh(run: RLRun) -> Mesh | None:
 
     Raises ConfigError if a process has too few devices.
     """
-    count, devices = count_trainer_devices(run), []
+    count = count_trainer_devices(run)
+    devices = []
     if count * run.trainers == 1:
         return None
     for process in range(jax.process_count()):

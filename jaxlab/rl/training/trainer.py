@@ -104,7 +104,8 @@ def _join_job(spec: TrainerSpec) -> Iterator[None]:
 
 def _heartbeat(spec: TrainerSpec, stopping: threading.Event) -> None:
     """Sends heartbeats and renews leases, also during a long update."""
-    store, renewed = Store(spec.run.out, spec.run.store), time.monotonic()
+    store = Store(spec.run.out, spec.run.store)
+    renewed = time.monotonic()
     store.database.retry_timeout = 1.0  # heartbeats must not block on the server
     with store, messages.connect(spec.keys) as channel:
         for _ in heartbeat_ticks(channel):
@@ -135,8 +136,11 @@ class Trainer:
         if message := find_unused_accelerator():
             channel.send("line", {"line": f"warning: {message}"})
         use_compilation_cache()
-        self.run, self.channel, self.stopping = spec.run, channel, stopping
-        self.store, self.publisher = store, Publisher(spec.run)
+        self.run = spec.run
+        self.channel = channel
+        self.stopping = stopping
+        self.store = store
+        self.publisher = Publisher(spec.run)
         self.mesh = sharding.make_trainer_mesh(self.run)
         self.policy = features.cache_features(
             self.run.policy.build(spec.space), Path(self.run.out) / "features"
@@ -163,7 +167,9 @@ class Trainer:
         from jaxlab import checkpoint
         from jaxlab.rl.training import behavior_cloning
 
-        run, out, config = self.run, Path(self.run.out), self.run.checkpoint
+        run = self.run
+        out = Path(self.run.out)
+        config = self.run.checkpoint
         with contextlib.ExitStack() as stack:
             enter = stack.enter_context
             if self.mesh is not None:
@@ -235,7 +241,8 @@ class Trainer:
         from jaxlab import checkpoint
         from jaxlab.checkpoint.manager import latest_description, latest_leaves
 
-        target, frozen = self.abstract, self.abstract.train.frozen
+        target = self.abstract
+        frozen = self.abstract.train.frozen
         sha256 = latest_description(checkpoints).get("frozen")
         stored = latest_leaves(checkpoints)
 
@@ -277,19 +284,22 @@ class Trainer:
 
         It ends if the run should end.
         """
-        run, rejected = self.run, 0
+        run = self.run
+        rejected = 0
         max_rejected = run.curation.max_rejected
         bounded = max_rejected is not None
         min_size = 1 if run.curation.keep_uninformative else 2
         group_filter = make_group_filter(run.curation, self.version, run.seed)
-        best, worst = 0.0, 1.0
+        best = 0.0
+        worst = 1.0
 
         def counting_filter(
             group: int, task: str, rewards: Sequence[float], pool: Callable
         ) -> GroupDecision:
             nonlocal rejected, best, worst
             decision = group_filter(group, task, rewards, pool)
-            rejected, best = rejected + (not decision.keep), max(best, *rewards)
+            rejected = rejected + (not decision.keep)
+            best = max(best, *rewards)
             worst = min(worst, *rewards)
             if not decision.keep and rejected in NOTICE_COUNTS:
                 line = format_wait_notice(self.step + 1, rejected, best, bounded)
@@ -348,7 +358,8 @@ class Trainer:
             leased = self._wait_for_groups()
         if leased is None:
             return False
-        (lease, rejected), waited = leased, time.monotonic() - start
+        (lease, rejected) = leased
+        waited = time.monotonic() - start
         with self.health.section("input"):
             groups = [[self.store.load(x) for x in group] for group in lease.groups]
             steps = sum(traj.length for group in groups for traj in group)

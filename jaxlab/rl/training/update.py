@@ -86,11 +86,9 @@ def build_learner(run: RLRun, policy: Policy) -> Learner:
     With `encode` or `responses_per_prompt`, `update` begins with work on the host.
     """
     tx = run.optimizer.build(max(run.steps, 1) * run.objective.passes)
-    score, size, block = (
-        _adapt_score(policy.score),
-        policy.micro_batch_size,
-        policy.responses_per_prompt,
-    )
+    score = _adapt_score(policy.score)
+    size = policy.micro_batch_size
+    block = policy.responses_per_prompt
     if block > 1:
         assert policy.score_shared is not None
         score = partial(batching.score_blocks, policy.score_shared, block)
@@ -248,7 +246,8 @@ def dart_gradient(
 
         def loss(theta: optax.Params) -> tuple[jax.Array, dict[str, jax.Array]]:
             scores = _score(score, theta, batch, full_batch)
-            logp, old = scores.logp, constants.logp_old
+            logp = scores.logp
+            old = constants.logp_old
             old = jax.lax.stop_gradient(logp) if old is None else old
             rollout = jnp.where(jnp.isnan(batch.logp), old, batch.logp)
             value, metrics = dart_loss(
@@ -307,7 +306,8 @@ def _measure_mismatch(
     """
     size = jnp.where(batch.mask, jnp.abs(log_weight), 0)
     tokens = jnp.maximum(batch.mask.sum(1), 1)
-    kept, mean = keep & batch.mask.any(1), size.sum(1) / tokens
+    kept = keep & batch.mask.any(1)
+    mean = size.sum(1) / tokens
     fresh = (batch.lag == 0) & (batch.mask & ~jnp.isnan(batch.logp)).any(1)
     return {
         "mismatch": jnp.where(kept, mean, 0).sum() / jnp.maximum(kept.sum(), 1),
@@ -340,7 +340,8 @@ def dart_update(
         staleness: above rounding, the trainer does not see what the policy saw).
     """
     batch = jax.tree.map(jnp.asarray, batch)
-    passes, score = objective.passes, _bind_frozen(score, state.train)
+    passes = objective.passes
+    score = _bind_frozen(score, state.train)
     constants = precompute_batch(
         state.train.params,
         state.reference,
@@ -412,7 +413,8 @@ def cloning_step(
         on_microbatch, batch, valid, AccumulationType.SUM, size
     )
     steps = jnp.maximum(valid.sum(), 1)
-    nll, entropy = sums["loss"] / steps, sums["entropy"] / batch.mask.sum()
+    nll = sums["loss"] / steps
+    entropy = sums["entropy"] / batch.mask.sum()
     gradient = jax.tree.map(lambda x: x / steps, gradient)
     train, metrics = step.apply_gradient(
         train, gradient, nll, tx=tx, on_nonfinite="skip"
@@ -501,7 +503,8 @@ def _microbatched(
 
 
 def _score(score: ScoreFn, params: optax.Params, subset: Batch, batch: Batch) -> Scores:
-    params, subset = jax.tree.map(jnp.asarray, params), gather_history(subset, batch)
+    params = jax.tree.map(jnp.asarray, params)
+    subset = gather_history(subset, batch)
     inputs = [subset.images, subset.instruction, subset.tokens, subset.mask]
     if subset.temperature is not None:  # a micro-batch is padded with zeros
         inputs.append(jnp.where(subset.temperature > 0, subset.temperature, 1))

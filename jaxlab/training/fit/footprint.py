@@ -62,7 +62,8 @@ def measure_step(
     program: Program, compile_fn: Compile = compile_here, segments: bool = False
 ) -> Footprint:
     """Compiles the train step, and returns its footprint; see `abstract_batch`."""
-    state, batch = device_bytes(program.abstract), abstract_batch(program, segments)
+    state = device_bytes(program.abstract)
+    batch = abstract_batch(program, segments)
     try:
         with jax.set_mesh(program.mesh):
             compiled = compile_fn(program.step, (program.abstract, batch))
@@ -80,7 +81,9 @@ def measure_loading(program: Program, compile_fn: Compile = compile_here) -> int
     with jax.set_mesh(program.mesh):
         if program.run.init.path is None:
             return _peak_bytes(compile_fn(program.init, ()))
-        plan, weights, state = program.tuning, program.weight_shapes, program.abstract
+        plan = program.tuning
+        weights = program.weight_shapes
+        state = program.abstract
         leaves = jax.tree.leaves(weights)
         frozen = [None] * len(leaves)
         if state.frozen is not None:

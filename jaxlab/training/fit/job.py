@@ -29,7 +29,8 @@ def build_fitted_program(
     It is built once, unless the step exceeds an accelerator's memory and a smaller
     candidate is left. All processes must call it together.
     """
-    limit, overlap_reason = read_memory_limit(), None
+    limit = read_memory_limit()
+    overlap_reason = None
     if previous := resume.load_resumed_config(run):
         run = search.keep_choice(run, previous, on_cpu=limit is None)
 

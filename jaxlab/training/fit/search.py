@@ -49,7 +49,8 @@ def keep_choice(run: config.Run, previous: config.Run, on_cpu: bool) -> config.R
     Checkpoints record dtype and rematerialization, so those are final. Micro-batches
     may still shrink, for a smaller device or mesh.
     """
-    model, before = run.model, previous.model
+    model = run.model
+    before = previous.model
     if not (isinstance(model, config.GPT) and isinstance(before, config.GPT)):
         return run
     names = [name for name in ("dtype", "remat") if is_auto(getattr(model, name))]
@@ -125,7 +126,8 @@ def fit_program(
         build: builds a candidate's program.
         measure: compiles it; must return the same on all processes.
     """
-    budget, candidates = (1 - HEADROOM) * limit, list(list_candidates(run, mesh))
+    budget = (1 - HEADROOM) * limit
+    candidates = list(list_candidates(run, mesh))
     fit = None
     for candidate in candidates:
         if fit and candidate is not candidates[-1] and _is_too_large(candidate, fit):
@@ -144,7 +146,8 @@ def fit_program(
 
 def _is_too_large(candidate: config.Run, last: Fit) -> bool:
     """Returns whether a failed attempt rules a candidate out, without compiling it."""
-    before, (state, temporary, _) = last.program.run, last.footprint
+    before = last.program.run
+    (state, temporary, _) = last.footprint
     remats = {getattr(x.model, "remat", None) for x in (before, candidate)}
     if len(remats) > 1 or math.isinf(temporary):
         return state > last.budget

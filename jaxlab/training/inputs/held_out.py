@@ -18,7 +18,8 @@ def select_held_out(
     """
     if not fraction:
         return tokens
-    ids, flags = tokens.eval, tokens.flags("eval")
+    ids = tokens.eval
+    flags = tokens.flags("eval")
     target = round(len(ids) * (1 - fraction))
     if flags is None:
         reach = min(target // 2, (len(ids) - target) // 2, 2**20)

@@ -67,7 +67,8 @@ def read_provenance(out: str) -> Provenance | None:
         if not (has_snapshots or list_committed(root) or may_have_snapshots(root)):
             return None
         if not (folder / INPUTS_FILE).is_file():  # a run of jaxlab 0.2 or earlier
-            base, options = Input(settings["init"]["path"] or ""), settings["data"]
+            base = Input(settings["init"]["path"] or "")
+            options = settings["data"]
             return Provenance(base, Input(options["corpus"]), "overlong" not in options)
     except (OSError, ValueError, KeyError, TypeError, AttributeError):
         return None
@@ -79,7 +80,8 @@ def _read_record(path: storage.AnyPath) -> Provenance:
         saved = json.loads(path.read_text())
         if saved["format"] != FORMAT:
             raise ValueError(f"it has format {saved['format']}")
-        base, corpus = Input(**saved["base"]), Input(**saved["corpus"])
+        base = Input(**saved["base"])
+        corpus = Input(**saved["corpus"])
         return Provenance(base, corpus, saved["splits_overlong"])
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise UserError(

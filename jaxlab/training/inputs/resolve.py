@@ -20,7 +20,8 @@ def resolve_init(run: config.Run) -> config.Run:
     Raises:
         UserError: `init.path` has no model that jaxlab can load.
     """
-    init, tokenizer = run.init, run.data.tokenizer
+    init = run.init
+    tokenizer = run.data.tokenizer
     if hub.is_hub_name(tokenizer):
         run = _with_tokenizer(run, hub.resolve(tokenizer, files=hub.TOKENIZER).spec)
     if init.path is None:
@@ -38,10 +39,12 @@ def resolve_init(run: config.Run) -> config.Run:
 
 def _resolve_hf(run: config.Run) -> config.Run:
     """Resolves a Hugging Face base model, in a folder or on the Hub."""
-    init, path = run.init, run.init.path or ""
+    init = run.init
+    path = run.init.path or ""
     source = hub.resolve(path, init.revision)
     if source.name is not None:
-        init, tokenizer = config.Init(source.name, source.revision), source.spec
+        init = config.Init(source.name, source.revision)
+        tokenizer = source.spec
     elif source.folder.is_dir():
         tokenizer = f"{path.rstrip('/')}/tokenizer.json"
     else:
@@ -61,7 +64,8 @@ def _with_tokenizer(run: config.Run, tokenizer: str) -> config.Run:
 
 def _grow_embedding(run: config.Run, requested: int | None) -> config.Run:
     """Adds rows for the tokens that were added to a pretrained tokenizer."""
-    model, spec = run.model, run.data.tokenizer
+    model = run.model
+    spec = run.data.tokenizer
     if not isinstance(model, config.GPT):
         return run
     if not (hub.is_hub_name(spec) or storage.as_path(spec).exists()):

@@ -61,7 +61,8 @@ class Checkpointer:
 
     def snapshot(self, step: int, state: State) -> None:
         """Starts a snapshot, unless the schedule finds that it is too early."""
-        schedule, snapshots = self.schedule, self.snapshots
+        schedule = self.schedule
+        snapshots = self.snapshots
         # On CPU, the writer thread takes its time from the steps.
         background = snapshots.write_cpu_seconds * (jax.default_backend() == "cpu")
         if schedule and not schedule.agree(snapshots.busy.is_set(), background):

@@ -74,7 +74,8 @@ def _compute_scores(
     state: State,
 ) -> dict[str, float]:
     """Evaluates the merged model, and each replica if they train independently."""
-    sums, replica_sums = [], []
+    sums = []
+    replica_sums = []
     for batch in batches:
         sums.append(program.evaluate(params, batch))
         if program.evaluate_each is not None:
@@ -104,7 +105,8 @@ def generate_sample(
         prompt, space = split_prompt(tokenizer, options.prompt)
         prefix = options.prompt
     else:
-        prompt, space = [int(i) for i in question], ""
+        prompt = [int(i) for i in question]
+        space = ""
         prefix = tokenizer.decode(question)
     generated = sampling.get_generate_fn(program.model, program.run.seq_len)(
         params,

@@ -74,7 +74,8 @@ def check_run_folder(out: str) -> None:
     """Raises UserError on all processes unless each can use process 0's run folder."""
     if jax.process_count() == 1:
         return
-    folder, is_first = storage.as_path(out), jax.process_index() == 0
+    folder = storage.as_path(out)
+    is_first = jax.process_index() == 0
     # A new name, so that no host has cached its absence.
     probe = folder / f".probe-{uuid.uuid4().hex}"
     if is_first:
@@ -94,7 +95,8 @@ def check_run_folder(out: str) -> None:
 
 def _try_folder(probe: storage.AnyPath, expected: str) -> str | None:
     """Looks for the file `expected` and writes `probe`; returns any problem."""
-    folder, deadline = probe.parent, time.monotonic() + VISIBILITY_TIMEOUT_S
+    folder = probe.parent
+    deadline = time.monotonic() + VISIBILITY_TIMEOUT_S
     try:
         while not (folder / expected).exists():
             if time.monotonic() > deadline:
@@ -117,7 +119,9 @@ def fail_together() -> Iterator[None]:
     if jax.process_count() == 1:
         yield
         return
-    client, key, left = coordination.get_client(), _next_key(), threading.Event()
+    client = coordination.get_client()
+    key = _next_key()
+    left = threading.Event()
 
     def read_failure() -> str | None:
         with contextlib.suppress(jax.errors.JaxRuntimeError):  # the service has ended

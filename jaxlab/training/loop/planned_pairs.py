@@ -33,7 +33,8 @@ def resolve_pairs(
     """
     if not isinstance(optimizer, config.NoLoCo) or optimizer.pairing != "planned":
         return None
-    path, replicas = storage.as_path(out) / PAIRS_FILE, mesh.shape["replica"]
+    path = storage.as_path(out) / PAIRS_FILE
+    replicas = mesh.shape["replica"]
     plan = broadcast_from_process_0(partial(_read_plan, path))
     if plan is None or plan["replicas"] != replicas:
         pairing = measure_pairing(mesh, seed=seed)

@@ -46,7 +46,8 @@ def progress_bar(start: int, steps: int) -> Iterator[tqdm]:
 @contextlib.contextmanager
 def log_while_busy(activity: str) -> Iterator[None]:
     """Logs `activity` and its duration at intervals, unless the block ends quickly."""
-    begin, done = time.monotonic(), threading.Event()
+    begin = time.monotonic()
+    done = threading.Event()
 
     def report() -> None:
         delay = STATUS_DELAY_S
@@ -106,7 +107,8 @@ def profile_step(run: config.Run, nth: int) -> Iterator[None]:
     if run.profile and nth == PROFILED_STEPS[-1]:
         jax.profiler.stop_trace()
         if storage.is_url(run.out):
-            local, remote = _trace_folder(run.out), storage.as_path(run.out) / "profile"
+            local = _trace_folder(run.out)
+            remote = storage.as_path(run.out) / "profile"
             for file in filter(Path.is_file, local.rglob("*")):
                 storage.copy_file(file, remote / file.relative_to(local).as_posix())
             storage.remove_tree(local)

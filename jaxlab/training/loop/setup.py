@@ -108,7 +108,8 @@ def open_job(run: config.Run) -> Iterator[Job]:
 
 def _build_job(run: config.Run, health: Monitor, stack: contextlib.ExitStack) -> Job:
     """Resolves the config, builds the program from it, and opens its stores."""
-    enter, before = stack.enter_context, provenance.read_provenance(run.out)
+    enter = stack.enter_context
+    before = provenance.read_provenance(run.out)
     with log_while_busy("preparing the base model and the data"):
         run, tokens, inputs = _load_inputs(run, before)
         run, total = _derive_steps(resume.pin_optimizer(run), tokens)
@@ -133,7 +134,8 @@ def _build_job(run: config.Run, health: Monitor, stack: contextlib.ExitStack) ->
 def _open_stores(
     options: config.Checkpoint, out: str, stack: contextlib.ExitStack
 ) -> tuple[checkpoint.Checkpoints, Snapshots]:
-    folder, local = storage.as_path(out) / "checkpoints", options.snapshot_folder
+    folder = storage.as_path(out) / "checkpoints"
+    local = options.snapshot_folder
     seconds = options.snapshot_seconds or snapshot_schedule.read_mtbf()
     snapshots = stack.enter_context(
         open_snapshots(folder / "snapshots", seconds, logger.info, local=local)
@@ -189,7 +191,8 @@ def restore_or_init(job: Job) -> tuple[Job, State, int | None]:
     Raises:
         UserError: the restored run has another base model or corpus.
     """
-    program, tokenizer = job.program, job.tokens.tokenizer
+    program = job.program
+    tokenizer = job.tokens.tokenizer
     arguments = job.checkpoints, program, tokenizer, logger.info, job.snapshots
     restore_local = partial(restore.restore_state, *arguments)
     with log_while_busy("loading or initializing the weights"):
@@ -224,8 +227,12 @@ def _schedule_snapshots(
 @contextlib.contextmanager
 def open_loop(job: Job, state: State, resume_step: int | None) -> Iterator[Loop]:
     """Opens the metric writers, input pipelines and signal handlers."""
-    program, tokens, health, peers = job.program, job.tokens, job.health, job.peers
-    run, start = program.run, resume_step or 0
+    program = job.program
+    tokens = job.tokens
+    health = job.health
+    peers = job.peers
+    run = program.run
+    start = resume_step or 0
     folder = storage.as_path(run.out) if jax.process_index() == 0 else None
     with contextlib.ExitStack() as stack:
         sdc = ReplicaConsistencyCheck(program, state, start, health, logger.info)

@@ -36,7 +36,9 @@ class ReplicaConsistencyCheck:
         self, program: Program, state: State, step: int, health: Monitor, log: Sink
     ) -> None:
         """Checks the initial state, which also compiles the hash function."""
-        self._program, self._health, self._log = program, health, log
+        self._program = program
+        self._health = health
+        self._log = log
         self._every = program.run.health.sdc_check_every
         self._comparator = (
             make_replica_comparator(program.abstract) if self._every else None
@@ -63,7 +65,8 @@ class ReplicaConsistencyCheck:
         self._compare_pending()
 
     def _compare_pending(self) -> None:
-        hashes, self._hashes = self._hashes, None
+        hashes = self._hashes
+        self._hashes = None
         if hashes is None or self._comparator is None:
             return
         mismatch = self._comparator.find_mismatch(np.asarray(hashes))

@@ -56,10 +56,13 @@ class SnapshotSchedule:
         A positive `interval`, in seconds, replaces Young's.
         """
         self._interval = interval
-        self._mtbf, self.cost, self._clock = mtbf, cost, clock
+        self._mtbf = mtbf
+        self.cost = cost
+        self._clock = clock
         _max_over_processes(0.0, 0.0, 0.0, 0.0)  # compiles now, not between two steps
         self._saved_at = self._checked_at = clock()
-        self._steps, self._check_after = 0, 1
+        self._steps = 0
+        self._check_after = 1
 
     def record_save(self) -> None:
         """Starts a new interval, after a checkpoint or a snapshot."""
@@ -83,7 +86,9 @@ class SnapshotSchedule:
         remaining = interval - age if age < interval else interval
         # The time of a few steps is no basis for extrapolating far.
         steps = min(math.ceil(remaining / max(step_time, 1e-6)), 8 * self._steps)
-        self._steps, self._check_after, self._checked_at = 0, steps, now
+        self._steps = 0
+        self._check_after = steps
+        self._checked_at = now
         return age >= interval and not is_busy
 
 

@@ -43,9 +43,14 @@ class StepMetrics:
         `schedules` returns the metrics that depend only on the step number. `save`
         checkpoints the last good state after a non-finite step.
         """
-        self._program, self._run, self._start = program, program.run, start
-        self._writer, self._timer, self._bar = writer, timer, bar
-        self._schedules, self._save = schedules, save
+        self._program = program
+        self._run = program.run
+        self._start = start
+        self._writer = writer
+        self._timer = timer
+        self._bar = bar
+        self._schedules = schedules
+        self._save = save
         self._synchronous = cpu_dispatch.is_synchronous()
         self._last_line = start, time.monotonic()
         self._pending: tuple[int, dict[str, jax.Array]] | None = None
@@ -65,8 +70,11 @@ class StepMetrics:
         """
         if self._pending is None:
             return
-        (step, metrics), self._pending = self._pending, None
-        program, run, values = self._program, self._run, to_host(metrics)
+        (step, metrics) = self._pending
+        self._pending = None
+        program = self._program
+        run = self._run
+        values = to_host(metrics)
         self._bar.update()
         if not values["finite"].all() and run.on_nonfinite == "stop":
             self._stop(step, state, float(values["loss"].mean()))
@@ -97,7 +105,8 @@ class StepMetrics:
 
     def write_eval(self, step: int, result: EvalResult) -> None:
         """Writes an evaluation's metrics and sample, and logs its loss."""
-        steps, loss = self._run.steps, result.scores["eval/loss"]
+        steps = self._run.steps
+        loss = result.scores["eval/loss"]
         self._writer.scalars(step, result.scores)
         if result.sample:
             self._writer.text(step, "sample", f"```text\n{result.sample}\n```")

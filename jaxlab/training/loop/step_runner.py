@@ -24,8 +24,10 @@ class StepRunner:
         profile: Callable[[int], AbstractContextManager[None]],
     ) -> None:
         """`profile(n)` surrounds this process's nth step."""
-        self._step_fn, self._start = step_fn, start
-        self._timer, self._profile = timer, profile
+        self._step_fn = step_fn
+        self._start = start
+        self._timer = timer
+        self._profile = profile
         self._calls = 0
 
     def __call__(

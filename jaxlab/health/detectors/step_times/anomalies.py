@@ -129,7 +129,8 @@ def update_findings(
 def _summarize_pending(state: FindingsState) -> FindingsState:
     """Moves the pending steps into the tables, and runs the detectors."""
     pending = concatenate_times(state.pending)
-    first, end = state.count - len(pending.steps), state.count - CONTEXT
+    first = state.count - len(pending.steps)
+    end = state.count - CONTEXT
     rows = slice(state.summarized - first, end - first)
     table, stalls = history.summarize_steps(pending, first, rows)
     table = history.join_tables(state.table, table)
@@ -189,7 +190,8 @@ def _update_losses(
     seen = len(state.losses.values)
     initial = state.initial_loss if seen else float(min(new.values[0], 1e30))
     kept = Losses(*(x[-MEMORY - 8 :] for x in losses))
-    state, findings = state._replace(losses=kept, initial_loss=initial), []
+    state = state._replace(losses=kept, initial_loss=initial)
+    findings = []
     for spike in find_loss_spikes(losses, initial, seen):
         # The rest of a spike that began in an earlier call is no new one.
         earlier = [x.end for x in state.reported if x.kind == spike.kind]

@@ -62,7 +62,9 @@ class Anomaly(NamedTuple):
 
 def make_anomaly(kind: str, table: Table, rows: slice, lost: float) -> Anomaly:
     """Returns an anomaly that covers `rows`, as yet without ranks or words."""
-    first, last, sums = rows.start, rows.stop - 1, table.sums
+    first = rows.start
+    last = rows.stop - 1
+    sums = table.sums
     start, end = int(table.start[first]), int(table.start[last] + sums["count"][last])
     labels = int(table.labels[first, 0]), int(table.labels[last, 1])
     seconds = float(sums["seconds"][rows].sum())
@@ -132,7 +134,9 @@ def summarize_steps(times: StepTimes, first: int, rows: slice) -> tuple[Table, T
     position_t = first + np.flatnonzero(judged_t)
     times = slice_times(times, judged_t)
     assert times.own is not None and times.causes is not None
-    seconds_t, causes, length = times.seconds, times.causes, len(position_t)
+    seconds_t = times.seconds
+    causes = times.causes
+    length = len(position_t)
     around_tw = np.zeros((0, 2 * CONTEXT + 1), int)
     if length:
         padded = np.pad(np.arange(length), CONTEXT, "reflect")
@@ -197,7 +201,8 @@ def join_tables(a: Table | None, b: Table) -> Table:
             joined[name][len(a.start) :] = y.get(name, 0.0)
         return joined
 
-    start, labels = np.append(a.start, b.start), np.concatenate([a.labels, b.labels])
+    start = np.append(a.start, b.start)
+    labels = np.concatenate([a.labels, b.labels])
     return Table(start, labels, join(a.sums, b.sums), join(a.causes, b.causes))
 
 
@@ -225,7 +230,8 @@ def find_spans(
     They are the maximum subarrays of `lost - fraction * seconds`, as in a CUSUM test.
     """
     total_r = np.append(0.0, np.cumsum(lost_r - fraction * seconds_r))
-    spans, ahead = [], [(0, len(lost_r))]
+    spans = []
+    ahead = [(0, len(lost_r))]
     while ahead and len(spans) < 8:
         low, high = ahead.pop()
         part = total_r[low : high + 1]

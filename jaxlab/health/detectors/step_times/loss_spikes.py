@@ -42,7 +42,8 @@ def find_loss_spikes(losses: Losses, initial: float, first: int = 0) -> list[Ano
     margin = np.max(
         [0.2 * np.abs(usual), 3 * largest, 0.05 * np.abs(initial - usual)], 0
     )
-    spikes, end = [], 0
+    spikes = []
+    end = 0
     for i in np.flatnonzero(values[at] > usual + margin):
         start = int(at[i])
         if start < end:

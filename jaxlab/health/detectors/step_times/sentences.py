@@ -42,16 +42,20 @@ def describe_anomaly(
 ) -> Finding:
     """Returns the finding for an anomaly, with its sentence."""
     ranks = tuple(sorted(int(rank_ids[column]) for column in anomaly.columns))
-    (first, last), cause, text = anomaly.labels, anomaly.cause, anomaly.symptom
+    (first, last) = anomaly.labels
+    cause = anomaly.cause
+    text = anomaly.symptom
     if ranks:
         text = f"{format_ranks(ranks)} {'have' if len(ranks) > 1 else 'has'} {text}"
     fraction = min(anomaly.lost / max(anomaly.seconds, 1e-9), 1.0)
-    percent, lost = f"{100 * fraction:.0f} %", format_seconds(anomaly.lost)
+    percent = f"{100 * fraction:.0f} %"
+    lost = format_seconds(anomaly.lost)
     if anomaly.kind == "loss_spike":
         when = f"at step {first:,}"
         cost = "it has not recovered yet" if ongoing else f"recovering took {lost}"
     elif anomaly.end - anomaly.start == 1:
-        when, cost = f"at step {first:,}", f"this cost {lost}"
+        when = f"at step {first:,}"
+        cost = f"this cost {lost}"
     elif ongoing:
         when = f"since step {first:,}"
         cost = f"this costs {percent} of the run since then ({lost})"

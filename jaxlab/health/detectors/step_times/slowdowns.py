@@ -29,7 +29,8 @@ _CHI2_MEDIAN = 0.455  # of a squared standard normal variable
 
 def find_slowdowns(table: Table, unit: float) -> list[Anomaly]:
     """Returns the level shifts, and the worst drift."""
-    shifts, drifts = [], []
+    shifts = []
+    drifts = []
     before: slice | None = None
     for regime in _group_pieces(table, _split_rows(table)):
         rows = slice(regime[0].start, regime[-1].stop)
@@ -72,11 +73,13 @@ def _split_rows(table: Table) -> list[slice]:
     min_gain = max(25 * float(np.median(scaled_r)) / _CHI2_MEDIAN, 0.1)
     weights = np.append(0.0, np.cumsum(weight_r))
     totals = np.append(0.0, np.cumsum(weight_r * log_r))
-    cuts, candidates = [0, len(count_r)], []
+    cuts = [0, len(count_r)]
+    candidates = []
 
     def propose_cut(low: int, high: int) -> None:
         left = weights[low + 1 : high] - weights[low]
-        whole, total = weights[high] - weights[low], totals[high] - totals[low]
+        whole = weights[high] - weights[low]
+        total = totals[high] - totals[low]
         residual = totals[low + 1 : high] - totals[low] - total * left / whole
         gain = residual**2 * whole / (left * (whole - left))
         gain[np.minimum(left, whole - left) < MIN_STEPS] = 0.0
@@ -134,7 +137,8 @@ def _describe_slowdown(
     lost = measure_increase(table.sums["level"])
     if lost <= 0 or measure_increase(table.sums["usual_lag"]) > lost / 2:
         return None
-    old, new = _level(table, before), _level(table, now)
+    old = _level(table, before)
+    new = _level(table, now)
     change = (
         f"{100 * (new / old - 1):.0f} %" if new < 2 * old else f"{new / old:.1f} times"
     )

@@ -30,7 +30,8 @@ _WASTE_RULES = {  # the symptom, the least number of steps, and of units lost
 
 def find_waste(table: Table, unit: float) -> list[Anomaly]:
     """Returns the spans that lose much time to one of the causes in `WASTE`."""
-    anomalies, sums = [], table.sums
+    anomalies = []
+    sums = table.sums
     for name in sorted(WASTE.keys() & table.causes.keys()):
         symptom, min_steps, units = _WASTE_RULES[name]
         spent_rn = table.causes[name]
@@ -41,7 +42,8 @@ def find_waste(table: Table, unit: float) -> list[Anomaly]:
         if spans and _continues(lost_r / sums["count"], spans[-1]):
             spans[-1] = slice(spans[-1].start, len(lost_r))
         for rows in spans:
-            lost, count = lost_r[rows].sum(), sums["count"][rows].sum()
+            lost = lost_r[rows].sum()
+            count = sums["count"][rows].sum()
             # Even a prefetched batch takes a moment to hand over.
             if sums[name][rows].sum() < min_steps or lost < 2e-3 * count:
                 continue
@@ -58,7 +60,8 @@ def find_waste(table: Table, unit: float) -> list[Anomaly]:
 
 def _continues(per_step_r: np.ndarray, rows: slice) -> bool:
     """Returns whether few rows follow a span, and each loses at least half as much."""
-    span, rest = per_step_r[rows], per_step_r[rows.stop :]
+    span = per_step_r[rows]
+    rest = per_step_r[rows.stop :]
     return len(rest) < len(span) and bool(np.all(rest >= span.mean() / 2))
 
 
@@ -72,24 +75,25 @@ def find_stalls(table: Table, stalls: Table, unit: float) -> list[Anomaly]:
     clock_r = np.cumsum(table.sums["level"])
     clock_s = np.interp(stalls.start, np.append(0, ends_r), np.append(0.0, clock_r))
     gap_s = np.diff(clock_s, prepend=clock_s[0])
-    anomalies, single_s = [], np.ones(len(lost_s), bool)
+    anomalies = []
+    single_s = np.ones(len(lost_s), bool)
     for rows in find_spans(lost_s, lost_s + gap_s, FRACTION, 3 * unit):
         before = rows.start - 1  # the first of a series comes after a long gap
         if before >= 0 and lost_s[before] > np.median(lost_s[rows]) / 2:
             rows = slice(before, rows.stop)
-        lost, count = lost_s[rows].sum(), np.count_nonzero(lost_s[rows])
+        lost = lost_s[rows].sum()
+        count = np.count_nonzero(lost_s[rows])
         if count < 4:
             continue
         seconds = lost + np.ptp(clock_s[rows]) * count / (count - 1)
         period = _find_period(stalls.start[rows])
         length = format_seconds(lost / count)
         if period and lost >= FRACTION * seconds:
-            kind, symptom = (
-                "periodic_stall",
-                f"stalled for {length} every {period} steps",
-            )
+            kind = "periodic_stall"
+            symptom = f"stalled for {length} every {period} steps"
         elif lost >= max(FRACTION_IRREGULAR * seconds, 10 * unit):
-            kind, symptom = "stall", f"stalled {count} times for about {length}"
+            kind = "stall"
+            symptom = f"stalled {count} times for about {length}"
         else:
             continue
         single_s[rows] = False
@@ -114,7 +118,8 @@ def _find_period(positions: np.ndarray) -> int | None:
 
 def _subtract_rhythm(stalls: Table) -> np.ndarray:
     """Returns the seconds that each stall lost, beyond the program's own rhythm."""
-    lost_s, first = stalls.sums["lost"], slice(0, FIRST_STALLS)
+    lost_s = stalls.sums["lost"]
+    first = slice(0, FIRST_STALLS)
     period = _find_period(stalls.start[first])
     if period is None or period > MAX_RHYTHM or stalls.start[0] > START_UP + period:
         return lost_s

@@ -72,13 +72,15 @@ def read_times(folder: str | AnyPath) -> StepTimes:
 
 
 def _decode_times(record: dict) -> StepTimes:
-    steps, ranks = np.array(record["steps"], np.int64), tuple(record["ranks"])
+    steps = np.array(record["steps"], np.int64)
+    ranks = tuple(record["ranks"])
 
     def decode(values: list, *shape: int) -> np.ndarray:
         x = np.array(values, np.float64).reshape(len(steps), *shape)
         return np.where(x < 0, np.nan, x / 1e6)
 
-    own, loss = record["own"], record["loss"]
+    own = record["own"]
+    loss = record["loss"]
     return StepTimes(
         steps,
         decode(record["seconds"]),

@@ -28,14 +28,16 @@ def find_stragglers(table: Table, unit: float, min_steps: int) -> list[Anomaly]:
         unit: seconds that scale the smallest loss worth reporting.
         min_steps: in how many steps the job must have waited.
     """
-    sums, anomalies = table.sums, []
+    sums = table.sums
+    anomalies = []
     unexplained_r = sums["usual_lag"].copy()
     groups = _group_spans(_find_steady_ranks(table, 2 * unit))
     for columns, rows in _drop_turns(table, groups):
         anomalies.append(_describe_straggler(table, rows, columns))
         unexplained_r[rows] = 0.0
     for rows in find_spans(unexplained_r, sums["level"], FRACTION_MOVING, 2 * unit):
-        lag, lagging = sums["lag"][rows].sum(), sums["lagging"][rows].sum()
+        lag = sums["lag"][rows].sum()
+        lagging = sums["lagging"][rows].sum()
         count = sums["count"][rows].sum()
         is_frequent = lagging >= max(min_steps, count / 5)  # else it is a stall
         if not is_frequent or lag < MIN_LAG_S * min(unit, 1) * lagging:
@@ -54,7 +56,8 @@ def find_stragglers(table: Table, unit: float, min_steps: int) -> list[Anomaly]:
 
 def _find_steady_ranks(table: Table, min_lost: float) -> list[tuple[int, slice]]:
     """Returns the columns and rows in which one rank is late in most steps."""
-    sums, spans = table.sums, []
+    sums = table.sums
+    spans = []
     gain_rn = sums["excess"] - FRACTION * sums["seconds"][:, None]
     for column in np.flatnonzero((gain_rn > 0).any(0)).tolist():
         excess_r = sums["excess"][:, column]
@@ -96,7 +99,8 @@ def _drop_turns(table: Table, groups: list[Group]) -> list[Group]:
 
 
 def _describe_straggler(table: Table, rows: slice, columns: tuple[int, ...]) -> Anomaly:
-    excess_rn, count = table.sums["excess"][rows], table.sums["count"][rows].sum()
+    excess_rn = table.sums["excess"][rows]
+    count = table.sums["count"][rows].sum()
     lag = table.sums["lag"][rows].sum()
     steady = max((excess_rn[:, column].sum() for column in columns), default=0.0)
     moving = len(columns) != 1 and steady < 0.7 * lag

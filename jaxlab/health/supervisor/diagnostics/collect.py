@@ -38,7 +38,8 @@ def collect_in_background(
     The request `body` has an `id` and the `seconds` allowed for reading stacks (0 skips
     them). `reply` is called on that thread with the response.
     """
-    request_id, seconds = int(body["id"]), float(body["seconds"])
+    request_id = int(body["id"])
+    seconds = float(body["seconds"])
     running = {
         worker.rank: (worker.process.pid, worker.board)
         for worker in workers

@@ -33,7 +33,9 @@ def read_process_stats(
     `seen` is updated in place across calls, so that the times of exited threads and
     processes (such as data loader workers) stay in the totals.
     """
-    seen, live, written = {} if seen is None else seen, {}, 0
+    seen = {} if seen is None else seen
+    live = {}
+    written = 0
     for pid in (pid for pid, stat in read_all_stats().items() if stat.group == group):
         with contextlib.suppress(OSError):
             for task in Path(f"/proc/{pid}/task").iterdir():

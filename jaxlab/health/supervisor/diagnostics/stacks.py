@@ -70,7 +70,8 @@ class Process(NamedTuple):
 
 def list_process_tree(pid: int) -> list[int]:
     """Returns a process, its descendants and its group, ordered by start time."""
-    by_pid, pids = read_all_stats(), {pid}
+    by_pid = read_all_stats()
+    pids = {pid}
     for child in sorted(by_pid, key=lambda child: by_pid[child].started):
         if by_pid[child].parent in pids or by_pid[child].group == pid:
             pids.add(child)
@@ -89,7 +90,8 @@ def dump_stacks(
     dumps: dict[int, list[Process]] = {rank: [] for rank in workers}
 
     def read(rank: int, pid: int, status_path: Path) -> None:
-        processes, pids = dumps[rank], list_process_tree(pid)[:MAX_PROCESSES]
+        processes = dumps[rank]
+        pids = list_process_tree(pid)[:MAX_PROCESSES]
         processes += [_read_kernel_state(p) for p in pids]
         for i, process in enumerate(processes):
             threads = _dump_with_signal(process, status_path, deadline)
@@ -194,12 +196,14 @@ def _dump_with_signal(
     with contextlib.suppress(OSError), open(path, "rb") as file:
         file.seek(0, os.SEEK_END)
         os.kill(process.pid, DUMP_SIGNAL)
-        text, changed = b"", time.monotonic()
+        text = b""
+        changed = time.monotonic()
         while (now := time.monotonic()) < deadline:
             if not (text or find_py_spy()) and read_state(process.pid)[0] == "R":
                 changed = now  # it may be waiting for a CPU, and there is no fallback
             more = file.read()
-            text, changed = text + more, now if more else changed
+            text = text + more
+            changed = now if more else changed
             if now - changed > (DUMP_QUIET_S if text else DUMP_START_S):
                 break
             time.sleep(0.01)

@@ -71,7 +71,8 @@ OUTPUT_BYTES = 2**16
 """Maximum bytes of a worker's output per read from its pipe."""
 FINAL_OUTPUT_BYTES = 2**18
 """Maximum bytes of output per report."""
-STOP_SUFFIX, FAILED_SUFFIX = hook.STOP_SUFFIX, hook.FAILED_SUFFIX
+STOP_SUFFIX = hook.STOP_SUFFIX
+FAILED_SUFFIX = hook.FAILED_SUFFIX
 WRAPPED_EXIT_S = 5.0
 """Seconds for which a wrapper script's failed command must linger to fail the rank."""
 STOP_RESPONSE_S = 600.0
@@ -121,7 +122,8 @@ class Worker:
 
     def exit_code(self) -> int | None:
         """Returns the program's exit code; None while it is running."""
-        code, failure = self.process.poll(), self.read_marker(FAILED_SUFFIX)
+        code = self.process.poll()
+        failure = self.read_marker(FAILED_SUFFIX)
         if code is not None or len(failure) != 2:
             return code
         pid, code = map(int, failure)
@@ -174,7 +176,8 @@ class Worker:
 
     def is_lagging(self) -> bool:
         """Returns whether it may be about to hang, and so should be polled faster."""
-        entry, limit = self.entry, max(STALL_S, 3 * self.step_time)
+        entry = self.entry
+        limit = max(STALL_S, 3 * self.step_time)
         if entry.get("code") is not None or "heartbeat" not in entry:
             return False
         stalled = entry["phase"] == Phase.STEP and entry["progress"] > limit
@@ -214,7 +217,8 @@ def run_agent(
         listener = stack.enter_context(tcp_listener(token, host=address))
         hello = {"host": host, "slots": slots, "address": address}
         hello["instance"] = secrets.token_hex(8)
-        hello["probe"], hello["node"] = listener.address[1], node_name()
+        hello["probe"] = listener.address[1]
+        hello["node"] = node_name()
         hardware = stack.enter_context(contextlib.closing(Listener()))
         pool = stack.enter_context(_WorkerPool(Path(status_dir), logs, token))
         workers = pool.workers
@@ -226,7 +230,9 @@ def run_agent(
             channel.send("hello", hello | current)
 
         send_hello()
-        last_contact, last_report, leave_at = clock(), -math.inf, math.inf
+        last_contact = clock()
+        last_report = -math.inf
+        leave_at = math.inf
         while True:
             lagging = any(w.is_lagging() for w in workers.values())
             pidfds = [w.pidfd for w in workers.values() if w.pidfd is not None]
@@ -251,7 +257,8 @@ def run_agent(
             while not pool.replies.empty():
                 channel.send(*pool.replies.get())
             if stop_signals and leave_at == math.inf:
-                leave_at, last_report = now + grace, -math.inf
+                leave_at = now + grace
+                last_report = -math.inf
                 pool.terminate()
             changed = [w for w in workers.values() if _poll_worker(w)]
             crashed = any(worker.entry["code"] for worker in changed)
@@ -271,7 +278,9 @@ class _WorkerPool:
     """The workers of this host; exiting the context kills them."""
 
     def __init__(self, status_dir: Path, logs: Path, token: bytes) -> None:
-        self.status_dir, self.logs, self.token = status_dir, logs, token
+        self.status_dir = status_dir
+        self.logs = logs
+        self.token = token
         self.workers: dict[int, Worker] = {}
         self.coordinator = contextlib.ExitStack()
         self.response_mtime = 0
@@ -339,7 +348,8 @@ def _handle_command(message: Message, pool: _WorkerPool, channel: Channel) -> No
         if message.kind == "start":
             pool.kill()
             if coordinator := body["coordinator"]:
-                address, n = coordinator["address"], int(coordinator["processes"])
+                address = coordinator["address"]
+                n = int(coordinator["processes"])
                 pool.coordinator.enter_context(coordination_service(address, n))
             for spec in body["workers"]:
                 worker = start_worker(body, spec, pool.status_dir, pool.logs)
@@ -355,7 +365,8 @@ def _handle_command(message: Message, pool: _WorkerPool, channel: Channel) -> No
         elif message.kind == "warned":
             (pool.status_dir / WARNED_FILE).touch()
         elif message.kind == "tell":
-            workers, put = [*pool.workers.values()], pool.replies.put
+            workers = [*pool.workers.values()]
+            put = pool.replies.put
             collect_in_background(body, workers, lambda reply: put(("told", reply)))
         elif message.kind == "probe":
             peers = [p and (str(p[0]), int(p[1])) for p in body["peers"]]
@@ -379,7 +390,8 @@ def start_worker(
     The message `body` gives the `command`, its working `folder`, the common `env` and
     the `generation`. `spec` gives this worker's `rank` and additional `env`.
     """
-    rank, generation = int(spec["rank"]), int(body["generation"])
+    rank = int(spec["rank"])
+    generation = int(body["generation"])
     path = status_dir / f"g{generation}-r{rank}.board"
     log = logs / f"g{generation}-r{rank}.log"
     command = [str(arg) for arg in body["command"]]
@@ -453,7 +465,9 @@ def _poll_worker(worker: Worker) -> bool:
         worker.log_thread.join(0.5)  # its children may still be writing
         worker.log_thread = None
         worker.close_pidfd()
-    now, state, saved_at = time.monotonic(), None, None
+    now = time.monotonic()
+    state = None
+    saved_at = None
     with contextlib.suppress(FileNotFoundError, UserError):
         state = status_file.read_status_file(worker.board, worker.num_samples)
         saved_at = status_file.read_checkpoint_time(worker.board)

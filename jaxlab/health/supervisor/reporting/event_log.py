@@ -104,9 +104,12 @@ class EventLog:
         """
         folder.mkdir(parents=True, exist_ok=True)
         self._events: TextIO = open(folder / "events.jsonl", "a", encoding="utf-8")
-        self._folder, self._write_failed = folder, False
-        self._writer, self._log = writer, log
-        self._wall_clock, self._on_event = wall_clock, on_event
+        self._folder = folder
+        self._write_failed = False
+        self._writer = writer
+        self._log = log
+        self._wall_clock = wall_clock
+        self._on_event = on_event
         self._recent = collections.deque[str](maxlen=NUM_RECENT_EVENTS)
         self._times: list[dict[str, float]] = []
 

@@ -33,7 +33,8 @@ class DiagnosisCounter:
     """Counts the diagnoses in a growing `events.jsonl`, reading each line once."""
 
     def __init__(self, path: Path) -> None:
-        self._path, self._offset = path, 0
+        self._path = path
+        self._offset = 0
         self._counts = Counter({str(kind): 0 for kind in Kind})
         self._lock = threading.Lock()
 
@@ -118,12 +119,14 @@ def build_metrics(
 
 class _Collector:
     def __init__(self, folder: Path, wall_clock: Callable[[], float]) -> None:
-        self._status, self._wall_clock = folder / "status.json", wall_clock
+        self._status = folder / "status.json"
+        self._wall_clock = wall_clock
         self._counter = DiagnosisCounter(folder / "events.jsonl")
 
     def collect(self) -> Iterable[Any]:
         """Returns the current metrics."""
-        diagnoses, now = self._counter.read(), self._wall_clock()
+        diagnoses = self._counter.read()
+        now = self._wall_clock()
         try:
             return build_metrics(_read_status(self._status), diagnoses, now)
         except (KeyError, TypeError, ValueError):  # written by another jaxlab version

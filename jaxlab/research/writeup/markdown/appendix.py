@@ -75,7 +75,8 @@ def _format_arm(arm: str, protocol: int) -> str:
 def _attempts_table(
     tries: list[attempts.Attempt], ledger: Facts, protocol: int
 ) -> list[str]:
-    rows, timed = [], any(a.step_seconds for a in tries)
+    rows = []
+    timed = any(a.step_seconds for a in tries)
     lineage = descriptions.trace_lineages(tries)[tries[-1].n]
     for a in tries:
         changes = "; ".join(filter(None, [_format_settings(a.settings), *a.files]))
@@ -109,7 +110,9 @@ def _attempts_table(
 def _arms_table(
     workspace: Workspace, plans: history.Plans, ledger: Facts, described: set[str]
 ) -> list[str]:
-    rows, all_plans, protocol = [], history.load_plans(workspace), workspace.protocol
+    rows = []
+    all_plans = history.load_plans(workspace)
+    protocol = workspace.protocol
     metrics = list(dict.fromkeys(escape(plan["metric"]) for plan in plans.values()))
     for n, plan in plans.items():
         label = f"{n}, {plan['stage']}"

@@ -60,7 +60,8 @@ def _text(element: Any) -> str:
 
 
 def _convert(element: Any) -> str:
-    tag, parts = element.tag, [_convert(child) or '""' for child in element]
+    tag = element.tag
+    parts = [_convert(child) or '""' for child in element]
     if tag in ("mi", "mo", "mn", "mtext") and not parts:
         style = _STYLES.get(element.get("mathvariant"))
         leaf = _convert_leaf(element)

@@ -26,7 +26,8 @@ def lint(
     figures: Collection[str],
 ) -> list[str]:
     """Returns one line per problem; `keys` may be cited and `figures` shown."""
-    floats, findings = syntax.list_floats(parts), []
+    floats = syntax.list_floats(parts)
+    findings = []
     units = [
         (part.location or f"line {_line(node)}", node)
         for part in parts
@@ -147,14 +148,16 @@ def _find_evidence(text: str, ledger: Facts) -> tuple[list[str], bool]:
         for name, fact in ledger.items()
         if fact["op"] == "verdict"
     }
-    claims, untested = [], False
+    claims = []
+    untested = False
     for match in PLACEHOLDER.finditer(text):
         kind, name, _ = syntax.read_placeholder(match[0])
         fact = ledger.get(name) if kind == "fact" else None
         if kind == "claim" and name in tests:
             claims.append(name)
         elif fact and fact["op"] in facts.RESULT_OPS:
-            selector, plan = fact["selector"], name[1:].partition(".")[0]
+            selector = fact["selector"]
+            plan = name[1:].partition(".")[0]
             prefix = f"{plan}/{selector.get('comparison', '')}"
             own = sorted(test for test in tests if test.startswith(prefix))
             metric = ledger.get(f"p{plan}.plan.metric", {}).get("value")

@@ -27,7 +27,8 @@ def lint_markdown(
     workspace: Workspace, parts: list[syntax.Part], new_keys: Sequence[str] = ()
 ) -> list[str]:
     """Returns the findings of parsed Markdown, computing the facts that it names."""
-    ledger, wanted = facts.load_ledger(workspace), syntax.placeholders(parts, "fact")
+    ledger = facts.load_ledger(workspace)
+    wanted = syntax.placeholders(parts, "fact")
     claims = (c.partition("/") for c in syntax.placeholders(parts, "claim"))
     if not ledger or {
         *wanted,
@@ -43,7 +44,8 @@ def lint_markdown(
 def parse_paper(workspace: Workspace) -> tuple[list[syntax.Part], syntax.Part]:
     """Returns the parsed parts of a Markdown manuscript, and its generated appendix."""
     parts = syntax.parse_document(load_manuscript(workspace))
-    shown, ledger = syntax.list_floats(parts)["figure"], facts.load_ledger(workspace)
+    shown = syntax.list_floats(parts)["figure"]
+    ledger = facts.load_ledger(workspace)
     return parts, syntax.parse(appendix.format_appendix(workspace, ledger, shown))
 
 
@@ -55,7 +57,8 @@ def included_figures(workspace: Workspace) -> list[str]:
 
 def render_sources(workspace: Workspace, build: dict[str, Any]) -> dict[str, str]:
     """Returns the compilers' input files; `missing` characters print as code points."""
-    footer, missing = build["footer"], build.get("missing", "")
+    footer = build["footer"]
+    missing = build.get("missing", "")
     parts, generated = parse_paper(workspace)
     paper = parts, generated, facts.load_ledger(workspace), footer, missing
     keys = syntax.placeholders(parts, "cite")
@@ -96,7 +99,8 @@ def find_omissions(workspace: Workspace, plan: int | None) -> Iterator[str]:
 def check_text(workspace: Workspace) -> Iterator[str]:
     """Yields typed results, and sources that the manuscript and facts do not give."""
     yield from (x for x in lint_manuscript(workspace) if " is said" not in x)
-    ledger, plans = facts.load_ledger(workspace), history.load_plans(workspace)
+    ledger = facts.load_ledger(workspace)
+    plans = history.load_plans(workspace)
     if later := [n for n in plans if f"p{n}.runs" not in ledger]:
         yield f"plan {later[0]} came after the paper; write the paper again"
         return

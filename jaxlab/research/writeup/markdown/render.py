@@ -93,7 +93,8 @@ class _Writer:
     def __init__(
         self, parts: list[syntax.Part], ledger: manuscript.Facts, latex: bool
     ) -> None:
-        self.ledger, self.latex = ledger, latex
+        self.ledger = ledger
+        self.latex = latex
         self.floats = syntax.list_floats(parts)
         self.counts = {"figure": 0, "table": 0}
         self.pending: list[Any] = []  # images, which follow their paragraph
@@ -135,7 +136,8 @@ class _Writer:
         return "".join(render[kind](value) for kind, value in (first, *rest))
 
     def math(self, node: Any) -> str:
-        tex, inline = node.content.strip(), node.type == "math_inline"
+        tex = node.content.strip()
+        inline = node.type == "math_inline"
         self.printed += "x"
         if not self.latex:
             body = formulas.to_typst(tex, self.placeholder)
@@ -146,7 +148,8 @@ class _Writer:
         return f"${tex}$" if inline else rf"\[{tex}\]"
 
     def code(self, node: Any) -> str:
-        code, inline = node.content.rstrip("\n"), node.type == "code_inline"
+        code = node.content.rstrip("\n")
+        inline = node.type == "code_inline"
         self.printed += "x"
         if self.latex:
             lines = [escape_latex(x).replace(" ", "\\ ") for x in code.split("\n")]

@@ -123,7 +123,8 @@ def list_floats(parts: list[Part]) -> dict[str, list[str]]:
 
 def to_document(text: str) -> manuscript.Document:
     """Splits Markdown into title, abstract and sections, or raises `ToolError`."""
-    nodes, lines = parse(text).tree.children, text.split("\n")
+    nodes = parse(text).tree.children
+    lines = text.split("\n")
     if not nodes or nodes[0].type != "heading":
         raise ToolError("line 1: a paper starts with its title, as `# Title`")
     headings = [node for node in nodes[1:] if node.type == "heading"]
@@ -135,7 +136,8 @@ def to_document(text: str) -> manuscript.Document:
         for node, end in zip(headings, ends, strict=True)
     )
     if sections and sections[0][0].lower() == "abstract":
-        title, abstract = f"{title}\n\n{abstract}".strip(), sections.pop(0)[1]
+        title = f"{title}\n\n{abstract}".strip()
+        abstract = sections.pop(0)[1]
     blocks = [{"title": name, "blocks": [{"text": body}]} for name, body in sections]
     return {"title": title, "abstract": abstract, "sections": blocks}
 

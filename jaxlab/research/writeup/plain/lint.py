@@ -49,7 +49,8 @@ _WORDS = {k: re.compile(rf"\b({v})\b", re.IGNORECASE) for k, v in _CATEGORIES.it
 
 def parse(text: str) -> list[Inline]:
     """Splits a text into segments; raises `ToolError` for a stray brace."""
-    pieces, offset = [], 0
+    pieces = []
+    offset = 0
     for match in claim_lint.PLACEHOLDER.finditer(text):
         pieces += _split_terms(text[offset : match.start()])
         pieces.append(Inline(match[1], match[2].strip()))
@@ -189,10 +190,8 @@ def find_result_words(sentence: str) -> dict[str, str]:
     plain = claim_lint.PLACEHOLDER.sub(" ", sentence)
     if claim_lint.QUESTION.match(plain):
         return {}
-    refuted, stripped = (
-        claim_lint.REFUTED.search(plain),
-        claim_lint.asserted_text(plain),
-    )
+    refuted = claim_lint.REFUTED.search(plain)
+    stripped = claim_lint.asserted_text(plain)
     used = {name: m[0] for name in _WORDS if (m := _WORDS[name].search(stripped))}
     if _NONE.search(plain) and set(used) <= {"differs"}:
         used = {"none": "no detectable difference"}

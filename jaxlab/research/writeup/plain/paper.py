@@ -138,7 +138,8 @@ def prepare_build(
 
 def render_sources(workspace: Workspace, build: dict[str, Any]) -> dict[str, str]:
     """Returns the compilers' input files, by default in the stored paper's layout."""
-    footer, layout = build["footer"], build.get("layout")
+    footer = build["footer"]
+    layout = build.get("layout")
     if layout is None:
         path = manuscript.BUILD_INFO_PATH
         build = workspace.read_json(path) if workspace.exists(path) else {}

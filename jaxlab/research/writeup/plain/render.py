@@ -67,7 +67,8 @@ class _TypstWriter:
     """Renders texts and blocks as Typst markup, and collects their spans."""
 
     def __init__(self, document: Document, ledger: Facts, layout: int) -> None:
-        self.ledger, self.layout = ledger, layout
+        self.ledger = ledger
+        self.layout = layout
         self.numbers = _number_floats(document)
         self.spans: list[tuple[str, str, str]] = []
 
@@ -86,7 +87,8 @@ class _TypstWriter:
         return "".join(map(self.inline, expand(text, self.ledger, self.layout > 1)))
 
     def caption(self, kind: str, block: dict[str, Any]) -> str:
-        name, label = block[kind], str(self.numbers[kind, block[kind]])
+        name = block[kind]
+        label = str(self.numbers[kind, block[kind]])
         self.spans.append(("label", name, label))
         head = f'{kind.capitalize()} #span("label", {quote(name)}, {quote(label)}): '
         return f"#align(center, text(9pt)[{head}{self.line(block['caption'])}])"
@@ -133,7 +135,8 @@ def to_typst(
 ) -> Source:
     """Renders a document as Typst source, to be compiled in `paper/`."""
     writer = _TypstWriter(document, ledger, layout)
-    line, spans = writer.line, writer.spans
+    line = writer.line
+    spans = writer.spans
     head = SPAN_MACROS + LAYOUTS[layout]
     rows = [head.replace("TITLE", quote("paper")).replace("FOOTER", quote(footer))]
     title = line(document["title"])
@@ -149,7 +152,8 @@ def to_typst(
     end = '#mark("bibliography", "", "end")'
     span_query = SPAN_QUERY
     if layout > 1:  # placed out of flow, so that they cannot start a new page
-        end, span_query = f"#place(dy: 1em)[{end}]", f"#place[{span_query}]"
+        end = f"#place(dy: 1em)[{end}]"
+        span_query = f"#place[{span_query}]"
     if bibliography:
         rows.append('#mark("bibliography", "", "start")')
         rows.append('#bibliography("refs.bib", title: "References", style: "ieee")')

@@ -76,7 +76,8 @@ class Display:
 
     def __init__(self, width: int = 640, height: int = 480) -> None:
         require_programs(PACKAGES)
-        self.width, self.height = width, height
+        self.width = width
+        self.height = height
         self._remapped: set[str] = set()
         self._children: list[subprocess.Popen[bytes]] = []
         with contextlib.ExitStack() as stack:
@@ -128,7 +129,8 @@ class Display:
         """Memory-maps Xvfb's framebuffer, a file in XWD format, as RGB."""
         file = self.folder / "Xvfb_screen0"
         header = np.fromfile(file, ">u4", 25)
-        row_bytes, start = int(header[12]), int(header[0] + 12 * header[19])
+        row_bytes = int(header[12])
+        start = int(header[0] + 12 * header[19])
         shape = self.height, row_bytes // 4, 4
         pixels = np.memmap(file, np.uint8, "r", start, shape)
         return pixels[:, : self.width, 2::-1]
@@ -153,7 +155,8 @@ class Display:
         """
         name, _, value = self._program_marker.partition("=")
         variables = os.environ if variables is None else variables
-        before, deadline = self.settle(), time.monotonic() + _HANG_TIMEOUT_S
+        before = self.settle()
+        deadline = time.monotonic() + _HANG_TIMEOUT_S
         program = self._spawn(command, {**variables, name: value})
         while np.array_equal(self.screenshot(), before):
             if program.poll() is not None or time.monotonic() > deadline:
@@ -251,13 +254,15 @@ class Display:
         A stable screen alone is not enough: a slow program still shows its old frame.
         After `patience` seconds, the current frame is returned.
         """
-        frame, last_change = self.screenshot(), time.monotonic()
+        frame = self.screenshot()
+        last_change = time.monotonic()
         deadline = last_change + patience
         while (now := time.monotonic()) < deadline and now - last_change < quiet:
             time.sleep(0.015)
             latest = self.screenshot()
             if self._is_busy() or not np.array_equal(latest, frame):
-                frame, last_change = latest, time.monotonic()
+                frame = latest
+                last_change = time.monotonic()
         return frame
 
 
@@ -297,12 +302,14 @@ def _find_non_ascii(text: str) -> set[str]:
 
 def _split_text(text: str) -> list[str]:
     """Splits text so that each chunk's non-ASCII characters fit the spare keycodes."""
-    chunks, non_ascii = [""] if text else [], set()
+    chunks = [""] if text else []
+    non_ascii = set()
     # xdotool maps "\n" to the Linefeed key, which few programs handle.
     for character in text.replace("\0", "").replace("\n", "\r"):
         non_ascii |= _find_non_ascii(character)
         if len(non_ascii) > len(_SPARE_KEYCODES):
-            chunks, non_ascii = [*chunks, ""], _find_non_ascii(character)
+            chunks = [*chunks, ""]
+            non_ascii = _find_non_ascii(character)
         chunks[-1] += character
     return chunks
 

@@ -141,7 +141,8 @@ class DesktopEnv(GestureEnv):
 
     def close(self) -> None:
         """Closes the display and kills its programs."""
-        display, self._display = self._display, None
+        display = self._display
+        self._display = None
         if display is not None:
             display.close()
         self.outcome = self.outcome or "closed"
@@ -152,7 +153,8 @@ class DesktopEnv(GestureEnv):
     def _launch_task(self) -> None:
         if self._display is None:
             self._display = Display(640, 480)
-        display, home = self._display, self._home(self._display)
+        display = self._display
+        home = self._home(self._display)
         display.clear()
         shutil.rmtree(home, ignore_errors=True)
         for name, text in (_SETTINGS | dict(self.scene.files)).items():

@@ -204,7 +204,8 @@ def files_delete(rng: Random) -> Scene:
 def _sample_rename(rng: Random) -> tuple[Files, Files, str, int]:
     """Returns the initial and final files, the instruction, and the file's row."""
     (new, _), files = _sample_files(rng)
-    old, new = rng.choice(list(files)), f"{new}.txt"
+    old = rng.choice(list(files))
+    new = f"{new}.txt"
     end = {(new if name == old else name): text for name, text in files.items()}
     text = f'Rename the file "{old}" to "{new}".'
     return files, end, text, list(files).index(old)
@@ -294,7 +295,8 @@ def sheet_enter(rng: Random) -> Scene:
 def sheet_change(rng: Random) -> Scene:
     """Samples a task: change a price."""
     cells, names = _sample_prices(rng)
-    row, value = rng.randrange(4), str(rng.randrange(100, 999))
+    row = rng.randrange(4)
+    value = str(rng.randrange(100, 999))
     text = f'Change the price of "{names[row]}" to "{value}"'
     return _sheet_scene(cells, (row, 1), value.__eq__, text, _type_field(1))
 

@@ -86,7 +86,8 @@ def start_episode(
         names = difflib.get_close_matches(task, TASKS, 1)
         hint = f"did you mean {names[0]!r}?" if names else "one of " + ", ".join(TASKS)
         raise ValueError(f"no task {task!r} in jaxlab/Pix-v0; {hint}")
-    name, generator = f"{task}/{seed}", TASKS[task]
+    name = f"{task}/{seed}"
+    generator = TASKS[task]
     layout_rng = Random(f"{name}/screen")
     scene = generator.build(layout_rng, Random(f"{name}/goal"))
     theme = layout_rng.randrange(4) if generator.level > 2 else 0
@@ -207,8 +208,10 @@ class PixEnv(gymnasium.Env[dict[str, Any], dict[str, Any]]):
             raise ValueError(f"render_mode {render_mode!r} must be rgb_array or ansi")
         if max_steps is not None and max_steps < 1:
             raise ValueError(f"max_steps {max_steps} must be at least 1")
-        self.task, self.shuffled = task, shuffled
-        self.max_steps, self.render_mode = max_steps, render_mode
+        self.task = task
+        self.shuffled = shuffled
+        self.max_steps = max_steps
+        self.render_mode = render_mode
         self.observation_space, self.action_space = _make_spaces()
         self._pointer: tuple[float, float] | None = None
         start_episode(task, 0)  # fail early on an unknown task
@@ -268,7 +271,8 @@ class PixEnv(gymnasium.Env[dict[str, Any], dict[str, Any]]):
             shuffled=self.shuffled,
             limit=self.max_steps,
         )
-        self.task, self._pointer = self.episode.task, None
+        self.task = self.episode.task
+        self._pointer = None
 
     def _apply_action(
         self, action: Mapping[str, Any]
@@ -282,7 +286,8 @@ class PixEnv(gymnasium.Env[dict[str, Any], dict[str, Any]]):
         return reward, terminated, outcome == "limit", self._info(clipped)
 
     def _observation(self, image: np.ndarray) -> dict[str, Any]:
-        ids, text = self.episode.ids.copy(), self.episode.instructed_goal.text
+        ids = self.episode.ids.copy()
+        text = self.episode.instructed_goal.text
         return {"image": image, "instruction": ids, "text": text}
 
     def _info(self, clipped: bool) -> dict[str, Any]:

@@ -200,7 +200,8 @@ def _draw_frameless(
 
 def draw_screen(screen: Screen, image: np.ndarray) -> None:
     """Rasterizes the screen into `image`, uint8 [64, 64, 3]."""
-    theme, focus = screen.theme, screen.focus
+    theme = screen.theme
+    focus = screen.focus
     image[:] = _BACKGROUNDS[theme]
     for page_index in screen.stack:
         page = screen.pages[page_index]
@@ -223,7 +224,8 @@ def draw_screen(screen: Screen, image: np.ndarray) -> None:
             )
     menu = screen.popup
     if menu is not None:
-        top, height = popup_y(menu), ROW * len(menu.options)
+        top = popup_y(menu)
+        height = ROW * len(menu.options)
         image[top : top + height, menu.x : menu.x + menu.w] = _render_sprite(
             WidgetType.LIST,
             menu.w,
@@ -245,7 +247,8 @@ def upscale_frame(
 
     Adds the instruction `text` on top, and a cross at the normalized `pointer`.
     """
-    scale, strip = 6, 48
+    scale = 6
+    strip = 48
     large = np.zeros((strip + scale * SIZE, scale * SIZE, 3), np.uint8)
     for row, line in enumerate(textwrap.wrap(text, 46)[:3]):
         mask = text_mask(line).repeat(2, 0).repeat(2, 1)

@@ -49,7 +49,8 @@ VOCABULARY = (
     *(*_TEMPLATE_WORDS, *COLORS, *LABELS, *SIZES, *TABS, *WORDS),
 )
 """Tokens by id, for instructions and `Kind.TYPE`."""
-INSTRUCTION_WORDS, INSTRUCTION_CHARACTERS = 16, 64
+INSTRUCTION_WORDS = 16
+INSTRUCTION_CHARACTERS = 64
 
 
 class SetValue(NamedTuple):
@@ -180,7 +181,8 @@ def _confirm_dialog(rng: Random, text: str) -> Page:
     left, right = rng.sample((9, 36), 2)
     y = rng.randint(10, 26)
     panel = Widget(WidgetType.PANEL, 4, y, 56, 32, text)
-    yes, no = _button(left, y + 18, "YES"), _button(right, y + 18, "NO", CLOSE)
+    yes = _button(left, y + 18, "YES")
+    no = _button(right, y + 18, "NO", CLOSE)
     return Page([panel, yes, no], dialog=True)
 
 
@@ -242,7 +244,8 @@ def _check_task(rng: Random, goal_rng: Random) -> Scene:
 
 def _enter_task(rng: Random, goal_rng: Random) -> Scene:
     labels = rng.sample(LABELS, 3)
-    choice, word = goal_rng.randrange(3), goal_rng.choice(EASY_WORDS)
+    choice = goal_rng.randrange(3)
+    word = goal_rng.choice(EASY_WORDS)
     rows = [3 + 15 * row + rng.randrange(4) for row in range(3)]
     widgets = [*map(_field, rows), _submit_button(rng), *_labels(3, rows, labels)]
     text = f'TYPE "{word}" IN {labels[choice]}'
@@ -258,7 +261,8 @@ def _radio_task(rng: Random, goal_rng: Random) -> Scene:
 
 
 def _slider_task(rng: Random, goal_rng: Random) -> Scene:
-    start, y = rng.choice(COUNTS), rng.randint(12, 30)
+    start = rng.choice(COUNTS)
+    y = rng.randint(12, 30)
     level = goal_rng.choice([count for count in COUNTS if count != start])
     widgets = [
         Widget(WidgetType.SLIDER, 4, y, 56, 15, value=start),
@@ -270,8 +274,10 @@ def _slider_task(rng: Random, goal_rng: Random) -> Scene:
 
 
 def _choose_task(rng: Random, goal_rng: Random) -> Scene:
-    labels, words = rng.sample(LABELS, 2), rng.sample(WORDS, 6)
-    menu, row = goal_rng.randrange(2), goal_rng.randrange(3)
+    labels = rng.sample(LABELS, 2)
+    words = rng.sample(WORDS, 6)
+    menu = goal_rng.randrange(2)
+    row = goal_rng.randrange(3)
     rows = [rng.randint(2, 10), rng.randint(24, 34)]
     widgets = [_menu(rows[i], words[3 * i : 3 * i + 3]) for i in range(2)]
     widgets += [_submit_button(rng), *_labels(3, rows, labels)]
@@ -280,8 +286,10 @@ def _choose_task(rng: Random, goal_rng: Random) -> Scene:
 
 
 def _tab_task(rng: Random, goal_rng: Random) -> Scene:
-    names, words = rng.sample(TABS, 3), rng.sample(WORDS, 2)
-    page, choice = goal_rng.randrange(3), goal_rng.randrange(2)
+    names = rng.sample(TABS, 3)
+    words = rng.sample(WORDS, 2)
+    page = goal_rng.randrange(3)
+    choice = goal_rng.randrange(2)
     pages = [
         Page(_scatter_buttons(rng, words, (END, END), top=13) + _tabs(names, i))
         for i in range(3)
@@ -291,7 +299,8 @@ def _tab_task(rng: Random, goal_rng: Random) -> Scene:
 
 def _scroll_task(rng: Random, goal_rng: Random) -> Scene:
     words = tuple(rng.sample(WORDS, 10))
-    row, y = goal_rng.randrange(10), rng.randint(2, 14)
+    row = goal_rng.randrange(10)
+    y = rng.randint(2, 14)
     list_widget = Widget(WidgetType.LIST, 4, y, 56, 34, value=-1, options=words)
     goal = Goal(f"SELECT {words[row]}", (0, 1), (SetValue((0, 0), row),))
     return Scene([Page([list_widget, _submit_button(rng)])], goal)
@@ -299,7 +308,8 @@ def _scroll_task(rng: Random, goal_rng: Random) -> Scene:
 
 def _drag_task(rng: Random, goal_rng: Random) -> Scene:
     words = rng.sample(SHORT_WORDS, 5)
-    item, target = goal_rng.randrange(2), goal_rng.randrange(3)
+    item = goal_rng.randrange(2)
+    target = goal_rng.randrange(3)
     y = rng.randint(22, 33)
     widgets = [
         Widget(WidgetType.TARGET, 1 + 21 * i, y, 20, 30, word)
@@ -313,9 +323,11 @@ def _drag_task(rng: Random, goal_rng: Random) -> Scene:
 
 
 def _form_task(rng: Random, goal_rng: Random) -> Scene:
-    labels, sizes = rng.sample(LABELS, 2), rng.sample(SIZES, 3)
+    labels = rng.sample(LABELS, 2)
+    sizes = rng.sample(SIZES, 3)
     words = goal_rng.sample(EASY_WORDS, 2)
-    size, news = goal_rng.randrange(3), goal_rng.randrange(2)
+    size = goal_rng.randrange(3)
+    news = goal_rng.randrange(2)
     first = goal_rng.randrange(2)  # the field that the instruction names first
     widgets = [
         _field(2),
@@ -369,8 +381,10 @@ def _popup_task(rng: Random, goal_rng: Random) -> Scene:
 
 
 def _load_task(rng: Random, goal_rng: Random) -> Scene:
-    sites, words = rng.sample(WORDS, 3), rng.sample(WORDS, 3)
-    site, choice = goal_rng.randrange(3), goal_rng.randrange(3)
+    sites = rng.sample(WORDS, 3)
+    words = rng.sample(WORDS, 3)
+    site = goal_rng.randrange(3)
+    choice = goal_rng.randrange(3)
     pages = [Page(_scatter_buttons(rng, sites, (1, 2, 3)))]
     for _ in range(3):
         widgets = _scatter_buttons(rng, words, (END,) * 3)
@@ -380,7 +394,8 @@ def _load_task(rng: Random, goal_rng: Random) -> Scene:
 
 
 def _lookup_task(rng: Random, goal_rng: Random) -> Scene:
-    names, codes = rng.sample(WORDS[8:], 3), rng.sample(EASY_WORDS, 3)
+    names = rng.sample(WORDS[8:], 3)
+    codes = rng.sample(EASY_WORDS, 3)
     choice = goal_rng.randrange(3)
     y = rng.randint(14, 34)
     form = [_field(y), _submit_button(rng), _label(3, y, "CODE"), *_tabs(RECORDS, 0)]
@@ -391,7 +406,8 @@ def _lookup_task(rng: Random, goal_rng: Random) -> Scene:
 
 
 def _recall_task(rng: Random, goal_rng: Random) -> Scene:
-    names, codes = rng.sample(WORDS[8:], 3), rng.sample(EASY_WORDS, 3)
+    names = rng.sample(WORDS[8:], 3)
+    codes = rng.sample(EASY_WORDS, 3)
     choice = goal_rng.randrange(3)
     table = Page([_submit_button(rng, "NEXT", 1), *_table(rng, names, codes)])
     pages = [table, Page(_scatter_buttons(rng, codes, (END,) * 3))]
@@ -399,9 +415,12 @@ def _recall_task(rng: Random, goal_rng: Random) -> Scene:
 
 
 def _order_task(rng: Random, goal_rng: Random) -> Scene:
-    sizes, words = rng.sample(SIZES, 3), rng.sample(WORDS, 3)
-    start, y = rng.choice(COUNTS), rng.randint(2, 26)
-    size, mask = goal_rng.randrange(3), goal_rng.randrange(1, 8)
+    sizes = rng.sample(SIZES, 3)
+    words = rng.sample(WORDS, 3)
+    start = rng.choice(COUNTS)
+    y = rng.randint(2, 26)
+    size = goal_rng.randrange(3)
+    mask = goal_rng.randrange(1, 8)
     name = goal_rng.choice(EASY_WORDS)
     level = goal_rng.choice([count for count in COUNTS if count != start])
     first = [_menu(y, sizes), _submit_button(rng, "NEXT", 1), _label(3, y, "SIZE")]
@@ -427,7 +446,8 @@ def _order_task(rng: Random, goal_rng: Random) -> Scene:
 
 
 def _audit_task(rng: Random, goal_rng: Random) -> Scene:
-    names, codes = rng.sample(WORDS, 8), rng.sample(range(10, 100), 8)
+    names = rng.sample(WORDS, 8)
+    codes = rng.sample(range(10, 100), 8)
     first, second = goal_rng.sample(range(8), 2)
     rows = [15 + rng.randrange(3), 31 + rng.randrange(3)]
     form = [*map(_field, rows), _submit_button(rng), *_labels(3, rows, ("1ST", "2ND"))]

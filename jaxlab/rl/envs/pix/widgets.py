@@ -23,7 +23,9 @@ STOPS = 10
 """Number of slider positions, 0 to 9."""
 
 # Special values of `Widget.effect`; all others are the index of a page or dialog.
-END, CLOSE, NOTHING = -1, -2, -3
+END = -1
+CLOSE = -2
+NOTHING = -3
 WidgetRef = tuple[int, int]
 """A widget reference: (page index, widget index)."""
 DONE: WidgetRef = (-1, -1)
@@ -270,7 +272,8 @@ def _drag(
         row = items.index(widget)
         target = _hit_test(page, *end, target=True)
         if target is None:  # not dropped on a target: return to the start
-            widget.value, (widget.x, widget.y) = 0, item_home(row)
+            widget.value = 0
+            (widget.x, widget.y) = item_home(row)
         else:
             drop_target = page.widgets[target]
             widget.value = targets.index(drop_target) + 1

@@ -235,7 +235,8 @@ class BrowserGymEnv(PageEnv):
     ) -> None:
         super().__init__(task, max_steps, render_mode, size)
         _import_task(task)
-        self._kwargs, self._screen_size = kwargs, size
+        self._kwargs = kwargs
+        self._screen_size = size
         self._inner: Any = None
         self._thread = PlaywrightThread()
 
@@ -246,7 +247,8 @@ class BrowserGymEnv(PageEnv):
         super().reset(seed=seed)
         options = options or {}
         self._start_episode(seed)
-        task, shuffled = options.get("task", self.task), bool(options.get("shuffled"))
+        task = options.get("task", self.task)
+        shuffled = bool(options.get("shuffled"))
         self._thread.call(self._reset_task, task, shuffled)
         return self._observation(), self._info(False)
 
@@ -269,7 +271,8 @@ class BrowserGymEnv(PageEnv):
 
     def close(self) -> None:
         """Closes the browser."""
-        inner, self._inner = self._inner, None
+        inner = self._inner
+        self._inner = None
         try:
             if inner is not None:
                 self._thread.call(inner.close)
@@ -302,7 +305,8 @@ class BrowserGymEnv(PageEnv):
 
     def _execute(self, action: Action | str) -> bool:
         if isinstance(action, str):
-            call, api = "noop(0)", importlib.import_module("playwright.sync_api")
+            call = "noop(0)"
+            api = importlib.import_module("playwright.sync_api")
             with contextlib.suppress(api.Error):  # a navigation interrupts the script
                 self._inner.unwrapped.page.evaluate(action)
         else:
@@ -333,7 +337,8 @@ def _import_task(task: str) -> str:
     """Imports the module that registers a BrowserGym task, and returns its id."""
     module, _, name = task.rpartition(":")
     name = name.removeprefix("browsergym/")
-    task_id, package = f"browsergym/{name}", name.partition(".")[0]
+    task_id = f"browsergym/{name}"
+    package = name.partition(".")[0]
     cause = ""
     try:
         importlib.import_module("browsergym.core")

@@ -91,10 +91,14 @@ class WebAppEnv(PageEnv):
                 f"{addresses[self.origins.index('')]!r} is not the address of one "
                 "host; write it like http://localhost:8000, without wildcards"
             )
-        self.url, self.exclusive, self.timeout = url, exclusive, timeout
-        self._reset_app, self._close_app = reset, close
+        self.url = url
+        self.exclusive = exclusive
+        self.timeout = timeout
+        self._reset_app = reset
+        self._close_app = close
         self._problem = WebProblem("", "false")
-        self._pool, self._turn = BrowserPool(self._launch), contextlib.ExitStack()
+        self._pool = BrowserPool(self._launch)
+        self._turn = contextlib.ExitStack()
         self._tab: Tab | None = None
         self._episodes = 0
 
@@ -129,7 +133,8 @@ class WebAppEnv(PageEnv):
                 self._execute(parsed)
                 self._observe()
             solved = self.is_solved()
-        self.raw_reward, limit = float(solved), self.max_steps or STEP_LIMIT
+        self.raw_reward = float(solved)
+        limit = self.max_steps or STEP_LIMIT
         result = self._finish_step(finished or solved, limit, clipped)
         if self.outcome:
             self._turn.close()
@@ -165,13 +170,16 @@ class WebAppEnv(PageEnv):
         """Closes the browser, and calls the `close` argument once."""
         self._pool.shutdown()
         self._turn.close()
-        close_app, self._close_app, self._tab = self._close_app, None, None
+        close_app = self._close_app
+        self._close_app = None
+        self._tab = None
         self.outcome = self.outcome or "closed"
         if close_app is not None:
             close_app()
 
     def _launch(self) -> Browser:
-        size, screenshots = (self.width, self.height), self.screenshots != "none"
+        size = (self.width, self.height)
+        screenshots = self.screenshots != "none"
         return Browser(origins=self.origins, size=size, screenshots=screenshots)
 
     @contextlib.contextmanager
@@ -198,11 +206,13 @@ class WebAppEnv(PageEnv):
         return problem
 
     def _open_first_page(self) -> None:
-        tab, worn = self._tab, self._episodes >= miniwob.MAX_TAB_EPISODES
+        tab = self._tab
+        worn = self._episodes >= miniwob.MAX_TAB_EPISODES
         if tab is None or tab.failure or tab.browser.failure or worn:
             self._pool.shutdown()
             tab = self._tab = self._pool.open("about:")
-            source, self._episodes = load_page_script(), 0
+            source = load_page_script()
+            self._episodes = 0
             if self.screenshots == "none":
                 source += f"addEventListener('DOMContentLoaded', () => {HIDE_JS})"
             install = "Page.addScriptToEvaluateOnNewDocument", {"source": source}
@@ -217,7 +227,8 @@ class WebAppEnv(PageEnv):
             if isinstance(action, str):
                 tab.evaluate(action, self.timeout, wait=True)
             else:
-                fields, size = extract_fields(self.full_text), (self.width, self.height)
+                fields = extract_fields(self.full_text)
+                size = (self.width, self.height)
                 events = miniwob.to_input_events(action, fields, size)
                 tab.call(*events, timeout=self.timeout)
 

@@ -45,12 +45,14 @@ class BrowserPool:
                 or self._current.failure
                 or self._should_recycle(self._current)
             ):
-                old, self._current = self._current, None
+                old = self._current
+                self._current = None
                 while self._idle:
                     self._idle.pop().tab.close()
                 if old is not None and not self._ref_counts[old]:
                     self._close_browser(old)
-                self._current, self._closed_tabs = self._launch(), 0
+                self._current = self._launch()
+                self._closed_tabs = 0
                 self._ref_counts[self._current] = 0
             browser = self._current
             self._ref_counts[browser] += 1
@@ -119,7 +121,8 @@ class BrowserPool:
     def _close_browser(self, browser: Browser) -> None:
         self._ref_counts.pop(browser, None)
         if self._current is browser:
-            self._current, self._idle = None, []
+            self._current = None
+            self._idle = []
         browser.close()
 
 

@@ -57,8 +57,10 @@ class Browser:
         screenshots: bool = True,
     ) -> None:
         path = executable or chromium.find_browser()
-        self.timeout, self.origins = timeout, origins
-        self._layout, (width, height) = size or (WIDTH, HEIGHT), size or VIEWPORT
+        self.timeout = timeout
+        self.origins = origins
+        self._layout = size or (WIDTH, HEIGHT)
+        (width, height) = size or VIEWPORT
         self._window = {"width": width, "height": height}
         self._clip = {"x": 0, "y": 0, "scale": 1, **self._window}
         self.failure = ""
@@ -99,7 +101,9 @@ class Browser:
             ValueError: if the browser rejects a command.
         """
         deadline = time.monotonic() + (self.timeout if timeout is None else timeout)
-        pending, message, results = [], b"", []
+        pending = []
+        message = b""
+        results = []
         try:
             with self._lock:
                 if self.failure:
@@ -178,7 +182,8 @@ class Browser:
         """Kills the browser and its child processes; idempotent."""
         self._mark_dead("the browser is closed")
         with self._lock:  # concurrent calls must not close a descriptor twice
-            pid, self.pid = self.pid, 0
+            pid = self.pid
+            self.pid = 0
         if pid:
             # Debian's chromium is a wrapper script, so kill the whole process group.
             for process in (-pid, *chromium.list_process_group(pid)):
@@ -216,7 +221,8 @@ class Browser:
 
     def _read_loop(self) -> None:
         """Dispatches messages on the reader thread until the browser exits."""
-        buffer, reason = bytearray(), "the browser has exited"
+        buffer = bytearray()
+        reason = "the browser has exited"
         try:
             while chunk := os.read(self._read_fd, 1 << 20):
                 start = len(buffer)
@@ -244,7 +250,8 @@ class Browser:
             if entry is not None:
                 entry[1].put(message)
             return
-        method, params = message.get("method"), message.get("params", {})
+        method = message.get("method")
+        params = message.get("params", {})
         tab = self._tabs.get(message.get("sessionId") or "")
         if method == "Target.targetCreated":
             info = params["targetInfo"]
@@ -330,12 +337,16 @@ class Tab:
     def __init__(
         self, browser: Browser, folder: str, context: str, target: str, session: str
     ) -> None:
-        self.browser, self.folder = browser, folder
-        self.context, self.target, self.session = context, target, session
+        self.browser = browser
+        self.folder = folder
+        self.context = context
+        self.target = target
+        self.session = session
         self.failure = ""
         """The reason why the tab is dead; empty while it is alive."""
         self._loading: set[str] = set()
-        self._requests, self._navigating = 0, False
+        self._requests = 0
+        self._navigating = False
 
     def call(self, *commands: Command, timeout: float) -> list[dict[str, Any]]:
         """Like `Browser.call` for this tab; a `Crash` marks the tab as dead."""
@@ -378,7 +389,8 @@ class Tab:
                 time.sleep(0.003)
                 continue
             script = f"{first}.then(() => {expression})" if first else expression
-            requests, first = self._requests, ""
+            requests = self._requests
+            first = ""
             try:
                 value = self.evaluate(script, timeout, wait=True)
             except ValueError as error:  # as during a navigation

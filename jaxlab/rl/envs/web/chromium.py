@@ -65,7 +65,8 @@ def parse_origin(url: str) -> str:
     try:
         parts = urlsplit(url)
         default_port = {"http": 80, "https": 443}[parts.scheme]
-        host, port = (parts.hostname or "").encode("idna").decode(), parts.port
+        host = (parts.hostname or "").encode("idna").decode()
+        port = parts.port
     except (ValueError, KeyError):
         return ""
     if not re.fullmatch(r"[\w:][\w.:-]*", host):  # flags give * , and ; a meaning

@@ -20,7 +20,8 @@ Element = Sequence[Any]
 """An element's label, and the x and y of a point on it, normalized to [0, 1]."""
 MAX_CHARACTERS = 4096
 """Limit on an instruction with its labels."""
-LABELS_PREFIX, CLICKED_PREFIX = " Buttons:", " Clicked:"
+LABELS_PREFIX = " Buttons:"
+CLICKED_PREFIX = " Clicked:"
 _CLICKABLE = (
     "a, button, label, summary, input[type=button], input[type=submit], "
     "[role=button], [role=link], [role=tab], .alink"
@@ -101,7 +102,8 @@ class ListLabels(gymnasium.Wrapper):
         observation, reward, terminated, truncated, info = self.env.step(action)
         if not (terminated or truncated):
             if isinstance(action, Mapping) and action["kind"] == Kind.CLICK:
-                xy, points = action["xy"], self._points.items()
+                xy = action["xy"]
+                points = self._points.items()
                 self._clicked += [label for label, at in points if np.allclose(at, xy)]
             self._read_elements()
         return self._add_labels(observation), reward, terminated, truncated, info
@@ -119,7 +121,8 @@ class ListLabels(gymnasium.Wrapper):
         for text, x, y in owner.get_wrapper_attr("elements")():
             # Commas separate the labels.
             name = " ".join(str(text or "")[:256].split()).replace(", ", " ")
-            label, number = (name := name or "unnamed"), 1
+            label = (name := name or "unnamed")
+            number = 1
             while label in self._points:
                 number += 1
                 label = f"{number} {name}"
@@ -131,7 +134,8 @@ class ListLabels(gymnasium.Wrapper):
         text = f"{goal}{LABELS_PREFIX} {labels}."
         if self._clicked:
             text += f"{CLICKED_PREFIX} {', '.join(self._clicked)}."
-        text, words = text[:MAX_CHARACTERS], len(observation["instruction"])
+        text = text[:MAX_CHARACTERS]
+        words = len(observation["instruction"])
         if self._adapted:
             ids = hash_words(text, words)
         else:

@@ -157,10 +157,14 @@ class MiniWoBEnv(PageEnv):
             raise ValueError(f"held_out {held_out} must be at least 0 and below 1")
         miniwob_tasks.task_page(task)  # fail early on an unknown task
         _import_pillow()
-        self.shuffled, self.timeout, self.held_out = shuffled, timeout, held_out
+        self.shuffled = shuffled
+        self.timeout = timeout
+        self.held_out = held_out
         self._pointer: tuple[float, float] | None = None
         self._tab: Tab | None = None
-        self._loaded_task, self._episodes, self._utterance = "", 0, ""
+        self._loaded_task = ""
+        self._episodes = 0
+        self._utterance = ""
 
     def reset(
         self, *, seed: int | None = None, options: dict[str, Any] | None = None
@@ -178,7 +182,8 @@ class MiniWoBEnv(PageEnv):
             raise ValueError(f"no option {sorted(unknown)[0]!r}; use task or shuffled")
         task = options.get("task", self.task)
         miniwob_tasks.task_page(task)
-        self.task, self.shuffled = task, options.get("shuffled", self.shuffled)
+        self.task = task
+        self.shuffled = options.get("shuffled", self.shuffled)
         self._start_episode(seed)
         self._pointer = None
         try:
@@ -269,7 +274,9 @@ class MiniWoBEnv(PageEnv):
         return self._tab
 
     def _close_tab(self) -> None:
-        tab, self._tab, self._loaded_task = self._tab, None, ""
+        tab = self._tab
+        self._tab = None
+        self._loaded_task = ""
         if tab is not None:
             self._pool.close(tab)
 
@@ -299,7 +306,8 @@ class MiniWoBEnv(PageEnv):
             self._close_tab()
         if self._tab is None:
             root = miniwob_tasks.html_root().as_uri() + "/"
-            self._tab, self._episodes = self._pool.open(root), 0
+            self._tab = self._pool.open(root)
+            self._episodes = 0
         tab = self._tab
         try:
             if self._loaded_task != self.task:
@@ -377,7 +385,8 @@ class MiniWoBEnv(PageEnv):
             if done is True:
                 self.raw_reward = min(max(float(raw), -1.0), 1.0)
         except (ValueError, TypeError):  # the tab has navigated away from the task
-            self._loaded_task, done = "", True
+            self._loaded_task = ""
+            done = True
         return done is True
 
 
@@ -385,7 +394,8 @@ def to_input_events(
     action: Action, fields: tuple[str, ...], size: tuple[int, int] = cdp.VIEWPORT
 ) -> list[Command]:
     """Converts a non-DONE action to CDP input events; TYPE_FIELD uses `fields`."""
-    kind, at = action.kind, to_pixel(action.xy, size)
+    kind = action.kind
+    at = to_pixel(action.xy, size)
     if kind in (Kind.CLICK, Kind.DOUBLE_CLICK):
         events = [_mouse_event("mouseMoved", at)]
         for count in range(1, 2 + (kind is Kind.DOUBLE_CLICK)):
@@ -421,7 +431,8 @@ def to_pixel(
     point: tuple[float, float], size: tuple[int, int] = cdp.VIEWPORT
 ) -> tuple[float, float]:
     """Converts normalized coordinates to pixels inside the screen."""
-    (x, y), (width, height) = point, size
+    (x, y) = point
+    (width, height) = size
     return min(x * width, width - 0.5), min(y * height, height - 0.5)
 
 
@@ -453,7 +464,8 @@ def parse_oracle_result(result: Any, text: str, rng: Random | None) -> Action | 
     if kind is Kind.KEY:
         return Action(kind, key=KEYS.index(result["key"]))
     if kind is Kind.TYPE:
-        typed, fields = result["text"], extract_fields(text)[:4]
+        typed = result["text"]
+        fields = extract_fields(text)[:4]
         if typed in fields:
             return Action(Kind.TYPE_FIELD, field=fields.index(typed))
         word = split_words(typed)[0] if not typed[0].isspace() else ""

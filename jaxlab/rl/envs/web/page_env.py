@@ -46,7 +46,8 @@ class PageEnv(BrowserEnv):
             raise ValueError(
                 f"screenshots {screenshots!r} must be plain, marked or none"
             )
-        self.by_element, self.screenshots = True, screenshots
+        self.by_element = True
+        self.screenshots = screenshots
         space: Any = self.observation_space
         space["text"] = AnyText()
         if screenshots == "none":

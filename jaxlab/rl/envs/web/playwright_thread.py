@@ -44,7 +44,8 @@ class PlaywrightThread:
                 browser.launch = partial(browser.launch, executable_path=find_browser())
         core: Any = importlib.import_module("browsergym.core")
         with _LENDING:
-            previous, core._PLAYWRIGHT = core._PLAYWRIGHT, self._playwright
+            previous = core._PLAYWRIGHT
+            core._PLAYWRIGHT = self._playwright
             try:
                 yield
             finally:
@@ -52,6 +53,7 @@ class PlaywrightThread:
 
     def close(self) -> None:
         """Stops Playwright; the thread exits when this object is collected."""
-        playwright, self._playwright = self._playwright, None
+        playwright = self._playwright
+        self._playwright = None
         if playwright is not None:
             self.call(playwright.stop)

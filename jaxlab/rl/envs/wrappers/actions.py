@@ -85,7 +85,8 @@ class Controls(NamedTuple):
 
     def from_action(self, action: object) -> tuple[int, tuple[float, float]]:
         """Returns the button and the image position that best match an action."""
-        values, fractions = np.array(_flatten(self.space, action), float), [0.5, 0.5]
+        values = np.array(_flatten(self.space, action), float)
+        fractions = [0.5, 0.5]
         for axis, index in enumerate(self.pointer_dims):
             low, high, step = self.dims[index]  # 1 for integers, else 0
             fractions[axis] = (values[index] - low + step / 2) / (high - low + step)

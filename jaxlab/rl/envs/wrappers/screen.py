@@ -27,7 +27,9 @@ SCORE_KEYS = (*api.SUCCESS_KEYS, "score")
 SCORE_METHODS = ("judge", "evaluate")
 EXPERT_KEYS = ("oracle_action", "expert_action")
 """The conventional names of instructions, scores, scoring methods and experts."""
-VOCAB_SIZE, INSTRUCTION_TOKENS, INSTRUCTION_CHARACTERS = 1024, 32, 1000
+VOCAB_SIZE = 1024
+INSTRUCTION_TOKENS = 32
+INSTRUCTION_CHARACTERS = 1000
 MAX_SIDE, SIDE_MULTIPLE = 160, 8
 """By default, image sides are at most this long, and multiples of this."""
 
@@ -74,12 +76,16 @@ class ScreenAdapter(gymnasium.Env[dict[str, Any], dict[str, Any]]):
         remake: Callable[[str], gymnasium.Env] | None = None,
         tokens: int = INSTRUCTION_TOKENS,
     ) -> None:
-        self.env, self.returns, self.remake, self.tokens = env, returns, remake, tokens
+        self.env = env
+        self.returns = returns
+        self.remake = remake
+        self.tokens = tokens
         self.task = str(getattr(env.unwrapped, "task", ""))
         self.controls = build_controls(env.action_space)
         self.image_layout = observations.find_image(env.observation_space)
         height, width = size or self._default_size()
-        self.height, self.width = height - self.controls.height, width
+        self.height = height - self.controls.height
+        self.width = width
         if self.height < 1:
             raise ConfigError(
                 f"a screen of {width} x {height} has no room above the "
@@ -91,7 +97,9 @@ class ScreenAdapter(gymnasium.Env[dict[str, Any], dict[str, Any]]):
         space["image"] = api.ClickScreen(0, 255, (height, width, 3), np.uint8)
         self.observation_space = space
         self.action_space = api.action_space(VOCAB_SIZE)
-        self.text, self.inner_return, self.selected_button = "", 0.0, 0
+        self.text = ""
+        self.inner_return = 0.0
+        self.selected_button = 0
         self.inner_done = False
         """Whether the wrapped environment has ended the episode."""
         self.inner_observation: Any = None
@@ -147,7 +155,10 @@ class ScreenAdapter(gymnasium.Env[dict[str, Any], dict[str, Any]]):
         if self.remake is not None and task != self.task:
             self.env.close()
             self.env = self.remake(task)
-        self.task, self.text, self.inner_return, self.selected_button = task, "", 0.0, 0
+        self.task = task
+        self.text = ""
+        self.inner_return = 0.0
+        self.selected_button = 0
         self.inner_done = False
         if self._shuffled:
             other_episode = self.env.reset(seed=(seed or 0) + 2**24, options=options)
@@ -155,7 +166,8 @@ class ScreenAdapter(gymnasium.Env[dict[str, Any], dict[str, Any]]):
         observation, self.info = self.env.reset(seed=seed, options=options)
         self.inner_observation = observation
         self.text = self.text or self.instruction(observation, self.info) or task
-        self._episode_info, self._instructions = dict(self.info), {}
+        self._episode_info = dict(self.info)
+        self._instructions = {}
         self._find_new_instruction()
         return self._observe(), dict(self.info)
 
@@ -312,7 +324,8 @@ def require_spaces(env: gymnasium.Env, name: str) -> None:
 
 def is_native(env: gymnasium.Env) -> bool:
     """Returns whether an environment already has the spaces of `api`."""
-    observed, actions = env.observation_space, env.action_space
+    observed = env.observation_space
+    actions = env.action_space
     return (
         isinstance(observed, spaces.Dict)
         and isinstance(actions, spaces.Dict)

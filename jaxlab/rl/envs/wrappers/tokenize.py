@@ -25,7 +25,8 @@ class TokenizeInstruction(gymnasium.ObservationWrapper):
         from jaxlab.data.tokenizer import load_tokenizer
 
         super().__init__(env)
-        self.tokenizer, self.length = load_tokenizer(folder), length
+        self.tokenizer = load_tokenizer(folder)
+        self.length = length
         space = env.observation_space
         assert isinstance(space, spaces.Dict)
         tokens = spaces.Box(0, self.tokenizer.vocab_size, (length,), np.int32)

@@ -83,7 +83,8 @@ def _parse_gesture(kind: str, call: Call, coords: CoordinateMap) -> g.Gesture:
         case "mouse_move" if at:
             return g.Move(at)
         case "scroll":
-            direction, amount = call["scroll_direction"], call["scroll_amount"]
+            direction = call["scroll_direction"]
+            amount = call["scroll_amount"]
             if direction not in [*_DIRECTIONS]:
                 raise ParseError(f"unknown scroll direction {reprlib.repr(direction)}")
             notches = json_calls.parse_int(amount, "scroll_amount", 0, MAX_REPEATS)
@@ -146,7 +147,8 @@ def _to_call(gesture: g.Gesture, coords: CoordinateMap) -> Call:
             repeat = times if times > 1 else None
             return {"action": "key", "text": _format_chord(keys), "repeat": repeat}
         case g.Press(keys, 1, seconds):
-            text, duration = _format_chord(keys), json_calls.format_seconds(seconds)
+            text = _format_chord(keys)
+            duration = json_calls.format_seconds(seconds)
             return {"action": "hold_key", "text": text, "duration": duration}
         case g.Type(text):
             return {"action": "type", "text": text}

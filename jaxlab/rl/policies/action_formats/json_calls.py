@@ -66,12 +66,14 @@ def split_response(text: str) -> tuple[str, list[Call]]:
         if '{"' in text:
             raise ParseError("an action starts mid-line; put it on a line of its own")
         return text.strip(), []
-    thought, body = text[: start.start()].rstrip(), text[start.end() :].rstrip()
+    thought = text[: start.start()].rstrip()
+    body = text[start.end() :].rstrip()
     for fence in ("```json", "```"):
         if thought.endswith(fence):
             thought = thought.removesuffix(fence)
             body = body.removesuffix("```").rstrip()
-    calls, position = [], 0
+    calls = []
+    position = 0
     while position < len(body):
         value, position = decode_json(body, position)
         calls += value if isinstance(value, list) else [value]

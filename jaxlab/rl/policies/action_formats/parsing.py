@@ -52,7 +52,8 @@ ACTION_FORMATS = {
 }
 """Action formats by model family; DART-GUI uses ui-tars-1.5."""
 
-_MIDDLE, _BELOW = (0.5, 0.5), (0.5, 0.75)
+_MIDDLE = (0.5, 0.5)
+_BELOW = (0.5, 0.75)
 _Variants = Callable[[g.Point, g.Point], tuple[g.Gesture, ...]]
 _EXAMPLES: tuple[tuple[str, _Variants], ...] = (
     ("click", lambda at, to: (g.Click(at),)),

@@ -30,7 +30,8 @@ SCHEMA = {
 }
 """The arguments of each action; see `json_calls.validate_call`."""
 _STATUS = {"success": True, "failure": False}
-_BEGIN, _END = "<tool_call>", "</tool_call>"
+_BEGIN = "<tool_call>"
+_END = "</tool_call>"
 
 
 def parse_response(text: str, coords: CoordinateMap) -> Response:
@@ -38,7 +39,9 @@ def parse_response(text: str, coords: CoordinateMap) -> Response:
     thought, begin, _ = text.partition(_BEGIN)
     if not begin:
         raise ParseError(f"there is no {_BEGIN} in {reprlib.repr(text)}")
-    body, position, gestures = text.rstrip(), len(thought), []
+    body = text.rstrip()
+    position = len(thought)
+    gestures = []
     while position < len(body):
         if not body.startswith(_BEGIN, position):
             raise ParseError(f"{reprlib.repr(body[position:])} follows a call")

@@ -71,7 +71,9 @@ def parse_response(text: str, coords: CoordinateMap) -> Response:
     if action is None:
         raise ParseError(f"no line begins with 'Action:' in {reprlib.repr(text)}")
     thought = text[: action.start()].strip().removeprefix("Thought:").strip()
-    body, position, gestures = text.rstrip(), action.end(), []
+    body = text.rstrip()
+    position = action.end()
+    gestures = []
     while position < len(body):
         name, arguments, position = _parse_call(body, position)
         gestures.append(_to_gesture(name, arguments, coords))
@@ -90,7 +92,8 @@ def _parse_call(text: str, position: int) -> tuple[str, dict[str, str], int]:
     head = _NAME.match(text, position)
     if head is None:
         raise ParseError(f"{reprlib.repr(text[position:].strip())} is not an action")
-    name, position = head[1], head.end()
+    name = head[1]
+    position = head.end()
     if name not in SCHEMA:
         hint = suggest_name(name, SCHEMA)
         raise ParseError(f"unknown action {reprlib.repr(name)}{hint}")

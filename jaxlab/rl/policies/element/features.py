@@ -30,9 +30,11 @@ from jaxlab.rl.envs.gestures import ElementAction
 from jaxlab.rl.policies.element import matching, text_encoder
 from jaxlab.rl.policies.element.actions import encode_action, list_candidates
 
-NUM_FEATURES, FEATURE_SCALE = 192, 127
+NUM_FEATURES = 192
+FEATURE_SCALE = 127
 ROW_WORDS = 1 + NUM_FEATURES // 4
-EMBEDDING_SIZE, HINT_BUCKETS = 32, 48
+EMBEDDING_SIZE = 32
+HINT_BUCKETS = 48
 CACHE_SIZE = 2**14
 ROLES = ("button", "link", "textbox", "searchbox", "spinbutton", "checkbox", "radio")
 ROLES += ("combobox", "listbox", "option", "tab", "menuitem")
@@ -45,8 +47,10 @@ class PageFeatures(gymnasium.ObservationWrapper):
     def __init__(self, env: gymnasium.Env, model: str | None, max_actions: int) -> None:
         super().__init__(env)
         with _lock:
-            self._encoder, self._max_actions = _load_page_encoder(model), max_actions
-        space, shape = env.observation_space, ((1 + max_actions) * ROW_WORDS,)
+            self._encoder = _load_page_encoder(model)
+            self._max_actions = max_actions
+        space = env.observation_space
+        shape = ((1 + max_actions) * ROW_WORDS,)
         assert isinstance(space, spaces.Dict)
         table = spaces.Box(-(2**31), 2**31 - 1, shape, np.int32)
         self.observation_space = spaces.Dict({**space.spaces, "instruction": table})
@@ -88,7 +92,8 @@ class PageEncoder:
         features = table.view(np.int8)[:, 4:]
         summary = self._describe_page(page, last)
         features[0, : len(summary)] = summary
-        static, history = [], []
+        static = []
+        history = []
         for action, text in zip(actions, texts, strict=True):
             element = elements[action.element]._replace(id=0, box=())
             inputs = page.instruction, page.values, action.kind, element, text
@@ -131,10 +136,8 @@ class PageEncoder:
         text: str,
     ) -> np.ndarray:
         """Returns the features of an action that do not depend on the history."""
-        label, lead_in = (
-            _choose_label(element),
-            matching.find_lead_in(instruction, text),
-        )
+        label = _choose_label(element)
+        lead_in = matching.find_lead_in(instruction, text)
         embedding = self._embeddings[label]
         hints = np.zeros(HINT_BUCKETS)
         for word in filter(str.isalpha, matching.split_words(element.hint)):

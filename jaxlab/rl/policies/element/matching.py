@@ -49,7 +49,8 @@ def contains_phrase(text: str, phrase: str) -> bool:
 
 def match_words(instruction: str, values: tuple[str, ...], text: str) -> list[float]:
     """Returns how much of a text the instruction has, and which values the text has."""
-    words, has_value = {*split_words(text)}, [contains_phrase(text, x) for x in values]
+    words = {*split_words(text)}
+    has_value = [contains_phrase(text, x) for x in values]
     shared = words.intersection(split_words(instruction))
     features = (
         bool(text),

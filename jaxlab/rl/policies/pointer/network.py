@@ -180,7 +180,9 @@ class PointerPolicy(nn.Module):
             images_bhwc, instruction_bl
         )
         n = match_bngl.shape[1]
-        chosen, logps, entropies = [], [], []
+        chosen = []
+        logps = []
+        entropies = []
 
         def select_token(
             position: int, logits_bn: Array, mask_bn: Array | None = None
@@ -223,9 +225,12 @@ class PointerPolicy(nn.Module):
 
     def _encode(self, images_bhwc: Array, instruction_bl: Array) -> tuple[Array, ...]:
         """Returns word-cell matches, cell features, word features and the context."""
-        c, d = self.config, self.config.width
+        c = self.config
+        d = self.config.width
         b, h, w, _ = images_bhwc.shape
-        rows, columns, side = h // c.cell, w // c.cell, c.cell // c.stride
+        rows = h // c.cell
+        columns = w // c.cell
+        side = c.cell // c.stride
         normal = nn.initializers.normal(0.5)
 
         def group_by_cell(x_brcn: Array) -> Array:
@@ -279,7 +284,8 @@ class PointerPolicy(nn.Module):
 
     def _embed_words(self, instruction_bl: Array) -> tuple[Array, Array]:
         """Returns word embeddings without and with positions, both [b, l, d]."""
-        d, normal = self.config.width, nn.initializers.normal(0.5)
+        d = self.config.width
+        normal = nn.initializers.normal(0.5)
         if self.tower is not None:
             tokens_bl = jnp.maximum(instruction_bl - 1, 0)
             hidden_blh = gpt.GPT(self.tower, name="tower")(tokens_bl, features=True)
@@ -347,7 +353,8 @@ def pool(
 ) -> Float[Array, "b p d"]:
     """Max-pools over size x size cells; windows at the edges may be smaller."""
     b, _, d = cells_bgd.shape
-    r, c = -(-rows // size), -(-columns // size)
+    r = -(-rows // size)
+    c = -(-columns // size)
     x = cells_bgd.reshape(b, rows, columns, d)
     padding = (0, 0), (0, r * size - rows), (0, c * size - columns), (0, 0)
     x = jnp.pad(x, padding, constant_values=kernels.MASKED)
@@ -359,7 +366,8 @@ def unpool(
 ) -> Float[Array, "b g d"]:
     """Upsamples the output of `pool` to all cells, by repetition."""
     b, _, d = pooled_bpd.shape
-    r, c = -(-rows // size), -(-columns // size)
+    r = -(-rows // size)
+    c = -(-columns // size)
     x = pooled_bpd.reshape(b, r, 1, c, 1, d)
     x = jnp.broadcast_to(x, (b, r, size, c, size, d))
     x = x.reshape(b, r * size, c * size, d)[:, :rows, :columns]

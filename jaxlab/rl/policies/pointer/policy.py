@@ -37,7 +37,8 @@ def build(config: PointerSizes, space: Any) -> Policy:
         None if config.text_encoder is None else hf.load_config(config.text_encoder)
     )
     model = network.PointerPolicy(config, vocab, NUM_KINDS, tokenizer.others, encoder)
-    allowed, kind_bias = tokenizer.argument_mask(), kind_logit_bias(space)[None]
+    allowed = tokenizer.argument_mask()
+    kind_bias = kind_logit_bias(space)[None]
 
     def forward(
         params: Params, images: Array, instruction: Array, choose: network.Choose
@@ -128,7 +129,8 @@ def validate_sizes(config: PointerSizes, height: int, width: int) -> None:
         ("policy.stride", "policy.patch"),
         ("policy.heads", "policy.width"),
     ):
-        a, b = sizes[dividend], sizes[divisor]
+        a = sizes[dividend]
+        b = sizes[divisor]
         if b < 1 or a < 1 or a % b:
             raise ConfigError(f"{dividend} {a} is not a multiple of {divisor} {b}")
     if config.width // config.heads % 2:

@@ -83,7 +83,8 @@ class PagePrompt(gymnasium.ObservationWrapper):
     ) -> None:
         super().__init__(env)
         self._tokenizer = byte_tokenizer() if model is None else load_tokenizer(model)
-        self._length, self._max_actions = length, max_actions
+        self._length = length
+        self._max_actions = max_actions
         space = env.observation_space
         assert isinstance(space, spaces.Dict)
         ids = PromptSpace(self._tokenizer.vocab_size, length, max_actions)

@@ -35,7 +35,8 @@ def apply_adapter(
     """Applies the adapter if `params` have one, in float32: A cancels large values."""
     if KEY not in params:
         return features
-    adapter, x = params[KEY].adapter, features.astype(jnp.float32)
+    adapter = params[KEY].adapter
+    x = features.astype(jnp.float32)
     residual = jnp.matmul(x, jax.lax.stop_gradient(adapter.a), precision="highest")
     return (x + residual @ adapter.b).astype(features.dtype)
 

@@ -100,7 +100,8 @@ def build(config: VLMSizes, space: Any) -> api.Policy:
     ConfigError for incompatible sizes, and UserError for an unreadable model folder.
     """
     height, width, _ = space["image"].shape
-    screen, max_word_id = (width, height), int(space["instruction"].high.max())
+    screen = (width, height)
+    max_word_id = int(space["instruction"].high.max())
     spec, codec, tokenizer = _configure_random(config, screen, max_word_id)
     if config.model is not None:
         spec, codec, tokenizer = _configure_pretrained(config, config.model, screen)
@@ -191,7 +192,8 @@ def _check_config(config: VLMSizes, model: VisionGPT) -> None:
 
 def _init_params(config: VLMSizes, spec: VLMSpec, key: jax.Array) -> Any:
     """Implements `Policy.init`. With LoRA, frozen matrices have the compute dtype."""
-    model, dtype = spec.model, config.dtype if config.lora.rank else "float32"
+    model = spec.model
+    dtype = config.dtype if config.lora.rank else "float32"
 
     def store(path: Any, x: jax.Array) -> jax.Array:
         return x.astype(dtype if x.ndim > 1 else "float32")
@@ -218,7 +220,8 @@ def _build_encoder(spec: VLMSpec) -> Callable[[Any, np.ndarray], np.ndarray]:
 
     def encode_one(vision: Any, image: Array) -> Array:
         patches_nc = patchify(image[None], spec.preprocessing, spec.size)
-        params, grids = {"vision": vision}, (spec.grid,)
+        params = {"vision": vision}
+        grids = (spec.grid,)
         features_kmd = vlm_model.encode_images(spec.model, params, patches_nc, grids)
         return features_kmd.astype(jnp.float32)
 
@@ -241,7 +244,8 @@ def _configure_random(config: VLMSizes, screen: Size, max_word_id: int) -> _Setu
     codec = _make_codec(config.action_format, screen, size)
     by_element = config.action_format == element_format.NAME
     tokenizer = byte_tokenizer() if by_element else prompts.build_piece_tokenizer(codec)
-    eos, vocab = tokenizer.eos, tokenizer.vocab_size
+    eos = tokenizer.eos
+    vocab = tokenizer.vocab_size
     sizes = GPT(
         layers=config.layers,
         width=config.width,
@@ -294,7 +298,8 @@ def add_lora(text: GPT, params: Mapping[str, Any], lora: LoRA, key: jax.Array) -
 
 
 def _configure_pretrained(config: VLMSizes, folder: str, screen: Size) -> _Setup:
-    model, prep = hf_checkpoint.load_config(folder), load_image_config(folder)
+    model = hf_checkpoint.load_config(folder)
+    prep = load_image_config(folder)
     text = dataclasses.replace(
         model.text, dtype=config.dtype, remat=config.remat, scan=config.scan
     )
@@ -302,16 +307,19 @@ def _configure_pretrained(config: VLMSizes, folder: str, screen: Size) -> _Setup
     if prep.tile is None:
         max_pixels = max(min(prep.max_pixels, config.pixels), prep.min_pixels)
         prep = dataclasses.replace(prep, max_pixels=max_pixels)
-        size, template = smart_resize(screen[1], screen[0], prep), prompts.chat_template
+        size = smart_resize(screen[1], screen[0], prep)
+        template = prompts.chat_template
     else:
         block = prep.patch * prep.merge
         side = min(max(math.isqrt(config.pixels) // block, 1) * block, prep.tile)
         prep = dataclasses.replace(prep, tile=side, split=False, longest_edge=None)
-        size, template = (side, side), prompts.smolvlm_template
+        size = (side, side)
+        template = prompts.smolvlm_template
     codec = _make_codec(config.action_format, screen, size)
     tokenizer = load_tokenizer(folder)
     prompt = template(tokenizer, codec, config.thoughts)
-    eos, vocab = tokenizer.eos, tokenizer.vocab_size
+    eos = tokenizer.eos
+    vocab = tokenizer.vocab_size
     spec = VLMSpec(model, prep, size, prompt, -1, eos, vocab, config.max_new_tokens)
     if config.action_format == prompts.LABEL_FORMAT:
         spec = spec._replace(labels=label_bonus.find_syntax(tokenizer))
@@ -350,13 +358,15 @@ def build_prompts(
         images = api.ObservationHistory(images[:, None], no_history)
     screens_bshwc, history_bsa = (jnp.asarray(x) for x in images)
     batch, screens = screens_bshwc.shape[:2]
-    prompt, grid = spec.prompt, spec.grid
+    prompt = spec.prompt
+    grid = spec.grid
     current_b1 = jnp.ones((batch, 1), bool)
     present_bs = jnp.concatenate([(history_bsa >= 0).any(2), current_b1], 1)
     num_tokens = math.prod(grid) // spec.preprocessing.merge**2
     placeholders = np.full(num_tokens, spec.model.image_token)
     image_p = np.concatenate([prompt.image_prefix, placeholders, prompt.image_suffix])
-    segments, masks = [], []
+    segments = []
+    masks = []
 
     def append(tokens: Array | np.ndarray, valid: ArrayLike) -> None:
         shape = batch, tokens.shape[-1]
@@ -379,7 +389,8 @@ def build_prompts(
             append(prompt.turn_separator[None], present_bs[:, i, None])
     if response_ba is not None:
         append(response_ba, response_ba >= 0)
-    tokens_bt, valid_bt = jnp.concatenate(segments, 1), jnp.concatenate(masks, 1)
+    tokens_bt = jnp.concatenate(segments, 1)
+    valid_bt = jnp.concatenate(masks, 1)
     order_bt = jnp.argsort(~valid_bt, axis=1, stable=True)
     tokens_bt = jnp.take_along_axis(jnp.maximum(tokens_bt, 0), order_bt, 1)
     order_bs = jnp.argsort(~present_bs, axis=1, stable=True)
@@ -396,7 +407,8 @@ def patchify(
     images: UInt8[ArrayLike, "i h w 3"], prep: ImageConfig, size: tuple[int, int]
 ) -> Float[Array, "n c"]:
     """Resizes to `size`, normalizes and patchifies on device, like the host version."""
-    width, method = size[1], "cubic" if prep.tile is None else "lanczos3"
+    width = size[1]
+    method = "cubic" if prep.tile is None else "lanczos3"
     x = jnp.asarray(images).astype(jnp.float32)
     if x.shape[1:3] != size:
         for shape in ((x.shape[1], width), size):  # Pillow rounds after each side
@@ -416,7 +428,8 @@ def _embed_prompts(
     spec: VLMSpec, params: Mapping[str, Any], prompt_batch: PromptBatch
 ) -> dict[str, Array]:
     """Returns the keyword arguments that pass the images to `gpt.GPT`."""
-    model, (tokens_bt, _, patches_nc, grids, features_ikmd) = spec.model, prompt_batch
+    model = spec.model
+    (tokens_bt, _, patches_nc, grids, features_ikmd) = prompt_batch
     if features_ikmd is None:
         assert patches_nc is not None
         features_kmd = vlm_model.encode_images(model, params, patches_nc, grids)
@@ -559,7 +572,8 @@ def prefill(
 ) -> PrefillState:
     """Implements `Policy.prefill`, in chunks of at most `PREFILL_CHUNK` tokens."""
     prompt_batch = build_prompts(spec, images, instruction)
-    text, (batch, length) = spec.model.text, prompt_batch.tokens_bt.shape
+    text = spec.model.text
+    (batch, length) = prompt_batch.tokens_bt.shape
     last_b1 = prompt_batch.length_b[:, None] - 1
     if spec.max_tokens == 1:
         logits_b1v = _compute_logits_at(spec, params, prompt_batch, last_b1)
@@ -589,8 +603,10 @@ def prefill(
     rope_b1 = last_b1
     if "places_bte" in inputs:  # for text tokens, all M-RoPE coordinates are equal
         rope_b1 = jnp.take_along_axis(inputs["places_bte"][..., 0], last_b1, 1)
-    logits_bv, shift_b = _project(spec, params, x_b1d)[:, 0], (rope_b1 - last_b1)[:, 0]
-    cache, valid = _swap_cache(cache), _read_valid_responses(spec, instruction)
+    logits_bv = _project(spec, params, x_b1d)[:, 0]
+    shift_b = (rope_b1 - last_b1)[:, 0]
+    cache = _swap_cache(cache)
+    valid = _read_valid_responses(spec, instruction)
     return PrefillState(logits_bv, cache, prompt_batch.length_b, shift_b, valid)
 
 

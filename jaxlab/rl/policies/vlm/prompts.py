@@ -178,7 +178,8 @@ def chat_template(
 ) -> PromptTemplate:
     """Returns the template in Qwen's ChatML format."""
     system_prompt = codec.describe(thoughts)
-    user, end_of_turn = "<|im_start|>user\n", "<|im_end|>\n"
+    user = "<|im_start|>user\n"
+    end_of_turn = "<|im_end|>\n"
     parts = (
         f"<|im_start|>system\n{system_prompt}{end_of_turn}{user}",
         "<|vision_start|>",

@@ -155,7 +155,8 @@ def install_stack_dump() -> None:
         faulthandler.register(number, file)
     except (ImportError, AttributeError, OSError, ValueError, RuntimeError):
         return  # run without stack dumps
-    set_handler, open_fds = signal.signal, [file]
+    set_handler = signal.signal
+    open_fds = [file]
 
     def set_and_close(signum: int, handler: Any) -> object:
         if signum == number and open_fds:
@@ -191,7 +192,8 @@ class PreemptionNotifier:
     """Wraps JAX's preemption sync manager to notify the agent of an agreed stop."""
 
     def __init__(self, manager: Any) -> None:
-        self._manager, self._is_polled = manager, False
+        self._manager = manager
+        self._is_polled = False
 
     def reached_sync_point(self, step: int) -> bool:
         """Returns whether all processes stop after this step."""
@@ -230,7 +232,8 @@ def patch_initialize(module: Any) -> None:
     import functools
     import inspect
 
-    initialize, state = module.initialize, module.global_state
+    initialize = module.initialize
+    state = module.global_state
 
     @functools.wraps(initialize)
     def initialize_in_job(*args: object, **kwargs: object) -> None:
