@@ -2071,7 +2071,7 @@ NAMES: dict[str, dict[str, str]] = {
     },
     "jaxlab.training.run_info": {
         "Stopwatch": "jaxlab.training.throughput:StepTimer",
-        "_flat": "flatten_config",
+        "_flat": "jaxlab.config_json:flatten_config",
         "rate_told": "make_lr_metric",
         "start_up": "format_banner",
         "versions": "collect_versions",

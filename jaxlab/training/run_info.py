@@ -15,6 +15,7 @@ import jax
 import numpy as np
 
 from jaxlab import config, data, storage
+from jaxlab.config_json import flatten_config
 from jaxlab.core.model import compute_dtype, implements
 from jaxlab.core.state import device_bytes, parameter_count, with_frozen
 from jaxlab.data import Tokens
@@ -292,19 +293,6 @@ def collect_versions() -> dict[str, Any]:
         "revision": revision or None,
         "command": sys.argv,
     }
-
-
-def flatten_config(
-    tree: dict[str, Any], prefix: str = "", complete: bool = False
-) -> dict[str, Any]:
-    """Returns a config's JSON by dotted name; `complete` keeps None and class names."""
-    flat = {}
-    for name, value in tree.items():
-        if isinstance(value, dict):
-            flat |= flatten_config(value, f"{prefix}{name}.", complete)
-        elif complete or (value is not None and name != "type"):
-            flat[prefix + name] = value
-    return flat
 
 
 def step_scalars(values: Mapping[str, np.ndarray]) -> dict[str, float]:

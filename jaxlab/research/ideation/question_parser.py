@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from jaxlab._moved.fields import match_spelling
+from jaxlab.config_json import flatten_config
 from jaxlab.research.config_names import unlisted_configs
 from jaxlab.research.experimentation.arms import configs_by_name, resolve_arm
 from jaxlab.research.ideation import cost_estimate, question_check, question_rewriter
@@ -424,17 +425,8 @@ def _names_configs(parsed: Mapping[str, Any], context: Context) -> bool:
 
 def config_fields(config: str, context: Context) -> dict[str, Any]:
     """Returns a config's resolved values by dotted field name."""
-    return _flatten(resolve_arm(Arm("x", config), context)["config"], "")
-
-
-def _flatten(config: Mapping[str, Any], prefix: str) -> dict[str, Any]:
-    flat = {}
-    for key, item in config.items():
-        if isinstance(item, dict):
-            flat |= _flatten(item, f"{prefix}{key}.")
-        elif key != "type":
-            flat[prefix + key] = item
-    return flat
+    resolved = resolve_arm(Arm("x", config), context)
+    return flatten_config(resolved["config"], keep_none=True)
 
 
 def resolve_field(word: str, fields: Mapping[str, Any], config: str) -> str:

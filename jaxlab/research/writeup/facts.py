@@ -48,6 +48,7 @@ from typing import Any
 import numpy as np
 
 from jaxlab._moved.fields import match_spelling
+from jaxlab.config_json import flatten_config
 from jaxlab.research.experimentation import preregistration
 from jaxlab.research.patching import patch_report
 from jaxlab.research.statistics import analysis, attempts, history, hypothesis_tests
@@ -133,7 +134,7 @@ def _setting(
 ) -> Value:
     _require_arm(plan, arm)
     value = plan["resolved"][arm]["config"]
-    field = match_spelling(field, dict(flatten_config(value)))
+    field = match_spelling(field, arm_settings(plan, arm))
     if field == "patch" and field not in value:
         return "none"
     if field == "steps" and value.get("epochs") and workspace.protocol >= 3:
@@ -305,9 +306,7 @@ def _relative(
 
 def swept_values(plan: Mapping[str, Any]) -> tuple[str, dict[str, float]] | None:
     """Returns the one number in which three or more arms differ: field and values."""
-    configs = {
-        arm: dict(flatten_config(r["config"])) for arm, r in plan["resolved"].items()
-    }
+    configs = {arm: arm_settings(plan, arm) for arm in plan["resolved"]}
     fields = dict.fromkeys(field for arm in plan["arms"] for field in arm["overrides"])
     columns = {
         f: {arm: c.get(match_spelling(f, c)) for arm, c in configs.items()}
@@ -321,15 +320,10 @@ def swept_values(plan: Mapping[str, Any]) -> tuple[str, dict[str, float]] | None
     return (field, numbers) if len(set(numbers.values())) == len(configs) else None
 
 
-def flatten_config(
-    config: Mapping[str, Any], prefix: str = ""
-) -> Iterator[tuple[str, object]]:
-    """Yields the dotted name and the value of each field."""
-    for name, value in config.items():
-        if isinstance(value, dict):
-            yield from flatten_config(value, f"{prefix}{name}.")
-        else:
-            yield f"{prefix}{name}", value
+def arm_settings(plan: Mapping[str, Any], arm: str) -> dict[str, Any]:
+    """Returns everything in an arm's resolved config, by dotted name."""
+    config = plan["resolved"][arm]["config"]
+    return flatten_config(config, keep_none=True, keep_types=True)
 
 
 def _design(workspace: Workspace, plan: Mapping[str, Any]) -> Value:
@@ -707,7 +701,7 @@ def _optional_specs(workspace: Workspace, plan: Mapping[str, Any]) -> Iterator[S
     names = [plan["metric"], *other_metrics(workspace, plan), "seconds"]
     metrics = [{}, *({"metric": name} for name in names)]
     reduced = [{"metric": name, "over": over} for name in names for over in _REDUCTIONS]
-    for arm, resolved in plan["resolved"].items():
+    for arm in plan["resolved"]:
         for of in (*metrics, *reduced):
             yield from ((op, {"arm": arm, **of}) for op in ("mean", "sd"))
             for op, other in itertools.product(
@@ -716,7 +710,7 @@ def _optional_specs(workspace: Workspace, plan: Mapping[str, Any]) -> Iterator[S
                 yield op, {"arms": [arm, other], **of}
         for of, seed in itertools.product(metrics, plan["seeds"]):
             yield "value", {"arm": arm, **of, "seed": seed}
-        for field, _ in flatten_config(resolved["config"]):
+        for field in arm_settings(plan, arm):
             yield "setting", {"arm": arm, "field": field}
 
 

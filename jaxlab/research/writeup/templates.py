@@ -190,9 +190,8 @@ def _related(_: Workspace, plans: Plans, n: int, __: Ledger) -> Section:
 
 def _differing_fields(plan: Mapping[str, Any]) -> list[str]:
     """Returns the config types and dotted field names in which the arms differ."""
-    arms = [plan["resolved"][arm["name"]]["config"] for arm in plan["arms"]]
     varied = dict.fromkeys(k for a in plan["arms"] for k in a["overrides"])
-    flat = [dict(facts.flatten_config(config)) for config in arms]
+    flat = [facts.arm_settings(plan, arm["name"]) for arm in plan["arms"]]
     differing = [
         name
         for name in dict.fromkeys([*varied, *flat[0]])

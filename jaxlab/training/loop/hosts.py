@@ -19,9 +19,9 @@ from typing import Any, NoReturn
 import jax
 
 from jaxlab import config, storage
+from jaxlab.config_json import flatten_config
 from jaxlab.errors import UserError
 from jaxlab.system import coordination
-from jaxlab.training.run_info import flatten_config
 
 HOST_SPECIFIC = (
     *("distributed", "loggers", "profile", "checkpoint.snapshot_folder"),
@@ -43,7 +43,8 @@ _rounds = itertools.count()  # keeps keys unique; equal on all processes
 
 def check_same_config(run: config.Run) -> None:
     """Raises UserError on all processes unless they have the same settings."""
-    fields = flatten_config(config.to_json(run, stored=False), complete=True)
+    tree = config.to_json(run, stored=False)
+    fields = flatten_config(tree, keep_none=True, keep_types=True)
     settings = {
         name: value
         for name, value in fields.items()
