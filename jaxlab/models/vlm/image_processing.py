@@ -149,11 +149,26 @@ def _patchify(image: np.ndarray, config: ImageConfig) -> tuple[np.ndarray, Grid]
     x = (image.astype(np.float32) / 255 - mean[None, None]) / deviation[None, None]
     rows = height // config.patch
     columns = width // config.patch
-    side = config.merge, config.patch
-    x = x.reshape(rows // config.merge, *side, columns // config.merge, *side, 3)
-    x = x.transpose(0, 3, 1, 4, 6, 2, 5)  # block, patch in block, channel, pixel
-    x = np.repeat(x[:, :, :, :, :, None], config.frames, axis=5)
-    return x.reshape(rows * columns, -1), (rows, columns)
+    return split_into_patches(x[None], config), (rows, columns)
+
+
+def split_into_patches(images: Any, config: ImageConfig) -> Any:
+    """Rearranges images [image, height, width, 3] as patches [n, c].
+
+    It uses only array methods, so it takes and returns NumPy or JAX arrays.
+    """
+    count, height, width, channels = images.shape
+    merge = config.merge
+    patch = config.patch
+    block = merge * patch
+    x = images.reshape(
+        count, height // block, merge, patch, width // block, merge, patch, channels
+    )
+    # To: image, block, patch in the block, channel, pixel in the patch.
+    x = x.transpose(0, 1, 4, 2, 5, 7, 3, 6)
+    # The encoder reads video, so an image is repeated as each frame of a patch.
+    x = x[..., None, :, :].repeat(config.frames, axis=-3)
+    return x.reshape(-1, channels * config.frames * patch**2)
 
 
 def smart_resize(height: int, width: int, config: ImageConfig) -> tuple[int, int]:

@@ -40,6 +40,7 @@ from jaxlab.models.vlm.image_processing import (
     ImageConfig,
     load_image_config,
     smart_resize,
+    split_into_patches,
 )
 from jaxlab.models.vlm.model import VisionGPT
 from jaxlab.models.vlm.vision_encoder import VisionSizes
@@ -416,12 +417,7 @@ def patchify(
             x = jnp.clip(jnp.round(x), 0, 255)
     mean, std = (jnp.array(v) for v in (prep.mean, prep.deviation))
     x = (x / 255 - mean[None, None, None]) / std[None, None, None]
-    side = prep.merge, prep.patch
-    rows, columns = (length // prep.patch // prep.merge for length in size)
-    x = x.reshape(-1, rows, *side, columns, *side, 3)
-    x = x.transpose(0, 1, 4, 2, 5, 7, 3, 6)  # blocks, their patches, channels, pixels
-    x = jnp.repeat(x[..., None, :, :], prep.frames, axis=-3)
-    return x.reshape(-1, 3 * prep.frames * prep.patch**2)
+    return split_into_patches(x, prep)
 
 
 def _embed_prompts(
