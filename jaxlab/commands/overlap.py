@@ -200,43 +200,73 @@ def find_exposed(
     from jaxlab.overlap.analysis import hlo
 
     stacks = hlo.parse_stacks(text)
-    bodies = hlo.parse(text).computations.values()
-    instructions = {name: i for body in bodies for name, i in body.items()}
-    empty_windows = {w.name: w.kind for w in report.windows if not w.dots}
+    instructions = {}
+    for computation in hlo.parse(text).computations.values():
+        instructions.update(computation)
+    # An asynchronous collective is exposed if no matmul runs between its start and end.
+    asynchronous = {w.name: w.kind for w in report.windows if not w.dots}
+
     exposed = []
-    for name, kind in [*empty_windows.items(), *report.synchronous]:
+    for name, kind in [*asynchronous.items(), *report.synchronous]:
         instruction = instructions[name]
         stack = stacks.get(instruction.stack_frame_id or 0, [])
-        shape = re.match(r"\(*(\w+\[[\d,]*\])", instruction.shape)
-        where = shape[1] if shape else ""
-        adjacent = kind == "collective-permute"
-        if adjacent:
-            reasons = ["a ring step with no matmul scheduled during it"]
-        elif stack:
-            matches = [
-                s
-                for s in sites
-                if f"/{stack[0][1]}:" in f"/{s.where}" and s.what.startswith(kind)
-            ]
-            adjacent = any(s.form != "alone" for s in matches)
-            primitive = re.search(r'op_name="[^"]*?(\w+)"', instruction.attributes)
-            plain = "it is next to a matmul, but the policy does not overlap it"
-            reasons = [plain if s.form == "plain" else s.reason for s in matches]
-            if primitive and not matches:
-                reasons = [f"there is no ring for {primitive[1]}"]
-        else:
-            reasons = ["several collectives merged by the compiler"]
         if stack:
-            where += " " + " <- ".join(f for f, _ in stack[:3]) + f" ({stack[0][1]})"
+            _, line = stack[0]
+            callers = " <- ".join(function for function, _ in stack[:3])
+            origin = f"{callers} ({line})"
         else:
-            sources = sorted(set(hlo.source_functions(name, instructions, stacks)))
-            where += f" from {', '.join(sources) or 'the partitioner'}"
-        reason = " or ".join(dict.fromkeys(reasons)) or "no source line"
-        synchronous = name not in empty_windows
-        exposed.append(
-            ExposedCollective(name, kind, synchronous, where, adjacent, reason)
+            line = None
+            functions = sorted(set(hlo.source_functions(name, instructions, stacks)))
+            origin = "from " + (", ".join(functions) or "the partitioner")
+        shape_match = re.match(r"\(*(\w+\[[\d,]*\])", instruction.shape)
+        shape = shape_match[1] if shape_match else ""
+        next_to_matmul, reasons = _explain_exposed(
+            kind, line, instruction.attributes, sites
         )
+        collective = ExposedCollective(
+            name=name,
+            kind=kind,
+            synchronous=name not in asynchronous,
+            where=f"{shape} {origin}",
+            beside_product=next_to_matmul,
+            reason=" or ".join(dict.fromkeys(reasons)) or "no source line",
+        )
+        exposed.append(collective)
     return exposed
+
+
+def _explain_exposed(
+    kind: str, line: str | None, attributes: str, sites: Sequence["overlap.Site"]
+) -> tuple[bool, list[str]]:
+    """Returns whether an exposed collective is next to a matmul, and possible reasons.
+
+    Args:
+        kind: the collective's HLO operation.
+        line: its source file and line, if it has one.
+        attributes: those of its HLO instruction.
+        sites: from `explain` of the whole step.
+    """
+    if kind == "collective-permute":
+        return True, ["a ring step with no matmul scheduled during it"]
+    if line is None:
+        return False, ["several collectives merged by the compiler"]
+
+    # One line can have several sites, such as a matmul's forward and backward passes.
+    next_to_matmul = False
+    reasons = []
+    for site in sites:
+        # The slashes keep a file name from matching the end of a longer one.
+        if f"/{line}:" not in f"/{site.where}" or not site.what.startswith(kind):
+            continue
+        next_to_matmul |= site.form != "alone"
+        if site.form == "plain":
+            reasons.append("it is next to a matmul, but the policy does not overlap it")
+        else:
+            reasons.append(site.reason)
+    primitive = re.search(r'op_name="[^"]*?(\w+)"', attributes)
+    if primitive and not reasons:
+        reasons.append(f"there is no ring for {primitive[1]}")
+    return next_to_matmul, reasons
 
 
 ROW_TITLES = {
@@ -295,8 +325,10 @@ def format_report(report: dict[str, Any]) -> str:
         if form["explain"]:
             lines += ["", f"{name}, the model's forward pass: {form['explain']}"]
     for name, form in list(report["forms"].items())[1:]:
-        lines += ["", f"{name}, not overlapped:" + (not form["left"]) * " none"]
-        for x in map(lambda fields: ExposedCollective(**fields), form["left"]):
+        heading = f"{name}, not overlapped:"
+        lines += ["", heading if form["left"] else f"{heading} none"]
+        for fields in form["left"]:
+            x = ExposedCollective(**fields)
             status = "synchronous" if x.synchronous else "exposed"
             lines.append(f"  {status} {x.kind} {x.name}: {x.reason}")
             lines.append(f"      {x.where}")

@@ -201,19 +201,36 @@ def apply_vjp(vjp_fn: Any, cotangents: Sequence[Any]) -> list[Any]:
     An array of zeros would give NaN where a derivative is infinite, and an error where
     there is none. So what only those outputs need is removed, as with `has_aux`.
     """
-    spec, constant, jaxpr, avals = vjp_fn.fun.args
-    zero = [c or ct is None for c, ct in zip(constant, cotangents, strict=True)]
-    used = [not z for z, c in zip(zero, constant, strict=True) if not c]
-    if not all(used):
-        jaxpr, _ = partial_eval.dce_jaxpr(jaxpr, used, instantiate=True)
-    fun = functools.partial(vjp_fn.fun.func, spec, zero, jaxpr, avals)
-    pairs = zip(cotangents, avals, strict=True)
-    filled = [ad.Zero(aval.to_ct_aval()) if ct is None else ct for ct, aval in pairs]
-    gradients = dataclasses.replace(vjp_fn, fun=fun)(filled)
-    live = {*map(id, jaxpr.outvars), *(id(a) for e in jaxpr.eqns for a in e.invars)}
-    tangents = [*jaxpr.constvars, *jaxpr.invars][len(spec) :]  # after the residuals
-    pairs = zip(gradients, tangents, strict=False)
-    return [g if id(v) in live else None for g, v in pairs]
+    residual_spec, is_constant, jaxpr, out_avals = vjp_fn.fun.args
+    is_zero = []
+    is_used = []  # for the jaxpr's outputs, which omit the constant ones
+    for constant, cotangent in zip(is_constant, cotangents, strict=True):
+        is_zero.append(constant or cotangent is None)
+        if not constant:
+            is_used.append(cotangent is not None)
+    if not all(is_used):
+        jaxpr, _ = partial_eval.dce_jaxpr(jaxpr, is_used, instantiate=True)
+    backward = functools.partial(
+        vjp_fn.fun.func, residual_spec, is_zero, jaxpr, out_avals
+    )
+
+    filled = []
+    for cotangent, aval in zip(cotangents, out_avals, strict=True):
+        if cotangent is None:
+            cotangent = ad.Zero(aval.to_ct_aval())
+        filled.append(cotangent)
+    gradients = dataclasses.replace(vjp_fn, fun=backward)(filled)
+
+    # JAX returns an array of zeros for a tangent that the linear jaxpr never reads.
+    read = set(variables(jaxpr.outvars))
+    for eqn in jaxpr.eqns:
+        read.update(variables(eqn.invars))
+    inputs = [*jaxpr.constvars, *jaxpr.invars]
+    tangents = inputs[len(residual_spec) :]
+    return [
+        gradient if tangent in read else None
+        for gradient, tangent in zip(gradients, tangents, strict=False)
+    ]
 
 
 def bind(eqn: JaxprEqn, args: list[Any], params: dict[str, Any]) -> list[Any]:

@@ -44,26 +44,44 @@ def trace_function(
     fn: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> tuple[Jaxpr, list[Any], Callable[[Sequence[Any]], Any]]:
     """Traces a call; returns its jaxpr, its inputs, and how to rebuild its result."""
-    leaves, tree = jax.tree.flatten((args, kwargs))
-    arrays = [x for x in leaves if is_array(x)]
-    static_outputs: list[Any] = []
+    in_leaves, in_tree = jax.tree.flatten((args, kwargs))
+    arrays, static_inputs = _split_leaves(in_leaves)
+    # Tracing `flat` sets these, since only arrays can leave a jaxpr.
+    out_tree: Any = None
+    static_outputs: dict[int, Any] = {}
 
     def flat(*arrays):
-        remaining = iter(arrays)
-        merged = [next(remaining) if is_array(x) else x for x in leaves]
-        args, kwargs = jax.tree.unflatten(tree, merged)
-        out, out_tree = jax.tree.flatten(fn(*args, **kwargs))
-        static_outputs[:] = [out_tree, [None if is_array(x) else (x,) for x in out]]
-        return [x for x in out if is_array(x)]
+        nonlocal out_tree, static_outputs
+        args, kwargs = jax.tree.unflatten(in_tree, _merge_leaves(arrays, static_inputs))
+        out_leaves, out_tree = jax.tree.flatten(fn(*args, **kwargs))
+        out_arrays, static_outputs = _split_leaves(out_leaves)
+        return out_arrays
 
     def rebuild(outputs: Sequence[Any]) -> Any:
-        remaining = iter(outputs)
-        (out_tree, static) = static_outputs
-        merged = [next(remaining) if s is None else s[0] for s in static]
-        return jax.tree.unflatten(out_tree, merged)
+        return jax.tree.unflatten(out_tree, _merge_leaves(outputs, static_outputs))
 
     jaxpr, consts = _compat.trace(flat, arrays)
-    return jaxpr, [*consts, *arrays], rebuild
+    return jaxpr, consts + arrays, rebuild
+
+
+def _split_leaves(leaves: Sequence[Any]) -> tuple[list[Any], dict[int, Any]]:
+    """Returns the arrays, and the other leaves by their position."""
+    arrays = []
+    static = {}
+    for position, leaf in enumerate(leaves):
+        if is_array(leaf):
+            arrays.append(leaf)
+        else:
+            static[position] = leaf
+    return arrays, static
+
+
+def _merge_leaves(arrays: Sequence[Any], static: dict[int, Any]) -> list[Any]:
+    """Inverts `_split_leaves`."""
+    leaves = list(arrays)
+    for position, leaf in static.items():  # in ascending order
+        leaves.insert(position, leaf)
+    return leaves
 
 
 def describe_failure(jaxpr: Jaxpr | None, error: Exception) -> Site:
@@ -239,18 +257,24 @@ def _replaced_eqns(match: Match) -> list[int]:
 
 
 def _ring_inputs(jaxpr: Jaxpr, match: Match) -> list[Atom]:
-    eqns = jaxpr.eqns
+    """Returns the atoms that a match's ring reads."""
+    collective = jaxpr.eqns[match.index]
+    inputs: list[Atom] = []
     if isinstance(match, BlockwiseMatch):
-        gathers = eqns[match.index].primitive.name in matching.GATHERS
-        gathered = eqns[match.index].invars if gathers else []
-        return [*gathered, *(v for v, _ in match.inputs)]
-    if isinstance(match, matching.GatherMatch):
-        others = [eqns[p.index].invars[1 - p.side] for p in match.matmuls]
-        return [eqns[match.index].invars[0], *others, *match.epilogue.inputs]
-    return [
-        *(a for p in match.matmuls for a in eqns[p.index].invars),
-        *(bias.source for bias in match.biases),
-    ]
+        if collective.primitive.name in matching.GATHERS:
+            inputs += collective.invars
+        inputs += [v for v, _ in match.inputs]
+    elif isinstance(match, matching.GatherMatch):
+        inputs.append(collective.invars[0])
+        for matmul in match.matmuls:
+            weights = jaxpr.eqns[matmul.index].invars[1 - matmul.side]
+            inputs.append(weights)
+        inputs += match.epilogue.inputs
+    else:
+        for term in match.matmuls:
+            inputs += jaxpr.eqns[term.index].invars
+        inputs += [bias.source for bias in match.biases]
+    return inputs
 
 
 def has_collective(jaxpr: Jaxpr) -> bool:

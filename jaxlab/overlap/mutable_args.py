@@ -50,27 +50,51 @@ def preserve_mutations(
         return nnx is not None and isinstance(x, nnx.Pytree | nnx.Variable)
 
     def pure(args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, Any]:
-        before, tree = jax.tree.flatten((args, kwargs), is_leaf=is_module)
-        indices = {id(x): i for i, x in enumerate(before)}
-        out = fn(*args, **kwargs)
+        """Returns `fn`'s result, and its arguments if it has mutated them."""
+        before, tree_before = jax.tree.flatten((args, kwargs), is_leaf=is_module)
+        result = fn(*args, **kwargs)
         after, tree_after = jax.tree.flatten((args, kwargs), is_leaf=is_module)
-        if tree == tree_after and all(map(operator.is_, before, after)):
-            return out, None
-        marked = [_Unchanged(indices[id(x)]) if id(x) in indices else x for x in after]
-        return out, jax.tree.unflatten(tree_after, marked)
+        if tree_before == tree_after and all(map(operator.is_, before, after)):
+            return result, None
+        return result, jax.tree.unflatten(tree_after, _mark_unchanged(before, after))
 
     def call(*args: Any, **kwargs: Any) -> Any:
         leaves = jax.tree.leaves((args, kwargs), is_leaf=is_module)
-        has_modules = any(map(is_module, leaves))
-        run = _lift_to_nnx(transform, nnx, is_module) if has_modules else transform
-        out, changed = run(pure)(args, kwargs)
-        if changed is not None:
-            resolve = lambda x: leaves[x.index] if isinstance(x, _Unchanged) else x  # noqa: E731
-            changed = jax.tree.map(resolve, changed, is_leaf=is_module)
-            _write_back((*args, *kwargs.values()), (*changed[0], *changed[1].values()))
-        return out
+        lifted = transform
+        if any(is_module(leaf) for leaf in leaves):
+            lifted = _lift_to_nnx(transform, nnx, is_module)
+        result, mutated = lifted(pure)(args, kwargs)
+        if mutated is None:
+            return result
+
+        def restore_unchanged(leaf: Any) -> Any:
+            return leaves[leaf.index] if isinstance(leaf, _Unchanged) else leaf
+
+        new_args, new_kwargs = jax.tree.map(
+            restore_unchanged, mutated, is_leaf=is_module
+        )
+        _write_back(
+            originals=(*args, *kwargs.values()),
+            changed=(*new_args, *new_kwargs.values()),
+        )
+        return result
 
     return call
+
+
+def _mark_unchanged(before: list[Any], after: list[Any]) -> list[Any]:
+    """Replaces each leaf of `after` that is also in `before` with a placeholder.
+
+    The caller then keeps its own object, instead of an output of the transformation.
+    """
+    indices = {id(leaf): i for i, leaf in enumerate(before)}
+    marked = []
+    for leaf in after:
+        if id(leaf) in indices:
+            marked.append(_Unchanged(indices[id(leaf)]))
+        else:
+            marked.append(leaf)
+    return marked
 
 
 def _write_back(originals: tuple[Any, ...], changed: tuple[Any, ...]) -> None:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Literal, TypeVar
 
 import jax
-from jax.sharding import AxisType
+from jax.sharding import AxisType, NamedSharding
 
 from jaxlab.overlap import _compat, inlining, interpreter
 from jaxlab.overlap._compat import Atom, Jaxpr, JaxprEqn
@@ -170,40 +170,57 @@ def _transform(
 
 def _run(jaxpr: Jaxpr, args: list[Any], context: Context) -> list[Any]:
     """Evaluates a jaxpr with rings for its explicit and its implicit collectives."""
-    matmul = None if context.manual else partitioner.find_matmul(jaxpr)
+    matmul = None
+    if not context.manual:  # inside a `shard_map`, XLA inserts no collectives
+        matmul = partitioner.find_matmul(jaxpr)
+
+    # The explicit collectives come first. `call` runs the result if nothing follows.
     call = _evaluate
     if interpreter.has_collective(jaxpr):
         trace = functools.partial(_trace_rings, jaxpr, args)
-        if traced := _attempt(jaxpr, trace, context):
-            jaxpr = traced[0]
-            args = [*traced[1], *args]
+        traced = _attempt(jaxpr, trace, context)
+        if traced is not None:
+            jaxpr, consts = traced
+            args = consts + args
             call = _compat.call_as_jit
-    shardings = list(map(partitioner.concrete_sharding, args))
-    meshes = partitioner.find_meshes(jaxpr, shardings) if matmul else []
-    if matmul is None or not meshes:
+    if matmul is None:
+        return call(jaxpr, *args)
+
+    shardings = [partitioner.concrete_sharding(arg) for arg in args]
+    meshes = partitioner.find_meshes(jaxpr, shardings)
+    if not meshes:
         return call(jaxpr, *args)
     if reason := _find_obstacle(meshes, args):
         context.record(make_site(matmul, "skipped", reason=reason))
         return call(jaxpr, *args)
     mesh = partitioner.infer_mesh(jaxpr, shardings)
     assert mesh is not None
-    if mesh.explicit:  # the types have them
-        shardings = [None] * len(args)
-    pairs = zip(shardings, jaxpr.invars, strict=True)
-    ins = [
-        propagation.from_named_sharding(s, v.aval.shape, mesh.sizes) for s, v in pairs
-    ]
-    partition = functools.partial(_partition, mesh=mesh, context=context)
+
+    ins = _convert_shardings(jaxpr, shardings, mesh)
     outs = [None] * len(jaxpr.outvars)
+    partition = functools.partial(_partition, mesh=mesh, context=context)
     forced = context.policy.mode in OVERLAPPED_FORMS
-    if forced and any(map(_compat.is_differentiated, args)):
+    if forced and any(_compat.is_differentiated(arg) for arg in args):
         # Only the two passes of the derivative run, and they are partitioned anyway.
-        program = vjp.Partitioned(jaxpr, jaxpr, ins, outs)
+        program = vjp.Partitioned(original=jaxpr, rewritten=jaxpr, ins=ins, outs=outs)
     else:
-        program = partition(jaxpr, ins, outs, ())
+        program = partition(jaxpr, ins, outs, copies=())
     if program.rewritten is None:
         return call(jaxpr, *args)
-    return vjp.call_partitioned(program, args, partition)[: len(jaxpr.outvars)]
+    results = vjp.call_partitioned(program, args, partition)
+    return results[: len(jaxpr.outvars)]  # without their gathered copies
+
+
+def _convert_shardings(
+    jaxpr: Jaxpr, shardings: Sequence[NamedSharding | None], mesh: MeshInfo
+) -> vjp.Layouts:
+    """Converts the shardings of a jaxpr's arguments for propagation."""
+    if mesh.explicit:  # the types have them
+        return [None] * len(shardings)
+    return [
+        propagation.from_named_sharding(sharding, v.aval.shape, mesh.sizes)
+        for sharding, v in zip(shardings, jaxpr.invars, strict=True)
+    ]
 
 
 class _EvaluationError(Exception):

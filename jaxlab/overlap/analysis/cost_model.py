@@ -461,59 +461,90 @@ def measure_hardware(devices: Iterable[Any] | None = None) -> Hardware:
     devices = jax.devices() if devices is None else list(devices)
     if not devices:
         raise ValueError("no devices to measure")
-    cpu = devices[0].platform == "cpu"
-    mesh = Mesh(np.array(devices), ("ring",), axis_types=(AxisType.Auto,))
     count = len(devices)
+    mesh = Mesh(np.array(devices), ("ring",), axis_types=(AxisType.Auto,))
+    on_cpu = devices[0].platform == "cpu"
+    on_gpu = devices[0].platform == "gpu"
+    if on_cpu:
+        dtype = jnp.float32
+        tile = 16
+        side = 384
+        num_elements = 2**20
+    else:
+        dtype = jnp.bfloat16
+        tile = 128
+        side = 8192
+        num_elements = 2**27
+    num_bytes = num_elements * jnp.dtype(dtype).itemsize
 
-    def timed(body: Callable[..., Any], repeats: int, *shape: int) -> float:
-        """Returns the median seconds per call, over a compiled loop of calls."""
-        spec = PartitionSpec("ring")
+    def square(x: jax.Array) -> jax.Array:
+        return x @ x
 
-        @jax.jit
-        @jax.shard_map(mesh=mesh, in_specs=spec, out_specs=spec)
-        def loop(x):
-            return lax.fori_loop(0, repeats, lambda _, y: body(y), x)
+    def increment(x: jax.Array) -> jax.Array:
+        return x + 1
 
-        dtype = jnp.float32 if cpu else jnp.bfloat16
-        # Each device creates only its shard, however many devices there are.
-        zeros = functools.partial(jnp.zeros, (count * shape[0], *shape[1:]), dtype)
-        x = jax.jit(zeros, out_shardings=jax.NamedSharding(mesh, spec))()
-        jax.block_until_ready(loop(x))
-        timings = []
-        for _ in range(5):
-            start = time.perf_counter()
-            jax.block_until_ready(loop(x))
-            timings.append(time.perf_counter() - start)
-        return statistics.median(timings) / repeats
-
-    def permute(x: jax.Array, shift: int) -> jax.Array:
+    def permute(x: jax.Array, shift: int = 1) -> jax.Array:
         pairs = [(i, (i + shift) % count) for i in range(count)]
         return lax.ppermute(x, "ring", pairs)
 
     def permute_both_ways(x: jax.Array) -> jax.Array:
-        halves = jnp.split(x, 2)
-        return jnp.concatenate([permute(halves[0], 1), permute(halves[1], -1)])
+        forward, backward = jnp.split(x, 2)
+        return jnp.concatenate([permute(forward), permute(backward, shift=-1)])
 
-    tile = 16 if cpu else 128
-    side = 384 if cpu else 8192
-    num_elements = 2**20 if cpu else 2**27
-    itemsize = 4 if cpu else 2
-    matmul = timed(lambda x: x @ x, 4, side, side)
-    addition = timed(lambda x: x + 1, 4, num_elements)
-    small = timed(lambda x: permute(x, 1), 8, 256)
-    large = timed(lambda x: permute(x, 1), 4, num_elements)
-    large_both = timed(permute_both_ways, 4, num_elements)
-    launch = timed(lambda x: x @ x, 64, tile, tile)
+    measure = functools.partial(_time_on_devices, mesh=mesh, dtype=dtype)
+    matmul_s = measure(square, shape=(side, side), repeats=4)
+    addition_s = measure(increment, shape=(num_elements,), repeats=4)
+    latency_s = measure(permute, shape=(256,), repeats=8)
+    one_way_s = measure(permute, shape=(num_elements,), repeats=4)
+    both_ways_s = measure(permute_both_ways, shape=(num_elements,), repeats=4)
+    launch_s = measure(square, shape=(tile, tile), repeats=64)
+
+    # With noise, the latency could exceed the time of the large permute.
+    transfer_s = max(one_way_s - latency_s, one_way_s / 2)
+    num_processes = len({device.process_index for device in devices})
     return Hardware(
         name=f"{devices[0].device_kind} (measured)",
-        peak=2 * side**3 / matmul,
-        memory_rate=2 * num_elements * itemsize / addition,
-        link_rate=num_elements * itemsize / max(large - small, large / 2),
-        latency=small,
-        both_ways=count > 2 and large_both < 0.75 * large,
-        launch=launch,
+        peak=2 * side**3 / matmul_s,
+        memory_rate=2 * num_bytes / addition_s,  # one read and one write
+        link_rate=num_bytes / transfer_s,
+        latency=latency_s,
+        # Independent directions would halve the time; two devices have one neighbor.
+        both_ways=count > 2 and both_ways_s < 0.75 * one_way_s,
+        launch=launch_s,
         tile=tile,
-        overlaps=not cpu or len({d.process_index for d in devices}) > 1,
-        forms=GPU_FORMS if devices[0].platform == "gpu" else FORMS,
-        copies_operands=devices[0].platform == "gpu",
+        overlaps=not on_cpu or num_processes > 1,
+        forms=GPU_FORMS if on_gpu else FORMS,
+        copies_operands=on_gpu,
     )
+
+
+def _time_on_devices(
+    body: Callable[[jax.Array], jax.Array],
+    *,
+    shape: tuple[int, ...],
+    repeats: int,
+    mesh: Mesh,
+    dtype: Any,
+) -> float:
+    """Returns the median seconds per call, over a compiled loop of `repeats` calls.
+
+    Every device of the mesh applies `body` to its own array of `shape`.
+    """
+    spec = PartitionSpec("ring")
+
+    @jax.jit
+    @jax.shard_map(mesh=mesh, in_specs=spec, out_specs=spec)
+    def loop(x):
+        return lax.fori_loop(0, repeats, lambda _, y: body(y), x)
+
+    # Each device creates only its shard, however many devices there are.
+    global_shape = (mesh.size * shape[0], *shape[1:])
+    zeros = functools.partial(jnp.zeros, global_shape, dtype)
+    x = jax.jit(zeros, out_shardings=jax.NamedSharding(mesh, spec))()
+    jax.block_until_ready(loop(x))  # compiles
+    timings = []
+    for _ in range(5):
+        start = time.perf_counter()
+        jax.block_until_ready(loop(x))
+        timings.append(time.perf_counter() - start)
+    return statistics.median(timings) / repeats

@@ -274,7 +274,8 @@ def circulate_sums(ring: Ring, compute, ws, side_gather=(None, None, None)):
                 transfer,
                 ([] if last else chunks, [] if last and phase else sums),
             )
-            incoming, chunks = incoming + arrived, []  # gathered in the first phase
+            incoming = incoming + arrived
+            chunks = []  # they are all gathered in the first phase
             if last and two_phase:  # these sums are final
                 output = _store_chunks(ring, sums, sum_shape, output, phase)
                 received, output, ws = lax.optimization_barrier((sent, output, ws))

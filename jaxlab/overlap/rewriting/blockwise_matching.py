@@ -69,43 +69,89 @@ def match_after_gather(
     Returns:
         The match, or the reason that there is none ("" if no matmul is adjacent).
     """
-    eqns = graph.eqns
     gathered = graph.eqns[i].outvars[0]
-    row_dims: VarRowDims = {gathered: dim}
-    mixed: dict[Atom, str] = {}
+    steps, matmuls, reason = _trace_rows(graph, i, dim, size, claimed)
+    if not matmuls:
+        return reason
+    # A row-wise equation that feeds no matmul stays outside the ring.
+    chosen = {j: steps[j] for j in _ancestors(graph, steps, matmuls)}
+    internal: VarRowDims = {gathered: dim}
+    results = []
+    for j, step in chosen.items():
+        for v in graph.eqns[j].outvars:
+            internal[v] = step.dim
+            if graph.escapes(v, chosen):
+                results.append((v, step.dim))
+    return _build_match(
+        graph,
+        i,
+        steps=chosen,
+        internal=internal,
+        results=results,
+        collective={gathered: dim},
+        keep=graph.escapes(gathered, chosen),
+    )
+
+
+def _trace_rows(
+    graph: Graph, i: int, dim: int, size: int, claimed: set[int]
+) -> tuple[dict[int, Step], list[int], str]:
+    """Follows the rows of all-gather `i` forwards, as far as the next matmuls.
+
+    Returns:
+        The row-wise equations by index, the matmuls among them, and the reason that
+        another matmul was rejected, or "".
+    """
+    row_dims: VarRowDims = {graph.eqns[i].outvars[0]: dim}
+    # Variables whose rows a primitive has mixed are followed too, to report its name.
+    mixed_by: dict[Atom, str] = {}
     steps: dict[int, Step] = {}
     matmuls: list[int] = []
     reason = ""
-    for j in range(i + 1, len(eqns)):
-        eqn = eqns[j]
-        name = eqn.primitive.name
-        arrays = variables(eqn.invars)
-        operands = [(k, a) for k, a in enumerate(eqn.invars) if a in arrays]
-        uses = {k: row_dims[a] for k, a in operands if a in row_dims}
-        blockers = [mixed[a] for a in arrays if a in mixed]
-        if not uses and not blockers:
+    for j in range(i + 1, len(graph.eqns)):
+        eqn = graph.eqns[j]
+        uses, others = _split_operands(eqn, row_dims)
+        blockers = [mixed_by[a] for a in variables(eqn.invars) if a in mixed_by]
+        if blockers:
+            step = None
+            blocker = blockers[0]
+        elif uses:
+            step = _infer_step(eqn, j, uses, size)
+            blocker = eqn.primitive.name
+        else:
             continue
-        is_matmul = name in rowwise.MATMULS
-        step = None if blockers else _infer_step(eqn, j, uses, size)
-        others = [a for k, a in operands if k not in uses]
+
+        is_matmul = eqn.primitive.name in rowwise.MATMULS
         if is_matmul and (step is None or j in claimed):
-            reason = f"{[*blockers, name][0]} is not row-wise"
-        elif graph.depends_on(others, {i, *matmuls}) and step is not None:
+            reason = f"{blocker} is not row-wise"
+        elif step is None:
+            if _is_transparent(eqn):
+                mixed_by.update(dict.fromkeys(eqn.outvars, blocker))
+        elif graph.depends_on(others, {i, *matmuls}):
             reason = reason or "its matmuls depend on one another"
-        elif step is not None:
+        elif is_matmul:
             steps[j] = step
-            matmuls += [j] if is_matmul else []
-            row_dims |= {} if is_matmul else dict.fromkeys(eqn.outvars, step.dim)
-        elif _is_transparent(eqn):
-            mixed |= dict.fromkeys(eqn.outvars, [*blockers, name][0])
-    if not matmuls:
-        return reason
-    chosen = {j: steps[j] for j in _ancestors(graph, steps, matmuls)}
-    produced: VarRowDims = {v: chosen[j].dim for j in chosen for v in eqns[j].outvars}
-    results = [(v, d) for v, d in produced.items() if graph.escapes(v, chosen)]
-    keep = graph.escapes(gathered, chosen)
-    internal = produced | {gathered: dim}
-    return _build_match(graph, i, chosen, internal, results, {gathered: dim}, keep)
+            matmuls.append(j)
+        else:
+            steps[j] = step
+            row_dims.update(dict.fromkeys(eqn.outvars, step.dim))
+    return steps, matmuls, reason
+
+
+def _split_operands(
+    eqn: JaxprEqn, row_dims: VarRowDims
+) -> tuple[dict[int, int | None], list[Atom]]:
+    """Returns the operands' known row dimensions by position, and other variables."""
+    uses = {}
+    others = []
+    for position, operand in enumerate(eqn.invars):
+        if isinstance(operand, Literal):
+            continue
+        if operand in row_dims:
+            uses[position] = row_dims[operand]
+        else:
+            others.append(operand)
+    return uses, others
 
 
 def _ancestors(graph: Graph, steps: dict[int, Step], matmuls: list[int]) -> set[int]:

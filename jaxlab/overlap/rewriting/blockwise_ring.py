@@ -144,49 +144,88 @@ def _gather_forward(ring: Ring, fn: BlockFn, keep: bool, x, inputs: Arrays):
 def _gather_backward(ring: Ring, fn: BlockFn, keep: bool, saved, cotangents):
     x, gathered, inputs, mask = saved
     dys, dgathered = cotangents
+    if not keep or isinstance(dgathered, SymbolicZero):
+        dgathered = None
     # An unused output must not be differentiated: 0 * inf would give NaN.
     used = [i for i, dy in enumerate(dys) if not isinstance(dy, SymbolicZero)]
     fn = fn.select_outputs(used)
     dys = [dys[i] for i in used]
-    count = ring.size * ring.num_chunks
-    sums = [dy for (dim, _), dy in zip(fn.results, dys, strict=True) if dim is None]
-
-    def term(position: tuple[Index, Index], fixed: tuple[Arrays, Arrays]) -> jax.Array:
-        """Returns this device's term of dx for one chunk of one device's block."""
-        device, chunk = position
-        shared, summed_dys = fixed
-        index = device * ring.num_chunks + chunk
-        kept = iter(summed_dys)
-        blocks = fn.slice_inputs(inputs, shared, device, chunk, ring)
-        block_dys = [
-            next(kept) if dim is None else rowwise.slice_block(dy, dim, index, count)
-            for (dim, _), dy in zip(fn.results, dys, strict=True)
-        ]
-        if gathered is None:
-            n = x.shape[ring.dim] // ring.num_chunks
-            primal = jnp.zeros_like(lax.slice_in_dim(x, 0, n, axis=ring.dim))
-        else:
-            primal = ring.get_chunk(gathered, device, chunk, ring.num_chunks)
-        compute = lambda v: fn.compute(v[0], blocks, count)  # noqa: E731
-        (dx,) = _masked_vjp(compute, [primal], [1], block_dys)
-        if not keep or isinstance(dgathered, SymbolicZero):
-            return dx
-        return dx + ring.get_chunk(dgathered, device, chunk, ring.num_chunks)
+    needs_dx = mask[0]
+    needs_input_grads = any(mask[1:])
 
     dx = None
     side_gather = (None, None, None)
-    if gathered is None and any(mask[1:]):  # regather x for the inputs' VJP
-        side_gather = x, ring.put_chunk, ring.empty(x, ring.size, None, x.dtype)
-    if mask[0]:
-        fixed = fn.shared_inputs(inputs), sums
+    if gathered is None and needs_input_grads:  # regather x for the inputs' VJP
+        buffer = ring.empty(x, ring.size, None, x.dtype)
+        side_gather = (x, ring.put_chunk, buffer)
+    if needs_dx:
+        # An output that is summed over blocks has the same cotangent in each.
+        shared_dys = []
+        for (dim, _), dy in zip(fn.results, dys, strict=True):
+            if dim is None:
+                shared_dys.append(dy)
+        fixed = (fn.shared_inputs(inputs), shared_dys)
+        term = functools.partial(
+            _compute_dx_term, ring, fn, x, gathered, inputs, dys, dgathered
+        )
         dx, regathered = permute.circulate_sums(ring, term, fixed, side_gather)
         dx = dx.astype(x.dtype)
-        gathered = regathered if gathered is None else gathered
-    if not any(mask[1:]):
+        if gathered is None:
+            gathered = regathered
+    if not needs_input_grads:
         return dx, [None] * len(inputs)
+
+    def compute_all_rows(args: Arrays) -> tuple[Any, ...]:
+        return fn.compute(args[0], args[1:], 1)
+
     # JAX cannot transpose a pad for its padding value alone, so x is included.
-    compute = lambda v: fn.compute(v[0], v[1:], 1)  # noqa: E731
-    return dx, _masked_vjp(compute, [gathered, *inputs], mask, dys)[1:]
+    grads = _masked_vjp(compute_all_rows, [gathered, *inputs], mask, dys)
+    return dx, grads[1:]
+
+
+def _compute_dx_term(
+    ring: Ring,
+    fn: BlockFn,
+    x: Any,
+    gathered: Any,
+    inputs: Arrays,
+    dys: Arrays,
+    dgathered: Any,
+    position: tuple[Index, Index],
+    fixed: tuple[Arrays, Arrays],
+) -> jax.Array:
+    """Returns this device's term of dx for one chunk of one device's block.
+
+    `gathered` is None if it was not saved, and `dgathered` if it is zero. The ring
+    passes `position` and `fixed`: the inputs and cotangents that all blocks share.
+    """
+    device, chunk = position
+    shared_inputs, shared_dys = fixed
+    num_blocks = ring.size * ring.num_chunks
+    index = device * ring.num_chunks + chunk
+    blocks = fn.slice_inputs(inputs, shared_inputs, device, chunk, ring)
+    remaining_dys = iter(shared_dys)
+    block_dys = []
+    for (dim, _), dy in zip(fn.results, dys, strict=True):
+        if dim is None:
+            block_dys.append(next(remaining_dys))
+        else:
+            block_dys.append(rowwise.slice_block(dy, dim, index, num_blocks))
+
+    if gathered is None:
+        # The function is linear in x, so its VJP is the same at any point.
+        num_rows = x.shape[ring.dim] // ring.num_chunks
+        primal = jnp.zeros_like(lax.slice_in_dim(x, 0, num_rows, axis=ring.dim))
+    else:
+        primal = ring.get_chunk(gathered, device, chunk, ring.num_chunks)
+
+    def compute_block(args: Arrays) -> tuple[Any, ...]:
+        return fn.compute(args[0], blocks, num_blocks)
+
+    (dx,) = _masked_vjp(compute_block, [primal], mask=[True], cotangents=block_dys)
+    if dgathered is None:
+        return dx
+    return dx + ring.get_chunk(dgathered, device, chunk, ring.num_chunks)
 
 
 blockwise_all_gather.defvjp(_gather_forward, _gather_backward, symbolic_zeros=True)

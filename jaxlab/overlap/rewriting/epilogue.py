@@ -57,64 +57,143 @@ class Epilogue(NamedTuple):
         return [*self.scalars, *(row.source for row in self.rows)]
 
 
+class _Candidate(NamedTuple):
+    """An equation that could run on each block, and its operands from outside."""
+
+    matmul: int
+    """A matmul with the same output shape."""
+    scalars: list[Atom]
+    rows: list[RowBroadcast]
+
+
 def find_epilogue(graph: Graph, i: int, matmuls: Sequence[Any]) -> Epilogue:
     """Finds the epilogue of all-gather `i`, given its `matching.MatmulOperand`s."""
-    eqns = graph.eqns
-    ring = {i, *(p.index for p in matmuls)}
-    outs = [eqns[p.index].outvars[0] for p in matmuls]
-    layouts = [(p.side, p.free, outs[n].aval.shape) for n, p in enumerate(matmuls)]
-    matmul_of: dict[Atom, int] = dict(zip(outs, range(len(matmuls)), strict=True))
-    # Matmuls that feed a common op form a component, which is fused or not as a unit.
-    components = {n: {n} for n in range(len(matmuls))}
-    candidates: dict[int, int] = {}
-    scalars: dict[int, list[Atom]] = {}
-    rows: dict[int, list[RowBroadcast]] = {}
-    for j in range(min(p.index for p in matmuls) + 1, len(eqns)):
-        eqn = eqns[j]
-        args = _compat.variables(eqns[j].invars)
-        fused_args = [a for a in args if a in matmul_of]
-        if not fused_args or not is_elementwise(eqn):
-            continue
-        scalar_args = [a for a in args if a not in matmul_of and not a.aval.shape]
-        array_args = [a for a in args if a not in matmul_of and a.aval.shape]
-        matmul = matmul_of[fused_args[0]]
-        layout = layouts[matmul]
-        matches = (_match_broadcast(graph, a, matmul, layout) for a in array_args)
-        broadcasts = [row for row in matches if row]
-        if (
-            len(broadcasts) < len(array_args)
-            or any(layouts[matmul_of[a]] != layout for a in fused_args)
-            or any(v.aval.shape != layout[-1] for v in eqn.outvars)
-            or graph.depends_on([*scalar_args, *(r.source for r in broadcasts)], ring)
-        ):
-            continue
-        component = set().union(*(components[matmul_of[a]] for a in fused_args))
-        components |= dict.fromkeys(component, component)
-        matmul_of |= dict.fromkeys(eqn.outvars, matmul)
-        candidates[j] = matmul
-        scalars[j] = [*scalar_args]
-        rows[j] = broadcasts
-    # If the results are larger than the matmul outputs, the ring outputs the latter.
+    matmul_outputs = [graph.eqns[matmul.index].outvars[0] for matmul in matmuls]
+    candidates, matmul_of = _find_candidates(graph, i, matmuls)
+
     results: list[tuple[Atom, int]] = []
     fused: list[int] = []
-    for component in {min(c): c for c in components.values()}.values():
-        chosen = [j for j, matmul in candidates.items() if matmul in component]
-        members = (v for v in matmul_of if matmul_of[v] in component)
-        outputs = [v for v in members if graph.escapes(v, chosen)]
-        matmul_outputs = [outs[n] for n in sorted(component)]
-        floats = all(jnp.issubdtype(v.aval.dtype, jnp.floating) for v in outputs)
-        if not outputs or not floats or _bytes(outputs) > _bytes(matmul_outputs):
-            outputs = matmul_outputs
-            chosen = []
+    for component in _find_components(graph, candidates, matmul_of, len(matmuls)):
+        chosen = [j for j in candidates if candidates[j].matmul in component]
+        outputs = []
+        for v, matmul in matmul_of.items():
+            if matmul in component and graph.escapes(v, chosen):
+                outputs.append(v)
+        unfused_outputs = [matmul_outputs[matmul] for matmul in sorted(component)]
+        if _is_worth_fusing(outputs, unfused_outputs):
+            fused += chosen
+        else:
+            outputs = unfused_outputs
         results += [(v, matmul_of[v]) for v in outputs]
-        fused += chosen
-    fused.sort()
+
+    steps = []
+    scalars = []
+    rows = []
+    for j in sorted(fused):
+        steps.append((j, candidates[j].matmul))
+        scalars += candidates[j].scalars
+        rows += candidates[j].rows
     return Epilogue(
-        tuple((j, candidates[j]) for j in fused),
-        tuple(results),
-        tuple(dict.fromkeys(a for j in fused for a in scalars[j])),
-        tuple(dict.fromkeys(row for j in fused for row in rows[j])),
+        steps=tuple(steps),
+        results=tuple(results),
+        scalars=tuple(dict.fromkeys(scalars)),
+        rows=tuple(dict.fromkeys(rows)),
     )
+
+
+def _find_candidates(
+    graph: Graph, i: int, matmuls: Sequence[Any]
+) -> tuple[dict[int, _Candidate], dict[Atom, int]]:
+    """Finds the equations after the matmuls that could run on each block.
+
+    Returns:
+        The candidates, by equation index; and for each result of a matmul or of a
+        candidate, a matmul with the same output shape.
+    """
+    ring = {i}
+    layouts = []
+    matmul_of: dict[Atom, int] = {}
+    for n, matmul in enumerate(matmuls):
+        out = graph.eqns[matmul.index].outvars[0]
+        ring.add(matmul.index)
+        layouts.append((matmul.side, matmul.free, out.aval.shape))
+        matmul_of[out] = n
+
+    candidates = {}
+    first_matmul = min(matmul.index for matmul in matmuls)
+    for j in range(first_matmul + 1, len(graph.eqns)):
+        eqn = graph.eqns[j]
+        candidate = _match_candidate(graph, eqn, matmul_of, layouts, ring)
+        if candidate is not None:
+            candidates[j] = candidate
+            matmul_of.update(dict.fromkeys(eqn.outvars, candidate.matmul))
+    return candidates, matmul_of
+
+
+def _match_candidate(
+    graph: Graph,
+    eqn: JaxprEqn,
+    matmul_of: dict[Atom, int],
+    layouts: list[tuple[Any, ...]],
+    ring: set[int],
+) -> _Candidate | None:
+    """Matches an elementwise op on blocks of one layout, scalars and row broadcasts."""
+    operands = _compat.variables(eqn.invars)
+    sources = [matmul_of[operand] for operand in operands if operand in matmul_of]
+    if not sources or not is_elementwise(eqn):
+        return None
+    matmul = sources[0]
+    layout = layouts[matmul]
+    _, _, shape = layout
+    if any(layouts[source] != layout for source in sources):
+        return None
+    if any(v.aval.shape != shape for v in eqn.outvars):
+        return None
+
+    scalars: list[Atom] = []
+    rows = []
+    for operand in operands:
+        if operand in matmul_of:
+            continue
+        if not operand.aval.shape:
+            scalars.append(operand)
+            continue
+        row = _match_broadcast(graph, operand, matmul, layout)
+        if row is None:
+            return None
+        rows.append(row)
+    # These operands must be computed before the ring starts.
+    if graph.depends_on(scalars + [row.source for row in rows], ring):
+        return None
+    return _Candidate(matmul, scalars, rows)
+
+
+def _find_components(
+    graph: Graph,
+    candidates: dict[int, _Candidate],
+    matmul_of: dict[Atom, int],
+    num_matmuls: int,
+) -> list[set[int]]:
+    """Groups the matmuls that feed a common op, which are fused or not as a unit."""
+    component_of = {matmul: {matmul} for matmul in range(num_matmuls)}
+    for j in candidates:
+        merged: set[int] = set()
+        for operand in _compat.variables(graph.eqns[j].invars):
+            if operand in matmul_of:
+                merged |= component_of[matmul_of[operand]]
+        for matmul in merged:
+            component_of[matmul] = merged
+    # Each component is listed once, at its first matmul.
+    return [group for matmul, group in component_of.items() if matmul == min(group)]
+
+
+def _is_worth_fusing(outputs: Sequence[Atom], matmul_outputs: Sequence[Atom]) -> bool:
+    """Returns whether a ring should output `outputs` instead of the matmuls' own."""
+    if not outputs:
+        return False
+    if not all(jnp.issubdtype(v.aval.dtype, jnp.floating) for v in outputs):
+        return False
+    return _bytes(outputs) <= _bytes(matmul_outputs)
 
 
 def _bytes(variables: Sequence[Atom]) -> int:

@@ -186,65 +186,100 @@ def _varies(eqn: JaxprEqn, var: Atom) -> bool:
     return set(axes) <= set(var.aval.manual_axis_type.varying)
 
 
+class _GatherUses(NamedTuple):
+    """The uses of an all-gather's result, behind reshapes, transposes and casts."""
+
+    matmuls: list[MatmulOperand]
+    """The matmuls that a ring could compute, in program order."""
+    rejections: list[str]
+    """The reason that each other matmul is not among them."""
+    used_elsewhere: bool
+    cast: bool
+    """Whether one of `matmuls` takes it in another dtype."""
+
+
 def _match_gather(
     graph: Graph, i: int, size: int, claimed: set[int]
 ) -> GatherMatch | Skipped:
+    """Matches all-gather `i` with the matmuls that one ring can compute."""
     eqn = graph.eqns[i]
-    dim = eqn.params["all_gather_dimension"]
-    out = eqn.outvars[0]
-    matmuls: list[MatmulOperand] = []
-    keep = False
-    reasons = []
-    cast = False
-    todo = [(out, dim_tracking.identity_layout(out.aval.shape))]
-    while todo:
-        var, layout = todo.pop()
-        keep |= var in graph.outputs
-        for j in graph.consumers[var]:
-            consumer = graph.eqns[j]
-            if consumer.primitive.name == "dot_general":
-                operand = _match_operand(graph, i, j, var, layout, dim)
-                if isinstance(operand, MatmulOperand) and j not in claimed:
-                    matmuls.append(operand)
-                    cast |= var.aval.dtype != out.aval.dtype
-                else:
-                    keep = True
-                    shared = "its matmul already overlaps another collective"
-                    reasons.append(operand if isinstance(operand, str) else shared)
-                continue
-            new_layout = dim_tracking.propagate(consumer, layout)
-            if new_layout is None:
-                keep = True
-            else:
-                todo.append((consumer.outvars[0], new_layout))
-    if not matmuls:
-        reason = reasons[0] if reasons else "no matmul consumes its result"
-        return Skipped(i, reason, bool(reasons))
-    if cast and keep:
-        return Skipped(i, "it is used in two dtypes", True)
-    matmuls.sort(key=lambda p: p.index)
-    first = matmuls[0]
-    chosen = []
-    for p in matmuls:
-        others = [a for s, a in enumerate(graph.eqns[p.index].invars) if s != p.side]
-        dependent = graph.depends_on(variables(others), {i, *(c.index for c in chosen)})
-        if dependent or not _can_share_ring(graph, first, p):
-            keep = True
-        else:
-            chosen.append(p)
-    if not chosen or (cast and keep):
-        return Skipped(i, "its matmuls depend on one another", True)
-    layout = tuple((f,) for f in (*first.rows, *first.inner))
-    factor = dim_tracking.major_factor(layout, dim)
+    uses = _find_gather_uses(graph, i, claimed)
+    if not uses.matmuls:
+        if uses.rejections:
+            return Skipped(i, uses.rejections[0], next_to_matmul=True)
+        return Skipped(i, "no matmul consumes its result", next_to_matmul=False)
+    # The ring casts before it sends, so it cannot also return the original dtype.
+    if uses.cast and uses.used_elsewhere:
+        return Skipped(i, "it is used in two dtypes", next_to_matmul=True)
+
+    chosen = _choose_matmuls(graph, i, uses.matmuls)
+    keep_gathered = uses.used_elsewhere or len(chosen) < len(uses.matmuls)
+    if not chosen or (uses.cast and keep_gathered):
+        return Skipped(i, "its matmuls depend on one another", next_to_matmul=True)
+
+    first = uses.matmuls[0]
+    layout = tuple((factor,) for factor in first.rows + first.inner)
+    factor = dim_tracking.major_factor(layout, eqn.params["all_gather_dimension"])
     if factor.size % size:
-        return Skipped(i, f"its {factor.size} blocks do not divide among {size}", True)
+        reason = f"its {factor.size} blocks do not divide among {size}"
+        return Skipped(i, reason, next_to_matmul=True)
     if eqn.primitive.name != "all_gather":
         # A ring's output and its cotangent are typed as varying.
-        operands = [graph.eqns[p.index].invars[p.side] for p in chosen]
-        if keep or not all(_varies(eqn, a) for a in operands):
-            return Skipped(i, "its result is used as replicated", True)
+        operands = [graph.eqns[matmul.index].invars[matmul.side] for matmul in chosen]
+        if keep_gathered or not all(_varies(eqn, operand) for operand in operands):
+            return Skipped(i, "its result is used as replicated", next_to_matmul=True)
     fused = epilogue.find_epilogue(graph, i, chosen)
-    return GatherMatch(i, factor, tuple(chosen), keep, fused)
+    return GatherMatch(i, factor, tuple(chosen), keep_gathered, fused)
+
+
+def _find_gather_uses(graph: Graph, i: int, claimed: set[int]) -> _GatherUses:
+    """Walks forwards from all-gather `i`, tracking the layout of its result."""
+    dim = graph.eqns[i].params["all_gather_dimension"]
+    gathered = graph.eqns[i].outvars[0]
+    matmuls: list[MatmulOperand] = []
+    rejections = []
+    used_elsewhere = False
+    cast = False
+    todo = [(gathered, dim_tracking.identity_layout(gathered.aval.shape))]
+    while todo:
+        var, layout = todo.pop()
+        used_elsewhere |= var in graph.outputs
+        for j in graph.consumers[var]:
+            consumer = graph.eqns[j]
+            if consumer.primitive.name != "dot_general":
+                new_layout = dim_tracking.propagate(consumer, layout)
+                if new_layout is None:
+                    used_elsewhere = True
+                else:
+                    todo.append((consumer.outvars[0], new_layout))
+                continue
+            operand = _match_operand(graph, i, j, var, layout, dim)
+            if isinstance(operand, str):
+                rejections.append(operand)
+            elif j in claimed:
+                rejections.append("its matmul already overlaps another collective")
+            else:
+                matmuls.append(operand)
+                cast |= var.aval.dtype != gathered.aval.dtype
+    matmuls.sort(key=lambda matmul: matmul.index)
+    used_elsewhere |= bool(rejections)
+    return _GatherUses(matmuls, rejections, used_elsewhere, cast)
+
+
+def _choose_matmuls(
+    graph: Graph, i: int, matmuls: list[MatmulOperand]
+) -> list[MatmulOperand]:
+    """Returns the matmuls that resemble the first and need no result of the ring."""
+    chosen = []
+    ring = {i}
+    for matmul in matmuls:
+        weights = graph.eqns[matmul.index].invars[1 - matmul.side]
+        if graph.depends_on(variables([weights]), ring):
+            continue
+        if _can_share_ring(graph, matmuls[0], matmul):
+            chosen.append(matmul)
+            ring.add(matmul.index)
+    return chosen
 
 
 def _match_operand(graph, i, j, var, layout, dim) -> MatmulOperand | str:

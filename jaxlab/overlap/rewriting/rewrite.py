@@ -1,5 +1,6 @@
 """Emits the ring for a match, converting operands and results to its layout."""
 
+import itertools
 import math
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -21,7 +22,13 @@ from jaxlab.overlap.rewriting import blockwise_ring, dim_tracking
 from jaxlab.overlap.rewriting.blockwise_matching import BlockwiseMatch, make_block_fn
 from jaxlab.overlap.rewriting.dim_tracking import Factor, Layout
 from jaxlab.overlap.rewriting.epilogue import build_epilogue
-from jaxlab.overlap.rewriting.matching import GATHERS, SCATTERS, GatherMatch, SumMatch
+from jaxlab.overlap.rewriting.matching import (
+    GATHERS,
+    SCATTERS,
+    Bias,
+    GatherMatch,
+    SumMatch,
+)
 
 
 def emit(
@@ -100,55 +107,93 @@ def emit_sum(jaxpr, match, read, options) -> dict[Atom, Any]:
     eqn = jaxpr.eqns[match.index]
     size = _ring_size(options)
     scatters = eqn.primitive.name in SCATTERS
-    out = eqn.outvars[0].aval
+    out = eqn.outvars[0]
+
+    # The ring splits the rows of each x, so x is the operand with the ring's factor.
     xs = []
     ws = []
-    order = ()
-    owned = ()
     for term in match.matmuls:
         dot = jaxpr.eqns[term.index]
-        contract = dot.params["dimension_numbers"][0]
-        flat = tuple(f for fs in term.layout for f in fs)
-        sides = []
-        for side in (0, 1):
-            x = read(dot.invars[side])
-            free = [d for d in range(x.ndim) if d not in contract[side]]
-            offset = 0 if side == 0 else dot.invars[0].aval.ndim - len(contract[0])
-            dims = range(offset, offset + len(free))
-            own_factors = tuple(f for f in flat if f.dim in dims)
-            x = x.transpose((*free, *contract[side]))
-            k = int(np.prod([x.shape[d] for d in range(len(free), x.ndim)]))
-            local_factors = [f._replace(dim=f.dim - offset) for f in own_factors]
-            inner = Factor(len(free), 1, k)
-            x = x.reshape((*x.shape[: len(free)], k))
-            x = dim_tracking.to_factors(x, (*local_factors, inner))
-            sides.append((x.reshape((*(f.size for f in own_factors), k)), own_factors))
-        (x, own_factors) = sides[term.owner]
-        (w, other_factors) = sides[1 - term.owner]
-        xs.append(x)
+        operands = [
+            _factor_operand(read(dot.invars[side]), dot, side, term.layout)
+            for side in (0, 1)
+        ]
+        w = operands[1 - term.owner]
+        xs.append(operands[term.owner])
         ws.append(jnp.moveaxis(w, -1, 0).reshape((w.shape[-1], -1)))
-        if not order:
-            order = (*own_factors, *other_factors)
-            owned = own_factors
-    term = match.matmuls[0]
+
+    # The matcher has checked that all terms are laid out like the first.
+    first = match.matmuls[0]
+    first_dot = jaxpr.eqns[first.index]
+    rows = _operand_factors(first_dot, first.owner, first.layout)
+    columns = _operand_factors(first_dot, 1 - first.owner, first.layout)
     # Send partial sums in the dtype of the original collective.
     options = options | dict(preferred_element_type=eqn.invars[0].aval.dtype)
-    y = _matmul_sum(scatters, xs, ws, owned.index(match.factor), **options)
+    y = _matmul_sum(scatters, xs, ws, dim=rows.index(match.factor), **options)
     scattered = match.factor if scatters else None
-    total = dim_tracking.from_factors(y, order, term.layout, scattered, size)
+    total = dim_tracking.from_factors(
+        y, rows + columns, first.layout, sharded=scattered, size=size
+    )
     for bias in match.biases:
-        summed = _psum(read(bias.source), options).astype(out.dtype)
-        broadcast = lax.broadcast_in_dim(summed, bias.shape, bias.dims)
-        flat = tuple(f for fs in bias.layout for f in fs)
-        broadcast = dim_tracking.to_factors(broadcast, flat)
-        major = None
-        if scatters:
-            major = bias.layout[eqn.params["scatter_dimension"]][0]
-            shard_size = major.size // size
-            axis = flat.index(major)
-            broadcast = lax.slice_in_dim(broadcast, 0, shard_size, axis=axis)
-        total += dim_tracking.from_factors(broadcast, flat, bias.layout, major, size)
-    return {eqn.outvars[0]: total.reshape(out.shape)}
+        total += _sum_bias(read(bias.source), bias, eqn, options)
+    return {out: total.reshape(out.aval.shape)}
+
+
+def _list_factors(layout: Layout) -> tuple[Factor, ...]:
+    return tuple(itertools.chain.from_iterable(layout))
+
+
+def _output_dims(dot: JaxprEqn, side: int) -> range:
+    """Returns the dimensions of an unbatched matmul's output that an operand gives."""
+    contracted = dot.params["dimension_numbers"][0]
+    num_left = dot.invars[0].aval.ndim - len(contracted[0])
+    if side == 0:
+        return range(num_left)
+    return range(num_left, dot.outvars[0].aval.ndim)
+
+
+def _operand_factors(dot: JaxprEqn, side: int, layout: Layout) -> tuple[Factor, ...]:
+    """Returns the factors of the output's `layout` that an operand gives, in order."""
+    dims = _output_dims(dot, side)
+    return tuple(factor for factor in _list_factors(layout) if factor.dim in dims)
+
+
+def _factor_operand(x: Any, dot: JaxprEqn, side: int, layout: Layout) -> Any:
+    """Reshapes a matmul's operand to [*its factors of `layout`, contracted]."""
+    contracted = dot.params["dimension_numbers"][0][side]
+    free = [d for d in range(x.ndim) if d not in contracted]
+    num_free = len(free)
+    x = x.transpose((*free, *contracted))
+    contracted_size = int(np.prod(x.shape[num_free:]))
+    x = x.reshape((*x.shape[:num_free], contracted_size))
+
+    # Factors name dimensions of the output, where the right operand's come second.
+    offset = _output_dims(dot, side).start
+    factors = []
+    for factor in _operand_factors(dot, side, layout):
+        factors.append(factor._replace(dim=factor.dim - offset))
+    factors.append(Factor(dim=num_free, stride=1, size=contracted_size))
+    x = dim_tracking.to_factors(x, factors)
+    return x.reshape([factor.size for factor in factors])
+
+
+def _sum_bias(value: Any, bias: Bias, eqn: JaxprEqn, options: dict[str, Any]) -> Any:
+    """Sums a bias over devices, and broadcasts it like the result of the sum `eqn`."""
+    size = _ring_size(options)
+    summed = _psum(value, options).astype(eqn.outvars[0].aval.dtype)
+    broadcast = lax.broadcast_in_dim(summed, bias.shape, bias.dims)
+    factors = _list_factors(bias.layout)
+    broadcast = dim_tracking.to_factors(broadcast, factors)
+    scattered = None
+    if eqn.primitive.name in SCATTERS:
+        # The bias is constant along this dimension, so the first shard is everyone's.
+        scattered = bias.layout[eqn.params["scatter_dimension"]][0]
+        shard_size = scattered.size // size
+        axis = factors.index(scattered)
+        broadcast = lax.slice_in_dim(broadcast, 0, shard_size, axis=axis)
+    return dim_tracking.from_factors(
+        broadcast, factors, bias.layout, sharded=scattered, size=size
+    )
 
 
 def _ring_size(options: dict[str, Any]) -> int:
@@ -175,34 +220,51 @@ def _psum(x: Any, options: dict[str, Any]) -> Any:
 def emit_blockwise(jaxpr, match, read, options) -> dict[Atom, Any]:
     """Emits a blockwise match."""
     eqn = jaxpr.eqns[match.index]
-    size = _ring_size(options)
-    gathers = eqn.primitive.name in GATHERS
-    num_directions = 2 if options["mode"] == "bidirectional" else 1
-    config = options["chunks"] * num_directions, num_directions == 2, None, None
-    groups = options.get("axis_index_groups")
-    ring = permute.Ring(options["axis_name"], size, match.factor.dim, *config, groups)
-    arrays = [read(v) for v, _ in match.inputs]
-    x: Any = read(eqn.invars[0]) if gathers else None
-    if gathers and not eqn.params["tiled"]:
-        x = jnp.expand_dims(x, match.factor.dim)
-    x, *inputs = _unify_variance([x, *arrays], ring.axis_name)
     out = eqn.outvars[0]
-    gathered_var = out if gathers else None
-    compute = make_block_fn(jaxpr, match, gathered_var)
-    row_dims = tuple(row_dim for _, row_dim in match.inputs)
-    results = tuple((dim, v.aval) for v, dim in match.results)
-    regather = match.linear and not options.get("save_gathered")
-    fn = blockwise_ring.BlockFn(compute, row_dims, results, regather)
-    values: dict[Any, Any]
+    gathers = eqn.primitive.name in GATHERS
+    bidirectional = options["mode"] == "bidirectional"
+    num_directions = 2 if bidirectional else 1
+    ring = permute.Ring(
+        axis_name=options["axis_name"],
+        size=_ring_size(options),
+        dim=match.factor.dim,
+        num_chunks=options["chunks"] * num_directions,
+        bidirectional=bidirectional,
+        # The block function has the matmuls, with their own settings.
+        precision=None,
+        accum_dtype=None,
+        groups=options.get("axis_index_groups"),
+    )
+
+    inputs = [read(v) for v, _ in match.inputs]
+    shard: Any = None
     if gathers:
-        keep = match.keep_gathered
-        result: Any = blockwise_ring.blockwise_all_gather(ring, fn, keep, x, inputs)
-        values = dict(zip([v for v, _ in match.results], result[0], strict=True))
-        values |= {gathered_var: result[1]} if keep else {}
+        shard = read(eqn.invars[0])
+        if not eqn.params["tiled"]:
+            shard = jnp.expand_dims(shard, match.factor.dim)
+    shard, *inputs = _unify_variance([shard, *inputs], ring.axis_name)
+    fn = blockwise_ring.BlockFn(
+        compute=make_block_fn(jaxpr, match, gathered=out if gathers else None),
+        row_dims=tuple(row_dim for _, row_dim in match.inputs),
+        results=tuple((row_dim, v.aval) for v, row_dim in match.results),
+        # The ring saves the gathered array of any function that is not marked linear.
+        linear=match.linear and not options.get("save_gathered"),
+    )
+
+    values: dict[Any, Any] = {}
+    if gathers:
+        result: Any = blockwise_ring.blockwise_all_gather(
+            ring, fn, match.keep_gathered, shard, inputs
+        )
+        outputs, gathered = result
+        for (v, _), y in zip(match.results, outputs, strict=True):
+            values[v] = y
+        if match.keep_gathered:
+            values[out] = gathered
     elif eqn.primitive.name in SCATTERS:
-        values = {out: blockwise_ring.blockwise_reduce_scatter(ring, fn, inputs)}
+        values[out] = blockwise_ring.blockwise_reduce_scatter(ring, fn, inputs)
     else:
-        values = {out: blockwise_ring.blockwise_all_reduce(ring, fn, inputs)}
+        values[out] = blockwise_ring.blockwise_all_reduce(ring, fn, inputs)
     return {v: y.astype(v.aval.dtype).reshape(v.aval.shape) for v, y in values.items()}
 
 

@@ -60,23 +60,35 @@ class Rewriter(Protocol):
 
 def find_meshes(jaxpr: Jaxpr, shardings: Sequence[NamedSharding | None]) -> list[Any]:
     """Returns the distinct meshes in a jaxpr's types, annotations or `shardings`."""
-    avals = [v.aval for v in (*jaxpr.constvars, *jaxpr.invars)]
-    typed = [a.sharding.mesh for a in avals if hasattr(a, "sharding")]
-    named = [s.mesh for s in (*_find_annotations(jaxpr), *shardings) if s is not None]
+    from_types = []
+    for v in (*jaxpr.constvars, *jaxpr.invars):
+        if hasattr(v.aval, "sharding"):
+            from_types.append(v.aval.sharding.mesh)
+    from_shardings = [annotation.mesh for annotation in _find_annotations(jaxpr)]
+    from_shardings += [sharding.mesh for sharding in shardings if sharding is not None]
+    # Types determine an explicit mesh, and shardings an automatic one. The first of
+    # these sources that has a mesh of several devices decides.
     sources = (
-        [m for m in typed if _is_explicit(m)],
-        [m for m in named if not _is_explicit(m)],
-        named,
-        [*typed, jax.sharding.get_abstract_mesh()],
+        [mesh for mesh in from_types if _is_explicit(mesh)],
+        [mesh for mesh in from_shardings if not _is_explicit(mesh)],
+        from_shardings,
+        [*from_types, jax.sharding.get_abstract_mesh()],
     )
     for meshes in sources:
-        distinct: dict[Any, Any] = {}
-        for mesh in sorted(meshes, key=lambda m: not isinstance(m, jax.sharding.Mesh)):
-            if not mesh.empty and mesh.size > 1:
-                distinct.setdefault(mesh.shape_tuple, mesh)
+        distinct = _deduplicate_meshes(meshes)
         if distinct:
-            return list(distinct.values())
+            return distinct
     return []
+
+
+def _deduplicate_meshes(meshes: list[Any]) -> list[Any]:
+    """Returns one mesh of each shape with several devices, concrete if possible."""
+    concrete = [mesh for mesh in meshes if isinstance(mesh, jax.sharding.Mesh)]
+    by_shape: dict[Any, Any] = {}
+    for mesh in concrete + meshes:
+        if not mesh.empty and mesh.size > 1:
+            by_shape.setdefault(mesh.shape_tuple, mesh)
+    return list(by_shape.values())
 
 
 def infer_mesh(
@@ -182,47 +194,68 @@ def partition(
     given = dict(gathers)
     shared = regions.share_gathers(jaxpr, shardings, mesh, gathers)
     added = {copy: key for key, copy in gathers.items() if key not in given}
-    outputs = {*variables(jaxpr.outvars)}
-    wanted = [copy for copy, (x, _) in added.items() if x in outputs]
-    operands = (a for e in shared.eqns for a in e.invars)
-    uses = collections.Counter(variables((*operands, *jaxpr.outvars, *wanted)))
-    prep = regions.find_weight_prep(shared, shardings)
-    for eqn in (shared.eqns[i] for i in sorted(prep)):
-        before = propagation.lookup(eqn.invars[0], shardings)
-        if regions.find_lost_axes(before, shardings[eqn.outvars[0]]):
-            rewriter.report_fsdp(eqn, eqn.invars[0])
+    outputs = set(variables(jaxpr.outvars))
+    output_copies = [copy for copy, (source, _) in added.items() if source in outputs]
+    uses = collections.Counter(variables(jaxpr.outvars) + output_copies)
+    for eqn in shared.eqns:
+        uses.update(variables(eqn.invars))
+    weight_prep = regions.find_weight_prep(shared, shardings)
+    for i in sorted(weight_prep):
+        _report_if_gathered(shared.eqns[i], shardings, rewriter)
 
     eqns: list[JaxprEqn] = []
-    dropped: dict[Any, Atom] = {}  # added gathers without a ring are XLA's choice again
+    # An added gather that gets no ring is removed, so that XLA chooses again. This maps
+    # its result to its operand.
+    dropped: dict[Any, Atom] = {}
     changed = bool(given)
-    for is_region, indices in regions.group_regions(shared, shardings, mesh, prep):
-        call = None
+    groups = regions.group_regions(shared, shardings, mesh, excluded=weight_prep)
+    for is_region, indices in groups:
         if is_region:
             call = _offer(shared, indices, uses, shardings, mesh, rewriter, times)
-        changed |= call is not None
-        for eqn in [call] if call else (shared.eqns[i] for i in indices):
-            if (
-                not call
-                and not mesh.explicit
-                and eqn.outvars
-                and eqn.outvars[0] in added
-            ):
+            if call is not None:
+                eqns.append(_substitute_operands(call, dropped))
+                changed = True
+                continue
+        for i in indices:
+            eqn = shared.eqns[i]
+            # With explicit axes, the matmul's types depend on the gather.
+            if not mesh.explicit and eqn.outvars and eqn.outvars[0] in added:
                 dropped[eqn.outvars[0]] = eqn.invars[0]
                 continue
-            if not call and not is_region:
-                inner = _partition_eqn(eqn, shardings, mesh, rewriter, times)
-                changed = changed or inner is not eqn
-                eqn = inner
-            args = [
-                a if isinstance(a, Literal) else dropped.get(a, a) for a in eqn.invars
-            ]
-            eqns.append(eqn.replace(invars=args))
-    kept = [copy for copy in wanted if changed and copy not in dropped]
+            if not is_region:
+                eqn = _partition_eqn(eqn, shardings, mesh, rewriter, times)
+                changed |= eqn is not shared.eqns[i]
+            eqns.append(_substitute_operands(eqn, dropped))
+
     gathers.clear()
-    gathers |= given | {added[copy]: copy for copy in kept}
+    gathers.update(given)
     if not changed:
         return jaxpr
+    kept = [copy for copy in output_copies if copy not in dropped]
+    for copy in kept:
+        gathers[added[copy]] = copy
     return _compat.with_eqns(jaxpr, eqns, outvars=[*jaxpr.outvars, *kept])
+
+
+def _report_if_gathered(
+    eqn: JaxprEqn, shardings: Shardings, rewriter: Rewriter
+) -> None:
+    """Reports an equation that prepares weights, if it all-gathers them."""
+    weights = eqn.invars[0]
+    before = propagation.lookup(weights, shardings)
+    after = shardings[eqn.outvars[0]]
+    if regions.find_lost_axes(before, after):
+        rewriter.report_fsdp(eqn, weights)
+
+
+def _substitute_operands(eqn: JaxprEqn, replacements: dict[Any, Atom]) -> JaxprEqn:
+    operands = []
+    for atom in eqn.invars:
+        if isinstance(atom, Literal):  # not hashable
+            operands.append(atom)
+        else:
+            operands.append(replacements.get(atom, atom))
+    return eqn.replace(invars=operands)
 
 
 def constrain_pads(jaxpr: Jaxpr, mesh: MeshInfo) -> Jaxpr:
@@ -263,35 +296,64 @@ def _offer(
 ) -> JaxprEqn | None:
     """Offers a region to `rewriter`, and returns the call that replaces it, if any."""
     eqns = [jaxpr.eqns[i] for i in indices]
-    matmuls = [e for e in eqns if e.primitive.name == "dot_general"]
-    inside = collections.Counter(a for e in eqns for a in variables(e.invars))
-    outputs = [v for e in eqns for v in e.outvars if uses[v] > inside[v]]
+    matmuls = [eqn for eqn in eqns if eqn.primitive.name == "dot_general"]
+    inputs, outputs = _find_boundary(eqns, uses)
     if not matmuls or not outputs:
         return None
-    defined = {v for e in eqns for v in e.outvars}
-    inputs = [v for v in inside if v not in defined]
-    if any(v.aval.sharding.spec.unreduced for v in (*inputs, *outputs)):
-        if any(e.primitive.name in ANNOTATIONS for e in eqns):
-            rewriter.report_skipped(matmuls[0], "an operand or its result is unreduced")
+    matmul = matmuls[0]
+    if any(v.aval.sharding.spec.unreduced for v in inputs + outputs):
+        if any(eqn.primitive.name in ANNOTATIONS for eqn in eqns):
+            rewriter.report_skipped(matmul, "an operand or its result is unreduced")
         return None
-    key, numbers = structure.describe_eqns(eqns, inputs)
-    local = {v: shardings[v] for v in numbers}
+
+    description, numbers = structure.describe_eqns(eqns, inputs)
+    region_shardings = {v: shardings[v] for v in numbers}
     # Identical layers share one trace, so their named scopes go on the call instead.
-    region = Region(list(map(_compat.drop_name_stack, eqns)), outputs, local, mesh)
-    for v in region.fsdp_weights:
-        rewriter.report_fsdp(next(e for e in eqns if v in variables(e.invars)), v)
-    sources = [e for e in eqns if e.primitive.name in ("dot_general", *ANNOTATIONS)]
-    key = key, *local.values(), *map(numbers.get, outputs)
-    key += tuple(map(_compat.source_location, sources))
-    run = functools.partial(_run_region, region)
-    with matmuls[0].ctx.manager:
-        offer = Offer(run, region.inputs, key, jaxpr, indices)
-        call: Any = rewriter.rewrite_region(offer, times)
+    unscoped = [_compat.drop_name_stack(eqn) for eqn in eqns]
+    region = Region(unscoped, outputs, region_shardings, mesh)
+    for weights in region.fsdp_weights:
+        consumer = next(eqn for eqn in eqns if weights in variables(eqn.invars))
+        rewriter.report_fsdp(consumer, weights)
+
+    key: list[Hashable] = [description]
+    key += region_shardings.values()
+    key += map(numbers.get, outputs)
+    for eqn in eqns:
+        # A shared trace also shares its sites, which name these lines.
+        if eqn.primitive.name == "dot_general" or eqn.primitive.name in ANNOTATIONS:
+            key.append(_compat.source_location(eqn))
+    offer = Offer(
+        fn=functools.partial(_run_region, region),
+        inputs=region.inputs,
+        key=tuple(key),
+        jaxpr=jaxpr,
+        indices=indices,
+    )
+    with matmul.ctx.manager:
+        call = rewriter.rewrite_region(offer, times)
     if call is None:
         return None
-    info = matmuls[0].source_info
-    ctx = matmuls[0].ctx
-    return call.replace(region.inputs, outputs, source_info=info, ctx=ctx)
+    return call.replace(
+        invars=region.inputs,
+        outvars=outputs,
+        source_info=matmul.source_info,
+        ctx=matmul.ctx,
+    )
+
+
+def _find_boundary(
+    eqns: list[JaxprEqn], uses: collections.Counter
+) -> tuple[list[Var], list[Var]]:
+    """Returns a region's inputs and outputs; `uses` counts those in its whole jaxpr."""
+    uses_inside: collections.Counter[Var] = collections.Counter()
+    results: list[Var] = []
+    for eqn in eqns:
+        uses_inside.update(variables(eqn.invars))
+        results += eqn.outvars
+    defined = set(results)
+    inputs = [v for v in uses_inside if v not in defined]
+    outputs = [v for v in results if uses[v] > uses_inside[v]]
+    return inputs, outputs
 
 
 def _run_region(region: Region, *arrays: Any) -> list[Any]:

@@ -228,60 +228,106 @@ def propagate(
 ) -> Shardings:
     """Infers the shardings of a jaxpr's variables. None in `ins` or `outs` is free."""
     preferences = _preferred_shardings(jaxpr, outs, sizes)
-    producer: dict[Atom, JaxprEqn] = {v: e for e in jaxpr.eqns for v in e.outvars}
-    shardings: dict[Atom, DimAxes | None] = dict(zip(jaxpr.invars, ins, strict=True))
-    unreduced: dict[Atom, tuple[str, ...]] = {}  # axes over which a variable is partial
-
-    def assign(atom: Atom, sharding: DimAxes | None) -> None:
-        """Assigns a sharding if none is known, and propagates it to the producer."""
-        if isinstance(atom, Literal) or shardings.get(atom) is not None:
-            return
-        shardings[atom] = sharding = drop_indivisible(
-            sharding or replicated(atom), atom.aval.shape, sizes
-        )
-        eqn = producer.get(atom)
-        rule = None if eqn is None else sharding_rules.rule_for(eqn)
-        if eqn is None or rule is None:
-            return
-        current = [lookup(a, shardings) for a in eqn.invars]
-        if eqn.primitive.name != "dot_general" or current.count(None) == 1:
-            plan = partition_eqn(eqn, rule, current, sharding, sizes)
-            for operand, needed in zip(eqn.invars, plan.ins, strict=True):
-                assign(operand, needed)
-
+    state = _Propagation(jaxpr, ins, preferences, sizes)
     for v in jaxpr.invars:
         if v in preferences:
-            assign(v, preferences[v])
+            state.assign(v, preferences[v])
     for eqn in jaxpr.eqns:
-        current = [lookup(a, shardings) for a in eqn.invars]
-        preferred = preferences.get(eqn.outvars[0]) if eqn.outvars else None
-        rule = sharding_rules.rule_for(eqn)
-        if annotation := requested_sharding(eqn, sizes):
-            assign(eqn.invars[0], lookup(eqn.invars[0], preferences) or annotation)
-            # Do not all-reduce a partial sum if its consumers need only a shard.
-            result = any(v is eqn.outvars[0] for v in jaxpr.outvars)
-            axes = () if result else _unreduced_axes(eqn, unreduced)
-            shardings[eqn.outvars[0]] = scatter_sharding(annotation, axes, preferred)
-        elif rule:
-            target = _supported_sharding(eqn, rule, current, preferred)
-            if target is None:
-                continue  # a consumer may determine the sharding later
-            plan = partition_eqn(eqn, rule, current, target, sizes)
-            for atom, needed in zip(eqn.invars, plan.ins, strict=True):
-                assign(atom, needed)
-            shardings[eqn.outvars[0]] = scatter_sharding(
-                plan.outs[0], plan.unreduced, preferred
-            )
-            linear = eqn.primitive.name in LINEAR
-            unreduced[eqn.outvars[0]] = plan.unreduced or (
-                _unreduced_axes(eqn, unreduced) if linear else ()
-            )
-            shardings |= dict(zip(eqn.outvars[1:], plan.outs[1:], strict=False))
-        elif body := nested_body(eqn):
-            _propagate_body(body, shardings, preferences, assign, sizes)
-        else:
-            _propagate_unknown_op(eqn, shardings, preferences, assign)
+        state.visit(eqn)
+    shardings = state.shardings
     return {v: sharding for v, sharding in shardings.items() if sharding is not None}
+
+
+class _Propagation:
+    """The shardings known so far, in a forward pass over a jaxpr's equations."""
+
+    def __init__(
+        self,
+        jaxpr: Jaxpr,
+        ins: Sequence[DimAxes | None],
+        preferences: Shardings,
+        sizes: dict[str, int],
+    ):
+        self.preferences = preferences
+        self.sizes = sizes
+        self.outputs = set(_compat.variables(jaxpr.outvars))
+        self.producer: dict[Atom, JaxprEqn] = {}
+        for eqn in jaxpr.eqns:
+            self.producer.update(dict.fromkeys(eqn.outvars, eqn))
+        self.shardings: dict[Atom, DimAxes | None] = dict(
+            zip(jaxpr.invars, ins, strict=True)
+        )
+        self.unreduced: dict[Atom, tuple[str, ...]] = {}
+        """The mesh axes over which a variable is a partial sum."""
+
+    def assign(self, atom: Atom, sharding: DimAxes | None) -> None:
+        """Assigns a sharding if none is known, and propagates it to the producer."""
+        if isinstance(atom, Literal) or self.shardings.get(atom) is not None:
+            return
+        sharding = sharding or replicated(atom)
+        sharding = drop_indivisible(sharding, atom.aval.shape, self.sizes)
+        self.shardings[atom] = sharding
+        eqn = self.producer.get(atom)
+        if eqn is None:
+            return
+        rule = sharding_rules.rule_for(eqn)
+        if rule is None:
+            return
+        current = self._lookup_operands(eqn)
+        # A matmul's result determines one operand only if the other is known.
+        if eqn.primitive.name != "dot_general" or current.count(None) == 1:
+            plan = partition_eqn(eqn, rule, current, sharding, self.sizes)
+            self._assign_operands(eqn, plan)
+
+    def visit(self, eqn: JaxprEqn) -> None:
+        """Infers the shardings of an equation's results, and of unknown operands."""
+        if annotation := requested_sharding(eqn, self.sizes):
+            self._visit_annotation(eqn, annotation)
+        elif rule := sharding_rules.rule_for(eqn):
+            self._visit_rule(eqn, rule)
+        elif body := nested_body(eqn):
+            _propagate_body(
+                body, self.shardings, self.preferences, self.assign, self.sizes
+            )
+        else:
+            _propagate_unknown_op(eqn, self.shardings, self.preferences, self.assign)
+
+    def _visit_annotation(self, eqn: JaxprEqn, annotation: DimAxes) -> None:
+        operand = eqn.invars[0]
+        result = eqn.outvars[0]
+        self.assign(operand, lookup(operand, self.preferences) or annotation)
+        # Do not all-reduce a partial sum if its consumers need only a shard. An output
+        # must have the sharding that was requested.
+        scatter_axes = ()
+        if result not in self.outputs:
+            scatter_axes = _unreduced_axes(eqn, self.unreduced)
+        preferred = self.preferences.get(result)
+        self.shardings[result] = scatter_sharding(annotation, scatter_axes, preferred)
+
+    def _visit_rule(self, eqn: JaxprEqn, rule: sharding_rules.ShardingRule) -> None:
+        result = eqn.outvars[0]
+        current = self._lookup_operands(eqn)
+        preferred = self.preferences.get(result)
+        target = _supported_sharding(eqn, rule, current, preferred)
+        if target is None:
+            return  # a consumer may determine the sharding later
+        plan = partition_eqn(eqn, rule, current, target, self.sizes)
+        self._assign_operands(eqn, plan)
+        self.shardings[result] = scatter_sharding(
+            plan.outs[0], plan.unreduced, preferred
+        )
+        self.shardings.update(zip(eqn.outvars[1:], plan.outs[1:], strict=False))
+        unreduced = plan.unreduced
+        if not unreduced and eqn.primitive.name in LINEAR:
+            unreduced = _unreduced_axes(eqn, self.unreduced)
+        self.unreduced[result] = unreduced
+
+    def _lookup_operands(self, eqn: JaxprEqn) -> list[DimAxes | None]:
+        return [lookup(operand, self.shardings) for operand in eqn.invars]
+
+    def _assign_operands(self, eqn: JaxprEqn, plan: Partitioning) -> None:
+        for operand, needed in zip(eqn.invars, plan.ins, strict=True):
+            self.assign(operand, needed)
 
 
 Assign = Callable[[Atom, DimAxes | None], None]
@@ -318,36 +364,72 @@ def _supported_sharding(
     weights may be sharded differently from its activations.
     """
     preferred = preferred or replicated(eqn.outvars[0])
-    operand_axes = {a for sharding in current for axes in sharding or () for a in axes}
-    pairs = list(zip(rule.outs[0], preferred, strict=True))
-    unknown_labels: list[Any] = []
-    if None in current:
-        if eqn.primitive.name != "dot_general":
-            return preferred if operand_axes or any(preferred) else None
-        sides = list(zip(rule.ins, current, strict=True))
-        unknown_labels = [
-            x for dims, sharding in sides if sharding is None for x in dims
-        ]
-        known_sides = [
-            zip(dims, sharding, strict=True)
-            for dims, sharding in sides
-            if sharding is not None
-        ]
-        implied = any(
-            axes and x in unknown_labels for side in known_sides for x, axes in side
-        )
+    operand_axes: set[str] = set()
+    for sharding in current:
+        for axes in sharding or ():
+            operand_axes.update(axes)
+    if None not in current:
+        return _restrict_axes(rule, preferred, operand_axes, free_labels=[])
+    if eqn.primitive.name == "dot_general":
+        return _supported_matmul_sharding(rule, current, preferred, operand_axes)
+    if operand_axes or any(preferred):
+        return preferred
+    return None
+
+
+def _supported_matmul_sharding(
+    rule: sharding_rules.ShardingRule,
+    current: Sequence[DimAxes | None],
+    preferred: DimAxes,
+    operand_axes: set[str],
+) -> DimAxes | None:
+    """Returns `_supported_sharding` for a matmul with an unknown operand."""
+    free_labels: list[Any] = []  # of the unknown operands, which can take any axis
+    sharded_labels: list[Any] = []  # of the known operand
+    for labels, sharding in zip(rule.ins, current, strict=True):
+        if sharding is None:
+            free_labels += labels
+        else:
+            sharded_labels += _sharded_labels(labels, sharding)
+    result_labels = rule.outs[0]
+    requested_labels = _sharded_labels(result_labels, preferred)
+    if any(label in free_labels for label in requested_labels):
+        return _restrict_axes(rule, preferred, operand_axes, free_labels)
+
+    unused_axes: list[str] = []
+    for axes in preferred:
+        unused_axes += [axis for axis in axes if axis not in operand_axes]
+    if unused_axes and current.count(None) == 1:
         # If rows are gathered here and resharded later, shard the columns in between.
-        unused_axes = [a for x, axes in pairs for a in axes if a not in operand_axes]
-        columns = [x for x in rule.outs[0] if x in unknown_labels]
-        requested = any(axes and x in unknown_labels for x, axes in pairs)
-        if len(known_sides) == 1 and unused_axes and not requested:
-            pairs = [(x, (*unused_axes,) if x in columns[:1] else ()) for x, _ in pairs]
-        elif not implied and not requested:
-            return None
-    return tuple(
-        tuple(a for a in axes if a in operand_axes or label in unknown_labels)
-        for label, axes in pairs
-    )
+        result: list[tuple[str, ...]] = [()] * len(result_labels)
+        for dim, label in enumerate(result_labels):
+            if label in free_labels:
+                result[dim] = tuple(unused_axes)
+                break
+        return tuple(result)
+    if any(label in free_labels for label in sharded_labels):
+        # A sharded dimension that both operands have constrains the unknown one.
+        return _restrict_axes(rule, preferred, operand_axes, free_labels)
+    return None
+
+
+def _sharded_labels(labels: Sequence[Any], sharding: DimAxes) -> list[Any]:
+    return [label for label, axes in zip(labels, sharding, strict=True) if axes]
+
+
+def _restrict_axes(
+    rule: sharding_rules.ShardingRule,
+    sharding: DimAxes,
+    allowed: set[str],
+    free_labels: list[Any],
+) -> DimAxes:
+    """Keeps only the `allowed` axes of a result's sharding, except at `free_labels`."""
+    restricted = []
+    for label, axes in zip(rule.outs[0], sharding, strict=True):
+        if label not in free_labels:
+            axes = [axis for axis in axes if axis in allowed]
+        restricted.append(tuple(axes))
+    return tuple(restricted)
 
 
 def body_shardings(

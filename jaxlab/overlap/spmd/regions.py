@@ -292,40 +292,75 @@ def group_regions(
     jaxpr: Jaxpr, shardings: Shardings, mesh: MeshInfo, excluded: set[int]
 ) -> list[tuple[bool, list[int]]]:
     """Orders the equations in groups: regions (True), and what is between them."""
-    eqns = jaxpr.eqns
     neighbors = _Neighbors(jaxpr, shardings, mesh)
-    for i in range(len(eqns)):
+    producer: dict[Var, int] = {}
+    for i, eqn in enumerate(jaxpr.eqns):
+        producer.update(dict.fromkeys(eqn.outvars, i))
         if i not in excluded:
             neighbors.visit(i)
     links = neighbors.finish()
-    producer = {v: i for i, eqn in enumerate(eqns) for v in eqn.outvars}
-    # Any path that leaves a region ends at a higher level, so regions form no cycle.
-    levels = []
-    last_effect = 0
-    consumers: dict[int, list[tuple[int, bool]]] = collections.defaultdict(list)
-    for i, eqn in enumerate(eqns):
-        level = int(i in links)
-        for a in variables(eqn.invars):
-            if (j := producer.get(a)) is not None:
-                crosses = a not in links[i] if i in links else j in links
-                consumers[j].append((i, crosses))
-                level = max(level, levels[j] + crosses)
-        if eqn.effects:  # effects keep their order
-            last_effect = level = max(level, last_effect)
-        levels.append(level)
+    levels, consumers = _assign_levels(jaxpr, links, producer)
+
     # Delay a gather until its matmuls, and a partial sum until the other terms.
     for i in sorted(links, reverse=True):
-        out = eqns[i].outvars[0]
-        waits = out in neighbors.gathered or out in neighbors.partial
-        if waits and not all(crosses for _, crosses in consumers[i]):
-            levels[i] = min(levels[j] - crosses for j, crosses in consumers[i])
-    regions = {i: [i] for i in links}
-    for i, operands in links.items():
-        for j in (producer[a] for a in operands):
-            if levels[j] == levels[i] and regions[j] is not regions[i]:
-                merged = sorted(regions[i] + regions[j])
-                regions |= dict.fromkeys(merged, merged)
+        out = jaxpr.eqns[i].outvars[0]
+        can_wait = out in neighbors.gathered or out in neighbors.partial
+        if can_wait and not all(crosses for _, crosses in consumers[i]):
+            levels[i] = min(levels[j] - int(crosses) for j, crosses in consumers[i])
+
+    regions = _merge_linked(links, producer, levels)
+    between = -1  # sorts before the regions of its level, which may depend on it
     groups = collections.defaultdict(list)
     for i, level in enumerate(levels):
-        groups[level, regions[i][0] if i in regions else -1].append(i)
-    return [(first >= 0, group) for (_, first), group in sorted(groups.items())]
+        first = regions[i][0] if i in regions else between
+        groups[level, first].append(i)
+    return [(first != between, group) for (_, first), group in sorted(groups.items())]
+
+
+def _assign_levels(
+    jaxpr: Jaxpr, links: dict[int, list[Var]], producer: dict[Var, int]
+) -> tuple[list[int], dict[int, list[tuple[int, bool]]]]:
+    """Gives each equation the lowest level at which its operands are available.
+
+    Any path that leaves a region ends at a higher level, so regions form no cycle.
+
+    Returns:
+        The levels; and for each equation its consumers, each with whether that use
+        crosses the boundary of a region.
+    """
+    levels = []
+    consumers: dict[int, list[tuple[int, bool]]] = collections.defaultdict(list)
+    last_effect = 0
+    for i, eqn in enumerate(jaxpr.eqns):
+        in_region = i in links
+        level = 1 if in_region else 0
+        for operand in variables(eqn.invars):
+            j = producer.get(operand)
+            if j is None:
+                continue
+            if in_region:
+                crosses = operand not in links[i]
+            else:
+                crosses = j in links
+            consumers[j].append((i, crosses))
+            level = max(level, levels[j] + int(crosses))
+        if eqn.effects:  # effects keep their order
+            level = max(level, last_effect)
+            last_effect = level
+        levels.append(level)
+    return levels, consumers
+
+
+def _merge_linked(
+    links: dict[int, list[Var]], producer: dict[Var, int], levels: list[int]
+) -> dict[int, list[int]]:
+    """Returns each linked equation's region: those connected to it within its level."""
+    regions = {i: [i] for i in links}
+    for i, operands in links.items():
+        for operand in operands:
+            j = producer[operand]
+            if levels[j] == levels[i] and regions[j] is not regions[i]:
+                merged = sorted(regions[i] + regions[j])
+                for member in merged:
+                    regions[member] = merged
+    return regions

@@ -7,7 +7,7 @@ of the original, with its custom rules and its symbolic zeros.
 
 import dataclasses
 import functools
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -108,6 +108,22 @@ def _cast_like(x: Any, aval: Any) -> Any:
     return x if same else jax.sharding.reshard(x, aval.sharding)
 
 
+class _Pullback(NamedTuple):
+    """The static part of a forward pass, from which its transpose is built."""
+
+    treedef: Any
+    """Rebuilds the function that `jax.vjp` returned from the residuals."""
+    perturbed: list[int]
+    """Indices of the inputs that are differentiated."""
+    live: list[int]
+    """Indices of the outputs that have a tangent."""
+    input_shardings: Layouts
+    output_shardings: Layouts
+    residual_shardings: Layouts
+    copies: list[Copy]
+    """The residuals that the forward pass has also gathered."""
+
+
 def _linearize(
     fn: Callable[..., list[Any]],
     ins: Layouts,
@@ -116,79 +132,170 @@ def _linearize(
     partition: Partition,
 ) -> tuple[list, list]:
     """Returns the JVP of `fn`, with a partitioned forward pass and transpose."""
-    asked = [
-        i
-        for i, t in enumerate(tangents)
-        if not isinstance(t, SymbolicZero) and jnp.issubdtype(t.dtype, jnp.inexact)
-    ]
-    traced: dict[str, Any] = {}
+    perturbed = []
+    for i, tangent in enumerate(tangents):
+        if not isinstance(tangent, SymbolicZero) and _is_inexact(tangent):
+            perturbed.append(i)
+    outputs, residuals, pullback = _run_forward(fn, ins, primals, perturbed, partition)
+    live = pullback.live
+    num_primals = len(primals)
 
-    def restrict(xs: Sequence[Any]) -> Callable[..., list[Any]]:
-        """Returns `fn` as a function of the inputs that are differentiated."""
-
-        def restricted(*values: Any) -> list[Any]:
-            replaced = dict(zip(asked, values, strict=True))
-            return fn(*(replaced.get(i, x) for i, x in enumerate(xs)))
-
-        return restricted
-
-    def forward(*xs: Any) -> list[Any]:
-        ys, vjp_fn = jax.vjp(restrict(xs), *(xs[i] for i in asked))
-        residuals, traced["treedef"] = jax.tree.flatten(vjp_fn)
-        traced["constant"] = _compat.find_constant_outputs(vjp_fn)
-        return [*ys, *residuals]
-
-    jaxpr, consts = _compat.trace(forward, primals)
-    unknown = [None] * len(jaxpr.outvars)
-    program = partition(jaxpr, [*[None] * len(consts), *ins], unknown, ())
-    results = call_partitioned(program, [*consts, *primals], partition)
-    n = len(traced["constant"])
-    end = len(jaxpr.outvars)
-    ys = results[:n]
-    live = [
-        i
-        for i, y in enumerate(ys)
-        if not traced["constant"][i] and jnp.issubdtype(y.dtype, jnp.inexact)
-    ]
-    copies = [(c, y) for c, y in zip(program.copies, results[end:], strict=True)]
-    copies = [(c._replace(index=c.index - n), y) for c, y in copies if c.index >= n]
-
-    def apply(saved: list[Any], ts: list[Any]) -> list[Any]:
-        xs = saved[: len(primals)]
-        outputs = jax.jvp(restrict(xs), [xs[i] for i in asked], ts)[1]
-        return [outputs[i] for i in live]
+    def apply(saved: list[Any], input_tangents: list[Any]) -> list[Any]:
+        """Computes the JVP from the primals alone, as forward mode needs it."""
+        inputs = saved[:num_primals]
+        restricted = _restrict(fn, inputs, perturbed)
+        _, output_tangents = jax.jvp(
+            restricted, _take(inputs, perturbed), input_tangents
+        )
+        return _take(output_tangents, live)
 
     def transpose(saved: list[Any], cotangents: list[Any]) -> list[Any]:
-        given = {i: c for i, c in zip(live, cotangents, strict=True) if c is not None}
-        residuals, gathered = _split(saved[len(primals) :], end - n)
-        reached: dict[int, Any] = {}
+        return _run_backward(pullback, saved[num_primals:], cotangents, partition)
 
-        def backward(*values: Any) -> list[Any]:
-            leaves, rest = _split(values, len(residuals))
-            by_output = dict(zip(given, rest, strict=False))
-            vjp_fn = jax.tree.unflatten(traced["treedef"], leaves)
-            grads = _compat.apply_vjp(vjp_fn, [by_output.get(i) for i in range(n)])
-            pairs = zip(asked, grads, strict=True)
-            reached.update({i: None for i, g in pairs if g is not None})
-            return [g for g in grads if g is not None]
+    live_tangents = {}
+    if live:
+        saved = [*primals, *residuals]
+        linear = _LinearMap(
+            apply, transpose, num_saved=len(saved), num_outputs=len(live)
+        )
+        operands = saved + _take(outputs, live) + _take(tangents, perturbed)
+        results = _linear_p.bind(*operands, linear=linear)
+        live_tangents = dict(zip(live, results, strict=True))
 
-        args = [*residuals, *given.values(), *gathered]
-        jaxpr, constants = _compat.trace(backward, args)
-        ins = [*[None] * len(constants), *program.outs[n:end]]
-        ins += [*(program.outs[i] for i in given), *(c.sharding for c, _ in copies)]
-        outs = [program.ins[len(consts) + i] for i in reached]
-        shifted = [c._replace(index=c.index + len(constants)) for c, _ in copies]
-        transposed = partition(jaxpr, ins, outs, shifted)
-        grads = call_partitioned(transposed, [*constants, *args], partition)
-        return list(map(dict(zip(reached, grads, strict=False)).get, asked))
+    output_tangents = []
+    for i, output in enumerate(outputs):
+        if i in live_tangents:
+            output_tangents.append(live_tangents[i])
+        else:
+            output_tangents.append(zero_from_primal(output, symbolic_zeros=True))
+    return outputs, output_tangents
 
-    saved = [*primals, *results[n:end], *(y for _, y in copies)]
-    linear = _LinearMap(apply, transpose, len(saved), len(live))
-    operands = *saved, *(ys[i] for i in live), *(tangents[i] for i in asked)
-    outputs = _linear_p.bind(*operands, linear=linear) if live else ()
-    by_output = dict(zip(live, outputs, strict=True))
-    zero = functools.partial(zero_from_primal, symbolic_zeros=True)
-    return ys, [by_output[i] if i in by_output else zero(y) for i, y in enumerate(ys)]
+
+def _run_forward(
+    fn: Callable[..., list[Any]],
+    ins: Layouts,
+    primals: Sequence[Any],
+    perturbed: list[int],
+    partition: Partition,
+) -> tuple[list[Any], list[Any], _Pullback]:
+    """Partitions and runs the forward pass of `jax.vjp`.
+
+    Returns:
+        The outputs, the residuals followed by their gathered copies, and the pullback.
+    """
+    # Neither is an array, so tracing `forward` sets them as a side effect.
+    treedef = None
+    is_constant: list[bool] = []
+
+    def forward(*inputs: Any) -> list[Any]:
+        nonlocal treedef, is_constant
+        restricted = _restrict(fn, inputs, perturbed)
+        outputs, vjp_fn = jax.vjp(restricted, *_take(inputs, perturbed))
+        residuals, treedef = jax.tree.flatten(vjp_fn)
+        is_constant = _compat.find_constant_outputs(vjp_fn)
+        return [*outputs, *residuals]
+
+    jaxpr, consts = _compat.trace(forward, primals)
+    in_shardings = [None] * len(consts) + list(ins)
+    out_shardings = [None] * len(jaxpr.outvars)
+    program = partition(jaxpr, in_shardings, out_shardings, ())
+    results = call_partitioned(program, [*consts, *primals], partition)
+    results, gathered = _split(results, len(jaxpr.outvars))
+    num_outputs = len(is_constant)
+    outputs, residuals = _split(results, num_outputs)
+
+    live = []
+    for i, output in enumerate(outputs):
+        if not is_constant[i] and _is_inexact(output):
+            live.append(i)
+    copies = []
+    for copy, array in zip(program.copies, gathered, strict=True):
+        if copy.index >= num_outputs:  # the backward pass reads only the residuals
+            copies.append(copy._replace(index=copy.index - num_outputs))
+            residuals.append(array)
+    pullback = _Pullback(
+        treedef=treedef,
+        perturbed=perturbed,
+        live=live,
+        input_shardings=program.ins[len(consts) :],
+        output_shardings=program.outs[:num_outputs],
+        residual_shardings=program.outs[num_outputs : len(jaxpr.outvars)],
+        copies=copies,
+    )
+    return outputs, residuals, pullback
+
+
+def _run_backward(
+    pullback: _Pullback, saved: list[Any], cotangents: list[Any], partition: Partition
+) -> list[Any]:
+    """Partitions and runs the backward pass.
+
+    Args:
+        pullback: from `_run_forward`.
+        saved: the residuals, followed by their gathered copies.
+        cotangents: one for each live output; None for a symbolic zero.
+        partition: partitions the backward pass.
+
+    Returns:
+        The gradient of each perturbed input; None for a symbolic zero.
+    """
+    residuals, gathered = _split(saved, len(pullback.residual_shardings))
+    nonzero = {}
+    for i, cotangent in zip(pullback.live, cotangents, strict=True):
+        if cotangent is not None:
+            nonzero[i] = cotangent
+    reached: list[int] = []  # the inputs that get a gradient; tracing sets it
+
+    def backward(*values: Any) -> list[Any]:
+        nonlocal reached
+        leaves, rest = _split(values, len(residuals))
+        vjp_fn = jax.tree.unflatten(pullback.treedef, leaves)
+        all_cotangents: list[Any] = [None] * len(pullback.output_shardings)
+        # The copies that end `rest` are unused until the partitioner connects them.
+        for i, cotangent in zip(nonzero, rest, strict=False):
+            all_cotangents[i] = cotangent
+        all_grads = _compat.apply_vjp(vjp_fn, all_cotangents)
+        grads = dict(zip(pullback.perturbed, all_grads, strict=True))
+        reached = [i for i, grad in grads.items() if grad is not None]
+        return [grads[i] for i in reached]
+
+    args = [*residuals, *nonzero.values(), *gathered]
+    jaxpr, consts = _compat.trace(backward, args)
+    # A cotangent is sharded like its output, and a gradient like its input.
+    in_shardings: list[DimAxes | None] = [None] * len(consts)
+    in_shardings += pullback.residual_shardings
+    in_shardings += _take(pullback.output_shardings, nonzero)
+    copies = []
+    for copy in pullback.copies:
+        in_shardings.append(copy.sharding)
+        copies.append(copy._replace(index=len(consts) + copy.index))
+    out_shardings = _take(pullback.input_shardings, reached)
+    program = partition(jaxpr, in_shardings, out_shardings, copies)
+    results = call_partitioned(program, [*consts, *args], partition)
+    grads = dict(zip(reached, results, strict=False))  # without their gathered copies
+    return [grads.get(i) for i in pullback.perturbed]
+
+
+def _restrict(
+    fn: Callable[..., list[Any]], inputs: Sequence[Any], indices: list[int]
+) -> Callable[..., list[Any]]:
+    """Returns `fn` as a function of the inputs at `indices`, with the others fixed."""
+
+    def restricted(*values: Any) -> list[Any]:
+        args = list(inputs)
+        for i, value in zip(indices, values, strict=True):
+            args[i] = value
+        return fn(*args)
+
+    return restricted
+
+
+def _is_inexact(x: Any) -> bool:
+    return jnp.issubdtype(x.dtype, jnp.inexact)
+
+
+def _take(values: Sequence[Any], indices: Iterable[int]) -> list[Any]:
+    return [values[i] for i in indices]
 
 
 def _split(values: Sequence[Any], n: int) -> tuple[list[Any], list[Any]]:

@@ -90,33 +90,31 @@ def tune(
     lowered = baseline.lower(*args)
     if jax.tree.structure(lowered.args_info[0]) != jax.tree.structure(args):
         raise ValueError("`step` has static arguments; bind them before jax.jit")
-    own = get_compiler_options(lowered)
+    own_options = get_compiler_options(lowered)
     if candidates is None:
-        candidates = list_candidates(jax.local_devices()[0], own)
+        candidates = list_candidates(jax.local_devices()[0], own_options)
+
+    # Candidates are built on demand, since a stored result needs only its winner.
     compile_baseline = functools.cache(lowered.compile)
-    builders = {BASELINE: lambda: baseline} | {
-        name: functools.cache(
-            functools.partial(_build, candidate, baseline, compile_baseline, args, own)
+    builders: dict[str, Callable[[], Any]] = {BASELINE: lambda: baseline}
+    for name, candidate in candidates.items():
+        build = functools.partial(
+            _build, candidate, baseline, compile_baseline, args, own_options
         )
-        for name, candidate in candidates.items()
-    }
-    parts = [lowered.as_text(), *(_identify(*x, args) for x in candidates.items())]
-    parts += map(repr, sorted(own.items()))
-    program = store.hash_text("\n".join(parts))
-    setup = store.describe_setup(f"fingerprint {program}", jax.devices())
+        builders[name] = functools.cache(build)
+    fingerprint = _fingerprint(lowered, candidates, args, own_options)
+    setup = store.describe_setup(f"fingerprint {fingerprint}", jax.devices())
 
-    def make_args(donated: Any) -> tuple[Any, ...]:
-        return jax.tree.map(lambda x, copy: _copy(x) if copy else x, args, donated)
-
-    sink = log if log is None or jax.process_index() == 0 else lambda text: None
-    with logs.forward_to(sink, stderr_level=logging.WARNING):
+    if log is not None and jax.process_index() != 0:
+        log = _discard
+    with logs.forward_to(log, stderr_level=logging.WARNING):
         tuning = None if force else store.load(setup, builders)
         if tuning is None:
-            workload = Workload(args, make_args, select or (lambda outputs: outputs))
+            # JAX names the operations of a backward pass in this way.
             has_gradient = "transpose(jvp(" in lowered.as_text(debug_info=True)
             tuning = search(
                 builders,
-                workload,
+                _make_workload(args, select),
                 setup,
                 seconds=float(seconds),
                 check_vjp=not has_gradient,
@@ -126,6 +124,40 @@ def tune(
         else:
             logger.info(f"using the result of {tuning.date}, {tuning.summarize()}")
     return tuning._replace(step=run_on_hosts(builders[tuning.winner]))
+
+
+def _fingerprint(
+    lowered: Any,
+    candidates: Mapping[str, Candidate],
+    args: tuple[Any, ...],
+    own_options: dict[str, Any],
+) -> str:
+    """Hashes the step, its candidates and its compiler options."""
+    texts = [lowered.as_text()]
+    for name, candidate in candidates.items():
+        texts.append(_identify(name, candidate, args))
+    for option in sorted(own_options.items()):
+        texts.append(repr(option))
+    return store.hash_text("\n".join(texts))
+
+
+def _make_workload(
+    args: tuple[Any, ...], select: Callable[[Any], Any] | None
+) -> Workload:
+    def copy_if_donated(x: Any, is_donated: Any) -> Any:
+        return _copy(x) if is_donated else x
+
+    def make_args(donated: Any) -> tuple[Any, ...]:
+        return jax.tree.map(copy_if_donated, args, donated)
+
+    def select_all(outputs: Any) -> Any:
+        return outputs
+
+    return Workload(args, make_args, select or select_all)
+
+
+def _discard(text: str) -> None:
+    """Ignores a line of the log."""
 
 
 def list_candidates(

@@ -60,18 +60,44 @@ class Tuning(NamedTuple):
         return f"{self.winner}: {speedup.median:.2f} times as fast as {baseline}"
 
     def __str__(self) -> str:
-        header = "Candidate", "Step, ms", "Speedup", "98 % interval", "Rounds"
-        table = [(*header, "Memory, MiB", "Compile, s")]
-        table += [_format_row(row) for row in self.rows if not row.rejected]
-        widths = [max(map(len, column)) for column in zip(*table, strict=True)]
-        table.insert(1, tuple("-" * (width - 1) + ":" for width in widths))
-        lines = [f"| {' | '.join(map(str.rjust, cells, widths))} |" for cells in table]
+        timed = []
         facts = [f"Chosen: {self.summarize()}"]
-        facts += [f"Not timed: {r.name}: {r.rejected}" for r in self.rows if r.rejected]
+        for row in self.rows:
+            if row.rejected:
+                facts.append(f"Not timed: {row.name}: {row.rejected}")
+            else:
+                timed.append(_format_row(row))
         facts += self.notes
-        facts += [f"{k.capitalize()}: {v}" for k, v in self.setup.items() if v]
-        facts += [f"Measured: {self.date}"]
-        return "\n".join([*lines, "", *(f"- {fact}" for fact in facts)])
+        for name, value in self.setup.items():
+            if value:
+                facts.append(f"{name.capitalize()}: {value}")
+        facts.append(f"Measured: {self.date}")
+
+        table = _format_table(_HEADER, timed)
+        bullets = "\n".join(f"- {fact}" for fact in facts)
+        return f"{table}\n\n{bullets}"
+
+
+_HEADER = (
+    "Candidate",
+    "Step, ms",
+    "Speedup",
+    "98 % interval",
+    "Rounds",
+    "Memory, MiB",
+    "Compile, s",
+)
+
+
+def _format_table(header: tuple[str, ...], rows: list[tuple[str, ...]]) -> str:
+    """Formats a Markdown table with right-aligned columns."""
+    widths = [max(map(len, column)) for column in zip(header, *rows, strict=True)]
+    rule = [":".rjust(width, "-") for width in widths]
+    lines = []
+    for cells in [header, rule, *rows]:
+        padded = [cell.rjust(width) for cell, width in zip(cells, widths, strict=True)]
+        lines.append("| " + " | ".join(padded) + " |")
+    return "\n".join(lines)
 
 
 def _format_row(row: Row) -> tuple[str, ...]:
