@@ -168,46 +168,95 @@ def gossip_step(
     """
     check_axis(OuterSettings(settings.axis_size, axis_name=settings.axis_name), state)
     lags, treedef = jax.tree.flatten(state.lag)
+    own_updates = _select_exchanged(state.lag, updates)
+    unsent_by_neighbor = [jax.tree.leaves(tree) for tree in state.unsent]
 
-    def select(tree: Any) -> list[jax.Array]:
-        def pick(lag: Any, x: Any) -> Any:
-            if not _is_exchanged(lag):
-                return None
-            return jnp.zeros_like(lag) if x is None else jnp.asarray(x)
-
-        return jax.tree.leaves(map_present(pick, state.lag, tree))
-
-    own = select(updates)
-    unsent = [jax.tree.leaves(x) for x in state.unsent]
-    due = [_widen(x) for x in unsent[0]]
+    # The queue rotates in every step, so its head belongs to this step's partner.
+    outgoing = [_widen(x) for x in unsent_by_neighbor[0]]
     if not settings.overlap:
-        due = [x + u for x, u in zip(due, own, strict=True)]
-    sent, received = _exchange(settings, due, state.count)
-    momentum, direct = (
-        x(state.count) if callable(x) else x
-        for x in (settings.momentum, settings.direct)
-    )
+        outgoing = [x + u for x, u in zip(outgoing, own_updates, strict=True)]
+    sent, received = _exchange(settings, outgoing, state.count)
 
-    def advance(theta: Any, u: Any, s: Any, r: Any, lag: Any, *unsent: Any) -> Any:
-        move = u + (r - s) / 2
-        ahead = _widen(lag) + move
-        # What rounding takes from the lag goes to the parameters, and the reverse.
-        new_lag = _round(momentum * (ahead - direct * move), lag)
-        new_theta = _round(theta + (ahead - new_lag), theta)
-        new_lag = ahead - (new_theta - theta)
-        queue = [*(x + move for x in unsent[1:]), unsent[0] - s + u]
-        rest = [x.astype(lag.dtype) for x in (new_lag, *queue)]
-        return new_theta.astype(theta.dtype), *rest
+    momentum = _evaluate_schedule(settings.momentum, state.count)
+    direct = _evaluate_schedule(settings.direct, state.count)
+    new_leaves = []
+    for i, theta in enumerate(_select_exchanged(state.lag, params)):
+        unsent = [leaves[i] for leaves in unsent_by_neighbor]
+        new_leaf = _advance_leaf(
+            _LeafState(theta, lags[i], unsent),
+            update=own_updates[i],
+            sent=sent[i],
+            received=received[i],
+            momentum=momentum,
+            direct=direct,
+        )
+        new_leaves.append(new_leaf)
+    thetas, new_lags, queues = zip(*new_leaves, strict=True)
+    new_unsent = [treedef.unflatten(leaves) for leaves in zip(*queues, strict=True)]
 
-    leaves = map(advance, select(params), own, sent, received, lags, *unsent)
-    params, lag, *queue = map(treedef.unflatten, zip(*leaves, strict=True))
-    sq_distance = gossip.sum_of_squares(jax.tree.map(jnp.subtract, received, sent)) / 2
-    return params, state._replace(
+    # Both messages are differences from one estimate, so they differ as the targets do.
+    differences = jax.tree.map(jnp.subtract, received, sent)
+    sq_distance = gossip.sum_of_squares(differences) / 2
+    new_state = state._replace(
         count=optax.safe_increment(state.count),
-        lag=lag,
-        unsent=tuple(queue),
+        lag=treedef.unflatten(new_lags),
+        unsent=tuple(new_unsent),
         replica_std=gossip.root_mean_square(sq_distance, lags),
     )
+    return treedef.unflatten(thetas), new_state
+
+
+class _LeafState(NamedTuple):
+    """One array of the parameters, with its arrays of `GossipState`."""
+
+    theta: jax.Array
+    lag: jax.Array
+    unsent: list[jax.Array]
+
+
+def _advance_leaf(
+    leaf: _LeafState,
+    *,
+    update: jax.Array,
+    sent: jax.Array,
+    received: jax.Array,
+    momentum: Any,
+    direct: Any,
+) -> _LeafState:
+    """Moves one array's target, and lets the parameters follow it."""
+    theta, lag, unsent = leaf
+    target_move = update + (received - sent) / 2
+    distance = _widen(lag) + target_move  # from the old parameters to the new target
+    # What rounding takes from the lag goes to the parameters, and the reverse.
+    new_lag = _round(momentum * (distance - direct * target_move), like=lag)
+    new_theta = _round(theta + (distance - new_lag), like=theta)
+    new_lag = distance - (new_theta - theta)
+
+    # The estimates shared with the other neighbors stay, while the target moves.
+    queue = [x + target_move for x in unsent[1:]]
+    # This partner's estimate moves by (sent + received) / 2, and it goes to the back.
+    queue.append(unsent[0] - sent + update)
+
+    new_lag = new_lag.astype(lag.dtype)
+    queue = [x.astype(lag.dtype) for x in queue]
+    return _LeafState(new_theta.astype(theta.dtype), new_lag, queue)
+
+
+def _select_exchanged(lag: optax.Updates, tree: Any) -> list[jax.Array]:
+    """Returns the leaves of `tree` that have a lag; zeros for those that are None."""
+
+    def select(lag_leaf: Any, x: Any) -> jax.Array | None:
+        if not _is_exchanged(lag_leaf):
+            return None
+        if x is None:
+            return jnp.zeros_like(lag_leaf)
+        return jnp.asarray(x)
+
+    return jax.tree.leaves(map_present(select, lag, tree))
+
+
+def _evaluate_schedule(value: Any, count: jax.Array) -> Any:
+    return value(count) if callable(value) else value
 
 
 def message_bytes(params: optax.Params, axis_size: int, bits: int) -> int:

@@ -13,8 +13,10 @@ import jax.numpy as jnp
 import numpy as np
 from jax.typing import DTypeLike
 
-MIN_ROW_LENGTH, SMALL_ARRAY_SIZE = 16, 4096
-"""A row has its own scale if it is this long, or if the array is smaller than this."""
+MIN_ROW_LENGTH = 16
+"""A row has its own scale if it is at least this long."""
+SMALL_ARRAY_SIZE = 4096
+"""In an array with fewer elements, shorter rows have their own scale too."""
 BLOCK_SIZE = 64
 """Minimum number of elements that share a scale otherwise."""
 _WIRE_DTYPES = {"bf16": "bfloat16", "bfloat16": "bfloat16", "int8": "int8"}

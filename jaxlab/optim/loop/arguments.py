@@ -1,6 +1,5 @@
 """Decides what each replica receives of each argument of a step."""
 
-import contextlib
 import enum
 import inspect
 from collections.abc import Callable, Collection, Sequence
@@ -63,20 +62,36 @@ def inspect_step(step: Callable[..., Any]) -> Signature:
     JAX ignores the donation of a nested `jit`, so the outer one must repeat it. No
     public interface gives these options before tracing.
     """
-    names = ()
-    with contextlib.suppress(ValueError):  # some callables have no signature
-        parameters = inspect.signature(step).parameters.values()
-        names = tuple(p.name for p in parameters if p.kind <= p.POSITIONAL_OR_KEYWORD)
-    if hasattr(step, "donate_rest"):
-        first = (0,) if getattr(step, "donate_first", False) else ()
-        rest = range(1, len(names)) if getattr(step, "donate_rest", False) else ()
-        return Signature(names, (), (*first, *rest), static_numbers=True)
-    options = getattr(getattr(step, "jitted_fn", step), "_jit_info", None)
+    names = _positional_names(step)
+    if hasattr(step, "donate_rest"):  # Equinox's `filter_jit`
+        donated: list[int | str] = []
+        if getattr(step, "donate_first", False):
+            donated.append(0)
+        if getattr(step, "donate_rest", False):
+            donated += range(1, len(names))
+        return Signature(names, static=(), donated=tuple(donated), static_numbers=True)
+
+    jitted = getattr(step, "jitted_fn", step)  # NNX's `jit` wraps that of JAX
+    options = getattr(jitted, "_jit_info", None)
     if options is None:
-        return Signature(names, (), (), static_numbers=False)
-    static = [i + len(names) if i < 0 else i for i in options.static_argnums]
-    donated = *options.donate_argnums, *options.donate_argnames
-    return Signature(names, (*static, *options.static_argnames), donated, False)
+        return Signature(names, static=(), donated=(), static_numbers=False)
+    # A negative position counts from the end.
+    static_positions = [i + len(names) if i < 0 else i for i in options.static_argnums]
+    return Signature(
+        names,
+        static=(*static_positions, *options.static_argnames),
+        donated=(*options.donate_argnums, *options.donate_argnames),
+        static_numbers=False,
+    )
+
+
+def _positional_names(step: Callable[..., Any]) -> tuple[str, ...]:
+    try:
+        parameters = inspect.signature(step).parameters.values()
+    except ValueError:  # some callables have no signature
+        return ()
+    kinds = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
+    return tuple(parameter.name for parameter in parameters if parameter.kind in kinds)
 
 
 def find_state(

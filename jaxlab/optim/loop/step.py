@@ -27,6 +27,8 @@ from jaxlab.optim.replicas import numbers_to_arrays
 from jaxlab.optim.settings import varies_over
 
 TAG = "jaxlab.optim.replicate_step"
+_MAPPED_ROLES = (Role.STACKED, Role.BATCH)
+"""The roles of the arrays that are divided among replicas along their leading axis."""
 
 
 def replicate_step(
@@ -238,37 +240,62 @@ def _map_over_replicas(
 ) -> Callable[..., Any]:
     """Maps a function that returns `_separate`'s triple."""
     size, axis, mesh = layout
-    is_mapped = [role in (Role.STACKED, Role.BATCH) for role in roles]
 
     def per_replica(*arrays: Any) -> Any:
-        arrays = tuple(
-            derive_key(x, jax.lax.axis_index(axis)) if role == Role.KEY else x
-            for x, role in zip(arrays, roles, strict=True)
-        )
-        return _call_in_lockstep(call, arrays, roles)
-
-    def on_one_device(*arrays: Any) -> Any:
-        split = [
-            x.reshape(size, len(x) // size, *x.shape[1:]) if role == Role.BATCH else x
-            for x, role in zip(arrays, roles, strict=True)
-        ]
-        in_axes = tuple(0 if mapped else None for mapped in is_mapped)
-        return jax.vmap(per_replica, in_axes, (0, None, None), axis, size)(*split)
-
-    def per_shard(*arrays: Any) -> Any:
-        pairs = zip(arrays, roles, strict=True)
-        local = [x[0] if role == Role.STACKED else x for x, role in pairs]
-        own, shared, structure = per_replica(*local)
-        return [x[None] for x in own], shared, structure
+        inputs = []
+        for x, role in zip(arrays, roles, strict=True):
+            if role == Role.KEY:
+                x = derive_key(x, jax.lax.axis_index(axis))
+            inputs.append(x)
+        return _call_in_lockstep(call, tuple(inputs), roles)
 
     if mesh is None:
-        return on_one_device
+        return _map_on_one_device(per_replica, roles, axis, size)
+    return _map_on_mesh(per_replica, roles, axis, mesh)
+
+
+def _map_on_one_device(
+    per_replica: Callable[..., Any], roles: list[Role], axis: str, size: int
+) -> Callable[..., Any]:
+    mapped = jax.vmap(
+        per_replica,
+        in_axes=tuple(0 if role in _MAPPED_ROLES else None for role in roles),
+        out_axes=(0, None, None),
+        axis_name=axis,
+        axis_size=size,
+    )
+
+    def on_one_device(*arrays: Any) -> Any:
+        inputs = []
+        for x, role in zip(arrays, roles, strict=True):
+            if role == Role.BATCH:  # unlike the state, it has no replica axis yet
+                x = x.reshape(size, len(x) // size, *x.shape[1:])
+            inputs.append(x)
+        return mapped(*inputs)
+
+    return on_one_device
+
+
+def _map_on_mesh(
+    per_replica: Callable[..., Any], roles: list[Role], axis: str, mesh: Mesh
+) -> Callable[..., Any]:
+    def per_shard(*arrays: Any) -> Any:
+        # `shard_map` keeps the replica axis, with length 1, where `vmap` removes it.
+        inputs = []
+        for x, role in zip(arrays, roles, strict=True):
+            if role == Role.STACKED:
+                x = x[0]
+            inputs.append(x)
+        own, shared, structure = per_replica(*inputs)
+        return [x[None] for x in own], shared, structure
+
     sharded = PartitionSpec(axis)
     replicated = PartitionSpec()
+    in_specs = [sharded if role in _MAPPED_ROLES else replicated for role in roles]
     return jax.shard_map(
         per_shard,
         mesh=mesh,
-        in_specs=tuple(sharded if mapped else replicated for mapped in is_mapped),
+        in_specs=tuple(in_specs),
         out_specs=(sharded, replicated, replicated),
         axis_names={axis},
         # The check rejects ordinary steps, such as a scan whose carry starts at zero.
