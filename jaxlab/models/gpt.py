@@ -55,52 +55,70 @@ class Attention(nn.Module):
         self, x_btd, cache, turn_bte, mask_bts, positions_bt, segments_bt, layer
     ):
         c = self.model
-        linear = partial(Linear, by_hand=self.by_hand)
         x_btd = gather_sequence(x_btd, self.by_hand)
         b, t, _ = x_btd.shape
 
-        def heads(name, count, axis):
-            def norm(x, over):
-                enabled = c.qk_norm and name != "v" and c.qk_norm_over == over
-                return RMSNorm(c.norm_eps, name=f"{name}_norm")(x) if enabled else x
+        def project(name, num_heads, axis, normalize):
+            linear = Linear(
+                num_heads * c.head_dim,
+                ("embed", axis),
+                by_hand=self.by_hand,
+                bias="qkv" in c.biases,
+                name=name,
+            )
+            y = linear(x_btd)
+            if normalize and c.qk_norm_over == "heads":
+                y = RMSNorm(c.norm_eps, name=f"{name}_norm")(y)
+            y = y.reshape(b, t, num_heads, c.head_dim)
+            y = constrain(y, "batch", None, axis, None)
+            if normalize and c.qk_norm_over == "head":
+                y = RMSNorm(c.norm_eps, name=f"{name}_norm")(y)
+            return y
 
-            size = count * c.head_dim
-            bias = "qkv" in c.biases
-            x = linear(size, ("embed", axis), bias=bias, name=name)(x_btd)
-            x = norm(x, "heads").reshape(b, t, count, c.head_dim)
-            return norm(constrain(x, "batch", None, axis, None), "head")
-
-        q_bthe = heads("q", c.heads, "heads")
-        k_btke = heads("k", c.kv_heads, "kv_heads")
-        v_btke = heads("v", c.kv_heads, "kv_heads")
+        q_bthe = project("q", c.heads, "heads", normalize=c.qk_norm)
+        k_btke = project("k", c.kv_heads, "kv_heads", normalize=c.qk_norm)
+        v_btke = project("v", c.kv_heads, "kv_heads", normalize=False)
         if turn_bte is not None:
             q_bthe = apply_rope(q_bthe, turn_bte)
             k_btke = apply_rope(k_btke, turn_bte)
-        scales = c.scales
 
-        def attend_window(window, q_bthe, k_btke, v_btke, cache):
-            qkv = q_bthe, k_btke, v_btke
+        def attend(window, q_bthe, k_btke, v_btke, cache):
             options: dict[str, Any] = dict(
-                window=window, scale=scales.attention, softcap=scales.attention_cap
+                window=window, scale=c.scales.attention, softcap=c.scales.attention_cap
             )
             if cache is not None:
-                args = *qkv, cache, layer, positions_bt
-                return kv_cache.cached_attention(*args, **options)
-            options["segments_bt"] = segments_bt
-            return kernels.attention(*qkv, mask_bts, **options), None
+                return kv_cache.cached_attention(
+                    q_bthe, k_btke, v_btke, cache, layer, positions_bt, **options
+                )
+            out_bthe = kernels.attention(
+                q_bthe, k_btke, v_btke, mask_bts, segments_bt=segments_bt, **options
+            )
+            return out_bthe, None
 
-        operands = q_bthe, k_btke, v_btke, cache
+        # Without its own kind, this module stands for every layer.
         kinds = c.kinds() if self.kind is None else (self.kind,)
         windows = [c.window if kind == "window" else None for kind in kinds]
-        if len({*windows}) == 1:
-            out_bthe, cache = attend_window(windows[0], *operands)
+        if len(set(windows)) == 1:
+            out_bthe, cache = attend(windows[0], q_bthe, k_btke, v_btke, cache)
         else:  # under scan: branch, so that each window size stays static
             has_window_l = jnp.array([window is not None for window in windows])
-            branches = partial(attend_window, c.window), partial(attend_window, None)
-            out_bthe, cache = jax.lax.cond(has_window_l[layer], *branches, *operands)
+            attend_window = partial(attend, c.window)
+            attend_all = partial(attend, None)
+            operands = (q_bthe, k_btke, v_btke, cache)
+            out_bthe, cache = jax.lax.cond(
+                has_window_l[layer], attend_window, attend_all, *operands
+            )
+
+        # Each layer adds to the residual stream twice, so this bounds its variance.
         variance = 1 / (2 * c.layers)
-        bias = "out" in c.biases
-        out = linear(c.width, ("heads", "embed"), variance, bias=bias, name="out")
+        out = Linear(
+            c.width,
+            ("heads", "embed"),
+            variance,
+            by_hand=self.by_hand,
+            bias="out" in c.biases,
+            name="out",
+        )
         y_btd = out(out_bthe.reshape(b, t, -1))
         return scatter_sequence(y_btd, self.by_hand), cache
 

@@ -28,8 +28,10 @@ from jaxlab.system.device_specs import is_before_ampere
 MASKED = -1e30  # finite, so that a fully masked row does not become NaN
 PAGE_BYTES = 4096
 CACHE_LINE_BYTES = 64
-MIN_BLOCK_QUERIES, MAX_QUERY_BLOCKS = 128, 4
-"""Block-causal attention on CPU: minimum queries per block, and maximum blocks."""
+MIN_BLOCK_QUERIES = 128
+"""The minimum number of queries in a block of block-causal attention on CPU."""
+MAX_QUERY_BLOCKS = 4
+"""The maximum number of such blocks."""
 
 
 def on_cpu() -> bool:

@@ -246,7 +246,8 @@ def _parse_rope(values: dict, path: AnyPath, by_kind: bool) -> dict[str, Any]:
     if by_kind:
         local = {}
         if isinstance(rope, dict) and "full_attention" in rope:
-            rope, local = rope["full_attention"], rope.get("sliding_attention") or {}
+            local = rope.get("sliding_attention") or {}
+            rope = rope["full_attention"]
         if local.get("rope_type", "default") != "default":
             raise UserError(
                 f"{path}: scaled rope of sliding_attention is not supported"

@@ -93,26 +93,36 @@ class TensorMapping(NamedTuple):
 
 def get_tensor_mapping(path: KeyPath, model: GPTSizes) -> TensorMapping:
     """Returns the tensors of the parameter at `path` in `gpt.init_params`'s tree."""
-    first, *rest = (key.key for key in path)
-    leaf = rest[-1] if rest else first
+    keys = [entry.key for entry in path]
+    first = keys[0]
+    leaf = keys[-1]
+    if first == "layers":  # scanned: one array stacks all layers
+        names = [_name_in_layer(keys[1:], i, model) for i in range(model.layers)]
+    elif first.startswith("layer_"):
+        names = _name_in_layer(keys[1:], first.removeprefix("layer_"), model)
+    else:
+        names = _TOP_LEVEL["/".join(keys)] + ".weight"
+    is_gemma_norm = leaf == "scale" and model.norms == "both"
+    return TensorMapping(
+        names=np.array(names, object),
+        transposed=leaf not in ("embedding", "scale", "bias"),
+        offset=1.0 if is_gemma_norm else 0.0,
+    )
+
+
+def _name_in_layer(
+    keys: list[str], layer: int | str, model: GPTSizes
+) -> str | list[str]:
+    """Returns the tensor name of a layer's parameter, or one name for each expert."""
     modules = _SANDWICH_LAYER if model.norms == "both" else _LAYER
     if model.experts:
         modules = modules | (_QWEN_MOE if model.qk_norm else _MIXTRAL_MOE)
-
-    def in_layer(layer: int | str) -> str | list[str]:
-        module = "/".join(rest[:-1] if leaf in ("kernel", "scale", "bias") else rest)
-        kind = "bias" if leaf == "bias" else "weight"
-        name = f"model.layers.{layer}.{modules[module]}.{kind}"
-        if "{}" not in name:
-            return name
-        return [name.format(expert) for expert in range(model.experts)]
-
-    if first == "layers":  # scanned: one array stacks all layers
-        names = [in_layer(i) for i in range(model.layers)]
-    elif first.startswith("layer_"):
-        names = in_layer(first[6:])
-    else:
-        names = _TOP_LEVEL["/".join((first, *rest))] + ".weight"
-    offset = 1.0 if leaf == "scale" and model.norms == "both" else 0.0
-    transposed = leaf not in ("embedding", "scale", "bias")
-    return TensorMapping(np.array(names, object), transposed, offset)
+    leaf = keys[-1]
+    # The weights of `Experts` have no module of their own, so their key names it.
+    module_keys = keys[:-1] if leaf in ("kernel", "scale", "bias") else keys
+    module = modules["/".join(module_keys)]
+    kind = "bias" if leaf == "bias" else "weight"
+    name = f"model.layers.{layer}.{module}.{kind}"
+    if "{}" not in name:
+        return name
+    return [name.format(expert) for expert in range(model.experts)]

@@ -191,19 +191,29 @@ def expand_image_tokens(
     Raises:
         ConfigError: the number of placeholders does not match `grids`.
     """
-    needed = [math.prod(grid) // model.vision.merge**2 for grid in grids]
-    count = sum(int(token) == model.image_token for row in prompts for token in row)
-    if count == sum(needed):
-        return [[*map(int, row)] for row in prompts]
-    if count != len(needed):
+    tokens_per_image = [math.prod(grid) // model.vision.merge**2 for grid in grids]
+    id_lists = [list(map(int, prompt)) for prompt in prompts]
+    num_placeholders = sum(ids.count(model.image_token) for ids in id_lists)
+    if num_placeholders == sum(tokens_per_image):  # already expanded
+        return id_lists
+    if num_placeholders != len(grids):
         hint = ", by `format_image_tokens`" if model.vision.siglip else ""
         raise ConfigError(
-            f"the prompts have {count} image tokens ({model.image_token}) for "
-            f"{len(needed)} images; use one for each{hint}"
+            f"the prompts have {num_placeholders} image tokens ({model.image_token}) "
+            f"for {len(grids)} images; use one for each{hint}"
         )
-    remaining = iter(needed)
-    repeats = lambda token: next(remaining) if token == model.image_token else 1  # noqa: E731
-    return [[int(x) for x in row for _ in range(repeats(x))] for row in prompts]
+
+    remaining = iter(tokens_per_image)
+    expanded_prompts = []
+    for ids in id_lists:
+        expanded = []
+        for token in ids:
+            if token == model.image_token:
+                expanded += [token] * next(remaining)
+            else:
+                expanded.append(token)
+        expanded_prompts.append(expanded)
+    return expanded_prompts
 
 
 _encode_jit = jax.jit(encode_images, static_argnames=("model", "grids"))
