@@ -64,63 +64,83 @@ def plan_tuning(run: Any, model: Model, shapes: chex.ArrayTree) -> TuningPlan:
         ConfigError: a pattern matches no weight, or fields are incompatible.
     """
     lora = run.lora
-    flat = jax.tree.leaves_with_path(shapes)
-    names = [weight_name(path) for path, _ in flat]
-    tree = jax.tree.structure(shapes)
     if lora.rank < 0:
         raise ConfigError(f"lora.rank is {lora.rank}, and must be at least 0")
-    tokens = tuple(sorted({*(getattr(run, "trainable_tokens", None) or ())}))
+    leaves, tree = jax.tree.flatten(shapes)
+    names = [weight_name(path) for path, _ in jax.tree.leaves_with_path(shapes)]
+    requested_tokens = getattr(run, "trainable_tokens", None) or ()
+    tokens = tuple(sorted(set(requested_tokens)))
     if run.trainable is None and not lora.rank:
         if tokens:
             raise ConfigError(_NO_FROZEN_EMBEDDING)
-        return TuningPlan(dict.fromkeys(names, WeightRole()), tree, 0, 1.0)
+        return TuningPlan(dict.fromkeys(names, WeightRole()), tree, rank=0, scale=1.0)
 
-    axis_names = [None] * len(flat)
+    axis_names = [None] * len(leaves)
     if model.logical_axes is not None:
         axis_names = tree.flatten_up_to(model.logical_axes)
+    hidden_dtype, matrix_dtype = _choose_frozen_dtypes(run, model)
+    matrices = []
+    hidden_matrices = set()
+    frozen_dtypes = {}
+    for name, leaf, axes in zip(names, leaves, axis_names, strict=True):
+        if not _is_matrix(name, leaf, axes):
+            frozen_dtypes[name] = str(leaf.dtype)
+            continue
+        matrices.append(name)
+        if axes is not None and ("vocab" in axes or "expert" in axes):
+            frozen_dtypes[name] = matrix_dtype
+        else:
+            frozen_dtypes[name] = hidden_dtype
+            hidden_matrices.add(name)
+
+    trained = _match_names("trainable", run.trainable, names)
+    adapted = set()
+    if lora.rank:
+        targets = _match_names("lora.target_modules", lora.target_modules, matrices)
+        adapted = targets or hidden_matrices
+
+    roles = {}
+    for name, dtype in frozen_dtypes.items():
+        if name in trained:
+            roles[name] = WeightRole()
+        else:
+            roles[name] = WeightRole(
+                trained=False, adapted=name in adapted, dtype=dtype
+            )
+    if tokens:
+        leaf_shapes = [leaf.shape for leaf in leaves]
+        roles = _unfreeze_tokens(roles, tokens, leaf_shapes, axis_names)
+    scale = lora.alpha / max(lora.rank, 1)
+    return TuningPlan(roles, tree, rank=lora.rank, scale=scale, tokens=tokens)
+
+
+def _choose_frozen_dtypes(run: Any, model: Model) -> tuple[str, str]:
+    """Returns the storage dtypes of frozen hidden matrices, and of the other matrices.
+
+    The others have a vocabulary or an expert axis, and are never quantized.
+    """
     model_dtype = compute_dtype(run.model)
     dtype = model_dtype if run.frozen_dtype == "auto" else run.frozen_dtype
-    if dtype == "int8" and not model.lazy:
+    if dtype != "int8":
+        return dtype, dtype
+    if not model.lazy:
         raise ConfigError(
             "frozen_dtype int8 needs a model that dequantizes each weight on use "
             f"(`Model.lazy`), and {type(run.model).__name__} does not; use bfloat16 or "
             "float32"
         )
-    dtypes = {name: str(x.dtype) for name, (_, x) in zip(names, flat, strict=True)}
-    # Norm scales and biases are vectors, possibly stacked; they stay unquantized.
-    is_matrix = {
-        name: x.ndim > 1
-        and (axes is None or any(axes))
-        and not name.endswith("bias")
-        and "float" in dtypes[name]
-        for name, (_, x), axes in zip(names, flat, axis_names, strict=True)
-    }
-    is_hidden = {
-        name: is_matrix[name] and not {"vocab", "expert"} & {*(axes or ())}
-        for name, axes in zip(names, axis_names, strict=True)
-    }
-    trained = _match_names("trainable", run.trainable, names)
-    adapted = set()
-    if lora.rank:
-        matrices = [name for name in names if is_matrix[name]]
-        default = {name for name in matrices if is_hidden[name]}
-        adapted = (
-            _match_names("lora.target_modules", lora.target_modules, matrices)
-            or default
-        )
+    return dtype, model_dtype
 
-    def role(name: str) -> WeightRole:
-        if name in trained:
-            return WeightRole()
-        stored = dtype if is_matrix[name] else dtypes[name]
-        if stored == "int8" and not is_hidden[name]:
-            stored = model_dtype
-        return WeightRole(False, name in adapted, stored)
 
-    roles = {name: role(name) for name in names}
-    if tokens:
-        roles = _unfreeze_tokens(roles, tokens, [x.shape for _, x in flat], axis_names)
-    return TuningPlan(roles, tree, lora.rank, lora.alpha / max(lora.rank, 1), tokens)
+def _is_matrix(name: str, leaf: Any, axes: Any) -> bool:
+    """Returns whether a weight is a floating-point matrix, or a stack of them."""
+    if leaf.ndim < 2 or "float" not in str(leaf.dtype):
+        return False
+    # Stacked over layers, biases and norm scales have two dimensions too. The latter
+    # have no named axis.
+    if name.endswith("bias"):
+        return False
+    return axes is None or any(axes)
 
 
 def _unfreeze_tokens(
