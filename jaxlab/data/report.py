@@ -17,8 +17,10 @@ import numpy as np
 
 from jaxlab.data.tokenizer import Tokenizer
 
-IN_LOSS, DOCUMENT_START = 1, 2
-"""Bits of a token's flags: included in the loss; first token of a document."""
+IN_LOSS = 1
+"""The bit of a token's flags that includes it in the loss."""
+DOCUMENT_START = 2
+"""The bit of a token's flags that marks the first token of a document."""
 IN_THE_LOSS = "response in the loss"
 AS_CONTEXT = "response as context"
 _UNUSED = "unused column: "

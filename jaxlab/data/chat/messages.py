@@ -283,7 +283,9 @@ def _normalize_message(fields: dict[str, Any], notes: list[str]) -> list[dict]:
     calls = _as_list(fields.pop("tool_calls", None))
     calls += _as_list(fields.pop("function_call", None))
     if role == "function_call":
-        role, content, calls = "assistant", "", calls + _as_list(content)
+        calls = calls + _as_list(content)
+        role = "assistant"
+        content = ""
     if role == "assistant" and is_blank(content):
         content = fields.pop("refusal", content)
     if content is None and role not in ("assistant", "tool", "system"):

@@ -21,8 +21,10 @@ from jaxlab.data.sharded_array import Shard, ShardedArray, TokenArray, map_files
 from jaxlab.data.tokenizer import Tokenizer, load_tokenizer
 from jaxlab.errors import UserError
 
-SINGLE_FILES, IN_PARTS = 1, 2
-"""The values of "format" in meta.json."""
+SINGLE_FILES = 1
+"""The "format" in meta.json if each split is one file."""
+IN_PARTS = 2
+"""The "format" in meta.json if each split is a sequence of parts."""
 SPLITS = ("train", "eval")
 # Larger splits are checked only by size, unless `verify` is set.
 _HASHED_BYTES = 2**30

@@ -152,53 +152,80 @@ def _group_files(files: Sequence[CorpusFile]) -> list[list[CorpusFile]]:
 
 def _run_passes(job: _Job, run_tasks: RunTasks) -> tuple[_Job, dict[str, Any]]:
     """Encodes all parts; returns the job with its tokenizer, and meta.json."""
-    count = len(job.parts)
-    fraction = job.key["eval_fraction"]
-    scans = run_tasks(partial(_run_once, job, "scan", _scan_part), count, "reading")
+    num_parts = len(job.parts)
+    scan_part = partial(_run_once, job, "scan", _scan_part)
+    scans = run_tasks(scan_part, num_parts, "reading")
     report = Report()
     totals = Counter()
+    spooled = set()
     for scan in scans:
         report.merge(Report.from_json(scan["report"]))
         totals.update(scan["counts"])
-    splits = {file.split or "train" for part in job.parts for file in part}
-    if not totals["train" if "train" in splits else "eval"]:  # else only to evaluate on
-        raise corpora.empty_error(job.key["corpus"], report)
-    report.skipped_files += corpora.describe_ignored_files(job.key["corpus"])
-    by_files = "eval" in splits
-    cutoff = None if by_files else _choose_cutoff(scans, fraction)
-    job = job._replace(cutoff=cutoff, with_flags=totals["conversations"] > 0)
-    job = job._replace(spooled=frozenset(x for scan in scans for x in scan["spooled"]))
+        spooled.update(scan["spooled"])
+
+    corpus = job.key["corpus"]
+    splits = {file.split or "train" for file in itertools.chain(*job.parts)}
+    # A corpus without training files serves only for evaluation.
+    needed_split = "train" if "train" in splits else "eval"
+    if not totals[needed_split]:
+        raise corpora.empty_error(corpus, report)
+    report.skipped_files += corpora.describe_ignored_files(corpus)
+
+    if "eval" in splits:
+        cutoff = None
+        split_method = "files"
+    else:
+        cutoff = _choose_cutoff(scans, job.key["eval_fraction"])
+        split_method = "position" if cutoff is None else "document"
+    job = job._replace(
+        cutoff=cutoff,
+        with_flags=totals["conversations"] > 0,
+        spooled=frozenset(spooled),
+    )
+
     tokenizer = job.tokenizer
     if tokenizer is None:
-        if totals["tokenized"]:
-            raise UserError(
-                f"{job.key['corpus']} holds token ids, so BPE cannot be trained on it:"
-                " pass the tokenizer that wrote them with --data.tokenizer"
-            )
-        train = partial(_train_bpe, totals["characters"])
-        tokenizer = _load_portable(_run_once(job, "bpe", train, 0))
+        tokenizer = _run_bpe_pass(job, totals)
         job = job._replace(tokenizer=tokenizer)
-    parts = run_tasks(partial(_run_once, job, "part", _encode_part), count, "encoding")
 
-    def add_up(field: str) -> dict[str, int]:
-        return {split: sum(p[field][split] for p in parts) for split in layout.SPLITS}
-
-    special = sum((Counter(part.pop("special")) for part in parts), Counter())
-    method = "position" if cutoff is None else "document"
-    left_out = {"test": totals["test"]} if totals["test"] else {}
+    encode_part = partial(_run_once, job, "part", _encode_part)
+    parts = run_tasks(encode_part, num_parts, "encoding")
+    special = Counter()
+    for part in parts:
+        # meta.json lists the parts, but has only the total of these counts.
+        special += Counter(part.pop("special"))
+    left_out = {}
+    if totals["test"]:
+        left_out["test"] = totals["test"]
+    left_out["files"] = report.skipped_files
     return job, job.key | {
-        "split": "files" if by_files else method,
-        "left_out": left_out | {"files": report.skipped_files},
+        "split": split_method,
+        "left_out": left_out,
         **encode.describe_tokenizer(tokenizer.value),
         "conversations": totals["conversations"],
         "special": dict(special.most_common(3)),
-        "documents": add_up("documents"),
-        "tokens": add_up("tokens"),
+        "documents": _sum_by_split(parts, "documents"),
+        "tokens": _sum_by_split(parts, "tokens"),
         "content": layout.hash_parts(parts, job.with_flags),
         "report": report.to_json(),
         "reader": corpora.READER_VERSION,
         "parts": parts,
     }
+
+
+def _run_bpe_pass(job: _Job, totals: Counter[str]) -> _PortableTokenizer:
+    """Trains BPE on the whole corpus, given the counts of the first pass."""
+    if totals["tokenized"]:
+        raise UserError(
+            f"{job.key['corpus']} holds token ids, so BPE cannot be trained on it:"
+            " pass the tokenizer that wrote them with --data.tokenizer"
+        )
+    train = partial(_train_bpe, totals["characters"])
+    return _load_portable(_run_once(job, "bpe", train, number=0))
+
+
+def _sum_by_split(parts: Sequence[dict[str, Any]], field: str) -> dict[str, int]:
+    return {split: sum(part[field][split] for part in parts) for split in layout.SPLITS}
 
 
 def _run_once(
