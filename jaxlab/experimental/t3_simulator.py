@@ -172,6 +172,92 @@ class _Outcome(NamedTuple):
     events: int
 
 
+class _Rates(NamedTuple):
+    """The bytes per second between two events."""
+
+    stage_memory: float
+    transfer_memory: float
+    link: float
+
+
+@dataclass
+class _Remaining:
+    """The bytes and seconds left of the current stage and the current transfer."""
+
+    fill: float = 0.0
+    compute_seconds: float = 0.0
+    stage_memory: float = 0.0
+    link: float = 0.0
+    transfer_memory: float = 0.0
+
+    @property
+    def is_stage_done(self) -> bool:
+        return not (self.fill or self.compute_seconds or self.stage_memory)
+
+    @property
+    def is_transfer_done(self) -> bool:
+        return not (self.link or self.transfer_memory)
+
+    @property
+    def is_computing(self) -> bool:
+        """Whether the stage has read its fill, and has yet to finish its compute."""
+        return bool(self.compute_seconds) and not self.fill
+
+    @property
+    def stage_demand(self) -> float:
+        """The memory traffic left in the stage's current phase."""
+        return self.fill or self.stage_memory
+
+    def start_stage(self, stage: _Stage) -> None:
+        self.fill = stage.fill
+        self.compute_seconds = stage.seconds
+        self.stage_memory = stage.memory
+
+    def start_transfer(self, transfer: _Transfer) -> None:
+        self.link = transfer.link
+        self.transfer_memory = transfer.memory
+
+    def choose_rates(self, hardware: Hardware, transfer_fraction: float) -> _Rates:
+        """Divides the memory bandwidth between the stage and the transfer."""
+        # A transfer's memory traffic is limited by the link, a stage's by its compute.
+        transfer_limit = hardware.memory_rate if self.transfer_memory else 0.0
+        if self.link:
+            paced_rate = self.transfer_memory / self.link * hardware.link_rate
+            transfer_limit = min(transfer_limit, paced_rate)
+        stage_limit = hardware.memory_rate if self.stage_demand else 0.0
+        if self.is_computing:
+            stage_limit = min(stage_limit, self.stage_memory / self.compute_seconds)
+        transfer_rate, stage_rate = _arbitrate(
+            transfer_limit, stage_limit, hardware.memory_rate, transfer_fraction
+        )
+        return _Rates(stage_rate, transfer_rate, hardware.link_rate)
+
+    def list_delays(self, rates: _Rates) -> list[float]:
+        """Returns the seconds until each activity in progress ends."""
+        delays = []
+        if self.stage_demand and rates.stage_memory:
+            delays.append(self.stage_demand / rates.stage_memory)
+        if self.is_computing:
+            delays.append(self.compute_seconds)
+        if self.link:
+            delays.append(self.link / rates.link)
+        if self.transfer_memory and rates.transfer_memory:
+            delays.append(self.transfer_memory / rates.transfer_memory)
+        return delays
+
+    def advance(self, dt: float, rates: _Rates) -> None:
+        """Subtracts the progress of `dt` seconds."""
+        self.link = _consume(self.link, dt * rates.link)
+        self.transfer_memory = _consume(
+            self.transfer_memory, dt * rates.transfer_memory
+        )
+        if self.fill:
+            self.fill = _consume(self.fill, dt * rates.stage_memory)
+        else:
+            self.compute_seconds = _consume(self.compute_seconds, dt)
+            self.stage_memory = _consume(self.stage_memory, dt * rates.stage_memory)
+
+
 Sends = Iterable[_Transfer]
 Callback = Callable[[Tag], Sends]
 
@@ -192,57 +278,41 @@ def _run_events(
     """
     waiting = deque(stages)
     queue = deque(sends)
-    in_flight: list[tuple[float, Tag, float]] = []
+    in_flight: list[tuple[float, Tag, float]] = []  # a heap of (arrival, tag, bytes)
     stage = None
     transfer = None
-    # Remaining fill, compute time and memory traffic of the stage and the transfer.
-    fill = work = reads = wire = moves = 0.0
+    remaining = _Remaining()
+    transfer_fraction = hardware.floor if compute_first else 0.5
     now = computed = sent = received = memory = 0.0
     events = 0
     while waiting or queue or in_flight or stage or transfer:
         if stage is None and waiting:
             stage = waiting.popleft()
-            _, work, fill, reads, _ = stage
+            remaining.start_stage(stage)
         if transfer is None and queue:
             transfer = queue.popleft()
-            _, wire, moves, _ = transfer
-        demand = fill or reads  # the stage's current memory traffic
-        # A transfer's memory traffic is limited by the link, a stage's by its compute.
-        transfer_limit = stage_limit = hardware.memory_rate
-        if transfer is not None and wire:
-            transfer_limit = min(transfer_limit, moves / wire * hardware.link_rate)
-        if work and not fill:
-            stage_limit = min(stage_limit, reads / work)
-        limits = (transfer_limit if moves else 0.0, stage_limit if demand else 0.0)
-        fraction = hardware.floor if compute_first else 0.5
-        transfer_rate, stage_rate = _arbitrate(*limits, hardware.memory_rate, fraction)
-        time_to_event = [in_flight[0][0] - now] if in_flight else []
-        time_to_event += [demand / stage_rate] if demand and stage_rate else []
-        time_to_event += [work] if work and not fill else []
-        time_to_event += [wire / hardware.link_rate] if wire else []
-        time_to_event += [moves / transfer_rate] if moves and transfer_rate else []
-        dt = max(0.0, min(time_to_event, default=0.0))
+            remaining.start_transfer(transfer)
+
+        # The rates are constant until the next event.
+        rates = remaining.choose_rates(hardware, transfer_fraction)
+        delays = remaining.list_delays(rates)
+        if in_flight:
+            next_arrival, _, _ = in_flight[0]
+            delays.append(next_arrival - now)
+        dt = max(0.0, min(delays, default=0.0))
         now += dt
         events += 1
-        memory += dt * (
-            (transfer_rate if moves else 0.0) + (stage_rate if demand else 0.0)
-        )
-        moves = _consume(moves, dt * transfer_rate)
-        wire = _consume(wire, dt * hardware.link_rate)
-        if fill:
-            fill = _consume(fill, dt * stage_rate)
-        else:
-            work = _consume(work, dt)
-            reads = _consume(reads, dt * stage_rate)
-        if stage is not None and not (fill or work or reads):
+        memory += dt * (rates.transfer_memory + rates.stage_memory)
+        remaining.advance(dt, rates)
+
+        if stage is not None and remaining.is_stage_done:
             computed = now
             queue.extend(finished(stage.tag))
             stage = None
-        if transfer is not None and not (wire or moves):
+        if transfer is not None and remaining.is_transfer_done:
             sent += transfer.link
-            heapq.heappush(
-                in_flight, (now + transfer.latency, transfer.tag, transfer.link)
-            )
+            arrival = now + transfer.latency
+            heapq.heappush(in_flight, (arrival, transfer.tag, transfer.link))
             transfer = None
         while in_flight and in_flight[0][0] <= now:
             _, tag, size = heapq.heappop(in_flight)
