@@ -476,7 +476,8 @@ def restore_snapshot(
         state = None
         problem = ""
         try:
-            index, path = read_index(paths), snapshots.folder / f"{step}-*"
+            index = read_index(paths)
+            path = snapshots.folder / f"{step}-*"
             model = json.loads(json.dumps(description)).get("model")
             check_compatible(index.description.get("model"), model, "model", path)
             leaves = leaf_types(abstract_state)

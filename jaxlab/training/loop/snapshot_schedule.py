@@ -14,8 +14,10 @@ from jaxlab.health.protocol import MTBF_ENV
 
 MAX_OVERHEAD = 0.01
 """Maximum fraction of the run's time that snapshots may take."""
-ASSUMED_LATENCY_S, ASSUMED_BYTES_PER_S = 0.05, 5e8
-"""These estimate a snapshot's cost until one has been measured."""
+ASSUMED_LATENCY_S = 0.05
+"""A snapshot's fixed cost, until one has been measured."""
+ASSUMED_BYTES_PER_S = 5e8
+"""The rate at which a process writes a snapshot, until one has been measured."""
 
 
 def read_mtbf() -> float:
