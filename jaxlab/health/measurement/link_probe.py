@@ -10,7 +10,6 @@ network. `tcp_probe` connects the agents directly, outside the program.
 
 import collections
 import functools
-import itertools
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -182,62 +181,84 @@ def ppermute_probe(
         )
     if axis is not None and axis not in mesh.axis_names:
         raise ValueError(f"the mesh has no axis {axis!r}: {mesh.axis_names}")
-    names = mesh.axis_names if axis is None else (axis,)
-    n = mesh.size if axis is None else mesh.shape[axis]
-    rounds = all_pairs_schedule(n) if rounds is None else rounds
+    if axis is None:
+        names = mesh.axis_names
+        n = mesh.size
+    else:
+        names = (axis,)
+        n = mesh.shape[axis]
+    if rounds is None:
+        rounds = all_pairs_schedule(n)
     rounds = [tuple(pairs) for pairs in rounds if pairs]
     _check_rounds(rounds, n)
-    rank_of = {
-        device: int(
-            np.ravel_multi_index(index, mesh.devices.shape)
-            if axis is None
-            else index[mesh.axis_names.index(axis)]
-        )
-        for index, device in np.ndenumerate(mesh.devices)
-    }
-    sharding = NamedSharding(mesh, P(mesh.axis_names))
+    rank_of = _assign_ranks(mesh, axis)
+    payload = _make_payload(mesh, width=nbytes // 4)
+    scalar = _make_payload(mesh, width=1)
+    fastest: dict[tuple[Any, int], float] = {}  # by source device and destination
 
-    def make_payload(width: int) -> jax.Array:
-        ones = np.broadcast_to(np.int32(1), (mesh.size, width))
-        return jax.make_array_from_callback(
-            ones.shape, sharding, lambda index: np.array(ones[index])
-        )
-
-    payload = make_payload(nbytes // 4)
-    scalar = make_payload(1)
-    local = [d for d in rank_of if d.process_index == jax.process_index()]
-    fastest: dict[tuple[Any, int], float] = {}
-
-    def measure(rounds: Sequence[Round], times: int, threads: ThreadPoolExecutor):
-        """Interleaves the rounds, so that a burst of noise does not bias one pair."""
-        calls = [(dict(r), _make_round_trip(mesh, names, r)) for r in rounds]
-        for _, call in calls:
+    def measure(rounds: Sequence[Round], threads: ThreadPoolExecutor) -> np.ndarray:
+        """Measures the rounds, and returns the lowest delays so far of all pairs."""
+        calls = []
+        for pairs in rounds:
+            call = _make_round_trip(mesh, names, pairs)
             jax.block_until_ready(call(payload))  # compiles, if necessary
-        for _, (destination_of, call) in itertools.product(range(times), calls):
+            calls.append((dict(pairs), call))
+        # The rounds are interleaved, so that a burst of noise does not bias one pair.
+        for destination_of, call in calls * reps:
             jax.block_until_ready(_make_barrier(mesh)(scalar))
-            begin = time.perf_counter()
-            shards = call(payload).addressable_shards
-            # One thread per shard, since one may be ready long before another.
-            ends = list(threads.map(_time_when_ready, [shard.data for shard in shards]))
-            for shard, end in zip(shards, ends, strict=True):
-                j = destination_of.get(rank_of[shard.device])
-                if j is not None:
-                    pair = (shard.device, j)
-                    fastest[pair] = min(fastest.get(pair, np.inf), end - begin)
+            for device, seconds in _time_round_trip(call, payload, threads).items():
+                destination = destination_of.get(rank_of[device])
+                if destination is not None:
+                    pair = (device, destination)
+                    fastest[pair] = min(fastest.get(pair, np.inf), seconds)
+        return _gather_delays(fastest, rank_of, n)
 
+    local = [d for d in rank_of if d.process_index == jax.process_index()]
     # Override any mesh that the caller has set.
     with jax.set_mesh(mesh), ThreadPoolExecutor(max(len(local), 1)) as threads:
-        measure(rounds, reps, threads)
-        delay = _gather_delays(fastest, rank_of, n)
-        for _ in range(retries if rounds else 0):
+        delay = measure(rounds, threads)
+        if not rounds:
+            return delay  # all NaN, so it has no median
+        for _ in range(retries):
             # All processes have the same matrix, and so choose the same rounds.
-            high = delay > 2 * np.nanmedian(delay)
-            suspect = [pairs for pairs in rounds if any(high[pair] for pair in pairs)]
+            is_slow = delay > 2 * np.nanmedian(delay)
+            suspect = [pairs for pairs in rounds if any(is_slow[p] for p in pairs)]
             if not suspect:
                 break
-            measure(suspect, reps, threads)
             before = delay
-            delay = _gather_delays(fastest, rank_of, n)
-            if not (delay < 0.8 * before)[high].any():
+            delay = measure(suspect, threads)
+            got_faster = delay < 0.8 * before
+            if not got_faster[is_slow].any():
                 break  # the slow pairs stayed slow, so it was not noise
     return delay
+
+
+def _assign_ranks(mesh: Mesh, axis: str | None) -> dict[Any, int]:
+    """Returns each device's position along `axis`, or in mesh order if that is None."""
+    rank_of = {}
+    for position, (index, device) in enumerate(np.ndenumerate(mesh.devices)):
+        if axis is None:
+            rank_of[device] = position
+        else:
+            rank_of[device] = int(index[mesh.axis_names.index(axis)])
+    return rank_of
+
+
+def _make_payload(mesh: Mesh, width: int) -> jax.Array:
+    """Returns int32[devices, width], with one row on each device."""
+    sharding = NamedSharding(mesh, P(mesh.axis_names))
+    ones = np.broadcast_to(np.int32(1), (mesh.size, width))
+    return jax.make_array_from_callback(
+        ones.shape, sharding, lambda index: np.array(ones[index])
+    )
+
+
+def _time_round_trip(
+    call: Callable[..., Any], payload: jax.Array, threads: ThreadPoolExecutor
+) -> dict[Any, float]:
+    """Runs one round; returns the seconds until each local device has its result."""
+    begin = time.perf_counter()
+    shards = call(payload).addressable_shards
+    # One thread per shard, since one may be ready long before another.
+    ends = threads.map(_time_when_ready, [shard.data for shard in shards])
+    return {shard.device: end - begin for shard, end in zip(shards, ends, strict=True)}

@@ -79,40 +79,63 @@ def parse_table(
     Raises:
         UserError: there are no step times, or a value cannot be parsed.
     """
-    if not (chosen := choose_columns(header)):
+    chosen = choose_columns(header)
+    if not chosen:
         raise UserError(
             f"{name} has no step times: no column step_seconds, and no step with a "
             "timestamp; log one of them or, for a text log, pass --pattern"
         )
-    if twice := [column for column in chosen.values() if header.count(column) > 1]:
-        raise UserError(f"{name} has the column {twice[0]} twice; remove one")
-    cells = {
-        role: [(line, record.get(column, "")) for line, record in records.items()]
-        for role, column in chosen.items()
-    }
-    floats = [x for k in cells if k != "step" for x in cells[k] if ":" not in x[1]]
-    decimal = _find_decimal_mark(floats, name)
+    for column in chosen.values():
+        if header.count(column) > 1:
+            raise UserError(f"{name} has the column {column} twice; remove one")
+    rows = _parse_columns(chosen, records, name)
+
+    time_role = "clock" if "clock" in chosen else "seconds"
+    time_column = chosen[time_role]
+    values = rows.pop(time_role)
+    # A name such as `time` fits a clock and a duration, so the values decide.
+    if re.fullmatch(_PREFIX + _EITHER, time_column) and not _rises(values):
+        time_role = "seconds"
+    rows[time_role] = values * _find_unit(time_column, values)
+    is_clock = time_role == "clock"
+
+    notes = []
+    if time_column not in ("step_seconds", "step_ms"):
+        meaning = "a clock" if is_clock else "the duration of one step"
+        notes.append(f"{time_column} is read as {meaning}")
+    unused = [column for column in header if column and column not in chosen.values()]
+    if unused:
+        notes.append(f"unused columns: {format_list(unused, 8)}")
+    is_complete = np.isfinite(rows["step"] + values)
+    if not is_clock:
+        is_complete &= values > 0
+    if not is_complete.all():
+        count = (~is_complete).sum()
+        first_line = list(records)[is_complete.argmin()]
+        notes.append(f"skipped {count} incomplete rows, first line {first_line}")
+
+    times, conversion_notes = to_step_times(rows, name)
+    notes.extend(conversion_notes)
+    return times, tuple(notes)
+
+
+def _parse_columns(
+    chosen: dict[str | int, str], records: dict[int, dict[str, str]], name: str
+) -> Rows:
+    """Parses the chosen columns; without one of steps, the records are numbered."""
+    cells_by_role = {}
+    decimal_cells = []
+    for role, column in chosen.items():
+        cells = [(line, record.get(column, "")) for line, record in records.items()]
+        cells_by_role[role] = cells
+        # Steps are whole numbers, and a time such as 1:02:03.5 has its own format.
+        if role != "step":
+            decimal_cells += [(line, cell) for line, cell in cells if ":" not in cell]
+    decimal = _find_decimal_mark(decimal_cells, name)
     rows: Rows = {"step": np.arange(len(records), dtype=float)}
     for role, column in chosen.items():
-        rows[role] = _parse_column(cells[role], column, role, decimal, name)
-    role = "clock" if "clock" in chosen else "seconds"
-    notes = []
-    column = chosen[role]
-    values = rows.pop(role)
-    if re.fullmatch(_PREFIX + _EITHER, column) and not _rises(values):
-        role = "seconds"
-    rows[role] = values * _find_unit(column, values)
-    if column not in ("step_seconds", "step_ms"):
-        meaning = "a clock" if role == "clock" else "the duration of one step"
-        notes.append(f"{column} is read as {meaning}")
-    if unused := [x for x in header if x and x not in chosen.values()]:
-        notes.append(f"unused columns: {format_list(unused, 8)}")
-    known = np.isfinite(rows["step"] + values) & ((values > 0) | (role == "clock"))
-    if not known.all():
-        first = [*records][known.argmin()]
-        notes.append(f"skipped {(~known).sum()} incomplete rows, first line {first}")
-    times, more = to_step_times(rows, name)
-    return times, (*notes, *more)
+        rows[role] = _parse_column(cells_by_role[role], column, role, decimal, name)
+    return rows
 
 
 def _rises(values: np.ndarray) -> bool:

@@ -161,28 +161,40 @@ class HardwareHistory:
         """
         if action.kind != "restart":
             return job, action
-        recent = self._recent_events(job, states, now)
-        oom_ranks = {r for e, rs in recent if e.event.kind == OOM_KIND for r in rs}
-        excused = {(job.members[rank], now) for rank in oom_ranks}
-        crashes = tuple(crash for crash in job.crashes if crash not in excused)
-        job = job._replace(crashes=crashes)
+        job = self._excuse_oom_kills(job, states, now)
         broken = self.broken_slots(now, config)
-        if not broken & {*action.members}:
+        if broken.isdisjoint(action.members):
             return job, action
-        all_slots = {*job.members, *job.spares}
+
+        # Broken slots must not come back as spares, or by readmission.
         usable = job._replace(
             spares=tuple(slot for slot in job.spares if slot not in broken),
-            evicted=tuple(out for out in job.evicted if out[0] not in broken),
+            evicted=tuple((slot, at) for slot, at in job.evicted if slot not in broken),
         )
-        excluded = broken | {*action.evict}
-        ranks = tuple(r for r, slot in enumerate(job.members) if slot in excluded)
+        excluded = broken.union(action.evict)
+        ranks = tuple(rank for rank, slot in enumerate(job.members) if slot in excluded)
         members = next_members(usable, ranks, now, config)
-        enough = len(members) >= max(config.least, job.needed, 1)
-        if not enough or 2 * len(all_slots & broken) > len(all_slots):
+        if len(members) < max(config.least, job.needed, 1):
             return job, action
-        out = tuple((s, now) for s in job.members if s in broken - {*action.evict})
-        evicted = *job.evicted, *out
-        return job._replace(evicted=evicted), action._replace(members=members)
+        all_slots = set(job.members).union(job.spares)
+        if 2 * len(all_slots & broken) > len(all_slots):
+            return job, action
+
+        evicted = list(job.evicted)
+        for slot in job.members:
+            # `steer.apply_restart` records the action's own evictions.
+            if slot in broken and slot not in action.evict:
+                evicted.append((slot, now))
+        return job._replace(evicted=tuple(evicted)), action._replace(members=members)
+
+    def _excuse_oom_kills(self, job: Job, states: RankStates, now: float) -> Job:
+        """Returns the job without the crashes at time `now` that were OOM kills."""
+        excused = set()
+        for host_event, ranks in self._recent_events(job, states, now):
+            if host_event.event.kind == OOM_KIND:
+                excused.update((job.members[rank], now) for rank in ranks)
+        crashes = tuple(crash for crash in job.crashes if crash not in excused)
+        return job._replace(crashes=crashes)
 
 
 def _relevant_verdicts(kind: Kind) -> Sequence[Verdict]:

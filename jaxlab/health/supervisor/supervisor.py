@@ -481,20 +481,29 @@ class Supervisor:
 
     def _update_job(self) -> Diagnosis | None:
         """Updates the job from the reports; returns a crash of unreported ranks."""
-        ranks = self._roster.check_liveness()
+        silent_ranks = self._roster.check_liveness()
         job = self._job
-        known = {s.host for s in (*job.members, *job.spares, *dict(job.evicted))}
-        late = [host for host in self._hosts if host not in known]
-        late = [host for host in late if host in self._roster.agents]
-        slots = [Slot(host, i) for host in late for i in range(self._hosts[host])]
-        job = job._replace(absent=self._roster.absent, spares=(*job.spares, *slots))
+        spares = list(job.spares) + self._find_late_slots(job)
+        job = job._replace(absent=self._roster.absent, spares=tuple(spares))
         is_adopted = self._gen.exits.launched_at == -math.inf  # of unknown restart cost
         states = self._roster.rank_states.values()
         if not is_adopted and any("saved" in state for state in states):
             job = job._replace(has_checkpoints=True)
         self._state = self._state._replace(job=job)
-        text = f"no report of rank {format_list(ranks)} for {HOST_TIMEOUT_S:g} s"
-        return _crash(ranks, text) if ranks else None
+        if not silent_ranks:
+            return None
+        text = f"no report of rank {format_list(silent_ranks)} for {HOST_TIMEOUT_S:g} s"
+        return _crash(silent_ranks, text)
+
+    def _find_late_slots(self, job: Job) -> list[Slot]:
+        """Returns the slots of hosts that have an agent, but no slot in the job yet."""
+        known_hosts = {slot.host for slot in (*job.members, *job.spares)}
+        known_hosts.update(slot.host for slot, _ in job.evicted)
+        slots = []
+        for host, count in self._hosts.items():
+            if host not in known_hosts and host in self._roster.agents:
+                slots += [Slot(host, i) for i in range(count)]
+        return slots
 
     def _diagnose(self, status: JobStatus, now: float) -> Diagnosis | None:
         """Runs the detectors, most urgent first; None if there is nothing to act on."""

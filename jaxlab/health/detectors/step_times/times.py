@@ -3,6 +3,7 @@
 Shape suffixes in names: t is the step, n the rank.
 """
 
+import itertools
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
@@ -72,28 +73,61 @@ def slice_times(times: StepTimes, rows: slice | np.ndarray) -> StepTimes:
 
 def concatenate_times(parts: Sequence[StepTimes]) -> StepTimes:
     """Joins step times in order. Ranks that a part lacks get NaN, and causes zero."""
+    steps = np.concatenate([part.steps for part in parts])
+    seconds = np.concatenate([part.seconds for part in parts])
     ranks = sorted({rank for part in parts for rank in part.rank_ids})
-    column = {rank: i for i, rank in enumerate(ranks)}
-    ends = np.cumsum([len(part.steps) for part in parts], dtype=int)
-    columns = [[column[rank] for rank in part.rank_ids] for part in parts]
 
-    def join(tables: list[np.ndarray | None], default: float) -> np.ndarray:
-        out_tn = np.full((ends[-1], len(ranks)), np.nan)
-        for part, end, at, x_tn in zip(parts, ends, columns, tables, strict=True):
-            out_tn[end - len(part.steps) : end, at] = default if x_tn is None else x_tn
-        return out_tn
+    own = None
+    own_tables = [part.own for part in parts]
+    if any(table is not None for table in own_tables):
+        own = _join_by_rank(parts, own_tables, ranks, default=np.nan)
 
-    own = [part.own for part in parts]
-    names = dict.fromkeys(name for part in parts for name in part.causes or {})
-    causes = {k: join([(p.causes or {}).get(k) for p in parts], 0.0) for k in names}
-    losses = [
-        np.full(len(p.steps), np.nan) if p.loss is None else p.loss for p in parts
-    ]
+    causes = {}
+    causes_by_part = [part.causes or {} for part in parts]
+    for name in dict.fromkeys(itertools.chain.from_iterable(causes_by_part)):
+        tables = [part_causes.get(name) for part_causes in causes_by_part]
+        causes[name] = _join_by_rank(parts, tables, ranks, default=0.0)
+
     return StepTimes(
-        np.concatenate([part.steps for part in parts]).astype(np.int64),
-        np.concatenate([part.seconds for part in parts]).astype(np.float64),
-        join(own, np.nan) if any(x is not None for x in own) else None,
-        causes or None,
-        np.concatenate(losses) if any(p.loss is not None for p in parts) else None,
-        tuple(ranks) or None,
+        steps=steps.astype(np.int64),
+        seconds=seconds.astype(np.float64),
+        own=own,
+        causes=causes or None,
+        loss=_join_losses(parts),
+        ranks=tuple(ranks) or None,
     )
+
+
+def _join_by_rank(
+    parts: Sequence[StepTimes],
+    tables: Sequence[np.ndarray | None],
+    ranks: Sequence[int],
+    default: float,
+) -> np.ndarray:
+    """Stacks one table of each part into float[T, n], with a column for each rank.
+
+    Where a part's table is None, its own ranks get `default`. Other ranks get NaN.
+    """
+    column_of = {rank: i for i, rank in enumerate(ranks)}
+    total = sum(len(part.steps) for part in parts)
+    out_tn = np.full((total, len(ranks)), np.nan)
+    start = 0
+    for part, table_tn in zip(parts, tables, strict=True):
+        end = start + len(part.steps)
+        columns = [column_of[rank] for rank in part.rank_ids]
+        out_tn[start:end, columns] = default if table_tn is None else table_tn
+        start = end
+    return out_tn
+
+
+def _join_losses(parts: Sequence[StepTimes]) -> np.ndarray | None:
+    """Joins the losses, with NaN for the parts that have none; None if none has."""
+    if all(part.loss is None for part in parts):
+        return None
+    losses = []
+    for part in parts:
+        if part.loss is None:
+            losses.append(np.full(len(part.steps), np.nan))
+        else:
+            losses.append(part.loss)
+    return np.concatenate(losses)

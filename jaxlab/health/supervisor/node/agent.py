@@ -215,10 +215,14 @@ def run_agent(
         cancel_watchdog = stack.enter_context(watchdog(_env_marker(status_dir)))
         token = keys.agent_secret.encode()
         listener = stack.enter_context(tcp_listener(token, host=address))
-        hello = {"host": host, "slots": slots, "address": address}
-        hello["instance"] = secrets.token_hex(8)
-        hello["probe"] = listener.address[1]
-        hello["node"] = node_name()
+        hello = {
+            "host": host,
+            "slots": slots,
+            "address": address,
+            "instance": secrets.token_hex(8),
+            "probe": listener.address[1],
+            "node": node_name(),
+        }
         hardware = stack.enter_context(contextlib.closing(Listener()))
         pool = stack.enter_context(_WorkerPool(Path(status_dir), logs, token))
         workers = pool.workers
@@ -234,11 +238,8 @@ def run_agent(
         last_report = -math.inf
         leave_at = math.inf
         while True:
-            lagging = any(w.is_lagging() for w in workers.values())
-            pidfds = [w.pidfd for w in workers.values() if w.pidfd is not None]
-            unread = any(w.has_unread_output() for w in workers.values())
-            timeout = FAST_POLL_S if lagging or unread else IDLE_POLL_S
-            for message in channel.receive(timeout, pidfds):
+            has_unread = any(w.has_unread_output() for w in workers.values())
+            for message in _receive(channel, workers, has_unread):
                 last_contact = clock()
                 if message.kind == "bye":
                     return pool.dismiss(bool(message.body.get("done")), cancel_watchdog)
@@ -252,26 +253,40 @@ def run_agent(
                     f"{host}: no supervisor at {keys.address} for {patience:g} s; "
                     "killing the workers"
                 )
-            if (response := pool.read_response()) is not None:
-                channel.send("looked", response)
-            while not pool.replies.empty():
-                channel.send(*pool.replies.get())
+            _forward_replies(pool, channel)
+
             if stop_signals and leave_at == math.inf:
                 leave_at = now + grace
-                last_report = -math.inf
+                last_report = -math.inf  # so that the supervisor learns of it at once
                 pool.terminate()
+            is_leaving = leave_at < math.inf
+
             changed = [w for w in workers.values() if _poll_worker(w)]
-            crashed = any(worker.entry["code"] for worker in changed)
-            events = hardware.poll([w.process.pid for w in workers.values()], crashed)
-            if changed or events or unread or now - last_report >= REPORT_PERIOD_S:
+            has_crashed = any(w.entry["code"] for w in changed)
+            pids = [w.process.pid for w in workers.values()]
+            events = hardware.poll(pids, has_crashed)
+            is_report_due = now - last_report >= REPORT_PERIOD_S
+            if changed or events or has_unread or is_report_due:
                 last_report = now
-                entries = [_pop_entry(w) for w in workers.values()]
-                leaving = leave_at < math.inf
-                report = {"host": host, "workers": entries, "leaving": leaving}
-                report["facts"] = [event._asdict() for event in events]
+                report = {
+                    "host": host,
+                    "workers": [_pop_entry(w) for w in workers.values()],
+                    "leaving": is_leaving,
+                    "facts": [event._asdict() for event in events],
+                }
                 channel.send("report", report)
-            if now > leave_at or (leave_at < math.inf and not workers):
+            if is_leaving and (now > leave_at or not workers):
                 return False
+
+
+def _receive(
+    channel: Channel, workers: Mapping[int, Worker], has_unread_output: bool
+) -> list[Message]:
+    """Waits for messages, but only until a worker exits or is due to be polled."""
+    is_lagging = any(w.is_lagging() for w in workers.values())
+    timeout = FAST_POLL_S if is_lagging or has_unread_output else IDLE_POLL_S
+    pidfds = [w.pidfd for w in workers.values() if w.pidfd is not None]
+    return channel.receive(timeout, pidfds)
 
 
 class _WorkerPool:
@@ -340,6 +355,16 @@ class _WorkerPool:
                 self.response_mtime = mtime
                 return json.loads(path.read_text())
         return None
+
+
+def _forward_replies(pool: _WorkerPool, channel: Channel) -> None:
+    """Sends the supervisor a finished profile, and the replies of other threads."""
+    response = pool.read_response()
+    if response is not None:
+        channel.send("looked", response)
+    while not pool.replies.empty():
+        kind, body = pool.replies.get()
+        channel.send(kind, body)
 
 
 def _handle_command(message: Message, pool: _WorkerPool, channel: Channel) -> None:
