@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 
-from jaxlab.islands.membership.leases import ObservedLease
+from jaxlab.islands.membership.leases import Lease, ObservedLease
 
 PROGRESS_COLUMNS = ("island", "state", "round", "lag", "period", "exchanges", "partner")
 TRAFFIC_COLUMNS = ("sent", "received", "link", "address")
@@ -12,35 +12,47 @@ def format_status(observed: Mapping[str, ObservedLease]) -> str:
     """Formats one row per island with its liveness, progress and network traffic."""
     live_rounds = [entry.lease.round for entry in observed.values() if entry.is_alive]
     latest_round = max(live_rounds, default=-1)
-    rows: list[tuple[str, ...]] = [(*PROGRESS_COLUMNS, *TRAFFIC_COLUMNS)]
-    for name, (lease, age) in sorted(observed.items()):
-        started = lease.round >= 0
-        address = lease.address.removeprefix("tcp://")
-        rows.append(
-            (
-                name,
-                "alive"
-                if observed[name].is_alive
-                else f"silent for {age:.0f} s or more",
-                str(lease.round) if started else "-",
-                str(max(latest_round - lease.round, 0)) if started else "-",
-                f"{lease.pace:.3g} s" if lease.pace else "-",
-                str(lease.swaps),
-                lease.partner or "-",
-                _format_bytes(lease.sent),
-                _format_bytes(lease.received),
-                f"{lease.rate * 8 / 1e6:.3g} Mbit/s" if lease.rate else "-",
-                f"{lease.host} via {address}"
-                if lease.relayed
-                else f"{address} on {lease.host}",
-            )
-        )
+    rows: list[tuple[str, ...]] = [PROGRESS_COLUMNS + TRAFFIC_COLUMNS]
+    for name, entry in sorted(observed.items()):
+        progress = _format_progress(name, entry, latest_round)
+        rows.append(progress + _format_traffic(entry.lease))
+    return _align_columns(rows)
+
+
+def _format_progress(
+    name: str, entry: ObservedLease, latest_round: int
+) -> tuple[str, ...]:
+    """Returns an island's cells in `PROGRESS_COLUMNS`."""
+    lease = entry.lease
+    state = "alive" if entry.is_alive else f"silent for {entry.age:.0f} s or more"
+    if lease.round >= 0:
+        current_round = str(lease.round)
+        lag = str(max(latest_round - lease.round, 0))
+    else:  # it has not started
+        current_round = lag = "-"
+    period = f"{lease.pace:.3g} s" if lease.pace else "-"
+    partner = lease.partner or "-"
+    return name, state, current_round, lag, period, str(lease.swaps), partner
+
+
+def _format_traffic(lease: Lease) -> tuple[str, ...]:
+    """Returns an island's cells in `TRAFFIC_COLUMNS`."""
+    link = f"{lease.rate * 8 / 1e6:.3g} Mbit/s" if lease.rate else "-"
+    address = lease.address.removeprefix("tcp://")
+    if lease.relayed:
+        location = f"{lease.host} via {address}"
+    else:
+        location = f"{address} on {lease.host}"
+    return _format_bytes(lease.sent), _format_bytes(lease.received), link, location
+
+
+def _align_columns(rows: list[tuple[str, ...]]) -> str:
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    lines = [
-        "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True))
-        for row in rows
-    ]
-    return "\n".join(line.rstrip() for line in lines)
+    lines = []
+    for row in rows:
+        cells = [cell.ljust(width) for cell, width in zip(row, widths, strict=True)]
+        lines.append("  ".join(cells).rstrip())
+    return "\n".join(lines)
 
 
 def _format_bytes(count: int) -> str:
