@@ -15,12 +15,14 @@ A blob is synced to disk before its row is written; orphans are deleted at start
 Every step is stamped with an integer version, which never repeats, even on resume.
 """
 
+import functools
 import hashlib
 import json
 import re
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 from jaxlab.rl.data_manager import stragglers
 from jaxlab.rl.data_manager.database import Transaction, connect, with_retry
@@ -262,65 +264,31 @@ class Store:
             wait_for_stragglers: also return None while an update would make too many of
                 a slow task's unfinished rollouts stale.
         """
+        if least is None:
+            least = count
         with self.database.transaction() as tx:
             self._expire(tx)
-            ready = tx.fetch_all(
-                "SELECT id, task FROM grouping WHERE state = 'READY' ORDER BY id"
-                + tx.skip_locked
+            chosen = _choose_groups(
+                tx, choose, count=count, oldest=version - max_lag, smallest=smallest
             )
-            chosen: list[tuple[int, list[TrajectoryRef], PoolEntry | None]] = []
-            for group, task in ready:
-                tx.execute(
-                    "UPDATE trajectory SET stale = 1 WHERE grouping = ? AND v_min < ?",
-                    *(group, version - max_lag),
-                )
-                members = [
-                    TrajectoryRef(*row)
-                    for row in tx.fetch_all(
-                        "SELECT rollout, reward, steps, path, sha256 FROM trajectory"
-                        " WHERE grouping = ? AND stale = 0 ORDER BY rollout",
-                        group,
-                    )
-                ]
-                state = "STALE"
-                if len(members) >= smallest:
-                    rewards = [member.reward for member in members]
-                    decision = choose(
-                        group, task, rewards, lambda task=task: _read_pool(tx, task)
-                    )
-                    if decision.keep:
-                        chosen.append((group, members, decision.inject))
-                        if len(chosen) == count:
-                            break
-                        continue
-                    state = "REJECTED"
-                tx.execute("UPDATE grouping SET state = ? WHERE id = ?", state, group)
-            if len(chosen) < (count if least is None else least):
+            if len(chosen) < least:
                 return None
             if wait_for_stragglers and stragglers.must_wait(
                 tx, count, version, max_lag
             ):
                 return None
-            [(lease,)] = tx.fetch_all(
+            expires = self._clock() + seconds
+            [(lease_id,)] = tx.fetch_all(
                 "INSERT INTO lease (consumer, version, expires, state, created)"
                 " VALUES (?, ?, ?, 'LEASED', ?) RETURNING id",
-                *(consumer, version, self._clock() + seconds, self._clock()),
+                consumer,
+                version,
+                expires,
+                self._clock(),
             )
-            for group, _, injected in chosen:
-                tx.execute(
-                    "UPDATE grouping SET state = 'LEASED', lease = ? WHERE id = ?",
-                    *(lease, group),
-                )
-                if injected is not None:
-                    row = lease, group, injected.id
-                    tx.execute("INSERT INTO injection VALUES (?, ?, ?)", *row)
-                    tx.execute(
-                        "UPDATE experience SET injected = injected + 1 WHERE id = ?",
-                        injected.id,
-                    )
-        return Lease(
-            lease, tuple((*m, *([] if x is None else [x])) for _, m, x in chosen)
-        )
+            for group in chosen:
+                _mark_leased(tx, lease_id, group)
+        return Lease(id=lease_id, groups=tuple(group.entries for group in chosen))
 
     @with_retry
     def publish(
@@ -479,6 +447,81 @@ def _insert_problems(tx: Transaction, trajectories: Sequence[Trajectory]) -> Non
         "INSERT INTO problem VALUES (?, ?, ?) ON CONFLICT DO NOTHING",
         [(x.task, x.seed, hash_problem(x.text, x.images[0])) for x in trajectories],
     )
+
+
+class _ChosenGroup(NamedTuple):
+    """A group to lease, and the experience-pool trajectory that is added to it."""
+
+    id: int
+    members: tuple[TrajectoryRef, ...]
+    injected: PoolEntry | None
+
+    @property
+    def entries(self) -> tuple[TrajectoryRef | PoolEntry, ...]:
+        """Everything that the trainer gets of this group."""
+        if self.injected is None:
+            return self.members
+        return (*self.members, self.injected)
+
+
+def _choose_groups(
+    tx: Transaction, choose: GroupFilter, *, count: int, oldest: int, smallest: int
+) -> list[_ChosenGroup]:
+    """Returns up to `count` ready groups, and marks those that it skips as unusable.
+
+    `oldest` is the oldest version that is not stale. See `Store.lease` for the rest.
+    """
+    ready = tx.fetch_all(
+        "SELECT id, task FROM grouping WHERE state = 'READY' ORDER BY id"
+        + tx.skip_locked
+    )
+    set_state = "UPDATE grouping SET state = ? WHERE id = ?"
+    chosen = []
+    for group, task in ready:
+        members = _drop_stale_members(tx, group, oldest)
+        if len(members) < smallest:
+            tx.execute(set_state, "STALE", group)
+            continue
+        rewards = [member.reward for member in members]
+        decision = choose(group, task, rewards, functools.partial(_read_pool, tx, task))
+        if not decision.keep:
+            tx.execute(set_state, "REJECTED", group)
+            continue
+        chosen.append(_ChosenGroup(id=group, members=members, injected=decision.inject))
+        if len(chosen) == count:
+            break
+    return chosen
+
+
+def _drop_stale_members(
+    tx: Transaction, group: int, oldest: int
+) -> tuple[TrajectoryRef, ...]:
+    """Marks a group's trajectories from before version `oldest`; returns the rest."""
+    tx.execute(
+        "UPDATE trajectory SET stale = 1 WHERE grouping = ? AND v_min < ?",
+        group,
+        oldest,
+    )
+    rows = tx.fetch_all(
+        "SELECT rollout, reward, steps, path, sha256 FROM trajectory"
+        " WHERE grouping = ? AND stale = 0 ORDER BY rollout",
+        group,
+    )
+    return tuple(TrajectoryRef(*row) for row in rows)
+
+
+def _mark_leased(tx: Transaction, lease_id: int, group: _ChosenGroup) -> None:
+    """Assigns a group to a lease, and records its injected trajectory."""
+    tx.execute(
+        "UPDATE grouping SET state = 'LEASED', lease = ? WHERE id = ?",
+        lease_id,
+        group.id,
+    )
+    if group.injected is None:
+        return
+    entry_id = group.injected.id
+    tx.execute("INSERT INTO injection VALUES (?, ?, ?)", lease_id, group.id, entry_id)
+    tx.execute("UPDATE experience SET injected = injected + 1 WHERE id = ?", entry_id)
 
 
 def _read_pool(tx: Transaction, task: str) -> list[PoolEntry]:

@@ -304,70 +304,82 @@ def collate(
     `version`, and `screens` is the length of the policy's screenshot history. Raises
     ValueError if there are no steps, or more than `steps`.
     """
-    flat = [(g, traj) for g, group in enumerate(groups) for traj in group]
-    total = sum(traj.length for _, traj in flat)
-    steps = total if steps is None else steps
+    trajectories = [traj for group in groups for traj in group]
+    total = sum(traj.length for traj in trajectories)
+    if steps is None:
+        steps = total
     if not 0 < total <= steps:
         raise ValueError(f"{total} steps do not fit in a batch of {steps}")
 
-    def column(arrays: Sequence[np.ndarray], fill: int = 0) -> np.ndarray:
-        joined = np.concatenate(arrays)
-        out = np.full((steps, *joined.shape[1:]), fill, joined.dtype)
-        out[:total] = joined
-        return out
+    pieces = []
+    start = 0
+    for index, group in enumerate(groups):
+        for traj in group:
+            piece = _to_batch(traj, group=index, version=version)
+            if screens > 1:
+                piece = piece._replace(seen=_index_history(start, traj.length, screens))
+            pieces.append(piece)
+            start += traj.length
 
-    def repeated(value: object, traj: Trajectory, dtype: DTypeLike) -> np.ndarray:
-        return np.repeat(np.asarray(value, dtype)[None], traj.length, axis=0)
+    def join(field: str, padding: int = 0) -> np.ndarray:
+        joined = np.concatenate([getattr(piece, field) for piece in pieces])
+        padded = np.full((steps, *joined.shape[1:]), padding, joined.dtype)
+        padded[:total] = joined
+        return padded
 
-    instructions = [
-        repeated(o.instruction, o, np.int32)
-        if o.instructions is None
-        else o.instructions
-        for _, o in flat
-    ]
-    temperatures = [
-        repeated(1, o, np.float32) if o.temperature is None else o.temperature
-        for _, o in flat
-    ]
-    tempered = any(traj.temperature is not None for _, traj in flat)
-    mask = column([traj.mask for _, traj in flat], False)
-    tokens = column([traj.tokens for _, traj in flat])
-    entropy = [
-        np.where(traj.mask, traj.entropy, 0).sum(1) / np.maximum(traj.mask.sum(1), 1)
-        for _, traj in flat
-    ]
-    lag = [np.where(traj.version < 0, 0, version - traj.version) for _, traj in flat]
-    history = None
-    if screens > 1:
-        offsets = np.arange(1 - screens, 1)
-        starts = np.cumsum([0, *map(_length, flat)])
-        positions = [
-            np.arange(traj.length)[:, None] + offsets[None] for _, traj in flat
-        ]
-        history = column(
-            [
-                np.where(position < 0, -1, start + position).astype(np.int32)
-                for start, position in zip(starts[:-1], positions, strict=True)
-            ],
-            -1,
-        )
+    has_temperature = any(traj.temperature is not None for traj in trajectories)
     return Batch(
-        images=column([traj.images for _, traj in flat]),
-        instruction=column(instructions),
-        tokens=np.where(mask, tokens, 0),
-        mask=mask,
-        logp=column([np.where(traj.mask, traj.logp, 0) for _, traj in flat]),
-        entropy=column([values.astype(np.float32) for values in entropy]),
-        reward=column([repeated(traj.reward, traj, np.float32) for _, traj in flat]),
-        group=column([repeated(g, traj, np.int32) for g, traj in flat], -1),
-        lag=column([values.astype(np.int32) for values in lag]),
-        seen=history,
-        temperature=column(temperatures, 1) if tempered else None,
+        images=join("images"),
+        instruction=join("instruction"),
+        tokens=join("tokens"),
+        mask=join("mask", padding=False),
+        logp=join("logp"),
+        entropy=join("entropy"),
+        reward=join("reward"),
+        group=join("group", padding=-1),
+        lag=join("lag"),
+        seen=join("seen", padding=-1) if screens > 1 else None,
+        temperature=join("temperature", padding=1) if has_temperature else None,
     )
 
 
-def _length(numbered: tuple[int, Trajectory]) -> int:
-    return numbered[1].length
+def _to_batch(traj: Trajectory, group: int, version: int) -> Batch:
+    """Returns one trajectory's steps as a batch without padding or history."""
+
+    def repeat(value: object, dtype: DTypeLike) -> np.ndarray:
+        return np.repeat(np.asarray(value, dtype)[None], traj.length, axis=0)
+
+    instructions = traj.instructions
+    if instructions is None:
+        instructions = repeat(traj.instruction, np.int32)
+    temperature = traj.temperature
+    if temperature is None:
+        temperature = repeat(1, np.float32)
+    mask = traj.mask
+    total_entropy = np.where(mask, traj.entropy, 0).sum(axis=1)
+    mean_entropy = total_entropy / np.maximum(mask.sum(axis=1), 1)
+    is_demonstration = traj.version < 0
+    lag = np.where(is_demonstration, 0, version - traj.version)
+    return Batch(
+        images=traj.images,
+        instruction=instructions,
+        tokens=np.where(mask, traj.tokens, 0),
+        mask=mask,
+        logp=np.where(mask, traj.logp, 0),
+        entropy=mean_entropy.astype(np.float32),
+        reward=repeat(traj.reward, np.float32),
+        group=repeat(group, np.int32),
+        lag=lag.astype(np.int32),
+        temperature=temperature,
+    )
+
+
+def _index_history(start: int, length: int, screens: int) -> np.ndarray:
+    """Returns `Batch.seen` for a trajectory whose first step is at index `start`."""
+    offsets = np.arange(1 - screens, 1)
+    positions = np.arange(length)[:, None] + offsets[None]
+    # A history must not reach back into the previous trajectory.
+    return np.where(positions < 0, -1, start + positions).astype(np.int32)
 
 
 def gather_history(subset: Batch, batch: Batch) -> Batch:

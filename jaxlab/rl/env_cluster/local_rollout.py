@@ -88,54 +88,72 @@ def run_rollouts(
     """
     act_fn = jax.jit(policy.act) if act is None else act
     queue = iter(specs)
-    slots: list[ActiveEpisode | None] = [None] * len(envs)
 
-    def start_next(index: int) -> None:
+    def start_next(env: gymnasium.Env) -> ActiveEpisode | None:
         spec = next(queue, None)
-        slots[index] = None
-        if spec is not None:
-            task = {"task": spec.task} | (options or {})
-            observation, _ = envs[index].reset(seed=spec.seed, options=task)
-            slots[index] = ActiveEpisode(spec, copy_observation(observation), [])
+        if spec is None:
+            return None
+        reset_options = {"task": spec.task} | (options or {})
+        observation, _ = env.reset(seed=spec.seed, options=reset_options)
+        return ActiveEpisode(spec, copy_observation(observation), steps=[])
 
-    for index in range(len(envs)):
-        start_next(index)
+    slots = [start_next(env) for env in envs]
     while any(slots):
-        blank = next(slot.observation for slot in slots if slot is not None)
-        observations = [blank if slot is None else slot.observation for slot in slots]
-        steps = [[] if slot is None else slot.steps for slot in slots]
-        histories = [
-            [(s.image, s.tokens) for s in x[-policy.history_length :]] for x in steps
-        ]
-        images = [
-            build_image_input(policy, obs["image"], history)
-            for obs, history in zip(observations, histories, strict=True)
-        ]
-        inputs = stack_image_inputs(images)
-        instructions = np.stack([obs["instruction"] for obs in observations])
-        ids = [(0, 0) if s is None else (s.spec.id, len(s.steps)) for s in slots]
-        keys = _step_keys(key, np.array(ids, np.uint32))
-        sampled = act_fn(params, inputs, instructions, keys, jnp.float32(temperature))
+        images, instructions, keys = _stack_policy_inputs(policy, slots, key)
+        sampled = act_fn(params, images, instructions, keys, jnp.float32(temperature))
         sampled = jax.device_get(sampled)
         for index, slot in enumerate(slots):
             if slot is None:
                 continue
+            env = envs[index]
             tokens = sampled.tokens[index]
-            text = slot.observation["text"]
-            action = to_env_action(envs[index], policy.action(tokens), text)
-            logp = sampled.logp[index]
-            entropy = sampled.entropy[index]
-            _record_step(slot, tokens, logp, entropy, version, temperature)
-            observation, reward, terminated, truncated, info = envs[index].step(action)
+            action = to_env_action(env, policy.action(tokens), slot.observation["text"])
+            _record_step(
+                slot,
+                tokens=tokens,
+                logp=sampled.logp[index],
+                entropy=sampled.entropy[index],
+                version=version,
+                temperature=temperature,
+            )
+            observation, reward, terminated, truncated, info = env.step(action)
             observation = copy_observation(observation)
             total = slot.total_reward + float(reward)
             done = bool(terminated or truncated)
             if done or len(slot.steps) >= slot.spec.limit:
-                total, _ = score_episode(envs[index], total, info, done)
-                yield _to_trajectory(slot, observation, total, not terminated)
-                start_next(index)
+                total, _ = score_episode(env, total, info, done)
+                yield _to_trajectory(slot, observation, total, truncated=not terminated)
+                slots[index] = start_next(env)
             else:
-                slots[index] = ActiveEpisode(slot.spec, observation, slot.steps, total)
+                slots[index] = slot._replace(
+                    observation=observation, total_reward=total
+                )
+
+
+def _stack_policy_inputs(
+    policy: Policy, slots: Sequence[ActiveEpisode | None], key: jax.Array
+) -> tuple[Any, np.ndarray, Any]:
+    """Returns the images, instructions and PRNG keys of each slot's next step."""
+    # Idle slots repeat an active one's observation, so that the batch keeps its shape
+    # and nothing is recompiled. Their actions are ignored.
+    filler = next(slot.observation for slot in slots if slot is not None)
+    images = []
+    instructions = []
+    step_ids = []
+    for slot in slots:
+        if slot is None:
+            observation = filler
+            history = []
+            step_ids.append((0, 0))
+        else:
+            observation = slot.observation
+            recent = slot.steps[-policy.history_length :]
+            history = [(step.image, step.tokens) for step in recent]
+            step_ids.append((slot.spec.id, len(slot.steps)))
+        images.append(build_image_input(policy, observation["image"], history))
+        instructions.append(observation["instruction"])
+    keys = _step_keys(key, np.array(step_ids, np.uint32))
+    return stack_image_inputs(images), np.stack(instructions), keys
 
 
 def run_expert(

@@ -358,23 +358,35 @@ class Trainer:
             leased = self._wait_for_groups()
         if leased is None:
             return False
-        (lease, rejected) = leased
+        lease, rejected = leased
         waited = time.monotonic() - start
+
         with self.health.section("input"):
-            groups = [[self.store.load(x) for x in group] for group in lease.groups]
-            steps = sum(traj.length for group in groups for traj in group)
-            screens = self.policy.history_length
-            batch = collate(groups, self.version, self.padded_size(steps), screens)
+            groups = []
+            for group in lease.groups:
+                groups.append([self.store.load(entry) for entry in group])
+            trajectories = list(chain.from_iterable(groups))
+            steps = sum(traj.length for traj in trajectories)
+            batch = collate(
+                groups,
+                version=self.version,
+                steps=self.padded_size(steps),
+                screens=self.policy.history_length,
+            )
         self.state, metrics = self.health.wrap(self.learner.update)(self.state, batch)
         values = {name: float(value) for name, value in metrics.items()}
         self.step += 1
-        version = self.version
+        trained_version = self.version  # publishing replaces it
         with self.health.section("publish"):
             self._publish(lease.id)
-        entries = list(zip(chain(*lease.groups), chain(*groups), strict=True))
+
         # Trajectories injected from the pool do not count toward staleness.
-        sampled = [traj for entry, traj in entries if isinstance(entry, TrajectoryRef)]
-        lag = version - np.concatenate([traj.version for traj in sampled])
+        sampled = []
+        entries = chain.from_iterable(lease.groups)
+        for entry, traj in zip(entries, trajectories, strict=True):
+            if isinstance(entry, TrajectoryRef):
+                sampled.append(traj)
+        lag = trained_version - np.concatenate([traj.version for traj in sampled])
         body = {
             "step": self.step,
             "env_steps": self.env_steps,
@@ -384,8 +396,8 @@ class Trainer:
                 "lag_mean": float(lag.mean()),
                 "lag_max": int(lag.max()),
                 "steps": steps,
-                "trajectories": len(entries),
-                "injected": len(entries) - len(sampled),
+                "trajectories": len(trajectories),
+                "injected": len(trajectories) - len(sampled),
                 "reward": float(np.mean([traj.reward for traj in sampled])),
                 "rejected": rejected,
                 "wait_seconds": waited,

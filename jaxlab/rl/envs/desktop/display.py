@@ -272,28 +272,31 @@ def to_xdotool_args(gesture: Gesture) -> list[str]:
         case Move(at):
             return _move_args(at)
         case Click(at, button, times, held_keys):
-            press = ["click", "--repeat", str(times), "--delay", "40", _BUTTONS[button]]
-            return _with_keys_held(held_keys, [*_move_args(at), *press])
+            click = ["click", "--repeat", str(times), "--delay", "40", _BUTTONS[button]]
+            return _with_keys_held(held_keys, _move_args(at) + click)
         case ButtonDown(at, button):
-            return [*_move_args(at), "mousedown", _BUTTONS[button]]
+            return _move_args(at) + ["mousedown", _BUTTONS[button]]
         case ButtonUp(at, button):
-            return [*_move_args(at), "mouseup", _BUTTONS[button]]
+            return _move_args(at) + ["mouseup", _BUTTONS[button]]
         case Drag(path, button, held_keys):
             return _with_keys_held(held_keys, _drag_args(path, _BUTTONS[button]))
         case Scroll(at, down, right, held_keys):
-            scrolls = []
-            for notches, (backward, forward) in ((down, "45"), (right, "67")):
-                if notches:
-                    wheel = forward if notches > 0 else backward
-                    scrolls += ["click", "--repeat", str(abs(notches))]
-                    scrolls += ["--delay", "10", wheel]
-            return _with_keys_held(held_keys, [*_move_args(at), *scrolls])
+            # X reports each direction of the wheel as a button.
+            vertical = _wheel_args(down, backward="4", forward="5")
+            horizontal = _wheel_args(right, backward="6", forward="7")
+            return _with_keys_held(held_keys, _move_args(at) + vertical + horizontal)
         case Press(keys, times, seconds):
-            once = [w for key in keys for w in ("keydown", key)]
-            once += ["sleep", str(seconds)] if seconds else []
-            once += [w for key in reversed(keys) for w in ("keyup", key)]
-            return once * times
+            pause = ["sleep", str(seconds)] if seconds else []
+            return _with_keys_held(keys, pause) * times
     return []
+
+
+def _wheel_args(notches: int, backward: str, forward: str) -> list[str]:
+    """Returns a click per notch, of the button `backward` if `notches` is negative."""
+    if not notches:
+        return []
+    button = forward if notches > 0 else backward
+    return ["click", "--repeat", str(abs(notches)), "--delay", "10", button]
 
 
 def _find_non_ascii(text: str) -> set[str]:

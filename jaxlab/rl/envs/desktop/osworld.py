@@ -138,59 +138,72 @@ def to_pyautogui(gesture: Gesture) -> str:
         case Ask():
             return "FAIL"
         case Move(at):
-            return _format_calls(("moveTo", *at))
+            calls = [_format_call("moveTo", *at)]
         case Click(at, button, times, held):
-            options = {"clicks": times, "interval": 0.1, **_button_kwargs(button)}
-            click = "click", *(at or ()), options
-            return _format_calls(*_with_keys_held(held, click))
+            click = _format_button_call("click", at, button, clicks=times, interval=0.1)
+            calls = _with_keys_held(held, [click])
         case ButtonDown(at, button):
-            return _format_calls(("mouseDown", *(at or ()), _button_kwargs(button)))
+            calls = [_format_button_call("mouseDown", at, button)]
         case ButtonUp(at, button):
-            return _format_calls(("mouseUp", *(at or ()), _button_kwargs(button)))
+            calls = [_format_button_call("mouseUp", at, button)]
         case Drag(path, button, held):
-            drag = _drag_calls(path, _button_kwargs(button))
-            return _format_calls(*_with_keys_held(held, *drag))
+            calls = _with_keys_held(held, _drag_calls(path, button))
         case Scroll(at, down, right, held):
-            scrolls = [("scroll", -down)] * bool(down)
-            scrolls += [("hscroll", right)] * bool(right)
-            move = [] if at is None else [("moveTo", *at)]
-            return _format_calls(*_with_keys_held(held, *move, *scrolls))
+            calls = _with_keys_held(held, _scroll_calls(at, down, right))
         case Press(keys, times, seconds):
-            pause = [("sleep", seconds)] if seconds else []
-            return _format_calls(*_with_keys_held(keys, *pause) * times)
+            pause = [f"time.sleep({seconds!r})"] if seconds else []
+            calls = _with_keys_held(keys, pause) * times
         case Type(text):
-            return _format_calls(("typewrite", text))
+            calls = [_format_call("typewrite", text)]
         case Wait(seconds):
-            return _format_calls(("sleep", seconds))
-    return "WAIT"
+            calls = [f"time.sleep({seconds!r})"]
+        case _:
+            return "WAIT"
+    return "; ".join(calls)
 
 
-def _button_kwargs(name: str) -> dict[str, str]:
-    if name in ("back", "forward"):
-        raise ValueError(f"OSWorld has no button {name!r}; use left, middle or right")
-    return {"button": name}
+def _drag_calls(path: Sequence[Point], button: str) -> list[str]:
+    calls = []
+    if len(path) != 1:  # with a single point, the drag starts where the pointer is
+        calls.append(_format_call("moveTo", *path[0]))
+        path = path[1:]
+    calls.append(_format_button_call("mouseDown", None, button))
+    for point in path:
+        calls.append(_format_call("moveTo", *point, duration=0.3))
+    calls.append(_format_button_call("mouseUp", None, button))
+    return calls
 
 
-def _drag_calls(path: Sequence[Point], button: dict[str, str]) -> list[tuple[Any, ...]]:
-    first = [] if len(path) == 1 else [("moveTo", *path[0])]
-    moves = [("moveTo", *at, {"duration": 0.3}) for at in path[len(first) :]]
-    return [*first, ("mouseDown", button), *moves, ("mouseUp", button)]
+def _scroll_calls(at: Point | None, down: int, right: int) -> list[str]:
+    calls = []
+    if at is not None:
+        calls.append(_format_call("moveTo", *at))
+    if down:
+        calls.append(_format_call("scroll", -down))  # positive is up in pyautogui
+    if right:
+        calls.append(_format_call("hscroll", right))
+    return calls
 
 
-def _with_keys_held(
-    keys: Sequence[str], *calls: tuple[Any, ...]
-) -> list[tuple[Any, ...]]:
+def _with_keys_held(keys: Sequence[str], calls: list[str]) -> list[str]:
     names = [to_common_name(key) for key in keys]
-    down = [("keyDown", name) for name in names]
-    return [*down, *calls, *(("keyUp", name) for name in reversed(names))]
+    presses = [_format_call("keyDown", name) for name in names]
+    releases = [_format_call("keyUp", name) for name in reversed(names)]
+    return presses + calls + releases
 
 
-def _format_calls(*calls: tuple[Any, ...]) -> str:
-    """Formats (name, *args) tuples as Python; a trailing dict holds the keywords."""
-    statements = []
-    for name, *args in calls:
-        kwargs = args.pop() if args and isinstance(args[-1], dict) else {}
-        formatted = [*map(repr, args), *(f"{k}={v!r}" for k, v in kwargs.items())]
-        module = "time" if name == "sleep" else "pyautogui"
-        statements.append(f"{module}.{name}({', '.join(formatted)})")
-    return "; ".join(statements)
+def _format_button_call(
+    function: str, at: Point | None, button: str, **kwargs: object
+) -> str:
+    """Formats a call that uses a mouse button, at the pointer if `at` is None."""
+    if button in ("back", "forward"):
+        raise ValueError(f"OSWorld has no button {button!r}; use left, middle or right")
+    position = at or ()
+    return _format_call(function, *position, **kwargs, button=button)
+
+
+def _format_call(function: str, *args: object, **kwargs: object) -> str:
+    """Formats a call of a pyautogui function as Python."""
+    arguments = [repr(arg) for arg in args]
+    arguments += [f"{name}={value!r}" for name, value in kwargs.items()]
+    return f"pyautogui.{function}({', '.join(arguments)})"
