@@ -405,21 +405,32 @@ def _measure(context: Context, number: int, arm: str) -> Json:
     plan = preregistration.read_plan(workspace, number)
     runs = plan["runs"][arm]
     values = analysis.metric_by_arm(workspace, plan)[arm]
-    rows = [row for run in runs for row in analysis.read_metrics(workspace, run)]
-    results = [analysis.read_result(workspace, run) or {} for run in runs]
+    rows = []
+    results = []
+    for run in runs:
+        rows += analysis.read_metrics(workspace, run)
+        results.append(analysis.read_result(workspace, run) or {})
+    mean = float(values.mean())  # NaN if any run failed
+    step_times = [row[STEP_TIME] for row in rows if STEP_TIME in row]
+    run_times = [result.get("seconds", 0.0) for result in results]
     summary = {
         "status": "done",
-        "score": float(values.mean()) if math.isfinite(values.mean()) else None,
-        "values": [*map(analysis.round_metric, values)],
-        "step_seconds": _median([row[STEP_TIME] for row in rows if STEP_TIME in row]),
-        "run_seconds": _median([result.get("seconds", 0.0) for result in results]),
+        "score": mean if math.isfinite(mean) else None,
+        "values": [analysis.round_metric(value) for value in values],
+        "step_seconds": _median(step_times),
+        "run_seconds": _median(run_times),
     }
+    # The first run that failed gives the arm its status.
     for run, result in zip(runs, results, strict=True):
-        if (status := analysis.run_status(workspace, plan, run)) != "done":
-            names = ", ".join(sorted({name for row in rows for name in row}))
-            reason = result.get("reason") or f"no finite {plan['metric']} among {names}"
-            error = f"{reason}; see runs/{run}/stdout.log in the workspace"
-            return summary | {"status": status, "error": error}
+        status = analysis.run_status(workspace, plan, run)
+        if status == "done":
+            continue
+        reason = result.get("reason")
+        if not reason:
+            logged = sorted({name for row in rows for name in row})
+            reason = f"no finite {plan['metric']} among {', '.join(logged)}"
+        error = f"{reason}; see runs/{run}/stdout.log in the workspace"
+        return summary | {"status": status, "error": error}
     return summary
 
 

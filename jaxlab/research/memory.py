@@ -149,24 +149,33 @@ def summarize_study(root: str | Path) -> dict[str, Any]:
     folder = require_local(root, "--past").resolve()
     events = read_journal(folder / "journal.jsonl")
     study = fold_events(events)
-    ws = Workspace(folder)
-    done = [r for r, status in study.runs.items() if status == "done"]
-    done += [
-        r["id"] for r in study.options.get("taken_over", ()) if r["id"] not in done
-    ]
-    runs = [ws.run_ref(run) for run in done if ws.exists(f"runs/{run}/result.json")]
-    past = study.options.get("past", ())
+    workspace = Workspace(folder)
     origin = {"study": str(folder)}
-    tries = [row for earlier in past for row in earlier.get("tries", ())]
-    tries += [origin | dataclasses.asdict(x) for x in fold_attempts(events)]
+
+    own_runs = [run for run, status in study.runs.items() if status == "done"]
+    imported_runs = [run["id"] for run in study.options.get("taken_over", ())]
+    inherited_runs = [run for run in imported_runs if run not in own_runs]
+    run_refs = []
+    for run in own_runs + inherited_runs:
+        if workspace.exists(f"runs/{run}/result.json"):
+            run_refs.append(workspace.run_ref(run).json())
+
+    inherited_notes = []
+    tries = []
+    for earlier in study.options.get("past", ()):
+        inherited_notes += _list_notes(earlier)
+        tries += earlier.get("tries", ())
+    for attempt in fold_attempts(events):
+        tries.append(origin | dataclasses.asdict(attempt))
+
     return {
         "study": str(folder),
         "question": study.question,
         "ended": (study.finished or {}).get("code"),
         "notes": [origin | entry for entry in study.notes],
-        "inherited_notes": [n for earlier in past for n in _list_notes(earlier)],
+        "inherited_notes": inherited_notes,
         "tries": tries,
-        "runs": [ref.json() for ref in runs],
+        "runs": run_refs,
     }
 
 

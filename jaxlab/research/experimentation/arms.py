@@ -199,30 +199,39 @@ def _rescoring_spec(
 ) -> dict[str, Any]:
     """Returns the `score` stage of a language model; see `jaxlab.inference.scoring`."""
     code = resolved.get("code", "")
-    original = []
-    changed = []
-    if snapshot := resolved.get("snapshot"):
-        trees = folder.parent.parent / patches.SNAPSHOT, tree
-        original, changed = (
-            import_prefix(snapshot | {"tree": str(t)}, False) for t in trees
-        )
+    snapshot = resolved.get("snapshot")
+    # The scorer runs the original code. Only its child, which computes the logits, runs
+    # the arm's. Each gets an argv prefix that selects its code.
+    scorer_prefix = []
+    model_prefix = []
+    if snapshot:
+        original_tree = folder.parent.parent / patches.SNAPSHOT
+        original = snapshot | {"tree": str(original_tree)}
+        changed = snapshot | {"tree": str(tree)}
+        scorer_prefix = import_prefix(original, is_program=False)
+        model_prefix = import_prefix(changed, is_program=False)
     elif tree:
         inputs = untracked.link_untracked(Path(resolved["change"]["root"]), tree)
-        paths = filter(os.path.isabs, [code, *_iter_strings(resolved["config"])])
-        inputs += [package.PACKAGE, *map(Path, paths)]
-        changed = patches.sandboxed_command([], tree, folder / "work", inputs)
-    flags = ["--holdout"] if "holdout" in resolved else []
-    scorer = [*package.jaxlab_command()[:-1], "jaxlab.inference.scoring", *flags]
-    command = [*original, *scorer, str(folder), code, *changed]
-    rows = {
-        "path": str(folder / "blocks.json"),
-        "metric": "eval/loss",
-        "required": True,
-    }
-    return {
-        "score": {"command": command, "cwd": str(CHECKOUT)},
-        "rows": rows if flags else None,
-    }
+        inputs.append(package.PACKAGE)
+        if os.path.isabs(code):
+            inputs.append(Path(code))
+        inputs += _absolute_paths(resolved["config"])
+        model_prefix = patches.sandboxed_command(
+            command=[], tree=tree, folder=folder / "work", readable=inputs
+        )
+
+    run_module = package.jaxlab_command()[:-1]  # up to `-m`
+    command = scorer_prefix + run_module + ["jaxlab.inference.scoring"]
+    rows = None
+    if "holdout" in resolved:
+        command.append("--holdout")
+        rows = {
+            "path": str(folder / "blocks.json"),
+            "metric": "eval/loss",
+            "required": True,
+        }
+    command += [str(folder), code, *model_prefix]
+    return {"score": {"command": command, "cwd": str(CHECKOUT)}, "rows": rows}
 
 
 def _launch_in_copy(
@@ -238,42 +247,80 @@ def _launch_in_copy(
     """
     project = resolved.get("snapshot") or resolved.get("change") or {"root": "/"}
     root = Path(project["root"])
-    work = folder / "work"
+    program = resolved.get("program")
     sandboxed = tree is not None and "snapshot" not in resolved
-    inputs = untracked.link_untracked(root, tree) if tree and sandboxed else []
-    if program := resolved.get("program"):
-        name = Path(program["file"]).relative_to(project.get("tree", root))
-        file = (tree or root) / name
-        live = (root / name).parent
-        program = program | {"file": str(file)}
-        external_programs.remove_stale_bytecode(file)
-        launch = external_programs.program_launch_spec(program, config, folder)
-        launch["links"] = (
-            {} if program["cwd"] else external_programs.input_links(file, live)
-        )
-        if "hash" in project:  # under the verbs, relative paths reach the whole tree
-            launch |= {"links": {}, "tree_links": external_programs.folder_links(file)}
-        inputs += [live / path for path in external_programs.data_paths(file)]
+    sandbox_tree = tree if sandboxed else None
+    inputs = []  # the paths that the sandbox lets the run read
+    if sandbox_tree:
+        inputs += untracked.link_untracked(root, sandbox_tree)
+
+    if program:
+        launch, data = _launch_program(program, project, config, folder, tree)
+        inputs += data
     else:
-        if tree and sandboxed and trainer != TRAINER:  # jaxlab's is on PYTHONPATH
-            trainer = tree / trainer.relative_to(root)
-        command = [*trainer_command(trainer), str(folder / "run.json")]
-        command += ["--code", resolved["code"]] if "code" in resolved else []
+        if sandbox_tree and trainer != TRAINER:  # jaxlab's is on PYTHONPATH
+            trainer = sandbox_tree / trainer.relative_to(root)
+        launch = _launch_trainer(resolved, trainer, folder, sandbox_tree)
         inputs += [folder / "run.json", Path(resolved.get("code", os.devnull))]
-        command += ["--out", str(work if sandboxed else folder)]
-        launch = {"command": command, "cwd": str(tree if sandboxed else CHECKOUT)}
-        if sandboxed:
-            metrics = str(work / "metrics.jsonl")
-            launch["reads"] = {"path": metrics, "kind": "jsonl", "metric": ""}
     if tree is None:
         return launch
+
     is_script = bool(program) or trainer != TRAINER
-    prefix = import_prefix({"root": str(root), "tree": str(tree)}, is_script)
+    prefix = import_prefix({"root": str(root), "tree": str(tree)}, is_program=is_script)
     command = [*prefix, *launch["command"]]
     if sandboxed:
-        inputs += [Path(v) for v in _iter_strings(config) if os.path.isabs(v)]
-        command = patches.sandboxed_command(command, tree, work, inputs)
+        inputs += _absolute_paths(config)
+        command = patches.sandboxed_command(
+            command, tree=tree, folder=folder / "work", readable=inputs
+        )
     return launch | {"command": command, "sandboxed": sandboxed}
+
+
+def _launch_program(
+    program: dict[str, Any],
+    project: Mapping[str, Any],
+    config: dict[str, Any],
+    folder: Path,
+    tree: Path | None,
+) -> tuple[dict[str, Any], list[Path]]:
+    """Returns an external program's launch settings, and the paths of its data."""
+    root = Path(project["root"])
+    relative_file = Path(program["file"]).relative_to(project.get("tree", root))
+    file = (tree or root) / relative_file
+    live_folder = (root / relative_file).parent  # in the working tree, not in its copy
+    external_programs.remove_stale_bytecode(file)
+    program = program | {"file": str(file)}
+    launch = external_programs.program_launch_spec(program, config, folder)
+    launch["links"] = {}
+    if "hash" in project:  # under the verbs, relative paths reach the whole tree
+        launch["tree_links"] = external_programs.folder_links(file)
+    elif not program["cwd"]:
+        launch["links"] = external_programs.input_links(file, live_folder)
+    data = [live_folder / path for path in external_programs.data_paths(file)]
+    return launch, data
+
+
+def _launch_trainer(
+    resolved: Mapping[str, Any], trainer: Path, folder: Path, sandbox_tree: Path | None
+) -> dict[str, Any]:
+    """Returns a trainer's launch settings; `sandbox_tree` is its copy, if sandboxed."""
+    command = [*trainer_command(trainer), str(folder / "run.json")]
+    if "code" in resolved:
+        command += ["--code", resolved["code"]]
+    if sandbox_tree is None:
+        return {"command": command + ["--out", str(folder)], "cwd": str(CHECKOUT)}
+    # It can write only to `work/`, so the worker has to fetch the metrics from there.
+    work = folder / "work"
+    return {
+        "command": command + ["--out", str(work)],
+        "cwd": str(sandbox_tree),
+        "reads": {"path": str(work / "metrics.jsonl"), "kind": "jsonl", "metric": ""},
+    }
+
+
+def _absolute_paths(config: Mapping[str, Any]) -> list[Path]:
+    """Returns the config's strings that are absolute paths."""
+    return [Path(text) for text in _iter_strings(config) if os.path.isabs(text)]
 
 
 def _iter_strings(value: object) -> Iterator[str]:

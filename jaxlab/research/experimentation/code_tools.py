@@ -4,6 +4,7 @@ An arm uses a patch through the override `patch`; see `patching.patches`.
 """
 
 import shutil
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -73,51 +74,84 @@ def propose_patch(
         of: TOML file of an external program; empty: the study's only one, or jaxlab.
         parent: ID of an earlier patch to apply this one on top of.
     """
-    root, protected = find_project(context, of or _only_program(context))
-    is_editable = (
-        patches.editable(protected) if arms.is_current(context.options) else None
-    )
-    if bool(edits) == bool(diff.strip()):
-        raise ToolError("give either edits or a diff")
-    if not 10 <= len(why := " ".join(why.split())) <= 400:
-        raise ToolError("why takes a sentence, of 400 letters at most")
-    if parent:
-        if not context.workspace.exists(path := f"patches/{parent}.patch"):
-            raise ToolError(f"there is no patch {parent!r} to build on")
-        inherited = context.workspace.read_text(path)
-        diff = stacking.stack_patch(root, inherited, edits, diff, is_editable)
-    elif not diff.strip():
-        diff = patches.edits_to_diff(root, edits)
-    diff = diff if diff.endswith("\n") else diff + "\n"
-    changed = patches.validate_patch(diff, protected)
-    patch_id = patches.patch_hash(diff)
     workspace = context.workspace
+    root, protected = find_project(context, of or _only_program(context))
+    is_editable = None
+    if arms.is_current(context.options):
+        is_editable = patches.editable(protected)
+    has_diff = bool(diff.strip())
+    if bool(edits) == has_diff:
+        raise ToolError("give either edits or a diff")
+    why = " ".join(why.split())
+    if not 10 <= len(why) <= 400:
+        raise ToolError("why takes a sentence, of 400 letters at most")
+
+    if parent:
+        parent_path = f"patches/{parent}.patch"
+        if not workspace.exists(parent_path):
+            raise ToolError(f"there is no patch {parent!r} to build on")
+        inherited = workspace.read_text(parent_path)
+        diff = stacking.stack_patch(root, inherited, edits, diff, is_editable)
+    elif not has_diff:
+        diff = patches.edits_to_diff(root, edits)
+    if not diff.endswith("\n"):
+        diff += "\n"
+    changed = patches.validate_patch(diff, protected)
+    _check_test_names(root, tests)
+
+    patch_id = patches.patch_hash(diff)
+    diff_path = f"patches/{patch_id}.patch"
+    record_path = f"patches/{patch_id}.json"
+    workspace.write_text(diff_path, diff)
+    # A record means that the tests have passed, so a replay does not run them again.
+    recorded_study = context.options.get("recorded")
+    if recorded_study:
+        recorded_file = Path(recorded_study, record_path)
+        if recorded_file.exists():
+            workspace.write_bytes(record_path, recorded_file.read_bytes())
+    if not workspace.exists(record_path):
+        _test_patch(context, patch_id, root, tests, is_editable)
+        record = {"id": patch_id, "why": why, "tests": tests}
+        workspace.write_json(record_path, record | changed)
+
+    record = workspace.read_json(record_path)
+    summary = {"patch": patch_id, "files": record["files"], "tests": record["tests"]}
+    return Result(summary, (workspace.ref(diff_path), workspace.ref(record_path)))
+
+
+def _check_test_names(root: Path, tests: list[str]) -> None:
+    """Raises `ToolError` if a test is unknown, or none is named though some exist."""
     files = patches.project_files(root)
-    if unknown := [t for t in tests if t.partition("::")[0] not in files]:
-        raise ToolError(f"there is no test {unknown[0]!r}; read_code lists the files")
+    for test in tests:
+        file = test.partition("::")[0]
+        if file not in files:
+            raise ToolError(f"there is no test {test!r}; read_code lists the files")
     if not tests and any(patches.is_test(name) for name in files):
         raise ToolError("name the project's tests that cover the change")
-    workspace.write_text(f"patches/{patch_id}.patch", diff)
-    path = f"patches/{patch_id}.json"
-    if (recorded := context.options.get("recorded")) and Path(recorded, path).exists():
-        workspace.write_bytes(path, Path(recorded, path).read_bytes())
-    if not workspace.exists(path):
-        env = environment.run_environment(context.options | {"pass_env": ()})
-        call_hash = patches.patch_hash(context.call)
-        tree = patches.ensure_tree(workspace, patch_id, root, call_hash, is_editable)
-        data = untracked.link_untracked(root, tree)
-        try:
-            failure = patches.run_tests(tree, tests, env, data) if tests else None
-        finally:
-            shutil.rmtree(tree)
-        if failure:
-            raise ToolError(f"the tests fail with this patch: {failure}")
-        record = {"id": patch_id, "why": why, "tests": tests}
-        workspace.write_json(path, record | changed)
-    record = workspace.read_json(path)
-    refs = [workspace.ref(f"patches/{patch_id}.{end}") for end in ("patch", "json")]
-    summary = {"patch": patch_id, "files": record["files"], "tests": record["tests"]}
-    return Result(summary, tuple(refs))
+
+
+def _test_patch(
+    context: Context,
+    patch_id: str,
+    root: Path,
+    tests: list[str],
+    is_editable: Callable[[str], bool] | None,
+) -> None:
+    """Runs `tests` in a temporary, patched copy; raises `ToolError` if they fail."""
+    # The tests run the model's code, so they get none of the user's `pass_env`.
+    env = environment.run_environment(context.options | {"pass_env": ()})
+    # The copy is named after this call, so that no run uses it when it is removed.
+    call_hash = patches.patch_hash(context.call)
+    tree = patches.ensure_tree(
+        context.workspace, patch_id, root, code=call_hash, is_editable=is_editable
+    )
+    data = untracked.link_untracked(root, tree)
+    try:
+        failure = patches.run_tests(tree, tests, env, data) if tests else None
+    finally:
+        shutil.rmtree(tree)
+    if failure:
+        raise ToolError(f"the tests fail with this patch: {failure}")
 
 
 def _only_program(context: Context) -> str:

@@ -95,14 +95,21 @@ def import_prefix(snapshot: Mapping[str, str], is_program: bool) -> list[str]:
     """
     root = Path(snapshot["root"])
     tree = Path(snapshot["tree"])
-    inherited = [*filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))]
-    paths = [Path(path).resolve() for path in (*inherited, *sys.path) if path]
-    moved = [tree / p.relative_to(root) for p in paths if p.is_relative_to(root)]
-    ours = [str(path) for path in (*moved, tree, tree / "src") if path.is_dir()]
-    search = os.pathsep.join(dict.fromkeys([*ours, *inherited]))
-    # The trainer starts in the working tree, which `python -m` would search first.
-    return [
-        "env",
-        f"PYTHONPATH={search}",
-        *([] if is_program else ["PYTHONSAFEPATH=1"]),
-    ]
+    python_path = os.environ.get("PYTHONPATH", "")
+    inherited = [entry for entry in python_path.split(os.pathsep) if entry]
+    # Each folder of the project that Python searches is preceded by its copy.
+    copies = []
+    for entry in inherited + sys.path:
+        if not entry:
+            continue
+        path = Path(entry).resolve()
+        if path.is_relative_to(root):
+            copies.append(tree / path.relative_to(root))
+    copies += [tree, tree / "src"]
+    existing = [str(path) for path in copies if path.is_dir()]
+    search_path = os.pathsep.join(dict.fromkeys(existing + inherited))
+    prefix = ["env", f"PYTHONPATH={search_path}"]
+    if not is_program:
+        # The trainer starts in the working tree, which `python -m` would search first.
+        prefix.append("PYTHONSAFEPATH=1")
+    return prefix

@@ -32,7 +32,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any, BinaryIO, Protocol, runtime_checkable
+from typing import Any, BinaryIO, NamedTuple, Protocol, runtime_checkable
 
 GRACE_SECONDS = 10.0  # seconds between SIGTERM, on which a trainer saves, and SIGKILL
 _PR_SET_PDEATHSIG = 1
@@ -65,6 +65,65 @@ def start(
 _start_process = start
 
 
+class _StageResult(NamedTuple):
+    """The outcome of one command of a run."""
+
+    rc: int
+    verdict: tuple[str, str] | None
+    """The status and reason, if the command exceeded a limit or could not start."""
+    log_offset: int
+    """Where the command's output starts in `stdout.log`."""
+
+
+class _StageRunner:
+    """Runs a run's commands, which share its limits on wall time, memory and disk."""
+
+    def __init__(
+        self, folder: Path, limits: dict[str, Any], signals: list[int]
+    ) -> None:
+        self.peak_memory = 0
+        self._folder = folder
+        self._limits = limits
+        self._signals = signals
+        self._started = time.monotonic()
+        self._copied_bytes = _disk_usage(folder / "tree")  # the run did not write these
+
+    def run(self, stage: dict[str, Any], start: Callable[..., Any]) -> _StageResult:
+        """Runs the `command` of `stage`, and then ends all processes that it left."""
+        os.environ["PWD"] = stage["cwd"]
+        apply_limits = functools.partial(_apply_limits, self._limits)
+        try:
+            with (
+                _linked(self._folder / "work", stage.get("links", {})),
+                open(self._folder / "stdout.log", "ab") as log,
+            ):
+                log_offset = log.tell()
+                child = start(stage["command"], stage["cwd"], log, apply_limits)
+                verdict = self._watch(child)
+                rc = _terminate_all(child)
+                return _StageResult(rc=rc, verdict=verdict, log_offset=log_offset)
+        except OSError as error:
+            verdict = "failed", f"cannot start: {error}"
+            return _StageResult(rc=127, verdict=verdict, log_offset=0)
+
+    def _watch(self, child: _Child) -> tuple[str, str] | None:
+        """Waits for the child's exit, a signal, or an exceeded limit's verdict."""
+        interval = 0.01  # short at first, so that a brief run is also measured
+        while _wait(child, interval) is None and not self._signals:
+            memory = sum(_descendants(child).values())
+            self.peak_memory = max(self.peak_memory, memory)
+            verdict = _check_limits(
+                self._limits,
+                seconds=time.monotonic() - self._started,
+                memory=self.peak_memory,
+                disk=_disk_usage(self._folder) - self._copied_bytes,
+            )
+            if verdict:
+                return verdict
+            interval = min(2 * interval, 0.5)
+        return None
+
+
 def main(folder: Path, start: Callable[..., Any] = start) -> None:
     """Runs the command in `spec.json` with `start`, and writes `result.json`.
 
@@ -77,69 +136,75 @@ def main(folder: Path, start: Callable[..., Any] = start) -> None:
         return
     write_process_file(folder, os.getpid(), _start_ticks())
     spec = json.loads((folder / "spec.json").read_text())
-    signals: list[int] = []
-    for signum in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-        signal.signal(signum, lambda got, _: signals.append(got))
-    limits = spec["limits"]
+    signals = _catch_stop_signals()
     started = time.time()
-    clock = time.monotonic()
-    os.environ.update(spec.get("gpus", {}) | spec.get("variables", {}))
-    for name in spec.get("unset", ()):
-        os.environ.pop(name, None)
+    runner = _StageRunner(folder, spec["limits"], signals)
+    _set_environment(spec)
     _prctl(_PR_SET_CHILD_SUBREAPER, 1)  # orphans and daemons remain its descendants
-    peak = 0
     reads = spec.get("reads")
-    work = folder / "work"
-    copied = _list_files(folder / "tree")
-    copied_bytes = _disk_usage(folder / "tree")
+    copied_files = _list_files(folder / "tree")
+    extra: dict[str, Any] = {}
 
-    def execute(
-        stage: dict[str, Any], start: Callable[..., Any]
-    ) -> tuple[int, tuple[str, str] | None, int]:
-        nonlocal peak
-        os.environ["PWD"] = stage["cwd"]
-        try:
-            with _linked(work, stage.get("links", {})), open(log_path, "ab") as log:
-                offset = log.tell()
-                verdict = None
-                wait = 0.01
-                confine = functools.partial(_apply_limits, limits)
-                child = start(stage["command"], stage["cwd"], log, confine)
-                while not verdict and _wait(child, wait) is None and not signals:
-                    peak = max(peak, sum(_descendants(child).values()))
-                    wait = min(2 * wait, 0.5)
-                    seconds = time.monotonic() - clock
-                    disk = _disk_usage(folder) - copied_bytes
-                    verdict = _check_limits(limits, seconds, peak, disk)
-                return _terminate_all(child), verdict, offset
-        except OSError as error:
-            return 127, ("failed", f"cannot start: {error}"), 0
-
-    log_path = folder / "stdout.log"
-    with _linked(work, spec.get("tree_links", {})):
-        rc, verdict, log_offset = execute(spec, start)
-        extra: dict[str, Any] = {}
+    with _linked(folder / "work", spec.get("tree_links", {})):
+        stage = runner.run(spec, start)
+        # Read before scoring, which replaces the program's own metrics.
         if reads and reads["metric"]:
-            outputs = {log_path: "output", Path(reads["path"]): reads["kind"]}
-            extra["budget"] = _load_parsers()["read_budget"](spec["config"], outputs)
-        if "score" in spec and not (rc or verdict or signals):
-            _prepare_scoring(folder, spec, copied)
-            rc, verdict, log_offset = execute(spec["score"], _start_process)
+            extra["budget"] = _read_budget(folder, spec)
+        succeeded = stage.rc == 0 and not stage.verdict and not signals
+        if succeeded and "score" in spec:
+            _prepare_scoring(folder, spec, copied_files)
+            # The caller's `start` may be one that can only fork a trainer.
+            stage = runner.run(spec["score"], _start_process)
+    verdict = stage.verdict
     if signals:
         verdict = "cancelled", f"stopped by {signal.Signals(signals[0]).name}"
     usage = resource.getrusage(resource.RUSAGE_CHILDREN)
-    peak = max(peak, usage.ru_maxrss * 1024)
-    metrics_status = _convert_metrics(folder, reads, log_offset) if reads else None
-    _remove_unchanged(folder / "tree", copied)
-    redact_logs(folder, spec)
-    status, reason = verdict or classify_exit(folder, spec, rc, metrics_status)
+
+    metrics_status = None
+    if reads:
+        metrics_status = _convert_metrics(folder, reads, stage.log_offset)
+    _remove_unchanged(folder / "tree", copied_files)
+    redact_logs(folder, spec)  # first, since the reason may quote the log
+    status, reason = verdict or classify_exit(folder, spec, stage.rc, metrics_status)
     if status == "done" and spec.get("rows"):
         status, reason, extra["row_scores"] = _convert_rows(folder, spec["rows"])
-    cpu = usage.ru_utime + usage.ru_stime
-    write_result(folder, spec, started, status, reason, rc, peak, cpu, **extra)
+    write_result(
+        folder,
+        spec,
+        started=started,
+        status=status,
+        reason=reason,
+        rc=stage.rc,
+        # Polling can miss a brief peak. The kernel's maximum is in KiB.
+        peak=max(runner.peak_memory, usage.ru_maxrss * 1024),
+        cpu=usage.ru_utime + usage.ru_stime,
+        **extra,
+    )
     if status == "done" and not spec.get("keep_checkpoints"):
-        for parent in (folder, work):
+        for parent in (folder, folder / "work"):
             shutil.rmtree(parent / "checkpoints", ignore_errors=True)
+
+
+def _catch_stop_signals() -> list[int]:
+    """Returns a list to which each later SIGTERM, SIGINT or SIGHUP is appended."""
+    signals: list[int] = []
+    for signum in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+        signal.signal(signum, lambda received, _: signals.append(received))
+    return signals
+
+
+def _set_environment(spec: dict[str, Any]) -> None:
+    """Sets this process's environment variables, which the commands inherit."""
+    os.environ.update(spec.get("gpus", {}) | spec.get("variables", {}))
+    for name in spec.get("unset", ()):
+        os.environ.pop(name, None)
+
+
+def _read_budget(folder: Path, spec: dict[str, Any]) -> Any:
+    """Returns the result's `budget`, from a program's log and its file of metrics."""
+    reads = spec["reads"]
+    outputs = {folder / "stdout.log": "output", Path(reads["path"]): reads["kind"]}
+    return _load_parsers()["read_budget"](spec["config"], outputs)
 
 
 @functools.cache

@@ -7,6 +7,7 @@ family-wise error rate.
 """
 
 import functools
+import itertools
 import math
 import re
 import tempfile
@@ -158,42 +159,54 @@ def _propose_main(
     context: Context, experiment: dict[str, Any], n: int, pilot: dict[str, Any]
 ) -> dict[str, Any]:
     values = analysis.metric_by_arm(context.workspace, pilot)
+    # A variance takes at least two finite results.
     usable = {arm: v for arm, v in values.items() if np.isfinite(v).sum() > 1}
     arms = [a for a in pilot["arms"] if a["name"] in usable]  # includes user amendments
     experiment = experiment | {"factors": pilot["factors"]}
     if len(arms) < 2:
         return _propose_lower_lr(context, experiment, n, pilot)
-    best = _best_arm(usable, experiment["direction"])
-    reference = experiment["reference"] if experiment["reference"] in usable else best
+    names = [arm["name"] for arm in arms]
+    reference = experiment["reference"]
+    if reference not in usable:
+        reference = _best_arm(usable, experiment["direction"])
     fraction = SWEEP_ALPHA_FRACTION if experiment["kind"] == "sweep" else 1.0
     alpha = experiment["alpha"] * fraction
-    if experiment["kind"] == "scale":
-        factors = {a["name"]: experiment["factors"][a["name"]] for a in arms}
+
+    is_scaling = experiment["kind"] == "scale"
+    if is_scaling:  # a slope has no minimum effect, and thus no power analysis
+        factors = {name: experiment["factors"][name] for name in names}
         weights = hypothesis_tests.trend_weights(factors)
         comparisons = [{"name": "slope", "weights": weights, "scale": "log"}]
         effect = 0.0
-        differences = []
+        sd = math.inf
     else:
-        comparisons = _comparisons_with(reference, [a["name"] for a in arms])
+        comparisons = _comparisons_with(reference, names)
         effect = experiment["min_effect"] or _default_min_effect(usable[reference])
-        paired = [usable[a] - usable[reference] for a in usable if a != reference]
-        differences = [d[np.isfinite(d)] for d in paired]
-    bounds = [hypothesis_tests.sd_bound(d) for d in differences if len(d) > 1]
-    sd = max(bounds, default=math.inf)
-    level = hypothesis_tests.look_levels([1, 2], alpha)[-1] / max(1, len(comparisons))
+        sd = _largest_sd_bound(usable, reference)
+    # The power is computed for the last of two looks, at Holm's strictest level.
+    last_look_level = hypothesis_tests.look_levels([1, 2], alpha)[-1]
+    level = last_look_level / max(1, len(comparisons))
+
     try:
         max_seeds = _max_seeds(context, len(arms), pilot)
     except QuestionError as error:  # a pilot alone answers nothing
         raise BudgetSpent(str(error)) from None
-    needed_seeds = power = None
+    needed_seeds = None
     if math.isfinite(sd):
-        needed_seeds = hypothesis_tests.sample_size(effect, sd, level, POWER, max_seeds)
-    n_seeds = needed_seeds or max_seeds
-    if experiment["kind"] == "scale":
+        needed_seeds = hypothesis_tests.sample_size(
+            effect, sd, alpha=level, target=POWER, most=max_seeds
+        )
+    if is_scaling:
         n_seeds = min(max_seeds, 6)
-    looks = [n_seeds] if n_seeds < 6 else [-(-n_seeds // 2), n_seeds]
+    else:
+        n_seeds = needed_seeds or max_seeds
+    looks = [n_seeds]
+    if n_seeds >= 6:
+        looks = [math.ceil(n_seeds / 2), n_seeds]
+    power = None
     if math.isfinite(sd) and effect:
-        power = hypothesis_tests.power(n_seeds, effect, sd, level)
+        power = hypothesis_tests.power(n_seeds, effect, sd, alpha=level)
+
     why = f"plan {n} was the pilot; {n_seeds} seeds"
     if needed_seeds is None and effect:
         why += " are all that the budget allows, fewer than the power asks for"
@@ -209,6 +222,19 @@ def _propose_main(
         "based_on": [f"plans/{n}.json"],
     }
     return {"next": "confirmatory", "why": why, "plan": plan}
+
+
+def _largest_sd_bound(values: Mapping[str, np.ndarray], reference: str) -> float:
+    """Bounds the s.d. of every arm's difference to `reference`; inf if unknown."""
+    bounds = []
+    for arm, arm_values in values.items():
+        if arm == reference:
+            continue
+        differences = arm_values - values[reference]
+        differences = differences[np.isfinite(differences)]
+        if len(differences) > 1:
+            bounds.append(hypothesis_tests.sd_bound(differences))
+    return max(bounds, default=math.inf)
 
 
 def _comparisons_with(reference: str, names: list[str]) -> list[dict[str, Any]]:
@@ -358,29 +384,59 @@ def _propose_amendment(
     if plan is None:
         raise QuestionError("there is no plan yet to amend")
     n, body = plan
-    arms = list(body["arms"])
-    factors = dict(body["factors"])
+    arms, factors = _amend_arms(context, experiment, n, body, request)
+    names = [arm["name"] for arm in arms]
+    if len(set(names)) < len(names) or len(names) < 2:
+        raise QuestionError("that leaves two arms of one name, or fewer than two")
+    changes: dict[str, Any] = {"arms": arms, "factors": factors}
+    if body["comparisons"]:
+        reference = body["comparisons"][0]["name"].partition("_vs_")[2]
+        baseline = reference if reference in names else names[0]
+        changes["comparisons"] = _comparisons_with(baseline, names)
+        # A baseline that is chosen when results are known needs fresh seeds.
+        if reference not in names and _has_results(context, body):
+            first = max(body["seeds"]) + 1
+            changes["seeds"] = list(range(first, first + len(body["seeds"])))
+    return {"next": "amend", "plan_number": n, "why": request, "changes": changes}
+
+
+def _amend_arms(
+    context: Context,
+    experiment: dict[str, Any],
+    n: int,
+    plan: dict[str, Any],
+    request: str,
+) -> tuple[list[dict[str, Any]], dict[str, Any]]:
+    """Returns the arms and factors of plan `n`, after a request to drop or add one."""
+    arms = list(plan["arms"])
+    factors = dict(plan["factors"])
+    # Drops a leading label, such as the ID of a message, and filler words.
     text = re.sub(r"^\S+: |,? (?:please|too|as well)\b", "", request).rstrip(".,!? ")
+    dropped = re.search(r"\bdrop\s+(.+)", text, re.IGNORECASE)
+    asks_to_add = re.search(r"\b(also|try|add)\b", text, re.IGNORECASE)
     listed = re.search(r"[\w.-]+\s*=.*", text)
-    if match := re.search(r"\bdrop\s+(.+)", text, re.IGNORECASE):
-        arms = [a for a in arms if a["name"] != match[1]]
-        if len(arms) == len(body["arms"]):
-            raise QuestionError(f"plan {n} has no arm {match[1]!r}")
-    elif re.search(r"\b(also|try|add)\b", text, re.IGNORECASE) and listed:
-        # Also rejects "also compare CONFIG with FIELD=VALUE" and "try 9 steps at x=1".
+    compared = re.search(r"\balso compare\s+(\S+)$", text, re.IGNORECASE)
+    if dropped:
+        arms = [arm for arm in arms if arm["name"] != dropped[1]]
+        if len(arms) == len(plan["arms"]):
+            raise QuestionError(f"plan {n} has no arm {dropped[1]!r}")
+    elif asks_to_add and listed:
+        # Given the whole text, `read_settings` rejects "also compare CONFIG with
+        # FIELD=VALUE" and "try 9 steps at x=1", whose first part would be ignored.
         has_more = re.search(r"\d|_|\bcompare\b", text[: listed.start()])
         settings = read_settings(text if has_more else listed[0])
         base = arms[-1] if experiment["reference"] is None else arms[0]
         fields = config_fields(base["config"], context)
-        overrides = {
-            resolve_field(k, fields, base["config"]): v for k, v in settings.items()
-        }
-        name = sanitize_name("+".join(setting_name(k, v) for k, v in overrides.items()))
+        overrides = {}
+        for word, value in settings.items():
+            overrides[resolve_field(word, fields, base["config"])] = value
+        labels = [setting_name(field, value) for field, value in overrides.items()]
+        name = sanitize_name("+".join(labels))
         arms.append(base | {"name": name, "overrides": base["overrides"] | overrides})
         if factors and len(overrides) == 1:
             factors[name] = next(iter(overrides.values()))
-    elif match := re.search(r"\balso compare\s+(\S+)$", text, re.IGNORECASE):
-        config = resolve_config(match[1], context)
+    elif compared:
+        config = resolve_config(compared[1], context)
         name = sanitize_name(config.rpartition("/")[2].removesuffix(".py"))
         arms.append({"name": name, "config": config, "overrides": {}})
     else:
@@ -388,20 +444,13 @@ def _propose_amendment(
             f"the rule policy does not understand {request[:80]!r}; it knows 'also try "
             "FIELD=VALUE', 'also compare CONFIG' and 'drop ARM'"
         )
-    names = [a["name"] for a in arms]
-    if len(set(names)) < len(names) or len(names) < 2:
-        raise QuestionError("that leaves two arms of one name, or fewer than two")
-    changes: dict[str, Any] = {"arms": arms, "factors": factors}
-    if body["comparisons"]:
-        reference = next(c["name"].partition("_vs_")[2] for c in body["comparisons"])
-        baseline = reference if reference in names else names[0]
-        changes["comparisons"] = _comparisons_with(baseline, names)
-        runs = [run for runs in body["runs"].values() for run in runs]
-        has_results = any(analysis.has_finished(context.workspace, run) for run in runs)
-        if reference not in names and has_results:  # the other arms' results are known
-            first = max(body["seeds"]) + 1
-            changes["seeds"] = list(range(first, first + len(body["seeds"])))
-    return {"next": "amend", "plan_number": n, "why": request, "changes": changes}
+    return arms, factors
+
+
+def _has_results(context: Context, plan: dict[str, Any]) -> bool:
+    """Returns whether any run of a plan has finished."""
+    runs = itertools.chain.from_iterable(plan["runs"].values())
+    return any(analysis.has_finished(context.workspace, run) for run in runs)
 
 
 TOOLS = (follow_up,)

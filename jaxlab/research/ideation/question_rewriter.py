@@ -126,43 +126,72 @@ def rewrite_question(
     text = " ".join(question.split())
     if OUT_OF_SCOPE.search(text.lower()):
         return None
-    spellings = {name: name for name in configs} | CONFIG_ALIASES
-    mentions = sorted(
-        (match.start(), name)
-        for words, name in spellings.items()
-        if (match := re.search(rf"\b{re.escape(words)}\b", text, re.IGNORECASE))
-    )
-    named = [*dict.fromkeys(name for _, name in mentions if name in configs)]
+    named_configs = _find_configs(text, configs)
     metric = " by time/tokens_per_second" if SPEED.search(text.lower()) else ""
     groups = [_normalize_settings(group) for group in GROUP.findall(text)]
-    high, text = strip_high_lr(GROUP.sub(" ", text).lower())
+    asks_for_high_lr, text = strip_high_lr(GROUP.sub(" ", text).lower())
     topics = find_topics(text)
-    if groups and not topics:
-        config = named[0] if named else default_config
-        unambiguous = len(named) < 2 and len(groups) < 3
-        return _format_comparison(config, groups) + metric if unambiguous else None
-    if len(groups) > 1 or any(t.field in group for t in topics for group in groups):
-        return None
     if not topics:
-        if len(named) == 2:
-            return f"does {named[0]} match {named[1]}{metric}"
-        return f"compare {', '.join(named)}{metric}" if len(named) > 2 else None
-    config = named[0] if named else topics[0].config or default_config
-    values = {n.rpartition(".")[2]: v for n, v in fields(configs[config]).items()}
-    if high and _is_number(values.get("lr")):
+        comparison = _compare_explicit(named_configs, groups, default_config)
+        return None if comparison is None else comparison + metric
+
+    # Beside a topic, FIELD=VALUE can only be a setting that all arms share.
+    if len(groups) > 1:
+        return None
+    if groups and any(topic.field in groups[0] for topic in topics):
+        return None
+    if named_configs:
+        config = named_configs[0]
+    else:
+        config = topics[0].config or default_config
+    values = _by_short_name(fields(configs[config]))
+    if asks_for_high_lr and _is_number(values.get("lr")):
         groups.append(f"lr={_format_value(3 * values['lr'])}")
+    common = ", ".join(groups)
+
     if read_negation and NEGATION.search(text) and topics[0].usual is not None:
         text = ASKS_FOR_VALUE.sub(" ", text)  # on against off, instead of a sweep
-    common = ", ".join(groups)
-    request = _scale_all(text, topics, values) or (
-        _vary_topic(text, topics[0], values) if len(topics) == 1 else None
-    )
+    request = _scale_all(text, topics, values)
+    if request is None and len(topics) == 1:
+        request = _vary_topic(text, topics[0], values)
     if request is None:
         return None
-    if isinstance(request, str):
-        return f"{request} of {config}{' with ' + common if common else ''}{metric}"
-    request = [", ".join(filter(None, (group, common))) for group in request]
-    return _format_comparison(config, request) + metric
+    if isinstance(request, str):  # a sweep
+        return f"{request} of {_format_arm(config, common)}{metric}"
+    arm_settings = [", ".join(filter(None, (own, common))) for own in request]
+    return _format_comparison(config, arm_settings) + metric
+
+
+def _find_configs(text: str, configs: Mapping[str, str]) -> list[str]:
+    """Returns the available configs that the text names, in order of appearance."""
+    spellings = {name: name for name in configs} | CONFIG_ALIASES
+    mentions = []
+    for words, name in spellings.items():
+        match = re.search(rf"\b{re.escape(words)}\b", text, re.IGNORECASE)
+        if match and name in configs:
+            mentions.append((match.start(), name))
+    return list(dict.fromkeys(name for _, name in sorted(mentions)))
+
+
+def _compare_explicit(
+    configs: list[str], groups: list[str], default_config: str
+) -> str | None:
+    """Returns the comparison of groups of settings, or else of configs, if clear."""
+    if groups:
+        if len(configs) > 1 or len(groups) > 2:
+            return None
+        config = configs[0] if configs else default_config
+        return _format_comparison(config, groups)
+    if len(configs) == 2:
+        return f"does {configs[0]} match {configs[1]}"
+    if len(configs) > 2:
+        return f"compare {', '.join(configs)}"
+    return None
+
+
+def _by_short_name(fields: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns a config's values by the last part of their names, as in `TOPICS`."""
+    return {name.rpartition(".")[2]: value for name, value in fields.items()}
 
 
 def suggest_question(
@@ -171,7 +200,7 @@ def suggest_question(
     """Suggests a parsable question about the first topic that `question` mentions."""
     if not (topics := find_topics(question.lower())):
         return None
-    values = {name.rpartition(".")[2]: value for name, value in fields().items()}
+    values = _by_short_name(fields())
     for topic in topics:
         request = _vary_topic("" if topic.values else "what", topic, values)
         if isinstance(request, str):
@@ -197,8 +226,12 @@ def _normalize_settings(group: str) -> str:
 
 
 def _format_comparison(config: str, groups: list[str]) -> str:
-    first, second = (f" with {group}" if group else "" for group in [*groups, ""][:2])
-    return f"does {config}{first} match {config}{second}"
+    first, second = [*groups, ""][:2]
+    return f"does {_format_arm(config, first)} match {_format_arm(config, second)}"
+
+
+def _format_arm(config: str, settings: str) -> str:
+    return f"{config} with {settings}" if settings else config
 
 
 def strip_high_lr(text: str) -> tuple[bool, str]:
@@ -238,47 +271,68 @@ def _vary_topic(
     text: str, topic: Topic, values: Mapping[str, Any]
 ) -> list[str] | str | None:
     """Returns two settings to compare, or a sweep, for a single topic."""
-    field = topic.field
-    current = values.get(topic.field)
     if topic.values:
-        matches = {n: re.search(p, text) for n, p in topic.values.items()}
-        named = sorted((m.start(), n) for n, m in matches.items() if m)
-        chosen = [name for _, name in named] or list(topic.values)
-        if len(chosen) > 2 and (named or ASKS_FOR_VALUE.search(text)):
-            return f"sweep {field} over {', '.join(chosen)}"
-        return [f"{field}={name}" for name in chosen[:2]]
+        return _vary_choice(text, topic)
     numbers = list(dict.fromkeys(NUMBER.findall(text)))
-    if len(numbers) == 2 and re.search(r"\bfrom\b.+\bto\b", text):
-        low, high = sorted(map(float, numbers))
-        steps = [low * 2**i for i in range(12) if low * 2**i < high]
-        return f"scale {field} over {', '.join(map(_format_value, [*steps, high]))}"
-    if len(numbers) > 2:
-        return f"sweep {field} over {', '.join(numbers)}"
-    if len(numbers) == 2:
-        return [f"{field}={number}" for number in numbers]
-    if numbers and re.search(r"\btoo (?:high|large|big|long|many|much)\b", text):
-        lower = _format_scaled(numbers[0], 1 / topic.factor)
-        return [f"{field}={numbers[0]}", f"{field}={lower}"]
-    if numbers and re.search(r"\btoo (?:low|small|short|few|little)\b", text):
-        higher = _format_scaled(numbers[0], topic.factor)
-        return [f"{field}={numbers[0]}", f"{field}={higher}"]
-    optional = topic.without is not None or topic.usual is not None
-    if (
-        ASKS_FOR_VALUE.search(text)
-        and _is_number(current)
-        and not isinstance(current, bool)
-    ):
-        around = 1 / topic.factor, 1.0, topic.factor
-        factors = (1.0, 2.0, 4.0, 8.0) if ASKS_FOR_MAXIMUM.search(text) else around
+    if len(numbers) >= 2:
+        return _vary_numbers(text, topic.field, numbers)
+
+    field = topic.field
+    current = values.get(field)
+    number = numbers[0] if numbers else None
+    if number and re.search(r"\btoo (?:high|large|big|long|many|much)\b", text):
+        lower = _format_scaled(number, 1 / topic.factor)
+        return [f"{field}={number}", f"{field}={lower}"]
+    if number and re.search(r"\btoo (?:low|small|short|few|little)\b", text):
+        higher = _format_scaled(number, topic.factor)
+        return [f"{field}={number}", f"{field}={higher}"]
+
+    is_scalable = _is_number(current) and not isinstance(current, bool)
+    if is_scalable and ASKS_FOR_VALUE.search(text):
+        if ASKS_FOR_MAXIMUM.search(text):
+            factors = (1.0, 2.0, 4.0, 8.0)
+        else:
+            factors = (1 / topic.factor, 1.0, topic.factor)
+        # Rounding can make two of them equal.
         candidates = dict.fromkeys(_format_scaled(values[field], f) for f in factors)
         return f"sweep {field} over {', '.join(candidates)}"
-    if optional:
-        enabled = current if current not in (None, topic.without) else topic.usual
-        value = numbers[0] if numbers else enabled
-        return [f"{field}={_format_value(v)}" for v in (value, topic.without)]
-    if numbers and _is_number(current) and float(numbers[0]) != current:
-        return [f"{field}={numbers[0]}", ""]
+
+    can_be_disabled = topic.without is not None or topic.usual is not None
+    if can_be_disabled:
+        if number:
+            enabled = number
+        elif current in (None, topic.without):
+            enabled = topic.usual
+        else:
+            enabled = current
+        return [f"{field}={_format_value(v)}" for v in (enabled, topic.without)]
+    if number and _is_number(current) and float(number) != current:
+        return [f"{field}={number}", ""]  # against the config as it is
     return None
+
+
+def _vary_choice(text: str, topic: Topic) -> list[str] | str:
+    """Varies a categorical field over the choices in the text, or else over its own."""
+    mentions = []
+    for name, pattern in topic.values.items():
+        if match := re.search(pattern, text):
+            mentions.append((match.start(), name))
+    choices = [name for _, name in sorted(mentions)] or list(topic.values)
+    if len(choices) > 2 and (mentions or ASKS_FOR_VALUE.search(text)):
+        return f"sweep {topic.field} over {', '.join(choices)}"
+    return [f"{topic.field}={name}" for name in choices[:2]]
+
+
+def _vary_numbers(text: str, field: str, numbers: list[str]) -> list[str] | str:
+    """Varies a field over the text's two or more numbers, or over their range."""
+    if len(numbers) > 2:
+        return f"sweep {field} over {', '.join(numbers)}"
+    if re.search(r"\bfrom\b.+\bto\b", text):
+        low, high = sorted(map(float, numbers))
+        doublings = [low * 2**i for i in range(12)]
+        points = [value for value in doublings if value < high] + [high]
+        return f"scale {field} over {', '.join(map(_format_value, points))}"
+    return [f"{field}={number}" for number in numbers]
 
 
 def _is_number(value: Any) -> bool:

@@ -17,6 +17,7 @@ few pairs.
 import math
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 import numpy as np
 
@@ -272,8 +273,8 @@ def decide(
         A verdict per comparison. A difference is claimed at the first look where it is
         significant, and stays claimed. Once all are settled, later looks are skipped.
     """
-    n_seeds = max((len(d) for d in differences.values()), default=0)
     if done is None:
+        n_seeds = max((len(d) for d in differences.values()), default=0)
         done = [k for k, n in enumerate(looks) if n <= n_seeds]
     levels = look_levels(looks, alpha)
     verdicts: dict[str, Verdict] = {}
@@ -281,41 +282,46 @@ def decide(
         if all_settled(verdicts.values()):
             break
         pairs = {name: _valid_pairs(d, looks[k]) for name, d in differences.items()}
-        ps = {
-            name: 1.0 if name in unstable else p_value(d, test)
-            for name, d in pairs.items()
-        }
-        corrected = dict(zip(ps, holm(list(ps.values())), strict=True))
-        test_levels = _holm_levels_by_name(ps, levels[k])
-        last = k == len(looks) - 1
-        tost_ps = {
-            name: equivalence_p(d, margin) if last and name not in unstable else 1.0
-            for name, d in pairs.items()
-        }
-        tost_levels = _holm_levels_by_name(tost_ps, alpha)
-        tost_ps = dict(zip(tost_ps, holm(list(tost_ps.values())), strict=True))
-        if rules == 1:
-            test_levels = dict.fromkeys(ps, levels[k] / len(ps))
-            tost_levels = {name: level / 2 for name, level in test_levels.items()}
+        # What is not tested keeps a p-value of 1, so it still counts in the correction.
+        ps = dict.fromkeys(pairs, 1.0)
+        equivalence_ps = dict.fromkeys(pairs, 1.0)
         for name, d in pairs.items():
-            if name in verdicts and verdicts[name].found in ("higher", "lower"):
+            if name in unstable:
                 continue
-            adjusted = min(1.0, corrected[name] * alpha / levels[k])
-            previous_p = verdicts[name].p_adjusted if name in verdicts else 1.0
+            ps[name] = p_value(d, test)
+            if k == len(looks) - 1:  # only once, so it may use all of alpha
+                equivalence_ps[name] = equivalence_p(d, margin)
+        difference_tests = _apply_holm(ps, levels[k])
+        equivalence_tests = _apply_holm(equivalence_ps, alpha)
+
+        for name, d in pairs.items():
+            previous = verdicts.get(name)
+            if previous and previous.found in ("higher", "lower"):
+                continue
+            difference = difference_tests[name]
+            equivalence = equivalence_tests[name]
             mean = float(d.mean()) if len(d) else math.nan
             outcome = "unstable" if name in unstable else "undecided"
-            if corrected[name] <= levels[k]:
+            if difference.p <= levels[k]:
                 outcome = "higher" if mean > 0 else "lower"
-            elif tost_ps[name] <= alpha:
+            elif equivalence.p <= alpha:
                 outcome = "equivalent"
-            equivalent = outcome == "equivalent"
-            level = 1 - (2 * tost_levels[name] if equivalent else test_levels[name])
-            interval_test = "sign-flip" if _is_constant(d) else test
-            if rules == 1 or equivalent:
-                interval_test = "t"
+
+            if rules == 1:
+                level = 1 - levels[k] / len(pairs)
+            elif outcome == "equivalent":
+                level = 1 - 2 * equivalence.level  # dual to two one-sided tests
+            else:
+                level = 1 - difference.level
+            interval_test = _choose_interval_test(d, outcome, test=test, rules=rules)
             low, high = confidence_interval(d, level, interval_test)
             if rules > 1 and outcome == "unstable":
                 low, high = -math.inf, math.inf
+
+            # Rescaled from this look's level, so that it compares with alpha.
+            p_adjusted = min(1.0, difference.p * alpha / levels[k])
+            if previous:
+                p_adjusted = min(previous.p_adjusted, p_adjusted)
             verdicts[name] = Verdict(
                 found=outcome,
                 look=k,
@@ -324,11 +330,20 @@ def decide(
                 low=low,
                 high=high,
                 p=ps[name],
-                p_adjusted=min(previous_p, adjusted),
-                p_equivalence=tost_ps[name],
+                p_adjusted=p_adjusted,
+                p_equivalence=equivalence.p,
                 level=level,
             )
     return verdicts
+
+
+def _choose_interval_test(d: np.ndarray, outcome: str, test: str, rules: int) -> str:
+    """Returns the test whose interval is reported with an outcome; see `RULES`."""
+    if rules == 1 or outcome == "equivalent":
+        return "t"
+    if _is_constant(d):  # as in `p_value`
+        return "sign-flip"
+    return test
 
 
 def holm_levels(ps: Floats, level: float) -> list[float]:
@@ -345,8 +360,20 @@ def holm_levels(ps: Floats, level: float) -> list[float]:
     return levels
 
 
-def _holm_levels_by_name(ps: Mapping[str, float], level: float) -> dict[str, float]:
-    return dict(zip(ps, holm_levels(list(ps.values()), level), strict=True))
+class _HolmTest(NamedTuple):
+    """One hypothesis in Holm's procedure."""
+
+    p: float
+    """Its adjusted p-value."""
+    level: float
+    """The level at which its unadjusted p-value is tested."""
+
+
+def _apply_holm(ps: Mapping[str, float], level: float) -> dict[str, _HolmTest]:
+    """Runs Holm's procedure on named p-values, at the family-wise `level`."""
+    values = list(ps.values())
+    tests = map(_HolmTest, holm(values), holm_levels(values, level))
+    return dict(zip(ps, tests, strict=True))
 
 
 def all_settled(verdicts: Iterable[Verdict]) -> bool:

@@ -65,6 +65,20 @@ PLAN_OPS += history.PLAN_OPS
 TESTED_OPS = ("mean", "value", "difference", "relative", "verdict")
 """Operations whose value for a plan's own metric is evidence that its tests judge."""
 RESULT_OPS = (*TESTED_OPS, "sd", "measured", "cost", "script")
+_STANDARD_PLAN_FIELDS = (
+    "stage",
+    "metric",
+    "direction",
+    "arms",
+    "comparisons",
+    "seeds",
+    "looks",
+    "alpha",
+    "test",
+    "correction",
+    "min_effect",
+)
+
 Value = float | int | str
 Ledger = Mapping[str, Mapping[str, Any]]
 Spec = tuple[str, dict[str, Any]]
@@ -307,7 +321,7 @@ def _relative(
 def swept_values(plan: Mapping[str, Any]) -> tuple[str, dict[str, float]] | None:
     """Returns the one number in which three or more arms differ: field and values."""
     configs = {arm: arm_settings(plan, arm) for arm in plan["resolved"]}
-    fields = dict.fromkeys(field for arm in plan["arms"] for field in arm["overrides"])
+    fields = varied_fields(plan)
     columns = {
         f: {arm: c.get(match_spelling(f, c)) for arm, c in configs.items()}
         for f in fields
@@ -318,6 +332,12 @@ def swept_values(plan: Mapping[str, Any]) -> tuple[str, dict[str, float]] | None
     field, column = varied[0]
     numbers = {a: float(v) for a, v in column.items() if isinstance(v, int | float)}
     return (field, numbers) if len(set(numbers.values())) == len(configs) else None
+
+
+def varied_fields(plan: Mapping[str, Any]) -> list[str]:
+    """Returns the fields that any arm overrides, in order of appearance."""
+    fields = (field for arm in plan["arms"] for field in arm["overrides"])
+    return list(dict.fromkeys(fields))
 
 
 def arm_settings(plan: Mapping[str, Any], arm: str) -> dict[str, Any]:
@@ -341,24 +361,33 @@ def _contrast(_: Workspace, plan: Mapping[str, Any], comparison: str) -> Value:
     if spec is None:
         raise ToolError(f"the plan has no comparison {comparison!r}")
     log = "log " if spec["scale"] == "log" else ""
-    weights = {arm: w for arm, w in spec["weights"].items() if w}
-    order = sorted(weights, key=lambda arm: -weights[arm])
-    if [weights[arm] for arm in order] == [1, -1]:
-        return f"{log}{order[0]} − {log}{order[1]}"
-    sweep = swept_values(plan)
-    field, factors = sweep or ("the varied setting", plan["factors"])
-    if log and all(isinstance(x, int | float) and x > 0 for x in factors.values()):
-        trend = hypothesis_tests.trend_weights(factors) if len(factors) > 1 else {}
-        if trend and all(
-            math.isclose(w, weights.get(a, 0), abs_tol=1e-9) for a, w in trend.items()
-        ):
-            return f"slope of log {plan['metric']} on log {field}"
-    terms = [
-        f"{'+' if weights[a] > 0 else '−'} {abs(weights[a]):.3g}·{log}{a}"
-        for a in order
-    ]
+    weights = {arm: weight for arm, weight in spec["weights"].items() if weight}
+    arms = sorted(weights, key=lambda arm: -weights[arm])
+    if [weights[arm] for arm in arms] == [1, -1]:
+        return f"{log}{arms[0]} − {log}{arms[1]}"
+
+    field, factors = swept_values(plan) or ("the varied setting", plan["factors"])
+    if log and _is_log_slope(weights, factors):
+        return f"slope of log {plan['metric']} on log {field}"
+
+    terms = []
+    for arm in arms:
+        sign = "+" if weights[arm] > 0 else "−"
+        terms.append(f"{sign} {abs(weights[arm]):.3g}·{log}{arm}")
     formula = " ".join(terms).replace(" 1·", " ").removeprefix("+ ")
     return f"contrast {formula} of {plan['metric']}"
+
+
+def _is_log_slope(weights: Mapping[str, Any], factors: Mapping[str, Any]) -> bool:
+    """Returns whether the arms' weights estimate a slope on log(factor)."""
+    if len(factors) < 2:
+        return False
+    if not all(isinstance(x, int | float) and x > 0 for x in factors.values()):
+        return False
+    return all(
+        math.isclose(expected, weights.get(arm, 0), abs_tol=1e-9)
+        for arm, expected in hypothesis_tests.trend_weights(factors).items()
+    )
 
 
 def compared_arms(ledger: Ledger, plan: int, comparison: str) -> tuple[str, str] | None:
@@ -639,42 +668,64 @@ def _has_leaf(config: object, field: str) -> bool:
 def standard_specs(workspace: Workspace, plan: int) -> list[tuple[str, dict[str, Any]]]:
     """Returns (operation, selector) for each default fact of a plan."""
     body = preregistration.read_plan(workspace, plan)
-    specs: list[tuple[str, dict[str, Any]]] = [("question", {})]
-    fields = "stage metric direction arms comparisons seeds looks alpha test correction"
-    specs += [("plan", {"field": f}) for f in (*fields.split(), "min_effect")]
-    optional = [field for field in ("power", "why") if body.get(field) is not None]
-    specs += [("plan", {"field": field}) for field in optional]
-    varied = list(dict.fromkeys(k for a in body["arms"] for k in a["overrides"]))
-    specs += [("field", {"field": f}) for f in varied]
-    specs += [("runs", {}), *(("runs", {"status": s}) for s in STATUSES)]
+    varied = varied_fields(body)
     statuses = analysis.run_statuses(workspace, body)
-    for arm, arm_statuses in statuses.items():
-        specs += [("arm", {"arm": arm}), ("runs", {"arm": arm})]
-        specs += [("runs", {"arm": arm, "status": s}) for s in STATUSES]
-        if arm_statuses.count("done") > 1:
-            specs += [("mean", {"arm": arm}), ("sd", {"arm": arm})]
-        if "change" in body["resolved"][arm]:
-            parts = patch_report.PATCH_FIELDS
-            specs += [("change", {"arm": arm, "part": part}) for part in parts]
-        config = body["resolved"][arm]["config"]
-        common = [
-            f for f in COMMON_SETTINGS if f not in varied and _has_leaf(config, f)
-        ]
-        specs += [("setting", {"arm": arm, "field": f}) for f in [*common, *varied]]
     plans = history.load_plans(workspace)
+
+    specs = list(_plan_specs(body, varied))
+    for arm, arm_statuses in statuses.items():
+        specs += _arm_specs(body, arm, varied, done=arm_statuses.count("done"))
     for comparison in history.plan_verdicts(workspace, plans, plan):
-        parts = (*_VERDICT_FIELDS, "level", "boot_low", "boot_high")
-        specs += [("verdict", {"comparison": comparison, "part": p}) for p in parts]
-    arms = [arm["name"] for arm in body["arms"]]
+        for part in (*_VERDICT_FIELDS, "level", "boot_low", "boot_high"):
+            specs.append(("verdict", {"comparison": comparison, "part": part}))
     if body["stage"] == "pilot":
-        usable = [a for a in arms if statuses[a].count("done") > 1]
-        specs += [("spread", {"arms": [a, arms[0]]}) for a in usable if a != arms[0]]
-    specs += [("cost", {"part": part}) for part in ("seconds", "cpu_seconds")]
+        arms = [arm["name"] for arm in body["arms"]]
+        for arm in arms:
+            if arm != arms[0] and statuses[arm].count("done") > 1:
+                specs.append(("spread", {"arms": [arm, arms[0]]}))
+    for part in ("seconds", "cpu_seconds"):
+        specs.append(("cost", {"part": part}))
     specs += history.fact_specs(workspace, plans, plan)
-    return [
-        *specs,
-        *(_later_specs(workspace, body) if workspace.protocol >= 2 else ()),
-    ]
+    if workspace.protocol >= 2:
+        specs += _later_specs(workspace, body)
+    return specs
+
+
+def _plan_specs(plan: Mapping[str, Any], varied: list[str]) -> Iterator[Spec]:
+    """Yields the default facts about a plan as a whole."""
+    yield "question", {}
+    for field in _STANDARD_PLAN_FIELDS:
+        yield "plan", {"field": field}
+    for field in ("power", "why"):
+        if plan.get(field) is not None:
+            yield "plan", {"field": field}
+    for field in varied:
+        yield "field", {"field": field}
+    yield "runs", {}
+    for status in STATUSES:
+        yield "runs", {"status": status}
+
+
+def _arm_specs(
+    plan: Mapping[str, Any], arm: str, varied: list[str], done: int
+) -> Iterator[Spec]:
+    """Yields the default facts about an arm that has `done` successful runs."""
+    resolved = plan["resolved"][arm]
+    yield "arm", {"arm": arm}
+    yield "runs", {"arm": arm}
+    for status in STATUSES:
+        yield "runs", {"arm": arm, "status": status}
+    if done > 1:
+        yield "mean", {"arm": arm}
+        yield "sd", {"arm": arm}
+    if "change" in resolved:
+        for part in patch_report.PATCH_FIELDS:
+            yield "change", {"arm": arm, "part": part}
+    for field in COMMON_SETTINGS:
+        if field not in varied and _has_leaf(resolved["config"], field):
+            yield "setting", {"arm": arm, "field": field}
+    for field in varied:
+        yield "setting", {"arm": arm, "field": field}
 
 
 def _later_specs(workspace: Workspace, plan: Mapping[str, Any]) -> Iterator[Spec]:

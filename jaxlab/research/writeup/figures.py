@@ -14,7 +14,7 @@ import re
 import textwrap
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -100,19 +100,24 @@ def _curves(workspace: Workspace, plan: dict[str, Any], _: int) -> TableLists:
 
 def _select_axis(workspace: Workspace, plan: dict[str, Any]) -> str:
     """Returns a curve's x-axis; a program's `step` may only number its records."""
-    programs = [arm for arm, spec in plan["resolved"].items() if "program" in spec]
-    runs = [
-        run for arm in programs for run in history.successful_runs(workspace, plan, arm)
-    ]
+    runs = []
+    for arm, resolved in plan["resolved"].items():
+        if "program" in resolved:
+            runs += history.successful_runs(workspace, plan, arm)
     if workspace.protocol < 3 or not runs:
         return "step"
-    budgets = [
-        (analysis.read_result(workspace, r) or {}).get("budget", {}) for r in runs
-    ]
-    records = [row for run in runs for row in analysis.read_metrics(workspace, run)]
-    logged = [*budgets, *(row for row in records if plan["metric"] in row)]
-    counters = set.intersection(*map(set, logged))
-    return "step" if "step" in counters else min(counters, default="evaluation")
+    # The axis must be a counter in every run's budget and every record of the metric.
+    logged_names = []
+    for run in runs:
+        result = analysis.read_result(workspace, run) or {}
+        logged_names.append(set(result.get("budget", {})))
+        for row in analysis.read_metrics(workspace, run):
+            if plan["metric"] in row:
+                logged_names.append(set(row))
+    counters = set.intersection(*logged_names)
+    if "step" in counters:
+        return "step"
+    return min(counters, default="evaluation")
 
 
 def _arms(workspace: Workspace, plan: dict[str, Any], _: int) -> TableLists:
@@ -237,40 +242,71 @@ def _draw_sweep(axes: Any, rows: Sequence[Any], values: Sequence[float]) -> None
         axes.set_xticks(values, [f"{x:g}" for x in values])
 
 
+class _Try(NamedTuple):
+    """A row of the progress figure's table."""
+
+    number: int
+    score: float | None
+    kept: bool
+    confirmed: bool | None
+    incumbent: int | None = None
+    """The try that is the best so far; tables before protocol 3 lack this column."""
+
+
 def _draw_progress(axes: Any, rows: Sequence[Any]) -> None:
-    scores = {n: score for n, score, *_ in rows if score is not None}
-    kept = [n for n, _, is_kept, *_ in rows if n in scores and (is_kept or not n)]
-    gain = scores[kept[-1]] - scores[kept[0]] if kept else 0.0
-    # One bad attempt would flatten the plot.
-    far = [n for n in scores if gain and (scores[kept[0]] - scores[n]) / gain > 3]
+    tries = [_Try(*row) for row in rows]
+    scores = {t.number: t.score for t in tries if t.score is not None}
+    # Number 0 is the baseline, which is the first incumbent.
+    kept = [t.number for t in tries if t.number in scores and (t.kept or t.number == 0)]
+    gain = 0.0
+    off_scale = []
+    if kept:
+        first_score = scores[kept[0]]
+        gain = scores[kept[-1]] - first_score
+        # One bad attempt would flatten the plot.
+        if gain:
+            off_scale = [n for n in scores if (first_score - scores[n]) / gain > 3]
+
     line = {"where": "post", "color": _color(0), "label": "incumbent"}
-    if incumbents := [n for row in rows for n in row[4:]]:
-        far = [n for n in far if n not in incumbents]
-        axes.step(
-            range(len(rows)), [scores.get(n, math.nan) for n in incumbents], **line
-        )
+    has_incumbents = len(rows[0]) == len(_Try._fields)
+    if has_incumbents:
+        incumbents: list[Any] = [t.incumbent for t in tries]
+        off_scale = [n for n in off_scale if n not in incumbents]
+        best_scores = [scores.get(n, math.nan) for n in incumbents]
+        axes.step(range(len(tries)), best_scores, **line)
     elif kept:  # before protocol 3, which missed a return to an earlier try
-        axes.step([*kept, rows[-1][0]], [scores[n] for n in (*kept, kept[-1])], **line)
-    ring = {"mfc": "none", "ms": 11, "mew": 1.5}
-    gray = {"color": "0.55", "ms": 4}
-    tested = {ok: [row[0] for row in rows if row[3] is ok] for ok in (True, False)}
-    for label, numbers, marker, style in (
-        ("kept", kept, "o", {"color": _color(0), "ms": 5}),
-        ("discarded", set(scores) - set(kept), "o", gray),
-        ("confirmed", tested[True], "o", ring | {"color": _color(2)}),
-        ("not confirmed", tested[False], "s", ring | {"color": _color(1)}),
-    ):
-        if xs := [n for n in scores if n in numbers and n not in far]:
-            axes.plot(xs, [scores[n] for n in xs], marker, label=label, **style)
-    edge = gray | {"transform": axes.get_xaxis_transform(), "clip_on": False}
-    failed = [row[0] for row in rows if row[1] is None]
-    for label, xs, marker in (
-        ("off scale", far, "^v"[gain > 0]),
-        ("failed", failed, "x"),
-    ):
+        best_scores = [scores[n] for n in kept]
+        # The last score is repeated, so that the line reaches the last try.
+        axes.step(kept + [tries[-1].number], best_scores + best_scores[-1:], **line)
+
+    def mark(label: str, numbers: list[int], marker: str, **style: Any) -> None:
+        xs = [n for n in scores if n in numbers and n not in off_scale]
         if xs:
-            axes.plot(xs, [int(gain <= 0)] * len(xs), marker, label=label, **edge)
-    axes.set_xlim(-0.5, rows[-1][0] + 0.5)
+            axes.plot(xs, [scores[n] for n in xs], marker, label=label, **style)
+
+    discarded = [n for n in scores if n not in kept]
+    confirmed = [t.number for t in tries if t.confirmed is True]
+    not_confirmed = [t.number for t in tries if t.confirmed is False]
+    gray = {"color": "0.55", "ms": 4}
+    ring = {"mfc": "none", "ms": 11, "mew": 1.5}
+    mark("kept", kept, "o", color=_color(0), ms=5)
+    mark("discarded", discarded, "o", **gray)
+    mark("confirmed", confirmed, "o", **ring, color=_color(2))
+    mark("not confirmed", not_confirmed, "s", **ring, color=_color(1))
+
+    # Tries without a place on the scale go on the edge of the worse scores. With this
+    # transform, y is 0 at the bottom of the axes and 1 at the top.
+    edge = gray | {"transform": axes.get_xaxis_transform(), "clip_on": False}
+    edge_y = 1 if gain <= 0 else 0
+    arrow = "v" if gain > 0 else "^"
+    failed = [t.number for t in tries if t.score is None]
+    if off_scale:
+        axes.plot(
+            off_scale, [edge_y] * len(off_scale), arrow, label="off scale", **edge
+        )
+    if failed:
+        axes.plot(failed, [edge_y] * len(failed), "x", label="failed", **edge)
+    axes.set_xlim(-0.5, tries[-1].number + 0.5)
     axes.margins(y=0.1)
     axes.xaxis.get_major_locator().set_params(integer=True, min_n_ticks=1)
 

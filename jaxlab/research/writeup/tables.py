@@ -41,22 +41,38 @@ def partition_fields(
     plan: Plan, n: int, ledger: Ledger
 ) -> tuple[dict[str, str], dict[str, str]]:
     """Returns the fields that differ between arms and the shared ones, with labels."""
-    varied = list(dict.fromkeys(k for a in plan["arms"] for k in a["overrides"]))
-    first = plan["arms"][0]["name"]
-    common = [f for f in facts.COMMON_SETTINGS if f not in varied]
-    names = {f: f for f in common if f"p{n}.setting.{first}.{f}" in ledger}
-    names |= {f: f"{{fact:{facts.fact_id(n, 'field', field=f)}}}" for f in varied}
+    arms = [arm["name"] for arm in plan["arms"]]
+    varied = facts.varied_fields(plan)
+    labels = {}
+    for field in facts.COMMON_SETTINGS:
+        if field not in varied and f"p{n}.setting.{arms[0]}.{field}" in ledger:
+            labels[field] = field
+    for field in varied:
+        # Its name may contain digits, which a paper can state only as a fact.
+        labels[field] = f"{{fact:{facts.fact_id(n, 'field', field=field)}}}"
     if facts.ledger_protocol(ledger, n) >= 3:
-        names = {f: facts.SETTING_LABELS.get(name, name) for f, name in names.items()}
+        for field, label in labels.items():
+            labels[field] = facts.SETTING_LABELS.get(label, label)
 
-    def values(field: str) -> list[Any]:
-        arms = [arm["name"] for arm in plan["arms"]]
-        ids = [facts.fact_id(n, "setting", arm=arm, field=field) for arm in arms]
-        return [ledger[i]["value"] if i in ledger else None for i in ids]
+    per_arm = {}
+    shared = {}
+    for field, label in labels.items():
+        if _is_shared(ledger, n, arms, field):
+            shared[field] = label
+        else:
+            per_arm[field] = label
+    return per_arm, shared
 
-    shared = {f for f in names if None not in (v := values(f)) and v == v[:1] * len(v)}
-    per_arm = {f: name for f, name in names.items() if f not in shared}
-    return per_arm, {f: name for f, name in names.items() if f in shared}
+
+def _is_shared(ledger: Ledger, n: int, arms: list[str], field: str) -> bool:
+    """Returns whether the ledger has the same value of a field for all arms."""
+    values = []
+    for arm in arms:
+        key = facts.fact_id(n, "setting", arm=arm, field=field)
+        if key not in ledger or ledger[key]["value"] is None:
+            return False
+        values.append(ledger[key]["value"])
+    return values.count(values[0]) == len(values)
 
 
 def settings_table(plan: Plan, n: int, ledger: Ledger) -> list[Block]:

@@ -190,17 +190,22 @@ def _related(_: Workspace, plans: Plans, n: int, __: Ledger) -> Section:
 
 def _differing_fields(plan: Mapping[str, Any]) -> list[str]:
     """Returns the config types and dotted field names in which the arms differ."""
-    varied = dict.fromkeys(k for a in plan["arms"] for k in a["overrides"])
-    flat = [facts.arm_settings(plan, arm["name"]) for arm in plan["arms"]]
-    differing = [
-        name
-        for name in dict.fromkeys([*varied, *flat[0]])
-        if len({str(config.get(name)) for config in flat}) > 1
-    ]
-    kinds = [name for name in differing if name.endswith("type")]
-    types = [str(config[name]) for name in kinds for config in flat if name in config]
-    prefixes = tuple(name.removesuffix("type") for name in kinds)  # covers subfields
-    return types + [name for name in differing if not name.startswith(prefixes or "?")]
+    configs = [facts.arm_settings(plan, arm["name"]) for arm in plan["arms"]]
+    differing = []
+    for name in dict.fromkeys(facts.varied_fields(plan) + list(configs[0])):
+        values = {str(config.get(name)) for config in configs}
+        if len(values) > 1:
+            differing.append(name)
+
+    # Where the arms have different types of a section, the types stand for its fields.
+    types = []
+    sections = []
+    for name in differing:
+        if name.endswith("type"):
+            types += [str(config[name]) for config in configs if name in config]
+            sections.append(name.removesuffix("type"))
+    other_fields = [name for name in differing if not name.startswith(tuple(sections))]
+    return types + other_fields
 
 
 def _method(_: Workspace, plans: Plans, n: int, ledger: Ledger) -> Section:

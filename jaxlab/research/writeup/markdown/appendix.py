@@ -75,65 +75,103 @@ def _format_arm(arm: str, protocol: int) -> str:
 def _attempts_table(
     tries: list[attempts.Attempt], ledger: Facts, protocol: int
 ) -> list[str]:
-    rows = []
-    timed = any(a.step_seconds for a in tries)
+    is_timed = any(attempt.step_seconds for attempt in tries)
     lineage = descriptions.trace_lineages(tries)[tries[-1].n]
-    for a in tries:
-        changes = "; ".join(filter(None, [_format_settings(a.settings), *a.files]))
-        outcome = "kept" if a.kept else "discarded"
-        if a.kept and a.n not in lineage and protocol >= 3:
-            outcome = "kept, later reverted"
-        if a.status != "done":
-            outcome = reword(tables.STATUS_TITLES[a.status], protocol)
-        outcome += {True: ", confirmed", False: ", not confirmed", None: ""}[
-            a.confirmed
-        ]
-        parent = "" if a.parent is None else attempts.arm_name(a.parent)
-        idea = escape(a.idea) + (f" *({escape(changes)})*" if changes else "")
-        if f"p{a.plan}.budget" in ledger:
-            idea += f" Ran {{fact:p{a.plan}.budget}}."
-        names = [_format_arm(arm, protocol) for arm in (a.arm, parent)]
-        mean = _cell(ledger, a.plan, "mean", arm=a.arm)
-        runs = _cell(ledger, a.plan, "runs", arm=a.arm, status="done")
-        if a.score is None and protocol >= 3:
+    rows = []
+    for attempt in tries:
+        parent = "" if attempt.parent is None else attempts.arm_name(attempt.parent)
+        mean = _cell(ledger, attempt.plan, "mean", arm=attempt.arm)
+        if attempt.score is None and protocol >= 3:
             mean = "–"  # a later try may have repeated its runs
-        step = [f"{a.step_seconds:#.3g}" if a.step_seconds else "–"] * timed
-        rows.append([*names, idea, runs, mean, *step, outcome if a.n else ""])
+        row = [
+            _format_arm(attempt.arm, protocol),
+            _format_arm(parent, protocol),
+            _format_idea(attempt, ledger),
+            _cell(ledger, attempt.plan, "runs", arm=attempt.arm, status="done"),
+            mean,
+        ]
+        if is_timed:
+            row.append(f"{attempt.step_seconds:#.3g}" if attempt.step_seconds else "–")
+        row.append(_format_outcome(attempt, attempt.n in lineage, protocol))
+        rows.append(row)
+
     metric = f"{{fact:p{tries[0].plan}.plan.metric}}"
-    columns = ("try", "parent") if protocol >= 3 else ("attempt", "from")
-    header = dict.fromkeys((*columns, "idea and change"), "-") | {"runs": "-:"}
+    if protocol >= 3:
+        header = {"try": "-", "parent": "-"}
+    else:
+        header = {"attempt": "-", "from": "-"}
+    header |= {"idea and change": "-", "runs": "-:", metric: "-:"}
+    if is_timed:
+        header["s/step"] = "-:"
+    header["outcome"] = "-"
     caption = f"All tries, with their mean {metric} on the exploration seeds."
-    header |= {metric: "-:"} | ({"s/step": "-:"} if timed else {}) | {"outcome": "-"}
     return _table(reword(caption, protocol), header, rows)
+
+
+def _format_idea(attempt: attempts.Attempt, ledger: Facts) -> str:
+    """Returns a try's idea, with the settings, files and budget that it changed."""
+    text = escape(attempt.idea)
+    changes = [_format_settings(attempt.settings), *attempt.files]
+    listed = "; ".join(change for change in changes if change)
+    if listed:
+        text += f" *({escape(listed)})*"
+    if f"p{attempt.plan}.budget" in ledger:
+        text += f" Ran {{fact:p{attempt.plan}.budget}}."
+    return text
+
+
+def _format_outcome(attempt: attempts.Attempt, in_lineage: bool, protocol: int) -> str:
+    """Returns a try's outcome; `in_lineage` means that the last try builds on it."""
+    if attempt.n == 0:  # the baseline
+        return ""
+    if attempt.status != "done":
+        outcome = reword(tables.STATUS_TITLES[attempt.status], protocol)
+    elif not attempt.kept:
+        outcome = "discarded"
+    elif not in_lineage and protocol >= 3:
+        outcome = "kept, later reverted"
+    else:
+        outcome = "kept"
+    if attempt.confirmed is not None:
+        outcome += ", confirmed" if attempt.confirmed else ", not confirmed"
+    return outcome
 
 
 def _arms_table(
     workspace: Workspace, plans: history.Plans, ledger: Facts, described: set[str]
 ) -> list[str]:
-    rows = []
     all_plans = history.load_plans(workspace)
     protocol = workspace.protocol
     metrics = list(dict.fromkeys(escape(plan["metric"]) for plan in plans.values()))
+    rows = []
     for n, plan in plans.items():
         label = f"{n}, {plan['stage']}"
-        label += ", holdout" if plan.get("holdout") else ""
-        label += ", amended" if history.amendment_of(all_plans, n) else ""
-        label += f", {escape(plan['metric'])}" if len(metrics) > 1 else ""
-        over = analysis.summarize(workspace, plan)["over"]
-        titles = tables.STATUS_TITLES | ({} if over else {"planned": "not run"})
+        if plan.get("holdout"):
+            label += ", holdout"
+        if history.amendment_of(all_plans, n):
+            label += ", amended"
+        if len(metrics) > 1:
+            label += f", {escape(plan['metric'])}"
+        titles = dict(tables.STATUS_TITLES)
+        # Only a plan that is over shows that its remaining runs were not needed.
+        if not analysis.summarize(workspace, plan)["over"]:
+            titles["planned"] = "not run"
+
         for arm, statuses in analysis.run_statuses(workspace, plan).items():
-            counts = [
-                f"{_cell(ledger, n, 'runs', arm=arm, status=status)} "
-                + reword(title, protocol)
-                for status, title in titles.items()
-                if status in statuses
-            ]
             name = _format_arm(arm, protocol)
             if arm not in described:
                 settings = history.format_overrides(plan, arm)
-                name += "" if settings == arm else f" *({escape(settings)})*"
-            values = [_cell(ledger, n, op, arm=arm) for op in ("mean", "sd")]
-            rows.append([label, name, ", ".join(counts), *values])
+                if settings != arm:
+                    name += f" *({escape(settings)})*"
+            counts = []
+            for status, title in titles.items():
+                if status in statuses:
+                    count = _cell(ledger, n, "runs", arm=arm, status=status)
+                    counts.append(f"{count} {reword(title, protocol)}")
+            mean = _cell(ledger, n, "mean", arm=arm)
+            sd = _cell(ledger, n, "sd", arm=arm)
+            rows.append([label, name, ", ".join(counts), mean, sd])
+
     header = {"plan": "-", "arm": "-", "runs": "-", "mean": "-:", "s.d.": "-:"}
     caption = (
         f"The arms of all {'other ' if described else ''}plans, with the mean and "

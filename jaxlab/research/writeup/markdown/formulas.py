@@ -18,6 +18,7 @@ _SCRIPTS = {"msub": "b", "msup": "t", "msubsup": "bt"}
 _SCRIPTS |= {"munder": "b", "mover": "t", "munderover": "bt"}
 _STYLES = {"normal": "upright", "bold": "bold", "bold-italic": "bold", "script": "cal"}
 _STYLES |= {"double-struck": "bb", "sans-serif": "sans", "monospace": "mono"}
+_PRIMES = "′″‴"
 _WITH_LIMITS = ("lim", "max", "min", "sup", "inf", "argmax", "argmin")
 _REWRITES = (
     (r"\\(begin|end)\{(align|aligned|equation|gather|gathered|split)\*?\}", ""),
@@ -61,36 +62,64 @@ def _text(element: Any) -> str:
 
 def _convert(element: Any) -> str:
     tag = element.tag
+    # Typst needs an empty string where an argument is empty.
     parts = [_convert(child) or '""' for child in element]
     if tag in ("mi", "mo", "mn", "mtext") and not parts:
         style = _STYLES.get(element.get("mathvariant"))
         leaf = _convert_leaf(element)
         return f"{style}({leaf})" if style and leaf else leaf
     if tag in _SCRIPTS:
-        mark = _text(element[1])
-        if tag in ("mover", "munder") and mark in _ACCENTS:
-            name = "underline" if tag == "munder" and mark == "―" else _ACCENTS[mark]
-            return f"{name}({parts[0]})"
-        if tag == "msup" and mark and mark in "′″‴":
-            return f"attach({parts[0]}, tr: primes(#{1 + '′″‴'.index(mark)}))"
-        base = (
-            parts[0] if tag.startswith("ms") else f"limits({parts[0]}, inline: #false)"
-        )
-        scripts = zip(_SCRIPTS[tag], parts[1:], strict=True)
-        return f"attach({base}, {', '.join(f'{key}: {x}' for key, x in scripts)})"
+        return _convert_scripts(element, parts)
     if tag == "mspace":
-        width = re.fullmatch(r"-?[\d.]+em", element.get("width", ""))
-        return "\\ " if element.get("linebreak") else f"#h({width[0]})" if width else ""
+        return _convert_space(element)
     if tag == "mtable":
-        rows = (", ".join(_convert(cell) or '""' for cell in row) for row in element)
-        left = element.find("*/*[@columnalign='left']") is not None
-        options = "delim: #none, column-gap: #1em" + ", align: #left" * left
-        return f"mat({options}, {'; '.join(rows)})"
-    if tag == "mfrac" and element.get("linethickness") == "0":
+        return _convert_matrix(element)
+    if tag == "mfrac" and element.get("linethickness") == "0":  # as in a binomial
         return f"vec(delim: #none, {parts[0]}, {parts[1]})"
-    if tag in ("mfrac", "mroot"):
-        return ("frac({0}, {1})" if tag == "mfrac" else "root({1}, {0})").format(*parts)
+    if tag == "mfrac":
+        return f"frac({parts[0]}, {parts[1]})"
+    if tag == "mroot":  # MathML has the index last, Typst first
+        return f"root({parts[1]}, {parts[0]})"
     return _join(element, parts)
+
+
+def _convert_scripts(element: Any, parts: list[str]) -> str:
+    """Converts a base with an accent, primes, or scripts beside, below or above it."""
+    tag = element.tag
+    mark = _text(element[1])
+    base = parts[0]
+    if tag == "munder" and mark == "―":
+        return f"underline({base})"
+    if tag in ("mover", "munder") and mark in _ACCENTS:
+        return f"{_ACCENTS[mark]}({base})"
+    if tag == "msup" and mark and mark in _PRIMES:
+        return f"attach({base}, tr: primes(#{1 + _PRIMES.index(mark)}))"
+    if tag in ("munder", "mover", "munderover"):
+        base = f"limits({base}, inline: #false)"
+    scripts = []
+    for position, script in zip(_SCRIPTS[tag], parts[1:], strict=True):
+        scripts.append(f"{position}: {script}")
+    return f"attach({base}, {', '.join(scripts)})"
+
+
+def _convert_space(element: Any) -> str:
+    if element.get("linebreak"):
+        return "\\ "
+    width = element.get("width", "")
+    if re.fullmatch(r"-?[\d.]+em", width):  # it becomes code, so nothing else may pass
+        return f"#h({width})"
+    return ""
+
+
+def _convert_matrix(element: Any) -> str:
+    rows = []
+    for row in element:
+        cells = [_convert(cell) or '""' for cell in row]
+        rows.append(", ".join(cells))
+    options = "delim: #none, column-gap: #1em"
+    if element.find("*/*[@columnalign='left']") is not None:
+        options += ", align: #left"
+    return f"mat({options}, {'; '.join(rows)})"
 
 
 def _join(element: Any, parts: list[str]) -> str:

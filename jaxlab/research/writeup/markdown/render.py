@@ -235,31 +235,24 @@ class _Writer:
 
     def table(self, node: Any) -> str:
         rows = [row.children for group in node.children for row in group.children]
+        head = [self.form("strong", self.line(cell)) for cell in rows[0]]
+        body = []
+        for row in rows[1:]:
+            body.append([self.line(cell) for cell in row])
+        if self.latex:
+            return _format_latex_table(head, body)
+
+        # markdown-it gives a column's alignment as a style such as "text-align:right".
         styles = [cell.attrs.get("style", ":left") for cell in rows[0]]
         aligns = [style.partition(":")[2] for style in styles]
-        head = [self.form("strong", self.line(cell)) for cell in rows[0]]
-        body = [[self.line(cell) for cell in row] for row in rows[1:]]
-        if self.latex:
-            columns = rf"p{{{0.8 / len(head):.2f}\linewidth}}" * len(head)
-            first, *lines = (
-                "{}" + " & ".join(row) + " \\\\\n" for row in (head, *body)
-            )
-            content = f"\\hline\n{first}\\hline\n{''.join(lines)}\\hline"
-            return (
-                rf"{{\small\begin{{longtable}}{{{columns}}}{content}\end{{longtable}}}}"
-            )
-        first, *lines = ("".join(f"[{c}], " for c in row) for row in (head, *body))
-        rule = "table.hline(stroke: 0.5pt), "
-        table = (
-            f"#align(center, table(columns: {len(head)}, "
-            f"align: ({', '.join(aligns)},), "
-            f"stroke: none, inset: (x: 5pt, y: 3.5pt), {rule}table.header({first}), "
-            + "\n".join([rule, *lines, f"{rule}))"])
-        )
-        table = self.form("keep", table) if len(rows) < 12 else table
-        above = syntax.match_caption(node.previous_sibling)
-        below = not above and syntax.match_caption(node.next_sibling)
-        return self.form("upper" if below else "lower", table)
+        table = _format_typst_table(head, body, aligns)
+        if len(rows) < 12:  # a short table is not split across pages
+            table = self.form("keep", table)
+        # The gap goes on the side that has no caption.
+        has_caption_above = syntax.match_caption(node.previous_sibling)
+        if not has_caption_above and syntax.match_caption(node.next_sibling):
+            return self.form("upper", table)
+        return self.form("lower", table)
 
 
 def _mark_breaks(word: re.Match[str]) -> str:
@@ -304,3 +297,33 @@ def render(
         )
         tail = f"#place[{typeset.SPAN_QUERY}]"
     return typeset.BREAK.join([head, *rows, tail]) + "\n"
+
+
+def _format_latex_table(head: list[str], body: list[list[str]]) -> str:
+    def format_row(cells: list[str]) -> str:
+        # Without the braces, the `\\` before would take a leading `[` as its option.
+        return "{}" + " & ".join(cells) + " \\\\\n"
+
+    width = 0.8 / len(head)
+    columns = rf"p{{{width:.2f}\linewidth}}" * len(head)
+    rows = "".join(format_row(row) for row in body)
+    content = f"\\hline\n{format_row(head)}\\hline\n{rows}\\hline"
+    return rf"{{\small\begin{{longtable}}{{{columns}}}{content}\end{{longtable}}}}"
+
+
+def _format_typst_table(
+    head: list[str], body: list[list[str]], aligns: list[str]
+) -> str:
+    def format_row(cells: list[str]) -> str:
+        return "".join(f"[{cell}], " for cell in cells)
+
+    rule = "table.hline(stroke: 0.5pt), "
+    options = (
+        f"columns: {len(head)}, align: ({', '.join(aligns)},), "
+        "stroke: none, inset: (x: 5pt, y: 3.5pt), "
+    )
+    lines = [f"{rule}table.header({format_row(head)}), {rule}"]
+    lines += [format_row(row) for row in body]
+    lines.append(rule)
+    content = "\n".join(lines)
+    return f"#align(center, table({options}{content}))"

@@ -127,19 +127,26 @@ def to_document(text: str) -> manuscript.Document:
     lines = text.split("\n")
     if not nodes or nodes[0].type != "heading":
         raise ToolError("line 1: a paper starts with its title, as `# Title`")
-    headings = [node for node in nodes[1:] if node.type == "heading"]
-    top = min((node.tag for node in headings), default="")
-    headings = [nodes[0], *(node for node in headings if node.tag == top)]
-    ends = [*(node.map[0] for node in headings[1:]), len(lines)]
-    (title, abstract), *sections = (
-        (node.children[0].content, "\n".join(lines[node.map[1] : end]).strip("\n"))
-        for node, end in zip(headings, ends, strict=True)
-    )
-    if sections and sections[0][0].lower() == "abstract":
+    # The highest level after the title marks the sections. Lower ones stay in the text.
+    later_headings = [node for node in nodes[1:] if node.type == "heading"]
+    section_tag = min((node.tag for node in later_headings), default="")
+    section_headings = [node for node in later_headings if node.tag == section_tag]
+
+    # A node's `map` has its first line and the line after its last.
+    ends = [node.map[0] for node in section_headings] + [len(lines)]
+    parts = []
+    for heading, end in zip([nodes[0]] + section_headings, ends, strict=True):
+        name = heading.children[0].content
+        body = "\n".join(lines[heading.map[1] : end]).strip("\n")
+        parts.append((name, body))
+
+    title, abstract = parts.pop(0)
+    if parts and parts[0][0].lower() == "abstract":
+        # The text under the title is then no abstract, but for example the authors.
         title = f"{title}\n\n{abstract}".strip()
-        abstract = sections.pop(0)[1]
-    blocks = [{"title": name, "blocks": [{"text": body}]} for name, body in sections]
-    return {"title": title, "abstract": abstract, "sections": blocks}
+        _, abstract = parts.pop(0)
+    sections = [{"title": name, "blocks": [{"text": body}]} for name, body in parts]
+    return {"title": title, "abstract": abstract, "sections": sections}
 
 
 def iter_markdown(document: manuscript.Document) -> Iterator[tuple[str, str]]:

@@ -96,28 +96,30 @@ def runs_table(ledger: Ledger, numbers: list[int], complete: bool) -> Block:
 
     `complete` means that the skipped runs were not needed.
     """
-    with_facts = [n for n in numbers if f"p{n}.runs" in ledger]
-    statuses = [
-        s
-        for s in STATUS_TITLES
-        if any(ledger.get(count_fact_id(n, s), {}).get("value") for n in with_facts)
-    ]
+    plans = [n for n in numbers if f"p{n}.runs" in ledger]
+    titles = dict(STATUS_TITLES)
+    if not complete:
+        titles["planned"] = "not run"
+    statuses = []
+    for status in titles:
+        counts = [ledger.get(count_fact_id(n, status), {}) for n in plans]
+        if any(count.get("value") for count in counts):
+            statuses.append(status)
+
+    header = ["plan", "planned"]
+    header += [reword(titles[status], 1) for status in statuses]
+    header.append("time")
     rows = []
-    for n in with_facts:
-        counts = [count_fact_id(n, status) for status in statuses]
-        ids = [f"p{n}.plan.stage", f"p{n}.runs", *counts]
-        rows.append([f"{{fact:{i}}}" for i in [*ids, f"p{n}.cost.seconds"]])
-    titles = STATUS_TITLES if complete else STATUS_TITLES | {"planned": "not run"}
+    for n in plans:
+        fact_ids = [f"p{n}.plan.stage", f"p{n}.runs"]
+        fact_ids += [count_fact_id(n, status) for status in statuses]
+        fact_ids.append(f"p{n}.cost.seconds")
+        rows.append([f"{{fact:{fact_id}}}" for fact_id in fact_ids])
     return {
         "table": "runs",
         "caption": "All planned runs and what became of them, with their time together "
         "in seconds.",
-        "header": [
-            "plan",
-            "planned",
-            *(reword(titles[s], 1) for s in statuses),
-            "time",
-        ],
+        "header": header,
         "rows": rows,
     }
 
