@@ -9,6 +9,7 @@ EXTRAS ?=
 CONFIG ?= configs/gpt_tiny.py
 BENCH  ?= $(sort $(filter-out benchmarks/common/% %/__init__.py,$(wildcard benchmarks/*/*.py)))
 PART   ?=
+SHARD  ?=
 ARGS   ?=
 
 .DEFAULT_GOAL := help
@@ -45,15 +46,20 @@ help:  ## list the targets
 train: $(RUN)  ## train a language model on real text (CONFIG=configs/gpt_tiny.py)
 	$(VENV)/bin/python scripts/train.py $(CONFIG) $(ARGS)
 
+# Without cached bytecode, set-up would compile every package, and each of the tests'
+# subprocesses would compile jaxlab again.
+test test-all test-campaigns: export PYTHONDONTWRITEBYTECODE =
+SELECTION = $(addprefix --part=,$(PART)) $(addprefix --shard=,$(SHARD))
+
 test: $(DEV)  ## run the quick tests, some of each package (ARGS='-k mesh')
-	$(VENV)/bin/python -m pytest -m 'not (slow or requires or extended)' \
-	  $(addprefix --part=,$(PART)) $(ARGS)
+	$(VENV)/bin/python -m pytest -m 'not slow' $(SELECTION) $(ARGS)
 
-test-all: $(PEER)  ## run all tests, including baselines (PART=health: one package)
-	$(PEERS)/bin/python -m pytest $(addprefix --part=,$(PART)) $(ARGS)
+test-all: $(PEER)  ## run all tests (PART=health: one package; SHARD=1: a quarter)
+	$(PEERS)/bin/python -m pytest --check-types $(SELECTION) $(ARGS)
 
-test-campaigns: $(PEER)  ## repeat checks with more cases and seeds; takes hours
-	$(PEERS)/bin/python -m pytest -m campaign $(addprefix --part=,$(PART)) $(ARGS)
+test-campaigns: $(PEER)  ## run all tests with more seeds and random search; takes hours
+	$(PEERS)/bin/python -m pytest --check-types --more-seeds=39 --random-search \
+	  $(SELECTION) $(ARGS)
 
 test-device: $(DEV)  ## run the numerical tests on your accelerator (EXTRAS=gpu)
 	JAXLAB_TEST_DEVICE=1 $(VENV)/bin/python -m pytest --numprocesses=0 $(ARGS)

@@ -11,7 +11,7 @@ import pytest
 from tests.support import ROOT
 from tests.support.api import PUBLIC_MODULES, public_names
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 RIDDLE = re.compile(r"(What|Which|Who|How|Where|Whether)\b")
 

@@ -341,6 +341,7 @@ LAYERS = [
     "checkpoint core",
     "models strategies",
     "islands optimizers",
+    "config_flags",
     "config",
     "training",
     "inference rl train",

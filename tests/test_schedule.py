@@ -25,7 +25,7 @@ def test_after(): pass
 }
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 def test_all_tests_run_after_a_worker_crash(tmp_path):
     for name, text in FILES.items():
         (tmp_path / f"test_{name}.py").write_text(text)

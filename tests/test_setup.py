@@ -72,7 +72,7 @@ def toy_project(folder, missing):
         (folder / "constraints" / name).touch()
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 def test_peers_omit_libtpu_only_if_it_is_unavailable(tmp_path):
     settings = dict(PYTHON=sys.executable, INSTALLER="pip", PIP_NO_INDEX="1")
     command = ["sh", SCRIPT.with_name("setup.sh"), tmp_path / "env", "peers"]

@@ -33,7 +33,7 @@ from jaxlab.train import train
 from jaxlab.training import signals, trained
 from jaxlab.training.loop import checkpointer, evaluator, progress, step_metrics
 from jaxlab.training.metrics import Writer
-from tests.support.cases import campaign_after
+from tests.support.cases import slow_after
 from tests.support.runs import (
     finish,
     launch,
@@ -44,8 +44,6 @@ from tests.support.runs import (
     tiny,
     without_gloo_lines,
 )
-
-pytestmark = pytest.mark.early
 
 equal = chex.assert_trees_all_equal
 
@@ -164,7 +162,7 @@ def test_loop_keeps_its_order_and_traces_the_step_once(
     )
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_metrics_are_read_only_after_the_next_step_is_dispatched(
     reference, tmp_path, monkeypatch
 ):
@@ -240,7 +238,7 @@ def test_without_say_messages_reach_logging_handlers(reference, caplog, capsys):
     assert capsys.readouterr().out == ""
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 def test_saved_config_reproduces_the_run(reference, tmp_path):
     run, state = reference
     again = config.load(Path(run.out) / "config.json")
@@ -249,7 +247,7 @@ def test_saved_config_reproduces_the_run(reference, tmp_path):
     assert losses(tmp_path / "again") == losses(run.out)
 
 
-@pytest.mark.parametrize("first", campaign_after(1, [2, 3]))
+@pytest.mark.parametrize("first", slow_after(1, [2, 3]))
 def test_resumed_run_is_bit_equal(reference, tmp_path, first):
     run, state = reference
     run = dataclasses.replace(run, out=str(tmp_path / "run"))
@@ -301,7 +299,7 @@ def test_preempted_batch_job_fails_until_its_last_step(finished, monkeypatch):
     assert int(train(finished, quiet, preempt).step) == 6
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 def test_finished_run_can_be_extended(reference, tmp_path):
     run = dataclasses.replace(
         reference[0],
@@ -317,7 +315,7 @@ def test_finished_run_can_be_extended(reference, tmp_path):
     equal(jax.device_get(longer), jax.device_get(uninterrupted))
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "shape",
     [
@@ -334,7 +332,7 @@ def test_every_mesh_gives_the_same_curve(reference, tmp_path, shape):
     np.testing.assert_allclose(losses(run.out), losses(reference[0].out), rtol=2e-5)
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 def test_accumulation_on_another_mesh_gives_the_same_curve(reference, tmp_path):
     out, mesh = str(tmp_path / "run"), MeshShape(fsdp=4, tensor=2)
     train(
@@ -353,7 +351,7 @@ def test_resumes_onto_another_mesh(reference, finished):
     np.testing.assert_allclose(losses(finished.out), expected, rtol=2e-5)
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 def test_two_processes_give_the_same_curve(reference, tmp_path):
     alone = reference[0]
     pair = dataclasses.replace(
@@ -395,9 +393,9 @@ def uninterrupted_run(tmp_path_factory):
     return run
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 @pytest.mark.parametrize(
-    "number", campaign_after(1, [signal.SIGKILL, signal.SIGTERM, signal.SIGINT])
+    "number", slow_after(1, [signal.SIGKILL, signal.SIGTERM, signal.SIGINT])
 )
 def test_signalled_run_resumes_to_the_same_weights(tmp_path, uninterrupted_run, number):
     run = dataclasses.replace(uninterrupted_run, out=str(tmp_path / "run"))
@@ -586,7 +584,7 @@ def test_sample_is_logged(with_extras):
     assert "def " in event.tensor_proto.string_val[0].decode()
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.parametrize("function", ["mean_loss", "generate_sample"])
 def test_a_failing_evaluation_is_reported_after_a_save(
     reference, tmp_path, monkeypatch, function
@@ -619,7 +617,7 @@ train.main([path, *(f"--distributed.{flag}" for flag in flags)])
 """
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 def test_two_processes_save_after_a_failing_evaluation(tmp_path):
     run = tiny(tmp_path)
     config.save(run, tmp_path / "run.json")

@@ -40,7 +40,7 @@ def test_finished_runs_are_not_repeated(tmp_path):
     assert values == [0, 1, 0]
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 def test_every_method_learns_in_every_setting(tmp_path, capsys):
     sizes = "steps 60 inner-steps 5 layers 1 width 16 corpus stdlib held-out 16".split()
     flags = [f"--sizes.{k}={v}" for k, v in zip(sizes[::2], sizes[1::2], strict=True)]

@@ -168,8 +168,10 @@ def test_corrupt_checkpoint_is_quarantined_and_previous_restored(
     save_all(folder, [1, 2])
     target = folder / "2" / where
     harm(largest_file(target) if where == "state" else target)
-    assert complaint in manifest.find_corruption(folder / "2")
-    assert manifest.find_corruption(folder / "1") is None
+    with pytest.raises(layout.CorruptionError) as caught:
+        manifest.verify_files(folder / "2")
+    assert complaint in str(caught.value)
+    assert manifest.verify_files(folder / "1")
     lines = []
     restored, step = reopen(folder, lines.append)
     assert step == 1
@@ -389,11 +391,11 @@ def test_flipped_bit_in_a_large_file_is_found_by_whoever_reads_it(folder):
             save(manager, step, {"a": jnp.full(2, step)} | large, {})
         manager.wait()
         flip_bit(largest_file(folder / "2"))
-        assert "checksum mismatch (crc32c)" in manifest.find_corruption(folder / "2")
         part, options = {"a": jnp.zeros(2, int)}, {"description": {}, "partial": True}
         assert restore(manager, part, **options)[0]["a"].tolist() == [2, 2]
         assert restore(manager, part, step=1, **options)[0]["a"].tolist() == [1, 1]
-        with pytest.raises(CheckpointError, match="2 is corrupt: .*another step"):
+        complaint = r"2 is corrupt: .*checksum mismatch \(crc32c\).*another step"
+        with pytest.raises(CheckpointError, match=complaint):
             restore(manager, large, step=2, **options)
         with pytest.raises(CheckpointError, match="of step 3; it has 1, 2"):
             restore(manager, part, step=3, **options)
@@ -466,7 +468,7 @@ def test_outage_is_not_taken_for_corruption(bucket, monkeypatch):
 
 
 @NEEDS_SERVER
-@pytest.mark.campaign
+@pytest.mark.slow
 def test_save_outlasts_a_restart_of_the_server(bucket, s3_server, monkeypatch):
     write, stopped = chunks.write_blocks, threading.Event()
 

@@ -244,7 +244,6 @@ def test_unset_environment_variable_is_reported(tmp_path, monkeypatch):
 
 
 # CI tests lost hosts above, and a killed run in test_snapshot.py.
-@pytest.mark.campaign
 @pytest.mark.slow
 def test_run_resumes_after_losing_a_host_and_its_disk(tmp_path):
     snapshots = Checkpoint(

@@ -4,6 +4,7 @@ import dataclasses
 import json
 import os
 import signal
+import tempfile
 import time
 from pathlib import Path
 
@@ -255,6 +256,15 @@ def test_incomplete_snapshot_is_ignored(tmp_path):
     assert list_files(tmp_path) == ["1-0of1.snapshot", "notes.txt"]
 
 
+def test_file_of_a_killed_write_is_removed(tmp_path, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "replace", lambda source, target: None)
+        write_file(tmp_path / "1-0of1.snapshot", Header({}, {}, ()), [])
+    assert len(os.listdir(tmp_path)) == 1
+    open_snapshots(tmp_path, 1.0).close()
+    assert not os.listdir(tmp_path)
+
+
 def test_files_of_different_states_are_rejected(tmp_path):
     write_snapshots(tmp_path / "a", 1)
     write_snapshots(tmp_path / "b", 1)
@@ -295,11 +305,18 @@ def test_write_failure_is_logged_and_not_fatal(tmp_path):
     assert list_files(folder) == ["2-0of1.snapshot"]
 
 
-def test_partial_file_is_removed_on_full_disk(tmp_path):
+def test_partial_file_is_removed_on_full_disk(tmp_path, monkeypatch):
     """Otherwise it would take up the space of the next snapshot."""
     logs = []
     snapshots = open_snapshots(tmp_path, 1.0, logs.append)
-    (tmp_path / "1-0of1.part").symlink_to("/dev/full")
+    make_temporary = tempfile.mkstemp
+
+    def make_on_full_disk(**options):
+        handle, path = make_temporary(**options)
+        os.close(handle)
+        return os.open("/dev/full", os.O_WRONLY), path
+
+    monkeypatch.setattr(tempfile, "mkstemp", make_on_full_disk)
     snapshots.save(1, make_state(1), MODEL)
     snapshots.close()
     assert "No space left on device" in logs[0]

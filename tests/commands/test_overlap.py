@@ -11,8 +11,6 @@ import pytest
 from tests.support import ROOT
 from tests.support.cases import slow_after
 
-pytestmark = pytest.mark.early
-
 SMALL = (
     "configs/gpt_tiny.py --mesh.data 1 --batch-size 8 --seq-len 512 --model.layers 2 "
     "--model.width 512 --model.heads 8 --model.kv-heads 8 --model.mlp 2048 "
@@ -92,7 +90,7 @@ def test_train_step_is_fully_overlapped_on_gpu():
 TINY = "configs/gpt_tiny.py"
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "code", "words"),
     slow_after(

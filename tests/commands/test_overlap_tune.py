@@ -16,7 +16,7 @@ from jaxlab.training.program import build_program
 from tests.overlap.tuning.planted import plant_times
 from tests.support import runs
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from jaxlab._moved.fields import list_fields
 from jaxlab.cli import run_main
 from jaxlab.commands.supervise import _plan_elasticity
 from jaxlab.health.steer import SteerConfig
@@ -134,7 +135,7 @@ def test_help_names_every_option():
 
 def test_all_limits_are_options(supervise):
     code, output, _ = supervise("limits")
-    fields = [f"detect.{f.name}" for f in dataclasses.fields(DetectConfig)]
+    fields = [f"detect.{f.name}" for f in list_fields(DetectConfig)]
     fields += [f"recovery.{f.name}" for f in dataclasses.fields(SteerConfig)]
     assert code == 0
     assert [f for f in fields if f"--{f.replace('_', '-')} " not in output] == []

@@ -39,10 +39,10 @@ from jaxlab.parallel.mesh import make_mesh
 from jaxlab.train import train
 from jaxlab.training import restore, run_info, trained
 from jaxlab.training.program import build_program, resolve_init
-from tests.support.cases import campaign_after
+from tests.support.cases import slow_after
 from tests.support.runs import losses, tiny, write_corpus
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 assert_trees_equal = partial(jax.tree.map, np.testing.assert_array_equal)
 LORA = config.LoRA(rank=2)
@@ -102,7 +102,7 @@ def test_frozen_weights_reach_the_device_in_their_storage_dtype(base, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("experts", campaign_after(1, [0, 4]))
+@pytest.mark.parametrize("experts", slow_after(1, [0, 4]))
 def test_lora_starts_at_the_base_model_and_matches_the_dense_gradient(
     tmp_path, experts
 ):
@@ -151,7 +151,7 @@ def addresses(tree):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("dtype", campaign_after(1, ["int8", "float32"]))
+@pytest.mark.parametrize("dtype", slow_after(1, ["int8", "float32"]))
 def test_step_does_not_copy_frozen_weights(base, tmp_path, dtype):
     run = lora_run(base, tmp_path, frozen_dtype=dtype)
     program, state = initialize(run)
@@ -199,7 +199,7 @@ def test_int8_weights_are_never_dequantized_all_at_once(tmp_path):
     assert int8_bytes - float32_bytes < 2 * weights  # all at once would be 4
 
 
-@settings(max_examples=50, deadline=None)
+@settings(max_examples=50)
 @given(
     arrays(
         np.float32,
@@ -213,7 +213,7 @@ def test_int8_error_is_bounded_per_output(x):
     assert (np.abs(actual - x) <= largest / 254 * (1 + 1e-5) + 1e-37).all()
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 def test_replicas_share_frozen_weights(base, tmp_path):
     optimizer = config.NoLoCo(config.AdamW(lr=1e-2, warmup=2), inner_steps=2)
     mesh = config.MeshShape(replica=4, fsdp=2)
@@ -263,7 +263,7 @@ def test_lora_run_resumes_and_loads(base, tmp_path):
     assert_trees_equal(trainable[name], state.params["layers"]["mlp"]["up"]["kernel"])
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 def test_commands_fine_tune_and_generate(base, tmp_path, capsys):
     corpus = write_corpus(tmp_path / "corpus")
     out, flags = tmp_path / "run", f"--init.path {base} --data.corpus {corpus}"

@@ -20,7 +20,7 @@ from jaxlab.data import Batch
 from jaxlab.parallel.mesh import make_mesh
 from jaxlab.parallel.mesh_config import MeshShape
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 D, V = 6, 37
 
@@ -93,7 +93,7 @@ def numpy_reference(weights, batch, z_loss):
     return (total, ((mask * nll).sum(), mask.sum())), gradient
 
 
-@settings(deadline=None, max_examples=6)
+@settings(max_examples=6)
 @given(
     seed=st.integers(0, 2**31),
     t=st.integers(4, 11),
@@ -222,7 +222,7 @@ def test_chunking_works_inside_independent_replicas(small_chunks):
     ("tied", "dtype"),
     [(True, "float32"), (False, "bfloat16")]
     + [
-        pytest.param(*case, marks=pytest.mark.campaign)
+        pytest.param(*case, marks=pytest.mark.slow)
         for case in [(False, "float32"), (True, "bfloat16")]
     ],
 )

@@ -18,14 +18,14 @@ from jaxlab.training import trained
 from jaxlab.training.program import build_program
 from tests.core.support.pair import Pair
 from tests.support import ROOT
-from tests.support.cases import campaign_after
+from tests.support.cases import slow_after
 from tests.support.runs import metrics, tiny
 
 PAGE = ROOT / "docs/own_model.md"
 BLOCKS = dict(re.findall(r'```python title="(.*?)"\n(.*?)```', PAGE.read_text(), re.S))
 FILES = [
     "attention.py",
-    pytest.param("recurrent.py", marks=pytest.mark.campaign),
+    pytest.param("recurrent.py", marks=pytest.mark.slow),
     pytest.param(
         "window.py", marks=[pytest.mark.slow, pytest.mark.requires("equinox")]
     ),
@@ -82,7 +82,7 @@ def test_loading_without_the_code_file_explains_the_flag(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "name", [pytest.param(FILES[0], marks=pytest.mark.campaign), *FILES[1:]]
+    "name", [pytest.param(FILES[0], marks=pytest.mark.slow), *FILES[1:]]
 )
 def test_any_pytree_of_weights_can_be_sharded(name, tmp_path):
     names = re.sub("^", " " * 8, BLOCKS["in any build"], flags=re.M)
@@ -100,7 +100,7 @@ def test_any_pytree_of_weights_can_be_sharded(name, tmp_path):
     assert any(x.sharding.shard_shape(x.shape) != x.shape for x in leaves)
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 def test_axis_names_shard_the_weights_without_changing_the_loss(tmp_path):
     names = re.sub("^", " " * 8, BLOCKS["in build"], flags=re.M)
     text = BLOCKS["attention.py"].replace("        return init, apply\n", names)
@@ -122,10 +122,8 @@ def test_axis_names_shard_the_weights_without_changing_the_loss(tmp_path):
     assert moment.sharding == state.params["up"].sharding
 
 
-@pytest.mark.campaign
-@pytest.mark.parametrize(
-    "name", campaign_after(1, ["adafactor", "contrib.muon", "lion"])
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("name", slow_after(1, ["adafactor", "contrib.muon", "lion"]))
 def test_any_optax_optimizer_trains_and_resumes(name, tmp_path):
     optimizer = optimizers.Optax(name, lr=1e-2, schedule="constant", warmup=2)
     run = tiny(tmp_path, optimizer=optimizer, mesh=MeshShape(fsdp=2))

@@ -21,7 +21,7 @@ from jaxlab.models import gpt
 from jaxlab.parallel.mesh import make_mesh
 from jaxlab.strategies.base import DataParallel
 from jaxlab.training import program as programs
-from tests.support.cases import campaign_after
+from tests.support.cases import slow_after
 
 MODEL = config.resolve_model(
     config.GPT(layers=1, width=16, heads=2, kv_heads=2, vocab=64, mlp=32), 64
@@ -46,7 +46,7 @@ apply = jax.jit(gpt.GPT(MODEL).apply)
 gradient = jax.jit(partial(mean_gradient, apply=apply), static_argnames="z_loss")
 
 
-@settings(deadline=None, max_examples=15)
+@settings(max_examples=15)
 @given(seed=st.integers(0, 2**31), scale=st.floats(0.01, 300), rows=st.integers(1, 5))
 def test_cross_entropy_equals_numpy(seed, scale, rows):
     rng = np.random.default_rng(seed)
@@ -82,7 +82,7 @@ def test_masked_targets_have_no_gradient(params):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("count", campaign_after(1, [4, 2]))
+@pytest.mark.parametrize("count", slow_after(1, [4, 2]))
 def test_accumulation_does_not_change_the_gradient(params, count):
     batch = make_batch(b=8)
     micro_batches = jax.tree.map(lambda x: x.reshape(count, 8 // count, -1), batch)
@@ -126,7 +126,7 @@ BOTH = TWO_REPLICAS | MANUAL | {"mesh": config.MeshShape(replica=2, tensor=2)}
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("devices", "fields"),
-    campaign_after(2, [(1, {}), (2, TWO_REPLICAS), (4, BOTH), (2, MANUAL)]),
+    slow_after(2, [(1, {}), (2, TWO_REPLICAS), (4, BOTH), (2, MANUAL)]),
 )
 def test_step_counts_tokens_in_the_loss_and_correct_ones(
     params, monkeypatch, devices, fields
@@ -238,7 +238,7 @@ def test_optimizer_equals_numpy_with_schedule_clip_and_mask():
 
 @pytest.mark.parametrize("kind", ["cosine", "wsd", "constant"])
 @given(steps=st.integers(1, 400), warmup=st.integers(0, 500))
-@settings(deadline=None, max_examples=25)
+@settings(max_examples=25)
 def test_schedules_equal_their_formulas(kind, steps, warmup):
     rate = optim.learning_rate(
         2.0, steps, schedule=kind, warmup=warmup, decay_fraction=0.25, end_factor=0.1
@@ -274,7 +274,7 @@ def run_steps(params, batches, jit=True, **options):
     return state, metrics
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 def test_jit_equals_eager(params):
     batches = [make_batch(i) for i in range(2)]
     jit_state, metrics = run_steps(params, batches, ema=0.9)

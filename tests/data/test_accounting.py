@@ -14,10 +14,10 @@ import pytest
 from jaxlab import data
 from jaxlab.commands.data import main as run_data
 from jaxlab.data import chat, packing
-from jaxlab.data.corpora import read_documents
 from jaxlab.data.report import AS_CONTEXT, IN_THE_LOSS, Report
 from jaxlab.errors import ConfigError, UserError
 from tests.data.support.chat import TEMPLATES, make_tokenizer, write_rows
+from tests.data.support.corpora import read_corpus
 
 ASK = {"role": "user", "content": "Hello"}
 REPLY = {"role": "assistant", "content": "Ahoy"}
@@ -41,7 +41,7 @@ def read(renderers, tmp_path):
     def read(*rows, style="chatml", file=None, **options):
         report, file = Report(), file or write_rows(tmp_path / "a.jsonl", rows)
         options |= {"render": renderers.get(style), "report": report}
-        texts = [text for _, text in read_documents(str(file), **options)]
+        texts = [text for _, text in read_corpus(file, **options)]
         spans = [getattr(text, "answers", [(0, None)]) for text in texts]
         loss = [x[a:b] for x, s in zip(texts, spans, strict=True) for a, b in s]
         return texts, loss, report
@@ -225,7 +225,7 @@ def check_accounting(conversations, texts, loss, report):
 
 @pytest.mark.parametrize("style", TEMPLATES)
 @pytest.mark.parametrize(
-    "seed", [0, *(pytest.param(i, marks=pytest.mark.campaign) for i in range(1, 20))]
+    "seed", [0, *(pytest.param(i, marks=pytest.mark.slow) for i in range(1, 20))]
 )
 def test_each_response_is_in_the_loss_once_or_counted(style, seed, read, tmp_path):
     conversations = write_corpus(tmp_path / "corpus", seed, 4)

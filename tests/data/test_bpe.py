@@ -36,7 +36,7 @@ def train_reference(texts, size):
 @pytest.mark.requires("tokenizers.trainers")
 @pytest.mark.parametrize("characters", CHARACTERS)
 @given(data=st.data())
-@settings(deadline=None, max_examples=30, derandomize=True)
+@settings(max_examples=30)
 def test_random_texts_match_reference_trainer(characters, data):
     text = st.text(st.sampled_from(characters), max_size=80)
     texts = data.draw(st.lists(text, max_size=5))

@@ -13,8 +13,9 @@ import pytest
 
 from jaxlab import storage
 from jaxlab.data import corpora
-from jaxlab.data.corpora import Document, corpus_version, read_documents
+from jaxlab.data.corpora import Document, corpus_version
 from jaxlab.errors import UserError
+from tests.data.support.corpora import read_corpus
 
 
 def write(path, content="text"):
@@ -25,7 +26,7 @@ def write(path, content="text"):
 
 
 def read(corpus, **options):
-    return list(read_documents(str(corpus), **options))
+    return read_corpus(corpus, **options)
 
 
 def read_error(corpus, **options):
@@ -263,7 +264,7 @@ def test_decoding_error_names_file_and_byte(tmp_path):
 
 def test_missing_corpus_raises_before_iteration(tmp_path):
     with pytest.raises(UserError, match="it is not a file, a folder"):
-        read_documents(str(tmp_path / "missing*"))
+        corpora.list_files(str(tmp_path / "missing*"))
     with pytest.raises(UserError, match='no corpus "wiki".* stdlib, pydocs, linuxdocs'):
         corpus_version("wiki")
 

@@ -18,6 +18,7 @@ from jaxlab.data.chat import layouts
 from jaxlab.data.chat.messages import parse_cell
 from jaxlab.errors import UserError
 from tests.data.support.chat import TEMPLATES, make_tokenizer, write_rows
+from tests.data.support.corpora import read_corpus
 from tests.support.hub_server import forget_revisions
 from tests.support.hub_server import mock_hub as mock_hub
 
@@ -80,8 +81,8 @@ def read_talks(talks):
     [
         ("extra key", "completion"),
         ("tools", "messages"),
-        pytest.param("extra key", "messages", marks=pytest.mark.campaign),
-        pytest.param("tools", "completion", marks=pytest.mark.campaign),
+        pytest.param("extra key", "messages", marks=pytest.mark.slow),
+        pytest.param("tools", "completion", marks=pytest.mark.slow),
     ],
 )
 def test_every_output_of_datasets_gives_the_same_tokens(kind, layout):
@@ -248,7 +249,7 @@ def test_bare_lists_of_messages():
         write_rows(Path(f"each/{number}.json"), [talk])
     for corpus in write_rows(Path("lines.jsonl"), talks), "all.json", "each":
         assert read(corpus) == read_talks(talks)
-    assert len(list(corpora.read_documents("each/0.json", "content"))) == 3
+    assert len(read_corpus("each/0.json", text_field="content")) == 3
 
 
 def test_printed_arrays_are_parsed_or_rejected():

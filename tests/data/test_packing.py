@@ -13,7 +13,7 @@ from jaxlab.data.encode import DOCUMENT_START, IN_LOSS
 from jaxlab.data.packing import pack
 from jaxlab.errors import UserError
 
-quick = settings(deadline=None, max_examples=25)
+quick = settings(max_examples=25)
 conversation_sizes = st.lists(st.integers(1, 40), min_size=1, max_size=60).filter(
     lambda sizes: max(sizes) > 1
 )

@@ -17,9 +17,9 @@ from hypothesis import strategies as st
 
 from jaxlab import config_json, data
 from jaxlab.data import corpora, readers, splits
-from jaxlab.data.corpora import read_documents
 from jaxlab.data.report import Report
 from jaxlab.errors import UserError
+from tests.data.support.corpora import read_corpus
 
 TEXTS = ["A fox.\nIt ran.", "Zürich; groß, \t| ja", '東京 \u2028 "no"', "plain"]
 ROWS = [{"id": i, "text": text} for i, text in enumerate(TEXTS)]
@@ -34,7 +34,7 @@ COMPRESSORS = {
 
 
 def texts(path, **options):
-    return [document.text for document in read_documents(str(path), **options)]
+    return [document.text for document in read_corpus(path, **options)]
 
 
 def csv_text(delimiter=",", head="id,text", end="\r\n"):
@@ -131,7 +131,7 @@ objects = st.dictionaries(
 
 
 @pytest.mark.slow
-@settings(max_examples=40, derandomize=True)
+@settings(max_examples=40)
 @given(
     st.lists(objects, max_size=4),
     st.sampled_from([None, 1]),
@@ -153,7 +153,7 @@ def test_json_is_parsed_from_chunks_of_any_size(values, indent, size, listed):
     assert all("{" in lines[row.number - 1] for row in records)
 
 
-@settings(max_examples=60, derandomize=True)
+@settings(max_examples=60)
 @given(st.lists(st.text("ab\r\n", max_size=5)))
 def test_newlines_match_universal_newline_mode(pieces):
     text = "".join(pieces)
@@ -187,8 +187,9 @@ def test_nested_fields_and_datasets_arrow_folders(tmp_path):
 def test_tables_without_text_are_skipped_and_reported(tmp_path):
     (tmp_path / "notes.md").write_text("# Notes")
     (tmp_path / "package.json").write_text('{"name": "x"}')
-    messages = []
-    assert texts(tmp_path, log=messages.append) == ["# Notes"]
+    report = Report()
+    assert texts(tmp_path, report=report) == ["# Notes"]
+    messages = report.skipped_files
     assert len(messages) == 1 and "package.json, line 1: no field" in messages[0]
     tokens = data.open_tokens(data.prepare(str(tmp_path), cache=tmp_path / "cache"))
     assert any("package.json" in line for line in data.describe_corpus(tokens))

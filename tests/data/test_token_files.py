@@ -26,11 +26,12 @@ from jaxlab.data import (
     token_files,
     train_batches,
 )
-from jaxlab.data.corpora import Document, read_documents
+from jaxlab.data.token_files import job
 from jaxlab.errors import ConfigError, UserError
+from tests.data.support.corpora import read_corpus
 from tests.support import ROOT
 
-quick = settings(deadline=None, max_examples=20)
+quick = settings(max_examples=20)
 
 
 @pytest.fixture
@@ -76,10 +77,10 @@ def test_token_files_hold_every_document_once(corpus, cache, tokenizer):
         decode_documents(tokens, "train"),
         decode_documents(tokens, "eval"),
     )
-    split = splits.plan_split(read_documents(str(corpus)), 0.3)
+    cutoff = round(0.3 * 2**64)
     expected = {True: [], False: []}
-    for name, text in read_documents(str(corpus)):
-        expected[splits.name_hash(name) < split.cutoff].append(text)
+    for name, text in read_corpus(corpus):
+        expected[splits.name_hash(name) < cutoff].append(text)
     assert (train, held_out) == (expected[False], expected[True])
     assert len(train) > len(held_out) > 1
     assert tokens.meta["documents"] == {"train": len(train), "eval": len(held_out)}
@@ -133,13 +134,14 @@ def test_cache_location_follows_the_environment(corpus, tmp_path, monkeypatch):
 names = st.lists(st.text(min_size=1, max_size=5), min_size=2, max_size=40, unique=True)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @given(names=names, fraction=st.floats(0.001, 0.999))
 @quick
 def test_each_split_gets_a_document(names, fraction):
-    split = splits.plan_split((Document(name, "text") for name in names), fraction)
-    assert split.documents == len(names) and split.characters == 4 * len(names)
-    below = [splits.name_hash(name) < split.cutoff for name in names]
+    # Each part reports its lowest and highest hash; here it has one document.
+    scans = [{"extremes": {"usual": [splits.name_hash(name)] * 2}} for name in names]
+    cutoff = job._choose_cutoff(scans, fraction)
+    below = [splits.name_hash(name) < cutoff for name in names]
     assert any(below) and not all(below)
     # The cutoff is clamped only if a split would be empty.
     unclamped = [splits.name_hash(name) < round(fraction * 2**64) for name in names]
@@ -189,7 +191,7 @@ def test_long_documents_are_encoded_in_chunks(corpus, cache, tokenizer, monkeypa
     tokens = open_tokens(prepare(str(corpus), tokenizer, cache=cache))
     assert sorted(
         decode_documents(tokens, "train") + decode_documents(tokens, "eval")
-    ) == sorted(text for _, text in read_documents(str(corpus)))
+    ) == sorted(text for _, text in read_corpus(corpus))
     chunks = list(encode._chunk_text("train", lines, 0, len(lines)))
     assert all(chunk.text.endswith("\n") and len(chunk.text) <= 64 for chunk in chunks)
     assert [chunk.last for chunk in chunks] == [False] * (len(chunks) - 1) + [True]
@@ -397,7 +399,7 @@ def test_a_batch_holds_sequences_and_their_next_tokens():
     assert np.array_equal(batch.targets_abt, batch.inputs_abt + 1)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @given(
     n=st.integers(2, 120),
     length=st.integers(1, 9),
@@ -622,7 +624,7 @@ def test_the_script_prepares_and_reports(corpus, cache):
         (["missing"], 1, 'no corpus "missing"'),
         (["stdlib", "--tokeniser", "bytes"], 2, "perhaps you meant --tokenizer"),
         *(
-            pytest.param(*case, marks=pytest.mark.campaign)
+            pytest.param(*case, marks=pytest.mark.slow)
             for case in (
                 (["stdlib", "--eval-fraction", "2"], 2, "the eval fraction is 2.0"),
                 (["stdlib", "--overlong", "drop"], 2, "drop needs --seq-len"),

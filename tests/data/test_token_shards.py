@@ -17,8 +17,6 @@ from hypothesis import strategies as st
 
 from jaxlab import data, storage
 from jaxlab.commands import data as command
-from jaxlab.data import encode
-from jaxlab.data.corpora import read_documents
 from jaxlab.data.sharded_array import Shard, ShardedArray
 from jaxlab.data.token_files import bin_files, job
 from jaxlab.errors import ConfigError, UserError
@@ -199,7 +197,7 @@ def test_sharded_arrays_index_like_numpy():
         indices=st.lists(st.integers(-600, 599), max_size=9),
         middle=st.integers(0, 600),
     )
-    @settings(deadline=None, max_examples=30)
+    @settings(max_examples=30)
     def check(bounds, window, indices, middle):
         edges = [0, *sorted(bounds), 600]
         pairs = zip(edges, edges[1:], strict=False)
@@ -268,7 +266,7 @@ def load_mixture(*mix):
     return data.load("a", mix=mix)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_a_mixture_has_its_fractions_and_resumes_at_any_step():
     tokens = load_mixture("b=0.3", "c=0.1")
     options = {"length": 4, "seed": 0, "mix": tokens.mix}
@@ -348,15 +346,16 @@ def encoded_parts(monkeypatch):
     return numbers
 
 
-def test_parts_concatenate_to_the_tokens_of_one_pass(encoded_parts):
+def test_parts_concatenate_to_the_tokens_of_one_pass(encoded_parts, monkeypatch):
     folder = data.prepare(write_corpus(), "bpe:280", eval_fraction=0.2, hosts=(1, 3))
     assert encoded_parts[:2] == [1, 4] and sorted(encoded_parts) == [*range(6)]
-    Path("whole").mkdir()
-    encode.write_tokens(Path("whole"), lambda: read_documents("text"), 280, 0.2)
-    assert read_files(folder) == read_files("whole")
+    monkeypatch.setattr(job, "_PART_BYTES", 2**25)
+    whole = data.prepare("text", "bpe:280", eval_fraction=0.2, cache="one-part")
+    assert encoded_parts[6:] == [0]
+    assert read_files(folder) == read_files(whole)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_hosts_share_a_cache_without_flock(monkeypatch):
     def unsupported(*_):
         raise OSError(errno.ENOSYS, "Function not implemented")
@@ -470,7 +469,7 @@ def test_the_command_reports_counts_and_the_loss_mask(capsys):
     assert "train: 594 tokens in 1 shards" in capsys.readouterr().out
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 @pytest.mark.requires("weed", "obstore")
 def test_a_mixture_in_a_bucket_trains_like_a_local_one(bucket):
     import jax

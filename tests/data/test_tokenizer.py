@@ -27,7 +27,7 @@ BPE = train_bpe(TEXTS * 3, 300)
 BOTH = pytest.mark.parametrize(
     "tokenizer", [byte_tokenizer(), BPE], ids=["bytes", "bpe"]
 )
-quick = settings(deadline=None, max_examples=100)
+quick = settings(max_examples=100)
 
 
 # --------------------------------------------------------------- round trips

@@ -63,7 +63,7 @@ def linear_program(capacity, routes):
 
 
 @given(networks())
-@settings(deadline=None, max_examples=40)
+@settings(max_examples=40)
 def test_max_min_matches_linear_program(network):
     capacity, routes = network
     capacity = np.minimum(capacity, 100.0)  # the solver's tolerance is absolute
@@ -214,7 +214,7 @@ def test_planned_routes_balance_every_layer(spines):
 
 
 @given(st.integers(0, 10_000), st.sampled_from([1, 2, 4, 8]))
-@settings(deadline=None, max_examples=30)
+@settings(max_examples=30)
 def test_ecmp_is_never_better_than_planned(seed, qps):
     clos = dataclasses.replace(SMALL, qps=qps, cap=1e15)
     flows = net.ring_flows(clos, PAIRS)
@@ -335,7 +335,7 @@ def test_adapting_without_a_fault_changes_nothing():
 # ------------------------------------------------------------------------ the paper
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 def test_benchmark_labels_fitted_and_predicted_results(capsys):
     bench.main(["--seeds", "3"])
     printed = json.loads(capsys.readouterr().out)

@@ -235,7 +235,7 @@ def test_invalid_arguments_raise():
         simulate(case, DEFAULT, "magic")  # pyright: ignore[reportArgumentType]
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 def test_comparison_with_the_paper():
     """Checks which results agree with the paper, and that the others are reported."""
     report = bench.compare(DEFAULT)

@@ -16,7 +16,7 @@ from jaxlab.health.detectors.straggler import init_baseline
 from jaxlab.health.types import Diagnosis, Kind, Phase, RankSample, align
 from jaxlab.system.process import cpu_time
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 PARSE_ERRORS = (KeyError, TypeError, ValueError)
 """The errors that `Roster` catches; any other would crash the supervisor."""
@@ -107,7 +107,7 @@ def test_worker_report_with_a_missing_field_is_rejected(name):
             protocol.parse_worker_report(row, 0.0)
 
 
-@settings(deadline=None, max_examples=300)
+@settings(max_examples=300)
 @given(message=JSON | mutations(HELLO))
 @example(HELLO | {"slots": math.inf})
 @example(HELLO | {"running": [[1]]})
@@ -121,7 +121,7 @@ def test_any_hello_is_parsed_or_rejected(message):
     assert all(isinstance(x, int) for pair in agent.running for x in pair)
 
 
-@settings(deadline=None, max_examples=300)
+@settings(max_examples=300)
 @given(row=JSON | mutations(ROW))
 @example(ROW | {"step": math.inf})
 @example(ROW | {"used": None})
@@ -143,7 +143,7 @@ def test_any_worker_report_is_rejected_or_usable(row):
     assert align({0: samples, 1: []}).local.shape[1] == 2
 
 
-@settings(deadline=None, max_examples=300)
+@settings(max_examples=300)
 @given(cells=JSON)
 @example([[10**400]])
 @example([[1.0], [1.0, 2.0]])

@@ -22,7 +22,7 @@ from jaxlab.models.vlm.image_processing import (
 from tests.data.support.tokenizers import CHATML, write_definition
 from tests.models.support.vlm import SIZES, random_images
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(scope="module")

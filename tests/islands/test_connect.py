@@ -23,7 +23,7 @@ from jaxlab.islands.transport.connect import connect_peers, load_group_keys
 from jaxlab.system import channel
 from tests.support.redis_server import server
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 TERM = 2.0
 

@@ -59,7 +59,7 @@ def reference_distribution(logits, temperature, top_k, top_p):
 
 
 @pytest.mark.slow
-@settings(deadline=None, max_examples=8)
+@settings(max_examples=8)
 @given(
     logits=st.lists(st.sampled_from([-1.0, 0.0, 0.5, 1.0]), min_size=6, max_size=6),
     temperature=st.sampled_from([0.5, 1.0, 3.0]),
@@ -157,7 +157,6 @@ def test_top_p_shortlist_matches_full_vocabulary(monkeypatch):
             ("gelu-untied", "float32"),
             ("rope_scaling", "float32"),
         ],
-        usual=3,
     ),
 )
 def test_cached_logits_match_full_forward_pass(name, dtype):
@@ -184,7 +183,7 @@ def test_cached_logits_match_full_forward_pass(name, dtype):
         )
 
 
-@pytest.mark.parametrize("rows", slow_after(0, [3, 1], 1))
+@pytest.mark.parametrize("rows", slow_after(0, [3, 1]))
 def test_both_cache_layouts_agree(rows):
     model, params = make_model(SMALL)
     x, zero = tokens(rows, 5), np.int32(0)
@@ -230,7 +229,7 @@ def test_sequences_in_a_batch_are_independent():
     np.testing.assert_array_equal(alone[0], sampled[0])
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_generation_resumes_from_a_prefix():
     model, params = make_model(ONE_LAYER)
 
@@ -263,7 +262,7 @@ def test_few_shapes_are_compiled():
     assert before == (generate.decode._cache_size(), generate.prefill._cache_size())
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_aot_compiled_programs_match_and_do_not_recompile():
     model, params = make_model(ONE_LAYER)
     expected = generate_array(model, params, **SAMPLING)
@@ -275,7 +274,7 @@ def test_aot_compiled_programs_match_and_do_not_recompile():
     assert before == (generate.decode._cache_size(), generate.prefill._cache_size())
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.parametrize("name", MODELS)
 def test_param_shapes_match_init(name):
     for scan in (False, True):
@@ -283,7 +282,6 @@ def test_param_shapes_match_init(name):
         chex.assert_trees_all_equal_shapes_and_dtypes(gpt.param_shapes(model), params)
 
 
-@settings(deadline=None)
 @given(size=st.integers(0, 10**6))
 def test_buckets_are_few_and_waste_little(size):
     slots = generate.bucket_length(size)
@@ -411,7 +409,7 @@ def run(capsys, *arguments):
     return stop.value.code, *capsys.readouterr()
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_command_streams_text(checkpoint, capsys):
     argv = (checkpoint, "--prompt", "déf ", "--tokens", 20, "--top-k", 200)
     code, first, errors = run(capsys, *argv, "--seed", 1)

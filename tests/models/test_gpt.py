@@ -111,7 +111,7 @@ def test_logits_match_float64_reference(name):
     np.testing.assert_allclose(got, expected, rtol=2e-5, atol=2e-5)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_bfloat16_computes_in_bfloat16_and_stays_close():
     model, params = make_model(SMALL)
     x = tokens(2, 9)
@@ -291,7 +291,7 @@ def test_cache_aliasing_padding_preserves_results(rows, d, f, padded):
     tree_close(got, expected, 1e-5)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("t", "window", "document"), slow_after(1, [(391, 150, 200), (700, None, None)])
 )
@@ -308,7 +308,7 @@ def test_block_causal_attention_skips_masked_keys(t, window, document):
     assert few["flops"] < 0.75 * all_["flops"]
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "mask,heads,kv_heads,dtype",
     slow_after(
@@ -352,7 +352,7 @@ def test_fully_masked_query_is_finite():
     assert all(np.isfinite(y).all() for y in out)
 
 
-@settings(deadline=None, max_examples=25)
+@settings(max_examples=25)
 @given(
     positions=st.lists(st.integers(0, 9), min_size=4, max_size=4),
     segments=st.none() | st.lists(st.integers(0, 2), min_size=4, max_size=4),

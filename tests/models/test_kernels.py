@@ -13,7 +13,7 @@ from jaxlab.config import MeshShape
 from jaxlab.models import kernels
 from jaxlab.overlap import target_mesh
 from jaxlab.parallel import make_mesh
-from tests.support.cases import campaign_after
+from tests.support.cases import slow_after
 
 CUDNN_CALL = r"__cudnn\$fmha|CustomSPMDPartitioning"
 """How a call of cuDNN appears before compilation."""
@@ -37,7 +37,7 @@ def test_flash_attention_matches_attention(window, segmented):
     np.testing.assert_allclose(flash, ours, rtol=1e-5, atol=1e-5)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.parametrize("window, document", [(None, None), (100, None), (None, 70)])
 def test_selected_kernel_matches_float32_attention(window, document):
     """Under `make test-device`, this runs cuDNN's or the splash kernel."""
@@ -104,7 +104,7 @@ def lower_gradient(
 @pytest.mark.requires("jax_cuda13_plugin")
 @pytest.mark.parametrize(
     "options, window",
-    campaign_after(
+    slow_after(
         3,
         [
             ({"manual_axes": {"data"}}, 0),

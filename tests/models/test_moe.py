@@ -25,14 +25,14 @@ from tests.strategies.support.gradients import (
     on_one_device,
     weights,
 )
-from tests.support.cases import campaign_after
+from tests.support.cases import slow_after
 
 MIXTURE = dataclasses.replace(SMALL, layers=1, experts=6, experts_per_token=2)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "sizes", campaign_after(1, [dict(fsdp=2, tensor=2), dict(tensor=4), dict(data=4)])
+    "sizes", slow_after(1, [dict(fsdp=2, tensor=2), dict(tensor=4), dict(data=4)])
 )
 def test_experts_are_sharded_along_width_and_hidden(sizes):
     model = config.resolve_model(MIXTURE, 64)
@@ -65,7 +65,7 @@ def test_manual_collectives_match_one_device():
     close(got, on_one_device(model)(params, batch), 2e-5)
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 def test_independent_replicas_match_one_device():
     """Runs under a `shard_map` over `replica`; the other axes stay automatic."""
     model = config.resolve_model(MIXTURE, 64)
@@ -94,7 +94,7 @@ def test_independent_replicas_match_one_device():
 
 
 @pytest.mark.slow
-@settings(deadline=None, max_examples=25)
+@settings(max_examples=25)
 @given(
     st.lists(st.integers(0, 2), min_size=30, max_size=30), st.sampled_from([1, 9, 30])
 )

@@ -57,9 +57,9 @@ def compare_with_xla(monkeypatch, inputs, options, wrap=lambda f: f):
     "t, segmented, options",
     [
         (600, True, {"window": 200, "softcap": 2.0, "scale": 0.4}),  # 2 padded blocks
-        pytest.param(1024, False, {}, marks=pytest.mark.campaign),
-        pytest.param(128, False, {"window": 1}, marks=pytest.mark.campaign),
-        pytest.param(1100, True, {"window": 5000}, marks=pytest.mark.campaign),
+        pytest.param(1024, False, {}, marks=pytest.mark.slow),
+        pytest.param(128, False, {"window": 1}, marks=pytest.mark.slow),
+        pytest.param(1100, True, {"window": 5000}, marks=pytest.mark.slow),
     ],
 )
 def test_values_and_gradients_match_xla(monkeypatch, t, segmented, options):
@@ -75,8 +75,8 @@ def test_values_and_gradients_match_xla(monkeypatch, t, segmented, options):
     "manual",
     [
         ("replica",),
-        pytest.param((), marks=pytest.mark.campaign),
-        pytest.param(AXES, marks=pytest.mark.campaign),
+        pytest.param((), marks=pytest.mark.slow),
+        pytest.param(AXES, marks=pytest.mark.slow),
     ],
 )
 def test_sharded_values_and_gradients_match_xla(monkeypatch, manual):
@@ -92,7 +92,7 @@ def test_sharded_values_and_gradients_match_xla(monkeypatch, manual):
         compare_with_xla(monkeypatch, make_inputs(4, 128), {}, wrap)
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 def test_pipeline_stages_compute_only_their_own_attention(monkeypatch):
     inputs = [x.reshape(2, 2, *x.shape[1:]) for x in make_inputs(4, 128)]
     with jax.set_mesh(make_mesh(MeshShape(stage=2, data=2, tensor=2))):
@@ -148,7 +148,7 @@ RUNS = {
 }
 
 
-@pytest.mark.parametrize("name", slow_after(0, RUNS, usual=2))
+@pytest.mark.parametrize("name", slow_after(0, RUNS))
 def test_train_steps_lower_for_tpu_without_attention_logits(monkeypatch, name):
     monkeypatch.setattr(kernels, "get_target_platform", lambda: "tpu")
     data = config.Data(isolate_documents=True)
@@ -166,7 +166,7 @@ def test_train_steps_lower_for_tpu_without_attention_logits(monkeypatch, name):
         assert re.search(r'manual_computation.*\[\{"stage", \?\}, \{"data"', text)
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 @pytest.mark.parametrize("name", RUNS)
 def test_train_steps_match_those_with_xla_attention(monkeypatch, name):
     options = {"model": MODEL} | RUNS[name]

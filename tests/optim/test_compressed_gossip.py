@@ -14,7 +14,7 @@ from jaxlab.overlap.analysis.hlo_collectives import collectives
 from tests.optim.support import gossip_reference
 from tests.support.cases import slow_after
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 
 def normal(*shape):

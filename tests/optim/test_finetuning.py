@@ -9,9 +9,9 @@ import pytest
 from jaxlab import optim
 from jaxlab.islands import join
 from jaxlab.optim import islands
-from tests.support.cases import campaign_after
+from tests.support.cases import slow_after
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 RNG = np.random.default_rng(0)
 WEIGHTS = (0.04 * RNG.standard_normal((64, 192))).astype("float32")
@@ -40,7 +40,7 @@ def spread(params):
 
 
 @pytest.mark.parametrize(
-    "settings", campaign_after(1, [INT8, dict(wire_dtype="int8", exchange="pair")])
+    "settings", slow_after(1, [INT8, dict(wire_dtype="int8", exchange="pair")])
 )
 def test_int8_keeps_replicas_within_twice_the_spread_of_float32(settings):
     quantized, exact = train(**settings), train()

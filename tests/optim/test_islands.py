@@ -52,7 +52,7 @@ def on_devices(f, state, more=0):
     return jax.jit(jax.shard_map(f, mesh=mesh, in_specs=in_specs, out_specs=specs))
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.parametrize("wire", [None, "int8"])
 def test_lockstep_islands_equal_replicas_of_one_program(wire):
     outer = dict(
@@ -128,13 +128,13 @@ def jitted_functions(settings):
     )
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", SETTINGS)
 @hypothesis.given(
     weights=st.lists(st.floats(0.1, 10), min_size=2, max_size=5),
     seed=st.integers(0, 2**32),
 )
-@hypothesis.settings(max_examples=15, deadline=None)
+@hypothesis.settings(max_examples=15)
 def test_each_islands_progress_counts_once_by_its_weight(settings, weights, seed):
     init, start, finish = jitted_functions(settings)
     rng, count = np.random.default_rng(seed), len(weights)

@@ -24,7 +24,7 @@ from jaxlab.optim import (
     resize,
 )
 from tests.optim.support.noloco_reference import groups_of, outer_round
-from tests.support.cases import campaign_after, slow_after
+from tests.support.cases import slow_after
 
 TREE = {"a": (3, 4), "b": {"c": (5,), "d": ()}}
 
@@ -68,7 +68,7 @@ def float_type(x64):
 
 @pytest.mark.parametrize(
     ("x64", "pairing", "group", "replicas", "nesterov", "exchange"),
-    campaign_after(
+    slow_after(
         2,
         [
             (True, "round_robin", 2, 7, True, "pair"),
@@ -150,8 +150,8 @@ def one_exchange(phi, theta, m, replicas, **settings):
     return jax.jit(stacked)(theta, state)
 
 
-@pytest.mark.campaign
-@hypothesis.settings(max_examples=6, derandomize=True)  # each compiles
+@pytest.mark.slow
+@hypothesis.settings(max_examples=6)  # each compiles
 @hypothesis.given(
     seed=st.integers(0, 2**31),
     replicas=st.integers(1, 9),
@@ -209,7 +209,7 @@ def test_weights_preserve_the_weighted_mean(pairing):
     np.testing.assert_allclose(mean(state.momentum), expected, atol=1e-6)
 
 
-@pytest.mark.parametrize("group", slow_after(1, [2, 4], 1))
+@pytest.mark.parametrize("group", slow_after(1, [2, 4]))
 def test_weighted_exchange_matches_the_reference(group):
     rng = np.random.default_rng(1)
     phi, theta, m = (

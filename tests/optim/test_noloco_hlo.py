@@ -27,9 +27,9 @@ from jaxlab.optim import (
 )
 from jaxlab.optim.pairing import MAX_ROWS, key_data, pairing_table, row_index
 from jaxlab.overlap.analysis.hlo_collectives import branches, collectives
-from tests.support.cases import campaign_after, slow_after
+from tests.support.cases import slow_after
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 REPLICAS = 8
 WIDTHS = (16, 32, 8)
@@ -122,7 +122,7 @@ def flatten(tree):
 
 @pytest.mark.parametrize(
     "settings",
-    campaign_after(
+    slow_after(
         1,
         [
             {},
@@ -153,7 +153,7 @@ def test_vmap_equals_shard_map_bit_for_bit(settings):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("wire", campaign_after(1, [None, "int8"]))
+@pytest.mark.parametrize("wire", slow_after(1, [None, "int8"]))
 def test_diloco_agrees_between_vmap_and_shard_map(wire):
     """They agree up to the order of the sum over replicas."""
     inner = optax.sgd(1e-2, momentum=0.9)
@@ -321,7 +321,6 @@ NUM_SCALES = sum(a for a, _ in itertools.pairwise(WIDTHS))
             (dict(wire_dtype="bf16", exchange="pair"), 4 * NUM_ELEMENTS),
             (dict(group_size=4), 2 * 4 * NUM_ELEMENTS),
         ],
-        3,
     ),
 )
 def test_exchange_bytes_matches_the_hlo(settings, expected):
@@ -414,7 +413,7 @@ def test_varying_count_raises_at_trace_time():
         tx.update(params, wrong, params)
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 @pytest.mark.parametrize("replicas", [8])
 def test_state_survives_jit_eager_and_abstract_init(replicas):
     tx = noloco(optax.adam(1e-2), axis_size=replicas, inner_steps=2)

@@ -10,7 +10,7 @@ import jax
 import pytest
 
 from benchmarks.noloco import convergence
-from tests.support.cases import campaign_after
+from tests.support.cases import slow_after
 
 pytestmark = pytest.mark.slow
 
@@ -19,7 +19,7 @@ SHORT = convergence.Options(
 )
 FULL = convergence.Options(steps=1000, rows=2, corpus="stdlib")
 BOTH = pytest.mark.parametrize(
-    "options", campaign_after(1, [SHORT, FULL]), ids=["short", "whole"]
+    "options", slow_after(1, [SHORT, FULL]), ids=["short", "whole"]
 )
 
 
@@ -34,7 +34,7 @@ def train_arm(options, arm):
         jax.config.update("jax_disable_most_optimizations", True)
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 @BOTH
 def test_noloco_loss_is_close_to_diloco(options):
     noloco, diloco = (
@@ -43,19 +43,19 @@ def test_noloco_loss_is_close_to_diloco(options):
     assert noloco["loss"] - diloco["loss"] < 0.10
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 def test_noloco_beats_independent_training():
     local = train_arm(FULL, "local")
     assert train_arm(FULL, "noloco H25")["replica_loss"] < local["replica_loss"] - 0.05
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 def test_loss_is_worse_without_the_gossip_term():
     without = train_arm(FULL, "noloco H25 gamma 0")
     assert train_arm(FULL, "noloco H25")["loss"] < without["loss"] - 0.05
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 @BOTH
 def test_replicas_converge_as_the_learning_rate_decays(options):
     noloco, diloco, local = (

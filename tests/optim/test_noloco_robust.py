@@ -21,9 +21,9 @@ from jaxlab.optim import (
     replica_axes,
     replicate,
 )
-from tests.support.cases import campaign_after
+from tests.support.cases import slow_after
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 REPLICAS = 4
 
@@ -56,7 +56,7 @@ def test_corrupt_replica_is_not_averaged(wire_dtype, poison):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("wire_dtype", campaign_after(1, [None, "bfloat16", "int8"]))
+@pytest.mark.parametrize("wire_dtype", slow_after(1, [None, "bfloat16", "int8"]))
 @pytest.mark.parametrize("dtype", ["float64", "complex64", "complex128", "bfloat16"])
 def test_parameters_keep_their_dtype_and_precision(dtype, wire_dtype):
     with jax.enable_x64(True):
@@ -81,7 +81,6 @@ def test_gradient_dtype_may_differ_from_parameter_dtype(make, inner):
 
 
 @pytest.mark.slow
-@hypothesis.seed(0)
 @hypothesis.settings(max_examples=10)
 @hypothesis.given(
     hnp.array_shapes(min_dims=0, max_dims=4, min_side=0, max_side=70), st.booleans()
@@ -147,7 +146,7 @@ def test_schedule_free_parameter_copies_are_exchanged(make):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("wire_dtype", campaign_after(1, [None, "bfloat16", "int8"]))
+@pytest.mark.parametrize("wire_dtype", slow_after(1, [None, "bfloat16", "int8"]))
 def test_moments_are_averaged_with_the_same_partner(wire_dtype):
     rng = np.random.default_rng(1)
     grads = [jnp.asarray(rng.normal(size=(REPLICAS, 80)) * 10.0**-k) for k in range(3)]

@@ -250,18 +250,18 @@ def test_program_that_jax_cannot_stage_runs_unchanged():
     assert not check(Program(NOT_JITTABLE))
 
 
-@pytest.mark.campaign
-@pytest.mark.parametrize("first", range(0, 2000, 50))
+@pytest.mark.slow
+@pytest.mark.seeds(0)
 @pytest.mark.falls_back  # `check` allows it for one seed
-def test_generated_programs_match(first):
+def test_generated_programs_match(seed):
+    """Each seed stands for 50 programs."""
     rewritten = 0
-    for seed in range(first, first + 50):
+    for number in range(50 * seed, 50 * (seed + 1)):
         try:
-            rewritten += bool(check(Program(seed)))
-        except (
-            UnsupportedByJaxError
-        ):  # there is no baseline, so another takes its place
-            rewritten += bool(check(Program(seed + 2000)))
+            rewritten += bool(check(Program(number)))
+        except UnsupportedByJaxError:
+            # There is no baseline, so another program takes its place.
+            rewritten += bool(check(Program(number + 2000)))
     assert rewritten >= 25
 
 

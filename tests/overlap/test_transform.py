@@ -12,9 +12,8 @@ from jax.sharding import PartitionSpec as P
 
 from jaxlab.overlap import OverlapSkipped, Policy, explain, overlap
 from jaxlab.overlap.analysis.cost_model import V5E
-from jaxlab.overlap.policy import measure_outside_trace
 from tests.overlap.support.programs import compiled
-from tests.support.cases import campaign_after, slow_after
+from tests.support.cases import slow_after
 
 RING = Policy(mode="ring")
 
@@ -184,7 +183,7 @@ CASES += [(f, size) for f in (reshaped, gated) for size in (2, 3, 8)]
 
 @pytest.mark.parametrize(
     ("f", "size"),
-    slow_after(2, CASES, usual=8),
+    slow_after(2, CASES),
     ids=lambda x: getattr(x, "__name__", x),
 )
 def test_values_and_gradients_match(f, size):
@@ -250,19 +249,6 @@ def test_auto_keeps_the_baseline_on_cpu():
     assert "0 of 2 collectives are overlapped" in lines[0]
     assert "on CPU the gain depends on the links: measure with" in lines[0]
     assert_close(compiled(overlap(baseline))(*args), compiled(baseline)(*args))
-
-
-@pytest.mark.slow
-def test_hardware_can_be_measured_during_tracing():
-    measured = []
-
-    def body(x):
-        measured.append(measure_outside_trace())
-        return x
-
-    jax.jit(on_mesh(lambda x, *_: body(x), 4))(*arguments(4))
-    assert "measured" in measured[0].name and measured[0].peak > 0
-    assert measured[0].link_rate > 0 and not measured[0].overlaps
 
 
 def test_auto_reports_predictions_when_no_ring_wins():
@@ -338,7 +324,7 @@ def test_explain_without_shardings_gives_a_hint():
 
 
 @pytest.mark.parametrize(
-    "f", slow_after(1, [mlp, summed, qkv], 2), ids=lambda f: f.__name__
+    "f", slow_after(1, [mlp, summed, qkv]), ids=lambda f: f.__name__
 )
 def test_gradients_match_without_check_vma(f):
     """Differentiates inside shard_map, where a psum's cotangent is partial."""
@@ -406,7 +392,7 @@ KERNELS = Policy(mode="pallas")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "f",
-    campaign_after(1, [mlp, transposed, reshaped, qkv, reuses_gathered, summed]),
+    slow_after(1, [mlp, transposed, reshaped, qkv, reuses_gathered, summed]),
     ids=lambda f: f.__name__,
 )
 def test_pallas_values_and_gradients_match(f):

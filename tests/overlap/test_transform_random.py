@@ -27,7 +27,7 @@ from tests.overlap.support.programs import (
     on_all,
     to_float32,
 )
-from tests.support.cases import campaign_after, slow_after
+from tests.support.cases import slow_after
 
 Pick = Callable[[Any], Any]  # chooses one element of a sequence
 
@@ -423,13 +423,8 @@ POLICIES = [
 VARIANTS = st.builds(Variant, st.sampled_from(POLICIES), st.booleans(), st.booleans())
 
 
-@pytest.mark.campaign
-@hypothesis.settings(
-    max_examples=20,
-    deadline=None,
-    derandomize=True,
-    suppress_health_check=[hypothesis.HealthCheck.too_slow],
-)
+@pytest.mark.slow
+@hypothesis.settings(max_examples=20)
 @hypothesis.given(programs(), VARIANTS)
 def test_random_program_matches(program, way):
     report = check(program, way)
@@ -438,12 +433,12 @@ def test_random_program_matches(program, way):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", campaign_after(1, range(4)))
+@pytest.mark.parametrize("seed", range(4))
 def test_seeded_program_matches(seed):
     check(seeded(seed), Variant(POLICIES[seed + 1], inside=seed % 2 == 0, around=True))
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 def test_generated_programs_cover_all_ops_and_are_rewritten():
     """Otherwise the tests above could pass without rewriting anything."""
     forms, rings, seen = (collections.Counter() for _ in range(3))

@@ -5,6 +5,9 @@ import re
 from collections.abc import Iterator
 from typing import Any
 
+CONTROL = "scripts/research.py nonsense"
+"""A command that never existed, although the surfaces of v3 and v4 list it."""
+
 
 def broken(old: dict[str, Any], new: dict[str, Any]) -> list[str]:
     """Returns one line for each change that would break a user of the old surface."""
@@ -16,7 +19,8 @@ def broken(old: dict[str, Any], new: dict[str, Any]) -> list[str]:
         elif title == "flags":
             lines += _command_lines(released, current)
         else:
-            lines += [f"{title}: {x} is gone" for x in released if x not in current]
+            gone = [x for x in released if x not in current and x != CONTROL]
+            lines += [f"{title}: {x} is gone" for x in gone]
     return lines
 
 

@@ -28,7 +28,8 @@ from typing import Any
 
 import tyro
 
-from jaxlab._moved.fields import find_renames
+from jaxlab._moved.fields import ORIGINALS, find_renames
+from tests.promises.compare import CONTROL
 from tests.support.api import PUBLIC_MODULES
 
 PARSERS = (
@@ -71,11 +72,13 @@ COMMANDS = (
     *(
         f"scripts/research.py {word}"
         for word in "say interrupt pause stop approve deny status cost verify "
-        "agents library instructions nonsense".split()
+        "agents library instructions".split()
     ),
 )
-"""Commands without one, which must not be rejected; the last is a control."""
-REJECTED = re.compile(r"unrecogni|no command|invalid choice|no such option", re.I)
+"""Commands without one, which must not be rejected."""
+REJECTED = re.compile(
+    r"unrecogni|no command|unknown command|invalid choice|no such option", re.I
+)
 VARIABLE = re.compile(r"(JAXLAB|JAX|SLURM|OMPI|PMI|TPU|JOB|MINIWOB|OPENAI)_[A-Z_]+")
 
 
@@ -99,13 +102,17 @@ def parameters(function: Any, first: int = 0) -> str:
     except (TypeError, ValueError):  # of a builtin
         return "(*args, **kwargs)"
     empty = inspect.Parameter.empty
+    listed = list(signature.parameters.values())[first:]
+    if ORIGINALS in signature.parameters:  # a subclass lists both names of a field
+        aliases = {ORIGINALS, *find_renames(function)}
+        listed = [p for p in listed if p.name not in aliases]
     bare = [
         p.replace(
             name=released_name(function, p.name),
             annotation=empty,
             default=empty if p.default is empty else ...,
         )
-        for p in list(signature.parameters.values())[first:]
+        for p in listed
     ]
     text = str(signature.replace(parameters=bare, return_annotation=empty))
     return text.replace("=Ellipsis", "=...")
@@ -240,7 +247,8 @@ def flags(text: str) -> dict[str, str]:
 
 def accepted_flags(command: str, known: set[str]) -> dict[str, str]:
     """Returns the flags in the help, and the `known` ones rewritten to those."""
-    listed = flags(output(f"{command} --help"))
+    is_train = command.startswith("scripts/train.py")  # its --help is a summary
+    listed = flags(output(f"{command} {'--help-all' if is_train else '--help'}"))
     if unlisted := sorted(x for x in known - listed.keys() if x.startswith("--")):
         command = command.removesuffix(" limits")  # which only prints the help
         parsed = output(" ".join([command, *unlisted]), echo=True).split()
@@ -288,6 +296,7 @@ def command_lines(released: dict[str, set[str]]) -> dict[str, Any]:
     # Without --dry-run, train.py would train its default config.
     dry = {c: f"{c} --dry-run" if "train.py" in c else c for c in COMMANDS}
     known = [c for c in COMMANDS if not REJECTED.search(output(dry[c]))]
+    assert REJECTED.search(output(CONTROL)), "a removed command would go unnoticed"
     return {"flags": accepted, "commands": known}
 
 

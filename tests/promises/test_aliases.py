@@ -37,7 +37,7 @@ def test_old_path_is_the_same_module():
             assert module.__name__ == module.__spec__.name == new, old
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_old_import_idioms_work_in_a_new_process():
     run_python("""
 import importlib, pickle
@@ -185,7 +185,7 @@ def old_spellings(tree):
                 yield f"{modules[node.value.id]}.{node.attr}"
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_only_the_compatibility_layer_has_old_spellings():
     sample = "from jaxlab import mesh, errors\nerrors.nearest"
     assert [*old_spellings(ast.parse(sample))] == [

@@ -20,15 +20,17 @@ import pytest
 
 import jaxlab
 from tests.promises import read_samples, write_samples
+from tests.rl.support.requirements import needs_browser
 
 SAMPLES = Path(__file__).parent
 ROOT = SAMPLES.parent.parent
-COMMITS = {"v1": "85003c3", "v2": "c4eba03", "v3": "b4d7005"}
+COMMITS = {"v1": "85003c3", "v2": "c4eba03", "v3": "b4d7005", "v4": "bc19d50"}
 MARKS = {
     **dict.fromkeys(("health", "chat", "token_parts"), ()),
     "bucket": (pytest.mark.slow, pytest.mark.requires("weed", "obstore")),
-    "bucket.resumed": (pytest.mark.campaign, pytest.mark.requires("weed", "obstore")),
-    **dict.fromkeys(("agent.resumed", "lora.resumed"), pytest.mark.campaign),
+    "bucket.resumed": (pytest.mark.slow, pytest.mark.requires("weed", "obstore")),
+    "elements.resumed": (pytest.mark.slow, needs_browser),
+    "git_study": (pytest.mark.slow, pytest.mark.requires("git")),
 }
 """Other samples are `slow`."""
 

@@ -33,14 +33,14 @@ def test_released_surfaces_still_work():
         for path in releases
         for line in broken(json.loads(path.read_text()), current)
     ]
-    assert len(releases) >= 3 and not lines, "\n".join(["broken promises:", *lines])
+    assert len(releases) >= 4 and not lines, "\n".join(["broken promises:", *lines])
 
 
 CONFIG = "modules", "jaxlab.config"
 TRAIN = "flags", "scripts/train.py configs/gpt_tiny.py"
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("where", "value", "line"),
     [

@@ -40,7 +40,7 @@ def write_journal(folder, *datas, **options):
     return path
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @given(st.lists(st.dictionaries(st.text(min_size=1), JSON, max_size=3), max_size=4))
 def test_journal_round_trips_json(tmp_path_factory, datas):
     folder = tmp_path_factory.mktemp("journal")

@@ -24,7 +24,7 @@ from tests.research.support.runs import (
     started_runs,
     text_of,
 )
-from tests.support.cases import campaign_after
+from tests.support.cases import slow_after
 from tests.support.fork_server import start_forked
 
 
@@ -96,7 +96,7 @@ def test_strict_replay_reproduces_the_paper(finished_study, monkeypatch):
         assert old.read_bytes() == new.read_bytes()
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 def test_killed_and_resumed_gives_the_same_facts(finished_study, tmp_path):
     """The study is killed during the runs, and again thirty events later."""
     events = events_of(finished_study / "ws")
@@ -125,7 +125,7 @@ def test_a_second_study_builds_on_the_first(finished_study):
     assert_verifies(finished_study / "second")
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 def test_a_message_adds_an_arm(tmp_path):
     result = {}
 
@@ -174,7 +174,7 @@ def test_code_that_changes_between_runs_amends_the_plan(tmp_path, monkeypatch):
     assert_verifies(tmp_path / "ws")
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 def test_run_budget_is_enforced(tmp_path):
     outcome = run_study(tmp_path, budget=12)
     assert outcome.code in (0, 3), outcome
@@ -184,7 +184,7 @@ def test_run_budget_is_enforced(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("turns", campaign_after(1, [13, 32, 17, 28]))
+@pytest.mark.parametrize("turns", slow_after(1, [13, 32, 17, 28]))
 def test_a_spent_budget_leaves_a_partial_report_that_verifies(
     finished_study, tmp_path, turns
 ):

@@ -66,7 +66,7 @@ def project(tmp_path):
     return repository(tmp_path / "project", FILES)
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 @pytest.mark.skipif(bool(sandbox.check()), reason="no sandbox here")
 def test_three_part_study_with_a_patch_verifies(project):
     config = str(project / "descent.toml")

@@ -274,7 +274,7 @@ def test_only_a_holdout_rejects_a_fit_to_the_validation_set():
     assert real["holdout"]["true"] == 2
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 def test_changed_model_code_cannot_report_its_own_loss(tmp_path, monkeypatch, no_plot):
     source = """import dataclasses
 import jax

@@ -24,7 +24,7 @@ from tests.rl.support.runs import (
 )
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_zero_staleness_matches_synchronous_grpo_despite_kills(tmp_path):
     run, lines = tiny(tmp_path / "run"), []
     watch = killer("host0", "worker1", "worker0")

@@ -11,7 +11,7 @@ from tests.support import ROOT
 from tests.support.markdown import blocks
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 def test_documented_custom_env_is_learned(tmp_path):
     page = (ROOT / "docs" / "rl.md").read_text()
     sources = [code for info, _, code in blocks(page) if info == "python"]

@@ -53,7 +53,7 @@ def test_site_requires_the_session(monkeypatch):
             assert response.url.startswith(f"{env.url}login/")
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 @needs_browser
 def test_all_solutions_work(check):
     assert check().count("the expert gets 1.00 in 4 actions") == 3

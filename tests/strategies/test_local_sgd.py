@@ -24,9 +24,7 @@ from jaxlab.train import train
 from jaxlab.training import trained
 from jaxlab.training.program import build_program
 from tests.support import runs
-from tests.support.cases import campaign_after, slow_after
-
-pytestmark = pytest.mark.early
+from tests.support.cases import slow_after
 
 
 def noloco_config(**fields):
@@ -77,7 +75,7 @@ MESHES = [
 ]
 
 
-@pytest.mark.parametrize(("shape", "fields"), slow_after(0, MESHES, 1))
+@pytest.mark.parametrize(("shape", "fields"), slow_after(0, MESHES))
 def test_only_the_exchange_communicates_across_replicas(shape, fields):
     program = make_program(mesh=config.MeshShape(**shape), **fields)
     with jax.set_mesh(program.mesh):
@@ -109,8 +107,8 @@ def test_only_the_exchange_communicates_across_replicas(shape, fields):
     assert all(jax.tree.leaves(unchanged))
 
 
-@pytest.mark.campaign
-@pytest.mark.parametrize(("shape", "fields"), campaign_after(1, reversed(MESHES[1:])))
+@pytest.mark.slow
+@pytest.mark.parametrize(("shape", "fields"), slow_after(1, reversed(MESHES[1:])))
 def test_other_mesh_axes_do_not_change_the_results(shape, fields):
     def run(shape):
         program = make_program(mesh=config.MeshShape(**shape), **fields)
@@ -221,7 +219,7 @@ def test_a_trained_model_is_the_mean_of_its_replicas(finished):
     assert math.isfinite(loss)
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 def test_two_processes_match_one(tmp_path):
     single_run = tiny(tmp_path, replica=4, steps=9)
     code, _, error = runs.finish(runs.launch(single_run, devices=4))
@@ -243,8 +241,8 @@ def test_two_processes_match_one(tmp_path):
     np.testing.assert_allclose(*scores, rtol=1e-6)
 
 
-@pytest.mark.campaign
-@pytest.mark.parametrize("pairing", campaign_after(1, ["round_robin", "all"]))
+@pytest.mark.slow
+@pytest.mark.parametrize("pairing", slow_after(1, ["round_robin", "all"]))
 def test_run_killed_mid_round_resumes_bit_equal(tmp_path, pairing):
     """Another process resumes from step 37, seven steps after an exchange."""
     uninterrupted = tiny(
@@ -316,7 +314,7 @@ def test_bad_outer_settings_fail_before_compilation(tmp_path):
     assert "it must be below 1.6154" in err
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 def test_non_finite_loss_stops_and_keeps_the_last_checkpoint(tmp_path):
     bad = config.AdamW(lr=1e30, warmup=0, clip=None, schedule="constant")
     run = tiny(tmp_path, optimizer=noloco_config(inner=bad), steps=6)

@@ -76,7 +76,6 @@ def assert_close(actual, expected):
             (dict(stage=2), {}, dict(lora=config.LoRA(rank=2), grad_accum_steps=2)),
             (dict(stage=2), dict(experts=4), {}),
         ],
-        usual=1,
     ),
 )
 def test_pipeline_matches_one_device(sizes, model, fields):
@@ -104,7 +103,7 @@ def test_routed_stage_trains_on_the_partners_examples():
     assert_close(first_step("round", 2), (expected, losses))
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 def test_routed_run_generates_and_resumes_without_a_pipeline(tmp_path):
     run = runs.tiny(
         tmp_path,

@@ -31,9 +31,9 @@ from tests.strategies.support.gradients import (
     weights,
 )
 from tests.support import runs
-from tests.support.cases import campaign_after
+from tests.support.cases import slow_after
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 
 ALL = dict(data=2, fsdp=2, tensor=2)
@@ -65,7 +65,7 @@ CASES = {
 
 @pytest.mark.parametrize(
     ("sizes", "fields", "rows"),
-    campaign_after(1, CASES.values()),
+    slow_after(1, CASES.values()),
     ids=CASES.keys(),
 )
 def test_loss_and_gradient_match_one_device(sizes, fields, rows):
@@ -95,7 +95,7 @@ def test_model_family_features_work_with_manual_collectives():
         norm_over_heads.build(64).apply_manual(2)
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 def test_bfloat16_is_as_close_to_float32_as_on_one_device():
     exact = config.resolve_model(dataclasses.replace(SMALL, scan=True), 64)
     model = dataclasses.replace(exact, dtype="bfloat16", remat="dots")
@@ -202,7 +202,7 @@ PROGRAMS = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("mesh", "fields"), campaign_after(1, PROGRAMS.values()), ids=PROGRAMS.keys()
+    ("mesh", "fields"), slow_after(1, PROGRAMS.values()), ids=PROGRAMS.keys()
 )
 def test_manual_collectives_match_the_partitioner(mesh, fields):
     actual, expected = (
@@ -268,7 +268,7 @@ def test_overlap_is_a_no_op_without_tensor_parallelism(tmp_path):
     assert "tensor    one device: parallel.overlap ring has nothing to do" in lines
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 def test_run_with_manual_collectives_resumes_without_them(tmp_path):
     """Evaluation, samples and checkpoints do not depend on the collectives."""
     lines = []

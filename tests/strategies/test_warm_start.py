@@ -18,7 +18,7 @@ from tests.core.support.pair import Pair
 from tests.support import runs
 from tests.training.support.programs import MODEL, TOKENIZER, make_program
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 STEP = 7
 FEEDBACK = config.NoLoCo(comm_dtype="int8", error_feedback=True)
@@ -155,7 +155,7 @@ def test_muon_run_of_0_2_resumes_with_adam_on_its_stacked_layers(tmp_path):
     chex.assert_trees_all_equal(load(build_program(run, program.vocab))[0], stored)
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 def test_run_trains_on_through_every_strategy(tmp_path):
     """With SGD and an outer step that only averages, each equals data parallelism."""
     sgd = config.Optax("sgd", lr=0.5, warmup=0, clip=None, schedule="constant")

@@ -1,7 +1,8 @@
-"""Keeps compiled programs between runs and workers, in pytest's own cache folder."""
+"""Keeps compiled programs between runs, workers and clones."""
 
 import os
 import tempfile
+from pathlib import Path
 
 import jax
 from jax._src import lru_cache
@@ -17,15 +18,20 @@ def put_atomically(cache, key, value):
 def pytest_configure(config):
     """Gives the workers one folder, and the subprocesses of each worker another.
 
-    In a worker, an unreadable entry is an error. Subprocesses write as JAX does, and
-    tests may kill them.
+    The workers' folder is in the user's cache, and an unreadable entry is an error.
+    Subprocesses write as JAX does, and tests may kill them, so their folders stay in
+    pytest's cache, where a partial entry cannot reach another clone.
     """
     if getattr(config, "cache", None) is None:
         return
-    lru_cache.LRUCache.put = put_atomically
     name = f"xla-{jax.__version__}"
-    jax.config.update("jax_compilation_cache_dir", str(config.cache.mkdir(name)))
+    user_cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
+    shared = user_cache / "jaxlab-tests" / name
+    shared.mkdir(parents=True, exist_ok=True)
+    lru_cache.LRUCache.put = put_atomically
+    jax.config.update("jax_compilation_cache_dir", str(shared))
     jax.config.update("jax_raise_persistent_cache_errors", True)
+
     worker = os.environ.get("PYTEST_XDIST_WORKER", "main")
     started = config.cache.mkdir(f"{name}-{worker}-started")
     os.environ["JAX_COMPILATION_CACHE_DIR"] = str(started)

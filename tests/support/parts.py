@@ -17,19 +17,6 @@ OTHER_FILES = {
     "docs": ["test_docs", "test_examples", "test_api", "test_notebook"],
 }
 """Prefixes of the files that belong to a package without being in its folder."""
-VERSION_SENSITIVE = {
-    "checkpoint",
-    "core",
-    "overlap",
-    "parallel",
-    "promises",
-    "training",
-}
-"""The parts whose quick tests CI runs with both the oldest and the newest JAX.
-
-The other parts run their quick tests with the newest, and their slow tests with the
-oldest.
-"""
 
 
 def part_of(path: Path) -> str:
@@ -57,11 +44,6 @@ def pytest_ignore_collect(collection_path, config):
     parts = config.getoption("part")
     if parts and collection_path.match("test_*.py"):
         return part_of(collection_path) not in parts or None
-
-
-def pytest_itemcollected(item):
-    if item.path.is_relative_to(TESTS) and part_of(item.path) not in VERSION_SENSITIVE:
-        item.add_marker("any_jax")
 
 
 def pytest_terminal_summary(terminalreporter):

@@ -9,7 +9,7 @@ from jaxlab.errors import ConfigError
 from jaxlab.system.dict_flags import apply_dict_flags
 
 
-@settings(derandomize=True, max_examples=60, deadline=None)
+@settings(max_examples=60)
 @given(
     value=st.none() | st.booleans() | st.integers() | st.floats(),
     form=st.sampled_from([" a_b {}", " a_b={}", "=a_b={}", ".a-b {}", ".a_b={}"]),

@@ -32,8 +32,6 @@ from tests.core.support.pair import Pair
 from tests.support import ROOT, runs
 from tests.training.support import cells, reference
 
-pytestmark = pytest.mark.early
-
 FLAGS = {
     "NoLoCo": "--optimizer noloco --mesh.replica 2",
     # With fewer bits, a rounding error that flips one would exceed the tolerance.
@@ -225,8 +223,8 @@ def test_pair_is_rejected_in_one_line_before_compilation(pair, caplog):
 @pytest.mark.parametrize(
     "features",
     [pytest.param(x, marks=pytest.mark.slow) for x in IN_CI]
-    + [pytest.param(x, marks=pytest.mark.campaign) for x in IN_CAMPAIGN]
-    + [pytest.param(x, marks=pytest.mark.campaign) for x in SUPPORTED if "RL" not in x],
+    + [pytest.param(x, marks=pytest.mark.slow) for x in IN_CAMPAIGN]
+    + [pytest.param(x, marks=pytest.mark.slow) for x in SUPPORTED if "RL" not in x],
     ids="+".join,
 )
 def test_features_give_the_weights_of_a_plain_loop(features, capsys):
@@ -247,7 +245,7 @@ def test_gpt_composed_survives_a_kill_and_tensorboard_has_each_component(capsys)
     assert {"monitor/step_time", "health/restart"} < tags
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 @pytest.mark.parametrize("feature", [x for x, y in SUPPORTED if y == "RL"])
 def test_rl_trains_resumes_and_evaluates(feature):
     """Rollouts depend on the scheduling of processes, so there is no reference run."""

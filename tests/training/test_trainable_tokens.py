@@ -19,7 +19,7 @@ from tests.support.cases import slow_after
 from tests.support.runs import tiny
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_untrained_rows_are_found(tmp_path):
     model, params = make_model(SHAPE.resolved(64))
     table = np.array(params["embedding"]) + 1  # real rows share a large mean
@@ -28,7 +28,7 @@ def test_untrained_rows_are_found(tmp_path):
     assert find_untrained_tokens(str(tmp_path), range(65)) == [5, 6, 7, 20, 64]
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fields", "message"),
     [
@@ -53,7 +53,6 @@ def test_ineffective_tokens_are_rejected(fields, message):
             (True, {"fsdp": 2, "tensor": 2}, {"frozen_dtype": "int8", "ema": 0.5}),
             (False, {"stage": 2, "replica": 2}, {}),
         ],
-        usual=1,
     ),
 )
 def test_lora_learns_to_stop(tmp_path, capsys, tied, mesh, fields):

@@ -84,7 +84,7 @@ def state(mesh):
     return tree, make_replica_comparator(tree)
 
 
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=40)
 @given(st.sampled_from(["replicated", "half"]), st.integers(0, 7), st.integers(0, 479))
 def test_flipped_bit_is_attributed_to_its_device(state, name, device, bit):
     tree, comparator = state

@@ -342,7 +342,7 @@ def test_every_bad_cell_is_covered_once(bad):
         assert 2 <= faulty[:, j].sum()
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 def test_4096_ranks():
     rng = np.random.default_rng(0)
     delay = np.exp(0.4 * rng.standard_normal((4096, 4096)))

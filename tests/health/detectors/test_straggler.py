@@ -11,7 +11,6 @@ from jaxlab.health.detectors import straggler
 from jaxlab.health.detectors.straggler import (
     alarm_limit,
     detect_slow,
-    detect_slow_from_start,
     init_baseline,
     init_slow,
     median_of_others,
@@ -20,9 +19,9 @@ from jaxlab.health.detectors.straggler import (
     update_slow,
 )
 from jaxlab.health.types import DetectConfig, Kind, Window
-from tests.support.cases import campaign_after
+from tests.support.cases import slow_after
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 CFG = DetectConfig()
 STEP = 0.25  # seconds; so a block has two steps
@@ -184,7 +183,7 @@ def test_false_alarm_rate_at_boundary_of_null_hypothesis():
     assert 0 < starts <= allowed, (starts, allowed)
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 @pytest.mark.usefixtures("sequential_test_alone")
 def test_false_alarm_rate_with_long_steps():
     """As above, but each run of anomalous blocks is one long step."""
@@ -217,8 +216,8 @@ def test_severe_slowdown_is_detected_after_a_few_steps_but_not_one(n, steps):
     assert seen == [(Kind.HEALTHY, ())] * (steps - 1) + [(Kind.NONCOMM_SLOW, (1,))]
 
 
-@pytest.mark.parametrize("kind", campaign_after(1, sorted(NOISES)))
-@pytest.mark.parametrize("steps", campaign_after(1, [2_000, 15_000]))
+@pytest.mark.parametrize("kind", slow_after(1, sorted(NOISES)))
+@pytest.mark.parametrize("steps", slow_after(1, [2_000, 15_000]))
 def test_false_alarms_are_at_most_the_stated_rate(kind, steps):
     cfg = DetectConfig(false_alarms_per_hour=4.0)
     rng = np.random.default_rng(7)
@@ -252,9 +251,9 @@ def inject_slowdown(kind, what, slowdown, seed, n=8, steps=1200, at=800):
 @pytest.mark.slow
 @pytest.mark.parametrize("what", ["rank", "communication", "all"])
 @pytest.mark.parametrize(
-    "kind", campaign_after(1, ["student", "normal", "pareto", "correlated"])
+    "kind", slow_after(1, ["student", "normal", "pareto", "correlated"])
 )
-@pytest.mark.parametrize("seeds", campaign_after(1, [1, 4]))
+@pytest.mark.parametrize("seeds", slow_after(1, [1, 4]))
 def test_power(kind, what, seeds):
     """A 25 % slowdown is detected and attributed within 8 s (all ranks: 30 s)."""
     delays = []
@@ -423,14 +422,10 @@ def test_detector_recovers_and_detects_next_fault():
     assert diagnoses[-1][1].kind == Kind.HEALTHY
 
 
-def test_always_slow_rank_is_found_only_by_detect_slow_from_start():
+def test_always_slow_rank_raises_no_alarm():
     local = local_times(4, r2=0.1)
-    diagnoses, baseline = run_detector(make_window(np.concatenate([local] * 4)))
+    diagnoses, _ = run_detector(make_window(np.concatenate([local] * 4)))
     assert not alarms(diagnoses)
-    result = detect_slow_from_start(baseline)
-    assert (result.kind, result.ranks) == (Kind.NONCOMM_SLOW, (2,))
-    assert detect_slow_from_start(make_baseline(4)).kind == Kind.HEALTHY
-    assert detect_slow_from_start(init_baseline()).kind == Kind.UNKNOWN
 
 
 def test_diagnosis_is_unknown_during_warmup():
@@ -571,7 +566,7 @@ def test_ranks_without_samples_are_ignored():
     assert result.ranks == (1,)
 
 
-@settings(max_examples=25, deadline=None)
+@settings(max_examples=25)
 @given(
     seed=st.integers(0, 2**32 - 1),
     n=st.integers(1, 6),
@@ -589,7 +584,7 @@ def test_common_delay_never_flags_a_single_rank(seed, n, kind, size):
     assert result.ranks == () and result.kind != Kind.COMM_SLOW, str(result)
 
 
-@settings(max_examples=25, deadline=None)
+@settings(max_examples=25)
 @given(
     seed=st.integers(0, 2**32 - 1),
     n=st.integers(2, 6),

@@ -65,7 +65,7 @@ def test_oom_event_includes_usage_and_limit():
 WORDS = [word for *_, line in LINES for word in line.split(" ")]
 
 
-@settings(max_examples=300, derandomize=True)
+@settings(max_examples=300)
 @given(st.lists(st.sampled_from(WORDS) | st.text(max_size=9), max_size=20), st.data())
 def test_parse_line_survives_any_input(words, data):
     line = data.draw(st.sampled_from(LINES))[-1]

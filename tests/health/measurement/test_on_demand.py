@@ -9,7 +9,7 @@ import hypothesis.strategies as st
 import jax
 import numpy as np
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 
 from jaxlab.health._compat import capture_profile_if_free
 from jaxlab.health.measurement.on_demand import (
@@ -22,7 +22,7 @@ from jaxlab.health.measurement.recorder import Recorder
 from jaxlab.health.types import Kind
 from tests.health.support.signals import pause_process
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 T = 5
 PARSE_ERRORS = (KeyError, TypeError, ValueError)
@@ -230,7 +230,6 @@ GARBAGE = st.recursive(
 )
 
 
-@settings(deadline=None)
 @given(
     GARBAGE
     | st.dictionaries(st.sampled_from(ProfileTimes._fields), GARBAGE)

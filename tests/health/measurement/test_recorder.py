@@ -31,7 +31,7 @@ from jaxlab.system.process import read_state
 from tests.health.support.signals import pause_process
 from tests.support import ROOT
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 
 class FakeClock:
@@ -204,7 +204,7 @@ def test_exit_without_enter_raises(recorder):
         recorder.exit()
 
 
-@settings(max_examples=50, deadline=None)
+@settings(max_examples=50)
 @given(ring=st.integers(1, 7), done=st.integers(0, 20), since=st.integers(0, 25))
 def test_ring_buffer_keeps_latest_samples(tmp_path_factory, ring, done, since):
     path = tmp_path_factory.mktemp("ring") / "board"
@@ -870,7 +870,6 @@ def test_status_file_is_small_and_json_serializable(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.campaign
 def test_overhead_benchmark_runs():
     """Checks that the benchmark runs, not the overhead that it measures."""
     command = [sys.executable, "-m", "benchmarks.health.overhead"]

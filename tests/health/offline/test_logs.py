@@ -162,7 +162,7 @@ VALUES = st.integers(0, 30) | st.floats() | st.none() | st.text("01:-", max_size
 KEYS = st.sampled_from(["step", "time", "dt", "ts", "loss"])
 
 
-@settings(max_examples=150, derandomize=True)
+@settings(max_examples=150)
 @given(st.lists(st.dictionaries(KEYS, VALUES, min_size=2), min_size=1, max_size=6))
 def test_any_records_give_valid_times_or_a_user_error(records):
     try:

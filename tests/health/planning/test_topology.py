@@ -12,7 +12,6 @@ from hypothesis import strategies as st
 from jaxlab.health.planning import pairing, ring_search, topology
 from jaxlab.health.planning.pairing import plan_pairs
 from jaxlab.health.planning.topology import (
-    grid_cost,
     plan_grid,
     plan_mesh,
     plan_order,
@@ -20,9 +19,9 @@ from jaxlab.health.planning.topology import (
 )
 from jaxlab.optim import partners
 from jaxlab.optim.pairing import check_table
-from tests.support.cases import campaign_after
+from tests.support.cases import slow_after
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 # Few distinct values, so that ties are common.
 DELAYS = st.sampled_from([1e-3, 2e-3, 2.5e-3, 0.1, 7.0])
@@ -61,7 +60,7 @@ def close(cost, other):
 
 
 @given(matrices(), st.booleans())
-@settings(deadline=None, max_examples=60)
+@settings(max_examples=60)
 def test_small_rings_are_optimal(delay, both_ways):
     n = len(delay)
     order = plan_order(delay, both_ways=both_ways)
@@ -74,7 +73,7 @@ def test_small_rings_are_optimal(delay, both_ways):
 
 
 @given(matrices(largest=9), st.permutations(range(9)))
-@settings(deadline=None, max_examples=30)
+@settings(max_examples=30)
 def test_cost_is_invariant_to_node_permutation(delay, names):
     names = np.array([i for i in names if i < len(delay)])
     other = delay[np.ix_(names, names)]
@@ -83,8 +82,8 @@ def test_cost_is_invariant_to_node_permutation(delay, names):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("n", campaign_after(1, [8, 9, 10]))
-@pytest.mark.parametrize("kind", campaign_after(1, ["random", "one way", "clustered"]))
+@pytest.mark.parametrize("n", slow_after(1, [8, 9, 10]))
+@pytest.mark.parametrize("kind", slow_after(1, ["random", "one way", "clustered"]))
 def test_ring_search_matches_exact_solution(monkeypatch, n, kind):
     both_ways = kind != "one way"
     for seed in range(3):
@@ -224,19 +223,20 @@ def test_order_must_be_a_permutation():
 # --------------------------------------------------------------------------- meshes
 
 
-def reference_grid_cost(delay, grid, weights):
+def reference_grid_cost(delay, grid, weights=None):
+    weights = weights or [1.0] * grid.ndim
     used = []
     for axis, size in enumerate(grid.shape):
         for line in np.moveaxis(grid, axis, -1).reshape(-1, size):
             for a, b in zip(line, np.roll(line, -1), strict=True):
                 if size > 1:
                     used.append(weights[axis] * max(delay[a, b], delay[b, a]))
-    return max(used, default=0.0), math.fsum(used)
+    return ring_search.Cost(max(used, default=0.0), math.fsum(used))
 
 
 @pytest.mark.slow
 @given(st.sampled_from([(1,), (3, 1), (2, 2), (2, 3), (3, 2), (1, 6)]), st.data())
-@settings(deadline=None, max_examples=30)
+@settings(max_examples=30)
 def test_small_meshes_are_optimal(shape, data):
     n = math.prod(shape)
     delay = data.draw(matrices(n, n))
@@ -249,7 +249,7 @@ def test_small_meshes_are_optimal(shape, data):
     candidates = (np.array(p).reshape(shape) for p in itertools.permutations(range(n)))
     best = min(reference_grid_cost(delay, g, weights) for g in candidates)
     assert grid.shape == shape
-    assert close(grid_cost(delay, grid, weights=weights), best)
+    assert close(reference_grid_cost(delay, grid, weights=weights), best)
     identity = np.arange(n).reshape(shape)
     if close(reference_grid_cost(delay, identity, weights), best):
         assert (grid == identity).all()
@@ -258,13 +258,15 @@ def test_small_meshes_are_optimal(shape, data):
 @pytest.mark.slow
 @pytest.mark.parametrize("shape", [(4, 4), (2, 2, 4), (16, 1), (3, 5)])
 @given(st.integers(0, 99), st.booleans())
-@settings(deadline=None, max_examples=3)
+@settings(max_examples=3)
 def test_large_meshes_are_never_worse_than_identity(shape, seed, clustered):
     n = math.prod(shape)
     delay = random_delay(n, seed, shape[0] if clustered else 0)
     grid = plan_grid(delay, shape, seed=seed)
     assert sorted(grid.ravel()) == list(range(n))
-    assert grid_cost(delay, grid) <= grid_cost(delay, np.arange(n).reshape(shape))
+    assert reference_grid_cost(delay, grid) <= reference_grid_cost(
+        delay, np.arange(n).reshape(shape)
+    )
 
 
 @pytest.mark.parametrize("shape", [(2, 4), (4, 4), (3, 1, 5)])
@@ -277,10 +279,10 @@ def test_uniform_network_keeps_its_mesh(shape):
 def test_grid_search_matches_exhaustive_search(monkeypatch):
     for seed in range(3):
         delay = random_delay(8, seed)
-        exact = grid_cost(delay, plan_grid(delay, (2, 4)))
+        exact = reference_grid_cost(delay, plan_grid(delay, (2, 4)))
         with monkeypatch.context() as patch:
             patch.setattr(topology, "EXACT_GRID", 1)
-            searched = grid_cost(delay, plan_grid(delay, (2, 4)))
+            searched = reference_grid_cost(delay, plan_grid(delay, (2, 4)))
         assert searched.worst <= 1.1 * exact.worst
 
 
@@ -290,7 +292,7 @@ def test_heavy_axis_stays_where_links_are_fast():
     delay = np.where(host[:, None] == host, 1e-5, 1e-3)
     grid = plan_grid(delay, (4, 2), weights=(1, 8))
     assert (host[grid[:, 0]] == host[grid[:, 1]]).all()
-    assert grid_cost(delay, grid, weights=(1, 8)).worst == 1e-3
+    assert reference_grid_cost(delay, grid, weights=(1, 8)).worst == 1e-3
 
 
 @pytest.mark.parametrize(
@@ -304,8 +306,6 @@ def test_heavy_axis_stays_where_links_are_fast():
 def test_invalid_shape_and_weights_are_rejected(shape, weights, message):
     with pytest.raises(ValueError, match=message):
         plan_grid(np.ones((8, 8)), shape, weights=weights)
-    with pytest.raises(ValueError, match="is not a permutation of 8"):
-        grid_cost(np.ones((8, 8)), np.zeros((2, 4)))
 
 
 def test_planned_mesh_runs_collectives():
@@ -315,7 +315,7 @@ def test_planned_mesh_runs_collectives():
     ids = np.vectorize(lambda device: device.id)(mesh.devices)
     assert mesh.axis_names == ("data", "tensor")
     assert sorted(ids.ravel()) == list(range(8))
-    assert grid_cost(delay, ids).worst == 1e-3
+    assert reference_grid_cost(delay, ids).worst == 1e-3
     spec = jax.sharding.PartitionSpec("data", "tensor")
     x = jax.device_put(np.arange(32.0).reshape(4, 8), jax.NamedSharding(mesh, spec))
     total = jax.shard_map(
@@ -383,7 +383,7 @@ def pairs_cost(delay, row):
 
 
 @given(matrices(2, 7))
-@settings(deadline=None, max_examples=40)
+@settings(max_examples=40)
 def test_first_pairing_is_optimal(delay):
     table = plan_pairs(delay)
     used = [
@@ -396,7 +396,7 @@ def test_first_pairing_is_optimal(delay):
 
 @pytest.mark.slow
 @given(st.integers(2, 16), st.integers(0, 99))
-@settings(deadline=None, max_examples=12)
+@settings(max_examples=12)
 def test_pairs_never_repeat_and_connect_all_replicas(n, seed):
     table = plan_pairs(random_delay(n, seed))
     check_table(table[:, None], n)

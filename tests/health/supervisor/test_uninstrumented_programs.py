@@ -80,7 +80,7 @@ def supervised(tmp_path):
         process.wait()
 
 
-@pytest.fixture(params=["shell", pytest.param("python", marks=pytest.mark.campaign)])
+@pytest.fixture(params=["shell", pytest.param("python", marks=pytest.mark.slow)])
 def prefix(request, tmp_path):
     """The launcher of the script; a shell does not forward signals."""
     (tmp_path / "run.sh").write_text(f"{sys.executable} $1\nexit $?\n")
@@ -163,7 +163,7 @@ def test_drained_host_exits_nonzero_and_the_job_continues(supervised, tmp_path):
         assert (process.wait(TIMEOUT_S), a.wait(TIMEOUT_S)) == (0, 0)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_distributed_initialize_joins_the_job(supervised, request):
     """Even if its arguments were written for another launcher."""
     closed = socket.socket()  # bound but not listening: refuses connections
@@ -183,7 +183,7 @@ def test_distributed_initialize_joins_the_job(supervised, request):
     assert "found [0, 1]" in log.read_text()
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_descendants_die_when_the_agent_is_killed(tmp_path):
     program = (
         "import subprocess, sys\n"

@@ -129,7 +129,7 @@ def test_missing_base_is_reported_or_found(run, tmp_path, capsys, request):
         has_vision("wrong", "--base", str(tmp_path / "text"))
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("write_tokenizer", "copied"),
     [(llama_3, {"tokenizer.model", "merges.txt"}), (llama_2, set())],

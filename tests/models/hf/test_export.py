@@ -14,11 +14,10 @@ from jaxlab.data import chat
 from jaxlab.data.tokenizer import byte_tokenizer, load_tokenizer, to_hf_tokenizer
 from jaxlab.errors import UserError
 from jaxlab.models import hf
-from jaxlab.models.hf.peft_export import save_adapter
 from jaxlab.train import train
 from tests.data.support.tokenizers import llama_2, llama_3
 from tests.models.support.gpt import make_model
-from tests.models.support.hf import SHAPE, reply, write_conversations
+from tests.models.support.hf import SHAPE, export_adapter, reply, write_conversations
 from tests.support.hub_server import forget_revisions
 from tests.support.hub_server import mock_hub as mock_hub
 from tests.support.runs import tiny
@@ -247,7 +246,7 @@ def test_adapter_of_a_multimodal_base_reaches_its_language_model(tmp_path):
     transformers.Gemma3ForConditionalGeneration(settings).save_pretrained(base)
     ones = LowRank(np.ones((2, 16, 2), "f4"), np.ones((2, 2, 16), "f4"), 1.0)
     tuned = {"layers/attention/q/kernel": ones}
-    save_adapter(tmp_path / "adapter", hf.load_config(base), tuned, base)
+    export_adapter(tmp_path / "adapter", hf.load_config(base), tuned, base)
     model = peft.AutoPeftModelForCausalLM.from_pretrained(tmp_path / "adapter")
     loaded = [bool(x.all()) for name, x in model.named_parameters() if "lora_B" in name]
     assert loaded == [True, True]

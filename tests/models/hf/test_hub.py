@@ -14,9 +14,9 @@ from jaxlab.data.tokenizer import load_tokenizer
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.models import hf
 from jaxlab.models.hf import base_model
+from jaxlab.models.hf.tensor_files import fingerprint_files
 from jaxlab.rl.config import RLRun, VLMPolicy, resolve_defaults
 from jaxlab.rl.policies.pretrained import pin_hub_models
-from jaxlab.system import files
 from tests.data.support.tokenizers import qwen
 from tests.models.support.gpt import SMALL, make_model
 from tests.support.hub_server import TOKEN, forget_revisions
@@ -70,8 +70,8 @@ def test_only_needed_files_are_downloaded_and_only_once(
     mock_hub.requests.clear()
     capsys.readouterr()
     fingerprints = {base_model.fingerprint_weights(x) for x in (source.spec, folder)}
-    released = files.fingerprint(sorted(folder.glob("*.safetensors")))
-    assert fingerprints == {released} and not mock_hub.requests
+    expected = fingerprint_files(sorted(folder.glob("*.safetensors")))
+    assert fingerprints == {expected} and not mock_hub.requests
     assert hf.load_eos_ids(NAME) == [load_tokenizer(NAME).eos]
     assert len(mock_hub.requests) == 1 and capsys.readouterr() == ("", "")
 

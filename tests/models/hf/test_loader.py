@@ -24,7 +24,7 @@ from jaxlab.models.hf import tensor_files
 from jaxlab.models.hf.base_model import fit_vocab
 from jaxlab.parallel.mesh import make_mesh, partition_spec
 from tests.models.support.gpt import SMALL, forward, make_model, tokens
-from tests.support.cases import campaign_after, slow_after
+from tests.support.cases import slow_after
 from tests.support.runs import run_ranks, without_gloo_lines
 
 requires_transformers = pytest.mark.requires("torch", "transformers")
@@ -107,7 +107,7 @@ def test_logits_match_transformers(reference, name):
 
 
 @requires_transformers
-@pytest.mark.parametrize("name", campaign_after(1, ["llama3-rope", "qwen3"]))
+@pytest.mark.parametrize("name", slow_after(1, ["llama3-rope", "qwen3"]))
 def test_greedy_decoding_matches_transformers(reference, name):
     import torch
 
@@ -350,7 +350,7 @@ def test_tokenizer_is_saved_with_the_model(tmp_path):
 # --------------------------------------------------------------- bad input
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_a_checkpoint_is_evaluated_on_a_text(tmp_path, capsys, monkeypatch):
     monkeypatch.setenv("JAXLAB_CACHE", str(tmp_path / "cache"))
     model, params = make_model(dataclasses.replace(SMALL, vocab=320))
@@ -385,7 +385,7 @@ def edit(path, **changes):
     path.write_text(json.dumps(values))
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "changes,message",
     [
@@ -491,7 +491,7 @@ def name_in_index(name):
     return spoil
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "spoil,message",
     [

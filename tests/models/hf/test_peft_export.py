@@ -9,10 +9,9 @@ from jaxlab.core import lora
 from jaxlab.core.param_types import materialize, merge_params
 from jaxlab.errors import UserError
 from jaxlab.models import hf
-from jaxlab.models.hf.peft_export import save_adapter
 from tests.models.support.gpt import make_model
-from tests.models.support.hf import torch_logits
-from tests.support.cases import campaign_after
+from tests.models.support.hf import export_adapter, torch_logits
+from tests.support.cases import slow_after
 
 MIXTRAL = {"experts": 3, "experts_per_token": 2}
 QWEN_MOE = MIXTRAL | {"qk_norm": True}
@@ -31,7 +30,7 @@ def export(folder, sizes, matrices, fields):
     params = jax.tree.map(lambda x: rng.normal(0, 0.3, x.shape).astype("f4"), shapes)
     named = zip(plan.roles, plan.tree.flatten_up_to(params), strict=True)
     tuned = {name: x for name, x in named if x is not None}
-    save_adapter(folder / "adapter", model, tuned, str(folder / "base"))
+    export_adapter(folder / "adapter", model, tuned, str(folder / "base"))
     frozen = jax.tree.map_with_path(
         lambda *x: lora.frozen_to_storage(plan, *x), weights
     )
@@ -43,7 +42,7 @@ def export(folder, sizes, matrices, fields):
 @pytest.mark.requires("peft")
 @pytest.mark.parametrize(
     ("sizes", "matrices", "fields"),
-    campaign_after(
+    slow_after(
         3,
         [
             (
@@ -72,7 +71,7 @@ def test_adapter_matches_merged_weights(tmp_path, sizes, matrices, fields):
     np.testing.assert_allclose(*logits, atol=1e-4, rtol=1e-4)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("sizes", "matrices", "trainable", "reason"),
     [

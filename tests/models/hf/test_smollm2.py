@@ -10,7 +10,7 @@ import pytest
 from tests.models.support.hf import reply
 from tests.support import ROOT
 
-pytestmark = [pytest.mark.campaign, pytest.mark.requires("datasets", "transformers")]
+pytestmark = [pytest.mark.slow, pytest.mark.requires("datasets", "transformers")]
 
 CAPITALS = """France:Paris Italy:Rome Spain:Madrid Germany:Berlin Japan:Tokyo
 Egypt:Cairo Norway:Oslo Austria:Vienna Ireland:Dublin Peru:Lima Cuba:Havana""".split()

@@ -5,6 +5,8 @@ import json
 import numpy as np
 
 from jaxlab import config
+from jaxlab.models.hf.base_model import inspect_model
+from jaxlab.models.hf.peft_export import convert_adapters, write_adapter
 from tests.data.support.tokenizers import make_conversation
 from tests.support.hub_server import mock_hub as mock_hub
 
@@ -36,3 +38,11 @@ def reply(model, tokenizer, question="hello"):
     out = model.generate(**inputs, do_sample=False, max_new_tokens=20)[0]
     new = out[inputs["input_ids"].shape[1] :]
     return tokenizer.decode(new, skip_special_tokens=True), int(new[-1])
+
+
+def export_adapter(folder, model, tuned, base):
+    """Writes an adapter for the model in the folder `base`, as `jaxlab export` does."""
+    base_model = inspect_model(base)._replace(path=base)
+    tensors, adapter_config = convert_adapters(model, tuned, base_model)
+    folder.mkdir()
+    write_adapter(folder, tensors, adapter_config)

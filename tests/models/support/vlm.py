@@ -5,6 +5,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from jaxlab.models import gpt
 from jaxlab.models.vlm import model as vlm_model
 from jaxlab.models.vlm.image_processing import (
     ImageConfig,
@@ -123,3 +124,12 @@ SIZES = VisionSizes(
     activation="swiglu",
     window=16,
 )
+
+
+def compute_logits(model, params, tokens_bt, patches_nc, grids):
+    """Runs the vision encoder and the language model, as the VLM policy does."""
+    features_kmd = vlm_model.encode_images(model, params, patches_nc, grids)
+    inputs = vlm_model.merge_image_features(
+        model, params, tokens_bt, features_kmd, grids
+    )
+    return gpt.GPT(model.text).apply({"params": params["text"]}, tokens_bt, **inputs)

@@ -27,6 +27,7 @@ from tests.models.support.vlm import (
     IMAGE,
     IMAGE_CONFIG,
     batch,
+    compute_logits,
     random_images,
     reference,
     requires_transformers,
@@ -91,7 +92,7 @@ def test_logits_and_gradients_match_transformers(reference, tmp_path):
     @functools.partial(jax.grad, has_aux=True)
     def score(params, tokens_bt):
         inputs = tokens_bt, jnp.asarray(images.patches_nc), images.grids
-        logits = vlm_model.apply(ours, params, *inputs)
+        logits = compute_logits(ours, params, *inputs)
         return jnp.sum(logits * weight), logits
 
     too_few = np.where(np.arange(tokens_bt.shape[1]) == 4, 1, tokens_bt)
@@ -116,7 +117,7 @@ def test_logits_and_gradients_match_transformers(reference, tmp_path):
     jax.tree.map_with_path(compare, gradient, expected)
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 @requires_transformers
 def test_bfloat16_error_matches_transformers(reference):
     import torch
@@ -128,7 +129,7 @@ def test_bfloat16_error_matches_transformers(reference):
     with torch.no_grad():
         exact = model(**inputs).logits
         rounded = copy.deepcopy(model).to(torch.bfloat16)(**inputs).logits.float()
-    apply = jax.jit(vlm_model.apply, static_argnums=(0, 4))
+    apply = jax.jit(compute_logits, static_argnums=(0, 4))
     program = apply.lower(ours, params, tokens_bt, images.patches_nc, images.grids)
     got = program.compile()(params, tokens_bt, images.patches_nc)
 

@@ -23,12 +23,16 @@ from tests.models.support.smolvlm import (
     make_image_processor,
     save_tiny_smolvlm,
 )
-from tests.models.support.vlm import random_images, requires_transformers
+from tests.models.support.vlm import (
+    compute_logits,
+    random_images,
+    requires_transformers,
+)
 
-pytestmark = [requires_transformers, pytest.mark.extended]
+pytestmark = [requires_transformers, pytest.mark.slow]
 
 MODEL = "HuggingFaceTB/SmolVLM-256M-Instruct"
-apply = jax.jit(vlm_model.apply, static_argnums=(0, 4))
+apply = jax.jit(compute_logits, static_argnums=(0, 4))
 
 
 def answer_greedily(model, processor, inputs, tokens):
@@ -202,7 +206,7 @@ def test_real_processor_matches_transformers():
     np.testing.assert_allclose(patches_nc, pixels, atol=1e-6)
 
 
-@pytest.mark.campaign  # CI compares the real weights after RL, in tests/rl/policies
+@pytest.mark.slow  # CI compares the real weights after RL, in tests/rl/policies
 @pytest.mark.parametrize("tiles", [False, True])
 def test_real_weights_match_transformers(tiles, tmp_path, capsys, record_property):
     import torch

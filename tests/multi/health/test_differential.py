@@ -260,7 +260,7 @@ def compare(program, folder):
     "programs",
     [
         pytest.param(PROGRAMS, id="usual", marks=pytest.mark.slow),
-        pytest.param(MORE_PROGRAMS, id="more", marks=pytest.mark.campaign),
+        pytest.param(MORE_PROGRAMS, id="more", marks=pytest.mark.slow),
     ],
 )
 def test_outcome_is_the_same_as_without_a_supervisor(programs, tmp_path):

@@ -68,7 +68,7 @@ def test_names_a_dead_link(links):
     assert report["order"] is None
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 def test_ends_with_a_reason_if_the_coordinator_is_unreachable(links):
     with full_mesh(2) as hosts:
         hosts.cut((0, 1))

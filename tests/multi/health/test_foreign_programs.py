@@ -125,7 +125,7 @@ def assert_survives(job, name, *faults):
     assert "[stopped]" in running.output()
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["maxtext", "chatty"])
 def test_killed_rank_is_identified_and_the_job_restarts(job, name):
     assert_survives(job, name, signal.SIGKILL)
@@ -136,7 +136,7 @@ def test_stopped_rank_is_identified_and_the_job_restarts(job):
     assert_survives(job, "own", signal.SIGSTOP)
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 @pytest.mark.requires("torch")
 @pytest.mark.parametrize("name", ENDLESS)
 def test_every_program_survives_consecutive_faults(job, name):
@@ -172,7 +172,7 @@ def test_throttled_rank_is_evicted(job):
     assert_straggler_detected(job, "maxtext", ("--detect.slow-unreported", "15"))
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 @pytest.mark.requires("torch")
 @QUOTAS
 @pytest.mark.parametrize("name", ENDLESS)
@@ -182,7 +182,7 @@ def test_throttled_rank_is_identified_in_every_program(job, name):
     assert_straggler_detected(job, name, healthy=70.0 * (name in ("torch", "chatty")))
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 def test_fully_stopped_job_is_reported_and_awaited(job):
     running = job(*ENDLESS["flax"])
     pid = running.pid(0, running.steps()[0])
@@ -192,7 +192,7 @@ def test_fully_stopped_job_is_reported_and_awaited(job):
     running.assert_continues()
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 def test_silent_program_is_not_a_hang(job):
     running = job(2, "silent.py", "2")
     assert running.process.wait(TIMEOUT_S) == 0
@@ -200,7 +200,7 @@ def test_silent_program_is_not_a_hang(job):
     assert events == ["start", "done"]
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 def test_program_error_is_reported_and_not_retried(job):
     running = job(2, "typo.py")
     assert running.process.wait(TIMEOUT_S) == 1

@@ -31,7 +31,7 @@ pytestmark = [
 ]
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 def test_job_runs_on_ray_and_survives_a_killed_agent(tmp_path, monkeypatch):
     """The job completes although an agent is killed along with its workers."""
     monkeypatch.setenv("JAX_PLATFORMS", "cpu")

@@ -73,7 +73,7 @@ def test_slow_job_saves_before_its_restart(job):
     assert steps == [*range(1, len(steps) + 1)]
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 def test_job_recovers_from_an_exception_and_sigstop(job, tmp_path):
     command = [sys.executable, "-c", FAILS_ONCE, str(STARTUP_S + 1)]
     supervised = job(*AT_ONCE, processes=2, command=command)

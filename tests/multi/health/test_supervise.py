@@ -32,8 +32,6 @@ from tests.support import ROOT
 
 __all__ = ["job"]  # a fixture
 
-pytestmark = pytest.mark.early
-
 
 def is_alive(pid):
     with contextlib.suppress(psutil.NoSuchProcess):
@@ -48,7 +46,7 @@ def wait_for_exit(pids):
     return not any(map(is_alive, pids))
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 def test_successful_job_exits_with_zero(job):
     supervised = job(steps=20)
     assert supervised.process.wait(TIMEOUT_S) == 0
@@ -106,7 +104,7 @@ def test_simultaneous_faults_on_two_hosts(job, tmp_path):
     assert kinds[-3:] == ["diagnosis", "restart", "stopped"]
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 def test_unsupervised_job_hangs_on_a_stuck_rank(tmp_path):
     """JAX issue 38503: heartbeats continue, so nothing terminates the job."""
     heartbeat = 2
@@ -182,7 +180,7 @@ def test_trainer_resumes_identically_on_fewer_processes(job, tmp_path):
     chex.assert_trees_all_equal(actual.params, expected.params)
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 def test_trainer_straggler_is_identified(tmp_path):
     """The supervisor learns a healthy step time, then one rank is throttled.
 
@@ -204,7 +202,7 @@ def test_trainer_straggler_is_identified(tmp_path):
     raise AssertionError(attempts)
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 def test_trainer_resumes_from_an_automatic_snapshot(job, tmp_path):
     options = "--recovery.gain 1 --recovery.mtbf 1".split()
     supervised = job(*options, processes=2, command=small_trainer(tmp_path))
@@ -295,7 +293,7 @@ def parent_pid(pid):
     return psutil.Process(pid).ppid()
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 def test_non_retryable_failure_is_not_restarted(job):
     supervised = job()
     supervised.stop()

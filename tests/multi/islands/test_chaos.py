@@ -16,7 +16,7 @@ def run_benchmark(name, *arguments):
     return json.loads(process.stdout)
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 def test_islands_learn_despite_joins_kills_freezes_and_partitions(links):
     options = "--islands 2 --steps 100 --faults 4 --every 5 --seeds 0 --no-undisturbed"
     report = run_benchmark("chaos", *options.split())
@@ -25,7 +25,7 @@ def test_islands_learn_despite_joins_kills_freezes_and_partitions(links):
     assert len(losses) >= 2 and max(losses) < 3.5  # from 5.8
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 def test_straggler_slows_noloco_replicas_but_not_islands(links):
     options = "--processes 3 --steps 25 --arms islands noloco --cases".split()
     _, islands, noloco = run_benchmark("links", *options, "slow island")["rows"]

@@ -127,7 +127,7 @@ train(config.load(f"{name}.json"), print, pace)
 """
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 def test_every_folder_ends_with_the_same_model(tmp_path):
     """A fast island joins a slow one, and a third returns after both have left."""
     base = tiny(

@@ -12,7 +12,7 @@ import sys
 import pytest
 
 from tests.multi.namespaces import interrupt
-from tests.support.cases import campaign_after
+from tests.support.cases import slow_after
 
 GOSSIP = ("gossip", "gossip_bfloat16", "gossip_int8")
 
@@ -21,7 +21,7 @@ def command(*options):
     return [sys.executable, "-m", "benchmarks.noloco.links", *options]
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 def test_exchange_matches_the_simulation_and_the_byte_count(links):
     """16 MiB of parameters: 4 MiB of int8."""
     # Three rounds, because on a busy machine TCP may retransmit a lot in one.
@@ -45,8 +45,8 @@ def test_exchange_matches_the_simulation_and_the_byte_count(links):
     assert sent["all_reduce"] == 24 * 2**20
 
 
-@pytest.mark.campaign
-@pytest.mark.parametrize("number", campaign_after(1, [signal.SIGINT, signal.SIGTERM]))
+@pytest.mark.slow
+@pytest.mark.parametrize("number", slow_after(1, [signal.SIGINT, signal.SIGTERM]))
 def test_interrupted_run_cleans_up(links, number):
     # The job is running once it logs "compiled", and would take minutes.
     shape = ("--processes", "2", "--slow-rate", "0", "--rates", "8", "--sizes", "1")

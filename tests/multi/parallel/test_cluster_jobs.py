@@ -71,7 +71,6 @@ def free_port():
             (open_mpi_5, ("0,1", "2,3")),
             (open_mpi_4, ("0,1", "2,3")),
         ],
-        usual=3,
     ),
 )
 def test_two_processes_join(variables, gpus):
@@ -110,7 +109,7 @@ def test_two_mpirun_processes_join():
     assert sorted(output.splitlines()) == ["0 of 2 takes 0,1", "1 of 2 takes 2,3"]
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 @pytest.mark.requires("mpirun")
 def test_monitor_and_doctor_under_mpirun():
     check_health_tools(mpirun)

@@ -85,7 +85,7 @@ RESTORE = """
 """
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 def test_all_ranks_resume_from_a_thousand_checkpoints(tmp_path):
     count, loss = 1000, 2.34567891
     assert len(json.dumps([[step, loss] for step in range(count)])) > FIRST_ROUND_BYTES

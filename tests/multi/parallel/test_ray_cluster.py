@@ -16,7 +16,7 @@ import pytest
 
 from jaxlab.system import ray_cluster
 from tests.parallel.support.clusters import environment
-from tests.support.cases import campaign_after
+from tests.support.cases import slow_after
 
 pytestmark = [pytest.mark.slow, pytest.mark.requires("ray")]
 
@@ -91,7 +91,7 @@ JOB = {"runtime_env": {"env_vars": {"PYTHONPATH": environment()["PYTHONPATH"]}}}
 
 @pytest.mark.parametrize(
     "program, name",
-    campaign_after(
+    slow_after(
         2,
         [
             ("run_parts", "left by ray start"),

@@ -50,7 +50,7 @@ def test_two_trainers_match_a_plain_loop_on_one_device(tmp_path):
     assert list((tmp_path / "run/monitor").iterdir())
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 def test_trainers_clone_together_and_restart_together(tmp_path):
     run = sharded_run(tmp_path / "run")
     run = dataclasses.replace(run, steps=6, cloning=Cloning(3, 8, episodes=6))

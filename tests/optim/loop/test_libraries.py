@@ -37,7 +37,7 @@ from tests.optim.support.replicas import (
     make_mesh,
 )
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 REPLICAS, DECAY = 4, 0.5
 EXPECTED, LOSSES = train_reference(REPLICAS, make_batches())

@@ -40,9 +40,9 @@ from tests.optim.support.replicas import (
     count_distinct,
     make_mesh,
 )
-from tests.support.cases import campaign_after
+from tests.support.cases import slow_after
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 
 def start(tx, replicas, w=INITIAL):
@@ -137,7 +137,7 @@ def test_donates_as_the_step_does_and_resumes_from_host_arrays():
     np.testing.assert_allclose(state[0], expected, atol=1e-5)
 
 
-@pytest.mark.parametrize("num_devices", campaign_after(1, [4, 1]))
+@pytest.mark.parametrize("num_devices", slow_after(1, [4, 1]))
 def test_each_kind_of_argument(num_devices, monkeypatch):
     """The step has control flow that `shard_map`'s own type check would reject."""
     monkeypatch.setattr(jax, "devices", lambda: jax.local_devices()[:num_devices])

@@ -190,7 +190,7 @@ def test_flops_count_loops_and_independent_matmuls():
     assert independent_flops(jaxpr, [0, 2]) == 0
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 @pytest.mark.requires("jax_cuda13_plugin")
 @pytest.mark.parametrize("case", bench.CASES)
 def test_h100_schedule_is_not_slower_than_xlas(case):

@@ -6,7 +6,7 @@ from typing import Any
 
 import jax
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from jaxlab.overlap.analysis import cost_model
@@ -190,7 +190,6 @@ def test_save_gathered_adds_forward_copies_and_saves_backward_traffic():
 
 
 @given(kinds, shapes, chips, st.booleans(), st.booleans())
-@settings(deadline=None)
 def test_choice_is_the_fastest_ring_or_the_baseline(kind, shape, chip, backward, saved):
     options = dict(backward=backward, save_gathered=saved)
     choice = cost_model.choose_fastest(kind, hardware=chip, **options, **shape)

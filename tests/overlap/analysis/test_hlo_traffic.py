@@ -7,7 +7,7 @@ import pytest
 from jaxlab.overlap import schedule_report
 from jaxlab.overlap.analysis.cost_model import H100
 from tests.overlap.support.traffic import HEAD, MATMUL, analyze
-from tests.support.cases import campaign_after, with_compilers
+from tests.support.cases import with_compilers
 
 
 def test_a_reduce_scatter_in_a_custom_fusion_is_synchronous():
@@ -233,7 +233,7 @@ def programs_that_cannot_be_kept():
 @pytest.mark.filterwarnings("ignore:Error reading persistent compilation cache")
 @pytest.mark.parametrize(
     ("target", "rows"),
-    with_compilers(campaign_after(2, [(t, n) for n in (256, 8192) for t in TARGETS])),
+    with_compilers([(t, n) for n in (256, 8192) for t in TARGETS]),
 )
 def test_every_collective_is_found_exposed_on_every_target(target, rows):
     kinds, compiled = compile_serial_collectives(target, rows)

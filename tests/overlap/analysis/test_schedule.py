@@ -10,9 +10,7 @@ import pytest
 from benchmarks.overlap import schedule as bench
 from jaxlab.health.measurement.profiler import capture_profile
 from jaxlab.overlap import schedule_report, target_mesh
-from tests.support.cases import campaign_after
-
-pytestmark = pytest.mark.early
+from tests.support.cases import slow_after
 
 SCHEDULED = """HloModule m, is_scheduled=true
 
@@ -104,7 +102,7 @@ def test_ring_costs_little_more_than_the_baseline_on_tpu(form):
 @pytest.mark.requires("libtpu")
 @pytest.mark.parametrize(
     ("target", "form"),
-    campaign_after(1, itertools.product(bench.TPUS[1:], ("-gradient", ""))),
+    slow_after(1, itertools.product(bench.TPUS[1:], ("-gradient", ""))),
 )
 def test_every_permute_is_overlapped_on_other_tpus(target, form):
     """This includes a scatter's last half step, whose results stay local."""
@@ -129,7 +127,7 @@ def test_every_permute_is_overlapped_on_gpu():
     assert ring["asynchronous"] == ring["covered"] == 34
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 @pytest.mark.requires("jax_cuda13_plugin")
 def test_barriers_are_needed_for_overlap_on_gpu():
     ring = compiled(bench.GPU, "ring")

@@ -19,7 +19,7 @@ from jaxlab.overlap import (
 )
 from jaxlab.overlap.analysis.hlo_collectives import collectives
 from tests.overlap.support.programs import compiled
-from tests.support.cases import campaign_after, slow_after
+from tests.support.cases import slow_after
 
 
 def make_mesh(size):
@@ -98,7 +98,6 @@ def arrays(shape, n, dtype=jnp.float32, seed=0):
             (8, {}),
             (8, dict(bidirectional=True, epilogue=jax.nn.gelu)),
         ],
-        usual=2,
     ),
 )
 def test_matches_the_baseline_and_float64(form, size, options):
@@ -120,9 +119,9 @@ def test_matches_the_baseline_and_float64(form, size, options):
         np.testing.assert_allclose(grads[1], np.asarray(x).T @ cotangent, atol=5e-5)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.parametrize("form", FORMS)
-@pytest.mark.parametrize("dim", slow_after(1, [-2, 0, 1], 1))
+@pytest.mark.parametrize("dim", slow_after(1, [-2, 0, 1]))
 def test_any_dimension_but_the_last_can_be_sharded(form, dim):
     op, baseline = FORMS[form]
     x, w, target = arrays((4, 8, 12), 16)
@@ -132,7 +131,7 @@ def test_any_dimension_but_the_last_can_be_sharded(form, dim):
     jax.tree.map(partial(np.testing.assert_allclose, atol=1e-5), grads, expected_grads)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.parametrize("form", slow_after(1, FORMS))
 def test_bfloat16_accumulates_in_the_preferred_dtype(form):
     op, baseline = FORMS[form]
@@ -197,11 +196,11 @@ def count(f, substring, *arrays):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("wrapper", campaign_after(1, [lambda f: f, jax.checkpoint]))
+@pytest.mark.parametrize("wrapper", slow_after(1, [lambda f: f, jax.checkpoint]))
 @pytest.mark.parametrize("limit", [0, 2**25])
 @pytest.mark.parametrize(
     "options",
-    campaign_after(
+    slow_after(
         1,
         [
             dict(
@@ -241,7 +240,7 @@ def test_saved_gathered_input_is_not_regathered(monkeypatch, wrapper, limit, opt
 @pytest.mark.slow
 @pytest.mark.parametrize("form", ["gather", "scatter"])
 @pytest.mark.parametrize(
-    "options", campaign_after(1, [{}, dict(chunks=2, bidirectional=True)])
+    "options", slow_after(1, [{}, dict(chunks=2, bidirectional=True)])
 )
 def test_large_weight_gradients_use_a_single_matmul(monkeypatch, form, options):
     x, w, target = arrays((32, 16), 24)
@@ -273,7 +272,7 @@ def test_bfloat16_weight_gradients_accumulate_in_float32():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("bidirectional", campaign_after(1, [True, False]))
+@pytest.mark.parametrize("bidirectional", slow_after(1, [True, False]))
 def test_gradients_through_gathered_input_and_epilogue_bias(bidirectional):
     x, w, target = arrays((16, 8), 12)
     bias = jnp.linspace(-1, 1, 12)
@@ -316,7 +315,7 @@ def test_gradients_through_gathered_input_and_epilogue_bias(bidirectional):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("wrapper", campaign_after(1, [jax.checkpoint, lambda f: f]))
+@pytest.mark.parametrize("wrapper", slow_after(1, [jax.checkpoint, lambda f: f]))
 def test_under_remat_and_scan(wrapper):
     weights = jnp.asarray(
         np.random.default_rng(0).normal(size=(3, 2, 8, 8)) / 3, jnp.float32

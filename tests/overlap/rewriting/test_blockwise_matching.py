@@ -21,7 +21,7 @@ from jaxlab.overlap import (
 from tests.overlap.support.programs import compiled
 from tests.support.cases import slow_after
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 RING = Policy(mode="ring")
 

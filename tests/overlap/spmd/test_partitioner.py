@@ -31,7 +31,7 @@ from tests.overlap.support.styles import (
     Sizes,
     styles,
 )
-from tests.support.cases import campaign_after, slow_after, with_compilers
+from tests.support.cases import slow_after, with_compilers
 
 RING = Policy(mode="ring")
 AXES = ("data", "tensor")
@@ -82,7 +82,7 @@ NAMES = [
 ]
 
 
-@pytest.mark.parametrize("name", slow_after(1, NAMES, usual=3))
+@pytest.mark.parametrize("name", slow_after(1, NAMES))
 def test_common_sharding_styles_match(name):
     style = styles(Sizes(), devices())[name]
     args, mesh = arrays(style.shapes, style.specs, style.explicit)
@@ -115,7 +115,7 @@ def test_sum_is_not_gathered_if_consumers_need_only_shards(returned):
         assert actual.sharding.is_equivalent_to(expected.sharding, 2)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", slow_after(1, ["automatic", "explicit"]))
 def test_weights_with_heads_are_gathered_as_matrices(kind):
     """Otherwise a TPU does not overlap their gather."""
@@ -147,7 +147,7 @@ def test_sum_is_scattered_once_per_axis():
     assert propagation.scatter_sharding(columns, ["tensor"], rows) == columns
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_lowering_is_deterministic():
     style = styles(Sizes(), devices())["mlp, automatic"]
     args, _ = arrays(style.shapes, style.specs, False)
@@ -202,7 +202,7 @@ def assert_mostly_overlapped(grad_fn, avals, target):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("target", "name"), with_compilers(campaign_after(2, CASES)))
+@pytest.mark.parametrize(("target", "name"), with_compilers(CASES))
 def test_compilers_overlap_most_collectives(target, name):
     target_devices = target_mesh(target, {"data": 2, "tensor": 4})
     style = styles(LARGE, target_devices.devices)[name]
@@ -221,7 +221,8 @@ def test_compilers_overlap_most_collectives(target, name):
         assert_mostly_overlapped(grad_fn, avals, target)
 
 
-@pytest.mark.parametrize("target", with_compilers(campaign_after(0, TARGETS)))
+@pytest.mark.slow
+@pytest.mark.parametrize("target", with_compilers(TARGETS))
 def test_compilers_overlap_most_collectives_of_an_nnx_module(target):
     mesh = target_mesh(target, {"data": 2, "tensor": 4})
     d, f = LARGE.width, LARGE.hidden
@@ -387,13 +388,13 @@ def check_random_program(seed: int, explicit: bool):
         return explain(program, *args, policy=RING, log=lambda text: None)
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 @pytest.mark.parametrize("explicit", [False, True])
 def test_random_programs_match(explicit):
     assert sum(len(check_random_program(seed, explicit).rewritten) for seed in range(3))
 
 
-@pytest.mark.campaign
-@pytest.mark.parametrize("seed", range(3, 40))
+@pytest.mark.slow
+@pytest.mark.seeds(3, 4)
 def test_more_random_programs_match(seed):
     check_random_program(seed, seed % 2 == 0)

@@ -83,7 +83,7 @@ JSON = st.recursive(
 )
 
 
-@settings(derandomize=True, max_examples=60)
+@settings(max_examples=60)
 @given(st.integers(0, 99), JSON)
 def test_any_changed_field_gives_a_usable_result_or_value_error(index, value):
     stored = json.loads(json.dumps(store.to_json(TUNING)))

@@ -19,7 +19,7 @@ from jaxlab.research.types import Interrupted
 from jaxlab.system import logs
 from tests.research.support.study import repository, study
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 needs_sandbox = pytest.mark.skipif(bool(sandbox.check()), reason="no sandbox here")
 PYTHON = f"{sys.executable} -S"
 

@@ -246,7 +246,7 @@ def test_non_finite_metrics_become_strings():
         metric_parsers.parse_records("{", "json")
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 def test_question_about_a_program_produces_a_paper(tmp_path, monkeypatch):
     from jaxlab.research import study as studies
     from jaxlab.research.review import verify

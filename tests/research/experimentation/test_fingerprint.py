@@ -37,7 +37,7 @@ print(json.dumps(invalidated))
 """
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_edit_invalidates_only_runs_that_use_the_code(tmp_path):
     """Edits a copy of the package."""
     shutil.copytree(PACKAGE, tmp_path / "jaxlab", ignore=lambda *_: ["__pycache__"])

@@ -36,7 +36,7 @@ from tests.research.support.server import (
 )
 from tests.research.support.toy import POLICY, drive, fact_values, starts, toy_parts
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 
 def test_rule_model_over_http_gives_the_same_facts(tmp_path):

@@ -23,7 +23,7 @@ from tests.research.support.study import study
 from tests.research.support.toy import drive, toy_parts
 from tests.support import ROOT
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 PAPER = ROOT / "docs/figures/research_paper.pdf"
 

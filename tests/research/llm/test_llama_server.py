@@ -107,8 +107,8 @@ def advance(folder, url, until="reply", answer=1, task='Call the tool "color".')
     "flags",
     [
         pytest.param(["--chat-template", ALTERNATING], id="alternating"),
-        pytest.param([], id="own", marks=pytest.mark.campaign),
-        pytest.param(["--no-jinja"], id="no-jinja", marks=pytest.mark.campaign),
+        pytest.param([], id="own", marks=pytest.mark.slow),
+        pytest.param(["--no-jinja"], id="no-jinja", marks=pytest.mark.slow),
     ],
 )
 def test_template_without_tools_through_resume(tmp_path, weights, flags):
@@ -122,9 +122,7 @@ def test_template_without_tools_through_resume(tmp_path, weights, flags):
     assert second["reply"][0]["usage"]["input"] > first["reply"][0]["usage"]["input"]
 
 
-@pytest.mark.parametrize(
-    "window", [256, pytest.param(1024, marks=pytest.mark.campaign)]
-)
+@pytest.mark.parametrize("window", [256, pytest.param(1024, marks=pytest.mark.slow)])
 def test_template_that_rejects_parallel_calls_through_resume(tmp_path, weights, window):
     """A scripted response makes the two calls, which SmolLM2 would not."""
     usage = {"prompt_tokens": 400, "completion_tokens": 9, "total_tokens": 409}

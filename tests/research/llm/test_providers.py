@@ -14,7 +14,7 @@ from tests.research.support.client import events_of, respond_in_order
 from tests.research.support.server import RawResponse, chat_completion, fake_server
 from tests.research.support.toy import drive, quiet, toy_parts
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 LIST, FINISH = ("list_files", {}), ("finish", {"summary": "Done."})
 

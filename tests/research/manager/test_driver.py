@@ -37,7 +37,7 @@ from tests.support import ROOT
 from tests.support.cases import slow_after
 from tests.support.fork_server import start_forked
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 
 def events_of(folder):
@@ -146,7 +146,7 @@ def test_resumes_after_a_kill_at_every_event_kind(tmp_path):
             assert all(n <= 1 for n in starts(folder).values()), kind
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 def test_resumes_after_repeated_kills(tmp_path):
     folder = tmp_path / "ws"
     for _ in range(40):

@@ -27,7 +27,7 @@ from tests.research.support.server import chat_completion
 from tests.research.support.study import repository, study
 from tests.research.support.toy import drive, quiet, starts, toy_parts
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 STEPS = {
     "ideation": None,
@@ -114,7 +114,7 @@ def test_rules_do_or_skip_a_removed_agents_work(removed):
         said = (UserMessage("m1", "also try x=3", len(done)),)
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 @pytest.mark.parametrize("removed", ["", *STEPS, " ".join(STEPS)])
 def test_study_without_agents_finishes_and_takes_a_request(tmp_path, removed):
     folder, parts = tmp_path / "ws", builtin_registry()

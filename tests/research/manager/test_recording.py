@@ -7,11 +7,11 @@ from jaxlab.research.manager.driver import Driver
 from jaxlab.research.manager.registry import builtin_registry
 from tests.research.support.runs import events_of, make_options
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize(
-    "command", ["say", pytest.param("stop", marks=pytest.mark.campaign)]
+    "command", ["say", pytest.param("stop", marks=pytest.mark.slow)]
 )
 def test_replay_repeats_messages_resumptions_and_rejections(
     tmp_path, monkeypatch, command

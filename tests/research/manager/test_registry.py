@@ -10,7 +10,7 @@ import pytest
 from jaxlab.research.storage.journal import read_journal
 from tests.support import ROOT
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 
 def plugin_source():
@@ -86,7 +86,7 @@ def test_plugin_agent_takes_part_in_a_toy_study(tmp_path):
     )
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 def test_plugin_agent_takes_part_in_a_rule_based_study(tmp_path):
     """The built-in manager discovers the agent, and the paper still verifies."""
     env = install_plugin(tmp_path, plugin_source())

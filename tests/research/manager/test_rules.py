@@ -16,7 +16,7 @@ from jaxlab.research.review import verify
 from jaxlab.research.types import Budget, BudgetSpent, NeedsHuman, ToolError
 from tests.research.support.study import TRAINER, study, write_config
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 
 def parse_question(tmp_path, question, **options):
@@ -394,7 +394,7 @@ def make_options(tmp_path, **fields):
     return options | {"parallel": 2, "min_effect": 0.05, "seeds": 4}
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 def test_a_study_from_question_to_verified_paper(tmp_path):
     from jaxlab.research import study as studies
     from jaxlab.research.manager.driver import Settings
@@ -429,7 +429,7 @@ def test_a_study_from_question_to_verified_paper(tmp_path):
     assert ledgers[0] == ledgers[1]  # except for the facts about earlier studies
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 def test_a_message_while_it_runs_changes_the_plan(tmp_path):
     from jaxlab.research import study as studies
 

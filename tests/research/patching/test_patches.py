@@ -16,7 +16,7 @@ from tests.research.support.study import repository, study
 UNAVAILABLE = sandbox.check()
 pytestmark = [
     pytest.mark.skipif(bool(UNAVAILABLE), reason=f"no sandbox here: {UNAVAILABLE}"),
-    pytest.mark.extended,
+    pytest.mark.slow,
 ]
 
 FILES = {

@@ -6,21 +6,19 @@ import math
 import numpy as np
 import pytest
 import scipy.stats
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from jaxlab.research.statistics import hypothesis_tests
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 NUMBERS = st.floats(-100, 100, allow_subnormal=False)
-no_deadline = settings(deadline=None)
 PAIRS = st.lists(NUMBERS, min_size=3, max_size=9).filter(
     lambda d: np.std(d) > 1e-3 * (1 + abs(np.mean(d)))
 )
 
 
-@no_deadline
 @given(PAIRS)
 def test_t_test_and_interval_match_scipy(d):
     reference = scipy.stats.ttest_1samp(d, 0.0)
@@ -31,7 +29,6 @@ def test_t_test_and_interval_match_scipy(d):
     )
 
 
-@no_deadline
 @given(PAIRS)
 def test_sign_flip_enumerates_all_signs(d):
     sums = [abs(np.dot(d, s)) for s in itertools.product((1, -1), repeat=len(d))]
@@ -42,7 +39,6 @@ def test_sign_flip_enumerates_all_signs(d):
     )
 
 
-@no_deadline
 @given(PAIRS, st.floats(0.01, 50))
 def test_equivalence_is_two_one_sided_tests(d, margin):
     low = scipy.stats.ttest_1samp(d, -margin, alternative="greater").pvalue
@@ -62,7 +58,6 @@ def test_bootstrap_matches_scipy():
     assert ours == hypothesis_tests.bootstrap_interval(d, 0.9, resamples=20000)
 
 
-@no_deadline
 @given(st.lists(st.floats(0, 1), min_size=1, max_size=8), st.floats(0.001, 0.999))
 def test_holm_rejects_step_by_step(ps, alpha):
     """Against the definition: the smallest at alpha/m, then at alpha/(m-1), ..."""
@@ -74,7 +69,6 @@ def test_holm_rejects_step_by_step(ps, alpha):
     assert all(a >= p for a, p in zip(adjusted, ps, strict=True))
 
 
-@no_deadline
 @given(st.lists(st.integers(2, 40), min_size=1, max_size=5, unique=True).map(sorted))
 def test_levels_of_looks_add_up_to_alpha(looks):
     levels = hypothesis_tests.look_levels(looks, 0.05)

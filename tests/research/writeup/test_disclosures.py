@@ -13,22 +13,17 @@ from tests.research.support.story import (
     run_scenario,
 )
 from tests.research.support.study import TRAINER, write_config
-from tests.support.cases import campaign_after
-
-MODEL_SEEDS = [1, 5, 12, 15, 20, *range(100, 200)]
-"""Scenario seeds; the first ones are regressions."""
-USER_SEEDS = [9, 214, 16, *range(200, 214), *range(215, 240)]
 
 
-@pytest.mark.extended
-@pytest.mark.parametrize("seed", campaign_after(1, MODEL_SEEDS))
+@pytest.mark.slow
+@pytest.mark.seeds(1, 5, 12, 15, 20)  # each has found a fault
 def test_model_driven_papers_disclose_their_history(tmp_path, seed):
     code, why, scenario, problems = run_scenario("model", seed, tmp_path)
     assert (code, problems) == (0, []), (why, scenario)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", campaign_after(1, USER_SEEDS))
+@pytest.mark.seeds(9, 16, 214)  # each has found a fault
 def test_user_steered_papers_disclose_their_history(tmp_path, seed):
     code, why, scenario, problems = run_scenario("person", seed, tmp_path)
     assert (code, problems) == (0, []), (why, scenario)

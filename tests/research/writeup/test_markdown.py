@@ -25,7 +25,7 @@ from tests.research.support import fake_trainer, story
 from tests.research.support.mutations import mutate, rehash
 from tests.research.support.study import study, write_config
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 PAPER = r"""# Level 1.8 lowers the loss
 
@@ -424,14 +424,14 @@ TEX = [
 ]
 
 
-@settings(max_examples=150, deadline=None, derandomize=True, database=None)
+@settings(max_examples=150)
 @given(st.lists(st.sampled_from([*TEX, r"\text", r"\sum", r"\,"]), max_size=8))
 def test_any_formula_is_typeset_or_rejected(tokens):
     with contextlib.suppress(ToolError):
         assert len(typeset_formula("".join(tokens))) <= len("".join(tokens))
 
 
-@settings(max_examples=100, deadline=None, derandomize=True, database=None)
+@settings(max_examples=100)
 @given(st.text(st.sampled_from("a1 *_`$\\|[](){}:#&;<>-.'\"\n")).filter(str.strip))
 def test_escaped_text_is_literal(text):
     (paragraph,) = syntax.parse(syntax.escape(text)).tree.children

@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from jaxlab.rl import stepwise_advantage
-from tests.support.cases import campaign_after
+from tests.support.cases import slow_after
 
 STEPS = 12
 """A fixed shape, so that each property test compiles once."""
@@ -43,7 +43,7 @@ def grouped_rewards(draw):
     return np.array(reward, np.float32), np.array(group, np.int32), np.array(mask)
 
 
-@settings(max_examples=50, deadline=None)
+@settings(max_examples=50)
 @given(grouped_rewards(), st.randoms(use_true_random=False))
 def test_advantage_matches_reference(case, random):
     reward, group, mask = case
@@ -78,7 +78,7 @@ def test_long_trajectories_weigh_more():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("value", campaign_after(2, [0.0, 0.1, 1 / 3, 1e6, -0.7]))
+@pytest.mark.parametrize("value", slow_after(2, [0.0, 0.1, 1 / 3, 1e6, -0.7]))
 def test_equal_rewards_and_singleton_groups_have_zero_advantage(value):
     for size in (1, 3, 7):
         reward = np.full(size, value, np.float32)
@@ -86,7 +86,7 @@ def test_equal_rewards_and_singleton_groups_have_zero_advantage(value):
     assert not stepwise_advantage(np.array([value, 5.0]), np.array([0, 1])).any()
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_empty_input_other_dtypes_and_stopped_gradient():
     assert stepwise_advantage(np.zeros(0), np.zeros(0, int)).shape == (0,)
     group = np.array([1, 1, 2, 2])

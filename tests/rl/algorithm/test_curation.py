@@ -29,7 +29,7 @@ from jaxlab.rl import (
     task_probabilities,
 )
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 rates = st.floats(0, 1)
 
@@ -326,7 +326,7 @@ def masked_groups(draw):
 jitted_mask = jax.jit(entropy_mask)
 
 
-@settings(max_examples=50, deadline=None)
+@settings(max_examples=50)
 @given(masked_groups(), st.randoms(use_true_random=False))
 def test_entropy_mask_matches_reference(case, random):
     entropy, group, mask, quantile = case
@@ -369,7 +369,7 @@ def test_entropy_mask_keeps_stated_fraction_and_ties():
     assert entropy_mask(np.array([1.0, math.nan, 2.0]), quantile=0.9)[1]
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", [jnp.bfloat16, jnp.float16, jnp.float32, jnp.int32])
 def test_entropy_mask_accepts_any_real_dtype(dtype):
     entropy = jnp.array([0, 1, 2, 3, 4, 4], dtype)

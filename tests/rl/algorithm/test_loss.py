@@ -30,7 +30,6 @@ jitted_loss = jax.jit(dart_loss, static_argnames="ratio")
 # ---- the importance weights
 
 
-@settings(deadline=None)
 @given(
     st.lists(st.tuples(st.floats(-30, 0), st.floats(-30, 0)), min_size=1, max_size=1),
     st.sampled_from([0.5, 1.0, 2.0, math.inf]),
@@ -164,7 +163,7 @@ def test_loss_matches_reference_in_float64(ratio):
             assert float(metrics["kl"]) == 0
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @RATIOS
 def test_gradient_matches_finite_differences(ratio):
     """Central differences of the reference are independent of JAX's autodiff."""
@@ -187,7 +186,7 @@ def test_gradient_matches_finite_differences(ratio):
         assert np.abs(gradient).max() > 1e-3
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 def test_gradient_of_the_token_ratio_by_check_grads():
     with jax.enable_x64(True):
         logp, *rest = batch(4, dtype=np.float64, steps=6, tokens=3)
@@ -227,7 +226,7 @@ def on_policy_gradient(logp, advantage, token_mask, step_mask, ratio):
 
 
 @RATIOS
-@settings(max_examples=20, deadline=None)
+@settings(max_examples=20)
 @given(st.integers(0, 2**32 - 1))
 def test_equal_policies_give_vanilla_policy_gradient(ratio, seed):
     logp, _, _, _, advantage, token_mask, step_mask = batch(seed)
@@ -248,7 +247,7 @@ def loss_and_gradient(case, **options):
 
 @pytest.mark.slow
 @RATIOS
-@settings(max_examples=15, deadline=None)
+@settings(max_examples=15)
 @given(seed=st.integers(0, 2**32 - 1), garbage=st.sampled_from([-np.inf, np.nan, 3.0]))
 def test_masked_entries_have_no_effect(ratio, seed, garbage):
     """Adds padded tokens and masked steps that hold arbitrary values."""
@@ -290,7 +289,7 @@ def test_masked_entries_have_no_effect(ratio, seed, garbage):
 
 
 @RATIOS
-@settings(max_examples=15, deadline=None)
+@settings(max_examples=15)
 @given(seed=st.integers(0, 2**32 - 1))
 def test_loss_is_permutation_invariant(ratio, seed):
     case = batch(seed)

@@ -5,7 +5,7 @@ import zlib
 
 import numpy as np
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 from safetensors.numpy import save
 
@@ -20,7 +20,6 @@ from tests.rl.support.store import example, same
 
 
 @given(st.integers(1, 5), st.integers(0, 99), st.booleans(), st.floats(0, 1))
-@settings(deadline=None)
 def test_blob_round_trip(steps, seed, capped, reward):
     traj = example(steps, seed, cap_truncated=capped, reward=reward, source="human")
     decoded = decode(encode(traj))
@@ -47,7 +46,6 @@ def test_unknown_log_probabilities_survive():
 
 
 @given(st.binary(max_size=200))
-@settings(deadline=None)
 def test_garbage_is_rejected(blob):
     for data in (blob, zlib.compress(blob)):
         with pytest.raises(ValueError, match="trajectory blob"):
@@ -55,7 +53,6 @@ def test_garbage_is_rejected(blob):
 
 
 @given(st.data())
-@settings(deadline=None)
 def test_bit_flip_is_rejected_or_only_changes_values(data):
     blob = bytearray(encode(example()))
     index = data.draw(st.integers(0, len(blob) - 1))
@@ -119,7 +116,6 @@ def test_collate_pads_and_keeps_each_step():
 
 
 @given(st.integers(1, 5000))
-@settings(deadline=None)
 def test_padding_is_less_than_half(steps):
     size = padded_size(steps)
     assert size >= steps

@@ -19,7 +19,7 @@ from jaxlab.rl.envs.api import Action, Crash, Kind, action_space
 from jaxlab.rl.envs.pix.env import PixEnv, start_episode, step_episode
 from jaxlab.rl.evaluation.evaluate import evaluate
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 SPACE = PixEnv("color").observation_space
 

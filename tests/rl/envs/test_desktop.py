@@ -98,7 +98,7 @@ ORDER = sorted(
 
 
 @programs
-@pytest.mark.parametrize("task", slow_after(4, ORDER, 6))
+@pytest.mark.parametrize("task", slow_after(4, ORDER))
 def test_expert_solves_task(env, task):
     # Round-trip the expert's actions through a policy's tokenizer.
     tokenizer = ActionTokens(24, 32, len(env.unwrapped.vocabulary))

@@ -20,7 +20,7 @@ PAGE = Page("Go", (FIELD, LIST), ("Zoë",), scrolls=("scroll_down",))
 IMAGE = np.zeros((100, 100, 3), np.uint8)
 
 
-@settings(deadline=None, derandomize=True, max_examples=30)
+@settings(max_examples=30)
 @given(st.text("aë猫😀 \n\0\\\"'“”*,;:@[]."))
 def test_any_text_survives_serialization_and_parsing(text):
     page = PAGE._replace(instruction=text, history=(PastAction("type", text=text),))

@@ -64,7 +64,7 @@ from jaxlab.rl.envs.pix.widgets import (
     visible_rows,
 )
 from tests.support import ROOT
-from tests.support.cases import campaign_after
+from tests.support.cases import slow_after
 
 WORDS = {word: index for index, word in enumerate(VOCABULARY)}
 ALL_TASKS = pytest.mark.parametrize("task", TASKS)
@@ -308,7 +308,7 @@ def digest(task: str, seeds: range) -> str:
     return hasher.hexdigest()
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_a_seed_gives_the_same_episode_in_another_process():
     here = {task: digest(task, range(3)) for task in TASKS}
     program = """
@@ -458,7 +458,7 @@ def test_expert_views_text_before_typing_it(task):
         )
 
 
-@settings(max_examples=80, deadline=None)
+@settings(max_examples=80)
 @given(st.sampled_from(list(TASKS)), st.integers(0, 10**6), st.integers(0, 10**6))
 def test_expert_recovers_from_random_actions(task, seed, noise):
     rng = Random(noise)
@@ -492,7 +492,7 @@ def is_plausible(successes: int, number: int, rate: float) -> bool:
     return abs(successes - number * rate) <= 4.5 * spread + 1
 
 
-EPISODE_COUNTS = pytest.mark.parametrize("number", campaign_after(1, [50, 300]))
+EPISODE_COUNTS = pytest.mark.parametrize("number", slow_after(1, [50, 300]))
 
 
 @pytest.mark.slow
@@ -515,7 +515,7 @@ def test_shuffled_success_rate_is_one_over_goals(task, number):
     assert is_plausible(solved, number, 1 / TASKS[task].goals), (solved, number)
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 @ALL_TASKS
 @EPISODE_COUNTS
 def test_no_goal_exceeds_the_blind_rate(task, number):
@@ -573,7 +573,7 @@ def success_rate(task: str, action: Action, seeds: range) -> float:
     return solved / len(seeds)
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 @ALL_TASKS
 def test_constant_action_does_not_beat_the_blind_rate(task):
     point, other = (34 / 64, 26 / 64), (30 / 64, 54 / 64)
@@ -875,7 +875,7 @@ ACTIONS = st.builds(
 
 
 @pytest.mark.slow
-@settings(max_examples=120, deadline=None)
+@settings(max_examples=120)
 @given(
     st.sampled_from(list(TASKS)),
     st.integers(0, 2**31),

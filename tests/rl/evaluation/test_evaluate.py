@@ -12,7 +12,7 @@ import jax
 import numpy as np
 import pytest
 from gymnasium.utils.env_checker import check_env
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from jaxlab import config
@@ -43,7 +43,6 @@ needs_selenium = pytest.mark.skipif(
 # ---------------------------------------------------------------- intervals
 
 
-@settings(deadline=None)
 @given(st.integers(1, 500).flatmap(lambda n: st.tuples(st.integers(0, n), st.just(n))))
 def test_wilson_bounds_satisfy_defining_equation(case):
     """The bounds are the p with |rate - p| = z sqrt(p (1 - p) / n)."""
@@ -261,7 +260,7 @@ def test_inconsistent_report_is_rejected(tmp_path):
         reports.verify_report(tmp_path)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_missing_run_is_reported_before_bad_options(tmp_path):
     command = (sys.executable, "scripts/eval.py", f"{tmp_path}/no", "--seeds", "1:3")
     root = ROOT
@@ -332,7 +331,7 @@ def test_farama_env_matches_our_miniwob_env():
         assert "dialog" in other[0]["text"]
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 @needs_selenium
 def test_experts_solve_tasks_in_faramas_browser():
     episodes = evaluate.evaluate(

@@ -12,7 +12,7 @@ from jaxlab.rl.envs import gestures as g
 from jaxlab.rl.policies.action_formats import parsing
 from jaxlab.rl.policies.action_formats.types import CoordinateMap, ParseError, Response
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 P = g.Point
 SCREEN = 1920, 1080

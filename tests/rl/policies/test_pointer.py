@@ -42,9 +42,9 @@ from jaxlab.rl.envs.wrappers.tokenize import TokenizeInstruction
 from jaxlab.rl.evaluation.evaluate import evaluate_run, load_actor
 from jaxlab.rl.policies.pointer import network
 from jaxlab.rl.policies.pointer.action_tokens import MAX_ACTION_TOKENS, ActionTokens
-from tests.support.cases import campaign_after
+from tests.support.cases import slow_after
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 SMALL = PointerPolicy(cell=4, stride=2, patch=6, features=4, width=8, layers=1, heads=2)
 WORDS = 12
@@ -89,7 +89,6 @@ ACTIONS = st.builds(
 
 
 @given(ACTIONS, st.integers(1, 9), st.integers(1, 9))
-@settings(deadline=None)
 def test_action_tokens_round_trip(action, rows, columns):
     grid = ActionTokens(rows, columns, WORDS)
     tokens = grid.encode(action)
@@ -288,7 +287,7 @@ def test_blocks_and_patches_match_numpy():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("size", campaign_after(3, [1, 2, 3, 6]))
+@pytest.mark.parametrize("size", slow_after(3, [1, 2, 3, 6]))
 def test_convolution_and_its_vjp_match_im2col(size):
     rng = np.random.default_rng(size)
     blocks = jnp.asarray(rng.normal(size=(2, 7, 5, 3)), jnp.float32)
@@ -308,7 +307,7 @@ def test_convolution_and_its_vjp_match_im2col(size):
 
 @pytest.mark.slow
 @given(st.integers(1, 5), st.integers(1, 5))
-@settings(max_examples=6, derandomize=True)  # each compiles
+@settings(max_examples=6)  # each compiles
 def test_neighborhood_and_row_column_maxima(rows, columns):
     cells = np.random.default_rng(1).normal(size=(2, rows * columns, 3))
     cells = cells.astype(np.float32)
@@ -329,7 +328,7 @@ def test_neighborhood_and_row_column_maxima(rows, columns):
 
 @pytest.mark.slow
 @given(st.integers(1, 5), st.integers(1, 5), st.integers(1, 3))
-@settings(max_examples=6, derandomize=True)  # each compiles
+@settings(max_examples=6)  # each compiles
 def test_pool_and_unpool_give_window_maxima(rows, columns, size):
     cells = np.random.default_rng(0).normal(size=(2, rows * columns, 3))
     cells = cells.astype(np.float32)
@@ -391,7 +390,7 @@ def checkpoint(tmp_path):
     return tmp_path, model, params
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 def test_training_run_with_text_encoder(checkpoint, tmp_path):
     """Hosts tokenize, and the workers and the learner run the text encoder."""
     folder, _, _ = checkpoint
@@ -423,7 +422,7 @@ def test_training_run_with_text_encoder(checkpoint, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("train", campaign_after(1, [True, False]))
+@pytest.mark.parametrize("train", slow_after(1, [True, False]))
 def test_text_encoder_is_loaded_and_optionally_trained(checkpoint, train):
     folder, model, weights = checkpoint
     env = TokenizeInstruction(PixEnv("click"), folder, 12)

@@ -29,7 +29,7 @@ from jaxlab.rl.rollout_service.worker import PolicyServer, WorkerSpec
 from tests.models.support.smolvlm import encode_question
 from tests.rl.support.policies import SMALL, random_params
 from tests.rl.support.requirements import needs_browser
-from tests.support.cases import campaign_after
+from tests.support.cases import slow_after
 
 SPACE = observation_space(32, 32, 20, words=4, characters=16)
 SHARING = dataclasses.replace(
@@ -44,7 +44,7 @@ SHARING = dataclasses.replace(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("answer", campaign_after(1, [3, 1]))
+@pytest.mark.parametrize("answer", slow_after(1, [3, 1]))
 def test_sharing_changes_no_result_and_computes_each_prompt_once(tmp_path, answer):
     sizes = dataclasses.replace(SHARING, max_new_tokens=answer)
     rollout = Rollout(buckets=(3,), temperature=0.7)
@@ -199,7 +199,7 @@ def test_labels_solve_a_task_of_two_steps():
         assert env.reset(seed=3)[0]["text"] == first["text"]
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 @pytest.mark.requires("torch", "transformers")
 @needs_browser
 def test_gui_smolvlm_trains_evaluates_and_answers_in_transformers(tmp_path):

@@ -51,7 +51,7 @@ from jaxlab.rl.training import update
 from tests.models.support.vlm import ARCHITECTURES
 from tests.rl.support.policies import SMALL
 from tests.rl.support.requirements import programs
-from tests.support.cases import campaign_after
+from tests.support.cases import slow_after
 
 
 @pytest.fixture(scope="module")
@@ -138,7 +138,7 @@ def test_learner_inputs_match_rollout_inputs(small):
     assert collate([rollouts], 0).seen is None
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 def test_behavior_cloning_lowers_the_loss(small):
     policy, params, env = small
     jobs = [EpisodeSpec(i, "color", i, limit=4) for i in range(6)]
@@ -269,7 +269,7 @@ def test_pretrained_prompt_uses_chatml(folder):
     assert shapes["text"]["embedding"].shape == (264, 32)
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 @programs
 def test_gui_vlm_trains_a_pretrained_model_on_the_desktop(folder, tmp_path_factory):
     out = tmp_path_factory.mktemp("gui_vlm")
@@ -324,7 +324,7 @@ def test_patchify_matches_host_preprocessing(size):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("rank", campaign_after(1, [2, 0]))
+@pytest.mark.parametrize("rank", slow_after(1, [2, 0]))
 def test_training_run_and_evaluation(tmp_path, rank):
     sizes = vars(dataclasses.replace(SMALL, history_length=2, lora=LoRA(rank)))
     run = RLRun(

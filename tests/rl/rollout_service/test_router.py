@@ -177,7 +177,7 @@ def test_cancelled_request_is_not_answered():
 
 
 @given(st.lists(st.tuples(st.sampled_from("akljdp"), st.integers(0, 7)), max_size=80))
-@settings(deadline=None, max_examples=50)
+@settings(max_examples=50)
 def test_no_request_is_lost_or_answered_twice(events):
     """Each request gets exactly one response, whatever happens to the workers."""
     router, published, alive = Router(), 0, set()
@@ -227,7 +227,7 @@ def test_no_request_is_lost_or_answered_twice(events):
 # ----------------------------------------------------------------- messages
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @given(
     st.recursive(
         st.none()
@@ -240,7 +240,6 @@ def test_no_request_is_lost_or_answered_twice(events):
         max_leaves=10,
     )
 )
-@settings(deadline=None)
 def test_messages_round_trip(value):
     assert messages.unpack(messages.pack(value)) == value
 
@@ -255,7 +254,6 @@ def test_arrays_round_trip(dtype, shape):
 
 
 @given(st.binary(max_size=100))
-@settings(deadline=None)
 def test_garbage_raises_only_value_error(data):
     try:
         messages.unpack(data)
@@ -264,7 +262,6 @@ def test_garbage_raises_only_value_error(data):
 
 
 @given(st.data())
-@settings(deadline=None)
 def test_bit_flip_raises_only_value_error(data):
     packed = bytearray(messages.pack({"a": np.ones((2, 3), np.float32), "b": [1, "x"]}))
     index = data.draw(st.integers(0, len(packed) - 1))

@@ -37,7 +37,7 @@ from jaxlab.rl.runtime.ray_backend import plan_gpus
 from jaxlab.rl.training import sharding, update
 from jaxlab.rl.training.trainer import Trainer, TrainerSpec
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 WIDTH, TOKENS, CHOICES, STEPS = 12, 2, 8, 19
 SGD = Optax("sgd", lr=0.5, schedule="constant", warmup=0)
@@ -138,7 +138,7 @@ def test_fsdp_update_equals_that_of_one_device(expected):
         assert x.addressable_data(0).size == x.size // (2 if x.ndim > 1 else 1)
 
 
-@pytest.mark.campaign
+@pytest.mark.slow
 @pytest.mark.parametrize("rank", [2, 0])
 def test_fsdp_update_of_a_vlm_equals_that_of_one_device(rank):
     space = PixEnv("color").observation_space

@@ -56,7 +56,7 @@ def test_values_in_python_and_in_saved_configs_are_fixed(tmp_path):
     assert repr(written) == repr(config.Run())
 
 
-@settings(derandomize=True, max_examples=50)
+@settings(max_examples=50)
 @given(st.integers(1, 300), st.integers(1, 20), st.integers(1, 9000))
 def test_micro_batches_divide_the_batch_down_to_one_sequence(rows, preferred, length):
     run = config.Run(

@@ -88,7 +88,7 @@ def test_bad_csv_is_rejected(text, message):
         parse_csv(text.encode(), "x.csv")
 
 
-@settings(max_examples=100, deadline=None, derandomize=True)
+@settings(max_examples=100)
 @given(st.text('0123456789.,;e-\n\r" #naif\0', max_size=30))
 def test_any_rows_give_valid_times_or_a_user_error(rows):
     try:
@@ -115,7 +115,7 @@ def test_run_folder_prefers_the_step_log_to_the_metrics(tmp_path, analyze):
     ]
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_run_folders_of_earlier_releases(tmp_path, analyze):
     for archive in (ROOT / "tests/promises").glob("v*/*.tar.xz"):
         with tarfile.open(archive) as tar:

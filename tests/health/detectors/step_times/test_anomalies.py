@@ -12,7 +12,7 @@ from jaxlab.health.detectors.step_times.anomalies import (
 )
 from jaxlab.health.detectors.step_times.times import StepTimes, slice_times
 from tests.health.support.step_times import FAULTS, RANK, from_step, simulate
-from tests.support.cases import campaign_after
+from tests.support.cases import slow_after
 
 
 def stream(times, chunk=20):
@@ -27,9 +27,9 @@ def summarize(findings):
     return [(finding.kind, finding.ranks) for finding in findings]
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.parametrize("name", FAULTS)
-@pytest.mark.parametrize("seed", campaign_after(1, range(8)))
+@pytest.mark.parametrize("seed", slow_after(1, range(8)))
 def test_fault_is_explained_once(name, seed):
     extras, (kind, ranks, first, lost, words) = FAULTS[name]
     times = simulate(seed=seed, **extras)
@@ -85,7 +85,7 @@ HEALTHY = {
 
 
 @pytest.mark.parametrize("name", HEALTHY)
-@pytest.mark.parametrize("seed", campaign_after(1, range(8)))
+@pytest.mark.parametrize("seed", slow_after(1, range(8)))
 def test_healthy_run_has_no_finding(name, seed):
     times = simulate(seed=seed, **HEALTHY[name])
     assert find_anomalies(times) == [] and stream(times)[0] == []
@@ -99,7 +99,7 @@ def test_each_level_shift_is_reported_once():
         )
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_problem_that_comes_and_goes_is_not_repeated_for_ever():
     times = simulate(2000, n=1, device=lambda t: 0.2 * (t % 300 >= 200))
     assert summarize(stream(times)[0]) == 2 * [("slowdown", ())]
@@ -127,7 +127,7 @@ def test_step_numbers_may_restart():
         assert finding[:3] == ("straggler", (1,), 20)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.parametrize("peak", [4.0, np.inf])
 @pytest.mark.parametrize("every", [1, 5])
 def test_loss_spike(peak, every):
