@@ -1,9 +1,10 @@
 """Checks the wheel in a fresh environment, as `pip install` gives it to a user.
 
 Builds the wheel, installs it outside the checkout with the newest versions of all
-dependencies, and runs `jaxlab` in an empty folder. The last Python also runs the five
-components. Run it by `make installed`; ARGS="python3.12 python3.13" selects the
-Pythons, by default this one and the newest other.
+dependencies and no extra, runs the imports that users are told to write, and runs
+`jaxlab` in an empty folder. The last Python then gets the extra `research`, and runs
+the five components. Run it by `make installed`; ARGS="python3.12 python3.13" selects
+the Pythons, by default this one and the newest other.
 """
 
 import os
@@ -21,13 +22,13 @@ TRAIN = (
     "jaxlab train gpt_tiny --steps 4 --batch-size 2 --seq-len 64 --data.corpus text.txt"
 )
 COMMANDS = [
+    shlex.join(["python", str(ROOT / "tests/e2e/imports.py")]),
     "jaxlab configs",
     f"{TRAIN} --out bytes --data.tokenizer bytes",
     "jaxlab generate bytes --prompt def --tokens 8",
     f"{TRAIN} --out bpe --data.tokenizer bpe:300",
     "jaxlab generate bpe --prompt def --tokens 8",
 ]
-COMPONENTS = shlex.join(["python", str(ROOT / "tests/e2e/components.py")])
 
 
 def version(python: str) -> str | None:
@@ -63,27 +64,36 @@ def run(folder: Path, *argv: str | Path) -> str:
     return result.stdout
 
 
-def check(python: str, wheel: str, folder: Path, commands: list[str]) -> None:
-    """Installs the wheel for a Python and runs commands in `folder`/work."""
-    work, venv_python = folder / "work", folder / "env" / "bin" / "python"
-    work.mkdir(parents=True)
-    run(work, python, "-m", "venv", folder / "env")
+def install(work: Path, venv_python: Path, requirement: str) -> None:
+    """Installs a requirement, with the newest versions of its dependencies."""
     uv = shutil.which("uv", path=f"{Path(sys.executable).parent}:{os.environ['PATH']}")
     if uv:
-        run(work, uv, "pip", "install", "--quiet", "--python", venv_python, wheel)
+        run(work, uv, "pip", "install", "--quiet", "--python", venv_python, requirement)
     else:
-        run(work, venv_python, "-m", "pip", "install", "--quiet", wheel)
-    code = (
-        "from importlib.metadata import version as v; print(v('jax'), v('tokenizers'))"
-    )
+        run(work, venv_python, "-m", "pip", "install", "--quiet", requirement)
+
+
+def check(python: str, wheel: Path, folder: Path, with_components: bool) -> None:
+    """Installs the wheel for a Python and runs the commands in `folder`/work."""
+    work = folder / "work"
+    work.mkdir(parents=True)
+    run(work, python, "-m", "venv", folder / "env")
+    venv_python = folder / "env" / "bin" / "python"
+    install(work, venv_python, str(wheel))
+    code = "from importlib.metadata import version as v; print(v('jax'), v('flax'))"
     versions = run(work, venv_python, "-c", code).split()
-    print("Python {}: jax {}, tokenizers {}".format(version(python), *versions))
+    print("Python {}: jax {}, flax {}".format(version(python), *versions))
+
     (work / "text.txt").write_text(TEXT)
-    for command in commands:
+    for command in COMMANDS:
         name, *arguments = shlex.split(command)
         output = run(work, venv_python.with_name(name), *arguments)
         if "generate" in arguments and not output.startswith("def"):
             raise SystemExit(f"{command} did not continue its prompt:\n{output}")
+
+    if with_components:
+        install(work, venv_python, f"{wheel}[research]")
+        run(work, venv_python, ROOT / "tests/e2e/components.py")
 
 
 def main() -> None:
@@ -97,10 +107,8 @@ def main() -> None:
         (wheel,) = wheels.glob("jaxlab-*.whl")
         chosen = sys.argv[1:] or pythons()
         for i, python in enumerate(chosen):
-            commands, extras = COMMANDS[-2:] if i else COMMANDS, ""
-            if i == len(chosen) - 1:
-                commands, extras = [*commands, COMPONENTS], "[research]"
-            check(python, f"{wheel}{extras}", top / str(i), commands)
+            is_last = i == len(chosen) - 1
+            check(python, wheel, top / str(i), with_components=is_last)
         print(f"{len(chosen)} passed, 0 failed")
 
 
