@@ -387,6 +387,7 @@ def nanmedian(x: np.ndarray, axis: int) -> np.ndarray:
     if not len(ordered):
         return np.full(ordered.shape[1:], np.nan)
     count = np.isfinite(ordered).sum(0)[None]
-    low, high = np.maximum(count - 1, 0) // 2, np.minimum(count // 2, len(ordered) - 1)
+    low = np.maximum(count - 1, 0) // 2
+    high = np.minimum(count // 2, len(ordered) - 1)
     middle = [np.take_along_axis(ordered, index, 0)[0] for index in (low, high)]
     return np.where(count[0] > 0, (middle[0] + middle[1]) / 2, np.nan)

@@ -98,7 +98,8 @@ def page_fill(pdf: bytes) -> list[float]:
     """Returns the fraction of each page's height above the footer that is used."""
     import pypdfium2
 
-    fractions, scale = [], cast(Any, 0.25)  # pypdfium2 annotates this float as int
+    fractions = []
+    scale = cast(Any, 0.25)  # pypdfium2 annotates this float as int
     for page in pypdfium2.PdfDocument(pdf):
         grey = page.render(scale=scale, grayscale=True).to_numpy()
         above = int(0.915 * len(grey))

@@ -11,8 +11,10 @@ from jaxlab.system import logs
 
 logger = logs.get_logger(__name__)
 
-MIN_SECONDS, MAX_SECONDS = 10.0, 300.0
-"""Bounds of the time between uploads, which is a twentieth of the stream's age."""
+MIN_SECONDS = 10.0
+"""Lower bound of the time between uploads, which is a twentieth of the stream's age."""
+MAX_SECONDS = 300.0
+"""Upper bound of the time between uploads."""
 
 
 class AppendStream:

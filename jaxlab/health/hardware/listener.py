@@ -16,8 +16,10 @@ from jaxlab.health.hardware.events import OOM_KIND, HardwareEvent
 from jaxlab.health.hardware.kernel_log import KernelLog, parse_line
 from jaxlab.health.hardware.nvml import GpuMonitor
 
-LOG_PERIOD_S, COUNTER_PERIOD_S = 1.0, 30.0
-"""Polling intervals of the kernel log and of the counters."""
+LOG_PERIOD_S = 1.0
+"""Polling interval of the kernel log."""
+COUNTER_PERIOD_S = 30.0
+"""Polling interval of the counters."""
 DEDUP_WINDOW_S = 60.0
 """Seconds within which a repeated event is reported only once."""
 NODE_NAME_ENVS = ("NODE_NAME", "SLURMD_NODENAME")
@@ -88,7 +90,8 @@ class Listener:
         now = self._clock()
         if now < self._next_poll and not ended:
             return []
-        self._next_poll, events = now + LOG_PERIOD_S, self._deferred + self._gpus.poll()
+        events = self._deferred + self._gpus.poll()
+        self._next_poll = now + LOG_PERIOD_S
         for line in self._log.lines():
             event, self._memory_limit = parse_line(
                 line, self._memory_limit, self._total_memory

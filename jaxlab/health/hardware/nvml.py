@@ -20,8 +20,10 @@ from jaxlab.health.hardware.xid import xid_event
 LIBRARY = "libnvidia-ml.so.1"
 POLL_PERIOD_S = 10.0
 """Seconds between polls of the GPUs; XID errors are reported as they occur."""
-IDLE_REASON, THERMAL_REASONS, HARDWARE_REASONS = 0x1, 0x60, 0x88
-"""Masks of `nvmlClocksEventReason*`. A power cap (0x4) is normal at full load."""
+# Masks of `nvmlClocksEventReason*`. A power cap (0x4) is normal at full load.
+IDLE_REASON = 0x1  # GpuIdle
+THERMAL_REASONS = 0x60  # SwThermalSlowdown and HwThermalSlowdown
+HARDWARE_REASONS = 0x88  # HwSlowdown and HwPowerBrakeSlowdown
 
 
 class Rule(NamedTuple):

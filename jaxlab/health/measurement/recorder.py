@@ -145,7 +145,8 @@ class Recorder:
         self._stop_timers()
         atexit.unregister(self._stop_timers)
         with self._lock:
-            self._phase, self._progress = int(Phase.DONE), self._clock()
+            self._phase = int(Phase.DONE)
+            self._progress = self._clock()
             self._publish()
             self._map.close()
 
@@ -233,7 +234,8 @@ class Recorder:
             paused = self._paused - max(paused, self._paused_begin)
             entered = max(arrived, start)
             sample = RankSample(step, start, entered, now, int(phase), paused)
-            self._begin, self._paused_begin = now, self._paused
+            self._begin = now
+            self._paused_begin = self._paused
             if not self._map.closed:
                 write_sample(self._map, self._exited, self.ring, sample)
             self._exited = self._exited + 1
@@ -253,7 +255,8 @@ class Recorder:
             now = self._clock()
             if self._phase != Phase.STEP:
                 # A pause does not count towards the next step.
-                self._begin, self._paused_begin = now, self._paused
+                self._begin = now
+                self._paused_begin = self._paused
             self._phase = int(phase)
             self._progress = now
             self._publish()
@@ -305,7 +308,8 @@ class StepTimer:
     """Timestamps arrays becoming ready, in a thread, so that dispatch never blocks."""
 
     def __init__(self, recorder: Recorder | None) -> None:
-        self.recorder, self.dispatches = recorder, dict[int, Dispatch]()  # by thread
+        self.recorder = recorder
+        self.dispatches: dict[int, Dispatch] = {}  # by thread
         self._failed = self._stopped = False
         self._queue: queue.SimpleQueue = queue.SimpleQueue()
         self._waiter = threading.Thread(

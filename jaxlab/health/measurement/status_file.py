@@ -29,9 +29,11 @@ _HEADER = struct.Struct("<8sIIIIQ")  # magic, version, rank, pid, ring size, sta
 _SLOT = struct.Struct("<QddQQqqQ")  # sequence, then the fields of `State`
 _ENTRY = struct.Struct("<Qqdddqd")  # index, then the fields of `RankSample`
 _CRC = struct.Struct("<I")
-_SAVED, _SAVED_OFFSET = struct.Struct("<d"), 48  # time of the last checkpoint, or zeros
+_SAVED = struct.Struct("<d")  # time of the last checkpoint, or zeros
+_SAVED_OFFSET = 48  # between the header and the first slot
 _SLOT_OFFSETS = (64, 192)  # 128 bytes each
-_RING_OFFSET, _STRIDE = 320, 64  # offset of the ring buffer, bytes per entry
+_RING_OFFSET = 320  # of the ring buffer
+_STRIDE = 64  # bytes per entry of the ring buffer
 MAX_RING_SIZE = 2**20  # entries; a header with a larger ring size is considered corrupt
 _READ_ATTEMPTS = 50  # attempts to read a file that is being written concurrently
 

@@ -32,8 +32,10 @@ from jaxlab.system import logs
 
 logger = logs.get_logger(__name__)
 
-MIN_PERIOD_S, MAX_PERIOD_S = 1.0, 10.0
-"""Bounds of the time between reports, which is a tenth of the monitor's age."""
+MIN_PERIOD_S = 1.0
+"""Lower bound of the time between reports, which is a tenth of the monitor's age."""
+MAX_PERIOD_S = 10.0
+"""Upper bound of the time between reports."""
 LAST_REPORT_S = 2.0  # that rank 0 waits at the end for the other ranks' steps
 CLOSE_TIMEOUT_S = 10.0
 SAME_FAULT_S = 30.0  # between the supervisor's and the monitor's finding of a slowdown

@@ -78,7 +78,8 @@ def _read_rows(text: str, name: str) -> tuple[list[str], dict[int, dict[str, str
         body = lines[index + 1 :]
         reader = csv.reader(body, delimiter=delimiter, skipinitialspace=True)
         for row in reader:
-            line, cells = index + 1 + reader.line_num, [cell.strip() for cell in row]
+            line = index + 1 + reader.line_num
+            cells = [cell.strip() for cell in row]
             # "#N/A" and "#DIV/0!" are a spreadsheet's values, not comments.
             is_comment = cells and re.match("#(?![A-Z/0]+[!?A]$)|```", cells[0])
             if not any(cells) or is_comment or _repeats_header(cells, header):

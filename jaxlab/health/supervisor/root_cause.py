@@ -20,8 +20,12 @@ from jaxlab.system.files import write_text
 
 DUMP_TIMEOUT_S = 1.5
 """Seconds that the agents get to read stacks."""
-REPORT_DIR, DUMP_REQUEST_FILE, DUMP_FILE = "stacks", "wanted", "now.txt"
-"""The folder of stack reports and, in it, the file that requests one and the result."""
+REPORT_DIR = "stacks"
+"""The folder of stack reports."""
+DUMP_REQUEST_FILE = "wanted"
+"""In that folder, the file that requests a report."""
+DUMP_FILE = "now.txt"
+"""In that folder, the requested report."""
 
 
 class Finding(NamedTuple):

@@ -54,7 +54,8 @@ class Buffers(NamedTuple):
         return True
 
     def _chunk_views(self, index: int) -> Iterator[memoryview]:
-        start, stop = index * CHUNK_BYTES, min((index + 1) * CHUNK_BYTES, self.size)
+        start = index * CHUNK_BYTES
+        stop = min(start + CHUNK_BYTES, self.size)
         if not 0 <= start < stop:
             return
         view_index = bisect.bisect_right(self.ends, start)

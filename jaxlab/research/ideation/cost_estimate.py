@@ -21,8 +21,12 @@ from jaxlab.research.statistics import alpha_spending, analysis, hypothesis_test
 from jaxlab.research.storage.journal import read_journal
 from jaxlab.research.tool import Context, tool
 
-PILOT_SEEDS, MIN_SEEDS, MAX_SEEDS = 3, 3, 20
-"""Default seeds of a pilot, and the minimum and default maximum seeds of a test."""
+PILOT_SEEDS = 3
+"""Default number of seeds of a pilot."""
+MIN_SEEDS = 3
+"""Minimum number of seeds of a test."""
+MAX_SEEDS = 20
+"""Default maximum number of seeds of a test."""
 STARTUP_SECONDS = 9.0
 """Seconds for a run to start and compile."""
 UTILIZATION = 0.3

@@ -382,7 +382,8 @@ def _comparison_arms(
         and not any(per_arm[:-1])
         and _has_fields(fields[first], per_arm[-1])
     ):
-        common, per_arm[-1] = common | per_arm[-1], {}  # trailing settings apply to all
+        common = common | per_arm[-1]  # trailing settings apply to all
+        per_arm[-1] = {}
     if max(map(len, map(_arm_name, configs, per_arm))) > MAX_NAME_LENGTH:
         same = {k for k, v in per_arm[0].items() if all(s.get(k) == v for s in per_arm)}
         common |= {k: per_arm[0][k] for k in same}

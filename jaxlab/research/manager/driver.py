@@ -253,7 +253,8 @@ class Driver:
         for part in turn.message["parts"]:
             if part["part_kind"] == "tool-call":  # a server's IDs may not be unique
                 id = f"{session.id}.{session.turns}.{len(ids)}"
-                part, ids[id] = part | {"tool_call_id": id}, part["tool_call_id"]
+                ids[id] = part["tool_call_id"]
+                part = part | {"tool_call_id": id}
             parts.append(part)
         metadata = {"metadata": {server_compat.CALL_IDS: ids}}
         unanswered = list(session.unanswered)
@@ -441,7 +442,8 @@ class Driver:
         now = time.monotonic()
         disk_check_due = between_turns or now - self._disk_checked_at > 2
         if limits.disk is not None and disk_check_due:
-            self._disk_checked_at, self._disk_bytes = now, self.ws.size()
+            self._disk_bytes = self.ws.size()
+            self._disk_checked_at = now
         # The request in flight does not count, so that the last one can finish.
         turns = self.study.usage.requests - (not between_turns)
         wall = self.study.active_seconds(self.journal.now())

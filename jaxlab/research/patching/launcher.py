@@ -120,7 +120,12 @@ def forbid_processes(allow_fork: bool = False) -> None:
         architecture, clone, denied = SYSCALLS[os.uname().machine]
     except KeyError:
         raise OSError(f"no seccomp filter for {os.uname().machine}") from None
-    load, jeq, jge, jset, ret = 0x20, 0x15, 0x35, 0x45, 0x06  # BPF opcodes
+    # BPF opcodes, each with a constant operand.
+    load = 0x20  # load the word at this offset of the system call's data
+    jeq = 0x15  # jump if equal
+    jge = 0x35  # jump if greater or equal
+    jset = 0x45  # jump if any of these bits is set
+    ret = 0x06  # return one of the seccomp actions below
     allow = 0x7FFF0000
     kill = 0x80000000
     eperm = 0x50001

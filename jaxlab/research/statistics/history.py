@@ -256,7 +256,8 @@ def budget_mismatch(
     usage = {arm: value for arm, value in by_arm.items() if value is not None}
     if not usage:
         return None
-    low, high = min(usage, key=lambda x: usage[x]), max(usage, key=lambda x: usage[x])
+    low = min(usage, key=lambda x: usage[x])
+    high = max(usage, key=lambda x: usage[x])
     if usage[high] <= usage[low] * (
         1 + (TIME_TOLERANCE if resource == "time" else 1e-9)
     ):

@@ -75,7 +75,9 @@ def confidence_interval(
     if len(d) < 2:
         return -math.inf, math.inf
     if test == "sign-flip":
-        alpha, d = 1 - level, d if d.ndim == 1 else d[0, :1000]  # constant rows
+        alpha = 1 - level
+        if d.ndim != 1:
+            d = d[0, :1000]  # constant rows
         return _sign_flip_lower_bound(d, alpha), -_sign_flip_lower_bound(-d, alpha)
     half = stdtrit(len(d) - 1, (1 + level) / 2) * d.std(ddof=1) / math.sqrt(len(d))
     if d.ndim == 2:

@@ -216,7 +216,8 @@ def _draw_curves(axes: Any, rows: Sequence[Any], names: Sequence[str]) -> None:
     for i, (name, label) in enumerate(zip(names, short_labels(names), strict=True)):
         arm_rows = [row for row in rows if row[0] == name]
         steps = [row[1] for row in arm_rows]
-        low, high = [row[4] for row in arm_rows], [row[5] for row in arm_rows]
+        low = [row[4] for row in arm_rows]
+        high = [row[5] for row in arm_rows]
         axes.fill_between(steps, low, high, alpha=0.15, lw=0, color=_color(i))
         line = {"color": _color(i), "ls": DASHES[i % len(DASHES)], "label": label}
         marker = "o" if len(arm_rows) == 1 else None

@@ -22,8 +22,10 @@ from jaxlab.rl.envs.gestures import ElementAction
 MAX_FIELDS = 4
 """Number of quoted strings that `TYPE_FIELD` can address."""
 KEYS = ("ENTER", "TAB", "ESCAPE", "BACKSPACE", "UP", "DOWN", "LEFT", "RIGHT")
-PAD, UNKNOWN = 0, 1
-"""Ids of the padding token and of out-of-vocabulary words."""
+PAD = 0
+"""Id of the padding token."""
+UNKNOWN = 1
+"""Id of out-of-vocabulary words."""
 PRINTABLE = "".join(map(chr, range(32, 127)))
 SUCCESS_KEYS = ("success", "is_success")
 """The conventional names of an explicit success flag."""

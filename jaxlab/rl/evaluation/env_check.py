@@ -92,7 +92,8 @@ def _check_reset(
     line = f"{task}: resets in {seconds:.2f} s; instruction {shown!r}"
     yield True, line + (hint if text in ("", task) else "")
     for name in ("image", "instruction"):
-        space, value = env.observation_space[name], np.asarray(observation[name])  # pyright: ignore
+        space = env.observation_space[name]  # pyright: ignore
+        value = np.asarray(observation[name])
         if not (space.contains(first[name]) and np.array_equal(value, first[name])):
             yield (
                 False,

@@ -218,7 +218,8 @@ def build_actor(policy: Policy, params: Any) -> Actor:
     """Returns the greedy actor of a policy with the given weights."""
     import jax
 
-    policy, act = cache_features(policy), jax.jit(policy.act)
+    act = jax.jit(policy.act)
+    policy = cache_features(policy)
     keys = jax.random.split(jax.random.key(0), 1)  # unused at temperature 0
 
     class Greedy:

@@ -27,10 +27,14 @@ if TYPE_CHECKING:
 
     from jaxlab.rl.evaluation.report import Episode
 
-TILE_WIDTH, TILES_PER_ROW = 260, 6
-"""Approximate width of a screenshot in pixels, and screenshots per row."""
-GAP, FONT_SIZE = 14, 15
-"""Spacing between screenshots and font size, in pixels."""
+TILE_WIDTH = 260
+"""Approximate width of a screenshot, in pixels."""
+TILES_PER_ROW = 6
+"""Number of screenshots in a row."""
+GAP = 14
+"""Spacing between screenshots, in pixels."""
+FONT_SIZE = 15
+"""In pixels."""
 TEXT_COLOR = (20, 20, 20)
 BACKGROUND = (255, 255, 255)
 MARK_COLOR = (255, 0, 160)

@@ -34,7 +34,8 @@ from jaxlab.health.detectors.step_times.times import (
 )
 
 MIN_STEPS = 10  # in which the job must have waited for a straggler
-MAX_STALLS, MAX_REPORTED = 256, 64  # that a stream remembers
+MAX_STALLS = 256  # latest stalls that a stream remembers
+MAX_REPORTED = 64  # latest reported anomalies that a stream remembers
 MAX_REPEATS = 2  # reports of a problem that comes and goes without getting worse
 
 

@@ -65,7 +65,8 @@ def make_anomaly(kind: str, table: Table, rows: slice, lost: float) -> Anomaly:
     first = rows.start
     last = rows.stop - 1
     sums = table.sums
-    start, end = int(table.start[first]), int(table.start[last] + sums["count"][last])
+    start = int(table.start[first])
+    end = int(table.start[last] + sums["count"][last])
     labels = int(table.labels[first, 0]), int(table.labels[last, 1])
     seconds = float(sums["seconds"][rows].sum())
     return Anomaly(kind, (), start, end, labels, float(lost), seconds, "")

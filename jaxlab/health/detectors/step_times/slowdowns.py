@@ -20,9 +20,11 @@ from jaxlab.health.detectors.step_times.history import (
 )
 from jaxlab.health.detectors.step_times.sentences import format_seconds
 
-SHIFT_RATIO, DRIFT_RATIO = 1.15, 1.1  # the least, of step times
+SHIFT_RATIO = 1.15  # smallest ratio of step times that is a sudden slowdown
+DRIFT_RATIO = 1.1  # smallest ratio of step times that is a gradual one
 MIN_STEPS = 8  # in a piece
-BASELINE_STEPS, BASELINE_S = 16, 0.25  # the least for a piece to be compared with
+BASELINE_STEPS = 16  # that a piece needs to serve as a baseline
+BASELINE_S = 0.25  # that a piece must last to serve as a baseline
 MAX_PIECES = 64
 _CHI2_MEDIAN = 0.455  # of a squared standard normal variable
 

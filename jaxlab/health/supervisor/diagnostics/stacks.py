@@ -29,10 +29,16 @@ DUMP_SIGNAL = signal.SIGRTMAX - 2
 """The signal that triggers a dump; see `in_worker/sitecustomize.py`."""
 STOPPED_STATES = ("T", "t")
 """States in which a process cannot handle a signal."""
-DUMP_START_S, DUMP_QUIET_S = 0.3, 0.04
-"""Seconds to wait for a dump to start, and seconds of silence that mark its end."""
-MAX_PROCESSES, MAX_THREADS, MAX_FRAMES = 12, 24, 48
-"""Limits per rank, per process and per thread."""
+DUMP_START_S = 0.3
+"""Seconds to wait for a dump to start."""
+DUMP_QUIET_S = 0.04
+"""Seconds of silence that mark the end of a dump."""
+MAX_PROCESSES = 12
+"""Limit per rank."""
+MAX_THREADS = 24
+"""Limit per process."""
+MAX_FRAMES = 48
+"""Limit per thread."""
 MAX_NAME_LENGTH = 200
 _THREAD = re.compile(r"^(?:Current thread|Thread) 0x\w+(?: \[(.*)\])? \(most recent")
 _FRAME = re.compile(r'^  File "(.*)", line (\d+|\?+) in (.*)$')

@@ -127,7 +127,8 @@ def _join(element: Any, parts: list[str]) -> str:
     for i, child in enumerate(element):
         if child.tag == "mtable" and 0 < i < len(parts) - 1:
             if _text(element[i - 1]) in set("([{|‖") and element[i + 1].tag == "mo":
-                parts[i - 1], parts[i + 1] = f"lr({parts[i - 1]}", f"{parts[i + 1]})"
+                parts[i - 1] = f"lr({parts[i - 1]}"
+                parts[i + 1] = f"{parts[i + 1]})"
     row = "".join(parts)
     if parts and element[0].get("fence") == "true" and not row.startswith("lr("):
         row = f"lr({row})"

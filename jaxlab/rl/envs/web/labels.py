@@ -114,8 +114,10 @@ class ListLabels(gymnasium.Wrapper):
         return next((env for env in envs if env.has_wrapper_attr("elements")), None)
 
     def _read_elements(self) -> None:
-        self._points, owner, y_scale = {}, self._find_owner(), 1.0
+        owner = self._find_owner()
+        self._points = {}
         assert owner is not None
+        y_scale = 1.0
         if owner is not self.env:  # the adapter draws its buttons below the image
             y_scale /= 1 + self._source.controls.height / self._source.height
         for text, x, y in owner.get_wrapper_attr("elements")():

@@ -30,8 +30,10 @@ EXPERT_KEYS = ("oracle_action", "expert_action")
 VOCAB_SIZE = 1024
 INSTRUCTION_TOKENS = 32
 INSTRUCTION_CHARACTERS = 1000
-MAX_SIDE, SIDE_MULTIPLE = 160, 8
-"""By default, image sides are at most this long, and multiples of this."""
+MAX_SIDE = 160
+"""By default, image sides are at most this long."""
+SIDE_MULTIPLE = 8
+"""By default, image sides are multiples of this."""
 
 
 class ScreenAdapter(gymnasium.Env[dict[str, Any], dict[str, Any]]):

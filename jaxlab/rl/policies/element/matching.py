@@ -7,8 +7,10 @@ features report where such a text occurs, and leave its meaning to the policy.
 import functools
 import re
 
-MAX_VALUES, MAX_NUMBERS = 4, 3
-"""The first so many values and numbers of an instruction get their own features."""
+MAX_VALUES = 4
+"""The first so many values of an instruction get their own features."""
+MAX_NUMBERS = 3
+"""The first so many numbers of an instruction get their own features."""
 _WORD = re.compile(r"(?<!\w)-\d+|[^\W_]+")
 _NUMERAL = re.compile(r"(-?\d{1,18})(?:st|nd|rd|th)?")
 _NUMBER_WORDS = {

@@ -37,9 +37,11 @@ FINISHED_SUFFIX = ".finished"
 """The same while JAX's shutdown waits for the other ranks."""
 STACKS_SUFFIX = ".stacks"
 """The same for the file of stack dumps, which the agent creates."""
-FIRST_PID_ENV, JOINED_PID_ENV = "JAXLAB_HEALTH_FIRST", "JAXLAB_HEALTH_JOINED"
-"""Variables with the pids of the worker's first Python process and of the one that
-joined the job. Their children, such as servers stopped by SIGTERM, create no markers.
+FIRST_PID_ENV = "JAXLAB_HEALTH_FIRST"
+"""Variable with the pid of the worker's first Python process."""
+JOINED_PID_ENV = "JAXLAB_HEALTH_JOINED"
+"""Variable with the pid of the process that joined the job. The children of these two
+processes, such as servers stopped by SIGTERM, create no markers.
 """
 DISTRIBUTED = "jax._src.distributed"
 TIMEOUTS = {"shutdown_timeout_seconds": 300, "heartbeat_timeout_seconds": 100}
@@ -108,7 +110,8 @@ def install_failure_notice() -> None:
     """Runs `notify_if_failed` before Python waits for threads, which may never end."""
     import threading
 
-    join_threads, exit_program = getattr(threading, "_shutdown"), sys.exit  # noqa: B009
+    join_threads = getattr(threading, "_shutdown")  # noqa: B009
+    exit_program = sys.exit
 
     def notify_and_join() -> None:
         notify_if_failed()
