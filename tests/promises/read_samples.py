@@ -12,6 +12,7 @@ import io
 import json
 import os
 import re
+import subprocess
 import sys
 import tarfile
 from collections.abc import Callable
@@ -384,7 +385,9 @@ def read_step_times(folder: str) -> str:
     return checksum([times.steps, times.seconds, times.causes])
 
 
-def read_bucket(read_run: Callable[[str], dict[str, Any]]) -> dict[str, Any]:
+def read_bucket(
+    folder: str, read_run: Callable[[str], dict[str, Any]]
+) -> dict[str, Any]:
     """Uploads a run to the S3 server of `s3_server.environment`, and reads it."""
     from obstore.store import S3Store
 
@@ -392,11 +395,11 @@ def read_bucket(read_run: Callable[[str], dict[str, Any]]) -> dict[str, Any]:
 
     assert os.environ["AWS_ENDPOINT_URL"].startswith("http://127.0.0.1:")
     store = S3Store("runs", client_options={"allow_http": True})
-    for path in filter(Path.is_file, Path("v3").rglob("*")):
+    for path in filter(Path.is_file, Path(folder).rglob("*")):
         store.put(str(path), path.read_bytes())
-    (meta,) = Path("v3/tokens").glob("*/meta.json")
+    (meta,) = Path(folder, "tokens").glob("*/meta.json")
     tokens = data.open_tokens(f"s3://runs/{meta.parent}", verify=True)
-    return read_run("s3://runs/v3/run") | {"tokens": checksum(tokens.train[:])}
+    return read_run(f"s3://runs/{folder}/run") | {"tokens": checksum(tokens.train[:])}
 
 
 def read_token_parts() -> dict[str, Any]:
@@ -408,17 +411,88 @@ def read_token_parts() -> dict[str, Any]:
     return read_tokens(meta.parent) | {"content": content}
 
 
-def read_verbs_study() -> dict[str, Any]:
+def read_verbs_study(folder: str) -> dict[str, Any]:
     """Returns a study's verification result, tries, notes and claims."""
     from jaxlab.research import verbs
 
-    folder = "studies/verbs"
     report, study = verify_study(folder), verbs.open(folder)
     return report | {
         "tries": study["tries"],
         "notes": [note["text"] for note in study["notes"]],
         "claims": verbs.facts(folder)["claims"],
     }
+
+
+def read_two_processes() -> dict[str, Any]:
+    """Returns a killed run's checkpoint and snapshot, and resumes it in one process."""
+    folder = "runs/pair"
+    snapshot = read_snapshot(folder)
+    return {
+        "checkpoint": read_weights(folder),
+        "snapshot": snapshot,
+        "resumed": resume_training(folder, snapshot["step"] + 20),
+    }
+
+
+def read_state() -> dict[str, Any]:
+    """Returns the step and the leaves of a checkpoint from a user's own loop."""
+    from jaxlab import checkpoint
+
+    target = {
+        "weights": [jax.ShapeDtypeStruct((2, 3), jax.numpy.bfloat16), None],
+        "count": jax.ShapeDtypeStruct((), np.int32),
+        "key": jax.random.key(0),
+        "mask": np.zeros(2, bool),
+        "empty": (),
+    }
+    with checkpoint.open_checkpoints("state", read_only=True) as manager:
+        restored = checkpoint.restore(manager, target, description={"model": "own"})
+    assert restored is not None
+    state, step = restored
+    state["key"] = jax.random.key_data(state["key"])
+    return {"step": step} | {name: checksum(leaf) for name, leaf in state.items()}
+
+
+def read_element_agent() -> dict[str, Any]:
+    """Returns an RL run's store, and how its latest weights score the stored pages.
+
+    It starts no browser, since an element policy does not depend on the environment.
+    """
+    from jaxlab import config
+    from jaxlab.rl import figures
+    from jaxlab.rl.store import Store
+    from jaxlab.rl.trajectory import collate
+    from jaxlab.rl.weights import load_weights
+
+    folder = "runs/elements"
+    run = config.load(f"{folder}/config.json")
+    policy = run.policy.build({})
+    with Store(folder) as store:
+        latest = figures.latest(store.database)
+        rows = [row for task in run.envs.tasks for row in store.experience(task)]
+        batch = collate([[store.load(row) for row in rows]], 0)
+    assert latest is not None
+    template = jax.eval_shape(policy.init, jax.random.key(0))
+    params = load_weights(Path(folder, latest.path), latest.sha256, template)
+    inputs = batch.images, batch.instruction, batch.tokens, batch.mask
+    scores = jax.jit(policy.score)(params, *inputs, 1.0)
+    return read_store(folder) | {
+        "weights": checksum(params),
+        "log-probabilities": np.asarray(scores.logp)[batch.mask].tolist(),
+    }
+
+
+def read_git_study() -> dict[str, Any]:
+    """Returns a study's results, its commits, and the code of the kept try.
+
+    The study cannot run further tries, since its project has moved.
+    """
+    folder = "studies/git"
+    values = read_verbs_study(folder)
+    git = ["git", f"--git-dir={folder}/code.git"]
+    branches = subprocess.check_output([*git, "show-ref", "--heads"], text=True)
+    code = subprocess.check_output([*git, "show", "try1:lib.py"], text=True)
+    return values | {"branches": branches.splitlines(), "code": code}
 
 
 READERS = {
@@ -463,14 +537,23 @@ READERS = {
             "step times": read_step_times("runs/noloco"),
             "run": read_and_resume("runs/noloco", replica=2),
         },
-        "bucket": lambda: read_bucket(read_weights),
-        "bucket.resumed": lambda: read_bucket(read_and_resume),
+        "bucket": lambda: read_bucket("v3", read_weights),
+        "bucket.resumed": lambda: read_bucket("v3", read_and_resume),
         "token_parts": read_token_parts,
         "lora": read_adapters,
         "lora.resumed": read_lora,
         "agent": lambda: read_finished_agent("runs/agent"),
         "agent.resumed": lambda: resume_agent("runs/agent"),
-        "verbs_study": read_verbs_study,
+        "verbs_study": lambda: read_verbs_study("studies/verbs"),
+    },
+    "v4": {
+        "two_processes": read_two_processes,
+        "state": read_state,
+        "bucket": lambda: read_bucket("v4", read_and_resume),
+        "gossip": lambda: read_and_resume("runs/gossip", replica=4),
+        "elements": read_element_agent,
+        "elements.resumed": lambda: resume_agent("runs/elements"),
+        "git_study": read_git_study,
     },
 }
 """By format version and sample name; NAME.SUFFIX is another reader of NAME."""

@@ -7,8 +7,9 @@
     mkdir EMPTY && cd EMPTY
     CHECKOUT/.venv/bin/python .../tests/promises/read_samples.py FOLDER [SAMPLE ...]
 
-FOLDER is named after the release: v1 (commit 85003c3), v2 (c4eba03) or v3 (b4d7005).
-This script writes an archive per sample into it, through the public commands and API.
+FOLDER is named after the release: v1 (commit 85003c3), v2 (c4eba03), v3 (b4d7005) or
+v4 (bc19d50). This script writes an archive per sample into it, through the public
+commands and API. `PYTHONPATH=CHECKOUT` gives both scripts its `tests.support`.
 `read_samples.py` then records beside each archive what the same commit reads from it.
 Both scripts must run at those commits, so they import jaxlab by the names it had there.
 
@@ -53,6 +54,15 @@ def start(*argv: str, devices: int = 1, **variables: str) -> subprocess.Popen:
 def run(*argv: str, devices: int = 1, code: int = 0) -> None:
     """Runs a script of the checkout and checks its exit code."""
     assert start(*argv, devices=devices).wait() == code, argv
+
+
+def start_pair(*argv: str) -> list[subprocess.Popen]:
+    """Starts a job of two processes, whose HOST variables are host0 and host1."""
+    with socket.socket() as free:
+        free.bind(("127.0.0.1", 0))
+        address = f"127.0.0.1:{free.getsockname()[1]}"
+    argv += ("--distributed.coordinator", address, "--distributed.processes=2")
+    return [start(*argv, f"--distributed.index={i}", HOST=f"host{i}") for i in (0, 1)]
 
 
 def train_argv(config: str, out: str, *flags: str) -> list[str]:
@@ -119,14 +129,9 @@ def write_snapshots() -> list[str]:
     write_corpus()
     single = start(*train_argv("gpt_tiny", "runs/killed", *SNAPSHOTS))
     kill_after("runs/killed/checkpoints/snapshots/*.snapshot", 2, [single])
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        address = f"127.0.0.1:{free.getsockname()[1]}"
     argv = train_argv("gpt_tiny", "runs/lost", *SNAPSHOTS, "--mesh.fsdp=2")
     argv += ["--checkpoint.snapshot-folder=disks/$HOST"]
-    argv += ["--distributed.coordinator", address, "--distributed.processes=2"]
-    pair = [start(*argv, f"--distributed.index={i}", HOST=f"host{i}") for i in (0, 1)]
-    kill_after("disks/*/*/*.snapshot", 4, pair)
+    kill_after("disks/*/*/*.snapshot", 4, start_pair(*argv))
     return ["texts", "runs/killed", "runs/lost", "disks"]
 
 
@@ -400,13 +405,13 @@ def capture_bucket(folder: str) -> Iterator[str]:
             path.write_bytes(store.get(entry["path"]).bytes())
 
 
-def write_bucket() -> list[str]:
+def write_bucket(folder: str) -> list[str]:
     """Writes the objects of a run with an EMA and two checkpoints, and its tokens."""
     write_corpus()
-    with capture_bucket("v3") as url:
+    with capture_bucket(folder) as url:
         flags = f"--data.cache={url}/tokens", "--ema=0.9", "--checkpoint.every=30"
         run(*train_argv("gpt_tiny", f"{url}/run", *flags))
-    return ["texts", "v3"]
+    return ["texts", folder]
 
 
 def write_token_parts() -> list[str]:
@@ -455,6 +460,128 @@ def write_verbs_study() -> list[str]:
     return [*(f"project/{name}" for name in PROJECT), study]
 
 
+def write_two_processes() -> list[str]:
+    """Writes a sharded run of two processes: checkpoints, and then newer snapshots."""
+    write_corpus()
+    flags = "--mesh.fsdp=2", "--ema=0.9", "--optimizer.schedule=constant"
+    argv = train_argv("gpt_tiny", "runs/pair", *flags)
+    for process in start_pair(*argv, "--checkpoint.every=30"):
+        assert process.wait() == 0
+    # Each process keeps two snapshots, so four files include a complete state.
+    pattern = "runs/pair/checkpoints/snapshots/*.snapshot"
+    kill_after(pattern, 4, start_pair(*argv, *SNAPSHOTS))
+    return ["texts", "runs/pair"]
+
+
+def write_state() -> list[str]:
+    """Writes a checkpoint of the kinds of leaves that a user's own loop may save."""
+    import jax
+    import jax.numpy as jnp
+    import numpy as np
+
+    from jaxlab import checkpoint
+
+    state = {
+        "weights": [jnp.linspace(-1, 1, 6, dtype=jnp.bfloat16).reshape(2, 3), None],
+        "count": jnp.int32(7),
+        "key": jax.random.key(3),
+        "mask": np.array([True, False]),
+        "empty": (),
+    }
+    with checkpoint.open_checkpoints("state") as manager:
+        checkpoint.save(manager, 7, state, {"model": "own"}, {"eval/loss": 0.5})
+    return ["state"]
+
+
+def write_gossip() -> list[str]:
+    """Writes a run of four replicas with compressed gossip."""
+    write_corpus()
+    # An odd number of steps leaves the queue of neighbors rotated.
+    flags = "--mesh.replica=4", "--steps=61"
+    run(*train_argv("gpt_gossip", "runs/gossip", *flags), devices=4)
+    return ["texts", "runs/gossip"]
+
+
+ELEMENT_AGENT = '''"""A tiny web agent that acts by element."""
+
+from jaxlab.config import AdamW, Checkpoint
+from jaxlab.rl.config import Cloning, Curation, ElementPolicy, Envs, RLRun, Rollout
+
+
+def config() -> RLRun:
+    """Returns the config."""
+    return RLRun(
+        out="runs/elements",
+        steps=2,
+        groups=2,
+        policy=ElementPolicy(text_encoder=None, hidden_size=4),
+        cloning=Cloning(updates=20, batch_size=8, episodes=4),
+        envs=Envs(
+            id="jaxlab/MiniWoB-v0",
+            tasks=("click-button", "enter-text"),
+            hosts=1,
+            slots=2,
+            max_steps=3,
+            screenshots="none",
+            max_actions=16,
+        ),
+        rollout=Rollout(workers=1, buckets=(1,)),
+        curation=Curation(n_max=2, per_task=2, keep_uninformative=True),
+        optimizer=AdamW(lr=1e-3, schedule="constant", warmup=1),
+        checkpoint=Checkpoint(every=2, keep_last=1),
+    )
+'''
+
+
+def write_elements() -> list[str]:
+    """Writes an RL run of an element policy on MiniWoB++, which needs Chromium."""
+    Path("elements.py").write_text(ELEMENT_AGENT)
+    run("scripts/train.py", "elements.py")
+    return ["runs/elements"]
+
+
+HOLDOUT_PROJECT = {
+    "fit.toml": 'command = "python3 fit.py"\nholdout = "python3 fit.py --rows 20"\n'
+    'metric = "loss"\nrows = "rows.json"\nmeasures = ["fit.py"]\n[fields]\nx = 1\n',
+    "fit.py": """import argparse, json, pathlib, statistics
+from lib import loss
+
+parser = argparse.ArgumentParser()
+for flag in ("--x", "--seed", "--rows"):
+    parser.add_argument(flag, type=int, default=10)
+flags = parser.parse_args()
+rows = [loss(flags.x, flags.seed % 7 + row) for row in range(flags.rows)]
+pathlib.Path("rows.json").write_text(json.dumps(rows))
+pathlib.Path("metrics.json").write_text(json.dumps({"loss": statistics.mean(rows)}))
+""",
+    "lib.py": PROJECT["lib.py"],
+}
+
+
+def write_git_study() -> list[str]:
+    """Writes a study whose tries are commits, confirmed on a holdout, with a paper."""
+    from jaxlab.research import verbs
+
+    Path("project").mkdir()
+    for name, text in HOLDOUT_PROJECT.items():
+        Path("project", name).write_text(text)
+    git = ["git", "-C", "project", "-c", "user.name=A", "-c", "user.email=a@localhost"]
+    subprocess.run([*git, "init", "--quiet", "--template="], check=True)
+    subprocess.run([*git, "add", "."], check=True)
+    subprocess.run([*git, "commit", "--quiet", "--message=Fit"], check=True)
+
+    study = "studies/git"
+    verbs.open(study, "project/fit.toml", "Lower the loss")
+    Path("project/lib.py").write_text(PROJECT["lib.py"].replace("x *", "x / 2 *"))
+    assert verbs.try_(study, "Count half of x.", note="Halving helps.")["kept"]
+    assert not verbs.try_(study, "A larger x.", {"x": 3})["kept"]
+    assert verbs.confirm(study)["holdout_uses"] == 1
+    claim = next(iter(verbs.facts(study)["claims"]))
+    result = verbs.paper(study, PAPER % claim)
+    assert not result.get("problems"), result
+    return ["project", study]
+
+
 WRITERS = {
     "v1": {
         "text": write_text,
@@ -472,11 +599,19 @@ WRITERS = {
     },
     "v3": {
         "noloco": write_noloco,
-        "bucket": write_bucket,
+        "bucket": lambda: write_bucket("v3"),
         "token_parts": write_token_parts,
         "lora": write_lora,
         "agent": write_agent,
         "verbs_study": write_verbs_study,
+    },
+    "v4": {
+        "two_processes": write_two_processes,
+        "state": write_state,
+        "bucket": lambda: write_bucket("v4"),
+        "gossip": write_gossip,
+        "elements": write_elements,
+        "git_study": write_git_study,
     },
 }
 """By format version and sample name; each returns the paths to archive."""
