@@ -14,7 +14,14 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Literal, NoReturn, Protocol
 
-from jaxlab._moved.fields import CLASSES, find_renames, get_stored_name, get_stored_type
+from jaxlab._moved.fields import (
+    CLASSES,
+    ORIGINALS,
+    find_renames,
+    get_stored_name,
+    get_stored_type,
+    list_fields,
+)
 from jaxlab._moved.later_fields import OLD_DEFAULTS, ORIGINAL_FIELDS
 from jaxlab.errors import ConfigError, suggest_name
 from jaxlab.system.auto import unmark
@@ -61,7 +68,7 @@ def to_json(value: object, stored: bool = True) -> Any:
     if isinstance(value, tuple):
         return tuple(to_json(item, stored) for item in value)
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
-        fields = {f.name: getattr(value, f.name) for f in dataclasses.fields(value)}
+        fields = {f.name: getattr(value, f.name) for f in list_fields(value)}
         return _identify(type(value)) | {
             get_stored_name(value, k) if stored else k: to_json(v, stored)
             for k, v in fields.items()
@@ -82,7 +89,7 @@ def to_checkpoint_json(value: object) -> Any:
         get_stored_name(value, field.name): to_checkpoint_json(
             getattr(value, field.name)
         )
-        for field in dataclasses.fields(value)
+        for field in list_fields(value)
         if not original
         or field.name in original.split()
         or getattr(value, field.name) != getattr(default, field.name)
@@ -195,6 +202,8 @@ def from_json(
     hints = typing.get_type_hints(cls)
     fields = {}
     renames = find_renames(cls)
+    for alias in (*renames, ORIGINALS):
+        hints.pop(alias, None)
     for name, item in (OLD_DEFAULTS.get(cls.__name__, {}) | value).items():
         if name in ("type", "file"):
             continue

@@ -7,7 +7,7 @@ are listed as data, in six tables:
   one, so patching, pickling and reloading agree.
 - `names.NAMES`: functions, classes and constants that were moved or renamed.
 - `fields.FIELDS`: config fields, their flags, and keywords of the public API. Stored
-  files keep the released spellings.
+  files keep the released spellings, and `dataclass_aliases` gives classes both.
 - `members.MEMBERS`: methods, fields and attributes that were renamed.
 - `arguments.ARGUMENTS`: parameters that were renamed.
 - `adapters.ADAPTERS`: types that a redesign replaced. Their released forms, and other

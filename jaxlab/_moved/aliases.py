@@ -9,7 +9,7 @@ from typing import Any
 
 from jaxlab._moved.adapters import ADAPTERS
 from jaxlab._moved.arguments import ARGUMENTS
-from jaxlab._moved.fields import FIELDS, find_renames
+from jaxlab._moved.fields import FIELDS
 from jaxlab._moved.members import MEMBERS
 from jaxlab._moved.modules import MODULES
 from jaxlab._moved.names import NAMES
@@ -145,51 +145,29 @@ class _Forward:
         setattr(instance, self._name, value)
 
 
-class _ForwardField(_Forward):
-    """A `_Forward` that lets `object.__setattr__` write to a frozen dataclass."""
-
-    def __set__(self, instance: Any, value: Any) -> None:
-        object.__setattr__(instance, self._name, value)
-
-
 def _alias_fields(cls: Any, renames: Mapping[str, str]) -> None:
     """Adds old field names to a NamedTuple, or to a dataclass and its subclasses."""
-    import inspect  # too slow for every `import jaxlab`
+    if not hasattr(cls, "_asdict"):
+        # Its imports are too slow for every `import jaxlab`.
+        from jaxlab._moved.dataclass_aliases import add_alias_fields
 
-    for old, new in renames.items():
-        setattr(cls, old, _ForwardField(new))
-    if issubclass(cls, tuple):
-        for name in ("__new__", "_replace"):
-            setattr(cls, name, _accept_keywords(getattr(cls, name), renames))
+        add_alias_fields(cls, renames)
         return
 
-    # `@dataclass` writes a subclass's `__init__` after `__init_subclass__` has run.
-    @functools.wraps(cls.__init__)
-    def wrap_init(kind: Any, /, *args: Any, **kwargs: Any) -> Any:
-        for owner in kind.__mro__:
-            init = vars(owner).get("__init__")
-            if init and not hasattr(init, "renames") and find_renames(owner):
-                own = inspect.signature(init).parameters  # it may be handwritten
-                names = {k: v for k, v in find_renames(owner).items() if v in own}
-                owner.__init__ = _accept_keywords(init, names)
-        return object.__new__(kind)
+    class FieldDict(dict[str, Any]):
+        """The result of `_asdict`, in which old names can be looked up as well."""
 
-    def adopt_defaults(subclass: Any, **options: Any) -> None:
-        super(cls, subclass).__init_subclass__(**options)
-        hints = subclass.__annotations__
-        for old in renames.keys() & hints.keys():
-            hints[renames[old]] = hints.pop(old)
-        for old in renames.keys() & vars(subclass).keys():
-            setattr(subclass, renames[old], vars(subclass)[old])
-            delattr(subclass, old)
+        def __missing__(self, name: str) -> Any:
+            return self[renames[name]]
 
-    def unpickle(instance: Any, state: dict[str, Any]) -> None:
-        names = find_renames(type(instance))
-        vars(instance).update({names.get(k, k): value for k, value in state.items()})
+        def __reduce__(self) -> tuple[Any, ...]:
+            return dict, (dict(self),)
 
-    cls.__new__ = staticmethod(wrap_init)
-    cls.__setstate__ = unpickle
-    cls.__init_subclass__ = classmethod(adopt_defaults)
+    for old, new in renames.items():
+        setattr(cls, old, _Forward(new))
+    for name in ("__new__", "_replace"):
+        setattr(cls, name, _accept_keywords(getattr(cls, name), renames))
+    cls._asdict = lambda self: FieldDict(zip(self._fields, self, strict=True))
 
 
 def _accept_keywords(
@@ -199,7 +177,7 @@ def _accept_keywords(
 
     @functools.wraps(function)
     def wrapper(*args: Any, **kwargs: Any) -> Any:
-        # The old keyword wins: `dataclasses.replace` passes the new one as well.
+        # The old keyword wins: `**fields._asdict()` passes the new one as well.
         for old in renames.keys() & kwargs.keys():
             kwargs[renames[old]] = kwargs.pop(old)
         return function(*args, **kwargs)

@@ -74,6 +74,10 @@ CLASSES = {"GuiPolicy": "PointerPolicy", "WritingPolicy": "VLMPolicy"}
 """Released to standard name, for the config classes that stored files name."""
 CONFIGS = {"gui_teach": "gui_pix_explore", "gui_teach_web": "gui_miniwob_explore"}
 """Released to standard name, for the shipped configs."""
+ALIAS = "jaxlab_alias"
+"""The metadata key of the fields that `dataclass_aliases` adds to a dataclass."""
+ORIGINALS = "_original_values"
+"""The added field that describes the values of an instance's renamed fields."""
 
 
 def find_renames(cls: type) -> dict[str, str]:
@@ -117,12 +121,26 @@ def get_policy_field(policy: object, name: str, default: object = None) -> Any:
     return getattr(policy, _invert(_VLM | _POINTER)[name], default)
 
 
-def to_stored_dict(section: Any) -> dict[str, Any]:
-    """Returns `dataclasses.asdict(section)` with the released names."""
+def list_fields(config: Any) -> list[Any]:
+    """Returns `dataclasses.fields(config)` without the aliases of renamed fields."""
     import dataclasses  # too slow for every `import jaxlab`
 
+    return [x for x in dataclasses.fields(config) if ALIAS not in x.metadata]
+
+
+def to_stored_dict(section: Any) -> dict[str, Any]:
+    """Returns `dataclasses.asdict(section)` with only the released names."""
+    import dataclasses  # too slow for every `import jaxlab`
+    import json
+
+    def drop_aliases(items: list[tuple[str, Any]]) -> dict[str, Any]:
+        values = dict(items)
+        for released_name in json.loads(values.pop(ORIGINALS, "{}")):
+            del values[released_name]
+        return values
+
     stored = {}
-    for name, value in dataclasses.asdict(section).items():
+    for name, value in dataclasses.asdict(section, dict_factory=drop_aliases).items():
         if dataclasses.is_dataclass(type(getattr(section, name))):
             value = to_stored_dict(getattr(section, name))
         stored[get_stored_name(section, name)] = value
@@ -133,7 +151,9 @@ def to_stored_repr(section: Any) -> str:
     """Returns `repr(section)` with the released names."""
     cls = type(section)
     text = repr(section)
-    for name in getattr(cls, "__dataclass_fields__", ()):
+    for name, field in getattr(cls, "__dataclass_fields__", {}).items():
+        if ALIAS in field.metadata:
+            continue
         value = getattr(section, name, None)
         stored = get_stored_name(section, name)
         for before in "( ":

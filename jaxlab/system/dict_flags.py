@@ -10,6 +10,7 @@ import typing
 from collections.abc import Sequence
 from typing import Any
 
+from jaxlab._moved.fields import list_fields
 from jaxlab.errors import ConfigError
 
 
@@ -22,7 +23,7 @@ def apply_dict_flags(
     """
     arguments = list(arguments)
     changes = {}
-    for field in dataclasses.fields(options):
+    for field in list_fields(options):
         flag = prefix + field.name.replace("_", "-")
         if not any(x.replace("_", "-").startswith(flag) for x in arguments):
             continue
@@ -66,12 +67,13 @@ def _update(
             if not key or not (equals or words):
                 raise ConfigError(f"{flag} takes KEY VALUE pairs; {key!r} is not one")
             text = text if equals else words.pop(0)
-            value = _parse_value(text, allows_none)
+            value = parse_value(text, allows_none=allows_none)
             entries[key] = _keep_type(entries.get(key), value, text, f"{flag} {key}")
     return entries, others
 
 
-def _parse_value(text: str, allows_none: bool) -> object:
+def parse_value(text: str, *, allows_none: bool = False) -> object:
+    """Returns the number, boolean or None that a word spells, or else the word."""
     for kind in (int, float):
         with contextlib.suppress(ValueError):
             return kind(text)

@@ -1,5 +1,6 @@
 """Parses command-line flags into dataclasses, with tyro."""
 
+import argparse
 import contextlib
 import dataclasses
 import io
@@ -7,11 +8,25 @@ import sys
 import typing
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
-from jaxlab._moved.fields import rename_flag
+from jaxlab._moved.dataclass_aliases import hide_aliases
+from jaxlab._moved.fields import list_fields, rename_flag
 from jaxlab.errors import ConfigError
 from jaxlab.system.dict_flags import apply_dict_flags
+
+
+class ArgumentParser(argparse.ArgumentParser):
+    """A parser for options that are no dataclass, whose usage errors take one line."""
+
+    def __init__(self, error_suffix: str = "", **options: Any) -> None:
+        """Takes the end of every error message, and argparse's options."""
+        super().__init__(allow_abbrev=False, **options)
+        self._error_suffix = error_suffix
+
+    def error(self, message: str) -> NoReturn:
+        """Raises a ConfigError instead of exiting."""
+        raise ConfigError(message + self._error_suffix)
 
 
 def program_name(command: str) -> str:
@@ -44,10 +59,10 @@ def parse_options(
     if default is not None:
         defaults["default"], arguments = apply_dict_flags(default, arguments)
     if {"-h", "--help"} & {*arguments}:
-        _unwrap_help(cls if default is None else default)
+        unwrap_help(cls if default is None else default)
     errors = io.StringIO()
     try:
-        with contextlib.redirect_stderr(errors):
+        with contextlib.redirect_stderr(errors), hide_aliases():
             return tyro.cli(
                 tyro.conf.AvoidSubcommands[cls],
                 args=_expand_booleans(arguments, cls if default is None else default),
@@ -85,7 +100,7 @@ def _boolean_flags(options: Any, prefix: str = "") -> Iterator[tuple[str, bool]]
     hints = typing.get_type_hints(
         options if isinstance(options, type) else type(options)
     )
-    for field in dataclasses.fields(options):
+    for field in list_fields(options):
         name = prefix + field.name.replace("_", "-")
         hint = hints[field.name]
         inner = getattr(options, field.name, field.default_factory)
@@ -121,7 +136,7 @@ def _expand_booleans(arguments: Sequence[str], options: object) -> list[str]:
     return expanded
 
 
-def _unwrap_help(options: Any) -> None:
+def unwrap_help(options: Any) -> None:
     """Joins the lines of each field's help, recursively, so that tyro can wrap it."""
     import docstring_parser  # tyro's own docstring parser
 
@@ -132,10 +147,10 @@ def _unwrap_help(options: Any) -> None:
             if field is not None and param.description:
                 help_text = " ".join(param.description.split())
                 field.metadata = {**field.metadata, "help": help_text}
-    for field in dataclasses.fields(cls):
+    for field in list_fields(cls):
         inner = getattr(options, field.name, field.default_factory)
         if dataclasses.is_dataclass(inner):
-            _unwrap_help(inner)
+            unwrap_help(inner)
 
 
 def _condense_error(box: str) -> str:

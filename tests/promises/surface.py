@@ -28,7 +28,7 @@ from typing import Any
 
 import tyro
 
-from jaxlab._moved.fields import ORIGINALS, find_renames
+from jaxlab._moved.fields import ALIAS, ORIGINALS, find_renames
 from tests.promises.compare import CONTROL
 from tests.support.api import PUBLIC_MODULES
 
@@ -145,9 +145,8 @@ def describe(name: str, value: Any) -> Iterator[tuple[str, Any]]:
         yield name, f"class{parameters(value)}"
     for argument, options in choices(value):
         yield f"{name}({argument})", options
-    fields = {
-        f.name for f in getattr(value, "__dataclass_fields__", {}).values() if f.init
-    }
+    declared = getattr(value, "__dataclass_fields__", {}).values()
+    fields = {f.name for f in declared if f.init and ALIAS not in f.metadata}
     fields |= {*getattr(value, "_fields", ())}  # which the constructor has
     scopes = [vars(c) for c in value.__mro__ if c.__module__.startswith("jaxlab")]
     for member in sorted({m for scope in scopes for m in scope} - fields):
