@@ -29,7 +29,8 @@ GROUP_START = re.compile(r"^(?= \S.*\n -{20,}$)", re.MULTILINE)
 
 
 def capture_help(command: str) -> str:
-    """Returns what `jaxlab COMMAND --help` prints, without starting a process."""
+    """Returns a command's help with all flags, without starting a process."""
+    flag = "--help-all" if command.split()[0] == "train" else "--help"
     with (
         mock.patch.dict(os.environ, COLUMNS="80"),
         contextlib.redirect_stdout(io.StringIO()) as output,
@@ -38,7 +39,7 @@ def capture_help(command: str) -> str:
         if command == "eval RL_RUN":  # the command itself would read the run's config
             parse_options(AgentEvaluation, ["--help"], "jaxlab eval")
         else:
-            run_command([*command.split(), "--help"])
+            run_command([*command.split(), flag])
     text = re.sub(r" +\n", "\n", re.sub(r"\x1b\[[\d;]*m", "", output.getvalue()))
     # tyro wraps the options, but not the description.
     return re.sub(r"(?m)^\w.{88,}", lambda line: textwrap.fill(line[0], 80), text)

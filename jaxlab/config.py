@@ -20,7 +20,6 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Any, Literal
 
 from jaxlab import storage
-from jaxlab._moved.fields import rename_flag
 from jaxlab._moved.later_fields import omit_later_defaults
 from jaxlab.config_json import from_json, read_json, to_json
 from jaxlab.core.model import (
@@ -40,15 +39,12 @@ from jaxlab.optimizers import (
     NoLoCo,
     Optax,
     OptimizerConfig,
-    OuterOptimizer,
     SupportsReplicas,
-    choose_optimizer,
     get_inner,
 )
 from jaxlab.parallel.mesh_config import Distributed, MeshShape, check_multiple
 from jaxlab.system.allocator import is_cpu_only
 from jaxlab.system.auto import auto
-from jaxlab.system.flag_synonyms import translate_flag
 from jaxlab.system.package import find_config
 
 if TYPE_CHECKING:
@@ -523,6 +519,7 @@ def parse(argv: Sequence[str], prog: str = "jaxlab train") -> Any:
     `--optimizer NAME` and `--optimizer.inner NAME` select an optimizer, and any
     `--island` flag makes the run an island; their fields are then flags as well.
     Other trainers' flags, such as `--learning-rate`, work where they mean the same.
+    `--help`, `--help SECTION` and `--help-all` print the flags, and exit.
 
     Defaults may depend on the flags: a config file's optional function
     `adapt_to_flags(run, previous, on_cpu)` gets the run with the flags applied, the run
@@ -544,29 +541,38 @@ def parse(argv: Sequence[str], prog: str = "jaxlab train") -> Any:
         >>> config.parse(["gpt_tiny", "--optimizer.lr", "1e-4"]).optimizer.lr
         0.0001
     """
+    # Imported here, since a program that only builds its config needs no parser.
+    from jaxlab.config_flags import apply_flags
+    from jaxlab.system.flag_help import take_help
+
     base = Run()
     flags = list(argv)
-    code = module = None
+    code = None
+    module = None
     if "--code" in flags[:-1]:
         index = flags.index("--code")
-        _, code = flags[index : index + 2]
+        code = flags[index + 1]
         del flags[index : index + 2]
+    help_request, _ = take_help(flags)
     if flags and not flags[0].startswith("-"):
         base, module = _load(flags.pop(0), code)
-    elif not set(flags) & {"-h", "--help"}:
+    elif help_request is None:
         raise ConfigError(
             f"usage: {prog} CONFIG [--field value ...], such as: {prog} gpt_tiny "
             "--steps 60 (`jaxlab configs` lists the configs)"
         )
-    flags = [translate_flag(flag, base) for flag in flags]
-    run = _apply_flags(base, flags, f"{prog} CONFIG")
-    if adapt := getattr(module, "adapt_to_flags", None):
-        base = adapt(run, _load_previous(run.out), is_cpu_only(os.environ))
-        run = _apply_flags(base, flags, f"{prog} CONFIG")
-    optimizer = get_inner(getattr(run, "optimizer", None))
-    if isinstance(optimizer, Optax) and any(".options" in flag for flag in flags):
-        optimizer.check_options()
-    return _choose_duration(run, flags)
+    adapt_to_flags: Any = getattr(module, "adapt_to_flags", None)
+
+    def adapt(run: Any) -> Any:
+        return adapt_to_flags(run, _load_previous(run.out), is_cpu_only(os.environ))
+
+    return apply_flags(
+        base,
+        flags,
+        f"{prog} CONFIG",
+        is_language_model=isinstance(base, Run),
+        adapt=adapt if adapt_to_flags else None,
+    )
 
 
 def _load_previous(out: str) -> Run | None:
@@ -575,97 +581,6 @@ def _load_previous(out: str) -> Run | None:
         previous = load(storage.as_path(out) / "config.json")
         return previous if isinstance(previous, Run) else None
     return None
-
-
-def _choose_duration(run: Any, flags: Sequence[str]) -> Any:
-    """Lets --steps override a config's `epochs`; rejects both flags together."""
-    names = {flag.partition("=")[0] for flag in flags}
-    if not isinstance(run, Run) or run.epochs is None or "--steps" not in names:
-        return run
-    if "--epochs" in names:
-        raise ConfigError(
-            f"--steps {run.steps} and --epochs {run.epochs:g} both set the length of "
-            "the run; pass one of them"
-        )
-    return dataclasses.replace(run, epochs=None)
-
-
-def _apply_flags(base: Any, flags: Sequence[str], prog: str) -> Any:
-    """Applies flags to a config; on the command line, loggers go by name."""
-    from jaxlab.system.flags import parse_options
-
-    if hasattr(base, "optimizer"):
-        base, flags = _select_island(*_select_optimizer(base, flags))
-    loggers = getattr(base, "loggers", ())
-    names = tuple(x["type"] if isinstance(x, dict) else x for x in to_json(loggers))
-    if names == loggers:
-        return parse_options(type(base), flags, prog, default=base)
-    base = dataclasses.replace(base, loggers=names)
-    run = parse_options(type(base), flags, prog, default=base)
-    by_name = dict(zip(names, loggers, strict=True))
-    selected = tuple(by_name.get(name, name) for name in run.loggers)
-    return dataclasses.replace(
-        run, loggers=loggers if run.loggers == names else selected
-    )
-
-
-def _select_optimizer(base: Any, flags: Sequence[str]) -> tuple[Any, list[str]]:
-    """Applies the flags that name an optimizer; also returns the remaining ones."""
-    from jaxlab.system.flags import take_option
-
-    name, flags = take_option(flags, "--optimizer")
-    inner_name, flags = take_option(flags, "--optimizer.inner")
-    optimizer = choose_optimizer(base.optimizer, name) if name else base.optimizer
-    if not isinstance(optimizer, OuterOptimizer):
-        if inner_name:
-            raise ConfigError(
-                f"--optimizer.inner {inner_name} needs --optimizer noloco or diloco "
-                f"(or gossip); without replicas, pass --optimizer {inner_name}"
-            )
-        return dataclasses.replace(base, optimizer=optimizer) if name else base, flags
-    if not isinstance(base, Run):
-        raise ConfigError(
-            f"the optimizer {type(optimizer).__name__} trains replicas of a language "
-            "model, and an RL run has one trainer; pass --optimizer adamw or muon"
-        )
-    if inner_name:
-        inner = choose_optimizer(optimizer.inner, inner_name)
-        optimizer = dataclasses.replace(optimizer, inner=inner)
-    mesh = base.mesh
-    given = {flag.partition("=")[0] for flag in flags}
-    if name and mesh.replica == 1 and not given & {"--mesh.replica", "--mesh.data"}:
-        mesh = dataclasses.replace(mesh, replica=mesh.data, data=1)
-    run = dataclasses.replace(base, optimizer=optimizer, mesh=mesh)
-    return run, [_forward_to_inner(flag, optimizer) for flag in flags]
-
-
-def _forward_to_inner(flag: str, optimizer: OuterOptimizer) -> str:
-    """Rewrites `--optimizer.lr` to `--optimizer.inner.lr`, if only that exists."""
-    rest = flag.removeprefix("--optimizer.")
-    path = rename_flag(f"--{rest}", optimizer.inner)[2:].partition("=")[0]
-    name = path.partition(".")[0].replace("-", "_").removeprefix("no_")
-    is_inner = name in getattr(optimizer.inner, "__dataclass_fields__", ())
-    if rest == flag or not is_inner or hasattr(optimizer, name):
-        return flag
-    return f"--optimizer.inner.{rest}"
-
-
-def _select_island(base: Any, flags: list[str]) -> tuple[Any, list[str]]:
-    """Adds or removes the island as the flags ask; also returns the remaining ones."""
-    on = [x for x in flags if x == "--island" or x.startswith("--island.")]
-    off = "--no-island" in flags
-    if not isinstance(base, Run):
-        if on:
-            raise ConfigError(
-                f"{on[0]} is for language models: an RL run cannot be an island"
-            )
-        return base, flags
-    if on and off:
-        raise ConfigError(f"{on[0]} contradicts --no-island; pass one of them")
-    if off or on or {"-h", "--help"} & {*flags}:  # the help lists the island's flags
-        island = None if off else base.island or Island()
-        base = dataclasses.replace(base, island=island)
-    return base, [x for x in flags if x not in ("--island", "--no-island")]
 
 
 def save(run: Any, path: str | storage.AnyPath) -> None:

@@ -4,6 +4,7 @@ import ast
 import importlib
 import json
 import os
+import re
 import select
 import subprocess
 import sys
@@ -15,7 +16,7 @@ import pytest
 from jaxlab import cli, config
 from jaxlab.commands import COMMANDS, MODULES
 from jaxlab.errors import EXTRAS
-from jaxlab.system import allocator, package
+from jaxlab.system import allocator, flag_help, package
 from tests.support.package import ROOT, Installed
 
 PROGRAM = """
@@ -63,16 +64,119 @@ def test_help_wraps_at_the_terminal_width(jaxlab, monkeypatch):
     assert (
         "custom model or optimizer; it is executed" in jaxlab("generate", "--help")[1]
     )
-    output = jaxlab("train", "gpt_tiny", "--help")[1]  # fields of fields, and inherited
+    # Fields of fields, and inherited ones.
+    output = jaxlab("train", "gpt_tiny", "--help-all")[1]
     assert "message.text selects a nested field" in output
     assert "None: the tokenizer's, rounded up to a multiple of 64" in output
 
 
 def test_train_help_uses_the_standard_terms(jaxlab):
-    text = " ".join(jaxlab("train", "gpt_tiny", "--help")[1].replace("│", " ").split())
+    output = jaxlab("train", "gpt_tiny", "--help-all")[1]
+    text = " ".join(output.replace("│", " ").split())
     terms = """batch size, sequence length, gradient accumulation, shard, resume,
         tensor-parallel, pipeline-parallel, FSDP, LoRA, rematerialization"""
     assert not [term for term in terms.split(",") if term.strip() not in text]
+
+
+OWN_CONFIG = '''
+from dataclasses import dataclass, field
+
+from jaxlab.config import Run
+
+
+@dataclass(frozen=True)
+class Teacher:
+    """The model to distill."""
+
+    # softens its logits
+    temperature: float = 2.0
+
+
+def log_to_pager(folder):
+    pass
+
+
+@dataclass(frozen=True)
+class Distillation(Run):
+    batch: int = 3
+    soft_weight: float = 0.5
+    """weight of the teacher's targets"""
+    own_teacher: Teacher = field(default_factory=Teacher)
+
+
+def config():
+    return Distillation(loggers=("jsonl", log_to_pager))
+'''
+
+
+@pytest.fixture
+def train_help(jaxlab, monkeypatch):
+    """Returns a function from `jaxlab train`'s arguments to its help, at 80 columns."""
+    monkeypatch.setenv("COLUMNS", "80")
+    monkeypatch.setattr(sys, "path", [*sys.path])  # loading a config extends it
+    Path("distill.py").write_text(OWN_CONFIG)
+
+    def call(arguments):
+        code, output, errors = jaxlab("train", *arguments.split())
+        assert (code, errors) == (0, "")
+        return output
+
+    return call
+
+
+def find_flags(text):
+    """Returns the flags that start a row of a help text."""
+    return set(re.findall(r"^[│| ] (--\w[\w.-]*)", text, re.MULTILINE))
+
+
+@pytest.mark.parametrize(
+    "name", [*sorted(path.stem for path in ROOT.glob("configs/*.py")), "distill.py", ""]
+)
+def test_train_help_fits_one_screen(train_help, name):
+    lines = train_help(f"{name} --help").splitlines()
+    assert 25 <= len(lines) <= 40
+    assert max(map(len, lines)) <= 80
+
+
+@pytest.mark.parametrize(
+    ("arguments", "texts"),
+    [
+        ("gpt_tiny -h", ["--steps 800 ", "--data.tokenizer bpe:2048 ", "lora, island"]),
+        ("gpt_tiny --help --optimizer noloco", ["--optimizer.inner.lr 0.005 "]),
+        ("gpt_tiny --optimizer gossip --help optimizer.inner", ["--optimizer.bits"]),
+        ("gui_pix --help", ["--envs.tasks click check enter ", "curation"]),
+        (
+            "distill.py --help",
+            ["--batch-size 3 ", "--soft-weight 0.5 ", "teacher's", "own-teacher"],
+        ),
+        ("distill.py --help own_teacher", ["temperature FLOAT", "softens its logits"]),
+        ("distill.py --help general", ["--soft-weight FLOAT", "log_to_pager"]),
+    ],
+)
+def test_train_help_describes_the_given_config(train_help, arguments, texts):
+    output = train_help(arguments)
+    assert [text for text in texts if text not in output] == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["distill.py", "gpt_noloco", "gui_web", "gui_smolvlm"])
+def test_each_flag_is_in_exactly_one_section(train_help, name):
+    summary = train_help(f"{name} --help")
+    sections = summary.partition("Sections:")[2].replace(",", " ").split()
+    by_section = [find_flags(train_help(f"{name} --help {x}")) for x in sections]
+    all_flags = find_flags(train_help(f"{name} --help-all"))
+    assert len(all_flags) > 80
+    assert sorted(flag for flags in by_section for flag in flags) == sorted(all_flags)
+    assert find_flags(summary) - all_flags == {"--optimizer", "--help", "--help-all"}
+    assert not all_flags & {"--batch", "--page", "--optimizer.decay-share"}
+
+
+def test_each_usual_flag_exists_in_a_shipped_config(train_help):
+    names = "gpt_islands", "gpt_noloco", "gui_pix"
+    summaries = "".join(train_help(f"{name} --help") for name in names)
+    usual = {f"--{path.replace('_', '-')}" for path in flag_help.USUAL_FIELDS}
+    assert usual <= find_flags(summaries)
+    assert all(text in summaries for text in flag_help.USUAL_FIELDS.values())
 
 
 @pytest.mark.parametrize("name", COMMANDS)
@@ -98,6 +202,8 @@ def test_scripts_run_the_same_commands(name):
         (["train", "configs/gpt_tinny.py"], "did you mean 'gpt_tiny.py'?"),
         (["train", "nonsense"], "`jaxlab configs` lists"),
         (["train", "elsewhere/gpt_tiny.py"], "no config file elsewhere/gpt_tiny.py"),
+        (["train", "gpt_tiny", "--help", "modle"], "this config has general, model, i"),
+        (["train", "gui_pix", "--help=island"], "this config has general, policy, c"),
         (["configs", "copy"], "usage: jaxlab configs, or jaxlab configs copy NAME"),
         (["configs", "copy", "gpt_tinny"], "did you mean 'gpt_tiny'?"),
     ],

@@ -113,7 +113,7 @@ class Switches:
     inner: GPT = dataclasses.field(default_factory=GPT)
 
 
-@settings(derandomize=True, max_examples=40)
+@settings(max_examples=40)
 @given(
     flag=st.sampled_from(
         ["fast-path", "fast_path", "cache", "inner.scan", "inner.tied"]
@@ -318,7 +318,7 @@ def test_island_flags_turn_it_on_and_off(capsys):
     assert parse("gpt_islands --island.name a").island.inner_steps == 20
     assert parse("gpt_islands --no-island").island is None
     with pytest.raises(SystemExit):
-        parse("gpt_tiny --help")
+        parse("gpt_tiny --help island")
     assert "--island.rendezvous" in capsys.readouterr().out
 
 

@@ -2,7 +2,7 @@
 
 jaxlab train gpt_tiny --steps 60 --out runs/a
 jaxlab train runs/a/config.json  # repeats the run, or resumes it
-jaxlab train gpt_tiny --help     # every field and its default
+jaxlab train gpt_tiny --help     # the usual flags; also --help SECTION, --help-all
 jaxlab train gpt_tiny --dry-run  # prints the config as JSON
 jaxlab train gpt_1b --dry-run --target cuda:h100:8  # checks that it fits there
 """

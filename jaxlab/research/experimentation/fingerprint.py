@@ -16,7 +16,7 @@ LM_LOOP = PACKAGE / "train.py"
 LANGUAGE_MODEL = (
     *("config", "config_json", "_compat", "data", "models", "optimizers", "optim"),
     *("parallel", "overlap", "training", "train", "checkpoint", "islands"),
-    *("core", "strategies"),
+    *("core", "strategies", "config_flags"),
 )
 """The parts of jaxlab that affect a language-model run's results."""
 NEVER_HASHED = ("research", "configs")

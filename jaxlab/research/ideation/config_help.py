@@ -37,10 +37,10 @@ def describe_config(context: Context, config: str, prefix: str = "") -> dict[str
 
 
 def _read_help(path: Path, context: Context) -> dict[str, str]:
-    """Returns each field's text from jaxlab's --help; nothing for another program."""
+    """Returns each field's text from jaxlab's help; nothing for another program."""
     if path.suffix != ".py" or arms.trainer_path(context.options) != TRAINER:
         return {}
-    command = [*arms.trainer_command(TRAINER), str(path), "--help"]
+    command = [*arms.trainer_command(TRAINER), str(path), "--help-all"]
     env = run_environment(context.options) | {"PYTHONIOENCODING": "utf-8"}
     result = subprocess.run(
         command, cwd=CHECKOUT, env=env, timeout=120, capture_output=True
