@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any
 from jaxlab import config
 from jaxlab.errors import ConfigError, UserError, suggest_name
 from jaxlab.system import logs
-from jaxlab.system.flags import program_name
+from jaxlab.system.flags import ArgumentParser, program_name
 
 if TYPE_CHECKING:
     from jaxlab.data import Batch
@@ -30,19 +30,13 @@ if TYPE_CHECKING:
 logger = logs.get_logger(__name__)
 
 
-class _Parser(argparse.ArgumentParser):
-    def error(self, message: str) -> Any:
-        raise ConfigError(message)
-
-
 def parse(arguments: list[str]) -> tuple[config.Run, argparse.Namespace]:
     """Returns the run as `jaxlab train` would parse it, and this command's options."""
     prog = f"{program_name('overlap')} tune"
-    parser = _Parser(
+    parser = ArgumentParser(
         usage=f"{prog} CONFIG [options] [flags of `jaxlab train`]",
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
-        allow_abbrev=False,
     )
     parser.add_argument(
         "--seconds",

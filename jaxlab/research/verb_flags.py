@@ -3,35 +3,29 @@
 import argparse
 import inspect
 import json
+import math
 import sys
 import typing
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any
 
 import docstring_parser  # tyro's own docstring parser
 
-from jaxlab.errors import ConfigError
+from jaxlab.system.dict_flags import parse_value
+from jaxlab.system.flags import ArgumentParser
 
 POSITIONAL = "workspace", "config", "idea", "markdown"
 
 
-class _Parser(argparse.ArgumentParser):
-    def error(self, message: str) -> NoReturn:
-        raise ConfigError(f"{message}; see {self.prog} --help")
-
-
 def _parse_setting(text: str) -> tuple[str, Any]:
-    name, equals, value = text.partition("=")
+    name, equals, word = text.partition("=")
     if not equals or not name:
         raise argparse.ArgumentTypeError(f"{text!r} is not FIELD=VALUE")
-    for parse in (int, float):
-        try:
-            number = parse(value)
-        except ValueError:
-            continue
-        return name, number if abs(number) < float("inf") else value
-    return name, {"true": True, "false": False}.get(value.lower(), value)
+    value = parse_value(word)
+    if isinstance(value, float) and not math.isfinite(value):
+        return name, word  # settings are stored as JSON, which has no inf or nan
+    return name, value
 
 
 def _read_file(path: str) -> str:
@@ -70,7 +64,9 @@ def parse_arguments(
     """Returns the keyword arguments that `argv` gives, or raises `ConfigError`."""
     doc = docstring_parser.parse(inspect.getdoc(verb) or "")
     helps = {p.arg_name: (p.description or "").replace("%", "%%") for p in doc.params}
-    parser = _Parser(prog, description=doc.description, allow_abbrev=False)
+    parser = ArgumentParser(
+        prog=prog, description=doc.description, error_suffix=f"; see {prog} --help"
+    )
     for name, parameter in inspect.signature(verb).parameters.items():
         kind, *_ = typing.get_args(parameter.annotation) or [parameter.annotation]
         options = {"help": helps[name], **_SPECIAL.get(name, {"type": kind})}
