@@ -1,6 +1,7 @@
 """Renamed methods, fields and attributes, by current module and class."""
 
 MEMBERS: dict[str, dict[str, dict[str, str]]] = {
+    "jaxlab._legacy.data": {"Split": {"side": "assign"}},
     "jaxlab.checkpoint.replication": {
         "WritePlan": {
             "alone": "num_unreplicated",
@@ -11,7 +12,6 @@ MEMBERS: dict[str, dict[str, dict[str, str]]] = {
     "jaxlab.checkpoint.shards": {"StoredShard": {"begin": "data_offset"}},
     "jaxlab.checkpoint.snapshot": {"Snapshots": {"leads": "is_leader"}},
     "jaxlab.config": {"Parallel": {"chosen": "resolve"}},
-    "jaxlab.data.splits": {"Split": {"side": "assign"}},
     "jaxlab.health.detectors.silent_corruption": {
         "ReplicaComparator": {"judged": "find_mismatch", "prints": "hash_shards"}
     },

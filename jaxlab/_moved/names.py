@@ -19,7 +19,8 @@ NAMES: dict[str, dict[str, str]] = {
     },
     "jaxlab.checkpoint.manifest": {
         "NAME": "FILENAME",
-        "fault": "find_corruption",
+        "fault": "jaxlab._legacy.checkpoint:find_corruption",
+        "find_corruption": "jaxlab._legacy.checkpoint:find_corruption",
         "write": "write_manifest",
     },
     "jaxlab.checkpoint.replication": {
@@ -144,16 +145,21 @@ NAMES: dict[str, dict[str, str]] = {
         "writer": "make_renderer",
     },
     "jaxlab.data.corpora": {
+        "Log": "jaxlab.system.logs:Sink",
         "NAMED": "BUILTIN_CORPORA",
         "NOT_TEXT": "METADATA_FILES",
-        "documents": "read_documents",
+        "documents": "jaxlab._legacy.data:read_documents",
         "has_rows": "has_records",
+        "read_documents": "jaxlab._legacy.data:read_documents",
         "read_otherwise": "differs_from_v1_reader",
     },
     "jaxlab.data.encode": {
         "FIRST": "DOCUMENT_START",
         "LEARNED": "IN_LOSS",
+        "Split": "jaxlab._legacy.data:Split",
         "name_hash": "jaxlab.data.splits:name_hash",
+        "plan_split": "jaxlab._legacy.data:plan_split",
+        "write_tokens": "jaxlab._legacy.data:write_tokens",
     },
     "jaxlab.data.packing": {"places": "token_offsets"},
     "jaxlab.data.readers": {
@@ -170,7 +176,12 @@ NAMES: dict[str, dict[str, str]] = {
         "text_of": "stream_text",
         "value_of": "get_field",
     },
-    "jaxlab.data.splits": {"NAMES": "SPLIT_KEYWORDS", "named_side": "split_from_name"},
+    "jaxlab.data.splits": {
+        "NAMES": "SPLIT_KEYWORDS",
+        "Split": "jaxlab._legacy.data:Split",
+        "named_side": "split_from_name",
+        "plan_split": "jaxlab._legacy.data:plan_split",
+    },
     "jaxlab.data.tokenizer": {
         "document_start": "bos_ids",
         "open_definition": "parse_tokenizer_json",
@@ -200,9 +211,13 @@ NAMES: dict[str, dict[str, str]] = {
         "explain": "cover_faulty_cells",
     },
     "jaxlab.health.detectors.straggler": {
+        "detect_slow_from_start": "jaxlab._legacy.health:detect_slow_from_start",
         "excesses": "excess_and_margin",
-        "slow_from_start": "detect_slow_from_start",
+        "slow_from_start": "jaxlab._legacy.health:detect_slow_from_start",
         "statistics": "step_statistics",
+    },
+    "jaxlab.health.planning.topology": {
+        "grid_cost": "jaxlab._legacy.health:grid_cost",
     },
     "jaxlab.health.supervisor.uninstrumented": {
         "EVERY": "POLL_INTERVAL_S",
@@ -682,6 +697,9 @@ NAMES: dict[str, dict[str, str]] = {
         "new_folder": "atomic_folder",
         "write_tensors": "write_safetensors",
     },
+    "jaxlab.models.hf.peft_export": {
+        "save_adapter": "jaxlab._legacy.models:save_adapter",
+    },
     "jaxlab.models.hf.weight_map": {
         "Tensors": "TensorMapping",
         "name_in_text": "text_tensor_name",
@@ -725,8 +743,10 @@ NAMES: dict[str, dict[str, str]] = {
         "read_picture": "read_image",
     },
     "jaxlab.models.vlm.model": {
-        "inputs": "multimodal_inputs",
+        "apply": "jaxlab._legacy.models:apply",
+        "inputs": "jaxlab._legacy.models:multimodal_inputs",
         "make_room": "expand_image_tokens",
+        "multimodal_inputs": "jaxlab._legacy.models:multimodal_inputs",
         "places": "mrope_positions",
         "see": "encode_images",
     },
@@ -831,7 +851,8 @@ NAMES: dict[str, dict[str, str]] = {
         "Group": "Match",
         "decide": "choose_form",
         "here": "local_hardware",
-        "measured_apart": "measure_outside_trace",
+        "measure_outside_trace": "jaxlab._legacy.overlap:measure_outside_trace",
+        "measured_apart": "jaxlab._legacy.overlap:measure_outside_trace",
         "site": "make_site",
     },
     "jaxlab.overlap.rewriting.blockwise_matching": {
@@ -1995,6 +2016,9 @@ NAMES: dict[str, dict[str, str]] = {
         "key_bytes": "serialize_keys",
         "new_keys": "generate_keys",
         "reach": "open_multi_channel",
+    },
+    "jaxlab.system.files": {
+        "fingerprint": "jaxlab._legacy.files:fingerprint",
     },
     "jaxlab.system.process": {
         "GONE": "DEAD_STATES",

@@ -11,7 +11,7 @@ from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any
 
-from jaxlab.checkpoint import chunks, layout
+from jaxlab.checkpoint import layout
 from jaxlab.checkpoint.layout import CorruptionError
 from jaxlab.errors import CheckpointError
 from jaxlab.storage import AnyPath
@@ -74,17 +74,6 @@ def _hash_and_sync(path: Path) -> dict[str, Any]:
         digest = hashlib.file_digest(file, "sha256").hexdigest()
         os.fsync(file.fileno())
         return {"size": file.tell(), "sha256": digest}
-
-
-def find_corruption(folder: AnyPath) -> str | None:
-    """Describes the first file that does not match the manifest; None if all match."""
-    try:
-        if not verify_files(folder):
-            with chunks.translate_errors(reading=True):
-                chunks.Reader(folder).verify()
-    except CorruptionError as error:
-        return str(error)
-    return None
 
 
 def verify_files(folder: AnyPath, process: int = 0, processes: int = 1) -> bool:

@@ -1,4 +1,4 @@
-"""Finds a corpus by name, path or URL, and streams its documents.
+"""Finds a corpus by name, path or URL, and lists its files.
 
 A corpus is one of:
 
@@ -9,6 +9,8 @@ A corpus is one of:
   bucket. Files in `readers.RECORD_SUFFIXES` (`.jsonl`, `.csv`, `.parquet`, ...) hold
   one document per record; any other file is one document. Files may be compressed;
 - a dataset on the Hugging Face Hub (see `hf_datasets`).
+
+A built-in name takes precedence over a folder; write `./stdlib` for the folder.
 
 Files are read in sorted order, so the stream is the same on every machine. A document's
 name is its path relative to the corpus, plus a 1-based `:line` (JSON) or `:row`
@@ -24,20 +26,21 @@ import os
 import platform
 import re
 import sysconfig
-from collections.abc import Callable, Iterator, Mapping, Sequence, Set
+from collections.abc import Mapping, Sequence, Set
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from jaxlab.data import hf_datasets
 from jaxlab.data.chat.layouts import parse_columns
-from jaxlab.data.documents import CorpusFile, Document, ReadOptions, read_file
+from jaxlab.data.documents import CorpusFile
+from jaxlab.data.documents import Document as Document
+from jaxlab.data.documents import ReadOptions as ReadOptions
+from jaxlab.data.documents import read_file as read_file
 from jaxlab.data.readers import RECORD_SUFFIXES, format_suffix, wrap_read_errors
 from jaxlab.data.report import Report
 from jaxlab.data.splits import V2_KEYWORDS, assign_files, split_from_name
 from jaxlab.errors import UserError
 from jaxlab.storage import AnyPath, as_path, is_url
-
-Log = Callable[[str], Any]
 
 BUILTIN_CORPORA = ("stdlib", "pydocs", "linuxdocs")
 TEXT_SUFFIXES = frozenset(
@@ -66,39 +69,6 @@ class _Corpus(NamedTuple):
     @property
     def names(self) -> list[str]:
         return [_relative_name(file, self.root) for file in self.files]
-
-
-def read_documents(
-    corpus: str,
-    text_field: str = "text",
-    encoding: str | None = None,
-    log: Log | None = None,
-    render: Callable[[Any], str] | None = None,
-    columns: Sequence[str] = (),
-    report: Report | None = None,
-) -> Iterator[Document]:
-    """Streams the documents of a corpus.
-
-    Args:
-        corpus: a name, path or URL, see the module docstring. A built-in name takes
-            precedence over a folder; write `./stdlib` for the folder.
-        text_field: the record field that holds the text; may be nested
-            (`message.text`).
-        encoding: a Python codec name; None: detect by byte-order mark, else UTF-8.
-        log: called with a message for each skipped file.
-        render: renders the messages of records without `text_field` (see
-            `chat.make_renderer`); None: only prompt and response pairs are accepted.
-        columns: a column mapping, such as `("prompt=Frage", "response=Antwort")`.
-        report: receives the counts of what was used and dropped.
-
-    Raises:
-        UserError: the corpus is missing (raised immediately), or, during iteration, it
-            is empty, or a file is unreadable, corrupt, in another encoding or lacks the
-            text field.
-    """
-    options = ReadOptions(text_field, encoding, render, tuple(columns))
-    files = _describe_files(corpus, _find_corpus(corpus))
-    return _read_corpus(corpus, files, options, log, report or Report())
 
 
 def list_files(corpus: str, validation: str | None = None) -> list[CorpusFile]:
@@ -401,22 +371,3 @@ def _digest(root: AnyPath, files: Sequence[AnyPath]) -> str:
         changed = getattr(status, "etag", None) or status.st_mtime_ns
         digest.update(os.fsencode(f"{name}\0{status.st_size}\0{changed}\0"))
     return digest.hexdigest()[:16]
-
-
-def _read_corpus(
-    corpus: str,
-    files: list[CorpusFile],
-    options: ReadOptions,
-    log: Log | None,
-    report: Report,
-) -> Iterator[Document]:
-    empty = True
-    for file in files:
-        known = len(report.skipped_files)
-        for document in read_file(file, options, report):
-            empty = False
-            yield document
-        if log and len(report.skipped_files) > known:
-            log(report.skipped_files[-1])
-    if empty:
-        raise empty_error(corpus, report)

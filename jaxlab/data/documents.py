@@ -32,12 +32,17 @@ class CorpusFile(NamedTuple):
 
 
 class ReadOptions(NamedTuple):
-    """How records become documents; see `corpora.read_documents`."""
+    """The options that turn records into documents."""
 
     text_field: str = "text"
+    """The record field that holds the text; may be nested (`message.text`)."""
     encoding: str | None = None
+    """A Python codec name; None: detect by byte-order mark, else UTF-8."""
     render: Callable[[Any], str] | None = None
+    """Renders the messages of records without `text_field` (see `chat.make_renderer`);
+    None: only prompt and response pairs are accepted."""
     columns: tuple[str, ...] = ()
+    """A column mapping, such as `("prompt=Frage", "response=Antwort")`."""
 
 
 class _MissingFieldError(UserError):

@@ -1,7 +1,6 @@
-"""Tokenizes a corpus into train and eval token files.
+"""Tokenizes documents into train and eval token files.
 
-The corpus is streamed twice (three times if a tokenizer is trained on it), so only one
-document has to fit in memory.
+The documents are streamed, so only one has to fit in memory.
 """
 
 from __future__ import annotations
@@ -12,7 +11,7 @@ import itertools
 import os
 import sys
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple
 
@@ -22,7 +21,6 @@ from jaxlab.data.chat import Conversation
 from jaxlab.data.corpora import Document
 from jaxlab.data.id_columns import TokenIds
 from jaxlab.data.report import DOCUMENT_START, IN_LOSS
-from jaxlab.data.splits import Split, plan_split, split_from_name
 from jaxlab.data.tokenizer import ChatText, Tokenizer, bos_ids, train_bpe
 from jaxlab.errors import UserError
 
@@ -41,59 +39,6 @@ class _Chunk(NamedTuple):
     last: bool  # ends its document, so EOS follows
     in_loss: bool = True
     in_conversation: bool = False  # so that BOS is not in the loss
-
-
-def write_tokens(
-    folder: Path,
-    read: Callable[[], Iterator[Document]],
-    tokenizer: Tokenizer | int,
-    fraction: float,
-    validation: Callable[[], Iterator[Document]] | None = None,
-) -> dict[str, Any]:
-    """Writes train.bin, eval.bin and tokenizer.json from one stream of documents.
-
-    `prepare` instead splits the work by file, with `write_documents`.
-
-    Args:
-        folder: an empty output folder.
-        read: starts a pass over the corpus.
-        tokenizer: a tokenizer, or the vocabulary size of a BPE tokenizer to train on
-            the training split.
-        fraction: fraction of the documents to hold out.
-        validation: starts a pass over a separate evaluation corpus. If given, nothing
-            else is held out.
-
-    Returns:
-        Metadata: the split method, the tokenizer, the dtype of the ids, and each
-            split's document count, token count and SHA-256.
-    """
-    split: Split = plan_split(show_progress(read(), "reading"), fraction)
-
-    def read_labeled(task: str) -> Iterator[tuple[str | None, Document]]:
-        for document in show_progress(read(), task, split.characters):
-            name = document.name
-            if validation is None:
-                yield None if split.by_position else split.assign(name), document
-            elif split.named.get("train", 0) == 0 or split_from_name(name) == "train":
-                yield "train", document
-        for document in validation() if validation else ():
-            yield "eval", document
-
-    if isinstance(tokenizer, int):
-        documents = read_labeled("training BPE")
-        tokenizer = fit_bpe(documents, fraction, split.characters, tokenizer)
-    tokenizer.save(folder / "tokenizer.json")
-    stats = write_documents(
-        folder, read_labeled("encoding"), fraction, tokenizer, split.conversations > 0
-    )
-    method = "position" if split.by_position else "document"
-    return stats | {
-        "split": "files" if validation or "eval" in split.named else method,
-        "left_out": {"test": split.named["test"]} if "test" in split.named else {},
-        **describe_tokenizer(tokenizer),
-        "conversations": split.conversations,
-        "special": dict(Counter(stats["special"]).most_common(3)),
-    }
 
 
 def describe_tokenizer(tokenizer: Tokenizer) -> dict[str, Any]:

@@ -1,16 +1,12 @@
 """Chooses the implementation of each collective matmul, and records why."""
 
 import collections
-import concurrent.futures
-import dataclasses
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Literal, NamedTuple
 
 import jax
 import jax.numpy as jnp
-import numpy as np
-from jax.experimental import multihost_utils
 
 from jaxlab._compat import get_target_device
 from jaxlab.overlap import _compat
@@ -299,23 +295,3 @@ def _pallas_unsupported(match: Match, eqn: JaxprEqn, matmul: JaxprEqn) -> str:
 def local_hardware() -> Hardware | None:
     """Returns the mesh's accelerator; None on CPU, or if the cost model lacks it."""
     return cost_model.find_hardware(get_target_device().device_kind)
-
-
-def measure_outside_trace() -> Hardware:
-    """Measures the hardware, even during tracing. All processes get one result."""
-    # JAX's trace and mesh contexts are thread-local, so a new thread escapes them.
-    with concurrent.futures.ThreadPoolExecutor(1) as thread:
-        return thread.submit(_measure_and_broadcast).result()
-
-
-def _measure_and_broadcast() -> Hardware:
-    hardware = cost_model.measure_hardware()
-    if jax.process_count() == 1:
-        return hardware
-    # Processes that choose differently compile different programs, and hang.
-    fields = dataclasses.asdict(hardware)
-    types = {name: type(v) for name, v in fields.items() if isinstance(v, int | float)}
-    values = {name: np.float32(fields[name]) for name in types}
-    agreed = multihost_utils.broadcast_one_to_all(values)
-    rates = {name: kind(agreed[name]) for name, kind in types.items()}
-    return dataclasses.replace(hardware, **rates)

@@ -1,9 +1,8 @@
-"""Local files: atomic writes, fast fingerprints, and the lock on a run folder."""
+"""Local files: atomic writes, and the lock on a run folder."""
 
 import contextlib
 import errno
 import fcntl
-import hashlib
 import os
 import re
 import tempfile
@@ -77,19 +76,6 @@ def write_chunks(
         with contextlib.suppress(FileNotFoundError):
             os.unlink(temporary)
         raise
-
-
-def fingerprint(paths: Iterable[Path]) -> str:
-    """Hashes large files quickly from their size, first MiB and 64 sampled blocks."""
-    sha = hashlib.sha256()
-    for path in paths:
-        with open(path, "rb") as file:
-            size = os.fstat(file.fileno()).st_size
-            sha.update(f"{size};".encode() + file.read(1 << 20))
-            for i in range(1, 65):
-                file.seek(max(size * i // 64 - 4096, 0))
-                sha.update(file.read(4096))
-    return sha.hexdigest()
 
 
 def raise_if_no_flock(error: OSError, folder: Path) -> None:

@@ -80,7 +80,7 @@ class Renderer:
 
 
 def make_renderer(tokenizer: Tokenizer) -> Renderer:
-    """Returns the `render` argument of `corpora.read_documents` for a tokenizer."""
+    """Returns the `render` option of `documents.ReadOptions` for a tokenizer."""
     return Renderer(tokenizer)
 
 

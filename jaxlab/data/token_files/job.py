@@ -72,7 +72,7 @@ class _Job(NamedTuple):
     parts: list[list[CorpusFile]]
     tokenizer: _PortableTokenizer | None  # None until BPE is trained
     # Known after the first pass:
-    cutoff: int | None = None  # as in `splits.Split`
+    cutoff: int | None = None  # see `_choose_cutoff`
     with_flags: bool = False
     spooled: frozenset[str] = frozenset()  # names in the work folder
 
@@ -305,7 +305,11 @@ def _scan_part(job: _Job, number: int) -> dict[str, Any]:
 
 
 def _choose_cutoff(scans: Sequence[dict[str, Any]], fraction: float) -> int | None:
-    """Returns the cutoff of `splits.plan_split`: each split gets a document."""
+    """Returns the `name_hash` below which a document is held out.
+
+    It is `fraction * 2**64`, clamped so that each split gets a document. A single
+    document has no cutoff, and is split by position instead.
+    """
     usual, other = (
         [value for scan in scans for value in scan["extremes"].get(kind, ())]
         for kind in ("usual", "other")

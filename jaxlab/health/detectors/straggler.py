@@ -566,32 +566,3 @@ def _diagnose(state: SlowState, baseline: Baseline, cfg: DetectConfig) -> Diagno
     confidence = 1 - 0.5 * margin[flagged] / np.fmax(excess, margin[flagged])
     stragglers = tuple(int(rank) for rank in flagged) if scope == "rank" else ()
     return Diagnosis(kind, stragglers, (), scope, evidence, float(confidence.min()))
-
-
-def detect_slow_from_start(baseline: Baseline) -> Diagnosis:
-    """Finds ranks that have been stragglers from the start; UNKNOWN during warm-up.
-
-    `detect_slow` compares each rank with its own history, so it misses these. The
-    supervisor does not call this, because slower hosts may be intended.
-    """
-    if baseline.center is None:
-        return Diagnosis(Kind.UNKNOWN, evidence="the baseline is not ready")
-    cfg = baseline.cfg
-    center = baseline.center
-    scale = baseline.scale
-    assert scale is not None
-    n = len(center) // 3 - 1
-    lag = np.fmin(center[n : 2 * n], center[2 * n : 3 * n])
-    margin = cfg.min_slowdown * baseline.step
-    ranks = np.flatnonzero(lag > margin)
-    if not len(ranks):
-        return Diagnosis(Kind.HEALTHY, evidence="no rank is later than others")
-    worst = float(lag[ranks].max())
-    return Diagnosis(
-        Kind.NONCOMM_SLOW,
-        ranks=tuple(ranks.tolist()),
-        scope="rank",
-        evidence="the others have waited for it from the start, "
-        f"{format_ms(worst)} of each step of {format_ms(baseline.step)}",
-        confidence=float(1 - 0.5 * margin / lag[ranks].min()),
-    )

@@ -107,29 +107,6 @@ def plan_order(
     return tuple((planned if is_better(after, before, noise) else identity).tolist())
 
 
-def grid_cost(
-    delay: ArrayLike,
-    grid: ArrayLike,
-    *,
-    weights: AxisWeights = None,
-    both_ways: bool = True,
-) -> Cost:
-    """Returns the slowest link over all rings of a mesh, and the sum over their links.
-
-    `grid` is a permutation of the nodes in the mesh's shape; every line along an axis
-    of size above 1 is a ring. `weights`, float[axes], scale each axis's delays: larger
-    for more traffic, by default all 1. `delay` and `both_ways` are as in `plan_order`.
-
-    Raises:
-        ValueError: `delay`, `grid` or `weights` is invalid.
-    """
-    edge = link_delays(delay, both_ways)
-    grid = np.asarray(grid, int)
-    if sorted(grid.ravel().tolist()) != list(range(len(edge))):
-        raise ValueError(f"the grid is not a permutation of {len(edge)} nodes")
-    return _grid_cost(grid.ravel(), *_axis_links(edge, grid.shape, weights))
-
-
 def plan_grid(
     delay: ArrayLike,
     shape: Sequence[int],
@@ -143,8 +120,11 @@ def plan_grid(
 
     The result is exact for one axis of up to `ring_search.EXACT_RING` nodes, and for
     several axes with up to `EXACT_GRID` nodes in total. Above that, it reorders whole
-    slices along each axis, and then swaps nodes. `weights` is as in `grid_cost`; the
-    other arguments are as in `plan_order`.
+    slices along each axis, and then swaps nodes.
+
+    Every line along an axis of size above 1 is a ring. `weights`, float[axes], scale
+    each axis's delays: larger for more traffic, by default all 1. The other arguments
+    are as in `plan_order`.
 
     Returns:
         int[shape]; `arange(n).reshape(shape)` unless another arrangement is better.

@@ -14,43 +14,26 @@ from jaxlab.core.param_types import LowRank, TokenRows
 from jaxlab.errors import UserError
 from jaxlab.models import gpt
 from jaxlab.models.gpt_config import GPT
-from jaxlab.models.hf.base_model import BaseModel, inspect_model
+from jaxlab.models.hf.base_model import BaseModel
 from jaxlab.models.hf.config import is_checkpoint
-from jaxlab.models.hf.export import atomic_folder, write_json
+from jaxlab.models.hf.export import write_json
 from jaxlab.models.hf.token_rows import read_token_rows
 from jaxlab.models.hf.weight_map import get_tensor_mapping, multimodal_tensor_name
-from jaxlab.storage import AnyPath
-
-
-def save_adapter(
-    folder: str | AnyPath,
-    model: GPT,
-    tuned: Mapping[str, Any],
-    base: str | BaseModel,
-) -> None:
-    """Writes adapter_config.json and adapter_model.safetensors.
-
-    Args:
-        folder: a new or empty folder.
-        model: the resolved config.
-        tuned: the trainable parameters by name.
-        base: the base model, or its path or Hub name.
-
-    Raises:
-        UserError: peft cannot express what the run trained, or `folder` is not empty
-            or not writable.
-    """
-    if isinstance(base, str):
-        base = inspect_model(base)._replace(path=base) if base else BaseModel()
-    tensors, config = convert_adapters(model, tuned, base)
-    with atomic_folder(folder) as staging:
-        write_adapter(staging, tensors, config)
 
 
 def convert_adapters(
     model: GPT, tuned: Mapping[str, Any], base: BaseModel
 ) -> tuple[dict[str, np.ndarray], dict[str, Any]]:
-    """Returns peft's tensors and config; see `save_adapter`."""
+    """Returns peft's tensors and config, for `write_adapter`.
+
+    Args:
+        model: the resolved config.
+        tuned: the trainable parameters by name.
+        base: the base model.
+
+    Raises:
+        UserError: peft cannot express what the run trained.
+    """
     adapters = [x for x in tuned.values() if isinstance(x, LowRank)]
     if not adapters:
         raise UserError("the run has no adapters (--lora.rank); export the whole model")

@@ -74,7 +74,7 @@ class StoredTensor(NamedTuple):
 
 
 def fingerprint_files(paths: Iterable[AnyPath]) -> str:
-    """Returns the hash of `system.files.fingerprint`, also for files in a bucket."""
+    """Hashes large files quickly from their size, first MiB and 64 sampled blocks."""
     sha = hashlib.sha256()
     for path in paths:
         size = path.stat().st_size

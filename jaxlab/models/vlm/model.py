@@ -54,43 +54,6 @@ def init_params(model: VisionGPT, key: chex.PRNGKey) -> dict[str, Any]:
     }
 
 
-def apply(
-    model: VisionGPT,
-    params: Mapping[str, Any],
-    tokens_bt: Int[Array, "b t"],
-    patches_nc: Float[Array, "n c"],
-    grids: tuple[Grid, ...],
-    **options: Any,
-) -> Any:
-    """Computes next-token logits, float32[b, t, v].
-
-    Args:
-        model: the config.
-        params: see `init_params`.
-        tokens_bt: ids after `expand_image_tokens`; images fill the placeholders in
-            row-major order. If their number is wrong, logits are NaN from the first on.
-        patches_nc: from `preprocess_images`.
-        grids: from `preprocess_images`; static under `jax.jit`.
-        options: `features` or `segments_bt` of `gpt.GPT`.
-    """
-    options |= multimodal_inputs(model, params, tokens_bt, patches_nc, grids)
-    return gpt.GPT(model.text).apply({"params": params["text"]}, tokens_bt, **options)
-
-
-def multimodal_inputs(
-    model: VisionGPT,
-    params: Mapping[str, Any],
-    tokens_bt: Int[Array, "b t"],
-    patches_nc: Float[Array, "n c"],
-    grids: tuple[Grid, ...],
-) -> dict[str, Array]:
-    """Returns the keyword arguments that pass the images to `gpt.GPT`."""
-    if not grids:
-        return {}
-    features_kmd = encode_images(model, params, patches_nc, grids)
-    return merge_image_features(model, params, tokens_bt, features_kmd, grids)
-
-
 def encode_images(
     model: VisionGPT,
     params: Mapping[str, Any],
@@ -119,7 +82,16 @@ def merge_image_features(
     features_kmd: Float[Array, "k m d"],
     grids: tuple[Grid, ...],
 ) -> dict[str, Array]:
-    """Returns `multimodal_inputs`, given the result of `encode_images`."""
+    """Returns the keyword arguments that pass the images to `gpt.GPT`.
+
+    Args:
+        model: the config.
+        params: see `init_params`.
+        tokens_bt: ids after `expand_image_tokens`; images fill the placeholders in
+            row-major order. If their number is wrong, logits are NaN from the first on.
+        features_kmd: from `encode_images`.
+        grids: from `preprocess_images`; static under `jax.jit`.
+    """
     is_image = tokens_bt.ravel() == model.image_token
     (index_m,) = jnp.nonzero(
         is_image, size=features_kmd.shape[1], fill_value=is_image.size
