@@ -10,7 +10,6 @@ import functools
 import hashlib
 import json
 import math
-import os
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -24,6 +23,7 @@ from jax.typing import DTypeLike
 from jaxlab import storage
 from jaxlab.checkpoint import layout
 from jaxlab.storage import AnyPath
+from jaxlab.system.files import write_chunks
 
 MAGIC = b"jaxlab snapshot 1\n"
 Range = tuple[tuple[int, int], ...]
@@ -93,17 +93,10 @@ def write_file(
     text = json.dumps(header._replace(shards=tuple(shards))._asdict()).encode()
     prefix = MAGIC + hashlib.sha256(text).digest() + len(text).to_bytes(8, "little")
     parts = [prefix, text, *(blob.data for blob in blobs)]
-    if not isinstance(path, Path):
+    if isinstance(path, Path):
+        write_chunks(path, parts, sync=False)
+    else:
         storage.write_bytes(path, parts)
-        return
-    tmp_path = path.with_suffix(".part")
-    try:
-        with open(tmp_path, "wb") as file:
-            file.writelines(parts)
-        os.replace(tmp_path, path)
-    except BaseException:
-        tmp_path.unlink(missing_ok=True)  # on a full disk, make room for the next one
-        raise
 
 
 def read_header(path: AnyPath) -> tuple[Header, int]:

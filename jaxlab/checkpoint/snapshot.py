@@ -51,6 +51,8 @@ from jaxlab.storage import AnyPath, as_path, require_local, write_text
 from jaxlab.system.logs import Sink
 
 FILENAME_PATTERN = re.compile(r"(\d+)-(\d+)of(\d+)(?:-([0-9a-f]+))?\.snapshot")
+_PARTIAL_FILES = (".*.snapshot.*", "*.part")
+"""What a killed process leaves of a snapshot that it was writing, or receiving."""
 STEP_TIME_WINDOW = 32
 """Number of recent steps over which the step time is averaged."""
 
@@ -311,8 +313,9 @@ def open_snapshots(
 def _prepare_folder(folder: AnyPath) -> None:
     try:
         folder.mkdir(parents=True, exist_ok=True)
-        for leftover in folder.glob("*.part"):
-            leftover.unlink(missing_ok=True)
+        for pattern in _PARTIAL_FILES:
+            for leftover in folder.glob(pattern):
+                leftover.unlink(missing_ok=True)
     except OSError as error:
         raise UserError(
             f"cannot write the snapshots in {folder}: {error.strerror}"
