@@ -38,7 +38,7 @@ from jaxlab.training.loop.progress import log_while_busy, profile_step, progress
 from jaxlab.training.loop.silent_corruption import ReplicaConsistencyCheck
 from jaxlab.training.loop.step_metrics import StepMetrics
 from jaxlab.training.loop.step_runner import StepRunner
-from jaxlab.training.metrics import open_writer
+from jaxlab.training.metrics import Writer, open_writer
 from jaxlab.training.program import Program, make_job_mesh
 from jaxlab.training.signals import catch_stop_signals, choose_preempted_exit_code
 from jaxlab.training.throughput import StepTimer
@@ -127,8 +127,18 @@ def _build_job(run: config.Run, health: Monitor, stack: contextlib.ExitStack) ->
     peers = enter(
         program.strategy.open_peers(program, select, description, logger.info)
     )
-    stores = checkpoints, snapshots, description
-    return Job(program, tokens, health, *stores, peers, inputs, before, total)
+    return Job(
+        program=program,
+        tokens=tokens,
+        health=health,
+        checkpoints=checkpoints,
+        snapshots=snapshots,
+        description=description,
+        peers=peers,
+        inputs=inputs,
+        inputs_before=before,
+        total_sequences=total,
+    )
 
 
 def _open_stores(
@@ -228,82 +238,155 @@ def _schedule_snapshots(
 def open_loop(job: Job, state: State, resume_step: int | None) -> Iterator[Loop]:
     """Opens the metric writers, input pipelines and signal handlers."""
     program = job.program
-    tokens = job.tokens
-    health = job.health
-    peers = job.peers
     run = program.run
     start = resume_step or 0
     folder = storage.as_path(run.out) if jax.process_index() == 0 else None
     with contextlib.ExitStack() as stack:
-        sdc = ReplicaConsistencyCheck(program, state, start, health, logger.info)
+        sdc = ReplicaConsistencyCheck(program, state, start, job.health, logger.info)
         writer = stack.enter_context(open_writer(folder, resume_step, run.loggers))
+        # These two read the previous config, which `_record_start` replaces.
         if message := resume.describe_lr_jump(run, start):
             logger.info(message)
-        # An island's stream starts at an offset, so its last batch is not masked.
-        total = None if run.island else job.total_sequences
-        offset = broadcast_from_process_0(
-            partial(resume.stream_offset, run, start, total)
-        )
-        epoch_metric = run_info.make_epoch_metric(run, tokens, offset)
-        offset += int(peers.data_offset * len(tokens.train)) // run.seq_len
-        if folder is not None:
-            provenance.write_provenance(run.out, job.inputs)
-        run_info.write_run_files(program, tokens, writer, start)
-        writer.add(loggers.open_loggers(run.loggers, folder))
-        batches, held_out = open_input_pipelines(program, tokens, start, offset, stack)
+        offset = _find_stream_offset(job, start)
+        epoch_metric = run_info.make_epoch_metric(run, job.tokens, offset)
+        _record_start(job, start, writer, folder)
+
+        batches, held_out = _open_inputs(job, start, offset, stack)
         stop_signals = stack.enter_context(catch_stop_signals())
         bar = stack.enter_context(progress_bar(start, run.steps))
-        lr_metric = run_info.make_lr_metric(run)
-        lr_metric(start + 1)  # compiles the schedule now, not between two steps
-        overlap_metrics = run_info.make_overlap_metrics(program)
-        timer = StepTimer(program, start, health.pause)
-        stores = job.checkpoints, job.snapshots, job.description
-        saved = restore.to_checkpoint(program, program.abstract)
-        schedule = _schedule_snapshots(run.checkpoint, saved)
-        checkpointer = Checkpointer(*stores, sdc, timer, writer.flush, schedule)
-
-        compiling = iter([log_while_busy("compiling and running the first evaluation")])
-
-        def next_batch(step: int) -> data.Batch:
-            health.step(step)
-            with timer("data"), health.section("input"):
-                return next(batches)
-
+        schedules = _make_schedule_metrics(program, start, epoch_metric)
+        timer = StepTimer(program, start, job.health.pause)
+        checkpointer = _make_checkpointer(job, sdc, timer, writer)
         run_step = StepRunner(program.step, start, timer, partial(profile_step, run))
-
-        def train_step(
-            step: int, state: State, batch: data.Batch
-        ) -> tuple[State, dict[str, jax.Array]]:
-            state, metrics = run_step(step, state, batch)
-            health.record_loss(metrics["loss"])
-            return state, metrics
-
-        def schedules(step: int) -> dict[str, float]:
-            return lr_metric(step) | epoch_metric(step) | overlap_metrics
-
-        step_metrics = StepMetrics(
-            program, start, writer, timer, bar, schedules, checkpointer.save
+        metrics = StepMetrics(
+            program, start, writer, timer, bar, schedules, save=checkpointer.save
         )
-        clock = peers if isinstance(peers, SharesClock) else None
-
-        def sync_peers(step: int, state: State, final: bool) -> tuple[int, State]:
-            with health.section("peers"):
-                state = peers.sync(step, state, writer.scalars, final)
-            if skipped := clock.current_step() - step if clock else 0:
-                step_metrics.skip(skipped, state)
-            return step + skipped, state
-
-        def evaluate(state: State) -> evaluator.EvalResult:
-            with timer("evaluation"), next(compiling, contextlib.nullcontext()):
-                return evaluator.evaluate(program, tokens, held_out(), state)
-
+        phases = _Phases(
+            job=job,
+            batches=batches,
+            held_out=held_out,
+            run_step=run_step,
+            timer=timer,
+            writer=writer,
+            metrics=metrics,
+        )
         yield Loop(
-            next_batch,
-            train_step,
-            step_metrics,
-            sdc,
-            sync_peers,
-            evaluate,
-            checkpointer,
-            stop_signals,
+            next_batch=phases.next_batch,
+            train_step=phases.train_step,
+            metrics=metrics,
+            sdc=sdc,
+            sync_peers=phases.sync_peers,
+            evaluate=phases.evaluate,
+            checkpointer=checkpointer,
+            stop_signals=stop_signals,
         )
+
+
+def _find_stream_offset(job: Job, start: int) -> int:
+    """Returns `resume.stream_offset` on every process."""
+    run = job.program.run
+    # An island's stream starts at an offset, so its last batch is not masked.
+    total = None if run.island else job.total_sequences
+    return broadcast_from_process_0(partial(resume.stream_offset, run, start, total))
+
+
+def _record_start(
+    job: Job, start: int, writer: Writer, folder: storage.AnyPath | None
+) -> None:
+    """Writes the run's files and opens its loggers; only process 0 has a `folder`."""
+    run = job.program.run
+    if folder is not None:
+        provenance.write_provenance(run.out, job.inputs)
+    run_info.write_run_files(job.program, job.tokens, writer, start)
+    writer.add(loggers.open_loggers(run.loggers, folder))
+
+
+def _open_inputs(
+    job: Job, start: int, offset: int, stack: contextlib.ExitStack
+) -> tuple[Iterator, Callable[[], Iterator]]:
+    """Opens the input pipelines, at this job's own offset among its peers."""
+    peer_tokens = int(job.peers.data_offset * len(job.tokens.train))
+    offset += peer_tokens // job.program.run.seq_len
+    return open_input_pipelines(job.program, job.tokens, start, offset, stack)
+
+
+def _make_schedule_metrics(
+    program: Program, start: int, epoch_metric: Callable[[int], dict[str, float]]
+) -> Callable[[int], dict[str, float]]:
+    """Returns a function from a step to the metrics that depend only on its number."""
+    lr_metric = run_info.make_lr_metric(program.run)
+    lr_metric(start + 1)  # compiles the schedule now, not between two steps
+    overlap_metrics = run_info.make_overlap_metrics(program)
+
+    def schedules(step: int) -> dict[str, float]:
+        return lr_metric(step) | epoch_metric(step) | overlap_metrics
+
+    return schedules
+
+
+def _make_checkpointer(
+    job: Job, sdc: ReplicaConsistencyCheck, timer: StepTimer, writer: Writer
+) -> Checkpointer:
+    program = job.program
+    abstract_checkpoint = restore.to_checkpoint(program, program.abstract)
+    return Checkpointer(
+        checkpoints=job.checkpoints,
+        snapshots=job.snapshots,
+        description=job.description,
+        sdc=sdc,
+        timer=timer,
+        # A resumed run must find the metrics of all steps up to its checkpoint.
+        before_commit=writer.flush,
+        schedule=_schedule_snapshots(program.run.checkpoint, abstract_checkpoint),
+    )
+
+
+@dataclasses.dataclass
+class _Phases:
+    """The phases of a step, each reported to the timer or the health monitor."""
+
+    job: Job
+    batches: Iterator
+    held_out: Callable[[], Iterator]
+    run_step: StepRunner
+    timer: StepTimer
+    writer: Writer
+    metrics: StepMetrics
+    has_evaluated: bool = False
+
+    def __post_init__(self) -> None:
+        # Checking against a protocol is too slow for every step.
+        peers = self.job.peers
+        self._clock = peers if isinstance(peers, SharesClock) else None
+
+    def next_batch(self, step: int) -> data.Batch:
+        self.job.health.step(step)
+        with self.timer("data"), self.job.health.section("input"):
+            return next(self.batches)
+
+    def train_step(
+        self, step: int, state: State, batch: data.Batch
+    ) -> tuple[State, dict[str, jax.Array]]:
+        state, metrics = self.run_step(step, state, batch)
+        self.job.health.record_loss(metrics["loss"])
+        return state, metrics
+
+    def sync_peers(self, step: int, state: State, final: bool) -> tuple[int, State]:
+        """Returns the state after any exchange, and its step: peers may be ahead."""
+        with self.job.health.section("peers"):
+            state = self.job.peers.sync(step, state, self.writer.scalars, final)
+        if self._clock is None:
+            return step, state
+        skipped = self._clock.current_step() - step
+        if skipped:
+            self.metrics.skip(skipped, state)
+        return step + skipped, state
+
+    def evaluate(self, state: State) -> evaluator.EvalResult:
+        notice: contextlib.AbstractContextManager = contextlib.nullcontext()
+        if not self.has_evaluated:
+            notice = log_while_busy("compiling and running the first evaluation")
+            self.has_evaluated = True
+        job = self.job
+        with self.timer("evaluation"), notice:
+            return evaluator.evaluate(job.program, job.tokens, self.held_out(), state)
