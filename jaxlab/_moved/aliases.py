@@ -194,8 +194,14 @@ def _alias_members(cls: Any, renames: Mapping[str, str]) -> None:
         is_bound = isinstance(member, (*_METHODS, property))
         setattr(cls, old, member if is_bound else _Forward(new))
 
+    # A class that also has renamed fields has a hook already, which must still run.
+    own_hook = vars(cls).get("__init_subclass__")
+
     def adopt_overrides(subclass: Any, **options: Any) -> None:
-        super(cls, subclass).__init_subclass__(**options)
+        if own_hook is None:
+            super(cls, subclass).__init_subclass__(**options)
+        else:
+            own_hook.__func__(subclass, **options)
         for old, new in renames.items():
             if old in vars(subclass) and new not in vars(subclass):
                 setattr(subclass, new, vars(subclass)[old])

@@ -196,6 +196,17 @@ def test_both_names_are_fields_of_a_users_subclass(options):
     check_both_names(Longer())
 
 
+def test_subclass_of_every_renamed_class_keeps_a_released_default():
+    for base in list_renamed_classes():
+        instance = make_instance(base)
+        for old, new in find_renames(base).items():
+            value = change(getattr(instance, new))
+            namespace = {"__annotations__": {old: type(value)}, old: value}
+            namespace["__post_init__"] = lambda self: None
+            cls = dataclasses.dataclass(frozen=True)(type("Mine", (base,), namespace))
+            assert getattr(make_instance(cls), new) == value, (base, old)
+
+
 def test_subclass_keeps_a_field_that_it_fixes():
     @dataclasses.dataclass(frozen=True)
     class Fixed(config.Run):
