@@ -110,36 +110,6 @@ def _identify(target: Any) -> dict[str, Any]:
         ) from None
 
 
-def flatten_config(
-    tree: Mapping[str, Any],
-    prefix: str = "",
-    *,
-    keep_none: bool = False,
-    keep_types: bool = False,
-) -> dict[str, Any]:
-    """Returns the values of a config's JSON by dotted name, in the config's order.
-
-    Args:
-        tree: the JSON, as from `to_json`.
-        prefix: the start of every name.
-        keep_none: whether to include the fields that are None.
-        keep_types: whether to include each dataclass's class name, as its `type`.
-    """
-    flat = {}
-    for name, value in tree.items():
-        if isinstance(value, dict):
-            flat |= flatten_config(
-                value, f"{prefix}{name}.", keep_none=keep_none, keep_types=keep_types
-            )
-            continue
-        if value is None and not keep_none:
-            continue
-        if name == "type" and not keep_types:
-            continue
-        flat[f"{prefix}{name}"] = value
-    return flat
-
-
 def read_json(path: Any) -> Any:
     """Parses a config file, which is on disk or in a bucket.
 

@@ -2095,7 +2095,7 @@ NAMES: dict[str, dict[str, str]] = {
     },
     "jaxlab.training.run_info": {
         "Stopwatch": "jaxlab.training.throughput:StepTimer",
-        "_flat": "jaxlab.config_json:flatten_config",
+        "_flat": "jaxlab.system.flatten:flatten_config",
         "rate_told": "make_lr_metric",
         "start_up": "format_banner",
         "versions": "collect_versions",

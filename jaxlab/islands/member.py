@@ -154,7 +154,7 @@ def _build_profile(
 
 def _flatten_config(name: str, value: Any) -> dict[str, Any]:
     """Returns the fields of a config's JSON by dotted name, without file names."""
-    # Unlike `config_json.flatten_config`, this keeps a field that is a plain dict as
+    # Unlike `system.flatten`, this keeps a field that is a plain dict as
     # one value. Peers of other jaxlab versions compare these names.
     if not (isinstance(value, dict) and "type" in value):
         return {name: value}

@@ -15,12 +15,12 @@ import jax
 import numpy as np
 
 from jaxlab import config, data, storage
-from jaxlab.config_json import flatten_config
 from jaxlab.core.model import compute_dtype, implements
 from jaxlab.core.state import device_bytes, parameter_count, with_frozen
 from jaxlab.data import Tokens
 from jaxlab.optimizers import HasLearningRate, SupportsSchedule, get_inner
 from jaxlab.parallel.slices import format_links
+from jaxlab.system.flatten import flatten_config
 from jaxlab.system.package import installed_versions
 from jaxlab.training import metrics
 from jaxlab.training.program import Program

@@ -16,13 +16,13 @@ from pathlib import Path
 from typing import Any
 
 from jaxlab._moved.fields import match_spelling
-from jaxlab.config_json import flatten_config
 from jaxlab.research.config_names import unlisted_configs
 from jaxlab.research.experimentation.arms import configs_by_name, resolve_arm
 from jaxlab.research.ideation import cost_estimate, question_check, question_rewriter
 from jaxlab.research.statistics import matched_budget
 from jaxlab.research.tool import Context, tool
 from jaxlab.research.types import Arm, NeedsHuman, ToolError, to_jsonable
+from jaxlab.system.flatten import flatten_config
 
 # Shown to the model, so hashed for strict replay.
 FORMS = """\

@@ -48,7 +48,6 @@ from typing import Any
 import numpy as np
 
 from jaxlab._moved.fields import match_spelling
-from jaxlab.config_json import flatten_config
 from jaxlab.research.experimentation import preregistration
 from jaxlab.research.patching import patch_report
 from jaxlab.research.statistics import analysis, attempts, history, hypothesis_tests
@@ -56,6 +55,7 @@ from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.tool import Context, Result, tool
 from jaxlab.research.types import Fact, Ref, ToolError
 from jaxlab.research.writeup import descriptions, scripts
+from jaxlab.system.flatten import flatten_config
 
 LEDGER = "facts/ledger.json"
 FORMAT = re.compile(r"\+?\.\d[feg%]|d|s|p")

@@ -19,9 +19,9 @@ from typing import Any, NoReturn
 import jax
 
 from jaxlab import config, storage
-from jaxlab.config_json import flatten_config
 from jaxlab.errors import UserError
 from jaxlab.system import coordination
+from jaxlab.system.flatten import flatten_config
 
 HOST_SPECIFIC = (
     *("distributed", "loggers", "profile", "checkpoint.snapshot_folder"),
