@@ -22,7 +22,6 @@ import sys
 from collections.abc import Callable
 from functools import partial
 from typing import Any
-from unittest import mock
 
 from benchmarks.common.report import print_report
 from benchmarks.overlap.calibrate import H100_COPY_ENGINES
@@ -34,9 +33,8 @@ from jaxlab.errors import UserError
 from jaxlab.overlap.tuning.xla_options import maxtext_options
 from jaxlab.system.flags import parse_options
 
-CUDNN_CHECK = "jax._src.cudnn.fused_attention_stablehlo.check_cudnn_version"
+H100_CAPABILITY = 9, 0
 COMPILE_ONLY = {
-    "xla_gpu_autotune_level": 0,
     "xla_backend_optimization_level": 0,
     "xla_gpu_disable_gpuasm_optimizations": True,
     "xla_llvm_disable_expensive_passes": True,
@@ -188,11 +186,11 @@ def predict_case(case: str, columns: tuple[str, ...]) -> dict[str, dict[str, Any
     import jax
 
     from jaxlab.overlap import compiler_options
+    from jaxlab.overlap._compat import absent_gpu_options, assume_cudnn
 
     row, programs = {}, {}
     for column in columns:
-        # Compiling calls to cuDNN needs only its version, so the library may be absent.
-        with mock.patch(CUDNN_CHECK, lambda: 91000):
+        with assume_cudnn(H100_CAPABILITY):
             step, avals, mesh = CASES[case](MODES[column])
             with jax.set_mesh(mesh):
                 lowered = step.lower(*avals)
@@ -205,7 +203,8 @@ def predict_case(case: str, columns: tuple[str, ...]) -> dict[str, dict[str, Any
         options = {} if column == "default" else maxtext_options("gpu")
         if MODES[column] != "off":
             options = compiler_options(GPU)
-        row[column] = summarize(lowered.compile(options | COMPILE_ONLY))
+        options = options | absent_gpu_options() | COMPILE_ONLY
+        row[column] = summarize(lowered.compile(options))
         print(case, column, json.dumps(row[column]), file=sys.stderr, flush=True)
     return row
 

@@ -13,18 +13,17 @@ import json
 import os
 import sys
 from typing import Any
-from unittest import mock
 
 from benchmarks.common.report import print_report
 from jaxlab import config
 from jaxlab.cli import run_main
 from jaxlab.commands import overlap as command
 from jaxlab.errors import UserError
+from jaxlab.overlap.analysis.aot import trace_for
 from jaxlab.system.flags import parse_options
 
 TARGETS = {8: ("cuda:h100:8", []), 64: ("cuda:h100:8x8", ["--grad-accum-steps", "1"])}
 """The compilation target and the config's flags, by number of GPUs."""
-CUDNN_CHECK = "jax._src.cudnn.fused_attention_stablehlo.check_cudnn_version"
 
 
 @dataclasses.dataclass(frozen=True)
@@ -89,8 +88,7 @@ def compile_step(gpus: int, options: str) -> dict[str, Any]:
         )
     if options == "maxtext":
         xla_options = maxtext_options("gpu")
-    # Compiling calls to cuDNN needs only its version, so the library may be absent.
-    with jax.set_mesh(mesh), mock.patch(CUDNN_CHECK, lambda: 91000):
+    with trace_for(mesh):
         avals = program.abstract, command.abstract_batch(program)
         compiled = aot_compile(step, avals, target, options=xla_options)
     case = {"gpus": gpus, "options": options}

@@ -209,7 +209,8 @@ def apply_vjp(vjp_fn: Any, cotangents: Sequence[Any]) -> list[Any]:
         if not constant:
             is_used.append(cotangent is not None)
     if not all(is_used):
-        jaxpr, _ = partial_eval.dce_jaxpr(jaxpr, is_used, instantiate=True)
+        pruned: Any = partial_eval.dce_jaxpr(jaxpr, is_used, instantiate=True)
+        jaxpr, _ = pruned
     backward = functools.partial(
         vjp_fn.fun.func, residual_spec, is_zero, jaxpr, out_avals
     )
@@ -282,18 +283,41 @@ def _summarize(traceback: Any) -> str:
     return source_info_util.summarize(info)
 
 
+_CUDNN_NEEDS_DEVICE = jax.__version_info__ >= (0, 11)
+"""Whether XLA fails on a call to cuDNN if the GPU is absent, as jax 0.12.1 does."""
+
+
 def assume_cudnn(capability: tuple[int, int]) -> contextlib.AbstractContextManager:
-    """Makes JAX trace attention for cuDNN 9.10 on such a GPU, instead of the host's."""
+    """Makes JAX trace attention for cuDNN 9.10 on such a GPU, instead of the host's.
+
+    Compile the result with `absent_gpu_options`.
+    """
     from unittest import mock
+
+    from jax._src.cudnn import fused_attention_stablehlo as attention
 
     def is_at_least(version: str) -> bool:
         return capability >= tuple(map(int, version.split(".")))
 
+    call_names = attention._custom_name_maps
+    if _CUDNN_NEEDS_DEVICE:
+        # XLA treats a name that it does not know as an opaque kernel, which has the
+        # same operands and results.
+        call_names = {kind: f"{name}$absent" for kind, name in call_names.items()}
     return mock.patch.multiple(
-        "jax._src.cudnn.fused_attention_stablehlo",
+        attention,
         check_cudnn_version=lambda: 91000,
         check_compute_capability=is_at_least,
+        _custom_name_maps=call_names,
     )
+
+
+def absent_gpu_options() -> dict[str, Any]:
+    """Returns the XLA options that compiling for a GPU needs without the device."""
+    options: dict[str, Any] = {"xla_gpu_autotune_level": 0}
+    if _CUDNN_NEEDS_DEVICE:
+        options["xla_gpu_mock_custom_calls"] = True  # see `assume_cudnn`
+    return options
 
 
 def load_libtpu() -> None:

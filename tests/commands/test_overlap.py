@@ -84,7 +84,8 @@ def test_train_step_is_fully_overlapped_on_gpu():
     remaining = text.split("ring, not overlapped:")[1]
     assert remaining.count("\n  exposed ") == total[1] - overlapped[1] <= 6
     assert "collective-permute" not in remaining
-    assert "embed_tokens" in remaining and "log_partition" in remaining
+    # XLA may combine the loss's two all-reduces, under the name of either.
+    assert "embed_tokens" in remaining and "<- cross_entropy" in remaining
 
 
 TINY = "configs/gpt_tiny.py"

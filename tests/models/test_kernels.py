@@ -12,6 +12,7 @@ from jax.sharding import NamedSharding, PartitionSpec
 from jaxlab.config import MeshShape
 from jaxlab.models import kernels
 from jaxlab.overlap import target_mesh
+from jaxlab.overlap._compat import absent_gpu_options, assume_cudnn
 from jaxlab.parallel import make_mesh
 from tests.support.cases import slow_after
 
@@ -116,11 +117,11 @@ def lower_gradient(
     ),
 )
 def test_h100_uses_cudnn_without_communication(cudnn, options, window):
-    cudnn(lambda: 91000)
-    lowered = lower_gradient(**options)
+    with assume_cudnn((9, 0)):
+        lowered = lower_gradient(**options)
     assert re.search(CUDNN_CALL, lowered.as_text())
-    text = lowered.compile({"xla_gpu_autotune_level": 0}).as_text()
-    calls = re.findall(r'custom_call_target="__cudnn\$fmha(\w+)"', text)
+    text = lowered.compile(absent_gpu_options()).as_text()
+    calls = re.findall(r'custom_call_target="__cudnn\$fmha(\w+)', text)
     bias = "ScaleBias" if "segments" in options else ""
     assert calls == [f"{bias}Softmax", f"{bias}SoftmaxBackward"]
     assert set(re.findall(r'"sliding_window_length": (\d+)', text)) == {str(window)}

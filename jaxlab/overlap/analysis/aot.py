@@ -14,7 +14,7 @@ import jax
 import numpy as np
 from jax.sharding import Mesh
 
-from jaxlab.overlap._compat import assume_cudnn, load_libtpu
+from jaxlab.overlap._compat import absent_gpu_options, assume_cudnn, load_libtpu
 from jaxlab.system.device_specs import read_compute_capability
 
 # NVIDIA H100 SXM5 80 GB, from NVIDIA's data sheet and the limits of compute capability
@@ -211,6 +211,6 @@ def aot_compile(
     """
     options = dict(compiler_options(target) if options is None else options)
     if target.startswith("cuda"):
-        options.setdefault("xla_gpu_autotune_level", 0)
+        options = absent_gpu_options() | options
     jitted = fn if hasattr(fn, "lower") else jax.jit(fn)
     return jitted.lower(*avals).compile(compiler_options=options or None)
