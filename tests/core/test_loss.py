@@ -3,6 +3,7 @@
 import dataclasses
 import re
 from functools import partial
+from unittest import mock
 
 import jax
 import jax.numpy as jnp
@@ -217,15 +218,24 @@ def test_chunking_works_inside_independent_replicas(small_chunks):
         jax.tree.map(close, replica, jax.jit(objective(UNCHUNKED, 0.1))(local, half))
 
 
+def compute_in_float64(sizes, params, batch):
+    """Returns the GPT's unchunked sums and gradient, computed in float64.
+
+    Only the tables of rotary angles keep their float32 values.
+    """
+    sizes = dataclasses.replace(sizes)
+    object.__setattr__(sizes, "dtype", "float64")  # which the config rejects
+    params = jax.tree.map(lambda x: np.asarray(x, np.float64), params)
+    # The model casts to `jnp.float32` wherever it needs more than the compute dtype.
+    with jax.enable_x64(True), mock.patch.object(jnp, "float32", jnp.float64):
+        model = sizes.build(64)._replace(features=None, logits=None)
+        program = jax.jit(objective(model, 0.01, count_correct=True))
+        return jax.device_get(program(params, batch))
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("tied", "dtype"),
-    [(True, "float32"), (False, "bfloat16")]
-    + [
-        pytest.param(*case, marks=pytest.mark.slow)
-        for case in [(False, "float32"), (True, "bfloat16")]
-    ],
-)
+@pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
+@pytest.mark.parametrize("tied", [True, False])
 def test_gpt_has_the_same_chunked_loss(monkeypatch, tied, dtype):
     sizes = config.GPT(
         layers=1, width=16, heads=2, mlp=32, vocab=64, tied=tied, dtype=dtype
@@ -247,6 +257,21 @@ def test_gpt_has_the_same_chunked_loss(monkeypatch, tied, dtype):
     monkeypatch.setattr(chunked_loss, "CPU_UNCHUNKED_BYTES", 0)
     monkeypatch.setattr(chunked_loss, "CHUNK_BYTES", 64 * 4 * 2 * 5)
     actual = jax.jit(objective(model, 0.01, count_correct=True))(params, batch)
-    tolerance = 1e-5 if dtype == "float32" else 2e-2
-    close = partial(np.testing.assert_allclose, rtol=tolerance, atol=tolerance)
-    jax.tree.map(close, actual, results[0])
+
+    def check_error(chunked, unchunked, exact):
+        """Checks that chunks are as exact as the unchunked loss.
+
+        Rounding errors scale with a leaf's largest value, also in its small elements.
+        In float32, both sides err by up to 6 units of that value's precision.
+        """
+        unit = jnp.finfo(dtype).eps.astype(np.float64) * np.abs(exact).max()
+        unchunked_error = np.abs(np.asarray(unchunked, np.float64) - exact).max()
+        chunked_error = np.abs(np.asarray(chunked, np.float64) - exact).max()
+        assert unchunked_error <= 16 * unit
+        assert chunked_error <= unchunked_error + 2 * unit
+
+    exact = compute_in_float64(sizes, params, batch)
+    jax.tree.map(check_error, actual, results[0], exact)
+    if dtype == "bfloat16":
+        close = partial(np.testing.assert_allclose, rtol=2e-2, atol=2e-2)
+        jax.tree.map(close, actual, results[0])
