@@ -19,6 +19,7 @@ from jaxlab.research import pdf
 from jaxlab.research.experimentation import preregistration
 from jaxlab.research.literature import library
 from jaxlab.research.statistics import history
+from jaxlab.research.storage.journal import read_journal
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.tool import Context, Result, tool
 from jaxlab.research.types import ToolError
@@ -37,6 +38,7 @@ RULE_BASED_FOOTER = (
 LLM_FOOTER = (
     "Written by a language model's agents; every number is recomputed from its runs."
 )
+_NO_TEX = "no TeX here"
 
 
 def lint_manuscript(workspace: Workspace) -> list[str]:
@@ -105,6 +107,8 @@ def compile_latex(workspace: Workspace) -> tuple[bytes, list[str]]:
         shutil.copytree(workspace.root / "figures", Path(name) / "figures")
         env = {"PATH": os.environ.get("PATH", ""), "HOME": name}
         env |= {"openin_any": "r", "openout_any": "p"}
+        # The PDF's hash reaches the model, so a date in it would break strict replay.
+        env["SOURCE_DATE_EPOCH"] = "0"
         tex = ["pdflatex", "-interaction=nonstopmode", "-halt-on-error"]
         tex += ["-no-shell-escape", "main.tex"]
         steps = [tex, ["bibtex", "main"], tex, tex]
@@ -246,8 +250,8 @@ def compile_paper(context: Context) -> Result:
         "facts": sum(n.kind == "fact" for n in numbers),
     }
     refs.append(workspace.write_json(BUILD_INFO_PATH, build))
-    value = build | {"latex": "no TeX here", "filled": pdf.page_fill(pdf_bytes)}
-    if shutil.which("pdflatex"):
+    value = build | {"latex": _NO_TEX, "filled": pdf.page_fill(pdf_bytes)}
+    if shutil.which("pdflatex") and not _was_recorded_without_tex(context):
         value["latex"] = "compiled"
         try:
             body, _ = compile_latex(workspace)
@@ -255,6 +259,18 @@ def compile_paper(context: Context) -> Result:
         except (ToolError, subprocess.TimeoutExpired) as error:
             value["latex"] = f"failed: {error}"
     return Result(value, tuple(refs))
+
+
+def _was_recorded_without_tex(context: Context) -> bool:
+    """Returns whether this replays a study whose model was told that TeX is absent."""
+    if "recorded" not in context.options:
+        return False
+    for event in read_journal(Path(context.options["recorded"], "journal.jsonl")):
+        if event.kind == "tool_end" and event.data["tool"] == "compile_paper":
+            result = event.data.get("result")
+            if isinstance(result, dict) and result.get("latex") == _NO_TEX:
+                return True
+    return False
 
 
 def tool_versions() -> dict[str, str]:
