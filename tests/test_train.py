@@ -44,6 +44,7 @@ from tests.support.runs import (
     tiny,
     without_gloo_lines,
 )
+from tests.support.waiting import wait_until
 
 equal = chex.assert_trees_all_equal
 
@@ -367,14 +368,11 @@ def test_two_processes_give_the_same_curve(reference, tmp_path):
     assert len(list(Path(pair.out).glob("events.*"))) == 1
 
 
-def wait_for_step(run, step, seconds=120):
+def wait_for_step(run, step):
     """Waits until a started run has logged a step."""
-    path, end = Path(run.out) / "metrics.jsonl", time.monotonic() + seconds
-    while time.monotonic() < end:
-        if path.exists() and f'"step": {step}' in path.read_text():
-            return
-        time.sleep(0.01)
-    raise AssertionError(f"{path} did not reach step {step}")
+    path = Path(run.out) / "metrics.jsonl"
+    wait_until(path.exists, interval=0.01)
+    wait_until(lambda: f'"step": {step}' in path.read_text(), interval=0.01)
 
 
 @pytest.fixture(scope="module")

@@ -4,7 +4,6 @@ import dataclasses
 import json
 import shutil
 import signal
-import time
 from collections import Counter
 from functools import partial
 from pathlib import Path
@@ -29,6 +28,7 @@ from tests.support.runs import (
     tiny,
     without_gloo_lines,
 )
+from tests.support.waiting import wait_until
 
 
 @given(st.lists(st.integers(0, 4), min_size=1, max_size=24))
@@ -252,9 +252,8 @@ def test_run_resumes_after_losing_a_host_and_its_disk(tmp_path):
     run = tiny(tmp_path, steps=120, checkpoint=snapshots, evaluate=Evaluate(every=0),
                mesh=MeshShape(fsdp=2))  # fmt: skip
     pair = launch_pair(run, devices=1)
-    disks, deadline = "disk*/*/*.snapshot", time.monotonic() + 120
-    while len(list(tmp_path.glob(disks))) < 4 and time.monotonic() < deadline:
-        time.sleep(0.005)
+    disks = "disk*/*/*.snapshot"
+    wait_until(lambda: len([*tmp_path.glob(disks)]) >= 4, running=pair, interval=0.005)
     for process in pair:
         process.send_signal(signal.SIGKILL)
     assert [finish(p)[0] for p in pair] == [-signal.SIGKILL] * 2

@@ -5,7 +5,6 @@ import json
 import os
 import signal
 import tempfile
-import time
 from pathlib import Path
 
 import jax
@@ -46,6 +45,7 @@ from tests.support.runs import (
     tiny,
     without_gloo_lines,
 )
+from tests.support.waiting import wait_until
 
 MODEL = {"model": {"layers": 4}}
 
@@ -365,9 +365,10 @@ def test_killed_run_resumes_from_snapshot_with_identical_weights(tmp_path):
     every = Checkpoint(every=0, snapshot_seconds=0.05)
     run = tiny(tmp_path, steps=100, checkpoint=every, evaluate=Evaluate(every=0))
     process = launch(run, devices=jax.device_count())
-    folder, deadline = Path(run.out) / "checkpoints/snapshots", time.monotonic() + 120
-    while not any(folder.glob("*.snapshot")) and time.monotonic() < deadline:
-        time.sleep(0.005)
+    folder = Path(run.out) / "checkpoints/snapshots"
+    wait_until(
+        lambda: any(folder.glob("*.snapshot")), running=[process], interval=0.005
+    )
     process.send_signal(signal.SIGKILL)
     assert finish(process)[0] == -signal.SIGKILL
     saved = max(int(p.name.split("-")[0]) for p in folder.glob("*.snapshot"))

@@ -6,7 +6,6 @@ import os
 import subprocess
 import sys
 import threading
-import time
 from pathlib import Path
 
 import numpy as np
@@ -30,6 +29,7 @@ from jaxlab.data.token_files import job
 from jaxlab.errors import ConfigError, UserError
 from tests.data.support.corpora import read_corpus
 from tests.support import ROOT
+from tests.support.waiting import wait_until
 
 quick = settings(max_examples=20)
 
@@ -568,10 +568,7 @@ def test_prefetch_yields_steps_in_order_and_stops_threads(threads):
         for step, batch in enumerate(itertools.islice(batches, 30), 1000):
             assert batches_equal(batch, dataset[step])
         assert len(prefetch_threads()) <= threads
-    deadline = time.monotonic() + 10
-    while prefetch_threads() and time.monotonic() < deadline:
-        time.sleep(0.01)
-    assert not prefetch_threads()
+    wait_until(lambda: not prefetch_threads())
 
 
 def test_prefetch_ends_with_the_dataset():

@@ -22,6 +22,7 @@ from jaxlab.islands.transport import chunking, messages, relay
 from jaxlab.islands.transport.connect import connect_peers, load_group_keys
 from jaxlab.system import channel
 from tests.support.redis_server import server
+from tests.support.waiting import PATIENCE_S, wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -52,12 +53,6 @@ def join(tmp_path):
     yield connect_island
     with ThreadPoolExecutor() as pool:
         list(pool.map(lambda island: island.leave(), joined))
-
-
-def wait_until(condition):
-    """Polls until `condition()` holds."""
-    while not condition():
-        time.sleep(0.05)
 
 
 def run_concurrently(*calls):
@@ -207,7 +202,7 @@ def running_relay(where, address="127.0.0.1:0"):
     with ThreadPoolExecutor() as pool:
         running = pool.submit(relay.run_relay, keys, bound.put, stop.is_set)
         try:
-            yield bound.get(timeout=30).removeprefix("tcp://")
+            yield bound.get(timeout=PATIENCE_S).removeprefix("tcp://")
         finally:
             stop.set()
             running.result()

@@ -3,7 +3,6 @@
 import itertools
 import random
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 
 import jax.numpy as jnp
@@ -19,6 +18,7 @@ from jaxlab.islands.membership.profiles import Profile
 from jaxlab.islands.peers import FINISHED, SERVING, TRAINING, WAITING
 from jaxlab.islands.transport import ending
 from tests.islands.support.in_memory import InMemoryGroup, InMemoryPeers
+from tests.support.waiting import wait_until
 
 PLAIN = dict(inner_steps=4, delay=0, wire="float32", outer_lr=1.0, momentum=0.0)
 """An exchange that blocks, and replaces the weights by the pair's mean."""
@@ -152,13 +152,6 @@ def test_finisher_waits_only_for_peers_that_answer():
         assert not outbox
     assert ending.list_stages(a, "bc", now) == {"b": TRAINING}
     assert ending.list_stages(b, "a", now) == {"a": FINISHED}
-
-
-def wait_until(condition):
-    deadline = time.monotonic() + 120
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
 
 
 @pytest.mark.slow

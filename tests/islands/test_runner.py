@@ -15,6 +15,7 @@ from jaxlab.islands.peers import Peers
 from jaxlab.islands.runner import ExchangeSpec, Runner
 from jaxlab.optim import islands
 from tests.islands.support.in_memory import InMemoryGroup, InMemoryPeers
+from tests.support.waiting import PATIENCE_S
 
 ALPHA, BETA = 0.5, 0.7
 
@@ -71,7 +72,7 @@ def run_concurrently(*trainings):
     for thread in threads:
         thread.start()
     for thread in threads:
-        thread.join(60)
+        thread.join(PATIENCE_S)
     return results
 
 
@@ -102,11 +103,14 @@ def test_exchanges_preserve_the_weighted_mean(fragments, delay):
 
 
 @pytest.mark.parametrize("delay", [0, 2])
-def test_island_without_peers_steps_alone_without_blocking(delay):
+def test_island_without_peers_steps_alone_without_blocking(monkeypatch, delay):
+    searches = []
+    monkeypatch.setattr(InMemoryPeers, "swap", lambda *args: searches.append(args))
     state, stats = train(InMemoryGroup(), "a", 0.0, 16, make_spec(delay=delay))
     assert stats.rounds == stats.alone == (4 if delay == 0 else 3)
     np.testing.assert_allclose(resting_point(state), 16 * BETA / (1 - ALPHA), rtol=1e-5)
-    assert stats.distance is None and stats.waited < 5
+    assert stats.distance is None
+    assert not searches  # each would wait for a partner
 
 
 def test_other_threads_read_the_state_between_steps():
@@ -119,7 +123,7 @@ def test_other_threads_read_the_state_between_steps():
         return float(runner.between_steps(lambda state: state[0]["a"][0, 0]))
 
     def step():
-        asked.wait(10)
+        asked.wait(PATIENCE_S)
         number = 0
         while not answered.wait(1e-3) and number < 60_000:
             number += 1

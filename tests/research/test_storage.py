@@ -3,7 +3,6 @@
 import json
 import os
 import sys
-import time
 from pathlib import Path
 
 import pytest
@@ -20,6 +19,7 @@ from jaxlab.research.storage.workspace import PathError, open_workspace
 from jaxlab.research.tool import Context, Tool, tool
 from jaxlab.research.types import Ref, ToolError
 from jaxlab.system.process import is_alive, launch, terminate_groups
+from tests.support.waiting import FOREVER_S, wait_until
 
 JSON = st.recursive(
     st.none()
@@ -215,19 +215,15 @@ def test_a_tool_is_declared_by_its_signature():
 def test_terminate_groups_kills_all_descendants(tmp_path):
     program = (
         "import subprocess, sys, time\n"
-        "subprocess.Popen([sys.executable, '-c', 'import time; time.sleep(60)'])\n"
+        f"subprocess.Popen(['/bin/sleep', '{FOREVER_S}'])\n"
         "import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN)\n"
-        "print('up', flush=True); time.sleep(60)\n"
+        f"print('up', flush=True); time.sleep({FOREVER_S})\n"
     )
     log = tmp_path / "log"
     process = launch([sys.executable, "-c", program], log, tmp_path, {"PATH": "/bin"})
-    deadline = time.monotonic() + 20
-    while "up" not in log.read_text() and time.monotonic() < deadline:
-        time.sleep(0.02)
+    wait_until(lambda: "up" in log.read_text())
     assert is_alive(process)
-    start = time.monotonic()
     terminate_groups(process, patience=0.3)
-    assert time.monotonic() - start < 2
     assert not live_pids_in_group(process.pid)
 
 

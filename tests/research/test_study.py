@@ -5,7 +5,6 @@ import os
 import signal
 import sys
 import threading
-import time
 from pathlib import Path
 
 import pytest
@@ -26,6 +25,7 @@ from tests.research.support.runs import (
 )
 from tests.support.cases import slow_after
 from tests.support.fork_server import start_forked
+from tests.support.waiting import wait_until
 
 
 def facts_of(folder):
@@ -134,12 +134,8 @@ def test_a_message_adds_an_arm(tmp_path):
 
     thread = threading.Thread(target=work)
     thread.start()
-    deadline = time.monotonic() + 120
-    while time.monotonic() < deadline:
-        journal = tmp_path / "ws/journal.jsonl"
-        if journal.exists() and len(started_runs(tmp_path / "ws")) > 3:
-            break
-        time.sleep(0.1)
+    wait_until((tmp_path / "ws/journal.jsonl").exists)
+    wait_until(lambda: len(started_runs(tmp_path / "ws")) > 3, interval=0.1)
     id = say(tmp_path / "ws", "also try level=1.8")
     thread.join(300)
     assert result["ending"].code == 0, result

@@ -81,7 +81,7 @@ def roll_out_on_host(run, server, params):
     with messages.listen(spec.keys) as channel:
         requests = [rollout_request(i, "task", 2 * STEPS) for i in range(EPISODES)]
         coordinator, slot = Serving(channel, requests), EnvSlot(spec, 0)
-        coordinator.run(lambda received: len(received) == EPISODES, 600.0)
+        coordinator.run(lambda received: len(received) == EPISODES)
         slot.abandoned.set()
         slot.thread.join()
     return [decode(body["blob"]) for _, body in coordinator.received]

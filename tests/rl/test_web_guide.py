@@ -7,7 +7,6 @@ import os
 import re
 import subprocess
 import sys
-import time
 import urllib.request
 
 import pytest
@@ -18,6 +17,7 @@ from jaxlab.rl.envs.web import cdp
 from tests.rl.support.requirements import needs_browser
 from tests.support import ROOT
 from tests.support.markdown import blocks
+from tests.support.waiting import wait_until
 
 EXAMPLE, TIMEOUT_S = ROOT / "examples/django_admin", 400.0
 SHORT_RUN = """--dashboard-port 0 --policy.text-encoder None --envs.tasks delete
@@ -65,11 +65,7 @@ def test_check_train_watch_and_evaluate(check, tmp_path):
     assert "expert gets 1.00 in 4" in check("--tasks", "email", "--max-steps", "4")
 
     def wait_for(condition):
-        deadline = time.monotonic() + TIMEOUT_S
-        while not (result := condition()):
-            assert run.poll() is None and time.monotonic() < deadline, log.read_text()
-            time.sleep(0.2)
-        return result
+        return wait_until(condition, running=[run], explain=log.read_text, interval=0.2)
 
     log = tmp_path / "log"
     command = [sys.executable, "-m", "jaxlab", "train", EXAMPLE / "train_admin.py"]

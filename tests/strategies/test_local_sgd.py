@@ -4,7 +4,6 @@ import dataclasses
 import json
 import math
 import signal
-import time
 
 import jax
 import jax.numpy as jnp
@@ -25,6 +24,7 @@ from jaxlab.training import trained
 from jaxlab.training.program import build_program
 from tests.support import runs
 from tests.support.cases import slow_after
+from tests.support.waiting import wait_until
 
 
 def noloco_config(**fields):
@@ -257,11 +257,8 @@ def test_run_killed_mid_round_resumes_bit_equal(tmp_path, pairing):
         uninterrupted, out=str(tmp_path / "cut"), checkpoint=config.Checkpoint(every=37)
     )
     process = runs.launch(killed, devices=8)
-    deadline = time.monotonic() + 120
     manifest = tmp_path / "cut/checkpoints/37/manifest.json"
-    while not manifest.exists() and time.monotonic() < deadline:
-        assert process.poll() is None, process.communicate()
-        time.sleep(0.01)
+    wait_until(manifest.exists, running=[process], interval=0.01)
     process.send_signal(signal.SIGKILL)
     process.communicate()
     lines = []

@@ -5,7 +5,8 @@ import json
 import os
 import shutil
 import subprocess
-import time
+
+from tests.support.waiting import PATIENCE_S, wait_until
 
 CHROMIUM = os.environ.get("CHROMIUM") or shutil.which("chromium")
 
@@ -60,17 +61,14 @@ class Tab:
         result = self.call("Runtime.evaluate", expression=expression, awaitPromise=True)
         return result["result"].get("value")
 
-    def wait_for(self, expression, seconds=60):
-        deadline = time.monotonic() + seconds
-        while not (value := self.get(expression)):
-            assert time.monotonic() < deadline, (
-                expression,
-                self.get("document.body.innerText"),
-            )
-            time.sleep(0.1)
-        return value
+    def wait_for(self, expression):
+        return wait_until(
+            lambda: self.get(expression),
+            explain=lambda: (expression, self.get("document.body.innerText")),
+            interval=0.1,
+        )
 
     def close(self):
         os.close(self._write)
-        self._browser.wait(20)
+        self._browser.wait(PATIENCE_S)
         os.close(self._read)

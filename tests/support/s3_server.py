@@ -10,12 +10,13 @@ import os
 import socket
 import subprocess
 import tempfile
-import time
 import uuid
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+
+from tests.support.waiting import wait_until
 
 BUCKET = "runs"
 
@@ -99,14 +100,20 @@ class Server:
             client_options={"allow_http": True},
             retry_config={"max_retries": 0, "retry_timeout": datetime.timedelta(0)},
         )
-        deadline = time.monotonic() + 180
-        while self.process.poll() is None and time.monotonic() < deadline:
+
+        def is_ready() -> bool:
             with contextlib.suppress(obstore.exceptions.BaseError, FileNotFoundError):
                 client.put("ready", b"ready")  # the first one creates the bucket
                 client.get("ready").bytes()
-                return
-            time.sleep(0.1)
-        raise RuntimeError((self.folder / "log").read_text()[-3000:])
+                return True
+            return False
+
+        wait_until(
+            is_ready,
+            running=[self.process],
+            explain=lambda: (self.folder / "log").read_text()[-3000:],
+            interval=0.1,
+        )
 
 
 @contextlib.contextmanager

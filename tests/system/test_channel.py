@@ -10,6 +10,7 @@ import zmq
 
 from jaxlab.errors import UserError
 from jaxlab.system import channel
+from tests.support.waiting import PATIENCE_S
 
 
 @pytest.fixture
@@ -124,5 +125,5 @@ def test_close_does_not_wait_for_undelivered_messages(keys):
 
     thread = threading.Thread(target=talk, daemon=True)
     thread.start()
-    thread.join(30)
+    thread.join(PATIENCE_S)
     assert not thread.is_alive()

@@ -7,7 +7,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import hypothesis.strategies as st
@@ -30,6 +29,7 @@ from tests.health.support.hardware import (
     library,
     write_files,
 )
+from tests.support.waiting import FOREVER_S, wait_until
 
 __all__ = ["library"]  # a fixture
 
@@ -109,18 +109,14 @@ def test_kernel_log_yields_only_new_messages(tmp_path):
 
 
 def test_kernel_log_falls_back_to_the_journal(tmp_path):
-    program = f"import time; print('a line', flush=True); time.sleep({3600})"
+    program = f"import time; print('a line', flush=True); time.sleep({FOREVER_S})"
     log = KernelLog(tmp_path / "none", [sys.executable, "-c", program])
-    deadline = time.monotonic() + 60
-    lines = []
-    while not lines and time.monotonic() < deadline:
-        lines = list(log.lines())
+    lines = wait_until(lambda: list(log.lines()))
     assert lines == ["a line"] and not log.read_error
     log.close()
     # If the journal is unreadable too, the reason is reported once.
     silent = KernelLog(tmp_path / "none", [sys.executable, "-c", ""])
-    while not silent.read_error and time.monotonic() < deadline:
-        time.sleep(0.01)
+    wait_until(lambda: silent.read_error)
     listener = Listener(silent, GpuMonitor("no such library"), tmp_path, Clock())
     kinds = [event.kind for _ in range(3) for event in listener.poll([], True)]
     assert kinds == ["unread"]
@@ -207,10 +203,13 @@ def test_node_name_comes_from_the_scheduler(monkeypatch):
 
 def poll_until(listener, done):
     """Polls the listener until `done(events)`; returns the events."""
-    collected, deadline = [], time.monotonic() + 60
-    while not done(collected) and time.monotonic() < deadline:
-        collected += listener.poll([os.getpid()])
-        time.sleep(0.01)
+    collected = []
+
+    def poll():
+        collected.extend(listener.poll([os.getpid()]))
+        return done(collected)
+
+    wait_until(poll, explain=lambda: collected)
     return collected
 
 

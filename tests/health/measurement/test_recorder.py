@@ -30,6 +30,7 @@ from jaxlab.health.types import Phase, RankSample, align
 from jaxlab.system.process import read_state
 from tests.health.support.signals import pause_process
 from tests.support import ROOT
+from tests.support.waiting import PATIENCE_S, wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -53,14 +54,6 @@ def clock():
 def recorder(tmp_path, clock):
     with Recorder(tmp_path / "board", 3, clock=clock) as instance:
         yield instance
-
-
-def wait_until(condition, seconds=30.0):
-    """Polls until a condition holds, and fails on a timeout."""
-    end = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < end, "timed out"
-        time.sleep(0.01)
 
 
 # ---------------------------------------------------------------- status files
@@ -567,7 +560,7 @@ def test_enter_and_exit_are_recorded_asynchronously(tmp_path):
 
     def through(name, x):
         def wait(x):
-            assert gates[name].wait(30)
+            assert gates[name].wait(PATIENCE_S)
             return np.asarray(x)
 
         return io_callback(wait, scalar, x)
@@ -595,7 +588,7 @@ def _stages(recorder, step, gates, x):
     yield read_status_file(recorder.path)
     gates["sync"].set()
     yield wait_for_samples(recorder, 1)
-    host.join(30)
+    host.join(PATIENCE_S)
 
 
 def test_outputs_that_cannot_be_awaited_are_rejected(tmp_path):
@@ -716,7 +709,9 @@ def test_late_device_waits_least(late):
 
     def sleep(device, x):
         if int(device) == late:
-            assert all(arrivals.acquire(timeout=30) for _ in range(mesh.size - 1))
+            assert all(
+                arrivals.acquire(timeout=PATIENCE_S) for _ in range(mesh.size - 1)
+            )
             time.sleep(0.05)
         else:
             arrivals.release()

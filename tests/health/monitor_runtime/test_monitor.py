@@ -15,6 +15,7 @@ from jaxlab.errors import UserError
 from jaxlab.health import Finding, monitor
 from jaxlab.health.detectors.step_times.step_log import read_times
 from jaxlab.health.protocol import STATUS_FILE_ENV, WARNED_FILE
+from tests.support.waiting import wait_until
 
 
 def run_spiking_loop(logdir):
@@ -148,9 +149,11 @@ def test_slow_device_is_named_in_one_process():
     mesh = Mesh(np.array(jax.devices()[:3]), ("d",))
     specs = dict(in_specs=P("d"), out_specs=P(), check_vma=False)
     train_step = jax.jit(jax.shard_map(local, mesh=mesh, **specs))
-    deadline = time.monotonic() + 60
     with monitor(profile="start") as health:
         step_fn = health.wrap(train_step)
-        while not any("device 1 has been" in str(x) for x in health.findings):
+
+        def step_and_check():
             float(step_fn(np.array([0, 0.2, 0], np.float32)))
-            assert time.monotonic() < deadline, health.findings
+            return any("device 1 has been" in str(x) for x in health.findings)
+
+        wait_until(step_and_check, explain=lambda: health.findings, interval=0)

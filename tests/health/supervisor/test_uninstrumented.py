@@ -5,7 +5,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 
 import numpy as np
 import pytest
@@ -29,6 +28,7 @@ from jaxlab.health.supervisor.uninstrumented import (
     update_locations,
 )
 from jaxlab.health.types import Diagnosis, Kind
+from tests.support.waiting import FOREVER_S, wait_until
 
 
 @pytest.mark.parametrize(
@@ -131,16 +131,11 @@ def test_initial_or_intermittent_starvation_gives_no_slowdown():
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 def test_stats_include_child_processes(tmp_path):
     busy = "import os, time\nos.fork()\nwhile time.process_time() < 0.2: pass\n"
-    command = [sys.executable, "-c", busy + "time.sleep(60)"]
+    command = [sys.executable, "-c", busy + f"time.sleep({FOREVER_S})"]
     log = tmp_path / "log"
     log.write_text("four")
     with subprocess.Popen(command, start_new_session=True) as process:
-        deadline = time.monotonic() + 60
-        while (
-            read_process_stats(process.pid, log).cpu_time < 0.4
-            and time.monotonic() < deadline
-        ):
-            time.sleep(0.05)
+        wait_until(lambda: read_process_stats(process.pid, log).cpu_time >= 0.4)
         seen = {}
         result = read_process_stats(process.pid, log, seen)
         os.killpg(process.pid, signal.SIGKILL)

@@ -7,7 +7,6 @@ import socket
 import subprocess
 import sys
 import threading
-import time
 
 import pytest
 
@@ -17,6 +16,7 @@ from jaxlab.health.supervisor.node import agent
 from jaxlab.health.supervisor.reporting.terminal import open_terminal
 from jaxlab.system import process_tree
 from tests.support import ROOT
+from tests.support.waiting import wait_until
 
 TIMEOUT_S = 300.0  # seconds; these waits take one or two on an idle machine
 SAVES = """
@@ -33,18 +33,10 @@ print("finished")
 """
 
 
-def wait_for(done):
-    end = time.monotonic() + TIMEOUT_S
-    while not (result := done()) and time.monotonic() < end:
-        time.sleep(0.05)
-    assert result
-    return result
-
-
 def wait_for_pids(folder):
     """Waits until both ranks have printed a line that ends in their pid."""
     logs = [folder / f"health/logs/g0-r{rank}.log" for rank in range(2)]
-    wait_for(lambda: all(x.exists() and x.read_text().endswith("\n") for x in logs))
+    wait_until(lambda: all(x.exists() and x.read_text().endswith("\n") for x in logs))
     return [int(x.read_text().split()[-1]) for x in logs]
 
 
@@ -90,8 +82,8 @@ def prefix(request, tmp_path):
 @pytest.mark.slow
 def test_sigterm_to_the_supervisor_lets_workers_save(supervised, tmp_path, prefix):
     log, process = supervised(SAVES, "--local", "2", prefix=prefix)
-    wait_for(lambda: "step 1" in log.read_text())
-    wait_for(lambda: "step 1" in (tmp_path / "health/logs/g0-r1.log").read_text())
+    wait_until(lambda: "step 1" in log.read_text())
+    wait_until(lambda: "step 1" in (tmp_path / "health/logs/g0-r1.log").read_text())
     process.send_signal(signal.SIGTERM)
     assert process.wait(TIMEOUT_S) == 130
     assert (tmp_path / "saved-0").exists() and (tmp_path / "saved-1").exists()
@@ -102,10 +94,10 @@ def test_sigterm_to_the_supervisor_lets_workers_save(supervised, tmp_path, prefi
 @pytest.mark.slow
 def test_job_restarts_after_sigterm_to_a_worker(supervised, tmp_path, prefix):
     log, process = supervised(SAVES, "--local", "1", prefix=prefix)
-    wait_for(lambda: "step 1" in log.read_text())
+    wait_until(lambda: "step 1" in log.read_text())
     pid = int(log.read_text().partition("step 1 ")[2].split()[0])
     os.kill(pid, signal.SIGTERM)
-    wait_for(lambda: log.read_text().count("step 1") == 2)
+    wait_until(lambda: log.read_text().count("step 1") == 2)
     assert "rank 0 was asked to stop" in log.read_text()
     (tmp_path / "enough").touch()
     assert process.wait(TIMEOUT_S) == 0
@@ -128,7 +120,7 @@ def test_watch_mode_never_restarts_and_returns_the_jobs_exit_code(supervised, tm
     log, process = supervised(program, "--local", "2", "--watch")
     pid = wait_for_pids(tmp_path)[1]
     os.kill(pid, signal.SIGSTOP)
-    wait_for(lambda: "FROZEN rank 1" in log.read_text())
+    wait_until(lambda: "FROZEN rank 1" in log.read_text())
     os.kill(pid, signal.SIGCONT)
     now = root_cause.request_dump(tmp_path / "health", TIMEOUT_S)
     assert "ranks 0-1: work (train.py:4)" in now
@@ -145,7 +137,7 @@ def test_drained_host_exits_nonzero_and_the_job_continues(supervised, tmp_path):
     (tmp_path / "hosts").write_text("a 127.0.0.1\nb 127.0.0.1\n")
     log, process = supervised(SAVES, "--hosts", "hosts", "--launch", "")
     keys = tmp_path / "health/agent.key"
-    wait_for(keys.exists)
+    wait_until(keys.exists)
     command = [sys.executable, ROOT / "scripts/supervise.py", "agent", "--keys", keys]
     command += ["--folder", tmp_path / "health", "--host"]
     with contextlib.ExitStack() as stack:
@@ -157,7 +149,7 @@ def test_drained_host_exits_nonzero_and_the_job_continues(supervised, tmp_path):
         wait_for_pids(tmp_path)
         b.send_signal(signal.SIGTERM)
         assert b.wait(TIMEOUT_S) == 1
-        wait_for(lambda: "generation 1: 1 process on a:0" in log.read_text())
+        wait_until(lambda: "generation 1: 1 process on a:0" in log.read_text())
         assert (tmp_path / "saved-0").exists() and (tmp_path / "saved-1").exists()
         (tmp_path / "enough").touch()
         assert (process.wait(TIMEOUT_S), a.wait(TIMEOUT_S)) == (0, 0)
@@ -202,10 +194,12 @@ def test_descendants_die_when_the_agent_is_killed(tmp_path):
     with subprocess.Popen(command, **pipes) as process:
         assert process.stdout and process.stdout.readline() == b"started\n"
         # Popen returns before the kernel has set up the child's environment.
-        marked = wait_for(lambda: process_tree.find_marked(agent._env_marker(tmp_path)))
+        marked = wait_until(
+            lambda: process_tree.find_marked(agent._env_marker(tmp_path))
+        )
         assert len(marked) == 1
         process.kill()
-    wait_for(lambda: not process_tree.find_marked(agent._env_marker(tmp_path)))
+    wait_until(lambda: not process_tree.find_marked(agent._env_marker(tmp_path)))
 
 
 def test_full_disk_does_not_crash_a_worker(tmp_path):

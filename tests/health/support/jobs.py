@@ -6,12 +6,12 @@ import os
 import signal
 import subprocess
 import sys
-import time
 
 import pytest
 
 from tests.support import ROOT
 from tests.support.runs import read_rows
+from tests.support.waiting import PATIENCE_S, wait_until
 
 WORKER = ROOT / "tests/multi/health/worker.py"
 TIMEOUT_S = 300.0  # seconds; these waits take one or two on an idle machine
@@ -63,13 +63,14 @@ class Job:
         return json.loads((self.health / "status.json").read_text())
 
     def wait(self, done, description):
-        until = time.monotonic() + TIMEOUT_S
-        while time.monotonic() < until:
+        def check():
+            # The job may not have written the file, row or field yet.
             with contextlib.suppress(FileNotFoundError, IndexError, KeyError):
-                if done():
-                    return
-            time.sleep(0.05)
-        raise AssertionError(f"no {description}: {self.events()}")
+                return done()
+
+        wait_until(
+            check, explain=lambda: f"no {description}: {self.events()}", interval=0.05
+        )
 
     def steps(self, generation):
         """Waits until a generation has done some steps; returns its workers' pids."""
@@ -97,7 +98,7 @@ class Job:
         if self.process.poll() is None:
             self.process.send_signal(signal.SIGTERM)
         try:
-            return self.process.wait(30)
+            return self.process.wait(PATIENCE_S)
         finally:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(self.process.pid, signal.SIGKILL)

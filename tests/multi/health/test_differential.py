@@ -6,7 +6,6 @@ The supervisor has its default options. Success, files and rank 0's output must 
 import re
 import subprocess
 import sys
-import time
 from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
 
@@ -15,6 +14,7 @@ import pytest
 from jaxlab.health.supervisor.node.agent import free_port
 from tests.health.support.jobs import TIMEOUT_S, environment
 from tests.support import ROOT
+from tests.support.waiting import wait_until
 
 PRELUDE = """
 import atexit, os, signal, subprocess, sys, threading, time
@@ -231,9 +231,9 @@ def run(program, folder, supervised):
         for process in processes:
             process.kill()
             process.wait()
-    output, until = logs[0].read_bytes(), time.monotonic() + 60
-    while not (folder / program.last_file).exists() and time.monotonic() < until:
-        time.sleep(0.05)
+    output = logs[0].read_bytes()
+    if program.last_file:
+        wait_until((folder / program.last_file).exists)
     return not any(codes), {p.name: p.read_text() for p in folder.iterdir()}, output
 
 

@@ -12,6 +12,7 @@ import time
 import pytest
 
 from tests.support import ROOT
+from tests.support.waiting import wait_until
 
 PROGRAMS = ROOT / "tests/health/support/programs"
 TIMEOUT_S = 150.0  # seconds; these waits take a few on an idle machine
@@ -84,13 +85,9 @@ class Job:
         return self.wait_for(check)
 
     def wait_for(self, check):
-        end = time.monotonic() + TIMEOUT_S
-        while time.monotonic() < end:
-            if result := check():
-                return result
-            assert self.process.poll() is None, self.output()[-3000:]
-            time.sleep(0.05)
-        raise AssertionError(self.output()[-3000:])
+        return wait_until(
+            check, running=[self.process], explain=lambda: self.output()[-3000:]
+        )
 
 
 @pytest.fixture

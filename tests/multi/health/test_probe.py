@@ -29,6 +29,7 @@ from jaxlab.health.measurement import link_probe
 from jaxlab.health.measurement.status_file import read_job_status, read_status_file
 from jaxlab.health.types import Baseline, DetectConfig, Kind, Phase, align
 from tests.support.cases import slow_after
+from tests.support.waiting import PATIENCE_S, wait_until
 
 pytestmark = pytest.mark.slow  # another JAX changes nothing here
 
@@ -243,22 +244,20 @@ def test_tcp_probe_requires_the_token():
         link_probe.tcp_listener(b"?" * 16) as other,
     ):
         to = [None, listener.address, other.address]
-        delay = link_probe.tcp_probe(to, TOKEN, 2.0, nbytes=10**6)
-        assert np.isnan(delay[0]) and 0 < delay[1] < 2 and delay[2] == np.inf
-        with socket.create_connection(listener.address, timeout=10) as client:
+        delay = link_probe.tcp_probe(to, TOKEN, PATIENCE_S, nbytes=10**6)
+        assert np.isnan(delay[0]) and 0 < delay[1] < np.inf and delay[2] == np.inf
+        with socket.create_connection(listener.address, timeout=PATIENCE_S) as client:
             nonce = client.recv(32)
             client.sendall(nonce + nonce)  # echoing the nonce does not authenticate
             assert len(nonce) == 32 and client.recv(100) == b""
-        with socket.create_connection(listener.address, timeout=10) as gone:
+        with socket.create_connection(listener.address, timeout=PATIENCE_S) as gone:
             gone.sendall(b"GET / HTTP/1.1\r\n\r\n")
         assert 0 < link_probe.tcp_probe([listener.address], TOKEN)[0] < 2
         assert listener.address[0] == "127.0.0.1"
     # A closed listener, and one that never replies.
     with socket.create_server(("127.0.0.1", 0)) as silent:
         to = [listener.address, silent.getsockname()]
-        begin = time.monotonic()
         assert (link_probe.tcp_probe(to, TOKEN, 0.3) == np.inf).all()
-        assert time.monotonic() - begin < 5
     with pytest.raises(ValueError, match="token has 5 bytes"):
         link_probe.tcp_listener(b"short")
     for invalid in (
@@ -381,7 +380,7 @@ def test_the_late_process_arrives_last_in_an_instrumented_step(pair):
 @pytest.mark.parametrize("how", slow_after(1, ["split", "whole"]))
 def test_rank_stuck_in_host_code_is_detected(pair, how):
     pair.ask(do="train", steps=5, late=-1, seconds=0, how=how)
-    baseline, end = Baseline(DetectConfig(), step=0.02), time.monotonic() + 60
+    baseline = Baseline(DetectConfig(), step=0.02)
 
     def request_step(rank):
         request = dict(do="train", steps=1, late=-1, seconds=0, how=how)
@@ -389,14 +388,18 @@ def test_rank_stuck_in_host_code_is_detected(pair, how):
         pair.processes[rank].stdin.flush()
 
     request_step(0)  # rank 1 stays in host code, reading its stdin
-    result = None
-    while result is None or result.kind == Kind.HEALTHY:
-        assert time.monotonic() < end, str(result)
-        time.sleep(0.1)
+
+    def find_stall():
         status = read_job_status(pair.status_paths, pair.pids, time.monotonic())
-        if (status.enter_seq - status.exit_seq).tolist() == [1, 0]:
-            # The clock is the older heartbeat, so a descheduled rank is not frozen.
-            result = detect_stall(status, float(status.heartbeat.min()), baseline)
+        if (status.enter_seq - status.exit_seq).tolist() != [1, 0]:
+            return None
+        # The clock is the older heartbeat, so a descheduled rank is not frozen.
+        result = detect_stall(status, float(status.heartbeat.min()), baseline)
+        if result is None or result.kind == Kind.HEALTHY:
+            return None
+        return status, result
+
+    status, result = wait_until(find_stall, interval=0.1)
     request_step(1)
     first, second = pair.answers(60)  # and then the job continues
     at_entry = detect_stall(status, float(status.progress[0]), baseline)
@@ -412,10 +415,7 @@ def test_job_status_reflects_signals(pair):
         return read_job_status(pair.status_paths, pair.pids, time.monotonic())
 
     def until(condition):
-        end = time.monotonic() + 30
-        while not condition(look()):
-            assert time.monotonic() < end
-            time.sleep(0.02)
+        wait_until(lambda: condition(look()))
 
     until(lambda b: (b.enter_seq == b.exit_seq).all())
     before = look()

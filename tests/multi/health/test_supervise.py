@@ -29,6 +29,7 @@ from tests.health.support.jobs import (
     root_causes,
 )
 from tests.support import ROOT
+from tests.support.waiting import wait_until
 
 __all__ = ["job"]  # a fixture
 
@@ -40,10 +41,7 @@ def is_alive(pid):
 
 
 def wait_for_exit(pids):
-    until = time.monotonic() + TIMEOUT_S
-    while time.monotonic() < until and any(map(is_alive, pids)):
-        time.sleep(0.05)
-    return not any(map(is_alive, pids))
+    return wait_until(lambda: not any(map(is_alive, pids)))
 
 
 @pytest.mark.slow
@@ -122,9 +120,7 @@ def test_unsupervised_job_hangs_on_a_stuck_rank(tmp_path):
     ]
     steps = tmp_path / "steps"
     try:
-        until = time.monotonic() + TIMEOUT_S
-        while not steps.exists() and time.monotonic() < until:
-            time.sleep(0.1)
+        wait_until(steps.exists, running=workers)
         (tmp_path / "stuck-1").touch()
         time.sleep(1)
         size = steps.stat().st_size
@@ -221,17 +217,9 @@ def small_trainer(folder):
     return command + f"{sizes} {numbers} --checkpoint.every 10000".split()
 
 
-def throttle_rank_one(supervised, patience=90.0):
+def throttle_rank_one(supervised):
     """Pauses rank 1 most of the time; returns the ranks of each located diagnosis."""
-
-    def until(done):
-        end = time.monotonic() + patience
-        while time.monotonic() < end and not done():
-            time.sleep(0.05)
-        return done()
-
-    if not until(lambda: supervised.events("learned") or supervised.events("restart")):
-        return None
+    wait_until(lambda: supervised.events("learned") or supervised.events("restart"))
     pids = [row["pid"] for row in supervised.status()["ranks"]]
     ended = threading.Event()
 
@@ -245,7 +233,7 @@ def throttle_rank_one(supervised, patience=90.0):
     thread = threading.Thread(target=throttle)
     thread.start()
     try:
-        until(lambda: supervised.events("restart"))
+        wait_until(lambda: supervised.events("restart"), explain=supervised.events)
     finally:
         ended.set()
         thread.join()

@@ -7,7 +7,6 @@ import shutil
 import signal
 import subprocess
 import sys
-import time
 
 import jax
 import numpy as np
@@ -17,6 +16,7 @@ from jaxlab import config
 from jaxlab.train import train
 from jaxlab.training import load_trained
 from tests.support.runs import ROOT, losses, metrics, tiny, xla_flags
+from tests.support.waiting import wait_until
 
 CONFIG = """
 import dataclasses
@@ -66,12 +66,8 @@ def count_exchanges(folder, name, after=0):
 
 
 def wait_for(condition, *processes):
-    """Polls until `condition()` holds, checking that the processes keep running."""
-    deadline = time.monotonic() + 300
-    while not condition():
-        assert time.monotonic() < deadline
-        assert [p.poll() for p in processes] == [None] * len(processes)
-        time.sleep(0.2)
+    """Polls seldom, since a condition reads the islands' whole metrics."""
+    wait_until(condition, running=processes, interval=0.2)
 
 
 @pytest.mark.slow

@@ -17,6 +17,7 @@ import pytest
 from jaxlab.system import ray_cluster
 from tests.parallel.support.clusters import environment
 from tests.support.cases import slow_after
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.requires("ray")]
 
@@ -39,10 +40,11 @@ def head():
             command, env=env, stdout=log, stderr=log, start_new_session=True
         )
     try:
-        deadline = time.monotonic() + 120
-        while not [*Path(folder).rglob("ray_current_cluster")]:  # written once it is up
-            assert time.monotonic() < deadline, (Path(folder) / "log").read_text()
-            time.sleep(0.2)
+        wait_until(
+            lambda: any(Path(folder).rglob("ray_current_cluster")),  # once it is up
+            explain=(Path(folder) / "log").read_text,
+            interval=0.2,
+        )
         yield env, f"127.0.0.1:{port}", f"ray://127.0.0.1:{client}"
     finally:
         process.send_signal(signal.SIGTERM)

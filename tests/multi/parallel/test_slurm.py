@@ -10,7 +10,6 @@ import signal
 import socket
 import subprocess
 import sys
-import time
 
 import pytest
 
@@ -20,6 +19,7 @@ from tests.parallel.support.clusters import (
     environment,
     recipe,
 )
+from tests.support.waiting import wait_until
 
 pytestmark = [
     pytest.mark.slow,
@@ -82,10 +82,11 @@ def slurm(tmp_path_factory):
             daemon = subprocess.Popen(command, env=env, stdout=log, stderr=log)
             stack.callback(daemon.wait)
             stack.callback(daemon.send_signal, signal.SIGTERM)
-        deadline = time.monotonic() + 60
-        while "idle" not in run("sinfo", "--noheader", "--format=%T"):
-            assert time.monotonic() < deadline, (folder / "slurmd.log").read_text()
-            time.sleep(0.2)
+        wait_until(
+            lambda: "idle" in run("sinfo", "--noheader", "--format=%T"),
+            explain=(folder / "slurmd.log").read_text,
+            interval=0.2,
+        )
         yield run
 
 

@@ -15,6 +15,7 @@ from jaxlab.research.types import GateResult
 from tests.research.support.toy import drive, release_runs, toy_gates
 from tests.support import ROOT
 from tests.support.browser import CHROMIUM, Tab
+from tests.support.waiting import PATIENCE_S
 
 
 @contextmanager
@@ -26,7 +27,7 @@ def serve_dashboard(workspace):
         yield child.stdout.readline().strip()
     finally:
         child.terminate()
-        child.wait(20)
+        child.wait(PATIENCE_S)
         child.stdout.close()
 
 
@@ -37,7 +38,7 @@ def folder(tmp_path):
 
 def http_request(url, path, method="GET", body=None, **headers):
     """Returns the status and body of a request to the server at `url`."""
-    connection = http.client.HTTPConnection(urlsplit(url).netloc, timeout=20)
+    connection = http.client.HTTPConnection(urlsplit(url).netloc, timeout=PATIENCE_S)
     connection.request(method, path, body, headers)
     reply = connection.getresponse()
     try:

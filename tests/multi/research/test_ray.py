@@ -4,12 +4,12 @@ import json
 import os
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
 
 from tests.support import ROOT
+from tests.support.waiting import wait_until
 
 TRAINER = """
 import json, pathlib, sys, time
@@ -52,13 +52,6 @@ def run(folder):
     RayExecutor({}).end(cancelled)
     wait_until(lambda: (cancelled / "result.json").exists())
     assert not ray.running(cancelled)
-
-
-def wait_until(condition):
-    deadline = time.monotonic() + 120
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
 
 
 @pytest.mark.slow

@@ -2,13 +2,13 @@
 
 import json
 import sys
-import time
 
 import pytest
 
 from jaxlab.research.experimentation import fork_server, runner
 from jaxlab.research.experimentation.fingerprint import CHECKOUT
 from jaxlab.system import package
+from tests.support.waiting import wait_until
 
 
 def make_run_folder(folder, *args, wall=120.0):
@@ -38,9 +38,7 @@ def test_forked_runs_report_status_and_outlive_the_server(tmp_path):
     for folder in (good, bad, late):
         executor.start(folder)
         assert executor.running(folder)
-    deadline = time.monotonic() + 120
-    while time.monotonic() < deadline and any(map(executor.running, (good, bad, late))):
-        time.sleep(0.05)
+    wait_until(lambda: not any(map(executor.running, (good, bad, late))))
     executor.close()
     results = {
         f.name: json.loads((f / "result.json").read_text()) for f in (good, bad, late)

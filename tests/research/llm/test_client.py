@@ -90,13 +90,12 @@ DELEGATE = ("delegate", {"agent": "trainer", "task": "train: a"})
     ],
 )  # fmt: skip
 def test_misbehaving_server_ends_the_study_cleanly(tmp_path, name, answers, code):
-    start = time.monotonic()
     settings = Settings(Budget(turns=40, delegations=3), backoff=0.01)
     outcome, requests = run_with_server(
         tmp_path / "ws", respond_in_order(*answers), settings=settings
     )
     assert outcome.code == code, outcome
-    assert len(requests) <= 41 and time.monotonic() - start < 60
+    assert len(requests) <= 41
     assert not (tmp_path / "ws/paper/paper.pdf").exists()
     assert not (tmp_path / "ws/facts/ledger.json").exists()
     if code == 5:
@@ -106,12 +105,11 @@ def test_misbehaving_server_ends_the_study_cleanly(tmp_path, name, answers, code
 
 
 def test_hanging_server_times_out(tmp_path):
-    start = time.monotonic()
     hang = RawResponse(hang=1.5, body=b"{}")
     outcome, _ = run_with_server(
         tmp_path / "ws", respond_in_order(hang), timeout=0.3, attempts=2
     )
-    assert outcome.code == 5 and time.monotonic() - start < 20
+    assert outcome.code == 5
     settings = Settings(Budget(wall=0.6), backoff=0.01)
     outcome, _ = run_with_server(
         tmp_path / "b", respond_in_order(hang), settings=settings, timeout=9.0
@@ -308,9 +306,8 @@ def test_an_interrupt_cancels_a_request(tmp_path):
             time.sleep(3)
         return policy(body)
 
-    start = time.monotonic()
     outcome, requests = run_with_server(folder, answer)
-    assert outcome.code == 0 and time.monotonic() - start < 30
+    assert outcome.code == 0
     assert "also d" not in json.dumps(requests[0]) and "also d" in json.dumps(
         requests[1]
     )

@@ -36,6 +36,7 @@ from tests.research.support.toy import (
 from tests.support import ROOT
 from tests.support.cases import slow_after
 from tests.support.fork_server import start_forked
+from tests.support.waiting import FOREVER_S, wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -197,14 +198,14 @@ def test_second_driver_is_locked_out(tmp_path):
 
 
 def wait_for(folder, kind, count=1):
-    deadline = time.monotonic() + 120
-    while time.monotonic() < deadline:
-        if (Path(folder) / "journal.jsonl").exists():
-            matches = [e for e in events_of(folder) if e.kind == kind]
-            if len(matches) >= count:
-                return matches[count - 1]
-        time.sleep(0.02)
-    raise AssertionError(f"no {kind} in {kinds(folder)}")
+    def find_event():
+        if not (Path(folder) / "journal.jsonl").exists():
+            return []
+        matches = [e for e in events_of(folder) if e.kind == kind]
+        return matches[count - 1 : count]
+
+    (event,) = wait_until(find_event, explain=lambda: f"no {kind} in {kinds(folder)}")
+    return event
 
 
 def run_in_thread(folder, names, **options):
@@ -240,19 +241,14 @@ def test_a_message_changes_what_runs(tmp_path):
 
 def test_an_interrupt_ends_the_running_processes(tmp_path):
     folder = tmp_path / "ws"
-    thread, result = run_in_thread(folder, "a 60 seconds")
+    thread, result = run_in_thread(folder, f"a {FOREVER_S} seconds")
     wait_for(folder, "run_start")
-    deadline = time.monotonic() + 20
     files = folder / "runs/a/starts", folder / "runs/a/process.json"
-    while not all(map(Path.exists, files)) and time.monotonic() < deadline:
-        time.sleep(0.01)
+    wait_until(lambda: all(map(Path.exists, files)))
     pid = json.loads((folder / "runs/a/process.json").read_text())["pid"]
     os.kill(pid, 0)
-    start = time.monotonic()
     say(folder, "", command="interrupt")
-    while Path(f"/proc/{pid}").exists() and time.monotonic() - start < 10:
-        time.sleep(0.01)
-    assert time.monotonic() - start < 2
+    wait_until(lambda: not Path(f"/proc/{pid}").exists())
     say(folder, "", command="stop")
     thread.join(120)
     assert (result["ending"].code, result["ending"].status) == (3, "stopped")

@@ -4,7 +4,6 @@ import os
 import socket
 import subprocess
 import sys
-import time
 
 import pytest
 
@@ -13,6 +12,7 @@ from jaxlab.research.manager.registry import configure_registry
 from jaxlab.research.patching import launcher, sandbox
 from jaxlab.research.patching.sandbox import Limits, run
 from tests.research.support.toy import toy_parts
+from tests.support.waiting import FOREVER_S, wait_until
 
 UNAVAILABLE = sandbox.check()
 needs_sandbox = pytest.mark.skipif(
@@ -85,20 +85,22 @@ def test_environment_and_network_are_unreachable(tmp_path, monkeypatch):
     "code",
     [
         "while True: pass",
-        "import time; time.sleep(60)",
-        "import os, time\ntry:\n    os.fork() and os.fork() and time.sleep(60)\n"
+        f"import time; time.sleep({FOREVER_S})",
+        "import os, time\ntry:\n"
+        f"    os.fork() and os.fork() and time.sleep({FOREVER_S})\n"
         "except OSError:\n    os._exit(7)",
         "import signal, time\n[signal.signal(s, signal.SIG_IGN) for s in (1, 2, 15)]\n"
-        "time.sleep(60)",
+        f"time.sleep({FOREVER_S})",
     ],
 )
 def test_time_is_bounded(tmp_path, code):
-    start = time.monotonic()
-    result = run(code, tmp_path, Limits(wall=2.0, cpu=30))
-    assert time.monotonic() - start < 30 and result.code != 0
-    while survivors := [p for p in os.listdir("/proc") if str(tmp_path) in _command(p)]:
-        assert time.monotonic() - start < 40, survivors
-        time.sleep(0.05)
+    result = run(code, tmp_path, Limits(wall=2.0, cpu=FOREVER_S))
+    assert result.code != 0
+
+    def find_survivors():
+        return [pid for pid in os.listdir("/proc") if str(tmp_path) in _command(pid)]
+
+    wait_until(lambda: not find_survivors(), explain=find_survivors)
 
 
 @needs_sandbox

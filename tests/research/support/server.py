@@ -21,6 +21,8 @@ from pydantic_ai.messages import (
     UserPromptPart,
 )
 
+from tests.support.waiting import PATIENCE_S
+
 
 class RawResponse(Exception):
     """Makes the server send an arbitrary, delayed or truncated response."""
@@ -118,7 +120,7 @@ def fake_server(answer):
     finally:
         server.shutdown()
         server.server_close()
-        thread.join(5)
+        thread.join(PATIENCE_S)
 
 
 def to_messages(body):

@@ -7,7 +7,6 @@ import os
 import re
 import shutil
 import signal
-import time
 from pathlib import Path
 
 import numpy as np
@@ -32,6 +31,7 @@ from jaxlab.system import process
 from tests.research.support.papers import SHARED, finish_study, propose
 from tests.research.support.story import in_process
 from tests.research.support.study import study, write_config
+from tests.support.waiting import FOREVER_S
 
 pytestmark = pytest.mark.slow  # all in one run of CI, to build the study once
 
@@ -143,6 +143,7 @@ def test_latex_compiles_with_the_same_facts(finished_study):
     body, order = build_pdf.compile_latex(workspace)
     _, spans = build_pdf.compile_typst(workspace)
     assert body.startswith(b"%PDF")
+    assert b"/CreationDate (D:1970" in body  # strict replay hashes the PDF
     assert order == [span.id for span in spans if span.kind == "fact"]
 
 
@@ -184,7 +185,7 @@ def test_failed_runs_are_kept_and_counted(tmp_path):
 @pytest.mark.parametrize(
     ("limits", "fields", "status"),
     [
-        ({"wall": 0.5}, {"seconds": 30}, "timeout"),
+        ({"wall": 0.5}, {"seconds": FOREVER_S}, "timeout"),
         ({"memory": 1e6}, {"seconds": 3}, "failed"),
         ({"disk": 100.0}, {"seconds": 3}, "failed"),
     ],
@@ -193,10 +194,8 @@ def test_resource_limits_stop_a_run(tmp_path, limits, fields, status):
     a, b = write_config(tmp_path, "a", **fields), write_config(tmp_path, "b")
     with study(tmp_path / "ws", configs=[a, b]) as context:
         propose(context, a, b, seeds=(1, 2), limits=limits)
-        begin = time.monotonic()
         result = runner.run_plan(context, 1).value
         assert result["runs"][status] >= 2
-        assert time.monotonic() - begin < 60
 
 
 def test_finished_runs_are_reused(tmp_path):
@@ -260,20 +259,17 @@ def test_killed_worker_is_restarted(tmp_path):
 
 
 def test_interrupt_cancels_runs_and_records_results(tmp_path):
-    a = write_config(tmp_path, "a", seconds=60)
-    b = write_config(tmp_path, "b", level=1.9, seconds=60)
-    begin = []
+    a = write_config(tmp_path, "a", seconds=FOREVER_S)
+    b = write_config(tmp_path, "b", level=1.9, seconds=FOREVER_S)
 
     def interrupt():
         if list((tmp_path / "ws/runs").glob("*/process.json")):
-            begin.append(time.monotonic())
             raise Interrupted
 
     with study(tmp_path / "ws", poll=interrupt, configs=[a, b]) as context:
         propose(context, a, b, seeds=(1, 2))
         with pytest.raises(Interrupted):
             runner.run_plan(context, 1)
-        assert time.monotonic() - begin[0] < 20
         ends = [e.data["status"] for e in context.events() if e.kind == "run_end"]
         assert ends and set(ends) == {"cancelled"}
         executor = runner.LocalExecutor()

@@ -25,6 +25,7 @@ from jaxlab.rl.runtime.local_backend import (
 )
 from jaxlab.system.files import write_text
 from tests.rl.support.coordinator import FakeCoordinator, rollout_request
+from tests.support.waiting import FOREVER_S, PATIENCE_S, wait_until
 
 
 class FaultyEnv(gymnasium.Env):
@@ -47,7 +48,7 @@ class FaultyEnv(gymnasium.Env):
         if self.task == "raise":
             raise RuntimeError("the page crashed")
         if self.task == "hang":
-            self.released.wait(30)
+            self.released.wait(FOREVER_S)
         return self._see(), float(self.t == 2), self.t == 2, False, {}
 
     def abort(self):
@@ -94,7 +95,7 @@ def test_rollout_is_submitted_and_unspooled_once_stored(spec):
         coordinator.requests.append(rollout_request(6, "end"))
         coordinator.run(lambda received: len(received) == 3)
         slot.abandoned.set()
-        slot.thread.join(10)
+        slot.thread.join(PATIENCE_S)
     first, second = (decode(body["blob"]) for _, body in coordinator.received[:2])
     assert first.id == 4 and first.length == 2 and first.reward == 1
     assert not first.truncated and first.version.tolist() == [3, 3]
@@ -112,7 +113,7 @@ def test_truncated_episode_is_scored(spec, monkeypatch):
         slot = EnvSlot(spec, 0)
         coordinator.run(lambda received: len(received) == 1)
         slot.abandoned.set()
-        slot.thread.join(10)
+        slot.thread.join(PATIENCE_S)
     traj = decode(coordinator.received[0][1]["blob"])
     assert (traj.length, traj.reward, traj.cap_truncated) == (2, 1.0, True)
 
@@ -124,7 +125,7 @@ def test_episode_is_truncated_before_exceeding_blob_limit(spec, monkeypatch):
         slot = EnvSlot(spec, 0)
         coordinator.run(lambda received: len(received) == 1)
         slot.abandoned.set()
-        slot.thread.join(10)
+        slot.thread.join(PATIENCE_S)
     assert decode(coordinator.received[0][1]["blob"]).length == 1
 
 
@@ -135,13 +136,13 @@ def test_unacknowledged_rollout_is_resubmitted_after_restart(spec):
         slot = EnvSlot(spec, 0)
         coordinator.run(lambda received: len(received) == 1)
         slot.abandoned.set()
-        slot.thread.join(10)
+        slot.thread.join(PATIENCE_S)
         assert spooled(spec) == ["4.trajectory"]
         restarted = FakeCoordinator(channel, [])
         slot = EnvSlot(spec, 0)
         restarted.run(lambda received: len(received) == 1)
         slot.abandoned.set()
-        slot.thread.join(10)
+        slot.thread.join(PATIENCE_S)
     assert restarted.received[0][1]["blob"] == coordinator.received[0][1]["blob"]
 
 
@@ -178,13 +179,16 @@ def test_hung_env_is_abandoned(spec):
 
 def stop_host(main, channel):
     """Stops a host, which would otherwise exit this process; returns its heartbeats."""
-    beats, deadline = [], time.monotonic() + 60
-    while main.is_alive() and time.monotonic() < deadline:
-        fresh = [m for m in channel.receive(0.1) if m.kind == "beat"]
-        for beat in fresh:
-            channel.send("stop", {}, beat.sender)
-        beats += fresh
-    assert not main.is_alive()
+    beats = []
+
+    def answer_beats():
+        for message in channel.receive(0.1):
+            if message.kind == "beat":
+                channel.send("stop", {}, message.sender)
+                beats.append(message)
+        return not main.is_alive()
+
+    wait_until(answer_beats, interval=0)
     return beats
 
 
@@ -253,10 +257,12 @@ def test_dead_process_is_restarted():
     backend.kill(backend.processes["host0"].handle)
     assert backend.poll() == ["host0"] and backend.pid("host0") is None
     assert backend.processes["host0"].code == -9
-    deadline = time.monotonic() + 30
-    while backend.pid("host0") is None and time.monotonic() < deadline:
+
+    def poll_backend():
         backend.poll()
-        time.sleep(0.05)
+        return backend.pid("host0")
+
+    wait_until(poll_backend)
     assert backend.pid("host0") not in (None, first)
     backend.stop(0.1)
     assert backend.processes["host0"].handle.exitcode == -9
@@ -270,7 +276,7 @@ def test_idle_env_is_closed_on_shutdown(spec):
         slot = EnvSlot(spec, 0)
         coordinator.run(lambda received: len(received) == 1)
         slot.abandoned.set()
-        slot.thread.join(10)
+        slot.thread.join(PATIENCE_S)
     assert closed.is_set()
 
 
@@ -296,13 +302,6 @@ def test_killed_host_takes_its_children_with_it(tmp_path):
     assert len(children) == 3 and all(map(pid_exists, children))
     backend.kill(backend.processes["host0"].handle)
     wait_until(lambda: not any(map(pid_exists, children)))
-
-
-def wait_until(done, seconds=60.0):
-    end = time.monotonic() + seconds
-    while not done():
-        assert time.monotonic() < end
-        time.sleep(0.02)
 
 
 def pid_exists(pid):

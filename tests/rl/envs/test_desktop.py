@@ -4,7 +4,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 
 import gymnasium
 import numpy as np
@@ -20,6 +19,7 @@ from jaxlab.rl.policies.pointer.action_tokens import ActionTokens
 from jaxlab.system.process_tree import find_marked
 from tests.rl.support.requirements import PROGRAMS, programs
 from tests.support.cases import slow_after
+from tests.support.waiting import wait_until
 
 needs_display = pytest.mark.requires(*PROGRAMS)
 
@@ -59,9 +59,8 @@ def test_display_types_any_character_and_requires_authorization(tmp_path):
         display.act(Move(Point(17, 30)))
         assert display.run_xdotool("getmouselocation").startswith("x:17 y:30 ")
         assert before.shape == (300, 400, 3) and before.dtype == np.uint8
-        deadline = time.monotonic() + 10
-        while (tmp_path / "typed").read_text() != text and time.monotonic() < deadline:
-            time.sleep(0.02)
+        typed = tmp_path / "typed"
+        wait_until(lambda: typed.read_text() == text, explain=typed.read_text)
         with pytest.raises(ValueError, match="no key 'Nokey'"):
             display.act(Press(("Nokey",)))
         unauthorized = os.environ | display.variables | {"XAUTHORITY": os.devnull}
@@ -155,7 +154,4 @@ time.sleep(100)
         marker = host.stdout.readline().strip()
         assert len(find_marked(marker)) > 3
         host.send_signal(signal.SIGKILL)
-    deadline = time.monotonic() + 10
-    while find_marked(marker) and time.monotonic() < deadline:
-        time.sleep(0.02)
-    assert not find_marked(marker)
+    wait_until(lambda: not find_marked(marker))

@@ -37,6 +37,7 @@ from jaxlab.rl.envs.web.miniwob_tasks import TASKS, format_instruction
 from tests.rl.support.requirements import TIMEOUT_S, needs_browser
 from tests.support import ROOT
 from tests.support.cases import slow_after
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.slow  # independent of the JAX version
 
@@ -75,11 +76,8 @@ def find_processes(text: str) -> list[int]:
     return pids
 
 
-def wait_for_exit(text: str, seconds: float = TIMEOUT_S) -> bool:
-    deadline = time.monotonic() + seconds
-    while find_processes(text) and time.monotonic() < deadline:
-        time.sleep(0.05)
-    return not find_processes(text)
+def wait_for_exit(text: str) -> bool:
+    return wait_until(lambda: not find_processes(text), interval=0.05)
 
 
 def digest(image: np.ndarray) -> str:
@@ -354,12 +352,11 @@ def test_killed_process_loses_only_one_episode(victim):
                 line = Path(f"/proc/{pid}/cmdline").read_bytes()
                 if victim == "browser" or b"--type=renderer" in line:
                     os.kill(pid, signal.SIGKILL)
-        start = time.monotonic()
-        with pytest.raises(Crash, match="crashed|exited"):
+        with pytest.raises(Crash, match="crashed|exited") as caught:
             while True:  # the first step may still succeed
                 env.step(Action(Kind.WAIT).to_dict())
                 env.actions = 0
-        assert time.monotonic() - start < TIMEOUT_S / 2  # detected, not timed out
+        assert "timed out" not in str(caught.value)
         with pytest.raises(gymnasium.error.ResetNeeded):
             env.step(Action(Kind.WAIT).to_dict())
         assert solve(env, "click-test", 1) == 1.0
@@ -383,12 +380,11 @@ def test_abort_unblocks_a_hung_step():
         )
         timer = threading.Timer(1.0, env.abort)
         timer.start()
-        start = time.monotonic()
-        with pytest.raises(Crash, match="closed|crashed"):
+        with pytest.raises(Crash, match="closed|crashed") as caught:
             while True:
                 env.step(Action(Kind.WAIT).to_dict())
                 env.actions = 0
-        assert time.monotonic() - start < TIMEOUT_S / 2
+        assert "timed out" not in str(caught.value)
         timer.join()
         assert solve(env, "click-test", 1) == 1.0
 
@@ -516,12 +512,12 @@ def test_dialogs_popups_and_downloads_are_blocked(load_html, tmp_path):
     tab.evaluate(
         "document.getElementById('a').click(); !window.open('page.html')", TIMEOUT_S
     )
-    deadline = time.monotonic() + TIMEOUT_S
-    while time.monotonic() < deadline:
+
+    def has_popup():
         targets = tab.browser.call(("Target.getTargets", {}))[0]["targetInfos"]
-        if not any("openerId" in t for t in targets):
-            break
-    assert not any("openerId" in t for t in targets)
+        return any("openerId" in target for target in targets)
+
+    wait_until(lambda: not has_popup())
     assert [p.name for p in tmp_path.iterdir()] == ["page.html"]
 
 

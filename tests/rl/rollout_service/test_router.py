@@ -19,6 +19,7 @@ from jaxlab.rl.env_cluster.factory import make_env
 from jaxlab.rl.rollout_service import worker as worker_module
 from jaxlab.rl.rollout_service.router import Router
 from jaxlab.rl.rollout_service.worker import PolicyServer, WorkerSpec
+from tests.support.waiting import PATIENCE_S
 
 
 def version(number):
@@ -318,5 +319,5 @@ def test_slow_compilation_does_not_time_out_worker(monkeypatch, tmp_path):
                     channel.send("load", body, message.sender)
                     worker = message.sender
         channel.send("stop", {}, worker)
-        thread.join(10)
+        thread.join(PATIENCE_S)
     assert not thread.is_alive() and not exits

@@ -4,7 +4,6 @@ Only the policy (a worker that clicks at random) and the trainer are fakes.
 """
 
 import threading
-import time
 from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
@@ -28,6 +27,7 @@ from jaxlab.rl.data_manager.store import Store
 from jaxlab.rl.env_cluster.host import EnvSlot, HostSpec
 from jaxlab.rl.rollout_service.router import NO_WEIGHTS
 from jaxlab.rl.runtime.coordinator import Coordinator, Counters, SlotState
+from tests.support.waiting import PATIENCE_S, wait_until
 
 
 class RandomWorker(threading.Thread):
@@ -91,11 +91,14 @@ class Harness:
         self.slots = [EnvSlot(self.spec, i) for i in range(self.run.envs.slots)]
         self.version = 0
 
-    def until(self, condition, seconds=60.0):
-        end = time.monotonic() + seconds
-        while not condition():
-            assert time.monotonic() < end
+    def until(self, condition):
+        def check_or_step():
+            if condition():
+                return True
             self.coordinator.step(0.02)
+            return False
+
+        wait_until(check_or_step, interval=0)
 
     def update(self):
         """Leases a batch and publishes a version, as the trainer does."""
@@ -121,7 +124,7 @@ class Harness:
         for slot in self.slots:
             slot.abandoned.set()
         self.coordinator.store_writer.inbox.put(("stop", None))
-        self.coordinator.store_writer.thread.join(30)
+        self.coordinator.store_writer.thread.join(PATIENCE_S)
         assert not self.coordinator.store_writer.thread.is_alive()
         self.store.close()
 

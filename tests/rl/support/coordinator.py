@@ -1,10 +1,9 @@
 """A stand-in for the coordinator of environment hosts."""
 
-import time
-
 import numpy as np
 
 from jaxlab.rl.data_manager.trajectory import decode
+from tests.support.waiting import wait_until
 
 
 class FakeCoordinator:
@@ -14,20 +13,26 @@ class FakeCoordinator:
         self.channel, self.requests, self.received = channel, requests, []
         self.store = True
 
-    def run(self, until, seconds=30.0):
-        end = time.monotonic() + seconds
-        while not until(self.received):
-            assert time.monotonic() < end, self.received
-            for m in self.channel.receive(0.05):
-                if m.kind == "free" and self.requests:
-                    self.channel.send("run", self.requests.pop(0), m.sender)
-                elif m.kind == "act":
-                    self.channel.send("acted", self.answer(m.body), m.sender)
-                elif m.kind in ("done", "died"):
-                    self.received.append((m.kind, m.body))
-                    if m.kind == "done" and self.store:
-                        traj = decode(m.body["blob"])
-                        self.channel.send("stored", {"rollout": traj.id}, m.sender)
+    def run(self, until):
+        def check_or_serve():
+            if until(self.received):
+                return True
+            for message in self.channel.receive(0.05):
+                self.handle(message)
+            return False
+
+        wait_until(check_or_serve, explain=lambda: self.received, interval=0)
+
+    def handle(self, m):
+        if m.kind == "free" and self.requests:
+            self.channel.send("run", self.requests.pop(0), m.sender)
+        elif m.kind == "act":
+            self.channel.send("acted", self.answer(m.body), m.sender)
+        elif m.kind in ("done", "died"):
+            self.received.append((m.kind, m.body))
+            if m.kind == "done" and self.store:
+                traj = decode(m.body["blob"])
+                self.channel.send("stored", {"rollout": traj.id}, m.sender)
 
     def answer(self, body):
         return {

@@ -18,6 +18,7 @@ from jaxlab.health.supervisor.reporting import prometheus
 from jaxlab.health.supervisor.reporting.event_log import Downtime, EventLog, Goodput
 from jaxlab.health.types import JobStatus, Kind, Phase
 from tests.support import ROOT
+from tests.support.waiting import PATIENCE_S
 
 DOWN = Downtime(1.5, 2.25, 0.5, 8.0)
 
@@ -27,7 +28,7 @@ def scrape(endpoint, token=None):
     host = f"[{host}]" if ":" in host else host
     headers = {"Authorization": f"Bearer {token}"} if token else {}
     request = urllib.request.Request(f"http://{host}:{port}/metrics", headers=headers)
-    with urllib.request.urlopen(request, timeout=30) as response:
+    with urllib.request.urlopen(request, timeout=PATIENCE_S) as response:
         text = response.read().decode()
     return {
         (sample.name, tuple(sorted(sample.labels.items()))): sample.value
