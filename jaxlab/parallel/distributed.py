@@ -32,7 +32,8 @@ def start_processes(config: Distributed, shape: MeshShape) -> None:
     Without a coordinator in `config`, the cluster that started this process is
     detected. A single process connects to nothing. A process uses all visible GPUs, or
     an even share if its host runs several processes. The CPU backend gets as many
-    virtual devices as the mesh needs, and spare threads for tensor parallelism.
+    virtual devices as the mesh needs, and spare threads for tensor parallelism. In a
+    job of several processes, this starts the backend.
 
     Raises:
         ConfigError: only some of coordinator, processes and index are set.
@@ -52,6 +53,7 @@ def start_processes(config: Distributed, shape: MeshShape) -> None:
     if not any(is_set) and job.processes in (None, 1):
         if not _devices_forced() and jax.config.jax_num_cpu_devices <= 1:  # pyright: ignore
             cpu_dispatch.enable_if_tuned()
+        _omit_source_locations_on_cpu()  # the caller may have joined a job itself
         return
     if shape.tensor != 1:
         cpu_dispatch.reserve_transfer_threads()
@@ -70,6 +72,19 @@ def start_processes(config: Distributed, shape: MeshShape) -> None:
             "cannot join the job's processes at "
             f"{job.coordinator or 'the detected address'}: {reason}"
         ) from error
+    _omit_source_locations_on_cpu()
+
+
+def _omit_source_locations_on_cpu() -> None:
+    """Keeps Python's source locations out of the programs of a distributed CPU job.
+
+    In jax 0.12.1, Gloo's message tags derive from the executable's fingerprint, so a
+    collective hangs unless that is equal in all processes. It covers the table of
+    source locations, which depends on file paths and callers, and is reordered when a
+    process loads the program from the compilation cache.
+    """
+    if jax.distributed.is_initialized() and jax.default_backend() == "cpu":
+        jax.config.update("jax_traceback_in_locations_limit", 0)
 
 
 def find_unused_accelerator() -> str | None:

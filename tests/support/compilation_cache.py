@@ -7,6 +7,8 @@ from pathlib import Path
 import jax
 from jax._src import lru_cache
 
+DEFAULT_TRACEBACK_LIMIT = 100  # JAX's
+
 
 def put_atomically(cache, key, value):
     """Replaces JAX's write, of which another worker could read a part."""
@@ -33,5 +35,11 @@ def pytest_configure(config):
     jax.config.update("jax_raise_persistent_cache_errors", True)
 
     worker = os.environ.get("PYTEST_XDIST_WORKER", "main")
-    started = config.cache.mkdir(f"{name}-{worker}-started")
+    started = config.cache.mkdir(f"{name}-{worker}-subprocesses")
     os.environ["JAX_COMPILATION_CACHE_DIR"] = str(started)
+
+    # Only rank 0 of a plain JAX job fills the cache. With source locations, its cached
+    # program has another fingerprint than the others', and Gloo hangs (jax 0.12.1).
+    os.environ["JAX_TRACEBACK_IN_LOCATIONS_LIMIT"] = "0"
+    # The workers inherit that variable, but tests of HLO analysis need the locations.
+    jax.config.update("jax_traceback_in_locations_limit", DEFAULT_TRACEBACK_LIMIT)
