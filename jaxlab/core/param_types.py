@@ -14,6 +14,8 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Float
 
+from jaxlab.parallel.mesh import lookup_aborts_partitioner
+
 
 class Int8(NamedTuple):
     """A frozen matrix [..., in, out], quantized to int8 with a scale per output."""
@@ -75,9 +77,16 @@ class TokenRows:
 
     def add_to(self, matrix: Array) -> Array:
         """Adds the deltas to the matrix, in its dtype."""
-        index = *[slice(None)] * self.axis, jnp.array([*map(int, self.deltas)])
-        deltas = jnp.stack([*self.deltas.values()], self.axis)
-        return matrix.at[index].add(deltas.astype(matrix.dtype))
+        tokens_n = jnp.array([*map(int, self.deltas)])
+        deltas = jnp.stack([*self.deltas.values()], self.axis).astype(matrix.dtype)
+        if not lookup_aborts_partitioner("vocab", "embed"):
+            return matrix.at[*[slice(None)] * self.axis, tokens_n].add(deltas)
+        # The tokens are few, so this costs far less than a batch's logits.
+        one_hot_nv = jax.nn.one_hot(
+            tokens_n, matrix.shape[self.axis], dtype=matrix.dtype
+        )
+        operands = (one_hot_nv.T, deltas) if self.axis == 0 else (deltas, one_hot_nv)
+        return matrix + jnp.matmul(*operands, precision="highest")
 
 
 class AdaptedMatrix(NamedTuple):

@@ -23,8 +23,12 @@ from jaxtyping import Array, Float, Int
 
 from jaxlab.models.gpt_sizes import GPTSizes
 from jaxlab.models.layers import Linear, get_param
-from jaxlab.parallel.collectives import gather_sequence, scatter_sequence
-from jaxlab.parallel.mesh import constrain, count_shards
+from jaxlab.parallel.collectives import (
+    broadcast_over_batch,
+    gather_sequence,
+    scatter_sequence,
+)
+from jaxlab.parallel.mesh import constrain, count_shards, lookup_aborts_partitioner
 
 GATED_ACTIVATIONS = {"swiglu": nn.silu, "geglu": nn.gelu}
 """The gate function of each gated activation."""
@@ -84,7 +88,14 @@ class Experts(nn.Module):
         x_gpmd = constrain(x_gpmd, "batch", "mlp", None, None)
         apply_experts = partial(_apply_experts, GATED_ACTIVATIONS[c.activation])
         apply_experts = jax.vmap(apply_experts, (0, 0, None, None))
-        y_gpmd = jax.vmap(apply_experts, (None, 0, 0, 0))(
+        matrix_axis = None
+        if lookup_aborts_partitioner("mlp"):
+            # The gradient of the experts' gather is then summed outside its scatter.
+            matrices = tuple(
+                broadcast_over_batch(w, batch_shards, "mlp") for w in matrices
+            )
+            matrix_axis = 0
+        y_gpmd = jax.vmap(apply_experts, (matrix_axis, 0, 0, 0))(
             matrices, x_gpmd, choice_gmk, prob_gmk
         )
         return scatter_sequence(y_gpmd.sum(1).reshape(x_btd.shape), self.by_hand)

@@ -15,6 +15,7 @@ Dims: b batch, t sequence, d model width, v vocabulary.
 """
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import chex
@@ -24,7 +25,13 @@ from jax import lax
 from jax.sharding import Mesh, PartitionSpec
 from jaxtyping import Array, Bool, Float, Int
 
-from jaxlab.parallel.mesh import RULES, constrain, count_shards, partition_spec
+from jaxlab.parallel.mesh import (
+    RULES,
+    constrain,
+    count_shards,
+    lookup_aborts_partitioner,
+    partition_spec,
+)
 
 TENSOR = "tensor"
 FSDP = "fsdp"
@@ -105,8 +112,31 @@ def _take_rows_jvp(primals, tangents):
         # Transposed, this is a reduce-scatter. Without it, the cast keeps XLA from
         # finding one, and all devices all-reduce the full float32 table.
         wide_vd = constrain(constrain(wide_vd, "vocab", "embed"), "vocab", None)
-    tangent_btd = jnp.take(wide_vd, index_bt, axis=0).astype(table_vd.dtype)
+    if lookup_aborts_partitioner("vocab"):
+        tangent_btd = _take_rows_per_batch_shard(wide_vd, index_bt)
+    else:
+        tangent_btd = jnp.take(wide_vd, index_bt, axis=0)
+    tangent_btd = tangent_btd.astype(table_vd.dtype)
     return _take_rows(table_vd, index_bt), tangent_btd
+
+
+def _take_rows_per_batch_shard(table_vd: jax.Array, index_bt: jax.Array) -> jax.Array:
+    """Looks up the n indices of each of g batch shards in its own view of the table."""
+    shards = count_shards("batch", len(index_bt))
+    table_gvd = broadcast_over_batch(table_vd, shards, "vocab")
+    index_gn = constrain(index_bt.reshape(shards, -1), "batch", None)
+    rows_gnd = jax.vmap(partial(jnp.take, axis=0))(table_gvd, index_gn)
+    rows_gnd = constrain(rows_gnd, "batch", None, None)
+    return rows_gnd.reshape(*index_bt.shape, -1)
+
+
+def broadcast_over_batch(table: jax.Array, shards: int, name: str) -> jax.Array:
+    """Adds a leading axis of batch shards to a table whose first axis is `name`.
+
+    No device holds more than before. The gradient of a lookup becomes a local scatter
+    and a separate sum, which avoids `mesh.lookup_aborts_partitioner`.
+    """
+    return constrain(jnp.broadcast_to(table, (shards, *table.shape)), "batch", name)
 
 
 def log_partition(logits_btv: Float[Array, "b t v"]) -> Float[Array, "b t"]:

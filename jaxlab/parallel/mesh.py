@@ -58,6 +58,22 @@ def count_shards(name: str, size: int) -> int:
     return math.gcd(size, math.prod(automatic.get(axis, 1) for axis in axes))
 
 
+def lookup_aborts_partitioner(*table_names: str | None) -> bool:
+    """Returns whether XLA may abort on a lookup in a table with these logical axes.
+
+    If the batch and the table are sharded, and two automatic mesh axes or more are in
+    use, it partitions a gather or scatter in nested steps. Next to a manual axis, such
+    as NoLoCo's `replica`, an all-reduce in the inner step fails a check: for some
+    gathers in jax 0.10.2, and in 0.12.1 for scatters too.
+    """
+    if not jax.sharding.get_abstract_mesh().manual_axes:
+        return False
+    sharded = {axis for axis, size in _auto_axis_sizes().items() if size > 1}
+    batch_axes = sharded.intersection(RULES["batch"])
+    table_axes = sharded.intersection(partition_spec(table_names))
+    return bool(batch_axes and table_axes) and len(sharded) > 1
+
+
 def constrain(x: jax.Array, *names: str | None) -> jax.Array:
     """Applies the sharding constraint for these logical axis names.
 

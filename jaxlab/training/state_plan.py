@@ -27,6 +27,7 @@ from jaxlab.errors import ConfigError
 from jaxlab.optimizers import SupportsReplicas, build_optimizer
 from jaxlab.parallel.mesh import STAGE
 from jaxlab.strategies.base import DataParallel, Strategy
+from jaxlab.strategies.lookup_tables import replicate_lookup_tables
 from jaxlab.strategies.pipeline_parallel import Route, pipeline_model
 
 
@@ -75,6 +76,8 @@ def plan_state(
         # The key is created inside the trace, since the mesh's devices may be absent.
         with jax.set_mesh(mesh):
             weights = jax.eval_shape(lambda: base.init(jax.random.key(run.seed)))
+    if not isinstance(run.model, config.GPT):
+        base = replicate_lookup_tables(base, weights, vocab)
     tuning = lora.plan_tuning(run, base, weights)
     stages = mesh.shape.get(STAGE, 1)
     microbatches = run.parallel.microbatches
