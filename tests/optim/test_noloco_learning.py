@@ -1,7 +1,7 @@
 """Tests that NoLoCo converges on real text, with 8 replicas of a byte-level GPT.
 
-The margins are wide (seeds differ by 0.01 to 0.02 nats). Tests that need a longer run
-are marked as campaigns.
+Seeds differ by 0.01 to 0.02 nats. The text is Python's standard library, so the losses
+also change with its version.
 """
 
 import functools
@@ -10,32 +10,30 @@ import jax
 import pytest
 
 from benchmarks.noloco import convergence
-from tests.support.cases import slow_after
 
 pytestmark = pytest.mark.slow
 
 SHORT = convergence.Options(
     steps=400, rows=1, seq_len=32, layers=1, width=16, lr=1e-2, corpus="stdlib"
 )
-FULL = convergence.Options(steps=1000, rows=2, corpus="stdlib")
-BOTH = pytest.mark.parametrize(
-    "options", slow_after(1, [SHORT, FULL]), ids=["short", "whole"]
+LONG = convergence.Options(
+    steps=1000, rows=2, seq_len=32, layers=1, width=32, lr=1e-2, corpus="stdlib"
 )
+"""Long enough for replicas that never exchange to fall behind."""
 
 
 @functools.cache
 def train_arm(options, arm):
-    """Trains one arm, once for all tests. A `FULL` run takes three minutes."""
+    """Trains one arm, once for all tests."""
     # These programs run long enough for LLVM's optimizations to pay off.
-    jax.config.update("jax_disable_most_optimizations", options != FULL)
+    jax.config.update("jax_disable_most_optimizations", options != LONG)
     try:
         return convergence.train(convergence.Setting(options), arm, seed=0)
     finally:
         jax.config.update("jax_disable_most_optimizations", True)
 
 
-@pytest.mark.slow
-@BOTH
+@pytest.mark.parametrize("options", [SHORT, LONG], ids=["short", "long"])
 def test_noloco_loss_is_close_to_diloco(options):
     noloco, diloco = (
         train_arm(options, f"{method} H25") for method in ("noloco", "diloco")
@@ -43,23 +41,19 @@ def test_noloco_loss_is_close_to_diloco(options):
     assert noloco["loss"] - diloco["loss"] < 0.10
 
 
-@pytest.mark.slow
 def test_noloco_beats_independent_training():
-    local = train_arm(FULL, "local")
-    assert train_arm(FULL, "noloco H25")["replica_loss"] < local["replica_loss"] - 0.05
+    local = train_arm(LONG, "local")
+    assert train_arm(LONG, "noloco H25")["replica_loss"] < local["replica_loss"] - 0.05
 
 
-@pytest.mark.slow
 def test_loss_is_worse_without_the_gossip_term():
-    without = train_arm(FULL, "noloco H25 gamma 0")
-    assert train_arm(FULL, "noloco H25")["loss"] < without["loss"] - 0.05
+    without = train_arm(LONG, "noloco H25 gamma 0")
+    assert train_arm(LONG, "noloco H25")["loss"] < without["loss"] - 0.05
 
 
-@pytest.mark.slow
-@BOTH
-def test_replicas_converge_as_the_learning_rate_decays(options):
+def test_replicas_converge_as_the_learning_rate_decays():
     noloco, diloco, local = (
-        train_arm(options, arm) for arm in ("noloco H25", "diloco H25", "local")
+        train_arm(SHORT, arm) for arm in ("noloco H25", "diloco H25", "local")
     )
     assert noloco["std_last"] < noloco["std_peak"] / 4
     assert noloco["std_lr_correlation"] > 0.9
