@@ -1,8 +1,8 @@
 """The table of docs/composition.md: each pair of features works, or is rejected early.
 
 A combination that works is trained, crashed, resumed, evaluated and exported, and must
-end with the weights of `support.reference`. CI's combinations cover all features. The
-campaign adds combinations that cover all pairs, and runs each pair alone.
+end with the weights of `support.reference`. A few combinations of many features cover
+all pairs. With `--more-seeds`, the pairs also run alone.
 """
 
 import itertools
@@ -66,11 +66,9 @@ PAIRS = list(itertools.combinations(FLAGS, 2))
 SUPPORTED = [pair for pair in PAIRS if pair not in REJECTIONS]
 COMPOSED = ("NoLoCo", "overlap", "scan", "supervisor")
 """The features of `jaxlab supervise -- jaxlab train gpt_composed`."""
-IN_CI = [
+COMBINATIONS = [
     ("gossip", "FSDP", "pipeline", "LoRA", "scan"),
     ("islands", "FSDP", "pipeline", "LoRA", "Muon", "custom", "supervisor"),
-]
-IN_CAMPAIGN = [
     ("NoLoCo", "FSDP", "pipeline", "LoRA", "scan", "Muon"),
     ("islands", "overlap", "FSDP", "scan", "Muon"),
     ("NoLoCo", "overlap", "custom"),
@@ -199,11 +197,11 @@ def test_table_in_the_docs_lists_these_results():
 def test_combinations_cover_the_supported_pairs():
     covered = {
         pair
-        for features in (*IN_CI, *IN_CAMPAIGN, COMPOSED)
+        for features in (*COMBINATIONS, COMPOSED)
         for pair in itertools.combinations(features, 2)
     }
     assert covered == {pair for pair in SUPPORTED if "RL" not in pair}
-    assert set(COMPOSED).union(*IN_CI) == set(FLAGS) - {"RL"}
+    assert set(COMPOSED).union(*COMBINATIONS) == set(FLAGS) - {"RL"}
 
 
 @pytest.mark.parametrize("pair", REJECTIONS, ids="+".join)
@@ -220,16 +218,25 @@ def test_pair_is_rejected_in_one_line_before_compilation(pair, caplog):
     assert not re.search("Compiling.*float32", caplog.text)  # a PRNG key may be made
 
 
-@pytest.mark.parametrize(
-    "features",
-    [pytest.param(x, marks=pytest.mark.slow) for x in IN_CI]
-    + [pytest.param(x, marks=pytest.mark.slow) for x in IN_CAMPAIGN]
-    + [pytest.param(x, marks=pytest.mark.slow) for x in SUPPORTED if "RL" not in x],
-    ids="+".join,
-)
-def test_features_give_the_weights_of_a_plain_loop(features, capsys):
-    processes = (1 if "islands" in features else 2) if "supervisor" in features else 0
+def check_features(features, capsys):
+    processes = 0
+    if "supervisor" in features:
+        processes = 1 if "islands" in features else 2
     check_cell(features, write_command(features), processes, capsys)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("features", COMBINATIONS, ids="+".join)
+def test_features_give_the_weights_of_a_plain_loop(features, capsys):
+    check_features(features, capsys)
+
+
+@pytest.mark.slow
+@pytest.mark.seeds(0)
+def test_pair_alone_gives_the_weights_of_a_plain_loop(seed, capsys):
+    """The seed selects the pair, and `make test-campaigns` reaches all of them."""
+    pairs = [pair for pair in SUPPORTED if "RL" not in pair]
+    check_features(pairs[seed % len(pairs)], capsys)
 
 
 @pytest.mark.slow
