@@ -135,7 +135,10 @@ def test_barriers_are_needed_for_overlap_on_gpu():
     ring = compiled(bench.GPU, "ring", "default")
     assert ring["asynchronous"] == 14 and ring["covered"] >= 13
     textbook = compiled(bench.GPU, "textbook", "default")
-    assert textbook["asynchronous"] >= 7 and textbook["covered"] == 0
+    if jax.__version_info__ <= (0, 10, 2):
+        assert textbook["asynchronous"] >= 7 and textbook["covered"] == 0
+    else:  # XLA makes the permutes that it cannot overlap synchronous
+        assert textbook["synchronous"].count("collective-permute") >= 6
 
 
 @pytest.mark.requires("libtpu")
