@@ -18,6 +18,7 @@ import jax.numpy as jnp
 from jax import Array
 from jax.sharding import AxisType, PartitionSpec
 
+from jaxlab.models._compat import shard_map_unchecked
 from jaxlab.parallel.mesh import RULES, STAGE
 
 
@@ -121,7 +122,7 @@ def _shard_map(
     if jax.sharding.get_abstract_mesh().shape.get(STAGE, 1) > 1:
         mapped = partial(_shard_map_stages, per_device, specs)
     else:
-        mapped = jax.shard_map(per_device, check_vma=False, **specs)
+        mapped = shard_map_unchecked(per_device, **specs)
     return lambda *arrays: _mark_varying(mapped(*arrays), varying)
 
 
@@ -134,7 +135,7 @@ def _shard_map_stages(function: Callable[..., Any], specs: Any, *arrays: Any) ->
     trees = []  # a VJP's tree holds a jaxpr, so it differs from trace to trace
 
     def call_flat(function, specs, arrays):
-        results = jax.shard_map(function, check_vma=False, **specs)(*arrays)
+        results = shard_map_unchecked(function, **specs)(*arrays)
         trees.append(jax.tree.structure(results))
         return jax.tree.leaves(results)
 
