@@ -104,13 +104,21 @@ def test_exchanges_preserve_the_weighted_mean(fragments, delay):
 
 @pytest.mark.parametrize("delay", [0, 2])
 def test_island_without_peers_steps_alone_without_blocking(monkeypatch, delay):
-    searches = []
-    monkeypatch.setattr(InMemoryPeers, "swap", lambda *args: searches.append(args))
+    swap = InMemoryPeers.swap
+    timeouts = []
+
+    def swap_patiently(peers, message, seconds, fresh=None):
+        """Returns only when the island leaves, so waiting for it is noticed."""
+        received = swap(peers, message, PATIENCE_S, fresh)
+        timeouts.append(not peers._left)
+        return received
+
+    monkeypatch.setattr(InMemoryPeers, "swap", swap_patiently)
     state, stats = train(InMemoryGroup(), "a", 0.0, 16, make_spec(delay=delay))
     assert stats.rounds == stats.alone == (4 if delay == 0 else 3)
     np.testing.assert_allclose(resting_point(state), 16 * BETA / (1 - ALPHA), rtol=1e-5)
     assert stats.distance is None
-    assert not searches  # each would wait for a partner
+    assert not any(timeouts)
 
 
 def test_other_threads_read_the_state_between_steps():
