@@ -56,9 +56,12 @@ def classify(
     for phase in ("start", "done"):
         if op.removesuffix(f"-{phase}") in COLLECTIVES:
             return CollectivePart(op.removesuffix(f"-{phase}"), phase, body, inst)
-    if op in ("async-update", "async-done"):
-        return CollectivePart("", "done" if op == "async-done" else "step", body, inst)
-    if op in ("async-start", "fusion"):
+    # An async wrapper around a fusion is printed as `fusion-start` and `fusion-done`.
+    if op in ("async-update", "fusion-update"):
+        return CollectivePart("", "step", body, inst)
+    if op in ("async-done", "fusion-done"):
+        return CollectivePart("", "done", body, inst)
+    if op in ("async-start", "fusion-start", "fusion"):
         return _classify_wrapper(module, inst)
     target = re.search(r'custom_call_target="([^"]*)"', inst.attributes)
     foreign = target is not None and not LOCAL_CUSTOM_CALLS.fullmatch(target[1])
@@ -79,7 +82,7 @@ def _classify_wrapper(module: Module, outer: Instruction) -> CollectivePart | No
         kind = "reduce-scatter"
     targets = " ".join(i.attributes for _, i in nested if i.op == "custom-call")
     phase = "whole"
-    if outer.op == "async-start" or '"AsyncCollectiveStart"' in targets:
+    if outer.op.endswith("-start") or '"AsyncCollectiveStart"' in targets:
         phase = "start"
     elif '"AsyncCollectiveDone"' in targets:
         phase = "done"
