@@ -242,16 +242,20 @@ def compile_paper(context: Context) -> Result:
     untraced = [n for n in numbers if not n.kind]
     if untraced and not paper.HAS_FREE_TEXT:
         raise ToolError(f"the number {untraced[0].text!r} of the PDF has no source")
-    refs.append(workspace.write_bytes("paper/paper.pdf", pdf_bytes))
+    pdf_ref = workspace.write_bytes("paper/paper.pdf", pdf_bytes)
+    refs.append(pdf_ref)
+    # The result reaches the model. If a replay has built the recorded PDF, it reports
+    # the recorded machine's tools too, so that the next request is the recorded one.
+    recorded = _find_recorded_result(context, pdf_ref.sha256)
     build |= {
-        "versions": tool_versions(),
+        "versions": recorded.get("versions") or tool_versions(),
         "pages": max((c.page for c in chars), default=0),
         "numbers": len(numbers),
         "facts": sum(n.kind == "fact" for n in numbers),
     }
     refs.append(workspace.write_json(BUILD_INFO_PATH, build))
     value = build | {"latex": _NO_TEX, "filled": pdf.page_fill(pdf_bytes)}
-    if shutil.which("pdflatex") and not _was_recorded_without_tex(context):
+    if shutil.which("pdflatex") and recorded.get("latex") != _NO_TEX:
         value["latex"] = "compiled"
         try:
             body, _ = compile_latex(workspace)
@@ -261,16 +265,17 @@ def compile_paper(context: Context) -> Result:
     return Result(value, tuple(refs))
 
 
-def _was_recorded_without_tex(context: Context) -> bool:
-    """Returns whether this replays a study whose model was told that TeX is absent."""
+def _find_recorded_result(context: Context, pdf_sha256: str) -> dict[str, Any]:
+    """In a replay, returns the recorded result of building this PDF; otherwise {}."""
     if "recorded" not in context.options:
-        return False
+        return {}
     for event in read_journal(Path(context.options["recorded"], "journal.jsonl")):
-        if event.kind == "tool_end" and event.data["tool"] == "compile_paper":
+        if event.kind != "tool_end" or event.data["tool"] != "compile_paper":
+            continue
+        if any(ref["sha256"] == pdf_sha256 for ref in event.data.get("refs", ())):
             result = event.data.get("result")
-            if isinstance(result, dict) and result.get("latex") == _NO_TEX:
-                return True
-    return False
+            return result if isinstance(result, dict) else {}
+    return {}
 
 
 def tool_versions() -> dict[str, str]:
