@@ -3,7 +3,8 @@
     make bench BENCH=benchmarks/overlap/calibrate.py
 
 With the CUDA plugin, which embeds XLA's measurements as text, it also repeats the fits
-in `jaxlab.overlap.analysis.calibration`. See docs/results/overlap.md.
+in `jaxlab.overlap.analysis.calibration`. Those of the collectives need the plugin of
+jax 0.10.2, since later ones embed that table in binary. See docs/results/overlap.md.
 """
 
 import collections

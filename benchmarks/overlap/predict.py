@@ -204,7 +204,8 @@ def predict_case(case: str, columns: tuple[str, ...]) -> dict[str, dict[str, Any
         if MODES[column] != "off":
             options = compiler_options(GPU)
         options = options | absent_gpu_options() | COMPILE_ONLY
-        row[column] = summarize(lowered.compile(options))
+        with assume_cudnn(H100_CAPABILITY):  # that callback lowers the calls again
+            row[column] = summarize(lowered.compile(options))
         print(case, column, json.dumps(row[column]), file=sys.stderr, flush=True)
     return row
 

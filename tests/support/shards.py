@@ -80,7 +80,7 @@ def pytest_addoption(parser):
 
 def pytest_configure(config):
     config.addinivalue_line(
-        "markers", "oldest_python: set on tests that require a peer of Python 3.11"
+        "markers", "oldest_python: CI runs it with Python 3.11 and the oldest JAX"
     )
 
 
@@ -121,9 +121,7 @@ def pytest_collection_modifyitems(config, items):
     items.sort(key=lambda item: -seconds[split_id(item.nodeid)[0]])
 
 
-def merge_durations(
-    old: Durations, measured: collections.Counter
-) -> Durations:
+def merge_durations(old: Durations, measured: collections.Counter) -> Durations:
     """Returns `old` with the measured seconds, and without tests that are gone."""
     seconds = {(file, name): x for file in old for name, x in old[file].items()}
     seconds.update(measured)

@@ -2,6 +2,7 @@
 
 import json
 
+import jax
 import pytest
 
 from benchmarks.overlap import calibrate
@@ -54,6 +55,11 @@ def test_stated_error_is_that_on_held_out_timings():
     assert round(error, 2) == RATES.error <= 0.15
 
 
+@pytest.mark.slow
+@pytest.mark.oldest_python
+@pytest.mark.skipif(
+    jax.__version_info__ > (0, 10, 2), reason="the fits are to jax 0.10.2's tables"
+)
 @pytest.mark.requires("jax_cuda13_plugin")
 def test_constants_are_the_fits_to_xlas_tables(capsys):
     calibrate.main([])

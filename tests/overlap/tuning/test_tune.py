@@ -87,7 +87,7 @@ STEPS = [
     (optax.adam(1e-3), jnp.bfloat16, AxisType.Auto),
     (optax.sgd(1e-2), jnp.float32, AxisType.Explicit),
     (optax.adam(1e-3), jnp.float32, AxisType.Explicit),
-    (optax.sgd(1e-2), jnp.bfloat16, AxisType.Auto),
+    (optax.sgd(1.0), jnp.bfloat16, AxisType.Auto),  # a step that bfloat16 resolves
 ]
 
 
