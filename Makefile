@@ -58,7 +58,7 @@ test-all: $(PEER)  ## run all tests (PART=health: one package; SHARD=1: a quarte
 	$(PEERS)/bin/python -m pytest --check-types $(SELECTION) $(ARGS)
 
 test-campaigns: $(PEER)  ## run all tests with more seeds and random search; takes hours
-	$(PEERS)/bin/python -m pytest --check-types --more-seeds=48 --random-search \
+	$(PEERS)/bin/python -m pytest --check-types --more-seeds=50 --random-search \
 	  $(SELECTION) $(ARGS)
 
 test-device: $(DEV)  ## run the numerical tests on your accelerator (EXTRAS=gpu)

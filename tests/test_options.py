@@ -26,6 +26,10 @@ if "CI" in os.environ:
 def test_seed(seed):
     print(f"\\nseed: {seed}")
 
+@pytest.mark.seeds(20, stop=22)
+def test_few_seeds(seed):
+    print(f"\\nseed: {seed}")
+
 @given(strategies.integers(), strategies.text())
 def test_property(number, text):
     print(f"\\nexample: {number} {text!a}")
@@ -65,7 +69,7 @@ def run_tests(tmp_path):
 
 def test_inputs_are_the_same_in_ci_and_whatever_is_imported(run_tests):
     printed = run_tests()
-    assert printed["seed"] == ["3", "7"]
+    assert printed["seed"] == ["3", "7", "20"]
     assert len(printed["example"]) == 100
     assert run_tests(CI="true") == printed
 
@@ -73,7 +77,7 @@ def test_inputs_are_the_same_in_ci_and_whatever_is_imported(run_tests):
 def test_options_add_seeds_other_examples_and_type_checks(run_tests):
     default = run_tests()
     printed = run_tests("--more-seeds=2", "--random-search", "--check-types")
-    assert printed["seed"] == ["3", "7", "8", "9"]
+    assert printed["seed"] == ["3", "7", "8", "9", "20", "21"]
     assert printed["example"] != default["example"]
     assert printed["types"] == ["checked"]
     assert default["types"] == []

@@ -392,9 +392,7 @@ def uninterrupted_run(tmp_path_factory):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "number", slow_after(1, [signal.SIGKILL, signal.SIGTERM, signal.SIGINT])
-)
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM, signal.SIGINT])
 def test_signalled_run_resumes_to_the_same_weights(tmp_path, uninterrupted_run, number):
     run = dataclasses.replace(uninterrupted_run, out=str(tmp_path / "run"))
     process = launch(run)

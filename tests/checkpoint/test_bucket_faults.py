@@ -26,7 +26,6 @@ def proxy(bucket, s3_server, monkeypatch):
         yield server
 
 
-@pytest.mark.slow
 def test_saves_and_restores_survive_random_faults(proxy, bucket):
     state = {"w": jnp.zeros(1000)}
     with storage.locked_folder(bucket), checkpoint.open_checkpoints(bucket) as manager:
@@ -36,7 +35,6 @@ def test_saves_and_restores_survive_random_faults(proxy, bucket):
     assert (state["w"] == 4).all() and len(proxy.counts) > 1
 
 
-@pytest.mark.slow
 def test_run_ends_in_the_weights_of_an_undisturbed_one(proxy, bucket, tmp_path):
     saves = 100
     (tmp_path / "text.txt").write_text("to be or not to be " * 2000)
@@ -68,9 +66,7 @@ def test_run_ends_in_the_weights_of_an_undisturbed_one(proxy, bucket, tmp_path):
     assert set(proxy.counts) == {None, *FAULTS}
 
 
-@pytest.mark.parametrize(
-    "fault", ["drop", pytest.param("RequestTimeout", marks=pytest.mark.slow)]
-)
+@pytest.mark.parametrize("fault", ["drop", "RequestTimeout"])
 def test_every_kind_of_request_can_be_repeated(proxy, bucket, fault):
     seen = set()
 

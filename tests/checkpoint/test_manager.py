@@ -35,7 +35,9 @@ from tests.support.runs import run_ranks, without_gloo_lines
 NEEDS_SERVER = pytest.mark.requires("weed", "obstore")
 
 
-@pytest.fixture(params=["local", pytest.param("bucket", marks=NEEDS_SERVER)])
+@pytest.fixture(
+    params=["local", pytest.param("bucket", marks=[pytest.mark.slow, NEEDS_SERVER])]
+)
 def folder(request, tmp_path):
     """An empty folder of either kind."""
     if request.param == "local":
@@ -448,6 +450,7 @@ def test_format_1_is_read_in_part_and_verified(folder, tmp_path_factory):
         read()
 
 
+@pytest.mark.slow
 @NEEDS_SERVER
 def test_outage_is_not_taken_for_corruption(bucket, monkeypatch):
     save_all(bucket, [1, 2])

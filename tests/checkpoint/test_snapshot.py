@@ -323,6 +323,7 @@ def test_partial_file_is_removed_on_full_disk(tmp_path, monkeypatch):
     assert not os.listdir(tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.requires("weed", "obstore")
 def test_snapshots_in_a_bucket(bucket, tmp_path):
     folder, logs = storage.as_path(bucket) / "checkpoints/snapshots", []

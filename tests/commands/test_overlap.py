@@ -9,7 +9,6 @@ import sys
 import pytest
 
 from tests.support import ROOT
-from tests.support.cases import slow_after
 
 SMALL = (
     "configs/gpt_tiny.py --mesh.data 1 --batch-size 8 --seq-len 512 --model.layers 2 "
@@ -94,16 +93,13 @@ TINY = "configs/gpt_tiny.py"
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "code", "words"),
-    slow_after(
-        1,
-        [
-            ([TINY, "--traget", "x"], 2, ["--traget", "--target"]),
-            ([], 2, ["usage: scripts/overlap_report.py CONFIG"]),
-            (["configs/gpt_tinny.py"], 2, ["no config file", "gpt_tiny.py"]),
-            ([TINY, "--target", "tpu"], 2, ["unknown target 'tpu'", "tpu:v5e:2x4"]),
-            ([TINY, "--target", "cuda:k80:8"], 2, ["unknown target 'cuda:k80:8'"]),
-        ],
-    ),
+    [
+        ([TINY, "--traget", "x"], 2, ["--traget", "--target"]),
+        ([], 2, ["usage: scripts/overlap_report.py CONFIG"]),
+        (["configs/gpt_tinny.py"], 2, ["no config file", "gpt_tiny.py"]),
+        ([TINY, "--target", "tpu"], 2, ["unknown target 'tpu'", "tpu:v5e:2x4"]),
+        ([TINY, "--target", "cuda:k80:8"], 2, ["unknown target 'cuda:k80:8'"]),
+    ],
 )
 def test_bad_usage_gives_a_one_line_error(arguments, code, words):
     actual_code, line = run_failing(*arguments)
@@ -111,6 +107,7 @@ def test_bad_usage_gives_a_one_line_error(arguments, code, words):
     assert all(word in line for word in words), line
 
 
+@pytest.mark.slow
 @pytest.mark.requires("jax_cuda13_plugin")
 @pytest.mark.parametrize(
     ("arguments", "words"),

@@ -16,8 +16,6 @@ from jaxlab.training.program import build_program
 from tests.overlap.tuning.planted import plant_times
 from tests.support import runs
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 def run(tmp_path, monkeypatch):

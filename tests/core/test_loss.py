@@ -149,7 +149,6 @@ def test_small_logits_are_not_chunked():
     jax.tree.map(np.testing.assert_array_equal, actual, unchunked)
 
 
-@pytest.mark.slow
 def test_frozen_weights_cost_no_gradient(small_chunks):
     weights, batch = make_problem(0)
 
@@ -166,7 +165,6 @@ def test_frozen_weights_cost_no_gradient(small_chunks):
     assert matmuls == {1: 2, 2: 2, 3: 3}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "sizes, chunked",
     [
@@ -194,7 +192,6 @@ def test_each_device_chunks_its_own_shard(small_chunks, sizes, chunked):
         assert all(computation.lstrip().startswith("ENTRY") for computation in bodies)
 
 
-@pytest.mark.slow
 def test_chunking_works_inside_independent_replicas(small_chunks):
     weights, batch = make_problem(0, b=8)
     mesh = make_mesh(MeshShape(replica=2), devices=jax.devices()[:2])
@@ -233,7 +230,6 @@ def compute_in_float64(sizes, params, batch):
         return jax.device_get(program(params, batch))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
 @pytest.mark.parametrize("tied", [True, False])
 def test_gpt_has_the_same_chunked_loss(monkeypatch, tied, dtype):

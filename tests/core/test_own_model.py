@@ -18,7 +18,6 @@ from jaxlab.training import trained
 from jaxlab.training.program import build_program
 from tests.core.support.pair import Pair
 from tests.support import ROOT
-from tests.support.cases import slow_after
 from tests.support.runs import metrics, tiny
 
 PAGE = ROOT / "docs/own_model.md"
@@ -81,9 +80,7 @@ def test_loading_without_the_code_file_explains_the_flag(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "name", [pytest.param(FILES[0], marks=pytest.mark.slow), *FILES[1:]]
-)
+@pytest.mark.parametrize("name", [FILES[0], *FILES[1:]])
 def test_any_pytree_of_weights_can_be_sharded(name, tmp_path):
     names = re.sub("^", " " * 8, BLOCKS["in any build"], flags=re.M)
     text = BLOCKS[name].replace("        return init, apply\n", names)
@@ -123,7 +120,7 @@ def test_axis_names_shard_the_weights_without_changing_the_loss(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", slow_after(1, ["adafactor", "contrib.muon", "lion"]))
+@pytest.mark.parametrize("name", ["adafactor", "contrib.muon", "lion"])
 def test_any_optax_optimizer_trains_and_resumes(name, tmp_path):
     optimizer = optimizers.Optax(name, lr=1e-2, schedule="constant", warmup=2)
     run = tiny(tmp_path, optimizer=optimizer, mesh=MeshShape(fsdp=2))

@@ -224,6 +224,7 @@ def test_rejected_conversation_error_names_the_line(tokenizer, tmp_path):
         data.prepare(str(tmp_path / "a.jsonl"), str(tokenizer), cache=tmp_path / "c")
 
 
+@pytest.mark.slow
 @pytest.mark.requires("transformers")
 def test_rendering_matches_transformers(tokenizer):
     import transformers

@@ -219,6 +219,7 @@ def test_parquet_errors_name_the_file(tmp_path):
     assert f"{file} is not a valid Parquet file" in read_error(file, text_field="body")
 
 
+@pytest.mark.slow
 @pytest.mark.requires("weed", "obstore")
 def test_a_corpus_in_a_bucket_reads_like_a_local_one(bucket, tmp_path):
     rows = b'{"text": "one"}\n{"text": "two"}\n'

@@ -81,8 +81,8 @@ def read_talks(talks):
     [
         ("extra key", "completion"),
         ("tools", "messages"),
-        pytest.param("extra key", "messages", marks=pytest.mark.slow),
-        pytest.param("tools", "completion", marks=pytest.mark.slow),
+        ("extra key", "messages"),
+        ("tools", "completion"),
     ],
 )
 def test_every_output_of_datasets_gives_the_same_tokens(kind, layout):
@@ -118,6 +118,7 @@ def test_every_output_of_datasets_gives_the_same_tokens(kind, layout):
             assert read(name + end, cache="again") == expected, name + end
 
 
+@pytest.mark.slow
 @pytest.mark.requires("datasets")
 def test_a_saved_dict_has_only_its_current_splits():
     import datasets
@@ -173,6 +174,7 @@ configs:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.requires("datasets")
 def test_hub_names_select_a_config_and_a_split(mock_hub, monkeypatch, tmp_path):
     import datasets

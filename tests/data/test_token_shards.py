@@ -421,6 +421,7 @@ def test_ray_writes_the_same_tokens():
 # ----------------------------------------------------------------------- buckets
 
 
+@pytest.mark.slow
 @pytest.mark.requires("weed", "obstore")
 @pytest.mark.parametrize("pairs", [False, True])
 def test_a_cache_in_a_bucket_gives_the_same_batches(bucket, pairs, encoded_parts):
@@ -440,6 +441,7 @@ def test_a_cache_in_a_bucket_gives_the_same_batches(bucket, pairs, encoded_parts
         data.load(str(folder))
 
 
+@pytest.mark.slow
 @pytest.mark.requires("weed", "obstore")
 def test_shards_in_a_bucket_give_the_same_batches(bucket):
     for root in "web", f"{bucket}/web":

@@ -216,6 +216,7 @@ def test_tokenizer_config_sets_eos(tmp_path, eos):
     assert load_tokenizer(tmp_path).fingerprint != named.fingerprint
 
 
+@pytest.mark.slow
 @pytest.mark.requires("transformers")
 def test_transformers_opens_a_saved_tokenizer(tmp_path):
     import transformers

@@ -73,6 +73,7 @@ def reference(folder):
     return transformers.PreTrainedTokenizerFast.from_pretrained(folder)
 
 
+@pytest.mark.slow
 @pytest.mark.requires("transformers")
 def test_ids_match_transformers(folder):
     theirs, ours = reference(folder), load_cached(folder)
@@ -134,6 +135,7 @@ TOOL = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.requires("transformers")
 @pytest.mark.parametrize("talk", CONVERSATIONS.values(), ids=[*CONVERSATIONS])
 def test_rendering_matches_transformers(folder, talk):
@@ -158,6 +160,7 @@ def test_rendering_matches_transformers(folder, talk):
             )
 
 
+@pytest.mark.slow
 @pytest.mark.requires("transformers")
 def test_loss_mask_matches_transformers_assistant_mask(tmp_path):
     source, rows = byte_level(tmp_path, ["<turn>", "</turn>"]), tmp_path / "talk.jsonl"

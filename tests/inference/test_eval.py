@@ -150,6 +150,7 @@ def run_tasks(run, home, *tasks):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.requires("lm_eval")
 def test_custom_yaml_tasks(run, tmp_path):
     choice = write_task(
@@ -171,6 +172,7 @@ def test_custom_yaml_tasks(run, tmp_path):
     assert result["write"]["exact_match,none"] == 0.0
 
 
+@pytest.mark.slow
 @pytest.mark.requires("lm_eval")
 @pytest.mark.filterwarnings("ignore")
 def test_likelihoods_match_the_model(run):
@@ -206,6 +208,7 @@ def test_likelihoods_match_the_model(run):
     assert completions == [expected.partition("e")[0]] * 2
 
 
+@pytest.mark.slow
 @pytest.mark.requires("lm_eval")
 @pytest.mark.parametrize(
     ("task", "reason"),

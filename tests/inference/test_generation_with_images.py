@@ -22,8 +22,6 @@ from jaxlab.models.vlm.image_processing import (
 from tests.data.support.tokenizers import CHATML, write_definition
 from tests.models.support.vlm import SIZES, random_images
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture(scope="module")
 def checkpoint(tmp_path_factory):

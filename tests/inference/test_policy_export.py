@@ -135,7 +135,7 @@ def test_policy_without_a_pretrained_model_is_rejected(changes, tmp_path):
 
 @pytest.mark.parametrize(
     "reference",
-    ["Qwen3VL", pytest.param("Qwen2_5_VL", marks=pytest.mark.slow)],
+    ["Qwen3VL", "Qwen2_5_VL"],
     indirect=True,
 )
 def test_qwen_adapter_equals_the_merged_model(reference, tmp_path):  # noqa: F811

@@ -125,7 +125,6 @@ def test_mismatched_array_layouts_are_rejected_by_both(join, caplog):
     assert "has different dtypes or shapes in fragment 0" in caplog.text
 
 
-@pytest.mark.slow
 def test_joining_island_fetches_the_most_advanced_state(join):
     a, b = join("a"), join("b")
     run_concurrently(
@@ -234,7 +233,6 @@ def lease_of(island, name, address):
     return island._lease._replace(name=name, life=name * 4, address=address)
 
 
-@pytest.mark.slow
 def test_unresponsive_peer_is_skipped(join, tmp_path):
     """The peer renews its lease and accepts connections, but never replies."""
     a, store = join("a"), open_store(str(tmp_path / "group"))
@@ -286,7 +284,6 @@ def test_malformed_and_oversized_packets_are_ignored(join, tmp_path):
         assert [actual.weight for actual in exchange_once(a, b)] == [2.5, 1.5]
 
 
-@pytest.mark.slow
 @pytest.mark.requires("redis", "redis-server")
 def test_group_survives_a_redis_restart(join, tmp_path):
     with server() as redis:

@@ -38,7 +38,6 @@ def test_simultaneous_offers_are_all_paired(count):
     assert not any(state.offers for state in world.states.values())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_exchange_commits_on_both_sides_or_neither(seed):
     """Islands offer and crash; packets are delayed, and up to 10 % are lost."""

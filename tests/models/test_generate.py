@@ -229,7 +229,6 @@ def test_sequences_in_a_batch_are_independent():
     np.testing.assert_array_equal(alone[0], sampled[0])
 
 
-@pytest.mark.slow
 def test_generation_resumes_from_a_prefix():
     model, params = make_model(ONE_LAYER)
 
@@ -262,7 +261,6 @@ def test_few_shapes_are_compiled():
     assert before == (generate.decode._cache_size(), generate.prefill._cache_size())
 
 
-@pytest.mark.slow
 def test_aot_compiled_programs_match_and_do_not_recompile():
     model, params = make_model(ONE_LAYER)
     expected = generate_array(model, params, **SAMPLING)

@@ -293,7 +293,7 @@ def test_cache_aliasing_padding_preserves_results(rows, d, f, padded):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("t", "window", "document"), slow_after(1, [(391, 150, 200), (700, None, None)])
+    ("t", "window", "document"), [(391, 150, 200), (700, None, None)]
 )
 def test_block_causal_attention_skips_masked_keys(t, window, document):
     q = normal((1, t, 4, 8), "float32")
@@ -311,17 +311,14 @@ def test_block_causal_attention_skips_masked_keys(t, window, document):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "mask,heads,kv_heads,dtype",
-    slow_after(
-        2,
-        [
-            ("causal", 4, 4, "float32"),
-            ("cache", 4, 2, "bfloat16"),
-            ("causal", 6, 1, "bfloat16"),
-            ("segments", 4, 2, "float32"),
-            ("segments", 4, 2, "bfloat16"),
-            ("cache", 6, 1, "float32"),
-        ],
-    ),
+    [
+        ("causal", 4, 4, "float32"),
+        ("cache", 4, 2, "bfloat16"),
+        ("causal", 6, 1, "bfloat16"),
+        ("segments", 4, 2, "float32"),
+        ("segments", 4, 2, "bfloat16"),
+        ("cache", 6, 1, "float32"),
+    ],
 )
 def test_attention_matches_jax(mask, heads, kv_heads, dtype):
     t, s = (3, 11) if mask == "cache" else (7, 7)

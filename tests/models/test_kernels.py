@@ -14,7 +14,6 @@ from jaxlab.models import kernels
 from jaxlab.overlap import target_mesh
 from jaxlab.overlap._compat import absent_gpu_options, assume_cudnn
 from jaxlab.parallel import make_mesh
-from tests.support.cases import slow_after
 
 CUDNN_CALL = r"__cudnn\$fmha|CustomSPMDPartitioning"
 """How a call of cuDNN appears before compilation."""
@@ -105,16 +104,13 @@ def lower_gradient(
 @pytest.mark.requires("jax_cuda13_plugin")
 @pytest.mark.parametrize(
     "options, window",
-    slow_after(
-        3,
-        [
-            ({"manual_axes": {"data"}}, 0),
-            ({"window": 100}, 100),
-            ({"segments": True, "window": 100}, 0),
-            ({}, 0),
-            ({"segments": True}, 0),
-        ],
-    ),
+    [
+        ({"manual_axes": {"data"}}, 0),
+        ({"window": 100}, 100),
+        ({"segments": True, "window": 100}, 0),
+        ({}, 0),
+        ({"segments": True}, 0),
+    ],
 )
 def test_h100_uses_cudnn_without_communication(cudnn, options, window):
     with assume_cudnn((9, 0)):

@@ -57,9 +57,9 @@ def compare_with_xla(monkeypatch, inputs, options, wrap=lambda f: f):
     "t, segmented, options",
     [
         (600, True, {"window": 200, "softcap": 2.0, "scale": 0.4}),  # 2 padded blocks
-        pytest.param(1024, False, {}, marks=pytest.mark.slow),
-        pytest.param(128, False, {"window": 1}, marks=pytest.mark.slow),
-        pytest.param(1100, True, {"window": 5000}, marks=pytest.mark.slow),
+        (1024, False, {}),
+        (128, False, {"window": 1}),
+        (1100, True, {"window": 5000}),
     ],
 )
 def test_values_and_gradients_match_xla(monkeypatch, t, segmented, options):
@@ -75,8 +75,8 @@ def test_values_and_gradients_match_xla(monkeypatch, t, segmented, options):
     "manual",
     [
         ("replica",),
-        pytest.param((), marks=pytest.mark.slow),
-        pytest.param(AXES, marks=pytest.mark.slow),
+        (),
+        AXES,
     ],
 )
 def test_sharded_values_and_gradients_match_xla(monkeypatch, manual):

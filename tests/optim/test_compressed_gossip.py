@@ -12,7 +12,6 @@ from jaxlab.optim.compressed_gossip import message_bytes
 from jaxlab.optim.pairing import check_table, neighbor_table
 from jaxlab.overlap.analysis.hlo_collectives import collectives
 from tests.optim.support import gossip_reference
-from tests.support.cases import slow_after
 
 pytestmark = pytest.mark.slow
 
@@ -44,7 +43,7 @@ def noise_then_rest(replicas, scale=1.0):
 
 @pytest.mark.parametrize(
     "bits, replicas, overlap",
-    slow_after(2, [(1, 4, True), (2, 5, False), (4, 1, True), (8, 18, True)]),
+    [(1, 4, True), (2, 5, False), (4, 1, True), (8, 18, True)],
 )
 def test_matches_the_reference(bits, replicas, overlap):
     settings = dict(bits=bits, momentum=0.8, direct=0.3, overlap=overlap)
@@ -91,7 +90,6 @@ def test_diverged_replica_stays_isolated(value):
     assert np.ptp(params[1:], axis=0).max() < 0.3  # alone, they would be 20 apart
 
 
-@pytest.mark.slow
 def test_resized_replicas_agree_on_their_mean():
     before = apply_all(jnp.zeros(800), noise_then_rest(2)[:20])
     params, state = optim.resize(before, 5)
@@ -110,7 +108,6 @@ def test_neighbors_mix_and_the_state_is_small(size):
     assert sum(x.nbytes for x in jax.tree.leaves(tx.init(jnp.zeros(100)))) < 1200
 
 
-@pytest.mark.slow
 def test_three_calls_send_the_counted_bytes_by_permutes_only():
     tx = optim.compressed_gossip(optax.sgd(0.1), axis_size=8, bits=1, fan_out=True)
 

@@ -9,7 +9,6 @@ import pytest
 from jaxlab import optim
 from jaxlab.islands import join
 from jaxlab.optim import islands
-from tests.support.cases import slow_after
 
 pytestmark = pytest.mark.slow
 
@@ -39,9 +38,7 @@ def spread(params):
     return np.sqrt(np.var(params, axis=0).mean())
 
 
-@pytest.mark.parametrize(
-    "settings", slow_after(1, [INT8, dict(wire_dtype="int8", exchange="pair")])
-)
+@pytest.mark.parametrize("settings", [INT8, dict(wire_dtype="int8", exchange="pair")])
 def test_int8_keeps_replicas_within_twice_the_spread_of_float32(settings):
     quantized, exact = train(**settings), train()
     assert spread(quantized) < 2 * spread(exact) < 0.2 * spread(UPDATES.sum(0))

@@ -27,7 +27,6 @@ from jaxlab.optim import (
 )
 from jaxlab.optim.pairing import MAX_ROWS, key_data, pairing_table, row_index
 from jaxlab.overlap.analysis.hlo_collectives import branches, collectives
-from tests.support.cases import slow_after
 
 pytestmark = pytest.mark.slow
 
@@ -122,16 +121,13 @@ def flatten(tree):
 
 @pytest.mark.parametrize(
     "settings",
-    slow_after(
-        1,
-        [
-            {},
-            dict(wire_dtype="int8"),
-            dict(wire_dtype="bfloat16", error_feedback=True),
-            dict(exchange="pair", nesterov=True),
-            dict(group_size=4),
-        ],
-    ),
+    [
+        {},
+        dict(wire_dtype="int8"),
+        dict(wire_dtype="bfloat16", error_feedback=True),
+        dict(exchange="pair", nesterov=True),
+        dict(group_size=4),
+    ],
 )
 def test_vmap_equals_shard_map_bit_for_bit(settings):
     # Not Adam: XLA on CPU rounds its bias correction differently in the two programs.
@@ -152,8 +148,7 @@ def test_vmap_equals_shard_map_bit_for_bit(settings):
     assert np.isfinite(flatten(a[0])).all() and np.ptp(flatten(a[0]), axis=0).max() > 0
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("wire", slow_after(1, [None, "int8"]))
+@pytest.mark.parametrize("wire", [None, "int8"])
 def test_diloco_agrees_between_vmap_and_shard_map(wire):
     """They agree up to the order of the sum over replicas."""
     inner = optax.sgd(1e-2, momentum=0.9)
@@ -171,7 +166,6 @@ def test_diloco_agrees_between_vmap_and_shard_map(wire):
     jax.tree.map(partial(np.testing.assert_allclose, rtol=1e-5, atol=error), a, b)
 
 
-@pytest.mark.slow
 def test_host_dispatched_exchange_is_bitwise_identical():
     """Uses inner steps that never exchange, and one small program per row."""
     hyper = dict(axis_size=REPLICAS, inner_steps=3, seed=4)
@@ -208,7 +202,6 @@ def test_host_dispatched_exchange_is_bitwise_identical():
     assert not collectives(compiled_text(inner, params, state, batch))
 
 
-@pytest.mark.slow
 def test_fsdp_within_a_replica_matches_and_sends_only_shards():
     hyper = dict(axis_size=4, inner_steps=2)
     tx = noloco(optax.adam(1e-2), **hyper)
@@ -259,7 +252,6 @@ def test_fsdp_within_a_replica_matches_and_sends_only_shards():
     assert not [c for c in ops if c.kind == "all-gather" and c.conditional]
 
 
-@pytest.mark.slow
 def test_step_has_only_conditional_permutes():
     tx = noloco(optax.adam(1e-2), axis_size=REPLICAS, inner_steps=3)
     params, state = setup(tx)
@@ -311,17 +303,14 @@ NUM_SCALES = sum(a for a, _ in itertools.pairwise(WIDTHS))
 
 @pytest.mark.parametrize(
     ("settings", "expected"),
-    slow_after(
-        1,
-        [
-            ({}, 4 * NUM_ELEMENTS),
-            (dict(exchange="pair"), 8 * NUM_ELEMENTS),
-            (dict(wire_dtype="bfloat16"), 2 * NUM_ELEMENTS),
-            (dict(wire_dtype=jnp.int8), NUM_ELEMENTS + 4 * NUM_SCALES),
-            (dict(wire_dtype="bf16", exchange="pair"), 4 * NUM_ELEMENTS),
-            (dict(group_size=4), 2 * 4 * NUM_ELEMENTS),
-        ],
-    ),
+    [
+        ({}, 4 * NUM_ELEMENTS),
+        (dict(exchange="pair"), 8 * NUM_ELEMENTS),
+        (dict(wire_dtype="bfloat16"), 2 * NUM_ELEMENTS),
+        (dict(wire_dtype=jnp.int8), NUM_ELEMENTS + 4 * NUM_SCALES),
+        (dict(wire_dtype="bf16", exchange="pair"), 4 * NUM_ELEMENTS),
+        (dict(group_size=4), 2 * 4 * NUM_ELEMENTS),
+    ],
 )
 def test_exchange_bytes_matches_the_hlo(settings, expected):
     from jaxlab.optim import exchange_bytes
@@ -340,7 +329,6 @@ def test_exchange_bytes_matches_the_hlo(settings, expected):
     assert exchange_bytes(one, axis_size=REPLICAS, **settings) == expected
 
 
-@pytest.mark.slow
 def test_bytes_of_data_parallel_and_diloco():
     """Data parallel: an all-reduce every step; DiLoCo: one every H steps."""
     from jaxlab.optim import exchange_bytes
@@ -375,7 +363,6 @@ def test_bytes_of_data_parallel_and_diloco():
     assert ring == 4 * NUM_ELEMENTS * 2 * 7 // 8
 
 
-@pytest.mark.slow
 def test_odd_replica_count_leaves_one_replica_unpaired():
     tx = noloco(optax.sgd(0.0), axis_size=7, inner_steps=1, momentum=0.0)
     params, state = setup(tx, 7)
@@ -413,7 +400,6 @@ def test_varying_count_raises_at_trace_time():
         tx.update(params, wrong, params)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("replicas", [8])
 def test_state_survives_jit_eager_and_abstract_init(replicas):
     tx = noloco(optax.adam(1e-2), axis_size=replicas, inner_steps=2)
@@ -462,7 +448,6 @@ print(jax.jit(step).lower(params, state).compile().as_text())
 """
 
 
-@pytest.mark.slow
 def test_program_for_64_replicas_stays_small():
     """Compile time is measured in benchmarks/noloco/hlo.py."""
     text = subprocess.run(
@@ -507,7 +492,6 @@ print(json.dumps(np.asarray(path[::2], np.float64).tolist()))
 """
 
 
-@pytest.mark.slow
 def test_replica_rejoins_after_missing_rounds():
     """Runs 25 rounds without gradients; replica 3 of 8 is dead for the first 5."""
     result = subprocess.run(

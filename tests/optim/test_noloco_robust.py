@@ -21,7 +21,6 @@ from jaxlab.optim import (
     replica_axes,
     replicate,
 )
-from tests.support.cases import slow_after
 
 pytestmark = pytest.mark.slow
 
@@ -55,8 +54,7 @@ def test_corrupt_replica_is_not_averaged(wire_dtype, poison):
     assert np.isnan(state.replica_std[3]) and np.isnan(state.replica_std).sum() == 2
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("wire_dtype", slow_after(1, [None, "bfloat16", "int8"]))
+@pytest.mark.parametrize("wire_dtype", [None, "bfloat16", "int8"])
 @pytest.mark.parametrize("dtype", ["float64", "complex64", "complex128", "bfloat16"])
 def test_parameters_keep_their_dtype_and_precision(dtype, wire_dtype):
     with jax.enable_x64(True):
@@ -80,7 +78,6 @@ def test_gradient_dtype_may_differ_from_parameter_dtype(make, inner):
     assert params.dtype == jnp.bfloat16 and (params < 1).all()
 
 
-@pytest.mark.slow
 @hypothesis.settings(max_examples=10)
 @hypothesis.given(
     hnp.array_shapes(min_dims=0, max_dims=4, min_side=0, max_side=70), st.booleans()
@@ -145,8 +142,7 @@ def test_schedule_free_parameter_copies_are_exchanged(make):
     assert spread < (1e-4 if make is diloco else 0.3) * moved
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("wire_dtype", slow_after(1, [None, "bfloat16", "int8"]))
+@pytest.mark.parametrize("wire_dtype", [None, "bfloat16", "int8"])
 def test_moments_are_averaged_with_the_same_partner(wire_dtype):
     rng = np.random.default_rng(1)
     grads = [jnp.asarray(rng.normal(size=(REPLICAS, 80)) * 10.0**-k) for k in range(3)]
@@ -173,7 +169,6 @@ def test_moments_are_averaged_with_the_same_partner(wire_dtype):
     assert with_moments - weights == 2 * alone.size * (4 if wire_dtype is None else 2)
 
 
-@pytest.mark.slow
 def test_moments_are_averaged_over_a_whole_group():
     grads = [jnp.asarray(np.random.default_rng(1).normal(size=(REPLICAS, 80)))] * 3
     inner, settings = optax.adam(0.1), dict(axis_size=REPLICAS, group_size=REPLICAS)

@@ -251,7 +251,7 @@ def test_program_that_jax_cannot_stage_runs_unchanged():
 
 
 @pytest.mark.slow
-@pytest.mark.seeds(0)
+@pytest.mark.seeds(0, stop=40)
 @pytest.mark.falls_back  # `check` allows it for one seed
 def test_generated_programs_match(seed):
     """Each seed stands for 50 programs."""

@@ -392,7 +392,7 @@ KERNELS = Policy(mode="pallas")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "f",
-    slow_after(1, [mlp, transposed, reshaped, qkv, reuses_gathered, summed]),
+    [mlp, transposed, reshaped, qkv, reuses_gathered, summed],
     ids=lambda f: f.__name__,
 )
 def test_pallas_values_and_gradients_match(f):

@@ -23,7 +23,6 @@ from tests.research.support.runs import (
     started_runs,
     text_of,
 )
-from tests.support.cases import slow_after
 from tests.support.fork_server import start_forked
 from tests.support.waiting import wait_until
 
@@ -180,7 +179,7 @@ def test_run_budget_is_enforced(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("turns", slow_after(1, [13, 32, 17, 28]))
+@pytest.mark.parametrize("turns", [13, 32, 17, 28])
 def test_a_spent_budget_leaves_a_partial_report_that_verifies(
     finished_study, tmp_path, turns
 ):

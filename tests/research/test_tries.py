@@ -14,7 +14,7 @@ from jaxlab.research.patching import untracked
 from tests.research.support.runs import edit
 from tests.research.support.study import repository
 
-pytestmark = pytest.mark.requires("scipy", "matplotlib", "typst")
+pytestmark = [pytest.mark.slow, pytest.mark.requires("scipy", "matplotlib", "typst")]
 PYTHON = f"{sys.executable} -S"
 
 

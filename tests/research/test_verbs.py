@@ -16,7 +16,7 @@ from jaxlab.system.package import PACKAGE
 from tests.research.support.runs import edit
 from tests.research.support.study import repository
 
-pytestmark = pytest.mark.requires("scipy", "matplotlib", "typst")
+pytestmark = [pytest.mark.slow, pytest.mark.requires("scipy", "matplotlib", "typst")]
 FIT = """import json, random, sys
 import learner
 x, seed = float(sys.argv[2]), sys.argv[4]
@@ -216,7 +216,6 @@ def test_allow_remote_is_a_flag(flags, expected, monkeypatch):
     assert (parsed[0].allow_remote, parsed[0].question) == (expected, "Why?")
 
 
-@pytest.mark.slow
 @pytest.mark.requires("mcp")
 def test_an_mcp_client_gets_from_a_change_to_a_verified_paper(project, tmp_path):
     import anyio
@@ -274,7 +273,6 @@ def test_only_a_holdout_rejects_a_fit_to_the_validation_set():
     assert real["holdout"]["true"] == 2
 
 
-@pytest.mark.slow
 def test_changed_model_code_cannot_report_its_own_loss(tmp_path, monkeypatch, no_plot):
     source = """import dataclasses
 import jax

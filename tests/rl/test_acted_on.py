@@ -92,7 +92,7 @@ def roll_out_on_host(run, server, params):
     "env, policy, temperature",
     [
         ("Reusing", TinyPolicy(), 0.5),
-        pytest.param("Foreign", TinyPolicy(), 1.0, marks=pytest.mark.slow),
+        ("Foreign", TinyPolicy(), 1.0),
         ("Foreign", POINTER, 2.0),
     ],
 )

@@ -97,6 +97,7 @@ def test_rejections_are_not_retried(replies, status, code, message):
     assert message in fail("s3://b/x")
 
 
+@pytest.mark.slow
 @pytest.mark.requires("weed")
 def test_missing_bucket_and_wrong_key(bucket, monkeypatch):
     monkeypatch.setattr(clients, "_clients", {})

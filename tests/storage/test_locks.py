@@ -30,7 +30,9 @@ def no_flock(tmp_path, monkeypatch):
     return tmp_path
 
 
-@pytest.fixture(params=["no_flock", pytest.param("bucket", marks=needs_server)])
+@pytest.fixture(
+    params=["no_flock", pytest.param("bucket", marks=[pytest.mark.slow, needs_server])]
+)
 def folder(request, monkeypatch):
     monkeypatch.setattr(locks, "LEASE_SECONDS", 5.0)
     return storage.as_path(request.getfixturevalue(request.param))

@@ -58,6 +58,7 @@ def test_any_text_is_a_path_or_rejected(start, rest):
         assert isinstance(path, Path) != storage.is_url(start + rest)
 
 
+@pytest.mark.slow
 @needs_server
 def test_a_bucket_lists_like_a_folder(bucket, tmp_path):
     def observe(root):
@@ -90,6 +91,7 @@ def test_a_bucket_lists_like_a_folder(bucket, tmp_path):
     assert observe(storage.as_path(bucket)) == observe(tmp_path)
 
 
+@pytest.mark.slow
 @needs_server
 def test_ranges_seeks_and_copies(bucket, tmp_path, monkeypatch):
     monkeypatch.setattr(storage.files, "_PART_BYTES", 5 << 20)

@@ -108,7 +108,7 @@ def test_only_the_exchange_communicates_across_replicas(shape, fields):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("shape", "fields"), slow_after(1, reversed(MESHES[1:])))
+@pytest.mark.parametrize(("shape", "fields"), list(reversed(MESHES[1:])))
 def test_other_mesh_axes_do_not_change_the_results(shape, fields):
     def run(shape):
         program = make_program(mesh=config.MeshShape(**shape), **fields)
@@ -242,7 +242,7 @@ def test_two_processes_match_one(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("pairing", slow_after(1, ["round_robin", "all"]))
+@pytest.mark.parametrize("pairing", ["round_robin", "all"])
 def test_run_killed_mid_round_resumes_bit_equal(tmp_path, pairing):
     """Another process resumes from step 37, seven steps after an exchange."""
     uninterrupted = tiny(

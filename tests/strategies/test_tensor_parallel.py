@@ -31,7 +31,6 @@ from tests.strategies.support.gradients import (
     weights,
 )
 from tests.support import runs
-from tests.support.cases import slow_after
 
 pytestmark = pytest.mark.slow
 
@@ -65,7 +64,7 @@ CASES = {
 
 @pytest.mark.parametrize(
     ("sizes", "fields", "rows"),
-    slow_after(1, CASES.values()),
+    CASES.values(),
     ids=CASES.keys(),
 )
 def test_loss_and_gradient_match_one_device(sizes, fields, rows):
@@ -75,7 +74,6 @@ def test_loss_and_gradient_match_one_device(sizes, fields, rows):
     close(actual, on_one_device(model, z_loss=1e-3)(params, batch), 2e-5)
 
 
-@pytest.mark.slow
 def test_model_family_features_work_with_manual_collectives():
     fields = dict(
         activation="geglu",
@@ -95,7 +93,6 @@ def test_model_family_features_work_with_manual_collectives():
         norm_over_heads.build(64).apply_manual(2)
 
 
-@pytest.mark.slow
 def test_bfloat16_is_as_close_to_float32_as_on_one_device():
     exact = config.resolve_model(dataclasses.replace(SMALL, scan=True), 64)
     model = dataclasses.replace(exact, dtype="bfloat16", remat="dots")
@@ -200,10 +197,7 @@ PROGRAMS = {
 }
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("mesh", "fields"), slow_after(1, PROGRAMS.values()), ids=PROGRAMS.keys()
-)
+@pytest.mark.parametrize(("mesh", "fields"), PROGRAMS.values(), ids=PROGRAMS.keys())
 def test_manual_collectives_match_the_partitioner(mesh, fields):
     actual, expected = (
         training_curve(build(mode, mesh, **fields)) for mode in ("plain", "off")
@@ -211,7 +205,6 @@ def test_manual_collectives_match_the_partitioner(mesh, fields):
     jax.tree.map(partial(np.testing.assert_allclose, rtol=1e-4), actual, expected)
 
 
-@pytest.mark.slow
 def test_collectives_are_visible_in_the_jaxpr():
     """Sub-layers all-gather and reduce-scatter once; head and embedding do one each."""
     model = config.resolve_model(SMALL, 64)
@@ -231,7 +224,6 @@ def test_collectives_are_visible_in_the_jaxpr():
     assert len(re.findall(r"= dot_general\[", text)) >= 7 * 2 + 1
 
 
-@pytest.mark.slow
 def test_batch_is_not_replicated():
     """Next to automatic axes, XLA would replicate the batch on all devices."""
     plain = build("plain", ALL)
@@ -243,7 +235,6 @@ def test_batch_is_not_replicated():
     assert "f32[16,16,32]" not in text and "f32[16,8,32]" not in text
 
 
-@pytest.mark.slow
 def test_ring_overlap_matches_plain_collectives():
     """Also with independent replicas, and FSDP within each."""
     mesh = dict(replica=2, data=1, fsdp=2, tensor=2)
@@ -260,7 +251,6 @@ def test_ring_overlap_matches_plain_collectives():
     assert not report.skipped
 
 
-@pytest.mark.slow
 def test_overlap_is_a_no_op_without_tensor_parallelism(tmp_path):
     lines = []
     run = runs.tiny(tmp_path, steps=1, parallel=config.Parallel("ring"))
@@ -268,7 +258,6 @@ def test_overlap_is_a_no_op_without_tensor_parallelism(tmp_path):
     assert "tensor    one device: parallel.overlap ring has nothing to do" in lines
 
 
-@pytest.mark.slow
 def test_run_with_manual_collectives_resumes_without_them(tmp_path):
     """Evaluation, samples and checkpoints do not depend on the collectives."""
     lines = []

@@ -102,7 +102,6 @@ def test_diloco_resumes_noloco_with_its_replicas_and_momentum(tmp_path):
     )
 
 
-@pytest.mark.slow
 def test_sharded_adapters_warm_start_and_share_their_frozen_weights(tmp_path):
     fields = {"model": MODEL, "lora": config.LoRA(2)}
     stored = store(build(tmp_path, "island", **fields))
@@ -155,7 +154,6 @@ def test_muon_run_of_0_2_resumes_with_adam_on_its_stacked_layers(tmp_path):
     chex.assert_trees_all_equal(load(build_program(run, program.vocab))[0], stored)
 
 
-@pytest.mark.slow
 def test_run_trains_on_through_every_strategy(tmp_path):
     """With SGD and an outer step that only averages, each equals data parallelism."""
     sgd = config.Optax("sgd", lr=0.5, warmup=0, clip=None, schedule="constant")

@@ -1,8 +1,9 @@
 """Fixes the random inputs of all tests, and offers options to try others.
 
 `@pytest.mark.seeds(3, 7)` runs a test with `seed` 3 and 7, and `--more-seeds N` adds
-the N seeds after the largest. Hypothesis generates the same examples in every run,
-unless `--random-search` is given.
+the N seeds after the largest. A test whose seeds select among a few cases limits them
+with `stop`, as in `range`. Hypothesis generates the same examples in every run, unless
+`--random-search` is given.
 """
 
 import hypothesis
@@ -26,7 +27,7 @@ def pytest_addoption(parser):
 
 
 def pytest_configure(config):
-    config.addinivalue_line("markers", "seeds(*seeds): the values of `seed`")
+    config.addinivalue_line("markers", "seeds(*seeds, stop): the values of `seed`")
     search = config.getoption("random_search")
     # Hypothesis has other defaults where the variable CI is set; these hold everywhere.
     defaults = hypothesis.settings.get_profile("default")
@@ -52,5 +53,6 @@ def pytest_generate_tests(metafunc: pytest.Metafunc):
     if mark is None:
         return
     start = max(mark.args) + 1
-    further = range(start, start + metafunc.config.getoption("more_seeds"))
+    stop = start + metafunc.config.getoption("more_seeds")
+    further = range(start, min(stop, mark.kwargs.get("stop", stop)))
     metafunc.parametrize("seed", [*mark.args, *further])

@@ -21,10 +21,18 @@ ESSENTIAL = {
     "islands": "tests/multi/islands/test_training.py::test_killed_island_rejoins_",
     "DART": "tests/rl/test_launch.py::test_killed_trainer_resumes_",
     "freephdlabor": "tests/research/test_study.py::test_from_a_question_to_",
+    "Hugging Face": "tests/models/hf/test_export.py::test_transformers_chats_",
 }
 """The beginnings of the ids of the tests that CI runs beside every shard."""
-OLDEST_PYTHON_ONLY = {"browsergym", "peft", "torch", "transformers", "trl"}
-"""The peers that `pyproject.toml` installs only for Python 3.11."""
+OLDEST_PYTHON_ONLY = {
+    "browsergym",
+    "peft",
+    "tokenizers.trainers",
+    "torch",
+    "transformers",
+    "trl",
+}
+"""The modules that only the environment of Python 3.11 has."""
 
 Durations = dict[str, dict[str, int]]
 

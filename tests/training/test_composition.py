@@ -64,6 +64,7 @@ REJECTIONS = {
 }
 PAIRS = list(itertools.combinations(FLAGS, 2))
 SUPPORTED = [pair for pair in PAIRS if pair not in REJECTIONS]
+WITHOUT_RL = [pair for pair in SUPPORTED if "RL" not in pair]
 COMPOSED = ("NoLoCo", "overlap", "scan", "supervisor")
 """The features of `jaxlab supervise -- jaxlab train gpt_composed`."""
 COMBINATIONS = [
@@ -200,7 +201,7 @@ def test_combinations_cover_the_supported_pairs():
         for features in (*COMBINATIONS, COMPOSED)
         for pair in itertools.combinations(features, 2)
     }
-    assert covered == {pair for pair in SUPPORTED if "RL" not in pair}
+    assert covered == set(WITHOUT_RL)
     assert set(COMPOSED).union(*COMBINATIONS) == set(FLAGS) - {"RL"}
 
 
@@ -232,11 +233,9 @@ def test_features_give_the_weights_of_a_plain_loop(features, capsys):
 
 
 @pytest.mark.slow
-@pytest.mark.seeds(0)
+@pytest.mark.seeds(0, stop=len(WITHOUT_RL))
 def test_pair_alone_gives_the_weights_of_a_plain_loop(seed, capsys):
-    """The seed selects the pair, and `make test-campaigns` reaches all of them."""
-    pairs = [pair for pair in SUPPORTED if "RL" not in pair]
-    check_features(pairs[seed % len(pairs)], capsys)
+    check_features(WITHOUT_RL[seed], capsys)
 
 
 @pytest.mark.slow

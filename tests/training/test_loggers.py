@@ -206,6 +206,7 @@ WANDB = """
 """
 
 
+@pytest.mark.slow
 @pytest.mark.requires("wandb")
 def test_wandb_has_one_complete_curve_offline(tmp_path):
     """The proxy socket would receive any network access."""

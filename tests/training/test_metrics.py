@@ -356,6 +356,7 @@ def download(url, folder):
     return files
 
 
+@pytest.mark.slow
 @pytest.mark.requires("weed", "obstore")
 def test_metrics_in_a_bucket_roll_back_without_changing_an_event_file(
     bucket, tmp_path, monkeypatch

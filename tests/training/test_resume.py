@@ -58,7 +58,7 @@ def test_learning_rate_jump_is_logged(tmp_path):
     "error",
     [
         OSError(28, "full"),
-        pytest.param(ValueError("closed"), marks=pytest.mark.slow),
+        ValueError("closed"),
     ],
 )
 def test_failing_log_sink_does_not_stop_training(error, tmp_path):

@@ -63,6 +63,7 @@ def test_only_the_weights_are_read_and_they_are_sharded(first, monkeypatch):
     assert trained.load_trained(first[0]).params["embedding"].is_fully_replicated
 
 
+@pytest.mark.slow
 @pytest.mark.requires("weed", "obstore")
 def test_run_in_a_bucket_is_loaded_and_is_a_base(first, bucket, tmp_path):
     for path in filter(Path.is_file, first[0].rglob("*")):

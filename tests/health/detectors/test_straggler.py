@@ -19,7 +19,6 @@ from jaxlab.health.detectors.straggler import (
     update_slow,
 )
 from jaxlab.health.types import DetectConfig, Kind, Window
-from tests.support.cases import slow_after
 
 pytestmark = pytest.mark.slow
 
@@ -159,7 +158,6 @@ def sequential_test_alone(monkeypatch):
     monkeypatch.setattr(straggler, "_COSTLY_S", math.inf)
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("sequential_test_alone")
 def test_false_alarm_rate_at_boundary_of_null_hypothesis():
     """The hardest healthy case: anomalies at exactly the assumed probabilities."""
@@ -183,7 +181,6 @@ def test_false_alarm_rate_at_boundary_of_null_hypothesis():
     assert 0 < starts <= allowed, (starts, allowed)
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("sequential_test_alone")
 def test_false_alarm_rate_with_long_steps():
     """As above, but each run of anomalous blocks is one long step."""
@@ -216,8 +213,8 @@ def test_severe_slowdown_is_detected_after_a_few_steps_but_not_one(n, steps):
     assert seen == [(Kind.HEALTHY, ())] * (steps - 1) + [(Kind.NONCOMM_SLOW, (1,))]
 
 
-@pytest.mark.parametrize("kind", slow_after(1, sorted(NOISES)))
-@pytest.mark.parametrize("steps", slow_after(1, [2_000, 15_000]))
+@pytest.mark.parametrize("kind", sorted(NOISES))
+@pytest.mark.parametrize("steps", [2_000, 15_000])
 def test_false_alarms_are_at_most_the_stated_rate(kind, steps):
     cfg = DetectConfig(false_alarms_per_hour=4.0)
     rng = np.random.default_rng(7)
@@ -248,12 +245,9 @@ def inject_slowdown(kind, what, slowdown, seed, n=8, steps=1200, at=800):
     return [(clock[t] - clock[at - 1], d) for t, d in alarms(diagnoses)], victim
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("what", ["rank", "communication", "all"])
-@pytest.mark.parametrize(
-    "kind", slow_after(1, ["student", "normal", "pareto", "correlated"])
-)
-@pytest.mark.parametrize("seeds", slow_after(1, [1, 4]))
+@pytest.mark.parametrize("kind", ["student", "normal", "pareto", "correlated"])
+@pytest.mark.parametrize("seeds", [1, 4])
 def test_power(kind, what, seeds):
     """A 25 % slowdown is detected and attributed within 8 s (all ranks: 30 s)."""
     delays = []

@@ -78,7 +78,6 @@ def test_sample_records_step_times(recorder, clock):
     assert state.progress == 103.0
 
 
-@pytest.mark.slow
 def test_sample_records_time_under_sigstop(tmp_path):
     """Stops a subprocess inside the collective of its second step, like a quota."""
     program = (
@@ -129,7 +128,6 @@ def test_pauses_do_not_count_as_step_time(recorder, clock):
     assert sample == RankSample(0, 155.0, 156.0, 157.0, Phase.STEP)
 
 
-@pytest.mark.slow
 def test_full_garbage_collection_is_recorded_as_pause(recorder, clock):
     seen = []
 
@@ -399,7 +397,6 @@ def writer(tmp_path):
         process.stdout.close()
 
 
-@pytest.mark.slow
 def test_reader_never_sees_torn_write(writer):
     process, ask, path = writer
     assert ask("steps") == "going"
@@ -443,7 +440,6 @@ def test_job_status_reflects_signals(writer):
     assert not look().alive[0] and look().phase[0] == Phase.STARTING
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("how, beats", [("released", True), ("kept", False)])
 def test_native_code_holding_gil_stops_heartbeat(writer, how, beats):
     _, ask, path = writer
@@ -864,7 +860,6 @@ def test_status_file_is_small_and_json_serializable(tmp_path):
         assert json.dumps(read_status_file(path)._asdict())  # plain values
 
 
-@pytest.mark.slow
 def test_overhead_benchmark_runs():
     """Checks that the benchmark runs, not the overhead that it measures."""
     command = [sys.executable, "-m", "benchmarks.health.overhead"]

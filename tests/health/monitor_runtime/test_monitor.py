@@ -122,6 +122,7 @@ def test_unwritable_logdir_only_warns(tmp_path, caplog):
     assert caplog.text.count("the monitor cannot write in") == 1
 
 
+@pytest.mark.slow
 @pytest.mark.requires("weed", "obstore")
 def test_logdir_in_a_bucket(bucket, monkeypatch):
     # The server's first writes are slow, and a monitor does not wait long for them.

@@ -69,7 +69,10 @@ def read_last_step(folder):
         split.build_nnx,
         split.build_linen,
         split.build_method,
-        pytest.param(split.build_equinox, marks=pytest.mark.requires("equinox")),
+        pytest.param(
+            split.build_equinox,
+            marks=[pytest.mark.slow, pytest.mark.requires("equinox")],
+        ),
     ],
 )
 def test_split_matches_the_injected_delays(build, clock, tmp_path):

@@ -19,7 +19,6 @@ from jaxlab.health.planning.topology import (
 )
 from jaxlab.optim import partners
 from jaxlab.optim.pairing import check_table
-from tests.support.cases import slow_after
 
 pytestmark = pytest.mark.slow
 
@@ -81,9 +80,8 @@ def test_cost_is_invariant_to_node_permutation(delay, names):
     assert close(*plans)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("n", slow_after(1, [8, 9, 10]))
-@pytest.mark.parametrize("kind", slow_after(1, ["random", "one way", "clustered"]))
+@pytest.mark.parametrize("n", [8, 9, 10])
+@pytest.mark.parametrize("kind", ["random", "one way", "clustered"])
 def test_ring_search_matches_exact_solution(monkeypatch, n, kind):
     both_ways = kind != "one way"
     for seed in range(3):
@@ -234,7 +232,6 @@ def reference_grid_cost(delay, grid, weights=None):
     return ring_search.Cost(max(used, default=0.0), math.fsum(used))
 
 
-@pytest.mark.slow
 @given(st.sampled_from([(1,), (3, 1), (2, 2), (2, 3), (3, 2), (1, 6)]), st.data())
 @settings(max_examples=30)
 def test_small_meshes_are_optimal(shape, data):
@@ -255,7 +252,6 @@ def test_small_meshes_are_optimal(shape, data):
         assert (grid == identity).all()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("shape", [(4, 4), (2, 2, 4), (16, 1), (3, 5)])
 @given(st.integers(0, 99), st.booleans())
 @settings(max_examples=3)
@@ -394,7 +390,6 @@ def test_first_pairing_is_optimal(delay):
     assert close(pairs_cost(delay, table[0]), best)
 
 
-@pytest.mark.slow
 @given(st.integers(2, 16), st.integers(0, 99))
 @settings(max_examples=12)
 def test_pairs_never_repeat_and_connect_all_replicas(n, seed):

@@ -3,7 +3,6 @@
 import pytest
 
 from benchmarks.health.support.simulated import Fault, Program, simulate
-from tests.support.cases import slow_after
 
 pytestmark = pytest.mark.slow  # another JAX changes nothing here
 
@@ -26,7 +25,7 @@ def test_first_failure_is_detected_and_restarts_in_place(fault, kind, seconds):
     assert evicted(job) == [[]] and job.seconds_lost < 26
 
 
-@pytest.mark.parametrize("kind", slow_after(1, ["stop", "hang"]))
+@pytest.mark.parametrize("kind", ["stop", "hang"])
 def test_second_hang_evicts(kind):
     job = simulate(Program(step_time=1.0), Fault(kind, 30), Fault(kind, 70))
     assert evicted(job) == [[], ["a"]]
@@ -62,14 +61,14 @@ def test_unsaved_work_counts_unless_the_program_handles_sigterm(handles, restart
     assert len(evicted(simulate(program, Fault("slow", 140, 0.5)))) == restarts
 
 
-@pytest.mark.parametrize(("saves", "restarts"), slow_after(1, [(False, 1), (True, 2)]))
+@pytest.mark.parametrize(("saves", "restarts"), [(False, 1), (True, 2)])
 def test_handler_that_did_not_save_is_not_relied_on_again(saves, restarts):
     program = Program(steps=235, checkpoint_every=120, saves_on_sigterm=saves)
     job = simulate(program, Fault("link", 121, 0.5), Fault("slow", 190, 0.5))
     assert len(evicted(job)) == restarts
 
 
-@pytest.mark.parametrize("first", slow_after(1, [21, 30]))
+@pytest.mark.parametrize("first", [21, 30])
 def test_own_stall_in_every_epoch_costs_one_restart(first):
     stalls = [Fault("stall", step, 45.0) for step in range(first, 120, 40)]
     assert evicted(simulate(Program(), *stalls)) == [[]]

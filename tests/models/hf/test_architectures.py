@@ -12,9 +12,8 @@ from jaxlab.models import generate, gpt, hf
 from jaxlab.models.hf.weight_map import get_tensor_mapping
 from tests.models.support.gpt import tokens
 from tests.models.support.hf import torch_logits
-from tests.support.cases import slow_after
 
-pytestmark = pytest.mark.requires("torch", "transformers")
+pytestmark = [pytest.mark.slow, pytest.mark.requires("torch", "transformers")]
 
 TINY = {
     "vocab_size": 32,
@@ -172,7 +171,7 @@ def test_language_model_of_a_multimodal_checkpoint_loads(tmp_path):
     np.testing.assert_allclose(got, torch_logits(model, x), atol=1e-4, rtol=1e-4)
 
 
-@pytest.mark.parametrize("name", slow_after(1, ARCHITECTURES))
+@pytest.mark.parametrize("name", ARCHITECTURES)
 def test_bfloat16_error_matches_transformers(reference, name):
     import torch
 
@@ -186,7 +185,7 @@ def test_bfloat16_error_matches_transformers(reference, name):
     assert np.std(got - exact) < 1.2 * np.std(half - exact)
 
 
-@pytest.mark.parametrize("name", slow_after(2, ARCHITECTURES))
+@pytest.mark.parametrize("name", ARCHITECTURES)
 def test_greedy_decoding_matches_transformers(reference, name):
     import torch
 

@@ -72,6 +72,7 @@ def run(tmp_path_factory):
     return Path(run_config.out)
 
 
+@pytest.mark.slow
 @pytest.mark.requires("transformers")
 def test_best_step_is_exported_with_the_vision_encoder(run, tmp_path):
     import transformers
@@ -96,6 +97,7 @@ def test_best_step_is_exported_with_the_vision_encoder(run, tmp_path):
     assert not any(problems.values())
 
 
+@pytest.mark.slow
 @pytest.mark.requires("transformers")
 def test_commands_select_a_step(run, tmp_path, capsys):
     run_command(["eval", str(run), "--step", "best"])
@@ -111,6 +113,7 @@ def test_commands_select_a_step(run, tmp_path, capsys):
         saved_run.find_best_step(tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.requires("transformers")
 def test_missing_base_is_reported_or_found(run, tmp_path, capsys, request):
     def has_vision(name, *flags):
@@ -148,6 +151,7 @@ def test_hub_files_never_contradict_the_tokenizer(
     assert template == tokenizer.settings["chat_template"]
 
 
+@pytest.mark.slow
 @pytest.mark.requires("weed", "obstore")
 def test_side_files_pass_through_a_bucket(bucket, tmp_path):
     base = write_side_files(tmp_path / "base")

@@ -52,6 +52,7 @@ def exported(run):
     return folder
 
 
+@pytest.mark.slow
 @pytest.mark.requires("transformers")
 def test_transformers_chats_with_an_exported_run(run, exported, capsys):
     import transformers
@@ -109,6 +110,7 @@ def test_end_of_turn_is_exported_as_a_stop_token(tmp_path):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.requires("transformers")
 def test_byte_tokenizer_loads_in_transformers(tmp_path):
     import transformers
@@ -166,6 +168,7 @@ def read_json(path):
     return json.loads(Path(path).read_text())
 
 
+@pytest.mark.slow
 @pytest.mark.requires("peft")
 def test_hub_model_with_added_tokens(exported, mock_hub, tmp_path, monkeypatch, capsys):
     """A run, its adapter and its merged model agree, after the Hub's main moved."""
@@ -230,6 +233,7 @@ def test_export_keeps_the_settings_of_a_base_that_moved(tmp_path, monkeypatch):
     assert adapter["base_model_name_or_path"] == str(tmp_path / "moved")
 
 
+@pytest.mark.slow
 @pytest.mark.requires("peft")
 def test_adapter_of_a_multimodal_base_reaches_its_language_model(tmp_path):
     import peft

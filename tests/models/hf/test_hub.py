@@ -180,6 +180,7 @@ def test_cache_without_a_file_list(
     assert len(mock_hub.requests) <= (0 if offline else 1)  # it waits only once
 
 
+@pytest.mark.slow
 @pytest.mark.requires("weed", "obstore")
 def test_checkpoint_in_a_bucket(saved, bucket):
     folder, model, params = saved

@@ -96,6 +96,7 @@ def torch_logits(model, x):
 # ------------------------------------------------------ against transformers
 
 
+@pytest.mark.slow
 @requires_transformers
 @pytest.mark.parametrize("name", HF_MODELS)
 def test_logits_match_transformers(reference, name):
@@ -106,8 +107,9 @@ def test_logits_match_transformers(reference, name):
     np.testing.assert_allclose(got, torch_logits(model, x), atol=1e-4, rtol=1e-4)
 
 
+@pytest.mark.slow
 @requires_transformers
-@pytest.mark.parametrize("name", slow_after(1, ["llama3-rope", "qwen3"]))
+@pytest.mark.parametrize("name", ["llama3-rope", "qwen3"])
 def test_greedy_decoding_matches_transformers(reference, name):
     import torch
 
@@ -128,6 +130,7 @@ def test_greedy_decoding_matches_transformers(reference, name):
     np.testing.assert_array_equal(np.stack([*stream], 1), theirs_bt.numpy()[:, 5:])
 
 
+@pytest.mark.slow
 @requires_transformers
 def test_legacy_rope_fields_are_equivalent(reference, tmp_path):
     model, folder = reference("llama3-rope")
@@ -141,6 +144,7 @@ def test_legacy_rope_fields_are_equivalent(reference, tmp_path):
     assert hf.load_config(folder).rope_theta == 500.0
 
 
+@pytest.mark.slow
 @requires_transformers
 @pytest.mark.parametrize("kind", ["bfloat16", "float16"])
 def test_half_precision_files_in_several_shards(reference, tmp_path, kind):
@@ -173,6 +177,7 @@ JAXLAB_MODELS = {
 }
 
 
+@pytest.mark.slow
 @requires_transformers
 @pytest.mark.parametrize("name", JAXLAB_MODELS)
 def test_transformers_loads_what_we_save(tmp_path, name):
@@ -191,6 +196,7 @@ def test_transformers_loads_what_we_save(tmp_path, name):
     np.testing.assert_allclose(got, torch_logits(reloaded, x), atol=1e-4, rtol=1e-4)
 
 
+@pytest.mark.slow
 @requires_transformers
 def test_transformers_opens_our_tokenizer(tmp_path):
     from transformers import AutoTokenizer

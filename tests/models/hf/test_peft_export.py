@@ -11,7 +11,6 @@ from jaxlab.errors import UserError
 from jaxlab.models import hf
 from tests.models.support.gpt import make_model
 from tests.models.support.hf import export_adapter, torch_logits
-from tests.support.cases import slow_after
 
 MIXTRAL = {"experts": 3, "experts_per_token": 2}
 QWEN_MOE = MIXTRAL | {"qk_norm": True}
@@ -39,26 +38,24 @@ def export(folder, sizes, matrices, fields):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.requires("peft")
 @pytest.mark.parametrize(
     ("sizes", "matrices", "fields"),
-    slow_after(
-        3,
-        [
-            (
-                QWEN_MOE | {"scan": True, "tied": False},
-                None,
-                {"trainable_tokens": (9, 10)},
-            ),
-            (MIXTRAL, "layer_1/mlp/(up|router)", {"trainable_tokens": (3,)}),
-            ({"scan": True}, None, {"trainable": "embedding|norm"}),
-            (MIXTRAL, None, {}),
-            (QWEN_MOE, "layer_0/mlp/(down|router)|attention/q/", {}),
-            ({"tied": False}, "embedding|output|mlp", {}),
-            ({"tied": False}, None, {"trainable": "embedding|output"}),
-            ({"biases": ("qkv",)}, None, {"trainable": "layer_1/"}),
-        ],
-    ),
+    [
+        (
+            QWEN_MOE | {"scan": True, "tied": False},
+            None,
+            {"trainable_tokens": (9, 10)},
+        ),
+        (MIXTRAL, "layer_1/mlp/(up|router)", {"trainable_tokens": (3,)}),
+        ({"scan": True}, None, {"trainable": "embedding|norm"}),
+        (MIXTRAL, None, {}),
+        (QWEN_MOE, "layer_0/mlp/(down|router)|attention/q/", {}),
+        ({"tied": False}, "embedding|output|mlp", {}),
+        ({"tied": False}, None, {"trainable": "embedding|output"}),
+        ({"biases": ("qkv",)}, None, {"trainable": "layer_1/"}),
+    ],
 )
 def test_adapter_matches_merged_weights(tmp_path, sizes, matrices, fields):
     import peft

@@ -24,6 +24,7 @@ from tests.models.support.vlm import (
 )
 
 
+@pytest.mark.slow
 @requires_transformers
 def test_saved_model_loads_in_transformers(reference, tmp_path):  # noqa: F811
     import torch
@@ -51,6 +52,7 @@ def test_saved_model_loads_in_transformers(reference, tmp_path):  # noqa: F811
     chex.assert_trees_all_equal(copied, params)
 
 
+@pytest.mark.slow
 @requires_transformers
 @pytest.mark.parametrize("reference", ["Qwen2_5_VL"], indirect=True)
 def test_legacy_qwen25_layout_loads(reference, tmp_path):  # noqa: F811
@@ -88,6 +90,7 @@ def test_legacy_qwen25_layout_loads(reference, tmp_path):  # noqa: F811
 YARN = {"factor": 4.0, "original_max_position_embeddings": 64}
 
 
+@pytest.mark.slow
 @requires_transformers
 @pytest.mark.parametrize("name", ARCHITECTURES)
 @pytest.mark.parametrize(
@@ -124,6 +127,7 @@ def test_rope_config_matches_transformers(name, rope_fields, tmp_path):
     assert (scaling.factor if scaling else None) == expected.get("factor")
 
 
+@pytest.mark.slow
 @requires_transformers
 @pytest.mark.parametrize("name", ARCHITECTURES)
 @pytest.mark.parametrize("top_level", [None, False, True])
@@ -150,6 +154,7 @@ def test_weight_tying_is_read_from_either_config_level(
     assert hf.load_config(tmp_path).tied == expected
 
 
+@pytest.mark.slow
 @requires_transformers
 @pytest.mark.parametrize(
     "fields",

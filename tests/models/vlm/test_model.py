@@ -37,6 +37,7 @@ from tests.models.support.vlm import (
 __all__ = ["reference"]  # a fixture
 
 
+@pytest.mark.slow
 @requires_transformers
 @pytest.mark.parametrize("size", [(16, 24), (9, 40), (300, 200), (5, 7)])
 def test_preprocessing_matches_transformers(size, tmp_path):
@@ -78,6 +79,7 @@ def test_vision_encoder_matches_transformers(reference):
     np.testing.assert_allclose(got, expected, atol=1e-4, rtol=1e-4)
 
 
+@pytest.mark.slow
 @requires_transformers
 def test_logits_and_gradients_match_transformers(reference, tmp_path):
     import torch
@@ -142,6 +144,7 @@ def test_bfloat16_error_matches_transformers(reference):
     assert not weights & {*re.findall(copied, program.as_text())}
 
 
+@pytest.mark.slow
 @requires_transformers
 def test_greedy_decoding_matches_transformers(reference):
     model, folder = reference
@@ -166,6 +169,7 @@ def test_greedy_decoding_matches_transformers(reference):
         np.testing.assert_array_equal(generated, expected[0, tokens_1t.shape[1] :])
 
 
+@pytest.mark.slow
 @requires_transformers
 def test_language_model_loads_alone(reference):
     import torch
@@ -179,6 +183,7 @@ def test_language_model_loads_alone(reference):
     np.testing.assert_allclose(got, expected, atol=1e-4, rtol=1e-4)
 
 
+@pytest.mark.slow
 @requires_transformers
 @pytest.mark.parametrize(
     ("reference", "part", "field", "value"),

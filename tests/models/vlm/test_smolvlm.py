@@ -114,7 +114,6 @@ def test_corner_positions_are_those_of_the_top_left_patches(side):
     np.testing.assert_array_equal(seen, table.reshape(8, 8)[:side, :side].ravel())
 
 
-@pytest.mark.slow
 def test_logits_and_greedy_text_match_transformers(tiny, tmp_path, capsys):
     folder, reference, processor = tiny
     images = random_images((20, 50), (30, 28))
@@ -187,7 +186,6 @@ def draw_button(label):
     return np.asarray(image)
 
 
-@pytest.mark.slow
 def test_real_processor_matches_transformers():
     import transformers
 

@@ -68,7 +68,6 @@ def test_names_a_dead_link(links):
     assert report["order"] is None
 
 
-@pytest.mark.slow
 def test_ends_with_a_reason_if_the_coordinator_is_unreachable(links):
     with full_mesh(2) as hosts:
         hosts.cut((0, 1))

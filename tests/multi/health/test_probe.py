@@ -28,7 +28,6 @@ from jaxlab.health.detectors.slow_link import classify_matrix
 from jaxlab.health.measurement import link_probe
 from jaxlab.health.measurement.status_file import read_job_status, read_status_file
 from jaxlab.health.types import Baseline, DetectConfig, Kind, Phase, align
-from tests.support.cases import slow_after
 from tests.support.waiting import PATIENCE_S, wait_until
 
 pytestmark = pytest.mark.slow  # another JAX changes nothing here
@@ -377,7 +376,7 @@ def test_the_late_process_arrives_last_in_an_instrumented_step(pair):
     assert local[1] > 0.2 and wait[0] > 0.15  # slept 0.25
 
 
-@pytest.mark.parametrize("how", slow_after(1, ["split", "whole"]))
+@pytest.mark.parametrize("how", ["split", "whole"])
 def test_rank_stuck_in_host_code_is_detected(pair, how):
     pair.ask(do="train", steps=5, late=-1, seconds=0, how=how)
     baseline = Baseline(DetectConfig(), step=0.02)

@@ -83,6 +83,7 @@ def free_address():
         return f"tcp://127.0.0.1:{free.getsockname()[1]}"
 
 
+@pytest.mark.slow
 def test_unreachable_cluster_is_reported(tmp_path):
     with socket.socket() as closed:  # bound but not listening: refuses connections
         closed.bind(("127.0.0.1", 0))
@@ -91,6 +92,7 @@ def test_unreachable_cluster_is_reported(tmp_path):
             connect(tmp_path, address)
 
 
+@pytest.mark.slow
 def test_missing_local_cluster_is_reported(tmp_path):
     """Ray searches all processes for a cluster, so hide them with a pid namespace."""
     unshare = [

@@ -12,7 +12,6 @@ import sys
 import pytest
 
 from tests.multi.namespaces import interrupt
-from tests.support.cases import slow_after
 
 GOSSIP = ("gossip", "gossip_bfloat16", "gossip_int8")
 
@@ -46,7 +45,7 @@ def test_exchange_matches_the_simulation_and_the_byte_count(links):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("number", slow_after(1, [signal.SIGINT, signal.SIGTERM]))
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_interrupted_run_cleans_up(links, number):
     # The job is running once it logs "compiled", and would take minutes.
     shape = ("--processes", "2", "--slow-rate", "0", "--rates", "8", "--sizes", "1")

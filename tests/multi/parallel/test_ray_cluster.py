@@ -16,7 +16,6 @@ import pytest
 
 from jaxlab.system import ray_cluster
 from tests.parallel.support.clusters import environment
-from tests.support.cases import slow_after
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.requires("ray")]
@@ -93,17 +92,14 @@ JOB = {"runtime_env": {"env_vars": {"PYTHONPATH": environment()["PYTHONPATH"]}}}
 
 @pytest.mark.parametrize(
     "program, name",
-    slow_after(
-        2,
-        [
-            ("run_parts", "left by ray start"),
-            ("start_agents", "ray://"),
-            ("run_parts", "RAY_ADDRESS"),
-            ("run_parts", "ray://"),
-            ("run_parts", "a submitted job"),
-            ("start_agents", "a submitted job"),
-        ],
-    ),
+    [
+        ("run_parts", "left by ray start"),
+        ("start_agents", "ray://"),
+        ("run_parts", "RAY_ADDRESS"),
+        ("run_parts", "ray://"),
+        ("run_parts", "a submitted job"),
+        ("start_agents", "a submitted job"),
+    ],
 )
 def test_running_cluster_is_joined(head, tmp_path, program, name):
     env, address, client = head

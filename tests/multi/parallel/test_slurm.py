@@ -101,7 +101,6 @@ def test_srun_tasks_join_and_a_batch_script_runs_alone(slurm, tmp_path):
     assert out.read_text() == "0 of 1 takes all\n"
 
 
-@pytest.mark.slow
 def test_monitor_and_doctor_under_srun(slurm):
     check_health_tools(lambda *command: slurm("srun", "--ntasks=2", *command))
 

@@ -40,7 +40,6 @@ from tests.optim.support.replicas import (
     count_distinct,
     make_mesh,
 )
-from tests.support.cases import slow_after
 
 pytestmark = pytest.mark.slow
 
@@ -137,7 +136,7 @@ def test_donates_as_the_step_does_and_resumes_from_host_arrays():
     np.testing.assert_allclose(state[0], expected, atol=1e-5)
 
 
-@pytest.mark.parametrize("num_devices", slow_after(1, [4, 1]))
+@pytest.mark.parametrize("num_devices", [4, 1])
 def test_each_kind_of_argument(num_devices, monkeypatch):
     """The step has control flow that `shard_map`'s own type check would reject."""
     monkeypatch.setattr(jax, "devices", lambda: jax.local_devices()[:num_devices])

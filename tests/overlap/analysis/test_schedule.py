@@ -10,7 +10,6 @@ import pytest
 from benchmarks.overlap import schedule as bench
 from jaxlab.health.measurement.profiler import capture_profile
 from jaxlab.overlap import schedule_report, target_mesh
-from tests.support.cases import slow_after
 
 SCHEDULED = """HloModule m, is_scheduled=true
 
@@ -81,6 +80,7 @@ def test_every_permute_is_overlapped_on_tpu(form):
     assert baseline["synchronous"] and baseline["covered"] <= 1
 
 
+@pytest.mark.slow
 @pytest.mark.requires("libtpu")
 @pytest.mark.parametrize("form", PERMUTES)
 def test_ring_costs_little_more_than_the_baseline_on_tpu(form):
@@ -99,10 +99,11 @@ def test_ring_costs_little_more_than_the_baseline_on_tpu(form):
         assert single_chunk["product_cycles"] <= 1.05 * baseline["product_cycles"]
 
 
+@pytest.mark.slow
 @pytest.mark.requires("libtpu")
 @pytest.mark.parametrize(
     ("target", "form"),
-    slow_after(1, itertools.product(bench.TPUS[1:], ("-gradient", ""))),
+    list(itertools.product(bench.TPUS[1:], ("-gradient", ""))),
 )
 def test_every_permute_is_overlapped_on_other_tpus(target, form):
     """This includes a scatter's last half step, whose results stay local."""
@@ -112,6 +113,7 @@ def test_every_permute_is_overlapped_on_other_tpus(target, form):
         assert not report["synchronous"]
 
 
+@pytest.mark.slow
 @pytest.mark.requires("libtpu")
 def test_float32_partial_sums_are_overlapped():
     ring = compiled(bench.TPU, "ring-2-gradient-float32", options=SMALL)
@@ -141,6 +143,7 @@ def test_barriers_are_needed_for_overlap_on_gpu():
         assert textbook["synchronous"].count("collective-permute") >= 6
 
 
+@pytest.mark.slow
 @pytest.mark.requires("libtpu")
 def test_a_program_can_be_profiled_after_compiling_for_a_tpu():
     target_mesh("tpu:v5e:2x4", {"t": 8})

@@ -15,7 +15,6 @@ from jaxlab.overlap.analysis import hlo
 from jaxlab.overlap.collective_matmul import concurrency
 from jaxlab.parallel import cpu_dispatch
 from jaxlab.parallel.xla_options import has_local_gpu_rings
-from tests.support.cases import slow_after
 
 POLICIES = (
     Policy("ring", save_gathered=True),
@@ -25,7 +24,7 @@ POLICIES = (
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("policy", slow_after(1, POLICIES))
+@pytest.mark.parametrize("policy", POLICIES)
 def test_each_step_is_a_computation_with_a_long_queue(policy, monkeypatch):
     monkeypatch.setattr(concurrency, "has_blocking_transfers", lambda: True)
     mesh = jax.sharding.Mesh(jax.devices()[:3], ("t",))

@@ -121,7 +121,7 @@ def test_matches_the_baseline_and_float64(form, size, options):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("form", FORMS)
-@pytest.mark.parametrize("dim", slow_after(1, [-2, 0, 1]))
+@pytest.mark.parametrize("dim", [-2, 0, 1])
 def test_any_dimension_but_the_last_can_be_sharded(form, dim):
     op, baseline = FORMS[form]
     x, w, target = arrays((4, 8, 12), 16)
@@ -132,7 +132,7 @@ def test_any_dimension_but_the_last_can_be_sharded(form, dim):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("form", slow_after(1, FORMS))
+@pytest.mark.parametrize("form", FORMS)
 def test_bfloat16_accumulates_in_the_preferred_dtype(form):
     op, baseline = FORMS[form]
     x, w, target = arrays((32, 64), 32, jnp.bfloat16)
@@ -196,20 +196,15 @@ def count(f, substring, *arrays):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("wrapper", slow_after(1, [lambda f: f, jax.checkpoint]))
+@pytest.mark.parametrize("wrapper", [lambda f: f, jax.checkpoint])
 @pytest.mark.parametrize("limit", [0, 2**25])
 @pytest.mark.parametrize(
     "options",
-    slow_after(
-        1,
-        [
-            dict(
-                epilogue=lambda a, b: (a * b, jnp.tanh(b)), bidirectional=True, chunks=2
-            ),
-            dict(epilogue=None),
-            dict(epilogue=lambda a, b: jax.nn.gelu(a) * b),
-        ],
-    ),
+    [
+        dict(epilogue=lambda a, b: (a * b, jnp.tanh(b)), bidirectional=True, chunks=2),
+        dict(epilogue=None),
+        dict(epilogue=lambda a, b: jax.nn.gelu(a) * b),
+    ],
 )
 def test_saved_gathered_input_is_not_regathered(monkeypatch, wrapper, limit, options):
     # The limit selects blockwise sums or a single matmul.
@@ -239,9 +234,7 @@ def test_saved_gathered_input_is_not_regathered(monkeypatch, wrapper, limit, opt
 
 @pytest.mark.slow
 @pytest.mark.parametrize("form", ["gather", "scatter"])
-@pytest.mark.parametrize(
-    "options", slow_after(1, [{}, dict(chunks=2, bidirectional=True)])
-)
+@pytest.mark.parametrize("options", [{}, dict(chunks=2, bidirectional=True)])
 def test_large_weight_gradients_use_a_single_matmul(monkeypatch, form, options):
     x, w, target = arrays((32, 16), 24)
     step = partial(on_mesh, form, FORMS[form][0], 4, 0, 2, **options)
@@ -272,7 +265,7 @@ def test_bfloat16_weight_gradients_accumulate_in_float32():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("bidirectional", slow_after(1, [True, False]))
+@pytest.mark.parametrize("bidirectional", [True, False])
 def test_gradients_through_gathered_input_and_epilogue_bias(bidirectional):
     x, w, target = arrays((16, 8), 12)
     bias = jnp.linspace(-1, 1, 12)
@@ -315,7 +308,7 @@ def test_gradients_through_gathered_input_and_epilogue_bias(bidirectional):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("wrapper", slow_after(1, [jax.checkpoint, lambda f: f]))
+@pytest.mark.parametrize("wrapper", [jax.checkpoint, lambda f: f])
 def test_under_remat_and_scan(wrapper):
     weights = jnp.asarray(
         np.random.default_rng(0).normal(size=(3, 2, 8, 8)) / 3, jnp.float32

@@ -22,7 +22,6 @@ from jaxlab.overlap.collective_matmul.pallas import (
     pallas_all_gather_matmul,
     pallas_matmul_reduce_scatter,
 )
-from tests.support.cases import slow_after
 
 MODES = ("eager", "on_wait")
 SMALL = (8, 128, 128)
@@ -119,7 +118,7 @@ def uneven_arrays(form, size, dtype=jnp.float32):
 @pytest.mark.slow
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize(
-    ("size", "mode"), slow_after(1, [(4, "on_wait"), (4, "eager"), (2, "on_wait")])
+    ("size", "mode"), [(4, "on_wait"), (4, "eager"), (2, "on_wait")]
 )
 def test_matches_the_baseline_and_float64_without_races(form, size, mode, watch):
     op, baseline = FORMS[form]
@@ -143,7 +142,7 @@ def test_matches_the_baseline_and_float64_without_races(form, size, mode, watch)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("form", "result"),
-    slow_after(1, [("scatter", None), ("gather", None), ("scatter", jnp.float32)]),
+    [("scatter", None), ("gather", None), ("scatter", jnp.float32)],
 )
 def test_bfloat16_accumulates_in_float32(form, result, watch):
     op, baseline = FORMS[form]
@@ -170,7 +169,7 @@ def test_bfloat16_accumulates_in_float32(form, result, watch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("form", slow_after(0, FORMS))
+@pytest.mark.parametrize("form", FORMS)
 def test_defaults_on_one_of_two_mesh_axes(form):
     op, baseline = FORMS[form]
     x, w, target = arrays(2 * 2 * 6, 40, 20)
@@ -215,7 +214,7 @@ def test_gradient_through_the_gathered_input(save):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("form", "mode"), slow_after(1, [("gather", "eager"), ("scatter", "on_wait")])
+    ("form", "mode"), [("gather", "eager"), ("scatter", "on_wait")]
 )
 def test_tiles_share_semaphores_above_the_limit(form, mode, watch, monkeypatch):
     monkeypatch.setattr(pallas_kernels, "MAX_SEMAPHORES", 5)
@@ -236,8 +235,8 @@ SYMPTOMS = {  # the expected symptoms in each of MODES
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("mode", slow_after(1, MODES))
-@pytest.mark.parametrize(("form", "dropped"), slow_after(1, SYMPTOMS))
+@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.parametrize(("form", "dropped"), SYMPTOMS)
 def test_removing_any_wait_is_detected(form, dropped, mode, watch, monkeypatch):
     """The gather overwrites nothing, so only its semaphore count can be wrong."""
     monkeypatch.setattr(pallas_kernels, dropped, lambda *_: None)
@@ -306,7 +305,7 @@ def test_lowers_for_tpu_without_one(form):
 
 @pytest.mark.slow
 @pytest.mark.requires("libtpu")
-@pytest.mark.parametrize(("target", "axes"), slow_after(1, bench.TARGETS))
+@pytest.mark.parametrize(("target", "axes"), bench.TARGETS)
 def test_compiles_for_tpu_as_one_kernel_each(target, axes):
     case = bench.run_case(target, axes, bench.Options())
     kernels = {form: case[form]["kernels"] for form in bench.FORMS}

@@ -19,7 +19,6 @@ from jaxlab.overlap import (
     overlap,
 )
 from tests.overlap.support.programs import compiled
-from tests.support.cases import slow_after
 
 pytestmark = pytest.mark.slow
 
@@ -143,7 +142,7 @@ def assert_close(actual, expected):
         np.testing.assert_allclose(g / scale, w / scale, atol=1e-5)
 
 
-@pytest.mark.parametrize("f", slow_after(3, STYLES), ids=lambda f: f.__name__)
+@pytest.mark.parametrize("f", STYLES, ids=lambda f: f.__name__)
 def test_general_matmuls_are_rewritten_blockwise(f):
     baseline, args = on_mesh(f), arguments()
     policy = Policy(mode="bidirectional") if f in (experts, fsdp) else RING

@@ -116,7 +116,7 @@ def test_sum_is_not_gathered_if_consumers_need_only_shards(returned):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", slow_after(1, ["automatic", "explicit"]))
+@pytest.mark.parametrize("kind", ["automatic", "explicit"])
 def test_weights_with_heads_are_gathered_as_matrices(kind):
     """Otherwise a TPU does not overlap their gather."""
     all_styles = styles(Sizes(), devices())

@@ -20,7 +20,6 @@ from jaxlab.overlap.tuning import autotune, comparison, result, search, trial
 from jaxlab.overlap.tuning._compat import get_compiler_options
 from jaxlab.overlap.tuning.xla_options import COPY_ENGINES, MAXTEXT, maxtext_options
 from tests.overlap.tuning.planted import plant_times
-from tests.support.cases import slow_after
 
 pytestmark = pytest.mark.slow
 
@@ -91,7 +90,7 @@ STEPS = [
 ]
 
 
-@pytest.mark.parametrize(("tx", "dtype", "axis_type"), slow_after(1, STEPS))
+@pytest.mark.parametrize(("tx", "dtype", "axis_type"), STEPS)
 def test_train_step_gets_the_fastest_correct_candidate(tx, dtype, axis_type):
     mesh, step, state, x = make_step(tx, dtype, axis_type)
     candidates = {"wrong": partial(step, factor=1.25), "ring": Policy("ring")}

@@ -10,8 +10,6 @@ from jaxlab.research.ideation import cost_estimate, next_plan, question_parser
 from jaxlab.research.types import NeedsHuman, ToolError
 from tests.research.support.study import study
 
-pytestmark = pytest.mark.slow
-
 FIELDS = dict(
     steps=800, batch=8, length=128, accumulate=1, layers=4, width=192, heads=2
 )

@@ -61,7 +61,6 @@ def test_rule_model_over_http_gives_the_same_facts(tmp_path):
 DELEGATE = ("delegate", {"agent": "trainer", "task": "train: a"})
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "name, answers, code",
     [
@@ -133,7 +132,6 @@ def test_transient_errors_are_retried(tmp_path):
     assert outcome.code == 0 and set(starts(tmp_path / "ws")) == {"a", "b"}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("form", ["seconds", "fraction", "date", "limits"])
 def test_retry_delay_is_honored(tmp_path, form):
     policy, available_at = policy_handler(POLICY), []
@@ -318,7 +316,6 @@ def test_an_interrupt_cancels_a_request(tmp_path):
 # ------------------------------------------------------------------ windows
 
 
-@pytest.mark.slow
 def test_long_session_is_compacted_to_fit_the_window(tmp_path):
     """Each turn adds 50 kB; the task, user messages and references must survive."""
     folder, window = tmp_path / "ws", 9000
@@ -417,7 +414,6 @@ def test_task_larger_than_the_window_needs_the_user(tmp_path):
     assert "more than the model's window of 3000" in outcome.why
 
 
-@pytest.mark.slow
 def test_rule_model_parses_the_digest(tmp_path):
     """The rules reach the same facts when the transcript must be compacted."""
     names = " ".join("abcde"[i % 5] + str(i % 10) for i in range(10))

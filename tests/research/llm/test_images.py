@@ -23,8 +23,6 @@ from tests.research.support.study import study
 from tests.research.support.toy import drive, toy_parts
 from tests.support import ROOT
 
-pytestmark = pytest.mark.slow
-
 PAPER = ROOT / "docs/figures/research_paper.pdf"
 
 

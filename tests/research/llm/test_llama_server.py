@@ -122,7 +122,7 @@ def test_template_without_tools_through_resume(tmp_path, weights, flags):
     assert second["reply"][0]["usage"]["input"] > first["reply"][0]["usage"]["input"]
 
 
-@pytest.mark.parametrize("window", [256, pytest.param(1024, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("window", [256, 1024])
 def test_template_that_rejects_parallel_calls_through_resume(tmp_path, weights, window):
     """A scripted response makes the two calls, which SmolLM2 would not."""
     usage = {"prompt_tokens": 400, "completion_tokens": 9, "total_tokens": 409}

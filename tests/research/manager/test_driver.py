@@ -34,7 +34,6 @@ from tests.research.support.toy import (
     toy_parts,
 )
 from tests.support import ROOT
-from tests.support.cases import slow_after
 from tests.support.fork_server import start_forked
 from tests.support.waiting import FOREVER_S, wait_until
 
@@ -125,7 +124,6 @@ def run_in_subprocess(folder, *, names="a b", **options):
     return child.exitcode
 
 
-@pytest.mark.slow
 def test_resumes_after_a_kill_at_every_event_kind(tmp_path):
     """Sends SIGKILL before and after the fsync of each event kind, then resumes."""
     reference = tmp_path / "whole"
@@ -147,7 +145,6 @@ def test_resumes_after_a_kill_at_every_event_kind(tmp_path):
             assert all(n <= 1 for n in starts(folder).values()), kind
 
 
-@pytest.mark.slow
 def test_resumes_after_repeated_kills(tmp_path):
     folder = tmp_path / "ws"
     for _ in range(40):
@@ -219,7 +216,6 @@ def run_in_thread(folder, names, **options):
     return thread, result
 
 
-@pytest.mark.slow
 def test_a_message_changes_what_runs(tmp_path):
     folder = tmp_path / "ws"
     thread, result = run_in_thread(folder, "a b 60 seconds")
@@ -338,7 +334,6 @@ def test_interrupted_calls_do_not_count_as_a_loop(tmp_path, command):
     assert codes[1:] == ([0] if command == "say" else [3, 3, 3, 3, 0])
 
 
-@pytest.mark.slow
 def test_sigterm_stops_the_study_gracefully(tmp_path):
     folder = tmp_path / "ws"
     command = [
@@ -482,16 +477,13 @@ def test_a_tool_cannot_write_the_drivers_events(tmp_path):
 
 @pytest.mark.parametrize(
     "budget, words",
-    slow_after(
-        4,
-        [
-            (Budget(runs=2), "runs: 2 of 2"),
-            (Budget(turns=3), "turns: 3 of 3"),
-            (Budget(tokens=400), "tokens: with the next request"),
-            (Budget(disk=2000), "disk: "),
-            (Budget(wall=0.2), "wall: "),
-        ],
-    ),
+    [
+        (Budget(runs=2), "runs: 2 of 2"),
+        (Budget(turns=3), "turns: 3 of 3"),
+        (Budget(tokens=400), "tokens: with the next request"),
+        (Budget(disk=2000), "disk: "),
+        (Budget(wall=0.2), "wall: "),
+    ],
 )
 def test_budgets(tmp_path, budget, words):
     folder = tmp_path / "ws"

@@ -27,8 +27,6 @@ from tests.research.support.server import chat_completion
 from tests.research.support.study import repository, study
 from tests.research.support.toy import drive, quiet, starts, toy_parts
 
-pytestmark = pytest.mark.slow
-
 STEPS = {
     "ideation": None,
     "experiment": "run_plan",

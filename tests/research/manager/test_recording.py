@@ -10,9 +10,7 @@ from tests.research.support.runs import events_of, make_options
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.parametrize(
-    "command", ["say", pytest.param("stop", marks=pytest.mark.slow)]
-)
+@pytest.mark.parametrize("command", ["say", "stop"])
 def test_replay_repeats_messages_resumptions_and_rejections(
     tmp_path, monkeypatch, command
 ):

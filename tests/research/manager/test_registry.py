@@ -59,7 +59,6 @@ def run_python(env, *arguments):
     )
 
 
-@pytest.mark.slow
 def test_plugin_agent_takes_part_in_a_toy_study(tmp_path):
     source = plugin_source()
     assert len(source.splitlines()) < 30
@@ -86,7 +85,6 @@ def test_plugin_agent_takes_part_in_a_toy_study(tmp_path):
     )
 
 
-@pytest.mark.slow
 def test_plugin_agent_takes_part_in_a_rule_based_study(tmp_path):
     """The built-in manager discovers the agent, and the paper still verifies."""
     env = install_plugin(tmp_path, plugin_source())

@@ -322,7 +322,6 @@ def test_comparison_is_sized_by_a_pilot_and_power_analysis(tmp_path):
     assert "no rule fires" in why
 
 
-@pytest.mark.slow
 def test_a_sweep_whose_best_is_at_its_edge_is_extended_once(tmp_path):
     a = write_config(tmp_path, "a")
     options = {"configs": [a], "compare": [a], "sweep": ["level=1.0,2.0"], "seeds": 4}
@@ -334,7 +333,6 @@ def test_a_sweep_whose_best_is_at_its_edge_is_extended_once(tmp_path):
     assert "one follow-up" in why
 
 
-@pytest.mark.slow
 def test_budget_caps_the_number_of_seeds(tmp_path):
     a, b = write_config(tmp_path, "a"), write_config(tmp_path, "b", level=1.999)
     options = {"configs": [a, b], "compare": [b, a], "min_effect": 0.001}
@@ -394,7 +392,6 @@ def make_options(tmp_path, **fields):
     return options | {"parallel": 2, "min_effect": 0.05, "seeds": 4}
 
 
-@pytest.mark.slow
 def test_a_study_from_question_to_verified_paper(tmp_path):
     from jaxlab.research import study as studies
     from jaxlab.research.manager.driver import Settings
@@ -429,7 +426,6 @@ def test_a_study_from_question_to_verified_paper(tmp_path):
     assert ledgers[0] == ledgers[1]  # except for the facts about earlier studies
 
 
-@pytest.mark.slow
 def test_a_message_while_it_runs_changes_the_plan(tmp_path):
     from jaxlab.research import study as studies
 

@@ -10,8 +10,6 @@ from tests.research.support import scripted
 from tests.research.support.runs import assert_verifies, events_of, started_runs
 from tests.research.support.study import TRAINER, write_config
 
-pytestmark = pytest.mark.slow
-
 PAPER = """# A lower level
 
 ## Abstract

@@ -133,7 +133,6 @@ def test_zero_variance_and_invalid_inputs():
         hypothesis_tests.p_value([1.0, 2.0], "wilcoxon")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("test", ["t", "sign-flip"])
 def test_family_wise_error_rate_is_at_most_alpha(test):
     """Three comparisons with a shared baseline, three looks, no true difference."""

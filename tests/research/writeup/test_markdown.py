@@ -277,7 +277,6 @@ def test_a_later_plan_outdates_the_paper(copy):
     assert any("again" in f for f in verify.verify(copy.workspace.root).findings)
 
 
-@pytest.mark.slow
 def test_recorded_script_is_printed_and_rerun(copy):
     if reason := sandbox.check():
         pytest.skip(reason)

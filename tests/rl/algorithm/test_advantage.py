@@ -11,7 +11,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from jaxlab.rl import stepwise_advantage
-from tests.support.cases import slow_after
 
 STEPS = 12
 """A fixed shape, so that each property test compiles once."""
@@ -78,7 +77,7 @@ def test_long_trajectories_weigh_more():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("value", slow_after(2, [0.0, 0.1, 1 / 3, 1e6, -0.7]))
+@pytest.mark.parametrize("value", [0.0, 0.1, 1 / 3, 1e6, -0.7])
 def test_equal_rewards_and_singleton_groups_have_zero_advantage(value):
     for size in (1, 3, 7):
         reward = np.full(size, value, np.float32)

@@ -350,7 +350,6 @@ def test_entropy_mask_matches_reference(case, random):
     np.testing.assert_array_equal(with_garbage, kept)
 
 
-@pytest.mark.slow
 def test_entropy_mask_keeps_stated_fraction_and_ties():
     entropy = np.random.default_rng(0).permutation(np.arange(10.0))
     group = np.zeros(10, int)
@@ -369,7 +368,6 @@ def test_entropy_mask_keeps_stated_fraction_and_ties():
     assert entropy_mask(np.array([1.0, math.nan, 2.0]), quantile=0.9)[1]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("dtype", [jnp.bfloat16, jnp.float16, jnp.float32, jnp.int32])
 def test_entropy_mask_accepts_any_real_dtype(dtype):
     entropy = jnp.array([0, 1, 2, 3, 4, 4], dtype)

@@ -18,7 +18,6 @@ from jaxlab.rl.envs.gestures import Click, Done, Drag, Move, Point, Press, Scrol
 from jaxlab.rl.policies.pointer.action_tokens import ActionTokens
 from jaxlab.system.process_tree import find_marked
 from tests.rl.support.requirements import PROGRAMS, programs
-from tests.support.cases import slow_after
 from tests.support.waiting import wait_until
 
 needs_display = pytest.mark.requires(*PROGRAMS)
@@ -44,6 +43,7 @@ def test_missing_program_error_names_its_package():
         require_programs({"no-such": "its-package", "sh": "dash"})
 
 
+@pytest.mark.slow
 @needs_display
 def test_display_types_any_character_and_requires_authorization(tmp_path):
     non_ascii = "".join(map(chr, range(0x3B1, 0x3CA))) + "".join(
@@ -96,8 +96,9 @@ ORDER = sorted(
 )
 
 
+@pytest.mark.slow
 @programs
-@pytest.mark.parametrize("task", slow_after(4, ORDER))
+@pytest.mark.parametrize("task", ORDER)
 def test_expert_solves_task(env, task):
     # Round-trip the expert's actions through a policy's tokenizer.
     tokenizer = ActionTokens(24, 32, len(env.unwrapped.vocabulary))
@@ -113,6 +114,7 @@ def test_expert_solves_task(env, task):
     assert reward == 1 and info["success"] and env.unwrapped.judge()
 
 
+@pytest.mark.slow
 @programs
 def test_shuffled_episode_shows_next_seeds_instruction(env):
     def instruction(seed, shuffled):
@@ -122,6 +124,7 @@ def test_shuffled_episode_shows_next_seeds_instruction(env):
     assert instruction(4, False) == instruction(3, True) != env.unwrapped.scene.text
 
 
+@pytest.mark.slow
 @programs
 def test_wrong_gestures_then_done_fail_the_episode(env):
     env.reset(seed=3, options={"task": "editor-add"})
@@ -136,6 +139,7 @@ def test_wrong_gestures_then_done_fail_the_episode(env):
         env.step({"kind": Kind.WAIT})
 
 
+@pytest.mark.slow
 @needs_display
 def test_killing_the_host_kills_all_programs():
     program = """

@@ -36,7 +36,6 @@ from jaxlab.rl.envs.web.miniwob import MiniWoBEnv, decode_screenshot, to_input_e
 from jaxlab.rl.envs.web.miniwob_tasks import TASKS, format_instruction
 from tests.rl.support.requirements import TIMEOUT_S, needs_browser
 from tests.support import ROOT
-from tests.support.cases import slow_after
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.slow  # independent of the JAX version
@@ -237,7 +236,7 @@ def test_negative_raw_reward_is_clipped_to_zero(env):
 
 @needs_browser
 @pytest.mark.parametrize(
-    "task", slow_after(2, ["click-dialog", "login-user", "drag-box", "enter-date"])
+    "task", ["click-dialog", "login-user", "drag-box", "enter-date"]
 )
 def test_experts_solve_held_out_seeds(env, task):
     assert task in TASKS

@@ -24,7 +24,6 @@ from jaxlab.rl.envs.web import chromium
 from jaxlab.rl.envs.web.miniwob_tasks import ELEMENT_TASKS
 from jaxlab.rl.evaluation.evaluate import run_episode
 from tests.rl.support.requirements import TIMEOUT_S, needs_browser
-from tests.support.cases import slow_after
 
 pytestmark = [pytest.mark.slow, needs_browser]
 
@@ -169,7 +168,7 @@ def miniwob():
 
 @pytest.mark.parametrize(
     "task",
-    slow_after(1, [*ELEMENT_TASKS, "click-checkboxes-large", "choose-list"]),
+    [*ELEMENT_TASKS, "click-checkboxes-large", "choose-list"],
 )
 def test_expert_solves_miniwob_whatever_came_before(miniwob, task):
     for seed in range(2):
@@ -234,7 +233,6 @@ def test_own_browsergym_task_is_evaluated(own_task, tmp_path):
     assert report["success"]["random"]["mean"] == 1  # there is one button
 
 
-@pytest.mark.slow
 @pytest.mark.requires("browsergym")
 def test_own_browsergym_task_trains_in_several_threads(own_task, tmp_path):
     run = RLRun(

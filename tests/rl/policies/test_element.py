@@ -41,7 +41,6 @@ from jaxlab.rl.policies.element.text_encoder import SentenceEncoder
 from jaxlab.rl.policies.vlm import element_format
 from jaxlab.rl.training.update import clone_policy
 from tests.rl.support.policies import SMALL, random_params
-from tests.support.cases import slow_after
 
 SCORER = ElementPolicy(text_encoder=None, hidden_size=16)
 VLM = VLMPolicy(
@@ -105,7 +104,7 @@ def list_specs(seeds):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "config",
-    slow_after(2, [SCORER, VLM, dataclasses.replace(VLM, responses_per_prompt=2)]),
+    [SCORER, VLM, dataclasses.replace(VLM, responses_per_prompt=2)],
 )
 def test_decoding_and_scoring_have_the_same_constraint(config):
     policy, env = build(config)

@@ -42,7 +42,6 @@ from jaxlab.rl.envs.wrappers.tokenize import TokenizeInstruction
 from jaxlab.rl.evaluation.evaluate import evaluate_run, load_actor
 from jaxlab.rl.policies.pointer import network
 from jaxlab.rl.policies.pointer.action_tokens import MAX_ACTION_TOKENS, ActionTokens
-from tests.support.cases import slow_after
 
 pytestmark = pytest.mark.slow
 
@@ -153,7 +152,6 @@ def test_invalid_tokens_are_rejected():
 # ------------------------------------------------------------------ probabilities
 
 
-@pytest.mark.slow
 def test_probabilities_of_all_actions_sum_to_one():
     policy, params, _, score = build_policy()
     tokens = np.array(list(all_tokens()), np.int32)
@@ -181,7 +179,6 @@ def test_probabilities_of_all_actions_sum_to_one():
     assert np.asarray(scores.entropy)[rows, 2] == pytest.approx(entropy, abs=1e-4)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("temperature", [1.0, 0.5])
 def test_act_and_score_agree(temperature):
     policy, params, act, score = build_policy()
@@ -201,7 +198,6 @@ def test_act_and_score_agree(temperature):
         assert np.asarray(sampled.entropy)[:, 0].mean() < scores.entropy[:, 0].mean()
 
 
-@pytest.mark.slow
 def test_sample_frequencies_match_log_probabilities():
     policy, params, act, _ = build_policy()
     images, instruction = (np.repeat(x, 512, 0) for x in random_inputs(1))
@@ -214,7 +210,6 @@ def test_sample_frequencies_match_log_probabilities():
         assert abs(np.mean(kinds == kind) - probability) < 4.5 * deviation + 1e-3
 
 
-@pytest.mark.slow
 def test_samples_are_independent_of_batch_order():
     policy, params, act, _ = build_policy()
     images, instruction = random_inputs(64)
@@ -238,7 +233,6 @@ def test_zero_temperature_is_deterministic():
     assert np.isfinite(first.logp).all() and np.isfinite(first.entropy).all()
 
 
-@pytest.mark.slow
 def test_scores_depend_on_image_words_and_word_order():
     policy, params, _, score = build_policy()
     images, instruction = random_inputs(1)
@@ -286,8 +280,7 @@ def test_blocks_and_patches_match_numpy():
         np.testing.assert_array_equal(large[:, r, c], expected)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("size", slow_after(3, [1, 2, 3, 6]))
+@pytest.mark.parametrize("size", [1, 2, 3, 6])
 def test_convolution_and_its_vjp_match_im2col(size):
     rng = np.random.default_rng(size)
     blocks = jnp.asarray(rng.normal(size=(2, 7, 5, 3)), jnp.float32)
@@ -305,7 +298,6 @@ def test_convolution_and_its_vjp_match_im2col(size):
     )
 
 
-@pytest.mark.slow
 @given(st.integers(1, 5), st.integers(1, 5))
 @settings(max_examples=6)  # each compiles
 def test_neighborhood_and_row_column_maxima(rows, columns):
@@ -326,7 +318,6 @@ def test_neighborhood_and_row_column_maxima(rows, columns):
         np.testing.assert_array_equal(lines[:, :, here], np.stack(maxima, 1))
 
 
-@pytest.mark.slow
 @given(st.integers(1, 5), st.integers(1, 5), st.integers(1, 3))
 @settings(max_examples=6)  # each compiles
 def test_pool_and_unpool_give_window_maxima(rows, columns, size):
@@ -390,7 +381,6 @@ def checkpoint(tmp_path):
     return tmp_path, model, params
 
 
-@pytest.mark.slow
 def test_training_run_with_text_encoder(checkpoint, tmp_path):
     """Hosts tokenize, and the workers and the learner run the text encoder."""
     folder, _, _ = checkpoint
@@ -421,8 +411,7 @@ def test_training_run_with_text_encoder(checkpoint, tmp_path):
     assert report["success"]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("train", slow_after(1, [True, False]))
+@pytest.mark.parametrize("train", [True, False])
 def test_text_encoder_is_loaded_and_optionally_trained(checkpoint, train):
     folder, model, weights = checkpoint
     env = TokenizeInstruction(PixEnv("click"), folder, 12)

@@ -51,7 +51,6 @@ from jaxlab.rl.training import update
 from tests.models.support.vlm import ARCHITECTURES
 from tests.rl.support.policies import SMALL
 from tests.rl.support.requirements import programs
-from tests.support.cases import slow_after
 
 
 @pytest.fixture(scope="module")
@@ -324,7 +323,7 @@ def test_patchify_matches_host_preprocessing(size):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("rank", slow_after(1, [2, 0]))
+@pytest.mark.parametrize("rank", [2, 0])
 def test_training_run_and_evaluation(tmp_path, rank):
     sizes = vars(dataclasses.replace(SMALL, history_length=2, lora=LoRA(rank)))
     run = RLRun(

@@ -138,7 +138,6 @@ def test_fsdp_update_equals_that_of_one_device(expected):
         assert x.addressable_data(0).size == x.size // (2 if x.ndim > 1 else 1)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("rank", [2, 0])
 def test_fsdp_update_of_a_vlm_equals_that_of_one_device(rank):
     space = PixEnv("color").observation_space

@@ -1,6 +1,5 @@
 """The shipped configs and their variants, lowered and compiled for absent GPUs."""
 
-import itertools
 import json
 import re
 import subprocess
@@ -19,7 +18,6 @@ from jaxlab.system.package import shipped_configs
 from jaxlab.training.fit import footprint, search
 from jaxlab.training.program import build_valid_program
 from tests.support import ROOT
-from tests.support.cases import slow_after
 
 pytestmark = [
     pytest.mark.slow,
@@ -59,7 +57,7 @@ def check_kernels(text, is_mixed):
     assert "CustomSPMDPartitioning" not in text
 
 
-@pytest.mark.parametrize("card", slow_after(2, CARDS))
+@pytest.mark.parametrize("card", CARDS)
 @pytest.mark.parametrize("variant", VARIANTS)
 def test_variant_gets_the_cards_kernel_and_dtype(variant, card):
     text = lower_step(build(VARIANTS[variant], f"cuda:{card}:4")).as_text()
@@ -67,13 +65,8 @@ def test_variant_gets_the_cards_kernel_and_dtype(variant, card):
     assert ("collective_permute" in text) == (variant in ("noloco", "overlap"))
 
 
-@pytest.mark.parametrize(
-    "name, card",
-    [
-        pytest.param(name, card, marks=() if i % 4 == j else pytest.mark.slow)
-        for (i, name), (j, card) in itertools.product(*map(enumerate, (CONFIGS, CARDS)))
-    ],
-)
+@pytest.mark.parametrize("card", CARDS)
+@pytest.mark.parametrize("name", CONFIGS)
 def test_shipped_config_gets_the_cards_kernel_and_dtype(name, card):
     program = build(f"{name} --model.layers 1", f"cuda:{card}:8")
     is_mixed = card != "t4" and program.run.island is None
@@ -96,7 +89,6 @@ def test_evaluation_of_each_replica_has_flash_attention():
         check_kernels(program.evaluate_each.lower(*arguments).as_text(), True)
 
 
-@pytest.mark.slow
 def test_gossip_overlaps_with_matmuls_on_h100s():
     command = (
         sys.executable,
@@ -113,10 +105,10 @@ def test_gossip_overlaps_with_matmuls_on_h100s():
 @pytest.mark.parametrize(
     "name, flags, kernel",
     [
-        pytest.param("SmolLM2-1.7B", "", "XLA's attention", marks=pytest.mark.slow),
+        ("SmolLM2-1.7B", "", "XLA's attention"),
         ("Llama-3-8B", "--grad-accum-steps 4 --model.remat block", FLASH),
-        pytest.param("Llama-3-8B", "", FLASH, marks=pytest.mark.slow),
-        pytest.param("noloco_7b", "", FLASH, marks=pytest.mark.slow),
+        ("Llama-3-8B", "", FLASH),
+        ("noloco_7b", "", FLASH),
     ],
 )
 def test_dry_run_fits_the_card(name, flags, kernel, tmp_path, capsys, monkeypatch):
@@ -133,10 +125,11 @@ def test_dry_run_fits_the_card(name, flags, kernel, tmp_path, capsys, monkeypatc
     assert not (tmp_path / "run").exists()
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("card", CARDS)
+@pytest.mark.seeds(0, stop=len(CARDS))
 @pytest.mark.parametrize("variant", VARIANTS)
-def test_variant_compiles_within_the_cards_memory(variant, card):
+def test_variant_compiles_within_the_cards_memory(variant, seed):
+    """Each seed covers all variants and all cards, and four cover all their pairs."""
+    card = CARDS[(list(VARIANTS).index(variant) + seed) % len(CARDS)]
     run = config.parse(VARIANTS[variant].split())
     prediction = _dry_run.predict(run, f"cuda:{card}:16")
     assert prediction.fits

@@ -130,6 +130,7 @@ def test_run_folders_of_earlier_releases(tmp_path, analyze):
     assert len(folders) >= 2 and not any(map(analyze, folders))
 
 
+@pytest.mark.slow
 @pytest.mark.requires("weed", "obstore")
 def test_run_folder_in_a_bucket(bucket, analyze):
     line = format_times(simulate(**FAULTS["straggler"][0]))

@@ -29,7 +29,7 @@ def summarize(findings):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", FAULTS)
-@pytest.mark.parametrize("seed", slow_after(1, range(8)))
+@pytest.mark.parametrize("seed", range(8))
 def test_fault_is_explained_once(name, seed):
     extras, (kind, ranks, first, lost, words) = FAULTS[name]
     times = simulate(seed=seed, **extras)
@@ -99,7 +99,6 @@ def test_each_level_shift_is_reported_once():
         )
 
 
-@pytest.mark.slow
 def test_problem_that_comes_and_goes_is_not_repeated_for_ever():
     times = simulate(2000, n=1, device=lambda t: 0.2 * (t % 300 >= 200))
     assert summarize(stream(times)[0]) == 2 * [("slowdown", ())]
