@@ -94,7 +94,7 @@ def write_file(
     prefix = MAGIC + hashlib.sha256(text).digest() + len(text).to_bytes(8, "little")
     parts = [prefix, text, *(blob.data for blob in blobs)]
     if isinstance(path, Path):
-        write_chunks(path, parts, sync=False)
+        write_chunks(path, parts, sync=False, mode=None)
     else:
         storage.write_bytes(path, parts)
 

@@ -5,7 +5,6 @@ import errno
 import fcntl
 import os
 import re
-import tempfile
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
@@ -59,18 +58,25 @@ def write_bytes(
 
 
 def write_chunks(
-    path: str | Path, chunks: Iterable[Any], sync: bool = True, mode: int = 0o644
+    path: str | Path, chunks: Iterable[Any], sync: bool = True, mode: int | None = 0o644
 ) -> None:
-    """Writes a file atomically from a series of buffers."""
+    """Writes a file atomically from a series of buffers.
+
+    With `mode=None`, the umask decides the file's permissions, as with `open`.
+    """
     path = Path(path)
-    handle, temporary = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.")
+    temporary = path.with_name(f".{path.name}.{os.urandom(4).hex()}")
+    # A file that is to be private must not be readable while it is written.
+    initial_mode = 0o666 if mode is None else 0o600
+    handle = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, initial_mode)
     try:
         with os.fdopen(handle, "wb") as file:
             file.writelines(chunks)
             file.flush()
             if sync:
                 os.fsync(file.fileno())
-        os.chmod(temporary, mode)  # mkstemp creates it with mode 0o600
+        if mode is not None:
+            os.chmod(temporary, mode)
         os.replace(temporary, path)
     except BaseException:
         with contextlib.suppress(FileNotFoundError):

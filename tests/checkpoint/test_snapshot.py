@@ -4,7 +4,6 @@ import dataclasses
 import json
 import os
 import signal
-import tempfile
 from pathlib import Path
 
 import jax
@@ -305,18 +304,27 @@ def test_write_failure_is_logged_and_not_fatal(tmp_path):
     assert list_files(folder) == ["2-0of1.snapshot"]
 
 
+def test_snapshot_is_as_private_as_the_umask_asks(tmp_path):
+    umask = os.umask(0o077)
+    try:
+        with open_snapshots(tmp_path, 1.0) as snapshots:
+            snapshots.save(1, make_state(1), MODEL)
+    finally:
+        os.umask(umask)
+    assert (tmp_path / "1-0of1.snapshot").stat().st_mode & 0o777 == 0o600
+
+
 def test_partial_file_is_removed_on_full_disk(tmp_path, monkeypatch):
     """Otherwise it would take up the space of the next snapshot."""
     logs = []
     snapshots = open_snapshots(tmp_path, 1.0, logs.append)
-    make_temporary = tempfile.mkstemp
+    open_handle = os.fdopen
 
-    def make_on_full_disk(**options):
-        handle, path = make_temporary(**options)
+    def open_on_full_disk(handle, mode):
         os.close(handle)
-        return os.open("/dev/full", os.O_WRONLY), path
+        return open_handle(os.open("/dev/full", os.O_WRONLY), mode)
 
-    monkeypatch.setattr(tempfile, "mkstemp", make_on_full_disk)
+    monkeypatch.setattr(os, "fdopen", open_on_full_disk)
     snapshots.save(1, make_state(1), MODEL)
     snapshots.close()
     assert "No space left on device" in logs[0]

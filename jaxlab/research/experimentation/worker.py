@@ -72,7 +72,7 @@ class _StageResult(NamedTuple):
     verdict: tuple[str, str] | None
     """The status and reason, if the command exceeded a limit or could not start."""
     log_offset: int
-    """Where the command's output starts in `stdout.log`."""
+    """The offset of the command's output in `stdout.log`."""
 
 
 class _StageRunner:
