@@ -4,6 +4,7 @@ import collections
 import gc
 import importlib.util
 import os
+import re
 import shutil
 from pathlib import Path
 
@@ -66,6 +67,14 @@ def no_compilation_cache():
     jax.config.update("jax_persistent_cache_min_compile_time_secs", 1e9)
     yield
     jax.config.update("jax_persistent_cache_min_compile_time_secs", threshold)
+
+
+def pytest_ignore_collect(collection_path, config):
+    """Spares `make test` the import of files in which every test is slow."""
+    if config.option.markexpr != "not slow" or not collection_path.match("test_*.py"):
+        return None
+    slow_file = r"^pytestmark = (\[\s*)?pytest\.mark\.slow\b"
+    return True if re.search(slow_file, collection_path.read_text(), re.M) else None
 
 
 @pytest.hookimpl(wrapper=True)

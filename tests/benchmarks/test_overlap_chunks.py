@@ -46,6 +46,7 @@ def test_reports_every_block_count_and_both_choices():
         assert choice["agree"]
 
 
+@pytest.mark.slow
 def test_indivisible_sizes_give_a_one_line_error():
     result = run_benchmark("--rows", "100", "--width", "32", "--hidden", "64")
     assert result.returncode == 1 and not result.stdout

@@ -62,6 +62,7 @@ def linear_program(capacity, routes):
     return np.array([fixed[f] for f in range(flows)])
 
 
+@pytest.mark.slow
 @given(networks())
 @settings(max_examples=40)
 def test_max_min_matches_linear_program(network):

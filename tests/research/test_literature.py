@@ -64,6 +64,7 @@ def test_messy_bibtex_is_normalized(tmp_path, library_dir, encoding):
     assert "expensive" in (library_dir / "DBLP-conf-x-Mueller.md").read_text()
 
 
+@pytest.mark.slow
 def test_imported_entries_can_be_cited_and_typeset(tmp_path, library_dir):
     """Typst compiles the entries, whatever their fields contained."""
     (tmp_path / "refs.bib").write_text(MESSY_BIBTEX)

@@ -94,6 +94,7 @@ def test_endpoint_may_name_the_bucket(service, monkeypatch, virtual, path):
     assert service.paths[-1] == path
 
 
+@pytest.mark.slow
 def test_keys_are_read_again_once_they_are_rejected(service):
     path = storage.as_path("s3://b/x")
     for service.key, use in {

@@ -62,6 +62,7 @@ def run_on_all_ranks(program, *arguments):
     ]
 
 
+@pytest.mark.slow
 def test_results_and_errors_of_any_length_are_broadcast(tmp_path):
     (tmp_path / "texts.json").write_text(json.dumps(TEXTS))
     outputs = run_on_all_ranks(BROADCAST, tmp_path / "texts.json")

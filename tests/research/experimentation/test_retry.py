@@ -1,9 +1,12 @@
 """A run that fails while its arm's other seeds finish is repeated once."""
 
+import pytest
+
 from jaxlab.research.experimentation import preregistration, runner
 from tests.research.support.study import study, write_config
 
 
+@pytest.mark.slow
 def test_sporadic_failure_is_repeated_once(tmp_path):
     faults = {"once": {"failures": 1}, "twice": {"failures": 2}, "all": {"crash": 1}}
     configs = {name: write_config(tmp_path, name, **x) for name, x in faults.items()}

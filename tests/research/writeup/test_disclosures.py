@@ -29,6 +29,7 @@ def test_user_steered_papers_disclose_their_history(tmp_path, seed):
     assert (code, problems) == (0, []), (why, scenario)
 
 
+@pytest.mark.slow
 def test_paper_reports_a_clear_difference(tmp_path):
     """The question has many settings, yet the arms' names stay short."""
     shared = "noise=0.001, shared=0.01, steps=2"
