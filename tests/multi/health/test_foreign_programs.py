@@ -86,7 +86,10 @@ class Job:
 
     def wait_for(self, check):
         return wait_until(
-            check, running=[self.process], explain=lambda: self.output()[-3000:]
+            check,
+            running=[self.process],
+            explain=lambda: self.output()[-3000:],
+            interval=0.2,  # each check reads whole logs
         )
 
 
