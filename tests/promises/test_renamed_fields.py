@@ -7,6 +7,7 @@ import importlib
 import inspect
 import json
 import pickle
+import typing
 from pathlib import Path
 from unittest import mock
 
@@ -134,7 +135,7 @@ def make_instance(cls):
     return cls(**{name: REQUIRED.get(name, "x") for name in required})
 
 
-def change(value):
+def change(value, hint):
     """Returns another value that the classes accept for this field."""
     if dataclasses.is_dataclass(value):
         return dataclasses.replace(value, restarts_per_hour=1234)
@@ -142,6 +143,11 @@ def change(value):
         return not value
     if isinstance(value, int | float):
         return value + 1
+    for option in (hint, *typing.get_args(hint)):
+        if typing.get_origin(option) is typing.Literal:
+            return next(x for x in typing.get_args(option) if x != value)
+        if option in (int, float, Path):
+            return option("7")
     return ("other",) if isinstance(value, tuple) else "other"
 
 
@@ -156,7 +162,7 @@ def check_both_names(instance):
         assert as_dict[old] == as_dict[new]
 
         original = getattr(instance, new)
-        value = change(original)
+        value = change(original, typing.get_type_hints(cls)[new])
         expected = copy.copy(instance)
         object.__setattr__(expected, new, value)
         for name in (old, new):
@@ -200,7 +206,7 @@ def test_subclass_of_every_renamed_class_keeps_a_released_default():
     for base in list_renamed_classes():
         instance = make_instance(base)
         for old, new in find_renames(base).items():
-            value = change(getattr(instance, new))
+            value = change(getattr(instance, new), typing.get_type_hints(base)[new])
             namespace = {"__annotations__": {old: type(value)}, old: value}
             namespace["__post_init__"] = lambda self: None
             cls = dataclasses.dataclass(frozen=True)(type("Mine", (base,), namespace))
