@@ -22,7 +22,7 @@ from jaxlab.research.statistics import history
 from jaxlab.research.storage.journal import read_journal
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.tool import Context, Result, tool
-from jaxlab.research.types import ToolError
+from jaxlab.research.types import Ref, ToolError
 from jaxlab.research.writeup import fonts, manuscript, templates
 from jaxlab.research.writeup.formats import select_format
 from jaxlab.research.writeup.manuscript import (
@@ -246,7 +246,7 @@ def compile_paper(context: Context) -> Result:
     refs.append(pdf_ref)
     # The result reaches the model. If a replay has built the recorded PDF, it reports
     # the recorded machine's tools too, so that the next request is the recorded one.
-    recorded = _find_recorded_result(context, pdf_ref.sha256)
+    recorded = _find_recorded_result(context, pdf_ref)
     build |= {
         "versions": recorded.get("versions") or tool_versions(),
         "pages": max((c.page for c in chars), default=0),
@@ -265,14 +265,14 @@ def compile_paper(context: Context) -> Result:
     return Result(value, tuple(refs))
 
 
-def _find_recorded_result(context: Context, pdf_sha256: str) -> dict[str, Any]:
+def _find_recorded_result(context: Context, pdf_ref: Ref) -> dict[str, Any]:
     """In a replay, returns the recorded result of building this PDF; otherwise {}."""
     if "recorded" not in context.options:
         return {}
     for event in read_journal(Path(context.options["recorded"], "journal.jsonl")):
         if event.kind != "tool_end" or event.data["tool"] != "compile_paper":
             continue
-        if any(ref["sha256"] == pdf_sha256 for ref in event.data.get("refs", ())):
+        if any(ref["sha256"] == pdf_ref.sha256 for ref in event.data.get("refs", ())):
             result = event.data.get("result")
             return result if isinstance(result, dict) else {}
     return {}
