@@ -52,7 +52,7 @@ from jaxlab.system.logs import Sink
 
 FILENAME_PATTERN = re.compile(r"(\d+)-(\d+)of(\d+)(?:-([0-9a-f]+))?\.snapshot")
 _PARTIAL_FILES = (".*.snapshot.*", "*.part")
-"""What a killed process leaves of a snapshot that it was writing, or receiving."""
+"""Patterns of the files that remain if a process dies while writing or receiving."""
 STEP_TIME_WINDOW = 32
 """Number of recent steps over which the step time is averaged."""
 
