@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import jax
 from jax._src import hardware_utils, source_info_util, xla_bridge
-from jax._src.core import NamedAxisEffect, ShapedArray, eval_jaxpr
+from jax._src.core import NamedAxisEffect, ShapedArray, eval_jaxpr, trace_ctx
 from jax._src.interpreters import partial_eval
 from jax._src.interpreters.ad import LinearizeTracer
 from jax._src.named_sharding import UNSPECIFIED
@@ -142,7 +142,7 @@ def evaluate(jaxpr: Jaxpr, *args: object) -> list[Any]:
 
 def is_differentiated(x: object) -> bool:
     """Returns whether `jax.grad` or `jax.vjp` is tracing `x`, with no jit between."""
-    return isinstance(x, LinearizeTracer)
+    return isinstance(x, LinearizeTracer) and x._trace is trace_ctx.trace
 
 
 def with_eqns(jaxpr: Jaxpr, eqns: list[JaxprEqn], **changes: Any) -> Any:

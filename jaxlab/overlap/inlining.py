@@ -16,6 +16,13 @@ from jaxlab.overlap._compat import Atom, Jaxpr, JaxprEqn, Literal, ShapedArray, 
 
 CALLS = (*_compat.JITS, "custom_jvp_call", "custom_vjp_call")
 CONTROL_FLOW = ("scan", "while", "cond", "remat2", "checkpoint")
+RING_NAME = "overlap_ring"
+"""The name of the jit around each ring that replaces a manual collective."""
+
+
+def is_ring(eqn: JaxprEqn) -> bool:
+    """Returns whether an equation is a finished ring, which is not rewritten again."""
+    return eqn.primitive.name in _compat.JITS and eqn.params.get("name") == RING_NAME
 
 
 def inline_calls(jaxpr: Jaxpr, select: Callable[[JaxprEqn], bool]) -> Jaxpr:
@@ -78,8 +85,8 @@ def inline_calls(jaxpr: Jaxpr, select: Callable[[JaxprEqn], bool]) -> Jaxpr:
 
 
 def inline_all(jaxpr: Jaxpr) -> Jaxpr:
-    """Inlines all calls, also in the bodies of control flow."""
-    jaxpr = inline_calls(jaxpr, lambda eqn: True)
+    """Inlines all calls but rings, also in the bodies of control flow."""
+    jaxpr = inline_calls(jaxpr, lambda eqn: not is_ring(eqn))
     eqns = [
         map_bodies(e, lambda name, body: inline_all(body))
         if e.primitive.name in CONTROL_FLOW

@@ -9,7 +9,6 @@ from typing import Any, NamedTuple
 
 import jax
 import numpy as np
-from jax import lax
 
 from jaxlab.overlap import _compat, inlining, primitives, structure
 from jaxlab.overlap._compat import REWRITABLE_PRIMITIVES, Atom, Jaxpr, JaxprEqn
@@ -219,6 +218,7 @@ def _run_ring(
         return {numbers[v]: y for v, y in emit(jaxpr, match, lookup, options).items()}
 
     if key not in context.traces:
+        ring.__name__ = inlining.RING_NAME
         context.traces[key] = jax.jit(ring)
     arrays = list(map(read, inputs))
     variables = list(numbers)
@@ -355,6 +355,7 @@ def _rewrite_rule(rule: Callable[..., Any], context: Context) -> Callable[..., A
 
 def _axis_sizes(policy: Policy) -> dict[str, int]:
     """Returns the sizes of the manual mesh axes that the policy selects."""
-    names = set(jax.sharding.get_abstract_mesh().manual_axes)
+    mesh = jax.sharding.get_abstract_mesh()
+    names = set(mesh.manual_axes)
     selected = names if policy.axes is None else names & set(policy.axes)
-    return {name: lax.axis_size(name) for name in selected}
+    return {name: mesh.shape[name] for name in selected}

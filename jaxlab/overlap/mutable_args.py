@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import chex
 import jax
 from jax import lax
-from jax.sharding import AxisType, NamedSharding
+from jax.sharding import AxisType, NamedSharding, PartitionSpec
 
 Transform = Callable[[Callable[..., Any]], Callable[..., Any]]
 TAG = "jaxlab.overlap"
@@ -170,11 +170,30 @@ def _constrain_variables(module: Any, nnx: Any) -> None:
         if not isinstance(variable, nnx.Variable) or not hasattr(variable, "shape"):
             continue
         metadata = variable.get_metadata()
-        mesh = metadata.get("mesh") or jax.sharding.get_abstract_mesh()
+        mesh = jax.sharding.get_abstract_mesh()
+        if not mesh.manual_axes:  # a `shard_map` admits no other mesh
+            mesh = metadata.get("mesh") or mesh
         if not metadata.get("out_sharding") or AxisType.Auto not in mesh.axis_types:
             continue
         spec = nnx.get_partition_spec({"it": variable})["it"].get_value()
-        if {a for axes in spec for a in jax.tree.leaves(axes)} <= {*mesh.axis_names}:
-            value = variable.get_value()
+        value = variable.get_value()
+        spec = _match_rank(spec, value.shape, mesh)
+        if {*jax.tree.leaves(tuple(spec))} <= {*mesh.auto_axes}:
             sharding = NamedSharding(mesh, spec)
             variable.set_value(lax.with_sharding_constraint(value, sharding))
+
+
+def _match_rank(
+    spec: PartitionSpec, shape: tuple[int, ...], mesh: Any
+) -> PartitionSpec:
+    """Adapts an annotation to an array that has gained or lost a replica axis."""
+    if len(spec) == len(shape) + 1 and spec[0] in mesh.manual_axes:
+        return PartitionSpec(*spec[1:])
+    if len(spec) != len(shape) - 1:
+        return spec
+    used = jax.tree.leaves(tuple(spec))
+    unused = [a for a in mesh.axis_names if a not in (*used, *mesh.manual_axes)]
+    matching = [axis for axis in unused if mesh.shape[axis] == shape[0]]
+    if not matching:
+        return spec
+    return PartitionSpec("replica" if "replica" in matching else matching[0], *spec)

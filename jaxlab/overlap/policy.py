@@ -265,10 +265,28 @@ def revert_sites(sites: Sequence[Site], reason: str) -> list[Site]:
     ]
 
 
+def explain_unchanged(sites: Sequence[Site], policy: Policy) -> str:
+    """Returns why no site is overlapped; "" if one is, or is reported as skipped."""
+    reported = (*OVERLAPPED_FORMS, "skipped")
+    if policy.mode == "plain" or any(site.form in reported for site in sites):
+        return ""
+    if reasons := dict.fromkeys(site.reason for site in sites):
+        return "; ".join(reasons)
+    axes = "" if policy.axes is None else f" over the axes {policy.axes}"
+    return (
+        f"it sees no collective{axes} next to a matmul. If the function is "
+        "tensor-parallel, call overlap(jax.jit(f)) outside any jit on sharded "
+        "arguments, or annotate the weights with jax.lax.with_sharding_constraint"
+    )
+
+
 def _missing_hardware_reason() -> str:
     device = get_target_device()
     if device.platform == "cpu":
-        return "on CPU the gain depends on the links: measure with jaxlab.overlap.tune"
+        return (
+            "on CPU the gain depends on the links: measure with jaxlab.overlap.tune, "
+            'or pass Policy(mode="ring")'
+        )
     return (
         f"there is no cost model for {device.device_kind}: measure with "
         "jaxlab.overlap.tune, or set Policy.hardware"

@@ -7,13 +7,13 @@ Whatever cannot be rewritten runs as it was traced, and is reported.
 
 import functools
 import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from typing import Any, Literal, TypeVar
 
 import jax
-from jax.sharding import AxisType, NamedSharding
+from jax.sharding import NamedSharding
 
-from jaxlab.overlap import _compat, inlining, interpreter
+from jaxlab.overlap import _compat, inlining, interpreter, jitted_call
 from jaxlab.overlap._compat import Atom, Jaxpr, JaxprEqn
 from jaxlab.overlap.analysis.matmul_flops import independent_flops
 from jaxlab.overlap.collective_matmul.matmul import OverlapSkipped
@@ -24,14 +24,20 @@ from jaxlab.overlap.policy import (
     Explanation,
     Policy,
     Site,
+    explain_unchanged,
     make_site,
     reject_rewrite,
     revert_sites,
 )
 from jaxlab.overlap.spmd import partitioner, propagation, vjp
 from jaxlab.overlap.spmd.propagation import MeshInfo
+from jaxlab.system.logs import get_logger
 
 T = TypeVar("T")
+MAX_COMPILED = 16
+"""The number of compiled programs that one result of `overlap` keeps."""
+
+logger = get_logger(__name__)
 
 
 def overlap(
@@ -45,19 +51,22 @@ def overlap(
     It rewrites an all-gather that feeds matmuls, and matmuls that feed a reduce-scatter
     or psum, looking through reshapes, transposes, casts and biases. It composes with
     `jax.shard_map` and `jax.grad` in either order; forward-mode autodiff works only for
-    collectives that XLA would insert. The summation order differs from XLA's. Call the
-    result under `jax.jit`, or it retraces and recompiles on every call.
+    collectives that XLA would insert. The summation order differs from XLA's. Pass a
+    jitted `fn`, or call the result under `jax.jit`; otherwise every call recompiles.
 
-    Outside `jax.shard_map`, it derives the collectives from shardings. These must be
-    visible in the types (explicit axes), in `jax.lax.with_sharding_constraint`, or in
-    the `in_shardings` of a jitted `fn`.
+    Along the axes that no `jax.shard_map` has made manual, it derives the collectives
+    from shardings. Outside `jax.jit`, it reads those of the arguments. Under `jax.jit`,
+    they must be visible in the types (explicit axes), in Flax's annotations, in
+    `jax.lax.with_sharding_constraint`, or in the `in_shardings` of a jitted `fn`.
 
     Args:
         fn: the function. Arguments that are not arrays are static.
         policy: selects the implementation of each collective; None: `Policy()`.
         on_skip: what to do if a collective next to a matmul cannot be overlapped, or
             if rewriting fails and `fn` runs unchanged: warn with `OverlapSkipped`,
-            raise, or ignore it.
+            raise, or ignore it. Unless this is "ignore", it also warns if nothing at
+            all is overlapped on several devices, in mode "auto" through `logging`.
+            Every other collective that stays as it is, is logged at level INFO.
 
     Raises:
         ValueError: with `on_skip="error"`, giving the source line and the reason.
@@ -76,16 +85,33 @@ def overlap(
     """
     if on_skip not in ("warn", "error", "ignore"):
         raise ValueError(f'on_skip is {on_skip!r}: use "warn", "error" or "ignore"')
+    policy = policy or Policy()
 
     def report_skip(site: Site) -> None:
-        if site.form != "skipped" or on_skip == "ignore":
+        if site.form in OVERLAPPED_FORMS:
             return
         text = f"not overlapped: {site.what} at {site.where}: {site.reason}"
-        if on_skip == "error":
+        if site.form != "skipped" or on_skip == "ignore":
+            logger.info(text)
+        elif on_skip == "error":
             raise ValueError(text)
-        warnings.warn(text, OverlapSkipped, stacklevel=2)
+        else:
+            warnings.warn(text, OverlapSkipped, stacklevel=2)
 
-    return _transform(fn, policy or Policy(), report_skip)
+    def report_unchanged(reason: str) -> None:
+        text = f"overlap left {_get_name(fn)} unchanged: {reason}"
+        if on_skip == "ignore":
+            logger.info(text)
+        elif policy.mode == "auto":  # to keep XLA's program is one of its choices
+            logger.warning(text)
+        else:
+            warnings.warn(text, OverlapSkipped, stacklevel=2)
+
+    return _transform(fn, policy, report_skip, report_unchanged)
+
+
+def _get_name(fn: Callable[..., Any]) -> str:
+    return getattr(fn, "__name__", type(fn).__name__)
 
 
 def explain(
@@ -117,7 +143,7 @@ def explain(
         ['ring']
     """
     sites: list[Site] = []
-    overlapped = _transform(fn, policy or Policy(), sites.append)
+    overlapped = _transform(fn, policy or Policy(), sites.append, lambda reason: None)
     leaves, tree = jax.tree.flatten((args, kwargs))
     traced = {
         i: x
@@ -138,9 +164,45 @@ def explain(
 
 
 def _transform(
-    fn: Callable[..., Any], policy: Policy, record: Callable[[Site], None]
+    fn: Callable[..., Any],
+    policy: Policy,
+    record: Callable[[Site], None],
+    report_unchanged: Callable[[str], None],
 ) -> Callable[..., Any]:
-    """Returns `fn` rewritten, passing each collective to `record`."""
+    """Returns `fn` rewritten, passing each collective to `record`.
+
+    `report_unchanged` receives the reason if no collective is overlapped or skipped.
+    """
+    compiled: dict[Hashable, Callable[..., list[Any]]] = {}
+
+    def run(jaxpr: Jaxpr, shardings: Sequence[Any], *inputs: Any) -> list[Any]:
+        sites: list[Site] = []
+
+        def collect(site: Site) -> None:
+            sites.append(site)
+            record(site)
+
+        manual = bool(jax.sharding.get_abstract_mesh().manual_axes)
+        context = Context(policy, collect, {}, manual)
+        outputs = _run(jaxpr, list(inputs), shardings, context)
+        if _compat.has_matmul(jaxpr) and _may_communicate(jaxpr, shardings):
+            if reason := explain_unchanged(sites, policy):
+                report_unchanged(reason)
+        return outputs
+
+    def run_cached(jaxpr: Jaxpr, inputs: list[Any]) -> list[Any]:
+        shardings = [partitioner.concrete_sharding(x) for x in inputs]
+        function = functools.partial(run, jaxpr, shardings)
+        call = jitted_call.find_jitted_call(jaxpr, inputs)
+        if call is None:
+            return function(*inputs)
+        key = call.key, *shardings
+        if key not in compiled:
+            if len(compiled) == MAX_COMPILED:
+                del compiled[next(iter(compiled))]
+            function.__name__ = _get_name(fn)  # type: ignore[attr-defined]
+            compiled[key] = jax.jit(function, donate_argnums=call.donated)
+        return compiled[key](*inputs)
 
     def rewrite(pure: Callable[..., Any]) -> Callable[..., Any]:
         def call(*args: Any, **kwargs: Any) -> Any:
@@ -153,9 +215,8 @@ def _transform(
                 jaxpr, inputs, rebuild = interpreter.trace_function(pure, args, kwargs)
             except Exception as error:  # it may need concrete values
                 return fall_back(error)
-            manual = bool(jax.sharding.get_abstract_mesh().manual_axes)
             try:
-                return rebuild(_run(jaxpr, inputs, Context(policy, record, {}, manual)))
+                return rebuild(run_cached(jaxpr, inputs))
             except _EvaluationError as error:
                 return fall_back(error)
 
@@ -168,10 +229,26 @@ def _transform(
     return overlapped
 
 
-def _run(jaxpr: Jaxpr, args: list[Any], context: Context) -> list[Any]:
+def _may_communicate(jaxpr: Jaxpr, shardings: Sequence[NamedSharding | None]) -> bool:
+    """Returns False if a jaxpr is known to run on a single device."""
+    mesh = jax.sharding.get_abstract_mesh()
+    if not mesh.empty:
+        return mesh.size > 1
+    # With no mesh in sight, an enclosing jit may still shard the arguments.
+    return jax.device_count() > 1 or bool(partitioner.find_meshes(jaxpr, shardings))
+
+
+def _run(
+    jaxpr: Jaxpr,
+    args: list[Any],
+    shardings: Sequence[NamedSharding | None],
+    context: Context,
+) -> list[Any]:
     """Evaluates a jaxpr with rings for its explicit and its implicit collectives."""
     matmul = None
-    if not context.manual:  # inside a `shard_map`, XLA inserts no collectives
+    # XLA inserts no collectives inside a `shard_map` over all axes.
+    current_mesh = jax.sharding.get_abstract_mesh()
+    if not context.manual or propagation.count_free_devices(current_mesh) > 1:
         matmul = partitioner.find_matmul(jaxpr)
 
     # The explicit collectives come first. `call` runs the result if nothing follows.
@@ -182,11 +259,11 @@ def _run(jaxpr: Jaxpr, args: list[Any], context: Context) -> list[Any]:
         if traced is not None:
             jaxpr, consts = traced
             args = consts + args
+            shardings = [*map(partitioner.concrete_sharding, consts), *shardings]
             call = _compat.call_as_jit
     if matmul is None:
         return call(jaxpr, *args)
 
-    shardings = [partitioner.concrete_sharding(arg) for arg in args]
     meshes = partitioner.find_meshes(jaxpr, shardings)
     if not meshes:
         return call(jaxpr, *args)
@@ -245,11 +322,6 @@ def _find_obstacle(meshes: list[Any], args: list[Any]) -> str:
     if len(meshes) > 1:
         shapes = " and ".join(str(dict(mesh.shape)) for mesh in meshes)
         return f"the function uses the meshes {shapes}: apply overlap to each part"
-    kinds = zip(meshes[0].axis_types, meshes[0].axis_sizes, strict=True)
-    if AxisType.Explicit in meshes[0].axis_types and any(
-        kind != AxisType.Explicit and size > 1 for kind, size in kinds
-    ):
-        return "its mesh mixes explicit and automatic axes: use one type for all"
     if any(isinstance(x, jax.Ref) for x in args):
         return "the function takes a mutable array: apply overlap to a pure part"
     return ""
@@ -297,7 +369,9 @@ def _partition(
         )
         pairs = zip(copies, inlined.invars[len(ins) - len(copies) :], strict=True)
         gathers: Any = {(inlined.invars[c.index], c.sharding): v for c, v in pairs}
-        rewriter = _RegionRewriter(context, mesh.mesh.size)
+        rewriter = _RegionRewriter(context, mesh.devices)
+        rewriter = partitioner.adapt_to_manual_code(rewriter, inlined)
+        partitioner.report_guessed_weights(inlined, ins, shardings, mesh, rewriter)
         rewritten = partitioner.partition(inlined, shardings, mesh, rewriter, gathers)
         if not mesh.explicit:
             rewritten = partitioner.constrain_pads(rewritten, mesh)
@@ -307,7 +381,7 @@ def _partition(
         gathered = [vjp.Copy(indices[id(x)], sharding) for x, sharding in added]
         return kept._replace(rewritten=rewritten, copies=gathered)
 
-    return _attempt(jaxpr, rewrite, context, mesh.mesh.size) or kept
+    return _attempt(jaxpr, rewrite, context, mesh.devices) or kept
 
 
 class _RegionRewriter:

@@ -11,7 +11,14 @@ from jax.experimental.xla_metadata import set_xla_metadata
 from jax.sharding import AxisType, Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from jaxlab.overlap import OverlapSkipped, explain, interpreter, overlap, primitives
+from jaxlab.overlap import (
+    OverlapSkipped,
+    Policy,
+    explain,
+    interpreter,
+    overlap,
+    primitives,
+)
 from tests.overlap.support.checks import RING, assert_same, check_rewritten, with_rings
 from tests.overlap.support.programs import compiled
 
@@ -136,6 +143,79 @@ def test_matmul_with_metadata_stays_with_xla():
 def test_shardings_that_jit_hides_are_reported():
     args = place(make_mesh(AxisType.Auto))
     check_reported(lambda x, up, down: x @ up @ down, args, "annotate the weights")
+
+
+@pytest.mark.parametrize("scanned", [False, True])
+def test_weights_that_are_only_assumed_replicated_are_reported(scanned):
+    """The other matmuls get rings, so nothing else would show it."""
+
+    def layer(x, w):
+        return shard(shard(x) @ w), None
+
+    def f(x, up, down, w):
+        y = mlp(x, up, down)
+        return lax.scan(layer, y, w[None])[0] if scanned else layer(y, w)[0]
+
+    args = place(make_mesh(AxisType.Auto))
+    check_reported(f, (*args, args[1]), "annotate the weights")
+
+
+@pytest.mark.parametrize(
+    ("fn", "policy", "reason"),
+    [
+        (lambda x, up, down: x @ up @ down, RING, "sees no collective"),
+        (manual(), Policy(mode="ring", min_bytes=2**20), "smaller than min_bytes"),
+        (manual(), Policy(mode="ring", axes=("typo",)), "over the axes .'typo',"),
+    ],
+)
+def test_function_without_any_ring_is_reported(fn, policy, reason):
+    with pytest.warns(OverlapSkipped, match=f"unchanged: .*{reason}"):
+        jax.eval_shape(overlap(fn, policy=policy), *ARGS)
+    jax.eval_shape(overlap(fn, policy=policy, on_skip="ignore"), *ARGS)
+
+
+@pytest.mark.parametrize("fn", [mlp, manual()])
+def test_default_policy_logs_a_warning_if_it_changes_nothing(fn, caplog):
+    jax.eval_shape(overlap(fn), *ARGS)
+    (record,) = caplog.records
+    assert record.levelname == "WARNING" and "unchanged: on CPU" in record.message
+
+
+def test_nothing_is_reported_on_a_mesh_of_one_device():
+    with jax.set_mesh(make_mesh(AxisType.Auto, size=1)):
+        jax.eval_shape(with_rings(lambda x, up, down: x @ up @ down), *ARGS)
+
+
+def test_collective_without_a_matmul_is_logged(caplog):
+    @jax.shard_map(mesh=make_mesh(AxisType.Auto), in_specs=P("t"), out_specs=P())
+    def total(y):
+        return lax.psum(y, "t")
+
+    with caplog.at_level("INFO", "jaxlab.overlap"):
+        jax.eval_shape(with_rings(lambda *args: total(manual()(*args))), *ARGS)
+    (message,) = caplog.messages
+    assert message.startswith("not overlapped: all-reduce")
+
+
+def test_jitted_function_is_rewritten_once_for_its_arguments_shardings(monkeypatch):
+    emitted = []
+    emit = interpreter.emit
+    monkeypatch.setattr(interpreter, "emit", lambda *a: emitted.append(a) or emit(*a))
+
+    def step(x, up, down):
+        return x @ up @ down, down + 1
+
+    mesh = make_mesh(AxisType.Auto)
+    overlapped = with_rings(jax.jit(step, donate_argnums=2))
+    x = jax.device_put(ARGS[0], NamedSharding(mesh, P()))
+    _, up, down = place(mesh)
+    for count in range(3):
+        donated = down
+        y, down = overlapped(x, up, down)
+        np.testing.assert_allclose(y, ARGS[0] @ ARGS[1] @ (ARGS[2] + count), atol=1e-5)
+        assert donated.is_deleted() and len(emitted) == 1
+    with pytest.warns(OverlapSkipped, match="sees no collective"):
+        overlapped(*jax.device_put(ARGS, NamedSharding(mesh, P())))
 
 
 def test_mixed_axis_types_are_reported():

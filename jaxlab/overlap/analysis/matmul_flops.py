@@ -14,7 +14,7 @@ def count_flops(jaxpr: Jaxpr, devices: int = 1) -> float:
 
     A scan counts by its length, a while loop once, and a cond by its largest branch.
     """
-    return sum(count_eqn_flops(eqn, devices) for eqn in jaxpr.eqns)
+    return sum((count_eqn_flops(eqn, devices) for eqn in jaxpr.eqns), 0.0)
 
 
 def count_eqn_flops(eqn: JaxprEqn, devices: int = 1) -> float:
@@ -26,7 +26,10 @@ def count_eqn_flops(eqn: JaxprEqn, devices: int = 1) -> float:
         (contracted, _), _ = dims or eqn.params["dimension_numbers"]
         k = math.prod(eqn.invars[0].aval.shape[d] for d in contracted)
         return 2 * k * eqn.outvars[0].aval.size / devices
-    devices = 1 if name == "shard_map" else devices
+    if name == "shard_map":  # its body is one shard's work along the manual axes
+        sizes = eqn.params["mesh"].shape
+        shards = math.prod(sizes[axis] for axis in eqn.params["newly_manual_axes"])
+        devices = max(devices // shards, 1)
     bodies = [count_flops(body, devices) for body in _compat.subjaxprs(eqn)]
     if name == "cond":
         return max(bodies)

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 from jax import lax
 from jax.sharding import NamedSharding
 
@@ -70,8 +71,15 @@ class Region:
             for x, v in zip(arrays, self.inputs, strict=True)
         ]
         # This is never differentiated (see `vjp`), so variance need not be tracked.
-        options: Any = dict(in_specs=ins, out_specs=outs, check_vma=False)
-        return jax.shard_map(self.run_local, mesh=self.mesh.mesh, **options)(*args)
+        mapped = jax.shard_map(
+            self.run_local,
+            mesh=self.mesh.mesh,
+            in_specs=ins,
+            out_specs=outs,
+            axis_names=self.mesh.free_axes,
+            check_vma=False,
+        )
+        return mapped(*args)
 
     def run_local(self, *shards: jax.Array) -> tuple[Any, ...]:
         """Maps one device's input shards to its output shards."""
@@ -91,7 +99,9 @@ class Region:
     def _read(self, atom: Atom, dim_axes: DimAxes) -> Any:
         """Returns an operand's local shard under `dim_axes`, resharding as needed."""
         if isinstance(atom, Literal):
-            return atom.val
+            # A literal from an enclosing `shard_map` has that one's mesh in its type.
+            has_mesh = not jax.typeof(atom.val).sharding.mesh.empty
+            return np.array(atom.val, atom.aval.dtype) if has_mesh else atom.val
         if (atom, dim_axes) not in self.resharded:
             shard = self.env[atom]
             if shard.unreduced:  # a scatter and a later gather cost as much as a psum

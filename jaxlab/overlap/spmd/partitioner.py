@@ -2,6 +2,8 @@
 
 Each region (see `regions`) is offered for rewriting as a `jax.shard_map`, in which each
 collective is an equation next to its matmul. Other equations are unchanged.
+In a `shard_map` over only some mesh axes, XLA still partitions along the others, so its
+body is treated likewise, and its regions are nested `shard_map`s over those axes.
 """
 
 import collections
@@ -15,13 +17,14 @@ from jax.sharding import AxisType, NamedSharding, PartitionSpec
 
 from jaxlab.overlap import _compat, inlining, primitives, structure
 from jaxlab.overlap._compat import Atom, Jaxpr, JaxprEqn, Literal, Var, variables
+from jaxlab.overlap.rewriting.matching import GATHERS, SUMS
 from jaxlab.overlap.spmd import propagation, regions
-from jaxlab.overlap.spmd.local_eval import ANNOTATIONS, Region
+from jaxlab.overlap.spmd.local_eval import ANNOTATIONS, Region, weight_side
 from jaxlab.overlap.spmd.propagation import DimAxes, MeshInfo, Shardings
 
 UNKNOWN_SHARDING = (
-    "its operands' shardings are unknown under jit: annotate the weights with "
-    "jax.lax.with_sharding_constraint, or wrap jax.jit(f, in_shardings=...)"
+    "its operands' shardings are unknown under jit: call overlap(jax.jit(f)) outside "
+    "any jit, or annotate the weights with jax.lax.with_sharding_constraint"
 )
 NO_SHARDING_RULE = "its operands' shardings do not propagate to its result"
 OTHER_AXIS_TYPES = (
@@ -60,19 +63,23 @@ class Rewriter(Protocol):
 
 def find_meshes(jaxpr: Jaxpr, shardings: Sequence[NamedSharding | None]) -> list[Any]:
     """Returns the distinct meshes in a jaxpr's types, annotations or `shardings`."""
+    current = jax.sharding.get_abstract_mesh()
+    if current.manual_axes:  # a `shard_map` admits no other mesh
+        return [current]
     from_types = []
     for v in (*jaxpr.constvars, *jaxpr.invars):
         if hasattr(v.aval, "sharding"):
             from_types.append(v.aval.sharding.mesh)
     from_shardings = [annotation.mesh for annotation in _find_annotations(jaxpr)]
     from_shardings += [sharding.mesh for sharding in shardings if sharding is not None]
+    mapped = [e.params["mesh"] for e in iter_global_eqns(jaxpr) if _is_partly_manual(e)]
     # Types determine an explicit mesh, and shardings an automatic one. The first of
     # these sources that has a mesh of several devices decides.
     sources = (
         [mesh for mesh in from_types if _is_explicit(mesh)],
         [mesh for mesh in from_shardings if not _is_explicit(mesh)],
         from_shardings,
-        [*from_types, jax.sharding.get_abstract_mesh()],
+        [*from_types, *mapped, current],
     )
     for meshes in sources:
         distinct = _deduplicate_meshes(meshes)
@@ -98,8 +105,11 @@ def infer_mesh(
     meshes = find_meshes(jaxpr, shardings)
     if len(meshes) != 1:
         return None
-    (mesh,) = meshes
-    explicit = _is_explicit(meshes[0])
+    return _describe_mesh(meshes[0])
+
+
+def _describe_mesh(mesh: Any) -> MeshInfo:
+    explicit = _is_explicit(mesh)
     return MeshInfo(
         mesh.abstract_mesh if explicit else mesh, dict(mesh.shape), explicit
     )
@@ -129,7 +139,7 @@ def iter_global_eqns(jaxpr: Jaxpr) -> Iterator[JaxprEqn]:
     """Yields the equations at any depth that are not in a `shard_map` or a kernel."""
     for eqn in jaxpr.eqns:
         yield eqn
-        if eqn.primitive.name in _NESTING:
+        if eqn.primitive.name in _NESTING and not inlining.is_ring(eqn):
             for body in _compat.subjaxprs(eqn):
                 yield from iter_global_eqns(body)
 
@@ -139,8 +149,35 @@ _NESTING = frozenset({*inlining.CALLS, *inlining.CONTROL_FLOW})
 
 def find_matmul(jaxpr: Jaxpr) -> JaxprEqn | None:
     """Returns the first matmul whose collectives XLA would insert, if any."""
-    matmuls = (e for e in iter_global_eqns(jaxpr) if e.primitive.name == "dot_general")
-    return next(matmuls, None)
+    for eqn in iter_global_eqns(jaxpr):
+        if eqn.primitive.name == "dot_general":
+            return eqn
+        if _is_partly_manual(eqn) and (inner := find_matmul(_get_body(eqn))):
+            return inner
+    return None
+
+
+def _is_partly_manual(eqn: JaxprEqn) -> bool:
+    """Returns whether an equation is a `shard_map` whose body XLA still partitions."""
+    if eqn.primitive.name != "shard_map":
+        return False
+    return propagation.count_free_devices(_get_body_mesh(eqn)) > 1
+
+
+def _get_body(shard_map: JaxprEqn) -> Jaxpr:
+    return _compat.open_jaxpr(shard_map.params["jaxpr"])[0]
+
+
+def _get_body_mesh(shard_map: JaxprEqn) -> Any:
+    manual = dict.fromkeys(shard_map.params["newly_manual_axes"], AxisType.Manual)
+    return shard_map.params["mesh"].abstract_mesh.update_axis_types(manual)
+
+
+def find_mesh_obstacle(mesh: Any) -> str:
+    """Returns why no matmul on a mesh can be partitioned, or "" if they can."""
+    if _is_explicit(mesh) and any(mesh.shape[axis] > 1 for axis in mesh.auto_axes):
+        return "its mesh mixes explicit and automatic axes: use one type for all"
+    return ""
 
 
 def infer_shardings(
@@ -152,6 +189,8 @@ def infer_shardings(
     """Returns the variables' shardings, from their types or by propagation."""
     if not mesh.explicit:
         return propagation.propagate(jaxpr, ins, outs, mesh.sizes)
+    if find_mesh_obstacle(mesh.mesh):  # the types omit the automatic axes
+        return {}
 
     @functools.cache
     def read_type(aval: Any) -> DimAxes:
@@ -365,7 +404,14 @@ def _run_region(region: Region, *arrays: Any) -> list[Any]:
 
     pairs = zip(arrays, region.inputs, strict=True)
     ys = region.run(*(retype(x, _strip_reductions(v.aval.sharding)) for x, v in pairs))
-    return [retype(y, v.aval.sharding) for y, v in zip(ys, region.outputs, strict=True)]
+    outputs = []
+    for y, v in zip(ys, region.outputs, strict=True):
+        # A region does not track variance over the axes of an enclosing `shard_map`.
+        varying = jax.typeof(y).manual_axis_type.varying
+        if missing := v.aval.manual_axis_type.varying - varying:
+            y = jax.lax.pcast(y, tuple(missing), to="varying")
+        outputs.append(retype(y, v.aval.sharding))
+    return outputs
 
 
 def _partition_eqn(
@@ -375,7 +421,11 @@ def _partition_eqn(
     name = eqn.primitive.name
     if name == "dot_general" and (reason := _explain_skip(eqn, shardings, mesh)):
         rewriter.report_skipped(eqn, reason)
-    if name not in _NESTING or not any(map(find_matmul, _compat.subjaxprs(eqn))):
+    if _is_partly_manual(eqn) and find_matmul(_get_body(eqn)):
+        return _partition_shard_map(eqn, shardings, mesh, rewriter, times)
+    if name not in _NESTING or inlining.is_ring(eqn):
+        return eqn
+    if not any(map(find_matmul, _compat.subjaxprs(eqn))):
         return eqn
     body = propagation.nested_body(eqn)
     if body is None:
@@ -398,12 +448,116 @@ def _partition_eqn(
     return mapped if any(changed) else eqn
 
 
+def _partition_shard_map(
+    eqn: JaxprEqn, shardings: Shardings, mesh: MeshInfo, rewriter: Rewriter, times: int
+) -> JaxprEqn:
+    """Partitions the body of a `shard_map` along the axes that it leaves to XLA."""
+    inner_mesh = _describe_mesh(_get_body_mesh(eqn))
+    body = inlining.inline_all(_get_body(eqn))
+    if reason := find_mesh_obstacle(inner_mesh.mesh):
+        rewriter.report_skipped(find_matmul(body) or eqn, reason)
+        return eqn
+
+    def to_inner(atom: Atom) -> DimAxes | None:
+        outer = propagation.lookup(atom, shardings)
+        if outer is None or mesh.explicit:  # explicit types omit the automatic axes
+            return None
+        free = inner_mesh.free_axes
+        return tuple(tuple(a for a in axes if a in free) for axes in outer)
+
+    ins = [to_inner(atom) for atom in eqn.invars]
+    inferred = infer_shardings(body, ins, [None] * len(body.outvars), inner_mesh)
+    rewriter = adapt_to_manual_code(rewriter, body)
+    report_guessed_weights(body, ins, inferred, inner_mesh, rewriter)
+    result = partition(body, inferred, inner_mesh, rewriter, {}, times)
+    if result is body:
+        return eqn
+    result = result.replace(outvars=body.outvars)
+    if not inner_mesh.explicit:
+        result = constrain_pads(result, inner_mesh)
+    return inlining.map_bodies(eqn, lambda name, original: result)
+
+
+class _ManualRewriter:
+    """The `Rewriter` of code whose tensor parallelism is manual.
+
+    Such code has no reason to annotate the shardings along its remaining axes.
+    """
+
+    def __init__(self, rewriter: Rewriter):
+        self.rewriter = rewriter
+
+    def rewrite_region(self, offer: Offer, times: int) -> JaxprEqn | None:
+        return self.rewriter.rewrite_region(offer, times)
+
+    def report_skipped(self, eqn: JaxprEqn, reason: str) -> None:
+        if reason != UNKNOWN_SHARDING:
+            self.rewriter.report_skipped(eqn, reason)
+
+    def report_fsdp(self, eqn: JaxprEqn, weights: Atom) -> None:
+        self.rewriter.report_fsdp(eqn, weights)
+
+
+def adapt_to_manual_code(rewriter: Rewriter, jaxpr: Jaxpr) -> Rewriter:
+    """Returns a `_ManualRewriter` if a jaxpr has manual tensor parallelism."""
+    partial_sums = set()
+    for eqn in iter_global_eqns(jaxpr):
+        name = eqn.primitive.name
+        if name == "dot_general":
+            partial_sums.update(eqn.outvars)
+        sums_matmul = name in SUMS and partial_sums.intersection(variables(eqn.invars))
+        if sums_matmul or name in GATHERS or inlining.is_ring(eqn):
+            return _ManualRewriter(rewriter)
+    return rewriter
+
+
+def report_guessed_weights(
+    jaxpr: Jaxpr,
+    ins: Sequence[DimAxes | None],
+    shardings: Shardings,
+    mesh: MeshInfo,
+    rewriter: Rewriter,
+) -> None:
+    """Reports matmuls that need no collective only if their weights are replicated.
+
+    Propagation assumes that of an input about which nothing is known. It is doubtful
+    if the matmul then leaves a mesh axis unused.
+    """
+    if mesh.explicit:
+        return
+    guessed = {v for v, known in zip(jaxpr.invars, ins, strict=True) if known is None}
+    for eqn in jaxpr.eqns:
+        if eqn.primitive.name in ANNOTATIONS:
+            guessed.difference_update(variables(eqn.invars))
+    parallel_axes = {axis for axis in mesh.free_axes if mesh.sizes[axis] > 1}
+    for eqn in jaxpr.eqns:
+        name = eqn.primitive.name
+        operands = variables(eqn.invars)
+        if guessed.isdisjoint(operands):
+            continue
+        if name in regions.DATA_MOVEMENT and name not in ANNOTATIONS:
+            guessed.update(eqn.outvars)
+        elif name == "dot_general" and regions.is_local(eqn, shardings, mesh):
+            weights = variables([eqn.invars[weight_side(eqn)]])
+            used = {a for v in operands for axes in shardings[v] for a in axes}
+            if guessed.intersection(weights) and parallel_axes - used:
+                rewriter.report_skipped(eqn, UNKNOWN_SHARDING)
+        elif body := propagation.nested_body(eqn):
+            known = {v: s for v, s in shardings.items() if v not in guessed}
+            inner_ins, _ = propagation.body_shardings(body, known, shardings)
+            layouts = propagation.body_shardings(body, shardings, shardings)
+            inferred = infer_shardings(body.jaxpr, *layouts, mesh)
+            report_guessed_weights(body.jaxpr, inner_ins, inferred, mesh, rewriter)
+
+
 def _explain_skip(matmul: JaxprEqn, shardings: Shardings, mesh: MeshInfo) -> str:
     """Returns why a matmul is not partitioned; "" if it is, or needs no collective."""
     contracted, batch = (dims[0] for dims in matmul.params["dimension_numbers"])
     empty = any(0 in a.aval.shape for a in matmul.invars)
     if empty or not contracted or regions.is_local(matmul, shardings, mesh):
         return ""
+    if obstacle := find_mesh_obstacle(mesh.mesh):
+        return obstacle
     if obstacle := primitives.find_obstacle(matmul):
         return obstacle
     if any(propagation.lookup(a, shardings) is None for a in matmul.invars):

@@ -31,6 +31,22 @@ class MeshInfo(NamedTuple):
     explicit: bool
     """Whether its axes are explicit, so that array types carry shardings."""
 
+    @property
+    def free_axes(self) -> set[str]:
+        """The axes that no enclosing `shard_map` has made manual."""
+        return set(self.sizes) - set(self.mesh.manual_axes)
+
+    @property
+    def devices(self) -> int:
+        """The number of devices that share the work of one equation."""
+        return count_free_devices(self.mesh)
+
+
+def count_free_devices(mesh: jax.sharding.Mesh | AbstractMesh) -> int:
+    """Returns the number of devices along a mesh's automatic and explicit axes."""
+    sizes = [n for axis, n in mesh.shape.items() if axis not in mesh.manual_axes]
+    return math.prod(sizes)
+
 
 def from_named_sharding(
     sharding: object, shape: Sequence[int], sizes: dict[str, int]
