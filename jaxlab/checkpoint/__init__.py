@@ -9,6 +9,7 @@ from jaxlab.checkpoint.manager import (
     restore,
     save,
 )
+from jaxlab.checkpoint.own_loop import resume
 from jaxlab.checkpoint.snapshot import (
     Snapshots,
     latest_snapshot,
@@ -27,5 +28,6 @@ __all__ = [
     "open_snapshots",
     "restore",
     "restore_snapshot",
+    "resume",
     "save",
 ]

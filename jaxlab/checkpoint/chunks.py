@@ -36,6 +36,21 @@ _PREFIXES = {
     "btree_node_data_prefix": "index/",
     "version_tree_node_data_prefix": "index/",
 }
+_DATABASE = {
+    "driver": "ocdbt",
+    "target_data_file_size": 2**26,
+    # orbax merges the processes' databases, which must have its configuration.
+    "config": {
+        "max_inline_value_bytes": 1024,
+        "max_decoded_node_bytes": 10**8,
+        "manifest_kind": "single",
+    },
+    "assume_config": True,
+}
+_CONTEXT = {
+    "cache_pool": {"total_bytes_limit": 10**8},
+    "file_io_concurrency": {"limit": 128},
+}
 _CODECS = [{"name": "bytes", "configuration": {"endian": "little"}}, {"name": "crc32c"}]
 _DRIVERS = {"zarr.json": "zarr3", ".zarray": "zarr"}
 
@@ -44,6 +59,7 @@ class Block(NamedTuple):
     """The values in a range of a leaf."""
 
     leaf: str
+    """Its path in the database."""
     shape: tuple[int, ...]
     """Of the global array."""
     range: Range
@@ -82,34 +98,39 @@ def batch_leaves(sizes: Mapping[str, int]) -> Iterator[list[str]]:
             total = 0
 
 
-def write_blocks(
-    specs: Mapping[str, dict[str, Any]],
-    blocks: Sequence[Block],
-    context: Any,
-    upload_to: AnyPath | None,
-) -> None:
+def write_blocks(blocks: Sequence[Block], folder: AnyPath, upload: bool) -> None:
     """Writes a process's shards to its database; raises OSError on failure.
 
     Args:
-        specs: orbax's TensorStore spec of each leaf.
         blocks: the shards.
-        context: the TensorStore context that the specs refer to.
-        upload_to: the database's folder, if it is not the one in the specs.
+        folder: the database's folder.
+        upload: encode in memory, as TensorStore cannot write to the folder itself.
     """
     import tensorstore as ts
 
+    context = ts.Context(_CONTEXT)
+    # The folder is staged, so its files need no locks or atomic renames of their own.
+    locking = {"mode": "non_atomic"}
+    files = {"driver": "file", "path": f"{folder}/", "file_io_locking": locking}
+    database = _DATABASE | _PREFIXES | {"base": "memory://" if upload else files}
+    if not upload:
+        database["manifest"] = {"driver": "file", "path": f"{folder}/"}
+
     def start_opening(block: Block, transaction: Any) -> Any:
-        spec = specs[block.leaf]
-        kvstore = spec["kvstore"] | _PREFIXES
-        if upload_to is not None:
-            kvstore["base"] = "memory://"
-            kvstore.pop("manifest", None)
         grid = {"chunk_shape": choose_chunk_shape(block)}
-        metadata = spec["metadata"] | {
-            "chunk_grid": {"name": "regular", "configuration": grid},
-            "codecs": _CODECS,
+        spec = {
+            "driver": "zarr3",
+            "kvstore": database | {"path": block.leaf},
+            "dtype": block.values.dtype.name,
+            "metadata": {
+                "shape": block.shape,
+                "chunk_grid": {"name": "regular", "configuration": grid},
+                "codecs": _CODECS,
+            },
+            "recheck_cached_data": False,
+            "recheck_cached_metadata": False,
+            "store_data_equal_to_fill_value": True,  # a missing chunk is then corrupt
         }
-        spec = spec | {"kvstore": kvstore, "metadata": metadata}
         return ts.open(spec, create=True, context=context, transaction=transaction)
 
     shards = defaultdict(list)
@@ -131,10 +152,10 @@ def write_blocks(
             for write in writes:
                 write.result()
             transaction.commit_sync()
-            if upload_to is not None:
-                _move_files(memory / f"{DATA}/", upload_to / DATA)
-        if upload_to is not None:
-            _move_files(memory, upload_to)
+            if upload:
+                _move_files(memory / f"{DATA}/", folder / DATA)
+        if upload:
+            _move_files(memory, folder)
 
 
 def _move_files(memory: Any, folder: AnyPath) -> None:

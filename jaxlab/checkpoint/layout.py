@@ -12,7 +12,7 @@ import tempfile
 from collections.abc import Callable, Collection, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeGuard
 
 from jaxlab import storage
 from jaxlab.storage import AnyPath
@@ -20,6 +20,7 @@ from jaxlab.storage import AnyPath
 MANIFEST = "manifest.json"
 STATE = "state"
 TREE_METADATA = "state/_METADATA"
+STRINGS = "state/_strings.json"
 DESCRIPTION = "description/metadata"
 ORBAX_MARKER = "_CHECKPOINT_METADATA"
 """Written after the manifest, and also marks an old checkpoint that has none."""
@@ -82,11 +83,16 @@ def staging_folder(root: AnyPath, step: int) -> AnyPath:
     return root / (f"{step}{_TMP_SUFFIX}" if isinstance(root, Path) else str(step))
 
 
+def is_local(folder: AnyPath) -> TypeGuard[Path]:
+    """Returns whether orbax and TensorStore can open a folder themselves."""
+    # orbax's path library takes these three mount points for URL schemes.
+    return isinstance(folder, Path) and not re.match("/(gs|s3|az)/", str(folder))
+
+
 @contextlib.contextmanager
 def local_workspace(folder: AnyPath) -> Iterator[Path]:
     """Yields the folder if orbax can open it, and otherwise a temporary path."""
-    # orbax's path library takes these three mount points for URL schemes.
-    if isinstance(folder, Path) and not re.match("/(gs|s3|az)/", str(folder)):
+    if is_local(folder):
         yield folder
         return
     with tempfile.TemporaryDirectory(prefix="jaxlab-") as scratch:

@@ -21,19 +21,28 @@ import functools
 import importlib
 import json
 import math
+import operator
 import os
 import re
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from pathlib import Path
-from typing import Any
+from typing import Any, SupportsIndex
 
-import chex
 import jax
 
-from jaxlab.checkpoint import arrays, layout, manifest, orbax_io, writer
+from jaxlab.checkpoint import (
+    arrays,
+    layout,
+    leaves,
+    manifest,
+    nnx_objects,
+    orbax_io,
+    writer,
+)
 from jaxlab.checkpoint.layout import CorruptionError
+from jaxlab.checkpoint.leaves import leaf_types as leaf_types
 from jaxlab.errors import CheckpointError, ConfigError, UserError
 from jaxlab.parallel.multihost import all_gather_text, broadcast_from_process_0
 from jaxlab.storage import AnyPath, StorageError, as_path, require_local
@@ -41,6 +50,7 @@ from jaxlab.system.logs import Sink
 
 BEST_METRIC = "eval/loss"
 """The metric that ranks checkpoints for `keep_best`; lower is better."""
+_RUN_REMEDY = "resume with that run's config.json, or choose another run folder (--out)"
 
 
 @dataclasses.dataclass
@@ -75,7 +85,7 @@ class Checkpoints:
         if self.pending is None:
             return
         future, kept = self.pending
-        error = future.exception()
+        error = writer.finish_save(future)
         self.pending = None
         if error is None:
             self.steps = kept
@@ -163,7 +173,7 @@ def open_checkpoints(
         folder, root, read_only, RetentionPolicy(keep_last, keep_best)
     )
     _reload(manager)
-    if manager.steps:  # a restore is likely; a save imports orbax in its own thread
+    if manager.steps:  # a restore is likely
         threading.Thread(
             target=importlib.import_module, args=["orbax.checkpoint"]
         ).start()
@@ -260,22 +270,24 @@ def _read_latest(root: AnyPath, steps: Sequence[int], key: str) -> dict[str, Any
 
 def save(
     manager: Checkpoints,
-    step: int,
-    state: chex.ArrayTree,
-    description: dict[str, Any],
-    metrics: Mapping[str, float] | None = None,
+    step: SupportsIndex,
+    state: Any,
+    description: dict[str, Any] | None = None,
+    metrics: Mapping[str, Any] | None = None,
     force: bool = False,
     before_commit: Callable[[], object] | None = None,
 ) -> bool:
     """Starts an asynchronous save; the state may be donated once this returns.
 
     First waits for any pending save. If that one failed, its error is raised and
-    nothing is saved; the next call starts afresh.
+    nothing is saved; the next call starts afresh. A save that is pending when the
+    program exits is finished.
 
     Args:
         manager: from `open_checkpoints`.
         step: number of optimizer steps taken.
-        state: pytree of `jax.Array`, with any sharding.
+        state: pytree of arrays with any sharding, numbers and strings. It may hold NNX
+            objects and Equinox modules. Functions in it are not stored.
         description: JSON metadata; `restore` checks that its "model" matches.
         metrics: stored too; `eval/loss` ranks the checkpoints for `keep_best`.
         force: save even if a later step has a checkpoint.
@@ -297,20 +309,24 @@ def save(
     """
     if manager.read_only:
         raise UserError(f"cannot save to {manager.folder}: it was opened read-only")
+    step = check_step(step)
     manager.wait()
     existing = list_steps(manager)
     if step in existing or (existing and step < existing[-1] and not force):
         return False
     metrics = {tag: float(value) for tag, value in (metrics or {}).items()}
-    record = {
-        "description": description,
+    flat = leaves.flatten(state)
+    record: dict[str, Any] = {
+        "description": description or {},
         # JSON has no NaN; a non-finite loss is never ranked among the best.
         "metrics": {k: v if math.isfinite(v) else str(v) for k, v in metrics.items()},
-        "leaves": leaf_types(state),
+        "leaves": leaves.describe_types(flat),
     }
+    if weak := leaves.list_weak(flat):
+        record["weak"] = weak
     text = json.dumps(record).encode()
-    names = jax.tree.unflatten(jax.tree.structure(state), record["leaves"])
-    shards = arrays.copy_to_host(state, list(record["leaves"]))
+    outline = orbax_io.outline_state(flat)
+    shards = arrays.copy_to_host(flat.leaves)
     manager.writing = step
     manager.keep.losses.pop(step, None)
     if math.isfinite(metrics.get(BEST_METRIC, math.nan)):
@@ -318,32 +334,43 @@ def save(
     kept = manager.keep.select([*existing, step])
     expired = sorted({*existing, step} - kept)
     request = writer.SaveRequest(
-        manager.root, step, text, names, shards, existing, expired, before_commit
+        manager.root, step, text, outline, shards, existing, expired, before_commit
     )
     manager.pending = writer.start_save(request), kept
     return True
 
 
+def check_step(step: Any) -> int:
+    """Returns a step, which may be a scalar array, as a Python int."""
+    with contextlib.suppress(TypeError):
+        if (number := operator.index(step)) >= 0:
+            return number
+    raise ConfigError(f"step is {step!r}, but must be one integer of at least 0")
+
+
 def restore(
     manager: Checkpoints,
-    abstract_state: chex.ArrayTree,
+    abstract_state: Any,
     *,
-    description: dict[str, Any],
+    description: dict[str, Any] | None = None,
     log: Sink = print,
     step: int | None = None,
     partial: bool = False,
+    in_place: bool = False,
 ) -> tuple[Any, int] | None:
     """Restores the latest valid checkpoint exactly, sharded like `abstract_state`.
 
     Args:
         manager: from `open_checkpoints`.
-        abstract_state: pytree of `jax.ShapeDtypeStruct` or arrays with the target
-            shardings, on any mesh. Leaves without one go to the first device.
-        description: its "model" must equal the checkpoint's.
+        abstract_state: a state like the saved one, whose arrays may be
+            `jax.ShapeDtypeStruct`. It gives the kind of each leaf (JAX, NumPy or
+            Python) and the shardings, on any mesh. An array without one is uncommitted.
+        description: if given, its "model" must equal the checkpoint's.
         log: called on process 0 for each corrupt or unverified checkpoint.
         step: restore this step, and never fall back to another.
         partial: `abstract_state` may omit leaves (or have None for them), which are
             then not read.
+        in_place: update the NNX objects in `abstract_state`, rather than clones.
 
     Returns:
         The state and its step, or None if the folder never had a checkpoint.
@@ -368,14 +395,12 @@ def restore(
             f"{', '.join(map(str, steps[-10:])) or 'none'}"
         )
     log = log if jax.process_index() == 0 else lambda line: None
-    model = json.loads(json.dumps(description)).get("model")
+    target = leaves.flatten(abstract_state)
     for candidate in reversed(steps) if step is None else [step]:
         path = manager.folder / str(candidate)
         try:
-            state = _restore_step(
-                manager, candidate, abstract_state, model, partial, log
-            )
-            return state, candidate
+            state = _restore_step(manager, candidate, target, description, partial, log)
+            return nnx_objects.merge(abstract_state, state, in_place), candidate
         except CorruptionError as error:
             problem = f"checkpoint {path} is corrupt: {error}"
         if step is not None:
@@ -393,15 +418,14 @@ def restore(
 def _restore_step(
     manager: Checkpoints,
     step: int,
-    target: chex.ArrayTree,
-    model: object,
+    target: leaves.FlatState,
+    description: dict[str, Any] | None,
     partial: bool,
     log: Sink,
 ) -> Any:
     """Restores one checkpoint; raises `CorruptionError` on all processes or on none."""
     folder = manager.root / str(step)
     path = manager.folder / str(step)
-    leaves = leaf_types(target)
 
     def verify() -> bool:
         if not (folder / manifest.FILENAME).is_file():
@@ -411,14 +435,12 @@ def _restore_step(
 
     def load() -> Any:
         record = _read_record(folder)
-        stored = {
-            k: v for k, v in record["leaves"].items() if k in leaves or not partial
-        }
-        check_compatible(record["description"].get("model"), model, "model", path)
-        check_compatible(stored, leaves, "state", path)
+        stored = record["leaves"]
+        check_target(record["description"], stored, description, target, partial, path)
         if not verified:
             log(f"checkpoint {path} has no manifest.json; restoring it unverified")
-        return orbax_io.restore(folder, target)
+        read = functools.partial(orbax_io.restore, folder)
+        return leaves.load(target, stored, set(record.get("weak", ())), read)
 
     verified = _run_on_all_processes(verify, path)
     return _run_on_all_processes(load, path)
@@ -466,29 +488,42 @@ def _has_quarantined(manager: Checkpoints) -> bool:
         return any(x.is_file() for x in (manager.root / layout.QUARANTINE).rglob("*"))
 
 
+def check_target(
+    stored_description: dict[str, Any],
+    stored_types: dict[str, str],
+    description: dict[str, Any] | None,
+    target: leaves.FlatState,
+    partial: bool,
+    path: AnyPath,
+) -> None:
+    """Raises a UserError unless a stored state can be restored into the target."""
+    remedy = "pass a state like the saved one, or choose another folder"
+    if description is not None:
+        remedy = _RUN_REMEDY
+        model = json.loads(json.dumps(description)).get("model")
+        check_compatible(stored_description.get("model"), model, "model", path)
+    expected = leaves.expect_types(target, stored_types)
+    wanted = {k: v for k, v in stored_types.items() if k in expected or not partial}
+    check_compatible(wanted, expected, "state", path, remedy)
+
+
 def check_compatible(
-    saved: object, expected: object, field: str, path: AnyPath
+    saved: object,
+    expected: object,
+    field: str,
+    path: AnyPath,
+    remedy: str = _RUN_REMEDY,
 ) -> None:
     """Raises a UserError that names the first field where two JSON values differ."""
     if isinstance(saved, dict) and isinstance(expected, dict):
         for key in [*expected, *(key for key in saved if key not in expected)]:
             old = saved.get(key, "absent")
             new = expected.get(key, "absent")
-            check_compatible(old, new, f"{field}.{key}", path)
+            check_compatible(old, new, f"{field}.{key}", path, remedy)
     elif saved != expected:
         raise UserError(
-            f"{field} is {expected} here but {saved} in the checkpoint {path}; "
-            "resume with that run's config.json, or choose another run folder (--out)"
+            f"{field} is {expected} here but {saved} in the checkpoint {path}; {remedy}"
         )
-
-
-def leaf_types(state: chex.ArrayTree) -> dict[str, str]:
-    """Maps each leaf's path to "dtype[shape]"."""
-    flat, _ = jax.tree_util.tree_flatten_with_path(state)
-    return {
-        arrays.name_leaf(path): f"{x.dtype}[{','.join(map(str, x.shape))}]"
-        for path, x in flat
-    }
 
 
 def _read_record(folder: AnyPath) -> dict[str, Any]:

@@ -2,8 +2,8 @@
 
 orbax is slow to import, so its subclasses are defined inside functions.
 
-For a checkpoint in a bucket, orbax works in a temporary local folder that holds only
-metadata, and the handlers pass the arrays' chunks to and from the bucket.
+orbax saves into a temporary local folder that holds only metadata, while `chunks`
+writes the arrays to their final place. It restores from a bucket in the same way.
 """
 
 import asyncio
@@ -11,128 +11,164 @@ import contextlib
 import dataclasses
 import json
 import logging
-from collections.abc import Callable, Iterator, Mapping, Sequence
+import tempfile
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from pathlib import Path
 from typing import Any
 
-import chex
 import jax
 import numpy as np
 
 from jaxlab.checkpoint import arrays, chunks, layout
-from jaxlab.storage import AnyPath
-
-_DATA_FILE_BYTES = 2**26
-StartWriting = Callable[[dict[str, dict[str, Any]], Any], Future[Any]]
-"""Takes orbax's TensorStore spec of each leaf, and their context."""
+from jaxlab.checkpoint.leaves import FlatState, Leaf, join_keys
+from jaxlab.errors import UserError
+from jaxlab.storage import AnyPath, copy_file
 
 
 @dataclasses.dataclass(frozen=True)
-class _HostArray:
-    """Stands for a leaf whose shards have been copied to the hosts."""
+class _ArrayPath:
+    """Stands for an array that `chunks` writes under this path."""
 
-    name: str
+    path: str
 
 
-def _make_save_handler(
-    blocks: Sequence[chunks.Block], start_writing: StartWriting
-) -> Any:
-    """Returns a type handler that writes this process's shards, with checksums."""
+def outline_state(state: FlatState) -> Any:
+    """Returns the tree for `OrbaxSave`: the strings, and stand-ins for the arrays."""
+    paths = set()
+    for leaf in state.leaves:
+        if leaf.path in paths:
+            raise UserError(
+                f"two leaves of the state would be stored as {leaf.path}; rename the "
+                "key that contains a dot"
+            )
+        paths.add(leaf.path)
+    values = [
+        leaf.value if isinstance(leaf.value, str) else _ArrayPath(leaf.path)
+        for leaf in state.leaves
+    ]
+    return state.unflatten(values, keep_static=False)
+
+
+def _make_save_handler(written: Future[None]) -> Any:
+    """Returns a type handler whose arrays count as stored once `written` is done."""
     from orbax.checkpoint import type_handlers
 
     # With this base, a restore without a target returns NumPy arrays on any machine.
     class SaveHandler(type_handlers.NumpyHandler):
         async def serialize(self, values: Any, infos: Any, args: Any = None) -> Any:
-            by_leaf = {x.name: info for x, info in zip(values, infos, strict=True)}
-            specs = {
-                leaf: type_handlers.get_json_tspec_write(
-                    by_leaf[leaf],
-                    use_ocdbt=True,
-                    global_shape=block.shape,
-                    local_shape=block.values.shape,
-                    dtype=block.values.dtype,
-                    process_index=jax.process_index(),
-                )
-                for leaf, block in {x.leaf: x for x in blocks}.items()
-            }
-            return [start_writing(specs, infos[0].ts_context)]
+            for value, info in zip(values, infos, strict=True):
+                if info.name != value.path:
+                    raise OSError(f"orbax would look for {value.path} in {info.name}")
+            return [written]
 
     return SaveHandler()
 
 
-def save(
-    folder: Path,
-    names: Any,
-    blocks: Sequence[chunks.Block],
-    record: dict[str, Any],
-    start_writing: StartWriting,
-) -> None:
-    """Saves this process's part of a checkpoint, and waits until it is written.
+class OrbaxSave:
+    """An asynchronous orbax save that waits for the arrays' databases, to merge them.
 
-    orbax's barriers are off, since they only time out if another process has failed.
-
-    Args:
-        folder: process 0 creates it before it calls `start_writing`; only then may
-            the other processes call this function.
-        names: the state, with each leaf replaced by its name.
-        blocks: the shards that this process writes.
-        record: JSON for the description file.
-        start_writing: starts writing the shards. In process 0, orbax merges the
-            databases of all processes as soon as that future is done.
+    Attributes:
+        folder: the temporary folder that orbax writes to.
     """
-    import orbax.checkpoint as ocp
 
-    class Checkpointer(ocp.AsyncCheckpointer):
-        def synchronize_next_awaitable_signal_operation_id(self) -> None:
-            """Leaves orbax's global counter to saves in the program's main thread."""
+    def __init__(self) -> None:
+        self.folder = Path()
+        self._written: Future[None] = Future()
+        self._resources = contextlib.ExitStack()
+        self._checkpointer: Any = None
+        self._error: Exception | None = None
 
-    options = ocp.options.MultiprocessingOptions(active_processes={jax.process_index()})
-    common: dict[str, Any] = {
-        "multiprocessing_options": options,
-        "async_options": ocp.AsyncOptions(
-            timeout_secs=86_400, create_directories_asynchronously=False
-        ),
-        # In place: the folder is renamed once it has its manifest.
-        "temporary_path_class": ocp.path.atomicity.CommitFileTemporaryPath,
-    }
-    types = ocp.type_handlers.create_type_handler_registry(
-        (_HostArray, _make_save_handler(blocks, start_writing)),
-        (jax.Array, ocp.type_handlers.ArrayHandler()),  # orbax warns without it
-    )
-    handler = ocp.CompositeCheckpointHandler(
-        composite_options=ocp.CompositeOptions(**common),
-        description=ocp.JsonCheckpointHandler(),
-        state=ocp.PyTreeCheckpointHandler(use_zarr3=True, type_handler_registry=types),
-    )
-    items: dict[str, Any] = {"description": ocp.args.JsonSave(record)}
-    if jax.tree.leaves(names):  # orbax rejects an empty tree
-        items[layout.STATE] = ocp.args.PyTreeSave(
-            _to_containers(names),
-            ocdbt_target_data_file_size=_DATA_FILE_BYTES,
+    def start(self, outline: Any, record: dict[str, Any]) -> None:
+        """Starts the save; `check` raises its errors, so that all processes get them.
+
+        orbax numbers its saves with a global counter. All processes must therefore
+        call this, in the thread that also makes the program's own orbax saves.
+
+        Args:
+            outline: from `outline_state`.
+            record: JSON for the description file.
+        """
+        try:
+            scratch = tempfile.TemporaryDirectory(
+                prefix="jaxlab-", ignore_cleanup_errors=True
+            )
+            self.folder = Path(self._resources.enter_context(scratch), "checkpoint")
+            self._resources.enter_context(_mute_tracebacks())
+            self._start(outline, record)
+        except Exception as error:
+            self._error = error
+
+    def _start(self, outline: Any, record: dict[str, Any]) -> None:
+        import orbax.checkpoint as ocp
+
+        types = ocp.type_handlers.create_type_handler_registry(
+            (_ArrayPath, _make_save_handler(self._written)),
+            (str, ocp.type_handlers.StringHandler()),
+            (jax.Array, ocp.type_handlers.ArrayHandler()),  # orbax warns without it
         )
-    else:
-        start_writing({}, None).result()
-    with _mute_tracebacks(), Checkpointer(handler, **common) as checkpointer:
-        # Without `force`, the other processes would reject the folder of process 0.
-        checkpointer.save(folder, args=ocp.args.Composite(**items), force=True)
+        state = ocp.PyTreeCheckpointHandler(use_zarr3=True, type_handler_registry=types)
+        handlers = ocp.DefaultCheckpointHandlerRegistry()
+        handlers.add("description", ocp.args.JsonSave, ocp.JsonCheckpointHandler())
+        handlers.add(layout.STATE, ocp.args.PyTreeSave, state)
+        items: dict[str, Any] = {"description": ocp.args.JsonSave(record)}
+        if jax.tree.leaves(outline):  # orbax rejects an empty tree
+            items[layout.STATE] = ocp.args.PyTreeSave(_to_containers(outline))
+        # No barriers, since they only time out if another process has failed.
+        alone = ocp.options.MultiprocessingOptions(
+            active_processes={jax.process_index()}
+        )
+        common: dict[str, Any] = {
+            "multiprocessing_options": alone,
+            "async_options": ocp.AsyncOptions(
+                timeout_secs=86_400, create_directories_asynchronously=False
+            ),
+            # In place, as the databases' indexes are added to the folder meanwhile.
+            "temporary_path_class": ocp.path.atomicity.CommitFileTemporaryPath,
+        }
+        composite = ocp.CompositeCheckpointHandler(
+            composite_options=ocp.CompositeOptions(**common), handler_registry=handlers
+        )
+        self._checkpointer = ocp.AsyncCheckpointer(composite, **common)
+        self._checkpointer.save(self.folder, args=ocp.args.Composite(**items))
+
+    def check(self) -> None:
+        """Raises the error that `start` has met, if any."""
+        if self._error is not None:
+            raise self._error
+
+    def finish(self) -> None:
+        """Lets orbax merge the databases, whose indexes process 0 has in its folder."""
+        self.check()
+        self._written.set_result(None)
+        self._checkpointer.wait_until_finished()
+
+    def close(self) -> None:
+        """Abandons the save unless it has finished, and removes the folder."""
+        with self._resources:
+            if not self._written.done():
+                self._written.set_exception(OSError("the arrays were not written"))
+            if self._checkpointer is not None:
+                with contextlib.suppress(Exception):  # the cause has been reported
+                    self._checkpointer.wait_until_finished()
+                self._checkpointer.close()
 
 
-def _to_containers(names: Any) -> Any:
+def _to_containers(tree: Any) -> Any:
     """Rebuilds a tree from dicts and lists, as orbax cannot map every custom node."""
-    if isinstance(names, str):
-        return _HostArray(names)
-    children = jax.tree.leaves_with_path(names, is_leaf=lambda x: x is not names)
+    if isinstance(tree, str | _ArrayPath):
+        return tree
+    children = jax.tree.leaves_with_path(tree, is_leaf=lambda x: x is not tree)
     if not children:
-        return names if type(names) in (dict, list, tuple) else None
-    items = {arrays.name_leaf(path): _to_containers(x) for path, x in children}
+        return tree if type(tree) in (dict, list, tuple) else None
+    items = {join_keys(path): _to_containers(x) for path, x in children}
     is_sequence = isinstance(children[0][0][0], jax.tree_util.SequenceKey)
     return list(items.values()) if is_sequence else items
 
 
 def _make_restore_handler(
     stored_type: str,
-    targets: Mapping[str, jax.ShapeDtypeStruct],
+    targets: Mapping[str, Any],
     reader: chunks.Reader | None,
 ) -> Any:
     """Returns a type handler that restores the leaves in `targets`, in batches."""
@@ -143,7 +179,7 @@ def _make_restore_handler(
             return stored_type
 
         async def deserialize(self, infos: Any, args: Any = None) -> Any:
-            by_leaf = {arrays.name_leaf(info.keypath): info for info in infos}
+            by_leaf = {info.name: info for info in infos}
             wanted = [name for name in by_leaf if name in targets]
             sizes = {name: arrays.count_local_bytes(targets[name]) for name in wanted}
             restored = {}
@@ -157,24 +193,38 @@ def _make_restore_handler(
         async def _read(self, infos: list[Any], leaves: list[Any]) -> Any:
             if reader is not None:
                 return arrays.load_arrays([x.name for x in infos], leaves, reader.fill)
-            args = [
-                ocp.ArrayRestoreArgs(sharding=x.sharding, global_shape=x.shape)
-                for x in leaves
-            ]
             earlier = asyncio.all_tasks()
             try:
-                return await super().deserialize(infos, args)
+                return await self._read_folder(infos, leaves)
             except Exception:
                 # orbax would close its event loop under the reads that still run.
                 while reads := asyncio.all_tasks() - earlier:
                     await asyncio.gather(*reads, return_exceptions=True)
                 raise
 
+        async def _read_folder(self, infos: list[Any], leaves: list[Any]) -> Any:
+            on_host = [i for i, x in enumerate(leaves) if x.sharding is None]
+            on_device = [i for i, x in enumerate(leaves) if x.sharding is not None]
+            args = [
+                ocp.ArrayRestoreArgs(sharding=x.sharding, global_shape=x.shape)
+                for x in leaves
+            ]
+            restored = {}
+            for indices, read in (
+                (on_host, ocp.type_handlers.NumpyHandler().deserialize),
+                (on_device, super().deserialize),
+            ):
+                if indices:
+                    chosen = [infos[i] for i in indices]
+                    values = await read(chosen, [args[i] for i in indices])
+                    restored.update(zip(indices, values, strict=True))
+            return [restored[i] for i in range(len(leaves))]
+
     return RestoreHandler()
 
 
-def restore(folder: AnyPath, target: chex.ArrayTree) -> Any:
-    """Restores the leaves that `target` has, matched by name, with their shardings.
+def restore(folder: AnyPath, leaves: Sequence[Leaf]) -> list[Any]:
+    """Reads these leaves of a checkpoint, as a `leaves.Read` does.
 
     Raises:
         CorruptionError: a file is missing, or is not as it was written.
@@ -182,32 +232,30 @@ def restore(folder: AnyPath, target: chex.ArrayTree) -> Any:
     import orbax.checkpoint as ocp
     from etils import epath
 
-    targets = {
-        arrays.name_leaf(path): arrays.describe_stored(x)
-        for path, x in jax.tree.leaves_with_path(target)
-    }
-    if not targets:
-        return target
+    targets = {leaf.path: leaf.value for leaf in leaves}
     with layout.local_workspace(folder) as local, chunks.translate_errors(reading=True):
         metadata = _read_tree_metadata(folder)
         reader = None
         if local != folder:
             layout.write_file(local, layout.TREE_METADATA, metadata)
-            reader = chunks.Reader(folder)
+            if (folder / layout.STRINGS).is_file():
+                copy_file(folder / layout.STRINGS, local / layout.STRINGS)
+            if not all(isinstance(x, str) for x in targets.values()):
+                reader = chunks.Reader(folder)
         kinds = {np.ndarray: "np.ndarray", jax.Array: "jax.Array", np.number: "scalar"}
         types = ocp.type_handlers.create_type_handler_registry(
             *(
                 (x, _make_restore_handler(name, targets, reader))
                 for x, name in kinds.items()
-            )
+            ),
+            (str, ocp.type_handlers.StringHandler()),
         )
         handler = ocp.PyTreeCheckpointHandler(type_handler_registry=types)
         tree = handler.restore(epath.Path(local / layout.STATE))
-    stored = {arrays.name_leaf(path): x for path, x in jax.tree.leaves_with_path(tree)}
+    stored = {join_keys(path, "."): x for path, x in jax.tree.leaves_with_path(tree)}
     if missing := targets.keys() - stored.keys():
         raise layout.CorruptionError(f"{layout.TREE_METADATA} lacks {min(missing)}")
-    state = jax.tree.unflatten(jax.tree.structure(target), map(stored.get, targets))
-    return jax.tree.map(arrays.wrap_like, state, target)
+    return [stored[leaf.path] for leaf in leaves]
 
 
 def _read_tree_metadata(folder: AnyPath) -> bytes:

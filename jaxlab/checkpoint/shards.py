@@ -26,6 +26,8 @@ from jaxlab.storage import AnyPath
 from jaxlab.system.files import write_chunks
 
 MAGIC = b"jaxlab snapshot 1\n"
+STRING = "str"
+"""The type of a leaf that is a string; a snapshot holds its UTF-8 bytes."""
 Range = tuple[tuple[int, int], ...]
 """(start, stop) in each dimension of a global array."""
 
@@ -46,8 +48,10 @@ class Header(NamedTuple):
 
     description: dict[str, Any]
     leaves: dict[str, str]
-    """Maps each leaf's path to "dtype[shape]"; see `manager.leaf_types`."""
+    """Maps each leaf's path to "dtype[shape]"; see `leaves.leaf_types`."""
     shards: tuple[Shard, ...]
+    weak: Sequence[str] = ()
+    """The weakly typed leaves; a file that has none omits this field."""
 
 
 def to_range(index: tuple[slice, ...], shape: Sequence[int]) -> Range:
@@ -73,6 +77,26 @@ def to_slices(inner: Range, outer: Range) -> tuple[slice, ...]:
     return tuple(slice(a - origin, b - origin) for (a, b), (origin, _) in pairs)
 
 
+def local_ranges(x: Any) -> list[Range]:
+    """Returns the ranges of this process's shards; without a sharding, the array's."""
+    if x.sharding is None:
+        return [tuple((0, n) for n in x.shape)]
+    indices = x.sharding.addressable_devices_indices_map(x.shape).values()
+    return sorted({to_range(index, x.shape) for index in indices})
+
+
+def build_array(x: Any, blocks: dict[Range, np.ndarray]) -> jax.Array | np.ndarray:
+    """Builds an array like `x` from its `local_ranges`; without a sharding, NumPy's."""
+    if x.sharding is None:
+        (values,) = blocks.values()
+        return values
+
+    def lookup(index: Any) -> np.ndarray:
+        return blocks[to_range(index, x.shape)]
+
+    return jax.make_array_from_callback(x.shape, x.sharding, lookup, dtype=x.dtype)
+
+
 def write_file(
     path: AnyPath, header: Header, pieces: Sequence[tuple[int, Range, np.ndarray]]
 ) -> None:
@@ -90,7 +114,10 @@ def write_file(
         shards.append(Shard(leaf, bounds, offset, blob.nbytes, digest))
         blobs.append(blob)
         offset += blob.nbytes
-    text = json.dumps(header._replace(shards=tuple(shards))._asdict()).encode()
+    fields = header._replace(shards=tuple(shards))._asdict()
+    if not header.weak:
+        del fields["weak"]
+    text = json.dumps(fields).encode()
     prefix = MAGIC + hashlib.sha256(text).digest() + len(text).to_bytes(8, "little")
     parts = [prefix, text, *(blob.data for blob in blobs)]
     if isinstance(path, Path):
@@ -121,7 +148,8 @@ def read_header(path: AnyPath) -> tuple[Header, int]:
         Shard(leaf, tuple((a, b) for a, b in bounds), offset, size, digest)
         for leaf, bounds, offset, size, digest in fields["shards"]
     )
-    return Header(fields["description"], fields["leaves"], shards), data_offset
+    weak = tuple(fields.get("weak", ()))
+    return Header(fields["description"], fields["leaves"], shards, weak), data_offset
 
 
 class StoredShard(NamedTuple):
@@ -138,6 +166,7 @@ class SnapshotIndex(NamedTuple):
     description: dict[str, Any]
     leaves: dict[str, str]
     pieces: dict[int, list[StoredShard]]
+    weak: Sequence[str] = ()
 
 
 def read_index(paths: Sequence[AnyPath]) -> SnapshotIndex:
@@ -163,16 +192,23 @@ def read_index(paths: Sequence[AnyPath]) -> SnapshotIndex:
         for shard in header.shards:
             pieces.setdefault(shard.leaf, []).append(StoredShard(path, offset, shard))
     for index, (leaf, leaf_type) in enumerate(first.leaves.items()):
-        ranges = {piece.shard.range for piece in pieces.get(index, [])}
+        shape = _parse_shape(leaf_type)
+        # The data of a PRNG key or a string has a further dimension, never sharded.
+        ranges = {piece.shard.range[: len(shape)] for piece in pieces.get(index, [])}
         num_stored = sum(math.prod(b - a for a, b in bounds) for bounds in ranges)
-        if num_stored != math.prod(_parse_leaf_type(leaf_type)[1]):
+        if num_stored != math.prod(shape):
             raise ValueError(errors[0] if errors else f"shards of {leaf} are missing")
-    return SnapshotIndex(first.description, first.leaves, pieces)
+    return SnapshotIndex(first.description, first.leaves, pieces, first.weak)
 
 
-def _parse_leaf_type(text: str) -> tuple[np.dtype, tuple[int, ...]]:
-    name, _, shape = text.rstrip("]").partition("[")
-    return jnp.dtype(name), tuple(map(int, filter(None, shape.split(","))))
+def parse_leaf_type(text: str) -> tuple[np.dtype, tuple[int, ...]]:
+    """Returns the dtype and shape in a numeric leaf's "dtype[shape]"."""
+    return jnp.dtype(text.partition("[")[0]), _parse_shape(text)
+
+
+def _parse_shape(text: str) -> tuple[int, ...]:
+    shape = text.rstrip("]").partition("[")[2]
+    return tuple(map(int, filter(None, shape.split(","))))
 
 
 def assemble_range(
@@ -227,25 +263,24 @@ def load_state(
     """Loads a state onto devices; each process reads only its addressable shards.
 
     `abstract_state` gives the shardings, on any mesh, and `names` its leaves' paths.
+    A leaf without a sharding is loaded as a NumPy array, and a string as a string.
     Raises OSError for an unreadable file, and ValueError for a corrupt shard.
     """
     leaves, treedef = jax.tree.flatten(abstract_state)
     leaf_index = {name: i for i, name in enumerate(snapshot.leaves)}
 
-    def load(name_and_leaf: tuple[str, Any]) -> dict[Range, np.ndarray]:
+    def load(name_and_leaf: tuple[str, Any]) -> Any:
         name, x = name_and_leaf
         pieces = snapshot.pieces[leaf_index[name]]
+        if isinstance(x, str):
+            data = read_shard_or_replica(name, np.uint8, pieces, pieces[0])
+            return data.tobytes().decode()
         read = functools.partial(read_shard_or_replica, name, x.dtype, pieces)
         read = functools.cache(read)
-        indices = x.sharding.addressable_devices_indices_map(x.shape).values()
-        ranges = sorted({to_range(index, x.shape) for index in indices})
-        return {r: assemble_range(pieces, r, x.dtype, read) for r in ranges}
+        return {r: assemble_range(pieces, r, x.dtype, read) for r in local_ranges(x)}
 
-    def to_device(x: Any, blocks: dict[Range, np.ndarray]) -> jax.Array:
-        def lookup(index: Any) -> np.ndarray:
-            return blocks[to_range(index, x.shape)]
-
-        return jax.make_array_from_callback(x.shape, x.sharding, lookup, dtype=x.dtype)
+    def to_device(x: Any, loaded: Any) -> Any:
+        return loaded if isinstance(x, str) else build_array(x, loaded)
 
     named = list(zip(names, leaves, strict=True))
     arrays = []

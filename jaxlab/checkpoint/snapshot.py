@@ -35,16 +35,26 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, SupportsIndex
 
-import chex
 import jax
 import numpy as np
 from jax.experimental import multihost_utils
 
-from jaxlab.checkpoint import layout, replication
-from jaxlab.checkpoint.manager import check_compatible, leaf_types, summarize_error
-from jaxlab.checkpoint.shards import Header, load_state, read_index, write_file
+from jaxlab.checkpoint import arrays, layout, leaves, nnx_objects, replication
+from jaxlab.checkpoint.manager import (
+    check_step,
+    check_target,
+    summarize_error,
+)
+from jaxlab.checkpoint.shards import (
+    Header,
+    Range,
+    SnapshotIndex,
+    load_state,
+    read_index,
+    write_file,
+)
 from jaxlab.errors import UserError
 from jaxlab.parallel.multihost import all_gather_text, broadcast_from_process_0
 from jaxlab.storage import AnyPath, as_path, require_local, write_text
@@ -86,6 +96,7 @@ class Snapshots:
         parts: the shards that this process writes; None before the first save.
         permuted: sends shards to peers; see `replication.make_peer_permute`.
         write_cpu_seconds: the CPU time of the last write.
+        planned: the shapes and shardings for which `parts` was planned.
     """
 
     folder: AnyPath
@@ -103,6 +114,7 @@ class Snapshots:
     parts: replication.WritePlan | None = None
     permuted: Callable[..., list[jax.Array]] | None = None
     write_cpu_seconds: float = 0.0
+    planned: list[Any] = field(default_factory=list)
 
     def __enter__(self) -> "Snapshots":
         return self
@@ -134,9 +146,9 @@ class Snapshots:
 
     def save(
         self,
-        step: int,
-        state: chex.ArrayTree,
-        description: dict[str, Any],
+        step: SupportsIndex,
+        state: Any,
+        description: dict[str, Any] | None = None,
         before_commit: Callable[[], object] | None = None,
     ) -> None:
         """Copies the state to the host and returns; a background thread writes it.
@@ -146,28 +158,13 @@ class Snapshots:
         host-local disks every process must call this, and the snapshot is skipped while
         any of them still has a pending write.
         """
+        step = check_step(step)
         if self.start and not self._sync_schedule(step):
             return
-        leaves = jax.tree.leaves(state)
-        if self.parts is None:
-            self._plan_writes(leaves)
-        assert self.parts is not None
-        shards = [
-            (leaf, bounds, leaves[leaf].addressable_shards[index].data)
-            for leaf, bounds, index in self.parts.own
-        ]
-        if self.permuted is not None:
-            sent = self.permuted(*(leaves[leaf] for leaf in self.parts.sent_leaves))
-            received = dict(zip(self.parts.sent_leaves, sent, strict=True))
-            shards += [
-                (leaf, bounds, received[leaf].addressable_shards[index].data)
-                for leaf, bounds, index in self.parts.received
-            ]
-        for _, _, data in shards:
-            data.copy_to_host_async()
-        # On CPU this is a view, so a step that donates the array allocates a new one.
-        on_host = [(leaf, bounds, np.asarray(data)) for leaf, bounds, data in shards]
-        header = Header(description, leaf_types(state), ())
+        flat = leaves.flatten(state)
+        on_host = self._copy_to_host(flat.leaves)
+        types = leaves.describe_types(flat)
+        header = Header(description or {}, types, (), leaves.list_weak(flat))
         name = f"{step}-{jax.process_index()}of{jax.process_count()}"
         if self.start:
             name += f"-{self.start}"
@@ -179,6 +176,50 @@ class Snapshots:
             (self.folder / f"{name}.snapshot", header, on_host, before_commit)
         )
 
+    def _copy_to_host(
+        self, stored: list[leaves.Leaf]
+    ) -> list[tuple[int, Range, np.ndarray]]:
+        """Returns the leaf index, range and values of each shard that is written."""
+        pieces = []
+        on_device = {}
+        for index, leaf in enumerate(stored):
+            x = leaves.to_stored(leaf)
+            if isinstance(x, jax.Array):
+                arrays.check_global(leaf.name, x)
+                on_device[index] = x
+            elif self.is_leader:  # so each failure domain has the host's values
+                x = np.frombuffer(x.encode(), np.uint8) if isinstance(x, str) else x
+                pieces.append((index, tuple((0, n) for n in x.shape), x))
+        shards = self._select_shards(list(on_device.values()))
+        for _, _, data in shards:
+            data.copy_to_host_async()
+        indices = list(on_device)
+        # On CPU this is a view, so a step that donates the array allocates a new one.
+        pieces += [(indices[i], bounds, np.asarray(x)) for i, bounds, x in shards]
+        return pieces
+
+    def _select_shards(
+        self, values: list[jax.Array]
+    ) -> list[tuple[int, Range, jax.Array]]:
+        """Returns this process's shards, and those that it receives from a peer."""
+        placement = [(x.shape, x.sharding) for x in values]
+        if self.parts is None or placement != self.planned:
+            self._plan_writes(values)
+            self.planned = placement
+        assert self.parts is not None
+        shards = [
+            (leaf, bounds, values[leaf].addressable_shards[index].data)
+            for leaf, bounds, index in self.parts.own
+        ]
+        if self.permuted is not None:
+            sent = self.permuted(*(values[leaf] for leaf in self.parts.sent_leaves))
+            received = dict(zip(self.parts.sent_leaves, sent, strict=True))
+            shards += [
+                (leaf, bounds, received[leaf].addressable_shards[index].data)
+                for leaf, bounds, index in self.parts.received
+            ]
+        return shards
+
     def _sync_schedule(self, step: int) -> bool:
         """Agrees on the next snapshot step; returns whether all writers are idle."""
         status = json.dumps([self._step_time(), self.busy.is_set()])
@@ -186,10 +227,11 @@ class Snapshots:
         self.following = step + snapshot_interval(max(step_times), self.seconds)
         return not any(busy)
 
-    def _plan_writes(self, leaves: list[jax.Array]) -> None:
-        self.parts = replication.plan_writes(leaves, jax.process_index(), self.domain)
+    def _plan_writes(self, values: list[jax.Array]) -> None:
+        self.parts = replication.plan_writes(values, jax.process_index(), self.domain)
+        self.permuted = None
         if self.parts.sent_leaves:
-            to_send = [leaves[leaf] for leaf in self.parts.sent_leaves]
+            to_send = [values[leaf] for leaf in self.parts.sent_leaves]
             self.permuted = replication.make_peer_permute(to_send, self.domain)
         if count := self.parts.num_unreplicated:
             self.log(
@@ -446,11 +488,15 @@ def _read_description(paths: list[AnyPath]) -> tuple[str, dict[str, Any]]:
         return str(error), {}
 
 
+def _read_leaves(index: SnapshotIndex, wanted: list[leaves.Leaf]) -> list[Any]:
+    return load_state(index, [x.name for x in wanted], [x.value for x in wanted])
+
+
 def restore_snapshot(
     snapshots: Snapshots,
-    abstract_state: chex.ArrayTree,
+    abstract_state: Any,
     *,
-    description: dict[str, Any],
+    description: dict[str, Any] | None = None,
     after: int = -1,
     log: Sink = print,
     partial: bool = False,
@@ -462,8 +508,8 @@ def restore_snapshot(
 
     Args:
         snapshots: from `open_snapshots`.
-        abstract_state: pytree of `jax.ShapeDtypeStruct` with shardings, on any mesh.
-        description: its "model" must equal the snapshot's.
+        abstract_state: the target, as for `checkpoint.restore`.
+        description: if given, its "model" must equal the snapshot's.
         after: step of the latest checkpoint; only later snapshots are considered.
         log: called for the restored snapshot and for each corrupt one.
         partial: `abstract_state` may omit leaves, which are then not read.
@@ -474,6 +520,7 @@ def restore_snapshot(
     Raises:
         UserError: the snapshot's model, or its array names, shapes or dtypes, differ.
     """
+    target = leaves.flatten(abstract_state)
     while latest := _find_latest(snapshots, after, log):
         (step, count, _), paths, _ = latest
         state = None
@@ -481,14 +528,11 @@ def restore_snapshot(
         try:
             index = read_index(paths)
             path = snapshots.folder / f"{step}-*"
-            model = json.loads(json.dumps(description)).get("model")
-            check_compatible(index.description.get("model"), model, "model", path)
-            leaves = leaf_types(abstract_state)
-            stored = {
-                k: v for k, v in index.leaves.items() if k in leaves or not partial
-            }
-            check_compatible(stored, leaves, "state", path)
-            state = load_state(index, leaves, abstract_state)
+            check_target(
+                index.description, index.leaves, description, target, partial, path
+            )
+            read = functools.partial(_read_leaves, index)
+            state = leaves.load(target, index.leaves, index.weak, read)
         except ValueError as error:
             problem = str(error)
         except OSError as error:
@@ -497,7 +541,7 @@ def restore_snapshot(
         if not problems:
             log(f"snapshot {step} of {count} process(es) is newer than checkpoints")
             _delete_everywhere(snapshots, lambda other, step=step: other > step)
-            return state, step
+            return nnx_objects.merge(abstract_state, state, in_place=False), step
         log(f"snapshot {step} is corrupt: {problems[0]}; using an older state")
         _delete_everywhere(snapshots, lambda other, step=step: other >= step)
     _delete_everywhere(snapshots, lambda other: other > after)

@@ -1,6 +1,6 @@
 """Writes one checkpoint from all processes of a job, in a background thread of each.
 
-1. Process 0 removes the leftovers of interrupted saves, and orbax creates the folder.
+1. Process 0 removes the leftovers of interrupted saves.
 2. Every process writes its shards to its own database, and reports the files.
 3. In process 0, orbax merges the databases. The manifest is added, and it is committed.
 4. Process 0 removes the checkpoints that have expired.
@@ -12,9 +12,9 @@ would interleave with those of the training step. A failure in any process reach
 import contextlib
 import itertools
 import json
+import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -29,6 +29,8 @@ from jaxlab.system.logs import get_logger
 logger = get_logger(__name__)
 _MARKERS = layout.ORBAX_MARKER, "commit_success.txt"
 _serial = itertools.count()  # equal in all processes, which save in the same order
+_unreported: dict[Future[None], str] = {}
+"""The saves whose outcome nobody has waited for, and their checkpoints' paths."""
 Files = dict[str, Any]
 """The manifest's entries, by relative path."""
 
@@ -40,8 +42,8 @@ class SaveRequest(NamedTuple):
     step: int
     record: bytes
     """The description file."""
-    names: Any
-    """The state, with each leaf replaced by its name."""
+    outline: Any
+    """From `orbax_io.outline_state`."""
     shards: list[chunks.Block]
     """The shards that this process writes."""
     existing: Sequence[int]
@@ -51,26 +53,50 @@ class SaveRequest(NamedTuple):
 
 def start_save(request: SaveRequest) -> Future[None]:
     """Starts writing; the future raises OSError if any process could not write."""
+    orbax = orbax_io.OrbaxSave()
+    orbax.start(request.outline, json.loads(request.record))
     pool = ThreadPoolExecutor(1, "checkpoint")
     key = f"jaxlab/checkpoint/{next(_serial)}-{request.step}"
-    future = pool.submit(_save, request, key)
+    future = pool.submit(_save, request, orbax, key)
     pool.shutdown(wait=False)
+    _unreported[future] = str(request.root / str(request.step))
     return future
 
 
-def _save(request: SaveRequest, key: str) -> None:
+def finish_save(future: Future[None]) -> BaseException | None:
+    """Waits for a save, and returns its error, which the caller must report."""
+    error = future.exception()
+    _unreported.pop(future, None)
+    return error
+
+
+def _finish_at_exit() -> None:
+    for future, path in list(_unreported.items()):
+        if (error := finish_save(future)) is not None:
+            logger.error(f"checkpoint {path} was not written: {error}")
+
+
+# A save needs thread pools, which Python closes before it calls the hooks of `atexit`.
+# This hook runs before that, as it is registered after the pools' own.
+with contextlib.suppress(RuntimeError):  # the interpreter is already exiting
+    threading._register_atexit(_finish_at_exit)  # pyright: ignore[reportAttributeAccessIssue]
+
+
+def _save(request: SaveRequest, orbax: orbax_io.OrbaxSave, key: str) -> None:
     try:
         if process := jax.process_index():
             _unpack(coordination.receive(f"{key}/started"))
-            coordination.publish(f"{key}/{process}", _attempt(lambda: _follow(request)))
+            receipt = _attempt(lambda: _follow(request, orbax))
+            coordination.publish(f"{key}/{process}", receipt)
             _unpack(coordination.receive(f"{key}/committed"))
         else:
             peers = _Peers(key)
-            outcome = _attempt(lambda: _lead(request, peers))
+            outcome = _attempt(lambda: _lead(request, orbax, peers))
             peers.announce(outcome)
             _unpack(outcome)
     finally:
         request.shards.clear()
+        orbax.close()
 
 
 class _Peers:
@@ -115,43 +141,21 @@ def _unpack(message: str) -> Any:
     return outcome["value"]
 
 
-def _run_orbax(request: SaveRequest, local: Path, peers: _Peers | None) -> Files:
-    """Saves with orbax in `local`, and returns the files of the databases."""
+def _write_shards(request: SaveRequest) -> Files:
+    """Writes this process's database, and returns its files."""
     folder = layout.staging_folder(request.root, request.step)
-    files = {}
     name = f"{layout.STATE}/ocdbt.process_{jax.process_index()}"
-
-    def write(specs: dict[str, Any], context: Any) -> None:
-        def write_own() -> Files:
-            upload_to = None if local == folder else folder / name
-            chunks.write_blocks(specs, request.shards, context, upload_to)
-            request.shards.clear()  # frees the host's copy of the state
-            return manifest.describe_database(folder, name)
-
-        if peers is None:
-            files.update(write_own())
-            return
-        written = peers.run_together(write_own)
-        layout.map_threads(
-            lambda x: _fetch_index(folder, local, *x), enumerate(written)
-        )
-        files.update(entry for part in written for entry in part.items())
-
-    with chunks.translate_errors(), ThreadPoolExecutor(1, "checkpoint") as pool:
-        record = json.loads(request.record)
-        start = partial(pool.submit, write)
-        orbax_io.save(local, request.names, request.shards, record, start)
-    return files
+    upload = not layout.is_local(folder)
+    chunks.write_blocks(request.shards, folder / name, upload)
+    request.shards.clear()  # frees the host's copy of the state
+    return manifest.describe_database(folder, name)
 
 
 def _fetch_index(folder: AnyPath, local: Path, process: int, files: Files) -> None:
-    """Makes sure that orbax finds the index of a process's database in `local`."""
+    """Copies the index of a process's database to `local`, for orbax to merge."""
     try:
         for name in (x for x in files if Path(x).parent.name != chunks.DATA):
-            if local == folder:
-                (folder / name).stat()
-            else:
-                copy_file(folder / name, local / name)
+            copy_file(folder / name, local / name)
     except FileNotFoundError:
         raise OSError(
             f"process 0 cannot see the files of process {process}; "
@@ -159,41 +163,45 @@ def _fetch_index(folder: AnyPath, local: Path, process: int, files: Files) -> No
         ) from None
 
 
-def _follow(request: SaveRequest) -> Files:
-    folder = layout.staging_folder(request.root, request.step)
-    with layout.local_workspace(folder) as local:
-        return _run_orbax(request, local, None)
+def _follow(request: SaveRequest, orbax: orbax_io.OrbaxSave) -> Files:
+    orbax.finish()
+    return _write_shards(request)
 
 
-def _stage(request: SaveRequest, peers: _Peers) -> None:
+def _stage(request: SaveRequest, orbax: orbax_io.OrbaxSave, peers: _Peers) -> None:
     """Writes all files; in a bucket, orbax's completion markers follow the manifest."""
     folder = layout.staging_folder(request.root, request.step)
-    with layout.local_workspace(folder) as local:
-        files = _run_orbax(request, local, peers)
-        names = {str(x.relative_to(local)) for x in local.rglob("*") if x.is_file()}
-        markers = {name for name in names if name.endswith(_MARKERS)}
+    local = orbax.folder
+    orbax.check()
+    written = peers.run_together(lambda: _write_shards(request))
+    layout.map_threads(lambda x: _fetch_index(folder, local, *x), enumerate(written))
+    with chunks.translate_errors():
+        orbax.finish()
+    files = {name: entry for part in written for name, entry in part.items()}
+    names = {str(x.relative_to(local)) for x in local.rglob("*") if x.is_file()}
+    markers = {name for name in names if name.endswith(_MARKERS)}
 
-        def store(name: str) -> tuple[str, Any]:
-            data = (local / name).read_bytes()
-            layout.write_file(folder, name, data)  # also in place: orbax does not sync
-            return name, manifest.describe_file(data)
+    def store(name: str) -> tuple[str, Any]:
+        data = (local / name).read_bytes()
+        layout.write_file(folder, name, data)
+        return name, manifest.describe_file(data)
 
-        files.update(layout.map_threads(store, sorted(names - markers - set(files))))
-        if request.before_commit is not None:
-            request.before_commit()
-        manifest.write_manifest(folder, (), files)
-        layout.map_threads(store, markers)
+    files.update(layout.map_threads(store, sorted(names - markers - set(files))))
+    if request.before_commit is not None:
+        request.before_commit()
+    manifest.write_manifest(folder, (), files)
+    layout.map_threads(store, markers)
 
 
-def _lead(request: SaveRequest, peers: _Peers) -> None:
+def _lead(request: SaveRequest, orbax: orbax_io.OrbaxSave, peers: _Peers) -> None:
     root = request.root
     step = request.step
-    check_lock(root)  # orbax's writes do not
+    check_lock(root)  # TensorStore's writes do not
     layout.remove_incomplete(root, request.existing)
     if layout.is_committed(root / str(step)):
         raise FileExistsError("another job has written this step")
     try:
-        _stage(request, peers)
+        _stage(request, orbax, peers)
         layout.commit(root, step)
     except Exception:
         with contextlib.suppress(OSError, UserError):  # or else before the next save

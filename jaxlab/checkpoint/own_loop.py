@@ -1,0 +1,106 @@
+"""The shortest way to make a training loop resumable."""
+
+from collections.abc import Mapping
+from typing import Any, NamedTuple, SupportsIndex
+
+import jax
+
+from jaxlab.checkpoint import leaves, manager
+from jaxlab.errors import ConfigError
+from jaxlab.storage import AnyPath
+from jaxlab.system.logs import Sink
+
+
+class Resumed(NamedTuple):
+    """The result of `resume`."""
+
+    state: Any
+    step: int
+    """The step of the restored checkpoint, or 0."""
+    save: "Saver"
+
+
+class Saver:
+    """Saves a checkpoint whenever the step has reached another multiple of `every`.
+
+    Attributes:
+        checkpoints: the open folder.
+    """
+
+    def __init__(self, checkpoints: manager.Checkpoints, every: int, step: int) -> None:
+        self.checkpoints = checkpoints
+        self._every = every
+        self._last = step
+
+    def __call__(
+        self,
+        step: SupportsIndex,
+        state: Any,
+        metrics: Mapping[str, Any] | None = None,
+        force: bool = False,
+    ) -> bool:
+        """Starts a save if one is due or with `force`, and returns whether it did."""
+        step = manager.check_step(step)
+        if not force and step // self._every == self._last // self._every:
+            return False
+        if step < self._last:
+            raise ConfigError(
+                f"cannot save step {step}, as {self.checkpoints.folder} is at step "
+                f"{self._last}; count on from the step that `resume` returned"
+            )
+        started = manager.save(self.checkpoints, step, state, metrics=metrics)
+        self._last = step
+        return started
+
+    def wait(self) -> None:
+        """Blocks until the pending save is stored; raises UserError if it failed."""
+        self.checkpoints.wait()
+
+
+def resume(
+    folder: str | AnyPath,
+    state: Any,
+    *,
+    every: int = 1,
+    keep_last: int = 2,
+    keep_best: int = 1,
+    log: Sink = print,
+) -> Resumed:
+    """Restores a loop's latest valid checkpoint, if it has one.
+
+    Args:
+        folder: a folder, or an s3:// or gs:// URL, used only for checkpoints.
+        state: the initial state, as for `restore`. NNX objects in it are updated in
+            place.
+        every: number of steps between checkpoints.
+        keep_last: number of most recent checkpoints to keep.
+        keep_best: number with the lowest `eval/loss` in their metrics to keep as well.
+        log: called on process 0 for the restored step, and for a corrupt checkpoint.
+
+    Returns:
+        The state, its step, and a function `save(step, state, metrics=None,
+        force=False)` to call after each step. At the first start these are `state`
+        itself and step 0. A pending save is finished when the program exits.
+
+    Examples:
+        >>> from jaxlab.checkpoint import resume
+        >>> state, start, save = resume("resumed", {"total": 0}, every=2)
+        >>> for step in range(start, 5):
+        ...     state = {"total": state["total"] + step}
+        ...     _ = save(step + 1, state)
+        >>> save.wait()
+        >>> resume("resumed", {"total": 0})[:2]
+        resumed from step 4 in resumed
+        ({'total': 6}, 4)
+    """
+    if every < 1:
+        raise ConfigError(f"every is {every}, but must be at least 1")
+    leaves.flatten(state)  # rejects a leaf now, rather than at the first save
+    checkpoints = manager.open_checkpoints(
+        folder, keep_last=keep_last, keep_best=keep_best
+    )
+    restored = manager.restore(checkpoints, state, log=log, in_place=True)
+    state, step = restored or (state, 0)
+    if restored is not None and jax.process_index() == 0:
+        log(f"resumed from step {step} in {checkpoints.folder}")
+    return Resumed(state, step, Saver(checkpoints, every, step))

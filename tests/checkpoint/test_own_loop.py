@@ -1,0 +1,97 @@
+"""Tests `resume`, and saves that a program leaves pending."""
+
+import subprocess
+import sys
+
+import jax
+import jax.numpy as jnp
+import optax
+import orbax.checkpoint as ocp
+import pytest
+from flax import nnx
+from flax.training.train_state import TrainState
+
+from jaxlab import checkpoint
+from jaxlab.errors import ConfigError, UserError
+from tests.support import ROOT
+
+
+def test_interrupted_loop_ends_like_an_uninterrupted_one(tmp_path):
+    fresh = TrainState.create(
+        apply_fn=None, params={"w": jnp.ones(2)}, tx=optax.adam(1)
+    )
+    train_step = jax.jit(lambda state: state.apply_gradients(grads=state.params))
+    lines = []
+
+    def train(folder, steps):
+        state, start, save = checkpoint.resume(folder, fresh, every=2, log=lines.append)
+        for _ in range(start, steps):
+            state = train_step(state)
+            save(state.step, state)
+        save.wait()
+        return state.params["w"].tolist(), checkpoint.list_steps(save.checkpoints)
+
+    assert train(tmp_path / "a", 3)[1] == [2]
+    assert train(tmp_path / "a", 7) == train(tmp_path / "b", 7)
+    assert lines == [f"resumed from step 2 in {tmp_path / 'a'}"]
+
+
+def test_nnx_objects_are_resumed_in_place(tmp_path):
+    def start(seed):
+        model = nnx.Linear(2, 2, rngs=nnx.Rngs(seed))
+        optimizer = nnx.Optimizer(model, optax.adam(0.1), wrt=nnx.Param)
+        return model, optimizer, checkpoint.resume(tmp_path, (model, optimizer))
+
+    trained, optimizer, (_, _, save) = start(0)
+    optimizer.update(trained, nnx.state(trained))
+    assert save(1, (trained, optimizer))
+    save.wait()
+    model, optimizer, resumed = start(1)
+    assert resumed.step == optimizer.step[...] == 1 and resumed.state[0] is model
+    assert (model.kernel[...] == trained.kernel[...]).all()
+
+
+def test_saves_are_due_after_each_multiple_and_never_go_back(tmp_path):
+    _, _, save = checkpoint.resume(tmp_path, [0], every=10, keep_last=9)
+    assert [x for x in range(3, 25, 3) if save(x, [x])] == [12, 21]
+    assert save(24, [24], force=True)
+    with pytest.raises(ConfigError, match="is at step 24; count on"):
+        save(10, [10])
+    with pytest.raises(ConfigError, match="must be one integer"):
+        save(jnp.ones(2, int), [0])
+    save.wait()
+    with pytest.raises(UserError, match="state.0 is <object"):
+        checkpoint.resume(tmp_path / "new", [object()])
+
+
+def test_orbax_saves_of_the_program_run_at_the_same_time(tmp_path):
+    state, _, save = checkpoint.resume(tmp_path / "ours", {"w": jnp.ones(2)})
+    with ocp.StandardCheckpointer() as orbax:
+        for step in (1, 2, 3):
+            save(step, state)
+            orbax.save(tmp_path / str(step), state)
+        save.wait()
+        for path in (tmp_path / "3", tmp_path / "ours/3/state"):
+            assert orbax.restore(path, state)["w"].tolist() == [1, 1]
+
+
+EXIT_WHILE_SAVING = """
+import sys
+from jaxlab import checkpoint
+
+def fail():
+    raise OSError("no metrics")
+
+_, _, save = checkpoint.resume(f"{sys.argv[1]}/good", {"x": 0})
+save(1, {"x": 5})
+bad = checkpoint.open_checkpoints(f"{sys.argv[1]}/bad")
+checkpoint.save(bad, 1, {"x": 5}, before_commit=fail)
+"""
+
+
+@pytest.mark.slow
+def test_pending_save_is_finished_or_reported_at_exit(tmp_path):
+    command = [sys.executable, "-c", EXIT_WHILE_SAVING, str(tmp_path)]
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
+    assert f"{tmp_path}/bad/1 was not written: no metrics" in result.stderr
+    assert checkpoint.resume(tmp_path / "good", {"x": 0})[:2] == ({"x": 5}, 1)
