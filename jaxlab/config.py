@@ -143,14 +143,16 @@ class Parallel:
         "xla",
         "maxtext",
         "ring-memcpy",
+        "ring-regather",
     ] = "best"
     """tensor-parallel collectives. best: the result of `jaxlab overlap tune`, or off
     without one; off: the compiler inserts them; xla, maxtext: the same, with XLA's
     default options or MaxText's; plain: manual collectives with sequence parallelism;
-    ring: also overlapped with the matmuls (collective matmul); ring-saved: also keeps
-    gathered activations for the backward pass; bidirectional: rings in both directions;
-    ring-memcpy: ring-saved by the copy engines of a process's GPUs; auto: rings where
-    they are predicted to be faster"""
+    ring: also overlapped with the matmuls (collective matmul), as ring-saved, or on TPU
+    as ring-regather; ring-saved: keeps gathered activations for the backward pass;
+    ring-regather: gathers them again, to save memory; bidirectional: rings in both
+    directions; ring-memcpy: ring-saved by the copy engines of a process's GPUs; auto:
+    rings where they are predicted to be faster"""
     microbatches: int = 0
     """maximum number of pipeline micro-batches; more shrink the pipeline bubble; 0:
     four per stage"""

@@ -14,6 +14,7 @@ import json
 import logging
 import math
 import sys
+from collections.abc import Collection
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -63,15 +64,20 @@ def parse(arguments: list[str]) -> tuple[config.Run, argparse.Namespace]:
     return run, options
 
 
-def select_modes(available: list[str], requested: list[str] | None) -> list[str]:
-    """Returns the baseline and the candidates, or raises ConfigError."""
+def select_modes(
+    available: list[str], requested: list[str] | None, aliases: Collection[str] = ()
+) -> list[str]:
+    """Returns the baseline and the candidates, or raises ConfigError.
+
+    `aliases` are candidates only on request.
+    """
     if len(available) == 1:
         raise ConfigError(
             "--mesh.tensor is 1, so there is nothing to tune on these devices; set it "
             "to 2 or more"
         )
     for name in requested or ():
-        if name not in available:
+        if name not in available and name not in aliases:
             hint = suggest_name(name, available) or f": {', '.join(available)}"
             raise ConfigError(
                 f"--candidates {name} is not among those of this mesh and devices{hint}"
@@ -171,7 +177,7 @@ def main(arguments: list[str]) -> None:
     from jaxlab._compat import use_compilation_cache
     from jaxlab.overlap.tuning import store
     from jaxlab.parallel.distributed import resolve_distributed, start_processes
-    from jaxlab.strategies.overlap_choice import list_modes
+    from jaxlab.strategies.overlap_choice import list_aliases, list_modes
     from jaxlab.training.loop import hosts
     from jaxlab.training.loop.progress import log_while_busy
 
@@ -184,7 +190,9 @@ def main(arguments: list[str]) -> None:
             hosts.check_same_config(run)
             with log_while_busy("preparing the tokenizer and the model"):
                 program = build_baseline(run)
-            modes = select_modes(list_modes(program.mesh), options.candidates)
+            modes = select_modes(
+                list_modes(program.mesh), options.candidates, list_aliases(program.mesh)
+            )
             tuning = tune_program(program, modes, options.seconds)
             is_stored = store.save(tuning)
         if jax.process_index() == 0:

@@ -20,6 +20,7 @@ import jax.numpy as jnp
 from jaxlab.core.model import Model, compute_dtype
 from jaxlab.core.param_types import Int8, LowRank, TokenRows, materialize, quantize_int8
 from jaxlab.errors import ConfigError
+from jaxlab.parallel import collectives
 from jaxlab.parallel.mesh import get_target_platform
 
 _NO_FROZEN_EMBEDDING = (
@@ -322,6 +323,37 @@ def adapt_model(plan: TuningPlan, model: Model) -> Model:
 
     generate = model.generate and with_dense_weights(model.generate)
     features = model.features and with_dense_weights(model.features)
+    build_manual = model.apply_manual
+    # The product of an adapter's shards is the shard of its product.
+    manual = build_manual and (lambda size: with_dense_weights(build_manual(size)))
     return model._replace(
-        apply=with_dense_weights(model.apply), generate=generate, features=features
+        apply=with_dense_weights(model.apply),
+        generate=generate,
+        features=features,
+        apply_manual=manual,
     )
+
+
+def add_token_rows_to_shards(weights: chex.ArrayTree, names: chex.ArrayTree) -> Any:
+    """Merges each `TokenRows` adapter into this device's shard, under `shard_map`.
+
+    Args:
+        weights: local shards of the merged weights; the adapters' rows are replicated.
+        names: the model's logical axis names.
+    """
+
+    def add(axes: tuple[str | None, ...], weight: Any) -> Any:
+        adapter = getattr(weight, "adapter", None)
+        if not isinstance(adapter, TokenRows):
+            return weight
+        deltas = adapter.deltas
+        axis = adapter.axis
+        deltas_nd = jnp.stack([*deltas.values()])
+        deltas_nd = collectives.take_shard(deltas_nd, (None, axes[1 - axis]))
+        tokens_n = jnp.array([*map(int, deltas)])
+        local_n, in_shard_n = collectives.local_index(tokens_n, weight.base.shape[axis])
+        deltas_nd = jnp.where(in_shard_n[:, None], deltas_nd, 0)
+        table_vd = jnp.moveaxis(weight.base, axis, 0).astype(deltas_nd.dtype)
+        return jnp.moveaxis(table_vd.at[local_n].add(deltas_nd), 0, axis)
+
+    return jax.tree.map(add, names, weights, is_leaf=lambda x: type(x) is tuple)

@@ -94,7 +94,26 @@ def get_param(
         param: Any = module.param(name, init, shape)
         return param if lazy else param.astype(dtype)
     param = module.param(name, init, collectives.fsdp_shard_shape(shape, names))
-    return collectives.gather_weight(param.astype(dtype), names)
+    param = _gather_param(param, names, dtype)
+    return param if lazy else param.astype(dtype)
+
+
+def _gather_param(param: Any, names: tuple[str | None, ...], dtype: DTypeLike) -> Any:
+    """All-gathers a dense, LoRA or int8 weight over `fsdp`."""
+    gather = collectives.gather_weight
+    in_names = (*names[:-1], None)
+    out_names = (*names[:-2], None, *names[-1:])
+    if isinstance(param, AdaptedMatrix):
+        adapter = param.adapter
+        adapter = dataclasses.replace(
+            adapter, a=gather(adapter.a, in_names), b=gather(adapter.b, out_names)
+        )
+        return AdaptedMatrix(_gather_param(param.base, names, dtype), adapter)
+    if isinstance(param, Int8):
+        # It is dequantized at once, since `_int8_matmul` would hide its dot_general.
+        gathered = Int8(gather(param.values, names), gather(param.scale, out_names))
+        return gathered.astype(dtype)
+    return gather(param.astype(dtype), names)
 
 
 def apply_kernel(
@@ -104,8 +123,10 @@ def apply_kernel(
     if isinstance(kernel, AdaptedMatrix):
         # Merging the adapter would need a full-size gradient.
         adapter = kernel.adapter
-        low_rank = apply_kernel(adapter.scale * apply_kernel(x, adapter.a), adapter.b)
-        return checkpoint_name(apply_kernel(x, kernel.base) + low_rank, ADAPTED_OUTPUT)
+        reduced = adapter.scale * apply_kernel(x, adapter.a, manual)
+        low_rank = apply_kernel(reduced, adapter.b, manual)
+        y = apply_kernel(x, kernel.base, manual) + low_rank
+        return checkpoint_name(y, ADAPTED_OUTPUT)
     if isinstance(kernel, Int8):
         return _int8_matmul(x, kernel)
     # `jaxlab.overlap` must find a plain dot_general next to the collectives.

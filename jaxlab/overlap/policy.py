@@ -39,9 +39,10 @@ class Policy:
     interpreted, slowly, on other devices."""
     chunks: int = 1
     """Chunks per shard and direction; use 2 on TPU (see `matmul_reduce_scatter`)."""
-    save_gathered: bool = False
-    """Save the gathered array for the backward pass (see `all_gather_matmul`). Mode
-    "auto" always does, as XLA's own program does."""
+    save_gathered: bool | None = None
+    """Save the gathered array for the backward pass, as XLA's own program does, instead
+    of gathering it again (see `all_gather_matmul`). None: yes, except on TPU, where the
+    second gather is the cheaper. Mode "auto" always saves it."""
     min_bytes: int = 0
     """Collectives smaller than this are not overlapped."""
     axes: tuple[str, ...] | None = None
@@ -194,8 +195,16 @@ def choose_form(
     if eqn.params.get("axis_index_groups") is not None:
         settings["axis_index_groups"] = eqn.params["axis_index_groups"]
     if match_cost.collective_kind(eqn) == "gather":
-        settings["save_gathered"] = policy.save_gathered or policy.mode == "auto"
+        settings["save_gathered"] = _saves_gathered(policy)
     return make_site(eqn, mode, chunks=chunks, **predicted), settings
+
+
+def _saves_gathered(policy: Policy) -> bool:
+    if policy.mode == "auto":
+        return True
+    if policy.save_gathered is not None:
+        return policy.save_gathered
+    return policy.mode != "pallas" and get_target_device().platform != "tpu"
 
 
 def reject_rewrite(

@@ -75,6 +75,15 @@ def gather_weight(weight: jax.Array, names: tuple[str | None, ...]) -> jax.Array
     return weight
 
 
+def take_shard(x: jax.Array, names: tuple[str | None, ...]) -> jax.Array:
+    """Slices this device's shard out of a replicated array with these axis names."""
+    for dim, axes in enumerate(partition_spec(names)):
+        if axes:
+            size = x.shape[dim] // lax.axis_size(axes)
+            x = lax.dynamic_slice_in_dim(x, lax.axis_index(axes) * size, size, dim)
+    return x
+
+
 def local_index(
     index: Int[Array, "*n"], size: int
 ) -> tuple[Int[Array, "*n"], Bool[Array, "*n"]]:
@@ -181,7 +190,8 @@ def all_reduce_sums(
 
 def param_specs(names: chex.ArrayTree) -> chex.ArrayTree:
     """Returns a PartitionSpec for each weight, from its logical axis names."""
-    return jax.tree.map(partition_spec, names, is_leaf=lambda n: isinstance(n, tuple))
+    # The names of an int8 weight are a named tuple of two such tuples.
+    return jax.tree.map(partition_spec, names, is_leaf=lambda n: type(n) is tuple)
 
 
 def get_batch_axes(independent_replicas: bool) -> tuple[str, ...]:
@@ -195,6 +205,7 @@ def shard_map_over_mesh(
     results: chex.ArrayTree,
     mesh: Mesh,
     independent_replicas: bool = False,
+    frozen: chex.ArrayTree | None = None,
 ) -> Callable[..., Any]:
     """Maps a function of one device's weights and batch over the mesh.
 
@@ -204,6 +215,8 @@ def shard_map_over_mesh(
         results: PartitionSpecs of the results, or a prefix tree of them.
         mesh: a mesh with the axes of `jaxlab.parallel.mesh`.
         independent_replicas: params and results have a leading replica axis.
+        frozen: PartitionSpecs of frozen weights, which all replicas share. They are
+            then a third argument.
 
     Returns:
         `(params, batch) -> results`, for batches [micro-batch, batch, sequence].
@@ -218,15 +231,18 @@ def shard_map_over_mesh(
             is_leaf=lambda s: isinstance(s, PartitionSpec),
         )
 
-    def per_device(params, batch):
+    def per_device(params, *shared):
         if not independent_replicas:
-            return function(params, batch)
-        results = function(jax.tree.map(lambda x: x[0], params), batch)
+            return function(params, *shared)
+        results = function(jax.tree.map(lambda x: x[0], params), *shared)
         return jax.tree.map(lambda x: x[None], results)
 
+    in_specs = [add_replica_axis(params), partition_spec((None, "batch"))]
+    if frozen is not None:
+        in_specs.append(frozen)
     return jax.shard_map(
         per_device,
         mesh=mesh,
-        in_specs=(add_replica_axis(params), partition_spec((None, "batch"))),
+        in_specs=tuple(in_specs),
         out_specs=add_replica_axis(results),
     )

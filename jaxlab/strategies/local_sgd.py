@@ -61,7 +61,12 @@ class LocalSGD(DataParallel):
             # `gradient` is one flat shard_map over the mesh. They cannot be nested, so
             # the update gets its own.
             update = map_update(apply, shapes, self.mesh)
-            return lambda state, batch: update(state, *gradient(state.params, batch))
+
+            def manual_step(state: State, batch: Batch) -> Any:
+                frozen = () if state.frozen is None else (state.frozen,)
+                return update(state, *gradient(state.params, batch, *frozen))
+
+            return manual_step
 
         def step(state: State, batch: Batch) -> tuple[State, dict[str, jax.Array]]:
             routed = gradient

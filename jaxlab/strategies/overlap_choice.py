@@ -21,10 +21,18 @@ def list_modes(mesh: Mesh) -> list[str]:
     if mesh.size > 1:
         modes += {"gpu": ["xla", "maxtext"], "tpu": ["maxtext"]}.get(platform, [])
     if mesh.shape["tensor"] > 1:
-        modes += ["plain", "ring", "ring-saved", "bidirectional"]
+        other_ring = "ring-saved" if platform == "tpu" else "ring-regather"
+        modes += ["plain", "ring", other_ring, "bidirectional"]
         modes += [] if platform == "cpu" else ["auto"]
         modes += ["ring-memcpy"] if has_local_gpu_rings(mesh) else []
     return modes
+
+
+def list_aliases(mesh: Mesh) -> list[str]:
+    """Returns the values that name the same program on a mesh as a listed mode."""
+    if mesh.shape["tensor"] == 1:
+        return []
+    return ["ring-regather" if mesh.devices.flat[0].platform == "tpu" else "ring-saved"]
 
 
 def describe_setup(program: ProgramSpec, mesh: Mesh) -> dict[str, str]:
@@ -51,4 +59,5 @@ def load_choice(program: ProgramSpec, mesh: Mesh) -> Any:
     """Returns the stored `overlap.Tuning`, or None; all processes must call it."""
     from jaxlab.overlap.tuning import store
 
-    return store.load(describe_setup(program, mesh), list_modes(mesh))
+    modes = list_modes(mesh) + list_aliases(mesh)
+    return store.load(describe_setup(program, mesh), modes)

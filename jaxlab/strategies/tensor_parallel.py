@@ -14,20 +14,25 @@ import jax.numpy as jnp
 import optax
 from jax.sharding import Mesh, PartitionSpec
 
+from jaxlab.core import lora
 from jaxlab.core.model import Apply, Model
+from jaxlab.core.param_types import merge_params
 from jaxlab.core.step import Gradient, mean_gradient
 from jaxlab.errors import ConfigError
 from jaxlab.parallel import collectives
 from jaxlab.parallel.mesh import partition_spec
 from jaxlab.parallel.xla_options import has_local_gpu_rings
 
+_SAVE_GATHERED = {"ring-saved": True, "ring-memcpy": True, "ring-regather": False}
+"""`Policy.save_gathered` of the modes that do not leave it to the platform."""
+
 
 class ManualGradient(NamedTuple):
     """A gradient function with manual collectives, and what it needs from XLA."""
 
     gradient: Gradient | None
-    """`(params, batch) -> (gradient, loss)` over the full mesh; None if mode "auto"
-    leaves the collectives to XLA, for the reasons in `report`."""
+    """`(params, batch[, frozen]) -> (gradient, loss)` over the full mesh; None if mode
+    "auto" leaves the collectives to XLA, for the reasons in `report`."""
     report: Callable[[], Any] | None
     """Returns `overlap.explain`'s report; None if nothing is overlapped."""
     compiler_options: dict[str, Any] | None
@@ -37,7 +42,7 @@ class ManualGradient(NamedTuple):
 def build_manual_gradient(
     mode: str,
     model: Model,
-    params: optax.Params,
+    params: Any,
     mesh: Mesh,
     *,
     rows: int,
@@ -45,13 +50,15 @@ def build_manual_gradient(
     z_loss: float,
     replicas_apart: bool,
     with_counts: bool = False,
+    tuning: lora.TuningPlan | None = None,
+    frozen: chex.ArrayTree | None = None,
 ) -> ManualGradient:
     """Builds `mean_gradient` with manual collectives.
 
     Args:
         mode: a value of `config.Parallel.overlap` with manual collectives.
         model: a model with `apply_manual` and `logical_axes`.
-        params: shapes of one replica's weights.
+        params: shapes of one replica's trainable weights.
         mesh: the run's mesh.
         rows: sequences in a micro-batch.
         length: the sequence length.
@@ -59,6 +66,8 @@ def build_manual_gradient(
         replicas_apart: replicas train independently, so weights, gradient and loss have
             a leading replica axis.
         with_counts: see `mean_gradient`.
+        tuning: the roles of the weights; None: all are trained.
+        frozen: shapes of the weights that `tuning` freezes, if any.
 
     Raises:
         ConfigError: the model does not support manual collectives.
@@ -70,18 +79,26 @@ def build_manual_gradient(
             "compiler insert the collectives"
         )
     apply = model.apply_manual(mesh.shape[collectives.TENSOR])
-    specs = collectives.param_specs(model.logical_axes)
+    names = model.logical_axes
+    frozen_names: Any = None
+    if tuning is not None:
+        names, frozen_names = lora.split_axis_names(tuning, model.logical_axes)
+    specs = collectives.param_specs(names)
+    frozen_specs = collectives.param_specs(frozen_names)
 
     def forward(
-        params: optax.Params, tokens_bt: jax.Array, segments_bt: jax.Array | None
+        params: Any, tokens_bt: jax.Array, segments_bt: jax.Array | None
     ) -> jax.Array:
+        params = lora.add_token_rows_to_shards(params, model.logical_axes)
         return apply(params, tokens_bt, segments_bt)
 
     report = compiler_options = None
     overlapped = forward
     if mode != "plain":
+        weights = merge_params(params, frozen)
+        weight_specs = merge_params(specs, frozen_specs)
         overlapped, report, compiler_options = _overlap_forward(
-            mode, forward, params, specs, mesh, (1, rows, length)
+            mode, forward, weights, weight_specs, mesh, (1, rows, length)
         )
     if mode == "auto" and report is not None and not report().rewritten:
         return ManualGradient(None, report, None)
@@ -103,7 +120,7 @@ def build_manual_gradient(
     )
     results = (specs, *[PartitionSpec()] * (2 if with_counts else 1))
     sharded = collectives.shard_map_over_mesh(
-        gradient, specs, results, mesh, replicas_apart
+        gradient, specs, results, mesh, replicas_apart, frozen_specs
     )
     return ManualGradient(sharded, report, compiler_options)
 
@@ -131,7 +148,7 @@ def _overlap_forward(
     form: Any = mode.partition("-")[0]
     policy = overlap.Policy(
         mode=form,
-        save_gathered=mode in ("ring-saved", "ring-memcpy"),
+        save_gathered=_SAVE_GATHERED.get(mode),
         chunks=2 if device.platform == "tpu" else 1,  # see matmul_reduce_scatter
         axes=(collectives.TENSOR,),
         hardware=find_hardware(device.device_kind),

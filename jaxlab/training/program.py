@@ -28,7 +28,6 @@ from jaxlab.core.state import (
 )
 from jaxlab.core.step import Gradient, eval_step, mean_gradient, split_micro_batches
 from jaxlab.data import Batch
-from jaxlab.errors import ConfigError
 from jaxlab.parallel.mesh import make_mesh, measure_link_delays
 from jaxlab.parallel.xla_options import (
     concurrent_permute_options,
@@ -127,11 +126,6 @@ def assemble_program(plan: StatePlan, best: str = "off") -> Program:
     strategy = plan.strategy
     has_frozen = plan.replica_shapes.frozen is not None
     parallel = run.parallel.resolve(model, mesh, run.seq_len, has_frozen, best)
-    if has_frozen and parallel.is_manual:
-        raise ConfigError(
-            f"parallel.overlap {parallel.overlap} trains all weights: unset "
-            "lora.rank and trainable, or set --parallel.overlap off"
-        )
     repeatable = deterministic_options(mesh) if run.deterministic else {}
     step, overlap_report = _build_step(plan, parallel, repeatable)
     tokens = _micro_batch_tokens(run, mesh)
@@ -188,6 +182,8 @@ def _build_step(
         z_loss=run.z_loss,
         replicas_apart=strategy.outer is not None,
         with_counts=with_counts,
+        tuning=plan.tuning,
+        frozen=plan.replica_shapes.frozen,
     )
     if manual and manual.gradient:
         gradient = manual.gradient

@@ -84,14 +84,18 @@ def test_result_is_keyed_by_what_changes_the_step(run):
     assert len({key(**fields) for fields in changes}) == len(changes)
 
 
-@pytest.mark.parametrize(
-    ("fields", "reason"),
-    [(dict(seq_len=15), "seq_len 15 is not"), (dict(trainable="norm"), "all weights")],
-)
-def test_mode_that_the_run_does_not_support_is_rejected(run, fields, reason):
-    baseline = _overlap_tune.build_baseline(dataclasses.replace(run, **fields))
-    with pytest.raises(RejectedError, match=reason):
+def test_mode_that_the_run_does_not_support_is_rejected(run):
+    baseline = _overlap_tune.build_baseline(dataclasses.replace(run, seq_len=15))
+    with pytest.raises(RejectedError, match="seq_len 15 is not"):
         _overlap_tune.build_step(baseline, "ring")
+
+
+@pytest.mark.slow
+def test_ring_is_checked_and_timed_with_lora(run):
+    run = dataclasses.replace(run, lora=config.LoRA(rank=2))
+    baseline = _overlap_tune.build_baseline(run)
+    tuning = _overlap_tune.tune_program(baseline, ["off", "ring"], 0.0)
+    assert [row.rounds for row in tuning.rows] == [7, 7]
 
 
 @pytest.mark.parametrize(

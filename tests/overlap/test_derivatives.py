@@ -8,6 +8,7 @@ from jax import lax
 from jax.sharding import AxisType, Mesh
 from jax.sharding import PartitionSpec as P
 
+from jaxlab.overlap import Policy, overlap
 from tests.overlap.support.checks import check_rewritten, with_rings
 from tests.support.cases import slow_after
 
@@ -128,3 +129,43 @@ def test_backward_pass_reuses_a_gathered_operand():
     args = jax.device_put((X, UP, DOWN), (P("t"), P(None, "t"), P("t")))
     text = step.lower(*args).compile().as_text()
     assert text.count(" collective-permute(") == 4 and " all-gather(" not in text
+
+
+def manual_mlp(x, up, down):
+    @jax.shard_map(in_specs=(P("t"), P(None, "t"), P("t")), out_specs=P("t"))
+    def local(x, up, down):
+        hidden = jnp.tanh(lax.all_gather(x, "t", tiled=True) @ up)
+        return lax.psum_scatter(hidden @ down, "t", tiled=True)
+
+    return local(x, up, down)
+
+
+def lower_gradient(wrapped, argnums):
+    gradient = jax.grad(lambda *args: jnp.sum(wrapped(*args) ** 2), argnums)
+    return jax.jit(gradient).lower(X, UP, DOWN)
+
+
+@pytest.mark.parametrize("layer", [mlp, manual_mlp])
+def test_frozen_weights_cost_no_matmuls(layer):
+    """Each ring has two blocks, and the gradient of `x` needs four rings."""
+    text = lower_gradient(with_rings(layer), 0).compile().as_text()
+    assert text.count(" dot(") == 4 * 2
+
+
+def test_equal_layers_may_differ_in_their_frozen_weights():
+    def model(x, *weights):
+        return manual_mlp(manual_mlp(x, *weights[:2]), *weights[2:]).sum()
+
+    def use(wrap, *args):
+        return jax.grad(wrap(model), (1, 4))(*args)
+
+    check_rewritten(use, X, UP, DOWN, DOWN, UP)
+
+
+def test_ring_gathers_again_only_on_request():
+    def count_permutes(**options):
+        wrapped = overlap(manual_mlp, policy=Policy(mode="ring", **options))
+        return lower_gradient(wrapped, (0, 1, 2)).as_text().count("collective_permute")
+
+    assert count_permutes() == 4
+    assert count_permutes(save_gathered=False) == 5

@@ -251,6 +251,40 @@ def test_ring_overlap_matches_plain_collectives():
     assert not report.skipped
 
 
+LORA = config.LoRA(rank=2)
+TWO_LAYERS = config.GPT(layers=2, width=32, heads=4, mlp=64, vocab=320)
+FINE_TUNING = {
+    "lora": dict(lora=LORA),
+    "int8-tokens-untied-scan": dict(
+        lora=LORA,
+        frozen_dtype="int8",
+        trainable_tokens=(3, 60, 200),
+        model=dataclasses.replace(TWO_LAYERS, tied=False, scan=True, remat="block"),
+    ),
+    "embedding-and-experts": dict(
+        lora=config.LoRA(rank=2, target_modules="embedding|mlp/(up|down)"),
+        model=dataclasses.replace(TWO_LAYERS, layers=1, experts=2, experts_per_token=1),
+    ),
+    "frozen-noloco": dict(trainable="layer_1/(mlp|attention/q)", optimizer=GOSSIP),
+}
+
+
+@pytest.mark.parametrize("fields", FINE_TUNING.values(), ids=FINE_TUNING.keys())
+def test_rings_fine_tune_as_the_partitioner_does(fields):
+    mesh = dict(replica=2, data=1, fsdp=2, tensor=2) if "optimizer" in fields else ALL
+    fields = {"model": TWO_LAYERS} | fields
+    ring = build("ring", mesh, **fields)
+    expected = training_curve(build("off", mesh, **fields), 4)
+    near = partial(np.testing.assert_allclose, rtol=1e-4)
+    jax.tree.map(near, training_curve(ring, 4), expected)
+    assert ring.overlap_report is not None
+    with jax.set_mesh(ring.mesh):
+        report = ring.overlap_report()
+    if not ring.run.model.experts:
+        assert sum(site.times for site in report.rewritten) == 4 * 2 + 1
+        assert not report.skipped
+
+
 def test_overlap_is_a_no_op_without_tensor_parallelism(tmp_path):
     lines = []
     run = runs.tiny(tmp_path, steps=1, parallel=config.Parallel("ring"))

@@ -53,7 +53,6 @@ REJECTIONS = {
     ("gossip", "RL"): "Gossip .*RL run has one trainer",
     ("NoLoCo", "islands"): "island and optimizer NoLoCo both average",
     ("overlap", "pipeline"): "parallel.overlap ring .*mesh.stage",
-    ("overlap", "LoRA"): "parallel.overlap ring .*lora.rank",
     ("scan", "custom"): "--model.scan",
     ("NoLoCo", "RL"): "NoLoCo .*RL run has one trainer",
     ("islands", "RL"): "RL run cannot be an island",
@@ -72,7 +71,7 @@ COMBINATIONS = [
     ("islands", "FSDP", "pipeline", "LoRA", "Muon", "custom", "supervisor"),
     ("NoLoCo", "FSDP", "pipeline", "LoRA", "scan", "Muon"),
     ("islands", "overlap", "FSDP", "scan", "Muon"),
-    ("NoLoCo", "overlap", "custom"),
+    ("NoLoCo", "overlap", "LoRA", "custom"),
     ("gossip", "overlap", "Muon", "custom", "supervisor"),
 ]
 EVIDENCE = {

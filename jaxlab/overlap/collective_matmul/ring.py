@@ -52,6 +52,26 @@ def _cast_like(arrays, references):
     return tuple(a.astype(m.dtype) for a, m in zip(arrays, references, strict=True))
 
 
+def _mark_trained(weights):
+    """Returns a residual whose shapes record which weights are differentiated.
+
+    The barriers would keep XLA from removing the gradient of a frozen weight. A static
+    residual cannot serve, as a traced `custom_vjp` has one structure for all its uses.
+    """
+    return tuple(jnp.zeros(1 + w.perturbed, bool) for w in weights)
+
+
+def _select_trained(arrays, marks):
+    """Returns those of one array per weight whose weight is differentiated."""
+    return tuple(x for x, mark in zip(arrays, marks, strict=True) if mark.size > 1)
+
+
+def _insert_frozen(gradients, ws, marks):
+    """Returns the trained weights' gradients in their dtypes, and None for the rest."""
+    remaining = iter(_cast_like(gradients or (), _select_trained(ws, marks)))
+    return tuple(next(remaining) if mark.size > 1 else None for mark in marks)
+
+
 @functools.partial(jax.custom_vjp, nondiff_argnums=(0, 1, 2, 3))
 def gather_ring(ring: Ring, epilogue, keep: bool, save: bool, x, ws, constants):
     """Returns the outputs, and the gathered `x` if `keep`, else None.
@@ -219,12 +239,13 @@ def _gather_ring_forward(ring: Ring, epilogue, keep, save, *primals):
     results = _gather(ring, epilogue, keep or save, True, x, ws, constants)
     gathered = results.get("x")
     saved = (x, gathered if save else None, ws, constants, results.get("pre_epilogue"))
-    return (results["y"], gathered if keep else None), saved
+    marks = _mark_trained(primals[1])
+    return (results["y"], gathered if keep else None), (*saved, marks)
 
 
 def _gather_ring_backward(ring: Ring, epilogue, keep, save, saved, cotangents):
     """Computes dx by a reduce-scatter ring, regathering x alongside unless saved."""
-    x, gathered, ws, constants, pre_epilogue = saved
+    x, gathered, ws, constants, pre_epilogue, marks = saved
     dys, dgathered = cotangents
     dconstants = constants
     if epilogue is None:
@@ -235,18 +256,22 @@ def _gather_ring_backward(ring: Ring, epilogue, keep, save, saved, cotangents):
         dys = grads[: len(ws)]
         dconstants = grads[len(ws) :]
     addend = dgathered if keep and not isinstance(dgathered, SymbolicZero) else None
-    if save and concurrency.has_blocking_transfers() and ring.size <= MAX_UNROLLED:
-        side_work = None, functools.partial(_add_grad_part, ring, gathered, dys), None
+    trained_dys = _select_trained(dys, marks)
+    if not trained_dys:
+        dx, dws = _multiply_scatter(ring, dys, _transposed(ws), addend)
+    elif save and concurrency.has_blocking_transfers() and ring.size <= MAX_UNROLLED:
+        add_part = functools.partial(_add_grad_part, ring, gathered, trained_dys)
+        side_work = None, add_part, None
         dx, dws = _multiply_scatter(ring, dys, _transposed(ws), addend, side_work)
     elif save:
         dx, _ = _multiply_scatter(ring, dys, _transposed(ws), addend)
-        dws = [ring.weight_grad(gathered, dy) for dy in dys]
+        dws = [ring.weight_grad(gathered, dy) for dy in trained_dys]
     else:
-        weight_grads = _WeightGrads(ring, dys, x, True)
+        weight_grads = _WeightGrads(ring, trained_dys, x, True)
         side_gather = (x, weight_grads.visit, weight_grads.start())
         dx, sums = _multiply_scatter(ring, dys, _transposed(ws), addend, side_gather)
         dws = weight_grads.finish(sums)
-    return dx.astype(x.dtype), _cast_like(dws, ws), tuple(dconstants)
+    return dx.astype(x.dtype), _insert_frozen(dws, ws, marks), tuple(dconstants)
 
 
 gather_ring.defvjp(_gather_ring_forward, _gather_ring_backward, symbolic_zeros=True)
@@ -259,13 +284,16 @@ def scatter_ring(ring: Ring, xs, ws):
 
 
 def _scatter_ring_forward(ring: Ring, xs, ws):
-    return _multiply_scatter(ring, xs, ws)[0], (xs, ws)
+    marks = _mark_trained(ws)
+    xs, ws = custom_vjp_primal_tree_values((xs, ws))
+    return _multiply_scatter(ring, xs, ws)[0], (xs, ws, marks)
 
 
 def _scatter_ring_backward(ring: Ring, saved, dy):
     """Circulates dy, which yields both dx and dw."""
-    xs, ws = saved
-    weight_grads = _WeightGrads(ring, xs, dy, False)
+    xs, ws, marks = saved
+    dy = _instantiate(dy)
+    weight_grads = _WeightGrads(ring, _select_trained(xs, marks), dy, False)
 
     def visit(results, outputs, block, device, chunk):
         dxs, acc = results
@@ -276,10 +304,10 @@ def _scatter_ring_backward(ring: Ring, saved, dy):
     dxs = [ring.empty(dy, ring.size, x.shape[-1], x.dtype) for x in xs]
     start = (dxs, weight_grads.start())
     dxs, acc = _gather_multiply(ring, dy, _transposed(ws), visit, start)
-    return tuple(dxs), _cast_like(weight_grads.finish(acc), ws)
+    return tuple(dxs), _insert_frozen(weight_grads.finish(acc), ws, marks)
 
 
-scatter_ring.defvjp(_scatter_ring_forward, _scatter_ring_backward)
+scatter_ring.defvjp(_scatter_ring_forward, _scatter_ring_backward, symbolic_zeros=True)
 
 
 @functools.partial(jax.custom_vjp, nondiff_argnums=(0,))

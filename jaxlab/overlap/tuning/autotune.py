@@ -168,8 +168,12 @@ def list_candidates(
     if options := maxtext_options(device.platform, device.device_kind):
         candidates["maxtext"] = merge_options(options, own or {})
     chunks = 2 if device.platform == "tpu" else 1  # see matmul_reduce_scatter
-    candidates["ring"] = Policy("ring", chunks, save_gathered=False)
-    candidates["ring-saved"] = saved = Policy("ring", chunks, save_gathered=True)
+    saved = Policy("ring", chunks, save_gathered=True)
+    candidates["ring"] = Policy("ring", chunks)
+    if device.platform == "tpu":
+        candidates["ring-saved"] = saved
+    else:
+        candidates["ring-regather"] = Policy("ring", chunks, save_gathered=False)
     candidates["bidirectional"] = Policy("bidirectional", chunks)
     if device.platform != "cpu":
         candidates["auto"] = Policy("auto")
