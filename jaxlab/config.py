@@ -259,11 +259,14 @@ class Init:
     """Pretrained weights to start from."""
 
     path: str | None = None
-    """a Hugging Face language model, as a Hub name (OWNER/NAME) or a folder, or a
-    jaxlab run; None: random initialization"""
+    """a Hugging Face language model or peft adapter, as a Hub name (OWNER/NAME) or a
+    folder, or a jaxlab run; None: random initialization"""
     revision: str | None = None
     """branch, tag or commit of a Hub model, or step of a jaxlab run; None: the one that
     this run started with, or else the latest"""
+    adapter: str | None = None
+    """a peft adapter, or a LoRA run as RUN[@STEP], to continue on the base model in
+    init.path; it is set for you if init.path is one"""
 
     def model(self, base: ModelConfig) -> GPT:
         """Returns the checkpoint's architecture, with `scan`, `remat`, `dtype` kept.

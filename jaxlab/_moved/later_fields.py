@@ -19,7 +19,7 @@ ORIGINAL_FIELDS = {
 """The fields that these classes had when checkpoints first recorded their model."""
 LATER_DEFAULTS = {
     "Run": {"epochs": None, "deterministic": False, "trainable_tokens": None},
-    "Init": {"revision": None},
+    "Init": {"revision": None, "adapter": None},
     "Optax": {"muon_per_layer": True},
     "Evaluate": {"holdout_fraction": 0.0},
     "Health": {"monitor": True},
