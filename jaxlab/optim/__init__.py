@@ -5,7 +5,12 @@ Depends only on jax, numpy, optax and chex.
 
 from jaxlab.optim.adamw import adamw, learning_rate
 from jaxlab.optim.compressed_gossip import compressed_gossip
-from jaxlab.optim.loop.state import merge_replicas, replicate_state
+from jaxlab.optim.loop.state import (
+    merge_replicas,
+    replicate_state,
+    stack_replicas,
+    unstack_replicas,
+)
 from jaxlab.optim.loop.step import replicate_step
 from jaxlab.optim.noloco import NoLoCoState, diloco, exchange_bytes, noloco, outer_step
 from jaxlab.optim.pairing import partners
@@ -40,5 +45,7 @@ __all__ = [
     "replicate_state",
     "replicate_step",
     "resize",
+    "stack_replicas",
     "stationary_variance",
+    "unstack_replicas",
 ]

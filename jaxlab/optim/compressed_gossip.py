@@ -16,24 +16,26 @@ a replica's own noise is thus averaged away before it reaches them:
 
     theta = direct z + (1 - direct) EMA_momentum(z)
 
-The state holds only the distances z - theta and z - e, for which bfloat16 is enough.
-
-Shape suffixes: f fragments of a message, g blocks, r rows of the table, n replicas.
+The state holds the distances z - theta and z - e, for which bfloat16 is enough. If
+anything else moves theta, z moves along, so that the pair's estimates stay equal.
 """
 
-import itertools
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 import optax
 from jax.typing import DTypeLike
 
-from jaxlab.optim import gossip, low_bit
+from jaxlab.optim import compressed_exchange, gossip, inner_axes, low_bit
+from jaxlab.optim.checks import check_shapes, is_absent
+from jaxlab.optim.compressed_exchange import GossipSettings
 from jaxlab.optim.outer_update import as_update, map_present, mask_params
 from jaxlab.optim.pairing import neighbor_table
-from jaxlab.optim.settings import OuterSettings, check_axis
+from jaxlab.optim.settings import OuterSettings, check_axis, check_static
+
+UNKNOWN = float("inf")
+"""Marks the expected parameters before the first step. NaN would stop `debug_nans`."""
 
 
 class GossipState(NamedTuple):
@@ -47,20 +49,20 @@ class GossipState(NamedTuple):
     unsent: tuple[optax.Updates, ...]
     """For each neighbor, the next one first: the target minus the pair's estimate."""
     replica_std: jax.Array
-    """float32[]: the targets' standard deviation across replicas, as an RMS over
-    parameters, estimated from the last messages."""
+    """float32[]: the parameters' standard deviation across replicas, as an RMS over
+    them, estimated from the distance to the last partner."""
 
 
-class GossipSettings(NamedTuple):
-    """The arguments of `compressed_gossip` that configure a step."""
+class TrackedGossipState(NamedTuple):
+    """The fields of `GossipState`, and what `track_params` adds to them."""
 
-    axis_size: int
-    bits: int
-    momentum: Any
-    direct: Any
-    overlap: bool
-    fan_out: bool | None
-    axis_name: str = "replica"
+    count: jax.Array
+    inner: optax.OptState
+    lag: optax.Updates
+    unsent: tuple[optax.Updates, ...]
+    replica_std: jax.Array
+    expected_params: optax.Params
+    """The parameters that the last update led to, or `UNKNOWN`."""
 
 
 def compressed_gossip(
@@ -73,13 +75,18 @@ def compressed_gossip(
     overlap: bool = True,
     fan_out: bool | None = None,
     axis_name: str = "replica",
-    state_dtype: DTypeLike = jnp.bfloat16,
+    state_dtype: DTypeLike = "bfloat16",
+    mask: Any = None,
+    track_params: bool = True,
 ) -> optax.GradientTransformationExtraArgs:
     """Wraps an optimizer in gossip of compressed differences, in every step.
 
     Call `update(grads, state, params)` per replica, as for `noloco`. Replicas must
     start from equal parameters, since only their changes are sent. A pair skips an
     exchange if either message is non-finite or 10,000 times as large as the other.
+
+    Gossip's momentum is a moving average, so it leaves the size of the steps as it is.
+    That of `optax.sgd` is a sum: replace `sgd(lr, 0.9)` by `sgd(lr / (1 - 0.9))`.
 
     Args:
         inner: optimizer without momentum, such as `optax.adamw(lr, b1=0)`; gets
@@ -96,13 +103,19 @@ def compressed_gossip(
             not overlap. None: except on CPU, where permutes run one after another.
         axis_name: mesh or vmap axis of the replicas.
         state_dtype: dtype of the state, which has up to five values per parameter.
+        mask: a tree of bools that is a prefix of the parameters, or a function that
+            returns one. False and integer leaves have no state, are not sent, and are
+            updated by the inner optimizer only.
+        track_params: also exchange changes that are made outside the optimizer, such as
+            a renormalization. This keeps a copy of the parameters. False saves that
+            memory, but replicas then drift apart if anything else changes them.
 
     Returns:
-        An optax transformation whose state is a `GossipState`.
+        An optax transformation. Its state has the fields of `GossipState`.
 
     Raises:
         ValueError: for invalid hyperparameters, or complex parameters; at trace time,
-            for a missing or mismatched axis.
+            for a missing or mismatched axis, or arrays of other shapes than at `init`.
 
     Examples:
         >>> import jax.numpy as jnp, optax
@@ -124,31 +137,46 @@ def compressed_gossip(
     _check_settings(settings)
     inner = optax.with_extra_args_support(inner)
 
-    def init(params: optax.Params) -> GossipState:
-        if any(map(jnp.iscomplexobj, jax.tree.leaves(params))):
+    def init(params: optax.Params) -> GossipState | TrackedGossipState:
+        exchanged = mask_params(params, mask)
+        if any(map(jnp.iscomplexobj, jax.tree.leaves(exchanged))):
             raise ValueError("compressed_gossip needs real parameters; use noloco")
-        lag, *unsent = (
-            optax.tree.zeros_like(mask_params(params, None), state_dtype)
-            for _ in range(1 + len(neighbor_table(axis_size)))
+        neighbors = neighbor_table(axis_size)
+        state = GossipState(
+            count=jnp.zeros((), jnp.int32),
+            inner=inner.init(params),
+            lag=optax.tree.zeros_like(exchanged, state_dtype),
+            unsent=tuple(
+                optax.tree.zeros_like(exchanged, state_dtype) for _ in neighbors
+            ),
+            replica_std=jnp.zeros((), jnp.float32),
         )
-        count = jnp.zeros((), jnp.int32)
-        std = jnp.zeros((), jnp.float32)
-        return GossipState(count, inner.init(params), lag, tuple(unsent), std)
+        if not track_params:
+            return state
+        # Not the parameters themselves: weights may be loaded before the first step.
+        return TrackedGossipState(*state, expected_params=mark_unknown(exchanged))
 
     def update(
         updates: optax.Updates, state: Any, params: Any = None, **extra: Any
-    ) -> tuple[optax.Updates, GossipState]:
+    ) -> tuple[optax.Updates, Any]:
         if params is None:
             raise ValueError(
                 "compressed_gossip needs the parameters: tx.update(grads, s, params)"
             )
         if absent := {"alive", "weight"} & {*extra}:
             raise ValueError(f"{absent.pop()} is an argument of noloco's update only")
+        check_shapes("parameters", params, state.lag)
         updates, inner_state = inner.update(updates, state.inner, params, **extra)
+        check_shapes("updates", updates, state.lag)
+        if track_params:
+            state = _add_outside_changes(state, params)
         new, state = gossip_step(settings, params, updates, state)
+        if track_params:
+            expected = map_present(_cast_like, state.expected_params, new)
+            state = state._replace(expected_params=expected)
 
         def to_update(update: Any, new: Any, old: Any) -> Any:
-            return as_update(new, old, update) if _is_exchanged(new) else update
+            return update if is_absent(new) else as_update(new, old, update)
 
         updates = map_present(to_update, updates, new, params)
         return updates, state._replace(inner=inner_state)
@@ -156,54 +184,89 @@ def compressed_gossip(
     return optax.GradientTransformationExtraArgs(init, update)
 
 
+def mark_unknown(params: optax.Params) -> optax.Params:
+    """Returns expected parameters with which any parameters count as unchanged."""
+    return jax.tree.map(lambda x: jnp.full_like(x, UNKNOWN, jnp.result_type(x)), params)
+
+
+def _add_outside_changes(
+    state: TrackedGossipState, params: optax.Params
+) -> TrackedGossipState:
+    """Adds to what each neighbor is owed how far the parameters have been moved."""
+
+    def add_change(unsent: Any, expected: Any, theta: Any) -> Any:
+        if is_absent(unsent) or theta is None:
+            return unsent
+        change = _widen(jnp.asarray(theta)) - _widen(expected)
+        change = jnp.where(expected == UNKNOWN, 0, change)
+        return (unsent + change).astype(unsent.dtype)
+
+    unsent = [
+        map_present(add_change, tree, state.expected_params, params)
+        for tree in state.unsent
+    ]
+    return state._replace(unsent=tuple(unsent))
+
+
+def _cast_like(old: Any, new: Any) -> Any:
+    return old if is_absent(new) else new.astype(old.dtype)
+
+
 def gossip_step(
-    settings: GossipSettings,
-    params: optax.Params,
-    updates: optax.Updates,
-    state: GossipState,
-) -> tuple[optax.Params, GossipState]:
+    settings: GossipSettings, params: optax.Params, updates: optax.Updates, state: Any
+) -> tuple[optax.Params, Any]:
     """Exchanges, and applies the inner optimizer's `updates` to the target.
 
-    Returns the new parameters, shaped like `state.lag`, and the new state.
+    Returns:
+        The new parameters, shaped like `state.lag`, and the new state. An array without
+        an update, such as one that Equinox has frozen, is not sent.
     """
     check_axis(OuterSettings(settings.axis_size, axis_name=settings.axis_name), state)
     lags, treedef = jax.tree.flatten(state.lag)
-    own_updates = _select_exchanged(state.lag, updates)
+    all_params = _select_exchanged(state.lag, params)
+    all_updates = _select_exchanged(state.lag, updates)
     unsent_by_neighbor = [jax.tree.leaves(tree) for tree in state.unsent]
+    trained = [i for i, update in enumerate(all_updates) if update is not None]
+    thetas = [all_params[i] for i in trained]
 
     # The queue rotates in every step, so its head belongs to this step's partner.
-    outgoing = [_widen(x) for x in unsent_by_neighbor[0]]
+    outgoing = [_widen(unsent_by_neighbor[0][i]) for i in trained]
     if not settings.overlap:
-        outgoing = [x + u for x, u in zip(outgoing, own_updates, strict=True)]
-    sent, received = _exchange(settings, outgoing, state.count)
+        outgoing = [x + all_updates[i] for x, i in zip(outgoing, trained, strict=True)]
+    result = compressed_exchange.exchange(settings, outgoing, thetas, state.count)
 
     momentum = _evaluate_schedule(settings.momentum, state.count)
     direct = _evaluate_schedule(settings.direct, state.count)
-    new_leaves = []
-    for i, theta in enumerate(_select_exchanged(state.lag, params)):
+    new_params = list(all_params)
+    new_unsent = [list(x) for x in (*unsent_by_neighbor[1:], unsent_by_neighbor[0])]
+    for i, sent, received in zip(trained, result.sent, result.received, strict=True):
         unsent = [leaves[i] for leaves in unsent_by_neighbor]
-        new_leaf = _advance_leaf(
-            _LeafState(theta, lags[i], unsent),
-            update=own_updates[i],
-            sent=sent[i],
-            received=received[i],
+        leaf = _advance_leaf(
+            _LeafState(all_params[i], lags[i], unsent),
+            update=all_updates[i],
+            sent=sent,
+            received=received,
             momentum=momentum,
             direct=direct,
         )
-        new_leaves.append(new_leaf)
-    thetas, new_lags, queues = zip(*new_leaves, strict=True)
-    new_unsent = [treedef.unflatten(leaves) for leaves in zip(*queues, strict=True)]
+        new_params[i] = leaf.theta
+        lags[i] = leaf.lag
+        for leaves, x in zip(new_unsent, leaf.unsent, strict=True):
+            leaves[i] = x
 
-    # Both messages are differences from one estimate, so they differ as the targets do.
-    differences = jax.tree.map(jnp.subtract, received, sent)
-    sq_distance = gossip.sum_of_squares(differences) / 2
+    sq_distance = inner_axes.mean_over_shards(result.sq_distance, settings.axis_name)
+    replica_std = jnp.where(
+        compressed_exchange.has_partner(settings, state.count),
+        gossip.root_mean_square(sq_distance, thetas),
+        state.replica_std,
+    )
     new_state = state._replace(
         count=optax.safe_increment(state.count),
-        lag=treedef.unflatten(new_lags),
-        unsent=tuple(new_unsent),
-        replica_std=gossip.root_mean_square(sq_distance, lags),
+        lag=treedef.unflatten(lags),
+        unsent=tuple(map(treedef.unflatten, new_unsent)),
+        replica_std=replica_std,
     )
-    return treedef.unflatten(thetas), new_state
+    return treedef.unflatten(new_params), new_state
 
 
 class _LeafState(NamedTuple):
@@ -242,92 +305,20 @@ def _advance_leaf(
     return _LeafState(new_theta.astype(theta.dtype), new_lag, queue)
 
 
-def _select_exchanged(lag: optax.Updates, tree: Any) -> list[jax.Array]:
-    """Returns the leaves of `tree` that have a lag; zeros for those that are None."""
+def _select_exchanged(lag: optax.Updates, tree: Any) -> list[Any]:
+    """Returns for each array of `lag` the leaf of `tree`, which may be None."""
+    leaves = []
 
-    def select(lag_leaf: Any, x: Any) -> jax.Array | None:
-        if not _is_exchanged(lag_leaf):
-            return None
-        if x is None:
-            return jnp.zeros_like(lag_leaf)
-        return jnp.asarray(x)
+    def select(lag_leaf: Any, x: Any) -> None:
+        if not is_absent(lag_leaf):
+            leaves.append(None if x is None else jnp.asarray(x))
 
-    return jax.tree.leaves(map_present(select, lag, tree))
+    map_present(select, lag, tree)
+    return leaves
 
 
 def _evaluate_schedule(value: Any, count: jax.Array) -> Any:
     return value(count) if callable(value) else value
-
-
-def message_bytes(params: optax.Params, axis_size: int, bits: int) -> int:
-    """Returns the bytes that one replica sends in a step; arrays may be abstract."""
-    leaves = jax.tree.leaves(mask_params(params, None))
-    blocks = sum(low_bit.count_blocks(x.shape) for x in leaves)
-    blocks += -blocks % len(neighbor_table(axis_size))
-    return blocks * low_bit.block_bytes(bits) * (axis_size > 1)
-
-
-def _exchange(
-    settings: GossipSettings, values: list[jax.Array], count: jax.Array
-) -> tuple[list[jax.Array], list[jax.Array]]:
-    """Returns this replica's and its partner's decoded values; zeros if skipped."""
-    table_rn = neighbor_table(settings.axis_size)
-    bits = settings.bits
-    parts = [low_bit.pack(*low_bit.encode(x, bits)) for x in values]
-    bounds = list(itertools.pairwise(np.cumsum([0, *map(len, parts)]).tolist()))
-    padding = (0, -bounds[-1][1] % len(table_rn)), (0, 0)
-    fragments = len(table_rn) if _fans_out(settings) else 1
-    message = jnp.pad(jnp.concatenate(parts), padding)
-    message_fg = _shard_blocks(message.reshape(fragments, -1, message.shape[1]))
-    reply_fg = _permute(message_fg, count % len(table_rn), table_rn, settings.axis_name)
-    both = [low_bit.unpack(x) for x in (message_fg, _shard_blocks(reply_fg))]
-    is_valid_f = jax.vmap(gossip.norms_plausible)(*([scale] for _, scale in both))
-
-    def decode(codes_fg: jax.Array, scale_fg: jax.Array) -> list[jax.Array]:
-        scale_g = jnp.where(is_valid_f[:, None], scale_fg, 0).ravel()
-        codes_g = codes_fg.reshape(len(scale_g), -1)
-        return [
-            low_bit.decode(codes_g[start:stop], scale_g[start:stop], bits, x.shape)
-            for x, (start, stop) in zip(values, bounds, strict=True)
-        ]
-
-    return decode(*both[0]), decode(*both[1])
-
-
-def _permute(
-    message_fg: jax.Array, row: jax.Array, table_rn: np.ndarray, axis_name: str
-) -> jax.Array:
-    """Exchanges fragment f between the partners of row `row + f`."""
-    if len(message_fg) == 1:
-        return gossip.permute(message_fg, row, table_rn, axis_name)
-    # The fragments rotate, so that each permute has fixed partners.
-    replies = [
-        gossip.permute(fragment, 0, partner_n[None], axis_name)
-        for fragment, partner_n in zip(
-            jnp.roll(message_fg, row, 0), table_rn, strict=True
-        )
-    ]
-    return jnp.roll(jnp.stack(replies), -row, 0)
-
-
-def _fans_out(settings: GossipSettings) -> bool:
-    if settings.fan_out is not None:
-        return settings.fan_out
-    device: Any = jax.sharding.get_abstract_mesh().abstract_device
-    return (jax.default_backend() if device is None else device.platform) != "cpu"
-
-
-def _shard_blocks(message_fg: jax.Array) -> jax.Array:
-    """Divides a message among a replica's devices, so that each byte is sent once."""
-    mesh = jax.sharding.get_abstract_mesh()
-    axes = tuple(axis for axis in mesh.auto_axes if mesh.shape[axis] > 1)
-    if not (axes and mesh.manual_axes):
-        return message_fg
-    return jax.lax.with_sharding_constraint(message_fg, jax.P(None, axes))
-
-
-def _is_exchanged(leaf: object) -> bool:
-    return leaf is not None and not isinstance(leaf, optax.MaskedNode)
 
 
 def _widen(x: jax.Array) -> jax.Array:
@@ -341,6 +332,7 @@ def _round(x: jax.Array, like: jax.Array) -> jax.Array:
 
 
 def _check_settings(settings: GossipSettings) -> None:
+    check_static(axis_size=settings.axis_size, bits=settings.bits)
     if settings.axis_size < 1:
         raise ValueError(f"axis_size is {settings.axis_size}; it must be at least 1")
     if settings.bits not in low_bit.BITS:

@@ -15,7 +15,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jaxlab.optim import modular
+from jaxlab.optim import inner_axes, modular
 from jaxlab.optim.compression import Difference, decode, encode
 from jaxlab.optim.pairing import row_index
 
@@ -91,7 +91,13 @@ def average_groups(
         received = permute(messages, index, table_rsn[:, stage], axis_name)
         both = messages, received
         diffs, residuals, paired, sq_skipped = subtract_messages(
-            outgoing, residuals, wire_dtypes, both, num_params, paired_n[rank]
+            outgoing,
+            residuals,
+            wire_dtypes,
+            both,
+            num_params,
+            paired_n[rank],
+            axis_name=axis_name,
         )
         changes = [
             c + fraction_n[rank].astype(c.dtype) * d
@@ -150,6 +156,7 @@ def subtract_messages(
     messages: tuple[list[Message], list[Message]],
     num_params: int,
     paired: jax.Array,
+    axis_name: str | None = None,
 ) -> tuple[list[jax.Array], list[jax.Array], jax.Array, jax.Array]:
     """Subtracts a pair's decoded messages. Partners get the same result up to sign.
 
@@ -160,6 +167,7 @@ def subtract_messages(
         messages: this replica's and the partner's.
         num_params: number of leading arrays that are checked for plausibility.
         paired: bool[], whether there is a partner.
+        axis_name: mesh axis of the replicas, if they are on one mesh.
 
     Returns:
         Partner's minus own values (0 if unpaired); the new residuals; whether there is
@@ -168,7 +176,12 @@ def subtract_messages(
     """
     parts = list(map(_subtract, outgoing, wire_dtypes, *messages))
     checked = parts[:num_params]
-    paired &= norms_plausible([x.sent for x in checked], [x.received for x in checked])
+    plausible = norms_plausible(
+        [x.sent for x in checked], [x.received for x in checked]
+    )
+    if axis_name is not None:
+        plausible = inner_axes.holds_on_all_shards(plausible, axis_name)
+    paired &= plausible
     residuals = [
         jnp.where(paired, x.error, e) for x, e in zip(parts, residuals, strict=False)
     ]

@@ -36,10 +36,12 @@ from jax.typing import DTypeLike
 from jaxlab.optim import (
     compression,
     gossip,
+    inner_axes,
     inner_state,
     outer_update,
     quantized_all_reduce,
 )
+from jaxlab.optim.checks import check_membership, check_shapes
 from jaxlab.optim.outer_update import (
     as_update,
     map_present,
@@ -97,7 +99,7 @@ def noloco(
     exchange: str = "fused",
     wire_dtype: DTypeLike | None = None,
     error_feedback: bool = False,
-    slow_dtype: DTypeLike = jnp.float32,
+    slow_dtype: DTypeLike = "float32",
     mask: Any = None,
     check: bool = True,
     exchange_inner: Collection[str] = (),
@@ -143,8 +145,9 @@ def noloco(
             updates, so it also suits fine-tuning; bfloat16's follows the weights.
         error_feedback: add the accumulated quantization error to the next payload.
         slow_dtype: dtype of phi and m; promoted for float64 and complex parameters.
-        mask: a tree of bools like the parameters, or a function that returns one. False
-            and integer leaves are updated by the inner optimizer only.
+        mask: a tree of bools that is a prefix of the parameters, or a function that
+            returns one. False and integer leaves are updated by the inner optimizer
+            only.
         check: reject a gamma that makes replicas diverge; warn if it barely contracts,
             or if the exchange would gather all replicas or reach none.
         exchange_inner: fields of the inner state to average too, such as ("mu", "nu")
@@ -157,7 +160,8 @@ def noloco(
 
     Raises:
         ValueError: for invalid hyperparameters or pairing; at trace time, for a missing
-            or mismatched axis, or a `count` that varies across replicas.
+            or mismatched axis, a `count` that varies across replicas, or arrays of
+            other shapes than at `init`.
 
     Examples:
         >>> import jax, jax.numpy as jnp, optax
@@ -216,7 +220,9 @@ def noloco(
     def update(updates, state, params=None, *, alive=None, weight=None, **extra):
         if params is None:
             raise ValueError("noloco needs the parameters: tx.update(grads, s, params)")
+        check_shapes("parameters", params, state.slow)
         updates, inner_state = inner.update(updates, state.inner, params, **extra)
+        check_shapes("updates", updates, state.slow)
         if adopt_loaded:
             adopt = partial(_adopt_loaded, jnp.all(state.count == 0))
             state = state._replace(slow=map_present(adopt, state.slow, params))
@@ -264,6 +270,8 @@ def diloco(
         >>> from jaxlab.optim import diloco
         >>> tx = diloco(optax.adamw(3e-4), axis_size=8, momentum=0.9, nesterov=True)
     """
+    # `optax.inject_hyperparams` passes variadic arguments as a dict, under their name.
+    others |= others.pop("others", {})
     return noloco(
         inner,
         axis_size=axis_size,
@@ -443,8 +451,34 @@ def _exchange(
     weight: jax.Array | None,
 ) -> tuple[optax.Params, dict[str, Any]]:
     """Takes one outer step, and returns the new theta and carry."""
+    check_membership(alive, weight, settings.axis_size)
     outer_round = state.count // inner_steps - 1
     hparams = outer_update.hparams_at(settings, outer_round)
+    current = _Round(outer_round, state.key, hparams, alive, weight)
+    take_step = partial(_take_outer_step, settings, row)
+    return inner_axes.call_on_auto_axes(
+        take_step, current, theta, carry, like=(theta, carry)
+    )
+
+
+class _Round(NamedTuple):
+    """The inputs of an outer step that are the same on all replicas."""
+
+    number: jax.Array
+    key: jax.Array
+    hparams: outer_update.OuterHParams
+    alive: jax.Array | None
+    weight: jax.Array | None
+
+
+def _take_outer_step(
+    settings: OuterSettings,
+    row: Sequence[int] | np.ndarray | None,
+    current: _Round,
+    theta: optax.Params,
+    carry: dict[str, Any],
+) -> tuple[optax.Params, dict[str, Any]]:
+    outer_round, key, hparams, alive, weight = current
     beta, _, gamma = hparams
     slow = carry["slow"]
     residual = carry["residual"]
@@ -469,7 +503,7 @@ def _exchange(
             (delta, slow) if pair else (payload,),
             residual,
             build_table(settings) if row is None else single_row_table(settings, row),
-            0 if row is not None else (state.key, outer_round),
+            0 if row is not None else (key, outer_round),
             settings.axis_name,
             wire_dtype,
             alive,
@@ -489,6 +523,7 @@ def _exchange(
     theta, slow, momentum = outer_update.apply_outer_update(
         settings, hparams, theta, slow, carry["momentum"], update
     )
+    sq_distance = inner_axes.mean_over_shards(sq_distance, settings.axis_name)
     return theta, {
         "slow": slow,
         "momentum": momentum,

@@ -87,9 +87,13 @@ def mask_params(tree: optax.Params, mask: Any) -> optax.Params:
         inexact = jnp.issubdtype(jnp.result_type(x), jnp.inexact)
         return x if selected and inexact else optax.MaskedNode()
 
-    if mask is None:
-        return jax.tree.map(partial(keep, True), tree)
-    return jax.tree.map(keep, mask(tree) if callable(mask) else mask, tree)
+    def keep_subtree(selected: bool, subtree: Any) -> chex.ArrayTree:
+        return jax.tree.map(partial(keep, selected), subtree)
+
+    # `optax.tree.map_params` passes a placeholder without leaves, which fits no mask.
+    if mask is None or not jax.tree.leaves(tree):
+        return keep_subtree(True, tree)
+    return jax.tree.map(keep_subtree, mask(tree) if callable(mask) else mask, tree)
 
 
 def map_present(function: Callable[..., Any], tree: Any, *others: Any) -> Any:

@@ -1,29 +1,35 @@
 """Utilities for trees stacked along a leading replica axis.
 
 `count` and `key` of a `NoLoCoState`, and `count` of a `GossipState`, are shared by all
-replicas and have no such axis.
+replicas and have no such axis. So are the counters of an `optax.MultiSteps` around
+them.
 """
 
 import sys
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any, TypeVar
 
-import chex
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
 from jax.sharding import PartitionSpec
 
-from jaxlab.optim.compressed_gossip import GossipState
+from jaxlab.optim.compressed_gossip import (
+    GossipState,
+    TrackedGossipState,
+    mark_unknown,
+)
+from jaxlab.optim.keys import derive_key, is_raw_key, is_typed_key
 from jaxlab.optim.noloco import NoLoCoState
 from jaxlab.optim.pairing import neighbor_table
 
 Tree = TypeVar("Tree")
 
 SHARED_FIELDS = "count", "key"
+ACCUMULATION_COUNTERS = "mini_step", "gradient_step"
 STEP_SKIPPING_STATES = (
-    optax.MultiStepsState,
     optax.ApplyIfFiniteState,
     optax.transforms.ConditionallyTransformState,
 )
@@ -40,32 +46,73 @@ def map_replicas(
     one that Flax NNX has converted to a mapping.
     """
 
-    def map_node(x: chex.ArrayTree) -> chex.ArrayTree:
-        if not _is_outer_state(x):
-            return jax.tree.map(own, x)
-        return jax.tree_util.tree_map_with_path(
-            lambda path, leaf: (shared if _field_name(path) in SHARED_FIELDS else own)(
-                leaf
-            ),
-            x,
-        )
+    def map_node(x: Any) -> Any:
+        if _is_accumulating(x):
+            return _map_fields(map_accumulation_field, x)
+        if _is_outer_state(x):
+            return _map_fields(map_outer_field, x)
+        return jax.tree.map(own, x)
+
+    def map_outer_field(name: str, field: Any) -> Any:
+        return jax.tree.map(shared if name in SHARED_FIELDS else own, field)
+
+    def map_accumulation_field(name: str, field: Any) -> Any:
+        if name in ACCUMULATION_COUNTERS:
+            return jax.tree.map(shared, field)
+        return map_replicas(own, shared, field)
 
     def is_leaf(x: object) -> bool:
-        return _is_outer_state(x) or isinstance(x, STEP_SKIPPING_STATES)
+        return _is_accumulating(x) or _hides_content(x)
 
     return jax.tree.map(map_node, tree, is_leaf=is_leaf)
+
+
+def list_outer_states(tree: Any) -> list[Any]:
+    """Returns the states of `noloco` and `compressed_gossip` in a tree."""
+    return list(filter(_is_outer_state, jax.tree.leaves(tree, is_leaf=_hides_content)))
+
+
+def get_exchanged(state: Any) -> optax.Params:
+    """Returns a part of an outer state that is shaped like the exchanged parameters."""
+    return _get_field(state, "lag" if _is_gossip(state) else "slow")
+
+
+def _get_field(state: Any, name: str) -> Any:
+    """Returns a field of an optimizer state, which Flax NNX may have made a mapping."""
+    return state[name] if isinstance(state, Mapping) else getattr(state, name)
+
+
+def _map_fields(function: Callable[[str, Any], Any], state: Any) -> Any:
+    return jax.tree.map_with_path(
+        lambda path, field: function(_field_name(path), field),
+        state,
+        is_leaf=lambda x: x is not state,
+    )
+
+
+def _hides_content(x: object) -> bool:
+    return _is_outer_state(x) or isinstance(x, STEP_SKIPPING_STATES)
+
+
+def _is_accumulating(x: object) -> bool:
+    """Returns whether `x` is the state of `MultiSteps` around an outer optimizer."""
+    if isinstance(x, Mapping):
+        is_multi_steps = {*ACCUMULATION_COUNTERS, "inner_opt_state"} <= {*x}
+    else:
+        is_multi_steps = isinstance(x, optax.MultiStepsState)
+    return is_multi_steps and bool(list_outer_states(_get_field(x, "inner_opt_state")))
 
 
 def _is_outer_state(x: object) -> bool:
     if isinstance(x, Mapping):
         return {"count", "key", "slow", "momentum"} <= {*x} or _is_gossip(x)
-    return isinstance(x, NoLoCoState | GossipState)
+    return isinstance(x, NoLoCoState) or _is_gossip(x)
 
 
 def _is_gossip(x: object) -> bool:
     if isinstance(x, Mapping):
         return {"count", "lag", "unsent"} <= {*x}
-    return isinstance(x, GossipState)
+    return isinstance(x, GossipState | TrackedGossipState)
 
 
 def _field_name(path: tuple[Any, ...]) -> str:
@@ -97,17 +144,28 @@ def replicate(state: Tree, axis_size: int) -> Tree:
 def resize(state: Tree, axis_size: int) -> Tree:
     """Changes the number of replicas in stacked parameters or state.
 
-    Shrinking keeps the first replicas. Growing copies existing ones cyclically. Rebuild
-    the optimizer with the new `axis_size` afterwards.
+    Shrinking keeps the first replicas. Growing copies existing ones cyclically, and
+    gives the copies PRNG keys of their own, unless all replicas had the same one.
+    Rebuild the optimizer with the new `axis_size` afterwards.
 
     With `compressed_gossip`, pass the parameters and the state in one tree. New
     neighbors must start equal, so all replicas continue from the mean of those kept.
     """
     if any(map(_is_gossip, jax.tree.leaves(state, is_leaf=_is_gossip))):
         state = _restart_gossip(state, axis_size)
-    return _map_arrays(
-        lambda x: jnp.take(x, jnp.arange(axis_size) % x.shape[0], axis=0), state
-    )
+    return _map_arrays(partial(_resize_array, axis_size=axis_size), state)
+
+
+def _resize_array(x: Any, axis_size: int) -> jax.Array:
+    replica_n = jnp.arange(axis_size)
+    resized = jnp.take(_gather_replicas(x), replica_n % len(x), axis=0)
+    if not (is_typed_key(x) or is_raw_key(x, 1)):
+        return resized
+    # Equal keys come from `replicate`, which is how a program asks for equal ones.
+    is_common = len(x) > 1 and jnp.all(resized == resized[:1])
+    # `derive_key` leaves the key of replica 0 as it is.
+    new_n = jnp.where((replica_n < len(x)) | is_common, 0, replica_n)
+    return jax.vmap(derive_key)(resized, new_n)
 
 
 def _restart_gossip(state: Tree, axis_size: int) -> Tree:
@@ -115,15 +173,22 @@ def _restart_gossip(state: Tree, axis_size: int) -> Tree:
 
     def average(x: Any) -> Any:
         is_float = jnp.issubdtype(x.dtype, jnp.inexact)
-        return merge_array(x[:axis_size])[None] if is_float else x
+        return merge_array(_gather_replicas(x)[:axis_size])[None] if is_float else x
 
     def clear(node: Any) -> Any:
         if not _is_gossip(node):
             return node
-        if isinstance(node, Mapping):
-            raise ValueError("resize needs the GossipState itself, not an nnx.State")
-        zeros = (optax.tree.zeros_like(node.lag) for _ in neighbor_table(axis_size))
-        return node._replace(unsent=tuple(zeros))
+        lag = _get_field(node, "lag")
+        unsent = [jax.tree.map(jnp.zeros_like, lag) for _ in neighbor_table(axis_size)]
+        changes: dict[str, Any] = {"unsent": tuple(unsent)}
+        if "expected_params" in getattr(node, "_fields", node):
+            changes["expected_params"] = mark_unknown(
+                _get_field(node, "expected_params")
+            )
+        if not isinstance(node, Mapping):
+            return node._replace(**changes)
+        changes["unsent"] = dict(enumerate(unsent))  # as NNX stores a tuple
+        return type(node)({**node, **changes})  # pyright: ignore[reportCallIssue]
 
     return jax.tree.map(clear, _map_arrays(average, state), is_leaf=_is_gossip)
 
@@ -142,21 +207,21 @@ def merge_array(x: Any) -> jax.Array:
     if jnp.issubdtype(x.dtype, jnp.inexact):
         wide = x if x.dtype.itemsize >= 4 else x.astype(jnp.float32)
         return jnp.mean(wide, axis=0).astype(x.dtype)
+    return _gather_replicas(x)[0]
+
+
+def _gather_replicas(x: Any) -> Any:
+    """Unshards the leading axis if its mesh axis is explicit, and cannot be indexed."""
     sharding = jax.typeof(x).sharding
-    if sharding.spec[0] is not None:  # an Explicit mesh axis cannot be indexed
-        spec = PartitionSpec(None, *sharding.spec[1:])
-        x = jax.sharding.reshard(x, sharding.update(spec=spec))
-    return x[0]
+    if sharding.spec[0] is None:
+        return x
+    spec = PartitionSpec(None, *sharding.spec[1:])
+    return jax.sharding.reshard(x, sharding.update(spec=spec))
 
 
 def is_array(x: object) -> bool:
     """Returns whether a leaf is a JAX or NumPy array, or a NumPy number."""
     return isinstance(x, jax.Array | np.ndarray | np.number | np.bool_)
-
-
-def is_typed_key(x: Any) -> bool:
-    """Returns whether an array holds keys from `jax.random.key`."""
-    return jnp.issubdtype(x.dtype, jax.dtypes.prng_key)
 
 
 def numbers_to_arrays(tree: Tree, keep_bools: bool = False) -> Tree:

@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 import optax
+from jax.core import Tracer
 from jax.typing import ArrayLike, DTypeLike
 
 from jaxlab.optim import compression
@@ -59,6 +60,12 @@ def single_row_table(settings: OuterSettings, row: ArrayLike | Sequence) -> np.n
 
 def check_settings(settings: OuterSettings, inner_steps: int | None) -> None:
     """Raises ValueError for invalid settings that can be detected before tracing."""
+    check_static(
+        axis_size=settings.axis_size,
+        inner_steps=inner_steps,
+        group_size=settings.group_size,
+        seed=settings.seed,
+    )
     if inner_steps is not None and inner_steps < 1:
         raise ValueError(f"inner_steps is {inner_steps}; it must be at least 1")
     if settings.axis_size < 1:
@@ -77,6 +84,8 @@ def check_settings(settings: OuterSettings, inner_steps: int | None) -> None:
         raise ValueError("error_feedback needs group_size 2")
     if not settings.check or settings.axis_size == 1:
         return
+    if any(isinstance(x, Tracer) for x in (settings.momentum, resolve_gamma(settings))):
+        return  # `optax.inject_hyperparams` has checked their initial values
     size = settings.axis_size
     group_size = size if uses_all_reduce(settings) else 2**stages
     rounds = [0, *(2**k for k in range(17))]  # at which schedules are checked
@@ -87,6 +96,16 @@ def check_settings(settings: OuterSettings, inner_steps: int | None) -> None:
             for x in (settings.momentum, resolve_gamma(settings))
         )
         _check_stability(alpha, gamma, size, group_size, settings.nesterov)
+
+
+def check_static(**values: Any) -> None:
+    """Raises ValueError for settings that shape the program but are arrays."""
+    arrays = tuple(name for name, x in values.items() if isinstance(x, jax.Array))
+    if "axis_size" in arrays or any(isinstance(x, Tracer) for x in values.values()):
+        raise ValueError(
+            f"{', '.join(arrays)} must be Python integers: with "
+            f"optax.inject_hyperparams, pass static_args={arrays}"
+        )
 
 
 def _check_stability(
@@ -147,8 +166,8 @@ def check_axis(settings: OuterSettings, state: Any) -> None:
             raise ValueError(
                 f"noloco: state.{name} varies over {settings.axis_name!r}, so replicas "
                 "could disagree on when to exchange and deadlock: give it the spec "
-                "P() (see replica_specs and replica_axes). Wrappers that skip steps, "
-                "such as optax.MultiSteps and apply_if_finite, belong inside: "
+                "P() (see replica_specs and replica_axes). Wrappers that skip a step "
+                "on some replicas belong inside: "
                 "noloco(optax.apply_if_finite(inner, 3), ...)"
             )
     if settings.check and not uses_all_reduce(settings):

@@ -11,12 +11,8 @@ from jax.sharding import Mesh
 from jaxlab.core.state import State
 from jaxlab.core.step import apply_gradient
 from jaxlab.errors import ConfigError
-from jaxlab.optim.compressed_gossip import (
-    GossipSettings,
-    compressed_gossip,
-    gossip_step,
-    message_bytes,
-)
+from jaxlab.optim.compressed_exchange import GossipSettings, message_bytes
+from jaxlab.optim.compressed_gossip import compressed_gossip, gossip_step
 from jaxlab.strategies.local_sgd import LocalSGD, replica_metrics
 
 
@@ -44,7 +40,10 @@ class CompressedGossip(LocalSGD):
         params = jax.tree.map(
             lambda x: jax.ShapeDtypeStruct(x.shape[1:], x.dtype), shapes.params
         )
-        sent = message_bytes(params, self.outer["axis_size"], self.outer["bits"])
+        settings = GossipSettings(**self.outer)
+        sent = message_bytes(
+            params, settings.axis_size, settings.bits, settings.fan_out
+        )
         return replica_metrics(values, step * sent)
 
 
@@ -53,7 +52,8 @@ def make_gossip(
 ) -> CompressedGossip:
     """Wraps `tx` in `compressed_gossip(**settings)`, or raises ConfigError."""
     try:
-        init = compressed_gossip(tx, **settings).init
+        # Nothing but the optimizer changes the trainer's weights.
+        init = compressed_gossip(tx, **settings, track_params=False).init
     except ValueError as error:
         raise ConfigError(f"optimizer: {error}") from error
 

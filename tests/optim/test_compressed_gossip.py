@@ -1,5 +1,7 @@
 """Compressed gossip against its float64 reference, and its guarantees."""
 
+import inspect
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -7,8 +9,8 @@ import optax
 import pytest
 
 from jaxlab import optim
-from jaxlab.optim import low_bit
-from jaxlab.optim.compressed_gossip import message_bytes
+from jaxlab.optim import low_bit, sketch
+from jaxlab.optim.compressed_exchange import message_bytes
 from jaxlab.optim.pairing import check_table, neighbor_table
 from jaxlab.overlap.analysis.hlo_collectives import collectives
 from tests.optim.support import gossip_reference
@@ -104,8 +106,13 @@ def test_neighbors_mix_and_the_state_is_small(size):
     for partner in np.tile(check_table(neighbor_table(size)[:, None], size), (8, 1, 1)):
         x = (x + x[partner[0]]) / 2
     assert x.var(0).mean() < 1e-3
-    tx = optim.compressed_gossip(optax.identity(), axis_size=size)
-    assert sum(x.nbytes for x in jax.tree.leaves(tx.init(jnp.zeros(100)))) < 1200
+
+    def count_bytes(**settings):
+        tx = optim.compressed_gossip(optax.identity(), axis_size=size, **settings)
+        return sum(x.nbytes for x in jax.tree.leaves(tx.init(jnp.zeros(100))))
+
+    assert count_bytes(track_params=False) < 1200
+    assert count_bytes() == count_bytes(track_params=False) + 400
 
 
 def test_three_calls_send_the_counted_bytes_by_permutes_only():
@@ -120,7 +127,98 @@ def test_three_calls_send_the_counted_bytes_by_permutes_only():
     step = jax.jit(optim.replicate_step(step, 8))
     found = collectives(step.lower(*state, jnp.ones(8)).compile().as_text())
     assert [x.kind for x in found] == ["collective-permute"] * 3
-    assert sum(x.bytes for x in found) == message_bytes(params, 8, 1) == 6 * 34
+    # Each of three fragments has two blocks of values, and eight for the sketch.
+    assert sum(x.bytes for x in found) == message_bytes(params, 8, 1, True) == 30 * 34
+
+
+def count_sent_bytes(tx, params, keep=lambda updates: updates):
+    def step(params, state, x):
+        grads = keep(jax.tree.map(lambda w: w - x[0], params))
+        return tx.update(grads, state, params)
+
+    state = optim.replicate_state((params, tx.init(params)), 8)
+    lowered = optim.replicate_step(step, 8).lower(*state, jnp.ones(8))
+    return max(x.bytes for x in collectives(lowered.compile().as_text()))
+
+
+def test_frozen_arrays_are_not_sent():
+    params = {"base": {"a": jnp.ones(9000), "b": jnp.ones(9)}, "head": jnp.ones(700)}
+    expected = message_bytes(params["head"], 8, 2)
+    mask = {"base": False, "head": True}
+    masked = optim.compressed_gossip(optax.sgd(0.1), axis_size=8, mask=mask)
+    assert count_sent_bytes(masked, params) == expected
+    assert sum(x.size for x in jax.tree.leaves(masked.init(params))) == 5 * 700 + 2
+
+    def drop_base(grads):  # as Equinox does for what is not differentiated
+        return grads | {"base": {"a": None, "b": None}}
+
+    unmasked = optim.compressed_gossip(optax.sgd(0.1), axis_size=8)
+    assert count_sent_bytes(unmasked, params, drop_base) == expected
+
+
+def test_masked_arrays_get_the_inner_update():
+    tx = optim.compressed_gossip(
+        optax.sgd(0.5), axis_size=1, mask=lambda tree: {"own": False, "sent": True}
+    )
+    params = {"own": jnp.ones(2), "sent": jnp.ones(2)}
+    updates, _ = tx.update(params, tx.init(params), params)
+    np.testing.assert_array_equal(updates["own"], -0.5)
+    np.testing.assert_allclose(updates["sent"], -0.5 * (0.25 + 0.75 * 0.2), rtol=1e-2)
+
+
+def measure_std(params):
+    return np.sqrt(np.var(params, axis=0, ddof=1).mean())
+
+
+@pytest.mark.parametrize("replicas", [2, 5])
+@pytest.mark.parametrize("track_params", [True, False])
+def test_changes_outside_the_optimizer_are_exchanged(replicas, track_params):
+    updates = noise_then_rest(replicas)
+    settings = dict(track_params=track_params)
+    params, state = apply_all(jnp.zeros(800), updates[:20], **settings)
+    changes = np.float32(normal(replicas, 800))
+    params, state = apply_all(params + changes, updates[20:], state, **settings)
+    if track_params:
+        mean = updates.sum(0).mean(0) + changes.mean(0)
+        assert np.abs(params - mean[None]).max() < 0.15  # bfloat16's rounding adds up
+    else:  # they stay apart, and the state shows it
+        assert measure_std(params) > 0.9
+        np.testing.assert_allclose(state.replica_std, measure_std(params), rtol=0.25)
+
+
+def test_weights_loaded_after_init_are_not_sent():
+    tx = optim.compressed_gossip(optax.identity(), axis_size=2)
+    state = optim.replicate(tx.init(jnp.zeros(800)), 2)
+    loaded = np.float32(normal(800))
+    updates = noise_then_rest(2, 1e-5)[:5]
+    params, _ = apply_all(np.stack([loaded, loaded]), updates, state)
+    np.testing.assert_array_equal(params, apply_all(loaded, updates)[0])
+
+
+@pytest.mark.parametrize(
+    "replicas, bits, fan_out",
+    [(2, 1, False), (3, 2, False), (3, 2, True), (8, 8, True)],
+)
+def test_replica_std_is_that_of_the_parameters(replicas, bits, fan_out):
+    common = 3 * normal(800)  # quantizing it drives replicas apart
+    updates = np.float32(normal(100, replicas, 800) + common)
+    params, state = apply_all(jnp.zeros(800), updates, bits=bits, fan_out=fan_out)
+    np.testing.assert_allclose(state.replica_std, measure_std(params), rtol=0.35)
+
+
+@pytest.mark.parametrize("shape", [(5000,), (300, 400), (8, 8, 3, 64)])
+def test_sketch_estimates_the_norm_of_constant_arrays(shape):
+    """Without a random sign for each element, equal values would add up or cancel."""
+    arrays = [jnp.ones(shape), -jnp.ones(shape)]
+    norm = np.linalg.norm(sketch.sketch_arrays(arrays))
+    np.testing.assert_allclose(norm, np.sqrt(2 * np.prod(shape)), rtol=0.25)
+
+
+def test_injected_sizes_are_rejected_with_the_remedy():
+    # Without the run-time checks of its annotations, which would raise first.
+    factory = optax.inject_hyperparams(inspect.unwrap(optim.compressed_gossip))
+    with pytest.raises(ValueError, match=r"static_args=\('axis_size', 'bits'\)"):
+        factory(optax.sgd(0.1), axis_size=2).init(jnp.zeros(3))
 
 
 @pytest.mark.parametrize("setting", [{"bits": 3}, {"momentum": 1.0}, {"axis_size": 0}])

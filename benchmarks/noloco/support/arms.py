@@ -9,7 +9,7 @@ from jax.flatten_util import ravel_pytree
 
 from jaxlab import optim
 from jaxlab.optim import low_bit
-from jaxlab.optim.compressed_gossip import message_bytes
+from jaxlab.optim.compressed_exchange import message_bytes
 
 AXIS = "replica"
 

@@ -2,12 +2,15 @@
 
 import enum
 import inspect
+from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, NamedTuple
 
+import jax
+
+from jaxlab.optim.keys import is_raw_key, is_typed_key
 from jaxlab.optim.loop import trees
-from jaxlab.optim.loop.keys import is_raw_key
-from jaxlab.optim.replicas import is_typed_key
+from jaxlab.optim.replicas import get_exchanged, list_outer_states
 
 Selection = Collection[int | str]
 """Arguments, by position or name."""
@@ -17,6 +20,7 @@ class Role(enum.Enum):
     """The part of an array that a replica receives."""
 
     STACKED = "its entry along the leading axis"
+    LOCAL = "the values on its devices"
     BATCH = "its share of the examples"
     KEY = "a PRNG key derived from it"
     SHARED = "all of it"
@@ -99,6 +103,7 @@ def find_state(
     values: Sequence[Any],
     state_args: Selection | None,
     shared_args: Selection,
+    stacked: bool,
 ) -> tuple[bool, ...]:
     """Returns whether each argument is state; see `replicate_step` for the rule."""
     for option, selection in ("state_args", state_args), ("shared_args", shared_args):
@@ -116,11 +121,14 @@ def find_state(
     if not optimizers:
         raise ValueError(
             "no argument of the step holds the state of noloco, so replicas would "
-            "never exchange: use noloco(tx, axis_size=...) as the optimizer, with "
-            "wrappers such as optax.MultiSteps and apply_if_finite inside it"
+            "never exchange: use noloco(tx, axis_size=...) or compressed_gossip as the "
+            "optimizer, with optax.apply_if_finite inside it"
         )
-    if state_args is None:
-        state_args = range(max(argument.position or 0 for argument in optimizers))
+    leading = range(max(argument.position or 0 for argument in optimizers))
+    if state_args is None and stacked:
+        state_args = leading
+    elif state_args is None:
+        state_args = _infer_unstacked_state(arguments, values, leading, shared_args)
     return tuple(
         argument in optimizers
         or not argument.is_in(shared_args)
@@ -129,12 +137,53 @@ def find_state(
     )
 
 
+def _infer_unstacked_state(
+    arguments: Sequence[Argument],
+    values: Sequence[Any],
+    leading: range,
+    shared_args: Selection,
+) -> Selection:
+    """Returns the arguments that are not the batch, wherever that is among them.
+
+    Without a replica axis, a batch that is taken for state would cause no error: all
+    replicas would silently train on the same examples.
+    """
+    exchanged = jax.tree.leaves(get_exchanged(list_outer_states(values)[0]))
+    param_shapes = Counter(x.shape for x in exchanged)
+
+    def is_model(argument: Argument, value: Any) -> bool:
+        """Returns whether it holds parameters, or a copy such as their average."""
+        if trees.has_modules(value) or list_outer_states(value):
+            return True
+        shapes = Counter(x.shape for x in trees.partition(value)[0])
+        if len(exchanged) == 1:  # a batch might have that shape too
+            return argument.position in leading and param_shapes <= shapes
+        return param_shapes <= shapes
+
+    models = []
+    candidates = []
+    for argument, value in zip(arguments, values, strict=True):
+        if is_model(argument, value):
+            models.append(argument)
+        elif not argument.is_in(shared_args) and _has_examples(value):
+            candidates.append(argument)
+    batch = [x for x in candidates if x.position not in leading] or candidates
+    state = [x for x in arguments if x in models or x.position in leading]
+    return [x.name or x.position or 0 for x in state if x not in batch]
+
+
+def _has_examples(value: Any) -> bool:
+    arrays = trees.partition(value)[0]
+    return any(x.ndim and not (is_typed_key(x) or is_raw_key(x)) for x in arrays)
+
+
 def assign_roles(
     arguments: Sequence[Argument],
     values: Sequence[Any],
     is_state: Sequence[bool],
     shared_args: Selection,
     replicas: int,
+    stacked: bool,
 ) -> list[Role]:
     """Returns the role of each array in `values`, and checks its shape."""
     leaves = [trees.list_arrays(value) for value in values]
@@ -148,12 +197,17 @@ def assign_roles(
     roles = []
     for argument, own, state in zip(arguments, leaves, is_state, strict=True):
         for leaf in own:
-            if state:
+            if state and stacked:
                 roles.append(_assign_state_role(argument, leaf, replicas))
+            elif state:
+                roles.append(_assign_unstacked_role(leaf))
             elif argument.is_in(shared_args):
                 roles.append(Role.SHARED)
             else:
-                roles.append(_assign_role(argument, leaf.value, batch_size, replicas))
+                role = _assign_role(argument, leaf.value, batch_size, replicas)
+                if role == Role.STACKED and not stacked:  # an array of keys
+                    role = Role.BATCH if batch_size == replicas else Role.KEY
+                roles.append(role)
     return roles
 
 
@@ -169,7 +223,7 @@ def _find_batch_size(inputs: list[tuple[Argument, Any]], replicas: int) -> int |
         listed = ", ".join(f"{size} in argument {a}" for size, a in sizes.items())
         raise ValueError(
             f"the batch has several leading sizes ({listed}): list arguments that are "
-            "replicated state in state_args, and those that every replica needs in "
+            "state in state_args, and those that every replica needs in "
             "full in shared_args"
         )
     for size, argument in sizes.items():
@@ -197,9 +251,21 @@ def _assign_state_role(
         raise ValueError(
             f"argument {argument}{path and f' ({path})'} has shape {x.shape}, without "
             f"a leading axis of {replicas} replicas: pass it through replicate_state, "
-            "or if it is not state, set state_args or shared_args"
+            "or set stacked=False; if it is not state, set state_args or shared_args"
         )
     return Role.STACKED
+
+
+def _assign_unstacked_role(leaf: trees.ArrayLeaf) -> Role:
+    path, x, shared = leaf
+    if shared:
+        return Role.SHARED
+    if "replica_std" in path.split("/") and x.ndim:
+        raise ValueError(
+            "the state has a replica axis, but stacked is False: leave out "
+            "replicate_state, or pass the state through unstack_replicas"
+        )
+    return Role.KEY if is_typed_key(x) or is_raw_key(x) else Role.LOCAL
 
 
 def _assign_role(

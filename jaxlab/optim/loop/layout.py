@@ -8,8 +8,9 @@ import numpy as np
 from jax.core import Tracer
 from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 
-from jaxlab.optim.replicas import is_typed_key
+from jaxlab.optim.keys import is_typed_key
 
+REPLICA_AXIS = "replica"
 DATA_AXIS = "data"
 """Mesh axis that shards a replica's batch, if the batch is not sharded already."""
 
@@ -61,6 +62,21 @@ def make_layout(replicas: int | Mesh, axis: str) -> Layout:
         names = (axis, DATA_AXIS if axis != DATA_AXIS else "local")
     mesh = Mesh(grid, names, axis_types=(AxisType.Auto,) * len(names))
     return Layout(replicas, axis, mesh)
+
+
+def check_unstacked(layout: Layout) -> None:
+    """Raises ValueError unless replicas can hold their own values of an array."""
+    if layout.mesh is None and layout.size > 1:
+        raise ValueError(
+            f"with stacked=False, each of the {layout.size} replicas needs a device, "
+            f"but there are {jax.device_count()}: on CPU, set the environment variable "
+            f"JAX_NUM_CPU_DEVICES={layout.size}; otherwise use replicate_state"
+        )
+    if layout.axis != REPLICA_AXIS:  # checkpoints find the replicas by this name
+        raise ValueError(
+            f"with stacked=False, axis_name must be {REPLICA_AXIS!r}, not "
+            f"{layout.axis!r}: add an axis of that name to the mesh"
+        )
 
 
 def get_spec(x: Any) -> tuple[Any, ...]:

@@ -6,16 +6,20 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
+from jaxlab.optim.keys import derive_key, is_raw_key, is_typed_key
 from jaxlab.optim.loop import trees
-from jaxlab.optim.loop.keys import derive_key, is_raw_key
+from jaxlab.optim.loop.carry import fix_counter_type
 from jaxlab.optim.loop.layout import (
+    REPLICA_AXIS,
+    Layout,
+    check_unstacked,
     get_spec,
     make_layout,
     make_sharding,
     normalize_spec,
     put,
 )
-from jaxlab.optim.replicas import is_typed_key, merge_array, numbers_to_arrays
+from jaxlab.optim.replicas import merge_array, numbers_to_arrays
 
 Tree = TypeVar("Tree")
 
@@ -45,7 +49,78 @@ def replicate_state(
         >>> replicate_state({"w": jnp.zeros(3)}, 2)["w"].shape
         (2, 3)
     """
-    size, axis, mesh = make_layout(replicas, axis_name)
+    return _stack(state, make_layout(replicas, axis_name), derive_keys=True)
+
+
+def stack_replicas(state: Tree, replicas: int | Mesh) -> Tree:
+    """Returns the values of all replicas of `replicate_step(..., stacked=False)`.
+
+    Each array gets a leading replica axis, as from `replicate_state`, without any
+    communication. Use it to inspect or merge the replicas, or to save all of them with
+    a checkpoint library other than jaxlab's.
+
+    Args:
+        state: the state or a result of such a step, or a part of one.
+        replicas: as passed to `replicate_step`.
+
+    Examples:
+        >>> import jax.numpy as jnp
+        >>> from jaxlab.optim import stack_replicas, unstack_replicas
+        >>> w = unstack_replicas(jnp.array([1.0, 3.0]), 2)
+        >>> float(w)  # the first replica's
+        1.0
+        >>> stack_replicas(w, 2).tolist()
+        [1.0, 3.0]
+    """
+    layout = make_layout(replicas, REPLICA_AXIS)
+    check_unstacked(layout)
+    return _stack(state, layout, derive_keys=False)
+
+
+def unstack_replicas(state: Tree, replicas: int | Mesh) -> Tree:
+    """Inverts `stack_replicas`: each replica's devices keep their entry of each array.
+
+    Raises:
+        ValueError: if an array has no leading axis of that many replicas.
+
+    Examples:
+        >>> import jax.numpy as jnp
+        >>> from jaxlab.optim import unstack_replicas
+        >>> unstack_replicas(jnp.zeros((2, 3)), 2).shape
+        (3,)
+    """
+    layout = make_layout(replicas, REPLICA_AXIS)
+    check_unstacked(layout)
+    size, axis, mesh = layout
+    if mesh is None:
+        return merge_replicas(state)
+    tree = trees.split_modules(state)
+    for path, x, shared in trees.list_arrays(tree):
+        if not shared and x.shape[:1] != (size,):
+            raise ValueError(
+                f"{path or 'the state'} has shape {x.shape}, without a leading axis of "
+                f"{size} replicas: pass a result of stack_replicas or resize"
+            )
+    stacked, shared, structure = trees.separate(tree, trees.find_shared(tree))
+    specs = [normalize_spec(get_spec(x)[1:], x.ndim - 1, mesh) for x in stacked]
+    stacked = [put(x, mesh, (axis, *s)) for x, s in zip(stacked, specs, strict=True)]
+    take_own = jax.shard_map(
+        lambda arrays: [x[0] for x in arrays],
+        mesh=mesh,
+        in_specs=PartitionSpec(axis),
+        out_specs=PartitionSpec(),
+        axis_names={axis},
+        check_vma=False,  # the replicas' values do differ
+    )
+    shardings = [make_sharding(mesh, spec) for spec in specs]
+    own = jax.jit(take_own, out_shardings=shardings)(stacked)
+    shared = [put(jnp.copy(x), mesh, ()) for x in shared]
+    return trees.merge_modules(trees.join(own, shared, structure))
+
+
+def _stack(state: Tree, layout: Layout, derive_keys: bool) -> Tree:
+    """Adds the replica axis; each replica takes the values that its devices hold."""
+    size, axis, mesh = layout
     tree = numbers_to_arrays(trees.split_modules(state))
     arrays, skeleton = trees.partition(tree)
     leaves = trees.list_arrays(tree)
@@ -59,9 +134,9 @@ def replicate_state(
             )
 
     def stack(x: jax.Array) -> jax.Array:
-        if is_typed_key(x) or is_raw_key(x):
+        if derive_keys and (is_typed_key(x) or is_raw_key(x)):
             return jax.vmap(derive_key, (None, 0))(x, jnp.arange(size))
-        return jnp.broadcast_to(x, (size, *x.shape))
+        return jnp.broadcast_to(fix_counter_type(x), (size, *x.shape))
 
     def stack_all(arrays: list[jax.Array]) -> list[jax.Array]:
         # Copy: the step may donate the result, which must leave `state` intact.
@@ -91,7 +166,8 @@ def merge_replicas(state: Tree) -> Tree:
     multi-process job, all processes must call this.
 
     Args:
-        state: a result of `replicate_state` or of a replicated step, or a part of one.
+        state: a result of `replicate_state`, `stack_replicas` or a stacked step, or a
+            part of one.
 
     Raises:
         ValueError: if the arrays have no common leading axis.
@@ -110,7 +186,8 @@ def merge_replicas(state: Tree) -> Tree:
     if len({x.shape[0] for x in stacked}) > 1:
         raise ValueError(
             f"the arrays' leading axes have sizes {sorted({len(x) for x in stacked})}, "
-            "so they are not replicas: merge the state from replicate_state, once"
+            "so they are not replicas: merge the state from replicate_state or "
+            "stack_replicas, once"
         )
     shardings = tuple(map(_drop_leading_axis, stacked))
     merged = iter(jax.jit(_merge_arrays, out_shardings=shardings)(stacked))

@@ -7,7 +7,7 @@ no argument can be one of its objects.
 
 import contextlib
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -21,6 +21,15 @@ from jaxlab.optim.replicas import is_array, map_replicas
 class Static:
     """A value that JAX's transformations pass through, and include in cache keys."""
 
+    value: Any
+
+
+@jax.tree_util.register_static
+@dataclass(frozen=True)
+class _Constant:
+    """A leaf that is not an array, with its type, so that 1 and True differ."""
+
+    kind: type
     value: Any
 
 
@@ -53,7 +62,7 @@ class ArrayLeaf(NamedTuple):
     path: str
     value: Any
     shared: bool
-    """Whether it is `count` or `key` of a `NoLoCoState`, which have no replica axis."""
+    """Whether it has no replica axis, as `count` and `key` of a `NoLoCoState`."""
 
 
 def list_arrays(tree: Any) -> list[ArrayLeaf]:
@@ -64,6 +73,41 @@ def list_arrays(tree: Any) -> list[ArrayLeaf]:
         for (path, x), flag in zip(jax.tree.leaves_with_path(tree), shared, strict=True)
         if is_array(x)
     ]
+
+
+def find_shared(tree: Any) -> list[bool]:
+    """Returns for each of a tree's arrays whether all replicas share it."""
+    return [leaf.shared for leaf in list_arrays(tree)]
+
+
+def separate(tree: Any, flags: Sequence[bool]) -> tuple[list[Any], list[Any], Static]:
+    """Returns the arrays without a flag, those with one, and the structure."""
+    arrays, skeleton = partition(tree)
+    groups: tuple[list[Any], list[Any]] = [], []
+    for x, flag in zip(arrays, flags, strict=True):
+        groups[flag].append(x)
+    return *groups, Static((skeleton, tuple(flags)))
+
+
+def join(unflagged: list[Any], flagged: list[Any], structure: Static) -> Any:
+    """Inverts `separate`."""
+    skeleton, flags = structure.value
+    sources = iter(unflagged), iter(flagged)
+    return skeleton.fill(next(sources[flag]) for flag in flags)
+
+
+def freeze_constants(tree: Any) -> Any:
+    """Makes the leaves that are not arrays static, so that `jit` can return them."""
+    return jax.tree.map(lambda x: x if is_array(x) else _Constant(type(x), x), tree)
+
+
+def thaw_constants(tree: Any) -> Any:
+    """Inverts `freeze_constants`."""
+    return jax.tree.map(
+        lambda x: x.value if isinstance(x, _Constant) else x,
+        tree,
+        is_leaf=lambda x: isinstance(x, _Constant),
+    )
 
 
 class _SplitModule(NamedTuple):

@@ -18,6 +18,7 @@ from jaxlab.optim import (
     replicate,
     replicate_state,
     replicate_step,
+    resize,
 )
 from tests.optim.support.regression import (
     FEATURES,
@@ -57,20 +58,6 @@ def compute_running_means():
     for x, _ in make_batches():
         mean = DECAY * mean + (1 - DECAY) * x.reshape(REPLICAS, -1, FEATURES).mean(1)
     return np.asarray(mean)
-
-
-@pytest.fixture
-def compiled():
-    """Returns a list of the names of the programs that were lowered."""
-    names = []
-
-    def record(event, _, fun_name="", **__):
-        if event.endswith("jaxpr_to_mlir_module_duration"):
-            names.append(fun_name)
-
-    jax.monitoring.register_event_duration_secs_listener(record)
-    yield names
-    jax.monitoring.unregister_event_duration_listener(record)
 
 
 class LinenModel(nn.Module):
@@ -315,3 +302,51 @@ def test_gossip_trains_a_module_as_it_trains_an_array(train):
     for batch in make_batches():
         *state, _ = step(*state, *batch)
     np.testing.assert_allclose(train(tx, mesh), state[0], atol=1e-6)
+
+
+@pytest.mark.parametrize("functional", [False, True])
+def test_nnx_gossip_continues_on_more_replicas(functional):
+    def build(replicas):
+        model = NnxModel(nnx.Rngs(0))
+        tx = compressed_gossip(optax.sgd(0.1), axis_size=replicas)
+        return model, nnx.Optimizer(model, tx, wrt=nnx.Param)
+
+    def step(model, optimizer, x, y):
+        grads, mask = nnx.grad(
+            lambda m: (squared_error(m(x)[0], y), m(x)[1]), has_aux=True
+        )(model)
+        optimizer.update(model, grads)
+        return mask
+
+    before = replicate_state(build(2), 2)
+    replicate_step(step, 2)(*before, X, Y)
+    resized = nnx.state(resize(before, 4))
+    if functional:
+        resized = resize(nnx.state(before), 4)
+    after = replicate_state(build(4), 4)
+    nnx.update(after, jax.device_get(resized))
+    np.testing.assert_allclose(after[0].kernel[3], before[0].kernel[...].mean(0))
+    assert count_distinct(replicate_step(step, 4)(*after, X, Y)) == 4
+
+
+@pytest.mark.parametrize("names", [("data", None, None), ("embed", "heads", "kv")])
+def test_linen_partitioning_needs_no_mesh_to_be_set(names):
+    """Under a mesh, Flax rejects both annotations, though they work under `jit`."""
+    init = nn.with_partitioning(lambda *_: jnp.asarray(INITIAL), names)
+    model = nn.DenseGeneral((2, 2), use_bias=False, kernel_init=init)
+    tx = make_optimizer(REPLICAS)
+
+    @jax.jit
+    def step(params, opt_state, x, y):
+        loss = lambda p: squared_error(model.apply(p, x).reshape(y.shape), y)  # noqa: E731
+        updates, opt_state = tx.update(jax.grad(loss)(params), opt_state, params)
+        return optax.apply_updates(params, updates), opt_state
+
+    mesh = make_mesh(replica=REPLICAS, data=2)
+    params = model.init(jax.random.key(0), X)
+    state = replicate_state((params, tx.init(params)), mesh)
+    step = replicate_step(step, mesh)
+    for batch in make_batches():
+        state = step(*state, *batch)
+    kernel = state[0]["params"]["kernel"].value
+    np.testing.assert_allclose(kernel.reshape(EXPECTED.shape), EXPECTED, atol=1e-5)

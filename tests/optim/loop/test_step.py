@@ -230,6 +230,17 @@ def test_keys_in_the_state_differ_from_each_other_and_from_derived_ones():
     assert count_distinct(np.concatenate(rows)) == 8 + 8 + 16 + 6
 
 
+def test_resize_gives_new_replicas_their_own_keys():
+    keys = {"typed": jax.random.key(0), "raw": jax.random.PRNGKey(1)}
+    before = replicate_state(keys | {"many": jax.random.split(keys["typed"])}, 2)
+    after = resize(resize(resize(before, 5), 3), 8)
+    for old, new in zip(*map(jax.tree.leaves, key_data([before, after])), strict=True):
+        np.testing.assert_array_equal(new[:2], old)
+        assert count_distinct(np.reshape(new, (-1, 2))) == new.size // 2
+    for x in key_data(resize(replicate(keys, 2), 4)).values():
+        assert count_distinct(x) == 1
+
+
 def skip_if_not_finite(w, opt_state, x, y):
     *new, loss = make_step(make_optimizer(8))(w, opt_state, x, y)
     return jax.tree.map(partial(jnp.where, jnp.isfinite(loss)), new, [w, opt_state])

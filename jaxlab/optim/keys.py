@@ -5,10 +5,13 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jaxlab.optim.replicas import is_typed_key
-
 SALT = 0x6E6F6C6F
 """Folded in first, so that a replica's key is not one that the user derives too."""
+
+
+def is_typed_key(x: Any) -> bool:
+    """Returns whether an array holds keys from `jax.random.key`."""
+    return jnp.issubdtype(x.dtype, jax.dtypes.prng_key)
 
 
 def is_raw_key(x: Any, leading_dims: int = 0) -> bool:

@@ -1,0 +1,197 @@
+"""Sends and receives the message of one step of `compressed_gossip`.
+
+A message has one fragment, or one for each neighbor. A fragment holds quantized blocks,
+and after them a sketch of the sender's parameters, so that one permute sends both.
+
+Shape suffixes: f fragments, g blocks, b bytes of a block, s buckets of a sketch, r rows
+of the neighbor table, n replicas.
+"""
+
+import itertools
+from functools import partial
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+
+from jaxlab.optim import gossip, inner_axes, low_bit, sketch
+from jaxlab.optim.outer_update import mask_params
+from jaxlab.optim.pairing import neighbor_table
+
+
+class GossipSettings(NamedTuple):
+    """The arguments of `compressed_gossip` that configure a step."""
+
+    axis_size: int
+    bits: int
+    momentum: Any
+    direct: Any
+    overlap: bool
+    fan_out: bool | None
+    axis_name: str = "replica"
+
+
+class Exchange(NamedTuple):
+    """The decoded messages of a pair; zeros where the exchange was skipped."""
+
+    sent: list[jax.Array]
+    received: list[jax.Array]
+    sq_distance: jax.Array
+    """Half the squared distance to a partner's parameters; 0 without a partner."""
+
+
+def exchange(
+    settings: GossipSettings,
+    values: list[jax.Array],
+    params: list[jax.Array],
+    count: jax.Array,
+) -> Exchange:
+    """Exchanges quantized `values` with the partner of step `count`."""
+    sent = list(values)
+    received = list(values)
+    sq_distance = jnp.float32(0)
+    for indices in inner_axes.group_by_manual_axes(values, settings.axis_name):
+        group = [values[i] for i in indices]
+        result = inner_axes.call_on_auto_axes(
+            partial(_exchange_message, settings),
+            group,
+            [params[i] for i in indices],
+            count,
+            like=Exchange(group, group, sq_distance),
+        )
+        for position, index in enumerate(indices):
+            sent[index] = result.sent[position]
+            received[index] = result.received[position]
+        sq_distance += result.sq_distance
+    return Exchange(sent, received, sq_distance)
+
+
+def has_partner(settings: GossipSettings, count: jax.Array) -> jax.Array:
+    """Returns whether any fragment of step `count` goes to another replica."""
+    return _find_partners(settings, count).any()
+
+
+def message_bytes(
+    params: optax.Params, axis_size: int, bits: int, fan_out: bool | None = None
+) -> int:
+    """Returns the bytes that one replica sends in a step; arrays may be abstract."""
+    neighbors = len(neighbor_table(axis_size))
+    leaves = jax.tree.leaves(mask_params(params, None))
+    blocks = sum(low_bit.count_blocks(x.shape) for x in leaves)
+    blocks += -blocks % neighbors
+    blocks += _count_fragments(axis_size, fan_out) * _count_sketch_blocks(bits)
+    return blocks * low_bit.block_bytes(bits) * (axis_size > 1)
+
+
+def _exchange_message(
+    settings: GossipSettings,
+    values: list[jax.Array],
+    params: list[jax.Array],
+    count: jax.Array,
+) -> Exchange:
+    """Exchanges arrays in one message."""
+    table_rn = neighbor_table(settings.axis_size)
+    bits = settings.bits
+    parts = [low_bit.pack(*low_bit.encode(x, bits)) for x in values]
+    bounds = list(itertools.pairwise(np.cumsum([0, *map(len, parts)]).tolist()))
+    padding = (0, -bounds[-1][1] % len(table_rn)), (0, 0)
+    blocks_gb = jnp.pad(jnp.concatenate(parts), padding)
+    fragments = _count_fragments(settings.axis_size, settings.fan_out)
+    blocks_fgb = blocks_gb.reshape(fragments, -1, blocks_gb.shape[1])
+    sketch_s = sketch.sketch_arrays(params)
+
+    message_fgb = _shard_blocks(_append_sketch(blocks_fgb, sketch_s, bits))
+    row = count % len(table_rn)
+    reply_fgb = _shard_blocks(_permute(message_fgb, row, table_rn, settings.axis_name))
+    reply_fgb, sketch_fs = _split_sketch(reply_fgb, bits)
+
+    both = [low_bit.unpack(x) for x in (blocks_fgb, reply_fgb)]
+    is_valid_f = jax.vmap(gossip.norms_plausible)(*([scale] for _, scale in both))
+    is_valid_f = inner_axes.holds_on_all_shards(is_valid_f, settings.axis_name)
+
+    def decode(codes_fgb: jax.Array, scale_fg: jax.Array) -> list[jax.Array]:
+        scale_g = jnp.where(is_valid_f[:, None], scale_fg, 0).ravel()
+        codes_gb = codes_fgb.reshape(len(scale_g), codes_fgb.shape[-1])
+        return [
+            low_bit.decode(codes_gb[start:stop], scale_g[start:stop], bits, x.shape)
+            for x, (start, stop) in zip(values, bounds, strict=True)
+        ]
+
+    partners = jnp.maximum(_find_partners(settings, count).sum(), 1)
+    sq_distance = gossip.sum_of_squares(sketch_fs - sketch_s[None]) / (2 * partners)
+    return Exchange(decode(*both[0]), decode(*both[1]), sq_distance)
+
+
+def _find_partners(settings: GossipSettings, count: jax.Array) -> jax.Array:
+    """Returns for each fragment whether it goes to another replica."""
+    fragments = _count_fragments(settings.axis_size, settings.fan_out)
+    if settings.axis_size == 1:
+        return jnp.zeros(fragments, bool)
+    table_rn = neighbor_table(settings.axis_size)
+    is_paired_rn = jnp.asarray(table_rn != np.arange(settings.axis_size))
+    is_paired_r = is_paired_rn[:, jax.lax.axis_index(settings.axis_name)]
+    return jnp.roll(is_paired_r, -(count % len(table_rn)))[:fragments]
+
+
+def _count_sketch_blocks(bits: int) -> int:
+    return -(-sketch.BYTES // low_bit.block_bytes(bits))
+
+
+def _append_sketch(blocks_fgb: jax.Array, sketch_s: jax.Array, bits: int) -> jax.Array:
+    fragments, _, width = blocks_fgb.shape
+    rows = _count_sketch_blocks(bits)
+    data = jax.lax.bitcast_convert_type(sketch_s, jnp.uint8).ravel()
+    tail_gb = jnp.pad(data, (0, rows * width - sketch.BYTES)).reshape(rows, width)
+    tail_fgb = jnp.broadcast_to(tail_gb, (fragments, rows, width))
+    return jnp.concatenate([blocks_fgb, _constrain(tail_fgb, ())], axis=1)
+
+
+def _split_sketch(message_fgb: jax.Array, bits: int) -> tuple[jax.Array, jax.Array]:
+    """Inverts `_append_sketch`, giving a sketch for each fragment."""
+    fragments, blocks, _ = message_fgb.shape
+    end = blocks - _count_sketch_blocks(bits)
+    blocks_fgb, tail_fgb = jnp.split(message_fgb, [end], axis=1)
+    data = _constrain(tail_fgb, ()).reshape(fragments, -1)[:, : sketch.BYTES]
+    data = data.reshape(fragments, sketch.SIZE, -1)
+    return blocks_fgb, jax.lax.bitcast_convert_type(data, jnp.float32)
+
+
+def _permute(
+    message_fgb: jax.Array, row: jax.Array, table_rn: np.ndarray, axis_name: str
+) -> jax.Array:
+    """Exchanges fragment f between the partners of row `row + f`."""
+    if len(message_fgb) == 1:
+        return gossip.permute(message_fgb, row, table_rn, axis_name)
+    # The fragments rotate, so that each permute has fixed partners.
+    replies = [
+        gossip.permute(fragment, 0, partner_n[None], axis_name)
+        for fragment, partner_n in zip(
+            jnp.roll(message_fgb, row, 0), table_rn, strict=True
+        )
+    ]
+    return jnp.roll(jnp.stack(replies), -row, 0)
+
+
+def _count_fragments(axis_size: int, fan_out: bool | None) -> int:
+    if fan_out is None:
+        device: Any = jax.sharding.get_abstract_mesh().abstract_device
+        platform = jax.default_backend() if device is None else device.platform
+        fan_out = platform != "cpu"
+    return len(neighbor_table(axis_size)) if fan_out else 1
+
+
+def _shard_blocks(message_fgb: jax.Array) -> jax.Array:
+    """Divides a message among a replica's devices, so that each byte is sent once."""
+    mesh = jax.sharding.get_abstract_mesh()
+    axes = tuple(axis for axis in mesh.auto_axes if mesh.shape[axis] > 1)
+    return _constrain(message_fgb, axes)
+
+
+def _constrain(x_fgb: jax.Array, block_axes: tuple[str, ...]) -> jax.Array:
+    """Shards blocks over these mesh axes, if a replica has several devices."""
+    mesh = jax.sharding.get_abstract_mesh()
+    if not (mesh.manual_axes and any(mesh.shape[x] > 1 for x in mesh.auto_axes)):
+        return x_fgb
+    return jax.lax.with_sharding_constraint(x_fgb, jax.P(None, block_axes or None))

@@ -1,0 +1,77 @@
+"""Finds the state among a step's results, and keeps its types and shardings stable.
+
+Left to itself, the compiler may shard a result as the exchange's message was. The next
+call would then compile again, and so would the user's other functions.
+"""
+
+from collections.abc import Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from jax.core import Tracer
+from jax.sharding import Mesh
+
+from jaxlab.optim.loop import trees
+from jaxlab.optim.loop.layout import get_spec, make_sharding
+
+Spec = tuple[Any, ...] | None
+"""An array's partition spec; None if it is not known."""
+
+
+def match_state(state: dict[int, trees.ArrayLeaf], outputs: Any) -> dict[int, int]:
+    """Returns for each result that continues an input of the state that input's key.
+
+    A result does so if it has the input's type, and its path ends in the input's.
+    """
+    waiting: dict[tuple[Any, ...], list[int]] = {}
+    for index, (path, x, _) in state.items():
+        waiting.setdefault((path, x.shape, x.dtype), []).append(index)
+    matches = {}
+    for position, (path, x, _) in enumerate(trees.list_arrays(outputs)):
+        names = path.split("/")
+        for start in range(len(names) + 1):
+            if indices := waiting.get(("/".join(names[start:]), x.shape, x.dtype)):
+                matches[position] = indices.pop(0)
+                break
+    return matches
+
+
+def fix_counter_type(x: Any) -> Any:
+    """Gives a counter that began as a Python int the type that a step may give it."""
+    if getattr(x, "weak_type", False) and jnp.issubdtype(x.dtype, jnp.integer):
+        return jax.lax.convert_element_type(x, x.dtype)
+    return x
+
+
+def read_specs(arrays: Sequence[Any]) -> tuple[Spec, ...]:
+    """Returns the partition specs of a step's inputs."""
+    return tuple(None if isinstance(x, Tracer) else get_spec(x) for x in arrays)
+
+
+def keep_shardings(
+    outputs: Any,
+    state: dict[int, trees.ArrayLeaf],
+    specs: Sequence[Spec],
+    mesh: Mesh,
+    axis: str,
+) -> Any:
+    """Constrains the state among the results to the specs of the inputs."""
+    if mesh.explicit_axes:  # the types decide
+        return outputs
+
+    def is_sharded(index: int) -> bool:
+        return bool({*jax.tree.leaves(specs[index])} - {axis})
+
+    sharded_shapes = {state[i].value.shape for i in state if is_sharded(i)}
+    results, treedef = jax.tree.flatten(outputs)
+    for position, index in match_state(state, outputs).items():
+        spec = specs[index]
+        x = results[position]
+        # A jitted `init` leaves moments unsharded; as under `jit`, they may follow
+        # their weights.
+        if spec is None or x.shape in sharded_shapes and not is_sharded(index):
+            continue
+        sharding = make_sharding(mesh, spec)
+        results[position] = jax.lax.with_sharding_constraint(x, sharding)
+    return treedef.unflatten(results)

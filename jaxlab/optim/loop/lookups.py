@@ -1,0 +1,61 @@
+"""Unshards the arrays that a step indexes, where XLA would abort the process.
+
+Next to a manual axis, such as the replicas', XLA's partitioner fails a check on a
+gather or scatter that it must partition over two further mesh axes. That is the case
+for an embedding, and for the label's logit in a cross-entropy.
+"""
+
+from typing import Any
+
+import jax
+from jax.extend.core import JaxprEqn
+from jax.sharding import PartitionSpec
+
+_LOOKUPS = ("gather", "scatter", "scatter-add")
+
+
+def may_abort() -> bool:
+    """Returns whether XLA partitions the current mesh over two axes or more."""
+    mesh = jax.sharding.get_abstract_mesh()
+    return sum(mesh.shape[x] > 1 for x in (*mesh.auto_axes, *mesh.explicit_axes)) > 1
+
+
+def _is_table_lookup(eqn: JaxprEqn) -> bool:
+    """Returns whether an equation reads or writes an array at many indices."""
+    if eqn.primitive.name not in _LOOKUPS:
+        return False
+    indices: Any = eqn.invars[1].aval
+    return indices.ndim > 1
+
+
+def replicate_table(eqn: JaxprEqn) -> JaxprEqn:
+    """Returns a lookup that replicates its table, or any other equation as it is.
+
+    If each example has its own table, the batch's dimensions stay sharded.
+    """
+    if not _is_table_lookup(eqn):
+        return eqn
+    batch_dims = eqn.params["dimension_numbers"].operand_batching_dims
+
+    def replicate(x: jax.Array) -> jax.Array:
+        free = PartitionSpec.UNCONSTRAINED
+        spec = [free if dim in batch_dims else None for dim in range(x.ndim)]
+        return jax.lax.with_sharding_constraint(x, PartitionSpec(*spec))
+
+    def lookup(table: jax.Array, *others: jax.Array) -> jax.Array:
+        result = eqn.primitive.bind(replicate(table), *others, **eqn.params)
+        return result if eqn.primitive.name == "gather" else replicate(result)
+
+    def lookup_on_auto_axes(*arrays: jax.Array) -> jax.Array:
+        axes = jax.sharding.get_abstract_mesh().explicit_axes
+        if not axes:
+            return lookup(*arrays)
+        result: Any = eqn.outvars[0].aval
+        spec = result.sharding.spec
+        call: Any = jax.sharding.auto_axes(lookup, axes=axes, out_sharding=spec)
+        return call(*arrays)
+
+    with eqn.ctx.manager:
+        avals = [x.aval for x in eqn.invars]
+        (call,) = jax.make_jaxpr(jax.jit(lookup_on_auto_axes))(*avals).eqns
+    return call.replace(invars=eqn.invars, outvars=eqn.outvars)
