@@ -39,6 +39,7 @@ from jaxlab.checkpoint import (
     manifest,
     nnx_objects,
     orbax_io,
+    replicas,
     writer,
 )
 from jaxlab.checkpoint.layout import CorruptionError
@@ -315,7 +316,7 @@ def save(
     if step in existing or (existing and step < existing[-1] and not force):
         return False
     metrics = {tag: float(value) for tag, value in (metrics or {}).items()}
-    flat = leaves.flatten(state)
+    flat = replicas.stack(leaves.flatten(state), description)
     record: dict[str, Any] = {
         "description": description or {},
         # JSON has no NaN; a non-finite loss is never ranked among the best.
@@ -435,11 +436,11 @@ def _restore_step(
 
     def load() -> Any:
         record = _read_record(folder)
-        stored = record["leaves"]
+        read = functools.partial(orbax_io.restore, folder)
+        stored, read = replicas.adapt(target, record["leaves"], read, log)
         check_target(record["description"], stored, description, target, partial, path)
         if not verified:
             log(f"checkpoint {path} has no manifest.json; restoring it unverified")
-        read = functools.partial(orbax_io.restore, folder)
         return leaves.load(target, stored, set(record.get("weak", ())), read)
 
     verified = _run_on_all_processes(verify, path)

@@ -41,7 +41,7 @@ import jax
 import numpy as np
 from jax.experimental import multihost_utils
 
-from jaxlab.checkpoint import arrays, layout, leaves, nnx_objects, replication
+from jaxlab.checkpoint import arrays, layout, leaves, nnx_objects, replicas, replication
 from jaxlab.checkpoint.manager import (
     check_step,
     check_target,
@@ -161,7 +161,7 @@ class Snapshots:
         step = check_step(step)
         if self.start and not self._sync_schedule(step):
             return
-        flat = leaves.flatten(state)
+        flat = replicas.stack(leaves.flatten(state), description)
         on_host = self._copy_to_host(flat.leaves)
         types = leaves.describe_types(flat)
         header = Header(description or {}, types, (), leaves.list_weak(flat))
@@ -528,11 +528,10 @@ def restore_snapshot(
         try:
             index = read_index(paths)
             path = snapshots.folder / f"{step}-*"
-            check_target(
-                index.description, index.leaves, description, target, partial, path
-            )
             read = functools.partial(_read_leaves, index)
-            state = leaves.load(target, index.leaves, index.weak, read)
+            stored, read = replicas.adapt(target, index.leaves, read, log)
+            check_target(index.description, stored, description, target, partial, path)
+            state = leaves.load(target, stored, index.weak, read)
         except ValueError as error:
             problem = str(error)
         except OSError as error:

@@ -24,6 +24,7 @@ from jaxlab.optim.loop.layout import (
     normalize_spec,
     put,
 )
+from jaxlab.optim.loop.relayout import move_replicas
 from jaxlab.optim.replicas import numbers_to_arrays
 
 TAG = "jaxlab.optim.replicate_step"
@@ -167,6 +168,8 @@ class ReplicatedStep:
             program = self._programs[key] = self._build(len(args), arguments, values)
         inputs = []
         for index, (x, role) in enumerate(zip(arrays, program.roles, strict=True)):
+            if not self._stacked:
+                x = move_replicas(x, self._layout)
             if index in program.state:
                 x = carry.fix_counter_type(x)
             inputs.append(_shard(x, role, self._layout))

@@ -1,0 +1,192 @@
+"""Saves and restores the replicas of `optim.replicate_step(..., stacked=False)`.
+
+Their arrays count as replicated over the mesh axis `replica`, although each replica
+has values of its own. They are stored with a leading replica axis, as a stacked state
+is. Such a state is recognized by the fields of its optimizer, which can never change.
+"""
+
+import re
+from collections.abc import Mapping
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
+
+from jaxlab.checkpoint.leaves import FlatState, Leaf, Read, describe_types
+from jaxlab.system.logs import Sink
+
+AXIS = "replica"
+_MARKER = re.compile(r"(^|/)replica_std(/|$)")
+_UNSENT = re.compile(r"(^|/)unsent/\d+(/|$)")
+"""Gossip's state for one neighbor. Their number depends on that of the replicas."""
+_EXPECTED_PARAMS = re.compile(r"(^|/)expected_params(/|$)")
+"""A part of gossip's state that jaxlab 0.4 lacked. Infinity stands for unknown."""
+
+
+def stack(state: FlatState, description: Mapping[str, Any] | None) -> FlatState:
+    """Gives the arrays of unstacked replicas their axis, and leaves other states."""
+    # The trainer records its replicas. An island's mesh may have the axis without any.
+    if "replicas" in (description or {}):
+        return state
+    marker = next((x.value for x in state.leaves if _MARKER.search(x.name)), None)
+    mesh = _get_mesh(marker) if isinstance(marker, jax.Array) else None
+    if mesh is None or np.ndim(marker) or mesh.shape.get(AXIS, 1) == 1:
+        return state
+    own = {
+        i: leaf.value
+        for i, leaf in enumerate(state.leaves)
+        if isinstance(leaf.value, jax.Array)
+        and _get_mesh(leaf.value) == mesh
+        and AXIS not in jax.tree.leaves(_get_spec(leaf.value))
+    }
+    shardings = {i: _add_axis(mesh, x) for i, x in own.items()}
+    broadcast = jax.jit(_broadcast, static_argnums=1, out_shardings=shardings)
+    stacked = broadcast(own, mesh.shape[AXIS])
+    leaves = [
+        leaf._replace(value=stacked.get(i, leaf.value))
+        for i, leaf in enumerate(state.leaves)
+    ]
+    return state._replace(leaves=leaves)
+
+
+def adapt(
+    target: FlatState, stored: Mapping[str, str], read: Read, log: Sink
+) -> tuple[dict[str, str], Read]:
+    """Returns the stored types and their reader, as they appear to this target.
+
+    A replica axis that the target lacks goes back onto the devices. The parts of
+    gossip's state that were not stored get their initial values.
+    """
+    wanted = describe_types(target)
+    count = _count_replicas(stored)
+    stacked = {
+        name
+        for name in wanted.keys() & stored.keys()
+        if _parse_shape(stored[name]) == (count, *_parse_shape(wanted[name]))
+    }
+    types = {k: _drop_axis(v) if k in stacked else v for k, v in stored.items()}
+    initial = _list_initial_values(wanted, stored, is_unstacked=bool(stacked))
+    types |= {name: wanted[name] for name in initial}
+    if stacked:
+        types = {k: v for k, v in types.items() if k in wanted or not _UNSENT.search(k)}
+    mesh = _choose_mesh(target, count) if stacked else None
+
+    def read_adapted(requests: list[Leaf]) -> list[Any]:
+        if stacked and mesh is None and count > 1:
+            log(f"the checkpoint has {count} replicas; continuing from the first")
+        present = [x for x in requests if x.name not in initial]
+        widened = [_widen(x, count, mesh) if x.name in stacked else x for x in present]
+        names = [x.name for x in present]
+        values = dict(zip(names, read(widened) if widened else [], strict=True))
+        if mesh is not None:
+            values |= _unstack({name: values[name] for name in stacked}, mesh)
+        for name, _, request in requests:
+            if name in initial:
+                values[name] = _fill(request, initial[name])
+            elif name in stacked and mesh is None:
+                values[name] = _place(values[name][0, ...], request.sharding)
+        return [values[x.name] for x in requests]
+
+    return types, read_adapted
+
+
+def _count_replicas(stored: Mapping[str, str]) -> int:
+    """Returns the size of a stored state's replica axis, or -1 if it has none."""
+    shapes = (_parse_shape(v) for name, v in stored.items() if _MARKER.search(name))
+    return next((shape[0] for shape in shapes if shape), -1)
+
+
+def _list_initial_values(
+    wanted: Mapping[str, str], stored: Mapping[str, str], is_unstacked: bool
+) -> dict[str, float]:
+    """Returns the value of each array of gossip's state that may be missing."""
+    if not any(map(_UNSENT.search, stored)):
+        return {}
+    missing = [name for name in wanted if name not in stored]
+    initial = {name: np.inf for name in missing if _EXPECTED_PARAMS.search(name)}
+    if is_unstacked:  # with other neighbors, all replicas continue from the first
+        initial |= {name: 0.0 for name in missing if _UNSENT.search(name)}
+    return initial
+
+
+def _choose_mesh(target: FlatState, count: int) -> Mesh | None:
+    """Returns a mesh for the replicas: the target's, or `replicate_step`'s default."""
+    if not any(_MARKER.search(x.name) for x in target.leaves):
+        return None  # only a model is wanted
+    meshes = (_get_mesh(x.value) for x in target.leaves)
+    mesh = next((x for x in meshes if x is not None), None)
+    if mesh is not None and (AXIS in mesh.shape or _is_sharded(target)):
+        return mesh if mesh.shape.get(AXIS) == count else None
+    per_replica = jax.device_count() // count
+    if not per_replica:
+        return None
+    shape = (count, per_replica) if per_replica > 1 else (count,)
+    grid = np.array(jax.devices()[: count * per_replica]).reshape(shape)
+    names = (AXIS, "data")[: len(shape)]
+    return Mesh(grid, names, axis_types=(AxisType.Auto,) * len(shape))
+
+
+def _is_sharded(target: FlatState) -> bool:
+    return any(jax.tree.leaves(_get_spec(x.value)) for x in target.leaves)
+
+
+def _widen(request: Leaf, count: int, mesh: Mesh | None) -> Leaf:
+    """Returns the request for all replicas of an array; without a mesh, to the host."""
+    x = request.value
+    sharding = None if mesh is None else _add_axis(mesh, x)
+    value = jax.ShapeDtypeStruct((count, *x.shape), x.dtype, sharding=sharding)
+    return request._replace(value=value)
+
+
+def _broadcast(arrays: dict[int, jax.Array], count: int) -> dict[int, jax.Array]:
+    """Adds a leading axis. Once it is sharded, each device has taken its own values."""
+    return {i: jnp.broadcast_to(x, (count, *x.shape)) for i, x in arrays.items()}
+
+
+def _unstack(arrays: dict[str, jax.Array], mesh: Mesh) -> dict[str, jax.Array]:
+    take_own = jax.shard_map(
+        lambda arrays: {name: x[0] for name, x in arrays.items()},
+        mesh=mesh,
+        in_specs=PartitionSpec(AXIS),
+        out_specs=PartitionSpec(),
+        axis_names={AXIS},
+        check_vma=False,  # the replicas' values do differ
+    )
+    shardings = {
+        name: NamedSharding(mesh, PartitionSpec(*_get_spec(x)[1:]))
+        for name, x in arrays.items()
+    }
+    return jax.jit(take_own, out_shardings=shardings, donate_argnums=0)(arrays)
+
+
+def _fill(request: jax.ShapeDtypeStruct, value: float) -> Any:
+    return _place(np.full(request.shape, value, request.dtype), request.sharding)
+
+
+def _place(values: np.ndarray, sharding: Any) -> Any:
+    if sharding is None:
+        return values
+    return jax.make_array_from_callback(values.shape, sharding, values.__getitem__)
+
+
+def _get_mesh(x: Any) -> Mesh | None:
+    mesh = getattr(getattr(x, "sharding", None), "mesh", None)
+    return mesh if isinstance(mesh, Mesh) else None
+
+
+def _get_spec(x: Any) -> tuple[Any, ...]:
+    return tuple(getattr(getattr(x, "sharding", None), "spec", ()))
+
+
+def _add_axis(mesh: Mesh, x: Any) -> NamedSharding:
+    return NamedSharding(mesh, PartitionSpec(AXIS, *_get_spec(x)))
+
+
+def _parse_shape(leaf_type: str) -> tuple[int, ...]:
+    return tuple(map(int, re.findall(r"\d+", leaf_type.partition("[")[2])))
+
+
+def _drop_axis(leaf_type: str) -> str:
+    return re.sub(r"\[\d+,?", "[", leaf_type, count=1)
