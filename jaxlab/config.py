@@ -327,6 +327,22 @@ class Init:
 
         return token_rows.find_untrained_tokens(self.locate(), ids)
 
+    def split_adapter(self) -> "Init":
+        """Moves a peft adapter from `path` to `adapter`, and puts its base there."""
+        from jaxlab.data import hub
+        from jaxlab.models.hf import peft_import
+
+        source = hub.resolve(self.path or "", self.revision)
+        if not peft_import.is_adapter(source):
+            return self
+        return Init(*peft_import.find_base(source.spec), source.spec)
+
+    def load_adapter(self, model: GPT) -> dict[str, Any]:
+        """Returns the changes of the peft adapter; see `peft_import.load_adapter`."""
+        from jaxlab.models.hf import peft_import
+
+        return peft_import.load_adapter(self.adapter or "", model, self.locate())
+
     def save_record(self, out: storage.AnyPath) -> None:
         """Stores in a run folder what an export needs to know of the base model."""
         from jaxlab.models.hf import base_model
