@@ -13,7 +13,7 @@ from jaxlab.inference.export_options import Export
 from jaxlab.models.hf import base_files, peft_export
 from jaxlab.models.hf import export as hf_export
 from jaxlab.models.hf.base_model import BaseModel, find_origin, inspect_model, read_base
-from jaxlab.models.hf.config import is_checkpoint
+from jaxlab.models.hf.config import EXECUTION_FIELDS, is_checkpoint, load_config
 from jaxlab.rl.config import RLRun, VLMPolicy
 from jaxlab.storage import AnyPath
 from jaxlab.system.logs import Sink
@@ -58,6 +58,9 @@ def export_language_model(options: Export, run: config.Run, warn: Sink) -> None:
         warn: receives a message for each thing that the export loses.
     """
     base = read_base(options.run, run.init.path, run.out, options.base)
+    if options.adapter and run.lora.rank and _has_run_as_base(options, run):
+        _check_exported_base(options, run)
+        options = dataclasses.replace(options, base=None)
     if options.base and base.spec:
         if "frozen" not in saved_run.stored_description(options.run):
             # The run has all of its language model, so no restore verifies the base.
@@ -87,6 +90,29 @@ def export_language_model(options: Export, run: config.Run, warn: Sink) -> None:
                 base_files.copy_processor_files(origin, target, tokenizer)
 
 
+def _has_run_as_base(options: Export, run: config.Run) -> bool:
+    recorded = read_base(options.run, run.init.path, run.out).path
+    return any(map(saved_run.is_run, (recorded, options.base)))
+
+
+def _check_exported_base(options: Export, run: config.Run) -> None:
+    """Raises `UserError` unless `--base` can be the export of the run's base run."""
+    if not (options.base and is_checkpoint(options.base)):
+        raise UserError(
+            f"the adapter's base is the jaxlab run {run.init.path}, which peft cannot "
+            f"load; export that run with --step {run.init.revision} --dtype float32 "
+            "and pass the folder as --base, or export the whole model"
+        )
+    for field, value in vars(load_config(options.base)).items():
+        if field not in (*EXECUTION_FIELDS, "vocab") and value != getattr(
+            run.model, field
+        ):
+            raise UserError(
+                f"--base {options.base} has {field} {value}, and the run "
+                f"{getattr(run.model, field)}; pass the export of {run.init.path}"
+            )
+
+
 def _check_moved_base(options: Export, run: config.Run, base: BaseModel) -> None:
     """Raises `UserError` if `--base` has another config than the run recorded."""
     recorded = read_base(options.run, run.init.path, run.out)
@@ -105,6 +131,10 @@ def _write_adapter(
     model = cast(config.GPT, config.resolve_model(run.model, tokenizer.vocab_size))
     tensors, adapter_config = peft_export.convert_adapters(model, tuned, base)
     peft_export.write_adapter(target, tensors, adapter_config)
+    if message := peft_export.find_vllm_obstacle(adapter_config):
+        warn(message)
+    if not base.spec:
+        warn("the run began with random weights, so the adapter names no base model")
     return _fetch_origin(base, run, warn, with_weights=False)
 
 

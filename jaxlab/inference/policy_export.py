@@ -34,7 +34,7 @@ def export_policy(options: Export, run: RLRun, warn: Sink) -> None:
     checkpoint = policy.export(params)
     card = _format_card(checkpoint, run, version.step)
     if options.adapter:
-        peft_export.save_adapter(options.folder, checkpoint, card)
+        peft_export.save_adapter(options.folder, checkpoint, card, warn)
         return
 
     dtype = options.dtype

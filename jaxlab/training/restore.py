@@ -18,7 +18,7 @@ from jaxlab.config_json import to_checkpoint_json
 from jaxlab.core import lora
 from jaxlab.core.model import implements
 from jaxlab.core.param_types import materialize
-from jaxlab.core.state import State, with_frozen
+from jaxlab.core.state import State, init_state, with_frozen
 from jaxlab.data.hub import is_hub_name
 from jaxlab.data.tokenizer import Tokenizer, load_tokenizer
 from jaxlab.errors import UserError
@@ -28,6 +28,7 @@ from jaxlab.storage import AnyPath, is_url
 from jaxlab.strategies import warm_start
 from jaxlab.system.logs import Sink, get_logger
 from jaxlab.training import saved_run
+from jaxlab.training.inputs import adapters
 from jaxlab.training.program import Program, build_program
 from jaxlab.training.saved_run import fingerprint_init
 
@@ -211,7 +212,35 @@ def initial_state(program: Program) -> State:
     """
     if program.run.init.path is None:
         return program.init()
-    return program.from_params(_load_init_weights(program, lora.to_storage))
+    weights = _load_init_weights(program, lora.to_storage)
+    if program.run.init.adapter is None:
+        return program.from_params(weights)
+    return _start_from_adapter(program, weights)
+
+
+def _start_from_adapter(program: Program, weights: chex.ArrayTree) -> State:
+    """Does what `program.from_params` does, with `init.adapter` inserted."""
+    run = program.run
+    assert isinstance(run.model, config.GPT)
+    layers = run.model.layers
+    if (source := adapters.parse_run(run.init.adapter or "")) is None:
+        updates = adapters.load_peft_adapter(run)
+    else:
+        restored = _read_run(program, source, RestoredWeights.list_trainable, False)
+        updates = adapters.unscan_weights(jax.device_get(restored), layers)
+
+    def build(weights: chex.ArrayTree, updates: dict[str, Any]) -> State:
+        key = jax.random.fold_in(jax.random.key(run.seed), 1)
+        params, frozen = lora.split_params(program.tuning, weights, key)
+        params = adapters.insert_adapter(program.tuning, params, updates, layers)
+        state = init_state(params, program.strategy.tx, run.ema is not None, frozen)
+        return program.strategy.replicate(state)
+
+    shardings = jax.tree.map(lambda x: x.sharding, program.abstract)
+    donated = () if program.abstract.frozen is None else (0,)
+    return jax.jit(build, out_shardings=shardings, donate_argnums=donated)(
+        weights, updates
+    )
 
 
 def _load_init_weights(program: Program, convert: Callable[..., Any]) -> chex.ArrayTree:
@@ -220,19 +249,24 @@ def _load_init_weights(program: Program, convert: Callable[..., Any]) -> chex.Ar
     has_frozen = program.abstract.frozen is not None
     transform = partial(convert, program.tuning) if has_frozen else None
     if saved_run.is_run(run.init.path):
-        weights = _load_base_run(program)
+        weights = _read_run(program, run.init, RestoredWeights.merge, True)
         return saved_run.fit_weights(weights, program.weight_shapes, transform)
     shardings = jax.tree.map(lambda x: x.sharding, program.weight_shapes)
     dtype_fn = partial(lora.loading_dtype, program.tuning)
     return run.init.params(run.model, shardings, transform, dtype_fn)
 
 
-def _load_base_run(program: Program) -> chex.ArrayTree:
-    """Returns the weights of the run at `init.path`, on this program's devices."""
+def _read_run(
+    program: Program, init: config.Init, select: Callable[..., Any], frozen: bool
+) -> Any:
+    """Returns a part of another run's `RestoredWeights`, on this program's devices.
+
+    With its frozen weights it is sharded, and without them replicated.
+    """
     run = program.run
-    folder = saved_run.to_folder(run.init.path or "")
+    folder = saved_run.to_folder(init.path or "")
     base = saved_run.load_config(folder)
-    step = saved_run.parse_step(run.init)
+    step = saved_run.parse_step(init)
     if not isinstance(base.model, config.GPT):  # only this run has the user's class
         base = dataclasses.replace(base, model=run.model)
     is_stacked = saved_run.stored_description(folder).get("replicas") is not None
@@ -240,11 +274,15 @@ def _load_base_run(program: Program) -> chex.ArrayTree:
         # The optimizer may be the user's, and its state is not read.
         base = dataclasses.replace(base, optimizer=config.AdamW(), island=None)
     # In the same order, since arrays cannot move to another one across hosts.
-    shape = _sharded_mesh_shape(base, program.mesh.size).axes()
+    size = program.mesh.size
+    layout = _sharded_mesh_shape(base, size) if frozen else config.MeshShape(data=size)
+    shape = layout.axes()
     devices = program.mesh.devices.reshape([shape[axis] for axis in AXES])
     mesh = Mesh(devices, AXES, axis_types=(AxisType.Auto,) * len(AXES))
     with jax.set_mesh(mesh):
-        return restore_weights(folder, base, step=step, mesh=mesh).merge()
+        return select(
+            restore_weights(folder, base, step=step, frozen=frozen, mesh=mesh)
+        )
 
 
 def _sharded_mesh_shape(run: config.Run, devices: int) -> config.MeshShape:
@@ -267,6 +305,13 @@ class RestoredWeights(NamedTuple):
         """Returns the model's weights, with replicas averaged and adapters merged."""
         weights = self.program.weights(self.state)
         return weights if self.state.frozen is None else materialize(weights)
+
+    def list_trainable(self) -> dict[str, Any]:
+        """Returns the trainable weights by name; the frozen ones must not be loaded."""
+        tuning = self.program.tuning
+        flat = tuning.tree.flatten_up_to(self.program.weights(self.state))
+        named = zip(tuning.roles, flat, strict=True)
+        return {name: x for name, x in named if x is not None}
 
 
 def restore_weights(

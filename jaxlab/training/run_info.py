@@ -80,6 +80,8 @@ def format_banner(
     source = "weights of " + run.init.path if run.init.path else "random weights"
     if run.init.revision:
         source += f" at {run.init.revision[:12]}"
+    if run.init.adapter:
+        source += f" with the adapter {run.init.adapter}"
     if resume_step is not None:
         source = f"restored from step {resume_step}"
     yield f"state     {source}, in {run.out}"

@@ -86,13 +86,8 @@ def load_trainable(
         The config, and by weight name a `LowRank` for each adapted matrix, an array
         for each trained weight, and the `TokenRows` of `trainable_tokens`.
     """
-    run, (program, _, state, _) = _restore_run(
-        folder, code, step, base=base, frozen=False
-    )
-    params = program.weights(state)
-    flat = program.tuning.tree.flatten_up_to(params)
-    named = zip(program.tuning.roles, flat, strict=True)
-    return run, {name: x for name, x in named if x is not None}
+    run, restored = _restore_run(folder, code, step, base=base, frozen=False)
+    return run, restored.list_trainable()
 
 
 def _restore_run(
@@ -111,7 +106,8 @@ def _restore_run(
         # It has moved, or is relative to another working directory.
         moved = dataclasses.replace(run.data, tokenizer=str(folder / "tokenizer.json"))
         run = dataclasses.replace(run, data=moved)
-    return dataclasses.replace(run, init=restored.program.run.init), restored
+    init = dataclasses.replace(restored.program.run.init, adapter=run.init.adapter)
+    return dataclasses.replace(run, init=init), restored
 
 
 def held_out_loss(

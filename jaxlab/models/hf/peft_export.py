@@ -169,6 +169,25 @@ def _convert_token_rows(
     return {"token_adapter.trainable_tokens_delta": after_nd}
 
 
+def find_vllm_obstacle(config: Mapping[str, Any]) -> str | None:
+    """Returns a warning if vLLM would reject an adapter with this config.
+
+    Its loader raises for any tensor that is no LoRA factor (vllm/lora/utils.py), and
+    for `modules_to_save` (vllm/lora/peft_helper.py).
+    """
+    fields = {
+        "trainable_token_indices": "token rows",
+        "modules_to_save": "fully trained weights",
+    }
+    parts = [f"{text} ({name})" for name, text in fields.items() if config.get(name)]
+    if not parts:
+        return None
+    return (
+        f"the adapter holds {' and '.join(parts)}, which peft loads but vLLM rejects; "
+        "for vLLM, export the whole model"
+    )
+
+
 def write_adapter(
     folder: Path, tensors: dict[str, np.ndarray], config: dict[str, Any]
 ) -> None:

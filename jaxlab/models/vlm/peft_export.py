@@ -11,18 +11,29 @@ from jaxlab.core.param_types import AdaptedMatrix
 from jaxlab.errors import UserError
 from jaxlab.models.hf.base_model import inspect_model
 from jaxlab.models.hf.export import atomic_folder, list_tensors
-from jaxlab.models.hf.peft_export import convert_adapters, write_adapter
+from jaxlab.models.hf.peft_export import (
+    convert_adapters,
+    find_vllm_obstacle,
+    write_adapter,
+)
 from jaxlab.models.vlm import hf_checkpoint
 from jaxlab.storage import AnyPath
+from jaxlab.system.logs import Sink, get_logger
+
+logger = get_logger(__name__)
 
 
 def save_adapter(
-    folder: str | AnyPath, checkpoint: hf_checkpoint.Checkpoint, card: str = ""
+    folder: str | AnyPath,
+    checkpoint: hf_checkpoint.Checkpoint,
+    card: str = "",
+    warn: Sink = logger.warning,
 ) -> None:
     """Atomically writes the adapter, the processor, and `card` as README.md.
 
     The adapter holds the language model's LoRA matrices, and in `modules_to_save` each
-    module of the vision encoder that differs from the base's.
+    module of the vision encoder that differs from the base's. `warn` receives a message
+    if vLLM would reject it.
 
     Raises:
         UserError: the language model has no LoRA matrices or differs in other weights,
@@ -71,6 +82,8 @@ def save_adapter(
         if card:
             (staging / "README.md").write_text(card, encoding="utf-8")
         write_adapter(staging, tensors, config)
+    if message := find_vllm_obstacle(config):
+        warn(message)
 
 
 def _differs(params: Any, path: KeyPath, stored: jax.Array) -> bool:

@@ -15,6 +15,7 @@ from jaxlab import config, storage
 from jaxlab.checkpoint.layout import list_committed, may_have_snapshots
 from jaxlab.errors import UserError
 from jaxlab.system import logs
+from jaxlab.training import resume
 
 logger = logs.get_logger(__name__)
 
@@ -102,13 +103,31 @@ def pin_inputs(run: config.Run, before: Provenance | None) -> config.Run:
     """Keeps the base model's revision and the batches that the folder's run has had."""
     if before is None:
         return run
-    if before.base.revision and before.base.name == name_base(run.init):
+    is_same_base = before.base.name == name_base(run.init)
+    previous = resume.load_previous_config(run) if is_same_base else None
+    if previous is not None and previous.init.adapter and run.init.adapter is None:
+        run = _pin_adapter(run, previous)
+    elif is_same_base and before.base.revision:
         init = dataclasses.replace(run.init, revision=before.base.revision)
         run = dataclasses.replace(run, init=init)
     if before.splits_overlong and run.data.overlong == "truncate":
         options = dataclasses.replace(run.data, overlong="split")
         run = dataclasses.replace(run, data=options)
     return run
+
+
+def _pin_adapter(run: config.Run, previous: config.Run) -> config.Run:
+    """Takes the base and tokenizer that the adapter had, which may be gone by now."""
+    options = run.data
+    if options.tokenizer == "init" or options.tokenizer.startswith("bpe:"):
+        spec = previous.data.tokenizer
+        if spec.endswith(".json") and not storage.as_path(spec).is_file():
+            spec = str(storage.as_path(run.out) / "tokenizer.json")
+        options = dataclasses.replace(options, tokenizer=spec)
+    model = run.model
+    if isinstance(model, config.GPT) and isinstance(previous.model, config.GPT):
+        model = dataclasses.replace(model, vocab=previous.model.vocab)
+    return dataclasses.replace(run, init=previous.init, data=options, model=model)
 
 
 def check_resume(run: config.Run, before: Provenance, now: Provenance) -> Provenance:

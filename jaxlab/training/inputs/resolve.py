@@ -7,7 +7,8 @@ from jaxlab.data import hub
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.system import logs
 from jaxlab.system.coordination import get_process_position
-from jaxlab.training import saved_run
+from jaxlab.training import resume, saved_run
+from jaxlab.training.inputs import adapters
 
 logger = logs.get_logger(__name__)
 
@@ -16,6 +17,7 @@ def resolve_init(run: config.Run) -> config.Run:
     """Takes the architecture, and the tokenizer if it is "init", from `init.path`.
 
     The run's `scan`, `remat` and `dtype` are kept. Hub names are pinned to a commit.
+    An adapter in `init.path` moves to `init.adapter`, and its base takes its place.
 
     Raises:
         UserError: `init.path` has no model that jaxlab can load.
@@ -27,14 +29,61 @@ def resolve_init(run: config.Run) -> config.Run:
     if init.path is None:
         if tokenizer == "init":
             raise ConfigError("data.tokenizer is init, and there is no --init.path")
-        if init.revision is not None:
-            raise ConfigError(
-                f"init.revision is {init.revision}, and there is no --init.path"
-            )
+        for name in ("revision", "adapter"):
+            if (value := getattr(init, name)) is not None:
+                raise ConfigError(
+                    f"init.{name} is {value}, and there is no --init.path"
+                )
         return run
-    resolve = saved_run.resolve_run_init if saved_run.is_run(init.path) else _resolve_hf
+    previous = resume.load_resumed_config(run)
+    is_run = saved_run.is_run(init.path)
+    if init.adapter is None and not is_run:
+        run = dataclasses.replace(run, init=init.split_adapter())
+    if run.init.adapter is not None:
+        run = _resolve_with_adapter(run, previous)
+    else:
+        run = _resolve_base(run)
+        # A run that began with the other's adapters merged keeps those frozen weights.
+        if is_run and (previous is None or previous.init.adapter is not None):
+            run = adapters.continue_lora_run(run)
+    if previous is not None:
+        _check_same_adapter(run, previous)
+    return run
+
+
+def _resolve_base(run: config.Run) -> config.Run:
+    is_run = saved_run.is_run(run.init.path)
+    resolve = saved_run.resolve_run_init if is_run else _resolve_hf
     requested = run.model.vocab if isinstance(run.model, config.GPT) else None
     return _grow_embedding(resolve(run), requested)
+
+
+def _resolve_with_adapter(run: config.Run, previous: config.Run | None) -> config.Run:
+    """Resolves the base and the adapter; a run that resumes needs only the base."""
+    adapter = run.init.adapter or ""
+    resumes = previous is not None and previous.init.adapter == adapter
+    if not resumes:
+        adapter = adapters.pin_adapter(adapter)
+    if run.data.tokenizer == "init":
+        run = _with_tokenizer(run, adapters.find_tokenizer(adapter) or "init")
+    run = _resolve_base(run)
+    if not isinstance(run.model, config.GPT):
+        raise ConfigError(f"init.adapter is {adapter}, but the model is not a GPT")
+    run = dataclasses.replace(run, init=dataclasses.replace(run.init, adapter=adapter))
+    if previous is not None and resumes:
+        return adapters.keep_settings(run, previous)
+    return adapters.fit_to_adapter(run)
+
+
+def _check_same_adapter(run: config.Run, previous: config.Run) -> None:
+    """Rejects an adapter that a resume would ignore; its step or commit may differ."""
+    before = previous.init.adapter or "no adapter"
+    now = run.init.adapter
+    if now is not None and now.rsplit("@", 1)[0] != before.rsplit("@", 1)[0]:
+        raise UserError(
+            f"{run.out} has a run that started from {before}, but the adapter is now "
+            f"{now}; pass another --out for a new run"
+        )
 
 
 def _resolve_hf(run: config.Run) -> config.Run:

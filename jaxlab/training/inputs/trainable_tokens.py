@@ -13,6 +13,7 @@ from jaxlab.core.lora import plan_tuning
 from jaxlab.core.model import build_model
 from jaxlab.system import logs
 from jaxlab.training import saved_run
+from jaxlab.training.inputs import adapters
 
 logger = logs.get_logger(__name__)
 
@@ -24,7 +25,7 @@ def choose_trainable_tokens(
 ) -> config.Run:
     """Sets `trainable_tokens` unless the user has; a run that resumes keeps its own."""
     freezes = run.lora.rank or run.trainable is not None
-    if run.trainable_tokens is not None or not freezes:
+    if not freezes or not _is_open(run, resumes):
         return run
     if resumes:
         previous = saved_run.load_config(saved_run.to_folder(run.out))
@@ -32,13 +33,24 @@ def choose_trainable_tokens(
     if run.init.path is None or not _has_frozen_head(run, tokens.tokenizer.vocab_size):
         return run
     ids = _find_untrained(run.init, _list_special_tokens(tokens))
-    if not ids:
+    known = set(run.trainable_tokens or ())
+    if not set(ids) - known:
         return run
+    ids = sorted({*ids, *known})
     logger.info(
         "the corpus has special tokens that the base model may not have learned, so "
         f"their rows are trained too: --trainable-tokens {' '.join(map(str, ids))}"
     )
     return dataclasses.replace(run, trainable_tokens=tuple(ids))
+
+
+def _is_open(run: config.Run, resumes: bool) -> bool:
+    """Returns whether `trainable_tokens` is unset, or has only been inherited."""
+    if run.trainable_tokens is None:
+        return True
+    if run.init.adapter is None or not run.trainable_tokens:
+        return False
+    return resumes or set(run.trainable_tokens) == adapters.inspect_adapter(run).tokens
 
 
 def _has_frozen_head(run: config.Run, vocab: int) -> bool:

@@ -1,14 +1,16 @@
 """An exported adapter gives the same logits in peft as the merged weights."""
 
+import chex
 import jax
 import numpy as np
 import pytest
 
 from jaxlab import config
 from jaxlab.core import lora
-from jaxlab.core.param_types import materialize, merge_params
+from jaxlab.core.param_types import AdaptedMatrix, materialize, merge_params
 from jaxlab.errors import UserError
 from jaxlab.models import hf
+from jaxlab.models.hf.peft_import import load_adapter
 from tests.models.support.gpt import make_model
 from tests.models.support.hf import export_adapter, torch_logits
 
@@ -66,6 +68,18 @@ def test_adapter_matches_merged_weights(tmp_path, sizes, matrices, fields):
     merged = transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "merged")
     logits = [torch_logits(model, np.arange(32)[None]) for model in (adapted, merged)]
     np.testing.assert_allclose(*logits, atol=1e-4, rtol=1e-4)
+
+    model, weights = hf.load_params(tmp_path / "base")
+    updates = load_adapter(str(tmp_path / "adapter"), model, str(tmp_path / "base"))
+
+    def apply(path, weight):
+        update = updates.get(lora.weight_name(path), weight)
+        is_array = isinstance(update, np.ndarray | jax.Array)
+        return update if is_array else AdaptedMatrix(weight, update).astype("float32")
+
+    reloaded = jax.jit(lambda: jax.tree.map_with_path(apply, weights))()
+    _, expected = hf.load_params(tmp_path / "merged")
+    chex.assert_trees_all_close(reloaded, expected, atol=1e-6)
 
 
 @pytest.mark.slow
