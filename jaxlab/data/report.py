@@ -2,7 +2,8 @@
 
 Readers describe a record by notes, one line each. `IN_THE_LOSS`, `AS_CONTEXT` and
 `dropped response: REASON` together occur once for each response. The others are
-`dropped row: REASON`, `dropped: WHAT`, `converted: WHAT` and `unused column: NAME`.
+`dropped row: REASON`, `dropped: WHAT`, `converted: WHAT`, `unknown role: WHICH` and
+`unused column: NAME`.
 """
 
 from __future__ import annotations

@@ -452,6 +452,27 @@ def test_malformed_messages_are_rejected_with_their_line(message, reason, read):
         read({"text": "a"}, {"messages": [ASK, message]})
 
 
+def test_roles_that_the_template_lacks_are_counted_wherever_they_are(read):
+    def say(role):
+        return {"role": role, "content": "Aye"}
+
+    rows = [
+        [say("system"), ASK, say("tool"), say("narrator"), REPLY],
+        [ASK, REPLY, say("narrator")],
+        [ASK, say("narrator")],
+    ]
+    rows = [{"messages": messages} for messages in rows]
+    note = 'unknown role: the chat template does not know "{}"'
+    note += " ({}, first in a.jsonl, line 1)"
+
+    def list_unknown(style):
+        return [x for x in read(*rows, style=style)[2].lines() if "unknown role" in x]
+
+    assert list_unknown("llama3") == [note.format("narrator", 3)]
+    expected = [note.format("narrator", 3), note.format("tool", 1)]
+    assert list_unknown("chatml") == expected
+
+
 def test_arbitrary_rows_are_read_or_rejected_without_a_traceback(read):
     rng = random.Random(0)
     names = "messages prompt completion history system tools role content from value"

@@ -74,8 +74,11 @@ class Template:
             if name.endswith("_token") and isinstance(value, str | dict)
         }
         self._template = _compile(named.get("default", next(iter(named.values()))))
+        source = " ".join(named.values())
         # The variables and roles that the template may know.
-        self.words = frozenset(re.findall(r"\w+", " ".join(named.values())))
+        self.words = frozenset(re.findall(r"\w+", source))
+        # The quoted words, such as the roles that it compares a message's with.
+        self.literals = frozenset(re.findall(r"""(?<=['"])[\w-]+(?=['"])""", source))
         with_tools = named.get("tool_use")
         self._tool_template = _compile(with_tools) if with_tools else self._template
 

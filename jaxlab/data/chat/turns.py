@@ -28,7 +28,6 @@ _MAX_HEADER = 64  # characters that a template puts before a response
 _EMPTY_REASONING = re.compile(r"<think>\s*</think>\s*")
 _TEXT_FIELDS = ("content", "reasoning_content", "tool_calls")
 _LINK_FIELDS = ("role", "weight", "tool_call_id")
-_ROLES = ("system", "developer", "user", "assistant", "tool")
 
 Spans = tuple[tuple[int, int], ...]
 
@@ -57,6 +56,12 @@ class Renderer:
     def _dialect(self) -> _Dialect:
         return _probe(self._template)
 
+    @functools.cached_property
+    def _roles(self) -> frozenset[str]:
+        # Many templates print any role, though the model has never seen it.
+        system = ["system"] if self._dialect.system else []
+        return frozenset(["user", "assistant", *system, *self._template.literals])
+
     def __call__(self, messages: Sequence[Message]) -> Conversation:
         """Returns `Template.conversation` of the messages and their tools."""
         return self._template.conversation(messages, getattr(messages, "tools", None))
@@ -75,6 +80,11 @@ class Renderer:
             UserError: the template rejects the conversation.
         """
         turns = _place_system(messages, self._dialect, notes)
+        notes += [
+            f'unknown role: the chat template does not know "{turn["role"]}"'
+            for turn in turns
+            if turn["role"] not in self._roles
+        ]
         dialog = _Dialog(self._template, self._dialect, turns, messages)
         return dialog.render_documents(notes)
 
@@ -399,8 +409,6 @@ class _Dialog:
                 continue
             lost = self._find_lost_context(index, *rendering)
             notes += [_format_lost(field, role) for field in lost]
-            if role not in _ROLES and "content" not in lost:
-                notes.append(f'converted: the unknown role "{role}" is context')
 
     def _check_tools(self, whole: str, notes: list[str]) -> None:
         """Notes tool schemas and template variables that the template ignores."""
