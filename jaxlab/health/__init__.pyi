@@ -35,7 +35,7 @@ from .types import (
     Window,
     align,
 )
-from .worker import Monitor, monitor
+from .worker import Monitor, monitor, start_monitor
 
 __all__ = [
     "Baseline",
@@ -71,6 +71,7 @@ __all__ = [
     "ppermute_probe",
     "ring_cost",
     "sample_profile",
+    "start_monitor",
     "tcp_probe",
     "update_baseline",
     "update_findings",

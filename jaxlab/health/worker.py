@@ -1,5 +1,6 @@
 """The training loop's interface to the step-time monitor and to the supervisor."""
 
+import atexit
 import contextlib
 import functools
 import json
@@ -269,6 +270,31 @@ def monitor(
             reporter.close(failed=error is not None)
             if error in (None, KeyboardInterrupt, SystemExit):
                 reporter.log_summary()
+
+
+def start_monitor(
+    logdir: str | os.PathLike | BucketPath | None = None,
+    *,
+    profile: Literal["slowdown", "start", "never"] = "slowdown",
+) -> Monitor:
+    """Returns a `Monitor` that runs until the program exits, with no `with` block.
+
+    See `monitor` for the arguments. Use that if the program continues long after its
+    loop, or has several loops.
+
+    Examples:
+        >>> from jaxlab.health import start_monitor
+        >>> train_step = start_monitor("logs").wrap(train_step)  # doctest: +SKIP
+    """
+    context = monitor(logdir, profile=profile)
+    health = context.__enter__()
+
+    def close() -> None:
+        error = getattr(sys, "last_value", None)  # the uncaught exception, if any
+        context.__exit__(None if error is None else type(error), error, None)
+
+    atexit.register(close)
+    return health
 
 
 def report_to_supervisor() -> contextlib.AbstractContextManager[Monitor]:

@@ -311,3 +311,22 @@ def test_profile_without_collectives_reports_failure(tmp_path):
     replies = run_loop(tmp_path, {5: make_request("profile", 10, 4)}, "none")
     (body,) = replies.values()
     assert body["id"] == 4 and "with collectives" in body["failed"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ending, code", [("", 0), ("raise KeyError('mine')", 1)])
+def test_started_monitor_reports_at_exit(tmp_path, ending, code):
+    program = f"""
+import jax
+from jaxlab.health import start_monitor
+step = start_monitor({str(tmp_path)!r}).wrap(jax.jit(lambda x: x + 1))
+for _ in range(30):
+    step(0.0).block_until_ready()
+{ending}
+"""
+    command = [sys.executable, "-c", program]
+    result = subprocess.run(command, capture_output=True, text=True)
+    assert result.returncode == code
+    assert result.stderr.count("Traceback") == code
+    assert ("29 steps after the first" in result.stdout + result.stderr) == (code == 0)
+    assert list(tmp_path.rglob("events.out.*"))
