@@ -61,6 +61,21 @@ def test_overlap_mlp_rewrites_both_collectives_and_keeps_the_values(run_example)
     assert error < 1e-5
 
 
+def test_sharded_nnx_gossips_overlaps_and_finds_the_stall(run_example, tmp_path):
+    output = run_example("sharded_nnx")
+    # Gossip: a replica has learned from the features that only its partner saw.
+    before, after = parse_numbers("loss on the other replica's data: {} -> {}", output)
+    assert after < before / 10
+    # Overlap: rings have added permutes to those of gossip.
+    baseline, overlapped = parse_numbers("permutes in a step: {} -> {}", output)
+    assert overlapped > baseline == 1
+    assert "OverlapSkipped" not in output
+    # The monitor: it names the cause, finds no recompilation, and writes its files.
+    assert re.search(r"warning: .* per step for data since step", output), output
+    assert "compil" not in output
+    assert list((tmp_path / "runs/examples/sharded_nnx").rglob("events.out.*"))
+
+
 def test_monitor_alone_finds_the_input_stall(run_example):
     output = run_example("monitor_alone")
     assert re.search(r"warning: .* per step for data since step", output), output
