@@ -11,6 +11,7 @@ from collections.abc import Callable, Hashable, Sequence
 from typing import Any, Literal, TypeVar
 
 import jax
+from jax.core import Tracer
 from jax.sharding import NamedSharding
 
 from jaxlab.overlap import _compat, inlining, interpreter, jitted_call
@@ -65,8 +66,8 @@ def overlap(
         on_skip: what to do if a collective next to a matmul cannot be overlapped, or
             if rewriting fails and `fn` runs unchanged: warn with `OverlapSkipped`,
             raise, or ignore it. Unless this is "ignore", it also warns if nothing at
-            all is overlapped on several devices, in mode "auto" through `logging`.
-            Every other collective that stays as it is, is logged at level INFO.
+            all is overlapped on several devices, in mode "auto" through `logging`,
+            and logs every other collective that it leaves alone at level INFO.
 
     Raises:
         ValueError: with `on_skip="error"`, giving the source line and the reason.
@@ -88,10 +89,10 @@ def overlap(
     policy = policy or Policy()
 
     def report_skip(site: Site) -> None:
-        if site.form in OVERLAPPED_FORMS:
+        if site.form in OVERLAPPED_FORMS or on_skip == "ignore":
             return
         text = f"not overlapped: {site.what} at {site.where}: {site.reason}"
-        if site.form != "skipped" or on_skip == "ignore":
+        if site.form != "skipped":
             logger.info(text)
         elif on_skip == "error":
             raise ValueError(text)
@@ -99,10 +100,10 @@ def overlap(
             warnings.warn(text, OverlapSkipped, stacklevel=2)
 
     def report_unchanged(reason: str) -> None:
-        text = f"overlap left {_get_name(fn)} unchanged: {reason}"
         if on_skip == "ignore":
-            logger.info(text)
-        elif policy.mode == "auto":  # to keep XLA's program is one of its choices
+            return
+        text = f"overlap left {_get_name(fn)} unchanged: {reason}"
+        if policy.mode == "auto":  # to keep XLA's program is one of its choices
             logger.warning(text)
         else:
             warnings.warn(text, OverlapSkipped, stacklevel=2)
@@ -175,10 +176,15 @@ def _transform(
     """
     compiled: dict[Hashable, Callable[..., list[Any]]] = {}
 
-    def run(jaxpr: Jaxpr, shardings: Sequence[Any], *inputs: Any) -> list[Any]:
+    def run(
+        jaxpr: Jaxpr, shardings: Sequence[Any], is_traced: bool, *inputs: Any
+    ) -> list[Any]:
         sites: list[Site] = []
 
         def collect(site: Site) -> None:
+            # An array without a sharding, such as a batch on the host, hides none.
+            if site.reason == partitioner.UNKNOWN_SHARDING and not is_traced:
+                return
             sites.append(site)
             record(site)
 
@@ -191,12 +197,15 @@ def _transform(
         return outputs
 
     def run_cached(jaxpr: Jaxpr, inputs: list[Any]) -> list[Any]:
-        shardings = [partitioner.concrete_sharding(x) for x in inputs]
-        function = functools.partial(run, jaxpr, shardings)
         call = jitted_call.find_jitted_call(jaxpr, inputs)
+        if call is not None:
+            inputs = jitted_call.commit_state(jaxpr, inputs)
+        shardings = [partitioner.concrete_sharding(x) for x in inputs]
+        is_traced = any(isinstance(x, Tracer) for x in inputs)
+        function = functools.partial(run, jaxpr, shardings, is_traced)
         if call is None:
             return function(*inputs)
-        key = call.key, *shardings
+        key = call.key, is_traced, *shardings
         if key not in compiled:
             if len(compiled) == MAX_COMPILED:
                 del compiled[next(iter(compiled))]
