@@ -219,7 +219,8 @@ class Gossip:
     """
 
     inner: OptimizerConfig = field(default_factory=partial(AdamW, b1=0.0))
-    """inner optimizer of each replica, as for NoLoCo, but best without momentum"""
+    """inner optimizer of each replica, as for NoLoCo; turn off its momentum or
+    gossip's"""
     bits: Literal[1, 2, 4, 8] = 2
     """bits per parameter that a replica sends in a step"""
     momentum: float = 0.8
@@ -249,8 +250,11 @@ class Gossip:
         saved: int | None = None,
     ) -> Strategy:
         """Returns the gossip strategy, whose neighbors do not depend on `seed`."""
+        from jaxlab.strategies import first_moment
         from jaxlab.strategies.gossip import make_gossip
 
+        if type(self.inner) is AdamW and self.inner.b1 == 0:
+            tx = first_moment.omit(tx)
         names = "bits", "momentum", "direct", "overlap", "fan_out"
         settings = {name: getattr(self, name) for name in names}
         size = saved or mesh.shape["replica"]

@@ -25,7 +25,7 @@ from jaxlab.errors import UserError
 from jaxlab.optimizers import OuterOptimizer, SupportsReplicas, get_inner, is_muon
 from jaxlab.parallel.mesh import AXES
 from jaxlab.storage import AnyPath, is_url
-from jaxlab.strategies import warm_start
+from jaxlab.strategies import first_moment, warm_start
 from jaxlab.system.logs import Sink, get_logger
 from jaxlab.training import saved_run
 from jaxlab.training.inputs import adapters
@@ -159,7 +159,9 @@ def _read_converted(
     replicas = program.outer["axis_size"] if program.outer else None
     wanted = warm_start.parse_layout(manager.leaf_types(abstract), replicas)
     same_weights = stored.weights == wanted.weights  # if not, `read` raises
-    if same_weights and stored.inner != wanted.inner:
+    if same_weights and first_moment.is_only_difference(stored.inner, wanted.inner):
+        read = first_moment.adapt_reader(read, stored.inner > wanted.inner)
+    elif same_weights and stored.inner != wanted.inner:
         raise UserError(
             f"the checkpoint in {out} has the state of another optimizer; resume with "
             f"that run's config.json, or start from its weights: --init.path {out} "

@@ -7,6 +7,7 @@ import shutil
 import chex
 import jax
 import numpy as np
+import optax
 import pytest
 
 from jaxlab import checkpoint, config
@@ -174,3 +175,41 @@ def test_run_trains_on_through_every_strategy(tmp_path):
     expected = train(dataclasses.replace(run, out=str(tmp_path / "plain")), None)
     chex.assert_trees_all_close(state, expected, atol=1e-6)
     np.testing.assert_allclose(*map(runs.losses, (run.out, tmp_path / "plain")), 1e-6)
+
+
+def build_gossip(out, replicas=4, b1=0.0):
+    optimizer = config.Gossip(config.AdamW(b1=b1))
+    return build(
+        out, "dp", optimizer=optimizer, mesh=config.MeshShape(replica=replicas)
+    )
+
+
+def get_moment(state, name):
+    return optax.tree.get(state.opt_state, name)
+
+
+@pytest.mark.parametrize("snapshot", [False, True])
+def test_gossip_skips_a_stored_first_moment(tmp_path, snapshot):
+    """With `b1`, the state has the layout that every gossip run of 0.4 had."""
+    stored = store(build_gossip(tmp_path, b1=0.5), snapshot=snapshot)
+    state, _, _ = load(build_gossip(tmp_path))
+    assert get_moment(state, "mu") is None
+    expected = optax.tree.set(stored.opt_state, mu=None)
+    chex.assert_trees_all_equal(state, stored._replace(opt_state=expected))
+    resized, _, _ = load(build_gossip(tmp_path, replicas=2))
+    assert get_moment(resized, "mu") is None
+
+
+def test_warm_starts_between_gossip_and_adam_with_momentum(tmp_path):
+    stored = store(build(tmp_path / "to", "dp"))
+    state, _, _ = load(build_gossip(tmp_path / "to"))
+    first = jax.tree.map(lambda x: x[0], get_moment(state, "nu"))
+    chex.assert_trees_all_equal(first, get_moment(stored, "nu"))
+
+    stored = store(build_gossip(tmp_path / "from"))
+    state, _, _ = load(build(tmp_path / "from", "dp"))
+    mean = jax.tree.map(lambda x: x.mean(0), get_moment(stored, "nu"))
+    chex.assert_trees_all_close(get_moment(state, "nu"), mean, atol=1e-6)
+    chex.assert_trees_all_equal(
+        get_moment(state, "mu"), jax.tree.map(np.zeros_like, mean)
+    )
