@@ -53,11 +53,10 @@ def main() -> None:
     model = nnx.Sequential(up, nnx.gelu, make_layer(64, 16, "tensor", None))
     tx = optim.compressed_gossip(optax.adamw(1e-2, b1=0), axis_size=2)
     optimizer = nnx.Optimizer(model, tx, wrt=nnx.Param)
-    rings = overlap.overlap(train_step, policy=overlap.Policy(mode="ring"))
-    step = optim.replicate_step(rings, mesh, stacked=False)
+    baseline = optim.replicate_step(train_step, mesh, stacked=False)
+    step = overlap.overlap(baseline, policy=overlap.Policy(mode="ring"))
 
     batch = next(load_batches(1))
-    baseline = optim.replicate_step(train_step, mesh, stacked=False)
     programs = [f.lower(model, optimizer, batch).as_text() for f in (baseline, step)]
     permutes = [text.count("collective_permute") for text in programs]
     print(f"permutes in a step: {permutes[0]} -> {permutes[1]}")

@@ -88,6 +88,11 @@ def overlap(
         raise ValueError(f'on_skip is {on_skip!r}: use "warn", "error" or "ignore"')
     policy = policy or Policy()
 
+    # A replicated step knows its arguments' shardings, and keeps them as they are.
+    if transform_program := getattr(type(fn), "transform_program", None):
+        transform = functools.partial(overlap, policy=policy, on_skip=on_skip)
+        return transform_program(fn, transform)
+
     def report_skip(site: Site) -> None:
         if site.form in OVERLAPPED_FORMS or on_skip == "ignore":
             return
@@ -197,12 +202,10 @@ def _transform(
         return outputs
 
     def run_cached(jaxpr: Jaxpr, inputs: list[Any]) -> list[Any]:
-        call = jitted_call.find_jitted_call(jaxpr, inputs)
-        if call is not None:
-            inputs = jitted_call.commit_state(jaxpr, inputs)
         shardings = [partitioner.concrete_sharding(x) for x in inputs]
         is_traced = any(isinstance(x, Tracer) for x in inputs)
         function = functools.partial(run, jaxpr, shardings, is_traced)
+        call = jitted_call.find_jitted_call(jaxpr, inputs)
         if call is None:
             return function(*inputs)
         key = call.key, is_traced, *shardings

@@ -4,7 +4,7 @@ Left to itself, the compiler may shard a result as the exchange's message was. T
 call would then compile again, and so would the user's other functions.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
@@ -47,6 +47,19 @@ def fix_counter_type(x: Any) -> Any:
 def read_specs(arrays: Sequence[Any]) -> tuple[Spec, ...]:
     """Returns the partition specs of a step's inputs."""
     return tuple(None if isinstance(x, Tracer) else get_spec(x) for x in arrays)
+
+
+def constrain_inputs(
+    function: Callable[..., Any], specs: Sequence[Spec], mesh: Mesh
+) -> Callable[..., Any]:
+    """Returns a function whose jaxpr shows the automatic shardings of its inputs."""
+
+    def constrain(x: Any, spec: Spec) -> Any:
+        if spec is None or mesh.explicit_axes:
+            return x
+        return jax.lax.with_sharding_constraint(x, make_sharding(mesh, spec))
+
+    return lambda *arrays: function(*map(constrain, arrays, specs))
 
 
 def keep_shardings(

@@ -19,6 +19,7 @@ from jaxlab.optim.loop.layout import (
     normalize_spec,
     put,
 )
+from jaxlab.optim.loop.relayout import move_replicas
 from jaxlab.optim.replicas import merge_array, numbers_to_arrays
 
 Tree = TypeVar("Tree")
@@ -133,16 +134,6 @@ def _stack(state: Tree, layout: Layout, derive_keys: bool) -> Tree:
                 "needs all of it: replicate a state once, sharded over other axes only"
             )
 
-    def stack(x: jax.Array) -> jax.Array:
-        if derive_keys and (is_typed_key(x) or is_raw_key(x)):
-            return jax.vmap(derive_key, (None, 0))(x, jnp.arange(size))
-        return jnp.broadcast_to(fix_counter_type(x), (size, *x.shape))
-
-    def stack_all(arrays: list[jax.Array]) -> list[jax.Array]:
-        # Copy: the step may donate the result, which must leave `state` intact.
-        pairs = zip(arrays, leaves, strict=True)
-        return [jnp.copy(x) if leaf.shared else stack(x) for x, leaf in pairs]
-
     shardings = None
     if mesh is not None:
         specs = [
@@ -152,9 +143,25 @@ def _stack(state: Tree, layout: Layout, derive_keys: bool) -> Tree:
             for _, x, shared in leaves
         ]
         shardings = [make_sharding(mesh, spec) for spec in specs]
+        if not derive_keys:
+            arrays = [move_replicas(x, layout) for x in arrays]
         arrays = [put(x, mesh, get_spec(x)) for x in arrays]
-    stacked = jax.jit(stack_all, out_shardings=shardings)(arrays)
+    stack = jax.jit(_stack_arrays, static_argnums=(1, 2, 3), out_shardings=shardings)
+    stacked = stack(arrays, tuple(trees.find_shared(tree)), size, derive_keys)
     return trees.merge_modules(skeleton.fill(stacked))
+
+
+def _stack_arrays(
+    arrays: list[jax.Array], shared: tuple[bool, ...], size: int, derive_keys: bool
+) -> list[jax.Array]:
+    def stack(x: jax.Array) -> jax.Array:
+        if derive_keys and (is_typed_key(x) or is_raw_key(x)):
+            return jax.vmap(derive_key, (None, 0))(x, jnp.arange(size))
+        return jnp.broadcast_to(fix_counter_type(x), (size, *x.shape))
+
+    # Copy: the step may donate the result, which must leave the state intact.
+    pairs = zip(arrays, shared, strict=True)
+    return [jnp.copy(x) if is_shared else stack(x) for x, is_shared in pairs]
 
 
 def merge_replicas(state: Tree) -> Tree:

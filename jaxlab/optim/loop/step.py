@@ -1,10 +1,12 @@
 """Turns an ordinary training step into a compiled step of all replicas."""
 
+import copy
 import functools
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, NamedTuple
 
 import jax
+from jax.core import Tracer
 from jax.sharding import Mesh
 
 from jaxlab.optim.loop import carry, mapping, trees
@@ -28,6 +30,7 @@ from jaxlab.optim.loop.relayout import move_replicas
 from jaxlab.optim.replicas import numbers_to_arrays
 
 TAG = "jaxlab.optim.replicate_step"
+_Transform = Callable[[Callable[..., Any]], Callable[..., Any]]
 
 
 def replicate_step(
@@ -124,10 +127,17 @@ class ReplicatedStep:
         self._state_args = None if state_args is None else _as_tuple(state_args)
         self._shared_args = _as_tuple(shared_args)
         self._stacked = stacked
+        self._transforms: tuple[_Transform, ...] = ()
         self._programs: dict[Any, _Program] = {}
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         """Runs the step on every replica."""
+        if self._transforms and _is_traced((args, kwargs)):
+            # No sharding is visible, but a transformation may find annotations.
+            step = self._replace_transforms(())
+            for transform in self._transforms:
+                step = transform(functools.partial(step))
+            return step(*args, **kwargs)
         with trees.track_modules(TAG):
             run, arrays = self._prepare(args, kwargs)
             outputs = trees.thaw_constants(run(carry.read_specs(arrays), *arrays))
@@ -139,6 +149,21 @@ class ReplicatedStep:
         with trees.track_modules(TAG):
             run, arrays = self._prepare(args, kwargs)
             return run.lower(carry.read_specs(arrays), *arrays)
+
+    def transform_program(self, transform: _Transform) -> "ReplicatedStep":
+        """Returns this step with a transformation, such as `overlap`, inside its `jit`.
+
+        That receives a function of arrays, which constrains them to their shardings.
+        """
+        return self._replace_transforms((*self._transforms, transform))
+
+    def _replace_transforms(
+        self, transforms: tuple[_Transform, ...]
+    ) -> "ReplicatedStep":
+        step = copy.copy(self)
+        step._transforms = transforms
+        step._programs = {}
+        return step
 
     def _prepare(
         self, args: tuple[Any, ...], kwargs: dict[str, Any]
@@ -222,7 +247,12 @@ class ReplicatedStep:
         )
 
         def run(specs: Sequence[carry.Spec], *arrays: Any) -> Any:
-            outputs = mapped(*arrays)
+            program = mapped
+            if self._transforms and layout.mesh is not None:
+                program = carry.constrain_inputs(program, specs, layout.mesh)
+            for transform in self._transforms:
+                program = transform(program)
+            outputs = program(*arrays)
             if layout.mesh is None:
                 return outputs
             return carry.keep_shardings(outputs, state, specs, layout.mesh, layout.axis)
@@ -267,6 +297,10 @@ def _check_not_fed_back(
                 f"an argument grew from shape {earlier[index]} to {shapes[index]}, so "
                 "it is state that was split as a batch: list it in state_args"
             )
+
+
+def _is_traced(tree: Any) -> bool:
+    return any(isinstance(x, Tracer) for x in jax.tree.leaves(tree))
 
 
 def _as_tuple(selection: Collection[int | str]) -> tuple[int | str, ...]:

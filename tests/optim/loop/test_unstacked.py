@@ -21,6 +21,7 @@ from jaxlab.optim import (
     stack_replicas,
     unstack_replicas,
 )
+from jaxlab.overlap import Policy, overlap
 from tests.optim.support.regression import (
     FEATURES,
     INITIAL,
@@ -74,6 +75,8 @@ def test_linen_loop_needs_no_change_and_has_no_barrier(compiled):
     params, losses = stack_replicas((state.params, loss), 4)
     np.testing.assert_allclose(params["params"]["kernel"], EXPECTED, atol=1e-5)
     np.testing.assert_allclose(losses, LOSSES, rtol=1e-5)
+    stack_replicas((state.params, loss), 4)
+    assert compiled.count("jit(_stack_arrays)") <= 1
     merged = merge_replicas(params)["params"]["kernel"]
     np.testing.assert_allclose(merged, EXPECTED.mean(0), atol=1e-5)
 
@@ -332,3 +335,18 @@ def test_misuse_gives_the_remedy():
         replicate_step(make_step(tx), mesh, axis_name="data", stacked=False)
     with pytest.raises(ValueError, match="without a leading axis of 4"):
         unstack_replicas(start(tx), mesh)
+
+
+@slow
+def test_overlap_around_the_step_keeps_the_replicas(compiled):
+    mesh = make_mesh(replica=2, model=2)
+    tx = make_optimizer(2)
+    w = jax.device_put(INITIAL, NamedSharding(mesh, P("model")))
+    state = w, tx.init(w)
+    replicated = replicate_step(make_step(tx), mesh, stacked=False)
+    step = overlap(replicated, policy=Policy(mode="ring"), on_skip="error")
+    for batch in make_batches():
+        *state, _ = step(*state, *batch)
+    assert compiled.count("jit(step)") == 1, compiled
+    expected, _ = train_reference(2, make_batches())
+    np.testing.assert_allclose(stack_replicas(state[0], mesh), expected, atol=1e-5)
