@@ -20,6 +20,11 @@ from jaxlab.optim import gossip, inner_axes, low_bit, sketch
 from jaxlab.optim.outer_update import mask_params
 from jaxlab.optim.pairing import neighbor_table
 
+SMALL_ARRAY = 2**16
+MAX_GATHERED = 2**26
+"""Bytes of a message up to which each device of a replica assembles all of it. Sharded,
+it takes less memory, but several collectives for each array."""
+
 
 class GossipSettings(NamedTuple):
     """The arguments of `compressed_gossip` that configure a step."""
@@ -94,18 +99,20 @@ def _exchange_message(
     """Exchanges arrays in one message."""
     table_rn = neighbor_table(settings.axis_size)
     bits = settings.bits
-    parts = [low_bit.pack(*low_bit.encode(x, bits)) for x in values]
+    parts = [low_bit.pack(*low_bit.encode(_replicate_small(x), bits)) for x in values]
+    gather = _replicate if sum(x.size for x in parts) <= MAX_GATHERED else lambda x: x
+    parts = list(map(gather, parts))
     bounds = list(itertools.pairwise(np.cumsum([0, *map(len, parts)]).tolist()))
     padding = (0, -bounds[-1][1] % len(table_rn)), (0, 0)
     blocks_gb = jnp.pad(jnp.concatenate(parts), padding)
     fragments = _count_fragments(settings.axis_size, settings.fan_out)
     blocks_fgb = blocks_gb.reshape(fragments, -1, blocks_gb.shape[1])
-    sketch_s = sketch.sketch_arrays(params)
+    sketch_s = sketch.sketch_arrays(params, _replicate)
 
-    message_fgb = _shard_blocks(_append_sketch(blocks_fgb, sketch_s, bits))
+    message_fgb = _shard_blocks(gather(_append_sketch(blocks_fgb, sketch_s, bits)))
     row = count % len(table_rn)
     reply_fgb = _shard_blocks(_permute(message_fgb, row, table_rn, settings.axis_name))
-    reply_fgb, sketch_fs = _split_sketch(reply_fgb, bits)
+    reply_fgb, sketch_fs = _split_sketch(gather(reply_fgb), bits)
 
     both = [low_bit.unpack(x) for x in (blocks_fgb, reply_fgb)]
     is_valid_f = jax.vmap(gossip.norms_plausible)(*([scale] for _, scale in both))
@@ -114,10 +121,11 @@ def _exchange_message(
     def decode(codes_fgb: jax.Array, scale_fg: jax.Array) -> list[jax.Array]:
         scale_g = jnp.where(is_valid_f[:, None], scale_fg, 0).ravel()
         codes_gb = codes_fgb.reshape(len(scale_g), codes_fgb.shape[-1])
-        return [
+        decoded = [
             low_bit.decode(codes_gb[start:stop], scale_g[start:stop], bits, x.shape)
             for x, (start, stop) in zip(values, bounds, strict=True)
         ]
+        return list(map(_replicate_small, decoded))
 
     partners = jnp.maximum(_find_partners(settings, count).sum(), 1)
     sq_distance = gossip.sum_of_squares(sketch_fs - sketch_s[None]) / (2 * partners)
@@ -145,7 +153,7 @@ def _append_sketch(blocks_fgb: jax.Array, sketch_s: jax.Array, bits: int) -> jax
     data = jax.lax.bitcast_convert_type(sketch_s, jnp.uint8).ravel()
     tail_gb = jnp.pad(data, (0, rows * width - sketch.BYTES)).reshape(rows, width)
     tail_fgb = jnp.broadcast_to(tail_gb, (fragments, rows, width))
-    return jnp.concatenate([blocks_fgb, _constrain(tail_fgb, ())], axis=1)
+    return jnp.concatenate([blocks_fgb, _replicate(tail_fgb)], axis=1)
 
 
 def _split_sketch(message_fgb: jax.Array, bits: int) -> tuple[jax.Array, jax.Array]:
@@ -153,7 +161,7 @@ def _split_sketch(message_fgb: jax.Array, bits: int) -> tuple[jax.Array, jax.Arr
     fragments, blocks, _ = message_fgb.shape
     end = blocks - _count_sketch_blocks(bits)
     blocks_fgb, tail_fgb = jnp.split(message_fgb, [end], axis=1)
-    data = _constrain(tail_fgb, ()).reshape(fragments, -1)[:, : sketch.BYTES]
+    data = _replicate(tail_fgb).reshape(fragments, -1)[:, : sketch.BYTES]
     data = data.reshape(fragments, sketch.SIZE, -1)
     return blocks_fgb, jax.lax.bitcast_convert_type(data, jnp.float32)
 
@@ -186,12 +194,21 @@ def _shard_blocks(message_fgb: jax.Array) -> jax.Array:
     """Divides a message among a replica's devices, so that each byte is sent once."""
     mesh = jax.sharding.get_abstract_mesh()
     axes = tuple(axis for axis in mesh.auto_axes if mesh.shape[axis] > 1)
-    return _constrain(message_fgb, axes)
+    return _constrain(message_fgb, jax.P(None, axes))
 
 
-def _constrain(x_fgb: jax.Array, block_axes: tuple[str, ...]) -> jax.Array:
-    """Shards blocks over these mesh axes, if a replica has several devices."""
+def _replicate_small(x: jax.Array) -> jax.Array:
+    """Unshards a small array, whose blocks would straddle its shards."""
+    return _replicate(x) if x.size <= SMALL_ARRAY else x
+
+
+def _replicate(x: jax.Array) -> jax.Array:
+    return _constrain(x, jax.P())
+
+
+def _constrain(x: jax.Array, spec: jax.P) -> jax.Array:
+    """Shards an array within a replica, if that has several devices."""
     mesh = jax.sharding.get_abstract_mesh()
-    if not (mesh.manual_axes and any(mesh.shape[x] > 1 for x in mesh.auto_axes)):
-        return x_fgb
-    return jax.lax.with_sharding_constraint(x_fgb, jax.P(None, block_axes or None))
+    if not (mesh.manual_axes and any(mesh.shape[axis] > 1 for axis in mesh.auto_axes)):
+        return x
+    return jax.lax.with_sharding_constraint(x, spec)

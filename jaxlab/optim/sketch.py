@@ -5,6 +5,8 @@ A count sketch (Charikar et al., 2002) adds every element, with a random sign, t
 bias. So the difference of two sketches gives the parameters' distance, to about 10%.
 """
 
+from collections.abc import Callable
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -13,18 +15,23 @@ SIZE = 64
 BYTES = 4 * SIZE
 
 
-def sketch_arrays(arrays: list[jax.Array]) -> jax.Array:
-    """Returns the count sketch of arrays, float32[SIZE]."""
-    total = jnp.zeros(SIZE, jnp.float32)
+def sketch_arrays(
+    arrays: list[jax.Array], replicate: Callable[[jax.Array], jax.Array] = lambda x: x
+) -> jax.Array:
+    """Returns the count sketch of arrays, float32[SIZE].
+
+    Each array is first summed to a vector, which `replicate` may unshard. Only that is
+    reshaped, so the array keeps its sharding.
+    """
+    vectors = []
     for number, x in enumerate(arrays):
         x = jnp.atleast_1d(x).astype(jnp.float32)
         signed = jnp.where(_flip_coins(x.shape, number), x, -x)
-        # Only this small sum is reshaped, so a sharded array is not resharded.
         longest = int(np.argmax(x.shape))
-        sums = signed.sum([axis for axis in range(x.ndim) if axis != longest])
-        sums = jnp.pad(sums, (0, -len(sums) % SIZE))
-        total += sums.reshape(-1, SIZE).sum(0)
-    return total
+        others = [axis for axis in range(x.ndim) if axis != longest]
+        vectors.append(replicate(signed.sum(others)))
+    sums = replicate(jnp.concatenate(vectors))
+    return jnp.pad(sums, (0, -len(sums) % SIZE)).reshape(-1, SIZE).sum(0)
 
 
 def _flip_coins(shape: tuple[int, ...], seed: int) -> jax.Array:

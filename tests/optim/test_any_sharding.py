@@ -12,6 +12,7 @@ from jax.sharding import AxisType, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from jaxlab import optim
+from jaxlab.optim import compressed_exchange
 from tests.optim.support.replicas import make_mesh
 
 pytestmark = pytest.mark.slow
@@ -143,3 +144,11 @@ def test_sharded_replicas_match_one_device(name, kind):
 @pytest.mark.parametrize("name", ["noloco-int8", "diloco-int8", "gossip-2"])
 def test_stacked_bfloat16_weights_match_one_device(name, kind):
     check_against_one_device(name, kind, jnp.bfloat16, stacked=True)
+
+
+@pytest.mark.parametrize("kind", ["auto", "explicit"])
+def test_gossip_of_a_large_model_matches_one_device(kind, monkeypatch):
+    """Its arrays and its message stay sharded."""
+    monkeypatch.setattr(compressed_exchange, "SMALL_ARRAY", 0)
+    monkeypatch.setattr(compressed_exchange, "MAX_GATHERED", 0)
+    check_against_one_device("gossip-2", kind, jnp.float32, stacked=False)
