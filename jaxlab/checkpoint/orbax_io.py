@@ -94,7 +94,7 @@ class OrbaxSave:
                 prefix="jaxlab-", ignore_cleanup_errors=True
             )
             self.folder = Path(self._resources.enter_context(scratch), "checkpoint")
-            self._resources.enter_context(_mute_tracebacks())
+            self._resources.enter_context(_mute_orbax())
             self._start(outline, record)
         except Exception as error:
             self._error = error
@@ -233,7 +233,11 @@ def restore(folder: AnyPath, leaves: Sequence[Leaf]) -> list[Any]:
     from etils import epath
 
     targets = {leaf.path: leaf.value for leaf in leaves}
-    with layout.local_workspace(folder) as local, chunks.translate_errors(reading=True):
+    with (
+        _mute_orbax(),
+        layout.local_workspace(folder) as local,
+        chunks.translate_errors(reading=True),
+    ):
         metadata = _read_tree_metadata(folder)
         reader = None
         if local != folder:
@@ -268,11 +272,15 @@ def _read_tree_metadata(folder: AnyPath) -> bytes:
 
 
 @contextlib.contextmanager
-def _mute_tracebacks() -> Iterator[None]:
-    """Keeps orbax's threads from logging the errors that it also raises."""
+def _mute_orbax() -> Iterator[None]:
+    """Drops orbax's progress lines, and the tracebacks of errors that it also raises.
+
+    Under `absl.app`, a save would log 30 lines, which name the temporary folder.
+    """
 
     def is_shown(record: logging.LogRecord) -> bool:
-        return not (record.exc_info and "orbax" in record.pathname)
+        is_noise = bool(record.exc_info) or record.levelno == logging.INFO
+        return not (is_noise and "orbax" in record.pathname)
 
     logger = logging.getLogger("absl")
     logger.addFilter(is_shown)

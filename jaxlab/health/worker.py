@@ -37,7 +37,7 @@ class Monitor:
     def step(self, step: int) -> None:
         """Begins a step. The numbers may restart, as with each epoch.
 
-        Without this, steps are counted from 0 by the calls of the wrapped function.
+        Without this, calls of the wrapped function are counted from `first_step`.
         """
 
     def section(self, name: str) -> contextlib.AbstractContextManager[Any]:
@@ -217,6 +217,7 @@ def monitor(
     logdir: str | os.PathLike | BucketPath | None = None,
     *,
     profile: Literal["slowdown", "start", "never"] = "slowdown",
+    first_step: int = 0,
 ) -> Iterator[Monitor]:
     """Yields a `Monitor` that times a training loop and warns of lost time.
 
@@ -232,6 +233,8 @@ def monitor(
         profile: when to profile a few steps to find a slow device, which the hosts'
             clocks cannot: after a "slowdown" on the devices, also at the "start", or
             "never". The program's own profiles take precedence.
+        first_step: the number of the first step, such as the one at which the loop has
+            resumed. `Monitor.step` overrides it.
 
     Raises:
         UserError: `profile` is invalid, or the supervisor's status file cannot be
@@ -259,6 +262,7 @@ def monitor(
     error = None
     try:
         with _open_monitor(has_reporter=True) as health:
+            health._timeline.first_step = operator.index(first_step)
             health.findings = findings = list[Finding]()
             reporter = Reporter(health._timeline, folder, profile, findings)
             yield health
@@ -276,6 +280,7 @@ def start_monitor(
     logdir: str | os.PathLike | BucketPath | None = None,
     *,
     profile: Literal["slowdown", "start", "never"] = "slowdown",
+    first_step: int = 0,
 ) -> Monitor:
     """Returns a `Monitor` that runs until the program exits, with no `with` block.
 
@@ -286,7 +291,7 @@ def start_monitor(
         >>> from jaxlab.health import start_monitor
         >>> train_step = start_monitor("logs").wrap(train_step)  # doctest: +SKIP
     """
-    context = monitor(logdir, profile=profile)
+    context = monitor(logdir, profile=profile, first_step=first_step)
     health = context.__enter__()
 
     def close() -> None:

@@ -95,3 +95,12 @@ def test_pending_save_is_finished_or_reported_at_exit(tmp_path):
     result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
     assert f"{tmp_path}/bad/1 was not written: no metrics" in result.stderr
     assert checkpoint.resume(tmp_path / "good", {"x": 0})[:2] == ({"x": 5}, 1)
+
+
+def test_orbax_adds_no_lines_to_a_log_at_level_info(tmp_path, caplog):
+    caplog.set_level("INFO", logger="absl")
+    _, _, save = checkpoint.resume(tmp_path, {"total": 1})
+    save(1, {"total": 2})
+    save.wait()
+    assert checkpoint.resume(tmp_path, {"total": 1}).state == {"total": 2}
+    assert [x.message for x in caplog.records if "orbax" in x.pathname] == []

@@ -319,7 +319,7 @@ def test_started_monitor_reports_at_exit(tmp_path, ending, code):
     program = f"""
 import jax
 from jaxlab.health import start_monitor
-step = start_monitor({str(tmp_path)!r}).wrap(jax.jit(lambda x: x + 1))
+step = start_monitor({str(tmp_path)!r}, first_step=100).wrap(jax.jit(lambda x: x + 1))
 for _ in range(30):
     step(0.0).block_until_ready()
 {ending}
@@ -330,3 +330,8 @@ for _ in range(30):
     assert result.stderr.count("Traceback") == code
     assert ("29 steps after the first" in result.stdout + result.stderr) == (code == 0)
     assert list(tmp_path.rglob("events.out.*"))
+    (log,) = tmp_path.rglob("*.jsonl")
+    lines = map(json.loads, log.read_text().splitlines())
+    steps = [step for line in lines for step in line["steps"]]
+    assert min(steps) >= 100
+    assert max(steps) == 129 or code

@@ -75,6 +75,8 @@ class Timeline(StepTimer):
         """Changes whenever the loop is seen to advance."""
         self.training_thread = threading.get_ident()
         self.uses_jax = False
+        self.first_step = 0
+        """The number of the first step, if the loop gives none."""
         self._step: Step | None = None
         self._first_fn: object = None
         self._numbered = False
@@ -231,7 +233,7 @@ class Timeline(StepTimer):
         self._close_step(now)
         epoch, previous = (last.epoch, last.number) if last else (0, -1)
         if number is None or abs(number) >= 2**62:
-            number = previous + 1
+            number = previous + 1 if last else self.first_step
         self.training_thread = threading.get_ident()
         self._step = Step(epoch + (number <= previous), number, now)
 
