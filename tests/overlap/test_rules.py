@@ -197,7 +197,10 @@ def check(program: Program) -> int:
     """Compares values, gradients and their types; returns the number of rings."""
     sites: list[Any] = []
     rewrite = functools.partial(
-        transform._transform, policy=program.policy, record=sites.append
+        transform._transform,
+        policy=program.policy,
+        record=sites.append,
+        report_unchanged=lambda reason: None,
     )
     gradient = functools.partial(
         jax.value_and_grad, argnums=program.argnums, has_aux=True
