@@ -210,11 +210,38 @@ class ReplicatedStep:
         roles = assign_roles(
             arguments, values, is_state, shared_args, layout.size, stacked
         )
-        inputs, skeleton = trees.partition(values)
+        inputs, _ = trees.partition(values)
         shapes = {i: x.shape for i, x in enumerate(inputs) if roles[i] == Role.BATCH}
         for earlier in self._programs.values():
             _check_not_fed_back(earlier.batch_shapes, shapes)
         state, donated = self._list_state(arguments, values, is_state)
+        call = self._flatten_call(num_positional, arguments, values, is_state)
+
+        def returns_only_state(outputs: Any) -> bool:
+            matches = carry.match_state(state, outputs)
+            results = enumerate(jax.tree.leaves(outputs))
+            return all(i in matches or not x.ndim for i, x in results)
+
+        step = mapping.FlatStep(
+            call=functools.partial(call, TAG),
+            probe=functools.partial(call, None),
+            roles=roles,
+            returns_only_state=returns_only_state,
+        )
+        map_over_replicas = mapping.map_stacked if stacked else mapping.map_unstacked
+        donate = [i for i in donated if roles[i] != Role.KEY]
+        run = self._jit(map_over_replicas(step, layout), state, donate)
+        return _Program(run, roles, state.keys(), shapes)
+
+    def _flatten_call(
+        self,
+        num_positional: int,
+        arguments: Sequence[Argument],
+        values: list[Any],
+        is_state: Sequence[bool],
+    ) -> Callable[..., Any]:
+        """Returns the step as a function of NNX's tag and the arguments' arrays."""
+        _, skeleton = trees.partition(values)
         mutable = [
             s and trees.has_modules(v) for s, v in zip(is_state, values, strict=True)
         ]
@@ -231,20 +258,16 @@ class ReplicatedStep:
                 outputs = numbers_to_arrays(outputs, keep_bools=True)
             return trees.freeze_constants(outputs)
 
-        def returns_only_state(outputs: Any) -> bool:
-            matches = carry.match_state(state, outputs)
-            results = enumerate(jax.tree.leaves(outputs))
-            return all(i in matches or not x.ndim for i, x in results)
+        return call
 
-        step = mapping.FlatStep(
-            call=functools.partial(call, TAG),
-            probe=functools.partial(call, None),
-            roles=roles,
-            returns_only_state=returns_only_state,
-        )
-        mapped = (mapping.map_stacked if stacked else mapping.map_unstacked)(
-            step, layout
-        )
+    def _jit(
+        self,
+        mapped: Callable[..., Any],
+        state: dict[int, trees.ArrayLeaf],
+        donate: Sequence[int],
+    ) -> Any:
+        """Returns `_Program.run` for the step of all replicas."""
+        layout = self._layout
 
         def run(specs: Sequence[carry.Spec], *arrays: Any) -> Any:
             program = mapped
@@ -259,9 +282,7 @@ class ReplicatedStep:
 
         # Profiles and reports of recompilation then name the user's function.
         run.__name__ = getattr(self._step, "__name__", "step")
-        donate = [1 + i for i in donated if roles[i] != Role.KEY]
-        jitted = jax.jit(run, static_argnums=0, donate_argnums=donate)
-        return _Program(jitted, roles, state.keys(), shapes)
+        return jax.jit(run, static_argnums=0, donate_argnums=[1 + i for i in donate])
 
     def _list_state(
         self, arguments: Sequence[Argument], values: list[Any], is_state: Sequence[bool]

@@ -1,4 +1,4 @@
-"""Tests the three calls with a replica in each of two processes."""
+"""Tests a replicated step with a replica in each of two processes."""
 
 import pytest
 
@@ -39,7 +39,42 @@ assert (np.asarray(noise.std(0)) > 0).all()
 """
 
 
+UNSTACKED = """
+import sys
+import jax, jax.numpy as jnp, numpy as np
+
+rank = int(sys.argv[2])
+jax.distributed.initialize(f"127.0.0.1:{sys.argv[1]}", 2, rank)
+
+from jaxlab import checkpoint, optim
+from tests.optim.support import regression
+
+tx = regression.make_optimizer(2)
+step = optim.replicate_step(regression.make_step(tx), 2, stacked=False)
+batches = regression.make_batches()
+for stop in 3, len(batches):
+    w = jnp.asarray(regression.INITIAL)
+    state, start, save = checkpoint.resume(FOLDER, [w, tx.init(w)])
+    for batch in batches[start:stop]:
+        *state, loss = step(*state, *batch)
+    save(stop, state)
+    save.wait()
+assert start == 3
+expected, losses = regression.train_reference(2, batches)
+np.testing.assert_allclose(state[0], expected[rank], atol=1e-5)
+np.testing.assert_allclose(float(loss), losses[rank], rtol=1e-5)
+mean = optim.merge_replicas(optim.stack_replicas(loss, 2))
+np.testing.assert_allclose(float(mean), losses.mean(), rtol=1e-5)
+"""
+
+
 @pytest.mark.slow
 def test_two_processes_match_the_reference():
     for code, _, errors in run_ranks(PROGRAM, 2):
+        assert code == 0, errors[-3000:]
+
+
+@pytest.mark.slow
+def test_each_process_sees_its_own_replica_and_resumes_it(tmp_path):
+    for code, _, errors in run_ranks(f"FOLDER = {str(tmp_path)!r}{UNSTACKED}", 2):
         assert code == 0, errors[-3000:]
