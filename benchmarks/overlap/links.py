@@ -35,7 +35,8 @@ from jaxlab.errors import UserError
 from jaxlab.system import allocator
 from jaxlab.system.flags import parse_options
 
-RING, SERIAL = "ring-saved", "ring-saved+serial"
+RING = "ring"
+SERIAL = "ring+serial"
 WIRE_BYTES_PER_BYTE = 1514 / 1448  # Ethernet, IP and TCP headers
 SELECTION_ROUNDS = 3
 """After these rounds, only the fastest of XLA's programs is timed."""
@@ -53,10 +54,10 @@ class Options:
     factors: tuple[float, ...] = (0.5, 2.0)
     """the other link rates, as multiples of the balanced one"""
     also: tuple[str, ...] = ()
-    """more arms, such as ring, bidirectional, ring-saved+memory, or ring-saved:2 for
-    two chunks in a sublayer"""
+    """more arms, such as ring-regather, bidirectional, ring+memory, or ring:2 for two
+    chunks in a sublayer"""
     processes: int | None = None
-    """the size of the ring; None: 4, and 3 for smollm2"""
+    """the size of the ring; None: 4, and 3 for smollm2 and the widths"""
     programs: str | None = None
     """a folder of your own that keeps the executables; empty it if the code changes"""
 

@@ -25,6 +25,9 @@ TRAIN_FLAGS = (
     "--model.kv-heads 12 --model.mlp 2048 --batch-size 8 --seq-len 128 --mesh.data 1"
 )
 PUBLIC_MODEL, PROMPT_TOKENS = "HuggingFaceTB/SmolLM2-135M-Instruct", 384
+RESIZED_LAYERS = 4
+WIDTHS = (576, 1152, 1728)
+"""Multiples of the public model's width, so that three devices can share the heads."""
 
 
 class Workload(NamedTuple):
@@ -72,9 +75,31 @@ def build_train_step(mode: str) -> Workload:
     return Workload(program.step, program.mesh, abstract, make_args)
 
 
-def build_public_model(mode: str) -> Workload:
-    """Builds the forward pass of a pretrained model on one sequence."""
+def resize_model(sizes: Any, width: int) -> Any:
+    """Returns a model's sizes at another width, with few layers so that it stays fast.
+
+    The vocabulary shrinks with the depth, which keeps the output head's share.
+    """
+    vocab = sizes.vocab * RESIZED_LAYERS // sizes.layers
+    return dataclasses.replace(
+        sizes,
+        layers=RESIZED_LAYERS,
+        width=width,
+        heads=sizes.heads * width // sizes.width,
+        kv_heads=sizes.kv_heads * width // sizes.width,
+        mlp=sizes.mlp * width // sizes.width,
+        vocab=vocab - vocab % jax.device_count(),
+    )
+
+
+def build_public_model(mode: str, width: int | None = None) -> Workload:
+    """Builds the forward pass of a pretrained model on one sequence.
+
+    With `width`, it is resized and has random weights.
+    """
     sizes: Any = dataclasses.replace(hf.load_config(PUBLIC_MODEL), scan=True)
+    if width is not None:
+        sizes = resize_model(sizes, width)
     run = dataclasses.replace(_parse_run("off"), model=sizes)
     program: Any = build_program(run, sizes.vocab)
     model, mesh, weights = program.model, program.mesh, program.weight_shapes
@@ -88,6 +113,8 @@ def build_public_model(mode: str) -> Workload:
     tokens = _place(ids, jax.NamedSharding(mesh, P()))
 
     def make_args():
+        if width is not None:
+            return jax.tree.map(_sample, weights), tokens
         shardings = jax.tree.map(lambda x: x.sharding, weights)
         return hf.load_params(PUBLIC_MODEL, sizes, shardings)[1], tokens
 
@@ -110,6 +137,10 @@ CASES = {
     "scatter_gradient": Case(partial(build_sublayer, False, True)),
     "train_step": Case(build_train_step, ("off", "plain")),
     "smollm2": Case(build_public_model, ("off", "plain"), 3),  # it has 3 KV heads
+    **{
+        f"width_{n}": Case(partial(build_public_model, width=n), ("off", "plain"), 3)
+        for n in WIDTHS
+    },
 }
 
 
@@ -122,7 +153,9 @@ def _apply_mode(fn: Callable[..., Any], mode: Any) -> Callable[..., Any]:
     if mode in ("off", "plain"):
         return fn
     mode, _, chunks = mode.partition(":")
-    policy = Policy(mode.removesuffix("-saved"), int(chunks or 1), "saved" in mode)
+    form, _, variant = mode.partition("-")
+    save_gathered = {"": None, "saved": True, "regather": False}[variant]
+    policy = Policy(form, int(chunks or 1), save_gathered)
     return overlap(fn, policy=policy, on_skip="error")
 
 
