@@ -73,7 +73,8 @@ def run_job(names: list[str], command: list[str], folder: str) -> str:
 
 def run_tune(names: list[str], candidates: tuple[str, ...], folder: str) -> Any:
     """Returns the result of `jaxlab overlap tune`, which it also stores in `folder`."""
-    command: list[str] = f"overlap tune {TRAIN_FLAGS} --json --seconds 0".split()
+    command: list[str] = ["overlap", "tune", *TRAIN_FLAGS.split()]
+    command += ["--json", "--seconds", "0"]
     if candidates:
         command += ["--candidates", *candidates]
     output = run_job(names, command, folder)

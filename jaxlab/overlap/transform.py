@@ -196,9 +196,9 @@ def _transform(
         manual = bool(jax.sharding.get_abstract_mesh().manual_axes)
         context = Context(policy, collect, {}, manual)
         outputs = _run(jaxpr, list(inputs), shardings, context)
-        if _compat.has_matmul(jaxpr) and _may_communicate(jaxpr, shardings):
-            if reason := explain_unchanged(sites, policy):
-                report_unchanged(reason)
+        reason = explain_unchanged(sites, policy)
+        if reason and _compat.has_matmul(jaxpr) and _may_communicate(jaxpr, shardings):
+            report_unchanged(reason)
         return outputs
 
     def run_cached(jaxpr: Jaxpr, inputs: list[Any]) -> list[Any]:
