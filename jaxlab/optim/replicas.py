@@ -158,7 +158,7 @@ def resize(state: Tree, axis_size: int) -> Tree:
 
 def _resize_array(x: Any, axis_size: int) -> jax.Array:
     replica_n = jnp.arange(axis_size)
-    resized = jnp.take(_gather_replicas(x), replica_n % len(x), axis=0)
+    resized = jnp.take(unshard_first_axis(x), replica_n % len(x), axis=0)
     if not (is_typed_key(x) or is_raw_key(x, 1)):
         return resized
     # Equal keys come from `replicate`, which is how a program asks for equal ones.
@@ -173,7 +173,7 @@ def _restart_gossip(state: Tree, axis_size: int) -> Tree:
 
     def average(x: Any) -> Any:
         is_float = jnp.issubdtype(x.dtype, jnp.inexact)
-        return merge_array(_gather_replicas(x)[:axis_size])[None] if is_float else x
+        return merge_array(unshard_first_axis(x)[:axis_size])[None] if is_float else x
 
     def clear(node: Any) -> Any:
         if not _is_gossip(node):
@@ -207,10 +207,10 @@ def merge_array(x: Any) -> jax.Array:
     if jnp.issubdtype(x.dtype, jnp.inexact):
         wide = x if x.dtype.itemsize >= 4 else x.astype(jnp.float32)
         return jnp.mean(wide, axis=0).astype(x.dtype)
-    return _gather_replicas(x)[0]
+    return unshard_first_axis(x)[0]
 
 
-def _gather_replicas(x: Any) -> Any:
+def unshard_first_axis(x: Any) -> Any:
     """Unshards the leading axis if its mesh axis is explicit, and cannot be indexed."""
     sharding = jax.typeof(x).sharding
     if sharding.spec[0] is None:

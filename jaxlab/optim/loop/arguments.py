@@ -193,7 +193,7 @@ def assign_roles(
         if not state and not argument.is_in(shared_args)
         for leaf in own
     ]
-    batch_size = _find_batch_size(inputs, replicas)
+    batch_size = _find_batch_size(inputs, replicas, stacked)
     roles = []
     for argument, own, state in zip(arguments, leaves, is_state, strict=True):
         for leaf in own:
@@ -211,7 +211,9 @@ def assign_roles(
     return roles
 
 
-def _find_batch_size(inputs: list[tuple[Argument, Any]], replicas: int) -> int | None:
+def _find_batch_size(
+    inputs: list[tuple[Argument, Any]], replicas: int, stacked: bool
+) -> int | None:
     """Returns the leading size that all arrays but scalars and keys must have."""
     sizes = {
         x.shape[0]: argument
@@ -227,7 +229,7 @@ def _find_batch_size(inputs: list[tuple[Argument, Any]], replicas: int) -> int |
             "full in shared_args"
         )
     for size, argument in sizes.items():
-        if size % replicas:
+        if size % replicas and stacked:
             raise ValueError(
                 f"argument {argument} has {size} examples, which {replicas} replicas "
                 "cannot share equally: pad or drop the batch, or list the argument in "

@@ -11,15 +11,19 @@ from typing import Any, NamedTuple
 import jax
 import jax.extend
 import jax.numpy as jnp
+import numpy as np
 from jax.sharding import Mesh, PartitionSpec
 
 from jaxlab.optim.keys import derive_key
 from jaxlab.optim.loop import _compat, trees
 from jaxlab.optim.loop.arguments import Role
-from jaxlab.optim.loop.layout import Layout
+from jaxlab.optim.loop.layout import Layout, put
 from jaxlab.optim.loop.rewrite import adapt_jaxpr
+from jaxlab.optim.replicas import unshard_first_axis
 from jaxlab.optim.settings import varies_over
+from jaxlab.system.logs import get_logger
 
+logger = get_logger(__name__)
 _PROBE_AXIS = "jaxlab.optim.lockstep"
 _MAPPED_ROLES = (Role.STACKED, Role.BATCH)
 """The roles of the arrays that are divided among replicas along their leading axis."""
@@ -92,10 +96,44 @@ def map_unstacked(step: FlatStep, layout: Layout) -> Callable[..., Any]:
             examples, local, structure = trees.separate(outputs, is_local)
             return _swap_to_front(examples, batch_axes), local, structure
 
+        size = _get_batch_size(arrays, step.roles) or 0
+        padding = -size % layout.size
+        if padding:
+            arrays = _pad_batch(arrays, step.roles, padding, layout)
         examples, local, structure = _shard_map(per_shard, step.roles, layout)(*arrays)
+        if padding:
+            examples = [_trim(x, len(x) * size // (size + padding)) for x in examples]
         return trees.join(_swap_to_front(examples, batch_axes), local, structure)
 
     return on_mesh
+
+
+def _get_batch_size(arrays: Sequence[Any], roles: list[Role]) -> int | None:
+    pairs = zip(arrays, roles, strict=True)
+    return next((len(x) for x, role in pairs if role == Role.BATCH), None)
+
+
+def _pad_batch(
+    arrays: Sequence[Any], roles: list[Role], padding: int, layout: Layout
+) -> tuple[Any, ...]:
+    """Repeats the first examples, as an epoch's last batch may need."""
+    size = _get_batch_size(arrays, roles)
+    assert size is not None and layout.mesh is not None
+    logger.warning(
+        f"{layout.size} replicas cannot share a batch of {size} examples equally, so "
+        f"{padding} of them are used twice in such steps"
+    )
+    order = np.arange(size + padding) % size
+    padded = []
+    for x, role in zip(arrays, roles, strict=True):
+        if role == Role.BATCH:
+            x = put(unshard_first_axis(x)[order], layout.mesh, (layout.axis,))
+        padded.append(x)
+    return tuple(padded)
+
+
+def _trim(x: jax.Array, length: int) -> jax.Array:
+    return unshard_first_axis(x)[:length]
 
 
 def _map_single_replica(step: FlatStep, layout: Layout) -> Callable[..., Any]:
@@ -197,8 +235,7 @@ def _explain_batch_size(
     error: Exception, inputs: list[Any], roles: list[Role], replicas: int
 ) -> None:
     """Adds the remedy to an error that comes from a batch size in the step's code."""
-    pairs = zip(inputs, roles, strict=True)
-    size = next((len(x) for x, role in pairs if role == Role.BATCH), None)
+    size = _get_batch_size(inputs, roles)
     if size is not None and replicas > 1 and f"{replicas * size}" in str(error):
         error.add_note(
             f"Each of the {replicas} replicas receives {size} of the {replicas * size} "

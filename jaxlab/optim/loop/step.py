@@ -68,11 +68,13 @@ def replicate_step(
             result have a leading replica axis. If False, they have the shapes of one
             model, so the loop around the step needs no change. Each replica's devices
             then hold their own values, and the host reads those of its first replica.
-            Results for each example cover the global batch. See `stack_replicas`.
+            Results for each example cover the global batch. If that does not divide
+            evenly, its first examples are repeated. See `stack_replicas`.
 
     Raises:
         ValueError: when the step is called with state that is not replicated or not
-            `noloco`'s, or with a batch that the replicas cannot share equally.
+            `noloco`'s, or, if `stacked`, with a batch that the replicas cannot share
+            equally.
 
     Examples:
         >>> import jax, jax.numpy as jnp, optax
@@ -334,7 +336,7 @@ def _shard(x: Any, role: Role, layout: Layout) -> Any:
     if mesh is None:
         return x
     spec = get_spec(x)
-    if role == Role.BATCH:
+    if role == Role.BATCH and len(x) % layout.size == 0:  # else the step pads it
         spec = get_batch_spec(x, mesh, axis)
     elif role == Role.STACKED:
         spec = (axis, *spec[1:])

@@ -350,3 +350,22 @@ def test_overlap_around_the_step_keeps_the_replicas(compiled):
     assert compiled.count("jit(step)") == 1, compiled
     expected, _ = train_reference(2, make_batches())
     np.testing.assert_allclose(stack_replicas(state[0], mesh), expected, atol=1e-5)
+
+
+@slow
+@pytest.mark.parametrize("kind", [AxisType.Auto, AxisType.Explicit])
+@pytest.mark.parametrize("size", [1, 13])
+def test_a_short_batch_repeats_its_first_examples(kind, size, caplog):
+    mesh = make_mesh(kind, replica=4)
+    tx = make_optimizer(4)
+
+    def step(w, opt_state, x, y):
+        return *make_step(tx)(w, opt_state, x, y), x @ w
+
+    replicated = replicate_step(step, mesh, stacked=False)
+    w, _, _, predictions = replicated(*start(tx), X[:size], Y[:size])
+    order = np.arange(size + 3) % size
+    expected, _ = train_reference(4, [(X[order], Y[order])])
+    np.testing.assert_allclose(stack_replicas(w, mesh), expected, atol=1e-5)
+    np.testing.assert_allclose(predictions, X[:size] @ INITIAL, atol=1e-5)
+    assert f"a batch of {size} examples equally, so 3" in caplog.text
