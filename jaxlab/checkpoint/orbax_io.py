@@ -283,8 +283,11 @@ def _mute_orbax() -> Iterator[None]:
         return not (is_noise and "orbax" in record.pathname)
 
     logger = logging.getLogger("absl")
-    logger.addFilter(is_shown)
-    try:
+    with contextlib.ExitStack() as stack:
+        logger.addFilter(is_shown)
+        stack.callback(logger.removeFilter, is_shown)
+        # absl would configure the root logger for good if that had no handler.
+        if not logging.root.handlers and (handler := logging.lastResort):
+            logging.root.addHandler(handler)
+            stack.callback(logging.root.removeHandler, handler)
         yield
-    finally:
-        logger.removeFilter(is_shown)

@@ -8,6 +8,7 @@ import jax
 from jaxlab.checkpoint import leaves, manager
 from jaxlab.errors import ConfigError
 from jaxlab.storage import AnyPath
+from jaxlab.system import pauses
 from jaxlab.system.logs import Sink
 
 
@@ -48,7 +49,8 @@ class Saver:
                 f"cannot save step {step}, as {self.checkpoints.folder} is at step "
                 f"{self._last}; count on from the step that `resume` returned"
             )
-        started = manager.save(self.checkpoints, step, state, metrics=metrics)
+        with pauses.pause("checkpoint"):
+            started = manager.save(self.checkpoints, step, state, metrics=metrics)
         self._last = step
         return started
 

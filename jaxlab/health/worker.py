@@ -17,6 +17,7 @@ from jaxlab.health.detectors.step_times.times import Finding
 from jaxlab.health.protocol import REQUEST_FILE, RESPONSE_FILE, STATUS_FILE_ENV
 from jaxlab.health.types import Phase
 from jaxlab.storage import BucketPath
+from jaxlab.system import pauses
 
 FALLBACK_SIZES_ENV = "JAXLAB_HEALTH_SMALLER"
 """Environment variable that holds the result of `Monitor.fallback_sizes` as JSON."""
@@ -265,7 +266,8 @@ def monitor(
             health._timeline.first_step = operator.index(first_step)
             health.findings = findings = list[Finding]()
             reporter = Reporter(health._timeline, folder, profile, findings)
-            yield health
+            with pauses.listen(health.pause):
+                yield health
     except BaseException as raised:
         error = type(raised)
         raise

@@ -104,3 +104,24 @@ def test_orbax_adds_no_lines_to_a_log_at_level_info(tmp_path, caplog):
     save.wait()
     assert checkpoint.resume(tmp_path, {"total": 1}).state == {"total": 2}
     assert [x.message for x in caplog.records if "orbax" in x.pathname] == []
+
+
+MONITORED = """
+import logging, sys
+from jaxlab import checkpoint, health
+
+_, _, save = checkpoint.resume(sys.argv[1] + "/checkpoints", {"total": 0})
+with health.monitor(sys.argv[1]) as monitor:
+    add = monitor.wrap(lambda total: total + 1)
+    for step in range(1, 6):
+        save(step, {"total": add(step)})
+save.wait()
+checkpoint.resume(sys.argv[1] + "/checkpoints", {"total": 0})
+assert not logging.root.handlers
+"""
+
+
+@pytest.mark.slow
+def test_saves_are_pauses_of_the_monitor_and_leave_logging_unconfigured(tmp_path):
+    subprocess.run([sys.executable, "-c", MONITORED, tmp_path], check=True, cwd=ROOT)
+    assert '"checkpoint"' in (tmp_path / "steps.jsonl").read_text()

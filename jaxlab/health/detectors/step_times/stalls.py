@@ -11,6 +11,7 @@ from jaxlab.health.detectors.step_times.history import (
     find_outliers,
     find_spans,
     make_anomaly,
+    select_rows,
 )
 from jaxlab.health.detectors.step_times.sentences import format_seconds
 
@@ -20,6 +21,7 @@ LONG_STALL_S = 300.0  # a single stall of this length matters in a run of any le
 MAX_RHYTHM = 16
 """The longest period, in steps, that is taken for the program's own if all ranks have
 had it from the start: gradient accumulation, or a preconditioner's update."""
+EXCEPTIONAL = 5  # times the median stall, from which one is no part of their series
 FIRST_STALLS = 8  # from which that rhythm is learned
 _WASTE_RULES = {  # the symptom, the least number of steps, and of units lost
     "compilation": ("recompiled for {} per step", 5, 1),
@@ -70,14 +72,53 @@ def find_stalls(table: Table, stalls: Table, unit: float) -> list[Anomaly]:
     if not len(stalls.start):
         return []
     lost_s = _subtract_rhythm(stalls)
-    # The time without stalls up to each one. Each is charged the time since the last.
+    # The time without stalls up to each one.
     ends_r = table.start + table.sums["count"]
     clock_r = np.cumsum(table.sums["level"])
     clock_s = np.interp(stalls.start, np.append(0, ends_r), np.append(0.0, clock_r))
-    gap_s = np.diff(clock_s, prepend=clock_s[0])
-    anomalies = []
+    regular = np.flatnonzero(~_find_exceptional(lost_s, clock_s, unit))
+    anomalies, in_series = _find_series(
+        select_rows(stalls, regular), lost_s[regular], clock_s[regular], unit
+    )
     single_s = np.ones(len(lost_s), bool)
-    for rows in find_spans(lost_s, lost_s + gap_s, FRACTION, 3 * unit):
+    single_s[regular[in_series]] = False
+    long = min(max(10 * unit, FRACTION * table.sums["seconds"].sum()), LONG_STALL_S)
+    for i in np.flatnonzero(single_s & (lost_s >= long)).tolist():
+        symptom = f"stalled for {format_seconds(lost_s[i])}"
+        rows = slice(i, i + 1)
+        anomalies.append(_describe_stalls("stall", stalls, rows, lost_s[i], symptom))
+    return anomalies
+
+
+def _find_costly_spans(
+    lost_s: np.ndarray, clock_s: np.ndarray, unit: float
+) -> list[slice]:
+    gap_s = np.diff(clock_s, prepend=clock_s[0])  # each is charged the time before it
+    return find_spans(lost_s, lost_s + gap_s, FRACTION, 3 * unit)
+
+
+def _find_exceptional(
+    lost_s: np.ndarray, clock_s: np.ndarray, unit: float
+) -> np.ndarray:
+    """Marks each stall that outweighs all those around it, such as one recompilation.
+
+    In their series, it would determine the mean length and the cause.
+    """
+    exceptional_s = np.zeros(len(lost_s), bool)
+    for rows in _find_costly_spans(lost_s, clock_s, unit):
+        lost = lost_s[rows]
+        limit = max(lost.sum() / 2, EXCEPTIONAL * np.median(lost[lost > 0]))
+        exceptional_s[rows] = lost > limit
+    return exceptional_s
+
+
+def _find_series(
+    stalls: Table, lost_s: np.ndarray, clock_s: np.ndarray, unit: float
+) -> tuple[list[Anomaly], np.ndarray]:
+    """Returns the periodic and the frequent stalls, and a mask of their members."""
+    anomalies = []
+    in_series_s = np.zeros(len(lost_s), bool)
+    for rows in _find_costly_spans(lost_s, clock_s, unit):
         before = rows.start - 1  # the first of a series comes after a long gap
         if before >= 0 and lost_s[before] > np.median(lost_s[rows]) / 2:
             rows = slice(before, rows.stop)
@@ -96,15 +137,10 @@ def find_stalls(table: Table, stalls: Table, unit: float) -> list[Anomaly]:
             symptom = f"stalled {count} times for about {length}"
         else:
             continue
-        single_s[rows] = False
+        in_series_s[rows] = True
         anomaly = _describe_stalls(kind, stalls, rows, lost, symptom)
         anomalies.append(anomaly._replace(seconds=float(seconds)))
-    long = min(max(10 * unit, FRACTION * table.sums["seconds"].sum()), LONG_STALL_S)
-    for i in np.flatnonzero(single_s & (lost_s >= long)).tolist():
-        symptom = f"stalled for {format_seconds(lost_s[i])}"
-        rows = slice(i, i + 1)
-        anomalies.append(_describe_stalls("stall", stalls, rows, lost_s[i], symptom))
-    return anomalies
+    return anomalies, in_series_s
 
 
 def _find_period(positions: np.ndarray) -> int | None:

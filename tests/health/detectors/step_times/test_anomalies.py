@@ -167,3 +167,15 @@ def test_short_and_incomplete_input(steps):
 def test_stream_starts_afresh_when_the_ranks_change():
     _, state = stream(simulate())
     assert update_findings(state, simulate(n=3, base=0.2))[1] == []
+
+
+def test_one_long_stall_is_no_part_of_a_series_of_short_ones():
+    seconds = np.full(600, 0.02)
+    seconds[49::50] += 0.25
+    compilation = np.zeros((600, 1))
+    compilation[22] = 12.0
+    seconds += compilation[:, 0]
+    times = StepTimes(np.arange(600), seconds, causes={"compilation": compilation})
+    single, series = (finding.message for finding in find_anomalies(times))
+    assert "stalled for 12 s at step 22, mostly due to recompilation" in single
+    assert "stalled for 0.25 s every 50 steps since step 49;" in series
