@@ -4,6 +4,7 @@ import contextlib
 import dataclasses
 import functools
 import os
+import re
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -277,10 +278,15 @@ def source_location(eqn: JaxprEqn) -> str:
     return text.removeprefix(os.path.join(os.getcwd(), ""))
 
 
+_LIBRARY_PATH = re.compile(r"-packages/(flax|equinox|haiku|optax)/")
+
+
 @functools.lru_cache(4096)  # reading a traceback is slow, and copies of `eqn` share it
 def _summarize(traceback: Any) -> str:
-    info = source_info_util.new_source_info().replace(traceback=traceback)
-    return source_info_util.summarize(info)
+    """Returns the innermost frame outside the model libraries, if there is one."""
+    frames = list(source_info_util.user_frames(traceback))
+    own = [x for x in frames if not _LIBRARY_PATH.search(x.file_name)]
+    return "".join(map(source_info_util._summarize_frame, (own or frames)[:1]))
 
 
 _CUDNN_NEEDS_DEVICE = jax.__version_info__ >= (0, 11)

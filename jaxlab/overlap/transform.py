@@ -30,6 +30,7 @@ from jaxlab.overlap.policy import (
     reject_rewrite,
     revert_sites,
 )
+from jaxlab.overlap.rewriting.graph import ALREADY_OVERLAPS
 from jaxlab.overlap.spmd import partitioner, propagation, vjp
 from jaxlab.overlap.spmd.propagation import MeshInfo
 from jaxlab.system.logs import get_logger
@@ -101,6 +102,8 @@ def overlap(
             logger.info(text)
         elif on_skip == "error":
             raise ValueError(text)
+        elif site.reason.startswith(ALREADY_OVERLAPS):  # there is nothing to fix
+            logger.info(text)
         else:
             warnings.warn(text, OverlapSkipped, stacklevel=2)
 

@@ -298,3 +298,21 @@ def test_explain_lists_the_rings_of_a_replicated_step():
         step = build_step(automatic, mesh)
         report = explain(step, *args, policy=RING, log=lambda text: None)
         assert len(report.rewritten) == 3 and not report.skipped
+
+
+def test_second_collective_of_a_matmul_is_logged_at_the_users_line(caplog):
+    """Warnings are errors here, and the matmuls are in Flax's code."""
+    mesh = jax.make_mesh((2, 2), ("data", "tensor"), axis_types=(AxisType.Auto,) * 2)
+    dense = linen.Dense(8, use_bias=False)
+
+    def compute_loss(kernels, x):
+        for kernel in kernels:
+            x = dense.apply({"params": {"kernel": kernel}}, x)
+        return jnp.mean(x**2)
+
+    kernel = jax.device_put(jnp.eye(8), jax.NamedSharding(mesh, jax.P(None, "tensor")))
+    x = jax.device_put(jnp.ones((8, 4, 8)), jax.NamedSharding(mesh, jax.P("data")))
+    caplog.set_level("INFO", logger="jaxlab.overlap")
+    overlap(jax.jit(jax.grad(compute_loss)), policy=RING)([kernel, kernel], x)
+    (line, *_) = [text for text in caplog.messages if "already overlaps" in text]
+    assert "test_partly_manual.py" in line

@@ -7,7 +7,7 @@ from jaxlab.health.detectors.step_times.sentences import format_seconds
 MIN_GAIN = 0.1  # of the time, for a change to be suggested
 REMEDIES = {
     "input": "prefetch batches, or load them in more workers",
-    "compilation": "keep the shapes and static arguments of {function} fixed",
+    "compilation": "keep shapes, shardings and static arguments of {function} fixed",
     "gc": "call gc.freeze() before the loop",
     "checkpoint": "save asynchronously, or less often",
     "evaluation": "evaluate less often",

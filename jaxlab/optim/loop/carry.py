@@ -17,6 +17,8 @@ from jaxlab.optim.loop.layout import get_spec, make_sharding
 
 Spec = tuple[Any, ...] | None
 """An array's partition spec; None if it is not known."""
+_MOMENTS = {"inner", "momentum", "residual", "lag", "unsent", "expected_params"}
+"""The fields of an outer optimizer's state whose arrays start as constants."""
 
 
 def match_state(state: dict[int, trees.ArrayLeaf], outputs: Any) -> dict[int, int]:
@@ -76,15 +78,20 @@ def keep_shardings(
     def is_sharded(index: int) -> bool:
         return bool({*jax.tree.leaves(specs[index])} - {axis})
 
+    # A jitted `init` leaves all moments unsharded. As under `jit`, they may then follow
+    # their weights, at the price of a second compilation.
+    moments = {i for i in state if not _MOMENTS.isdisjoint(state[i].path.split("/"))}
     sharded_shapes = {state[i].value.shape for i in state if is_sharded(i)}
+    free = {i for i in moments if state[i].value.shape in sharded_shapes}
+    if any(map(is_sharded, moments)):
+        free = set()
     results, treedef = jax.tree.flatten(outputs)
     for position, index in match_state(state, outputs).items():
         spec = specs[index]
-        x = results[position]
-        # A jitted `init` leaves moments unsharded; as under `jit`, they may follow
-        # their weights.
-        if spec is None or x.shape in sharded_shapes and not is_sharded(index):
+        if spec is None or index in free:
             continue
         sharding = make_sharding(mesh, spec)
-        results[position] = jax.lax.with_sharding_constraint(x, sharding)
+        results[position] = jax.lax.with_sharding_constraint(
+            results[position], sharding
+        )
     return treedef.unflatten(results)

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from jaxlab.overlap._compat import Atom, Jaxpr, JaxprEqn, Literal, variables
 from jaxlab.overlap.rewriting import epilogue, rowwise
 from jaxlab.overlap.rewriting.dim_tracking import CAST_PRIMITIVES, Factor
-from jaxlab.overlap.rewriting.graph import Graph
+from jaxlab.overlap.rewriting.graph import ALREADY_OVERLAPS, Graph
 
 LINEAR = frozenset(
     "add add_any sub neg mul div reshape squeeze expand_dims broadcast_in_dim "
@@ -204,7 +204,7 @@ def match_before_sum(
     if not matmuls:
         return reasons[0] if reasons else ""
     if any(j in claimed for j in matmuls):
-        return "its matmul already overlaps an all-gather"
+        return f"{ALREADY_OVERLAPS} an all-gather"
     produced: VarRowDims = {v: steps[j].dim for j in steps for v in eqns[j].outvars}
     if any(graph.escapes(v, {*steps, i}) for v in produced):
         return "the matmul before the sum is used elsewhere too"

@@ -5,6 +5,9 @@ from collections.abc import Container, Iterable
 
 from jaxlab.overlap._compat import Atom, Jaxpr, variables
 
+ALREADY_OVERLAPS = "its matmul already overlaps"
+"""Begins the reason for a collective whose matmul is part of another ring."""
+
 
 class Graph:
     """Maps each variable to the indices of its producer and consumer equations."""

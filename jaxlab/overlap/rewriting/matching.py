@@ -15,7 +15,7 @@ from jaxlab.overlap.rewriting import blockwise_matching, dim_tracking, epilogue
 from jaxlab.overlap.rewriting.blockwise_matching import BlockwiseMatch
 from jaxlab.overlap.rewriting.dim_tracking import Factor, Layout
 from jaxlab.overlap.rewriting.epilogue import Epilogue
-from jaxlab.overlap.rewriting.graph import Graph
+from jaxlab.overlap.rewriting.graph import ALREADY_OVERLAPS, Graph
 
 GATHERS = ("all_gather", "all_gather_invariant", "all_gather_reduced")
 SCATTERS = ("reduce_scatter", "unreduced_reduce_scatter")
@@ -257,7 +257,7 @@ def _find_gather_uses(graph: Graph, i: int, claimed: set[int]) -> _GatherUses:
             if isinstance(operand, str):
                 rejections.append(operand)
             elif j in claimed:
-                rejections.append("its matmul already overlaps another collective")
+                rejections.append(f"{ALREADY_OVERLAPS} another collective")
             else:
                 matmuls.append(operand)
                 cast |= var.aval.dtype != gathered.aval.dtype
@@ -339,7 +339,7 @@ def _collect_terms(
             if not single_use:
                 reasons.append("the matmul before the sum is used elsewhere too")
             elif j in claimed:
-                reasons.append("its matmul already overlaps an all-gather")
+                reasons.append(f"{ALREADY_OVERLAPS} an all-gather")
             elif eqn.params["dimension_numbers"][1][0]:
                 reasons.append("the matmul is batched: split it")
             elif layout is None:

@@ -212,7 +212,7 @@ def test_replicas_that_restart_from_one_model_draw_different_numbers():
 def test_gossip_leaves_the_state_sharded_as_it_was(stacked, compiled):
     mesh = make_mesh(replica=2, data=2, model=2)
     tx = compressed_gossip(optax.adam(0.1), axis_size=2)
-    params = {"sharded": jnp.ones((8, 512)), "replicated": jnp.ones((4, 512))}
+    params = {"sharded": jnp.ones((8, 512)), "replicated": jnp.ones((8, 512))}
     columns = NamedSharding(mesh, P(None, "model"))
     params["sharded"] = jax.device_put(params["sharded"], columns)
 
@@ -228,7 +228,19 @@ def test_gossip_leaves_the_state_sharded_as_it_was(stacked, compiled):
         state = step(*state, X)
     assert compiled.count("jit(train)") == 1
     shapes = {k: x.sharding.shard_shape(x.shape)[-2:] for k, x in state[0].items()}
-    assert shapes == {"sharded": (8, 256), "replicated": (4, 512)}
+    assert shapes == {"sharded": (8, 256), "replicated": (8, 512)}
+
+
+@slow
+def test_unsharded_moments_of_a_jitted_init_follow_their_weights():
+    mesh = make_mesh(replica=2, model=2)
+    tx = compressed_gossip(optax.adam(0.1), axis_size=2)
+    w = jax.device_put(INITIAL, NamedSharding(mesh, P(None, "model")))
+    opt_state = jax.device_put(tx.init(w), NamedSharding(mesh, P()))
+    _, opt_state, _ = replicate_step(make_step(tx), mesh, stacked=False)(
+        w, opt_state, X, Y
+    )
+    assert optax.tree.get(opt_state, "nu").sharding.is_equivalent_to(w.sharding, 2)
 
 
 def predict_under_shard_map(mesh, w, x):

@@ -64,7 +64,7 @@ def describe_anomaly(
         cost = f"this cost {percent} of that time ({lost})"
     why = ""
     if anomaly.kind == "compilation":
-        why = ", probably because shapes or static arguments change"
+        why = ", probably because shapes, shardings or static arguments change"
     elif cause is not None and anomaly.kind not in WASTE:
         why = ", mostly due to " + _CAUSES.get(cause, f"the section {cause!r}")
     elif anomaly.moving:
