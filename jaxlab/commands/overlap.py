@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from jaxlab.data import Batch
     from jaxlab.training.program import Program
 
+STACK_FRAMES = 10  # JAX's default
 # Nothing is run, so the plugins need not discover or lock devices.
 COMPILE_ONLY_ENV = {
     "JAX_PLATFORMS": "cpu",
@@ -215,13 +216,12 @@ def find_exposed(
             callers = " <- ".join(function for function, _ in stack[:3])
             origin = f"{callers} ({line})"
         else:
-            line = None
             functions = sorted(set(hlo.source_functions(name, instructions, stacks)))
             origin = "from " + (", ".join(functions) or "the partitioner")
         shape_match = re.match(r"\(*(\w+\[[\d,]*\])", instruction.shape)
         shape = shape_match[1] if shape_match else ""
         next_to_matmul, reasons = _explain_exposed(
-            kind, line, instruction.attributes, sites
+            kind, [line for _, line in stack], instruction.attributes, sites
         )
         collective = ExposedCollective(
             name=name,
@@ -236,28 +236,31 @@ def find_exposed(
 
 
 def _explain_exposed(
-    kind: str, line: str | None, attributes: str, sites: Sequence["overlap.Site"]
+    kind: str, lines: Sequence[str], attributes: str, sites: Sequence["overlap.Site"]
 ) -> tuple[bool, list[str]]:
     """Returns whether an exposed collective is next to a matmul, and possible reasons.
 
     Args:
         kind: the collective's HLO operation.
-        line: its source file and line, if it has one.
+        lines: the file and line of each frame of its stack, the innermost first.
         attributes: those of its HLO instruction.
         sites: from `explain` of the whole step.
     """
     if kind == "collective-permute":
         return True, ["a ring step with no matmul scheduled during it"]
-    if line is None:
+    if not lines:
         return False, ["several collectives merged by the compiler"]
 
-    # One line can have several sites, such as a matmul's forward and backward passes.
+    def find_sites(line: str) -> list["overlap.Site"]:
+        # The slashes keep a file name from matching the end of a longer one.
+        at_line = [site for site in sites if f"/{line}:" in f"/{site.where}"]
+        return [site for site in at_line if site.what.startswith(kind)]
+
+    # A site names the innermost line outside Flax. One line can have several, such as a
+    # matmul's forward and backward passes.
     next_to_matmul = False
     reasons = []
-    for site in sites:
-        # The slashes keep a file name from matching the end of a longer one.
-        if f"/{line}:" not in f"/{site.where}" or not site.what.startswith(kind):
-            continue
+    for site in next(filter(None, map(find_sites, lines)), []):
         next_to_matmul |= site.form != "alone"
         if site.form == "plain":
             reasons.append("it is next to a matmul, but the policy does not overlap it")
@@ -342,9 +345,13 @@ def main(arguments: list[str]) -> None:
         return
     options = parse(arguments)
     avoid_devices()
+    import jax
+
     from jaxlab.overlap.analysis import aot
     from jaxlab.training import program
 
+    # The report identifies collectives by their stacks, even if a job turns those off.
+    jax.config.update("jax_traceback_in_locations_limit", STACK_FRAMES)
     target = options.target
     run = program.resolve_init(options)
     mesh = open_mesh(target, run.mesh)
