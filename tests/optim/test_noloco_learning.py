@@ -17,7 +17,7 @@ SHORT = convergence.Options(
     steps=400, rows=1, seq_len=32, layers=1, width=16, lr=1e-2, corpus="stdlib"
 )
 LONG = convergence.Options(
-    steps=1000, rows=2, seq_len=32, layers=1, width=32, lr=1e-2, corpus="stdlib"
+    steps=1400, rows=2, seq_len=32, layers=1, width=32, lr=1e-2, corpus="stdlib"
 )
 """Long enough for replicas that never exchange to fall behind."""
 
