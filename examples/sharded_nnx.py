@@ -24,7 +24,7 @@ def make_layer(inputs: int, outputs: int, *axes: str | None) -> nnx.Linear:
     return nnx.Linear(inputs, outputs, kernel_init=init, rngs=nnx.Rngs(0))
 
 
-def compute_loss(model: nnx.Module, x: jax.Array) -> jax.Array:
+def compute_loss(model: nnx.Module, x: jax.Array | np.ndarray) -> jax.Array:
     """Returns the mean squared error in reversing the features."""
     return optax.squared_error(model(x), x[:, ::-1]).mean()
 
@@ -43,7 +43,7 @@ def load_batches(count: int) -> Iterator[np.ndarray]:
     visible = np.kron(np.eye(2), np.ones((32, 8)))
     for number in range(count):
         time.sleep(0.1 if number > 200 else 0.0)
-        yield np.float32(visible * rng.normal(size=(64, 16)))
+        yield (visible * rng.normal(size=(64, 16))).astype("float32")
 
 
 def main() -> None:

@@ -31,8 +31,10 @@ def stack(state: FlatState, description: Mapping[str, Any] | None) -> FlatState:
     if "replicas" in (description or {}):
         return state
     marker = next((x.value for x in state.leaves if _MARKER.search(x.name)), None)
-    mesh = _get_mesh(marker) if isinstance(marker, jax.Array) else None
-    if mesh is None or np.ndim(marker) or mesh.shape.get(AXIS, 1) == 1:
+    if not isinstance(marker, jax.Array) or marker.ndim:
+        return state
+    mesh = _get_mesh(marker)
+    if mesh is None or mesh.shape.get(AXIS, 1) == 1:
         return state
     own = {
         i: leaf.value
