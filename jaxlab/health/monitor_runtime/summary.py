@@ -12,7 +12,8 @@ REMEDIES = {
     "checkpoint": "save asynchronously, or less often",
     "evaluation": "evaluate less often",
     "pause": "shorten the pauses",
-    "host": "do less work on the host in each step, or run several steps in one jit",
+    "host": "mark evaluations and saves with pause(); if the rest is in each step, do "
+    "less work there, or run several steps in one jit",
     "peers": "speed up the rank that the others wait for",
 }
 
