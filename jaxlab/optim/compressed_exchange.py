@@ -107,7 +107,9 @@ def _exchange_message(
     blocks_gb = jnp.pad(jnp.concatenate(parts), padding)
     fragments = _count_fragments(settings.axis_size, settings.fan_out)
     blocks_fgb = blocks_gb.reshape(fragments, -1, blocks_gb.shape[1])
-    sketch_s = sketch.sketch_arrays(params, _replicate)
+    # XLA would fuse the sketch with the update, which reads the same parameters. The
+    # message would then wait for the gradient.
+    sketch_s = sketch.sketch_arrays(jax.lax.optimization_barrier(params), _replicate)
 
     message_fgb = _shard_blocks(gather(_append_sketch(blocks_fgb, sketch_s, bits)))
     row = count % len(table_rn)
