@@ -1,5 +1,6 @@
 """The chunked loss, against NumPy and against the unchunked loss."""
 
+import copy
 import dataclasses
 import re
 from functools import partial
@@ -215,17 +216,24 @@ def test_chunking_works_inside_independent_replicas(small_chunks):
         jax.tree.map(close, replica, jax.jit(objective(UNCHUNKED, 0.1))(local, half))
 
 
+def replace_unchecked(config, **fields):
+    """Does what `dataclasses.replace` does, without the constructor's checks."""
+    result = copy.copy(config)
+    vars(result).update(fields)
+    return result
+
+
 def compute_in_float64(sizes, params, batch):
     """Returns the GPT's unchunked sums and gradient, computed in float64.
 
     Only the tables of rotary angles keep their float32 values.
     """
-    sizes = dataclasses.replace(sizes)
-    object.__setattr__(sizes, "dtype", "float64")  # which the config rejects
+    sizes = replace_unchecked(sizes, dtype="float64")  # which the config rejects
     params = jax.tree.map(lambda x: np.asarray(x, np.float64), params)
     # The model casts to `jnp.float32` wherever it needs more than the compute dtype.
     with jax.enable_x64(True), mock.patch.object(jnp, "float32", jnp.float64):
-        model = sizes.build(64)._replace(features=None, logits=None)
+        with mock.patch.object(dataclasses, "replace", replace_unchecked):
+            model = sizes.build(64)._replace(features=None, logits=None)
         program = jax.jit(objective(model, 0.01, count_correct=True))
         return jax.device_get(program(params, batch))
 
