@@ -29,11 +29,9 @@ def run_snippet(package, **names):
 
 
 def check_noloco():
-    from jaxlab.optim import replicate_state
-
     names = run_snippet("optim")
     assert (names["params"].sum() - 1) ** 2 < 0.1  # the loss, which starts at 1
-    arguments = replicate_state(names["params"], 4), names["state"], jnp.ones((64, 8))
+    arguments = names["params"], names["state"], jnp.ones((64, 8))
     text = jax.jit(names["step"]).lower(*arguments).as_text()
     assert "collective_permute" in text
     assert "all_reduce" not in text
@@ -52,7 +50,7 @@ def check_overlap():
 
     x, *weights = np.random.default_rng(0).normal(size=(3, 8, 8)).astype("float32")
     fast = run_snippet("overlap", mlp=mlp, x=x, weights=weights)["overlapped_mlp"]
-    text = fast.lower(x, weights).compile().as_text()
+    text = jax.jit(fast).lower(x, weights).compile().as_text()
     assert "collective-permute" in text
     assert "all-gather(" not in text
     np.testing.assert_allclose(fast(x, weights), mlp(x, weights), atol=1e-4)
