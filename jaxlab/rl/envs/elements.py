@@ -15,9 +15,13 @@ import numpy as np
 
 from jaxlab.rl.envs.gestures import ElementAction
 
-KINDS = ("click", "type", "select", "scroll_up", "scroll_down", "finish")
+BASIC_KINDS = ("click", "type", "select", "scroll_up", "scroll_down", "finish")
+"""The kinds of action that every policy has; stored policies depend on their order."""
+KINDS = (*BASIC_KINDS, "hover", "double_click")
 """The values of `ElementAction.kind`."""
-STATES = ("checked", "selected", "expanded", "focused", "editable", "invalid")
+BASIC_STATES = ("checked", "selected", "expanded", "focused", "editable", "invalid")
+"""The states that every policy observes; stored policies depend on their order."""
+STATES = (*BASIC_STATES, "offscreen", "hoverable", "double_clickable")
 """The words that `Element.state` may hold."""
 _PREFIX = '{"page":'
 _QUOTED = re.compile(r"""["“„«「](.+?)["”“»」]|(?<!\w)['‘](.+?)['’](?!\w)""")
@@ -119,7 +123,10 @@ def extract_values(instruction: str, emphasized: Sequence[str] = ()) -> tuple[st
 
 
 def list_actions(page: Page) -> list[ElementAction]:
-    """Returns the valid actions: finish, the scrolls, then those of each element."""
+    """Returns the valid actions: finish, the scrolls, then those of each element.
+
+    Of the texts to type, only `Page.values` are listed; see `is_valid`.
+    """
     actions = [ElementAction(kind) for kind in ("finish", *page.scrolls)]
     for element in page.elements:
         if element.options:
@@ -130,13 +137,44 @@ def list_actions(page: Page) -> list[ElementAction]:
             kind = "type"
             choices = page.values if "editable" in element.state else ()
         actions += [ElementAction(kind, element.id, i) for i in range(len(choices))]
+        if "hoverable" in element.state:
+            actions.append(ElementAction("hover", element.id))
+        if "double_clickable" in element.state:
+            actions.append(ElementAction("double_click", element.id))
     return actions
+
+
+def is_valid(page: Page, action: ElementAction) -> bool:
+    """Returns whether an action is listed, or types a span of the instruction."""
+    if not action.span:
+        return action in list_actions(page)
+    start, end = action.span
+    return (
+        action.kind == "type"
+        and 0 <= start < end <= len(page.instruction)
+        and 0 <= action.element < len(page.elements)
+        and "editable" in page.elements[action.element].state
+    )
+
+
+def find_span(page: Page, text: str) -> tuple[int, ...]:
+    """Returns the start and end of a text in the instruction; empty if it is absent.
+
+    An occurrence as whole words is preferred to one inside a word.
+    """
+    escaped = re.escape(text)
+    for pattern in (rf"(?<!\w){escaped}(?!\w)", escaped):
+        if text and (match := re.search(pattern, page.instruction)):
+            return match.span()
+    return ()
 
 
 def resolve_text(page: Page, action: ElementAction) -> str:
     """Returns the text that a valid action types or selects; empty for other kinds."""
     if action.kind == "select":
         return page.elements[action.element].options[action.choice]
+    if action.span:
+        return page.instruction[slice(*action.span)]
     return page.values[action.choice] if action.kind == "type" else ""
 
 
@@ -149,11 +187,12 @@ def format_element(element: Element) -> str:
 
 def format_action(page: Page, action: ElementAction) -> str:
     """Returns a line such as `type "Ada" in [3] textbox "Name"`."""
-    if action not in list_actions(page):
+    if not is_valid(page, action):
         return f"invalid {action.kind}"
     if action.element < 0:
         return action.kind
-    text = "" if action.kind == "click" else f'"{resolve_text(page, action)}" in '
+    has_text = action.kind in ("type", "select")
+    text = f'"{resolve_text(page, action)}" in ' if has_text else ""
     return f"{action.kind} {text}{_format_name(page.elements[action.element])}"
 
 

@@ -50,11 +50,15 @@ class ElementAction:
     """Acts on an element of a page, or on the page itself; see `envs.elements`."""
 
     kind: str
-    """click, type (replaces a field's text), select, scroll_up, scroll_down, finish"""
+    """click, double_click, hover, type (replaces a field's text), select, scroll_up,
+    scroll_down or finish"""
     element: int = -1
-    """The element's id, for click, type and select."""
+    """The element's id, for the kinds that act on one."""
     choice: int = -1
     """Index into `Page.values` for type, or into `Element.options` for select."""
+    span: tuple[int, ...] = ()
+    """For type, in place of `choice`: the start and end of the text in
+    `Page.instruction`, as in a slice."""
 
 
 @dataclass(frozen=True)

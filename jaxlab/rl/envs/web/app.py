@@ -32,8 +32,8 @@ class WebProblem(NamedTuple):
     instruction: str
     """The goal in words. Put text that the agent must type in quotation marks."""
     success: Callable[[], Any] | str
-    """A function or a JavaScript expression, checked after every action; the episode
-    ends with reward 1 once it is true."""
+    """A function or a JavaScript expression that is true if the application is in the
+    requested state; see `require_finish` of `WebAppEnv`."""
     solution: Sequence[Sequence[str]] = ()
     """An optional demonstration, with steps `("click", name)`, `("type", name, text)`
     and `("select", name, option)`. A further entry chooses among elements of equal
@@ -60,6 +60,9 @@ class WebAppEnv(PageEnv):
         exclusive: environments of one machine with the same `url` take turns, since a
             reset would ruin another's episode. False if episodes share no data.
         timeout: seconds to wait for a page, or for a turn.
+        require_finish: an episode goes on until the agent finishes, and the state at
+            that point decides its reward. False: it ends with reward 1 as soon as the
+            success check is true. In a run, `envs.require_finish` sets this.
 
     Raises:
         ConfigError: if `url` or an origin is not an http or https address.
@@ -82,6 +85,7 @@ class WebAppEnv(PageEnv):
         close: Callable[[], Any] | None = None,
         exclusive: bool = True,
         timeout: float = 25.0,
+        require_finish: bool = False,
     ) -> None:
         super().__init__("task", None, "rgb_array", size)
         addresses = (url, origins) if isinstance(origins, str) else (url, *origins)
@@ -94,6 +98,7 @@ class WebAppEnv(PageEnv):
         self.url = url
         self.exclusive = exclusive
         self.timeout = timeout
+        self.require_finish = require_finish
         self._reset_app = reset
         self._close_app = close
         self._problem = WebProblem("", "false")
@@ -132,7 +137,7 @@ class WebAppEnv(PageEnv):
             if not finished:
                 self._execute(parsed)
                 self._observe()
-            solved = self.is_solved()
+            solved = (finished or not self.require_finish) and self.is_solved()
         self.raw_reward = float(solved)
         limit = self.max_steps or STEP_LIMIT
         result = self._finish_step(finished or solved, limit, clipped)
@@ -154,7 +159,11 @@ class WebAppEnv(PageEnv):
 
     def oracle_action(self) -> ElementAction | None:
         """Returns the next action of the problem's solution; None if there is none."""
-        return _follow_solution(self.page, self._problem.solution)
+        solution = self._problem.solution
+        done = sum(not past.kind.startswith("scroll") for past in self.page.history)
+        if done < len(solution):
+            return _follow_step(self.page, solution[done])
+        return ElementAction("finish") if solution and self.require_finish else None
 
     def elements(self) -> list[labels.Element]:
         """Returns the page's clickable elements, for actions by label."""
@@ -244,14 +253,9 @@ class WebAppEnv(PageEnv):
             self._image = miniwob.decode_screenshot(png, (self.width, self.height))
 
 
-def _follow_solution(
-    page: Page, solution: Sequence[Sequence[str]]
-) -> ElementAction | None:
-    """Returns the solution's next step, or a scroll in search of its element."""
-    done = sum(not past.kind.startswith("scroll") for past in page.history)
-    if done >= len(solution):
-        return None
-    kind, name, *rest = solution[done]
+def _follow_step(page: Page, step: Sequence[str]) -> ElementAction | None:
+    """Returns the action of a solution's step, or a scroll in search of its element."""
+    kind, name, *rest = step
     text = "" if kind == "click" or not rest else rest.pop(0)
     for action in list_actions(page):
         if action.kind == kind and resolve_text(page, action) == text:

@@ -33,6 +33,8 @@ class PageEnv(BrowserEnv):
     """Keeps the `Page` and its history; subclasses run the scripts in a browser."""
 
     by_element = False
+    list_offscreen = False
+    """Whether `page` also has the elements that scrolling would bring into view."""
     screenshots = "plain"
     page = Page("")
     _history: tuple[PastAction, ...] = ()
@@ -67,7 +69,7 @@ class PageEnv(BrowserEnv):
         if not self.by_element:
             raise ValueError("an action by element needs envs.elements; set it")
         self._count_step()
-        if action not in elements.list_actions(self.page):
+        if not elements.is_valid(self.page, action):
             return "Promise.resolve()", False
         if action.kind == "finish":
             return Action(Kind.DONE), False

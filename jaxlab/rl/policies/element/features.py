@@ -18,8 +18,8 @@ import numpy as np
 from gymnasium import spaces
 
 from jaxlab.rl.envs.elements import (
-    KINDS,
-    STATES,
+    BASIC_KINDS,
+    BASIC_STATES,
     Element,
     Page,
     PastAction,
@@ -120,7 +120,7 @@ class PageEncoder:
         return _quantize(
             self._embeddings[instruction] @ self._projection,
             self._embeddings[last.name] @ self._projection,
-            [last.kind == kind for kind in KINDS],
+            [last.kind == kind for kind in BASIC_KINDS],
             [last.role == role for role in ROLES],
             matching.compare_numbers(instruction, str(clicks)),
             *(matching.match_words(instruction, page.values, x) for x in texts),
@@ -146,9 +146,9 @@ class PageEncoder:
         return _quantize(
             embedding @ self._projection,
             [embedding @ self._embeddings[x] for x in (instruction, lead_in)],
-            [kind == other for other in KINDS],
+            [kind == other for other in BASIC_KINDS],
             [element.role == role for role in ROLES],
-            [state in element.state for state in STATES],
+            [state in element.state for state in BASIC_STATES],
             [bool(text) and text == element.value],
             hints,
             matching.match_words(lead_in, (), label)[1:3],
