@@ -28,7 +28,7 @@ _QUOTED = re.compile(r"""["“„«「](.+?)["”“»」]|(?<!\w)['‘](.+?)['�
 
 
 class Element(NamedTuple):
-    """A visible, enabled control."""
+    """An enabled control, which is visible unless its state is "offscreen"."""
 
     id: int
     """Index into `Page.elements`, which is in document order."""
@@ -42,11 +42,11 @@ class Element(NamedTuple):
     options: tuple[str, ...] = ()
     """The options of a list."""
     context: str = ""
-    """The nearest surrounding text, such as the element's table row."""
+    """The text of its record (a row, an item, a card) or dialog, else the nearest."""
     hint: str = ""
-    """The words of its HTML id and classes, which are all that describes an icon."""
+    """The words of its HTML id and classes, after those that describe its icon."""
     box: tuple[float, ...] = (0.0, 0.0, 0.0, 0.0)
-    """Left, top, right and bottom, normalized to the screen."""
+    """Left, top, right and bottom, normalized to the screen; beyond [0, 1] off it."""
 
 
 class PastAction(NamedTuple):
@@ -69,7 +69,7 @@ class Page(NamedTuple):
     values: tuple[str, ...] = ()
     """The parts of the instruction that can be typed."""
     text: str = ""
-    """The beginning of the visible text that belongs to no element."""
+    """The text that belongs to no element; if truncated, the visible part is first."""
     scrolls: tuple[str, ...] = ()
     """Those of "scroll_up" and "scroll_down" that would move the page."""
     history: tuple[PastAction, ...] = ()

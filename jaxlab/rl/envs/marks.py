@@ -30,10 +30,10 @@ def draw_marks(image: np.ndarray, page: Page) -> np.ndarray:
     canvas = Image.fromarray(image)
     draw = ImageDraw.Draw(canvas)
     font = ImageFont.load_default(9 if canvas.width < _MIN_WIDTH else 12)
-    boxes = [_scale_box(element, canvas.size) for element in page.elements]
-    for index, box in enumerate(boxes):
+    boxes = {e.id: _scale_box(e, canvas.size) for e in _list_visible(page)}
+    for index, box in boxes.items():
         draw.rectangle(box, outline=_COLORS[index % len(_COLORS)])
-    for index, box in enumerate(boxes):  # ids come last, so that no box crosses one
+    for index, box in boxes.items():  # ids come last, so that no box crosses one
         _, _, width, height = draw.textbbox((0, 0), str(index), font, "lt")
         x, y = max(box[0] - width, 0), max(box[1] - 2, 0)
         draw.rectangle((x, y, x + width, y + height + 1), _COLORS[index % len(_COLORS)])
@@ -50,15 +50,20 @@ def to_display_image(image: np.ndarray, text: str) -> np.ndarray:
     height, width = page.size
     scale = max(_MIN_WIDTH // width, 1)
     canvas = Image.new("RGB", (scale * width, scale * height), "white")
-    labels = [e.value or e.name or e.hint for e in page.elements]
+    visible = _list_visible(page)
+    labels = [e.value or e.name or e.hint for e in visible]
     draw = ImageDraw.Draw(canvas)
     font = load_font(12 + 2 * scale, "".join(labels))
-    for element, label in zip(page.elements, labels, strict=True):
+    for element, label in zip(visible, labels, strict=True):
         left, top, right, bottom = box = _scale_box(element, canvas.size)
         draw.rectangle(box, "#90caf9" if "checked" in element.state else "#eeeeee")
         x = right if element.role in ("checkbox", "radio") else left
         draw.text((x + 4, (top + bottom) / 2), label[:30], "black", font, "lm")
     return draw_marks(np.array(canvas), page)
+
+
+def _list_visible(page: Page) -> list[Element]:
+    return [element for element in page.elements if "offscreen" not in element.state]
 
 
 def _scale_box(element: Element, size: tuple[int, int]) -> list[int]:

@@ -25,7 +25,7 @@ from jaxlab.rl.envs.base import BrowserEnv, text_to_type
 from jaxlab.rl.envs.gestures import ElementAction
 from jaxlab.rl.envs.web import labels, miniwob, miniwob_tasks
 from jaxlab.rl.envs.web.miniwob_tasks import TASKS
-from jaxlab.rl.envs.web.page_env import OBSERVE_JS, PageEnv, load_page_script
+from jaxlab.rl.envs.web.page_env import PageEnv, load_page_script
 from jaxlab.rl.envs.web.playwright_thread import PlaywrightThread
 
 # Flags that Debian's wrapper script /usr/bin/chromium passes on to the browser.
@@ -322,7 +322,7 @@ class BrowserGymEnv(PageEnv):
 
         if self.by_element:
             page = observation["page"]
-            self._read_page(page.evaluate(load_page_script() + OBSERVE_JS))
+            self._read_page(page.evaluate(load_page_script() + self._observe_js))
             if self.screenshots == "none":
                 return
             screen = Image.open(io.BytesIO(page.screenshot()))

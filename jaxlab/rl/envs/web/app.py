@@ -20,7 +20,7 @@ from jaxlab.rl.envs.web import labels, miniwob
 from jaxlab.rl.envs.web.browser_pool import BrowserPool
 from jaxlab.rl.envs.web.cdp import Browser, Tab
 from jaxlab.rl.envs.web.chromium import parse_origin
-from jaxlab.rl.envs.web.page_env import HIDE_JS, OBSERVE_JS, PageEnv, load_page_script
+from jaxlab.rl.envs.web.page_env import HIDE_JS, PageEnv, load_page_script
 
 STEP_LIMIT = 30
 _NEXT_TASK_JS = "new Promise((resolve) => setTimeout(resolve))"
@@ -244,7 +244,8 @@ class WebAppEnv(PageEnv):
     def _observe(self) -> None:
         tab = self._require_tab()
         # Frameworks render in a task of their own, after the event.
-        script = f"{_NEXT_TASK_JS}.then(() => {OBSERVE_JS if self.by_element else 0})"
+        observe = self._observe_js if self.by_element else 0
+        script = f"{_NEXT_TASK_JS}.then(() => {observe})"
         snapshot = tab.evaluate_settled(script, self.timeout)
         if self.by_element:
             self._read_page(snapshot)

@@ -36,7 +36,7 @@ from jaxlab.rl.envs.web.browser_pool import (
 )
 from jaxlab.rl.envs.web.cdp import Command, Tab
 from jaxlab.rl.envs.web.miniwob_tasks import ELEMENT_TASKS, TASKS
-from jaxlab.rl.envs.web.page_env import HIDE_JS, OBSERVE_JS, PageEnv, load_page_script
+from jaxlab.rl.envs.web.page_env import HIDE_JS, PageEnv, load_page_script
 from jaxlab.rl.seeds import FIRST_EVAL_SEED
 
 WIDTH, HEIGHT = cdp.VIEWPORT
@@ -100,12 +100,13 @@ Object.assign(jaxlabPage.settings, {{
 }});"""
 # Some pages keep these from the previous episode.
 _CLEAN_JS = """
+jaxlabPage.reset();
 window.jQuery?.datepicker?._hideDatepicker();
 for (const e of document.querySelectorAll('#wrap, #wrap *')) {
   if (e.scrollTop) e.scrollTop = 0;
   if (e.matches('input.error')) e.classList.remove('error');
 }"""
-_SNAPSHOT_JS = f"""[WOB_DONE_GLOBAL, WOB_RAW_REWARD_GLOBAL, {OBSERVE_JS},
+_SNAPSHOT_JS = """[WOB_DONE_GLOBAL, WOB_RAW_REWARD_GLOBAL, {},
   [...document.querySelectorAll('#query :is(b, .bold)')].map((e) => e.textContent)]"""
 _MAX_RESAMPLES = 200
 _RESULT_JS = "[WOB_DONE_GLOBAL, WOB_RAW_REWARD_GLOBAL]"
@@ -352,7 +353,8 @@ class MiniWoBEnv(PageEnv):
 
     def _observe_elements(self, first: str = "") -> tuple[Any, Any]:
         """Awaits the script `first`, updates the page, and returns done and reward."""
-        result = self._require_tab().evaluate_settled(_SNAPSHOT_JS, self.timeout, first)
+        script = _SNAPSHOT_JS.format(self._observe_js)
+        result = self._require_tab().evaluate_settled(script, self.timeout, first)
         done, raw, snapshot, emphasized = result
         self._read_page(snapshot, emphasized)
         if self.screenshots != "none":

@@ -17,8 +17,8 @@ from jaxlab.rl.envs.elements import Page, PastAction
 from jaxlab.rl.envs.gestures import ElementAction
 from jaxlab.rl.envs.marks import BLANK_SHAPE, draw_marks
 
-OBSERVE_JS = "JSON.stringify(jaxlabPage.observe())"
-"""Evaluates to a snapshot; CDP returns a string much faster than nested arrays."""
+_SCRIPTS = ("dom", "listeners", "names", "context", "layout", "observe", "act")
+_EXPORTS = "settings, observe, reset, find, act"
 HIDE_JS = "document.documentElement.style.opacity = 0"
 """Keeps the layout, and saves the time to paint it."""
 
@@ -26,7 +26,31 @@ HIDE_JS = "document.documentElement.style.opacity = 0"
 @functools.cache
 def load_page_script() -> str:
     """Returns the JavaScript that defines `jaxlabPage`; it is idempotent."""
-    return Path(__file__).with_name("page.js").read_text()
+    folder = Path(__file__).with_name("page")
+    body = "".join((folder / f"{name}.js").read_text() for name in _SCRIPTS)
+    return f"void (window.jaxlabPage ??= (() => {{{body} return {{{_EXPORTS}}} }})());"
+
+
+class ElementActions(spaces.Dict):
+    """The space of `ElementAction`s, which also keeps the entries of actions on pixels.
+
+    `step` accepts both. A sample is one of the actions listed for the current page.
+    """
+
+    page = Page("")
+
+    def contains(self, x: Any) -> bool:
+        """Returns whether `x` is an action by element or on pixels."""
+        if isinstance(x, ElementAction):
+            return x.kind in elements.KINDS
+        return super().contains(x)
+
+    def sample(self, mask: Any = None, *args: Any, **kwargs: Any) -> Any:
+        """Returns a valid action by element; with a mask, an action on pixels."""
+        if mask is not None or args or kwargs:
+            return super().sample(mask, *args, **kwargs)
+        actions = elements.list_actions(self.page)
+        return actions[self.np_random.integers(len(actions))]
 
 
 class PageEnv(BrowserEnv):
@@ -50,6 +74,8 @@ class PageEnv(BrowserEnv):
             )
         self.by_element = True
         self.screenshots = screenshots
+        pixel_actions: Any = self.action_space
+        self.action_space = ElementActions(pixel_actions.spaces)
         space: Any = self.observation_space
         space["text"] = AnyText()
         if screenshots == "none":
@@ -81,8 +107,14 @@ class PageEnv(BrowserEnv):
         self._history += (past,)
         return f"jaxlabPage.act({json.dumps(request)})", False
 
+    @property
+    def _observe_js(self) -> str:
+        """Evaluates to a snapshot; CDP returns a string faster than nested arrays."""
+        options = json.dumps({"offscreen": self.list_offscreen})
+        return f"JSON.stringify(jaxlabPage.observe({options}))"
+
     def _read_page(self, snapshot: Any, emphasized: Sequence[str] = ()) -> None:
-        """Updates `page` from the result of `OBSERVE_JS`; see `extract_values`."""
+        """Updates `page` from the result of `_observe_js`; see `extract_values`."""
         try:
             fields = json.loads(snapshot)
             targets = dict(enumerate(fields["targets"]))
@@ -100,6 +132,8 @@ class PageEnv(BrowserEnv):
             )
         except (ValueError, TypeError, KeyError) as error:
             raise Crash(f"cannot list the page's elements: {error!r}") from None
+        if isinstance(self.action_space, ElementActions):
+            self.action_space.page = self.page
 
     def _observation(self) -> dict[str, Any]:
         observation = super()._observation()
