@@ -32,6 +32,7 @@ LATER_DEFAULTS = {
         "max_actions": 128,
         "page_format": None,
     },
+    "Objective": {"replay": 0, "replay_mib": 512.0, "policy_gradient": True},
     "Rollout": {"dtype": "float32"},
     "WritingPolicy": dict(scan=False, cache_features=False, shared=1, image_adapter=0),
     "RLRun": {

@@ -202,7 +202,8 @@ class Curation:
     max_rejected: int | None = None
     """equal-reward groups that an update rejects before it accepts a smaller batch (at
     least one group); also ends a run whose rollouts no longer fail; None: always wait
-    for a full batch"""
+    for a full batch. With objective.replay the batch may be empty, and None is twice
+    groups"""
     dynamic_tasks: bool = False
     """sample tasks more often if their recent groups had differing rewards (a learning
     signal); otherwise round robin"""
@@ -227,6 +228,14 @@ class Objective:
     """optimizer steps (PPO epochs) per batch; with 1, clipping has no effect"""
     entropy: float = 0.0
     """entropy bonus coefficient, which encourages exploration; 0: none, as in DART"""
+    replay: int = field(default=0, kw_only=True)
+    """optimizer steps of behavior cloning before each update, on the demonstrations and
+    the policy's successes, in batches of cloning.batch_size; 0: none, as in DART"""
+    replay_mib: float = field(default=512.0, kw_only=True)
+    """with replay: memory for the policy's successes in each trainer process, in MiB,
+    split equally among the tasks; demonstrations are always kept, in addition"""
+    policy_gradient: bool = field(default=True, kw_only=True)
+    """train on DART's loss; if off, the policy learns from replay alone"""
 
 
 @dataclass(frozen=True)
@@ -364,6 +373,7 @@ def validate(run: RLRun) -> None:
     _check_elements(run)
     _check_envs(run)
     _check_curation(run)
+    _check_replay(run.objective)
     _check_tasks(run)
     _check_services(run)
     _check_trainer(run)
@@ -377,6 +387,7 @@ def _check_ranges(run: RLRun) -> None:
         "mesh.fsdp": (run.mesh.fsdp, 1),
         "log_every": (run.log_every, 1),
         "objective.passes": (run.objective.passes, 1),
+        "objective.replay": (run.objective.replay, 0),
         "policy.history_length": (get_policy_field(run.policy, "history_length", 1), 1),
         "policy.max_new_tokens": (get_policy_field(run.policy, "max_new_tokens", 1), 1),
         "cloning.updates": (run.cloning.updates, 0),
@@ -519,6 +530,18 @@ def _check_curation(run: RLRun) -> None:
         raise ConfigError(
             "curation.dynamic_tasks relies on rejected groups, but "
             "curation.keep_uninformative rejects none; set only one of them"
+        )
+
+
+def _check_replay(objective: Objective) -> None:
+    if not objective.replay_mib > 0:
+        raise ConfigError(
+            f"objective.replay_mib is {objective.replay_mib}; it must be positive"
+        )
+    if not objective.replay and not objective.policy_gradient:
+        raise ConfigError(
+            "objective.policy_gradient is off and objective.replay is 0, so nothing "
+            "would be trained; set --objective.replay 64, for example"
         )
 
 

@@ -9,7 +9,7 @@ from tensorboard.backend.event_processing.event_accumulator import EventAccumula
 from jaxlab import config
 from jaxlab.errors import ConfigError
 from jaxlab.rl import launch
-from jaxlab.rl.config import Cloning, Curation, Envs, Rollout
+from jaxlab.rl.config import Cloning, Curation, Envs, Objective, Rollout
 from jaxlab.rl.data_manager import queries
 from jaxlab.rl.data_manager.store import Store
 from jaxlab.rl.env_cluster.host import SLOT_STATES
@@ -128,3 +128,25 @@ def test_run_stops_when_no_rollout_fails(tmp_path):
     curation, lines = Curation(n_max=2, max_rejected=4), []
     launch.train(tiny(tmp_path, groups=32, envs=envs, curation=curation), lines.append)
     assert any(line.startswith("stopping after update 0: no rollout") for line in lines)
+
+
+@pytest.mark.slow
+def test_replay_trains_a_run_whose_rollouts_all_succeed(tmp_path):
+    run = tiny(
+        tmp_path,
+        steps=1000,
+        max_env_steps=60,
+        envs=Envs("tests.rl.support.envs:Easy", ("easy",), hosts=1, max_steps=1),
+        rollout=Rollout(buckets=(1,), workers=1),
+        curation=Curation(n_max=2),
+        objective=Objective(replay=4),
+        cloning=Cloning(batch_size=4),
+        checkpoint=config.Checkpoint(every=1000),
+    )
+    launch.train(run)
+    rows = metrics.read_jsonl(f"{run.out}/metrics.jsonl")
+    assert len(rows) > 1 and all(row["rl/trajectories"] == 0 for row in rows)
+    assert rows[-1]["rl/replay/loss"] < rows[0]["rl/replay/loss"]
+    with Store(run.out) as store:
+        sql = "SELECT step, saved FROM checkpoint ORDER BY version"
+        assert store.database.query(sql)[-1] == (len(rows), 1)

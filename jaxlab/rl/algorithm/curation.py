@@ -145,13 +145,13 @@ def success_rate(
     capped: Iterable[object] | None = None,
     window: int = 16,
 ) -> float | None:
-    """Returns the mean reward of a task's recent rollouts, or None if none counts.
+    """Returns the fraction of recent rollouts with reward 1; None if none counts.
 
     Args:
         rewards: in [0, 1], oldest first. None entries (the environment crashed, which
             is no failure of the policy) are skipped.
         capped: whether each was truncated by a `length_cap` below l_max; those count
-            only if their reward is positive. None: none was.
+            only if they succeeded. None: none was.
         window: how many of the rollouts that count are averaged.
 
     Raises:
@@ -162,17 +162,20 @@ def success_rate(
     values = [None if reward is None else float(reward) for reward in rewards]
     flags = [False] * len(values) if capped is None else capped
     counted = [
-        value
+        value >= 1
         for value, was_capped in zip(values, flags, strict=True)
-        if value is not None and (value > 0 or not was_capped)
+        if value is not None and (value >= 1 or not was_capped)
     ]
     recent = counted[-window:]
     return sum(recent) / len(recent) if recent else None
 
 
 def needs_experience(rewards: Iterable[SupportsFloat]) -> bool:
-    """Returns whether every rollout of a group failed, so it needs a pool success."""
-    return max(map(float, rewards), default=math.inf) <= 0
+    """Returns whether every rollout of a group failed, so it needs a pool success.
+
+    A partial reward is a failure.
+    """
+    return max(map(float, rewards), default=math.inf) < 1
 
 
 def is_informative(

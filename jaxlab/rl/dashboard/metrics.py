@@ -67,8 +67,9 @@ class RunStats:
             self.best = max(self.best, traj.reward)
             self.at_limit += traj.truncated and traj.length == self.run.envs.max_steps
             self.capped.append(traj.cap_truncated)
-            if not traj.cap_truncated or traj.reward > 0:
-                self.rewards.setdefault(traj.task, deque(maxlen=64)).append(traj.reward)
+            if not traj.cap_truncated or traj.is_success:
+                recent = self.rewards.setdefault(traj.task, deque(maxlen=64))
+                recent.append(float(traj.is_success))
 
     def record_startup(self, coordinator: Coordinator) -> None:
         """Counts started slots and workers, until the trainer's first report."""
@@ -99,7 +100,7 @@ class RunStats:
         self.consumed += int(metrics["trajectories"] - metrics["injected"])
 
     def success_rates(self) -> dict[str, float]:
-        """Returns each task's mean reward over its recent rollouts."""
+        """Returns the fraction of each task's recent rollouts that succeeded."""
         return {t: sum(r) / len(r) for t, r in self.rewards.items() if r}
 
     def hint(self) -> str:

@@ -35,6 +35,14 @@ def count_env_steps(database: Database) -> int:
     return int(database.query("SELECT SUM(steps) FROM trajectory")[0][0] or 0)
 
 
+def mean_recent_reward(database: Database, window: int = 64) -> float:
+    """Returns the mean reward of the latest rollouts; 0 if there are none."""
+    rows = database.query(
+        "SELECT reward FROM trajectory ORDER BY rollout DESC LIMIT ?", window
+    )
+    return sum(reward for (reward,) in rows) / max(len(rows), 1)
+
+
 def group_counts(database: Database) -> dict[str, int]:
     """Returns the number of groups in each state."""
     return dict(database.query("SELECT state, COUNT(*) FROM grouping GROUP BY state"))

@@ -11,7 +11,7 @@ def delete_orphan_blobs(store: Store) -> int:
     """
     referenced = {
         row[0]
-        for table in ("trajectory", "experience")
+        for table in ("trajectory", "experience", "replay")
         for row in store.database.query(f"SELECT path FROM {table}")
     }
     deleted = 0
@@ -26,7 +26,8 @@ def delete_orphan_blobs(store: Store) -> int:
 def prune_blobs(store: Store, keep: int, limit: int = 500) -> int:
     """Deletes up to `limit` blobs of used or dropped trajectories; returns the count.
 
-    Rows stay, as do the blobs of the experience pool and of the latest `keep` rollouts.
+    Rows stay, as do the blobs of the experience pool, of replay, and of the latest
+    `keep` rollouts.
     """
     with store.database.transaction() as tx:
         rows = tx.fetch_all(
@@ -35,6 +36,7 @@ def prune_blobs(store: Store, keep: int, limit: int = 500) -> int:
             " AND rollout <= (SELECT MAX(rollout) FROM trajectory) - ?"
             " AND grouping.state IN ('USED', 'STALE', 'REJECTED')"
             " AND path NOT IN (SELECT path FROM experience)"
+            " AND path NOT IN (SELECT path FROM replay)"
             " ORDER BY rollout LIMIT ?",
             *(keep, limit),
         )

@@ -36,6 +36,9 @@ CREATE TABLE IF NOT EXISTS experience (
     injected INTEGER NOT NULL DEFAULT 0, steps INTEGER NOT NULL, path TEXT NOT NULL,
     sha256 TEXT NOT NULL UNIQUE, created REAL NOT NULL);
 CREATE INDEX IF NOT EXISTS experience_task ON experience (task, id);
+CREATE TABLE IF NOT EXISTS replay (
+    id AUTOKEY, task TEXT NOT NULL, source TEXT NOT NULL, path TEXT NOT NULL,
+    sha256 TEXT NOT NULL UNIQUE);
 CREATE TABLE IF NOT EXISTS lease (
     id AUTOKEY, consumer TEXT NOT NULL, version INTEGER NOT NULL, expires REAL NOT NULL,
     state TEXT NOT NULL, created REAL NOT NULL);
@@ -84,6 +87,15 @@ class PoolEntry(NamedTuple):
     version: int
     injected: int
     steps: int
+    path: str
+    sha256: str
+
+
+class ReplayEntry(NamedTuple):
+    """A reference to a successful trajectory that replay may clone."""
+
+    task: str
+    source: str
     path: str
     sha256: str
 

@@ -31,6 +31,7 @@ from jaxlab.rl.data_manager.schema import (
     GroupDecision,
     Lease,
     PoolEntry,
+    ReplayEntry,
     RolloutRequest,
     TrajectoryRef,
 )
@@ -156,9 +157,17 @@ class Store:
 
     @with_retry
     def record(
-        self, trajectory: Trajectory, path: str, sha256: str, experience: int | None
+        self,
+        trajectory: Trajectory,
+        path: str,
+        sha256: str,
+        experience: int | None,
+        replay: bool = False,
     ) -> bool:
-        """Writes a trajectory's rows (the second half of `put`)."""
+        """Writes a trajectory's rows (the second half of `put`).
+
+        With `replay`, a success is also listed for replay.
+        """
         traj = trajectory
         rollout = trajectory.id
         steps = [
@@ -186,8 +195,8 @@ class Store:
                 tx.execute_many("INSERT INTO step VALUES (?, ?, ?, ?, ?, ?, ?)", steps)
                 _insert_problems(tx, [traj])
                 self._finish_rollout(tx, group)
-                if traj.reward > 0:
-                    self._add_success(tx, traj, path, sha256, experience)
+                if traj.is_success:
+                    self._add_success(tx, traj, path, sha256, experience, replay)
                 return True
             in_use = tx.fetch_all("SELECT path FROM trajectory WHERE path = ?", path)
         if not in_use:
@@ -360,26 +369,29 @@ class Store:
 
     # ---------------------------------------------------- blobs and experience
 
-    def load(self, entry: TrajectoryRef | PoolEntry) -> Trajectory:
+    def load(self, entry: TrajectoryRef | PoolEntry | ReplayEntry) -> Trajectory:
         """Loads a blob; raises ValueError if corrupt, FileNotFoundError if deleted."""
         return decode(read_blob(self.folder / entry.path, entry.sha256))
 
     @with_retry
-    def add_experience(self, trajectory: Trajectory, per_task: int = 16) -> bool:
+    def add_experience(
+        self, trajectory: Trajectory, per_task: int | None = 16, replay: bool = False
+    ) -> bool:
         """Adds a demonstration or another run's success to the pool; True if new.
 
-        Beyond `per_task` entries, it evicts as `pool_add` does. Raises ValueError if
-        the reward is not positive.
+        Beyond `per_task` entries, it evicts as `pool_add` does; None: the pool is left
+        as it is. With `replay`, the success is also listed for replay. Raises
+        ValueError if the episode failed.
         """
-        if not trajectory.reward > 0:
-            raise ValueError(f"reward is {trajectory.reward}; it must be positive")
+        if not trajectory.is_success:
+            raise ValueError(f"reward is {trajectory.reward}; that of a success is 1")
         blob = encode(trajectory)
         stem = f"blobs/experience/{trajectory.source}"
         path, sha256 = write_blob(self.folder, stem, blob)
         with self.database.transaction() as tx:
             tx.execute(_INSERT_TASK, trajectory.task)
             _insert_problems(tx, [trajectory])
-            return self._add_success(tx, trajectory, path, sha256, per_task)
+            return self._add_success(tx, trajectory, path, sha256, per_task, replay)
 
     @with_retry
     def record_problems(self, trajectories: Sequence[Trajectory]) -> None:
@@ -400,12 +412,19 @@ class Store:
         path: str,
         sha256: str,
         per_task: int | None,
+        replay: bool,
     ) -> bool:
         tx.execute(
             "UPDATE task SET longest = ? WHERE task = ?"
             " AND (longest IS NULL OR longest < ?)",
             *(traj.length, traj.task, traj.length),
         )
+        if replay:
+            tx.execute(
+                "INSERT INTO replay (task, source, path, sha256) VALUES (?, ?, ?, ?)"
+                " ON CONFLICT DO NOTHING",
+                *(traj.task, traj.source, path, sha256),
+            )
         if per_task is None:
             return False
         new = tx.execute(

@@ -4,8 +4,9 @@ A trajectory records, for each step of a rollout, what the policy acted on (imag
 instruction and temperature), the sampled tokens with their log-probabilities and
 entropies, and the policy version (weights may change mid-rollout). Its blob, on disk
 and on the network, is a zlib-compressed safetensors file, so it holds nothing
-executable. Format 2 adds per-step instructions and temperatures. A trajectory that
-needs neither is written in format 1, since the pool identifies blobs by their hash.
+executable. Format 2 adds per-step instructions and temperatures. Format 3 adds
+`flagged_success`. A trajectory is written in the lowest format that can hold it, since
+the pool identifies blobs by their hash.
 """
 
 import hashlib
@@ -105,6 +106,14 @@ class Trajectory(NamedTuple):
     """int32 [step, word]: their token ids; None: `instruction` throughout"""
     temperature: np.ndarray | None = None
     """float32 [step]: sampling temperature; None: 1 throughout"""
+    flagged_success: bool = False
+    """whether the environment reported a success, which matters if the reward is below
+    1, as with a time penalty"""
+
+    @property
+    def is_success(self) -> bool:
+        """Whether the task was solved; a partial reward is a failure."""
+        return self.reward >= 1 or self.flagged_success
 
     def text_at(self, step: int) -> str:
         """Returns the instruction of a step."""
@@ -167,8 +176,9 @@ _OPTIONAL_ARRAYS = {"instructions", "temperature"}
 _SCALARS: dict[str, type] = {
     name: kind
     for name, kind in Trajectory.__annotations__.items()
-    if kind in (int, str, float, bool)
+    if kind in (int, str, float, bool) and name != "flagged_success"
 }
+_OPTIONAL_SCALARS = {"format", "texts", "flagged_success"}
 
 
 def encode(trajectory: Trajectory) -> bytes:
@@ -183,6 +193,8 @@ def encode(trajectory: Trajectory) -> bytes:
     scalars = {name: kind(getattr(trajectory, name)) for name, kind in _SCALARS.items()}
     if _OPTIONAL_ARRAYS & set(arrays):
         scalars |= {"format": 2, "texts": trajectory.texts}
+    if trajectory.flagged_success and trajectory.reward < 1:
+        scalars |= {"format": 3, "flagged_success": True}
     blob = save(arrays, {"trajectory": json.dumps(scalars, allow_nan=False)})
     # Level 1 shrinks screenshots about tenfold; level 6 takes four times as long.
     return zlib.compress(blob, 1)
@@ -235,15 +247,17 @@ def read_blob(path: Path, sha256: str) -> bytes:
 
 
 def _validate(arrays: dict[str, np.ndarray], scalars: object) -> Trajectory:
-    if not isinstance(scalars, dict) or {*scalars} - {"format", "texts"} != {*_SCALARS}:
+    if not isinstance(scalars, dict) or {*scalars} - _OPTIONAL_SCALARS != {*_SCALARS}:
         raise ValueError("trajectory blob: missing or unexpected fields")
-    if (number := scalars.pop("format", 1)) not in (1, 2):
+    if (number := scalars.pop("format", 1)) not in (1, 2, 3):
         raise ValueError(f"trajectory blob: format {number!r} needs a newer jaxlab")
     if set(arrays) | _OPTIONAL_ARRAYS != set(_ARRAYS):
         raise ValueError("trajectory blob: missing or unexpected arrays")
     for name, kind in _SCALARS.items():
         if type(scalars[name]) is not kind:
             raise ValueError(f"trajectory blob: {name} is {scalars[name]!r}")
+    if type(scalars.get("flagged_success", False)) is not bool:
+        raise ValueError("trajectory blob: flagged_success is not a boolean")
     sizes: dict[str, int] = {"c": 3}
     for name, (dtype, dims) in _ARRAYS.items():  # safetensors loads in a random order
         if (array := arrays.get(name)) is None:

@@ -29,7 +29,7 @@ from jaxlab.rl.data_manager.trajectory import (
 )
 from jaxlab.rl.env_cluster.factory import make_env
 from jaxlab.rl.envs.action_conversion import to_env_action, unpack_action
-from jaxlab.rl.envs.api import copy_observation, score_episode
+from jaxlab.rl.envs.api import copy_observation, is_flagged_success, score_episode
 from jaxlab.system.files import write_bytes
 
 SLOT_STATES: tuple[str, ...] = ("busy", "reset", "wait_policy", "wait_task", "down")
@@ -176,7 +176,7 @@ class EnvSlot:
         unfinished = not terminated and not truncated
         capped = unfinished and request["cap"] < self.spec.envs.max_steps
         self.timer.enter("busy")
-        reward, _ = score_episode(self.env, reward, info, not unfinished)
+        reward, info = score_episode(self.env, reward, info, not unfinished)
         trajectory = stack_steps(
             steps,
             id=request["rollout"],
@@ -185,6 +185,7 @@ class EnvSlot:
             group=request["group"],
             final=observation["image"],
             reward=reward,
+            flagged_success=is_flagged_success(reward, info),
             truncated=not terminated,
             cap_truncated=capped,
             probe=request["probe"],

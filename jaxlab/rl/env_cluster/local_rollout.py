@@ -31,6 +31,7 @@ from jaxlab.rl.envs.api import (
     Kind,
     copy_observation,
     expert_action,
+    is_flagged_success,
     parse_action,
     score_episode,
     supports_done,
@@ -121,8 +122,8 @@ def run_rollouts(
             total = slot.total_reward + float(reward)
             done = bool(terminated or truncated)
             if done or len(slot.steps) >= slot.spec.limit:
-                total, _ = score_episode(env, total, info, done)
-                yield _to_trajectory(slot, observation, total, truncated=not terminated)
+                total, info = score_episode(env, total, info, done)
+                yield _to_trajectory(slot, observation, total, info, not terminated)
                 slots[index] = start_next(env)
             else:
                 slots[index] = slot._replace(
@@ -211,9 +212,9 @@ def _run_expert_episode(
             return None
     if not slot.steps or not (terminated or truncated):
         return None
-    total, _ = score_episode(env, total, info, True)
+    total, info = score_episode(env, total, info, True)
     return _to_trajectory(
-        slot, observation, total, bool(truncated), id=-1, source="oracle"
+        slot, observation, total, info, bool(truncated), id=-1, source="oracle"
     )
 
 
@@ -308,6 +309,7 @@ def _to_trajectory(
     slot: ActiveEpisode,
     observation: dict[str, Any],
     total_reward: float,
+    info: dict[str, Any],
     truncated: bool,
     **overrides: object,
 ) -> Trajectory:
@@ -319,6 +321,7 @@ def _to_trajectory(
         "group": spec.group,
         "final": observation["image"],
         "reward": total_reward,
+        "flagged_success": is_flagged_success(total_reward, info),
         "truncated": truncated,
     }
     return stack_steps(slot.steps, **(fields | overrides))

@@ -297,6 +297,11 @@ def score_episode(
     return reward, info
 
 
+def is_flagged_success(reward: float, info: Mapping[str, Any]) -> bool:
+    """Returns whether `info` reports a success, although the reward is below 1."""
+    return reward < 1 and (find_number(SUCCESS_KEYS, info) or 0) >= 1
+
+
 def find_number(names: Sequence[str], *sources: object) -> float | None:
     """Returns the first key or attribute with one of the names that is one number."""
     for source in sources:

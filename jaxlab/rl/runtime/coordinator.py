@@ -179,7 +179,7 @@ class Coordinator:
         self.queue = [t for t in self.queue if t.rollout != trajectory.id]
         if is_monitoring_rollout(trajectory.id):
             self.monitoring.record_result(
-                trajectory.id, trajectory.task, trajectory.reward
+                trajectory.id, trajectory.task, float(trajectory.is_success)
             )
             self.channel.send("stored", {"rollout": trajectory.id}, peer)
         else:

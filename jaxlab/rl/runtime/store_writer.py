@@ -107,6 +107,7 @@ class StoreWriter:
     ) -> list[tuple[str, Any]]:
         written = iter(paths)
         pool_size = self.run.curation.per_task if self.run.curation.experience else None
+        replay = self.run.objective.replay > 0
         replies: list[tuple[str, Any]] = []
         retries: list[RolloutRequest] = []
         with store.database.transaction():
@@ -115,7 +116,7 @@ class StoreWriter:
                     store.start(*item)
                 elif kind == "done":
                     peer, _, trajectory = item
-                    new = store.record(trajectory, *next(written), pool_size)
+                    new = store.record(trajectory, *next(written), pool_size, replay)
                     replies.append(("stored", (peer, trajectory, new)))
                 elif kind == "died":
                     request, error = item

@@ -88,11 +88,18 @@ def run_behavior_cloning(
         raise SystemExit
     if not is_first:  # these come from process 0's cache
         demos = list(_collect(run, policy, store, send, lambda: False))
-    successes = [demo for demo in demos if demo.reward > 0]
+    successes = [demo for demo in demos if demo.is_success]
     if not successes:
+        best = max((demo.reward for demo in demos), default=0.0)
+        remedy = "inspect it with `jaxlab env check`"
+        if best > 0:
+            remedy = (
+                f"its best reward is {best:.3g}, and a success needs 1 or "
+                'info["success"]: set that, or lower envs.returns'
+            )
         raise UserError(
             f"the expert of {run.envs.id} solved none of its {len(demos)} episodes, so "
-            "there is nothing to clone; inspect it with `jaxlab env check`"
+            f"there is nothing to clone; {remedy}"
         )
     return _train(run, policy, params, successes, send, stopped, offer)
 
@@ -112,7 +119,8 @@ def _collect(
     tasks = config.tasks or run.envs.tasks
     fills_pool = run.curation.experience and jax.process_index() == 0
     pool_quota = dict.fromkeys(tasks, per_task if fills_pool else 0)
-    rewards = defaultdict(list)
+    fills_replay = run.objective.replay > 0 and jax.process_index() == 0
+    solved = defaultdict(list)
     last_report = 0.0
     with contextlib.ExitStack() as stack:
         envs = [
@@ -131,14 +139,16 @@ def _collect(
             folder=Path(run.out) / FOLDER / f"expert-{_cache_keys(run)[0]}",
         )
         for count, demo in enumerate(demos, 1):
-            rewards[demo.task].append(demo.reward)
-            if demo.reward > 0 and pool_quota[demo.task]:
+            solved[demo.task].append(demo.is_success)
+            if demo.is_success and pool_quota[demo.task]:
                 pool_quota[demo.task] -= 1
-                store.add_experience(demo, per_task)
+                store.add_experience(demo, per_task, fills_replay)
+            elif demo.is_success and fills_replay:
+                store.add_experience(demo, None, replay=True)
             is_last = count == config.episodes
             if is_last or time.monotonic() - last_report > REPORT_INTERVAL_S:
                 last_report = time.monotonic()
-                rates = {task: float(np.mean(r)) for task, r in rewards.items()}
+                rates = {task: float(np.mean(r)) for task, r in solved.items()}
                 body = {"step": -config.updates - 1, "shown": count, "expert": rates}
                 send("trained", body)
             yield demo

@@ -15,6 +15,7 @@ import threading
 import time
 import traceback
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -32,11 +33,11 @@ from jaxlab.health.worker import Monitor, monitor
 from jaxlab.parallel.multihost import broadcast_from_process_0, on_all_processes
 from jaxlab.rl import messages
 from jaxlab.rl.config import RLRun, VLMPolicy
-from jaxlab.rl.data_manager import queries
+from jaxlab.rl.data_manager import queries, replay_index
 from jaxlab.rl.data_manager.scheduler import make_group_filter
 from jaxlab.rl.data_manager.schema import GroupDecision, Lease, PoolEntry, TrajectoryRef
 from jaxlab.rl.data_manager.store import Store
-from jaxlab.rl.data_manager.trajectory import collate
+from jaxlab.rl.data_manager.trajectory import Trajectory, collate
 from jaxlab.rl.messages import heartbeat_ticks
 from jaxlab.rl.rollout_service import features
 from jaxlab.rl.rollout_service.weight_store import prune_weights
@@ -131,6 +132,7 @@ class Trainer:
         from jaxlab.parallel.distributed import find_unused_accelerator
         from jaxlab.rl.training import update
         from jaxlab.rl.training.publisher import Publisher
+        from jaxlab.rl.training.replay import ReplayBuffer
         from jaxlab.training.program import use_compilation_cache
 
         if message := find_unused_accelerator():
@@ -149,9 +151,16 @@ class Trainer:
             encode = sharding.encode_locally(self.policy.encode)
             self.policy = self.policy._replace(encode=encode)
         self.learner = update.build_learner(self.run, self.policy)
+        self.replay_step = update.build_replay_step(self.run, self.policy)
+        self.replay = ReplayBuffer(
+            self.run, store, self.policy.history_length, self._log
+        )
         self.padded_size = update.padded_batch_size
         self.key = jax.random.key(self.run.seed)
         self.env_steps = 0  # counted only if `max_env_steps` is set
+        self.solved_streak = 0  # the latest groups in which no rollout failed
+        self.has_polled = False
+        self.stop_reason = ""
         self.abstract = jax.eval_shape(
             lambda key: self.learner.init(self.policy.init(key)), self.key
         )
@@ -181,6 +190,8 @@ class Trainer:
             )
             restored = self._restore(checkpoints)
             self.state, self.step = restored or (self._initial_state(), 0)
+            if run.objective.replay and jax.process_index() == 0:
+                replay_index.add_stored_successes(self.store)
             self.version = broadcast_from_process_0(self._release_leases)
             self._publish(None)
             self._send("trained", {"step": self.step, "resumed": True})
@@ -200,6 +211,9 @@ class Trainer:
     def _send(self, kind: str, body: dict[str, Any]) -> None:
         if jax.process_index() == 0:
             self.channel.send(kind, body)
+
+    def _log(self, line: str) -> None:
+        self._send("line", {"line": line})
 
     def _release_leases(self) -> int:
         """Frees the groups that no checkpoint includes; returns the latest version."""
@@ -282,62 +296,75 @@ class Trainer:
     def _poll_groups(self) -> Iterator[tuple[Lease | None, int]]:
         """Yields a lease, None while there is none, and the count of rejected groups.
 
-        It ends if the run should end.
+        It ends if the run should end. With replay, a lease may have no groups.
         """
         run = self.run
         rejected = 0
         max_rejected = run.curation.max_rejected
+        if max_rejected is None and run.objective.replay:
+            max_rejected = 2 * run.groups
         bounded = max_rejected is not None
-        min_size = 1 if run.curation.keep_uninformative else 2
         group_filter = make_group_filter(run.curation, self.version, run.seed)
         best = 0.0
-        worst = 1.0
 
         def counting_filter(
             group: int, task: str, rewards: Sequence[float], pool: Callable
         ) -> GroupDecision:
-            nonlocal rejected, best, worst
+            nonlocal rejected, best
             decision = group_filter(group, task, rewards, pool)
             rejected = rejected + (not decision.keep)
             best = max(best, *rewards)
-            worst = min(worst, *rewards)
-            if not decision.keep and rejected in NOTICE_COUNTS:
-                line = format_wait_notice(self.step + 1, rejected, best, bounded)
-                self._send("line", {"line": line})
+            self.solved_streak = self.solved_streak + 1 if min(rewards) >= 1 else 0
+            if (
+                not decision.keep
+                and rejected in NOTICE_COUNTS
+                and not self._can_replay()
+            ):
+                self._log(format_wait_notice(self.step + 1, rejected, best, bounded))
             return decision
 
-        while not self.stopping.is_set() and self._check_budget():
+        lease_groups = partial(
+            self.store.lease,
+            run.groups,
+            self.version,
+            run.rollout.max_lag,
+            counting_filter,
+            consumer=CONSUMER,
+            smallest=1 if run.curation.keep_uninformative else 2,
+        )
+        while not self.stopping.is_set():
             accept_partial = max_rejected is not None and rejected >= max_rejected
-            if accept_partial and rejected >= SOLVED_STREAK and worst >= 1:
-                line = (
-                    f"stopping after update {self.step}: no rollout failed in "
-                    f"{rejected} groups, so there is no learning signal left"
-                )
-                self._send("line", {"line": line})
-                return
-            lease = self.store.lease(
-                run.groups,
-                self.version,
-                run.rollout.max_lag,
-                counting_filter,
-                consumer=CONSUMER,
-                smallest=min_size,
-                least=1 if accept_partial else None,
-                wait_for_stragglers=True,
+            self.stop_reason = self.stop_reason or self._find_stop_reason(
+                accept_partial
             )
-            yield lease, rejected
+            if self.stop_reason and self.has_polled and self._can_replay():
+                # One last update learns from the successes since the previous one.
+                self.has_polled = False
+                yield lease_groups(least=0), rejected
+            if self.stop_reason:
+                self._log(f"stopping after update {self.step}: {self.stop_reason}")
+                return
+            self.has_polled = True
+            least = None
+            if accept_partial:
+                least = 0 if self._can_replay() else 1
+            yield lease_groups(least=least, wait_for_stragglers=True), rejected
 
-    def _check_budget(self) -> bool:
-        """Returns whether `max_env_steps` allows another update; logs it if not."""
-        limit = self.run.max_env_steps
-        if limit is None:
-            return True
-        self.env_steps = queries.count_env_steps(self.store.database)
-        if self.env_steps < limit:
-            return True
-        line = f"stopping after update {self.step}: reached max_env_steps {limit}"
-        self._send("line", {"line": line})
-        return False
+    def _can_replay(self) -> bool:
+        return self.run.objective.replay > 0 and replay_index.has_entries(self.store)
+
+    def _find_stop_reason(self, accept_partial: bool) -> str:
+        """Returns the reason to end the run before `steps`; empty if there is none."""
+        if (limit := self.run.max_env_steps) is not None:
+            self.env_steps = queries.count_env_steps(self.store.database)
+            if self.env_steps >= limit:
+                return f"reached max_env_steps {limit}"
+        if accept_partial and self.solved_streak >= SOLVED_STREAK:
+            return (
+                f"no rollout failed in {self.solved_streak} groups, so there is no "
+                "learning signal left"
+            )
+        return ""
 
     def _wait_for_groups(self) -> tuple[Lease, int] | None:
         """Returns process 0's lease and rejected count; None: the run should end."""
@@ -365,8 +392,48 @@ class Trainer:
             groups = []
             for group in lease.groups:
                 groups.append([self.store.load(entry) for entry in group])
-            trajectories = list(chain.from_iterable(groups))
-            steps = sum(traj.length for traj in trajectories)
+        metrics = self._train_on_replay() if self.run.objective.replay else {}
+        if groups and self.run.objective.policy_gradient:
+            metrics |= self._train_on_groups(groups)
+        self.step += 1
+        figures = self._describe_batch(lease, groups)  # before the version changes
+        with self.health.section("publish"):
+            self._publish(lease.id)
+
+        figures["rejected"] = rejected
+        figures["wait_seconds"] = waited
+        figures["update_seconds"] = time.monotonic() - start - waited
+        body = {
+            "step": self.step,
+            "env_steps": self.env_steps,
+            "version": self.version,
+            "metrics": metrics,
+            "figures": figures,
+        }
+        self._send("trained", body)
+        return True
+
+    def _train_on_replay(self) -> dict[str, float]:
+        """Takes `objective.replay` optimizer steps, if there is any success yet."""
+        encode = self.policy.encode
+        with self.health.pause("replay"):  # it reads as many blobs as have succeeded
+            self.replay.refresh(encode and partial(encode, self.state.params))
+        metrics = self.replay.compute_metrics()
+        replay_step = self.health.wrap(self.replay_step)
+        history = []
+        for batch in self.replay.sample(self.step):
+            self.state, step_metrics = replay_step(self.state, batch)
+            # Waiting for each step keeps a single batch in memory.
+            history.append(jax.device_get(step_metrics))
+        if history:
+            for name in "loss", "entropy":
+                metrics[name] = float(np.mean([values[name] for values in history]))
+        return {f"replay/{name}": float(value) for name, value in metrics.items()}
+
+    def _train_on_groups(self, groups: list[list[Trajectory]]) -> dict[str, float]:
+        """Runs DART's update."""
+        with self.health.section("input"):
+            steps = sum(traj.length for traj in chain.from_iterable(groups))
             batch = collate(
                 groups,
                 version=self.version,
@@ -374,38 +441,33 @@ class Trainer:
                 screens=self.policy.history_length,
             )
         self.state, metrics = self.health.wrap(self.learner.update)(self.state, batch)
-        values = {name: float(value) for name, value in metrics.items()}
-        self.step += 1
-        trained_version = self.version  # publishing replaces it
-        with self.health.section("publish"):
-            self._publish(lease.id)
+        return {name: float(value) for name, value in metrics.items()}
 
+    def _describe_batch(
+        self, lease: Lease, groups: list[list[Trajectory]]
+    ) -> dict[str, float]:
+        """Returns the size, staleness and reward of an update's groups."""
+        trajectories = list(chain.from_iterable(groups))
         # Trajectories injected from the pool do not count toward staleness.
         sampled = []
         entries = chain.from_iterable(lease.groups)
         for entry, traj in zip(entries, trajectories, strict=True):
             if isinstance(entry, TrajectoryRef):
                 sampled.append(traj)
-        lag = trained_version - np.concatenate([traj.version for traj in sampled])
-        body = {
-            "step": self.step,
-            "env_steps": self.env_steps,
-            "version": self.version,
-            "metrics": values,
-            "figures": {
-                "lag_mean": float(lag.mean()),
-                "lag_max": int(lag.max()),
-                "steps": steps,
-                "trajectories": len(trajectories),
-                "injected": len(trajectories) - len(sampled),
-                "reward": float(np.mean([traj.reward for traj in sampled])),
-                "rejected": rejected,
-                "wait_seconds": waited,
-                "update_seconds": time.monotonic() - start - waited,
-            },
+        if sampled:
+            lag = self.version - np.concatenate([traj.version for traj in sampled])
+            reward = float(np.mean([traj.reward for traj in sampled]))
+        else:  # the update consisted of replay
+            lag = np.zeros(1)
+            reward = queries.mean_recent_reward(self.store.database)
+        return {
+            "lag_mean": float(lag.mean()),
+            "lag_max": int(lag.max()),
+            "steps": sum(traj.length for traj in trajectories),
+            "trajectories": len(trajectories),
+            "injected": len(trajectories) - len(sampled),
+            "reward": reward,
         }
-        self._send("trained", body)
-        return True
 
     def _publish(self, lease: int | None) -> None:
         self.version += 1

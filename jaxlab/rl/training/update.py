@@ -85,7 +85,7 @@ def build_learner(run: RLRun, policy: Policy) -> Learner:
 
     With `encode` or `responses_per_prompt`, `update` begins with work on the host.
     """
-    tx = run.optimizer.build(max(run.steps, 1) * run.objective.passes)
+    tx = _build_optimizer(run)
     score = _adapt_score(policy.score)
     size = policy.micro_batch_size
     block = policy.responses_per_prompt
@@ -117,6 +117,32 @@ def build_learner(run: RLRun, policy: Policy) -> Learner:
     return Learner(
         partial(create_sharded, init), update if is_plain else prepare_and_update
     )
+
+
+def build_replay_step(
+    run: RLRun, policy: Policy
+) -> Callable[[LearnerState, Batch], tuple[LearnerState, dict[str, jax.Array]]]:
+    """Builds a jitted `cloning_step` that shares the learner's optimizer and state."""
+    clone = partial(
+        cloning_step,
+        score=_adapt_score(policy.score),
+        tx=_build_optimizer(run),
+        size=policy.micro_batch_size,
+        entropy_coef=run.cloning.entropy,
+    )
+    clone = jax.jit(clone, donate_argnums=0)
+
+    def replay_step(state: LearnerState, batch: Batch) -> Any:
+        train, metrics = clone(state.train, batch)
+        return state._replace(train=train), metrics
+
+    return replay_step
+
+
+def _build_optimizer(run: RLRun) -> optax.GradientTransformation:
+    objective = run.objective
+    passes = objective.passes if objective.policy_gradient else 0
+    return run.optimizer.build(max(run.steps, 1) * (passes + objective.replay))
 
 
 def full_params(train: TrainState) -> Any:
@@ -436,7 +462,7 @@ def cloning_updates(
     batch depends only on `seed` and the update's number. `resume` maps the initial
     state to (state to resume from, updates done).
     """
-    successes = [demo for demo in demonstrations if demo.reward > 0]
+    successes = [demo for demo in demonstrations if demo.is_success]
     if not successes:
         raise ValueError(f"none of {len(demonstrations)} demonstrations succeeded")
     steps = collate([[demo] for demo in successes], 0, screens=policy.history_length)

@@ -8,11 +8,12 @@ import pytest
 from jaxlab.config import MeshShape
 from jaxlab.optimizers import Optax
 from jaxlab.rl import launch
-from jaxlab.rl.config import Cloning, Envs, Rollout
+from jaxlab.rl.config import Cloning, Envs, Objective, Rollout
 from jaxlab.rl.data_manager import queries
 from jaxlab.rl.data_manager.store import Store
 from jaxlab.rl.rollout_service import weight_store
 from jaxlab.rl.training.trainer import trainer_main
+from jaxlab.training import metrics
 from tests.rl.support.runs import check_store, killer, synchronous, tiny
 
 
@@ -51,9 +52,10 @@ def test_two_trainers_match_a_plain_loop_on_one_device(tmp_path):
 
 
 @pytest.mark.slow
-def test_trainers_clone_together_and_restart_together(tmp_path):
+def test_trainers_clone_and_replay_together_and_restart_together(tmp_path):
     run = sharded_run(tmp_path / "run")
     run = dataclasses.replace(run, steps=6, cloning=Cloning(3, 8, episodes=6))
+    run = dataclasses.replace(run, objective=Objective(replay=2))
     watch, starts = killer("learner1"), {}
 
     def record(coordinator, backend):
@@ -64,3 +66,5 @@ def test_trainers_clone_together_and_restart_together(tmp_path):
     assert starts["learner"] == starts["learner1"] == 2
     versions, _ = check_store(run)
     assert versions[-1][1] == 6
+    last = metrics.read_jsonl(f"{run.out}/metrics.jsonl")[-1]
+    assert last["rl/replay/demonstrations"] == 6 and last["rl/replay/loss"] > 0

@@ -169,6 +169,7 @@ def test_success_rate_skips_crashed_and_capped_rollouts():
     assert success_rate([1, 0, None, 1]) == pytest.approx(2 / 3)
     # A failure caused by the cap does not count; a reward within the cap does.
     assert success_rate([1, 0, 0, 0.5], [False, True, False, True]) == 0.5
+    assert success_rate([0.9, 1]) == 0.5  # a partial reward is a failure
     assert success_rate([0] * 10 + [1] * 16) == 1
     assert success_rate([1] * 10 + [0, None, 0], window=2) == 0
     assert success_rate(np.array([0.0, 1.0])) == 0.5
@@ -191,7 +192,8 @@ def test_group_size_recovers_when_success_drops():
 
 def test_is_informative_and_needs_experience():
     assert needs_experience([0, 0, 0]) and needs_experience(np.zeros(2))
-    assert not needs_experience([0, 0.5]) and not needs_experience([])
+    assert needs_experience([0, 0.5]) and needs_experience([0.14, 0.14])
+    assert not needs_experience([0, 1]) and not needs_experience([])
     assert is_informative([0, 0, 1]) and is_informative(np.array([0.5, 1.0]))
     for rewards in ([], [1], [0, 0], [1, 1], [0.3, 0.3]):
         assert not is_informative(rewards)

@@ -234,8 +234,20 @@ def test_pool_eviction_matches_pool_add(store):
         kept = [(x.source, x.version) for x in store.experience("click")]
         assert kept == [(x.source.value, x.version) for x in pool.items]
     assert same(store.load(store.experience("click")[-1]), traj) or len(kept) == 5
-    with pytest.raises(ValueError, match="reward is 0.0; it must be positive"):
-        store.add_experience(traj._replace(reward=0.0))
+    with pytest.raises(ValueError, match="reward is 0.9; that of a success is 1"):
+        store.add_experience(traj._replace(reward=0.9))
+
+
+def test_partial_reward_is_no_success_unless_flagged(store):
+    rollouts = [(1.0, 2, False), (0.14, 9, False), (0.8, 3, True), (0.99, 8, False)]
+    for request, (reward, steps, flag) in zip(
+        add(store, size=4), rollouts, strict=True
+    ):
+        traj = example(steps, id=request.rollout, reward=reward, flagged_success=flag)
+        store.put(traj, experience=2)
+    pooled = [store.load(entry) for entry in store.experience("click")]
+    assert [(x.reward, x.is_success) for x in pooled] == [(1.0, True), (0.8, True)]
+    assert queries.task_stats(store.database, "click").longest == 3
 
 
 def test_injected_success_is_leased_and_counted(store):

@@ -81,7 +81,7 @@ def test_monitoring_rollouts_have_negative_ids_and_idle_between_rounds():
 
 def episode(reward: float, length: int = 9) -> Any:
     fields = {"task": "a", "length": length, "truncated": True, "cap_truncated": False}
-    return mock.Mock(spec=Trajectory, reward=reward, **fields)
+    return mock.Mock(spec=Trajectory, reward=reward, is_success=reward >= 1, **fields)
 
 
 @pytest.mark.parametrize(("used", "total"), [(100, 20), (1, 1000)])

@@ -1,0 +1,61 @@
+"""Finds the steps of an episode that only led back to an earlier page.
+
+Equal pages do not prove equal states: a form may be submitted and come back empty. So
+a detour counts only if all of its actions have their whole effect on the page itself.
+"""
+
+from collections.abc import Sequence
+
+import numpy as np
+
+from jaxlab.rl.envs.elements import Page
+
+_VIEW_KINDS = ("scroll_up", "scroll_down", "hover")
+_TOGGLE_ROLES = ("checkbox", "radio", "switch", "tab")
+
+
+def find_detours(pages: Sequence[Page | None]) -> np.ndarray:
+    """Returns bool [step]: True for the steps that the episode did not need.
+
+    `pages` has the page before each step, or None if only pixels were observed. The
+    last step is never a detour, since no page follows it.
+    """
+    is_detour = np.zeros(len(pages), bool)
+    visits: dict[object, int] = {}
+    previous = None
+    for step, page in enumerate(pages):
+        if previous is None or page is None or not _is_reversible(previous, page):
+            visits.clear()
+        previous = page
+        if page is None:
+            continue
+        first_visit = visits.setdefault(_extract_state(page), step)
+        if first_visit < step:
+            is_detour[first_visit:step] = True
+            # A later step must not return to a page that only the detour reached.
+            visits = {state: t for state, t in visits.items() if t <= first_visit}
+    return is_detour
+
+
+def _extract_state(page: Page) -> object:
+    """Returns what a page shows, without the focus and the history of actions."""
+    elements = tuple(
+        element._replace(state=tuple(x for x in element.state if x != "focused"))
+        for element in page.elements
+    )
+    return page.instruction, page.text, page.scrolls, elements
+
+
+def _is_reversible(before: Page, after: Page) -> bool:
+    """Returns whether the action between two pages is undone by restoring the first."""
+    if not after.history or after.history == before.history:
+        return False
+    action = after.history[-1]
+    if action.kind in _VIEW_KINDS:
+        return True
+    if action.element < 0:
+        return False
+    if action.kind in ("type", "select"):
+        return after.elements[action.element].value == action.text
+    is_toggle = action.kind == "click" and action.role in _TOGGLE_ROLES
+    return is_toggle and _extract_state(before) != _extract_state(after)

@@ -1,0 +1,211 @@
+"""Replay: behavior cloning of the run's own successes and its demonstrations.
+
+This is self-imitation (arXiv 1806.05635) or expert iteration, and no part of DART. The
+buffer is a cache of the successes that `replay_index` lists, so it needs no checkpoint.
+Every trainer process holds the same buffer and samples the same batches.
+"""
+
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, NamedTuple
+
+import jax
+import numpy as np
+
+from jaxlab.parallel.multihost import broadcast_from_process_0
+from jaxlab.rl.algorithm.detours import find_detours
+from jaxlab.rl.config import RLRun
+from jaxlab.rl.data_manager import replay_index
+from jaxlab.rl.data_manager.schema import ReplayEntry
+from jaxlab.rl.data_manager.store import Store
+from jaxlab.rl.data_manager.trajectory import (
+    Batch,
+    Trajectory,
+    collate,
+    gather_history,
+    read_blob,
+)
+from jaxlab.rl.envs.elements import decode_page, hash_problem
+from jaxlab.rl.training.batching import encode_screens
+
+MIB = 2**20
+Encoder = Callable[[np.ndarray], Any]
+"""`Policy.encode`, bound to the weights."""
+
+
+class Success(NamedTuple):
+    """A successful episode in the form that training needs."""
+
+    entry: ReplayEntry
+    problem: str
+    steps: Batch
+    useful: np.ndarray
+    """Indices of the steps to clone."""
+
+    @property
+    def length(self) -> int:
+        """The number of steps, detours included."""
+        return len(self.steps.tokens)
+
+    @property
+    def nbytes(self) -> int:
+        """The size of its arrays."""
+        return sum(x.nbytes for x in jax.tree.leaves(self.steps))
+
+
+class ReplayBuffer:
+    """Holds all demonstrations, and the policy's shortest success of each problem.
+
+    The latter get `objective.replay_mib`, in equal parts for the tasks. Beyond its
+    part, a task loses its oldest successes. All trainer processes call it together.
+
+    Args:
+        run: the config.
+        store: the run's store.
+        history_length: the number of screenshots that the policy sees.
+        log: receives warnings.
+    """
+
+    def __init__(
+        self, run: RLRun, store: Store, history_length: int, log: Callable[[str], Any]
+    ) -> None:
+        self.run = run
+        self.store = store
+        self.history_length = history_length
+        self.log = log
+        self.successes: dict[str, list[Success]] = {}
+        """By task; a task without any is absent."""
+        self._evicted: list[ReplayEntry] = []
+
+    def refresh(self, encode: Encoder | None = None) -> None:
+        """Admits the successes that were stored since the last call, and evicts."""
+        cached = {x.entry: x for kept in self.successes.values() for x in kept}
+        rows = broadcast_from_process_0(lambda: self._list_readable(cached))
+        entries = [ReplayEntry(*row) for row in rows]
+        by_task = defaultdict(list)
+        for entry in entries:
+            by_task[entry.task].append(entry)
+
+        def load(entry: ReplayEntry) -> Success | None:
+            if entry in cached:
+                return cached[entry]
+            trajectory = self.store.load(entry)
+            # The pools of older releases also hold episodes with partial reward.
+            if not trajectory.is_success:
+                return None
+            return prepare_success(entry, trajectory, self.history_length, encode)
+
+        tasks = self.run.envs.tasks
+        capacity = self.run.objective.replay_mib * MIB / len(tasks)
+        selected = {
+            task: select_successes(by_task[task], load, capacity) for task in tasks
+        }
+        self.successes = {task: kept for task, kept in selected.items() if kept}
+        held = {x.entry for kept in self.successes.values() for x in kept}
+        self._evicted = [x for x in entries if x.task in tasks and x not in held]
+
+    def _list_readable(self, cached: dict[ReplayEntry, Success]) -> list[ReplayEntry]:
+        # Only now is it certain that no other process still reads the evicted ones.
+        replay_index.remove_entries(self.store, self._evicted)
+        readable = []
+        for entry in replay_index.list_entries(self.store):
+            try:
+                if entry not in cached:
+                    read_blob(self.store.folder / entry.path, entry.sha256)
+                readable.append(entry)
+            except (OSError, ValueError) as error:
+                self.log(f"warning: replay drops a success of {entry.task}: {error}")
+                replay_index.remove_entries(self.store, [entry])
+        return readable
+
+    def sample(self, update: int) -> Iterator[Batch]:
+        """Yields the batches of an update, in which each task is equally likely."""
+        if not self.successes:
+            return
+        steps_by_task = [
+            [
+                (success.steps, step)
+                for success in kept
+                for step in success.useful.tolist()
+            ]
+            for kept in self.successes.values()
+        ]
+        rng = np.random.default_rng((self.run.seed, update))
+        for _ in range(self.run.objective.replay):
+            examples = []
+            for task in rng.integers(
+                len(steps_by_task), size=self.run.cloning.batch_size
+            ):
+                candidates = steps_by_task[task]
+                examples.append(_take_step(*candidates[rng.integers(len(candidates))]))
+            yield jax.tree.map(lambda *rows: np.concatenate(rows), *examples)
+
+    def compute_metrics(self) -> dict[str, float]:
+        """Returns the buffer's size, by metric name."""
+        held = [success for kept in self.successes.values() for success in kept]
+        steps = sum(len(success.useful) for success in held)
+        metrics = {
+            "episodes": len(held),
+            "demonstrations": sum(x.entry.source != "self" for x in held),
+            "steps": steps,
+            "detours": sum(success.length for success in held) - steps,
+            "mib": sum(success.nbytes for success in held) / MIB,
+        }
+        for task in self.run.envs.tasks:
+            metrics[f"episodes/{task}"] = len(self.successes.get(task, ()))
+        return metrics
+
+
+def prepare_success(
+    entry: ReplayEntry,
+    trajectory: Trajectory,
+    history_length: int,
+    encode: Encoder | None,
+) -> Success:
+    """Collates an episode, encodes its screens, and finds the steps to clone."""
+    # The policy is cloned at temperature 1, whatever it was sampled at.
+    untempered = trajectory._replace(temperature=None)
+    steps = collate([[untempered]], 0, screens=history_length)
+    if encode is not None:
+        steps = encode_screens(steps, encode)
+    useful = np.arange(trajectory.length)
+    if entry.source == "self":  # a demonstration is trusted to need all of its steps
+        pages = [decode_page(trajectory.text_at(step)) for step in useful.tolist()]
+        useful = useful[~find_detours(pages)]
+    problem = hash_problem(trajectory.text, trajectory.images[0])
+    return Success(entry, problem, steps, useful)
+
+
+def select_successes(
+    entries: Sequence[ReplayEntry],
+    load: Callable[[ReplayEntry], Success | None],
+    capacity: float,
+) -> list[Success]:
+    """Returns the successes to keep of one task's `entries`, which are newest first.
+
+    The policy's own take at most `capacity` bytes, except that one is always kept.
+    """
+    demonstrations = [x for e in entries if e.source != "self" and (x := load(e))]
+    shortest: dict[str, int] = {}
+    for demo in demonstrations:
+        shortest[demo.problem] = min(
+            demo.length, shortest.get(demo.problem, demo.length)
+        )
+    own: dict[str, Success] = {}
+    size = 0
+    for entry in entries:
+        success = load(entry) if entry.source == "self" else None
+        if success is None or success.length >= shortest.get(success.problem, np.inf):
+            continue
+        longer = own.get(success.problem)
+        size += success.nbytes - (0 if longer is None else longer.nbytes)
+        if own and longer is None and size > capacity:
+            break
+        own[success.problem] = success
+        shortest[success.problem] = success.length
+    return [*demonstrations, *own.values()]
+
+
+def _take_step(episode: Batch, step: int) -> Batch:
+    """Returns one step as a batch, with its history of screenshots and actions."""
+    return gather_history(jax.tree.map(lambda x: x[step : step + 1], episode), episode)
