@@ -1,29 +1,35 @@
-"""Measures RL and DART's curation on tasks of many steps, with `jaxlab train`.
+"""Measures RL, replay and DART's curation on tasks of many steps, with `jaxlab train`.
 
-    python -m benchmarks.rl.curation > rl_curation.json
+    python -m benchmarks.rl.curation --seeds 1 2 3 > rl_curation.json
     python -m benchmarks.rl.curation --config examples/django_admin/train_admin.py
 
 Each seed clones a few demonstrations (`start`). All its arms begin with those weights:
 
-- curation: asynchronous RL with the config's curation, up to its `max_env_steps`;
-- half: the same run, halfway;
-- none: RL with all five techniques off. It also gets as many environment steps as the
-  demonstrations have, since they fill the experience pool;
-- cloning: behavior cloning on the demonstrations and every success of `curation`;
-- demos: as much behavior cloning on the demonstrations alone.
+- shipped: asynchronous RL as the config has it, up to its `max_env_steps`;
+- replay_only: the same without the policy gradient;
+- dart: the same without replay;
+- demos: thorough behavior cloning on the demonstrations alone;
+- cloning (on request): as much on the demonstrations and every success of `shipped`;
+- none (on request): `dart` with its five techniques of curation off. It also gets as
+  many environment steps as the demonstrations have, since they fill the pool.
 
-Every arm runs the same evaluation episodes, greedily and with sampled actions. Those
-whose problem's hash occurs in the training of any arm of the seed are excluded, and
-counted. Differences are paired by seed, with 95 % t intervals. CPU time covers all
-processes. Finished stages are kept in `--out`, so the same command resumes.
+Every arm runs the same evaluation episodes. Those whose problem's hash occurs in the
+training of any reported arm of the seed are excluded, and counted. Differences are
+paired by seed, with 95 % t intervals. CPU time covers all processes that trained an
+arm and its start.
+
+Everything is kept in `--out`, also an interrupted run. So the same command resumes, and
+one with more seeds, arms or decodings runs only what is missing. `--max-new` splits the
+work over several invocations.
 """
 
 import contextlib
 import dataclasses
 import json
 import shutil
+import time
 from collections import defaultdict
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from statistics import fmean
@@ -56,15 +62,29 @@ from jaxlab.rl.training.update import clone_policy
 from jaxlab.system.flags import parse_options
 from jaxlab.training.program import use_compilation_cache
 
-Arm = Literal["half", "curation", "none", "cloning", "demos"]
+Arm = Literal["shipped", "replay_only", "dart", "demos", "cloning", "none"]
+Decoding = Literal["greedy", "sampled"]
+NO_REPLAY = ("--objective.replay", "0")
 NO_CURATION = (
     *("--curation.no-dynamic-rollouts", "--curation.no-dynamic-length"),
     *("--curation.no-experience", "--curation.entropy-quantile", "0"),
     *("--curation.importance-cap", "None"),
 )
+RL_FLAGS = {
+    "shipped": (),
+    "replay_only": ("--objective.no-policy-gradient",),
+    "dart": NO_REPLAY,
+    "none": (*NO_REPLAY, *NO_CURATION),
+}
+CLONED_RUNS = {"demos": "start", "cloning": "shipped"}
+"""The arms of behavior cloning, and the runs whose successes they clone."""
 TEMPERATURES = {"greedy": 0.0, "sampled": 1.0}
-COMPARISONS = [("curation", x) for x in ("start", "none", "cloning", "demos")]
-COMPARISONS += [("none", "start"), ("half", "none")]
+COMPARISONS = [
+    *(("shipped", x) for x in ("start", "demos", "replay_only", "dart", "cloning")),
+    ("replay_only", "demos"),
+    ("dart", "demos"),
+    ("dart", "none"),
+]
 
 
 @dataclass(frozen=True)
@@ -77,8 +97,14 @@ class Options:
     """folder for runs and results; the same command resumes from it"""
     seeds: tuple[int, ...] = (1, 2, 3, 4, 5)
     """training seeds, fixed beforehand; the settings were chosen on seed 0"""
-    arms: tuple[Arm, ...] = ("half", "curation", "none", "cloning", "demos")
+    arms: tuple[Arm, ...] = ("shipped", "demos", "replay_only", "dart")
     """the arms to evaluate besides the start"""
+    decodings: tuple[Decoding, ...] = ("greedy",)
+    """how the evaluation chooses actions"""
+    expert: bool = False
+    """also evaluate the expert"""
+    max_new: int | None = None
+    """exit after this many arms that were not finished before; None: run them all"""
     episodes: int = 25
     """evaluation episodes per task"""
     first: int = 3_000_000
@@ -100,23 +126,29 @@ class Study:
             for index in range(options.episodes)
         ]
 
+    def result_path(self, seed: int, arm: str, decoding: str) -> Path:
+        """Returns the file for the result of `measure`."""
+        return self.out / f"seed{seed}" / f"{arm}-{decoding}.json"
+
     def train(self, seed: int, arm: str) -> Path:
-        """Returns an arm's run folder, after training it from a copy of its parent."""
+        """Returns an arm's run folder, after training it from a copy of the start."""
         folder = self.out / f"seed{seed}" / arm
         folder.parent.mkdir(exist_ok=True)
         cache_json(folder / "cost.json", partial(self._train, seed, arm, folder))
         return folder
 
     def _train(self, seed: int, arm: str, folder: Path) -> dict[str, Any]:
-        flags, budget, minutes = ["--steps", 0], 0, 0.0
+        flags = ["--steps", 0]
+        budget = 0
+        minutes = 0.0
         if arm != "start":
-            parent = self.train(seed, "half" if arm == "curation" else "start")
-            minutes = json.loads((parent / "cost.json").read_text())["cpu_minutes"]
-            copy_run(parent, folder)
-            budget = (self.run.max_env_steps or 0) // (2 if arm == "half" else 1)
+            start = self.train(seed, "start")
+            minutes = read_cost(start)["cpu_minutes"]
+            copy_run(start, folder)
+            budget = self.run.max_env_steps or 0
             if arm == "none":
-                budget += sum(demo.length for demo in read_successes(parent))
-            flags = ["--max-env-steps", budget, *NO_CURATION * (arm == "none")]
+                budget += sum(demo.length for demo in read_successes(start))
+            flags = ["--max-env-steps", budget, *RL_FLAGS[arm]]
         flags += ["--seed", seed, "--keep-blobs", None]
         minutes += measure_training(self.options.config, folder, *flags)
         with Store(folder) as store:
@@ -129,40 +161,44 @@ class Study:
             )
         return {"cpu_minutes": minutes, "env_steps": steps, "updates": latest.step}
 
-    def measure(self, seed: int, arm: str) -> dict[str, Any]:
+    def measure(self, seed: int, arm: str, decoding: str) -> dict[str, Any]:
         """Returns an arm's cost, training problems and evaluation episodes."""
-        folder = self.train(
-            seed, {"cloning": "curation", "demos": "start"}.get(arm, arm)
-        )
-        is_cloned = folder.name != arm
-        source = self.train(seed, "start") if is_cloned else folder
+        folder = self.train(seed, CLONED_RUNS.get(arm, arm))
+        source = self.train(seed, "start") if arm in CLONED_RUNS else folder
         _, params, _ = load_policy(source, self.run, self.env.observation_space)
-        cost = json.loads((folder / "cost.json").read_text())
-        if is_cloned:
+        cost = read_cost(folder)
+        if arm in CLONED_RUNS:
+            began = time.process_time()
             optimizer = AdamW(lr=self.run.cloning.optimizer.lr, weight_decay=0.0)
             cloning = Cloning(self.options.cloning_updates, optimizer=optimizer)
             successes = read_successes(folder)
             for last, _ in clone_policy(cloning, self.policy, params, successes, seed):
-                params = last
-            cost = {"successes": len(successes), "updates": cloning.updates}
+                params = jax.block_until_ready(last)
+            minutes = cost["cpu_minutes"] + (time.process_time() - began) / 60
+            cost = {
+                "cpu_minutes": minutes,
+                "successes": len(successes),
+                "updates": cloning.updates,
+            }
         with Store(folder) as store:
             problems = [x for (x,) in store.database.query("SELECT hash FROM problem")]
-        row = {"cost": cost, "problems": problems}
-        for name, temperature in TEMPERATURES.items():
-            inputs = self.policy, params, [self.env], self.specs, jax.random.key(seed)
-            episodes = run_rollouts(*inputs, temperature=temperature, act=self.act)
-            row[name] = [
-                (x.task, hash_problem(x.text, x.images[0]), x.reward >= 1)
-                for x in episodes
-            ]
-            log(f"seed {seed}, {arm}, {name}: {fmean(x[2] for x in row[name]):.3f}")
-        return row
+        inputs = self.policy, params, [self.env], self.specs, jax.random.key(seed)
+        rollouts = run_rollouts(
+            *inputs, temperature=TEMPERATURES[decoding], act=self.act
+        )
+        episodes = [
+            (x.task, hash_problem(x.text, x.images[0]), x.is_success) for x in rollouts
+        ]
+        success = fmean(episode[2] for episode in episodes)
+        minutes = cost["cpu_minutes"]
+        log(f"seed {seed}, {arm}, {decoding}: {success:.3f}, {minutes:.1f} CPU minutes")
+        return {"cost": cost, "problems": problems, "episodes": episodes}
 
     def measure_expert(self) -> dict[str, Any]:
         """Returns the expert's success rate and solution length, by task."""
         lengths = defaultdict(list)
         for episode in run_expert(self.policy, self.env, self.specs):
-            if episode.reward >= 1:
+            if episode.is_success:
                 lengths[episode.task].append(episode.length)
         return {
             task: {"success": len(steps) / self.options.episodes, "steps": fmean(steps)}
@@ -179,11 +215,17 @@ def copy_run(source: Path, target: Path) -> None:
         partial_copy.rename(target)
 
 
+def read_cost(folder: Path) -> dict[str, Any]:
+    """Returns the CPU minutes, environment steps and updates of a finished run."""
+    return json.loads((folder / "cost.json").read_text())
+
+
 def read_successes(folder: Path) -> list[Trajectory]:
-    """Returns a run's pooled demonstrations and successful rollouts."""
+    """Returns a run's demonstrations and successful rollouts."""
     with Store(folder) as store:
         rows = store.database.query(
             "SELECT path, sha256 FROM experience WHERE source != 'self' UNION"
+            " SELECT path, sha256 FROM replay WHERE source != 'self' UNION"
             " SELECT path, sha256 FROM trajectory WHERE reward >= 1 ORDER BY path"
         )
         return [store.load(TrajectoryRef(0, 1.0, 0, *row)) for row in rows]
@@ -219,43 +261,80 @@ def summarize_seeds(seeds: list[dict[str, Any]], decoding: str) -> dict[str, Any
     return summary
 
 
-def measure_seed(study: Study, seed: int) -> dict[str, Any]:
-    """Runs a seed's missing arms, and returns the results of all."""
-    folder = study.out / f"seed{seed}"
+def measure_missing(study: Study) -> bool:
+    """Runs the arms without a result, up to `max_new`; returns whether none is left."""
+    options = study.options
+    missing = [
+        (seed, arm, decoding)
+        for seed in options.seeds
+        for arm in ("start", *options.arms)
+        for decoding in options.decodings
+        if not study.result_path(seed, arm, decoding).exists()
+    ]
+    chosen = missing[: options.max_new]
+    for stage in chosen:
+        cache_json(study.result_path(*stage), partial(study.measure, *stage))
+    if left := len(missing) - len(chosen):
+        log(f"{left} arms are left; rerun the command to resume")
+    return not left
+
+
+def score_seed(study: Study, seed: int) -> dict[str, Any]:
+    """Returns the cost and the success on unseen problems of a seed's arms."""
     rows = {
-        arm: cache_json(folder / f"{arm}.json", partial(study.measure, seed, arm))
+        (arm, decoding): json.loads(study.result_path(seed, arm, decoding).read_text())
         for arm in ("start", *study.options.arms)
+        for decoding in study.options.decodings
     }
     seen = {problem for row in rows.values() for problem in row["problems"]}
-    return {
-        arm: row["cost"] | {x: score_unseen(row[x], seen) for x in TEMPERATURES}
-        for arm, row in rows.items()
-    }
+    results = defaultdict(dict)
+    for (arm, decoding), row in rows.items():
+        results[arm] |= row["cost"] | {decoding: score_unseen(row["episodes"], seen)}
+    return results
+
+
+def check_config(options: Options, run: RLRun) -> None:
+    """Raises ConfigError if the config does not allow the chosen arms."""
+    pool = run.curation.experience * run.curation.per_task * len(run.envs.tasks)
+    keeps_demos = run.objective.replay or run.cloning.episodes <= pool
+    if not (run.max_env_steps and run.cloning.updates and keeps_demos):
+        raise ConfigError(
+            f"{options.config} needs max_env_steps, cloning.updates, and either replay "
+            "or an experience pool that holds all of cloning.episodes"
+        )
+    if not run.objective.replay and {"replay_only", "dart"} & set(options.arms):
+        raise ConfigError(
+            f"{options.config} has no objective.replay, which the arms replay_only and "
+            "dart vary; set it, or choose other --arms"
+        )
 
 
 def main(arguments: list[str]) -> None:
-    """Runs the missing stages, and prints the report."""
+    """Runs the missing arms, and prints the report once all are finished."""
     options = parse_options(Options, arguments, "python -m benchmarks.rl.curation")
     run = resolve_defaults(load(options.config))
-    pool = run.curation.experience * run.curation.per_task * len(run.envs.tasks)
-    if not (run.max_env_steps and run.cloning.updates) or run.cloning.episodes > pool:
-        raise ConfigError(
-            f"{options.config} needs max_env_steps, cloning.updates, and an experience "
-            "pool that holds all of cloning.episodes"
-        )
+    check_config(options, run)
     use_compilation_cache()
     out = Path(options.out) / Path(options.config).stem
-    settings = dataclasses.asdict(replace(options, out="", seeds=(), arms=()))
+    settings = [options.episodes, options.first, options.cloning_updates]
     open_results(out, [settings, to_json(run)])
     with contextlib.closing(make_env(run.envs)) as env:
         study = Study(options, run, env, out)
-        expert = cache_json(out / "expert.json", study.measure_expert)
-        seeds = [measure_seed(study, seed) for seed in options.seeds]
+        if not measure_missing(study):
+            return
+        expert = None
+        if options.expert:
+            expert = cache_json(out / "expert.json", study.measure_expert)
+    seeds = [score_seed(study, seed) for seed in options.seeds]
     report = {
         "benchmark": "rl_curation",
         "options": dataclasses.asdict(options),
         "expert": expert,
-        "summary": {name: summarize_seeds(seeds, name) for name in TEMPERATURES},
+        "summary": {name: summarize_seeds(seeds, name) for name in options.decodings},
+        "cpu_minutes": {
+            arm: summarize([seed[arm]["cpu_minutes"] for seed in seeds])
+            for arm in seeds[0]
+        },
         "seeds": dict(zip(options.seeds, seeds, strict=True)),
     }
     print_report(report, "flax")
