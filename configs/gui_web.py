@@ -54,8 +54,8 @@ def config() -> RLRun:
         ),
         rollout=Rollout(workers=1, buckets=(4,)),
         # Small groups cover more problems with the same number of steps.
-        curation=Curation(n_max=4, max_rejected=8),
-        objective=Objective(beta=0.0, passes=3),
-        optimizer=AdamW(lr=2e-3, weight_decay=0.0, schedule="constant", warmup=5),
+        curation=Curation(n_max=4, max_rejected=8, own_seeds=True),
+        objective=Objective(beta=0.0, passes=3, replay=64),
+        optimizer=AdamW(lr=2e-3, weight_decay=0.3, schedule="constant", warmup=5),
         checkpoint=Checkpoint(every=50),
     )

@@ -9,7 +9,11 @@ from typing import Any
 
 from jaxlab._moved.fields import get_stored_type
 
-OLD_DEFAULTS: dict[str, dict[str, Any]] = {"AdamW": {"warmup_from_zero": True}}
+OLD_DEFAULTS: dict[str, dict[str, Any]] = {
+    "AdamW": {"warmup_from_zero": True},
+    "ElementPolicy": {"version": 1},
+    "Envs": {"features_version": 1, "require_finish": False},
+}
 """Values of fields that older saved configs lack, if they differ from the default."""
 ORIGINAL_FIELDS = {
     "GPT": "vocab layers width heads kv_heads head_dim mlp activation tied qk_norm"
@@ -31,8 +35,12 @@ LATER_DEFAULTS = {
         "screenshots": "plain",
         "max_actions": 128,
         "page_format": None,
+        "features_version": None,
+        "offscreen": False,
+        "require_finish": None,
     },
     "Objective": {"replay": 0, "replay_mib": 512.0, "policy_gradient": True},
+    "ElementPolicy": {"version": None},
     "Rollout": {"dtype": "float32"},
     "WritingPolicy": dict(scan=False, cache_features=False, shared=1, image_adapter=0),
     "RLRun": {
@@ -52,8 +60,8 @@ def find_later_defaults(section: Any) -> dict[str, Any]:
         name: getattr(section, name)
         for kind in type(section).__mro__
         if kind.__module__.startswith("jaxlab.")
-        for name, default in LATER_DEFAULTS.get(get_stored_type(kind), {}).items()
-        if getattr(section, name) == default
+        for name in LATER_DEFAULTS.get(get_stored_type(kind), {})
+        if _is_later_default(get_stored_type(kind), name, getattr(section, name))
     }
 
 
@@ -61,9 +69,17 @@ def omit_later_defaults(tree: Any) -> Any:
     """Returns a config's JSON without the later fields that have their defaults."""
     if not isinstance(tree, dict) or "file" in tree:  # a class of the user's
         return tree
-    defaults = LATER_DEFAULTS.get(tree.get("type", ""), {}).items()
     return {
         name: omit_later_defaults(value)
         for name, value in tree.items()
-        if (name, tuple(value) if isinstance(value, list) else value) not in defaults
+        if not _is_later_default(tree.get("type", ""), name, value)
     }
+
+
+def _is_later_default(kind: str, name: str, value: Any) -> bool:
+    """Returns whether a later field has its default, or its value in older configs."""
+    defaults = LATER_DEFAULTS.get(kind, {})
+    if name not in defaults:
+        return False
+    old = OLD_DEFAULTS.get(kind, {}).get(name, defaults[name])
+    return (tuple(value) if isinstance(value, list) else value) in (defaults[name], old)

@@ -34,6 +34,7 @@ __all__ = [
     "VLMPolicy",
     "validate",
 ]
+_ELEMENT_FIELDS = ("elements", "screenshots", "max_actions", "page_format", "offscreen")
 
 
 @dataclass(frozen=True)
@@ -81,10 +82,16 @@ class ElementPolicy:
     character trigrams, which need no download"""
     hidden_size: int = 64
     """width of the scoring network"""
+    version: Literal[1, 2] | None = field(default=None, kw_only=True)
+    """version of the features and the network; 1 cannot hover, double-click, see
+    elements off the screen or type any span; None: the stored run's, or else 2"""
 
     def build(self, space: "Space") -> "Policy":
         """Builds the policy, whose weights do not depend on the observation space."""
-        from jaxlab.rl.policies.element import policy
+        if self.version == 1:
+            from jaxlab.rl.policies.element.version1 import policy
+        else:
+            from jaxlab.rl.policies.element import policy
 
         return policy.build(self.hidden_size)
 
@@ -138,6 +145,15 @@ class Envs:
         default=None, kw_only=True
     )
     """with elements: how a page is encoded for the policy, which sets this"""
+    features_version: Literal[1, 2] | None = field(default=None, kw_only=True)
+    """with page_format features: the version of ElementPolicy, which sets this"""
+    offscreen: bool = field(default=False, kw_only=True)
+    """with elements: also list those that scrolling would bring into view;
+    ElementPolicy sets it"""
+    require_finish: bool | None = field(default=None, kw_only=True)
+    """in a WebAppEnv, an episode goes on until the agent finishes, and that state is
+    rewarded; False: it ends as soon as the success check is true, so the agent never
+    learns to stop; None: the stored run's, or else True"""
 
 
 @dataclass(frozen=True)
@@ -346,10 +362,19 @@ def resolve_defaults(run: RLRun) -> RLRun:
     if page_format := _find_page_format(policy):
         envs = replace(run.envs, elements=True, page_format=page_format)
         run = replace(run, envs=envs)
+    if isinstance(policy, ElementPolicy):
+        run = _resolve_version(run, policy)
     text_model = _find_text_model(policy)
     if text_model is None or run.envs.tokenizer is not None:
         return run
     return replace(run, envs=replace(run.envs, tokenizer=text_model))
+
+
+def _resolve_version(run: RLRun, policy: ElementPolicy) -> RLRun:
+    version = policy.version or 2
+    offscreen = run.envs.offscreen or version > 1
+    envs = replace(run.envs, features_version=version, offscreen=offscreen)
+    return replace(run, policy=replace(policy, version=version), envs=envs)
 
 
 def _find_page_format(policy: object) -> Literal["features", "prompt"] | None:
@@ -465,7 +490,7 @@ def _check_elements(run: RLRun) -> None:
     page_format = _find_page_format(run.policy)
     if page_format is None:
         is_builtin = isinstance(run.policy, TinyPolicy | PointerPolicy | VLMPolicy)
-        for name in ("elements", "screenshots", "max_actions", "page_format"):
+        for name in _ELEMENT_FIELDS:
             is_set = getattr(envs, name) != getattr(Envs(), name)
             if is_set and (is_builtin or not envs.elements):
                 raise ConfigError(

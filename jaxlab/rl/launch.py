@@ -44,6 +44,7 @@ from jaxlab.rl.runtime.local_backend import (
     LocalBackend,
 )
 from jaxlab.rl.runtime.progress import LOG_INTERVAL_S
+from jaxlab.rl.stored_settings import adopt_stored_settings
 from jaxlab.rl.training.trainer import TrainerSpec, trainer_main
 from jaxlab.storage import locked_folder
 from jaxlab.system import logs
@@ -94,7 +95,7 @@ def train(
     """
     from jaxlab.training.signals import catch_stop_signals, raise_if_restart_needed
 
-    run = resolve_defaults(run)
+    run = resolve_defaults(adopt_stored_settings(run))
     validate(run)
     run = pin_hub_models(run)
     with logs.forward_to(log_fn), contextlib.ExitStack() as stack:

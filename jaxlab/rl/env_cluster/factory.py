@@ -9,7 +9,9 @@ from jaxlab.errors import ConfigError
 from jaxlab.rl.config import Envs
 from jaxlab.rl.envs.base import BrowserEnv
 from jaxlab.rl.envs.pix.env import PixEnv
+from jaxlab.rl.envs.web.app import WebAppEnv
 from jaxlab.rl.envs.web.labels import ListLabels
+from jaxlab.rl.envs.web.page_env import PageEnv
 from jaxlab.rl.envs.wrappers.screen import ScreenAdapter, make_adapted_env
 
 
@@ -40,7 +42,18 @@ def make_env(envs: Envs) -> Any:
                 "jaxlab/BrowserGym-v0 or a WebAppEnv, or a policy that acts on pixels"
             )
         env.get_wrapper_attr("use_elements")(envs.screenshots)
-    return wrap_with_tokenizer(ListLabels(env) if envs.labels else env, envs)
+    if isinstance(inner, PageEnv):
+        inner.list_offscreen = envs.offscreen
+    if envs.require_finish and not isinstance(inner, WebAppEnv):
+        env.close()
+        raise ConfigError(
+            f"envs.require_finish is set, but envs.id {envs.id} is no WebAppEnv and "
+            "ends its episodes itself; leave it unset"
+        )
+    env = wrap_with_tokenizer(ListLabels(env) if envs.labels else env, envs)
+    if isinstance(inner, WebAppEnv):
+        inner.require_finish = envs.require_finish is not False
+    return env
 
 
 def describe_lower_limit(env: gymnasium.Env, envs: Envs) -> str:
@@ -62,7 +75,10 @@ def describe_lower_limit(env: gymnasium.Env, envs: Envs) -> str:
 def wrap_with_tokenizer(env: gymnasium.Env, envs: Envs) -> gymnasium.Env:
     """Wraps an environment to encode its instructions or pages for the policy."""
     if envs.page_format == "features":
-        from jaxlab.rl.policies.element.features import PageFeatures
+        if envs.features_version == 1:
+            from jaxlab.rl.policies.element.version1.features import PageFeatures
+        else:
+            from jaxlab.rl.policies.element.features import PageFeatures
 
         return PageFeatures(env, envs.tokenizer, envs.max_actions)
     if envs.page_format == "prompt":

@@ -115,9 +115,14 @@ def extract_instruction(text: str) -> str:
     return text if page is None else page.instruction
 
 
+def find_quotations(instruction: str) -> list[tuple[int, int]]:
+    """Returns the start and end of each quoted text, without its marks."""
+    return [(x.start() + 1, x.end() - 1) for x in _QUOTED.finditer(instruction)]
+
+
 def extract_values(instruction: str, emphasized: Sequence[str] = ()) -> tuple[str, ...]:
     """Returns the texts to type: quotations, else `emphasized`, else every word."""
-    quoted = ["".join(groups) for groups in _QUOTED.findall(instruction)]
+    quoted = [instruction[start:end] for start, end in find_quotations(instruction)]
     values = quoted or emphasized or [w.strip(".,;:!?()") for w in instruction.split()]
     return tuple(dict.fromkeys(filter(None, values)))
 

@@ -34,6 +34,7 @@ from jaxlab.rl.envs.wrappers.screen import ScreenAdapter, require_spaces
 from jaxlab.rl.envs.wrappers.tokenize import TokenizeInstruction
 from jaxlab.rl.evaluation.evaluate import run_episode
 from jaxlab.rl.evaluation.render import EpisodeGallery, Scene
+from jaxlab.rl.policies.element.actions import list_all_targets
 from jaxlab.system.process_tree import kill_children_on_exit
 
 
@@ -162,7 +163,8 @@ def _check_episodes(
 
 def _check_action_count(envs: Envs, scenes: list[Scene]) -> tuple[bool, str]:
     pages = [decode_page(scene.text) for scene in scenes]
-    most = max(len(list_actions(page)) for page in pages if page)
+    list_choices = list_actions if envs.features_version != 2 else list_all_targets
+    most = max(len(list_choices(page)) for page in pages if page)
     fits = most <= envs.max_actions
     line = f"pages have up to {most} valid actions"
     return fits, line + ("" if fits else f"; raise envs.max_actions {envs.max_actions}")

@@ -1,15 +1,14 @@
-"""The element actions that a policy may choose from, and their tokens."""
+"""The element actions that a policy may choose from."""
 
 import functools
 
-import numpy as np
-
-from jaxlab.rl.envs.elements import BASIC_KINDS, Page, list_actions, resolve_text
+from jaxlab.rl.envs.elements import Page, list_actions, resolve_text
 from jaxlab.rl.envs.gestures import ElementAction
+from jaxlab.rl.policies.element.lexicon import STOP_WORDS
+from jaxlab.rl.policies.element.matching import split_words
 from jaxlab.system import logs
 
 logger = logs.get_logger(__name__)
-_ELEMENT_IDS = 2**14
 
 
 def list_candidates(page: Page, limit: int) -> list[ElementAction]:
@@ -26,22 +25,41 @@ def list_candidates(page: Page, limit: int) -> list[ElementAction]:
     return actions[:limit]
 
 
+def list_all_targets(page: Page) -> list[ElementAction]:
+    """Like `list_actions`, but with one action for each field, whatever its text."""
+    has_words = bool(page.instruction.strip())
+    return list_actions(page._replace(values=("",) if has_words else ()))
+
+
+def list_targets(page: Page, limit: int) -> list[ElementAction]:
+    """Returns at most `limit` of `list_all_targets`; warns once if a page has more.
+
+    Options that the instruction does not mention are dropped first, then the elements
+    with which it shares no word, beginning with those off the screen.
+    """
+    actions = list_all_targets(page)
+    if len(actions) <= limit:
+        return actions
+    _warn_of_overflow(limit)
+    words = set(split_words(page.instruction)) - STOP_WORDS
+
+    def rank(action: ElementAction) -> int:
+        if action.element < 0:
+            return 0
+        element = page.elements[action.element]
+        if action.kind == "select":
+            return 4 * words.isdisjoint(split_words(resolve_text(page, action)))
+        if not words.isdisjoint(split_words(element.name)):
+            return 0
+        is_unrelated = words.isdisjoint(split_words(element.context))
+        return 1 + is_unrelated + (is_unrelated and "offscreen" in element.state)
+
+    return sorted(actions, key=rank)[:limit]
+
+
 @functools.cache
 def _warn_of_overflow(limit: int) -> None:
     logger.warning(
         f"a page has more valid actions than envs.max_actions {limit}, so the policy "
         "can neither choose nor clone the others; increase it"
     )
-
-
-def encode_action(action: ElementAction) -> int:
-    """Returns an action's token, which is positive and does not depend on the page."""
-    arguments = (action.choice + 1) * _ELEMENT_IDS + action.element + 1
-    return 1 + arguments * len(BASIC_KINDS) + BASIC_KINDS.index(action.kind)
-
-
-def decode_action(tokens: np.ndarray) -> ElementAction:
-    """Returns the action of int32 [1] tokens."""
-    arguments, kind = divmod(max(int(tokens[0]) - 1, 0), len(BASIC_KINDS))
-    choice, element = divmod(arguments, _ELEMENT_IDS)
-    return ElementAction(BASIC_KINDS[kind], element - 1, choice - 1)

@@ -1,10 +1,12 @@
-"""Turns a page into the input of the element policy.
+"""Turns a page into the input of the element policy; `table` has the layout.
 
-The input is a table of `ROW_WORDS` int32 per row. The first row describes the page, and
-each further one a valid action: its token (0: padding), then its features as int8. The
-table replaces the instruction's ids, so it is stored with each step. The trainer thus
+The input replaces the instruction's ids, so it is stored with each step. So the trainer
 sees the very features and actions that the worker saw, and never runs the encoder.
-Trained weights depend on the order and meaning of the features.
+Trained weights depend on the order and meaning of the features: a change needs a new
+`ElementPolicy.version`.
+
+No feature depends on the order of the instruction's values, so that a policy transfers
+to other wordings.
 """
 
 import functools
@@ -18,114 +20,226 @@ import numpy as np
 from gymnasium import spaces
 
 from jaxlab.rl.envs.elements import (
-    BASIC_KINDS,
-    BASIC_STATES,
+    KINDS,
+    STATES,
     Element,
     Page,
     PastAction,
     decode_page,
+    find_span,
     resolve_text,
 )
 from jaxlab.rl.envs.gestures import ElementAction
-from jaxlab.rl.policies.element import matching, text_encoder
-from jaxlab.rl.policies.element.actions import encode_action, list_candidates
+from jaxlab.rl.envs.web.app import WebAppEnv
+from jaxlab.rl.policies.element import lexicon, matching, table, text_encoder
+from jaxlab.rl.policies.element.actions import list_targets
+from jaxlab.rl.policies.element.records import Comparison, compare_elements
+from jaxlab.rl.policies.element.words import (
+    MAX_WORDS,
+    Word,
+    describe_words,
+    find_mention,
+    mask_values,
+    split_instruction,
+)
 
-NUM_FEATURES = 192
-FEATURE_SCALE = 127
-ROW_WORDS = 1 + NUM_FEATURES // 4
-EMBEDDING_SIZE = 32
+LABEL_SIZE = 32
+WORD_SIZE = 64
+REQUEST_SIZE = 384
+"""The sizes to which embeddings are projected."""
+REQUEST_GAIN = 3
+WORD_GAIN = 2
+"""Factors of embeddings, whose entries are small beside the other features."""
 HINT_BUCKETS = 48
+MAX_COUNT = 8
+"""Numbers of earlier actions are told apart up to this one."""
 CACHE_SIZE = 2**14
 ROLES = ("button", "link", "textbox", "searchbox", "spinbutton", "checkbox", "radio")
-ROLES += ("combobox", "listbox", "option", "tab", "menuitem")
+ROLES += ("combobox", "listbox", "option", "tab", "menuitem", "switch", "key")
+_NO_ELEMENT = Element(-1, "", "")
 _lock = threading.Lock()  # a host's environments share one `PageEncoder`
 
 
 class PageFeatures(gymnasium.ObservationWrapper):
-    """Replaces the instruction's ids by the table of the page and its actions."""
+    """Replaces the instruction's ids by the features of the page and its actions.
+
+    The policy is made to stop by itself, so a `WebAppEnv` is set to require that.
+    """
 
     def __init__(self, env: gymnasium.Env, model: str | None, max_actions: int) -> None:
         super().__init__(env)
         with _lock:
             self._encoder = _load_page_encoder(model)
-            self._max_actions = max_actions
+        self._max_actions = max_actions
+        if isinstance(env.unwrapped, WebAppEnv):
+            env.unwrapped.require_finish = True
         space = env.observation_space
-        shape = ((1 + max_actions) * ROW_WORDS,)
         assert isinstance(space, spaces.Dict)
-        table = spaces.Box(-(2**31), 2**31 - 1, shape, np.int32)
-        self.observation_space = spaces.Dict({**space.spaces, "instruction": table})
+        shape = (table.count_entries(max_actions),)
+        inputs = spaces.Box(-(2**31), 2**31 - 1, shape, np.int32)
+        self.observation_space = spaces.Dict({**space.spaces, "instruction": inputs})
 
     def observation(self, observation: dict[str, Any]) -> dict[str, Any]:
         """Encodes the page in the observation's text."""
         page = decode_page(observation["text"]) or Page(observation["text"])
         with _lock:
-            table = self._encoder.encode(page, self._max_actions)
-        return observation | {"instruction": table}
+            inputs = self._encoder.encode(page, self._max_actions)
+        return observation | {"instruction": inputs}
 
 
 class PageEncoder:
-    """Computes tables, and caches the embeddings and features that pages share."""
+    """Computes inputs, and caches the embeddings and features that pages share."""
 
     def __init__(self, model: str | None) -> None:
-        self._embed = text_encoder.embed_trigrams
-        if model is not None:
-            self._embed = text_encoder.SentenceEncoder(model).embed
-        width = self._embed([""]).shape[1]
-        # Unlike `default_rng`, `RandomState` is the same in every version of NumPy.
-        projection = np.random.RandomState(0).randn(width, EMBEDDING_SIZE)
-        self._projection = projection / EMBEDDING_SIZE**0.5
+        self._model = text_encoder.load_encoder(model)
+        width = self._model.embed([""]).shape[1]
+        self._to_label = _draw_projection(width, LABEL_SIZE)
+        self._to_word = _draw_projection(width, WORD_SIZE)
+        self._to_request = _draw_projection(width, REQUEST_SIZE)
         self._embeddings: dict[str, np.ndarray] = {}
         self._describe_cached = functools.lru_cache(CACHE_SIZE)(self._describe_action)
+        self._read_cached = functools.lru_cache(2**8)(self._read_instruction)
 
     def encode(self, page: Page, max_actions: int) -> np.ndarray:
-        """Returns a page's flattened table, int32 [(1 + max_actions) * ROW_WORDS]."""
-        actions = list_candidates(page, max_actions)
-        elements = [*page.elements, Element(-1, "", "")]  # -1: the page itself
-        texts = [resolve_text(page, action) for action in actions]
-        last = page.history[-1] if page.history else PastAction("")
+        """Returns a page's input, int32 [table.count_entries(max_actions)]."""
+        words = split_instruction(page.instruction)
+        comparisons = compare_elements(page.instruction, page.elements)
+        mentioned = {index for x in comparisons for index in x.mention}
+        typed = _find_typed_words(page, words)
+        request = mask_values(words, mentioned | typed)
+        actions = list_targets(page, max_actions)
+        elements = [(*page.elements, _NO_ELEMENT)[x.element] for x in actions]
+        fields = [x for x in elements if "editable" in x.state]
         self._embed_missing(
-            [page.instruction, last.name]
-            + [_choose_label(elements[action.element]) for action in actions]
-            + [matching.find_lead_in(page.instruction, x) for x in sorted({*texts})]
+            [request, *(past.name for past in page.history)]
+            + [_choose_label(element) for element in elements]
+            + [word.text for word in words if fields]
         )
-        table = np.zeros((1 + max_actions, ROW_WORDS), np.int32)
-        features = table.view(np.int8)[:, 4:]
-        summary = self._describe_page(page, last)
-        features[0, : len(summary)] = summary
-        static = []
-        history = []
-        for action, text in zip(actions, texts, strict=True):
-            element = elements[action.element]._replace(id=0, box=())
-            inputs = page.instruction, page.values, action.kind, element, text
-            static.append(self._describe_cached(*inputs))
-            history.append(_relate_to_history(page, last, action, text))
-        rows = np.concatenate([static, FEATURE_SCALE * np.array(history, np.int8)], 1)
-        features[1 : 1 + len(rows), : rows.shape[1]] = rows
-        table[1 : 1 + len(rows), 0] = [encode_action(action) for action in actions]
-        return table.ravel()
+        inputs = np.zeros(table.count_entries(max_actions), np.int32)
+        rows = table.split_rows(inputs)
+        table.write_features(rows.page, 0, self._describe_page(page, request)[None])
+        if fields and words:
+            self._write_words(rows.words, page, mentioned, typed)
+        self._write_actions(rows.actions, page, request, actions, comparisons)
+        return inputs
 
     def _embed_missing(self, texts: Iterable[str]) -> None:
         if not 0 < len(self._embeddings) <= CACHE_SIZE:
-            self._embeddings = {"": np.zeros(len(self._projection), np.float32)}
+            self._embeddings = {"": np.zeros(len(self._to_label), np.float32)}
         if missing := sorted({x for x in texts if x not in self._embeddings}):
-            # A page may truncate a text in the middle of a surrogate pair.
-            valid = [text.encode(errors="replace").decode() for text in missing]
-            self._embeddings.update(zip(missing, self._embed(valid), strict=True))
+            embeddings = self._model.embed([_make_valid(text) for text in missing])
+            self._embeddings.update(zip(missing, embeddings, strict=True))
 
-    def _describe_page(self, page: Page, last: PastAction) -> np.ndarray:
+    def _describe_page(self, page: Page, request: str) -> np.ndarray:
         instruction = page.instruction
-        clicks = sum(action.kind == "click" for action in page.history)
+        last = page.history[-1] if page.history else PastAction("")
+        kinds = [past.kind for past in page.history]
+        steps = sum(not kind.startswith("scroll") for kind in kinds)
+        names = {"", *(past.name for past in page.history)}
+        earlier = sum(self._embeddings[name] for name in sorted(names))
         entered = " ".join(x.value for x in page.elements if x.value)
         texts = page.text, entered, last.name
-        return _quantize(
-            self._embeddings[instruction] @ self._projection,
-            self._embeddings[last.name] @ self._projection,
-            [last.kind == kind for kind in BASIC_KINDS],
+        verbs = lexicon.find_verbs(request)
+        return table.quantize(
+            REQUEST_GAIN * self._embeddings[request] @ self._to_request,
+            [index in verbs for index in range(len(lexicon.VERBS))],
+            [index in verbs[:1] for index in range(len(lexicon.VERBS))],
+            self._embeddings[last.name] @ self._to_label,
+            earlier @ self._to_label / len(names) ** 0.5,
+            [last.kind == kind for kind in KINDS],
             [last.role == role for role in ROLES],
-            matching.compare_numbers(instruction, str(clicks)),
-            *(matching.match_words(instruction, page.values, x) for x in texts),
+            [kind in kinds for kind in KINDS],
+            [steps > count for count in range(MAX_COUNT)],
+            [kinds.count("type") > count for count in range(1, 4)],
+            [last.element >= 0, bool(last.name)],
+            matching.compare_numbers(instruction, str(kinds.count("click"))),
+            *(matching.match_text(instruction, page.values, x) for x in texts),
             *(matching.compare_numbers(instruction, x) for x in texts),
         )
+
+    def _write_words(
+        self, rows: np.ndarray, page: Page, mentioned: set[int], typed: set[int]
+    ) -> None:
+        words = split_instruction(page.instruction)
+        shown = _collect_words(page)
+        filled = {
+            index
+            for element in page.elements
+            if element.value
+            for index in find_mention(words, matching.split_words(element.value))
+        }
+        on_page = [
+            (
+                index in mentioned,
+                index in typed,
+                index in filled,
+                not shown.isdisjoint(matching.split_words(word.text)),
+            )
+            for index, word in enumerate(words)
+        ]
+        static = self._read_cached(page.instruction)
+        features = np.concatenate([static, table.quantize(on_page)], axis=1)
+        table.write_features(rows, table.WORD_INTEGERS, features)
+        rows[: len(words), :2] = [(word.start, word.end) for word in words]
+        for row, value in zip(rows, page.values[:MAX_WORDS], strict=False):
+            span = find_span(page, value)
+            row[2] = table.encode_span(*span) if span else 0
+
+    def _read_instruction(self, instruction: str) -> np.ndarray:
+        """Returns the features of the words, which do not depend on the page."""
+        words = split_instruction(instruction)
+        # Without its quotation marks, a value looks the same whether it had any or not.
+        texts = ["" if x.is_quote_mark else _make_valid(x.text) for x in words]
+        embeddings = self._model.embed_words(texts) @ self._to_word
+        return table.quantize(describe_words(words), WORD_GAIN * embeddings)
+
+    def _write_actions(
+        self,
+        rows: np.ndarray,
+        page: Page,
+        request: str,
+        actions: Sequence[ElementAction],
+        comparisons: Sequence[Comparison],
+    ) -> None:
+        static = []
+        relations = []
+        for row, action in zip(rows, actions, strict=False):
+            element = (*page.elements, _NO_ELEMENT)[action.element]
+            option = resolve_text(page, action) if action.kind == "select" else ""
+            anonymous = element._replace(id=0, box=())
+            inputs = page.instruction, page.values, action.kind, anonymous, option
+            static.append(self._describe_cached(*inputs))
+            label = self._embeddings[_choose_label(element)]
+            anchor, likeness = self._find_anchor(page, action, label)
+            peers = comparisons[element.id].features if element.id >= 0 else ()
+            verbs = lexicon.find_verbs(f"{element.name} {element.hint}")
+            relations.append(
+                (
+                    likeness,
+                    label @ self._embeddings[request],
+                    not set(verbs).isdisjoint(lexicon.find_verbs(request)),
+                    *_relate_to_history(page, action, element, option),
+                    *peers,
+                )
+            )
+            row[:2] = table.encode_target(action), anchor
+        width = max(map(len, relations))
+        padded = [row + (0,) * (width - len(row)) for row in relations]
+        features = np.concatenate([static, table.quantize(padded)], axis=1)
+        table.write_features(rows, table.ACTION_INTEGERS, features)
+
+    def _find_anchor(
+        self, page: Page, action: ElementAction, label: np.ndarray
+    ) -> tuple[int, float]:
+        """Returns the word that is most like a field's label, and their cosine."""
+        words = split_instruction(page.instruction)
+        if action.kind != "type" or not words:
+            return 0, 0.0
+        cosines = [
+            label @ self._embeddings[word.text] if word.quotation < 0 else 0.0
+            for word in words
+        ]
+        return int(np.argmax(cosines)), float(np.max(cosines))
 
     def _describe_action(
         self,
@@ -133,28 +247,23 @@ class PageEncoder:
         values: tuple[str, ...],
         kind: str,
         element: Element,
-        text: str,
+        option: str,
     ) -> np.ndarray:
-        """Returns the features of an action that do not depend on the history."""
-        label = _choose_label(element)
-        lead_in = matching.find_lead_in(instruction, text)
-        embedding = self._embeddings[label]
+        """Returns the features that depend on neither history nor other elements."""
         hints = np.zeros(HINT_BUCKETS)
         for word in filter(str.isalpha, matching.split_words(element.hint)):
             hints[zlib.crc32(word.encode()) % HINT_BUCKETS] = 1
         visible = element.name, element.value, element.context
-        return _quantize(
-            embedding @ self._projection,
-            [embedding @ self._embeddings[x] for x in (instruction, lead_in)],
-            [kind == other for other in BASIC_KINDS],
+        return table.quantize(
+            self._embeddings[_choose_label(element)] @ self._to_label,
+            [kind == other for other in KINDS],
             [element.role == role for role in ROLES],
-            [state in element.state for state in BASIC_STATES],
-            [bool(text) and text == element.value],
+            [state in element.state for state in STATES],
+            [bool(option) and option == element.value],
             hints,
-            matching.match_words(lead_in, (), label)[1:3],
             *(
-                matching.match_words(instruction, values, x)
-                for x in (*visible, element.hint, text)
+                matching.match_text(instruction, values, x)
+                for x in (*visible, element.hint, option)
             ),
             *(matching.compare_numbers(instruction, x) for x in visible),
         )
@@ -163,27 +272,62 @@ class PageEncoder:
 _load_page_encoder = functools.lru_cache(1)(PageEncoder)
 
 
+def _draw_projection(width: int, size: int) -> np.ndarray:
+    """Returns a fixed matrix [width, size] that preserves norms on average."""
+    if width <= size:
+        return np.eye(width, size, dtype=np.float32)
+    # Unlike `default_rng`, `RandomState` is the same in every version of NumPy.
+    return np.random.RandomState(0).randn(width, size) / size**0.5
+
+
+def _make_valid(text: str) -> str:
+    """Replaces the half of a surrogate pair that a truncated text may end with."""
+    return text.encode(errors="replace").decode()
+
+
 def _choose_label(element: Element) -> str:
     """Returns the name; else the text beside a field, or the markup of an icon."""
     is_field = "editable" in element.state or element.options or element.value
     return element.name or (element.context if is_field else "") or element.hint
 
 
+def _collect_words(page: Page) -> set[str]:
+    """Returns the words of the page's text and of its elements' names."""
+    texts = page.text, *(element.name for element in page.elements)
+    return {word for text in texts for word in matching.split_words(text)}
+
+
+def _find_typed_words(page: Page, words: Sequence[Word]) -> set[int]:
+    """Returns the indices of the words that earlier actions have typed."""
+    spans = [find_span(page, x.text) for x in page.history if x.kind == "type"]
+    return {
+        index
+        for start, end in filter(None, spans)
+        for index, word in enumerate(words)
+        if start <= word.start and word.end <= end
+    }
+
+
 def _relate_to_history(
-    page: Page, last: PastAction, action: ElementAction, text: str
+    page: Page, action: ElementAction, element: Element, option: str
 ) -> list[bool]:
     """Returns whether the action repeats earlier ones, or follows the last one."""
-    target = action.element
-    repeats = sum(x.element == target and x.kind == action.kind for x in page.history)
+    history = page.history
+    last = history[-1] if history else PastAction("")
+    same_kind = [past for past in history if past.kind == action.kind]
+    repeats = sum(past.element == element.id for past in same_kind)
+    last_element = (*page.elements, _NO_ELEMENT)[last.element]
+    typed = next((past.text for past in reversed(history) if past.text), "")
     return [
         repeats > 0,
         repeats % 2 == 1,
-        0 <= last.element == target,
-        0 <= last.element == target - 1,
-        bool(text) and any(x.text == text for x in page.history),
+        any(past.name == element.name != "" for past in same_kind),
+        0 <= last.element == element.id,
+        0 <= last.element == element.id - 1,
+        0 <= last.element < element.id,
+        last_element.context == element.context != "",
+        any(past.text == option != "" for past in history),
+        matching.contains_phrase(element.name, typed),
+        matching.contains_phrase(element.context, typed),
+        matching.contains_phrase(element.value, typed),
     ]
-
-
-def _quantize(*parts: Sequence[Any] | np.ndarray) -> np.ndarray:
-    values = np.clip(np.concatenate(parts), -1, 1)
-    return np.round(FEATURE_SCALE * values).astype(np.int8)

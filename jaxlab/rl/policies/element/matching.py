@@ -66,6 +66,12 @@ def match_words(instruction: str, values: tuple[str, ...], text: str) -> list[fl
     return [float(x) for x in features]
 
 
+def match_text(instruction: str, values: tuple[str, ...], text: str) -> list[float]:
+    """Like `match_words`, but independent of the order of the values."""
+    is_value = any(split_words(text) == split_words(x) != () for x in values)
+    return [*match_words(instruction, values, text)[:-MAX_VALUES], float(is_value)]
+
+
 def compare_numbers(instruction: str, text: str) -> list[float]:
     """Returns whether a text's first number is <, = or > each in the instruction."""
     features = [0.0] * (3 * MAX_NUMBERS)

@@ -1,13 +1,19 @@
-"""Scores each valid action from its features, the page's, and the other actions'.
+"""Scores each valid action, and then each span of the instruction that it could type.
 
-The network is permutation-equivariant, like Deep Sets (arXiv 1703.06114). Max pooling
-lets an action depend on whether others exist: submit once no field is left to fill.
+An action's score depends on its features, the page's, and the other actions'. That
+network is permutation-equivariant, like Deep Sets (arXiv 1703.06114). Max pooling lets
+an action depend on whether others exist: submit once no field is left to fill.
 
-Shape suffixes: b batch, n actions, f features, d width.
+A span's score is the sum of a start score, an end score, and a score of each word
+inside. They come from a convolution over the words, conditioned on the chosen action.
+
+Shape suffixes: b batch, n actions, w words, s spans, f features, d width.
 """
 
+import math
 from collections.abc import Mapping
 from functools import partial
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -15,14 +21,27 @@ import numpy as np
 from jax.typing import ArrayLike
 
 from jaxlab.rl.policies.api import ActionScores, Policy, SampledActions
-from jaxlab.rl.policies.element.actions import decode_action, encode_action
-from jaxlab.rl.policies.element.features import FEATURE_SCALE, NUM_FEATURES, ROW_WORDS
+from jaxlab.rl.policies.element import table
 
 Array = jax.Array | np.ndarray
 Params = Mapping[str, Array]
 MICRO_BATCH_SIZE = 32
-INPUT_SCALE = 0.1
+INPUT_SCALE = 0.05
 """Initial standard deviation of the input weights; most features are 0."""
+OFFSETS = (-2, -1, 0, 1, 2, 3, 4)
+"""The positions that are told apart, from the word most like a field's label."""
+SPAN_PRIOR = np.array([[3, 0, 0], [0, 3, 0], [0, 0, -4], [-2, -2, 0]], np.float32)
+"""The start, end and inside scores of the first features in `words.describe_words`:
+before any training, a quotation is likelier than a span that ends in punctuation."""
+_IMPOSSIBLE = -1e30
+
+
+class Choices(NamedTuple):
+    """A categorical distribution for each example."""
+
+    tokens: jax.Array
+    """int32 [b, choices]; 0: padding."""
+    logp: jax.Array
 
 
 def build(hidden_size: int) -> Policy:
@@ -31,8 +50,8 @@ def build(hidden_size: int) -> Policy:
         jax.jit(partial(init_params, hidden_size)),
         act,
         score,
-        decode_action,
-        lambda action: np.array([encode_action(action)], np.int32),
+        table.decode_action,
+        table.encode_action,
         gestures=True,
         micro_batch_size=MICRO_BATCH_SIZE,
     )
@@ -40,33 +59,66 @@ def build(hidden_size: int) -> Policy:
 
 def init_params(width: int, key: jax.Array) -> Params:
     """Implements `Policy.init`."""
-    # One sample for all, since each further one takes long to compile.
-    noise = jax.random.normal(key, (2 * NUM_FEATURES + 2 * width + 1, width))
-    action, page = jnp.split(INPUT_SCALE * noise[: 2 * NUM_FEATURES], 2)
-    own, pooled = jnp.split(noise[2 * NUM_FEATURES : -1] / width**0.5, 2)
-    return {
-        "action": action,
-        "page": page / 2,
-        "own": own,
-        "pooled": pooled / 2,
-        "output": noise[-1] / width**0.5,
+    hidden = width**-0.5
+    shapes_and_scales = {
+        "action": ((table.ACTION_FEATURES, width), INPUT_SCALE),
+        "page": ((table.PAGE_FEATURES, 2 * width), INPUT_SCALE / 4),
+        "own": ((width, width), hidden),
+        "pooled": ((width, width), hidden / 2),
+        "output": ((width,), hidden),
+        "word": ((3 * table.WORD_FEATURES + len(OFFSETS), width), INPUT_SCALE / 2),
+        "field": ((width, width), hidden / 2),
+        "span": ((width, 3), hidden),
     }
+    # One sample for all, since each further one takes long to compile.
+    sizes = [math.prod(shape) for shape, _ in shapes_and_scales.values()]
+    parts = jnp.split(jax.random.normal(key, (sum(sizes),)), np.cumsum(sizes)[:-1])
+    named = zip(shapes_and_scales.items(), parts, strict=True)
+    return {name: scale * x.reshape(shape) for (name, (shape, scale)), x in named}
 
 
-def compute_log_probs(
-    params: Params, instruction: Array, temperature: ArrayLike
-) -> tuple[jax.Array, jax.Array]:
-    """Returns the actions' tokens (0: padding) and log-probabilities, both [b, n]."""
-    table = jnp.reshape(instruction, (len(instruction), -1, ROW_WORDS))
-    tokens_bn = table[:, 1:, 0]
-    x_bnf = jax.lax.bitcast_convert_type(table[..., 1:], jnp.int8)
-    x_bnf = x_bnf.reshape(*table.shape[:2], -1).astype(jnp.float32) / FEATURE_SCALE
-    x_bnd = jax.nn.relu(x_bnf[:, 1:] @ params["action"] + x_bnf[:, :1] @ params["page"])
+def score_targets(
+    params: Params, rows: table.Rows, temperature: ArrayLike
+) -> tuple[Choices, jax.Array]:
+    """Returns the first token's distribution, and the actions' states [b, n, d]."""
+    tokens_bn = rows.actions[..., 0]
+    page_b1d = _read_features(rows.page, 0) @ params["page"]
+    gain_b1d, bias_b1d = jnp.split(page_b1d, 2, axis=-1)
+    x_bnd = _read_features(rows.actions, table.ACTION_INTEGERS) @ params["action"]
+    x_bnd = jax.nn.relu(x_bnd * (1 + jnp.tanh(gain_b1d)) + bias_b1d)
     pooled_b1d = jnp.where(tokens_bn[..., None] > 0, x_bnd, 0).max(1, keepdims=True)
     x_bnd += jax.nn.relu(x_bnd @ params["own"] + pooled_b1d @ params["pooled"])
-    temperature_b1 = jnp.maximum(jnp.reshape(temperature, (-1, 1)), 1e-6)
-    logits_bn = x_bnd @ params["output"] / temperature_b1
-    return tokens_bn, jax.nn.log_softmax(jnp.where(tokens_bn > 0, logits_bn, -1e30))
+    return _normalize(tokens_bn, x_bnd @ params["output"], temperature), x_bnd
+
+
+def score_spans(
+    params: Params,
+    rows: table.Rows,
+    x_bnd: jax.Array,
+    target_b: jax.Array,
+    temperature: ArrayLike,
+) -> Choices:
+    """Returns the distribution of the second token, given the first."""
+    chosen_bn = rows.actions[..., 0] == target_b[:, None]
+    field_bd = jnp.where(chosen_bn[..., None], x_bnd, 0).sum(1)
+    anchor_b = jnp.where(chosen_bn, rows.actions[..., 1], 0).sum(1)
+    own_bwf = _read_features(rows.words, table.WORD_INTEGERS)
+    padded = jnp.pad(own_bwf, ((0, 0), (1, 1), (0, 0)))
+    position_w = np.arange(own_bwf.shape[1])
+    offset_bwf = (position_w - anchor_b[:, None])[..., None] == np.array(OFFSETS)
+    x_bwf = jnp.concatenate([padded[:, :-2], own_bwf, padded[:, 2:], offset_bwf], -1)
+    x_bwd = jax.nn.relu(x_bwf @ params["word"] + (field_bd @ params["field"])[:, None])
+    scores = x_bwd @ params["span"] + own_bwf[..., : len(SPAN_PRIOR)] @ SPAN_PRIOR
+    start_bw, end_bw, inside_bw = jnp.unstack(scores, axis=-1)
+    total_bw = inside_bw.cumsum(1)
+    logits_bww = (start_bw + inside_bw - total_bw)[:, :, None]
+    logits_bww += (end_bw + total_bw)[:, None]
+    starts_bw1 = rows.words[:, :, None, 0]
+    ends_b1w = rows.words[:, None, :, 1]
+    valid_bww = (ends_b1w > 0) & (position_w[:, None] <= position_w)
+    tokens_bww = jnp.where(valid_bww, table.encode_span(starts_bw1, ends_b1w), 0)
+    flat = len(target_b), -1
+    return _normalize(tokens_bww.reshape(flat), logits_bww.reshape(flat), temperature)
 
 
 def act(
@@ -77,10 +129,17 @@ def act(
     temperature: ArrayLike,
 ) -> SampledActions:
     """Implements `Policy.act`."""
-    tokens_bn, logp_bn = compute_log_probs(params, instruction, temperature)
-    index_b1 = jax.vmap(jax.random.categorical)(keys, logp_bn)[:, None]
-    chosen = (jnp.take_along_axis(x, index_b1, 1) for x in (tokens_bn, logp_bn))
-    return SampledActions(*chosen, entropy=_compute_entropy(logp_bn))
+    rows = table.split_rows(jnp.asarray(instruction))
+    keys_b2 = jax.vmap(jax.random.split)(keys)
+    targets, x_bnd = score_targets(params, rows, temperature)
+    first = _sample(targets, keys_b2[:, 0])
+    spans = score_spans(params, rows, x_bnd, first.tokens, temperature)
+    second = _sample(spans, keys_b2[:, 1])
+    is_typing_b = table.is_typing(first.tokens)
+    parts = zip(first, second, (-1, 0, 0), strict=True)
+    return SampledActions(
+        *(jnp.stack([a, jnp.where(is_typing_b, b, pad)], 1) for a, b, pad in parts)
+    )
 
 
 def score(
@@ -91,11 +150,48 @@ def score(
     mask: Array,
     temperature: ArrayLike = 1.0,
 ) -> ActionScores:
-    """Implements `Policy.score`; an action that is not listed has no gradient."""
-    tokens_bn, logp_bn = compute_log_probs(params, instruction, temperature)
-    logp_b1 = jnp.where(mask & (tokens_bn == tokens), logp_bn, 0).sum(1, keepdims=True)
-    return ActionScores(logp_b1, _compute_entropy(logp_bn))
+    """Implements `Policy.score`; a token that is not listed has no gradient."""
+    rows = table.split_rows(jnp.asarray(instruction))
+    target_b, text_b = jnp.unstack(jnp.asarray(tokens), axis=1)
+    # A demonstration may name one of `Page.values` instead of its span.
+    values_bw = rows.words[..., 2]
+    is_value_bw = np.arange(values_bw.shape[1]) == text_b[:, None]
+    value_b = jnp.where(is_value_bw, values_bw, 0).sum(1)
+    span_b = jnp.where(text_b < table.MAX_CHARACTERS, value_b, text_b)
+    targets, x_bnd = score_targets(params, rows, temperature)
+    spans = score_spans(params, rows, x_bnd, target_b, temperature)
+    logp = [_look_up(targets, target_b), _look_up(spans, span_b)]
+    entropy = [_compute_entropy(targets), _compute_entropy(spans)]
+    return ActionScores(*(jnp.where(mask, jnp.stack(x, 1), 0) for x in (logp, entropy)))
 
 
-def _compute_entropy(logp_bn: jax.Array) -> jax.Array:
-    return -(jnp.exp(logp_bn) * logp_bn).sum(1, keepdims=True)
+def _read_features(rows: jax.Array, integers: int) -> jax.Array:
+    """Returns the features of int32 [b, rows, width] as float32 [b, rows, f]."""
+    features = jax.lax.bitcast_convert_type(rows[..., integers:], jnp.int8)
+    features = features.reshape(*rows.shape[:2], -1)
+    return features.astype(jnp.float32) / table.FEATURE_SCALE
+
+
+def _normalize(tokens: jax.Array, logits: jax.Array, temperature: ArrayLike) -> Choices:
+    logits /= jnp.maximum(jnp.reshape(temperature, (-1, 1)), 1e-6)
+    logp = jax.nn.log_softmax(jnp.where(tokens > 0, logits, _IMPOSSIBLE))
+    return Choices(tokens, logp)
+
+
+def _sample(choices: Choices, keys: jax.Array) -> SampledActions:
+    """Returns one token of each example; all arrays are [b]."""
+    # Inverse transform sampling needs one random number, not one for each choice.
+    cumulative = jnp.exp(choices.logp).cumsum(1)
+    threshold_b = (1 - jax.vmap(jax.random.uniform)(keys)) * cumulative[:, -1]
+    index_b1 = jnp.argmax(cumulative >= threshold_b[:, None], axis=1)[:, None]
+    tokens_b, logp_b = (jnp.take_along_axis(x, index_b1, 1)[:, 0] for x in choices)
+    return SampledActions(tokens_b, logp_b, _compute_entropy(choices))
+
+
+def _look_up(choices: Choices, token_b: jax.Array) -> jax.Array:
+    is_chosen = (choices.tokens == token_b[:, None]) & (choices.tokens > 0)
+    return jnp.where(is_chosen, choices.logp, 0).sum(1)
+
+
+def _compute_entropy(choices: Choices) -> jax.Array:
+    return -(jnp.exp(choices.logp) * choices.logp).sum(1)

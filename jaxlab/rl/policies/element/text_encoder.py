@@ -55,6 +55,26 @@ class SentenceEncoder:
         encodings = self.tokenizer.encode_batch(list(texts), add_special_tokens=True)
         ids = [[*x.ids[:-1][: limit - 1], x.ids[-1]] for x in encodings]
         bounds = np.cumsum([0, *map(len, ids)])
+        return scale_to_unit(np.add.reduceat(self._encode(ids), bounds[:-1]))
+
+    def embed_words(self, words: Sequence[str]) -> np.ndarray:
+        """Returns the embeddings of a text's words in their context, float32 [n, d].
+
+        Their norm is 1, or 0 for empty words and those past the model's length.
+        """
+        limit = self.config["max_position_embeddings"] - 2
+        first, last = self.tokenizer.encode("", add_special_tokens=True).ids
+        pieces = self.tokenizer.encode_batch(list(words), add_special_tokens=False)
+        ids = [token for piece in pieces for token in piece.ids][:limit]
+        owners = [index for index, piece in enumerate(pieces) for _ in piece.ids]
+        x_td = self._encode([[first, *ids, last]])[1:-1]
+        sums = np.zeros((len(words), x_td.shape[1]), np.float32)
+        np.add.at(sums, np.array(owners[:limit], int), x_td)
+        return scale_to_unit(sums)
+
+    def _encode(self, ids: Sequence[Sequence[int]]) -> np.ndarray:
+        """Returns the last hidden states of several texts' tokens, concatenated."""
+        bounds = np.cumsum([0, *map(len, ids)])
         positions_t = np.concatenate([np.arange(len(x)) for x in ids])
         x_td = (
             self.weights["embeddings.word_embeddings.weight"][np.concatenate(ids)]
@@ -68,7 +88,7 @@ class SentenceEncoder:
             x_td = self._add(f"{layer}.attention.output", attended_td, x_td)
             hidden = _gelu(self._project(f"{layer}.intermediate.dense", x_td))
             x_td = self._add(f"{layer}.output", hidden, x_td)
-        return scale_to_unit(np.add.reduceat(x_td, bounds[:-1]))
+        return x_td
 
     def _attend(self, name: str, x_td: np.ndarray, bounds: np.ndarray) -> np.ndarray:
         """Runs self-attention within each of the concatenated texts."""
@@ -124,14 +144,27 @@ def _gelu(x: np.ndarray) -> np.ndarray:
     return 0.5 * x * (1 + np.tanh((2 / np.pi) ** 0.5 * (x + 0.044715 * x * x * x)))
 
 
-def embed_trigrams(texts: Sequence[str]) -> np.ndarray:
+class TrigramEncoder:
     """Embeds texts by their hashed character trigrams, which needs no model."""
-    counts_nd = np.zeros((len(texts), TRIGRAM_BUCKETS), np.float32)
-    for counts, text in zip(counts_nd, texts, strict=True):
-        padded = f" {text.casefold()} "
-        for start in range(len(padded) - 2):
-            counts[zlib.crc32(padded[start : start + 3].encode()) % len(counts)] += 1
-    return scale_to_unit(counts_nd)
+
+    def embed(self, texts: Sequence[str]) -> np.ndarray:
+        """Like `SentenceEncoder.embed`."""
+        counts_nd = np.zeros((len(texts), TRIGRAM_BUCKETS), np.float32)
+        for counts, text in zip(counts_nd, texts, strict=True):
+            padded = f" {text.casefold()} "
+            for start in range(len(padded) - 2):
+                trigram = padded[start : start + 3].encode()
+                counts[zlib.crc32(trigram) % len(counts)] += 1
+        return scale_to_unit(counts_nd)
+
+    def embed_words(self, words: Sequence[str]) -> np.ndarray:
+        """Like `SentenceEncoder.embed_words`, but without context."""
+        return self.embed(words)
+
+
+def load_encoder(model: str | None) -> SentenceEncoder | TrigramEncoder:
+    """Returns the encoder that `ElementPolicy.text_encoder` names."""
+    return TrigramEncoder() if model is None else SentenceEncoder(model)
 
 
 def scale_to_unit(x_nd: np.ndarray) -> np.ndarray:

@@ -1,0 +1,68 @@
+"""Classes of English words that are common in instructions for any application.
+
+A few training instructions cannot show that "get rid of" means "delete", or that a text
+to type seldom begins with "the". These classes are features; the policy learns what
+each one means for its tasks. Other languages rely on the text encoder alone.
+"""
+
+import functools
+import re
+
+VERBS = (
+    "add, create, new, insert, make a, append, register, compose, jot, note down, "
+    "write down, put, start a, set up, remind, enter a, log a, record a",
+    "delete, remove, erase, discard, drop, trash, destroy, purge, wipe, rid of, bin, "
+    "throw away, throw out, scrap, clear, eliminate, no longer, take out, ditch",
+    "complete, done, finish, tick, check off, cross off, cross out, resolve, close",
+    "undo, reopen, uncheck, untick, not done, incomplete, restore, unmark, reactivate",
+    "edit, change, update, modify, replace, correct, alter, amend, rewrite, set",
+    "rename, retitle, relabel, reword, new name, new title, instead, name of, title of",
+    "open, show, view, display, go to, navigate, visit, see, bring up, take me",
+    "search, find, look for, look up, filter, query, locate",
+    "enable, activate, turn on, switch on, grant, allow, promote, give, unblock",
+    "disable, deactivate, turn off, switch off, revoke, block, suspend, demote, ban",
+    "move, transfer, shift, relocate, assign, reassign",
+    "copy, duplicate, clone",
+    "star, favorite, favourite, bookmark, pin, like, important",
+    "send, share, forward, post, publish, submit, reply, comment",
+    "archive, hide, shelve",
+    "tag, label, categorize, categorise",
+    "buy, order, purchase, book, reserve, pay",
+    "sort, arrange, rank",
+    "increase, raise, more, highest, largest, biggest, most, longest, latest, newest",
+    "decrease, lower, less, lowest, smallest, least, earliest, oldest, fewest",
+)
+"""Requests of similar meaning, each class as a list of words and phrases."""
+FUNCTION_WORDS = (
+    "a an the my our your this that these new",
+    "to as with into",
+    "from of off out",
+    "on in onto for at by under",
+    "called named titled entitled labelled labeled saying says reads reading",
+    "please kindly thanks now today instead too",
+    "i me we us you it its",
+    "can could would should must will need needs want like is are be has have",
+    "and then or but so",
+    "item task todo to-do entry note page list record card name title text todos tasks",
+)
+"""Words that surround an instruction's values, by their role."""
+_VERB_PATTERNS = [
+    re.compile(rf"\b(?:{words.replace(', ', '|')})(?:e?s|e?d|ing)?\b")
+    for words in VERBS
+]
+_FUNCTION_SETS = [frozenset(words.split()) for words in FUNCTION_WORDS]
+STOP_WORDS = frozenset().union(*_FUNCTION_SETS[:4], *_FUNCTION_SETS[6:9]) - {"like"}
+"""Words that identify nothing by themselves."""
+
+
+@functools.lru_cache(2**14)
+def find_verbs(text: str) -> tuple[int, ...]:
+    """Returns the indices of the `VERBS` classes in a text, in order of appearance."""
+    matches = [pattern.search(text.casefold()) for pattern in _VERB_PATTERNS]
+    starts = {index: match.start() for index, match in enumerate(matches) if match}
+    return tuple(sorted(starts, key=starts.__getitem__))
+
+
+def classify_function_word(word: str) -> list[bool]:
+    """Returns whether a word is in each class of `FUNCTION_WORDS`."""
+    return [word.casefold() in words for words in _FUNCTION_SETS]

@@ -1,0 +1,1 @@
+"""The features and network of `ElementPolicy(version=1)`, which stored runs have."""

@@ -1,0 +1,26 @@
+"""Lets a run resume with the settings that it began with, where its config has None."""
+
+import json
+from dataclasses import replace
+from pathlib import Path
+
+from jaxlab._moved.later_fields import OLD_DEFAULTS
+from jaxlab.rl.config import RLRun
+
+_FIELDS = (("policy", "ElementPolicy", "version"), ("envs", "Envs", "require_finish"))
+"""The section, class and name of each field whose None means: as in the stored run."""
+
+
+def adopt_stored_settings(run: RLRun) -> RLRun:
+    """Returns the run with those fields as its folder has recorded them, if it has."""
+    try:
+        stored = json.loads(Path(run.out, "config.json").read_bytes())
+    except (OSError, ValueError):
+        return run
+    for section, kind, name in _FIELDS:
+        options = getattr(run, section)
+        recorded = stored.get(section, {})
+        if recorded.get("type") == kind and getattr(options, name, "") is None:
+            value = (OLD_DEFAULTS[kind] | recorded)[name]
+            run = replace(run, **{section: replace(options, **{name: value})})
+    return run
