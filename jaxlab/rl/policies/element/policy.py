@@ -105,7 +105,8 @@ def score_spans(
     own_bwf = _read_features(rows.words, table.WORD_INTEGERS)
     padded = jnp.pad(own_bwf, ((0, 0), (1, 1), (0, 0)))
     position_w = np.arange(own_bwf.shape[1])
-    offset_bwf = (position_w - anchor_b[:, None])[..., None] == np.array(OFFSETS)
+    distance_bw = position_w[None] - anchor_b[:, None]
+    offset_bwf = distance_bw[..., None] == np.array(OFFSETS)[None, None]
     x_bwf = jnp.concatenate([padded[:, :-2], own_bwf, padded[:, 2:], offset_bwf], -1)
     x_bwd = jax.nn.relu(x_bwf @ params["word"] + (field_bd @ params["field"])[:, None])
     scores = x_bwd @ params["span"] + own_bwf[..., : len(SPAN_PRIOR)] @ SPAN_PRIOR
@@ -115,7 +116,7 @@ def score_spans(
     logits_bww += (end_bw + total_bw)[:, None]
     starts_bw1 = rows.words[:, :, None, 0]
     ends_b1w = rows.words[:, None, :, 1]
-    valid_bww = (ends_b1w > 0) & (position_w[:, None] <= position_w)
+    valid_bww = (ends_b1w > 0) & (position_w[:, None] <= position_w)[None]
     tokens_bww = jnp.where(valid_bww, table.encode_span(starts_bw1, ends_b1w), 0)
     flat = len(target_b), -1
     return _normalize(tokens_bww.reshape(flat), logits_bww.reshape(flat), temperature)
@@ -155,7 +156,7 @@ def score(
     target_b, text_b = jnp.unstack(jnp.asarray(tokens), axis=1)
     # A demonstration may name one of `Page.values` instead of its span.
     values_bw = rows.words[..., 2]
-    is_value_bw = np.arange(values_bw.shape[1]) == text_b[:, None]
+    is_value_bw = np.arange(values_bw.shape[1])[None] == text_b[:, None]
     value_b = jnp.where(is_value_bw, values_bw, 0).sum(1)
     span_b = jnp.where(text_b < table.MAX_CHARACTERS, value_b, text_b)
     targets, x_bnd = score_targets(params, rows, temperature)
