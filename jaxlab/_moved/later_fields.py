@@ -39,6 +39,7 @@ LATER_DEFAULTS = {
         "offscreen": False,
         "require_finish": None,
     },
+    "Cloning": {"recordings": None},
     "Objective": {"replay": 0, "replay_mib": 512.0, "policy_gradient": True},
     "ElementPolicy": {"version": None},
     "Rollout": {"dtype": "float32"},

@@ -12,6 +12,7 @@ COMMANDS = {
     "analyze": "find stragglers, stalls and slowdowns in a run, profile or CSV",
     "islands": "show the jobs that train one model together, or run a relay",
     "env": "check a custom environment before training an agent in it",
+    "record": "record demonstrations for an agent, by solving problems in a browser",
     "research": "run a study in which agents answer a question with experiments",
     "overlap": "tune how a train step overlaps collectives, or report its schedule",
 }

@@ -256,7 +256,7 @@ class Objective:
 
 @dataclass(frozen=True)
 class Cloning:
-    """Behavior cloning of the environment's scripted expert, before RL."""
+    """Behavior cloning of the environment's expert and of recordings, before RL."""
 
     updates: int = 0
     """optimizer steps of behavior cloning; 0: RL starts from the initial weights"""
@@ -276,6 +276,9 @@ class Cloning:
     entropy: float = 0.0
     """entropy bonus coefficient during cloning, so that the policy still explores
     actions that the expert never took; 0: none"""
+    recordings: str | None = field(default=None, kw_only=True)
+    """folder of the demonstrations from `jaxlab record`; None: recordings/ID in the
+    working directory, where ID is envs.id with _ for : and /"""
 
 
 @dataclass(frozen=True)

@@ -35,6 +35,8 @@ from jaxlab.rl.env_cluster.host import HostSpec, host_main
 from jaxlab.rl.envs.api import Crash, expert_action, has_expert
 from jaxlab.rl.envs.wrappers.screen import require_spaces
 from jaxlab.rl.policies.pretrained import pin_hub_models
+from jaxlab.rl.recording import transfer
+from jaxlab.rl.recording.archive import find_folder
 from jaxlab.rl.rollout_service.worker import WorkerSpec, worker_main
 from jaxlab.rl.runtime.coordinator import Coordinator
 from jaxlab.rl.runtime.local_backend import (
@@ -99,12 +101,16 @@ def train(
     validate(run)
     run = pin_hub_models(run)
     with logs.forward_to(log_fn), contextlib.ExitStack() as stack:
-        space = probe_env(run)
+        needs_expert = not transfer.may_replace_expert(run)
+        space = probe_env(run, needs_expert)
         stack.enter_context(locked_folder(run.out))
         out = Path(run.out)
         if not (out / "config.json").exists():  # otherwise once the trainer accepts it
             write_run_info(run, out)
         with Store(out, run.store) as store:
+            transfer.import_recordings(run, store)
+            if not needs_expert and transfer.lacks_demonstrations(run, store):
+                probe_env(run)  # no recording was usable, so an expert is needed
             retention.delete_orphan_blobs(store)
         signals = stack.enter_context(catch_stop_signals())
         backend = open_backend(run)
@@ -139,7 +145,7 @@ def train(
             loop.close()
 
 
-def probe_env(run: RLRun) -> Space:
+def probe_env(run: RLRun, needs_expert: bool = True) -> Space:
     """Resets each task once as a check, and returns the observation space.
 
     Raises ConfigError if the environment or a task is unknown or unfit for the policy.
@@ -147,7 +153,7 @@ def probe_env(run: RLRun) -> Space:
     with kill_children_on_exit(), contextlib.closing(make_env(run.envs)) as env:
         require_spaces(env, run.envs.id)
         try:
-            expert_ok = not run.cloning.updates
+            expert_ok = not run.cloning.updates or not needs_expert
             expert_tasks = run.cloning.tasks or run.envs.tasks
             for task in run.envs.tasks:
                 env.reset(seed=0, options={"task": task})
@@ -162,8 +168,9 @@ def probe_env(run: RLRun) -> Space:
         if not expert_ok:
             raise ConfigError(
                 f"cloning.updates is {run.cloning.updates}, but {run.envs.id} has no "
-                "expert to clone; add an oracle_action() method or a WebProblem's "
-                "solution, or set it to 0"
+                f"expert to clone, and {find_folder(run)} no usable recording of its "
+                "tasks; run `jaxlab record CONFIG`, add an oracle_action() method "
+                "or a WebProblem's solution, or set it to 0"
             )
         run.policy.build(env.observation_space)
         return env.observation_space

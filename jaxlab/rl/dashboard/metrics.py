@@ -86,6 +86,8 @@ class RunStats:
             self.expert = body["expert"]
             self.progress.update(EXPERT, body["shown"], now)
         elif step < 0:
+            if self.progress.current == START:  # only recordings are cloned
+                self.progress.totals.pop(EXPERT, None)
             self.loss = body.get("imitation", {}).get("loss", self.loss)
             self.progress.update(CLONING, step + self.run.cloning.updates + 1, now)
         else:
@@ -188,7 +190,7 @@ def format_no_reward_hint(run: RLRun, episodes: int, at_limit: float) -> str:
         else "",
         "" if run.cloning.updates else "behavior cloning first (cloning.updates)",
         "an easier task",
-        "solving a few episodes manually (--dashboard-port 0, Take over)",
+        "solving a few episodes manually (`jaxlab record CONFIG`)",
     ]
     return (
         f"none of {episodes} episodes has earned a reward, so there is no learning "

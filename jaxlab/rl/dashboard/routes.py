@@ -18,6 +18,7 @@ from jaxlab.rl.envs.elements import (
     decode_page,
     extract_instruction,
     format_action,
+    format_element,
     list_actions,
 )
 from jaxlab.rl.envs.gestures import ElementAction
@@ -81,8 +82,13 @@ class DashboardApp:
         """Returns the description and fields of each valid action by element."""
         if (page := decode_page(text)) is None:
             return []
-        actions = list_actions(page)[: self.dashboard.run.envs.max_actions]
-        return [(format_action(page, action), asdict(action)) for action in actions]
+        choices = [(format_action(page, x), asdict(x)) for x in list_actions(page)]
+        for element in page.elements:
+            if "editable" in element.state:  # the page fills in the text
+                description = f"type the text below in {format_element(element)}"
+                fields = {"kind": "type", "element": element.id, "text": ""}
+                choices.append((description, fields))
+        return choices
 
     async def _frame(self, request: "Request") -> Any:
         from starlette.responses import Response
@@ -91,7 +97,7 @@ class DashboardApp:
         view = self.dashboard.snapshot.slots.get(name)
         if view is None or view.image is None:
             return Response(status_code=404)
-        return await _png(view.image, view.text)
+        return await respond_with_png(view.image, view.text)
 
     async def _episodes(self, request: "Request") -> Any:
         from starlette.concurrency import run_in_threadpool
@@ -134,22 +140,19 @@ class DashboardApp:
         if traj is None or t > traj.length:
             return Response(status_code=404)
         image = traj.final if t == traj.length else traj.images[t]
-        return await _png(image, traj.text_at(min(t, traj.length - 1)))
+        return await respond_with_png(image, traj.text_at(min(t, traj.length - 1)))
 
     async def _command(self, request: "Request") -> Any:
         from starlette.responses import JSONResponse
 
         try:
-            if int(request.headers.get("content-length", 0)) > 10_000:
-                raise ValueError("the request is too large")
-            body = await request.json()
+            body = await read_command(request)
             dashboard = self.dashboard
             command = parse_command(body, dashboard.run, dashboard.vocabulary)
             dashboard.commands.put(command)
         except (
             ArithmeticError,
             KeyError,
-            RecursionError,
             TypeError,
             ValueError,
         ) as error:
@@ -219,8 +222,12 @@ def parse_command(
     if kind == "act":
         if run.envs.elements:
             fields = body["action"]
-            indices = int(fields["element"]), int(fields["choice"])
-            action = ElementAction(str(fields["kind"]), *indices)
+            element = int(fields["element"])
+            action = ElementAction(str(fields["kind"]), element)
+            if "text" in fields:
+                command["text"] = str(fields["text"])
+            else:
+                action = ElementAction(action.kind, element, int(fields["choice"]))
         else:
             action, _ = parse_action(body["action"], len(vocabulary))
         command |= {name: int(body[name]) for name in ("rollout", "t")}
@@ -228,7 +235,18 @@ def parse_command(
     return command
 
 
-async def _png(image: np.ndarray, text: str) -> Any:
+async def read_command(request: "Request") -> Any:
+    """Returns a request's JSON; raises ValueError if it is invalid or too large."""
+    if int(request.headers.get("content-length", 0)) > 10_000:
+        raise ValueError("the request is too large")
+    try:
+        return await request.json()
+    except RecursionError as error:
+        raise ValueError("the request is nested too deeply") from error
+
+
+async def respond_with_png(image: np.ndarray, text: str) -> Any:
+    """Returns a response with an observation's screenshot, or else its wireframe."""
     from starlette.concurrency import run_in_threadpool
     from starlette.responses import Response
 

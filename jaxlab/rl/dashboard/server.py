@@ -19,15 +19,13 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from jaxlab.errors import ConfigError
 from jaxlab.rl.config import Envs, RLRun
+from jaxlab.rl.dashboard.manual import encode_manual_action, parse_manual_action
 from jaxlab.rl.dashboard.metrics import RunStats, progress_summary
 from jaxlab.rl.dashboard.routes import DashboardApp
 from jaxlab.rl.env_cluster.factory import make_env
 from jaxlab.rl.envs.action_conversion import to_display_action, unpack_action
 from jaxlab.rl.envs.api import ARGUMENTS, KEYS, MAX_FIELDS
-from jaxlab.rl.envs.base import action_to_gesture
-from jaxlab.rl.envs.elements import decode_page, list_actions
 from jaxlab.rl.evaluation.render import action_points, describe_action
 from jaxlab.rl.runtime.coordinator import Coordinator
 from jaxlab.system import web
@@ -58,6 +56,8 @@ class SlotSnapshot(NamedTuple):
     """rollout id; negative for monitoring rollouts"""
     places: tuple[tuple[float, float], ...] = ()
     """coordinates of the latest action, normalized to [0, 1]"""
+    rejection: str = ""
+    """the reason why the user's action for this step was not taken, if so"""
 
 
 class Snapshot(NamedTuple):
@@ -84,6 +84,8 @@ class Dashboard:
         self.space, self._vocabulary = _probe_env(run.envs)
         self._last_snapshot = 0.0
         self._last_action: dict[str, float] = {}
+        self._rejections: dict[str, tuple[int, int, str]] = {}
+        """The rollout, step and reason of each slot's latest rejected action."""
 
     @property
     def address(self) -> str:
@@ -125,22 +127,35 @@ class Dashboard:
             self._last_action.pop(slot, None)
         elif kind == "act" and slot in self._last_action:
             self._last_action[slot] = time.monotonic()
-            action = command["action"]
-            frame = coordinator.slots[slot].frame
-            if frame is not None and (page := decode_page(frame.text)):
-                if action not in list_actions(page)[: self.run.envs.max_actions]:
-                    return  # the page has changed since
-            elif self.policy.gestures and frame is not None:
-                height, width = frame.image.shape[:2]
-                rest = frame.text, width, height, self.vocabulary
-                action = action_to_gesture(action, *rest)
-            try:
-                tokens = self.policy.tokens(action)
-            except ConfigError as error:  # must not end the run
-                coordinator.log_lines.append(f"ignored a dashboard action: {error}")
-                return
-            action = self.policy.action(tokens)
-            coordinator.act(slot, command["rollout"], command["t"], tokens, action)
+            self._act(coordinator, command)
+
+    def _act(self, coordinator: Coordinator, command: dict[str, Any]) -> None:
+        slot = coordinator.slots.get(command["slot"])
+        if slot is None or slot.frame is None or slot.frame.t != command["t"]:
+            return  # the screen has changed since
+        action = command["action"]
+        observation = {"text": slot.frame.text, "image": slot.frame.image}
+        words = self.vocabulary
+        try:
+            if "text" in command:
+                fields = {"kind": "type", "element": action.element}
+                fields["text"] = command["text"]
+                action = parse_manual_action(fields, slot.frame.text, words)
+            tokens = encode_manual_action(
+                self.policy, action, observation, words, self.run.envs
+            )
+        except ValueError as error:  # must not end the run
+            coordinator.log_lines.append(f"ignored a dashboard action: {error}")
+            self._rejections[command["slot"]] = (
+                command["rollout"],
+                slot.frame.t,
+                str(error),
+            )
+            return
+        action = self.policy.action(tokens)
+        coordinator.act(
+            command["slot"], command["rollout"], command["t"], tokens, action
+        )
 
     @functools.cached_property
     def policy(self) -> Any:
@@ -159,6 +174,8 @@ class Dashboard:
             if frame.action is not None:
                 decoded = unpack_action(frame.action)
                 action = to_display_action(decoded, frame.text, frame.image, words)
+            rollout = -1 if request is None else request.rollout
+            rejected = self._rejections.get(name, (-1, -1, ""))
             slots[name] = SlotSnapshot(
                 "" if request is None else request.task,
                 -1 if request is None else request.seed,
@@ -168,8 +185,9 @@ class Dashboard:
                 frame.image,
                 name in coordinator.manual_slots,
                 coordinator.manual_slots.get(name) is not None,
-                -1 if request is None else request.rollout,
+                rollout,
                 () if action is None else action_points(action, frame.text),
+                rejected[2] if rejected[:2] == (rollout, frame.t) else "",
             )
         tasks = [
             {"task": task, "paused": task in coordinator.paused}

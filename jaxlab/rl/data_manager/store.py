@@ -383,11 +383,24 @@ class Store:
         as it is. With `replay`, the success is also listed for replay. Raises
         ValueError if the episode failed.
         """
+        blob = self.write_success(trajectory, f"blobs/experience/{trajectory.source}")
+        return self.record_success(trajectory, *blob, per_task, replay)
+
+    def write_success(self, trajectory: Trajectory, stem: str) -> tuple[str, str]:
+        """Writes the blob of `add_experience`, and returns its path and SHA-256."""
         if not trajectory.is_success:
             raise ValueError(f"reward is {trajectory.reward}; that of a success is 1")
-        blob = encode(trajectory)
-        stem = f"blobs/experience/{trajectory.source}"
-        path, sha256 = write_blob(self.folder, stem, blob)
+        return write_blob(self.folder, stem, encode(trajectory))
+
+    def record_success(
+        self,
+        trajectory: Trajectory,
+        path: str,
+        sha256: str,
+        per_task: int | None,
+        replay: bool = False,
+    ) -> bool:
+        """Writes the rows of `add_experience`."""
         with self.database.transaction() as tx:
             tx.execute(_INSERT_TASK, trajectory.task)
             _insert_problems(tx, [trajectory])
@@ -419,7 +432,7 @@ class Store:
             " AND (longest IS NULL OR longest < ?)",
             *(traj.length, traj.task, traj.length),
         )
-        if replay:
+        if replay or traj.source == "human":  # a user's episode cannot be made again
             tx.execute(
                 "INSERT INTO replay (task, source, path, sha256) VALUES (?, ?, ?, ?)"
                 " ON CONFLICT DO NOTHING",

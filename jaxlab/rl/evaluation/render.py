@@ -88,7 +88,11 @@ def action_points(
 ) -> tuple[tuple[float, float], ...]:
     """Returns an action's coordinates, normalized to [0, 1]; `text` holds its page."""
     if isinstance(action, ElementAction) and (page := decode_page(text)):
-        boxes = [e.box for e in page.elements if e.id == action.element]
+        boxes = [
+            e.box
+            for e in page.elements
+            if e.id == action.element and "offscreen" not in e.state
+        ]
         return tuple(((x0 + x1) / 2, (y0 + y1) / 2) for x0, y0, x1, y1 in boxes)
     if not isinstance(action, Action):
         return ()

@@ -1,9 +1,9 @@
-"""Behavior cloning of the environment's expert, the phase before RL.
+"""Behavior cloning of an expert's and a user's episodes, the phase before RL.
 
 Until it finishes, the run's `imitation/` folder holds the demonstrations and a periodic
 checkpoint, so an interrupted run resumes and reaches the same weights. Both are keyed
-by a hash of the config fields that they depend on. Meanwhile the weights are offered to
-the env cluster for monitoring rollouts.
+by a hash of the config fields and episodes that they depend on. Meanwhile the weights
+are offered to the env cluster for monitoring rollouts.
 """
 
 import contextlib
@@ -11,7 +11,7 @@ import dataclasses
 import hashlib
 import shutil
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
@@ -29,11 +29,14 @@ from jaxlab.core.state import State, with_frozen
 from jaxlab.errors import CheckpointError, UserError
 from jaxlab.parallel.multihost import broadcast_from_process_0
 from jaxlab.rl.config import Cloning, Envs, RLRun
+from jaxlab.rl.data_manager import demonstrations
 from jaxlab.rl.data_manager.scheduler import NUM_TRAINING_SEEDS
+from jaxlab.rl.data_manager.schema import ReplayEntry
 from jaxlab.rl.data_manager.store import Store
 from jaxlab.rl.data_manager.trajectory import Trajectory
 from jaxlab.rl.env_cluster.factory import make_env
 from jaxlab.rl.env_cluster.local_rollout import collect_demonstrations
+from jaxlab.rl.envs.api import has_expert
 from jaxlab.rl.policies.api import Policy
 from jaxlab.rl.rollout_service.weight_store import delete_weights
 from jaxlab.rl.training.publisher import Publisher
@@ -69,39 +72,73 @@ def run_behavior_cloning(
     """Collects demonstrations, trains on them, and returns the cloned parameters.
 
     Needs `cloning.updates` above 0. Some successes go to the store's experience pool.
+    A user's successes in the store are cloned too; then tasks need no expert.
     All trainer processes call it together; only process 0's `stopped` counts.
 
     Raises:
         SystemExit: `stopped` returned True; progress is saved for the next call.
-        UserError: the expert never succeeds.
+        UserError: there is no successful demonstration.
     """
-    send("trained", {"step": -run.cloning.updates - 1, "shown": 0, "expert": {}})
+    entries = demonstrations.list_human(store, run.envs.tasks)
+    tasks = (run.cloning.tasks or run.envs.tasks) + run.cloning.oversample_tasks
+    tasks = broadcast_from_process_0(lambda: _find_expert_tasks(run, tasks, entries))
+    if tasks:
+        send("trained", {"step": -run.cloning.updates - 1, "shown": 0, "expert": {}})
     offer = partial(_offer_weights, run, publisher or Publisher(run), send)
     offer(params, -run.cloning.updates - 1)
     demos = []
     is_first = jax.process_index() == 0
-    if is_first:
-        demos = list(_collect(run, policy, store, send, stopped))
+    if is_first and tasks:
+        demos = list(_collect(run, tasks, policy, store, send, stopped))
         store.record_problems(demos)
     check_agreement({}, "")  # a barrier that, unlike a collective, may take hours
     if broadcast_from_process_0(stopped):
         raise SystemExit
-    if not is_first:  # these come from process 0's cache
-        demos = list(_collect(run, policy, store, send, lambda: False))
+    if not is_first and tasks:  # these come from process 0's cache
+        demos = list(_collect(run, tasks, policy, store, send, lambda: False))
     successes = [demo for demo in demos if demo.is_success]
+    successes += _repeat_to_match([store.load(entry) for entry in entries], successes)
     if not successes:
-        best = max((demo.reward for demo in demos), default=0.0)
-        remedy = "inspect it with `jaxlab env check`"
-        if best > 0:
-            remedy = (
-                f"its best reward is {best:.3g}, and a success needs 1 or "
-                'info["success"]: set that, or lower envs.returns'
-            )
-        raise UserError(
-            f"the expert of {run.envs.id} solved none of its {len(demos)} episodes, so "
-            f"there is nothing to clone; {remedy}"
+        raise UserError(_explain_no_success(run, demos))
+    key = _cache_keys(run, tasks, [entry.sha256 for entry in entries])[1]
+    return _train(run, key, policy, params, successes, send, stopped, offer)
+
+
+def _find_expert_tasks(
+    run: RLRun, tasks: Sequence[str], entries: Sequence[ReplayEntry]
+) -> list[str]:
+    """Returns those of `tasks` that have an expert, given a user's episodes."""
+    if not entries:  # the launcher has checked that there is an expert
+        return list(tasks)
+    with_expert = set()
+    with contextlib.closing(make_env(run.envs)) as env:
+        for task in dict.fromkeys(tasks):
+            env.reset(seed=0, options={"task": task})
+            if has_expert(env):
+                with_expert.add(task)
+    return [task for task in tasks if task in with_expert]
+
+
+def _repeat_to_match(
+    human: Sequence[Trajectory], expert: Sequence[Trajectory]
+) -> list[Trajectory]:
+    """Repeats a user's few episodes of a task, to about an expert's number per task."""
+    per_task = len(expert) // max(len({demo.task for demo in expert}), 1)
+    counts = Counter(demo.task for demo in human)
+    return [x for x in human for _ in range(max(per_task // counts[x.task], 1))]
+
+
+def _explain_no_success(run: RLRun, demos: Sequence[Trajectory]) -> str:
+    remedy = "inspect it with `jaxlab env check`"
+    if best := max((demo.reward for demo in demos), default=0.0):
+        remedy = (
+            f"its best reward is {best:.3g}, and a success needs 1 or "
+            'info["success"]: set that, or lower envs.returns'
         )
-    return _train(run, policy, params, successes, send, stopped, offer)
+    return (
+        f"the expert of {run.envs.id} solved none of its {len(demos)} episodes, so "
+        f"there is nothing to clone; {remedy}"
+    )
 
 
 def delete_artifacts(run: RLRun) -> None:
@@ -111,12 +148,16 @@ def delete_artifacts(run: RLRun) -> None:
 
 
 def _collect(
-    run: RLRun, policy: Policy, store: Store, send: SendFn, stopped: Callable[[], bool]
+    run: RLRun,
+    tasks: Sequence[str],
+    policy: Policy,
+    store: Store,
+    send: SendFn,
+    stopped: Callable[[], bool],
 ) -> Iterator[Trajectory]:
     """Yields the expert's episodes and seeds the experience pool with successes."""
     config = run.cloning
     per_task = run.curation.per_task
-    tasks = config.tasks or run.envs.tasks
     fills_pool = run.curation.experience and jax.process_index() == 0
     pool_quota = dict.fromkeys(tasks, per_task if fills_pool else 0)
     fills_replay = run.objective.replay > 0 and jax.process_index() == 0
@@ -130,13 +171,13 @@ def _collect(
         demos = collect_demonstrations(
             policy,
             envs,
-            tasks + config.oversample_tasks,
+            tasks,
             config.episodes,
             run.seed,
             limit=run.envs.max_steps,
             max_seed=NUM_TRAINING_SEEDS,
             stopped=stopped,
-            folder=Path(run.out) / FOLDER / f"expert-{_cache_keys(run)[0]}",
+            folder=Path(run.out) / FOLDER / f"expert-{_cache_keys(run, tasks)[0]}",
         )
         for count, demo in enumerate(demos, 1):
             solved[demo.task].append(demo.is_success)
@@ -156,6 +197,7 @@ def _collect(
 
 def _train(
     run: RLRun,
+    key: str,
     policy: Policy,
     params: optax.Params,
     successes: Sequence[Trajectory],
@@ -165,7 +207,7 @@ def _train(
 ) -> optax.Params:
     first = 0
     last = run.cloning.updates
-    folder = Path(run.out) / FOLDER / f"state-{_cache_keys(run)[1]}"
+    folder = Path(run.out) / FOLDER / f"state-{key}"
     with checkpoint.open_checkpoints(folder, keep_last=1, keep_best=0) as checkpoints:
 
         def resume(state: State) -> tuple[State, int]:
@@ -250,16 +292,26 @@ def _prune_offers(run: RLRun, keep: int) -> None:
         delete_weights(path)
 
 
-def _cache_keys(run: RLRun) -> tuple[str, str]:
-    """Returns the cache keys of the demonstrations and of the train state."""
+def _cache_keys(
+    run: RLRun, tasks: Sequence[str] | None = None, checksums: Sequence[str] = ()
+) -> tuple[str, str]:
+    """Returns the cache keys of the expert's episodes and of the train state.
+
+    `tasks` are those that the expert demonstrates; None: all that the config names.
+    `checksums` identify a user's episodes.
+    """
     ignored = {k: getattr(Envs(), k) for k in ("hosts", "slots", "step_timeout")}
     envs = dataclasses.replace(run.envs, **ignored)
+    cloning = dataclasses.replace(run.cloning, recordings=None)
     demo_config = dataclasses.replace(
-        run.cloning, updates=0, batch_size=0, optimizer=Cloning().optimizer, entropy=0.0
+        cloning, updates=0, batch_size=0, optimizer=Cloning().optimizer, entropy=0.0
     )
     sections = ", ".join(map(_format_section, (run.policy, envs, demo_config)))
     expert = f"({FORMAT_VERSION}, {run.seed}, {sections})"
-    return _hash(expert), _hash(expert + _format_section(run.cloning))
+    if tasks is not None and {*tasks} != {*(cloning.tasks or run.envs.tasks)}:
+        expert += repr(list(tasks))
+    state = expert + _format_section(cloning) + "".join(checksums)
+    return _hash(expert), _hash(state)
 
 
 def _format_section(section: Any) -> str:

@@ -13,15 +13,18 @@ from pathlib import Path
 from unittest import mock
 
 import gymnasium
+import numpy as np
 import pytest
 
-from jaxlab.rl.config import Envs, RLRun
+from jaxlab.rl.config import ElementPolicy, Envs, RLRun, resolve_defaults
 from jaxlab.rl.dashboard.routes import parse_command
 from jaxlab.rl.dashboard.server import Dashboard
 from jaxlab.rl.data_manager.store import Store
 from jaxlab.rl.envs.api import action_space, observation_space
-from jaxlab.rl.envs.web import adapters
-from jaxlab.rl.runtime.coordinator import Coordinator
+from jaxlab.rl.envs.elements import Element, Page, encode_page, resolve_text
+from jaxlab.rl.messages import Channel
+from jaxlab.rl.runtime.coordinator import Coordinator, Frame, SlotState
+from tests.rl.support.browser import open_browser
 from tests.rl.support.requirements import selenium_skip_reason
 from tests.support import ROOT
 
@@ -84,6 +87,29 @@ def test_dashboard_supports_env_without_vocabulary():
     state = {"slots": {}, "manual_slots": {}, "paused": set(), "version": 0}
     dashboard.tick(mock.Mock(spec=Coordinator, slot_seconds=dict, **state))
     assert dashboard.snapshot.actions["words"] == ["0", "1", "2"]
+
+
+def test_take_over_types_a_text_or_explains_why_not():
+    envs = Envs("jaxlab/MiniWoB-v0", ("enter-text",), screenshots="none")
+    run = resolve_defaults(RLRun(envs=envs, policy=ElementPolicy(None)))
+    page = Page('Enter "Ada".', (Element(0, "textbox", "", ("editable",)),), ("Ada",))
+    frame = Frame(np.zeros((1, 1, 3), np.uint8), encode_page(page), 0, None)
+    coordinator = Coordinator(run, mock.Mock(spec=Channel))
+    coordinator.slots["a"] = SlotState(b"", frame=frame)
+    dashboard = Dashboard(run, "token", 0)
+    dashboard.commands.put({"do": "take", "slot": "a"})
+
+    def type_text(text):
+        action = {"kind": "type", "element": 0, "text": text}
+        body = {"do": "act", "slot": "a", "rollout": -1, "t": 0, "action": action}
+        dashboard.commands.put(parse_command(body, run, ()))
+        with mock.patch.object(coordinator, "act") as act:
+            dashboard.tick(coordinator)
+        return [resolve_text(page, call.args[-1]) for call in act.call_args_list]
+
+    assert type_text("Bob") == []
+    assert "not a part of the instruction" in dashboard.snapshot.slots["a"].rejection
+    assert type_text("Ada") == ["Ada"]
 
 
 @pytest.fixture(scope="module")
@@ -156,20 +182,10 @@ def test_dashboard_requires_token(live_run):
 @pytest.mark.skipif(bool(selenium_skip_reason()), reason=selenium_skip_reason())
 def test_user_can_watch_pause_take_over_and_replay(live_run):
     address, token, folder = live_run
-    from selenium import webdriver
-    from selenium.webdriver.chrome.service import Service
     from selenium.webdriver.common.by import By
     from selenium.webdriver.support.wait import WebDriverWait
 
-    with adapters.selenium_paths():
-        options = webdriver.ChromeOptions()
-        options.binary_location = os.environ["MINIWOB_CHROME_BINARY"]
-        driver_path = os.environ["MINIWOB_CHROMEDRIVER"]
-        os.environ["CHROMIUM_FLAGS"] = "--no-first-run --disable-background-networking"
-        for flag in ("headless", "no-sandbox", "disable-gpu", "window-size=1000,1200"):
-            options.add_argument(flag)
-        driver = webdriver.Chrome(options=options, service=Service(driver_path))
-    try:
+    with open_browser() as driver:
         wait = WebDriverWait(driver, TIMEOUT_S)
 
         def find(selector: str):
@@ -210,8 +226,6 @@ def test_user_can_watch_pause_take_over_and_replay(live_run):
         wait.until(lambda d: d.execute_script(width_script) == 64)
         problems = [e for e in driver.get_log("browser") if e["level"] == "SEVERE"]
         assert not [p for p in problems if "Security" in p["message"]]
-    finally:
-        driver.quit()
 
 
 def paused_rows(folder: Path) -> list:

@@ -137,7 +137,7 @@ async function take(name) {
 
 // Identifies an action request. The step alone is ambiguous after a one-step episode.
 const requestId = (slot) => `${slot.rollout}.${slot.t}`;
-const awaitsAction = (slot) => slot.asking && requestId(slot) !== manual.acted;
+const awaitsAction = (slot) => slot.asking && (requestId(slot) !== manual.acted || Boolean(slot.rejection));
 
 function renderManual() {
   const slot = snapshot.slots[manual.slot];
@@ -145,12 +145,13 @@ function renderManual() {
   $('manual-task').textContent = `${manual.slot}: ${slot.task}, seed ${slot.seed}`;
   $('manual-text').textContent = slot.text;
   $('manual-state').textContent = awaitsAction(slot)
-    ? `your action ${slot.t + 1}` : 'waiting for the environment';
+    ? slot.rejection || `your action ${slot.t + 1}` : 'waiting for the environment';
   $('manual').classList.toggle('by-element', slot.choices.length > 0);
   renderList($('manual-choices'), 'choice', slot.choices, (button, [description, action]) => {
     button.textContent = description;
-    button.onclick = () => submit(action);
+    button.onclick = () => submit('text' in action ? { ...action, text: $('manual-span').value } : action);
   });
+  $('manual-typing').hidden = !slot.choices.some(([, action]) => 'text' in action);
   const quoted = slot.text.split('"').filter((_, i) => i % 2);
   [...$('manual-fields').children].forEach((button, i) => {
     button.hidden = i >= quoted.length;

@@ -1,0 +1,113 @@
+"""Describes pages, episodes and recordings, for the recording page and the terminal."""
+
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from jaxlab.rl.dashboard.manual import parse_manual_action
+from jaxlab.rl.envs import elements
+from jaxlab.rl.envs.api import ARGUMENTS, KEYS, MAX_FIELDS, extract_fields
+from jaxlab.rl.evaluation.render import action_points, describe_action
+from jaxlab.rl.recording.archive import Archive
+from jaxlab.rl.recording.session import Session
+
+
+def describe_steps(
+    texts: Sequence[str], actions: Sequence[Mapping[str, Any]]
+) -> list[dict[str, Any]]:
+    """Returns each action's `description`, and its `points` on the screenshot."""
+    steps = []
+    for text, fields in zip(texts, actions, strict=False):
+        # A typed word is its own vocabulary, so that no environment is needed.
+        words = ("", "", str(fields.get("text", "")))
+        try:
+            action = parse_manual_action(fields, text, words)
+            description = describe_action(action, text, words)
+            points = action_points(action, text)
+        except ValueError as error:
+            description = f"invalid: {error}"
+            points = ()
+        steps.append({"description": description, "points": points})
+    return steps
+
+
+def list_recordings(archive: Archive) -> list[dict[str, Any]]:
+    """Returns a row for each file; `text` is its instruction, or else its error."""
+    recordings, errors = archive.read_all()
+    rows = [
+        {
+            "name": x.name,
+            "outcome": "solved" if x.success else "failed",
+            "steps": len(x.actions),
+            "text": x.instruction,
+        }
+        for x in recordings
+    ]
+    for name, error in errors.items():
+        rows.append({"name": name, "outcome": "unreadable", "steps": 0, "text": error})
+    return rows
+
+
+def describe_session(session: Session) -> dict[str, Any]:
+    """Returns everything that the recording page shows, except for the images."""
+    state = {
+        "folder": str(session.archive.folder),
+        "episodes": session.episodes,
+        "max_steps": session.run.envs.max_steps,
+        "counts": list(session.count_successes().items()),
+        "recordings": list_recordings(session.archive),
+        "problem": None,
+    }
+    if (attempt := session.attempt) is None:
+        return state
+    texts = [observation["text"] for observation in attempt.observations]
+    problem = {
+        "task": attempt.task,
+        "seed": attempt.seed,
+        "outcome": attempt.outcome,
+        "message": attempt.message,
+        "steps": describe_steps(texts, attempt.actions),
+        "has_screen": bool(texts),
+        "instruction": elements.extract_instruction(texts[-1]) if texts else "",
+    }
+    if not attempt.outcome:
+        if page := elements.decode_page(texts[-1]):
+            problem["page"] = _describe_page(page)
+        else:
+            problem["pixels"] = _describe_pixel_actions(texts[-1], session)
+    return state | {"problem": problem}
+
+
+def _describe_page(page: elements.Page) -> dict[str, Any]:
+    kinds: dict[int, dict[str, None]] = defaultdict(dict)
+    for action in elements.list_actions(page):
+        kinds[action.element][action.kind] = None
+    rows = []
+    for element in page.elements:
+        if "editable" in element.state:  # also if the instruction has no listed value
+            kinds[element.id]["type"] = None
+        rows.append(
+            {
+                "id": element.id,
+                "label": elements.format_element(element),
+                "context": element.context,
+                "box": None if "offscreen" in element.state else element.box,
+                "kinds": list(kinds[element.id]),
+                "options": element.options,
+            }
+        )
+    return {
+        "elements": rows,
+        "scrolls": page.scrolls,
+        "values": page.values,
+        "text": page.text,
+    }
+
+
+def _describe_pixel_actions(text: str, session: Session) -> dict[str, Any]:
+    return {
+        "mouse": [k.name.lower() for k, names in ARGUMENTS.items() if "xy" in names],
+        "keys": KEYS,
+        "fields": extract_fields(text)[:MAX_FIELDS],
+        "words": [word for word in session.encoder.vocabulary[2:] if word.strip()],
+    }
