@@ -51,6 +51,9 @@ def main(arguments: list[str]) -> None:
         parse_options(Options, ["--help"], f"{prog} CONFIG")
     own_flags, config_arguments = _split_arguments(arguments)
     options = parse_options(Options, own_flags, f"{prog} CONFIG")
+    for flag, names in ("--show", options.show), ("--delete", options.delete):
+        if flag in own_flags and not names:
+            raise ConfigError(f"{flag} needs a recording's name; --list shows them")
     if not config_arguments or arguments[0].startswith("-"):
         raise ConfigError(f"usage: {prog} CONFIG [--flag value ...]; see --help")
     run = config.parse(config_arguments, prog)

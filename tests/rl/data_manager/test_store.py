@@ -13,7 +13,7 @@ import pytest
 
 from jaxlab.errors import UserError
 from jaxlab.rl.algorithm.curation import Experience, PoolState, Source, pool_add
-from jaxlab.rl.data_manager import queries
+from jaxlab.rl.data_manager import demonstrations, queries, replay_index
 from jaxlab.rl.data_manager.retention import delete_orphan_blobs, prune_blobs
 from jaxlab.rl.data_manager.schema import GroupDecision
 from jaxlab.rl.data_manager.store import Store
@@ -248,6 +248,22 @@ def test_partial_reward_is_no_success_unless_flagged(store):
     pooled = [store.load(entry) for entry in store.experience("click")]
     assert [(x.reward, x.is_success) for x in pooled] == [(1.0, True), (0.8, True)]
     assert queries.task_stats(store.database, "click").longest == 3
+
+
+def test_replay_lists_older_successes_and_the_current_recordings(store):
+    add_done(store, rewards=(1.0, 0.5))
+    store.add_experience(example(2, 1, source="oracle", reward=1.0))
+    old, new = (example(2, seed, source="human", reward=1.0) for seed in (2, 3))
+    assert demonstrations.replace_recordings(store, [old], 4) == 1
+    assert demonstrations.replace_recordings(store, [new], 4) == 2
+    for _ in range(2):
+        replay_index.add_stored_successes(store)
+    own, *others = replay_index.list_entries(store)
+    assert [x.source for x in (own, *others)] == ["self", "oracle", "human"]
+    [recording] = demonstrations.list_human(store, ["click"])
+    assert same(store.load(recording), new)
+    replay_index.remove_entries(store, [own])
+    assert replay_index.list_entries(store) == others
 
 
 def test_injected_success_is_leased_and_counted(store):

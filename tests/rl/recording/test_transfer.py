@@ -241,6 +241,7 @@ def test_command_exports_lists_shows_and_deletes(archive, capsys):
 
     for flags, message in (
         ("--delete color-7 ../run/config", "has no recording '../run/config'"),
+        ("--delete", "needs a recording's name"),
         ("--tasks colour", "not in envs.tasks"),
         ("--list --episodes 2", "cannot be combined"),
         ("--delete color-7 --cloning.recordings empty", "empty has no recording"),
