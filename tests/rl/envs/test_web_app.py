@@ -1,8 +1,5 @@
 """Tests of actions by element in Chromium: an application, MiniWoB++ and BrowserGym."""
 
-import contextlib
-import http.server
-import threading
 from random import Random
 
 import pytest
@@ -24,35 +21,9 @@ from jaxlab.rl.envs.web import chromium
 from jaxlab.rl.envs.web.miniwob_tasks import ELEMENT_TASKS
 from jaxlab.rl.evaluation.evaluate import run_episode
 from tests.rl.support.requirements import TIMEOUT_S, needs_browser
+from tests.rl.support.web_site import serve
 
 pytestmark = [pytest.mark.slow, needs_browser]
-
-
-class Handler(http.server.BaseHTTPRequestHandler):
-    def do_GET(self):
-        self.server.requests.append(self.path)
-        target = self.path.partition("/redirect?")[2]
-        self.send_response(302 if target else 200)
-        self.send_header("Location", target)
-        self.send_header("Content-Type", "text/html; charset=utf-8")
-        self.end_headers()
-        with contextlib.suppress(OSError):
-            self.wfile.write(f"<!doctype html><body>{self.server.html}".encode())
-
-    def log_message(self, *_):
-        pass
-
-
-@contextlib.contextmanager
-def serve():
-    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
-        server.url = f"http://127.0.0.1:{server.server_port}"
-        server.html, server.requests = "", []
-        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
-        try:
-            yield server
-        finally:
-            server.shutdown()
 
 
 @pytest.fixture(scope="module")

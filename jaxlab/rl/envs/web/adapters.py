@@ -23,9 +23,9 @@ from jaxlab.errors import UserError
 from jaxlab.rl.envs.api import KEYS, Action, Crash, Kind, extract_fields
 from jaxlab.rl.envs.base import BrowserEnv, text_to_type
 from jaxlab.rl.envs.gestures import ElementAction
-from jaxlab.rl.envs.web import labels, miniwob, miniwob_tasks
+from jaxlab.rl.envs.web import inputs, labels, miniwob, miniwob_tasks
 from jaxlab.rl.envs.web.miniwob_tasks import TASKS
-from jaxlab.rl.envs.web.page_env import PageEnv, load_page_script
+from jaxlab.rl.envs.web.page_env import SETTLE_JS, PageEnv, Request, load_page_script
 from jaxlab.rl.envs.web.playwright_thread import PlaywrightThread
 
 # Flags that Debian's wrapper script /usr/bin/chromium passes on to the browser.
@@ -303,12 +303,12 @@ class BrowserGymEnv(PageEnv):
         self._set_instruction((other or observation)["goal"], pattern)
         self._update_observation(observation)
 
-    def _execute(self, action: Action | str) -> bool:
-        if isinstance(action, str):
+    def _execute(self, action: Action | Request) -> bool:
+        if isinstance(action, Request):
             call = "noop(0)"
             api = importlib.import_module("playwright.sync_api")
-            with contextlib.suppress(api.Error):  # a navigation interrupts the script
-                self._inner.unwrapped.page.evaluate(action)
+            with contextlib.suppress(api.Error):  # a navigation interrupts the scripts
+                self._send_request(action)
         else:
             typed = text_to_type(action, extract_fields(self.full_text))
             call = browsergym_action(action, self._screen_size, typed)
@@ -317,11 +317,25 @@ class BrowserGymEnv(PageEnv):
         self.raw_reward += float(reward)
         return bool(terminated or truncated)
 
+    def _send_request(self, request: Request) -> None:
+        page = self._inner.unwrapped.page
+        commands = inputs.to_commands(page.evaluate(request.to_script()))
+        session = page.context.new_cdp_session(page)
+        for method, params in commands:
+            session.send(method, params)
+        session.detach()
+        page.evaluate(SETTLE_JS)
+
     def _update_observation(self, observation: Mapping[str, Any]) -> None:
         from PIL import Image
 
         if self.by_element:
             page = observation["page"]
+            api = importlib.import_module("playwright.sync_api")
+            for frame in page.frames[1:]:  # each greets its parent, which must be ready
+                with contextlib.suppress(api.Error):  # the frame is gone
+                    frame.parent_frame.evaluate(load_page_script())
+                    frame.evaluate(load_page_script())
             self._read_page(page.evaluate(load_page_script() + self._observe_js))
             if self.screenshots == "none":
                 return

@@ -2,6 +2,7 @@
 
 import contextlib
 import fcntl
+import functools
 import hashlib
 import os
 import tempfile
@@ -14,38 +15,51 @@ from urllib.parse import urljoin
 
 from jaxlab.errors import ConfigError
 from jaxlab.rl.envs.api import Action, Crash, Kind, extract_fields
-from jaxlab.rl.envs.elements import Page, list_actions, resolve_text
 from jaxlab.rl.envs.gestures import ElementAction
 from jaxlab.rl.envs.web import labels, miniwob
 from jaxlab.rl.envs.web.browser_pool import BrowserPool
-from jaxlab.rl.envs.web.cdp import Browser, Tab
-from jaxlab.rl.envs.web.chromium import parse_origin
-from jaxlab.rl.envs.web.page_env import HIDE_JS, PageEnv, load_page_script
+from jaxlab.rl.envs.web.cdp import Browser
+from jaxlab.rl.envs.web.chromium import find_browser, parse_origin
+from jaxlab.rl.envs.web.page_env import PageEnv, Request
+from jaxlab.rl.envs.web.solutions import check_solution, follow_step
+from jaxlab.rl.envs.web.storage_state import (
+    StorageSource,
+    StorageState,
+    load_storage_state,
+)
+from jaxlab.rl.envs.web.windows import Windows
+from jaxlab.system import logs
+
+logger = logs.get_logger(__name__)
 
 STEP_LIMIT = 30
-_NEXT_TASK_JS = "new Promise((resolve) => setTimeout(resolve))"
+WINDOW_SIZE = (720, 1280)
+"""The default height and width of the window."""
 
 
 class WebProblem(NamedTuple):
     """One episode's goal in a `WebAppEnv`."""
 
     instruction: str
-    """The goal in words. Put text that the agent must type in quotation marks."""
+    """The goal in words, which contain every text that the agent must type."""
     success: Callable[[], Any] | str
     """A function or a JavaScript expression that is true if the application is in the
     requested state; see `require_finish` of `WebAppEnv`."""
     solution: Sequence[Sequence[str]] = ()
-    """An optional demonstration, with steps `("click", name)`, `("type", name, text)`
-    and `("select", name, option)`. A further entry chooses among elements of equal
-    name, by text in their row."""
+    """An optional demonstration, with steps `("click", name)`, `("hover", name)`,
+    `("double_click", name)`, `("type", name, text)` and `("select", name, option)`.
+    A word of its hint names an element that has no name. A further entry chooses among
+    elements of equal name, by text in their row."""
     path: str = ""
     """The first page, relative to the application's URL."""
     cookies: Mapping[str, str] = {}
     """Cookies to start with, such as a session's."""
+    storage_state: StorageSource | None = None
+    """Cookies and localStorage to start with, in place of the environment's."""
 
 
 class WebAppEnv(PageEnv):
-    """A web application in headless Chromium, which can reach nothing else.
+    """A web application in Chromium, which can reach nothing else.
 
     Every episode starts without the cookies and storage of the last. Confirmation
     dialogs are accepted. `info` has `task`, `seed`, `success` and `outcome`.
@@ -63,9 +77,14 @@ class WebAppEnv(PageEnv):
         require_finish: an episode goes on until the agent finishes, and the state at
             that point decides its reward. False: it ends with reward 1 as soon as the
             success check is true. In a run, `envs.require_finish` sets this.
+        storage_state: the cookies and localStorage with which each episode starts, in
+            Playwright's format: the path of a JSON file, or its content.
+        show_browser: the browser has a visible window.
 
     Raises:
-        ConfigError: if `url` or an origin is not an http or https address.
+        ConfigError: if `url` or an origin is not an http or https address, or
+            `storage_state` is invalid.
+        UserError: if the browser cannot be shown.
 
     Examples:
         >>> from jaxlab.rl.envs import WebAppEnv, WebProblem
@@ -81,11 +100,13 @@ class WebAppEnv(PageEnv):
         reset: Callable[[str, Random], WebProblem],
         *,
         origins: Sequence[str] = (),
-        size: tuple[int, int] = (720, 1280),
+        size: tuple[int, int] = WINDOW_SIZE,
         close: Callable[[], Any] | None = None,
         exclusive: bool = True,
         timeout: float = 25.0,
         require_finish: bool = False,
+        storage_state: StorageSource | None = None,
+        show_browser: bool = False,
     ) -> None:
         super().__init__("task", None, "rgb_array", size)
         addresses = (url, origins) if isinstance(origins, str) else (url, *origins)
@@ -95,6 +116,14 @@ class WebAppEnv(PageEnv):
                 f"{addresses[self.origins.index('')]!r} is not the address of one "
                 "host; write it like http://localhost:8000, without wildcards"
             )
+        if show_browser:
+            find_browser(visible=True)  # fails before a run starts
+        self._storage_state = StorageState()
+        if storage_state is not None:
+            self._storage_state = load_storage_state(storage_state, self.origins)
+        self.blocked_origins: tuple[str, ...] = ()
+        """The origins that pages have requested, but that are not in `origins`."""
+        self.show_browser = show_browser
         self.url = url
         self.exclusive = exclusive
         self.timeout = timeout
@@ -104,7 +133,7 @@ class WebAppEnv(PageEnv):
         self._problem = WebProblem("", "false")
         self._pool = BrowserPool(self._launch)
         self._turn = contextlib.ExitStack()
-        self._tab: Tab | None = None
+        self._windows: Windows | None = None
         self._episodes = 0
 
     def reset(
@@ -133,13 +162,15 @@ class WebAppEnv(PageEnv):
         """Applies an action; raises `Crash` if the page dies or hangs."""
         parsed, clipped = self._parse_step(action)
         finished = isinstance(parsed, Action) and parsed.kind is Kind.DONE
+        limit = self.max_steps or STEP_LIMIT
         with self._end_on_error():
             if not finished:
                 self._execute(parsed)
                 self._observe()
+            if finished or self.actions >= limit:
+                self._require_windows().cancel_prompt()
             solved = (finished or not self.require_finish) and self.is_solved()
         self.raw_reward = float(solved)
-        limit = self.max_steps or STEP_LIMIT
         result = self._finish_step(finished or solved, limit, clipped)
         if self.outcome:
             self._turn.close()
@@ -149,8 +180,22 @@ class WebAppEnv(PageEnv):
         """Returns the result of the problem's success check."""
         if callable(success := self._problem.success):
             return bool(success())
-        script = f"(async () => Boolean(await ({success})))()"
-        return self._require_tab().evaluate(script, self.timeout, wait=True) is True
+        if self._require_windows().has_prompt:
+            return False
+        return self.evaluate(f"(async () => Boolean(await ({success})))()") is True
+
+    def evaluate(self, expression: str) -> Any:
+        """Returns the JSON value of a JavaScript expression in the current window.
+
+        A promise is awaited. Raises ValueError if the expression throws or a `prompt()`
+        is open, and `Crash` if the page is dead or hangs.
+        """
+        return self._require_windows().evaluate(expression)
+
+    @property
+    def current_url(self) -> str:
+        """The address of the current window; empty before the first `reset`."""
+        return self._windows.current.url if self._windows else ""
 
     @property
     def has_expert(self) -> bool:
@@ -162,18 +207,18 @@ class WebAppEnv(PageEnv):
         solution = self._problem.solution
         done = sum(not past.kind.startswith("scroll") for past in self.page.history)
         if done < len(solution):
-            return _follow_step(self.page, solution[done])
+            return follow_step(self.page, solution[done])
         return ElementAction("finish") if solution and self.require_finish else None
 
     def elements(self) -> list[labels.Element]:
         """Returns the page's clickable elements, for actions by label."""
         script = labels.find_elements_js(self.width, self.height)
-        return self._require_tab().evaluate(script, self.timeout)
+        return self.evaluate(script)
 
     def abort(self) -> None:
         """Closes the tab from another thread, so that a blocked call raises `Crash`."""
-        if (tab := self._tab) is not None:
-            tab.close()
+        if (windows := self._windows) is not None:
+            windows.close()
 
     def close(self) -> None:
         """Closes the browser, and calls the `close` argument once."""
@@ -181,7 +226,7 @@ class WebAppEnv(PageEnv):
         self._turn.close()
         close_app = self._close_app
         self._close_app = None
-        self._tab = None
+        self._windows = None
         self.outcome = self.outcome or "closed"
         if close_app is not None:
             close_app()
@@ -189,7 +234,12 @@ class WebAppEnv(PageEnv):
     def _launch(self) -> Browser:
         size = (self.width, self.height)
         screenshots = self.screenshots != "none"
-        return Browser(origins=self.origins, size=size, screenshots=screenshots)
+        return Browser(
+            origins=self.origins,
+            size=size,
+            screenshots=screenshots,
+            visible=self.show_browser,
+        )
 
     @contextlib.contextmanager
     def _end_on_error(self) -> Iterator[None]:
@@ -199,11 +249,13 @@ class WebAppEnv(PageEnv):
             self.outcome = "crash"
             self._turn.close()
             raise
+        finally:
+            self._report_blocked_origins()
 
-    def _require_tab(self) -> Tab:
-        if self._tab is None:
+    def _require_windows(self) -> Windows:
+        if self._windows is None:
             raise Crash("the environment has no page; reset")
-        return self._tab
+        return self._windows
 
     def _make_problem(self, seed: int) -> WebProblem:
         problem = self._reset_app(self.task, Random(f"{self.task}/{seed}"))
@@ -212,61 +264,55 @@ class WebAppEnv(PageEnv):
                 f"reset returned {problem!r} for the task {self.task!r}; return "
                 "WebProblem(instruction, success), where success is a function"
             )
+        check_solution(problem.solution)
         return problem
 
     def _open_first_page(self) -> None:
-        tab = self._tab
         worn = self._episodes >= miniwob.MAX_TAB_EPISODES
-        if tab is None or tab.failure or tab.browser.failure or worn:
+        if self._windows is None or not self._windows.is_usable or worn:
             self._pool.shutdown()
-            tab = self._tab = self._pool.open("about:")
-            source = load_page_script()
+            is_hidden = self.screenshots == "none" and not self.show_browser
+            tab = self._pool.open("about:")
+            self._windows = Windows(tab, self.timeout, self.by_element, is_hidden)
             self._episodes = 0
-            if self.screenshots == "none":
-                source += f"addEventListener('DOMContentLoaded', () => {HIDE_JS})"
-            install = "Page.addScriptToEvaluateOnNewDocument", {"source": source}
-            tab.call(install, timeout=self.timeout)
         self._episodes += 1
+        state = self._storage_state
+        if self._problem.storage_state is not None:
+            state = load_storage_state(self._problem.storage_state, self.origins)
         url = urljoin(self.url, self._problem.path)
-        tab.start_session(url, self._problem.cookies, self.timeout)
+        self._windows.open_page(url, self._problem.cookies, state)
 
-    def _execute(self, action: Action | str) -> None:
-        tab = self._require_tab()
-        with contextlib.suppress(ValueError):  # a navigation interrupts the script
-            if isinstance(action, str):
-                tab.evaluate(action, self.timeout, wait=True)
-            else:
-                fields = extract_fields(self.full_text)
-                size = (self.width, self.height)
-                events = miniwob.to_input_events(action, fields, size)
-                tab.call(*events, timeout=self.timeout)
+    def _execute(self, action: Action | Request) -> None:
+        windows = self._require_windows()
+        if isinstance(action, Request):
+            windows.perform(action)
+        else:
+            fields = extract_fields(self.full_text)
+            size = (self.width, self.height)
+            windows.send(miniwob.to_input_events(action, fields, size))
 
     def _observe(self) -> None:
-        tab = self._require_tab()
-        # Frameworks render in a task of their own, after the event.
-        observe = self._observe_js if self.by_element else 0
-        script = f"{_NEXT_TASK_JS}.then(() => {observe})"
-        snapshot = tab.evaluate_settled(script, self.timeout)
+        windows = self._require_windows()
+        snapshot = windows.observe(self._observe_js if self.by_element else "")
         if self.by_element:
             self._read_page(snapshot)
-        if self.screenshots != "none":
-            png = tab.capture(timeout=self.timeout)
+        if self.screenshots != "none" and (png := windows.capture()):
             self._image = miniwob.decode_screenshot(png, (self.width, self.height))
 
+    def _report_blocked_origins(self) -> None:
+        blocked = self._windows.tab.browser.blocked_origins if self._windows else []
+        for origin in list(blocked):
+            if origin not in self.blocked_origins:
+                self.blocked_origins += (origin,)
+                _warn_of_blocked_origin(origin)
 
-def _follow_step(page: Page, step: Sequence[str]) -> ElementAction | None:
-    """Returns the action of a solution's step, or a scroll in search of its element."""
-    kind, name, *rest = step
-    text = "" if kind == "click" or not rest else rest.pop(0)
-    for action in list_actions(page):
-        if action.kind == kind and resolve_text(page, action) == text:
-            element = page.elements[action.element]
-            in_row = all(part in element.context for part in rest)
-            if in_row and element.name.rstrip(":") == name.rstrip(":"):
-                return action
-    rising = bool(page.history) and page.history[-1].kind == "scroll_up"
-    kind = "scroll_up" if rising or "scroll_down" not in page.scrolls else "scroll_down"
-    return ElementAction(kind) if kind in page.scrolls else None
+
+@functools.cache
+def _warn_of_blocked_origin(origin: str) -> None:
+    logger.warning(
+        f"blocked the page's requests to {origin}; if the application needs them, add "
+        "that address to origins"
+    )
 
 
 @contextlib.contextmanager

@@ -13,6 +13,7 @@ import os
 import re
 import shutil
 import subprocess
+import sys
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path
@@ -23,9 +24,9 @@ from jaxlab.system.process import read_all_stats
 
 EXECUTABLES = ("chromium-headless-shell", "chrome-headless-shell", "chromium")
 """In order of preference; a headless shell is faster and smaller."""
+_WINDOWED_EXECUTABLES = ("chromium", "chromium-browser", "google-chrome")
 _PREFIX = "jaxlab-chromium-"
 _FLAGS = (
-    "--headless",
     "--disable-gpu",
     "--in-process-gpu",  # no separate GPU process, for faster screenshots
     "--remote-debugging-pipe",
@@ -58,6 +59,14 @@ _FLAGS = (
 # A screenshot waits for the next frame, so uncap the frame rate. (On-demand frames,
 # HeadlessExperimental.beginFrame, are slower and hang with 8 tabs.)
 _SCREENSHOT_FLAGS = ("--disable-frame-rate-limit", "--disable-gpu-vsync")
+_APPLICATION_FLAGS = (
+    # A tab reports the requests and dialogs of only those frames in its own process.
+    "--disable-site-isolation-trials",
+    "--disable-popup-blocking",
+    # Without a mouse, styles in `@media (hover: hover)` would not apply.
+    "--blink-settings=primaryHoverType=2,availableHoverTypes=2,"
+    "primaryPointerType=4,availablePointerTypes=4",
+)
 
 
 def parse_origin(url: str) -> str:
@@ -86,10 +95,16 @@ def _network_flags(origins: Sequence[str]) -> tuple[str, ...]:
     )
 
 
-def find_browser() -> str:
-    """Returns the path of `$CHROMIUM` or one of `EXECUTABLES`, or raises UserError."""
+def find_browser(visible: bool = False) -> str:
+    """Returns the path of `$CHROMIUM` or one of `EXECUTABLES`, or raises UserError.
+
+    With `visible`, the browser must be able to open a window here.
+    """
     override = os.environ.get("CHROMIUM")
-    for name in (override,) if override else EXECUTABLES:
+    if visible:
+        _require_window(override or "")
+    defaults = _WINDOWED_EXECUTABLES if visible else EXECUTABLES
+    for name in (override,) if override else defaults:
         if path := shutil.which(name):
             return path
     raise UserError(
@@ -98,6 +113,20 @@ def find_browser() -> str:
         else "no browser: apt-get install -y chromium chromium-headless-shell "
         "(Debian), or set the environment variable CHROMIUM to its path"
     )
+
+
+def _require_window(executable: str) -> None:
+    has_display = os.environ.get("DISPLAY") or os.environ.get("WAYLAND_DISPLAY")
+    if sys.platform == "linux" and not has_display:
+        raise UserError(
+            "the browser cannot be shown, because DISPLAY is not set; run this on a "
+            "desktop, or without showing the browser"
+        )
+    if "headless" in Path(executable).name:
+        raise UserError(
+            f"the browser cannot be shown, because CHROMIUM is {executable}, which has "
+            "no windows; set it to a full Chromium"
+        )
 
 
 @functools.cache
@@ -115,15 +144,22 @@ def network_isolation_prefix() -> tuple[str, ...]:
 
 
 def launch_browser(
-    path: str, profile: Path, origins: Sequence[str] = (), screenshots: bool = True
+    path: str,
+    profile: Path,
+    origins: Sequence[str] = (),
+    screenshots: bool = True,
+    visible: bool = False,
 ) -> tuple[int, int, int]:
     """Launches the browser; returns its pid and the fds to read from and write to."""
     # Chromium's sandbox does not run as root.
     root = ("--no-sandbox",) if os.geteuid() == 0 else ()
     prefix = () if origins else network_isolation_prefix()
     flags = (*_FLAGS, *_network_flags(origins), *root, f"--user-data-dir={profile}")
+    flags += _APPLICATION_FLAGS if origins else ()
+    if visible:
+        return _spawn((*prefix, path, *flags, "--no-startup-window"))
     flags += _SCREENSHOT_FLAGS if screenshots else ()
-    return _spawn((*prefix, path, *flags, "about:blank"))
+    return _spawn((*prefix, path, "--headless", *flags, "about:blank"))
 
 
 def _spawn(argv: tuple[str, ...]) -> tuple[int, int, int]:

@@ -35,8 +35,21 @@ from jaxlab.rl.envs.web.browser_pool import (
     Page,
 )
 from jaxlab.rl.envs.web.cdp import Command, Tab
+from jaxlab.rl.envs.web.inputs import (
+    make_button_event,
+    make_clicks,
+    make_key_press,
+    make_mouse_event,
+    to_commands,
+)
 from jaxlab.rl.envs.web.miniwob_tasks import ELEMENT_TASKS, TASKS
-from jaxlab.rl.envs.web.page_env import HIDE_JS, PageEnv, load_page_script
+from jaxlab.rl.envs.web.page_env import (
+    HIDE_JS,
+    SETTLE_JS,
+    PageEnv,
+    Request,
+    load_page_script,
+)
 from jaxlab.rl.seeds import FIRST_EVAL_SEED
 
 WIDTH, HEIGHT = cdp.VIEWPORT
@@ -96,6 +109,7 @@ Object.assign(jaxlabPage.settings, {{
   size: [{WIDTH}, {HEIGHT}],
   ignore: '#query, #reward-display, #sync-task-cover, .ui-helper-hidden-accessible',
   enter: false,
+  patient: false,
   maxTimerMs: location.href.endsWith('-nodelay.html') ? 1 : 500,
 }});"""
 # Some pages keep these from the previous episode.
@@ -106,7 +120,7 @@ for (const e of document.querySelectorAll('#wrap, #wrap *')) {
   if (e.scrollTop) e.scrollTop = 0;
   if (e.matches('input.error')) e.classList.remove('error');
 }"""
-_SNAPSHOT_JS = """[WOB_DONE_GLOBAL, WOB_RAW_REWARD_GLOBAL, {},
+_SNAPSHOT_JS = """(snapshot) => [WOB_DONE_GLOBAL, WOB_RAW_REWARD_GLOBAL, snapshot,
   [...document.querySelectorAll('#query :is(b, .bold)')].map((e) => e.textContent)]"""
 _MAX_RESAMPLES = 200
 _RESULT_JS = "[WOB_DONE_GLOBAL, WOB_RAW_REWARD_GLOBAL]"
@@ -162,6 +176,7 @@ class MiniWoBEnv(PageEnv):
         self.timeout = timeout
         self.held_out = held_out
         self._pointer: tuple[float, float] | None = None
+        self._hovering = False
         self._tab: Tab | None = None
         self._loaded_task = ""
         self._episodes = 0
@@ -297,6 +312,9 @@ class MiniWoBEnv(PageEnv):
         )
 
     def _reset_page(self, seed: int) -> None:
+        if self._hovering and self._tab is not None:
+            self._hovering = False
+            self._tab.call(*make_clicks(_OFF_PAGE, 0), timeout=self.timeout)
         # Only cache tasks with an expert; the others may animate and use CPU when idle.
         cache = self._loaded_task != self.task and self._is_scripted(self._loaded_task)
         if self._tab is not None and cache:
@@ -332,7 +350,7 @@ class MiniWoBEnv(PageEnv):
             if self.by_element:
                 self._observe_elements()
             else:
-                self._capture(_mouse_event("mouseMoved", _OFF_PAGE))
+                self._capture(make_mouse_event("mouseMoved", _OFF_PAGE))
         except (ValueError, TypeError, IndexError) as error:
             tab.failure = f"{self.task}: {error}"
             raise Crash(tab.failure) from None
@@ -353,7 +371,7 @@ class MiniWoBEnv(PageEnv):
 
     def _observe_elements(self, first: str = "") -> tuple[Any, Any]:
         """Awaits the script `first`, updates the page, and returns done and reward."""
-        script = _SNAPSHOT_JS.format(self._observe_js)
+        script = f"{self._observe_js}.then({_SNAPSHOT_JS})"
         result = self._require_tab().evaluate_settled(script, self.timeout, first)
         done, raw, snapshot, emphasized = result
         self._read_page(snapshot, emphasized)
@@ -371,15 +389,25 @@ class MiniWoBEnv(PageEnv):
         if action.kind in _KEYBOARD_KINDS:
             tab.call(("Runtime.evaluate", _FLUSH_TIMERS), timeout=self.timeout)
         if self.by_element:
-            return self._observe_elements()
+            return self._observe_elements(SETTLE_JS)
         self._capture()
         return tab.evaluate(_RESULT_JS, self.timeout)
 
-    def _execute(self, action: Action | str) -> bool:
+    def _send_request(self, request: Request) -> Any:
+        """Performs an action by element, observes, and returns done and reward."""
+        if request.kind not in ("hover", "double_click"):  # see page/emulate.js
+            return self._observe_elements(request.to_script("emulate"))
+        tab = self._require_tab()
+        prepared = tab.evaluate(request.to_script(), self.timeout, wait=True)
+        self._hovering = True
+        tab.call(*to_commands(prepared), timeout=self.timeout)
+        return self._observe_elements(SETTLE_JS)
+
+    def _execute(self, action: Action | Request) -> bool:
         """Executes an action, updates image and raw reward, and returns `done`."""
         try:
-            if isinstance(action, str):
-                done, raw = self._observe_elements(action)
+            if isinstance(action, Request):
+                done, raw = self._send_request(action)
             elif action.kind is Kind.DONE:
                 return True
             else:
@@ -399,13 +427,7 @@ def to_input_events(
     kind = action.kind
     at = to_pixel(action.xy, size)
     if kind in (Kind.CLICK, Kind.DOUBLE_CLICK):
-        events = [_mouse_event("mouseMoved", at)]
-        for count in range(1, 2 + (kind is Kind.DOUBLE_CLICK)):
-            events += [
-                _button_event("mousePressed", at, count),
-                _button_event("mouseReleased", at, count),
-            ]
-        return events
+        return make_clicks(at, 1 + (kind is Kind.DOUBLE_CLICK))
     if kind is Kind.DRAG:
         to = to_pixel(action.to, size)
         path = [
@@ -413,20 +435,23 @@ def to_input_events(
             for s in range(1, 5)
         ]
         moves = [
-            _mouse_event("mouseMoved", (x, y), button="left", buttons=1)
+            make_mouse_event("mouseMoved", (x, y), button="left", buttons=1)
             for x, y in path
         ]
-        start = _mouse_event("mouseMoved", at), _button_event("mousePressed", at, 1)
-        return [*start, *moves, _button_event("mouseReleased", to, 1)]
+        start = (
+            make_mouse_event("mouseMoved", at),
+            make_button_event("mousePressed", at, 1),
+        )
+        return [*start, *moves, make_button_event("mouseReleased", to, 1)]
     if kind is Kind.WAIT:
         return []
     if kind in _SCROLLS:
         delta = SCROLL_PIXELS if kind is Kind.SCROLL_DOWN else -SCROLL_PIXELS
-        return [_mouse_event("mouseWheel", at, deltaX=0, deltaY=delta)]
+        return [make_mouse_event("mouseWheel", at, deltaX=0, deltaY=delta)]
     if kind is Kind.KEY:
-        return _key_events(*_KEYS[KEYS[action.key]])
+        return make_key_press(*_KEYS[KEYS[action.key]])
     text = text_to_type(action, fields)
-    return [event for c in text for event in _key_events(c, ord(c.upper()[0]), c)]
+    return [event for c in text for event in make_key_press(c, ord(c.upper()[0]), c)]
 
 
 def to_pixel(
@@ -436,26 +461,6 @@ def to_pixel(
     (x, y) = point
     (width, height) = size
     return min(x * width, width - 0.5), min(y * height, height - 0.5)
-
-
-def _mouse_event(kind: str, at: tuple[float, ...], **params: object) -> Command:
-    return "Input.dispatchMouseEvent", {"type": kind, "x": at[0], "y": at[1], **params}
-
-
-def _button_event(kind: str, at: tuple[float, ...], count: int) -> Command:
-    buttons = int(kind == "mousePressed")
-    return _mouse_event(kind, at, button="left", buttons=buttons, clickCount=count)
-
-
-def _key_events(name: str, code: int, text: str) -> list[Command]:
-    key: dict[str, Any] = {"key": name, "windowsVirtualKeyCode": code}
-    if len(name) > 1:
-        key["code"] = name
-    down = {**key, "type": "keyDown" if text else "rawKeyDown"}
-    if text:
-        down["text"] = text
-    method = "Input.dispatchKeyEvent"
-    return [(method, down), (method, {**key, "type": "keyUp"})]
 
 
 def parse_oracle_result(result: Any, text: str, rng: Random | None) -> Action | None:

@@ -3,9 +3,8 @@
 import functools
 import json
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from gymnasium import spaces
@@ -17,8 +16,11 @@ from jaxlab.rl.envs.elements import Page, PastAction
 from jaxlab.rl.envs.gestures import ElementAction
 from jaxlab.rl.envs.marks import BLANK_SHAPE, draw_marks
 
-_SCRIPTS = ("dom", "listeners", "names", "context", "layout", "observe", "act")
-_EXPORTS = "settings, observe, reset, find, act"
+_SCRIPTS = "dom listeners quiet frames names context layout hover scan observe".split()
+_SCRIPTS += ["dates", "act", "emulate"]
+_EXPORTS = "settings, observe, snapshot, reset, find, begin, prepare, emulate, settle"
+SETTLE_JS = "jaxlabPage.settle()"
+"""Evaluates to a promise that resolves when the page is quiet."""
 HIDE_JS = "document.documentElement.style.opacity = 0"
 """Keeps the layout, and saves the time to paint it."""
 
@@ -29,6 +31,21 @@ def load_page_script() -> str:
     folder = Path(__file__).with_name("page")
     body = "".join((folder / f"{name}.js").read_text() for name in _SCRIPTS)
     return f"void (window.jaxlabPage ??= (() => {{{body} return {{{_EXPORTS}}} }})());"
+
+
+class Request(NamedTuple):
+    """A valid action by element, for the page to prepare; the default does nothing."""
+
+    kind: str = "wait"
+    element: int = -1
+    choice: int = -1
+    text: str = ""
+    step: int = -1
+    """Its index in `Page.history`."""
+
+    def to_script(self, function: str = "prepare") -> str:
+        """Returns JavaScript for a promise; `inputs.to_commands` takes prepare's."""
+        return f"jaxlabPage.{function}({json.dumps(self._asdict())})"
 
 
 class ElementActions(spaces.Dict):
@@ -88,30 +105,32 @@ class PageEnv(BrowserEnv):
 
     def _parse_step(
         self, action: Mapping[str, Any] | ElementAction
-    ) -> tuple[Action | str, bool]:
-        """Like `_parse_action`, but an action by element becomes a script to await."""
+    ) -> tuple[Action | Request, bool]:
+        """Like `_parse_action`, but an action by element becomes a `Request`."""
         if not isinstance(action, ElementAction):
             return self._parse_action(action)
         if not self.by_element:
             raise ValueError("an action by element needs envs.elements; set it")
         self._count_step()
         if not elements.is_valid(self.page, action):
-            return "Promise.resolve()", False
+            return Request(), False
         if action.kind == "finish":
             return Action(Kind.DONE), False
         past = PastAction(action.kind, text=elements.resolve_text(self.page, action))
         if action.element >= 0:
             target = self.page.elements[action.element]
             past = past._replace(role=target.role, name=target.name)
-        request = asdict(action) | {"text": past.text, "step": len(self._history)}
+        step = len(self._history)
         self._history += (past,)
-        return f"jaxlabPage.act({json.dumps(request)})", False
+        return Request(
+            action.kind, action.element, action.choice, past.text, step
+        ), False
 
     @property
     def _observe_js(self) -> str:
-        """Evaluates to a snapshot; CDP returns a string faster than nested arrays."""
+        """JavaScript for a promise of a snapshot of the page, as JSON."""
         options = json.dumps({"offscreen": self.list_offscreen})
-        return f"JSON.stringify(jaxlabPage.observe({options}))"
+        return f"jaxlabPage.observe({options})"
 
     def _read_page(self, snapshot: Any, emphasized: Sequence[str] = ()) -> None:
         """Updates `page` from the result of `_observe_js`; see `extract_values`."""

@@ -1,75 +1,97 @@
-// Acts on the elements of the last observation.
+// Prepares an action on an element of the last observation.
+//
+// The result is the input for ../inputs.py to send: { point, clicks }, { text, selectAll }
+// or { key }. It is null if nothing is left to send. What only a native popup could
+// choose, an option or a date, is set here.
 
-const fire = (e, Type, type, rest) =>
-  e.dispatchEvent(new Type(type, { bubbles: true, cancelable: true, composed: true, view: window, ...rest }));
-const click = ({ e, x, y }) => {
-  const hit = hitTest(x, y) ?? e;
-  const at = { clientX: x, clientY: y, detail: 1, pointerType: 'mouse', isPrimary: true };
-  for (const opener of [e.closest('a'), e.form]) // there is only one tab
-    if (opener?.target === '_blank') opener.target = '_self';
-  fire(hit, MouseEvent, 'mouseover', at);
-  fire(hit, PointerEvent, 'pointerdown', at);
-  if (fire(hit, MouseEvent, 'mousedown', at) && !e.matches(':focus')) {
-    document.activeElement?.blur();
-    e.focus({ preventScroll: true });
+const SET_BY_VALUE = /^(date|time|datetime-local|month|week|range)$/;
+
+const notify = (e) => {
+  for (const type of ['input', 'change']) e.dispatchEvent(new Event(type, { bubbles: true, composed: type === 'input' }));
+};
+const afterScroll = async () => {
+  if (!settings.patient) return;
+  needsFrame = true; // scroll events come with a frame
+  await settleDocument();
+};
+const findFreshPoint = ({ e, inside }) => {
+  clearCaches();
+  for (const surface of surfacesOf(e)) {
+    const place = findPoint(surface, screenBox(), inside);
+    if (place) return place.point;
   }
-  fire(hit, PointerEvent, 'pointerup', at);
-  fire(hit, MouseEvent, 'mouseup', at);
-  fire(hit, MouseEvent, 'click', at);
-  fire(hit, MouseEvent, 'mouseout', at);
+  return null;
 };
-const press = (e, key, effect) => {
-  if (fire(e, KeyboardEvent, 'keydown', key) && fire(e, KeyboardEvent, 'keypress', key)) effect();
-  fire(e, KeyboardEvent, 'keyup', key);
+const reveal = async ({ e }) => {
+  clearCaches();
+  const surface = surfacesOf(e).find((other) => areaOf(boxOf(other)) > 1) ?? e;
+  surface.scrollIntoView({ block: 'center', inline: 'nearest', behavior: 'instant' });
+  await afterScroll();
 };
-const notify = (e) => ['input', 'change'].forEach((type) => fire(e, Event, type));
-const type = (e, text) => {
+// A page that renders again on a timer may have replaced the element by an equal one.
+const findReplacement = ({ e, point }) => {
+  const isEqual = (other) => other.localName === e.localName && other.textContent === e.textContent;
+  return point && findAncestor(hitTest(...point), isEqual);
+};
+
+const prepareMouse = async (entry, clicks) => {
+  let point = findFreshPoint(entry);
+  if (!point) {
+    await reveal(entry);
+    point = findFreshPoint(entry);
+  }
+  return point && { point, clicks };
+};
+const prepareTyping = (e, text) => {
   e.focus({ preventScroll: true });
-  press(e, { key: text.at(-1) }, () => {
-    if (/date|time|month|week/.test(e.type)) { // these have no caret
-      Object.getOwnPropertyDescriptor(HTMLInputElement.prototype, 'value').set.call(e, text);
-      return notify(e);
-    }
-    if (e.select) e.select(); else getSelection().selectAllChildren(e);
-    document.execCommand('insertText', false, text); // fires the browser's own input events
-  });
-};
-const perform = ({ kind, element, choice, text, step }) => {
-  const entry = listed[element], e = targets[step] = entry?.e, scroller = scrollers[kind];
-  if (entry?.offscreen) {
-    const surface = surfacesOf(e).find((other) => areaOf(boxOf(other)) > 1);
-    surface.scrollIntoView({ block: 'center', inline: 'nearest', behavior: 'instant' });
-    clearCaches();
-    [entry.x, entry.y] = pointIn(boxOf(surface), 0.5, 0.5);
-  }
-  if (scroller)
-    scroller.scrollBy({ top: scroller.clientHeight / (kind === 'scroll_up' ? -2 : 2), behavior: 'instant' });
-  else if (!e?.isConnected) return;
-  else if (entry.key) press(e, { key: 'Enter', code: 'Enter', keyCode: 13 }, () => {
-    fire(e, Event, 'change');
-    e.form?.requestSubmit();
-  });
-  else if (kind === 'click') click(entry);
-  else if (kind === 'type') type(e, text);
-  else {
-    const option = optionsOf(e)[choice];
-    e.focus({ preventScroll: true });
-    option.selected = !(e.multiple && option.selected);
+  if (SET_BY_VALUE.test(e.type)) {
+    // React ignores a value that is set through the element's own property.
+    const { set } = Object.getOwnPropertyDescriptor(HTMLInputElement.prototype, 'value');
+    set.call(e, toNativeValue(e.type, text));
     notify(e);
+    return null;
   }
+  // An editor keeps a selection of its own, which only the shortcut changes.
+  const selectAll = e.isContentEditable || (e.localName === 'textarea' && Boolean(widgetOf(e)));
+  if (!selectAll) e.select();
+  return { text: toFieldText(e, text), selectAll };
 };
-// Acts, waits for the short timers that this started, and skips animations.
-const act = async (action) => {
-  const { setTimeout: set, clearTimeout: clear } = window, timers = new Map();
-  if (window.jQuery?.fx) jQuery.fx.off = true;
-  window.setTimeout = (callback, delay = 0, ...rest) => {
-    const id = set(callback, delay, ...rest);
-    if (delay <= settings.maxTimerMs) timers.set(id, delay);
-    return id;
-  };
-  window.clearTimeout = (id) => { timers.delete(id); clear(id); };
-  try { perform(action); } finally { Object.assign(window, { setTimeout: set, clearTimeout: clear }); }
-  if (timers.size) await new Promise((resolve) => set(resolve, Math.max(...timers.values())));
-  for (const animation of document.getAnimations())
-    if (animation.playbackRate && isFinite(animation.effect.getComputedTiming().endTime)) animation.finish();
+const selectOption = (e, choice) => {
+  const option = optionsOf(e)[choice];
+  if (!option) return null;
+  e.focus({ preventScroll: true });
+  option.selected = !(e.multiple && option.selected);
+  notify(e);
+  return null;
+};
+const scroll = async (e, action) => {
+  if (isFrame(e)) return callFrame(e, 'prepare', action);
+  e.scrollBy({ top: e.clientHeight / (action.kind === 'scroll_up' ? -2 : 2), behavior: 'instant' });
+  await afterScroll();
+  return null;
+};
+const prepareInFrame = async ({ e, index }, action) => {
+  const input = await callFrame(e, 'prepare', { ...action, element: index });
+  return input?.point ? { ...input, point: shift(input.point, originOf(e)) } : input;
+};
+
+const begin = async () => {
+  beginAction();
+  await Promise.all(listFrames().map((frame) => callFrame(frame, 'begin')));
+};
+// `action` has the fields of an ElementAction, its text, and its number in the episode.
+const prepare = async (action) => {
+  const { kind, element, choice, text, step } = action;
+  if (window === window.top) await begin();
+  let entry = listed[element];
+  if (entry && !entry.e.isConnected) entry = { ...entry, e: findReplacement(entry), inside: [] };
+  if (step >= 0) targets[step] = entry?.e;
+  if (scrollers[kind]) return scroll(scrollers[kind], action);
+  if (!entry?.e) return null;
+  if (isFrame(entry.e)) return prepareInFrame(entry, action);
+  if (entry.offscreen) await reveal(entry);
+  if (entry.key) return { key: entry.key };
+  if (kind === 'type') return prepareTyping(entry.e, text);
+  if (kind === 'select') return selectOption(entry.e, choice);
+  return prepareMouse(entry, { hover: 0, click: 1, double_click: 2 }[kind]);
 };

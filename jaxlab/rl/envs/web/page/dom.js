@@ -2,8 +2,9 @@
 // The files of this folder share one scope; ../page_env.py joins them.
 
 // size: the screen, if smaller than the window; ignore: a selector of parts to omit;
-// enter: whether to list the Enter key; maxTimerMs: the longest timer that is awaited.
-const settings = { size: null, ignore: null, enter: true, maxTimerMs: 500 };
+// enter: whether to list the Enter key; maxTimerMs: the longest timer that is awaited;
+// patient: whether the page may go on rendering without a timer, as frameworks do.
+const settings = { size: null, ignore: null, enter: true, maxTimerMs: 500, patient: true };
 const MAX_NAME = 100;
 const DIALOGS = 'dialog, [role=dialog], [role=alertdialog], [aria-modal=true]';
 const RECORDS = 'tr, li, article, [role=row], [role=listitem], [role=article]';
@@ -22,20 +23,26 @@ const memoize = (compute) => {
 
 const clean = (text, limit = MAX_NAME) =>
   String(text ?? '').replace(/\s+/g, ' ').trim().slice(0, limit).toWellFormed();
-const styleOf = memoize((e) => getComputedStyle(e));
+const liveStyleOf = memoize((e) => getComputedStyle(e));
+// Reading a computed style is slow, so the properties that every element needs are copied.
+const styleOf = memoize((e) => {
+  const { display, visibility, position, cursor, overflow } = liveStyleOf(e);
+  return { display, visibility, position, cursor, overflow };
+});
 const isText = (node) => node.nodeType === Node.TEXT_NODE;
 const isElement = (node) => node.nodeType === Node.ELEMENT_NODE;
-const isIgnored = (e) => settings.ignore && e.matches(settings.ignore);
+const findIgnored = memoize((selector) => new Set(selector ? document.querySelectorAll(selector) : []));
+const isIgnored = (e) => findIgnored(settings.ignore).has(e);
 
 const parentOf = (node) => node.assignedSlot ?? node.parentElement ?? node.parentNode?.host ?? null;
-const childrenOf = (e) => {
+const childrenOf = memoize((e) => {
   const assigned = e.localName === 'slot' ? e.assignedNodes() : [];
   if (assigned.length) return assigned;
   const children = [];
   for (let node = (e.shadowRoot ?? e).firstChild; node; node = node.nextSibling) children.push(node);
   const isClosed = e.localName === 'details' && !e.open;
   return isClosed ? children.filter((node) => node.localName === 'summary') : children;
-};
+});
 const findAncestor = (e, test) => {
   while (e && !test(e)) e = parentOf(e);
   return e;
@@ -73,7 +80,7 @@ const hitTest = (x, y) => {
 
 const MAX_PIECES = 80;
 const isTextless = memoize((e) =>
-  /^(select|textarea|style|script|noscript|title|desc)$/.test(e.localName) ||
+  /^(select|textarea|style|script|noscript|title|desc|iframe)$/.test(e.localName) ||
   styleOf(e).display === 'none' || styleOf(e).visibility !== 'visible' || isIgnored(e));
 // Returns the first visible texts in some nodes, without the elements that `omit` accepts.
 const collectTexts = (nodes, omit = null, pieces = []) => {

@@ -15,13 +15,16 @@ const isLayer = (e) => {
   return position === 'fixed' || (position === 'absolute' && (e.matches(DIALOGS) || fillsScreen(e)));
 };
 const layerOf = memoize((e) => (!e || isLayer(e) ? e : layerOf(parentOf(e))));
-// Whether a zone is in front: the mouse reaches it, and meets no backdrop on the way.
+// Whether a zone is in front: the mouse reaches it, and not a backdrop.
 const isExposed = memoize((zone) => {
   const own = layerOf(zone.e);
-  const hits = SAMPLES.map((sample) => hitTest(...pointIn(zone.box, ...sample))).filter(Boolean);
   const isBackdrop = (layer) => layer && (layer.matches(':modal') || fillsScreen(layer)) && !contains(layer, zone.e);
-  return hits.some((hit) => layerOf(hit) === own && contains(zone.e, hit)) &&
-    !hits.some((hit) => isBackdrop(layerOf(hit)));
+  for (const sample of SAMPLES) {
+    const hit = hitTest(...pointIn(zone.box, ...sample));
+    if (isBackdrop(layerOf(hit))) return false;
+    if (hit && layerOf(hit) === own && contains(zone.e, hit)) return true;
+  }
+  return false;
 });
 // Whether a fixed header or footer covers the middle of a box.
 const isUnderBar = (e, box) => {
@@ -32,7 +35,7 @@ const isUnderBar = (e, box) => {
 // The element whose overflow applies to the window instead of itself.
 const findOverflowSource = () => {
   const root = document.documentElement;
-  return styleOf(root).overflow === 'visible' ? document.body : root;
+  return styleOf(root).overflow === 'visible' ? document.body ?? root : root;
 };
 // Returns a box extended by the content that is scrolled out of `e`, along some axes.
 const extendByContent = (box, e, across, down) => {
@@ -40,12 +43,12 @@ const extendByContent = (box, e, across, down) => {
   const height = down ? e.scrollHeight - e.clientHeight : 0;
   // The offset is negative in a right-to-left or reversed box.
   const before = (offset, room, isReversed) => (room && (offset < 0 || isReversed) ? room + offset : room && offset);
-  const left = before(e.scrollLeft, width, styleOf(e).direction === 'rtl');
-  const top = before(e.scrollTop, height, styleOf(e).flexDirection === 'column-reverse');
+  const left = before(e.scrollLeft, width, liveStyleOf(e).direction === 'rtl');
+  const top = before(e.scrollTop, height, liveStyleOf(e).flexDirection === 'column-reverse');
   return [box[0] - left, box[1] - top, box[2] + width - left, box[3] + height - top];
 };
 const makeRootView = (clip) => {
-  const { overflowX, overflowY } = styleOf(findOverflowSource());
+  const { overflowX, overflowY } = liveStyleOf(findOverflowSource());
   const e = document.scrollingElement ?? document.documentElement;
   const isFree = (overflow) => !settings.size && !/hidden|clip/.test(overflow);
   const reach = extendByContent(screenBox(), e, isFree(overflowX), isFree(overflowY));
@@ -54,13 +57,13 @@ const makeRootView = (clip) => {
 };
 // Returns the view of an element's content, given its own.
 const enterElement = (e, view) => {
-  const { overflowX, overflowY, display } = styleOf(e);
-  const overflows = overflowX === 'visible' && overflowY === 'visible';
-  if (overflows || /^(inline|contents)$/.test(display) || e === findOverflowSource()) return view;
+  const { overflow, display } = styleOf(e);
+  if (overflow === 'visible' || /^(inline|contents)$/.test(display) || e === findOverflowSource()) return view;
+  const { overflowX, overflowY } = liveStyleOf(e);
   const box = boxOf(e);
   const clip = intersect(box, view.clip);
   // A virtual list hides its overflow, and moves it on wheel events.
-  const scrolls = (overflow) => /auto|scroll/.test(overflow) || (overflow === 'hidden' && listensTo(e, ['wheel']));
+  const scrolls = (value) => /auto|scroll/.test(value) || (value === 'hidden' && listensTo(e, ['wheel']));
   const across = scrolls(overflowX) && e.scrollWidth > e.clientWidth + 1;
   const down = scrolls(overflowY) && e.scrollHeight > e.clientHeight + 1;
   const reach = intersect(box, view.reach);
@@ -72,6 +75,7 @@ const enterElement = (e, view) => {
 
 // Returns a point at which a click reaches `e`, and none of the controls `inside` it.
 const findPoint = (e, clip, inside = []) => {
+  if (!intersect(boxOf(e), clip)) return null;
   for (const rect of e.getClientRects()) {
     const box = intersect(toBox(rect), clip);
     if (!box) continue;
@@ -82,7 +86,7 @@ const findPoint = (e, clip, inside = []) => {
       const hit = hitTest(x, y);
       const isSlottedText = hit?.shadowRoot && contains(hit, e);
       const reached = findAncestor(hit, (p) => p === e || inside.includes(p));
-      if (reached === e || isSlottedText) return { box, x, y };
+      if (reached === e || isSlottedText) return { box, point: [x, y] };
     }
   }
   return null;
@@ -90,8 +94,16 @@ const findPoint = (e, clip, inside = []) => {
 
 const MAX_WIDGET_DEPTH = 5;
 const MAX_WIDGET_HEIGHT = 80;
-// Returns the box that a library draws around the input of a select or a switch.
+const MAX_HIDDEN_FIELD_WIDTH = 12;
+// A code editor takes keys through a tiny textarea, and draws the text itself.
+const findEditorBox = (e) => {
+  const isTiny = (p) => widthOf(boxOf(p)) < MAX_HIDDEN_FIELD_WIDTH;
+  if (!e.checkVisibility({ visibilityProperty: true }) || !(isTiny(e) || isTiny(parentOf(e)))) return null;
+  return findAncestor(parentOf(e), (p) => !isTiny(p) && heightOf(boxOf(p)) > 1);
+};
+// Returns the box that a library draws around the input of a select, a switch or an editor.
 const widgetOf = memoize((e) => {
+  if (e.localName === 'textarea') return findEditorBox(e);
   if (e.localName !== 'input' || !/^(combobox|checkbox|radio|switch)$/.test(roleOf(e))) return null;
   let widget = null;
   let p = parentOf(e);
@@ -106,23 +118,24 @@ const widgetOf = memoize((e) => {
 });
 // Returns the elements that take a click for `e`; styled inputs hide behind the others.
 const surfacesOf = (e) => {
-  if (e.localName !== 'input') return [e];
+  if (e.localName !== 'input') return [widgetOf(e) ?? e];
   const labels = /^(checkbox|radio)$/.test(e.type) ? [...e.labels] : [];
   const widget = styleOf(e).display === 'none' ? null : widgetOf(e);
   const isSliver = widget && areaOf(boxOf(e)) < areaOf(boxOf(widget)) / 10;
   return (isSliver ? [widget, e, ...labels] : [e, ...labels.filter((l) => contains(l, e)), widget, ...labels]).filter(Boolean);
 };
-// Returns where an element is: { box, x, y } on the screen, { box, offscreen } if
-// scrolling reveals it, and otherwise null.
-const locate = (e, view, inside, offscreen) => {
-  const surfaces = surfacesOf(e);
+// Returns where a candidate is: { box, point } on the screen, { box, offscreen } if
+// scrolling reveals it, and otherwise null. `views` has the view of each element.
+const locate = ({ e, inside }, views, offscreen) => {
+  const surfaces = surfacesOf(e).filter((surface) => views.has(surface));
   for (const surface of surfaces) {
-    const point = view.clip && findPoint(surface, view.clip, inside);
-    if (point) return point;
+    const place = findPoint(surface, views.get(surface).clip, inside);
+    if (place) return place;
   }
   for (const surface of offscreen ? surfaces : []) {
+    const view = views.get(surface);
     const box = boxOf(surface);
-    if (!intersect(box, view.reach) || styleOf(surface).pointerEvents === 'none') continue;
+    if (!intersect(box, view.reach) || liveStyleOf(surface).pointerEvents === 'none') continue;
     const visible = intersect(box, view.clip);
     const isCut = areaOf(visible) < areaOf(intersect(box, view.reach)) / 2;
     if (!isCut && !(view.scroller && isUnderBar(e, visible))) continue;

@@ -1,17 +1,22 @@
 // Finds the events that an element handles, also through a framework's delegation.
 
 const listenedTypes = new WeakMap();
+let awaitsAnimations = false;
 const addListener = EventTarget.prototype.addEventListener;
 EventTarget.prototype.addEventListener = function (type, ...rest) {
   const target = this ?? window;
   if (!listenedTypes.has(target)) listenedTypes.set(target, new Set());
   listenedTypes.get(target).add(type);
+  awaitsAnimations ||= /^(transition|animation)end$/i.test(type);
   return addListener.call(target, type, ...rest);
 };
-// The controls in a closed shadow root could not be listed.
+const shadowRoots = new Set();
 const attachShadow = Element.prototype.attachShadow;
 Element.prototype.attachShadow = function (options) {
-  return attachShadow.call(this, { ...options, mode: 'open' });
+  // The controls in a closed root could not be listed.
+  const root = attachShadow.call(this, { ...options, mode: 'open' });
+  shadowRoots.add(root);
+  return root;
 };
 
 const MAX_OWN_TYPES = 20;
@@ -27,7 +32,7 @@ const NO_HANDLERS = { own: [], delegated: [] };
 // Returns the handlers that libraries store on a node: `own` has event types, and
 // `delegated` has jQuery's pairs of a type and a selector.
 const readHandlers = memoize((node) => {
-  const keys = Reflect.ownKeys(node);
+  const keys = node === window ? [] : Reflect.ownKeys(node);
   if (!keys.length) return NO_HANDLERS;
   const own = [];
   const delegated = [];
@@ -53,3 +58,11 @@ const readHandlers = memoize((node) => {
 // Whether a handler is meant for the element itself, which a bare listener may not be.
 const handles = (e, types) =>
   types.some((type) => e[`on${type}`] || readHandlers(e).own.includes(type)) && !isDispatcher(e);
+// Whether one of the ancestors' `delegated` handlers is for the element.
+const isDelegate = (e, types, delegated) => delegated.some(([type, selector]) => {
+  try {
+    return types.includes(type) && e.matches(selector);
+  } catch {
+    return false; // jQuery has selectors of its own
+  }
+});

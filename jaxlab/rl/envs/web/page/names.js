@@ -22,16 +22,16 @@ const explicitRole = (e) => {
   const role = e.getAttribute('role')?.trim().split(' ')[0] ?? '';
   return /^(none|presentation|generic)$/.test(role) ? '' : role;
 };
-const isEditor = (e) => e.isContentEditable && !e.parentElement?.isContentEditable;
+const isEditor = (e) => e.isContentEditable && (e === document.body || !e.parentElement?.isContentEditable);
 const isField = (e) =>
   e.localName === 'textarea' || (e.localName === 'input' ? !INPUT_ROLES[e.type] : Boolean(isEditor(e)));
 const isNativeControl = (e) => /^(button|input|select|textarea|summary)$/.test(e.localName) ||
   (e.localName === 'a' && e.hasAttribute('href'));
-const isControl = (e) => {
+const isControl = memoize((e) => {
   const role = explicitRole(e);
   return isNativeControl(e) || CONTENT_ROLES.has(role) || VALUE_ROLES.has(role) ||
-    (e.hasAttribute('contenteditable') && isField(e));
-};
+    ((e.hasAttribute('contenteditable') || e === document.body) && isField(e));
+});
 // What has no ARIA role is a textbox if it takes text, and otherwise a button.
 const roleOf = (e) => {
   if (explicitRole(e)) return explicitRole(e);
@@ -121,7 +121,7 @@ const stateOf = (e) => {
     selected: aria('selected'),
     expanded: aria('expanded') || (e.localName === 'summary' && e.parentElement.open),
     focused: e === e.getRootNode().activeElement,
-    editable: isField(e) && !e.readOnly,
+    editable: (isField(e) || e.type === 'range') && !e.readOnly,
     invalid: aria('invalid'),
   };
   return Object.keys(state).filter((word) => state[word]);

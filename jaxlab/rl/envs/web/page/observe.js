@@ -2,168 +2,145 @@
 
 const MAX_TEXT = 1000;
 const MAX_OFFSCREEN = 300;
-const MAX_CARD_CONTROLS = 6;
-const CLICKS = ['click'];
+const KEYS = ['keydown', 'keypress', 'keyup'];
 
-let listed = []; // the entries of the last observation: { e, view, inside, box, x, y, ... }
+// The entries of the last observation. `e` is the element, or its frame, in whose own
+// list it has an `index`.
+let listed = [];
 let scrollers = {}; // the element that each kind of scroll moves
 let targets = []; // the element of each action so far
 let scrollerAges = new Map();
 
-// Returns whether an element that is no standard control takes clicks of its own.
-const takesClicks = (e, { pointer, delegated }, inside) => {
-  const isMeant = pointer || handles(e, CLICKS) ||
-    delegated.some(([type, selector]) => type === 'click' && matchesSafely(e, selector));
-  if (!inside.length) return isMeant || listensTo(e, CLICKS);
-  // A container is omitted if it wraps one control, or only receives its children's events.
-  if (!isMeant || inside.some((child) => widgetOf(child) && contains(e, widgetOf(child)) && inside.length === 1))
-    return false;
-  if (inside.some((child) => widgetOf(child) && contains(widgetOf(child), e))) return false;
-  if (!collectTexts(childrenOf(e), (child) => inside.includes(child) || child.control).length) return false;
-  const isCard = inside.length <= MAX_CARD_CONTROLS && !inside.some(isField) &&
-    areaOf(boxOf(e)) < areaOf(screenBox()) / 4 && !e.matches(DIALOGS) && !e.querySelector(DIALOGS);
-  return pointer || isCard;
+const takesEnter = (e) => {
+  if (!settings.enter || e !== findFocused() || !isField(e) || e.readOnly || !valueOf(e).trim()) return false;
+  // In a text of several lines, it matters only if the page reacts to it.
+  return e.localName === 'input' || [e, parentOf(e), e.form].some((p) => p && (handles(p, KEYS) || listensTo(p, KEYS)));
 };
-const matchesSafely = (e, selector) => {
-  try {
-    return e.matches(selector);
-  } catch {
-    return false; // jQuery has selectors of its own
-  }
-};
-
-// Returns the page's candidates for elements, its texts and its scrollers, in document order.
-const scanPage = (root) => {
-  const candidates = [];
-  const texts = [];
-  const scrollViews = root.scroller ? [root] : [];
-  // `outer` is inherited: the views for children in the flow and for absolute ones, the
-  // cursor, jQuery's delegated handlers and the enclosing control.
-  const visit = (e, outer) => {
-    const style = styleOf(e);
-    if ((style.display === 'none' && !e.labels?.length) || isIgnored(e)) return;
-    if (e.inert) return;
-    const { position, cursor } = style;
-    let view = outer.view;
-    if (position === 'absolute') view = { ...outer.positioned, floating: true };
-    if (position === 'fixed') view = { ...root, reach: screenBox(), floating: true, scroller: null };
-    const box = intersect(boxOf(e), view.clip);
-    if (box && view !== outer.view && isLayer(e) && style.pointerEvents !== 'none') view = { ...view, zone: { e, box } };
-    const content = enterElement(e, view);
-    if (content.scroller === e) scrollViews.push(content);
-
-    const standard = isControl(e);
-    const pointer = cursor === 'pointer' && outer.cursor !== cursor;
-    const { delegated } = readHandlers(e);
-    const inner = {
-      view: content,
-      positioned: position !== 'static' || style.transform !== 'none' ? content : outer.positioned,
-      cursor,
-      delegated: delegated.length ? [...outer.delegated, ...delegated] : outer.delegated,
-      control: standard || e.control ? e : outer.control,
-    };
-    const firstCandidate = candidates.length;
-    const firstText = texts.length;
-    const isLabel = inner.control?.localName === 'label';
-    const showsText = (!inner.control || isLabel) && style.visibility === 'visible';
-    for (const node of e.localName === 'select' ? [] : childrenOf(e)) {
-      if (isElement(node)) visit(node, inner);
-      else if (showsText && isText(node) && /\S/.test(node.data)) {
-        const holder = style.display === 'contents' ? findAncestor(e, (p) => areaOf(boxOf(p))) ?? e : e;
-        texts.push({ text: node.data, box: boxOf(holder), view: content });
-      }
-    }
-
-    const inside = candidates.slice(firstCandidate).map((candidate) => candidate.e);
-    const candidate = { e, view, inside };
-    if (!standard) {
-      if (e === document.body || e.control) return;
-      // Within a tab or a tree's item, an icon may have an action of its own.
-      const isIcon = () => !isNativeControl(outer.control) && !outer.control.control &&
-        !isField(outer.control) && handles(e, CLICKS) && !textOf(e);
-      if (outer.control && !isIcon()) return;
-      if (!takesClicks(e, { pointer, delegated: outer.delegated }, inside)) return;
-      if (!inside.length) texts.length = firstText;
-    }
-    candidates.splice(firstCandidate, 0, candidate);
+const describe = (entry, findContext) => {
+  const { e, offscreen, hoverable, doubleClickable } = entry;
+  const role = entry.role ?? roleOf(e);
+  const name = nameOf(e);
+  const extra = { offscreen, hoverable, double_clickable: doubleClickable };
+  // A library's select shows its choice beside an input that stays empty, as does a code editor.
+  const display = isField(e) ? widgetOf(e) : role === 'combobox' && e.localName !== 'select' && e;
+  return {
+    role,
+    name,
+    state: [...stateOf(e), ...Object.keys(extra).filter((word) => extra[word])],
+    value: clean(valueOf(e) || (display ? textOf(display) : '')),
+    options: optionsOf(e).map((option) => clean(option.label)),
+    context: findContext(e, name),
+    hint: hintOf(e, name),
   };
-  const delegated = readHandlers(document).delegated;
-  visit(document.body, { view: root, positioned: root, cursor: '', delegated, control: null });
-  return { candidates, texts, scrollViews };
 };
+const describeKey = ({ e, key, offscreen }) =>
+  ({ role: 'key', name: key, state: offscreen ? ['offscreen'] : [], value: '', options: [], context: nameOf(e), hint: '' });
 
-const distanceToScreen = ({ box }) => {
-  const [, , width, height] = screenBox();
-  return Math.max(-box[2], box[0] - width, 0) + Math.max(-box[3], box[1] - height, 0);
-};
-const listEntries = (candidates, offscreen) => {
-  const entries = candidates.flatMap((candidate) => {
-    const { e, view, inside } = candidate;
-    const place = !e.matches(':disabled, [aria-disabled=true]') && locate(e, view, inside, offscreen);
-    return place ? [{ ...candidate, ...place }] : [];
+// Returns the entries of a frame's snapshot, in this window's coordinates.
+const adoptElements = (frame, { elements }) => {
+  const origin = originOf(frame);
+  return elements.flatMap(({ box, point, fields }, index) => {
+    const outerPoint = shift(point, origin);
+    if (outerPoint && hitTest(...outerPoint) !== frame) return [];
+    // An editor's frame is what its label names.
+    const name = fields.name || (fields.state.includes('editable') && elements.length <= 2 ? nameOf(frame) : '');
+    const context = fields.context || nameOf(frame);
+    return [{ e: frame, index, box: shift(box, origin), point: outerPoint, offscreen: !point, fields: { ...fields, name, context } }];
   });
-  const distant = entries.filter((entry) => entry.offscreen);
-  distant.sort((a, b) => distanceToScreen(a) - distanceToScreen(b));
-  const dropped = new Set(distant.slice(MAX_OFFSCREEN));
-  return entries.filter((entry) => !dropped.has(entry))
-    .flatMap((entry) => (takesEnter(entry.e) ? [entry, { ...entry, key: 'Enter' }] : [entry]));
 };
-const takesEnter = (e) => settings.enter && e.localName === 'input' && isField(e) && e.value &&
-  e === findFocused() && ![...e.form?.elements ?? []].some((other) => other.type === 'submit');
+const keepNearest = (entries) => {
+  const [, , width, height] = screenBox();
+  const distanceOf = ({ box }) => Math.max(-box[2], box[0] - width, 0) + Math.max(-box[3], box[1] - height, 0);
+  const distant = entries.filter((entry) => entry.offscreen).sort((a, b) => distanceOf(a) - distanceOf(b));
+  const dropped = new Set(distant.slice(MAX_OFFSCREEN));
+  return entries.filter((entry) => !dropped.has(entry));
+};
 
 // A list that an action has opened scrolls first, and otherwise the largest box that can.
-const chooseScrollers = (views) => {
-  const exposed = views.filter((view) => view.clip && isExposed(view.zone));
+const chooseScrollers = (views, inFrames) => {
+  const exposed = views.filter((view) => view.clip && (inFrames.has(view.scroller) || isExposed(view.zone)));
   scrollerAges = new Map(exposed.map(({ scroller, floating }) =>
     [scroller, floating ? scrollerAges.get(scroller) ?? targets.length : 0]));
   exposed.sort((a, b) =>
     scrollerAges.get(b.scroller) - scrollerAges.get(a.scroller) || areaOf(b.clip) - areaOf(a.clip));
-  const findMovable = (hasRoom) => exposed.map((view) => view.scroller)
-    .find((e) => hasRoom(extendByContent([0, 0, 0, 0], e, false, true)));
-  return { scroll_up: findMovable((room) => room[1] < -1), scroll_down: findMovable((room) => room[3] > 1) };
-};
-
-const joinPageText = (texts, offscreen) => {
-  const isVisible = ({ box, view }) => intersect(box, view.clip);
-  const reachable = texts.filter((text) => isVisible(text) || (offscreen && intersect(text.box, text.view.reach)));
-  const join = (some) => clean(some.map(({ text }) => text).join(' '), MAX_TEXT);
-  const exposed = reachable.filter(({ view }) => isExposed(view.zone));
-  const inOrder = join(exposed);
-  if (inOrder.length < MAX_TEXT) return inOrder;
-  return join([...exposed.filter(isVisible), ...exposed.filter((text) => !isVisible(text))]);
-};
-
-const describe = (entry, id, findContext) => {
-  const { e, box, key, offscreen } = entry;
-  const screen = screenBox();
-  const at = box.map((side, i) => Math.round(1e3 * side / screen[2 + (i % 2)]) / 1e3);
-  const name = nameOf(e);
-  const place = offscreen ? ['offscreen'] : [];
-  if (key) return [id, 'key', key, place, '', [], name, '', at];
-  const role = roleOf(e);
-  // A library's select shows its choice beside an input that stays empty.
-  const value = valueOf(e) || (role === 'combobox' && !isField(e) ? textOf(e) : '') ||
-    (role === 'combobox' && widgetOf(e) ? textOf(widgetOf(e)) : '');
-  const options = optionsOf(e).map((option) => clean(option.label));
-  return [id, role, name, [...stateOf(e), ...place], clean(value), options, findContext(e, name), hintOf(e, name), at];
-};
-
-// With `offscreen`, the result includes what scrolling would bring into view.
-const observe = ({ offscreen = false } = {}) => {
-  clearCaches();
-  const screen = screenBox();
-  const empty = { candidates: [], texts: [], scrollViews: [] };
-  const { candidates, texts, scrollViews } = document.body ? scanPage(makeRootView(screen)) : empty;
-  listed = listEntries(candidates, offscreen);
-  scrollers = chooseScrollers(scrollViews);
-  const findContext = makeContextFinder(candidates.map(({ e }) => e));
-  return {
-    elements: listed.map((entry, id) => describe(entry, id, findContext)),
-    text: joinPageText(texts, offscreen),
-    scrolls: Object.keys(scrollers).filter((kind) => scrollers[kind]),
-    targets: Array.from(targets, (e) => listed.findIndex((entry) => entry.e === e)),
-    size: [screen[3], screen[2]],
+  const canMove = (e, kind) => {
+    if (inFrames.has(e)) return inFrames.get(e).scrolls.includes(kind);
+    const room = extendByContent([0, 0, 0, 0], e, false, true);
+    return kind === 'scroll_up' ? room[1] < -1 : room[3] > 1;
   };
+  const findMovable = (kind) => exposed.map((view) => view.scroller).find((e) => canMove(e, kind));
+  return { scroll_up: findMovable('scroll_up'), scroll_down: findMovable('scroll_down') };
+};
+
+// Returns pairs of a text and whether it is on the screen.
+const listTexts = (texts, offscreen) => {
+  const range = document.createRange();
+  return texts.flatMap(({ node, view }) => {
+    if (!(offscreen ? view.reach : view.clip)) return [];
+    range.selectNodeContents(node);
+    const box = toBox(range.getBoundingClientRect());
+    const isVisible = Boolean(intersect(box, view.clip));
+    const isReachable = isVisible || (offscreen && intersect(box, view.reach));
+    return isReachable && isExposed(view.zone) ? [[node.data, isVisible]] : [];
+  });
+};
+const joinPageText = (texts) => {
+  const join = (some) => clean(some.map(([text]) => text).join(' '), MAX_TEXT);
+  const inOrder = join(texts);
+  if (inOrder.length < MAX_TEXT) return inOrder;
+  return join([...texts.filter(([, isVisible]) => isVisible), ...texts.filter(([, isVisible]) => !isVisible)]);
+};
+
+// Returns what this document and its frames show within `clip`, in its own pixels.
+const snapshot = async ({ offscreen, clip }) => {
+  clearCaches();
+  const { candidates, texts, scrollViews, views } = scanPage(makeRootView(intersect(clip, screenBox())));
+  const located = candidates.flatMap((candidate) => {
+    const place = !candidate.e.matches(':disabled, [aria-disabled=true]') && locate(candidate, views, offscreen);
+    return place ? [{ ...candidate, ...place }] : [];
+  });
+  const findContext = makeContextFinder(candidates.map(({ e }) => e));
+  const own = keepNearest(located).flatMap((entry) => {
+    if (isFrame(entry.e)) return [entry];
+    const described = { ...entry, fields: describe(entry, findContext) };
+    const key = { ...entry, key: 'Enter' };
+    return takesEnter(entry.e) ? [described, { ...key, fields: describeKey(key) }] : [described];
+  });
+  const allTexts = listTexts(texts, offscreen);
+
+  const inFrames = new Map();
+  for (const { e, view, box, offscreen: isAway } of own.filter((entry) => isFrame(entry.e))) {
+    const inner = await callFrame(e, 'snapshot', { offscreen, clip: isAway ? null : shift(box, originOf(e), -1) });
+    if (!inner) continue;
+    inFrames.set(e, inner);
+    allTexts.push(...inner.texts);
+    if (!isAway) scrollViews.push({ ...view, clip: box, scroller: e });
+  }
+  listed = keepNearest(own.flatMap((entry) => {
+    if (!isFrame(entry.e)) return [entry];
+    return inFrames.has(entry.e) ? adoptElements(entry.e, inFrames.get(entry.e)) : [];
+  }));
+  scrollers = chooseScrollers(scrollViews, inFrames);
+  const findTarget = (e, step) =>
+    listed.findIndex((entry) => entry.e === e && entry.index === inFrames.get(e)?.targets[step]);
+  return {
+    elements: listed.map(({ box, point, fields }) => ({ box, point, fields })),
+    texts: allTexts,
+    scrolls: Object.keys(scrollers).filter((kind) => scrollers[kind]),
+    targets: Array.from(targets, findTarget),
+  };
+};
+
+// Returns the page as JSON, which CDP transfers much faster than nested arrays. With
+// `offscreen`, it includes what scrolling would bring into view.
+const observe = async ({ offscreen }) => {
+  const screen = screenBox();
+  const { elements, texts, ...rest } = await snapshot({ offscreen, clip: screen });
+  const toRow = ({ box, fields: { role, name, state, value, options, context, hint } }, id) => {
+    const normalized = box.map((side, i) => Math.round(1e3 * side / screen[2 + (i % 2)]) / 1e3);
+    return [id, role, name, state, value, options, context, hint, normalized];
+  };
+  return JSON.stringify({ ...rest, elements: elements.map(toRow), text: joinPageText(texts), size: [screen[3], screen[2]] });
 };
 
 // Forgets the last episode, on a page that is not loaded again.
