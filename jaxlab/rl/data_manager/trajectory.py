@@ -106,14 +106,14 @@ class Trajectory(NamedTuple):
     """int32 [step, word]: their token ids; None: `instruction` throughout"""
     temperature: np.ndarray | None = None
     """float32 [step]: sampling temperature; None: 1 throughout"""
-    flagged_success: bool = False
-    """whether the environment reported a success, which matters if the reward is below
-    1, as with a time penalty"""
+    flagged_success: bool | None = None
+    """True if the environment reported a success although the reward is below 1, as
+    with a time penalty; None: the reward decides"""
 
     @property
     def is_success(self) -> bool:
         """Whether the task was solved; a partial reward is a failure."""
-        return self.reward >= 1 or self.flagged_success
+        return self.reward >= 1 or bool(self.flagged_success)
 
     def text_at(self, step: int) -> str:
         """Returns the instruction of a step."""
@@ -176,7 +176,7 @@ _OPTIONAL_ARRAYS = {"instructions", "temperature"}
 _SCALARS: dict[str, type] = {
     name: kind
     for name, kind in Trajectory.__annotations__.items()
-    if kind in (int, str, float, bool) and name != "flagged_success"
+    if kind in (int, str, float, bool)
 }
 _OPTIONAL_SCALARS = {"format", "texts", "flagged_success"}
 

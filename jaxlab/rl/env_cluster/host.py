@@ -185,7 +185,7 @@ class EnvSlot:
             group=request["group"],
             final=observation["image"],
             reward=reward,
-            flagged_success=is_flagged_success(reward, info),
+            flagged_success=is_flagged_success(reward, info) or None,
             truncated=not terminated,
             cap_truncated=capped,
             probe=request["probe"],

@@ -321,7 +321,7 @@ def _to_trajectory(
         "group": spec.group,
         "final": observation["image"],
         "reward": total_reward,
-        "flagged_success": is_flagged_success(total_reward, info),
+        "flagged_success": is_flagged_success(total_reward, info) or None,
         "truncated": truncated,
     }
     return stack_steps(slot.steps, **(fields | overrides))

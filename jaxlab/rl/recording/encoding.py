@@ -77,7 +77,7 @@ class Encoder:
             group=-1,
             final=self._convert_image(recording, -1, images[-1]),
             reward=float(recording.reward),
-            flagged_success=recording.reward < 1,
+            flagged_success=recording.reward < 1 or None,
             source="human",
         )
 
