@@ -192,6 +192,13 @@ class WebAppEnv(PageEnv):
         """
         return self._require_windows().evaluate(expression)
 
+    def export_storage_state(self) -> dict[str, Any]:
+        """Returns the cookies, and the localStorage of the first window's origin.
+
+        The format is that of `storage_state`. Raises `Crash` if the page is dead.
+        """
+        return self._require_windows().export_storage_state()
+
     @property
     def current_url(self) -> str:
         """The address of the current window; empty before the first `reset`."""

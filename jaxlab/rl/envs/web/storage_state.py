@@ -1,4 +1,4 @@
-"""Reads cookies and localStorage in Playwright's `storage_state` format.
+"""Converts cookies and localStorage in Playwright's `storage_state` format.
 
 Format: https://playwright.dev/python/docs/api/class-browsercontext
 """
@@ -60,6 +60,20 @@ def load_storage_state(source: StorageSource, origins: Sequence[str]) -> Storage
         remedy = "save it with Playwright's context.storage_state()"
         raise ConfigError(f"{label}: {error}; {remedy}") from None
     return _select_origins(state, origins, label)
+
+
+def format_storage_state(
+    cookies: Sequence[Mapping[str, Any]], origin: str, items: Sequence[Sequence[str]]
+) -> dict[str, Any]:
+    """Returns CDP's cookies and an origin's localStorage in Playwright's format."""
+    local_storage = [{"name": name, "value": value} for name, value in items]
+    return {
+        "cookies": [
+            {"sameSite": "Lax"} | {key: x[key] for key in _COOKIE_TYPES if key in x}
+            for x in cookies
+        ],
+        "origins": [{"origin": origin, "localStorage": local_storage}] if items else [],
+    }
 
 
 def _parse_state(content: Any) -> StorageState:

@@ -10,11 +10,13 @@ from jaxlab.rl.envs.elements import Element
 from jaxlab.rl.envs.web import inputs
 from jaxlab.rl.envs.web.connection import Command
 from jaxlab.rl.envs.web.page_env import HIDE_JS, SETTLE_JS, Request, load_page_script
-from jaxlab.rl.envs.web.storage_state import StorageState
+from jaxlab.rl.envs.web.storage_state import StorageState, format_storage_state
 from jaxlab.rl.envs.web.tab import Prompt, PromptOpen, Tab
 
 _CLOSE_BUTTON = Element(0, "button", "Close window", box=(0.97, 0.0, 1.0, 0.03))
 _PROMPT_FIELD, _PROMPT_OK, _PROMPT_CANCEL = range(3)
+_STORAGE_JS = """location.protocol.startsWith('http')
+  ? [location.origin, Object.entries(localStorage)] : ['', []]"""
 _MAX_WINDOW_CHANGES = 20
 _MAX_NAME = 100
 _MAX_CONTEXT = 200
@@ -117,6 +119,14 @@ class Windows:
             return self.current.evaluate(expression, self._timeout, wait=True)
         except PromptOpen:
             raise ValueError("the page waits at a prompt(); answer it first") from None
+
+    def export_storage_state(self) -> dict[str, Any]:
+        """Returns the cookies and the tab's localStorage, in Playwright's format."""
+        self.cancel_prompt()
+        context = {"browserContextId": self.tab.context}
+        [reply] = self.tab.browser.call(("Storage.getCookies", context))
+        origin, items = self.tab.evaluate_settled(_STORAGE_JS, self._timeout)
+        return format_storage_state(reply["cookies"], origin, items)
 
     def cancel_prompt(self) -> None:
         """Cancels an open prompt, and accepts the defaults of any more this episode."""
