@@ -35,6 +35,7 @@ LATER_DEFAULTS = {
         "screenshots": "plain",
         "max_actions": 128,
         "page_format": None,
+        "span_words": 0,
         "features_version": None,
         "offscreen": False,
         "require_finish": None,

@@ -24,7 +24,7 @@ import flax.linen as nn
 import jax
 import jax.numpy as jnp
 import optax
-from jaxtyping import Array, Float, Int
+from jaxtyping import Array, Bool, Float, Int
 
 from jaxlab.core.model import Layers
 from jaxlab.models import kernels, kv_cache
@@ -228,6 +228,7 @@ class GPT(nn.Module):
         embeddings_btd: Float[Array, "b t d"] | None = None,
         places_bte: Int[Array, "#b t #half"] | None = None,
         added_nbtd: Float[Array, "n b t d"] | None = None,
+        mask_bts: Bool[Array, "#b t t"] | None = None,
     ) -> Any:
         """Computes next-token logits.
 
@@ -241,6 +242,8 @@ class GPT(nn.Module):
             places_bte: RoPE positions per frequency (M-RoPE), if they differ from
                 `positions_bt`, as for the rows and columns of an image.
             added_nbtd: DeepStack residuals, added after the first n layers.
+            mask_bts: replaces the attention mask: causality, segments and window. It
+                cannot be combined with a cache.
 
         Returns:
             Logits float32[b, t, v], rounded to the compute dtype, or hidden states
@@ -251,6 +254,7 @@ class GPT(nn.Module):
         assert c.vocab, "resolve the config first"
         tokens_only = cache is None and embeddings_btd is None and added_nbtd is None
         assert not by_hand or tokens_only, "manual collectives take only token ids"
+        assert mask_bts is None or cache is None, "a cache implies the causal mask"
         b, t = tokens_bt.shape
         dtype = jnp.dtype(c.dtype)
         init = nn.initializers.normal(0.02)
@@ -270,7 +274,7 @@ class GPT(nn.Module):
         rope = rope_tables_by_kind(c, rope_positions)
         positions_bt = jnp.broadcast_to(positions_bt, (b, t))
 
-        shared = None, positions_bt, segments_bt
+        shared = mask_bts, positions_bt, segments_bt
         x_btd, cache = self._apply_blocks(added_nbtd, x_btd, cache, rope, *shared)
         x_btd = RMSNorm(c.norm_eps, name="norm")(x_btd)
         if features:

@@ -141,10 +141,13 @@ class Envs:
     max_actions: int = field(default=128, kw_only=True)
     """with elements: maximum number of valid actions that the policy chooses from; the
     rest are dropped, with a warning"""
-    page_format: Literal["features", "prompt"] | None = field(
+    page_format: Literal["features", "prompt", "tree"] | None = field(
         default=None, kw_only=True
     )
     """with elements: how a page is encoded for the policy, which sets this"""
+    span_words: int = field(default=0, kw_only=True)
+    """with policy.action_format element-name: the policy can also type any span of the
+    instruction of up to this many words; 0: only its quotations, or else one word"""
     features_version: Literal[1, 2] | None = field(default=None, kw_only=True)
     """with page_format features: the version of ElementPolicy, which sets this"""
     offscreen: bool = field(default=False, kw_only=True)
@@ -380,10 +383,13 @@ def _resolve_version(run: RLRun, policy: ElementPolicy) -> RLRun:
     return replace(run, policy=replace(policy, version=version), envs=envs)
 
 
-def _find_page_format(policy: object) -> Literal["features", "prompt"] | None:
+def _find_page_format(policy: object) -> Literal["features", "prompt", "tree"] | None:
     if isinstance(policy, ElementPolicy):
         return "features"
-    return "prompt" if get_policy_field(policy, "action_format") == "element" else None
+    action_format = get_policy_field(policy, "action_format")
+    if action_format == "element-name":
+        return "tree"
+    return "prompt" if action_format == "element" else None
 
 
 def _find_text_model(policy: object) -> str | None:
@@ -425,6 +431,7 @@ def _check_ranges(run: RLRun) -> None:
         "envs.slots": (run.envs.slots, 1),
         "envs.max_steps": (run.envs.max_steps, 1),
         "envs.max_actions": (run.envs.max_actions, 2),
+        "envs.span_words": (run.envs.span_words, 0),
         "max_env_steps": (1 if run.max_env_steps is None else run.max_env_steps, 1),
         "policy.hidden_size": (getattr(run.policy, "hidden_size", 1), 1),
         "envs.tokens": (run.envs.tokens, 1),
@@ -491,6 +498,11 @@ def _check_trainer(run: RLRun) -> None:
 def _check_elements(run: RLRun) -> None:
     envs = run.envs
     page_format = _find_page_format(run.policy)
+    if envs.span_words and page_format != "tree":
+        raise ConfigError(
+            f"envs.span_words {envs.span_words} requires policy.action_format "
+            "element-name; set it to 0"
+        )
     if page_format is None:
         is_builtin = isinstance(run.policy, TinyPolicy | PointerPolicy | VLMPolicy)
         for name in _ELEMENT_FIELDS:
@@ -508,7 +520,7 @@ def _check_elements(run: RLRun) -> None:
                 f"envs.{name} is {getattr(envs, name)}, but this policy needs {value}; "
                 "leave it unset"
             )
-    if page_format == "prompt" and envs.screenshots == "none":
+    if page_format in ("prompt", "tree") and envs.screenshots == "none":
         raise ConfigError(
             "envs.screenshots is none, but a VLM policy needs them; use marked or plain"
         )

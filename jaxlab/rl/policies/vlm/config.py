@@ -22,18 +22,22 @@ class VLMSizes:
         "qwen3-vl",
         "label",
         "element",
+        "element-name",
     ] = "ui-tars"
     """action format, named after the model family that uses it; label: the response is
     the beginning of the label to click, the prompt lists the labels from the DOM, and
     objective.entropy rewards their mean log-probability; element: the prompt lists the
-    page's elements, and decoding is constrained to the valid actions on them"""
+    page's elements, and decoding is constrained to the valid actions on them;
+    element-name: responses name the elements instead of numbering them, and one forward
+    pass scores them all, which is faster"""
     history_length: int = 1
     """history length: recent screenshots in the prompt, with the responses to them"""
     max_new_tokens: int = 32
-    """maximum response length in tokens; a truncated action is a no-op"""
+    """maximum response length in tokens; a truncated action is a no-op; element-name
+    has none"""
     thoughts: bool = True
     """prompt a pretrained model (policy.model) for reasoning before each action;
-    label and element have none"""
+    label, element and element-name have none"""
     pixels: int = 1280 * 720
     """maximum pixels per screenshot; larger ones are downscaled (SmolVLM: all are
     resized to a square of at most this area)"""

@@ -12,6 +12,7 @@ import numpy as np
 from gymnasium import spaces
 
 from jaxlab.data.tokenizer import byte_tokenizer, load_tokenizer
+from jaxlab.errors import ConfigError
 from jaxlab.rl.envs.elements import KINDS, Page, decode_page, format_element
 from jaxlab.rl.envs.gestures import ElementAction
 from jaxlab.rl.envs.wrappers.tokenize import pad_instruction
@@ -29,7 +30,12 @@ _RESPONSE = re.compile(rf"({'|'.join(KINDS)})(?: ([0-9]{{1,5}}))?(?: ([0-9]{{1,5
 
 
 def format_response(action: ElementAction) -> str:
-    """Returns a response such as ` type 3 0`."""
+    """Returns a response such as ` type 3 0`; raises ConfigError for a span."""
+    if action.span:
+        raise ConfigError(
+            "policy.action_format element types only the instruction's listed values, "
+            "but an action types another span; use element-name with envs.span_words"
+        )
     numbers = "".join(f" {x}" for x in (action.element, action.choice) if x >= 0)
     return f" {action.kind}{numbers}"
 

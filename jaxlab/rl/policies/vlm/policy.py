@@ -4,7 +4,7 @@ The prompt is the instruction, then the recent screenshots with the responses to
 `act` decodes with a KV cache; `score` teacher-forces a response after the same prompt,
 and `score_shared` several. All take screenshots, or their features from `encode`.
 Prompts differ in length, so all padding is moved behind the response, where causal
-attention hides it.
+attention hides it. The format `element-name` needs no decoding; see `score_actions`.
 
 Shape suffixes: b batch, s screenshots, l instruction length, p template tokens, t
 sequence, r responses to a prompt, a response tokens, n patches, c patch features, i
@@ -49,11 +49,14 @@ from jaxlab.rl.policies import api
 from jaxlab.rl.policies.action_formats.parsing import ACTION_FORMATS
 from jaxlab.rl.policies.action_formats.types import Size
 from jaxlab.rl.policies.vlm import (
+    choice,
     constraint,
     element_format,
     image_adapter,
     label_bonus,
+    name_format,
     prompts,
+    response_tree,
 )
 from jaxlab.rl.policies.vlm.config import VLMSizes
 
@@ -102,7 +105,10 @@ def build(config: VLMSizes, space: Any) -> api.Policy:
     """
     height, width, _ = space["image"].shape
     screen = (width, height)
+    by_name = config.action_format == name_format.NAME
     max_word_id = int(space["instruction"].high.max())
+    if by_name:  # its space also holds actions; a new model's words are bytes
+        max_word_id = byte_tokenizer().vocab_size
     spec, codec, tokenizer = _configure_random(config, screen, max_word_id)
     if config.model is not None:
         spec, codec, tokenizer = _configure_pretrained(config, config.model, screen)
@@ -147,6 +153,16 @@ def build(config: VLMSizes, space: Any) -> api.Policy:
         calibrate=calibrate if config.image_adapter else None,
         export=None if config.model is None else export,
     )
+    if by_name:
+        return policy._replace(
+            action=name_format.decode_action,
+            tokens=name_format.encode_demonstration,
+            length=1,
+            responses_per_prompt=config.responses_per_prompt,
+            **choice.build_functions(
+                partial(score_actions, spec, space["instruction"])
+            ),
+        )
     if config.responses_per_prompt == 1:
         return policy
     return policy._replace(
@@ -163,7 +179,14 @@ def _check_config(config: VLMSizes, model: VisionGPT) -> None:
             f"policy.responses_per_prompt is {config.responses_per_prompt}; "
             "it must be at least 1"
         )
-    if (
+    if config.action_format == name_format.NAME:
+        for name in ("history_length", "max_new_tokens"):
+            if (value := getattr(config, name)) != getattr(VLMSizes(), name):
+                raise ConfigError(
+                    f"policy.{name} is {value}, but policy.action_format element-name "
+                    "scores all actions on the current screen; leave it unset"
+                )
+    elif (
         config.responses_per_prompt > 1
         and config.max_new_tokens > 1
         and config.remat != "none"
@@ -243,7 +266,7 @@ def _configure_random(config: VLMSizes, screen: Size, max_word_id: int) -> _Setu
     prep = ImageConfig(config.patch, config.merge, 1, 1, config.pixels, *PIXEL_MEAN_STD)
     size = smart_resize(screen[1], screen[0], prep)
     codec = _make_codec(config.action_format, screen, size)
-    by_element = config.action_format == element_format.NAME
+    by_element = config.action_format in (element_format.NAME, name_format.NAME)
     tokenizer = byte_tokenizer() if by_element else prompts.build_piece_tokenizer(codec)
     eos = tokenizer.eos
     vocab = tokenizer.vocab_size
@@ -329,7 +352,7 @@ def _configure_pretrained(config: VLMSizes, folder: str, screen: Size) -> _Setup
 
 def _make_codec(name: str, screen: Size, size: Size) -> prompts.ResponseCodec:
     """Returns a codec for 0-1000 coordinates, or for pixels of (height, width)."""
-    if name in (prompts.LABEL_FORMAT, element_format.NAME):
+    if name in (prompts.LABEL_FORMAT, element_format.NAME, name_format.NAME):
         return prompts.ResponseCodec(name, screen)
     relative = ACTION_FORMATS[name].model_size(screen) == (1000, 1000)
     return prompts.ResponseCodec(name, screen, None if relative else (size[1], size[0]))
@@ -476,6 +499,43 @@ def score_shared(
         later = later.reshape(batch, responses, length - 1, -1)
         logits_brav = jnp.concatenate([logits_brav, later], 2)
     return _score_tokens(spec, instruction, logits_brav, response_bra, temperature)
+
+
+def score_actions(
+    spec: VLMSpec,
+    space: name_format.TreeSpace,
+    params: Mapping[str, Any],
+    images: Images,
+    instruction: Array | np.ndarray,
+) -> choice.Choices:
+    """Scores all actions of `element-name` in one pass; see `response_tree`."""
+    prompt_bl, actions_bn2, tree = space.unpack(jnp.asarray(instruction))
+    nodes_ba = tree.nodes_m2[..., 0]
+    prompt_batch = build_prompts(spec, images, prompt_bl, nodes_ba)
+    prompt_length_b = prompt_batch.length_b - (nodes_ba >= 0).sum(1)
+    # The nodes fit in the prompt's padding, so nothing is lost.
+    tokens_bt = prompt_batch.tokens_bt[:, : -nodes_ba.shape[1]]
+    length = tokens_bt.shape[1]
+    inputs: Any = _embed_prompts(
+        spec, params, prompt_batch._replace(tokens_bt=tokens_bt)
+    )
+    mask_btt = response_tree.build_attention_mask(tree, prompt_length_b, length)
+    # A node has the position that it would have in a response of its own.
+    index_1t1 = jnp.arange(length)[None, :, None]
+    hidden_bt1 = index_1t1 + 1 - mask_btt.sum(2, keepdims=True)
+    inputs["places_bte"] = inputs.get("places_bte", index_1t1) - hidden_bt1
+    x_btd: Any = gpt.GPT(spec.model.text).apply(
+        {"params": params["text"]},
+        tokens_bt,
+        features=True,
+        mask_bts=mask_btt,
+        **inputs,
+    )
+    head_dv = gpt.output_matrix(spec.model.text, params["text"])
+    logp_bn = response_tree.compute_log_probs(
+        tree, prompt_length_b, x_btd, head_dv, actions_bn2.shape[1]
+    )
+    return choice.Choices(actions_bn2, logp_bn)
 
 
 def _compute_logits_at(

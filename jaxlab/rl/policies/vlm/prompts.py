@@ -20,7 +20,7 @@ from jaxlab.rl.envs.api import KEYS, PRINTABLE, Action, Kind
 from jaxlab.rl.envs.base import action_to_gesture
 from jaxlab.rl.policies.action_formats import parsing
 from jaxlab.rl.policies.action_formats.types import ParseError, Response, Size
-from jaxlab.rl.policies.vlm import element_format
+from jaxlab.rl.policies.vlm import element_format, name_format
 
 NO_OP = g.Wait(0.2)
 """The gesture of a response that cannot be parsed."""
@@ -77,6 +77,8 @@ class ResponseCodec(NamedTuple):
             return LABEL_REQUEST
         if self.action_format == element_format.NAME:
             return element_format.REQUEST
+        if self.action_format == name_format.NAME:
+            return name_format.REQUEST
         return parsing.build_system_prompt(*self, thoughts=thoughts)
 
 
