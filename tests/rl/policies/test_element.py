@@ -34,15 +34,19 @@ from jaxlab.rl.envs.elements import (
     encode_page,
     hash_problem,
     list_actions,
+    resolve_text,
 )
 from jaxlab.rl.envs.gestures import ElementAction
 from jaxlab.rl.policies.element import actions, features, matching
 from jaxlab.rl.policies.element.text_encoder import SentenceEncoder
+from jaxlab.rl.policies.element.version1 import features as first_features
+from jaxlab.rl.policies.element.version1 import tokens as first_tokens
 from jaxlab.rl.policies.vlm import element_format
 from jaxlab.rl.training.update import clone_policy
 from tests.rl.support.policies import SMALL, random_params
 
 SCORER = ElementPolicy(text_encoder=None, hidden_size=16)
+FIRST_SCORER = dataclasses.replace(SCORER, version=1)
 VLM = VLMPolicy(
     **vars(SMALL) | dict(action_format="element", history_length=1, max_new_tokens=21)
 )
@@ -76,6 +80,9 @@ class Wizard(gymnasium.Env):
         return self.observe(), {}
 
     def step(self, action):
+        text = resolve_text(self.page, action)
+        if action.span and text in self.page.values:
+            action = ElementAction("type", action.element, self.page.values.index(text))
         self.taken.append(action)
         reward = float(self.taken == self.solution)
         return self.observe(), reward, len(self.taken) == 3, False, {}
@@ -104,7 +111,7 @@ def list_specs(seeds):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "config",
-    [SCORER, VLM, dataclasses.replace(VLM, responses_per_prompt=2)],
+    [FIRST_SCORER, VLM, dataclasses.replace(VLM, responses_per_prompt=2)],
 )
 def test_decoding_and_scoring_have_the_same_constraint(config):
     policy, env = build(config)
@@ -138,8 +145,9 @@ def test_decoding_and_scoring_have_the_same_constraint(config):
 
 
 @pytest.mark.slow
-def test_cloning_pooled_demonstrations_solves_unseen_problems(tmp_path):
-    policy, env = build(SCORER)
+@pytest.mark.parametrize("config", [SCORER, FIRST_SCORER])
+def test_cloning_pooled_demonstrations_solves_unseen_problems(config, tmp_path):
+    policy, env = build(config)
     with Store(tmp_path) as store:
         for demo in run_expert(policy, env, list_specs(range(16))):
             store.add_experience(demo)
@@ -159,8 +167,8 @@ def test_actions_round_trip_through_tokens_and_text():
     sizes = [(rng.randrange(16000), rng.randrange(16000)) for _ in range(200)]
     large = [ElementAction("select", *size) for size in sizes]
     for action in list_actions(make_page(0)[0]) + large:
-        tokens = np.array([actions.encode_action(action)], np.int32)
-        assert actions.decode_action(tokens) == action
+        tokens = np.array([first_tokens.encode_action(action)], np.int32)
+        assert first_tokens.decode_action(tokens) == action
         text = element_format.format_response(action)
         assert element_format.parse_response(text) == action
         assert len(text) < element_format.RESPONSE_TOKENS
@@ -191,15 +199,18 @@ def test_texts_are_compared_by_words_and_numbers():
     assert matching.compare_numbers("5 4 3", "4") == np.eye(3).ravel().tolist()
 
 
-def test_any_text_gives_the_same_features_with_and_without_the_cache(monkeypatch):
-    monkeypatch.setattr(features, "CACHE_SIZE", 8)
-    rng, cached = Random(0), features.PageEncoder(None)
+@pytest.mark.parametrize("module", [features, first_features])
+def test_any_text_gives_the_same_features_with_and_without_the_cache(
+    module, monkeypatch
+):
+    monkeypatch.setattr(module, "CACHE_SIZE", 8)
+    rng, cached = Random(0), module.PageEncoder(None)
     pieces = "", " ", "a", "(", "東", "\ud83d", "-1", "9" * 30, "²", '"', "\\"
     for _ in range(50):
         a, b, c = ("".join(rng.choices(pieces, k=2)) for _ in range(3))
         field = Element(0, "textbox", a, ("editable",), b, (), c, a)
         page = Page(a + b, (field,)[: rng.randrange(3)], (b, c), c)
-        expected = features.PageEncoder(None).encode(page, 8)
+        expected = module.PageEncoder(None).encode(page, 8)
         np.testing.assert_array_equal(cached.encode(page, 8), expected)
 
 

@@ -33,19 +33,20 @@ VERBS = (
     "decrease, lower, less, lowest, smallest, least, earliest, oldest, fewest",
 )
 """Requests of similar meaning, each class as a list of words and phrases."""
-FUNCTION_WORDS = (
-    "a an the my our your this that these new",
-    "to as with into",
-    "from of off out",
-    "on in onto for at by under",
-    "called named titled entitled labelled labeled saying says reads reading",
-    "please kindly thanks now today instead too",
-    "i me we us you it its",
-    "can could would should must will need needs want like is are be has have",
-    "and then or but so",
-    "item task todo to-do entry note page list record card name title text todos tasks",
-)
-"""Words that surround an instruction's values, by their role."""
+FUNCTION_WORDS = {
+    "a an the my our your this that these new": (-1, -3, 0),
+    "to as with": (-3, -3, -1.5),
+    "from of off out": (-3, -2, -0.5),
+    "on in into onto for at by under": (-3, -3, -0.5),
+    "called named titled entitled labelled labeled saying says reads": (-3, -3, -2),
+    "please kindly thanks now today instead too": (-2, -2, -1),
+    "i me we us you it its": (-2, -2, -1),
+    "can could would should must will need needs want like is are be has": (-2, -2, -1),
+    "and then or but so": (-3, -3, -0.5),
+    "item task todo to-do entry note page list record card name title": (-1, -2, -2),
+}
+"""Words that surround an instruction's values, by their role. Each class has the logits
+that a text to type starts with such a word, ends with one, and contains one."""
 _VERB_PATTERNS = [
     re.compile(rf"\b(?:{words.replace(', ', '|')})(?:e?s|e?d|ing)?\b")
     for words in VERBS
@@ -63,6 +64,15 @@ def find_verbs(text: str) -> tuple[int, ...]:
     return tuple(sorted(starts, key=starts.__getitem__))
 
 
+def get_span_logits(word: str) -> tuple[float, float, float]:
+    """Returns the logits of a word's class in `FUNCTION_WORDS`; 0 if it has none."""
+    classes = zip(classify_function_word(word), FUNCTION_WORDS.values(), strict=True)
+    return next((logits for is_member, logits in classes if is_member), (0, 0, 0))
+
+
 def classify_function_word(word: str) -> list[bool]:
     """Returns whether a word is in each class of `FUNCTION_WORDS`."""
-    return [word.casefold() in words for words in _FUNCTION_SETS]
+    word = word.casefold()
+    classes = [word in words for words in _FUNCTION_SETS]
+    classes[-1] |= word.removesuffix("s") in _FUNCTION_SETS[-1]  # nouns have plurals
+    return classes

@@ -5,7 +5,8 @@ network is permutation-equivariant, like Deep Sets (arXiv 1703.06114). Max pooli
 an action depend on whether others exist: submit once no field is left to fill.
 
 A span's score is the sum of a start score, an end score, and a score of each word
-inside. They come from a convolution over the words, conditioned on the chosen action.
+inside. They come from a convolution over the words, conditioned on the chosen action,
+and are added to the fixed prior of `words.describe_words`.
 
 Shape suffixes: b batch, n actions, w words, s spans, f features, d width.
 """
@@ -22,6 +23,7 @@ from jax.typing import ArrayLike
 
 from jaxlab.rl.policies.api import ActionScores, Policy, SampledActions
 from jaxlab.rl.policies.element import table
+from jaxlab.rl.policies.element.words import PRIOR_SCALE
 
 Array = jax.Array | np.ndarray
 Params = Mapping[str, Array]
@@ -30,9 +32,6 @@ INPUT_SCALE = 0.05
 """Initial standard deviation of the input weights; most features are 0."""
 OFFSETS = (-2, -1, 0, 1, 2, 3, 4)
 """The positions that are told apart, from the word most like a field's label."""
-SPAN_PRIOR = np.array([[3, 0, 0], [0, 3, 0], [0, 0, -4], [-2, -2, 0]], np.float32)
-"""The start, end and inside scores of the first features in `words.describe_words`:
-before any training, a quotation is likelier than a span that ends in punctuation."""
 _IMPOSSIBLE = -1e30
 
 
@@ -109,7 +108,7 @@ def score_spans(
     offset_bwf = distance_bw[..., None] == np.array(OFFSETS)[None, None]
     x_bwf = jnp.concatenate([padded[:, :-2], own_bwf, padded[:, 2:], offset_bwf], -1)
     x_bwd = jax.nn.relu(x_bwf @ params["word"] + (field_bd @ params["field"])[:, None])
-    scores = x_bwd @ params["span"] + own_bwf[..., : len(SPAN_PRIOR)] @ SPAN_PRIOR
+    scores = x_bwd @ params["span"] + PRIOR_SCALE * own_bwf[..., :3]
     start_bw, end_bw, inside_bw = jnp.unstack(scores, axis=-1)
     total_bw = inside_bw.cumsum(1)
     logits_bww = (start_bw + inside_bw - total_bw)[:, :, None]

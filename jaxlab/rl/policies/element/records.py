@@ -14,7 +14,7 @@ from jaxlab.rl.envs.elements import Element
 from jaxlab.rl.policies.element.matching import parse_numbers, split_words
 from jaxlab.rl.policies.element.words import find_mention, split_instruction
 
-MAX_COLUMNS = 6
+MAX_COLUMNS = 12
 """The first so many quantities of a record get their own features."""
 _QUANTITY = re.compile(r"\d+(?:(?:[.,:/-]|[^\W\d]{1,3} ?)\d+)*")
 _DECIMAL = re.compile(r"\d{1,3}(?:,\d{3})*(?:\.\d+)?|\d+\.\d+")

@@ -19,7 +19,7 @@ from jaxlab.rl.policies.element.words import MAX_WORDS
 FEATURE_SCALE = 127
 PAGE_FEATURES = 592
 WORD_FEATURES = 96
-ACTION_FEATURES = 212
+ACTION_FEATURES = 224
 WORD_INTEGERS = 3
 """A word's start and end (0: padding), and the span token of the value of its index."""
 ACTION_INTEGERS = 2

@@ -14,6 +14,7 @@ logger = logs.get_logger(__name__)
 MAX_WORDS = 64
 """A longer instruction keeps each quotation as one word, and then loses its end."""
 PLACEHOLDER = "it"
+PRIOR_SCALE = 4
 _UNSPACED = "\u0e00-\u0e7f\u3040-\u30ff\u3400-\u9fff"  # Thai, kana and Han
 _LETTERS = rf"[^\W{_UNSPACED}]+"
 _WORD = re.compile(rf"{_LETTERS}(?:(?!['’]s\b)[-+@.,:/'’&?=#%]+{_LETTERS})*|\S")
@@ -115,11 +116,17 @@ def mask_values(words: Sequence[Word], mentioned: Collection[int]) -> str:
     return " ".join(texts)
 
 
-def describe_words(words: Sequence[Word]) -> list[list[bool]]:
-    """Returns the features of each word that depend only on the instruction."""
+def describe_words(words: Sequence[Word]) -> list[list[float]]:
+    """Returns the features of each word that depend only on the instruction.
+
+    The first three are the prior logits that a span starts at the word, ends at it and
+    contains it, divided by `PRIOR_SCALE`.
+    """
     outside = Word("", -1, -1, -1, False)
     padded = [outside, *words, outside]
     letters = [i for i, word in enumerate(words) if split_words(word.text)] or [0]
+    verbs = (x for x in words if x.quotation < 0 and lexicon.find_verbs(x.text))
+    request = next(verbs, None)
     rows = []
     for index, word in enumerate(words):
         before = padded[index]
@@ -129,10 +136,14 @@ def describe_words(words: Sequence[Word]) -> list[list[bool]]:
             *lexicon.classify_function_word(word.text),
             bool(lexicon.find_verbs(word.text)),
         ]
+        opens = is_quoted and before.quotation != word.quotation
+        closes = is_quoted and after.quotation != word.quotation
+        logits = _estimate_span_logits(word, opens, closes, word == request)
         rows.append(
             [
-                is_quoted and before.quotation != word.quotation,
-                is_quoted and after.quotation != word.quotation,
+                *(x / PRIOR_SCALE for x in logits),
+                opens,
+                closes,
                 word.is_quote_mark,
                 not split_words(word.text),
                 is_quoted,
@@ -148,3 +159,18 @@ def describe_words(words: Sequence[Word]) -> list[list[bool]]:
             ]
         )
     return rows
+
+
+def _estimate_span_logits(
+    word: Word, opens: bool, closes: bool, is_request: bool
+) -> tuple[float, float, float]:
+    """Favors whole quotations, then spans without the request's verb or function words."""
+    if word.quotation >= 0:
+        return 3 * opens, 3 * closes, 0
+    if word.is_quote_mark:
+        return -2, -2, -4
+    if not split_words(word.text):
+        return -2, -2, -1
+    if is_request:
+        return -1, -1, -2
+    return lexicon.get_span_logits(word.text)
