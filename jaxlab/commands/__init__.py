@@ -13,6 +13,7 @@ COMMANDS = {
     "islands": "show the jobs that train one model together, or run a relay",
     "env": "check a custom environment before training an agent in it",
     "record": "record demonstrations for an agent, by solving problems in a browser",
+    "act": "let a trained agent carry out an instruction in a web application",
     "research": "run a study in which agents answer a question with experiments",
     "overlap": "tune how a train step overlaps collectives, or report its schedule",
 }

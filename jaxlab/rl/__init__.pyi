@@ -1,3 +1,4 @@
+from .acting import ActResult, act
 from .algorithm.advantage import stepwise_advantage
 from .algorithm.curation import (
     Experience,
@@ -22,11 +23,13 @@ from .evaluation.evaluate import evaluate_run
 from .launch import train
 
 __all__ = [
+    "ActResult",
     "Experience",
     "PoolState",
     "Source",
     "Store",
     "Trajectory",
+    "act",
     "dart_loss",
     "entropy_mask",
     "evaluate_run",

@@ -31,6 +31,11 @@ def make_env(envs: Envs) -> Any:
         raise ConfigError(f"envs.id {envs.id}: {error}; {hint}") from error
     except (gymnasium.error.Error, ImportError, ConfigError) as error:
         raise ConfigError(f"envs.id {envs.id}: {error}") from error
+    return prepare_env(env, envs)
+
+
+def prepare_env(env: gymnasium.Env, envs: Envs) -> Any:
+    """Applies the settings of `envs` to an environment that has jaxlab's spaces."""
     inner: Any = env.unwrapped
     if isinstance(inner, BrowserEnv | PixEnv) and inner.max_steps is None:
         inner.max_steps = envs.max_steps  # instead of the task's default

@@ -434,7 +434,7 @@ def run_episode(
             if stuck := action is None:
                 break
             if scenes is not None:
-                scenes.append(_make_scene(env, observation | swap, action))
+                scenes.append(make_scene(env, observation | swap, action))
             with _as_crash():
                 observation, reward, terminated, truncated, info = env.step(action)
                 observation = copy_observation(observation)
@@ -442,7 +442,7 @@ def run_episode(
             steps += 1
             done = bool(terminated or truncated)
         if scenes is not None:
-            scenes.append(_make_scene(env, observation, None))
+            scenes.append(make_scene(env, observation, None))
         with _as_crash():
             reward, info = score_episode(env, total_reward, info, done)
     except Crash as error:
@@ -489,7 +489,8 @@ def _choose_action(
     return to_env_action(env, actor.act(observation), observation["text"])
 
 
-def _make_scene(env: Any, observation: dict[str, Any], action: Any) -> Scene:
+def make_scene(env: Any, observation: dict[str, Any], action: Any) -> Scene:
+    """Returns the scene of an observation, and of the argument of `env.step` on it."""
     image = observation["image"]
     text = observation["text"]
     if isinstance(action, ImageGesture):

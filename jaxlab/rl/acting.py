@@ -1,0 +1,222 @@
+"""Runs a trained agent on a new instruction, in a web application without a check."""
+
+import contextlib
+import dataclasses
+import functools
+import io
+import json
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any, Literal, NamedTuple
+
+from jaxlab import config
+from jaxlab.errors import ConfigError, UserError
+from jaxlab.rl.config import RLRun
+from jaxlab.rl.data_manager.schema import TrajectoryRef
+from jaxlab.rl.data_manager.store import Store
+from jaxlab.rl.env_cluster.factory import prepare_env
+from jaxlab.rl.envs.action_conversion import to_env_action
+from jaxlab.rl.envs.api import Crash, copy_observation
+from jaxlab.rl.envs.elements import decode_page
+from jaxlab.rl.envs.gestures import ElementAction
+from jaxlab.rl.envs.web.app import WINDOW_SIZE, WebAppEnv, WebProblem
+from jaxlab.rl.evaluation.evaluate import Actor, load_actor, make_scene
+from jaxlab.rl.evaluation.render import Scene, describe_action, draw_episode
+from jaxlab.system import logs
+from jaxlab.system.files import require_local, write_bytes
+from jaxlab.system.process_tree import kill_children_on_exit
+
+logger = logs.get_logger(__name__)
+Outcome = Literal["finished", "limit", "declined"]
+_print_line = functools.partial(print, flush=True)
+_TILES_PER_ROW = 2
+
+
+class ActResult(NamedTuple):
+    """The record of one call of `act`."""
+
+    outcome: Outcome
+    """"finished": the agent considers the instruction done, which nothing checks;
+    "limit": it ran out of steps; "declined": `confirm` rejected an action."""
+    actions: tuple[str, ...]
+    """The actions that were executed, as they were logged."""
+    url: str
+    """The address of the last page."""
+    storage_state: dict[str, Any]
+    """The cookies, and the last page's localStorage, in Playwright's format."""
+
+
+def act(
+    folder: str | Path,
+    url: str,
+    instruction: str,
+    *,
+    storage_state: str | Path | Mapping[str, Any] | None = None,
+    cookies: Mapping[str, str] | None = None,
+    origins: Sequence[str] = (),
+    max_steps: int | None = None,
+    confirm: Callable[[str], bool] | None = None,
+    show_browser: bool = False,
+    image: str | Path | None = None,
+    log_fn: logs.Sink | None = _print_line,
+    code: str | Path | None = None,
+) -> ActResult:
+    """Lets a run's latest policy carry out an instruction in a web application.
+
+    The run's own environment is neither imported nor reset. The window has the size
+    that it had in training.
+
+    Args:
+        folder: the run folder.
+        url: the first page.
+        instruction: the goal in words.
+        storage_state: a login in Playwright's format, as a file or its contents.
+        cookies: cookies for `url`, such as a session's.
+        origins: further origins that the browser may reach, besides that of `url`.
+        max_steps: limit on actions, `finish` included; None: the run's.
+        confirm: receives each action before it is executed; False stops the agent.
+        show_browser: open a visible window.
+        image: a PNG file for a screenshot of each step.
+        log_fn: receives a line for each action; None: use `logging`.
+        code: the Python file that defines or imports a custom policy; it is executed.
+
+    Raises:
+        UserError: the run has no weights, or the page does not load or crashes.
+
+    Examples:
+        >>> from jaxlab import rl
+        >>> url = "http://localhost:8000"
+        >>> result = rl.act("runs/todo", url, 'Add "Buy milk".')  # doctest: +SKIP
+        >>> result.outcome  # doctest: +SKIP
+        'finished'
+    """
+    run = _load_run(folder, code)
+    max_steps = run.envs.max_steps if max_steps is None else max_steps
+    _check_request(instruction, max_steps, image)
+    envs = dataclasses.replace(run.envs, max_steps=max_steps, require_finish=True)
+    if envs.screenshots == "none" and (image or show_browser):
+        envs = dataclasses.replace(envs, screenshots="plain")
+    problem = WebProblem(instruction, lambda: False, cookies=cookies or {})
+    app = WebAppEnv(
+        url,
+        lambda task, rng: problem,
+        origins=origins,
+        size=_find_window_size(folder, run),
+        exclusive=False,
+        storage_state=storage_state,
+        show_browser=show_browser,
+    )
+    actions: list[str] = []
+    scenes: list[Scene] = []
+    with logs.forward_to(log_fn), kill_children_on_exit(), contextlib.closing(app):
+        if run.envs.require_finish is False:
+            logger.warning(
+                f"{folder} was trained with envs.require_finish off, so its agent may "
+                "not stop when it is done; train a new run, or confirm each action"
+            )
+        env = prepare_env(app, envs)
+        actor, _ = load_actor(folder, run, env.observation_space)
+        try:
+            outcome = _run_agent(env, actor, confirm, actions, scenes)
+            final_url = app.current_url
+            final_state = app.export_storage_state()
+        except Crash as error:
+            raise UserError(f"stopped after {len(actions)} actions: {error}") from None
+    if image:
+        _save_image(Path(image), instruction, scenes, actions, outcome)
+    return ActResult(outcome, tuple(actions), final_url, final_state)
+
+
+def _load_run(folder: str | Path, code: str | Path | None) -> RLRun:
+    path = require_local(folder, "the folder of an RL run") / "config.json"
+    if not path.is_file():
+        raise ConfigError(
+            f"{folder} has no config.json; give the folder of a run that `jaxlab "
+            "train` has written, such as runs/admin"
+        )
+    run = config.load(path, code)
+    if not isinstance(run, RLRun):
+        raise ConfigError(f"{folder} is a language model's run; use `jaxlab generate`")
+    return run
+
+
+def _check_request(instruction: str, max_steps: int, image: str | Path | None) -> None:
+    if not instruction.strip():
+        raise ConfigError("the instruction is empty; say what the agent should do")
+    if max_steps < 1:
+        raise ConfigError(f"max_steps is {max_steps}; it must be at least 1")
+    if image and not Path(image).parent.is_dir():
+        raise ConfigError(f"the folder of the image {image} does not exist; create it")
+
+
+def _find_window_size(folder: str | Path, run: RLRun) -> tuple[int, int]:
+    """Returns the window's height and width in a stored episode, or the default."""
+    query = """SELECT path, sha256 FROM experience UNION ALL
+        SELECT path, sha256 FROM replay UNION ALL
+        SELECT path, sha256 FROM trajectory WHERE path != '' LIMIT 1"""
+    with Store(folder, run.store) as store:
+        for row in store.database.query(query):
+            with contextlib.suppress(OSError, ValueError):  # only weights were copied
+                episode = store.load(TrajectoryRef(0, 0.0, 0, *row))
+                page = decode_page(episode.text)
+                height, width = page.size if page else episode.final.shape[:2]
+                return height, width
+    return WINDOW_SIZE
+
+
+def _run_agent(
+    env: Any,
+    actor: Actor,
+    confirm: Callable[[str], bool] | None,
+    actions: list[str],
+    scenes: list[Scene],
+) -> Outcome:
+    """Runs one episode, appending to `actions` and `scenes` as it goes."""
+    observation = copy_observation(env.reset(seed=0)[0])
+    while True:
+        action = to_env_action(env, actor.act(observation), observation["text"])
+        scene = make_scene(env, observation, action)
+        line = _describe_scene(scene, env.unwrapped.vocabulary)
+        if confirm and action != ElementAction("finish") and not confirm(line):
+            scenes.append(scene._replace(action=None))
+            return "declined"
+        logger.info(f"{len(actions) + 1}. {line}")
+        actions.append(line)
+        scenes.append(scene)
+        observation, _, terminated, truncated, _ = env.step(action)
+        observation = copy_observation(observation)
+        if terminated:
+            return "finished"
+        if truncated:
+            scenes.append(make_scene(env, observation, None))
+            return "limit"
+
+
+def _describe_scene(scene: Scene, vocabulary: Sequence[str]) -> str:
+    """Describes the action, with the row of an element that its name does not identify.
+
+    A page's control characters are escaped, since they would reach a terminal.
+    """
+    assert scene.action is not None
+    line = describe_action(scene.action, scene.text, vocabulary)
+    page = decode_page(scene.text)
+    if page and isinstance(scene.action, ElementAction):
+        for element in page.elements:
+            if element.id == scene.action.element and element.context:
+                namesakes = sum(x.name == element.name for x in page.elements)
+                line += f' near "{element.context}"' if namesakes > 1 else ""
+    return "".join(x if x.isprintable() else json.dumps(x)[1:-1] for x in line)
+
+
+def _save_image(
+    path: Path,
+    instruction: str,
+    scenes: Sequence[Scene],
+    actions: Sequence[str],
+    outcome: Outcome,
+) -> None:
+    captions = [f"{number}. {line}" for number, line in enumerate(actions, 1)]
+    captions += [] if outcome == "finished" else [f"stopped: {outcome}"]
+    png = io.BytesIO()
+    draw_episode(instruction, scenes, captions, _TILES_PER_ROW).save(png, "png")
+    write_bytes(path, png.getvalue())

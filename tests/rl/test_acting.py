@@ -1,0 +1,192 @@
+"""Trains a tiny agent on a page without a server, and uses it with `jaxlab act`."""
+
+import functools
+import http.server
+import io
+import json
+import shutil
+import stat
+import sys
+import threading
+from dataclasses import replace
+
+import pytest
+from PIL import Image
+
+from jaxlab import config, rl
+from jaxlab.commands import act as act_command
+from jaxlab.errors import ConfigError, UserError
+from jaxlab.rl.config import Cloning, ElementPolicy, Envs, RLRun, Rollout
+from jaxlab.rl.envs import WebAppEnv, WebProblem
+from jaxlab.rl.stored_settings import adopt_stored_settings
+from tests.rl.support.requirements import needs_browser
+
+PAGE = """<!doctype html><meta charset=utf-8>
+<input id=item aria-label=Item><button id=order>Order</button>
+<script>
+order.onclick = () => {
+  localStorage.orders = (localStorage.orders ?? '') + item.value + ';';
+  localStorage.by = document.cookie;
+  localStorage.width = innerWidth;
+};
+</script>"""
+
+
+def make(url):
+    def reset(task, rng):
+        words = rng.sample("red big old nut bolt pin cap".split(), rng.randint(1, 3))
+        item = " ".join(words)
+        return WebProblem(
+            rng.choice(['Order "{}".', "Please order {} for me"]).format(item),
+            f"localStorage.orders == '{item};'",
+            [("type", "Item", item), ("click", "Order")],
+        )
+
+    return WebAppEnv(url, reset, size=(300, 600), exclusive=False)
+
+
+class QuietHandler(http.server.SimpleHTTPRequestHandler):
+    def log_message(self, *_):
+        pass
+
+
+@pytest.fixture(scope="module")
+def url(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("site")
+    (folder / "index.html").write_text(PAGE)
+    handler = functools.partial(QuietHandler, directory=folder)
+    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        yield f"http://127.0.0.1:{server.server_port}"
+        server.shutdown()
+
+
+@pytest.fixture(scope="module")
+def folder(url, tmp_path_factory):
+    """Returns a run whose environment no longer exists."""
+    out = tmp_path_factory.mktemp("run")
+    envs = Envs(
+        id=f"{__name__}:make",
+        arguments={"url": url},
+        tasks=("order",),
+        hosts=1,
+        slots=1,
+        max_steps=4,
+        screenshots="none",
+        max_actions=8,
+    )
+    run = RLRun(
+        out=str(out),
+        steps=0,
+        envs=envs,
+        policy=ElementPolicy(text_encoder=None, hidden_size=16),
+        cloning=Cloning(updates=150, batch_size=16, episodes=12),
+        rollout=Rollout(workers=1, buckets=(1,)),
+        loggers=("jsonl",),
+    )
+    rl.train(run)
+    path = out / "config.json"
+    path.write_text(path.read_text().replace(__name__, "no_such_module"))
+    return out
+
+
+def read_items(storage_state):
+    origins = storage_state["origins"]
+    return {x["name"]: x["value"] for entry in origins for x in entry["localStorage"]}
+
+
+@pytest.mark.slow
+@needs_browser
+def test_the_agent_types_a_span_and_stops_by_itself(folder, url):
+    lines = []
+    result = rl.act(folder, url, "Please order blue washer for me", log_fn=lines.append)
+    assert result.outcome == "finished"
+    assert result.url == f"{url}/"
+    assert lines[0] == '1. type "blue washer" in [0] textbox "Item"'
+    assert lines[1].endswith('button "Order"')
+    assert lines[2:] == ["3. finish"]
+    items = read_items(result.storage_state)
+    assert items == {"orders": "blue washer;", "by": "", "width": "600"}
+
+
+@pytest.mark.slow
+@needs_browser
+def test_a_saved_state_continues_with_its_login(folder, url, tmp_path):
+    state = tmp_path / "state.json"
+    image = tmp_path / "steps.png"
+    command = [str(folder), "--url", url, "--save-storage-state", str(state)]
+    act_command.main([*command, 'Order "tea".', "--cookie", "user=a=b"])
+    options = ["--storage-state", str(state), "--image", str(image)]
+    act_command.main([*command, 'Order "jam".', *options])
+    items = read_items(json.loads(state.read_text()))
+    assert (items["orders"], items["by"]) == ("tea;jam;", "user=a=b")
+    assert stat.S_IMODE(state.stat().st_mode) == 0o600
+    with Image.open(image) as steps:
+        assert steps.width > 300
+
+
+@pytest.mark.slow
+@needs_browser
+@pytest.mark.parametrize(
+    "options, answers, message",
+    [
+        (["--confirm"], "y\nno\n", "action 2 was declined"),
+        (["--confirm"], "", "action 1 was declined"),
+        (["--max-steps", "1"], "", "did not finish in 1 actions"),
+    ],
+)
+def test_a_stopped_agent_fails_and_orders_nothing(
+    options, answers, message, folder, url, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(sys, "stdin", io.StringIO(answers))
+    state = tmp_path / "state.json"
+    command = [str(folder), "--url", url, "--save-storage-state", str(state)]
+    with pytest.raises(UserError, match=message) as error:
+        act_command.main([*command, 'Order "tea".', *options])
+    assert error.value.exit_code == 1
+    assert read_items(json.loads(state.read_text())) == {}
+
+
+@pytest.mark.slow
+@needs_browser
+def test_a_run_that_never_learned_to_stop_is_reported(folder, url, tmp_path):
+    copy = shutil.copytree(folder, tmp_path / "run")
+    stored = json.loads((copy / "config.json").read_text())
+    del stored["envs"]["require_finish"]
+    (copy / "config.json").write_text(json.dumps(stored))
+    lines = []
+    rl.act(copy, url, "Order it", confirm=lambda _: False, log_fn=lines.append)
+    assert "may not stop when it is done" in lines[0]
+
+
+@pytest.mark.parametrize(
+    "arguments, message",
+    [
+        (["missing", "Order"], "has no config.json"),
+        (["run", " "], "the instruction is empty"),
+        (["run", "Order", "--max-steps", "0"], "at least 1"),
+        (["run", "Order", "--cookie", "secret"], "^a --cookie has no name"),
+        (["run", "Order", "--image", "missing/a.png"], "does not exist"),
+        (["run", "Order", "--origin", "*.example.org"], "without wildcards"),
+    ],
+)
+def test_bad_requests_are_rejected_before_any_action(
+    arguments, message, url, tmp_path, monkeypatch
+):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "run").mkdir()
+    config.save(RLRun(), tmp_path / "run/config.json")
+    with pytest.raises(ConfigError, match=message):
+        act_command.main([*arguments, "--url", url])
+
+
+def test_a_run_resumes_with_the_settings_that_it_began_with(tmp_path):
+    run = RLRun(out=str(tmp_path), policy=ElementPolicy())
+    assert adopt_stored_settings(run) == run
+    stored = config.to_json(run)
+    del stored["policy"]["version"], stored["envs"]["require_finish"]
+    (tmp_path / "config.json").write_text(json.dumps(stored))
+    resumed = adopt_stored_settings(run)
+    assert (resumed.policy.version, resumed.envs.require_finish) == (1, False)
+    explicit = replace(run, envs=replace(run.envs, require_finish=True))
+    assert adopt_stored_settings(explicit).envs.require_finish
