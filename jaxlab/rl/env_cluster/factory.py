@@ -90,6 +90,11 @@ def wrap_with_tokenizer(env: gymnasium.Env, envs: Envs) -> gymnasium.Env:
         from jaxlab.rl.policies.vlm.element_format import PagePrompt
 
         return PagePrompt(env, envs.tokenizer, envs.tokens, envs.max_actions)
+    if envs.page_format == "tree":
+        from jaxlab.rl.policies.vlm.name_format import PageTree
+
+        limits = envs.tokens, envs.max_actions, envs.span_words
+        return PageTree(env, envs.tokenizer, *limits)
     if envs.tokenizer is None:
         return env
     from jaxlab.rl.envs.wrappers.tokenize import TokenizeInstruction
