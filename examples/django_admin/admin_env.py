@@ -16,10 +16,35 @@ STATE = """SELECT username, first_name, last_name, email, is_active, is_staff,
 ADD = """INSERT INTO auth_user (username, first_name, last_name, email, is_active,
     is_staff, is_superuser, password, date_joined)
     VALUES (?, ?, ?, ?, ?, ?, ?, '!', '2025-01-01 00:00:00')"""
+WORDINGS = {
+    "email": [
+        "Set the email address of the user {user} to {email}.",
+        "Change the email of {user} to {email}",
+        "{user} has a new address: {email}",
+        "Please use {email} as the email for {user}.",
+        "Give the account {user} the mail address {email}",
+    ],
+    "staff": [
+        "Give the user {user} staff status.",
+        "Make {user} a staff member",
+        "{user} should be staff.",
+        "Please grant staff access to {user}",
+        "Let the account {user} log in to the admin site.",
+    ],
+    "delete": [
+        "Delete the user {user}.",
+        "Remove the account of {user}",
+        "{user} should be deleted.",
+        "Please erase {user} from the users",
+        "We no longer need {user}.",
+    ],
+}
 
 
-def reset(db, session, task, rng):
+def reset(db, session, scripted, task, rng):
     """Fills the database with four users, and returns a problem about one."""
+    if task not in WORDINGS:
+        raise ValueError(f"there is no task {task!r}; use one of {', '.join(WORDINGS)}")
     user, *others = [f"{name}{rng.randrange(1000)}" for name in rng.sample(NAMES, 4)]
     rows = [("admin", "", "", "", 1, 1, 1)]
     rows += [(name, "", "", "", 1, 0, 0) for name in others]
@@ -30,41 +55,34 @@ def reset(db, session, task, rng):
             db.execute(f"DELETE FROM auth_{table}")
         db.executemany(ADD, [*rows, (user, "", "", "", 1, 0, 0)])
     email = f"{rng.choice(NAMES[2:9])}@example.org"
-    tasks = {
+    steps, after = {
         "email": (
-            f'Set the email address of the user {user} to "{email}".',
             [("type", "Email address", email), ("click", "Save")],
             [(user, "", "", email, 1, 0, 0)],
         ),
         "staff": (
-            f'Give the user "{user}" staff status.',
             [("click", "Staff status"), ("click", "Save")],
             [(user, "", "", "", 1, 1, 0)],
         ),
-        "delete": (
-            f'Delete the user "{user}".',
-            [("click", "Delete"), ("click", "Yes, I’m sure")],
-            [],
-        ),
-    }
-    if task not in tasks:
-        raise ValueError(f"there is no task {task!r}; choose from {', '.join(tasks)}")
-    instruction, steps, after = tasks[task]
+        "delete": ([("click", "Delete"), ("click", "Yes, I’m sure")], []),
+    }[task]
+    quote = rng.choice(["{}", '"{}"']).format
     return WebProblem(
-        instruction,
+        rng.choice(WORDINGS[task]).format(user=quote(user), email=quote(email)),
         success=lambda: set(db.execute(STATE)) == {*rows, *after},
-        solution=[("click", "Users"), ("click", user), *steps],
+        solution=[("click", "Users"), ("click", user), *steps] if scripted else [],
         cookies={"sessionid": session},
     )
 
 
-def make():
+def make(scripted=False):
     """Returns an environment with a server and a database of its own."""
-    stack, pipe = ExitStack(), subprocess.PIPE
+    stack = ExitStack()
+    pipe = subprocess.PIPE
     path = Path(stack.enter_context(tempfile.TemporaryDirectory()), "site.db")
     command = [sys.executable, Path(__file__).with_name("admin_site.py"), path]
     server = stack.enter_context(subprocess.Popen(command, stdin=pipe, stdout=pipe))
     url, session = server.stdout.readline().decode().split()
     db = stack.enter_context(closing(sqlite3.connect(path, check_same_thread=False)))
-    start = partial(reset, db, session)
-    return WebAppEnv(url, start, size=(2600, 1280), close=stack.close)
+    start = partial(reset, db, session, scripted)
+    return WebAppEnv(url, start, close=stack.close)

@@ -14,11 +14,12 @@ def config():
         tasks=("email", "staff", "delete"),
         hosts=1,
         slots=2,
-        max_steps=8,
+        max_steps=10,
         step_timeout=120.0,
         screenshots="none",
+        arguments={"scripted": False},
     )
-    cloning = replace(run.cloning, episodes=3, updates=4)  # a weak start
+    cloning = replace(run.cloning, episodes=15, updates=200)
     return replace(
-        run, out="runs/admin", envs=envs, cloning=cloning, max_env_steps=3000
+        run, out="runs/admin", envs=envs, cloning=cloning, max_env_steps=1500
     )
