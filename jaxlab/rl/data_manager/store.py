@@ -380,16 +380,18 @@ class Store:
         """Adds a demonstration or another run's success to the pool; True if new.
 
         Beyond `per_task` entries, it evicts as `pool_add` does; None: the pool is left
-        as it is. With `replay`, the success is also listed for replay. Raises
-        ValueError if the episode failed.
+        as it is. With `replay`, the success is also listed for replay. Any
+        positive reward is taken for a success; raises ValueError if it is 0.
         """
+        if 0 < trajectory.reward < 1:
+            trajectory = trajectory._replace(flagged_success=True)
         blob = self.write_success(trajectory, f"blobs/experience/{trajectory.source}")
         return self.record_success(trajectory, *blob, per_task, replay)
 
     def write_success(self, trajectory: Trajectory, stem: str) -> tuple[str, str]:
         """Writes the blob of `add_experience`, and returns its path and SHA-256."""
         if not trajectory.is_success:
-            raise ValueError(f"reward is {trajectory.reward}; that of a success is 1")
+            raise ValueError(f"reward is {trajectory.reward}; it must be positive")
         return write_blob(self.folder, stem, encode(trajectory))
 
     def record_success(

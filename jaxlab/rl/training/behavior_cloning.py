@@ -40,7 +40,11 @@ from jaxlab.rl.envs.api import has_expert
 from jaxlab.rl.policies.api import Policy
 from jaxlab.rl.rollout_service.weight_store import delete_weights
 from jaxlab.rl.training.publisher import Publisher
-from jaxlab.rl.training.update import cloning_updates, full_params
+from jaxlab.rl.training.update import (
+    cloning_updates,
+    full_params,
+    select_demonstrations,
+)
 from jaxlab.training.loop.hosts import check_agreement
 
 FOLDER = "imitation"
@@ -96,10 +100,13 @@ def run_behavior_cloning(
         raise SystemExit
     if not is_first and tasks:  # these come from process 0's cache
         demos = list(_collect(run, tasks, policy, store, send, lambda: False))
-    successes = [demo for demo in demos if demo.is_success]
+    successes = select_demonstrations(demos)
     successes += _repeat_to_match([store.load(entry) for entry in entries], successes)
     if not successes:
-        raise UserError(_explain_no_success(run, demos))
+        raise UserError(
+            f"the expert of {run.envs.id} solved none of its {len(demos)} episodes, so "
+            "there is nothing to clone; inspect it with `jaxlab env check`"
+        )
     key = _cache_keys(run, tasks, [entry.sha256 for entry in entries])[1]
     return _train(run, key, policy, params, successes, send, stopped, offer)
 
@@ -126,19 +133,6 @@ def _repeat_to_match(
     per_task = len(expert) // max(len({demo.task for demo in expert}), 1)
     counts = Counter(demo.task for demo in human)
     return [x for x in human for _ in range(max(per_task // counts[x.task], 1))]
-
-
-def _explain_no_success(run: RLRun, demos: Sequence[Trajectory]) -> str:
-    remedy = "inspect it with `jaxlab env check`"
-    if best := max((demo.reward for demo in demos), default=0.0):
-        remedy = (
-            f"its best reward is {best:.3g}, and a success needs 1 or "
-            'info["success"]: set that, or lower envs.returns'
-        )
-    return (
-        f"the expert of {run.envs.id} solved none of its {len(demos)} episodes, so "
-        f"there is nothing to clone; {remedy}"
-    )
 
 
 def delete_artifacts(run: RLRun) -> None:

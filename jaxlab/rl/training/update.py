@@ -448,6 +448,19 @@ def cloning_step(
     return constrain_state(train), metrics | {"entropy": entropy}
 
 
+def select_demonstrations(episodes: Sequence[Trajectory]) -> list[Trajectory]:
+    """Returns the successes, and for a task without any, the episodes with a reward.
+
+    A reward may shrink with every step, so that not even an expert reaches 1.
+    """
+    solved = {episode.task for episode in episodes if episode.is_success}
+    return [
+        episode
+        for episode in episodes
+        if episode.is_success or (episode.reward > 0 and episode.task not in solved)
+    ]
+
+
 def cloning_updates(
     config: Cloning,
     policy: Policy,
@@ -458,11 +471,11 @@ def cloning_updates(
 ) -> Iterator[tuple[TrainState, dict[str, jax.Array]]]:
     """Runs behavior cloning, yielding the state and metrics after each update.
 
-    Uses only successful demonstrations, and raises ValueError if there are none. Each
+    Uses those of `select_demonstrations`, and raises ValueError if there are none. Each
     batch depends only on `seed` and the update's number. `resume` maps the initial
     state to (state to resume from, updates done).
     """
-    successes = [demo for demo in demonstrations if demo.is_success]
+    successes = select_demonstrations(demonstrations)
     if not successes:
         raise ValueError(f"none of {len(demonstrations)} demonstrations succeeded")
     steps = collate([[demo] for demo in successes], 0, screens=policy.history_length)

@@ -234,8 +234,10 @@ def test_pool_eviction_matches_pool_add(store):
         kept = [(x.source, x.version) for x in store.experience("click")]
         assert kept == [(x.source.value, x.version) for x in pool.items]
     assert same(store.load(store.experience("click")[-1]), traj) or len(kept) == 5
-    with pytest.raises(ValueError, match="reward is 0.9; that of a success is 1"):
-        store.add_experience(traj._replace(reward=0.9))
+    with pytest.raises(ValueError, match="reward is 0.0; it must be positive"):
+        store.add_experience(traj._replace(reward=0.0))
+    assert store.add_experience(traj._replace(task="shaped", reward=0.9))
+    assert store.load(store.experience("shaped")[0]).is_success
 
 
 def test_partial_reward_is_no_success_unless_flagged(store):

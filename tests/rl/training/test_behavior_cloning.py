@@ -14,7 +14,8 @@ from jaxlab.rl.data_manager.store import Store
 from jaxlab.rl.env_cluster.local_rollout import collect_demonstrations
 from jaxlab.rl.envs.pix.env import PixEnv
 from jaxlab.rl.training import behavior_cloning
-from jaxlab.rl.training.update import clone_policy
+from jaxlab.rl.training.update import clone_policy, select_demonstrations
+from tests.rl.support.store import example
 
 FAST = AdamW(lr=3e-2, schedule="constant", warmup=1, weight_decay=0.0)
 
@@ -112,3 +113,10 @@ def without_reward(step):
         return observation, 0.0, *ended, info | {"success": False}
 
     return wrapper
+
+
+def test_partial_rewards_are_cloned_only_for_a_task_without_a_success():
+    rewards = [("a", 1.0), ("a", 0.5), ("b", 0.9), ("b", 0.0)]
+    episodes = [example(1, task=task, reward=reward) for task, reward in rewards]
+    selected = select_demonstrations(episodes)
+    assert [(x.task, x.reward) for x in selected] == [("a", 1.0), ("b", 0.9)]
