@@ -1,7 +1,6 @@
 """Measures RL, replay and DART's curation on tasks of many steps, with `jaxlab train`.
 
     python -m benchmarks.rl.curation --seeds 1 2 3 > rl_curation.json
-    python -m benchmarks.rl.curation --config examples/django_admin/train_admin.py
 
 Each seed clones a few demonstrations (`start`). All its arms begin with those weights:
 
