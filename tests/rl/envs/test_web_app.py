@@ -151,6 +151,34 @@ def test_expert_solves_miniwob_whatever_came_before(miniwob, task):
         assert run_episode(miniwob, "oracle", None, task, seed).success
 
 
+@pytest.mark.parametrize("task", ["social-media-all", "book-flight-nodelay"])
+def test_miniwob_with_offscreen_elements_repeats_and_needs_no_scrolling(
+    miniwob, task, monkeypatch
+):
+    env = miniwob.unwrapped
+    monkeypatch.setattr(env, "list_offscreen", True)
+
+    def roll_out(choose):
+        miniwob.reset(seed=3, options={"task": task})
+        pages = [env.page]
+        while not env.outcome and len(pages) < 15:
+            miniwob.step(choose())
+            pages.append(env.page)
+        return pages
+
+    def roll_out_randomly(rng):
+        return roll_out(lambda: rng.choice(list_actions(env.page)[1:]))
+
+    assert roll_out_randomly(Random(0)) == roll_out_randomly(Random(0))
+    *_, before_last, last = roll_out(env.oracle_action)
+    assert env.outcome == "solved"
+    assert {past.kind for past in last.history} <= {"click", "type"}
+    assert any("offscreen" in element.state for element in before_last.elements)
+    flights = [e for e in before_last.elements if e.name.startswith("Book flight")]
+    assert all(flight.context.count("Duration") == 1 for flight in flights)
+    assert bool(flights) == task.startswith("book")
+
+
 def test_held_out_problems_never_occur_in_training(miniwob):
     def sample(first):
         seeds, task = range(first, first + 15), {"task": "use-spinner"}
@@ -165,13 +193,20 @@ from browsergym.core.task import AbstractBrowserTask
 
 class Add(AbstractBrowserTask):
     def setup(self, page):
-        page.set_content("<button onclick='document.title = 1'>Añadir</button>")
+        page.set_content("<button onclick='document.title = +event.isTrusted'>Añadir")
         return "Añade uno.", {}
 
     def validate(self, page, chat_messages):
         return float(page.title() == "1"), page.title() == "1", "", {}
 
+class Rename(Add):
+    def setup(self, page):
+        page.set_content("<iframe srcdoc='<input onkeyup=top.document.title=value>'>"
+                         "</iframe>")
+        return "Escribe 1.", {}
+
 register_task("todo.add", Add)
+register_task("todo.rename", Rename)
 """
 
 
@@ -202,6 +237,14 @@ def test_own_browsergym_task_is_evaluated(own_task, tmp_path):
     config.save(RLRun(envs=envs), tmp_path / "config.json")
     report = rl.evaluate_run(tmp_path, (), [FIRST_EVAL_SEED], ["random"])
     assert report["success"]["random"]["mean"] == 1  # there is one button
+
+
+@pytest.mark.requires("browsergym")
+def test_browsergym_types_a_span_into_a_frame(own_task):
+    task = own_task.replace("add", "rename")
+    with make_env(browsergym_envs(task, elements=True, screenshots="none")) as env:
+        env.reset(seed=0)
+        assert env.step(ElementAction("type", 0, span=(8, 9)))[1] == 1
 
 
 @pytest.mark.requires("browsergym")

@@ -8,6 +8,7 @@ import sys
 
 import pytest
 
+from jaxlab.errors import ConfigError
 from jaxlab.rl.envs.elements import list_actions
 from jaxlab.rl.envs.gestures import ElementAction
 from jaxlab.rl.envs.web import tab
@@ -164,6 +165,7 @@ def test_step_waits_until_the_page_is_quiet(app, start):
     [
         "const f = () => { document.body.title = n++; requestAnimationFrame(f) }; f()",
         "const f = () => { n++; setTimeout(f, 100) }; f()",
+        "const f = () => setTimeout(f, 100 + n++); f()",
         "setInterval(() => document.body.title = n++, 20)",
         "const f = () => fetch('/?' + n++).then((r) => r.text()).then(f); f()",
         "const f = () => fetch('/never?' + n++).finally(f); f()",
@@ -316,9 +318,11 @@ def test_field_takes_a_text_in_its_own_form(app, field, text, value):
         "<div id=x contenteditable aria-label=Body><p>old<p>text</div>",
         "<iframe title=Body srcdoc='<body contenteditable onkeyup=top.x=this>old'>",
         # As in CodeMirror.
-        """<div style="position: relative"><div style="overflow: hidden; width: 3px;
-        height: 0; position: relative"><textarea title=Body style="position: absolute;
-        bottom: -1em" onkeyup="x.innerText = value"></textarea></div><pre id=x>old</pre></div>""",
+        """<label for=t>Body</label><textarea id=t hidden></textarea>
+        <div style="position: relative"><div style="overflow: hidden; width: 3px;
+        height: 0; position: relative"><textarea style="position: absolute;
+        bottom: -1em" onkeyup="x.innerText = value"></textarea></div>
+        <pre id=x>old</pre></div>""",
     ],
 )
 def test_editor_is_typed_into(app, html):
@@ -358,6 +362,13 @@ def test_storage_state_of_a_problem_replaces_that_of_the_environment(tmp_path):
         assert app.env.evaluate("document.cookie") == "env=1"
         show(app, "", storage_state=make_state("problem"))
         assert app.env.evaluate("document.cookie") == "problem=1"
+
+
+def test_storage_that_the_browser_rejects_is_one_line(app):
+    items = [{"name": "large", "value": "x" * 6_000_000}]
+    state = {"origins": [{"origin": app.url, "localStorage": items}]}
+    with pytest.raises(ConfigError, match="^[^\n]*Quota[^\n]*storage_state$"):
+        show(app, "", storage_state=state)
 
 
 def test_action_space_has_the_actions_by_element(app):

@@ -11,7 +11,7 @@ import queue
 import select
 import threading
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from jaxlab.rl.envs.api import Crash
@@ -41,11 +41,13 @@ class Connection(abc.ABC):
         *commands: Command,
         session: str | None = None,
         timeout: float | None = None,
+        check: Callable[[], None] = lambda: None,
     ) -> list[dict[str, Any]]:
         """Sends a batch of commands, which run in order, and returns their results.
 
         They go to the tab `session`, or else to the browser. `timeout` is in seconds
-        for the whole batch; None: the browser's default.
+        for the whole batch; None: the browser's default. `check` may raise to cancel
+        the batch; no interruption is lost between that and its start.
 
         Raises:
             Crash: if the browser or the tab is dead, or on a timeout.
@@ -59,6 +61,7 @@ class Connection(abc.ABC):
             with self._lock:
                 if self.failure:
                     raise Crash(self.failure)
+                check()
                 for method, parameters in commands:
                     self._last_id += 1
                     reply_queue: queue.SimpleQueue = queue.SimpleQueue()

@@ -18,7 +18,8 @@ from jaxlab.rl.envs.marks import BLANK_SHAPE, draw_marks
 
 _SCRIPTS = "dom listeners quiet frames names context layout hover scan observe".split()
 _SCRIPTS += ["dates", "act", "emulate"]
-_EXPORTS = "settings, observe, snapshot, reset, find, begin, prepare, emulate, settle"
+_EXPORTS = "settings, observe, snapshot, reset, find, controlAt, begin, prepare, "
+_EXPORTS += "emulate, settle"
 SETTLE_JS = "jaxlabPage.settle()"
 """Evaluates to a promise that resolves when the page is quiet."""
 HIDE_JS = "document.documentElement.style.opacity = 0"

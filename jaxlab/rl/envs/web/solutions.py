@@ -1,7 +1,7 @@
 """Turns the steps of a problem's solution into actions by element."""
 
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from jaxlab.errors import ConfigError
 from jaxlab.rl.envs.elements import Element, Page, find_span, is_valid
@@ -25,39 +25,51 @@ def check_solution(solution: Sequence[Sequence[str]]) -> None:
 
 def follow_step(page: Page, step: Sequence[str]) -> ElementAction | None:
     """Returns the action of a solution's step, or a scroll in search of its element."""
-    kind, name, *row = step
-    text = row.pop(0) if kind in _TEXT_KINDS else ""
-    for element in _rank_elements(page, name, row):
-        action = _make_action(page, element, kind, text)
-        if is_valid(page, action):
-            return action
     rising = bool(page.history) and page.history[-1].kind == "scroll_up"
     kind = "scroll_up" if rising or "scroll_down" not in page.scrolls else "scroll_down"
-    return ElementAction(kind) if kind in page.scrolls else None
+    scroll = ElementAction(kind) if kind in page.scrolls else None
+    action = _find_action(page, step, _has_name) or _find_action(page, step, _has_hint)
+    is_all_listed = any("offscreen" in element.state for element in page.elements)
+    if action is None and (scroll is None or is_all_listed):
+        action = _find_action(page, step, _has_icon_and_name)
+    return action or scroll
 
 
-def _rank_elements(page: Page, name: str, row: Sequence[str]) -> list[Element]:
-    """Returns the elements that a step may mean, the likeliest first."""
-
-    def has_name(element: Element) -> bool:
-        return _trim_label(element.name) == _trim_label(name)
-
-    def has_hint(element: Element) -> bool:
-        words = set(re.findall(r"[^\W\d_]+", name.lower()))
-        is_unnamed = not any(character.isalnum() for character in element.name)
-        return is_unnamed and bool(words) and words <= set(element.hint.lower().split())
-
-    def count_partial_words(element: Element) -> int:
-        patterns = (rf"(?<!\w){re.escape(part)}(?!\w)" for part in row)
-        return sum(not re.search(pattern, element.context) for pattern in patterns)
-
-    matches = [
+def _find_action(
+    page: Page, step: Sequence[str], matches: Callable[[Element, str], bool]
+) -> ElementAction | None:
+    kind, name, *row = step
+    text = row.pop(0) if kind in _TEXT_KINDS else ""
+    elements = [
         element
         for element in page.elements
-        if has_name(element) or has_hint(element)
-        if all(part in element.context for part in row)
+        if matches(element, name) and all(part in element.context for part in row)
     ]
-    return sorted(matches, key=lambda e: (count_partial_words(e), not has_name(e)))
+    # The row "Bo" is not that of "Bob", if both exist.
+    elements.sort(key=lambda e: not all(_has_words(e.context, part) for part in row))
+    actions = (_make_action(page, element, kind, text) for element in elements)
+    return next((action for action in actions if is_valid(page, action)), None)
+
+
+def _has_name(element: Element, name: str) -> bool:
+    return _trim_label(element.name) == _trim_label(name)
+
+
+def _has_hint(element: Element, name: str) -> bool:
+    words = set(re.findall(r"[^\W\d_]+", name.lower()))
+    is_unnamed = not any(character.isalnum() for character in element.name)
+    return is_unnamed and bool(words) and words <= set(element.hint.lower().split())
+
+
+def _has_icon_and_name(element: Element, name: str) -> bool:
+    """Returns whether the name has an icon's label or symbol added, as "plus New"."""
+    icon = r"(?:[a-z-]+|\W+)"
+    pattern = rf"(?:{icon} |\W+)?{re.escape(name)}(?: {icon}|\W+)?"
+    return bool(name) and re.fullmatch(pattern, element.name) is not None
+
+
+def _has_words(text: str, words: str) -> bool:
+    return re.search(rf"(?<!\w){re.escape(words)}(?!\w)", text) is not None
 
 
 def _trim_label(name: str) -> str:

@@ -5,7 +5,9 @@ Format: https://playwright.dev/python/docs/api/class-browsercontext
 
 import functools
 import json
+import math
 import os
+import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -58,8 +60,14 @@ def load_storage_state(source: StorageSource, origins: Sequence[str]) -> Storage
         raise ConfigError(f"{label}: {error.strerror}; {remedy}") from None
     except ValueError as error:
         remedy = "save it with Playwright's context.storage_state()"
-        raise ConfigError(f"{label}: {error}; {remedy}") from None
-    return _select_origins(state, origins, label)
+        kind = "invalid JSON: " if isinstance(error, json.JSONDecodeError) else ""
+        raise ConfigError(f"{label}: {kind}{error}; {remedy}") from None
+    state = _select_origins(state, origins, label)
+    for cookie in state.cookies:
+        if cookie.get("expires", math.inf) < time.time():
+            name = cookie["name"]
+            _warn_once(f"{label}: the cookie {name!r} has expired; log in again")
+    return state
 
 
 def format_storage_state(
@@ -118,7 +126,8 @@ def _parse_cookie(entry: Mapping[str, Any]) -> dict[str, Any]:
     label = f"the cookie {entry['name']!r}"
     cookie = {key: entry[key] for key in _COOKIE_TYPES if entry.get(key) is not None}
     for key, value in cookie.items():
-        if not isinstance(value, _COOKIE_TYPES[key]):
+        is_finite = not isinstance(value, float) or math.isfinite(value)
+        if not isinstance(value, _COOKIE_TYPES[key]) or not is_finite:
             raise ValueError(f'{label} has an invalid "{key}", {value!r}')
     if cookie.get("sameSite", "Lax") not in ("Strict", "Lax", "None"):
         raise ValueError(f'{label} needs a "sameSite" of Strict, Lax or None')
@@ -138,7 +147,7 @@ def _select_origins(
     unused = {origin for origin in state.local_storage if origin not in origins}
     for cookie in state.cookies:
         domain = cookie.get("domain") or urlsplit(cookie["url"]).hostname or ""
-        suffix = "." + domain.strip(".[]").lower()
+        suffix = "." + domain.lstrip(".").strip("[]").lower()
         if any(f".{host}".endswith(suffix) for host in hosts):
             cookies.append(cookie)
         else:

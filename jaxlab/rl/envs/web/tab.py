@@ -67,12 +67,13 @@ class Tab:
 
         Raises `PromptOpen` if a prompt that the tab keeps is open, or opens.
         """
-        if self.failure:
-            raise Crash(self.failure)
-        if self.prompt is not None:
-            raise PromptOpen
         try:
-            return self.browser.call(*commands, session=self.session, timeout=timeout)
+            return self.browser.call(
+                *commands,
+                session=self.session,
+                timeout=timeout,
+                check=self._require_running,
+            )
         except Crash as error:
             self.failure = self.failure or str(error)
             raise
@@ -206,6 +207,12 @@ class Tab:
         if self.session in self.browser._tabs:
             self.browser._close_tab(self)
         self._mark_dead("the tab is closed")
+
+    def _require_running(self) -> None:
+        if self.failure:
+            raise Crash(self.failure)
+        if self.prompt is not None:
+            raise PromptOpen
 
     def _reset_storage(self, state: StorageState, timeout: float) -> None:
         """Leaves the page before it clears the storage, since pages save on leaving."""

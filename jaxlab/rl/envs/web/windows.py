@@ -5,6 +5,7 @@ import json
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
+from jaxlab.errors import ConfigError
 from jaxlab.rl.envs.api import Crash
 from jaxlab.rl.envs.elements import Element
 from jaxlab.rl.envs.web import inputs
@@ -68,7 +69,14 @@ class Windows:
             # A mouse that stayed would hover over the new page.
             self.tab.call(*inputs.make_clicks((-1.0, -1.0), 0), timeout=self._timeout)
             self.tab.keeps_prompts = self._keeps_prompts
-            self.tab.start_session(url, cookies, self._timeout, state)
+            try:
+                self.tab.start_session(url, cookies, self._timeout, state)
+            except ValueError as error:
+                cause = str(error).splitlines()[0]
+                raise ConfigError(
+                    f"the browser cannot start the episode ({cause}); check the "
+                    "problem's path, cookies and storage_state"
+                ) from None
 
     def perform(self, request: Request) -> None:
         """Performs an action on an element of the last observation."""
@@ -115,8 +123,13 @@ class Windows:
 
     def evaluate(self, expression: str) -> Any:
         """Returns an expression's awaited value in the current window."""
+        tab = self.current
         try:
-            return self.current.evaluate(expression, self._timeout, wait=True)
+            return tab.evaluate(expression, self._timeout, wait=True)
+        except Crash:
+            if tab is self.tab:
+                raise
+            return self.evaluate(expression)  # the pop-up has just closed
         except PromptOpen:
             raise ValueError("the page waits at a prompt(); answer it first") from None
 

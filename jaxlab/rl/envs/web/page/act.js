@@ -14,8 +14,21 @@ const afterScroll = async () => {
   needsFrame = true; // scroll events come with a frame
   await settleDocument();
 };
+// A row of a tree or a list may react only where its text is.
+const findTextPoint = (e, inside) => {
+  for (const node of childrenOf(e)) {
+    if (isText(node) && /\S/.test(node.data)) {
+      const point = pointIn(textBoxOf(node), 0.5, 0.5);
+      return intersect(textBoxOf(node), screenBox()) && contains(e, hitTest(...point)) ? point : null;
+    }
+    if (isElement(node) && !inside.includes(node) && textOf(node) && !isTextless(node)) return findTextPoint(node, inside);
+  }
+  return null;
+};
 const findFreshPoint = ({ e, inside }) => {
   clearCaches();
+  const onText = !isNativeControl(e) && findTextPoint(e, inside);
+  if (onText && !findAncestor(hitTest(...onText), (p) => inside.includes(p))) return onText;
   for (const surface of surfacesOf(e)) {
     const place = findPoint(surface, screenBox(), inside);
     if (place) return place.point;

@@ -67,13 +67,18 @@ const makeContextFinder = (controls) => {
 
   return (e, name) => {
     const adds = (text) => /\p{L}|\d\d/u.test(text) && text !== name && text !== textOf(e);
+    if (e.matches(RECORDS) && e.childElementCount > 1 && !isControl(e)) return recordText(e);
     const dialog = closest(e, DIALOGS);
     const count = countLookAlikes(e);
     const hasLookAlikes = count.get(dialog ?? document.documentElement) > 1;
     let own = e;
     for (let p = e; p && p !== dialog && count.get(p) === 1; p = parentOf(p)) {
       own = p;
-      if (p.matches(RECORDS) && adds(readSurroundings(p, kindOf(e))) && adds(recordText(p))) return recordText(p);
+      if (!p.matches(RECORDS)) continue;
+      // A record may have no text but its title, which other controls accompany.
+      const isTitle = name && name === recordText(p) &&
+        [...p.querySelectorAll('input, button')].some((other) => other !== e);
+      if (isTitle || (adds(readSurroundings(p, kindOf(e))) && adds(recordText(p)))) return recordText(p);
     }
     if (hasLookAlikes && parentOf(own)) {
       if (adds(recordText(own))) return recordText(own);

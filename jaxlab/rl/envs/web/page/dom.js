@@ -58,6 +58,11 @@ const findFocused = () => {
 // A box is [left, top, right, bottom] in the window's pixels; null is the empty box.
 const toBox = (rect) => [rect.left, rect.top, rect.right, rect.bottom];
 const boxOf = memoize((e) => toBox(e.getBoundingClientRect()));
+const textRange = new Range();
+const textBoxOf = (node) => {
+  textRange.selectNodeContents(node);
+  return toBox(textRange.getBoundingClientRect());
+};
 const widthOf = (box) => box[2] - box[0];
 const heightOf = (box) => box[3] - box[1];
 const areaOf = (box) => (box ? widthOf(box) * heightOf(box) : 0);

@@ -49,7 +49,7 @@ const originOf = (frame) => {
   return [left + frame.clientLeft + parseFloat(paddingLeft), top + frame.clientTop + parseFloat(paddingTop)];
 };
 const shift = (coordinates, origin, sign = 1) => coordinates?.map((value, i) => value + sign * origin[i % 2]) ?? null;
-const listFrames = () => [document, ...shadowRoots].flatMap((root) => [...root.querySelectorAll('iframe, frame')]);
+const listFrames = () => [document, ...shadowRoots].flatMap((root) => Array.from(root.querySelectorAll('iframe, frame')));
 
 // Resolves once this document and its frames are quiet.
 const settle = async () => {

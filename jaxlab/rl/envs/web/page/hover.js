@@ -3,7 +3,8 @@
 const HOVERS = ['mouseenter', 'mouseover', 'pointerenter', 'pointerover'];
 const DOUBLE_CLICKS = ['dblclick'];
 const HOVER_CLASS = /:not\(:hover\)|(?<!\\):hover/g;
-const POPUP_OWNERS = '[aria-haspopup]:not([aria-haspopup=false]), [aria-expanded]';
+const POPUP_OWNERS = '[aria-haspopup]:not([aria-haspopup=false]), [aria-expanded]:not([role=treeitem]), ' +
+  '[role=menuitem]:has([role=menu])';
 // Libraries listen on these only to highlight them.
 const HIGHLIGHTED = 'td, th, input, textarea, select, label, [role=option], [role=menuitem], [role=tab], ' +
   '[role=gridcell], [role=treeitem], [role=combobox], [class^=ui-]';
@@ -32,6 +33,7 @@ const parseHoverRules = (rules, outer = '') => [...rules].flatMap((rule) => {
     .map((match) => ({
       trigger: selectorBefore(selector, match.index),
       target: selector.replace(HOVER_CLASS, ':is(*)'),
+      isSibling: /^[^ ,]* [+~]/.test(selector.slice(match.index)),
       hides: Boolean(display || visibility),
     }));
   return [...own, ...nested];
@@ -49,26 +51,25 @@ const hoverRulesOf = (sheet) => {
   return parsedSheets.get(sheet).parsed;
 };
 
-const findTrigger = (target, selector) => {
-  for (let e = target; e; e = e.parentElement) {
-    if (e !== target && e.matches(selector)) return e;
+const findTrigger = (target, { trigger, isSibling }) => {
+  if (!isSibling) return target.parentElement?.closest(trigger);
+  for (let e = target; e; e = e.parentElement)
     for (let before = e.previousElementSibling; before; before = before.previousElementSibling)
-      if (before.matches(selector) && !e.parentElement?.closest(selector) && !e.matches(selector)) return before;
-  }
+      if (before.matches(trigger)) return before;
   return null;
 };
 const knownTriggers = new WeakSet();
 // Returns the elements of a document or shadow root whose :hover style reveals another.
 const findTriggers = memoize((root) => {
   const triggers = new Set();
-  for (const { trigger, target, hides } of [...root.styleSheets, ...root.adoptedStyleSheets].flatMap(hoverRulesOf)) {
+  for (const rule of [...root.styleSheets, ...root.adoptedStyleSheets].flatMap(hoverRulesOf)) {
     try {
-      for (const e of root.querySelectorAll(target)) {
+      for (const e of root.querySelectorAll(rule.target)) {
         const { display, visibility, opacity } = liveStyleOf(e);
         const isHidden = display === 'none' || visibility !== 'visible' || opacity === '0';
-        const owner = findTrigger(e, trigger);
+        const owner = findTrigger(e, rule);
         // What the mouse is on stays hoverable, although it has nothing left to reveal.
-        if (owner && (isHidden || ((hides || knownTriggers.has(owner)) && owner.matches(':hover')))) {
+        if (owner && (isHidden || ((rule.hides || knownTriggers.has(owner)) && owner.matches(':hover')))) {
           triggers.add(owner);
           knownTriggers.add(owner);
         }
@@ -88,15 +89,19 @@ const hasHoverHandler = (e, delegated) => {
 };
 
 // Whether a listener on `e` serves the texts inside it, as one on a list serves its items.
-const delegatesDoubleClicks = (e) => listensTo(e, DOUBLE_CLICKS) && !handles(e, DOUBLE_CLICKS) &&
-  !readHandlers(e).delegated.some(([type]) => type === 'dblclick') &&
-  (!e.querySelector || e === document || Boolean(e.querySelector(RECORDS)) || collectTexts(childrenOf(e)).length > 1);
+const delegatesDoubleClicks = (e) => {
+  const isOwn = handles(e, DOUBLE_CLICKS);
+  if (!isOwn && !listensTo(e, DOUBLE_CLICKS)) return false;
+  if (!isOwn && readHandlers(e).delegated.length) return false; // jQuery names its targets
+  if (!(e instanceof Element) || (!e.matches(RECORDS) && e.querySelector(RECORDS))) return true;
+  return !isOwn && collectTexts(childrenOf(e)).length > 1;
+};
 // `delegator` is the nearest ancestor, document or window that delegates double clicks.
 const takesDoubleClicks = (e, { delegated, delegator }) => {
-  if (isField(e)) return false;
+  if (isField(e) || delegatesDoubleClicks(e)) return false;
   if (handles(e, DOUBLE_CLICKS) || isDelegate(e, DOUBLE_CLICKS, delegated)) return true;
-  if (listensTo(e, DOUBLE_CLICKS) && !readHandlers(e).delegated.length && !delegatesDoubleClicks(e)) return true;
+  if (listensTo(e, DOUBLE_CLICKS) && !readHandlers(e).delegated.length) return true;
   if (!delegator || isControl(e) || !childrenOf(e).some((node) => isText(node) && /\S/.test(node.data))) return false;
-  const isGlobal = !(delegator instanceof Element) || delegator === document.body;
+  const isGlobal = !(delegator instanceof Element) || delegator.matches('html, body');
   return !isGlobal || Boolean(closest(e, RECORDS));
 };

@@ -43,11 +43,12 @@ const readHandlers = memoize((node) => {
     const name = key.description ?? key;
     if (typeof name !== 'string') continue;
     if (/^(__reactProps|__reactEventHandlers|_vei$)/.test(name)) addProps(node[key]); // React, Vue
-    else if (/^jQuery\d+$/.test(name)) {
+    else if (/^jQuery[\d.]+$/.test(name)) {
       const events = node[key]?.events ?? window.jQuery?._data?.(node, 'events') ?? {};
       for (const { origType, selector } of Object.values(events).flat()) {
-        if (selector) delegated.push([origType, selector]);
-        else own.push(origType);
+        if (!selector) own.push(origType);
+        // Ember delegates every event to every view; only its attributes mark a handler.
+        else if (selector !== '.ember-view') delegated.push([origType, selector]);
       }
     } else if (/^(__on|__|\$\$)[a-z]+$/.test(name) && node[key]) { // d3, Svelte, Solid
       own.push(name.replace(/^(__on|__|\$\$)/, ''));

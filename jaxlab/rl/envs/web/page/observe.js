@@ -73,17 +73,12 @@ const chooseScrollers = (views, inFrames) => {
 };
 
 // Returns pairs of a text and whether it is on the screen.
-const listTexts = (texts, offscreen) => {
-  const range = document.createRange();
-  return texts.flatMap(({ node, view }) => {
-    if (!(offscreen ? view.reach : view.clip)) return [];
-    range.selectNodeContents(node);
-    const box = toBox(range.getBoundingClientRect());
-    const isVisible = Boolean(intersect(box, view.clip));
-    const isReachable = isVisible || (offscreen && intersect(box, view.reach));
-    return isReachable && isExposed(view.zone) ? [[node.data, isVisible]] : [];
-  });
-};
+const listTexts = (texts, offscreen) => texts.flatMap(({ node, view }) => {
+  const box = (offscreen ? view.reach : view.clip) && textBoxOf(node);
+  const isVisible = Boolean(intersect(box, view.clip));
+  const isReachable = isVisible || (offscreen && intersect(box, view.reach));
+  return isReachable && isExposed(view.zone) ? [[node.data, isVisible]] : [];
+});
 const joinPageText = (texts) => {
   const join = (some) => clean(some.map(([text]) => text).join(' '), MAX_TEXT);
   const inOrder = join(texts);
@@ -151,3 +146,5 @@ const reset = () => {
 // Returns the id of the control that a click on `e` reaches, or -1; for scripted experts.
 const find = (e) => [(other) => other === (e.control ?? e), (other) => e.contains(other)]
   .map((test) => listed.findIndex((entry) => test(entry.e))).find((id) => id >= 0) ?? -1;
+// Returns the node of an element that is a standard control, to compare its name with Chromium's.
+const controlAt = (id) => (!listed[id].key && isControl(listed[id].e) ? listed[id].e : null);

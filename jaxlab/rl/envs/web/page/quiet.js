@@ -10,6 +10,8 @@ const MAX_BUSY_TIMER_MS = 2500; // awaited only while the page shows that it is 
 const MAX_INTERVAL_MS = 100;
 const MAX_ANIMATION_MS = 1000; // a longer one is content, such as a countdown
 const MAX_REPLY_MS = 150;
+const MAX_IDLE_ROUNDS = 40;
+const MAX_IDLE_FRAMES = 3;
 const MAX_FRAME_MS = 50; // a hidden document gets no animation frames
 
 const native = Object.fromEntries(
@@ -19,15 +21,17 @@ const now = performance.now.bind(performance);
 const sleep = (ms) => new Promise((resolve) => native.setTimeout(resolve, ms));
 
 const jobs = new Map(); // by id: { loop, round, delay }
-let loops = new Map(); // by key: { key, start, rounds, background }
+let loops = new Map(); // by key: { key, start, source, rounds, background }
+const restless = new Set(); // callbacks that outlasted a wait, with ever new delays
 let oldAnimations = new WeakSet();
 let changes = 0;
 let needsFrame = false;
 let hasLayoutObservers = false;
 let wake = () => {};
 
-const startJob = (id, key, delay = 0) => {
-  if (!loops.has(key)) loops.set(key, { key, start: now(), rounds: 0, background: false });
+const startJob = (id, source, delay = 0) => {
+  const key = `${delay} ${source}`;
+  if (!loops.has(key)) loops.set(key, { key, start: now(), source, rounds: 0, background: restless.has(source) });
   const loop = loops.get(key);
   jobs.set(id, { loop, round: loop.rounds, delay });
 };
@@ -46,13 +50,13 @@ const trackCallback = (callback, getId, repeats) => function (...args) {
   }
   return callback.apply(this, args);
 };
-const keyOf = (callback, delay) => `${delay} ${Function.prototype.toString.call(callback).slice(0, 200)}`;
+const sourceOf = (callback) => Function.prototype.toString.call(callback).slice(0, 200);
 const trackTimers = (name, limit, repeats) => {
   window[name] = (callback, delay, ...rest) => {
     const ms = Math.max(Number(delay) || 0, 0);
     if (typeof callback !== 'function' || ms > limit) return native[name](callback, delay, ...rest);
     const id = native[name](trackCallback(callback, () => id, repeats), delay, ...rest);
-    startJob(id, keyOf(callback, ms), ms);
+    startJob(id, sourceOf(callback), ms);
     return id;
   };
 };
@@ -60,12 +64,12 @@ trackTimers('setTimeout', MAX_BUSY_TIMER_MS, false);
 trackTimers('setInterval', MAX_INTERVAL_MS, true);
 window.clearTimeout = window.clearInterval = (id) => {
   native.clearTimeout(id);
-  endJob(id);
+  endJob(Number(id));
 };
 // Frames have negative ids and delays, to keep them apart from timers.
 window.requestAnimationFrame = (callback) => {
   const id = native.requestAnimationFrame(trackCallback(callback, () => -id, false));
-  startJob(-id, keyOf(callback, -1), -1);
+  startJob(-id, sourceOf(callback), -1);
   return id;
 };
 window.cancelAnimationFrame = (id) => {
@@ -147,8 +151,9 @@ const beginAction = () => {
 };
 const settleDocument = async () => {
   const deadline = now() + MAX_WAIT_MS;
-  // Changes that no awaited job explains may come from an endless loop.
-  let unexplained = 0;
+  // Changes that no awaited job explains may come from an endless loop, so they are counted.
+  let idleFrames = 0;
+  let idleRounds = 0;
   let calmRounds = 0;
   if (settings.patient) mutations.observe(document, { subtree: true, childList: true, attributes: true, characterData: true });
   while (now() < deadline) {
@@ -162,16 +167,21 @@ const settleDocument = async () => {
       });
       await nextTask();
       calmRounds = 0;
-    } else if (!settings.patient || calmRounds >= 2) {
+    } else if (!settings.patient || calmRounds >= 2 || idleRounds >= MAX_IDLE_ROUNDS) {
       break;
-    } else if (needsFrame && unexplained < 3) {
+    } else if (needsFrame && idleFrames < MAX_IDLE_FRAMES) {
       needsFrame = false;
-      unexplained++;
+      idleFrames++;
       await nextFrame();
     } else {
       await nextTask();
+      idleRounds++;
       calmRounds = changes === before ? calmRounds + 1 : 0;
     }
   }
   mutations.disconnect();
+  if (now() < deadline) return;
+  const sources = [...loops.values()].map((loop) => loop.source);
+  for (const { loop } of jobs.values())
+    if (sources.filter((source) => source === loop.source).length > 5) restless.add(loop.source);
 };

@@ -2,8 +2,11 @@
 
 const MAX_CARD_CONTROLS = 6;
 const CLICKS = ['click'];
+const EXPANDER = /expand|toggle|switcher|caret|arrow/i;
 const PLAIN_ROLES = { li: 'listitem', tr: 'row' };
 
+const isReferenced = (label) =>
+  label.id && label.getRootNode().querySelector(`[aria-labelledby~="${CSS.escape(label.id)}"]`);
 const isSmall = (e) => areaOf(boxOf(e)) < areaOf(screenBox()) / 4;
 const hasOwnText = (e, inside) =>
   collectTexts(childrenOf(e), (child) => inside.includes(child) || child.control).length > 0;
@@ -17,11 +20,15 @@ const isInWidget = (e, inside) => inside.some((child) => {
 
 // Returns whether an element that is no standard control takes clicks of its own.
 const takesClicks = (e, outer, inside) => {
-  if (e.control) return false;
+  if (styleOf(e).display === 'contents') return false;
+  if (e.localName === 'label' && (e.control || isReferenced(e))) return false;
   if (outer.control) {
     // Within a tab or a tree's item, an icon may have an action of its own.
     const isComposite = !isNativeControl(outer.control) && !outer.control.control && !isField(outer.control);
-    return isComposite && !inside.length && handles(e, CLICKS) && !textOf(e);
+    if (!isComposite || inside.length || textOf(e)) return false;
+    const isExpander = outer.control.matches('[role=treeitem]:is([aria-expanded], :has([role=treeitem]))') &&
+      EXPANDER.test(e.getAttribute('class'));
+    return isExpander || handles(e, CLICKS) || listensTo(e, CLICKS);
   }
   const pointer = styleOf(e).cursor === 'pointer' && outer.cursor !== 'pointer';
   const isMeant = pointer || handles(e, CLICKS) || isDelegate(e, CLICKS, outer.delegated);
@@ -100,8 +107,8 @@ const scanPage = (root) => {
   };
 
   for (const shadowRoot of shadowRoots) if (!shadowRoot.isConnected) shadowRoots.delete(shadowRoot);
-  const { delegated } = readHandlers(document);
-  const delegator = [document, window].find(delegatesDoubleClicks);
+  const delegated = [document, document.documentElement].flatMap((node) => readHandlers(node).delegated);
+  const delegator = [document.documentElement, document, window].find(delegatesDoubleClicks);
   if (document.body) visit(document.body, { view: root, positioned: root, cursor: '', delegated, delegator, control: null });
   // The parts of a select's box, such as its arrow, do what a click on the select does.
   const widgets = new Map(candidates.map(({ e }) => [widgetOf(e), e]).filter(([widget]) => widget));

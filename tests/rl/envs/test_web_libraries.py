@@ -1,0 +1,169 @@
+"""Tests of the browser driver on real builds of four component libraries, from npm."""
+
+import fcntl
+import hashlib
+import os
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests.rl.support.requirements import TIMEOUT_S, needs_browser
+from tests.rl.support.web_site import open_app, solve
+
+pytestmark = [
+    pytest.mark.slow,
+    needs_browser,
+    pytest.mark.skipif(not shutil.which("npm"), reason="needs npm"),
+]
+
+SOURCES = Path(__file__).with_name("libraries")
+ENTRIES = ("antd.jsx", "element.js", "bootstrap.js", "shoelace.js")
+
+
+def click(*names):
+    return [("click", name) for name in names]
+
+
+SELECT = "Tiger", click("Animal", "Tiger")
+LONG_LIST = "City 30", click("City", "City 30")
+SEARCH = "City 177", [("type", "City", "177"), ("click", "City 177")]
+AUTOCOMPLETE = "Tiger", [("type", "Animal", "Ti"), ("click", "Tiger")]
+DATE = "2027-03-05", [("type", "Due", "March 5, 2027"), ("click", "Enter")]
+FORM_STEPS = [("type", "Title", "oat milk"), ("type", "Count", "12")]
+FORM = (
+    "oat milk,12,true,true,Dog",
+    FORM_STEPS + click("Public", "Urgent", "Dog", "Save"),
+)
+MODAL = "0", click("Open", "OK")  # the page behind it has not scrolled
+DRAWER = "a b", [("click", "Open"), ("type", "Note", "a b"), ("click", "Enter")]
+HOVER_MENU = "Dog", [("hover", "More"), ("click", "Dog")]
+PANELS = "Dog", click("Dog", "Feed")
+PAGES = {
+    "antd-select": SELECT,
+    "antd-multiple": ("Cat,Tiger", click("Animal", "Cat", "Tiger")),
+    "antd-virtual": LONG_LIST,
+    "antd-search": SEARCH,
+    "antd-autocomplete": AUTOCOMPLETE,
+    "antd-cascader": ("Pets,Dog", click("Kind", "Pets", "Dog")),
+    "antd-date": DATE,
+    "antd-form": FORM,
+    "antd-modal": MODAL,
+    "antd-drawer": DRAWER,
+    "antd-popconfirm": ("Bo", [("click", "Delete", "Bo"), ("click", "OK")]),
+    "antd-selection": ("Bo", [("click", "checkbox", "Bo")]),
+    "antd-cards": ("Bo", [("click", "delete", "Bo")]),
+    "antd-dropdown": HOVER_MENU,
+    "antd-menu": ("Dog", [("hover", "Pets"), ("click", "Dog")]),
+    "antd-tabs": PANELS,
+    "antd-tree": ("Dog", click("caret-down", "Dog")),
+    "antd-pagination": ("4", click("3", "right")),
+    "element-select": SELECT,
+    "element-long": LONG_LIST,
+    "element-search": SEARCH,
+    "element-virtual": LONG_LIST,
+    "element-autocomplete": AUTOCOMPLETE,
+    "element-date": DATE,
+    "element-form": FORM,
+    "element-modal": MODAL,
+    "element-drawer": DRAWER,
+    "element-message": (
+        "Ada",
+        [("click", "Rename"), ("type", "New name", "Ada"), ("click", "OK")],
+    ),
+    "element-popconfirm": ("Bo", [("click", "Delete", "Bo"), ("click", "Yes")]),
+    "element-dropdown": HOVER_MENU,
+    "element-menu": ("Dog", click("Pets", "Dog")),
+    "element-tabs": PANELS,
+    "element-tree": ("Dog", click("Pets", "Dog")),
+    "element-pagination": ("4", click("page 3", "Go to next page")),
+    "bootstrap-modal": MODAL,
+    "bootstrap-drawer": DRAWER,
+    "bootstrap-rows": ("Bo", [("click", "Actions", "Bo"), ("click", "Delete", "Bo")]),
+    "bootstrap-tabs": PANELS,
+    "bootstrap-accordion": PANELS,
+    "bootstrap-form": FORM,
+    "shoelace-select": SELECT,
+    "shoelace-long": LONG_LIST,
+    "shoelace-form": FORM,
+    "shoelace-modal": MODAL,
+    "shoelace-drawer": DRAWER,
+    "shoelace-dropdown": ("Dog", [("click", "More"), ("hover", "Pets"), *click("Dog")]),
+    "shoelace-tabs": PANELS,
+    "shoelace-accordion": PANELS,
+    "shoelace-tree": ("Dog", click("expand", "Dog")),
+}
+"""By library and page: the result that it must report, and the steps to it."""
+
+
+def build_bundles():
+    """Returns the folder of the bundles, which are cached by their sources' content."""
+    content = b"".join(path.read_bytes() for path in sorted(SOURCES.glob("*.js*")))
+    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
+    folder = cache / "jaxlab-tests" / hashlib.sha256(content).hexdigest()[:16]
+    folder.mkdir(parents=True, exist_ok=True)
+    with (folder / "lock").open("a") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # other workers may be building them
+        if not (folder / "bundles").exists():
+            work = shutil.copytree(SOURCES, folder / "work", dirs_exist_ok=True)
+            install = "npm ci --ignore-scripts --no-audit --no-fund --prefer-offline"
+            bundle = "node_modules/.bin/esbuild --bundle --minify --outdir=bundles"
+            for command in (install.split(), [*bundle.split(), *ENTRIES]):
+                subprocess.run(command, cwd=work, check=True, timeout=10 * TIMEOUT_S)
+            (work / "bundles").rename(folder / "bundles")
+            shutil.rmtree(work)
+    return folder / "bundles"
+
+
+@pytest.fixture(scope="module")
+def app():
+    files = {f"/{path.name}": path.read_bytes() for path in build_bundles().iterdir()}
+    with open_app() as server:
+        server.files = {"/antd.css": b" "} | files
+        yield server
+
+
+def compare_with_chromium(env):
+    """Returns the elements' roles and names, and those in the accessibility tree."""
+    tab = env._windows.current
+
+    def call(method, **params):
+        return tab.call((method, params), timeout=TIMEOUT_S)[0]
+
+    tree = call("Accessibility.getFullAXTree")["nodes"]
+    nodes = {node.get("backendDOMNodeId"): node for node in tree if not node["ignored"]}
+    pairs = []
+    for element in env.page.elements:
+        script = f"jaxlabPage.controlAt({element.id})"
+        handle = call("Runtime.evaluate", expression=script)["result"].get("objectId")
+        node = handle and call("DOM.describeNode", objectId=handle)["node"]
+        if expected := node and nodes.get(node["backendNodeId"]):
+            name = " ".join(expected["name"]["value"].split())[:100]
+            role = expected["role"]
+            # The driver has fallbacks for an empty name, and a role outside of ARIA.
+            role = role["value"] if role["type"] == "role" else element.role
+            pairs.append((element[1:3], (role, name or element.name)))
+    return pairs
+
+
+@pytest.mark.parametrize("page", PAGES)
+def test_page_is_solved_and_named_as_in_chromium(app, page):
+    library, name = page.split("-")
+    result, steps = PAGES[page]
+    html = (
+        f"<link rel=stylesheet href=/{library}.css><script src=/{library}.js></script>"
+    )
+    pairs = []
+    solve(
+        app,
+        html,
+        f"window.result == '{result}'",
+        steps,
+        path=f"?{name}",
+        # Without the listing of off-screen controls, the solution has to scroll.
+        offscreen=name not in ("modal", "long"),
+        after_step=lambda: pairs.extend(compare_with_chromium(app.env)),
+    )
+    assert [pair for pair in pairs if pair[0] != pair[1]] == []
+    assert pairs or page == "antd-cards"  # which has only icons
