@@ -5,16 +5,13 @@ import contextlib
 import json
 import time
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from jaxlab.rl.envs.api import Crash
 from jaxlab.rl.envs.web import chromium
 from jaxlab.rl.envs.web.connection import Command
 from jaxlab.rl.envs.web.network import NAVIGATION, RequestLog
 from jaxlab.rl.envs.web.storage_state import StorageState
-
-if TYPE_CHECKING:
-    from jaxlab.rl.envs.web.cdp import Browser
 
 SLOW_REQUEST_S = 5.0
 """A page's own requests are awaited this long, since a long poll never ends."""
@@ -36,10 +33,10 @@ class PromptOpen(Exception):
 
 
 class Tab:
-    """A browser tab; not thread-safe."""
+    """A tab of a `cdp.Browser`, which creates it; not thread-safe."""
 
     def __init__(
-        self, browser: "Browser", folder: str, context: str, target: str, session: str
+        self, browser: Any, folder: str, context: str, target: str, session: str
     ) -> None:
         self.browser = browser
         self.folder = folder
@@ -224,7 +221,8 @@ class Tab:
 
         # A service worker would answer in place of the blank page.
         self.call(*clear("service_workers"), timeout=timeout)
-        self._visit_blank_page(origins[0], timeout)
+        for origin in origins[:1]:
+            self._visit_blank_page(origin, timeout)
         clear_cookies = "Network.clearBrowserCookies", {}
         self.call(*clear(_STORAGE), clear_cookies, timeout=timeout)
         for origin in dict.fromkeys(origins):
