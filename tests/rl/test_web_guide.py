@@ -21,8 +21,10 @@ from tests.support.waiting import wait_until
 
 EXAMPLE, TIMEOUT_S = ROOT / "examples/django_admin", 400.0
 SHORT_RUN = """--dashboard-port 0 --policy.text-encoder None --envs.tasks delete
-    --envs.slots 1 --envs.max-steps 4 --cloning.episodes 1 --cloning.updates 1
-    --groups 1 --curation.n-max 2 --curation.keep-uninformative --loggers jsonl"""
+    --envs.slots 1 --envs.max-steps 5 --cloning.episodes 1 --cloning.updates 1
+    --groups 1 --curation.n-max 2 --curation.keep-uninformative --loggers jsonl
+    --envs.arguments.scripted true --objective.replay 1"""
+SCRIPTED = "--arguments.scripted", "true"
 
 
 def test_guide_shows_the_example():
@@ -38,7 +40,9 @@ def check(tmp_path, monkeypatch, capsys):
     monkeypatch.syspath_prepend(EXAMPLE)
 
     def run(*options):
-        env_command.main(["check", str(EXAMPLE / "train_admin.py"), *options])
+        env_command.main(
+            ["check", str(EXAMPLE / "train_admin.py"), *SCRIPTED, *options]
+        )
         return capsys.readouterr().out
 
     return run
@@ -56,13 +60,13 @@ def test_site_requires_the_session(monkeypatch):
 @pytest.mark.slow
 @needs_browser
 def test_all_solutions_work(check):
-    assert check().count("the expert gets 1.00 in 4 actions") == 3
+    assert check().count("the expert gets 1.00 in 5 actions") == 3
 
 
 @pytest.mark.slow
 @needs_browser
 def test_check_train_watch_and_evaluate(check, tmp_path):
-    assert "expert gets 1.00 in 4" in check("--tasks", "email", "--max-steps", "4")
+    assert "expert gets 1.00 in 5" in check("--tasks", "email", "--max-steps", "5")
 
     def wait_for(condition):
         return wait_until(condition, running=[run], explain=log.read_text, interval=0.2)
@@ -95,7 +99,9 @@ def use_dashboard(wait_for):
     def find(selector, then):
         return wait_for(f"(e => e && ({then}))(document.querySelector({selector!r}))")
 
-    assert find("#live .text", "e.textContent").startswith("Delete the user")
+    wordings = importlib.import_module("admin_env").WORDINGS["delete"]
+    patterns = [re.escape(x).replace(r"\{user\}", r"\S+") for x in wordings]
+    assert re.match("|".join(patterns), find("#live .text", "e.textContent"))
     find(".take:enabled", "!e.click()")
     find("#manual-state", "e.textContent.startsWith('your action')")
     rollout = "snapshot.slots[manual.slot].rollout"
