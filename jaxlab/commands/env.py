@@ -36,7 +36,7 @@ def _load_defaults(name: str) -> Options:
         raise ConfigError(f"{name} has no environment; give the config of an RL run")
     envs = resolve_defaults(run).envs
     if envs.elements:  # pages are checked without the policy's model
-        envs = replace(envs, tokenizer=None, page_format=None)
+        envs = replace(envs, tokenizer=None, page_format=None, span_words=0)
     return Options(**vars(envs))
 
 

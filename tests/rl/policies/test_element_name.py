@@ -10,9 +10,10 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
+from jaxlab.commands import env as env_command
 from jaxlab.config import AdamW, LoRA
 from jaxlab.data.tokenizer import byte_tokenizer
-from jaxlab.errors import ConfigError
+from jaxlab.errors import ConfigError, UserError
 from jaxlab.rl.config import Cloning, Envs, RLRun, VLMPolicy, resolve_defaults, validate
 from jaxlab.rl.env_cluster.factory import wrap_with_tokenizer
 from jaxlab.rl.env_cluster.local_rollout import EpisodeSpec, run_expert, run_rollouts
@@ -188,6 +189,20 @@ def test_conflicting_settings_are_rejected(fields, settings, message):
     config = dataclasses.replace(VLM, **fields)
     with pytest.raises(ConfigError, match=message):
         config.build(make_env(config, **settings).observation_space)
+
+
+def test_env_check_accepts_a_config_with_spans(tmp_path, capsys):
+    path = tmp_path / "spans.py"
+    path.write_text(
+        "from jaxlab.rl.config import Envs, RLRun, VLMPolicy\n"
+        "def config():\n"
+        "    envs = Envs(span_words=2)\n"
+        "    return RLRun(policy=VLMPolicy(action_format='element-name'), envs=envs)\n"
+    )
+    # The settings pass validation, so the default environment is the first obstacle.
+    with pytest.raises(UserError) as error:
+        env_command.main(["check", str(path), "--render-dir", ""])
+    assert "no actions by element" in str(error.value) + capsys.readouterr().out
 
 
 def decode_separately(spec, params, prompt, responses):
