@@ -204,7 +204,8 @@ def _describe_scene(scene: Scene, vocabulary: Sequence[str]) -> str:
         for element in page.elements:
             if element.id == scene.action.element and element.context:
                 namesakes = sum(x.name == element.name for x in page.elements)
-                line += f' near "{element.context}"' if namesakes > 1 else ""
+                is_vague = namesakes > 1 or not any(map(str.isalnum, element.name))
+                line += f' near "{element.context}"' if is_vague else ""
     return "".join(x if x.isprintable() else json.dumps(x)[1:-1] for x in line)
 
 

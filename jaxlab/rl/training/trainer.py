@@ -43,6 +43,7 @@ from jaxlab.rl.rollout_service import features
 from jaxlab.rl.rollout_service.weight_store import prune_weights
 from jaxlab.rl.runtime.local_backend import USER_ERROR_CODE
 from jaxlab.rl.training import sharding
+from jaxlab.system import logs
 
 if TYPE_CHECKING:
     from jaxlab.checkpoint import Checkpoints
@@ -199,6 +200,7 @@ class Trainer:
                 self._save(checkpoints)  # so that cloning is never repeated
             broadcast_from_process_0(lambda: behavior_cloning.delete_artifacts(run))
             if run.monitor:  # a profile of several updates would be huge
+                enter(logs.forward_to(_print_finding))
                 self.health = enter(monitor(out / "monitor", profile="never"))
             saved_step = self.step
             while self.step < run.steps and self._update():
@@ -500,6 +502,12 @@ class Trainer:
         frozen = self.publisher.frozen_sha256
         model = {"type": get_stored_type(type(policy)), **fields}
         return {"model": model} | ({} if frozen is None else {"frozen": frozen})
+
+
+def _print_finding(message: str) -> None:
+    """Prints the monitor's messages but its summary, which advises against waiting."""
+    if not message.startswith("monitor:"):
+        print(message, file=sys.stderr, flush=True)
 
 
 def _replace_frozen(state: Any, frozen: Any) -> Any:
