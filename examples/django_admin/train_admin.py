@@ -20,6 +20,6 @@ def config():
         arguments={"scripted": False},
     )
     cloning = replace(run.cloning, episodes=15, updates=200)
-    return replace(
-        run, out="runs/admin", envs=envs, cloning=cloning, max_env_steps=1500
-    )
+    objective = replace(run.objective, replay_rewordings=3)
+    run = replace(run, envs=envs, cloning=cloning, objective=objective)
+    return replace(run, out="runs/admin", max_env_steps=1000)

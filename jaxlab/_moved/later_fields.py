@@ -41,7 +41,12 @@ LATER_DEFAULTS = {
         "require_finish": None,
     },
     "Cloning": {"recordings": None},
-    "Objective": {"replay": 0, "replay_mib": 512.0, "policy_gradient": True},
+    "Objective": {
+        "replay": 0,
+        "replay_mib": 512.0,
+        "replay_rewordings": 0,
+        "policy_gradient": True,
+    },
     "ElementPolicy": {"version": None},
     "Rollout": {"dtype": "float32"},
     "WritingPolicy": dict(scan=False, cache_features=False, shared=1, image_adapter=0),

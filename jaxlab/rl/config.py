@@ -253,6 +253,9 @@ class Objective:
     replay_mib: float = field(default=512.0, kw_only=True)
     """with replay: memory for the policy's successes in each trainer process, in MiB,
     split equally among the tasks; demonstrations are always kept, in addition"""
+    replay_rewordings: int = field(default=0, kw_only=True)
+    """with replay and ElementPolicy: copies of each success with its instruction put
+    into other English words, so that the agent follows unfamiliar wordings"""
     policy_gradient: bool = field(default=True, kw_only=True)
     """train on DART's loss; if off, the policy learns from replay alone"""
 
@@ -407,7 +410,7 @@ def validate(run: RLRun) -> None:
     _check_elements(run)
     _check_envs(run)
     _check_curation(run)
-    _check_replay(run.objective)
+    _check_replay(run)
     _check_tasks(run)
     _check_services(run)
     _check_trainer(run)
@@ -422,6 +425,7 @@ def _check_ranges(run: RLRun) -> None:
         "log_every": (run.log_every, 1),
         "objective.passes": (run.objective.passes, 1),
         "objective.replay": (run.objective.replay, 0),
+        "objective.replay_rewordings": (run.objective.replay_rewordings, 0),
         "policy.history_length": (get_policy_field(run.policy, "history_length", 1), 1),
         "policy.max_new_tokens": (get_policy_field(run.policy, "max_new_tokens", 1), 1),
         "cloning.updates": (run.cloning.updates, 0),
@@ -573,7 +577,14 @@ def _check_curation(run: RLRun) -> None:
         )
 
 
-def _check_replay(objective: Objective) -> None:
+def _check_replay(run: RLRun) -> None:
+    objective = run.objective
+    reads_words = isinstance(run.policy, ElementPolicy) and run.policy.version != 1
+    if objective.replay_rewordings and not (objective.replay and reads_words):
+        raise ConfigError(
+            f"objective.replay_rewordings {objective.replay_rewordings} needs "
+            "objective.replay and an ElementPolicy of version 2; set it to 0"
+        )
     if not objective.replay_mib > 0:
         raise ConfigError(
             f"objective.replay_mib is {objective.replay_mib}; it must be positive"

@@ -26,9 +26,12 @@ from jaxlab.rl.data_manager.trajectory import (
     read_blob,
 )
 from jaxlab.rl.envs.elements import decode_page, hash_problem
+from jaxlab.rl.policies.element.rewording import reword_episode
 from jaxlab.rl.training.batching import encode_screens
 
 MIB = 2**20
+DEMONSTRATION_FACTOR = 4
+"""A demonstration gets this many times as many rewordings, since there are few."""
 Encoder = Callable[[np.ndarray], Any]
 """`Policy.encode`, bound to the weights."""
 
@@ -41,11 +44,13 @@ class Success(NamedTuple):
     steps: Batch
     useful: np.ndarray
     """Indices of the steps to clone."""
+    wordings: int = 1
+    """The number of times that `steps` holds the episode, under other wordings."""
 
     @property
     def length(self) -> int:
         """The number of steps, detours included."""
-        return len(self.steps.tokens)
+        return len(self.steps.tokens) // self.wordings
 
     @property
     def nbytes(self) -> int:
@@ -93,7 +98,10 @@ class ReplayBuffer:
             # The pools of older releases also hold episodes with partial reward.
             if not trajectory.is_success:
                 return None
-            return prepare_success(entry, trajectory, self.history_length, encode)
+            copies = self._reword(entry, trajectory)
+            return prepare_success(
+                entry, trajectory, self.history_length, encode, copies
+            )
 
         tasks = self.run.envs.tasks
         capacity = self.run.objective.replay_mib * MIB / len(tasks)
@@ -103,6 +111,13 @@ class ReplayBuffer:
         self.successes = {task: kept for task, kept in selected.items() if kept}
         held = {x.entry for kept in self.successes.values() for x in kept}
         self._evicted = [x for x in entries if x.task in tasks and x not in held]
+
+    def _reword(self, entry: ReplayEntry, trajectory: Trajectory) -> list[Trajectory]:
+        count = self.run.objective.replay_rewordings
+        if not count:
+            return []
+        count *= 1 if entry.source == "self" else DEMONSTRATION_FACTOR
+        return reword_episode(trajectory, self.run.envs, count, entry.sha256)
 
     def _list_readable(self, cached: dict[ReplayEntry, Success]) -> list[ReplayEntry]:
         # Only now is it certain that no other process still reads the evicted ones.
@@ -148,7 +163,7 @@ class ReplayBuffer:
             "episodes": len(held),
             "demonstrations": sum(x.entry.source != "self" for x in held),
             "steps": steps,
-            "detours": sum(success.length for success in held) - steps,
+            "detours": sum(len(success.steps.tokens) for success in held) - steps,
             "mib": sum(success.nbytes for success in held) / MIB,
         }
         for task in self.run.envs.tasks:
@@ -161,11 +176,12 @@ def prepare_success(
     trajectory: Trajectory,
     history_length: int,
     encode: Encoder | None,
+    copies: Sequence[Trajectory] = (),
 ) -> Success:
-    """Collates an episode, encodes its screens, and finds the steps to clone."""
+    """Collates an episode and its reworded copies, and finds the steps to clone."""
     # The policy is cloned at temperature 1, whatever it was sampled at.
-    untempered = trajectory._replace(temperature=None)
-    steps = collate([[untempered]], 0, screens=history_length)
+    untempered = [x._replace(temperature=None) for x in (trajectory, *copies)]
+    steps = collate([untempered], 0, screens=history_length)
     if encode is not None:
         steps = encode_screens(steps, encode)
     useful = np.arange(trajectory.length)
@@ -173,7 +189,9 @@ def prepare_success(
         pages = [decode_page(trajectory.text_at(step)) for step in useful.tolist()]
         useful = useful[~find_detours(pages)]
     problem = hash_problem(trajectory.text, trajectory.images[0])
-    return Success(entry, problem, steps, useful)
+    starts = trajectory.length * np.arange(len(untempered))
+    useful = np.add.outer(starts, useful).ravel()
+    return Success(entry, problem, steps, useful, len(untempered))
 
 
 def select_successes(

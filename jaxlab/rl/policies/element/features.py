@@ -69,7 +69,7 @@ class PageFeatures(gymnasium.ObservationWrapper):
     def __init__(self, env: gymnasium.Env, model: str | None, max_actions: int) -> None:
         super().__init__(env)
         with _lock:
-            self._encoder = _load_page_encoder(model)
+            self._encoder = load_page_encoder(model)
         self._max_actions = max_actions
         if isinstance(env.unwrapped, WebAppEnv):
             env.unwrapped.require_finish = True
@@ -269,7 +269,7 @@ class PageEncoder:
         )
 
 
-_load_page_encoder = functools.lru_cache(1)(PageEncoder)
+load_page_encoder = functools.lru_cache(1)(PageEncoder)
 
 
 def _draw_projection(width: int, size: int) -> np.ndarray:

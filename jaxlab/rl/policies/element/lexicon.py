@@ -8,6 +8,8 @@ each one means for its tasks. Other languages rely on the text encoder alone.
 import functools
 import re
 
+SpanLogits = tuple[float | int, ...]
+"""The logits that a text to type starts with a word, ends with it, and contains it."""
 VERBS = (
     "add, create, new, insert, make a, append, register, compose, jot, note down, "
     "write down, put, start a, set up, remind, enter a, log a, record a",
@@ -45,8 +47,7 @@ FUNCTION_WORDS = {
     "and then or but so": (-3, -3, -0.5),
     "item task todo to-do entry note page list record card name title": (-1, -2, -2),
 }
-"""Words that surround an instruction's values, by their role. Each class has the logits
-that a text to type starts with such a word, ends with one, and contains one."""
+"""Classes of words that surround an instruction's values, with their `SpanLogits`."""
 _VERB_PATTERNS = [
     re.compile(rf"\b(?:{words.replace(', ', '|')})(?:e?s|e?d|ing)?\b")
     for words in VERBS
@@ -64,7 +65,7 @@ def find_verbs(text: str) -> tuple[int, ...]:
     return tuple(sorted(starts, key=starts.__getitem__))
 
 
-def get_span_logits(word: str) -> tuple[float, float, float]:
+def get_span_logits(word: str) -> SpanLogits:
     """Returns the logits of a word's class in `FUNCTION_WORDS`; 0 if it has none."""
     classes = zip(classify_function_word(word), FUNCTION_WORDS.values(), strict=True)
     return next((logits for is_member, logits in classes if is_member), (0, 0, 0))

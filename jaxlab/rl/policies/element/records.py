@@ -88,7 +88,7 @@ def _match_record(
         return (0, 0.0), range(0)
     mention = find_mention(words, record)
     parts = {part for i in mention for part in split_words(words[i].text)} - shared
-    return (sum(map(len, parts)), min(len(parts) / max(len(own), 1), 1)), mention
+    return (sum(map(len, parts)), min(len(parts) / max(len(own), 1), 1.0)), mention
 
 
 def _find_extremes(records: Sequence[str]) -> list[list[bool]]:

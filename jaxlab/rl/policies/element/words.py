@@ -5,6 +5,8 @@ import re
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
+import numpy as np
+
 from jaxlab.rl.envs.elements import find_quotations
 from jaxlab.rl.policies.element import lexicon
 from jaxlab.rl.policies.element.matching import split_words
@@ -116,7 +118,7 @@ def mask_values(words: Sequence[Word], mentioned: Collection[int]) -> str:
     return " ".join(texts)
 
 
-def describe_words(words: Sequence[Word]) -> list[list[float]]:
+def describe_words(words: Sequence[Word]) -> np.ndarray:
     """Returns the features of each word that depend only on the instruction.
 
     The first three are the prior logits that a span starts at the word, ends at it and
@@ -158,13 +160,13 @@ def describe_words(words: Sequence[Word]) -> list[list[float]]:
                 *classes,
             ]
         )
-    return rows
+    return np.array(rows, np.float32)
 
 
 def _estimate_span_logits(
     word: Word, opens: bool, closes: bool, is_request: bool
-) -> tuple[float, float, float]:
-    """Favors whole quotations, then spans without the request's verb or function words."""
+) -> lexicon.SpanLogits:
+    """Favors whole quotations, then spans without the main verb or function words."""
     if word.quotation >= 0:
         return 3 * opens, 3 * closes, 0
     if word.is_quote_mark:
