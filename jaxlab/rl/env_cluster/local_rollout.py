@@ -4,7 +4,7 @@ This is the synchronous counterpart of the env cluster, without fault tolerance.
 """
 
 import itertools
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from queue import SimpleQueue
@@ -309,7 +309,7 @@ def _to_trajectory(
     slot: ActiveEpisode,
     observation: dict[str, Any],
     total_reward: float,
-    info: dict[str, Any],
+    info: Mapping[str, Any],
     truncated: bool,
     **overrides: object,
 ) -> Trajectory:

@@ -26,8 +26,8 @@ from jaxlab.rl.data_manager.trajectory import (
     read_blob,
 )
 from jaxlab.rl.envs.elements import decode_page, hash_problem
-from jaxlab.rl.policies.element.rewording import reword_episode
 from jaxlab.rl.training.batching import encode_screens
+from jaxlab.rl.training.reworded_copies import reword_episode
 
 MIB = 2**20
 DEMONSTRATION_FACTOR = 4

@@ -23,8 +23,9 @@ from jaxlab.rl.envs.elements import (
 from jaxlab.rl.envs.gestures import ElementAction
 from jaxlab.rl.policies.element import table
 from jaxlab.rl.policies.element.features import PageEncoder
-from jaxlab.rl.policies.element.rewording import reword_episode, reword_instruction
+from jaxlab.rl.policies.element.rewording import reword_instruction
 from jaxlab.rl.training.replay import DEMONSTRATION_FACTOR, ReplayBuffer
+from jaxlab.rl.training.reworded_copies import reword_episode
 
 ENVS = Envs(tasks=("add",), max_actions=4)
 

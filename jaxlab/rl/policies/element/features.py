@@ -236,10 +236,10 @@ class PageEncoder:
         if action.kind != "type" or not words:
             return 0, 0.0
         cosines = [
-            label @ self._embeddings[word.text] if word.quotation < 0 else 0.0
+            float(label @ self._embeddings[word.text]) if word.quotation < 0 else 0.0
             for word in words
         ]
-        return int(np.argmax(cosines)), float(np.max(cosines))
+        return int(np.argmax(cosines)), max(cosines)
 
     def _describe_action(
         self,
