@@ -358,8 +358,9 @@ class MainLoop:
                 self.step, "rl/episode", describe_trajectory(self._latest)
             )
         if self._live is None:
+            total = "" if self.run.max_env_steps else f"/{self.run.steps}"
             self.log(
-                f"update {self.step}/{self.run.steps}: success "
+                f"update {self.step}{total}: success "
                 f"{values.get('rl/success', 0):.3f}, reward {values['rl/reward']:.3f}, "
                 f"staleness {values['rl/lag_mean']:.2f}, "
                 f"{values['rl/actions_per_minute']:.0f} actions/min, environments "

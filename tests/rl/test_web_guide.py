@@ -79,7 +79,7 @@ def test_check_train_watch_and_evaluate(check, tmp_path):
         run = subprocess.Popen(command, stdout=out, stderr=out, env=environment)
     try:
         address = wait_for(lambda: re.search(r"(http\S+)/\?\S+\n", log.read_text()))
-        wait_for(lambda: "update 1/" in log.read_text())
+        wait_for(lambda: "update 1: success" in log.read_text())
         browser = cdp.Browser(None, TIMEOUT_S, [address[1]], (900, 900), False)
         with contextlib.closing(browser):
             tab = browser.open("about:")

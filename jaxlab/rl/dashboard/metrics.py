@@ -39,13 +39,14 @@ class RunStats:
         self.lengths: deque[int] = deque(maxlen=256)
         self.capped: deque[bool] = deque(maxlen=256)
         self.stored = self.consumed = self.injected = 0
+        self.env_steps = 0
         cloning = run.cloning
         self.progress = ProgressTracker(
             {
                 START: run.envs.hosts * run.envs.slots + run.rollout.workers,
                 EXPERT: cloning.episodes if cloning.updates else 0,
                 CLONING: cloning.updates,
-                LEARNING: run.steps,
+                LEARNING: run.max_env_steps or run.steps,
             }
         )
         self.expert: dict[str, float] = {}
@@ -63,6 +64,7 @@ class RunStats:
         """Records newly stored trajectories."""
         for traj in trajectories:
             self.stored += 1
+            self._count_env_steps(self.env_steps + traj.length)
             self.lengths.append(traj.length)
             self.best = max(self.best, traj.reward)
             self.at_limit += traj.truncated and traj.length == self.run.envs.max_steps
@@ -90,11 +92,16 @@ class RunStats:
                 self.progress.totals.pop(EXPERT, None)
             self.loss = body.get("imitation", {}).get("loss", self.loss)
             self.progress.update(CLONING, step + self.run.cloning.updates + 1, now)
+        elif self.run.max_env_steps:
+            self._count_env_steps(max(body.get("env_steps", 0), self.env_steps))
         else:
-            if (limit := self.run.max_env_steps) and (used := body.get("env_steps")):
-                expected = max(step * limit // used, step)  # updates within the budget
-                self.progress.totals[LEARNING] = min(expected, self.run.steps)
             self.progress.update(LEARNING, step, now)
+
+    def _count_env_steps(self, count: int) -> None:
+        """Records the rollouts' actions, which measure a run with `max_env_steps`."""
+        self.env_steps = count
+        if limit := self.run.max_env_steps:
+            self.progress.update(LEARNING, min(count, limit), time.monotonic())
 
     def record_update(self, metrics: Mapping[str, float]) -> None:
         """Records the trajectories that an update consumed."""
@@ -254,7 +261,9 @@ def format_status(coordinator: Coordinator, stats: RunStats) -> str:
     """Formats the current phase and the success rates as one line."""
     phase = next(p for p in stats.progress.phases(time.monotonic()) if p.now)
     rates = task_success_rates(coordinator, stats)
-    return f"{format_phase(phase)}; success: {format_success(rates)}"
+    counts_steps = phase.name == LEARNING and stats.run.max_env_steps
+    unit = " environment steps" if counts_steps else ""
+    return f"{format_phase(phase, unit)}; success: {format_success(rates)}"
 
 
 def build_table(rows: Sequence[tuple[str, str]]) -> Any:

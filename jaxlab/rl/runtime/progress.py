@@ -86,7 +86,7 @@ def format_duration(seconds: float) -> str:
     return f"{minutes // 60} h {minutes % 60} min"
 
 
-def format_phase(phase: Phase) -> str:
+def format_phase(phase: Phase, unit: str = "") -> str:
     """Formats a phase, such as `behavior cloning: 340 of 2000, 3 min left`."""
     left = "" if phase.left is None else f", {format_duration(phase.left)} left"
-    return f"{phase.name}: {phase.done} of {phase.total}{left}"
+    return f"{phase.name}: {phase.done} of {phase.total}{unit}{left}"

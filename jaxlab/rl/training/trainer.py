@@ -195,7 +195,9 @@ class Trainer:
                 replay_index.add_stored_successes(self.store)
             self.version = broadcast_from_process_0(self._release_leases)
             self._publish(None)
-            self._send("trained", {"step": self.step, "resumed": True})
+            env_steps = queries.count_env_steps(self.store.database)
+            body = {"step": self.step, "env_steps": env_steps, "resumed": True}
+            self._send("trained", body)
             if restored is None:
                 self._save(checkpoints)  # so that cloning is never repeated
             broadcast_from_process_0(lambda: behavior_cloning.delete_artifacts(run))

@@ -84,11 +84,13 @@ def episode(reward: float, length: int = 9) -> Any:
     return mock.Mock(spec=Trajectory, reward=reward, is_success=reward >= 1, **fields)
 
 
-@pytest.mark.parametrize(("used", "total"), [(100, 20), (1, 1000)])
-def test_progress_expects_the_updates_that_the_env_steps_allow(used, total):
+def test_a_run_with_max_env_steps_counts_those():
     stats = RunStats(RLRun(steps=1000, max_env_steps=500))
-    stats.record_progress({"step": 4, "env_steps": used})
-    assert stats.progress.phases(0.0)[-1][1:3] == (4, total)
+    stats.record_progress({"step": 4, "env_steps": 100, "resumed": True})
+    stats.record_trajectories([episode(1.0, length=9)])
+    assert stats.progress.phases(0.0)[-1][1:3] == (109, 500)
+    stats.record_progress({"step": 5, "env_steps": 520})
+    assert stats.progress.phases(0.0)[-1][1:3] == (500, 500)
 
 
 def test_run_without_reward_gets_a_hint():
