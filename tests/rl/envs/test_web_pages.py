@@ -55,6 +55,10 @@ def list_states(page):
             ["2h Book for $5", "3h Book for $1,200"],
         ),
         ("<h1>Users</h1><table><tr><td>Ada<td><input type=checkbox></table>", ["Ada"]),
+        (
+            "<p>Page 1<table><tr><td ondblclick=f()>Ada<td ondblclick=f()>Rome</table>",
+            ["Ada Rome", "Ada Rome"],
+        ),
         ("<h1>Sign up</h1><p>Age <input>", ["Age"]),
         (
             "<h1>Users</h1><dialog open><p>Drop Ada?<p><button>Yes</button></dialog>",

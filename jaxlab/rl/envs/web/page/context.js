@@ -86,7 +86,8 @@ const makeContextFinder = (controls) => {
       if (adds(run)) return run;
     }
     const row = closest(e, 'tr, [role=row]');
-    if (row && adds(readSurroundings(row, kindOf(e)))) return recordText(row);
+    const isCell = e.matches('td, [role=cell], [role=gridcell]');
+    if (row && adds(isCell ? recordText(row) : readSurroundings(row, kindOf(e)))) return recordText(row);
     if (dialog && name) return recordText(dialog);
     for (let p = parentOf(e); p; p = parentOf(p)) {
       const text = readSurroundings(p, kindOf(e));
