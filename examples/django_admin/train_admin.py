@@ -20,6 +20,6 @@ def config():
         arguments={"scripted": False},
     )
     cloning = replace(run.cloning, episodes=15, updates=200)
-    objective = replace(run.objective, replay_rewordings=3)
+    objective = replace(run.objective, replay=128, replay_rewordings=3)
     run = replace(run, envs=envs, cloning=cloning, objective=objective)
-    return replace(run, out="runs/admin", max_env_steps=1000)
+    return replace(run, out="runs/admin", groups=2, max_env_steps=1000)

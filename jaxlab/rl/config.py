@@ -254,8 +254,8 @@ class Objective:
     """with replay: memory for the policy's successes in each trainer process, in MiB,
     split equally among the tasks; demonstrations are always kept, in addition"""
     replay_rewordings: int = field(default=0, kw_only=True)
-    """with replay and ElementPolicy: copies of each success with its instruction put
-    into other English words, so that the agent follows unfamiliar wordings"""
+    """with replay and ElementPolicy: copies of each success with other English wordings
+    and texts to type, so that the agent follows unfamiliar instructions"""
     policy_gradient: bool = field(default=True, kw_only=True)
     """train on DART's loss; if off, the policy learns from replay alone"""
 

@@ -40,6 +40,7 @@ from jaxlab.rl.envs.api import has_expert
 from jaxlab.rl.policies.api import Policy
 from jaxlab.rl.rollout_service.weight_store import delete_weights
 from jaxlab.rl.training.publisher import Publisher
+from jaxlab.rl.training.reworded_copies import reword_episode
 from jaxlab.rl.training.update import (
     cloning_updates,
     full_params,
@@ -101,7 +102,10 @@ def run_behavior_cloning(
     if not is_first and tasks:  # these come from process 0's cache
         demos = list(_collect(run, tasks, policy, store, send, lambda: False))
     successes = select_demonstrations(demos)
-    successes += _repeat_to_match([store.load(entry) for entry in entries], successes)
+    successes += [copy for x in successes for copy in reword_episode(x, run)]
+    human = [store.load(entry) for entry in entries]
+    human += [copy for x in human for copy in reword_episode(x, run)]
+    successes += _repeat_to_match(human, successes)
     if not successes:
         raise UserError(
             f"the expert of {run.envs.id} solved none of its {len(demos)} episodes, so "
@@ -305,6 +309,7 @@ def _cache_keys(
     if tasks is not None and {*tasks} != {*(cloning.tasks or run.envs.tasks)}:
         expert += repr(list(tasks))
     state = expert + _format_section(cloning) + "".join(checksums)
+    state += str(run.objective.replay_rewordings or "")
     return _hash(expert), _hash(state)
 
 

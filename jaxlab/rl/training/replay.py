@@ -30,8 +30,6 @@ from jaxlab.rl.training.batching import encode_screens
 from jaxlab.rl.training.reworded_copies import reword_episode
 
 MIB = 2**20
-DEMONSTRATION_FACTOR = 4
-"""A demonstration gets this many times as many rewordings, since there are few."""
 Encoder = Callable[[np.ndarray], Any]
 """`Policy.encode`, bound to the weights."""
 
@@ -98,7 +96,7 @@ class ReplayBuffer:
             # The pools of older releases also hold episodes with partial reward.
             if not trajectory.is_success:
                 return None
-            copies = self._reword(entry, trajectory)
+            copies = reword_episode(trajectory, self.run)
             return prepare_success(
                 entry, trajectory, self.history_length, encode, copies
             )
@@ -111,13 +109,6 @@ class ReplayBuffer:
         self.successes = {task: kept for task, kept in selected.items() if kept}
         held = {x.entry for kept in self.successes.values() for x in kept}
         self._evicted = [x for x in entries if x.task in tasks and x not in held]
-
-    def _reword(self, entry: ReplayEntry, trajectory: Trajectory) -> list[Trajectory]:
-        count = self.run.objective.replay_rewordings
-        if not count:
-            return []
-        count *= 1 if entry.source == "self" else DEMONSTRATION_FACTOR
-        return reword_episode(trajectory, self.run.envs, count, entry.sha256)
 
     def _list_readable(self, cached: dict[ReplayEntry, Success]) -> list[ReplayEntry]:
         # Only now is it certain that no other process still reads the evicted ones.

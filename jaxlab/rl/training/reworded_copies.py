@@ -1,11 +1,16 @@
-"""Copies a success under other wordings of its instruction, for replay."""
+"""Copies a success under other instructions, so that a few of them teach much more.
 
-from collections.abc import Sequence
+A copy has another wording, and often other texts to type: a policy that has typed only
+five titles would otherwise learn their length, or take their words for the request.
+"""
+
+import re
+from collections.abc import Mapping, Sequence
 from random import Random
 
 import numpy as np
 
-from jaxlab.rl.config import Envs
+from jaxlab.rl.config import RLRun
 from jaxlab.rl.data_manager.trajectory import Trajectory
 from jaxlab.rl.envs.elements import (
     Page,
@@ -18,51 +23,89 @@ from jaxlab.rl.envs.elements import (
 from jaxlab.rl.envs.gestures import ElementAction
 from jaxlab.rl.policies.element import table
 from jaxlab.rl.policies.element.features import load_page_encoder
-from jaxlab.rl.policies.element.rewording import reword_instruction
+from jaxlab.rl.policies.element.rewording import invent_text, reword_instruction
+
+DEMONSTRATION_FACTOR = 8
+"""A demonstration gets this many times as many copies, since there are few."""
+NEW_TEXT_PROBABILITY = 0.6
 
 
-def reword_episode(
-    episode: Trajectory, envs: Envs, count: int, seed: str
-) -> list[Trajectory]:
-    """Returns copies of an episode with other wordings, encoded for the element policy.
+def reword_episode(episode: Trajectory, run: RLRun) -> list[Trajectory]:
+    """Returns an episode's copies, encoded for the element policy; always the same.
 
-    Of `count` rewordings, those that have lost a text that it types are omitted.
+    Copies whose instruction has lost a text that the episode types are omitted.
     """
-    pages = [decode_page(episode.text_at(step)) for step in range(episode.length)]
-    pages = [page for page in pages if page is not None]
-    rng = Random(seed)
-    copies = []
-    for _ in range(count if len(pages) == episode.length else 0):
-        instruction = reword_instruction(pages[0].instruction, rng)
-        values = extract_values(instruction)
-        reworded = [x._replace(instruction=instruction, values=values) for x in pages]
-        steps = zip(episode.tokens, pages, reworded, strict=True)
-        tokens = [_retype(*step) for step in steps]
-        if all(x is not None for x in tokens):
-            copies.append(_encode_copy(episode, reworded, np.array(tokens), envs))
-    return copies
+    count = run.objective.replay_rewordings
+    count *= 1 if episode.source == "self" else DEMONSTRATION_FACTOR
+    texts = [episode.text_at(step) for step in range(episode.length if count else 0)]
+    pages = [page for page in map(decode_page, texts) if page is not None]
+    if len(pages) < episode.length:
+        return []
+    rng = Random(f"{run.seed}/{episode.task}/{episode.seed}")
+    copies = (_make_copy(episode, pages, run, rng) for _ in range(count))
+    return [copy for copy in copies if copy is not None]
 
 
-def _retype(tokens: np.ndarray, page: Page, reworded: Page) -> np.ndarray | None:
-    """Returns an action's tokens on a reworded page; None if its text is not there."""
-    action = table.decode_action(tokens)
-    if action.kind != "type":
-        return tokens
-    span = find_span(reworded, resolve_text(page, action))
-    moved = ElementAction("type", action.element, span=span)
-    return table.encode_action(moved) if span else None
-
-
-def _encode_copy(
-    episode: Trajectory, pages: Sequence[Page], tokens: np.ndarray, envs: Envs
-) -> Trajectory:
-    encoder = load_page_encoder(envs.tokenizer)
-    inputs = np.stack([encoder.encode(page, envs.max_actions) for page in pages])
+def _make_copy(
+    episode: Trajectory, pages: Sequence[Page], run: RLRun, rng: Random
+) -> Trajectory | None:
+    actions = [table.decode_action(tokens) for tokens in episode.tokens]
+    typed = {
+        step: resolve_text(pages[step], action)
+        for step, action in enumerate(actions)
+        if action.kind == "type"
+    }
+    # A number, a date or an address may be told from other values by its form.
+    new_texts = {
+        text: invent_text(rng)
+        for text in typed.values()
+        if text.replace(" ", "").isalpha() and rng.random() < NEW_TEXT_PROBABILITY
+    }
+    instruction = reword_instruction(_substitute(pages[0].instruction, new_texts), rng)
+    pages = [_rewrite_page(page, instruction, new_texts) for page in pages]
+    for step, text in typed.items():
+        if not (span := find_span(pages[step], new_texts.get(text, text))):
+            return None
+        actions[step] = ElementAction("type", actions[step].element, span=span)
+    encoder = load_page_encoder(run.envs.tokenizer)
+    inputs = np.stack([encoder.encode(page, run.envs.max_actions) for page in pages])
     texts = tuple(map(encode_page, pages))
     return episode._replace(
-        tokens=tokens,
+        tokens=np.stack([table.encode_action(action) for action in actions]),
         text=texts[0],
         texts=texts,
         instruction=inputs[0],
         instructions=inputs,
     )
+
+
+def _rewrite_page(page: Page, instruction: str, new_texts: Mapping[str, str]) -> Page:
+    """Returns a page as it would be under an instruction with other texts."""
+
+    def change(text: str) -> str:
+        return _substitute(text, new_texts)
+
+    elements = tuple(
+        x._replace(
+            name=change(x.name), value=change(x.value), context=change(x.context)
+        )
+        for x in page.elements
+    )
+    history = tuple(
+        x._replace(name=change(x.name), text=change(x.text)) for x in page.history
+    )
+    return page._replace(
+        instruction=instruction,
+        values=extract_values(instruction),
+        elements=elements,
+        text=change(page.text),
+        history=history,
+    )
+
+
+def _substitute(text: str, new_texts: Mapping[str, str]) -> str:
+    """Replaces whole words, the longest texts first."""
+    if not new_texts:
+        return text
+    options = "|".join(map(re.escape, sorted(new_texts, key=len, reverse=True)))
+    return re.sub(rf"\b(?:{options})\b", lambda match: new_texts[match[0]], text)

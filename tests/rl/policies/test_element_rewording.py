@@ -14,6 +14,7 @@ from jaxlab.rl.data_manager.trajectory import Step, stack_steps
 from jaxlab.rl.envs.elements import (
     Element,
     Page,
+    PastAction,
     decode_page,
     encode_page,
     extract_values,
@@ -24,10 +25,13 @@ from jaxlab.rl.envs.gestures import ElementAction
 from jaxlab.rl.policies.element import table
 from jaxlab.rl.policies.element.features import PageEncoder
 from jaxlab.rl.policies.element.rewording import reword_instruction
-from jaxlab.rl.training.replay import DEMONSTRATION_FACTOR, ReplayBuffer
-from jaxlab.rl.training.reworded_copies import reword_episode
+from jaxlab.rl.training.replay import ReplayBuffer
+from jaxlab.rl.training.reworded_copies import DEMONSTRATION_FACTOR, reword_episode
 
-ENVS = Envs(tasks=("add",), max_actions=4)
+RUN = RLRun(
+    envs=Envs(tasks=("add",), max_actions=4),
+    objective=Objective(replay=1, replay_rewordings=2),
+)
 
 
 def reword(instruction, count=300):
@@ -60,41 +64,44 @@ def test_an_unknown_request_is_kept_whole(value):
 def make_episode(instruction, text):
     field = Element(0, "textbox", "Title", ("editable",))
     page = Page(instruction, (field,), extract_values(instruction))
-    actions = (
-        ElementAction("type", 0, span=find_span(page, text)),
-        ElementAction("finish"),
+    filled = page._replace(
+        elements=(field._replace(value=text),),
+        history=(PastAction("type", 0, text=text),),
     )
+    typing = ElementAction("type", 0, span=find_span(page, text))
     image = np.zeros((1, 1, 3), np.uint8)
-    seen = {"instruction": PageEncoder(None).encode(page, 4), "text": encode_page(page)}
-    steps = [
-        Step(image, table.encode_action(x), np.zeros(2), np.zeros(2), -1, **seen)
-        for x in actions
-    ]
+    steps = []
+    for seen, action in (page, typing), (filled, ElementAction("finish")):
+        step = Step(image, table.encode_action(action), np.zeros(2), np.zeros(2), -1)
+        inputs = PageEncoder(None).encode(seen, 4)
+        steps.append(step._replace(instruction=inputs, text=encode_page(seen)))
     fields = {"id": -1, "task": "add", "seed": 0, "group": -1, "source": "human"}
     return stack_steps(steps, final=image, reward=1.0, **fields)
 
 
-def test_a_copy_types_the_same_text_from_its_own_instruction():
-    copies = reword_episode(make_episode('Add "green tea".', "green tea"), ENVS, 9, "a")
-    assert len({copy.text for copy in copies}) == 9
+def test_a_copy_types_its_own_text_and_then_shows_it():
+    copies = reword_episode(make_episode('Add "green tea".', "green tea"), RUN)
+    assert len({copy.text for copy in copies}) == 2 * DEMONSTRATION_FACTOR
+    typed = set()
     for copy in copies:
-        page = decode_page(copy.text)
+        before, after = map(decode_page, copy.texts)
         typing, finish = map(table.decode_action, copy.tokens)
-        assert (resolve_text(page, typing), finish.kind) == ("green tea", "finish")
-        np.testing.assert_array_equal(
-            copy.instruction, PageEncoder(None).encode(page, 4)
-        )
+        typed.add(text := resolve_text(before, typing))
+        assert (after.elements[0].value, after.history[0].text) == (text, text)
+        assert finish.kind == "finish"
+        expected = PageEncoder(None).encode(after, 4)
+        np.testing.assert_array_equal(copy.instructions[1], expected)
+    assert "green tea" in typed and len(typed) > 5
 
 
 def test_a_copy_that_loses_the_text_is_omitted():
-    assert reword_episode(make_episode("Add two", "Add two"), ENVS, 9, "a") == []
+    assert reword_episode(make_episode("Add 2", "Add 2"), RUN) == []
 
 
 def test_replay_holds_the_same_copies_after_a_resume(tmp_path):
-    run = RLRun(envs=ENVS, objective=Objective(replay=1, replay_rewordings=2))
     with Store(tmp_path) as store:
         store.add_experience(make_episode("Add tea", "tea"), replay=True)
-        buffers = [ReplayBuffer(run, store, 1, pytest.fail) for _ in range(2)]
+        buffers = [ReplayBuffer(RUN, store, 1, pytest.fail) for _ in range(2)]
         for buffer in buffers:
             buffer.refresh()
     [first], [second] = (buffer.successes["add"] for buffer in buffers)

@@ -67,6 +67,15 @@ CLOSINGS = """ please|, please| for me| for us|, thanks|, thank you| now| right 
     | as well| too|, will you| when you can| if you can| from now on|, it is urgent
     |, as we discussed| before I forget| so that we are up to date|; that is all
     | as soon as possible|, okay"""
+CONTENT_WORDS = """water feed renew paint collect prepare review visit walk bake repair
+    return cancel book check write garden kitchen budget passport meeting report lunch
+    window bicycle holiday invoice recipe project summer winter morning weekly annual
+    green large spare urgent old north harbor river station library office ideas notes
+    plans tips photos tickets supplies insurance birthday travel coffee piano lessons
+    ada bruno chen dara emeka farah ivan lena okafor rossi novak silva tanaka weber
+    lisbon oslo lima cairo delhi porto san rio saint new york santa cruz"""
+"""Words of titles, names and places, for texts to type."""
+_LINKS = ("the", "the", "a", "my", "of", "for", "and", "with")
 _SLOT = re.compile(r"\b[AB]\b")
 
 
@@ -85,6 +94,14 @@ def reword_instruction(instruction: str, rng: Random) -> str:
         for start, end in reversed(find_quotations(text)):
             text = text[: start - 1] + text[start:end] + text[end + 1 :]
     return text + rng.choice(["", "", ".", ".", "?", "!"])
+
+
+def invent_text(rng: Random) -> str:
+    """Returns a random title or name of one to five words."""
+    words = rng.sample(CONTENT_WORDS.split(), rng.choice([1, 2, 2, 2, 3, 3, 4]))
+    if len(words) > 1 and rng.random() < 0.3:
+        words.insert(rng.randrange(1, len(words)), rng.choice(_LINKS))
+    return rng.choice([str.lower, str.capitalize, str.title])(" ".join(words))
 
 
 def _rephrase(text: str, rng: Random) -> str:
