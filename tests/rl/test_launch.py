@@ -1,5 +1,7 @@
 """End-to-end RL runs with all processes, the Pix environment and a tiny policy."""
 
+import dataclasses
+
 import chex
 import jax
 import jax.numpy as jnp
@@ -134,8 +136,7 @@ def test_run_stops_when_no_rollout_fails(tmp_path):
 def test_replay_trains_a_run_whose_rollouts_all_succeed(tmp_path):
     run = tiny(
         tmp_path,
-        steps=1000,
-        max_env_steps=60,
+        steps=3,
         envs=Envs("tests.rl.support.envs:Easy", ("easy",), hosts=1, max_steps=1),
         rollout=Rollout(buckets=(1,), workers=1),
         curation=Curation(n_max=2),
@@ -145,8 +146,14 @@ def test_replay_trains_a_run_whose_rollouts_all_succeed(tmp_path):
     )
     launch.train(run)
     rows = metrics.read_jsonl(f"{run.out}/metrics.jsonl")
-    assert len(rows) > 1 and all(row["rl/trajectories"] == 0 for row in rows)
+    assert [row["rl/trajectories"] for row in rows] == [0, 0, 0]
     assert rows[-1]["rl/replay/loss"] < rows[0]["rl/replay/loss"]
+
+    # However soon the rollouts use up the budget, an update learns from them.
+    with Store(run.out) as store:
+        budget = queries.count_env_steps(store.database) + 1
+    launch.train(dataclasses.replace(run, steps=1000, max_env_steps=budget))
+    updates = len(metrics.read_jsonl(f"{run.out}/metrics.jsonl"))
     with Store(run.out) as store:
         sql = "SELECT step, saved FROM checkpoint ORDER BY version"
-        assert store.database.query(sql)[-1] == (len(rows), 1)
+        assert store.database.query(sql)[-1] == (updates, 1) and updates > 3

@@ -160,7 +160,7 @@ class Trainer:
         self.key = jax.random.key(self.run.seed)
         self.env_steps = 0  # counted only if `max_env_steps` is set
         self.solved_streak = 0  # the latest groups in which no rollout failed
-        self.has_polled = False
+        self.has_new_rollouts = False  # a finished run that is rerun has none
         self.stop_reason = ""
         self.abstract = jax.eval_shape(
             lambda key: self.learner.init(self.policy.init(key)), self.key
@@ -194,8 +194,9 @@ class Trainer:
             if run.objective.replay and jax.process_index() == 0:
                 replay_index.add_stored_successes(self.store)
             self.version = broadcast_from_process_0(self._release_leases)
-            self._publish(None)
             env_steps = queries.count_env_steps(self.store.database)
+            self.has_new_rollouts = env_steps < (run.max_env_steps or 0)
+            self._publish(None)
             body = {"step": self.step, "env_steps": env_steps, "resumed": True}
             self._send("trained", body)
             if restored is None:
@@ -341,14 +342,14 @@ class Trainer:
             self.stop_reason = self.stop_reason or self._find_stop_reason(
                 accept_partial
             )
-            if self.stop_reason and self.has_polled and self._can_replay():
+            if self.stop_reason and self.has_new_rollouts and self._can_replay():
                 # One last update learns from the successes since the previous one.
-                self.has_polled = False
+                self.has_new_rollouts = False
                 yield lease_groups(least=0), rejected
             if self.stop_reason:
                 self._log(f"stopping after update {self.step}: {self.stop_reason}")
                 return
-            self.has_polled = True
+            self.has_new_rollouts = True
             least = None
             if accept_partial:
                 least = 0 if self._can_replay() else 1
