@@ -38,6 +38,7 @@ site = get_wsgi_application()
 call_command("migrate", verbosity=0)
 user = auth.get_user_model().objects.create_superuser("admin")
 user.password = "!"  # no password matches it, so the session is the only way in
+user.save()
 client = Client()
 client.force_login(user)
 admin.site.site_url = None

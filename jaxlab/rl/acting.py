@@ -5,6 +5,7 @@ import dataclasses
 import functools
 import io
 import json
+from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
@@ -14,10 +15,11 @@ from jaxlab.errors import ConfigError, UserError
 from jaxlab.rl.config import RLRun
 from jaxlab.rl.data_manager.schema import TrajectoryRef
 from jaxlab.rl.data_manager.store import Store
+from jaxlab.rl.data_manager.trajectory import Trajectory
 from jaxlab.rl.env_cluster.factory import prepare_env
 from jaxlab.rl.envs.action_conversion import to_env_action
 from jaxlab.rl.envs.api import Crash, copy_observation
-from jaxlab.rl.envs.elements import decode_page
+from jaxlab.rl.envs.elements import Page, decode_page
 from jaxlab.rl.envs.gestures import ElementAction
 from jaxlab.rl.envs.web.app import WINDOW_SIZE, WebAppEnv, WebProblem
 from jaxlab.rl.evaluation.evaluate import Actor, load_actor, make_scene
@@ -30,6 +32,7 @@ logger = logs.get_logger(__name__)
 Outcome = Literal["finished", "limit", "declined"]
 _print_line = functools.partial(print, flush=True)
 _TILES_PER_ROW = 2
+_STARTS_PER_TASK = 4
 
 
 class ActResult(NamedTuple):
@@ -97,11 +100,12 @@ def act(
     if envs.screenshots == "none" and (image or show_browser):
         envs = dataclasses.replace(envs, screenshots="plain")
     problem = WebProblem(instruction, lambda: False, cookies=cookies or {})
+    starts = _load_starts(folder, run)
     app = WebAppEnv(
         url,
         lambda task, rng: problem,
         origins=origins,
-        size=_find_window_size(folder, run),
+        size=_find_window_size(starts),
         exclusive=False,
         storage_state=storage_state,
         show_browser=show_browser,
@@ -111,13 +115,19 @@ def act(
     with logs.forward_to(log_fn), kill_children_on_exit(), contextlib.closing(app):
         if run.envs.require_finish is False:
             logger.warning(
-                f"{folder} was trained with envs.require_finish off, so its agent may "
+                f"warning: {folder} was trained without envs.require_finish, so it may "
                 "not stop when it is done; train a new run, or confirm each action"
             )
         env = prepare_env(app, envs)
         actor, _ = load_actor(folder, run, env.observation_space)
         try:
-            outcome = _run_agent(env, actor, confirm, actions, scenes)
+            observation = copy_observation(env.reset(seed=0)[0])
+            if not _is_familiar(app.page, starts):
+                logger.warning(
+                    f"warning: {app.current_url} lacks most controls of the first "
+                    "pages in training; check the URL and the login"
+                )
+            outcome = _run_agent(env, actor, observation, confirm, actions, scenes)
             final_url = app.current_url
             final_state = app.export_storage_state()
         except Crash as error:
@@ -149,30 +159,51 @@ def _check_request(instruction: str, max_steps: int, image: str | Path | None) -
         raise ConfigError(f"the folder of the image {image} does not exist; create it")
 
 
-def _find_window_size(folder: str | Path, run: RLRun) -> tuple[int, int]:
-    """Returns the window's height and width in a stored episode, or the default."""
-    query = """SELECT path, sha256 FROM experience UNION ALL
-        SELECT path, sha256 FROM replay UNION ALL
-        SELECT path, sha256 FROM trajectory WHERE path != '' LIMIT 1"""
+def _load_starts(folder: str | Path, run: RLRun) -> list[list[Trajectory]]:
+    """Returns a few stored episodes of each task, for their first pages."""
+    query = f"""SELECT path, sha256 FROM experience WHERE task = ? UNION ALL
+        SELECT path, sha256 FROM trajectory WHERE task = ? AND path != ''
+        LIMIT {_STARTS_PER_TASK}"""
+    starts = defaultdict(list)
     with Store(folder, run.store) as store:
-        for row in store.database.query(query):
-            with contextlib.suppress(OSError, ValueError):  # only weights were copied
-                episode = store.load(TrajectoryRef(0, 0.0, 0, *row))
-                page = decode_page(episode.text)
-                height, width = page.size if page else episode.final.shape[:2]
-                return height, width
-    return WINDOW_SIZE
+        for task in run.envs.tasks:
+            for row in store.database.query(query, task, task):
+                with contextlib.suppress(OSError, ValueError):  # blobs were not copied
+                    starts[task].append(store.load(TrajectoryRef(0, 0.0, 0, *row)))
+    return [episodes for episodes in starts.values() if episodes]
+
+
+def _find_window_size(starts: Sequence[Sequence[Trajectory]]) -> tuple[int, int]:
+    """Returns the window's height and width in training, or the default."""
+    if not starts:
+        return WINDOW_SIZE
+    page = decode_page(starts[0][0].text)
+    height, width = page.size if page else starts[0][0].final.shape[:2]
+    return height, width
+
+
+def _is_familiar(page: Page, starts: Sequence[Sequence[Trajectory]]) -> bool:
+    """Returns whether a page has half of the controls with which some task begins."""
+
+    def list_names(page: Page | None) -> set[str]:
+        return {element.name for element in page.elements} if page else set()
+
+    usual = [
+        set.intersection(*(list_names(decode_page(x.text)) for x in episodes))
+        for episodes in starts
+    ]
+    return not usual or any(2 * len(x & list_names(page)) >= len(x) for x in usual)
 
 
 def _run_agent(
     env: Any,
     actor: Actor,
+    observation: dict[str, Any],
     confirm: Callable[[str], bool] | None,
     actions: list[str],
     scenes: list[Scene],
 ) -> Outcome:
-    """Runs one episode, appending to `actions` and `scenes` as it goes."""
-    observation = copy_observation(env.reset(seed=0)[0])
+    """Runs an episode to its end, appending to `actions` and `scenes` as it goes."""
     while True:
         action = to_env_action(env, actor.act(observation), observation["text"])
         scene = make_scene(env, observation, action)

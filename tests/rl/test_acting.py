@@ -54,6 +54,7 @@ class QuietHandler(http.server.SimpleHTTPRequestHandler):
 def url(tmp_path_factory):
     folder = tmp_path_factory.mktemp("site")
     (folder / "index.html").write_text(PAGE)
+    (folder / "login.html").write_text("<input title=Password><button>Log in</button>")
     handler = functools.partial(QuietHandler, directory=folder)
     with http.server.ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
@@ -157,6 +158,15 @@ def test_a_run_that_never_learned_to_stop_is_reported(folder, url, tmp_path):
     lines = []
     rl.act(copy, url, "Order it", confirm=lambda _: False, log_fn=lines.append)
     assert "may not stop when it is done" in lines[0]
+
+
+@pytest.mark.slow
+@needs_browser
+def test_an_unfamiliar_first_page_is_reported(folder, url):
+    lines = []
+    options = {"confirm": lambda _: False, "log_fn": lines.append}
+    rl.act(folder, f"{url}/login.html", "Order it", **options)
+    assert "login.html lacks most controls" in lines[0]
 
 
 @pytest.mark.parametrize(
