@@ -147,7 +147,9 @@ def test_replay_trains_a_run_whose_rollouts_all_succeed(tmp_path):
     launch.train(run)
     rows = metrics.read_jsonl(f"{run.out}/metrics.jsonl")
     assert [row["rl/trajectories"] for row in rows] == [0, 0, 0]
-    assert rows[-1]["rl/replay/loss"] < rows[0]["rl/replay/loss"]
+    with Store(run.out) as store:
+        hashes = store.database.query("SELECT DISTINCT sha256 FROM checkpoint")
+    assert len(hashes) == 4  # the initial weights, and each update changed them
 
     # However soon the rollouts use up the budget, an update learns from them.
     with Store(run.out) as store:

@@ -252,6 +252,8 @@ def test_scrolling_and_keys_reach_the_page(env):
 @needs_browser
 def test_screenshot_includes_delayed_effects(env):
     env.reset(seed=0, options={"task": "use-autocomplete-nodelay"})
+    # The caret blinks between two screenshots on a slow machine.
+    env._tab.evaluate("document.body.style.caretColor = 'transparent'", TIMEOUT_S)
     env.step(env.oracle_action())  # types the prefix that triggers suggestions
     after_action, *_ = env.step(env.oracle_action())
     later, *_ = env.step(Action(Kind.WAIT).to_dict())
