@@ -154,8 +154,14 @@ def test_events_are_real(app):
         "setTimeout(() => setTimeout(() => fetch('/').then(end), 50), 300)",
         "{const id = setInterval(() => { clearInterval(id); end() }, 30)}",
         "document.body.animate({color: 'red'}, 800).finished.then(end)",
-        "{ontransitionend = end; addEventListener('transitionend', end);"
-        " document.body.style = 'transition: 0.4s; padding: 9px'}",
+        *(
+            f"{{{listen}; document.body.style = 'transition: 0.4s; padding: 9px'}}"
+            for listen in (
+                "addEventListener('transitionend', end)",
+                "addEventListener('webkitTransitionEnd', end)",
+                "window.ontransitionend = end",
+            )
+        ),
         "{indexedDB.open('a').onsuccess = end}",
         "{document.body.ariaBusy = true; setTimeout(end, 900)}",
     ],

@@ -1,13 +1,11 @@
 // Finds the events that an element handles, also through a framework's delegation.
 
 const listenedTypes = new WeakMap();
-let awaitsAnimations = false;
 const addListener = EventTarget.prototype.addEventListener;
 EventTarget.prototype.addEventListener = function (type, ...rest) {
   const target = this ?? window;
   if (!listenedTypes.has(target)) listenedTypes.set(target, new Set());
   listenedTypes.get(target).add(type);
-  awaitsAnimations ||= /^(transition|animation)end$/i.test(type);
   return addListener.call(target, type, ...rest);
 };
 const shadowRoots = new Set();

@@ -128,7 +128,7 @@ const skipAnimations = (animations) => {
   for (const animation of animations) {
     if (animation.playState !== 'running' || !animation.playbackRate || !(endOf(animation) <= MAX_ANIMATION_MS)) continue;
     animation.finish();
-    needsFrame ||= awaitsAnimations || animation.constructor === Animation;
+    needsFrame = true;
   }
 };
 const hasJobs = (animations) => {
