@@ -154,7 +154,7 @@ class Envs:
     """with elements: also list those that scrolling would bring into view;
     ElementPolicy sets it"""
     require_finish: bool | None = field(default=None, kw_only=True)
-    """in a WebAppEnv, an episode goes on until the agent finishes, and that state is
+    """in a WebAppEnv, an episode lasts until the agent finishes, and that state is
     rewarded; False: it ends as soon as the success check is true, so the agent never
     learns to stop; None: the stored run's, or else True"""
 

@@ -32,7 +32,7 @@ class Attempt:
     actions: list[dict[str, Any]] = field(default_factory=list)
     total_reward: float = 0.0
     outcome: str = ""
-    """solved, failed or crashed; empty while it goes on"""
+    """solved, failed or crashed; empty while it runs"""
     message: str = ""
     """The outcome, in words."""
 

@@ -74,7 +74,7 @@ class WebAppEnv(PageEnv):
         exclusive: environments of one machine with the same `url` take turns, since a
             reset would ruin another's episode. False if episodes share no data.
         timeout: seconds to wait for a page, or for a turn.
-        require_finish: an episode goes on until the agent finishes, and the state at
+        require_finish: an episode lasts until the agent finishes, and the state at
             that point decides its reward. False: it ends with reward 1 as soon as the
             success check is true. In a run, `envs.require_finish` sets this.
         storage_state: the cookies and localStorage with which each episode starts, in

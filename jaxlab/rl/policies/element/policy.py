@@ -31,7 +31,7 @@ MICRO_BATCH_SIZE = 32
 INPUT_SCALE = 0.05
 """Initial standard deviation of the input weights; most features are 0."""
 OFFSETS = (-2, -1, 0, 1, 2, 3, 4)
-"""The positions that are told apart, from the word most like a field's label."""
+"""Offsets from the word most like a field's label, each of which is a feature."""
 _IMPOSSIBLE = -1e30
 
 
