@@ -159,6 +159,8 @@ def launch_spec(
             "metric": program["metric"],
             "required": is_required,
         }
+        if "statistic" in program:
+            launch["rows"]["statistic"] = program["statistic"]
     return launch
 
 

@@ -34,6 +34,7 @@ from typing import Any
 
 from jaxlab.errors import suggest_name
 from jaxlab.research.experimentation.metric_parsers import OUTPUT, decode_text
+from jaxlab.research.experimentation.row_files import STATISTICS
 from jaxlab.research.types import Arm, ToolError
 
 METRIC_FORMATS = ("json", "jsonl", "csv")
@@ -78,6 +79,8 @@ class Program:
     """The command with which `confirm` replaces `score`, or without one `command`."""
     rows: str = ""
     """A file that the program writes with the metric of each evaluated row."""
+    statistic: str = ""
+    """How the metric follows from `rows` if it is not their mean, such as "rmse"."""
 
 
 def _read_table(path: Path) -> dict[str, Any]:
@@ -171,6 +174,13 @@ def _validate(program: Program, argv: list[str], name: str) -> None:
         raise ToolError(
             f"{name}: rows is a .json, .jsonl or .csv file, not {program.rows!r}"
         )
+    if program.statistic and program.statistic not in STATISTICS:
+        raise ToolError(
+            f"{name}: statistic is one of {', '.join(STATISTICS)}, "
+            f"not {program.statistic!r}"
+        )
+    if program.statistic and not program.rows:
+        raise ToolError(f'{name}: statistic needs rows; add rows = "rows.csv"')
     if _split(program.holdout) == _split(program.score or program.command):
         raise ToolError(f"{name}: holdout must evaluate other data than the tries do")
     for limit, value in program.limits.items():
@@ -243,6 +253,7 @@ def resolve_program_arm(path: Path, arm: Arm) -> dict[str, Any]:
         "score": _split(program.score),
         "holdout": holdout,
         "rows": program.rows,
+        "statistic": program.statistic,
     }
     return {
         "config": {"type": path.name, "seed": 0} | program.fields | arm.overrides,

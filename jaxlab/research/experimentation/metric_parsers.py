@@ -48,7 +48,9 @@ def parse_records(text: str, kind: str) -> list[dict[str, Any]]:
     return records
 
 
-def convert_metrics(path: Path, kind: str, offset: int, destination: Path) -> str:
+def convert_metrics(
+    path: Path, kind: str, offset: int, destination: Path, metric: str = ""
+) -> str:
     """Converts a metrics file to JSON Lines; returns an error message, or "".
 
     The first `offset` bytes belong to an earlier attempt and are skipped.
@@ -116,7 +118,9 @@ def parse_row_scores(text: str, kind: str, metric: str) -> dict[str, float]:
     return dict(sorted(scores.items()))
 
 
-def convert_row_scores(path: Path, metric: str, folder: Path) -> dict[str, Any]:
+def convert_row_scores(
+    path: Path, metric: str, folder: Path, statistic: str = "mean"
+) -> dict[str, Any]:
     """Writes row_scores.json; returns its `sha256`, `count` and hash of `ids`.
 
     Their mean replaces the last `metric`, which may be rounded. Raises ValueError if it

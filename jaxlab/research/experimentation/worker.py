@@ -243,13 +243,11 @@ def _convert_rows(folder: Path, rows: dict[str, Any]) -> tuple[str, str, Any]:
     """Returns a successful run's final status, reason and record of row scores."""
     path = Path(rows["path"])
     convert = _load_parsers()["convert_row_scores"]
+    if not rows["required"] and not path.exists():
+        return "done", "", None
     try:
-        is_expected = rows["required"] or path.exists()
-        return (
-            "done",
-            "",
-            convert(path, rows["metric"], folder) if is_expected else None,
-        )
+        record = convert(path, rows["metric"], folder, rows.get("statistic", "mean"))
+        return "done", "", record
     except ValueError as error:
         return "failed", str(error), None
 
@@ -328,9 +326,10 @@ def _convert_metrics(
     metrics = folder / "metrics.jsonl"
     metrics.unlink(missing_ok=True)
     offset = log_offset if path == folder / "stdout.log" else 0
-    if error := parsers["convert_metrics"](path, reads["kind"], offset, metrics):
-        return "failed", error
     metric = reads["metric"]
+    convert = parsers["convert_metrics"]
+    if error := convert(path, reads["kind"], offset, metrics, metric):
+        return "failed", error
     return parsers["classify_metrics"](metrics, metric) if metric else None
 
 
