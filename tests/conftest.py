@@ -60,15 +60,6 @@ jax.config.update("jax_persistent_cache_min_compile_time_secs", 0)
 jax.config.update("jax_numpy_rank_promotion", "raise")
 
 
-@pytest.fixture
-def no_compilation_cache():
-    """Stores no executables; those for absent devices cannot be read back."""
-    threshold = jax.config.jax_persistent_cache_min_compile_time_secs
-    jax.config.update("jax_persistent_cache_min_compile_time_secs", 1e9)
-    yield
-    jax.config.update("jax_persistent_cache_min_compile_time_secs", threshold)
-
-
 def pytest_ignore_collect(collection_path, config):
     """Spares `make test` the import of files in which every test is slow."""
     if config.option.markexpr != "not slow" or not collection_path.match("test_*.py"):

@@ -9,10 +9,11 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any
 
 import jax
-from jax._src import hardware_utils, source_info_util, xla_bridge
+from jax._src import compilation_cache, hardware_utils, source_info_util, xla_bridge
 from jax._src.core import NamedAxisEffect, ShapedArray, eval_jaxpr, trace_ctx
 from jax._src.interpreters import partial_eval
 from jax._src.interpreters.ad import LinearizeTracer
+from jax._src.lib import _jax
 from jax._src.named_sharding import UNSPECIFIED
 from jax.extend import core, linear_util
 from jax.interpreters import ad
@@ -324,6 +325,21 @@ def absent_gpu_options() -> dict[str, Any]:
     if _CUDNN_NEEDS_DEVICE:
         options["xla_gpu_mock_custom_calls"] = True  # see `assume_cudnn`
     return options
+
+
+@functools.cache
+def skip_cache_for_absent_devices() -> None:
+    """Keeps programs for compile-only devices out of the persistent compilation cache.
+
+    JAX can store them, but fails when it reads one back.
+    """
+    is_cache_used = compilation_cache.is_cache_used
+
+    def is_used_for(backend: Any) -> bool:
+        is_absent = isinstance(backend, _jax.CompileOnlyPyClient)
+        return not is_absent and is_cache_used(backend)
+
+    compilation_cache.is_cache_used = is_used_for
 
 
 def load_libtpu() -> None:

@@ -65,7 +65,7 @@ def test_selected_kernel_matches_float32_attention(window, document):
 
 
 @pytest.fixture
-def cudnn(monkeypatch, no_compilation_cache):
+def cudnn(monkeypatch):
     """Yields a setter for the cuDNN version check, the only part compilation needs."""
     module = "jax._src.cudnn.fused_attention_stablehlo"
     kernels._cudnn_supports.cache_clear()

@@ -14,7 +14,12 @@ import jax
 import numpy as np
 from jax.sharding import Mesh
 
-from jaxlab.overlap._compat import absent_gpu_options, assume_cudnn, load_libtpu
+from jaxlab.overlap._compat import (
+    absent_gpu_options,
+    assume_cudnn,
+    load_libtpu,
+    skip_cache_for_absent_devices,
+)
 from jaxlab.system.device_specs import read_compute_capability
 
 # NVIDIA H100 SXM5 80 GB, from NVIDIA's data sheet and the limits of compute capability
@@ -88,6 +93,7 @@ def target_mesh(target: str, axes: dict[str, int]) -> Mesh:
         ValueError: for an unknown target or mismatched axes.
         RuntimeError: if the compiler is not installed.
     """
+    skip_cache_for_absent_devices()
     devices = _devices(target)
     if int(np.prod(list(axes.values()))) != len(devices):
         raise ValueError(f"axes {axes} do not multiply to {len(devices)} of {target}")

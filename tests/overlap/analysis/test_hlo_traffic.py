@@ -216,21 +216,7 @@ def compile_serial_collectives(target: str, rows: int):
 TARGETS = ["cuda:h100:8", "tpu:v5e:2x4", "tpu:v5p:2x2x2", "tpu:v6e:2x4"]
 
 
-@pytest.fixture
-def programs_that_cannot_be_kept():
-    """Programs for absent devices can be written to the cache, but not read back."""
-    import jax
-
-    name = "jax_raise_persistent_cache_errors"
-    before = jax.config.values[name]
-    jax.config.update(name, False)
-    yield
-    jax.config.update(name, before)
-
-
 @pytest.mark.slow
-@pytest.mark.usefixtures("programs_that_cannot_be_kept")
-@pytest.mark.filterwarnings("ignore:Error reading persistent compilation cache")
 @pytest.mark.parametrize(
     ("target", "rows"),
     with_compilers([(t, n) for n in (256, 8192) for t in TARGETS]),
@@ -246,3 +232,12 @@ def test_every_collective_is_found_exposed_on_every_target(target, rows):
     assert len(report.transfers) >= len(kinds)
     assert {t.times for t in report.transfers} == {TIMES}
     assert report.seconds and report.exposed_seconds
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("target", "rows"), with_compilers([("cuda:h100:8", 256)]))
+def test_a_target_compiles_again_with_the_compilation_cache_enabled(target, rows):
+    """The tests raise on an entry that cannot be read, as this one would be."""
+    _, first = compile_serial_collectives(target, rows)
+    _, second = compile_serial_collectives(target, rows)
+    assert schedule_report(second).transfers == schedule_report(first).transfers

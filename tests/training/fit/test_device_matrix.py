@@ -22,7 +22,6 @@ from tests.support import ROOT
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.requires("jax_cuda13_plugin"),
-    pytest.mark.usefixtures("no_compilation_cache"),
 ]
 
 CARDS = ("t4", "rtx4090", "a100", "h100")
