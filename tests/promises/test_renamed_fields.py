@@ -123,7 +123,10 @@ def list_renamed_classes():
     classes = set()
     while pending:
         cls = pending.pop()
-        if dataclasses.is_dataclass(cls) and cls.__module__.startswith("jaxlab."):
+        # `--help SECTION` makes a namesake that lingers until the garbage is collected.
+        is_defined = getattr(inspect.getmodule(cls), cls.__name__, None) is cls
+        is_ours = is_defined and cls.__module__.startswith("jaxlab.")
+        if dataclasses.is_dataclass(cls) and is_ours:
             classes.add(cls)
             pending += cls.__subclasses__()
     return classes
