@@ -99,7 +99,8 @@ def run(
         "settings": to_jsonable(settings),
         "past": [memory.summarize_study(folder) for folder in past],
     }
-    if named_configs := arms.mentioned_files(question):
+    named_configs = arms.mentioned_files(question)
+    if named_configs and "recorded" not in all_options:  # a replay keeps their paths
         configs = [*all_options.get("configs", ()), *named_configs]
         all_options["configs"] = list(dict.fromkeys(configs))
     parts = configure_registry(parts or load_registry(), all_options)
