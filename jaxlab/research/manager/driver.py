@@ -150,6 +150,8 @@ class Driver:
         if self.journal.events:
             data = {"since": len(self.journal.events), "settings": self.settings}
             data |= unreviewed
+            if key_env := self.backend.options.key_env:
+                data["key_env"] = key_env
             self._append("driver", "resume", **data)
             revert_report(self.ws)
         else:
@@ -225,6 +227,8 @@ class Driver:
                 text = str(error)
                 details = {"attempt": attempt, "text": text, "billable": error.billable}
                 self._append(spec.name, "model_error", **turn_id, **details)
+                if isinstance(error, client.AccessDenied):
+                    raise NeedsHuman(text) from None
                 self._log(f"{spec.name}: model request failed: {text}")
                 if self.backend.fallbacks != set(fallbacks):
                     continue  # a request in another format is not a retry
@@ -307,6 +311,9 @@ class Driver:
             self._append(spec.name, "tool_start", **ids, tool=call.tool, args=call.args)
             if call.id in self._recording.rejected:
                 return record("error", None)  # replaced by the recorded outcome
+            if call.id in self._recording.skipped:
+                self._copy_plans(self._recording.skipped[call.id])
+                return record("ok", None)  # likewise
             returned = called_tool.fn(self._context(spec.name, call.id), **args)
             result = returned if isinstance(returned, Result) else Result(returned)
             for ref in result.refs:
@@ -322,6 +329,13 @@ class Driver:
         except Exception as error:  # a bug in a tool fails the call, not the study
             trace = "".join(traceback.format_exception(error)[-3:])
             record("error", f"{type(error).__name__}: {error}\n{trace}"[:1500])
+
+    def _copy_plans(self, registrations: Sequence[Event]) -> None:
+        """Registers plans of the recorded study, as it did."""
+        for event in registrations:
+            path = f"plans/{event.data['n']}.json"
+            self.ws.write_bytes(path, self._recording.workspace.read_bytes(path))
+            self._append(event.agent, event.kind, **event.data)
 
     def _validate_call(
         self, spec: AgentSpec, call: Call
@@ -361,7 +375,8 @@ class Driver:
     ) -> None:
         for line in interventions.result_log_lines(value):
             self._log(line)
-        text = canonical_json(value := to_jsonable(value))
+        value = self._recording.restore_digits(call.id, to_jsonable(value))
+        text = canonical_json(value)
         if len(text) > context.MAX_INLINE_CHARS:
             sha = self.ws.put_blob(text).sha256
             value = {"blob": sha, "head": text[: context.PREFIX_CHARS]}
@@ -369,10 +384,7 @@ class Driver:
         data = {"status": status, "result": value, "refs": [r.json() for r in refs]}
         if recorded := self._recording.outcomes.get(call.id):
             data = recorded
-            result = recorded["result"]
-            if isinstance(result, dict) and set(result) == {"blob", "head"}:
-                path = f"blobs/{result['blob']}"
-                self.ws.put_blob(self._recording.workspace.read_text(path))
+            self._recording.copy_blobs(recorded, self.ws)
         self._append(spec.name, "tool_end", **ids | data)
 
     def _delegate(

@@ -1,20 +1,27 @@
 """The inputs that a replay takes from a recorded study, besides responses and runs.
 
 These are the user's interventions, and the tool results that depend on timing or on
-files which a replay lacks. All other results are computed again.
+files which a replay lacks. All other results are computed again; where they differ only
+by rounding errors, the model receives the recorded digits.
 """
 
+import json
+import math
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeGuard
 
+from jaxlab.research.experimentation.fingerprint import CHECKOUT
+from jaxlab.research.llm import images
 from jaxlab.research.storage.journal import Event, read_journal
 from jaxlab.research.storage.state import Study
 from jaxlab.research.storage.workspace import Workspace
 
 _STEPS = ("agent_start", "agent_end", "reply", "tool_end", "remark")
 """Events that a replay repeats one for one, so that their count is a position."""
-_READERS = ("list_files", "read", "read_code", "describe_config")
+_READERS = ("list_files", "read", "read_code", "describe_config", "look")
+_QUESTION_PARSERS = ("read_question", "follow_up")
+"""Tools that load the user's configs, which a study that was moved may lack."""
 
 
 class Recording:
@@ -31,6 +38,9 @@ class Recording:
         """Calls that failed without any effect, and are not repeated."""
         self.runs: dict[str, set[str]] = {}
         """For each call in `outcomes`, the runs that had started when it returned."""
+        self.skipped: dict[str, list[Event]] = {}
+        """Calls that need missing configs, with the events of the plans they added."""
+        self._results: dict[str, Any] = {}
         self._interventions: list[tuple[int, Event]] = []
         if "recorded" in options and options.get("protocol", 1) >= 3:
             self.workspace = Workspace(Path(options["recorded"]))
@@ -40,6 +50,8 @@ class Recording:
         study = Study()
         position = 0
         self.initial_options["settings"] = events[0].data["options"]["settings"]
+        configs = events[0].data["options"].get("configs", ())
+        has_configs = all((CHECKOUT / path).exists() for path in configs)
         for event in events[:-1] if events[-1].kind == "finish" else events:
             study.apply(event)
             position += event.kind in _STEPS
@@ -56,10 +68,35 @@ class Recording:
                 status = data["status"]
                 if status != "ok" and study.started.get(call) == event.i - 1:
                     self.rejected.add(call)
+                if data["tool"] in _QUESTION_PARSERS and not has_configs:
+                    during = events[study.started.get(call, event.i) : event.i]
+                    self.skipped[call] = [
+                        e for e in during if e.kind in ("plan", "amendment")
+                    ]
                 in_flight = {"running", "cancelled"} & {*study.runs.values()}
-                if in_flight or status != "ok" or data["tool"] in _READERS:
+                is_input = data["tool"] in _READERS or call in self.skipped
+                if in_flight or status != "ok" or is_input:
                     self.outcomes[call] = data
                     self.runs[call] = set(study.runs)
+                self._results[call] = data["result"]
+
+    def restore_digits(self, call: str, result: Any) -> Any:
+        """Returns the call's recorded result if `result` equals it up to rounding.
+
+        The last digits of a statistic depend on the CPU and on SciPy's version.
+        """
+        recorded = self._results.get(call)
+        if _is_blob(recorded):
+            recorded = json.loads(self.workspace.read_text(f"blobs/{recorded['blob']}"))
+        return recorded if _is_close(result, recorded) else result
+
+    def copy_blobs(self, outcome: Mapping[str, Any], target: Workspace) -> None:
+        """Copies the long text or the image that a recorded outcome refers to."""
+        result = outcome["result"]
+        if _is_blob(result):
+            target.put_blob(self.workspace.read_text(f"blobs/{result['blob']}"))
+        elif images.is_image(result):
+            target.put_blob(self.workspace.read_text(f"blobs/{result['image']}"))
 
     def next_intervention(self, events: Sequence[Event]) -> Event | None:
         """Returns the recorded event that is due after the replay's `events`."""
@@ -68,3 +105,18 @@ class Recording:
         position = sum(event.kind in _STEPS for event in events)
         pending = self._interventions[sum("replayed" in e.data for e in events) :]
         return pending[0][1] if pending and pending[0][0] <= position else None
+
+
+def _is_blob(result: object) -> TypeGuard[dict[str, str]]:
+    return isinstance(result, dict) and set(result) == {"blob", "head"}
+
+
+def _is_close(a: object, b: object) -> bool:
+    """Returns whether two JSON values are equal, except for floats' last digits."""
+    if isinstance(a, float) and isinstance(b, float):
+        return math.isclose(a, b, rel_tol=1e-9)
+    if isinstance(a, dict) and isinstance(b, dict):
+        return a.keys() == b.keys() and all(_is_close(a[k], b[k]) for k in a)
+    if isinstance(a, list) and isinstance(b, list):
+        return len(a) == len(b) and all(map(_is_close, a, b))
+    return type(a) is type(b) and a == b

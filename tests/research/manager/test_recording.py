@@ -1,11 +1,15 @@
 """A study replays strictly although a user, a limit and timing influenced it."""
 
+import json
+import sys
+from pathlib import Path
+
 import pytest
 
 from jaxlab import research
 from jaxlab.research.manager.driver import Driver
 from jaxlab.research.manager.registry import builtin_registry
-from tests.research.support.runs import events_of, make_options
+from tests.research.support.runs import assert_verifies, events_of, make_options
 
 pytestmark = pytest.mark.slow
 
@@ -66,3 +70,27 @@ def test_replay_repeats_messages_resumptions_and_rejections(
 
     assert research.replay(folder, tmp_path / "b", **shared).code == 0
     assert research.status(tmp_path / "b")["runs"] == {"done": 4}
+
+
+def test_study_replays_after_its_project_has_moved(tmp_path, monkeypatch):
+    project = tmp_path / "project"
+    project.mkdir()
+    (project / "fit.py").write_text(
+        "import random, sys\n"
+        "x, seed = sys.argv[1:]\n"
+        "print(f'loss={random.Random(x + seed).gauss(float(x), 0.01)}')\n"
+    )
+    (project / "fit.toml").write_text(
+        f"command = {json.dumps([sys.executable, 'fit.py', '{x}', '{seed}'])}\n"
+        'metric = "loss"\nmetrics = "output"\n[fields]\nx = 1\n'
+    )
+    monkeypatch.chdir(project)
+    question = "Does x=1 beat x=2 for fit.toml?"
+    assert research.run(question, "study", options={"seeds": 4}).code == 0
+
+    moved = project.rename(tmp_path / "moved")
+    monkeypatch.chdir(moved)
+    assert research.replay("study", "replay").code == 0
+    assert_verifies(moved / "replay")
+    for path in "plans/2.json", "paper/paper.pdf":
+        assert Path("replay", path).read_bytes() == Path("study", path).read_bytes()
