@@ -4,7 +4,6 @@ docs_dir: docs
 site_dir: site
 exclude_docs: |
   *.py
-  !figures/gossip_small.py
   __pycache__/
 hooks: [docs/hooks.py, docs/command_help.py]
 extra:

@@ -21,6 +21,7 @@ ESSENTIAL = {
     "islands": "tests/multi/islands/test_training.py::test_killed_island_rejoins_",
     "DART": "tests/rl/test_launch.py::test_killed_trainer_resumes_",
     "freephdlabor": "tests/research/test_study.py::test_from_a_question_to_",
+    "a model-led study": "tests/research/test_model_led_study.py::test_documented_",
     "Hugging Face": "tests/models/hf/test_export.py::test_transformers_chats_",
 }
 """The beginnings of the ids of the tests that CI runs beside every shard."""
