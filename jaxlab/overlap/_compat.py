@@ -13,7 +13,7 @@ from jax._src import compilation_cache, hardware_utils, source_info_util, xla_br
 from jax._src.core import NamedAxisEffect, ShapedArray, eval_jaxpr, trace_ctx
 from jax._src.interpreters import partial_eval
 from jax._src.interpreters.ad import LinearizeTracer
-from jax._src.lib import _jax
+from jax._src.lib import _jax  # pyright: ignore[reportPrivateImportUsage]
 from jax._src.named_sharding import UNSPECIFIED
 from jax.extend import core, linear_util
 from jax.interpreters import ad
