@@ -13,6 +13,8 @@ ALLOWED_ENV = re.compile(
     r"|OMP_NUM_THREADS|(JAX|XLA|JAXLAB|CUDA|NVIDIA|TPU)_\w+"
 )
 """The environment variables that runs received."""
+BOMS = (b"\xff\xfe", b"\xfe\xff")
+"""The byte order marks of UTF-16."""
 
 
 @dataclasses.dataclass(frozen=True)

@@ -1134,6 +1134,7 @@ NAMES: dict[str, dict[str, str]] = {
     },
     "jaxlab.research.literature.ingest": {
         "ARXIV": "ARXIV_STAMP",
+        "BOMS": "jaxlab._legacy.research:BOMS",
         "KINDS": "TYPE_ALIASES",
         "NAMES": "FIELD_ALIASES",
         "add": "add_files",

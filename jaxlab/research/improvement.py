@@ -210,6 +210,8 @@ def confirm(
             "warnings": [*_iter_caveats(context, plan)]
         }
         details["rows"] = analysis.count_rows(context.workspace, plan)
+        if groups := analysis.count_groups(context.workspace, plan):
+            details["groups"] = groups
     if test not in _tests(context):
         context.record("confirm", **test)
     return test | {
@@ -336,7 +338,9 @@ def _run_plan(context: Context, number: int) -> bool:
     if _needs_retry(context, plan):
         runs = runner.failed_runs(context.workspace, plan)
         runner.archive_failures(context.workspace, runs)
-    return "waiting" not in runner.execute_plan(context, number).value
+    outcome = runner.execute_plan(context, number).value
+    analysis.check_units(context.workspace, plan)
+    return "waiting" not in outcome
 
 
 def _register_test(
@@ -386,6 +390,7 @@ def _iter_caveats(context: Context, plan: Json) -> Iterator[str]:
         yield "without `rows`, the interval omits the sampling error of the data"
     elif not analysis.count_rows(context.workspace, plan):
         yield "the runs scored different rows, so nothing was tested"
+    yield from analysis.list_row_caveats(context.workspace, plan)
     for arm, values in analysis.metric_by_arm(context.workspace, plan).items():
         if analysis.ignores_seed(values):
             yield f"{arm} has the same score with every seed"

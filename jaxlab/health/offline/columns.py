@@ -12,6 +12,7 @@ from jaxlab.errors import UserError
 from jaxlab.health.detectors.step_times.times import StepTimes
 from jaxlab.health.offline.rows import Rows, to_step_times
 from jaxlab.health.types import format_list
+from jaxlab.system import parsing
 
 _STEP = "(?:step|iter|iteration|batch)"
 _UNIT = "(?:s|secs?|seconds|ms)"
@@ -169,20 +170,14 @@ def _parse_time(text: str) -> float | None:
 
 def _find_decimal_mark(cells: list[tuple[int, str]], name: str) -> str:
     """Returns the decimal mark, by the first value that leaves no doubt about it."""
-    doubtful = None
+    if decimal := parsing.find_decimal_mark(cell for _, cell in cells):
+        return decimal
     for line, cell in cells:
-        marks = re.findall(r"[.,]", cell)
-        if len(set(marks)) == 2:
-            return marks[-1]
-        if len(marks) == 1 and not re.fullmatch(r"[1-9]\d{0,2}[.,]\d{3}", cell):
-            return marks[0]
-        if marks == [","]:
-            doubtful = doubtful or (line, cell)
-    if doubtful:
-        raise UserError(
-            f"{name}, line {doubtful[0]}: the comma in {doubtful[1]} may mark decimals "
-            "or thousands; write decimals with a point, and no thousands separators"
-        )
+        if parsing.is_ambiguous(cell):
+            raise UserError(
+                f"{name}, line {line}: the comma in {cell} may mark decimals or "
+                "thousands; write decimals with a point, and no thousands separators"
+            )
     return "."
 
 
@@ -190,17 +185,15 @@ def _parse_column(
     cells: list[tuple[int, str]], column: str, role: str | int, decimal: str, name: str
 ) -> np.ndarray:
     """Parses a column's numbers; NaN where a value is missing."""
-    thousands = "[,.]" if role == "step" else "," if decimal == "." else r"\."
-    grouped = re.compile(rf"[1-9]\d{{0,2}}(?:(?:{thousands}|[\s'’])\d{{3}})+(?!\d)")
     values = []
     limit = 1e19 if role == "clock" else 1e15
     for line, cell in cells:
-        text = unicodedata.normalize("NFKC", cell).replace("\N{MINUS SIGN}", "-")
-        if match := grouped.match(text):
-            text = re.sub(r"\D", "", match[0]) + text[match.end() :]
+        text = unicodedata.normalize("NFKC", cell)
+        if role == "step":  # a whole number, so either mark separates thousands
+            decimal = "," if "." in text else "."
         try:
             is_missing = text.lower() in _MISSING
-            value = math.nan if is_missing else float(text.replace(decimal, "."))
+            value = math.nan if is_missing else parsing.parse_number(cell, decimal)
         except ValueError:
             value = _parse_time(text) if role in ("clock", "seconds") else None
         is_whole = role != "step" or not (value or 0) % 1 > 0

@@ -1,6 +1,5 @@
 """Parses a table of step times, as programs and spreadsheets write it."""
 
-import codecs
 import csv
 import gzip
 import io
@@ -10,6 +9,7 @@ import zlib
 from jaxlab.errors import UserError
 from jaxlab.health.detectors.step_times.times import StepTimes
 from jaxlab.health.offline.columns import choose_columns, normalize_name, parse_table
+from jaxlab.system import parsing
 
 _DELIMITERS = ",;\t| "
 
@@ -34,12 +34,7 @@ def decode_text(content: bytes, name: str) -> str:
             raise UserError(f"{name} is a corrupt or truncated gzip file") from None
     if content.startswith((b"PK\x03\x04", b"\xd0\xcf\x11\xe0")):
         raise UserError(f"{name} is a workbook or an archive; save the table as CSV")
-    if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        return content.decode("utf-16", "replace")
-    try:
-        return content.decode("utf-8-sig")
-    except UnicodeDecodeError:
-        return content.decode("cp1252", "replace")
+    return parsing.decode_text(content)
 
 
 def _find_header(lines: list[str]) -> tuple[int, str, list[str]]:

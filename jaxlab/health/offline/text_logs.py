@@ -9,6 +9,7 @@ from typing import Any
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.health.detectors.step_times.times import StepTimes
 from jaxlab.health.offline.columns import choose_columns, normalize_name, parse_table
+from jaxlab.system.parsing import NUMERAL, split_terminal_lines
 
 PATTERNS = {
     "MaxText": r"completed step: (?P<step>\d+), seconds: (?P<step_seconds>[\d.]+)",
@@ -18,10 +19,9 @@ PATTERNS = {
 }
 _ANYWHERE = {
     "timestamp": re.compile(r"((?:\d{4}-\d\d-\d\d[T ])?\d\d:\d\d:\d\d(?:[.,]\d+)?)"),
-    "loss": re.compile(r"\b(?:lm_)?loss[:=] *(-?\d+\.?\d*(?:e[-+]?\d+)?|inf)", re.I),
+    "loss": re.compile(rf"\b(?:lm_)?loss[:=] *({NUMERAL}(?<!\.)|inf)", re.I),
 }
 """Values that are taken from a matching line, unless the pattern has its own."""
-_COLOR = re.compile(r"\x1b\[[\d;]*m")
 
 Records = dict[int, dict[str, str]]
 """The values of each line, by line number and normalized name."""
@@ -34,7 +34,7 @@ def parse_log(
 
     The groups of `pattern` are named like the columns of a table.
     """
-    lines = re.split(r"\r\n?|\n", _COLOR.sub("", text))
+    lines = split_terminal_lines(text)
     for candidate in PATTERNS.values() if pattern is None else [pattern]:
         if records := _match_lines(lines, candidate):
             records, notes = _drop_other_ranks(records)

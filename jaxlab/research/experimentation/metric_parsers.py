@@ -1,51 +1,68 @@
 """Converts external programs' metrics to jaxlab's `metrics.jsonl` format.
 
-`worker.py` loads this file by path, so it may import only the standard library.
+The worker imports this module, so it may import only the standard library.
 """
 
 import contextlib
 import csv
-import hashlib
 import json
 import math
 import re
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
+from jaxlab.research.experimentation import printed_values
+from jaxlab.research.experimentation.printed_values import Ambiguous
+from jaxlab.system import parsing
+from jaxlab.system.parsing import Quantity, decode_text
+
 OUTPUT = "output"
 """The `metrics` value that means: parse the program's output instead of a file."""
-_PAIR = re.compile(
-    r"(?<![\w./-])([A-Za-z_][\w./-]*)\s*[=:]\s*"
-    r"([-+]?(?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d+)?|[-+]?(?:nan|inf(?:inity)?))"
-    r"(?![\w.]*\w)",
-    re.IGNORECASE,
-)
-_READ_ERRORS = ValueError, OSError, RecursionError, OverflowError, csv.Error
+READ_ERRORS = ValueError, OSError, RecursionError, OverflowError, csv.Error
 _BUDGET = re.compile(r"(.*[/_-])?(?<!time/)(step|token|epoch|iter|iteration)s?", re.I)
 _NOT_BUDGET = re.compile(r"warm|eval|log|save|per[_-]|loss|acc|\bm?s/|sec|decay", re.I)
+_BLANKS = None, "", "-", "NA", "N/A", "n/a", "#N/A", "None", "null", "NULL"
+_DELIMITERS = ",;\t|"
+
+Fields = dict[str, Any]
+"""The values of one line or record by name, before their numbers are parsed."""
 
 
-def decode_text(body: bytes, errors: str = "replace") -> str:
-    """Decodes UTF-8, UTF-16 or UTF-32, with or without a byte order mark."""
-    text = body.decode(json.detect_encoding(body), errors)
-    return re.sub(r"\r\n?", "\n", text)
+class UnreadableMetricError(ValueError):
+    """The last value of the study's metric is not exactly one number."""
 
 
-def parse_records(text: str, kind: str) -> list[dict[str, Any]]:
+def parse_records(text: str, kind: str, metric: str = "") -> list[dict[str, Any]]:
     """Parses metrics into records of numbers by name, each with a `step`.
 
-    `kind` is json (an object or a list of them), jsonl, csv, or `OUTPUT`, where a line
-    is a JSON object or has pairs such as `loss=0.3` or `loss: 0.3`. Text in another
-    format raises ValueError. Non-numeric values are dropped, non-finite ones become
-    strings ("NaN", "Infinity"), and nested keys are joined as in `test/accuracy`.
+    Non-numeric values are dropped, non-finite ones become strings ("NaN", "Infinity"),
+    and nested keys are joined as in `test/accuracy`.
+
+    Args:
+        text: the contents of a file, or a program's output.
+        kind: json (an object or a list of them), jsonl, csv, or `OUTPUT`, where a line
+            has a JSON object, a Python dict, or pairs such as `loss=0.3`.
+        metric: the name of the value that counts. It may have several words. If it
+            occurs nowhere as it is, it may have another case, or spaces for `_`.
+
+    Raises:
+        UnreadableMetricError: the last value of `metric` cannot be read whole.
+        ValueError: the text has another format.
     """
+    return _parse_with_unit(text, kind, metric)[0]
+
+
+def _parse_with_unit(text: str, kind: str, metric: str) -> tuple[list[Fields], str]:
+    """Returns `parse_records`, and the unit in which `metric` is written."""
+    rows = _read_fields(text, kind, metric)
+    decimal = _find_decimal_mark(rows, kind, metric)
+    unit = _check_last_value(rows, kind, metric, decimal)
     records = []
-    for row in _iter_objects(text, kind):
-        numbers = dict(_flatten_numbers(row, ""))
-        if numbers:
+    for row in rows:
+        if numbers := _parse_fields(row, metric, decimal):
             records.append({"step": len(records) + 1} | numbers)
-    return records
+    return records, unit
 
 
 def convert_metrics(
@@ -53,16 +70,21 @@ def convert_metrics(
 ) -> str:
     """Converts a metrics file to JSON Lines; returns an error message, or "".
 
-    The first `offset` bytes belong to an earlier attempt and are skipped.
+    The first `offset` bytes belong to an earlier attempt and are skipped. If `metric`
+    has a unit, that is written to unit.txt beside `destination`.
     """
     try:
         text = decode_text(path.read_bytes()[offset:])
-        records = parse_records(text, kind)
+        records, unit = _parse_with_unit(text, kind, metric)
     except FileNotFoundError:
         return f"it wrote no {path.name}"
-    except _READ_ERRORS as error:
+    except UnreadableMetricError as error:
+        return str(error)
+    except READ_ERRORS as error:
         return f"its {path.name} cannot be read as {kind}: {error}"
     destination.write_text("".join(json.dumps(row) + "\n" for row in records))
+    if unit:
+        destination.with_name("unit.txt").write_text(unit, "utf-8")
     return ""
 
 
@@ -82,115 +104,217 @@ def classify_metrics(path: Path, metric: str) -> tuple[str, str]:
 
 def read_budget(config: dict[str, Any], outputs: dict[Path, str]) -> dict[str, float]:
     """Returns the last counts of steps, tokens and epochs in fields and outputs."""
-    values = dict(_flatten_numbers(config, ""))
+    values = _parse_fields(dict(_flatten(config, "")))
     for path, kind in outputs.items():
-        with contextlib.suppress(*_READ_ERRORS):
-            for row in _iter_objects(decode_text(path.read_bytes()), kind):
-                values.update(_flatten_numbers(row, ""))
-    names = [n for n in values if _BUDGET.fullmatch(n) and not _NOT_BUDGET.search(n)]
+        with contextlib.suppress(*READ_ERRORS):
+            for row in _read_fields(decode_text(path.read_bytes()), kind):
+                values.update(_parse_fields(row))
+    names = filter(_is_counter, values)
     return {n: float(values[n]) for n in names if float(values[n]).is_integer()}
 
 
-def parse_row_scores(text: str, kind: str, metric: str) -> dict[str, float]:
-    """Returns each row's score by its `id`, or else its position; ValueError if none.
+def iter_objects(text: str, kind: str, columns: Collection[str] = ()) -> Iterator[Any]:
+    """Yields the records of a json, jsonl or csv file.
 
-    A row is a number, or a record with the key `metric`.
+    A table's header is the first line with one of `columns`, or else its first line.
     """
-    scores = {}
-    name = metric.lower()
-    if kind == "csv" and dict(_flatten_numbers(text.strip().partition("\n")[0], name)):
-        text = f"{name}\n{text}"  # numbers without a header
-    for i, row in enumerate(_iter_objects(text, kind), 1):
-        row = row if isinstance(row, dict) else {name: row}
-        if any(key is None and any(extra) for key, extra in row.items()):
-            raise ValueError(f"row {i} has more cells than the header")
-        cells = {str(k).strip().lower(): str(v).strip() for k, v in row.items()}
-        cell = cells.get(name, "")
-        key = cells.get("id", f"{i:012}")
-        if key in scores:
-            raise ValueError(f"row {i} repeats the id {key!r}")
-        try:
-            scores[key] = float({"true": 1, "false": 0}.get(cell.lower(), cell))
-        except ValueError:
-            raise ValueError(f"row {i} has no number {metric!r}: {row!r:.60}") from None
-    if len(scores) < 2:
-        raise ValueError("it has fewer than two rows")
-    return dict(sorted(scores.items()))
-
-
-def convert_row_scores(
-    path: Path, metric: str, folder: Path, statistic: str = "mean"
-) -> dict[str, Any]:
-    """Writes row_scores.json; returns its `sha256`, `count` and hash of `ids`.
-
-    Their mean replaces the last `metric`, which may be rounded. Raises ValueError if it
-    is another number, or the rows cannot be read.
-    """
-    metrics = folder / "metrics.jsonl"
-    records = [json.loads(line) for line in metrics.read_text().splitlines()]
-    last = next(row for row in reversed(records) if metric in row)
-    try:
-        scores = parse_row_scores(
-            decode_text(path.read_bytes()), path.suffix[1:].lower(), metric
-        )
-        mean = math.fsum(scores.values()) / len(scores)
-        tolerance = 0.01 * math.fsum(map(abs, scores.values())) / len(scores)
-        if not abs(mean - last[metric]) <= tolerance < math.inf:
-            raise ValueError(
-                f"their mean is {mean:.6g}, but {metric} is {last[metric]}"
-            )
-    except _READ_ERRORS as error:
-        reason = getattr(error, "strerror", error)
-        raise ValueError(
-            f"{path.name} must list each row's {metric}: {reason}"
-        ) from None
-    last[metric] = mean
-    body = json.dumps([*scores.values()])
-    metrics.write_text("".join(json.dumps(row) + "\n" for row in records))
-    (folder / "row_scores.json").write_text(body)
-    sha, ids = (
-        hashlib.sha256(x.encode()).hexdigest() for x in (body, ascii([*scores]))
-    )
-    return {"sha256": sha, "count": len(scores), "ids": ids}
-
-
-def _iter_objects(text: str, kind: str) -> Iterator[Any]:
+    lines = [line for line in re.split(r"\r\n?|\n", text) if line.strip(",;\t \x1a")]
     if kind == "json":
         parsed = json.loads(text)
         yield from parsed if isinstance(parsed, list) else [parsed]
     elif kind == "jsonl":
-        yield from (json.loads(line) for line in text.splitlines() if line.strip())
-    elif kind == "csv":
-        lines = [line for line in text.splitlines() if line.strip(",;\t ")]
-        delimiter = max(",;\t", key="".join(lines[:1]).count)
-        yield from csv.DictReader(lines, delimiter=delimiter, skipinitialspace=True)
-    else:
-        for line in text.splitlines():
-            yield _parse_line(line)
+        yield from map(json.loads, lines)
+    elif lines:
+        yield from _iter_table(lines, {normalize_name(name) for name in columns})
 
 
-def _parse_line(line: str) -> Any:
-    if line.lstrip().startswith("{"):
-        try:
-            return json.loads(line)
-        except ValueError:
-            pass
-    return dict(_PAIR.findall(line))
+def normalize_name(name: str) -> str:
+    """Returns a name in lower case, with underscores between its words."""
+    return "_".join(name.lower().split())
 
 
-def _flatten_numbers(value: object, name: str) -> Iterator[tuple[str, float | str]]:
+def _iter_table(lines: list[str], columns: set[str]) -> Iterator[Fields]:
+    has_column = (columns & {*map(normalize_name, _split_header(x)[1])} for x in lines)
+    start = next((i for i, found in enumerate(has_column) if found), 0)
+    delimiter, header = _split_header(lines[start])
+    body = [line for line in lines[start + 1 :] if not line.startswith("# ")]
+    for raw in csv.reader(body, delimiter=delimiter, skipinitialspace=True):
+        cells = [cell.strip() for cell in raw]
+        if cells[: len(header)] == header:  # a program that appends repeats it
+            continue
+        if any(cells[len(header) :]):
+            cause = "its row has more cells than the header"
+            yield dict.fromkeys(header, Ambiguous(delimiter.join(cells), cause))
+            continue
+        row: Fields = {}
+        for name, cell in zip(header, cells + [""] * len(header), strict=False):
+            is_clash = row.get(name, cell) != cell
+            row[name] = (
+                Ambiguous(cell, "two columns have its name") if is_clash else cell
+            )
+        yield row
+
+
+def _split_header(line: str) -> tuple[str, list[str]]:
+    """Returns a header's delimiter and names."""
+    line = line.removeprefix("# ")
+    delimiter = max(_DELIMITERS, key=line.count)
+    if delimiter not in line:
+        delimiter = ";"  # a single column may hold decimal commas
+    cells = next(csv.reader([line], delimiter=delimiter, skipinitialspace=True), [])
+    names = [cell.strip() for cell in cells]
+    while names and not names[-1]:
+        names.pop()
+    return delimiter, names
+
+
+def _read_fields(text: str, kind: str, metric: str = "") -> list[Fields]:
+    """Returns each record's fields, with `metric` under exactly that name."""
+    if kind == OUTPUT:
+        return _read_output(text, metric)
+    objects = iter_objects(text, kind, [metric] if metric else [])
+    rows = [dict(_flatten(row, "")) for row in objects]
+    if metric and not any(metric in row for row in rows):
+        _rename_metric(rows, metric)
+    return rows
+
+
+def _read_output(text: str, metric: str) -> list[Fields]:
+    rows = []
+    lines = []
+    for line in parsing.split_terminal_lines(text):
+        printed, rest = printed_values.split_object(line)
+        rows.append(printed_values.find_pairs(rest) | dict(_flatten(printed, "")))
+        lines.append(rest)
+    patterns = printed_values.compile_pair_patterns(metric) if metric else []
+    for pattern in patterns:
+        for row, line in zip(rows, lines, strict=True):
+            if (value := printed_values.find_value(pattern, line)) is not None:
+                row[metric] = value
+        if pattern is not patterns[0]:
+            _rename_metric(rows, metric)
+        if any(_has_number(row.get(metric)) for row in rows):
+            break
+    return rows
+
+
+def _has_number(value: object) -> bool:
+    """Returns whether a value is more than a setting's word, as in `loss: none`."""
+    return bool(re.search(r"\d|nan|inf", str(value), re.IGNORECASE))
+
+
+def _rename_metric(rows: Sequence[Fields], metric: str) -> None:
+    """Gives the name `metric` to the fields that spell it differently."""
+    wanted = normalize_name(metric)
+    for row in rows:
+        names = [name for name in row if normalize_name(name) == wanted]
+        values = [row.pop(name) for name in names]
+        if metric in names:
+            row[metric] = values[names.index(metric)]
+        elif len(names) > 1:
+            row[metric] = Ambiguous(", ".join(names), "several names fit `metric`")
+        elif names:
+            row[metric] = values[0]
+
+
+def _flatten(value: object, name: str) -> Iterator[tuple[str, Any]]:
     if isinstance(value, dict):
         for key, inner in value.items():
-            yield from _flatten_numbers(inner, f"{name}/{key}" if name else str(key))
-        return
+            yield from _flatten(inner, f"{name}/{key}" if name else str(key))
+    elif name:
+        yield name, value
+
+
+def _find_decimal_mark(rows: Sequence[Fields], kind: str, metric: str) -> str:
+    """Returns the decimal mark that the metric's own values show, or ""."""
+    texts = (row[metric] for row in rows if isinstance(row.get(metric), str))
+    decimal = parsing.find_decimal_mark(texts)
+    # Only spreadsheets separate thousands by points.
+    return decimal if kind == "csv" or decimal == "." else ""
+
+
+def _check_last_value(
+    rows: Sequence[Fields], kind: str, metric: str, decimal: str
+) -> str:
+    """Returns the unit of the metric's last value; raises if that is no number."""
+    rows = [row for row in rows if metric in row]
+    if kind != OUTPUT:
+        rows = _drop_other_records(rows, metric)
+    if not rows:
+        return ""
+    last = rows[-1][metric]
+    try:
+        unit = _parse_value(last, decimal).unit
+    except ValueError as error:
+        text = last.text if isinstance(last, Ambiguous) else last
+        raise UnreadableMetricError(
+            f"its last {metric} is {text!r:.80}: {error}; write one plain number, "
+            "such as 1234.5"
+        ) from None
+    units = set()
+    for row in rows:
+        with contextlib.suppress(ValueError):
+            units.add(_parse_value(row[metric], decimal).unit)
+    if len(units - {""}) > 1:
+        raise UnreadableMetricError(
+            f"its {metric} has the units {' and '.join(sorted(units - {''}))}; "
+            "write it in one unit"
+        )
+    return unit
+
+
+def _drop_other_records(rows: list[Fields], metric: str) -> list[Fields]:
+    """Drops the rows of a sparse table in which the metric was not due.
+
+    pandas also leaves a cell blank for NaN. So a blank counts as a value if the metric
+    was in every row until then, and its row has nothing new instead.
+    """
+    filled = [i for i, row in enumerate(rows) if row[metric] not in _BLANKS]
+    if not filled:
+        return rows
+    last = filled[-1]
+    if len(filled) <= last:
+        return [rows[i] for i in filled]
+    usual = _filled_names(rows[last])
+    later = [row for row in rows[last + 1 :] if _filled_names(row) <= usual]
+    return rows[: last + 1] + later
+
+
+def _filled_names(row: Fields) -> set[str]:
+    return {name for name, value in row.items() if value not in _BLANKS}
+
+
+def _parse_value(value: object, decimal: str) -> Quantity:
+    if isinstance(value, Ambiguous):
+        raise ValueError(value.cause)
+    if isinstance(value, list) and len(value) == 1:
+        return _parse_value(value[0], decimal)
     if isinstance(value, str):
-        try:
-            value = float(value) if not value.strip().isdecimal() else int(value)
-        except ValueError:
-            return
-    if name and isinstance(value, int | float) and not isinstance(value, bool):
-        yield name, value if math.isfinite(value) else _non_finite_name(value)
+        return parsing.parse_quantity(value, decimal)
+    if isinstance(value, bool) or not isinstance(value, int | float):
+        raise ValueError("it is not one number")
+    return Quantity(value)
 
 
-def _non_finite_name(value: float) -> str:
+def _parse_fields(row: Fields, metric: str = "", decimal: str = "") -> dict[str, Any]:
+    """Returns the fields that are numbers; `decimal` is the mark of `metric`."""
+    numbers = {}
+    for name, value in row.items():
+        mark = decimal if name == metric else ""
+        if name != metric and isinstance(value, str) and _is_counter(name):
+            value = value.partition("/")[0]  # epoch 3/10 is epoch 3
+            mark = "."  # a count has no decimals, so its comma separates thousands
+        with contextlib.suppress(ValueError):
+            number = _parse_value(value, mark).value
+            numbers[name] = (
+                number if math.isfinite(number) else _name_non_finite(number)
+            )
+    return numbers
+
+
+def _is_counter(name: str) -> bool:
+    return bool(_BUDGET.fullmatch(name)) and not _NOT_BUDGET.search(name)
+
+
+def _name_non_finite(value: float) -> str:
     return "NaN" if math.isnan(value) else "Infinity" if value > 0 else "-Infinity"

@@ -24,15 +24,23 @@ import json
 import os
 import re
 import resource
-import runpy
 import shutil
 import signal
 import subprocess
 import sys
 import time
+import types
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple, Protocol, runtime_checkable
+
+if __name__ == "__main__":
+    # Empty packages stand in for jaxlab's, whose `__init__.py` may need site packages.
+    for _name in ("", ".system", ".research", ".research.experimentation"):
+        _package = sys.modules[f"jaxlab{_name}"] = types.ModuleType(f"jaxlab{_name}")
+        _package.__path__ = [str(Path(__file__).parents[2].joinpath(*_name.split(".")))]
+
+from jaxlab.research.experimentation import metric_parsers, row_files
 
 GRACE_SECONDS = 10.0  # seconds between SIGTERM, on which a trainer saves, and SIGKILL
 _PR_SET_PDEATHSIG = 1
@@ -204,12 +212,7 @@ def _read_budget(folder: Path, spec: dict[str, Any]) -> Any:
     """Returns the result's `budget`, from a program's log and its file of metrics."""
     reads = spec["reads"]
     outputs = {folder / "stdout.log": "output", Path(reads["path"]): reads["kind"]}
-    return _load_parsers()["read_budget"](spec["config"], outputs)
-
-
-@functools.cache
-def _load_parsers() -> dict[str, Any]:
-    return runpy.run_path(str(Path(__file__).with_name("metric_parsers.py")))
+    return metric_parsers.read_budget(spec["config"], outputs)
 
 
 def _list_files(folder: Path) -> set[tuple[Path, int]]:
@@ -242,7 +245,7 @@ def _prepare_scoring(
 def _convert_rows(folder: Path, rows: dict[str, Any]) -> tuple[str, str, Any]:
     """Returns a successful run's final status, reason and record of row scores."""
     path = Path(rows["path"])
-    convert = _load_parsers()["convert_row_scores"]
+    convert = row_files.convert_row_scores
     if not rows["required"] and not path.exists():
         return "done", "", None
     try:
@@ -321,16 +324,15 @@ def _convert_metrics(
     `reads` has the output's `path` and `kind` and the required `metric` ("" for a
     trainer). The first `log_offset` bytes of the log belong to an earlier attempt.
     """
-    parsers = _load_parsers()
     path = Path(reads["path"])
     metrics = folder / "metrics.jsonl"
     metrics.unlink(missing_ok=True)
     offset = log_offset if path == folder / "stdout.log" else 0
     metric = reads["metric"]
-    convert = parsers["convert_metrics"]
+    convert = metric_parsers.convert_metrics
     if error := convert(path, reads["kind"], offset, metrics, metric):
         return "failed", error
-    return parsers["classify_metrics"](metrics, metric) if metric else None
+    return metric_parsers.classify_metrics(metrics, metric) if metric else None
 
 
 def classify_exit(

@@ -19,6 +19,7 @@ from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.tool import Context, Result, Tool, tool
 from jaxlab.research.types import Ref, ToolError
 from jaxlab.system.files import require_local
+from jaxlab.system.parsing import decode_text
 
 FIELDS = (
     *("author", "editor", "title", "journal", "booktitle", "publisher", "school"),
@@ -99,19 +100,6 @@ def parse_bibtex(
         why = str(block.error or "").split("\n")[0].rstrip(".") or "cannot be read"
         errors.append(f"line {(block.start_line or 0) + 1}: {why} ({start} ...)")
     return references, errors
-
-
-def decode_text(body: bytes) -> str:
-    """Decodes text of unknown encoding: UTF-8, UTF-16, cp1252 or Latin-1."""
-    for encoding in ("utf-8-sig", "utf-16" if body[:2] in BOMS else "cp1252"):
-        try:
-            return body.decode(encoding)
-        except UnicodeDecodeError:
-            continue
-    return body.decode("latin-1")
-
-
-BOMS = (b"\xff\xfe", b"\xfe\xff")
 
 
 def _normalize(

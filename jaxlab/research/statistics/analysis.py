@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from jaxlab.research.statistics import hypothesis_tests
+from jaxlab.research.statistics import grouped, hypothesis_tests, row_scores
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.types import ToolError
 
@@ -86,6 +86,17 @@ def metric_by_arm(
     return table
 
 
+def check_units(workspace: Workspace, plan: Mapping[str, Any]) -> None:
+    """Raises `ToolError` if runs wrote the metric in different units, as ms and s."""
+    paths = [f"runs/{run}/unit.txt" for runs in plan["runs"].values() for run in runs]
+    units = {workspace.read_text(path) for path in paths if workspace.exists(path)}
+    if len(units) > 1:
+        raise ToolError(
+            f"the runs wrote {plan['metric']} in {' and '.join(sorted(units))}, which "
+            "are not converted; make the program write it in one unit"
+        )
+
+
 def seeds_complete(workspace: Workspace, plan: Mapping[str, Any]) -> int:
     """Returns the number of leading seeds whose runs have finished in every arm."""
     by_arm = plan["runs"].values()
@@ -120,34 +131,70 @@ def paired_differences(
     return by_comparison
 
 
-def count_rows(workspace: Workspace, plan: Mapping[str, Any]) -> int:
-    """Returns the number of rows that a plan tests on; 0 if its runs' rows differ."""
+def describe_rows(workspace: Workspace, plan: Mapping[str, Any]) -> row_scores.Record:
+    """Returns the record of the rows that a plan tests on; {} if its runs' differ."""
     runs = [run for runs in plan["runs"].values() for run in runs if plan.get("rows")]
     records = [(read_result(workspace, run) or {}).get("row_scores") for run in runs]
-    kinds = {(record["count"], record["ids"]) for record in records if record}
-    return kinds.pop()[0] if len(kinds) == 1 else 0
+    return row_scores.find_shared_record([record for record in records if record])
+
+
+def count_rows(workspace: Workspace, plan: Mapping[str, Any]) -> int:
+    """Returns the number of rows that a plan tests on; 0 if its runs' rows differ."""
+    return describe_rows(workspace, plan).get("count", 0)
+
+
+def count_groups(workspace: Workspace, plan: Mapping[str, Any]) -> int:
+    """Returns the number of groups that a plan tests on; 0 if its rows name none."""
+    return describe_rows(workspace, plan).get("groups", 0)
+
+
+def list_row_caveats(workspace: Workspace, plan: Mapping[str, Any]) -> list[str]:
+    """Returns what the test of a plan's rows assumes, and why it could find nothing."""
+    record = describe_rows(workspace, plan)
+    if "groups" not in record:  # replay hashes the results of earlier releases
+        return []
+    caveats = []
+    if not record["groups"]:
+        caveats.append(
+            "the test assumes independent rows; if several rows share a user, patient "
+            "or document, name it in a column `group`"
+        )
+    if not row_scores.is_resampled(record):
+        return caveats
+    unit = "group" if record["groups"] else "row"
+    count = record["groups"] or record["count"]
+    needed = grouped.count_groups_needed(plan["alpha"])
+    samples = _row_differences(workspace, plan).values()
+    if count < needed:
+        caveats.append(
+            f"too few {unit}s: with {count}, no difference can be significant at alpha "
+            f"{plan['alpha']:g}; evaluate at least {needed}"
+        )
+    elif not all(
+        sample.take(sample.n).is_defined
+        for sample in samples
+        if isinstance(sample, grouped.GroupedSample)
+    ):
+        caveats.append(
+            f"without one of the {unit}s, {record['statistic']} is undefined, so "
+            f"nothing was tested; each target must occur in several {unit}s"
+        )
+    return caveats
 
 
 def _row_differences(
     workspace: Workspace, plan: Mapping[str, Any]
-) -> dict[str, np.ndarray]:
-    """Returns each comparison's float64[seeds, rows]; NaN where rows do not pair."""
-    count = count_rows(workspace, plan)
-
-    def read(run: str) -> list[float]:
-        if not count or run_status(workspace, plan, run) != "done":
-            return [math.nan] * (count or 1)
-        path = f"runs/{run}/row_scores.json"
-        result = read_result(workspace, run) or {}
-        if workspace.ref(path).sha256 != result["row_scores"]["sha256"]:
-            raise ToolError(f"{path} was changed after the run ended")
-        return workspace.read_json(path)
-
-    table = {arm: np.array([*map(read, runs)]) for arm, runs in plan["runs"].items()}
-    return {
-        c["name"]: hypothesis_tests.contrast(table, c["weights"])
-        for c in plan["comparisons"]
+) -> dict[str, np.ndarray | grouped.GroupedSample]:
+    shared = describe_rows(workspace, plan)
+    records = {
+        run: (read_result(workspace, run) or {})["row_scores"]
+        for runs in plan["runs"].values()
+        for run in runs
+        if shared and run_status(workspace, plan, run) == "done"
     }
+    return row_scores.contrast_rows(
+        workspace, plan["comparisons"], plan["runs"], records, shared
+    )
 
 
 def ignores_seed(values: np.ndarray) -> bool:

@@ -61,6 +61,12 @@ def fold_attempts(events: Sequence[Event]) -> list[Attempt]:
     return [Attempt(**row, confirmed=confirmed.get(row["n"])) for row in tries]
 
 
+def list_data_changes(workspace: Workspace) -> dict[int, list[str]]:
+    """Returns the changed inputs, by the number of the first try that ran on them."""
+    events = read_journal(workspace.root / "journal.jsonl")
+    return {e.data["n"]: e.data["inputs"] for e in events if e.kind == "data_change"}
+
+
 def list_attempts(workspace: Workspace) -> list[Attempt]:
     """Returns a study's attempts, in order."""
     return fold_attempts(read_journal(workspace.root / "journal.jsonl"))

@@ -5,7 +5,8 @@ over the arms (`contrast`). A look is a planned interim analysis of the seeds so
 which lets a clear result end the study early.
 
 The t-tests also take float64[seeds, rows], a difference for each evaluated row, and
-then treat both seeds and rows as random samples (`_standard_error`).
+then treat both seeds and rows as random samples (`_standard_error`). Rows in groups
+and other statistics than the mean, have their test in `grouped`.
 
 `decide` tests each comparison at look k at level alpha_k, with Holm's correction across
 that look's comparisons. The alpha_k sum to alpha, so by Bonferroni's inequality the
@@ -17,7 +18,7 @@ few pairs.
 import math
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import NamedTuple, Protocol, runtime_checkable
 
 import numpy as np
 
@@ -247,8 +248,75 @@ class Verdict:
     """Confidence level of the interval."""
 
 
+@runtime_checkable
+class Sample(Protocol):
+    """The differences of one comparison, with the tests that apply to them."""
+
+    @property
+    def n(self) -> int:
+        """The number of seeds."""
+        ...
+
+    @property
+    def mean(self) -> float:
+        """The mean difference; NaN without any seed."""
+        ...
+
+    def take(self, seeds: int) -> "Sample":
+        """Returns the first `seeds` seeds, without those that have a failed run."""
+        ...
+
+    def test_difference(self) -> float:
+        """Returns the two-sided p-value for the null hypothesis of no difference."""
+        ...
+
+    def test_equivalence(self, margin: float) -> float:
+        """Returns the p-value for the null hypothesis |difference| >= margin."""
+        ...
+
+    def find_interval(self, level: float, outcome: str) -> tuple[float, float]:
+        """Returns the confidence interval that is reported with a verdict's outcome."""
+        ...
+
+
+@dataclass(frozen=True)
+class _Pairs:
+    """The `Sample` of an array of paired differences."""
+
+    d: np.ndarray
+    test: str
+    rules: int
+
+    @property
+    def n(self) -> int:
+        return len(self.d)
+
+    @property
+    def mean(self) -> float:
+        return float(self.d.mean()) if self.n else math.nan
+
+    def take(self, seeds: int) -> "_Pairs":
+        d = self.d[:seeds]
+        is_valid = ~np.isnan(d if d.ndim == 1 else d.sum(axis=1))
+        return _Pairs(d[is_valid], self.test, self.rules)
+
+    def test_difference(self) -> float:
+        return p_value(self.d, self.test)
+
+    def test_equivalence(self, margin: float) -> float:
+        return equivalence_p(self.d, margin)
+
+    def find_interval(self, level: float, outcome: str) -> tuple[float, float]:
+        test = self.test
+        if self.rules == 1 or outcome == "equivalent":  # see `RULES`
+            test = "t"
+        elif _is_constant(self.d):  # as in `p_value`
+            test = "sign-flip"
+        return confidence_interval(self.d, level, test)
+
+
 def decide(
-    differences: Mapping[str, Floats],
+    differences: Mapping[str, Floats | Sample],
     looks: Sequence[int],
     alpha: float,
     margin: float = 0.0,
@@ -275,24 +343,28 @@ def decide(
         A verdict per comparison. A difference is claimed at the first look where it is
         significant, and stays claimed. Once all are settled, later looks are skipped.
     """
+    samples = {
+        name: d if isinstance(d, Sample) else _Pairs(np.asarray(d, float), test, rules)
+        for name, d in differences.items()
+    }
     if done is None:
-        n_seeds = max((len(d) for d in differences.values()), default=0)
+        n_seeds = max((sample.n for sample in samples.values()), default=0)
         done = [k for k, n in enumerate(looks) if n <= n_seeds]
     levels = look_levels(looks, alpha)
     verdicts: dict[str, Verdict] = {}
     for k in done:
         if all_settled(verdicts.values()):
             break
-        pairs = {name: _valid_pairs(d, looks[k]) for name, d in differences.items()}
+        pairs = {name: sample.take(looks[k]) for name, sample in samples.items()}
         # What is not tested keeps a p-value of 1, so it still counts in the correction.
         ps = dict.fromkeys(pairs, 1.0)
         equivalence_ps = dict.fromkeys(pairs, 1.0)
         for name, d in pairs.items():
             if name in unstable:
                 continue
-            ps[name] = p_value(d, test)
+            ps[name] = d.test_difference()
             if k == len(looks) - 1:  # only once, so it may use all of alpha
-                equivalence_ps[name] = equivalence_p(d, margin)
+                equivalence_ps[name] = d.test_equivalence(margin)
         difference_tests = _apply_holm(ps, levels[k])
         equivalence_tests = _apply_holm(equivalence_ps, alpha)
 
@@ -302,10 +374,9 @@ def decide(
                 continue
             difference = difference_tests[name]
             equivalence = equivalence_tests[name]
-            mean = float(d.mean()) if len(d) else math.nan
             outcome = "unstable" if name in unstable else "undecided"
             if difference.p <= levels[k]:
-                outcome = "higher" if mean > 0 else "lower"
+                outcome = "higher" if d.mean > 0 else "lower"
             elif equivalence.p <= alpha:
                 outcome = "equivalent"
 
@@ -315,8 +386,7 @@ def decide(
                 level = 1 - 2 * equivalence.level  # dual to two one-sided tests
             else:
                 level = 1 - difference.level
-            interval_test = _choose_interval_test(d, outcome, test=test, rules=rules)
-            low, high = confidence_interval(d, level, interval_test)
+            low, high = d.find_interval(level, outcome)
             if rules > 1 and outcome == "unstable":
                 low, high = -math.inf, math.inf
 
@@ -327,8 +397,8 @@ def decide(
             verdicts[name] = Verdict(
                 found=outcome,
                 look=k,
-                n=len(d),
-                mean=mean,
+                n=d.n,
+                mean=d.mean,
                 low=low,
                 high=high,
                 p=ps[name],
@@ -337,15 +407,6 @@ def decide(
                 level=level,
             )
     return verdicts
-
-
-def _choose_interval_test(d: np.ndarray, outcome: str, test: str, rules: int) -> str:
-    """Returns the test whose interval is reported with an outcome; see `RULES`."""
-    if rules == 1 or outcome == "equivalent":
-        return "t"
-    if _is_constant(d):  # as in `p_value`
-        return "sign-flip"
-    return test
 
 
 def holm_levels(ps: Floats, level: float) -> list[float]:
@@ -383,11 +444,6 @@ def all_settled(verdicts: Iterable[Verdict]) -> bool:
     final = ("higher", "lower", "unstable")
     is_final = [verdict.found in final for verdict in verdicts]
     return bool(is_final) and all(is_final)
-
-
-def _valid_pairs(differences: Floats, n: int) -> np.ndarray:
-    d = np.asarray(differences, float)[:n]
-    return d[~np.isnan(d if d.ndim == 1 else d.sum(axis=1))]
 
 
 def _as_finite(differences: Floats) -> np.ndarray:

@@ -153,7 +153,8 @@ def _setting(
         return "none"
     if field == "steps" and value.get("epochs") and workspace.protocol >= 3:
         return _measured(workspace, plan, arm, "steps")  # epochs override steps
-    for part in field.split("."):
+    # A program's fields are not nested, but may have dots in their names.
+    for part in [field] if field in value else field.split("."):
         if not isinstance(value, dict) or part not in value:
             raise ToolError(f"the config of arm {arm} has no {field!r}")
         value = value[part]
@@ -505,6 +506,7 @@ _OPS_3 = _OPS_2 | {
     "data": (descriptions.describe_data, "s"),
     "budget": (descriptions.describe_budgets, "s"),
     "rows": (analysis.count_rows, "d"),
+    "groups": (analysis.count_groups, "d"),
 }
 
 
@@ -736,6 +738,7 @@ def _later_specs(workspace: Workspace, plan: Mapping[str, Any]) -> Iterator[Spec
         yield from (("budget", {"comparison": c["name"]}) for c in plan["comparisons"])
         yield from (("measured", {"arm": arm, "what": "steps"}) for arm in plan["runs"])
         yield from [("rows", {})] if plan.get("rows") else []
+        yield from [("groups", {})] if analysis.count_groups(workspace, plan) else []
         yield from [("plan", {"field": "holdout"})] if plan.get("holdout") else []
     metrics = [{}, *({"metric": name} for name in other_metrics(workspace, plan))]
     for arm, of in itertools.product(plan["runs"], metrics):

@@ -9,6 +9,7 @@ import contextlib
 import csv
 import functools
 import io
+import itertools
 import math
 import re
 import textwrap
@@ -57,6 +58,9 @@ def figure_data(workspace: Workspace, figure: str) -> Table:
             (a.n, a.score, a.kept, a.confirmed, a.n if a.kept else a.parent)
             for a in tries
         ]
+        if changes := attempts.list_data_changes(workspace):
+            marked = tuple((*row, row[0] in changes) for row in rows)
+            return (*header, "data_changed"), marked
         width = 5 if workspace.protocol >= 3 else 4
         return header[:width], tuple(row[:width] for row in rows)
     match = NAME_PATTERN.fullmatch(figure)
@@ -252,6 +256,8 @@ class _Try(NamedTuple):
     confirmed: bool | None
     incumbent: int | None = None
     """The try that is the best so far; tables before protocol 3 lack this column."""
+    data_changed: bool = False
+    """Whether it is the first try on other data; most tables lack this column."""
 
 
 def _draw_progress(axes: Any, rows: Sequence[Any]) -> None:
@@ -259,9 +265,10 @@ def _draw_progress(axes: Any, rows: Sequence[Any]) -> None:
     scores = {t.number: t.score for t in tries if t.score is not None}
     # Number 0 is the baseline, which is the first incumbent.
     kept = [t.number for t in tries if t.number in scores and (t.kept or t.number == 0)]
+    changes = [t.number for t in tries if t.data_changed]
     gain = 0.0
     off_scale = []
-    if kept:
+    if kept and not changes:  # scores on other data show no gain
         first_score = scores[kept[0]]
         gain = scores[kept[-1]] - first_score
         # One bad attempt would flatten the plot.
@@ -269,8 +276,10 @@ def _draw_progress(axes: Any, rows: Sequence[Any]) -> None:
             off_scale = [n for n in scores if (first_score - scores[n]) / gain > 3]
 
     line = {"where": "post", "color": _color(0), "label": "incumbent"}
-    has_incumbents = len(rows[0]) == len(_Try._fields)
-    if has_incumbents:
+    has_incumbents = len(rows[0]) > _Try._fields.index("incumbent")
+    if changes:
+        _draw_data_changes(axes, tries, changes, line)
+    elif has_incumbents:
         incumbents: list[Any] = [t.incumbent for t in tries]
         off_scale = [n for n in off_scale if n not in incumbents]
         best_scores = [scores.get(n, math.nan) for n in incumbents]
@@ -310,6 +319,23 @@ def _draw_progress(axes: Any, rows: Sequence[Any]) -> None:
     axes.set_xlim(-0.5, tries[-1].number + 0.5)
     axes.margins(y=0.1)
     axes.xaxis.get_major_locator().set_params(integer=True, min_n_ticks=1)
+
+
+def _draw_data_changes(
+    axes: Any, tries: Sequence[_Try], changes: Sequence[int], line: dict[str, Any]
+) -> None:
+    """Draws a separate line of the incumbent for each version of the data."""
+    for start, stop in itertools.pairwise([0, *changes, len(tries)]):
+        # An incumbent from before the change has no score on these data in the table.
+        scores = {t.number: t.score for t in tries[start:stop] if t.score is not None}
+        best_scores = [
+            scores.get(t.incumbent or 0, math.nan) for t in tries[start:stop]
+        ]
+        axes.step(range(start, stop), best_scores, **line)
+        line = line | {"label": None}
+    for n in changes:
+        label = "data changed" if n == changes[0] else None
+        axes.axvline(n - 0.5, color="0.3", ls="--", lw=1, label=label)
 
 
 def _drawable(label: str) -> str:

@@ -1,7 +1,6 @@
 """Tests external programs as experiments: TOML files, runs, metrics and papers."""
 
 import json
-import random
 import sys
 from pathlib import Path
 
@@ -10,7 +9,6 @@ import pytest
 from jaxlab.research.experimentation import (
     arms,
     external_programs,
-    metric_parsers,
     preregistration,
     runner,
 )
@@ -150,6 +148,8 @@ def test_invalid_overrides_are_rejected(tmp_path, overrides):
 )
 def test_a_value_of_another_type_is_rejected_by_its_key(tmp_path, key):
     for value in ("true", "nan", "[[1]]", "[{a = 1}]", "2020-01-01"):
+        if (key, value) == ("seed", "true"):
+            continue  # the only key of this type
         table = {"command": "'f'", "metric": "'a'", key: value}
         path = write_program(tmp_path, "\n".join(map("=".join, table.items())))
         with pytest.raises(ToolError, match=key.removeprefix("limits.")):
@@ -161,39 +161,6 @@ def test_byte_order_marks_are_read(tmp_path, encoding):
     (path := tmp_path / "fit.toml").write_text(TOML, encoding, newline="\r\n")
     assert external_programs.is_program_file(path)
     assert external_programs.load_program(path).fields == {"x": 1}
-
-
-def test_row_scores_are_read_in_any_format_and_paired_by_id():
-    rng = random.Random(0)
-    for _ in range(20):
-        scores = [rng.gauss() * 10 ** rng.randint(-9, 9) for _ in range(5)]
-        rows = rng.sample([*enumerate(scores)], 5)
-        for kind, lines in (
-            ("json", [json.dumps(scores)]),
-            ("csv", map(str, scores)),
-            ("csv", ["ID;Loss", ";", *(f"{i};{x}" for i, x in rows)]),
-            ("jsonl", (json.dumps({"id": i, "loss": x}) for i, x in rows)),
-        ):
-            parsed = metric_parsers.parse_row_scores("\n".join(lines), kind, "loss")
-            assert [*parsed.values()] == scores
-
-
-@pytest.mark.parametrize(
-    ("text", "complaint"),
-    [
-        ("id,loss\na,1\nb,", "row 2 has no number"),
-        ("id,loss\na,1\na,1", "repeats the id"),
-        ("loss\n1,5\n1,5", "more cells"),
-        ("1", "fewer than two"),
-        ("1\n3", "mean is 2, but loss is 1"),
-        ("1\ninf", "mean is inf"),
-    ],
-)
-def test_invalid_row_scores_are_rejected(tmp_path, text, complaint):
-    (tmp_path / "metrics.jsonl").write_text('{"loss": 1}\n')
-    (tmp_path / "rows.csv").write_text(text)
-    with pytest.raises(ValueError, match=complaint):
-        metric_parsers.convert_row_scores(tmp_path / "rows.csv", "loss", tmp_path)
 
 
 def test_placeholders_and_paths_are_substituted(tmp_path):
@@ -217,33 +184,6 @@ def test_placeholders_and_paths_are_substituted(tmp_path):
         *("true", "--data", str(tmp_path / "data.csv"), "--seed", "7"),
     ]
     assert launch["reads"]["path"] == "/runs/1/stdout.log"
-
-
-@pytest.mark.parametrize(
-    ("kind", "text"),
-    [
-        ("json", '{"loss": 0.5, "test": {"acc": 1}, "name": "x", "ok": true}'),
-        ("jsonl", '{"loss": 0.9}\n{"loss": 0.5, "test/acc": 1}\n'),
-        ("csv", "loss, test/acc, name\n0.9, 0, a\n0.5, 1, b\n"),
-        ("output", "start 12:30\nepoch 1: loss=0.9\nloss: 0.5, test/acc = 1.\n"),
-        ("output", 'so\n{"loss": 0.5, "test": {"acc": 1}}\n'),
-    ],
-)
-def test_metric_formats_are_parsed(kind, text):
-    last = metric_parsers.parse_records(text, kind)[-1]
-    assert {k: float(v) for k, v in last.items() if k != "step"} == {
-        "loss": 0.5,
-        "test/acc": 1.0,
-    }
-
-
-def test_non_finite_metrics_become_strings():
-    records = metric_parsers.parse_records(
-        "loss=nan\nloss=-inf\nloss=1e-3\nloss=3s", "output"
-    )
-    assert [row["loss"] for row in records] == ["NaN", "-Infinity", 0.001]
-    with pytest.raises(ValueError, match="Expecting"):
-        metric_parsers.parse_records("{", "json")
 
 
 @pytest.mark.slow

@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
 from jaxlab._moved.paper_wording import reword
-from jaxlab.research.statistics import analysis, attempts, history
+from jaxlab.research.statistics import analysis, attempts, grouped, history, row_scores
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.writeup import descriptions, disclosures, facts, scripts, tables
 from jaxlab.research.writeup.manuscript import Facts
@@ -38,6 +38,7 @@ def format_appendix(workspace: Workspace, ledger: Facts, shown: Collection[str])
     tries = attempts.list_attempts(workspace)
     if tries:
         blocks += _attempts_table(tries, ledger, protocol)
+        blocks += _describe_data_changes(workspace)
         if len(tries) > 1 and "progress" not in shown:
             blocks.append(f"![{reword(PROGRESS_CAPTION, protocol)}](progress)")
     others = {n: p for n, p in plans.items() if n not in {a.plan for a in tries}}
@@ -183,15 +184,39 @@ def _arms_table(
 def _tests(workspace: Workspace, plans: history.Plans, ledger: Facts) -> Iterator[str]:
     for n, plan in plans.items():
         verdicts = history.plan_verdicts(workspace, plans, n)
-        test = "paired *t*-test" if plan["test"] == "t" else "paired sign-flip test"
-        test += " over seeds and evaluation samples" if plan.get("rows") else ""
+        rows = analysis.describe_rows(workspace, plan)
+        is_t_test = plan["test"] == "t" and not row_scores.is_resampled(rows)
+        test = "paired *t*-test" if is_t_test else "paired sign-flip test"
+        if rows.get("groups"):
+            test += f" over seeds and {{fact:p{n}.groups}} groups of evaluation samples"
+        elif plan.get("rows"):
+            test += " over seeds and evaluation samples"
         has_try = any(facts.is_try(ledger, n, arm) for arm in plan["runs"])
         if workspace.protocol >= 3 and not has_try:  # a try's claim names its data
             test += f" {{fact:p{n}.data}}"
         lead = f"Plan {n} ({test}, $\\alpha$ = {{fact:p{n}.plan.alpha}})."
+        lead = " ".join([lead, *_describe_row_limits(rows, plan["alpha"])])
         for name in (comparison["name"] for comparison in plan["comparisons"]):
             untested = f"The test {escape(name)} was planned and not completed"
             yield f"{lead} {f'{{claim:{n}/{name}}}' if name in verdicts else untested}."
+
+
+def _describe_row_limits(rows: row_scores.Record, alpha: float) -> Iterator[str]:
+    if "groups" not in rows:  # an earlier release's paper must stay as it is
+        return
+    if not rows["groups"]:
+        yield "The test assumes that the evaluation samples are independent."
+    count = rows["groups"] or rows["count"]
+    if row_scores.is_resampled(rows) and count < grouped.count_groups_needed(alpha):
+        yield "They are too few for any difference to be significant."
+
+
+def _describe_data_changes(workspace: Workspace) -> Iterator[str]:
+    for n, inputs in attempts.list_data_changes(workspace).items():
+        yield (
+            f"The data changed before try&nbsp;{n} ({escape(', '.join(inputs))}), so "
+            f"scores before try&nbsp;{n} are not comparable with those from then on."
+        )
 
 
 def _patches(workspace: Workspace, plans: history.Plans) -> Iterator[str]:

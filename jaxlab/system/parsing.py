@@ -1,0 +1,178 @@
+"""Decodes text and parses numbers, as programs, people and spreadsheets write them.
+
+A number is read whole, or `ValueError` gives the cause. A study's worker imports this
+module without site packages, so it may import only the standard library.
+"""
+
+import contextlib
+import json
+import re
+from collections.abc import Iterable
+from typing import NamedTuple
+
+_MINUS_SIGNS = "\u2212\u2010\u2011\u2012\u2013\ufe63"
+_DIGIT_SPACES = "\xa0\u2007\u2009\u202f"
+NUMERAL = (
+    rf"[-+{_MINUS_SIGNS}]?(?:\d|\.\d)"
+    rf"(?:\d|\.(?!\.)|[,_'’{_DIGIT_SPACES}](?=\d)|[eE][-+{_MINUS_SIGNS}]?\d)*"
+)
+"""A pattern for the digits of a number in running text, with all their separators."""
+
+_TO_ASCII = (
+    dict.fromkeys(map(ord, _MINUS_SIGNS), "-")
+    | dict.fromkeys(map(ord, _DIGIT_SPACES), " ")
+    | {ord("’"): "'"}
+    # Full-width forms only: NFKC would also turn 10² into 102.
+    | {code: chr(code - 0xFEE0) for code in range(0xFF01, 0xFF5F)}
+)
+_FROM_CP1252 = {
+    0xDC00 + byte: bytes([byte]).decode("cp1252", "ignore") or chr(byte)
+    for byte in range(0x80, 0x100)
+}
+"""Maps the surrogate of a byte that is no UTF-8 to its character on Windows."""
+_ANSI_ESCAPE = re.compile(r"\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\a\x1b]*(?:\a|\x1b\\)|\(B)")
+
+_GROUPED = re.compile(
+    r"[1-9]\d{0,2}(?P<mark>[,.' ])\d{3}(?:(?P=mark)\d{3})*(?!\d)"
+    r"|[1-9]\d?(?:,\d\d)+,\d{3}(?!\d)"  # lakhs and crores
+)
+_DOUBTFUL = re.compile(r"[-+]?[1-9]\d{0,2}([.,])\d{3}")
+"""Matches a number whose only mark may separate decimals or thousands."""
+_SCALAR = re.compile(
+    r"(?:[\w.]*(?:tensor|array|decimal|double|float\d*|int\d*)\(|(?=\[))"
+    r"[\[\s']*(?P<number>[^\s,'\[\]()]+)[\]\s']*"
+    r"(?:(?:,\s*\w+=.*)?\)|(?<=\]))",
+    re.IGNORECASE,
+)
+"""Matches the repr of one number, such as `tensor([0.3], device='cuda:0')`."""
+_FRACTION = re.compile(r"(\d[\d,_]*) ?/ ?(\d[\d,_]*)")
+_MULTIPLIERS = {"k": 3, "K": 3, "M": 6, "G": 9}
+UNIT = (
+    r"(?:%|[x×]|dB|[nuµμm]?s|secs?|seconds?|mins?|minutes?|h|hours?|[kKMGT]i?B|bytes"
+    r"|nats|bits|fps|(?:it|tok|tokens|samples|steps|img)?(?=/))(?:/[A-Za-z]+)?"
+)
+"""A pattern for the units that may follow a number."""
+_QUANTITY = re.compile(
+    rf"(?P<number>.*[\d.])(?P<multiplier>[kKMG])?? ?(?P<unit>{UNIT})?"
+)
+
+
+class Quantity(NamedTuple):
+    """A number in the unit in which it was written."""
+
+    value: int | float
+    unit: str = ""
+
+
+def decode_text(body: bytes, errors: str = "replace") -> str:
+    """Decodes UTF-8, UTF-16 or UTF-32, and ends each line with a line feed.
+
+    Bytes that are no UTF-8 are read as cp1252, unless `errors` is "strict", which
+    raises `UnicodeDecodeError`.
+    """
+    encoding = json.detect_encoding(body)
+    try:
+        text = body.decode(encoding)
+    except UnicodeDecodeError:
+        if errors == "strict":
+            raise
+        if encoding.startswith("utf-8"):
+            text = body.decode(encoding, "surrogateescape").translate(_FROM_CP1252)
+        else:
+            text = body.decode(encoding, errors)
+    return re.sub(r"\r\n?", "\n", text)
+
+
+def split_terminal_lines(text: str) -> list[str]:
+    """Splits output into lines without colors; each redrawn progress bar is a line."""
+    return re.split(r"\r\n?|\n|\x08+", _ANSI_ESCAPE.sub("", text))
+
+
+def find_decimal_mark(texts: Iterable[str]) -> str:
+    """Returns the decimal mark of the first number that leaves no doubt, or ""."""
+    for text in texts:
+        numeral = re.search(NUMERAL, text.translate(_TO_ASCII))
+        if numeral is None or _DOUBTFUL.fullmatch(numeral[0]):
+            continue
+        marks = re.findall(r"[.,]", numeral[0])
+        if len(marks) == 1 or len(set(marks)) == 2:
+            return marks[-1]
+        if marks and _GROUPED.fullmatch(numeral[0].lstrip("+-")):
+            return "." if marks[0] == "," else ","
+    return ""
+
+
+def is_ambiguous(text: str) -> bool:
+    """Returns whether a number's comma may separate decimals or thousands."""
+    return "," in text and bool(_DOUBTFUL.fullmatch(text.translate(_TO_ASCII).strip()))
+
+
+def parse_number(text: str, decimal: str = "") -> int | float:
+    """Parses a number without a unit, or the repr of an array that holds one.
+
+    Args:
+        text: for example `1_000`, `12,345.0`, `0,25`, `nan` or `np.float64(0.3)`.
+        decimal: the decimal mark, if it is known. It decides only what `1,234` and
+            `1.234` mean. Without it, the first is an error and the second is 1.234.
+
+    Raises:
+        ValueError: the text is not exactly one number.
+    """
+    text = text.strip() if text.isascii() else text.translate(_TO_ASCII).strip()
+    if text.endswith((")", "]")) and (scalar := _SCALAR.fullmatch(text)):
+        return _parse_literal(scalar["number"])
+    if doubtful := _DOUBTFUL.fullmatch(text):
+        if doubtful[1] == "," and not decimal:
+            raise ValueError("its comma may mark decimals or thousands")
+        is_decimal = doubtful[1] == (decimal or ".")
+        return _parse_literal(text.replace(doubtful[1], "." if is_decimal else ""))
+    with contextlib.suppress(ValueError):
+        return _parse_literal(text)
+
+    sign = text[:1] if text.startswith(("+", "-")) else ""
+    digits = text.removeprefix(sign)
+    if grouped := _GROUPED.match(digits):
+        rest = digits[grouped.end() :]
+        if not rest.startswith(grouped["mark"] or ","):
+            digits = re.sub(r"\D", "", grouped[0]) + rest
+        # In 1,234e5, the comma is as doubtful as in 1,234.
+        if rest[:1] in ("e", "E") and _DOUBTFUL.fullmatch(grouped[0]):
+            digits = f"{parse_number(grouped[0], decimal)}{rest}"
+    return _parse_literal(sign + digits.replace(",", "."))
+
+
+def parse_quantity(text: str, decimal: str = "") -> Quantity:
+    """Parses a number that may have a unit or a multiplier, or be a fraction.
+
+    Units are not converted, so `97.1%` is 97.1 and `12 ms` is 12. `12.3k` is 12300,
+    and `9871/10000` is 0.9871. See `parse_number` for the rest.
+    """
+    try:
+        return Quantity(parse_number(text, decimal))
+    except ValueError:
+        text = text.translate(_TO_ASCII).strip()
+        if fraction := _FRACTION.fullmatch(text):
+            return Quantity(_parse_fraction(fraction[1], fraction[2]))
+        quantity = _QUANTITY.fullmatch(text)
+        if quantity is None:
+            raise
+    value = parse_number(quantity["number"], decimal)
+    if exponent := _MULTIPLIERS.get(quantity["multiplier"]):
+        value = _parse_literal(f"{value}e{exponent}")  # 1.1 * 1000 is not 1100.0
+    return Quantity(value, quantity["unit"] or "")
+
+
+def _parse_fraction(numerator: str, denominator: str) -> float:
+    """Returns a count's fraction of its total; other pairs may be two results."""
+    count = parse_number(numerator, ".")
+    total = parse_number(denominator, ".")
+    if isinstance(count, int) and isinstance(total, int) and count <= total > 0:
+        return count / total
+    raise ValueError("it may be a fraction or two numbers")
+
+
+def _parse_literal(text: str) -> int | float:
+    try:
+        return int(text) if text.isdecimal() else float(text)
+    except ValueError:
+        raise ValueError("it is not one number") from None
