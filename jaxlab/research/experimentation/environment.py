@@ -27,11 +27,11 @@ def passed_secrets(options: Mapping[str, Any]) -> tuple[str, ...]:
 
 def withheld_variables(options: Mapping[str, Any]) -> list[str]:
     """Returns the names of the exported secrets that a study's runs do not receive."""
-    model_key = options.get("ask", {}).get("key_env")
+    keys = options.get("ask", {}).get("key_env"), *options.get("later_key_envs", ())
     return sorted(
         name
         for name, value in os.environ.items()
-        if name == model_key or SECRET.search(name) or _URL_WITH_PASSWORD.search(value)
+        if name in keys or SECRET.search(name) or _URL_WITH_PASSWORD.search(value)
         if name not in passed_secrets(options)
     )
 

@@ -11,18 +11,23 @@ import dataclasses
 import datetime
 import hashlib
 import importlib.util
-import ipaddress
 import math
+import os
 import re
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
-from urllib.parse import urlsplit
 
 from jaxlab.errors import ConfigError, UserError, format_missing_extra
-from jaxlab.research.llm import prompted_tool_calls, providers, server_compat
+from jaxlab.research.llm import (
+    credentials,
+    prompted_tool_calls,
+    providers,
+    server_compat,
+)
 from jaxlab.research.llm.context import DEFAULT_CHARS_PER_TOKEN, count_characters
+from jaxlab.research.llm.credentials import is_loopback
 from jaxlab.research.storage.journal import Event, canonical_json, read_journal
 from jaxlab.research.storage.state import parse_calls
 from jaxlab.research.types import Stopped
@@ -64,6 +69,13 @@ class ModelFailure(Exception):
         self.billable = billable
 
 
+class AccessDenied(ModelFailure):
+    """The server rejects the key, the account or the model; the text has the remedy."""
+
+    def __init__(self, text: str) -> None:
+        super().__init__(text, retryable=False, billable=False)
+
+
 class ReplayMiss(UserError):
     """The recording has no response for a request."""
 
@@ -79,8 +91,9 @@ class ModelOptions:
     or anthropic:NAME"""
     base_url: str | None = None
     """URL of the server, such as http://127.0.0.1:8000/v1; None: the provider's"""
-    key_env: str = providers.DEFAULT_KEY_ENV
-    """environment variable that holds the API key, if not the provider's own"""
+    key_env: str = ""
+    """environment variable that holds this server's API key; empty: the provider's own,
+    except for openai: and anthropic: with the URL of another remote host"""
     allow_remote: bool = False
     """allow requests, which quote the study's files, to leave this machine"""
     window: int = 32_768
@@ -123,16 +136,6 @@ def find_secrets(environment: Mapping[str, str]) -> tuple[str, ...]:
     )
 
 
-def is_loopback(url: str) -> bool:
-    """Returns whether a URL's host is `localhost` or a loopback IP address."""
-    host = urlsplit(url).hostname or ""
-    if host == "localhost":
-        return True
-    with contextlib.suppress(ValueError):
-        return ipaddress.ip_address(host).is_loopback
-    return False
-
-
 class Backend:
     """A model client that adapts to its server's quirks; see `open_backend`."""
 
@@ -154,6 +157,10 @@ class Backend:
         self.fallbacks: set[str] = set()
         """The workarounds that this server needs; see `server_compat.find_fallback`."""
         self._has_called_tools = False
+        self._key_variable = credentials.find_key_variable(
+            options.model, options.base_url, options.key_env
+        )
+        self._key = os.environ.get(self._key_variable, "").strip()
 
     def restore_fallbacks(self, history: Sequence[Event]) -> None:
         """Continues in the format of the study's last request to the same model."""
@@ -185,7 +192,8 @@ class Backend:
 
         Raises `ModelFailure` on a server error, invalid data or a timeout.
         """
-        response = self._runner.run(self._request(messages, tools, poll))
+        with credentials.hide_other_accounts(self.options.model, self.options.base_url):
+            response = self._runner.run(self._request(messages, tools, poll))
         usage = response.usage
         size = count_characters(messages, tools)
         if response.tool_calls:
@@ -288,7 +296,7 @@ class Backend:
         except exceptions.ModelHTTPError as error:
             raise self._handle_http_error(error, sent) from None
         except Exception as error:  # a malformed response can raise anything
-            text = f"{type(error).__name__}: {error}"[:300]
+            text = self._redact_key(f"{type(error).__name__}: {error}")[:300]
             misused = isinstance(error, exceptions.UserError)
             unsent = misused or getattr(error, "phase", None) in ("pool", "connect")
             raise ModelFailure(text, not misused, billable=not unsent) from None
@@ -319,25 +327,75 @@ class Backend:
         """Classifies an HTTP error, and enables any fallback that it calls for."""
         from pydantic_ai import exceptions
 
-        body = str(error.body)[:2000]
+        body = self._redact_key(str(error.body))[:2000]
         status = error.status_code
         too_long = isinstance(error, exceptions.ModelContextWindowExceededError)
         too_long = too_long or (status in (400, 413) and "context" in body)
         transient = status in (408, 409, 425, 429) or status >= 500
         hint = error.provider_retry_hint
-        out_of_quota = isinstance(error, exceptions.ModelQuotaExceededError)
-        retryable = (transient if hint is None else hint) and not out_of_quota
-        if fallback := server_compat.find_fallback(body, messages, self.fallbacks):
-            self.fallbacks.add(fallback)
-            retryable = True
+        retryable = transient if hint is None else hint
+        denial = self._explain_denial(error)
+        fallback = server_compat.find_fallback(body, messages, self.fallbacks)
         # A chat template's message follows its traceback.
         body = body if len(body) < 400 else f"{body[:200]} ... {body[-200:]}"
         text = f"HTTP {status}: {body}"
+        # A router answers 404 if none of a model's hosts takes tools or images.
+        if fallback and (not denial or status == 404):
+            self.fallbacks.add(fallback)
+            retryable = True
+        elif denial:
+            return AccessDenied(f"{denial} ({' '.join(text.split())})")
         retry_after = error.retry_after or parse_retry_delay(error.headers or {})
         if retryable and retry_after > MAX_RETRY_DELAY_S:
             retryable = False
             text = f"{text}; retry in {retry_after:.0f} s"
         return ModelFailure(text, retryable, too_long, retry_after, billable=False)
+
+    def _explain_denial(self, error: "ModelHTTPError") -> str:
+        """Returns the cause and remedy of an error that no retry can fix, or ""."""
+        from pydantic_ai import exceptions
+
+        assert self._model is not None
+        status = error.status_code
+        model = self.options.model
+        url = self.options.base_url or self._model.base_url
+        server = credentials.format_origin(url) if url else self._model.system
+        variable = self._key_variable
+        # Without a key, a hosted provider may use a login or a cloud account.
+        is_keyless = not variable and self.options.base_url is not None
+        key = "a request without an API key" if is_keyless else "the default login"
+        key = f"the key in {variable}" if variable else key
+        if status == 402 or isinstance(error, exceptions.ModelQuotaExceededError):
+            return (
+                f"{server} has no credit or quota left for {key}; add some and resume, "
+                "or resume with another --key-env or --model"
+            )
+        if status == 404 or isinstance(error, exceptions.ModelNotFoundError):
+            return (
+                f"{server} does not know the model {model} or the URL's path; resume "
+                "with the right --model or --base-url"
+            )
+        if status == 403:
+            return (
+                f"{server} denies access to {model} for {key}; check the account's "
+                "permissions and resume, or resume with another --key-env or --model"
+            )
+        if status != 401 and not isinstance(error, exceptions.ModelAuthenticationError):
+            return ""
+        if not is_keyless:
+            return (
+                f"{server} rejected {key}; export a valid key and resume, or name "
+                "another variable with --key-env"
+            )
+        return (
+            f"{server} requires an API key, and was sent none; resume with --key-env "
+            "and the name of the variable that holds this server's key"
+        )
+
+    def _redact_key(self, text: str) -> str:
+        """Removes the key from an error, which is also printed; servers may echo it."""
+        is_placeholder = len(self._key) < 4
+        return text if is_placeholder else text.replace(self._key, "[redacted]")
 
     def _cost_usd(self, response: "ModelResponse") -> float | None:
         usage = response.usage

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
 from jaxlab.errors import ConfigError
+from jaxlab.research.llm import credentials
 from jaxlab.research.llm.server_compat import COMPATIBLE, use_legacy_max_tokens
 
 if TYPE_CHECKING:
@@ -15,7 +16,8 @@ if TYPE_CHECKING:
     from pydantic_ai.messages import ModelResponse
     from pydantic_ai.models import Model
 
-DEFAULT_KEY_ENV = "OPENAI_API_KEY"
+NO_KEY = "none"
+"""Sent in place of a key, since an SDK without one searches the environment."""
 CACHE_WRITE_FACTOR = 1.25
 """Price of a token written to the prompt cache, relative to other input."""
 
@@ -28,41 +30,53 @@ def open_model(
     The provider selects the API. With `base_url`, `openai` and unknown providers mean
     Chat Completions, which local servers implement. Raises `ConfigError`.
     """
-    from pydantic_ai import models, providers
+    from pydantic_ai import models
 
     kind, _, model_name = name.partition(":")
-    if key_env != DEFAULT_KEY_ENV and not os.environ.get(key_env):
+    if key_env and not os.environ.get(key_env):
         raise ConfigError(f"--key-env {key_env}: export this variable with the API key")
-    key = os.environ.get(key_env)
-    client = None
-
-    def create_provider(_: str) -> Any:
-        nonlocal client
-        if base_url is None and key_env == DEFAULT_KEY_ENV:
-            return providers.infer_provider(kind)
-        provider: Any = providers.infer_provider_class(kind)
-        if base_url is None:
-            return provider(api_key=key)
-        own_key = os.environ.get(f"{kind.upper()}_API_KEY")
-        own_key = own_key if key_env == DEFAULT_KEY_ENV else key
-        if "openai_client" not in inspect.signature(provider).parameters:
-            url = base_url.rstrip("/")
-            url = url.removesuffix("/v1") if kind == "anthropic" else url  # it adds one
-            return provider(base_url=url, api_key=own_key or "none")
-        from openai import AsyncOpenAI
-
-        client = AsyncOpenAI(base_url=base_url, api_key=own_key or key or "none")
-        return provider(openai_client=client)
-
+    if kind == "litellm" and base_url is None:  # its client would default to OpenAI
+        raise ConfigError(f"--model {name}: pass the proxy's address as --base-url")
+    variable = credentials.find_key_variable(name, base_url, key_env)
+    key = os.environ.get(variable, "").strip() or NO_KEY
     try:
-        if base_url is not None and _means_chat_completions(kind):
-            return _open_chat_model(model_name, base_url, key or "none"), None
-        model = models.infer_model(name, create_provider)
+        with credentials.hide_other_accounts(name, base_url):
+            if base_url is not None and _means_chat_completions(kind):
+                return _open_chat_model(model_name, base_url, key), None
+            if base_url is None and not key_env:
+                model = models.infer_model(name)
+                client = None
+            else:
+                provider, client = _create_provider(kind, base_url, key)
+                model = models.infer_model(name, lambda _: provider)
     except Exception as error:  # each provider raises its own exception types
         hint = f"; for an OpenAI-compatible server, use openai:{model_name}"
         cause = " ".join(str(error).split()) + (hint if base_url else "")
         raise ConfigError(f"--model {name}: {cause}") from None
     return use_legacy_max_tokens(model) if kind == "ollama" else model, client
+
+
+def _create_provider(
+    kind: str, base_url: str | None, key: str
+) -> "tuple[Any, AsyncOpenAI | None]":
+    """Returns a provider with this key, and the client created for it, if any."""
+    from pydantic_ai.providers import gateway, infer_provider_class
+
+    if kind.startswith("gateway/"):  # its class is that of the provider behind it
+        upstream = kind.removeprefix("gateway/")
+        return gateway.gateway_provider(upstream, api_key=key, base_url=base_url), None
+    provider: Any = infer_provider_class(kind)
+    parameters = inspect.signature(provider.__init__).parameters
+    if base_url is None:
+        return provider(**{"token" if "token" in parameters else "api_key": key}), None
+    if "openai_client" not in parameters:
+        url = base_url.rstrip("/")
+        url = url.removesuffix("/v1") if kind == "anthropic" else url  # it adds one
+        return provider(base_url=url, api_key=key), None
+    from openai import AsyncOpenAI
+
+    client = AsyncOpenAI(base_url=base_url, api_key=key)
+    return provider(openai_client=client), client
 
 
 def _means_chat_completions(kind: str) -> bool:

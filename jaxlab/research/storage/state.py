@@ -180,6 +180,9 @@ class Study:
     def _on_resume(self, event: Event, data: dict[str, Any]) -> None:
         if "settings" in data:  # for example a larger budget, which tools read too
             self.options = {**self.options, "settings": data["settings"]}
+        if "key_env" in data:  # runs must not receive this variable either
+            names = [*self.options.get("later_key_envs", ()), data["key_env"]]
+            self.options = {**self.options, "later_key_envs": names}
         if self.finished is not None and self.finished["status"] == "gates":
             for session in self.sessions.values():
                 session.stuck_check_start = len(session.entries)

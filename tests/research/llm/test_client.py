@@ -98,7 +98,8 @@ def test_misbehaving_server_ends_the_study_cleanly(tmp_path, name, answers, code
     assert not (tmp_path / "ws/paper/paper.pdf").exists()
     assert not (tmp_path / "ws/facts/ledger.json").exists()
     if code == 5:
-        assert "returned no usable response" in outcome.why
+        cause = "requires an API key" if name == "401" else "no usable response"
+        assert cause in outcome.why
         errors = [e for e in events_of(tmp_path / "ws") if e.kind == "model_error"]
         assert len(errors) == (1 if name == "401" else 5)
 

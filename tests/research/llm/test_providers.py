@@ -44,7 +44,7 @@ def lead(tmp_path, monkeypatch):
     with fake_server(lambda body: answer[0](body)) as (url, requests):
         monkeypatch.setenv("OPENAI_BASE_URL", url)
         monkeypatch.setenv("ANTHROPIC_BASE_URL", url.removesuffix("/v1"))
-        for provider in ("OPENAI", "ANTHROPIC", "DEEPSEEK", "OTHER"):
+        for provider in ("OPENAI", "ANTHROPIC", "DEEPSEEK", "HOUSE", "OTHER"):
             monkeypatch.setenv(f"{provider}_API_KEY", f"dummy-{provider.lower()}")
         yield lead
 
@@ -126,7 +126,7 @@ def test_responses_api_gets_its_encrypted_reasoning_back(lead, tmp_path, kind, h
     "name, field, key",
     [
         ("openai:house", "reasoning_content", "openai"),
-        ("house:model", "reasoning", "openai"),
+        ("house:model", "reasoning", "house"),
         ("deepseek:deepseek-reasoner", "reasoning_content", "deepseek"),
     ],
 )
