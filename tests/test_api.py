@@ -34,7 +34,7 @@ def test_about_250_names_are_public():
     added = {"Gossip", "auto", "compressed_gossip"}
     added |= {"ElementPolicy", "WebAppEnv", "WebProblem"}
     added |= {"resume", "stack_replicas", "start_monitor", "unstack_replicas"}
-    added |= {"ActResult", "act"}
+    added |= {"ActResult", "act", "apply"}
     names = [name for module in PUBLIC_MODULES for name in public_names(module)]
     assert added <= {*names}
     assert 200 <= len(names) - len(added) <= 280

@@ -5,10 +5,11 @@ Lead a study yourself, or let your coding agent; each command prints JSON:
     jaxlab research open studies/a gpt_tiny        snapshot the code, run the baseline
     jaxlab research try studies/a "IDEA" --set optimizer.lr=3e-3    or edit the code
     jaxlab research confirm studies/a              test the best try on fresh seeds
+    jaxlab research apply studies/a                take the winner, with its settings
     jaxlab research facts studies/a                the values that a paper may state
     jaxlab research paper studies/a paper.md       check and compile the paper
     jaxlab research verify studies/a               recompute its results
-    jaxlab research mcp                            serve these six as MCP tools (stdio)
+    jaxlab research mcp                            serve the verbs as MCP tools (stdio)
     jaxlab research instructions                   print instructions for an agent
 
 Or let the built-in agents lead; the files go to the directory --workspace:
@@ -36,7 +37,7 @@ The library that all studies can read and cite:
     jaxlab research library add refs.bib paper.pdf       add entries
     jaxlab research library                              list entries
 
-The six verbs, run, resume, replay, serve and log list their options with --help.
+The verbs, run, resume, replay, serve and log list their options with --help.
 
 Exit codes of run, resume and replay: 0 the paper passed all checks; 3 stopped by a
 limit, the user or a signal; 4 a check failed; 5 user input is needed. paper and verify
@@ -80,8 +81,8 @@ class CommonOptions:
     """URL of the model's server, such as http://127.0.0.1:8000/v1; with openai:NAME,
     any OpenAI-compatible one"""
     key_env: str | None = None
-    """environment variable that holds the API key; default: the provider's, such as
-    OPENAI_API_KEY"""
+    """environment variable that holds this server's API key; default: the provider's,
+    such as OPENAI_API_KEY, which a remote --base-url of another host does not get"""
     allow_remote: bool | None = None
     """allow a remote model server, which receives the study's data"""
     window: int | None = None
@@ -202,7 +203,7 @@ def main(arguments: list[str]) -> None:
     prog = program_name("research")
     if command in ("-h", "--help"):
         print(__doc__)
-    elif command in ("open", "try", "confirm", "facts", "paper", "verify"):
+    elif command in ("open", "try", "confirm", "apply", "facts", "paper", "verify"):
         _call_verb(command, argv, prog)
     elif command in ("mcp", "instructions"):
         _serve_agent(command, argv)
@@ -323,7 +324,8 @@ def _resume(flags: Resume) -> None:
         raise ConfigError("resume takes a workspace, such as studies/h25")
     stored = fold_events(read_journal(Path(flags.workspace) / "journal.jsonl")).options
     _reject_verb_study(flags.workspace)
-    model, settings = _merge_options(flags, stored["ask"], stored["settings"])
+    stored_model = study.read_model_options(stored)
+    model, settings = _merge_options(flags, stored_model, stored["settings"])
     outcome = study.resume(
         flags.workspace, model=model, settings=settings, log_fn=_print
     )
@@ -344,12 +346,15 @@ def _merge_options(
     flags: CommonOptions, stored_model: dict[str, Any], stored_settings: dict[str, Any]
 ) -> "tuple[ModelOptions, Settings]":
     from jaxlab.research.llm.client import ModelOptions
+    from jaxlab.research.llm.credentials import merge_model_options
     from jaxlab.research.manager.budget import parse_budget
     from jaxlab.research.manager.driver import Settings
     from jaxlab.research.study import options_from_json
 
     overrides = {k: v for k, v in vars(flags).items() if v is not None}
-    model = options_from_json(ModelOptions, {**stored_model, **overrides})
+    model = options_from_json(
+        ModelOptions, merge_model_options(stored_model, overrides)
+    )
     overrides.pop("budget", None)
     settings = options_from_json(Settings, {**stored_settings, **overrides})
     if flags.budget is not None:
@@ -453,7 +458,10 @@ def _status(workspace: str) -> None:
         print(f"waiting for: {program_name('research')} approve {workspace} {target}")
     if status["messages"]["waiting"]:
         print(f"unread messages: {status['messages']['waiting']}")
-    print(_format_usage(usage))
+    if status["led_by"] == "verbs":
+        print(f"spent: {usage['wall']:.0f} s in runs, {usage['disk'] / 1e6:.1f} MB")
+    else:
+        print(_format_usage(usage))
     print("\n".join(status["last"]))
 
 
@@ -475,6 +483,8 @@ def _verify(workspace: str) -> None:
     from jaxlab.research.review.verify import verify
 
     report = verify(workspace)
+    for warning in report.warnings:
+        print(f"warning: {warning}", file=sys.stderr)
     if not report.ok:
         print("\n".join(report.findings), file=sys.stderr)
         sys.exit(4)

@@ -9,6 +9,7 @@ checkpoint and maps tokens to logits. This process owns the targets, checks that
 model is causal, computes the loss, and replaces the last `eval/loss` in metrics.jsonl.
 CODE is the file that defines the config's own classes, or "". With --holdout it uses
 the data that `evaluate.holdout_fraction` reserves, and also writes blocks.json.
+A folder of `jaxlab train` that no study made is only read, and its loss is printed.
 """
 
 import json
@@ -73,8 +74,9 @@ def _cross_entropy(logits: np.ndarray, targets: np.ndarray) -> np.ndarray:
 def rescore_run(
     folder: Path, code: str, prefix: list[str], holdout: bool
 ) -> np.ndarray:
-    """Scores a run's checkpoint on the held-out data that its run.json selects."""
-    run = json.loads((folder / "run.json").read_text())  # its model may be unknown here
+    """Scores a run's checkpoint on the held-out data that its config selects."""
+    name = "run.json" if _is_in_study(folder) else "config.json"
+    run = json.loads((folder / name).read_text())  # its model may be unknown here
     options = config_json.from_json(run["data"])
     tokens = load_tokens(options, options.corpus)
     fraction = run["evaluate"].get("holdout_fraction", 0.0)
@@ -106,6 +108,11 @@ def rescore_run(
             return score_batches(predict, batches)
         except (EOFError, ConnectionError):
             raise UserError("the trained model could not be run for scoring") from None
+
+
+def _is_in_study(folder: Path) -> bool:
+    """Returns whether a study has written the run's config, out of its code's reach."""
+    return (folder / "run.json").exists()
 
 
 def _find_output(folder: Path) -> Path:
@@ -143,9 +150,12 @@ def main(arguments: list[str]) -> None:
     holdout = arguments[0] == "--holdout"
     folder, code, *prefix = arguments[holdout:]
     scores = rescore_run(Path(folder), code, prefix, holdout)
+    loss = float(scores.mean())
+    if not _is_in_study(Path(folder)):
+        print(f"eval/loss {loss:.6f}")
+        return
     if holdout:
         write_text(Path(folder, "blocks.json"), json.dumps(scores.tolist()))
-    loss = float(scores.mean())
     path = _find_output(Path(folder)) / "metrics.jsonl"
     rows = [json.loads(line) for line in path.read_text().splitlines()]
     last = next((row for row in reversed(rows) if "eval/loss" in row), rows[-1])

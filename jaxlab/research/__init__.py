@@ -5,8 +5,9 @@ The agents launch `jaxlab train` and read the files that it writes.
 | module | contents |
 | --- | --- |
 | `study`, `dashboard` | start, resume, replay and steer a study; its web UI |
-| `verbs`, `verb_flags`, `mcp_server` | six verbs with which any agent leads a study |
+| `verbs`, `verb_flags`, `mcp_server` | the verbs with which any agent leads a study |
 | `improvement` | the loop behind open, try and confirm |
+| `baseline`, `tree_tries`, `winner` | what open, try and apply do in a project |
 | `manager` | agent loop, agent definitions, budgets, plug-ins, the rule-based model |
 | `llm` | model client, prompts, context compaction |
 | `storage`, `memory` | workspace and journal; notes and runs shared across studies |

@@ -12,7 +12,7 @@ import dataclasses
 import math
 import random
 import statistics
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from jaxlab._moved.fields import match_spelling
@@ -20,6 +20,7 @@ from jaxlab.research import memory
 from jaxlab.research.experimentation import arms, code_tools, preregistration, runner
 from jaxlab.research.patching import patches, working_tree
 from jaxlab.research.patching.repository import BASE, Repository
+from jaxlab.research.review import old_scores
 from jaxlab.research.statistics import analysis, history, matched_budget
 from jaxlab.research.statistics.attempts import Attempt, arm_name, fold_attempts
 from jaxlab.research.storage.journal import canonical_json
@@ -35,6 +36,8 @@ SAME_DATA = "on fresh seeds, with the same data"
 UNSEEN_DATA = "on fresh seeds and the holdout"
 WAITING = {"waiting": "a user's message is pending; then repeat this call"}
 Json = dict[str, Any]
+Accept = Callable[[Json], bool]
+"""Receives a pilot plan after its runs, and returns whether to record it as a try."""
 
 
 @tool("idempotent", name="open")
@@ -57,6 +60,19 @@ def open_goal(
         settings: the baseline's overrides, such as {"optimizer.lr": 0.001}.
         seeds: number of exploration seeds that each try runs.
     """
+    return start_loop(context, config, metric, direction, settings, seeds) or {}
+
+
+def start_loop(
+    context: Context,
+    config: str,
+    metric: str,
+    direction: str,
+    settings: Json | None,
+    seeds: int,
+    accept: Accept = lambda plan: True,
+) -> Json | None:
+    """Implements `open_goal`; returns None if the baseline is not accepted."""
     if fold_attempts(context.events()):
         return describe_loop(context)
     baseline = Arm(arm_name(0), config, settings or {})
@@ -81,14 +97,22 @@ def open_goal(
     goal = {"config": config, "metric": metric, "direction": direction, "seeds": seeds}
     if (plan := _run_pilot(context, goal, [baseline], seeds, "The baseline.")) is None:
         return WAITING
-    result = _measure(context, plan, baseline.name)
-    if result["status"] != "done":
-        raise ToolError(f"the baseline did not run: {result['error']}")
+    body = preregistration.read_plan(context.workspace, plan)
+    if not accept(body):
+        return None
+    check_baseline(context, body)
+    result = _measure(context, body, baseline.name)
     context.record("goal", **goal)
     fields = {"n": 0, "parent": None, "idea": "The baseline.", "files": []}
     fields |= {"settings": baseline.overrides, "overrides": baseline.overrides}
     _record_try(context, plan, fields, result, kept=True)
     return describe_loop(context) | {"baseline": result}
+
+
+def check_baseline(context: Context, plan: Json) -> None:
+    """Raises `ToolError` if a run of the baseline failed."""
+    if error := _measure(context, plan, arm_name(0)).get("error"):
+        raise ToolError(f"the baseline did not run: {error}")
 
 
 @tool("idempotent", name="try")
@@ -111,6 +135,19 @@ def try_change(
         parent: number of a try to build on instead of the incumbent.
         seeds: number of exploration seeds; default: as in `open`.
     """
+    return run_try(context, idea, settings, patch, parent, seeds) or {}
+
+
+def run_try(
+    context: Context,
+    idea: str,
+    settings: Json | None,
+    patch: str,
+    parent: int | None,
+    seeds: int | None,
+    accept: Accept = lambda plan: True,
+) -> Json | None:
+    """Implements `try_change`; returns None if the try is not accepted."""
     goal = read_goal(context)
     attempts = fold_attempts(context.events())
     idea = " ".join(idea.split())
@@ -124,10 +161,15 @@ def try_change(
     overrides = {k: v for k, v in overrides.items() if (k, v) != ("patch", "none")}
     last = attempts[-1]
     n_seeds = goal["seeds"] if seeds is None else seeds
-    if (last.idea, last.overrides) == (idea, overrides) and last.parent is not None:
-        plan = preregistration.read_plan(context.workspace, last.plan)
-        if len(plan["seeds"]) == n_seeds and not _needs_retry(context, plan):
-            return _describe_try(context, last.n)  # a repeated call, as after a timeout
+    last_plan = preregistration.read_plan(context.workspace, last.plan)
+    inputs = _list_changed_inputs(context, last_plan, select_try(attempts, None).arm)
+    is_repeat = (last.idea, last.overrides) == (idea, overrides)  # as after a timeout
+    if is_repeat and last.parent is not None and len(last_plan["seeds"]) == n_seeds:
+        is_stale = bool(inputs) or _has_unpatched_scorer(context, last_plan)
+        if not _needs_retry(context, last_plan) and not is_stale:
+            return _describe_try(context, last.n)
+        if is_stale and parent is None:
+            base = attempts[last.parent]
     if overrides == base.overrides:
         raise ToolError(f"the code and settings are those of try {base.n}; change one")
     candidate = Arm(arm_name(len(attempts)), goal["config"], overrides)
@@ -135,7 +177,10 @@ def try_change(
     _check_comparable(context, pair)
     if (plan := _run_pilot(context, goal, pair, n_seeds, idea)) is None:
         return WAITING
-    new, old = (_measure(context, plan, arm.name) for arm in pair)
+    body = preregistration.read_plan(context.workspace, plan)
+    if not accept(body):
+        return None
+    new, old = (_measure(context, body, arm.name) for arm in pair)
     if (
         arms.is_current(context.options)
         and base.status == "done"
@@ -147,6 +192,8 @@ def try_change(
         _diff_code(context, base.patch, overrides.get("patch", "none"))
     )
     fields |= {"overrides": overrides, "files": files}
+    if inputs:
+        context.record("data_change", n=len(attempts), inputs=inputs)
     _record_try(
         context, plan, fields, new, _is_better(goal, new["score"], old["score"])
     )
@@ -196,7 +243,7 @@ def confirm(
         return WAITING
     plan = preregistration.read_plan(context.workspace, number)
     verdict = analysis.compute_verdicts(context.workspace, plan)[name]
-    new, old = (_measure(context, number, arm.name) for arm in pair)
+    new, old = (_measure(context, plan, arm.name) for arm in pair)
     # Without its failed runs, a candidate is a biased sample.
     is_gain = verdict.found == goal["direction"] and new["status"] == "done"
     is_gain = is_gain and not _needs_retry(context, plan)
@@ -391,6 +438,8 @@ def _iter_caveats(context: Context, plan: Json) -> Iterator[str]:
     elif not analysis.count_rows(context.workspace, plan):
         yield "the runs scored different rows, so nothing was tested"
     yield from analysis.list_row_caveats(context.workspace, plan)
+    if inputs := _list_changed_inputs(context, plan, plan["arms"][0]["name"]):
+        yield f"{', '.join(inputs[:5])} changed after this test began"
     for arm, values in analysis.metric_by_arm(context.workspace, plan).items():
         if analysis.ignores_seed(values):
             yield f"{arm} has the same score with every seed"
@@ -404,10 +453,9 @@ def _describe_budget(context: Context, number: int) -> Json:
     return {"budget_change": changes} if changes else {}
 
 
-def _measure(context: Context, number: int, arm: str) -> Json:
+def _measure(context: Context, plan: Json, arm: str) -> Json:
     """Returns an arm's status, mean metric, values by seed and times in a plan."""
     workspace = context.workspace
-    plan = preregistration.read_plan(workspace, number)
     runs = plan["runs"][arm]
     values = analysis.metric_by_arm(workspace, plan)[arm]
     rows = []
@@ -460,7 +508,8 @@ def _describe_try(context: Context, n: int) -> Json:
     attempts = fold_attempts(context.events())
     attempt = attempts[n]
     parent = attempts[attempts[n].parent or 0]
-    new, old = (_measure(context, attempt.plan, a.arm) for a in (attempt, parent))
+    plan = preregistration.read_plan(context.workspace, attempt.plan)
+    new, old = (_measure(context, plan, a.arm) for a in (attempt, parent))
     difference = math.nan
     if new["score"] is not None and old["score"] is not None:
         difference = new["score"] - old["score"]
@@ -472,7 +521,42 @@ def _describe_try(context: Context, n: int) -> Json:
         "parent": {"try": parent.n} | old,
         "incumbent": select_try(attempts, None).n,
         **_describe_budget(context, attempt.plan),
+        **_describe_data_change(context, n),
     }
+
+
+def _describe_data_change(context: Context, n: int) -> Json:
+    """Returns a warning if try `n` is the first on changed data."""
+    for event in context.events():
+        if event.kind == "data_change" and event.data["n"] == n:
+            names = ", ".join(event.data["inputs"][:5])
+            warning = (
+                f"the data changed since the last try ({names}), so the parent ran "
+                "again; earlier scores are not comparable with these"
+            )
+            return {"warnings": [warning]}
+    return {}
+
+
+def _list_changed_inputs(
+    context: Context,
+    plan: Json,
+    arm: str,
+    kinds: Sequence[str] = preregistration.ALL_INPUTS,
+) -> list[str]:
+    """Returns an arm's inputs that have changed since a plan; none for the agents.
+
+    Their results must not depend on the project's files, which a replay lacks.
+    """
+    if not arms.is_led_by_user(context.options):
+        return []
+    return preregistration.list_changed_inputs(context, plan, arm, kinds)
+
+
+def _has_unpatched_scorer(context: Context, plan: Json) -> bool:
+    """Returns whether the verbs must not reuse a plan, whose scores may be wrong."""
+    is_wrong = any(map(old_scores.has_unpatched_scorer, plan["resolved"].values()))
+    return is_wrong and arms.is_led_by_user(context.options)
 
 
 def _check_comparable(context: Context, pair: Sequence[Arm]) -> None:
@@ -504,10 +588,10 @@ def _check_seeds_matter(context: Context, goal: Json, pair: Sequence[Arm]) -> bo
         number = _run_pilot(context, goal, pair, n_seeds, "Checks that seeds matter.")
         if number is None:
             return False
-        for arm in pair:
-            if error := _measure(context, number, arm.name).get("error"):
-                raise ToolError(f"{arm.name} cannot be tested: {error}")
         plan = preregistration.read_plan(context.workspace, number)
+        for arm in pair:
+            if error := _measure(context, plan, arm.name).get("error"):
+                raise ToolError(f"{arm.name} cannot be tested: {error}")
         table = analysis.metric_by_arm(context.workspace, plan)
         pair = [arm for arm in pair if analysis.ignores_seed(table[arm.name])]
         if not pair:
@@ -531,7 +615,13 @@ def _find_test(context: Context, name: str, seeds: int) -> int | None:
             plan["seeds"]
         ) == seeds
         names = [comparison["name"] for comparison in plan["comparisons"]]
-        if names == [name] and (is_repeat or n not in finished):
+        if names != [name] or (n in finished and not is_repeat):
+            continue
+        # A run may write to a shared input, and that must not cost the study alpha.
+        inputs = _list_changed_inputs(
+            context, plan, plan["arms"][0]["name"], ["copied"]
+        )
+        if not inputs and not _has_unpatched_scorer(context, plan):
             return n
     return None
 

@@ -1,4 +1,4 @@
-"""Serves the six verbs as tools of the Model Context Protocol, on stdin and stdout."""
+"""Serves the verbs as tools of the Model Context Protocol, on stdin and stdout."""
 
 import inspect
 import itertools

@@ -12,28 +12,38 @@ from typing import Any
 
 import docstring_parser  # tyro's own docstring parser
 
+from jaxlab.research.baseline import list_text_fields
 from jaxlab.system.dict_flags import parse_value
 from jaxlab.system.flags import ArgumentParser
+from jaxlab.system.parsing import decode_text
 
 POSITIONAL = "workspace", "config", "idea", "markdown"
 
 
-def _parse_setting(text: str) -> tuple[str, Any]:
+def _parse_setting(text: str) -> tuple[str, str]:
     name, equals, word = text.partition("=")
     if not equals or not name:
         raise argparse.ArgumentTypeError(f"{text!r} is not FIELD=VALUE")
-    value = parse_value(word)
-    if isinstance(value, float) and not math.isfinite(value):
-        return name, word  # settings are stored as JSON, which has no inf or nan
-    return name, value
+    return name, word
+
+
+def _convert_settings(arguments: dict[str, Any]) -> dict[str, Any]:
+    """Returns the settings' values; those of a program's text fields stay as typed."""
+    texts = list_text_fields(arguments["workspace"], arguments.get("config", ""))
+    settings = {}
+    for name, word in arguments["settings"].items():
+        value = parse_value(word)
+        # Settings are stored as JSON, which has no inf or nan.
+        is_storable = not isinstance(value, float) or math.isfinite(value)
+        settings[name] = value if is_storable and name not in texts else word
+    return settings
 
 
 def _read_file(path: str) -> str:
     try:
         if path == "-":
             return sys.stdin.read()
-        is_utf16 = Path(path).read_bytes()[:2] in (b"\xff\xfe", b"\xfe\xff")
-        return Path(path).read_text("utf-16" if is_utf16 else "utf-8-sig")
+        return decode_text(Path(path).read_bytes(), "strict")
     except UnicodeDecodeError:
         message = f"{path} is not UTF-8; save it in that encoding"
         raise argparse.ArgumentTypeError(message) from None
@@ -84,8 +94,11 @@ def parse_arguments(
         parser.add_argument("--json", action="store_true", help=text)
     parsed = vars(parser.parse_intermixed_args(argv))
     convert = {"settings": dict, "scripts": dict, "past": tuple, "pass_env": tuple}
-    return {
+    arguments = {
         name: convert[name](value) if name in convert else value
         for name, value in parsed.items()
         if value is not None
     }
+    if "settings" in arguments:
+        arguments["settings"] = _convert_settings(arguments)
+    return arguments

@@ -1,8 +1,9 @@
-"""Six verbs with which a user's own agent leads a study.
+"""The verbs with which a user's own agent leads a study.
 
-`open`, `try_`, `confirm`, `facts`, `paper` and `verify` are the same in Python, as
-`jaxlab research` commands and as MCP tools; their docstrings are the help of all three.
-Each locks the workspace, calls the tool that the built-in agents use, and returns JSON.
+`open`, `try_`, `confirm`, `apply`, `facts`, `paper` and `verify` are the same in
+Python, as `jaxlab research` commands and as MCP tools; their docstrings are the help of
+all three. Each locks the workspace, does its work as the built-in agents would, and
+returns JSON.
 """
 
 import contextlib
@@ -10,33 +11,33 @@ import json
 import os
 import re
 import shlex
-import shutil
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 from jaxlab.errors import ConfigError, UserError
-from jaxlab.research import improvement, memory
-from jaxlab.research.experimentation import environment, external_programs, runner
+from jaxlab.research import baseline, improvement, memory, tree_tries, winner
+from jaxlab.research.experimentation import arms, environment, runner
 from jaxlab.research.llm.client import find_secrets
-from jaxlab.research.manager.registry import PROTOCOL
-from jaxlab.research.patching import patches, untracked, working_tree
-from jaxlab.research.patching.repository import Repository
-from jaxlab.research.statistics import history
+from jaxlab.research.patching import outputs
 from jaxlab.research.statistics.attempts import fold_attempts
 from jaxlab.research.storage.journal import Event, open_journal, read_journal
 from jaxlab.research.storage.state import fold_events
-from jaxlab.research.storage.workspace import REPOSITORY, Workspace, open_workspace
+from jaxlab.research.storage.workspace import (
+    REPOSITORY,
+    Workspace,
+    hide_from_git,
+    open_workspace,
+)
 from jaxlab.research.tool import Context
 from jaxlab.research.types import ToolError
-from jaxlab.system import logs, package
+from jaxlab.system import logs
 
-__all__ = ["confirm", "facts", "open", "paper", "try_", "verify"]
+__all__ = ["apply", "confirm", "facts", "open", "paper", "try_", "verify"]
 
 logger = logs.get_logger(__name__)
 INSTRUCTIONS = Path(__file__).with_name("AGENTS.md")
 """The instructions that a user gives to a coding agent."""
-_STUDY_OPTIONS = "alpha", "parallel", "author", "pass_env", "run_gpus"
 
 
 def open(
@@ -56,7 +57,8 @@ def open(
 ) -> dict[str, Any]:
     r"""Opens a study: snapshots the project's git checkout, and runs the baseline.
 
-    Given only the workspace of an open study, it returns the tries, tests and notes.
+    It also checks a program's `holdout` command, without revealing its score. Given
+    only the workspace of an open study, it returns the tries, tests and notes.
 
     Args:
         workspace: the study's directory, which is created.
@@ -97,27 +99,24 @@ def open(
                 f"{workspace} already holds a study; open it without other arguments, "
                 "or choose a new workspace"
             )
-        _create_study(workspace, arguments)
+        stored = arguments
+        _create_study(workspace, stored)
     elif not events:
         raise ConfigError(f"{workspace} holds no study yet; name a config to improve")
     elif stored and not has_baseline and "running" not in study.runs.values():
         _create_study(workspace, stored)  # it failed, and the project may be fixed now
-    with _open_context(workspace) as context:
-        options = context.options
-        try:
-            if not has_baseline:
-                _commit_tries(context)
-            result = improvement.open_goal(context, **options["baseline"])
-        except ToolError as error:
-            raise UserError(f"{error}; fix this and repeat the command") from None
-        earlier = [row for study in options["past"] for row in study["tries"]]
-        return result | {
-            "goal": context.events()[0].data["question"],
-            "project": options.get("snapshot", {}).get("root"),
-            "earlier_tries": earlier,
-            "withheld_variables": environment.withheld_variables(options),
-            "warnings": options["warnings"],
-        }
+    while True:
+        with _open_context(workspace) as context:
+            try:
+                if not has_baseline:
+                    _commit_tries(context)
+                result = baseline.run_baseline(context)
+            except ToolError as error:
+                raise UserError(f"{error}; fix this and repeat the command") from None
+            if result is not None:
+                return result | _describe_study(context)
+            known_outputs = outputs.list_patterns(context.events())
+        _create_study(workspace, stored or arguments, known_outputs)
 
 
 def try_(
@@ -132,8 +131,8 @@ def try_(
 ) -> dict[str, Any]:
     """Runs the working tree and settings beside the incumbent, and keeps the better.
 
-    Changes stack. If the code is not kept, `restore` is the command that undoes it;
-    `branch` fetches the incumbent. A kept try may be luck: only `confirm` shows a gain.
+    Changes stack. If the code is not kept, `restore` is the command that undoes it. A
+    kept try may be luck: only `confirm` shows a gain, and `apply` takes the winner.
 
     Args:
         workspace: the study's directory.
@@ -148,35 +147,18 @@ def try_(
     """
     with _open_context(workspace, settings) as context:
         improvement.read_goal(context)
+        has_snapshot = "snapshot" in context.options
+        if has_snapshot:
+            tree_tries.find_root(context)
         _commit_tries(context)
-        code = ""
-        omitted = []
-        if tree and "snapshot" in context.options:
-            code, omitted = _read_working_tree(
-                context, idea, settings, parent, not patch
+        if tree and has_snapshot and not patch:
+            result = tree_tries.try_working_tree(
+                context, idea, settings or {}, parent, seeds
             )
-            patch = patch or code
-        try:
+        else:
             result = improvement.try_change(
                 context, idea, settings, patch, parent, seeds
             )
-        except ToolError as error:
-            if not omitted:
-                raise
-            names = ", ".join(omitted[:5])
-            raise ToolError(
-                f"{error} (changes to {names} do not count: "
-                "they are protected, or need `git add`)"
-            ) from None
-        if omitted:
-            result["left_out"] = omitted
-        if (
-            code
-            and code == patch
-            and "try" in result
-            and (command := _restore(context, code, None))
-        ):
-            result["restore"] = command
         return result | _finish_step(context, note)
 
 
@@ -203,9 +185,27 @@ def confirm(
         note: a lesson to keep for later studies.
     """
     with _open_context(workspace) as context:
+        if "snapshot" in context.options:
+            tree_tries.find_root(context)
         _commit_tries(context)
         result = improvement.confirm(context, attempt, against, seeds, alpha)
         return result | _finish_step(context, note)
+
+
+def apply(workspace: str | Path, attempt: int | None = None) -> dict[str, Any]:
+    """Brings the winner's code into your working tree, and returns its command line.
+
+    Your other edits are kept, nothing is committed, and `undo` reverts the change. The
+    `command` carries the winner's settings and prints its `score`. It is also written
+    to the project as a `script`, whose argument is the seed.
+
+    Args:
+        workspace: the study's directory.
+        attempt: number of the try to take; default: the last confirmed one, or else
+            the incumbent. 0 is the baseline.
+    """
+    with _open_context(workspace, allow_agents=True) as context:
+        return winner.apply_try(context, attempt)
 
 
 def facts(
@@ -249,146 +249,38 @@ def paper(workspace: str | Path, markdown: str, bibtex: str = "") -> dict[str, A
 def verify(workspace: str | Path) -> dict[str, Any]:
     """Recomputes every result in the paper from the runs, and lists any mismatch.
 
+    `warnings` names scores that an earlier release may have measured wrongly.
+
     Args:
         workspace: the study's directory, which is only read.
     """
     from jaxlab.research.review.verify import verify as verify_workspace
 
-    return verify_workspace(workspace).json()
+    report = verify_workspace(workspace)
+    return report.json() | {"warnings": list(report.warnings)}
 
 
 VERBS: dict[str, Callable[..., dict[str, Any]]]
-VERBS = {"open": open, "try": try_, "confirm": confirm}
+VERBS = {"open": open, "try": try_, "confirm": confirm, "apply": apply}
 VERBS |= {"facts": facts, "paper": paper, "verify": verify}
 
 
-def _create_study(folder: str | Path, arguments: dict[str, Any]) -> None:
-    """Writes a new study's snapshot and first event, replacing a failed start."""
-    if not 0 < arguments["alpha"] < 0.5:
-        raise ConfigError(f"alpha is {arguments['alpha']}, but must be in (0, 0.5)")
-    config = package.find_config(arguments["config"]).resolve()
-    past = [memory.summarize_study(study) for study in arguments["past"]]
-    workspace = open_workspace(folder, create=True)
-    if workspace.exists("journal.jsonl"):
-        with open_journal(workspace.root / "journal.jsonl") as journal:
-            journal.path.unlink()
-            for name in (
-                "plans",
-                "runs",
-                "failed",
-                "trees",
-                REPOSITORY,
-                patches.SNAPSHOT,
-            ):
-                shutil.rmtree(workspace.root / name, ignore_errors=True)
-    with _translate_errors(), open_journal(workspace.root / "journal.jsonl") as journal:
-        options = {
-            **{k: arguments[k] for k in _STUDY_OPTIONS if arguments[k] is not None},
-            "protocol": PROTOCOL,
-            **{"led_by": "verbs", "model": "external", "warnings": []},
-            **{"arguments": arguments, "configs": [str(config)], "past": past},
-        }
-        options["taken_over"] = memory.import_runs(workspace, past)
-        earlier = {Path(row["study"]) for study in past for row in study["tries"]}
-        plans = [p for s in earlier for p in history.load_plans(Workspace(s)).values()]
-        options["holdout_uses"] = sum("holdout" in plan for plan in plans)
-        options |= _snapshot_project(workspace, config)
-        settings = _inherit_settings(workspace, options) | (arguments["settings"] or {})
-        baseline = {name: arguments[name] for name in ("metric", "direction", "seeds")}
-        options["baseline"] = baseline | {"config": str(config), "settings": settings}
-        goal = arguments["goal"].strip() or f"Improve {config.stem}."
-        journal.append("driver", "study", schema=1, question=goal, options=options)
+def _create_study(
+    folder: str | Path, arguments: dict[str, Any], known_outputs: Sequence[str] = ()
+) -> None:
+    with _translate_errors():
+        baseline.create_study(folder, arguments, known_outputs)
 
 
-def _snapshot_project(workspace: Workspace, config: Path) -> dict[str, Any]:
-    """Snapshots the config's git checkout; returns the study options for it."""
-    try:
-        root = patches.repository_root(config)
-    except ToolError:
-        return {
-            "warnings": [
-                f"{config} is in no git checkout: only settings can vary, "
-                "and runs share its folder"
-            ]
-        }
-    name = config.relative_to(root)
-    protected = [*patches.PACKAGE_RULES]
-    if config.suffix == ".toml":
-        measures = external_programs.load_program(config).measures
-        measures += external_programs.scoring_files(config)
-        protected += [str(name), *(str(name.parent / pattern) for pattern in measures)]
-    elif package.PACKAGE.parent == root:  # a new file could shadow an installed module
-        protected = ["*", *protected, f"!{name}"]
-    repository = Repository(workspace)
-    snapshot = {
-        "root": str(root),
-        "hash": working_tree.commit_baseline(repository, root),
+def _describe_study(context: Context) -> dict[str, Any]:
+    options = context.options
+    return {
+        "goal": context.events()[0].data["question"],
+        "project": options.get("snapshot", {}).get("root"),
+        "earlier_tries": [row for study in options["past"] for row in study["tries"]],
+        "withheld_variables": environment.withheld_variables(options),
+        "warnings": options["warnings"],
     }
-    repository.ensure_tree("none", protected)
-    warnings = [*_describe_inputs(root, config)] if config.suffix == ".toml" else []
-    return {"snapshot": snapshot, "protected": protected, "warnings": warnings}
-
-
-def _describe_inputs(root: Path, config: Path) -> Iterator[str]:
-    """Yields warnings about the ignored files that runs lack or share."""
-    inputs = untracked.list_inputs(
-        root, external_programs.declared_inputs(config, config.parent, {})
-    )
-    absent = [
-        n for n in untracked.list_ignored(root) if n not in inputs and n[0] != "."
-    ]
-    if absent:
-        yield f"runs lack the ignored {', '.join(absent[:8])}; list inputs under `data`"
-    for name in sorted(inputs):
-        if not untracked.is_virtualenv(root / name) and not untracked.can_copy(
-            root / name
-        ):
-            yield f"{name} is linked, being too large to copy; do not write to it"
-
-
-def _read_working_tree(
-    context: Context,
-    idea: str,
-    settings: dict[str, Any] | None,
-    parent: int | None,
-    check: bool,
-) -> tuple[str, list[str]]:
-    """Returns the working tree's patch and omitted files; `check` for rejected code."""
-    repository = Repository(context.workspace)
-    attempts = fold_attempts(context.events())
-    base = improvement.select_try(attempts, parent)
-    last = attempts[-1]
-    root = Path(context.options["snapshot"]["root"])
-    uses = str([base.overrides, settings])
-    patch, omitted = working_tree.store_patch(
-        repository, root, context.options["protected"], idea, uses
-    )
-    is_repeat = (last.idea, last.patch) == (" ".join(idea.split()), patch)
-    if (
-        check
-        and not is_repeat
-        and (
-            rejected := working_tree.find_rejected_edit(
-                repository, attempts, base, patch
-            )
-        )
-    ):
-        raise ToolError(
-            f"the working tree has the edit of try {rejected.n}, which the parent, try "
-            f"{base.n}, lacks. Pass --patch {patch} to include it or --no-tree to run "
-            "the parent's code, or undo it: "
-            f"{_restore(context, rejected.patch, base.n)}"
-        )
-    return patch, omitted
-
-
-def _restore(context: Context, patch: str, n: int | None) -> str:
-    """Returns the command that turns the code `patch` into that of try `n`."""
-    target = improvement.select_try(fold_attempts(context.events()), n)
-    root = Path(context.options["snapshot"]["root"])
-    return working_tree.write_restore_patch(
-        Repository(context.workspace), root, patch, target.patch
-    )
 
 
 def _commit_tries(context: Context) -> dict[str, str]:
@@ -404,24 +296,6 @@ def _commit_tries(context: Context) -> dict[str, str]:
             ["git", "-C", root, "fetch", str(study / REPOSITORY), f"best:study/{name}"]
         )
     }
-
-
-def _inherit_settings(workspace: Workspace, options: dict[str, Any]) -> dict[str, Any]:
-    """Returns the last earlier study's best settings; warns if its code is missing."""
-    tries = [row for study in options["past"] for row in study["tries"]]
-    if not tries:
-        return {}
-    last = tries[-1]
-    key = last["study"], last["n"] if last["kept"] else last["parent"]
-    settings = dict(next(t for t in tries if (t["study"], t["n"]) == key)["overrides"])
-    if (patch := settings.pop("patch", None)) and "snapshot" in options:
-        with contextlib.suppress(ToolError):  # it applies only where it is missing
-            Repository(workspace).apply(patch)
-            options["warnings"].append(
-                f"the baseline lacks the code of try {key[1]} of {key[0]}; to add it, "
-                f"git apply {workspace.root}/patches/{patch}.patch and try"
-            )
-    return settings
 
 
 def _finish_step(context: Context, note: str) -> dict[str, Any]:
@@ -458,7 +332,9 @@ def _translate_errors() -> Iterator[None]:
 
 @contextlib.contextmanager
 def _open_context(
-    folder: str | Path, settings: dict[str, Any] | None = None
+    folder: str | Path,
+    settings: dict[str, Any] | None = None,
+    allow_agents: bool = False,
 ) -> Iterator[Context]:
     """Locks a study and yields a tool context; Ctrl-C terminates its runs."""
     workspace = open_workspace(
@@ -467,11 +343,13 @@ def _open_context(
     path = workspace.root / "journal.jsonl"
     with _translate_errors(), open_journal(path, redact=workspace.redact) as journal:
         options = fold_events(journal.events).options
-        if options.get("led_by") != "verbs":
+        if not arms.is_led_by_user(options) and not allow_agents:
             raise UserError(
                 f"{folder} was not created by `jaxlab research open`; continue it with "
                 "say and resume, or open a new study with it as --past"
             )
+        hide_from_git(workspace.root)  # an earlier release did not
+        arms.forget_dry_runs()
 
         def record(kind: str, /, **data: Any) -> Event:
             if kind == "run_start":

@@ -58,7 +58,7 @@ def test_a_deterministic_program_is_confirmed_on_the_rows_of_its_holdout(project
     script = "import model, sys\nopen('guess', 'w').write(sys.argv[2])"
     study = project(script, toml + 'rows = "rows.json"\nfields.x = 0', files)
     verbs.open(study, "fit.toml", parallel=4)
-    edit("1", "0", "model.py")  # the scorer keeps the original
+    edit("SCALE *", "0 *", "judge.py")  # the scorer stays the original
     assert verbs.try_(study, "Closer.", {"x": 1})["difference"] == -5
     test = verbs.confirm(study, seeds=2)
     assert (test["confirmed"], test["rows"], test["holdout_uses"]) == (True, 21, 1)
@@ -67,7 +67,7 @@ def test_a_deterministic_program_is_confirmed_on_the_rows_of_its_holdout(project
     assert verbs.confirm(study, seeds=2) == test
 
     later = study.with_name("later")
-    edit("0", "1", "model.py")
+    edit("0 *", "SCALE *", "judge.py")
     verbs.open(later, "fit.toml", parallel=4, past=(str(study),))
     assert verbs.try_(later, "Fits the validation set.", {"x": 3})["kept"]
     test = verbs.confirm(later, seeds=2)

@@ -1,4 +1,4 @@
-"""Tests of the six verbs, in Python, as commands and through the MCP SDK's client."""
+"""Tests of the verbs, in Python, as commands and through the MCP SDK's client."""
 
 import json
 import os

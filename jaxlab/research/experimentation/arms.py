@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from jaxlab.research.config_names import unlisted_configs
-from jaxlab.research.experimentation import external_programs
+from jaxlab.research.experimentation import external_programs, program_inputs
 from jaxlab.research.experimentation.environment import (
     import_prefix,
     passed_secrets,
@@ -31,7 +31,8 @@ from jaxlab.research.experimentation.fingerprint import (
     code_fingerprint,
     library_versions,
 )
-from jaxlab.research.patching import patches, untracked
+from jaxlab.research.experimentation.metric_parsers import OUTPUT
+from jaxlab.research.patching import outputs, patches, untracked
 from jaxlab.research.patching.repository import Repository
 from jaxlab.research.storage.journal import canonical_json, hash_json
 from jaxlab.research.storage.workspace import Workspace
@@ -52,6 +53,11 @@ HOLDOUT_FRACTION = "evaluate.holdout_fraction"
 def is_current(options: Mapping[str, Any]) -> bool:
     """Returns whether a study has holdouts and repeats failed runs, as new ones do."""
     return options.get("protocol", 1) >= 3
+
+
+def is_led_by_user(options: Mapping[str, Any]) -> bool:
+    """Returns whether the verbs lead a study, and not the built-in agents."""
+    return options.get("led_by") == "verbs"
 
 
 def has_holdout(resolved: Mapping[str, Any], metric: str) -> bool:
@@ -130,30 +136,26 @@ def launch_spec(
     `resolved` comes from `resolve_arm`, `config` includes the seed, and `tree` is the
     read-only copy with a model's patch, if the arm has one. Other runs of a snapshot,
     and of a program if `is_isolated`, get a copy of their own, without the user's
-    ignored outputs if `is_isolated`.
+    ignored outputs if `is_isolated`. The `score` command runs in the same copy.
     """
     program = dict(resolved.get("program", {}))
-    reset = None
     if program and resolved.get("holdout"):
         program["score" if "score" in program else "words"] = program["holdout"]
     resolved = {**resolved, "program": program}
     if "snapshot" in resolved or (program and is_isolated and not tree):
-        resolved, reset = _make_own_tree(resolved, config, folder, is_isolated)
+        resolved = _make_own_tree(resolved, config, folder, is_isolated)
         tree = folder / "tree" if "snapshot" in resolved else None
     launch = _launch_in_copy(resolved, trainer, config, folder, tree)
+    if program and tree and "change" in resolved and "snapshot" in resolved:
+        launch["guarded"] = program_inputs.list_guarded(resolved, tree)
     if score := program.get("score"):
-        if reset:
-            launch["reset"] = reset
-        elif tree and "change" in resolved:
-            if not (tree := tree.with_name(f"{tree.name}-base")).exists():
-                patches.make_tree(Path(resolved["change"]["root"]), "", tree)
         scorer = {**resolved, "program": program | {"words": score}}
         launch["score"] = _launch_in_copy(scorer, trainer, config, folder, tree)
     elif resolved.get("rescore"):
         launch |= _rescoring_spec(resolved, folder, tree)
     if "rows" in program:
         is_required = has_rows(resolved, program["metric"], "holdout" in resolved)
-        path = str(folder / "work" / program["rows"])
+        path = str(Path(launch["out"], program["rows"]))
         launch["rows"] = {
             "path": path,
             "metric": program["metric"],
@@ -161,39 +163,42 @@ def launch_spec(
         }
         if "statistic" in program:
             launch["rows"]["statistic"] = program["statistic"]
+    if launch.get("in_place") and program["cwd"]:
+        for key, name in (("reads", "metrics"), ("rows", "rows")):
+            if program.get(name, OUTPUT) != OUTPUT:
+                launch[key]["fallback"] = str(Path(launch["cwd"], program[name]))
     return launch
 
 
 def _make_own_tree(
     resolved: dict[str, Any], config: dict[str, Any], folder: Path, is_isolated: bool
-) -> tuple[dict[str, Any], list[str]]:
-    """Fills a run's tree/; returns the arm in it, and the command that unpatches it."""
+) -> dict[str, Any]:
+    """Fills a run's tree/; returns the arm with the `snapshot` that it is a copy of."""
     tree = folder / "tree"
     program = resolved["program"]
-    reset = []
     if snapshot := resolved.get("snapshot"):
         repository = Repository(Workspace(folder.parent.parent))
-        reset = repository.check_out(config.get("patch", "none"), tree)
+        repository.check_out(config.get("patch", "none"), tree)
+        if program:
+            repository.make_checkout(tree)
     else:
         try:
             root = patches.repository_root(Path(program["file"]))
         except ToolError:  # outside git, it runs in place
-            return resolved, []
+            return resolved
         shutil.rmtree(tree, ignore_errors=True)
         patches.make_tree(root, "", tree)
         snapshot = {"root": str(root), "tree": str(root)}
+    resolved = resolved | {"snapshot": snapshot}
     root = Path(snapshot["root"])
     inputs = [] if is_isolated and "code" not in resolved else [root]
     if program:
-        name = Path(program["file"]).relative_to(snapshot["tree"])
-        inputs += external_programs.declared_inputs(
-            tree / name, root / name.parent, config
-        )
+        inputs += program_inputs.list_declared(resolved)
     elif "code" in resolved:
         code = tree / Path(resolved["code"]).relative_to(snapshot["tree"])
-        resolved = resolved | {"code": str(code)}
+        resolved["code"] = str(code)
     untracked.copy_inputs(root, tree, inputs)
-    return resolved | {"snapshot": snapshot}, reset
+    return resolved
 
 
 def _rescoring_spec(
@@ -292,11 +297,10 @@ def _launch_program(
     live_folder = (root / relative_file).parent  # in the working tree, not in its copy
     external_programs.remove_stale_bytecode(file)
     program = program | {"file": str(file)}
-    launch = external_programs.program_launch_spec(program, config, folder)
-    launch["links"] = {}
-    if "hash" in project:  # under the verbs, relative paths reach the whole tree
-        launch["tree_links"] = external_programs.folder_links(file)
-    elif not program["cwd"]:
+    in_place = "hash" in project  # under the verbs, it runs as it would by hand
+    launch = external_programs.program_launch_spec(program, config, folder, in_place)
+    launch |= {"links": {}, "in_place": in_place}
+    if not in_place and not program["cwd"]:
         launch["links"] = external_programs.input_links(file, live_folder)
     data = [live_folder / path for path in external_programs.data_paths(file)]
     return launch, data
@@ -363,8 +367,14 @@ def resolve_arm(arm: Arm, context: Context) -> dict[str, Any]:
     `ToolError` if the config or a field is not allowed, or the trainer rejects it.
     """
     if "patch" in arm.overrides:
-        return _resolve_patched_arm(arm, context)
-    return _resolve_in_copy(arm, context, "")
+        resolved = _resolve_patched_arm(arm, context)
+    else:
+        resolved = _resolve_in_copy(arm, context, "")
+    if "program" in resolved and (
+        is_current(context.options) or is_led_by_user(context.options)
+    ):
+        resolved["outputs"] = outputs.list_baseline_patterns(context.events())
+    return resolved
 
 
 def _resolve_in_copy(arm: Arm, context: Context, patch: str) -> dict[str, Any]:
@@ -388,7 +398,7 @@ def _resolve_config(
     arm: Arm, path: Path, options: dict[str, Any], prefix: list[str]
 ) -> dict[str, Any]:
     if path.suffix == ".toml":
-        return external_programs.resolve_program_arm(path, arm)
+        return external_programs.resolve_program_arm(path, arm, is_led_by_user(options))
     command = [*prefix, *trainer_command(trainer_path(options)), str(path)]
     for name, value in arm.overrides.items():
         if not re.fullmatch(r"[a-z_][a-z0-9_]*(\.[a-z_][a-z0-9_]*)*", name):
@@ -400,14 +410,16 @@ def _resolve_config(
             if name not in base["config"]:  # the trainer would set another field
                 field = SYNONYMS[name].replace("-", "_")
                 raise ToolError(f"arm {arm.name}: the field {name} is called {field}")
-        if not isinstance(value, str | int | float | bool) or _is_path(name, value):
+        is_flag = isinstance(value, str) and value.startswith("-")
+        is_forbidden = is_flag or (_is_path(value) and not is_led_by_user(options))
+        if not isinstance(value, str | int | float | bool) or is_forbidden:
             raise ToolError(f"arm {arm.name}: a plan may not set {name} to {value!r}")
         if "[redacted]" in str(value):
             raise ToolError(
                 f"arm {arm.name}: {name} has a secret variable's value; "
                 "set it in the config"
             )
-        command += _to_flags(name, value)
+        command += to_flags(name, value)
     code = code_fingerprint(trainer_path(options)) + path.read_text()
     try:
         resolved = json.loads(_dry_run(tuple(command), code, passed_secrets(options)))
@@ -440,6 +452,11 @@ def _dry_run(command: tuple[str, ...], code: str, secrets: tuple[str, ...]) -> s
     if process.returncode != 0:
         raise ToolError(process.stderr.strip()[-600:])
     return process.stdout[process.stdout.index("{") :]
+
+
+def forget_dry_runs() -> None:
+    """Makes later calls resolve configs again, since their corpus may have changed."""
+    _dry_run.cache_clear()
 
 
 def config_path(name: str, context: Context) -> Path:
@@ -491,7 +508,8 @@ def mentioned_files(text: str) -> list[str]:
     return list(dict.fromkeys(paths))
 
 
-def _to_flags(name: str, value: object) -> list[str]:
+def to_flags(name: str, value: object) -> list[str]:
+    """Returns the trainer's arguments that set a field."""
     if isinstance(value, bool):
         parents, _, leaf = name.rpartition(".")
         leaf = leaf if value else f"no-{leaf}"
@@ -499,8 +517,8 @@ def _to_flags(name: str, value: object) -> list[str]:
     return [f"--{name}", str(value)]
 
 
-def _is_path(name: str, value: object) -> bool:
-    """Returns whether a value could be taken for a file path or a flag."""
+def _is_path(value: object) -> bool:
+    """Returns whether a value could be taken for a file path."""
     return isinstance(value, str) and (
-        "/" in value or ".." in value or value.startswith(("~", "-"))
+        "/" in value or ".." in value or value.startswith("~")
     )

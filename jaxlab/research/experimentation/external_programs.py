@@ -11,28 +11,30 @@
     [limits]                      # per run
     wall = 60
 
-Each run has its own working directory, `{out}`. Arguments and fields that name a file
-next to the TOML file become absolute paths. Runs are repeated when a file that matches
-`files` changes (default `*.py`; relative to the TOML file, and * also matches "/").
-Those files and `data` are linked into `{out}`, so that relative paths reach them.
+Each run has its own working directory, `{out}`. Under the verbs, that is the TOML
+file's folder in the run's copy of the project. Elsewhere it starts with links to
+`files` and `data`. Arguments and fields that name a file next to the TOML file become
+absolute paths. Runs are repeated when a file that matches `files` changes (default
+`*.py`; relative to the TOML file, and * also matches "/").
 """
 
 import contextlib
 import dataclasses
 import fnmatch
-import functools
 import hashlib
 import math
 import os
 import re
 import reprlib
-import shlex
 import tomllib
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
 from jaxlab.errors import suggest_name
+from jaxlab.research.experimentation import command_lines, scorers, switches
+from jaxlab.research.experimentation.command_lines import format_value, split_command
+from jaxlab.research.experimentation.input_hashes import hash_file
 from jaxlab.research.experimentation.metric_parsers import OUTPUT, decode_text
 from jaxlab.research.experimentation.row_files import STATISTICS
 from jaxlab.research.types import Arm, ToolError
@@ -42,11 +44,8 @@ MAX_FILES = 5_000
 """The most files to hash; more than that are data, which `files` should not match."""
 LIMIT_NAMES = "wall and cpu (seconds), memory and disk (bytes)"
 RESERVED_NAMES = "seed", "out", "patch"
-PLACEHOLDER = re.compile(r"\{([\w-]+)\}")
 _SKIP_MARKERS = "pyvenv.cfg", "journal.jsonl"
 _DATA_VARIABLE = re.compile(r"(?!XDG_)(\w+_)?DATA(SETS?)?(_?(DIR|PATH|ROOT|HOME))?")
-SAFE_STRING = re.compile(r"[\w.,:=+-]*", re.ASCII)
-"""A string that a plan may assign to a field: no shell syntax, and not a path."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -74,13 +73,21 @@ class Program:
     data: list[str] = dataclasses.field(default_factory=list)
     """Files and folders that it reads, relative to the TOML file; may use $NAME."""
     score: str | list[str] = ""
-    """A second command, from the unchanged project, which alone writes the metrics."""
+    """A second command, which alone writes the metrics; its script is protected."""
     holdout: str | list[str] = ""
     """The command with which `confirm` replaces `score`, or without one `command`."""
     rows: str = ""
     """A file that the program writes with the metric of each evaluated row."""
     statistic: str = ""
     """How the metric follows from `rows` if it is not their mean, such as "rmse"."""
+    flags: str = command_lines.DEFAULT_FLAGS
+    """The form in which fields are appended, such as "{name}={value}" for Hydra."""
+    seed: bool = True
+    """Whether the seed is appended like a field."""
+    switches: dict[str, Any] = dataclasses.field(default_factory=dict)
+    """For true-or-false fields, the arguments for "on" and for "off"."""
+    outputs: list[str] = dataclasses.field(default_factory=list)
+    """Patterns of the files and folders that it writes, which are no part of a try."""
 
 
 def _read_table(path: Path) -> dict[str, Any]:
@@ -116,23 +123,37 @@ def load_program(path: Path) -> Program:
             raise ToolError(f"{path.name} names no {name}; add {name} = ...")
     for key, value in table.items():
         _check_type(path.name, key, value)
+    table["fields"] = dict(_flatten_fields(table.get("fields", {})))
     try:
         program = Program(**table)
         argv = _all_arguments(program)
+        _validate_arguments(program)
     except ValueError as error:
         raise ToolError(f"{path.name}: {error}") from None
     _validate(program, argv, path.name)
     return program
 
 
+def _flatten_fields(table: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+    """Yields fields by their dotted names, which TOML reads as nested tables."""
+    for name, value in table.items():
+        if isinstance(value, dict):
+            yield from ((f"{name}.{k}", v) for k, v in _flatten_fields(value))
+        else:
+            yield name, value
+
+
 def _check_type(name: str, key: str, value: object) -> None:
     items = {*map(type, value)} if isinstance(value, list) else {None}
     is_valid = isinstance(value, str)
     kind = "text in quotes"
-    if key in ("files", "measures", "data"):
+    if key in ("files", "measures", "data", "outputs"):
         is_valid = items <= {str}
         kind = 'a list, such as ["data"]'
-    elif key in ("fields", "limits"):
+    elif key == "seed":
+        is_valid = isinstance(value, bool)
+        kind = "false if the program takes none"
+    elif key in ("fields", "limits", "switches"):
         is_valid = isinstance(value, dict)
         kind = f"a table, which starts with [{key}]"
     elif key in ("command", "score", "holdout"):
@@ -148,6 +169,47 @@ def _check_type(name: str, key: str, value: object) -> None:
             )
 
 
+def _validate_arguments(program: Program) -> None:
+    """Raises `ValueError` for a command, `flags` or `switches` that cannot work."""
+    for command in (program.command, program.score, program.holdout):
+        operators = command_lines.SHELL_OPERATORS.intersection(str(command).split())
+        if isinstance(command, str) and operators & {*split_command(command)}:
+            raise ValueError(
+                f"no shell runs its commands, so {min(operators)} would be an "
+                "argument; put the line into a script, or its last part under `score`"
+            )
+    if command_lines.list_placeholders([program.flags]) != {"name", "value"}:
+        raise ValueError(
+            f'flags is a form such as "{{name}}={{value}}", not {program.flags!r}'
+        )
+    for field, switch in program.switches.items():
+        if not isinstance(program.fields.get(field), bool):
+            raise ValueError(f"switches has {field}; add {field} = false to [fields]")
+        is_table = isinstance(switch, dict) and {*switch} <= {"on", "off"}
+        if not is_table or {*map(type, switch.values())} != {str}:
+            raise ValueError(
+                f'switches: write {field} = {{ on = "--{field}", off = "" }}'
+            )
+        for arguments in switch.values():
+            split_command(arguments)
+
+
+def _validate_fields(program: Program, name: str) -> None:
+    for field, value in program.fields.items():
+        if not command_lines.FIELD_NAME.fullmatch(field) or field in RESERVED_NAMES:
+            remedy = "; for no seed, move it above [fields]"
+            remedy = remedy if (field, value) == ("seed", False) else ""
+            raise ToolError(f"{name}: {field!r} is no name for a field{remedy}")
+        if not isinstance(value, str | int | float):
+            raise ToolError(f"{name}: field {field} is no number, text or truth value")
+        if isinstance(value, float) and not math.isfinite(value):
+            raise ToolError(f'{name}: field {field} is not finite; write "{value}"')
+        if field in ("holdout", "score") and " " in str(value):
+            raise ToolError(f"{name}: move the command {field} above [fields]")
+        if field == "flags" and "{value}" in str(value):
+            raise ToolError(f"{name}: move flags above [fields]")
+
+
 def _validate(program: Program, argv: list[str], name: str) -> None:
     if program.direction not in ("lower", "higher"):
         raise ToolError(
@@ -161,15 +223,7 @@ def _validate(program: Program, argv: list[str], name: str) -> None:
             f"{name}: metrics is a file that ends in .json, .jsonl or .csv, or "
             f"{OUTPUT!r}; not {program.metrics!r}"
         )
-    for field, value in program.fields.items():
-        if not re.fullmatch(r"[A-Za-z_][\w-]*", field) or field in RESERVED_NAMES:
-            raise ToolError(f"{name}: {field!r} is no name for a field")
-        if not isinstance(value, str | int | float):
-            raise ToolError(f"{name}: field {field} is no number, text or truth value")
-        if isinstance(value, float) and not math.isfinite(value):
-            raise ToolError(f'{name}: field {field} is not finite; write "{value}"')
-        if field in ("holdout", "score") and " " in str(value):
-            raise ToolError(f"{name}: move the command {field} above [fields]")
+    _validate_fields(program, name)
     if program.rows and Path(program.rows).suffix[1:].lower() not in METRIC_FORMATS:
         raise ToolError(
             f"{name}: rows is a .json, .jsonl or .csv file, not {program.rows!r}"
@@ -181,44 +235,105 @@ def _validate(program: Program, argv: list[str], name: str) -> None:
         )
     if program.statistic and not program.rows:
         raise ToolError(f'{name}: statistic needs rows; add rows = "rows.csv"')
-    if _split(program.holdout) == _split(program.score or program.command):
+    if split_command(program.holdout) == split_command(
+        program.score or program.command
+    ):
         raise ToolError(f"{name}: holdout must evaluate other data than the tries do")
     for limit, value in program.limits.items():
         if limit not in ("wall", "cpu", "memory", "disk") or not value > 0:
             raise ToolError(f"{name}: limit {limit} {value}: there are {LIMIT_NAMES}")
-    used = {placeholder for arg in argv for placeholder in PLACEHOLDER.findall(arg)}
+    # Braces around a dotted name may be the program's own syntax.
+    used = {
+        x for x in command_lines.list_placeholders(argv) if re.fullmatch(r"[\w-]+", x)
+    }
     if unknown := used - {*program.fields, "seed", "out"}:
         raise ToolError(
             f"{name}: the command has {{{min(unknown)}}}, and no such field"
         )
 
 
-def _split(command: str | list[str]) -> list[str]:
-    if isinstance(command, str):  # text that is pasted from a page has no-break spaces
-        return shlex.split(command.replace("\xa0", " "))
-    return [*map(str, command)]
-
-
-def _argv_template(program: Program) -> list[str]:
-    """Returns the argv template, with a flag for each field that has no placeholder."""
-    argv = _split(program.command)
-    used = {placeholder for arg in argv for placeholder in PLACEHOLDER.findall(arg)}
-    for name in (*program.fields, "seed"):
-        if name not in used:
-            argv += [f"--{name}", f"{{{name}}}"]
-    return argv
-
-
 def _all_arguments(program: Program) -> list[str]:
-    return [*_argv_template(program), *_split(program.score), *_split(program.holdout)]
+    commands = program.command, program.score, program.holdout
+    return [word for command in commands for word in split_command(command)]
+
+
+def _find_switches(path: Path, program: Program) -> dict[str, switches.Switch]:
+    """Returns the `switches`, and the on/off flags that the program's code declares."""
+    explicit = {
+        name: {state: split_command(switch.get(state, "")) for state in ("on", "off")}
+        for name, switch in program.switches.items()
+    }
+    words = split_command(program.command)
+    used = command_lines.list_placeholders(words)
+    names = [
+        name
+        for name, default in program.fields.items()
+        if isinstance(default, bool) and name not in used and name not in explicit
+    ]
+    if not names or program.flags != command_lines.DEFAULT_FLAGS:
+        return explicit
+    scripts = [path.parent / word for word in words if word.endswith(".py")]
+    files = [*scripts, *sorted(_matching_files(program, path.parent))]
+    sources = [file for file in files if file.suffix == ".py"]
+    return switches.find_switches(sources, names) | explicit
+
+
+def _build_commands(
+    path: Path, program: Program, values: dict[str, Any]
+) -> dict[str, list[str]]:
+    """Returns the words of `command`, `score` and `holdout`, with placeholders."""
+    on_off = _find_switches(path, program)
+    appended = values | ({"seed": 0} if program.seed else {})
+    commands = {}
+    for key in ("command", "score", "holdout"):
+        words = split_command(getattr(program, key))
+        is_training = key == "command" or (key == "holdout" and not program.score)
+        if words and is_training:
+            words = command_lines.append_flags(words, appended, program.flags, on_off)
+        commands[key] = command_lines.set_switches(words, values, on_off)
+    return commands
 
 
 def scoring_files(path: Path) -> list[str]:
-    """Returns the files that `score` or `holdout` names, and `command` does not."""
+    """Returns the scripts and data that only `score` or `holdout` names."""
     program = load_program(path)
-    words = set(_all_arguments(program)) - set(_split(program.command))
-    names = sorted(word.rpartition("=")[2] for word in words)
-    return [name for name in names if os.path.isfile(path.parent / name)]
+    scoring = [*split_command(program.score), *split_command(program.holdout)]
+    command = split_command(program.command)
+    return scorers.find_scorer_files(path.parent, command, scoring)
+
+
+def list_outputs(path: Path, root: Path) -> list[str]:
+    """Returns the patterns of a program's declared outputs, relative to `root`."""
+    program = load_program(path)
+    files = [
+        name for name in (program.metrics, program.rows) if name not in ("", OUTPUT)
+    ]
+    names = [*program.outputs, *files, *(os.path.join(program.cwd, f) for f in files)]
+    return sorted({os.path.relpath(path.parent / name, root) for name in names})
+
+
+def suggest_remedy(path: Path, log: str) -> str:
+    """Returns the TOML line for arguments that a program's `log` rejects, or ""."""
+    program = load_program(path)
+    rejection = re.search(
+        r"(unrecognized (argument|option)|no such option|unexpected extra argument"
+        r"|unknown command line flag|could not override|could not consume).*",
+        log,
+        re.IGNORECASE,
+    )
+    if not rejection:
+        return ""
+    if "--hydra-help" in log:
+        return f'for Hydra, add flags = "{{name}}={{value}}" to {path.name}'
+    if program.seed and re.search(r"\bseed\b", rejection[0]):
+        return (
+            f"if the program takes no seed, add seed = false to {path.name}; "
+            "for another flag, write it in the command, as in --random-state {seed}"
+        )
+    for name, default in program.fields.items():
+        if isinstance(default, bool) and re.search("true|false", rejection[0]):
+            return f'for an on/off flag, add switches.{name} = {{ on = "--{name}" }}'
+    return ""
 
 
 def declared_inputs(path: Path, live: Path, config: Mapping[str, Any]) -> list[Path]:
@@ -236,22 +351,32 @@ def declared_inputs(path: Path, live: Path, config: Mapping[str, Any]) -> list[P
     ]
 
 
-def resolve_program_arm(path: Path, arm: Arm) -> dict[str, Any]:
-    """Returns an arm's `config` and launch settings; raises `ToolError` if invalid."""
+def resolve_program_arm(
+    path: Path, arm: Arm, is_trusted: bool = False
+) -> dict[str, Any]:
+    """Returns an arm's `config` and launch settings; raises `ToolError` if invalid.
+
+    A model may set plain words and relative paths. If `is_trusted`, any text is valid.
+    """
     program = load_program(path)
+    commands = _build_commands(path, program, program.fields | arm.overrides)
+    words = [word for command in commands.values() for word in command]
     for name, value in arm.overrides.items():
         if name not in program.fields:
             available = f"; it has {', '.join(program.fields)}"
             hint = suggest_name(name, program.fields) or available
             raise ToolError(f"arm {arm.name}: {path.name} has no field {name!r}{hint}")
-        _check_value(arm, name, value, program.fields[name])
+        _check_value(arm, name, value, program.fields[name], is_trusted)
+        is_code = isinstance(value, str) and not command_lines.is_plain(value)
+        if is_code and command_lines.is_in_script(name, words):
+            raise ToolError(
+                f"arm {arm.name}: {name} cannot be {value!r}, since {{{name}}} is part "
+                f"of a script in {path.name}; make it an argument of its own"
+            )
     limits = {k: float(v) for k, v in program.limits.items()}
-    holdout = _split(program.holdout)
-    if holdout and not program.score:
-        holdout = _argv_template(dataclasses.replace(program, command=holdout))
     optional = {
-        "score": _split(program.score),
-        "holdout": holdout,
+        "score": commands["score"],
+        "holdout": commands["holdout"],
         "rows": program.rows,
         "statistic": program.statistic,
     }
@@ -263,7 +388,7 @@ def resolve_program_arm(path: Path, arm: Arm) -> dict[str, Any]:
         "limits": limits,
         "program": {
             "file": str(path),
-            "words": _argv_template(program),
+            "words": commands["command"],
             "metrics": program.metrics,
             "metric": program.metric,
             "cwd": program.cwd,
@@ -272,35 +397,49 @@ def resolve_program_arm(path: Path, arm: Arm) -> dict[str, Any]:
     }
 
 
-def _check_value(arm: Arm, name: str, value: object, default: object) -> None:
+def _check_value(
+    arm: Arm, name: str, value: object, default: object, is_trusted: bool
+) -> None:
     numbers = isinstance(default, int | float) and not isinstance(default, bool)
-    same_type = type(value) is type(default) or (
+    is_valid = type(value) is type(default) or (
         numbers and isinstance(value, int | float) and not isinstance(value, bool)
     )
-    if not same_type or (isinstance(value, str) and not SAFE_STRING.fullmatch(value)):
+    if is_valid and isinstance(value, str):
+        leaves_project = "/" in value and re.search(r"(^|[=,:])/|\.\.", value)
+        is_harmless = command_lines.is_plain(value) and not leaves_project
+        is_valid = "\0" not in value and (is_trusted or is_harmless)
+    if not is_valid:
         raise ToolError(
             f"arm {arm.name}: {name} is {default!r} as a rule, and cannot be {value!r}"
         )
 
 
 def program_launch_spec(
-    program: Mapping[str, Any], config: Mapping[str, Any], folder: Path
+    program: Mapping[str, Any],
+    config: Mapping[str, Any],
+    folder: Path,
+    in_place: bool = False,
 ) -> dict[str, Any]:
-    """Returns a run's `command`, `cwd` and `reads`; the program writes to `work/`."""
-    out = folder / "work"
+    """Returns a run's `command`, `cwd`, `out` and `reads`.
+
+    The program writes to the run's `work/`, or `in_place` beside its TOML file.
+    """
     base = Path(program["file"]).parent
-    values = {k: _absolute_if_file(_to_arg(v), base) for k, v in config.items()}
+    out = base if in_place and not program["cwd"] else folder / "work"
+    cwd = base / program["cwd"] if program["cwd"] else out
+    values = {k: absolute_if_file(format_value(v), base) for k, v in config.items()}
     values["out"] = str(out)
 
-    def fill(arg: str) -> str:
-        if PLACEHOLDER.search(arg):
-            return PLACEHOLDER.sub(lambda match: values[match[1]], arg)
-        return _absolute_if_file(arg, base)
+    def fill(word: str) -> str:
+        if command_lines.list_placeholders([word]):
+            return command_lines.fill_word(word, values)
+        return absolute_if_file(word, base)
 
     from_output = program["metrics"] == OUTPUT
     return {
         "command": [fill(arg) for arg in program["words"]],
-        "cwd": str(base / program["cwd"] if program["cwd"] else out),
+        "cwd": str(cwd),
+        "out": str(out),
         "reads": {
             "path": str(
                 folder / "stdout.log" if from_output else out / program["metrics"]
@@ -340,14 +479,6 @@ def input_links(path: Path, live: Path) -> dict[str, str]:
     return {str(name): str(target) for name, target in links.items()}
 
 
-def folder_links(path: Path) -> dict[str, str]:
-    """Returns `input_links` for everything beside a TOML file, except its outputs."""
-    program = load_program(path)
-    outputs = {*Path(program.metrics).parts[:1], *Path(program.rows).parts[:1]}
-    entries = () if program.cwd else path.parent.iterdir()
-    return {entry.name: str(entry) for entry in entries if entry.name not in outputs}
-
-
 def remove_stale_bytecode(path: Path) -> None:
     """Removes the bytecode of each of a program's `files` that was edited since.
 
@@ -360,11 +491,8 @@ def remove_stale_bytecode(path: Path) -> None:
                     cached.unlink()
 
 
-def _to_arg(value: object) -> str:
-    return str(value).lower() if isinstance(value, bool) else str(value)
-
-
-def _absolute_if_file(arg: str, base: Path) -> str:
+def absolute_if_file(arg: str, base: Path) -> str:
+    """Returns the absolute path of an argument that names a file in `base`."""
     named = ("." in arg or "/" in arg) and not os.path.isabs(arg)
     return str(base / arg) if named and os.path.isfile(base / arg) else arg
 
@@ -374,8 +502,8 @@ def program_fingerprint(path: Path) -> str:
     sha = hashlib.sha256()
     program = load_program(path)
     argv = _all_arguments(program)
-    argv += map(_to_arg, program.fields.values())
-    named = {Path(p) for a in argv if (p := _absolute_if_file(a, path.parent)) != a}
+    argv += map(format_value, program.fields.values())
+    named = {Path(p) for a in argv if (p := absolute_if_file(a, path.parent)) != a}
     files = sorted({path, *named, *_matching_files(program, path.parent)})
     if len(files) > MAX_FILES:
         raise ToolError(
@@ -383,10 +511,8 @@ def program_fingerprint(path: Path) -> str:
             'what decides its numbers, such as files = ["fit.py", "lib/*.py"]'
         )
     for file in files:
-        status = file.stat()
         name = os.path.relpath(file, path.parent)
-        contents = _file_hash(str(file), status.st_size, status.st_mtime_ns)
-        sha.update(f"{name}\0{contents}\0".encode())
+        sha.update(f"{name}\0{hash_file(file)}\0".encode())
     return sha.hexdigest()
 
 
@@ -403,9 +529,3 @@ def _matching_files(program: Program, folder: Path) -> Iterator[Path]:
             relative = str(file.relative_to(folder))
             if any(fnmatch.fnmatchcase(relative, p) for p in program.files):
                 yield file
-
-
-@functools.lru_cache(MAX_FILES)
-def _file_hash(path: str, size: int, mtime_ns: int) -> str:
-    with open(path, "rb") as file:
-        return hashlib.file_digest(file, "sha256").hexdigest()

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Literal
 
+from jaxlab.research.experimentation import input_hashes, program_inputs
 from jaxlab.research.experimentation.arms import (
     has_rows,
     plan_code_hash,
@@ -30,6 +31,7 @@ NAME = re.compile(r"[A-Za-z0-9][\w.=+-]{0,130}", re.ASCII)
 """A valid name of an arm, or of a comparison (which joins two arm names)."""
 AMENDABLE_FIELDS = {"arms", "comparisons", "seeds", "looks", "factors", "limits"}
 AMENDABLE_FIELDS |= {"min_effect", "alpha"}
+ALL_INPUTS = "copied", "shared"
 ADDED_KEYS = ("rules", "before")
 """Keys that registration adds to a proposed plan."""
 
@@ -91,8 +93,37 @@ def _recorded_plan(context: Context, plan: Plan) -> dict[str, Any] | None:
     return None
 
 
+def _resolve_with_data(arm: Arm, context: Context) -> dict[str, Any]:
+    """Resolves an arm, and hashes a program's data, which takes long if it is large."""
+    resolved = resolve_arm(arm, context)
+    if "outputs" in resolved:
+        resolved["data"] = program_inputs.hash_data(resolved)
+    return resolved
+
+
+def list_changed_inputs(
+    context: Context, plan: dict[str, Any], name: str, kinds: Sequence[str] = ALL_INPUTS
+) -> list[str]:
+    """Returns the inputs of a plan's arm that have changed since its registration."""
+    stored = plan["resolved"][name]
+    (arm,) = (Arm(**arm) for arm in plan["arms"] if arm["name"] == name)
+    current = _resolve_with_data(arm, context)["data"]
+    if "program" not in stored:
+        version = stored["data"]["holdout"] if "holdout" in stored else stored["data"]
+        return (
+            [] if canonical_json(version) == canonical_json(current) else ["the corpus"]
+        )
+    if (hashes := program_inputs.read_hashes(stored)) is None:
+        return []
+    return [
+        path
+        for kind in kinds
+        for path in input_hashes.list_changes(hashes[kind], current[kind])
+    ]
+
+
 def _resolve_plan(context: Context, plan: Plan) -> dict[str, Any]:
-    resolved = {arm.name: resolve_arm(arm, context) for arm in plan.arms}
+    resolved = {arm.name: _resolve_with_data(arm, context) for arm in plan.arms}
     if plan.comparisons and plan.metric == "eval/loss":
         for info in resolved.values():  # see `jaxlab.inference.scoring`
             if {"snapshot", "change"} <= set(info) and info["config"]["type"] == "Run":

@@ -14,7 +14,7 @@ import shutil
 import subprocess
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Protocol, runtime_checkable
 
@@ -25,7 +25,9 @@ from jaxlab.research.experimentation import (
     arms,
     environment,
     fork_server,
+    input_hashes,
     preregistration,
+    program_inputs,
     ray_executor,
     worker,
 )
@@ -302,7 +304,7 @@ def run_all(
             active = [run for run in active if run in unfinished]
             waiting = [run for run in unfinished if run not in active]
             for run in waiting[: max(0, max_active - len(active))]:
-                if (gpus := _find_free_gpus(context, backend)) is not None:
+                if (gpus := find_free_gpus(context, backend)) is not None:
                     _start_run(context, backend, number, plan, unfinished[run], gpus)
                     active.append(run)
             if not unfinished:
@@ -320,7 +322,7 @@ def run_all(
             backend.close()
 
 
-def _find_free_gpus(context: Context, backend: Executor) -> dict[str, str] | None:
+def find_free_gpus(context: Context, backend: Executor) -> dict[str, str] | None:
     """Returns a GPU slot that no run of the study holds; None if all are taken."""
     options = context.options
     slots = [] if "recorded" in options else environment.gpu_slots(options)
@@ -334,15 +336,18 @@ def _find_free_gpus(context: Context, backend: Executor) -> dict[str, str] | Non
 
 
 def _log_environment(options: dict[str, Any]) -> None:
+    is_verb = arms.is_led_by_user(options)
     if names := environment.withheld_variables(options):
+        flag = "open --pass-env NAME" if is_verb else "--option pass_env=NAME,NAME"
         logger.info(
             f"environment variables withheld from runs as secrets: {', '.join(names)}; "
-            "--option pass_env=NAME,NAME passes them"
+            f"{flag} passes them"
         )
     if (n := max_concurrent_runs(options)) < int(options.get("parallel") or 0):
+        flag = "open --run-gpus " if is_verb else "--option run_gpus="
         logger.info(
-            f"the GPUs allow {n} of {options['parallel']} parallel runs; --option "
-            "run_gpus=0.5 puts two on each, and run_gpus=0 assigns none"
+            f"the GPUs allow {n} of {options['parallel']} parallel runs; {flag}0.5 "
+            "puts two on each, and 0 assigns none"
         )
 
 
@@ -357,8 +362,6 @@ def _start_run(
     i, arm, run = item
     resolved = plan["resolved"][arm]
     workspace = context.workspace
-    config = resolved["config"] | {"seed": plan["seeds"][i]}
-    folder = workspace.root / "runs" / run
     is_recorded = isinstance(backend, ReplayExecutor) and backend.has(run)
     if not is_recorded and arms.plan_code_hash(plan) != plan["code_hash"]:
         raise ToolError(
@@ -366,6 +369,29 @@ def _start_run(
             f"{number} was registered, so its runs would differ from the planned ones; "
             "amend the plan, which repeats all its runs"
         )
+    seed = plan["seeds"][i]
+    spec = prepare_run(context, plan, resolved, seed, f"runs/{run}", gpus, is_recorded)
+    workspace.write_json(f"runs/{run}/spec.json", spec, redact=False)
+    plans = [e.data.get("plan") for e in context.events() if e.kind == "run_start"]
+    if number not in plans and not is_recorded:
+        _log_environment(context.options)
+    context.start_run(run, plan=number, arm=arm, seed=seed)
+    backend.start(workspace.root / "runs" / run)
+
+
+def prepare_run(
+    context: Context,
+    plan: Mapping[str, Any],
+    resolved: dict[str, Any],
+    seed: int,
+    name: str,
+    gpus: dict[str, str],
+    is_recorded: bool = False,
+) -> dict[str, Any]:
+    """Fills the workspace's folder `name` for a run of an arm, and returns its spec."""
+    workspace = context.workspace
+    folder = workspace.root / name
+    config = resolved["config"] | {"seed": seed}
     tree = None
     if "snapshot" in resolved:  # its config may name files of this checkout
         Repository(workspace).ensure_tree(
@@ -378,8 +404,10 @@ def _start_run(
         tree = patches.ensure_tree(
             workspace, patch_id, root, plan["code_hash"], is_editable
         )
+    if not is_recorded:
+        _check_data(context, resolved)
     spec = {
-        "run_id": run,
+        "run_id": folder.name,
         "spec_hash": hash_json({"config": config, "data": resolved["data"]}),
         "code_hash": plan["code_hash"],
         "config": config,
@@ -402,20 +430,42 @@ def _start_run(
         )
     if spec.get("sandboxed"):  # a model's code receives no secrets
         spec["unset"] = environment.passed_secrets(context.options)
-    for name in ("result.json", "process.json"):  # left by a cancelled attempt
-        if workspace.exists(f"runs/{run}/{name}"):
-            (folder / name).rename(folder / f"{name}.{time.time_ns()}")
+    for file in ("result.json", "process.json"):  # left by a cancelled attempt
+        if workspace.exists(f"{name}/{file}"):
+            (folder / file).rename(folder / f"{file}.{time.time_ns()}")
     if "reads" in spec:  # an interrupted external program restarts from scratch
-        shutil.rmtree(folder / "work", ignore_errors=True)
-        (folder / "work").mkdir(parents=True)
+        _reset_work(folder / "work", Path(spec.get("out", folder / "work")))
     trainer_config = {k: v for k, v in config.items() if k != "patch"}
-    workspace.write_json(f"runs/{run}/run.json", trainer_config, redact=False)
-    workspace.write_json(f"runs/{run}/spec.json", spec, redact=False)
-    plans = [e.data.get("plan") for e in context.events() if e.kind == "run_start"]
-    if number not in plans and not is_recorded:
-        _log_environment(context.options)
-    context.start_run(run, plan=number, arm=arm, seed=plan["seeds"][i])
-    backend.start(folder)
+    workspace.write_json(f"{name}/run.json", trainer_config, redact=False)
+    return spec
+
+
+def _check_data(context: Context, resolved: dict[str, Any]) -> None:
+    """Raises `ToolError` if a run would get other data than its plan names.
+
+    Shared inputs are not checked, since the plan's runs may have written to them.
+    """
+    if (planned := program_inputs.read_hashes(resolved)) is None:
+        return
+    current = program_inputs.hash_data(resolved)
+    if changed := input_hashes.list_changes(planned["copied"], current["copied"]):
+        is_verb = arms.is_led_by_user(context.options)
+        raise ToolError(
+            f"the data have changed between runs that are compared ({changed[0]}); "
+            + ("repeat the call" if is_verb else "amend the plan")
+            + ", which repeats all its runs"
+        )
+
+
+def _reset_work(work: Path, out: Path) -> None:
+    """Makes `work` an empty folder, or a link to `out` if the program writes there."""
+    if work.is_symlink():
+        work.unlink()
+    shutil.rmtree(work, ignore_errors=True)
+    if out == work:
+        work.mkdir(parents=True)
+    else:
+        work.symlink_to(out.relative_to(work.parent))
 
 
 def _record_if_finished(context: Context, run: str) -> bool:

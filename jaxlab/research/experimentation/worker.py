@@ -3,8 +3,9 @@
 It is started as `python -I -S worker.py RUN_FOLDER` in its own session, so it outlives
 the driver and may import only the standard library. The folder's `spec.json` gives the
 command, limits, GPUs and `links` to inputs, and may give a second command, `score`,
-whose metrics count instead. `result.json` is written atomically when the run and all
-processes that it started are over:
+whose metrics count instead. A program that runs `in_place`, in the folder's `tree`, may
+not change the `guarded` files; `outputs.json` lists those that it wrote. `result.json`
+is written atomically when the run and all processes that it started are over:
 
     status    done, failed, diverged, timeout or cancelled
     reason    one line, for any status but done
@@ -19,6 +20,7 @@ import contextlib
 import ctypes
 import fcntl
 import functools
+import glob
 import hashlib
 import json
 import os
@@ -150,20 +152,23 @@ def main(folder: Path, start: Callable[..., Any] = start) -> None:
     _set_environment(spec)
     _prctl(_PR_SET_CHILD_SUBREAPER, 1)  # orphans and daemons remain its descendants
     reads = spec.get("reads")
+    _remove_metrics(folder, spec)  # the project may hold those of an earlier run
     copied_files = _list_files(folder / "tree")
+    guarded = {name: _read_version(name) for name in spec.get("guarded", ())}
     extra: dict[str, Any] = {}
 
-    with _linked(folder / "work", spec.get("tree_links", {})):
-        stage = runner.run(spec, start)
-        # Read before scoring, which replaces the program's own metrics.
-        if reads and reads["metric"]:
-            extra["budget"] = _read_budget(folder, spec)
-        succeeded = stage.rc == 0 and not stage.verdict and not signals
-        if succeeded and "score" in spec:
-            _prepare_scoring(folder, spec, copied_files)
-            # The caller's `start` may be one that can only fork a trainer.
-            stage = runner.run(spec["score"], _start_process)
-    verdict = stage.verdict
+    stage = runner.run(spec, start)
+    # Read before scoring, which replaces the program's own metrics.
+    if reads and reads["metric"]:
+        extra["budget"] = _read_budget(folder, spec)
+    violation = _check_guarded(guarded)
+    verdict = stage.verdict or violation
+    is_scored = "score" in spec and stage.rc == 0 and not verdict and not signals
+    if is_scored:
+        _remove_metrics(folder, spec)
+        # The caller's `start` may be one that can only fork a trainer.
+        stage = runner.run(spec["score"], _start_process)
+        verdict = stage.verdict
     if signals:
         verdict = "cancelled", f"stopped by {signal.Signals(signals[0]).name}"
     usage = resource.getrusage(resource.RUSAGE_CHILDREN)
@@ -171,9 +176,15 @@ def main(folder: Path, start: Callable[..., Any] = start) -> None:
     metrics_status = None
     if reads:
         metrics_status = _convert_metrics(folder, reads, stage.log_offset)
-    _remove_unchanged(folder / "tree", copied_files)
+    if spec.get("in_place"):
+        shutil.rmtree(folder / "tree/.git", ignore_errors=True)
+    written = _remove_unchanged(folder / "tree", copied_files)
+    if spec.get("in_place") and not violation:
+        (folder / "outputs.json").write_text(json.dumps(written))
     redact_logs(folder, spec)  # first, since the reason may quote the log
     status, reason = verdict or classify_exit(folder, spec, stage.rc, metrics_status)
+    if is_scored and reads and status == "failed":
+        reason = f"scoring failed: {reason}"
     if status == "done" and spec.get("rows"):
         status, reason, extra["row_scores"] = _convert_rows(folder, spec["rows"])
     write_result(
@@ -211,7 +222,7 @@ def _set_environment(spec: dict[str, Any]) -> None:
 def _read_budget(folder: Path, spec: dict[str, Any]) -> Any:
     """Returns the result's `budget`, from a program's log and its file of metrics."""
     reads = spec["reads"]
-    outputs = {folder / "stdout.log": "output", Path(reads["path"]): reads["kind"]}
+    outputs = {folder / "stdout.log": "output", _locate(reads): reads["kind"]}
     return metric_parsers.read_budget(spec["config"], outputs)
 
 
@@ -221,30 +232,47 @@ def _list_files(folder: Path) -> set[tuple[Path, int]]:
     return {(path, path.lstat().st_mtime_ns) for path in paths}
 
 
-def _prepare_scoring(
-    folder: Path, spec: dict[str, Any], copied: set[tuple[Path, int]]
-) -> None:
-    """Removes the program's own metrics, and resets its tree except for its outputs."""
-    work = folder / "work"
+def _read_version(name: str) -> tuple[int, int] | None:
+    """Returns a file's inode and change time, which a program cannot set."""
+    with contextlib.suppress(OSError):
+        status = os.stat(name)
+        return status.st_ino, status.st_ctime_ns
+    return None
+
+
+def _check_guarded(versions: dict[str, Any]) -> tuple[str, str] | None:
+    """Returns the verdict on a program that has changed one of the scorer's files."""
+    for name, version in versions.items():
+        if _read_version(name) != version:
+            return "failed", f"it changed {Path(name).name}, with which it is scored"
+    return None
+
+
+def _list_matches(output: dict[str, Any]) -> list[Path]:
+    """Returns the files at an output's `path` or `fallback`; * is a wildcard."""
+    paths = [output[key] for key in ("path", "fallback") if key in output]
+    patterns = [glob.escape(os.path.normpath(p)).replace("[*]", "*") for p in paths]
+    return [Path(name) for pattern in patterns for name in sorted(glob.glob(pattern))]
+
+
+def _locate(output: dict[str, Any]) -> Path:
+    """Returns the last written of an output's files, or its `path` if there is none."""
+    files = [path for path in _list_matches(output) if path.is_file()]
+    missing = Path(output["path"])
+    return max(files, key=lambda path: path.stat().st_mtime_ns, default=missing)
+
+
+def _remove_metrics(folder: Path, spec: dict[str, Any]) -> None:
+    """Removes the files of metrics and rows from the places where a program writes."""
     for output in filter(None, (spec.get("reads"), spec.get("rows"))):
-        if output["metric"] and Path(output["path"]).is_relative_to(work):
-            _remove(work, Path(output["path"]).relative_to(work))
-    if "reset" not in spec:
-        return
-    outputs = {}
-    for path, _ in _list_files(folder / "tree") - copied:
-        if path.suffix == ".pyc":
-            path.unlink()
-        elif path.suffix not in (".py", ".sh"):
-            outputs[path] = path.rename(f"{path}.output")
-    subprocess.run(spec["reset"], check=True)
-    for path, moved in outputs.items():
-        moved.rename(path)
+        for path in _list_matches(output) if output["metric"] else ():
+            if {folder / "work", folder / "tree"} & {*path.parents}:
+                _remove(folder, path.relative_to(folder))
 
 
 def _convert_rows(folder: Path, rows: dict[str, Any]) -> tuple[str, str, Any]:
     """Returns a successful run's final status, reason and record of row scores."""
-    path = Path(rows["path"])
+    path = _locate(rows)
     convert = row_files.convert_row_scores
     if not rows["required"] and not path.exists():
         return "done", "", None
@@ -255,13 +283,17 @@ def _convert_rows(folder: Path, rows: dict[str, Any]) -> tuple[str, str, Any]:
         return "failed", str(error), None
 
 
-def _remove_unchanged(tree: Path, before: set[tuple[Path, int]]) -> None:
-    """Leaves only the run's outputs in its copy of the project."""
+def _remove_unchanged(tree: Path, before: set[tuple[Path, int]]) -> list[str]:
+    """Leaves only the run's outputs in its copy of the project, and returns them."""
+    outputs = []
     for path, mtime in _list_files(tree):
         if (path, mtime) in before or path.suffix == ".pyc":
             with contextlib.suppress(OSError):
                 path.unlink()
                 os.removedirs(path.parent)
+        else:
+            outputs.append(str(path.relative_to(tree)))
+    return sorted(outputs)
 
 
 def redact_logs(folder: Path, spec: dict[str, Any]) -> None:
@@ -324,7 +356,7 @@ def _convert_metrics(
     `reads` has the output's `path` and `kind` and the required `metric` ("" for a
     trainer). The first `log_offset` bytes of the log belong to an earlier attempt.
     """
-    path = Path(reads["path"])
+    path = _locate(reads)
     metrics = folder / "metrics.jsonl"
     metrics.unlink(missing_ok=True)
     offset = log_offset if path == folder / "stdout.log" else 0

@@ -16,6 +16,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from jaxlab.research.patching import patches, tampering
+from jaxlab.research.statistics.attempts import arm_name
 from jaxlab.research.storage.workspace import REPOSITORY, Workspace
 from jaxlab.research.types import ToolError
 
@@ -57,8 +58,8 @@ class Repository:
         """Creates the repository with files of `root` as `BASE`; returns its id."""
         shutil.rmtree(self.path, ignore_errors=True)
         hashes = patches.run_git(["rev-parse", "--show-object-format"], root).stdout
-        flags = ["--template=", f"--object-format={hashes.strip() or 'sha1'}"]
-        _run(["git", "init", "--bare", "-b", "best", *flags, str(self.path)])
+        init = _init_command(hashes.strip() or "sha1")
+        _run([*init, "--bare", "-b", "best", str(self.path)])
         attributes = "* -text -filter -ident -working-tree-encoding !diff\n"
         self.workspace.write_text(f"{REPOSITORY}/info/attributes", attributes)
         tree = self.write_tree(self.hash_files(root, names))
@@ -96,13 +97,31 @@ class Repository:
         """Returns the diff between two trees, including binary files."""
         return self.git(["diff-tree", "-p", "--binary", old, new])
 
-    def check_out(self, patch: str, folder: Path) -> list[str]:
-        """Fills a folder with a patch's code; returns the command that undoes it."""
+    def read_blob(self, entry: str) -> bytes:
+        """Returns the contents of a stored file."""
+        return os.fsencode(self.git(["cat-file", "blob", entry.split()[1]]))
+
+    def check_out(self, patch: str, folder: Path) -> None:
+        """Fills a folder with a patch's code."""
         shutil.rmtree(folder, ignore_errors=True)
         folder.mkdir(parents=True)
-        git = self.command(folder, folder / ".study-index")
-        _run([*git, "read-tree", "--reset", "-u", self.apply(patch)])
-        return [*git, "read-tree", "--reset", "-u", BASE]
+        self.git(["read-tree", "--reset", "-u", self.apply(patch)], folder=folder)
+
+    def make_checkout(self, folder: Path) -> None:
+        """Makes a folder a git checkout of the baseline's commit.
+
+        Programs ask git for their commit or their root, which would otherwise be that
+        of the user's checkout around the study.
+        """
+        commit = self.git(["rev-parse", arm_name(0)])
+        git = folder / ".git"
+        hashes = "sha1" if len(commit.strip()) == 40 else "sha256"
+        _run([*_init_command(hashes), str(folder)])
+        (git / "objects/info/alternates").write_text(f"{self.path}/objects\n")
+        (git / "HEAD").write_text(commit)
+        if (self.path / "shallow").exists():
+            shutil.copy(self.path / "shallow", git)
+        _run([*self.command(folder, git / "index"), "read-tree", commit.strip()])
 
     def ensure_tree(self, patch: str, protected: list[str]) -> Path:
         """Returns the checkout in which configs are read; `ToolError` if it tampers."""
@@ -126,6 +145,17 @@ class Repository:
 def compare_entries(old: Entries, new: Entries) -> Entries:
     """Returns the entries of `new` that differ; that of a removed file is empty."""
     return {n: new.get(n, "") for n in sorted(old | new) if old.get(n) != new.get(n)}
+
+
+def _init_command(hashes: str) -> list[str]:
+    return [
+        "env",
+        "-uGIT_DIR",
+        "git",
+        "init",
+        "--template=",
+        f"--object-format={hashes}",
+    ]
 
 
 def _parse_entries(listing: str) -> Entries:

@@ -43,7 +43,7 @@ def list_inputs(root: Path, declared: Iterable[Path]) -> set[str]:
     names = set(_list_special(root))
     for name in list_ignored(root):
         path = root / name
-        is_usual = any(map(_INPUT.fullmatch, Path(name).parts)) or is_virtualenv(path)
+        is_usual = is_usual_input(name) or is_virtualenv(path)
         if is_usual or any(map(path.is_relative_to, paths)):
             names.add(name)
         else:
@@ -84,7 +84,22 @@ def can_copy(path: Path) -> bool:
 
 def list_ignored(root: Path) -> list[str]:
     """Returns the ignored files, and the folders that hold only such files."""
-    return _list_files(root, "--others", "--ignored", "--directory")
+    names = _list_files(root, "--others", "--ignored", "--directory")
+    return [name for name in names if not _holds_study(root / name)]
+
+
+def _holds_study(path: Path) -> bool:
+    """Returns whether a path is a study, which ignores itself, or a folder of them."""
+    if path.is_symlink() or not path.is_dir() or not os.access(path, os.R_OK | os.X_OK):
+        return False
+    if (path / "journal.jsonl").exists():
+        return True
+    return any(path.iterdir()) and all(map(_holds_study, path.iterdir()))
+
+
+def is_usual_input(name: str) -> bool:
+    """Returns whether a path is an input by its name, as `data/train.csv` is."""
+    return any(map(_INPUT.fullmatch, Path(name).parts))
 
 
 def _list_special(root: Path) -> list[str]:
@@ -116,6 +131,8 @@ def _list_files(root: Path, *flags: str) -> list[str]:
     studies = {
         folder for folder in folders if (root / folder / "journal.jsonl").exists()
     }
+    if (root / "journal.jsonl").exists():  # the project's root is the workspace
+        studies |= {Path("runs"), Path("failed")}
     return [
         str(p)
         for p in paths

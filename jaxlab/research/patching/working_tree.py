@@ -3,11 +3,16 @@
 import os
 import re
 import shlex
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
 
-from jaxlab.research.patching import patches
-from jaxlab.research.patching.repository import BASE, Repository, compare_entries
+from jaxlab.research.patching import outputs, patches
+from jaxlab.research.patching.repository import (
+    BASE,
+    Entries,
+    Repository,
+    compare_entries,
+)
 from jaxlab.research.statistics.attempts import Attempt, arm_name
 from jaxlab.research.types import ToolError
 
@@ -15,26 +20,42 @@ NOTES = (".md", ".rst", ".txt", ".log", ".tsv", ".out", ".patch", ".orig")
 """Suffixes of the notes and logs that users keep beside the code."""
 
 
-def store_patch(
-    repository: Repository, root: Path, protected: Sequence[str], why: str, uses: str
-) -> tuple[str, list[str]]:
-    """Stores the working tree as a patch; returns its id and the omitted changes.
+def read_changes(
+    repository: Repository,
+    root: Path,
+    protected: Sequence[str],
+    uses: str,
+    output_patterns: Sequence[str],
+) -> tuple[Entries, list[str]]:
+    """Returns the working tree's changes since the baseline, and the omitted ones.
 
-    Those are tests, `protected` files, and untracked notes or new untracked files that
-    neither the code nor the text `uses` names.
+    Those are outputs, tests, `protected` files, and untracked notes or new untracked
+    files that neither the code nor the text `uses` names.
     """
-    workspace = repository.workspace
     base = repository.read_tree(BASE)
-    present = repository.hash_files(root, patches.project_files(root), store=False)
-    changes = compare_entries(base, present)
+    names = patches.project_files(root)
+    output_of = {
+        name: outputs.find_output(name, output_patterns) for name in [*names, *base]
+    }
+    omitted = {output for name in names if (output := output_of[name])}
+    names = [name for name in names if not output_of[name]]
+    base = {name: entry for name, entry in base.items() if not output_of[name]}
+    changes = compare_entries(base, repository.hash_files(root, names, store=False))
     is_editable = patches.editable(protected)
     doubtful = [n for n in changes if n not in base or n.endswith(NOTES)]
-    unrelated = _find_unrelated(root, doubtful, uses)
-    omitted = [name for name in changes if name in unrelated or not is_editable(name)]
-    changes = {name: changes[name] for name in changes.keys() - omitted}
+    omitted |= find_unnamed(root, set(doubtful) - list_tracked(root), names, uses)
+    omitted |= {name for name in changes if not is_editable(name)}
+    return {n: changes[n] for n in changes.keys() - omitted}, sorted(omitted)
+
+
+def store_patch(repository: Repository, root: Path, changes: Entries, why: str) -> str:
+    """Stores changes of the working tree as a patch, and returns its id."""
+    workspace = repository.workspace
+    base = repository.read_tree(BASE)
     if not changes:
-        return "none", omitted
-    for name in changes.keys() & present.keys():
+        return "none"
+    present = [name for name, entry in changes.items() if entry]
+    for name in present:
         old = workspace.root / patches.SNAPSHOT / name
         before = old.read_bytes() if name in base else b""
         after = (root / name).read_bytes()
@@ -42,7 +63,7 @@ def store_patch(
             s in after and s not in before for s in map(os.fsencode, workspace.secrets)
         ):
             raise ToolError(f"{name} contains a secret variable's value; remove it")
-    changes |= repository.hash_files(root, changes.keys() & present.keys())
+    changes = changes | repository.hash_files(root, present)
     diff = repository.diff(BASE, repository.write_tree(base | changes))
     patch = patches.patch_hash(diff)
     if not workspace.exists(f"patches/{patch}.json"):
@@ -51,22 +72,27 @@ def store_patch(
         workspace.write_json(
             f"patches/{patch}.json", record | patches.count_lines(diff)
         )
-    return patch, omitted
+    return patch
 
 
-def _find_unrelated(root: Path, names: Collection[str], uses: str) -> set[str]:
-    """Returns the untracked files among `names` that no code names, nor `uses`."""
-    tracked = patches.run_git(["ls-files", "-z"], root).stdout.split("\0")
-    words = {
-        name: Path(re.sub(r"(/__init__)?\.py$", "", name)).name
-        for name in set(names).difference(tracked)
-    }
+def list_tracked(root: Path) -> set[str]:
+    """Returns the files in the index of the user's repository."""
+    return set(patches.run_git(["ls-files", "-z"], root).stdout.split("\0")) - {""}
+
+
+def find_unnamed(
+    root: Path, names: Collection[str], code: Iterable[str], uses: str = ""
+) -> set[str]:
+    """Returns those of `names` that neither the files `code` mention, nor `uses`."""
+    words = {name: Path(re.sub(r"(/__init__)?\.py$", "", name)).name for name in names}
     named = set(re.findall(r"[\w.-]+", uses))
-    for name in patches.project_files(root) if words else ():
+    for name in code if words else ():
         if not name.endswith(NOTES) and (root / name).stat().st_size < 2**20:
             text = (root / name).read_text(errors="replace")
             found = {*re.findall(r"[\w.-]+", text), *re.findall(r"\w+", text)}
             named |= found - {words.get(name)}
+    # Hydra's configs name each other without the suffix.
+    named |= {f"{word}{suffix}" for word in named for suffix in (".yaml", ".yml")}
     return {name for name, word in words.items() if word not in named}
 
 
@@ -104,20 +130,23 @@ def _changed_lines(repository: Repository, old: str, new: str) -> set[tuple[str,
     }
 
 
-def write_restore_patch(repository: Repository, root: Path, old: str, new: str) -> str:
-    """Returns the command that turns the code of one patch into another's, or ""."""
-    if not (diff := repository.diff(repository.apply(old), repository.apply(new))):
+def write_restore_patch(
+    repository: Repository, root: Path, old: str, new: str, name: str
+) -> str:
+    """Returns the command that turns one tree into another, or "" if they are equal."""
+    if not (diff := repository.diff(old, new)):
         return ""
-    ref = repository.workspace.write_bytes(
-        f"restore/{old}-{new}.patch", os.fsencode(diff)
-    )
+    ref = repository.workspace.write_bytes(f"restore/{name}.patch", os.fsencode(diff))
     path = str(repository.workspace.root / ref.id)
     return shlex.join(["git", "-C", str(root), "apply", "--whitespace=nowarn", path])
 
 
-def commit_baseline(repository: Repository, root: Path) -> str:
+def commit_baseline(
+    repository: Repository, root: Path, omitted: Collection[str] = ()
+) -> str:
     """Creates the repository from the user's HEAD and working tree; returns `BASE`."""
-    tree = repository.create(root, patches.project_files(root))
+    files = [name for name in patches.project_files(root) if name not in omitted]
+    tree = repository.create(root, files)
     branch = arm_name(0)
     changes = repository.read_tree(BASE)
     fetch = ["fetch", "--depth=1", "--no-tags", "--no-auto-gc", ".", f"HEAD:{branch}"]
@@ -127,7 +156,8 @@ def commit_baseline(repository: Repository, root: Path) -> str:
     status = ["--no-optional-locks", "status", "-z", "-uall", "--no-renames"]
     names = {row[3:] for row in patches.run_git(status, root).stdout.split("\0") if row}
     names = {n for n in names if n in changes or not os.path.lexists(root / n)}
-    if names := names - _find_unrelated(root, names & changes.keys(), ""):
+    new = (names & changes.keys()) - list_tracked(root)
+    if names := names - find_unnamed(root, new, files):
         changes = {name: changes.get(name, "") for name in names}
         repository.commit(branch, branch, changes, "Add the uncommitted changes\n")
     return tree

@@ -12,7 +12,7 @@ from typing import Any
 
 from jaxlab.research import pdf
 from jaxlab.research.experimentation import preregistration
-from jaxlab.research.review import checks
+from jaxlab.research.review import checks, old_scores
 from jaxlab.research.storage.journal import Event, JournalError, read_journal
 from jaxlab.research.storage.workspace import Workspace, open_workspace
 from jaxlab.research.types import GateResult
@@ -30,6 +30,8 @@ class Report:
     facts: int = 0
     runs: int = 0
     """Number of runs whose files were checked."""
+    warnings: tuple[str, ...] = ()
+    """Ways in which an earlier release may have measured the scores wrongly."""
 
     @property
     def ok(self) -> bool:
@@ -61,6 +63,7 @@ def verify(root: str | Path) -> Report:
         return Report((f"journal: {error}",))
     findings = [f"journal: {line}" for line in _check_file_hashes(workspace, events)]
     runs = len(list((workspace.root / "runs").glob("*/result.json")))
+    warnings = _list_warnings(workspace)
     if _precedes_paper(workspace, events):
         if preregistration.registration_events(events):
             # Without agents' events, G2 accepts a plan that is still running.
@@ -71,7 +74,7 @@ def verify(root: str | Path) -> Report:
             findings += [f"{r.gate}: {line}" for r in results for line in r.findings]
         state = "were checked" if findings else "are intact"
         findings.append(f"there is no paper yet; the plans and runs {state}")
-        return Report(tuple(dict.fromkeys(findings)), runs=runs)
+        return Report(tuple(dict.fromkeys(findings)), runs=runs, warnings=warnings)
     results = checks.run_gates(workspace, events)
     findings += [f"{r.gate}: {finding}" for r in results for finding in r.findings]
     return Report(
@@ -79,7 +82,15 @@ def verify(root: str | Path) -> Report:
         tuple(_traced_numbers(workspace, results)),
         len(_ledger_or_empty(workspace)),
         runs,
+        warnings,
     )
+
+
+def _list_warnings(workspace: Workspace) -> tuple[str, ...]:
+    try:
+        return tuple(old_scores.list_warnings(workspace))
+    except checks.READ_ERRORS:  # a gate reports the file
+        return ()
 
 
 def _precedes_paper(workspace: Workspace, events: Sequence[Event]) -> bool:

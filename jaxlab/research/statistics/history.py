@@ -168,6 +168,10 @@ def describe_amendment(old: Mapping[str, Any], new: Mapping[str, Any]) -> str:
         changes.append("limits of the runs")
     if old["code_hash"] != new["code_hash"]:
         changes.append("the code, so that all runs were made anew")
+    for arm in old["resolved"].keys() & new["resolved"].keys():
+        before, now = (plan["resolved"][arm] for plan in (old, new))
+        if "outputs" in before and before["data"] != now["data"]:  # a program's hashes
+            return "; ".join([*changes, "the data, so that all runs were made anew"])
     return "; ".join(changes)
 
 

@@ -14,6 +14,7 @@ directory on a path is opened with O_NOFOLLOW, which prevents time-of-check race
     blobs/<sha256>           long tool results and images
     inbox/{new,cur}/ outbox/ messages from and to users
     library/                 citable sources (see `literature.library`)
+    .gitignore               makes git ignore the whole study
     before.json              hashes of the files that a partial report has overwritten
 
 `ToolError` messages are hashed for replay; do not reword them (see `manager.agents`).
@@ -250,6 +251,7 @@ def open_workspace(
         try:
             for name in FOLDERS:
                 (root / name).mkdir(parents=True, exist_ok=True)
+            hide_from_git(root)
         except OSError as error:
             raise UserError(
                 f"cannot create the workspace {root}: {error.strerror}; "
@@ -258,6 +260,19 @@ def open_workspace(
     elif not (root / "journal.jsonl").is_file():
         raise UserError(f"{root} is not a workspace: it has no journal.jsonl")
     return Workspace(Path(os.path.realpath(root)), tuple(s for s in secrets if s))
+
+
+def hide_from_git(root: Path) -> None:
+    """Makes git ignore a study, so that `add`, `stash`, `reset` and `clean` spare it.
+
+    A folder that also holds a project's files, such as `.`, is left as it is.
+    """
+    own = {name.partition("/")[0] for name in FOLDERS} | {"journal.jsonl"}
+    is_study = (root / "journal.jsonl").exists() or {*os.listdir(root)} <= own
+    others = ".git", ".gitignore"
+    has_code = any(root.glob("*.py")) or any(root.glob("*.toml"))
+    if is_study and not has_code and not any((root / x).exists() for x in others):
+        (root / ".gitignore").write_text("# A study of `jaxlab research`.\n*\n")
 
 
 def _split_path(relative: str) -> list[str]:

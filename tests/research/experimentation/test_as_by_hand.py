@@ -266,7 +266,7 @@ print("loss=%f corpus=%d env=%d" % tuple(sizes), "key=%d" % ("A_KEY" in os.envir
 
 
 @needs_sandbox
-def test_only_the_unpatched_scorer_writes_the_metrics(tmp_path):
+def test_only_the_scorer_writes_the_metrics_and_it_imports_the_patch(tmp_path):
     script = "SCALE = 1\nif __name__ == '__main__':\n    print('loss=-1')\n"
     script += "    open('model', 'w').write(str(7.0 * SCALE))\n"
     judge = "import fit\nprint('loss=', open('model').read(), 'scale=', fit.SCALE)"
@@ -276,4 +276,4 @@ def test_only_the_unpatched_scorer_writes_the_metrics(tmp_path):
         patch = propose(context, toml, "SCALE = 1", "SCALE = 2")
         runs = run_pilot(context, toml)[0], run_pilot(context, toml, patch=patch)[0]
     values = [[run.get(k) for k in ("loss", "scale", "rows")] for run in runs]
-    assert values == [[7, 1, 1], [14, 1, 1]], runs
+    assert values == [[7, 1, 1], [14, 2, 1]], runs

@@ -1,0 +1,243 @@
+"""Starts a study that the verbs lead: stores the project, and checks its baseline."""
+
+import contextlib
+import glob
+import json
+import os
+import shutil
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from jaxlab.errors import ConfigError
+from jaxlab.research import improvement, memory
+from jaxlab.research.experimentation import (
+    external_programs,
+    holdout_check,
+    program_inputs,
+)
+from jaxlab.research.manager.registry import PROTOCOL
+from jaxlab.research.patching import outputs, patches, untracked, working_tree
+from jaxlab.research.patching.repository import BASE, Repository
+from jaxlab.research.statistics import analysis, history
+from jaxlab.research.statistics.attempts import arm_name
+from jaxlab.research.storage.journal import open_journal
+from jaxlab.research.storage.workspace import REPOSITORY, Workspace, open_workspace
+from jaxlab.research.tool import Context
+from jaxlab.research.types import ToolError
+from jaxlab.system import logs, package
+
+logger = logs.get_logger(__name__)
+Json = dict[str, Any]
+_STUDY_OPTIONS = "alpha", "parallel", "author", "pass_env", "run_gpus"
+_REPLACED = "plans", "runs", "failed", "trees", REPOSITORY, patches.SNAPSHOT
+
+
+def list_text_fields(folder: str | Path, config: str) -> set[str]:
+    """Returns the fields of a program whose default is text; `config` may be ""."""
+    fields = {}
+    first_plan = Path(folder, "plans/1.json")
+    with contextlib.suppress(ToolError, OSError, ValueError):  # the verb reports it
+        if config.endswith(".toml"):
+            fields = external_programs.load_program(Path(config)).fields
+        elif not config:
+            resolved = json.loads(first_plan.read_text())["resolved"][arm_name(0)]
+            fields = resolved["config"] if "program" in resolved else {}
+    return {name for name, default in fields.items() if isinstance(default, str)}
+
+
+def create_study(
+    folder: str | Path, arguments: Json, known_outputs: Sequence[str] = ()
+) -> None:
+    """Writes a new study's snapshot and first events, replacing a failed start."""
+    if not 0 < arguments["alpha"] < 0.5:
+        raise ConfigError(f"alpha is {arguments['alpha']}, but must be in (0, 0.5)")
+    config = package.find_config(arguments["config"]).resolve()
+    past = [memory.summarize_study(study) for study in arguments["past"]]
+    workspace = open_workspace(folder, create=True)
+    if workspace.exists("journal.jsonl"):
+        with open_journal(workspace.root / "journal.jsonl") as journal:
+            journal.path.unlink()
+            for name in _REPLACED:
+                shutil.rmtree(workspace.root / name, ignore_errors=True)
+    with open_journal(workspace.root / "journal.jsonl") as journal:
+        options = {
+            **{k: arguments[k] for k in _STUDY_OPTIONS if arguments[k] is not None},
+            "protocol": PROTOCOL,
+            **{"led_by": "verbs", "model": "external", "warnings": []},
+            **{"arguments": arguments, "configs": [str(config)], "past": past},
+        }
+        options["taken_over"] = memory.import_runs(workspace, past)
+        earlier = {Path(row["study"]) for study in past for row in study["tries"]}
+        plans = [p for s in earlier for p in history.load_plans(Workspace(s)).values()]
+        options["holdout_uses"] = sum("holdout" in plan for plan in plans)
+        options |= _snapshot_project(workspace, config, known_outputs)
+        patterns = options.pop("outputs", None)
+        settings = _inherit_settings(workspace, options) | (arguments["settings"] or {})
+        baseline = {name: arguments[name] for name in ("metric", "direction", "seeds")}
+        options["baseline"] = baseline | {"config": str(config), "settings": settings}
+        goal = arguments["goal"].strip() or f"Improve {config.stem}."
+        journal.append("driver", "study", schema=1, question=goal, options=options)
+        if patterns is not None:
+            journal.append("driver", "outputs", n=0, patterns=patterns)
+
+
+def run_baseline(context: Context) -> Json | None:
+    """Runs the baseline and checks the holdout command; returns `open`'s result.
+
+    Returns None if the snapshot holds outputs of a run by hand, from which a program
+    might resume. The study then knows them, and must be created again.
+    """
+
+    def accept(plan: Json) -> bool:
+        _check_status(context, plan)
+        if leftovers := _learn_outputs(context, plan):
+            logger.info(
+                f"the program writes {', '.join(leftovers[:3])}, so the baseline runs "
+                "again without your copy; list such files under `outputs` to save a "
+                "run, or under `data` if they are inputs"
+            )
+            return False
+        holdout_check.check_holdout(context, plan, arm_name(0))
+        return True
+
+    return improvement.start_loop(context, **context.options["baseline"], accept=accept)
+
+
+def _check_status(context: Context, plan: Json) -> None:
+    """Raises `ToolError` with the remedy if a program rejected its arguments."""
+    program = plan["resolved"][arm_name(0)].get("program")
+    run = plan["runs"][arm_name(0)][0]
+    log = f"runs/{run}/stdout.log"
+    result = analysis.read_result(context.workspace, run) or {}
+    if program and result.get("rc") and context.workspace.exists(log):
+        text = context.workspace.read_text(log)
+        if remedy := external_programs.suggest_remedy(Path(program["file"]), text):
+            raise ToolError(f"the baseline did not run: {result['reason']}; {remedy}")
+    improvement.check_baseline(context, plan)
+
+
+def _learn_outputs(context: Context, plan: Json) -> list[str]:
+    """Records what the baseline wrote; returns the outputs that it started with."""
+    resolved = plan["resolved"][arm_name(0)]
+    if not {"program", "snapshot"} <= resolved.keys():
+        return []
+    root = Path(resolved["snapshot"]["root"])
+    config = Path(context.options["baseline"]["config"])
+    stored = Repository(context.workspace).read_tree(BASE).keys()
+    written = outputs.read_written(context.workspace, plan["runs"][arm_name(0)])
+    sources = working_tree.list_tracked(root) or set(stored)
+    sources |= {name for name in stored if name.endswith(outputs.SCRIPTS)}
+    sources |= {str(config.relative_to(root)), *_select_data(written, root, config)}
+    known = outputs.list_patterns(context.events())
+    patterns = [p for p in outputs.to_patterns(written, sources) if p not in known]
+    if not patterns:
+        return []
+    context.record("outputs", n=0, patterns=patterns)
+    copied = resolved["data"]["copied"].keys() | resolved["data"]["shared"].keys()
+    return _select_leftovers([*stored, *copied], patterns, root, config)
+
+
+def _select_data(names: Collection[str], root: Path, config: Path) -> set[str]:
+    """Returns those of `names` that are data, by declaration or by their folder."""
+    data = program_inputs.list_data(config, config.parent)
+    return {
+        name
+        for name in names
+        if untracked.is_usual_input(os.path.dirname(name) or name)
+        or any(map((root / name).is_relative_to, data))
+    }
+
+
+def _select_leftovers(
+    names: Sequence[str], patterns: Sequence[str], root: Path, config: Path
+) -> list[str]:
+    """Returns the outputs among `names` that are neither in git nor data."""
+    matching = {name for name in names if outputs.find_output(name, patterns)}
+    matching -= working_tree.list_tracked(root)
+    return sorted(matching - _select_data(matching, root, config))
+
+
+def _snapshot_project(
+    workspace: Workspace, config: Path, known_outputs: Sequence[str]
+) -> Json:
+    """Snapshots the config's git checkout; returns the study options for it."""
+    try:
+        root = patches.repository_root(config)
+    except ToolError:
+        return {
+            "warnings": [
+                f"{config} is in no git checkout: only settings can vary, "
+                "and runs share its folder"
+            ]
+        }
+    name = config.relative_to(root)
+    protected = [*patches.PACKAGE_RULES]
+    patterns = []
+    leftovers = []
+    warnings = []
+    if config.suffix == ".toml":
+        measures = external_programs.load_program(config).measures
+        measures += map(glob.escape, external_programs.scoring_files(config))
+        protected += [str(name), *(os.path.normpath(name.parent / m) for m in measures)]
+        patterns = sorted(
+            {*known_outputs, *external_programs.list_outputs(config, root)}
+        )
+        leftovers = _select_leftovers(
+            patches.project_files(root), patterns, root, config
+        )
+        warnings = [*_describe_inputs(root, config, patterns)]
+    elif package.PACKAGE.parent == root:  # a new file could shadow an installed module
+        protected = ["*", *protected, f"!{name}"]
+    repository = Repository(workspace)
+    snapshot = {
+        "root": str(root),
+        "hash": working_tree.commit_baseline(repository, root, set(leftovers)),
+    }
+    repository.ensure_tree("none", protected)
+    return {
+        "snapshot": snapshot,
+        "protected": protected,
+        "warnings": warnings,
+        "outputs": patterns if config.suffix == ".toml" else None,
+    }
+
+
+def _describe_inputs(
+    root: Path, config: Path, patterns: Sequence[str]
+) -> Iterator[str]:
+    """Yields warnings about the ignored files that runs lack or share."""
+    inputs = untracked.list_inputs(
+        root, external_programs.declared_inputs(config, config.parent, {})
+    )
+    absent = [
+        name
+        for name in untracked.list_ignored(root)
+        if name not in inputs and name[0] != "."
+        if not outputs.find_output(name, patterns)
+    ]
+    if absent:
+        yield f"runs lack the ignored {', '.join(absent[:8])}; list inputs under `data`"
+    for name in sorted(inputs):
+        if not untracked.is_virtualenv(root / name) and not untracked.can_copy(
+            root / name
+        ):
+            yield f"{name} is linked, being too large to copy; do not write to it"
+
+
+def _inherit_settings(workspace: Workspace, options: Mapping[str, Any]) -> Json:
+    """Returns the last earlier study's best settings; warns if its code is missing."""
+    tries = [row for study in options["past"] for row in study["tries"]]
+    if not tries:
+        return {}
+    last = tries[-1]
+    key = last["study"], last["n"] if last["kept"] else last["parent"]
+    settings = dict(next(t for t in tries if (t["study"], t["n"]) == key)["overrides"])
+    if (patch := settings.pop("patch", None)) and "snapshot" in options:
+        with contextlib.suppress(ToolError):  # it applies only where it is missing
+            Repository(workspace).apply(patch)
+            options["warnings"].append(
+                f"the baseline lacks the code of try {key[1]} of {key[0]}; to add it, "
+                f"git apply {workspace.root}/patches/{patch}.patch and try"
+            )
+    return settings

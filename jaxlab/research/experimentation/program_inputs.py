@@ -1,0 +1,90 @@
+"""Lists and hashes the files of a program's arm that are neither code nor outputs.
+
+The functions take an arm as `arms.resolve_arm` returns it. Its `outputs` are the
+patterns of what the baseline writes, which a run by hand may have left behind, or
+None if the study does not know them.
+"""
+
+import os
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from jaxlab.research.experimentation import external_programs, input_hashes, scorers
+from jaxlab.research.patching import outputs, patches, untracked
+from jaxlab.research.types import ToolError
+
+
+def list_declared(resolved: Mapping[str, Any]) -> list[Path]:
+    """Returns the inputs that an arm names, as paths in the user's working tree."""
+    file = Path(resolved["program"]["file"])
+    root, live = _locate(resolved)
+    data = list_data(file, live)
+    patterns = resolved.get("outputs") or []
+    declared = external_programs.declared_inputs(file, live, resolved["config"])
+    return [
+        path
+        for path in map(_normalize, declared)
+        if path in data
+        or not outputs.find_output(os.path.relpath(path, root), patterns)
+    ]
+
+
+def list_data(file: Path, live: Path) -> list[Path]:
+    """Returns the `data` of the TOML `file`, whose folder in the project is `live`."""
+    return [_normalize(live / path) for path in external_programs.data_paths(file)]
+
+
+def hash_data(resolved: Mapping[str, Any]) -> input_hashes.Hashes:
+    """Hashes the inputs of an arm that the hash of its code does not cover."""
+    file = Path(resolved["program"]["file"])
+    root, live = _locate(resolved)
+    data = list_data(file, live)
+    if "snapshot" in resolved:
+        declared = list_declared(resolved)
+        data += [path for path in declared if path.suffix in scorers.DATA_SUFFIXES]
+        outside = [path for path in data if not path.is_relative_to(root)]
+        copied = untracked.list_inputs(root, declared)
+        return input_hashes.hash_inputs(root, copied, outside)
+    try:
+        root = patches.repository_root(file)
+    except ToolError:  # outside git, nothing is copied
+        return input_hashes.hash_inputs(live, [], data)
+    inside = [path for path in data if path.is_relative_to(root) and path.exists()]
+    copied = [str(path.relative_to(root)) for path in inside]
+    return input_hashes.hash_inputs(root, copied, set(data) - set(inside))
+
+
+def read_hashes(resolved: Mapping[str, Any]) -> input_hashes.Hashes | None:
+    """Returns the hashes in a plan's arm; None if an earlier release registered it."""
+    if "outputs" not in resolved:
+        return None
+    return resolved["data"].get("holdout", resolved["data"])
+
+
+def list_guarded(resolved: Mapping[str, Any], tree: Path) -> list[str]:
+    """Returns the scorer's files in a run's copy, which its training may not change."""
+    root, live = _locate(resolved)
+    folder = live.relative_to(root)
+    file = tree / folder / Path(resolved["program"]["file"]).name
+    names = [
+        os.path.normpath(folder / n) for n in external_programs.scoring_files(file)
+    ]
+    if (patterns := resolved.get("outputs")) is not None:
+        names = [name for name in names if not outputs.find_output(name, patterns)]
+    else:  # any other file may be one that the baseline writes too
+        names = [name for name in names if name.endswith(outputs.SCRIPTS)]
+    return [str(tree / name) for name in names]
+
+
+def _locate(resolved: Mapping[str, Any]) -> tuple[Path, Path]:
+    """Returns the snapshot's root, if there is one, and the TOML file's folder."""
+    folder = Path(resolved["program"]["file"]).parent
+    if snapshot := resolved.get("snapshot"):
+        root = Path(snapshot["root"])
+        return root, root / folder.relative_to(snapshot["tree"])
+    return folder, folder
+
+
+def _normalize(path: Path) -> Path:
+    return Path(os.path.normpath(path))

@@ -1,0 +1,98 @@
+"""Brings a try's code into the user's working tree, and keeps the user's other edits.
+
+The working tree may be at any try, at the baseline or somewhere between, and git does
+not record which. Each file is therefore merged from the version that is closest to it.
+"""
+
+import difflib
+import os
+import subprocess
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+
+from jaxlab.research.patching import working_tree
+from jaxlab.research.patching.repository import Entries, Repository, compare_entries
+from jaxlab.research.types import ToolError
+
+
+def merge_try(
+    repository: Repository, root: Path, tries: Sequence[Entries], winner: Entries
+) -> tuple[list[str], str]:
+    """Merges `winner`, one of `tries`; returns the changed files and the undo command.
+
+    `tries` starts with the baseline. On a conflict, it raises `ToolError` and changes
+    nothing.
+    """
+    baseline = tries[0]
+    names = {name for entries in tries for name in compare_entries(baseline, entries)}
+    # A note that was edited during a discarded try is still the user's.
+    untouched = names - compare_entries(baseline, winner).keys()
+    notes = [name for name in untouched if name.endswith(working_tree.NOTES)]
+    code = [name for name in winner if (root / name).is_file()]
+    names -= working_tree.find_unnamed(root, notes, code)
+
+    current = repository.hash_files(root, [n for n in names if (root / n).is_file()])
+    merged = {}
+    for name in sorted(names):
+        versions = [entries.get(name, "") for entries in tries]
+        ours = current.get(name, "")
+        merged[name] = _merge_file(
+            repository, name, ours, winner.get(name, ""), versions
+        )
+    old = repository.write_tree(current)
+    new = repository.write_tree(merged)
+    if old == new:
+        return [], ""
+    undo = working_tree.write_restore_patch(
+        repository, root, new, old, f"apply-{new[:12]}-{old[:12]}"
+    )
+    apply = ["apply", "--whitespace=nowarn"]
+    repository.git(apply, text=repository.diff(old, new), folder=root)
+    changes = compare_entries(current, {n: e for n, e in merged.items() if e})
+    return [*changes], undo
+
+
+def _merge_file(
+    repository: Repository, name: str, ours: str, theirs: str, versions: Sequence[str]
+) -> str:
+    """Returns the entry of a merged file, which is "" if the file is absent."""
+    if ours in versions:
+        return theirs
+    if not ours:  # the user has deleted it
+        return "" if theirs == versions[0] else theirs
+    if not theirs:  # the user has edited a file that the winner lacks
+        return ours
+    text = repository.read_blob(ours)
+    latest_first = dict.fromkeys(entry for entry in reversed(versions) if entry)
+    ancestors = [repository.read_blob(entry) for entry in latest_first]
+    ancestor = min(ancestors, key=lambda other: _count_changed_lines(other, text))
+    merged = _merge_text(text, ancestor, repository.read_blob(theirs))
+    if merged is None:
+        raise ToolError(
+            f"your own edits of {name} overlap the try's, so nothing was changed; set "
+            f"them aside with `git stash -- {name}`, and repeat the command"
+        )
+    write = ["hash-object", "-w", "--stdin"]
+    blob = repository.git(write, text=os.fsdecode(merged)).strip()
+    return f"{ours.split()[0]} {blob} 0"
+
+
+def _count_changed_lines(old: bytes, new: bytes) -> int:
+    old_lines = old.splitlines()
+    new_lines = new.splitlines()
+    blocks = difflib.SequenceMatcher(None, old_lines, new_lines).get_matching_blocks()
+    return len(old_lines) + len(new_lines) - 2 * sum(block.size for block in blocks)
+
+
+def _merge_text(ours: bytes, ancestor: bytes, theirs: bytes) -> bytes | None:
+    """Returns the three-way merge of a file, or None on a conflict."""
+    if ancestor == theirs:  # git refuses binary files even then
+        return ours
+    texts = {"ours": ours, "ancestor": ancestor, "theirs": theirs}
+    with tempfile.TemporaryDirectory() as scratch:
+        for name, text in texts.items():
+            Path(scratch, name).write_bytes(text)
+        command = ["git", "merge-file", "--stdout", *texts]
+        process = subprocess.run(command, cwd=scratch, capture_output=True)
+    return None if process.returncode else process.stdout

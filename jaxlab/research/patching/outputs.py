@@ -1,0 +1,68 @@
+"""Tells a program's outputs from its code.
+
+Users run their program by hand between tries, which leaves weights and logs in the
+working tree. A study learns their names from what its own runs write, and records them
+as patterns in events of the kind `outputs`. Paths are relative to the project's root.
+"""
+
+import fnmatch
+import glob
+from collections.abc import Collection, Iterable, Sequence
+from pathlib import PurePosixPath
+
+from jaxlab.research.storage.journal import Event
+from jaxlab.research.storage.workspace import Workspace
+
+SCRIPTS = ".py", ".sh"
+SOURCES = *SCRIPTS, ".yaml", ".yml", ".toml", ".ini", ".cfg", ".gin"
+"""Suffixes of files that remain code if a run rewrites them, provided git has them."""
+
+
+def list_patterns(events: Sequence[Event]) -> list[str]:
+    """Returns the patterns of the outputs that a study knows."""
+    records = [event.data for event in events if event.kind == "outputs"]
+    return sorted({pattern for record in records for pattern in record["patterns"]})
+
+
+def list_baseline_patterns(events: Sequence[Event]) -> list[str] | None:
+    """Returns the patterns of the baseline's outputs; None if none were recorded."""
+    first = [e for e in events if e.kind == "outputs" and e.data["n"] == 0]
+    return list_patterns(first) if first else None
+
+
+def find_output(name: str, patterns: Iterable[str]) -> str | None:
+    """Returns the output that a file is or belongs to, or None.
+
+    A script counts only by its own name, not by its folder's.
+    """
+    path = PurePosixPath(name)
+    folders = [] if name.endswith(SCRIPTS) else reversed(path.parents[:-1])
+    patterns = list(patterns)
+    for candidate in map(str, (*folders, path)):
+        if any(fnmatch.fnmatchcase(candidate, pattern) for pattern in patterns):
+            return candidate
+    return None
+
+
+def read_written(workspace: Workspace, runs: Iterable[str]) -> set[str]:
+    """Returns the files that runs created or changed in their copies of the project."""
+    paths = [f"runs/{run}/outputs.json" for run in runs]
+    return {
+        name for p in paths if workspace.exists(p) for name in workspace.read_json(p)
+    }
+
+
+def to_patterns(written: Iterable[str], sources: Collection[str]) -> list[str]:
+    """Returns a pattern for each written file, or for its folder if no source is in it.
+
+    The folder counts since many programs name each run's outputs by the time.
+    """
+    occupied = {folder for name in sources for folder in PurePosixPath(name).parents}
+    patterns = set()
+    for name in written:
+        if name in sources and name.endswith(SOURCES):
+            continue
+        path = PurePosixPath(name)
+        free = [folder for folder in path.parents[:-1] if folder not in occupied]
+        patterns.add(glob.escape(str(free[-1] if free else path)))
+    return sorted(patterns)

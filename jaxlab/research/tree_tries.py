@@ -1,0 +1,147 @@
+"""Runs the user's working tree as a try, and reports what did not become part of it."""
+
+import functools
+from collections.abc import Collection, Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+from jaxlab.research import improvement
+from jaxlab.research.experimentation import external_programs
+from jaxlab.research.patching import outputs, patches, working_tree
+from jaxlab.research.patching.repository import BASE, Entries, Repository
+from jaxlab.research.statistics.attempts import fold_attempts
+from jaxlab.research.tool import Context
+from jaxlab.research.types import ToolError
+from jaxlab.system import logs
+
+logger = logs.get_logger(__name__)
+Json = dict[str, Any]
+
+
+def find_root(context: Context) -> Path:
+    """Returns the root of the study's project; raises `ToolError` if it has moved."""
+    root = Path(context.options["snapshot"]["root"])
+    if not (root / ".git").exists():
+        raise ToolError(
+            f"the study's project is no longer at {root}; move it back, or open a new "
+            f"study in its new place with --past {context.workspace.root}"
+        )
+    return root
+
+
+def try_working_tree(
+    context: Context, idea: str, settings: Json, parent: int | None, seeds: int | None
+) -> Json:
+    """Runs the working tree's code; again without a file that the run itself writes."""
+    repository = Repository(context.workspace)
+    root = find_root(context)
+    base = improvement.select_try(fold_attempts(context.events()), parent)
+    result = None
+    patch = "none"
+    omitted: list[str] = []
+    while result is None:
+        changes, omitted = read_changes(context, root, [base.overrides, settings])
+        patch = working_tree.store_patch(repository, root, changes, idea)
+        _check_no_rejected_edit(context, idea, patch, parent)
+        accept = functools.partial(_is_free_of_outputs, context, changes)
+        try:
+            result = improvement.run_try(
+                context, idea, settings, patch, parent, seeds, accept
+            )
+        except ToolError as error:
+            if not omitted:
+                raise
+            raise ToolError(
+                f"{error} (changes to {', '.join(omitted[:5])} do not count: "
+                "they are outputs or protected, or need `git add`)"
+            ) from None
+    if omitted:
+        result["left_out"] = omitted
+    if warnings := [*describe_protected(context, omitted)]:
+        result["warnings"] = [*result.get("warnings", []), *warnings]
+    if "try" in result and (command := _restore(context, patch, None)):
+        result["restore"] = command
+    return result
+
+
+def read_changes(
+    context: Context, root: Path, uses: object
+) -> tuple[Entries, list[str]]:
+    """Returns the working tree's changes that a try would run, and the omitted ones."""
+    patterns = outputs.list_patterns(context.events())
+    config = Path(improvement.read_goal(context)["config"])
+    if config.suffix == ".toml":  # an earlier release recorded no outputs
+        snapshot = context.workspace.root / patches.SNAPSHOT
+        frozen = snapshot / config.relative_to(root)
+        patterns += external_programs.list_outputs(frozen, snapshot)
+    repository = Repository(context.workspace)
+    protected = context.options["protected"]
+    return working_tree.read_changes(repository, root, protected, str(uses), patterns)
+
+
+def describe_protected(context: Context, omitted: Sequence[str]) -> Iterator[str]:
+    """Yields a warning if the user has edited files that runs get unedited."""
+    stored = Repository(context.workspace).read_tree(BASE)
+    patterns = outputs.list_patterns(context.events())
+    names = [
+        name
+        for name in omitted
+        if name in stored and patches.is_protected(name, context.options["protected"])
+        if not outputs.find_output(name, patterns)
+    ]
+    if names:
+        yield (
+            f"the study uses {', '.join(names[:5])} as of `open`, so a run by hand may "
+            "score otherwise; to change how runs are measured, open a new study"
+        )
+
+
+def _is_free_of_outputs(context: Context, changes: Collection[str], plan: Json) -> bool:
+    """Records a try's new outputs; returns whether its code holds none of them."""
+    candidate = plan["arms"][0]["name"]
+    known = outputs.list_patterns(context.events())
+    stored = Repository(context.workspace).read_tree(BASE).keys()
+    written = {
+        name
+        for name in outputs.read_written(context.workspace, plan["runs"][candidate])
+        if name not in stored and not outputs.find_output(name, known)
+    }
+    patterns = outputs.to_patterns(written, {*stored, *changes} - written)
+    if patterns:
+        n = len(fold_attempts(context.events()))
+        context.record("outputs", n=n, patterns=patterns)
+    if leftovers := sorted(written.intersection(changes)):
+        logger.info(
+            f"the program writes {leftovers[0]}, so it runs again without your copy"
+        )
+    return not leftovers
+
+
+def _check_no_rejected_edit(
+    context: Context, idea: str, patch: str, parent: int | None
+) -> None:
+    """Raises `ToolError` if the code `patch` still has the edit of a discarded try."""
+    attempts = fold_attempts(context.events())
+    base = improvement.select_try(attempts, parent)
+    last = attempts[-1]
+    if (last.idea, last.patch) == (" ".join(idea.split()), patch):
+        return  # a repeated call
+    repository = Repository(context.workspace)
+    if rejected := working_tree.find_rejected_edit(repository, attempts, base, patch):
+        raise ToolError(
+            f"the working tree has the edit of try {rejected.n}, which the parent, try "
+            f"{base.n}, lacks. Pass --patch {patch} to include it or --no-tree to run "
+            "the parent's code, or undo it: "
+            f"{_restore(context, rejected.patch, base.n)}"
+        )
+
+
+def _restore(context: Context, patch: str, n: int | None) -> str:
+    """Returns the command that turns the code `patch` into that of try `n`."""
+    target = improvement.select_try(fold_attempts(context.events()), n)
+    repository = Repository(context.workspace)
+    old, new = map(repository.apply, (patch, target.patch))
+    name = f"{patch}-{target.patch}"
+    return working_tree.write_restore_patch(
+        repository, find_root(context), old, new, name
+    )

@@ -1,0 +1,183 @@
+"""Delivers a study's winner: its code, and a command that carries its settings."""
+
+import math
+import os
+import re
+import shlex
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+from jaxlab.research import improvement, tree_tries
+from jaxlab.research.experimentation import by_hand, code_tools, preregistration
+from jaxlab.research.patching import merging, outputs
+from jaxlab.research.patching.repository import BASE, Repository, compare_entries
+from jaxlab.research.review import old_scores
+from jaxlab.research.statistics import analysis
+from jaxlab.research.statistics.attempts import Attempt, fold_attempts
+from jaxlab.research.tool import Context
+from jaxlab.research.types import ToolError
+from jaxlab.system.files import write_text
+
+Json = dict[str, Any]
+SCRIPT_HEADER = "#!/bin/sh\n# Written by `jaxlab research apply`.\n"
+
+
+def apply_try(context: Context, n: int | None) -> Json:
+    """Merges a try into the working tree, and writes the script that runs it."""
+    goal = improvement.read_goal(context)
+    attempts = fold_attempts(context.events())
+    winner = _select_winner(attempts, n)
+    tests = [e.data for e in context.events() if e.kind == "confirm"]
+    plans = [test["plan"] for test in tests if test["attempt"] == winner.n]
+    plan = preregistration.read_plan(context.workspace, [winner.plan, *plans][-1])
+    values = analysis.metric_by_arm(context.workspace, plan)[winner.arm]
+    scores = {
+        str(seed): value if math.isfinite(value) else None
+        for seed, value in zip(plan["seeds"], values.tolist(), strict=True)
+    }
+
+    name = re.sub(r"[^\w-]", "-", context.workspace.root.name)
+    folder = _find_start_folder(context, plan, winner)
+    script = folder / f"run_{name}.sh"
+    if script.exists() and not script.read_bytes().startswith(SCRIPT_HEADER.encode()):
+        raise ToolError(f"{script} exists, and `apply` did not write it; rename it")
+    changed, undo = _merge_code(context, attempts, winner)
+
+    seed = str(plan["seeds"][0])
+    commands = _format_commands(plan, winner, folder, '"$seed"', name)
+    data = "the holdout" if "holdout" in plan else "the data of the tries"
+    summary = f"{goal['metric']} on {data}, by seed"
+    write_text(script, _format_script(winner, summary, scores, commands))
+    script.chmod(0o755)
+    commands = _format_commands(plan, winner, folder, seed, name)
+    return {
+        "try": winner.n,
+        "idea": winner.idea,
+        "confirmed": bool(winner.confirmed),
+        "settings": _list_settings(winner),
+        "changed_files": changed,
+        "undo": undo,
+        "command": " && ".join([f"cd {shlex.quote(str(folder))}", *commands]),
+        "script": str(script),
+        "metric": goal["metric"],
+        "scored_on": data,
+        "score": scores[seed],
+        "scores_by_seed": scores,
+        "mean_score": None if None in scores.values() else float(values.mean()),
+        "warnings": [*_iter_warnings(context, attempts, winner, plan)],
+    }
+
+
+def _select_winner(attempts: Sequence[Attempt], n: int | None) -> Attempt:
+    """Returns try `n`; by default the last confirmed one, or else the incumbent."""
+    confirmed = [attempt for attempt in attempts if attempt.confirmed]
+    if n is None and confirmed:
+        return confirmed[-1]
+    winner = improvement.select_try(attempts, n)
+    if winner.status != "done":
+        raise ToolError(f"try {winner.n} ended as {winner.status}; choose another")
+    return winner
+
+
+def _list_settings(attempt: Attempt) -> Json:
+    return {name: value for name, value in attempt.overrides.items() if name != "patch"}
+
+
+def _find_start_folder(context: Context, plan: Json, winner: Attempt) -> Path:
+    """Returns a program's folder, or the one in which jaxlab's trainer was started."""
+    if "snapshot" in context.options:
+        tree_tries.find_root(context)
+    config = Path(improvement.read_goal(context)["config"])
+    if config.suffix == ".toml":
+        folder = config.parent
+    else:
+        run = plan["runs"][winner.arm][0]
+        folder = Path(context.workspace.read_json(f"runs/{run}/spec.json")["cwd"])
+    if not folder.is_dir():
+        raise ToolError(f"the study's project is no longer at {folder}; move it back")
+    return folder
+
+
+def _merge_code(
+    context: Context, attempts: Sequence[Attempt], winner: Attempt
+) -> tuple[list[str], str]:
+    """Returns the files that the merge changed, and the command that undoes it."""
+    if all(attempt.patch == "none" for attempt in attempts):
+        return [], ""
+    if "snapshot" in context.options:
+        root = tree_tries.find_root(context)
+    else:
+        root, _ = code_tools.find_project(
+            context, improvement.read_goal(context)["config"]
+        )
+    improvement.update_repository(context)
+    repository = Repository(context.workspace)
+    patterns = outputs.list_patterns(context.events())
+    trees = {}
+    for patch in dict.fromkeys(attempt.patch for attempt in attempts):
+        entries = repository.read_tree(repository.apply(patch))
+        trees[patch] = {
+            name: entry
+            for name, entry in entries.items()
+            if not outputs.find_output(name, patterns)
+        }
+    tries = [trees[attempt.patch] for attempt in attempts]
+    return merging.merge_try(repository, root, tries, trees[winner.patch])
+
+
+def _format_commands(
+    plan: Json, winner: Attempt, folder: Path, seed: str, name: str
+) -> list[str]:
+    resolved = plan["resolved"][winner.arm]
+    out = f"runs/{name}"
+    if "program" in resolved:
+        return by_hand.format_program(resolved, folder, seed, out)
+    (config,) = (arm["config"] for arm in plan["arms"] if arm["name"] == winner.arm)
+    if Path(config).is_relative_to(folder):
+        config = os.path.relpath(config, folder)
+    return by_hand.format_training(resolved, config, _list_settings(winner), seed, out)
+
+
+def _format_script(
+    winner: Attempt, summary: str, scores: Json, commands: Sequence[str]
+) -> str:
+    lines = [
+        f"# Try {winner.n}: {winner.idea}",
+        "# The optional argument is the seed.",
+        f"# {' '.join(summary.split())}:",
+        *(f"#   {seed}: {score}" for seed, score in scores.items()),
+        "set -e",
+        'cd "$(dirname "$0")"',
+        f'seed="${{1:-{next(iter(scores))}}}"',
+        *commands,
+    ]
+    return SCRIPT_HEADER + "".join(f"{line}\n" for line in lines)
+
+
+def _iter_warnings(
+    context: Context, attempts: Sequence[Attempt], winner: Attempt, plan: Json
+) -> Iterator[str]:
+    """Yields why the gain is uncertain, or the command may score otherwise."""
+    incumbent = improvement.select_try(attempts, None)
+    if winner.n and winner.confirmed is None:
+        yield f"try {winner.n} is not confirmed, so its gain may be luck; run `confirm`"
+    elif winner.n and not winner.confirmed:
+        yield f"`confirm` found no gain for try {winner.n}; --attempt 0 is the baseline"
+    elif incumbent.n != winner.n and not incumbent.confirmed:
+        yield f"the incumbent is not confirmed; --attempt {incumbent.n} takes it anyway"
+    if old_scores.has_unpatched_scorer(plan["resolved"][winner.arm]):
+        yield old_scores.UNPATCHED_SCORER.format(arms=winner.arm)
+    if "snapshot" not in context.options:
+        return
+    if inputs := preregistration.list_changed_inputs(context, plan, winner.arm):
+        yield f"{', '.join(inputs[:5])} changed since this score was measured"
+    repository = Repository(context.workspace)
+    root = tree_tries.find_root(context)
+    changes, omitted = tree_tries.read_changes(context, root, winner.overrides)
+    yield from tree_tries.describe_protected(context, omitted)
+    present = repository.read_tree(BASE) | changes
+    present = {name: entry for name, entry in present.items() if entry}
+    tried = repository.read_tree(repository.apply(winner.patch))
+    if edited := [n for n in compare_entries(tried, present) if n not in omitted]:
+        yield f"your other edits of {', '.join(edited[:5])} are kept, but not scored"

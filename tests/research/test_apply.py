@@ -1,0 +1,174 @@
+"""Tests of `apply`, and that git leaves a study alone."""
+
+import json
+import os
+import sys
+from pathlib import Path
+
+import pytest
+
+from jaxlab.commands import research as command
+from jaxlab.errors import UserError
+from jaxlab.research import verbs
+from jaxlab.system.package import PACKAGE
+from tests.research.support.projects import (
+    GIT,
+    describe_program,
+    read_files,
+    score_by_hand,
+    shell,
+)
+from tests.research.support.runs import edit
+
+pytestmark = [pytest.mark.slow, pytest.mark.requires("scipy", "matplotlib", "typst")]
+FIT = """import sys
+from model import A, B
+x, seed = float(sys.argv[2]), int(sys.argv[4])
+print(A + B + x + seed % 89 * x / 1000, file=open("weight", "w"))
+"""
+JUDGE = "import sys\nprint('loss=', float(open('weight').read()) + int(sys.argv[1]))"
+FILES = {
+    "fit.toml": describe_program(
+        "PYTHON fit.py",
+        'score = "PYTHON judge.py 0"',
+        'holdout = "PYTHON judge.py 100"',
+        "fields.x = 3",
+    ),
+    "fit.py": FIT,
+    "judge.py": JUDGE,
+    "model.py": "# A model.\n\nA = 5\n\nB = 5\n\n# The end.\n",
+    "README.md": "A project.\n",
+}
+
+
+@pytest.fixture
+def study(make_project):
+    """A study whose working tree still has the edits of its last, discarded try."""
+    study = make_project(FILES)
+    verbs.open(study, "fit.toml", parallel=2)
+    edit("A = 5", "A = 1", "model.py")
+    assert verbs.try_(study, "A lower A and x.", {"x": 2})["kept"]
+    edit("B = 5", "from extra import B", "model.py")
+    Path("extra.py").write_text("B = 9\n")
+    Path("README.md").write_text("My project.\n")
+    assert not verbs.try_(study, "A higher B.")["kept"]
+    return study
+
+
+def test_the_command_reproduces_the_confirmed_scores(study, capsys):
+    test = verbs.confirm(study, seeds=3)
+    edit("The end", "My remark", "model.py")
+    command.main(["apply", str(study)])
+    applied = json.loads(capsys.readouterr().out)
+    assert (applied["try"], applied["confirmed"]) == (1, True)
+    assert applied["settings"] == {"x": 2}
+    assert applied["changed_files"] == ["extra.py", "model.py"]
+    assert (
+        Path("model.py").read_text() == "# A model.\n\nA = 1\n\nB = 5\n\n# My remark.\n"
+    )
+    assert Path("README.md").read_text() == "My project.\n"
+    assert not Path("extra.py").exists()
+    assert "README.md, model.py are kept" in applied["warnings"][0]
+
+    values = test["candidate"]["values"]
+    assert applied["score"] == pytest.approx(values[0], rel=1e-5)
+    assert score_by_hand(applied["command"]) == applied["score"] > 100
+    by_hand = [score_by_hand(f"cd / && {applied['script']} {s}") for s in test["seeds"]]
+    assert by_hand == pytest.approx(values, rel=1e-5)
+    assert applied["mean_score"] == pytest.approx(test["candidate"]["score"])
+
+    assert verbs.apply(study)["changed_files"] == []
+    shell(applied["undo"])
+    assert Path("extra.py").exists() and "import B" in Path("model.py").read_text()
+
+
+def test_a_confirmed_try_is_preferred_to_a_later_lucky_one(study):
+    assert "try 1 is not confirmed" in verbs.apply(study)["warnings"][0]
+    verbs.confirm(study, seeds=3)
+    assert verbs.try_(study, "A lower x.", {"x": 1})["kept"]
+    applied = verbs.apply(study)
+    assert applied["try"] == 1 and "--attempt 3" in applied["warnings"][0]
+    assert verbs.apply(study, 3)["settings"] == {"x": 1}
+    baseline = verbs.apply(study, 0)
+    assert Path("model.py").read_text() == FILES["model.py"]
+    assert score_by_hand(baseline["command"]) == baseline["score"] == 13
+
+
+@pytest.mark.parametrize(
+    "git",
+    [
+        f"git add -A && {GIT} commit -qm All && git reset --hard HEAD~1",
+        f"git add -A && {GIT} commit -qm All",
+        "git add -A && git reset --hard",
+        f"{GIT} stash -u",
+        "git clean -fd",
+    ],
+)
+def test_a_study_survives_git_and_is_applied_afterwards(study, git):
+    before = read_files(study)
+    shell(git)
+    assert read_files(study) == before
+    applied = verbs.apply(study)
+    assert score_by_hand(applied["command"]) == applied["score"] == 8
+    assert "studies" not in shell("git status --short")
+
+
+def test_a_conflict_or_a_foreign_script_changes_nothing(study):
+    edit("import B", "import B  # mine", "model.py")
+    edit("A = 1", "A = 7", "model.py")
+    shell("git checkout -q README.md")
+    Path("run_a.sh").write_text("mine")
+    for complaint in ("run_a.sh exists", "edits of model.py overlap.*git stash"):
+        before = {p: p.read_bytes() for p in Path().glob("*.*") if p.is_file()}
+        with pytest.raises(UserError, match=complaint):
+            verbs.apply(study, 0)
+        assert {p: p.read_bytes() for p in Path().glob("*.*") if p.is_file()} == before
+        Path("run_a.sh").unlink(missing_ok=True)
+
+
+def test_a_workspace_that_is_a_project_is_not_hidden_from_git(make_project):
+    make_project(FILES)
+    verbs.open(".", "fit.toml")
+    assert not Path(".gitignore").exists()
+
+
+def test_a_language_models_holdout_loss_is_reproduced(
+    make_project, tmp_path, monkeypatch
+):
+    source = f"""import dataclasses
+import jax
+from jaxlab.config import Data, Evaluate, Run, Sample
+
+@dataclasses.dataclass(frozen=True)
+class Bigram:
+    def build(self, vocab):
+        def init(key):
+            return {{"w": 0.1 * jax.random.normal(key, (vocab, vocab))}}
+        return init, lambda weights, tokens: weights["w"][tokens]
+
+def config():
+    return Run(steps=2, batch=8, length=16, model=Bigram(),
+               data=Data("{tmp_path}/a.txt"),
+               sample=Sample(tokens=0), evaluate=Evaluate(batches=1))
+"""
+    (tmp_path / "a.txt").write_text("to be or not to be " * 2000)
+    study = make_project({"mine.py": source})
+    monkeypatch.setenv("PYTHONPATH", str(PACKAGE.parent))
+    monkeypatch.setattr("jaxlab.research.experimentation.arms.CHECKOUT", Path.cwd())
+    monkeypatch.setenv("PATH", f"{make_commands(tmp_path)}:{os.environ['PATH']}")
+    verbs.open(study, "mine.py", parallel=2)
+    verbs.try_(study, "A higher rate.", {"optimizer.lr": 0.1})
+    test = verbs.confirm(study, attempt=1, seeds=2)
+    applied = verbs.apply(study, 1)
+    assert applied["mean_score"] == test["candidate"]["score"]
+    printed = shell(applied["command"]).split()[-1]
+    assert float(printed) == pytest.approx(applied["score"], rel=1e-5)
+
+
+def make_commands(tmp_path):
+    """Returns a folder with `python` and `jaxlab`, as an active environment has."""
+    (folder := tmp_path / "bin").mkdir()
+    for name, arguments in {"python": "", "jaxlab": "-m jaxlab"}.items():
+        (folder / name).write_text(f'#!/bin/sh\nexec {sys.executable} {arguments} "$@"')
+        (folder / name).chmod(0o755)
+    return folder
