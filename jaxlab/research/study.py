@@ -96,6 +96,7 @@ def run(
         **(options or {}),
         "model": _recorded_model_name(model),
         "ask": to_jsonable(to_stored_dict(model)),
+        "names_key": bool(model.key_env),
         "settings": to_jsonable(settings),
         "past": [memory.summarize_study(folder) for folder in past],
     }
@@ -149,7 +150,7 @@ def resume(
     ws = open_workspace(workspace)
     options = fold_events(read_journal(ws.root / "journal.jsonl")).options
     _require_agents(options, workspace)
-    model = model or options_from_json(ModelOptions, options["ask"])
+    model = model or options_from_json(ModelOptions, read_model_options(options))
     settings = settings or options_from_json(Settings, options["settings"])
     check_model(model, settings.budget.usd)
     parts = configure_registry(parts or load_registry(), options)
@@ -178,7 +179,7 @@ def replay(
     """
     study = fold_events(read_journal(Path(recorded) / "journal.jsonl"))
     _require_agents(study.options, recorded)
-    model = options_from_json(ModelOptions, study.options["ask"])
+    model = options_from_json(ModelOptions, read_model_options(study.options))
     mode = "order" if order else "strict"
     model = dataclasses.replace(model, model=f"replay:{recorded}", replay=mode)
     derived = "ask", "settings", "past", "taken_over", "model", "reviewed"
@@ -215,7 +216,9 @@ def say(
 def status(workspace: str | Path, lines: int = 12) -> dict[str, Any]:
     """Returns a JSON summary of a study, which may be running in another process.
 
-    Its "last" holds the most recent `lines` log lines.
+    Its "last" holds the most recent `lines` log lines. Its "state" is "running",
+    "paused", "ended" or "dead" (killed); a study that is "led_by" the verbs is
+    "running" during a verb, and otherwise "idle".
 
     Examples:
         >>> from jaxlab import research
@@ -232,14 +235,27 @@ def status(workspace: str | Path, lines: int = 12) -> dict[str, Any]:
     is_running = is_locked(ws.root / "journal.jsonl")
     active = study.active()
     usage = study.usage
+    has_agents = study.options.get("led_by") != "verbs"
     counts: dict[str, int] = {}
     for state in study.runs.values():
+        if state == "running" and not is_running and not has_agents:
+            state = "unfinished"  # its verb was killed, and continues when repeated
         counts[state] = counts.get(state, 0) + 1
     finished = study.finished
     state = "running" if is_running else "ended" if finished else "dead"
     state = "paused" if is_running and study.paused else state
+    state = state if is_running or has_agents else "idle"
+    wall = study.wall(time.time()) if is_running else usage.wall
+    if not has_agents:  # the time between two verbs is not the study's
+        wall = sum(e.data.get("seconds", 0.0) for e in events if e.kind == "run_end")
+    logged = events[-8 * lines :]
+    if not has_agents:  # the many runs of a test would push the tries out
+        logged = [e for e in events if e.kind in ("try", "confirm", "data_change")]
+        starts = {e.data["run"]: e for e in events if e.kind == "run_start"}
+        logged += [e for run, e in starts.items() if study.runs[run] == "running"]
     return {
         "question": study.question,
+        "led_by": "agents" if has_agents else "verbs",
         "state": state,
         "ending": finished,
         "active": active and {"agent": active.agent, "task": active.task},
@@ -251,7 +267,7 @@ def status(workspace: str | Path, lines: int = 12) -> dict[str, Any]:
         "waits_for": [t for t in study.approval_requests if t not in study.approvals],
         "messages": {
             "taken": len(study.messages),
-            "waiting": len(interventions.unread_messages(ws)),
+            "waiting": len(interventions.unread_messages(ws)) if has_agents else 0,
         },
         "usage": {
             "tokens_in": usage.tokens_in,
@@ -259,12 +275,10 @@ def status(workspace: str | Path, lines: int = 12) -> dict[str, Any]:
             "usd": usage.usd,
             "requests": usage.requests,
             "delegations": usage.delegations,
-            "wall": study.wall(time.time()) if is_running else usage.wall,
+            "wall": wall,
             "disk": ws.size(),
         },
-        "last": [line for e in events[-8 * lines :] if (line := format_event(e))][
-            -lines:
-        ],
+        "last": [line for e in logged if (line := format_event(e))][-lines:],
     }
 
 
@@ -301,7 +315,32 @@ def format_event(event: Event) -> str | None:
             return f"waiting for approval of {data['target']}: {data['what']}"
         case "finish":
             return f"ended ({data['status']}): {data['why'][:200]}"
+    return _format_loop_event(event)
+
+
+def _format_loop_event(event: Event) -> str | None:
+    data = event.data
+    match event.kind:
+        case "try":
+            score = data["status"] if data["score"] is None else f"{data['score']:.6g}"
+            verdict = "kept" if data["kept"] else "discarded"
+            return f"try {data['n']} {verdict} ({score}): {data['idea'][:100]}"
+        case "confirm":
+            verdict = "confirmed" if data["confirmed"] else "not confirmed"
+            return f"try {data['attempt']} against try {data['against']}: {verdict}"
+        case "data_change":
+            names = ", ".join(data["inputs"])[:100]
+            return f"{names} changed; scores before try {data['n']} are not comparable"
     return None
+
+
+def read_model_options(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns a study's stored `ModelOptions` as JSON."""
+    row = dict(options["ask"])
+    # Up to release 0.4.0 this name was the default, and not the user's choice.
+    if row.get("key_env") == "OPENAI_API_KEY" and not options.get("names_key"):
+        row["key_env"] = ""
+    return row
 
 
 def options_from_json(cls: type[T], row: Mapping[str, Any]) -> T:

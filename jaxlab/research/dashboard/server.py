@@ -1,4 +1,4 @@
-"""Serves a study's dashboard: agents, learning curves, the paper and a message box.
+"""Serves a study's dashboard: tries, tests, agents, curves, the paper and messages.
 
 Like the command line, it only reads the workspace and writes to the inbox, so it runs
 independently of the driver. Text from models and logs is never rendered as markup.
@@ -9,13 +9,16 @@ import contextlib
 import json
 import math
 import secrets
+import shlex
 import threading
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, get_args
 
 from jaxlab.errors import UserError
 from jaxlab.research import study
+from jaxlab.research.dashboard import diffs, tries
 from jaxlab.research.manager import interventions
+from jaxlab.research.statistics.attempts import list_attempts
 from jaxlab.research.storage.journal import JournalError, read_journal
 from jaxlab.research.storage.state import fold_events
 from jaxlab.research.storage.workspace import Workspace
@@ -50,7 +53,7 @@ def serve(workspace: str, port: int = 0, log: logs.Sink = print) -> None:
 
 
 def make_app(workspace: str, token: str) -> "Starlette":
-    """Creates the app that serves the page, state, paper and message endpoints."""
+    """Creates the app that serves the page, its data, the paper and the message box."""
     from starlette.requests import Request
     from starlette.responses import JSONResponse, Response
     from starlette.routing import Route
@@ -65,6 +68,17 @@ def make_app(workspace: str, token: str) -> "Starlette":
         return web.stream_events(
             request, lambda _: dashboard_state(root), POLL_INTERVAL_S, ("age", "usage")
         )
+
+    async def diff(request: Request) -> Response:
+        ws = Workspace(root.resolve())
+        try:
+            attempts = await asyncio.to_thread(list_attempts, ws)
+            attempt = attempts[request.path_params["n"]]
+        except (JournalError, IndexError):
+            return Response("there is no such try", 404)
+        parent = attempts[attempt.parent or 0]
+        body = await asyncio.to_thread(diffs.describe_diff, ws, attempt, parent)
+        return JSONResponse(body)
 
     async def paper(request: Request) -> Response:
         try:
@@ -89,6 +103,8 @@ def make_app(workspace: str, token: str) -> "Starlette":
         except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
             return Response("expected command, text and target", 400)
         try:
+            if study.status(root)["led_by"] == "verbs":
+                return Response("this study has no built-in agents", 409)
             id = study.say(root, text, command=command, target=target)
             return JSONResponse({"id": id})
         except UserError as error:
@@ -100,6 +116,7 @@ def make_app(workspace: str, token: str) -> "Starlette":
         Route("/page.css", files),
         Route("/state", state),
         Route("/events", stream),
+        Route("/diff/{n:int}", diff),
         Route("/paper.pdf", paper),
         Route("/message", message, methods=["POST"]),
     ]
@@ -107,7 +124,7 @@ def make_app(workspace: str, token: str) -> "Starlette":
 
 
 def dashboard_state(root: Path) -> dict[str, Any]:
-    """Returns the dashboard's state as JSON: status, plan, turns, curves, paper."""
+    """Returns the dashboard's state as JSON: status, tries, plan, curves, paper."""
     try:
         status = study.status(root, lines=60)
         events = read_journal(root / "journal.jsonl")
@@ -122,6 +139,9 @@ def dashboard_state(root: Path) -> dict[str, Any]:
         plan = ws.read_json(f"plans/{(current.plan or {})['n']}.json")
     run_starts = {e.data["run"]: e.data for e in events if e.kind == "run_start"}
     recent_runs = list(current.runs.items())[-40:]
+    if status["led_by"] == "verbs":  # finished runs appear as tries and tests
+        is_running = status["state"] == "running"
+        recent_runs = [r for r in recent_runs if is_running and r[1] == "running"]
     for metric in (plan["metric"] if plan else "eval/loss", "train/loss"):
         curves = {run: read_curve(ws, run, metric) for run, _ in recent_runs}
         if any(len(points) > 1 for points in curves.values()):
@@ -129,8 +149,12 @@ def dashboard_state(root: Path) -> dict[str, Any]:
     answers: dict[str, list[str]] = {}
     for ack in (e.data for e in events if e.kind == "ack"):
         answers.setdefault(ack["message"], []).append(ack["decision"])
+    loop = tries.describe_loop(ws, events)
+    if loop and status["led_by"] == "verbs":
+        loop = loop | {"apply": shlex.join(["jaxlab", "research", "apply", str(root)])}
     pdf = root / "paper/paper.pdf"
     return status | {
+        "loop": loop,
         "plan": plan,
         "metric": metric,
         "said": [
@@ -155,7 +179,7 @@ def dashboard_state(root: Path) -> dict[str, Any]:
     }
 
 
-def read_curve(ws: Workspace, run: str, metric: str) -> list[list[float]]:
+def read_curve(ws: Workspace, run: str, metric: str) -> list[list[int | float]]:
     """Returns a run's subsampled (step, value) points, skipping malformed lines."""
     points = []
     with contextlib.suppress(ToolError):

@@ -139,7 +139,7 @@ def open_journal(
     fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o644)
     try:
         try:
-            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            _lock(fd)
         except OSError as error:
             raise_if_no_flock(error, path.parent)
             raise JournalError(
@@ -153,6 +153,15 @@ def open_journal(
         yield Journal(path, fd, events, redact, fsync, clock)
     finally:
         os.close(fd)
+
+
+def _lock(fd: int) -> None:
+    """Takes the writer's lock, outlasting the instant for which `is_locked` has it."""
+    for _ in range(20):
+        with contextlib.suppress(BlockingIOError):
+            return fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        time.sleep(0.01)
+    fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
 def is_locked(path: Path) -> bool:

@@ -4,18 +4,28 @@ import http.client
 import json
 import subprocess
 import sys
+import tarfile
 import threading
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
+from pathlib import Path
 from urllib.parse import urlsplit
 
 import pytest
 
-from jaxlab.research.storage.journal import read_journal
+from jaxlab.commands.research import main
+from jaxlab.research import verbs
+from jaxlab.research.storage.journal import open_journal, read_journal
 from jaxlab.research.types import GateResult
+from tests.research.support.runs import edit
+from tests.research.support.study import repository
 from tests.research.support.toy import drive, release_runs, toy_gates
 from tests.support import ROOT
 from tests.support.browser import CHROMIUM, Tab
 from tests.support.waiting import PATIENCE_S
+
+needs_browser = pytest.mark.skipif(
+    CHROMIUM is None, reason="no Chromium: apt-get install chromium"
+)
 
 
 @contextmanager
@@ -48,7 +58,7 @@ def http_request(url, path, method="GET", body=None, **headers):
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(CHROMIUM is None, reason="no Chromium: apt-get install chromium")
+@needs_browser
 def test_dashboard_shows_and_steers_a_study(tmp_path, folder):
     result = {}
     hostile = "<img src=x onerror=\"document.title='stolen'\">"
@@ -116,6 +126,7 @@ def test_unauthorized_and_invalid_requests_are_rejected(folder):
             "/",
             "/state",
             "/events",
+            "/diff/0",
             "/paper.pdf",
             "/?token=x",
             "/state?token=",
@@ -126,7 +137,13 @@ def test_unauthorized_and_invalid_requests_are_rejected(folder):
         assert http_request(url, f"/?token={token}", Host="evil.example")[0] == 400
         # Symbolic links are not followed, and no other file is served.
         assert http_request(url, f"/paper.pdf?token={token}")[0] == 404
-        for path in ("/../secret", "/%2e%2e/secret", "/journal.jsonl", "/notes/x"):
+        for path in (
+            "/../secret",
+            "/%2e%2e/secret",
+            "/journal.jsonl",
+            "/diff/0",
+            "/notes/x",
+        ):
             assert http_request(url, f"{path}?token={token}")[0] == 404, path
         for body in (
             "",
@@ -154,3 +171,114 @@ def test_edited_journal_is_reported(folder):
     with serve_dashboard(folder) as url:
         body = http_request(url, f"/state?token={url.partition('token=')[2]}")[1]
     assert json.loads(body)["state"] == "edited"
+
+
+MARKUP = "<b id=injected>bold</b>"
+FIT = """import os, sys, time
+from model import OFFSET
+flags = dict(zip(sys.argv[1::2], sys.argv[2::2]))
+while not os.path.exists(flags["--gate"]):
+    time.sleep(0.02)
+noise = 1 + int(flags["--seed"]) % 97 / 999
+print(f"loss={(OFFSET + 1 / float(flags['--x'])) * noise}")
+"""
+
+
+def read_files(folder):
+    return {p: p.read_bytes() for p in Path(folder).rglob("*") if p.is_file()}
+
+
+def wait_for_text(tab, id, text):
+    """Waits until an element shows `text`, and returns all that it shows."""
+    shown = f"document.getElementById('{id}')?.innerText"
+    tab.wait_for(f"{shown}?.includes({json.dumps(text)})")
+    return tab.get(shown)
+
+
+@pytest.mark.slow
+@needs_browser
+@pytest.mark.requires("scipy", "matplotlib")
+def test_dashboard_follows_a_study_led_by_verbs(tmp_path, folder, monkeypatch, capsys):
+    monkeypatch.setattr("jaxlab.research.writeup.figures.write_figure", lambda *_: [])
+    gate = tmp_path / "gate"
+    gate.touch()
+    toml = f'command = "{sys.executable} -S fit.py"\nmetric = "loss"\n'
+    toml += f'metrics = "output"\nfields.x = 1\nfields.gate = "{gate}"\n'
+    files = {"fit.py": FIT, "fit.toml": toml, "model.py": "OFFSET = 4\n"}
+    monkeypatch.chdir(repository(tmp_path / "project", files))
+    verbs.open(folder, "fit.toml", goal=f"Lower {MARKUP}", parallel=2)
+    with serve_dashboard(folder) as url, closing(Tab(url, tmp_path / "profile")) as tab:
+        wait_for_text(tab, "winner", "Nothing has been tried yet")
+        assert tab.get("document.title") == f"idle: Lower {MARKUP}"
+
+        gate.unlink()
+        edit("4", "2", "model.py")
+        thread = threading.Thread(target=verbs.try_, args=(folder, "Halve it."))
+        thread.start()
+        try:
+            wait_for_text(tab, "current", "Running try 1: Halve it.")
+            assert tab.get("document.getElementById('state').innerText") == "running"
+        finally:
+            gate.touch()
+            thread.join(PATIENCE_S)
+        assert "not confirmed yet" in wait_for_text(tab, "winner", "loss 3, from 5")
+
+        verbs.try_(folder, "Divide by zero.", {"x": 0})
+        verbs.try_(folder, "A smaller x.", {"x": 0.5})
+        edit("2", f"1  # {MARKUP}", "model.py")
+        verbs.try_(folder, MARKUP, {"x": 2})
+        test = verbs.confirm(folder, seeds=3)
+        before = read_files(folder)
+        assert f"research apply {folder}" in wait_for_text(tab, "winner", "Try 4 wins")
+        rows = " ".join(wait_for_text(tab, "tries", MARKUP).split())
+        assert "1 Halve it. model.py 3 -2 kept 2 Divide by zero. x=0 – – failed" in rows
+        assert "3 A smaller x. x=0.5 4 +1 discarded" in rows
+        assert rows.endswith("x=2, model.py 1.5 -1.5 kept, best")
+        assert tab.get("document.querySelectorAll('#scores circle').length") == 4
+        card = wait_for_text(tab, "tests", "Try 4 against the baseline: confirmed")
+        assert "97.5 % interval {:.3g} to {:.3g}".format(*test["interval"]) in card
+        assert "with the same data: 3 seeds" in card
+        wait_for_text(tab, "alpha", "Alpha left: 0.05 of 0.05")
+        # The diff is against the parent, although the stored patch is cumulative.
+        assert "-OFFSET = 2\n" in wait_for_text(tab, "diff", f"+OFFSET = 1  # {MARKUP}")
+        tab.get("document.querySelector('#tries [data-n=\"1\"]').click()")
+        wait_for_text(tab, "diff", "-OFFSET = 4\n+OFFSET = 2")
+        tab.get("document.querySelector('#tries [data-n=\"2\"]').click()")
+        wait_for_text(tab, "details", "ZeroDivisionError")
+        assert tab.get("document.getElementById('injected') === null")
+        controls = "[...document.querySelectorAll('button, input')]"
+        assert tab.get(f"{controls}.some(c => c.checkVisibility())") is False
+        token = {"x-token": url.partition("token=")[2]}
+        stop = json.dumps({"command": "stop"})
+        assert http_request(url, "/message", "POST", stop, **token)[0] == 409
+        assert read_files(folder) == before
+
+        with open_journal(folder / "journal.jsonl") as journal:
+            journal.append("external", "data_change", n=4, inputs=["train.csv"])
+            journal.append("external", "run_start", run="x", arm="try5", seed=0)
+        assert "not comparable" in wait_for_text(tab, "changes", "try 4 (train.csv)")
+        assert "from 5" not in wait_for_text(tab, "winner", "since the data changed")
+        wait_for_text(tab, "current", "left 1 run unfinished")
+    main(["status", str(folder)])
+    status = capsys.readouterr().out
+    assert "\nidle, " in status and "1 unfinished" in status and "USD" not in status
+    assert "try 3 discarded (4): A smaller x." in status
+
+
+@pytest.mark.slow
+@needs_browser
+@pytest.mark.parametrize(
+    "sample, data", [("v3/verbs_study", "the same data"), ("v4/git_study", "holdout")]
+)
+def test_dashboard_shows_the_studies_of_earlier_releases(tmp_path, sample, data):
+    with tarfile.open(ROOT / f"tests/promises/{sample}.tar.xz") as archive:
+        archive.extractall(tmp_path, filter="tar")
+    (folder,) = (tmp_path / "studies").iterdir()
+    before = read_files(folder)
+    with serve_dashboard(folder) as url, closing(Tab(url, tmp_path / "profile")) as tab:
+        assert "Count half of x." in wait_for_text(tab, "winner", "Try 1 wins")
+        assert data in wait_for_text(tab, "tests", "% interval -")
+        wait_for_text(tab, "diff", "+    return x / 2")
+        assert tab.get("document.title") == "idle: Lower the loss"
+        assert tab.get("document.querySelector('#paper iframe').checkVisibility()")
+    assert read_files(folder) == before

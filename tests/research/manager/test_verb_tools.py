@@ -2,6 +2,7 @@
 
 import pytest
 
+from jaxlab.research.dashboard.server import dashboard_state
 from jaxlab.research.manager.driver import Settings
 from jaxlab.research.manager.registry import builtin_registry
 from jaxlab.research.manager.rule_model import Action
@@ -60,6 +61,10 @@ def test_agents_confirm_a_gain_and_publish_it(tmp_path):
     assert [e.data["confirmed"] for e in events if e.kind == "confirm"] == [True]
     assert len([*tmp_path.glob("ws/failed/*")]) == 1
     assert_verifies(tmp_path / "ws")
+    shown = dashboard_state(tmp_path / "ws")
+    assert (shown["led_by"], shown["state"]) == ("agents", "ended")
+    assert shown["loop"]["tries"][-1]["settings"] == ["level=1.0"]
+    assert shown["loop"]["tests"][0]["interval"][1] < 0
     assert replay(tmp_path / "ws", tmp_path / "again").code == 0
 
 
