@@ -179,6 +179,8 @@ def main(folder: Path, start: Callable[..., Any] = start) -> None:
     if spec.get("in_place"):
         shutil.rmtree(folder / "tree/.git", ignore_errors=True)
     written = _remove_unchanged(folder / "tree", copied_files)
+    if not (folder / "work").exists():  # a link into a tree without outputs is broken
+        (folder / "work").unlink(missing_ok=True)
     if spec.get("in_place") and not violation:
         (folder / "outputs.json").write_text(json.dumps(written))
     redact_logs(folder, spec)  # first, since the reason may quote the log
