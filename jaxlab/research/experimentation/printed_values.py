@@ -14,8 +14,8 @@ from jaxlab.system.parsing import NUMERAL, UNIT
 
 _NO_NAME = r"(?![\w/]*\s*[=:])"
 _VALUE = rf"""
-    [\w.]+\((?:[^()]|\([^()]*\))*\)                 # tensor(0.3, device='cuda:0')
-  | \[[^\]]*\]* | [\w.]+\([\[\d].* | <\w.*     # a list, or a repr that goes on
+    [\w.]+\((?:[^()]|\([^()]*\))+\)                 # tensor(0.3, device='cuda:0')
+  | \[[^\]]{{0,99}}\]* | [\w.]+\([\[\d]\S* | <\w+  # a list, or a repr that goes on
   | {NUMERAL}
     # Whatever may change the number's meaning belongs to it, and is parsed or rejected.
     (?: [\w%²³⁰-⁻] | \.(?=\w) | [-:^*×·](?=[-+−]?\d) | \+(?=\d) | ×

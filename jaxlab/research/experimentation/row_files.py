@@ -10,6 +10,7 @@ import hashlib
 import itertools
 import json
 import math
+import unicodedata
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -195,7 +196,7 @@ def _read_labels(records: Sequence[Fields], name: str) -> list[str]:
     labels = [_read_cell(record, name, i) for i, record in enumerate(records, 1)]
     if "" in labels:
         raise ValueError(f"row {labels.index('') + 1} has no {name}")
-    return labels
+    return [unicodedata.normalize("NFKC", label) for label in labels]
 
 
 def _normalize_label(label: str) -> str:

@@ -12,7 +12,7 @@ from typing import Any
 from jaxlab._moved.paper_wording import reword
 from jaxlab.research.literature import related_work
 from jaxlab.research.patching import patch_report
-from jaxlab.research.statistics import analysis, history
+from jaxlab.research.statistics import analysis, history, row_scores
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.types import ToolError
 from jaxlab.research.writeup import disclosures, facts, tables
@@ -208,7 +208,7 @@ def _differing_fields(plan: Mapping[str, Any]) -> list[str]:
     return types + other_fields
 
 
-def _method(_: Workspace, plans: Plans, n: int, ledger: Ledger) -> Section:
+def _method(workspace: Workspace, plans: Plans, n: int, ledger: Ledger) -> Section:
     pilots = [m for m in plans if m < n and plans[m]["stage"] == "pilot"]
     text = ""
     if pilots and f"p{pilots[-1]}.runs" in ledger:
@@ -216,11 +216,11 @@ def _method(_: Workspace, plans: Plans, n: int, ledger: Ledger) -> Section:
             f"A pilot of {{fact:p{pilots[-1]}.runs}} runs came first; the appendix "
             "lists its arms. "
         )
-    return "Method", _protocol(plans[n], n, ledger, text)
+    return "Method", _protocol(workspace, plans[n], n, ledger, text)
 
 
 def _protocol(
-    plan: dict[str, Any], n: int, ledger: Ledger, lead: str = ""
+    workspace: Workspace, plan: dict[str, Any], n: int, ledger: Ledger, lead: str = ""
 ) -> list[Block]:
     _, shared = tables.partition_fields(plan, n, ledger)
     first = plan["arms"][0]["name"]
@@ -241,16 +241,20 @@ def _protocol(
     blocks = [{"text": text}, *tables.settings_table(plan, n, ledger)]
     blocks += [{"text": p} for p in patch_report.patch_paragraphs(plan, n)]
     if plan["comparisons"]:
-        blocks.append({"text": _describe_tests(plan, n)})
+        rows = analysis.describe_rows(workspace, plan)
+        blocks.append({"text": _describe_tests(plan, n, rows)})
         if f"p{n}.data" in ledger:
             blocks[-1]["text"] += f" The arms were tested {{fact:p{n}.data}}."
     return blocks
 
 
-def _describe_tests(plan: dict[str, Any], n: int) -> str:
+def _describe_tests(plan: dict[str, Any], n: int, rows: row_scores.Record) -> str:
     f = f"{{fact:p{n}.plan."
     student = "a paired *t*-test {cite:student1908}"
-    test = student if plan["test"] == "t" else "a paired sign-flip test"
+    is_t_test = plan["test"] == "t" and not row_scores.is_resampled(rows)
+    test = student if is_t_test else "a paired sign-flip test"
+    if rows.get("groups"):
+        test += f" over {{fact:p{n}.groups}} groups of evaluation samples"
     text = f"The arms are compared by {test}"
     if len(plan["looks"]) > 1:
         text += (
@@ -284,7 +288,7 @@ def _follow_up(workspace: Workspace, plans: Plans, n: int, ledger: Ledger) -> Se
     blocks = []
     for m in _later_plans(plans, n):
         text = "This experiment was preregistered separately. "
-        blocks += _protocol(plans[m], m, ledger, text)
+        blocks += _protocol(workspace, plans[m], m, ledger, text)
         blocks += _results(workspace, plans, m, ledger)[1]
     return "Follow-up", blocks
 
