@@ -88,6 +88,7 @@ def run_baseline(context: Context) -> Json | None:
     Returns None if the snapshot holds outputs of a run by hand, from which a program
     might resume. The study then knows them, and must be created again.
     """
+    warnings = list(context.options["warnings"])
 
     def accept(plan: Json) -> bool:
         _check_status(context, plan)
@@ -98,10 +99,12 @@ def run_baseline(context: Context) -> Json | None:
                 "run, or under `data` if they are inputs"
             )
             return False
-        holdout_check.check_holdout(context, plan, arm_name(0))
+        warnings.extend(holdout_check.check_holdout(context, plan, arm_name(0)))
         return True
 
-    return improvement.start_loop(context, **context.options["baseline"], accept=accept)
+    arguments = context.options["baseline"]
+    result = improvement.start_loop(context, **arguments, accept=accept)
+    return result and result | {"warnings": warnings}
 
 
 def _check_status(context: Context, plan: Json) -> None:

@@ -279,7 +279,6 @@ def _describe_study(context: Context) -> dict[str, Any]:
         "project": options.get("snapshot", {}).get("root"),
         "earlier_tries": [row for study in options["past"] for row in study["tries"]],
         "withheld_variables": environment.withheld_variables(options),
-        "warnings": options["warnings"],
     }
 
 

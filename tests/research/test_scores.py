@@ -317,6 +317,15 @@ open("rows.csv", "w").write("1\\n2")
     assert "731" not in str(error.value) and "1.5" not in str(error.value)
 
 
+def test_open_warns_of_a_holdout_that_cannot_confirm_anything(make_project):
+    script = "print('loss=1.5')\nopen('rows.csv', 'w').write('group,loss\\na,1\\nb,2')"
+    lines = 'holdout = "PYTHON fit.py --ignored"', 'rows = "rows.csv"'
+    toml = describe_program("PYTHON fit.py", *lines)
+    study = make_project({"fit.py": script, "fit.toml": toml})
+    same, few = verbs.open(study, "fit.toml")["warnings"]
+    assert "the same rows" in same and "2 groups, and `confirm` needs 10" in few
+
+
 def test_a_moved_project_is_reported(make_project, tmp_path):
     files = {"fit.py": "print('loss=1')", "fit.toml": describe_program()}
     study = make_project(files)

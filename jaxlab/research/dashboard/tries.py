@@ -9,6 +9,7 @@ from typing import Any
 
 from jaxlab.research import improvement
 from jaxlab.research.experimentation import preregistration
+from jaxlab.research.experimentation.program_inputs import read_hashes
 from jaxlab.research.review import old_scores
 from jaxlab.research.statistics import alpha_spending, analysis
 from jaxlab.research.statistics.attempts import Attempt, fold_attempts
@@ -60,11 +61,23 @@ def _describe_until(ws: Workspace, index: int, hash: str) -> Json:
             row |= _compare_with_parent(ws, plans[attempt.plan], attempt, attempts)
         for test in loop["tests"]:
             test |= _measure_test(ws, plans[test["plan"]])
+            # Only a try records a change, so an earlier test may have had the new data.
+            if _has_same_data(plans[test["plan"]], plans[attempts[-1].plan]):
+                test["stale"] = False
         loop["alpha_left"] = alpha_spending.remaining_alpha(ws, plans, alpha)
         loop["warnings"] = old_scores.list_warnings(ws)
     except ToolError as error:  # the journal alone still gives scores and verdicts
         loop["warnings"] = [f"some results cannot be read: {error}"]
     return loop
+
+
+def _has_same_data(test: Json, pilot: Json) -> bool:
+    """Returns whether an arm of a program had the same inputs in two plans."""
+    for arm in test["resolved"].keys() & pilot["resolved"].keys():
+        before, now = (read_hashes(plan["resolved"][arm]) for plan in (test, pilot))
+        if before and before == now:
+            return True
+    return False
 
 
 def _describe_try(attempt: Attempt) -> Json:

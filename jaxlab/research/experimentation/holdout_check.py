@@ -7,11 +7,12 @@ must not, or it could guide the tries.
 import re
 import shutil
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
 from jaxlab.research.experimentation import runner
+from jaxlab.research.statistics import alpha_spending, analysis, grouped
 from jaxlab.research.tool import Context
 from jaxlab.research.types import ToolError
 from jaxlab.system import logs
@@ -23,25 +24,46 @@ _NUMBER = re.compile(
 )
 
 
-def check_holdout(context: Context, plan: Mapping[str, Any], arm: str) -> None:
-    """Raises `ToolError` if the holdout command fails on an arm's first run."""
+def check_holdout(context: Context, plan: Mapping[str, Any], arm: str) -> list[str]:
+    """Runs the holdout command on an arm's first run, and returns warnings on its rows.
+
+    Raises `ToolError` if the command fails.
+    """
     program = plan["resolved"][arm].get("program", {})
     if "holdout" not in program:
-        return
+        return []
     logger.info("checking the holdout command, whose score stays hidden")
-    trained = context.workspace.root / "runs" / plan["runs"][arm][0] / "tree"
-    can_skip_training = "score" in program and not program["cwd"] and trained.is_dir()
+    run = plan["runs"][arm][0]
+    trained = context.workspace.root / "runs" / run / "tree"
+    result = None
+    if "score" in program and not program["cwd"] and trained.is_dir():
+        result = _run_holdout(context, plan, arm, trained)
     # The scorer may need the checkpoints, which a finished run has lost.
-    if can_skip_training and not _run_holdout(context, plan, arm, trained):
-        return
-    if reason := _run_holdout(context, plan, arm, None):
+    if result is None or result["reason"]:
+        result = _run_holdout(context, plan, arm, None)
+    if reason := result["reason"]:
         raise ToolError(f"the holdout command failed: {_NUMBER.sub('#', reason)}")
+    if not (rows := result.get("row_scores")):
+        return []
+    explored = (analysis.read_result(context.workspace, run) or {}).get("row_scores")
+    return [*_describe_rows(rows, explored or {}, context.options["alpha"])]
+
+
+def _describe_rows(
+    rows: Mapping[str, Any], explored: Mapping[str, Any], alpha: float
+) -> Iterator[str]:
+    """Yields why a test on the holdout's `rows` would be useless."""
+    if rows["sha256"] == explored.get("sha256"):
+        yield "the holdout has the same rows as the tries; does it read other data?"
+    needed = grouped.count_groups_needed(alpha_spending.default_alpha(alpha))
+    if 0 < rows["groups"] < needed:
+        yield f"the holdout has {rows['groups']} groups, and `confirm` needs {needed}"
 
 
 def _run_holdout(
     context: Context, plan: Mapping[str, Any], arm: str, trained: Path | None
-) -> str:
-    """Returns the reason for a failure, or ""; `trained` has the training's outputs."""
+) -> dict[str, Any]:
+    """Returns a discarded run's result; `trained` has the outputs of its training."""
     workspace = context.workspace
     name = f"{FOLDER}/holdout"
     folder = workspace.root / name
@@ -60,8 +82,8 @@ def _run_holdout(
         while executor.running(folder):
             time.sleep(runner.POLL_SECONDS)
         if not workspace.exists(f"{name}/result.json"):
-            return "its worker died"
-        return workspace.read_json(f"{name}/result.json")["reason"]
+            return {"reason": "its worker died"}
+        return workspace.read_json(f"{name}/result.json")
     finally:
         executor.end(folder)
         shutil.rmtree(folder.parent, ignore_errors=True)

@@ -84,7 +84,10 @@ def _iter_misread(
         if not workspace.exists(log):
             continue
         text = metric_parsers.decode_text(workspace.read_bytes(log))
-        records = metric_parsers.parse_records(text, metric_parsers.OUTPUT)
+        try:
+            records = metric_parsers.parse_records(text, metric_parsers.OUTPUT, metric)
+        except ValueError:  # the number is ambiguous
+            records = []
         printed = [record[metric] for record in records if metric in record]
         if printed[-1:] != [analysis.final_metric(workspace, run, metric)]:
             yield run
