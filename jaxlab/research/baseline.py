@@ -5,6 +5,7 @@ import glob
 import json
 import os
 import shutil
+import time
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -89,8 +90,12 @@ def run_baseline(context: Context) -> Json | None:
     might resume. The study then knows them, and must be created again.
     """
     warnings = list(context.options["warnings"])
+    started = time.time_ns()
 
     def accept(plan: Json) -> bool:
+        for warning in _describe_stray_files(context, started):
+            logger.warning(warning)
+            warnings.append(warning)
         _check_status(context, plan)
         if leftovers := _learn_outputs(context, plan):
             logger.info(
@@ -107,8 +112,31 @@ def run_baseline(context: Context) -> Json | None:
     return result and result | {"warnings": warnings}
 
 
+def _describe_stray_files(context: Context, since_ns: int) -> Iterator[str]:
+    """Yields a warning if files of the user's checkout were written since that time."""
+    if "snapshot" not in context.options:
+        return
+    root = Path(context.options["snapshot"]["root"])
+    config = Path(context.options["baseline"]["config"])
+    if config.suffix != ".toml":
+        return
+    names = [*patches.project_files(root), *untracked.list_ignored(root)]
+    written = [name for name in names if (root / name).lstat().st_mtime_ns > since_ns]
+    # Users edit their code and take notes meanwhile, and large data are shared.
+    written = [
+        n for n in written if not n.endswith(outputs.SOURCES + working_tree.NOTES)
+    ]
+    if strays := sorted(set(written) - _select_data(written, root, config)):
+        yield (
+            f"{strays[0]} in your checkout changed while the baseline ran; if the "
+            "program wrote it, it has an absolute path, and runs may mix their files"
+        )
+
+
 def _check_status(context: Context, plan: Json) -> None:
-    """Raises `ToolError` with the remedy if a program rejected its arguments."""
+    """Raises `ToolError` if a run failed; with a remedy for rejected arguments."""
+    if not (error := improvement.find_error(context, plan, arm_name(0))):
+        return
     program = plan["resolved"][arm_name(0)].get("program")
     run = plan["runs"][arm_name(0)][0]
     log = f"runs/{run}/stdout.log"
@@ -116,8 +144,8 @@ def _check_status(context: Context, plan: Json) -> None:
     if program and result.get("rc") and context.workspace.exists(log):
         text = context.workspace.read_text(log)
         if remedy := external_programs.suggest_remedy(Path(program["file"]), text):
-            raise ToolError(f"the baseline did not run: {result['reason']}; {remedy}")
-    improvement.check_baseline(context, plan)
+            error = f"{result['reason']}; {remedy}"
+    raise ToolError(f"the baseline failed: {error}")
 
 
 def _learn_outputs(context: Context, plan: Json) -> list[str]:
@@ -138,7 +166,8 @@ def _learn_outputs(context: Context, plan: Json) -> list[str]:
         return []
     context.record("outputs", n=0, patterns=patterns)
     copied = resolved["data"]["copied"].keys() | resolved["data"]["shared"].keys()
-    return _select_leftovers([*stored, *copied], patterns, root, config)
+    leftovers = _select_leftovers([*stored, *copied], patterns, root, config)
+    return sorted({outputs.find_output(name, patterns) or name for name in leftovers})
 
 
 def _select_data(names: Collection[str], root: Path, config: Path) -> set[str]:

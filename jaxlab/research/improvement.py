@@ -100,8 +100,9 @@ def start_loop(
     body = preregistration.read_plan(context.workspace, plan)
     if not accept(body):
         return None
-    check_baseline(context, body)
     result = _measure(context, body, baseline.name)
+    if result["status"] != "done":
+        raise ToolError(f"the baseline did not run: {result['error']}")
     context.record("goal", **goal)
     fields = {"n": 0, "parent": None, "idea": "The baseline.", "files": []}
     fields |= {"settings": baseline.overrides, "overrides": baseline.overrides}
@@ -109,10 +110,9 @@ def start_loop(
     return describe_loop(context) | {"baseline": result}
 
 
-def check_baseline(context: Context, plan: Json) -> None:
-    """Raises `ToolError` if a run of the baseline failed."""
-    if error := _measure(context, plan, arm_name(0)).get("error"):
-        raise ToolError(f"the baseline did not run: {error}")
+def find_error(context: Context, plan: Json, arm: str) -> str:
+    """Returns the reason why one of an arm's runs failed, or ""."""
+    return _measure(context, plan, arm).get("error", "")
 
 
 @tool("idempotent", name="try")
@@ -252,6 +252,8 @@ def confirm(
     details = {}
     if arms.is_current(context.options):
         test["data"] = UNSEEN_DATA if "holdout" in plan else SAME_DATA
+        if not history.passes_seed(plan):
+            test["data"] = test["data"].replace("fresh seeds", "repeated runs")
         test["holdout_uses"] = _count_holdout_uses(context)
         details = _describe_budget(context, number) | {
             "warnings": [*_iter_caveats(context, plan)]
@@ -590,7 +592,7 @@ def _check_seeds_matter(context: Context, goal: Json, pair: Sequence[Arm]) -> bo
             return False
         plan = preregistration.read_plan(context.workspace, number)
         for arm in pair:
-            if error := _measure(context, plan, arm.name).get("error"):
+            if error := find_error(context, plan, arm.name):
                 raise ToolError(f"{arm.name} cannot be tested: {error}")
         table = analysis.metric_by_arm(context.workspace, plan)
         pair = [arm for arm in pair if analysis.ignores_seed(table[arm.name])]

@@ -13,7 +13,7 @@ from jaxlab.research.experimentation import by_hand, code_tools, preregistration
 from jaxlab.research.patching import merging, outputs
 from jaxlab.research.patching.repository import BASE, Repository, compare_entries
 from jaxlab.research.review import old_scores
-from jaxlab.research.statistics import analysis
+from jaxlab.research.statistics import analysis, history
 from jaxlab.research.statistics.attempts import Attempt, fold_attempts
 from jaxlab.research.tool import Context
 from jaxlab.research.types import ToolError
@@ -47,7 +47,8 @@ def apply_try(context: Context, n: int | None) -> Json:
     seed = str(plan["seeds"][0])
     commands = _format_commands(plan, winner, folder, '"$seed"', name)
     data = "the holdout" if "holdout" in plan else "the data of the tries"
-    summary = f"{goal['metric']} on {data}, by seed"
+    unit = "seed" if history.passes_seed(plan) else "run"
+    summary = f"{goal['metric']} on {data}, by {unit}"
     write_text(script, _format_script(winner, summary, scores, commands))
     script.chmod(0o755)
     commands = _format_commands(plan, winner, folder, seed, name)
@@ -144,14 +145,14 @@ def _format_script(
 ) -> str:
     lines = [
         f"# Try {winner.n}: {winner.idea}",
-        "# The optional argument is the seed.",
         f"# {' '.join(summary.split())}:",
         *(f"#   {seed}: {score}" for seed, score in scores.items()),
         "set -e",
         'cd "$(dirname "$0")"',
-        f'seed="${{1:-{next(iter(scores))}}}"',
-        *commands,
     ]
+    if any('"$seed"' in command for command in commands):
+        lines.append(f'seed="${{1:-{next(iter(scores))}}}"  # the optional argument')
+    lines += commands
     return SCRIPT_HEADER + "".join(f"{line}\n" for line in lines)
 
 

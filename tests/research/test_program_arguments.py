@@ -175,3 +175,4 @@ print("loss=", len(arguments.name) - arguments.short)
     assert json.loads(capsys.readouterr().out)["baseline"]["score"] == 6
     command.main(["try", study, "Shorter.", "--set", "name=007", "short=true"])
     assert json.loads(capsys.readouterr().out)["candidate"]["score"] == 2
+    assert "seed" not in Path(verbs.apply(study)["script"]).read_text()

@@ -16,6 +16,7 @@ from tests.research.support.projects import (
     GIT,
     PYTHON,
     describe_program,
+    read_files,
     score_by_hand,
     shell,
 )
@@ -190,6 +191,25 @@ open(f"{folder}/metrics.csv", "w").write(f"loss\\n{10 / step}")
     assert report["findings"] == report["warnings"] == []
 
 
+def test_a_trackers_store_does_not_lead_a_run_into_the_checkout(make_project):
+    """Like MLflow, this program stores the absolute path of its artifacts."""
+    script = """import os, time
+if not os.path.exists("STORE"):
+    open("STORE", "w").write(os.path.abspath("mlruns"))
+os.makedirs(folder := f"{open('STORE').read()}/{time.time_ns()}")
+open(f"{folder}/model", "w")
+print("loss=1")
+"""
+    study = make_project({"fit.py": "", "fit.toml": describe_program()})
+    for store, strays in {"mlflow.db": 0, "unknown.db": 1}.items():
+        Path("fit.py").write_text(script.replace("STORE", store))
+        shell(f"{PYTHON} fit.py")
+        before = read_files("mlruns")
+        warnings = verbs.open(study.with_name(store), "fit.toml")["warnings"]
+        assert len(read_files("mlruns")) - len(before) == strays
+        assert ["in your checkout changed" in x for x in warnings] == [True] * strays
+
+
 def test_a_committed_metrics_file_is_not_taken_for_a_runs_own(make_project):
     script = "open('result.json', 'w').write('{\"loss\": 2}')"
     toml = describe_program().replace('"output"', '"result.json"')
@@ -291,7 +311,7 @@ def test_open_checks_both_commands_and_hides_the_holdouts_score(make_project, mo
     files["judge.py"] = JUDGE.replace("model", "modle")
     files["fit.toml"] = describe_program("PYTHON fit.py", SCORE, holdout)
     study = make_project(files)
-    with pytest.raises(UserError, match="baseline did not run: scoring failed.*modle"):
+    with pytest.raises(UserError, match="baseline failed: scoring failed.*modle"):
         verbs.open(study, "fit.toml")
     edit("modle", model, "judge.py")
     with pytest.raises(UserError, match="holdout command failed.*tset.csv"):

@@ -135,7 +135,7 @@ def test_a_failed_start_can_be_repeated_and_git_is_optional(tmp_path, no_plot):
     config, workspace = tmp_path / "fit.toml", tmp_path / "ws"
     config.write_text(TOML)
     (tmp_path / "fit.py").write_text(FIT)
-    with pytest.raises(UserError, match="baseline did not run.*learner"):
+    with pytest.raises(UserError, match="baseline failed.*learner"):
         verbs.open(workspace, str(config))
     (tmp_path / "learner.py").write_text("LEVEL = 1\nNOISE = 1\n")
     assert "only settings" in verbs.open(workspace, str(config))["warnings"][0]

@@ -37,6 +37,7 @@ from jaxlab.research.experimentation.command_lines import format_value, split_co
 from jaxlab.research.experimentation.input_hashes import hash_file
 from jaxlab.research.experimentation.metric_parsers import OUTPUT, decode_text
 from jaxlab.research.experimentation.row_files import STATISTICS
+from jaxlab.research.patching import outputs
 from jaxlab.research.types import Arm, ToolError
 
 METRIC_FORMATS = ("json", "jsonl", "csv")
@@ -303,11 +304,17 @@ def scoring_files(path: Path) -> list[str]:
 
 
 def list_outputs(path: Path, root: Path) -> list[str]:
-    """Returns the patterns of a program's declared outputs, relative to `root`."""
+    """Returns the patterns of the outputs that are known before a run, from `root`."""
     program = load_program(path)
     files = [
         name for name in (program.metrics, program.rows) if name not in ("", OUTPUT)
     ]
+    words = [
+        *_all_arguments(program),
+        *map(str, program.fields.values()),
+        *program.data,
+    ]
+    files += [x for x in outputs.TRACKER_STORES if not any(x in word for word in words)]
     names = [*program.outputs, *files, *(os.path.join(program.cwd, f) for f in files)]
     return sorted({os.path.relpath(path.parent / name, root) for name in names})
 

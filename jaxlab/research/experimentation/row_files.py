@@ -36,7 +36,7 @@ _MEANS = "mean", "weighted_mean"
 _REMEDY = (
     'if it is no mean of rows, set statistic = "rmse" (or '
     f"{', '.join(name for name in STATISTICS if name not in ('mean', 'rmse'))}) "
-    "in the TOML file"
+    "in the TOML file, and write each row's `target` and `prediction`"
 )
 
 Columns = dict[str, list[Any]]
@@ -68,6 +68,9 @@ def parse_rows(text: str, kind: str, metric: str, statistic: str = "mean") -> Ro
     for column, name in sources.items():
         if statistic == "mean" and not any(name in record for record in records):
             raise ValueError(f"row 1 has no number {metric!r}; {_REMEDY}")
+        if statistic != "mean" and not any(name in record for record in records):
+            example = json.dumps(dict.fromkeys(sources.values(), 1))
+            raise ValueError(f"there is no column {name!r}; a row is like {example}")
         if statistic == "macro_f1" and column in _PREDICTIONS:
             columns[column] = [*map(_normalize_label, _read_labels(records, name))]
         else:

@@ -16,6 +16,12 @@ from jaxlab.research.storage.workspace import Workspace
 SCRIPTS = ".py", ".sh"
 SOURCES = *SCRIPTS, ".yaml", ".yml", ".toml", ".ini", ".cfg", ".gin"
 """Suffixes of files that remain code if a run rewrites them, provided git has them."""
+TRACKER_STORES = (
+    *("mlflow.db", "mlruns", "mlartifacts", "wandb", ".aim", ".neptune"),
+    *("lightning_logs", "multirun", "catboost_info"),
+)
+"""The default stores of experiment trackers. They are outputs before any run shows it,
+since a copy of MLflow's would direct that run's artifacts to the user's checkout."""
 
 
 def list_patterns(events: Sequence[Event]) -> list[str]:

@@ -140,6 +140,12 @@ def format_overrides(plan: Mapping[str, Any], arm: str) -> str:
     return ", ".join(assignments) or Path(spec["config"]).stem
 
 
+def passes_seed(plan: Mapping[str, Any]) -> bool:
+    """Returns whether a plan's runs receive their seed, which a program may decline."""
+    programs = [arm["program"] for arm in plan["resolved"].values() if "program" in arm]
+    return all("{seed}" in " ".join(x.get("words", ["{seed}"])) for x in programs)
+
+
 def describe_amendment(old: Mapping[str, Any], new: Mapping[str, Any]) -> str:
     """Describes how an amendment differs from the plan that it replaces."""
     changes = []

@@ -47,6 +47,9 @@ def describe_arms(
 
 def describe_data(workspace: Workspace, plan: Mapping[str, Any]) -> str:
     """Returns the seeds and data that a plan was evaluated on."""
+    if plan["comparisons"] and not history.passes_seed(plan):
+        data = " and the holdout" if plan.get("holdout") else ", with the same data"
+        return f"on repeated runs{data}"
     if plan.get("holdout"):
         return "on fresh seeds and the holdout"
     if not plan["comparisons"]:

@@ -46,7 +46,7 @@ def test_row_scores_are_read_in_any_format_and_paired_by_id():
         ("mean", "0.01\n0.01", "in percent"),
         ("mean", "1\ninf", "mean is inf"),
         ("mean", "group,loss\na,1\n,1", "row 2 has no group"),
-        ("rmse", "target,guess\n1,1\n1,1", "row 1 has no number 'prediction'"),
+        ("rmse", "target,guess\n1,1\n1,1", "no column 'prediction'"),
         ("rmse", "target,prediction\n0,1.02\n0,1.02", "rmse is 1.02, but loss is 1"),
         ("rmse", "target,prediction\n0,1\n0,nan", "row 2 has prediction nan"),
         ("r2", "target,prediction\n0.1,1\n0.1,2\n0.1,2", "r2 is undefined"),
