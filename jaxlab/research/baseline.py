@@ -68,6 +68,8 @@ def create_study(
             **{"led_by": "verbs", "model": "external", "warnings": []},
             **{"arguments": arguments, "configs": [str(config)], "past": past},
         }
+        if config.suffix == ".toml":  # many programs take the seed 0 for none
+            options["first_seed"] = 1
         options["taken_over"] = memory.import_runs(workspace, past)
         earlier = {Path(row["study"]) for study in past for row in study["tries"]}
         plans = [p for s in earlier for p in history.load_plans(Workspace(s)).values()]
@@ -104,6 +106,7 @@ def run_baseline(context: Context) -> Json | None:
                 "run, or under `data` if they are inputs"
             )
             return False
+        warnings.extend(_describe_inputs(context, plan))
         warnings.extend(holdout_check.check_holdout(context, plan, arm_name(0)))
         return True
 
@@ -207,7 +210,6 @@ def _snapshot_project(
     protected = [*patches.PACKAGE_RULES]
     patterns = []
     leftovers = []
-    warnings = []
     if config.suffix == ".toml":
         measures = external_programs.load_program(config).measures
         measures += map(glob.escape, external_programs.scoring_files(config))
@@ -218,7 +220,6 @@ def _snapshot_project(
         leftovers = _select_leftovers(
             patches.project_files(root), patterns, root, config
         )
-        warnings = [*_describe_inputs(root, config, patterns)]
     elif package.PACKAGE.parent == root:  # a new file could shadow an installed module
         protected = ["*", *protected, f"!{name}"]
     repository = Repository(workspace)
@@ -230,23 +231,24 @@ def _snapshot_project(
     return {
         "snapshot": snapshot,
         "protected": protected,
-        "warnings": warnings,
         "outputs": patterns if config.suffix == ".toml" else None,
     }
 
 
-def _describe_inputs(
-    root: Path, config: Path, patterns: Sequence[str]
-) -> Iterator[str]:
-    """Yields warnings about the ignored files that runs lack or share."""
-    inputs = untracked.list_inputs(
-        root, external_programs.declared_inputs(config, config.parent, {})
-    )
+def _describe_inputs(context: Context, plan: Json) -> Iterator[str]:
+    """Yields warnings about the ignored files that a program's runs lack or share."""
+    resolved = plan["resolved"][arm_name(0)]
+    if not {"program", "snapshot"} <= resolved.keys():
+        return
+    root = Path(resolved["snapshot"]["root"])
+    inputs = untracked.list_inputs(root, program_inputs.list_declared(resolved))
+    patterns = outputs.list_patterns(context.events())
+    output_folders = {str(x) for pattern in patterns for x in Path(pattern).parents}
     absent = [
         name
         for name in untracked.list_ignored(root)
         if name not in inputs and name[0] != "."
-        if not outputs.find_output(name, patterns)
+        if not outputs.find_output(name, patterns) and name not in output_folders
     ]
     if absent:
         yield f"runs lack the ignored {', '.join(absent[:8])}; list inputs under `data`"

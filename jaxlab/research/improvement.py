@@ -363,10 +363,11 @@ def _run_pilot(
     """Runs arms on the first seeds; returns the plan's number, or None if it paused."""
     if not 1 <= seeds <= 1000:
         raise ToolError(f"seeds is {seeds}, but a try takes 1 to 1000")
+    first = context.options.get("first_seed", 0)
     plan = Plan(
         *(_question(context), goal["metric"], goal["direction"], tuple(pilot_arms)),
         comparisons=(),
-        seeds=tuple(range(seeds)),
+        seeds=tuple(range(first, first + seeds)),
         looks=(seeds,),
         stage="pilot",
         why=why,

@@ -1,14 +1,18 @@
 """Runs the user's working tree as a try, and reports what did not become part of it."""
 
-import functools
 from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 from jaxlab.research import improvement
-from jaxlab.research.experimentation import external_programs
-from jaxlab.research.patching import outputs, patches, working_tree
+from jaxlab.research.experimentation import (
+    external_programs,
+    overridden_edits,
+    preregistration,
+)
+from jaxlab.research.patching import outputs, patches, untracked, working_tree
 from jaxlab.research.patching.repository import BASE, Entries, Repository
+from jaxlab.research.statistics import analysis
 from jaxlab.research.statistics.attempts import fold_attempts
 from jaxlab.research.tool import Context
 from jaxlab.research.types import ToolError
@@ -38,12 +42,20 @@ def try_working_tree(
     base = improvement.select_try(fold_attempts(context.events()), parent)
     result = None
     patch = "none"
+    changes: Entries = {}
     omitted: list[str] = []
+    warnings = []
+
+    def accept(plan: Json) -> bool:
+        if not _is_free_of_outputs(context, changes, plan):
+            return False
+        warnings.extend(_check_overridden(context, plan, base.patch, patch))
+        return True
+
     while result is None:
         changes, omitted = read_changes(context, root, [base.overrides, settings])
         patch = working_tree.store_patch(repository, root, changes, idea)
         _check_no_rejected_edit(context, idea, patch, parent)
-        accept = functools.partial(_is_free_of_outputs, context, changes)
         try:
             result = improvement.run_try(
                 context, idea, settings, patch, parent, seeds, accept
@@ -57,7 +69,8 @@ def try_working_tree(
             ) from None
     if omitted:
         result["left_out"] = omitted
-    if warnings := [*describe_protected(context, omitted)]:
+    warnings += describe_protected(context, omitted)
+    if warnings:
         result["warnings"] = [*result.get("warnings", []), *warnings]
     if "try" in result and (command := _restore(context, patch, None)):
         result["restore"] = command
@@ -74,9 +87,23 @@ def read_changes(
         snapshot = context.workspace.root / patches.SNAPSHOT
         frozen = snapshot / config.relative_to(root)
         patterns += external_programs.list_outputs(frozen, snapshot)
+        patterns += _find_other_outputs(context, root)
     repository = Repository(context.workspace)
     protected = context.options["protected"]
     return working_tree.read_changes(repository, root, protected, str(uses), patterns)
+
+
+def _find_other_outputs(context: Context, root: Path) -> list[str]:
+    """Returns patterns for the folders to which runs by hand have written."""
+    attempts = fold_attempts(context.events())
+    runs = []
+    for attempt in (attempts[0], improvement.select_try(attempts, None)):
+        plan = preregistration.read_plan(context.workspace, attempt.plan)
+        runs += plan["runs"][attempt.arm][:1]
+    written = outputs.read_written(context.workspace, runs)
+    stored = Repository(context.workspace).read_tree(BASE)
+    folders = outputs.find_other_folders(patches.project_files(root), stored, written)
+    return [folder for folder in folders if not untracked.is_usual_input(folder)]
 
 
 def describe_protected(context: Context, omitted: Sequence[str]) -> Iterator[str]:
@@ -115,6 +142,30 @@ def _is_free_of_outputs(context: Context, changes: Collection[str], plan: Json) 
             f"the program writes {leftovers[0]}, so it runs again without your copy"
         )
     return not leftovers
+
+
+def _check_overridden(context: Context, plan: Json, old: str, new: str) -> list[str]:
+    """Returns a warning for each field whose default is edited between two patches.
+
+    Raises `ToolError` if the scores are also equal, since the idea has then not run.
+    """
+    candidate, parent = (arm["name"] for arm in plan["arms"])
+    resolved = plan["resolved"][candidate]
+    if "program" not in resolved:
+        return []
+    fields = resolved["config"].keys() - {"type", *external_programs.RESERVED_NAMES}
+    lines = working_tree.list_changed_lines(Repository(context.workspace), old, new)
+    warnings = [
+        f"{file} seems to change the default of {name}, but runs receive "
+        f"{name}={resolved['config'][name]}; use --set {name}=VALUE"
+        for name, file in overridden_edits.find_overridden(
+            sorted(fields), lines
+        ).items()
+    ]
+    scores = analysis.metric_by_arm(context.workspace, plan)
+    if warnings and (scores[candidate] == scores[parent]).all():
+        raise ToolError(f"the edit has no effect, and is not recorded: {warnings[0]}")
+    return warnings
 
 
 def _check_no_rejected_edit(

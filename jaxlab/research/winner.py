@@ -9,8 +9,13 @@ from pathlib import Path
 from typing import Any
 
 from jaxlab.research import improvement, tree_tries
-from jaxlab.research.experimentation import by_hand, code_tools, preregistration
-from jaxlab.research.patching import merging, outputs
+from jaxlab.research.experimentation import (
+    by_hand,
+    code_tools,
+    external_programs,
+    preregistration,
+)
+from jaxlab.research.patching import merging, outputs, patches, untracked
 from jaxlab.research.patching.repository import BASE, Repository, compare_entries
 from jaxlab.research.review import old_scores
 from jaxlab.research.statistics import analysis, history
@@ -21,6 +26,8 @@ from jaxlab.system.files import write_text
 
 Json = dict[str, Any]
 SCRIPT_HEADER = "#!/bin/sh\n# Written by `jaxlab research apply`.\n"
+_UNIQUE_NAME = re.compile(r"\d{4}-\d\d-\d\d|\d{8}[-_T]\d{4}|[0-9a-f]{12}|tfevents")
+"""Matches a path with a time or a random id, which no later run will write again."""
 
 
 def apply_try(context: Context, n: int | None) -> Json:
@@ -45,13 +52,14 @@ def apply_try(context: Context, n: int | None) -> Json:
     changed, undo = _merge_code(context, attempts, winner)
 
     seed = str(plan["seeds"][0])
-    commands = _format_commands(plan, winner, folder, '"$seed"', name)
+    first = _prepare_set_aside(context, plan, winner, folder)
+    commands = first + _format_commands(plan, winner, folder, '"$seed"', name)
     data = "the holdout" if "holdout" in plan else "the data of the tries"
     unit = "seed" if history.passes_seed(plan) else "run"
     summary = f"{goal['metric']} on {data}, by {unit}"
     write_text(script, _format_script(winner, summary, scores, commands))
     script.chmod(0o755)
-    commands = _format_commands(plan, winner, folder, seed, name)
+    commands = first + _format_commands(plan, winner, folder, seed, name)
     return {
         "try": winner.n,
         "idea": winner.idea,
@@ -127,13 +135,49 @@ def _merge_code(
     return merging.merge_try(repository, root, tries, trees[winner.patch])
 
 
+def _prepare_set_aside(
+    context: Context, plan: Json, winner: Attempt, folder: Path
+) -> list[str]:
+    """Returns the command, if any, that lets a run start without earlier outputs.
+
+    The study's runs did, and a program may resume from them or decline to replace them.
+    """
+    if not {"program", "snapshot"} <= plan["resolved"][winner.arm].keys():
+        return []
+    root = tree_tries.find_root(context)
+    config = Path(improvement.read_goal(context)["config"])
+    repository = Repository(context.workspace)
+    stored = repository.read_tree(repository.apply(winner.patch)).keys()
+    written = outputs.read_written(context.workspace, plan["runs"][winner.arm]) - stored
+    frozen = context.workspace.root / patches.SNAPSHOT / config.relative_to(root)
+    data = [folder / path for path in external_programs.data_paths(frozen)]
+    program = plan["resolved"][winner.arm]["program"]
+    results = {folder / program["metrics"], folder / program.get("rows", "")}
+    patterns = outputs.list_patterns(context.events())
+    paths = set()
+    for name in written:
+        path = root / name
+        is_data = untracked.is_usual_input(name) or any(map(path.is_relative_to, data))
+        is_tracker = {*outputs.TRACKER_STORES} & {*Path(name).parts}
+        if is_data or is_tracker or path in results or _UNIQUE_NAME.search(name):
+            continue
+        # The folder may also hold the later checkpoints of a longer run.
+        has_own_folder = outputs.find_output(os.path.dirname(name), patterns)
+        paths.add(os.path.relpath(path.parent if has_own_folder else path, folder))
+    if not paths:
+        return []
+    (folder / by_hand.EARLIER).mkdir(exist_ok=True)
+    write_text(folder / by_hand.EARLIER / ".gitignore", "*\n")
+    return [by_hand.format_set_aside(sorted(paths))]
+
+
 def _format_commands(
     plan: Json, winner: Attempt, folder: Path, seed: str, name: str
 ) -> list[str]:
     resolved = plan["resolved"][winner.arm]
-    out = f"runs/{name}"
     if "program" in resolved:
-        return by_hand.format_program(resolved, folder, seed, out)
+        return by_hand.format_program(resolved, folder, seed)
+    out = f"runs/{name}"
     (config,) = (arm["config"] for arm in plan["arms"] if arm["name"] == winner.arm)
     if Path(config).is_relative_to(folder):
         config = os.path.relpath(config, folder)

@@ -13,6 +13,7 @@ from jaxlab.research import verbs
 from jaxlab.system.package import PACKAGE
 from tests.research.support.projects import (
     GIT,
+    PYTHON,
     describe_program,
     read_files,
     score_by_hand,
@@ -68,7 +69,7 @@ def test_the_command_reproduces_the_confirmed_scores(study, capsys):
     )
     assert Path("README.md").read_text() == "My project.\n"
     assert not Path("extra.py").exists()
-    assert "README.md, model.py are kept" in applied["warnings"][0]
+    assert "of model.py are kept" in applied["warnings"][0]
 
     values = test["candidate"]["values"]
     assert applied["score"] == pytest.approx(values[0], rel=1e-5)
@@ -91,7 +92,7 @@ def test_a_confirmed_try_is_preferred_to_a_later_lucky_one(study):
     assert verbs.apply(study, 3)["settings"] == {"x": 1}
     baseline = verbs.apply(study, 0)
     assert Path("model.py").read_text() == FILES["model.py"]
-    assert score_by_hand(baseline["command"]) == baseline["score"] == 13
+    assert score_by_hand(baseline["command"]) == baseline["score"] == 13.003
 
 
 @pytest.mark.parametrize(
@@ -109,7 +110,7 @@ def test_a_study_survives_git_and_is_applied_afterwards(study, git):
     shell(git)
     assert read_files(study) == before
     applied = verbs.apply(study)
-    assert score_by_hand(applied["command"]) == applied["score"] == 8
+    assert score_by_hand(applied["command"]) == applied["score"] == 8.002
     assert "studies" not in shell("git status --short")
 
 
@@ -118,12 +119,33 @@ def test_a_conflict_or_a_foreign_script_changes_nothing(study):
     edit("A = 1", "A = 7", "model.py")
     shell("git checkout -q README.md")
     Path("run_a.sh").write_text("mine")
-    for complaint in ("run_a.sh exists", "edits of model.py overlap.*git stash"):
+    for complaint in ("run_a.sh exists", "edits of model.py overlap.*git -C .* stash"):
         before = {p: p.read_bytes() for p in Path().glob("*.*") if p.is_file()}
         with pytest.raises(UserError, match=complaint):
             verbs.apply(study, 0)
         assert {p: p.read_bytes() for p in Path().glob("*.*") if p.is_file()} == before
         Path("run_a.sh").unlink(missing_ok=True)
+
+
+def test_the_command_sets_aside_what_a_program_would_not_replace(make_project):
+    """Like Lightning, this program keeps an existing checkpoint."""
+    script = """import os, sys
+os.makedirs("logs/ckpt", exist_ok=True)
+if not os.path.exists("logs/ckpt/last"):
+    open("logs/ckpt/last", "w").write(sys.argv[2])
+"""
+    lines = 'score = "PYTHON judge.py"', "fields.x = 3"
+    files = {"fit.toml": describe_program("PYTHON fit.py", *lines), "fit.py": script}
+    files["judge.py"] = "print('loss=', open('logs/ckpt/last').read())"
+    study = make_project(files | {".gitignore": "logs"})
+    shell(f"{PYTHON} fit.py --x 9")
+    assert verbs.open(study, "fit.toml")["warnings"] == []
+    verbs.try_(study, "A lower x.", {"x": 2})
+    assert score_by_hand(verbs.apply(study)["command"]) == 2
+    verbs.apply(study, 0)
+    assert score_by_hand("./run_a.sh") == 3
+    assert sorted(read_files(".earlier-outputs").values()) == [b"*\n", b"2", b"9"]
+    assert shell("git status --short") == "?? run_a.sh\n"
 
 
 def test_a_workspace_that_is_a_project_is_not_hidden_from_git(make_project):

@@ -10,7 +10,7 @@ import pytest
 from jaxlab.commands import research as command
 from jaxlab.errors import UserError
 from jaxlab.research import verbs
-from jaxlab.research.experimentation import by_hand, external_programs
+from jaxlab.research.experimentation import by_hand, external_programs, overridden_edits
 from jaxlab.research.types import Arm, ToolError
 from tests.research.support.projects import (
     describe_program,
@@ -107,7 +107,7 @@ def test_any_text_reaches_a_run_and_its_command_line_unchanged(tmp_path):
         resolved = resolve(tmp_path, toml, script, text=text)
         expected = [f"a={text}", "--seed", "7"]
         assert list_arguments(resolved) == expected
-        (line,) = by_hand.format_program(resolved, tmp_path, "7", "out")
+        (line,) = by_hand.format_program(resolved, tmp_path, "7")
         assert json.loads(shell(f"cd {tmp_path} && {line}")) == expected
     assert not (tmp_path / "x").exists()
 
@@ -151,6 +151,26 @@ def test_text_reaches_no_shell_and_a_model_names_no_outside_path(
 def test_unusable_arguments_are_rejected_with_a_remedy(tmp_path, lines, complaint):
     with pytest.raises(ToolError, match=complaint):
         resolve(tmp_path, describe_program(*lines))
+
+
+@pytest.mark.parametrize(
+    ("line", "is_default"),
+    [
+        ("+  batch_size: 32", True),
+        ("+    config.batch_size = 32", True),
+        ('+  "batch_size": 32,', True),
+        ("+    batch_size: int = 32", True),
+        ('+p.add_argument("--batch-size", type=int, default=32)', True),
+        ('+flags.DEFINE_integer("batch_size", 32, "")', True),
+        ("-  batch_size: 32", False),
+        ("+  eval_batch_size: 32", False),
+        ("+    batch_size = args.batch_size * 2", False),
+        ("+    loader = Loader(data, batch_size=config.batch_size)", False),
+    ],
+)
+def test_an_edited_default_is_recognized(line, is_default):
+    files = overridden_edits.find_overridden(["data.batch_size"], [("a", line)])
+    assert bool(files) == is_default
 
 
 @pytest.mark.slow

@@ -210,6 +210,58 @@ print("loss=1")
         assert ["in your checkout changed" in x for x in warnings] == [True] * strays
 
 
+def test_an_edited_default_that_a_field_overrides_is_reported(make_project):
+    script = "import sys\nSHIFT = 0\nprint('loss=', SHIFT + float(sys.argv[1][9:]))"
+    lines = 'flags = "{name}={value}"', "fields.model.lr = 2"
+    files = {"fit.toml": describe_program("PYTHON fit.py", *lines), "fit.py": script}
+    study = make_project(files | {"model.yaml": "lr: 2\n"})
+    verbs.open(study, "fit.toml")
+    edit("2", "1", "model.yaml")
+    with pytest.raises(UserError, match="no effect.*model.yaml.*--set model.lr="):
+        verbs.try_(study, "A lower rate.")
+    edit("SHIFT = 0", "SHIFT = -1", "fit.py")
+    result = verbs.try_(study, "A lower rate, and a shift.")
+    assert result["try"] == 1 and "receive model.lr=2" in result["warnings"][0]
+
+
+def test_a_readme_is_no_part_of_a_try_and_the_first_seed_is_not_zero(make_project):
+    script = "import sys\nprint('loss=', sys.argv[2])"
+    files = {"fit.py": script, "fit.toml": describe_program(), "README.md": "Old."}
+    study = make_project(files | {"setup.py": "open('README.md')"})
+    assert verbs.open(study, "fit.toml")["baseline"]["score"] == 1
+    edit("sys.argv[2]", "5", "fit.py")
+    edit("Old", "New", "README.md")
+    shell(verbs.try_(study, "Worse.")["restore"])
+    assert shell("git status --short") == " M README.md\n"
+
+
+def test_a_run_by_hand_may_have_another_output_folder(make_project):
+    script = """import shutil, os, sys
+shutil.rmtree(out := sys.argv[1], ignore_errors=True)
+os.makedirs(out)
+for name in ("model.bin", "config.json"):
+    open(f"{out}/{name}", "w").write(sys.argv[3])
+"""
+    lines = 'score = "PYTHON judge.py {out}"', "fields.x = 3"
+    files = {
+        "fit.toml": describe_program("PYTHON fit.py {out}", *lines),
+        "fit.py": script,
+    }
+    files["judge.py"] = (
+        "import sys\nprint('loss=', open(sys.argv[1] + '/model.bin').read())"
+    )
+    study = make_project(files)
+    shell(f"{PYTHON} fit.py before --x 7")
+    verbs.open(study, "fit.toml")
+    shell(f"{PYTHON} fit.py before --x 8 && {PYTHON} fit.py runs/b --x 9 && git add -A")
+    result = verbs.try_(study, "A lower x.", {"x": 2})
+    assert result["candidate"]["overrides"] == {"x": 2}
+    assert result["left_out"] == ["before", "runs/b"]
+    applied = verbs.apply(study)
+    assert (score_by_hand(applied["command"]), applied["changed_files"]) == (2, [])
+    assert Path("study_output/model.bin").exists() and Path("fit.py").exists()
+
+
 def test_a_committed_metrics_file_is_not_taken_for_a_runs_own(make_project):
     script = "open('result.json', 'w').write('{\"loss\": 2}')"
     toml = describe_program().replace('"output"', '"result.json"')
@@ -271,13 +323,16 @@ def test_the_parent_runs_again_on_changed_data(study_with_data, place):
     assert "warnings" not in verbs.try_(study, "Lower.", {"x": 2})
     file.write_text("x" * 10)
     harmful = verbs.try_(study, "Higher.", {"x": 4})
-    assert (harmful["kept"], harmful["difference"]) == (False, 2)
+    assert (harmful["kept"], harmful["difference"]) == (False, 2.002)
     assert "the data changed" in harmful["warnings"][0]
     assert verbs.try_(study, "Higher.", {"x": 4}) == harmful
 
     file.write_text("x" * 30)
     repeated = verbs.try_(study, "Higher.", {"x": 4})
-    assert (repeated["candidate"]["score"], repeated["parent"]["score"]) == (34, 32)
+    assert (
+        repeated["candidate"]["score"],
+        repeated["parent"]["score"],
+    ) == pytest.approx((34, 32), abs=0.01)
     assert "changed since this score" in verbs.apply(study)["warnings"][-1]
 
 

@@ -140,18 +140,19 @@ for path in paths:
         file.write("x")
 print("loss=", sum(len(p.read_text()) for p in [*paths, pathlib.Path("data/a")]))
 """
-    files = {".gitignore": "out/\ncorpus/\ndata/", "tracked": ""}
+    files = {".gitignore": "out/\nold/\ncorpus/\ndata/", "tracked": ""}
     study = project(script, 'data = ["corpus"]\nfields.x = 0', files)
-    for name, size in {"out": 10, "corpus": 100, "data": 1000}.items():
+    for name, size in {"out": 10, "old": 1, "corpus": 100, "data": 1000}.items():
         Path(name).mkdir()
         Path(name, "a").write_text("x" * size)
     monkeypatch.setattr(untracked, "MAX_COPY_BYTES", 500)
     before = read_files(".")
     absent, linked = verbs.open(study, "fit.toml")["warnings"]
-    assert "the ignored out;" in absent and linked.startswith("data is linked")
+    assert "the ignored old;" in absent and linked.startswith("data is linked")
     assert verbs.try_(study, "The same.", {"x": 1})["candidate"]["score"] == 1103
     assert read_files(".") == before
-    assert {p.name for p in study.glob("runs/*/tree/*")} == {"out", "corpus", "tracked"}
+    names = {p.name for p in study.glob("runs/*/tree/*")}
+    assert names == {"out", "old", "corpus", "tracked"}
 
 
 def test_settings_and_gpu_memory_reach_a_run_and_secrets_leave_its_log(

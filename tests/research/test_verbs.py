@@ -261,7 +261,7 @@ def test_an_mcp_client_gets_from_a_change_to_a_verified_paper(project, tmp_path)
                 await lead(client)
 
     anyio.run(connect)
-    assert any("running try1, seed 0" in line for line in progress)
+    assert any("running try1, seed 1" in line for line in progress)
 
 
 def test_only_a_holdout_rejects_a_fit_to_the_validation_set():

@@ -163,7 +163,7 @@ def launch_spec(
         }
         if "statistic" in program:
             launch["rows"]["statistic"] = program["statistic"]
-    if launch.get("in_place") and program["cwd"]:
+    if launch.get("in_place") and launch["out"] != launch["cwd"]:
         for key, name in (("reads", "metrics"), ("rows", "rows")):
             if program.get(name, OUTPUT) != OUTPUT:
                 launch[key]["fallback"] = str(Path(launch["cwd"], program[name]))

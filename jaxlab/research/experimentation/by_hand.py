@@ -5,20 +5,18 @@ Each takes the seed as shell text: a number, or a variable such as `"$seed"`.
 
 import os
 import shlex
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from jaxlab.research.experimentation import arms, command_lines, external_programs
 
+EARLIER = ".earlier-outputs"
+"""The folder for outputs that a program could otherwise resume from, or score."""
 
-def format_program(
-    resolved: Mapping[str, Any], folder: Path, seed: str, out: str
-) -> list[str]:
-    """Returns the commands of a program's run, which start in its TOML file's `folder`.
 
-    If the program has a `cwd`, its `{out}` is the subfolder `out` of `folder`.
-    """
+def format_program(resolved: Mapping[str, Any], folder: Path, seed: str) -> list[str]:
+    """Returns the commands of a program's run, from its TOML file's `folder`."""
     program = resolved["program"]
     stages = {"words": program["words"], "score": program.get("score", [])}
     if resolved.get("holdout"):
@@ -34,19 +32,24 @@ def format_program(
         for name, value in resolved["config"].items()
     }
     values |= {"seed": seed, "out": '"$PWD"'}
-    commands = []
-    if program["cwd"]:
-        commands.append(f"cd {shlex.quote(program['cwd'])}")
-        if "out" in command_lines.list_placeholders(
-            [*stages["words"], *stages["score"]]
-        ):
-            values["out"] = f'"$PWD"/{shlex.quote(os.path.relpath(folder / out, cwd))}'
-            commands.append(f"mkdir -p {values['out']}")
+    commands = [f"cd {shlex.quote(program['cwd'])}"] if program["cwd"] else []
+    out = os.path.relpath(folder / external_programs.name_out_folder(program), cwd)
+    used = command_lines.list_placeholders([*stages["words"], *stages["score"]])
+    if out != "." and "out" in used:
+        values["out"] = f'"$PWD"/{shlex.quote(out)}'
+        commands.append(f"mkdir -p {shlex.quote(out)}")
     for words in filter(None, stages.values()):
         line = [command_lines.fill_word(locate(w), values, shlex.quote) for w in words]
         is_assignment = "=" in words[0]
         commands.append(" ".join(["env", *line] if is_assignment else line))
     return commands
+
+
+def format_set_aside(paths: Sequence[str]) -> str:
+    """Returns the command that moves each of `paths` into `EARLIER`, if it exists."""
+    target = f'"$(mkdir -p {EARLIER} && mktemp -d {EARLIER}/XXXXXX)"'
+    move = f'[ ! -e "$f" ] || mv -v -- "$f" {target}'
+    return f"for f in {shlex.join(paths)}; do {move}; done"
 
 
 def format_training(

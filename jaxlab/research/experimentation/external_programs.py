@@ -11,11 +11,11 @@
     [limits]                      # per run
     wall = 60
 
-Each run has its own working directory, `{out}`. Under the verbs, that is the TOML
-file's folder in the run's copy of the project. Elsewhere it starts with links to
-`files` and `data`. Arguments and fields that name a file next to the TOML file become
-absolute paths. Runs are repeated when a file that matches `files` changes (default
-`*.py`; relative to the TOML file, and * also matches "/").
+Under the verbs, a run starts in the TOML file's folder in its own copy of the project.
+Elsewhere it starts in `{out}`, which has links to `files` and `data`. Arguments and
+fields that name a file next to the TOML file become absolute paths. Runs are repeated
+when a file that matches `files` changes (default `*.py`; relative to the TOML file, and
+* also matches "/").
 """
 
 import contextlib
@@ -44,6 +44,8 @@ METRIC_FORMATS = ("json", "jsonl", "csv")
 MAX_FILES = 5_000
 """The most files to hash; more than that are data, which `files` should not match."""
 LIMIT_NAMES = "wall and cpu (seconds), memory and disk (bytes)"
+OUT_FOLDER = "study_output"
+"""The folder that `{out}` stands for in a project, unless that is the working one."""
 RESERVED_NAMES = "seed", "out", "patch"
 _SKIP_MARKERS = "pyvenv.cfg", "journal.jsonl"
 _DATA_VARIABLE = re.compile(r"(?!XDG_)(\w+_)?DATA(SETS?)?(_?(DIR|PATH|ROOT|HOME))?")
@@ -315,7 +317,12 @@ def list_outputs(path: Path, root: Path) -> list[str]:
         *program.data,
     ]
     files += [x for x in outputs.TRACKER_STORES if not any(x in word for word in words)]
-    names = [*program.outputs, *files, *(os.path.join(program.cwd, f) for f in files)]
+    names = [
+        OUT_FOLDER,
+        *program.outputs,
+        *files,
+        *(os.path.join(program.cwd, f) for f in files),
+    ]
     return sorted({os.path.relpath(path.parent / name, root) for name in names})
 
 
@@ -421,6 +428,16 @@ def _check_value(
         )
 
 
+def name_out_folder(program: Mapping[str, Any]) -> str:
+    """Returns the path of a resolved program's `{out}`, from its TOML file's folder.
+
+    A command without `{out}` may expect the other's files in its working directory.
+    """
+    commands = [program[key] for key in ("words", "score", "holdout") if key in program]
+    is_used = all("out" in command_lines.list_placeholders(x) for x in commands)
+    return OUT_FOLDER if is_used or program["cwd"] else "."
+
+
 def program_launch_spec(
     program: Mapping[str, Any],
     config: Mapping[str, Any],
@@ -429,11 +446,11 @@ def program_launch_spec(
 ) -> dict[str, Any]:
     """Returns a run's `command`, `cwd`, `out` and `reads`.
 
-    The program writes to the run's `work/`, or `in_place` beside its TOML file.
+    The program writes to the run's `work/`, or `in_place` into the project.
     """
     base = Path(program["file"]).parent
-    out = base if in_place and not program["cwd"] else folder / "work"
-    cwd = base / program["cwd"] if program["cwd"] else out
+    out = base / name_out_folder(program) if in_place else folder / "work"
+    cwd = base / program["cwd"] if in_place or program["cwd"] else out
     values = {k: absolute_if_file(format_value(v), base) for k, v in config.items()}
     values["out"] = str(out)
 

@@ -36,7 +36,7 @@ def check_holdout(context: Context, plan: Mapping[str, Any], arm: str) -> list[s
     run = plan["runs"][arm][0]
     trained = context.workspace.root / "runs" / run / "tree"
     result = None
-    if "score" in program and not program["cwd"] and trained.is_dir():
+    if "score" in program and trained.is_dir():
         result = _run_holdout(context, plan, arm, trained)
     # The scorer may need the checkpoints, which a finished run has lost.
     if result is None or result["reason"]:

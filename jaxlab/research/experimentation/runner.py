@@ -24,6 +24,7 @@ from jaxlab.research import memory
 from jaxlab.research.experimentation import (
     arms,
     environment,
+    external_programs,
     fork_server,
     input_hashes,
     preregistration,
@@ -465,6 +466,9 @@ def _reset_work(work: Path, out: Path) -> None:
     if out == work:
         work.mkdir(parents=True)
     else:
+        if out.name == external_programs.OUT_FOLDER:  # the user may have committed one
+            shutil.rmtree(out, ignore_errors=True)
+            out.mkdir()
         work.symlink_to(out.relative_to(work.parent))
 
 

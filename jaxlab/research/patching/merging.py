@@ -6,6 +6,7 @@ not record which. Each file is therefore merged from the version that is closest
 
 import difflib
 import os
+import shlex
 import subprocess
 import tempfile
 from collections.abc import Sequence
@@ -38,7 +39,7 @@ def merge_try(
         versions = [entries.get(name, "") for entries in tries]
         ours = current.get(name, "")
         merged[name] = _merge_file(
-            repository, name, ours, winner.get(name, ""), versions
+            repository, root, name, ours, winner.get(name, ""), versions
         )
     old = repository.write_tree(current)
     new = repository.write_tree(merged)
@@ -54,7 +55,12 @@ def merge_try(
 
 
 def _merge_file(
-    repository: Repository, name: str, ours: str, theirs: str, versions: Sequence[str]
+    repository: Repository,
+    root: Path,
+    name: str,
+    ours: str,
+    theirs: str,
+    versions: Sequence[str],
 ) -> str:
     """Returns the entry of a merged file, which is "" if the file is absent."""
     if ours in versions:
@@ -69,9 +75,10 @@ def _merge_file(
     ancestor = min(ancestors, key=lambda other: _count_changed_lines(other, text))
     merged = _merge_text(text, ancestor, repository.read_blob(theirs))
     if merged is None:
+        stash = shlex.join(["git", "-C", str(root), "stash", "-u", "--", name])
         raise ToolError(
             f"your own edits of {name} overlap the try's, so nothing was changed; set "
-            f"them aside with `git stash -- {name}`, and repeat the command"
+            f"them aside with `{stash}`, and repeat the command"
         )
     write = ["hash-object", "-w", "--stdin"]
     blob = repository.git(write, text=os.fsdecode(merged)).strip()

@@ -5,6 +5,7 @@ working tree. A study learns their names from what its own runs write, and recor
 as patterns in events of the kind `outputs`. Paths are relative to the project's root.
 """
 
+import collections
 import fnmatch
 import glob
 from collections.abc import Collection, Iterable, Sequence
@@ -18,7 +19,7 @@ SOURCES = *SCRIPTS, ".yaml", ".yml", ".toml", ".ini", ".cfg", ".gin"
 """Suffixes of files that remain code if a run rewrites them, provided git has them."""
 TRACKER_STORES = (
     *("mlflow.db", "mlruns", "mlartifacts", "wandb", ".aim", ".neptune"),
-    *("lightning_logs", "multirun", "catboost_info"),
+    *("lightning_logs", "multirun", "catboost_info", "*events.out.tfevents.*"),
 )
 """The default stores of experiment trackers. They are outputs before any run shows it,
 since a copy of MLflow's would direct that run's artifacts to the user's checkout."""
@@ -58,12 +59,44 @@ def read_written(workspace: Workspace, runs: Iterable[str]) -> set[str]:
     }
 
 
+def find_other_folders(
+    present: Collection[str], stored: Collection[str], written: Iterable[str]
+) -> list[str]:
+    """Returns patterns for the folders that hold outputs under another path.
+
+    A run by hand often has its own output folder. That has no code, and two files that
+    are named like `written` ones; one is enough for a new folder if there is no other.
+
+    Args:
+        present: the files in the working tree.
+        stored: the baseline's files.
+        written: the outputs of the study's runs.
+    """
+    names = {PurePosixPath(name).name for name in written if not name.endswith(SOURCES)}
+    code = [name for name in present if name.endswith(SCRIPTS)]
+    code += [name for name in stored if name.endswith(SOURCES)]
+    with_code = _list_folders(code)
+    old_folders = _list_folders(stored)
+    paths = map(PurePosixPath, {*present, *stored})
+    counts = collections.Counter(path.parent for path in paths if path.name in names)
+    return [
+        glob.escape(str(folder))
+        for folder, count in counts.items()
+        if folder not in with_code
+        if count >= 2 or (len(names) == 1 and folder not in old_folders)
+    ]
+
+
+def _list_folders(names: Iterable[str]) -> set[PurePosixPath]:
+    return {folder for name in names for folder in PurePosixPath(name).parents}
+
+
 def to_patterns(written: Iterable[str], sources: Collection[str]) -> list[str]:
     """Returns a pattern for each written file, or for its folder if no source is in it.
 
     The folder counts since many programs name each run's outputs by the time.
     """
-    occupied = {folder for name in sources for folder in PurePosixPath(name).parents}
+    occupied = _list_folders(sources)
     patterns = set()
     for name in written:
         if name in sources and name.endswith(SOURCES):

@@ -18,6 +18,10 @@ from jaxlab.research.types import ToolError
 
 NOTES = (".md", ".rst", ".txt", ".log", ".tsv", ".out", ".patch", ".orig")
 """Suffixes of the notes and logs that users keep beside the code."""
+_DOCUMENT = re.compile(
+    r"(readme|changelog|contributing|license|notes?|todo|agents|claude)(\.(md|rst|txt))?",
+    re.IGNORECASE,
+)
 
 
 def read_changes(
@@ -29,8 +33,8 @@ def read_changes(
 ) -> tuple[Entries, list[str]]:
     """Returns the working tree's changes since the baseline, and the omitted ones.
 
-    Those are outputs, tests, `protected` files, and untracked notes or new untracked
-    files that neither the code nor the text `uses` names.
+    Those are outputs, tests and `protected` files. So are documents such as a README,
+    untracked notes and new untracked files, unless code or the text `uses` names them.
     """
     base = repository.read_tree(BASE)
     names = patches.project_files(root)
@@ -44,6 +48,9 @@ def read_changes(
     is_editable = patches.editable(protected)
     doubtful = [n for n in changes if n not in base or n.endswith(NOTES)]
     omitted |= find_unnamed(root, set(doubtful) - list_tracked(root), names, uses)
+    documents = [name for name in changes if _DOCUMENT.fullmatch(Path(name).name)]
+    scripts = [n for n in names if n.endswith(outputs.SCRIPTS) and n != "setup.py"]
+    omitted |= find_unnamed(root, documents, scripts, uses)
     omitted |= {name for name in changes if not is_editable(name)}
     return {n: changes[n] for n in changes.keys() - omitted}, sorted(omitted)
 
@@ -103,19 +110,21 @@ def find_rejected_edit(
 
     A try that crashed does not count once its code was edited further.
     """
-    lines = _changed_lines(repository, parent.patch, patch)
+    lines = list_changed_lines(repository, parent.patch, patch)
     files = {name for name, _ in lines}
     for attempt in reversed(attempts):
         is_fixed = attempt.status == "failed" and attempt.patch != patch
         if files & set(attempt.files) and not is_fixed:
             before = attempts[attempt.parent or 0].patch
-            edit = _changed_lines(repository, before, attempt.patch)
+            edit = list_changed_lines(repository, before, attempt.patch)
             if edit and ({x for x in edit if x[1][0] == "+"} or edit) <= lines:
                 return attempt
     return None
 
 
-def _changed_lines(repository: Repository, old: str, new: str) -> set[tuple[str, str]]:
+def list_changed_lines(
+    repository: Repository, old: str, new: str
+) -> set[tuple[str, str]]:
     """Returns (file, line) for each line that one patch adds to another or removes."""
     if old == new:
         return set()
