@@ -155,12 +155,11 @@ def _check_overridden(context: Context, plan: Json, old: str, new: str) -> list[
         return []
     fields = resolved["config"].keys() - {"type", *external_programs.RESERVED_NAMES}
     lines = working_tree.list_changed_lines(Repository(context.workspace), old, new)
+    files = overridden_edits.find_overridden(sorted(fields), lines)
     warnings = [
         f"{file} seems to change the default of {name}, but runs receive "
         f"{name}={resolved['config'][name]}; use --set {name}=VALUE"
-        for name, file in overridden_edits.find_overridden(
-            sorted(fields), lines
-        ).items()
+        for name, file in files.items()
     ]
     scores = analysis.metric_by_arm(context.workspace, plan)
     if warnings and (scores[candidate] == scores[parent]).all():

@@ -154,6 +154,8 @@ def _prepare_set_aside(
     program = plan["resolved"][winner.arm]["program"]
     results = {folder / program["metrics"], folder / program.get("rows", "")}
     patterns = outputs.list_patterns(context.events())
+    kept = [context.workspace.root, *data, *(root / name for name in stored)]
+    occupied = {parent for path in kept for parent in path.parents}
     paths = set()
     for name in written:
         path = root / name
@@ -162,7 +164,8 @@ def _prepare_set_aside(
         if is_data or is_tracker or path in results or _UNIQUE_NAME.search(name):
             continue
         # The folder may also hold the later checkpoints of a longer run.
-        has_own_folder = outputs.find_output(os.path.dirname(name), patterns)
+        is_output = outputs.find_output(os.path.dirname(name), patterns)
+        has_own_folder = is_output and path.parent not in occupied
         paths.add(os.path.relpath(path.parent if has_own_folder else path, folder))
     if not paths:
         return []

@@ -17,6 +17,7 @@ from jaxlab.research.storage.workspace import Workspace
 SCRIPTS = ".py", ".sh"
 SOURCES = *SCRIPTS, ".yaml", ".yml", ".toml", ".ini", ".cfg", ".gin"
 """Suffixes of files that remain code if a run rewrites them, provided git has them."""
+_CACHES = "*__pycache__", "*.ipynb_checkpoints", "*.pytest_cache", "*.DS_Store"
 TRACKER_STORES = (
     *("mlflow.db", "mlruns", "mlartifacts", "wandb", ".aim", ".neptune"),
     *("lightning_logs", "multirun", "catboost_info", "*events.out.tfevents.*"),
@@ -44,7 +45,7 @@ def find_output(name: str, patterns: Iterable[str]) -> str | None:
     """
     path = PurePosixPath(name)
     folders = [] if name.endswith(SCRIPTS) else reversed(path.parents[:-1])
-    patterns = list(patterns)
+    patterns = [*patterns, *_CACHES]
     for candidate in map(str, (*folders, path)):
         if any(fnmatch.fnmatchcase(candidate, pattern) for pattern in patterns):
             return candidate
@@ -103,5 +104,8 @@ def to_patterns(written: Iterable[str], sources: Collection[str]) -> list[str]:
             continue
         path = PurePosixPath(name)
         free = [folder for folder in path.parents[:-1] if folder not in occupied]
-        patterns.add(glob.escape(str(free[-1] if free else path)))
+        if free:
+            patterns.add(glob.escape(str(free[-1])))
+        if not free or name.endswith(SCRIPTS):
+            patterns.add(glob.escape(name))
     return sorted(patterns)

@@ -35,3 +35,9 @@ def test_a_written_file_stands_for_its_folder_unless_that_holds_sources():
         *("logs", None, "src/cache[1].npy", None, "src/out"),
         *(None, None, None),
     ]
+
+
+def test_bytecode_and_a_generated_script_are_outputs():
+    assert outputs.find_output("src/__pycache__/a.pyc", []) == "src/__pycache__"
+    patterns = outputs.to_patterns(["build/kernel.py"], ["fit.py"])
+    assert outputs.find_output("build/kernel.py", patterns) == "build/kernel.py"
