@@ -250,6 +250,19 @@ def _describe_inputs(context: Context, plan: Json) -> Iterator[str]:
         if name not in inputs and name[0] != "."
         if not outputs.find_output(name, patterns) and name not in output_folders
     ]
+    stored = Repository(context.workspace).read_tree(BASE)
+    written = outputs.read_written(context.workspace, plan["runs"][arm_name(0)])
+    results = {
+        Path(resolved["program"].get(key, "")).name for key in ("metrics", "rows")
+    }
+    rewritten = sorted(
+        n for n in written & stored.keys() if Path(n).name not in results
+    )
+    if rewritten:
+        yield (
+            f"the program rewrites {', '.join(rewritten[:3])}, and each run starts "
+            "with git's copy; if it resumes from that, untrack it and open a new study"
+        )
     if absent:
         yield f"runs lack the ignored {', '.join(absent[:8])}; list inputs under `data`"
     for name in sorted(inputs):

@@ -339,6 +339,18 @@ def select_try(attempts: Sequence[Attempt], n: int | None) -> Attempt:
     return attempts[n]
 
 
+def describe_abandoned(attempts: Sequence[Attempt]) -> list[str]:
+    """Returns a warning if a discarded try has made an earlier one the incumbent."""
+    last_kept = [attempt.n for attempt in attempts if attempt.kept][-1]
+    incumbent = select_try(attempts, None).n
+    if incumbent == last_kept:
+        return []
+    return [
+        f"--parent made try {incumbent} the incumbent instead of try {last_kept}; to "
+        f"return, pass --parent {last_kept} to `try`, or --attempt {last_kept}"
+    ]
+
+
 def _to_arm(goal: Json, attempt: Attempt) -> Arm:
     return Arm(attempt.arm, goal["config"], attempt.overrides)
 

@@ -1,5 +1,6 @@
 """Runs the user's working tree as a try, and reports what did not become part of it."""
 
+import re
 from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -31,6 +32,12 @@ def find_root(context: Context) -> Path:
             f"study in its new place with --past {context.workspace.root}"
         )
     return root
+
+
+def name_script(context: Context) -> str:
+    """Returns the name of the script that `apply` writes, which is no part of a try."""
+    study = re.sub(r"[^\w-]", "-", context.workspace.root.name)
+    return f"run_{study}.sh"
 
 
 def try_working_tree(
@@ -81,7 +88,7 @@ def read_changes(
     context: Context, root: Path, uses: object
 ) -> tuple[Entries, list[str]]:
     """Returns the working tree's changes that a try would run, and the omitted ones."""
-    patterns = outputs.list_patterns(context.events())
+    patterns = [*outputs.list_patterns(context.events()), f"*{name_script(context)}"]
     config = Path(improvement.read_goal(context)["config"])
     if config.suffix == ".toml":  # an earlier release recorded no outputs
         snapshot = context.workspace.root / patches.SNAPSHOT

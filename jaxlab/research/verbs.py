@@ -139,7 +139,7 @@ def try_(
         idea: the change and its reason in a sentence, which the paper lists.
         settings: config fields to change, on top of the incumbent's.
         parent: number of the try to continue from instead of the incumbent; 0 is the
-            baseline.
+            baseline. It becomes the incumbent, unless this try beats it.
         patch: id of a stored patch to run instead of the working tree.
         tree: run the working tree's code; otherwise the parent's.
         seeds: exploration seeds; default: the study's.
@@ -159,6 +159,10 @@ def try_(
             result = improvement.try_change(
                 context, idea, settings, patch, parent, seeds
             )
+        if parent is not None:
+            attempts = fold_attempts(context.events())
+            if warnings := improvement.describe_abandoned(attempts):
+                result["warnings"] = [*result.get("warnings", []), *warnings]
         return result | _finish_step(context, note)
 
 

@@ -44,22 +44,21 @@ def apply_try(context: Context, n: int | None) -> Json:
         for seed, value in zip(plan["seeds"], values.tolist(), strict=True)
     }
 
-    name = re.sub(r"[^\w-]", "-", context.workspace.root.name)
     folder = _find_start_folder(context, plan, winner)
-    script = folder / f"run_{name}.sh"
+    script = folder / tree_tries.name_script(context)
     if script.exists() and not script.read_bytes().startswith(SCRIPT_HEADER.encode()):
         raise ToolError(f"{script} exists, and `apply` did not write it; rename it")
     changed, undo = _merge_code(context, attempts, winner)
 
     seed = str(plan["seeds"][0])
     first = _prepare_set_aside(context, plan, winner, folder)
-    commands = first + _format_commands(plan, winner, folder, '"$seed"', name)
+    commands = first + _format_commands(plan, winner, folder, '"$seed"', script.stem)
     data = "the holdout" if "holdout" in plan else "the data of the tries"
     unit = "seed" if history.passes_seed(plan) else "run"
     summary = f"{goal['metric']} on {data}, by {unit}"
     write_text(script, _format_script(winner, summary, scores, commands))
     script.chmod(0o755)
-    commands = first + _format_commands(plan, winner, folder, seed, name)
+    commands = first + _format_commands(plan, winner, folder, seed, script.stem)
     return {
         "try": winner.n,
         "idea": winner.idea,
@@ -211,9 +210,11 @@ def _iter_warnings(
     if winner.n and winner.confirmed is None:
         yield f"try {winner.n} is not confirmed, so its gain may be luck; run `confirm`"
     elif winner.n and not winner.confirmed:
-        yield f"`confirm` found no gain for try {winner.n}; --attempt 0 is the baseline"
+        yield f"`confirm` has not established a gain for try {winner.n}"
     elif incumbent.n != winner.n and not incumbent.confirmed:
         yield f"the incumbent is not confirmed; --attempt {incumbent.n} takes it anyway"
+    if winner == incumbent:
+        yield from improvement.describe_abandoned(attempts)
     if old_scores.has_unpatched_scorer(plan["resolved"][winner.arm]):
         yield old_scores.UNPATCHED_SCORER.format(arms=winner.arm)
     if "snapshot" not in context.options:

@@ -95,6 +95,15 @@ def test_a_confirmed_try_is_preferred_to_a_later_lucky_one(study):
     assert score_by_hand(baseline["command"]) == baseline["score"] == 13.003
 
 
+def test_a_kept_try_that_parent_leaves_behind_is_named(study):
+    verbs.apply(study)
+    shell("git add -A")
+    result = verbs.try_(study, "A higher x.", {"x": 4}, parent=0, tree=False)
+    (warning,) = result["warnings"]
+    assert result["incumbent"] == 0 and "--attempt 1" in warning
+    assert verbs.apply(study)["warnings"] == [warning]
+
+
 @pytest.mark.parametrize(
     "git",
     [

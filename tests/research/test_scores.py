@@ -262,6 +262,28 @@ for name in ("model.bin", "config.json"):
     assert Path("study_output/model.bin").exists() and Path("fit.py").exists()
 
 
+def test_a_committed_checkpoint_is_not_scored_as_a_runs_own(make_project):
+    files = {"fit.py": "open('model.pt', 'w').write('2')", "model.pt": "1"}
+    files["judge.py"] = "print('loss=', open('model.pt').read())"
+    files["fit.toml"] = describe_program("PYTHON fit.py", 'score = "PYTHON judge.py"')
+    study = make_project(files)
+    opened = verbs.open(study, "fit.toml")
+    assert opened["baseline"]["score"] == 2 and "model.pt" in opened["warnings"][0]
+    edit("model.pt", "other.pt", "fit.py")
+    assert "No such file" in verbs.try_(study, "Renames it.")["candidate"]["error"]
+
+
+def test_a_count_that_is_a_field_and_printed_is_reported_once(make_project):
+    script = (
+        "import sys\nprint('Epoch:', sys.argv[2], 'step: 1' + sys.argv[2], 'loss=1')"
+    )
+    toml = describe_program("PYTHON fit.py", "fields.epochs = 2")
+    study = make_project({"fit.py": script, "fit.toml": toml})
+    verbs.open(study, "fit.toml")
+    result = verbs.try_(study, "Longer.", {"epochs": 3})
+    assert list(result["budget_change"]) == ["epochs", "step"]
+
+
 def test_a_committed_metrics_file_is_not_taken_for_a_runs_own(make_project):
     script = "open('result.json', 'w').write('{\"loss\": 2}')"
     toml = describe_program().replace('"output"', '"result.json"')

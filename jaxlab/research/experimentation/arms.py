@@ -149,6 +149,10 @@ def launch_spec(
     if program and tree and "change" in resolved and "snapshot" in resolved:
         launch["guarded"] = program_inputs.list_guarded(resolved, tree)
     if score := program.get("score"):
+        if tree and launch["in_place"]:
+            launch["stored_outputs"] = program_inputs.list_stored_outputs(
+                resolved, tree
+            )
         scorer = {**resolved, "program": program | {"words": score}}
         launch["score"] = _launch_in_copy(scorer, trainer, config, folder, tree)
     elif resolved.get("rescore"):

@@ -77,6 +77,23 @@ def list_guarded(resolved: Mapping[str, Any], tree: Path) -> list[str]:
     return [str(tree / name) for name in names]
 
 
+def list_stored_outputs(resolved: Mapping[str, Any], tree: Path) -> list[str]:
+    """Returns the outputs that a run's copy has from git, and that are not its data."""
+    root, live = _locate(resolved)
+    data = list_data(Path(resolved["program"]["file"]), live)
+    patterns = [
+        pattern
+        for pattern in resolved.get("outputs") or []
+        if Path(pattern).name not in outputs.TRACKER_STORES  # it may hold a base model
+    ]
+    return [
+        str(tree / name)
+        for name in patches.project_files(tree)
+        if outputs.find_output(name, patterns) and not untracked.is_usual_input(name)
+        if not any(map((root / name).is_relative_to, data))
+    ]
+
+
 def _locate(resolved: Mapping[str, Any]) -> tuple[Path, Path]:
     """Returns the snapshot's root, if there is one, and the TOML file's folder."""
     folder = Path(resolved["program"]["file"]).parent

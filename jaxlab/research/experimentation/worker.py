@@ -155,6 +155,7 @@ def main(folder: Path, start: Callable[..., Any] = start) -> None:
     _remove_metrics(folder, spec)  # the project may hold those of an earlier run
     copied_files = _list_files(folder / "tree")
     guarded = {name: _read_version(name) for name in spec.get("guarded", ())}
+    stored = {name: _read_version(name) for name in spec.get("stored_outputs", ())}
     extra: dict[str, Any] = {}
 
     stage = runner.run(spec, start)
@@ -166,6 +167,7 @@ def main(folder: Path, start: Callable[..., Any] = start) -> None:
     is_scored = "score" in spec and stage.rc == 0 and not verdict and not signals
     if is_scored:
         _remove_metrics(folder, spec)
+        _remove_stale(stored)
         # The caller's `start` may be one that can only fork a trainer.
         stage = runner.run(spec["score"], _start_process)
         verdict = stage.verdict
@@ -248,6 +250,13 @@ def _check_guarded(versions: dict[str, Any]) -> tuple[str, str] | None:
         if _read_version(name) != version:
             return "failed", f"it changed {Path(name).name}, with which it is scored"
     return None
+
+
+def _remove_stale(versions: dict[str, Any]) -> None:
+    """Removes the outputs that the training has not replaced, lest they be scored."""
+    for name, version in versions.items():
+        if _read_version(name) == version:
+            Path(name).unlink(missing_ok=True)
 
 
 def _list_matches(output: dict[str, Any]) -> list[Path]:

@@ -19,7 +19,8 @@ from jaxlab.research.types import ToolError
 NOTES = (".md", ".rst", ".txt", ".log", ".tsv", ".out", ".patch", ".orig")
 """Suffixes of the notes and logs that users keep beside the code."""
 _DOCUMENT = re.compile(
-    r"(readme|changelog|contributing|license|notes?|todo|agents|claude)(\.(md|rst|txt))?",
+    r"(readme|changelog|contributing|license|notes?|todo|paper|agents|claude)"
+    r"(\.(md|rst|txt))?",
     re.IGNORECASE,
 )
 
