@@ -13,6 +13,7 @@ from typing import Any
 from jaxlab.errors import ConfigError
 from jaxlab.research import improvement, memory
 from jaxlab.research.experimentation import (
+    by_hand,
     external_programs,
     holdout_check,
     program_inputs,
@@ -148,7 +149,16 @@ def _check_status(context: Context, plan: Json) -> None:
         text = context.workspace.read_text(log)
         if remedy := external_programs.suggest_remedy(Path(program["file"]), text):
             error = f"{result['reason']}; {remedy}"
+        else:
+            error += f"; it ran `{_format_commands(context, plan)}`"
     raise ToolError(f"the baseline failed: {error}")
+
+
+def _format_commands(context: Context, plan: Json) -> str:
+    """Returns the baseline's command line, as the user would type it."""
+    folder = Path(context.options["baseline"]["config"]).parent
+    resolved = plan["resolved"][arm_name(0)]
+    return " && ".join(by_hand.format_program(resolved, folder, str(plan["seeds"][0])))
 
 
 def _learn_outputs(context: Context, plan: Json) -> list[str]:

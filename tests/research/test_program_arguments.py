@@ -196,3 +196,23 @@ print("loss=", len(arguments.name) - arguments.short)
     command.main(["try", study, "Shorter.", "--set", "name=007", "short=true"])
     assert json.loads(capsys.readouterr().out)["candidate"]["score"] == 2
     assert "seed" not in Path(verbs.apply(study)["script"]).read_text()
+
+
+@pytest.mark.slow
+@needs_research
+def test_a_claim_names_no_seeds_that_a_program_did_not_get(make_project):
+    script = """import json, sys
+x = float(sys.argv[2])
+rows = [{"group": i // 2, "loss": x + i % 3} for i in range(30)]
+json.dump(rows, open("r.json", "w"))
+print("loss=", x + 1)
+"""
+    lines = "seed = false", 'rows = "r.json"', "fields.x = 2"
+    toml = describe_program("PYTHON fit.py", *lines)
+    study = make_project({"fit.py": script, "fit.toml": toml})
+    verbs.open(study, "fit.toml")
+    verbs.try_(study, "A lower x.", {"x": 1})
+    assert verbs.confirm(study, seeds=2)["data"].startswith("on repeated runs")
+    (claim,) = verbs.facts(study)["claims"].values()
+    assert "2 repeated runs and 30 evaluation samples in 15 groups" in claim
+    assert "seed" not in claim

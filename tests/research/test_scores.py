@@ -273,7 +273,7 @@ def test_a_committed_checkpoint_is_not_scored_as_a_runs_own(make_project):
     assert "No such file" in verbs.try_(study, "Renames it.")["candidate"]["error"]
 
 
-def test_a_count_that_is_a_field_and_printed_is_reported_once(make_project):
+def test_a_field_replaces_the_logged_index_of_the_same_count(make_project):
     script = (
         "import sys\nprint('Epoch:', sys.argv[2], 'step: 1' + sys.argv[2], 'loss=1')"
     )
@@ -388,7 +388,7 @@ def test_open_checks_both_commands_and_hides_the_holdouts_score(make_project, mo
     files["judge.py"] = JUDGE.replace("model", "modle")
     files["fit.toml"] = describe_program("PYTHON fit.py", SCORE, holdout)
     study = make_project(files)
-    with pytest.raises(UserError, match="baseline failed: scoring failed.*modle"):
+    with pytest.raises(UserError, match="scoring failed.*modle.*fit.py --seed 1 && "):
         verbs.open(study, "fit.toml")
     edit("modle", model, "judge.py")
     with pytest.raises(UserError, match="holdout command failed.*tset.csv"):

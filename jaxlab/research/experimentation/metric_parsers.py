@@ -103,13 +103,23 @@ def classify_metrics(path: Path, metric: str) -> tuple[str, str]:
 
 
 def read_budget(config: dict[str, Any], outputs: dict[Path, str]) -> dict[str, float]:
-    """Returns the last counts of steps, tokens and epochs in fields and outputs."""
-    values = _parse_fields(dict(_flatten(config, "")))
+    """Returns the last counts of steps, tokens and epochs in fields and outputs.
+
+    A logged index, such as `step`, may stop short of the total, so a field such as
+    `max_iters` takes its place.
+    """
+    fields = _parse_fields(dict(_flatten(config, "")))
+    values = dict(fields)
     for path, kind in outputs.items():
         with contextlib.suppress(*READ_ERRORS):
             for row in _read_fields(decode_text(path.read_bytes()), kind):
                 values.update(_parse_fields(row))
-    names = filter(_is_counter, values)
+    units = {_find_unit(name) for name in fields if _is_counter(name)}
+    names = [
+        name
+        for name in filter(_is_counter, values)
+        if name in fields or name.lower().endswith("s") or _find_unit(name) not in units
+    ]
     return {n: float(values[n]) for n in names if float(values[n]).is_integer()}
 
 
@@ -310,6 +320,10 @@ def _parse_fields(row: Fields, metric: str = "", decimal: str = "") -> dict[str,
                 number if math.isfinite(number) else _name_non_finite(number)
             )
     return numbers
+
+
+def _find_unit(counter: str) -> str:
+    return re.findall("step|token|epoch", counter.lower().replace("iter", "step"))[-1]
 
 
 def _is_counter(name: str) -> bool:

@@ -39,6 +39,7 @@ _ANY_PAIR = re.compile(
     re.VERBOSE,
 )
 _FILE_NAME = re.compile(r"\S*\.(?![eE][-+]?\d)[A-Za-z]\w+")
+_SOURCE_LINE = re.compile(r"\S+\.(py|cc|cpp|cu|c|h|go|rs):")
 _SPACED_THOUSANDS = re.compile(r"[-+−]?[1-9]\d{0,2}(?: \d{3})+(?![\d%/])")
 _HELD_OUT = re.compile(r"val|valid|validation|test|eval|dev|holdout", re.IGNORECASE)
 
@@ -131,6 +132,8 @@ def _iter_values(
         value = match["value"]
         if _FILE_NAME.fullmatch(value) and not value.endswith(")"):
             continue  # a checkpoint, such as loss=0.25.ckpt
+        if _SOURCE_LINE.fullmatch(match[0]):
+            continue  # a log's prefix, such as train.py:31
         if spaced := _SPACED_THOUSANDS.match(line, match.start("value")):
             yield match, Ambiguous(spaced[0], "it may be one number or several")
         else:

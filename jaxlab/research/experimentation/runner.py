@@ -374,7 +374,9 @@ def _start_run(
     spec = prepare_run(context, plan, resolved, seed, f"runs/{run}", gpus, is_recorded)
     workspace.write_json(f"runs/{run}/spec.json", spec, redact=False)
     plans = [e.data.get("plan") for e in context.events() if e.kind == "run_start"]
-    if number not in plans and not is_recorded:
+    # The verbs make a plan of each try, and `open` returns the withheld variables.
+    is_logged = bool(plans) if arms.is_led_by_user(context.options) else number in plans
+    if not is_logged and not is_recorded:
         _log_environment(context.options)
     context.start_run(run, plan=number, arm=arm, seed=seed)
     backend.start(workspace.root / "runs" / run)

@@ -255,21 +255,7 @@ def budget_changes(
                 v for budget in budgets if (v := budget.get(name)) is not None
             ]:
                 table.setdefault(name, {})[arm] = math.fsum(values) / len(values)
-    changes = {name: row for name, row in table.items() if len(set(row.values())) > 1}
-    # The papers of earlier releases have the repetitions.
-    is_new = any("outputs" in resolved for resolved in plan["resolved"].values())
-    return _drop_repetitions(changes) if is_new else changes
-
-
-def _drop_repetitions(
-    changes: Mapping[str, dict[str, float]],
-) -> dict[str, dict[str, float]]:
-    """Keeps one name of a count that is both a field and printed, such as epochs."""
-    by_count = {}
-    for name in sorted(changes, key=lambda name: (not name.endswith("s"), len(name))):
-        unit = re.findall("step|token|epoch|iter", name.lower())[-1]
-        by_count.setdefault((unit, *changes[name].items()), name)
-    return {name: row for name, row in changes.items() if name in by_count.values()}
+    return {name: row for name, row in table.items() if len(set(row.values())) > 1}
 
 
 def budget_mismatch(

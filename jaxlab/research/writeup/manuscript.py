@@ -103,9 +103,13 @@ def _evidence(claim: str, estimate: str, ledger: Facts) -> list[Inline]:
     if any(facts.is_try(ledger, plan, arm) for arm in arms or ()):
         parts += [" ", Inline("fact", f"p{plan}.data")]
     parts += [f": {estimate} ", f["mean"], " (", f["level"], " CI ", f["low"], " to "]
-    parts += [f["high"], "; ", f["n"], " paired seeds"]
+    data = ledger.get(f"p{plan}.data", {}).get("value", "")
+    samples = "repeated runs" if "repeated runs" in data else "paired seeds"
+    parts += [f["high"], "; ", f["n"], f" {samples}"]
     if f"p{plan}.rows" in ledger:
         parts += [" and ", Inline("fact", f"p{plan}.rows"), " evaluation samples"]
+    if f"p{plan}.groups" in ledger:
+        parts += [" in ", Inline("fact", f"p{plan}.groups"), " groups"]
     is_bound = facts.format_fact(ledger[verdict["p_adjusted"]]).startswith("<")
     parts += ["; adjusted p\xa0" + ("" if is_bound else "=\xa0"), f["p_adjusted"], ")"]
     budget = facts.fact_id(plan, "budget", comparison=claim.partition("/")[2])

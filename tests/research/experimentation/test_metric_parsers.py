@@ -37,6 +37,11 @@ def test_metric_formats_are_parsed(kind, text):
     }
 
 
+def test_a_source_line_in_a_logs_prefix_is_no_metric():
+    text = "I0101 00:44:45.06 1398 train.py:31] {'loss': 0.5}"
+    assert metric_parsers.parse_records(text, "output") == [{"step": 1, "loss": 0.5}]
+
+
 def test_non_finite_metrics_become_strings():
     text = "loss=nan\nloss=-inf\nloss=1e-3\nloss=tensor(nan)\nloss=info"
     records = metric_parsers.parse_records(text, "output")

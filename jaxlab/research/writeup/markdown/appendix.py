@@ -187,10 +187,11 @@ def _tests(workspace: Workspace, plans: history.Plans, ledger: Facts) -> Iterato
         rows = analysis.describe_rows(workspace, plan)
         is_t_test = plan["test"] == "t" and not row_scores.is_resampled(rows)
         test = "paired *t*-test" if is_t_test else "paired sign-flip test"
+        over = " over seeds" if history.passes_seed(plan) else " over repeated runs"
         if rows.get("groups"):
-            test += f" over seeds and {{fact:p{n}.groups}} groups of evaluation samples"
+            test += f"{over} and {{fact:p{n}.groups}} groups of evaluation samples"
         elif plan.get("rows"):
-            test += " over seeds and evaluation samples"
+            test += f"{over} and evaluation samples"
         has_try = any(facts.is_try(ledger, n, arm) for arm in plan["runs"])
         if workspace.protocol >= 3 and not has_try:  # a try's claim names its data
             test += f" {{fact:p{n}.data}}"
