@@ -384,7 +384,7 @@ JUDGE = "import sys\nprint('loss=', open(sys.argv[1]).read())\nopen('model').rea
 def test_open_checks_both_commands_and_hides_the_holdouts_score(make_project, model):
     holdout = 'holdout = "PYTHON judge.py tset.csv"'
     script = f"import os\nos.mkdir('checkpoints')\nopen('{model}', 'w')"
-    files = {"valid.csv": "0.5", "test.csv": "0.731", "fit.py": script}
+    files = {"valid.csv": "0.5", "test.csv": "7319.17", "fit.py": script}
     files["judge.py"] = JUDGE.replace("model", "modle")
     files["fit.toml"] = describe_program("PYTHON fit.py", SCORE, holdout)
     study = make_project(files)
@@ -398,7 +398,7 @@ def test_open_checks_both_commands_and_hides_the_holdouts_score(make_project, mo
     assert result["baseline"]["score"] == 0.5
     logs = [p for p in study.rglob("*") if p.suffix in (".log", ".json", ".jsonl")]
     texts = [json.dumps(result), *(path.read_text() for path in logs)]
-    assert not any(": 0.731" in text or "= 0.731" in text for text in texts)
+    assert not any(" 7319.17" in text for text in texts)
 
 
 def test_the_holdouts_rows_are_checked_without_revealing_their_mean(make_project):

@@ -179,7 +179,7 @@ from model import OFFSET
 flags = dict(zip(sys.argv[1::2], sys.argv[2::2]))
 while not os.path.exists(flags["--gate"]):
     time.sleep(0.02)
-noise = 1 + int(flags["--seed"]) % 97 / 999
+noise = 1 + (int(flags["--seed"]) - 1) % 97 / 999
 print(f"loss={(OFFSET + 1 / float(flags['--x'])) * noise}")
 """
 
@@ -205,6 +205,7 @@ def test_dashboard_follows_a_study_led_by_verbs(tmp_path, folder, monkeypatch, c
     toml = f'command = "{sys.executable} -S fit.py"\nmetric = "loss"\n'
     toml += f'metrics = "output"\nfields.x = 1\nfields.gate = "{gate}"\n'
     files = {"fit.py": FIT, "fit.toml": toml, "model.py": "OFFSET = 4\n"}
+    files |= {".gitignore": "data", "data": "old"}
     monkeypatch.chdir(repository(tmp_path / "project", files))
     verbs.open(folder, "fit.toml", goal=f"Lower {MARKUP}", parallel=2)
     with serve_dashboard(folder) as url, closing(Tab(url, tmp_path / "profile")) as tab:
@@ -253,11 +254,14 @@ def test_dashboard_follows_a_study_led_by_verbs(tmp_path, folder, monkeypatch, c
         assert http_request(url, "/message", "POST", stop, **token)[0] == 409
         assert read_files(folder) == before
 
+        edit("old", "new", "data")
+        verbs.try_(folder, "A smaller x again.", {"x": 1})
+        assert "not comparable" in wait_for_text(tab, "changes", "try 5 (data)")
+        wait_for_text(tab, "winner", "not been tested since the data changed")
+        verbs.try_(folder, "A larger x.", {"x": 4})
+        assert "from 5" not in wait_for_text(tab, "winner", "Try 6 is the best")
         with open_journal(folder / "journal.jsonl") as journal:
-            journal.append("external", "data_change", n=4, inputs=["train.csv"])
-            journal.append("external", "run_start", run="x", arm="try5", seed=0)
-        assert "not comparable" in wait_for_text(tab, "changes", "try 4 (train.csv)")
-        assert "from 5" not in wait_for_text(tab, "winner", "since the data changed")
+            journal.append("external", "run_start", run="x", arm="try7", seed=1)
         wait_for_text(tab, "current", "left 1 run unfinished")
     main(["status", str(folder)])
     status = capsys.readouterr().out
