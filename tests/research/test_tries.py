@@ -147,7 +147,8 @@ print("loss=", sum(len(p.read_text()) for p in [*paths, pathlib.Path("data/a")])
         Path(name, "a").write_text("x" * size)
     monkeypatch.setattr(untracked, "MAX_COPY_BYTES", 500)
     before = read_files(".")
-    absent, linked = verbs.open(study, "fit.toml")["warnings"]
+    rewritten, absent, linked = verbs.open(study, "fit.toml")["warnings"]
+    assert rewritten.startswith("the program rewrites tracked,")
     assert "the ignored old;" in absent and linked.startswith("data is linked")
     assert verbs.try_(study, "The same.", {"x": 1})["candidate"]["score"] == 1103
     assert read_files(".") == before
