@@ -82,7 +82,7 @@ class Program:
     rows: str = ""
     """A file that the program writes with the metric of each evaluated row."""
     statistic: str = ""
-    """How the metric follows from `rows` if it is not their mean, such as "rmse"."""
+    """The statistic of `rows` that gives the metric, such as "rmse"; default: mean."""
     flags: str = command_lines.DEFAULT_FLAGS
     """The form in which fields are appended, such as "{name}={value}" for Hydra."""
     seed: bool = True
