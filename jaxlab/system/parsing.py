@@ -83,9 +83,14 @@ def decode_text(body: bytes, errors: str = "replace") -> str:
     return re.sub(r"\r\n?", "\n", text)
 
 
+def remove_escapes(text: str) -> str:
+    """Removes a terminal's escape sequences, such as colors."""
+    return _ANSI_ESCAPE.sub("", text)
+
+
 def split_terminal_lines(text: str) -> list[str]:
     """Splits output into lines without colors; each redrawn progress bar is a line."""
-    return re.split(r"\r\n?|\n|\x08+", _ANSI_ESCAPE.sub("", text))
+    return re.split(r"\r\n?|\n|\x08+", remove_escapes(text))
 
 
 def find_decimal_mark(texts: Iterable[str]) -> str:

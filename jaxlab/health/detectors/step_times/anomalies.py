@@ -83,9 +83,9 @@ def find_anomalies(times: StepTimes, *, brief: bool = False) -> list[Finding]:
     if not count:
         return []
     table, stalls = history.summarize_steps(times, 0, slice(0, count))
-    anomalies = _run_detectors(table, stalls, brief)
+    anomalies = run_detectors(table, stalls, brief)
     findings = [
-        describe_anomaly(x, times.rank_ids, _lasts(x, count)) for x in anomalies
+        describe_anomaly(x, times.rank_ids, is_ongoing(x, count)) for x in anomalies
     ]
     findings += _update_losses(FindingsState(), times)[1]
     return sorted(findings, key=lambda finding: -finding.seconds_lost)
@@ -122,7 +122,7 @@ def update_findings(
     for anomaly in state.current:
         state, is_new = _remember(state, anomaly)
         if is_new:
-            ongoing = _lasts(anomaly, state.summarized)
+            ongoing = is_ongoing(anomaly, state.summarized)
             findings.append(describe_anomaly(anomaly, state.ranks, ongoing))
     return state, findings
 
@@ -144,11 +144,11 @@ def _summarize_pending(state: FindingsState) -> FindingsState:
         summarized=end,
         table=history.merge_old_rows(table),
         stalls=history.select_rows(stalls, kept),
-        current=tuple(_run_detectors(table, stalls, brief=False)),
+        current=tuple(run_detectors(table, stalls, brief=False)),
     )
 
 
-def _run_detectors(table: Table, stalls: Table, brief: bool) -> list[Anomaly]:
+def run_detectors(table: Table, stalls: Table, brief: bool) -> list[Anomaly]:
     """Returns the anomalies of the step time, each in its most specific description."""
     if not len(table.start):
         return []
@@ -206,7 +206,8 @@ def _update_losses(
     return state, findings
 
 
-def _lasts(anomaly: Anomaly, now: int) -> bool:
+def is_ongoing(anomaly: Anomaly, now: int) -> bool:
+    """Returns whether an anomaly lasts until about the position `now`."""
     return now - anomaly.end <= 0.1 * (anomaly.end - anomaly.start) + 1
 
 

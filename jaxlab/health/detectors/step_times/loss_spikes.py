@@ -36,9 +36,14 @@ def find_loss_spikes(losses: Losses, initial: float, first: int = 0) -> list[Ano
     if len(values) <= first:
         return []
     at = np.arange(first, len(values))
-    usual = np.median(sliding_window_view(values, 9)[at - 9], axis=1)
     rises = np.append(np.zeros(MEMORY), np.diff(values))
     largest = sliding_window_view(rises, MEMORY).max(1)[at - ONSET - 1]
+    recent = sliding_window_view(values, 9)
+    # The minimum rules out most values, without the memory that their medians take.
+    is_candidate = values[at] > recent.min(1)[at - 9] + 3 * largest
+    at = at[is_candidate]
+    largest = largest[is_candidate]
+    usual = np.median(recent[at - 9], axis=1)
     margin = np.max(
         [0.2 * np.abs(usual), 3 * largest, 0.05 * np.abs(initial - usual)], 0
     )
