@@ -214,8 +214,12 @@ def merge_old_rows(table: Table) -> Table:
     age_r = table.start[-1] - table.start
     shift_r = np.log2(np.maximum(age_r / ROWS_PER_OCTAVE, 1)).astype(int)
     bin_r = table.start >> shift_r << shift_r
-    firsts = np.flatnonzero(np.append(True, np.diff(bin_r) > 0))
-    lasts = np.append(firsts[1:], len(bin_r)) - 1
+    return merge_rows(table, np.flatnonzero(np.append(True, np.diff(bin_r) > 0)))
+
+
+def merge_rows(table: Table, firsts: np.ndarray) -> Table:
+    """Merges the rows from each index in `firsts` up to the next."""
+    lasts = np.append(firsts[1:], len(table.start)) - 1
     labels = np.stack([table.labels[firsts, 0], table.labels[lasts, 1]], axis=1)
     sums, causes = (
         {k: np.add.reduceat(x, firsts) for k, x in part.items()} for part in table[2:]
