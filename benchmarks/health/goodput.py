@@ -1,7 +1,8 @@
-"""Measures goodput with and without C4, under one fault every 15 minutes.
+r"""Measures goodput with and without C4, under one fault every 15 minutes.
 
     python -m benchmarks.health.goodput   # as root; 2.5 hours
-    python -m benchmarks.health.goodput --arms supervised --back-to-back
+    python -m benchmarks.health.goodput --arms supervised plain --back-to-back \
+        --classes stop stuck cut --faults 3 --slot 300 --step-seconds 0.2  # 11 minutes
     python -m benchmarks.health.goodput --summary
 
 Needs Linux. Uses the job, hosts and faults of `fault_injection`: each class in turn,
@@ -12,14 +13,19 @@ default options; with shorter slots, its hourly limits are scaled to match. Arms
 - `quiet`: a supervised minute without faults, as the reference. It runs first and
   alone; the other two then run side by side.
 - `supervised`: the same job with faults.
-- `plain`: the same faults without C4, under a launcher like torchrun or SLURM: when a
-  process exits, it kills the others and restarts from the checkpoint. It notices no
-  hang or slowdown, but at the end of each slot an operator repairs the fault and
-  restarts a hung job, so no fault costs more than a slot. JAX's own heartbeat has
-  its default settings.
+- `plain`: the same faults without C4, in a restart loop with a watchdog. When a process
+  exits, or the job has logged no step for 60 s, it kills all ranks and restarts them
+  from the checkpoint, on the same hosts. It notices no slowdown and cannot locate a
+  broken link, but at the end of each slot an operator repairs the fault and restarts a
+  hung job, so no fault costs more than a slot. JAX's own heartbeat has its default
+  settings.
+
+`--back-to-back` skips the healthy rest of each slot, and gives only the seconds lost.
+Each fault then starts halfway between two checkpoints, and the operator comes after the
+mean time, so that both arms get the average case.
 
 `goodput` is the rate of steps completed for the first time, relative to `quiet`. A
-fault is detected at the first diagnosis or, in `plain`, when a process exits. Each
+fault is detected at the first diagnosis or, in `plain`, at the first restart. Each
 line of `--out` is one slot, and the summary is printed as JSON. All arms write a
 checkpoint every 200 steps, and on SIGTERM.
 """
@@ -36,9 +42,9 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 from benchmarks.common.faults import (
     JobLayout,
@@ -81,6 +87,8 @@ SPARES = 3
 BASELINE_S = 14.0
 """Seconds of healthy steps from which the supervisor learns its baseline."""
 QUIET_S = 60.0
+DELAYS_S = (5.0, 60.0)
+"""The range of a fault's delay from the start of its slot."""
 ARMS = ("quiet", "supervised", "plain")
 FAULTS = tuple(kind for kind in EXPECTED_KINDS if kind != "clean")
 
@@ -94,7 +102,7 @@ class Options:
     arms: tuple[str, ...] = ARMS
     classes: tuple[str, ...] = FAULTS
     back_to_back: bool = False
-    """end a supervised slot once the job has recovered; gives only the seconds lost"""
+    """end a slot once the job has recovered; gives only the seconds lost"""
     faults: int = 10
     """number of slots"""
     slot: float = 900.0
@@ -108,6 +116,13 @@ class Options:
     """the supervisor's --profile"""
     step_seconds: float = 0.1
     """time that a step waits, as for an accelerator; longer steps need less CPU"""
+    watchdog: float = 60.0
+    """seconds without a step after which the arm `plain` restarts; inf: never"""
+
+    @property
+    def repair_after(self) -> float:
+        """The mean seconds from a fault to the end of its slot."""
+        return self.slot - sum(DELAYS_S) / 2
 
     @property
     def severity(self) -> tuple[float, float]:
@@ -129,16 +144,20 @@ class Options:
 # ------------------------------------------------------------ a launcher without C4
 
 
-class BaselineLauncher(NamedTuple):
-    """Launches the ranks of an unsupervised job."""
+@dataclasses.dataclass
+class BaselineLauncher:
+    """Launches the ranks of an unsupervised job, and restarts them."""
 
     hosts: Hosts
     job: Job
-    processes: list[subprocess.Popen]
+    watchdog: float
+    processes: list[subprocess.Popen] = dataclasses.field(default_factory=list)
+    started_at: float = 0.0
 
     def start(self) -> None:
         """Starts or restarts all ranks."""
         self.stop()
+        self.started_at = time.time()
         with socket.socket() as free:  # a port that is free here will do
             free.bind(("", 0))
             port = free.getsockname()[1]
@@ -169,15 +188,27 @@ class BaselineLauncher(NamedTuple):
             process.wait()
         self.processes.clear()
 
-    def watch(self, until: float) -> list[float]:
-        """Restarts the job whenever a process exits; returns the times of that."""
+    def watch(
+        self, until: float, is_done: Callable[[], bool] = lambda: False
+    ) -> list[float]:
+        """Restarts the job when a process exits or it hangs; returns those times."""
         times = []
-        while time.time() < until:
-            if any(p.poll() is not None for p in self.processes):
+        while time.time() < until and not is_done():
+            has_exited = any(p.poll() is not None for p in self.processes)
+            if has_exited or self.is_overdue(time.time()):
                 times.append(time.time())
                 self.start()
             time.sleep(0.1)
         return times
+
+    def is_overdue(self, now: float) -> bool:
+        """Returns whether the watchdog has expired; each start and step resets it."""
+        stepped_at = max((at for _, at in self.job.progress()), default=0.0)
+        return now - max(stepped_at, self.started_at) > self.watchdog
+
+    def has_new_steps(self) -> bool:
+        """Returns whether the latest start has got further than the earlier ones."""
+        return count_new_steps(self.job.progress(), self.started_at, time.time()) > 0
 
     def layout(self) -> JobLayout:
         """Returns the job's current layout."""
@@ -206,7 +237,7 @@ def fault_schedule(options: Options) -> list[tuple[str, float]]:
         more = list(options.classes)
         rng.shuffle(more)
         order += more
-    return [(fault, rng.uniform(5, 60)) for fault in order[: options.faults]]
+    return [(fault, rng.uniform(*DELAYS_S)) for fault in order[: options.faults]]
 
 
 def count_new_steps(
@@ -221,6 +252,48 @@ def has_caught_up(job: Job) -> bool:
     """Returns whether the job is past the steps that a restart made it repeat."""
     progress = job.progress()
     return progress[-1] == max(progress)
+
+
+def wait_for_half_interval(job: Job, timeout: float) -> None:
+    """Waits until the job next reports the step halfway between two checkpoints."""
+    seen = len(job.progress())
+    deadline = time.time() + timeout
+    half = Workload.checkpoint // 2
+    while all(step % Workload.checkpoint != half for step, _ in job.progress()[seen:]):
+        if time.time() > deadline:
+            raise UserError(f"the job does not step, see the logs in {job.folder}")
+        time.sleep(0.1)
+
+
+def run_plain_slot(
+    launcher: BaselineLauncher,
+    fault: str,
+    rng: random.Random,
+    end: float,
+    options: Options,
+) -> dict[str, Any]:
+    """Injects a fault that an operator repairs at `end`, and returns the result."""
+    layout = launcher.layout()
+    victim = sample_victim(fault, layout, rng)
+    start = time.time()
+
+    def is_over() -> bool:
+        has_restarted = launcher.started_at > start
+        return options.back_to_back and has_restarted and launcher.has_new_steps()
+
+    with inject_fault(fault, layout, victim, *options.severity):
+        restarts = launcher.watch(end, is_over)
+    stalled = launcher.is_stalled()
+    if stalled:
+        launcher.start()
+    if options.back_to_back:
+        restarts += launcher.watch(time.time() + options.slot, launcher.has_new_steps)
+    return {
+        "victim": victim._asdict(),
+        "first": {"seconds": restarts[0] - start} if restarts else None,
+        "restarts": len(restarts),
+        "stood": stalled,
+    }
 
 
 def run_supervised_slot(
@@ -276,7 +349,7 @@ def open_arm(arm: str, options: Options, hosts: Hosts, folder: Path) -> Iterator
             yield job, with_c4
         return
     job = Job(hosts, folder, workload, RANKS)
-    launcher = BaselineLauncher(hosts, job, [])
+    launcher = BaselineLauncher(hosts, job, options.watchdog)
     launcher.start()
     try:
         limit = time.time() + 180
@@ -287,21 +360,13 @@ def open_arm(arm: str, options: Options, hosts: Hosts, folder: Path) -> Iterator
 
         def without(index: int, begin: float) -> dict[str, Any]:
             fault, delay = schedule[index]
-            end = begin + options.slot
-            restarts = launcher.watch(begin + delay)
-            layout = launcher.layout()
-            victim = sample_victim(
-                fault, layout, random.Random(f"{options.seed} {index}")
-            )
-            start = time.time()
-            with inject_fault(fault, layout, victim, *options.severity):
-                exits = launcher.watch(end)
-            stalled = launcher.is_stalled()
-            if stalled:
-                launcher.start()
-            row = {"fault": fault, "victim": victim._asdict()}
-            row |= {"first": {"seconds": exits[0] - start} if exits else None}
-            return row | {"restarts": len(restarts + exits), "stood": stalled}
+            if options.back_to_back:
+                end = begin + options.repair_after
+            else:
+                end = begin + options.slot
+                launcher.watch(begin + delay)
+            rng = random.Random(f"{options.seed} {index}")
+            return {"fault": fault} | run_plain_slot(launcher, fault, rng, end, options)
 
         yield job, without
     finally:
@@ -316,11 +381,14 @@ def measure(arm: str, options: Options) -> None:
         out = stack.enter_context(open(options.out, "a", encoding="utf-8"))
         job, slot = stack.enter_context(open_arm(arm, options, hosts, folder))
         # The first slot begins like the others: after a checkpoint.
-        time.sleep(max(BASELINE_S, 1.5 * Workload.checkpoint * options.step_seconds))
+        time.sleep(max(BASELINE_S, 1.3 * Workload.checkpoint * options.step_seconds))
         begin = time.time()
         (first, first_at), *_, (last, last_at) = job.progress()
         healthy = (last - first) / (last_at - first_at)
         for index in range(1 if arm == "quiet" else options.faults):
+            if options.back_to_back:
+                wait_for_half_interval(job, options.slot)
+                begin = time.time()
             row = slot(index, begin)
             end = time.time()
             steps = count_new_steps(job.progress(), begin, end)
@@ -374,6 +442,7 @@ def summarize(rows: Sequence[dict[str, Any]]) -> dict[str, Any]:
             continue
         result = summary.setdefault(arm, {})
         result["hours"] = sum(row["seconds"] for row in slots) / 3600
+        result["seconds_lost"] = sum(row.get("seconds_lost", 0.0) for row in slots)
         if reference:
             fractions = [throughput([row]) / reference for row in slots]
             result |= {"goodput": throughput(slots) / reference}
@@ -392,8 +461,12 @@ def main(arguments: list[str]) -> None:
     for given, known in (options.arms, ARMS), (options.classes, FAULTS):
         if not given or {*given} - {*known}:
             raise ConfigError(f"{' '.join(given)}: choose from {', '.join(known)}")
-    if options.back_to_back and options.arms != ("supervised",):
-        raise ConfigError("--back-to-back needs --arms supervised")
+    if options.back_to_back and "quiet" in options.arms:
+        raise ConfigError(
+            "--back-to-back has no arm quiet; pass --arms supervised plain"
+        )
+    if not options.watchdog > 0:
+        raise ConfigError(f"--watchdog {options.watchdog:g} must be positive, or inf")
     stop_on_signals()
     if not options.summary:
         measure_arms(options)

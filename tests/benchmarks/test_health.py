@@ -1,6 +1,7 @@
 """Tests the scoring and statistics of the health benchmarks."""
 
 import json
+import types
 
 import numpy as np
 import pytest
@@ -123,6 +124,21 @@ def test_goodput_is_measured_with_the_default_options():
     policy = goodput.Options().policy
     config = SteerConfig(evict_after=policy.evict_after, **policy.limits)
     assert config == SteerConfig() and not policy.profile
+
+
+def test_watchdog_is_reset_by_each_step_and_each_start(tmp_path):
+    hosts = types.SimpleNamespace(names=[], head="head")
+    job = goodput.Job(hosts, tmp_path, goodput.Workload(), ranks=4)
+    launcher = goodput.BaselineLauncher(hosts, job, goodput.Options().watchdog)
+    (tmp_path / "progress").write_text("10 100.0\n20 102.0\n")
+    assert not launcher.is_overdue(162.0) and launcher.is_overdue(162.1)
+    launcher.started_at = 163.0
+    assert not launcher.is_overdue(223.0) and launcher.is_overdue(223.1)
+    with open(tmp_path / "progress", "a") as file:
+        print("10 180.0\n20 182.0", file=file, flush=True)  # repeated steps
+        assert not launcher.is_overdue(223.1) and not launcher.has_new_steps()
+        print("30 184.0", file=file, flush=True)
+        assert launcher.has_new_steps()
 
 
 def test_goodput_is_relative_to_the_quiet_arm():
