@@ -1,10 +1,13 @@
 """The step log in a monitor's folder: `steps*.jsonl`, one line per batch of steps.
 
 A line has the fields of `StepTimes`, and a format number. Durations are whole
-microseconds, with -1 for unknown. Files are read in the order of their names.
+microseconds, with -1 for unknown. A loss is null if unknown, and the string "Infinity"
+if it was not finite; older logs have the bare words NaN and Infinity, which are not
+JSON. Files are read in the order of their names.
 """
 
 import json
+import math
 import os
 from pathlib import Path
 
@@ -32,9 +35,15 @@ def format_times(times: StepTimes) -> str:
         "ranks": [int(rank) for rank in times.rank_ids],
         "own": None if times.own is None else encode(times.own),
         "causes": {k: encode(x) for k, x in (times.causes or {}).items() if x.any()},
-        "loss": None if loss is None else [float(f"{x:.6g}") for x in loss],
+        "loss": None if loss is None else [_encode_loss(x) for x in loss.tolist()],
     }
-    return json.dumps(record, separators=(",", ":")) + "\n"
+    return json.dumps(record, separators=(",", ":"), allow_nan=False) + "\n"
+
+
+def _encode_loss(loss: float) -> float | str | None:
+    if math.isfinite(loss):
+        return float(f"{loss:.6g}")
+    return None if math.isnan(loss) else "Infinity" if loss > 0 else "-Infinity"
 
 
 def append_times(folder: str | Path, times: StepTimes) -> None:

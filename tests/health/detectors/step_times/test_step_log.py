@@ -1,5 +1,7 @@
 """Tests the step log of a monitor's folder."""
 
+import json
+
 import numpy as np
 import pytest
 
@@ -34,6 +36,15 @@ def test_log_survives_a_crash_and_a_restart_with_fewer_ranks(tmp_path):
         times.causes["input"], [[0.25, 0], [0, 0], [np.nan, 0]]
     )
     np.testing.assert_array_equal(times.loss, [np.nan, np.inf, np.nan])
+
+
+def test_log_is_strict_json_and_older_logs_with_bare_words_open(tmp_path):
+    line = format_times(FIRST)
+    assert json.loads(line, parse_constant=pytest.fail)["loss"] == [None, "Infinity"]
+    older = line.replace('[null,"Infinity"]', "[NaN,Infinity]")
+    assert older != line
+    (tmp_path / "steps.jsonl").write_text(older + line)
+    np.testing.assert_array_equal(read_times(tmp_path).loss, [np.nan, np.inf] * 2)
 
 
 def test_empty_and_newer_logs_are_rejected(tmp_path):
