@@ -2057,7 +2057,7 @@ NAMES: dict[str, dict[str, str]] = {
     },
     "jaxlab.training.loop.input_pipeline": {"pipelines": "open_input_pipelines"},
     "jaxlab.training.loop.progress": {
-        "trace": "profile_step",
+        "trace": "jaxlab._legacy.profiler:profile_step",
         "unfailing": "ignore_write_errors",
     },
     "jaxlab.training.loop.silent_corruption": {

@@ -165,8 +165,9 @@ def apply_gradient(
     state = with_frozen(state, None)
     norm = optax.tree.norm(gradient)
     finite = jnp.isfinite(loss) & jnp.isfinite(norm)
-    updates, opt_state = tx.update(gradient, state.opt_state, state.params)
-    params: Any = optax.apply_updates(state.params, updates)
+    with jax.named_scope("optimizer"):
+        updates, opt_state = tx.update(gradient, state.opt_state, state.params)
+        params: Any = optax.apply_updates(state.params, updates)
     average = state.ema
     if ema is not None:
         average = optax.incremental_update(params, state.ema, 1 - ema)

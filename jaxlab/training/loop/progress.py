@@ -1,20 +1,16 @@
-"""A run's progress bar, progress and status lines, and profiler window."""
+"""A run's progress bar, and its progress and status lines."""
 
 import contextlib
 import contextvars
-import functools
 import logging
 import math
-import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator
-from pathlib import Path
 
 import jax
 from tqdm import tqdm
 
-from jaxlab import config, storage
 from jaxlab.system import logs
 
 logger = logs.get_logger(__name__)
@@ -22,7 +18,6 @@ logger = logs.get_logger(__name__)
 STATUS_DELAY_S = 2.0
 """Seconds after which `log_while_busy` logs its first line."""
 STATUS_INTERVAL_S = 15.0
-PROFILED_STEPS = range(5, 9)
 
 
 def ignore_write_errors(sink: Callable[[str], object]) -> Callable[[str], None]:
@@ -96,27 +91,3 @@ def throttle_progress(
         yield
     finally:
         logger.logger.removeFilter(is_due)
-
-
-@contextlib.contextmanager
-def profile_step(run: config.Run, nth: int) -> Iterator[None]:
-    """With `run.profile`, traces this process's fifth to eighth step."""
-    if run.profile and nth == PROFILED_STEPS[0]:
-        jax.profiler.start_trace(_trace_folder(run.out))
-    yield
-    if run.profile and nth == PROFILED_STEPS[-1]:
-        jax.profiler.stop_trace()
-        if storage.is_url(run.out):
-            local = _trace_folder(run.out)
-            remote = storage.as_path(run.out) / "profile"
-            for file in filter(Path.is_file, local.rglob("*")):
-                storage.copy_file(file, remote / file.relative_to(local).as_posix())
-            storage.remove_tree(local)
-
-
-@functools.cache
-def _trace_folder(out: str) -> Path:
-    """Returns the folder for the profiler, which writes only to local ones."""
-    if storage.is_url(out):
-        return Path(tempfile.mkdtemp(prefix="jaxlab-profile-"))
-    return Path(out) / "profile"

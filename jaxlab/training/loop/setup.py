@@ -34,7 +34,8 @@ from jaxlab.training.loop import evaluator, hosts, snapshot_schedule
 from jaxlab.training.loop.checkpointer import Checkpointer
 from jaxlab.training.loop.input_pipeline import open_input_pipelines
 from jaxlab.training.loop.planned_pairs import resolve_pairs
-from jaxlab.training.loop.progress import log_while_busy, profile_step, progress_bar
+from jaxlab.training.loop.profiler import StepProfiler
+from jaxlab.training.loop.progress import log_while_busy, progress_bar
 from jaxlab.training.loop.silent_corruption import ReplicaConsistencyCheck
 from jaxlab.training.loop.step_metrics import StepMetrics
 from jaxlab.training.loop.step_runner import StepRunner
@@ -257,7 +258,8 @@ def open_loop(job: Job, state: State, resume_step: int | None) -> Iterator[Loop]
         schedules = _make_schedule_metrics(program, start, epoch_metric)
         timer = StepTimer(program, start, job.health.pause)
         checkpointer = _make_checkpointer(job, sdc, timer, writer)
-        run_step = StepRunner(program.step, start, timer, partial(profile_step, run))
+        profiler = _open_profiler(job, start, stack) if run.profile else None
+        run_step = StepRunner(program.step, start, timer, profiler)
         metrics = StepMetrics(
             program, start, writer, timer, bar, schedules, save=checkpointer.save
         )
@@ -280,6 +282,13 @@ def open_loop(job: Job, state: State, resume_step: int | None) -> Iterator[Loop]
             checkpointer=checkpointer,
             stop_signals=stop_signals,
         )
+
+
+def _open_profiler(job: Job, start: int, stack: contextlib.ExitStack) -> StepProfiler:
+    run = job.program.run
+    pause = partial(job.health.pause, "profile")
+    profiler = StepProfiler(run.out, run.steps - start, pause)
+    return stack.enter_context(contextlib.closing(profiler))
 
 
 def _find_stream_offset(job: Job, start: int) -> int:

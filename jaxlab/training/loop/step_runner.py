@@ -1,7 +1,6 @@
 """Runs the jitted train step, and accounts for the time that it takes to compile."""
 
-from collections.abc import Callable
-from contextlib import AbstractContextManager
+from functools import partial
 
 import jax
 
@@ -9,6 +8,7 @@ from jaxlab.core.state import State
 from jaxlab.data import Batch
 from jaxlab.parallel import cpu_dispatch
 from jaxlab.strategies.base import StepFn
+from jaxlab.training.loop.profiler import StepProfiler
 from jaxlab.training.loop.progress import log_while_busy
 from jaxlab.training.throughput import StepTimer
 
@@ -21,24 +21,22 @@ class StepRunner:
         step_fn: StepFn,
         start: int,
         timer: StepTimer,
-        profile: Callable[[int], AbstractContextManager[None]],
+        profiler: StepProfiler | None,
     ) -> None:
-        """`profile(n)` surrounds this process's nth step."""
+        """Every step goes through `profiler`, if there is one."""
         self._step_fn = step_fn
         self._start = start
         self._timer = timer
-        self._profile = profile
-        self._calls = 0
+        self._profiler = profiler
 
     def __call__(
         self, step: int, state: State, batch: Batch
     ) -> tuple[State, dict[str, jax.Array]]:
         """Dispatches a step; donates `state`."""
-        self._calls += 1  # an island's step may skip ahead
-        if step == self._start + 1:
-            return self._run_first(state, batch)
-        with self._profile(self._calls):
-            return self._step_fn(state, batch)
+        step_fn = self._run_first if step == self._start + 1 else self._step_fn
+        if self._profiler is None:
+            return step_fn(state, batch)
+        return self._profiler.run_step(step, partial(step_fn, state, batch))
 
     def _run_first(
         self, state: State, batch: Batch
