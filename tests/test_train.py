@@ -185,16 +185,15 @@ def test_custom_scalars_page_starts_with_both_losses(reference):
     events = EventAccumulator(reference[0].out).Reload()
     (event,) = events.Tensors(metadata.CONFIG_SUMMARY_TAG)
     layout = layout_pb2.Layout.FromString(event.tensor_proto.string_val[0])
+    monitored = EventAccumulator(f"{reference[0].out}/monitor").Reload()
+    tags = events.Tags()["scalars"] + monitored.Tags()["scalars"]
     shown = [
-        {
-            tag
-            for tag in events.Tags()["scalars"]
-            if re.match(chart.multiline.tag[0], tag)
-        }
+        {tag for tag in tags if re.match(chart.multiline.tag[0], tag)}
         for category in layout.category
         for chart in category.chart
     ]
     assert shown[0] == {"train/loss", "eval/loss"} and all(shown)
+    assert {"monitor/input", "monitor/device"} < shown[1]
     assert {"time/step"} in shown  # a mean, unlike the other times
 
 
@@ -565,8 +564,10 @@ def test_ema_weights_are_evaluated_and_restored(with_extras):
 
 
 @pytest.mark.slow
-def test_profile_is_written(with_extras):
-    assert list(Path(with_extras[0].out).glob("profile/**/*.xplane.pb"))
+def test_profile_names_the_steps_and_the_layers(with_extras):
+    (path,) = Path(with_extras[0].out).glob("profile/*/*/steps_5-8/*.xplane.pb")
+    for name in (b"step_num", b"/attention/", b"/mlp/", b"/optimizer/"):
+        assert name in path.read_bytes(), name
 
 
 @pytest.mark.slow

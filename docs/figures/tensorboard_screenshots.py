@@ -1,4 +1,4 @@
-"""Takes the screenshots of docs/tensorboard.md, from two short runs.
+"""Takes the screenshot of TensorBoard's HParams page, from two short runs.
 
     python docs/figures/tensorboard_screenshots.py [FOLDER]
 
@@ -92,16 +92,13 @@ def save_screenshot(browser: webdriver.Chrome, name: str) -> None:
 
 
 def main(folder: str) -> None:
-    """Trains the runs in `folder`, and takes the screenshots."""
+    """Trains the runs in `folder`, and takes the screenshot."""
     for name, flags in RUNS.items():
         if not Path(folder, "runs", name).exists():
             arguments = f"train {COMMON} {flags} --out runs/{name}".split()
             command = [sys.executable, "-m", "jaxlab", *arguments]
             subprocess.run(command, cwd=folder, check=True)
     with serve_tensorboard(folder) as url, open_browser() as browser:
-        chart = "tf-custom-scalar-multi-line-chart-card"
-        open_page(browser, f"{url}/#custom_scalars", chart)
-        save_screenshot(browser, "custom_scalars")
         open_page(browser, f"{url}/#hparams", "vaadin-grid-cell-content")
         browser.execute_script(SELECT_COLUMNS, HPARAMS_COLUMNS)
         time.sleep(8)

@@ -273,7 +273,7 @@ def monitor(
         raise
     finally:
         if reporter is not None:
-            reporter.close(failed=error is not None)
+            reporter.close(error)
             if error in (None, KeyboardInterrupt, SystemExit):
                 reporter.log_summary()
 

@@ -18,12 +18,16 @@ from jaxlab import config, data, storage
 from jaxlab.core.model import compute_dtype, implements
 from jaxlab.core.state import device_bytes, parameter_count, with_frozen
 from jaxlab.data import Tokens
+from jaxlab.health.monitor_runtime.accounting import CAUSES, PAUSES
 from jaxlab.optimizers import HasLearningRate, SupportsSchedule, get_inner
 from jaxlab.parallel.slices import format_links
 from jaxlab.system.flatten import flatten_config
 from jaxlab.system.package import installed_versions
 from jaxlab.training import metrics
 from jaxlab.training.program import Program
+
+OVERLAP_FILE = "overlap.txt"
+"""In the run folder: each collective of the forward pass, and how it is overlapped."""
 
 
 def format_banner(
@@ -62,6 +66,7 @@ def format_banner(
         pairing = pairing if isinstance(pairing, str) else "planned"
         yield f"replicas  {count}, exchanging every {every} steps ({pairing})"
     yield from _format_overlap(program)
+    yield from _format_monitor(run)
     yield (
         f"data      {run.data.corpus}: {len(tokens.train):,} tokens to train on, "
         f"{len(tokens.eval):,} held out, vocabulary {tokens.tokenizer.vocab_size}"
@@ -115,7 +120,10 @@ def find_ineffective_settings(program: Program) -> Iterator[str]:
             )
     report: Any = program.overlap_report and program.overlap_report()
     if report is not None and not report.rewritten and program.overlap_mode != "auto":
-        yield f"parallel.overlap {program.overlap_mode} overlaps nothing; see above"
+        yield (
+            f"parallel.overlap {program.overlap_mode} overlaps nothing; the reasons "
+            f"are in {run.out}/{OVERLAP_FILE}"
+        )
     if run.parallel.microbatches and "stage" not in sizes:
         yield "parallel.microbatches has no effect without --mesh.stage 2 or more"
     if run.lora != config.LoRA() and not run.lora.rank:
@@ -194,7 +202,7 @@ def make_overlap_metrics(program: Program) -> dict[str, float]:
 
 
 def _format_overlap(program: Program) -> Iterator[str]:
-    """Yields the lines on `parallel.overlap`, unless it is off."""
+    """Yields the line on `parallel.overlap`, unless it is off."""
     mode = program.overlap_mode
     platform = program.mesh.devices.flat[0].platform
     if mode in ("xla", "maxtext"):
@@ -211,11 +219,15 @@ def _format_overlap(program: Program) -> Iterator[str]:
         report: Any = program.overlap_report()
         if mode == "auto" and not report.rewritten:
             yield "tensor    XLA inserts the collectives: auto predicts no gain"
-        elif not report.rewritten:
-            yield "tensor    manual collectives, none of them overlapped"
         else:
-            yield f"tensor    manual collectives, overlapped ({mode})"
-        yield str(report)
+            count = f"{len(report.rewritten)} of {len(report.sites)} collectives"
+            yield f"tensor    {count} are overlapped ({mode}); see {OVERLAP_FILE}"
+
+
+def _format_monitor(run: config.Run) -> Iterator[str]:
+    """Yields the line on the monitor, unless it is off."""
+    if run.health.monitor:
+        yield f"monitor   step time by cause and rank: tensorboard --logdir {run.out}"
 
 
 def write_run_files(
@@ -227,22 +239,30 @@ def write_run_files(
     writer.text(start, "config", f"```json\n{text}\n```")
     writer.hparams(flatten_config(config.to_json(run)), trial_id=run.out)
     writer.layout(_make_layout(program))
-    if program.overlap_report is not None:
-        report: Any = program.overlap_report()
+    report = program.overlap_report and program.overlap_report()
+    if report is not None:
         writer.text(start, "overlap/report", f"```text\n{report}\n```")
     if jax.process_index() == 0:
         out = storage.as_path(run.out)
         config.save(run, out / "config.json")
         tokens.tokenizer.save(out / "tokenizer.json")
         run.init.save_record(out)
+        if report is None:
+            (out / OVERLAP_FILE).unlink(missing_ok=True)  # of an earlier start
+        else:
+            storage.write_text(out / OVERLAP_FILE, f"{report}\n")
         versions = collect_versions() | {"directory": os.getcwd()}
         storage.write_text(out / "versions.json", json.dumps(versions, indent=1) + "\n")
 
 
 def _make_layout(program: Program) -> dict[str, dict[str, str]]:
     """Returns the charts of TensorBoard's Custom Scalars page, the losses first."""
+    first = {"Training and held-out loss (nats per token)": "(train|eval)/loss$"}
+    if program.run.health.monitor:
+        causes = "|".join(dict.fromkeys(CAUSES + PAUSES))
+        first["Seconds per step, by cause"] = f"monitor/({causes})$"
     layout = {
-        "Loss": {"Training and held-out loss (nats per token)": "(train|eval)/loss$"},
+        "Overview": first,
         "Data": {
             "Token accuracy": "train/token_accuracy",
             "Tokens in the loss, per step": "train/loss_tokens",

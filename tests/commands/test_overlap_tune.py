@@ -63,7 +63,7 @@ def test_run_resumes_with_the_fastest_correct_mode(run, capsys, monkeypatch):
     assert choice.startswith(
         "overlap   ring-saved: 1.25 times as fast as off, as tuned"
     )
-    assert banner == "tensor    manual collectives, overlapped (ring-saved)"
+    assert banner.endswith(" collectives are overlapped (ring-saved); see overlap.txt")
     assert "restored from step 1" in state
     assert config.load(f"{run.out}/config.json").parallel.overlap == "best"
 

@@ -24,6 +24,9 @@ class Tab:
             "--no-first-run",
             "--disable-dev-shm-usage",
             "--remote-debugging-pipe",
+            # Pages such as XProf's would load fonts and scripts from the internet.
+            "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.*, EXCLUDE localhost",
+            "--no-proxy-server",
             f"--user-data-dir={profile}",
         ]
         shell = f'exec "$0" "$@" 3<&{to_read} 4>&{to_write}'

@@ -248,6 +248,8 @@ def test_gpt_composed_survives_a_kill_and_tensorboard_has_each_component(capsys)
     }
     assert {"noloco/replica_std", "overlap/collective_matmuls", "overlap/report"} < tags
     assert {"monitor/step_time", "health/restart"} < tags
+    assert {"0_overview/1_step_time", "0_overview/2_ranks", "0_overview/4_loss"} < tags
+    assert "all-gather" in Path("run/overlap.txt").read_text()
 
 
 @pytest.mark.slow

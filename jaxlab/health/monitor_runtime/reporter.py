@@ -17,6 +17,7 @@ from typing import Any
 import jax
 import numpy as np
 
+from jaxlab.errors import UserError
 from jaxlab.health.detectors.step_times.anomalies import FindingsState, update_findings
 from jaxlab.health.detectors.step_times.times import Finding, StepTimes
 from jaxlab.health.monitor_runtime import accounting, slow_device
@@ -26,7 +27,8 @@ from jaxlab.health.monitor_runtime.exchange import Aligner, Mailbox, Message
 from jaxlab.health.monitor_runtime.log_folder import LogFolder
 from jaxlab.health.monitor_runtime.summary import format_summary
 from jaxlab.health.monitor_runtime.timeline import Step, Timeline, is_ready
-from jaxlab.health.monitor_runtime.watchdog import find_hangs
+from jaxlab.health.monitor_runtime.warning_queue import WarningQueue, is_single_stall
+from jaxlab.health.monitor_runtime.watchdog import claim_hang, find_hangs
 from jaxlab.health.protocol import WARNED_FILE
 from jaxlab.system import logs
 
@@ -38,13 +40,11 @@ MAX_PERIOD_S = 10.0
 """Upper bound of the time between reports."""
 LAST_REPORT_S = 2.0  # that rank 0 waits at the end for the other ranks' steps
 CLOSE_TIMEOUT_S = 10.0
-SAME_FAULT_S = 30.0  # between the supervisor's and the monitor's finding of a slowdown
 MIN_SUMMARY_STEPS = 20
 PROFILE_CALLS = 6
 PROFILE_TIMEOUT_S = 120.0
 MAX_PROFILES = 8
 
-_SLOW_KINDS = "straggler", "slowdown", "input_stall"
 _sessions = itertools.count()  # equal on all ranks
 
 
@@ -78,7 +78,14 @@ class Reporter:
         self._collectives: dict[int, dict[int, float]] = {}
         self._waits: slow_device.DeviceWaits | None = None
         self._slow_since = 0
-        self._held = collections.deque[tuple[float, Finding]]()
+        self._unlocated: list[Finding] = []
+        """Slowdowns on the devices, which a profile may yet attribute to one."""
+        self._locate_until = 0.0
+        self._unwritten = collections.deque[Finding]()
+        recorder = timeline.recorder
+        self._warnings = WarningQueue(recorder and recorder.path.with_name(WARNED_FILE))
+        self._is_explained = False
+        self._latest: StepTimes | None = None
         self._count = 0
         self._seconds = collections.defaultdict[str, float](float)
         self._compiled = collections.deque[RankStep](maxlen=1000)
@@ -91,9 +98,10 @@ class Reporter:
         for thread in self._threads:
             thread.start()
 
-    def close(self, failed: bool = False) -> None:
-        """Reports the remaining steps; after a failure, without waiting for peers."""
-        self._patience *= not failed
+    def close(self, error: type[BaseException] | None = None) -> None:
+        """Reports the remaining steps; after an `error`, without waiting for peers."""
+        self._patience *= error is None
+        self._is_explained = error is not None and issubclass(error, UserError)
         self._stop.set()
         for thread in self._threads:
             thread.join(CLOSE_TIMEOUT_S)
@@ -112,8 +120,11 @@ class Reporter:
     def _report_hangs(self) -> None:
         with self._log_failure("detect hangs"):
             for finding in find_hangs(self._timeline, self._stop.wait):
-                logger.warning(f"warning: {finding}")
-                self._findings += [finding] * (self._job[0] == 0)
+                if self._job[0] == 0:
+                    self._findings.append(finding)
+                    self._unwritten.append(finding)
+                if claim_hang(self._timeline, self._mailbox, self._stop.wait):
+                    logger.warning(f"warning: {finding}")
 
     def _run(self) -> None:
         is_last = False
@@ -122,7 +133,7 @@ class Reporter:
             is_last = self._stop.wait(period)
             with self._log_failure("report some steps"):
                 self._report(is_last)
-            self._release_warnings(is_last)
+            self._publish(is_last)
             age = time.monotonic() - self._started
             period = min(max(age / 10, MIN_PERIOD_S), MAX_PERIOD_S)
         if self._folder is not None:
@@ -165,7 +176,8 @@ class Reporter:
                 time.sleep(0.02)
         by_rank = aligner.pop(math.inf if is_last else time.monotonic())
         if by_rank[0]:
-            self._judge(accounting.combine_ranks(by_rank), client)
+            ended_at = max(step.end for step in by_rank[0] if step)
+            self._judge(accounting.combine_ranks(by_rank), ended_at, client)
 
     def _accept(self, aligner: Aligner, messages: list[Message]) -> None:
         for message in messages:
@@ -202,7 +214,7 @@ class Reporter:
             for x, end, seconds, loss in zip(steps, ends, causes, losses, strict=True)
         ]
 
-    def _judge(self, times: StepTimes, client: Any) -> None:
+    def _judge(self, times: StepTimes, ended_at: float, client: Any) -> None:
         """Runs the detectors on new steps, and writes both."""
         findings = []
         is_first = not self._detectors.count
@@ -215,38 +227,53 @@ class Reporter:
         for name, x_tn in (times.causes or {}).items():
             self._seconds[name] += float(np.nanmean(x_tn, 1)[not self._count :].sum())
         self._count += len(times.steps)
-        hangs = [x.first_step for x in self._findings if x.kind == "hang"]
-        for x in findings:
-            # A hang that has ended reappears as a stall of one step.
-            is_stall = x.first_step == x.last_step and x.kind != "loss_spike"
-            if self._timeline.recorder and x.kind in _SLOW_KINDS and not is_stall:
-                self._held.append((time.time(), x))
-            elif not (is_stall and any(abs(x.first_step - at) <= 1 for at in hangs)):
-                logger.warning(f"warning: {x}")
         self._findings += findings
+        self._latest = times
+        self._announce(self._hold_unlocated(findings))
         if self._folder is not None:
             with self._log_failure(f"write in {self._folder.path}"):
-                self._folder.write(times, self._update_goodput(times), findings)
-        since = [x.first_step for x in findings if x.cause == "device" and not x.ranks]
+                goodput = self._update_goodput(times)
+                has_numbers = self._timeline.has_step_numbers
+                self._folder.write(times, goodput, ended_at, has_numbers)
+        since = [x.first_step for x in findings if _is_unlocated(x)]
         if is_first and self._profile == "start":
             since.append(int(times.steps[0]))
         if since and self._profile != "never":
             self._request_profile(client, since[0])
 
-    def _release_warnings(self, is_last: bool) -> None:
-        """Logs the held findings; only their cause if the supervisor has warned."""
-        while self._held and (recorder := self._timeline.recorder):
-            (found_at, finding) = self._held[0]
-            warned_at = -math.inf
-            with contextlib.suppress(OSError):
-                warned_at = recorder.path.with_name(WARNED_FILE).stat().st_mtime
-            if warned_at < found_at - SAME_FAULT_S:
-                if not is_last and time.time() < found_at + SAME_FAULT_S:
-                    return
-                logger.warning(f"warning: {finding}")
-            elif finding.cause:
-                logger.warning(f"most of that slowdown is {finding.cause} time")
-            self._held.popleft()
+    def _hold_unlocated(self, findings: list[Finding]) -> list[Finding]:
+        """Holds unlocated findings until one names the device; returns the others."""
+        self._unlocated += filter(_is_unlocated, findings)
+        if any(x.cause == "device" and x.ranks for x in findings):
+            self._unlocated = []
+        return [x for x in findings if not _is_unlocated(x)]
+
+    def _announce(self, findings: list[Finding]) -> None:
+        """Queues findings for the log and the folder, except hangs that have ended."""
+        hangs = [x.first_step for x in self._findings if x.kind == "hang"]
+
+        def was_hang(x: Finding) -> bool:
+            return is_single_stall(x) and any(abs(x.first_step - y) <= 1 for y in hangs)
+
+        findings = [x for x in findings if not was_hang(x)]
+        assert self._latest is not None
+        self._warnings.add(findings, self._latest, time.time())
+        self._unwritten += findings
+
+    def _publish(self, is_last: bool) -> None:
+        """Logs the warnings that are due, and updates the overview."""
+        if self._unlocated and (is_last or time.monotonic() >= self._locate_until):
+            self._announce(self._unlocated)
+            self._unlocated = []
+        for line in self._warnings.pop(time.time(), is_last, self._is_explained):
+            logger.warning(line)
+        if self._latest is None:
+            return
+        findings = [self._unwritten.popleft() for _ in range(len(self._unwritten))]
+        if self._folder is not None:
+            with self._log_failure(f"write in {self._folder.path}"):
+                self._folder.write_findings(findings)
+                self._folder.draw(time.monotonic(), is_last)
 
     def _find_recompiled(self, first: float = -math.inf, last: float = math.inf) -> str:
         """Returns the function that took longest to compile in a range of steps."""
@@ -277,6 +304,7 @@ class Reporter:
         if self._profiles_requested < MAX_PROFILES and self._timeline.uses_jax:
             self._profiles_requested += 1
             self._slow_since = since
+            self._locate_until = time.monotonic() + PROFILE_TIMEOUT_S
             self._collectives = {}
             if client is not None:
                 self._mailbox.request_profile(client, self._profiles_requested)
@@ -309,10 +337,18 @@ class Reporter:
         by_rank = [seconds for _, seconds in sorted(self._collectives.items())]
         self._collectives = {}
         if not all(by_rank):
+            self._locate_until = 0.0
             return []
         self._waits = slow_device.find_waits(by_rank, times)
+        if self._waits is None:  # else the detectors are about to name the rank
+            self._locate_until = 0.0
         finding = slow_device.describe_slow_devices(by_rank, times, self._slow_since)
         return [finding] if finding else []
+
+
+def _is_unlocated(finding: Finding) -> bool:
+    """Returns whether a finding blames the devices, but no particular one."""
+    return finding.cause == "device" and not finding.ranks
 
 
 def _find_ends(steps: list[Step], start: float) -> list[float]:

@@ -1,8 +1,9 @@
-"""Formats the summary that the monitor logs at exit."""
+"""Formats the summary that the monitor logs at exit, and suggests remedies."""
 
 from collections.abc import Mapping
 
 from jaxlab.health.detectors.step_times.sentences import format_seconds
+from jaxlab.health.detectors.step_times.times import Finding
 
 MIN_GAIN = 0.1  # of the time, for a change to be suggested
 REMEDIES = {
@@ -16,6 +17,27 @@ REMEDIES = {
     "less work there, or run several steps in one jit",
     "peers": "speed up the rank that the others wait for",
 }
+RESTART_REMEDY = "if many steps were repeated, save checkpoints more often"
+
+
+def suggest_remedy(finding: Finding) -> str:
+    """Returns what to try against a finding."""
+    if finding.kind == "loss_spike":
+        return "lower the learning rate, clip the gradients, or check those batches"
+    if finding.kind == "hang":
+        return "check what that line waits for; jaxlab supervise restarts a hung job"
+    if finding.ranks and finding.cause in (None, "host", "device"):
+        return "check its host with jaxlab doctor, and its share of the work"
+    if finding.cause in (None, "device"):
+        return "profile a slow step, and check the devices with jaxlab doctor"
+    if finding.cause == "peers":
+        return "check the network with jaxlab doctor"
+    return _get_remedy(finding.cause, "the function")
+
+
+def _get_remedy(cause: str, function: str) -> str:
+    remedy = REMEDIES.get(cause, "shorten the section {name!r}")
+    return remedy.format(function=function, name=cause)
 
 
 def format_summary(seconds: Mapping[str, float], steps: int, function: str) -> str:
@@ -28,8 +50,7 @@ def format_summary(seconds: Mapping[str, float], steps: int, function: str) -> s
     losses = [x for x in causes if x != "device" and seconds[x] >= MIN_GAIN * total]
     advice = "no cause outside the devices takes a tenth of the time"
     if worst := min(losses, key=lambda name: name == "peers", default=None):
-        remedy = REMEDIES.get(worst, "shorten the section {name!r}")
-        remedy = remedy.format(function=function, name=worst)
+        remedy = _get_remedy(worst, function)
         advice = f"largest gain ({worst}, {percent[worst]}): {remedy}"
     mean = format_seconds(total / steps)
     return (

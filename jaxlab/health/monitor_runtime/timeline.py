@@ -105,6 +105,11 @@ class Timeline(StepTimer):
         return self._step.number if self._step else 0
 
     @property
+    def has_step_numbers(self) -> bool:
+        """Whether the loop gives its step numbers, or at least the first."""
+        return self._numbered or self.first_step != 0
+
+    @property
     def is_paused(self) -> bool:
         """Whether the training thread is in a pause or compiles."""
         return bool(self._pauses or self._compiling.get(self.training_thread))

@@ -1,18 +1,25 @@
 """Reports a loop that has stopped advancing, with the line at which it waits."""
 
+import contextlib
 import re
 import sys
 import threading
 import traceback
 from collections.abc import Callable, Iterator
 
+import jax
+
 from jaxlab.health.detectors.step_times.sentences import format_seconds
 from jaxlab.health.detectors.step_times.times import Finding
 from jaxlab.health.monitor_runtime._compat import get_job
+from jaxlab.health.monitor_runtime.exchange import Mailbox
 from jaxlab.health.monitor_runtime.timeline import Timeline
 
 HANG_S = 20.0
 PAUSED_HANG_S = 300.0  # in the first two steps, in pauses, and while compiling
+CULPRIT_FIRST_S = 5.0  # that ranks which wait for others leave those to report a hang
+CLAIM_TIMEOUT_S = 3.0
+_JAX = re.compile(r"/jax(lib)?/(_src|experimental)/")
 _LIBRARY = re.compile(r"^<frozen|/lib(64)?/python3(?!.*/jaxlab/)")
 
 
@@ -49,6 +56,37 @@ def find_hangs(timeline: Timeline, sleep: Callable[[float], bool]) -> Iterator[F
         if timeline.finished_count < timeline.call_count:
             message += ", while a step is unfinished on the devices"
         yield Finding("hang", (), step, step, waited, message)
+
+
+def claim_hang(
+    timeline: Timeline, mailbox: Mailbox, sleep: Callable[[float], bool]
+) -> bool:
+    """Returns whether this rank should log its hang, which stops all the others too.
+
+    It should unless another rank hangs at the same line, or it only waits for one that
+    has logged. If the ranks cannot be reached, each logs.
+    """
+    (client, _, size) = get_job()
+    if client is None or size == 1:
+        return True
+    steps = timeline.finished_count
+    thread = timeline.training_thread
+    place = _format_location(thread)
+    in_step = steps < timeline.call_count or thread in timeline.dispatches
+    if in_step or _JAX.search(place):
+        place = None
+        sleep(CULPRIT_FIRST_S)
+    answers = []
+
+    def ask() -> None:
+        with contextlib.suppress(jax.errors.JaxRuntimeError):
+            answers.append(mailbox.claim_hang(client, steps, place))
+
+    # The call blocks if the process that serves the keys is the one that is frozen.
+    asker = threading.Thread(target=ask, name="jaxlab-monitor", daemon=True)
+    asker.start()
+    asker.join(CLAIM_TIMEOUT_S)
+    return all(answers)
 
 
 def _format_location(thread: int) -> str:

@@ -308,7 +308,7 @@ class Roster:
         self._broadcast("request", body)
 
     def announce_warning(self) -> None:
-        """Keeps the program's monitor from repeating the warning of a slowdown."""
+        """Keeps the program's monitor from repeating a warning."""
         self._broadcast("warned", {})
 
     def dismiss_agents(self, done: bool = False) -> None:

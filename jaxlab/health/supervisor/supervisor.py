@@ -225,11 +225,13 @@ class Supervisor:
         config = self._detect
         self._gen = _Generation(n, self._roster, self._event_log, config, self._clock)
 
-    def _launch(self, job: Job) -> None:
+    def _launch(self, job: Job, reason: str | None = None) -> None:
         self._reset(job)
         n = len(job.members)
         args = list(self._extra_args(n))
         env = {FALLBACK_SIZES_ENV: json.dumps(self._fallback_sizes(n))}
+        if reason is not None:
+            env[protocol.RESTART_ENV] = reason
         if not self._watch_only:  # the prior counts as one fault
             seconds = self._steer.mtbf + self._clock() - self._goodput.started_at
             env[protocol.MTBF_ENV] = str(seconds / (1 + len(job.restarts)))
@@ -417,11 +419,11 @@ class Supervisor:
             added = format_list([slot for slot in members if slot not in job.members])
             self._save_first(Action("restart", f"{added} can join the job", members))
 
-    def _save_first(self, action: Action) -> None:
+    def _save_first(self, action: Action, reason: str = "") -> None:
         """Stops the job gracefully; `_finish_stop` then executes `action`."""
         now = self._clock()
         deadline = now + self._grace + _STEPS_TO_STOP * self._gen.step_time()
-        stop = StopRequest(action.reason, False, now, deadline, action=action)
+        stop = StopRequest(reason or action.reason, False, now, deadline, action=action)
         self._stopper.begin(stop, self._goodput.step)
 
     def _record(self, event: str, text: str, **fields: object) -> None:
@@ -608,7 +610,7 @@ class Supervisor:
         if kind in HANG_KINDS and not finding.lines:
             located = self._analyze(diagnosis).diagnosis
             diagnosis = located if located.kind == kind else diagnosis
-        if kind in steer.SLOW_KINDS:
+        if kind != Kind.CRASH:
             self._roster.announce_warning()
         gen.warned_at[key] = now
         self._state = self._state._replace(reported=key, last_report=str(diagnosis))
@@ -731,7 +733,7 @@ class Supervisor:
         self._roster.drain_output(1.0)
         self._record(action.kind, f"{where}: {action.reason}", without=without)
         if job.has_checkpoints and job.suspicion[0].kind in steer.SLOW_KINDS:
-            return self._save_first(action._replace(reason="the job is slow"))
+            return self._save_first(action, "the job is slow")
         since = job.suspicion[1]
         status = self._roster.job_status()
         self._roster.kill_workers()
@@ -745,7 +747,8 @@ class Supervisor:
         self._open_restart = Downtime(detection=detection_s, isolation=now - since)
         self._stopper.clear()
         job = steer.apply_restart(self._job, action, now, self._goodput.step)
-        self._launch(job if is_counted else job._replace(restarts=self._job.restarts))
+        job = job if is_counted else job._replace(restarts=self._job.restarts)
+        self._launch(job, action.reason)
 
 
 def _crash(ranks: tuple[int, ...], evidence: str = "") -> Diagnosis:

@@ -1,17 +1,13 @@
 """Tests `monitor()` in jobs whose processes were started by hand."""
 
 import json
-import os
-import socket
-import subprocess
-import sys
 
 import numpy as np
 import pytest
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 from jaxlab.health.detectors.step_times.step_log import read_times
-from tests.support import ROOT
+from tests.health.support.ranks import run_ranks
 
 PROGRAM = """
 import json, signal, sys, time
@@ -65,26 +61,45 @@ with monitor():
     time.sleep(4 * (rank == 2))  # the others report while they wait for this one
     jax.distributed.initialize(address, 3, rank)
 """
+HANGING_RANK = """
+import sys, time
+import jax
+from benchmarks.health.attribution import build_step
+from jaxlab.health import monitor
+from jaxlab.health.monitor_runtime import reporter, watchdog
+
+address, rank = sys.argv[1], int(sys.argv[2])
+jax.config.update("jax_num_cpu_devices", 1)
+jax.distributed.initialize(address, 3, rank)
+step = build_step()
+float(step(0.0, False))
+watchdog.HANG_S, watchdog.CULPRIT_FIRST_S, watchdog.CLAIM_TIMEOUT_S = 4.0, 3.0, 60.0
+client = watchdog.get_job()[0]
+
+def claim_and_tell(*arguments):
+    is_first = watchdog.claim_hang(*arguments)
+    client.key_value_set(f"decided/{rank}", "yes", True)
+    return is_first
+
+def load():
+    for other in range(3):
+        client.blocking_key_value_get(f"decided/{other}", 200_000)
+
+reporter.claim_hang = claim_and_tell
+with monitor() as health:
+    step_fn = health.wrap(step)
+    for number in range(6):
+        if rank == 1 and number == 4:
+            load()
+        float(step_fn(0.0, False))
+"""
 
 
-def run_ranks(program, count, folder):
-    """Runs a job that must succeed; returns each rank's stdout and stderr."""
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        address = f"127.0.0.1:{server.getsockname()[1]}"
-    env = os.environ | {"JAX_PLATFORMS": "cpu", "PYTHONPATH": str(ROOT)}
-    options = dict(env=env, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
-    command = [sys.executable, "-c", program, address]
-    ranks = [
-        subprocess.Popen([*command, str(rank), str(folder)], **options)
-        for rank in range(count)
-    ]
-    try:
-        outputs = [process.communicate(timeout=300) for process in ranks]
-    finally:
-        for process in ranks:
-            process.kill()
-    assert [process.returncode for process in ranks] == [0] * count, outputs
-    return outputs
+@pytest.mark.slow
+def test_hang_is_logged_only_by_the_rank_that_the_others_wait_for(tmp_path):
+    logs = [errors for _, errors in run_ranks(HANGING_RANK, 3, tmp_path)]
+    assert [x.count("has made no progress") for x in logs] == [0, 1, 0], logs
+    assert "it waits in load " in logs[1]
 
 
 @pytest.mark.slow

@@ -7,6 +7,7 @@ import sys
 
 import pytest
 
+from jaxlab.health.monitor_runtime.overview import decode_overview
 from jaxlab.health.protocol import STARTUP_S
 from tests.health.support.jobs import AT_ONCE, IDLE, TIMEOUT_S, job, root_causes
 
@@ -48,7 +49,7 @@ from jaxlab.health import monitor
 jax.distributed.initialize()
 saved = Path("saved")
 first = int(saved.read_text()) + 1 if saved.exists() else 1
-with monitor(profile="never") as health:
+with monitor("monitor", profile="never") as health:
     for step in range(first, 10**6 if first == 1 else first + 3):
         time.sleep(2.0 if jax.process_index() == 1 and step > 60 else 0.25)
         with health.timed(step):
@@ -71,6 +72,13 @@ def test_slow_job_saves_before_its_restart(job):
     logs = [(supervised.health / f"logs/g{i}-r0.log").read_text() for i in (0, 1)]
     steps = [*map(int, re.findall(r"^step (\d+)", "".join(logs), re.MULTILINE))]
     assert steps == [*range(1, len(steps) + 1)]
+    assert "warning: rank 1 has been" not in logs[0]  # the supervisor has warned
+    overview = decode_overview(
+        (supervised.folder / "monitor/overview.npz").read_bytes()
+    )
+    ((_, downtime),) = overview.restarts
+    assert downtime > 0 and overview.count == len(steps) - 2
+    assert overview.notes[-1].message.startswith("restart 1 resumed at step ")
 
 
 @pytest.mark.slow
