@@ -28,6 +28,7 @@ OWN = {
     "health": (
         "jaxlab.storage",
         "matplotlib",
+        "PIL",
         "zmq",
         "prometheus_client",
         "ray",

@@ -553,7 +553,13 @@ def with_extras(tmp_path_factory):
         evaluate=config.Evaluate(every=0, batches=1),
         checkpoint=Checkpoint(every=0),
     )
-    return run, train(run, quiet)
+    # A cached program would bring the names that it was first compiled with.
+    option = "jax_compilation_cache_include_metadata_in_key"
+    jax.config.update(option, True)
+    try:
+        return run, train(run, quiet)
+    finally:
+        jax.config.update(option, False)
 
 
 @pytest.mark.slow

@@ -5,6 +5,7 @@ import contextlib
 import jax
 import pytest
 
+from jaxlab.health.measurement.profiler import _event_stats
 from jaxlab.system import logs
 from jaxlab.training.loop.profiler import StepProfiler
 
@@ -30,5 +31,5 @@ def test_trace_is_written_however_early_a_run_ends(steps, taken, traced, tmp_pat
         for event in row.events
         if event.name == "train"
     ]
-    numbers = [dict(event.stats)["step_num"] for event in events]
+    numbers = [_event_stats(event)["step_num"] for event in events]
     assert f"{min(numbers)}-{max(numbers)}" == traced

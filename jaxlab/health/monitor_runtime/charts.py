@@ -110,7 +110,7 @@ def draw_causes(overview: Overview) -> bytes:
         totals[RESTARTS] = sum(seconds for _, seconds in overview.restarts)
     total = max(sum(totals.values()), 1e-9)
     names = sorted(totals, key=lambda name: -totals[name])
-    card = _Card(f"A step takes {mean}; largest part: {next(iter(names), 'none')}")
+    card = _Card(f"{mean} a step; most time goes to: {next(iter(names), '')}")
     sections = sorted(set(names) - set(COLORS))
     colors = COLORS | dict(zip(sections, itertools.cycle(SECTION_COLORS)))
 

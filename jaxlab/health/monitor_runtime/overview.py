@@ -13,6 +13,7 @@ from typing import NamedTuple
 import numpy as np
 
 from jaxlab.health.detectors.step_times.times import StepTimes, slice_times
+from jaxlab.health.monitor_runtime.accounting import PAUSES
 
 FORMAT = 1
 COLUMNS = 128
@@ -57,7 +58,7 @@ class Overview:
     seconds: dict[str, np.ndarray] = dataclasses.field(default_factory=dict)
     """float[c] by cause: the time of each step's slowest rank, which sets the pace."""
     excess_cn: np.ndarray = dataclasses.field(default_factory=lambda: _zeros(0))
-    """Seconds of own work beyond the median rank's."""
+    """Seconds of own work beyond the median rank's, without pauses."""
     known_cn: np.ndarray = dataclasses.field(default_factory=lambda: _zeros(0))
     """The number of steps that a rank has reported."""
 
@@ -86,6 +87,8 @@ class Overview:
             self._add_seconds(name, column_t, x_tn[slowest] * ~is_repeated_t)
             self._add_seconds(REPEATED, column_t, x_tn[slowest] * is_repeated_t)
 
+        # A rank that writes more of a checkpoint is not slow.
+        own_tn = own_tn - sum(times.causes.get(name, 0.0) for name in PAUSES)
         size = own_tn.shape[1]
         if size > self.excess_cn.shape[1]:
             added = _zeros(size - self.excess_cn.shape[1])

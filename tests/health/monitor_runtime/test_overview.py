@@ -84,6 +84,14 @@ def test_one_slow_rank_stays_visible_in_a_job_of_any_size(size, slow):
     assert columns.min() == (charts.RIGHT - charts.LEFT) // 2
 
 
+def test_rank_that_writes_a_checkpoint_is_not_slow():
+    times = make_times(range(10), slow=0)
+    times.causes["checkpoint"] = times.causes.pop("input")
+    overview = start(times)
+    assert sum_causes(overview) == {"device": 9, "checkpoint": 9}
+    assert not charts.compute_heat(overview)[0].any()
+
+
 def test_restart_counts_its_downtime_and_the_repeated_steps():
     earlier = begin_attempt(None, make_times(range(1, 51)), 1000.0, False, True)
     earlier.add_note(Note("rank 3 is slow", "replace it", (3,), "host"))
