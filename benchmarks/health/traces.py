@@ -18,13 +18,20 @@ import numpy as np
 from benchmarks.common.report import print_report
 from jaxlab.health.detectors.step_times.anomalies import (
     FindingsState,
-    find_anomalies,
     update_findings,
 )
 from jaxlab.health.detectors.step_times.times import Finding, StepTimes, slice_times
+from jaxlab.health.offline.findings import locate_findings
+from jaxlab.health.offline.recurring import find_stalls
 from jaxlab.health.offline.sources import load_trace
 
 CHUNK = 20  # steps per call, as in the monitor
+
+
+def analyze_findings(times: StepTimes) -> list[Finding]:
+    """Returns what `jaxlab analyze` prints."""
+    series, _ = find_stalls(times, resolution=1)
+    return [entry.finding for entry in locate_findings(times, series)]
 
 
 def stream_findings(times: StepTimes) -> list[Finding]:
@@ -59,7 +66,7 @@ def main() -> None:
     for path in sorted(folder.glob("bytedance_*.csv")):
         times = load_trace(path).times
         stragglers[path.stem] = {
-            "offline": [str(finding) for finding in find_anomalies(times)],
+            "offline": [str(finding) for finding in analyze_findings(times)],
             "stream": [str(finding) for finding in stream_findings(times)],
         }
     counts: dict[str, Counter] = defaultdict(Counter)
@@ -72,7 +79,7 @@ def main() -> None:
             start = time.process_time()
             stream = len(stream_findings(times))
             cpu, calls = cpu + time.process_time() - start, calls + len(seconds) / CHUNK
-            offline = len(find_anomalies(times))
+            offline = len(analyze_findings(times))
             counts[f"{('even', 'odd')[index % 2]}/{shape}"].update(
                 logs=1,
                 allowed=allowed,

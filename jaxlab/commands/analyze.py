@@ -1,6 +1,7 @@
 """Finds where a finished or running job has lost time.
 
 jaxlab analyze runs/gpt_tiny
+jaxlab analyze train.log --plot steps.png
 jaxlab analyze steps.csv --json
 jaxlab analyze profiles/ --heatmap ranks.png
 """
@@ -8,16 +9,13 @@ jaxlab analyze profiles/ --heatmap ranks.png
 import dataclasses
 import json
 import sys
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated, Literal
 
 import tyro
 
 from jaxlab.system.flags import parse_options, program_name
 
-if TYPE_CHECKING:
-    from jaxlab.health.detectors.step_times.times import StepTimes
-
-JSON_FIELDS = ("kind", "ranks", "first_step", "last_step", "seconds_lost")
+JSON_FIELDS = ("kind", "ranks", "first_step", "last_step", "seconds_lost", "message")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -26,61 +24,60 @@ class Analyze:
 
     path: Annotated[str, tyro.conf.Positional, tyro.conf.arg(metavar="PATH")]
     """a run folder, a monitor's log folder, an XLA profile (.xplane.pb or its folder),
-    TensorBoard event files, a CSV or JSON Lines file with steps and times, or the text
-    log of MaxText, Megatron or torchtitan; local or in a bucket
+    TensorBoard event files, a CSV or JSON Lines file with steps and times, or a
+    trainer's text log; local or in a bucket
     """
     json: bool = False
-    """print the findings as JSON"""
+    """print the findings and the summary as JSON"""
     heatmap: str | None = None
     """draw each rank's time by step into this .png, .svg or .pdf file"""
     pattern: str | None = None
-    """for other text logs: a regular expression with the named group step and, unless
-    the lines have time stamps, step_seconds or step_ms"""
+    """for a text log that is not read without it: a regular expression with the named
+    group step and, unless the lines have time stamps, step_seconds or step_ms"""
+    plot: str | None = None
+    """draw the step times, the loss and the findings into this .png, .svg or .pdf
+    file"""
+    durations: Literal["sample", "mean", "total"] | None = None
+    """what a duration is if only every Nth step is logged: that step's own, or the
+    mean or total of the N; None: decide by the log's format and its clock"""
 
 
 def main(arguments: list[str]) -> None:
     """Analyzes the step times that the command line names."""
     options = parse_options(Analyze, arguments, program_name("analyze"))
-    from jaxlab.health.detectors.step_times.anomalies import find_anomalies
+    from jaxlab.health.detectors.step_times.sentences import format_seconds
+    from jaxlab.health.offline.account import format_account, make_account
+    from jaxlab.health.offline.findings import locate_findings
+    from jaxlab.health.offline.heat_map import save_heat_map
+    from jaxlab.health.offline.plot import save_plot
+    from jaxlab.health.offline.recurring import find_stalls
     from jaxlab.health.offline.sources import load_trace
 
-    trace = load_trace(options.path, options.pattern)
-    findings = find_anomalies(trace.times, brief=trace.is_profile)
-    for note in trace.notes:
+    times, ledger, is_profile = load_trace(
+        options.path, options.pattern, options.durations
+    )
+    series, other_stalls = find_stalls(times, ledger.resolution)
+    account = make_account(times, ledger, series, other_stalls)
+    located = locate_findings(times, series, brief=is_profile)
+    findings = [entry.finding for entry in located]
+    for note in ledger.notes:
         print(f"note: {note}", file=sys.stderr)
     if options.heatmap is not None:
-        from jaxlab.health.offline.heat_map import save_heat_map
-
-        save_heat_map(trace.times, findings, options.heatmap)
+        save_heat_map(times, findings, options.heatmap)
+    if options.plot is not None:
+        save_plot(times, located, options.plot)
     if options.json:
         rounded = [x._replace(seconds_lost=round(x.seconds_lost, 6)) for x in findings]
         rows = [{name: getattr(x, name) for name in JSON_FIELDS} for x in rounded]
-        print(json.dumps({"findings": rows}))
+        print(json.dumps({"findings": rows, "summary": account}))
         return
-    print(_format_summary(trace.times))
+    print(format_account(account))
     for number, finding in enumerate(findings, 1):
         print(f"{number}. {finding.kind}: {finding}")
+    if len(findings) > 1:
+        lost = sum(finding.seconds_lost for finding in findings)
+        print(f"together, the findings cost {format_seconds(lost)}")
     if not findings:
         print("no findings")
-    if options.heatmap is not None:
-        print(f"wrote {options.heatmap}")
-
-
-def _format_summary(times: "StepTimes") -> str:
-    """Formats the run's size, and the mean rank's time by cause."""
-    import numpy as np
-
-    from jaxlab.health.detectors.step_times.sentences import format_seconds
-
-    total = float(np.nansum(times.seconds))
-    n = len(times.rank_ids)
-    median = format_seconds(float(np.nanmedian(times.seconds)))
-    ranks = f" on {n} ranks" * (n > 1)
-    text = (
-        f"{len(times.steps):,} steps{ranks} in {format_seconds(total)}, median {median}"
-    )
-    spent = {k: float(np.nansum(x)) / n for k, x in (times.causes or {}).items()}
-    percent = {k: 100 * x / max(total, sum(spent.values())) for k, x in spent.items()}
-    names = sorted(percent, key=lambda name: -percent[name])
-    parts = [f"{name} {percent[name]:.0f} %" for name in names if percent[name] >= 0.5]
-    return text + f"\ntime by cause: {', '.join(parts)}" * bool(parts)
+    for file in filter(None, (options.heatmap, options.plot)):
+        print(f"wrote {file}")

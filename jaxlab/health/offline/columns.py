@@ -1,211 +1,126 @@
-"""Finds the step, the time and the loss among a table's columns, and parses them."""
+"""Finds the step, the time and the loss among a table's columns, by their names."""
 
-import datetime
 import functools
-import math
 import re
 import unicodedata
-
-import numpy as np
+from collections.abc import Sequence
 
 from jaxlab.errors import UserError
-from jaxlab.health.detectors.step_times.times import StepTimes
-from jaxlab.health.offline.rows import Rows, to_step_times
+from jaxlab.health.offline.ledger import Ledger
 from jaxlab.health.types import format_list
-from jaxlab.system import parsing
 
-_STEP = "(?:step|iter|iteration|batch)"
+Columns = dict[str | int, str]
+"""The name of the column for each key of `Rows`."""
+
+_STEP = "(?:step|iter|iteration|it|batch|update)"
 _UNIT = "(?:s|secs?|seconds|ms)"
-_PREFIX = "(?:(?:train|trainer|training|perf|metrics|timing|learning)_)*"
-_EITHER = (
-    f"(?:(?:train_|elapsed_|total_)?time|elapsed|duration|dt|seconds|ms)(?:_{_UNIT})?"
-)
-"""Names of a clock, if the values rise, and otherwise of a step's duration."""
+_IN_UNIT = f"(?:_(?:in_)?{_UNIT})?"
+_PREFIX = "(?:(?:train|trainer|training|perf|metrics|timing|learning|stats)_)*"
 _NAMES = {
-    "step": ("global_step", "(?:current_)?steps?", "iter(?:ation|_num)?"),
+    "step": (
+        "global_(?:steps?|iter)|num_updates",
+        "(?:current_)?steps?(?:_num)?",
+        "iter(?:s|ations?|_num)?|itr",
+        "it|batch_idx",
+    ),
     "seconds": (
         f"{_STEP}_{_UNIT}",
-        f"{_STEP}_(?:time|duration)(?:_{_UNIT})?",
-        f"(?:time|{_UNIT})_per_{_STEP}(?:_{_UNIT})?",
+        f"(?:time_)?{_STEP}_(?:time|timing|duration){_IN_UNIT}",
+        f"(?:(?:elapsed_)?time|{_UNIT})_per_{_STEP}{_IN_UNIT}",
+        f"(?:timing_)?{_UNIT}_{_STEP}|{_STEP}time",
     ),
     "clock": (
-        f"(?:time_?stamp|wall_?(?:time|clock)|date_?time|ts|runtime)(?:_{_UNIT})?",
-        _EITHER,
-        "created_at|date",
+        f"(?:time_?stamp|wall_?(?:time|clock)|date_?time|ts|runtime){_IN_UNIT}",
+        "created_at|date|wall|relative_time(?:_process|_wall)?",
     ),
-    "loss": ("(?:lm_)?loss",),
+    "either": (
+        f"(?:time|duration|dt){_IN_UNIT}",
+        "seconds|secs?|ms",
+        f"epoch_(?:time|duration|seconds){_IN_UNIT}",
+        f"(?:(?:elapsed|total)_time|(?:time_)?elapsed){_IN_UNIT}",
+    ),
+    "rate": (f"{_STEP}s?_(?:per_s|(?:per_)?sec(?:ond)?)",),
+    "input": (
+        f"(?:data|data_?load(?:er|ing)?|input|load)_(?:wait_)?time{_IN_UNIT}",
+        f"(?:data|data_?load(?:er|ing)?|input)_(?:wait{_IN_UNIT}|{_UNIT})",
+    ),
+    "loss": (
+        "(?:lm_)?loss",
+        "(?:total|tot|reduced_train|batch|step)_loss|loss_(?:total|train|step)",
+        "(?:avg|average|mean|running|ce|nll)_loss|loss_(?:avg|mean)",
+    ),
+    "nans": ("nan_iterations",),
+    "epoch": ("(?:current_)?epoch",),
+    "rank": ("(?:global_)?rank",),
+    "mode": ("mode|split|phase|stage",),
 }
 """The normalized column names for each key of `Rows`, the preferred ones first."""
-_OWN = re.compile(r"own_seconds_rank_?(\d+)")
-_MISSING = {"", "-", "–", "—", "na", "n/a", "#n/a", "nan", "null", "none"}
-_RULES: dict[str | int, str] = {
-    "step": "whole number",
-    "loss": "number",
-    "clock": "time in seconds, as H:MM:SS or in ISO 8601",
+_PATTERNS = {
+    role: [re.compile(f"{_PREFIX}(?:{pattern})") for pattern in patterns]
+    for role, patterns in _NAMES.items()
 }
+_OWN = re.compile(r"own_seconds_rank_?(\d+)")
+EVALUATION = r"(?:eval|evaluat[a-z]+|val|vali|valid|validat[a-z]+|test|testing)"
 
 
 @functools.lru_cache(4096)
 def normalize_name(cell: str) -> str:
     """Returns a column's name in lower case, with its words joined by underscores."""
     name = unicodedata.normalize("NFKC", cell).lower()
+    name = name.rpartition(" - ")[2]  # W&B's exports put the run's name first
     if name == "time/step":  # unlike `time_step`, which is a counter in RL
         return "time_per_step"
+    name = re.sub(rf"({_STEP}s?) ?/ ?(s|sec|second)$", r"\1_per_s", name)
     return re.sub(r"[\W_]+", "_", name).strip("_")
 
 
-def choose_columns(header: list[str]) -> dict[str | int, str]:
+@functools.lru_cache(4096)
+def find_role(column: str) -> tuple[str, int] | None:
+    """Returns the key of `Rows` that a name fits, and its place among those names."""
+    for role, patterns in _PATTERNS.items():
+        for place, pattern in enumerate(patterns):
+            if pattern.fullmatch(column):
+                return role, place
+    return None
+
+
+def choose_columns(header: Sequence[str]) -> Columns:
     """Returns the column for each key of `Rows`; none if there are no step times."""
-    chosen: dict[str | int, str] = {
-        role: column
-        for role, patterns in _NAMES.items()
-        for pattern in reversed(patterns)
-        for column in reversed(header)
-        if re.fullmatch(f"{_PREFIX}(?:{pattern})", column)
-    }
-    if "seconds" in chosen:
-        chosen.pop("clock", None)
-    elif not {"step", "clock"} <= chosen.keys():
+    fitting = [(role, column) for column in header if (role := find_role(column))]
+    chosen: Columns = {}
+    for (role, _), column in sorted(fitting, key=lambda pair: pair[0][1]):
+        chosen.setdefault(role, column)
+    if chosen.keys() & {"seconds", "clock", "either"}:
+        chosen.pop("rate", None)
+    has_counter = chosen.keys() & {"step", "epoch"}
+    has_time = chosen.keys() & {"clock", "either", "rate"}
+    if "seconds" not in chosen and not (has_counter and has_time):
         return {}
     if chosen.get("seconds") == "time_per_step" and "time_data" in header:
-        chosen["input"] = "time_data"  # as `jaxlab train` logs it
+        chosen["waited"] = "time_data"  # as `jaxlab train` logs it
     return chosen | {int(m[1]): x for x in header if (m := _OWN.fullmatch(x))}
 
 
-def parse_table(
-    header: list[str], records: dict[int, dict[str, str]], name: str
-) -> tuple[StepTimes, tuple[str, ...]]:
-    """Returns the step times in a file's records, by line, and notes on the rest.
+def check_header(header: Sequence[str], chosen: Columns, ledger: Ledger) -> None:
+    """Notes the unused columns.
 
     Raises:
-        UserError: there are no step times, or a value cannot be parsed.
+        UserError: a chosen column occurs twice.
     """
-    chosen = choose_columns(header)
-    if not chosen:
-        raise UserError(
-            f"{name} has no step times: no column step_seconds, and no step with a "
-            "timestamp; log one of them or, for a text log, pass --pattern"
-        )
     for column in chosen.values():
         if header.count(column) > 1:
-            raise UserError(f"{name} has the column {column} twice; remove one")
-    rows = _parse_columns(chosen, records, name)
-
-    time_role = "clock" if "clock" in chosen else "seconds"
-    time_column = chosen[time_role]
-    values = rows.pop(time_role)
-    # A name such as `time` fits a clock and a duration, so the values decide.
-    if re.fullmatch(_PREFIX + _EITHER, time_column) and not _rises(values):
-        time_role = "seconds"
-    rows[time_role] = values * _find_unit(time_column, values)
-    is_clock = time_role == "clock"
-
-    notes = []
-    if time_column not in ("step_seconds", "step_ms"):
-        meaning = "a clock" if is_clock else "the duration of one step"
-        notes.append(f"{time_column} is read as {meaning}")
-    unused = [column for column in header if column and column not in chosen.values()]
-    if unused:
-        notes.append(f"unused columns: {format_list(unused, 8)}")
-    is_complete = np.isfinite(rows["step"] + values)
-    if not is_clock:
-        is_complete &= values > 0
-    if not is_complete.all():
-        count = (~is_complete).sum()
-        first_line = list(records)[is_complete.argmin()]
-        notes.append(f"skipped {count} incomplete rows, first line {first_line}")
-
-    times, conversion_notes = to_step_times(rows, name)
-    notes.extend(conversion_notes)
-    return times, tuple(notes)
+            raise UserError(f"{ledger.name} has the column {column} twice; remove one")
+    used = set(chosen.values())
+    if unused := [column for column in header if column and column not in used]:
+        ledger.notes.append(f"unused columns: {format_list(unused, 8)}")
 
 
-def _parse_columns(
-    chosen: dict[str | int, str], records: dict[int, dict[str, str]], name: str
-) -> Rows:
-    """Parses the chosen columns; without one of steps, the records are numbered."""
-    cells_by_role = {}
-    decimal_cells = []
-    for role, column in chosen.items():
-        cells = [(line, record.get(column, "")) for line, record in records.items()]
-        cells_by_role[role] = cells
-        # Steps are whole numbers, and a time such as 1:02:03.5 has its own format.
-        if role != "step":
-            decimal_cells += [(line, cell) for line, cell in cells if ":" not in cell]
-    decimal = _find_decimal_mark(decimal_cells, name)
-    rows: Rows = {"step": np.arange(len(records), dtype=float)}
-    for role, column in chosen.items():
-        rows[role] = _parse_column(cells_by_role[role], column, role, decimal, name)
-    return rows
-
-
-def _rises(values: np.ndarray) -> bool:
-    """Returns whether values behave like a clock, which may restart now and then."""
-    gaps = np.diff(values[np.isfinite(values)])
-    return bool(np.sum(gaps > 0) > max(5 * np.sum(gaps < 0), min(3, len(gaps) - 1)))
-
-
-def _find_unit(column: str, values: np.ndarray) -> float:
-    """Returns a time column's unit in seconds; that of a date shows in its size."""
-    if (largest := np.nanmax(values, initial=0)) > 1e12:
-        return 1e3 ** -(math.log10(largest) // 3 - 3)
-    if re.search("stamp|date", column) and 4e4 < largest < 6e4:
-        gaps = np.diff(values[np.isfinite(values)])
-        if len(gaps) and 0 < np.median(gaps) < 0.01:
-            return 86400.0  # a spreadsheet's days since 1900
-    return 1e-3 if "ms" in column.split("_") else 1.0
-
-
-def _parse_time(text: str) -> float | None:
-    """Parses "1 day, 2:03:04" or an ISO 8601 time stamp into seconds."""
-    if match := re.fullmatch(r"(?:(\d+) days?, )?(\d+):(\d\d):(\d\d([.,]\d+)?)", text):
-        parts = [float(x.replace(",", ".")) for x in match.groups("0")[:4]]
-        return float(np.dot(parts, (86400, 3600, 60, 1)))
-    try:
-        time = datetime.datetime.fromisoformat(text.replace("/", "-"))
-    except ValueError:
-        return None
-    return time.replace(tzinfo=time.tzinfo or datetime.UTC).timestamp()
-
-
-def _find_decimal_mark(cells: list[tuple[int, str]], name: str) -> str:
-    """Returns the decimal mark, by the first value that leaves no doubt about it."""
-    if decimal := parsing.find_decimal_mark(cell for _, cell in cells):
-        return decimal
-    for line, cell in cells:
-        if parsing.is_ambiguous(cell):
-            raise UserError(
-                f"{name}, line {line}: the comma in {cell} may mark decimals or "
-                "thousands; write decimals with a point, and no thousands separators"
-            )
-    return "."
-
-
-def _parse_column(
-    cells: list[tuple[int, str]], column: str, role: str | int, decimal: str, name: str
-) -> np.ndarray:
-    """Parses a column's numbers; NaN where a value is missing."""
-    values = []
-    limit = 1e19 if role == "clock" else 1e15
-    for line, cell in cells:
-        text = unicodedata.normalize("NFKC", cell)
-        if role == "step":  # a whole number, so either mark separates thousands
-            decimal = "," if "." in text else "."
-        try:
-            is_missing = text.lower() in _MISSING
-            value = math.nan if is_missing else parsing.parse_number(cell, decimal)
-        except ValueError:
-            value = _parse_time(text) if role in ("clock", "seconds") else None
-        is_whole = role != "step" or not (value or 0) % 1 > 0
-        if (
-            value is None
-            or (role != "loss" and (value < 0 or value > limit))
-            or not is_whole
-        ):
-            rule = _RULES.get(role, "duration")
-            raise UserError(
-                f"{name}, line {line}: {column} is {cell[:40]!r}, which is no {rule}; "
-                "correct the value or remove the line"
-            )
-        values.append(value)
-    return np.array(values, np.float64)
+def explain_missing_times(name: str, fields: Sequence[str]) -> UserError:
+    """Returns the error for a file without step times, with the fields that it has."""
+    shown = [field[:30] for field in fields if field]
+    found = f" (it has {format_list(shown, 12)})" if shown else ""
+    return UserError(
+        f"{name} has no step times: no column step_seconds or the like, and no step "
+        f"with a duration or a time stamp{found}; log one of them or, if a text log "
+        "has them in another form, pass --pattern"
+    )

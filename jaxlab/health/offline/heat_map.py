@@ -1,15 +1,12 @@
 """Draws each rank's own time by step, under the job's step time."""
 
-import io
 from collections.abc import Sequence
 
 import numpy as np
 
-from jaxlab import storage
-from jaxlab.errors import ConfigError, UserError
 from jaxlab.health.detectors.step_times.times import Finding, StepTimes
+from jaxlab.health.offline.figures import make_figure, save_figure
 
-FORMATS = ("png", "svg", "pdf")
 MAX_COLUMNS = 800
 
 
@@ -19,18 +16,14 @@ def save_heat_map(times: StepTimes, findings: Sequence[Finding], file: str) -> N
     Raises:
         UserError: the suffix is unknown, or the file cannot be written.
     """
-    path = storage.as_path(file)
-    suffix = path.suffix[1:].lower()
-    if suffix not in FORMATS:
-        raise ConfigError(f"--heatmap {file} must end in .{', .'.join(FORMATS)}")
-    from matplotlib.figure import Figure
+    figure = make_figure("--heatmap", file)
     from matplotlib.ticker import FuncFormatter, MaxNLocator
 
     own_tn = times.seconds[:, None] if times.own is None else times.own
     ranks = ("all",) if times.own is None else times.rank_ids
     count, n = own_tn.shape
     height = min(0.8 + 0.2 * n, 6.0)
-    figure = Figure(figsize=(10, 2.4 + height), layout="constrained")
+    figure.set_size_inches(10, 2.4 + height)
     top, bottom = figure.subplots(2, sharex=True, height_ratios=(1.5, height))
 
     seconds = _average_steps(times.seconds[:, None])[:, 0]
@@ -66,13 +59,7 @@ def save_heat_map(times: StepTimes, findings: Sequence[Finding], file: str) -> N
                 lambda i, _, x=labels: str(x[int(i)]) if 0 <= i < len(x) else ""
             )
         )
-    buffer = io.BytesIO()
-    figure.savefig(buffer, format=suffix, dpi=120)
-    try:
-        path.parent.mkdir(parents=True, exist_ok=True)
-        storage.write_bytes(path, buffer.getvalue())
-    except OSError as error:
-        raise UserError(f"cannot write {file}: {error.strerror or error}") from None
+    save_figure(figure, file)
 
 
 def _average_steps(x_tn: np.ndarray) -> np.ndarray:

@@ -4,128 +4,423 @@ Shape suffixes in names: r is the row, t the step.
 """
 
 import math
+import re
+from typing import NamedTuple
 
 import numpy as np
-from numpy.lib.stride_tricks import sliding_window_view
 
-from jaxlab.errors import UserError
+from jaxlab.errors import ConfigError, UserError
+from jaxlab.health.detectors.step_times.sentences import format_seconds
 from jaxlab.health.detectors.step_times.times import StepTimes
-
-Rows = dict[str | int, np.ndarray]
-"""float[r], NaN where unknown: "step"; "seconds" (per step) or "clock"; and optionally
-"loss", "input" (the wait since the last row) and, by rank, its own seconds."""
+from jaxlab.health.offline.cells import Rows
+from jaxlab.health.offline.columns import Columns
+from jaxlab.health.offline.counters import drop_rows, follow_steps, keep_rows
+from jaxlab.health.offline.ledger import Ledger
 
 MAX_STEPS = 2_000_000  # to expand rows into; more are probably tokens or samples
 STALL_RATIO = 1.15  # of a row's step time to its neighbors'
 MIN_TICKS = 20  # of a clock that counts whole seconds, between two rows
+TOLERANCE = 0.05  # by which the durations' sum may differ from the clock
+DAY_S = 86400.0
+_MEANINGS = {
+    "sample": "the duration of the logged step alone",
+    "mean": "the mean of the steps since the row before",
+    "total": "the total of the steps since the row before",
+}
 
 
-def to_step_times(rows: Rows, name: str) -> tuple[StepTimes, tuple[str, ...]]:
-    """Returns the step times of the file `name`, and notes on how they were derived."""
-    notes: list[str] = []
-    rows = _merge_repeats(rows, notes)
-    ranks = tuple(sorted(key for key in rows if isinstance(key, int)))
-    if "clock" in rows:
-        rows = _thin_to_clock(_select(rows, np.isfinite(rows["clock"])), notes)
-        count_r = np.diff(rows["step"], prepend=np.inf)
-        total_r = np.diff(rows["clock"], prepend=np.inf)
-        rows["seconds"] = np.where(count_r > 0, total_r / np.maximum(count_r, 1), 0)
-        if restarts := np.count_nonzero(rows["seconds"][1:] <= 0):
-            notes.append(f"skipped {restarts} rows where the step or time goes back")
-        if np.count_nonzero(count_r < 0) > 5 + len(count_r) / 10:
-            raise UserError(
-                f"{name} goes back to an earlier step all the time, as if several jobs "
-                "wrote into it; keep the rows of one"
-            )
+class Reading(NamedTuple):
+    """What is known about a file's rows, besides their values."""
+
+    columns: Columns
+    is_text: bool = False
+    meaning: str | None = None
+    """A key of `_MEANINGS`, if the format shows what a duration covers."""
+    assumed: str = "mean"
+    """The same, if neither the format nor a clock shows it."""
+    requested: str | None = None
+    """The same, as the user states it."""
+
+
+class Spans(NamedTuple):
+    """The steps that each row stands for; all arrays are [r]."""
+
+    steps: np.ndarray
+    usual: np.ndarray
+    """The seconds of each of them."""
+    extra: np.ndarray
+    """Further seconds of one of them, which stalled."""
+    stalls_last: bool = False
+    """Whether that is the row's own step, and not the first after the row before."""
+
+    @property
+    def total(self) -> np.ndarray:
+        """The seconds of all of them."""
+        return self.steps * self.usual + self.extra
+
+
+def to_step_times(rows: Rows, reading: Reading, ledger: Ledger) -> StepTimes:
+    """Returns the step times in rows, which are consumed.
+
+    Raises:
+        UserError: no row has a time, or the rows are not those of one job.
+    """
+    columns = _convert_times(rows, reading.columns, ledger)
+    follow_steps(rows, reading.is_text, ledger)
+    losses = _read_losses(rows, ledger)
+    if "seconds" in rows:
+        drop_rows(rows, ~(rows["seconds"] > 0), "without a time", ledger)
     else:
-        rows = _select(rows, rows["seconds"] > 0)
-        count_r = _count_steps(rows["step"], are_means="input" in rows)
-    known_r = rows["seconds"] > 0
-    rows = _select(rows, known_r)
-    count_r = count_r[known_r].astype(np.int64)
+        drop_rows(rows, np.isnan(rows["clock"]), "without a time", ledger)
+    if reading.requested and "seconds" not in rows:
+        raise ConfigError(
+            f"--durations {reading.requested} does not apply to {ledger.name}, which "
+            "has a clock and no durations; leave it out"
+        )
+    spans = None
+    if len(rows["line"]) and "seconds" in rows:
+        spans = _measure_durations(rows, reading._replace(columns=columns), ledger)
+    if len(rows["line"]) and spans is None:
+        spans = _measure_clock(rows, columns["clock"], ledger)
+    if spans is None or not len(spans.steps):
+        raise UserError(f"{ledger.name} has no row with a positive step time")
+    return _expand(rows, spans, losses, ledger)
+
+
+def _convert_times(rows: Rows, columns: Columns, ledger: Ledger) -> Columns:
+    """Leaves "seconds", "clock" or both in seconds; returns their columns."""
+    columns = dict(columns)
+    for role in rows.keys() & {"seconds", "clock", "either", "input"}:
+        rows[role] *= _find_unit(columns[role], rows[role])
+    if "rate" in rows:
+        rate_r = rows.pop("rate")
+        rows["seconds"] = 1 / np.where(rate_r > 1e-15, rate_r, np.nan)
+        columns["seconds"] = f"the inverse of {columns['rate']}"
+    if "clock" in rows:
+        _unwrap_days(rows["clock"], columns["clock"])
+        if rows.keys() & {"seconds", "either"} and not _rises(rows["clock"], rows):
+            del rows["clock"]
+            ledger.notes.append(f"{columns['clock']} is no usable clock")
+    if (either_r := rows.pop("either", None)) is not None:
+        # A name such as `time` fits a clock and a duration, so the values decide.
+        role = "clock" if _is_clock(either_r, rows) else "seconds"
+        if role in rows:
+            ledger.notes.append(f"{columns['either']} is unused")
+        else:
+            rows[role] = either_r
+            columns[role] = columns["either"]
+    return columns
+
+
+def _rises(values_r: np.ndarray, rows: Rows) -> bool:
+    """Returns whether values rise with the step, as a clock does."""
+    is_known_r = np.isfinite(values_r)
+    gaps = np.diff(values_r[is_known_r])
+    if "step" in rows:
+        advances = np.diff(rows["step"][is_known_r]) > 0
+        gaps = gaps[advances] if advances.any() else gaps
+    return bool(np.sum(gaps > 0) > max(5 * np.sum(gaps < 0), min(3, len(gaps) - 1)))
+
+
+def _is_clock(values_r: np.ndarray, rows: Rows) -> bool:
+    """Returns whether values rise, and by more than a slowly rising mean would."""
+    if not _rises(values_r, rows):
+        return False
+    lowest = np.nanmin(values_r)
+    return bool(lowest > 60 or np.nanmax(values_r) > 1.9 * lowest)
+
+
+def _find_unit(column: str, values: np.ndarray) -> float:
+    """Returns a time column's unit in seconds; that of a date shows in its size."""
+    if (largest := np.nanmax(values, initial=0)) > 1e12:
+        return 1e3 ** -(math.log10(largest) // 3 - 3)
+    if re.fullmatch(r"\w*(stamp|date)\w*", column) and 4e4 < largest < 6e4:
+        gaps = np.diff(values[np.isfinite(values)])
+        if len(gaps) and 0 < np.median(gaps) < 0.01:
+            return DAY_S  # a spreadsheet's days since 1900
+    return 1e-3 if "ms" in column.split("_") else 1.0
+
+
+def _unwrap_days(clock_r: np.ndarray, column: str) -> None:
+    """Adds a day at each midnight, if the clock is the time of day."""
+    if "stamp" in column and np.nanmax(clock_r, initial=0) < DAY_S:
+        at = np.flatnonzero(np.isfinite(clock_r))
+        clock_r[at[1:]] += DAY_S * np.cumsum(np.diff(clock_r[at]) < -DAY_S / 2)
+
+
+def _read_losses(rows: Rows, ledger: Ledger) -> Rows:
+    """Takes the known losses out of the rows, with their lines and steps."""
+    loss_r = rows.pop("loss", None)
+    if "nans" in rows:  # Megatron may leave out the loss of such steps
+        has_nan_r = rows.pop("nans") > 0
+        loss_r = np.where(has_nan_r, np.inf, np.nan if loss_r is None else loss_r)
+    if loss_r is None or np.isnan(loss_r).all():
+        return {}
+    finite = np.flatnonzero(np.isfinite(loss_r))
+    gaps = np.diff(finite)
+    if len(gaps) >= 3 and np.median(gaps) > 1 and np.isinf(loss_r[: finite[-1]]).any():
+        is_placeholder_r = np.isinf(loss_r)
+        is_placeholder_r[finite[-1] + gaps.max() :] = False
+        if is_placeholder_r.sum() >= len(gaps):
+            loss_r[is_placeholder_r] = np.nan
+            ledger.notes.append("NaN between the logged losses is read as no value")
+    is_known_r = ~np.isnan(loss_r)
+    ledger.losses = int(is_known_r.sum())
+    last = len(loss_r) - 1 - int(is_known_r[::-1].argmax())
+    if len(loss_r) - last > 3 * gaps.max(initial=1) + 3:
+        step = rows["step"][last]
+        ledger.notes.append(f"the rows after step {step:,.0f} have no loss")
+    if np.isinf(loss_r).any():
+        ledger.first_nonfinite = int(rows["step"][np.isinf(loss_r).argmax()])
+    losses: Rows = {"loss": loss_r, "line": rows["line"], "step": rows["step"]}
+    if not is_known_r.all():
+        keep_rows(losses, is_known_r)
+    return losses
+
+
+def _measure_durations(rows: Rows, reading: Reading, ledger: Ledger) -> Spans | None:
+    """Returns the spans by the logged durations; None if the clock contradicts them."""
+    name = reading.columns["seconds"]
+    is_mean = (reading.requested or reading.meaning) in ("mean", "total")
+    count_r, interval = _count_steps(rows["step"], is_mean or "waited" in rows)
+    if interval > 1 and any(isinstance(key, int) for key in rows):
+        ledger.notes.append("rows with times by rank are samples, so each is one step")
+        count_r = np.ones_like(count_r)
+        interval = 1
+    if "waited" in rows:
+        rows["input"] = rows.pop("waited") / count_r
+    elif "input" in rows and np.mean(rows["input"] > 1.01 * rows["seconds"]) > 0.1:
+        rows["seconds"] = rows["seconds"] + np.nan_to_num(rows["input"])
+        ledger.notes.append(f"the wait for data exceeds {name}, so it is added to it")
+
+    def divide(meaning: str, key: str = "seconds") -> Spans:
+        return _divide_rows(np.nan_to_num(rows[key]), count_r, interval, meaning)
+
+    meaning = reading.requested or reading.meaning or reading.assumed
+    elapsed_r = _measure_intervals(rows) if "clock" in rows else None
+    if interval > 1 and elapsed_r is not None and not reading.requested:
+        errors = {x: np.nansum(np.abs(divide(x).total - elapsed_r)) for x in _MEANINGS}
+        errors[meaning] *= 0.8
+        meaning = min(errors, key=errors.__getitem__)
+    if "input" in rows:
+        waits = divide(meaning, "input")
+        rows["input"] = waits.usual
+        rows["input_extra"] = waits.extra
+    spans = divide(meaning)
+    if elapsed_r is not None:
+        spans = _compare_with_clock(rows, spans, elapsed_r, reading, ledger)
+    if spans is None:
+        return None
+    if interval > 1:
+        note = f"a row stands for {interval:,} steps, and {name} is read as "
+        note += _MEANINGS[meaning]
+        if not (reading.requested or reading.meaning) and elapsed_r is None:
+            note += "; the log does not show this, and --durations changes it"
+        ledger.notes.append(note)
+    elif name not in ("step_seconds", "step_ms"):
+        ledger.notes.append(f"{name} is read as the duration of one {ledger.unit}")
+    if uncovered := int((np.diff(rows["step"]) - count_r[1:]).clip(0).sum()):
+        ledger.notes.append(f"{uncovered:,} steps between the rows are not counted")
+    return spans
+
+
+def _count_steps(step_r: np.ndarray, are_means: bool) -> tuple[np.ndarray, int]:
+    """Returns the steps that each row stands for, and the interval of logging.
+
+    Rows at irregular steps are single steps, unless they are known to be means.
+    """
+    gap_r = np.diff(step_r, prepend=0)
+    gaps, counts = np.unique(gap_r[1:][gap_r[1:] > 0], return_counts=True)
+    if 2 * counts.max(initial=0) >= max(counts.sum(), 1):
+        interval = gaps[counts.argmax()]
+    elif len(step_r) >= 10 and np.sort(counts)[-3:].sum() > 0.9 * len(step_r):
+        interval = gaps[np.argmax(counts * gaps)]  # short epochs end with other gaps
+    else:
+        interval = gaps.max(initial=1) if are_means else 1
+    # An epoch's last steps lie in no row, and lengthen the gap to the next one.
+    is_covered_r = (gap_r > 0) & (gap_r < 2 * interval)
+    is_covered_r[0] = False
+    count_r = np.where(is_covered_r, gap_r, step_r.clip(1, interval))
+    return count_r.astype(np.int64), int(interval)
+
+
+def _divide_rows(
+    value_r: np.ndarray, count_r: np.ndarray, interval: int, meaning: str
+) -> Spans:
+    """Divides each row's time among its steps.
+
+    The excess of one or two rows over their neighbors is a stall. A morphological
+    opening removes such peaks, but no level shift.
+    """
+    if count_r.max() == 1:
+        return Spans(count_r, value_r, np.zeros(len(value_r)))
+    measured_r = np.minimum(count_r, interval)
+    if meaning == "total":
+        value_r = value_r / measured_r
+    padded_r = np.pad(value_r, 2, "reflect")
+    lowest = np.minimum.reduce([padded_r[:-2], padded_r[1:-1], padded_r[2:]])
+    usual_r = np.maximum.reduce([lowest[:-2], lowest[1:-1], lowest[2:]])
+    usual_r = np.where(value_r > STALL_RATIO * usual_r, usual_r, value_r)
+    if meaning == "sample":
+        return Spans(count_r, usual_r, value_r - usual_r, stalls_last=True)
+    return Spans(count_r, usual_r, measured_r * (value_r - usual_r))
+
+
+def _measure_intervals(rows: Rows) -> np.ndarray:
+    """Returns the clock's seconds since the row before; NaN after a restart."""
+    elapsed_r = np.diff(rows["clock"], prepend=np.nan)
+    goes_back_r = np.diff(rows["step"], prepend=np.inf) <= 0
+    return np.where(goes_back_r | (elapsed_r < 0), np.nan, elapsed_r)
+
+
+def _compare_with_clock(
+    rows: Rows, spans: Spans, elapsed_r: np.ndarray, reading: Reading, ledger: Ledger
+) -> Spans | None:
+    """Adds the pauses that only the clock shows; None if the two still disagree."""
+    name = reading.columns["seconds"]
+    clock = reading.columns["clock"]
+    tick = 1.0 if np.all(np.nan_to_num(rows["clock"]) % 1 == 0) else 0.01
+    is_known_r = np.isfinite(elapsed_r)
+    missing_r = np.where(is_known_r, elapsed_r - spans.total, 0.0)
+    elapsed = float(np.nansum(elapsed_r))
+    missing = float(missing_r.sum())
+    slack = TOLERANCE * elapsed + tick * np.count_nonzero(~is_known_r)
+    # A line that is written late makes one interval longer and the next one shorter.
+    pause_r = np.minimum(missing_r, np.convolve(missing_r, np.ones(3))[1:-1])
+    is_pause_r = pause_r > 1.5 * tick + (STALL_RATIO - 1) * spans.total
+    pause_r = np.where(is_pause_r, missing_r, 0.0)
+    paused = float(pause_r.sum())
+    fits = abs(missing - paused) <= slack and paused <= 2 * missing
+    if paused and fits and is_pause_r.mean() <= 0.5 and not reading.requested:
+        ledger.notes.append(
+            f"{clock} shows {is_pause_r.sum():,} pauses that {name} leaves out; their "
+            f"{format_seconds(paused)} are added to the steps after them"
+        )
+        spans = spans._replace(extra=spans.extra + pause_r)
+    elif abs(missing) > slack:
+        note = (
+            f"{name} adds up to {format_seconds(elapsed - missing)} where {clock} "
+            f"advances by {format_seconds(elapsed)}"
+        )
+        if not reading.requested:
+            ledger.notes.append(f"{note}, so the clock is used")
+            return None
+        ledger.notes.append(note)
+    _note_downtime(rows, ledger)
+    return spans
+
+
+def _note_downtime(rows: Rows, ledger: Ledger) -> None:
+    gaps = np.diff(rows["clock"])[np.diff(rows["step"]) < 0]
+    if downtime := float(gaps[gaps > 0].sum()):
+        ledger.notes.append(
+            f"{format_seconds(downtime)} passed where the step goes back; that time "
+            "is in no step"
+        )
+
+
+def _measure_clock(rows: Rows, name: str, ledger: Ledger) -> Spans | None:
+    """Returns the spans between the rows' time stamps, and drops rows without one."""
+    ledger.notes.append(f"{name} is read as a clock")
+    rows.pop("seconds", None)
+    drop_rows(rows, np.isnan(rows["clock"]), "without a time", ledger)
+    _note_downtime(rows, ledger)
+    _thin_to_clock(rows, ledger)
+    elapsed_r = _measure_intervals(rows)
+    count_r = np.diff(rows["step"], prepend=0).clip(1).astype(np.int64)
+    is_known_r = elapsed_r > 0
+    if breaks := np.count_nonzero(~is_known_r[1:]):
+        ledger.notes.append(
+            f"no time is known for {breaks:,} rows where the step or the clock goes "
+            "back or stands still"
+        )
+    keep_rows(rows, is_known_r)
+    count_r = count_r[is_known_r]
     if not len(count_r):
-        raise UserError(f"{name} has no row with a positive step time")
-    if count_r.sum(dtype=float) > max(MAX_STEPS, len(count_r)):
-        rows["seconds"] = rows["seconds"] * count_r
-        count_r = np.ones_like(count_r)
-        notes.append(f"there are over {MAX_STEPS:,} steps, so each row counts as one")
-    elif ranks and count_r.max() > 1:
-        count_r = np.ones_like(count_r)
-        notes.append("rows with times by rank are samples, so each counts as one step")
-    elif count_r.max() > 1:
-        notes.append(f"a row is the mean of about {np.median(count_r):.0f} steps")
-    own = np.stack([rows[rank] for rank in ranks], 1) if ranks else None
-    return _expand(rows, count_r)._replace(own=own, ranks=ranks or None), tuple(notes)
+        return None
+    mean_r = elapsed_r[is_known_r] / count_r
+    if (interval := int(np.median(count_r))) > 1:
+        ledger.notes.append(f"a row is the mean of about {interval:,} steps")
+    return _divide_rows(mean_r, count_r, int(count_r.max()), "mean")
 
 
-def _select(rows: Rows, which: np.ndarray | slice) -> Rows:
-    return {key: x_r[which] for key, x_r in rows.items()}
-
-
-def _merge_repeats(rows: Rows, notes: list[str]) -> Rows:
-    """Merges neighboring rows of one step, keeping each column's first value."""
-    rows = _select(rows, np.isfinite(rows["step"]))
-    firsts = np.flatnonzero(np.diff(rows["step"], prepend=-1))
-    size = len(rows["step"])
-    if len(firsts) < size:
-        notes.append(f"merged {size - len(firsts):,} rows that repeat a step")
-
-    def merge(x_r: np.ndarray) -> np.ndarray:
-        index_r = np.where(np.isnan(x_r), size, np.arange(size))
-        return np.append(x_r, np.nan)[np.minimum.reduceat(index_r, firsts)]
-
-    return {key: merge(x_r) for key, x_r in rows.items()}
-
-
-def _thin_to_clock(rows: Rows, notes: list[str]) -> Rows:
+def _thin_to_clock(rows: Rows, ledger: Ledger) -> None:
     """Drops the rows whose time stamps are too close together to give a step time."""
     gap_r = np.diff(rows["clock"]).clip(0)
     if not gap_r.any():
-        return rows
+        return
     if np.all(rows["clock"] % 1 == 0):
         usual = np.minimum(gap_r, np.median(gap_r) + 1).mean()
         stride = min(math.ceil(MIN_TICKS / usual), max(len(gap_r) // 4, 1))
         if stride > 1:
-            notes.append(f"times are whole seconds, so one row in {stride} is used")
-        return _select(rows, slice(None, None, stride))
+            ledger.notes.append(f"times are whole seconds, so {stride} rows are joined")
+            keep_rows(rows, _select_every(stride, np.isnan(_measure_intervals(rows))))
+        return
     in_burst_r = gap_r < min(0.01, gap_r.mean() / 20)
     if 0.5 <= in_burst_r.mean() and np.count_nonzero(~in_burst_r) > 3:
-        notes.append("rows were written in bursts, so the last of each is used")
-        return _select(rows, np.append(~in_burst_r, True))
-    return rows
+        ledger.notes.append("rows were written in bursts, so each burst is joined")
+        keep_rows(rows, np.append(~in_burst_r, True))
 
 
-def _count_steps(step_r: np.ndarray, are_means: bool) -> np.ndarray:
-    """Returns the steps that each row covers; irregular rows may be samples."""
-    gap_r = np.diff(step_r, prepend=0)
-    gaps, counts = np.unique(gap_r[1:], return_counts=True)
-    is_regular = 2 * counts.max(initial=0) >= max(len(step_r) - 1, 1)
-    interval = max(gaps[counts.argmax()], 1) if is_regular else 1
-    if are_means:
-        interval = gaps.max(initial=1)
-    return np.where(gap_r > 0, gap_r, step_r).clip(1, interval)
+def _select_every(stride: int, is_start_r: np.ndarray) -> np.ndarray:
+    """Returns a mask of every `stride`-th row of each stretch, and of its last one."""
+    starts = np.flatnonzero(is_start_r)
+    lengths = np.diff(starts, append=len(is_start_r))
+    done_r = np.arange(len(is_start_r)) - np.repeat(starts, lengths)
+    left_r = np.repeat(lengths, lengths) - 1 - done_r
+    return is_start_r | (left_r == 0) | ((done_r % stride == 0) & (left_r >= stride))
 
 
-def _expand(rows: Rows, count_r: np.ndarray) -> StepTimes:
-    """Divides each row's time among its steps.
+def _expand(rows: Rows, spans: Spans, losses: Rows, ledger: Ledger) -> StepTimes:
+    """Returns a time for each step that the rows stand for."""
+    rows.pop("clock", None)
+    count_r = spans.steps
+    is_merged = float(count_r.sum(dtype=float)) > max(MAX_STEPS, len(count_r))
+    if is_merged:
+        ledger.unit = "row"
+        ledger.notes.append(f"there are over {MAX_STEPS:,} steps, so each row is one")
+    else:
+        ledger.resolution = int(np.median(count_r))
+    width_r = np.ones_like(count_r) if is_merged else count_r
+    end_r = np.cumsum(width_r)
+    loss_t = _place_losses(losses, rows, end_r, is_merged) if losses else None
+    losses.clear()
 
-    The excess of one or two rows over their neighbors is a stall, and so goes to a
-    row's first step. A morphological opening removes such peaks, but no level shift.
-    """
-    mean_r = rows["seconds"]
-    end_r = np.cumsum(count_r)
-    lowest = sliding_window_view(np.pad(mean_r, 2, "reflect"), 3).min(1)
-    usual_r = sliding_window_view(lowest, 3).max(1)
-    usual_r = np.where(mean_r > STALL_RATIO * usual_r, usual_r, mean_r)
-    seconds_t = np.repeat(usual_r, count_r)
-    seconds_t[end_r - count_r] = mean_r + (count_r - 1) * (mean_r - usual_r)
-    steps_t = np.repeat(rows["step"] - end_r, count_r) + np.arange(1, end_r[-1] + 1)
-    times = StepTimes(steps_t.astype(np.int64), seconds_t)
-    if "loss" in rows:
-        loss_t = np.full(len(steps_t), np.nan)
-        loss_t[end_r - 1] = rows["loss"]
-        times = times._replace(loss=loss_t)
+    def spread(usual_r: np.ndarray, extra_r: np.ndarray | float) -> np.ndarray:
+        x_t = np.repeat(usual_r * count_r if is_merged else usual_r, width_r)
+        x_t[end_r - (1 if spans.stalls_last else width_r)] += extra_r
+        return x_t
+
+    seconds_t = spread(spans.usual, spans.extra)
+    steps_t = np.repeat(rows["step"].astype(np.int64) - end_r, width_r)
+    steps_t += np.arange(1, end_r[-1] + 1)
+    times = StepTimes(steps_t, seconds_t, loss=loss_t)
     if "input" in rows:
-        fraction_t = np.repeat(rows["input"] / (count_r * mean_r), count_r)
-        times = times._replace(causes={"input": (fraction_t * seconds_t)[:, None]})
+        input_t = spread(np.nan_to_num(rows["input"]), rows.get("input_extra", 0.0))
+        input_t = np.minimum(input_t, seconds_t)
+        times = times._replace(causes={"input": input_t[:, None]})
+    if ranks := tuple(sorted(key for key in rows if isinstance(key, int))):
+        own_rn = np.stack([rows.pop(rank) for rank in ranks], 1)
+        own_tn = np.repeat(own_rn, width_r, axis=0)
+        causes = times.causes and {
+            name: np.repeat(x_tn, len(ranks), 1) for name, x_tn in times.causes.items()
+        }
+        times = times._replace(own=own_tn, causes=causes, ranks=ranks)
     return times
+
+
+def _place_losses(
+    losses: Rows, rows: Rows, end_r: np.ndarray, is_merged: bool
+) -> np.ndarray:
+    """Returns each step's loss, also from rows that were joined or had no time."""
+    if end_r[-1] == len(losses["line"]) and np.array_equal(
+        rows["line"], losses["line"]
+    ):
+        return losses["loss"]
+    row = np.searchsorted(rows["line"], losses["line"]).clip(max=len(end_r) - 1)
+    behind = (rows["step"][row] - losses["step"]).astype(np.int64)
+    at = end_r[row] - 1 - behind * (not is_merged)
+    fits = (behind >= 0) & (at >= np.append(0, end_r)[row])
+    loss_t = np.full(end_r[-1], np.nan)
+    loss_t[at[fits]] = losses["loss"][fits]
+    return loss_t

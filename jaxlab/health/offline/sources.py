@@ -7,12 +7,15 @@ from typing import NamedTuple
 
 import numpy as np
 
-from jaxlab.errors import UserError
+from jaxlab.errors import ConfigError, UserError
 from jaxlab.health.detectors.step_times import step_log
 from jaxlab.health.detectors.step_times.times import StepTimes
-from jaxlab.health.offline.rows import to_step_times
-from jaxlab.health.offline.step_csv import decode_text, parse_csv
-from jaxlab.health.offline.text_logs import parse_log
+from jaxlab.health.offline import json_logs, step_csv, text_logs
+from jaxlab.health.offline.cells import Rows
+from jaxlab.health.offline.columns import choose_columns, explain_missing_times
+from jaxlab.health.offline.ledger import Ledger
+from jaxlab.health.offline.lines import TextFile
+from jaxlab.health.offline.rows import Reading, to_step_times
 from jaxlab.storage import AnyPath, as_path
 from jaxlab.storage.event_files import read_scalars
 
@@ -26,35 +29,49 @@ class Trace(NamedTuple):
     """Step times, and what the user should know about how they were read."""
 
     times: StepTimes
-    notes: tuple[str, ...] = ()
+    ledger: Ledger
     is_profile: bool = False
 
 
-def load_trace(location: str | AnyPath, pattern: str | None = None) -> Trace:
+def load_trace(
+    location: str | AnyPath, pattern: str | None = None, durations: str | None = None
+) -> Trace:
     """Reads a file, or a folder's step log, else its metrics, profile or event files.
 
-    With a `pattern`, the file is a text log; see `parse_log`.
+    Args:
+        location: a path or a bucket's URL.
+        pattern: a regular expression for the lines of a text log.
+        durations: "sample", "mean" or "total", to state what a logged duration covers.
 
     Raises:
         UserError: there are no step times, or they cannot be read.
     """
     path = as_path(os.path.expanduser(str(location)))
     try:
-        if pattern is not None:
-            return _load_text(path, pattern)
-        if path.is_dir():
-            return _load_folder(path)
-        if path.name.endswith(PROFILE_SUFFIX):
-            return _load_profiles([path])
-        if fnmatch.fnmatch(path.name, EVENTS_PATTERN):
-            return _load_events([path])
-        if _is_step_log(path):
-            return Trace(step_log.read_times(path.parent))
-        return _load_text(path)
+        trace = None if pattern is not None else _load_recording(path)
+        if trace is None:
+            return _load_text(path, pattern, durations)
     except FileNotFoundError:
         raise UserError(f"{location} does not exist") from None
     except OSError as error:
         raise UserError(f"cannot read {location}: {error.strerror or error}") from None
+    if durations is not None:
+        raise ConfigError(
+            f"--durations {durations} applies only to a table or a text log, which "
+            f"{location} is not; leave it out"
+        )
+    return trace
+
+
+def _load_recording(path: AnyPath) -> Trace | None:
+    """Reads any source but a table or a text log, for which it returns None."""
+    if path.is_dir():
+        return _load_folder(path)
+    if path.name.endswith(PROFILE_SUFFIX):
+        return _load_profiles([path])
+    if fnmatch.fnmatch(path.name, EVENTS_PATTERN):
+        return _load_events([path])
+    return _load_step_log(path.parent) if _is_step_log(path) else None
 
 
 def _load_folder(folder: AnyPath) -> Trace:
@@ -67,7 +84,7 @@ def _load_folder(folder: AnyPath) -> Trace:
                 f"{folder} holds {len(logs)} step logs; name one, such as {logs[-1]}"
             )
         if logs:
-            return Trace(step_log.read_times(logs[0]))
+            return _load_step_log(as_path(logs[0]))
         if has_metrics and depth >= 2:
             return _load_text(folder / METRICS_FILE)
     profiles = sorted(folder.rglob("*" + PROFILE_SUFFIX), key=str)
@@ -83,29 +100,78 @@ def _load_folder(folder: AnyPath) -> Trace:
     newest = max((file.parent for file in profiles), key=lambda parent: parent.name)
     session = [file for file in profiles if file.parent.name == newest.name]
     trace = _load_profiles(session)
-    note = f"there are several profiles; this is the newest, {newest}"
-    notes = (note,) * (session != profiles)
+    notes = trace.ledger.notes
+    if session != profiles:
+        notes.append(f"there are several profiles; this is the newest, {newest}")
     if events:
-        notes += (f"this is the profile; for the whole run, name {events[-1]}",)
-    return trace._replace(notes=notes + trace.notes)
+        notes.append(f"this is the profile; for the whole run, name {events[-1]}")
+    return trace
 
 
 def _load_profiles(files: list[AnyPath]) -> Trace:
     from jaxlab.health.offline.profiles import read_profiles  # imports JAX
 
-    return Trace(*read_profiles(files), is_profile=True)
+    times, notes = read_profiles(files)
+    return Trace(times, Ledger(str(files[0]), notes=[*notes]), is_profile=True)
 
 
-def _load_text(path: AnyPath, pattern: str | None = None) -> Trace:
-    content = path.read_bytes()
-    name = str(path)
-    log = parse_log(decode_text(content, name), name, pattern)
-    return Trace(*(log or parse_csv(content, name)))
+def _load_text(
+    path: AnyPath, pattern: str | None = None, durations: str | None = None
+) -> Trace:
+    file = TextFile(path)
+    ledger = Ledger(str(path))
+    if pattern is None:
+        rows, reading = _read_any_format(file, ledger)
+    else:
+        rows, reading = text_logs.read_with_pattern(file, pattern, ledger)
+    if ledger.total is None:
+        ledger.total = file.line_count
+    times = to_step_times(rows, reading._replace(requested=durations), ledger)
+    return Trace(times, ledger)
+
+
+def _read_any_format(file: TextFile, ledger: Ledger) -> tuple[Rows, Reading]:
+    """Reads a JSON document, JSON Lines, a CSV file or a text log, in that order."""
+    if document := json_logs.read_document(file, ledger):
+        rows, columns = document
+        return rows, Reading(columns)
+    schema = json_logs.sample_schema(file)
+    # A single object among other lines is a config above a table or a log.
+    is_json = schema.records > 1 or file.line_count <= 2
+    if is_json and choose_columns([*schema.paths]):
+        rows, columns = json_logs.read_json_lines(file, schema, ledger)
+        return rows, Reading(columns, meaning=_find_table_meaning(rows))
+    if header := step_csv.find_header(file):
+        rows, columns = step_csv.read_csv(file, header, ledger)
+        return rows, Reading(columns, meaning=_find_table_meaning(rows))
+    if layout := text_logs.find_layout(file):
+        return text_logs.read_text_log(file, layout, ledger)
+    fields = [*schema.paths] if is_json else []
+    fields = fields or step_csv.list_columns(file) or text_logs.list_fields(file)
+    raise explain_missing_times(ledger.name, fields)
+
+
+def _find_table_meaning(rows: Rows) -> str | None:
+    return "mean" if rows.keys() & {"waited", "rate"} else None
 
 
 def _is_step_log(path: AnyPath) -> bool:
-    has_name = fnmatch.fnmatch(path.name, step_log.FILE_PATTERN)
-    return has_name and b'{"format":' in path.read_bytes()
+    if not fnmatch.fnmatch(path.name, step_log.FILE_PATTERN):
+        return False
+    with path.open("rb") as file:
+        return b'{"format":' in file.read(2**24)
+
+
+def _load_step_log(folder: AnyPath) -> Trace:
+    """Reads a monitor's log, and counts the lines that a crash has torn."""
+    times = step_log.read_times(folder)
+    is_torn = []
+    for path in sorted(folder.glob(step_log.FILE_PATTERN), key=str):
+        with path.open("rb") as file:
+            is_torn += [not re.search(rb"(null|\])\}\s*$", x[-16:]) for x in file]
+    ledger = Ledger(str(folder), total=len(is_torn))
+    ledger.skip("torn by a crash", 1 + np.flatnonzero(is_torn))
+    return Trace(times, ledger)
 
 
 def _load_events(files: list[AnyPath]) -> Trace:
@@ -128,6 +194,10 @@ def _load_events(files: list[AnyPath]) -> Trace:
         return bool(_EVALUATION.match(tag)), -len(steps), not is_loss, steps[-1]
 
     tag = min(series, key=rank_tag)
-    keys = ["clock", "step"] + ["loss"] * tag.lower().endswith("loss")
-    times, notes = to_step_times(dict(zip(keys, series[tag].T, strict=False)), names[0])
-    return Trace(times, (f"times are the wall times of {tag} in {names[0]}", *notes))
+    clock, step, value = series[tag].T
+    rows: Rows = {"line": 1.0 + np.arange(len(step)), "step": step, "clock": clock}
+    if tag.lower().endswith("loss"):
+        rows["loss"] = np.where(np.isfinite(value), value, np.inf)
+    ledger = Ledger(names[0], total=len(step), noun="record")
+    reading = Reading({"clock": f"the wall time of {tag} in {names[0]}"})
+    return Trace(to_step_times(rows, reading, ledger), ledger)

@@ -1,94 +1,210 @@
-"""Parses a table of step times, as programs and spreadsheets write it."""
+"""Reads a table of step times, as programs and spreadsheets write it."""
 
 import csv
-import gzip
 import io
+import itertools
 import re
-import zlib
+from collections.abc import Iterator
+from typing import NamedTuple
+
+import numpy as np
 
 from jaxlab.errors import UserError
-from jaxlab.health.detectors.step_times.times import StepTimes
-from jaxlab.health.offline.columns import choose_columns, normalize_name, parse_table
-from jaxlab.system import parsing
+from jaxlab.health.offline.cells import RowParser, Rows
+from jaxlab.health.offline.columns import (
+    Columns,
+    check_header,
+    choose_columns,
+    normalize_name,
+)
+from jaxlab.health.offline.ledger import Ledger
+from jaxlab.health.offline.lines import Cells, Lines, TextFile, compute
 
 _DELIMITERS = ",;\t| "
+_HEADER_LINES = 100  # among which the header is looked for
+_HEADER_WIDTH = 2**20  # characters; a longer line is no header
+_EMPTY_OR_COMMENT = r"""^[\s,;|"']*$|^\s*"?(#|```)|^[\s|:+]*---[-\s|:+]*$"""
+_SPREADSHEET_ERROR = r'^\s*"?#[A-Z/0]+[!?A]"?[\s,;|]'  # such as #N/A or #DIV/0!
 
 
-def parse_csv(content: bytes, name: str) -> tuple[StepTimes, tuple[str, ...]]:
-    """Returns the step times in a CSV file's content, and notes on what was left out.
+class Header(NamedTuple):
+    """The line that names a table's columns."""
 
-    Lines above the header and comments are skipped.
-
-    Raises:
-        UserError: there are no step times, or a value cannot be parsed.
-    """
-    return parse_table(*_read_rows(decode_text(content, name), name), name)
+    number: int
+    text: str
+    delimiter: str
+    names: list[str]
 
 
-def decode_text(content: bytes, name: str) -> str:
-    """Decodes a text file, which may be compressed with gzip."""
-    if content.startswith(b"\x1f\x8b"):
-        try:
-            content = gzip.decompress(content)
-        except (OSError, EOFError, zlib.error):
-            raise UserError(f"{name} is a corrupt or truncated gzip file") from None
-    if content.startswith((b"PK\x03\x04", b"\xd0\xcf\x11\xe0")):
-        raise UserError(f"{name} is a workbook or an archive; save the table as CSV")
-    return parsing.decode_text(content)
-
-
-def _find_header(lines: list[str]) -> tuple[int, str, list[str]]:
-    """Returns the header's index, its delimiter and its normalized names, if any.
+def find_header(file: TextFile) -> Header | None:
+    """Returns the header, if one of the first lines names columns with step times.
 
     The last line with most known columns wins, since "Step time" may be a title.
     """
-    best = (len(lines), ",", [])
-    most = (1, -1)
-    for index, line in enumerate(lines[:100]):
-        if best[2] and line[:1].isdigit():
+    best = None
+    most = (1, 0)
+    lines = _read_first_lines(file)
+    for number, line in enumerate(lines, 1):
+        if best and line[:1].isdigit():
             break
         for delimiter in _DELIMITERS:
-            text = line.strip().removeprefix("#").strip() if line[:1] == "#" else line
-            reader = csv.reader([text], delimiter=delimiter, skipinitialspace=True)
-            header = [normalize_name(cell) for cell in next(reader, [])]
+            names = _split_names(line, delimiter)
             is_prose = delimiter == " " and not all(
-                "_" in column or column in ("step", "loss", "time", "timestamp")
-                for column in header
-                if column
+                ("_" in name and not re.search(r"_\d+$", name.split("rank")[0]))
+                or name in ("step", "epoch", "iter", "loss", "lr", "time", "timestamp")
+                for name in names
+                if name
             )
-            score = len(choose_columns(header)), index
-            if not is_prose and score > most and header != best[2]:
+            score = len(choose_columns(names)), number
+            is_new = best is None or names != best.names
+            if is_prose or score <= most or not is_new:
+                continue
+            if number == 1 or _has_rows(lines[number:], names, delimiter):
                 # A single column may hold decimal commas.
-                best = index, delimiter if len(header) > 1 else ";", header
+                best = Header(number, line, delimiter if len(names) > 1 else ";", names)
                 most = score
     return best
 
 
-def _read_rows(text: str, name: str) -> tuple[list[str], dict[int, dict[str, str]]]:
-    """Returns the header, and each row's cells by its line number."""
-    lines = list(io.StringIO(text.replace("\0", "").rstrip("\x1a"), None))
-    rows = {}
+def _has_rows(lines: list[str], names: list[str], delimiter: str) -> bool:
+    """Returns whether a table follows, so that a line is no chance match in a log."""
+    places = [names.index(name) for name in choose_columns(names).values()]
+    following = [line for line in lines if not re.search(_EMPTY_OR_COMMENT, line)][:10]
+    rows = [_split_names(line, delimiter) for line in following]
+    cells = (row[i] for row in rows if len(row) > max(places) for i in places)
+    return not rows or any(re.fullmatch(r"\d[\d_e]*", cell) for cell in cells)
+
+
+def list_columns(file: TextFile) -> list[str]:
+    """Returns the names in the first line, if the file looks like a table."""
+    lines = _read_first_lines(file)[:2]
+    for delimiter in _DELIMITERS[:3]:
+        counts = {line.count(delimiter) for line in lines}
+        if len(counts) == 1 and 0 not in counts and not re.search("[:=]", lines[0]):
+            return _split_names(lines[0], delimiter)
+    return []
+
+
+def _read_first_lines(file: TextFile) -> list[str]:
+    blocks = (block.text[:_HEADER_LINES].to_pylist() for block in file.read_blocks())
+    lines = itertools.islice(itertools.chain.from_iterable(blocks), _HEADER_LINES)
+    return [line.rstrip("\n") if len(line) < _HEADER_WIDTH else "" for line in lines]
+
+
+def _split_names(line: str, delimiter: str) -> list[str]:
+    text = line.removeprefix("#").strip() if line[:1] == "#" else line
+    reader = csv.reader([text], delimiter=delimiter, skipinitialspace=True)
     try:
-        index, delimiter, header = _find_header(lines)
-        body = lines[index + 1 :]
-        reader = csv.reader(body, delimiter=delimiter, skipinitialspace=True)
+        cells = next(reader, [])
+    except csv.Error:
+        return []
+    names = [normalize_name(cell) for cell in cells]
+    if names.count("step") > 1 and "_step" in cells:
+        names[cells.index("_step")] = "wandb_step"  # which counts rows
+    return names
+
+
+def read_csv(file: TextFile, header: Header, ledger: Ledger) -> tuple[Rows, Columns]:
+    """Returns the rows below a header, and the columns that they were read from.
+
+    Raises:
+        UserError: a row has too many values, or a value cannot be parsed.
+    """
+    columns = choose_columns(header.names)
+    check_header(header.names, columns, ledger)
+    places = {role: header.names.index(name) for role, name in columns.items()}
+    parser = RowParser(columns, ledger)
+    for block in _keep_quotes_together(file.read_blocks()):
+        ledger.skip(
+            "in or above the header", block.numbers[block.numbers <= header.number]
+        )
+        block = block.select(block.numbers > header.number)
+        is_empty = block.match(_EMPTY_OR_COMMENT)
+        if is_empty.any():
+            is_empty &= ~block.match(_SPREADSHEET_ERROR)
+        ledger.skip("empty or comments", block.numbers[is_empty])
+        repeats = compute("equal", block.text, header.text + "\n")
+        is_header = repeats.to_numpy(zero_copy_only=False) & ~is_empty
+        ledger.skip("repeating the header", block.numbers[is_header])
+        block = block.select(~is_empty & ~is_header)
+        if not len(block.numbers):
+            continue
+        wanted = sorted(set(places.values()))
+        table = _split_regular_rows(block, header, wanted)
+        numbers = block.numbers
+        if table is None:
+            table, numbers = _split_any_rows(block, header, wanted, ledger)
+        cells = {role: _trim_cells(table[place]) for role, place in places.items()}
+        parser.add(cells, numbers)
+    return parser.finish(), columns
+
+
+def _keep_quotes_together(blocks: Iterator[Lines]) -> Iterator[Lines]:
+    """Joins a block that ends within a quoted cell to the following ones."""
+    import pyarrow as pa
+
+    for block in blocks:
+        for _ in range(8):  # a stray quotation mark must not join them all
+            if block.join().count(b'"') % 2 == 0 or not (more := next(blocks, None)):
+                break
+            text = pa.concat_arrays([block.text, more.text])
+            block = Lines(text, np.append(block.numbers, more.numbers))
+        yield block
+
+
+def _split_regular_rows(
+    block: Lines, header: Header, wanted: list[int]
+) -> dict[int, Cells] | None:
+    """Splits lines that each have a cell for every column; otherwise returns None."""
+    import pyarrow.csv
+
+    names = [str(place) for place in range(len(header.names))]
+    types = {str(place): "string" for place in wanted}
+    text = block.join()
+    try:
+        table = pyarrow.csv.read_csv(
+            io.BytesIO(text),
+            pyarrow.csv.ReadOptions(
+                use_threads=False, block_size=len(text) + 1, column_names=names
+            ),
+            pyarrow.csv.ParseOptions(delimiter=header.delimiter),
+            pyarrow.csv.ConvertOptions(column_types=types, include_columns=[*types]),
+        )
+    except ValueError:
+        return None
+    if table.num_rows != len(block.numbers):
+        return None
+    return {place: table[str(place)].combine_chunks() for place in wanted}
+
+
+def _split_any_rows(
+    block: Lines, header: Header, wanted: list[int], ledger: Ledger
+) -> tuple[dict[int, Cells], np.ndarray]:
+    """Splits rows that may be short or span lines; also returns their last lines."""
+    import pyarrow as pa
+
+    lines = block.text.to_pylist()
+    reader = csv.reader(lines, delimiter=header.delimiter, skipinitialspace=True)
+    width = len(header.names)
+    rows = []
+    ends = []
+    try:
         for row in reader:
-            line = index + 1 + reader.line_num
-            cells = [cell.strip() for cell in row]
-            # "#N/A" and "#DIV/0!" are a spreadsheet's values, not comments.
-            is_comment = cells and re.match("#(?![A-Z/0]+[!?A]$)|```", cells[0])
-            if not any(cells) or is_comment or _repeats_header(cells, header):
-                continue
-            if any(cells[len(header) :]):
+            if len(row) > width and "".join(row[width:]).strip():
+                number = block.numbers[reader.line_num - 1]
                 raise UserError(
-                    f"{name}, line {line} has {len(cells)} values for {len(header)} "
+                    f"{ledger.name}, line {number} has {len(row)} values for {width} "
                     "columns; write decimals with a point, or quote them"
                 )
-            rows[line] = dict(zip(header, cells, strict=False))
+            rows.append(row if len(row) >= width else row + [""] * (width - len(row)))
+            ends.append(reader.line_num - 1)
     except csv.Error as error:
-        raise UserError(f"{name} is no valid CSV file: {error}") from None
-    return header, rows
+        raise UserError(f"{ledger.name} is no valid CSV file: {error}") from None
+    table = {i: pa.array([row[i] for row in rows], "string") for i in wanted}
+    return table, block.numbers[ends]
 
 
-def _repeats_header(cells: list[str], header: list[str]) -> bool:
-    return not cells[-1][:1].isdigit() and [*map(normalize_name, cells)] == header
+def _trim_cells(cells: Cells) -> Cells:
+    """Removes spaces and quotation marks around cells; empty ones become null."""
+    cells = compute("ascii_trim", cells, ' \t"')
+    return compute("if_else", compute("equal", cells, ""), None, cells)

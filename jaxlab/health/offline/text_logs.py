@@ -1,110 +1,284 @@
-"""Parses the step times in JSON Lines, and in the lines that trainers print."""
+"""Reads the rows in the lines that trainers print."""
 
-import json
+import itertools
 import re
-from collections import Counter
 from collections.abc import Iterator
-from typing import Any
+
+import numpy as np
 
 from jaxlab.errors import ConfigError, UserError
-from jaxlab.health.detectors.step_times.times import StepTimes
-from jaxlab.health.offline.columns import choose_columns, normalize_name, parse_table
-from jaxlab.system.parsing import NUMERAL, split_terminal_lines
+from jaxlab.health.offline import text_fields
+from jaxlab.health.offline.cells import RowParser, Rows
+from jaxlab.health.offline.columns import (
+    Columns,
+    check_header,
+    choose_columns,
+    explain_missing_times,
+    find_role,
+    normalize_name,
+)
+from jaxlab.health.offline.counters import drop_rows
+from jaxlab.health.offline.ledger import Ledger
+from jaxlab.health.offline.lines import Cells, Lines, TextFile, compute, match_cells
+from jaxlab.health.offline.rows import Reading
+from jaxlab.health.offline.shapes import ShapedLines, find_shapes
+from jaxlab.health.offline.text_fields import BAR, KERAS, Field, Layout
 
-PATTERNS = {
-    "MaxText": r"completed step: (?P<step>\d+), seconds: (?P<step_seconds>[\d.]+)",
-    "Megatron": r"iteration +(?P<step>\d+)/.{0,300}?elapsed time per iteration "
-    r"\((?:ms\): *(?P<step_ms>[\d.]+)|s\): *(?P<step_seconds>[\d.]+))",
-    "torchtitan": r"(?<!validate )\bstep: *(?P<step>\d+) +loss:",
-}
-_ANYWHERE = {
-    "timestamp": re.compile(r"((?:\d{4}-\d\d-\d\d[T ])?\d\d:\d\d:\d\d(?:[.,]\d+)?)"),
-    "loss": re.compile(rf"\b(?:lm_)?loss[:=] *({NUMERAL}(?<!\.)|inf)", re.I),
-}
-"""Values that are taken from a matching line, unless the pattern has its own."""
+SAMPLE_RUNS = 20  # of consecutive lines, from which the layout is chosen
+RUN_LINES = 20
+SAMPLE_WIDTH = 1000  # characters of each line
+_SECONDS_BY_UNIT = {"^ms": 1e-3, "^us": 1e-6, "^m($|in)": 60.0, "^h": 3600.0}
+_KERAS_EPOCH = Field("epoch", "Epoch", r"^Epoch (?P<value>\d+)/\d+")
+_LONE_LOSS = Field(
+    "loss",
+    "loss",
+    r"""(?:^\s*|[{,|]\s*|- )["']?(?:[Tt]rain(?:ing)?[ _/])?[Ll]oss["']?\s*[:=]\s*"""
+    r"""["']?(?P<value>-?(?:\d+(?:\.\d*)?(?:[eE][-+]?\d+)?|(?i:nan|inf)))""",
+)
+"""A loss on a line of its own, as transformers prints it between progress bars."""
+_NO_STEP = "without a training step"
 
-Records = dict[int, dict[str, str]]
-"""The values of each line, by line number and normalized name."""
+
+def find_layout(file: TextFile) -> Layout:
+    """Returns the fields of a log's training lines; none if no steps have times."""
+    # Lines with a loss are sampled apart, since other output may far outnumber them.
+    sample = _sample_lines(file, text_fields.MAY_HAVE_STEP, r"(?i)loss.*\d")
+    return text_fields.choose_layout(sample)
 
 
-def parse_log(
-    text: str, name: str, pattern: str | None = None
-) -> tuple[StepTimes, tuple[str, ...]] | None:
-    """Returns the step times and notes; None if the text has no known format.
+def list_fields(file: TextFile) -> list[str]:
+    """Returns the names of the known values in a log, for an error message."""
+    sample = _sample_lines(file, r"\d")
+    values = text_fields.find_fields(sample)
+    return [*dict.fromkeys(field.label for field, x in values.items() if len(x) > 1)]
+
+
+def _sample_lines(file: TextFile, *regexes: str) -> list[str]:
+    """Returns runs of the lines that match each expression, from all over the file.
+
+    A log may start with megabytes of other output, such as source code.
+    """
+    runs: dict[str, list[Lines]] = {regex: [] for regex in regexes}
+    for block in file.read_blocks(sparse=True):
+        for regex in regexes:
+            lines = block.select(block.match(regex))
+            spacing = max(len(lines.numbers) // SAMPLE_RUNS, RUN_LINES)
+            for start in range(0, len(lines.numbers), spacing):
+                at = np.arange(start, min(start + RUN_LINES, len(lines.numbers)))
+                runs[regex].append(Lines(lines.text.take(at), lines.numbers[at]))
+    sample = {}
+    for candidates in runs.values():
+        for run in candidates[:: max(len(candidates) // SAMPLE_RUNS, 1)]:
+            sample.update(zip(run.numbers, run.text.to_pylist(), strict=True))
+    return [sample[number][:SAMPLE_WIDTH] for number in sorted(sample)]
+
+
+def read_text_log(
+    file: TextFile, layout: Layout, ledger: Ledger
+) -> tuple[Rows, Reading]:
+    """Returns the rows of the lines that have a layout's fields."""
+    counter = layout.get("step") or layout["epoch"]
+    evaluation = text_fields.make_evaluation_regex(counter)
+    is_keras = counter == KERAS
+    loose: Layout = {"epoch": _KERAS_EPOCH} if is_keras else {}
+    if "loss" not in layout:
+        loose["loss"] = _LONE_LOSS
+    columns: Columns = {role: field.column for role, field in layout.items()}
+    totals: Columns = {"total": "total"} if "step" in layout else {}
+    parser = RowParser(columns | totals, ledger, decimal=".")
+    loose_parsers = {k: RowParser({k: x.column}, ledger, ".") for k, x in loose.items()}
+    for block in map(find_shapes, file.read_blocks()):
+        is_loose = np.zeros(len(block.numbers), bool)
+        for role, field in loose.items():
+            has_field = block.match(field.regex)
+            lines = block.select(has_field)
+            loose_parsers[role].add(_extract_cells(lines, {role: field}), lines.numbers)
+            is_loose |= has_field
+        has_step = block.match(counter.regex)
+        if counter == BAR:
+            has_step &= block.match(text_fields.TRAINING_BAR)
+        ledger.skip(_NO_STEP, block.numbers[~has_step & ~is_loose])
+        block = block.select(has_step)
+        is_evaluation = block.match(evaluation)
+        ledger.skip("of evaluations", block.numbers[is_evaluation])
+        block = block.select(~is_evaluation)
+        parser.add(_extract_cells(block, layout), block.numbers)
+    rows = parser.finish()
+    if is_keras or (counter == BAR and "epoch" not in layout):
+        _keep_training_bar(rows, is_keras, ledger)
+    for role, loose_parser in loose_parsers.items():
+        _attach_loose_values(rows, role, loose_parser.finish())
+    labels = [field.label for field in layout.values()]
+    ledger.notes.append(f"read from each line: {', '.join(labels)}")
+    duration = layout.get("seconds") or layout.get("either")
+    return rows, Reading(
+        _name_in_seconds(layout),
+        is_text=True,
+        meaning="mean" if "rate" in layout else duration and duration.meaning,
+        assumed=text_fields.assume_meaning(layout),
+    )
+
+
+def _name_in_seconds(layout: Layout) -> Columns:
+    """Returns each field's name for notes; `_extract_cells` has applied its unit."""
+    return {role: re.sub(r"\bms\b", "msec", x.label) for role, x in layout.items()}
+
+
+def _extract_cells(lines: ShapedLines, layout: Layout) -> dict[str | int, Cells]:
+    """Returns each field's values, null where a line lacks it; times in seconds."""
+    import pyarrow as pa
+
+    cells: dict[str | int, Cells] = {}
+    for role, field in layout.items():
+        parts = lines.extract(field.regex)
+        cells[role] = parts["value"]
+        if role == "step":
+            cells["total"] = parts.get("total", pa.nulls(len(lines.numbers), "string"))
+        if "unit" in parts:
+            cells[role] = _apply_units(parts["value"], parts["unit"], field.column)
+    return cells
+
+
+def _apply_units(values: Cells, units: Cells, column: str) -> Cells:
+    """Converts times into seconds, by their own unit or that in the column's name."""
+    import pyarrow as pa
+
+    kinds = units.fill_null("").dictionary_encode()
+    default = "ms" if "ms" in column.split("_") else "s"
+    factors = [_find_factor(unit or default) for unit in kinds.dictionary.to_pylist()]
+    factor = np.array(factors)[kinds.indices.to_numpy()]
+    try:
+        return compute("multiply", values.cast("float64"), factor)
+    except ValueError:
+        values = compute("replace_substring_regex", values, r",(\d\d\d\b)", r"\1")
+    is_number = match_cells(values, r"^[\d.eE+-]+$")
+    numbers = compute("if_else", is_number, values, None).cast("float64")
+    seconds = compute("multiply", numbers, factor).cast("string")
+    # Spans such as 1:02:03 carry their own units. `elapsed` may omit the hours.
+    spans = compute("replace_substring_regex", values, r"^(\d+:\d\d(\.\d+)?)$", r"0:\1")
+    return compute("if_else", pa.array(is_number), seconds, spans)
+
+
+def _find_factor(unit: str) -> float:
+    factors = (x for regex, x in _SECONDS_BY_UNIT.items() if re.match(regex, unit))
+    return next(factors, 1.0)
+
+
+def _keep_training_bar(rows: Rows, is_keras: bool, ledger: Ledger) -> None:
+    """Drops the progress bars of other work, which have other totals."""
+    if not len(rows["line"]):
+        return
+    rows["total"] = np.nan_to_num(rows["total"])
+    if is_keras:
+        # Its time per step is the mean since the start of the epoch.
+        drop_rows(rows, rows["step"] < rows["total"], "within an epoch", ledger)
+        _refine_keras_times(rows)
+        totals, counts = np.unique(rows["total"], return_counts=True)
+        total = totals[np.lexsort((totals, counts))[-1]] if len(totals) else 0
+    else:
+        total = rows["total"][np.nan_to_num(rows["either"]).argmax()]
+        ledger.notes.append("the progress bar that ran longest is taken for training")
+    drop_rows(rows, rows["total"] != total, "of other progress bars", ledger)
+    if not total:
+        del rows["total"]
+
+
+def _refine_keras_times(rows: Rows) -> None:
+    """Takes the step time from the epoch's, if Keras has rounded that one less."""
+    epoch_seconds = rows.pop("either")
+    step_seconds = rows["seconds"]
+    rounding = 1e3 ** np.floor(np.log10(step_seconds.clip(1e-6)) / 3)  # s, ms or us
+    is_finer = (rounding * rows["total"] > 1) & (step_seconds > 0)
+    # A bar that still shows the time left, 0s, gets no time, and yields to the next.
+    finer = np.where(epoch_seconds > 0, epoch_seconds, np.nan) / rows["total"].clip(1)
+    rows["seconds"] = np.where(is_finer, finer, step_seconds)
+
+
+def _attach_loose_values(rows: Rows, role: str | int, loose: Rows) -> None:
+    """Gives an epoch to the rows after its line, and a loss to the row before it."""
+    if not len(loose["line"]) or not len(rows["line"]):
+        return
+    if role == "epoch":
+        before = np.searchsorted(loose["line"], rows["line"]) - 1
+        rows[role] = loose[role][before.clip(0)]
+        return
+    before = np.searchsorted(rows["line"], loose["line"], "right") - 1
+    rows[role] = np.full(len(rows["line"]), np.nan)
+    rows[role][before[before >= 0]] = loose[role][before >= 0]
+
+
+def read_with_pattern(
+    file: TextFile, pattern: str, ledger: Ledger
+) -> tuple[Rows, Reading]:
+    """Returns the rows of the lines that match a regular expression.
 
     The groups of `pattern` are named like the columns of a table.
+
+    Raises:
+        UserError: the pattern is invalid, matches no line, or gives no step times.
     """
-    lines = split_terminal_lines(text)
-    for candidate in PATTERNS.values() if pattern is None else [pattern]:
-        if records := _match_lines(lines, candidate):
-            records, notes = _drop_other_ranks(records)
-            break
-    else:
-        if pattern is not None:
-            raise UserError(f"no line of {name} matches --pattern {pattern!r}")
-        records, notes = _read_json(text, lines)
-    if not records:
-        return None
-    counts = Counter(key for record in records.values() for key in record)
-    # A value that only a summary has, such as the total time, is no column.
-    header = [key for key, count in counts.items() if count >= min(len(records), 2)]
-    times, more = parse_table(header, records, name)
-    return times, notes + more
+    import pyarrow as pa
+
+    regex = _compile_pattern(pattern)
+    groups = {normalize_name(name): i for name, i in regex.groupindex.items()}
+    sample = _sample_matches(file, regex)
+    if not sample:
+        raise UserError(f"no line of {ledger.name} matches --pattern {pattern!r}")
+    values = text_fields.find_fields(sample)
+    layout = text_fields.complete_layout({}, values, list(range(len(sample))))
+    extras = _select_extras(layout, [*groups])
+    names = [*groups, *(field.column for field in extras.values())]
+    columns = choose_columns(names)
+    if not columns:
+        raise explain_missing_times(ledger.name, names)
+    check_header([*groups], columns, ledger)
+    parser = RowParser(columns, ledger)
+    for block in file.read_blocks():
+        matches = _search_lines(block, regex)
+        is_match = np.array([match is not None for match in matches], bool)
+        ledger.skip("not matching --pattern", block.numbers[~is_match])
+        block = block.select(is_match)
+        cells = _extract_cells(find_shapes(block), extras)
+        for role, name in columns.items():
+            if index := groups.get(name):
+                values = [match[index] or None for match in matches if match]
+                cells[role] = pa.array(values, "string")
+        parser.add(cells, block.numbers)
+    return parser.finish(), Reading(
+        columns | _name_in_seconds(extras),
+        is_text=True,
+        meaning=text_fields.find_meaning(sample),
+        assumed=text_fields.assume_meaning(layout),
+    )
 
 
-def _match_lines(lines: list[str], pattern: str) -> Records:
+def _compile_pattern(pattern: str) -> re.Pattern:
     try:
         regex = re.compile(pattern)
     except re.error as error:
         raise ConfigError(f"--pattern is no regular expression: {error}") from None
     if "step" not in regex.groupindex:
         raise ConfigError(r"--pattern needs a group for the step: (?P<step>\d+)")
-    records = {}
-    extras = dict(_ANYWHERE)
-    if choose_columns([*regex.groupindex]):
-        del extras["timestamp"]
-    for number, line in enumerate(lines, 1):
-        if match := regex.search(line):
-            values = {k: m[1] for k, x in extras.items() if (m := x.search(line))}
-            records[number] = values | {k: x for k, x in match.groupdict().items() if x}
-    return records
+    return regex
 
 
-def _drop_other_ranks(records: Records) -> tuple[Records, tuple[str, ...]]:
-    """Keeps each step's first line, if most steps have several, in any order."""
-    firsts = {x.get("step"): number for number, x in reversed(records.items())}
-    if len(records) < 1.9 * len(firsts):
-        return records, ()
-    note = "each step is logged several times; its first line is used"
-    return {number: records[number] for number in sorted(firsts.values())}, (note,)
+def _search_lines(block: Lines, regex: re.Pattern) -> list[re.Match | None]:
+    return list(map(regex.search, block.join().decode().split("\n")[:-1]))
 
 
-def _read_json(text: str, lines: list[str]) -> tuple[Records, tuple[str, ...]]:
-    """Reads JSON Lines, an array of objects, or transformers' trainer_state.json."""
-    document = _load_json(text)
-    items = document.get("log_history") if isinstance(document, dict) else document
-    if isinstance(items, list):
-        values = dict(enumerate(items, 1))
-    else:
-        values = {i: _load_json(x) for i, x in enumerate(lines, 1) if x.strip()}
-    records = {i: dict(_flatten(x)) for i, x in values.items() if isinstance(x, dict)}
-    if not (others := [i for i in values if i not in records]):
-        return records, ()
-    note = f"skipped {len(others)} lines without a JSON object, first line {others[0]}"
-    # A single object among other lines is a config above a table.
-    return records if len(records) > 1 or len(others) == 1 else {}, (note,)
+def _sample_matches(file: TextFile, regex: re.Pattern) -> list[str]:
+    def iterate_matches() -> Iterator[str]:
+        for block in file.read_blocks():
+            for match in filter(None, _search_lines(block, regex)):
+                yield match.string[:SAMPLE_WIDTH]
+
+    return list(itertools.islice(iterate_matches(), SAMPLE_RUNS * RUN_LINES))
 
 
-def _load_json(text: str) -> Any:
-    try:
-        return json.loads(text.rstrip(", "))
-    except (ValueError, RecursionError):
-        return None
-
-
-def _flatten(record: dict, prefix: str = "") -> Iterator[tuple[str, str]]:
-    for key in sorted(record):  # so that `step` replaces W&B's row counter `_step`
-        if isinstance(value := record[key], dict):
-            yield from _flatten(value, f"{prefix}{key}_")
-        else:
-            yield normalize_name(prefix + key), str(value)
+def _select_extras(layout: Layout, groups: list[str]) -> Layout:
+    """Returns the fields of the matching lines for which the pattern has no group."""
+    roles = {role[0] for name in groups if (role := find_role(name))}
+    wanted = {"loss", "epoch", "input", "rank", "nans"} - roles
+    if not roles & {"seconds", "either", "clock", "rate"}:
+        wanted.add("clock")
+    return {role: field for role, field in layout.items() if role in wanted}

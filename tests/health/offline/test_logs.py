@@ -13,7 +13,6 @@ from jaxlab.commands.analyze import main
 from jaxlab.errors import UserError
 from jaxlab.health import find_anomalies
 from jaxlab.health.offline.sources import load_trace
-from jaxlab.health.offline.text_logs import parse_log
 
 START = 1.75e9
 
@@ -97,7 +96,7 @@ def test_restart_is_skipped_and_reported(tmp_path):
     rows = [(10, 0, 5.5), (20, 0, 10.5), (10, 0, 900.5), (20, 0, 905.5)]
     trace = load_trace(write_log(tmp_path / "x", *LOGS["ISO 8601"], rows))
     assert trace.times.seconds.tolist() == [0.5] * 20
-    assert any("goes back" in note for note in trace.notes)
+    assert any("goes back" in note for note in trace.ledger.notes)
 
 
 def test_tokens_as_steps_are_not_expanded(tmp_path):
@@ -164,9 +163,11 @@ KEYS = st.sampled_from(["step", "time", "dt", "ts", "loss"])
 
 @settings(max_examples=150)
 @given(st.lists(st.dictionaries(KEYS, VALUES, min_size=2), min_size=1, max_size=6))
-def test_any_records_give_valid_times_or_a_user_error(records):
+def test_any_records_give_valid_times_or_a_user_error(tmp_path_factory, records):
+    path = tmp_path_factory.getbasetemp() / "any.jsonl"
+    path.write_text("\n".join(map(json.dumps, records)))
     try:
-        times, _ = parse_log("\n".join(map(json.dumps, records)), "x")
+        times = load_trace(path).times
     except UserError as error:
         assert "\n" not in str(error)
     else:

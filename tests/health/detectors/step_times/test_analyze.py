@@ -16,7 +16,6 @@ from jaxlab.errors import UserError
 from jaxlab.health.detectors.step_times.step_log import append_times, format_times
 from jaxlab.health.measurement import profiler
 from jaxlab.health.offline.sources import load_trace
-from jaxlab.health.offline.step_csv import parse_csv
 from tests.health.support.step_times import FAULTS, simulate
 from tests.support import ROOT
 
@@ -32,6 +31,11 @@ def analyze(capsys):
     return call
 
 
+def read_csv(folder, content):
+    (folder / "x.csv").write_bytes(content)
+    return load_trace(folder / "x.csv").times
+
+
 def test_csv_as_json_and_text_with_heat_map(tmp_path, analyze, capsys):
     path = tmp_path / "steps.csv"
     rows = [f"{5 * t},3,3,1" for t in range(40)]
@@ -39,7 +43,8 @@ def test_csv_as_json_and_text_with_heat_map(tmp_path, analyze, capsys):
     expected = dict(
         kind="straggler", ranks=[8], first_step=0, last_step=195, seconds_lost=80.0
     )
-    assert analyze(path) == [expected]
+    [finding] = analyze(path)
+    assert finding.pop("message").startswith("rank 8") and finding == expected
     main([str(path), "--heatmap", str(tmp_path / "map.png")])
     assert (
         "1. straggler: rank 8 has been 2 s per step slower" in capsys.readouterr().out
@@ -63,8 +68,8 @@ def test_csv_as_json_and_text_with_heat_map(tmp_path, analyze, capsys):
     ],
     ids=range(8),
 )
-def test_csv_as_people_save_it(content):
-    times, _ = parse_csv(content, "x.csv")
+def test_csv_as_people_save_it(tmp_path, content):
+    times = read_csv(tmp_path, content)
     assert (times.steps.tolist(), times.seconds.tolist()) == ([1200], [1.5])
     assert times.ranks == (0, 8) and times.own.tolist() == [[0.5, 1.25]]
 
@@ -83,16 +88,17 @@ def test_csv_as_people_save_it(content):
         ("PK\x03\x04", "save the table as CSV"),
     ],
 )
-def test_bad_csv_is_rejected(text, message):
+def test_bad_csv_is_rejected(tmp_path, text, message):
     with pytest.raises(UserError, match=message):
-        parse_csv(text.encode(), "x.csv")
+        read_csv(tmp_path, text.encode())
 
 
 @settings(max_examples=100)
 @given(st.text('0123456789.,;e-\n\r" #naif\0', max_size=30))
-def test_any_rows_give_valid_times_or_a_user_error(rows):
+def test_any_rows_give_valid_times_or_a_user_error(tmp_path_factory, rows):
+    content = ("step,step_seconds\n" + rows).encode()
     try:
-        times, _ = parse_csv(("step,step_seconds\n" + rows).encode(), "x.csv")
+        times = read_csv(tmp_path_factory.getbasetemp(), content)
     except UserError as error:
         assert "\n" not in str(error)
     else:

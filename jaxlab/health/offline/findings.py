@@ -1,0 +1,180 @@
+"""Runs the detectors over a recorded run of any length, and words the results."""
+
+from typing import NamedTuple
+
+import numpy as np
+
+from jaxlab.health.detectors.step_times import history, loss_spikes
+from jaxlab.health.detectors.step_times.anomalies import is_ongoing, run_detectors
+from jaxlab.health.detectors.step_times.history import CONTEXT, Anomaly, Table
+from jaxlab.health.detectors.step_times.sentences import (
+    describe_anomaly,
+    format_seconds,
+)
+from jaxlab.health.detectors.step_times.stalls import FRACTION, MAX_RHYTHM
+from jaxlab.health.detectors.step_times.times import Finding, StepTimes, slice_times
+from jaxlab.health.offline.overlaps import BASELINE_STEPS, subtract_overlaps
+from jaxlab.health.offline.recurring import Stalls, subtract_planned_work
+
+MAX_ROWS = 2**17  # of the detectors' table; a longer run's steps are merged
+RHYTHM_FRACTION = 1 / 3  # of the time, from which even a program's rhythm is reported
+MIN_RISE = {"slowdown": 1.1, "drift": 1.06}  # over a longer past than the detectors'
+_CHUNK = 2**15
+
+
+class Located(NamedTuple):
+    """A finding, and the positions of its steps, whose numbers may repeat."""
+
+    finding: Finding
+    start: int
+    end: int
+
+
+def locate_findings(
+    times: StepTimes, series: list[Stalls], brief: bool = False
+) -> list[Located]:
+    """Returns a run's findings, the most costly first; no second counts in two.
+
+    Args:
+        times: the run's steps.
+        series: its recurring stalls, which noise may hide from the detectors.
+        brief: see `find_anomalies`.
+    """
+    anomalies = _detect_anomalies(times, brief)
+    missed = {}
+    for stalls in series:
+        anomaly = _describe_series(times, stalls)
+        causes = _list_causes(times, stalls)
+        if anomaly and not any(_explains(x, anomaly, causes) for x in anomalies):
+            missed[anomaly] = stalls
+    if missed:
+        seconds_t = times.seconds.copy()
+        for stalls in missed.values():
+            seconds_t[stalls.positions] -= stalls.lost
+        anomalies = _detect_anomalies(times._replace(seconds=seconds_t), brief)
+    anomalies += _detect_loss_spikes(times)
+    located = []
+    for anomaly, lost in subtract_overlaps(times, anomalies, missed):
+        finding = _describe(anomaly, lost, times)
+        located.append(Located(finding, anomaly.start, anomaly.end))
+    return sorted(located, key=lambda x: -x.finding.seconds_lost)
+
+
+def _detect_anomalies(times: StepTimes, brief: bool) -> list[Anomaly]:
+    """Summarizes the steps in parts, which bounds the memory, and judges them."""
+    count = len(times.steps)
+    width = -(-count // MAX_ROWS)
+    parts = []
+    for start in range(0, count, _CHUNK):
+        first = max(start - CONTEXT, 0)
+        part = slice_times(times, slice(first, start + _CHUNK + CONTEXT))
+        rows = slice(start - first, start - first + _CHUNK)
+        table, stalls = history.summarize_steps(part, first, rows)
+        parts.append((_merge_rows(table, width), stalls))
+    table, stalls = (_concatenate(tables) for tables in zip(*parts, strict=True))
+    anomalies = run_detectors(table, stalls, brief)
+    return [x for x in anomalies if not _is_fluctuation(x, table)]
+
+
+def _is_fluctuation(anomaly: Anomaly, table: Table) -> bool:
+    """Returns whether a small slowdown or drift only follows a few fast steps.
+
+    The detectors compare with the latest level, which in a noisy log may be a dip.
+    """
+    if anomaly.kind not in ("slowdown", "drift") or anomaly.lost > anomaly.seconds / 5:
+        return False
+
+    def measure_level(start: int, end: int) -> float:
+        first, stop = np.searchsorted(table.start, (start, end))
+        rows = slice(min(first, stop - 1), stop)
+        return table.sums["level"][rows].sum() / table.sums["count"][rows].sum()
+
+    quarter = (anomaly.end - anomaly.start) // 4
+    before = measure_level(anomaly.start - max(quarter, BASELINE_STEPS), anomaly.start)
+    start = anomaly.start if anomaly.kind == "slowdown" else anomaly.end - quarter
+    return bool(measure_level(start, anomaly.end) < MIN_RISE[anomaly.kind] * before)
+
+
+def _merge_rows(table: Table, width: int) -> Table:
+    if width == 1 or not len(table.start):
+        return table
+    return history.merge_rows(table, np.arange(0, len(table.start), width))
+
+
+def _concatenate(tables: tuple[Table, ...]) -> Table:
+    sums = {k: np.concatenate([x.sums[k] for x in tables]) for k in tables[0].sums}
+    causes = {
+        k: np.concatenate([x.causes[k] for x in tables]) for k in tables[0].causes
+    }
+    start = np.concatenate([x.start for x in tables])
+    return Table(start, np.concatenate([x.labels for x in tables]), sums, causes)
+
+
+def _detect_loss_spikes(times: StepTimes) -> list[Anomaly]:
+    if times.loss is None or not len(at := np.flatnonzero(times.loss > -np.inf)):
+        return []
+    known = slice(None) if len(at) == len(times.loss) else at  # a slice is no copy
+    clock = np.nancumsum(times.seconds)[known]
+    losses = loss_spikes.Losses(times.loss[known], at, times.steps[known], clock)
+    initial = float(min(losses.values[0], 1e30))
+    divergences = loss_spikes.find_divergences(losses)
+    return divergences + loss_spikes.find_loss_spikes(losses, initial)
+
+
+def _describe_series(times: StepTimes, stalls: Stalls) -> Anomaly | None:
+    """Returns the anomaly of recurring stalls, if they pass its thresholds."""
+    assert stalls.period is not None
+    seconds_t = subtract_planned_work(times)
+    start = int(stalls.positions[0])
+    end = int(stalls.positions[-1]) + 1
+    lost = float(stalls.lost.sum())
+    usual = (seconds_t[start:end].sum() - lost) / (end - start)
+    seconds = float(lost + usual * (end - start + stalls.period - 1))
+    fraction = RHYTHM_FRACTION if stalls.period <= MAX_RHYTHM else FRACTION
+    unit = min(max(seconds_t.sum() / 300, 1.0), 10.0)
+    if lost < max(fraction * seconds, 3 * unit):
+        return None
+    length = format_seconds(lost / stalls.bursts)
+    symptom = f"the job has stalled for {length} every {stalls.period} steps"
+    labels = int(times.steps[start]), int(times.steps[end - 1])
+    return Anomaly("periodic_stall", (), start, end, labels, lost, seconds, symptom)
+
+
+def _list_causes(times: StepTimes, stalls: Stalls) -> set[str]:
+    """Returns the causes that rise in the stalled steps by half of their lost time."""
+    causes = set()
+    for name, spent_tn in (times.causes or {}).items():
+        stalled = np.nan_to_num(spent_tn[stalls.positions])
+        before = np.nan_to_num(spent_tn[(stalls.positions - 1).clip(0)])
+        if (stalled - before).max(1).sum() >= stalls.lost.sum() / 2:
+            causes.add(name)
+    return causes
+
+
+def _explains(anomaly: Anomaly, series: Anomaly, causes: set[str]) -> bool:
+    """Returns whether a detector has reported a series, or its rank or cause."""
+    shared = min(anomaly.end, series.end) - max(anomaly.start, series.start)
+    if anomaly.cause in causes or (anomaly.columns and not anomaly.cause):
+        return shared > 0 and anomaly.lost >= series.lost / 2
+    # The detector's series may have a false period, or count noise with it.
+    has_period = anomaly.symptom.split()[-2:] == series.symptom.split()[-2:]
+    return has_period and abs(anomaly.lost - series.lost) < 0.05 * series.lost
+
+
+def _describe(anomaly: Anomaly, lost: float, times: StepTimes) -> Finding:
+    """Returns the finding for an anomaly, of whose cost `lost` counts."""
+    if anomaly.kind != "loss_spike":
+        ongoing = is_ongoing(anomaly, len(times.steps))
+        finding = describe_anomaly(anomaly._replace(lost=lost), times.rank_ids, ongoing)
+        if anomaly.lost - lost < 0.01 * anomaly.lost:
+            return finding
+        shared = format_seconds(anomaly.lost - lost)
+        message = f"{finding}, besides {shared} that other findings count"
+        return finding._replace(message=message)
+    assert times.loss is not None
+    ongoing = not np.isfinite(times.loss[anomaly.end :]).any()
+    finding = describe_anomaly(anomaly, (), ongoing)
+    message = finding.message + f" after {format_seconds(anomaly.lost)}" * ongoing
+    if anomaly.lost - lost >= 0.01 * anomaly.lost > 0:
+        message += f", of which {format_seconds(lost)} are in no other finding"
+    return finding._replace(seconds_lost=lost, message=message)

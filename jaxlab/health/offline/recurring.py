@@ -1,0 +1,189 @@
+"""Finds a run's stalled steps, and the series among them that recur with a period.
+
+Shape suffixes in names: t is the step, s the stall.
+"""
+
+import math
+from typing import NamedTuple
+
+import numpy as np
+from numpy.lib.stride_tricks import sliding_window_view
+
+from jaxlab.health.detectors.step_times.history import CONTEXT, PLANNED
+from jaxlab.health.detectors.step_times.times import StepTimes
+
+RECURRING_RATIO = 1.5  # of a step's time to the usual, to be part of a series
+SINGLE_RATIO = 2.0  # the same, to count as a stall without recurring
+MAX_SERIES = 3
+MIN_SCORE = 4.3  # standard deviations by which a period must beat chance
+JITTER = 0.1  # of the period, for stalls that follow the clock and not the step
+_SEARCHED = 2000  # stalls among which a period is looked for
+_CHUNK = 2**16
+
+
+class Stalls(NamedTuple):
+    """Steps that took much longer than those around them."""
+
+    positions: np.ndarray
+    """int[s]: their indices in the run."""
+    lost: np.ndarray
+    """float[s]: their seconds above the usual."""
+    period: int | None = None
+    """The steps from one to the next, if they recur."""
+
+    @property
+    def bursts(self) -> int:
+        """The number of stalls, of which each may last several steps."""
+        return int(np.count_nonzero(np.diff(self.positions, prepend=-2) > 1))
+
+
+def subtract_planned_work(times: StepTimes) -> np.ndarray:
+    """Returns each step's seconds without checkpoints and the like; 0 if unknown."""
+    seconds_t = np.where(np.isfinite(times.seconds), times.seconds, 0.0)
+    causes = times.causes or {}
+    if planned := [np.nan_to_num(causes[name]) for name in PLANNED if name in causes]:
+        seconds_t -= np.sum(planned, axis=0).max(1)
+    return seconds_t.clip(0)
+
+
+def measure_usual(seconds_t: np.ndarray) -> np.ndarray:
+    """Returns the usual time of the steps around each step.
+
+    The fourth of nine is no stall even if every other step is one. An opening by five
+    steps keeps the first steps of a slowdown from counting as stalls.
+    """
+    padded_t = np.pad(seconds_t, CONTEXT, "reflect")
+    usual_t = np.empty(len(seconds_t))
+    for start in range(0, len(seconds_t), _CHUNK):
+        part = padded_t[start : start + _CHUNK + 2 * CONTEXT]
+        low = np.sort(sliding_window_view(part, 2 * CONTEXT + 1), axis=1)[
+            :, CONTEXT - 1
+        ]
+        eroded = sliding_window_view(part, len(part) - CONTEXT).min(0)
+        opened = sliding_window_view(eroded, len(eroded) - CONTEXT).max(0)
+        usual_t[start : start + _CHUNK] = np.maximum(low, opened)
+    return usual_t
+
+
+def find_stalls(times: StepTimes, resolution: int) -> tuple[list[Stalls], Stalls]:
+    """Returns the recurring series, the costliest first, and the other stalls.
+
+    `resolution` is the number of steps to which a stall's position is known.
+    """
+    seconds_t = subtract_planned_work(times)
+    usual_t = measure_usual(seconds_t)
+    at_s = np.flatnonzero((seconds_t >= RECURRING_RATIO * usual_t) & (usual_t > 0))
+    lost_s = seconds_t[at_s] - usual_t[at_s]
+    series = []
+    while len(series) < MAX_SERIES and len(at_s):
+        period, is_member_s = _find_series(at_s, lost_s, len(seconds_t), resolution)
+        if not is_member_s.any():
+            break
+        series.append(Stalls(at_s[is_member_s], lost_s[is_member_s], period))
+        at_s = at_s[~is_member_s]
+        lost_s = lost_s[~is_member_s]
+    is_long_s = seconds_t[at_s] >= SINGLE_RATIO * usual_t[at_s]
+    others = Stalls(at_s[is_long_s], lost_s[is_long_s])
+    return sorted(series, key=lambda stalls: -stalls.lost.sum()), others
+
+
+def _find_series(
+    at_s: np.ndarray, lost_s: np.ndarray, length: int, resolution: int
+) -> tuple[int, np.ndarray]:
+    """Returns the clearest period, and a mask of the stalls that recur with it.
+
+    Noise is mostly shorter than what recurs, so each doubling of the shortest stall
+    that is admitted gets a try.
+    """
+    starts_burst_s = np.diff(at_s, prepend=-2) > 1
+    burst_s = np.cumsum(starts_burst_s) - 1
+    lost = np.bincount(burst_s, lost_s)
+    # Noise may adjoin a stall, so a burst is where its longest step is.
+    order = np.lexsort((-lost_s, burst_s))
+    at = at_s[order[starts_burst_s]]
+    best = (MIN_SCORE, 0, 0, 0.0)
+    least = float(lost.min())
+    size = 0
+    while np.count_nonzero(lost >= least) >= 4:
+        admitted = at[lost >= least]
+        if len(admitted) != size:
+            size = len(admitted)
+            best = max(best, (*_search_period(admitted, length, resolution), least))
+        least *= 2
+    _, period, tolerance, least = best
+    is_member = np.zeros(len(at), bool)
+    if period:
+        admitted = np.flatnonzero(lost >= least)
+        is_member[admitted] = _find_members(at[admitted], period, tolerance, length)
+    return period, is_member[burst_s]
+
+
+def _search_period(
+    at: np.ndarray, length: int, resolution: int
+) -> tuple[float, int, int]:
+    """Returns the score, length and tolerance of the best period; zeros if none."""
+    if len(at) > _SEARCHED:
+        at = at[(len(at) - _SEARCHED) // 2 :][:_SEARCHED]
+        length = int(at[-1] - at[0])
+    gaps = np.concatenate([at[k:] - at[:-k] for k in range(1, min(len(at), 12))])
+    values, counts = np.unique(gaps, return_counts=True)
+    periods = set(values[np.argsort(-counts)[:8]].tolist())
+    periods |= {int(np.median(np.diff(at))), round(float(np.diff(at).mean()))}
+    results = []
+    for period in sorted(periods):
+        for tolerance in {0, resolution - 1, int(JITTER * period)}:
+            if 4 * tolerance > period:
+                continue
+            following = _find_following(at, period, tolerance)
+            linked = at[following >= 0]
+            chance = len(at) * max(2 * tolerance + 1, resolution) / length
+            if len(linked) < 3 or chance > 0.6:
+                continue
+            slots = np.ptp(linked) / period + 1
+            score = _score_links(len(linked), len(at) - 1, chance)
+            # Among many stalls, a few are always evenly spaced.
+            is_enough = len(linked) >= min(0.4 * len(at), 6) and len(linked) > slots / 2
+            if tolerance > 2 * resolution:  # any stalls are roughly evenly spaced
+                is_enough = len(linked) >= 0.75 * max(len(at), slots)
+            if is_enough:
+                gap = round(float(np.mean(at[following[following >= 0]] - linked)))
+                results.append((score, gap, tolerance))
+    # A multiple of the period fits about as well as the period itself.
+    enough = 0.7 * max(results, default=(0.0,))[0]
+    good = [result for result in results if result[0] >= enough > 0]
+    shortest = min((result[1] for result in good), default=0)
+    return max((x for x in good if x[1] < 1.5 * shortest), default=(0.0, 0, 0))
+
+
+def _score_links(hits: int, tries: int, chance: float) -> float:
+    """Returns the standard deviations by which a binomial count exceeds chance."""
+    rate = hits / tries
+    if rate <= chance:
+        return 0.0
+    divergence = rate * math.log(rate / chance)
+    if rate < 1:
+        divergence += (1 - rate) * math.log((1 - rate) / (1 - chance))
+    return math.sqrt(2 * tries * max(divergence, 0.0))
+
+
+def _find_following(at: np.ndarray, period: int, tolerance: int) -> np.ndarray:
+    """Returns the index of the stall one period after each; -1 if there is none."""
+    index = np.searchsorted(at, at + period - tolerance).clip(max=len(at) - 1)
+    return np.where(np.abs(at[index] - at - period) <= tolerance, index, -1)
+
+
+def _find_members(
+    at: np.ndarray, period: int, tolerance: int, length: int
+) -> np.ndarray:
+    """Returns a mask of the stalls that follow each other by a period."""
+    following = _find_following(at, period, tolerance)
+    has_next = following >= 0
+    has_previous = np.zeros(len(at), bool)
+    has_previous[following[has_next]] = True
+    if len(at) < 1.2 * length / period:
+        return has_next | has_previous
+    # With this much noise, two stalls are often a period apart, but three are not.
+    is_middle = has_next & has_previous
+    is_member = is_middle | (has_next & is_middle[following])
+    is_member[following[is_middle]] = True
+    return is_member

@@ -1,0 +1,311 @@
+"""Finds the step, the time and the loss in a sample of the lines that a trainer prints.
+
+A value is found by the words before it, which are read like a column's name, or by one
+of a few forms without a name, such as `[10/500]`. All expressions are valid both in
+Python and in RE2, which pyarrow uses.
+"""
+
+import itertools
+import math
+import re
+from collections import Counter, defaultdict
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from jaxlab.health.offline.columns import (
+    EVALUATION,
+    choose_columns,
+    find_role,
+    normalize_name,
+)
+
+
+class Field(NamedTuple):
+    """A value in the lines of a log."""
+
+    column: str
+    """The name that the value would have in a table."""
+    label: str
+    """Its name in the log."""
+    regex: str
+    """Has the group `value`, and perhaps `total` or `unit`."""
+    meaning: str | None = None
+    """For a duration: "sample" or "mean", if its form shows that."""
+
+
+Layout = dict[str | int, Field]
+"""The field for each key of `Rows`."""
+
+_NUMBER = r"\d+(?:\.\d*)?(?:[eE][-+]?\d+)?"
+_SEPARATOR = r"""["']?\s*[:=]?\s*(?:tensor\(|np\.float\d+\(|Array\()?["'\[(]?\s*"""
+_UNIT = r"(?: ?(?P<unit>ms|us|s|secs?|seconds?|m|mins?|minutes?|h|hrs?|hours?)\b)?"
+_SPAN = (
+    r"\d{4}[-/]\d\d[-/]\d\d[T ]\d\d:\d\d:\d\d(?:[.,]\d+)?"
+    r"|(?:\d+ days?,? )?\d+:\d\d(?::\d\d)?(?:\.\d+)?"
+    r"|\d+h ?\d+m(?:in)?(?: ?[\d.]+s)?|\d+m(?:in)? ?[\d.]+s"
+)
+_COUNT = r"\d+(?:,\d\d\d)*"
+_TIME = rf"(?P<value>{_SPAN}|\d+(?:,\d\d\d)+(?:\.\d+)?\b|{_NUMBER}){_UNIT}"
+_VALUES = {
+    # With its suffix, a rounded step such as 12K is rejected instead of misread.
+    "step": rf"(?P<value>{_COUNT}(?:(?:\.\d+)?[kKM]\b)?)"
+    rf"(?:\s*(?:/|of)\s*(?P<total>{_COUNT}))?",
+    "epoch": r"(?P<value>\d+(?:\.\d+)?)",
+    "rank": r"(?P<value>\d+)",
+    "loss": rf"(?P<value>[-+]?(?:{_NUMBER}|\.\d+|(?i:nan|inf)))",
+    "rate": rf"(?P<value>{_NUMBER})",
+}
+"""The form of a value by its role; all others are times."""
+_WORD = r"[A-Za-z_][A-Za-z_/-]*(?:\([A-Za-z]+\))?"
+_PAIR = re.compile(
+    rf"(?P<key>{_WORD}(?: (?:{_WORD}|\([a-z]+\))){{0,4}}?){_SEPARATOR}"
+    r"(?:[-+]?\.?\d[\d.]*(?:[eE][-+]?\d+)?(?: ?(?:ms|s|sec)\b)?|-?(?i:nan|inf)\b)"
+)
+_BOUNDARY = r"(?:^ ?|[^A-Za-z_/ ]|(?:[^A-Za-z]|nan|NaN|inf|\d ?(?:ms|s|sec)) )"
+"""Precedes a key; without it, "time" would also match within "data time"."""
+_ALIASES = {
+    "data": "data_time",
+    "batch": "batch_idx",
+    "update": "batch_idx",
+    "updates": "batch_idx",
+    "train": "epoch",
+    "ep": "epoch",
+    "epoch_train": "epoch",
+    "iter_train": "iter",
+    "step_train": "step",
+    "time_taken": "time",
+    "took": "time",
+}
+_QUALIFIER = re.compile(
+    rf"{EVALUATION}|data|load\w*|forward|backward|fwd|bwd|optim\w*|comm\w*|compil\w*"
+    r"|left|remain\w*|eta|est\w*|max|min|best|per|every|warmup|sav\w*|checkpoint|ckpt"
+    r"|avg|average|mean|total|num|of|local|micro|accum\w*|cpu|gpu|sampl\w*|aux|z"
+)
+"""Words that give the name after them another meaning, as in "data time"."""
+
+_FRACTION = r"\s*(?P<value>\d+)\s*/\s*(?P<total>\d+)"
+_PER_STEP = r"\s*(?:/|per )\s*(?:step|it|iter|iteration|batch)\b"
+BAR = Field(
+    "batch_idx",
+    "the progress bar",
+    r"(?:^|[\s|])(?P<value>\d+)(?:/(?P<total>\d+)|it) \[\d+:",
+)
+TRAINING_BAR = r"^\s*\d+(?:%\||it )|(?i:epoch|train|step|iter|loss)"
+"""Matches a progress bar unless its title names other work, such as a download."""
+KERAS = Field("batch_idx", "Keras' bar", rf"^{_FRACTION} (?:\[[=>.]+\]|━+|- \d+s)")
+_BAR_CLOCK = Field(
+    "elapsed", "the progress bar's time", r"[\dt] \[(?P<value>\d+:\d\d(?::\d\d)?)[<,]"
+)
+_TIME_PER_STEP = Field(
+    "s_per_step",
+    "the time per step",
+    rf"(?P<value>{_NUMBER}) ?(?P<unit>ms|us|s|secs?|seconds){_PER_STEP}",
+    "mean",
+)
+_KERAS_EPOCH_TIME = Field("time", "the epoch's time", r" (?P<value>\d+)s ")
+STAMP = Field(
+    "timestamp",
+    "the time stamp",
+    r"(?P<value>(?:\d{4}[-/]\d\d[-/]\d\d[T ])?\d\d:\d\d:\d\d(?:[.,]\d+)?)",
+)
+_UNNAMED = (
+    BAR,
+    KERAS,
+    Field("batch_idx", "[N/M]", rf"(?:\]\s*\[|\d\s+\[|\]\s*\(){_FRACTION}"),
+    Field("batch_idx", "[N/M]", rf"\[{_FRACTION}"),
+    Field("batch_idx", "N/M batches", rf"{_FRACTION} (?:batches|steps|iters)"),
+    Field("batch_idx", "[epoch, N]", r"\[\s*\d+,\s*(?P<value>\d+)\]"),
+    Field("epoch", "[epoch, N]", r"\[\s*(?P<value>\d+),\s*\d+\]"),
+    Field("rank", "rank", r"^\[?(?:rank|default)?\s*(?P<value>\d+)(?:\]:|: )"),
+    _TIME_PER_STEP,
+    Field("nan_iterations", "nan iterations", r"nan iterations: *(?P<value>\d+)"),
+    Field(
+        "it_per_s", "the steps per second", rf"(?P<value>{_NUMBER}) ?(?:it|steps?)/s"
+    ),
+    Field(
+        "ms",
+        "the time in ms",
+        rf"(?:\| *|\()(?P<value>{_NUMBER}) ?(?P<unit>ms) *[|)]",
+        "sample",
+    ),
+    STAMP,
+)
+_MEANINGS = (
+    (r"iter \d+: loss \S+, time [\d.]+ms", "sample"),  # nanoGPT
+    (r"(?i)\btime:? +[\d.]+s?(?:, +[\d.]+/s)? *\( *[\d.]+", "sample"),  # and its mean
+    (r"\beta: .*\btime: [\d.]+,? +data(?:_time)?: ", "mean"),  # OpenMMLab, torchvision
+)
+"""Lines whose trainer is known to print one step's duration, or a mean."""
+_PREFERRED = ("step", "global_step", "num_updates", "iter", "iteration")
+
+MAY_HAVE_STEP = (
+    r"(?i)(step|it|iter|itr|batch|update|ep|epoch)\D{0,12}\d|\d\s*/\s*\d|\d\]"
+)
+
+
+def make_evaluation_regex(step: Field) -> str:
+    """Returns an expression for the lines that count an evaluation's steps."""
+    counter = re.sub(r"\(\?P<\w+>", "(?:", step.regex)
+    return rf"(?:^|[^\w/.-])(?i:{EVALUATION})(?:[^\w/.-].*)?{counter}"
+
+
+def find_fields(lines: Iterable[str]) -> dict[Field, dict[int, str]]:
+    """Returns each known field's values, by the index of their lines."""
+    lines = list(lines)
+    keys = Counter(key for line in lines for key in sorted(_list_keys(line)))
+    named = (_make_field(*key) for key, _ in keys.most_common(200))
+    values: dict[Field, dict[int, str]] = defaultdict(dict)
+    for field in dict.fromkeys([*filter(None, named), *_UNNAMED]):
+        regex = re.compile(field.regex, re.ASCII)
+        for index, line in enumerate(lines):
+            if match := regex.search(line):
+                values[field][index] = match["value"]
+    return values
+
+
+def _list_keys(line: str) -> set[tuple[str, str]]:
+    """Returns the words before each number, and any unusual context of theirs."""
+    keys = set()
+    for match in _PAIR.finditer(line):
+        before = line[max(match.start() - 2, 0) : match.start()]
+        if before[-1:].isdigit():
+            continue  # a unit, as in "18it [01:03"
+        is_bounded = re.search(f"{_BOUNDARY}$", line[: match.start()][-8:])
+        keys.add((match["key"], "" if is_bounded else before))
+    return keys
+
+
+def _make_field(key: str, before: str) -> Field | None:
+    """Returns the field for a key; words such as "INFO" may precede its name."""
+    words = key.split()
+    for first, word in enumerate(words):
+        label = " ".join(words[first:])
+        column = normalize_name(label)
+        column = _ALIASES.get(column, column)
+        if role := find_role(column):
+            if role[0] == "mode":
+                return None
+            context = re.escape(before) or _BOUNDARY
+            value = _VALUES.get(role[0], _TIME)
+            regex = context + re.escape(key) + _SEPARATOR + value
+            is_mean = re.search("/| per ", label) and role[0] == "seconds"
+            return Field(column, label, regex, "mean" if is_mean else None)
+        if _QUALIFIER.fullmatch(normalize_name(word)):
+            return None
+    return None
+
+
+def choose_layout(lines: list[str]) -> Layout:
+    """Returns the fields of the training lines; none if no steps have times.
+
+    Of several counters, the one that rises most often is the step.
+    """
+    values = find_fields(lines)
+    best: Layout = {}
+    most = (0.0, False)
+    for step in values:
+        role, _ = find_role(step.column) or ("", 0)
+        if role not in ("step", "epoch"):
+            continue
+        indices = _select_training_lines(step, values[step], lines)
+        layout = complete_layout({role: step}, values, indices)
+        if role == "epoch":
+            layout.pop("step", None)
+        if not choose_columns([field.column for field in layout.values()]):
+            continue
+        has_loss = "loss" in layout
+        has_duration = bool(layout.keys() & {"seconds", "either", "rate"})
+        is_unnamed = role == "epoch" or step in _UNNAMED
+        if not has_loss and (step == KERAS or (is_unnamed and not has_duration)):
+            continue  # it may count anything, such as the files of a download
+        rises = _count_rises(values[step], values[layout.get("epoch", step)], indices)
+        weight = (4 if has_loss else 1) * (2 if has_duration and step != BAR else 1)
+        least = 0.1 * (has_loss and has_duration and role == "step")  # a single step
+        score = weight * max(rises, least), step.column in _PREFERRED
+        if step == KERAS:  # it prints each epoch's last step
+            score = weight * len(indices), True
+        if score > most and score[0]:
+            best = _add_meaning(layout, [lines[i] for i in indices[:20]])
+            most = score
+    return best
+
+
+def _count_rises(
+    steps: dict[int, str], epochs: dict[int, str], indices: list[int]
+) -> float:
+    """Counts the lines in which a counter or its epoch has risen.
+
+    The second counts a little more, so that a step beats the epoch's own counter.
+    """
+
+    def list_rises(values: dict[int, str]) -> list[bool]:
+        counts = [float(re.sub(r"[^\d.]", "", values.get(i, "0"))) for i in indices]
+        return [a < b for a, b in itertools.pairwise(counts)]
+
+    pairs = zip(list_rises(steps), list_rises(epochs), strict=True)
+    return math.fsum(1 if of_step else 1.01 * of_epoch for of_step, of_epoch in pairs)
+
+
+def _select_training_lines(
+    step: Field, values: dict[int, str], lines: list[str]
+) -> list[int]:
+    evaluation = re.compile(make_evaluation_regex(step), re.ASCII)
+    indices = [i for i in values if not evaluation.search(lines[i])]
+    if step == BAR:
+        indices = [i for i in indices if re.search(TRAINING_BAR, lines[i])]
+    return indices
+
+
+def complete_layout(
+    layout: Layout, values: dict[Field, dict[int, str]], indices: list[int]
+) -> Layout:
+    """Adds the fields that most of the lines `indices` have."""
+    counter = layout.get("step")
+    counts = {field: len(x.keys() & indices) for field, x in values.items()}
+    candidates = []
+    for field, count in counts.items():
+        role, place = find_role(field.column) or ("", 0)
+        # A loss may be left out where it is NaN, or be logged less often.
+        least = 0.05 if role == "loss" else 0.5
+        if count and count >= least * len(indices):
+            is_rare = count < 0.9 * len(indices)
+            candidates.append((is_rare, place, role, field))
+    layout = dict(layout)
+    for _, _, role, field in sorted(candidates, key=lambda entry: entry[:2]):
+        if role != "step":
+            layout.setdefault(role, field)
+    if counter == BAR:  # its rate is a moving average
+        layout = {k: x for k, x in layout.items() if k not in ("seconds", "clock")}
+        layout["either"] = _BAR_CLOCK
+    if counter == KERAS:  # only the last of an epoch's many bars may have it
+        layout = {k: x for k, x in layout.items() if k in ("step", "loss")}
+        layout["seconds"] = _TIME_PER_STEP
+        layout["either"] = _KERAS_EPOCH_TIME
+    if layout.keys() & {"seconds", "either", "clock"}:
+        layout.pop("rate", None)
+    return layout
+
+
+def _add_meaning(layout: Layout, lines: list[str]) -> Layout:
+    meaning = find_meaning(lines)
+    for role in layout.keys() & {"seconds", "either"}:
+        layout[role] = layout[role]._replace(meaning=layout[role].meaning or meaning)
+    return layout
+
+
+def assume_meaning(layout: Layout) -> str:
+    """Returns what a duration most likely covers, if nothing shows it.
+
+    Scripts usually time each step and print some; the other names suggest a mean.
+    """
+    duration = layout.get("seconds") or layout.get("either")
+    is_sample = duration and re.search(r"(?i)tim(e|ing)|\bdt\b", duration.label)
+    return "sample" if is_sample else "mean"
+
+
+def find_meaning(lines: list[str]) -> str | None:
+    """Returns "sample" or "mean", if the lines are of a trainer that is known."""
+    for regex, meaning in _MEANINGS:
+        if 2 * sum(bool(re.search(regex, line)) for line in lines) > len(lines):
+            return meaning
+    return None
