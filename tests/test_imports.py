@@ -29,6 +29,7 @@ OWN = {
         "jaxlab.storage",
         "matplotlib",
         "PIL",
+        "pyarrow",
         "zmq",
         "prometheus_client",
         "ray",
