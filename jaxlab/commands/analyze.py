@@ -33,7 +33,8 @@ class Analyze:
     """draw each rank's time by step into this .png, .svg or .pdf file"""
     pattern: str | None = None
     """for a text log that is not read without it: a regular expression with the named
-    group step and, unless the lines have time stamps, step_seconds or step_ms"""
+    group step or epoch and, unless the lines have time stamps, step_seconds or
+    step_ms"""
     plot: str | None = None
     """draw the step times, the loss and the findings into this .png, .svg or .pdf
     file"""
@@ -47,25 +48,27 @@ def main(arguments: list[str]) -> None:
     options = parse_options(Analyze, arguments, program_name("analyze"))
     from jaxlab.health.detectors.step_times.sentences import format_seconds
     from jaxlab.health.offline.account import format_account, make_account
-    from jaxlab.health.offline.findings import locate_findings
+    from jaxlab.health.offline.figures import make_figure
     from jaxlab.health.offline.heat_map import save_heat_map
+    from jaxlab.health.offline.launches import analyze_launches
     from jaxlab.health.offline.plot import save_plot
-    from jaxlab.health.offline.recurring import find_stalls
     from jaxlab.health.offline.sources import load_trace
 
+    for flag, file in (("--heatmap", options.heatmap), ("--plot", options.plot)):
+        if file is not None:
+            make_figure(flag, file)  # fails before a long log is read
     times, ledger, is_profile = load_trace(
         options.path, options.pattern, options.durations
     )
-    series, other_stalls = find_stalls(times, ledger.resolution)
+    series, other_stalls, located = analyze_launches(times, ledger, is_profile)
     account = make_account(times, ledger, series, other_stalls)
-    located = locate_findings(times, series, brief=is_profile)
     findings = [entry.finding for entry in located]
     for note in ledger.notes:
         print(f"note: {note}", file=sys.stderr)
     if options.heatmap is not None:
         save_heat_map(times, findings, options.heatmap)
     if options.plot is not None:
-        save_plot(times, located, options.plot)
+        save_plot(times, located, options.plot, ledger.is_relative)
     if options.json:
         rounded = [x._replace(seconds_lost=round(x.seconds_lost, 6)) for x in findings]
         rows = [{name: getattr(x, name) for name in JSON_FIELDS} for x in rounded]
@@ -77,7 +80,9 @@ def main(arguments: list[str]) -> None:
     if len(findings) > 1:
         lost = sum(finding.seconds_lost for finding in findings)
         print(f"together, the findings cost {format_seconds(lost)}")
-    if not findings:
+    if ledger.is_relative:
+        print("findings need times in seconds, which the log lacks")
+    elif not findings:
         print("no findings")
     for file in filter(None, (options.heatmap, options.plot)):
         print(f"wrote {file}")

@@ -6,6 +6,7 @@ import numpy as np
 
 from jaxlab.health.detectors.step_times.sentences import format_seconds
 from jaxlab.health.detectors.step_times.times import StepTimes
+from jaxlab.health.offline.launches import slice_launches
 from jaxlab.health.offline.ledger import Ledger
 from jaxlab.health.offline.recurring import Stalls
 
@@ -18,23 +19,24 @@ def make_account(
 ) -> Account:
     """Returns the totals of a run with these recurring and other stalls."""
     seconds_t = np.where(np.isfinite(times.seconds), times.seconds, 0.0)
-    median = float(np.median(seconds_t[seconds_t > 0])) if seconds_t.any() else 0.0
+    launches = slice_launches(times, ledger)
+    above = sum(_sum_above_median(seconds_t[steps]) for steps in launches)
     ranks = max(len(times.rank_ids), 1)
     causes = {k: float(np.nansum(x)) / ranks for k, x in (times.causes or {}).items()}
-    # A step is lost to a restart if a later one has the same or a lower number.
-    lowest_later_t = np.minimum.accumulate(times.steps[:0:-1])[::-1]
-    is_repeated_t = np.append(times.steps[:-1] >= lowest_later_t, False)
+    is_repeated_t = np.concatenate([_find_repeated(times.steps[x]) for x in launches])
     return {
         "unit": ledger.unit,
         "steps": len(times.steps),
         "ranks": ranks,
         "seconds": float(seconds_t.sum()),
-        "median_seconds": median,
-        "seconds_above_median": float((seconds_t - median).clip(0).sum()),
+        "median_seconds": _find_median(seconds_t),
+        "seconds_above_median": above,
         "seconds_by_cause": causes,
         "lines": _count_lines(ledger),
         "epochs": ledger.epochs,
         "restarts": int(np.count_nonzero(np.diff(times.steps) <= 0)),
+        "launches": len(launches),
+        "relative": ledger.is_relative,
         "repeated_steps": int(is_repeated_t.sum()),
         "repeated_seconds": float(seconds_t[is_repeated_t].sum()),
         "recurring_stalls": [_sum_stalls(stalls, times) for stalls in series],
@@ -42,6 +44,20 @@ def make_account(
         **_count_losses(times, ledger),
         "notes": list(ledger.notes),
     }
+
+
+def _find_median(seconds_t: np.ndarray) -> float:
+    return float(np.median(seconds_t[seconds_t > 0])) if seconds_t.any() else 0.0
+
+
+def _sum_above_median(seconds_t: np.ndarray) -> float:
+    return float((seconds_t - _find_median(seconds_t)).clip(0).sum())
+
+
+def _find_repeated(steps_t: np.ndarray) -> np.ndarray:
+    """Returns a mask of the steps that a later one of no higher number has undone."""
+    lowest_later_t = np.minimum.accumulate(steps_t[:0:-1])[::-1]
+    return np.append(steps_t[:-1] >= lowest_later_t, False)
 
 
 def _count_lines(ledger: Ledger) -> dict[str, Any] | None:
@@ -89,25 +105,36 @@ def format_account(account: Account) -> str:
     """Formats a run's totals, one subject a line."""
     total = account["seconds"]
 
+    def format_time(value: float) -> str:
+        if account["relative"]:
+            return f"{value:,.1f} median steps"
+        return format_seconds(value)
+
     def format_cost(seconds: float) -> str:
-        return f"{format_seconds(seconds)} ({100 * seconds / max(total, 1e-9):.0f} %)"
+        return f"{format_time(seconds)} ({100 * seconds / max(total, 1e-9):.0f} %)"
 
     ranks = f" on {account['ranks']} ranks" * (account["ranks"] > 1)
     lines = [
         f"{_format_count(account['steps'], account['unit'])}{ranks} in "
-        f"{format_seconds(total)}, median {format_seconds(account['median_seconds'])}",
+        f"{format_time(total)}, median {format_time(account['median_seconds'])}",
         _format_causes(account["seconds_by_cause"], total),
         _format_lines(account["lines"]),
     ]
+    if account["relative"]:
+        lines[0] = (
+            f"{_format_count(account['steps'], account['unit'])}, without seconds"
+        )
+    if account["launches"] > 1:
+        lines.append(f"launches: {account['launches']:,}, each judged on its own")
     if account["epochs"]:
         lines.append(f"epochs: {account['epochs']:,}")
-    if account["restarts"]:
+    if account["repeated_steps"]:
         repeated = _format_count(account["repeated_steps"], account["unit"])
         cost = format_cost(account["repeated_seconds"])
         lines.append(f"restarts: {account['restarts']:,}, undoing {repeated}: {cost}")
     lines.append(f"above the median: {format_cost(account['seconds_above_median'])}")
     for stalls in account["recurring_stalls"]:
-        length = format_seconds(stalls["seconds"] / stalls["count"])
+        length = format_time(stalls["seconds"] / stalls["count"])
         lines.append(
             f"recurring stalls: {stalls['count']:,} of {length}, every "
             f"{stalls['period']:,} steps from step {stalls['first_step']:,} to "
@@ -118,7 +145,7 @@ def format_account(account: Account) -> str:
     if stalls := account["other_stalls"]:
         lines.append(
             f"other stalls: {stalls['count']:,}, the longest "
-            f"{format_seconds(stalls['longest_seconds'])} at step "
+            f"{format_time(stalls['longest_seconds'])} at step "
             f"{stalls['longest_step']:,}: {format_cost(stalls['seconds'])}"
         )
     lines.append(_format_losses(account))

@@ -59,6 +59,11 @@ _PATTERNS = {
     role: [re.compile(f"{_PREFIX}(?:{pattern})") for pattern in patterns]
     for role, patterns in _NAMES.items()
 }
+_ITEMS = "(?:tok|toks|tokens?|samples?|examples?|images?|imgs?|words?|frames?|seqs?)"
+_THROUGHPUT = re.compile(
+    f"{_PREFIX}(?:throughput_)?(?:[tswfi]ps|throughput|{_ITEMS}_(?:per_)?(?:s|sec|second))"
+    "(?:_per_(?:gpu|device))?"
+)
 _OWN = re.compile(r"own_seconds_rank_?(\d+)")
 EVALUATION = r"(?:eval|evaluat[a-z]+|val|vali|valid|validat[a-z]+|test|testing)"
 
@@ -84,6 +89,11 @@ def find_role(column: str) -> tuple[str, int] | None:
     return None
 
 
+def is_throughput(column: str) -> bool:
+    """Returns whether a name is that of a rate of tokens or the like, not of steps."""
+    return bool(_THROUGHPUT.fullmatch(column))
+
+
 def choose_columns(header: Sequence[str]) -> Columns:
     """Returns the column for each key of `Rows`; none if there are no step times."""
     fitting = [(role, column) for column in header if (role := find_role(column))]
@@ -92,6 +102,8 @@ def choose_columns(header: Sequence[str]) -> Columns:
         chosen.setdefault(role, column)
     if chosen.keys() & {"seconds", "clock", "either"}:
         chosen.pop("rate", None)
+    elif throughput := next(filter(is_throughput, header), None):
+        chosen.setdefault("rate", throughput)
     has_counter = chosen.keys() & {"step", "epoch"}
     has_time = chosen.keys() & {"clock", "either", "rate"}
     if "seconds" not in chosen and not (has_counter and has_time):

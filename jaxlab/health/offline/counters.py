@@ -41,16 +41,32 @@ def follow_steps(rows: Rows, is_text: bool, ledger: Ledger) -> None:
     drop_rows(rows, np.isnan(rows["step"]), "without a step", ledger)
     _drop_evaluations(rows, ledger)
     _number_through_epochs(rows, ledger)
+    if ledger.unit == "epoch":
+        _keep_epoch_ends(rows, ledger)
     _merge_repeats(rows, ledger)
     if is_text:
         _drop_other_ranks(rows, ledger)
     _drop_strays(rows, ledger)
-    gap_r = np.diff(rows["step"])
-    if np.count_nonzero(gap_r < 0) > 5 + len(gap_r) / 10:
+    goes_back_r = np.diff(rows["step"]) < 0
+    resumes = goes_back_r.sum() - len(find_relaunches(rows["step"]))
+    if (
+        resumes > 5 + len(goes_back_r) / 10
+        or goes_back_r.sum() > 5 + len(goes_back_r) / 3
+    ):
         raise UserError(
             f"{ledger.name} goes back to an earlier step all the time, as if several "
             "jobs wrote into it; keep the rows of one"
         )
+
+
+def find_relaunches(step_r: np.ndarray) -> np.ndarray:
+    """Returns the rows at which the step returns to its start."""
+    gap_r = np.diff(step_r)
+    returns = 1 + np.flatnonzero(gap_r < 0)
+    if not len(returns) or not (gap_r > 0).any():
+        return returns[:0]
+    start = max(step_r[0], step_r.min() + np.median(gap_r[gap_r > 0]) - 1, 1)
+    return returns[step_r[returns] <= start]
 
 
 def _keep_one_rank(rows: Rows, ledger: Ledger) -> None:
@@ -148,7 +164,35 @@ def _index_inferred_epochs(rows: Rows, total_r: np.ndarray) -> np.ndarray | None
         returns_r &= ~(np.diff(rows["clock"]) < 0)  # another job's or rank's lines
     if returns_r.sum() < (1 if has_total else 2):
         return None
+    if _are_launches(rows, 1 + np.flatnonzero(returns_r)):
+        return None
     return np.append(0, np.cumsum(returns_r))
+
+
+def _are_launches(rows: Rows, starts: np.ndarray) -> bool:
+    """Returns whether most passes follow a long break, or learn from scratch."""
+    is_launch = np.zeros(len(starts), bool)
+    if "clock" in rows:
+        clock_r = rows["clock"]
+        lasted = clock_r[starts - 1] - clock_r[np.append(0, starts[:-1])]
+        is_launch |= clock_r[starts] - clock_r[starts - 1] > np.maximum(2 * lasted, 60)
+    known = np.flatnonzero(np.isfinite(rows.get("loss", np.zeros(0))))
+    if len(known) > 1:
+        losses = rows["loss"][known]
+        after = np.searchsorted(known, starts).clip(1, len(known) - 1)
+        learned = losses[0] - losses[after - 1]
+        is_reset = losses[after] > losses[0] - learned / 4
+        is_launch |= is_reset & (learned > 0.1 * abs(losses[0]))
+    return bool(is_launch.mean() > 0.5)
+
+
+def _keep_epoch_ends(rows: Rows, ledger: Ledger) -> None:
+    """Keeps the lines with a loss, so that all time stamps are of one event."""
+    if "loss" not in rows or "clock" not in rows or "seconds" in rows:
+        return
+    is_end_r = ~np.isnan(rows["loss"]) & ~np.isnan(rows["clock"])
+    if 2 * len(np.unique(rows["step"][is_end_r])) > len(np.unique(rows["step"])):
+        drop_rows(rows, np.isnan(rows["loss"]), "without the epoch's loss", ledger)
 
 
 def _merge_repeats(rows: Rows, ledger: Ledger) -> None:
@@ -172,7 +216,8 @@ def _drop_other_ranks(rows: Rows, ledger: Ledger) -> None:
     _, firsts = np.unique(rows["step"], return_index=True)
     if len(rows["step"]) < 1.3 * len(firsts):
         return
-    are_ranks = goes_back_r.sum() > max(5, len(goes_back_r) / 200)
+    lags = goes_back_r.sum() - len(find_relaunches(rows["step"]))
+    are_ranks = lags > max(5, len(goes_back_r) / 200)
     if "clock" in rows:
         gap_r = np.diff(rows["clock"])
         is_absolute = np.nanmin(rows["clock"], initial=np.inf) > 1e9

@@ -19,6 +19,7 @@ from jaxlab.health.offline.recurring import Stalls, subtract_planned_work
 MAX_ROWS = 2**17  # of the detectors' table; a longer run's steps are merged
 RHYTHM_FRACTION = 1 / 3  # of the time, from which even a program's rhythm is reported
 MIN_RISE = {"slowdown": 1.1, "drift": 1.06}  # over a longer past than the detectors'
+MIN_ROWS = 3  # of a log, on each side of a change of the step time
 _CHUNK = 2**15
 
 
@@ -31,7 +32,7 @@ class Located(NamedTuple):
 
 
 def locate_findings(
-    times: StepTimes, series: list[Stalls], brief: bool = False
+    times: StepTimes, series: list[Stalls], brief: bool = False, resolution: int = 1
 ) -> list[Located]:
     """Returns a run's findings, the most costly first; no second counts in two.
 
@@ -39,6 +40,7 @@ def locate_findings(
         times: the run's steps.
         series: its recurring stalls, which noise may hide from the detectors.
         brief: see `find_anomalies`.
+        resolution: the number of steps that share one measurement.
     """
     anomalies = _detect_anomalies(times, brief)
     missed = {}
@@ -52,6 +54,7 @@ def locate_findings(
         for stalls in missed.values():
             seconds_t[stalls.positions] -= stalls.lost
         anomalies = _detect_anomalies(times._replace(seconds=seconds_t), brief)
+    anomalies = [x for x in anomalies if _has_enough_rows(x, times, resolution)]
     anomalies += _detect_loss_spikes(times)
     located = []
     for anomaly, lost in subtract_overlaps(times, anomalies, missed):
@@ -93,6 +96,25 @@ def _is_fluctuation(anomaly: Anomaly, table: Table) -> bool:
     before = measure_level(anomaly.start - max(quarter, BASELINE_STEPS), anomaly.start)
     start = anomaly.start if anomaly.kind == "slowdown" else anomaly.end - quarter
     return bool(measure_level(start, anomaly.end) < MIN_RISE[anomaly.kind] * before)
+
+
+def _has_enough_rows(anomaly: Anomaly, times: StepTimes, resolution: int) -> bool:
+    """Returns whether several measurements show both levels of a slowdown or drift.
+
+    The detectors take each of a row's steps for a measurement of its own.
+    """
+    if resolution == 1 or anomaly.kind not in MIN_RISE:
+        return True
+    least = MIN_ROWS * resolution - resolution // 2
+    if anomaly.end - anomaly.start < least:
+        return False
+    if anomaly.kind == "slowdown" and anomaly.start < least:
+        return False
+    first = max(anomaly.start - 2 * least, 0)
+    before = np.nanmedian(times.seconds[first : max(anomaly.start, least)])
+    start = anomaly.start if anomaly.kind == "slowdown" else anomaly.end - least
+    after = np.nanmedian(times.seconds[start : anomaly.end])
+    return bool(after >= MIN_RISE[anomaly.kind] * before)
 
 
 def _merge_rows(table: Table, width: int) -> Table:

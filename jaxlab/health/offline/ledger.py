@@ -32,6 +32,10 @@ class Ledger:
     """The number of epochs, if the steps start again in each."""
     resolution: int = 1
     """The usual number of steps between two rows."""
+    launches: tuple[int, ...] = (0,)
+    """The position of each launch's first step."""
+    is_relative: bool = False
+    """Whether times are multiples of the median step, since no seconds are known."""
     losses: int | None = None
     """The number of logged losses, also in rows without a time."""
     first_nonfinite: int | None = None

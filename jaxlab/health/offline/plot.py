@@ -14,7 +14,9 @@ MAX_COLUMNS = 1200
 MAX_FINDINGS = 8
 
 
-def save_plot(times: StepTimes, findings: Sequence[Located], file: str) -> None:
+def save_plot(
+    times: StepTimes, findings: Sequence[Located], file: str, is_relative: bool = False
+) -> None:
     """Writes the figure, in the format that the file's suffix names.
 
     Raises:
@@ -32,6 +34,7 @@ def save_plot(times: StepTimes, findings: Sequence[Located], file: str) -> None:
     if shown:
         _draw_findings(panels.pop(0), shown, len(findings))
     _draw_times(panels[0], times)
+    panels[0].set_ylabel("median steps" if is_relative else "seconds")
     if has_loss:
         _draw_loss(panels[1], times)
     for number, (finding, start, _) in enumerate(shown):
@@ -59,7 +62,7 @@ def _draw_findings(panel: Any, shown: Sequence[Located], total: int) -> None:
     labels = []
     for row, (finding, start, end) in enumerate(shown):
         style = {"color": f"C{row + 1}", "linewidth": 6, "solid_capstyle": "projecting"}
-        panel.plot([start, end - 0.999], [row, row], **style)
+        panel.plot([start, end - 0.999], [row, row], marker="s", **style)
         cost = format_seconds(finding.seconds_lost)
         labels.append(f"{row + 1}. {finding.kind}, {cost}")
     panel.set_yticks(range(len(shown)), labels)
@@ -85,7 +88,6 @@ def _draw_times(panel: Any, times: StepTimes) -> None:
             panel.set_ylim(bottom=0)
     for i, at in enumerate(np.flatnonzero(np.diff(times.steps) <= 0)[:100]):
         panel.axvline(at + 0.5, color="black", ls=":", label=None if i else "restart")
-    panel.set_ylabel("seconds")
     panel.legend(loc="lower left", bbox_to_anchor=(0, 1), ncols=5, frameon=False)
 
 

@@ -14,6 +14,8 @@ from jaxlab.health.detectors.step_times.times import StepTimes
 
 RECURRING_RATIO = 1.5  # of a step's time to the usual, to be part of a series
 SINGLE_RATIO = 2.0  # the same, to count as a stall without recurring
+FAINT_RATIO = 1.25  # the same, to continue a series that others have shown
+STARTUP_STEPS = 5
 MAX_SERIES = 3
 MIN_SCORE = 4.3  # standard deviations by which a period must beat chance
 JITTER = 0.1  # of the period, for stalls that follow the clock and not the step
@@ -73,18 +75,57 @@ def find_stalls(times: StepTimes, resolution: int) -> tuple[list[Stalls], Stalls
     seconds_t = subtract_planned_work(times)
     usual_t = measure_usual(seconds_t)
     at_s = np.flatnonzero((seconds_t >= RECURRING_RATIO * usual_t) & (usual_t > 0))
-    lost_s = seconds_t[at_s] - usual_t[at_s]
+    lost_t = seconds_t - usual_t
+    number_t = _number_steps(times.steps)
+    startup = max(STARTUP_STEPS, resolution)
+    is_free_t = (seconds_t >= FAINT_RATIO * usual_t) & (usual_t > 0)
+    is_free_t[:startup] = False
     series = []
-    while len(series) < MAX_SERIES and len(at_s):
-        period, is_member_s = _find_series(at_s, lost_s, len(seconds_t), resolution)
-        if not is_member_s.any():
+    while len(series) < MAX_SERIES and len(free := at_s[is_free_t[at_s]]):
+        length = int(number_t[-1]) + 1
+        period, is_member = _find_series(
+            number_t[free], lost_t[free], length, resolution
+        )
+        # A stall in every row cannot be told from slower steps.
+        if not is_member.any() or period <= resolution:
             break
-        series.append(Stalls(at_s[is_member_s], lost_s[is_member_s], period))
-        at_s = at_s[~is_member_s]
-        lost_s = lost_s[~is_member_s]
-    is_long_s = seconds_t[at_s] >= SINGLE_RATIO * usual_t[at_s]
-    others = Stalls(at_s[is_long_s], lost_s[is_long_s])
+        stalls = Stalls(free[is_member], lost_t[free[is_member]], period)
+        stalls = _complete_series(stalls, number_t, lost_t, is_free_t)
+        series.append(stalls)
+        is_free_t[stalls.positions] = False
+    at_s = at_s[is_free_t[at_s] | (at_s < startup)]
+    at_s = at_s[seconds_t[at_s] >= SINGLE_RATIO * usual_t[at_s]]
+    others = Stalls(at_s, lost_t[at_s])
     return sorted(series, key=lambda stalls: -stalls.lost.sum()), others
+
+
+def _number_steps(steps_t: np.ndarray) -> np.ndarray:
+    """Returns rising numbers from 0 that skip the steps of missing rows."""
+    number_t = np.diff(steps_t, prepend=steps_t[:1]).clip(1).cumsum() - 1
+    is_sparse = len(steps_t) and number_t[-1] > 2 * len(steps_t)
+    return np.arange(len(steps_t)) if is_sparse else number_t
+
+
+def _complete_series(
+    stalls: Stalls, number_t: np.ndarray, lost_t: np.ndarray, is_free_t: np.ndarray
+) -> Stalls:
+    """Returns the series with a shorter period, if `stalls` is only a part of one.
+
+    Of stalls near the threshold only some pass it, and those are any multiple apart.
+    """
+    assert stalls.period is not None
+    numbers = number_t[stalls.positions]
+    for parts in range(16, 1, -1):
+        period, rest = divmod(stalls.period, parts)
+        if rest or period < 2:
+            continue
+        phase = np.bincount(numbers % period).argmax()
+        grid = np.flatnonzero(number_t % period == phase)
+        is_alike = is_free_t[grid] & (lost_t[grid] > np.median(stalls.lost) / 2)
+        if is_alike.mean() > 0.75:
+            at = grid[is_free_t[grid]]
+            return Stalls(at, lost_t[at], period)
+    return stalls
 
 
 def _find_series(

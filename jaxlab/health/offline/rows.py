@@ -8,13 +8,19 @@ import re
 from typing import NamedTuple
 
 import numpy as np
+from numpy.lib.stride_tricks import sliding_window_view
 
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.health.detectors.step_times.sentences import format_seconds
 from jaxlab.health.detectors.step_times.times import StepTimes
 from jaxlab.health.offline.cells import Rows
-from jaxlab.health.offline.columns import Columns
-from jaxlab.health.offline.counters import drop_rows, follow_steps, keep_rows
+from jaxlab.health.offline.columns import Columns, is_throughput
+from jaxlab.health.offline.counters import (
+    drop_rows,
+    find_relaunches,
+    follow_steps,
+    keep_rows,
+)
 from jaxlab.health.offline.ledger import Ledger
 
 MAX_STEPS = 2_000_000  # to expand rows into; more are probably tokens or samples
@@ -77,6 +83,7 @@ def to_step_times(rows: Rows, reading: Reading, ledger: Ledger) -> StepTimes:
             f"--durations {reading.requested} does not apply to {ledger.name}, which "
             "has a clock and no durations; leave it out"
         )
+    launch_lines = rows["line"][find_relaunches(rows["step"])]
     spans = None
     if len(rows["line"]) and "seconds" in rows:
         spans = _measure_durations(rows, reading._replace(columns=columns), ledger)
@@ -84,7 +91,7 @@ def to_step_times(rows: Rows, reading: Reading, ledger: Ledger) -> StepTimes:
         spans = _measure_clock(rows, columns["clock"], ledger)
     if spans is None or not len(spans.steps):
         raise UserError(f"{ledger.name} has no row with a positive step time")
-    return _expand(rows, spans, losses, ledger)
+    return _expand(rows, spans, losses, launch_lines, ledger)
 
 
 def _convert_times(rows: Rows, columns: Columns, ledger: Ledger) -> Columns:
@@ -96,6 +103,14 @@ def _convert_times(rows: Rows, columns: Columns, ledger: Ledger) -> Columns:
         rate_r = rows.pop("rate")
         rows["seconds"] = 1 / np.where(rate_r > 1e-15, rate_r, np.nan)
         columns["seconds"] = f"the inverse of {columns['rate']}"
+        if is_throughput(columns["rate"]) and np.isfinite(rows["seconds"]).any():
+            rows["seconds"] /= np.nanmedian(rows["seconds"])
+            rows.pop("input", None)
+            ledger.is_relative = True
+            ledger.notes.append(
+                f"{columns['rate']} gives no seconds, so times are multiples of the "
+                "median step, and all steps are taken to be of one size"
+            )
     if "clock" in rows:
         _unwrap_days(rows["clock"], columns["clock"])
         if rows.keys() & {"seconds", "either"} and not _rises(rows["clock"], rows):
@@ -245,25 +260,44 @@ def _count_steps(step_r: np.ndarray, are_means: bool) -> tuple[np.ndarray, int]:
 
 
 def _divide_rows(
-    value_r: np.ndarray, count_r: np.ndarray, interval: int, meaning: str
+    value_r: np.ndarray,
+    count_r: np.ndarray,
+    interval: int,
+    meaning: str,
+    tick: float = 0.0,
 ) -> Spans:
     """Divides each row's time among its steps.
 
-    The excess of one or two rows over their neighbors is a stall. A morphological
-    opening removes such peaks, but no level shift.
+    The excess of one or two rows over their neighbors is a stall, and so is that of
+    up to four rows of twice the length. An excess within the rounding of a clock that
+    counts in units of `tick` is none.
     """
     if count_r.max() == 1:
         return Spans(count_r, value_r, np.zeros(len(value_r)))
     measured_r = np.minimum(count_r, interval)
     if meaning == "total":
         value_r = value_r / measured_r
-    padded_r = np.pad(value_r, 2, "reflect")
-    lowest = np.minimum.reduce([padded_r[:-2], padded_r[1:-1], padded_r[2:]])
-    usual_r = np.maximum.reduce([lowest[:-2], lowest[1:-1], lowest[2:]])
-    usual_r = np.where(value_r > STALL_RATIO * usual_r, usual_r, value_r)
+    # A row of one step among longer ones is an epoch's first, which sets no level.
+    is_level_r = count_r > (interval > 2 and not tick)
+    if not is_level_r.any():
+        is_level_r[:] = True
+    levels = value_r[is_level_r] + tick / count_r[is_level_r] / 2
+    narrow = _remove_peaks(levels, 3)
+    wide = _remove_peaks(levels, 5)
+    usual_r = np.where(narrow > 2 * wide, wide, narrow)
+    usual_r = usual_r[(np.cumsum(is_level_r) - 1).clip(0)]
+    is_stall_r = value_r > STALL_RATIO * usual_r + 2 * tick / count_r
+    usual_r = np.where(is_stall_r, usual_r, value_r)
     if meaning == "sample":
         return Spans(count_r, usual_r, value_r - usual_r, stalls_last=True)
     return Spans(count_r, usual_r, measured_r * (value_r - usual_r))
+
+
+def _remove_peaks(values: np.ndarray, width: int) -> np.ndarray:
+    """Returns the morphological opening, which keeps levels of `width` values."""
+    padded = np.pad(values, width - 1, "reflect")
+    lowest = sliding_window_view(padded, len(values) + width - 1).min(0)
+    return sliding_window_view(lowest, len(values)).max(0)
 
 
 def _measure_intervals(rows: Rows) -> np.ndarray:
@@ -341,7 +375,8 @@ def _measure_clock(rows: Rows, name: str, ledger: Ledger) -> Spans | None:
     mean_r = elapsed_r[is_known_r] / count_r
     if (interval := int(np.median(count_r))) > 1:
         ledger.notes.append(f"a row is the mean of about {interval:,} steps")
-    return _divide_rows(mean_r, count_r, int(count_r.max()), "mean")
+    tick = float(np.all(rows["clock"] % 1 == 0))
+    return _divide_rows(mean_r, count_r, int(count_r.max()), "mean", tick)
 
 
 def _thin_to_clock(rows: Rows, ledger: Ledger) -> None:
@@ -351,10 +386,14 @@ def _thin_to_clock(rows: Rows, ledger: Ledger) -> None:
         return
     if np.all(rows["clock"] % 1 == 0):
         usual = np.minimum(gap_r, np.median(gap_r) + 1).mean()
+        is_long_r = gap_r > 2 * np.quantile(gap_r, 0.25) + 3  # rounding cannot do that
         stride = min(math.ceil(MIN_TICKS / usual), max(len(gap_r) // 4, 1))
         if stride > 1:
             ledger.notes.append(f"times are whole seconds, so {stride} rows are joined")
-            keep_rows(rows, _select_every(stride, np.isnan(_measure_intervals(rows))))
+            is_start_r = np.isnan(_measure_intervals(rows))
+            is_start_r[1:] |= is_long_r
+            keep_rows(rows, _select_every(stride, is_start_r))
+            keep_rows(rows, _measure_intervals(rows) != 0)
         return
     in_burst_r = gap_r < min(0.01, gap_r.mean() / 20)
     if 0.5 <= in_burst_r.mean() and np.count_nonzero(~in_burst_r) > 3:
@@ -371,7 +410,9 @@ def _select_every(stride: int, is_start_r: np.ndarray) -> np.ndarray:
     return is_start_r | (left_r == 0) | ((done_r % stride == 0) & (left_r >= stride))
 
 
-def _expand(rows: Rows, spans: Spans, losses: Rows, ledger: Ledger) -> StepTimes:
+def _expand(
+    rows: Rows, spans: Spans, losses: Rows, launch_lines: np.ndarray, ledger: Ledger
+) -> StepTimes:
     """Returns a time for each step that the rows stand for."""
     rows.pop("clock", None)
     count_r = spans.steps
@@ -383,6 +424,9 @@ def _expand(rows: Rows, spans: Spans, losses: Rows, ledger: Ledger) -> StepTimes
         ledger.resolution = int(np.median(count_r))
     width_r = np.ones_like(count_r) if is_merged else count_r
     end_r = np.cumsum(width_r)
+    firsts = np.unique(np.append(0, np.searchsorted(rows["line"], launch_lines)))
+    firsts = firsts[firsts < len(end_r)]
+    ledger.launches = tuple((end_r[firsts] - width_r[firsts]).tolist())
     loss_t = _place_losses(losses, rows, end_r, is_merged) if losses else None
     losses.clear()
 

@@ -12,7 +12,12 @@ from jaxlab.health.detectors.step_times import step_log
 from jaxlab.health.detectors.step_times.times import StepTimes
 from jaxlab.health.offline import json_logs, step_csv, text_logs
 from jaxlab.health.offline.cells import Rows
-from jaxlab.health.offline.columns import choose_columns, explain_missing_times
+from jaxlab.health.offline.columns import (
+    choose_columns,
+    explain_missing_times,
+    find_role,
+    normalize_name,
+)
 from jaxlab.health.offline.ledger import Ledger
 from jaxlab.health.offline.lines import TextFile
 from jaxlab.health.offline.rows import Reading, to_step_times
@@ -23,6 +28,7 @@ PROFILE_SUFFIX = ".xplane.pb"
 METRICS_FILE = "metrics.jsonl"
 EVENTS_PATTERN = "*tfevents*"
 _EVALUATION = re.compile(r"(eval(uation)?|val(id|idation)?|test)(?![a-z])", re.I)
+_EVALUATION_TAG = re.compile(f"(?<![a-z]){_EVALUATION.pattern}", re.I)
 
 
 class Trace(NamedTuple):
@@ -190,14 +196,42 @@ def _load_events(files: list[AnyPath]) -> Trace:
     def rank_tag(tag: str) -> tuple:
         # Megatron also logs each scalar against the number of samples.
         steps = np.unique(series[tag][:, 1])
-        is_loss = tag.lower().endswith("loss")
-        return bool(_EVALUATION.match(tag)), -len(steps), not is_loss, steps[-1]
+        is_evaluation = bool(_EVALUATION_TAG.search(tag))
+        return is_evaluation, -len(steps), _rank_loss_tag(tag), steps[-1]
 
     tag = min(series, key=rank_tag)
-    clock, step, value = series[tag].T
+    clock, step, _ = series[tag].T
     rows: Rows = {"line": 1.0 + np.arange(len(step)), "step": step, "clock": clock}
-    if tag.lower().endswith("loss"):
-        rows["loss"] = np.where(np.isfinite(value), value, np.inf)
     ledger = Ledger(names[0], total=len(step), noun="record")
+    losses = [x for x in series if _rank_loss_tag(x) < 2 and not rank_tag(x)[0]]
+    if losses:
+        loss_tag = min(losses, key=rank_tag)
+        rows["loss"] = _align_losses(series[loss_tag], clock, step)
+        if loss_tag != tag:
+            ledger.notes.append(f"{loss_tag} is read as the loss")
     reading = Reading({"clock": f"the wall time of {tag} in {names[0]}"})
     return Trace(to_step_times(rows, reading, ledger), ledger)
+
+
+def _rank_loss_tag(tag: str) -> int:
+    """Returns 0 for a usual name of the loss, 1 for another loss, and otherwise 2."""
+    role, _ = find_role(normalize_name(tag)) or ("", 0)
+    if role == "loss":
+        return 0
+    return 1 if re.search(r"loss$|^loss(es)?/", tag.lower()) else 2
+
+
+def _align_losses(
+    points: np.ndarray, clock: np.ndarray, step: np.ndarray
+) -> np.ndarray:
+    """Returns a loss for each row that has one of its step next to it in time."""
+    loss_clock, loss_step, value = points.T
+    value = np.where(np.isfinite(value), value, np.inf)
+    loss = np.full(len(step), np.nan)
+    # Rows may share a time stamp, so ties are ordered by the step.
+    later = np.searchsorted(clock + 1j * step, loss_clock + 1j * loss_step)
+    for row in (later - 1, later):
+        row = row.clip(0, len(step) - 1)
+        fits = step[row] == loss_step
+        loss[row[fits]] = value[fits]
+    return loss

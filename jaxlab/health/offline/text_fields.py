@@ -146,7 +146,10 @@ MAY_HAVE_STEP = (
 def make_evaluation_regex(step: Field) -> str:
     """Returns an expression for the lines that count an evaluation's steps."""
     counter = re.sub(r"\(\?P<\w+>", "(?:", step.regex)
-    return rf"(?:^|[^\w/.-])(?i:{EVALUATION})(?:[^\w/.-].*)?{counter}"
+    before = rf"(?:^|[^\w/.-])(?i:{EVALUATION})(?:[^\w/.-].*)?{counter}"
+    # As a heading, in "epoch 3 val | loss 2"; "val loss" and "val: 2" name one value.
+    after = rf"{counter}(?:/\d+)?\W+(?i:{EVALUATION})(?: +-|\s*[|:\])])\W*[A-Za-z]"
+    return f"{before}|{after}"
 
 
 def find_fields(lines: Iterable[str]) -> dict[Field, dict[int, str]]:
@@ -220,6 +223,8 @@ def choose_layout(lines: list[str]) -> Layout:
             continue  # it may count anything, such as the files of a download
         rises = _count_rises(values[step], values[layout.get("epoch", step)], indices)
         weight = (4 if has_loss else 1) * (2 if has_duration and step != BAR else 1)
+        if role == "epoch" and any(float(values[step][i]) % 1 for i in indices):
+            weight = 0.1  # a fraction of an epoch numbers no steps, unlike a bar
         least = 0.1 * (has_loss and has_duration and role == "step")  # a single step
         score = weight * max(rises, least), step.column in _PREFERRED
         if step == KERAS:  # it prints each epoch's last step

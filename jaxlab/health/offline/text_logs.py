@@ -32,10 +32,13 @@ _KERAS_EPOCH = Field("epoch", "Epoch", r"^Epoch (?P<value>\d+)/\d+")
 _LONE_LOSS = Field(
     "loss",
     "loss",
-    r"""(?:^\s*|[{,|]\s*|- )["']?(?:[Tt]rain(?:ing)?[ _/])?[Ll]oss["']?\s*[:=]\s*"""
+    r"""(?:^\s*|[{,|]\s*|- )["']?[Ll]oss["']?\s*[:=]\s*"""
     r"""["']?(?P<value>-?(?:\d+(?:\.\d*)?(?:[eE][-+]?\d+)?|(?i:nan|inf)))""",
 )
 """A loss on a line of its own, as transformers prints it between progress bars."""
+_LONE_TRAIN_LOSS = _LONE_LOSS._replace(
+    regex=_LONE_LOSS.regex.replace("[Ll]oss", "[Tt]rain(?:ing)?[ _/][Ll]oss")
+)
 _NO_STEP = "without a training step"
 
 
@@ -82,7 +85,7 @@ def read_text_log(
     is_keras = counter == KERAS
     loose: Layout = {"epoch": _KERAS_EPOCH} if is_keras else {}
     if "loss" not in layout:
-        loose["loss"] = _LONE_LOSS
+        loose["loss"] = _choose_lone_loss(file)
     columns: Columns = {role: field.column for role, field in layout.items()}
     totals: Columns = {"total": "total"} if "step" in layout else {}
     parser = RowParser(columns | totals, ledger, decimal=".")
@@ -117,6 +120,13 @@ def read_text_log(
         meaning="mean" if "rate" in layout else duration and duration.meaning,
         assumed=text_fields.assume_meaning(layout),
     )
+
+
+def _choose_lone_loss(file: TextFile) -> Field:
+    """Returns the more frequent spelling; the other may be a whole run's mean."""
+    sample = "\n".join(_sample_lines(file, r"[Ll]oss"))
+    fields = (_LONE_LOSS, _LONE_TRAIN_LOSS)
+    return max(fields, key=lambda x: len(re.findall(x.regex, sample, re.MULTILINE)))
 
 
 def _name_in_seconds(layout: Layout) -> Columns:
@@ -257,8 +267,11 @@ def _compile_pattern(pattern: str) -> re.Pattern:
         regex = re.compile(pattern)
     except re.error as error:
         raise ConfigError(f"--pattern is no regular expression: {error}") from None
-    if "step" not in regex.groupindex:
-        raise ConfigError(r"--pattern needs a group for the step: (?P<step>\d+)")
+    roles = (find_role(normalize_name(name)) for name in regex.groupindex)
+    if not any(role and role[0] in ("step", "epoch") for role in roles):
+        raise ConfigError(
+            r"--pattern needs a group for the step: (?P<step>\d+), or for the epoch"
+        )
     return regex
 
 
