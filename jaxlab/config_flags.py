@@ -20,9 +20,10 @@ from typing import Any, NamedTuple, NoReturn
 from jaxlab._moved.fields import rename_flag
 from jaxlab.config_json import to_json
 from jaxlab.errors import ConfigError
-from jaxlab.islands.config import Island
+from jaxlab.islands.config import ROUND_FIELDS, Island
 from jaxlab.optimizers import Optax, OuterOptimizer, choose_optimizer, get_inner
 from jaxlab.system import flag_help
+from jaxlab.system.auto import is_auto
 from jaxlab.system.flag_synonyms import translate_flag
 from jaxlab.system.flags import parse_options, take_option
 
@@ -134,10 +135,27 @@ def _select_island(pending: _Pending) -> _Pending:
         raise ConfigError(f"{on[0]} contradicts --no-island; pass one of them")
     if on:
         run = _add_island(run)
+    if list_round_flags(on) and is_auto(run.island.exchange):
+        # A flag may repeat a default, which its value alone does not show.
+        island = dataclasses.replace(
+            run.island, inner_steps=int(run.island.inner_steps)
+        )
+        run = dataclasses.replace(run, island=island)
     if off:
         run = dataclasses.replace(run, island=None)
     flags = [x for x in pending.flags if x not in ("--island", "--no-island")]
     return pending._replace(run=run, flags=flags)
+
+
+def list_round_flags(flags: Sequence[str]) -> list[str]:
+    """Returns the flags that configure an island's exchanges in rounds."""
+
+    def find_field(flag: str) -> str:
+        name = rename_flag("--" + flag.removeprefix("--island."), Island)[2:]
+        return name.partition("=")[0].replace("-", "_").removeprefix("no_")
+
+    island_flags = [flag for flag in flags if flag.startswith("--island.")]
+    return [flag for flag in island_flags if find_field(flag) in ROUND_FIELDS]
 
 
 def _add_island(run: Any) -> Any:

@@ -13,6 +13,7 @@ OLD_DEFAULTS: dict[str, dict[str, Any]] = {
     "AdamW": {"warmup_from_zero": True},
     "ElementPolicy": {"version": 1},
     "Envs": {"features_version": 1, "require_finish": False},
+    "Island": {"exchange": "rounds"},
 }
 """Values of fields that older saved configs lack, if they differ from the default."""
 ORIGINAL_FIELDS = {
@@ -27,7 +28,7 @@ LATER_DEFAULTS = {
     "Optax": {"muon_per_layer": True},
     "Evaluate": {"holdout_fraction": 0.0},
     "Health": {"monitor": True},
-    "Island": {"may_differ": ()},
+    "Island": {"may_differ": (), "exchange": "streaming", "max_mbit": 0.0},
     "Data": {"columns": (), "overlong": "truncate", "mix": (), "allow_change": False},
     "Envs": {
         "labels": False,

@@ -1,8 +1,8 @@
-"""Asynchronous NoLoCo between independent jobs ("islands") that train one model.
+"""Asynchronous gossip between independent jobs ("islands") that train one model.
 
-Islands may join, leave or crash, and may run at different speeds. Each periodically
-averages its parameters with one peer, as the replicas of `jaxlab.optim.noloco` do
-within one program, while its training continues. There is no global barrier.
+Islands may join, leave or crash, and may run at different speeds. Each exchanges
+one-bit differences with a neighbor whenever its link is free, while its training
+continues. There is no global barrier.
 """
 
 import lazy_loader as lazy

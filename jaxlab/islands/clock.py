@@ -61,18 +61,22 @@ def plan_merge(own: Progress, partner: Progress, inner_steps: int) -> MergePlan:
     # Messages are built between steps, so equal clocks may differ by one step.
     lag = max(high.step - low.step - 1, 0)
     catch_up = min(lag / (ADOPT_LAG_ROUNDS * inner_steps), 1.0)
-    shared = find_common_step(low, high)
     is_new = catch_up == 1 and lag > low.step
-    fetch = (
-        is_new
-        or shared is None
-        or low.step - shared > max(shared, DIVERGED_ROUNDS * inner_steps)
-    )
+    fetch = is_new or is_unrelated(low, high, inner_steps)
     catch_up = 1.0 if fetch else catch_up
     if behind is not own:
         return MergePlan((0.0, catch_up))
     skip = 0 if fetch else lag * own.steps // unit
     return MergePlan((catch_up, 0.0), skip, fetch)
+
+
+def is_unrelated(own: Progress, partner: Progress, inner_steps: int) -> bool:
+    """Returns whether two islands have trained apart for too long to be averaged."""
+    shared = find_common_step(own, partner)
+    if shared is None:
+        return True
+    behind = min(own.step, partner.step * own.steps // partner.steps)
+    return behind - shared > max(shared, DIVERGED_ROUNDS * inner_steps)
 
 
 def rank(progress: Progress) -> tuple[Fraction, str]:

@@ -1,8 +1,7 @@
-"""Keeps an island on its group's model: by exchanges, by adoption, and at the end."""
+"""Keeps an island on its group's model by exchanges in rounds, and by adoption."""
 
 import tempfile
 import threading
-import time
 from collections.abc import Callable
 from concurrent.futures import Future, wait
 from pathlib import Path
@@ -17,18 +16,13 @@ from jaxlab.checkpoint.manager import leaf_types
 from jaxlab.errors import UserError
 from jaxlab.islands import bootstrap, clock
 from jaxlab.islands.clock import Progress
-from jaxlab.islands.peers import FINISHED, SERVING, TRAINING, WAITING, GroupPeers, Peers
+from jaxlab.islands.finale import POLL_S, STATE_TIMEOUT_S, Finale
+from jaxlab.islands.peers import SERVING, Peers
 from jaxlab.islands.runner import ExchangeSpec, Runner
-from jaxlab.islands.transport.ending import choose_source
 from jaxlab.system import logs
 from jaxlab.system.files import write_bytes
 
 logger = logs.get_logger(__name__)
-
-STATE_TIMEOUT_S = 600.0
-"""Timeout for receiving a peer's state, and for peers to stop at the end."""
-POLL_S = 0.05
-MAX_FINAL_FETCHES = 3
 
 
 class StateFormat(NamedTuple):
@@ -41,7 +35,7 @@ class StateFormat(NamedTuple):
     """Metadata to send along."""
 
 
-class Group:
+class Group(Finale):
     """An island's side of its group, for any train state."""
 
     def __init__(
@@ -54,16 +48,12 @@ class Group:
         log: logs.Sink,
     ) -> None:
         """Starts at `progress`; `final_path` keeps the final model for latecomers."""
+        name = clock.island_name(progress.island)
+        super().__init__(peers, name, final_path, exchange.inner_steps, log)
         self._peers = peers
         self._exchange = exchange
         self._format = state_format
-        self._network = peers if isinstance(peers, GroupPeers) else None
-        self._final_path = final_path
-        self._log = log
-        self._name = clock.island_name(progress.island)
         self._runner = Runner(peers, exchange, progress.step, logger.warning, progress)
-        self._next_final_check = self._failed_fetches = 0
-        self._has_shared = False
 
     @property
     def runner(self) -> Runner:
@@ -76,11 +66,6 @@ class Group:
         assert self._runner.progress is not None
         return self._runner.progress
 
-    @property
-    def is_done(self) -> bool:
-        """Whether the clock has reached the end of training."""
-        return self.progress.step >= self.progress.steps
-
     def sync(self, step: int, state: Any, leave: bool = False) -> Any:
         """Returns the state to continue with after `step`; may donate `state`.
 
@@ -92,13 +77,7 @@ class Group:
         state = self._runner.advance(step, state)
         if (source := self._runner.take_fetch_request()) is not None:
             state = self._adopt_from(source, state)
-        if self._has_stored_final():
-            state = self._adopt_stored_final(state)
-        elif self.is_done or self._is_called_to_end():
-            state = self._end(state)
-        if self.is_done:
-            self.close()
-        return state
+        return self._conclude(state) if self._is_ending() else state
 
     def serialize(self) -> bytes:
         """Serializes the state between two steps; call it from another thread."""
@@ -109,97 +88,24 @@ class Group:
 
         return self._serialize(*self._runner.between_steps(copy))
 
-    def serve_final(self, state: Any) -> None:
-        """Offers `state` as the final model, until the live peers have taken it."""
-        waiting = self._list_waiting()
-        names = {clock.island_name(x) for x in clock.list_islands(self.progress)}
-        if not (waiting or self._has_shared or names - {self._name}):
-            return  # no other island knows this one
-        data = self._serialize(self._format.select(state), self.progress)
-        self._peers.share(lambda: data)
-        self._poll_stages(SERVING)
-        if self._final_path is not None and not self._is_final_related():
-            try:
-                write_bytes(self._final_path, data)
-            except OSError as error:
-                self._warn(f"cannot write {self._final_path}: {error.strerror}")
-        if waiting:
-            self._report(f"sends the final model to {', '.join(waiting)}")
-        deadline = time.monotonic() + STATE_TIMEOUT_S
-        while self._list_waiting(SERVING) and time.monotonic() < deadline:
-            self._runner.serve(state)
-            time.sleep(POLL_S)
-
     def close(self) -> None:
         """Leaves the group."""
         self._runner.close()
 
-    def _end(self, state: Any) -> Any:
-        """Agrees on the final model; returns early if its island has disappeared."""
-        stage = FINISHED if self.is_done else WAITING
-        deadline = time.monotonic() + STATE_TIMEOUT_S
-        while self._failed_fetches < MAX_FINAL_FETCHES:
-            stages = self._poll_stages(stage) | {self._name: stage}
-            if self._is_final_related():
-                return self._adopt_stored_final(state)
-            if max(stages.values()) < FINISHED:
-                break
-            source = choose_source(stages, time.monotonic() > deadline)
-            if source == self._name:
-                self.serve_final(state)
-                return state
-            if source is not None and stages[source] == SERVING:
-                adopted = self._adopt_from(source, state)
-                if adopted is not state and self.is_done:
-                    return adopted
-                state = adopted
-                self._failed_fetches = self._failed_fetches + 1
-            self._runner.serve(state)
-            time.sleep(POLL_S)
-        self._poll_stages(TRAINING)
-        return state
+    def _publish(self, state: Any) -> None:
+        data = self._serialize(self._format.select(state), self.progress)
+        self._peers.share(lambda: data)
+        self._poll_stages(SERVING)
+        if self._final_path is not None and self._must_store():
+            try:
+                write_bytes(self._final_path, data)
+            except OSError as error:
+                self._warn(f"cannot write {self._final_path}: {error.strerror}")
 
-    def _is_called_to_end(self) -> bool:
-        can_fetch = self._failed_fetches < MAX_FINAL_FETCHES
-        return can_fetch and self._network is not None and self._network.is_ending()
-
-    def _poll_stages(self, stage: int) -> dict[str, int]:
-        return self._network.poll_stages(stage) if self._network else {}
-
-    def _list_waiting(self, own_stage: int = FINISHED) -> list[str]:
-        stages = self._poll_stages(own_stage)
-        return sorted(name for name, stage in stages.items() if stage != SERVING)
-
-    def _has_stored_final(self) -> bool:
-        """Checks, once a round, whether the group has ended without this island."""
-        if self.progress.step < self._next_final_check:
-            return False
-        self._next_final_check = self.progress.step + self._exchange.inner_steps
-        return self._is_final_related()
-
-    def _is_final_related(self) -> bool:
-        """Returns whether a final model is stored, and not by an earlier experiment."""
-        if self._final_path is None:
-            return False
-        try:
-            description = shards.read_header(self._final_path)[0].description
-        except (OSError, ValueError):
-            return False
-        final = clock.decode_progress(description.get("progress"))
-        own = clock.list_islands(self.progress)
-        return final is not None and bool(own & clock.list_islands(final))
-
-    def _adopt_stored_final(self, state: Any) -> Any:
-        assert self._final_path is not None
-        try:
-            return self._adopt(self._final_path, state)
-        except (OSError, ValueError) as error:
-            self._warn(f"cannot read {self._final_path}: {error}")
-            self._final_path = None
-            return self._end(state) if self.is_done else state
+    def _serve(self, state: Any) -> None:
+        self._runner.serve(state)
 
     def _adopt_from(self, source: str, state: Any) -> Any:
-        """Returns a peer's state, or `state` itself if the transfer fails."""
         try:
             data = self._fetch(source, state)
             if data is None:
@@ -231,7 +137,6 @@ class Group:
         return result.result()
 
     def _adopt(self, path: Path, state: Any) -> Any:
-        """Loads a serialized state, and moves the clock up to it."""
         index = shards.read_index([path])
         target = self._format.select(state)
         if index.leaves != leaf_types(target):
@@ -253,9 +158,3 @@ class Group:
     def _serialize(self, saved: chex.ArrayTree, progress: Progress) -> bytes:
         extra = {"step": progress.step, "progress": progress._asdict()}
         return bootstrap.serialize_state(saved, self._format.description | extra)
-
-    def _report(self, text: str) -> None:
-        self._log(f"island    {self._name} {text}")
-
-    def _warn(self, text: str) -> None:
-        logger.warning(f"island {self._name} {text}")

@@ -1,5 +1,6 @@
 """Makes a training loop of one's own an island, and leaves its optimizer as it is."""
 
+import dataclasses
 import hashlib
 import json
 import sys
@@ -14,13 +15,19 @@ import optax
 
 from jaxlab.errors import ConfigError
 from jaxlab.islands import bootstrap, clock
-from jaxlab.islands.config import Island
+from jaxlab.islands.config import ROUND_FIELDS, Island
 from jaxlab.islands.group import Group, StateFormat
 from jaxlab.islands.membership.profiles import Profile
 from jaxlab.islands.runner import ExchangeSpec
-from jaxlab.islands.transport.connect import connect_peers
+from jaxlab.islands.streaming.arrays import GossipArrays, Programs
+from jaxlab.islands.streaming.group import Follower, StreamingGroup
+from jaxlab.islands.streaming.processes import Processes, StateView
+from jaxlab.islands.streaming.report import report_to_metrics
+from jaxlab.islands.transport.connect import connect_peers, describe_exchange
 from jaxlab.optim import islands
+from jaxlab.parallel.multihost import broadcast_from_process_0, create_on_process_0
 from jaxlab.system import logs
+from jaxlab.system.auto import is_auto
 
 logger = logs.get_logger(__name__)
 
@@ -35,12 +42,14 @@ def join(
 ) -> "IslandLoop":
     """Joins a group of islands. Iterate over the result, and `sync` after each step.
 
+    In a `jax.distributed` job, every process calls it, and the job is one island.
+
     Args:
         params: the parameters to average: a pytree, or an Equinox or Flax NNX model.
         steps: length of the run, the same on all islands.
         start: steps that `params` has been trained for, when resuming.
         hyperparameters: JSON values that must be equal on all islands, by name.
-        **settings: fields of `Island`, such as `name`, `rendezvous` and `inner_steps`.
+        **settings: fields of `Island`, such as `name`, `rendezvous` and `address`.
 
     Raises:
         UserError: the settings are invalid or differ from a live island's; see also
@@ -58,13 +67,32 @@ def join(
     """
     if not 0 <= start <= steps:
         raise ConfigError(f"start is {start}, and must be from 0 to steps, {steps}")
-    if jax.process_count() > 1:
-        raise ConfigError("an island must be a single process; join from each alone")
-    config = Island(**settings)
+    config = _choose_exchange(Island(**settings), settings, params)
     config.check()
+    if jax.process_count() > 1 and not config.is_streaming:
+        raise ConfigError(
+            "an island that exchanges in rounds must be a single process; remove the "
+            "settings for rounds, and use float32 or bfloat16 parameters"
+        )
     values = json.loads(json.dumps(dict(hyperparameters or {}), default=repr))
     profile = Profile(steps, 1, values, tuple(config.may_differ))
     return IslandLoop(params, config, profile, start)
+
+
+def _choose_exchange(
+    config: Island, settings: Mapping[str, Any], params: Any
+) -> Island:
+    """Selects rounds if a field for them is named, or float32 cannot hold `params`."""
+    dtypes = {jnp.result_type(x) for x in jax.tree.leaves(_select_trained(params))}
+    wide = sorted(dtype.name for dtype in dtypes if dtype.itemsize > 4)
+    if is_auto(config.exchange) and (wide or settings.keys() & set(ROUND_FIELDS)):
+        return dataclasses.replace(config, exchange="rounds")
+    if wide and config.is_streaming:
+        raise ConfigError(
+            f"streaming gossip computes in float32, but params has {wide[0]} arrays: "
+            'convert them, or pass exchange="rounds"'
+        )
+    return config
 
 
 class IslandLoop:
@@ -95,9 +123,15 @@ class IslandLoop:
         self._final_path = bootstrap.locate_final(
             config.rendezvous, fingerprint, profile
         )
-        root = {bootstrap.identify_weights(trained): start}
+        self._initial = None
+        root = {}
+        if config.is_streaming:  # a copy, as the first step may donate the parameters
+            self._initial = [jnp.copy(x) for x in jax.tree.leaves(trained)]
+        else:
+            root = {bootstrap.identify_weights(trained): start}
         self._start = clock.Progress(clock.make_id(name), start, profile.steps, root)
-        self._peers = connect_peers(
+        connect = partial(
+            connect_peers,
             config.rendezvous,
             name,
             fingerprint,
@@ -105,9 +139,11 @@ class IslandLoop:
             relay=config.relay,
             key=config.key,
             profile=profile,
+            max_mbit=float(config.max_mbit),
         )
-        self.index = self._peers.ticket()
-        self._group: Group | None = None
+        self._peers: Any = create_on_process_0(connect)
+        self.index = broadcast_from_process_0(lambda: self._peers.ticket())
+        self._group: Group | StreamingGroup | Follower | None = None
         self._step = start
         self._is_in_step = False
         self._has_warned = False
@@ -126,8 +162,8 @@ class IslandLoop:
         """Returns the parameters, and any other state, to continue with after a step.
 
         Only `params` is averaged. Pass the optimizer state too: its schedules then
-        follow the group's clock, and a new island starts from a peer's. NNX objects are
-        updated in place. After the last step, all islands get the same values.
+        follow the group's clock. NNX objects are updated in place.
+        After the last step, all islands get the same values.
         """
         if not self._is_in_step:
             raise ConfigError("call island.sync once a step, in `for step in island`")
@@ -135,26 +171,66 @@ class IslandLoop:
         trees = (params, *others)
         arrays = _list_arrays(trees)
         if self._group is None:  # only now, as weights may be loaded after `join`
-            self._outer = self._init_outer(_select_trained(params))
-            self._group = self._open_group(trees)
-        group = self._group
+            is_streaming = self._config.is_streaming
+            self._group = (self._open_streaming if is_streaming else self._open_group)(
+                trees
+            )
+        if isinstance(self._group, Group):
+            new = self._sync_rounds(self._group, arrays)
+        else:
+            new = self._group.sync(self._step + 1, arrays)
+            self._step = self._group.step
+        if new is not arrays:
+            trees = tuple(map(_update, trees, _fill_arrays(trees, new)))
+        return trees if others else trees[0]
+
+    def metrics(self) -> dict[str, float]:
+        """Returns the statistics of streaming gossip, by their tags in TensorBoard.
+
+        They are empty before the first `sync`, with rounds, and on all processes but 0.
+        """
+        if not isinstance(self._group, StreamingGroup):
+            return {}
+        return report_to_metrics(self._group.report())
+
+    def close(self) -> None:
+        """Leaves the group; the end of the loop does this too."""
+        if self._group is not None:
+            self._group.close()
+        elif self._peers is not None:
+            self._peers.leave()
+
+    def _open_streaming(self, trees: tuple[Any, ...]) -> StreamingGroup | Follower:
+        view = _build_view(trees)
+        params = view.get_params(_list_arrays(trees))
+        initial = jax.tree.map(_move_like, params, self._initial)
+        arrays = GossipArrays(Programs(params, donate=False), initial)
+        arrays.compile_exchange(params)
+        self._initial = None
+        processes = Processes(view, arrays)
+        root = {f"{clock.ROOT}{arrays.hash_initial():x}": self._start.step}
+        if self._peers is None:
+            return Follower(processes, self._start.step)
+        start = self._start._replace(ancestors=root)
+        return StreamingGroup(
+            self._peers,
+            processes,
+            start,
+            self._final_path,
+            logger.info,
+            checks_data=True,
+        )
+
+    def _sync_rounds(self, group: Group, arrays: list[Any]) -> list[Any]:
         rounds = group.runner.stats.rounds
         new, self._outer = group.sync(self._step + 1, (arrays, self._outer))
         self._step = group.progress.step
         if group.runner.stats.rounds > rounds:
             self._check_distance(group.runner.stats.distance)
-        if new is not arrays:
-            trees = tuple(map(_update, trees, _fill_arrays(trees, new)))
-        return trees if others else trees[0]
-
-    def close(self) -> None:
-        """Leaves the group; the end of the loop does this too."""
-        if self._group is None:
-            self._peers.leave()
-        else:
-            self._group.close()
+        return new
 
     def _open_group(self, trees: tuple[Any, ...]) -> Group:
+        self._outer = self._init_outer(_select_trained(trees[0]))
         exchange = _build_exchange(self._config, trees)
         whole = StateFormat(partial(jax.tree.map, jnp.asarray), _place_like, {})
         group = Group(
@@ -172,12 +248,48 @@ class IslandLoop:
             )
 
 
+def _build_view(trees: tuple[Any, ...]) -> StateView:
+    """Returns the view of a state that is `_list_arrays(trees)`."""
+    template = _remove_arrays(trees)
+    # The same array may occur twice, so distinct placeholders mark the positions.
+    markers = [np.zeros((), x.dtype) for x in _list_arrays(trees)]
+    position = {id(marker): index for index, marker in enumerate(markers)}
+    marked = _select_trained(_fill_arrays(template, markers)[0])
+    trained = [position[id(marker)] for marker in jax.tree.leaves(marked)]
+
+    def set_params(arrays: list[Any], params: list[jax.Array]) -> list[Any]:
+        updated = dict(zip(trained, params, strict=True))
+        return [updated.get(index, x) for index, x in enumerate(arrays)]
+
+    return StateView(
+        get_params=lambda arrays: [jnp.asarray(arrays[index]) for index in trained],
+        set_params=set_params,
+        skip=partial(_skip_schedules, template),
+        get_model=partial(jax.tree.map, jnp.asarray),
+        set_model=_place_like,
+    )
+
+
+def _remove_arrays(trees: tuple[Any, ...]) -> Any:
+    """Returns a template for `_fill_arrays` that keeps no arrays alive."""
+    return jax.tree.map(lambda x: np.zeros(()) if _is_array(x) else x, trees)
+
+
+def _skip_schedules(template: Any, arrays: list[Any], steps: int) -> list[Any]:
+    params, *others = _fill_arrays(template, arrays)
+    return _list_arrays((params, islands.advance_schedules(others, steps)))
+
+
+def _move_like(old: Any, new: jax.Array) -> jax.Array:
+    return (
+        jax.device_put(new, old.sharding) if getattr(old, "committed", False) else new
+    )
+
+
 def _build_exchange(config: Island, trees: tuple[Any, ...]) -> ExchangeSpec:
     """Builds the outer step for a state of `_list_arrays(trees)` and the outer one."""
     outer_kwargs = {"fragments": config.fragments, **config.outer_kwargs()}
-    leaves, treedef = jax.tree.flatten(trees)
-    # Without the arrays, which would otherwise stay alive.
-    template = treedef.unflatten(np.zeros(()) if _is_array(x) else x for x in leaves)
+    template = _remove_arrays(trees)
 
     def unpack(state: Any) -> tuple[Any, Any, Any]:
         params, *others = _fill_arrays(template, state[0])
@@ -209,9 +321,7 @@ def _build_exchange(config: Island, trees: tuple[Any, ...]) -> ExchangeSpec:
         return (arrays, outer._replace(inner=state[1].inner)), outer.replica_std
 
     def skip(state: Any, steps: int) -> Any:
-        params, *others = _fill_arrays(template, state[0])
-        others = islands.advance_schedules(others, steps)
-        return _list_arrays((params, others)), state[1]
+        return _skip_schedules(template, state[0], steps), state[1]
 
     schedule = config.inner_steps, config.fragments, config.delay
     return ExchangeSpec(offer, absorb, *schedule, weight=1.0, skip=skip)
@@ -231,10 +341,8 @@ def _fingerprint(trained: Any, config: Island) -> str:
     shapes = [(x.dtype.name, x.shape) for x in leaves]
     shared = shapes, config.inner_steps, config.fragments, config.outer_kwargs()
     digest = hashlib.sha256(json.dumps(shared).encode()).hexdigest()[:8]
-    return (
-        f"a loop with {sum(x.size for x in leaves):,} weights, in {config.fragments} x "
-        f"{config.comm_dtype} every {config.inner_steps} steps ({digest})"
-    )
+    size = sum(x.size for x in leaves)
+    return f"a loop with {size:,} weights, {describe_exchange(config)} ({digest})"
 
 
 def _is_array(x: Any) -> bool:

@@ -21,12 +21,19 @@ from jaxlab.core.state import State, parameter_count, with_frozen
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.islands import bootstrap, clock
 from jaxlab.islands.clock import Progress
-from jaxlab.islands.group import STATE_TIMEOUT_S, Group, StateFormat
+from jaxlab.islands.finale import STATE_TIMEOUT_S
+from jaxlab.islands.group import Group, StateFormat
 from jaxlab.islands.membership import profiles
 from jaxlab.islands.peers import Peers
 from jaxlab.islands.runner import ExchangeSpec, ExchangeStats
-from jaxlab.islands.transport.connect import connect_peers
+from jaxlab.islands.streaming_member import StreamingMember
+from jaxlab.islands.transport.connect import (
+    NetworkPeers,
+    connect_peers,
+    describe_exchange,
+)
 from jaxlab.optim import islands
+from jaxlab.parallel.multihost import create_on_process_0
 from jaxlab.storage import AnyPath, require_local
 from jaxlab.strategies.base import (
     DataParallel,
@@ -51,10 +58,10 @@ class IslandStrategy(DataParallel):
 
     settings: Any
 
-    def open_peers(
-        self, *arguments: Any
-    ) -> contextlib.AbstractContextManager["Member"]:
+    def open_peers(self, *arguments: Any) -> contextlib.AbstractContextManager[NoPeers]:
         """Joins the group of islands; see `Strategy.open_peers`."""
+        if self.settings.is_streaming:
+            return _open_streaming_member(self.settings, *arguments)
         return open_member(self.settings, *arguments)
 
 
@@ -63,6 +70,8 @@ def island_strategy(settings: Any, tx: optax.GradientTransformation) -> IslandSt
 
     Raises ConfigError if the outer step's hyperparameters are invalid or unstable.
     """
+    if settings.is_streaming:  # its state is no part of the optimizer's
+        return IslandStrategy(tx, settings=settings)
     try:
         tx = islands.island_optimizer(tx, **settings.outer_kwargs())
     except ValueError as error:
@@ -88,10 +97,45 @@ def open_member(
     """
     if jax.process_count() > 1:
         raise ConfigError(
-            f"island: this job has {jax.process_count()} processes, but an island must "
-            "be a single process; start each as a separate island with its own name"
+            f"island: this job has {jax.process_count()} processes, but an island that "
+            "exchanges in rounds must be a single process; remove the settings for "
+            "rounds, and pass --island.exchange streaming"
         )
-    peers = connect_peers(
+    peers = _connect(settings, program, description)
+    member = Member(settings, program, to_saved, description, log, peers)
+    with contextlib.closing(member):
+        yield member
+
+
+@contextlib.contextmanager
+def _open_streaming_member(
+    settings: Any,
+    program: ProgramSpec,
+    to_saved: Callable[[State], State],
+    description: dict[str, Any],
+    log: Sink,
+) -> Iterator[StreamingMember]:
+    """Does what `open_member` does, on every process of a streaming island."""
+    final_path = _locate_final(settings, program, description)
+    peers = create_on_process_0(partial(_connect, settings, program, description))
+    member = StreamingMember(settings.resolved_name(), program, peers, final_path, log)
+    with contextlib.closing(member):
+        yield member
+
+
+def _locate_final(
+    settings: Any, program: ProgramSpec, description: dict[str, Any]
+) -> Path | None:
+    arguments = settings, program, description
+    return bootstrap.locate_final(
+        settings.rendezvous, _fingerprint(*arguments), _build_profile(*arguments)
+    )
+
+
+def _connect(
+    settings: Any, program: ProgramSpec, description: dict[str, Any]
+) -> NetworkPeers:
+    return connect_peers(
         settings.rendezvous,
         settings.resolved_name(),
         _fingerprint(settings, program, description),
@@ -99,12 +143,8 @@ def open_member(
         relay=settings.relay,
         key=settings.key,
         profile=_build_profile(settings, program, description),
+        max_mbit=float(settings.max_mbit),
     )
-    member = Member(settings, program, to_saved, description, log, peers)
-    try:
-        yield member
-    finally:
-        member.close()
 
 
 def _fingerprint(
@@ -124,9 +164,8 @@ def _fingerprint(
     return (
         f"{description['model'].get('type', 'a model')} of "
         f"{parameter_count(program.weight_shapes):,} weights "
-        f"with seed {program.run.seed}, in "
-        f"{settings.fragments} x {settings.comm_dtype} every {settings.inner_steps} "
-        f"steps ({digest.hexdigest()[:8]})"
+        f"with seed {program.run.seed}, {describe_exchange(settings)} "
+        f"({digest.hexdigest()[:8]})"
     )
 
 
@@ -296,12 +335,7 @@ class Member(NoPeers):
             saved = saved._replace(skipped=state.skipped)
             return with_frozen(saved, state.frozen)
 
-        arguments = self._settings, self._program, self._description
-        final_path = bootstrap.locate_final(
-            self._settings.rendezvous,
-            _fingerprint(*arguments),
-            _build_profile(*arguments),
-        )
+        final_path = _locate_final(self._settings, self._program, self._description)
         state_format = StateFormat(self._to_saved, replace, self._description)
         return Group(
             self._peers, exchange, progress, state_format, final_path, self._log

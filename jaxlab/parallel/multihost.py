@@ -6,13 +6,14 @@ not communicate.
 
 import json
 from collections.abc import Callable
-from typing import Any
+from typing import Any, TypeVar
 
 import jax
 import numpy as np
 
 from jaxlab.errors import CheckpointError, UserError
 
+T = TypeVar("T")
 FIRST_ROUND_BYTES = 2**14
 """Bytes broadcast in the first round; a longer message takes a second one."""
 
@@ -27,29 +28,44 @@ def broadcast_from_process_0(decide: Callable[[], Any]) -> Any:
             message = {"value": decide()}
         except UserError as error:
             message = {"error": str(error), "kind": type(error).__name__}
-    message = json.loads(_broadcast_bytes(json.dumps(message).encode()))
+    message = json.loads(broadcast_bytes(json.dumps(message).encode()))
     if "error" in message:
         is_checkpoint_error = message["kind"] == CheckpointError.__name__
         raise (CheckpointError if is_checkpoint_error else UserError)(message["error"])
     return message["value"]
 
 
-def _broadcast_bytes(data: bytes) -> bytes:
-    """Broadcasts process 0's bytes, prefixed by their length."""
+def create_on_process_0(create: Callable[[], T]) -> T | None:
+    """Returns `create()` on process 0, else None; all raise its `UserError`."""
+    created: list[T] = []
+    broadcast_from_process_0(lambda: created.append(create()))
+    return created[0] if created else None
+
+
+def broadcast_bytes(data: bytes, source: int = 0) -> bytes:
+    """Returns the bytes of the process `source`; the others may pass any."""
+    if jax.process_count() == 1:
+        return data
     from jax.experimental import multihost_utils
+
+    is_source = jax.process_index() == source
+
+    def broadcast(array: np.ndarray) -> bytes:
+        result = multihost_utils.broadcast_one_to_all(array, is_source)
+        return np.asarray(result).tobytes()
 
     data = len(data).to_bytes(8, "little") + data
     first = np.zeros(FIRST_ROUND_BYTES, np.uint8)  # all processes must know the size
     first[: len(data)] = np.frombuffer(data[:FIRST_ROUND_BYTES], np.uint8)
-    received = np.asarray(multihost_utils.broadcast_one_to_all(first)).tobytes()
+    received = broadcast(first)
     size = int.from_bytes(received[:8], "little")
     if size + 8 > FIRST_ROUND_BYTES:
         rest = np.zeros(next_power_of_two(size + 8 - FIRST_ROUND_BYTES), np.uint8)
-        if jax.process_index() == 0:
+        if is_source:
             rest[: len(data) - FIRST_ROUND_BYTES] = np.frombuffer(
                 data[FIRST_ROUND_BYTES:], np.uint8
             )
-        received += np.asarray(multihost_utils.broadcast_one_to_all(rest)).tobytes()
+        received += broadcast(rest)
     return received[8 : 8 + size]
 
 

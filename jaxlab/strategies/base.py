@@ -73,6 +73,23 @@ class SharesClock(Protocol):
         ...
 
 
+@runtime_checkable
+class ObservesStart(Protocol):
+    """A `PeerSync` that needs the state before the first step."""
+
+    def observe_start(
+        self,
+        state: State,
+        step: int | None,
+        pause: Callable[[], contextlib.AbstractContextManager[Any]],
+        /,
+    ) -> None:
+        """Takes the state, and its step if it was restored.
+
+        Within `pause()`, a long wait does not count as a hang.
+        """
+
+
 class NoPeers:
     """The `PeerSync` of a job that trains alone."""
 

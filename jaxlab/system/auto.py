@@ -1,4 +1,4 @@
-"""Marks the config values that the trainer may replace to suit the accelerator.
+"""Marks the config values that jaxlab may choose, such as to suit the accelerator.
 
 A marked value equals the plain one, and is printed, hashed and saved like it. Flags and
 saved configs give plain values, so they are never replaced.
@@ -11,11 +11,15 @@ class _AutoInt(int):
     pass
 
 
+class _AutoFloat(float):
+    pass
+
+
 class _AutoStr(str):
     pass
 
 
-def auto(value: int | str) -> Any:
+def auto(value: int | float | str) -> Any:
     """Marks `grad_accum_steps`, `model.remat` or `model.dtype` as a preference.
 
     On an accelerator, the trainer replaces it if the device lacks the dtype, or if the
@@ -26,16 +30,20 @@ def auto(value: int | str) -> Any:
         >>> config.Run(grad_accum_steps=config.auto(4)).grad_accum_steps
         4
     """
-    return _AutoStr(value) if isinstance(value, str) else _AutoInt(value)
+    if isinstance(value, str):
+        return _AutoStr(value)
+    return _AutoFloat(value) if isinstance(value, float) else _AutoInt(value)
 
 
 def is_auto(value: object) -> bool:
     """Returns whether a value comes from `auto`."""
-    return isinstance(value, _AutoInt | _AutoStr)
+    return isinstance(value, _AutoInt | _AutoFloat | _AutoStr)
 
 
 def unmark(value: object) -> Any:
     """Returns the plain value of one from `auto`, and any other unchanged."""
     if isinstance(value, _AutoInt):
         return int(value)
+    if isinstance(value, _AutoFloat):
+        return float(value)
     return str(value) if isinstance(value, _AutoStr) else value

@@ -157,7 +157,7 @@ class Channel:
 
 
 @contextlib.contextmanager
-def listen(keys: Keys, codec: Codec = JSON) -> Iterator[Channel]:
+def listen(keys: Keys, codec: Codec = JSON, heartbeat_s: int = 1) -> Iterator[Channel]:
     """Opens the master's end at `keys.address`; raises UserError if it cannot bind."""
     context = zmq.Context()
     authenticator = zmq.auth.thread.ThreadAuthenticator(context)
@@ -173,7 +173,7 @@ def listen(keys: Keys, codec: Codec = JSON) -> Iterator[Channel]:
         socket.curve_server = True
         socket.curve_publickey = keys.master_public.encode()
         socket.curve_secretkey = keys.master_secret.encode()
-        _configure_socket(socket, codec)
+        _configure_socket(socket, codec, heartbeat_s)
         try:
             socket.bind(keys.address)
         except zmq.ZMQError as error:
@@ -223,9 +223,11 @@ class MultiChannel(Channel):
 
 
 @contextlib.contextmanager
-def open_multi_channel(keys: Keys, codec: Codec = JSON) -> Iterator[MultiChannel]:
+def open_multi_channel(
+    keys: Keys, codec: Codec = JSON, heartbeat_s: int = 1
+) -> Iterator[MultiChannel]:
     """Opens an unconnected `MultiChannel`; `keys.address` is not used."""
-    with _agent_socket(keys, codec, zmq.ROUTER) as socket:
+    with _agent_socket(keys, codec, zmq.ROUTER, heartbeat_s) as socket:
         socket.setsockopt(zmq.ROUTER_MANDATORY, 1)
         # Otherwise messages queued for an unresponsive master would block closing.
         socket.setsockopt(zmq.LINGER, 0)
@@ -233,25 +235,27 @@ def open_multi_channel(keys: Keys, codec: Codec = JSON) -> Iterator[MultiChannel
 
 
 @contextlib.contextmanager
-def _agent_socket(keys: Keys, codec: Codec, socket_type: int) -> Iterator[zmq.Socket]:
+def _agent_socket(
+    keys: Keys, codec: Codec, socket_type: int, heartbeat_s: int = 1
+) -> Iterator[zmq.Socket]:
     context = zmq.Context()
     try:
         socket = context.socket(socket_type)
         socket.curve_serverkey = keys.master_public.encode()
         socket.curve_publickey = keys.agent_public.encode()
         socket.curve_secretkey = keys.agent_secret.encode()
-        _configure_socket(socket, codec)
+        _configure_socket(socket, codec, heartbeat_s)
         yield socket
     finally:
         context.destroy(linger=200)
 
 
-def _configure_socket(socket: zmq.Socket, codec: Codec) -> None:
+def _configure_socket(socket: zmq.Socket, codec: Codec, heartbeat_s: int) -> None:
     # Set before connecting, or messages to a departed master would linger forever.
     socket.setsockopt(zmq.LINGER, 200)
     socket.setsockopt(zmq.MAXMSGSIZE, codec.max_bytes)
     # ZeroMQ's heartbeats detect a vanished peer and trigger a reconnect.
-    socket.setsockopt(zmq.HEARTBEAT_IVL, 1000)
-    socket.setsockopt(zmq.HEARTBEAT_TIMEOUT, 5000)
+    socket.setsockopt(zmq.HEARTBEAT_IVL, 1000 * heartbeat_s)
+    socket.setsockopt(zmq.HEARTBEAT_TIMEOUT, 5000 * heartbeat_s)
     socket.setsockopt(zmq.RECONNECT_IVL, 100)
     socket.setsockopt(zmq.RECONNECT_IVL_MAX, 1000)

@@ -31,8 +31,8 @@ def feasible_meshes(run: config.Run, processes: int) -> dict[int, config.MeshSha
     devices = math.prod(sizes) if min(sizes) > 0 else 0
 
     def resolve(count: int) -> config.MeshShape:
-        if run.island and count > 1:
-            raise ConfigError(f"an island is one process, not {count}")
+        if run.island and not run.island.is_streaming and count > 1:
+            raise ConfigError(f"an island with rounds is one process, not {count}")
         divisible = devices and devices % count == 0
         mesh = mesh_config.resolve_mesh(run.mesh, devices if divisible else count)
         config.check_batch_size(run, mesh)

@@ -15,6 +15,7 @@ from jaxlab.checkpoint.layout import may_have_snapshots
 from jaxlab.core.model import implements
 from jaxlab.errors import UserError
 from jaxlab.optimizers import SupportsSchedule, get_inner, is_muon, replace_inner
+from jaxlab.system.auto import is_auto
 from jaxlab.training.saved_run import stored_description
 
 BATCHES_FILE = "batches.json"
@@ -91,6 +92,17 @@ def pin_optimizer(run: config.Run) -> config.Run:
         return run
     inner = dataclasses.replace(inner, muon_per_layer=False)
     return dataclasses.replace(run, optimizer=replace_inner(run.optimizer, inner))
+
+
+def pin_exchange(run: config.Run) -> config.Run:
+    """Keeps the exchanges in rounds of an island's folder, unless a method is named."""
+    island = run.island
+    if island is None or not (island.is_streaming and is_auto(island.exchange)):
+        return run
+    previous = load_previous_config(run)
+    if previous is None or previous.island is None or previous.island.is_streaming:
+        return run
+    return dataclasses.replace(run, island=island.with_rounds_of(previous.island))
 
 
 def describe_lr_jump(run: config.Run, start: int) -> str | None:

@@ -294,6 +294,13 @@ def _make_layout(program: Program) -> dict[str, dict[str, str]]:
             "Rounds, and those without a partner": "island/(rounds|alone)",
             "Distance to the partner": "island/distance",
         }
+    if program.run.island and program.run.island.is_streaming:
+        layout["Island"] = {
+            "Mbit/s sent, by link": "island/link_mbit_sent/",
+            "Steps between exchanges": "island/(interval|link_interval/)",
+            "Distance to the neighbors": "island/(distance|link_distance/)",
+            "Time for exchanges, as a fraction of the steps'": "island/overhead",
+        }
     return layout
 
 

@@ -47,6 +47,8 @@ class Sizes:
     """text; see jaxlab.config.Data"""
     held_out: int = 256
     """held-out sequences"""
+    held_out_start: int = 0
+    """held-out sequences to skip, such as those that tuning has used"""
 
 
 def outer_kwargs(method: str, momentum: Any = 0.5) -> dict[str, Any]:
@@ -70,7 +72,9 @@ class Task:
         on_cpu = jax.default_backend() == "cpu"
         options = cpu_compiler_options("float32") if on_cpu else None
         # Shuffled, so that the sequences come from many documents.
-        held_out = self._sample(self.tokens.eval, sizes.held_out, seed=0)
+        start = sizes.held_out_start
+        held_out = self._sample(self.tokens.eval, start + sizes.held_out, seed=0)
+        held_out = jax.tree.map(lambda x: x[:, start:], held_out)
         held_out = jax.tree.map(lambda x: x.reshape(-1, 16, sizes.length), held_out)
 
         def step(params, inner, batch, lr, b1):

@@ -57,6 +57,13 @@ class Lease(NamedTuple):
     """Lower bound on the tickets issued, in case the store loses its counter."""
     relayed: bool = False
     """Whether `address` is a relay's."""
+    report: dict = {}
+    """The statistics of streaming gossip; see `streaming.report`."""
+
+    @property
+    def id(self) -> str:
+        """Identifies this process among all that ever had the name."""
+        return f"{self.name}/{self.life}"
 
 
 class ObservedLease(NamedTuple):

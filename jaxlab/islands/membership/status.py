@@ -1,4 +1,4 @@
-"""Formats the table that `jaxlab islands status` prints."""
+"""Formats the tables that `jaxlab islands status` prints."""
 
 from collections.abc import Mapping
 
@@ -6,10 +6,14 @@ from jaxlab.islands.membership.leases import Lease, ObservedLease
 
 PROGRESS_COLUMNS = ("island", "state", "round", "lag", "period", "exchanges", "partner")
 TRAFFIC_COLUMNS = ("sent", "received", "link", "address")
+ISLAND_COLUMNS = ("island", "state", "step", "interval", "overhead")
+LINK_COLUMNS = ("link", "sending", "receiving", "interval", "distance")
 
 
 def format_status(observed: Mapping[str, ObservedLease]) -> str:
     """Formats one row per island with its liveness, progress and network traffic."""
+    if any(entry.lease.report for entry in observed.values()):
+        return f"{_format_islands(observed)}\n\n{_format_links(observed)}".rstrip()
     live_rounds = [entry.lease.round for entry in observed.values() if entry.is_alive]
     latest_round = max(live_rounds, default=-1)
     rows: list[tuple[str, ...]] = [PROGRESS_COLUMNS + TRAFFIC_COLUMNS]
@@ -19,12 +23,58 @@ def format_status(observed: Mapping[str, ObservedLease]) -> str:
     return _align_columns(rows)
 
 
+def _format_islands(observed: Mapping[str, ObservedLease]) -> str:
+    """Formats one row per island of streaming gossip."""
+    rows: list[tuple[str, ...]] = [(*ISLAND_COLUMNS, "sent", "received", "address")]
+    for name, entry in sorted(observed.items()):
+        report = entry.lease.report
+        is_joining = entry.is_alive and report.get("is_joining")
+        sent, received, _, location = _format_traffic(entry.lease)
+        row = (
+            name,
+            "joining" if is_joining else _format_state(entry),
+            _format_number(report.get("step"), "{}"),
+            _format_number(report.get("interval"), "{:.1f} steps"),
+            _format_number(report.get("overhead"), "{:.1%}"),
+        )
+        rows.append((*row, sent, received, location))
+    return _align_columns(rows)
+
+
+def _format_links(observed: Mapping[str, ObservedLease]) -> str:
+    """Formats one row per live island and neighbor; "" if there is none."""
+    rows: list[tuple[str, ...]] = []
+    for name, entry in sorted(observed.items()):
+        links = entry.lease.report.get("links") if entry.is_alive else None
+        for neighbor, link in sorted(links.items()) if isinstance(links, dict) else []:
+            if neighbor.isprintable() and isinstance(link, dict):
+                rows.append((f"{name} -> {neighbor}", *_format_link(link)))
+    return _align_columns([LINK_COLUMNS, *rows]) if rows else ""
+
+
+def _format_link(link: Mapping[str, object]) -> tuple[str, ...]:
+    return (
+        _format_number(link.get("mbit_sent"), "{:.3g} Mbit/s"),
+        _format_number(link.get("mbit_received"), "{:.3g} Mbit/s"),
+        _format_number(link.get("interval"), "{:.1f} steps"),
+        _format_number(link.get("distance"), "{:.2g}"),
+    )
+
+
+def _format_number(value: object, template: str) -> str:
+    return template.format(value) if isinstance(value, int | float) else "-"
+
+
+def _format_state(entry: ObservedLease) -> str:
+    return "alive" if entry.is_alive else f"silent for {entry.age:.0f} s or more"
+
+
 def _format_progress(
     name: str, entry: ObservedLease, latest_round: int
 ) -> tuple[str, ...]:
     """Returns an island's cells in `PROGRESS_COLUMNS`."""
     lease = entry.lease
-    state = "alive" if entry.is_alive else f"silent for {entry.age:.0f} s or more"
+    state = _format_state(entry)
     if lease.round >= 0:
         current_round = str(lease.round)
         lag = str(max(latest_round - lease.round, 0))

@@ -10,6 +10,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Mapping
+from typing import Any
 from urllib.parse import urlsplit
 
 from jaxlab.errors import ConfigError, UserError
@@ -26,6 +27,7 @@ from jaxlab.islands.membership.rendezvous import (
 )
 from jaxlab.islands.peers import Message
 from jaxlab.islands.transport.io_thread import IOThread
+from jaxlab.islands.transport.shared_streams import SharedStreams
 from jaxlab.system import channel, logs
 from jaxlab.system.files import require_local
 
@@ -33,6 +35,8 @@ logger = logs.get_logger(__name__)
 
 RELAY_PORT = 7377
 """Default port of a relay."""
+STREAMING = "by streaming gossip"
+"""Part of the fingerprint of every island that uses it."""
 
 
 def connect_peers(
@@ -45,6 +49,7 @@ def connect_peers(
     key: str = "",
     term: float = 10.0,
     profile: Profile | None = None,
+    max_mbit: float = 0.0,
 ) -> "NetworkPeers":
     """Joins a group of islands and returns its `Peers`; call `leave` when done.
 
@@ -61,6 +66,7 @@ def connect_peers(
             rendezvous directory.
         term: seconds without a heartbeat after which an island counts as dead.
         profile: hyperparameters to compare with those of the other islands.
+        max_mbit: limits the upload of streaming gossip, in Mbit/s; 0: no limit.
 
     Raises:
         UserError: the store is unusable, a live island has the same name, or a live
@@ -92,7 +98,8 @@ def connect_peers(
             for difference in profiles.find_differences(profile, theirs):
                 if not difference.is_allowed:
                     raise UserError(difference.describe(other_name))
-    io_thread = IOThread(keys._replace(address=own_address), incarnation, lease.relayed)
+    keys = keys._replace(address=own_address)
+    io_thread = IOThread(keys, incarnation, lease.relayed, max_mbit)
     lease = lease._replace(address=io_thread.address)
     entry = profiles.attach_profile(leases.encode_lease(lease), profile)
     try:
@@ -104,6 +111,14 @@ def connect_peers(
         io_thread.leave()
         raise
     return NetworkPeers(io_thread, store, lease, observed, profile, entries)
+
+
+def describe_exchange(island: Any) -> str:
+    """Returns the part of a fingerprint that names an `Island` config's method."""
+    if island.is_streaming:
+        return STREAMING
+    rounds = f"{island.fragments} x {island.comm_dtype}"
+    return f"in {rounds} every {island.inner_steps} steps"
 
 
 def load_group_keys(where: str, key: str = "") -> channel.Keys:
@@ -154,6 +169,8 @@ def _check_compatible(own: Lease, other: Lease) -> None:
         raise UserError(
             f"island {other.name} on {other.host} has another key: copy its key file"
         )
+    if mismatch := _describe_mixed_methods(own, other):
+        raise UserError(mismatch)
     if other.fingerprint != own.fingerprint:
         raise UserError(
             f"island {other.name} has a different configuration ({other.fingerprint}; "
@@ -168,6 +185,23 @@ def _check_compatible(own: Lease, other: Lease) -> None:
                 f"{remote.name} is on {remote.host}: start it with its {owner} "
                 "address instead of a loopback address"
             )
+
+
+def _describe_mixed_methods(own: Lease, other: Lease) -> str:
+    """Returns an error if only one of two islands uses streaming gossip, or else ""."""
+    if (STREAMING in own.fingerprint) == (STREAMING in other.fingerprint):
+        return ""
+    if STREAMING in other.fingerprint:
+        return (
+            f"island {other.name} uses streaming gossip, but this one exchanges in "
+            "rounds: remove its settings for rounds, such as --island.inner-steps, and "
+            "pass --island.exchange streaming"
+        )
+    return (
+        f"island {other.name} exchanges in rounds ({other.fingerprint}), but this one "
+        "uses streaming gossip: pass --island.exchange rounds with that island's "
+        "settings, or restart the whole group with --island.exchange streaming"
+    )
 
 
 def compatible_peers(
@@ -205,6 +239,7 @@ class NetworkPeers:
         self._left = threading.Event()
         self._profile = profile
         self._ticket = -1
+        self._report: dict[str, Any] = {}
         self._profiles: dict[str, Profile] = {}
         self._warnings: set[str] = set()
         self._update_peers(observed, entries or {})
@@ -212,6 +247,24 @@ class NetworkPeers:
             target=self._renew_lease, args=(observed,), name="lease", daemon=True
         )
         self._thread.start()
+
+    @property
+    def id(self) -> str:
+        """This island's ID in its peers' `list_live`."""
+        return self._lease.id
+
+    @property
+    def streams(self) -> SharedStreams:
+        """The streams of messages to the peers, by their IDs."""
+        return self._io_thread.streams
+
+    def list_live(self) -> dict[str, str]:
+        """Returns the live peers' IDs by name; UserError if this one was replaced."""
+        return self._io_thread.list_live()
+
+    def announce_report(self, report: dict[str, Any]) -> None:
+        """Publishes the statistics of streaming gossip with the next heartbeat."""
+        self._report = report
 
     def swap(
         self,
@@ -274,6 +327,7 @@ class NetworkPeers:
         interval = self._lease.term / leases.RENEWALS_PER_TERM
         while not self._left.wait(interval):
             stats = self._io_thread.stats._asdict() | {"tickets": self._num_tickets()}
+            stats["report"] = self._report
             self._lease = self._lease._replace(beat=self._lease.beat + 1, **stats)
             with contextlib.suppress(StoreUnavailableError):
                 entries = self._store.read()
@@ -307,6 +361,10 @@ class NetworkPeers:
                 known[name] = profile
             if self._accepts(name, profile):
                 peers[name] = lease
+        for entry in observed.values():
+            mismatch = _describe_mixed_methods(self._lease, entry.lease)
+            if mismatch and entry.is_alive:
+                self._warn_once(f"{mismatch}; until then they train apart")
         self._peers = peers
         self._profiles = known
         self._io_thread.update_peers(peers)

@@ -26,6 +26,7 @@ from jaxlab.islands.transport import (
     state_transfer,
 )
 from jaxlab.islands.transport.exchange import Transfer
+from jaxlab.islands.transport.shared_streams import SharedStreams
 from jaxlab.islands.transport.state_transfer import StateReceiver, StateSender
 from jaxlab.system import channel, logs
 
@@ -51,7 +52,11 @@ class IOThread:
     """An island's end of all connections. Public methods are thread-safe."""
 
     def __init__(
-        self, keys: channel.Keys, incarnation: str, relayed: bool = False
+        self,
+        keys: channel.Keys,
+        incarnation: str,
+        relayed: bool = False,
+        max_mbit: float = 0.0,
     ) -> None:
         """Starts the thread; see `relay.open_transport` for arguments and errors."""
         self._state = matchmaking.State()
@@ -66,6 +71,9 @@ class IOThread:
         self._shared_at = 0.0
         self._exchanged_at: dict[str, float] = {}
         """When each peer last received a message; a state for it must be newer."""
+        self.streams = SharedStreams(max_mbit, lambda: self._call_soon(lambda _: None))
+        self._peer_ids: dict[str, str] = {}
+        """The ID of each live peer's stream, by name; replaced, never changed."""
         self._ending = ending.State()
         self.is_ending = False
         """Whether a live peer has reached the last step."""
@@ -128,6 +136,12 @@ class IOThread:
             pass
         return result.result() if result.done() else {}
 
+    def list_live(self) -> dict[str, str]:
+        """Returns the IDs of the live peers by name; raises the error of `fail`."""
+        if self._error is not None:
+            raise self._error
+        return self._peer_ids
+
     def update_peers(self, live_peers: Mapping[str, Lease]) -> None:
         """Replaces the set of live peers."""
         self._call_soon(lambda now: self._set_peers(live_peers, now))
@@ -187,6 +201,7 @@ class IOThread:
 
     def _poll(self) -> None:
         timeout = 0.1 if self._transfers else 0.5
+        timeout = min(timeout, self.streams.measure_wait() + 0.001)
         packets = self._transport.receive(timeout, [self._wakeup[0].fileno()])
         for incarnation, packet in packets:
             if name := self._names.get(incarnation):
@@ -194,6 +209,7 @@ class IOThread:
         while not self._callbacks.empty():
             self._wakeup[0].recv(1)
             self._callbacks.get()(time.monotonic())
+        self._send_streams()
         now = time.monotonic()
         self._apply(matchmaking.tick(self._state, now), now)
         self._state_sender.tick(now)
@@ -210,6 +226,14 @@ class IOThread:
             searching = self._state.offers[fragment].phase in ("open", "asked")
             if self._leaving and searching:
                 self._apply(matchmaking.withdraw_offer(self._state, fragment), now)
+
+    def _send_streams(self) -> None:
+        names = {peer: name for name, peer in self._peer_ids.items()}
+        for peer, packet in self.streams.next_packets(names):
+            if peer in names:
+                self._send([(names[peer], packet)])
+            if isinstance(packet, messages.Chunk):
+                self._increment_stats(sent=len(packet.data))
 
     def _open_offer(self, transfer: Transfer, now: float, deadline: float) -> None:
         fragment = transfer.message.fragment
@@ -240,10 +264,12 @@ class IOThread:
             self._peers[name] = lease
             self._names[lease.life] = name
             self._send(matchmaking.announce_offers(self._state, name) if new else [])
+        self._peer_ids = {name: x.id for name, x in self._peers.items()}
 
     def _remove_peer(self, name: str, now: float) -> None:
         lease = self._peers.pop(name)
         del self._names[lease.life]
+        self._peer_ids = {name: x.id for name, x in self._peers.items()}
         self._exchanged_at.pop(name, None)
         self._ending = ending.remove_peer(self._ending, name)
         self._transport.set_peers({peer.address for peer in self._peers.values()})
@@ -257,6 +283,10 @@ class IOThread:
             since = max(self._shared_at, self._exchanged_at.get(name, 0.0))
             answer = self._state_sender.handle_fetch(now, since)
             self._send([(name, answer)] if answer else [])
+        elif isinstance(packet, messages.Chunk | messages.Ack):
+            self.streams.handle_packet(self._peers[name].id, packet)
+            if isinstance(packet, messages.Chunk):
+                self._increment_stats(received=len(packet.data))
         elif isinstance(packet, messages.Stamp):
             self._receive_stamp(name, packet)
         elif isinstance(packet, messages.Stage):

@@ -59,10 +59,28 @@ class Stage(NamedTuple):
     stage: int
 
 
+class Chunk(NamedTuple):
+    """Carries the bytes at `offset` of the sender's stream; see `stream`."""
+
+    start: int
+    """The offset before which the sender will repeat nothing."""
+    offset: int
+    is_last: bool
+    """Whether these bytes end a message."""
+    window: int
+    """The bytes that the sender allows itself to have in flight."""
+    data: bytes
+
+
+class Ack(NamedTuple):
+    """Reports that the receiver's stream has arrived up to `offset`."""
+
+    offset: int
+
+
 # Version 0.2 ignores `Stamp` and `Stage`, as it does any unknown packet.
-Packet = (
-    matchmaking.ControlPacket | Get | Part | Fetch | Soon | Here | Bye | Stamp | Stage
-)
+TransferPacket = Get | Part | Fetch | Soon | Here | Stamp
+Packet = matchmaking.ControlPacket | TransferPacket | Bye | Stage | Chunk | Ack
 _PACKET_TYPES = {kind.__name__: kind for kind in Packet.__args__}
 
 

@@ -15,6 +15,9 @@ from jaxlab.system import channel
 
 ECHO_TIMEOUT_S = 10.0
 """Timeout for a relay to echo an island's first message."""
+SENDER_HEARTBEAT_S = 2
+LISTENER_HEARTBEAT_S = 10
+"""Heartbeats take from a slow link, and only the sender's lead to a reconnect."""
 
 
 class Transport:
@@ -80,9 +83,11 @@ def open_transport(
                     "there (jaxlab islands relay) with this island's key file"
                 )
         else:
-            inbox = stack.enter_context(channel.listen(keys, messages.CODEC))
+            listener = channel.listen(keys, messages.CODEC, LISTENER_HEARTBEAT_S)
+            inbox = stack.enter_context(listener)
             address = inbox.address
-        outlet = stack.enter_context(channel.open_multi_channel(keys, messages.CODEC))
+        sender = channel.open_multi_channel(keys, messages.CODEC, SENDER_HEARTBEAT_S)
+        outlet = stack.enter_context(sender)
         yield Transport(incarnation, address, inbox, outlet)
 
 

@@ -63,6 +63,8 @@ def measure_step(
 ) -> Footprint:
     """Compiles the train step, and returns its footprint; see `abstract_batch`."""
     state = device_bytes(program.abstract)
+    island = program.run.island
+    gossip = island.count_state_bytes(program.abstract.params) if island else 0
     batch = abstract_batch(program, segments)
     try:
         with jax.set_mesh(program.mesh):
@@ -71,9 +73,9 @@ def measure_step(
         # The TPU compiler rejects such a program, and GPU autotuning allocates.
         if not is_out_of_memory(error):
             raise
-        return Footprint(state, math.inf)
+        return Footprint(state + gossip, math.inf)
     kernel = find_attention_kernel(compiled.as_text() or "")
-    return Footprint(state, float(_peak_bytes(compiled) - state), kernel)
+    return Footprint(state + gossip, float(_peak_bytes(compiled) - state), kernel)
 
 
 def measure_loading(program: Program, compile_fn: Compile = compile_here) -> int:

@@ -23,7 +23,7 @@ from jaxlab.parallel.distributed import (
     start_processes,
 )
 from jaxlab.parallel.multihost import broadcast_from_process_0
-from jaxlab.strategies.base import PeerSync, SharesClock
+from jaxlab.strategies.base import ObservesStart, PeerSync, SharesClock
 from jaxlab.system import logs
 from jaxlab.training import loggers, precompile, restore, resume, run_info, saved_run
 from jaxlab.training.fit.job import build_fitted_program
@@ -113,7 +113,8 @@ def _build_job(run: config.Run, health: Monitor, stack: contextlib.ExitStack) ->
     before = provenance.read_provenance(run.out)
     with log_while_busy("preparing the base model and the data"):
         run, tokens, inputs = _load_inputs(run, before)
-        run, total = _derive_steps(resume.pin_optimizer(run), tokens)
+        run = resume.pin_exchange(resume.pin_optimizer(run))
+        run, total = _derive_steps(run, tokens)
     with log_while_busy("building the program"):
         mesh = make_job_mesh(run)
         pairs = resolve_pairs(run.optimizer, mesh, run.seed, run.out)
@@ -216,6 +217,8 @@ def restore_or_init(job: Job) -> tuple[Job, State, int | None]:
         logger.info(line)
     for line in run_info.find_ineffective_settings(program):
         logger.warning(f"warning: {line}")
+    if isinstance(job.peers, ObservesStart):
+        job.peers.observe_start(state, step, partial(job.health.pause, "islands"))
     return job, state, step
 
 

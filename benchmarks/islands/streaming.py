@@ -1,0 +1,172 @@
+"""Measures streaming gossip on slow links by the real clock, beside its opponents.
+
+    python -m benchmarks.islands.streaming --out runs.json    # as root, 15 minutes
+
+Four islands call `islands.join` with its defaults, each in a network namespace whose
+link has a 50 ms round trip. A sleep pads each step to 0.1 s, and exchanges add to that.
+The groups of all seeds run side by side. `loss` is that of the group's final model, on
+held-out text that tuning has not used; `seconds` ends with the last step.
+
+- `streaming`: each of `arms.CASES`. `streaming, usual Adam` has one machine's learning
+  rate and a `b1` of 0.9.
+- `rounds`: islands that exchange int8 weights at a fixed interval, by the same clock.
+- `diloco` and `alone` need no network. They get as many steps as fit into the seconds
+  of streaming gossip, or into a multiple of them.
+"""
+
+import contextlib
+import dataclasses
+import functools
+import statistics
+from collections.abc import Iterator
+from typing import Any
+
+import jax
+import optax
+
+from benchmarks.common import namespaces
+from benchmarks.common.report import print_report
+from benchmarks.islands.support import arms, baselines
+from benchmarks.islands.support.arms import CASES, REPORT_SIZES, STEP_S, Results
+from benchmarks.islands.support.baselines import Inner
+from benchmarks.islands.support.island_process import CURVE_STEPS
+from benchmarks.islands.support.real_clock import GroupRun, Testbed, open_testbed
+from benchmarks.noloco.support.task import Sizes
+from jaxlab.cli import run_main
+from jaxlab.errors import ConfigError
+from jaxlab.system.flags import parse_options
+
+ALONE_MULTIPLES = (1.0, 1.5, 2.0)
+
+
+@dataclasses.dataclass(frozen=True)
+class Options:
+    """Prints each arm's losses as JSON."""
+
+    seeds: tuple[int, ...] = (21, 22, 23)
+    """random seeds, which tuning has not used"""
+    cases: tuple[str, ...] = tuple(CASES)
+    """conditions; see CASES in support/arms.py"""
+    steps: int = REPORT_SIZES.steps
+    """steps of the islands"""
+    simulated: bool = True
+    """also run the arms that need no network"""
+    out: str = ""
+    """file that keeps finished runs, from which the benchmark resumes"""
+
+
+def list_live_arms(
+    options: Options,
+) -> Iterator[tuple[str, str, Inner, dict[str, Any]]]:
+    """Yields each real-clock arm's name, case, optimizer and settings for `join`."""
+    for case in options.cases:
+        yield "streaming", case, arms.STREAMING, {}
+        if case == "equal":
+            yield "rounds", case, *arms.ROUNDS
+            yield "streaming, usual Adam", case, arms.USUAL, {}
+
+
+def measure_live(options: Options, sizes: Sizes, results: Results) -> Iterator[dict]:
+    """Yields a row for each arm that runs by the real clock."""
+    with contextlib.ExitStack() as stack:
+
+        @functools.cache
+        def get_testbed() -> Testbed:
+            testbed = open_testbed(len(options.seeds), arms.PARAMETERS, STEP_S)
+            return stack.enter_context(testbed)
+
+        def train(case: str, runs: list[GroupRun], has_curve: bool) -> list[dict]:
+            return get_testbed().run(CASES[case], sizes, runs, has_curve)
+
+        for arm, case, inner, settings in list_live_arms(options):
+            runs = [GroupRun(seed, inner, settings) for seed in options.seeds]
+            has_curve = case == "equal" and arm in ("streaming", "rounds")
+            compute = functools.partial(train, case, runs, has_curve)
+            yield summarize(arm, case, results.get((case, sizes, runs), compute))
+
+
+def measure_simulated(
+    options: Options, sizes: Sizes, results: Results, live: dict
+) -> Iterator[dict]:
+    """Yields the rows of the opponents of a row of streaming gossip."""
+    task = baselines.load_task(sizes)
+    name = live["case"]
+    case = CASES[name]
+    steps = round(live["seconds"] / STEP_S)
+
+    def measure(arm: str, train: Any, count: int, has_curve: bool) -> dict:
+        runs = [
+            results.get(
+                (arm, name, count, seed, train.args[1:]),
+                functools.partial(follow, sizes, train(count, seed), count, has_curve),
+            )
+            for seed in options.seeds
+        ]
+        return summarize(arm, name, runs)
+
+    if name in arms.DILOCO:
+        train = functools.partial(
+            baselines.train_streaming_diloco,
+            task,
+            *arms.DILOCO[name],
+            bits_per_step=case.bits_per_step / case.link_slowdown,
+        )
+        yield measure("diloco", train, steps, has_curve=name == "equal")
+    if name == "equal":
+        train = functools.partial(baselines.train_alone, task, arms.USUAL)
+        yield measure("alone, usual Adam", train, steps, has_curve=False)
+    for multiple in ALONE_MULTIPLES if name == "equal" else ():
+        inner = arms.ALONE if multiple == 1 else arms.ALONE_LONGER
+        train = functools.partial(baselines.train_alone, task, inner)
+        count = round(multiple * steps)
+        yield measure(f"alone, {multiple:g} x", train, count, has_curve=multiple == 1)
+
+
+def follow(
+    sizes: Sizes, trajectory: Iterator[optax.Params], steps: int, has_curve: bool
+) -> dict[str, Any]:
+    """Trains in simulated time, and returns a result like that of a live group."""
+    task = baselines.load_task(sizes)
+    points = []
+    for step, params in enumerate(trajectory, 1):
+        if step == steps or (has_curve and step % CURVE_STEPS == 1 and step > 1):
+            points.append((round(step * STEP_S, 2), task.loss([params])))
+    seconds, loss = points.pop()
+    return {"seconds": seconds, "loss": loss, "curve": points}
+
+
+def summarize(arm: str, case: str, runs: list[dict]) -> dict[str, Any]:
+    """Returns the means over the seeds, followed by each seed's result."""
+    return {
+        "arm": arm,
+        "case": case,
+        "loss": round(statistics.fmean(run["loss"] for run in runs), 4),
+        "seconds": round(statistics.fmean(run["seconds"] for run in runs), 2),
+        "runs": runs,
+    }
+
+
+def main(arguments: list[str]) -> None:
+    """Measures and prints JSON."""
+    options = parse_options(
+        Options, arguments, "python -m benchmarks.islands.streaming"
+    )
+    if unknown := sorted({*options.cases} - {*CASES}):
+        raise ConfigError(
+            f"unknown case {unknown[0]!r}; choose from {', '.join(CASES)}"
+        )
+    namespaces.stop_on_signals()
+    jax.config.update("jax_cpu_enable_async_dispatch", False)
+    sizes = dataclasses.replace(REPORT_SIZES, steps=options.steps)
+    results = Results(options.out)
+    rows = list(measure_live(options, sizes, results))
+    for live in [
+        row for row in rows if options.simulated and row["arm"] == "streaming"
+    ]:
+        rows += measure_simulated(options, sizes, results, live)
+    settings = dataclasses.asdict(options)
+    print_report({"benchmark": "islands_streaming", "options": settings, "rows": rows})
+
+
+if __name__ == "__main__":
+    run_main(main)

@@ -1,0 +1,175 @@
+"""Ends a group's training with one model on all islands; see `transport.ending`."""
+
+import abc
+import time
+from pathlib import Path
+from typing import Any
+
+from jaxlab.checkpoint import shards
+from jaxlab.islands import clock
+from jaxlab.islands.clock import Progress
+from jaxlab.islands.peers import FINISHED, SERVING, TRAINING, WAITING, GroupPeers, Peers
+from jaxlab.islands.transport.ending import choose_source
+from jaxlab.system import logs
+
+logger = logs.get_logger(__name__)
+
+STATE_TIMEOUT_S = 600.0
+"""Timeout for receiving a peer's state, and for peers to stop at the end."""
+POLL_S = 0.05
+MAX_FINAL_FETCHES = 3
+
+
+class Finale(abc.ABC):
+    """The end of training for any kind of exchange; subclasses move the model."""
+
+    def __init__(
+        self,
+        peers: Peers,
+        name: str,
+        final_path: Path | None,
+        check_every: int,
+        log: logs.Sink,
+    ) -> None:
+        """`final_path` keeps the final model; it is checked every so many steps."""
+        self._network = peers if isinstance(peers, GroupPeers) else None
+        self._name = name
+        self._final_path = final_path
+        self._check_every = check_every
+        self._log = log
+        self._next_final_check = 0
+        self._failed_fetches = 0
+        self._has_shared = False
+        """Whether another island has asked for this one's weights."""
+        self._served_at = 0.0
+        """When the final model was last found to be in transfer."""
+
+    @property
+    @abc.abstractmethod
+    def progress(self) -> Progress:
+        """The clock and the lineage of the latest state."""
+
+    @abc.abstractmethod
+    def close(self) -> None:
+        """Leaves the group."""
+
+    @abc.abstractmethod
+    def _publish(self, state: Any) -> None:
+        """Starts to serve the final model, and stores it if `_must_store`."""
+
+    @abc.abstractmethod
+    def _serve(self, state: Any) -> None:
+        """Answers the peers while this island does not train."""
+
+    @abc.abstractmethod
+    def _adopt_from(self, source: str, state: Any) -> Any:
+        """Returns a peer's state, or `state` itself if the transfer fails."""
+
+    @abc.abstractmethod
+    def _adopt(self, path: Path, state: Any) -> Any:
+        """Loads a serialized state, and moves the clock up to it."""
+
+    @property
+    def is_done(self) -> bool:
+        """Whether the clock has reached the end of training."""
+        return self.progress.step >= self.progress.steps
+
+    def serve_final(self, state: Any) -> None:
+        """Offers `state` as the final model, until the live peers have taken it."""
+        waiting = self._list_waiting()
+        names = {clock.island_name(x) for x in clock.list_islands(self.progress)}
+        if not (waiting or self._has_shared or names - {self._name}):
+            return  # no other island knows this one
+        self._publish(state)
+        if waiting:
+            self._report(f"sends the final model to {', '.join(waiting)}")
+        self._served_at = time.monotonic()
+        while self._list_waiting(SERVING):
+            if time.monotonic() > self._served_at + STATE_TIMEOUT_S:
+                return
+            self._serve(state)
+            time.sleep(POLL_S)
+
+    def _is_ending(self) -> bool:
+        """Returns whether it is time for `_conclude`."""
+        can_fetch = self._failed_fetches < MAX_FINAL_FETCHES
+        is_called = can_fetch and self._network and self._network.is_ending()
+        return bool(self._has_stored_final() or self.is_done or is_called)
+
+    def _conclude(self, state: Any, may_serve: bool = True) -> Any:
+        """Returns the final model and leaves; or `state`, if its island disappears."""
+        if self._is_final_related():
+            state = self._adopt_stored_final(state, may_serve)
+        else:
+            state = self._end(state, may_serve)
+        if self.is_done:
+            self.close()
+        return state
+
+    def _end(self, state: Any, may_serve: bool) -> Any:
+        stage = FINISHED if self.is_done and may_serve else WAITING
+        deadline = time.monotonic() + STATE_TIMEOUT_S
+        while self._failed_fetches < MAX_FINAL_FETCHES:
+            stages = self._poll_stages(stage) | {self._name: stage}
+            if self._is_final_related():
+                return self._adopt_stored_final(state, may_serve)
+            if max(stages.values()) < FINISHED:
+                break
+            source = choose_source(stages, time.monotonic() > deadline)
+            if source == self._name:
+                self.serve_final(state)
+                return state
+            if source is not None and stages[source] == SERVING:
+                adopted = self._adopt_from(source, state)
+                if adopted is not state and self.is_done:
+                    return adopted
+                state = adopted
+                self._failed_fetches += 1
+            self._serve(state)
+            time.sleep(POLL_S)
+        self._poll_stages(TRAINING)
+        return state
+
+    def _poll_stages(self, stage: int) -> dict[str, int]:
+        return self._network.poll_stages(stage) if self._network else {}
+
+    def _list_waiting(self, own_stage: int = FINISHED) -> list[str]:
+        stages = self._poll_stages(own_stage)
+        return sorted(name for name, stage in stages.items() if stage != SERVING)
+
+    def _has_stored_final(self) -> bool:
+        """Checks now and then whether the group has ended without this island."""
+        if self.progress.step < self._next_final_check:
+            return False
+        self._next_final_check = self.progress.step + self._check_every
+        return self._is_final_related()
+
+    def _must_store(self) -> bool:
+        return self._final_path is not None and not self._is_final_related()
+
+    def _is_final_related(self) -> bool:
+        """Returns whether a final model is stored, and not by an earlier experiment."""
+        if self._final_path is None:
+            return False
+        try:
+            description = shards.read_header(self._final_path)[0].description
+        except (OSError, ValueError):
+            return False
+        final = clock.decode_progress(description.get("progress"))
+        own = clock.list_islands(self.progress)
+        return final is not None and bool(own & clock.list_islands(final))
+
+    def _adopt_stored_final(self, state: Any, may_serve: bool) -> Any:
+        assert self._final_path is not None
+        try:
+            return self._adopt(self._final_path, state)
+        except (OSError, ValueError) as error:
+            self._warn(f"cannot read {self._final_path}: {error}")
+            self._final_path = None
+            return self._end(state, may_serve) if self.is_done else state
+
+    def _report(self, text: str) -> None:
+        self._log(f"island    {self._name} {text}")
+
+    def _warn(self, text: str) -> None:
+        logger.warning(f"island {self._name} {text}")

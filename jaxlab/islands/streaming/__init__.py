@@ -1,0 +1,1 @@
+"""Streaming gossip: islands exchange one-bit fragments whenever their link is free."""

@@ -1,0 +1,321 @@
+"""Holds an island's gossip state on its devices, and runs the planner's actions.
+
+The state is one offset and up to three estimates for each parameter, in float32 and
+sharded like it. It is not part of a checkpoint: a restart loses the target's lead of a
+few steps, and fetches new estimates.
+"""
+
+import contextlib
+import math
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
+
+from jaxlab.islands.streaming import actions
+from jaxlab.islands.streaming.neighbors import MAX_NEIGHBORS
+from jaxlab.islands.streaming.planner import Sizes
+from jaxlab.optim import fragments, streaming_gossip
+from jaxlab.optim.fragments import Pieces
+from jaxlab.optim.streaming_gossip import Outcome, Rates
+
+STATE_BYTES = 16
+"""The most that the state takes for each parameter."""
+Arrays = list[jax.Array]
+
+
+def count_device_bytes(params: Any) -> int:
+    """Returns a device's most state, for a tree of shapes with shardings."""
+    shapes = (x.sharding.shard_shape(x.shape) for x in jax.tree.leaves(params))
+    return STATE_BYTES * sum(map(math.prod, shapes))
+
+
+class Programs:
+    """The jitted functions of streaming gossip, for parameters like the given ones."""
+
+    def __init__(self, params: Sequence[jax.Array], donate: bool) -> None:
+        """With `donate`, the functions that return new parameters reuse the old."""
+        self.mesh = _find_mesh(params)
+        self._count = fragments.count_fragments(params)
+        take = partial(fragments.take_fragment, index=0, count=self._count)
+        self._like = jax.eval_shape(take, [_to_shape(x) for x in params])
+        self.sizes = Sizes(
+            self._count,
+            streaming_gossip.count_bytes(self._like, streaming_gossip.DIFFERENCE_BITS),
+            streaming_gossip.count_bytes(self._like, streaming_gossip.TARGET_BITS),
+        )
+        replicated = weights = pieces = None
+        if self.mesh is not None:
+            replicated = NamedSharding(self.mesh, PartitionSpec())
+            weights = [NamedSharding(self.mesh, _get_spec(x)) for x in params]
+            pieces = [replicated] * len(self._like)
+            for position, index in enumerate(fragments.list_large(params)):
+                pieces[position] = _fit_sharding(weights[index], self._like[position])
+        self.shardings = weights
+
+        def jit(function: Callable[..., Any], out: Any, donates: bool = False) -> Any:
+            donated = (0,) if donates and donate else ()
+            return jax.jit(function, out_shardings=out, donate_argnums=donated)
+
+        self.take = jit(self._take, pieces)
+        self.put = jit(self._put, weights, donates=True)
+        self.zeros = jit(lambda: [jnp.zeros_like(x) for x in self._like], pieces)
+        self.checksum = jit(streaming_gossip.compute_checksum, replicated)
+        self.measure = jit(_measure_norms, replicated)
+        self.encode = jit(self._encode, replicated)
+        self.encode_target = jit(self._encode_target, replicated)
+        self.decode_target = jit(self._decode_target, (pieces, replicated))
+        self.exchange = jit(
+            self._exchange, (weights, pieces, pieces, replicated), donates=True
+        )
+
+    def _take(self, params: Arrays, index: jax.Array) -> Pieces:
+        return fragments.take_fragment(params, index, self._count)
+
+    def _put(self, params: Arrays, index: jax.Array, pieces: Pieces) -> Arrays:
+        return fragments.put_fragment(params, pieces, index, self._count)
+
+    def _encode(
+        self,
+        params: Arrays,
+        index: jax.Array,
+        offset: Pieces,
+        gain: jax.Array,
+        estimate: Pieces,
+    ) -> jax.Array:
+        theta = self._take(params, index)
+        return streaming_gossip.encode_difference(theta, offset, gain, estimate)
+
+    def _encode_target(
+        self, params: Arrays, index: jax.Array, offset: Pieces, gain: jax.Array
+    ) -> jax.Array:
+        return streaming_gossip.encode_target(self._take(params, index), offset, gain)
+
+    def _decode_target(self, message: jax.Array) -> tuple[Pieces, jax.Array]:
+        estimate, outcome = streaming_gossip.decode_target(message, self._like)
+        return estimate, _stack(outcome)
+
+    def _exchange(
+        self,
+        params: Arrays,
+        index: jax.Array,
+        offset: Pieces,
+        rates: jax.Array,
+        estimate: Pieces,
+        messages: tuple[jax.Array, jax.Array],
+        fraction: jax.Array,
+    ) -> tuple[Arrays, Pieces, Pieces, jax.Array]:
+        correction, estimate, outcome = streaming_gossip.compute_correction(
+            estimate, *messages, fraction
+        )
+        named_rates = Rates(*rates)
+        theta, target = streaming_gossip.move_parameters(
+            self._take(params, index), offset, correction, named_rates
+        )
+        params = self._put(params, index, theta)
+        stored = self._take(params, index)
+        offset = streaming_gossip.to_offset(stored, target, named_rates.next_gain)
+        return params, offset, estimate, _stack(outcome)
+
+
+class GossipArrays:
+    """The offsets, the estimates and the messages in flight of one island."""
+
+    def __init__(self, programs: Programs, initial: Arrays) -> None:
+        """Copies the parameters `initial`, from which the island starts."""
+        self.sizes = programs.sizes
+        self._programs = programs
+        with self._enter_mesh():
+            initial = self._to_auto(initial)
+            indices = map(np.int32, range(self.sizes.fragments))
+            pieces = [programs.take(initial, index) for index in indices]
+            # Nothing donates the state, so equal parts of it share their memory.
+            self._offsets = [programs.zeros()] * self.sizes.fragments
+        self._estimates = [dict(enumerate(pieces)) for _ in range(MAX_NEIGHBORS)]
+        """By slot and fragment."""
+        self._sent: dict[tuple[int, int], jax.Array] = {}
+
+    @property
+    def _initial(self) -> dict[int, Pieces]:
+        """The initial parameters by fragment, until the first plan has run."""
+        return self._estimates[0]
+
+    def compile_exchange(self, params: Arrays) -> None:
+        """Compiles an exchange now, so that no step stalls for it."""
+        programs = self._programs
+        with self._enter_mesh():
+            arguments = self._select(self._to_auto(params), 0)
+            estimate = self._initial[0]
+            sent = programs.encode(*arguments, np.float32(1), estimate)
+            messages = sent, np.zeros(sent.shape, np.uint8)
+            rates = np.ones(len(Rates._fields), np.float32)
+            arguments = *arguments, rates, estimate, messages, np.float32(0)
+            programs.exchange.lower(*arguments).compile()
+
+    def hash_initial(self) -> int:
+        """Returns a hash of the initial parameters, whatever their sharding."""
+        with self._enter_mesh():
+            return sum(int(self._programs.checksum(x)) for x in self._initial.values())
+
+    def inspect_start(self, params: Arrays) -> tuple[int, bool]:
+        """Compares the parameters after the first steps with the initial ones.
+
+        Returns their hash, or 0 if they have not moved; and whether they are still near
+        the initial ones, which they are not if weights were loaded in between.
+        """
+        with self._enter_mesh():
+            theta = self._programs.take(self._to_auto(params), np.int32(0))
+            moved, norm = np.asarray(self._programs.measure(theta, self._initial[0]))
+            checksum = int(self._programs.checksum(theta))
+        return checksum if moved else 0, bool(moved <= norm / 2)
+
+    def count_bytes(self) -> int:
+        """Returns the size of the state on all devices, without replicas."""
+        state = jax.tree.leaves((self._offsets, self._estimates))
+        return sum({id(x): x.nbytes for x in state}.values())
+
+    def run(
+        self, params: Arrays, plan: Sequence[actions.Action]
+    ) -> tuple[Arrays, list[jax.Array | None]]:
+        """Dispatches the actions; returns the new parameters and each one's result."""
+        results = []
+        shardings = [getattr(x, "sharding", None) for x in params]
+        with self._enter_mesh():
+            new = start = self._to_auto(params)
+            for action in plan:
+                new, result = self._run_action(new, action)
+                results.append(result)
+        if new is start:
+            return params, results
+        return self._from_auto(new, shardings), results
+
+    def _run_action(
+        self, params: Arrays, action: actions.Action
+    ) -> tuple[Arrays, jax.Array | None]:
+        programs = self._programs
+        result = None
+        match action:
+            case actions.Encode(slot, index, gain):
+                estimate = self._estimates[slot][index]
+                arguments = self._select(params, index)
+                result = programs.encode(*arguments, np.float32(gain), estimate)
+                self._sent[slot, index] = result
+            case actions.Exchange():
+                params, result = self._exchange(params, action)
+            case actions.StepAlone(index, rates):
+                params = self._step_alone(params, index, rates)
+            case actions.OfferEstimate(slot, index, gain):
+                arguments = self._select(params, index)
+                result = programs.encode_target(*arguments, np.float32(gain))
+                self._estimates[slot][index], _ = programs.decode_target(result)
+            case actions.TakeEstimate(slot, index, payload):
+                message = np.frombuffer(payload, np.uint8)
+                self._estimates[slot][index], result = programs.decode_target(message)
+            case actions.ClearSlot(slot):
+                self._estimates[slot] = {}
+            case actions.Adopt(slot):
+                for index, estimate in self._estimates[slot].items():
+                    params = programs.put(params, np.int32(index), estimate)
+                self._offsets = [programs.zeros()] * self.sizes.fragments
+        return params, result
+
+    def _exchange(
+        self, params: Arrays, action: actions.Exchange
+    ) -> tuple[Arrays, jax.Array]:
+        slot = action.slot
+        index = action.fragment
+        received = np.frombuffer(action.payload, np.uint8)
+        params, offset, estimate, outcome = self._programs.exchange(
+            *self._select(params, index),
+            np.array(action.rates, np.float32),
+            self._estimates[slot][index],
+            (self._sent.pop((slot, index)), received),
+            np.float32(action.fraction),
+        )
+        self._offsets[index] = offset
+        self._estimates[slot][index] = estimate
+        return params, outcome
+
+    def _step_alone(self, params: Arrays, index: int, rates: Sequence[float]) -> Arrays:
+        """Exchanges with a fraction of 0, which needs no program of its own."""
+        arguments = self._select(params, index)
+        unused = self._offsets[index]
+        sent = self._programs.encode(*arguments, np.float32(1), unused)
+        messages = sent, np.zeros(sent.shape, np.uint8)
+        params, self._offsets[index], _, _ = self._programs.exchange(
+            *arguments, np.array(rates, np.float32), unused, messages, np.float32(0)
+        )
+        return params
+
+    def _select(self, params: Arrays, index: int) -> tuple[Arrays, np.int32, Pieces]:
+        return params, np.int32(index), self._offsets[index]
+
+    def _enter_mesh(self) -> contextlib.AbstractContextManager[Any]:
+        mesh = self._programs.mesh
+        return contextlib.nullcontext() if mesh is None else jax.set_mesh(mesh)
+
+    def _to_auto(self, params: Arrays) -> Arrays:
+        """Moves parameters to the mesh with automatic axes, without a copy."""
+        shardings = self._programs.shardings
+        if shardings is None:
+            return params
+        pairs = zip(params, shardings, strict=True)
+        return [_place(x, sharding) for x, sharding in pairs]
+
+    def _from_auto(self, params: Arrays, shardings: list[Any]) -> Arrays:
+        """Inverts `_to_auto` for the arrays that were on a mesh."""
+        return [
+            _place(x, sharding) if isinstance(sharding, NamedSharding) else x
+            for x, sharding in zip(params, shardings, strict=True)
+        ]
+
+
+def _place(x: Any, sharding: NamedSharding) -> jax.Array:
+    is_placed = getattr(x, "sharding", None) == sharding
+    return x if is_placed else jax.device_put(x, sharding)
+
+
+def _stack(outcome: Outcome) -> jax.Array:
+    """Returns the fields in one array, which takes one transfer to the host."""
+    return jnp.stack([x.astype(jnp.float32) for x in outcome])
+
+
+def _measure_norms(theta: Pieces, initial: Pieces) -> jax.Array:
+    """Returns the norms of `theta - initial` and of `theta`."""
+    moved = sum(jnp.square(a - b).sum() for a, b in zip(theta, initial, strict=True))
+    norm = sum(jnp.square(x).sum() for x in theta)
+    return jnp.sqrt(jnp.array([moved, norm]))
+
+
+def _to_shape(x: Any) -> jax.ShapeDtypeStruct:
+    return jax.ShapeDtypeStruct(x.shape, x.dtype)
+
+
+def _find_mesh(params: Sequence[Any]) -> Mesh | None:
+    """Returns the parameters' mesh with all axes automatic; None if they have none."""
+    meshes = (getattr(getattr(x, "sharding", None), "mesh", None) for x in params)
+    mesh = next((x for x in meshes if isinstance(x, Mesh)), None)
+    if mesh is None:
+        return None
+    axis_types = (AxisType.Auto,) * len(mesh.axis_names)
+    return Mesh(mesh.devices, mesh.axis_names, axis_types=axis_types)
+
+
+def _get_spec(x: Any) -> PartitionSpec:
+    return getattr(getattr(x, "sharding", None), "spec", PartitionSpec())
+
+
+def _fit_sharding(sharding: NamedSharding, piece: Any) -> NamedSharding:
+    """Returns an array's sharding without the axes that do not divide its piece."""
+    sizes = sharding.mesh.shape
+
+    def divides(size: int, axes: Any) -> bool:
+        return not axes or size % math.prod(sizes[x] for x in np.atleast_1d(axes)) == 0
+
+    pairs = zip(piece.shape, sharding.spec, strict=False)
+    spec = [axes if divides(size, axes) else None for size, axes in pairs]
+    return NamedSharding(sharding.mesh, PartitionSpec(*spec))

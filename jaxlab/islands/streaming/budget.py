@@ -1,0 +1,67 @@
+"""Limits the time that an island spends on encoding and applying messages."""
+
+import collections
+import statistics
+
+TIME_FRACTION = 0.08
+"""The fraction of the training time that exchanges may add."""
+SAMPLE_EVERY = 16
+SAMPLES = 7
+ACTIONS_PER_EXCHANGE = 2
+STEP_WINDOW = 32
+
+
+class TimeBudget:
+    """Earns time with each step, and spends it on actions at their measured cost.
+
+    Measuring waits for the devices, so only a sample of the plans is measured.
+    """
+
+    def __init__(self) -> None:
+        self._steps = collections.deque[float](maxlen=STEP_WINDOW)
+        self._costs = collections.deque[float](maxlen=SAMPLES)
+        self._credit = 0.0
+        self._plans = 0
+        self._trained = 0.0
+        self._spent = 0.0
+
+    @property
+    def step_seconds(self) -> float:
+        """The recent steps' mean duration, without the longest: it may be a pause."""
+        steps = sorted(self._steps)
+        return statistics.fmean(steps[:-1] or steps or [0.0])
+
+    @property
+    def overhead(self) -> float:
+        """The estimated time of all actions so far, relative to that of the steps."""
+        return self._spent / self._trained if self._trained else 0.0
+
+    def earn(self, seconds: float) -> None:
+        """Records a step, which took this long without the exchanges."""
+        self._steps.append(seconds)
+        self._trained += seconds
+        # Savings are capped, or a quiet spell would be followed by slow steps.
+        most = TIME_FRACTION * self.step_seconds + ACTIONS_PER_EXCHANGE * self._cost
+        self._credit = min(self._credit + TIME_FRACTION * seconds, most)
+
+    def count_exchanges(self, most: int) -> int:
+        """Returns the number of exchanges for which there is time now."""
+        if not self._cost:
+            return 1
+        return min(max(int(self._credit / self._cost / ACTIONS_PER_EXCHANGE), 0), most)
+
+    def should_measure(self) -> bool:
+        """Returns whether to measure the next plan."""
+        return len(self._costs) < SAMPLES or self._plans % SAMPLE_EVERY == 0
+
+    def spend(self, actions: int, seconds: float | None) -> None:
+        """Records a plan of this many actions, with its duration if measured."""
+        self._plans += 1
+        if seconds is not None:
+            self._costs.append(seconds / actions)
+        self._credit -= actions * self._cost
+        self._spent += actions * self._cost
+
+    @property
+    def _cost(self) -> float:
+        return statistics.median_low(self._costs or [0.0])

@@ -1,0 +1,106 @@
+"""Moves the final model between an island's devices and a file on process 0.
+
+The file has the format of a snapshot. Arrays pass through the hosts one shard at a
+time, so that none holds the whole model. All processes call these functions together.
+"""
+
+import tempfile
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import chex
+import jax
+import numpy as np
+
+from jaxlab.checkpoint import shards
+from jaxlab.checkpoint.manager import leaf_types
+from jaxlab.parallel.multihost import broadcast_bytes
+
+
+def save_model(path: Path, model: chex.ArrayTree, description: dict[str, Any]) -> None:
+    """Writes a tree of arrays to `path` on process 0, which may raise OSError."""
+    pieces = _gather_shards(model)
+    try:
+        if jax.process_index() == 0:
+            header = shards.Header(description, leaf_types(model), ())
+            _write_through_disk(path, header, pieces)
+    finally:
+        for _ in pieces:  # every process takes part in every broadcast
+            pass
+
+
+def open_model(path: Path, like: chex.ArrayTree) -> shards.SnapshotIndex:
+    """Verifies a file on process 0 alone, so that `load_model` cannot fail halfway.
+
+    Raises:
+        OSError: it is unreadable.
+        ValueError: it is corrupt, or has other arrays than `like`.
+    """
+    index = shards.read_index([path])
+    if index.leaves != leaf_types(like):
+        raise ValueError("its arrays are not those of this island")
+    for leaf, (name, x) in enumerate(
+        zip(index.leaves, jax.tree.leaves(like), strict=True)
+    ):
+        for piece in index.pieces.get(leaf, []):
+            shards.read_shard(name, x.dtype, piece)
+    return index
+
+
+def load_model(index: shards.SnapshotIndex | None, like: chex.ArrayTree) -> Any:
+    """Loads a file with the shardings of `like`; only process 0 has its `index`."""
+    leaves, treedef = jax.tree.flatten(like)
+    loaded = []
+    for leaf, (name, x) in enumerate(zip(leaf_types(like), leaves, strict=True)):
+        own_ranges = shards.local_ranges(x)
+        blocks = {}
+        for bounds in _find_owners(x):
+            data = b""
+            if index is not None:
+                read = partial(shards.read_shard, name, x.dtype)
+                pieces = index.pieces.get(leaf, [])
+                data = shards.assemble_range(pieces, bounds, x.dtype, read).tobytes()
+            data = broadcast_bytes(data)
+            if bounds in own_ranges:
+                values = np.frombuffer(data, x.dtype)
+                blocks[bounds] = values.reshape(shards.range_shape(bounds))
+        loaded.append(shards.build_array(x, blocks))
+    return treedef.unflatten(loaded)
+
+
+def _find_owners(x: jax.Array) -> dict[shards.Range, int]:
+    """Returns each distinct shard's range, and the lowest process that holds it."""
+    owners: dict[shards.Range, int] = {}
+    for device, index in x.sharding.devices_indices_map(x.shape).items():
+        bounds = shards.to_range(index, x.shape)
+        # Each process has a copy of an array that is only on its own devices.
+        process = 0 if x.is_fully_addressable else device.process_index
+        owners[bounds] = min(owners.get(bounds, process), process)
+    return dict(sorted(owners.items()))
+
+
+def _gather_shards(model: chex.ArrayTree) -> Iterator[tuple[int, shards.Range, bytes]]:
+    """Yields each shard's leaf, range and, on process 0, values."""
+    for leaf, x in enumerate(jax.tree.leaves(model)):
+        local = {shards.to_range(s.index, x.shape): s for s in x.addressable_shards}
+        for bounds, owner in _find_owners(x).items():
+            data = b""
+            if owner == jax.process_index():
+                data = np.asarray(local[bounds].data).tobytes()
+            yield leaf, bounds, broadcast_bytes(data, owner) if owner else data
+
+
+def _write_through_disk(
+    path: Path, header: shards.Header, pieces: Iterator[tuple[int, shards.Range, bytes]]
+) -> None:
+    """Spills the shards to a file first, since the header has all their checksums."""
+    with tempfile.TemporaryFile(dir=path.parent) as spill:
+        extents = []
+        for leaf, bounds, data in pieces:
+            start = spill.tell()
+            extents.append((leaf, bounds, slice(start, start + spill.write(data))))
+        spill.flush()
+        values = np.memmap(spill, np.uint8, "r")
+        shards.write_file(path, header, [(i, r, values[at]) for i, r, at in extents])

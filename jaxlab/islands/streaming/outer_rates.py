@@ -1,0 +1,73 @@
+"""Derives the outer step's hyperparameters from what an island measures."""
+
+import math
+from typing import NamedTuple
+
+from jaxlab.optim.streaming_gossip import FRACTION_STEPS
+
+ERROR_REMOVED = 2 / math.pi
+"""The fraction of a normal difference's square that one bit per value conveys."""
+MAX_GAIN_ISLANDS = 3.0
+"""An island and two neighbors; the updates of further ones arrive too late to count."""
+
+
+class Tuning(NamedTuple):
+    """The constants of streaming gossip; `benchmarks.islands.tune` varies them."""
+
+    gain_exponent: float = 0.7
+    """The mean of n islands' updates has less noise, so it is scaled by n to this."""
+    gain_steps: float = 40.0
+    """The interval between exchanges at which half of that gain remains."""
+    follow_steps: float = 10.5
+    """The time constant with which the parameters follow the target."""
+    debt_intervals: float = 0.4
+    """The debt, in intervals, that divides an island's weight in the average by e."""
+
+
+def choose_gain(tuning: Tuning, islands: float, interval: float) -> float:
+    """Returns the gain for `islands` that exchange a fragment every `interval` steps.
+
+    An island that is alone or cut off gets 1, and trains as it would without a group.
+    """
+    full_gain = min(islands, MAX_GAIN_ISLANDS) ** tuning.gain_exponent
+    return 1 + (full_gain - 1) / (1 + interval / tuning.gain_steps)
+
+
+def choose_rates(
+    tuning: Tuning, gain: float, next_gain: float, elapsed: int
+) -> tuple[float, ...]:
+    """Returns the `Rates` of an outer step, `elapsed` steps after the last one."""
+    follow = 1 - math.exp(-elapsed / tuning.follow_steps)
+    # The parameters take as much of a correction as they have of their own progress.
+    direct = follow + (1 - follow) / gain
+    return gain, next_gain, follow, direct
+
+
+def choose_fraction(
+    tuning: Tuning, debt: float, partner_debt: float, interval: float
+) -> float:
+    """Returns the fraction of their distance that an island moves to its partner.
+
+    A fragment's debt is the number of the group's steps that its weights lack, because
+    the island was slower or stalled. Outdated weights thus do not set a partner back.
+    """
+    excess = (debt - partner_debt) / (tuning.debt_intervals * interval)
+    fraction = (1 + math.tanh(excess / 2)) / 2
+    return round(fraction * FRACTION_STEPS) / FRACTION_STEPS
+
+
+def choose_rest(fraction: float, interval: float) -> float:
+    """Returns the least steps between a fragment's exchanges with one neighbor.
+
+    An exchange with unequal fractions averages little noise away, so a slow neighbor
+    gets little of the link.
+    """
+    benefit = max(4 * fraction * (1 - fraction), 0.1)
+    return 2 * (1 / benefit - 1) * interval
+
+
+def reduce_debt(debt: float, partner_debt: float, fraction: float) -> float:
+    """Returns a fragment's debt after an exchange."""
+    debt -= ERROR_REMOVED * fraction * max(debt - partner_debt, 0.0)
+    # Only differences matter, so a debt that all islands have must not accumulate.
+    return 0.9 * debt

@@ -1,0 +1,624 @@
+"""The protocol of streaming gossip, as a state machine without clocks, arrays or I/O.
+
+Between two steps, `Planner.plan` turns the neighbors' messages into actions on the
+arrays and into messages to send. Messages must arrive once and in order, or else be
+followed by a `Close`; `transport.stream` sees to that.
+
+**Exchanges.** An island sends a request when its link has room. The neighbor applies
+the exchange as it replies, and the first island when the reply arrives. Neither waits,
+and neither locks anything. A request that has been under way for unusually long is
+refused, because its difference is out of date.
+
+**Estimates.** Islands that start together take their initial weights as the estimate.
+Otherwise, and when checksums differ, a request without a payload fetches a new one.
+
+**The clock.** An island skips ahead to the latest step that a neighbor reports, and
+records the steps that its weights lack as debt. One that is far behind, or whose
+weights are unrelated, joins instead: it fetches new estimates of all fragments from one
+neighbor, and adopts them at once.
+"""
+
+import collections
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from jaxlab.islands import clock
+from jaxlab.islands.clock import Progress
+from jaxlab.islands.streaming import actions, outer_rates
+from jaxlab.islands.streaming.edge import Edge, Pending, smooth
+from jaxlab.islands.streaming.messages import (
+    Close,
+    GossipMessage,
+    Refusal,
+    Reply,
+    Request,
+    Status,
+)
+from jaxlab.islands.streaming.neighbors import MAX_NEIGHBORS, Neighbors, hash_names
+from jaxlab.islands.streaming.outer_rates import Tuning
+
+INITIAL_INTERVAL = 4.0
+BUSY_INTERVALS = 2
+"""Intervals for which an unanswered request holds back others for its fragment."""
+ALONE_INTERVALS = 4
+"""Intervals without an exchange after which a fragment takes its outer step alone."""
+SILENT_INTERVALS = 8
+"""Intervals without an exchange after which a neighbor no longer raises the gain."""
+WEAK_INTERVALS = 5
+WEAK_FRACTION = 0.35
+"""A neighbor is weak if exchanges with it are that rare, or move this island less."""
+STATUS_INTERVALS = 16
+ADOPTION_DEBT_INTERVALS = 32
+"""The debt after an adoption; a few exchanges remove it, and the rounding to 8 bits."""
+MIN_ROUND_STEPS = 50
+"""The least round length for `clock.plan_merge`, which decides what is unrelated."""
+MAX_RESTARTS = 2
+"""Requests for estimates that a joining island has under way."""
+
+
+class Sizes(NamedTuple):
+    """The number of fragments, and the bytes of the two kinds of payload."""
+
+    fragments: int
+    difference_bytes: int
+    target_bytes: int
+
+
+class Send(NamedTuple):
+    """A message to send."""
+
+    peer: str
+    message: GossipMessage
+    payload_action: int | None = None
+    """The index of the action whose result is the message's payload."""
+
+
+@dataclass
+class Plan:
+    """The work between two steps."""
+
+    actions: list["actions.Action"] = field(default_factory=list)
+    sends: list[Send] = field(default_factory=list)
+    adopted_from: str = ""
+    """The neighbor whose model the actions adopt, if any."""
+    warnings: list[str] = field(default_factory=list)
+
+
+@dataclass
+class Fragment:
+    """The scalars of one fragment."""
+
+    stepped_at: int
+    """The step of its latest outer step."""
+    exchanged_at: int
+    gain: float = 1.0
+    debt: float = 0.0
+
+
+class Planner:
+    """Schedules one island's exchanges.
+
+    Attributes:
+        progress: the clock and the lineage after the latest plan.
+        edges: the neighbors, by peer ID.
+        interval: the usual steps between two exchanges of a fragment, with anyone.
+        counts: totals of "exchanges", "alone", "restarts", "mismatches", "rejected",
+            "refused", "skipped" and "adoptions".
+    """
+
+    def __init__(
+        self,
+        peer: str,
+        progress: Progress,
+        sizes: Sizes,
+        tuning: Tuning,
+    ) -> None:
+        """`peer` is the ID under which the neighbors know this island."""
+        self.progress = progress
+        self.edges: dict[str, Edge] = {}
+        self.interval = INITIAL_INTERVAL
+        self.counts = collections.Counter[str]()
+        self._peer = peer
+        self._sizes = sizes
+        self._tuning = tuning
+        self._early_checksum = 0
+        self._first_step = progress.step
+        self._unused_slots = set(range(MAX_NEIGHBORS))
+        """The slots that still hold the initial weights, for a new neighbor."""
+        self._fragments = self._start_fragments(debt=0.0)
+        self._source: Edge | None = None
+        """The neighbor whose model this island is about to adopt."""
+        self._spare: tuple[str, ...] = ()
+        self._uses_spare_until = -1
+        self._requests_sent = 0
+        self._prefers_answer = True
+        self._plan = Plan()
+
+    def begin(self, early_checksum: int, is_near_initial: bool) -> None:
+        """Takes the result of `GossipArrays.inspect_start`, before the first plan."""
+        self._early_checksum = early_checksum
+        if not is_near_initial:
+            self._discard_initial()
+
+    def plan(
+        self,
+        step: int,
+        neighbors: Neighbors,
+        inbox: Sequence[tuple[str, GossipMessage]],
+        room: Mapping[str, int],
+        budget: int,
+    ) -> Plan:
+        """Plans the work after `step`; first `record_outcome` for the last plan.
+
+        Args:
+            step: the island's clock; the plan may move it forward.
+            neighbors: the IDs of the current neighbors.
+            inbox: the messages since the last call, with their senders.
+            room: the bytes that each neighbor's link can take now.
+            budget: the number of exchanges for which there is time.
+        """
+        self.progress = self.progress._replace(step=step)
+        self._expire_initial()
+        self._set_neighbors(neighbors)
+        self._adopt_if_complete()
+        for peer, message in inbox:
+            if peer in self.edges:
+                self._receive(self.edges[peer], message)
+        self._choose_source()
+        self._follow_clock()
+        self._engage_spare()
+        self._exchange(dict(room), budget)
+        self._step_overdue_fragments()
+        for edge in self.edges.values():
+            if self._step - edge.status_at > STATUS_INTERVALS * self.interval:
+                self._send_status(edge)
+        plan = self._plan
+        self._plan = Plan()
+        return plan
+
+    def record_outcome(
+        self,
+        slot: int,
+        fragment: int,
+        has_same_estimate: bool,
+        is_plausible: bool,
+        distance: float,
+    ) -> None:
+        """Takes the outcome of an `Exchange` or a `TakeEstimate`."""
+        edge = next((x for x in self.edges.values() if x.slot == slot), None)
+        if edge is None:
+            return
+        if not (has_same_estimate and is_plausible):
+            edge.estimated.discard(fragment)
+            edge.adoptable.discard(fragment)
+        if not has_same_estimate:
+            self.counts["mismatches"] += 1
+        elif not is_plausible:
+            self._reject(edge)
+        elif math.isfinite(distance):
+            edge.is_suspect = False
+            mean_square = smooth(edge.distance and edge.distance**2, distance**2)
+            edge.distance = math.sqrt(mean_square)
+
+    def measure_interval(self, edge: Edge | None = None) -> float | None:
+        """Returns the steps between a fragment's exchanges, with one neighbor or any.
+
+        Unlike the averages that the planner uses, it grows while no exchange happens.
+        """
+        edges = self.edges.values() if edge is None else [edge]
+        latest = max((x.last_exchange or 0 for x in edges), default=0)
+        usual = self.interval if edge is None else edge.interval
+        return max(usual, float(self._step - latest)) if usual and latest else None
+
+    @property
+    def is_joining(self) -> bool:
+        """Whether this island is fetching a neighbor's model to adopt it."""
+        return self._source is not None
+
+    def _discard_initial(self) -> None:
+        self._plan.actions += map(actions.ClearSlot, sorted(self._unused_slots))
+        self._unused_slots.clear()
+
+    @property
+    def _step(self) -> int:
+        return self.progress.step
+
+    @property
+    def _far_steps(self) -> float:
+        """The lag from which an 8-bit copy costs less than catching up by gossip."""
+        lateness = min((x.lateness or 0.0 for x in self.edges.values()), default=0.0)
+        return 32 + 8 * max(self.interval, lateness)
+
+    def _start_fragments(self, debt: float) -> list[Fragment]:
+        count = self._sizes.fragments
+        return [Fragment(self._step, self._step, debt=debt) for _ in range(count)]
+
+    def _expire_initial(self) -> None:
+        if self._step - self._first_step > self._far_steps:
+            self._discard_initial()
+
+    def _set_neighbors(self, neighbors: Neighbors) -> None:
+        peers = neighbors.regular + neighbors.spare
+        for peer in [x for x in self.edges if x not in peers]:
+            slot = self.edges.pop(peer).slot
+            self._plan.actions.append(actions.ClearSlot(slot))
+            self._plan.sends.append(Send(peer, Close()))
+        for peer in [x for x in peers if x not in self.edges]:
+            taken = {edge.slot for edge in self.edges.values()}
+            free = self._unused_slots or set(range(MAX_NEIGHBORS)) - taken
+            self._open_edge(peer, min(free))
+        self._spare = neighbors.spare
+
+    def _open_edge(self, peer: str, slot: int) -> None:
+        count = self._sizes.fragments
+        parity = (hash_names(self._peer, peer) + (self._peer < peer)) % 2
+        estimated = set(range(count)) if slot in self._unused_slots else set()
+        self._unused_slots.discard(slot)
+        self.edges[peer] = Edge(
+            peer, slot, range(parity, count, 2), estimated, self._step
+        )
+        self._send_status(self.edges[peer], wants_status=True)
+
+    def _send_status(self, edge: Edge, wants_status: bool = False) -> None:
+        edge.status_at = self._step
+        progress = self.progress._asdict()
+        status = Status(progress, self.is_joining, wants_status, self._early_checksum)
+        self._plan.sends.append(Send(edge.peer, status))
+
+    def _receive(self, edge: Edge, message: GossipMessage) -> None:
+        if isinstance(message, Close):
+            return self._open_edge(edge.peer, edge.slot)
+        if isinstance(message, Status):
+            return self._receive_status(edge, message)
+        if edge.partner is not None:
+            edge.partner = edge.partner._replace(step=message.step)
+        if isinstance(message, Request):
+            return edge.requests.append(message)
+        for fragment, pending in list(edge.pending.items()):
+            if pending.number == message.number:
+                del edge.pending[fragment]
+                self._receive_answer(edge, fragment, pending, message)
+
+    def _receive_status(self, edge: Edge, status: Status) -> None:
+        edge.partner = clock.decode_progress(status.progress)
+        edge.is_joining = status.is_joining
+        if status.wants_status:
+            self._send_status(edge)
+        if status.early_checksum == self._early_checksum != 0:
+            self._plan.warnings.append(
+                f"computed the same weights as {clock.island_name(edge.peer)}, so they "
+                "read the same data: seed its order with island.index"
+            )
+
+    def _receive_answer(
+        self, edge: Edge, fragment: int, pending: Pending, answer: Reply | Refusal
+    ) -> None:
+        sizes = self._sizes
+        size = sizes.target_bytes if pending.is_restart else sizes.difference_bytes
+        if isinstance(answer, Refusal):
+            self.counts["refused"] += 1
+            if not answer.has_estimate:
+                edge.estimated.discard(fragment)
+        elif len(answer.payload) != size or not _is_valid_reply(answer):
+            self._reject(edge)
+        elif pending.is_restart:
+            action = actions.TakeEstimate(edge.slot, fragment, answer.payload)
+            self._plan.actions.append(action)
+            edge.estimated.add(fragment)
+            if edge is self._source:
+                edge.adoptable.add(fragment)
+            self.counts["restarts"] += 1
+        else:
+            self._apply(edge, fragment, answer, answer.fraction)
+
+    def _reject(self, edge: Edge) -> None:
+        self.counts["rejected"] += 1
+        edge.is_suspect = True
+        edge.exchanged_at.clear()
+        edge.paused_until = self._step + math.ceil(4 * self._far_steps)
+        self._plan.warnings.append(
+            f"skips its exchanges with {clock.island_name(edge.peer)}, because the "
+            "weights of one of them are not finite or implausibly large"
+        )
+
+    def _measure_lag(self, edge: Edge) -> int:
+        """Returns the steps by which a neighbor was last known to be ahead."""
+        assert edge.partner is not None
+        return (
+            edge.partner.step * self.progress.steps // edge.partner.steps - self._step
+        )
+
+    def _list_ready(self) -> list[Edge]:
+        """Returns the neighbors that take part in exchanges."""
+        return [
+            edge
+            for edge in self.edges.values()
+            if edge.partner and not edge.is_joining and edge.paused_until <= self._step
+        ]
+
+    def _is_unrelated(self, edge: Edge) -> bool:
+        assert edge.partner is not None
+        round_steps = max(MIN_ROUND_STEPS, math.ceil(4 * self.interval))
+        return clock.is_unrelated(self.progress, edge.partner, round_steps)
+
+    def _should_adopt(self, edge: Edge) -> bool:
+        if edge.is_suspect:
+            return False
+        lag = self._measure_lag(edge)
+        if lag > self._far_steps:
+            return True
+        # Each sees an old clock of the other, so the IDs decide between equals.
+        yields = lag > -self._far_steps / 2 and self._peer > edge.peer
+        return yields and self._is_unrelated(edge)
+
+    def _choose_source(self) -> None:
+        """Starts or ends joining, and informs the neighbors."""
+        candidates = [x for x in self._list_ready() if self._should_adopt(x)]
+        if any(edge is self._source for edge in candidates):
+            return
+        was_joining = self.is_joining
+        self._source = max(candidates, key=self._measure_lag, default=None)
+        if self._source is not None:
+            self._source.adoptable.clear()
+        if was_joining != self.is_joining:
+            for edge in self.edges.values():
+                self._send_status(edge)
+
+    def _adopt_if_complete(self) -> None:
+        source = self._source
+        if source is None or len(source.adoptable) < self._sizes.fragments:
+            return
+        if self.edges.get(source.peer) is not source or source.partner is None:
+            return
+        self._plan.actions.append(actions.Adopt(source.slot))
+        self._plan.adopted_from = source.peer
+        self.counts["adoptions"] += 1
+        adopted = clock.adopt_progress(self.progress, source.partner)
+        self.progress = self.progress._replace(ancestors=adopted.ancestors)
+        self._skip(adopted.step - self._step)
+        self._fragments = self._start_fragments(ADOPTION_DEBT_INTERVALS * self.interval)
+        self._source = None
+        self._discard_initial()
+        for edge in self.edges.values():
+            edge.pending.clear()
+            if edge is not source:
+                edge.estimated.clear()
+            self._send_status(edge)
+
+    def _follow_clock(self) -> None:
+        if self._source is None:
+            # Messages are built between steps, so equal clocks may differ by one.
+            self._skip(max(map(self._measure_lag, self._list_ready()), default=0) - 1)
+
+    def _skip(self, steps: int) -> None:
+        # Only a step of its own, or the final model, takes an island to the end.
+        steps = min(steps, self.progress.steps - 1 - self._step)
+        if steps > 0:
+            self._plan.actions.append(actions.Skip(steps))
+            self.progress = self.progress._replace(step=self._step + steps)
+            self.counts["skipped"] += steps
+            for fragment in self._fragments:
+                fragment.debt += steps
+
+    def _engage_spare(self) -> None:
+        """Uses the spare neighbor while a regular one is slow, silent or far away."""
+
+        def is_weak(edge: Edge) -> bool:
+            interval = self.measure_interval(edge) or self._step - edge.opened_at
+            is_rare = interval > WEAK_INTERVALS * self.interval
+            return is_rare or edge.is_joining or edge.fraction < WEAK_FRACTION
+
+        if not any(
+            is_weak(x) for x in self.edges.values() if x.peer not in self._spare
+        ):
+            return
+        if self._step > self._uses_spare_until:
+            for edge in (self.edges[peer] for peer in self._spare):
+                if (
+                    self._step - (edge.last_exchange or edge.opened_at)
+                    > self._far_steps
+                ):
+                    edge.estimated.clear()  # one bit is too coarse for such old ones
+        self._uses_spare_until = self._step + math.ceil(self._far_steps)
+
+    def _exchange(self, room: dict[str, int], budget: int) -> None:
+        """Answers and starts exchanges in turn, so that neither kind is starved."""
+        for edge in self.edges.values():
+            self._refuse_requests(edge)
+            room[edge.peer] -= sum(len(x.payload) for x in edge.requests)
+        for _ in range(budget):
+            if self._prefers_answer:
+                has_work = self._answer_next() or self._request_next(room)
+            else:
+                has_work = self._request_next(room) or self._answer_next()
+            if not has_work:
+                break
+            self._prefers_answer = not self._prefers_answer
+
+    def _refuse_requests(self, edge: Edge) -> None:
+        accepted = []
+        for request in edge.requests:
+            if self._accepts(edge, request):
+                accepted.append(request)
+            else:
+                has_estimate = request.fragment in edge.estimated
+                refusal = Refusal(request.number, self._step, has_estimate)
+                self._plan.sends.append(Send(edge.peer, refusal))
+        edge.requests = collections.deque(accepted)
+
+    def _accepts(self, edge: Edge, request: Request) -> bool:
+        is_known = 0 <= request.fragment < self._sizes.fragments
+        if edge.partner is None or self._source is not None or not is_known:
+            return False
+        if not request.payload:
+            return True
+        if len(request.payload) != self._sizes.difference_bytes:
+            return False
+        age = self._step - request.step * self.progress.steps / edge.partner.steps
+        limit = math.inf if edge.lateness is None else 6 + 3 * edge.lateness
+        edge.lateness = smooth(edge.lateness, min(max(age, 0.0), 2 * limit))
+        is_usable = request.fragment in edge.estimated and math.isfinite(request.debt)
+        return is_usable and age <= limit and not self._is_unrelated(edge)
+
+    def _answer_next(self) -> bool:
+        """Answers the oldest request; returns False if there is none."""
+        waiting = [edge for edge in self.edges.values() if edge.requests]
+        if not waiting:
+            return False
+        edge = min(waiting, key=lambda x: x.last_exchange or 0)
+        request = edge.requests.popleft()
+        fragment = self._fragments[request.fragment]
+        kind = actions.Encode if request.payload else actions.OfferEstimate
+        partner_debt = (
+            self._rescale_debt(edge, request.debt) if request.payload else 0.0
+        )
+        fraction = outer_rates.choose_fraction(
+            self._tuning, fragment.debt, partner_debt, self.interval
+        )
+        reply = Reply(request.number, self._step, fragment.debt, 1 - fraction, b"")
+        self._send(edge, reply, kind(edge.slot, request.fragment, fragment.gain))
+        if request.payload:
+            self._apply(edge, request.fragment, request, fraction)
+        else:
+            edge.estimated.add(request.fragment)
+        return True
+
+    def _request_next(self, room: dict[str, int]) -> bool:
+        """Starts the most overdue exchange; returns False if none can start."""
+        choices = self._list_restarts() or self._list_exchanges(room)
+        if not choices:
+            return False
+        edge, index = choices[0]
+        fragment = self._fragments[index]
+        is_restart = edge is self._source or index not in edge.estimated
+        self._requests_sent += 1
+        edge.pending[index] = Pending(self._requests_sent, self._step, is_restart)
+        request = Request(self._requests_sent, index, self._step, fragment.debt, b"")
+        if is_restart:
+            self._plan.sends.append(Send(edge.peer, request))
+        else:
+            self._send(edge, request, actions.Encode(edge.slot, index, fragment.gain))
+            room[edge.peer] -= self._sizes.difference_bytes
+        return True
+
+    def _list_partners(self) -> list[Edge]:
+        """Returns the neighbors with which this island may start an exchange."""
+        if self._source is not None:
+            return []
+        idle = self._spare if self._step > self._uses_spare_until else ()
+        ready = [edge for edge in self._list_ready() if edge.peer not in idle]
+        return [edge for edge in ready if not self._is_unrelated(edge)]
+
+    def _list_restarts(self) -> list[tuple[Edge, int]]:
+        """Returns the estimates that may be requested now."""
+        if (source := self._source) is not None:
+            missing = set(range(self._sizes.fragments)) - source.adoptable
+            missing -= source.pending.keys()
+            is_free = len(source.pending) < MAX_RESTARTS
+            return [(source, index) for index in sorted(missing) if is_free]
+        return [
+            (edge, index)
+            for edge in self._list_partners()
+            if not any(pending.is_restart for pending in edge.pending.values())
+            for index in edge.owned
+            if index not in edge.estimated and index not in edge.pending
+        ]
+
+    def _list_exchanges(self, room: dict[str, int]) -> list[tuple[Edge, int]]:
+        """Returns the exchanges that may start now, the most overdue first."""
+        # Concurrent exchanges would each correct the same difference.
+        busy = {
+            index
+            for edge in self.edges.values()
+            for index, pending in edge.pending.items()
+            if self._step - pending.step <= BUSY_INTERVALS * self.interval
+            and not pending.is_restart
+        }
+
+        def measure_wait(choice: tuple[Edge, int]) -> int:
+            edge, index = choice
+            with_neighbor = self._step - edge.exchanged_at.get(index, self._first_step)
+            with_anyone = self._step - self._fragments[index].exchanged_at
+            return with_neighbor + with_anyone
+
+        def is_due(edge: Edge, index: int) -> bool:
+            wait = self._step - edge.exchanged_at.get(index, -math.inf)
+            return wait > outer_rates.choose_rest(edge.fraction, self.interval)
+
+        choices = [
+            (edge, index)
+            for edge in self._list_partners()
+            if room[edge.peer] > 0
+            for index in edge.owned
+            if index in edge.estimated and index not in busy | edge.pending.keys()
+            if is_due(edge, index)
+        ]
+        return sorted(choices, key=measure_wait, reverse=True)
+
+    def _send(self, edge: Edge, message: GossipMessage, encode: actions.Action) -> None:
+        self._plan.sends.append(Send(edge.peer, message, len(self._plan.actions)))
+        self._plan.actions.append(encode)
+
+    def _rescale_debt(self, edge: Edge, debt: float) -> float:
+        steps = edge.partner.steps if edge.partner else self.progress.steps
+        return debt * self.progress.steps / steps
+
+    def _apply(
+        self, edge: Edge, index: int, message: Request | Reply, fraction: float
+    ) -> None:
+        """Plans an exchange's outer step, and updates all that is measured."""
+        fragment = self._fragments[index]
+        # A pause must not look like a slow link, so one exchange counts for little.
+        elapsed = min(float(self._step - fragment.exchanged_at), 3 * self.interval)
+        rate = max(1 / (self.counts["exchanges"] + 2), 0.1)
+        self.interval = max(smooth(self.interval, elapsed, rate), 1.0)
+        fragment.exchanged_at = self._step
+        if index in edge.exchanged_at:
+            elapsed = self._step - edge.exchanged_at[index]
+            edge.interval = smooth(edge.interval, float(elapsed))
+        edge.exchanged_at[index] = self._step
+        edge.fraction = smooth(edge.fraction, fraction)
+        partner_debt = self._rescale_debt(edge, message.debt)
+        fragment.debt = outer_rates.reduce_debt(fragment.debt, partner_debt, fraction)
+        if edge.partner is not None:
+            ancestors = clock.inherit_ancestors(self.progress, edge.partner)
+            self.progress = self.progress._replace(ancestors=ancestors)
+        rates = self._advance_rates(fragment)
+        self._plan.actions.append(
+            actions.Exchange(edge.slot, index, fraction, rates, message.payload)
+        )
+        self.counts["exchanges"] += 1
+
+    def _step_overdue_fragments(self) -> None:
+        """Keeps the target near the parameters while no exchange does."""
+        for index, fragment in enumerate(self._fragments):
+            is_overdue = (
+                self._step - fragment.stepped_at > ALONE_INTERVALS * self.interval
+            )
+            if is_overdue and fragment.gain > 1:
+                rates = self._advance_rates(fragment)
+                self._plan.actions.append(actions.StepAlone(index, rates))
+                self.counts["alone"] += 1
+
+    def _advance_rates(self, fragment: Fragment) -> tuple[float, ...]:
+        """Returns the rates of a fragment's outer step, and records that step."""
+        since = self._step - SILENT_INTERVALS * self.interval
+        active = [
+            x for x in self.edges.values() if (x.last_exchange or -math.inf) > since
+        ]
+        islands = 1.0 + sum(min(2 * edge.fraction, 1.0) for edge in active)
+        interval = max(self.interval, float(self._step - fragment.exchanged_at))
+        next_gain = outer_rates.choose_gain(self._tuning, islands, interval)
+        elapsed = self._step - fragment.stepped_at
+        rates = outer_rates.choose_rates(
+            self._tuning, fragment.gain, next_gain, elapsed
+        )
+        fragment.gain = next_gain
+        fragment.stepped_at = self._step
+        return rates
+
+
+def _is_valid_reply(reply: Reply) -> bool:
+    return 0 <= reply.fraction <= 1 and math.isfinite(reply.debt)

@@ -1,0 +1,154 @@
+"""Connects a training run to a group of islands that use streaming gossip."""
+
+import contextlib
+import time
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import chex
+import jax
+import jax.numpy as jnp
+
+from jaxlab.core.state import State, bypass_frozen, with_frozen
+from jaxlab.islands import bootstrap, clock
+from jaxlab.islands.streaming.arrays import Arrays, GossipArrays, Programs
+from jaxlab.islands.streaming.group import Follower, StreamingGroup
+from jaxlab.islands.streaming.processes import Pause, Processes, StateView
+from jaxlab.islands.streaming.report import report_to_metrics
+from jaxlab.islands.transport.connect import NetworkPeers
+from jaxlab.optim.islands import advance_schedules
+from jaxlab.parallel.multihost import broadcast_from_process_0
+from jaxlab.storage import AnyPath, require_local
+from jaxlab.strategies.base import NoPeers, ProgramSpec, Restore, WriteScalars
+from jaxlab.system.logs import Sink
+
+LINEAGE_S = 2.0
+"""The least time between two writes of the lineage."""
+
+
+class StreamingMember(NoPeers):
+    """Synchronizes a training run with its group; every process has one."""
+
+    def __init__(
+        self,
+        name: str,
+        program: ProgramSpec,
+        peers: NetworkPeers | None,
+        final_path: Path | None,
+        log: Sink,
+    ) -> None:
+        """Only process 0 has `peers`."""
+        self._name = name
+        self._program = program
+        self._peers = peers
+        self._final_path = final_path
+        self._log = log
+        self._out = require_local(program.run.out, "--out of an island")
+        self._group: StreamingGroup | Follower | None = None
+        self._logged_step = 0
+        self._lineage_saved_at = 0.0
+
+    def initial_state(
+        self, restore: Restore, snapshots: AnyPath
+    ) -> tuple[State, int] | None:
+        """Returns the local checkpoint; an island that is far behind adopts later."""
+
+        def assign_offset() -> float:
+            assert self._peers is not None
+            arguments = self._out, self._peers, self._name, self._log
+            return bootstrap.assign_data_offset(*arguments)
+
+        self.data_offset = broadcast_from_process_0(assign_offset)
+        return restore()
+
+    def observe_start(self, state: State, step: int | None, pause: Pause) -> None:
+        """Takes the state before the first step; see `ObservesStart`."""
+        run = self._program.run
+        params = jax.tree.leaves(state.params)
+        arrays = GossipArrays(Programs(params, donate=True), params)
+        arrays.compile_exchange(params)
+        processes = Processes(build_view(self._program), arrays, pause)
+        weights = f"{arrays.hash_initial():x}"
+        start = self._logged_step = step or 0
+        if self._peers is None:
+            self._group = Follower(processes, start)
+        else:
+            ancestors = bootstrap.load_ancestors(self._out, start)
+            if step is None:
+                ancestors[clock.ROOT + Path(run.init.path or "").name] = 0
+            elif not ancestors:  # a warm start
+                ancestors[clock.ROOT + weights] = step
+            island = clock.make_id(self._name)
+            progress = clock.Progress(island, start, run.steps, ancestors)
+            self._group = StreamingGroup(
+                self._peers, processes, progress, self._final_path, self._log
+            )
+        self._save_lineage()
+        if start >= run.steps:
+            self._group.serve_again(state)
+
+    def sync(self, step: int, state: State, write: WriteScalars, final: bool) -> State:
+        """Advances the exchanges, and logs their statistics with the other metrics."""
+        group = self._group
+        assert group is not None
+        state = group.sync(step, state, final)
+        run = self._program.run
+        is_last = final or group.step >= run.steps
+        is_due = group.step // run.log_every > self._logged_step // run.log_every
+        if isinstance(group, StreamingGroup) and (is_due or is_last):
+            self._logged_step = group.step
+            write(group.step, report_to_metrics(group.report()))
+        if is_last or time.monotonic() - self._lineage_saved_at > LINEAGE_S:
+            self._save_lineage()
+        return state
+
+    def current_step(self) -> int:
+        """Returns the step after `sync`, which may have skipped to the group's."""
+        assert self._group is not None
+        return self._group.step
+
+    def close(self) -> None:
+        """Leaves the group."""
+        if self._group is not None:
+            self._group.close()
+        elif self._peers is not None:
+            self._peers.leave()
+
+    def _save_lineage(self) -> None:
+        self._lineage_saved_at = time.monotonic()
+        if isinstance(self._group, StreamingGroup):
+            with contextlib.suppress(OSError):  # an older record only costs an adoption
+                bootstrap.save_lineage(self._out, self._group.progress)
+
+
+def build_view(program: ProgramSpec) -> StateView:
+    """Returns the view of the trainer's state, whose model is its weights and EMA."""
+    abstract = with_frozen(program.abstract, None)
+    shardings = jax.tree.map(lambda x: x.sharding, abstract)
+    treedef = jax.tree.structure(abstract.params)
+
+    def set_params(state: State, params: Arrays) -> State:
+        return state._replace(params=treedef.unflatten(params))
+
+    @partial(jax.jit, donate_argnums=0, out_shardings=shardings)
+    def skip(state: State, steps: chex.Numeric) -> State:
+        opt_state = advance_schedules(state.opt_state, steps)
+        return state._replace(step=state.step + steps, opt_state=opt_state)
+
+    def set_model(state: State, model: dict[str, Any]) -> State:
+        return state._replace(**model)
+
+    def restart_ema(state: State) -> State:
+        if state.ema is None:
+            return state
+        return state._replace(ema=jax.tree.map(jnp.copy, state.params))
+
+    return StateView(
+        get_params=lambda state: jax.tree.leaves(state.params),
+        set_params=set_params,
+        skip=bypass_frozen(skip),
+        get_model=lambda state: {"params": state.params, "ema": state.ema},
+        set_model=set_model,
+        after_adoption=restart_ema,
+    )

@@ -1,0 +1,104 @@
+"""Divides arrays into fragments of equal size, whatever their sharding.
+
+Fragment f of n has every nth slice of each array, starting with slice f. Each device
+thus holds an equal part of each fragment, and all fragments have the same shapes, so
+one compiled program serves them all.
+
+A fragment is a list of pieces: one for each large array, and a vector for all small
+ones together, which would otherwise each be padded to a whole block.
+"""
+
+import itertools
+import math
+from collections.abc import Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from jax.typing import ArrayLike
+
+SMALL_ARRAY = 2**16
+
+Pieces = list[jax.Array]
+
+
+def count_fragments(arrays: Sequence[Any]) -> int:
+    """Returns the number of fragments for arrays, which may be abstract.
+
+    Smaller fragments arrive sooner, but each has its headers and its dispatch.
+    """
+    size = sum(x.size for x in arrays)
+    if size < 2**16:
+        return 2
+    return 8 if size < 2**22 else 16
+
+
+def list_large(arrays: Sequence[Any]) -> list[int]:
+    """Returns the indices of the arrays that have a piece of their own."""
+    return [i for i, x in enumerate(arrays) if x.size > SMALL_ARRAY]
+
+
+def take_fragment(arrays: Sequence[jax.Array], index: ArrayLike, count: int) -> Pieces:
+    """Returns the pieces of a fragment in float32; `index` may be traced."""
+    slices = [_take(x, index, count).astype(jnp.float32) for x in arrays]
+    large = list_large(arrays)
+    pieces = [slices[i] for i in large]
+    small = [x.ravel() for i, x in enumerate(slices) if i not in large]
+    return [*pieces, jnp.concatenate(small)] if small else pieces
+
+
+def put_fragment(
+    arrays: Sequence[jax.Array], pieces: Pieces, index: ArrayLike, count: int
+) -> list[jax.Array]:
+    """Returns the arrays with a fragment replaced; inverts `take_fragment`."""
+    large = list_large(arrays)
+    slices = dict(zip(large, pieces, strict=False))
+    small = [i for i in range(len(arrays)) if i not in slices]
+    shapes = [_slice_shape(arrays[i].shape, count) for i in small]
+    ends = itertools.accumulate(map(math.prod, shapes))
+    for i, shape, end in zip(small, shapes, ends, strict=True):
+        slices[i] = pieces[-1][end - math.prod(shape) : end].reshape(shape)
+    return [_put(x, slices[i], index, count) for i, x in enumerate(arrays)]
+
+
+def _choose_axis(shape: tuple[int, ...], count: int) -> int:
+    """Prefers an axis that needs no padding, and then one that keeps rows whole."""
+
+    def rank(axis: int) -> tuple[bool, bool, int]:
+        is_divisible = shape[axis] % count == 0
+        return is_divisible, is_divisible and axis < len(shape) - 1, shape[axis]
+
+    return max(range(len(shape)), key=rank)
+
+
+def _slice_shape(shape: tuple[int, ...], count: int) -> tuple[int, ...]:
+    shape = shape or (1,)
+    axis = _choose_axis(shape, count)
+    return *shape[:axis], -(-shape[axis] // count), *shape[axis + 1 :]
+
+
+def _group(x: jax.Array, count: int) -> tuple[jax.Array, int]:
+    """Returns an array with a new axis that indexes the fragments, and that axis."""
+    x = jnp.atleast_1d(x)
+    axis = _choose_axis(x.shape, count)
+    padding = [(0, -n % count if a == axis else 0) for a, n in enumerate(x.shape)]
+    shape = _slice_shape(x.shape, count)
+    grouped = jnp.pad(x, padding).reshape(*shape[: axis + 1], count, *shape[axis + 1 :])
+    return grouped, axis + 1
+
+
+def _take(x: jax.Array, index: Any, count: int) -> jax.Array:
+    grouped, axis = _group(x, count)
+    return jax.lax.dynamic_index_in_dim(grouped, index, axis, keepdims=False)
+
+
+def _put(x: jax.Array, values: jax.Array, index: Any, count: int) -> jax.Array:
+    grouped, axis = _group(x, count)
+    values = values.astype(x.dtype)
+    grouped = jax.lax.dynamic_update_index_in_dim(grouped, values, index, axis)
+    padded = jax.lax.collapse(grouped, axis - 1, axis + 1)
+    return (
+        padded[tuple(slice(n) for n in x.shape)].reshape(x.shape)
+        if x.ndim
+        else padded[0]
+    )

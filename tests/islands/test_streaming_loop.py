@@ -1,0 +1,195 @@
+"""Tests own loops as streaming islands on real sockets, and the choice of method."""
+
+import dataclasses
+import json
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+
+from jaxlab import config, islands
+from jaxlab.commands import islands as command
+from jaxlab.config_json import from_json, to_json
+from jaxlab.errors import ConfigError, UserError
+from jaxlab.islands import bootstrap, finale
+from jaxlab.islands.streaming import group
+from jaxlab.islands.transport import connect, relay
+from jaxlab.training import resume
+from tests.support.runs import tiny
+from tests.support.waiting import wait_until
+
+
+@pytest.mark.parametrize(
+    ("fields", "is_streaming"),
+    [
+        ({}, True),
+        ({"name": "a", "max_mbit": 5.0, "relay": "host"}, True),
+        ({"inner_steps": 50}, False),  # the default, but on purpose
+        ({"momentum": 0.5}, False),
+        ({"wire": "int8"}, False),
+        ({"nesterov": True}, False),
+        ({"exchange": "rounds"}, False),
+    ],
+)
+def test_setting_a_field_for_rounds_selects_them(fields, is_streaming):
+    island = config.Island(**fields)
+    replaced = dataclasses.replace(config.Island(), **fields)
+    stored = from_json(json.loads(json.dumps(to_json(island))))
+    for x in island, replaced, stored, dataclasses.replace(stored, name="b"):
+        x.check()
+        assert x.is_streaming == is_streaming
+
+
+@pytest.mark.parametrize("flag", ["inner-steps 50", "wire=int8", "no-nesterov"])
+def test_flag_for_rounds_selects_them_with_the_released_settings(flag):
+    assert not config.parse(f"gpt_tiny --island.{flag}".split()).island.is_streaming
+    island = config.parse(f"gpt_islands --island.{flag}".split()).island
+    assert (island.exchange, island.delay, island.momentum) == ("rounds", 2, 0.6)
+
+
+def test_stored_run_keeps_its_rounds_unless_streaming_is_named(tmp_path):
+    old = config.Island(inner_steps=20, nesterov=True)
+    stored = to_json(tiny(tmp_path, out=str(tmp_path), island=old))
+    del stored["island"]["exchange"], stored["island"]["max_mbit"]
+    (tmp_path / "config.json").write_text(json.dumps(stored))
+    run = tiny(tmp_path, out=str(tmp_path), island=config.Island())
+    assert resume.pin_exchange(run).island == old
+    run = dataclasses.replace(run, island=config.Island(exchange="streaming"))
+    assert resume.pin_exchange(run).island.is_streaming
+
+
+@pytest.mark.parametrize(
+    ("settings", "message"),
+    [
+        ({"exchange": "streaming", "delay": 2}, "delay is for exchanges in rounds"),
+        ({"inner_steps": 10, "max_mbit": 5.0}, "max_mbit is for streaming"),
+        ({"max_mbit": -1.0}, "must be positive"),
+        ({"exchange": "stream"}, "must be streaming or rounds"),
+    ],
+)
+def test_contradictory_settings_are_rejected(settings, message):
+    with pytest.raises((ConfigError, TypeError), match=f"{message}|Literal"):
+        islands.join(jnp.zeros(2), steps=1, **settings)
+
+
+def test_parameters_that_float32_cannot_hold_use_rounds(tmp_path):
+    params = jnp.zeros(2, jnp.complex64)
+    island = islands.join(params, steps=2, rendezvous=str(tmp_path), name="a")
+    for _ in island:
+        params = island.sync(params + 1j)
+    assert params.tolist() == [2j, 2j]
+    with pytest.raises(ConfigError, match="has complex64 arrays"):
+        islands.join(params, steps=2, exchange="streaming")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("first", ["streaming", "rounds"])
+def test_mixed_group_is_rejected_with_the_remedy(tmp_path, first):
+    def join(name, exchange):
+        settings = {"name": name, "rendezvous": str(tmp_path), "exchange": exchange}
+        return islands.join(jnp.zeros(2), steps=9, **settings)
+
+    island = join("a", first)
+    try:
+        with pytest.raises(UserError, match=f"island a .* --island.exchange {first}"):
+            join("b", "rounds" if first == "streaming" else "streaming")
+    finally:
+        island.close()
+
+
+def run_island(folder, name, is_enough, update, **settings):
+    """Adds `update(step)` in each step, and holds the clock back until `is_enough`."""
+    params = {"w": jnp.ones(300), "half": jnp.ones(4, jnp.bfloat16), "n": jnp.int32(0)}
+    schedule = optax.ScaleByScheduleState(jnp.int32(0))
+    island = islands.join(params, steps=2000, name=name, rendezvous=folder, **settings)
+    wait_until(island._peers.list_live)
+    for step in island:
+        assert schedule.count == step
+        params = params | {"w": params["w"] + update(step), "n": params["n"] + 1}
+        schedule = schedule._replace(count=schedule.count + 1)
+        params, schedule = island.sync(params, schedule)
+        if not is_enough(island, step):
+            time.sleep(0.08)
+    return params, island.metrics()
+
+
+@pytest.mark.slow
+def test_loops_gossip_through_a_relay_and_download_the_final_model(
+    tmp_path, monkeypatch, capsys
+):
+    monkeypatch.setattr(bootstrap, "locate_final", lambda *_: None)  # as with Redis
+    monkeypatch.setattr(group, "BLOCK_BYTES", 500)
+    keys = connect.load_group_keys(str(tmp_path))._replace(address="tcp://127.0.0.1:0")
+    addresses = []
+    has_shown = threading.Event()
+    has_ended = threading.Event()
+
+    def run(name, sign, **settings):
+        def update(step):
+            return sign * 0.01 * (step == 5)
+
+        def is_enough(island, step):
+            return has_shown.is_set()
+
+        return run_island(str(tmp_path), name, is_enough, update, **settings)
+
+    def shows_distances():
+        command.main(["status", str(tmp_path)])
+        rows = [x.split() for x in capsys.readouterr().out.splitlines() if " -> " in x]
+        is_complete = len(rows) == 2 and all("-" not in row for row in rows)
+        return is_complete and all(float(row[-1]) < 0.01 for row in rows)
+
+    with ThreadPoolExecutor(3) as pool:
+        pool.submit(relay.run_relay, keys, addresses.append, has_ended.is_set)
+        try:
+            address = wait_until(lambda: addresses)[0].removeprefix("tcp://")
+            a = pool.submit(run, "a", 3, relay=address)
+            b = pool.submit(run, "b", -1, max_mbit=1.0)
+            wait_until(lambda: len(list(tmp_path.glob("members/[ab]"))) == 2)
+            wait_until(lambda: a.done() or b.done() or shows_distances())
+            has_shown.set()
+            (params, metrics), (other, _) = a.result(), b.result()
+        finally:
+            has_shown.set()
+            has_ended.set()
+    for name, x in params.items():
+        np.testing.assert_array_equal(x, other[name], strict=True)
+    assert 0.995 < params["w"].mean() < 1.025
+    assert metrics["island/rounds"] > 4 and metrics["island/link_interval/b"] >= 1
+
+
+@pytest.mark.slow
+def test_island_with_weights_that_are_not_finite_spoils_no_other(tmp_path, monkeypatch):
+    warnings = []
+    monkeypatch.setattr(finale.logger, "warning", warnings.append)
+
+    def run(name):
+        def is_enough(island, step):
+            return len(warnings) >= 2
+
+        def update(step):
+            return np.float32(np.nan if name == "a" and step else 0.0)
+
+        return run_island(str(tmp_path), name, is_enough, update)[0]
+
+    with ThreadPoolExecutor(2) as pool:
+        _, healthy = pool.map(run, "ab")
+    assert (healthy["w"] == 1).all()
+    assert all("not finite" in text for text in warnings)
+
+
+@pytest.mark.slow
+def test_streaming_islands_that_read_the_same_data_are_warned(tmp_path, monkeypatch):
+    warnings = []
+    monkeypatch.setattr(finale.logger, "warning", warnings.append)
+
+    def run(name):
+        run_island(str(tmp_path), name, lambda *_: len(warnings) >= 2, lambda _: 1e-3)
+
+    with ThreadPoolExecutor(2) as pool:
+        list(pool.map(run, "ab"))
+    assert len(warnings) == 2 and all("same data" in text for text in warnings)

@@ -1,0 +1,135 @@
+"""Tests training jobs of one and of several processes that use streaming gossip."""
+
+import contextlib
+import os
+import signal
+import subprocess
+import sys
+
+import jax
+import numpy as np
+import pytest
+
+from jaxlab import config
+from jaxlab.training import load_trained
+from tests.support.runs import ROOT, losses, metrics, tiny, xla_flags
+from tests.support.waiting import PATIENCE_S, wait_until
+
+VOCABULARY = 4352
+"""Makes the embedding a large array, whose fragments stay sharded."""
+PROGRAM = """
+import os, sys, time
+from pathlib import Path
+from jaxlab import config
+from jaxlab.train import train
+
+def hold_back(step, state, metrics):  # until the test has seen enough
+    if step > 80 and not Path("enough").exists():
+        time.sleep(0.8)
+
+name = sys.argv[1]
+Path(f"{name}{os.environ.get('JAX_PROCESS_ID', 0)}.pid").write_text(str(os.getpid()))
+flags = ["--out", name, "--island.name", name, *sys.argv[2:]]
+train(config.parse(["run.json", *flags]), print, hold_back)
+"""
+
+
+@pytest.fixture
+def start(tmp_path):
+    """Returns a function that starts an island, as a user would."""
+    run = tiny(
+        tmp_path,
+        steps=500,
+        seq_len=8,
+        batch_size=4,
+        ema=0.9,
+        model=config.GPT(layers=1, width=16, heads=2, mlp=32, vocab=VOCABULARY),
+        optimizer=config.AdamW(lr=5e-3, b1=0.3, warmup=2),
+        island=config.Island(rendezvous="group"),
+        evaluate=config.Evaluate(every=0, batches=1),
+        checkpoint=config.Checkpoint(every=60),
+        loggers=("jsonl",),
+    )
+    config.save(run, tmp_path / "run.json")
+    (tmp_path / "program.py").write_text(PROGRAM)
+
+    def start_island(name, *flags, processes=0):
+        supervise = [sys.executable, "-m", "jaxlab", "supervise"]
+        supervise += ["--local", str(processes), "--health", f"{name}.health", "--"]
+        command = [sys.executable, "-u", "program.py", name, *flags]
+        env = {"XLA_FLAGS": xla_flags(1), "PYTHONPATH": str(ROOT)}
+        with open(tmp_path / f"{name}.log", "a") as log:
+            process = subprocess.Popen(
+                [*supervise, *command] if processes else command,
+                cwd=tmp_path,
+                env=os.environ | env,
+                stdout=log,
+                stderr=log,
+            )
+        stack.enter_context(process)
+        stack.callback(process.terminate)
+        return process
+
+    with contextlib.ExitStack() as stack:
+        yield start_island
+
+
+def read_logs(folder):
+    return "\n".join(path.read_text() for path in sorted(folder.glob("*.log")))
+
+
+def read_latest(folder, tag):
+    """Returns the latest value of one of an island's metrics, or 0."""
+    rows = metrics(folder).values() if (folder / "metrics.jsonl").exists() else []
+    return next((row[tag] for row in reversed(list(rows)) if tag in row), 0)
+
+
+def wait_for(folder, condition, *processes):
+    wait_until(
+        condition, running=processes, explain=lambda: read_logs(folder), interval=0.3
+    )
+
+
+def finish_with_one_model(folder, *processes):
+    (folder / "enough").touch()
+    codes = [process.wait(PATIENCE_S) for process in processes]
+    assert codes == [0] * len(processes), read_logs(folder)
+    a, b = (jax.device_get(load_trained(folder / name).params) for name in "ab")
+    np.testing.assert_equal(a, b)
+    for name in "ab":
+        assert np.mean(losses(folder / name)[-5:]) < 0.5 * np.log(VOCABULARY)
+
+
+@pytest.mark.slow
+def test_late_island_adopts_the_model_and_both_end_with_the_same(tmp_path, start):
+    a = start("a")
+    wait_for(tmp_path, lambda: read_latest(tmp_path / "a", "step") > 80, a)
+    b = start("b")
+    wait_for(tmp_path, lambda: read_latest(tmp_path / "b", "island/distance"), a, b)
+    assert read_latest(tmp_path / "b", "island/adoptions") == 1
+    assert read_latest(tmp_path / "a", "island/adoptions") == 0
+    assert read_latest(tmp_path / "b", "island/link_mbit_received/a") > 0
+    finish_with_one_model(tmp_path, a, b)
+    assert not list((tmp_path / "group/members").iterdir())
+
+
+@pytest.mark.slow
+def test_islands_of_two_processes_with_different_meshes_survive_a_kill(tmp_path, start):
+    a = start("a", "--mesh.fsdp", "2", "--mesh.data", "1", processes=2)
+    b = start("b", "--mesh.tensor", "2", "--mesh.data", "1", processes=2)
+
+    def count(name, tag):
+        return read_latest(tmp_path / name, f"island/{tag}")
+
+    wait_for(tmp_path, lambda: count("a", "distance") and count("b", "distance"), a, b)
+    wait_for(tmp_path, lambda: read_latest(tmp_path / "b", "step") > 80, a, b)
+    os.kill(int((tmp_path / "b1.pid").read_text()), signal.SIGKILL)
+    log = tmp_path / "b.log"
+    wait_for(tmp_path, lambda: log.read_text().count("gossips with a") > 1, a, b)
+    wait_for(tmp_path, lambda: count("a", "restarts") + count("b", "restarts"), a, b)
+    exchanges = count("a", "rounds") - count("a", "alone")
+    wait_for(
+        tmp_path, lambda: count("a", "rounds") - count("a", "alone") > exchanges, a, b
+    )
+    assert (tmp_path / "a.log").read_text().count("step 1/500") == 1  # undisturbed
+    finish_with_one_model(tmp_path, a, b)

@@ -1,0 +1,130 @@
+"""Tests the fragments and the arithmetic of streaming gossip."""
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+
+from jaxlab.optim import fragments, streaming_gossip
+from jaxlab.optim.streaming_gossip import Rates
+from tests.optim.support import streaming_reference as reference
+
+SIZE = 700  # the last block is padded
+encode = jax.jit(streaming_gossip.encode_difference)
+correct = jax.jit(streaming_gossip.compute_correction)
+
+
+class Island:
+    """One fragment of an island, as jaxlab stores it."""
+
+    def __init__(self, theta):
+        self.theta = [jnp.asarray(theta, jnp.float32)]
+        self.offset = [jnp.zeros(SIZE)]
+        self.estimate = self.theta
+        self.gain = 1.0
+
+    def train(self, update):
+        self.theta = [self.theta[0] + update.astype(np.float32)]
+
+    def encode(self):
+        return encode(self.theta, self.offset, self.gain, self.estimate)
+
+    def apply(self, sent, received, fraction, follow=0.3, direct=0.6, next_gain=1.0):
+        correction, self.estimate, outcome = correct(
+            self.estimate, sent, received, fraction
+        )
+        rates = Rates(self.gain, next_gain, follow, direct)
+        self.theta, target = streaming_gossip.move_parameters(
+            self.theta, self.offset, correction, rates
+        )
+        self.offset = streaming_gossip.to_offset(self.theta, target, next_gain)
+        self.gain = next_gain
+        return outcome
+
+
+def make_pair(seed=0):
+    rng = np.random.default_rng(seed)
+    start = rng.normal(size=SIZE).astype(np.float32)
+    pair = Island(start), Island(start)
+    for island in pair:
+        island.train(0.1 * rng.normal(size=SIZE))
+    return pair
+
+
+def test_late_exchanges_equal_the_reference_and_keep_the_estimates_bitwise_equal():
+    rng = np.random.default_rng(0)
+    estimate = rng.normal(size=SIZE).astype(np.float32).astype(np.float64)
+    fast = Island(estimate), Island(estimate)
+    slow = [reference.Island(estimate, estimate) for _ in fast]
+
+    def train(index):
+        update = 0.1 * rng.normal(size=SIZE)
+        fast[index].train(update)
+        slow[index].train(update)
+
+    for fraction, gain in (0.5, 1.7), (77 / 256, 2.1), (1.0, 1.2), (0.5, 1.0):
+        train(0)
+        train(1)
+        sent = [island.encode() for island in fast]
+        expected = [island.encode(estimate) for island in slow]
+        train(0)  # while its message is under way
+        for own, part in enumerate((fraction, 1 - fraction)):
+            fast[own].apply(sent[own], sent[1 - own], part, next_gain=gain)
+            slow[own].apply(expected[own], expected[1 - own], part, 0.3, 0.6, gain)
+            np.testing.assert_allclose(fast[own].theta[0], slow[own].theta, atol=2e-6)
+        estimate = reference.move_estimate(estimate, *expected, fraction)
+        np.testing.assert_array_equal(fast[0].estimate, fast[1].estimate)
+        np.testing.assert_allclose(fast[0].estimate[0], estimate, atol=2e-6)
+
+
+@pytest.mark.parametrize("fault", ["one bit of the estimate", "nan", "huge"])
+def test_both_islands_skip_a_faulty_exchange(fault):
+    a, b = make_pair()
+    if fault == "one bit of the estimate":
+        b.estimate = [b.estimate[0].at[5].set(jnp.nextafter(b.estimate[0][5], 9.0))]
+    else:
+        b.train(np.full(SIZE, np.nan if fault == "nan" else 1e5))
+    before = a.theta, a.estimate
+    messages = a.encode(), b.encode()
+    for outcome in a.apply(*messages, 0.5), b.apply(*messages[::-1], 0.5):
+        assert outcome.has_same_estimate == (fault != "one bit of the estimate")
+        assert outcome.is_plausible == (fault == "one bit of the estimate")
+    np.testing.assert_array_equal((a.theta, a.estimate), before)
+
+
+def test_distance_estimates_the_rms_difference_of_the_parameters():
+    ratios = []
+    for seed in range(20):
+        a, b = make_pair(seed)
+        true = np.sqrt(np.mean(np.square(a.theta[0] - b.theta[0])))
+        ratios.append(a.apply(a.encode(), b.encode(), 0.5).distance / true)
+    assert np.sqrt(np.mean(np.square(ratios))) == pytest.approx(1, abs=0.15)
+
+
+def test_messages_have_the_announced_sizes_and_a_target_survives_in_eight_bits():
+    a, _ = make_pair()
+    message = streaming_gossip.encode_target(a.theta, a.offset, 1.0)
+    assert message.size == streaming_gossip.count_bytes(a.theta, 8) == 3 * 258 + 68
+    assert a.encode().size == streaming_gossip.count_bytes(a.theta, 1) == 3 * 34 + 68
+    target, outcome = streaming_gossip.decode_target(message, a.theta)
+    assert outcome.is_plausible
+    np.testing.assert_allclose(target, a.theta, atol=np.abs(a.theta[0]).max() / 127)
+
+
+@pytest.mark.parametrize("count", [2, 16])
+def test_fragments_cover_every_value_once(count):
+    shapes = [(), (3,), (0, 4), (5, 32), (2, 48, 7), (257, 259), (64, 1040)]
+    rng = np.random.default_rng(0)
+    arrays = [jnp.asarray(rng.normal(size=x), jnp.float32) for x in shapes]
+
+    @jax.jit
+    def increment(arrays, index):
+        pieces = fragments.take_fragment(arrays, index, count)
+        assert len(pieces) == 3  # two large arrays, and the small ones
+        return fragments.put_fragment(arrays, [x + 1 for x in pieces], index, count)
+
+    result = arrays
+    for index in range(count):
+        result = increment(result, index)
+    for new, old in zip(result, arrays, strict=True):
+        np.testing.assert_array_equal(new, old + 1)
