@@ -20,7 +20,6 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Any, Literal
 
 from jaxlab import storage
-from jaxlab._moved.islands import restore_shipped_rounds
 from jaxlab._moved.later_fields import omit_later_defaults
 from jaxlab.config_json import from_json, read_json, to_json
 from jaxlab.core.model import (
@@ -564,7 +563,7 @@ def parse(argv: Sequence[str], prog: str = "jaxlab train") -> Any:
         0.0001
     """
     # Imported here, since a program that only builds its config needs no parser.
-    from jaxlab.config_flags import apply_flags, list_round_flags
+    from jaxlab.config_flags import apply_flags
     from jaxlab.system.flag_help import take_help
 
     base = Run()
@@ -583,8 +582,6 @@ def parse(argv: Sequence[str], prog: str = "jaxlab train") -> Any:
             f"usage: {prog} CONFIG [--field value ...], such as: {prog} gpt_tiny "
             "--steps 60 (`jaxlab configs` lists the configs)"
         )
-    file_name = Path(getattr(module, "__file__", "")).name
-    base = restore_shipped_rounds(base, file_name, list_round_flags(flags))
     adapt_to_flags: Any = getattr(module, "adapt_to_flags", None)
 
     def adapt(run: Any) -> Any:

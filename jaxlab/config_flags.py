@@ -135,7 +135,7 @@ def _select_island(pending: _Pending) -> _Pending:
         raise ConfigError(f"{on[0]} contradicts --no-island; pass one of them")
     if on:
         run = _add_island(run)
-    if list_round_flags(on) and is_auto(run.island.exchange):
+    if any(map(_is_flag_for_rounds, on)) and is_auto(run.island.exchange):
         # A flag may repeat a default, which its value alone does not show.
         island = dataclasses.replace(
             run.island, inner_steps=int(run.island.inner_steps)
@@ -147,15 +147,11 @@ def _select_island(pending: _Pending) -> _Pending:
     return pending._replace(run=run, flags=flags)
 
 
-def list_round_flags(flags: Sequence[str]) -> list[str]:
-    """Returns the flags that configure an island's exchanges in rounds."""
-
-    def find_field(flag: str) -> str:
-        name = rename_flag("--" + flag.removeprefix("--island."), Island)[2:]
-        return name.partition("=")[0].replace("-", "_").removeprefix("no_")
-
-    island_flags = [flag for flag in flags if flag.startswith("--island.")]
-    return [flag for flag in island_flags if find_field(flag) in ROUND_FIELDS]
+def _is_flag_for_rounds(flag: str) -> bool:
+    """Returns whether an island's flag configures exchanges in rounds."""
+    name = rename_flag("--" + flag.removeprefix("--island."), Island)[2:]
+    field = name.partition("=")[0].replace("-", "_").removeprefix("no_")
+    return field in ROUND_FIELDS
 
 
 def _add_island(run: Any) -> Any:

@@ -42,6 +42,10 @@ from jaxlab.system.flags import parse_options
 FAULTS = ("add", "kill", "freeze", "cut")
 STEP_S = 0.4
 """Sleep per step."""
+ROUNDS = (
+    "--island.inner-steps 10 --island.delay 2 --island.momentum 0.6 --island.nesterov "
+    "--optimizer.lr 4e-3 --optimizer.b1 0.9"
+)
 HANG_TIMEOUT_S = 300.0
 """Time without a step on any island after which a group counts as hung."""
 
@@ -60,6 +64,8 @@ class Options:
     """seconds between two faults"""
     seeds: tuple[int, ...] = (0, 1, 2)
     """random seeds, one per group"""
+    rounds: bool = False
+    """exchange in rounds, instead of by streaming gossip"""
     undisturbed: bool = True
     """also train control groups without faults"""
     out: str = ""
@@ -79,8 +85,8 @@ def config() -> Run:
         seq_len=64,
         log_every=1,
         model=GPT(layers=2, width=64, heads=4),
-        optimizer=AdamW(lr=4e-3, warmup=50),
-        island=Island(inner_steps=10, delay=2, momentum=0.6, nesterov=True),
+        optimizer=AdamW(lr=3e-3, b1=0.3, warmup=50),
+        island=Island(),
         evaluate=Evaluate(every=0, batches=256),
         checkpoint=Checkpoint(every=100),
         sample=Sample(tokens=0),
@@ -91,9 +97,12 @@ def config() -> Run:
 class Group:
     """Islands that train one model, by name."""
 
-    def __init__(self, folder: Path, seed: int, steps: int, hosts: list[str]) -> None:
+    def __init__(
+        self, folder: Path, seed: int, options: Options, hosts: list[str]
+    ) -> None:
         self.folder, self.hosts = folder, hosts
-        self.options = ["--seed", str(seed), "--steps", str(steps)]
+        self.options = ["--seed", str(seed), "--steps", str(options.steps)]
+        self.options += ROUNDS.split() if options.rounds else []
         self.processes: dict[str, subprocess.Popen] = {}
         self.host_of: dict[str, int] = {}
         folder.mkdir(parents=True)
@@ -212,7 +221,7 @@ def main(arguments: list[str]) -> None:
             namespaces.limit_rate(host, namespaces.INTERFACE, 100)
         out = Path(options.out or stack.enter_context(tempfile.TemporaryDirectory()))
         for number, (kind, seed) in enumerate(cases):
-            group = Group(out / f"{kind}-{seed}", seed, options.steps, hosts)
+            group = Group(out / f"{kind}-{seed}", seed, options, hosts)
             groups[kind].append(stack.enter_context(contextlib.closing(group)))
             for i in range(options.islands):
                 group.start(f"i{i}", number * hosts_per_group + i)

@@ -61,6 +61,8 @@ ROUNDS = [
     (Inner(3e-3, 0.6), _ROUND | {"outer_lr": 1.0, "momentum": 0.3}),
     (Inner(3e-3, 0.6), _ROUND | {"outer_lr": 0.7, "momentum": 0.6}),
     (Inner(4e-3, 0.6), _ROUND | {"outer_lr": 1.0, "momentum": 0.3, "inner_steps": 32}),
+    (Inner(4e-3, 0.6), _ROUND | {"outer_lr": 1.0, "momentum": 0.3, "inner_steps": 52}),
+    (Inner(4e-3, 0.6), _ROUND | {"outer_lr": 1.0, "momentum": 0.3, "inner_steps": 68}),
 ]
 GROUPS = 4
 ARMS = ("alone", "diloco", "streaming", "rounds")

@@ -299,7 +299,7 @@ def _make_layout(program: Program) -> dict[str, dict[str, str]]:
             "Mbit/s sent, by link": "island/link_mbit_sent/",
             "Steps between exchanges": "island/(interval|link_interval/)",
             "Distance to the neighbors": "island/(distance|link_distance/)",
-            "Time for exchanges, as a fraction of the steps'": "island/overhead",
+            "Fraction of the time for exchanges": "island/overhead",
         }
     return layout
 

@@ -11,10 +11,13 @@ from jax.sharding import AxisType, NamedSharding
 
 from benchmarks.islands.support.streaming import Group
 from benchmarks.islands.support.wires import Wires
+from jaxlab import config
+from jaxlab.core.state import device_bytes
 from jaxlab.islands.streaming import actions
 from jaxlab.islands.streaming.arrays import STATE_BYTES, GossipArrays, Programs
 from jaxlab.islands.streaming.neighbors import choose_neighbors
 from jaxlab.islands.streaming.outer_rates import Tuning
+from jaxlab.training.program import build_program
 
 SIZE = 4096
 PLAIN = Tuning(gain_exponent=0.0)
@@ -281,3 +284,24 @@ def test_islands_with_different_meshes_exchange_and_shard_their_state():
         assert piece.addressable_shards[0].data.size == piece.size // 4
     for ours, theirs in zip(a[0]._estimates[0][3], b[0]._estimates[0][3], strict=True):
         np.testing.assert_array_equal(ours, theirs)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("flags", ["--mesh.fsdp 4", "--mesh.fsdp 2 --mesh.tensor 2"])
+def test_no_device_gathers_the_weights_of_a_large_model(flags):
+    run = config.parse(f"llama3_8b --island {flags}".split())
+    params = jax.tree.leaves(build_program(run, 128_256).abstract.params)
+    programs = Programs(params, donate=True)
+    index = np.int32(0)
+    with jax.set_mesh(programs.mesh):
+        pieces = programs.take.eval_shape(params, index)
+        message = jax.ShapeDtypeStruct((programs.sizes.difference_bytes,), np.uint8)
+        scalar = np.float32(1)
+        arguments = pieces, np.ones(4, np.float32), pieces, (message, message), scalar
+        lowered = [
+            programs.encode.lower(params, index, pieces, scalar, pieces),
+            programs.exchange.lower(params, index, *arguments),
+        ]
+        temporary = [x.compile().memory_analysis().temp_size_in_bytes for x in lowered]
+    print("TEMP", [x / device_bytes(params) for x in temporary])
+    assert max(temporary) < device_bytes(params)

@@ -47,8 +47,9 @@ def test_setting_a_field_for_rounds_selects_them(fields, is_streaming):
 @pytest.mark.parametrize("flag", ["inner-steps 50", "wire=int8", "no-nesterov"])
 def test_flag_for_rounds_selects_them_with_the_released_settings(flag):
     assert not config.parse(f"gpt_tiny --island.{flag}".split()).island.is_streaming
-    island = config.parse(f"gpt_islands --island.{flag}".split()).island
-    assert (island.exchange, island.delay, island.momentum) == ("rounds", 2, 0.6)
+    run = config.parse(f"gpt_islands --island.{flag}".split())
+    assert (run.island.exchange, run.island.delay) == ("rounds", 2)
+    assert (run.optimizer.lr, run.optimizer.b1) == (3e-3, 0.9)
 
 
 def test_stored_run_keeps_its_rounds_unless_streaming_is_named(tmp_path):
@@ -58,6 +59,7 @@ def test_stored_run_keeps_its_rounds_unless_streaming_is_named(tmp_path):
     (tmp_path / "config.json").write_text(json.dumps(stored))
     run = tiny(tmp_path, out=str(tmp_path), island=config.Island())
     assert resume.pin_exchange(run).island == old
+    assert config.parse(["gpt_islands", "--out", str(tmp_path)]).optimizer.b1 == 0.9
     run = dataclasses.replace(run, island=config.Island(exchange="streaming"))
     assert resume.pin_exchange(run).island.is_streaming
 

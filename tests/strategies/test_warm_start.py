@@ -27,7 +27,7 @@ STRATEGIES = {
     "dp": {},
     "noloco": {"optimizer": config.NoLoCo(), "mesh": config.MeshShape(replica=4)},
     "int8": {"optimizer": FEEDBACK, "mesh": config.MeshShape(replica=2)},
-    "island": {"island": config.Island()},
+    "island": {"island": config.Island(exchange="rounds")},
 }
 
 
@@ -168,6 +168,7 @@ def test_run_trains_on_through_every_strategy(tmp_path):
         STRATEGIES["noloco"]
         | {"steps": 4, "optimizer": config.NoLoCo(sgd, pairing="all", **outer)},
         {"steps": 6, "island": island},
+        {"steps": 7, "island": config.Island("a", str(tmp_path), exchange="streaming")},
         {},
     ]
     for fields in phases:

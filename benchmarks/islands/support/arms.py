@@ -38,9 +38,9 @@ STREAMING = Inner(lr=2.3e-3, b1=0.3)
 ALONE = Inner(lr=3e-3, b1=0.5)
 ALONE_LONGER = Inner(lr=3e-3, b1=0.7)
 ROUNDS = (
-    Inner(lr=4e-3, b1=0.6),
+    Inner(lr=3e-3, b1=0.6),
     dict(
-        inner_steps=32, fragments=4, delay=1, nesterov=True, outer_lr=1.0, momentum=0.3
+        inner_steps=40, fragments=4, delay=1, nesterov=True, outer_lr=0.7, momentum=0.6
     ),
 )
 DILOCO = {

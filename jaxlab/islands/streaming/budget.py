@@ -4,7 +4,7 @@ import collections
 import statistics
 
 TIME_FRACTION = 0.08
-"""The fraction of the training time that exchanges may add."""
+"""The fraction of the time that exchanges may take."""
 SAMPLE_EVERY = 16
 SAMPLES = 7
 ACTIONS_PER_EXCHANGE = 2
@@ -22,7 +22,7 @@ class TimeBudget:
         self._costs = collections.deque[float](maxlen=SAMPLES)
         self._credit = 0.0
         self._plans = 0
-        self._trained = 0.0
+        self._elapsed = 0.0
         self._spent = 0.0
 
     @property
@@ -33,13 +33,13 @@ class TimeBudget:
 
     @property
     def overhead(self) -> float:
-        """The estimated time of all actions so far, relative to that of the steps."""
-        return self._spent / self._trained if self._trained else 0.0
+        """The estimated time of all actions so far, as a fraction of all time."""
+        return self._spent / self._elapsed if self._elapsed else 0.0
 
     def earn(self, seconds: float) -> None:
-        """Records a step, which took this long without the exchanges."""
+        """Records a step, which took this long with its exchanges."""
         self._steps.append(seconds)
-        self._trained += seconds
+        self._elapsed += seconds
         # Savings are capped, or a quiet spell would be followed by slow steps.
         most = TIME_FRACTION * self.step_seconds + ACTIONS_PER_EXCHANGE * self._cost
         self._credit = min(self._credit + TIME_FRACTION * seconds, most)

@@ -95,10 +95,8 @@ class StreamingGroup(Finale):
         self._neighbors = Neighbors()
         self._inbox: list[tuple[str, GossipMessage]] = []
         self._own_steps = 0
-        self._resumed_at = time.monotonic()
+        self._called_at = 0.0
         self._reported_at = 0.0
-        self._waited = 0.0
-        """Seconds for which the current call has waited for the step to finish."""
         self._compiled: set[type] = {
             actions.Encode,
             actions.Exchange,
@@ -131,8 +129,11 @@ class StreamingGroup(Finale):
         The clock may skip ahead. When it reaches the end, the result is the group's
         final model. Then, or with `leave`, the island leaves the group.
         """
-        trained = time.monotonic() - self._resumed_at
-        self._waited = 0.0
+        # From call to call, because the wait for an asynchronous step may be anywhere.
+        now = time.monotonic()
+        if self._own_steps:
+            self._budget.earn(now - self._called_at)
+        self._called_at = now
         self._own_steps += 1
         self._planner.progress = self.progress._replace(step=step)
         if leave and not self.is_done:
@@ -144,9 +145,6 @@ class StreamingGroup(Finale):
         elif self._own_steps >= QUIET_STEPS:
             state = self._gossip(state)
         self._processes.release(self.step)
-        if self._own_steps > 1:  # the first step compiles
-            self._budget.earn(trained + self._waited)
-        self._resumed_at = time.monotonic()
         return state
 
     def serve_again(self, state: Any) -> None:
@@ -221,11 +219,9 @@ class StreamingGroup(Finale):
         self._compiled.update(costly)
         is_measured = bool(costly) and not compiles and self._budget.should_measure()
         get_params = self._processes.view.get_params
-        start = time.monotonic()
         if is_measured:
             jax.block_until_ready(get_params(state))
-            self._waited += time.monotonic() - start
-            start = time.monotonic()
+        start = time.monotonic()
         state, results = self._processes.run(state, plan)
         if is_measured:
             jax.block_until_ready((get_params(state), results))

@@ -1,6 +1,7 @@
 """Runs the island benchmarks in network namespaces, with faults and stragglers."""
 
 import json
+import os
 import subprocess
 import sys
 
@@ -17,9 +18,10 @@ def run_benchmark(name, *arguments):
 
 
 @pytest.mark.slow
-def test_islands_learn_despite_joins_kills_freezes_and_partitions(links):
+@pytest.mark.parametrize("method", ["--no-rounds", "--rounds"])
+def test_islands_learn_despite_joins_kills_freezes_and_partitions(links, method):
     options = "--islands 2 --steps 100 --faults 4 --every 5 --seeds 0 --no-undisturbed"
-    report = run_benchmark("chaos", *options.split())
+    report = run_benchmark("chaos", *options.split(), method)
     assert report["faults"] == dict(add=1, kill=1, freeze=1, cut=1)
     losses = report["chaos"][0]["loss"]
     assert len(losses) >= 2 and max(losses) < 3.5  # from 5.8
@@ -31,3 +33,13 @@ def test_straggler_slows_noloco_replicas_but_not_islands(links):
     _, islands, noloco = run_benchmark("links", *options, "slow island")["rows"]
     assert islands["steps"][2] < 25 < islands["steps"][0] and islands["swaps"][0] > 0
     assert noloco["steps"] == [25] * 3
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not os.path.exists("/dev/net/tun"), reason="needs a TUN device")
+def test_streaming_islands_learn_on_delayed_links_beside_diloco(links):
+    options = "--steps 80 --seeds 0 --cases".split()
+    streaming, diloco = run_benchmark("streaming", *options, "one slow link")["rows"]
+    (run,) = streaming["runs"]
+    assert run["same_loss"] and run["first_island"]["island/rounds"] > 0
+    assert max(streaming["loss"], diloco["loss"]) < 4.0  # from 5.6
