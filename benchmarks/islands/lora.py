@@ -5,7 +5,8 @@
 Every job is `jaxlab train finetune_hf` on one CPU core, with unpadded steps, and two
 run at a time. The islands' link has a 50 ms round trip. Streaming gossip lengthens the
 steps of two islands by a factor of up to 1.6, so the control `one, higher rate` trains
-one machine at that multiple of the learning rate. Nothing is tuned.
+one machine at that multiple of the learning rate. The islands have the `b1` that the
+guide recommends, and nothing is tuned.
 """
 
 import contextlib
@@ -100,6 +101,7 @@ def main(arguments: list[str]) -> None:
     islands = {
         name: [
             *alone["one"],
+            *("--optimizer.b1", "0.3"),
             *("--island.name", name, "--island.address", namespaces.address(index)),
             *("--island.rendezvous", f"{options.out}/group"),
         ]

@@ -39,14 +39,16 @@ def main(arguments: list[str]) -> None:
 
 def print_status(where: str) -> None:
     """Prints a table of the islands registered in a rendezvous store."""
-    from jaxlab.islands.membership.leases import discover_members
+    from jaxlab.islands.membership.leases import decode_report, discover_members
     from jaxlab.islands.membership.rendezvous import open_store
     from jaxlab.islands.membership.status import format_status
 
-    observed = discover_members(open_store(where, create=False))
+    store = open_store(where, create=False)
+    observed = discover_members(store)
     if not observed:
         raise UserError(f"no island is registered at {where}")
-    print(format_status(observed))
+    reports = {name: decode_report(entry) for name, entry in store.read().items()}
+    print(format_status(observed, reports))
 
 
 def serve_relay(options: Relay) -> None:

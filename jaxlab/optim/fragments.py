@@ -8,7 +8,6 @@ A fragment is a list of pieces: one for each large array, and a vector for all s
 ones together, which would otherwise each be padded to a whole block.
 """
 
-import itertools
 import math
 from collections.abc import Sequence
 from typing import Any
@@ -40,25 +39,54 @@ def list_large(arrays: Sequence[Any]) -> list[int]:
 
 def take_fragment(arrays: Sequence[jax.Array], index: ArrayLike, count: int) -> Pieces:
     """Returns the pieces of a fragment in float32; `index` may be traced."""
-    slices = [_take(x, index, count).astype(jnp.float32) for x in arrays]
-    large = list_large(arrays)
-    pieces = [slices[i] for i in large]
-    small = [x.ravel() for i, x in enumerate(slices) if i not in large]
-    return [*pieces, jnp.concatenate(small)] if small else pieces
+    return _join(arrays, [_take(x, index, count).astype(jnp.float32) for x in arrays])
 
 
 def put_fragment(
     arrays: Sequence[jax.Array], pieces: Pieces, index: ArrayLike, count: int
 ) -> list[jax.Array]:
     """Returns the arrays with a fragment replaced; inverts `take_fragment`."""
+    pairs = zip(arrays, _split(arrays, pieces, count), strict=True)
+    return [_put(x, values, index, count) for x, values in pairs]
+
+
+def round_fragment(
+    arrays: Sequence[jax.Array], pieces: Pieces, index: ArrayLike, count: int
+) -> Pieces:
+    """Returns the pieces as `take_fragment` would after `put_fragment`."""
+
+    def round_slice(x: jax.Array, values: jax.Array) -> jax.Array:
+        shape = x.shape or (1,)
+        axis = _choose_axis(shape, count)
+        position = (
+            jax.lax.broadcasted_iota(jnp.int32, values.shape, axis) * count + index
+        )
+        info = jnp.finfo(x.dtype)
+        values = jax.lax.reduce_precision(values, info.nexp, info.nmant)
+        return jnp.where(position < shape[axis], values, 0)  # the padding is not stored
+
+    return _join(arrays, list(map(round_slice, arrays, _split(arrays, pieces, count))))
+
+
+def _join(arrays: Sequence[jax.Array], slices: list[jax.Array]) -> Pieces:
+    """Returns the pieces for a slice of each array."""
     large = list_large(arrays)
-    slices = dict(zip(large, pieces, strict=False))
-    small = [i for i in range(len(arrays)) if i not in slices]
-    shapes = [_slice_shape(arrays[i].shape, count) for i in small]
-    ends = itertools.accumulate(map(math.prod, shapes))
-    for i, shape, end in zip(small, shapes, ends, strict=True):
-        slices[i] = pieces[-1][end - math.prod(shape) : end].reshape(shape)
-    return [_put(x, slices[i], index, count) for i, x in enumerate(arrays)]
+    pieces = [slices[i] for i in large]
+    small = [x.ravel() for i, x in enumerate(slices) if i not in large]
+    return [*pieces, jnp.concatenate(small)] if small else pieces
+
+
+def _split(arrays: Sequence[jax.Array], pieces: Pieces, count: int) -> list[jax.Array]:
+    """Inverts `_join`."""
+    slices = dict(zip(list_large(arrays), pieces, strict=False))
+    start = 0
+    for i, x in enumerate(arrays):
+        if i not in slices:
+            shape = _slice_shape(x.shape, count)
+            stop = start + math.prod(shape)
+            slices[i] = pieces[-1][start:stop].reshape(shape)
+            start = stop
+    return [slices[i] for i in range(len(arrays))]
 
 
 def _choose_axis(shape: tuple[int, ...], count: int) -> int:

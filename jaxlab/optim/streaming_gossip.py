@@ -60,7 +60,7 @@ class Outcome(NamedTuple):
 
     has_same_estimate: jax.Array
     is_plausible: jax.Array
-    """Whether both messages are finite, and neither is 10,000 times the other."""
+    """Whether both messages are finite, and no large one is 10,000 times the other."""
     distance: jax.Array
     """The RMS difference of the two islands' parameters, to about 20%; or NaN."""
 
@@ -100,9 +100,12 @@ def compute_correction(
     own = _decode(sent, DIFFERENCE_BITS, estimate)
     other = _decode(received, DIFFERENCE_BITS, estimate)
     size = float(sum(x.size for x in estimate))
+    # Once a pair has converged, one tiny message can be 10,000 times the other.
+    largest = jnp.stack([jnp.abs(e).max(initial=0) for e in estimate]).max()
+    is_small = (own.scales < largest).all() & (other.scales < largest).all()
     outcome = Outcome(
         has_same_estimate=own.checksum == other.checksum,
-        is_plausible=gossip.norms_plausible([own.scales], [other.scales]),
+        is_plausible=is_small | gossip.norms_plausible([own.scales], [other.scales]),
         distance=jnp.sqrt(jnp.square(own.sketch - other.sketch).sum() / size),
     )
     is_valid = outcome.has_same_estimate & outcome.is_plausible
@@ -122,7 +125,7 @@ def move_parameters(
 ) -> tuple[Pieces, Pieces]:
     """Takes the outer step; returns the new parameters and the new target.
 
-    Store the parameters, in any precision, and pass what was stored to `to_offset`.
+    Pass the parameters to `to_offset` as they will be stored, in their precision.
     """
     target = _compute_target(theta, offset, rates.gain)
     moved = [

@@ -26,6 +26,7 @@ from jaxlab.system.package import installed_versions
 from jaxlab.training import metrics
 from jaxlab.training.program import Program
 
+MAX_ISLAND_B1 = 0.7
 OVERLAP_FILE = "overlap.txt"
 """In the run folder: each collective of the forward pass, and how it is overlapped."""
 
@@ -123,6 +124,12 @@ def find_ineffective_settings(program: Program) -> Iterator[str]:
         yield (
             f"parallel.overlap {program.overlap_mode} overlaps nothing; the reasons "
             f"are in {run.out}/{OVERLAP_FILE}"
+        )
+    b1 = getattr(run.optimizer, "b1", 0.0)
+    if run.island and run.island.is_streaming and b1 > MAX_ISLAND_B1:
+        yield (
+            f"islands gain little with optimizer.b1 {b1:g}, because gossip has a "
+            "momentum of its own; pass --optimizer.b1 0.3 on all of them"
         )
     if run.parallel.microbatches and "stage" not in sizes:
         yield "parallel.microbatches has no effect without --mesh.stage 2 or more"

@@ -138,7 +138,10 @@ def test_islands_converge_after_random_faults_and_no_update_counts_twice(seed):
     heal(group)
     group.run(group.now + 200)
     weights = get_weights(group)
-    assert np.std(weights, axis=0).mean() < 0.02 * np.std(weights[0])
+    # Slow islands get little of the links, so they follow the others from further away.
+    is_fast = [not island.planner.speed.is_slow for island in group.live.values()]
+    assert np.std(weights[is_fast], axis=0).mean() < 0.02 * np.std(weights[0])
+    assert np.std(weights, axis=0).mean() < 0.1 * np.std(weights[0])
     assert -0.1 < tracers.measure(weights[0]).min()
     assert 0.1 < tracers.measure(weights[0]).max() < 1.1
     steps = [island.planner.progress.step for island in group.live.values()]
@@ -196,6 +199,21 @@ def test_outdated_island_does_not_set_the_others_back(fault):
         assert measure_progress(island) == pytest.approx(400, abs=slack)
     assert group.live[3].planner.counts["adoptions"] == (fault in ("new", "unrelated"))
     assert bool(count(group, "rejected")) == (fault == "not finite")
+
+
+@pytest.mark.slow
+def test_slow_islands_do_not_separate_the_fast_ones():
+    names = [f"i{host}" for host in range(6)]
+    adjacent = itertools.chain(*choose_neighbors("i0", names[1:]))
+    other = names.index(min(set(names[1:]) - set(adjacent)))
+    group = make_group(6)
+    for host in range(6):
+        seconds = 0.5 if host in (0, other) else 2.0
+        group.start(host, [jnp.zeros(SIZE)], stand_still, seconds)
+    group.run(70)
+    group.live[0].params = [jnp.asarray(DIRECTION)]
+    group.run(150)
+    assert measure_progress(group.live[other]) == pytest.approx(0.5, abs=0.1)
 
 
 @pytest.mark.slow
@@ -301,7 +319,7 @@ def test_no_device_gathers_the_weights_of_a_large_model(flags):
         lowered = [
             programs.encode.lower(params, index, pieces, scalar, pieces),
             programs.exchange.lower(params, index, *arguments),
+            programs.put.lower(params, index, pieces),
         ]
         temporary = [x.compile().memory_analysis().temp_size_in_bytes for x in lowered]
-    print("TEMP", [x / device_bytes(params) for x in temporary])
-    assert max(temporary) < device_bytes(params)
+    assert max(temporary) < device_bytes(params) / 2

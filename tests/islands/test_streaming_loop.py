@@ -18,7 +18,8 @@ from jaxlab.errors import ConfigError, UserError
 from jaxlab.islands import bootstrap, finale
 from jaxlab.islands.streaming import group
 from jaxlab.islands.transport import connect, relay
-from jaxlab.training import resume
+from jaxlab.training import resume, run_info
+from jaxlab.training.program import build_program
 from tests.support.runs import tiny
 from tests.support.waiting import wait_until
 
@@ -195,3 +196,17 @@ def test_streaming_islands_that_read_the_same_data_are_warned(tmp_path, monkeypa
     with ThreadPoolExecutor(2) as pool:
         list(pool.map(run, "ab"))
     assert len(warnings) == 2 and all("same data" in text for text in warnings)
+
+
+@pytest.mark.parametrize(
+    ("command", "warns"),
+    [
+        ("gpt_islands --optimizer.b1 0.9", True),
+        ("gpt_islands", False),
+        ("gpt_tiny", False),
+    ],
+)
+def test_trainer_warns_of_a_second_momentum(command, warns):
+    program = build_program(config.parse(command.split()), 257)
+    messages = list(run_info.find_ineffective_settings(program))
+    assert any("--optimizer.b1 0.3" in text for text in messages) == warns

@@ -92,6 +92,12 @@ def test_both_islands_skip_a_faulty_exchange(fault):
     np.testing.assert_array_equal((a.theta, a.estimate), before)
 
 
+def test_ordinary_message_is_plausible_beside_a_tiny_one():
+    a, b = make_pair()
+    a.theta = [a.estimate[0] * (1 + 2e-7)]
+    assert a.apply(a.encode(), b.encode(), 0.5).is_plausible
+
+
 def test_distance_estimates_the_rms_difference_of_the_parameters():
     ratios = []
     for seed in range(20):
@@ -128,3 +134,19 @@ def test_fragments_cover_every_value_once(count):
         result = increment(result, index)
     for new, old in zip(result, arrays, strict=True):
         np.testing.assert_array_equal(new, old + 1)
+
+
+def test_rounding_predicts_what_is_stored():
+    arrays = [jnp.zeros((3, 5), jnp.bfloat16), jnp.zeros(()), jnp.zeros(9, jnp.float16)]
+
+    @jax.jit
+    def store(index):
+        pieces = [x + 1 / 3 for x in fragments.take_fragment(arrays, index, 2)]
+        stored = fragments.put_fragment(arrays, pieces, index, 2)
+        return stored, fragments.round_fragment(arrays, pieces, index, 2)
+
+    for index in range(2):
+        stored, predicted = store(index)
+        np.testing.assert_array_equal(
+            predicted, fragments.take_fragment(stored, index, 2)
+        )

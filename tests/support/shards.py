@@ -19,6 +19,7 @@ ESSENTIAL = {
     "the promises": "tests/promises/",
     "NoLoCo, T3 and C4": "tests/training/test_composition.py::test_gpt_composed_",
     "islands": "tests/multi/islands/test_training.py::test_killed_island_rejoins_",
+    "streaming islands": "tests/multi/islands/test_streaming.py::test_late_island_",
     "DART": "tests/rl/test_launch.py::test_killed_trainer_resumes_",
     "freephdlabor": "tests/research/test_study.py::test_from_a_question_to_",
     "a model-led study": "tests/research/test_model_led_study.py::test_documented_",

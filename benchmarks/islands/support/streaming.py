@@ -126,7 +126,9 @@ class Group:
         step = island.planner.progress.step
         params = island.train(island.params, step)
         by_name = {f"i{x.host}": x.peer for x in self._list_visible(island).values()}
-        neighbors = _choose_neighbors(f"i{island.host}", tuple(by_name)).to_ids(by_name)
+        slow = tuple(f"i{k}" for k, x in self.live.items() if x.planner.speed.is_slow)
+        names = _choose_neighbors(f"i{island.host}", tuple(by_name), slow)
+        neighbors = names.to_ids(by_name)
         messages = island.streams.take_messages()
         inbox: Any = [(peer, decode_message(data)) for peer, data in messages]
         room = island.streams.measure_room(by_name.values(), island.seconds)

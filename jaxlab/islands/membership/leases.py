@@ -8,7 +8,7 @@ reader's own clock. Leases do not age while the store is unavailable.
 import json
 import time
 from collections.abc import Callable, Mapping
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from jaxlab.islands.membership.rendezvous import RendezvousStore
 
@@ -57,8 +57,6 @@ class Lease(NamedTuple):
     """Lower bound on the tickets issued, in case the store loses its counter."""
     relayed: bool = False
     """Whether `address` is a relay's."""
-    report: dict = {}
-    """The statistics of streaming gossip; see `streaming.report`."""
 
     @property
     def id(self) -> str:
@@ -96,6 +94,22 @@ def decode_lease(data: bytes) -> Lease | None:
         for value, kind in zip(lease, Lease.__annotations__.values(), strict=True)
     )
     return lease if well_typed else None
+
+
+def attach_report(lease: bytes, report: Mapping[str, Any]) -> bytes:
+    """Adds the statistics of streaming gossip to an encoded lease, if there are any."""
+    return (
+        json.dumps(json.loads(lease) | {"report": report}).encode() if report else lease
+    )
+
+
+def decode_report(lease: bytes) -> dict[str, Any]:
+    """Returns the statistics in an encoded lease; {} if it has none."""
+    try:
+        report = json.loads(lease)["report"]
+    except (ValueError, TypeError, KeyError, RecursionError):
+        return {}
+    return report if isinstance(report, dict) else {}
 
 
 def update_observed(

@@ -4,16 +4,25 @@ from collections.abc import Mapping
 
 from jaxlab.islands.membership.leases import Lease, ObservedLease
 
+Reports = Mapping[str, Mapping[str, object]]
+"""By island, the results of `streaming.report.build_report`."""
+
 PROGRESS_COLUMNS = ("island", "state", "round", "lag", "period", "exchanges", "partner")
 TRAFFIC_COLUMNS = ("sent", "received", "link", "address")
 ISLAND_COLUMNS = ("island", "state", "step", "interval", "overhead")
 LINK_COLUMNS = ("link", "sending", "receiving", "interval", "distance")
 
 
-def format_status(observed: Mapping[str, ObservedLease]) -> str:
-    """Formats one row per island with its liveness, progress and network traffic."""
-    if any(entry.lease.report for entry in observed.values()):
-        return f"{_format_islands(observed)}\n\n{_format_links(observed)}".rstrip()
+def format_status(
+    observed: Mapping[str, ObservedLease], reports: Reports | None = None
+) -> str:
+    """Formats one row per island with its liveness, progress and network traffic.
+
+    With the `reports` of streaming gossip, a table of the links follows.
+    """
+    if reports and any(reports.values()):
+        tables = _format_islands(observed, reports), _format_links(observed, reports)
+        return "\n\n".join(filter(None, tables))
     live_rounds = [entry.lease.round for entry in observed.values() if entry.is_alive]
     latest_round = max(live_rounds, default=-1)
     rows: list[tuple[str, ...]] = [PROGRESS_COLUMNS + TRAFFIC_COLUMNS]
@@ -23,16 +32,20 @@ def format_status(observed: Mapping[str, ObservedLease]) -> str:
     return _align_columns(rows)
 
 
-def _format_islands(observed: Mapping[str, ObservedLease]) -> str:
+def _format_islands(observed: Mapping[str, ObservedLease], reports: Reports) -> str:
     """Formats one row per island of streaming gossip."""
     rows: list[tuple[str, ...]] = [(*ISLAND_COLUMNS, "sent", "received", "address")]
     for name, entry in sorted(observed.items()):
-        report = entry.lease.report
-        is_joining = entry.is_alive and report.get("is_joining")
+        report = reports.get(name, {})
+        state = _format_state(entry)
+        if entry.is_alive and report.get("is_joining"):
+            state = "joining"
+        elif entry.is_alive and report.get("is_slow"):
+            state = "slow"
         sent, received, _, location = _format_traffic(entry.lease)
         row = (
             name,
-            "joining" if is_joining else _format_state(entry),
+            state,
             _format_number(report.get("step"), "{}"),
             _format_number(report.get("interval"), "{:.1f} steps"),
             _format_number(report.get("overhead"), "{:.1%}"),
@@ -41,11 +54,11 @@ def _format_islands(observed: Mapping[str, ObservedLease]) -> str:
     return _align_columns(rows)
 
 
-def _format_links(observed: Mapping[str, ObservedLease]) -> str:
+def _format_links(observed: Mapping[str, ObservedLease], reports: Reports) -> str:
     """Formats one row per live island and neighbor; "" if there is none."""
     rows: list[tuple[str, ...]] = []
     for name, entry in sorted(observed.items()):
-        links = entry.lease.report.get("links") if entry.is_alive else None
+        links = reports.get(name, {}).get("links") if entry.is_alive else None
         for neighbor, link in sorted(links.items()) if isinstance(links, dict) else []:
             if neighbor.isprintable() and isinstance(link, dict):
                 rows.append((f"{name} -> {neighbor}", *_format_link(link)))

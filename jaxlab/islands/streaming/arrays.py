@@ -37,7 +37,7 @@ def count_device_bytes(params: Any) -> int:
 class Programs:
     """The jitted functions of streaming gossip, for parameters like the given ones."""
 
-    def __init__(self, params: Sequence[jax.Array], donate: bool) -> None:
+    def __init__(self, params: streaming_gossip.Shapes, donate: bool) -> None:
         """With `donate`, the functions that return new parameters reuse the old."""
         self.mesh = _find_mesh(params)
         self._count = fragments.count_fragments(params)
@@ -62,6 +62,7 @@ class Programs:
             return jax.jit(function, out_shardings=out, donate_argnums=donated)
 
         self.take = jit(self._take, pieces)
+        # Apart from the programs that read the parameters, or XLA would copy them all.
         self.put = jit(self._put, weights, donates=True)
         self.zeros = jit(lambda: [jnp.zeros_like(x) for x in self._like], pieces)
         self.checksum = jit(streaming_gossip.compute_checksum, replicated)
@@ -69,15 +70,13 @@ class Programs:
         self.encode = jit(self._encode, replicated)
         self.encode_target = jit(self._encode_target, replicated)
         self.decode_target = jit(self._decode_target, (pieces, replicated))
-        self.exchange = jit(
-            self._exchange, (weights, pieces, pieces, replicated), donates=True
-        )
+        self.exchange = jit(self._exchange, (pieces, pieces, pieces, replicated))
 
     def _take(self, params: Arrays, index: jax.Array) -> Pieces:
         return fragments.take_fragment(params, index, self._count)
 
-    def _put(self, params: Arrays, index: jax.Array, pieces: Pieces) -> Arrays:
-        return fragments.put_fragment(params, pieces, index, self._count)
+    def _put(self, params: Arrays, index: jax.Array, theta: Pieces) -> Arrays:
+        return fragments.put_fragment(params, theta, index, self._count)
 
     def _encode(
         self,
@@ -108,7 +107,7 @@ class Programs:
         estimate: Pieces,
         messages: tuple[jax.Array, jax.Array],
         fraction: jax.Array,
-    ) -> tuple[Arrays, Pieces, Pieces, jax.Array]:
+    ) -> tuple[Pieces, Pieces, Pieces, jax.Array]:
         correction, estimate, outcome = streaming_gossip.compute_correction(
             estimate, *messages, fraction
         )
@@ -116,10 +115,9 @@ class Programs:
         theta, target = streaming_gossip.move_parameters(
             self._take(params, index), offset, correction, named_rates
         )
-        params = self._put(params, index, theta)
-        stored = self._take(params, index)
-        offset = streaming_gossip.to_offset(stored, target, named_rates.next_gain)
-        return params, offset, estimate, _stack(outcome)
+        theta = fragments.round_fragment(params, theta, index, self._count)
+        offset = streaming_gossip.to_offset(theta, target, named_rates.next_gain)
+        return theta, offset, estimate, _stack(outcome)
 
 
 class GossipArrays:
@@ -146,15 +144,10 @@ class GossipArrays:
 
     def compile_exchange(self, params: Arrays) -> None:
         """Compiles an exchange now, so that no step stalls for it."""
-        programs = self._programs
         with self._enter_mesh():
-            arguments = self._select(self._to_auto(params), 0)
-            estimate = self._initial[0]
-            sent = programs.encode(*arguments, np.float32(1), estimate)
-            messages = sent, np.zeros(sent.shape, np.uint8)
-            rates = np.ones(len(Rates._fields), np.float32)
-            arguments = *arguments, rates, estimate, messages, np.float32(0)
-            programs.exchange.lower(*arguments).compile()
+            params = self._to_auto(params)
+            theta, _ = self._move_alone(params, 0, (1.0, 1.0, 0.0, 0.0))
+            self._programs.put.lower(params, np.int32(0), theta).compile()
 
     def hash_initial(self) -> int:
         """Returns a hash of the initial parameters, whatever their sharding."""
@@ -207,7 +200,8 @@ class GossipArrays:
             case actions.Exchange():
                 params, result = self._exchange(params, action)
             case actions.StepAlone(index, rates):
-                params = self._step_alone(params, index, rates)
+                theta, self._offsets[index] = self._move_alone(params, index, rates)
+                params = programs.put(params, np.int32(index), theta)
             case actions.OfferEstimate(slot, index, gain):
                 arguments = self._select(params, index)
                 result = programs.encode_target(*arguments, np.float32(gain))
@@ -229,27 +223,32 @@ class GossipArrays:
         slot = action.slot
         index = action.fragment
         received = np.frombuffer(action.payload, np.uint8)
-        params, offset, estimate, outcome = self._programs.exchange(
+        theta, offset, estimate, outcome = self._programs.exchange(
             *self._select(params, index),
             np.array(action.rates, np.float32),
             self._estimates[slot][index],
             (self._sent.pop((slot, index)), received),
             np.float32(action.fraction),
         )
-        self._offsets[index] = offset
         self._estimates[slot][index] = estimate
-        return params, outcome
+        self._offsets[index] = offset
+        return self._programs.put(params, np.int32(index), theta), outcome
 
-    def _step_alone(self, params: Arrays, index: int, rates: Sequence[float]) -> Arrays:
-        """Exchanges with a fraction of 0, which needs no program of its own."""
+    def _move_alone(
+        self, params: Arrays, index: int, rates: Sequence[float]
+    ) -> tuple[Pieces, Pieces]:
+        """Returns a fragment's new parameters and offset, without a partner.
+
+        An exchange with a fraction of 0 does that, and needs no program of its own.
+        """
         arguments = self._select(params, index)
         unused = self._offsets[index]
         sent = self._programs.encode(*arguments, np.float32(1), unused)
         messages = sent, np.zeros(sent.shape, np.uint8)
-        params, self._offsets[index], _, _ = self._programs.exchange(
+        theta, offset, _, _ = self._programs.exchange(
             *arguments, np.array(rates, np.float32), unused, messages, np.float32(0)
         )
-        return params
+        return theta, offset
 
     def _select(self, params: Arrays, index: int) -> tuple[Arrays, np.int32, Pieces]:
         return params, np.int32(index), self._offsets[index]

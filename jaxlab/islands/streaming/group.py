@@ -91,7 +91,8 @@ class StreamingGroup(Finale):
         self._gossiper = Gossiper(self._planner, self._run_plan)
         self._budget = TimeBudget()
         self._meter = LinkMeter()
-        self._live: dict[str, str] = {}
+        self._members: tuple[dict[str, str], frozenset[str]] | None = None
+        """The live and the slow islands from which the neighbors were chosen."""
         self._neighbors = Neighbors()
         self._inbox: list[tuple[str, GossipMessage]] = []
         self._own_steps = 0
@@ -191,10 +192,14 @@ class StreamingGroup(Finale):
         except UserError as error:
             self._warn_once(f"trains alone: {error}")
             live = {}
-        if live != self._live:
-            self._live = live
-            neighbors = choose_neighbors(self._name, live)
-            self._neighbors = neighbors.to_ids(live)
+        members = live, self._peers.list_slow()
+        if members == self._members:
+            return
+        self._members = members
+        neighbors = choose_neighbors(self._name, *members)
+        before = self._neighbors
+        self._neighbors = neighbors.to_ids(live)
+        if self._neighbors.regular != before.regular:
             names = ", ".join(neighbors.regular)
             partners = f"gossips with {names}" if names else "trains alone"
             self._report(f"{partners} from step {self.step}")

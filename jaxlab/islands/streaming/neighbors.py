@@ -3,6 +3,9 @@
 The islands form a ring in the order of their names' hashes, so the graph is connected.
 A pseudo-random matching adds a third neighbor, with which an update reaches n islands
 in about log(n) exchanges. An island that joins or leaves changes only a few edges.
+
+Slow islands come last in the ring. They only follow their neighbors, and would cut the
+others off from each other.
 """
 
 import hashlib
@@ -27,9 +30,11 @@ class Neighbors(NamedTuple):
         return Neighbors(*(tuple(ids[name] for name in names) for names in self))
 
 
-def choose_neighbors(name: str, others: Collection[str]) -> Neighbors:
+def choose_neighbors(
+    name: str, others: Collection[str], slow: Collection[str] = ()
+) -> Neighbors:
     """Returns the neighbors of the island `name`; each of them chooses it too."""
-    ring = sorted({name, *others}, key=hash_names)
+    ring = sorted({name, *others}, key=lambda x: (x in slow, hash_names(x)))
     edges = {frozenset(pair) for pair in itertools.pairwise([*ring, ring[0]])}
     adjacent = tuple(sorted(x for x in others if frozenset((name, x)) in edges))
     matched: tuple[str, ...] = ()

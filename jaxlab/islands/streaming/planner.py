@@ -38,6 +38,7 @@ from jaxlab.islands.streaming.messages import (
 )
 from jaxlab.islands.streaming.neighbors import MAX_NEIGHBORS, Neighbors, hash_names
 from jaxlab.islands.streaming.outer_rates import Tuning
+from jaxlab.islands.streaming.speed import SpeedMeter
 
 INITIAL_INTERVAL = 4.0
 BUSY_INTERVALS = 2
@@ -104,6 +105,7 @@ class Planner:
         progress: the clock and the lineage after the latest plan.
         edges: the neighbors, by peer ID.
         interval: the usual steps between two exchanges of a fragment, with anyone.
+        speed: whether this island is slow, which decides its place in the ring.
         counts: totals of "exchanges", "alone", "restarts", "mismatches", "rejected",
             "refused", "skipped" and "adoptions".
     """
@@ -120,6 +122,7 @@ class Planner:
         self.edges: dict[str, Edge] = {}
         self.interval = INITIAL_INTERVAL
         self.counts = collections.Counter[str]()
+        self.speed = SpeedMeter(progress.step)
         self._peer = peer
         self._sizes = sizes
         self._tuning = tuning
@@ -168,6 +171,7 @@ class Planner:
                 self._receive(self.edges[peer], message)
         self._choose_source()
         self._follow_clock()
+        self.speed.count_step(self._step)
         self._engage_spare()
         self._exchange(dict(room), budget)
         self._step_overdue_fragments()
@@ -378,6 +382,7 @@ class Planner:
         adopted = clock.adopt_progress(self.progress, source.partner)
         self.progress = self.progress._replace(ancestors=adopted.ancestors)
         self._skip(adopted.step - self._step)
+        self.speed.restart(self._step)
         self._fragments = self._start_fragments(ADOPTION_DEBT_INTERVALS * self.interval)
         self._source = None
         self._discard_initial()

@@ -54,6 +54,7 @@ def build_report(planner: Planner, meter: LinkMeter, overhead: float) -> dict[st
         "step": planner.progress.step,
         "steps": planner.progress.steps,
         "is_joining": planner.is_joining,
+        "is_slow": planner.speed.is_slow,
         "interval": planner.measure_interval(),
         "overhead": overhead,
         "bytes": meter.sent,

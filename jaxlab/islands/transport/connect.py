@@ -240,6 +240,7 @@ class NetworkPeers:
         self._profile = profile
         self._ticket = -1
         self._report: dict[str, Any] = {}
+        self._slow: frozenset[str] = frozenset()
         self._profiles: dict[str, Profile] = {}
         self._warnings: set[str] = set()
         self._update_peers(observed, entries or {})
@@ -261,6 +262,10 @@ class NetworkPeers:
     def list_live(self) -> dict[str, str]:
         """Returns the live peers' IDs by name; UserError if this one was replaced."""
         return self._io_thread.list_live()
+
+    def list_slow(self) -> frozenset[str]:
+        """Returns the islands, this one included, whose leases report them as slow."""
+        return self._slow
 
     def announce_report(self, report: dict[str, Any]) -> None:
         """Publishes the statistics of streaming gossip with the next heartbeat."""
@@ -327,7 +332,6 @@ class NetworkPeers:
         interval = self._lease.term / leases.RENEWALS_PER_TERM
         while not self._left.wait(interval):
             stats = self._io_thread.stats._asdict() | {"tickets": self._num_tickets()}
-            stats["report"] = self._report
             self._lease = self._lease._replace(beat=self._lease.beat + 1, **stats)
             with contextlib.suppress(StoreUnavailableError):
                 entries = self._store.read()
@@ -335,6 +339,7 @@ class NetworkPeers:
                     return
                 entry = leases.encode_lease(self._lease)
                 entry = profiles.attach_profile(entry, self._profile)
+                entry = leases.attach_report(entry, self._report)
                 self._store.write(self._lease.name, entry)
                 now = time.monotonic()
                 # A pause of this host or an outage of the store must not age leases.
@@ -367,6 +372,8 @@ class NetworkPeers:
                 self._warn_once(f"{mismatch}; until then they train apart")
         self._peers = peers
         self._profiles = known
+        reports = {name: leases.decode_report(x) for name, x in entries.items()}
+        self._slow = frozenset(k for k, x in reports.items() if x.get("is_slow"))
         self._io_thread.update_peers(peers)
 
     def _accepts(self, name: str, profile: Profile | None) -> bool:

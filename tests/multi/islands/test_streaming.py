@@ -24,7 +24,7 @@ from jaxlab import config
 from jaxlab.train import train
 
 def hold_back(step, state, metrics):  # until the test has seen enough
-    if step > 80 and not Path("enough").exists():
+    if (step > 80 or Path(f"{name}.late").exists()) and not Path("enough").exists():
         time.sleep(0.8)
 
 name = sys.argv[1]
@@ -104,6 +104,7 @@ def finish_with_one_model(folder, *processes):
 def test_late_island_adopts_the_model_and_both_end_with_the_same(tmp_path, start):
     a = start("a")
     wait_for(tmp_path, lambda: read_latest(tmp_path / "a", "step") > 80, a)
+    (tmp_path / "b.late").touch()
     b = start("b")
     wait_for(tmp_path, lambda: read_latest(tmp_path / "b", "island/distance"), a, b)
     assert read_latest(tmp_path / "b", "island/adoptions") == 1
