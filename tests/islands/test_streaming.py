@@ -201,6 +201,18 @@ def test_outdated_island_does_not_set_the_others_back(fault):
     assert bool(count(group, "rejected")) == (fault == "not finite")
 
 
+def test_group_keeps_its_model_when_a_loop_returns_with_an_unknown_checkpoint():
+    group = make_group(3)
+    for host in 1, 2:
+        group.start(host, [jnp.zeros(SIZE)], drift, 0.5)
+    group.run(20)
+    returned = group.start(0, [jnp.zeros(SIZE)], drift, 0.5, step=35)  # the lowest ID
+    planner = returned.planner
+    planner.progress = planner.progress._replace(ancestors={"weights:other": 35})
+    group.run(40)
+    assert planner.counts["adoptions"] == count(group, "adoptions") == 1
+
+
 @pytest.mark.slow
 def test_slow_islands_do_not_separate_the_fast_ones():
     names = [f"i{host}" for host in range(6)]

@@ -111,11 +111,7 @@ class Planner:
     """
 
     def __init__(
-        self,
-        peer: str,
-        progress: Progress,
-        sizes: Sizes,
-        tuning: Tuning,
+        self, peer: str, progress: Progress, sizes: Sizes, tuning: Tuning
     ) -> None:
         """`peer` is the ID under which the neighbors know this island."""
         self.progress = progress
@@ -260,9 +256,8 @@ class Planner:
         parity = (hash_names(self._peer, peer) + (self._peer < peer)) % 2
         estimated = set(range(count)) if slot in self._unused_slots else set()
         self._unused_slots.discard(slot)
-        self.edges[peer] = Edge(
-            peer, slot, range(parity, count, 2), estimated, self._step
-        )
+        owned = range(parity, count, 2)
+        self.edges[peer] = Edge(peer, slot, owned, estimated, opened_at=self._step)
         self._send_status(self.edges[peer], wants_status=True)
 
     def _send_status(self, edge: Edge, wants_status: bool = False) -> None:
@@ -330,9 +325,8 @@ class Planner:
     def _measure_lag(self, edge: Edge) -> int:
         """Returns the steps by which a neighbor was last known to be ahead."""
         assert edge.partner is not None
-        return (
-            edge.partner.step * self.progress.steps // edge.partner.steps - self._step
-        )
+        partner_step = edge.partner.step * self.progress.steps // edge.partner.steps
+        return partner_step - self._step
 
     def _list_ready(self) -> list[Edge]:
         """Returns the neighbors that take part in exchanges."""
@@ -353,9 +347,18 @@ class Planner:
         lag = self._measure_lag(edge)
         if lag > self._far_steps:
             return True
-        # Each sees an old clock of the other, so the IDs decide between equals.
-        yields = lag > -self._far_steps / 2 and self._peer > edge.peer
-        return yields and self._is_unrelated(edge)
+        if not self._is_unrelated(edge):
+            return False
+        # Each sees an old clock of the other, so a margin keeps both from adopting.
+        margin = self._far_steps / 3
+        return edge is self._source or lag > (-margin if self._yields(edge) else margin)
+
+    def _yields(self, edge: Edge) -> bool:
+        """Breaks a tie in favor of the model that more islands have trained."""
+        assert edge.partner is not None
+        own = len(clock.list_islands(self.progress))
+        theirs = len(clock.list_islands(edge.partner))
+        return own < theirs if own != theirs else self._peer > edge.peer
 
     def _choose_source(self) -> None:
         """Starts or ends joining, and informs the neighbors."""
@@ -415,16 +418,13 @@ class Planner:
             is_rare = interval > WEAK_INTERVALS * self.interval
             return is_rare or edge.is_joining or edge.fraction < WEAK_FRACTION
 
-        if not any(
-            is_weak(x) for x in self.edges.values() if x.peer not in self._spare
-        ):
+        regular = [x for x in self.edges.values() if x.peer not in self._spare]
+        if not any(map(is_weak, regular)):
             return
         if self._step > self._uses_spare_until:
             for edge in (self.edges[peer] for peer in self._spare):
-                if (
-                    self._step - (edge.last_exchange or edge.opened_at)
-                    > self._far_steps
-                ):
+                used_at = edge.last_exchange or edge.opened_at
+                if self._step - used_at > self._far_steps:
                     edge.estimated.clear()  # one bit is too coarse for such old ones
         self._uses_spare_until = self._step + math.ceil(self._far_steps)
 
@@ -468,26 +468,27 @@ class Planner:
         return is_usable and age <= limit and not self._is_unrelated(edge)
 
     def _answer_next(self) -> bool:
-        """Answers the oldest request; returns False if there is none."""
+        """Answers the neighbor that was served longest ago; False if none waits."""
         waiting = [edge for edge in self.edges.values() if edge.requests]
         if not waiting:
             return False
         edge = min(waiting, key=lambda x: x.last_exchange or 0)
         request = edge.requests.popleft()
         fragment = self._fragments[request.fragment]
-        kind = actions.Encode if request.payload else actions.OfferEstimate
-        partner_debt = (
-            self._rescale_debt(edge, request.debt) if request.payload else 0.0
-        )
+        reply = Reply(request.number, self._step, fragment.debt, 0.0, b"")
+        arguments = edge.slot, request.fragment, fragment.gain
+        if not request.payload:
+            self._send(edge, reply, actions.OfferEstimate(*arguments))
+            edge.estimated.add(request.fragment)
+            return True
+        partner_debt = self._rescale_debt(edge, request.debt)
         fraction = outer_rates.choose_fraction(
             self._tuning, fragment.debt, partner_debt, self.interval
         )
-        reply = Reply(request.number, self._step, fragment.debt, 1 - fraction, b"")
-        self._send(edge, reply, kind(edge.slot, request.fragment, fragment.gain))
-        if request.payload:
-            self._apply(edge, request.fragment, request, fraction)
-        else:
-            edge.estimated.add(request.fragment)
+        self._send(
+            edge, reply._replace(fraction=1 - fraction), actions.Encode(*arguments)
+        )
+        self._apply(edge, request.fragment, request, fraction)
         return True
 
     def _request_next(self, room: dict[str, int]) -> bool:
@@ -598,11 +599,9 @@ class Planner:
 
     def _step_overdue_fragments(self) -> None:
         """Keeps the target near the parameters while no exchange does."""
+        overdue = self._step - ALONE_INTERVALS * self.interval
         for index, fragment in enumerate(self._fragments):
-            is_overdue = (
-                self._step - fragment.stepped_at > ALONE_INTERVALS * self.interval
-            )
-            if is_overdue and fragment.gain > 1:
+            if fragment.stepped_at < overdue and fragment.gain > 1:
                 rates = self._advance_rates(fragment)
                 self._plan.actions.append(actions.StepAlone(index, rates))
                 self.counts["alone"] += 1
