@@ -6,6 +6,7 @@ jaxlab islands relay --address HOST --key FILE
 """
 
 from dataclasses import dataclass
+from pathlib import Path
 
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.system.flags import parse_options, program_name
@@ -46,7 +47,9 @@ def print_status(where: str) -> None:
     store = open_store(where, create=False)
     observed = discover_members(store)
     if not observed:
-        raise UserError(f"no island is registered at {where}")
+        has_ended = any(Path(where).glob("final-*.snapshot"))
+        hint = ": a group has finished there, and left its model" if has_ended else ""
+        raise UserError(f"no island is registered at {where}{hint}")
     reports = {name: decode_report(entry) for name, entry in store.read().items()}
     print(format_status(observed, reports))
 

@@ -14,7 +14,7 @@ import numpy as np
 import optax
 
 from jaxlab.errors import ConfigError
-from jaxlab.islands import bootstrap, clock
+from jaxlab.islands import bootstrap, clock, flax_states
 from jaxlab.islands.config import ROUND_FIELDS, Island
 from jaxlab.islands.group import Group, StateFormat
 from jaxlab.islands.membership.profiles import Profile
@@ -45,7 +45,8 @@ def join(
     In a `jax.distributed` job, every process calls it, and the job is one island.
 
     Args:
-        params: the parameters to average: a pytree, or an Equinox or Flax NNX model.
+        params: the parameters to average: a pytree, an Equinox or Flax NNX model, or
+            a Flax `TrainState`.
         steps: length of the run, the same on all islands.
         start: steps that `params` has been trained for, when resuming.
         hyperparameters: JSON values that must be equal on all islands, by name.
@@ -67,6 +68,8 @@ def join(
     """
     if not 0 <= start <= steps:
         raise ConfigError(f"start is {start}, and must be from 0 to steps, {steps}")
+    if settings.get("max_mbit", 0) is None:
+        del settings["max_mbit"]
     config = _choose_exchange(Island(**settings), settings, params)
     config.check()
     if jax.process_count() > 1 and not config.is_streaming:
@@ -108,6 +111,8 @@ class IslandLoop:
 
     def __init__(self, params: Any, config: Island, profile: Profile, start: int):
         """Connects; use `join`."""
+        if config.is_streaming:  # one bit cannot carry an optimizer's moments
+            params = flax_states.get_parameters(params)
         trained = _select_trained(params)
         if not jax.tree.leaves(trained):
             raise ConfigError("params has no floating-point arrays to average")
@@ -254,17 +259,25 @@ def _build_view(trees: tuple[Any, ...]) -> StateView:
     # The same array may occur twice, so distinct placeholders mark the positions.
     markers = [np.zeros((), x.dtype) for x in _list_arrays(trees)]
     position = {id(marker): index for index, marker in enumerate(markers)}
-    marked = _select_trained(_fill_arrays(template, markers)[0])
+    params = flax_states.get_parameters(_fill_arrays(template, markers)[0])
+    marked = _select_trained(params)
     trained = [position[id(marker)] for marker in jax.tree.leaves(marked)]
 
     def set_params(arrays: list[Any], params: list[jax.Array]) -> list[Any]:
         updated = dict(zip(trained, params, strict=True))
         return [updated.get(index, x) for index, x in enumerate(arrays)]
 
+    def skip(arrays: list[Any], steps: int) -> list[Any]:
+        params, *others = _fill_arrays(template, arrays)
+        if flax_states.is_train_state(params):
+            params = islands.advance_schedules(params, steps)
+        advanced = params, islands.advance_schedules(others, steps)
+        return _list_arrays(flax_states.advance_counters(advanced, steps))
+
     return StateView(
         get_params=lambda arrays: [jnp.asarray(arrays[index]) for index in trained],
         set_params=set_params,
-        skip=partial(_skip_schedules, template),
+        skip=skip,
         get_model=partial(jax.tree.map, jnp.asarray),
         set_model=_place_like,
     )
@@ -273,11 +286,6 @@ def _build_view(trees: tuple[Any, ...]) -> StateView:
 def _remove_arrays(trees: tuple[Any, ...]) -> Any:
     """Returns a template for `_fill_arrays` that keeps no arrays alive."""
     return jax.tree.map(lambda x: np.zeros(()) if _is_array(x) else x, trees)
-
-
-def _skip_schedules(template: Any, arrays: list[Any], steps: int) -> list[Any]:
-    params, *others = _fill_arrays(template, arrays)
-    return _list_arrays((params, islands.advance_schedules(others, steps)))
 
 
 def _move_like(old: Any, new: jax.Array) -> jax.Array:
@@ -321,7 +329,9 @@ def _build_exchange(config: Island, trees: tuple[Any, ...]) -> ExchangeSpec:
         return (arrays, outer._replace(inner=state[1].inner)), outer.replica_std
 
     def skip(state: Any, steps: int) -> Any:
-        return _skip_schedules(template, state[0], steps), state[1]
+        params, *others = _fill_arrays(template, state[0])
+        others = islands.advance_schedules(others, steps)
+        return _list_arrays((params, others)), state[1]
 
     schedule = config.inner_steps, config.fragments, config.delay
     return ExchangeSpec(offer, absorb, *schedule, weight=1.0, skip=skip)

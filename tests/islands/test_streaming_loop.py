@@ -15,7 +15,9 @@ from jaxlab import config, islands
 from jaxlab.commands import islands as command
 from jaxlab.config_json import from_json, to_json
 from jaxlab.errors import ConfigError, UserError
-from jaxlab.islands import bootstrap, finale
+from jaxlab.islands import bootstrap, finale, loop
+from jaxlab.islands.membership import leases
+from jaxlab.islands.membership.status import format_status
 from jaxlab.islands.streaming import group
 from jaxlab.islands.transport import connect, relay
 from jaxlab.training import resume, run_info
@@ -210,3 +212,36 @@ def test_trainer_warns_of_a_second_momentum(command, warns):
     program = build_program(config.parse(command.split()), 257)
     messages = list(run_info.find_ineffective_settings(program))
     assert any("--optimizer.b1 0.3" in text for text in messages) == warns
+
+
+@pytest.mark.requires("flax")
+def test_flax_states_follow_the_clock_and_only_their_parameters_are_averaged():
+    from flax import nnx
+    from flax.training.train_state import TrainState
+
+    tx = optax.adam(optax.linear_schedule(1.0, 0.0, 100))
+    state = TrainState.create(apply_fn=None, params={"w": jnp.ones(3)}, tx=tx)
+    optimizer = nnx.Optimizer(nnx.Linear(2, 2, rngs=nnx.Rngs(0)), tx, wrt=nnx.Param)
+    trees = state.replace(step=jnp.int32(0)), optimizer
+    view = loop._build_view(trees)
+    arrays = loop._list_arrays(trees)
+    assert [x.tolist() for x in view.get_params(arrays)] == [[1, 1, 1]]
+    state, optimizer = loop._fill_arrays(trees, view.skip(arrays, 7))
+    assert state.step == state.opt_state[1].count == 7
+    assert optimizer.step[...] == optimizer.opt_state[1].count[...] == 7
+    assert state.opt_state[0].count == 0  # it corrects the bias of the own moments
+
+
+def test_status_has_the_columns_of_streaming_before_the_first_step(tmp_path):
+    folder = str(tmp_path)
+    island = islands.join(
+        jnp.ones(2), steps=1, name="a", rendezvous=folder, max_mbit=None
+    )
+    try:
+        lease = leases.ObservedLease(island._peers._lease, 0.0)
+    finally:
+        island.close()
+    assert "overhead" in format_status({"a": lease})
+    (tmp_path / "final-0.snapshot").touch()
+    with pytest.raises(UserError, match="a group has finished there"):
+        command.main(["status", folder])

@@ -14,6 +14,8 @@ from jaxlab.islands.membership.rendezvous import RendezvousStore
 
 PROTOCOL_VERSION = 2
 """Version of the network protocol; peers with another version are rejected."""
+STREAMING = "by streaming gossip"
+"""Part of the fingerprint of every island that uses it."""
 RENEWALS_PER_TERM = 5
 RETENTION_TERMS = 100
 """Terms after which a dead island's lease is deleted."""
@@ -57,6 +59,11 @@ class Lease(NamedTuple):
     """Lower bound on the tickets issued, in case the store loses its counter."""
     relayed: bool = False
     """Whether `address` is a relay's."""
+
+    @property
+    def is_streaming(self) -> bool:
+        """Whether the island uses streaming gossip."""
+        return STREAMING in self.fingerprint
 
     @property
     def id(self) -> str:

@@ -18,9 +18,10 @@ def format_status(
 ) -> str:
     """Formats one row per island with its liveness, progress and network traffic.
 
-    With the `reports` of streaming gossip, a table of the links follows.
+    With streaming gossip, a table of the links in the `reports` follows.
     """
-    if reports and any(reports.values()):
+    if any(entry.lease.is_streaming for entry in observed.values()):
+        reports = reports or {}
         tables = _format_islands(observed, reports), _format_links(observed, reports)
         return "\n\n".join(filter(None, tables))
     live_rounds = [entry.lease.round for entry in observed.values() if entry.is_alive]

@@ -35,8 +35,6 @@ logger = logs.get_logger(__name__)
 
 RELAY_PORT = 7377
 """Default port of a relay."""
-STREAMING = "by streaming gossip"
-"""Part of the fingerprint of every island that uses it."""
 
 
 def connect_peers(
@@ -116,7 +114,7 @@ def connect_peers(
 def describe_exchange(island: Any) -> str:
     """Returns the part of a fingerprint that names an `Island` config's method."""
     if island.is_streaming:
-        return STREAMING
+        return leases.STREAMING
     rounds = f"{island.fragments} x {island.comm_dtype}"
     return f"in {rounds} every {island.inner_steps} steps"
 
@@ -189,9 +187,9 @@ def _check_compatible(own: Lease, other: Lease) -> None:
 
 def _describe_mixed_methods(own: Lease, other: Lease) -> str:
     """Returns an error if only one of two islands uses streaming gossip, or else ""."""
-    if (STREAMING in own.fingerprint) == (STREAMING in other.fingerprint):
+    if own.is_streaming == other.is_streaming:
         return ""
-    if STREAMING in other.fingerprint:
+    if other.is_streaming:
         return (
             f"island {other.name} uses streaming gossip, but this one exchanges in "
             "rounds: remove its settings for rounds, such as --island.inner-steps, and "

@@ -134,3 +134,42 @@ def test_islands_of_two_processes_with_different_meshes_survive_a_kill(tmp_path,
     )
     assert (tmp_path / "a.log").read_text().count("step 1/500") == 1  # undisturbed
     finish_with_one_model(tmp_path, a, b)
+
+
+OWN_LOOP = """
+import os, sys, time
+from pathlib import Path
+import jax, numpy as np
+from jax.experimental.multihost_utils import process_allgather
+from jaxlab import islands
+
+name, target = sys.argv[1], float(sys.argv[2])
+if "JAX_PROCESS_ID" in os.environ:
+    jax.distributed.initialize()
+mesh = jax.make_mesh((jax.device_count(),), ("x",))
+sharding = jax.NamedSharding(mesh, jax.P("x"))
+params = jax.jit(lambda: jax.numpy.ones((512, 256)), out_shardings=sharding)()
+train_step = jax.jit(lambda w: w + 0.02 * (target - w), donate_argnums=0)
+island = islands.join(params, steps=600, name=name, rendezvous="group")
+for step in island:
+    params = island.sync(train_step(params))
+    if island.metrics().get("island/rounds", 0) > 16:
+        Path(f"{name}.exchanged").touch()
+    if not Path("enough").exists():
+        time.sleep(0.6)
+np.save(f"{name}{jax.process_index()}.npy", process_allgather(params, tiled=True))
+"""
+
+
+@pytest.mark.slow
+def test_own_loop_of_two_processes_is_one_island(tmp_path, start):
+    (tmp_path / "program.py").write_text(OWN_LOOP)
+    a = start("a", "2", processes=2)
+    b = start("b", "4")
+    wait_for(tmp_path, lambda: len(list(tmp_path.glob("*.exchanged"))) == 2, a, b)
+    (tmp_path / "enough").touch()
+    assert [x.wait(PATIENCE_S) for x in (a, b)] == [0, 0], read_logs(tmp_path)
+    first, *others = (np.load(tmp_path / f"{x}.npy") for x in ("a0", "a1", "b0"))
+    assert 1.9 < first.mean() < 4.1
+    for weights in others:
+        np.testing.assert_array_equal(weights, first)
