@@ -23,6 +23,7 @@ Rows = dict[str | int, np.ndarray]
     line     the row's number in its file
     step     the step counter, which may restart
     total    the counter's value at the end of an epoch
+    batch    the step within its epoch, once `step` is numbered through the epochs
     epoch    the epoch
     rank     the rank that wrote the row
     seconds  a step's duration
@@ -47,6 +48,7 @@ _RULES: dict[str | int, str] = {
 }
 _UNITS = {"us": 1e-6, "µs": 1e-6, "μs": 1e-6, "ms": 1e-3, "s": 1, "m": 60, "h": 3600}
 _QUANTITY = r"(\d+(?:\.\d+)?) ?(ms|[uµμ]s|s|m|h)(?:ec|in|r|our|econd|inute)?s? ?"
+_MAY_OMIT_HOURS = re.compile("elapsed|duration")  # elsewhere 4:25 may be a time of day
 _DECIMAL_SAMPLE = 2000  # cells of a block and column that may show the decimal mark
 
 
@@ -192,7 +194,7 @@ def _cast_times(cells: Cells, column: str) -> np.ndarray | None:
     import pyarrow as pa
 
     cells = compute("replace_substring", cells, ",", ".")
-    hours = r"(\d+:)?" if "elapsed" in column else r"\d+:"
+    hours = r"(\d+:)?" if _MAY_OMIT_HOURS.search(column) else r"\d+:"
     span = rf"^{hours}\d+:\d\d(\.\d+)?$"
     if match_cells(cells.drop_null()[:1], span).all():
         is_span = match_cells(cells, span)
@@ -226,6 +228,8 @@ def _parse_cell(cell: str, role: str | int, column: str, decimal: str) -> float 
     try:
         value = float(parsing.parse_number(cell, decimal or "."))
     except (ValueError, OverflowError):
+        if text.count(":") == 1 and _MAY_OMIT_HOURS.search(column):
+            text = f"0:{text}"
         if role not in (*_TIMES, "input") or (seconds := _parse_time(text)) is None:
             return None
         return seconds * (1e3 if "ms" in column.split("_") else 1)
@@ -234,7 +238,7 @@ def _parse_cell(cell: str, role: str | int, column: str, decimal: str) -> float 
 
 def _parse_time(text: str) -> float | None:
     """Parses "1 day, 2:03:04", "2m 3.5s" or an ISO 8601 time stamp into seconds."""
-    span = r"(?:(\d+) days?,? )?(\d+):(\d\d):(\d\d([.,]\d+)?)"
+    span = r"(?:(\d+) days?,? )?(\d+):(\d\d?):(\d\d([.,]\d+)?)"
     if match := re.fullmatch(span, text):
         parts = [float(x.replace(",", ".")) for x in match.groups("0")[:4]]
         return float(np.dot(parts, (86400, 3600, 60, 1)))

@@ -64,6 +64,7 @@ _THROUGHPUT = re.compile(
     f"{_PREFIX}(?:throughput_)?(?:[tswfi]ps|throughput|{_ITEMS}_(?:per_)?(?:s|sec|second))"
     "(?:_per_(?:gpu|device))?"
 )
+_LOSS_PART = re.compile(r"train(?:ing)?_\w+_loss")
 _OWN = re.compile(r"own_seconds_rank_?(\d+)")
 EVALUATION = r"(?:eval|evaluat[a-z]+|val|vali|valid|validat[a-z]+|test|testing)"
 
@@ -104,6 +105,8 @@ def choose_columns(header: Sequence[str]) -> Columns:
         chosen.pop("rate", None)
     elif throughput := next(filter(is_throughput, header), None):
         chosen.setdefault("rate", throughput)
+    if part := next(filter(_LOSS_PART.fullmatch, header), None):
+        chosen.setdefault("loss", part)
     has_counter = chosen.keys() & {"step", "epoch"}
     has_time = chosen.keys() & {"clock", "either", "rate"}
     if "seconds" not in chosen and not (has_counter and has_time):
@@ -122,6 +125,8 @@ def check_header(header: Sequence[str], chosen: Columns, ledger: Ledger) -> None
     for column in chosen.values():
         if header.count(column) > 1:
             raise UserError(f"{ledger.name} has the column {column} twice; remove one")
+    if "loss" in chosen and not find_role(chosen["loss"]):
+        ledger.notes.append(f"there is no total loss, so {chosen['loss']} is read")
     used = set(chosen.values())
     if unused := [column for column in header if column and column not in used]:
         ledger.notes.append(f"unused columns: {format_list(unused, 8)}")

@@ -4,11 +4,15 @@ The functions change `rows` in place, one column at a time, which saves memory.
 Shape suffixes in names: r is the row.
 """
 
+import itertools
+
 import numpy as np
 
 from jaxlab.errors import UserError
 from jaxlab.health.offline.cells import Rows
 from jaxlab.health.offline.ledger import Ledger
+
+MAX_STRETCHES = 200  # launches or restarts whose rows are measured apart
 
 
 def drop_rows(rows: Rows, mask_r: np.ndarray, reason: str, ledger: Ledger) -> None:
@@ -66,7 +70,16 @@ def find_relaunches(step_r: np.ndarray) -> np.ndarray:
     if not len(returns) or not (gap_r > 0).any():
         return returns[:0]
     start = max(step_r[0], step_r.min() + np.median(gap_r[gap_r > 0]) - 1, 1)
-    return returns[step_r[returns] <= start]
+    # A launch may log less often than the others, and so begin at a later step.
+    following = (returns[:, None] + np.arange(2)).clip(max=len(gap_r) - 1)
+    return returns[step_r[returns] <= np.maximum(start, gap_r[following].min(1))]
+
+
+def slice_stretches(starts_r: np.ndarray) -> list[slice]:
+    """Splits the rows before each one that a mask marks, unless those are too many."""
+    starts = 1 + np.flatnonzero(starts_r[1:])
+    bounds = [0, *starts] if len(starts) <= MAX_STRETCHES else [0]
+    return [slice(*pair) for pair in itertools.pairwise([*bounds, len(starts_r)])]
 
 
 def _keep_one_rank(rows: Rows, ledger: Ledger) -> None:
@@ -118,17 +131,67 @@ def _number_through_epochs(rows: Rows, ledger: Ledger) -> None:
         index_r = _index_inferred_epochs(rows, total_r)
     if index_r is None:
         return
-    lengths = np.zeros(index_r.max() + 1)
-    np.maximum.at(lengths, index_r, step_r + (step_r.min() == 0))
-    totals = np.zeros(len(lengths))
-    np.fmax.at(totals, index_r, total_r)
-    lengths = np.where((totals >= lengths - 1) & (totals > 0), totals, lengths)
-    rows["step"] = step_r + (np.cumsum(lengths) - lengths)[index_r]
-    ledger.epochs = len(lengths)
+    ledger.epochs = int(index_r.max()) + 1
+    count_r = step_r + (step_r.min() == 0)
+    longest = _measure_epochs(count_r, total_r, index_r, ledger.epochs)
+    # Another launch may have other data or another batch size.
+    goes_back_r = (np.diff(index_r, prepend=0) < 0) | (np.diff(step_r, prepend=0) < 0)
+    is_launch_r = goes_back_r & (index_r == 0) & (step_r <= step_r[0])
+    rows["batch"] = step_r
+    rows["step"] = step_r.copy()
+    first_lengths = []
+    is_estimated = False
+    for at in slice_stretches(is_launch_r):
+        lengths = _measure_epochs(count_r[at], total_r[at], index_r[at], len(longest))
+        lengths = np.where(lengths > 0, lengths, longest)
+        if "clock" in rows and np.isnan(total_r[at]).all():
+            unlogged = _count_unlogged(count_r[at], rows["clock"][at], index_r[at])
+            lengths += unlogged
+            is_estimated |= unlogged > 0
+        rows["step"][at] += (np.cumsum(lengths) - lengths)[index_r[at]]
+        first_lengths.append(lengths[0])
     ledger.notes.append(
-        f"the steps start again in each of {len(lengths):,} epochs, and are numbered "
-        f"through them; the first epoch in the log has {lengths[0]:,.0f}"
+        f"the steps start again in each of {ledger.epochs:,} epochs, and are numbered "
+        f"through them; the first epoch in the log has {first_lengths[0]:,.0f}"
     )
+    if is_estimated:
+        ledger.notes.append(
+            "the log does not give an epoch's length, so the steps after its last row "
+            "are estimated from the clock, and may hide a pause"
+        )
+
+
+def _measure_epochs(
+    count_r: np.ndarray, total_r: np.ndarray, index_r: np.ndarray, epochs: int
+) -> np.ndarray:
+    """Returns each epoch's logged total, or else its highest count; 0 without rows."""
+    lengths = np.zeros(epochs)
+    np.maximum.at(lengths, index_r, count_r)
+    totals = np.zeros(epochs)
+    np.fmax.at(totals, index_r, total_r)
+    return np.where((totals >= lengths - 1) & (totals > 0), totals, lengths)
+
+
+def _count_unlogged(
+    count_r: np.ndarray, clock_r: np.ndarray, index_r: np.ndarray
+) -> int:
+    """Estimates the steps between an epoch's last row and the next one's first step.
+
+    Without them, their time would be a stall of that step.
+    """
+    gap_r = np.diff(count_r)
+    elapsed_r = np.diff(clock_r)
+    turn_r = np.diff(index_r)
+    is_within_r = (turn_r == 0) & (gap_r > 0) & (elapsed_r > 0)
+    is_across_r = (turn_r == 1) & (count_r[1:] == 1) & (elapsed_r > 0)
+    if not is_within_r.any() or not is_across_r.any():
+        return 0
+    interval = np.median(gap_r[is_within_r])
+    if np.median((count_r[:-1][is_across_r] - 1) % interval):
+        return 0  # a row off the interval is the epoch's last step
+    seconds = np.median(elapsed_r[is_within_r] / gap_r[is_within_r])
+    steps = round(np.median(elapsed_r[is_across_r]) / seconds)
+    return int(np.clip(steps, 1, interval)) - 1
 
 
 def _index_logged_epochs(step_r: np.ndarray, epoch_r: np.ndarray) -> np.ndarray | None:
@@ -196,13 +259,16 @@ def _keep_epoch_ends(rows: Rows, ledger: Ledger) -> None:
 
 
 def _merge_repeats(rows: Rows, ledger: Ledger) -> None:
-    """Merges neighboring rows of one step, keeping each column's first value."""
+    """Merges neighboring rows of one step into their first values, or a NaN loss."""
     is_first_r = np.diff(rows["step"], prepend=-1) != 0
     if is_first_r.all():
         return
     ledger.skip("repeating a step", rows["line"][~is_first_r])
     firsts = np.flatnonzero(is_first_r)
     size = len(is_first_r)
+    if "loss" in rows:
+        has_nan = np.logical_or.reduceat(np.isinf(rows["loss"]), firsts)
+        rows["loss"][firsts[has_nan]] = np.inf
     for key, x_r in rows.items():
         index_r = np.where(np.isnan(x_r), size, np.arange(size))
         rows[key] = np.append(x_r, np.nan)[np.minimum.reduceat(index_r, firsts)]

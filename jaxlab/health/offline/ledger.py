@@ -30,8 +30,8 @@ class Ledger:
     """The name of what counts as one step: a step, an epoch or a row."""
     epochs: int | None = None
     """The number of epochs, if the steps start again in each."""
-    resolution: int = 1
-    """The usual number of steps between two rows."""
+    resolutions: tuple[int, ...] = (1,)
+    """The usual number of steps between two rows, in each launch."""
     launches: tuple[int, ...] = (0,)
     """The position of each launch's first step."""
     is_relative: bool = False

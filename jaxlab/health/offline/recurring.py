@@ -182,6 +182,8 @@ def _search_period(
                 continue
             slots = np.ptp(linked) / period + 1
             score = _score_links(len(linked), len(at) - 1, chance)
+            if chance < 0.25 and np.all(np.diff(at) == period):
+                score = max(score, MIN_SCORE)  # a short log allows no higher one
             # Among many stalls, a few are always evenly spaced.
             is_enough = len(linked) >= min(0.4 * len(at), 6) and len(linked) > slots / 2
             if tolerance > 2 * resolution:  # any stalls are roughly evenly spaced

@@ -20,6 +20,12 @@ from jaxlab.health.offline.counters import (
     find_relaunches,
     follow_steps,
     keep_rows,
+    slice_stretches,
+)
+from jaxlab.health.offline.epochs import (
+    check_counter,
+    find_unsettled_losses,
+    undo_running_mean,
 )
 from jaxlab.health.offline.ledger import Ledger
 
@@ -27,6 +33,7 @@ MAX_STEPS = 2_000_000  # to expand rows into; more are probably tokens or sample
 STALL_RATIO = 1.15  # of a row's step time to its neighbors'
 MIN_TICKS = 20  # of a clock that counts whole seconds, between two rows
 TOLERANCE = 0.05  # by which the durations' sum may differ from the clock
+MIN_STRETCH = 4  # rows after a restart that show their own interval of logging
 DAY_S = 86400.0
 _MEANINGS = {
     "sample": "the duration of the logged step alone",
@@ -41,11 +48,13 @@ class Reading(NamedTuple):
     columns: Columns
     is_text: bool = False
     meaning: str | None = None
-    """A key of `_MEANINGS`, if the format shows what a duration covers."""
+    """A key of `_MEANINGS` or "running", if the log shows what a duration covers."""
     assumed: str = "mean"
     """The same, if neither the format nor a clock shows it."""
     requested: str | None = None
     """The same, as the user states it."""
+    epoch_seconds: float | None = None
+    """The median time of an epoch, if other lines state it."""
 
 
 class Spans(NamedTuple):
@@ -72,6 +81,8 @@ def to_step_times(rows: Rows, reading: Reading, ledger: Ledger) -> StepTimes:
         UserError: no row has a time, or the rows are not those of one job.
     """
     columns = _convert_times(rows, reading.columns, ledger)
+    if not reading.requested:
+        check_counter(rows, reading.epoch_seconds, ledger)
     follow_steps(rows, reading.is_text, ledger)
     losses = _read_losses(rows, ledger)
     if "seconds" in rows:
@@ -83,6 +94,11 @@ def to_step_times(rows: Rows, reading: Reading, ledger: Ledger) -> StepTimes:
             f"--durations {reading.requested} does not apply to {ledger.name}, which "
             "has a clock and no durations; leave it out"
         )
+    is_unchecked = not (reading.requested or reading.meaning or "clock" in rows)
+    if is_unchecked and "batch" in rows:
+        if undo_running_mean(rows, columns["seconds"], ledger):
+            reading = reading._replace(meaning="running")
+    rows.pop("batch", None)
     launch_lines = rows["line"][find_relaunches(rows["step"])]
     spans = None
     if len(rows["line"]) and "seconds" in rows:
@@ -180,13 +196,22 @@ def _read_losses(rows: Rows, ledger: Ledger) -> Rows:
             loss_r[is_placeholder_r] = np.nan
             ledger.notes.append("NaN between the logged losses is read as no value")
     is_known_r = ~np.isnan(loss_r)
-    ledger.losses = int(is_known_r.sum())
+    placed = int(is_known_r.sum())
+    ledger.losses = ledger.losses or placed
+    if ledger.losses > placed:
+        ledger.notes.append(
+            f"{ledger.losses - placed:,} losses have no step of their own, as in "
+            "buffered output, so they are only checked for NaN, and the steps of the "
+            "others may be too late"
+        )
     last = len(loss_r) - 1 - int(is_known_r[::-1].argmax())
     if len(loss_r) - last > 3 * gaps.max(initial=1) + 3:
         step = rows["step"][last]
         ledger.notes.append(f"the rows after step {step:,.0f} have no loss")
     if np.isinf(loss_r).any():
         ledger.first_nonfinite = int(rows["step"][np.isinf(loss_r).argmax()])
+    if "batch" in rows:
+        is_known_r &= ~find_unsettled_losses(rows, loss_r, ledger)
     losses: Rows = {"loss": loss_r, "line": rows["line"], "step": rows["step"]}
     if not is_known_r.all():
         keep_rows(losses, is_known_r)
@@ -197,7 +222,8 @@ def _measure_durations(rows: Rows, reading: Reading, ledger: Ledger) -> Spans | 
     """Returns the spans by the logged durations; None if the clock contradicts them."""
     name = reading.columns["seconds"]
     is_mean = (reading.requested or reading.meaning) in ("mean", "total")
-    count_r, interval = _count_steps(rows["step"], is_mean or "waited" in rows)
+    count_r, interval_r = _count_steps(rows["step"], is_mean or "waited" in rows)
+    interval = int(interval_r.max())
     if interval > 1 and any(isinstance(key, int) for key in rows):
         ledger.notes.append("rows with times by rank are samples, so each is one step")
         count_r = np.ones_like(count_r)
@@ -209,7 +235,7 @@ def _measure_durations(rows: Rows, reading: Reading, ledger: Ledger) -> Spans | 
         ledger.notes.append(f"the wait for data exceeds {name}, so it is added to it")
 
     def divide(meaning: str, key: str = "seconds") -> Spans:
-        return _divide_rows(np.nan_to_num(rows[key]), count_r, interval, meaning)
+        return _divide_rows(np.nan_to_num(rows[key]), count_r, interval_r, meaning)
 
     meaning = reading.requested or reading.meaning or reading.assumed
     elapsed_r = _measure_intervals(rows) if "clock" in rows else None
@@ -227,8 +253,10 @@ def _measure_durations(rows: Rows, reading: Reading, ledger: Ledger) -> Spans | 
     if spans is None:
         return None
     if interval > 1:
-        note = f"a row stands for {interval:,} steps, and {name} is read as "
-        note += _MEANINGS[meaning]
+        shortest = f"{interval_r.min():,} to " * int(interval_r.min() < interval)
+        note = f"a row stands for {shortest}{interval:,} steps"
+        if meaning != "running":
+            note += f", and {name} is read as {_MEANINGS[meaning]}"
         if not (reading.requested or reading.meaning) and elapsed_r is None:
             note += "; the log does not show this, and --durations changes it"
         ledger.notes.append(note)
@@ -239,30 +267,37 @@ def _measure_durations(rows: Rows, reading: Reading, ledger: Ledger) -> Spans | 
     return spans
 
 
-def _count_steps(step_r: np.ndarray, are_means: bool) -> tuple[np.ndarray, int]:
-    """Returns the steps that each row stands for, and the interval of logging.
-
-    Rows at irregular steps are single steps, unless they are known to be means.
-    """
+def _count_steps(step_r: np.ndarray, are_means: bool) -> tuple[np.ndarray, np.ndarray]:
+    """Returns the steps that each row stands for, and its interval of logging."""
     gap_r = np.diff(step_r, prepend=0)
-    gaps, counts = np.unique(gap_r[1:][gap_r[1:] > 0], return_counts=True)
+    interval_r = np.full(len(step_r), _find_interval(step_r, are_means))
+    for at in slice_stretches(gap_r < 0):  # a job may return with other settings
+        if MIN_STRETCH <= len(step_r[at]) < len(step_r):
+            interval_r[at] = _find_interval(step_r[at], are_means)
+    # An epoch's last steps lie in no row, and lengthen the gap to the next one.
+    is_covered_r = (gap_r > 0) & (gap_r < 2 * interval_r)
+    is_covered_r[0] = False
+    count_r = np.where(is_covered_r, gap_r, step_r.clip(1, interval_r))
+    return count_r.astype(np.int64), interval_r
+
+
+def _find_interval(step_r: np.ndarray, are_means: bool) -> int:
+    """Returns the interval of logging; 1 if it is irregular, unless rows are means."""
+    gap_r = np.diff(step_r)
+    gaps, counts = np.unique(gap_r[gap_r > 0], return_counts=True)
     if 2 * counts.max(initial=0) >= max(counts.sum(), 1):
         interval = gaps[counts.argmax()]
     elif len(step_r) >= 10 and np.sort(counts)[-3:].sum() > 0.9 * len(step_r):
         interval = gaps[np.argmax(counts * gaps)]  # short epochs end with other gaps
     else:
         interval = gaps.max(initial=1) if are_means else 1
-    # An epoch's last steps lie in no row, and lengthen the gap to the next one.
-    is_covered_r = (gap_r > 0) & (gap_r < 2 * interval)
-    is_covered_r[0] = False
-    count_r = np.where(is_covered_r, gap_r, step_r.clip(1, interval))
-    return count_r.astype(np.int64), int(interval)
+    return int(interval)
 
 
 def _divide_rows(
     value_r: np.ndarray,
     count_r: np.ndarray,
-    interval: int,
+    interval: np.ndarray | int,
     meaning: str,
     tick: float = 0.0,
 ) -> Spans:
@@ -278,7 +313,7 @@ def _divide_rows(
     if meaning == "total":
         value_r = value_r / measured_r
     # A row of one step among longer ones is an epoch's first, which sets no level.
-    is_level_r = count_r > (interval > 2 and not tick)
+    is_level_r = count_r > ((interval > 2) & (not tick))
     if not is_level_r.any():
         is_level_r[:] = True
     levels = value_r[is_level_r] + tick / count_r[is_level_r] / 2
@@ -288,7 +323,7 @@ def _divide_rows(
     usual_r = usual_r[(np.cumsum(is_level_r) - 1).clip(0)]
     is_stall_r = value_r > STALL_RATIO * usual_r + 2 * tick / count_r
     usual_r = np.where(is_stall_r, usual_r, value_r)
-    if meaning == "sample":
+    if meaning in ("sample", "running"):
         return Spans(count_r, usual_r, value_r - usual_r, stalls_last=True)
     return Spans(count_r, usual_r, measured_r * (value_r - usual_r))
 
@@ -324,6 +359,14 @@ def _compare_with_clock(
     is_pause_r = pause_r > 1.5 * tick + (STALL_RATIO - 1) * spans.total
     pause_r = np.where(is_pause_r, missing_r, 0.0)
     paused = float(pause_r.sum())
+    # Errors of single samples may cancel in the sum, and yet pass for slowdowns.
+    scatter = float((np.abs(missing_r - pause_r) - tick).clip(0).sum())
+    if spans.stalls_last and scatter > slack and not reading.requested:
+        ledger.notes.append(
+            f"the steps that {name} samples are unlike those between them, so the "
+            "clock is used"
+        )
+        return None
     fits = abs(missing - paused) <= slack and paused <= 2 * missing
     if paused and fits and is_pause_r.mean() <= 0.5 and not reading.requested:
         ledger.notes.append(
@@ -420,13 +463,13 @@ def _expand(
     if is_merged:
         ledger.unit = "row"
         ledger.notes.append(f"there are over {MAX_STEPS:,} steps, so each row is one")
-    else:
-        ledger.resolution = int(np.median(count_r))
     width_r = np.ones_like(count_r) if is_merged else count_r
     end_r = np.cumsum(width_r)
     firsts = np.unique(np.append(0, np.searchsorted(rows["line"], launch_lines)))
     firsts = firsts[firsts < len(end_r)]
     ledger.launches = tuple((end_r[firsts] - width_r[firsts]).tolist())
+    widths = np.split(width_r, firsts[1:])
+    ledger.resolutions = tuple(int(np.median(x)) for x in widths)
     loss_t = _place_losses(losses, rows, end_r, is_merged) if losses else None
     losses.clear()
 

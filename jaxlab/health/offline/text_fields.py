@@ -30,7 +30,7 @@ class Field(NamedTuple):
     regex: str
     """Has the group `value`, and perhaps `total` or `unit`."""
     meaning: str | None = None
-    """For a duration: "sample" or "mean", if its form shows that."""
+    """For a duration: "sample", "mean" or "total", if its form shows that."""
 
 
 Layout = dict[str | int, Field]
@@ -93,6 +93,26 @@ BAR = Field(
 TRAINING_BAR = r"^\s*\d+(?:%\||it )|(?i:epoch|train|step|iter|loss)"
 """Matches a progress bar unless its title names other work, such as a download."""
 KERAS = Field("batch_idx", "Keras' bar", rf"^{_FRACTION} (?:\[[=>.]+\]|━+|- \d+s)")
+EPOCH_BAR = Field(
+    "batch_idx", "the epoch's bar", rf"^\s*\d+/\d+\s.*\d\d\d% ━+{_FRACTION}"
+)
+"""A finished bar after the epoch's number, as Ultralytics prints it."""
+_EPOCH_BAR_LAYOUT: Layout = {
+    "step": EPOCH_BAR,
+    "epoch": Field("epoch", "its epoch", r"^\s*(?P<value>\d+)/"),
+    "seconds": Field("elapsed", "its time", rf"(?:it/s|s/it) {_TIME}", "total"),
+}
+EPOCH_TIME = Field(
+    "epoch_time",
+    "the epoch's time",
+    r"(?i:epoch\W{0,3}\d+(?:/\d+)?\W+(?:(?:train|end|done|finish|complete)[a-z]*\W+)*"
+    rf"(?:total time|time cost|total|took|time|in))[ :=]+{_TIME}\s*(?:$|[,(|;])",
+)
+"""A line that states how long an epoch took."""
+_EPOCH_TIME_LAYOUT: Layout = {
+    "epoch": Field("epoch", "the epoch", r"(?i:epoch)\W{0,3}(?P<value>\d+)"),
+    "either": EPOCH_TIME,
+}
 _BAR_CLOCK = Field(
     "elapsed", "the progress bar's time", r"[\dt] \[(?P<value>\d+:\d\d(?::\d\d)?)[<,]"
 )
@@ -113,6 +133,7 @@ _UNNAMED = (
     KERAS,
     Field("batch_idx", "[N/M]", rf"(?:\]\s*\[|\d\s+\[|\]\s*\(){_FRACTION}"),
     Field("batch_idx", "[N/M]", rf"\[{_FRACTION}"),
+    Field("batch_idx", "[epoch][N]", r"\[\s*\d+\]\[\s*(?P<value>\d+)\]"),
     Field("batch_idx", "N/M batches", rf"{_FRACTION} (?:batches|steps|iters)"),
     Field("batch_idx", "[epoch, N]", r"\[\s*\d+,\s*(?P<value>\d+)\]"),
     Field("epoch", "[epoch, N]", r"\[\s*(?P<value>\d+),\s*\d+\]"),
@@ -232,7 +253,20 @@ def choose_layout(lines: list[str]) -> Layout:
         if score > most and score[0]:
             best = _add_meaning(layout, [lines[i] for i in indices[:20]])
             most = score
-    return best
+    return best or _choose_epoch_layout(lines)
+
+
+def _choose_epoch_layout(lines: list[str]) -> Layout:
+    """Returns the fields of the lines that sum up an epoch; none if there are none."""
+    for layout in (_EPOCH_BAR_LAYOUT, _EPOCH_TIME_LAYOUT):
+        matches = [x for x in lines if _has_fields(x, layout)]
+        if len(matches) > 1:
+            return dict(layout)
+    return {}
+
+
+def _has_fields(line: str, layout: Layout) -> bool:
+    return all(re.search(field.regex, line, re.ASCII) for field in layout.values())
 
 
 def _count_rises(

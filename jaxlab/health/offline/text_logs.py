@@ -22,7 +22,7 @@ from jaxlab.health.offline.ledger import Ledger
 from jaxlab.health.offline.lines import Cells, Lines, TextFile, compute, match_cells
 from jaxlab.health.offline.rows import Reading
 from jaxlab.health.offline.shapes import ShapedLines, find_shapes
-from jaxlab.health.offline.text_fields import BAR, KERAS, Field, Layout
+from jaxlab.health.offline.text_fields import BAR, EPOCH_TIME, KERAS, Field, Layout
 
 SAMPLE_RUNS = 20  # of consecutive lines, from which the layout is chosen
 RUN_LINES = 20
@@ -90,6 +90,7 @@ def read_text_log(
     totals: Columns = {"total": "total"} if "step" in layout else {}
     parser = RowParser(columns | totals, ledger, decimal=".")
     loose_parsers = {k: RowParser({k: x.column}, ledger, ".") for k, x in loose.items()}
+    epoch_parser = RowParser({"either": EPOCH_TIME.column}, ledger, ".")
     for block in map(find_shapes, file.read_blocks()):
         is_loose = np.zeros(len(block.numbers), bool)
         for role, field in loose.items():
@@ -100,6 +101,14 @@ def read_text_log(
         has_step = block.match(counter.regex)
         if counter == BAR:
             has_step &= block.match(text_fields.TRAINING_BAR)
+        states_time = block.match(EPOCH_TIME.regex)
+        if EPOCH_TIME in layout.values():
+            has_step &= states_time
+        lines = block.select(states_time & ~has_step)
+        if len(lines.numbers):
+            epoch_parser.add(
+                _extract_cells(lines, {"either": EPOCH_TIME}), lines.numbers
+            )
         ledger.skip(_NO_STEP, block.numbers[~has_step & ~is_loose])
         block = block.select(has_step)
         is_evaluation = block.match(evaluation)
@@ -110,7 +119,7 @@ def read_text_log(
     if is_keras or (counter == BAR and "epoch" not in layout):
         _keep_training_bar(rows, is_keras, ledger)
     for role, loose_parser in loose_parsers.items():
-        _attach_loose_values(rows, role, loose_parser.finish())
+        _attach_loose_values(rows, role, loose_parser.finish(), ledger)
     labels = [field.label for field in layout.values()]
     ledger.notes.append(f"read from each line: {', '.join(labels)}")
     duration = layout.get("seconds") or layout.get("either")
@@ -119,7 +128,14 @@ def read_text_log(
         is_text=True,
         meaning="mean" if "rate" in layout else duration and duration.meaning,
         assumed=text_fields.assume_meaning(layout),
+        epoch_seconds=_find_epoch_seconds(epoch_parser.finish()["either"]),
     )
+
+
+def _find_epoch_seconds(stated: np.ndarray) -> float | None:
+    """Returns the median of the epochs' times, unless they may be a clock."""
+    is_rising = len(stated) > 2 and np.mean(np.diff(stated) > 0) > 0.9
+    return None if is_rising or len(stated) < 2 else float(np.median(stated))
 
 
 def _choose_lone_loss(file: TextFile) -> Field:
@@ -204,17 +220,24 @@ def _refine_keras_times(rows: Rows) -> None:
     rows["seconds"] = np.where(is_finer, finer, step_seconds)
 
 
-def _attach_loose_values(rows: Rows, role: str | int, loose: Rows) -> None:
+def _attach_loose_values(
+    rows: Rows, role: str | int, loose: Rows, ledger: Ledger
+) -> None:
     """Gives an epoch to the rows after its line, and a loss to the row before it."""
     if not len(loose["line"]) or not len(rows["line"]):
         return
     if role == "epoch":
         before = np.searchsorted(loose["line"], rows["line"]) - 1
-        rows[role] = loose[role][before.clip(0)]
+        # A log may begin after the heading of its first epoch.
+        rows[role] = np.append(loose[role], max(loose[role][0] - 1, 1))[before]
         return
     before = np.searchsorted(rows["line"], loose["line"], "right") - 1
     rows[role] = np.full(len(rows["line"]), np.nan)
-    rows[role][before[before >= 0]] = loose[role][before >= 0]
+    losses = loose[role][before >= 0]
+    before = before[before >= 0]
+    rows[role][before] = losses
+    rows[role][before[np.isinf(losses)]] = np.inf  # several may share a row
+    ledger.losses = len(losses)
 
 
 def read_with_pattern(
