@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from tests.health.offline.test_restraint import stamp
+from tests.health.support.time_stamps import stamp
 
 
 def has_note(summary, text):

@@ -1,6 +1,5 @@
 """Tests that a report claims no more than its log shows."""
 
-import datetime
 import sys
 
 import numpy as np
@@ -10,10 +9,7 @@ from tensorboard.summary import Writer
 from jaxlab.commands.analyze import main
 from jaxlab.errors import UserError
 from jaxlab.health.offline.sources import load_trace
-
-
-def stamp(seconds):
-    return datetime.datetime(2025, 3, 1) + datetime.timedelta(0, int(seconds))
+from tests.health.support.time_stamps import stamp
 
 
 @pytest.mark.parametrize("fits", [2, 8])
