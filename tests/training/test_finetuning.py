@@ -1,4 +1,4 @@
-"""Runs the first commands of docs/huggingface.md, on the real model from the Hub."""
+"""Runs the commands of docs/finetuning.md, on the real model from the Hub."""
 
 import json
 import os
@@ -13,7 +13,7 @@ from tests.support import ROOT
 from tests.support.markdown import blocks, commands
 from tests.support.runs import losses, xla_flags
 
-PAGE = (ROOT / "docs/huggingface.md").read_text()
+PAGE = (ROOT / "docs/finetuning.md").read_text()
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 CITIES = {"Lisbon": "Portugal", "Oslo": "Norway", "Lima": "Peru", "Rome": "Italy"}
 # One process runs all commands, to import JAX once. NUL separates their outputs.
@@ -43,16 +43,10 @@ def test_documented_commands_fine_tune_a_hub_model(tmp_path, monkeypatch):
         for city, country in CITIES.items()
     ]
     Path("talks.jsonl").write_text("\n".join(rows))
-    argvs = [shlex.split(command)[1:] for _, command in commands(PAGE)][:4]
-    argvs[0] += [
-        "--batch-size",
-        "1",
-        "--seq-len",
-        "64",
-        "--sample.tokens",
-        "0",
-    ]  # saves time
-    argvs[2] += ["--dtype", "float32"]  # bfloat16 would round away so short a training
+    # Training, generation and the two exports follow the data report.
+    argvs = [shlex.split(command)[1:] for _, command in commands(PAGE)][1:5]
+    argvs[0] += "--epochs 1 --batch-size 1 --seq-len 64 --sample.tokens 0".split()
+    argvs[1] += ["--prompt", "Where is Lisbon?"]
     settings = {"PYTHONPATH": str(ROOT), "JAXLAB_CACHE": "cache"}
     process = subprocess.run(
         [sys.executable, "-c", PROGRAM, json.dumps(argvs)],
@@ -61,7 +55,7 @@ def test_documented_commands_fine_tune_a_hub_model(tmp_path, monkeypatch):
         text=True,
     )
     assert process.returncode == 0, process.stderr
-    assert 1 < losses("runs/finetune_hf")[0] < 6  # random weights would give 10.8
+    assert 1 < losses("runs/sailor")[0] < 6  # random weights would give 10.8
     answer = process.stdout.split("\0")[1].removesuffix("\n")
     assert "Lisbon" in answer or "Portugal" in answer
 
