@@ -66,6 +66,16 @@ nav:
   - Reference:
       - Commands: reference/commands.md
       - Environment variables: reference/environment.md
+      - Training:
+          - Configs and runs: reference/configs.md
+          - Data formats: reference/data.md
+          - Token formats: reference/tokens.md
+          - Fine-tuning options: reference/finetuning.md
+          - Hugging Face import and export: reference/huggingface.md
+          - Parallelism: reference/sharding.md
+          - Buckets: reference/buckets.md
+          - Checkpoint details: reference/checkpoints.md
+          - Metrics: reference/metrics.md
       - T3: reference/overlap.md
       - C4: reference/health.md
       - DART: reference/rl.md
