@@ -201,7 +201,7 @@ def test_kubernetes_job_size_from_the_api(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    "page, title", [("supervisor.md", "job.sh"), ("sharding.md", "train.sh")]
+    "page, title", [("reference/schedulers.md", "job.sh"), ("sharding.md", "train.sh")]
 )
 def test_batch_scripts_are_valid_bash(page, title):
     script = recipe(page, title)
@@ -210,7 +210,7 @@ def test_batch_scripts_are_valid_bash(page, title):
 
 
 def test_recipes_use_valid_supervisor_flags():
-    manifest = yaml.safe_load(recipe("supervisor.md", "train.yaml"))
+    manifest = yaml.safe_load(recipe("reference/schedulers.md", "train.yaml"))
     jobs = {
         job["name"]: job["template"]["spec"]
         for job in manifest["spec"]["replicatedJobs"]
@@ -219,7 +219,7 @@ def test_recipes_use_valid_supervisor_flags():
         jobs[name]["template"]["spec"]["containers"]
         for name in ("supervisor", "agents")
     )
-    script = recipe("supervisor.md", "job.sh").replace("\\\n", " ")
+    script = recipe("reference/schedulers.md", "job.sh").replace("\\\n", " ")
     for line in (supervisor["command"][-1], script[script.index("exec ") :]):
         argv = shlex.split(re.sub(r"\$\(.*?\)", "10.0.0.1", line))
         assert argv[:3] == ["exec", "jaxlab", "supervise"]

@@ -11,7 +11,7 @@ from jaxlab.health.offline.ledger import Ledger
 from jaxlab.health.offline.recurring import Stalls
 
 Account = dict[str, Any]
-"""The `summary` of `jaxlab analyze --json`; docs/analyze.md lists its keys."""
+"""The `summary` of `jaxlab analyze --json`; see docs/reference/analyze.md."""
 
 
 def make_account(

@@ -105,7 +105,9 @@ def test_monitor_and_doctor_under_srun(slurm):
     check_health_tools(lambda *command: slurm("srun", "--ntasks=2", *command))
 
 
-@pytest.mark.parametrize("page", ["supervisor.md job.sh", "sharding.md train.sh"])
+@pytest.mark.parametrize(
+    "page", ["reference/schedulers.md job.sh", "sharding.md train.sh"]
+)
 def test_sbatch_accepts_the_documented_scripts(slurm, tmp_path, page):
     script = tmp_path / "job.sh"
     script.write_text(recipe(*page.split()))
