@@ -1,4 +1,4 @@
-"""Follows docs/web_app.md on Django's admin: check, train, watch and evaluate."""
+"""Follows docs/web_app_django.md: check, train, watch and evaluate."""
 
 import contextlib
 import importlib
@@ -28,7 +28,8 @@ SCRIPTED = "--arguments.scripted", "true"
 
 
 def test_guide_shows_the_example():
-    shown = {i: code for i, _, code in blocks((ROOT / "docs/web_app.md").read_text())}
+    page = (ROOT / "docs/web_app_django.md").read_text()
+    shown = {i: code for i, _, code in blocks(page)}
     for path in EXAMPLE.glob("*.py"):
         assert shown[f'python title="{path.name}"'] == path.read_text().strip()
 
