@@ -61,8 +61,11 @@ nav:
           - "C4: the supervisor": supervisor.md
           - "DART: GUI agents": rl.md
           - "DART: your web application": web_app.md
+          - "DART: Django's admin": web_app_django.md
+          - "DART: vision-language models": rl_vlm.md
           - Desktop environments: desktop.md
-          - "freephdlabor: research agents": research.md
+          - "freephdlabor: improve a metric": research.md
+          - "freephdlabor: built-in agents": research_agents.md
   - Reference:
       - Commands: reference/commands.md
       - Environment variables: reference/environment.md
@@ -76,9 +79,15 @@ nav:
           - Buckets: reference/buckets.md
           - Checkpoint details: reference/checkpoints.md
           - Metrics: reference/metrics.md
+      - NoLoCo: reference/noloco.md
+      - Islands: reference/islands.md
       - T3: reference/overlap.md
-      - C4: reference/health.md
+      - "C4: the monitor": reference/monitor.md
+      - "C4: analyze": reference/analyze.md
+      - "C4: the supervisor": reference/health.md
+      - "C4: SLURM, Kubernetes and Ray": reference/schedulers.md
       - DART: reference/rl.md
+      - "DART: web applications": reference/web_app.md
       - freephdlabor: reference/research.md
       - API:
           - api/index.md

@@ -1,7 +1,7 @@
 """The registry of agents, tools and rules, including those of plug-ins.
 
 A plug-in declares an entry point in the group `jaxlab.research` that names a function
-`register(registry)`; docs/research.md has an example. Plug-ins are trusted like jaxlab
+`register(registry)`, as in docs/research_agents.md. Plug-ins are trusted like jaxlab
 itself, but their agents can call only the tools that their specs name.
 """
 

@@ -14,8 +14,8 @@ pytestmark = pytest.mark.slow
 
 
 def plugin_source():
-    """Returns the plug-in example from docs/research.md."""
-    page = (ROOT / "docs/research.md").read_text()
+    """Returns the plug-in example from docs/research_agents.md."""
+    page = (ROOT / "docs/research_agents.md").read_text()
     return page.partition("```python\n")[2].partition("```")[0]
 
 
