@@ -27,7 +27,7 @@ import optax
 from jaxtyping import Array, Bool, Float, Int
 
 from jaxlab.core.model import Layers
-from jaxlab.models import kernels, kv_cache
+from jaxlab.models import initializers, kernels, kv_cache
 from jaxlab.models.gpt_sizes import GPTSizes
 from jaxlab.models.layers import (
     ADAPTED_OUTPUT,
@@ -473,27 +473,39 @@ def init_params(model: GPTSizes, key: chex.PRNGKey) -> dict[str, Any]:
         >>> sorted(models.init_params(sizes, jax.random.key(0)))
         ['embedding', 'layer_0', 'norm']
     """
-    return nn.unbox(_boxed_params(model, key))
+    if model.scan:  # Flax then compiles only one layer's initializers
+        return nn.unbox(GPT(model).init(key, jnp.zeros((1, 2), jnp.int32))["params"])
+    specs = _expand_layers(model, _describe_first_layer(model), lambda spec: spec)
+    return initializers.sample_params(specs, key)
 
 
 def param_shapes(model: GPTSizes) -> dict[str, Any]:
     """Returns the parameter tree as `ShapeDtypeStruct`s, without allocating it."""
     stacked = lambda x: jax.ShapeDtypeStruct((model.layers, *x.shape), x.dtype)  # noqa: E731
-    return _expand_layers(model, nn.unbox(_layer_shapes(model)), stacked)
+    shapes = jax.tree.map(lambda spec: spec.abstract, _describe_first_layer(model))
+    return _expand_layers(model, shapes, stacked)
 
 
 def param_axis_names(model: GPTSizes) -> dict[str, Any]:
     """Returns the parameter tree with a tuple of logical axis names at each leaf."""
-    is_box = lambda x: isinstance(x, nn.Partitioned)  # noqa: E731
-    tree = jax.tree.map(lambda x: tuple(x.names), _layer_shapes(model), is_leaf=is_box)
+    tree = jax.tree.map(lambda spec: spec.names, _describe_first_layer(model))
     return _expand_layers(model, tree, lambda names: (None, *names))
 
 
+class _FirstLayer(GPT):
+    """The model with only its first block, whose parameters are like any other's."""
+
+    def _apply_blocks(self, added_nbtd, x_btd, cache, rope, *shared):
+        kind = self.model.kinds()[0]
+        block = Block(self.model, kind=kind, name="layer_0")
+        return block(x_btd, cache, rope[kind], *shared)
+
+
 @functools.cache
-def _layer_shapes(model: GPTSizes) -> dict[str, Any]:
-    """Returns the boxed parameter shapes of a one-layer version of the model."""
-    one_layer = dataclasses.replace(model, layers=1, scan=False)
-    return jax.eval_shape(partial(_boxed_params, one_layer), jax.random.key(0))
+def _describe_first_layer(model: GPTSizes) -> dict[str, Any]:
+    """Returns the `ParamSpec`s of the first block and of all that is in no block."""
+    tokens_bt = jax.ShapeDtypeStruct((1, 2), jnp.int32)
+    return initializers.describe_params(_FirstLayer(model), tokens_bt)
 
 
 def _expand_layers(
@@ -506,10 +518,6 @@ def _expand_layers(
         layers = jax.tree.map(stack, one_layer["layer_0"], is_leaf=is_names)
         return rest | {"layers": layers}
     return rest | {f"layer_{i}": one_layer["layer_0"] for i in range(model.layers)}
-
-
-def _boxed_params(model, key):
-    return GPT(model).init(key, jnp.zeros((1, 2), jnp.int32))["params"]
 
 
 def train_flops_per_token(model: Any, length: int) -> float:

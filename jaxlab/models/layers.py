@@ -16,6 +16,7 @@ from jaxtyping import Array
 
 from jaxlab.core.param_types import AdaptedMatrix, Int8
 from jaxlab.models import kernels
+from jaxlab.models.initializers import declare_param, fan_in_normal
 from jaxlab.parallel import collectives
 from jaxlab.parallel.mesh import RULES
 
@@ -30,8 +31,8 @@ class RMSNorm(nn.Module):
 
     @nn.compact
     def __call__(self, x: Array) -> Array:
-        ones = nn.with_logical_partitioning(nn.initializers.ones, (None,))
-        scale: Any = self.param("scale", ones, (x.shape[-1],))
+        ones = nn.initializers.ones
+        scale = declare_param(self, "scale", ones, (x.shape[-1],), (None,))
         y = x.astype(jnp.float32)
         y = y * jax.lax.rsqrt(jnp.mean(y * y, axis=-1, keepdims=True) + self.eps)
         return (y * scale.reshape(_broadcast_shape(x))).astype(x.dtype)
@@ -54,9 +55,7 @@ class Linear(nn.Module):
 
     @nn.compact
     def __call__(self, x: Array) -> Array:
-        init = nn.initializers.variance_scaling(
-            self.scale, "fan_in", "truncated_normal"
-        )
+        init = fan_in_normal(self.scale)
         shape = (x.shape[-1], self.features)
         kernel = get_param(
             self, "kernel", init, shape, self.names, x.dtype, self.by_hand, lazy=True
@@ -89,11 +88,11 @@ def get_param(
 
     With `lazy`, it may be returned as stored (int8, LoRA), for `apply_kernel`.
     """
-    init = nn.with_logical_partitioning(init, names)
     if not manual:
-        param: Any = module.param(name, init, shape)
+        param = declare_param(module, name, init, shape, names)
         return param if lazy else param.astype(dtype)
-    param = module.param(name, init, collectives.fsdp_shard_shape(shape, names))
+    shard_shape = collectives.fsdp_shard_shape(shape, names)
+    param = declare_param(module, name, init, shard_shape, names)
     param = _gather_param(param, names, dtype)
     return param if lazy else param.astype(dtype)
 

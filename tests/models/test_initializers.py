@@ -1,0 +1,60 @@
+"""`init_params` gives the weights of Flax's `init`, from a shorter program."""
+
+import dataclasses
+from functools import partial
+
+import chex
+import flax
+import flax.linen as nn
+import jax
+import jax.numpy as jnp
+import pytest
+
+from jaxlab import config
+from jaxlab.models import gpt
+from tests.models.support.gpt import SMALL
+
+
+def resolve(**changes):
+    return config.resolve_model(dataclasses.replace(SMALL, **changes), 32)
+
+
+def init_with_flax(model, key):
+    return nn.unbox(gpt.GPT(model).init(key, jnp.zeros((1, 2), jnp.int32))["params"])
+
+
+def assert_same_weights(model, transform=jax.jit):
+    key = jax.random.key(3)
+    chex.assert_trees_all_equal(
+        transform(partial(gpt.init_params, model))(key),
+        transform(partial(init_with_flax, model))(key),
+        strict=True,
+    )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "changes",
+    [
+        dict(tied=False, qk_norm=True, norms="both", biases=("qkv", "out", "mlp")),
+        dict(experts=2, experts_per_token=1),
+        dict(remat="block", activation="gelu", window=4, pattern=("window", "full")),
+    ],
+    ids=["untied", "experts", "remat"],
+)
+def test_weights_are_those_of_flax(changes):
+    assert_same_weights(resolve(**changes))
+
+
+@pytest.mark.slow
+def test_weights_are_those_of_flax_without_jit_and_with_its_separator():
+    with flax.config.temp_flip_flag("fix_rng_separator", True):
+        assert_same_weights(resolve(tied=False), transform=lambda function: function)
+
+
+def test_more_layers_add_no_random_number_generator():
+    def count_generators(layers):
+        init = partial(gpt.init_params, resolve(layers=layers))
+        return str(jax.make_jaxpr(init)(jax.random.key(0))).count("random_bits")
+
+    assert count_generators(6) == count_generators(2) > 0
