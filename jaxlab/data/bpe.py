@@ -1,4 +1,4 @@
-"""Trains byte-level BPE (byte-pair encoding) in pure Python.
+"""Trains byte-level BPE (byte-pair encoding) in pure Python, and encodes by words.
 
 The result equals that of `tokenizers` 0.23 byte for byte (1.0 has no trainer), except
 that characters missing from Python's Unicode tables do not count as letters. Texts are
@@ -10,6 +10,7 @@ Memory grows with the number of distinct words, not with the corpus, and a merge
 only the words that contain its pair.
 """
 
+import array
 import functools
 import heapq
 import json
@@ -18,7 +19,19 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 from itertools import pairwise
 from operator import add
+from typing import Any
 from unicodedata import category
+
+import numpy as np
+
+# In the library's key order: the text is hashed into the fingerprint.
+_BYTE_LEVEL = {
+    "type": "ByteLevel",
+    "add_prefix_space": False,
+    "trim_offsets": True,
+    "use_regex": True,
+}
+_MAX_REMEMBERED_WORDS = 2**18
 
 
 def train_tokenizer_json(texts: Iterable[str], size: int, eos: str) -> str:
@@ -47,7 +60,6 @@ def byte_tokenizer_json(eos: str) -> str:
 def to_tokenizer_json(vocab: dict[str, int], merges: list[list[str]], eos: str) -> str:
     """Returns a byte-level BPE `tokenizer.json`; `merges` are in priority order."""
     # Keep the library's key order: the text is hashed into the fingerprint.
-    byte_level = {"add_prefix_space": False, "trim_offsets": True, "use_regex": True}
     flags = dict.fromkeys(("single_word", "lstrip", "rstrip", "normalized"), False)
     spec = {
         "version": "1.0",
@@ -55,9 +67,9 @@ def to_tokenizer_json(vocab: dict[str, int], merges: list[list[str]], eos: str) 
         "padding": None,
         "added_tokens": [{"id": vocab[eos], "content": eos, **flags, "special": True}],
         "normalizer": None,
-        "pre_tokenizer": {"type": "ByteLevel", **byte_level},
+        "pre_tokenizer": _BYTE_LEVEL,
         "post_processor": None,
-        "decoder": {"type": "ByteLevel", **byte_level, "add_prefix_space": True},
+        "decoder": _BYTE_LEVEL | {"add_prefix_space": True},
         "model": {
             "type": "BPE",
             "dropout": None,
@@ -72,6 +84,42 @@ def to_tokenizer_json(vocab: dict[str, int], merges: list[list[str]], eos: str) 
         },
     }
     return json.dumps(spec, ensure_ascii=False, separators=(",", ":"))
+
+
+def encodes_words_independently(spec: Mapping[str, Any]) -> bool:
+    """Returns whether `WordEncoder` applies to a parsed `tokenizer.json`."""
+    return (
+        spec.get("normalizer") is None
+        and spec.get("pre_tokenizer") == _BYTE_LEVEL
+        and spec["model"].get("type") == "BPE"
+        and not spec["model"].get("dropout")
+        and all(token.get("special") for token in spec.get("added_tokens") or ())
+    )
+
+
+class WordEncoder(dict[str, bytes]):
+    """Encodes ASCII text, and remembers the int32 ids of each word.
+
+    Special tokens are ordinary characters. It takes a third of the CPU time of
+    `tokenizers` 0.23, which tracks each character's offset, but uses only one core.
+    """
+
+    def __init__(self, model: Any) -> None:
+        """Takes the library's BPE model."""
+        self._model = model
+        self._alphabet = _byte_alphabet()
+
+    def __missing__(self, word: str) -> bytes:
+        if len(self) >= _MAX_REMEMBERED_WORDS:
+            self.clear()
+        tokens = self._model.tokenize(word.translate(self._alphabet))
+        ids = self[word] = array.array("i", [token.id for token in tokens]).tobytes()
+        return ids
+
+    def encode(self, text: str) -> np.ndarray:
+        """Returns int32[n] ids."""
+        words = _ASCII_WORDS.findall(text)
+        return np.frombuffer(bytearray().join(map(self.__getitem__, words)), np.int32)
 
 
 def _byte_alphabet() -> list[str]:
@@ -104,7 +152,8 @@ def _unicode_word_pattern() -> re.Pattern[str]:
     as "²" and "Ⅷ", and `\s` matches four extra control characters. Characters above
     U+FFFF get a separate class, since listing many of them makes a class slow.
     """
-    numerals = [c for c in map(chr, range(0x110000)) if category(c) in ("No", "Nl")]
+    assigned = filter(str.isprintable, map(chr, range(0x110000)))
+    numerals = [c for c in assigned if category(c) in ("No", "Nl")]
     bmp = "".join(c for c in numerals if c <= "\uffff")
     astral = "".join(c for c in numerals if c > "\uffff")
     astral_range = r"\U00010000-\U0010ffff"

@@ -10,6 +10,7 @@ from __future__ import annotations
 import functools
 import hashlib
 import json
+import os
 import re
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Protocol, SupportsInt, runtime_checkable
@@ -25,6 +26,7 @@ _EOS_NAMES = ("<eos>", "</s>", "<|endoftext|>", "<|end_of_text|>")
 # Special tokens that do not indicate chat-formatted text.
 _GENERIC = "<s> <bos> <unk> <pad> <mask> [CLS] [SEP] [PAD] [UNK] [MASK]".split()
 _GENERIC += [*_EOS_NAMES, "<|begin_of_text|>", "<|startoftext|>"]
+_WORD_ENCODER_MAX_CPUS = 4  # with more, the library's threads are faster
 
 
 class ChatText(str):
@@ -285,15 +287,23 @@ class _ByteTokenizer:
 
 
 @functools.lru_cache(maxsize=1)  # a run loads its tokenizer from several folders
-def _parse_definition(definition: str) -> tuple[Any, dict[str, int], list[str]]:
-    """Returns a tokenizer.json's tokenizer, vocabulary and special tokens."""
+def _parse_definition(
+    definition: str,
+) -> tuple[Any, dict[str, int], list[str], bpe.WordEncoder | None]:
+    """Returns the tokenizer, vocabulary, special tokens and any word encoder."""
     try:
         tokenizer = parse_tokenizer_json(definition)
     except Exception as error:  # the library raises a bare Exception
         raise UserError(f"not a tokenizer.json: {error}") from None
-    added = json.loads(definition).get("added_tokens") or ()
+    spec = json.loads(definition)
+    added = spec.get("added_tokens") or ()
     special = [token["content"] for token in added if token.get("special")]
-    return tokenizer, tokenizer.get_vocab(with_added_tokens=True), special
+    words = None
+    is_old_library = hasattr(tokenizer, "encode_batch_fast")  # 1.0 is fast by itself
+    has_few_cpus = (os.cpu_count() or 1) <= _WORD_ENCODER_MAX_CPUS
+    if is_old_library and has_few_cpus and bpe.encodes_words_independently(spec):
+        words = bpe.WordEncoder(tokenizer.model)
+    return tokenizer, tokenizer.get_vocab(with_added_tokens=True), special, words
 
 
 class _SubwordTokenizer:
@@ -302,7 +312,8 @@ class _SubwordTokenizer:
     def __init__(
         self, definition: str, eos: str | None, settings: dict[str, Any] | None = None
     ):
-        self._tokenizer, vocab, self._special = _parse_definition(definition)
+        parsed = _parse_definition(definition)
+        self._tokenizer, vocab, self._special, self._words = parsed
         names = _EOS_NAMES if eos is None else (eos,)
         self._eos = next((name for name in names if name in vocab), None)
         if self._eos is None:
@@ -344,7 +355,7 @@ class _SubwordTokenizer:
         for name in self._special:
             chat = name not in generic or (name in template and name not in _GENERIC)
             (markers if chat else others).append(re.escape(name))
-        never = "(?!)"
+        never = r"\A(?!)"  # anchored, so that a search does not try every position
         chat_pattern = re.compile("|".join(markers) or never)
         return chat_pattern, re.compile("|".join(others) or never)
 
@@ -363,8 +374,13 @@ class _SubwordTokenizer:
         find_marker = self._chat_markers.search
         chats = [isinstance(x, ChatText) or find_marker(x) is not None for x in texts]
         encoded: list[Any] = [None] * len(texts)
-        for is_chat in {*chats}:
-            indices = [i for i, chat in enumerate(chats) if chat == is_chat]
+        if self._words is not None:
+            for i, text in enumerate(texts):
+                if text.isascii() and not chats[i]:
+                    encoded[i] = self._words.encode(text)
+        remaining = [i for i, ids in enumerate(encoded) if ids is None]
+        for is_chat in {chats[i] for i in remaining}:
+            indices = [i for i in remaining if chats[i] == is_chat]
             ids = self._encode([texts[i] for i in indices], as_text=not is_chat)
             for i, text_ids in zip(indices, ids, strict=True):
                 encoded[i] = text_ids
