@@ -180,6 +180,8 @@ def _name_loggers(run: Any) -> Any:
 
 def _set_fields(pending: _Pending, prog: str) -> Any:
     """Applies the flags that set single fields."""
+    if not pending.flags:  # tyro is slow to import and to set up
+        return pending.run
     named = _name_loggers(pending.run)
     run = parse_options(type(named), pending.flags, prog, default=named)
     if named is pending.run:

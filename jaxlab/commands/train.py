@@ -7,8 +7,11 @@ jaxlab train gpt_tiny --dry-run  # prints the config as JSON
 jaxlab train gpt_1b --dry-run --target cuda:h100:8  # checks that it fits there
 """
 
+import contextlib
+import gc
 import json
 import os
+from collections.abc import Callable, Iterator
 
 from jaxlab.errors import ConfigError
 from jaxlab.system import logs
@@ -16,6 +19,8 @@ from jaxlab.system.flags import program_name, take_option
 
 DEFAULT_CONFIG = "gpt_tiny"
 PROGRESS_INTERVAL_S = 5.0
+STARTUP_GC_THRESHOLD = 100_000
+"""Allocations between two garbage collections, until the first step."""
 RANK_VARIABLES = (
     *("JAX_PROCESS_ID", "OMPI_COMM_WORLD_RANK", "PMI_RANK", "SLURM_PROCID"),
     *("TPU_WORKER_ID", "JOB_COMPLETION_INDEX"),
@@ -61,15 +66,37 @@ def main(arguments: list[str]) -> None:
             logs.set_rank(rank)
         else:
             print(f"starting  {run.out}")  # importing JAX takes seconds
-        from jaxlab.train import train
-        from jaxlab.training.loop.progress import throttle_progress
+        with _collect_garbage_seldom() as collect_as_usual:
+            from jaxlab.train import train
+            from jaxlab.training.loop.progress import throttle_progress
 
-        with throttle_progress(PROGRESS_INTERVAL_S):
-            train(run)
+            with throttle_progress(PROGRESS_INTERVAL_S):
+                train(run, callback=collect_as_usual)
     else:
         from jaxlab.rl import launch
 
         launch.train(run)
+
+
+@contextlib.contextmanager
+def _collect_garbage_seldom() -> Iterator[Callable[..., None]]:
+    """Raises the collector's threshold; yields a function that restores it.
+
+    Imports and tracing create many objects that stay alive. With its usual threshold,
+    the collector spends a tenth of the start-up on scanning them again and again.
+    """
+    usual = gc.get_threshold()[0]
+
+    def restore(*_: object) -> None:
+        if gc.get_threshold()[0] == STARTUP_GC_THRESHOLD:  # unless the user has set one
+            gc.set_threshold(usual)
+
+    if usual:  # 0 turns the collector off
+        gc.set_threshold(STARTUP_GC_THRESHOLD)
+    try:
+        yield restore
+    finally:
+        restore()
 
 
 def _take_target(arguments: list[str]) -> tuple[str | None, list[str]]:

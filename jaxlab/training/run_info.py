@@ -182,7 +182,8 @@ def make_lr_metric(run: config.Run) -> Callable[[int], dict[str, float]]:
         implements(optimizer, SupportsSchedule) and callable(optimizer.learning_rate)
     ):
         return lambda step: {}
-    schedule: Any = optimizer.learning_rate(run.steps)
+    # Without `jit`, each of its operations would be compiled separately.
+    schedule = jax.jit(optimizer.learning_rate(run.steps))
     return lambda step: {"train/learning_rate": float(schedule(step - 1))}
 
 

@@ -36,6 +36,7 @@ from jaxlab.data.tokenizer import Tokenizer, load_tokenizer
 from jaxlab.errors import UserError
 
 _PART_BYTES = 2**25  # of source files; it determines the content hash, not the tokens
+_LARGE_TEXT_CHARACTERS = 2**21  # BPE takes a second, and likely fills its vocabulary
 
 
 class _AlreadyCompleteError(Exception):
@@ -111,7 +112,7 @@ def write_folder(
     with _lock(folder, alone), open_workers(workers) as run_tasks:
         try:
             job.work.mkdir(exist_ok=True)
-            job, meta = _run_passes(job, run_tasks)
+            job, meta = _run_passes(job, run_tasks, workers.before_bpe)
             with _lock(folder, not alone):
                 _commit(job, meta)
         except (OSError, UserError, _AlreadyCompleteError):
@@ -150,7 +151,9 @@ def _group_files(files: Sequence[CorpusFile]) -> list[list[CorpusFile]]:
     return parts
 
 
-def _run_passes(job: _Job, run_tasks: RunTasks) -> tuple[_Job, dict[str, Any]]:
+def _run_passes(
+    job: _Job, run_tasks: RunTasks, before_bpe: Callable[[int], None] | None
+) -> tuple[_Job, dict[str, Any]]:
     """Encodes all parts; returns the job with its tokenizer, and meta.json."""
     num_parts = len(job.parts)
     scan_part = partial(_run_once, job, "scan", _scan_part)
@@ -185,6 +188,9 @@ def _run_passes(job: _Job, run_tasks: RunTasks) -> tuple[_Job, dict[str, Any]]:
 
     tokenizer = job.tokenizer
     if tokenizer is None:
+        is_large = totals["characters"] >= _LARGE_TEXT_CHARACTERS
+        if before_bpe and is_large and not job.with_flags:
+            before_bpe(job.key["tokenizer"])
         tokenizer = _run_bpe_pass(job, totals)
         job = job._replace(tokenizer=tokenizer)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import glob
 import json
 import os
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from fractions import Fraction
 from typing import Any, NamedTuple
 
@@ -53,6 +53,7 @@ def load(
     ray: str | None = None,
     verify: bool = False,
     keep_outdated: bool = False,
+    before_bpe: Callable[[int], None] | None = None,
 ) -> Tokens:
     """Opens a corpus as tokens, and tokenizes it first if it is text.
 
@@ -75,6 +76,8 @@ def load(
         verify: as in `open_tokens`.
         keep_outdated: use the cached token files of jaxlab 0.2 even if their records
             would now be read differently, as a run that began with them must.
+        before_bpe: called with the requested vocabulary size before BPE is trained on
+            a large text, to start work for the cores that this leaves idle.
 
     Raises:
         UserError: a corpus cannot be read, or was written with another tokenizer.
@@ -90,7 +93,8 @@ def load(
     check_eval_fraction(eval_fraction)
     fractions = _parse_mix(mix)
     reading = eval_fraction, text_field, encoding, tuple(columns)
-    options = _Options(*reading, cache, Workers(*hosts, ray), verify, keep_outdated)
+    workers = Workers(*hosts, ray, before_bpe)
+    options = _Options(*reading, cache, workers, verify, keep_outdated)
     tokens = _load_corpus(corpus, tokenizer, validation, options)
     mixed = tuple(
         MixedCorpus(name, fraction, _load_alike(name, tokens, options, validation))

@@ -28,6 +28,8 @@ class Workers(NamedTuple):
     host: int = 0
     hosts: int = 1
     ray: str | None = None
+    before_bpe: Callable[[int], None] | None = None
+    """See `data.load`."""
 
 
 @contextlib.contextmanager

@@ -7,8 +7,9 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
+from jaxlab.core.model import document_end
 from jaxlab.core.state import device_bytes
-from jaxlab.data import Batch
+from jaxlab.data import Batch, Tokens
 from jaxlab.errors import is_out_of_memory
 from jaxlab.parallel.host_batch import batch_sharding
 from jaxlab.training.program import Program
@@ -34,6 +35,12 @@ class Footprint(NamedTuple):
     def peak(self) -> float:
         """The memory that the step needs."""
         return self.state + self.temporary
+
+
+def has_segments(program: Program, tokens: Tokens) -> bool:
+    """Returns whether the batches of these tokens have segment ids."""
+    corpora = [tokens, *(other.tokens for other in tokens.mix)]
+    return any(document_end(program.run, program.model, x) is not None for x in corpora)
 
 
 def abstract_batch(program: Program, segments: bool = False) -> Batch:

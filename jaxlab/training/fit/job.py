@@ -8,13 +8,17 @@ import numpy as np
 from jax.sharding import Mesh
 
 from jaxlab import config, data
-from jaxlab.core.model import document_end
 from jaxlab.parallel.multihost import all_gather_text
 from jaxlab.strategies import overlap_choice
 from jaxlab.system import logs
 from jaxlab.training import resume
 from jaxlab.training.fit import search
-from jaxlab.training.fit.footprint import Footprint, format_gib, measure_step
+from jaxlab.training.fit.footprint import (
+    Footprint,
+    format_gib,
+    has_segments,
+    measure_step,
+)
 from jaxlab.training.program import Program, assemble_program
 from jaxlab.training.state_plan import StatePlan, plan_state
 
@@ -74,9 +78,7 @@ def _fit(
     """Fits the step to `limit` bytes a device; only warns if none fits."""
 
     def measure(program: Program) -> Footprint:
-        corpora = [tokens, *(other.tokens for other in tokens.mix)]
-        segments = any(document_end(run, program.model, x) is not None for x in corpora)
-        footprint = measure_step(program, segments=segments)
+        footprint = measure_step(program, segments=has_segments(program, tokens))
         return footprint._replace(temporary=max(_all_gather(footprint.temporary)))
 
     fit = search.fit_program(run, mesh, min(_all_gather(limit)), build, measure)

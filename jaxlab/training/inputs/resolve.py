@@ -1,6 +1,7 @@
 """Resolves a run's inputs: its base model and its tokens."""
 
 import dataclasses
+from collections.abc import Callable
 
 from jaxlab import config, data, storage
 from jaxlab.data import hub
@@ -131,10 +132,13 @@ def _grow_embedding(run: config.Run, requested: int | None) -> config.Run:
     return dataclasses.replace(run, model=grown)
 
 
-def load_tokens(options: config.Data, corpus: str) -> data.Tokens:
+def load_tokens(
+    options: config.Data, corpus: str, before_bpe: Callable[[int], None] | None = None
+) -> data.Tokens:
     """Opens the token files of a corpus, and encodes it first if necessary.
 
     The processes of a job that share `options.cache` share the encoding.
+    `before_bpe` is as in `data.load`.
     """
     is_main = corpus == options.corpus
     return data.load(
@@ -149,4 +153,5 @@ def load_tokens(options: config.Data, corpus: str) -> data.Tokens:
         mix=options.mix if is_main else (),
         keep_outdated=options.overlong == "split",
         hosts=get_process_position(),
+        before_bpe=before_bpe,
     )

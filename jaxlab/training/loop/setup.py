@@ -32,6 +32,7 @@ from jaxlab.training.inputs import load_tokens, provenance, resolve_init
 from jaxlab.training.inputs.trainable_tokens import choose_trainable_tokens
 from jaxlab.training.loop import evaluator, hosts, snapshot_schedule
 from jaxlab.training.loop.checkpointer import Checkpointer
+from jaxlab.training.loop.early_compile import EarlyCompiler
 from jaxlab.training.loop.input_pipeline import open_input_pipelines
 from jaxlab.training.loop.planned_pairs import resolve_pairs
 from jaxlab.training.loop.profiler import StepProfiler
@@ -62,6 +63,7 @@ class Job(NamedTuple):
     """What the run folder had recorded."""
     total_sequences: int | None
     """The sequences of `run.epochs`; None if the run counts steps."""
+    compiler: EarlyCompiler
 
 
 class Loop(NamedTuple):
@@ -111,20 +113,25 @@ def _build_job(run: config.Run, health: Monitor, stack: contextlib.ExitStack) ->
     """Resolves the config, builds the program from it, and opens its stores."""
     enter = stack.enter_context
     before = provenance.read_provenance(run.out)
+    compiler = EarlyCompiler()
     with log_while_busy("preparing the base model and the data"):
-        run, tokens, inputs = _load_inputs(run, before)
+        run, tokens, inputs = _load_inputs(run, before, compiler)
         run = resume.pin_exchange(resume.pin_optimizer(run))
         run, total = _derive_steps(run, tokens)
     with log_while_busy("building the program"):
         mesh = make_job_mesh(run)
         pairs = resolve_pairs(run.optimizer, mesh, run.seed, run.out)
-        program = build_fitted_program(run, tokens, mesh, pairs)
+        program = compiler.take_program(run, tokens.tokenizer.vocab_size)
+        if program is None or pairs is not None:
+            program = build_fitted_program(run, tokens, mesh, pairs)
         enter(jax.set_mesh(program.mesh))
-        step_fn = enter(precompile.precompile_fallbacks(program, health))
-        program = program._replace(step=health.wrap(step_fn))
 
         description = restore.describe_checkpoint(program, tokens.tokenizer.fingerprint)
         checkpoints, snapshots = _open_stores(run.checkpoint, run.out, stack)
+        if max(checkpoint.list_steps(checkpoints), default=0) < run.steps:
+            compiler.compile_step(program, tokens)
+        step_fn = enter(precompile.precompile_fallbacks(program, health))
+        program = program._replace(step=health.wrap(step_fn))
     select = partial(restore.to_checkpoint, program)
     peers = enter(
         program.strategy.open_peers(program, select, description, logger.info)
@@ -140,6 +147,7 @@ def _build_job(run: config.Run, health: Monitor, stack: contextlib.ExitStack) ->
         inputs=inputs,
         inputs_before=before,
         total_sequences=total,
+        compiler=compiler,
     )
 
 
@@ -160,12 +168,13 @@ def _open_stores(
 
 
 def _load_inputs(
-    run: config.Run, before: provenance.Provenance | None
+    run: config.Run, before: provenance.Provenance | None, compiler: EarlyCompiler
 ) -> tuple[config.Run, data.Tokens, provenance.Provenance]:
     """Resolves the base model and the tokens, and checks that all hosts agree."""
     names = provenance.name_base(run.init), provenance.name_corpus(run.data)
     run = resolve_init(provenance.pin_inputs(run, before))
-    tokens = load_tokens(run.data, run.data.corpus)
+    before_bpe = partial(compiler.guess_program, run)
+    tokens = load_tokens(run.data, run.data.corpus, before_bpe)
     run = choose_trainable_tokens(run, tokens, resumes=before is not None)
     base_hash = saved_run.fingerprint_init(run.init)
     hashes = {
@@ -262,7 +271,7 @@ def open_loop(job: Job, state: State, resume_step: int | None) -> Iterator[Loop]
         timer = StepTimer(program, start, job.health.pause)
         checkpointer = _make_checkpointer(job, sdc, timer, writer)
         profiler = _open_profiler(job, start, stack) if run.profile else None
-        run_step = StepRunner(program.step, start, timer, profiler)
+        run_step = StepRunner(program.step, start, timer, profiler, job.compiler.wait)
         metrics = StepMetrics(
             program, start, writer, timer, bar, schedules, save=checkpointer.save
         )

@@ -1,5 +1,6 @@
 """Runs the jitted train step, and accounts for the time that it takes to compile."""
 
+from collections.abc import Callable
 from functools import partial
 
 import jax
@@ -22,12 +23,14 @@ class StepRunner:
         start: int,
         timer: StepTimer,
         profiler: StepProfiler | None,
+        wait_for_compiler: Callable[[], None],
     ) -> None:
         """Every step goes through `profiler`, if there is one."""
         self._step_fn = step_fn
         self._start = start
         self._timer = timer
         self._profiler = profiler
+        self._wait_for_compiler = wait_for_compiler
 
     def __call__(
         self, step: int, state: State, batch: Batch
@@ -42,6 +45,7 @@ class StepRunner:
         self, state: State, batch: Batch
     ) -> tuple[State, dict[str, jax.Array]]:
         with self._timer("compile"), log_while_busy("compiling the train step"):
+            self._wait_for_compiler()
             if not cpu_dispatch.is_synchronous():
                 return self._step_fn(state, batch)
             # A synchronous first call would count the step itself as compile time.
