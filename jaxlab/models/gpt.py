@@ -335,7 +335,7 @@ def _block_class(model: GPTSizes) -> Any:
     policies = jax.checkpoint_policies
     dots = policies.save_from_both_policies(
         policies.dots_with_no_batch_dims_saveable,
-        policies.save_only_these_names(ADAPTED_OUTPUT),
+        policies.save_only_these_names(ADAPTED_OUTPUT, kernels.SAVED_ATTENTION),
     )
     policy = dots if model.remat == "dots" else None
     return nn.remat(Block, prevent_cse=not model.scan, policy=policy)

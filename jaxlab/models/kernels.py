@@ -17,6 +17,7 @@ from typing import Any, Literal
 import jax
 import jax.numpy as jnp
 from jax import lax
+from jax.ad_checkpoint import checkpoint_name
 from jaxtyping import Array, Bool, Float, Int
 
 from jaxlab._compat import get_target_device
@@ -32,6 +33,10 @@ MIN_BLOCK_QUERIES = 128
 """The minimum number of queries in a block of block-causal attention on CPU."""
 MAX_QUERY_BLOCKS = 4
 """The maximum number of such blocks."""
+SAVED_ATTENTION = "saved_attention"
+"""Names the results of the CPU's attention that remat saves along with matmuls."""
+MAX_SAVED_KEYS = 512
+"""Attention weights over more keys are recomputed, since they grow quadratically."""
 
 
 def on_cpu() -> bool:
@@ -86,7 +91,12 @@ def _matmul_backward(residuals, dy):
     # Without the barrier XLA recomputes dy in the layout that it prefers for dw.
     dy = lax.optimization_barrier(dy)
     dx = lax.dot_general(dy, w, (((1,), (1,)), ((), ())))
-    dw = lax.dot_general(x, dy, (((0,), (0,)), ((), ())))
+    # XLA:CPU is slow to read a left operand transposed, so the narrower one is copied.
+    # The barriers stop it from folding the transposes back into the matmul.
+    if x.shape[1] <= dy.shape[1]:
+        dw = lax.optimization_barrier(x.T) @ dy
+    else:
+        dw = lax.optimization_barrier(lax.optimization_barrier(dy.T) @ x).T
     return dx, dw
 
 
@@ -315,7 +325,9 @@ def _attention_forward(q_bkme, k_bkse, v_bkse, mask_bts):
     logits_bkgts = jnp.where(mask_bts[:, None, None], logits_bkgts, MASKED)
     weights_bkms = jax.nn.softmax(logits_bkgts).reshape(b, k, m, s)
     weights_bkms = weights_bkms.astype(v_bkse.dtype)
-    out_bkme = _bmm(weights_bkms, v_bkse, 3, 2)
+    if s <= MAX_SAVED_KEYS:
+        weights_bkms = checkpoint_name(weights_bkms, SAVED_ATTENTION)
+    out_bkme = checkpoint_name(_bmm(weights_bkms, v_bkse, 3, 2), SAVED_ATTENTION)
     return out_bkme, (q_bkme, k_bkse, v_bkse, weights_bkms, out_bkme)
 
 
