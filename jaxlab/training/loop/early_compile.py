@@ -16,7 +16,8 @@ from typing import Any
 
 import jax
 
-from jaxlab import config, data
+from jaxlab import config, data, storage
+from jaxlab.checkpoint.layout import list_committed
 from jaxlab.core.model import compute_dtype
 from jaxlab.parallel import cpu_dispatch
 from jaxlab.training import resume
@@ -58,10 +59,13 @@ class EarlyCompiler:
         return program
 
     def compile_step(self, program: Program, tokens: data.Tokens) -> None:
-        """Traces the step and starts to compile it, unless that has begun."""
-        if cpu_dispatch.is_synchronous() and program.step not in self._threads:
-            batch = abstract_batch(program, has_segments(program, tokens))
-            with contextlib.suppress(Exception):
+        """Starts to compile the step, unless that has begun or no step is left."""
+        if not cpu_dispatch.is_synchronous() or program.step in self._threads:
+            return
+        with contextlib.suppress(Exception):
+            folder = storage.as_path(program.run.out) / "checkpoints"
+            if max(list_committed(folder), default=0) < program.run.steps:
+                batch = abstract_batch(program, has_segments(program, tokens))
                 self._start(program, program.step, program.abstract, batch)
 
     def wait(self) -> None:

@@ -124,14 +124,13 @@ def _build_job(run: config.Run, health: Monitor, stack: contextlib.ExitStack) ->
         program = compiler.take_program(run, tokens.tokenizer.vocab_size)
         if program is None or pairs is not None:
             program = build_fitted_program(run, tokens, mesh, pairs)
+        compiler.compile_step(program, tokens)
         enter(jax.set_mesh(program.mesh))
+        step_fn = enter(precompile.precompile_fallbacks(program, health))
+        program = program._replace(step=health.wrap(step_fn))
 
         description = restore.describe_checkpoint(program, tokens.tokenizer.fingerprint)
         checkpoints, snapshots = _open_stores(run.checkpoint, run.out, stack)
-        if max(checkpoint.list_steps(checkpoints), default=0) < run.steps:
-            compiler.compile_step(program, tokens)
-        step_fn = enter(precompile.precompile_fallbacks(program, health))
-        program = program._replace(step=health.wrap(step_fn))
     select = partial(restore.to_checkpoint, program)
     peers = enter(
         program.strategy.open_peers(program, select, description, logger.info)
