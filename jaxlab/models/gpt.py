@@ -474,38 +474,30 @@ def init_params(model: GPTSizes, key: chex.PRNGKey) -> dict[str, Any]:
         ['embedding', 'layer_0', 'norm']
     """
     if model.scan:  # Flax then compiles only one layer's initializers
-        return nn.unbox(GPT(model).init(key, jnp.zeros((1, 2), jnp.int32))["params"])
-    specs = _expand_layers(model, _describe_first_layer(model), lambda spec: spec)
-    return initializers.sample_params(specs, key)
+        return nn.unbox(_boxed_params(model, key))
+    # Remat changes no parameter, and would trace each block separately.
+    model = dataclasses.replace(model, remat="none")
+    return initializers.init_in_groups(lambda: nn.unbox(_boxed_params(model, key)))
 
 
 def param_shapes(model: GPTSizes) -> dict[str, Any]:
     """Returns the parameter tree as `ShapeDtypeStruct`s, without allocating it."""
     stacked = lambda x: jax.ShapeDtypeStruct((model.layers, *x.shape), x.dtype)  # noqa: E731
-    shapes = jax.tree.map(lambda spec: spec.abstract, _describe_first_layer(model))
-    return _expand_layers(model, shapes, stacked)
+    return _expand_layers(model, nn.unbox(_layer_shapes(model)), stacked)
 
 
 def param_axis_names(model: GPTSizes) -> dict[str, Any]:
     """Returns the parameter tree with a tuple of logical axis names at each leaf."""
-    tree = jax.tree.map(lambda spec: spec.names, _describe_first_layer(model))
+    is_box = lambda x: isinstance(x, nn.Partitioned)  # noqa: E731
+    tree = jax.tree.map(lambda x: tuple(x.names), _layer_shapes(model), is_leaf=is_box)
     return _expand_layers(model, tree, lambda names: (None, *names))
 
 
-class _FirstLayer(GPT):
-    """The model with only its first block, whose parameters are like any other's."""
-
-    def _apply_blocks(self, added_nbtd, x_btd, cache, rope, *shared):
-        kind = self.model.kinds()[0]
-        block = Block(self.model, kind=kind, name="layer_0")
-        return block(x_btd, cache, rope[kind], *shared)
-
-
 @functools.cache
-def _describe_first_layer(model: GPTSizes) -> dict[str, Any]:
-    """Returns the `ParamSpec`s of the first block and of all that is in no block."""
-    tokens_bt = jax.ShapeDtypeStruct((1, 2), jnp.int32)
-    return initializers.describe_params(_FirstLayer(model), tokens_bt)
+def _layer_shapes(model: GPTSizes) -> dict[str, Any]:
+    """Returns the boxed parameter shapes of a one-layer version of the model."""
+    one_layer = dataclasses.replace(model, layers=1, scan=False)
+    return jax.eval_shape(partial(_boxed_params, one_layer), jax.random.key(0))
 
 
 def _expand_layers(
@@ -518,6 +510,10 @@ def _expand_layers(
         layers = jax.tree.map(stack, one_layer["layer_0"], is_leaf=is_names)
         return rest | {"layers": layers}
     return rest | {f"layer_{i}": one_layer["layer_0"] for i in range(model.layers)}
+
+
+def _boxed_params(model, key):
+    return GPT(model).init(key, jnp.zeros((1, 2), jnp.int32))["params"]
 
 
 def train_flops_per_token(model: Any, length: int) -> float:

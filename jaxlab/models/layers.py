@@ -16,7 +16,7 @@ from jaxtyping import Array
 
 from jaxlab.core.param_types import AdaptedMatrix, Int8
 from jaxlab.models import kernels
-from jaxlab.models.initializers import declare_param, fan_in_normal
+from jaxlab.models.initializers import fan_in_normal, postpone
 from jaxlab.parallel import collectives
 from jaxlab.parallel.mesh import RULES
 
@@ -31,8 +31,8 @@ class RMSNorm(nn.Module):
 
     @nn.compact
     def __call__(self, x: Array) -> Array:
-        ones = nn.initializers.ones
-        scale = declare_param(self, "scale", ones, (x.shape[-1],), (None,))
+        ones = nn.with_logical_partitioning(nn.initializers.ones, (None,))
+        scale: Any = self.param("scale", ones, (x.shape[-1],))
         y = x.astype(jnp.float32)
         y = y * jax.lax.rsqrt(jnp.mean(y * y, axis=-1, keepdims=True) + self.eps)
         return (y * scale.reshape(_broadcast_shape(x))).astype(x.dtype)
@@ -88,11 +88,12 @@ def get_param(
 
     With `lazy`, it may be returned as stored (int8, LoRA), for `apply_kernel`.
     """
+    init = postpone(init, (*module.path, name))
+    init = nn.with_logical_partitioning(init, names)
     if not manual:
-        param = declare_param(module, name, init, shape, names)
+        param: Any = module.param(name, init, shape)
         return param if lazy else param.astype(dtype)
-    shard_shape = collectives.fsdp_shard_shape(shape, names)
-    param = declare_param(module, name, init, shard_shape, names)
+    param = module.param(name, init, collectives.fsdp_shard_shape(shape, names))
     param = _gather_param(param, names, dtype)
     return param if lazy else param.astype(dtype)
 

@@ -182,8 +182,9 @@ def make_lr_metric(run: config.Run) -> Callable[[int], dict[str, float]]:
         implements(optimizer, SupportsSchedule) and callable(optimizer.learning_rate)
     ):
         return lambda step: {}
-    # Without `jit`, each of its operations would be compiled separately.
-    schedule = jax.jit(optimizer.learning_rate(run.steps))
+    schedule: Any = optimizer.learning_rate(run.steps)
+    if type(optimizer) is config.AdamW:  # a user's schedule may not be traceable
+        schedule = jax.jit(schedule)  # or each operation is compiled separately
     return lambda step: {"train/learning_rate": float(schedule(step - 1))}
 
 

@@ -4,7 +4,6 @@ import dataclasses
 from functools import partial
 
 import chex
-import flax
 import flax.linen as nn
 import jax
 import jax.numpy as jnp
@@ -12,6 +11,7 @@ import pytest
 
 from jaxlab import config
 from jaxlab.models import gpt
+from jaxlab.models.layers import Linear
 from tests.models.support.gpt import SMALL
 
 
@@ -47,9 +47,21 @@ def test_weights_are_those_of_flax(changes):
 
 
 @pytest.mark.slow
-def test_weights_are_those_of_flax_without_jit_and_with_its_separator():
-    with flax.config.temp_flip_flag("fix_rng_separator", True):
-        assert_same_weights(resolve(tied=False), transform=lambda function: function)
+def test_weights_are_those_of_flax_without_jit():
+    assert_same_weights(resolve(tied=False), transform=lambda function: function)
+
+
+@pytest.mark.slow
+def test_edited_model_keeps_its_own_initializers(monkeypatch):
+    class EditedMLP(gpt.MLP):
+        @nn.compact
+        def __call__(self, x):
+            depth = int(self.path[0].removeprefix("layer_"))
+            gain = self.param("gain", nn.initializers.normal(1.0), ())
+            return gain * Linear(x.shape[-1], ("embed", "mlp"), 1 / (depth + 1))(x)
+
+    monkeypatch.setattr(gpt, "MLP", EditedMLP)
+    assert_same_weights(resolve(layers=2))
 
 
 def test_more_layers_add_no_random_number_generator():

@@ -8,7 +8,7 @@ import pytest
 
 from jaxlab import config, data
 from jaxlab.train import train
-from jaxlab.training import resume
+from jaxlab.training import resume, run_info
 from tests.support.runs import metrics, tiny
 
 
@@ -38,6 +38,15 @@ def test_older_run_takes_its_batch_size_from_its_config(tmp_path):
     run = config.Run(out=str(tmp_path), batch_size=4)
     config.save(run, tmp_path / "config.json")
     assert resume.stream_offset(dataclasses.replace(run, batch_size=8), 10) == 40 - 80
+
+
+def test_logged_schedule_of_a_user_may_be_plain_python():
+    class Halving(config.AdamW):
+        def learning_rate(self, steps):
+            return lambda step: 1.0 if step < 5 else 0.5
+
+    metric = run_info.make_lr_metric(config.Run(optimizer=Halving()))
+    assert metric(6) == {"train/learning_rate": 0.5}
 
 
 @pytest.mark.slow
