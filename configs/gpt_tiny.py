@@ -1,9 +1,8 @@
-"""A small GPT on the source of Python's standard library: two minutes on two CPU cores.
+"""A small GPT on the source of Python's standard library: a few minutes on two cores.
 
     jaxlab train gpt_tiny        (or: make train)
 
-The settings come from the study in docs/results/research.md. `gpt_bytes` takes three
-times as long.
+The sizes come from the search in docs/results/training.md.
 """
 
 from jaxlab.config import GPT, AdamW, Checkpoint, Data, Evaluate, Run, Sample
@@ -13,11 +12,11 @@ def config() -> Run:
     """Returns the config."""
     return Run(
         out="runs/gpt_tiny",
-        steps=800,
+        steps=1000,
         batch_size=8,
         seq_len=128,
         model=GPT(
-            layers=4, width=192, heads=2, tied=False, qk_norm=True, rope_theta=300.0
+            layers=3, width=128, heads=2, tied=False, qk_norm=True, rope_theta=300.0
         ),
         data=Data(corpus="stdlib", tokenizer="bpe:2048"),
         optimizer=AdamW(

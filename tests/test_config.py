@@ -307,6 +307,24 @@ def test_inner_optimizer_takes_flags_and_survives_json(tmp_path):
     assert config.load(tmp_path / "config.json") == run
 
 
+def test_gpt_tiny_resumes_with_the_defaults_that_it_began_with(tmp_path):
+    out = f"--out {tmp_path}"
+    new = parse(f"gpt_tiny {out}")
+    earlier = parse(f"gpt_tiny {out} --model.layers 4 --model.width 192 --steps 800")
+    assert new.model != earlier.model
+    config.save(earlier, tmp_path / "config.json")
+    assert parse(f"gpt_tiny {out}") == earlier
+    longer = parse(f"gpt_tiny {out} --steps {new.steps}")
+    assert longer == dataclasses.replace(earlier, steps=new.steps)
+    assert parse(f"gpt_tiny {out} --optimizer noloco").optimizer.inner == new.optimizer
+
+    copy = tmp_path / "mine.py"
+    copy.write_text((ROOT / "configs/gpt_tiny.py").read_text())
+    assert parse(f"{copy} {out}") == new
+    config.save(new, tmp_path / "config.json")
+    assert parse(f"gpt_tiny {out}") == new
+
+
 def test_finetuning_defaults_reach_the_inner_optimizer(tmp_path):
     run = parse(f"finetune_hf --out {tmp_path} --lora.rank 4 --optimizer diloco")
     assert (run.optimizer.inner.lr, run.optimizer.pairing) == (3e-4, "all")

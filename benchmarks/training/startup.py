@@ -1,15 +1,20 @@
-"""Seconds from `jaxlab train` to its first step, in this checkout and at a revision.
+"""Seconds that `jaxlab train gpt_tiny` takes, in this checkout and at a revision.
 
     python -m benchmarks.training.startup > startup.json
     python -m benchmarks.training.startup --revision HEAD~1 --cases full_caches
+    python -m benchmarks.training.startup --cases whole_run --rounds 3
 
-Both arms run in this interpreter with cached bytecode, and take turns. Both train the
-revision's `configs/gpt_tiny.py`, so they have the same model, data and batch. A start
-is timed from the launch of its process to the line that logs its first step.
+All arms run in this interpreter with cached bytecode, and take turns. `revision` and
+`checkout` train their own `configs/gpt_tiny.py`. `same_config` is the checkout with the
+revision's config, so that only the code differs. Three cases are timed from the launch
+of the process to the line that logs its first step:
 
 - `empty_caches`: a new run that tokenizes the corpus and compiles every program.
 - `full_caches`: a new run that finds both in `JAXLAB_CACHE`.
-- `resume`: a run that also finds a checkpoint, as after a supervised restart.
+- `resume`: a run that also finds a checkpoint.
+
+`whole_run` is a new run with empty caches, timed until it exits. It reports the final
+held-out loss, and leaves out `same_config`.
 """
 
 import dataclasses
@@ -29,21 +34,22 @@ from benchmarks.common.report import print_report
 from jaxlab.cli import run_main
 from jaxlab.errors import UserError
 from jaxlab.system.flags import parse_options
+from jaxlab.training.metrics import read_jsonl
 
 CHECKOUT = Path(__file__).resolve().parents[2]
-Case = Literal["empty_caches", "full_caches", "resume"]
+Case = Literal["empty_caches", "full_caches", "resume", "whole_run"]
 
 
 @dataclasses.dataclass(frozen=True)
 class Options:
-    """Seconds to the first step of `jaxlab train gpt_tiny`, as JSON."""
+    """Seconds to the first or last step of `jaxlab train gpt_tiny`, as JSON."""
 
     revision: str = "bc19d50"
     """git revision to compare with"""
     rounds: int = 5
     """interleaved rounds; medians and extremes are reported"""
     cases: tuple[Case, ...] = ("empty_caches", "full_caches", "resume")
-    """kinds of start to time"""
+    """what to time"""
 
 
 class Arm(NamedTuple):
@@ -56,8 +62,8 @@ class Arm(NamedTuple):
     """Holds the arm's caches and runs."""
 
 
-class FirstStep(NamedTuple):
-    """The result of one start."""
+class Timing(NamedTuple):
+    """The result of one launch."""
 
     seconds: float
     step: int
@@ -75,29 +81,44 @@ def extract_revision(revision: str, target: Path) -> None:
     subprocess.run(["tar", "-x"], cwd=target, input=archive.stdout, check=True)
 
 
-def train_first_step(
-    arm: Arm, cache: str, cwd: str, stop: signal.Signals = signal.SIGKILL
-) -> FirstStep:
-    """Trains until a step is logged, and then sends the signal `stop`.
-
-    `cache` and the working directory `cwd` are names in the arm's folder.
-    """
+def launch(arm: Arm, cache: str, cwd: str) -> subprocess.Popen[str]:
+    """Starts to train; `cache` and the working directory are in the arm's folder."""
     environment = os.environ | {
         "PYTHONPATH": str(arm.source),
         "JAXLAB_CACHE": str(arm.folder / cache),
     }
     environment.pop("JAX_COMPILATION_CACHE_DIR", None)
     environment.pop("PYTHONDONTWRITEBYTECODE", None)
-    environment.setdefault("PYTHONPYCACHEPREFIX", str(arm.folder / "bytecode"))
+    environment.setdefault("PYTHONPYCACHEPREFIX", str(arm.folder.parent / "bytecode"))
     command = [sys.executable, "-m", "jaxlab", "train", str(arm.config)]
     if cwd == "resumed":
         command += ["--log-every", "1"]  # a new run logs its first step anyway
     folder = arm.folder / cwd
     folder.mkdir(parents=True, exist_ok=True)
-    begin = time.perf_counter()
-    with subprocess.Popen(
+    return subprocess.Popen(
         command, cwd=folder, env=environment, stdout=subprocess.PIPE, text=True
-    ) as process:
+    )
+
+
+def train_to_end(arm: Arm) -> Timing:
+    """Trains a new run with empty caches; the loss is the last held-out one."""
+    begin = time.perf_counter()
+    with launch(arm, "empty", "new") as process:
+        process.communicate()
+    seconds = time.perf_counter() - begin
+    if process.returncode:
+        raise UserError(f"jaxlab in {arm.source} failed (exit {process.returncode})")
+    rows = read_jsonl(arm.folder / "new/runs/gpt_tiny/metrics.jsonl")
+    last = [row for row in rows if "eval/loss" in row][-1]
+    return Timing(seconds, int(last["step"]), last["eval/loss"])
+
+
+def train_first_step(
+    arm: Arm, cache: str, cwd: str, stop: signal.Signals = signal.SIGKILL
+) -> Timing:
+    """Trains until a step is logged, and then sends the signal `stop`."""
+    begin = time.perf_counter()
+    with launch(arm, cache, cwd) as process:
         assert process.stdout
         for line in process.stdout:
             if line.startswith("step ") and ": loss " in line:
@@ -106,7 +127,7 @@ def train_first_step(
                 process.communicate()
                 _, progress, _, loss, *_ = line.split()
                 step = int(progress.partition("/")[0])
-                return FirstStep(seconds, step, float(loss.rstrip(",")))
+                return Timing(seconds, step, float(loss.rstrip(",")))
     raise UserError(f"jaxlab in {arm.source} took no step (exit {process.returncode})")
 
 
@@ -116,10 +137,12 @@ def prepare(arm: Arm) -> None:
     train_first_step(arm, "full", "resumed")  # caches a restore's bytecode
 
 
-def time_case(arm: Arm, case: Case) -> FirstStep:
-    """Times one start of a prepared arm."""
+def time_case(arm: Arm, case: Case) -> Timing:
+    """Times one launch of a prepared arm."""
     for name in ("empty", "new"):
         shutil.rmtree(arm.folder / name, ignore_errors=True)
+    if case == "whole_run":
+        return train_to_end(arm)
     cache = "empty" if case == "empty_caches" else "full"
     result = train_first_step(arm, cache, "resumed" if case == "resume" else "new")
     if (result.step > 1) != (case == "resume"):
@@ -135,32 +158,39 @@ def summarize(values: list[float]) -> dict[str, Any]:
     }
 
 
-def compare(rounds: list[dict[str, FirstStep]]) -> dict[str, Any]:
+def compare(rounds: list[dict[str, Timing]]) -> dict[str, Any]:
     """Summarizes the rounds of one case."""
     results = {}
     for name, last in rounds[-1].items():
-        seconds = summarize([row[name].seconds for row in rounds])
-        results[name] = {"seconds": seconds, "step": last.step, "loss": last.loss}
-    # Per round, not of the medians: both arms had the same noise.
-    ratios = [row["checkout"].seconds / row["revision"].seconds for row in rounds]
-    return results | {"checkout_over_revision": summarize(ratios)}
+        seconds = [row[name].seconds for row in rounds]
+        # Per round, not of the medians: both arms had the same noise.
+        ratios = [row[name].seconds / row["revision"].seconds for row in rounds]
+        results[name] = {
+            "seconds": summarize(seconds),
+            "over_revision": summarize(ratios),
+            "step": last.step,
+            "loss": last.loss,
+        }
+    return results
 
 
 def measure(options: Options, folder: Path) -> dict[str, Any]:
     """Times all cases in interleaved rounds."""
     extracted = folder / "source"
     extract_revision(options.revision, extracted)
-    config = extracted / "configs" / "gpt_tiny.py"
+    config = "configs/gpt_tiny.py"
     arms = {
-        "revision": Arm(extracted, config, folder / "revision"),
-        "checkout": Arm(CHECKOUT, config, folder / "checkout"),
+        "revision": Arm(extracted, extracted / config, folder / "revision"),
+        "checkout": Arm(CHECKOUT, CHECKOUT / config, folder / "checkout"),
+        "same_config": Arm(CHECKOUT, extracted / config, folder / "same_config"),
     }
     for arm in arms.values():
         prepare(arm)
-    rounds: dict[Case, list[dict[str, FirstStep]]] = {x: [] for x in options.cases}
+    rounds: dict[Case, list[dict[str, Timing]]] = {x: [] for x in options.cases}
     for _ in range(options.rounds):
         for case, rows in rounds.items():
-            rows.append({name: time_case(arm, case) for name, arm in arms.items()})
+            names = ("revision", "checkout") if case == "whole_run" else arms
+            rows.append({name: time_case(arms[name], case) for name in names})
             print(json.dumps({case: rows[-1]}), file=sys.stderr)
     cases = {case: compare(rows) for case, rows in rounds.items()}
     return {"options": dataclasses.asdict(options), "cases": cases}
