@@ -67,6 +67,8 @@ class Options:
     """thread counts of the tuned TRL arms; empty: all cores, and half of them"""
     trl_default: bool = True
     """also measure TRL with its default settings"""
+    torch_python: str = ""
+    """interpreter that has TRL and jaxlab; default: the one that runs this"""
 
 
 def make_conversations(count: int = 200) -> list[list[dict[str, str]]]:
@@ -207,10 +209,13 @@ def run_arm(
     )
     settings = json.dumps(dataclasses.asdict(options))
     arguments = [str(Path(__file__).parents[2]), arm, settings, str(corpus)]
+    python = sys.executable
+    if arm != "jaxlab" and options.torch_python:
+        python = os.path.abspath(options.torch_python)
     with tempfile.TemporaryDirectory() as folder:
         begin = time.time()
         with subprocess.Popen(
-            [sys.executable, "-c", program, *arguments],
+            [python, "-c", program, *arguments],
             stdout=subprocess.PIPE,
             env=environment | {"JAXLAB_CACHE": folder},
             cwd=folder,

@@ -14,7 +14,8 @@ are listed as data, in six tables:
   internals that are no longer used, are in `jaxlab._legacy`.
 
 `later_fields` keeps new config fields out of the hashes that stored studies hold, and
-`research_prompts.toml` has the prompts that their replay needs.
+`research_prompts.toml` has the prompts that their replay needs. `earlier_defaults` lets
+a stored run of a shipped config resume.
 
 `import jaxlab` installs an import hook that applies a module's entries right after the
 module has run. Nothing is imported before it is used, and nothing warns: the promise
