@@ -63,6 +63,7 @@ def read_schedule() -> dict[str, Any]:
 def make_step(optimizer: str) -> Any:
     """Returns a function that takes a step, with the usual batch a replica."""
     flags = f"gpt_tiny --batch-size 16 --mesh.replica 2 --optimizer {optimizer}"
+    flags += " --model.layers 4 --model.width 192"
     program = build_program(config.parse(flags.split()), 2048)
     state = jax.tree.map(
         lambda x: jax.device_put(jnp.full(x.shape, 0.01, x.dtype), x.sharding),
