@@ -20,7 +20,6 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Any, Literal
 
 from jaxlab import storage
-from jaxlab._moved import earlier_defaults
 from jaxlab._moved.later_fields import omit_later_defaults
 from jaxlab.config_json import from_json, read_json, to_json
 from jaxlab.core.model import (
@@ -583,7 +582,7 @@ def parse(argv: Sequence[str], prog: str = "jaxlab train") -> Any:
             f"usage: {prog} CONFIG [--field value ...], such as: {prog} gpt_tiny "
             "--steps 60 (`jaxlab configs` lists the configs)"
         )
-    adapt_to_flags = _find_adapt_to_flags(module)
+    adapt_to_flags: Any = getattr(module, "adapt_to_flags", None)
 
     def adapt(run: Any) -> Any:
         return adapt_to_flags(run, _load_previous(run.out), is_cpu_only(os.environ))
@@ -595,16 +594,6 @@ def parse(argv: Sequence[str], prog: str = "jaxlab train") -> Any:
         is_language_model=isinstance(base, Run),
         adapt=adapt if adapt_to_flags else None,
     )
-
-
-def _find_adapt_to_flags(module: ModuleType | None) -> Any:
-    """Returns a config file's `adapt_to_flags`; None if it has none."""
-    if hasattr(module, "adapt_to_flags"):
-        return vars(module)["adapt_to_flags"]
-    file_name = os.path.basename(getattr(module, "__file__", ""))
-    if file_name == earlier_defaults.CONFIG_FILE:
-        return earlier_defaults.adapt_to_flags
-    return None
 
 
 def _load_previous(out: str) -> Run | None:

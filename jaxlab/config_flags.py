@@ -62,9 +62,8 @@ def apply_flags(
     if help_request is not None:
         _print_help(pending, help_request, prog)
     run = _set_fields(pending, prog)
-    adapted = run if adapt is None else adapt(run)
-    if adapted is not run:
-        pending = _select_sections(_Pending(adapted, flags, is_language_model))
+    if adapt is not None:
+        pending = _select_sections(_Pending(adapt(run), flags, is_language_model))
         run = _set_fields(pending, prog)
     _check_optax_options(run, flags)
     return _choose_duration(run, flags) if is_language_model else run

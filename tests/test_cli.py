@@ -141,7 +141,10 @@ def test_train_help_fits_one_screen(train_help, name):
 @pytest.mark.parametrize(
     ("arguments", "texts"),
     [
-        ("gpt_tiny -h", ["--steps 800 ", "--data.tokenizer bpe:2048 ", "lora, island"]),
+        (
+            "gpt_tiny -h",
+            ["--steps 1000 ", "--data.tokenizer bpe:2048 ", "lora, island"],
+        ),
         ("gpt_tiny --help --optimizer noloco", ["--optimizer.inner.lr 0.005 "]),
         ("gpt_tiny --optimizer gossip --help optimizer.inner", ["--optimizer.bits"]),
         ("gui_pix --help", ["--envs.tasks click check enter ", "curation"]),

@@ -13,6 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from jaxlab import config
+from jaxlab.cli import run_command
 from jaxlab.commands.train import with_default_config
 from jaxlab.config import GPT, AdamW, MeshShape, Run
 from jaxlab.errors import ConfigError
@@ -307,22 +308,27 @@ def test_inner_optimizer_takes_flags_and_survives_json(tmp_path):
     assert config.load(tmp_path / "config.json") == run
 
 
-def test_gpt_tiny_resumes_with_the_defaults_that_it_began_with(tmp_path):
-    out = f"--out {tmp_path}"
-    new = parse(f"gpt_tiny {out}")
-    earlier = parse(f"gpt_tiny {out} --model.layers 4 --model.width 192 --steps 800")
+def test_gpt_tiny_resumes_with_the_defaults_that_it_began_with(tmp_path, capsys):
+    def resolve(command):
+        run_command(["train", *command.split(), "--out", str(tmp_path), "--dry-run"])
+        return config.from_json(json.loads(capsys.readouterr().out)["config"])
+
+    new = resolve("gpt_tiny")
+    earlier = resolve("gpt_tiny --model.layers 4 --model.width 192 --steps 800")
     assert new.model != earlier.model
     config.save(earlier, tmp_path / "config.json")
-    assert parse(f"gpt_tiny {out}") == earlier
-    longer = parse(f"gpt_tiny {out} --steps {new.steps}")
-    assert longer == dataclasses.replace(earlier, steps=new.steps)
-    assert parse(f"gpt_tiny {out} --optimizer noloco").optimizer.inner == new.optimizer
+    assert resolve("gpt_tiny") == resolve(str(ROOT / "configs/gpt_tiny.py")) == earlier
+    for flag in "--steps", "--max_steps":
+        longer = resolve(f"gpt_tiny {flag} {new.steps}")
+        assert longer == dataclasses.replace(earlier, steps=new.steps)
+    assert resolve("gpt_tiny --epochs 1").model == earlier.model
+    assert resolve("gpt_tiny --optimizer noloco").model == earlier.model
 
     copy = tmp_path / "mine.py"
     copy.write_text((ROOT / "configs/gpt_tiny.py").read_text())
-    assert parse(f"{copy} {out}") == new
+    assert resolve(str(copy)) == new
     config.save(new, tmp_path / "config.json")
-    assert parse(f"gpt_tiny {out}") == new
+    assert resolve("gpt_tiny") == new
 
 
 def test_finetuning_defaults_reach_the_inner_optimizer(tmp_path):

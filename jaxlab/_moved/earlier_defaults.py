@@ -1,29 +1,34 @@
 """Lets a run of `gpt_tiny` resume with the defaults of the release that began it."""
 
-from dataclasses import replace
+import os
 from typing import Any
 
-CONFIG_FILE = "gpt_tiny.py"
-_MODEL_CHANGES = {"layers": (4, 3), "width": (192, 128)}
-_RUN_CHANGES = {"steps": (800, 1000)}
+_GPT_TINY = {
+    "model.layers": (4, 3),
+    "model.width": (192, 128),
+    "steps": (800, 1000),
+}
 """Each field's default up to jaxlab 0.4, and its default since."""
 
 
-def adapt_to_flags(run: Any, previous: Any, on_cpu: bool) -> Any:
-    """Returns `run` with the earlier defaults of `previous`; see `config.parse`."""
-    if previous is None or not hasattr(run, "model"):
-        return run
-    model = _keep_earlier(run.model, previous.model, _MODEL_CHANGES)
-    if model is not run.model:
-        run = replace(run, model=model)
-    return _keep_earlier(run, previous, _RUN_CHANGES)
+def has_changed(config_name: str) -> bool:
+    """Returns whether a config, given by name or path, once had other defaults."""
+    return os.path.basename(config_name).removesuffix(".py") == "gpt_tiny"
 
 
-def _keep_earlier(config: Any, stored: Any, changes: dict[str, tuple[int, int]]) -> Any:
-    kept = {
-        name: earlier
-        for name, (earlier, current) in changes.items()
-        if getattr(stored, name, None) == earlier
-        and getattr(config, name, None) == current
-    }
-    return replace(config, **kept) if kept else config
+def list_flags(run: Any, previous: Any) -> list[str]:
+    """Returns the flags that give `run` the earlier defaults that `previous` has."""
+    flags = []
+    for name, (earlier, current) in _GPT_TINY.items():
+        if name == "steps" and run.epochs is not None:
+            continue
+        if _get_field(previous, name) == earlier and _get_field(run, name) == current:
+            flags += [f"--{name}", str(earlier)]
+    return flags
+
+
+def _get_field(config: Any, name: str) -> Any:
+    """Returns a field by its dotted name; None if the config has no such field."""
+    for part in name.split("."):
+        config = getattr(config, part, None)
+    return config

@@ -12,8 +12,10 @@ import gc
 import json
 import os
 from collections.abc import Callable, Iterator
+from typing import Any
 
-from jaxlab.errors import ConfigError
+from jaxlab._moved import earlier_defaults
+from jaxlab.errors import ConfigError, UserError
 from jaxlab.system import logs
 from jaxlab.system.flags import program_name, take_option
 
@@ -45,9 +47,7 @@ def main(arguments: list[str]) -> None:
     target = None
     if any(x.partition("=")[0] == "--target" for x in arguments):
         target, arguments = _take_target(arguments)
-    run = config.parse(
-        [a for a in arguments if a != "--dry-run"], program_name("train")
-    )
+    run = _parse([a for a in arguments if a != "--dry-run"], dry)
     if target:
         if not dry:
             raise ConfigError(
@@ -76,6 +76,26 @@ def main(arguments: list[str]) -> None:
         from jaxlab.rl import launch
 
         launch.train(run)
+
+
+def _parse(arguments: list[str], dry: bool) -> Any:
+    """Returns the config, with the defaults that a stored run began with."""
+    from jaxlab import config, storage
+
+    run = config.parse(arguments, program_name("train"))
+    if not (isinstance(run, config.Run) and earlier_defaults.has_changed(arguments[0])):
+        return run
+    if dry and storage.is_url(run.out):  # a dry run needs no credentials
+        return run
+    try:
+        previous = config.load(storage.as_path(run.out) / "config.json")
+    except UserError:  # a new run; training reports a folder that it cannot read
+        return run
+    flags = earlier_defaults.list_flags(run, previous)
+    if not flags:
+        return run
+    # The user's flags come last, so that they win.
+    return config.parse([arguments[0], *flags, *arguments[1:]], program_name("train"))
 
 
 @contextlib.contextmanager
