@@ -87,7 +87,8 @@ def main(arguments: list[str]) -> None:
     unit = "documents" if "documents" in tokens.meta else "shards"
     for split in ("train", "eval"):
         count = tokens.meta[unit].get(split)
-        within = "" if count is None else f" in {count:,} {unit}"
+        noun = unit.removesuffix("s") if count == 1 else unit
+        within = "" if count is None else f" in {count:,} {noun}"
         print(f"{split}: {tokens.meta['tokens'][split]:,} tokens{within}")
     print(f"vocabulary: {tokens.tokenizer.vocab_size:,}")
     for line in data.describe_corpus(tokens, args.seq_len, args.overlong):

@@ -468,7 +468,7 @@ def test_the_command_reports_counts_and_the_loss_mask(capsys):
         assert text in output
     write_shard("train.bin", IDS)
     command.main(["train.bin"])
-    assert "train: 594 tokens in 1 shards" in capsys.readouterr().out
+    assert "train: 594 tokens in 1 shard\n" in capsys.readouterr().out
 
 
 @pytest.mark.slow
