@@ -2,6 +2,7 @@
 
 import importlib
 import io
+import logging
 import os
 import sys
 import traceback
@@ -44,6 +45,16 @@ def run_command(arguments: list[str]) -> None:
         raise ConfigError(f"there is no command {name!r}{hint}")
 
 
+def _shorten_missing_gpu(record: logging.LogRecord) -> bool:
+    """Replaces the CUDA plugin's traceback by one line, if there is no accelerator."""
+    is_cuda_failure = record.exc_info and "jax_plugins.xla_cuda" in record.getMessage()
+    if is_cuda_failure and allocator.is_cpu_only(os.environ):
+        record.msg = "warning: no NVIDIA GPU was found, so JAX runs on the CPU"
+        record.args = ()
+        record.exc_info = None
+    return True
+
+
 def run_main(
     main: Callable[[list[str]], None], argv: Sequence[str] | None = None
 ) -> None:
@@ -58,6 +69,7 @@ def run_main(
     if isinstance(sys.stdout, io.TextIOWrapper):
         # Keep progress visible when stdout is a file.
         sys.stdout.reconfigure(line_buffering=True, errors="replace")
+    logging.getLogger("jax._src.xla_bridge").addFilter(_shorten_missing_gpu)
     try:
         with explain_out_of_memory("lower the batch size or the length; see --help"):
             main(arguments)

@@ -3,6 +3,7 @@
 import ast
 import importlib
 import json
+import logging
 import os
 import re
 import select
@@ -312,3 +313,20 @@ def test_missing_extra_error_gives_the_install_command(extra, modules, capsys):
     assert errors.endswith(f" pip install '.[{extra}]'\n")
     with pytest.raises(ModuleNotFoundError):
         cli.run_main(lambda arguments: importlib.import_module("no_such_module"), [])
+
+
+@pytest.mark.parametrize("platform", ["cpu", "cuda"])
+def test_cuda_plugin_failure_is_one_line_without_a_gpu(platform, caplog, monkeypatch):
+    monkeypatch.setenv("JAX_PLATFORMS", platform)
+    logger = logging.getLogger("jax._src.xla_bridge")
+    monkeypatch.setattr(logger, "filters", [])
+
+    def log_failure(_):
+        message = "Jax plugin configuration error: Exception when calling %s"
+        error = RuntimeError("Unable to load cuPTI")
+        logger.error(message, "jax_plugins.xla_cuda13.initialize()", exc_info=error)
+
+    with pytest.raises(SystemExit):
+        cli.run_main(log_failure, [])
+    assert ("no NVIDIA GPU" in caplog.text) == (platform == "cpu")
+    assert ("cuPTI" in caplog.text) == (platform == "cuda")
