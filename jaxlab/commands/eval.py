@@ -19,6 +19,7 @@ jaxlab eval runs/gui_miniwob --actors policy --render-dir episodes
 
 import dataclasses
 import json
+import logging
 import math
 import re
 import sys
@@ -28,6 +29,7 @@ from typing import Annotated, Any, Literal
 import tyro
 
 from jaxlab.errors import ConfigError
+from jaxlab.system import logs
 from jaxlab.system.flags import parse_options, program_name
 
 
@@ -163,7 +165,10 @@ def evaluate_loss(options: Evaluation) -> dict[str, object]:
             data_config, corpus=corpus, validation=validation, mix=()
         )
     model = model._replace(run=dataclasses.replace(model.run, data=data_config))
-    loss, targets, text_bytes = trained.held_out_loss(model, corpus, options.batches)
+    with logs.forward_to(print, stderr_level=logging.INFO):
+        loss, targets, text_bytes = trained.held_out_loss(
+            model, corpus, options.batches
+        )
     return {
         "run": str(options.folder),
         "step": model.step,

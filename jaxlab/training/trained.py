@@ -1,6 +1,7 @@
 """Loads a trained model from its run folder, and evaluates it."""
 
 import dataclasses
+import time
 from functools import partial
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
@@ -14,9 +15,14 @@ from jaxlab.core.step import eval_step, mean_loss
 from jaxlab.data.tokenizer import Tokenizer
 from jaxlab.errors import UserError
 from jaxlab.storage import AnyPath, is_url
+from jaxlab.system import logs
 from jaxlab.training import saved_run
 from jaxlab.training.program import load_tokens
 from jaxlab.training.restore import RestoredWeights, restore_weights
+
+logger = logs.get_logger(__name__)
+
+PROGRESS_INTERVAL_S = 10.0
 
 
 class TrainedModel(NamedTuple):
@@ -144,9 +150,22 @@ def held_out_loss(
     evaluate = jax.jit(partial(eval_step, apply=VariablesApply(model)))
     sums = []
     size = 0
-    for batch in held_out:
-        sums.append(evaluate(trained.params, jax.tree.map(jnp.asarray, batch)))
+    last_log = time.monotonic()
+    for number, batch in enumerate(held_out, start=1):
+        if len(held_out) == 1:  # otherwise, a second shape would be compiled
+            batch = _drop_padding_rows(batch)
+        result = evaluate(trained.params, jax.tree.map(jnp.asarray, batch))
+        sums.append(jax.block_until_ready(result))
         targets = batch.targets_abt[batch.mask_abt > 0]
         size += len(trained.tokenizer.decode(targets).encode())
+        if time.monotonic() - last_log >= PROGRESS_INTERVAL_S:
+            logger.info(f"evaluated {number} of {len(held_out)} batches")
+            last_log = time.monotonic()
     loss, count = mean_loss(sums)
     return loss, count, size
+
+
+def _drop_padding_rows(batch: data.Batch) -> data.Batch:
+    """Returns a batch without the rows that have no target in the loss."""
+    has_targets_b = batch.mask_abt.any(axis=(0, 2))
+    return jax.tree.map(lambda x_abt: x_abt[:, has_targets_b], batch)

@@ -55,6 +55,35 @@ def test_entire_file_is_evaluated(evaluate, run, tmp_path):
 
 
 @pytest.mark.slow
+def test_short_file_is_not_padded_to_a_batch(run, tmp_path, monkeypatch):
+    corpus = tmp_path / "words.txt"
+    corpus.write_text("a" * 70)  # three sequences
+    model = trained.load_trained(run)
+    text = dataclasses.replace(model.run.data, validation=str(corpus))
+    model = model._replace(run=dataclasses.replace(model.run, data=text))
+    row_by_row = trained.held_out_loss(model, text.corpus, rows=1)
+    eval_step = trained.eval_step
+    shapes = []
+
+    def record_shape(params, batch, apply):
+        shapes.append(batch.inputs_abt.shape)
+        return eval_step(params, batch, apply=apply)
+
+    monkeypatch.setattr(trained, "eval_step", record_shape)
+    assert trained.held_out_loss(model, text.corpus) == pytest.approx(row_by_row)
+    assert shapes == [(1, 3, 32)]
+
+
+@pytest.mark.slow
+def test_progress_goes_to_stderr(run, capsys, monkeypatch):
+    monkeypatch.setattr(trained, "PROGRESS_INTERVAL_S", 0.0)
+    run_command(["eval", run, "--batches", "1"])
+    output = capsys.readouterr()
+    assert "evaluated 1 of 1 batches" in output.err
+    assert json.loads(output.out)["targets"] > 0
+
+
+@pytest.mark.slow
 def test_other_corpus_uses_the_tokenizer_of_the_run(tmp_path, capsys):
     """A BPE tokenizer retrained on the other corpus would have different tokens."""
     run_config = tiny(tmp_path, steps=1)
