@@ -235,7 +235,11 @@ def _format_overlap(program: Program) -> Iterator[str]:
 
 def _format_monitor(run: config.Run) -> Iterator[str]:
     """Yields the line on the monitor, unless it is off."""
-    if run.health.monitor:
+    if not run.health.monitor:
+        return
+    if storage.is_url(run.out):
+        yield "monitor   step time by cause and rank: in TensorBoard, on a local copy"
+    else:
         yield f"monitor   step time by cause and rank: tensorboard --logdir {run.out}"
 
 

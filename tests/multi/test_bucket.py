@@ -147,6 +147,7 @@ def test_kill_resume_outage_and_export(bucket, s3_server, tmp_path, monkeypatch)
     messages = []
     train(resharded, messages.append)
     assert "restored from step 2" in "".join(messages)
+    assert "--logdir s3:" not in "".join(messages)  # TensorBoard would need TensorFlow
     # Another mesh sums in another order.
     np.testing.assert_allclose(
         read_losses(resharded.out), read_losses(local.out), rtol=1e-4
