@@ -23,6 +23,7 @@ MAX_RHYTHM = 16
 had it from the start: gradient accumulation, or a preconditioner's update."""
 EXCEPTIONAL = 5  # times the median stall, from which one is no part of their series
 FIRST_STALLS = 8  # from which that rhythm is learned
+MAX_BLIP_ROWS = 8  # by which noise before a fault may have lengthened its span
 _WASTE_RULES = {  # the symptom, the least number of steps, and of units lost
     "compilation": ("recompiled for {} per step", 5, 1),
     "gc": ("paused {} per step for garbage collection", 3, 1),
@@ -40,8 +41,10 @@ def find_waste(table: Table, unit: float) -> list[Anomaly]:
         lost_r = np.minimum(spent_rn.max(1), sums["seconds"])
         spans = find_spans(lost_r, sums["seconds"], WASTE[name], units * unit)
         spans.sort(key=lambda rows: rows.start)
+        per_step_r = lost_r / sums["count"]
+        spans = [_trim_onset(per_step_r, rows) for rows in spans]
         # A recent, unrelated pause dilutes the fraction, though the waste continues.
-        if spans and _continues(lost_r / sums["count"], spans[-1]):
+        if spans and _continues(per_step_r, spans[-1]):
             spans[-1] = slice(spans[-1].start, len(lost_r))
         for rows in spans:
             lost = lost_r[rows].sum()
@@ -58,6 +61,14 @@ def find_waste(table: Table, unit: float) -> list[Anomaly]:
             )
             anomalies.append(anomaly)
     return anomalies
+
+
+def _trim_onset(per_step_r: np.ndarray, rows: slice) -> slice:
+    """Returns a span without the few first rows that lose under half of its mean."""
+    span = per_step_r[rows]
+    is_typical = span[: MAX_BLIP_ROWS + 1] >= span.mean() / 2
+    # If none is, the loss grows gradually, and `argmax` keeps the onset.
+    return slice(rows.start + int(np.argmax(is_typical)), rows.stop)
 
 
 def _continues(per_step_r: np.ndarray, rows: slice) -> bool:

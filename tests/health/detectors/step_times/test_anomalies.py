@@ -54,6 +54,16 @@ def test_first_warning_of_an_input_stall_is_the_specific_one(n, also_on_host):
         assert "waited 0.15 s per step for data since step 100" in str(finding)
 
 
+def test_earlier_blip_does_not_move_the_onset_of_an_input_stall():
+    def wait(t):
+        return 0.15 * (t >= 100) + 0.03 * (t == 96)
+
+    times = simulate(130, n=1, base=0.02, input=wait)
+    for [finding] in find_anomalies(times), stream(times, 1)[0]:
+        assert finding[:3] == ("input_stall", (), 100)
+        assert "waited 0.15 s per step" in str(finding)
+
+
 @pytest.mark.parametrize("at", [114, 116, 119])
 def test_unrelated_pause_does_not_end_an_input_stall(at):
     wait, pause = from_step(100, 0.15), lambda t: 3.0 * (t == at)
