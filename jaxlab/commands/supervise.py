@@ -176,11 +176,12 @@ def _show_status(arguments: Sequence[str]) -> None:
         raise ConfigError("status takes one folder, such as runs/gpt_tiny/health")
     path = require_local(arguments[0], "the health folder") / "status.json"
     try:
-        print(format_status(json.loads(path.read_text()), time.time()))
+        status = format_status(json.loads(path.read_text()), time.time())
     except FileNotFoundError:
         raise UserError(f"there is no {path}: is this a health folder?") from None
     except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
         raise UserError(f"{path} is corrupt or incompatible: {error!r}") from None
+    print(status)
 
 
 def _dump(arguments: Sequence[str]) -> None:

@@ -11,8 +11,10 @@ import pytest
 
 from jaxlab._moved.fields import list_fields
 from jaxlab.cli import run_main
+from jaxlab.commands import supervise as command
 from jaxlab.commands.supervise import _plan_elasticity
 from jaxlab.health.steer import SteerConfig
+from jaxlab.health.supervisor.reporting import event_log
 from jaxlab.health.types import DetectConfig
 from tests.support import ROOT
 
@@ -103,6 +105,17 @@ def test_corrupt_status_is_a_one_line_error(supervise, tmp_path, text):
     code, output, errors = supervise("status", str(tmp_path))
     assert (code, output, len(errors)) == (1, "", 1)
     assert "status.json" in errors[0]
+
+
+def test_closed_pipe_is_not_taken_for_a_corrupt_status(tmp_path, monkeypatch):
+    def close_pipe(text):
+        raise BrokenPipeError
+
+    (tmp_path / "status.json").write_text("{}")
+    monkeypatch.setattr(event_log, "format_status", lambda status, now: "running")
+    monkeypatch.setattr(command, "print", close_pipe, raising=False)
+    with pytest.raises(BrokenPipeError):  # which `run_main` turns into a quiet exit
+        command.main(["status", str(tmp_path)])
 
 
 def test_other_programs_are_not_mistaken_for_jaxlab_train(tmp_path, monkeypatch):
