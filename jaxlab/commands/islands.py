@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from jaxlab.errors import ConfigError, UserError
+from jaxlab.system.files import is_url
 from jaxlab.system.flags import parse_options, program_name
 
 
@@ -41,15 +42,17 @@ def main(arguments: list[str]) -> None:
 def print_status(where: str) -> None:
     """Prints a table of the islands registered in a rendezvous store."""
     from jaxlab.islands.membership.leases import decode_report, discover_members
-    from jaxlab.islands.membership.rendezvous import open_store
+    from jaxlab.islands.membership.rendezvous import MEMBERS_FOLDER, open_store
     from jaxlab.islands.membership.status import format_status
 
     store = open_store(where, create=False)
-    observed = discover_members(store)
-    if not observed:
-        has_ended = any(Path(where).glob("final-*.snapshot"))
-        hint = ": a group has finished there, and left its model" if has_ended else ""
-        raise UserError(f"no island is registered at {where}{hint}")
+    is_unused = not is_url(where) and not Path(where, MEMBERS_FOLDER).exists()
+    if is_unused or not (observed := discover_members(store)):
+        if any(Path(where).glob("final-*.snapshot")):
+            hint = "a group has finished there, and left its model"
+        else:
+            hint = "wait until one has started, or check its --island.rendezvous"
+        raise UserError(f"no island is registered at {where}: {hint}")
     reports = {name: decode_report(entry) for name, entry in store.read().items()}
     print(format_status(observed, reports))
 

@@ -313,7 +313,7 @@ def test_status_command_lists_live_islands(join, tmp_path, capsys):
     head, row = capsys.readouterr().out.splitlines()
     assert head.startswith("island  state") and row.startswith("a       alive")
     for argv, error_text in {
-        ("status", "none"): "directory none/members does not exist",
+        ("status", "none"): "no island is registered at none: wait until one has",
         ("relay", "--key", ""): "--key is empty",
         ("a",): "usage",
     }.items():

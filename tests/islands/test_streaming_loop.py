@@ -106,6 +106,17 @@ def test_mixed_group_is_rejected_with_the_remedy(tmp_path, first):
         island.close()
 
 
+@pytest.mark.slow
+def test_island_without_a_peer_says_so_once(tmp_path, monkeypatch):
+    lines = []
+    monkeypatch.setattr(loop.logger, "info", lines.append)
+    params = jnp.zeros(2)
+    island = islands.join(params, steps=9, name="a", rendezvous=str(tmp_path))
+    for _ in island:
+        params = island.sync(params + 1)
+    assert sum("a trains alone" in line for line in lines) == 1
+
+
 def run_island(folder, name, is_enough, update, **settings):
     """Adds `update(step)` in each step, and holds the clock back until `is_enough`."""
     params = {"w": jnp.ones(300), "half": jnp.ones(4, jnp.bfloat16), "n": jnp.int32(0)}

@@ -19,6 +19,7 @@ from jaxlab.errors import ConfigError, UserError, format_missing_extra
 from jaxlab.system.files import is_url, write_bytes
 
 T = TypeVar("T")
+MEMBERS_FOLDER = "members"
 REDIS_SCHEMES = ("redis", "rediss", "unix")
 
 
@@ -78,7 +79,7 @@ class _DirectoryStore:
     """A store with one file per island, which may be on a shared file system."""
 
     def __init__(self, folder: Path, create: bool) -> None:
-        self._folder = folder / "members"
+        self._folder = folder / MEMBERS_FOLDER
         if create:
             self._call(lambda: self._folder.mkdir(parents=True, exist_ok=True))
 

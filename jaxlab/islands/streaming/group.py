@@ -195,11 +195,12 @@ class StreamingGroup(Finale):
         members = live, self._peers.list_slow()
         if members == self._members:
             return
+        is_first = self._members is None
         self._members = members
         neighbors = choose_neighbors(self._name, *members)
         before = self._neighbors
         self._neighbors = neighbors.to_ids(live)
-        if self._neighbors.regular != before.regular:
+        if is_first or self._neighbors.regular != before.regular:
             names = ", ".join(neighbors.regular)
             partners = f"gossips with {names}" if names else "trains alone"
             self._report(f"{partners} from step {self.step}")
