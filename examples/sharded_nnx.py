@@ -59,7 +59,7 @@ def main() -> None:
     batch = next(load_batches(1))
     programs = [f.lower(model, optimizer, batch).as_text() for f in (baseline, step)]
     permutes = [text.count("collective_permute") for text in programs]
-    print(f"permutes in a step: {permutes[0]} -> {permutes[1]}")
+    print(f"permutes without and with rings: {permutes[0]} -> {permutes[1]}")
 
     before = compute_loss(model, batch[32:])  # the loop sees the first replica's model
     with health.monitor(LOGS) as monitor:

@@ -67,7 +67,8 @@ def test_sharded_nnx_gossips_overlaps_and_finds_the_stall(run_example, tmp_path)
     before, after = parse_numbers("loss on the other replica's data: {} -> {}", output)
     assert after < before / 10
     # Overlap: rings have added permutes to those of gossip.
-    baseline, overlapped = parse_numbers("permutes in a step: {} -> {}", output)
+    template = "permutes without and with rings: {} -> {}"
+    baseline, overlapped = parse_numbers(template, output)
     assert overlapped > baseline == 1
     assert "OverlapSkipped" not in output
     # The monitor: it names the cause, finds no recompilation, and writes its files.

@@ -256,7 +256,7 @@ def read_with_pattern(
     groups = {normalize_name(name): i for name, i in regex.groupindex.items()}
     sample = _sample_matches(file, regex)
     if not sample:
-        raise UserError(f"no line of {ledger.name} matches --pattern {pattern!r}")
+        raise UserError(f"no line of {ledger.name} matches --pattern '{pattern}'")
     values = text_fields.find_fields(sample)
     layout = text_fields.complete_layout({}, values, list(range(len(sample))))
     extras = _select_extras(layout, [*groups])

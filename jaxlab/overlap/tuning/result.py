@@ -67,6 +67,7 @@ class Tuning(NamedTuple):
                 facts.append(f"Not timed: {row.name}: {row.rejected}")
             else:
                 timed.append(_format_row(row))
+        facts.append(_LEGEND)
         facts += self.notes
         for name, value in self.setup.items():
             if value:
@@ -78,6 +79,10 @@ class Tuning(NamedTuple):
         return f"{table}\n\n{bullets}"
 
 
+_LEGEND = (
+    "Speedup is the median of the ratios within each round, so on a noisy machine it "
+    "differs from the ratio of the median steps"
+)
 _HEADER = (
     "Candidate",
     "Step, ms",
