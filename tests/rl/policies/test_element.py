@@ -8,6 +8,7 @@ import gymnasium
 import jax
 import numpy as np
 import pytest
+import threadpoolctl
 
 from jaxlab.config import AdamW
 from jaxlab.errors import ConfigError, UserError
@@ -239,6 +240,27 @@ def test_an_unusable_encoder_is_reported(tmp_path):
     (tmp_path / "config.json").write_text('{"model_type": "mpnet"}')
     with pytest.raises(ConfigError, match="has model_type mpnet"):
         SentenceEncoder(str(tmp_path))
+
+
+@pytest.mark.slow
+def test_encoder_uses_one_blas_thread_and_restores_the_callers(monkeypatch):
+    blas = threadpoolctl.ThreadpoolController().select(user_api="blas")
+    encoder = SentenceEncoder(ElementPolicy().text_encoder)
+    project = encoder._project
+    counts = set()
+
+    def count_threads():
+        return {pool["num_threads"] for pool in blas.info()}
+
+    def record_threads(name, x):
+        counts.update(count_threads())
+        return project(name, x)
+
+    monkeypatch.setattr(encoder, "_project", record_threads)
+    with blas.limit(limits=2):
+        encoder.embed(["Submit"])
+        assert count_threads() == {2}
+    assert counts == {1}
 
 
 @pytest.mark.slow

@@ -12,6 +12,7 @@ import zlib
 from collections.abc import Sequence
 
 import numpy as np
+from threadpoolctl import ThreadpoolController
 
 from jaxlab.data import hub
 from jaxlab.data.tokenizer import parse_tokenizer_json
@@ -28,6 +29,7 @@ class SentenceEncoder:
     def __init__(self, model: str) -> None:
         from safetensors.numpy import load
 
+        self._thread_pools = ThreadpoolController()
         files = "config.json", "tokenizer.json", "model.safetensors"
         folder = hub.resolve(model, files=files).folder
         try:
@@ -82,13 +84,20 @@ class SentenceEncoder:
             + self.weights["embeddings.token_type_embeddings.weight"][0]
         )
         x_td = self._normalize("embeddings", x_td)
-        for index in range(self.config["num_hidden_layers"]):
-            layer = f"encoder.layer.{index}"
-            attended_td = self._attend(f"{layer}.attention.self", x_td, bounds)
-            x_td = self._add(f"{layer}.attention.output", attended_td, x_td)
-            hidden = _gelu(self._project(f"{layer}.intermediate.dense", x_td))
-            x_td = self._add(f"{layer}.output", hidden, x_td)
+        # BLAS threads spin while they wait for each other. On a busy machine, that
+        # makes these small matmuls tens of times slower than one thread does.
+        with self._thread_pools.limit(limits=1, user_api="blas"):
+            for index in range(self.config["num_hidden_layers"]):
+                x_td = self._apply_layer(f"encoder.layer.{index}", x_td, bounds)
         return x_td
+
+    def _apply_layer(
+        self, name: str, x_td: np.ndarray, bounds: np.ndarray
+    ) -> np.ndarray:
+        attended_td = self._attend(f"{name}.attention.self", x_td, bounds)
+        x_td = self._add(f"{name}.attention.output", attended_td, x_td)
+        hidden = _gelu(self._project(f"{name}.intermediate.dense", x_td))
+        return self._add(f"{name}.output", hidden, x_td)
 
     def _attend(self, name: str, x_td: np.ndarray, bounds: np.ndarray) -> np.ndarray:
         """Runs self-attention within each of the concatenated texts."""
