@@ -211,7 +211,7 @@ def main(arguments: list[str]) -> None:
         _run(parse_options(Run, _expand_allow_remote(argv), f"{prog} run"))
     elif command in ("message", "interrupt", "pause", "stop", "approve", "deny"):
         _send(command, argv)
-    elif command == "resume" and _is_running(argv):
+    elif command == "resume" and _is_running(argv) and "--help" not in argv:
         _send(command, argv)
     elif command == "resume":
         _resume(parse_options(Resume, _expand_allow_remote(argv), f"{prog} resume"))
@@ -422,12 +422,29 @@ def _send(command: str, argv: Sequence[str]) -> None:
         operand = " TARGET" if has_target else " TEXT" if command == "message" else ""
         raise ConfigError(f"{command} takes a WORKSPACE{operand}")
     target = argv[1] if has_target else ""
-    text = " ".join(argv[2 if has_target else 1 :])
+    words = argv[2 if has_target else 1 :]
+    if command != "message":
+        _reject_options(command, argv[0], words)
+    text = " ".join(words)
     stored = cast("Command", "say" if command == "message" else command)
     id = study.say(argv[0], text, command=stored, target=target)
     is_running = study.status(argv[0])["state"] in ("running", "paused")
     suffix = "" if is_running else "; it will be read when the study resumes"
     print(f"sent {id}{suffix}")
+
+
+def _reject_options(command: str, workspace: str, words: Sequence[str]) -> None:
+    """Raises if `words` begin with an option, which would be sent as a message."""
+    if not words or not words[0].startswith("--"):
+        return
+    option = words[0].partition("=")[0]
+    if command != "resume":
+        raise ConfigError(f"{command} takes no options, but got {option}")
+    raise ConfigError(
+        f"{option} cannot change while {workspace} is running or paused; run "
+        f"`{program_name('research')} stop {workspace}`, wait until it has ended, and "
+        "repeat this command"
+    )
 
 
 def _is_running(argv: Sequence[str]) -> bool:
@@ -449,7 +466,7 @@ def _status(workspace: str) -> None:
     print(line)
     if status["ending"] and status["state"] != "running":
         ending = status["ending"]
-        print(f"ended with {ending['code']} ({ending['status']}): {ending['why']}")
+        print(_format_ending(ending["code"], ending["status"], ending["why"]))
     runs = ", ".join(f"{n} {state}" for state, n in status["runs"].items())
     print(f"runs: {runs or 'none'}")
     for gate, findings in status["findings"].items():
@@ -579,6 +596,10 @@ def _report_outcome(outcome: "StudyOutcome", workspace: str) -> None:
     if outcome.code == 0:
         print(f"done: {paper}" if paper.exists() else "done")
         return
-    message = f"ended with {outcome.code} ({outcome.status}): {outcome.why}"
-    print(message, file=sys.stderr)
+    print(_format_ending(outcome.code, outcome.status, outcome.why), file=sys.stderr)
     sys.exit(outcome.code)
+
+
+def _format_ending(code: int, status: str, why: str) -> str:
+    meaning = "needs your input" if status == "person" else status
+    return f"ended with exit code {code} ({meaning}): {why}"

@@ -8,7 +8,7 @@ import pytest
 
 from jaxlab.cli import run_main
 from jaxlab.commands.research import main
-from jaxlab.research.storage.journal import read_journal
+from jaxlab.research.storage.journal import open_journal, read_journal
 from jaxlab.research.study import say
 from tests.research.support.study import TRAINER, write_config
 from tests.research.support.toy import drive
@@ -114,3 +114,19 @@ def test_status_cost_log_and_interrupt_commands(research, tmp_path):
     sent = research("interrupt", folder, "try", "again")
     assert sent.returncode == 0 and "will be read when the study resumes" in sent.stdout
     assert len([*(folder / "inbox/new").iterdir()]) == 2
+
+
+@pytest.mark.parametrize(
+    ("command", "words"),
+    [
+        ("resume", "--budget cannot change while"),
+        ("pause", "pause takes no options, but got --budget"),
+    ],
+)
+def test_options_are_not_sent_to_a_running_study(research, tmp_path, command, words):
+    folder = tmp_path / "ws"
+    assert drive(folder, "a").code == 0
+    with open_journal(folder / "journal.jsonl"):  # locks it, as a running study does
+        process = research(command, folder, "--budget", "runs=7")
+    assert process.returncode == 2 and words in process.stderr
+    assert not [*folder.glob("inbox/new/*")]
