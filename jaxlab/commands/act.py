@@ -80,7 +80,8 @@ def main(arguments: list[str]) -> None:
         write_bytes(target, state.encode(), mode=0o600)  # it may hold a login
     count = len(result.actions)
     if result.outcome == "declined":
-        raise UserError(f"action {count + 1} was declined; the earlier ones are done")
+        done = "the earlier ones are done" if count else "nothing was done"
+        raise UserError(f"action {count + 1} was declined; {done}")
     if result.outcome == "limit":
         raise UserError(
             f"the agent did not finish in {count} actions, which are not undone; word "

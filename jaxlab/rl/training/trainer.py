@@ -530,7 +530,7 @@ def format_wait_notice(step: int, rejected: int, best: float, bounded: bool) -> 
     if best <= 0:
         hint = "all rewards were 0; try behavior cloning, shaping or an easier task"
     elif bounded:
-        hint = f"it needs at least one; the run ends if {SOLVED_STREAK} have no failure"
+        hint = f"the run ends if no rollout fails in {SOLVED_STREAK} groups in a row"
     else:
         hint = "set curation.max_rejected to limit the wait"
     return (
