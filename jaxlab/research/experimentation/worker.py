@@ -533,10 +533,12 @@ def _descendants(child: _Child) -> dict[int, int]:
 
 
 def _disk_usage(folder: Path) -> int:
+    """Returns the bytes in a folder, in which a program may be renaming folders."""
     total = 0
-    for path in folder.rglob("*"):
-        with contextlib.suppress(OSError):
-            total += path.lstat().st_size
+    for parent, folders, files in os.walk(folder):  # `rglob` raises in Python 3.11
+        for name in folders + files:
+            with contextlib.suppress(OSError):
+                total += Path(parent, name).lstat().st_size
     return total
 
 

@@ -1,6 +1,7 @@
 """Desktop task generators; each maps an RNG to a `Scene`, and its name is its id."""
 
 import gzip
+import os
 import re
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -36,7 +37,10 @@ class Scene(NamedTuple):
 def read_files(folder: Path) -> dict[str, str | None]:
     """Reads a folder recursively as `Files`, dropping each file's final newline."""
     files: dict[str, str | None] = {}
-    for path in sorted(folder.rglob("*")):
+    # In Python 3.11, `rglob` raises if the application renames a folder meanwhile.
+    walk = os.walk(folder)
+    paths = [Path(parent, x) for parent, dirs, names in walk for x in dirs + names]
+    for path in sorted(paths):
         name = path.relative_to(folder)
         if any(part.startswith(".") for part in name.parts):
             continue
