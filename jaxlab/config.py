@@ -20,8 +20,7 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Any, Literal
 
 from jaxlab import storage
-from jaxlab._moved.later_fields import omit_later_defaults
-from jaxlab.config_json import from_json, read_json, to_json
+from jaxlab.config_json import from_json, omit_later_defaults, read_json, to_json
 from jaxlab.core.model import (
     Model,
     ModelConfig,
@@ -44,7 +43,7 @@ from jaxlab.optimizers import (
 )
 from jaxlab.parallel.mesh_config import Distributed, MeshShape, check_multiple
 from jaxlab.system.allocator import is_cpu_only
-from jaxlab.system.auto import auto
+from jaxlab.system.auto import AutoFields, auto, auto_field
 from jaxlab.system.package import find_config
 
 if TYPE_CHECKING:
@@ -367,7 +366,7 @@ class LoRA:
 
 
 @dataclass(frozen=True)
-class Run:
+class Run(AutoFields):
     """One training run of a language model.
 
     With --dry-run, `jaxlab train` only prints it. Adding --target cuda:h100:8 compiles
@@ -385,7 +384,7 @@ class Run:
     """global batch size, in sequences"""
     seq_len: int = 256
     """sequence length, in tokens"""
-    grad_accum_steps: int = auto(1)
+    grad_accum_steps: int = auto_field(1)
     """gradient accumulation steps (micro-batches per optimizer step); unless you set
     it, it grows until the step fits the accelerator"""
     z_loss: float = 0.0

@@ -17,7 +17,6 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, NoReturn
 
-from jaxlab._moved.fields import rename_flag
 from jaxlab.config_json import to_json
 from jaxlab.errors import ConfigError
 from jaxlab.islands.config import ROUND_FIELDS, Island
@@ -25,7 +24,7 @@ from jaxlab.optimizers import Optax, OuterOptimizer, choose_optimizer, get_inner
 from jaxlab.system import flag_help
 from jaxlab.system.auto import is_auto
 from jaxlab.system.flag_synonyms import translate_flag
-from jaxlab.system.flags import parse_options, take_option
+from jaxlab.system.flags import parse_options, rename_flag, take_option
 
 
 class _Pending(NamedTuple):
@@ -135,11 +134,9 @@ def _select_island(pending: _Pending) -> _Pending:
         raise ConfigError(f"{on[0]} contradicts --no-island; pass one of them")
     if on:
         run = _add_island(run)
-    if any(map(_is_flag_for_rounds, on)) and is_auto(run.island.exchange):
+    if any(map(_is_flag_for_rounds, on)) and is_auto(run.island, "exchange"):
         # A flag may repeat a default, which its value alone does not show.
-        island = dataclasses.replace(
-            run.island, inner_steps=int(run.island.inner_steps)
-        )
+        island = dataclasses.replace(run.island, exchange="rounds")
         run = dataclasses.replace(run, island=island)
     if off:
         run = dataclasses.replace(run, island=None)

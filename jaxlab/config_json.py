@@ -1,4 +1,8 @@
-"""Serializes configs to JSON and back; each dataclass is stored with its class name.
+"""The stored forms of configs: their JSON, and what checkpoints and hashes compare.
+
+Other code sees only today's fields. Files, hashes and the islands' messages keep the
+names under which a field was first released. Hashed forms also omit the fields that
+were added later, at their defaults, so that stored runs keep their ids and resume.
 
 A user's class or function is stored with the name of its file. Loading never executes
 that file: the caller does, and passes in its namespace.
@@ -10,27 +14,111 @@ import inspect
 import json
 import types
 import typing
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from pathlib import Path
 from typing import Any, Literal, NoReturn, Protocol
 
-from jaxlab._moved.fields import (
-    CLASSES,
-    ORIGINALS,
-    find_renames,
-    get_stored_name,
-    get_stored_type,
-    list_fields,
-)
-from jaxlab._moved.later_fields import OLD_DEFAULTS, ORIGINAL_FIELDS
 from jaxlab.errors import ConfigError, suggest_name
 from jaxlab.system.auto import unmark
+from jaxlab.system.fields import list_fields
 
 CONFIG_MODULES = ("jaxlab.config", "jaxlab.rl.config")
 """The modules whose dataclasses a saved config may name."""
 
 MAX_BYTES, MAX_DEPTH = 2**24, 100
 """The limits of a config file; real ones have a few kilobytes and five levels."""
+
+_SCHEDULE = {"decay_share": "decay_fraction"}
+_POINTER = {"tower": "text_encoder", "train_tower": "train_text_encoder"}
+_VLM = {
+    "answer": "max_new_tokens",
+    "eye_heads": "vision_heads",
+    "eye_layers": "vision_layers",
+    "eye_width": "vision_width",
+    "folder": "model",
+    "grammar": "action_format",
+    "part": "micro_batch_size",
+    "screens": "history_length",
+    "shared": "responses_per_prompt",
+}
+STORED_NAMES: dict[str, dict[str, dict[str, str]]] = {
+    "jaxlab.config": {
+        "Health": {"compare_every": "sdc_check_every"},
+        "LoRA": {"matrices": "target_modules"},
+        "Run": {
+            "accumulate": "grad_accum_steps",
+            "batch": "batch_size",
+            "length": "seq_len",
+        },
+    },
+    "jaxlab.islands.config": {"Island": {"where": "rendezvous", "wire": "comm_dtype"}},
+    "jaxlab.optimizers": {
+        "AdamW": _SCHEDULE,
+        "NoLoCo": {"wire": "comm_dtype"},
+        "Optax": _SCHEDULE,
+    },
+    "jaxlab.research.llm.client": {"ModelOptions": {"answer": "max_new_tokens"}},
+    "jaxlab.rl.config": {
+        "Cloning": {"again": "oversample_tasks", "batch": "batch_size"},
+        "RLRun": {"page": "dashboard_port"},
+    },
+    "jaxlab.rl.policies.pointer.config": {"PointerSizes": _POINTER},
+    "jaxlab.rl.policies.vlm.config": {"VLMSizes": _VLM},
+}
+"""Stored to standard name of a field, by module and class; subclasses inherit."""
+STORED_TYPES = {"GuiPolicy": "PointerPolicy", "WritingPolicy": "VLMPolicy"}
+"""Stored to standard name of a class. The tables below have the stored names."""
+OLD_DEFAULTS: dict[str, dict[str, Any]] = {
+    "AdamW": {"warmup_from_zero": True},
+    "ElementPolicy": {"version": 1},
+    "Envs": {"features_version": 1, "require_finish": False},
+    "Island": {"exchange": "rounds"},
+}
+"""Values of fields that older saved configs lack, if they differ from the default."""
+ORIGINAL_FIELDS = {
+    "GPT": "vocab layers width heads kv_heads head_dim mlp activation tied qk_norm"
+    " rope_theta rope_scaling norm_eps scan remat dtype",
+    "RopeScaling": "factor low_freq_factor high_freq_factor original_length",
+}
+"""The fields that these classes had when checkpoints first recorded their model."""
+LATER_DEFAULTS = {
+    "Run": {"epochs": None, "deterministic": False, "trainable_tokens": None},
+    "Init": {"revision": None, "adapter": None},
+    "Optax": {"muon_per_layer": True},
+    "Evaluate": {"holdout_fraction": 0.0},
+    "Health": {"monitor": True},
+    "Island": {"may_differ": (), "exchange": "streaming", "max_mbit": 0.0},
+    "Data": {"columns": (), "overlong": "truncate", "mix": (), "allow_change": False},
+    "Envs": {
+        "labels": False,
+        "elements": False,
+        "screenshots": "plain",
+        "max_actions": 128,
+        "page_format": None,
+        "span_words": 0,
+        "features_version": None,
+        "offscreen": False,
+        "require_finish": None,
+    },
+    "Cloning": {"recordings": None},
+    "Objective": {
+        "replay": 0,
+        "replay_mib": 512.0,
+        "replay_rewordings": 0,
+        "policy_gradient": True,
+    },
+    "ElementPolicy": {"version": None},
+    "Rollout": {"dtype": "float32"},
+    "WritingPolicy": dict(scan=False, cache_features=False, shared=1, image_adapter=0),
+    "RLRun": {
+        "mesh": dict(type="MeshShape", replica=1, data=-1, fsdp=1, tensor=1, stage=1),
+        "trainers": 1,
+        "frozen_dtype": "auto",
+        "monitor": True,
+        "max_env_steps": None,
+    },
+}
+"""The fields added after 0.2.0, with their defaults."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -68,38 +156,17 @@ def to_json(value: object, stored: bool = True) -> Any:
     if isinstance(value, tuple):
         return tuple(to_json(item, stored) for item in value)
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
-        fields = {f.name: getattr(value, f.name) for f in list_fields(value)}
         return _identify(type(value)) | {
             get_stored_name(value, k) if stored else k: to_json(v, stored)
-            for k, v in fields.items()
+            for k, v in _get_values(value).items()
         }
     return _identify(value) if callable(value) else unmark(value)
-
-
-def to_checkpoint_json(value: object) -> Any:
-    """Converts a config to the JSON that checkpoints are compared by.
-
-    Newer fields are omitted at their defaults, so older checkpoints still match.
-    """
-    if not dataclasses.is_dataclass(value) or isinstance(value, type):
-        return to_json(value)
-    original = ORIGINAL_FIELDS.get(type(value).__name__)
-    default = type(value)() if original else value
-    return _identify(type(value)) | {
-        get_stored_name(value, field.name): to_checkpoint_json(
-            getattr(value, field.name)
-        )
-        for field in list_fields(value)
-        if not original
-        or field.name in original.split()
-        or getattr(value, field.name) != getattr(default, field.name)
-    }
 
 
 def _identify(target: Any) -> dict[str, Any]:
     """Returns the name of a class or function, and its file if it is not jaxlab's."""
     try:
-        name = {"type": get_stored_type(target)}
+        name = {"type": _get_stored_type(target)}
         if target.__module__.partition(".")[0] == "jaxlab":
             return name
         return name | {"file": Path(inspect.getfile(target)).name}
@@ -167,13 +234,12 @@ def from_json(
         raise ConfigError(f"{where} is {name}, which {file} no longer defines")
     if cls is None:
         raise ConfigError(f"{where}: no config is called {name!r}")
-    if not isinstance(cls, type):
-        return cls  # a function
-    hints = typing.get_type_hints(cls)
+    if not (isinstance(cls, type) and dataclasses.is_dataclass(cls)):
+        return cls  # a function, or a class that is called like one
+    annotations = typing.get_type_hints(cls)
+    hints = {field.name: annotations[field.name] for field in list_fields(cls)}
     fields = {}
-    renames = find_renames(cls)
-    for alias in (*renames, ORIGINALS):
-        hints.pop(alias, None)
+    renames = _find_renames(cls)
     for name, item in (OLD_DEFAULTS.get(cls.__name__, {}) | value).items():
         if name in ("type", "file"):
             continue
@@ -201,7 +267,7 @@ def from_json(
 
 def _find_dataclass(name: str) -> Any:
     for module in CONFIG_MODULES:
-        cls = vars(importlib.import_module(module)).get(CLASSES.get(name, name))
+        cls = vars(importlib.import_module(module)).get(STORED_TYPES.get(name, name))
         if dataclasses.is_dataclass(cls):
             return cls
     return None
@@ -237,3 +303,182 @@ def _has_type(value: object, hint: Any) -> bool:
     if hint is int:
         return isinstance(value, int) and not isinstance(value, bool)
     return isinstance(value, origin or hint)
+
+
+# ----------------------------------------------------------- stored names
+
+
+def _find_renames(cls: type) -> dict[str, str]:
+    """Returns the standard name of a class's renamed fields, by stored name."""
+    tables = (
+        STORED_NAMES.get(x.__module__, {}).get(x.__name__, {}) for x in cls.__mro__
+    )
+    return {old: new for table in tables for old, new in table.items()}
+
+
+def _invert(renames: dict[str, str]) -> dict[str, str]:
+    return {new: old for old, new in renames.items()}
+
+
+def _get_stored_type(cls: Any) -> str:
+    """Returns the name under which a class or function is stored."""
+    names = _invert(STORED_TYPES) if cls.__module__.startswith("jaxlab.") else {}
+    name: str = cls.__name__
+    return names.get(name, name)
+
+
+def get_stored_name(section: object, path: str) -> str:
+    """Returns the stored spelling of a config's field, which may be a dotted path."""
+    name, dot, rest = path.partition(".")
+    rest = get_stored_name(getattr(section, name, None), rest) if dot else ""
+    return _invert(_find_renames(type(section))).get(name, name) + dot + rest
+
+
+def match_spelling(path: str, known: Container[str]) -> str:
+    """Returns the spelling of a dotted field that is in `known`, or else `path`."""
+    section, dot, leaf = path.rpartition(".")
+    pairs = (
+        p for x in STORED_NAMES.values() for table in x.values() for p in table.items()
+    )
+    others = (section + dot + name for pair in pairs if leaf in pair for name in pair)
+    return next((name for name in (path, *others) if name in known), path)
+
+
+def get_policy_field(policy: object, name: str, default: object = None) -> Any:
+    """Reads a field of the built-in policy configs from any policy config.
+
+    In a user's own class only the released name has that meaning: its `model`, say,
+    need not be a Hub name.
+    """
+    return getattr(policy, _invert(_VLM | _POINTER)[name], default)
+
+
+def to_stored_dict(section: Any) -> dict[str, Any]:
+    """Returns `dataclasses.asdict(section)` with only the stored names."""
+    return {
+        get_stored_name(section, name): (
+            to_stored_dict(value) if _is_config(value) else _to_plain(value)
+        )
+        for name, value in _get_values(section).items()
+    }
+
+
+def from_stored_dict(cls: type, stored: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the entries of a stored dict under the standard names of `cls`."""
+    renames = _find_renames(cls)
+    return {renames.get(name, name): value for name, value in stored.items()}
+
+
+def get_recorded(stored: Mapping[str, Any], name: str) -> Any:
+    """Returns a field of a config's JSON, even if that predates the field."""
+    return stored[name] if name in stored else OLD_DEFAULTS[stored["type"]][name]
+
+
+def _to_plain(value: Any) -> Any:
+    """Converts the configs within a container, which are stored with standard names."""
+    if _is_config(value):
+        return _to_plain(_get_values(value))
+    if isinstance(value, dict):
+        return {key: _to_plain(item) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        items = [_to_plain(item) for item in value]
+        return tuple(items) if isinstance(value, tuple) else items
+    return value
+
+
+def _is_config(value: object) -> bool:
+    return dataclasses.is_dataclass(type(value))
+
+
+def _get_values(section: Any) -> dict[str, Any]:
+    return {field.name: getattr(section, field.name) for field in list_fields(section)}
+
+
+# ----------------------------------------------------------- hashed forms
+
+
+def to_checkpoint_json(value: object) -> Any:
+    """Converts a config to the JSON that checkpoints are compared by.
+
+    Newer fields are omitted at their defaults, so older checkpoints still match.
+    """
+    if not dataclasses.is_dataclass(value) or isinstance(value, type):
+        return to_json(value)
+    original = ORIGINAL_FIELDS.get(type(value).__name__)
+    default = type(value)() if original else value
+    return _identify(type(value)) | {
+        get_stored_name(value, field.name): to_checkpoint_json(
+            getattr(value, field.name)
+        )
+        for field in list_fields(value)
+        if not original
+        or field.name in original.split()
+        or getattr(value, field.name) != getattr(default, field.name)
+    }
+
+
+def to_policy_json(policy: Any) -> dict[str, Any]:
+    """Converts an RL policy's config to the JSON that checkpoints are compared by."""
+    fields = to_stored_dict(policy)
+    if "WritingPolicy" in _list_stored_types(policy) and not policy.lora.rank:
+        del fields["lora"]  # matches checkpoints from before LoRA support
+    for name in _find_later_defaults(policy):
+        del fields[name]
+    return {"type": _get_stored_type(type(policy)), **fields}
+
+
+def to_hashed_repr(section: Any) -> str:
+    """Returns the text of an RL config's section that cache keys hash."""
+    text = _to_stored_repr(section)
+    for name, value in _find_later_defaults(section).items():
+        text = text.replace(f", {name}={value!r}", "")
+    # These two came with 0.2.0, so they are not among the `LATER_DEFAULTS`.
+    text = text.replace(", lora=LoRA(rank=0, alpha=32.0, matrices=None)", "")
+    return text.replace(", entropy=0.0)", ")")
+
+
+def omit_later_defaults(tree: Any) -> Any:
+    """Returns a config's JSON without the later fields that have their defaults."""
+    if not isinstance(tree, dict) or "file" in tree:  # a class of the user's
+        return tree
+    return {
+        name: omit_later_defaults(value)
+        for name, value in tree.items()
+        if not _is_later_default(tree.get("type", ""), name, value)
+    }
+
+
+def _is_later_default(kind: str, name: str, value: Any) -> bool:
+    """Returns whether a later field has its default, or its value in older configs."""
+    defaults = LATER_DEFAULTS.get(kind, {})
+    if name not in defaults:
+        return False
+    old = OLD_DEFAULTS.get(kind, {}).get(name, defaults[name])
+    return (tuple(value) if isinstance(value, list) else value) in (defaults[name], old)
+
+
+def _find_later_defaults(section: Any) -> dict[str, Any]:
+    """Returns the later fields of a config dataclass that have their defaults."""
+    return {
+        name: getattr(section, name)
+        for kind in _list_stored_types(section)
+        for name in LATER_DEFAULTS.get(kind, {})
+        if _is_later_default(kind, name, getattr(section, name))
+    }
+
+
+def _list_stored_types(section: object) -> list[str]:
+    """Returns the stored names of jaxlab's classes that a config is an instance of."""
+    kinds = type(section).__mro__
+    return [_get_stored_type(x) for x in kinds if x.__module__.startswith("jaxlab.")]
+
+
+def _to_stored_repr(section: Any) -> str:
+    """Returns `repr(section)` with the stored names."""
+    cls = type(section)
+    text = repr(section)
+    for name, value in _get_values(section).items() if _is_config(section) else ():
+        stored = f"{get_stored_name(section, name)}={_to_stored_repr(value)}"
+        for before in "( ":
+            text = text.replace(f"{before}{name}={value!r}", before + stored)
+    return text.replace(cls.__name__, _get_stored_type(cls), 1)

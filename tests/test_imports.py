@@ -22,7 +22,7 @@ from tests.support import ROOT
 
 STANDALONE = ("optim", "overlap", "health")
 # These import nothing else of jaxlab.
-LEAVES = ("jaxlab.errors", "jaxlab._compat", "jaxlab._moved", "jaxlab.system")
+LEAVES = ("jaxlab.errors", "jaxlab._compat", "jaxlab.system")
 # Additional dependencies of a standalone component.
 OWN = {
     "health": (
@@ -225,7 +225,7 @@ def test_research_imports_nothing_of_the_framework():
         for path in files("jaxlab/research")
         for name in imported(path)
         if within(name, "jaxlab", *frameworks)
-        and not within(name, "jaxlab.research", *LEAVES)
+        and not within(name, "jaxlab.research", "jaxlab.config_json", *LEAVES)
     ]
     assert not offences, report(offences)
 
@@ -313,7 +313,7 @@ def test_code_fingerprint_covers_the_trainer():
         found |= ahead
         ahead = set().union(*(graph[name] for name in ahead)) - found
     parts = {name.split(".")[1] for name in found - {"jaxlab"}}
-    no_numbers = {"_moved", "errors", "health", "storage", "system"}
+    no_numbers = {"errors", "health", "storage", "system"}
     assert parts == {*LANGUAGE_MODEL} | no_numbers
 
 
@@ -336,7 +336,8 @@ def test_siblings_have_no_import_cycle_at_any_depth():
 
 
 LAYERS = [
-    "_compat _moved config_json errors system",
+    "_compat errors system",
+    "config_json",
     "storage",
     "data experimental health optim overlap research",
     "parallel",
@@ -347,6 +348,7 @@ LAYERS = [
     "config",
     "training",
     "inference rl train",
+    "_moved",
     "__main__ cli commands",
     "_legacy",
 ]
@@ -357,6 +359,30 @@ def test_no_package_imports_from_a_higher_layer():
     graph = sibling_graphs()["jaxlab"]
     upward = [(a, b) for a in graph for b in graph[a] if layer[a] < layer[b]]
     assert not upward
+
+
+def test_at_most_six_modules_import_the_compatibility_layer():
+    importers = {
+        module_name(path)
+        for path in files("jaxlab")
+        if not within(module_name(path), "jaxlab._moved")
+        and "_moved" in path.read_text()
+        and any(within(name, "jaxlab._moved") for name in imported(path))
+    }
+    assert "jaxlab" in importers
+    assert len(importers) <= 6, importers
+
+
+def test_jaxlab_can_be_imported_again_with_its_old_names():
+    program = """
+import sys
+for _ in range(3):
+    import jaxlab.errors
+    assert jaxlab.errors.nearest
+    for name in [x for x in sys.modules if x.startswith("jaxlab")]:
+        del sys.modules[name]
+"""
+    subprocess.run([sys.executable, "-c", program], cwd=ROOT, check=True)
 
 
 def loaded_by(*modules: str) -> dict[str, list[str]]:

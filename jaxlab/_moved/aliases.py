@@ -9,12 +9,12 @@ from typing import Any
 
 from jaxlab._moved.adapters import ADAPTERS
 from jaxlab._moved.arguments import ARGUMENTS
-from jaxlab._moved.fields import FIELDS
+from jaxlab._moved.fields import FIELDS, STORED_MODULES, find_tables
 from jaxlab._moved.members import MEMBERS
 from jaxlab._moved.modules import MODULES
 from jaxlab._moved.names import NAMES
 
-_TABLES = NAMES, FIELDS, MEMBERS, ARGUMENTS, ADAPTERS
+_TABLES = NAMES, FIELDS, STORED_MODULES, MEMBERS, ARGUMENTS, ADAPTERS
 _METHODS = FunctionType, classmethod, staticmethod
 
 
@@ -27,7 +27,7 @@ def add_aliases(module: ModuleType) -> None:
     """Makes a module that has just run answer to its released names."""
     module.__class__ = _Module
     scope = vars(module)
-    for name, renames in FIELDS.get(module.__name__, {}).items():
+    for name, renames in find_tables(module.__name__).items():
         if isinstance(scope[name], type):
             _alias_fields(scope[name], renames)
         else:

@@ -8,38 +8,28 @@ one, so `dataclasses.fields` and `asdict` have both. Aliases take no part in `re
 constructor, which must find the one that was changed. So one more alias field,
 `ORIGINALS`, describes the values of the instance that they were copied from. It is a
 string, and survives whatever a program does with the dict, such as saving it as JSON.
+Without it, the changed value is the one that differs from the default.
 """
 
-import contextlib
 import copy
 import dataclasses
 import functools
 import inspect
 import json
 from collections.abc import Callable, Container, Iterator, Mapping
-from typing import Any, ClassVar
+from typing import Any
 
-from jaxlab._moved.fields import ALIAS, ORIGINALS, find_renames, list_fields
+from jaxlab._moved.fields import ORIGINALS, find_renames
+from jaxlab.errors import ConfigError
+from jaxlab.system import logs
+from jaxlab.system.auto import MARKS, AutoFields, find_auto_defaults, unmark
+from jaxlab.system.fields import ALIAS, aliased_classes, list_fields
 
-_aliased_classes: list[type] = []
+logger = logs.get_logger(__name__)
 
-
-@contextlib.contextmanager
-def hide_aliases() -> Iterator[None]:
-    """Annotates the aliases as `ClassVar` for a time, so that tyro skips them."""
-    aliases = [
-        (cls.__annotations__, field)
-        for cls in _aliased_classes
-        for field in dataclasses.fields(cls)
-        if ALIAS in field.metadata
-    ]
-    for annotations, field in aliases:
-        annotations[field.name] = ClassVar
-    try:
-        yield
-    finally:
-        for annotations, field in aliases:
-            annotations[field.name] = field.type
+_DEFAULTS = "{}"
+"""The default of `ORIGINALS`: the values were copied from the class's defaults."""
+_RENAME_REMEDY = "if {new} is a setting of your own, give it another name"
 
 
 def add_alias_fields(cls: Any, renames: Mapping[str, str]) -> None:
@@ -49,41 +39,75 @@ def add_alias_fields(cls: Any, renames: Mapping[str, str]) -> None:
         cls.__annotations__[old] = cls.__dataclass_fields__[new].type
     setattr(cls, ORIGINALS, _Originals())
     cls.__annotations__[ORIGINALS] = str
-    _aliased_classes.append(cls)
+    aliased_classes.add(cls)
     # Later subclasses inherit the aliases, but those in the same module exist already.
     for kind in _walk_subclasses(cls):
         if "__dataclass_fields__" in vars(kind):
             kind.__dataclass_fields__ = _insert_aliases(kind)
+    create = cls.__new__
+    set_state = getattr(cls, "__setstate__", lambda x, state: vars(x).update(state))
 
-    # `@dataclass` writes a subclass's `__init__` after `__init_subclass__` has run.
+    # `@dataclass` completes a subclass after `__init_subclass__` has run.
     @functools.wraps(cls.__init__)
-    def wrap_init(kind: Any, /, *args: Any, **kwargs: Any) -> Any:
+    def complete_and_create(kind: Any, /, *args: Any, **kwargs: Any) -> Any:
+        instance = create(kind)
         for owner in kind.__mro__:
+            if owner is not cls and issubclass(owner, cls):
+                # An alias's default or slot would hide the descriptor.
+                for name in {*renames, ORIGINALS} & vars(owner).keys():
+                    delattr(owner, name)
             init = vars(owner).get("__init__")
             if init and not hasattr(init, "renames") and find_renames(owner):
                 owner.__init__ = _accept_aliases(owner)
-        return object.__new__(kind)
+        return instance
 
     def adopt_defaults(subclass: Any, **options: Any) -> None:
         super(cls, subclass).__init_subclass__(**options)
-        # `slots=True` gives every field a slot, which would hide the descriptor.
-        slots = vars(subclass).get("__slots__", ())
-        for name in {*renames, ORIGINALS} & {*slots} & vars(subclass).keys():
-            delattr(subclass, name)
-        hints = subclass.__annotations__
-        for old in renames.keys() & hints.keys():
-            hints[renames[old]] = hints.pop(old)
-        for old in renames.keys() & vars(subclass).keys():
-            setattr(subclass, renames[old], vars(subclass)[old])
-            delattr(subclass, old)
+        aliased_classes.add(subclass)
+        if "__dataclass_fields__" not in vars(subclass):  # `slots=True` copies a class
+            for old, new in renames.items():
+                _adopt_default(subclass, old, new)
 
     def unpickle(instance: Any, state: dict[str, Any]) -> None:
         names = find_renames(type(instance))
-        vars(instance).update({names.get(k, k): value for k, value in state.items()})
+        set_state(instance, {names.get(k, k): value for k, value in state.items()})
 
-    cls.__new__ = staticmethod(wrap_init)
+    cls.__new__ = staticmethod(complete_and_create)
     cls.__setstate__ = unpickle
     cls.__init_subclass__ = classmethod(adopt_defaults)
+
+
+def _adopt_default(subclass: Any, old: str, new: str) -> None:
+    """Gives both names the default that a subclass declares under either."""
+    scope = vars(subclass)
+    hints = subclass.__annotations__
+    if old in scope and new in scope:
+        if _get_default(scope[old]) != _get_default(scope[new]):
+            raise ConfigError(
+                f"{subclass.__name__} has different defaults for {old} and {new}, two "
+                f"names of one field; {_RENAME_REMEDY.format(new=new)}"
+            )
+    if old in hints:
+        hints[new] = hints.pop(old)
+    elif new in hints:
+        subclass._redeclared = {new, *getattr(subclass, "_redeclared", ())}
+    if old in scope:
+        setattr(subclass, new, scope[old])
+        delattr(subclass, old)
+    default = _get_default(scope.get(new, dataclasses.MISSING))
+    if new in hints and default is not dataclasses.MISSING and default.__hash__:
+        hints[old] = hints[new]
+        setattr(
+            subclass, old, _copy_as_alias(dataclasses.field(default=default), old, new)
+        )
+
+
+def _get_default(declaration: Any) -> Any:
+    """Returns the default of a `Field`, or any other class attribute unchanged."""
+    if not isinstance(declaration, dataclasses.Field):
+        return declaration
+    factory = declaration.default_factory
+    return declaration.default if factory is dataclasses.MISSING else factory()
 
 
 class _Alias:
@@ -104,16 +128,21 @@ class _Originals:
 
     def __get__(self, instance: Any, owner: Any) -> str:
         if instance is None:
-            return owner.__dataclass_fields__[ORIGINALS].default
+            return _DEFAULTS
         renames = find_renames(owner)
-        return json.dumps({old: _describe(getattr(instance, old)) for old in renames})
+        originals: dict[str, Any] = {
+            x: _describe(getattr(instance, x)) for x in renames
+        }
+        if marks := getattr(instance, MARKS, None):
+            originals[MARKS] = marks
+        return json.dumps(originals)
 
     def __set__(self, instance: Any, value: str) -> None:
         """Ignores the assignment in a subclass's generated `__init__`."""
 
 
 def _describe(value: object) -> list[str]:
-    """Returns a value's `repr`, and the type that tells `auto(1)` from 1."""
+    """Returns a value's `repr` and the name of its type."""
     # A round trip through JSON turns tuples into lists.
     value = list(value) if isinstance(value, tuple) else value
     return [repr(value), type(value).__name__]
@@ -129,30 +158,28 @@ def _insert_aliases(cls: Any) -> dict[str, dataclasses.Field]:
     """Returns a class's table of fields, with an alias for each renamed one."""
     released_names = {new: old for old, new in find_renames(cls).items()}
     fields = {}
-    defaults = {}
     for name, field in cls.__dataclass_fields__.items():
         if ALIAS in field.metadata:
             continue
         # The alias comes first: a subclass's generated `__init__` assigns in this
         # order, so the standard field's value is the one that stays.
         if old := released_names.get(name):
-            fields[old] = _copy_as_alias(field, old)
-            defaults[old] = _describe(field.default)
+            fields[old] = _copy_as_alias(field, old, name)
         fields[name] = field
-    originals = _copy_as_alias(list_fields(cls)[0], ORIGINALS)
+    originals = _copy_as_alias(list_fields(cls)[0], ORIGINALS, None)
     originals.type = str
-    originals.default = json.dumps(defaults)
+    originals.default = _DEFAULTS
     originals.default_factory = dataclasses.MISSING
     return fields | {ORIGINALS: originals}
 
 
-def _copy_as_alias(field: dataclasses.Field, name: str) -> Any:
+def _copy_as_alias(field: dataclasses.Field, name: str, target: str | None) -> Any:
     alias: Any = copy.copy(field)
     alias.name = name
     alias.kw_only = True
     alias.repr = False
     alias.compare = False
-    alias.metadata = {ALIAS: True}
+    alias.metadata = {ALIAS: target}
     return alias
 
 
@@ -169,7 +196,7 @@ def _accept_aliases(cls: Any) -> Callable[..., None]:
         if len(args) == len(field_names) and not kwargs:  # from `astuple`
             kwargs = dict(zip(field_names, args, strict=True))
             args = ()
-        _merge_aliases(kwargs, renames, parameters)
+        kwargs = _merge_aliases(type(self), kwargs, parameters)
         for old, new in renames.items():
             # Nothing would overwrite the alias's default in a field with `init=False`.
             if is_generated_with_aliases and new not in parameters:
@@ -181,32 +208,51 @@ def _accept_aliases(cls: Any) -> Callable[..., None]:
 
 
 def _merge_aliases(
-    keywords: dict[str, Any], renames: Mapping[str, str], parameters: Container[str]
-) -> None:
-    """Leaves one keyword for each field, by the name in `parameters` if it has one."""
-    originals = json.loads(keywords.pop(ORIGINALS, "{}"))
-    for old, new in renames.items():
+    cls: Any, keywords: dict[str, Any], parameters: Container[str]
+) -> dict[str, Any]:
+    """Returns one keyword for each field, by the name in `parameters` if it has one."""
+    text = keywords.pop(ORIGINALS, None)
+    # argparse strips the dashes of a flag that is made by `name.replace("_", "-")`.
+    if (stripped := ORIGINALS.lstrip("_")) not in parameters:
+        text = keywords.pop(stripped, text)
+    originals = json.loads(text or _DEFAULTS)
+    if text and issubclass(cls, AutoFields) and MARKS not in keywords:
+        marks = originals.get(MARKS, {}) if originals else find_auto_defaults(cls)
+        keywords = {MARKS: marks} | keywords
+
+    names = {}
+    for old, new in find_renames(cls).items():
         if old in keywords and new in keywords:
-            released_value = keywords.pop(old)
-            standard_value = keywords.pop(new)
+            values = {k: v for k, v in keywords.items() if k in (old, new)}
+            default = _get_default(cls.__dataclass_fields__[new])
+            value = _choose(values, originals.get(old), default)
+            keywords |= {old: value, new: value}
             name = old if old in parameters and new not in parameters else new
-            keywords[name] = _choose(released_value, standard_value, originals.get(old))
+            names |= {old: name, new: name}
         elif old in keywords and new in parameters:
-            keywords[new] = keywords.pop(old)
+            names[old] = new
+            if new in getattr(
+                cls, "_redeclared", ()
+            ):  # up to 0.3, it was another field
+                logger.warning(
+                    f"warning: {old}={keywords[old]!r} also sets {cls.__name__}.{new}, "
+                    f"which is the same field; {_RENAME_REMEDY.format(new=new)}"
+                )
+    # The order stays, because `MARKS` depends on it.
+    return {names.get(name, name): value for name, value in keywords.items()}
 
 
-def _choose(
-    released_value: Any, standard_value: Any, original: list[str] | None
-) -> Any:
-    """Returns the value that was changed; the released name's if both or unknown."""
-    if original is None:
-        return released_value
-    original_repr, original_type = original
-    released_repr, released_type = _describe(released_value)
-    standard_repr, _ = _describe(standard_value)
-    if released_repr != original_repr:
-        return released_value
-    if standard_repr != original_repr:
-        return standard_value
-    # The values are equal, but one may have gained or lost the mark of `auto`.
-    return released_value if released_type != original_type else standard_value
+def _choose(values: dict[str, Any], original: list[str] | None, default: Any) -> Any:
+    """Returns the changed one of a field's two values; ConfigError if both are."""
+    first, second = values.values()
+    first_repr, _ = _describe(first)
+    second_repr, _ = _describe(second)
+    if first_repr == second_repr or first == second:
+        return second if unmark(second) is not second else first  # `auto` is a change
+    for unchanged_repr, _ in filter(None, (original, _describe(default))):
+        if first_repr == unchanged_repr:
+            return second
+        if second_repr == unchanged_repr:
+            return first
+    settings = " and ".join(f"{name}={value!r}" for name, value in values.items())
+    raise ConfigError(f"{settings} are two names of one field; pass only one of them")

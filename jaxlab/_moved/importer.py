@@ -12,10 +12,11 @@ from jaxlab._moved.modules import MODULES
 
 
 def install() -> None:
-    """Installs the hook, unless it is installed already."""
-    if not any(isinstance(finder, _Finder) for finder in sys.meta_path):
-        sys.meta_path.insert(0, _Finder())
-        add_aliases(sys.modules["jaxlab"])
+    """Installs the hook, in place of that of any earlier import of jaxlab."""
+    # A hook outlives its module if `sys.modules` is restored, as coverage.py does.
+    others = [x for x in sys.meta_path if type(x).__module__ != __name__]
+    sys.meta_path[:] = [_Finder(), *others]
+    add_aliases(sys.modules["jaxlab"])
 
 
 class _Finder:

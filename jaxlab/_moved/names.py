@@ -3,8 +3,6 @@
 An old name maps to `"new_name"` in the same module, or to `"module:new_name"`.
 """
 
-from jaxlab._moved.fields import CLASSES
-
 NAMES: dict[str, dict[str, str]] = {
     "jaxlab.checkpoint": {
         "CheckpointError": "jaxlab.errors:CheckpointError",
@@ -1533,7 +1531,8 @@ NAMES: dict[str, dict[str, str]] = {
     "jaxlab.rl.config": {
         "HELD_OUT": "FIRST_EVAL_SEED",
         "complete": "resolve_defaults",
-        **CLASSES,
+        "GuiPolicy": "PointerPolicy",
+        "WritingPolicy": "VLMPolicy",
     },
     "jaxlab.rl.dashboard.metrics": {
         "HOPELESS": "NO_REWARD_EPISODES",

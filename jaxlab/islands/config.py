@@ -5,7 +5,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Literal
 
 from jaxlab.errors import ConfigError
-from jaxlab.system.auto import auto, is_auto, unmark
+from jaxlab.system.auto import AutoFields, auto_field, find_auto_defaults, is_auto
 
 if TYPE_CHECKING:
     import optax
@@ -28,7 +28,7 @@ ROUND_FIELDS = (
 
 
 @dataclass(frozen=True)
-class Island:
+class Island(AutoFields):
     """Trains one model with other independent jobs (islands), asynchronously.
 
     All islands need the same model, seed, optimizer, steps and exchange settings; their
@@ -44,20 +44,20 @@ class Island:
     """address at which peers reach this host, as HOST or HOST:PORT"""
     key: str = ""
     """path of the group's key file; empty: islands.key in the rendezvous directory"""
-    inner_steps: int = auto(50)
+    inner_steps: int = auto_field(50)
     """for rounds: local steps between two exchanges of a parameter (H)"""
-    fragments: int = auto(1)
+    fragments: int = auto_field(1)
     """for rounds: number of parameter fragments, exchanged in turn to lower peak
     bandwidth (as in Streaming DiLoCo)"""
-    delay: int = auto(5)
+    delay: int = auto_field(5)
     """for rounds: training steps that overlap with an exchange; 0: exchanges block"""
-    comm_dtype: Literal["float32", "bfloat16", "int8"] = auto("int8")
+    comm_dtype: Literal["float32", "bfloat16", "int8"] = auto_field("int8")
     """for rounds: communication dtype; error feedback adds the quantization error to
     the next message"""
-    outer_lr: float = auto(0.7)
+    outer_lr: float = auto_field(0.7)
     """for rounds: outer learning rate, which scales the pair's mean parameter change
     since their last exchange; 1: the full change"""
-    momentum: float = auto(0.5)
+    momentum: float = auto_field(0.5)
     """for rounds: outer momentum, the fraction of an outer update that the next one
     repeats"""
     gamma: float | None = None
@@ -74,7 +74,7 @@ class Island:
     may_differ: tuple[str, ...] = ()
     """hyperparameters that may differ from other islands', such as `optimizer.lr
     steps`; any other difference is rejected"""
-    exchange: Literal["streaming", "rounds"] = auto("streaming")
+    exchange: Literal["streaming", "rounds"] = auto_field("streaming")
     """streaming: send one-bit fragments whenever the link is free; rounds: average with
     one peer every inner_steps. The default is rounds if a field for them is set, or if
     the run folder has used them"""
@@ -82,12 +82,12 @@ class Island:
     """for streaming: the most that this island uploads, in Mbit/s; 0: no limit"""
 
     def __post_init__(self) -> None:
-        if is_auto(self.exchange):
-            # The marks tell a default from the same value that was set on purpose.
-            marked = [x for x in ROUND_FIELDS if is_auto(getattr(Island, x))]
-            is_set = not all(is_auto(getattr(self, name)) for name in marked)
-            method = "rounds" if is_set or self._list_changed() else "streaming"
-            object.__setattr__(self, "exchange", auto(method))
+        if not is_auto(self, "exchange"):
+            return
+        # The marks distinguish a default from the same value that was set on purpose.
+        is_set = not all(is_auto(self, name) for name in find_auto_defaults(Island))
+        if is_set or self._list_changed():
+            object.__setattr__(self, "exchange", "rounds")
 
     @property
     def is_streaming(self) -> bool:
@@ -113,11 +113,11 @@ class Island:
         """Returns the outer step's keyword arguments for `optim.islands`."""
         is_exact = self.comm_dtype == "float32"
         return {
-            "outer_lr": unmark(self.outer_lr),
-            "momentum": unmark(self.momentum),
+            "outer_lr": self.outer_lr,
+            "momentum": self.momentum,
             "gamma": self.gamma,
             "nesterov": self.nesterov,
-            "wire_dtype": None if is_exact else unmark(self.comm_dtype),
+            "wire_dtype": None if is_exact else self.comm_dtype,
             "error_feedback": not is_exact,
             "exchange_inner": self.exchange_inner,
         }

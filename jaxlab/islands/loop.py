@@ -88,7 +88,7 @@ def _choose_exchange(
     """Selects rounds if a field for them is named, or float32 cannot hold `params`."""
     dtypes = {jnp.result_type(x) for x in jax.tree.leaves(_select_trained(params))}
     wide = sorted(dtype.name for dtype in dtypes if dtype.itemsize > 4)
-    if is_auto(config.exchange) and (wide or settings.keys() & set(ROUND_FIELDS)):
+    if is_auto(config, "exchange") and (wide or settings.keys() & set(ROUND_FIELDS)):
         return dataclasses.replace(config, exchange="rounds")
     if wide and config.is_streaming:
         raise ConfigError(

@@ -15,8 +15,7 @@ import chex
 import jax
 import optax
 
-from jaxlab._moved.fields import get_stored_name
-from jaxlab.config_json import to_json
+from jaxlab.config_json import get_stored_name, to_json
 from jaxlab.core.state import State, parameter_count, with_frozen
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.islands import bootstrap, clock

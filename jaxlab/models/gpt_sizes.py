@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from typing import Literal
 
-from jaxlab.system.auto import auto
+from jaxlab.system.auto import AutoFields, auto_field
 
 
 @dataclass(frozen=True)
@@ -45,7 +45,7 @@ class Scales:
 
 
 @dataclass(frozen=True)
-class GPTSizes:
+class GPTSizes(AutoFields):
     """The transformer's hyperparameters, and the base class of `config.GPT`."""
 
     vocab: int | None = None
@@ -82,12 +82,12 @@ class GPTSizes:
     """epsilon of the RMSNorm layers"""
     scan: bool = False
     """scan over the layers: compiles faster, but runs slower on a CPU"""
-    remat: Literal["none", "block", "dots"] = auto("none")
+    remat: Literal["none", "block", "dots"] = auto_field("none")
     """rematerialization (activation checkpointing), to save memory: none, block
     (recomputes entire blocks) or dots (saves only matmul outputs); unless you set it,
     it grows until the step fits the accelerator
     """
-    dtype: Literal["float32", "bfloat16"] = auto("float32")
+    dtype: Literal["float32", "bfloat16"] = auto_field("float32")
     """compute dtype (bfloat16: mixed precision); parameters are always float32;
     unless you set it, an accelerator uses bfloat16 if it supports that
     """

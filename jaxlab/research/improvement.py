@@ -15,7 +15,7 @@ import statistics
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
-from jaxlab._moved.fields import match_spelling
+from jaxlab.config_json import match_spelling
 from jaxlab.research import memory
 from jaxlab.research.experimentation import arms, code_tools, preregistration, runner
 from jaxlab.research.patching import patches, working_tree

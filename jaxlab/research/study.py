@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, TypeVar
 
-from jaxlab._moved.fields import find_renames, to_stored_dict
+from jaxlab.config_json import from_stored_dict, to_stored_dict
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.research import config_names, memory
 from jaxlab.research.experimentation import arms
@@ -346,7 +346,7 @@ def read_model_options(options: Mapping[str, Any]) -> dict[str, Any]:
 def options_from_json(cls: type[T], row: Mapping[str, Any]) -> T:
     """Builds an options dataclass from JSON, ignoring unknown fields."""
     fields = {f.name: f for f in dataclasses.fields(cls)}
-    row = {find_renames(cls).get(k, k): v for k, v in row.items()}
+    row = from_stored_dict(cls, row)
     values = {k: v for k, v in row.items() if k in fields}
     if cls is Settings and "budget" in values:
         values["budget"] = options_from_json(Budget, values["budget"])

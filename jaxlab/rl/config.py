@@ -4,8 +4,8 @@ import math
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Literal
 
-from jaxlab._moved.fields import get_policy_field
 from jaxlab.config import Checkpoint
+from jaxlab.config_json import get_policy_field
 from jaxlab.core.model import implements
 from jaxlab.errors import ConfigError
 from jaxlab.optimizers import AdamW, Optax, SupportsReplicas

@@ -4,7 +4,7 @@ import json
 from dataclasses import replace
 from pathlib import Path
 
-from jaxlab._moved.later_fields import OLD_DEFAULTS
+from jaxlab.config_json import get_recorded
 from jaxlab.rl.config import RLRun
 
 _FIELDS = (("policy", "ElementPolicy", "version"), ("envs", "Envs", "require_finish"))
@@ -21,6 +21,6 @@ def adopt_stored_settings(run: RLRun) -> RLRun:
         options = getattr(run, section)
         recorded = stored.get(section, {})
         if recorded.get("type") == kind and getattr(options, name, "") is None:
-            value = (OLD_DEFAULTS[kind] | recorded)[name]
+            value = get_recorded(recorded, name)
             run = replace(run, **{section: replace(options, **{name: value})})
     return run

@@ -10,8 +10,8 @@ import typing
 from collections.abc import Sequence
 from typing import Any
 
-from jaxlab._moved.fields import list_fields
 from jaxlab.errors import ConfigError
+from jaxlab.system.fields import list_fields
 
 
 def apply_dict_flags(

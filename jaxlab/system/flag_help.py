@@ -12,8 +12,8 @@ import textwrap
 from collections.abc import Iterator, Sequence
 from typing import Any, ClassVar, NamedTuple, NoReturn
 
-from jaxlab._moved.fields import list_fields
 from jaxlab.errors import ConfigError
+from jaxlab.system.fields import list_fields
 from jaxlab.system.flags import parse_options, unwrap_help
 
 GENERAL = "general"

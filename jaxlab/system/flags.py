@@ -10,10 +10,10 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, NoReturn
 
-from jaxlab._moved.dataclass_aliases import hide_aliases
-from jaxlab._moved.fields import list_fields, rename_flag
 from jaxlab.errors import ConfigError
+from jaxlab.system.auto import attach_marks
 from jaxlab.system.dict_flags import apply_dict_flags
+from jaxlab.system.fields import find_aliases, hide_aliases, list_fields
 
 
 class ArgumentParser(argparse.ArgumentParser):
@@ -57,7 +57,8 @@ def parse_options(
     arguments = [rename_flag(x, cls if default is None else default) for x in arguments]
     defaults: dict[str, Any] = {}
     if default is not None:
-        defaults["default"], arguments = apply_dict_flags(default, arguments)
+        default, arguments = apply_dict_flags(default, arguments)
+        defaults["default"] = attach_marks(default)
     if {"-h", "--help"} & {*arguments}:
         unwrap_help(cls if default is None else default)
     errors = io.StringIO()
@@ -73,6 +74,24 @@ def parse_options(
         if not exit_error.code:
             raise
         raise ConfigError(_condense_error(errors.getvalue())) from None
+
+
+def rename_flag(argument: str, options: Any) -> str:
+    """Rewrites the flag of an alias, in a dataclass or instance, to its field's."""
+    flag, equals, value = argument.partition("=")
+    if not flag.startswith("--"):
+        return argument
+    parts = []
+    for part in flag[2:].split("."):
+        cls = options if isinstance(options, type) else type(options)
+        name = part.replace("-", "_")
+        renames = find_aliases(cls)
+        renames |= {f"no_{old}": f"no_{new}" for old, new in renames.items()}
+        parts.append(renames[name].replace("_", "-") if name in renames else part)
+        name = renames.get(name, name)
+        field = getattr(cls, "__dataclass_fields__", {}).get(name)
+        options = field and getattr(options, name, field.default_factory)
+    return f"--{'.'.join(parts)}{equals}{value}"
 
 
 def take_option(arguments: Sequence[str], flag: str) -> tuple[str | None, list[str]]:

@@ -4,10 +4,11 @@ import sys
 from collections.abc import Iterable
 from pathlib import Path
 
-from jaxlab._moved.fields import CONFIGS
 from jaxlab.errors import ConfigError, suggest_name
 
 PACKAGE = Path(__file__).resolve().parents[1]
+ALIASES = {"gui_teach": "gui_pix_explore", "gui_teach_web": "gui_miniwob_explore"}
+"""Released to standard name, for the shipped configs."""
 
 
 def shipped_configs(aliases: bool = False) -> dict[str, Path]:
@@ -20,7 +21,7 @@ def shipped_configs(aliases: bool = False) -> dict[str, Path]:
     folder = inside if inside.is_dir() else PACKAGE.parent / "configs"
     paths = {path.stem: path for path in folder.glob("*.py")}
     if aliases:
-        paths |= {old: paths[new] for old, new in CONFIGS.items() if new in paths}
+        paths |= {old: paths[new] for old, new in ALIASES.items() if new in paths}
     return dict(sorted(paths.items()))
 
 

@@ -54,7 +54,7 @@ def same_batch_flags(
     examples at once than on the mesh `before`, which `run` was written for. Both meshes
     are resolved, and the size of `now` must divide the batch.
     """
-    is_fitted = is_auto(run.grad_accum_steps) and isinstance(run.model, config.GPT)
+    is_fitted = is_auto(run, "grad_accum_steps") and isinstance(run.model, config.GPT)
     if is_fitted and not is_cpu_only(os.environ):
         return []  # the trainer fits the micro-batches to the new mesh
     original_shards, shards = (m.replica * m.data * m.fsdp for m in (before, now))

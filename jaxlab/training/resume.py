@@ -97,7 +97,7 @@ def pin_optimizer(run: config.Run) -> config.Run:
 def pin_exchange(run: config.Run) -> config.Run:
     """Keeps the exchanges in rounds of an island's folder, unless a method is named."""
     island = run.island
-    if island is None or not (island.is_streaming and is_auto(island.exchange)):
+    if island is None or not (island.is_streaming and is_auto(island, "exchange")):
         return run
     previous = load_previous_config(run)
     if previous is None or previous.island is None or previous.island.is_streaming:

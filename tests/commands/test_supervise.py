@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from jaxlab._moved.fields import list_fields
 from jaxlab.cli import run_main
 from jaxlab.commands import supervise as command
 from jaxlab.commands.supervise import _plan_elasticity
 from jaxlab.health.steer import SteerConfig
 from jaxlab.health.supervisor.reporting import event_log
 from jaxlab.health.types import DetectConfig
+from jaxlab.system.fields import list_fields
 from tests.support import ROOT
 
 SCRIPT = ROOT / "scripts/supervise.py"

@@ -28,7 +28,8 @@ from typing import Any
 
 import tyro
 
-from jaxlab._moved.fields import ALIAS, ORIGINALS, find_renames
+from jaxlab._moved.fields import ORIGINALS, find_renames
+from jaxlab.system.fields import ALIAS
 from tests.promises.compare import CONTROL
 from tests.support.api import PUBLIC_MODULES
 

@@ -16,8 +16,8 @@ import tyro
 import yaml
 
 from jaxlab import config
-from jaxlab._moved.fields import FIELDS, ORIGINALS, find_renames, to_stored_dict
-from jaxlab.config_json import from_json, to_json
+from jaxlab._moved.fields import FIELDS, ORIGINALS, STORED_MODULES, find_renames
+from jaxlab.config_json import STORED_NAMES, from_json, to_json, to_stored_dict
 from jaxlab.errors import ConfigError
 from jaxlab.rl import config as rl
 from jaxlab.rl.training.behavior_cloning import _cache_keys
@@ -27,7 +27,8 @@ REQUIRED = {"folder": Path("x")}
 
 
 def test_every_released_keyword_sets_its_field():
-    for module, classes in FIELDS.items():
+    assert {*STORED_MODULES} == STORED_NAMES.keys() - FIELDS.keys()
+    for module, classes in (FIELDS | STORED_NAMES).items():
         for name, renames in classes.items():
             cls = getattr(importlib.import_module(module), name)
             parameters = inspect.signature(cls).parameters
@@ -117,7 +118,7 @@ def list_renamed_classes():
     importlib.import_module("jaxlab.commands.overlap")  # has a subclass of Run
     pending = [
         getattr(importlib.import_module(module), name)
-        for module, classes in FIELDS.items()
+        for module, classes in (FIELDS | STORED_NAMES).items()
         for name in classes
     ]
     classes = set()
@@ -253,18 +254,23 @@ def test_edited_dict_survives_a_file(name, dump, load):
     assert config.AdamW(**settings) == config.AdamW()
 
 
-def test_released_name_wins_if_both_or_neither_is_known_to_be_changed():
-    assert config.Run(batch=4, batch_size=8).batch_size == 4
-    assert dataclasses.replace(config.Run(), batch=4, batch_size=8).batch_size == 4
+def test_of_two_names_the_changed_one_wins_and_a_conflict_is_rejected():
+    assert config.Run(batch=16, batch_size=48).batch_size == 48
+    assert config.Run(batch=48, batch_size=16).batch_size == 48
+    assert config.Run(batch=48, batch_size=48).batch_size == 48
+    with pytest.raises(ConfigError, match="batch=4 and batch_size=8 are two names"):
+        config.Run(batch=4, batch_size=8)
+    with pytest.raises(ConfigError, match="batch=4 and batch_size=8 are two names"):
+        dataclasses.replace(config.Run(batch=2), batch=4, batch_size=8)
 
 
 @pytest.mark.parametrize("name", ["accumulate", "grad_accum_steps"])
 def test_replace_sets_and_clears_the_mark_of_auto(name):
-    assert is_auto(dataclasses.replace(config.Run(), seed=1).grad_accum_steps)
+    assert is_auto(dataclasses.replace(config.Run(), seed=1), "grad_accum_steps")
     pinned = dataclasses.replace(config.Run(), **{name: 1})
-    assert not is_auto(pinned.grad_accum_steps)
+    assert not is_auto(pinned, "grad_accum_steps")
     marked = dataclasses.replace(pinned, **{name: config.auto(1)})
-    assert is_auto(marked.grad_accum_steps)
+    assert is_auto(marked, "grad_accum_steps")
 
 
 def test_astuple_round_trips():

@@ -5,7 +5,7 @@ import subprocess
 from pathlib import Path
 from typing import Any
 
-from jaxlab._moved.fields import match_spelling
+from jaxlab.config_json import match_spelling
 from jaxlab.research.experimentation import arms
 from jaxlab.research.experimentation.environment import run_environment
 from jaxlab.research.experimentation.fingerprint import CHECKOUT, TRAINER

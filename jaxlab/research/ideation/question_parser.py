@@ -15,7 +15,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from jaxlab._moved.fields import match_spelling
+from jaxlab.config_json import match_spelling
 from jaxlab.research.config_names import unlisted_configs
 from jaxlab.research.experimentation.arms import configs_by_name, resolve_arm
 from jaxlab.research.ideation import cost_estimate, question_check, question_rewriter

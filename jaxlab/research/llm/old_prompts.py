@@ -3,15 +3,13 @@
 import dataclasses
 import inspect
 import tomllib
-from importlib import resources
+from pathlib import Path
 from typing import Any
 
 from jaxlab.research.tool import Tool, split_paragraphs
 from jaxlab.research.types import AgentSpec
 
-TEXT = tomllib.loads(
-    resources.files("jaxlab._moved").joinpath("research_prompts.toml").read_text()
-)
+TEXT = tomllib.loads(Path(__file__).with_suffix(".toml").read_text("utf-8"))
 VERBS = ("open", "try", "confirm", "facts", "paper", "verify")
 """The tools that protocol 2 added."""
 

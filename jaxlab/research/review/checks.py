@@ -11,7 +11,7 @@ import hashlib
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
-from jaxlab._moved.later_fields import omit_later_defaults
+from jaxlab.config_json import omit_later_defaults
 from jaxlab.research import pdf
 from jaxlab.research.experimentation import preregistration
 from jaxlab.research.patching import patch_report

@@ -13,7 +13,6 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
-from jaxlab._moved.paper_wording import reword
 from jaxlab.errors import UserError, format_missing_extra
 from jaxlab.research import pdf
 from jaxlab.research.experimentation import preregistration
@@ -30,6 +29,7 @@ from jaxlab.research.writeup.manuscript import (
     MANUSCRIPT_PATH,
     load_manuscript,
 )
+from jaxlab.research.writeup.old_wording import reword
 from jaxlab.system.package import installed_versions
 
 RULE_BASED_FOOTER = (

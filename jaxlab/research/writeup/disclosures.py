@@ -2,15 +2,15 @@
 
 They cover amendments, dropped arms, what was known when a plan was registered, earlier
 studies, and measured budgets. The appendix prints them; any rewording needs an entry in
-`_moved/paper_wording.toml`.
+`old_wording.toml`.
 """
 
 from collections.abc import Iterator
 
-from jaxlab._moved.paper_wording import reword
 from jaxlab.research.statistics import history, matched_budget
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.writeup.facts import fact_id
+from jaxlab.research.writeup.old_wording import reword
 
 
 def required_disclosures(workspace: Workspace) -> list[str]:

@@ -47,7 +47,7 @@ from typing import Any
 
 import numpy as np
 
-from jaxlab._moved.fields import match_spelling
+from jaxlab.config_json import match_spelling
 from jaxlab.research.experimentation import preregistration
 from jaxlab.research.patching import patch_report
 from jaxlab.research.statistics import analysis, attempts, history, hypothesis_tests

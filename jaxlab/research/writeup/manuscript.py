@@ -10,10 +10,10 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
-from jaxlab._moved.paper_wording import reword
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.types import ToolError
 from jaxlab.research.writeup import facts
+from jaxlab.research.writeup.old_wording import reword
 
 MANUSCRIPT_PATH = "paper/paper.json"
 BUILD_INFO_PATH = "paper/build.json"

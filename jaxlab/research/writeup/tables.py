@@ -1,6 +1,6 @@
 """Table and figure blocks for the templates: settings, results and tests.
 
-Any rewording needs an entry in `_moved/paper_wording.toml`.
+Any rewording needs an entry in `old_wording.toml`.
 """
 
 from collections.abc import Mapping

@@ -1,7 +1,7 @@
 """Templates that draft a paper's sections from its plans, facts and library.
 
 A section with no content has no blocks. Drafts are tool results, so any rewording needs
-an entry in `_moved/paper_wording.toml`, or stored studies no longer replay.
+an entry in `old_wording.toml`, or stored studies no longer replay.
 """
 
 import json
@@ -9,13 +9,13 @@ import math
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from jaxlab._moved.paper_wording import reword
 from jaxlab.research.literature import related_work
 from jaxlab.research.patching import patch_report
 from jaxlab.research.statistics import analysis, history, row_scores
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.types import ToolError
 from jaxlab.research.writeup import disclosures, facts, tables
+from jaxlab.research.writeup.old_wording import reword
 from jaxlab.research.writeup.tables import Block, Ledger
 
 Plans = dict[int, dict[str, Any]]

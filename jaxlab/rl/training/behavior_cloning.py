@@ -22,9 +22,7 @@ import numpy as np
 import optax
 
 from jaxlab import checkpoint
-from jaxlab._moved.fields import to_stored_repr
-from jaxlab._moved.later_fields import find_later_defaults
-from jaxlab.config import LoRA
+from jaxlab.config_json import to_hashed_repr
 from jaxlab.core.state import State, with_frozen
 from jaxlab.errors import CheckpointError, UserError
 from jaxlab.parallel.multihost import broadcast_from_process_0
@@ -304,26 +302,14 @@ def _cache_keys(
     demo_config = dataclasses.replace(
         cloning, updates=0, batch_size=0, optimizer=Cloning().optimizer, entropy=0.0
     )
-    sections = ", ".join(map(_format_section, (run.policy, envs, demo_config)))
+    sections = ", ".join(map(to_hashed_repr, (run.policy, envs, demo_config)))
     expert = f"({FORMAT_VERSION}, {run.seed}, {sections})"
     if tasks is not None and {*tasks} != {*(cloning.tasks or run.envs.tasks)}:
         expert += repr(list(tasks))
-    state = expert + _format_section(cloning) + "".join(checksums)
+    state = expert + to_hashed_repr(cloning) + "".join(checksums)
     state += str(run.objective.replay_rewordings or "")
     return _hash(expert), _hash(state)
 
 
-def _format_section(section: Any) -> str:
-    """Returns a config's `repr` without the later fields that have their defaults."""
-    text = to_stored_repr(section)
-    for name, value in find_later_defaults(section).items():
-        text = text.replace(f", {name}={value!r}", "")
-    return text
-
-
 def _hash(text: str) -> str:
-    # Omit the defaults of fields added later, so that stored runs keep their keys.
-    text = text.replace(f", lora={to_stored_repr(LoRA())}", "").replace(
-        ", entropy=0.0)", ")"
-    )
     return hashlib.sha256(text.encode()).hexdigest()[:12]

@@ -23,8 +23,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import jax
 import numpy as np
 
-from jaxlab._moved.fields import get_stored_type, to_stored_dict
-from jaxlab._moved.later_fields import find_later_defaults
+from jaxlab.config_json import to_policy_json
 from jaxlab.core.lora import weight_name
 from jaxlab.core.param_types import merge_params, split_adapters
 from jaxlab.core.state import with_frozen, with_shardings
@@ -32,7 +31,7 @@ from jaxlab.errors import UserError
 from jaxlab.health.worker import Monitor, monitor
 from jaxlab.parallel.multihost import broadcast_from_process_0, on_all_processes
 from jaxlab.rl import messages
-from jaxlab.rl.config import RLRun, VLMPolicy
+from jaxlab.rl.config import RLRun
 from jaxlab.rl.data_manager import queries, replay_index
 from jaxlab.rl.data_manager.scheduler import make_group_filter
 from jaxlab.rl.data_manager.schema import GroupDecision, Lease, PoolEntry, TrajectoryRef
@@ -494,16 +493,10 @@ class Trainer:
             self.store.acknowledge(self.version, CONSUMER)
 
     def _description(self) -> dict[str, Any]:
-        policy = self.run.policy
-        fields = to_stored_dict(policy)
-        if isinstance(policy, VLMPolicy) and not policy.lora.rank:
-            del fields["lora"]  # matches checkpoints from before LoRA support
-        for name in find_later_defaults(policy):
-            del fields[name]
+        model = to_policy_json(self.run.policy)
         if self.run.frozen_dtype != "auto":
-            fields["frozen_dtype"] = self.run.frozen_dtype
+            model["frozen_dtype"] = self.run.frozen_dtype
         frozen = self.publisher.frozen_sha256
-        model = {"type": get_stored_type(type(policy)), **fields}
         return {"model": model} | ({} if frozen is None else {"frozen": frozen})
 
 

@@ -53,9 +53,9 @@ def keep_choice(run: config.Run, previous: config.Run, on_cpu: bool) -> config.R
     before = previous.model
     if not (isinstance(model, config.GPT) and isinstance(before, config.GPT)):
         return run
-    names = [name for name in ("dtype", "remat") if is_auto(getattr(model, name))]
+    names = [name for name in ("dtype", "remat") if is_auto(model, name)]
     run = _with_model(run, **{name: getattr(before, name) for name in names})
-    if on_cpu or not is_auto(run.grad_accum_steps):
+    if on_cpu or not is_auto(run, "grad_accum_steps"):
         return run
     return _with_accumulate(run, previous.grad_accum_steps)
 
@@ -68,15 +68,15 @@ def list_candidates(run: config.Run, mesh: Mesh) -> Iterator[config.Run]:
         return
     remats = ()
     if run.island is None:  # islands on other devices must have the same model config
-        if is_auto(model.dtype):
+        if is_auto(model, "dtype"):
             run = _with_model(run, dtype=choose_dtype(mesh.devices.flat[0]))
-        if is_auto(model.remat):
+        if is_auto(model, "remat"):
             remats = REMAT_ORDER[REMAT_ORDER.index(model.remat) + 1 :]
     sequences = max(
         run.batch_size // math.prod(mesh.shape[x] for x in RULES["batch"]), 1
     )
     counts = [run.grad_accum_steps]
-    if is_auto(run.grad_accum_steps) and run.grad_accum_steps > 0:
+    if is_auto(run, "grad_accum_steps") and run.grad_accum_steps > 0:
         counts = _list_accumulations(run.grad_accum_steps, sequences)
     tokens = sequences * run.seq_len
     efficient = counts[:1] + [n for n in counts[1:] if tokens >= n * EFFICIENT_TOKENS]

@@ -48,7 +48,7 @@ def collect_prompts(monkeypatch, protocol, removed=()):
     ],
 )
 def test_earlier_protocols_keep_their_text(monkeypatch, protocol, removed, released):
-    """List new tools and arguments in jaxlab/_moved/research_prompts.toml."""
+    """List new tools and arguments in jaxlab/research/llm/old_prompts.toml."""
     text = json.dumps(collect_prompts(monkeypatch, protocol, removed))
     assert hashlib.sha256(text.encode()).hexdigest()[:12] == released
 

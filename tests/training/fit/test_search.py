@@ -50,9 +50,8 @@ def test_values_in_python_and_in_saved_configs_are_fixed(tmp_path):
         grad_accum_steps=1, model=config.GPT(remat="none", dtype="float32")
     )
     for run in written, config.load(tmp_path / "run.json"):
-        assert not any(
-            map(is_auto, (run.grad_accum_steps, run.model.remat, run.model.dtype))
-        )
+        assert not is_auto(run, "grad_accum_steps")
+        assert not is_auto(run.model, "remat") and not is_auto(run.model, "dtype")
     assert repr(written) == repr(config.Run())
 
 

@@ -2,19 +2,19 @@
 
 It is rendered from the plans and the journal, never stored in the manuscript, so an
 author cannot leave anything out. `verify` regenerates it: any rewording needs an
-entry in `_moved/paper_wording.toml`.
+entry in `old_wording.toml`.
 """
 
 import re
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
-from jaxlab._moved.paper_wording import reword
 from jaxlab.research.statistics import analysis, attempts, grouped, history, row_scores
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.writeup import descriptions, disclosures, facts, scripts, tables
 from jaxlab.research.writeup.manuscript import Facts
 from jaxlab.research.writeup.markdown.syntax import escape, fence, format_block
+from jaxlab.research.writeup.old_wording import reword
 
 MAX_DIFF_LINES = 120
 PROGRESS_CAPTION = (

@@ -8,7 +8,6 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from jaxlab._moved.paper_wording import reword
 from jaxlab.research.experimentation import preregistration
 from jaxlab.research.literature import library
 from jaxlab.research.statistics import analysis
@@ -17,6 +16,7 @@ from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.types import Ref
 from jaxlab.research.writeup import disclosures, facts, manuscript, templates
 from jaxlab.research.writeup.manuscript import iter_texts
+from jaxlab.research.writeup.old_wording import reword
 from jaxlab.research.writeup.plain import lint, render
 from jaxlab.research.writeup.tables import STATUS_TITLES, Block, Ledger, count_fact_id
 
