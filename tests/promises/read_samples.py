@@ -24,6 +24,7 @@ import numpy as np
 
 PROMPT = "def "
 SEEDS = range(1000000, 1000004)
+REPLICA_METHODS = "gossip", "noloco"
 
 
 def checksum(tree: Any) -> str:
@@ -495,6 +496,107 @@ def read_git_study() -> dict[str, Any]:
     return values | {"branches": branches.splitlines(), "code": code}
 
 
+def read_final_model() -> dict[str, Any]:
+    """Returns a finished island's weights, and those of one that resumes later."""
+    from jaxlab import config
+    from jaxlab.train import train
+
+    values = {name: read_weights(f"runs/{name}") for name in ("first", "partner")}
+    train(config.load("runs/partner/config.json"), print)
+    return values | {"resumed": read_weights("runs/partner")}
+
+
+def train_unstacked(method: str, steps: int) -> dict[str, Any]:
+    """Runs or resumes a user's own loop; returns its replicas before and after."""
+    import jax.numpy as jnp
+    import optax
+
+    from jaxlab import checkpoint, optim
+
+    tx = optax.adamw(3e-2, b1=0)
+    if method == "gossip":
+        tx = optim.compressed_gossip(tx, axis_size=4)
+    else:
+        tx = optim.noloco(tx, axis_size=4, inner_steps=4)
+
+    def train_step(params, opt_state, x):
+        grads = jax.grad(lambda w: jnp.mean((x @ w - 1) ** 2))(params)
+        updates, opt_state = tx.update(grads, opt_state, params)
+        return optax.apply_updates(params, updates), opt_state
+
+    step = optim.replicate_step(train_step, 4, stacked=False)
+    state = jnp.ones(4), tx.init(jnp.ones(4))
+    state, start, save = checkpoint.resume(f"unstacked/{method}", state)
+    restored = optim.stack_replicas(state[0], 4).tolist()
+    for number in range(start, steps):
+        batch = np.random.default_rng(number).normal(size=(16, 4)).astype(np.float32)
+        state = jax.block_until_ready(step(*state, batch))
+    save(steps, state)
+    save.wait()
+    trained = optim.stack_replicas(state[0], 4).tolist()
+    return {"from": start, "restored": restored, "trained": trained}
+
+
+def read_objects() -> dict[str, Any]:
+    """Returns the NNX module, Python values and NumPy values of a checkpoint."""
+    from flax import nnx
+
+    from jaxlab import checkpoint
+
+    target = {
+        "model": nnx.Linear(2, 3, rngs=nnx.Rngs(0)),
+        "values": [0, 0.0, False, ""],
+        "order": np.zeros(2, np.int64),
+    }
+    state, step, _ = checkpoint.resume("objects", target)
+    return {
+        "step": step,
+        "model": checksum(nnx.state(state["model"])),
+        "values": repr(state["values"]),
+        "order": state["order"].tolist(),
+    }
+
+
+def read_recordings() -> dict[str, Any]:
+    """Returns each recording, with a checksum of its screenshots."""
+    from jaxlab.rl.recording.archive import Archive
+
+    values = {}
+    for archive in map(Archive, sorted(Path("recordings").iterdir())):
+        for name in archive.list_names():
+            recording = archive.read(name)
+            images = [archive.read_image(name, i) for i in range(len(recording.texts))]
+            values[name] = recording._asdict() | {"images": checksum(images)}
+    return values
+
+
+def import_recordings(config_file: str) -> list[Any]:
+    """Returns the demonstrations that a new run makes of the recordings."""
+    from jaxlab import config
+    from jaxlab.rl.config import resolve_defaults
+    from jaxlab.rl.data_manager import replay_index
+    from jaxlab.rl.recording import transfer
+    from jaxlab.rl.store import Store
+
+    run = resolve_defaults(config.load(config_file))
+    run = dataclasses.replace(run, out=f"{run.out}-new")
+    with Store(run.out) as store:
+        transfer.import_recordings(run, store)
+        demos = [store.load(entry) for entry in replay_index.list_entries(store)]
+    return sorted((demo.task, len(demo.tokens)) for demo in demos)
+
+
+def read_events_study() -> dict[str, Any]:
+    """Returns a study's results, and its records of outputs and of changed data."""
+    from jaxlab.research.storage.journal import read_journal
+
+    events = read_journal(Path("studies/git/journal.jsonl"))
+    return read_git_study() | {
+        kind: [event.data for event in events if event.kind == kind]
+        for kind in ("outputs", "data_change")
+    }
+
+
 READERS = {
     "v1": {
         "text": lambda: {
@@ -554,6 +656,20 @@ READERS = {
         "elements": read_element_agent,
         "elements.resumed": lambda: resume_agent("runs/elements"),
         "git_study": read_git_study,
+    },
+    "v5": {
+        "island": read_island,
+        "final_model": read_final_model,
+        "gossip": lambda: read_and_resume("runs/gossip", replica=4),
+        "unstacked": lambda: {x: train_unstacked(x, steps=10) for x in REPLICA_METHODS},
+        "objects": read_objects,
+        "recordings": read_recordings,
+        "recordings.imported": lambda: {
+            name: import_recordings(name) for name in ("agent.py", "elements.py")
+        },
+        "elements": read_element_agent,
+        "elements.resumed": lambda: resume_agent("runs/elements"),
+        "events_study": read_events_study,
     },
 }
 """By format version and sample name; NAME.SUFFIX is another reader of NAME."""

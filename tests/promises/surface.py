@@ -63,6 +63,12 @@ PARSERS = (
     "jaxlab/__main__.py doctor",
     "jaxlab/__main__.py overlap tune gpt_tiny",
     *(f"scripts/research.py {x}" for x in "open try confirm facts verify".split()),
+    "scripts/train.py configs/gpt_gossip.py",
+    "scripts/train.py configs/gui_web.py",
+    "scripts/act.py",
+    "scripts/record.py",
+    "scripts/research.py apply",
+    "scripts/research.py paper",
 )
 """Command lines that have a --help; AGENT stands for an agent's run folder."""
 COMMANDS = (

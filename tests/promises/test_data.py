@@ -24,12 +24,20 @@ from tests.rl.support.requirements import needs_browser
 
 SAMPLES = Path(__file__).parent
 ROOT = SAMPLES.parent.parent
-COMMITS = {"v1": "85003c3", "v2": "c4eba03", "v3": "b4d7005", "v4": "bc19d50"}
+COMMITS = {
+    "v1": "85003c3",
+    "v2": "c4eba03",
+    "v3": "b4d7005",
+    "v4": "bc19d50",
+    "v5": "05fd7a6",
+}
 MARKS = {
-    **dict.fromkeys(("health", "chat", "token_parts"), ()),
+    **dict.fromkeys(("health", "chat", "token_parts", "recordings"), ()),
     "bucket": (pytest.mark.slow, pytest.mark.requires("weed", "obstore")),
     "bucket.resumed": (pytest.mark.slow, pytest.mark.requires("weed", "obstore")),
     "elements.resumed": (pytest.mark.slow, needs_browser),
+    "recordings.imported": (pytest.mark.slow, needs_browser),
+    "events_study": (pytest.mark.slow, pytest.mark.requires("git")),
     "git_study": (pytest.mark.slow, pytest.mark.requires("git")),
 }
 """Other samples are `slow`."""

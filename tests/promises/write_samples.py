@@ -7,9 +7,9 @@
     mkdir EMPTY && cd EMPTY
     CHECKOUT/.venv/bin/python .../tests/promises/read_samples.py FOLDER [SAMPLE ...]
 
-FOLDER is named after the release: v1 (commit 85003c3), v2 (c4eba03), v3 (b4d7005) or
-v4 (bc19d50). This script writes an archive per sample into it, through the public
-commands and API. `PYTHONPATH=CHECKOUT` gives both scripts its `tests.support`.
+FOLDER is named after the release: v1 (commit 85003c3), v2 (c4eba03), v3 (b4d7005),
+v4 (bc19d50) or v5 (05fd7a6). This script writes an archive per sample into it.
+`PYTHONPATH=CHECKOUT` gives both scripts its `tests.support`.
 `read_samples.py` then records beside each archive what the same commit reads from it.
 Both scripts must run at those commits, so they import jaxlab by the names it had there.
 
@@ -251,13 +251,13 @@ def write_lora() -> list[str]:
     return ["chats.jsonl", "base", "runs/lora"]
 
 
-def write_island() -> list[str]:
+def write_island(protocol_flag: str) -> list[str]:
     """Writes an island's run folder after some exchanges, and the rendezvous folder.
 
     The island is killed, so its lease stays behind. Its partner exits cleanly.
     """
     write_corpus()
-    flags = *ENDLESS, "--log-every=200", "--island.inner-steps=100"
+    flags = *ENDLESS, "--log-every=200", protocol_flag
     flags += "--checkpoint.every=500", "--checkpoint.keep-last=1"
 
     def start_island(name: str) -> subprocess.Popen:
@@ -558,24 +558,149 @@ pathlib.Path("metrics.json").write_text(json.dumps({"loss": statistics.mean(rows
 }
 
 
-def write_git_study() -> list[str]:
-    """Writes a study whose tries are commits, confirmed on a holdout, with a paper."""
-    from jaxlab.research import verbs
-
+def commit_project(files: dict[str, str]) -> None:
+    """Writes `project`, a git repository with one commit."""
     Path("project").mkdir()
-    for name, text in HOLDOUT_PROJECT.items():
+    for name, text in files.items():
         Path("project", name).write_text(text)
     git = ["git", "-C", "project", "-c", "user.name=A", "-c", "user.email=a@localhost"]
     subprocess.run([*git, "init", "--quiet", "--template="], check=True)
     subprocess.run([*git, "add", "."], check=True)
     subprocess.run([*git, "commit", "--quiet", "--message=Fit"], check=True)
 
+
+def write_git_study() -> list[str]:
+    """Writes a study whose tries are commits, confirmed on a holdout, with a paper."""
+    from jaxlab.research import verbs
+
+    commit_project(HOLDOUT_PROJECT)
     study = "studies/git"
     verbs.open(study, "project/fit.toml", "Lower the loss")
     Path("project/lib.py").write_text(PROJECT["lib.py"].replace("x *", "x / 2 *"))
     assert verbs.try_(study, "Count half of x.", note="Halving helps.")["kept"]
     assert not verbs.try_(study, "A larger x.", {"x": 3})["kept"]
     assert verbs.confirm(study)["holdout_uses"] == 1
+    claim = next(iter(verbs.facts(study)["claims"]))
+    result = verbs.paper(study, PAPER % claim)
+    assert not result.get("problems"), result
+    return ["project", study]
+
+
+def write_final_model() -> list[str]:
+    """Writes a finished streaming island, one that left early, and the final model."""
+    write_corpus()
+    flags = "--steps=3000", "--log-every=200", "--evaluate.every=0"
+    flags += ("--island.rendezvous=runs/group",)
+    first, partner = (
+        start(*train_argv("gpt_islands", f"runs/{x}", *flags, f"--island.name={x}"))
+        for x in ("first", "partner")
+    )
+    wait_until(lambda: has_metric("runs/partner", "island/distance"), [first, partner])
+    partner.terminate()
+    partner.wait()
+    assert first.wait() == 0
+    assert list(Path("runs/group").glob("final-*"))
+    return ["texts", "runs/first", "runs/partner", "runs/group"]
+
+
+def write_unstacked() -> list[str]:
+    """Writes the checkpoints of own loops with `replicate_step(stacked=False)`."""
+    import read_samples
+
+    for method in read_samples.REPLICA_METHODS:
+        read_samples.train_unstacked(method, steps=7)  # in the middle of a round
+    return ["unstacked"]
+
+
+def write_objects() -> list[str]:
+    """Writes a checkpoint of an NNX module, Python values and NumPy values."""
+    import numpy as np
+    from flax import nnx
+
+    from jaxlab import checkpoint
+
+    state = {
+        "model": nnx.Linear(2, 3, rngs=nnx.Rngs(1)),
+        "values": [3, 0.1, True, "größe"],
+        "order": np.array([2**40, 1]),
+    }
+    _, _, save = checkpoint.resume("objects", state)
+    save(7, state)
+    save.wait()
+    return ["objects"]
+
+
+def record_episodes(config_file: str) -> None:
+    """Records until each task is solved, with the expert in place of the user."""
+    from jaxlab import config
+    from jaxlab.rl.config import resolve_defaults
+    from jaxlab.rl.dashboard.manual import serialize_manual_action
+    from jaxlab.rl.env_cluster.factory import make_env
+    from jaxlab.rl.envs.api import expert_action, parse_action
+    from jaxlab.rl.envs.elements import ElementAction
+    from jaxlab.rl.recording.archive import Archive, find_folder
+    from jaxlab.rl.recording.encoding import Encoder
+    from jaxlab.rl.recording.session import Session
+
+    agent = resolve_defaults(config.load(config_file))
+    archive = Archive(find_folder(agent))
+    with contextlib.closing(make_env(agent.envs)) as env:
+        encoder = Encoder(agent, env)
+        words = encoder.vocabulary
+        session = Session(agent, encoder, archive, agent.envs.tasks, 1, print)
+        session.start_next()
+        while attempt := session.attempt:
+            action = expert_action(encoder.raw_env)
+            if not isinstance(action, ElementAction):
+                action, _ = parse_action(action, len(words))
+            page = attempt.observations[-1]["text"]
+            session.act(serialize_manual_action(action, page, words))
+            if attempt.outcome:
+                assert attempt.outcome != "crashed", attempt.message
+                session.start_next()
+
+
+def write_recordings() -> list[str]:
+    """Writes recordings of actions by pixel and by element, and their configs."""
+    configs = {"agent.py": AGENT, "elements.py": ELEMENT_AGENT}
+    for name, text in configs.items():
+        Path(name).write_text(text)
+        record_episodes(name)
+    return [*configs, "recordings"]
+
+
+CHANGING_PROJECT = {
+    "fit.toml": 'command = "python3 fit.py {x} {seed}"\nmetric = "loss"\n'
+    'metrics = "output"\nrows = "rows.csv"\nstatistic = "rmse"\n'
+    'data = ["scale.txt"]\nmeasures = ["fit.py"]\n[fields]\nx = 1\n',
+    "fit.py": """import pathlib, statistics, sys
+from lib import loss
+
+x, seed = map(int, sys.argv[1:])
+scale = float(pathlib.Path("scale.txt").read_text())
+errors = [scale * loss(x, seed % 7 + row) for row in range(24)]
+lines = [f"{row // 2},0,{error}\\n" for row, error in enumerate(errors)]
+pathlib.Path("rows.csv").write_text("".join(["group,target,prediction\\n", *lines]))
+print("loss:", statistics.mean(error**2 for error in errors) ** 0.5)
+""",
+    "lib.py": PROJECT["lib.py"],
+    ".gitignore": "scale.txt\n",
+    "scale.txt": "1",
+}
+
+
+def write_events_study() -> list[str]:
+    """Writes a study with the events `outputs` and `data_change`, and grouped rows."""
+    from jaxlab.research import verbs
+
+    commit_project(CHANGING_PROJECT)
+    study = "studies/git"
+    verbs.open(study, "project/fit.toml", "Lower the loss")
+    Path("project/lib.py").write_text(PROJECT["lib.py"].replace("x *", "x / 2 *"))
+    assert verbs.try_(study, "Count half of x.", note="Halving helps.")["kept"]
+    Path("project/scale.txt").write_text("0.25")
+    assert not verbs.try_(study, "A larger x.", {"x": 3})["kept"]
+    assert verbs.confirm(study)["groups"] == 12
     claim = next(iter(verbs.facts(study)["claims"]))
     result = verbs.paper(study, PAPER % claim)
     assert not result.get("problems"), result
@@ -593,7 +718,7 @@ WRITERS = {
     "v2": {
         "lora": write_lora,
         "chat": write_chat,
-        "island": write_island,
+        "island": lambda: write_island("--island.inner-steps=100"),
         "cloning": write_cloning,
         "patch_study": write_patch_study,
     },
@@ -613,6 +738,16 @@ WRITERS = {
         "elements": write_elements,
         "git_study": write_git_study,
     },
+    "v5": {
+        "island": lambda: write_island("--island.max-mbit=10"),
+        "final_model": write_final_model,
+        "gossip": write_gossip,
+        "unstacked": write_unstacked,
+        "objects": write_objects,
+        "recordings": write_recordings,
+        "elements": write_elements,
+        "events_study": write_events_study,
+    },
 }
 """By format version and sample name; each returns the paths to archive."""
 
@@ -626,6 +761,9 @@ def strip_owner(entry: tarfile.TarInfo) -> tarfile.TarInfo:
 
 def main(folder: Path, samples: list[str]) -> None:
     """Writes the archives of the given samples, or of all of the folder's version."""
+    import jax
+
+    jax.config.update("jax_num_cpu_devices", 8)
     writers = WRITERS[folder.name]
     for sample in samples or writers:
         paths = writers[sample]()
