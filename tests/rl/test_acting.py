@@ -9,15 +9,20 @@ import stat
 import sys
 import threading
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
+from gymnasium.wrappers import RecordEpisodeStatistics
 from PIL import Image
 
 from jaxlab import config, rl
 from jaxlab.commands import act as act_command
 from jaxlab.errors import ConfigError, UserError
+from jaxlab.rl import acting
 from jaxlab.rl.config import Cloning, ElementPolicy, Envs, RLRun, Rollout
 from jaxlab.rl.envs import WebAppEnv, WebProblem
+from jaxlab.rl.envs.api import expert_action, parse_action
+from jaxlab.rl.envs.pix.env import PixEnv
 from jaxlab.rl.stored_settings import adopt_stored_settings
 from tests.rl.support.requirements import needs_browser
 
@@ -188,6 +193,26 @@ def test_bad_requests_are_rejected_before_any_action(
     config.save(RLRun(), tmp_path / "run/config.json")
     with pytest.raises(ConfigError, match=message):
         act_command.main([*arguments, "--url", url])
+
+
+@pytest.mark.parametrize("is_allowed", [True, False])
+def test_only_a_confirmed_action_reaches_the_environment(is_allowed):
+    env = RecordEpisodeStatistics(PixEnv("color"))
+    observation, _ = env.reset(seed=0)
+    words = len(env.unwrapped.vocabulary)
+    expert = SimpleNamespace(act=lambda _: parse_action(expert_action(env), words)[0])
+    steps_when_asked = []
+
+    def confirm(line):
+        steps_when_asked.append(env.episode_lengths)
+        return is_allowed
+
+    outcome = acting._run_agent(env, expert, observation, confirm, [], [])
+    if is_allowed:
+        assert outcome == "finished"
+        assert steps_when_asked == list(range(env.episode_lengths))
+    else:
+        assert (outcome, env.episode_lengths) == ("declined", 0)
 
 
 def test_a_run_resumes_with_the_settings_that_it_began_with(tmp_path):
