@@ -26,6 +26,7 @@ pytest_plugins = [
     "tests.support.schedule",
     "tests.support.seeds",
     "tests.support.shards",
+    "tests.support.selection",  # after the plugins that it imports
     "tests.support.type_checks",
 ]
 
@@ -94,8 +95,12 @@ def pytest_runtest_setup(item):
 
 def pytest_terminal_summary(terminalreporter):
     """Lists the skipped tests by reason, whatever pytest's verbosity is."""
+    from tests.support.selection import is_out_of_time
+
     skipped = collections.defaultdict(list)
     for report in terminalreporter.stats.get("skipped", []):
+        if is_out_of_time(report):  # these are listed by file
+            continue
         reason = report.longrepr
         if isinstance(reason, tuple):
             reason = reason[2].removeprefix("Skipped: ")

@@ -13,20 +13,20 @@ FILES = {str(path.relative_to(ROOT)) for path in ROOT.glob("tests/**/test_*.py")
 
 def test_every_file_has_one_shard_and_their_durations_are_equal():
     durations = shards.read_durations()
-    assigned = shards.assign_shards(FILES, durations)
-    assert assigned.keys() == FILES
+    assigned = {file: shards.find_shard(file) for file in FILES}
     assert set(assigned.values()) == set(shards.SHARDS)
     seconds = collections.Counter()
     for file, shard in assigned.items():
         seconds[shard] += sum(durations.get(file, {}).values())
-    assert min(seconds.values()) > 0.9 * max(seconds.values())
+    remedy = f"list new files under the shortest shard in tests/shards.json: {seconds}"
+    assert min(seconds.values()) > 0.9 * max(seconds.values()), remedy
 
 
 def test_shard_of_a_file_does_not_depend_on_the_selection():
-    durations = shards.read_durations()
-    assigned = shards.assign_shards(FILES | {"tests/test_new.py"}, durations)
-    for file in [*sorted(FILES)[::20], "tests/test_new.py"]:
-        assert shards.assign_shards({file}, durations) == {file: assigned[file]}
+    for shard, files in shards.read_shards().items():
+        assert set(files) <= FILES, "rename or remove these in tests/shards.json"
+        assert {shards.find_shard(file) for file in files} == {shard}
+    assert shards.find_shard("tests/test_new.py") == 4
 
 
 @pytest.mark.parametrize("component", shards.ESSENTIAL)

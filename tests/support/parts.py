@@ -1,6 +1,7 @@
 """Groups the tests by package: `--part NAME` selects one, and a summary times each."""
 
 import collections
+import functools
 from pathlib import Path
 
 import pytest
@@ -17,6 +18,22 @@ OTHER_FILES = {
     "docs": ["test_docs", "test_examples", "test_api", "test_notebook"],
 }
 """Prefixes of the files that belong to a package without being in its folder."""
+OTHER_SOURCES = {
+    "data": ["jaxlab/commands/data"],
+    "health": [f"jaxlab/commands/{x}" for x in ("analyze", "doctor", "supervise")],
+    "inference": [f"jaxlab/commands/{x}" for x in ("eval", "export", "generate")],
+    "islands": ["jaxlab/commands/islands", "configs/gpt_islands"],
+    "optim": ["benchmarks/noloco/"],
+    "overlap": ["jaxlab/commands/overlap", "jaxlab/commands/_overlap"],
+    "research": ["jaxlab/commands/research", "examples/model_led_study"],
+    "rl": [
+        *(f"jaxlab/commands/{x}" for x in ("act", "env", "eval", "record")),
+        "configs/gui_",
+    ],
+    "promises": ["jaxlab/_legacy/", "jaxlab/_moved/"],
+    "docs": ["README.md", "docs/", "examples/"],
+}
+"""Prefixes of the files outside a package that its tests cover."""
 
 
 def part_of(path: Path) -> str:
@@ -29,12 +46,31 @@ def part_of(path: Path) -> str:
     return folder if slash else "project"
 
 
+@functools.cache
+def list_parts() -> set[str]:
+    return {part_of(path) for path in TESTS.rglob("test_*.py")}
+
+
+def find_affected_parts(file: str) -> set[str]:
+    """Returns the packages whose tests cover a file; none for a test file."""
+    if Path(file).match("test_*.py"):
+        return set()
+    listed = {x for x, names in OTHER_SOURCES.items() if file.startswith(tuple(names))}
+    if listed:
+        return listed
+    top, _, rest = file.partition("/")
+    package = rest.removeprefix("multi/").partition("/")[0]
+    if package in list_parts():
+        return {package}
+    return {"training" if top in ("jaxlab", "configs") else "project"}
+
+
 def pytest_addoption(parser):
     parser.addoption("--part", action="append", help="run only this package's tests")
 
 
 def pytest_configure(config):
-    known = {part_of(path) for path in TESTS.rglob("test_*.py")}
+    known = list_parts()
     if unknown := set(config.getoption("part") or ()) - known:
         choices = ", ".join(sorted(known))
         raise pytest.UsageError(f"no part {unknown.pop()!r}; there are {choices}")

@@ -1,10 +1,11 @@
-"""Splits the test files into shards of equal duration, and starts long files first.
+"""The shard of each test file, the essential tests, and the tests' durations.
 
-A file is never split, since its tests share fixtures and compiled programs. The shards
-follow from `tests/durations.json` alone, so they are the same on every machine.
+A file is never split, since its tests share fixtures and compiled programs. It also
+keeps its shard: one that moved could be missed by a whole rotation of CI.
 """
 
 import collections
+import functools
 import json
 import zlib
 
@@ -13,6 +14,7 @@ import pytest
 from tests.support import ROOT
 
 SHARDS = range(1, 5)
+SHARDS_FILE = ROOT / "tests/shards.json"
 DURATIONS_FILE = ROOT / "tests/durations.json"
 """Whole seconds by file and test function; functions that round to zero are omitted."""
 ESSENTIAL = {
@@ -49,19 +51,19 @@ def split_id(nodeid: str) -> tuple[str, str]:
     return file, name.partition("[")[0]
 
 
-def assign_shards(files: set[str], durations: Durations) -> dict[str, int]:
-    """Returns the shard of each file, which does not depend on the other `files`."""
-    seconds = {file: sum(functions.values()) for file, functions in durations.items()}
-    loads = dict.fromkeys(SHARDS, 0)
-    shards = {}
-    for file in sorted(seconds, key=lambda file: (-seconds[file], file)):
-        lightest = min(loads, key=loads.get)
-        shards[file] = lightest
-        loads[lightest] += seconds[file]
-    # The others are new, or take no time.
-    for file in files - shards.keys():
-        shards[file] = SHARDS[zlib.crc32(file.encode()) % len(SHARDS)]
-    return {file: shards[file] for file in files}
+@functools.cache
+def read_shards() -> dict[int, list[str]]:
+    """Returns the files that are listed for each shard."""
+    stored = json.loads(SHARDS_FILE.read_text())
+    return {int(shard): files for shard, files in stored.items()}
+
+
+def find_shard(file: str) -> int:
+    """Returns the shard that lists a file, or else one that follows from its name."""
+    for shard, files in read_shards().items():
+        if file in files:
+            return shard
+    return SHARDS[zlib.crc32(file.encode()) % len(SHARDS)]
 
 
 def is_essential(nodeid: str) -> bool:
@@ -69,18 +71,6 @@ def is_essential(nodeid: str) -> bool:
 
 
 def pytest_addoption(parser):
-    parser.addoption(
-        "--shard",
-        type=int,
-        choices=SHARDS,
-        help="run only this quarter of the test files",
-    )
-    parser.addoption(
-        "--essential",
-        action="store_true",
-        help="run the promises and one end-to-end test of each component; with "
-        "--shard, in addition to the shard",
-    )
     parser.addoption(
         "--store-durations",
         action="store_true",
@@ -98,37 +88,6 @@ def pytest_itemcollected(item):
     required = {name for mark in item.iter_markers("requires") for name in mark.args}
     if required & OLDEST_PYTHON_ONLY:
         item.add_marker("oldest_python")
-
-
-def select_tests(config, items, durations):
-    """Deselects the tests that neither `--shard` nor `--essential` asks for."""
-    shard = config.getoption("shard")
-    essential = config.getoption("essential")
-    if shard is None and not essential:
-        return
-    shards = assign_shards({split_id(item.nodeid)[0] for item in items}, durations)
-    selected = []
-    deselected = []
-    for item in items:
-        file, _ = split_id(item.nodeid)
-        if shards[file] == shard or (essential and is_essential(item.nodeid)):
-            selected.append(item)
-        else:
-            deselected.append(item)
-    items[:] = selected
-    config.hook.pytest_deselected(items=deselected)
-
-
-@pytest.hookimpl(trylast=True)  # after `-m` and `-k`
-def pytest_collection_modifyitems(config, items):
-    durations = read_durations()
-    select_tests(config, items, durations)
-
-    # A long file that started last would leave one worker running alone.
-    seconds = collections.Counter()
-    for file, function in {split_id(item.nodeid) for item in items}:
-        seconds[file] += durations.get(file, {}).get(function, 0)
-    items.sort(key=lambda item: -seconds[split_id(item.nodeid)[0]])
 
 
 def merge_durations(old: Durations, measured: collections.Counter) -> Durations:
