@@ -11,6 +11,7 @@ jaxlab supervise agent --keys FILE --host NAME  # the agent that --launch starts
 
 import contextlib
 import dataclasses
+import functools
 import json
 import math
 import signal
@@ -26,10 +27,10 @@ from jaxlab.health.steer import SteerConfig
 from jaxlab.health.types import DetectConfig
 from jaxlab.storage import AnyPath, as_path, is_url, locked_folder, require_local
 from jaxlab.system.flags import parse_options, program_name
+from jaxlab.system.host_devices import SlotDevices
 from jaxlab.system.package import jaxlab_command
 
-Sizes = tuple[int, ...]
-ExtraArgs = Callable[[int], Sequence[str]]
+PlanSizes = Callable[[SlotDevices], dict[int, list[str]]]
 STOP_SIGNALS = (SIGTERM, SIGINT, SIGHUP, SIGUSR1, SIGUSR2)
 """Signals that request a graceful stop."""
 
@@ -51,7 +52,7 @@ class Options:
     """
 
     local: int | None = None
-    """number of processes to run on this machine"""
+    """number of processes to run on this machine, which divide its GPUs"""
     hosts: str | None = None
     """hostfile with one host per line: its name, then its address if that differs"""
     ray: int | None = None
@@ -221,7 +222,7 @@ def _supervise(options: _All, command: list[str]) -> int:
         )
     hosts = _read_hosts(options)
     slots = {name: count for name, (count, _) in hosts.items()}
-    out, sizes, extra_args = _plan_elasticity(command, sum(slots.values()))
+    out, plan_sizes = _plan_elasticity(command, sum(slots.values()))
     if not options.health and is_url(out):
         raise ConfigError(
             f"the supervisor cannot keep its logs and keys in {out}; pass --health "
@@ -273,11 +274,11 @@ def _supervise(options: _All, command: list[str]) -> int:
             event_log,
             steer_config=dataclasses.replace(
                 options.recovery,
-                sizes=options.sizes or options.recovery.sizes or sizes,
+                sizes=options.sizes or options.recovery.sizes,
                 least=max(options.min_processes, options.recovery.least),
             ),
             detect_config=options.detect,
-            extra_args=extra_args,
+            plan_sizes=plan_sizes,
             grace=options.grace,
             watch_only=options.watch,
             profile=options.profile,
@@ -310,16 +311,14 @@ def _read_hosts(options: Options) -> dict[str, tuple[int, str]]:
 
 def _plan_elasticity(
     command: Sequence[str], processes: int
-) -> tuple[AnyPath, Sizes | None, ExtraArgs]:
-    """Returns a command's run folder, its feasible process counts and their flags.
+) -> tuple[AnyPath, PlanSizes | None]:
+    """Returns a command's run folder, and `elastic.plan_sizes` for its run.
 
-    The counts are those that fit its mesh (None: any). The function maps one to the
-    extra arguments that keep the global batch without using more memory per device than
-    at the largest count. Both are known only for `jaxlab train`.
+    Both are known only for `jaxlab train`.
     """
     train_args = _find_train_args(command)
     if train_args is None:
-        return Path("runs/supervised"), None, lambda count: ()
+        return Path("runs/supervised"), None
     from jaxlab import config
     from jaxlab.training import elastic
 
@@ -330,20 +329,9 @@ def _plan_elasticity(
             "processes; run it without `jaxlab supervise`"
         )
     config.check_strategy(run)
-    meshes = {}
-    for count in range(processes, 0, -1):  # slots that do not fit become spares
-        with contextlib.suppress(ConfigError):
-            meshes = elastic.feasible_meshes(run, count)
-            break
-    # If no count fits, this raises the relevant error.
-    meshes = meshes or elastic.feasible_meshes(run, processes)
-
-    def extra_args(count: int) -> list[str]:
-        if count not in meshes:
-            return []
-        return elastic.same_batch_flags(run, meshes[max(meshes)], meshes[count])
-
-    return as_path(run.out), tuple(meshes), extra_args
+    plan_sizes = functools.partial(elastic.plan_sizes, run, processes)
+    plan_sizes(SlotDevices())  # rejects a run that fits no devices, before hosts start
+    return as_path(run.out), plan_sizes
 
 
 def _find_train_args(command: Sequence[str]) -> list[str] | None:

@@ -28,6 +28,7 @@ from jaxlab.health.types import (
     Window,
     align,
 )
+from jaxlab.system.host_devices import SlotDevices
 
 STATUS_FILE_ENV = "JAXLAB_HEALTH_BOARD"
 """Environment variable that holds the path of a worker's status file."""
@@ -77,6 +78,9 @@ class AgentInfo:
     """Time of its last message."""
     node: str = ""
     """The host's node name in the cluster scheduler."""
+    gpus: tuple[str, ...] = ()
+    """The host's visible GPUs."""
+    devices: SlotDevices = SlotDevices()
 
 
 def _parse_int(value: object) -> int:
@@ -94,6 +98,7 @@ def _parse_float(value: object) -> float:
 
 def parse_hello(sender: bytes, body: Mapping[str, Any], now: float) -> AgentInfo:
     """Parses a hello message; raises KeyError, TypeError or ValueError if invalid."""
+    platform, number, is_exact = body.get("devices", SlotDevices())
     return AgentInfo(
         sender,
         str(body["instance"]),
@@ -104,6 +109,8 @@ def parse_hello(sender: bytes, body: Mapping[str, Any], now: float) -> AgentInfo
         [(_parse_int(g), _parse_int(rank)) for g, rank in body["running"]],
         now,
         str(body.get("node", "")),
+        tuple(map(str, body.get("gpus", ()))),
+        SlotDevices(str(platform), max(_parse_int(number), 1), bool(is_exact)),
     )
 
 

@@ -6,11 +6,10 @@ import warnings
 from pathlib import Path
 
 import jax
-import numpy as np
 
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.parallel import _compat, clusters, cpu_dispatch
-from jaxlab.parallel.mesh_config import Distributed, MeshShape
+from jaxlab.parallel.mesh_config import Distributed, MeshShape, count_devices
 
 
 def resolve_distributed(config: Distributed) -> Distributed:
@@ -87,6 +86,15 @@ def _omit_source_locations_on_cpu() -> None:
         jax.config.update("jax_traceback_in_locations_limit", 0)
 
 
+def share_gpu_memory() -> None:
+    """Makes JAX allocate GPU memory on demand; call it before using a device.
+
+    By default the first process takes 75% of every GPU, so a second one cannot start.
+    The user's own choice stays, and so does a limit on the fraction.
+    """
+    os.environ.setdefault("XLA_PYTHON_CLIENT_PREALLOCATE", "false")
+
+
 def find_unused_accelerator() -> str | None:
     """Returns a warning if JAX runs on the CPU beside an accelerator, unasked."""
     is_chosen = jax.config.jax_platforms or os.environ.get("JAX_PLATFORM_NAME")  # pyright: ignore
@@ -149,8 +157,7 @@ def use_cpu_devices(shape: MeshShape, processes: int = 1) -> None:
     """
     if _devices_forced():
         return
-    sizes = shape.axes().values()
     # 0 if `mesh.data` is -1 in a job of several processes.
-    needed = int(np.prod([max(size, 1) for size in sizes])) // processes
+    needed = count_devices(shape) // processes
     if needed > max(jax.config.jax_num_cpu_devices, 1):  # pyright: ignore
         jax.config.update("jax_num_cpu_devices", needed)

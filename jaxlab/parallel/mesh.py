@@ -15,7 +15,7 @@ import jax
 import numpy as np
 from jax.sharding import AxisType, PartitionSpec
 
-from jaxlab.parallel.mesh_config import MeshShape, resolve_mesh
+from jaxlab.parallel.mesh_config import MeshShape, count_devices, resolve_mesh
 from jaxlab.parallel.slices import arrange_devices, group_by_slice
 
 AXES = ("replica", "data", "fsdp", "tensor")
@@ -128,6 +128,26 @@ def make_mesh(
         return plan_mesh(devices, delay, sizes, names)
     grid = arrange_devices(devices, sizes, delay)
     return jax.sharding.Mesh(grid, names, axis_types=(AxisType.Auto,) * len(names))
+
+
+def make_partial_mesh(
+    shape: MeshShape, devices: Sequence[Any], delay: np.ndarray | None = None
+) -> jax.sharding.Mesh:
+    """Creates a resolved mesh, over each process's first devices if it needs fewer."""
+    size = count_devices(shape)
+    if size >= len(devices):
+        return make_mesh(shape, delay, devices)
+    processes = sorted({device.process_index for device in devices})
+    chosen = []
+    for process in processes:
+        local = [device for device in devices if device.process_index == process]
+        chosen += local[: size // len(processes)]
+    if chosen[0].platform != "tpu":
+        return make_mesh(shape, delay, chosen)
+    # JAX arranges TPUs only if they form a complete cuboid.
+    axes = shape.axes()
+    grid = np.array(chosen).reshape(*axes.values())
+    return jax.sharding.Mesh(grid, tuple(axes), axis_types=(AxisType.Auto,) * len(axes))
 
 
 def measure_link_delays() -> np.ndarray:

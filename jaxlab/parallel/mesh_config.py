@@ -1,6 +1,7 @@
 """Configs of the device mesh and of a multi-process job."""
 
 import dataclasses
+import math
 from dataclasses import dataclass
 
 from jaxlab.errors import ConfigError
@@ -10,7 +11,8 @@ from jaxlab.errors import ConfigError
 class MeshShape:
     """The sizes of the mesh axes, which multiply to the number of devices.
 
-    One of them may be -1, which takes the remaining devices.
+    One of them may be -1, which takes the remaining devices, or as many of them as
+    divide the batch.
     """
 
     replica: int = 1
@@ -32,6 +34,11 @@ class MeshShape:
         sizes = dataclasses.asdict(self)
         stage = {} if sizes.pop("stage") == 1 else {"stage": self.stage}
         return {"replica": self.replica} | stage | sizes
+
+
+def count_devices(shape: MeshShape) -> int:
+    """Returns the fewest devices that a mesh needs, with an axis of -1 as 1."""
+    return math.prod(max(size, 1) for size in shape.axes().values())
 
 
 @dataclass(frozen=True)

@@ -25,10 +25,9 @@ from jaxlab.data import Batch
 from jaxlab.errors import ConfigError
 from jaxlab.health.worker import Monitor
 from jaxlab.parallel.host_batch import batch_sharding
-from jaxlab.parallel.mesh import make_mesh
 from jaxlab.strategies.base import StepFn
 from jaxlab.system.flags import parse_options
-from jaxlab.training.program import Program, build_program
+from jaxlab.training.program import Program, build_program, fit_mesh
 
 
 @contextlib.contextmanager
@@ -107,7 +106,7 @@ def build_smaller_program(
     """
     run = parse_options(type(run), flags, "", default=run) if flags else run
     devices = [d for d in jax.devices() if d.process_index < count]
-    mesh = make_mesh(run.mesh, devices=devices)
+    mesh = fit_mesh(run, devices)
     config.check_batch_size(run, config.MeshShape(**mesh.shape))
     if not vocab and isinstance(run.model, config.GPT):
         vocab = run.model.vocab or 0

@@ -4,7 +4,9 @@ Training, evaluation, generation and the benchmarks all start here, so the state
 created and sharded in one way only.
 """
 
-from collections.abc import Callable
+import collections
+import os
+from collections.abc import Callable, Sequence
 from functools import cache, partial
 from typing import Any, NamedTuple
 
@@ -28,7 +30,8 @@ from jaxlab.core.state import (
 )
 from jaxlab.core.step import Gradient, eval_step, mean_gradient, split_micro_batches
 from jaxlab.data import Batch
-from jaxlab.parallel.mesh import make_mesh, measure_link_delays
+from jaxlab.health.protocol import STATUS_FILE_ENV
+from jaxlab.parallel.mesh import make_mesh, make_partial_mesh, measure_link_delays
 from jaxlab.parallel.xla_options import (
     concurrent_permute_options,
     deterministic_options,
@@ -36,6 +39,7 @@ from jaxlab.parallel.xla_options import (
 )
 from jaxlab.strategies.base import EvalFn, StepFn, Strategy
 from jaxlab.strategies.pipeline_parallel import Route
+from jaxlab.training.elastic import choose_mesh_shape
 from jaxlab.training.inputs import load_tokens as load_tokens
 from jaxlab.training.inputs import resolve_init as resolve_init
 from jaxlab.training.state_plan import StatePlan, plan_state
@@ -114,7 +118,7 @@ def build_program(
         >>> int(state.step)
         1
     """
-    mesh = make_job_mesh(run) if mesh is None else mesh
+    mesh = make_mesh(run.mesh, _measure_delays(run)) if mesh is None else mesh
     return assemble_program(plan_state(run, vocab, mesh, replicas_saved, pairs), best)
 
 
@@ -228,9 +232,27 @@ def _build_gradient(plan: StatePlan, with_counts: bool) -> Gradient:
 
 
 def make_job_mesh(run: config.Run) -> Mesh:
-    """Returns `run.mesh` over the job's devices; all processes must call it."""
+    """Returns `fit_mesh` over the job's devices; all processes must call it."""
+    return fit_mesh(run, jax.devices(), _measure_delays(run))
+
+
+def fit_mesh(
+    run: config.Run, devices: Sequence[Any], delay: np.ndarray | None = None
+) -> Mesh:
+    """Returns `run.mesh` over as many of the devices as can shard the batch."""
+    by_process = collections.Counter(device.process_index for device in devices)
+    shape = choose_mesh_shape(
+        run,
+        list(by_process.values()),
+        on_cpu=devices[0].platform == "cpu",
+        supervised=STATUS_FILE_ENV in os.environ,
+    )
+    return make_partial_mesh(shape, devices, delay)
+
+
+def _measure_delays(run: config.Run) -> np.ndarray | None:
     planned = run.health.plan_mesh and jax.process_count() > 2
-    return make_mesh(run.mesh, measure_link_delays() if planned else None)
+    return measure_link_delays() if planned else None
 
 
 def build_valid_program(run: config.Run, vocab: int, mesh: Mesh) -> Program:

@@ -16,6 +16,7 @@ from jaxlab.health.steer import SteerConfig
 from jaxlab.health.supervisor.reporting import event_log
 from jaxlab.health.types import DetectConfig
 from jaxlab.system.fields import list_fields
+from jaxlab.system.host_devices import SlotDevices
 from tests.support import ROOT
 
 SCRIPT = ROOT / "scripts/supervise.py"
@@ -127,9 +128,11 @@ def test_other_programs_are_not_mistaken_for_jaxlab_train(tmp_path, monkeypatch)
     for name in scripts:
         assert _plan_elasticity(["python", name, "base.yml", "x=1"], 3)[1] is None
     monkeypatch.chdir(ROOT)
-    folder, sizes, extra_args = _plan_elasticity([*RUN, "--out", "a"], 3)
+    folder, plan_sizes = _plan_elasticity([*RUN, "--out", "a"], 3)
+    assert plan_sizes is not None
+    plan = plan_sizes(SlotDevices("cpu"))
     # With a batch of 8, the third slot is a spare.
-    assert (folder, sizes, extra_args(2), extra_args(1)) == (
+    assert (folder, tuple(plan), plan[2], plan[1]) == (
         Path("a"),
         (1, 2),
         [],

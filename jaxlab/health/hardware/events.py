@@ -19,7 +19,7 @@ class HardwareEvent(NamedTuple):
     """A human-readable description, without the host's name."""
     verdict: Verdict
     slot: int | None = None
-    """Index of the affected slot; None if the whole host is affected."""
+    """The affected GPU's position among the visible ones; None: the whole host."""
     pid: int | None = None
     """The affected worker."""
     bus: str = ""

@@ -46,7 +46,7 @@ def assign_slot(
 ) -> HardwareEvent | None:
     """Adds the GPU's index and slot to a GPU event; None if it is not the job's GPU.
 
-    `gpus` maps PCI addresses to indices; `job_gpus` lists each slot's PCI address.
+    `gpus` maps PCI addresses to indices; `job_gpus` lists those of the visible GPUs.
     """
     if not event.bus:
         return event

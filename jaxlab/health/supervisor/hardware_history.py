@@ -13,6 +13,7 @@ from jaxlab.health.protocol import AgentInfo
 from jaxlab.health.steer import SLOW_KINDS, Action, Job, Slot, SteerConfig, next_members
 from jaxlab.health.supervisor.reporting.event_log import EventLog
 from jaxlab.health.types import Diagnosis, Kind
+from jaxlab.system.host_devices import count_slot_gpus
 
 RankStates = Mapping[int, Mapping[str, Any]]
 
@@ -32,10 +33,17 @@ class HostEvent(NamedTuple):
     """The host's node name in the cluster scheduler."""
     slots: int
     event: HardwareEvent
+    gpus_per_slot: int = 1
+
+    @property
+    def slot(self) -> int | None:
+        """The index of the slot that has the event's GPU; None without a GPU."""
+        gpu = self.event.slot
+        return None if gpu is None else gpu // self.gpus_per_slot
 
     def affected_slots(self) -> list[Slot]:
         """Returns the affected slots; none for a GPU that the job does not use."""
-        index = self.event.slot
+        index = self.slot
         if index is None or self.slots == 1:
             return [Slot(self.host, i) for i in range(self.slots)]
         return [Slot(self.host, index)] if index < self.slots else []
@@ -49,7 +57,8 @@ def parse_host_events(
 ) -> list[HostEvent]:
     """Parses a report's events; raises KeyError, TypeError or ValueError if invalid."""
     events = map(parse_event, report.get("facts", ()))
-    return [HostEvent(host, agent.node, agent.slots, event) for event in events]
+    gpus = count_slot_gpus(len(agent.gpus), agent.slots)
+    return [HostEvent(host, agent.node, agent.slots, event, gpus) for event in events]
 
 
 class EventRecord(NamedTuple):
@@ -103,7 +112,7 @@ class HardwareHistory:
             reason=event.text,
             kind=event.kind,
             verdict=event.verdict,
-            slot=event.slot,
+            slot=host_event.slot,
             pid=event.pid,
         )
 

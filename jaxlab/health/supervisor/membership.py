@@ -17,6 +17,7 @@ from jaxlab.health.supervisor.progress import StepCount, renumber_samples
 from jaxlab.health.supervisor.reporting.event_log import EventLog
 from jaxlab.health.types import JobStatus, RankSample
 from jaxlab.system.channel import Channel, Message
+from jaxlab.system.host_devices import make_slot_env
 
 HOST_TIMEOUT_S = 5.0
 """Seconds without a report after which a host is considered dead."""
@@ -258,7 +259,7 @@ class Roster:
             env["JAX_COORDINATOR_BIND_ADDRESS"] = "127.0.0.1:0"
         for host, agent in self._live_agents():
             specs = [
-                {"rank": rank, "env": _rank_env(rank, slot, n, agent.slots)}
+                {"rank": rank, "env": _rank_env(rank, slot, n, agent)}
                 for rank, slot in enumerate(members)
                 if slot.host == host
             ]
@@ -368,12 +369,11 @@ class Roster:
         return table[np.ix_(indices, indices)]
 
 
-def _rank_env(rank: int, slot: Slot, n: int, slots: int) -> dict[str, str]:
+def _rank_env(
+    rank: int, slot: Slot, n: int, agent: protocol.AgentInfo
+) -> dict[str, str]:
     env = {"JAX_PROCESS_ID": str(rank)} if n > 1 else {}
-    if slots > 1:
-        device = str(slot.index)
-        env |= {"JAX_LOCAL_DEVICE_IDS": device, "JAX_CUDA_VISIBLE_DEVICES": device}
-    return env
+    return env | make_slot_env(agent.gpus, slot.index, agent.slots, n)
 
 
 EXIT_SETTLE_S = 0.5

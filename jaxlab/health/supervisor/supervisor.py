@@ -42,6 +42,7 @@ from jaxlab.health.types import (
     format_list,
 )
 from jaxlab.health.worker import FALLBACK_SIZES_ENV
+from jaxlab.system.host_devices import SlotDevices, describe_division
 
 METRICS_PERIOD_S = 5.0
 """Seconds of steps that are averaged into one metrics point."""
@@ -125,14 +126,18 @@ class Supervisor:
         grace: float = 20.0,
         watch_only: bool = False,
         profile: bool = False,
+        plan_sizes: Callable[[SlotDevices], Mapping[int, Sequence[str]]] | None = None,
     ) -> None:
         """Configures a job whose workers all run `command`; nothing starts until `run`.
 
         `job.json` and stack reports are written to `folder`. `extra_args` returns the
         arguments to append for a number of processes. Workers get `grace` seconds to
         checkpoint when they must stop. `watch_only` reports faults without acting.
-        `profile` allows profiles and link probes inside the program.
+        `profile` allows profiles and link probes inside the program. Once the hosts
+        have reported their devices, `plan_sizes` returns the numbers of processes that
+        the command supports, each with the arguments that replace `extra_args`.
         """
+        self._plan_sizes = plan_sizes
         self._command = list(command)
         self._extra_args = extra_args
         self._job_file = folder / "job.json"
@@ -200,13 +205,14 @@ class Supervisor:
         connected = self._roster.wait_for_agents(list(hosts), timeout, grace)
         if not connected:
             raise UserError(f"no agent connected within {timeout:g} s: check the hosts")
+        self._adapt_to_devices(connected)
         if self._job_file.exists():
             job = steer.from_json(json.loads(self._job_file.read_text()))
             if self._roster.adopt(job.generation, job.members):
                 self._reset(job)
                 self._record("takeover", f"took over generation {job.generation}")
                 return
-        slots = tuple(Slot(host, i) for host in connected for i in range(hosts[host]))
+        slots = tuple(slot for host in connected for slot in self._list_slots(host))
         now = self._clock()
         members = steer.next_members(Job(slots), (), now, self._steer)
         if not members:
@@ -218,6 +224,31 @@ class Supervisor:
             text = f"using {len(members)} of {len(slots)} slots"
             self._record("spare", f"{text}; spare: {format_list(job.spares)}")
         self._launch(job)
+
+    def _adapt_to_devices(self, hosts: Sequence[str]) -> None:
+        """Reports how the hosts' GPUs are divided, and plans the job's sizes."""
+        agents = {host: self._roster.agents[host] for host in hosts}
+        for host, agent in agents.items():
+            if agent.gpus and agent.devices.platform != "cpu":
+                division = describe_division(agent.gpus, agent.slots)
+                self._record("devices", f"{host}: {division}")
+        if self._plan_sizes is None:
+            return
+        # The trainer can leave the further devices of a larger host idle.
+        fewest = min((x.devices for x in agents.values()), key=lambda x: x.number)
+        plan = self._plan_sizes(fewest)
+        self._extra_args = lambda processes: plan.get(processes, ())
+        sizes = self._steer.sizes or tuple(plan)
+        self._steer = dataclasses.replace(self._steer, sizes=sizes)
+
+    def _list_slots(self, host: str) -> list[Slot]:
+        """Returns the slots of a connected host in which the command can run."""
+        agent = self._roster.agents[host]
+        count = self._hosts[host]
+        # A program without a plan may not need a GPU.
+        if self._plan_sizes and agent.devices.platform == "gpu":
+            count = min(count, len(agent.gpus))
+        return [Slot(host, index) for index in range(count)]
 
     def _reset(self, job: Job) -> None:
         self._state = decisions.start_generation(self._state, job)
@@ -502,9 +533,9 @@ class Supervisor:
         known_hosts = {slot.host for slot in (*job.members, *job.spares)}
         known_hosts.update(slot.host for slot, _ in job.evicted)
         slots = []
-        for host, count in self._hosts.items():
+        for host in self._hosts:
             if host not in known_hosts and host in self._roster.agents:
-                slots += [Slot(host, i) for i in range(count)]
+                slots += self._list_slots(host)
         return slots
 
     def _diagnose(self, status: JobStatus, now: float) -> Diagnosis | None:

@@ -11,7 +11,7 @@ from jaxlab import config, data
 from jaxlab.parallel.multihost import all_gather_text
 from jaxlab.strategies import overlap_choice
 from jaxlab.system import logs
-from jaxlab.training import resume
+from jaxlab.training import elastic, resume
 from jaxlab.training.fit import search
 from jaxlab.training.fit.footprint import (
     Footprint,
@@ -46,6 +46,9 @@ def build_fitted_program(
         return assemble_program(plan, best)
 
     program = build(run) if limit is None else _fit(run, tokens, mesh, limit, build)
+    if mesh.size < jax.device_count():
+        idle = elastic.describe_idle_devices(run, mesh.size, jax.device_count())
+        logger.warning(f"warning: {idle}")
     if overlap_reason:
         logger.info(f"overlap   {overlap_reason}")
     return program

@@ -55,6 +55,7 @@ from jaxlab.health.supervisor.node.in_worker import sitecustomize as hook
 from jaxlab.health.types import Phase
 from jaxlab.system.channel import Channel, Keys, Message, connect
 from jaxlab.system.files import write_text
+from jaxlab.system.host_devices import find_slot_devices, list_gpus
 from jaxlab.system.process import DEAD_STATES, cpu_time, open_pidfd, read_state
 from jaxlab.system.process_tree import kill_marked, watchdog
 
@@ -222,6 +223,8 @@ def run_agent(
             "instance": secrets.token_hex(8),
             "probe": listener.address[1],
             "node": node_name(),
+            "gpus": list(list_gpus(os.environ)),
+            "devices": list(find_slot_devices(os.environ, slots)),
         }
         hardware = stack.enter_context(contextlib.closing(Listener()))
         pool = stack.enter_context(_WorkerPool(Path(status_dir), logs, token))
