@@ -7,18 +7,23 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Any, NamedTuple
 
+from jax.sharding import Mesh
+
 from jaxlab import config
 from jaxlab.commands.overlap import open_mesh, vocab_size
 from jaxlab.core.state import device_bytes
 from jaxlab.errors import ConfigError
 from jaxlab.overlap.analysis import aot
+from jaxlab.parallel.mesh_config import count_devices
 from jaxlab.system import logs
-from jaxlab.training import run_info
+from jaxlab.training import elastic, run_info
 from jaxlab.training.fit import search
 from jaxlab.training.fit.footprint import format_gib, measure_loading, measure_step
 from jaxlab.training.inputs import resolve_init
 from jaxlab.training.loop.progress import log_while_busy
 from jaxlab.training.program import build_valid_program
+
+logger = logs.get_logger(__name__)
 
 FRACTION_VARIABLES = ("XLA_CLIENT_MEM_FRACTION", "XLA_PYTHON_CLIENT_MEM_FRACTION")
 DEFAULT_FRACTION = 0.75
@@ -45,6 +50,12 @@ def predict(run: config.Run, target: str) -> Prediction:
         UserError: the target or the config is invalid, or there is no compiler.
     """
     mesh = open_mesh(target, run.mesh)
+    total = mesh.size
+    shape = elastic.choose_mesh_shape(run, [total], on_cpu=False)
+    if (used := count_devices(shape)) < total:
+        logger.warning(f"warning: {elastic.describe_idle_devices(run, used, total)}")
+        grid = mesh.devices.ravel()[:used].reshape(*shape.axes().values())
+        mesh = Mesh(grid, tuple(shape.axes()), axis_types=mesh.axis_types)
     gpu = aot.find_gpu(target)
     # The TPU compiler enforces its limit itself.
     limit = gpu.memory_gib * 2**30 * _read_fraction() if gpu else math.inf

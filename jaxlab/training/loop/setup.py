@@ -20,6 +20,7 @@ from jaxlab.health.worker import Monitor, monitor, report_to_supervisor
 from jaxlab.parallel.distributed import (
     find_unused_accelerator,
     resolve_distributed,
+    share_gpu_memory,
     start_processes,
 )
 from jaxlab.parallel.multihost import broadcast_from_process_0
@@ -86,6 +87,8 @@ def open_job(run: config.Run) -> Iterator[Job]:
     config.check_epochs(run)
     config.check_strategy(run)
     choose_preempted_exit_code(os.environ)  # rejects a bad value now
+    if run.island:  # another one may start on this host at any time
+        share_gpu_memory()
     with contextlib.ExitStack() as stack:
         logdir = storage.as_path(run.out) / "monitor"
         health = stack.enter_context(

@@ -18,7 +18,8 @@ def test_command_trains(command, tmp_path):
         pytest.importorskip("equinox")
     if "base" in command.arguments:
         tokenizer = data.load_tokenizer(llama_3(tmp_path))
-        hf.save("base", *make_model(SHAPE.resolved(tokenizer.vocab_size)), tokenizer)
+        model = SHAPE.resolved(tokenizer.vocab_size)
+        hf.save("base", model, make_model(model)[1], tokenizer)
     if "runs/gpt" in command.arguments:
         train = documented.shorten(documented.Command(("gpt_tiny",)), 2)
         documented.run_jaxlab([*train, "--out", "runs/gpt"], 1)

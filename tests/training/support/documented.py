@@ -10,12 +10,12 @@ import re
 import shlex
 import subprocess
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
 from jaxlab import config
 from jaxlab.checkpoint.layout import list_committed
-from jaxlab.parallel.mesh_config import count_devices
 from jaxlab.system.package import shipped_configs
 from tests.support import ROOT
 from tests.support.markdown import blocks
@@ -152,7 +152,7 @@ def shorten(command: Command, steps: int) -> list[str]:
     return ["train", *command.arguments, *flags.split()]
 
 
-def start_jaxlab(arguments: list[str], devices: int) -> subprocess.Popen:
+def start_jaxlab(arguments: Sequence[str], devices: int) -> subprocess.Popen:
     env = {"JAX_NUM_CPU_DEVICES": str(devices), "PYTHONPATH": str(ROOT)}
     return subprocess.Popen(
         [sys.executable, "-m", "jaxlab", *arguments],
@@ -175,21 +175,20 @@ def read_output(process: subprocess.Popen) -> str:
     return output
 
 
-def run_jaxlab(arguments: list[str], devices: int) -> str:
+def run_jaxlab(arguments: Sequence[str], devices: int) -> str:
     return read_output(start_jaxlab(arguments, devices))
 
 
 def check_training(command: Command) -> None:
     """Trains on 8 devices a process and on 1, alone and supervised.
 
-    Each launch resumes from the one before.
+    Each launch resumes from the one before. To save time, only the README's commands
+    get all four combinations. Given 1 device, jaxlab adds those that a mesh names.
     """
     supervise = f"supervise --local {command.ranks} -- jaxlab".split()
-    launches = [([], 8), (supervise, 8), ([], 1), (supervise, 1)]
-    if command.ranks > 1:  # it is documented with the supervisor
-        launches = [(supervise, 8), (supervise, 1)]
-    elif count_devices(config.parse(command.arguments).mesh) > 1:
-        launches = [([], 8), (supervise, 8)]  # its mesh names several devices
+    launches = [(supervise, 8), (supervise if command.ranks > 1 else [], 1)]
+    if command in map(localize, extract_commands((ROOT / "README.md").read_text())):
+        launches += [([], 8), (supervise, 1)]
     saved = 0
     for steps, (prefix, devices) in enumerate(launches, start=2):
         output = run_jaxlab([*prefix, *shorten(command, steps)], devices)
