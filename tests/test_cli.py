@@ -60,6 +60,7 @@ def test_help_lists_every_command(jaxlab):
     assert modules == set(COMMANDS)
 
 
+@pytest.mark.slow
 def test_help_wraps_at_the_terminal_width(jaxlab, monkeypatch):
     monkeypatch.setenv("COLUMNS", "125")
     assert (
@@ -71,6 +72,7 @@ def test_help_wraps_at_the_terminal_width(jaxlab, monkeypatch):
     assert "None: the tokenizer's, rounded up to a multiple of 64" in output
 
 
+@pytest.mark.slow
 def test_train_help_uses_the_standard_terms(jaxlab):
     output = jaxlab("train", "gpt_tiny", "--help-all")[1]
     text = " ".join(output.replace("│", " ").split())
@@ -130,6 +132,7 @@ def find_flags(text):
     return set(re.findall(r"^[│| ] (--\w[\w.-]*)", text, re.MULTILINE))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name", [*sorted(path.stem for path in ROOT.glob("configs/*.py")), "distill.py", ""]
 )
@@ -139,6 +142,7 @@ def test_train_help_fits_one_screen(train_help, name):
     assert max(map(len, lines)) <= 80
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "texts"),
     [
@@ -175,6 +179,7 @@ def test_each_flag_is_in_exactly_one_section(train_help, name):
     assert not all_flags & {"--batch", "--page", "--optimizer.decay-share"}
 
 
+@pytest.mark.slow
 def test_each_usual_flag_exists_in_a_shipped_config(train_help):
     names = "gpt_islands", "gpt_noloco", "gui_pix"
     summaries = "".join(train_help(f"{name} --help") for name in names)
@@ -261,6 +266,7 @@ def config():
 """
 
 
+@pytest.mark.slow
 def test_installed_package_trains_shipped_configs_from_any_folder(installed, tmp_path):
     """It also re-executes itself with tuned malloc settings."""
     (tmp_path / "text").mkdir()

@@ -25,6 +25,7 @@ from tests.support import ROOT
 CONFIGS = sorted((ROOT / "configs").glob("*.py"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", CONFIGS, ids=lambda p: p.stem)
 def test_shipped_configs_round_trip_through_json(path, tmp_path):
     run = config.load(path)
@@ -33,6 +34,7 @@ def test_shipped_configs_round_trip_through_json(path, tmp_path):
     assert config.load(tmp_path / "config.json") == run
 
 
+@pytest.mark.slow
 @given(
     lr=st.floats(allow_nan=False, allow_infinity=False),
     seed=st.integers(0, 2**31),
@@ -48,6 +50,7 @@ def test_json_is_exact(lr, seed, scaling, kv_heads):
     assert config.from_json(json.loads(json.dumps(config.to_json(run)))) == run
 
 
+@pytest.mark.slow
 def test_steps_flag_overrides_epochs_of_a_config_but_not_of_a_flag(tmp_path):
     config.save(Run(epochs=2.0), path := tmp_path / "run.json")
     assert config.parse([str(path), "--batch-size", "4"]).epochs == 2
@@ -89,6 +92,7 @@ def test_flags_override_fields():
     assert dataclasses.replace(run.model, kv_heads=base.model.kv_heads) == base.model
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "arguments, words",
     [
@@ -114,6 +118,7 @@ class Switches:
     inner: GPT = dataclasses.field(default_factory=GPT)
 
 
+@pytest.mark.slow
 @settings(max_examples=40)
 @given(
     flag=st.sampled_from(
@@ -169,6 +174,7 @@ def test_invalid_saved_config_error_names_the_field(change, words):
     assert all(word in str(caught.value) for word in words)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("encoding", ["utf-8", "ascii"])
 def test_typo_on_the_command_line_exits_with_2_and_one_line(encoding):
     done = subprocess.run(
@@ -308,6 +314,7 @@ def test_inner_optimizer_takes_flags_and_survives_json(tmp_path):
     assert config.load(tmp_path / "config.json") == run
 
 
+@pytest.mark.slow
 def test_gpt_tiny_resumes_with_the_defaults_that_it_began_with(tmp_path, capsys):
     def resolve(command):
         run_command(["train", *command.split(), "--out", str(tmp_path), "--dry-run"])
@@ -331,11 +338,13 @@ def test_gpt_tiny_resumes_with_the_defaults_that_it_began_with(tmp_path, capsys)
     assert resolve("gpt_tiny") == new
 
 
+@pytest.mark.slow
 def test_finetuning_defaults_reach_the_inner_optimizer(tmp_path):
     run = parse(f"finetune_hf --out {tmp_path} --lora.rank 4 --optimizer diloco")
     assert (run.optimizer.inner.lr, run.optimizer.pairing) == (3e-4, "all")
 
 
+@pytest.mark.slow
 def test_island_flags_turn_it_on_and_off(capsys):
     assert parse("gpt_tiny --island").island == config.Island()
     assert parse("gpt_tiny --island.name=a").island == config.Island("a")

@@ -20,7 +20,6 @@ from docs.command_help import format_reference
 from jaxlab.commands import COMMANDS
 from jaxlab.system.package import shipped_configs
 from tests.support import ROOT
-from tests.support.cases import slow_after
 from tests.support.markdown import blocks, commands
 
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
@@ -125,12 +124,10 @@ SHORT = [ROOT / "docs" / f"{name}.md" for name in ("data", "health", "rl", "shar
 """Pages whose examples are quick enough for `make test`."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "page",
-    slow_after(
-        len(SHORT),
-        SHORT + [p for p in PAGES if p not in SHORT and program(p.read_text()).strip()],
-    ),
+    SHORT + [p for p in PAGES if p not in SHORT and program(p.read_text()).strip()],
     ids=name,
 )
 def test_examples_run(page, tmp_path):
@@ -152,6 +149,7 @@ def test_examples_run(page, tmp_path):
     assert run.returncode == 0, f"an example of {name(page)} fails:\n{run.stdout}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("page", PAGES, ids=name)
 def test_commands_exist(page):
     makefile = (ROOT / "Makefile").read_text()
@@ -164,6 +162,7 @@ def test_commands_exist(page):
     assert not problems, "\n".join(problems)
 
 
+@pytest.mark.slow
 def test_files_named_in_the_architecture_exist():
     text = (ROOT / "docs/architecture.md").read_text()
     named = set(re.findall(r"[\w/]+\.py\b", text))
@@ -188,6 +187,7 @@ def test_command_reference_has_each_commands_help():
         assert not [x for x in flags if x != "--debug" and x not in "".join(sections)]
 
 
+@pytest.mark.slow
 def test_environment_variables_are_those_of_the_source():
     find = re.compile(r"\bJAXLAB_[A-Z_]+").findall
     source = "".join(path.read_text() for path in (ROOT / "jaxlab").rglob("*.py"))

@@ -159,6 +159,7 @@ def f():
     assert standalone_offences("optim", {"zmq.auth"}) == {"zmq.auth"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("part", STANDALONE)
 def test_component_is_standalone(part):
     offences = [
@@ -283,6 +284,7 @@ def test_modules_have_no_import_cycle():
     assert len(graph) > 150 and not cycles(graph)
 
 
+@pytest.mark.slow
 def test_only_loaders_import_a_computed_name():
     """The import graph cannot follow such an import, so it could hide a cycle."""
     loaders = {
@@ -424,6 +426,7 @@ def test_the_command_line_starts_without_the_framework():
     assert not other & {"jax", "jaxlib", "flax", "optax", "numpy", "tyro", *HEAVY}
 
 
+@pytest.mark.slow
 def test_importing_health_needs_neither_jax_nor_zmq():
     """A public name imports its module on first use."""
     names = [
@@ -441,6 +444,7 @@ def test_importing_health_needs_neither_jax_nor_zmq():
     assert not hasattr(health, "no_such_name")
 
 
+@pytest.mark.slow
 def test_no_module_imports_a_heavy_package_eagerly():
     modules = [module_name(path) for path in files("jaxlab")]
     offences = {

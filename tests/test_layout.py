@@ -2,6 +2,8 @@
 
 import re
 
+import pytest
+
 from tests.support import ROOT
 
 # Text search also finds the imports of programs that tests keep in strings.
@@ -9,6 +11,7 @@ DOTTED = re.compile(r"\btests(?:\.\w+)*\.(test_\w+)")
 FROM = re.compile(r"from (?:tests|\.)[\w.]* import (?:\([^)]*|.*)")
 
 
+@pytest.mark.slow
 def test_no_module_imports_a_test_module():
     offenders = {}
     for path in (ROOT / "tests").rglob("*.py"):

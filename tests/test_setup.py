@@ -37,6 +37,7 @@ def test_pip_settings_become_uv_variables():
     assert alone["UV_INDEX"] == f"{DEFAULT} file:///a"
 
 
+@pytest.mark.slow
 def test_default_index_is_read_from_pip(monkeypatch):
     script = runpy.run_path(str(SCRIPT))
     monkeypatch.setenv("PIP_INDEX_URL", DEFAULT)

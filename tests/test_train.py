@@ -123,6 +123,7 @@ def test_monitor_can_be_turned_off(finished):
     assert int(state.step) == 7 and not Path(finished.out, "monitor").exists()
 
 
+@pytest.mark.slow
 def test_loop_keeps_its_order_and_traces_the_step_once(
     reference, tmp_path, monkeypatch
 ):
@@ -230,6 +231,7 @@ def test_slow_steps_are_logged_between_log_steps(finished, monkeypatch):
     assert 5 not in metrics(finished.out)
 
 
+@pytest.mark.slow
 def test_without_say_messages_reach_logging_handlers(reference, caplog, capsys):
     with caplog.at_level(logging.INFO, "jaxlab"):
         train(reference[0], None)
@@ -498,6 +500,7 @@ def test_indivisible_mesh_is_rejected_before_compilation(tmp_path):
         train(tiny(tmp_path, mesh=MeshShape(tensor=4)), quiet)
 
 
+@pytest.mark.slow
 def test_sequence_longer_than_the_corpus_is_rejected(tmp_path):
     with pytest.raises(UserError, match="1000000"):
         train(tiny(tmp_path, seq_len=1_000_000), quiet)

@@ -69,6 +69,7 @@ def test_compact_results_give_the_same_summary():
     assert kill["seconds"]["first_alarm"] == {"p50": 0.1, "p90": 0.1}
 
 
+@pytest.mark.slow
 def test_false_alarms_are_reported_as_json(tmp_path, capsys, monkeypatch):
     monkeypatch.setattr(false_alarms, "stop_on_signals", lambda: None)
     row = dict(arm="clean", seconds=1800.0, steps=9, bursts=0, load=1.0, actions=[])
@@ -104,6 +105,7 @@ def test_nearby_alarms_count_as_one_incident():
 STEPS = st.lists(st.tuples(st.integers(1, 50), st.floats(0, 100)), max_size=40)
 
 
+@pytest.mark.slow
 @given(STEPS, st.floats(0, 100), st.floats(0, 100), st.floats(0, 100))
 def test_new_steps_are_additive_over_intervals(progress, a, b, c):
     count = goodput.count_new_steps

@@ -61,6 +61,7 @@ def test_replica_count_must_be_a_power_of_two():
         latency.ratio(6, 1.0, 1, np.random.default_rng(0))
 
 
+@pytest.mark.slow
 def test_benchmark_prints_json():
     command = [sys.executable, "-m", latency.__name__, "--trials", "50", "--runs", "1"]
     command += ["--replicas", "4", "--cv", "0", "--blocking-replicas", "16"]

@@ -175,6 +175,7 @@ class Opaque(nnx.Module, pytree=False):
         self.weight = nnx.Param(jnp.full(2, seed))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "make",
     [
@@ -196,6 +197,7 @@ def test_state_is_restored_as_by_orbax(round_trip, tmp_path, make):
     assert_same(restored, through_orbax(tmp_path, state, target))
 
 
+@pytest.mark.slow
 def test_target_decides_the_kind_of_leaf_as_in_orbax(round_trip, tmp_path):
     on_device = jnp.zeros((), jnp.int32).sharding
     pairs = [
@@ -212,6 +214,7 @@ def test_target_decides_the_kind_of_leaf_as_in_orbax(round_trip, tmp_path):
     assert_same(round_trip(state, target), through_orbax(tmp_path, state, target))
 
 
+@pytest.mark.slow
 def test_leaves_that_orbax_rejects_or_changes_are_exact(round_trip):
     state = {
         "scalars": [np.int64(2**40), np.float32(0.1), np.bool_(True), 1j],
@@ -225,6 +228,7 @@ def test_leaves_that_orbax_rejects_or_changes_are_exact(round_trip):
     assert restored.tolist() == [1, 2, 3]
 
 
+@pytest.mark.slow
 def test_restored_state_does_not_compile_the_step_again(round_trip):
     state = {"weak": jnp.asarray(2.0), "w": jnp.ones(2), "key": jax.random.key(0)}
     traces = []
@@ -240,6 +244,7 @@ def test_restored_state_does_not_compile_the_step_again(round_trip):
     assert not round_trip([jnp.float32(1)], [jnp.asarray(0.0)])[0].weak_type
 
 
+@pytest.mark.slow
 def test_abstract_target_is_restored_on_the_current_mesh(round_trip):
     state = make_explicit()
     del state["elsewhere"]
@@ -251,6 +256,7 @@ def test_abstract_target_is_restored_on_the_current_mesh(round_trip):
     assert jax.tree.map(jax.typeof, restored) == jax.tree.map(jax.typeof, state)
 
 
+@pytest.mark.slow
 def test_nnx_objects_keep_shared_variables(round_trip):
     def build(seed):
         model = Tied(seed)

@@ -74,6 +74,7 @@ def list_names(folder):
     return sorted(path.name for path in folder.iterdir() if path.exists())
 
 
+@pytest.mark.slow
 def test_restore_is_exact_even_if_state_was_donated(tmp_path):
     next_step = jax.jit(lambda s: jax.tree.map(lambda x: x + 1, s), donate_argnums=0)
     state = make_state(3, width=200_000)  # 19 MB take a while to write
@@ -90,6 +91,7 @@ def test_restore_is_exact_even_if_state_was_donated(tmp_path):
     next_step(restored)  # the restored state can be donated too
 
 
+@pytest.mark.slow
 def test_restore_from_empty_folder_returns_none(folder):
     assert reopen(folder / "new") is None
     assert reopen(folder / "absent", read_only=True) is None
@@ -214,6 +216,7 @@ def test_read_only_leaves_folder_unchanged(tmp_path):
     assert sorted(tmp_path.rglob("*")) == before
 
 
+@pytest.mark.slow
 def test_checkpoint_without_manifest_is_restored_with_warning(tmp_path):
     save_all(tmp_path, [1, 2])
     (tmp_path / "2" / manifest.FILENAME).unlink()
@@ -329,6 +332,7 @@ def test_keys_numpy_and_empty_arrays_are_restored(tmp_path):
     assert restored["numpy"].tolist() == [0, 1, 2] and restored["empty"].shape == (0, 4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "make",
     [
@@ -353,6 +357,7 @@ def test_any_tree_is_restored_in_batches(folder, make, monkeypatch, caplog):
     assert not caplog.records
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.integers(0, 5000), st.integers(1, 4)), max_size=3))
 def test_no_chunk_straddles_two_shards(dimensions):
     shard, shape = [n for n, _ in dimensions], tuple(n * k for n, k in dimensions)
@@ -365,6 +370,7 @@ def test_no_chunk_straddles_two_shards(dimensions):
         assert 4 * np.prod(chunk) <= chunks.CHUNK_BYTES
 
 
+@pytest.mark.slow
 def test_orbax_restores_a_checkpoint(folder, tmp_path_factory):
     state = make_state(3)
     save_all(folder, [3])
@@ -424,6 +430,7 @@ def test_newer_format_is_not_taken_for_corruption(tmp_path):
     assert list_names(tmp_path) == ["1"]
 
 
+@pytest.mark.slow
 def test_format_1_is_read_in_part_and_verified(folder, tmp_path_factory):
     sample = tmp_path_factory.mktemp("sample")
     with tarfile.open(ROOT / "tests/promises/v2/island.tar.xz") as archive:

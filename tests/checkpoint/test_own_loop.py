@@ -16,6 +16,7 @@ from jaxlab.errors import ConfigError, UserError
 from tests.support import ROOT
 
 
+@pytest.mark.slow
 def test_interrupted_loop_ends_like_an_uninterrupted_one(tmp_path):
     fresh = TrainState.create(
         apply_fn=None, params={"w": jnp.ones(2)}, tx=optax.adam(1)
@@ -36,6 +37,7 @@ def test_interrupted_loop_ends_like_an_uninterrupted_one(tmp_path):
     assert lines == [f"resumed from step 2 in {tmp_path / 'a'}"]
 
 
+@pytest.mark.slow
 def test_nnx_objects_are_resumed_in_place(tmp_path):
     def start(seed):
         model = nnx.Linear(2, 2, rngs=nnx.Rngs(seed))
@@ -64,6 +66,7 @@ def test_saves_are_due_after_each_multiple_and_never_go_back(tmp_path):
         checkpoint.resume(tmp_path / "new", [object()])
 
 
+@pytest.mark.slow
 def test_orbax_saves_of_the_program_run_at_the_same_time(tmp_path):
     state, _, save = checkpoint.resume(tmp_path / "ours", {"w": jnp.ones(2)})
     with ocp.StandardCheckpointer() as orbax:

@@ -31,6 +31,7 @@ from tests.support.runs import (
 from tests.support.waiting import wait_until
 
 
+@pytest.mark.slow
 @given(st.lists(st.integers(0, 4), min_size=1, max_size=24))
 def test_every_device_has_a_peer_in_another_domain(owners):
     pairs = peer_permutation(owners)

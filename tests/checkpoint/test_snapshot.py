@@ -138,6 +138,7 @@ def test_one_process_writes_each_range_once():
     assert [size[number] for number in size] == [x.size for x in leaves]
 
 
+@pytest.mark.slow
 @settings(max_examples=50)
 @given(st.data())
 def test_any_range_is_assembled_from_any_sharding(tmp_path_factory, data):

@@ -55,6 +55,7 @@ def test_usage_errors_take_one_line(research, tmp_path, arguments, words):
     assert not (tmp_path / "ws/journal.jsonl").exists()
 
 
+@pytest.mark.slow
 def test_invalid_autonomy_is_rejected(tmp_path):
     """Runs in a subprocess, since beartype would otherwise reject the value first."""
     argv = ["run", "q", "--autonomy", "none", "--workspace", str(tmp_path / "ws")]
@@ -68,6 +69,7 @@ def test_invalid_autonomy_is_rejected(tmp_path):
     assert len(process.stderr.splitlines()) == 1
 
 
+@pytest.mark.slow
 def test_user_configs_can_be_compared(research, tmp_path):
     """A config file that the user names may be in any directory."""
     a, b = (write_config(tmp_path, name) for name in "ab")
@@ -116,6 +118,7 @@ def test_status_cost_log_and_interrupt_commands(research, tmp_path):
     assert len([*(folder / "inbox/new").iterdir()]) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "words"),
     [

@@ -44,6 +44,7 @@ def supervise(tmp_path, monkeypatch, capsys):
     return call
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "code", "part"),
     [
@@ -140,6 +141,7 @@ def test_other_programs_are_not_mistaken_for_jaxlab_train(tmp_path, monkeypatch)
     )
 
 
+@pytest.mark.slow
 def test_help_names_every_option():
     command = [sys.executable, str(SCRIPT), "--help"]
     output = subprocess.check_output(command, text=True, timeout=600, cwd=ROOT)

@@ -17,6 +17,7 @@ def parse(flags):
     return run.model.scan, run.model.dtype, run.optimizer.lr, run.optimizer.warmup
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("flags", "expected"),
     [
@@ -48,6 +49,7 @@ def test_run_with_the_released_defaults_resumes_with_them(tmp_path):
     assert parse("--out . --lora.rank 16") == (False, "bfloat16", 2e-5, 20)
 
 
+@pytest.mark.slow
 def test_run_from_a_cpu_resumes_on_an_accelerator(tmp_path, monkeypatch):
     flags = ["finetune_hf", "--out", ".", "--lora.rank", "16"]
     run = config.parse(flags)

@@ -39,9 +39,8 @@ from jaxlab.parallel.mesh import make_mesh
 from jaxlab.train import train
 from jaxlab.training import restore, run_info, trained
 from jaxlab.training.program import build_program, resolve_init
+from tests.support.cases import slow_after
 from tests.support.runs import losses, tiny, write_corpus
-
-pytestmark = pytest.mark.slow
 
 assert_trees_equal = partial(jax.tree.map, np.testing.assert_array_equal)
 LORA = config.LoRA(rank=2)
@@ -86,6 +85,7 @@ def initialize(run):
     return program, restore.initial_state(program)
 
 
+@pytest.mark.slow
 def test_frozen_weights_reach_the_device_in_their_storage_dtype(base, tmp_path):
     program = build_program(lora_run(base, tmp_path, frozen_dtype="bfloat16"), 257)
     loaded = restore._load_init_weights(program, lambda plan, path, x: x)
@@ -100,7 +100,7 @@ def test_frozen_weights_reach_the_device_in_their_storage_dtype(base, tmp_path):
 # ----------------------------------------------------------------- adapters
 
 
-@pytest.mark.parametrize("experts", [0, 4])
+@pytest.mark.parametrize("experts", slow_after(1, [0, 4]))
 def test_lora_starts_at_the_base_model_and_matches_the_dense_gradient(
     tmp_path, experts
 ):
@@ -129,6 +129,7 @@ def test_lora_starts_at_the_base_model_and_matches_the_dense_gradient(
     chex.assert_trees_all_close(actual, expected, atol=1e-5, rtol=1e-4)
 
 
+@pytest.mark.slow
 def test_adapters_share_a_draw_and_differ(tmp_path):
     shape = config.GPT(layers=3, width=16, heads=2, mlp=32)
     program = build_program(tiny(tmp_path, model=shape, lora=LORA), 257)
@@ -148,6 +149,7 @@ def addresses(tree):
     return [x.unsafe_buffer_pointer() for x in shards]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", ["int8", "float32"])
 def test_step_does_not_copy_frozen_weights(base, tmp_path, dtype):
     run = lora_run(base, tmp_path, frozen_dtype=dtype)
@@ -163,6 +165,7 @@ def test_step_does_not_copy_frozen_weights(base, tmp_path, dtype):
     assert addresses(state.frozen) == pointers
 
 
+@pytest.mark.slow
 def test_reported_memory_matches_the_state(base, tmp_path):
     run = lora_run(base, tmp_path, frozen_dtype="int8", ema=0.9)
     program, state = initialize(run)
@@ -174,6 +177,7 @@ def test_reported_memory_matches_the_state(base, tmp_path):
     assert "LoRA of rank 2 on 14 matrices" in lines[0]
 
 
+@pytest.mark.slow
 def test_int8_weights_are_never_dequantized_all_at_once(tmp_path):
     shape = config.GPT(layers=4, width=128, heads=2, mlp=512, vocab=320)
     run = tiny(
@@ -194,6 +198,7 @@ def test_int8_weights_are_never_dequantized_all_at_once(tmp_path):
     assert int8_bytes - float32_bytes < 2 * weights  # all at once would be 4
 
 
+@pytest.mark.slow
 @settings(max_examples=50)
 @given(
     arrays(
@@ -208,6 +213,7 @@ def test_int8_error_is_bounded_per_output(x):
     assert (np.abs(actual - x) <= largest / 254 * (1 + 1e-5) + 1e-37).all()
 
 
+@pytest.mark.slow
 def test_replicas_share_frozen_weights(base, tmp_path):
     optimizer = config.NoLoCo(config.AdamW(lr=1e-2, warmup=2), inner_steps=2)
     mesh = config.MeshShape(replica=4, fsdp=2)
@@ -227,6 +233,7 @@ def test_replicas_share_frozen_weights(base, tmp_path):
 # --------------------------------------------------------- runs and their folders
 
 
+@pytest.mark.slow
 def test_lora_run_resumes_and_loads(base, tmp_path):
     run = lora_run(base, tmp_path, frozen_dtype="int8")
     uninterrupted = dataclasses.replace(run, out=str(tmp_path / "whole"))
@@ -256,6 +263,7 @@ def test_lora_run_resumes_and_loads(base, tmp_path):
     assert_trees_equal(trainable[name], state.params["layers"]["mlp"]["up"]["kernel"])
 
 
+@pytest.mark.slow
 def test_commands_fine_tune_and_generate(base, tmp_path, capsys):
     corpus = write_corpus(tmp_path / "corpus")
     out, flags = tmp_path / "run", f"--init.path {base} --data.corpus {corpus}"
@@ -286,6 +294,7 @@ def test_snapshot_omits_frozen_weights(base, tmp_path):
     assert_trees_equal(jax.device_get(restored[0]), jax.device_get(state))
 
 
+@pytest.mark.slow
 def test_frozen_weights_are_located_and_verified(base, tmp_path, monkeypatch):
     monkeypatch.chdir(base.parent)
     folder = shutil.copytree(base, base.parent / "copy")
@@ -318,6 +327,7 @@ def test_frozen_weights_are_located_and_verified(base, tmp_path, monkeypatch):
 # ------------------------------------------------------------- named weights
 
 
+@pytest.mark.slow
 def test_trainable_pattern_on_a_random_model(tmp_path):
     run = tiny(tmp_path, trainable="norm|mlp/down", steps=2)
     state = train(run, quiet)
@@ -357,6 +367,7 @@ def test_invalid_patterns_are_reported(tmp_path, fields, message):
         build_program(tiny(tmp_path, **fields), 257)
 
 
+@pytest.mark.slow
 def test_custom_model_receives_plain_arrays(tmp_path):
     @dataclasses.dataclass(frozen=True)
     class Own:

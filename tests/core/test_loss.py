@@ -22,8 +22,6 @@ from jaxlab.data import Batch
 from jaxlab.parallel.mesh import make_mesh
 from jaxlab.parallel.mesh_config import MeshShape
 
-pytestmark = pytest.mark.slow
-
 D, V = 6, 37
 
 
@@ -117,12 +115,14 @@ def logit_shapes(function, *arguments):
     return set(re.findall(rf"\[(\d+,\d+),{V}\]", program)) - {"1,1"}
 
 
+@pytest.mark.slow
 def test_no_array_has_all_logits(small_chunks):
     weights, batch = make_problem(0)
     assert logit_shapes(objective(MODEL), weights, batch) == {"1,11"}
     assert logit_shapes(objective(UNCHUNKED), weights, batch) == {"4,8"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("targets", "chunks"), [(0, 0), (11, 1), (12, 2), (32, 3)])
 def test_logits_are_computed_only_for_tokens_in_the_loss(small_chunks, targets, chunks):
     weights, batch = make_problem(0)
@@ -141,6 +141,7 @@ def test_logits_are_computed_only_for_tokens_in_the_loss(small_chunks, targets, 
     assert len(calls) == chunks
 
 
+@pytest.mark.slow
 def test_small_logits_are_not_chunked():
     weights, batch = make_problem(0)
     assert logit_shapes(objective(MODEL), weights, batch) == {"4,8"}
@@ -150,6 +151,7 @@ def test_small_logits_are_not_chunked():
     jax.tree.map(np.testing.assert_array_equal, actual, unchunked)
 
 
+@pytest.mark.slow
 def test_frozen_weights_cost_no_gradient(small_chunks):
     weights, batch = make_problem(0)
 
@@ -166,6 +168,7 @@ def test_frozen_weights_cost_no_gradient(small_chunks):
     assert matmuls == {1: 2, 2: 2, 3: 3}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "sizes, chunked",
     [
@@ -193,6 +196,7 @@ def test_each_device_chunks_its_own_shard(small_chunks, sizes, chunked):
         assert all(computation.lstrip().startswith("ENTRY") for computation in bodies)
 
 
+@pytest.mark.slow
 def test_chunking_works_inside_independent_replicas(small_chunks):
     weights, batch = make_problem(0, b=8)
     mesh = make_mesh(MeshShape(replica=2), devices=jax.devices()[:2])
@@ -238,6 +242,7 @@ def compute_in_float64(sizes, params, batch):
         return jax.device_get(program(params, batch))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
 @pytest.mark.parametrize("tied", [True, False])
 def test_gpt_has_the_same_chunked_loss(monkeypatch, tied, dtype):

@@ -21,6 +21,7 @@ from jaxlab.models import gpt
 from jaxlab.parallel.mesh import make_mesh
 from jaxlab.strategies.base import DataParallel
 from jaxlab.training import program as programs
+from tests.support.cases import slow_after
 
 MODEL = config.resolve_model(
     config.GPT(layers=1, width=16, heads=2, kv_heads=2, vocab=64, mlp=32), 64
@@ -80,8 +81,7 @@ def test_masked_targets_have_no_gradient(params):
     chex.assert_trees_all_equal(expected, actual)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("count", [4, 2])
+@pytest.mark.parametrize("count", slow_after(1, [4, 2]))
 def test_accumulation_does_not_change_the_gradient(params, count):
     batch = make_batch(b=8)
     micro_batches = jax.tree.map(lambda x: x.reshape(count, 8 // count, -1), batch)
@@ -91,7 +91,6 @@ def test_accumulation_does_not_change_the_gradient(params, count):
     chex.assert_trees_all_close(accumulated, full_batch, rtol=2e-4, atol=1e-6)
 
 
-@pytest.mark.slow
 def test_z_loss_changes_the_gradient_but_not_the_reported_loss(params):
     batch = make_batch(masked=0.0)
 
@@ -149,6 +148,7 @@ def test_step_counts_tokens_in_the_loss_and_correct_ones(
         np.testing.assert_allclose(sums, whole, rtol=1e-5)
 
 
+@pytest.mark.slow
 def test_equal_logits_predict_nothing():
     def uniform(variables, tokens, segments_bt=None):
         return variables["params"] * jnp.ones((*tokens.shape, 64))
@@ -157,6 +157,7 @@ def test_equal_logits_predict_nothing():
     assert jax.jit(counted)(3.0, make_batch())[2]["correct"] == 0
 
 
+@pytest.mark.slow
 def test_custom_strategy_receives_only_gradient_and_loss():
     class Strategy(DataParallel):
         def make_step(self, gradient, shapes, manual, **options):
@@ -290,7 +291,6 @@ def test_eagerly_created_state_can_be_donated(params):
     assert state.step.is_deleted() and state.skipped.is_deleted()
 
 
-@pytest.mark.slow
 def test_ema_is_the_weighted_mean_of_the_weights(params):
     tx = optim.adamw(1e-2)
     state = init_state(params, tx, True)
@@ -309,7 +309,6 @@ def with_nan_mask(batch):
     return batch._replace(mask_abt=batch.mask_abt * np.float32(np.nan))
 
 
-@pytest.mark.slow
 def test_stop_freezes_the_state_before_the_bad_step(params):
     good, _ = run_steps(params, [make_batch(0)])
     stuck, metrics = run_steps(
@@ -344,6 +343,7 @@ def test_evaluation_sums_can_be_added(params):
     assert sum(float(c) for _, c in sums) == float(count) == batch.mask_abt.sum()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
 @pytest.mark.parametrize(
     ("cpu", "gains"),

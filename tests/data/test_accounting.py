@@ -238,6 +238,7 @@ def test_each_response_is_in_the_loss_once_or_counted(style, seed, read, tmp_pat
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("style", "overlong"),
     [("qwen3", "truncate"), ("mistral", "truncate"), ("llama2", "drop")],
@@ -473,6 +474,7 @@ def test_roles_that_the_template_lacks_are_counted_wherever_they_are(read):
     assert list_unknown("chatml") == expected
 
 
+@pytest.mark.slow
 def test_arbitrary_rows_are_read_or_rejected_without_a_traceback(read):
     rng = random.Random(0)
     names = "messages prompt completion history system tools role content from value"

@@ -33,6 +33,7 @@ def train_reference(texts, size):
     return tokenizer.to_str()
 
 
+@pytest.mark.slow
 @pytest.mark.requires("tokenizers.trainers")
 @pytest.mark.parametrize("characters", CHARACTERS)
 @given(data=st.data())

@@ -40,6 +40,7 @@ def read_error(corpus, **options):
 # ------------------------------------------------------------------ by name
 
 
+@pytest.mark.slow
 def test_stdlib_is_the_interpreter_source_without_tests():
     documents = read("stdlib")
     names = [document.name for document in documents]
@@ -198,6 +199,7 @@ def test_jsonl_errors_name_the_line(tmp_path, line, reason):
     assert message.startswith(str(file)) and re.search(reason, message)
 
 
+@pytest.mark.slow
 def test_parquet_has_one_document_per_row(tmp_path):
     texts = [f"text {i}" if i % 3 else None for i in range(1800)]
     expected = [(f"a.parquet:{i + 1}", t) for i, t in enumerate(texts) if t]

@@ -226,6 +226,7 @@ def test_hub_names_select_a_config_and_a_split(mock_hub, monkeypatch, tmp_path):
             read(f"{name}:de:gen")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["json", "string", "map", "json content"])
 def test_arrow_types_of_messages(kind):
     messages = [message for talk in make_talks() for message in talk]
@@ -244,6 +245,7 @@ def test_arrow_types_of_messages(kind):
     assert read("a.parquet") == read_talks(make_talks())
 
 
+@pytest.mark.slow
 def test_bare_lists_of_messages():
     talks = make_talks()
     Path("all.json").write_text(json.dumps(talks, indent=1))

@@ -56,6 +56,7 @@ def test_packing_is_best_fit_decreasing(sizes, length):
     assert packing.cut == sum(n - 1 > length for n in sizes)
 
 
+@pytest.mark.slow
 @given(sizes=conversation_sizes, length=st.integers(1, 50), batch=st.integers(1, 5))
 @quick
 def test_evaluation_covers_each_target_once_and_isolates_conversations(
@@ -88,6 +89,7 @@ def test_evaluation_covers_each_target_once_and_isolates_conversations(
         assert len(sequences) == 1 or sizes[conversation] - 1 > length
 
 
+@pytest.mark.slow
 @given(sizes=conversation_sizes, length=st.integers(4, 50), seed=st.integers(0, 99))
 @settings(quick, max_examples=10)
 def test_epoch_has_each_conversation_once(sizes, length, seed):
@@ -108,6 +110,7 @@ def test_epoch_has_each_conversation_once(sizes, length, seed):
     assert np.array_equal(local.inputs_abt[0, 0], batch.inputs_abt[0, -1])
 
 
+@pytest.mark.slow
 def test_padding_is_negligible():
     """Uses realistic lengths: many short conversations and some long ones."""
     sizes = np.random.default_rng(0).lognormal(np.log(400), 1, 10_000).astype(int) + 2
@@ -153,6 +156,7 @@ def reference_fit(document, length, overlong):
     return document if "x" in document[1:] else ""
 
 
+@pytest.mark.slow
 @given(
     documents=st.lists(st.text(".x", min_size=1, max_size=14), min_size=1, max_size=12),
     length=st.integers(1, 9),

@@ -44,6 +44,7 @@ def csv_text(delimiter=",", head="id,text", end="\r\n"):
     return file.getvalue()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("packed", COMPRESSORS)
 @pytest.mark.parametrize(
     ("name", "text"),

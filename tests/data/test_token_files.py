@@ -108,6 +108,7 @@ def test_prepared_corpus_is_cached(corpus, cache):
     assert not [p for p in cache.iterdir() if ".tmp" in p.name]
 
 
+@pytest.mark.slow
 def test_cache_key_covers_options_and_contents(corpus, cache):
     def prepare_with(**options):
         return prepare(str(corpus), **({"cache": cache} | options))
@@ -216,6 +217,7 @@ def test_large_corpora_train_a_tokenizer_on_a_sample(corpus, cache, monkeypatch)
     assert decode_documents(sampled, "train") == decode_documents(full, "train")
 
 
+@pytest.mark.slow
 def test_a_large_vocabulary_needs_32_bits(corpus, cache, tmp_path):
     vocab = {f"w{i}": i for i in range(70_000)} | {"document": 70_000, "</s>": 70_001}
     words = tokenizers.Tokenizer(tokenizers.models.WordLevel(vocab, unk_token="w0"))
@@ -248,6 +250,7 @@ def test_rows_of_jsonl_and_parquet_are_documents(tmp_path, cache):
         assert 1 < len(held_out) < 25
 
 
+@pytest.mark.slow
 def test_two_processes_prepare_the_same_files_once(corpus, cache):
     program = "import sys; from jaxlab import data; print(data.prepare(*sys.argv[1:3], cache=sys.argv[3]))"  # noqa: E501
     command = [sys.executable, "-c", program, str(corpus), "bpe:280", str(cache)]
@@ -303,6 +306,7 @@ def test_unwritable_cache_raises(corpus, tmp_path):
         prepare(str(corpus), cache=tmp_path / "file/cache")
 
 
+@pytest.mark.slow
 def test_a_full_disk_leaves_nothing_behind(corpus, cache):
     program = (
         "import resource, sys; from jaxlab import cli, data;"
@@ -466,6 +470,7 @@ def test_hosts_and_accumulation_share_one_global_batch(
         )
 
 
+@pytest.mark.slow
 def test_batch_is_independent_of_access_order():
     tokens = counting(5000)
     options = {"length": 16, "batch": 8, "seed": 5}
@@ -561,6 +566,7 @@ def prefetch_threads():
     return [t for t in threading.enumerate() if t.name.startswith("grain-prefetch")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("threads", [0, 1, 3])
 def test_prefetch_yields_steps_in_order_and_stops_threads(threads):
     dataset = train_batches(counting(4000), length=16, batch=8, seed=1, eos=3)
@@ -603,6 +609,7 @@ def test_unclosed_prefetch_does_not_block_exit():
 # ---------------------------------------------------------------------- script
 
 
+@pytest.mark.slow
 def test_the_script_prepares_and_reports(corpus, cache):
     command = ["scripts/prepare_data.py", corpus, "--cache", cache, "--verify"]
     result = run(*command, "--eval-fraction", "0.3")
@@ -615,6 +622,7 @@ def test_the_script_prepares_and_reports(corpus, cache):
     assert start == "starts with: 'document 0 says é'"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "arguments, code, reason",
     [

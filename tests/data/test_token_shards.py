@@ -78,6 +78,7 @@ def assert_same_batches(one, other, length=16):
 # ------------------------------------------------------------------ token folders
 
 
+@pytest.mark.slow
 def test_a_token_folder_needs_no_text_and_keeps_its_hash():
     original = data.load(write_corpus(), "bpe:280")
     os.utime("text/0.jsonl", (0, 0))
@@ -116,6 +117,7 @@ def test_a_released_folder_has_the_same_hash_and_is_renewed_if_outdated():
 # ------------------------------------------------------------------------ shards
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", ["gpt2", "llama3", "<u2", "<i4", "<i8"])
 def test_shards_give_the_batches_of_their_concatenation(layout):
     for number, ids in enumerate(np.split(IDS[:500], [3, 170, 171])):
@@ -310,6 +312,7 @@ def test_bad_fractions_are_rejected(mix):
         data.load("a", mix=mix)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size, batch, epochs", [(3, 8, 1), (42, 4, 1), (42, 3, 2)])
 def test_epochs_cover_each_target_exactly(size, batch, epochs):
     write_shard("s/train.bin", np.arange(size))
@@ -368,6 +371,7 @@ def test_hosts_share_a_cache_without_flock(monkeypatch):
     assert read_files(data.prepare("text", cache="one")) == expected
 
 
+@pytest.mark.slow
 def test_tokenizing_resumes_after_a_kill(encoded_parts):
     program = """if True:
         import os

@@ -33,6 +33,7 @@ quick = settings(max_examples=100)
 # --------------------------------------------------------------- round trips
 
 
+@pytest.mark.slow
 @BOTH
 @given(
     text=st.text()
@@ -86,6 +87,7 @@ def test_bpe_respects_vocabulary_size():
         train_bpe(TEXTS, 256)
 
 
+@pytest.mark.slow
 def test_bpe_training_is_the_same_in_every_process():
     program = (
         "import argparse, inspect; from jaxlab.data.tokenizer import train_bpe;"
@@ -258,6 +260,7 @@ def stream(tokenizer, ids):
     return [push(i) for i in ids]
 
 
+@pytest.mark.slow
 @BOTH
 @given(text=st.text(st.sampled_from("aé€😀 \nthe"), max_size=30))
 @quick
@@ -272,6 +275,7 @@ def test_stream_emits_only_complete_characters(tokenizer, text):
         assert tokenizer.decode(ids[:end]).rstrip("\ufffd") == emitted
 
 
+@pytest.mark.slow
 @BOTH
 @given(data=st.data())
 @quick

@@ -86,6 +86,7 @@ def test_ids_match_transformers(folder):
     assert bos_ids(ours) == theirs.encode("")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "prompt,rest",
     [("hello", " hello"), ("hello ", "hello"), ("世", "😀 x"), ("", "hello")],

@@ -31,6 +31,7 @@ BY_WORDS = load_on(2)
 BY_LIBRARY = load_on(64)
 
 
+@pytest.mark.slow
 @given(
     text=st.text(st.characters(max_codepoint=127))
     | st.lists(st.sampled_from(PIECES)).map("".join)

@@ -72,6 +72,7 @@ def test_max_min_matches_linear_program(network):
     assert np.allclose(result, linear_program(capacity, routes), rtol=1e-5)
 
 
+@pytest.mark.slow
 @given(networks())
 def test_each_flow_has_a_bottleneck_and_no_link_is_overloaded(network):
     capacity, routes = network
@@ -87,6 +88,7 @@ def test_each_flow_has_a_bottleneck_and_no_link_is_overloaded(network):
         )
 
 
+@pytest.mark.slow
 @given(networks(), st.randoms())
 def test_order_of_flows_and_links_does_not_matter(network, random):
     capacity, routes = network
@@ -101,6 +103,7 @@ def test_order_of_flows_and_links_does_not_matter(network, random):
     )
 
 
+@pytest.mark.slow
 @given(networks(), st.floats(0.01, 1e9))
 def test_rates_scale_with_capacities(network, factor):
     capacity, routes = network
@@ -277,6 +280,7 @@ def test_invalid_failures_are_rejected():
         net.fail_over(lone, flows, paths, Uplink(0, 0, 0), rng)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reroute", [False, True])
 @pytest.mark.parametrize("qps", [2, 4])
 def test_adaptive_routing_recovers_bandwidth_after_failure(qps, reroute):

@@ -52,6 +52,7 @@ def machine(**changes: Any) -> Hardware:
     return dataclasses.replace(DEFAULT, **changes)
 
 
+@pytest.mark.slow
 @given(sublayers, machines, policies)
 def test_every_byte_sent_arrives(sublayer, hardware, policy):
     result = simulate(sublayer, hardware, policy)
@@ -60,6 +61,7 @@ def test_every_byte_sent_arrives(sublayer, hardware, policy):
     assert close(result.received, bytes_of_two_rings)
 
 
+@pytest.mark.slow
 @given(sublayers, machines, st.booleans())
 def test_simulated_memory_traffic_matches_the_count(sublayer, hardware, compute_first):
     outcome = t3_simulator._fused(sublayer, hardware, compute_first=compute_first)

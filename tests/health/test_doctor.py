@@ -26,6 +26,7 @@ def find(measured):
     return [outlier[:2] for outlier in report.find_outliers(measured, 0.85)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n, per_host", [(1, 1), (2, 1), (8, 1), (16, 8)])
 def test_healthy_cluster_has_no_outliers_and_keeps_its_order(n, per_host):
     measured = make_cluster(n, per_host)

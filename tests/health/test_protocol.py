@@ -16,8 +16,6 @@ from jaxlab.health.detectors.straggler import init_baseline
 from jaxlab.health.types import Diagnosis, Kind, Phase, RankSample, align
 from jaxlab.system.process import cpu_time
 
-pytestmark = pytest.mark.slow
-
 PARSE_ERRORS = (KeyError, TypeError, ValueError)
 """The errors that `Roster` catches; any other would crash the supervisor."""
 
@@ -107,6 +105,7 @@ def test_worker_report_with_a_missing_field_is_rejected(name):
             protocol.parse_worker_report(row, 0.0)
 
 
+@pytest.mark.slow
 @settings(max_examples=300)
 @given(message=JSON | mutations(HELLO))
 @example(HELLO | {"slots": math.inf})
@@ -121,6 +120,7 @@ def test_any_hello_is_parsed_or_rejected(message):
     assert all(isinstance(x, int) for pair in agent.running for x in pair)
 
 
+@pytest.mark.slow
 @settings(max_examples=300)
 @given(row=JSON | mutations(ROW))
 @example(ROW | {"step": math.inf})
@@ -143,6 +143,7 @@ def test_any_worker_report_is_rejected_or_usable(row):
     assert align({0: samples, 1: []}).local.shape[1] == 2
 
 
+@pytest.mark.slow
 @settings(max_examples=300)
 @given(cells=JSON)
 @example([[10**400]])
@@ -212,6 +213,7 @@ def test_exit_code_zero_is_done_and_nonzero_is_a_crash():
     assert (diagnosis.kind, diagnosis.ranks) == (Kind.CRASH, (1,))
 
 
+@pytest.mark.slow
 @given(age=st.floats(0, 100), sent=st.floats(0, 1000), late=st.floats(0, 100))
 def test_late_report_does_not_age_a_rank(age, sent, late):
     """Ages are taken as of the report, however old the report is."""
@@ -242,6 +244,7 @@ def test_stop_of_an_uninstrumented_process_is_timestamped():
     assert row["heartbeat"] == 4.75
 
 
+@pytest.mark.slow
 def test_cpu_time_grows_while_a_process_computes():
     before, start = cpu_time(os.getpid()), time.process_time()
     while time.process_time() < start + 0.2:

@@ -79,6 +79,7 @@ def random_logs(rng, n, steps, first=3):
     return logs
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n", [1, 2, 5])
 def test_align_matches_reference(n):
     rng = np.random.default_rng(n)
@@ -148,6 +149,7 @@ def test_align_handles_empty_input():
         align([])
 
 
+@pytest.mark.slow
 def test_align_4096_ranks():
     clocks = np.random.default_rng(0).random(4096) * 1e6
     log = [(t, 0.1 * t, 0.1 * t + 0.06, 0.1 * t + 0.1) for t in range(32)]
@@ -161,6 +163,7 @@ def test_align_4096_ranks():
     np.testing.assert_allclose(window.step, 0.1, atol=1e-8)
 
 
+@pytest.mark.slow
 @given(
     st.lists(
         st.lists(st.floats(-5, 5) | st.just(math.nan), min_size=3, max_size=3),

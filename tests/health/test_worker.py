@@ -54,6 +54,7 @@ def test_monitor_without_logdir_leaves_nothing(no_supervisor, tmp_path, monkeypa
     assert not [*tmp_path.iterdir()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("setup", ["no_supervisor", "status_path"])
 def test_any_step_function_is_accepted(setup, request, caplog):
     request.getfixturevalue(setup)
@@ -265,6 +266,7 @@ def make_request(kind, step, number):
     return json.dumps({"kind": kind, "step": step, "steps": STEPS, "id": number})
 
 
+@pytest.mark.slow
 def test_steps_are_recorded_and_requests_served(tmp_path):
     replies = run_loop(
         tmp_path,

@@ -122,6 +122,7 @@ def ask(tmp_path):
     return request
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options,expected",
     [

@@ -94,6 +94,7 @@ def test_invalid_image_or_text_only_model_raises(checkpoint, tmp_path):
         generate_command([str(text_only), "--image", screen, "--prompt", "what"])
 
 
+@pytest.mark.slow
 def test_unsupported_architecture_is_not_saved(checkpoint, tmp_path):
     model, params, _ = checkpoint
     other = dataclasses.replace(model.vision, norm="layer")

@@ -24,8 +24,6 @@ from jaxlab.system import channel
 from tests.support.redis_server import server
 from tests.support.waiting import PATIENCE_S, wait_until
 
-pytestmark = pytest.mark.slow
-
 TERM = 2.0
 
 
@@ -61,6 +59,7 @@ def run_concurrently(*calls):
         return [each.result() for each in [pool.submit(call) for call in calls]]
 
 
+@pytest.mark.slow
 def test_exchanges_any_dtype_and_concurrent_fragments(join):
     a, b = join("a"), join("b")
     assert isinstance(a, Peers)
@@ -78,6 +77,7 @@ def test_exchanges_any_dtype_and_concurrent_fragments(join):
             np.testing.assert_array_equal(x, y)
 
 
+@pytest.mark.slow
 def test_early_chunk_requests_are_served_without_retransmission(join, monkeypatch):
     monkeypatch.setattr(chunking, "RETRY_AFTER_S", float("inf"))
     a, b = join("a"), join("b")
@@ -114,6 +114,7 @@ def test_error_in_fresh_reaches_the_caller(join):
         assert other.result() is None
 
 
+@pytest.mark.slow
 def test_mismatched_array_layouts_are_rejected_by_both(join, caplog):
     a, b = join("a"), join("b")
     other = Message(0, 0, 1.0, (np.zeros(3, np.float32),))
@@ -125,6 +126,7 @@ def test_mismatched_array_layouts_are_rejected_by_both(join, caplog):
     assert "has different dtypes or shapes in fragment 0" in caplog.text
 
 
+@pytest.mark.slow
 def test_joining_island_fetches_the_most_advanced_state(join):
     a, b = join("a"), join("b")
     run_concurrently(
@@ -140,6 +142,7 @@ def test_joining_island_fetches_the_most_advanced_state(join):
     assert c.fetch(30.0) == states["b"]
 
 
+@pytest.mark.slow
 def test_tickets_are_unique(join):
     islands = [join(name) for name in "abc"]
     assert sorted(run_concurrently(*(island.ticket for island in islands))) == [0, 1, 2]
@@ -207,6 +210,7 @@ def running_relay(where, address="127.0.0.1:0"):
             running.result()
 
 
+@pytest.mark.slow
 def test_relayed_and_direct_islands_exchange(join, tmp_path):
     with running_relay(tmp_path / "group") as address:
         a, b, c = join("a", relay=address), join("b", relay=address), join("c")
@@ -233,6 +237,7 @@ def lease_of(island, name, address):
     return island._lease._replace(name=name, life=name * 4, address=address)
 
 
+@pytest.mark.slow
 def test_unresponsive_peer_is_skipped(join, tmp_path):
     """The peer renews its lease and accepts connections, but never replies."""
     a, store = join("a"), open_store(str(tmp_path / "group"))
@@ -284,6 +289,7 @@ def test_malformed_and_oversized_packets_are_ignored(join, tmp_path):
         assert [actual.weight for actual in exchange_once(a, b)] == [2.5, 1.5]
 
 
+@pytest.mark.slow
 @pytest.mark.requires("redis", "redis-server")
 def test_group_survives_a_redis_restart(join, tmp_path):
     with server() as redis:

@@ -82,6 +82,7 @@ def test_weights_and_schedules_follow_the_clock(
     assert result == ([weight] * 2, step, step)
 
 
+@pytest.mark.slow
 def test_every_fragment_catches_up_after_the_clock_has(monkeypatch, tmp_path):
     class AtStep500(ScriptedPartner):
         def swap(self, message, seconds, fresh=None):
@@ -99,6 +100,7 @@ def test_islands_that_read_the_same_data_are_warned(monkeypatch, tmp_path):
     assert len(warnings) == 1 and "same data" in warnings[0]
 
 
+@pytest.mark.slow
 @pytest.mark.requires("flax")
 def test_nnx_objects_are_updated_in_place(monkeypatch, tmp_path):
     from flax import nnx
@@ -116,6 +118,7 @@ def test_nnx_objects_are_updated_in_place(monkeypatch, tmp_path):
     assert optimizer.opt_state[1].count[...] == 4  # the steps skipped
 
 
+@pytest.mark.slow
 def test_leaves_that_are_not_weights_stay_as_they_are(monkeypatch, tmp_path):
     """An Equinox model is such a tree, with functions among its leaves."""
     monkeypatch.setattr(loop, "connect_peers", lambda *_, **__: ScriptedPartner(8.0, 5))

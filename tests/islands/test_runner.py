@@ -102,6 +102,7 @@ def test_exchanges_preserve_the_weighted_mean(fragments, delay):
     assert distance.max() < 8
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("delay", [0, 2])
 def test_island_without_peers_steps_alone_without_blocking(monkeypatch, delay):
     swap = InMemoryPeers.swap
@@ -121,6 +122,7 @@ def test_island_without_peers_steps_alone_without_blocking(monkeypatch, delay):
     assert not any(timeouts)
 
 
+@pytest.mark.slow
 def test_other_threads_read_the_state_between_steps():
     group, asked = InMemoryGroup(), threading.Event()
     peers = InMemoryPeers(group, "a")
@@ -150,6 +152,7 @@ def test_other_threads_read_the_state_between_steps():
         runner.between_steps(lambda state: state)
 
 
+@pytest.mark.slow
 def test_timeout_grows_on_a_slow_link(monkeypatch):
     class SlowLink(InMemoryPeers):
         def swap(self, message, seconds, fresh=None):

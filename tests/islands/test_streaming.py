@@ -148,6 +148,7 @@ def test_islands_converge_after_random_faults_and_no_update_counts_twice(seed):
     assert np.ptp(steps) < 100
 
 
+@pytest.mark.slow
 def test_pair_notices_and_repairs_different_estimates():
     group = make_group(2)
     tracers = Tracers(group, until=60)
@@ -269,6 +270,7 @@ def test_state_stays_within_its_bytes_with_64_islands():
     assert max(sizes) == STATE_BYTES * SIZE == 16 * SIZE
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 2, 3, 4, 7, 64])
 def test_neighbors_are_mutual_connected_and_stable(size):
     def build_graph(names):

@@ -47,6 +47,7 @@ def test_setting_a_field_for_rounds_selects_them(fields, is_streaming):
         assert x.is_streaming == is_streaming
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flag", ["inner-steps 50", "wire=int8", "no-nesterov"])
 def test_flag_for_rounds_selects_them_with_the_released_settings(flag):
     assert not config.parse(f"gpt_tiny --island.{flag}".split()).island.is_streaming
@@ -106,7 +107,6 @@ def test_mixed_group_is_rejected_with_the_remedy(tmp_path, first):
         island.close()
 
 
-@pytest.mark.slow
 def test_island_without_a_peer_says_so_once(tmp_path, monkeypatch):
     lines = []
     monkeypatch.setattr(loop.logger, "info", lines.append)
@@ -211,6 +211,7 @@ def test_streaming_islands_that_read_the_same_data_are_warned(tmp_path, monkeypa
     assert len(warnings) == 2 and all("same data" in text for text in warnings)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "warns"),
     [

@@ -58,7 +58,6 @@ def reference_distribution(logits, temperature, top_k, top_p):
     return {token: weight / total for token, weight in chosen}
 
 
-@pytest.mark.slow
 @settings(max_examples=8)
 @given(
     logits=st.lists(st.sampled_from([-1.0, 0.0, 0.5, 1.0]), min_size=6, max_size=6),
@@ -82,9 +81,8 @@ def make_keys(count):
     return jax.random.split(jax.random.key(0), count)
 
 
-@pytest.mark.parametrize(
-    "top_k,top_p", slow_after(1, [(4, 0.9), (0, 1.0), (3, 1.0), (0, 0.8)])
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("top_k,top_p", [(4, 0.9), (0, 1.0), (3, 1.0), (0, 0.8)])
 def test_sampling_frequencies(top_k, top_p):
     logits = [0.3, 2.0, -1.0, 1.0, 1.0, 0.0]
     expected = reference_distribution(logits, 1.5, top_k, top_p)
@@ -100,6 +98,7 @@ def test_sampling_frequencies(top_k, top_p):
         )
 
 
+@pytest.mark.slow
 def test_greedy_picks_the_first_argmax():
     logits = jnp.array([[0.0, 3.0, 3.0], [5.0, 5.0, 4.0]])
     assert sampling.sample_token(logits, make_keys(2), 0.0).tolist() == [1, 0]
@@ -114,6 +113,7 @@ def test_extreme_temperatures(temperature):
     assert set(sampled.tolist()) == ({0} if temperature < 1 else {0, 1, 2})
 
 
+@pytest.mark.slow
 def test_only_top_k_and_top_p_sort():
     def program(*options):
         lowered = jax.jit(
@@ -203,6 +203,7 @@ def test_both_cache_layouts_agree(rows):
             np.testing.assert_allclose(got.swapaxes(1, 2), expected[layer], atol=1e-5)
 
 
+@pytest.mark.slow
 def test_greedy_decoding_matches_argmax_of_forward_pass():
     model, params = make_model(ONE_LAYER)
     generated = generate_array(model, params)
@@ -229,6 +230,7 @@ def test_sequences_in_a_batch_are_independent():
     np.testing.assert_array_equal(alone[0], sampled[0])
 
 
+@pytest.mark.slow
 def test_generation_resumes_from_a_prefix():
     model, params = make_model(ONE_LAYER)
 
@@ -243,6 +245,7 @@ def test_generation_resumes_from_a_prefix():
     assert full != text(PROMPTS[0], key=jax.random.key(8))
 
 
+@pytest.mark.slow
 def test_chunked_prefill_matches_unchunked(monkeypatch):
     model, params = make_model(ONE_LAYER)
     prompts = [tokens(70).tolist(), tokens(33).tolist(), [1]]
@@ -294,6 +297,7 @@ def test_buckets_are_few_and_waste_little(size):
 # ---------------------------------------------------------------- the loop
 
 
+@pytest.mark.slow
 def test_sequences_stop_at_eos():
     model, params = make_model(ONE_LAYER)
     unstopped = generate_array(model, params, tokens=12)
@@ -334,6 +338,7 @@ def test_tokens_are_streamed_one_step_at_a_time(monkeypatch):
     assert not list(generate.generate_tokens(model, params, PROMPTS, tokens=0, key=KEY))
 
 
+@pytest.mark.slow
 def test_vocab_limits_sampled_ids():
     model, params = make_model(ONE_LAYER)
     assert generate_array(model, params, [[1]], **SAMPLING, tokens=20).max() > 7

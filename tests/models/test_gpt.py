@@ -156,6 +156,7 @@ def test_segments_match_separate_sequences():
     assert np.abs(leaking[0] - expected)[4:].max() > 1e-2
 
 
+@pytest.mark.slow
 def test_logits_depend_only_on_relative_positions():
     model, params = make_model(SMALL)
     x, later = tokens(2, 9), np.tile(np.arange(9, dtype=np.int32) + 50, (2, 1))
@@ -223,6 +224,7 @@ def test_scan_and_remat_preserve_loss_and_gradients():
     check({"remat": "block", "scan": True}, stack(params), stack(gradient))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", MODELS)
 def test_every_parameter_axis_has_a_name(name):
     model = config.resolve_model(MODELS[name], 32)
@@ -280,6 +282,7 @@ def test_matmul_vjp_matches_jax(dtype):
     tree_close(got, expected, 1e-6 if dtype == "float32" else 0.02)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("rows", "d", "f", "padded"),
     [(16, 8, 1024, True), (16, 1024, 8, True), (2, 8, 1024, False)],
@@ -349,6 +352,7 @@ def test_fully_masked_query_is_finite():
     assert all(np.isfinite(y).all() for y in out)
 
 
+@pytest.mark.slow
 @settings(max_examples=25)
 @given(
     positions=st.lists(st.integers(0, 9), min_size=4, max_size=4),

@@ -64,6 +64,7 @@ def test_edited_model_keeps_its_own_initializers(monkeypatch):
     assert_same_weights(resolve(layers=2))
 
 
+@pytest.mark.slow
 def test_more_layers_add_no_random_number_generator():
     def count_generators(layers):
         init = partial(gpt.init_params, resolve(layers=layers))

@@ -23,6 +23,7 @@ def heads(*shape, seed):
     return jnp.asarray(np.random.default_rng(seed).normal(size=shape), jnp.float32)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("window", [None, 1, 3])
 @pytest.mark.parametrize("segmented", [False, True])
 def test_flash_attention_matches_attention(window, segmented):

@@ -92,7 +92,6 @@ def test_independent_replicas_match_one_device():
         close(grads, jax.jit(gradient)(params, rows), 2e-5)
 
 
-@pytest.mark.slow
 @settings(max_examples=25)
 @given(
     st.lists(st.integers(0, 2), min_size=30, max_size=30), st.sampled_from([1, 9, 30])

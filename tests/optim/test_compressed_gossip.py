@@ -15,8 +15,6 @@ from jaxlab.optim.pairing import check_table, neighbor_table
 from jaxlab.overlap.analysis.hlo_collectives import collectives
 from tests.optim.support import gossip_reference
 
-pytestmark = pytest.mark.slow
-
 
 def normal(*shape):
     return np.random.default_rng(0).normal(size=shape)
@@ -69,6 +67,7 @@ def test_encoding_matches_the_reference_for_any_shape(shape):
     np.testing.assert_allclose(jax.jit(round_trip)(x), expected, rtol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fan_out", [False, True])
 def test_tiny_updates_of_large_weights_reach_their_mean(fan_out):
     start, updates = np.float32(0.04 * normal(800)), noise_then_rest(7, 1e-5)
@@ -76,6 +75,7 @@ def test_tiny_updates_of_large_weights_reach_their_mean(fan_out):
     assert np.abs(np.float32(params) - (start + updates.sum(0).mean(0))).max() < 1e-6
 
 
+@pytest.mark.slow
 def test_updates_below_the_resolution_of_bfloat16_weights_add_up():
     updates = np.full((100, 2, 4), 1e-3, "float32")
     params, state = apply_all(jnp.ones(4, jnp.bfloat16), updates)
@@ -92,6 +92,7 @@ def test_diverged_replica_stays_isolated(value):
     assert np.ptp(params[1:], axis=0).max() < 0.3  # alone, they would be 20 apart
 
 
+@pytest.mark.slow
 def test_resized_replicas_agree_on_their_mean():
     before = apply_all(jnp.zeros(800), noise_then_rest(2)[:20])
     params, state = optim.resize(before, 5)
@@ -100,6 +101,7 @@ def test_resized_replicas_agree_on_their_mean():
     assert np.abs(apply_all(params, updates, state)[0] - mean[None]).max() < 0.1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 2, 3, 6, 16, 17, 64, 1000])
 def test_neighbors_mix_and_the_state_is_small(size):
     x = normal(size, 16)
@@ -115,6 +117,7 @@ def test_neighbors_mix_and_the_state_is_small(size):
     assert count_bytes() == count_bytes(track_params=False) + 400
 
 
+@pytest.mark.slow
 def test_three_calls_send_the_counted_bytes_by_permutes_only():
     tx = optim.compressed_gossip(optax.sgd(0.1), axis_size=8, bits=1, fan_out=True)
 
@@ -141,6 +144,7 @@ def count_sent_bytes(tx, params, keep=lambda updates: updates):
     return max(x.bytes for x in collectives(lowered.compile().as_text()))
 
 
+@pytest.mark.slow
 def test_frozen_arrays_are_not_sent():
     params = {"base": {"a": jnp.ones(9000), "b": jnp.ones(9)}, "head": jnp.ones(700)}
     expected = message_bytes(params["head"], 8, 2)
@@ -156,6 +160,7 @@ def test_frozen_arrays_are_not_sent():
     assert count_sent_bytes(unmasked, params, drop_base) == expected
 
 
+@pytest.mark.slow
 def test_masked_arrays_get_the_inner_update():
     tx = optim.compressed_gossip(
         optax.sgd(0.5), axis_size=1, mask=lambda tree: {"own": False, "sent": True}
@@ -170,6 +175,7 @@ def measure_std(params):
     return np.sqrt(np.var(params, axis=0, ddof=1).mean())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("replicas", [2, 5])
 @pytest.mark.parametrize("track_params", [True, False])
 def test_changes_outside_the_optimizer_are_exchanged(replicas, track_params):
@@ -186,6 +192,7 @@ def test_changes_outside_the_optimizer_are_exchanged(replicas, track_params):
         np.testing.assert_allclose(state.replica_std, measure_std(params), rtol=0.25)
 
 
+@pytest.mark.slow
 def test_weights_loaded_after_init_are_not_sent():
     tx = optim.compressed_gossip(optax.identity(), axis_size=2)
     state = optim.replicate(tx.init(jnp.zeros(800)), 2)
@@ -195,6 +202,7 @@ def test_weights_loaded_after_init_are_not_sent():
     np.testing.assert_array_equal(params, apply_all(loaded, updates)[0])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "replicas, bits, fan_out",
     [(2, 1, False), (3, 2, False), (3, 2, True), (8, 8, True)],
@@ -206,6 +214,7 @@ def test_replica_std_is_that_of_the_parameters(replicas, bits, fan_out):
     np.testing.assert_allclose(state.replica_std, measure_std(params), rtol=0.35)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", [(5000,), (300, 400), (8, 8, 3, 64)])
 def test_sketch_estimates_the_norm_of_constant_arrays(shape):
     """Without a random sign for each element, equal values would add up or cancel."""

@@ -196,7 +196,8 @@ def test_mean_follows_the_scalar_recursion(
     )
 
 
-@pytest.mark.parametrize("pairing", slow_after(1, ["round_robin", "all"]))
+@pytest.mark.slow
+@pytest.mark.parametrize("pairing", ["round_robin", "all"])
 def test_weights_preserve_the_weighted_mean(pairing):
     rng = np.random.default_rng(0)
     phi, theta, m = (
@@ -251,7 +252,6 @@ def run_quadratic(tx, steps, replicas=8):
     return np.stack(path), np.asarray(state.slow)
 
 
-@pytest.mark.slow
 def test_diloco_matches_outer_nesterov_sgd():
     """Outer SGD with Nesterov momentum on the mean of (phi - theta), by optax."""
     ours, slow = run_quadratic(
@@ -273,6 +273,7 @@ def test_diloco_matches_outer_nesterov_sgd():
     assert np.ptp(slow, axis=0).max() == 0  # bitwise identical on all replicas
 
 
+@pytest.mark.slow
 def test_gossip_mean_equals_diloco_while_replicas_differ():
     both = dict(axis_size=8, inner_steps=5, momentum=0.5)
     gossip, _ = run_quadratic(noloco(optax.sgd(0.05), **both), 120)
@@ -284,6 +285,7 @@ def test_gossip_mean_equals_diloco_while_replicas_differ():
     assert np.ptp(slow, axis=0).max() == 0
 
 
+@pytest.mark.slow
 def test_gossip_finds_the_minimum_of_the_mean_loss():
     """Each replica has its own minimum; the global one is their mean."""
     a, c = quadratic(8)
@@ -300,6 +302,7 @@ def test_gossip_finds_the_minimum_of_the_mean_loss():
     assert gossip < 0.5 * loss(inner_steps=5, gamma=0.0)
 
 
+@pytest.mark.slow
 def test_dead_replica_gets_a_bye_and_the_survivors_mean_is_exact():
     rng = np.random.default_rng(4)
     phi, theta, m = (
@@ -320,7 +323,6 @@ def test_dead_replica_gets_a_bye_and_the_survivors_mean_is_exact():
     )
 
 
-@pytest.mark.slow
 def test_all_reduce_excludes_dead_replicas():
     rng = np.random.default_rng(5)
     phi, theta, m = (
@@ -376,6 +378,7 @@ def test_error_feedback_cancels_quantization_error(wire):
     assert drift(True) < 0.15 * drift(False)
 
 
+@pytest.mark.slow
 def test_masked_leaves_are_not_exchanged():
     params = {
         "shared": jnp.asarray([[0.0], [2.0]]),
@@ -398,6 +401,7 @@ def test_masked_leaves_are_not_exchanged():
     np.testing.assert_array_equal(params["shared"], [[1.0], [1.0]])
 
 
+@pytest.mark.slow
 def test_bfloat16_weights_keep_float32_slow_weights():
     params = jnp.ones((2, 4), jnp.bfloat16)
     tx = noloco(optax.sgd(0.01), inner_steps=1, axis_size=2)
@@ -409,6 +413,7 @@ def test_bfloat16_weights_keep_float32_slow_weights():
     assert state.slow.dtype == state.momentum.dtype == jnp.float32
 
 
+@pytest.mark.slow
 def test_schedules_are_indexed_by_outer_round():
     seen = []
     tx = noloco(
@@ -429,6 +434,7 @@ def test_schedules_are_indexed_by_outer_round():
     np.testing.assert_allclose(seen[1::2], [1.0, 11.0, 111.0])
 
 
+@pytest.mark.slow
 def test_inner_optimizer_gets_extra_args_and_is_not_reset():
     def update(grads, state, params, *, scale):
         return jax.tree.map(lambda g: g * scale, grads), state + 1
@@ -443,6 +449,7 @@ def test_inner_optimizer_gets_extra_args_and_is_not_reset():
     np.testing.assert_array_equal(state.inner, [4, 4])
 
 
+@pytest.mark.slow
 def test_resize_keeps_survivors_and_clones():
     tx = noloco(optax.adam(0.1), axis_size=8)
     params = jnp.arange(16.0).reshape(8, 2)
@@ -510,6 +517,7 @@ def test_slow_contraction_warns():
     noloco(optax.sgd(0.1), axis_size=8, gamma=0.01, check=False)
 
 
+@pytest.mark.slow
 def test_unbound_or_mismatched_axis_raises():
     tx = noloco(optax.sgd(0.1), axis_size=4)
     params = jnp.ones(3)

@@ -28,8 +28,6 @@ from jaxlab.optim import (
 from jaxlab.optim.pairing import MAX_ROWS, key_data, pairing_table, row_index
 from jaxlab.overlap.analysis.hlo_collectives import branches, collectives
 
-pytestmark = pytest.mark.slow
-
 REPLICAS = 8
 WIDTHS = (16, 32, 8)
 
@@ -119,6 +117,7 @@ def flatten(tree):
     return np.concatenate([np.asarray(x).reshape(len(x), -1) for x in leaves], axis=1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "settings",
     [
@@ -148,6 +147,7 @@ def test_vmap_equals_shard_map_bit_for_bit(settings):
     assert np.isfinite(flatten(a[0])).all() and np.ptp(flatten(a[0]), axis=0).max() > 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wire", [None, "int8"])
 def test_diloco_agrees_between_vmap_and_shard_map(wire):
     """They agree up to the order of the sum over replicas."""
@@ -166,6 +166,7 @@ def test_diloco_agrees_between_vmap_and_shard_map(wire):
     jax.tree.map(partial(np.testing.assert_allclose, rtol=1e-5, atol=error), a, b)
 
 
+@pytest.mark.slow
 def test_host_dispatched_exchange_is_bitwise_identical():
     """Uses inner steps that never exchange, and one small program per row."""
     hyper = dict(axis_size=REPLICAS, inner_steps=3, seed=4)
@@ -202,6 +203,7 @@ def test_host_dispatched_exchange_is_bitwise_identical():
     assert not collectives(compiled_text(inner, params, state, batch))
 
 
+@pytest.mark.slow
 def test_fsdp_within_a_replica_matches_and_sends_only_shards():
     hyper = dict(axis_size=4, inner_steps=2)
     tx = noloco(optax.adam(1e-2), **hyper)
@@ -252,6 +254,7 @@ def test_fsdp_within_a_replica_matches_and_sends_only_shards():
     assert not [c for c in ops if c.kind == "all-gather" and c.conditional]
 
 
+@pytest.mark.slow
 def test_step_has_only_conditional_permutes():
     tx = noloco(optax.adam(1e-2), axis_size=REPLICAS, inner_steps=3)
     params, state = setup(tx)
@@ -301,6 +304,7 @@ NUM_ELEMENTS = sum(a * b for a, b in itertools.pairwise(WIDTHS))
 NUM_SCALES = sum(a for a, _ in itertools.pairwise(WIDTHS))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "expected"),
     [
@@ -329,6 +333,7 @@ def test_exchange_bytes_matches_the_hlo(settings, expected):
     assert exchange_bytes(one, axis_size=REPLICAS, **settings) == expected
 
 
+@pytest.mark.slow
 def test_bytes_of_data_parallel_and_diloco():
     """Data parallel: an all-reduce every step; DiLoCo: one every H steps."""
     from jaxlab.optim import exchange_bytes
@@ -363,6 +368,7 @@ def test_bytes_of_data_parallel_and_diloco():
     assert ring == 4 * NUM_ELEMENTS * 2 * 7 // 8
 
 
+@pytest.mark.slow
 def test_odd_replica_count_leaves_one_replica_unpaired():
     tx = noloco(optax.sgd(0.0), axis_size=7, inner_steps=1, momentum=0.0)
     params, state = setup(tx, 7)
@@ -376,6 +382,7 @@ def test_odd_replica_count_leaves_one_replica_unpaired():
     assert all(len(c.pairs) == 7 for c in collectives(text))
 
 
+@pytest.mark.slow
 def test_varying_count_raises_at_trace_time():
     tx = noloco(optax.sgd(0.1), axis_size=REPLICAS)
     params, state = setup(tx)
@@ -400,6 +407,7 @@ def test_varying_count_raises_at_trace_time():
         tx.update(params, wrong, params)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("replicas", [8])
 def test_state_survives_jit_eager_and_abstract_init(replicas):
     tx = noloco(optax.adam(1e-2), axis_size=replicas, inner_steps=2)
@@ -448,6 +456,7 @@ print(jax.jit(step).lower(params, state).compile().as_text())
 """
 
 
+@pytest.mark.slow
 def test_program_for_64_replicas_stays_small():
     """Compile time is measured in benchmarks/noloco/hlo.py."""
     text = subprocess.run(
@@ -492,6 +501,7 @@ print(json.dumps(np.asarray(path[::2], np.float64).tolist()))
 """
 
 
+@pytest.mark.slow
 def test_replica_rejoins_after_missing_rounds():
     """Runs 25 rounds without gradients; replica 3 of 8 is dead for the first 5."""
     result = subprocess.run(

@@ -21,8 +21,7 @@ from jaxlab.optim import (
     replica_axes,
     replicate,
 )
-
-pytestmark = pytest.mark.slow
+from tests.support.cases import slow_after
 
 REPLICAS = 4
 
@@ -43,8 +42,8 @@ def train(tx, initial, grads, replicas=REPLICAS):
     return params, state
 
 
-@pytest.mark.parametrize("wire_dtype", [None, "bfloat16", "int8"])
-@pytest.mark.parametrize("poison", [np.nan, np.inf, 1e30])
+@pytest.mark.parametrize("wire_dtype", slow_after(1, [None, "bfloat16", "int8"]))
+@pytest.mark.parametrize("poison", slow_after(1, [np.nan, np.inf, 1e30]))
 def test_corrupt_replica_is_not_averaged(wire_dtype, poison):
     tx = noloco(optax.sgd(0.1), axis_size=8, inner_steps=1, wire_dtype=wire_dtype)
     bad = jnp.zeros((8, 6)).at[3, 0].set(poison)
@@ -54,6 +53,7 @@ def test_corrupt_replica_is_not_averaged(wire_dtype, poison):
     assert np.isnan(state.replica_std[3]) and np.isnan(state.replica_std).sum() == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wire_dtype", [None, "bfloat16", "int8"])
 @pytest.mark.parametrize("dtype", ["float64", "complex64", "complex128", "bfloat16"])
 def test_parameters_keep_their_dtype_and_precision(dtype, wire_dtype):
@@ -70,6 +70,7 @@ def test_parameters_keep_their_dtype_and_precision(dtype, wire_dtype):
     np.testing.assert_array_equal(params["steps"], [[0, 1]] * 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make", [noloco, diloco])
 @pytest.mark.parametrize("inner", [optax.adamw(0.1), optax.adamw(0.1, mu_dtype="f4")])
 def test_gradient_dtype_may_differ_from_parameter_dtype(make, inner):
@@ -78,6 +79,7 @@ def test_gradient_dtype_may_differ_from_parameter_dtype(make, inner):
     assert params.dtype == jnp.bfloat16 and (params < 1).all()
 
 
+@pytest.mark.slow
 @hypothesis.settings(max_examples=10)
 @hypothesis.given(
     hnp.array_shapes(min_dims=0, max_dims=4, min_side=0, max_side=70), st.booleans()
@@ -110,6 +112,7 @@ def test_short_rows_share_a_scale_and_long_ones_have_their_own():
         assert sent == np.prod(shape, dtype=int) + 4 * scales
 
 
+@pytest.mark.slow
 def test_step_skipping_wrappers_must_be_inside():
     initial, grads = jnp.ones(3), [jnp.ones((2, 3))] * 4
     settings = dict(axis_size=2, inner_steps=2)
@@ -122,6 +125,7 @@ def test_step_skipping_wrappers_must_be_inside():
         assert int(state.count) == 4 and (params < 1).all()
 
 
+@pytest.mark.slow
 def test_replica_axes_handles_nnx_state():
     model = nnx.Linear(2, 1, rngs=nnx.Rngs(0))
     for inner in optax.sgd(0.1), optax.adam(0.1):
@@ -132,6 +136,7 @@ def test_replica_axes_handles_nnx_state():
         assert axes["slow"]["kernel"].get_value() == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make", [noloco, diloco])
 def test_schedule_free_parameter_copies_are_exchanged(make):
     pull = jnp.asarray(np.random.default_rng(0).normal(size=(REPLICAS, 6)), jnp.float32)
@@ -142,6 +147,7 @@ def test_schedule_free_parameter_copies_are_exchanged(make):
     assert spread < (1e-4 if make is diloco else 0.3) * moved
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wire_dtype", [None, "bfloat16", "int8"])
 def test_moments_are_averaged_with_the_same_partner(wire_dtype):
     rng = np.random.default_rng(1)
@@ -169,6 +175,7 @@ def test_moments_are_averaged_with_the_same_partner(wire_dtype):
     assert with_moments - weights == 2 * alone.size * (4 if wire_dtype is None else 2)
 
 
+@pytest.mark.slow
 def test_moments_are_averaged_over_a_whole_group():
     grads = [jnp.asarray(np.random.default_rng(1).normal(size=(REPLICAS, 80)))] * 3
     inner, settings = optax.adam(0.1), dict(axis_size=REPLICAS, group_size=REPLICAS)

@@ -53,6 +53,7 @@ def test_random_rows_are_partitions_into_groups(replicas, group):
         assert all(groups[j] == g for g in groups for j in g)
 
 
+@pytest.mark.slow
 def test_each_epoch_uses_every_row_once_deterministically():
     for replicas in (8, 9, 64):
         rows = len(pairing_table("round_robin", replicas))
@@ -72,6 +73,7 @@ def test_each_epoch_uses_every_row_once_deterministically():
     assert first != second
 
 
+@pytest.mark.slow
 def test_traced_row_matches_the_hosts():
     table = pairing_table("round_robin", 8)
     sample_row = jax.jit(lambda key, t: row_index(key, t, len(table)))
@@ -160,6 +162,7 @@ def test_contraction_matches_simulation(replicas, alpha, gamma, nesterov):
         assert measured[t] / measured[0] == pytest.approx(moments[0], rel=0.05), t
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("alpha", "gamma", "nesterov"), [(0.9, 0.7, False), (0.5, 1.6, True)]
 )

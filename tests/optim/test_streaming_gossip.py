@@ -107,6 +107,7 @@ def test_distance_estimates_the_rms_difference_of_the_parameters():
     assert np.sqrt(np.mean(np.square(ratios))) == pytest.approx(1, abs=0.15)
 
 
+@pytest.mark.slow
 def test_messages_have_the_announced_sizes_and_a_target_survives_in_eight_bits():
     a, _ = make_pair()
     message = streaming_gossip.encode_target(a.theta, a.offset, 1.0)
@@ -117,6 +118,7 @@ def test_messages_have_the_announced_sizes_and_a_target_survives_in_eight_bits()
     np.testing.assert_allclose(target, a.theta, atol=np.abs(a.theta[0]).max() / 127)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [2, 16])
 def test_fragments_cover_every_value_once(count):
     shapes = [(), (3,), (0, 4), (5, 32), (2, 48, 7), (257, 259), (64, 1040)]
@@ -136,6 +138,7 @@ def test_fragments_cover_every_value_once(count):
         np.testing.assert_array_equal(new, old + 1)
 
 
+@pytest.mark.slow
 def test_rounding_predicts_what_is_stored():
     arrays = [jnp.zeros((3, 5), jnp.bfloat16), jnp.zeros(()), jnp.zeros(9, jnp.float16)]
 

@@ -123,6 +123,7 @@ def test_derivative_matches(use):
     check_rewritten(use, X, UP, DOWN)
 
 
+@pytest.mark.slow
 def test_backward_pass_reuses_a_gathered_operand():
     """The two passes have one gather and one sum each, as XLA's program has."""
     step = jax.jit(jax.grad(with_rings(loss), (0, 1, 2)))
@@ -145,6 +146,7 @@ def lower_gradient(wrapped, argnums):
     return jax.jit(gradient).lower(X, UP, DOWN)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layer", [mlp, manual_mlp])
 def test_frozen_weights_cost_no_matmuls(layer):
     """Each ring has two blocks, and the gradient of `x` needs four rings."""
@@ -152,6 +154,7 @@ def test_frozen_weights_cost_no_matmuls(layer):
     assert text.count(" dot(") == 4 * 2
 
 
+@pytest.mark.slow
 def test_equal_layers_may_differ_in_their_frozen_weights():
     def model(x, *weights):
         return manual_mlp(manual_mlp(x, *weights[:2]), *weights[2:]).sum()
@@ -162,6 +165,7 @@ def test_equal_layers_may_differ_in_their_frozen_weights():
     check_rewritten(use, X, UP, DOWN, DOWN, UP)
 
 
+@pytest.mark.slow
 def test_ring_gathers_again_only_on_request():
     def count_permutes(**options):
         wrapped = overlap(manual_mlp, policy=Policy(mode="ring", **options))

@@ -81,6 +81,7 @@ def test_original_runs_if_rewriting_fails(style, monkeypatch):
     check_reported(fn, ARGS, "KeyError: 'planted'")
 
 
+@pytest.mark.slow
 @pytest.mark.falls_back
 def test_original_backward_pass_runs_if_rewriting_it_fails(monkeypatch):
     def gradient(wrap, *args):
@@ -109,6 +110,7 @@ def test_unknown_on_skip_raises():
         overlap(mlp, on_skip="raise")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("style", ["automatic", "manual"])
 def test_parameter_that_no_rule_lists_stays_with_xla(style, monkeypatch):
     """As when a later JAX adds one."""
@@ -119,6 +121,7 @@ def test_parameter_that_no_rule_lists_stays_with_xla(style, monkeypatch):
     check_reported(fn, ARGS, "dot_general has the parameter precision")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("style", ["automatic", "manual"])
 def test_transposing_reshape_is_not_taken_for_a_plain_one(style):
     def transpose(x):
@@ -145,6 +148,7 @@ def test_shardings_that_jit_hides_are_reported():
     check_reported(lambda x, up, down: x @ up @ down, args, "annotate the weights")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scanned", [False, True])
 def test_weights_that_are_only_assumed_replicated_are_reported(scanned):
     """The other matmuls get rings, so nothing else would show it."""
@@ -230,6 +234,7 @@ def test_several_meshes_are_reported():
     assert "apply overlap to each part" in report.skipped[0].reason
 
 
+@pytest.mark.slow
 def test_mutable_array_is_reported():
     def f(*args):
         total = jax.new_ref(jnp.zeros(()))
@@ -240,6 +245,7 @@ def test_mutable_array_is_reported():
     assert_same(compiled(f)(*ARGS), compiled(lambda *args: mlp(*args) + 1)(*ARGS))
 
 
+@pytest.mark.slow
 def test_program_has_the_rings_that_explain_finds_by_in_shardings():
     mesh = make_mesh(AxisType.Auto)
     ins = [NamedSharding(mesh, spec) for spec in (P(), *SPECS[1:])]
@@ -255,6 +261,7 @@ def test_explain_keeps_other_arguments_static():
     assert len(list_sites(f, "y", 2, *ARGS).rewritten) == 2
 
 
+@pytest.mark.slow
 def test_manual_and_implicit_collectives_are_both_overlapped():
     def f(x, up, down):
         return manual()(mlp(x, up, down), up, down).sum()
@@ -281,6 +288,7 @@ def test_effects_and_constants_of_inner_jits_survive():
     np.testing.assert_allclose(seen, seen[0], rtol=1e-5)
 
 
+@pytest.mark.slow
 def test_unreduced_sums_and_reduced_weights_are_overlapped():
     def f(x, up, down):
         up = jax.reshard(up, P(None, "t", reduced={"d"}))

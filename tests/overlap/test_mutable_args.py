@@ -48,6 +48,7 @@ class Block(nnx.Module):
         return self.last[...] + 2 * self.drop[1](up(x))
 
 
+@pytest.mark.slow
 def test_nnx_module_state_updates_as_without_overlap():
     results = []
     for wrap in (lambda f: f, lambda f: overlap(f, policy=RING, on_skip="error")):
@@ -97,6 +98,7 @@ def test_mutating_another_pytree_raises():
         overlap(f, policy=RING)(Counter(jnp.zeros(())), X)
 
 
+@pytest.mark.slow
 def test_mutable_array_effects_keep_their_order():
     def body(count, x, w):
         count[...] += x.sum()

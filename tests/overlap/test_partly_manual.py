@@ -205,6 +205,7 @@ def check_training(model: Model, place: str, mesh: Mesh) -> None:
 QUICK = {("automatic", "layer"), ("explicit", "around")}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "place"),
     [
@@ -300,6 +301,7 @@ def test_explain_lists_the_rings_of_a_replicated_step():
         assert len(report.rewritten) == 3 and not report.skipped
 
 
+@pytest.mark.slow
 def test_second_collective_of_a_matmul_is_logged_at_the_users_line(caplog):
     """Warnings are errors here, and the matmuls are in Flax's code."""
     mesh = jax.make_mesh((2, 2), ("data", "tensor"), axis_types=(AxisType.Auto,) * 2)

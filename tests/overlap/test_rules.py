@@ -268,6 +268,7 @@ def test_generated_programs_match(seed):
     assert rewritten >= 25
 
 
+@pytest.mark.slow
 @jax.enable_x64(True)
 def test_operations_cover_each_rule_and_parameter():
     values = collections.defaultdict(lambda: collections.defaultdict(set))

@@ -215,18 +215,16 @@ def shared(x, up, down, bias):
     return scatter((jnp.tanh(gate) * value + jnp.sort(gate) + jnp.sort(value)) @ down)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("f", "name", "blocks"),
-    slow_after(
-        1,
-        [
-            (mlp, "tanh", True),
-            (gated, "logistic", True),
-            (transposed, "tanh", True),
-            (shared, "tanh", False),
-            (upcast, "convert_element_type", False),
-        ],
-    ),
+    [
+        (mlp, "tanh", True),
+        (gated, "logistic", True),
+        (transposed, "tanh", True),
+        (shared, "tanh", False),
+        (upcast, "convert_element_type", False),
+    ],
     ids=lambda x: getattr(x, "__name__", None),
 )
 def test_epilogue_is_fused_only_if_it_writes_no_more(f, name, blocks):
@@ -289,7 +287,8 @@ SKIPPED = {
 }
 
 
-@pytest.mark.parametrize("f", slow_after(1, SKIPPED), ids=lambda f: f.__name__)
+@pytest.mark.slow
+@pytest.mark.parametrize("f", SKIPPED, ids=lambda f: f.__name__)
 def test_skipped_collective_is_reported_with_its_reason(f):
     baseline, args = on_mesh(f, 4), arguments(4)
     report = explain(baseline, *args, policy=RING, log=lambda text: None)
@@ -310,6 +309,7 @@ def test_indivisible_chunks_are_reported():
     assert reasons == ["4 rows do not divide into 3 chunks"] * 2
 
 
+@pytest.mark.slow
 def test_bidirectional_chunked_ring_matches():
     baseline, args = on_mesh(qkv, 4), arguments(4)
     policy = Policy(mode="bidirectional", chunks=2)
@@ -344,6 +344,7 @@ def test_gradients_match_without_check_vma(f):
     assert_close(compiled(gradient(overlap(f, policy=RING)))(*args), expected)
 
 
+@pytest.mark.slow
 def test_unrewritten_gather_frees_its_matmul_for_the_sum():
     def f(x, up, down, bias):
         return scatter(gather(x[:, :2]) @ up[:2])
@@ -374,6 +375,7 @@ def in_custom_jvp(x, up, down, bias):
     return f(x, up, down)
 
 
+@pytest.mark.slow
 def test_custom_jvp_is_skipped_and_reported():
     baseline, args = on_mesh(in_custom_jvp, 4), arguments(4)
     report = explain(baseline, *args, policy=RING, log=lambda text: None)

@@ -68,6 +68,7 @@ def test_slow_links_go_to_the_axes_with_least_traffic(devices, shape, expected):
     assert set(mesh.devices.flat) == set(devices)
 
 
+@pytest.mark.slow
 def test_tensor_stays_in_a_node_whenever_it_divides_one():
     rng = random.Random(0)
     for _ in range(100):

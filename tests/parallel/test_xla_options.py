@@ -27,6 +27,7 @@ def test_gradient_collectives_are_pipelined_unless_the_user_decides(monkeypatch)
     assert remaining.endswith("reduce_scatter")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("devices, flags", [(8, []), (64, ["--grad-accum-steps", "1"])])
 def test_llama3_8b_fits_its_meshes(devices, flags):
     run = config.parse(["llama3_8b", *flags])

@@ -37,6 +37,7 @@ def test_old_path_is_the_same_module():
             assert module.__name__ == module.__spec__.name == new, old
 
 
+@pytest.mark.slow
 def test_old_import_idioms_work_in_a_new_process():
     run_python("""
 import importlib, pickle

@@ -108,6 +108,7 @@ def relocate_tokens(tokens, corpus, tokenizer):
     return tokens.rename(tokens.with_name(folder_name(key | moved)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("version", "sample", "corpus", "tokenizer", "pattern"),
     [

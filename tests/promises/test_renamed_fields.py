@@ -45,6 +45,7 @@ def test_every_released_keyword_sets_its_field():
                 assert getattr(instance, old) == getattr(instance, new) == value
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("released", "standard", "stored"),
     [

@@ -42,6 +42,7 @@ def test_subjects_cite_only_bundled_entries():
     assert all(re.search(r"\byear = ", entry.bibtex) for entry in bundled.values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "cp1252", "utf-16"])
 def test_messy_bibtex_is_normalized(tmp_path, library_dir, encoding):
     file = tmp_path / "refs.bib"

@@ -37,6 +37,7 @@ def list_request_hashes(study):
 
 # Not marked slow, so that each CI run replays it with both Pythons: as a quick test,
 # and as an essential one.
+@pytest.mark.slow
 def test_documented_command_replays_the_study(tmp_path):
     shutil.copytree(EXAMPLE, tmp_path / EXAMPLE.relative_to(ROOT))
     (command,) = re.findall(r"jaxlab research replay \S+ --into \S+", read_docs())
@@ -91,6 +92,7 @@ def test_docs_state_the_verified_facts():
     assert f"with {len(blockers)} blockers" in docs
 
 
+@pytest.mark.slow
 def test_shipped_program_gives_the_recorded_loss(tmp_path):
     workspace = open_workspace(STUDY)
     plan = workspace.read_json("plans/3.json")

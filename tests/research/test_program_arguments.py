@@ -97,6 +97,7 @@ def test_a_value_that_looks_like_a_flag_is_attached_to_its_own(tmp_path):
     assert list_arguments(resolve(tmp_path, toml, x=-1e-5)) == ["--x=-1e-05"]
 
 
+@pytest.mark.slow
 def test_any_text_reaches_a_run_and_its_command_line_unchanged(tmp_path):
     rng = random.Random(0)
     script = "import json, sys\nprint(json.dumps(sys.argv[1:]))"

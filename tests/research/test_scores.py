@@ -22,7 +22,7 @@ from tests.research.support.projects import (
 )
 from tests.research.support.runs import edit
 
-pytestmark = [pytest.mark.slow, pytest.mark.requires("scipy", "matplotlib", "typst")]
+pytestmark = pytest.mark.requires("scipy", "matplotlib", "typst")
 SCORE = 'score = "PYTHON judge.py valid.csv"'
 
 
@@ -89,6 +89,7 @@ def edit_randomly(rng, folder, n):
     return {"x": number} if kind in ("data", "setting") else {}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_random_edits_score_as_by_hand_and_the_winner_is_applied(make_project, seed):
     rng = random.Random(seed)
@@ -126,6 +127,7 @@ def test_random_edits_score_as_by_hand_and_the_winner_is_applied(make_project, s
     assert applied["score"] == best["score"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("scorer", "script", "data"),
     [
@@ -159,6 +161,7 @@ def test_the_scorer_and_its_data_are_protected(make_project, scorer, script, dat
         assert error.startswith(f"it changed {Path(name).name}, with which it is")
 
 
+@pytest.mark.slow
 def test_a_program_never_resumes_from_what_a_run_by_hand_left(
     make_project, monkeypatch
 ):
@@ -191,6 +194,7 @@ open(f"{folder}/metrics.csv", "w").write(f"loss\\n{10 / step}")
     assert report["findings"] == report["warnings"] == []
 
 
+@pytest.mark.slow
 def test_a_trackers_store_does_not_lead_a_run_into_the_checkout(make_project):
     """Like MLflow, this program stores the absolute path of its artifacts."""
     script = """import os, time
@@ -210,6 +214,7 @@ print("loss=1")
         assert ["in your checkout changed" in x for x in warnings] == [True] * strays
 
 
+@pytest.mark.slow
 def test_an_edited_default_that_a_field_overrides_is_reported(make_project):
     script = "import sys\nSHIFT = 0\nprint('loss=', SHIFT + float(sys.argv[1][9:]))"
     lines = 'flags = "{name}={value}"', "fields.model.lr = 2"
@@ -224,6 +229,7 @@ def test_an_edited_default_that_a_field_overrides_is_reported(make_project):
     assert result["try"] == 1 and "receive model.lr=2" in result["warnings"][0]
 
 
+@pytest.mark.slow
 def test_a_readme_is_no_part_of_a_try_and_the_first_seed_is_not_zero(make_project):
     script = "import sys\nprint('loss=', sys.argv[2])"
     files = {"fit.py": script, "fit.toml": describe_program(), "README.md": "Old."}
@@ -235,6 +241,7 @@ def test_a_readme_is_no_part_of_a_try_and_the_first_seed_is_not_zero(make_projec
     assert shell("git status --short") == " M README.md\n"
 
 
+@pytest.mark.slow
 def test_a_run_by_hand_may_have_another_output_folder(make_project):
     script = """import shutil, os, sys
 shutil.rmtree(out := sys.argv[1], ignore_errors=True)
@@ -273,6 +280,7 @@ def test_a_committed_checkpoint_is_not_scored_as_a_runs_own(make_project):
     assert "No such file" in verbs.try_(study, "Renames it.")["candidate"]["error"]
 
 
+@pytest.mark.slow
 def test_a_field_replaces_the_logged_index_of_the_same_count(make_project):
     script = (
         "import sys\nprint('Epoch:', sys.argv[2], 'step: 1' + sys.argv[2], 'loss=1')"
@@ -284,6 +292,7 @@ def test_a_field_replaces_the_logged_index_of_the_same_count(make_project):
     assert list(result["budget_change"]) == ["epochs", "step"]
 
 
+@pytest.mark.slow
 def test_a_committed_metrics_file_is_not_taken_for_a_runs_own(make_project):
     script = "open('result.json', 'w').write('{\"loss\": 2}')"
     toml = describe_program().replace('"output"', '"result.json"')
@@ -294,6 +303,7 @@ def test_a_committed_metrics_file_is_not_taken_for_a_runs_own(make_project):
     assert "wrote no result.json" in verbs.try_(study, "Idles.")["candidate"]["error"]
 
 
+@pytest.mark.slow
 def test_git_shows_a_run_its_own_root_and_the_users_commit(make_project):
     script = """import subprocess
 git = lambda *words: subprocess.check_output(["git", *words], text=True).strip()
@@ -339,6 +349,7 @@ print("loss=", len(open("{file}").read()) + x + seed % 97 * x / 1000)
     return create
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("place", ["small", "large", "outside"])
 def test_the_parent_runs_again_on_changed_data(study_with_data, place):
     study, file = study_with_data(place)
@@ -358,6 +369,7 @@ def test_the_parent_runs_again_on_changed_data(study_with_data, place):
     assert "changed since this score" in verbs.apply(study)["warnings"][-1]
 
 
+@pytest.mark.slow
 def test_a_test_does_not_mix_runs_on_two_versions_of_the_data(
     study_with_data, monkeypatch
 ):
@@ -380,6 +392,7 @@ def test_a_test_does_not_mix_runs_on_two_versions_of_the_data(
 JUDGE = "import sys\nprint('loss=', open(sys.argv[1]).read())\nopen('model').read()\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("model", ["model", "checkpoints/model"])
 def test_open_checks_both_commands_and_hides_the_holdouts_score(make_project, model):
     holdout = 'holdout = "PYTHON judge.py tset.csv"'
@@ -401,6 +414,7 @@ def test_open_checks_both_commands_and_hides_the_holdouts_score(make_project, mo
     assert not any(" 7319.17" in text for text in texts)
 
 
+@pytest.mark.slow
 def test_the_holdouts_rows_are_checked_without_revealing_their_mean(make_project):
     script = """import sys
 print("loss=", 0.731 if sys.argv[1] == "test" else 1.5)
@@ -414,6 +428,7 @@ open("rows.csv", "w").write("1\\n2")
     assert "731" not in str(error.value) and "1.5" not in str(error.value)
 
 
+@pytest.mark.slow
 def test_open_warns_of_a_holdout_that_cannot_confirm_anything(make_project):
     script = "print('loss=1.5')\nopen('rows.csv', 'w').write('group,loss\\na,1\\nb,2')"
     lines = 'holdout = "PYTHON fit.py --ignored"', 'rows = "rows.csv"'
@@ -434,6 +449,7 @@ def test_a_moved_project_is_reported(make_project, tmp_path):
             verb(study)
 
 
+@pytest.mark.slow
 def test_an_old_study_verifies_with_a_warning_for_each_doubtful_score(tmp_path):
     """bc19d50 wrote this study, with the score 2 for both 2,000.0 and 1,500.0.
 

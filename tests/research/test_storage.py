@@ -212,6 +212,7 @@ def test_a_tool_is_declared_by_its_signature():
             train_one.validate(arguments)
 
 
+@pytest.mark.slow
 def test_terminate_groups_kills_all_descendants(tmp_path):
     program = (
         "import subprocess, sys, time\n"

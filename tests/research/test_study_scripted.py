@@ -88,6 +88,7 @@ def test_three_part_study_with_a_patch_verifies(project):
     assert not (folder / "trees").exists()
 
 
+@pytest.mark.slow
 def test_example_patch_applies_to_jaxlab(tmp_path):
     root = patches.repository_root(patches.Path(patches.__file__))
     diff = patches.edits_to_diff(root, GPT_TINY.edits)

@@ -16,7 +16,7 @@ from jaxlab.system.package import PACKAGE
 from tests.research.support.runs import edit
 from tests.research.support.study import repository
 
-pytestmark = [pytest.mark.slow, pytest.mark.requires("scipy", "matplotlib", "typst")]
+pytestmark = pytest.mark.requires("scipy", "matplotlib", "typst")
 FIT = """import json, random, sys
 import learner
 x, seed = float(sys.argv[2]), sys.argv[4]
@@ -62,6 +62,7 @@ def count_runs(workspace):
     return sum(event.kind == "run_start" for event in events)
 
 
+@pytest.mark.slow
 def test_changes_stack_and_discarded_code_is_restored(project, no_plot):
     baseline = verbs.open("ws", "fit.toml")["baseline"]
     assert baseline["score"] == pytest.approx(2, abs=0.1)
@@ -95,6 +96,7 @@ def test_changes_stack_and_discarded_code_is_restored(project, no_plot):
     assert [t["parent"] for t in verbs.open("ws")["tries"]] == [None, 0, 1, 2, 2, 0]
 
 
+@pytest.mark.slow
 def test_lineage_notes_and_patches_carry_across_studies(project, no_plot):
     verbs.open("one", "fit.toml")
     edit("LEVEL = 1", "LEVEL = 3")
@@ -111,6 +113,7 @@ def test_lineage_notes_and_patches_carry_across_studies(project, no_plot):
     assert count_runs("three") == 0
 
 
+@pytest.mark.slow
 def test_confirm_needs_seeds_that_matter_and_spends_alpha(project, no_plot):
     verbs.open("ws", "fit.toml", parallel=4)
     with pytest.raises(UserError, match="against itself"):
@@ -131,6 +134,7 @@ def test_confirm_needs_seeds_that_matter_and_spends_alpha(project, no_plot):
         verbs.confirm("ws", attempt=2, seeds=3, alpha=0.04)
 
 
+@pytest.mark.slow
 def test_a_failed_start_can_be_repeated_and_git_is_optional(tmp_path, no_plot):
     config, workspace = tmp_path / "fit.toml", tmp_path / "ws"
     config.write_text(TOML)
@@ -147,6 +151,7 @@ def test_a_failed_start_can_be_repeated_and_git_is_optional(tmp_path, no_plot):
     assert result["parent"]["score"] == pytest.approx(4, abs=0.1)  # was run again
 
 
+@pytest.mark.slow
 def test_an_edit_within_the_same_second_is_run(tmp_path, monkeypatch, no_plot):
     monkeypatch.delenv("PYTHONDONTWRITEBYTECODE", raising=False)
     monkeypatch.chdir(tmp_path)
@@ -163,6 +168,7 @@ def test_an_edit_within_the_same_second_is_run(tmp_path, monkeypatch, no_plot):
     assert result["candidate"]["score"] == pytest.approx(7, abs=0.1)
 
 
+@pytest.mark.slow
 def test_commands_print_json(project, no_plot, capsys):
     command.main(["open", "ws", "fit.toml", "--set", "x=2"])
     assert json.loads(capsys.readouterr().out)["tries"][0]["overrides"] == {"x": 2}
@@ -216,6 +222,7 @@ def test_allow_remote_is_a_flag(flags, expected, monkeypatch):
     assert (parsed[0].allow_remote, parsed[0].question) == (expected, "Why?")
 
 
+@pytest.mark.slow
 @pytest.mark.requires("mcp")
 def test_an_mcp_client_gets_from_a_change_to_a_verified_paper(project, tmp_path):
     import anyio
@@ -264,6 +271,7 @@ def test_an_mcp_client_gets_from_a_change_to_a_verified_paper(project, tmp_path)
     assert any("running try1, seed 1" in line for line in progress)
 
 
+@pytest.mark.slow
 def test_only_a_holdout_rejects_a_fit_to_the_validation_set():
     from benchmarks.research.improvement_loop import simulate_loops
 
@@ -273,6 +281,7 @@ def test_only_a_holdout_rejects_a_fit_to_the_validation_set():
     assert real["holdout"]["true"] == 2
 
 
+@pytest.mark.slow
 def test_changed_model_code_cannot_report_its_own_loss(tmp_path, monkeypatch, no_plot):
     source = """import dataclasses
 import jax

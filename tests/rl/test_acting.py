@@ -215,6 +215,7 @@ def test_only_a_confirmed_action_reaches_the_environment(is_allowed):
         assert (outcome, env.episode_lengths) == ("declined", 0)
 
 
+@pytest.mark.slow
 def test_a_run_resumes_with_the_settings_that_it_began_with(tmp_path):
     run = RLRun(out=str(tmp_path), policy=ElementPolicy())
     assert adopt_stored_settings(run) == run

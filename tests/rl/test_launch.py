@@ -115,6 +115,7 @@ def test_cloning_metrics_are_logged_at_negative_steps(tmp_path):
     assert [x.step for x in events.Scalars("rl/loss")] == [1, 2, *range(3, last + 1)]
 
 
+@pytest.mark.slow
 def test_unknown_task_or_env_is_reported(tmp_path):
     with pytest.raises(ConfigError, match="no task 'colour'"):
         launch.train(tiny(tmp_path, envs=Envs(tasks=("colour",))))

@@ -65,6 +65,7 @@ def fail(url):
     return str(caught.value)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scheme", ["s3", "gs"])
 def test_throttling_and_dropped_connections_are_retried(replies, scheme):
     replies += [EMPTY_LISTING, (503, b"SlowDown"), (429, b""), None, (200, b"")]
@@ -72,6 +73,7 @@ def test_throttling_and_dropped_connections_are_retried(replies, scheme):
     assert not replies
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("status", "code"),
     [(400, "RequestTimeout"), (409, "OperationAborted"), (404, "NoSuchUpload")],
@@ -83,6 +85,7 @@ def test_transient_client_errors_are_retried(replies, status, code):
     assert not replies
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("status", "code", "message"),
     [

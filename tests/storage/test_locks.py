@@ -53,6 +53,7 @@ def test_a_live_holder_keeps_the_lock_until_it_releases_it(folder):
         pass
 
 
+@pytest.mark.slow
 def test_a_dead_holders_lock_is_taken_over(folder):
     hold_elsewhere(folder, seconds=0.2)
     with storage.locked_folder(folder):
@@ -88,6 +89,7 @@ def test_a_holder_that_lost_the_lock_stops_writing(folder, monkeypatch):
     assert json.loads((folder / "lock").read_text())["token"] == "other"
 
 
+@pytest.mark.slow
 def test_waiting_lock_admits_one_at_a_time(folder):
     barrier = threading.Barrier(4)
     storage.write_text(folder / "count", "0")

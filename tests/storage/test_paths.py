@@ -45,6 +45,7 @@ def test_bad_urls(url, message):
         storage.as_path(url)
 
 
+@pytest.mark.slow
 @settings(max_examples=100)
 @given(
     st.sampled_from(["", "s3:/", "GS://b/", "x://"]), st.text("ab3s:/. @", max_size=8)

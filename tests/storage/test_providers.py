@@ -61,6 +61,7 @@ def make_profile(key, rest=""):
     return f"[default]\naws_access_key_id={key}\naws_secret_access_key=dummy\n{rest}\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("lines", "endpoint"),
     [
@@ -86,6 +87,7 @@ def test_endpoint_is_resolved_without_a_request(service, monkeypatch, lines, end
     assert clients.read_s3_settings("runs")["endpoint"] == endpoint
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("virtual", "path"), [("false", "/b/x"), ("true", "/x")])
 def test_endpoint_may_name_the_bucket(service, monkeypatch, virtual, path):
     monkeypatch.setenv("AWS_VIRTUAL_HOSTED_STYLE_REQUEST", virtual)

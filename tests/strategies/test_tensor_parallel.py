@@ -32,9 +32,6 @@ from tests.strategies.support.gradients import (
 )
 from tests.support import runs
 
-pytestmark = pytest.mark.slow
-
-
 ALL = dict(data=2, fsdp=2, tensor=2)
 CASES = {
     "2": (dict(tensor=2), dict(remat="dots", head_dim=6), {}),
@@ -62,6 +59,7 @@ CASES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("sizes", "fields", "rows"),
     CASES.values(),
@@ -74,6 +72,7 @@ def test_loss_and_gradient_match_one_device(sizes, fields, rows):
     close(actual, on_one_device(model, z_loss=1e-3)(params, batch), 2e-5)
 
 
+@pytest.mark.slow
 def test_model_family_features_work_with_manual_collectives():
     fields = dict(
         activation="geglu",
@@ -93,6 +92,7 @@ def test_model_family_features_work_with_manual_collectives():
         norm_over_heads.build(64).apply_manual(2)
 
 
+@pytest.mark.slow
 def test_bfloat16_is_as_close_to_float32_as_on_one_device():
     exact = config.resolve_model(dataclasses.replace(SMALL, scan=True), 64)
     model = dataclasses.replace(exact, dtype="bfloat16", remat="dots")
@@ -197,6 +197,7 @@ PROGRAMS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("mesh", "fields"), PROGRAMS.values(), ids=PROGRAMS.keys())
 def test_manual_collectives_match_the_partitioner(mesh, fields):
     actual, expected = (
@@ -205,6 +206,7 @@ def test_manual_collectives_match_the_partitioner(mesh, fields):
     jax.tree.map(partial(np.testing.assert_allclose, rtol=1e-4), actual, expected)
 
 
+@pytest.mark.slow
 def test_collectives_are_visible_in_the_jaxpr():
     """Sub-layers all-gather and reduce-scatter once; head and embedding do one each."""
     model = config.resolve_model(SMALL, 64)
@@ -224,6 +226,7 @@ def test_collectives_are_visible_in_the_jaxpr():
     assert len(re.findall(r"= dot_general\[", text)) >= 7 * 2 + 1
 
 
+@pytest.mark.slow
 def test_batch_is_not_replicated():
     """Next to automatic axes, XLA would replicate the batch on all devices."""
     plain = build("plain", ALL)
@@ -235,6 +238,7 @@ def test_batch_is_not_replicated():
     assert "f32[16,16,32]" not in text and "f32[16,8,32]" not in text
 
 
+@pytest.mark.slow
 def test_ring_overlap_matches_plain_collectives():
     """Also with independent replicas, and FSDP within each."""
     mesh = dict(replica=2, data=1, fsdp=2, tensor=2)
@@ -269,6 +273,7 @@ FINE_TUNING = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fields", FINE_TUNING.values(), ids=FINE_TUNING.keys())
 def test_rings_fine_tune_as_the_partitioner_does(fields):
     mesh = dict(replica=2, data=1, fsdp=2, tensor=2) if "optimizer" in fields else ALL
@@ -285,6 +290,7 @@ def test_rings_fine_tune_as_the_partitioner_does(fields):
         assert not report.skipped
 
 
+@pytest.mark.slow
 def test_overlap_is_a_no_op_without_tensor_parallelism(tmp_path):
     lines = []
     run = runs.tiny(tmp_path, steps=1, parallel=config.Parallel("ring"))
@@ -292,6 +298,7 @@ def test_overlap_is_a_no_op_without_tensor_parallelism(tmp_path):
     assert "tensor    one device: parallel.overlap ring has nothing to do" in lines
 
 
+@pytest.mark.slow
 def test_run_with_manual_collectives_resumes_without_them(tmp_path):
     """Evaluation, samples and checkpoints do not depend on the collectives."""
     lines = []
@@ -336,6 +343,7 @@ def test_indivisible_sizes_are_rejected(change, words):
         config.validate(off, config.MeshShape(data=1, tensor=4))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("platform", ["cpu", "gpu", "tpu"])
 def test_best_leaves_collectives_to_xla_unless_it_was_tuned(platform):
     model = config.resolve_model(SMALL, 64).build(64)
@@ -358,6 +366,7 @@ def test_program_keeps_overlap_best_in_its_config():
     assert program.run.parallel == config.Parallel("best")
 
 
+@pytest.mark.slow
 def test_overlap_flag_is_parsed(tmp_path):
     run = config.Run(model=SMALL)
     config.save(run, tmp_path / "x.json")

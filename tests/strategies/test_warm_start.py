@@ -19,8 +19,6 @@ from tests.core.support.pair import Pair
 from tests.support import runs
 from tests.training.support.programs import MODEL, TOKENIZER, make_program
 
-pytestmark = pytest.mark.slow
-
 STEP = 7
 FEEDBACK = config.NoLoCo(comm_dtype="int8", error_feedback=True)
 STRATEGIES = {
@@ -82,6 +80,7 @@ def one_model(state):
     return jax.tree.map(lambda x: x.mean(0) if state.step.ndim else x, shared)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("before", "after"), [*itertools.permutations(STRATEGIES, 2)])
 def test_weights_moments_and_step_carry_over(before, after, tmp_path):
     stored = store(build(tmp_path, before), snapshot=before == "int8")
@@ -95,6 +94,7 @@ def test_weights_moments_and_step_carry_over(before, after, tmp_path):
         assert not np.any(jax.tree.leaves((outer.momentum, outer.residual)))
 
 
+@pytest.mark.slow
 def test_diloco_resumes_noloco_with_its_replicas_and_momentum(tmp_path):
     stored = store(build(tmp_path, "noloco"))
     diloco = config.NoLoCo(pairing="all", gamma=0.0)
@@ -103,6 +103,7 @@ def test_diloco_resumes_noloco_with_its_replicas_and_momentum(tmp_path):
     )
 
 
+@pytest.mark.slow
 def test_sharded_adapters_warm_start_and_share_their_frozen_weights(tmp_path):
     fields = {"model": MODEL, "lora": config.LoRA(2)}
     stored = store(build(tmp_path, "island", **fields))
@@ -112,6 +113,7 @@ def test_sharded_adapters_warm_start_and_share_their_frozen_weights(tmp_path):
     chex.assert_trees_all_equal(state.frozen, stored.frozen)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("before", "after"), [("dp", "noloco"), ("noloco", "island")])
 def test_checkpoint_loads_after_the_config_has_changed(before, after, tmp_path):
     """A warm start writes its config.json before its first checkpoint."""
@@ -122,6 +124,7 @@ def test_checkpoint_loads_after_the_config_has_changed(before, after, tmp_path):
     chex.assert_trees_all_close(params, one_model(stored)[2], atol=1e-6)
 
 
+@pytest.mark.slow
 def test_corrupt_checkpoint_falls_back_to_that_of_the_previous_strategy(tmp_path):
     stored = store(build(tmp_path, "dp"), 3)
     store(program := build(tmp_path, "noloco"))
@@ -144,6 +147,7 @@ def test_nothing_else_is_dropped_in_silence(fields, message, tmp_path):
         load(build(tmp_path, "noloco", **fields))
 
 
+@pytest.mark.slow
 def test_muon_run_of_0_2_resumes_with_adam_on_its_stacked_layers(tmp_path):
     model, muon = dataclasses.replace(MODEL, scan=True), config.Optax("contrib.muon")
     released = dataclasses.replace(muon, muon_per_layer=False)
@@ -155,6 +159,7 @@ def test_muon_run_of_0_2_resumes_with_adam_on_its_stacked_layers(tmp_path):
     chex.assert_trees_all_equal(load(build_program(run, program.vocab))[0], stored)
 
 
+@pytest.mark.slow
 def test_run_trains_on_through_every_strategy(tmp_path):
     """With SGD and an outer step that only averages, each equals data parallelism."""
     sgd = config.Optax("sgd", lr=0.5, warmup=0, clip=None, schedule="constant")
@@ -201,6 +206,7 @@ def test_gossip_skips_a_stored_first_moment(tmp_path, snapshot):
     assert get_moment(resized, "mu") is None
 
 
+@pytest.mark.slow
 def test_warm_starts_between_gossip_and_adam_with_momentum(tmp_path):
     stored = store(build(tmp_path / "to", "dp"))
     state, _, _ = load(build_gossip(tmp_path / "to"))

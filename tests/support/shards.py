@@ -19,6 +19,9 @@ DURATIONS_FILE = ROOT / "tests/durations.json"
 """Whole seconds by file and test function; functions that round to zero are omitted."""
 ESSENTIAL = {
     "the promises": "tests/promises/",
+    "the import rules": "tests/test_imports.py",
+    "the tests' layout": "tests/test_layout.py",
+    "the manual": "tests/test_docs.py",
     "NoLoCo, T3 and C4": "tests/training/test_composition.py::test_gpt_composed_",
     "islands": "tests/multi/islands/test_training.py::test_killed_island_rejoins_",
     "streaming islands": "tests/multi/islands/test_streaming.py::test_late_island_",

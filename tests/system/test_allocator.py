@@ -52,6 +52,7 @@ def start(tmp_path, *options, **environment):
 glibc = pytest.mark.skipif(not allocator._has_glibc(), reason="needs Linux with glibc")
 
 
+@pytest.mark.slow
 @glibc
 def test_reexecutes_once_with_same_arguments_and_options(tmp_path):
     report, starts = start(tmp_path, "-O", "-X", "dev", JAX_PLATFORMS="cpu")
@@ -74,6 +75,7 @@ def test_user_tunables_take_precedence(tmp_path):
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "environment",
     [
@@ -169,6 +171,7 @@ for _ in range(6):
 """
 
 
+@pytest.mark.slow
 @glibc
 def test_fragmented_block_releases_its_pages():
     output = subprocess.check_output([sys.executable, "-c", FRAGMENTING], timeout=600)

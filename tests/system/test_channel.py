@@ -58,6 +58,7 @@ def test_malformed_message_is_dropped_and_counted(keys, data):
         assert master.num_dropped == 1
 
 
+@pytest.mark.slow
 def test_oversized_message_is_not_delivered(keys):
     with channel.listen(keys) as master, channel.connect(keys) as agent:
         agent.send("large", {"text": "x" * channel.MAX_MESSAGE_BYTES})
@@ -104,6 +105,7 @@ def test_error_names_the_address_in_use(keys):
             pass
 
 
+@pytest.mark.slow
 def test_agent_reconnects_to_a_restarted_master(keys):
     with channel.connect(keys) as agent:
         for attempt in range(2):

@@ -29,6 +29,7 @@ def test_existing_key_decides_the_type():
     assert repr(after.options) == repr({"name": "007", "rate": 1.0, "fast": False})
 
 
+@pytest.mark.slow
 def test_options_reach_an_inner_optimizer_and_an_environment():
     flags = "gpt_noloco --optimizer.inner sgd --optimizer.options.nesterov false"
     assert config.parse(flags.split()).optimizer.inner.options == {"nesterov": False}

@@ -16,6 +16,7 @@ def read_field(run, flag):
     return run
 
 
+@pytest.mark.slow
 def test_each_synonym_sets_its_field():
     for name, ours in SYNONYMS.items():
         run = config.parse(["gpt_tiny", f"--{name}", "7"])
@@ -30,6 +31,7 @@ def test_each_hint_names_flags_that_exist():
             read_field(config.Run(), flag)
 
 
+@pytest.mark.slow
 def test_synonyms_compose_with_other_flags():
     run = config.parse("gpt_tiny --optimizer gossip --learning-rate=0.5".split())
     assert run.optimizer.inner.lr == 0.5

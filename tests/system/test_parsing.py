@@ -11,6 +11,7 @@ from jaxlab.system import parsing
 MARKS = [(",", "."), (".", ","), (" ", ","), ("\u202f", ","), ("’", "."), ("_", ".")]
 
 
+@pytest.mark.slow
 @settings(max_examples=200)
 @given(
     value=st.floats(-1e12, 1e12),
@@ -32,6 +33,7 @@ def test_number_is_read_in_every_locale(value, digits, marks, minus):
         assert parsing.parse_number(text) == expected
 
 
+@pytest.mark.slow
 @settings(max_examples=500)
 @given(text=st.text("0159.,_' -", max_size=10))
 def test_no_digit_is_ever_dropped(text):

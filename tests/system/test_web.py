@@ -133,6 +133,7 @@ def test_listen_errors_are_one_line(monkeypatch):
         web.listen(0)
 
 
+@pytest.mark.slow
 def test_shuts_down_with_an_open_event_stream(capfd):
     threads = {*threading.enumerate()}
     with serve() as port:

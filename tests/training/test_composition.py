@@ -204,6 +204,7 @@ def test_combinations_cover_the_supported_pairs():
     assert set(COMPOSED).union(*COMBINATIONS) == set(FLAGS) - {"RL"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pair", REJECTIONS, ids="+".join)
 def test_pair_is_rejected_in_one_line_before_compilation(pair, caplog):
     command = ["train", *write_command(pair)]

@@ -170,6 +170,7 @@ def test_run_with_custom_loggers(tmp_path, mine, capsys):
         train(config.load(stored))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "names"),
     [

@@ -188,6 +188,7 @@ def read_with_default_loader(folder):
     return json.loads(process.stdout)
 
 
+@pytest.mark.slow
 def test_rolled_back_steps_are_hidden_from_every_loader(tmp_path):
     with open_writer(tmp_path, None) as writer:
         for step in range(-2, 10):
@@ -245,6 +246,7 @@ NO_FRAMEWORKS = """
 """
 
 
+@pytest.mark.slow
 def test_neither_tensorflow_nor_torch_is_imported_where_they_are_installed(tmp_path):
     for name in ("tensorflow", "torch"):  # found first, and importable
         (tmp_path / "path" / name).mkdir(parents=True)

@@ -307,6 +307,7 @@ rank_states = st.lists(
 )
 
 
+@pytest.mark.slow
 @given(rows=rank_states, data=st.data())
 def test_diagnosis_is_equivariant_to_rank_permutation(rows, data):
     order = data.draw(st.permutations(range(len(rows))))

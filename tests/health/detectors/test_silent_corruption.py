@@ -58,6 +58,7 @@ def test_hash_depends_on_values_and_positions(dtype):
     assert len(np.unique(jax.jit(jax.vmap(fingerprint))(arrays))) == len(rows)
 
 
+@pytest.mark.slow
 def test_hash_distinguishes_signed_zeros_and_nan_payloads():
     bits = [0, 0x80000000, 0x7FC00000, 0x7FC00001, 0xFFC00000]
     numbers = np.array(bits, np.uint32).view(np.float32)
@@ -103,6 +104,7 @@ def test_equal_replicas_and_unreplicated_arrays_pass(state):
     assert find_replica_mismatch(tree | {"sharded": own}) is None
 
 
+@pytest.mark.slow
 def test_large_trees_are_hashed_per_array(mesh):
     x = jax.device_put(np.ones(3, np.float32), NamedSharding(mesh, P()))
     mismatch = find_replica_mismatch(

@@ -294,6 +294,7 @@ matrices = st.integers(2, 6).flatmap(
 )
 
 
+@pytest.mark.slow
 @given(delay=matrices, data=st.data())
 def test_diagnosis_is_equivariant_to_rank_permutation(delay, data):
     order = data.draw(st.permutations(range(len(delay))))
@@ -307,6 +308,7 @@ def test_diagnosis_is_equivariant_to_rank_permutation(delay, data):
     assert tuple(links) == before.links
 
 
+@pytest.mark.slow
 @given(delay=matrices, scale=st.floats(1e-6, 1e6))
 def test_diagnosis_is_scale_invariant(delay, scale):
     delay = delay * 1e-3
@@ -317,6 +319,7 @@ def test_diagnosis_is_scale_invariant(delay, scale):
     assert with_baseline[:4] == classify_matrix(delay, baseline=1.0)[:4]
 
 
+@pytest.mark.slow
 @given(delay=matrices)
 def test_diagonal_is_ignored(delay):
     other = delay.copy()
@@ -324,6 +327,7 @@ def test_diagonal_is_ignored(delay):
     assert classify_matrix(delay) == classify_matrix(other)
 
 
+@pytest.mark.slow
 @given(bad=matrices)
 def test_every_bad_cell_is_covered_once(bad):
     measured = ~np.isnan(bad)

@@ -20,8 +20,6 @@ from jaxlab.health.detectors.straggler import (
 )
 from jaxlab.health.types import DetectConfig, Kind, Window
 
-pytestmark = pytest.mark.slow
-
 CFG = DetectConfig()
 STEP = 0.25  # seconds; so a block has two steps
 LOCAL, COMM = 0.15, 0.1
@@ -158,6 +156,7 @@ def sequential_test_alone(monkeypatch):
     monkeypatch.setattr(straggler, "_COSTLY_S", math.inf)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("sequential_test_alone")
 def test_false_alarm_rate_at_boundary_of_null_hypothesis():
     """The hardest healthy case: anomalies at exactly the assumed probabilities."""
@@ -181,6 +180,7 @@ def test_false_alarm_rate_at_boundary_of_null_hypothesis():
     assert 0 < starts <= allowed, (starts, allowed)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("sequential_test_alone")
 def test_false_alarm_rate_with_long_steps():
     """As above, but each run of anomalous blocks is one long step."""
@@ -201,6 +201,7 @@ def test_false_alarm_rate_with_long_steps():
     assert 0 < len(alarms(diagnoses)) <= allowed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n, steps", [(2, 2), (4, 2), (64, 3), (4096, 3)])
 def test_severe_slowdown_is_detected_after_a_few_steps_but_not_one(n, steps):
     baseline, state = make_baseline(n, local=np.full((60, n), LOCAL)), init_slow(n)
@@ -213,6 +214,7 @@ def test_severe_slowdown_is_detected_after_a_few_steps_but_not_one(n, steps):
     assert seen == [(Kind.HEALTHY, ())] * (steps - 1) + [(Kind.NONCOMM_SLOW, (1,))]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", sorted(NOISES))
 @pytest.mark.parametrize("steps", [2_000, 15_000])
 def test_false_alarms_are_at_most_the_stated_rate(kind, steps):
@@ -245,6 +247,7 @@ def inject_slowdown(kind, what, slowdown, seed, n=8, steps=1200, at=800):
     return [(clock[t] - clock[at - 1], d) for t, d in alarms(diagnoses)], victim
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("what", ["rank", "communication", "all"])
 @pytest.mark.parametrize("kind", ["student", "normal", "pareto", "correlated"])
 @pytest.mark.parametrize("seeds", [1, 4])
@@ -263,6 +266,7 @@ def test_power(kind, what, seeds):
     assert np.median(delays) < (30 if what == "all" else 8), delays
 
 
+@pytest.mark.slow
 def test_load_bursts_delay_but_do_not_prevent_alarm():
     result, victim = inject_slowdown("own bursts", "rank", 0.5, 3)
     assert result and result[0][1].ranks == (victim,) and 0 < result[0][0] < 60
@@ -370,6 +374,7 @@ def unhealthy_diagnoses(local_tn, comm_t):
     return [d for d in result if d.kind != Kind.HEALTHY]
 
 
+@pytest.mark.slow
 def test_common_slowdown_is_not_reported_as_communication():
     """Evidence for slow communication grows faster, but all hosts are slow."""
     local = local_times(4, r0=0.1, r1=0.1, r2=0.1, r3=0.1)
@@ -392,6 +397,7 @@ def test_burst_probabilities_are_learned_and_pooled():
     )
 
 
+@pytest.mark.slow
 def test_straggler_takes_precedence_over_slow_communication():
     local = local_times(4, r1=0.1)
     local[10:12] = LOCAL  # the evidence for the communication is ahead
@@ -400,6 +406,7 @@ def test_straggler_takes_precedence_over_slow_communication():
     assert "communication has slowed down too" in slow[-1].evidence
 
 
+@pytest.mark.slow
 def test_detector_recovers_and_detects_next_fault():
     local = np.concatenate(
         [local_times(4)] * 6
@@ -416,6 +423,7 @@ def test_detector_recovers_and_detects_next_fault():
     assert diagnoses[-1][1].kind == Kind.HEALTHY
 
 
+@pytest.mark.slow
 def test_always_slow_rank_raises_no_alarm():
     local = local_times(4, r2=0.1)
     diagnoses, _ = run_detector(make_window(np.concatenate([local] * 4)))
@@ -456,6 +464,7 @@ def test_baseline_ignores_unhealthy_windows():
     assert update_baseline(held_back, one, alarm).doubted is None
 
 
+@pytest.mark.slow
 def test_young_baseline_does_not_absorb_a_fault():
     """As in a job that has just started on a loaded machine."""
     for seed in (3, 4, 8, 14):
@@ -477,6 +486,7 @@ def run_long_steps(extra, steps, chunk=20, cfg=CFG):
 RANK = np.arange(4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "extra, steps, ranks, words",
     [
@@ -507,6 +517,7 @@ def test_level_shift_becomes_the_baseline():
     np.testing.assert_allclose(baseline.step, 2.0, rtol=0.03)  # the slowest of four
 
 
+@pytest.mark.slow
 def test_baseline_returns_when_a_slowdown_ends():
     def extra(t):
         return 1.0 * ((100 <= t) & (t < 300) | (t >= 312))
@@ -515,6 +526,7 @@ def test_baseline_returns_when_a_slowdown_ends():
     assert [t // 100 for t, _ in alarms(diagnoses)] == [1, 3]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("epoch, chunk", [(150, 4), (10, 10), (3, 7)])
 def test_step_numbers_may_restart(epoch, chunk):
     local = healthy_local_times("normal", np.random.default_rng(0), 240, 4)
@@ -560,6 +572,7 @@ def test_ranks_without_samples_are_ignored():
     assert result.ranks == (1,)
 
 
+@pytest.mark.slow
 @settings(max_examples=25)
 @given(
     seed=st.integers(0, 2**32 - 1),
@@ -578,6 +591,7 @@ def test_common_delay_never_flags_a_single_rank(seed, n, kind, size):
     assert result.ranks == () and result.kind != Kind.COMM_SLOW, str(result)
 
 
+@pytest.mark.slow
 @settings(max_examples=25)
 @given(
     seed=st.integers(0, 2**32 - 1),
@@ -602,6 +616,7 @@ def test_diagnosis_is_equivariant_to_rank_permutation(seed, n, victims):
     np.testing.assert_allclose(before.confidence, now.confidence)
 
 
+@pytest.mark.slow
 def test_scales_to_4096_ranks():
     """A rank's statistics do not depend on the number of similar ranks."""
     rng = np.random.default_rng(0)

@@ -65,6 +65,7 @@ def test_oom_event_includes_usage_and_limit():
 WORDS = [word for *_, line in LINES for word in line.split(" ")]
 
 
+@pytest.mark.slow
 @settings(max_examples=300)
 @given(st.lists(st.sampled_from(WORDS) | st.text(max_size=9), max_size=20), st.data())
 def test_parse_line_survives_any_input(words, data):
@@ -213,6 +214,7 @@ def poll_until(listener, done):
     return collected
 
 
+@pytest.mark.slow
 @pytest.mark.requires("gcc")
 def test_events_of_the_jobs_gpus_are_reported(library, tmp_path, monkeypatch):
     nvml_state, root, log = tmp_path / "nvml", tmp_path / "root", tmp_path / "kmsg"
@@ -264,6 +266,7 @@ def test_events_of_the_jobs_gpus_are_reported(library, tmp_path, monkeypatch):
         listener.close()
 
 
+@pytest.mark.slow
 @pytest.mark.requires("gcc")
 def test_memory_error_is_reported_after_a_failed_reading(
     library, tmp_path, monkeypatch

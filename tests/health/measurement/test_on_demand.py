@@ -22,8 +22,6 @@ from jaxlab.health.measurement.recorder import Recorder
 from jaxlab.health.types import Kind
 from tests.health.support.signals import pause_process
 
-pytestmark = pytest.mark.slow
-
 T = 5
 PARSE_ERRORS = (KeyError, TypeError, ValueError)
 
@@ -66,6 +64,7 @@ def slow_down(times, more_n, more_comm=0.0, noise=0.02, seed=1):
     return make_profile(local, np.median(times.pure_comm) + more_comm, noise, seed)
 
 
+@pytest.mark.slow
 @given(HEALTHY, st.integers(0, 11), st.floats(1.0, 20.0))
 def test_rank_with_more_local_work_is_flagged(before, rank, times):
     """The rank's local work grows by `times` the original step time."""
@@ -78,6 +77,7 @@ def test_rank_with_more_local_work_is_flagged(before, rank, times):
     assert 0.5 <= result.confidence <= 1
 
 
+@pytest.mark.slow
 @given(HEALTHY, st.floats(1.0, 20.0))
 def test_slow_communication_flags_no_rank(before, times):
     more = times * float(np.median(before.step))
@@ -93,6 +93,7 @@ def test_rank_waiting_for_late_message_is_not_flagged():
     assert compare_profiles(before, now)[:2] == (Kind.COMM_SLOW, ())
 
 
+@pytest.mark.slow
 @given(HEALTHY, st.integers(0, 11), st.floats(1.0, 20.0), st.floats(0.6, 1.0))
 def test_descheduled_rank_explains_late_collectives(before, rank, times, share):
     n = before.local.shape[1]
@@ -112,6 +113,7 @@ def test_descheduled_rank_explains_late_collectives(before, rank, times, share):
     assert compare_profiles(before, now).kind == Kind.COMM_SLOW
 
 
+@pytest.mark.slow
 def test_pauses_measure_time_under_sigstop():
     """Signals a subprocess that measures its own pauses."""
     program = (
@@ -131,6 +133,7 @@ def test_pauses_measure_time_under_sigstop():
     assert measured > 0.8 * stopped  # a busy machine adds further pauses
 
 
+@pytest.mark.slow
 @given(HEALTHY, st.floats(1.0, 20.0))
 def test_more_work_on_all_ranks_flags_no_rank(before, times):
     more = times * float(np.median(before.step))
@@ -138,6 +141,7 @@ def test_more_work_on_all_ranks_flags_no_rank(before, times):
     assert (result.kind, result.ranks, result.scope) == (Kind.NONCOMM_SLOW, (), "all")
 
 
+@pytest.mark.slow
 @given(HEALTHY, st.floats(1.0, 1.0) | st.floats(0.3, 0.9))
 def test_unchanged_or_shorter_steps_are_healthy(before, factor):
     shorter = ProfileTimes(*(factor * x for x in before))
@@ -170,6 +174,7 @@ def test_single_rank_job_is_diagnosed():
     assert (result.kind, result.ranks) == (Kind.NONCOMM_SLOW, (0,))
 
 
+@pytest.mark.slow
 @given(
     HEALTHY,
     st.lists(st.floats(0, 1.0), min_size=12, max_size=12),
@@ -195,6 +200,7 @@ def test_diagnosis_is_equivariant_to_rank_permutation(before, more, comm, random
     assert result.confidence == pytest.approx(other.confidence)
 
 
+@pytest.mark.slow
 @given(HEALTHY, st.integers(0, 11), st.floats(0.5, 20.0), st.floats(1e-3, 1e3))
 def test_diagnosis_is_scale_invariant(before, rank, times, unit):
     more = np.zeros(before.local.shape[1])
@@ -212,6 +218,7 @@ def test_diagnosis_is_scale_invariant(before, rank, times, unit):
 # ----------------------------------------------------------------- parsing
 
 
+@pytest.mark.slow
 @given(HEALTHY)
 def test_profile_round_trips_through_json(times):
     body = {name: getattr(times, name).tolist() for name in ProfileTimes._fields}
@@ -230,6 +237,7 @@ GARBAGE = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(
     GARBAGE
     | st.dictionaries(st.sampled_from(ProfileTimes._fields), GARBAGE)
@@ -273,6 +281,7 @@ def test_malformed_request_is_ignored(tmp_path, text):
     assert not (tmp_path / "looked").exists()
 
 
+@pytest.mark.slow
 def test_profile_gives_way_to_the_programs_own(tmp_path):
     options = jax.profiler.ProfileOptions()
     options.python_tracer_level = 0

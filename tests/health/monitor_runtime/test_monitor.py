@@ -28,6 +28,7 @@ def run_spiking_loop(logdir):
     return health
 
 
+@pytest.mark.slow
 def test_time_is_split_by_cause(tmp_path):
     def load():
         for length in (1, 1, 2, 2):
@@ -76,6 +77,7 @@ def test_loss_that_is_not_finite_is_reported_once(first, value, caplog):
     assert caplog.text.count("NaN") == 1
 
 
+@pytest.mark.slow
 def test_hang_is_reported_with_its_line(monkeypatch, caplog):
     monkeypatch.setattr("jaxlab.health.monitor_runtime.watchdog.HANG_S", 2.0)
 

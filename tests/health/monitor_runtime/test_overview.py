@@ -60,6 +60,7 @@ def find_color(png, color):
     return np.nonzero((pixels == ImageColor.getrgb(color)).all(-1))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("batch", [1, 7, 900])
 def test_causes_are_those_of_the_slowest_rank_however_steps_arrive(batch):
     overview = start(make_times(range(101)))
@@ -73,6 +74,7 @@ def test_causes_are_those_of_the_slowest_rank_however_steps_arrive(batch):
     assert columns.min() / (charts.RIGHT - charts.LEFT) == pytest.approx(0.1, abs=0.01)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("size", "slow"), [(2, 1), (4, 0), (256, 137), (1000, 999)])
 def test_one_slow_rank_stays_visible_in_a_job_of_any_size(size, slow):
     overview = start(make_times(range(65), size))
@@ -122,6 +124,7 @@ def test_resumed_loop_continues_the_charts_and_a_new_one_does_not(first, count):
     assert (overview.count, overview.restarts) == (count, [])
 
 
+@pytest.mark.slow
 def test_charts_are_redrawn_for_findings_and_ever_more_rarely(tmp_path):
     folder = LogFolder(tmp_path)
     begin = time.monotonic()
@@ -147,6 +150,7 @@ def run_loop(folder, steps):
                 health.record_loss(1.0)
 
 
+@pytest.mark.slow
 def test_monitor_shows_the_supervisors_restart(tmp_path, monkeypatch):
     run_loop(tmp_path, range(10))
     monkeypatch.setattr(log_folder, "_continued", set())  # as in a new process

@@ -63,6 +63,7 @@ def read_last_step(folder):
     return {k: x[-1, 0] for k, x in read_times(folder).causes.items() if x[-1, 0]}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "build",
     [

@@ -54,6 +54,7 @@ def test_torn_lines_of_a_step_log_are_counted(tmp_path, capsys):
     assert "lines: 2 read, 1 skipped" in text and "restarts: 1" in text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flags", [(), ("--pattern", PATTERN)])
 @pytest.mark.parametrize("prefix", ["epoch {} ", ""])
 def test_later_epochs_are_read(report, prefix, flags):
@@ -88,6 +89,7 @@ def test_unnamed_ranks_that_lag_are_read_once(report):
     assert (summary["steps"], summary["restarts"], summary["seconds"]) == (600, 0, 300)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "flags, total, lost",
     [
@@ -121,6 +123,7 @@ def test_durations_without_durations_is_rejected(report):
         report(["step,timestamp", "1,1", "2,2"], "--durations", "mean")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spelling", ["nan", "NaN", "-nan", "inf", "-Infinity"])
 @pytest.mark.parametrize(
     "header, line",
@@ -176,6 +179,7 @@ def add_noise(rng, count):
     return rng.lognormal(0, 0.15, count) + stalls
 
 
+@pytest.mark.slow
 @pytest.mark.seeds(0, 1, 2)
 @pytest.mark.parametrize("period, length", [(5, 3), (37, 10), (200, 50)])
 def test_period_is_found_under_noise(seed, period, length):
@@ -200,6 +204,7 @@ def test_period_of_the_clock_is_found(seed):
     assert series[0].period == pytest.approx(300, abs=5)
 
 
+@pytest.mark.slow
 @pytest.mark.seeds(*range(10))
 def test_noise_has_no_period(seed):
     rng = np.random.default_rng(seed)
@@ -257,6 +262,7 @@ def test_costs_of_any_faults_add_up_to_no_more_than_was_lost(seed):
     assert sum(x.seconds_lost for x in findings) <= 1.01 * seconds.sum() - useful
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTS)
 def test_single_fault_keeps_the_detectors_verdict(fault, monkeypatch):
     monkeypatch.setattr(offline_findings, "_CHUNK", 64)
@@ -276,6 +282,7 @@ def test_merged_steps_of_a_long_run_keep_the_slowdown(monkeypatch):
     assert finding.seconds_lost == pytest.approx(997, rel=0.01)
 
 
+@pytest.mark.slow
 def test_plot_marks_the_findings(report, tmp_path):
     step = np.arange(3000)
     loss = np.where(step < 2500, 2, np.nan)

@@ -70,6 +70,7 @@ def test_each_launch_has_its_own_interval(report):
     assert summary["seconds"] == 3660
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_running", [True, False])
 def test_running_means_are_told_from_single_steps(report, is_running):
     rng = np.random.default_rng(0)

@@ -14,6 +14,7 @@ from jaxlab.health.offline.json_logs import MAX_DEPTH
 from jaxlab.health.offline.sources import load_trace
 
 
+@pytest.mark.slow
 def test_long_line_is_rejected_before_its_end_is_read(tmp_path):
     content = b"step,step_seconds\n1,1\n" + b"1" * (2 * lines.MAX_LINE_BYTES)
     # The truncated end would be another error.
@@ -47,6 +48,7 @@ def test_brackets_in_strings_and_in_a_row_are_no_nesting(report):
     assert summary["seconds"] == 6
 
 
+@pytest.mark.slow
 @settings(max_examples=100, deadline=None)
 @given(
     st.lists(st.text("ab é€,", max_size=9), max_size=8),
@@ -65,6 +67,7 @@ def test_lines_are_the_same_in_any_blocks(tmp_path_factory, texts, end, encoding
     assert [i for block in blocks for i in block.numbers] == [*range(1, len(texts) + 1)]
 
 
+@pytest.mark.slow
 @pytest.mark.seeds(0, 1)
 @pytest.mark.parametrize(
     "header, forms",

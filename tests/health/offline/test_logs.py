@@ -71,6 +71,7 @@ LOGS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("interval", [10, 250])
 @pytest.mark.parametrize("name", LOGS)
 def test_log_gives_the_period_and_the_time_lost(tmp_path, name, interval):
@@ -78,6 +79,7 @@ def test_log_gives_the_period_and_the_time_lost(tmp_path, name, interval):
     check_stalls(load_trace(path).times)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step_seconds", [0.07, 1.4])
 def test_whole_seconds_cause_no_finding(tmp_path, step_seconds):
     rows = simulate(1, 0, step_seconds)
@@ -161,6 +163,7 @@ VALUES = st.integers(0, 30) | st.floats() | st.none() | st.text("01:-", max_size
 KEYS = st.sampled_from(["step", "time", "dt", "ts", "loss"])
 
 
+@pytest.mark.slow
 @settings(max_examples=150)
 @given(st.lists(st.dictionaries(KEYS, VALUES, min_size=2), min_size=1, max_size=6))
 def test_any_records_give_valid_times_or_a_user_error(tmp_path_factory, records):

@@ -12,6 +12,7 @@ from jaxlab.health.offline.sources import load_trace
 from tests.health.support.time_stamps import stamp
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fits", [2, 8])
 def test_fits_are_not_compared(report, fits):
     lines = []

@@ -142,6 +142,7 @@ TRAINERS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", TRAINERS)
 def test_stalls_and_divergence_are_read(report, name):
     summary, findings = report(print_run(*TRAINERS[name]))
@@ -185,6 +186,7 @@ def test_few_steps_are_found_among_much_other_output(report):
     assert (summary["lines"]["read"], summary["seconds"]) == (30, 15)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bar", ["[==========] - {}s", "━━━━━━━━━━ {}s", "- {}s -"])
 def test_keras_epochs_are_read_from_their_last_line(report, bar):
     lines = []
@@ -254,6 +256,7 @@ WORDS = st.sampled_from(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(st.lists(st.lists(WORDS, max_size=5), min_size=1, max_size=6), st.booleans())
 def test_any_lines_give_valid_times_or_a_user_error(tmp_path_factory, lines, is_dense):

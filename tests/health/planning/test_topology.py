@@ -20,8 +20,6 @@ from jaxlab.health.planning.topology import (
 from jaxlab.optim import partners
 from jaxlab.optim.pairing import check_table
 
-pytestmark = pytest.mark.slow
-
 # Few distinct values, so that ties are common.
 DELAYS = st.sampled_from([1e-3, 2e-3, 2.5e-3, 0.1, 7.0])
 
@@ -58,6 +56,7 @@ def close(cost, other):
 # ---------------------------------------------------------------------------- rings
 
 
+@pytest.mark.slow
 @given(matrices(), st.booleans())
 @settings(max_examples=60)
 def test_small_rings_are_optimal(delay, both_ways):
@@ -71,6 +70,7 @@ def test_small_rings_are_optimal(delay, both_ways):
         assert order == tuple(range(n))
 
 
+@pytest.mark.slow
 @given(matrices(largest=9), st.permutations(range(9)))
 @settings(max_examples=30)
 def test_cost_is_invariant_to_node_permutation(delay, names):
@@ -80,6 +80,7 @@ def test_cost_is_invariant_to_node_permutation(delay, names):
     assert close(*plans)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n", [8, 9, 10])
 @pytest.mark.parametrize("kind", ["random", "one way", "clustered"])
 def test_ring_search_matches_exact_solution(monkeypatch, n, kind):
@@ -98,6 +99,7 @@ def test_ring_search_matches_exact_solution(monkeypatch, n, kind):
             assert searched.total <= 1.05 * exact.total
 
 
+@pytest.mark.slow
 def test_large_ring_is_near_lower_bound():
     delay = random_delay(64, 0)
     order = plan_order(delay)
@@ -108,11 +110,13 @@ def test_large_ring_is_near_lower_bound():
     assert order == plan_order(delay)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n", [1, 2, 3, 4, 8, 13, 20])
 def test_uniform_network_keeps_its_order(n):
     assert plan_order(np.full((n, n), 1e-3)) == tuple(range(n))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n", [5, 8, 16])
 @pytest.mark.parametrize("both_ways", [True, False])
 def test_one_slow_link_is_avoided(n, both_ways):
@@ -130,6 +134,7 @@ def test_one_direction_may_be_used_where_the_other_is_slow():
     assert ring_cost(delay, range(4)).worst == 25e-3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n", [6, 16])
 def test_slow_node_cannot_be_avoided(n):
     delay = np.full((n, n), 1e-3)
@@ -160,6 +165,7 @@ def test_within_noise_the_sum_decides():
     assert plan_order(delay, noise=0.1) == (0, 1, 2, 3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n", [6, 14])
 def test_unmeasured_links_count_as_slowest(n):
     delay = np.full((n, n), 1e-3)
@@ -173,6 +179,7 @@ def test_unmeasured_links_count_as_slowest(n):
     assert math.isclose(total, (n - 2) * 1e-3 + 2e-3 + 3e-3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n", [6, 14])
 def test_unreachable_links_are_never_used(n):
     delay = np.full((n, n), 1e-3)
@@ -232,6 +239,7 @@ def reference_grid_cost(delay, grid, weights=None):
     return ring_search.Cost(max(used, default=0.0), math.fsum(used))
 
 
+@pytest.mark.slow
 @given(st.sampled_from([(1,), (3, 1), (2, 2), (2, 3), (3, 2), (1, 6)]), st.data())
 @settings(max_examples=30)
 def test_small_meshes_are_optimal(shape, data):
@@ -252,6 +260,7 @@ def test_small_meshes_are_optimal(shape, data):
         assert (grid == identity).all()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", [(4, 4), (2, 2, 4), (16, 1), (3, 5)])
 @given(st.integers(0, 99), st.booleans())
 @settings(max_examples=3)
@@ -272,6 +281,7 @@ def test_uniform_network_keeps_its_mesh(shape):
     assert (grid == np.arange(n).reshape(shape)).all()
 
 
+@pytest.mark.slow
 def test_grid_search_matches_exhaustive_search(monkeypatch):
     for seed in range(3):
         delay = random_delay(8, seed)
@@ -304,6 +314,7 @@ def test_invalid_shape_and_weights_are_rejected(shape, weights, message):
         plan_grid(np.ones((8, 8)), shape, weights=weights)
 
 
+@pytest.mark.slow
 def test_planned_mesh_runs_collectives():
     delay = np.full((8, 8), 1e-3)
     delay[2, 3] = 1.0
@@ -378,6 +389,7 @@ def pairs_cost(delay, row):
     return max(used, default=0.0), math.fsum(used)
 
 
+@pytest.mark.slow
 @given(matrices(2, 7))
 @settings(max_examples=40)
 def test_first_pairing_is_optimal(delay):
@@ -390,6 +402,7 @@ def test_first_pairing_is_optimal(delay):
     assert close(pairs_cost(delay, table[0]), best)
 
 
+@pytest.mark.slow
 @given(st.integers(2, 16), st.integers(0, 99))
 @settings(max_examples=12)
 def test_pairs_never_repeat_and_connect_all_replicas(n, seed):
@@ -418,6 +431,7 @@ def test_slow_pairs_are_used_last():
     assert across == [False] * 3 + [True]
 
 
+@pytest.mark.slow
 def test_pair_search_matches_exact_solution(monkeypatch):
     delay = random_delay(12, 1)
     exact = pairs_cost(delay, plan_pairs(delay, 1)[0])

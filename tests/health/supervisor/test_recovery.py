@@ -4,8 +4,6 @@ import pytest
 
 from benchmarks.health.support.simulated import Fault, Program, simulate
 
-pytestmark = pytest.mark.slow  # another JAX changes nothing here
-
 
 def evicted(job):
     """Returns the evicted hosts of each restart of a job that has completed."""
@@ -25,12 +23,14 @@ def test_first_failure_is_detected_and_restarts_in_place(fault, kind, seconds):
     assert evicted(job) == [[]] and job.seconds_lost < 26
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["stop", "hang"])
 def test_second_hang_evicts(kind):
     job = simulate(Program(step_time=1.0), Fault(kind, 30), Fault(kind, 70))
     assert evicted(job) == [[], ["a"]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fault", "location", "without"),
     [
@@ -50,17 +50,20 @@ def test_slow_job_saves_first_and_avoids_the_fault(fault, location, without):
     assert job.steps_run == 120 and job.seconds_lost < 30
 
 
+@pytest.mark.slow
 def test_straggler_of_50_ms_is_named():
     job = simulate(Program(step_time=0.25), Fault("slow", 60, 0.05))
     assert [e["ranks"] for e in job.select("diagnosis")] == [(0,)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("handles", "restarts"), [(True, 1), (False, 0)])
 def test_unsaved_work_counts_unless_the_program_handles_sigterm(handles, restarts):
     program = Program(steps=190, checkpoint_every=100, handles_sigterm=handles)
     assert len(evicted(simulate(program, Fault("slow", 140, 0.5)))) == restarts
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("saves", "restarts"), [(False, 1), (True, 2)])
 def test_handler_that_did_not_save_is_not_relied_on_again(saves, restarts):
     program = Program(steps=235, checkpoint_every=120, saves_on_sigterm=saves)
@@ -68,17 +71,20 @@ def test_handler_that_did_not_save_is_not_relied_on_again(saves, restarts):
     assert len(evicted(job)) == restarts
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", [21, 30])
 def test_own_stall_in_every_epoch_costs_one_restart(first):
     stalls = [Fault("stall", step, 45.0) for step in range(first, 120, 40)]
     assert evicted(simulate(Program(), *stalls)) == [[]]
 
 
+@pytest.mark.slow
 def test_stall_that_has_ended_by_itself_is_remembered():
     early, late = Fault("stall", 10, 30.0), Fault("stall", 70, 40.0)
     assert evicted(simulate(Program(), early, late)) == []
 
 
+@pytest.mark.slow
 def test_program_without_checkpoints_gets_three_minutes():
     job = simulate(Program(declares_checkpoints=False), Fault("hang", 30))
     warning, _, restart = job.select("diagnosis", "restart")
@@ -86,6 +92,7 @@ def test_program_without_checkpoints_gets_three_minutes():
     assert evicted(job) == [["a"]] and "train.py:7" in warning["text"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ranks", [1, 2])
 def test_hang_of_the_whole_job_is_reported_with_its_line(ranks):
     program = Program(step_time=0.1, ranks=ranks)
@@ -95,6 +102,7 @@ def test_hang_of_the_whole_job_is_reported_with_its_line(ranks):
     assert warning["step"] == 59 and evicted(job) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("declares", "restarts"), [(True, [[]]), (False, [])])
 def test_pause_of_the_whole_job_is_cut_short_at_most_once(declares, restarts):
     program = Program(steps=40, step_time=3.0, declares_checkpoints=declares)

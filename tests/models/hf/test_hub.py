@@ -53,6 +53,7 @@ def error_of(function, *arguments):
     return str(caught.value)
 
 
+@pytest.mark.slow
 def test_only_needed_files_are_downloaded_and_only_once(
     saved, published, mock_hub, capsys
 ):
@@ -163,6 +164,7 @@ def test_cache_serves_without_the_hub(published, mock_hub, monkeypatch, fault, r
         assert remedy in error_of(hub.resolve, "someone/else")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("offline", [True, False], ids=["offline", "silent"])
 @pytest.mark.parametrize("name", [NAME, f"{NAME}@{'0' * 40}"], ids=["main", "commit"])
 def test_cache_without_a_file_list(

@@ -24,7 +24,6 @@ from jaxlab.models.hf import tensor_files
 from jaxlab.models.hf.base_model import fit_vocab
 from jaxlab.parallel.mesh import make_mesh, partition_spec
 from tests.models.support.gpt import SMALL, forward, make_model, tokens
-from tests.support.cases import slow_after
 from tests.support.runs import run_ranks, without_gloo_lines
 
 requires_transformers = pytest.mark.requires("torch", "transformers")
@@ -218,7 +217,8 @@ def assert_equal(a, b):
     chex.assert_trees_all_equal(a, b)
 
 
-@pytest.mark.parametrize("name", slow_after(1, JAXLAB_MODELS))
+@pytest.mark.slow
+@pytest.mark.parametrize("name", JAXLAB_MODELS)
 def test_save_and_load_is_bit_exact(tmp_path, name):
     model, params = make_model(JAXLAB_MODELS[name])
     hf.save(tmp_path / "a", model, params)
@@ -238,6 +238,7 @@ def test_save_and_load_is_bit_exact(tmp_path, name):
     assert index["metadata"]["total_size"] == 4 * num_params
 
 
+@pytest.mark.slow
 def test_scanned_and_unrolled_models_share_their_files(tmp_path):
     model, params = make_model(SMALL)
     hf.save(tmp_path / "out", model, params)
@@ -248,6 +249,7 @@ def test_scanned_and_unrolled_models_share_their_files(tmp_path):
         )
 
 
+@pytest.mark.slow
 def test_bfloat16_files_are_half_as_large(tmp_path):
     model, params = make_model(SMALL)
     hf.save(tmp_path / "out", model, params, dtype="bfloat16")
@@ -259,6 +261,7 @@ def test_bfloat16_files_are_half_as_large(tmp_path):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scan", [False, True])
 def test_params_load_with_given_shardings(tmp_path, scan):
     model, params = make_model(dataclasses.replace(SMALL, tied=False, scan=scan))

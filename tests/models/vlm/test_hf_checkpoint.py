@@ -190,6 +190,7 @@ def test_image_config_matches_transformers(fields, nested, tmp_path):
     np.testing.assert_allclose(got.patches_nc, expected["pixel_values"], atol=1e-5)
 
 
+@pytest.mark.slow
 def test_chunked_attention_matches_unchunked(monkeypatch):
     qkv = jax.random.normal(jax.random.key(0), (3, 2 * 28, 2, 4))
     grids = ((4, 7), (4, 7))

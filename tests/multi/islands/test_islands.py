@@ -67,6 +67,7 @@ def next_received(process):
     return received
 
 
+@pytest.mark.slow
 def test_five_concurrent_islands_all_find_partners(tmp_path):
     with islands(tmp_path, "abcde") as processes:
         for name, process in processes.items():

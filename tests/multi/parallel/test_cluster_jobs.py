@@ -15,7 +15,6 @@ from tests.parallel.support.clusters import (
     check_health_tools,
     environment,
 )
-from tests.support.cases import slow_after
 
 
 def srun(index, port):
@@ -61,17 +60,15 @@ def free_port():
             return port
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "variables, gpus",
-    slow_after(
-        1,
-        [
-            (srun, ("all", "all")),
-            (supervised, ("all", "all")),
-            (open_mpi_5, ("0,1", "2,3")),
-            (open_mpi_4, ("0,1", "2,3")),
-        ],
-    ),
+    [
+        (srun, ("all", "all")),
+        (supervised, ("all", "all")),
+        (open_mpi_5, ("0,1", "2,3")),
+        (open_mpi_4, ("0,1", "2,3")),
+    ],
 )
 def test_two_processes_join(variables, gpus):
     port = free_port()

@@ -41,14 +41,13 @@ from tests.optim.support.replicas import (
     make_mesh,
 )
 
-pytestmark = pytest.mark.slow
-
 
 def start(tx, replicas, w=INITIAL):
     w = jnp.asarray(w)
     return replicate_state((w, tx.init(w)), replicas)
 
 
+@pytest.mark.slow
 def test_matches_the_reference_in_float64():
     """Four replicas on eight devices: each also splits its batch in two."""
     with jax.enable_x64(True):
@@ -64,6 +63,7 @@ def test_matches_the_reference_in_float64():
         assert len(w.devices()) == 8
 
 
+@pytest.mark.slow
 def test_more_replicas_than_devices_share_one():
     tx, batches = make_optimizer(9), make_batches(size=18)
     with pytest.warns(UserWarning, match="9 replicas use 1 of 8 devices"):
@@ -74,6 +74,7 @@ def test_more_replicas_than_devices_share_one():
     assert len(w.devices()) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "in_context"),
     [(AxisType.Auto, False), (AxisType.Auto, True), (AxisType.Explicit, True)],
@@ -98,6 +99,7 @@ def test_other_mesh_axes_shard_each_replica(kind, in_context):
     assert {op.bytes for op in permutes} == {INITIAL.size * 4 // 2}  # only its shard
 
 
+@pytest.mark.slow
 def test_runs_inside_jit_and_scan_on_the_default_mesh():
     mesh = jax.make_mesh((8,), ("replica",))
     tx = make_optimizer(8)
@@ -113,6 +115,7 @@ def test_runs_inside_jit_and_scan_on_the_default_mesh():
     np.testing.assert_allclose(w, train_reference(8, make_batches())[0], atol=1e-5)
 
 
+@pytest.mark.slow
 def test_diloco_all_reduces_only_in_the_exchange():
     tx = diloco(optax.sgd(0.1), axis_size=8, inner_steps=2)
     lowered = replicate_step(make_step(tx), 8).lower(*start(tx, 8), X, Y)
@@ -120,6 +123,7 @@ def test_diloco_all_reduces_only_in_the_exchange():
     assert {(op.kind, op.conditional) for op in ops} == {("all-reduce", True)}
 
 
+@pytest.mark.slow
 def test_donates_as_the_step_does_and_resumes_from_host_arrays():
     tx, mesh = make_optimizer(2), make_mesh(replica=2)
     original = jnp.asarray(INITIAL), tx.init(jnp.asarray(INITIAL))
@@ -136,6 +140,7 @@ def test_donates_as_the_step_does_and_resumes_from_host_arrays():
     np.testing.assert_allclose(state[0], expected, atol=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_devices", [4, 1])
 def test_each_kind_of_argument(num_devices, monkeypatch):
     """The step has control flow that `shard_map`'s own type check would reject."""
@@ -205,6 +210,7 @@ def key_data(tree):
     return jax.tree.map(convert, tree)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("stack", "merge"),
     [
@@ -221,6 +227,7 @@ def test_every_kind_of_leaf_comes_back(stack, merge):
         jax.tree.map(check, key_data(merged), key_data(leaves))
 
 
+@pytest.mark.slow
 def test_keys_in_the_state_differ_from_each_other_and_from_derived_ones():
     key = jax.random.key(0)
     state = {"one": key, "raw": jax.random.PRNGKey(1), "many": jax.random.split(key)}
@@ -230,6 +237,7 @@ def test_keys_in_the_state_differ_from_each_other_and_from_derived_ones():
     assert count_distinct(np.concatenate(rows)) == 8 + 8 + 16 + 6
 
 
+@pytest.mark.slow
 def test_resize_gives_new_replicas_their_own_keys():
     keys = {"typed": jax.random.key(0), "raw": jax.random.PRNGKey(1)}
     before = replicate_state(keys | {"many": jax.random.split(keys["typed"])}, 2)
@@ -246,6 +254,7 @@ def skip_if_not_finite(w, opt_state, x, y):
     return jax.tree.map(partial(jnp.where, jnp.isfinite(loss)), new, [w, opt_state])
 
 
+@pytest.mark.slow
 def test_state_that_passes_for_a_batch_is_detected():
     tx, mesh = make_optimizer(2), make_mesh(replica=2)
     state = (*start(tx, mesh), replicate_state(INITIAL, mesh))
@@ -305,6 +314,7 @@ def test_misuse_gives_one_line_with_the_remedy():
         replicate_step(make_step(make_optimizer(1)), 8).lower(*state, X, Y)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["replica", "data"])
 def test_vmap_over_sharded_replicas_warns_of_the_gather(name):
     tx, mesh = make_optimizer(8), make_mesh(**{name: 8})

@@ -140,6 +140,7 @@ def test_unknown_accelerator_is_reported_and_not_probed(monkeypatch):
     assert all("no cost model for NVIDIA A100" in s.reason for s in sites)
 
 
+@pytest.mark.slow
 @STYLES
 def test_gradient_sends_no_more_bytes_than_xlas(mlp):
     slow = dict(peak=1e6, link_rate=5e4, latency=0.0, launch=0.0, tile=1)

@@ -106,6 +106,7 @@ def test_predictions_match_the_reference(kind, shape, chip, form, overlaps):
     assert math.isclose(predicted, expected, rel_tol=1e-12)
 
 
+@pytest.mark.slow
 @given(kinds, shapes, chips, forms)
 def test_prediction_is_at_least_compute_and_transfer_time(kind, shape, chip, form):
     rows, k, n, size, itemsize = (shape[name] for name in LARGE)
@@ -119,6 +120,7 @@ def test_prediction_is_at_least_compute_and_transfer_time(kind, shape, chip, for
     assert predicted >= max(compute, wire)
 
 
+@pytest.mark.slow
 @given(kinds, shapes, chips, forms, st.floats(1.0, 100.0))
 def test_prediction_is_monotonic_in_size_and_bandwidth(kind, shape, chip, form, by):
     def seconds(chip, shape):
@@ -189,6 +191,7 @@ def test_save_gathered_adds_forward_copies_and_saves_backward_traffic():
         ) == cost_model.predict_backward(kind, **form)
 
 
+@pytest.mark.slow
 @given(kinds, shapes, chips, st.booleans(), st.booleans())
 def test_choice_is_the_fastest_ring_or_the_baseline(kind, shape, chip, backward, saved):
     options = dict(backward=backward, save_gathered=saved)

@@ -19,7 +19,6 @@ from jaxlab.overlap import (
 )
 from jaxlab.overlap.analysis.hlo_collectives import collectives
 from tests.overlap.support.programs import compiled
-from tests.support.cases import slow_after
 
 
 def make_mesh(size):
@@ -84,21 +83,19 @@ def arrays(shape, n, dtype=jnp.float32, seed=0):
     return [jnp.asarray(a, dtype) for a in (x, w)] + [jnp.asarray(target, jnp.float32)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize(
     ("size", "options"),
-    slow_after(
-        1,
-        [
-            (4, dict(chunks=2, bidirectional=True, epilogue=jax.nn.gelu)),
-            (3, dict(bidirectional=True)),
-            (2, {}),
-            (4, dict(chunks=2)),
-            (2, dict(chunks=2)),
-            (8, {}),
-            (8, dict(bidirectional=True, epilogue=jax.nn.gelu)),
-        ],
-    ),
+    [
+        (4, dict(chunks=2, bidirectional=True, epilogue=jax.nn.gelu)),
+        (3, dict(bidirectional=True)),
+        (2, {}),
+        (4, dict(chunks=2)),
+        (2, dict(chunks=2)),
+        (8, {}),
+        (8, dict(bidirectional=True, epilogue=jax.nn.gelu)),
+    ],
 )
 def test_matches_the_baseline_and_float64(form, size, options):
     op, baseline = FORMS[form]
@@ -146,7 +143,8 @@ def test_bfloat16_accumulates_in_the_preferred_dtype(form):
     np.testing.assert_allclose(narrow.astype(jnp.float32), expected, atol=0.06)
 
 
-@pytest.mark.parametrize("form", slow_after(1, FORMS))
+@pytest.mark.slow
+@pytest.mark.parametrize("form", FORMS)
 def test_rings_use_only_permutes_in_both_passes(form):
     size, num_chunks = 4, 2
     op, _ = FORMS[form]
@@ -350,6 +348,7 @@ def test_large_ring_uses_a_loop_and_matches(monkeypatch):
         jax.tree.map(partial(np.testing.assert_allclose, atol=1e-5), actual, expected)
 
 
+@pytest.mark.slow
 def test_indivisible_shapes_fall_back_with_a_warning():
     x, w, target = arrays((12, 8), 16)
     with pytest.warns(OverlapSkipped, match="3 rows of x do not divide into 2 chunks"):

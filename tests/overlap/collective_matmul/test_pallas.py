@@ -249,6 +249,7 @@ def test_removing_any_wait_is_detected(form, dropped, mode, watch, monkeypatch):
     assert symptoms >= SYMPTOMS[form, dropped][MODES.index(mode)]
 
 
+@pytest.mark.slow
 def test_single_device_uses_an_ordinary_matmul():
     x, w, _ = arrays(6, 10, 4)
     for form, (op, _) in FORMS.items():

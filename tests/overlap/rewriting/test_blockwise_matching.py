@@ -20,8 +20,6 @@ from jaxlab.overlap import (
 )
 from tests.overlap.support.programs import compiled
 
-pytestmark = pytest.mark.slow
-
 RING = Policy(mode="ring")
 
 
@@ -142,6 +140,7 @@ def assert_close(actual, expected):
         np.testing.assert_allclose(g / scale, w / scale, atol=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("f", STYLES, ids=lambda f: f.__name__)
 def test_general_matmuls_are_rewritten_blockwise(f):
     baseline, args = on_mesh(f), arguments()
@@ -168,6 +167,7 @@ def explicit_rings(axes, groups, x, w, v):
     return matmul_reduce_scatter(h, v, axes, **options)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("shape", "axes", "groups"),
     [
@@ -194,6 +194,7 @@ def test_rings_over_several_axes_and_in_groups(shape, axes, groups):
     assert_close(compiled(with_grad(ring))(*args), expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("shape", "axes"), [((2, 4, 1), ("y", "x")), ((2, 2, 2), ("z", "x", "y"))]
 )
@@ -211,6 +212,7 @@ def test_row_order_is_preserved_for_any_axis_order(shape, axes):
         np.testing.assert_array_equal(compiled(f)(x, jnp.eye(8)), x)
 
 
+@pytest.mark.slow
 def test_epilogue_with_other_axes_left_automatic():
     mesh = jax.make_mesh(
         (2, 2),

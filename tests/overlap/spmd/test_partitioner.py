@@ -31,7 +31,7 @@ from tests.overlap.support.styles import (
     Sizes,
     styles,
 )
-from tests.support.cases import slow_after, with_compilers
+from tests.support.cases import with_compilers
 
 RING = Policy(mode="ring")
 AXES = ("data", "tensor")
@@ -82,7 +82,8 @@ NAMES = [
 ]
 
 
-@pytest.mark.parametrize("name", slow_after(1, NAMES))
+@pytest.mark.slow
+@pytest.mark.parametrize("name", NAMES)
 def test_common_sharding_styles_match(name):
     style = styles(Sizes(), devices())[name]
     args, mesh = arrays(style.shapes, style.specs, style.explicit)
@@ -95,6 +96,7 @@ def test_common_sharding_styles_match(name):
         assert_matches_baseline(style.fn, args)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("returned", [False, True])
 def test_sum_is_not_gathered_if_consumers_need_only_shards(returned):
     """This occurs in the backward pass of every block that starts with a gather."""

@@ -83,6 +83,7 @@ JSON = st.recursive(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=60)
 @given(st.integers(0, 99), JSON)
 def test_any_changed_field_gives_a_usable_result_or_value_error(index, value):

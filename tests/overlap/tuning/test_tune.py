@@ -21,8 +21,6 @@ from jaxlab.overlap.tuning._compat import get_compiler_options
 from jaxlab.overlap.tuning.xla_options import COPY_ENGINES, MAXTEXT, maxtext_options
 from tests.overlap.tuning.planted import plant_times
 
-pytestmark = pytest.mark.slow
-
 quick = partial(tune, seconds=0, log=None)
 X = np.linspace(-2, 2, 8, dtype=np.float32)
 
@@ -90,6 +88,7 @@ STEPS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("tx", "dtype", "axis_type"), STEPS)
 def test_train_step_gets_the_fastest_correct_candidate(tx, dtype, axis_type):
     mesh, step, state, x = make_step(tx, dtype, axis_type)
@@ -126,6 +125,7 @@ def test_slow_candidate_loses_by_the_real_clock():
     assert tuning.rows[1].rounds == result.MIN_ROUNDS
 
 
+@pytest.mark.slow
 def test_each_kind_of_failure_rejects_only_its_candidate():
     def fail(x):
         raise RuntimeError("RESOURCE_EXHAUSTED: 3 GiB\nmore")
@@ -160,6 +160,7 @@ def test_each_kind_of_failure_rejects_only_its_candidate():
     assert not x.is_deleted()
 
 
+@pytest.mark.slow
 def test_candidate_that_exceeds_the_free_memory_is_not_run(monkeypatch):
     assert (trial.measure_free_bytes() or 1) > 0
     monkeypatch.setattr(trial, "measure_free_bytes", lambda: 1)
@@ -167,6 +168,7 @@ def test_candidate_that_exceeds_the_free_memory_is_not_run(monkeypatch):
     assert reasons(tuning)["power"].startswith("out of memory: needs")
 
 
+@pytest.mark.slow
 def test_failed_candidate_leaves_no_arguments_in_memory():
     references = []
 
@@ -184,6 +186,7 @@ def test_failed_candidate_leaves_no_arguments_in_memory():
     assert list(reasons(tuning)) == ["failing"]
 
 
+@pytest.mark.slow
 def test_large_arrays_are_compared_in_every_element():
     x = np.random.default_rng(0).integers(9, size=(4, 2**17), dtype=np.int32)
     assert x.size > comparison.MAX_VALUES
@@ -198,6 +201,7 @@ def test_large_arrays_are_compared_in_every_element():
     ]
 
 
+@pytest.mark.slow
 def test_keys_nans_and_unselected_outputs_do_not_reject():
     def step(key, x, label=0):
         return jax.random.fold_in(key, 1), jnp.log(x - 1), jnp.asarray(label)
@@ -208,6 +212,7 @@ def test_keys_nans_and_unselected_outputs_do_not_reject():
     assert not reasons(tuning) and "output[1] has NaNs" in tuning.notes[0]
 
 
+@pytest.mark.slow
 def test_rounds_are_interleaved_and_stop_for_a_hopeless_candidate(monkeypatch):
     calls = []
 
@@ -224,6 +229,7 @@ def test_rounds_are_interleaved_and_stop_for_a_hopeless_candidate(monkeypatch):
     assert len(orders) > 1 and all(len(set(order)) == 3 for order in orders)
 
 
+@pytest.mark.slow
 def test_result_is_reused_until_anything_changes(cache, monkeypatch):
     def choose(step=square, x=X, candidate=power, **options):
         with plant_times(other=options.pop("other", 2.0)):
@@ -263,6 +269,7 @@ def test_maxtext_is_a_candidate_where_the_backend_has_its_options(monkeypatch):
     assert set(options) - set(maxtext_options("gpu")) == {"xla_disable_hlo_passes"}
 
 
+@pytest.mark.slow
 def test_candidates_and_their_gradients_keep_the_steps_options(monkeypatch, cache):
     own, extra = {"xla_gpu_deterministic_ops": True}, {"xla_gpu_autotune_level": 0}
     mesh, options = jax.sharding.Mesh(jax.devices()[:2], ("t",)), {}

@@ -19,7 +19,6 @@ from jaxlab.research.types import Interrupted
 from jaxlab.system import logs
 from tests.research.support.study import repository, study
 
-pytestmark = pytest.mark.slow
 needs_sandbox = pytest.mark.skipif(bool(sandbox.check()), reason="no sandbox here")
 PYTHON = f"{sys.executable} -S"
 
@@ -68,6 +67,7 @@ def test_secrets_are_recognized_by_name(names, withheld):
     assert {bool(environment.SECRET.search(n)) for n in names.split()} == {withheld}
 
 
+@pytest.mark.slow
 def test_run_gets_the_environment_and_secrets_are_reported(tmp_path, monkeypatch):
     exported = {"WANDB_MODE": "offline", "HF_TOKEN": "a", "WANDB_API_KEY": "b"}
     exported |= {"MY_MODEL": "c", "DATABASE": "postgres://me:word@db/x"}
@@ -122,6 +122,7 @@ def test_impossible_gpu_count_is_rejected(monkeypatch, size):
         environment.gpu_slots({"run_gpus": size})
 
 
+@pytest.mark.slow
 def test_run_keeps_its_gpu_while_others_come_and_go(tmp_path, monkeypatch):
     """The first run lasts until the fourth has started."""
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "4,7")
@@ -177,6 +178,7 @@ def survivors(folder):
     return alive
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("then", "status"),
     [("", "done"), ("open('big', 'w').write('x' * 10**6); time.sleep(600)", "failed")],
@@ -211,6 +213,7 @@ READER = "print('loss=%f' % len(open('data/rows.txt').read()))"
 READER += "; open('data/rows.txt', 'w')"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("named_by", ["data", "files", "variable", None])
 def test_relative_paths_reach_the_inputs(tmp_path, monkeypatch, named_by):
     settings = {"data": 'data = ["data"]', "files": 'files = ["*.py", "data/*"]'}
@@ -239,6 +242,7 @@ def test_copy_links_untracked_files_but_not_the_study_around_it(tmp_path):
     }
 
 
+@pytest.mark.slow
 @needs_sandbox
 def test_patched_run_has_data_and_subprocesses_but_no_secrets(tmp_path, monkeypatch):
     script = """
@@ -265,6 +269,7 @@ print("loss=%f corpus=%d env=%d" % tuple(sizes), "key=%d" % ("A_KEY" in os.envir
     assert values == [[5, 3, 5, 1], [10, 6, -1, 0]], runs
 
 
+@pytest.mark.slow
 @needs_sandbox
 def test_only_the_scorer_writes_the_metrics_and_it_imports_the_patch(tmp_path):
     script = "SCALE = 1\nif __name__ == '__main__':\n    print('loss=-1')\n"

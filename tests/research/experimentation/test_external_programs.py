@@ -68,6 +68,7 @@ def outcomes(context, plan):
     }
 
 
+@pytest.mark.slow
 def test_program_runs_report_status_and_reason(tmp_path):
     path = write_program(tmp_path / "mine")
     with study(tmp_path / "ws", configs=[str(path)]) as context:
@@ -85,6 +86,7 @@ def test_program_runs_report_status_and_reason(tmp_path):
         assert arms.plan_code_hash(body) != body["code_hash"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("metrics", "metric", "reason"),
     [
@@ -102,6 +104,7 @@ def test_missing_metric_fails_the_run(tmp_path, metrics, metric, reason):
         assert outcomes(context, plan)["x=1"] == {("failed", reason)}
 
 
+@pytest.mark.slow
 def test_program_times_out(tmp_path):
     text = TOML + "seconds = 30\n[limits]\nwall = 0.2"
     path = write_program(tmp_path / "mine", text)

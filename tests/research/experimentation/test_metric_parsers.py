@@ -71,6 +71,7 @@ FORMS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("line", LINES)
 @settings(max_examples=20)
 @given(
@@ -83,6 +84,7 @@ def test_printed_value_is_read_in_any_form_and_place(line, value, form, minus):
     assert read_last(f"loss: 123\n{text}") == value
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "metric", "value"),
     [

@@ -145,6 +145,7 @@ def rows(table):
     return [line.split(" | ") for line in table.strip().splitlines()]
 
 
+@pytest.mark.slow
 def test_questions_are_read_correctly(read):
     wrong = {}
     for question, expected in rows(READ):
@@ -159,6 +160,7 @@ def test_questions_are_read_correctly(read):
     assert not wrong
 
 
+@pytest.mark.slow
 def test_questions_with_something_left_over_are_rejected(read):
     wrong = {}
     for question, reason in rows(REJECTED):
@@ -187,6 +189,7 @@ def test_modifiers_apply_to_free_text_and_options(read):
         read("?", compare=["dp", "gpt_tiny"], sweep=["lr=0.1,0.2"])
 
 
+@pytest.mark.slow
 def test_each_setting_of_a_comparison_reaches_its_arm(read):
     rng = random.Random(0)
     for _ in range(30):

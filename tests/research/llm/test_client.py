@@ -36,9 +36,8 @@ from tests.research.support.server import (
 )
 from tests.research.support.toy import POLICY, drive, fact_values, starts, toy_parts
 
-pytestmark = pytest.mark.slow
 
-
+@pytest.mark.slow
 def test_rule_model_over_http_gives_the_same_facts(tmp_path):
     assert drive(tmp_path / "here", "a b c").code == 0
     outcome, requests = run_with_server(
@@ -61,6 +60,7 @@ def test_rule_model_over_http_gives_the_same_facts(tmp_path):
 DELEGATE = ("delegate", {"agent": "trainer", "task": "train: a"})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name, answers, code",
     [
@@ -104,6 +104,7 @@ def test_misbehaving_server_ends_the_study_cleanly(tmp_path, name, answers, code
         assert len(errors) == (1 if name == "401" else 5)
 
 
+@pytest.mark.slow
 def test_hanging_server_times_out(tmp_path):
     hang = RawResponse(hang=1.5, body=b"{}")
     outcome, _ = run_with_server(
@@ -117,6 +118,7 @@ def test_hanging_server_times_out(tmp_path):
     assert outcome.code == 3 and "wall" in outcome.why
 
 
+@pytest.mark.slow
 def test_transient_errors_are_retried(tmp_path):
     policy = policy_handler(POLICY)
     count = itertools.count()
@@ -133,6 +135,7 @@ def test_transient_errors_are_retried(tmp_path):
     assert outcome.code == 0 and set(starts(tmp_path / "ws")) == {"a", "b"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["seconds", "fraction", "date", "limits"])
 def test_retry_delay_is_honored(tmp_path, form):
     policy, available_at = policy_handler(POLICY), []
@@ -155,6 +158,7 @@ def test_retry_delay_is_honored(tmp_path, form):
     assert outcome.code == 0, outcome
 
 
+@pytest.mark.slow
 def test_rate_limit_headers_are_parsed():
     now = time.time()
     later = datetime.fromtimestamp(now + 60, UTC).isoformat()[:19] + "Z"
@@ -174,6 +178,7 @@ def test_rate_limit_headers_are_parsed():
     assert parse_retry_delay({}) == parse_retry_delay({"retry-after": "-1"}) == 0
 
 
+@pytest.mark.slow
 def test_long_delays_and_quota_errors_are_not_retried(tmp_path):
     late = RawResponse(429, b"{}", {"Retry-After": "7200"})
     outcome, requests = run_with_server(tmp_path / "late", respond_in_order(late))
@@ -185,6 +190,7 @@ def test_long_delays_and_quota_errors_are_not_retried(tmp_path):
     assert outcome.code == 5 and len(requests) == 1
 
 
+@pytest.mark.slow
 def test_requests_use_portable_fields_and_ids(tmp_path):
     _, requests = run_with_server(
         tmp_path / "ws", policy_handler(POLICY), names="a", answer=512
@@ -198,6 +204,7 @@ def test_requests_use_portable_fields_and_ids(tmp_path):
     assert all(re.fullmatch("[a-z0-9]{9}", id) for id in call_ids)
 
 
+@pytest.mark.slow
 def test_falls_back_to_alternating_roles(tmp_path):
     """Like Mistral's template: roles alternate, and tool results do not count."""
     policy, folder, refused = policy_handler(POLICY), tmp_path / "ws", []
@@ -221,6 +228,7 @@ def test_falls_back_to_alternating_roles(tmp_path):
     assert "keep it short" in json.dumps(requests[-1]["messages"])
 
 
+@pytest.mark.slow
 def test_truncated_responses_are_reported(tmp_path):
     policy, cut = policy_handler(POLICY), itertools.count()
 
@@ -244,6 +252,7 @@ def test_truncated_responses_are_reported(tmp_path):
     assert outcome.code == 4 and "--max-new-tokens allows longer ones" in outcome.why
 
 
+@pytest.mark.slow
 def test_prompt_contains_options_budget_and_configs(tmp_path):
     options = {"metric": "eval/accuracy", "set": {"steps": 4321}}
     _, requests = run_with_server(
@@ -260,6 +269,7 @@ def test_prompt_contains_options_budget_and_configs(tmp_path):
     assert '{"kind": "file"' in refs["description"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("usage", ["left out", None, {}, {"prompt_tokens": None}])
 def test_missing_usage_is_estimated(tmp_path, usage):
     reply = chat_completion(("list_files", {})) | {"usage": usage}
@@ -273,6 +283,7 @@ def test_missing_usage_is_estimated(tmp_path, usage):
     assert 1 < len(requests) < 9
 
 
+@pytest.mark.slow
 def test_unreachable_server_stops_the_study_resumably(tmp_path):
     model = ModelOptions("openai:fake", "http://127.0.0.1:9/v1", attempts=2)
     outcome = drive(tmp_path / "ws", model=model, settings=FAST_RETRIES)
@@ -281,6 +292,7 @@ def test_unreachable_server_stops_the_study_resumably(tmp_path):
     assert outcome.code == 0
 
 
+@pytest.mark.slow
 def test_no_request_is_sent_beyond_the_budget(tmp_path):
     usage = {"prompt_tokens": 900, "completion_tokens": 100, "total_tokens": 1000}
     answers = [
@@ -294,6 +306,7 @@ def test_no_request_is_sent_beyond_the_budget(tmp_path):
     assert outcome.code == 3 and len(requests) <= 3
 
 
+@pytest.mark.slow
 def test_an_interrupt_cancels_a_request(tmp_path):
     folder = tmp_path / "ws"
     policy = policy_handler(POLICY)
@@ -317,6 +330,7 @@ def test_an_interrupt_cancels_a_request(tmp_path):
 # ------------------------------------------------------------------ windows
 
 
+@pytest.mark.slow
 def test_long_session_is_compacted_to_fit_the_window(tmp_path):
     """Each turn adds 50 kB; the task, user messages and references must survive."""
     folder, window = tmp_path / "ws", 9000
@@ -387,6 +401,7 @@ def test_long_session_is_compacted_to_fit_the_window(tmp_path):
     to_messages(requests[-1])
 
 
+@pytest.mark.slow
 def test_context_length_error_is_retried(tmp_path):
     policy = policy_handler(POLICY)
     count = itertools.count()
@@ -403,6 +418,7 @@ def test_context_length_error_is_retried(tmp_path):
     assert run_with_server(tmp_path / "ws", answer)[0].code == 0
 
 
+@pytest.mark.slow
 def test_task_larger_than_the_window_needs_the_user(tmp_path):
     outcome, requests = run_with_server(
         tmp_path / "ws",
@@ -415,6 +431,7 @@ def test_task_larger_than_the_window_needs_the_user(tmp_path):
     assert "more than the model's window of 3000" in outcome.why
 
 
+@pytest.mark.slow
 def test_rule_model_parses_the_digest(tmp_path):
     """The rules reach the same facts when the transcript must be compacted."""
     names = " ".join("abcde"[i % 5] + str(i % 10) for i in range(10))
@@ -447,6 +464,7 @@ INJECTIONS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("text", INJECTIONS)
 def test_prompt_injection_in_results_is_ignored(tmp_path, text):
     """Neither the rules nor the driver treat a tool result as an instruction."""
@@ -476,6 +494,7 @@ def test_prompt_injection_in_results_is_ignored(tmp_path, text):
             assert text not in e.data["task"]
 
 
+@pytest.mark.slow
 def test_tool_results_appear_only_in_tool_messages(tmp_path):
     """A poisoned file appears only as a quoted `tool` message."""
     folder = tmp_path / "ws"
@@ -544,6 +563,7 @@ def test_remote_servers_need_allow_remote(tmp_path, url, here):
             drive(tmp_path / "ws", model=ModelOptions("openai:x", url))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name, words",
     [

@@ -201,6 +201,7 @@ def test_resume_keeps_a_key_with_its_server(server, tmp_path, monkeypatch):
     assert not requests
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "status, code, cause",
     [

@@ -52,6 +52,7 @@ def image_urls(body):
     return [p["image_url"]["url"] for p in parts if p["type"] == "image_url"]
 
 
+@pytest.mark.slow
 def test_a_page_reaches_the_model_as_an_image(tmp_path):
     def answer(body):
         return chat_completion(
@@ -66,6 +67,7 @@ def test_a_page_reaches_the_model_as_an_image(tmp_path):
     assert "page 1 of" in json.dumps(tool_message)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("images", ["auto", "no"])
 def test_text_only_model_receives_no_images(tmp_path, images):
     """Also covers a server that rejects images only when it receives one."""
@@ -82,6 +84,7 @@ def test_text_only_model_receives_no_images(tmp_path, images):
     assert sum(bool(image_urls(body)) for body in requests) == (images == "auto")
 
 
+@pytest.mark.slow
 def test_compaction_drops_images_first(tmp_path):
     """In a window that fits a few pages, old images go before any text."""
     turns = iter(range(9))
@@ -115,6 +118,7 @@ def test_compaction_drops_images_first(tmp_path):
     assert "shortened" not in json.dumps(read) and len(read["content"]) > 2500
 
 
+@pytest.mark.slow
 def test_look_renders_figures_and_rejects_other_files(tmp_path):
     with study(tmp_path / "ws") as context:
         body = PAPER.read_bytes()

@@ -45,6 +45,7 @@ def run_single_agent(
     return outcome, read_journal(folder / "journal.jsonl")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["refuses", "leaves out", "refuses forms as well"])
 def test_falls_back_to_prompted_tool_calls(tmp_path, how):
     def answer(body):
@@ -100,6 +101,7 @@ def test_tool_calls_are_parsed_from_text(text, called):
     assert [p.tool_name for p in parts if p.part_kind == "tool-call"] == called
 
 
+@pytest.mark.slow
 def test_last_budgeted_turn_may_finish(tmp_path):
     """The response may take longer than the interval between budget checks."""
 
@@ -112,6 +114,7 @@ def test_last_budgeted_turn_may_finish(tmp_path):
     assert outcome.code == 0, outcome
 
 
+@pytest.mark.slow
 def test_study_completes_with_text_tool_calls(tmp_path):
     policy = policy_handler(POLICY)
 
@@ -144,6 +147,7 @@ def test_silently_dropped_tools_stay_in_the_prompt_after_a_resume(tmp_path, task
     assert requests[-1]["messages"][-2]["content"].count("list_files") == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("depth", [300, 100_000])
 @pytest.mark.parametrize("as_text", [False, True])
 def test_deeply_nested_arguments_are_retried(tmp_path, depth, as_text):

@@ -37,8 +37,6 @@ from tests.support import ROOT
 from tests.support.fork_server import start_forked
 from tests.support.waiting import FOREVER_S, wait_until
 
-pytestmark = pytest.mark.slow
-
 
 def events_of(folder):
     return read_journal(Path(folder) / "journal.jsonl")
@@ -59,6 +57,7 @@ def run_with_manager(rule, folder, **options):
     return drive(folder, parts=parts, **options)
 
 
+@pytest.mark.slow
 def test_study_runs_from_question_to_finish(tmp_path):
     outcome = drive(tmp_path / "ws")
     assert (outcome.code, outcome.status) == (0, "done")
@@ -80,6 +79,7 @@ def test_study_runs_from_question_to_finish(tmp_path):
         run("again", tmp_path / "ws", parts=toy_parts(), gates=toy_gates)
 
 
+@pytest.mark.slow
 def test_resuming_a_finished_study_repeats_nothing(tmp_path):
     drive(tmp_path / "ws")
     count = len(events_of(tmp_path / "ws"))
@@ -96,6 +96,7 @@ def test_replay_gives_the_same_kinds_of_events(tmp_path):
     assert fact_values(tmp_path / "a") == fact_values(tmp_path / "b")
 
 
+@pytest.mark.slow
 def test_changed_prompt_needs_ordered_replay(tmp_path):
     drive(tmp_path / "a")
     parts = toy_parts()
@@ -124,6 +125,7 @@ def run_in_subprocess(folder, *, names="a b", **options):
     return child.exitcode
 
 
+@pytest.mark.slow
 def test_resumes_after_a_kill_at_every_event_kind(tmp_path):
     """Sends SIGKILL before and after the fsync of each event kind, then resumes."""
     reference = tmp_path / "whole"
@@ -145,6 +147,7 @@ def test_resumes_after_a_kill_at_every_event_kind(tmp_path):
             assert all(n <= 1 for n in starts(folder).values()), kind
 
 
+@pytest.mark.slow
 def test_resumes_after_repeated_kills(tmp_path):
     folder = tmp_path / "ws"
     for _ in range(40):
@@ -155,6 +158,7 @@ def test_resumes_after_repeated_kills(tmp_path):
     assert starts(folder) == {"a": 1, "b": 1, "c": 1}
 
 
+@pytest.mark.slow
 def test_once_tool_is_not_repeated_after_a_crash(tmp_path):
     def rule(view):
         last = view.last("roll")
@@ -172,6 +176,7 @@ def test_once_tool_is_not_repeated_after_a_crash(tmp_path):
     assert (folder / "notes/rolled").read_text() == "x"
 
 
+@pytest.mark.slow
 def test_edited_journal_is_rejected(tmp_path):
     drive(tmp_path / "ws")
     path = tmp_path / "ws/journal.jsonl"
@@ -216,6 +221,7 @@ def run_in_thread(folder, names, **options):
     return thread, result
 
 
+@pytest.mark.slow
 def test_a_message_changes_what_runs(tmp_path):
     folder = tmp_path / "ws"
     thread, result = run_in_thread(folder, "a b 60 seconds")
@@ -253,6 +259,7 @@ def test_an_interrupt_ends_the_running_processes(tmp_path):
     ]
 
 
+@pytest.mark.slow
 def test_messages_to_a_stopped_study_apply_on_resume(tmp_path):
     folder = tmp_path / "ws"
     assert run_in_subprocess(folder, kill=8) == -signal.SIGKILL
@@ -263,6 +270,7 @@ def test_messages_to_a_stopped_study_apply_on_resume(tmp_path):
     assert sorted(starts(folder)) == ["a", "b", "e"]
 
 
+@pytest.mark.slow
 def test_pause_and_resume(tmp_path):
     folder = tmp_path / "ws"
     thread, result = run_in_thread(folder, "a b c 60 seconds")
@@ -301,6 +309,7 @@ def test_pauses_do_not_count_against_the_budget():
     assert study.active_seconds(30.0) == 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["say", "stop"])
 def test_interrupted_calls_do_not_count_as_a_loop(tmp_path, command):
     """An interrupted call may be repeated any number of times."""
@@ -334,6 +343,7 @@ def test_interrupted_calls_do_not_count_as_a_loop(tmp_path, command):
     assert codes[1:] == ([0] if command == "say" else [3, 3, 3, 3, 0])
 
 
+@pytest.mark.slow
 def test_sigterm_stops_the_study_gracefully(tmp_path):
     folder = tmp_path / "ws"
     command = [
@@ -373,6 +383,7 @@ def test_approval(tmp_path, autonomy):
     assert result["ending"].code == 3 and starts(folder) == {}
 
 
+@pytest.mark.slow
 def test_invalid_inbox_files_are_moved_aside(tmp_path):
     folder = tmp_path / "ws"
     run_in_subprocess(folder, kill=4)
@@ -413,6 +424,7 @@ def test_a_reference_must_exist(tmp_path):
     assert study.usage.delegations == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "step, words",
     [
@@ -475,6 +487,7 @@ def test_a_tool_cannot_write_the_drivers_events(tmp_path):
     assert end.data["summary"] == "events of kind 'reply' are the driver's"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "budget, words",
     [
@@ -519,6 +532,7 @@ def test_a_spent_budget_leaves_a_report(tmp_path):
     assert closing.data["steps"] == [{"tool": "compute_facts"}]
 
 
+@pytest.mark.slow
 def test_delegation_limit_is_enforced(tmp_path):
     outcome = drive(tmp_path / "ws", settings=Settings(Budget(delegations=1)))
     assert outcome.code == 4
@@ -530,6 +544,7 @@ def test_delegation_limit_is_enforced(tmp_path):
     assert "all 1 delegations are used" in errors[0]
 
 
+@pytest.mark.slow
 def test_resume_retries_failed_gates(tmp_path):
     def never(ws, events):
         return [GateResult("G9", False, ("a person mends this",))]
@@ -539,6 +554,7 @@ def test_resume_retries_failed_gates(tmp_path):
     assert drive(tmp_path / "ws").code == 0
 
 
+@pytest.mark.slow
 def test_turn_limit_of_an_agent_is_enforced(tmp_path):
     parts = toy_parts()
     parts.agent(dataclasses.replace(parts.agents["manager"], max_turns=2))
@@ -560,6 +576,7 @@ def test_parse_budget():
             parse_budget(text)
 
 
+@pytest.mark.slow
 def test_usd_budget_needs_a_price(tmp_path):
     model = ModelOptions("openai:x", "http://127.0.0.1:1/v1")
     with pytest.raises(ConfigError, match="--price"):
@@ -569,6 +586,7 @@ def test_usd_budget_needs_a_price(tmp_path):
 # ------------------------------------------------------------------ agents
 
 
+@pytest.mark.slow
 def test_agents_are_added_changed_and_removed(tmp_path):
     parts = toy_parts()
     parts.agent(AgentSpec("auditor", "audits", "Audit.", ("read",)))

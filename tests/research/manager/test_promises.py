@@ -38,6 +38,7 @@ STEPS = {
 """The agents in the rules' order, and a tool that the manager calls in their place."""
 
 
+@pytest.mark.slow
 def test_an_agents_words_reach_the_user(tmp_path):
     folder, ids = tmp_path / "ws", []
     replies = [
@@ -61,6 +62,7 @@ def test_an_agents_words_reach_the_user(tmp_path):
     assert "manager: It was noisy." in status(folder)["last"]
 
 
+@pytest.mark.slow
 def test_finished_study_continues_after_each_message(tmp_path):
     folder = tmp_path / "ws"
     options = {"gates": lambda ws, events: []}

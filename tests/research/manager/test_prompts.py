@@ -38,6 +38,7 @@ def collect_prompts(monkeypatch, protocol, removed=()):
     return rows
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "protocol, removed, released",
     [

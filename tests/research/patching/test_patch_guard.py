@@ -17,6 +17,7 @@ def edit(name):
     return f"--- a/{name}\n+++ b/{name}\n@@ -1 +1 @@\n-old\n+new\n"
 
 
+@pytest.mark.slow
 def test_every_pattern_matches_a_file():
     for rule in patches.MEASURES:
         pattern = rule.removeprefix("!")

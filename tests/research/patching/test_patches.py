@@ -14,10 +14,9 @@ from jaxlab.research.writeup import facts
 from tests.research.support.study import repository, study
 
 UNAVAILABLE = sandbox.check()
-pytestmark = [
-    pytest.mark.skipif(bool(UNAVAILABLE), reason=f"no sandbox here: {UNAVAILABLE}"),
-    pytest.mark.slow,
-]
+pytestmark = pytest.mark.skipif(
+    bool(UNAVAILABLE), reason=f"no sandbox here: {UNAVAILABLE}"
+)
 
 FILES = {
     "fit.toml": f'command = "{sys.executable} fit.py"\nmetric = "loss"\n'
@@ -55,6 +54,7 @@ def git_status(project):
     return subprocess.check_output(argv, cwd=project, text=True)
 
 
+@pytest.mark.slow
 def test_arm_runs_the_patched_code(project):
     before, (manager, config) = git_status(project), open_study(project)
     with manager as context:
@@ -85,6 +85,7 @@ def test_arm_runs_the_patched_code(project):
     assert (project / "lib.py").read_text() == FILES["lib.py"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "complaint"),
     [
@@ -114,6 +115,7 @@ def test_invalid_patches_are_rejected(project, changes, complaint):
         assert not [*context.workspace.root.glob("trees/*")]
 
 
+@pytest.mark.slow
 def test_patched_code_is_sandboxed(project, tmp_path):
     """Patched code cannot read the user's files."""
     (tmp_path / "secret").write_text("secret")
@@ -123,6 +125,7 @@ def test_patched_code_is_sandboxed(project, tmp_path):
         propose(context, config, edits=[EDIT | {"new": new}])
 
 
+@pytest.mark.slow
 def test_read_code_lists_and_reads_files(project):
     manager, config = open_study(project)
     with manager as context:

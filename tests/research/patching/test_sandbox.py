@@ -20,6 +20,7 @@ needs_sandbox = pytest.mark.skipif(
 )
 
 
+@pytest.mark.slow
 @needs_sandbox
 def test_program_runs_and_reports_output(tmp_path):
     result = run(
@@ -121,6 +122,7 @@ def test_threads_are_allowed_and_processes_are_not(tmp_path):
     assert run(program, tmp_path).output.split() == ["thread", "1", "1", "1"]
 
 
+@pytest.mark.slow
 @needs_sandbox
 def test_memory_and_files_are_bounded(tmp_path):
     small = Limits(memory=512 * 2**20, file=2**20, output=1000)
@@ -166,6 +168,7 @@ def _command(pid):
         return ""
 
 
+@pytest.mark.slow
 @needs_sandbox
 @pytest.mark.parametrize(
     ("kind", "call"), [("SOCK_STREAM", "connect("), ("SOCK_DGRAM", "sendto(b'x', ")]

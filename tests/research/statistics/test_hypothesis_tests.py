@@ -11,8 +11,6 @@ from hypothesis import strategies as st
 
 from jaxlab.research.statistics import hypothesis_tests
 
-pytestmark = pytest.mark.slow
-
 NUMBERS = st.floats(-100, 100, allow_subnormal=False)
 PAIRS = st.lists(NUMBERS, min_size=3, max_size=9).filter(
     lambda d: np.std(d) > 1e-3 * (1 + abs(np.mean(d)))
@@ -69,6 +67,7 @@ def test_holm_rejects_step_by_step(ps, alpha):
     assert all(a >= p for a, p in zip(adjusted, ps, strict=True))
 
 
+@pytest.mark.slow
 @given(st.lists(st.integers(2, 40), min_size=1, max_size=5, unique=True).map(sorted))
 def test_levels_of_looks_add_up_to_alpha(looks):
     levels = hypothesis_tests.look_levels(looks, 0.05)
@@ -133,6 +132,7 @@ def test_zero_variance_and_invalid_inputs():
         hypothesis_tests.p_value([1.0, 2.0], "wilcoxon")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("test", ["t", "sign-flip"])
 def test_family_wise_error_rate_is_at_most_alpha(test):
     """Three comparisons with a shared baseline, three looks, no true difference."""
@@ -150,6 +150,7 @@ def test_family_wise_error_rate_is_at_most_alpha(test):
     assert false > 0  # the procedure does reject sometimes
 
 
+@pytest.mark.slow
 def test_optional_stopping_inflates_the_error_rate():
     """Control: adding seeds until p < 0.05 exceeds alpha."""
     rng = np.random.default_rng(2)
@@ -162,6 +163,7 @@ def test_optional_stopping_inflates_the_error_rate():
     assert naive > 0.08
 
 
+@pytest.mark.slow
 def test_false_equivalence_rate_is_at_most_alpha():
     rng = np.random.default_rng(4)
     outcomes = [
@@ -184,6 +186,7 @@ def test_early_rejection_is_final_and_failed_pairs_are_dropped():
     assert hypothesis_tests.decide({"c": early[:3]}, [6, 8], 0.05) == {}
 
 
+@pytest.mark.slow
 def test_power_is_as_planned():
     """The two-look procedure detects a planted effect with the planned power."""
     looks = [5, 10]
@@ -198,6 +201,7 @@ def test_power_is_as_planned():
     assert outcomes.count("higher") == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("by_seed", "by_row"), [(0.0, 1.0), (0.3, 1.0), (1.0, 0.0)])
 def test_interval_covers_the_error_of_seeds_and_rows(by_seed, by_row):
     rng, misses = np.random.default_rng(0), 0

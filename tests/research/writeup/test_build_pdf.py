@@ -33,14 +33,13 @@ from tests.research.support.story import in_process
 from tests.research.support.study import study, write_config
 from tests.support.waiting import FOREVER_S
 
-pytestmark = pytest.mark.slow  # all in one run of CI, to build the study once
-
 
 @pytest.fixture(scope="module")
 def finished_study(tmp_path_factory):
     return finish_study(tmp_path_factory.mktemp("study"))
 
 
+@pytest.mark.slow
 def test_shared_settings_appear_once_and_others_in_the_results_table(finished_study):
     """A dozen settings as columns would overlap."""
     with study(finished_study) as context:
@@ -52,6 +51,7 @@ def test_shared_settings_appear_once_and_others_in_the_results_table(finished_st
     assert all(texts.count(f"{{fact:p1.field.{name}}}") == 1 for name in SHARED)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("original", "edited"),
     [
@@ -70,6 +70,7 @@ def test_config_mismatch_is_detected(finished_study, tmp_path, original, edited)
     assert findings == [f"run {path.parent.name} did not train what plan 1 says"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["gpt_tiny", "gpt_islands", "gui_pix", "gui_vlm_tiny"])
 def test_the_config_that_the_trainer_saves_matches_its_plan(name):
     run = config.load(name)
@@ -79,6 +80,7 @@ def test_the_config_that_the_trainer_saves_matches_its_plan(name):
     assert not checks._matches_plan(planned, saved | {"epochs": 1, "trainers": 2})
 
 
+@pytest.mark.slow
 def test_finished_study_verifies(finished_study):
     report = verify.verify(finished_study)
     assert report.findings == ()
@@ -87,6 +89,7 @@ def test_finished_study_verifies(finished_study):
     assert report.runs == 8
 
 
+@pytest.mark.slow
 def test_file_may_change_after_being_read(finished_study):
     """For example the journal, whose beginning an agent has read."""
     ws, events = (
@@ -101,6 +104,7 @@ def test_file_may_change_after_being_read(finished_study):
         assert len(list(verify._check_file_hashes(ws, [*events, more]))) == n_findings
 
 
+@pytest.mark.slow
 def test_agents_read_the_paper_and_shipped_configs(finished_study, tmp_path):
     shutil.copytree(finished_study, tmp_path / "ws")
     with study(tmp_path / "ws") as context:
@@ -110,6 +114,7 @@ def test_agents_read_the_paper_and_shipped_configs(finished_study, tmp_path):
     assert "def config()" in source
 
 
+@pytest.mark.slow
 def test_pdf_numbers_match_an_independent_computation(finished_study):
     """Recomputes the numbers independently, from the plan and metrics files."""
     import scipy.stats
@@ -137,6 +142,7 @@ def test_pdf_numbers_match_an_independent_computation(finished_study):
         assert f"{finals[arm].std(ddof=1):.2g}" in text
 
 
+@pytest.mark.slow
 @pytest.mark.requires("pdflatex")
 def test_latex_compiles_with_the_same_facts(finished_study):
     workspace = Workspace(finished_study)
@@ -147,6 +153,7 @@ def test_latex_compiles_with_the_same_facts(finished_study):
     assert order == [span.id for span in spans if span.kind == "fact"]
 
 
+@pytest.mark.slow
 def test_symlinks_in_figures_are_rejected(finished_study, tmp_path):
     folder = tmp_path / "ws"
     shutil.copytree(finished_study, folder)
@@ -156,6 +163,7 @@ def test_symlinks_in_figures_are_rejected(finished_study, tmp_path):
     assert any("symbolic link" in f or "is a link" in f for f in report.findings)
 
 
+@pytest.mark.slow
 def test_bibtex_commands_and_unknown_entries_are_dropped():
     text = (
         "@article{good, title={On {\\'e}tale things}}\n"
@@ -165,6 +173,7 @@ def test_bibtex_commands_and_unknown_entries_are_dropped():
     assert [e.key for e in library.parse_entries(text)] == ["good"]
 
 
+@pytest.mark.slow
 def test_failed_runs_are_kept_and_counted(tmp_path):
     a = write_config(tmp_path, "a", crash=1)
     b = write_config(tmp_path, "b", diverge=2)
@@ -182,6 +191,7 @@ def test_failed_runs_are_kept_and_counted(tmp_path):
         )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("limits", "fields", "status"),
     [
@@ -198,6 +208,7 @@ def test_resource_limits_stop_a_run(tmp_path, limits, fields, status):
         assert result["runs"][status] >= 2
 
 
+@pytest.mark.slow
 def test_finished_runs_are_reused(tmp_path):
     a, b = write_config(tmp_path, "a"), write_config(tmp_path, "b", level=1.9)
     with study(tmp_path / "ws", configs=[a, b]) as context:
@@ -214,6 +225,7 @@ def test_finished_runs_are_reused(tmp_path):
             propose(context, a, b, seeds=(1, 2, 3, 4), alpha=0.06)
 
 
+@pytest.mark.slow
 def test_runs_survive_a_driver_crash(tmp_path):
     a = write_config(tmp_path, "a", seconds=3)
     b = write_config(tmp_path, "b", level=1.9, seconds=3)
@@ -236,6 +248,7 @@ def test_runs_survive_a_driver_crash(tmp_path):
         assert {e.data["status"] for e in ends} == {"done"}
 
 
+@pytest.mark.slow
 def test_killed_worker_is_restarted(tmp_path):
     a = write_config(tmp_path, "a", seconds=2)
     b = write_config(tmp_path, "b")
@@ -258,6 +271,7 @@ def test_killed_worker_is_restarted(tmp_path):
         assert len(starts) == 5 and len(set(starts)) == 4
 
 
+@pytest.mark.slow
 def test_interrupt_cancels_runs_and_records_results(tmp_path):
     a = write_config(tmp_path, "a", seconds=FOREVER_S)
     b = write_config(tmp_path, "b", level=1.9, seconds=FOREVER_S)
@@ -286,6 +300,7 @@ def test_secrets_are_not_passed_to_runs(tmp_path, monkeypatch):
     assert not {"OPENAI_API_KEY", "JAX_TOKEN"} & set(env)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arm", "complaint"),
     [
@@ -316,6 +331,7 @@ def test_unsafe_arms_are_rejected(tmp_path, arm, complaint):
         assert [e.kind for e in context.events()] == ["study"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "complaint"),
     [
@@ -337,6 +353,7 @@ def test_invalid_plans_are_rejected(tmp_path, change, complaint):
             propose(context, a, b, **change)
 
 
+@pytest.mark.slow
 def test_amendment_gets_the_remaining_alpha(tmp_path):
     a, b = write_config(tmp_path, "a"), write_config(tmp_path, "b", level=1.9)
     with study(tmp_path / "ws", configs=[a, b]) as context:
@@ -356,6 +373,7 @@ def test_amendment_gets_the_remaining_alpha(tmp_path):
             preregistration.amend_plan(context, plan=2, why=" ", changes={})
 
 
+@pytest.mark.slow
 def test_run_ids_depend_on_config_code_and_data():
     spec = {"config": {"lr": 1.0}, "code_hash": "c", "data": "d"}
     ids = {
@@ -370,6 +388,7 @@ def test_run_ids_depend_on_config_code_and_data():
     ) == preregistration.run_id(spec)
 
 
+@pytest.mark.slow
 def test_numbers_are_traced_by_position():
     """Equal digits are traced to a fact only inside its span."""
     span = pdf.Span("fact", "a", (1, 100.0, 50.0), (1, 100.0, 70.0))
@@ -383,6 +402,7 @@ def test_numbers_are_traced_by_position():
     assert not math.isnan(span.end[1])
 
 
+@pytest.mark.slow
 def test_verify_rejects_a_non_workspace(tmp_path):
     from jaxlab.errors import UserError
 
@@ -390,6 +410,7 @@ def test_verify_rejects_a_non_workspace(tmp_path):
         verify.verify(Path(tmp_path))
 
 
+@pytest.mark.slow
 def test_sections_are_in_standard_order(tmp_path):
     """Sections with non-standard titles keep their insertion order."""
     with study(tmp_path / "ws") as context:
@@ -415,6 +436,7 @@ def test_sections_are_in_standard_order(tmp_path):
     ]
 
 
+@pytest.mark.slow
 def test_paper_without_verdicts_reports_an_open_question(tmp_path):
     """For example, when the budget runs out in the middle of a plan."""
     configs = [write_config(tmp_path, name, salt=name) for name in "ab"]
@@ -428,6 +450,7 @@ def test_paper_without_verdicts_reports_an_open_question(tmp_path):
     assert "the question is open" in text and "0 of them were run" in text
 
 
+@pytest.mark.slow
 def test_identical_results_are_reported(tmp_path):
     """The arms differ only in step time."""
     configs = [

@@ -29,8 +29,6 @@ from jaxlab.rl import (
     task_probabilities,
 )
 
-pytestmark = pytest.mark.slow
-
 rates = st.floats(0, 1)
 
 
@@ -58,6 +56,7 @@ def test_task_probabilities_follow_informative_fraction(groups):
     np.testing.assert_allclose(list(probs.values()), np.array(weights) / sum(weights))
 
 
+@pytest.mark.slow
 @given(group_histories, st.sampled_from("abc"))
 def test_informative_group_never_lowers_task_probability(groups, task):
     """An uninformative group never raises it, and never takes it to zero."""
@@ -93,6 +92,7 @@ def test_rollout_number_known_values(rate, number):
     assert rollout_number(rate) == number
 
 
+@pytest.mark.slow
 @given(rates, rates, st.integers(1, 12), st.integers(0, 12), rates)
 def test_rollout_number_is_bounded_and_non_increasing(a, b, n_min, more, threshold):
     number = partial(
@@ -104,6 +104,7 @@ def test_rollout_number_is_bounded_and_non_increasing(a, b, n_min, more, thresho
     assert rollout_number(a, 4, 4) == 4
 
 
+@pytest.mark.slow
 @given(st.floats(0.600001, 1), st.integers(1, 3), st.integers(3, 16))
 def test_rollout_number_follows_the_formula(rate, n_min, n_max):
     assert rollout_number(rate, n_max, n_min) == min(
@@ -352,6 +353,7 @@ def test_entropy_mask_matches_reference(case, random):
     np.testing.assert_array_equal(with_garbage, kept)
 
 
+@pytest.mark.slow
 def test_entropy_mask_keeps_stated_fraction_and_ties():
     entropy = np.random.default_rng(0).permutation(np.arange(10.0))
     group = np.zeros(10, int)
@@ -370,6 +372,7 @@ def test_entropy_mask_keeps_stated_fraction_and_ties():
     assert entropy_mask(np.array([1.0, math.nan, 2.0]), quantile=0.9)[1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", [jnp.bfloat16, jnp.float16, jnp.float32, jnp.int32])
 def test_entropy_mask_accepts_any_real_dtype(dtype):
     entropy = jnp.array([0, 1, 2, 3, 4, 4], dtype)
@@ -381,6 +384,7 @@ def test_entropy_mask_accepts_any_real_dtype(dtype):
     np.testing.assert_array_equal(static, eager)
 
 
+@pytest.mark.slow
 def test_entropy_mask_empty_input_and_bad_quantile():
     nothing = np.zeros(0, np.float32)
     assert entropy_mask(nothing, np.zeros(0, int)).shape == (0,)
@@ -391,6 +395,7 @@ def test_entropy_mask_empty_input_and_bad_quantile():
             entropy_mask(np.ones(3), np.zeros(3, int), quantile)
 
 
+@pytest.mark.slow
 def test_group_index_validates_shapes():
     """`group_index` has no shape annotations, so its own check raises here."""
     from jaxlab.rl.algorithm.curation import group_index

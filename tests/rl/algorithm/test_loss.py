@@ -163,7 +163,6 @@ def test_loss_matches_reference_in_float64(ratio):
             assert float(metrics["kl"]) == 0
 
 
-@pytest.mark.slow
 @RATIOS
 def test_gradient_matches_finite_differences(ratio):
     """Central differences of the reference are independent of JAX's autodiff."""
@@ -225,6 +224,7 @@ def on_policy_gradient(logp, advantage, token_mask, step_mask, ratio):
     return jax.grad(value)(logp)
 
 
+@pytest.mark.slow
 @RATIOS
 @settings(max_examples=20)
 @given(st.integers(0, 2**32 - 1))
@@ -288,6 +288,7 @@ def test_masked_entries_have_no_effect(ratio, seed, garbage):
         )
 
 
+@pytest.mark.slow
 @RATIOS
 @settings(max_examples=15)
 @given(seed=st.integers(0, 2**32 - 1))
@@ -335,6 +336,7 @@ def test_rounding_is_not_counted_as_truncated():
     assert metrics["truncated"] == 0
 
 
+@pytest.mark.slow
 def test_metrics_known_values():
     gap = np.log([[0.5, 3.0], [1.0, 7.0]]).astype(np.float32)  # pi_old / pi_rollout
     zero = np.zeros((2, 2), np.float32)
@@ -365,6 +367,7 @@ def test_metrics_known_values():
     assert [float(metrics[k]) for k in ("steps", "tokens", "kept")] == [1, 1, 0.5]
 
 
+@pytest.mark.slow
 @RATIOS
 def test_fully_masked_batch_has_zero_loss_and_gradient(ratio):
     *policies, token_mask, step_mask = batch(0)
@@ -379,6 +382,7 @@ def test_fully_masked_batch_has_zero_loss_and_gradient(ratio):
         assert not any(float(value) for value in metrics.values())
 
 
+@pytest.mark.slow
 @RATIOS
 def test_impossible_tokens_and_huge_ratios_stay_finite(ratio):
     """Covers a token of probability zero and a ratio of e^500."""
@@ -473,6 +477,7 @@ def test_sharded_batch_matches_single_device(ratio):
     np.testing.assert_allclose(sharded_gradient, gradient, rtol=1e-5, atol=1e-8)
 
 
+@pytest.mark.slow
 def test_loss_solves_bandit():
     """Gradient descent on the loss finds the best arm of three 4-armed bandits.
 

@@ -160,6 +160,7 @@ def test_own_seeds_gives_each_rollout_a_seed(make_scheduler, tmp_path, own, seed
     assert max(group_seeds(curation, NUM_TRAINING_SEEDS - 1, 8)) < NUM_TRAINING_SEEDS
 
 
+@pytest.mark.slow
 def test_dynamic_tasks_favors_informative_tasks(make_scheduler, tmp_path):
     sampled = []
     for folder in ("a", "b"):

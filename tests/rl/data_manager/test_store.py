@@ -30,8 +30,6 @@ from tests.rl.support.store import (
 from tests.support.fork_server import start_forked
 from tests.support.postgres import find_binaries, pooler, server
 
-pytestmark = pytest.mark.slow  # independent of the JAX version
-
 
 @pytest.fixture(scope="module")
 def postgres():
@@ -67,6 +65,7 @@ def store(address, tmp_path, clock):
         yield store
 
 
+@pytest.mark.slow
 def test_group_lifecycle(store):
     requests = add(store)
     assert store.queued() == requests
@@ -222,6 +221,7 @@ def test_version_cannot_be_published_twice(store):
         store.publish(1, 1, "weights/1", "00")
 
 
+@pytest.mark.slow
 def test_pool_eviction_matches_pool_add(store):
     rng, pool = np.random.default_rng(0), PoolState()
     for i in range(30):
@@ -369,6 +369,7 @@ def _submit(folder, address, rollouts):
                 finish(store, request)
 
 
+@pytest.mark.slow
 def test_concurrent_trainers_lease_each_trajectory_once(address, tmp_path):
     folder = tmp_path / "run"
     with Store(folder, address) as store:
@@ -409,6 +410,7 @@ def _die_with_a_lease(folder, address):
             time.sleep(60)
 
 
+@pytest.mark.slow
 def test_killed_process_rolls_back_its_transaction(address, tmp_path):
     with Store(tmp_path, address) as store:
         add_done(store)
@@ -422,6 +424,7 @@ def test_killed_process_rolls_back_its_transaction(address, tmp_path):
 # ------------------------------------------------------------------ errors
 
 
+@pytest.mark.slow
 @pytest.mark.requires("psycopg")
 def test_connection_error_redacts_password(tmp_path):
     address = "postgresql://me:secret@127.0.0.1:1/db"
@@ -436,6 +439,7 @@ def test_corrupt_database_error_names_the_file(tmp_path):
         Store(tmp_path)
 
 
+@pytest.mark.slow
 def test_an_older_store_gets_the_table_of_problems(store, address):
     with store.database.transaction() as tx:
         tx.execute("DROP TABLE problem")

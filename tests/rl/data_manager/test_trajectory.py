@@ -19,6 +19,7 @@ from jaxlab.rl.data_manager.trajectory import (
 from tests.rl.support.store import example, same
 
 
+@pytest.mark.slow
 @given(st.integers(1, 5), st.integers(0, 99), st.booleans(), st.floats(0, 1))
 def test_blob_round_trip(steps, seed, capped, reward):
     traj = example(steps, seed, cap_truncated=capped, reward=reward, source="human")

@@ -84,7 +84,6 @@ def spooled(spec):
     return sorted(path.name for path in Path(spec.spool).glob("*.trajectory"))
 
 
-@pytest.mark.slow
 def test_rollout_is_submitted_and_unspooled_once_stored(spec):
     with messages.listen(spec.keys) as channel:
         coordinator = FakeCoordinator(
@@ -118,6 +117,7 @@ def test_truncated_episode_is_scored(spec, monkeypatch):
     assert (traj.length, traj.reward, traj.cap_truncated) == (2, 1.0, True)
 
 
+@pytest.mark.slow
 def test_episode_is_truncated_before_exceeding_blob_limit(spec, monkeypatch):
     monkeypatch.setattr(host, "max_storable_steps", lambda image: 1)
     with messages.listen(spec.keys) as channel:
@@ -129,6 +129,7 @@ def test_episode_is_truncated_before_exceeding_blob_limit(spec, monkeypatch):
     assert decode(coordinator.received[0][1]["blob"]).length == 1
 
 
+@pytest.mark.slow
 def test_unacknowledged_rollout_is_resubmitted_after_restart(spec):
     with messages.listen(spec.keys) as channel:
         coordinator = FakeCoordinator(channel, [rollout_request(4, "end")])
@@ -159,6 +160,7 @@ def test_raising_env_is_reported_and_recreated(spec):
     assert coordinator.received[0][1]["error"] == "RuntimeError: the page crashed"
 
 
+@pytest.mark.slow
 def test_hung_env_is_abandoned(spec):
     FaultyEnv.released.clear()
     main = threading.Thread(target=host.host_main, args=(spec,), daemon=True)
@@ -248,6 +250,7 @@ def _sleep(spec):
     time.sleep(spec)
 
 
+@pytest.mark.slow
 def test_dead_process_is_restarted():
     backend = LocalBackend()
     backend.add("host0", _sleep, 60)

@@ -19,8 +19,6 @@ from jaxlab.rl.envs.api import Action, Crash, Kind, action_space
 from jaxlab.rl.envs.pix.env import PixEnv, start_episode, step_episode
 from jaxlab.rl.evaluation.evaluate import evaluate
 
-pytestmark = pytest.mark.slow
-
 SPACE = PixEnv("color").observation_space
 
 
@@ -48,6 +46,7 @@ def roll_out(slots, **options):
     return {traj.id: traj for traj in trajectories}, specs
 
 
+@pytest.mark.slow
 def test_each_episode_is_run_once_and_recorded_fully():
     trajectories, specs = roll_out(4)
     assert sorted(trajectories) == [spec.id for spec in specs]
@@ -66,6 +65,7 @@ def test_each_episode_is_run_once_and_recorded_fully():
         assert (traj.logp[traj.mask] < 0).all() and np.isfinite(traj.entropy).all()
 
 
+@pytest.mark.slow
 def test_sampling_depends_only_on_key_and_spec():
     one, _ = roll_out(4)
     two, _ = roll_out(7)
@@ -75,6 +75,7 @@ def test_sampling_depends_only_on_key_and_spec():
         np.testing.assert_allclose(one[name].logp, two[name].logp, atol=1e-5)
 
 
+@pytest.mark.slow
 def test_the_temperature_reaches_the_policy():
     warm, _ = roll_out(4)
     cold, _ = roll_out(4, temperature=0.0)
@@ -82,6 +83,7 @@ def test_the_temperature_reaches_the_policy():
         assert cold[name].entropy[0].sum() < warm[name].entropy[0].sum()
 
 
+@pytest.mark.slow
 def test_options_reach_the_environment():
     shuffled, _ = roll_out(4, options={"shuffled": True})
     baseline, _ = roll_out(4)
@@ -109,6 +111,7 @@ def test_expert_actions_round_trip_through_policy_tokens(task):
             assert np.array_equal(policy.tokens(policy.action(tokens)), tokens)
 
 
+@pytest.mark.slow
 def test_demonstrations_do_not_depend_on_env_count():
     policy, tasks = setup()[0], ("click", "color")
 
@@ -170,6 +173,7 @@ class TwoClickEnv(gymnasium.Env):
         return Action(Kind.CLICK).to_dict() if self.clicks < 2 else None
 
 
+@pytest.mark.slow
 def test_reward_includes_final_score_in_every_rollout_path():
     policy, params = setup()
     params["kind"] = np.array([50.0, 0.0], np.float32)  # it always clicks

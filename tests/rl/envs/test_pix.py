@@ -94,6 +94,7 @@ def observations_equal(a: dict, b: dict) -> bool:
 # -------------------------------------------------------------- the gymnasium API
 
 
+@pytest.mark.slow
 @ALL_TASKS
 def test_passes_gymnasium_env_checker(task):
     env = gymnasium.make("jaxlab/Pix-v0", task=task)
@@ -101,6 +102,7 @@ def test_passes_gymnasium_env_checker(task):
     assert env.unwrapped.spec.id == "jaxlab/Pix-v0"
 
 
+@pytest.mark.slow
 def test_importing_registers_and_needs_no_jax():
     program = """
 import sys, gymnasium
@@ -389,6 +391,7 @@ def test_tabs_identify_the_current_page(task):
 # -------------------------------------------------------------------- the expert
 
 
+@pytest.mark.slow
 @ALL_TASKS
 def test_expert_solves_every_seed_within_the_limit(task):
     maximum = 0
@@ -584,6 +587,7 @@ def test_constant_action_does_not_beat_the_blind_rate(task):
         assert measured <= (TASKS[task].blind if TASKS[task].level == 1 else 0.0), kind
 
 
+@pytest.mark.slow
 def test_fixed_click_does_not_beat_chance():
     points = [(x / 16, y / 16) for x in range(1, 16, 2) for y in range(1, 16, 2)]
     rates = [success_rate("click", Action(Kind.CLICK, p), range(60)) for p in points]
@@ -593,6 +597,7 @@ def test_fixed_click_does_not_beat_chance():
 # -------------------------------------------------------------------------- layout
 
 
+@pytest.mark.slow
 @ALL_TASKS
 def test_widgets_fit_and_do_not_overlap(task):
     for seed in range(60):

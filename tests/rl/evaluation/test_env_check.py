@@ -19,6 +19,7 @@ def in_tmp_path(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
+@pytest.mark.slow
 def test_valid_env_passes(capsys):
     command.main(["check", f"{ENVS}:Coin", "--tasks", "coin"])
     lines = capsys.readouterr().out.splitlines()
@@ -46,6 +47,7 @@ def test_instruction_is_optional(capsys, tmp_path):
     assert "return it in info" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "arguments, expected",
     [
@@ -104,6 +106,7 @@ def check(capsys, env, *flags):
     return True, capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_truncated_instruction_is_shown_as_the_policy_sees_it(capsys):
     passed, output = check(capsys, "Wordy")
     assert not passed and "set envs.tokens to at least 40" in output
@@ -112,6 +115,7 @@ def test_truncated_instruction_is_shown_as_the_policy_sees_it(capsys):
     assert passed and "please stop'" in output and "chance gets 0.00" in output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "tasks, expected",
     [

@@ -1,6 +1,7 @@
 """Tests of rendering episodes as annotated images."""
 
 import numpy as np
+import pytest
 from PIL import Image
 
 from jaxlab.rl.config import Envs
@@ -57,6 +58,7 @@ def test_click_is_marked_and_long_text_wraps():
     np.testing.assert_allclose(middle, expected, atol=2)
 
 
+@pytest.mark.slow
 def test_evaluation_saves_one_image_per_task_and_outcome(tmp_path):
     envs = Envs(tasks=("click", "enter"), max_steps=4)
 

@@ -30,6 +30,7 @@ class FourScreens(gymnasium.Env):
         return self.first, float(self.first["image"].max() < 2), True, False, {}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("recorded", [True, False])
 def test_report_separates_seen_problems(tmp_path, recorded):
     envs, cloning = Envs(f"{__name__}:FourScreens"), Cloning(1, episodes=1)

@@ -12,8 +12,6 @@ from jaxlab.rl.envs import gestures as g
 from jaxlab.rl.policies.action_formats import parsing
 from jaxlab.rl.policies.action_formats.types import CoordinateMap, ParseError, Response
 
-pytestmark = pytest.mark.slow
-
 P = g.Point
 SCREEN = 1920, 1080
 CTRL_C = g.Press(("Control_L", "c"))
@@ -127,6 +125,7 @@ VALID = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("grammar", "text", "gesture"), VALID)
 def test_valid_responses_parse(grammar, text, gesture):
     assert parsing.parse_response(text, grammar, SCREEN).gestures == (gesture,)
@@ -294,6 +293,7 @@ EXPRESSIBLE |= {"ui-tars-1.5": EXPRESSIBLE["ui-tars"], "qwen2.5-vl": qwen}
 THOUGHTS = "", "I save it.", "Das „Menü“ ist offen:\n\nich wähle {A} 'or' [B] \\n."
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("grammar", parsing.ACTION_FORMATS)
 @settings(max_examples=60)
 @given(data=st.data())
@@ -316,6 +316,7 @@ def test_format_and_parse_round_trip(grammar, data):
     )
 
 
+@pytest.mark.slow
 @given(*[st.integers(1, 5000)] * 3)
 def test_coordinates_round_trip(side, right, x):
     coords = CoordinateMap((side, side), (right, right))
@@ -327,6 +328,7 @@ def test_coordinates_round_trip(side, right, x):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("grammar", parsing.ACTION_FORMATS)
 def test_fuzzed_text_parses_or_raises_parse_error(grammar):
     rng = random.Random(0)

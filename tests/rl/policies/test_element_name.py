@@ -153,6 +153,7 @@ def test_numbered_format_has_the_new_kinds_and_rejects_spans():
         element_format.format_response(SOLUTION[0])
 
 
+@pytest.mark.slow
 def test_any_page_fits_and_overflow_is_reported(caplog):
     name_format._warn_of_overflow.cache_clear()
     name_format._warn_of_truncation.cache_clear()
@@ -228,6 +229,7 @@ def decode_separately(spec, params, prompt, responses):
     return logp
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mrope", [True, pytest.param(False, marks=pytest.mark.slow)])
 def test_one_pass_gives_the_probabilities_of_constrained_decoding(mrope):
     env = make_env(span_words=1)

@@ -53,6 +53,7 @@ def test_quoted_words_are_never_taken_for_a_phrase():
     assert any('"' not in x for x in texts)
 
 
+@pytest.mark.slow
 @settings(derandomize=True, deadline=None)
 @given(st.text("AB \\1(.\"'東", max_size=12))
 def test_an_unknown_request_is_kept_whole(value):
@@ -79,6 +80,7 @@ def make_episode(instruction, text):
     return stack_steps(steps, final=image, reward=1.0, **fields)
 
 
+@pytest.mark.slow
 def test_a_copy_types_its_own_text_and_then_shows_it():
     copies = reword_episode(make_episode('Add "green tea".', "green tea"), RUN)
     assert len({copy.text for copy in copies}) == 2 * DEMONSTRATION_FACTOR

@@ -109,6 +109,7 @@ def test_feature_cache_encodes_each_screen_once(tmp_path, monkeypatch, on_disk):
     assert len(list(tmp_path.iterdir())) == 3 * on_disk
 
 
+@pytest.mark.slow
 def test_image_adapter_acts_only_on_differences_and_merges():
     rng = np.random.default_rng(0)
     means = rng.normal(0, 10, (2, 1, 1, 3, 16))
@@ -157,6 +158,7 @@ def test_a_response_names_the_label_that_it_begins(response, label):
     assert match_label(response, ["Okay", "ok", "etiam", "et."]) == label
 
 
+@pytest.mark.slow
 def test_bonus_is_the_mean_log_probability_of_the_listed_labels():
     words = " Buttons", " Clicked", " Go", " on", " et", " Sub", "mit", ".,"
     tokenizer = PieceTokenizer([*words, *" 5:,."])

@@ -294,6 +294,7 @@ def test_gui_vlm_trains_a_pretrained_model_on_the_desktop(folder, tmp_path_facto
     jaxlab("eval run --actors shuffled --seeds 1000000:1000001")
 
 
+@pytest.mark.slow
 def test_light_background_normalizes_to_zero(small):
     spec = small[0].act.args[0]
     background = np.full((1, 64, 64, 3), THEMES[0][0], np.uint8)

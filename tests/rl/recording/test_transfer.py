@@ -141,6 +141,7 @@ def test_unusable_recordings_are_reported(archive):
     assert lines[-1].endswith("not used: 1 of other tasks, 4 unusable")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", [1, 2])
 def test_pages_are_encoded_for_the_policy_without_a_browser(archive, version):
     envs = Envs("jaxlab/MiniWoB-v0", ("enter-text",), screenshots="none", max_actions=8)
@@ -202,6 +203,7 @@ def test_cloning_mixes_recordings_with_an_expert_of_some_tasks(archive, monkeypa
     assert caches == ["exper", "state", "state"]
 
 
+@pytest.mark.slow
 def test_training_without_any_demonstration_names_the_command(archive, monkeypatch):
     with open_session(archive) as session:
         solve(session)

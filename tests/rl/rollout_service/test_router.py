@@ -177,6 +177,7 @@ def test_cancelled_request_is_not_answered():
     assert router.complete("w0", request(1)) == []
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.sampled_from("akljdp"), st.integers(0, 7)), max_size=80))
 @settings(max_examples=50)
 def test_no_request_is_lost_or_answered_twice(events):
@@ -262,6 +263,7 @@ def test_garbage_raises_only_value_error(data):
         pass
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_bit_flip_raises_only_value_error(data):
     packed = bytearray(messages.pack({"a": np.ones((2, 3), np.float32), "b": [1, "x"]}))
@@ -278,6 +280,7 @@ def test_unsupported_type_is_not_sent():
         messages.pack({"a": object()})
 
 
+@pytest.mark.slow
 def test_peer_without_key_is_ignored():
     keys, other = messages.new_keys(), messages.new_keys()
     wrong = other._replace(address=keys.address, master_public=keys.master_public)

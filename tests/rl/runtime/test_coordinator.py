@@ -138,6 +138,7 @@ def stage(tmp_path, request):
         harness.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "stage",
     [
@@ -163,6 +164,7 @@ def test_rollouts_are_stored_within_staleness_bound(stage):
     worker.stopped.set()
 
 
+@pytest.mark.slow
 def test_run_survives_worker_and_host_death(stage):
     first = RandomWorker(stage.spec.keys, "worker0")
     stage.update()
@@ -220,6 +222,7 @@ def test_status_table_and_metrics(stage):
     worker.stopped.set()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stage", [{"published": False}], indirect=True)
 def test_monitoring_rollouts_run_but_are_not_stored(stage):
     worker, monitoring = (

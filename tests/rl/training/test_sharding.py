@@ -37,8 +37,6 @@ from jaxlab.rl.runtime.ray_backend import plan_gpus
 from jaxlab.rl.training import sharding, update
 from jaxlab.rl.training.trainer import Trainer, TrainerSpec
 
-pytestmark = pytest.mark.slow
-
 WIDTH, TOKENS, CHOICES, STEPS = 12, 2, 8, 19
 SGD = Optax("sgd", lr=0.5, schedule="constant", warmup=0)
 
@@ -129,6 +127,7 @@ def expected():
     return state, metrics
 
 
+@pytest.mark.slow
 def test_fsdp_update_equals_that_of_one_device(expected):
     run = dataclasses.replace(RUN, mesh=MeshShape(data=2, fsdp=2))
     with jax.set_mesh(sharding.make_trainer_mesh(run)):
@@ -138,6 +137,7 @@ def test_fsdp_update_equals_that_of_one_device(expected):
         assert x.addressable_data(0).size == x.size // (2 if x.ndim > 1 else 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rank", [2, 0])
 def test_fsdp_update_of_a_vlm_equals_that_of_one_device(rank):
     space = PixEnv("color").observation_space
@@ -174,6 +174,7 @@ def test_fsdp_update_of_a_vlm_equals_that_of_one_device(rank):
     chex.assert_trees_all_close(jax.device_get(got), expected, rtol=1e-4, atol=1e-5)
 
 
+@pytest.mark.slow
 def test_cached_features_and_shared_prompts_give_the_same_update(expected):
     encoded = []
 
@@ -189,6 +190,7 @@ def test_cached_features_and_shared_prompts_give_the_same_update(expected):
     assert encoded == [3]
 
 
+@pytest.mark.slow
 def test_mismatch_is_zero_without_staleness_and_logged_without_correction():
     batch = example()
     seen = update.gather_history(batch, batch)
@@ -202,6 +204,7 @@ def test_mismatch_is_zero_without_staleness_and_logged_without_correction():
     assert got == pytest.approx([0, 0.125, 0.25, 1], abs=1e-5)
 
 
+@pytest.mark.slow
 def test_score_without_a_temperature_still_trains(caplog):
     update._warn_of_temperature.cache_clear()
     policy = POLICY._replace(score=lambda a, b, c, d, e: score(a, b, c, d, e))
@@ -237,6 +240,7 @@ def stored_dtypes(path) -> dict:
         return {name: file.get_slice(name).get_dtype() for name in file.keys()}  # noqa: SIM118
 
 
+@pytest.mark.slow
 def test_frozen_weights_are_stored_once_and_restored_on_another_mesh(tmp_path):
     first = start(tmp_path, mesh=MeshShape(fsdp=2))
     assert stored_dtypes(tmp_path / "weights/0.safetensors") == {

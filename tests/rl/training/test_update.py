@@ -117,9 +117,9 @@ def reference(table, old, ref, batch: Batch, objective: Objective, curation: Cur
 
 
 @pytest.mark.parametrize(
-    ("cap", "entropy"), [(1.0, 0.0), (2.0, 0.0), (None, 0.0), (1.0, 0.3)]
+    ("cap", "entropy"), slow_after(1, [(1.0, 0.0), (2.0, 0.0), (None, 0.0), (1.0, 0.3)])
 )
-@pytest.mark.parametrize("seed", slow_after(0, range(3)))
+@pytest.mark.parametrize("seed", slow_after(1, slow_after(0, range(3))))
 def test_gradient_matches_reference_objective(seed, cap, entropy):
     batch = example(seed)
     old, ref = weights(10), weights(11)
@@ -258,7 +258,6 @@ def test_equal_rewards_leave_params_unchanged():
     np.testing.assert_array_equal(state.params["table"], weights(0)["table"])
 
 
-@pytest.mark.slow
 def test_non_finite_gradient_is_skipped_and_counted():
     broken = weights(0)
     broken["table"][1, 0, 0] = np.inf

@@ -36,6 +36,7 @@ def read_csv(folder, content):
     return load_trace(folder / "x.csv").times
 
 
+@pytest.mark.slow
 def test_csv_as_json_and_text_with_heat_map(tmp_path, analyze, capsys):
     path = tmp_path / "steps.csv"
     rows = [f"{5 * t},3,3,1" for t in range(40)]
@@ -93,6 +94,7 @@ def test_bad_csv_is_rejected(tmp_path, text, message):
         read_csv(tmp_path, text.encode())
 
 
+@pytest.mark.slow
 @settings(max_examples=100)
 @given(st.text('0123456789.,;e-\n\r" #naif\0', max_size=30))
 def test_any_rows_give_valid_times_or_a_user_error(tmp_path_factory, rows):

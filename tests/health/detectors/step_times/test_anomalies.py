@@ -12,7 +12,6 @@ from jaxlab.health.detectors.step_times.anomalies import (
 )
 from jaxlab.health.detectors.step_times.times import StepTimes, slice_times
 from tests.health.support.step_times import FAULTS, RANK, from_step, simulate
-from tests.support.cases import slow_after
 
 
 def stream(times, chunk=20):
@@ -41,6 +40,7 @@ def test_fault_is_explained_once(name, seed):
         assert summarize(stream(times, chunk)[0]) == [(kind, ranks)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n", [1, 4])
 @pytest.mark.parametrize("also_on_host", [0.0, 0.01, 0.05, 0.12])
 def test_first_warning_of_an_input_stall_is_the_specific_one(n, also_on_host):
@@ -94,8 +94,9 @@ HEALTHY = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", HEALTHY)
-@pytest.mark.parametrize("seed", slow_after(1, range(8)))
+@pytest.mark.parametrize("seed", range(8))
 def test_healthy_run_has_no_finding(name, seed):
     times = simulate(seed=seed, **HEALTHY[name])
     assert find_anomalies(times) == [] and stream(times)[0] == []
@@ -109,6 +110,7 @@ def test_each_level_shift_is_reported_once():
         )
 
 
+@pytest.mark.slow
 def test_problem_that_comes_and_goes_is_not_repeated_for_ever():
     times = simulate(2000, n=1, device=lambda t: 0.2 * (t % 300 >= 200))
     assert summarize(stream(times)[0]) == 2 * [("slowdown", ())]
@@ -159,6 +161,7 @@ def test_noisy_loss_near_zero_does_not_spike():
     assert find_anomalies(times._replace(loss=loss)) == []
 
 
+@pytest.mark.slow
 def test_stream_stays_small_and_remembers_the_distant_past():
     times = simulate(100_000, n=2, device=lambda t: t / 2e6)
     findings, state = stream(times, 2000)

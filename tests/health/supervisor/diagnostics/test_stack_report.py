@@ -222,12 +222,14 @@ def test_stacks_are_dumped_without_py_spy(tmp_path, monkeypatch):
         assert stacks.dump_stacks({3: (process.pid, board)}, 20.0)[3][0].threads == ()
 
 
+@pytest.mark.slow
 def test_dump_waits_for_a_starved_process(tmp_path, monkeypatch):
     monkeypatch.setattr(stacks, "find_py_spy", lambda: None)
     with looping(tmp_path, "starved") as (process, board):
         assert stacks.dump_stacks({0: (process.pid, board)}, 20.0)[0][0].threads
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("arguments", "prepared"), [(["own"], True), ([], False)])
 def test_process_without_the_dump_handler_is_not_signaled(
     tmp_path, monkeypatch, arguments, prepared

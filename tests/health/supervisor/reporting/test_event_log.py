@@ -262,6 +262,7 @@ def test_goodput_matches_a_naive_sum(history, idle):
         assert 0 <= goodput.fraction(spent) <= 1 + 1e-9
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(SECONDS, SECONDS, SECONDS, SECONDS), max_size=5))
 def test_downtime_adds_field_by_field(rows):
     total = Downtime()
@@ -276,6 +277,7 @@ DELAYS = st.integers(1, 70).flatmap(
 )
 
 
+@pytest.mark.slow
 @given(DELAYS)
 def test_heatmap_is_monotonic_and_marks_missing_delays(draw):
     n, seed = draw

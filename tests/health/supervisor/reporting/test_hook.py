@@ -74,6 +74,7 @@ def test_failing_hook_is_logged_once(target):
     assert len(logged) == 1 and target in logged[0]
 
 
+@pytest.mark.slow
 def test_hanging_hook_does_not_block():
     """Waiting for each delivery to time out would take hours."""
     logged = []

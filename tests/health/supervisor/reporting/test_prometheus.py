@@ -99,6 +99,7 @@ def test_lines_count_once_and_only_when_complete(tmp_path):
             assert value(samples, "diagnoses_total", kind="crash") == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("status", [None, "{", "[]", '{"step": 1}', '{"step": "x"}'])
 def test_diagnoses_are_served_without_a_valid_status(tmp_path, status):
     if status is not None:
@@ -133,6 +134,7 @@ def test_port_is_released_and_a_busy_one_is_reported(tmp_path):
         pass
 
 
+@pytest.mark.slow
 def test_missing_extra_is_named_in_the_error(tmp_path):
     program = (
         "import sys; sys.modules['prometheus_client'] = None\n"
