@@ -119,7 +119,7 @@ def reference(table, old, ref, batch: Batch, objective: Objective, curation: Cur
 @pytest.mark.parametrize(
     ("cap", "entropy"), slow_after(1, [(1.0, 0.0), (2.0, 0.0), (None, 0.0), (1.0, 0.3)])
 )
-@pytest.mark.parametrize("seed", slow_after(1, slow_after(0, range(3))))
+@pytest.mark.parametrize("seed", slow_after(1, range(3)))
 def test_gradient_matches_reference_objective(seed, cap, entropy):
     batch = example(seed)
     old, ref = weights(10), weights(11)
