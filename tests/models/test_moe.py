@@ -13,7 +13,7 @@ from jax.sharding import NamedSharding, PartitionSpec
 from jaxlab import config
 from jaxlab.errors import ConfigError
 from jaxlab.models import gpt
-from jaxlab.models.moe import sort_into_blocks
+from jaxlab.models.moe import _apply_experts, sort_into_blocks
 from jaxlab.parallel.host_batch import batch_sharding
 from jaxlab.parallel.mesh import partition_spec
 from tests.strategies.support.gradients import (
@@ -104,6 +104,29 @@ def test_each_row_is_in_one_block_of_its_expert(choice, rows):
     np.testing.assert_array_equal(row_of_slot[slots], np.arange(rows))
     assert (row_of_slot < rows).sum() == rows
     np.testing.assert_array_equal(np.asarray(blocks.expert_s)[slots // size], choice)
+
+
+def test_routed_values_and_gradients_equal_those_of_dense_experts():
+    rng = np.random.default_rng(0)
+    matrices = tuple(rng.normal(size=x) for x in [(3, 2, 4), (3, 2, 4), (3, 4, 2)])
+    x_md, prob_mk = rng.random((2, 13, 2))
+    choice_mk = jnp.array(rng.integers(0, 3, (13, 2)))  # some blocks need padding
+
+    def routed(matrices, x_md, prob_mk):
+        return _apply_experts(jax.nn.silu, matrices, x_md, choice_mk, prob_mk)
+
+    def dense(matrices, x_md, prob_mk):
+        gate, up, down = (w[choice_mk] for w in matrices)
+        h_mkf = jax.nn.silu(jnp.einsum("md,mkdf->mkf", x_md, gate))
+        h_mkf *= jnp.einsum("md,mkdf->mkf", x_md, up)
+        return jnp.einsum("mkf,mkfd,mk->md", h_mkf, down, prob_mk)
+
+    def differentiate(layer, *inputs):
+        y_md, backward = jax.vjp(layer, *inputs)
+        return y_md, backward(jnp.cos(y_md))
+
+    both = jax.jit(lambda *x: (differentiate(routed, *x), differentiate(dense, *x)))
+    close(*both(matrices, x_md, prob_mk), 2e-5)
 
 
 def test_flops_count_only_active_experts():

@@ -234,6 +234,61 @@ def check(program: Program) -> int:
     return sum(site.form in OVERLAPPED_FORMS for site in sites)
 
 
+EXAMPLES = [
+    lambda x: lax.argmax(x, 0, jnp.int32),
+    lambda x: lax.concatenate([x, x], 0),
+    lambda x: lax.cumsum(x, 1),
+    lambda x: lax.dot(x, x),
+    lambda x: lax.pad(x, np.float32(0), [(1, 1, 0), (0, 0, 0)]),
+    lambda x: lax.reduce_max(x, (0,)),
+    lambda x: lax.reduce_sum(x, (1,)),
+    lambda x: lax.reshape(x, (16,)),
+    lambda x: lax.slice(x, (0, 0), (2, 4)),
+    lambda x: lax.transpose(x, (1, 0)),
+]
+"""Functions of one equation, each with another kind of sharding rule."""
+COLLECTIVES = {"psum": jnp.add, "pmax": jnp.maximum}
+
+
+def evaluate_on_two_shards(eqn, rule, label, operands):
+    """Evaluates an equation as two devices would, with one label sharded."""
+    [out_labels] = rule.outs
+    sizes = zip(eqn.outvars[0].aval.shape, out_labels, strict=True)
+    out_shape = tuple(n // 2 if x == label else n for n, x in sizes)
+    results = []
+    for device in 0, 1:
+        shards = [
+            jnp.split(x, 2, labels.index(label))[device] if label in labels else x
+            for x, labels in zip(operands, rule.ins, strict=True)
+        ]
+        params = sharding_rules.local_params(eqn, [x.shape for x in shards], out_shape)
+        results.append(eqn.primitive.bind(*shards, **params))
+    if label in out_labels:
+        return jnp.concatenate(results, out_labels.index(label))
+    return COLLECTIVES[rule.reduction](*results)
+
+
+def test_each_labelled_dimension_can_be_sharded():
+    def evaluate(x):
+        expected = {}
+        actual = {}
+        for example in EXAMPLES:
+            [eqn] = jax.make_jaxpr(example)(x).eqns
+            rule = sharding_rules.rule_for(eqn)
+            operands = [getattr(atom, "val", x) for atom in eqn.invars]
+            for label in sharding_rules.shard_limits(rule, eqn):
+                name = f"{eqn.primitive} along {label}"
+                expected[name] = example(x)
+                actual[name] = evaluate_on_two_shards(eqn, rule, label, operands)
+        return expected, actual
+
+    x = np.random.default_rng(0).permutation(16).reshape(4, 4).astype(np.float32)
+    expected, actual = compiled(evaluate)(x)
+    assert len(expected) >= len(EXAMPLES)
+    for name in expected:
+        np.testing.assert_array_equal(actual[name], expected[name], name)
+
+
 @pytest.mark.slow
 def test_each_structural_rule_matches():
     names = [*STRUCTURAL, "mul", "select_n"]

@@ -320,6 +320,16 @@ def test_prune_deletes_blobs_but_keeps_rows(store):
     assert len(list((store.folder / "blobs").rglob("*.trajectory"))) == 3
 
 
+def test_prune_spares_the_experience_pool(store):
+    for request in add(store):
+        store.put(example(2, id=request.rollout, reward=1.0), experience=1)
+    store.publish(1, 1, "weights/1", "00", lease(store).id)
+    store.acknowledge(1, "a")
+    assert prune_blobs(store, 0) == 1
+    [pooled] = store.experience("click")
+    assert store.load(pooled).is_success
+
+
 def test_task_stats(store):
     add_done(store, rewards=(0.0, 1.0, 0.0))
     stats = queries.task_stats(store.database, "click", 2)
