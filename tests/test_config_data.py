@@ -225,3 +225,10 @@ def test_released_pickle_with_a_marked_value_loads():
     )
     assert type(run.grad_accum_steps) is int
     assert is_auto(run, "grad_accum_steps")
+
+
+def test_released_pickle_gets_the_later_fields_as_its_json_does():
+    island = b"cjaxlab.islands.config\nIsland\n)\x81}Vwhere\nVa\nsb"
+    run = pickle.loads(b"cjaxlab.config\nRun\n)\x81}Visland\n" + island + b"sb.")
+    assert run == from_json({"type": "Run", "island": {"type": "Island", "where": "a"}})
+    assert replace(run.island, name="b").exchange == "rounds"

@@ -20,6 +20,7 @@ from collections.abc import Callable, Container, Iterator, Mapping
 from typing import Any
 
 from jaxlab._moved.fields import ORIGINALS, find_renames
+from jaxlab.config_json import OLD_DEFAULTS
 from jaxlab.errors import ConfigError
 from jaxlab.system import logs
 from jaxlab.system.auto import MARKS, AutoFields, find_auto_defaults, unmark
@@ -70,11 +71,26 @@ def add_alias_fields(cls: Any, renames: Mapping[str, str]) -> None:
 
     def unpickle(instance: Any, state: dict[str, Any]) -> None:
         names = find_renames(type(instance))
-        set_state(instance, {names.get(k, k): value for k, value in state.items()})
+        state = {names.get(k, k): value for k, value in state.items()}
+        _add_later_fields(type(instance), state)
+        set_state(instance, state)
 
     cls.__new__ = staticmethod(complete_and_create)
     cls.__setstate__ = unpickle
     cls.__init_subclass__ = classmethod(adopt_defaults)
+
+
+def _add_later_fields(cls: type, state: dict[str, Any]) -> None:
+    """Completes an earlier release's pickled config in place, as `from_json` would."""
+    if not (cls.__module__.startswith("jaxlab.") and dataclasses.is_dataclass(cls)):
+        return
+    old_defaults = OLD_DEFAULTS.get(cls.__name__, {})
+    for field in list_fields(cls):
+        if field.name in state:
+            value = state[field.name]
+            _add_later_fields(type(value), getattr(value, "__dict__", {}))
+        else:
+            state[field.name] = old_defaults.get(field.name, _get_default(field))
 
 
 def _adopt_default(subclass: Any, old: str, new: str) -> None:
@@ -231,9 +247,8 @@ def _merge_aliases(
             names |= {old: name, new: name}
         elif old in keywords and new in parameters:
             names[old] = new
-            if new in getattr(
-                cls, "_redeclared", ()
-            ):  # up to 0.3, it was another field
+            # Up to 0.3, a subclass's field of that name was another one.
+            if new in getattr(cls, "_redeclared", ()):
                 logger.warning(
                     f"warning: {old}={keywords[old]!r} also sets {cls.__name__}.{new}, "
                     f"which is the same field; {_RENAME_REMEDY.format(new=new)}"
