@@ -79,23 +79,35 @@ def main(arguments: list[str]) -> None:
 
 
 def _parse(arguments: list[str], dry: bool) -> Any:
-    """Returns the config, with the defaults that a stored run began with."""
+    """Returns the config, with the defaults of the run or group that it continues."""
+    from jaxlab import config
+
+    prog = program_name("train")
+    run = config.parse(arguments, prog)
+    if flags := _list_earlier_defaults(arguments[0], run, dry):
+        arguments = [arguments[0], *flags, *arguments[1:]]  # the user's flags win
+        run = config.parse(arguments, prog)
+    if isinstance(run, config.Run) and run.island and not dry:
+        from jaxlab.training import resume
+
+        if resume.joins_rounds(run):  # as a flag, so that the config can adapt to it
+            run = config.parse([*arguments, "--island.exchange", "rounds"], prog)
+    return run
+
+
+def _list_earlier_defaults(config_name: str, run: Any, dry: bool) -> list[str]:
+    """Returns the flags for the defaults that the stored run began with."""
     from jaxlab import config, storage
 
-    run = config.parse(arguments, program_name("train"))
-    if not (isinstance(run, config.Run) and earlier_defaults.has_changed(arguments[0])):
-        return run
+    if not earlier_defaults.has_changed(config_name):
+        return []
     if dry and storage.is_url(run.out):  # a dry run needs no credentials
-        return run
+        return []
     try:
         previous = config.load(storage.as_path(run.out) / "config.json")
     except UserError:  # a new run; training reports a folder that it cannot read
-        return run
-    flags = earlier_defaults.list_flags(run, previous)
-    if not flags:
-        return run
-    # The user's flags come last, so that they win.
-    return config.parse([arguments[0], *flags, *arguments[1:]], program_name("train"))
+        return []
+    return earlier_defaults.list_flags(config_name, run, previous)
 
 
 @contextlib.contextmanager

@@ -59,8 +59,15 @@ def export_language_model(options: Export, run: config.Run, warn: Sink) -> None:
     """
     base = read_base(options.run, run.init.path, run.out, options.base)
     if options.adapter and run.lora.rank and _has_run_as_base(options, run):
-        _check_exported_base(options, run)
-        options = dataclasses.replace(options, base=None)
+        if options.base and is_checkpoint(options.base):
+            _check_exported_base(options, run)
+            options = dataclasses.replace(options, base=None)
+        else:
+            warn(
+                f"the adapter's base is the jaxlab run {run.init.path}, which peft "
+                f"cannot load; export that run with --step {run.init.revision} --dtype "
+                "float32 and pass the folder as --base, or export the whole model"
+            )
     if options.base and base.spec:
         if "frozen" not in saved_run.stored_description(options.run):
             # The run has all of its language model, so no restore verifies the base.
@@ -97,12 +104,7 @@ def _has_run_as_base(options: Export, run: config.Run) -> bool:
 
 def _check_exported_base(options: Export, run: config.Run) -> None:
     """Raises `UserError` unless `--base` can be the export of the run's base run."""
-    if not (options.base and is_checkpoint(options.base)):
-        raise UserError(
-            f"the adapter's base is the jaxlab run {run.init.path}, which peft cannot "
-            f"load; export that run with --step {run.init.revision} --dtype float32 "
-            "and pass the folder as --base, or export the whole model"
-        )
+    assert options.base
     for field, value in vars(load_config(options.base)).items():
         if field not in (*EXECUTION_FIELDS, "vocab") and value != getattr(
             run.model, field

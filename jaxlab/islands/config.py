@@ -77,7 +77,7 @@ class Island(AutoFields):
     exchange: Literal["streaming", "rounds"] = auto_field("streaming")
     """streaming: send one-bit fragments whenever the link is free; rounds: average with
     one peer every inner_steps. The default is rounds if a field for them is set, or if
-    the run folder has used them"""
+    the run folder or a live peer uses them"""
     max_mbit: float = 0.0
     """for streaming: the most that this island uploads, in Mbit/s; 0: no limit"""
 
@@ -93,6 +93,13 @@ class Island(AutoFields):
     def is_streaming(self) -> bool:
         """Whether the island uses streaming gossip."""
         return self.exchange == "streaming"
+
+    def should_join_rounds(self) -> bool:
+        """Returns whether it streams only by default, and a live peer uses rounds."""
+        from jaxlab.islands.transport.connect import has_peers_in_rounds
+
+        is_default = self.is_streaming and is_auto(self, "exchange")
+        return is_default and not self.max_mbit and has_peers_in_rounds(self.rendezvous)
 
     def with_rounds_of(self, other: "Island") -> "Island":
         """Returns this island with another's exchanges in rounds."""

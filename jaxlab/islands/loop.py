@@ -85,7 +85,7 @@ def join(
 def _choose_exchange(
     config: Island, settings: Mapping[str, Any], params: Any
 ) -> Island:
-    """Selects rounds if a field for them is named, or float32 cannot hold `params`."""
+    """Selects rounds if the settings, the dtypes or the live peers need them."""
     dtypes = {jnp.result_type(x) for x in jax.tree.leaves(_select_trained(params))}
     wide = sorted(dtype.name for dtype in dtypes if dtype.itemsize > 4)
     if is_auto(config, "exchange") and (wide or settings.keys() & set(ROUND_FIELDS)):
@@ -95,6 +95,8 @@ def _choose_exchange(
             f"streaming gossip computes in float32, but params has {wide[0]} arrays: "
             'convert them, or pass exchange="rounds"'
         )
+    if jax.process_count() == 1 and config.should_join_rounds():
+        return dataclasses.replace(config, exchange="rounds")
     return config
 
 

@@ -4,6 +4,7 @@ import contextlib
 import glob
 import json
 import os
+import re
 import shutil
 import time
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -33,6 +34,7 @@ logger = logs.get_logger(__name__)
 Json = dict[str, Any]
 _STUDY_OPTIONS = "alpha", "parallel", "author", "pass_env", "run_gpus"
 _REPLACED = "plans", "runs", "failed", "trees", REPOSITORY, patches.SNAPSHOT
+_MISSING_FILE = re.compile("No such file|FileNotFoundError|does not exist|not found")
 
 
 def list_text_fields(folder: str | Path, config: str) -> set[str]:
@@ -49,7 +51,10 @@ def list_text_fields(folder: str | Path, config: str) -> set[str]:
 
 
 def create_study(
-    folder: str | Path, arguments: Json, known_outputs: Sequence[str] = ()
+    folder: str | Path,
+    arguments: Json,
+    known_outputs: Sequence[str] = (),
+    out_is_cwd: bool = False,
 ) -> None:
     """Writes a new study's snapshot and first events, replacing a failed start."""
     if not 0 < arguments["alpha"] < 0.5:
@@ -71,6 +76,8 @@ def create_study(
         }
         if config.suffix == ".toml":  # many programs take the seed 0 for none
             options["first_seed"] = 1
+        if out_is_cwd:
+            options["out_is_cwd"] = True
         options["taken_over"] = memory.import_runs(workspace, past)
         earlier = {Path(row["study"]) for study in past for row in study["tries"]}
         plans = [p for s in earlier for p in history.load_plans(Workspace(s)).values()]
@@ -114,6 +121,20 @@ def run_baseline(context: Context) -> Json | None:
     arguments = context.options["baseline"]
     result = improvement.start_loop(context, **arguments, accept=accept)
     return result and result | {"warnings": warnings}
+
+
+def may_need_out_as_cwd(context: Context, error: ToolError) -> bool:
+    """Returns whether a baseline missed a file while `{out}` was a folder of its own.
+
+    Up to jaxlab 0.4, `{out}` was the working directory, so a program may use either
+    for the same file.
+    """
+    plan = history.load_plans(context.workspace).get(1)
+    resolved = plan["resolved"][arm_name(0)] if plan else {}
+    if not {"program", "snapshot"} <= resolved.keys() or resolved["program"]["cwd"]:
+        return False
+    has_own_folder = external_programs.name_out_folder(resolved["program"]) != "."
+    return has_own_folder and bool(_MISSING_FILE.search(str(error)))
 
 
 def _describe_stray_files(context: Context, since_ns: int) -> Iterator[str]:

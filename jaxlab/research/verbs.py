@@ -107,16 +107,22 @@ def open(
         _create_study(workspace, stored)  # it failed, and the project may be fixed now
     while True:
         with _open_context(workspace) as context:
+            out_is_cwd = context.options.get("out_is_cwd", False)
             try:
                 if not has_baseline:
                     _commit_tries(context)
                 result = baseline.run_baseline(context)
             except ToolError as error:
-                raise UserError(f"{error}; fix this and repeat the command") from None
+                if has_baseline or not baseline.may_need_out_as_cwd(context, error):
+                    message = f"{error}; fix this and repeat the command"
+                    raise UserError(message) from None
+                logger.info(f"{error}; running it again, in the folder {{out}}")
+                out_is_cwd = True
+                result = None
             if result is not None:
                 return result | _describe_study(context)
             known_outputs = outputs.list_patterns(context.events())
-        _create_study(workspace, stored or arguments, known_outputs)
+        _create_study(workspace, stored or arguments, known_outputs, out_is_cwd)
 
 
 def try_(
@@ -270,10 +276,13 @@ VERBS |= {"facts": facts, "paper": paper, "verify": verify}
 
 
 def _create_study(
-    folder: str | Path, arguments: dict[str, Any], known_outputs: Sequence[str] = ()
+    folder: str | Path,
+    arguments: dict[str, Any],
+    known_outputs: Sequence[str] = (),
+    out_is_cwd: bool = False,
 ) -> None:
     with _translate_errors():
-        baseline.create_study(folder, arguments, known_outputs)
+        baseline.create_study(folder, arguments, known_outputs, out_is_cwd)
 
 
 def _describe_study(context: Context) -> dict[str, Any]:

@@ -95,14 +95,24 @@ def pin_optimizer(run: config.Run) -> config.Run:
 
 
 def pin_exchange(run: config.Run) -> config.Run:
-    """Keeps the exchanges in rounds of an island's folder, unless a method is named."""
+    """Keeps the rounds of an island's folder or group, unless a method is named."""
     island = run.island
     if island is None or not (island.is_streaming and is_auto(island, "exchange")):
         return run
     previous = load_previous_config(run)
-    if previous is None or previous.island is None or previous.island.is_streaming:
-        return run
-    return dataclasses.replace(run, island=island.with_rounds_of(previous.island))
+    if previous and previous.island and not previous.island.is_streaming:
+        island = island.with_rounds_of(previous.island)
+    elif joins_rounds(run):
+        island = dataclasses.replace(island, exchange="rounds")
+    return dataclasses.replace(run, island=island)
+
+
+def joins_rounds(run: config.Run) -> bool:
+    """Returns whether a new island that names no method has live peers in rounds."""
+    if run.island is None:
+        return False
+    previous = load_previous_config(run)
+    return not (previous and previous.island) and run.island.should_join_rounds()
 
 
 def describe_lr_jump(run: config.Run, start: int) -> str | None:

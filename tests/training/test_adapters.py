@@ -2,6 +2,7 @@
 
 import dataclasses
 import json
+import re
 import shutil
 
 import chex
@@ -172,8 +173,8 @@ def test_lower_rank_merges_a_run_and_its_export_needs_a_loadable_base(tmp_path, 
 
     train("--init.path first --out second --lora.rank 1 --steps 1")
     assert "merged into the frozen weights instead" in "".join(capsys.readouterr())
-    with pytest.raises(UserError, match="base is the jaxlab run .* with --step 1"):
-        run_command("export second refused --adapter".split())
+    run_command("export second unloadable --adapter".split())
+    assert re.search("base is the jaxlab run .* with --step 1", capsys.readouterr().err)
     run_command("export first merged --dtype float32".split())
     run_command("export second adapter --adapter --base merged".split())
     settings = json.loads((tmp_path / "adapter/adapter_config.json").read_text())

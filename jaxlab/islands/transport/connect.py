@@ -111,6 +111,19 @@ def connect_peers(
     return NetworkPeers(io_thread, store, lease, observed, profile, entries)
 
 
+def has_peers_in_rounds(where: str) -> bool:
+    """Returns whether a live island in a rendezvous store exchanges in rounds."""
+    try:
+        store = open_store(where, create=False)
+        stored = map(leases.decode_lease, store.read().values())
+        if all(lease is None or lease.is_streaming for lease in stored):
+            return False  # without the wait for a heartbeat
+        observed = leases.discover_members(store).values()
+    except StoreUnavailableError:  # a new group; `connect_peers` reports an outage
+        return False
+    return any(x.is_alive and not x.lease.is_streaming for x in observed)
+
+
 def describe_exchange(island: Any) -> str:
     """Returns the part of a fingerprint that names an `Island` config's method."""
     if island.is_streaming:

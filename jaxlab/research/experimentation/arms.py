@@ -402,7 +402,11 @@ def _resolve_config(
     arm: Arm, path: Path, options: dict[str, Any], prefix: list[str]
 ) -> dict[str, Any]:
     if path.suffix == ".toml":
-        return external_programs.resolve_program_arm(path, arm, is_led_by_user(options))
+        is_trusted = is_led_by_user(options)
+        resolved = external_programs.resolve_program_arm(path, arm, is_trusted)
+        if options.get("out_is_cwd"):
+            resolved["program"]["out"] = "."
+        return resolved
     command = [*prefix, *trainer_command(trainer_path(options)), str(path)]
     for name, value in arm.overrides.items():
         if not re.fullmatch(r"[a-z_][a-z0-9_]*(\.[a-z_][a-z0-9_]*)*", name):

@@ -432,10 +432,11 @@ def name_out_folder(program: Mapping[str, Any]) -> str:
     """Returns the path of a resolved program's `{out}`, from its TOML file's folder.
 
     A command without `{out}` may expect the other's files in its working directory.
+    The entry `out` records that the baseline did so too.
     """
     commands = [program[key] for key in ("words", "score", "holdout") if key in program]
     is_used = all("out" in command_lines.list_placeholders(x) for x in commands)
-    return OUT_FOLDER if is_used or program["cwd"] else "."
+    return program.get("out", OUT_FOLDER if is_used or program["cwd"] else ".")
 
 
 def program_launch_spec(

@@ -169,7 +169,10 @@ class WebAppEnv(PageEnv):
                 self._observe()
             if finished or self.actions >= limit:
                 self._require_windows().cancel_prompt()
-            solved = (finished or not self.require_finish) and self.is_solved()
+            # A solution may take all steps, and leave none for finishing.
+            is_last = self.actions >= limit == len(self._problem.solution)
+            is_due = finished or is_last or not self.require_finish
+            solved = is_due and self.is_solved()
         self.raw_reward = float(solved)
         result = self._finish_step(finished or solved, limit, clipped)
         if self.outcome:
