@@ -5,7 +5,7 @@ from typing import Any, NamedTuple
 
 from jaxlab.data import id_columns, readers
 from jaxlab.data.chat import layouts
-from jaxlab.data.chat.messages import Messages
+from jaxlab.data.chat.messages import Messages, parse_cell
 from jaxlab.data.chat.turns import Renderer, join_pair
 from jaxlab.data.report import Report
 from jaxlab.errors import UserError
@@ -100,7 +100,7 @@ def _read_records(
         except UserError as error:
             raise UserError(f"{file.path}, {position}: {error}") from None
         if texts is None:
-            error = _MissingFieldError(
+            error = _describe_preferences(row, options) or _MissingFieldError(
                 "column" if names else "field", options, names or row
             )
             message = f"{file.path}{'' if names else f', {position}'}: {error}"
@@ -114,6 +114,23 @@ def _read_records(
             yield Document(f"{file.name}:{record.number}", text)
     for line in titles:
         report.add(["dropped: a line above the header"], f"{file.name}, line {line}")
+
+
+def _describe_preferences(row: Mapping[str, Any], options: ReadOptions) -> str | None:
+    """Returns the error for a record of preference data; None for any other."""
+    is_mapped = options.columns or options.text_field != "text"
+    if is_mapped or (pair := layouts.find_preference_pair(row)) is None:
+        return None
+    chosen, rejected = pair
+    has_prompt = layouts.parse_conversation({**row, "completion": ""}) is not None
+    option = f"columns {'response' if has_prompt else 'messages'}={chosen}"
+    if not has_prompt and isinstance(parse_cell(row[chosen]), str):
+        option = f"text-field {chosen}"
+    return (
+        f"preference pairs ({chosen} and {rejected}, as for DPO) are not supported; to"
+        f" fine-tune on {chosen} alone, pass --data.{option}"
+        f" (`jaxlab data`: --{option})"
+    )
 
 
 def _convert_record(
@@ -138,6 +155,10 @@ def _convert_record(
     if not has_text or (text in (None, "") and field == "text"):
         messages = layouts.parse_conversation(row, mapping, notes)
         if messages is not None:
+            # LLaMA-Factory's preference data has its prompt in a conversation.
+            is_unanswered = not messages or messages[-1]["role"] != "assistant"
+            if is_unanswered and _describe_preferences(row, options):
+                return None
             if field != "text":
                 notes.append(f'converted: a row without "{field}" is a conversation')
             return _render_conversation(messages, options.render, notes)

@@ -2,6 +2,7 @@
 
 `layouts` finds the conversation in a record, and `messages` normalizes it. `turns`
 renders it with the tokenizer's `template` and checks that nothing was lost.
+`preformatted` reads the records that already have the template.
 """
 
 from jaxlab.data.chat.layouts import (

@@ -52,8 +52,14 @@ COLUMNS = {
 _MESSAGE_FIELDS = ("role", "content")
 _KEEP_COLUMNS = ("label", "kto_tag", "weight")
 """Columns in which false or 0 marks a response that must not be imitated."""
+_PREFERENCE_COLUMNS = (
+    ("chosen", "rejected"),
+    ("chosen_response", "rejected_response"),
+    ("preferred_output", "non_preferred_output"),
+)
+"""The better and the worse response of preference data, as for DPO."""
 KNOWN_COLUMNS = (
-    *itertools.chain(*COLUMNS.values()),
+    *itertools.chain(*COLUMNS.values(), *_PREFERENCE_COLUMNS),
     *_KEEP_COLUMNS,
     "chat_template_kwargs",
 )
@@ -85,6 +91,15 @@ def parse_columns(columns: Iterable[str]) -> dict[str, str]:
             )
         mapping[part] = column
     return mapping
+
+
+def find_preference_pair(row: Mapping[str, Any]) -> tuple[str, str] | None:
+    """Returns a record's columns of a chosen and a rejected response, if any."""
+    names = {fold_name(name): name for name in row}
+    for chosen, rejected in _PREFERENCE_COLUMNS:
+        if chosen in names and rejected in names and not is_blank(row[names[chosen]]):
+            return names[chosen], names[rejected]
+    return None
 
 
 class _Row:

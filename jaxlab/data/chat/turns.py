@@ -10,12 +10,14 @@ in the rendered text, and what is missing is reported.
 """
 
 import functools
+import itertools
 import json
 import os
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from jaxlab.data.chat import preformatted
 from jaxlab.data.chat.messages import Message, Messages, is_blank
 from jaxlab.data.chat.template import Conversation, Template
 from jaxlab.data.report import AS_CONTEXT, IN_THE_LOSS
@@ -62,6 +64,10 @@ class Renderer:
         system = ["system"] if self._dialect.system else []
         return frozenset(["user", "assistant", *system, *self._template.literals])
 
+    @functools.cached_property
+    def _markup(self) -> preformatted.Markup | None:
+        return _probe_markup(self._template, self._dialect)
+
     def __call__(self, messages: Sequence[Message]) -> Conversation:
         """Returns `Template.conversation` of the messages and their tools."""
         return self._template.conversation(messages, getattr(messages, "tools", None))
@@ -79,6 +85,8 @@ class Renderer:
         Raises:
             UserError: the template rejects the conversation.
         """
+        if (document := self._join_preformatted(messages, notes)) is not None:
+            return [document] if document.answers else []
         turns = _place_system(messages, self._dialect, notes)
         notes += [
             f'unknown role: the chat template does not know "{turn["role"]}"'
@@ -87,6 +95,41 @@ class Renderer:
         ]
         dialog = _Dialog(self._template, self._dialect, turns, messages)
         return dialog.render_documents(notes)
+
+    def _join_preformatted(
+        self, messages: Messages, notes: list[str]
+    ) -> Conversation | None:
+        """Returns the document of a record that already has the template, if it has."""
+        if self._markup is None:
+            return None
+        documents = (
+            preformatted.join_preformatted(a["content"], b["content"], self._markup)
+            for a, b in itertools.pairwise(messages)
+            if (a["role"], b["role"]) == ("user", "assistant")
+        )
+        if (document := next((x for x in documents if x is not None), None)) is None:
+            return None
+        if sum(message["role"] != "system" for message in messages) > 2:
+            raise UserError(
+                "a message of the conversation already has the chat template: remove "
+                "its tokens, or write the row as one prompt and one completion"
+            )
+        response = messages[-1]
+        notes.append("converted: the row already has the chat template, and keeps it")
+        has_fields = any(response.get(field) for field in _TEXT_FIELDS[1:])
+        if len(messages) > 2 or messages.tools or messages.values or has_fields:
+            notes.append(
+                "dropped: the system prompt, tools or reasoning beside a prompt that"
+                " already has the chat template"
+            )
+        if not document.answers:
+            notes.append("dropped response: it is empty")
+        elif response.get("weight") == 0:
+            document.answers = ()
+            notes.append(AS_CONTEXT)
+        else:
+            notes.append(IN_THE_LOSS)
+        return document
 
 
 def make_renderer(tokenizer: Tokenizer) -> Renderer:
@@ -155,6 +198,33 @@ def _probe(template: Template) -> _Dialect:
         if "function1" in text and "value1" in text and "{'key1'" not in text:
             return option
     return dialect
+
+
+def _probe_markup(template: Template, dialect: _Dialect) -> preformatted.Markup | None:
+    """Finds the text around a question and its answer; None if that fails."""
+    user = {"role": "user", "content": preformatted.QUESTION}
+    reply = {"role": "assistant", "content": preformatted.ANSWER}
+    system = [{"role": "system", "content": _MARK}] if dialect.system else []
+
+    def render(messages: list[Message]) -> str:
+        return template.text([_convert(message, dialect) for message in messages])
+
+    try:
+        dialog = _Dialog(template, dialect, [user, reply], Messages())
+        documents = dialog.render_documents([])
+        unanswered = render([user])
+        before_system, found, _ = render([*system, user]).partition(_MARK)
+    except UserError:
+        return None
+    if not documents:
+        return None
+    return preformatted.infer_markup(
+        documents[0],
+        unanswered,
+        system=before_system if found else "",
+        bos=template.special_tokens.get("bos_token") or "",
+        eos=template.special_tokens.get("eos_token") or "",
+    )
 
 
 def _convert(message: Message, dialect: _Dialect) -> Message:
