@@ -17,6 +17,7 @@ from jaxlab.errors import (
     explain_out_of_memory,
     suggest_name,
 )
+from jaxlab.redaction import redact_urls
 from jaxlab.system import allocator
 
 
@@ -75,7 +76,7 @@ def run_main(
             main(arguments)
     except UserError as error:
         if debug:
-            traceback.print_exc()
+            print(redact_urls(traceback.format_exc()), end="", file=sys.stderr)
         print(f"error: {error}", file=sys.stderr)
         code = error.exit_code
     except ModuleNotFoundError as error:

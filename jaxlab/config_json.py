@@ -19,8 +19,10 @@ from pathlib import Path
 from typing import Any, Literal, NoReturn, Protocol
 
 from jaxlab.errors import ConfigError, suggest_name
+from jaxlab.redaction import SECRET_URLS_ENV, is_redacted, restore_tree
 from jaxlab.system.auto import unmark
 from jaxlab.system.fields import list_fields
+from jaxlab.system.flatten import flatten_config
 
 CONFIG_MODULES = ("jaxlab.config", "jaxlab.rl.config")
 """The modules whose dataclasses a saved config may name."""
@@ -208,7 +210,7 @@ def read_json(path: Any) -> Any:
 def from_json(
     value: Any, where: str = "config", own: Mapping[str, Any] | None = None
 ) -> Any:
-    """Inverts `to_json`.
+    """Inverts `to_json`, and completes redacted URLs from the environment.
 
     Args:
         value: the parsed JSON.
@@ -222,7 +224,7 @@ def from_json(
     if isinstance(value, list):
         return [from_json(item, where, own) for item in value]
     if not (isinstance(value, dict) and "type" in value):
-        return value
+        return restore_tree(value)
     name = value["type"]
     file = value.get("file")
     if not isinstance(name, str):
@@ -263,6 +265,19 @@ def from_json(
         if not _has_type(item, Any if is_own else hints[name]):
             raise ConfigError(f"{where}.{name} is {item!r:.200}, not {hints[name]}")
     return cls(**fields)
+
+
+def check_secrets(settings: Mapping[str, Any], prefix: str = "") -> None:
+    """Raises ConfigError if a URL in a config's JSON lacks the secret that it had."""
+    for name, value in flatten_config(settings, prefix).items():
+        for item in value if isinstance(value, list | tuple) else [value]:
+            if isinstance(item, dict):
+                check_secrets(item, f"{name}.")
+            elif isinstance(item, str) and is_redacted(item):
+                raise ConfigError(
+                    f"{name} is {item} because passwords and tokens are not stored; "
+                    f"pass the complete URL again, or set {SECRET_URLS_ENV} to it"
+                )
 
 
 def _find_dataclass(name: str) -> Any:

@@ -8,6 +8,8 @@ import contextlib
 import difflib
 from collections.abc import Iterable, Iterator
 
+from jaxlab.redaction import redact_tree
+
 __all__ = ["CheckpointError", "ConfigError", "UserError"]
 
 EXTRAS = {
@@ -35,6 +37,8 @@ EXTRAS = {
 class UserError(Exception):
     """An error that the user can fix, such as a missing file.
 
+    Passwords and tokens are removed from the URLs in its message.
+
     Examples:
         >>> from jaxlab import config, errors
         >>> try:
@@ -45,6 +49,9 @@ class UserError(Exception):
     """
 
     exit_code = 1
+
+    def __init__(self, *args: object) -> None:
+        super().__init__(*redact_tree(args))
 
 
 class CheckpointError(UserError):

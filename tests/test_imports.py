@@ -22,7 +22,7 @@ from tests.support import ROOT
 
 STANDALONE = ("optim", "overlap", "health")
 # These import nothing else of jaxlab.
-LEAVES = ("jaxlab.errors", "jaxlab._compat", "jaxlab.system")
+LEAVES = ("jaxlab.errors", "jaxlab.redaction", "jaxlab._compat", "jaxlab.system")
 # Additional dependencies of a standalone component.
 OWN = {
     "health": (
@@ -315,7 +315,7 @@ def test_code_fingerprint_covers_the_trainer():
         found |= ahead
         ahead = set().union(*(graph[name] for name in ahead)) - found
     parts = {name.split(".")[1] for name in found - {"jaxlab"}}
-    no_numbers = {"errors", "health", "storage", "system"}
+    no_numbers = {"errors", "health", "redaction", "storage", "system"}
     assert parts == {*LANGUAGE_MODEL} | no_numbers
 
 
@@ -338,7 +338,7 @@ def test_siblings_have_no_import_cycle_at_any_depth():
 
 
 LAYERS = [
-    "_compat errors system",
+    "_compat errors redaction system",
     "config_json",
     "storage",
     "data experimental health optim overlap research",

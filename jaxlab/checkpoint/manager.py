@@ -31,9 +31,11 @@ from pathlib import Path
 from typing import Any, SupportsIndex
 
 import jax
+import numpy as np
 
 from jaxlab.checkpoint import (
     arrays,
+    chunks,
     layout,
     leaves,
     manifest,
@@ -46,11 +48,14 @@ from jaxlab.checkpoint.layout import CorruptionError
 from jaxlab.checkpoint.leaves import leaf_types as leaf_types
 from jaxlab.errors import CheckpointError, ConfigError, UserError
 from jaxlab.parallel.multihost import all_gather_text, broadcast_from_process_0
-from jaxlab.storage import AnyPath, StorageError, as_path, require_local
+from jaxlab.storage import AnyPath, StorageError, as_path, remove_tree, require_local
+from jaxlab.system.files import absolute_path
 from jaxlab.system.logs import Sink
 
 BEST_METRIC = "eval/loss"
 """The metric that ranks checkpoints for `keep_best`; lower is better."""
+_PROBE_STEP = 10**9
+"""A step whose folder has a name as long as that of any real one."""
 _RUN_REMEDY = "resume with that run's config.json, or choose another run folder (--out)"
 
 
@@ -153,7 +158,7 @@ def open_checkpoints(
 
     Raises:
         ConfigError: `keep_last` or `keep_best` is too small.
-        UserError: the folder cannot be created or written to.
+        UserError: the folder cannot be created, or cannot take a checkpoint.
 
     Examples:
         >>> from jaxlab import checkpoint
@@ -167,9 +172,9 @@ def open_checkpoints(
             "but they must be at least 1 and 0"
         )
     folder = as_path(folder)
-    root = folder.absolute() if isinstance(folder, Path) else folder
+    root = absolute_path(folder) if isinstance(folder, Path) else folder
     if not read_only:
-        broadcast_from_process_0(functools.partial(_prepare_folder, folder))
+        broadcast_from_process_0(functools.partial(_prepare_folder, folder, root))
     manager = Checkpoints(
         folder, root, read_only, RetentionPolicy(keep_last, keep_best)
     )
@@ -549,16 +554,62 @@ def _read_loss(folder: AnyPath) -> float | None:
     return loss if isinstance(loss, float) else None  # a non-finite one is a string
 
 
-def _prepare_folder(folder: AnyPath) -> None:
+def _prepare_folder(folder: AnyPath, root: AnyPath) -> None:
     try:
         folder.mkdir(parents=True, exist_ok=True)
         if isinstance(folder, Path) and not os.access(folder, os.W_OK | os.X_OK):
             raise PermissionError(errno.EACCES, os.strerror(errno.EACCES))
         layout.remove_incomplete(folder)
+        if layout.is_local(root):
+            _write_probe(root)
     except OSError as error:
         raise UserError(
             f"cannot write the checkpoint folder {folder}: {error.strerror or error}"
         ) from error
+
+
+def _write_probe(root: Path) -> None:
+    """Writes an array as a save does, since TensorStore rejects some valid paths."""
+    staged = layout.staging_folder(root, _PROBE_STEP)
+    database = staged / layout.STATE / "ocdbt.process_0"
+    block = chunks.Block("probe", (1,), ((0, 1),), np.zeros(1, np.uint8))
+    try:
+        str(root).encode()
+        chunks.write_blocks([block], database, upload=False)
+    except UnicodeEncodeError:
+        raise OSError("its path is not UTF-8; choose another") from None
+    except (OSError, ValueError) as error:
+        # TensorStore ends with the cause, and then appends its details in brackets.
+        text = re.split(r" \[\w+(?: locations)?=", str(error))[0]
+        cause = text.replace(str(staged), "...").rpartition('": ')[2]
+        raise OSError(f"TensorStore fails there ({cause}); choose another") from error
+    finally:
+        with contextlib.suppress(OSError):  # it may not have been created
+            remove_tree(staged)
+
+
+def check_free_space(manager: Checkpoints, state: Any) -> None:
+    """Raises UserError if the disk has no room for one checkpoint of a state.
+
+    The state's arrays may be abstract. A bucket has no limit.
+    """
+    stored = [x for x in jax.tree.leaves(state) if hasattr(x, "dtype")]
+    needed = sum(x.size * x.dtype.itemsize for x in stored)
+
+    def check() -> None:
+        if not isinstance(manager.root, Path):
+            return
+        with _report_unreachable(manager.folder):
+            disk = os.statvfs(manager.root)
+        # Root may also use the reserved blocks.
+        free = disk.f_frsize * (disk.f_bavail if os.geteuid() else disk.f_bfree)
+        if disk.f_blocks and free < needed:  # some network file systems report no size
+            raise UserError(
+                f"a checkpoint takes {needed / 1e6:,.1f} MB, but {manager.folder} has "
+                f"{free / 1e6:,.1f} MB free; free some space, or choose another --out"
+            )
+
+    broadcast_from_process_0(check)
 
 
 def summarize_error(error: BaseException | None) -> str:

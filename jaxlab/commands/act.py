@@ -9,7 +9,7 @@ from typing import Annotated
 import tyro
 
 from jaxlab.errors import ConfigError, UserError
-from jaxlab.system.files import write_bytes
+from jaxlab.system.files import normalize_path, write_bytes
 from jaxlab.system.flags import parse_options, program_name
 
 
@@ -57,7 +57,7 @@ def main(arguments: list[str]) -> None:
     """Runs `jaxlab act`; raises UserError unless the agent finishes."""
     options = parse_options(Options, arguments, program_name("act"))
     cookies = dict(map(_parse_cookie, options.cookie))
-    target = options.save_storage_state
+    target = options.save_storage_state and normalize_path(options.save_storage_state)
     if target and not target.parent.is_dir():
         raise ConfigError(f"the folder of {target} does not exist; create it")
     from jaxlab.rl.acting import act

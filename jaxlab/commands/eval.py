@@ -30,6 +30,7 @@ import tyro
 
 from jaxlab.errors import ConfigError
 from jaxlab.system import logs
+from jaxlab.system.files import normalize_path
 from jaxlab.system.flags import parse_options, program_name
 
 
@@ -195,9 +196,13 @@ def evaluate_tasks(options: Evaluation) -> dict[str, object]:
             options.folder, model.run.init.path, model.run.out, options.base
         )
         length = max(base.context, model.run.seq_len)
+    tasks = [
+        str(normalize_path(task)) if task.endswith((".yaml", ".yml")) else task
+        for task in options.tasks
+    ]
     results = eval_harness.evaluate(
         model,
-        options.tasks,
+        tasks,
         *(length, base.stop_ids, options.chat),
         limit=options.limit,
         shots=options.shots,

@@ -6,7 +6,6 @@ jaxlab export runs/gui_smolvlm my-agent
 """
 
 import dataclasses
-import os
 import sys
 
 from jaxlab.errors import ConfigError
@@ -24,7 +23,11 @@ def main(arguments: list[str]) -> None:
     from jaxlab.storage import as_path
     from jaxlab.training import saved_run
 
-    check_empty_folder(options.folder)  # before the weights are read
+    name = options.folder
+    check_empty_folder(name)  # before the weights are read
+    # The export is renamed into place, which must replace a link's target.
+    folder = as_path(name).resolve()
+    options = dataclasses.replace(options, folder=str(folder))
     run = export.load_exportable_run(options.run, options.code)
     if options.text_only and (options.adapter or not isinstance(run, Run)):
         raise ConfigError("--text-only applies to a merged language model; remove it")
@@ -40,9 +43,9 @@ def main(arguments: list[str]) -> None:
         from jaxlab.inference import policy_export  # it loads the environments
 
         policy_export.export_policy(options, run, warn=_print_warning)
-    files = as_path(os.path.expanduser(options.folder)).iterdir()
+    files = folder.iterdir()
     size = sum(path.stat().st_size for path in files if path.is_file())
-    print(f"wrote {options.folder}, {size / 1e6:,.1f} MB")
+    print(f"wrote {name}, {size / 1e6:,.1f} MB")
 
 
 def _print_warning(message: str) -> None:

@@ -6,10 +6,9 @@ jaxlab islands relay --address HOST --key FILE
 """
 
 from dataclasses import dataclass
-from pathlib import Path
 
 from jaxlab.errors import ConfigError, UserError
-from jaxlab.system.files import is_url
+from jaxlab.system.files import is_url, normalize_path
 from jaxlab.system.flags import parse_options, program_name
 
 
@@ -46,9 +45,10 @@ def print_status(where: str) -> None:
     from jaxlab.islands.membership.status import format_status
 
     store = open_store(where, create=False)
-    is_unused = not is_url(where) and not Path(where, MEMBERS_FOLDER).exists()
+    folder = normalize_path(where)
+    is_unused = not is_url(where) and not (folder / MEMBERS_FOLDER).exists()
     if is_unused or not (observed := discover_members(store)):
-        if any(Path(where).glob("final-*.snapshot")):
+        if any(folder.glob("final-*.snapshot")):
             hint = "a group has finished there, and left its model"
         else:
             hint = "wait until one has started, or check its --island.rendezvous"

@@ -17,7 +17,7 @@ from urllib.parse import urlsplit
 
 from jaxlab import config
 from jaxlab.errors import ConfigError, UserError
-from jaxlab.rl.config import RLRun, resolve_defaults, validate
+from jaxlab.rl.config import RLRun, normalize_out, resolve_defaults, validate
 from jaxlab.rl.stored_settings import adopt_stored_settings
 from jaxlab.system.flags import parse_options, program_name
 
@@ -61,7 +61,7 @@ def main(arguments: list[str]) -> None:
         raise ConfigError(
             f"{arguments[0]} has no environment; give the config of an RL run"
         )
-    run = resolve_defaults(adopt_stored_settings(run))
+    run = resolve_defaults(adopt_stored_settings(normalize_out(run)))
     validate(run)
     _check_options(options, run)
     if options.list or options.show or options.delete:

@@ -56,7 +56,7 @@ import tyro
 
 from jaxlab._moved.arguments import RESEARCH_COMMANDS
 from jaxlab.errors import ConfigError
-from jaxlab.system.files import require_local
+from jaxlab.system.files import normalize_path, require_local
 from jaxlab.system.flags import parse_options, program_name
 from jaxlab.system.package import jaxlab_command
 
@@ -256,8 +256,12 @@ def _is_led_by_verbs(workspace: str) -> bool:
     return '"led_by":"verbs"' in header
 
 
+def _locate_journal(workspace: str) -> Path:
+    return normalize_path(workspace) / "journal.jsonl"
+
+
 def _reject_verb_study(workspace: str) -> None:
-    if Path(workspace, "journal.jsonl").is_file() and _is_led_by_verbs(workspace):
+    if _locate_journal(workspace).is_file() and _is_led_by_verbs(workspace):
         raise ConfigError(f"{workspace} has no built-in agents; continue it with try")
 
 
@@ -322,7 +326,7 @@ def _resume(flags: Resume) -> None:
 
     if not flags.workspace:
         raise ConfigError("resume takes a workspace, such as studies/h25")
-    stored = fold_events(read_journal(Path(flags.workspace) / "journal.jsonl")).options
+    stored = fold_events(read_journal(_locate_journal(flags.workspace))).options
     _reject_verb_study(flags.workspace)
     stored_model = study.read_model_options(stored)
     model, settings = _merge_options(flags, stored_model, stored["settings"])
@@ -397,7 +401,8 @@ def _resolve_user_configs(configs: Sequence[str]) -> dict[str, str]:
     """Resolves the user's config files. Naming one here permits a study to run it."""
     from jaxlab.research.experimentation.arms import shipped_configs
 
-    paths = {name: Path(name).resolve() for name in configs if Path(name).is_file()}
+    paths = {name: normalize_path(name).resolve() for name in configs}
+    paths = {name: path for name, path in paths.items() if path.is_file()}
     bundled = shipped_configs()
     return {config: str(path) for config, path in paths.items() if path not in bundled}
 
@@ -450,7 +455,7 @@ def _reject_options(command: str, workspace: str, words: Sequence[str]) -> None:
 def _is_running(argv: Sequence[str]) -> bool:
     from jaxlab.research.storage.journal import is_locked
 
-    return bool(argv) and is_locked(Path(argv[0]) / "journal.jsonl")
+    return bool(argv) and is_locked(_locate_journal(argv[0]))
 
 
 def _status(workspace: str) -> None:
@@ -549,7 +554,7 @@ def _log(flags: Log) -> None:
 
     num_printed = 0
     while True:
-        events = read_journal(Path(flags.workspace) / "journal.jsonl")
+        events = read_journal(_locate_journal(flags.workspace))
         new = events[max(num_printed, 0) :]
         lines = [f"{e.i:>5} {line}" for e in new if (line := format_event(e))]
         for line in lines[0 if num_printed else max(0, len(lines) - flags.lines) :]:
@@ -557,7 +562,7 @@ def _log(flags: Log) -> None:
         num_printed = len(events)
         if not flags.follow:
             return
-        while len(read_journal(Path(flags.workspace) / "journal.jsonl")) == num_printed:
+        while len(read_journal(_locate_journal(flags.workspace))) == num_printed:
             time.sleep(0.5)
 
 
@@ -592,7 +597,7 @@ def _report_outcome(outcome: "StudyOutcome", workspace: str) -> None:
 
     status = study.status(workspace)
     print(_format_usage(status["usage"]))
-    paper = Path(workspace, "paper/paper.pdf")
+    paper = normalize_path(workspace) / "paper/paper.pdf"
     if outcome.code == 0:
         print(f"done: {paper}" if paper.exists() else "done")
         return

@@ -302,7 +302,7 @@ def _read_hosts(options: Options) -> dict[str, tuple[int, str]]:
         return {"local": (options.local, "127.0.0.1")}
     if options.ray is not None:
         return {f"ray{i}": (options.nproc, "") for i in range(options.ray)}
-    path = Path(options.hosts or "")
+    path = require_local(options.hosts or "", "--hosts")
     try:
         lines = [line.split("#")[0].split() for line in path.read_text().splitlines()]
     except OSError as error:

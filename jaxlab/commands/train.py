@@ -16,6 +16,7 @@ from typing import Any
 
 from jaxlab._moved import earlier_defaults
 from jaxlab.errors import ConfigError, UserError
+from jaxlab.redaction import redact_tree, redact_urls
 from jaxlab.system import logs
 from jaxlab.system.flags import program_name, take_option
 
@@ -59,13 +60,13 @@ def main(arguments: list[str]) -> None:
         _dry_run.report(run, target)
         return
     if dry:
-        print(json.dumps(config.describe(run), indent=1))
+        print(json.dumps(redact_tree(config.describe(run)), indent=1))
         return
     if isinstance(run, config.Run):
         if rank := run.distributed.index or _guess_rank():
             logs.set_rank(rank)
         else:
-            print(f"starting  {run.out}")  # importing JAX takes seconds
+            print(f"starting  {redact_urls(run.out)}")  # importing JAX takes seconds
         with _collect_garbage_seldom() as collect_as_usual:
             from jaxlab.train import train
             from jaxlab.training.loop.progress import throttle_progress

@@ -41,6 +41,7 @@ from jaxlab.data.report import Report
 from jaxlab.data.splits import V2_KEYWORDS, assign_files, split_from_name
 from jaxlab.errors import UserError
 from jaxlab.storage import AnyPath, as_path, is_url
+from jaxlab.system.files import absolute_path
 
 BUILTIN_CORPORA = ("stdlib", "pydocs", "linuxdocs")
 TEXT_SUFFIXES = frozenset(
@@ -136,7 +137,7 @@ def absolute_name(corpus: str) -> str:
     """Returns a corpus's name in a form that is independent of the working folder."""
     if corpus in BUILTIN_CORPORA or is_url(corpus) or is_hub_dataset(corpus):
         return corpus
-    return os.path.abspath(Path(corpus).expanduser())
+    return str(absolute_path(corpus))
 
 
 def empty_error(corpus: str, report: Report) -> UserError:
@@ -228,7 +229,7 @@ def _find_corpus(corpus: str) -> _Corpus:
         return _find_debian_docs(corpus, "python3.*-doc/html/_sources", "python3-doc")
     if corpus == "linuxdocs":
         return _find_debian_docs(corpus, "linux-doc*/Documentation", apt="linux-doc")
-    path = as_path(corpus) if is_url(corpus) else Path(corpus).expanduser()
+    path = as_path(corpus)
     commit = None
     if is_hub_dataset(corpus):
         path, commit = hf_datasets.fetch_dataset(corpus)

@@ -23,6 +23,7 @@ from jaxlab.data.splits import split_from_name
 from jaxlab.errors import UserError, format_missing_extra
 from jaxlab.storage import AnyPath
 from jaxlab.system import logs
+from jaxlab.system.files import absolute_path
 
 logger = logs.get_logger(__name__)
 
@@ -96,7 +97,9 @@ def _list_split(folder: AnyPath) -> set[AnyPath]:
     if state.get("_indices_data_files"):  # written by datasets 1.x; later ones skip it
         raise ValueError("its rows are selected by an index file")
     names = (
-        _load_shard_names(folder.absolute(), text) if isinstance(folder, Path) else ()
+        _load_shard_names(absolute_path(folder), text)
+        if isinstance(folder, Path)
+        else ()
     )
     return {folder / x for x in names or [x["filename"] for x in state["_data_files"]]}
 

@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.storage import AnyPath, as_path, is_url
+from jaxlab.system.files import absolute_path
 from jaxlab.system.logs import get_logger
 
 log = get_logger(__name__)
@@ -59,7 +60,7 @@ class Source(NamedTuple):
         if self.name is not None:
             return f"{self.name}@{self.revision}"
         text = str(self.folder)
-        return text if is_url(text) else os.path.abspath(text)
+        return text if is_url(text) else str(absolute_path(text))
 
 
 def is_hub_name(text: str | AnyPath, kind: str = "model") -> bool:
@@ -101,7 +102,7 @@ def resolve(
                 f"revision {revision} applies to a Hub model (OWNER/NAME), but {text} "
                 "is a path; remove the revision"
             )
-        return Source(as_path(os.path.expanduser(text)))
+        return Source(as_path(text))
     name, _, inline = text.partition("@")
     if inline and revision and inline != revision and not _COMMIT.fullmatch(revision):
         raise ConfigError(f"{text} already has a revision; remove revision {revision}")

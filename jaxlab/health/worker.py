@@ -16,7 +16,7 @@ from jaxlab.errors import UserError
 from jaxlab.health.detectors.step_times.times import Finding
 from jaxlab.health.protocol import REQUEST_FILE, RESPONSE_FILE, STATUS_FILE_ENV
 from jaxlab.health.types import Phase
-from jaxlab.storage import BucketPath
+from jaxlab.storage import BucketPath, as_path, is_url
 from jaxlab.system import pauses
 
 FALLBACK_SIZES_ENV = "JAXLAB_HEALTH_SMALLER"
@@ -258,6 +258,8 @@ def monitor(
     from jaxlab.health.monitor_runtime.log_folder import LogFolder
     from jaxlab.health.monitor_runtime.reporter import Reporter
 
+    if logdir is not None and not is_url(logdir):
+        logdir = as_path(logdir)
     folder = None if logdir is None else LogFolder(logdir)
     reporter = None
     error = None

@@ -10,7 +10,6 @@ import json
 import tempfile
 from pathlib import Path
 from typing import Any
-from urllib.parse import urlsplit
 
 import chex
 import jax
@@ -21,7 +20,7 @@ from jaxlab.checkpoint.manager import leaf_types
 from jaxlab.islands import clock
 from jaxlab.islands.clock import Progress
 from jaxlab.islands.membership.profiles import Profile
-from jaxlab.islands.membership.rendezvous import REDIS_SCHEMES
+from jaxlab.islands.membership.rendezvous import is_redis
 from jaxlab.islands.peers import GroupPeers, Peers
 from jaxlab.system.files import require_local, write_bytes, write_text
 from jaxlab.system.logs import Sink
@@ -97,7 +96,7 @@ def read_progress(description: dict[str, Any], steps: int) -> Progress:
 
 def locate_final(where: str, fingerprint: str, profile: Profile) -> Path | None:
     """Returns the file for the group's final state; None if the store is Redis."""
-    if urlsplit(where).scheme in REDIS_SCHEMES:
+    if is_redis(where):
         return None
     key = json.dumps([fingerprint, profile.steps, profile.settings], sort_keys=True)
     name = f"final-{hashlib.sha256(key.encode()).hexdigest()[:8]}.snapshot"

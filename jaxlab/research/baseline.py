@@ -29,6 +29,7 @@ from jaxlab.research.storage.workspace import REPOSITORY, Workspace, open_worksp
 from jaxlab.research.tool import Context
 from jaxlab.research.types import ToolError
 from jaxlab.system import logs, package
+from jaxlab.system.files import normalize_path
 
 logger = logs.get_logger(__name__)
 Json = dict[str, Any]
@@ -40,10 +41,10 @@ _MISSING_FILE = re.compile("No such file|FileNotFoundError|does not exist|not fo
 def list_text_fields(folder: str | Path, config: str) -> set[str]:
     """Returns the fields of a program whose default is text; `config` may be ""."""
     fields = {}
-    first_plan = Path(folder, "plans/1.json")
+    first_plan = normalize_path(folder) / "plans/1.json"
     with contextlib.suppress(ToolError, OSError, ValueError):  # the verb reports it
         if config.endswith(".toml"):
-            fields = external_programs.load_program(Path(config)).fields
+            fields = external_programs.load_program(normalize_path(config)).fields
         elif not config:
             resolved = json.loads(first_plan.read_text())["resolved"][arm_name(0)]
             fields = resolved["config"] if "program" in resolved else {}

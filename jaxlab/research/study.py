@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 
 from jaxlab.config_json import from_stored_dict, to_stored_dict
 from jaxlab.errors import ConfigError, UserError
+from jaxlab.redaction import redact_tree, restore_tree
 from jaxlab.research import config_names, memory
 from jaxlab.research.experimentation import arms
 from jaxlab.research.llm.client import (
@@ -32,6 +33,7 @@ from jaxlab.research.storage.state import fold_events
 from jaxlab.research.storage.workspace import Workspace, open_workspace
 from jaxlab.research.types import Budget, to_jsonable
 from jaxlab.system import logs
+from jaxlab.system.files import normalize_path
 from jaxlab.system.package import shipped_configs
 
 logger = logs.get_logger(__name__)
@@ -79,7 +81,7 @@ def run(
         >>> research.run(question, "studies/a", settings=settings)
         StudyOutcome(code=3, status='budget', why='turns: 0 of 0')
     """
-    journal = Path(workspace, "journal.jsonl")
+    journal = normalize_path(workspace) / "journal.jsonl"
     if journal.exists() and not _has_progress(journal):
         journal.rename(journal.with_name(f"unread-{time.time_ns()}.jsonl"))
     if journal.exists():
@@ -95,7 +97,7 @@ def run(
         config_names.OPTION: list(shipped_configs()),
         **(options or {}),
         "model": _recorded_model_name(model),
-        "ask": to_jsonable(to_stored_dict(model)),
+        "ask": redact_tree(to_jsonable(to_stored_dict(model))),
         "names_key": bool(model.key_env),
         "settings": to_jsonable(settings),
         "past": [memory.summarize_study(folder) for folder in past],
@@ -177,7 +179,7 @@ def replay(
     Raises:
         ReplayMiss: the journal has no response for a request.
     """
-    study = fold_events(read_journal(Path(recorded) / "journal.jsonl"))
+    study = fold_events(read_journal(normalize_path(recorded) / "journal.jsonl"))
     _require_agents(study.options, recorded)
     model = options_from_json(ModelOptions, read_model_options(study.options))
     mode = "order" if order else "strict"
@@ -188,7 +190,7 @@ def replay(
     past = tuple(p["study"] for p in study.options["past"])
     options[config_names.OPTION] = list(config_names.listed_configs(study.options))
     options.setdefault("protocol", 1)
-    options["recorded"] = str(Path(recorded).resolve())
+    options["recorded"] = str(normalize_path(recorded).resolve())
     return run(
         study.question,
         into,
@@ -336,7 +338,7 @@ def _format_loop_event(event: Event) -> str | None:
 
 def read_model_options(options: Mapping[str, Any]) -> dict[str, Any]:
     """Returns a study's stored `ModelOptions` as JSON."""
-    row = dict(options["ask"])
+    row = restore_tree(dict(options["ask"]))
     # Up to release 0.4.0 this name was the default, and not the user's choice.
     if row.get("key_env") == "OPENAI_API_KEY" and not options.get("names_key"):
         row["key_env"] = ""
@@ -398,7 +400,9 @@ def _recorded_model_name(model: ModelOptions) -> str:
     kind, _, recorded = model.model.partition(":")
     if kind != "replay":
         return model.model
-    return fold_events(read_journal(Path(recorded) / "journal.jsonl")).options["model"]
+    return fold_events(
+        read_journal(normalize_path(recorded) / "journal.jsonl")
+    ).options["model"]
 
 
 def _secrets(model: ModelOptions) -> tuple[str, ...]:

@@ -14,6 +14,7 @@ import docstring_parser  # tyro's own docstring parser
 
 from jaxlab.research.baseline import list_text_fields
 from jaxlab.system.dict_flags import parse_value
+from jaxlab.system.files import normalize_path
 from jaxlab.system.flags import ArgumentParser
 from jaxlab.system.parsing import decode_text
 
@@ -43,7 +44,7 @@ def _read_file(path: str) -> str:
     try:
         if path == "-":
             return sys.stdin.read()
-        return decode_text(Path(path).read_bytes(), "strict")
+        return decode_text(normalize_path(path).read_bytes(), "strict")
     except UnicodeDecodeError:
         message = f"{path} is not UTF-8; save it in that encoding"
         raise argparse.ArgumentTypeError(message) from None

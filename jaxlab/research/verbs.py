@@ -32,6 +32,7 @@ from jaxlab.research.storage.workspace import (
 from jaxlab.research.tool import Context
 from jaxlab.research.types import ToolError
 from jaxlab.system import logs
+from jaxlab.system.files import normalize_path
 
 __all__ = ["apply", "confirm", "facts", "open", "paper", "try_", "verify"]
 
@@ -87,7 +88,7 @@ def open(
     """
     arguments = dict(locals())
     del arguments["workspace"]
-    journal = Path(workspace, "journal.jsonl")
+    journal = normalize_path(workspace) / "journal.jsonl"
     events = read_journal(journal) if journal.exists() else []
     study = fold_events(events)
     has_baseline = bool(fold_attempts(events))

@@ -25,7 +25,7 @@ from jaxlab.rl.envs.web.app import WINDOW_SIZE, WebAppEnv, WebProblem
 from jaxlab.rl.evaluation.evaluate import Actor, load_actor, make_scene
 from jaxlab.rl.evaluation.render import Scene, describe_action, draw_episode
 from jaxlab.system import logs
-from jaxlab.system.files import require_local, write_bytes
+from jaxlab.system.files import normalize_path, require_local, write_bytes
 from jaxlab.system.process_tree import kill_children_on_exit
 
 logger = logs.get_logger(__name__)
@@ -133,7 +133,7 @@ def act(
         except Crash as error:
             raise UserError(f"stopped after {len(actions)} actions: {error}") from None
     if image:
-        _save_image(Path(image), instruction, scenes, actions, outcome)
+        _save_image(normalize_path(image), instruction, scenes, actions, outcome)
     return ActResult(outcome, tuple(actions), final_url, final_state)
 
 
@@ -155,7 +155,7 @@ def _check_request(instruction: str, max_steps: int, image: str | Path | None) -
         raise ConfigError("the instruction is empty; say what the agent should do")
     if max_steps < 1:
         raise ConfigError(f"max_steps is {max_steps}; it must be at least 1")
-    if image and not Path(image).parent.is_dir():
+    if image and not normalize_path(image).parent.is_dir():
         raise ConfigError(f"the folder of the image {image} does not exist; create it")
 
 

@@ -401,6 +401,11 @@ def _find_text_model(policy: object) -> str | None:
     return get_policy_field(policy, "text_encoder") or get_policy_field(policy, "model")
 
 
+def normalize_out(run: RLRun) -> RLRun:
+    """Returns the run with its folder normalized; raises ConfigError for a URL."""
+    return replace(run, out=str(require_local(run.out, "--out of an RL run")))
+
+
 def validate(run: RLRun) -> None:
     """Raises ConfigError if a field is out of range, or two fields conflict."""
     require_local(run.out, "--out of an RL run")

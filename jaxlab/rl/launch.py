@@ -14,9 +14,10 @@ from typing import Any, NamedTuple
 from gymnasium import Space
 
 from jaxlab import config
+from jaxlab.config_json import check_secrets
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.rl import messages
-from jaxlab.rl.config import RLRun, resolve_defaults, validate
+from jaxlab.rl.config import RLRun, normalize_out, resolve_defaults, validate
 from jaxlab.rl.dashboard.metrics import (
     RunStats,
     build_table,
@@ -50,13 +51,15 @@ from jaxlab.rl.stored_settings import adopt_stored_settings
 from jaxlab.rl.training.trainer import TrainerSpec, trainer_main
 from jaxlab.storage import locked_folder
 from jaxlab.system import logs
-from jaxlab.system.files import write_text
+from jaxlab.system.files import absolute_path, check_writable, write_text
 from jaxlab.system.process_tree import kill_children_on_exit
 from jaxlab.training import loggers, metrics
 
 logger = logs.get_logger(__name__)
 IMAGE_INTERVAL_S = 30.0
 """Time between episode images in TensorBoard."""
+SAVED_FOLDERS = ("blobs", "checkpoints", "spool", "weights")
+"""The folders of a run without which it cannot save."""
 
 
 class EntryPoints(NamedTuple):
@@ -97,8 +100,12 @@ def train(
     """
     from jaxlab.training.signals import catch_stop_signals, raise_if_restart_needed
 
-    run = resolve_defaults(adopt_stored_settings(run))
+    run = resolve_defaults(adopt_stored_settings(normalize_out(run)))
     validate(run)
+    # PostgreSQL has its own sources of a password.
+    check_secrets(config.to_json(run, stored=False) | {"store": None})
+    for name in SAVED_FOLDERS:  # some are first used after behavior cloning
+        check_writable(Path(run.out, name))
     run = pin_hub_models(run)
     with logs.forward_to(log_fn), contextlib.ExitStack() as stack:
         needs_expert = not transfer.may_replace_expert(run)
@@ -118,14 +125,15 @@ def train(
         coordinator = Coordinator(run, stack.enter_context(messages.listen(keys)))
         coordinator.store_writer.thread.start()
         # Other processes may have a different working directory, and log no metrics.
-        absolute = dataclasses.replace(run, out=str(out.absolute()), loggers=())
+        absolute = dataclasses.replace(run, out=str(absolute_path(out)), loggers=())
         add_processes(backend, absolute, keys._replace(master_secret=""), space, mains)
         loop = MainLoop(run, coordinator, backend, logger.info)
         dashboard = (
             None if run.dashboard_port is None else stack.enter_context(serve(run))
         )
         if dashboard is not None:
-            logger.info(f"dashboard: {dashboard.address}")
+            # The user needs its token, which expires with this process.
+            logger.info(f"dashboard: {dashboard.address}", redact=False)
         try:
             with loop.live_display():
                 while not coordinator.finished and not signals:
@@ -178,9 +186,9 @@ def probe_env(run: RLRun, needs_expert: bool = True) -> Space:
 
 def write_run_info(run: RLRun, out: Path) -> None:
     """Saves the configuration and package versions needed to reproduce the run."""
-    from jaxlab.training.run_info import collect_versions
+    from jaxlab.training.run_info import collect_versions, write_config
 
-    config.save(run, out / "config.json")
+    write_config(run, out)
     write_text(out / "versions.json", json.dumps(collect_versions(), indent=1) + "\n")
 
 

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from jaxlab.errors import ConfigError
 from jaxlab.storage import clients
-from jaxlab.system.files import is_url
+from jaxlab.system.files import is_url, normalize_path
 
 _SCHEMES = {"s3": "s3", "s3a": "s3", "gs": "gs", "gcs": "gs"}
 _MIN_READ = 64 << 10
@@ -194,13 +194,15 @@ AnyPath = Path | BucketPath
 def as_path(path: str | os.PathLike | BucketPath) -> AnyPath:
     """Returns a `BucketPath` for an `s3://` or `gs://` URL, and otherwise a `Path`.
 
+    A local path is normalized; see `normalize_path`.
+
     Raises:
         ConfigError: the URL has another scheme, or no valid bucket name.
     """
     if isinstance(path, BucketPath):
         return path
     if not is_url(path):
-        return Path(path)
+        return normalize_path(path)
     scheme, _, rest = str(path).strip().partition(":")
     bucket, _, key = rest.lstrip("/").partition("/")
     if "@" in bucket:

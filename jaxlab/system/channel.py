@@ -18,7 +18,7 @@ import zmq.auth
 import zmq.auth.thread
 
 from jaxlab.errors import UserError
-from jaxlab.system.files import write_bytes
+from jaxlab.system.files import normalize_path, write_bytes
 
 MAX_MESSAGE_BYTES = 2**22
 """Size limit of a JSON message; a larger one closes the connection."""
@@ -81,7 +81,7 @@ def serialize_keys(keys: Keys) -> bytes:
 
 def read_keys(path: str | Path) -> Keys:
     """Reads a key file; raises UserError if missing, corrupt or readable by others."""
-    path = Path(path)
+    path = normalize_path(path)
     try:
         mode = path.stat().st_mode
         keys = Keys(**json.loads(path.read_text()))

@@ -1,8 +1,9 @@
-"""Local files: atomic writes, and the lock on a run folder."""
+"""Local files: their paths, atomic writes, and the lock on a run folder."""
 
 import contextlib
 import errno
 import fcntl
+import functools
 import os
 import re
 from collections.abc import Iterable, Iterator
@@ -29,8 +30,40 @@ def is_url(path: object) -> bool:
     return _URL.match(str(path)) is not None
 
 
+def normalize_path(path: str | os.PathLike) -> Path:
+    """Expands `~`, and removes each `..` but those that begin a relative path.
+
+    The result names the file that the operating system would open: `link/..` is the
+    parent of the link's target. Other links stay, and a relative path stays relative,
+    so that messages and the keys of caches keep the user's spelling.
+    """
+    text = os.fspath(path)
+    expanded = os.path.expanduser(text)
+    # Releases up to 0.5 wrote such a run into a folder named "~", where it resumes.
+    if expanded != text and os.path.exists(text) and not os.path.exists(expanded):
+        expanded = text
+    result = Path(expanded)
+    if ".." in result.parts:
+        result = functools.reduce(_join_part, result.parts, Path())
+    # A name that still begins with "~" must not be expanded by a second call.
+    return result.absolute() if str(result).startswith("~") else result
+
+
+def _join_part(folder: Path, part: str) -> Path:
+    if part != "..":
+        return folder / part
+    if os.path.islink(folder):
+        return Path(os.path.realpath(folder)).parent
+    return Path(os.path.normpath(folder / part))
+
+
+def absolute_path(path: str | os.PathLike) -> Path:
+    """Returns `normalize_path` of a path, from the root and so without any `..`."""
+    return normalize_path(normalize_path(path).absolute())
+
+
 def require_local(path: object, what: str) -> Path:
-    """Returns a local path; raises ConfigError for a URL.
+    """Returns a normalized local path; raises ConfigError for a URL.
 
     Args:
         path: the value that the user gave.
@@ -42,7 +75,17 @@ def require_local(path: object, what: str) -> Path:
             f"{what} must be a local path, not the URL {url}; use a disk or a mounted "
             "file system"
         )
-    return Path(str(path))
+    return normalize_path(str(path))
+
+
+def check_writable(folder: Path) -> None:
+    """Raises UserError if something other than a writable folder has this path."""
+    is_usable = folder.is_dir() and os.access(folder, os.W_OK | os.X_OK)
+    if os.path.lexists(folder) and not is_usable:
+        raise UserError(
+            f"{folder} is not a writable folder, so the run could not save; move it "
+            "away, or choose another --out"
+        )
 
 
 def write_text(path: str | Path, text: str) -> None:

@@ -13,6 +13,8 @@ import sys
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
+from jaxlab.redaction import redact_tree
+
 Sink = Callable[[str], object]
 """A function that receives one message at a time, such as `print`."""
 
@@ -40,11 +42,16 @@ def set_rank(rank: int | None) -> None:
 
 
 class _Logger(logging.LoggerAdapter):
-    """Adds the rank to each record, and sends it to the current sink if one is open."""
+    """Adds the rank to each record, and sends it to the current sink if one is open.
+
+    URLs lose their passwords and tokens, unless a call passes `redact=False`.
+    """
 
     def log(self, level: int, msg: object, *args: object, **options: Any) -> None:
         if _rank and level < logging.WARNING:
             return
+        if options.pop("redact", True):
+            msg, args = redact_tree((msg, args))
         if _rank is not None and level >= logging.WARNING:
             msg = f"[rank {_rank}] {msg}"
         extra = {"rank": _rank or 0, **options.pop("extra", {})}

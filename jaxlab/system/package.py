@@ -5,6 +5,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from jaxlab.errors import ConfigError, suggest_name
+from jaxlab.system.files import normalize_path
 
 PACKAGE = Path(__file__).resolve().parents[1]
 ALIASES = {"gui_teach": "gui_pix_explore", "gui_teach_web": "gui_miniwob_explore"}
@@ -30,7 +31,7 @@ def find_config(name: str | Path) -> Path:
 
     A local file takes precedence: `gpt_tiny` means `./gpt_tiny.py` if that exists.
     """
-    path = Path(name)
+    path = normalize_path(name)
     for file in (path, Path(f"{path}.py")):
         if file.is_file():
             return file

@@ -130,7 +130,7 @@ class WeightsAndBiases:
             write_text(id_file, uuid.uuid4().hex[:8])
         run_id = id_file.read_text()
         earlier = list(local.glob(f"wandb/offline-run-*-{run_id}"))
-        # A database URL may contain a password.
+        # Not even a database's user name is sent.
         config = re.sub(r"://[^/\s\"]*@", "://", (folder / "config.json").read_text())
         self._run = wandb.init(
             dir=local,

@@ -2,10 +2,8 @@
 
 import dataclasses
 import math
-import os
 from collections.abc import Callable
 from functools import partial
-from pathlib import Path
 from typing import Any, NamedTuple
 
 import chex
@@ -26,6 +24,7 @@ from jaxlab.optimizers import OuterOptimizer, SupportsReplicas, get_inner, is_mu
 from jaxlab.parallel.mesh import AXES
 from jaxlab.storage import AnyPath, is_url
 from jaxlab.strategies import first_moment, warm_start
+from jaxlab.system.files import absolute_path, normalize_path
 from jaxlab.system.logs import Sink, get_logger
 from jaxlab.training import saved_run
 from jaxlab.training.inputs import adapters
@@ -59,7 +58,7 @@ def _describe_frozen(init: config.Init) -> dict[str, str]:
     """Returns what finds and verifies the frozen weights from any working directory."""
     path = init.path or ""
     if not (is_url(path) or is_hub_name(path) or init.revision):
-        path = str(Path(path).expanduser().resolve())
+        path = str(normalize_path(path).resolve())
     revision = {"revision": init.revision} if init.revision else {}
     return {"path": path, "fingerprint": fingerprint_init(init)} | revision
 
@@ -394,7 +393,7 @@ def _locate_frozen(
     elif init.revision or is_url(init.path or ""):
         candidates = [init, recorded]
     else:  # a relative path must not be taken for a Hub name
-        path = os.path.abspath(os.path.expanduser(init.path or ""))
+        path = str(absolute_path(init.path or ""))
         candidates = [config.Init(path), recorded]
     for candidate in candidates:
         if fingerprint_init(candidate) == saved["fingerprint"]:

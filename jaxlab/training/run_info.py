@@ -21,6 +21,7 @@ from jaxlab.data import Tokens
 from jaxlab.health.monitor_runtime.accounting import CAUSES, PAUSES
 from jaxlab.optimizers import HasLearningRate, SupportsSchedule, get_inner
 from jaxlab.parallel.slices import format_links
+from jaxlab.redaction import redact_tree
 from jaxlab.system.flatten import flatten_config
 from jaxlab.system.package import installed_versions
 from jaxlab.training import metrics
@@ -248,16 +249,16 @@ def write_run_files(
 ) -> None:
     """Writes the config, tokenizer and versions that reproduce the run."""
     run = program.run
-    text = json.dumps(config.to_json(run, stored=False), indent=1)
+    text = json.dumps(redact_tree(config.to_json(run, stored=False)), indent=1)
     writer.text(start, "config", f"```json\n{text}\n```")
-    writer.hparams(flatten_config(config.to_json(run)), trial_id=run.out)
+    writer.hparams(flatten_config(redact_tree(config.to_json(run))), trial_id=run.out)
     writer.layout(_make_layout(program))
     report = program.overlap_report and program.overlap_report()
     if report is not None:
         writer.text(start, "overlap/report", f"```text\n{report}\n```")
     if jax.process_index() == 0:
         out = storage.as_path(run.out)
-        config.save(run, out / "config.json")
+        write_config(run, out)
         tokens.tokenizer.save(out / "tokenizer.json")
         run.init.save_record(out)
         if report is None:
@@ -266,6 +267,12 @@ def write_run_files(
             storage.write_text(out / OVERLAP_FILE, f"{report}\n")
         versions = collect_versions() | {"directory": os.getcwd()}
         storage.write_text(out / "versions.json", json.dumps(versions, indent=1) + "\n")
+
+
+def write_config(run: Any, out: storage.AnyPath) -> None:
+    """Writes a run folder's config.json, without the secrets in its URLs."""
+    text = json.dumps(redact_tree(config.to_json(run)), indent=1)
+    storage.write_text(out / "config.json", text + "\n")
 
 
 def _make_layout(program: Program) -> dict[str, dict[str, str]]:
@@ -333,7 +340,7 @@ def collect_versions() -> dict[str, Any]:
         "python": platform.python_version(),
         **installed_versions(names),
         "revision": revision or None,
-        "command": sys.argv,
+        "command": redact_tree(sys.argv),
     }
 
 

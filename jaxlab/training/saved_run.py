@@ -31,8 +31,7 @@ logger = get_logger(__name__)
 
 def to_folder(path: str | AnyPath) -> AnyPath:
     """Returns the path of a run folder or URL, with `~` expanded."""
-    folder = storage.as_path(path)
-    return folder.expanduser() if isinstance(folder, Path) else folder
+    return storage.as_path(path)
 
 
 def is_run(path: str | AnyPath | None) -> bool:

@@ -14,7 +14,7 @@ from jaxlab.core.model import ModelConfig, VariablesApply, build_model, document
 from jaxlab.core.step import eval_step, mean_loss
 from jaxlab.data.tokenizer import Tokenizer
 from jaxlab.errors import UserError
-from jaxlab.storage import AnyPath, is_url
+from jaxlab.storage import AnyPath, as_path, is_url
 from jaxlab.system import logs
 from jaxlab.training import saved_run
 from jaxlab.training.program import load_tokens
@@ -108,7 +108,7 @@ def _restore_run(
     step = saved_run.find_best_step(folder) if step == "best" else step
     restored = restore_weights(folder, run, step=step, **options)
     spec = run.data.tokenizer
-    if spec.endswith(".json") and not is_url(spec) and not Path(spec).is_file():
+    if spec.endswith(".json") and not is_url(spec) and not as_path(spec).is_file():
         # It has moved, or is relative to another working directory.
         moved = dataclasses.replace(run.data, tokenizer=str(folder / "tokenizer.json"))
         run = dataclasses.replace(run, data=moved)

@@ -76,6 +76,12 @@ def losses(out: str | Path) -> list[float]:
     return [rows[s]["train/loss"] for s in sorted(rows) if "train/loss" in rows[s]]
 
 
+def find_files_with(text: str, folder: Path) -> list[Path]:
+    """Returns the files below a folder that contain a text."""
+    files = filter(Path.is_file, folder.rglob("*"))
+    return [file for file in files if text.encode() in file.read_bytes()]
+
+
 def xla_flags(devices: int) -> str:
     """Returns XLA_FLAGS for a subprocess that compiles as the tests do."""
     flags = os.environ.get("XLA_FLAGS", "")

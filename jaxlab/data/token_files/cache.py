@@ -146,7 +146,7 @@ class CacheEntry:
         label = re.sub(r"\W+", "-", f"{Path(corpus).name} {Path(tokenizer).stem}")
         self._label = label.strip("-")[-64:]
         root = cache or os.environ.get("JAXLAB_CACHE") or "~/.cache/jaxlab"
-        self._root = storage.as_path(os.path.expanduser(str(root)))
+        self._root = storage.as_path(root)
         self.folder = self._locate(key)
 
     def fill(self, workers: Workers, keep_outdated: bool = False) -> storage.AnyPath:
@@ -209,7 +209,7 @@ def resolve_tokenizer(name: str) -> Tokenizer | int:
     if match := re.fullmatch(r"bpe:(\d+)", name):
         return int(match[1])
     is_remote = storage.is_url(name) or hub.is_hub_name(name)
-    if not is_remote and not Path(name).expanduser().exists():
+    if not is_remote and not storage.as_path(name).exists():
         raise ConfigError(
             f'no tokenizer "{name}": use bytes, bpe:4096 (trains BPE with that'
             " vocabulary size), the path of a tokenizer.json, or a Hub name OWNER/NAME"

@@ -34,6 +34,7 @@ from jaxlab.data.token_files import spool
 from jaxlab.data.token_files.workers import RunTasks, Workers, open_workers
 from jaxlab.data.tokenizer import Tokenizer, load_tokenizer
 from jaxlab.errors import UserError
+from jaxlab.system.files import absolute_path
 
 _PART_BYTES = 2**25  # of source files; it determines the content hash, not the tokens
 _LARGE_TEXT_CHARACTERS = 2**21  # BPE takes a second, and likely fills its vocabulary
@@ -103,7 +104,7 @@ def write_folder(
     if validation is not None:  # Ray's workers have another working directory
         validation = corpora.absolute_name(validation)
     parts = _group_files(corpora.list_files(key["corpus"], validation))
-    folder = folder.absolute() if isinstance(folder, Path) else folder
+    folder = absolute_path(folder) if isinstance(folder, Path) else folder
     given = None if isinstance(tokenizer, int) else _PortableTokenizer(tokenizer)
     job = _Job(folder, key, columns, parts, given)
     # Callers wait for the first, unless they share the work and lock only to commit.

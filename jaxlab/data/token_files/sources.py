@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import glob
 import json
-import os
 from collections.abc import Callable, Sequence
 from fractions import Fraction
 from typing import Any, NamedTuple
@@ -175,15 +174,11 @@ def _tokenize(
     return tokens
 
 
-def _as_path(corpus: str) -> storage.AnyPath:
-    return storage.as_path(os.path.expanduser(corpus))
-
-
 def _is_token_folder(corpus: str) -> bool:
     if corpus in corpora.BUILTIN_CORPORA:
         return False
     try:
-        meta = json.loads((_as_path(corpus) / "meta.json").read_bytes())
+        meta = json.loads((storage.as_path(corpus) / "meta.json").read_bytes())
     except (OSError, ValueError):
         return False
     return isinstance(meta, dict) and {"format", "tokenizer", "tokens"} <= meta.keys()
@@ -191,7 +186,7 @@ def _is_token_folder(corpus: str) -> bool:
 
 def _open_folder(corpus: str, tokenizer: str, options: _Options) -> Tokens:
     """Opens the result of `prepare`, and checks that the options agree with it."""
-    tokens = open_tokens(_as_path(corpus), verify=options.verify)
+    tokens = open_tokens(storage.as_path(corpus), verify=options.verify)
     stored = tokens.tokenizer
     requested = stored if tokenizer == "bytes" else resolve_tokenizer(tokenizer)
     if (
@@ -225,7 +220,7 @@ def _find_shards(corpus: str) -> list[storage.AnyPath]:
     """Returns the corpus's `.bin` shards; [] if it is of another kind."""
     if corpus in corpora.BUILTIN_CORPORA or _is_token_folder(corpus):
         return []
-    path = _as_path(corpus)
+    path = storage.as_path(corpus)
     with wrap_read_errors(path):
         if path.is_dir():
             return bin_files.find_in_folder(path)
@@ -251,7 +246,7 @@ def _open_shards(
             f"{files[0]} has a loss mask beside it: pass the folder {parent}, which"
             " must have its meta.json"
         )
-    beside = [p / "tokenizer.json" for p in (parent, _as_path(corpus))]
+    beside = [p / "tokenizer.json" for p in (parent, storage.as_path(corpus))]
     if tokenizer == "bytes":
         tokenizer = next((str(path) for path in beside if path.is_file()), tokenizer)
     resolved = resolve_tokenizer(tokenizer)
@@ -266,7 +261,7 @@ def _open_shards(
             f"{corpus} has only test shards, which are never trained on: to evaluate on"
             " them, pass them with --data.validation"
         )
-    with wrap_read_errors(_as_path(corpus)):
+    with wrap_read_errors(storage.as_path(corpus)):
         train = bin_files.open_shards(train_files, resolved.vocab_size)
         held_out = bin_files.open_shards(eval_files, resolved.vocab_size)
     by_files = bool(eval_files or validation)

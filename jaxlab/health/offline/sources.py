@@ -52,7 +52,7 @@ def load_trace(
     Raises:
         UserError: there are no step times, or they cannot be read.
     """
-    path = as_path(os.path.expanduser(str(location)))
+    path = as_path(location)
     try:
         trace = None if pattern is not None else _load_recording(path)
         if trace is None:

@@ -16,7 +16,8 @@ from typing import Any, Protocol, TypeVar, runtime_checkable
 from urllib.parse import urlsplit
 
 from jaxlab.errors import ConfigError, UserError, format_missing_extra
-from jaxlab.system.files import is_url, write_bytes
+from jaxlab.redaction import describe_client_error, redact_urls
+from jaxlab.system.files import is_url, normalize_path, write_bytes
 
 T = TypeVar("T")
 MEMBERS_FOLDER = "members"
@@ -58,13 +59,19 @@ def open_store(where: str, create: bool = True) -> RendezvousStore:
     Raises `StoreUnavailableError` if the server is unreachable or the directory cannot
     be created. Without `create`, a missing directory raises on first use.
     """
-    if urlsplit(where).scheme in REDIS_SCHEMES:
+    if is_redis(where):
         return _RedisStore(where)
     if is_url(where):
         raise ConfigError(
             f"the rendezvous store must be a directory or redis://..., not {where}"
         )
-    return _DirectoryStore(Path(where), create)
+    return _DirectoryStore(normalize_path(where), create)
+
+
+def is_redis(where: str) -> bool:
+    """Returns whether a rendezvous store is a Redis server, however malformed."""
+    scheme, colon, _ = where.partition(":")
+    return bool(colon) and scheme.strip().lower() in REDIS_SCHEMES
 
 
 def check_name(name: str) -> None:
@@ -141,12 +148,18 @@ class _RedisStore:
     """A store in a Redis hash and counter, each expiring a day after its last write."""
 
     def __init__(self, where: str) -> None:
-        parts = urlsplit(where)
-        self._key = f"jaxlab:islands:{parts.fragment or 'islands'}"
-        try:  # for error messages, so without the password
-            self._address = f"{parts.hostname or parts.path}:{parts.port or 6379}"
+        self._describe = functools.partial(
+            describe_client_error, where, reserved="/?#[]"
+        )
+        try:
+            parts = urlsplit(where)
+            shown = urlsplit(redact_urls(where))  # for error messages
+            self._address = f"{shown.hostname or shown.path}:{shown.port or 6379}"
         except ValueError as error:
-            raise ConfigError(f"invalid Redis address: {error}") from None
+            raise ConfigError(
+                f"invalid Redis address: {self._describe(error)}"
+            ) from None
+        self._key = f"jaxlab:islands:{parts.fragment or 'islands'}"
         try:
             import redis  # pyright: ignore[reportMissingImports]
         except ModuleNotFoundError as error:
@@ -191,5 +204,5 @@ class _RedisStore:
                 return getattr(server, command)(*arguments)
         except (self._errors, OSError, ValueError) as error:
             raise StoreUnavailableError(
-                f"the Redis server at {self._address} failed: {error}"
-            ) from error
+                f"the Redis server at {self._address} failed: {self._describe(error)}"
+            ) from None

@@ -11,18 +11,17 @@ import threading
 import time
 from collections.abc import Callable, Mapping
 from typing import Any
-from urllib.parse import urlsplit
 
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.islands.membership import leases, profiles
 from jaxlab.islands.membership.leases import Lease, ObservedLease
 from jaxlab.islands.membership.profiles import Profile
 from jaxlab.islands.membership.rendezvous import (
-    REDIS_SCHEMES,
     RendezvousStore,
     StoreUnavailableError,
     check_name,
     create_exclusive,
+    is_redis,
     open_store,
 )
 from jaxlab.islands.peers import Message
@@ -134,7 +133,7 @@ def describe_exchange(island: Any) -> str:
 
 def load_group_keys(where: str, key: str = "") -> channel.Keys:
     """Reads or creates the group's key file, which Redis groups must name."""
-    if not key and urlsplit(where).scheme in REDIS_SCHEMES:
+    if not key and is_redis(where):
         raise ConfigError(
             "islands that rendezvous on Redis need a key file: pass --island.key; the "
             "first island creates the file, then copy it to the other hosts"
@@ -155,6 +154,11 @@ def load_group_keys(where: str, key: str = "") -> channel.Keys:
 
 def resolve_endpoint(address: str, default_port: int = 0) -> str:
     """Resolves HOST[:PORT] to `tcp://IP:PORT` (0: any), or raises `ConfigError`."""
+    if "@" in address or "?" in address:  # not quoted, as it may hold a password
+        raise ConfigError(
+            "an island's or a relay's address has a login or a query: use HOST or "
+            "HOST:PORT, since the group's key file authenticates"
+        )
     host, colon, port = address.rpartition(":")
     host, port = (host, port) if colon else (address, str(default_port))
     try:

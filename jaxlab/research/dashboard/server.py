@@ -24,6 +24,7 @@ from jaxlab.research.storage.state import fold_events
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.types import ToolError
 from jaxlab.system import logs, web
+from jaxlab.system.files import normalize_path
 
 if TYPE_CHECKING:
     from starlette.applications import Starlette
@@ -58,7 +59,7 @@ def make_app(workspace: str, token: str) -> "Starlette":
     from starlette.responses import JSONResponse, Response
     from starlette.routing import Route
 
-    root = Path(workspace)
+    root = normalize_path(workspace)
     files = web.static_endpoint(PAGE.parent)
 
     async def state(request: Request) -> Response:

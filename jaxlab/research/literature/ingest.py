@@ -54,7 +54,7 @@ def add_files(files: Sequence[str | Path], library_dir: Path) -> list[str]:
     """
     if not files:
         raise UserError("pass the .bib or .pdf files to add")
-    paths = [require_local(file, "a file to add").expanduser() for file in files]
+    paths = [require_local(file, "a file to add") for file in files]
     for path in paths:
         if not path.is_file():
             raise UserError(f"{path}: no such file")

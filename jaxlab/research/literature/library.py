@@ -81,7 +81,7 @@ def bundled_entries() -> dict[str, Entry]:
 def user_library_dir() -> Path:
     """Returns $JAXLAB_LIBRARY, by default ~/.local/share/jaxlab/library."""
     path = os.environ.get("JAXLAB_LIBRARY") or "~/.local/share/jaxlab/library"
-    return require_local(path, "JAXLAB_LIBRARY").expanduser()
+    return require_local(path, "JAXLAB_LIBRARY")
 
 
 def user_entries() -> dict[str, Entry]:

@@ -16,9 +16,9 @@ import os
 import re
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
+from jaxlab.config_json import check_secrets
 from jaxlab.errors import ConfigError, UserError, format_missing_extra
 from jaxlab.research.llm import (
     credentials,
@@ -31,6 +31,7 @@ from jaxlab.research.llm.credentials import is_loopback
 from jaxlab.research.storage.journal import Event, canonical_json, read_journal
 from jaxlab.research.storage.state import parse_calls
 from jaxlab.research.types import Stopped
+from jaxlab.system.files import normalize_path
 
 if TYPE_CHECKING:
     from openai import AsyncOpenAI
@@ -463,7 +464,7 @@ def open_backend(
     check_options(options)
     kind, _, name = options.model.partition(":")
     if kind == "replay":
-        events = read_journal(Path(name) / "journal.jsonl")
+        events = read_journal(normalize_path(name) / "journal.jsonl")
         backend = ReplayBackend(options, events)
         del backend._recorded[: sum(e.kind == "reply" for e in history)]
         return backend
@@ -506,6 +507,7 @@ def check_options(options: ModelOptions) -> None:
             f"--model {options.model!r}: use rule, replay:WORKSPACE, or PROVIDER:NAME "
             "such as openai:qwen3 with --base-url"
         )
+    check_secrets({"--base-url": options.base_url})
     if options.allow_remote:
         return
     if options.base_url is None:

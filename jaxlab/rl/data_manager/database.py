@@ -19,6 +19,13 @@ from pathlib import Path
 from typing import Any, ParamSpec, TypeVar, cast
 
 from jaxlab.errors import UserError, format_missing_extra
+from jaxlab.redaction import (
+    MASK,
+    SECRET_URLS_ENV,
+    describe_client_error,
+    is_redacted,
+    redact_urls,
+)
 from jaxlab.system import logs
 
 logger = logs.get_logger(__name__)
@@ -164,7 +171,7 @@ class Database:
     def _translate_error(self, error: BaseException) -> None:
         """Raises `ServerUnavailableError` or `DiskFullError` if either is the cause."""
         text = " ".join(
-            f"the trajectory store {_redact_password(self.address)}: {error}".split()
+            f"the trajectory store {redact_urls(self.address)}: {error}".split()
         )
         state = str(getattr(error, "sqlstate", ""))  # psycopg's errors have one
         if state == "53100" or getattr(error, "sqlite_errorname", "") == "SQLITE_FULL":
@@ -186,7 +193,7 @@ class Database:
                     raise
                 return False  # after a failover, the new server never saw it
             if state == "in progress":
-                name = _redact_password(self.address)
+                name = redact_urls(self.address)
                 raise ServerUnavailableError(f"the trajectory store {name} is busy")
             return state == "committed"
 
@@ -257,6 +264,14 @@ def connect(address: str | Path, schema: str, tables: str) -> Database:
     return database
 
 
+def has_schema(address: str, schema: str) -> bool:
+    """Returns whether the server at a postgresql:// address has a schema."""
+    with contextlib.closing(Database(address, schema)) as database:
+        return bool(
+            database.query("SELECT 1 FROM pg_namespace WHERE nspname = ?", schema)
+        )
+
+
 def _create_tables(database: Database, schema: str, tables: str) -> None:
     key = "INTEGER PRIMARY KEY AUTOINCREMENT"
     if database.is_postgres:
@@ -312,18 +327,24 @@ def _connect_postgres(address: str) -> Any:
         import psycopg  # pyright: ignore[reportMissingImports]
         from psycopg import conninfo  # pyright: ignore[reportMissingImports]
     except ImportError:
-        feature = f"the store {_redact_password(address)}"
+        feature = f"the store {redact_urls(address)}"
         raise UserError(format_missing_extra(feature, "cluster")) from None
     try:
+        given = conninfo.conninfo_to_dict(address)
+        # libpq looks up a password that was not stored in PGPASSWORD and ~/.pgpass.
+        settings = {name: value for name, value in given.items() if value != MASK}
         return psycopg.connect(
-            **{**LIBPQ_DEFAULTS, **conninfo.conninfo_to_dict(address)},
+            **{**LIBPQ_DEFAULTS, **settings},
             autocommit=True,  # we issue BEGIN ourselves
             prepare_threshold=None,  # a pooler does not keep prepared statements
         )
     except psycopg.Error as error:
-        text = f"cannot open the trajectory store {_redact_password(address)}: {error}"
-        raise ServerUnavailableError(" ".join(text.split())) from error
-
-
-def _redact_password(address: str) -> str:
-    return re.sub(r"(//[^:/@]*):[^@]*@", r"\1:...@", address)
+        reason = describe_client_error(address, error, reserved="@/")
+        if is_redacted(address):
+            reason += (
+                f"; its password is not stored, so set PGPASSWORD, or "
+                f"{SECRET_URLS_ENV} to the complete URL"
+            )
+        raise ServerUnavailableError(
+            f"cannot open the trajectory store {redact_urls(address)} ({reason})"
+        ) from None

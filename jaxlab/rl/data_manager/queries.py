@@ -68,7 +68,7 @@ def dropped_rollouts(database: Database) -> dict[tuple[str, str], int]:
 def pending_groups(database: Database) -> list[tuple[str, str, int, int]]:
     """Returns (task, state, groups, rollouts) for groups that await training."""
     return database.query(
-        "SELECT task, state, COUNT(*), SUM(size) FROM grouping"
+        "SELECT task, state, COUNT(*), CAST(SUM(size) AS BIGINT) FROM grouping"
         " WHERE state IN ('OPEN', 'READY', 'LEASED') GROUP BY task, state"
     )
 

@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from jaxlab.rl.data_manager import stragglers
-from jaxlab.rl.data_manager.database import Transaction, connect, with_retry
+from jaxlab.rl.data_manager.database import Transaction, connect, has_schema, with_retry
 from jaxlab.rl.data_manager.schema import (
     TABLES,
     GroupDecision,
@@ -78,7 +78,9 @@ class Store:
         self._clock = clock
         (self.folder / "blobs").mkdir(parents=True, exist_ok=True)
         self.database = connect(
-            address or self.folder / "store.db", schema_name(folder), TABLES
+            address or self.folder / "store.db",
+            _choose_schema(self.folder, address),
+            TABLES,
         )
 
     def close(self) -> None:
@@ -580,6 +582,14 @@ def _release(tx: Transaction, condition: str, value: object) -> int:
     return tx.execute_many(
         "UPDATE grouping SET state = 'READY', lease = NULL WHERE lease = ?", ended
     )
+
+
+def _choose_schema(folder: Path, address: str | None) -> str:
+    """Returns the same schema for every path to a folder, unless a release differed."""
+    real = schema_name(folder.resolve())
+    # Releases up to 0.5 hashed the path as it was typed, with its links.
+    typed = schema_name(folder)
+    return typed if typed != real and address and has_schema(address, typed) else real
 
 
 def schema_name(folder: str | Path) -> str:

@@ -5,6 +5,7 @@ from typing import Any
 import gymnasium
 
 import jaxlab.rl.envs  # noqa: F401 (registers the built-in environments)
+from jaxlab.config_json import check_secrets
 from jaxlab.errors import ConfigError
 from jaxlab.rl.config import Envs
 from jaxlab.rl.envs.base import BrowserEnv
@@ -21,6 +22,7 @@ def make_env(envs: Envs) -> Any:
     Raises ConfigError if the id is unknown, or its spaces are unsupported.
     """
     arguments = envs.arguments
+    check_secrets(arguments, "envs.arguments.")
     first_task = envs.tasks[0]
     try:
         env = make_adapted_env(

@@ -208,7 +208,7 @@ def load_policy(
         raise UserError(f"{folder} has no weights yet; train it first")
     shapes = jax.eval_shape(policy.init, jax.random.key(0))
     try:
-        params = load_weights(Path(folder) / latest.path, latest.sha256, shapes)
+        params = load_weights(store.folder / latest.path, latest.sha256, shapes)
     except (OSError, ValueError) as error:
         raise UserError(f"cannot load the weights of {folder}: {error}") from None
     return policy, params, latest

@@ -15,7 +15,7 @@ import numpy as np
 from jaxlab.errors import UserError
 from jaxlab.rl.algorithm.intervals import wilson_interval
 from jaxlab.rl.data_manager.store import Store
-from jaxlab.system.files import write_text
+from jaxlab.system.files import normalize_path, write_text
 
 
 class Episode(NamedTuple):
@@ -99,7 +99,7 @@ def write_report(
     """Writes the report and episodes; returns it with `revision` and `store` added."""
     from jaxlab.training.run_info import collect_versions
 
-    folder = Path(folder)
+    folder = normalize_path(folder)
     stamped = {
         **report,
         "revision": collect_versions()["revision"],
@@ -122,7 +122,7 @@ def verify_report(folder: str | Path, address: str | None = None) -> dict[str, A
         UserError: there is no report, it does not match its episodes, its weights were
             never published, or the run trained on an evaluated (task, seed).
     """
-    folder = Path(folder)
+    folder = normalize_path(folder)
     try:
         report = json.loads((folder / "eval" / "report.json").read_text())
         lines = (folder / "eval" / "episodes.jsonl").read_text().splitlines()

@@ -174,6 +174,7 @@ class Trainer:
     def train(self) -> None:
         """Runs the training loop, resuming from the latest checkpoint."""
         from jaxlab import checkpoint
+        from jaxlab.checkpoint.manager import check_free_space
         from jaxlab.rl.training import behavior_cloning
 
         run = self.run
@@ -188,6 +189,7 @@ class Trainer:
                     out / "checkpoints", keep_last=config.keep_last, keep_best=0
                 )
             )
+            check_free_space(checkpoints, _replace_frozen(self.abstract, None))
             restored = self._restore(checkpoints)
             self.state, self.step = restored or (self._initial_state(), 0)
             if run.objective.replay and jax.process_index() == 0:

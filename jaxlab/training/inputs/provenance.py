@@ -8,13 +8,13 @@ new run, and is rejected.
 
 import dataclasses
 import json
-import os
 from typing import Any, NamedTuple
 
 from jaxlab import config, storage
 from jaxlab.checkpoint.layout import list_committed, may_have_snapshots
 from jaxlab.errors import UserError
 from jaxlab.system import logs
+from jaxlab.system.files import absolute_path
 from jaxlab.training import resume
 
 logger = logs.get_logger(__name__)
@@ -178,7 +178,7 @@ def _is_replaced(before: Input, now: Input) -> bool:
 
 
 def _is_same_name(a: str, b: str) -> bool:
-    return os.path.abspath(a) == os.path.abspath(b)
+    return absolute_path(a) == absolute_path(b)
 
 
 def _format_base(base: Input) -> str:

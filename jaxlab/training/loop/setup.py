@@ -12,9 +12,11 @@ import jax
 from jaxlab import checkpoint, config, data, storage
 from jaxlab._compat import use_compilation_cache
 from jaxlab.checkpoint.layout import list_committed
+from jaxlab.checkpoint.manager import check_free_space
 from jaxlab.checkpoint.snapshot import Snapshots, open_snapshots
+from jaxlab.config_json import check_secrets
 from jaxlab.core.state import State
-from jaxlab.errors import explain_out_of_memory
+from jaxlab.errors import UserError, explain_out_of_memory
 from jaxlab.health.protocol import STATUS_FILE_ENV
 from jaxlab.health.worker import Monitor, monitor, report_to_supervisor
 from jaxlab.parallel.distributed import (
@@ -83,6 +85,9 @@ class Loop(NamedTuple):
 @contextlib.contextmanager
 def open_job(run: config.Run) -> Iterator[Job]:
     """Connects the processes, locks the run folder and builds the program."""
+    if not storage.is_url(run.out):  # config.json must name the same folder anywhere
+        run = dataclasses.replace(run, out=str(storage.as_path(run.out)))
+    check_secrets(config.to_json(run, stored=False))
     loggers.check_loggers(run.loggers)
     config.check_epochs(run)
     config.check_strategy(run)
@@ -256,6 +261,7 @@ def open_loop(job: Job, state: State, resume_step: int | None) -> Iterator[Loop]
     run = program.run
     start = resume_step or 0
     folder = storage.as_path(run.out) if jax.process_index() == 0 else None
+    check_free_space(job.checkpoints, restore.to_checkpoint(program, program.abstract))
     with contextlib.ExitStack() as stack:
         sdc = ReplicaConsistencyCheck(program, state, start, job.health, logger.info)
         writer = stack.enter_context(open_writer(folder, resume_step, run.loggers))
@@ -318,9 +324,15 @@ def _record_start(
 ) -> None:
     """Writes the run's files and opens its loggers; only process 0 has a `folder`."""
     run = job.program.run
-    if folder is not None:
-        provenance.write_provenance(run.out, job.inputs)
-    run_info.write_run_files(job.program, job.tokens, writer, start)
+    try:
+        if folder is not None:
+            provenance.write_provenance(run.out, job.inputs)
+        run_info.write_run_files(job.program, job.tokens, writer, start)
+    except OSError as error:
+        raise UserError(
+            f"cannot write the files of the run folder {run.out}: {error}; fix that, "
+            "or choose another --out"
+        ) from error
     writer.add(loggers.open_loggers(run.loggers, folder))
 
 

@@ -69,7 +69,10 @@ def agent_launcher(
         if launch == "":
             return
         prefix = [arg.format(host=name) for arg in shlex.split(launch or "")]
-        command = [*prefix, *jaxlab_command(*args)]
+        agent = jaxlab_command(*args)
+        if any(Path(arg).name == "ssh" for arg in prefix):
+            agent = [*map(shlex.quote, agent)]  # the remote shell splits them again
+        command = [*prefix, *agent]
         processes.append(
             subprocess.Popen(command, stdin=subprocess.DEVNULL, start_new_session=True)
         )

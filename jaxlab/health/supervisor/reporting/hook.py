@@ -5,17 +5,22 @@ URL receives it as a POST body. A background thread delivers the events in order
 slow or broken hook does not delay the supervisor.
 """
 
+import base64
 import contextlib
 import json
 import queue
+import re
 import shlex
 import subprocess
 import threading
 import urllib.request
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from http.client import HTTPException
 from typing import Any
+from urllib.parse import unquote_to_bytes
 
 from jaxlab.errors import ConfigError
+from jaxlab.redaction import MASK, redact_urls
 
 HOOK_EVENTS = frozenset(
     "diagnosis restart reorder resigned recovered lost takeover give_up done "
@@ -24,6 +29,9 @@ HOOK_EVENTS = frozenset(
 """The events that are delivered; the event log has all of them."""
 QUEUE_SIZE = 1000
 """Maximum number of undelivered events; further ones are dropped."""
+_DELIVERY_ERRORS = (OSError, ValueError, HTTPException, subprocess.SubprocessError)
+_WEBHOOK = re.compile(r"(https?://)(?:([^/?#]*)@)?([^/?#]*)(.*)", re.DOTALL)
+"""Matches the scheme, the login, the host with its port, and the rest."""
 
 EventCallback = Callable[[Mapping[str, Any]], None]
 
@@ -54,9 +62,9 @@ def open_hook(
             try:
                 deliver(body)
                 failing = False
-            except (OSError, ValueError, subprocess.SubprocessError) as error:
+            except _DELIVERY_ERRORS as error:
                 if not failing:
-                    log(f"the hook {target} failed: {error}")
+                    log(redact_urls(f"the hook {_name_target(target)} failed: {error}"))
                 failing = True
 
     def enqueue(event: Mapping[str, Any]) -> None:
@@ -76,12 +84,32 @@ def open_hook(
         thread.join(timeout + 1)  # a running command is killed at its timeout
 
 
+def _name_target(target: str) -> str:
+    """Omits a webhook's path, which is the secret of Slack's and Discord's."""
+    match = _WEBHOOK.fullmatch(redact_urls(target))
+    if match is None:
+        return target
+    scheme, _, host, rest = match.groups()
+    return scheme + host + (f"/{MASK}" if rest.strip("/") else rest)
+
+
 def _make_sender(target: str, timeout: float) -> Callable[[bytes], None]:
-    if target.startswith(("http://", "https://")):
+    if match := _WEBHOOK.fullmatch(target):
+        scheme, login, host, rest = match.groups()
+        if not re.fullmatch(r"(\[.*\]|[^:\s]+)(:\d*)?", host) or re.search(r"\s", rest):
+            raise ConfigError(
+                "--hook is not a valid URL; check its host and port, and "
+                "percent-encode its spaces and its password"
+            )
+        headers = {"Content-Type": "application/json"}
+        if login:  # urllib would take it for a part of the host
+            pair = unquote_to_bytes(login if ":" in login else f"{login}:")
+            headers["Authorization"] = f"Basic {base64.b64encode(pair).decode()}"
 
         def post(body: bytes) -> None:
-            headers = {"Content-Type": "application/json"}
-            request = urllib.request.Request(target, body, headers)
+            request = urllib.request.Request(scheme + host + rest, body)
+            for name, value in headers.items():
+                request.add_unredirected_header(name, value)
             urllib.request.urlopen(request, timeout=timeout).close()
 
         return post

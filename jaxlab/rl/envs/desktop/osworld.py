@@ -4,7 +4,6 @@ import importlib
 import io
 import json
 from collections.abc import Callable, Mapping, Sequence
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -28,6 +27,7 @@ from jaxlab.rl.envs.gestures import (
 )
 from jaxlab.rl.envs.keysyms import to_common_name
 from jaxlab.rl.envs.vocabulary import sanitize_instruction
+from jaxlab.system.files import normalize_path
 
 STEP_LIMIT = 15
 """Default step limit, as in OSWorld's results table."""
@@ -110,7 +110,7 @@ class OSWorldEnv(GestureEnv):
 
 def _load_task(task: str) -> dict[str, Any]:
     try:
-        config = json.loads(Path(task).read_text())
+        config = json.loads(normalize_path(task).read_text())
     except (OSError, ValueError) as error:
         raise UserError(f"cannot read the OSWorld task {task!r}: {error}") from None
     if not isinstance(config, dict) or "instruction" not in config:

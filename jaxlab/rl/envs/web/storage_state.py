@@ -9,13 +9,13 @@ import math
 import os
 import time
 from collections.abc import Mapping, Sequence
-from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
 from jaxlab.errors import ConfigError
 from jaxlab.rl.envs.web.chromium import parse_origin
 from jaxlab.system import logs
+from jaxlab.system.files import normalize_path
 
 logger = logs.get_logger(__name__)
 
@@ -53,7 +53,7 @@ def load_storage_state(source: StorageSource, origins: Sequence[str]) -> Storage
         content: Any = source
         if isinstance(source, str | os.PathLike):
             label = f"storage_state {os.fspath(source)[:200]}"
-            content = json.loads(Path(source).expanduser().read_bytes())
+            content = json.loads(normalize_path(source).read_bytes())
         state = _parse_state(content)
     except OSError as error:
         remedy = "give the path of a JSON file, or a mapping"
