@@ -124,6 +124,7 @@ nav:
       - freephdlabor: results/research.md
   - Design:
       - Architecture: architecture.md
+      - Guarantees: guarantees.md
       - Dependencies: dependencies.md
       - NoLoCo: design/noloco.md
       - T3: design/overlap.md
