@@ -39,7 +39,7 @@ _PREFIXES = {
 _DATABASE = {
     "driver": "ocdbt",
     "target_data_file_size": 2**26,
-    # orbax merges the processes' databases, which must have its configuration.
+    # As in orbax's own databases.
     "config": {
         "max_inline_value_bytes": 1024,
         "max_decoded_node_bytes": 10**8,
@@ -164,6 +164,36 @@ def _move_files(memory: Any, folder: AnyPath) -> None:
         del memory[key]
 
     layout.map_threads(move, memory.list().result())
+
+
+def merge_indexes(indexes: Sequence[Mapping[str, bytes]]) -> dict[str, bytes]:
+    """Returns the files of a database that refers to the chunks of all processes'.
+
+    Args:
+        indexes: for each process, the files of its database that are not chunks. All
+            paths are relative to the checkpoint.
+    """
+    import tensorstore as ts
+
+    context = ts.Context(_CONTEXT)
+    memory = ts.KvStore.open("memory://", context=context).result()
+    given = {name: data for index in indexes for name, data in index.items()}
+    for name, data in given.items():
+        memory[name] = data
+
+    def open_database(folder: str) -> Any:
+        spec = _DATABASE | {"base": f"memory://{folder}/"}
+        return ts.KvStore.open(spec, context=context).result()
+
+    with translate_errors():
+        transaction = ts.Transaction(atomic=True)
+        merged = open_database(layout.STATE).with_transaction(transaction)
+        for folder, name in map(posixpath.split, given):
+            if name == "manifest.ocdbt":
+                open_database(folder).experimental_copy_range_to(merged).result()
+        transaction.commit_sync()
+    names = [key.decode() for key in memory.list().result()]
+    return {name: memory[name] for name in names if name not in given}
 
 
 class Reader:

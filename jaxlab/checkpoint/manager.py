@@ -1,6 +1,6 @@
 """Asynchronous, atomic checkpoints in a folder or a bucket, verified on restore.
 
-`save` copies the state and returns; orbax then writes each process's shards in the
+`save` copies the state and returns; a thread then writes each process's shards in the
 background, with checksums. `restore` verifies what it reads against those.
 
     <step>/state/                 the arrays, as an orbax checkpoint; see `orbax_io`

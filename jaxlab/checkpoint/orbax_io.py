@@ -4,16 +4,21 @@ orbax is slow to import, so its subclasses are defined inside functions.
 
 orbax saves into a temporary local folder that holds only metadata, while `chunks`
 writes the arrays to their final place. It restores from a bucket in the same way.
+
+orbax cannot run without touching `logging`; see `_mute_orbax`. So it runs only while
+the caller waits, and never in the background of the caller's program. Later saves of
+the same tree reuse its metadata.
 """
 
 import asyncio
 import contextlib
 import dataclasses
+import functools
 import json
 import logging
 import tempfile
+import time
 from collections.abc import Iterator, Mapping, Sequence
-from concurrent.futures import Future
 from pathlib import Path
 from typing import Any
 
@@ -34,7 +39,7 @@ class _ArrayPath:
 
 
 def outline_state(state: FlatState) -> Any:
-    """Returns the tree for `OrbaxSave`: the strings, and stand-ins for the arrays."""
+    """Returns the tree for `make_metadata`: the strings, and stand-ins for arrays."""
     paths = set()
     for leaf in state.leaves:
         if leaf.path in paths:
@@ -50,8 +55,8 @@ def outline_state(state: FlatState) -> Any:
     return state.unflatten(values, keep_static=False)
 
 
-def _make_save_handler(written: Future[None]) -> Any:
-    """Returns a type handler whose arrays count as stored once `written` is done."""
+def _make_save_handler() -> Any:
+    """Returns a type handler that leaves the arrays to `chunks`."""
     from orbax.checkpoint import type_handlers
 
     # With this base, a restore without a target returns NumPy arrays on any machine.
@@ -60,98 +65,78 @@ def _make_save_handler(written: Future[None]) -> Any:
             for value, info in zip(values, infos, strict=True):
                 if info.name != value.path:
                     raise OSError(f"orbax would look for {value.path} in {info.name}")
-            return [written]
+            return []
 
     return SaveHandler()
 
 
-class OrbaxSave:
-    """An asynchronous orbax save that waits for the arrays' databases, to merge them.
+def make_metadata(outline: Any, record: bytes) -> dict[str, bytes]:
+    """Returns all files of a checkpoint but the arrays' databases, by relative path.
 
-    Attributes:
-        folder: the temporary folder that orbax writes to.
+    Only process 0 gets any. orbax numbers its saves with a global counter, so all
+    processes must call this, in the thread that makes the program's own orbax saves.
+
+    Args:
+        outline: from `outline_state`.
+        record: the description file.
     """
+    values, structure = jax.tree.flatten(_to_containers(outline))
+    # Strings may change in some processes only, but all must count the same saves.
+    has_strings = any(isinstance(value, str) for value in values)
+    describe = _describe_tree if has_strings else _describe_tree_once
+    files = describe(structure, tuple(values))
+    if jax.process_index() > 0:
+        return {}
+    marker = json.loads(files[layout.ORBAX_MARKER])
+    marker |= {key: time.time_ns() for key in marker if key.endswith("timestamp_nsecs")}
+    return files | {
+        layout.DESCRIPTION: record,
+        layout.ORBAX_MARKER: json.dumps(marker).encode(),
+    }
 
-    def __init__(self) -> None:
-        self.folder = Path()
-        self._written: Future[None] = Future()
-        self._resources = contextlib.ExitStack()
-        self._checkpointer: Any = None
-        self._error: Exception | None = None
 
-    def start(self, outline: Any, record: dict[str, Any]) -> None:
-        """Starts the save; `check` raises its errors, so that all processes get them.
+def _describe_tree(structure: Any, values: tuple[Any, ...]) -> dict[str, bytes]:
+    """Returns the files that orbax writes for a tree, with an empty description."""
+    with tempfile.TemporaryDirectory(prefix="jaxlab-") as scratch:
+        folder = Path(scratch, "checkpoint")
+        with _mute_orbax():
+            _save_tree(folder, jax.tree.unflatten(structure, values))
+        files = [path for path in folder.rglob("*") if path.is_file()]
+        return {str(path.relative_to(folder)): path.read_bytes() for path in files}
 
-        orbax numbers its saves with a global counter. All processes must therefore
-        call this, in the thread that also makes the program's own orbax saves.
 
-        Args:
-            outline: from `outline_state`.
-            record: JSON for the description file.
-        """
-        try:
-            scratch = tempfile.TemporaryDirectory(
-                prefix="jaxlab-", ignore_cleanup_errors=True
-            )
-            self.folder = Path(self._resources.enter_context(scratch), "checkpoint")
-            self._resources.enter_context(_mute_orbax())
-            self._start(outline, record)
-        except Exception as error:
-            self._error = error
+_describe_tree_once = functools.lru_cache(maxsize=8)(_describe_tree)
 
-    def _start(self, outline: Any, record: dict[str, Any]) -> None:
-        import orbax.checkpoint as ocp
 
-        types = ocp.type_handlers.create_type_handler_registry(
-            (_ArrayPath, _make_save_handler(self._written)),
-            (str, ocp.type_handlers.StringHandler()),
-            (jax.Array, ocp.type_handlers.ArrayHandler()),  # orbax warns without it
-        )
-        state = ocp.PyTreeCheckpointHandler(use_zarr3=True, type_handler_registry=types)
-        handlers = ocp.DefaultCheckpointHandlerRegistry()
-        handlers.add("description", ocp.args.JsonSave, ocp.JsonCheckpointHandler())
-        handlers.add(layout.STATE, ocp.args.PyTreeSave, state)
-        items: dict[str, Any] = {"description": ocp.args.JsonSave(record)}
-        if jax.tree.leaves(outline):  # orbax rejects an empty tree
-            items[layout.STATE] = ocp.args.PyTreeSave(_to_containers(outline))
-        # No barriers, since they only time out if another process has failed.
-        alone = ocp.options.MultiprocessingOptions(
-            active_processes={jax.process_index()}
-        )
-        common: dict[str, Any] = {
-            "multiprocessing_options": alone,
-            "async_options": ocp.AsyncOptions(
-                timeout_secs=86_400, create_directories_asynchronously=False
-            ),
-            # In place, as the databases' indexes are added to the folder meanwhile.
-            "temporary_path_class": ocp.path.atomicity.CommitFileTemporaryPath,
-        }
-        composite = ocp.CompositeCheckpointHandler(
-            composite_options=ocp.CompositeOptions(**common), handler_registry=handlers
-        )
-        self._checkpointer = ocp.AsyncCheckpointer(composite, **common)
-        self._checkpointer.save(self.folder, args=ocp.args.Composite(**items))
+def _save_tree(folder: Path, tree: Any) -> None:
+    import orbax.checkpoint as ocp
 
-    def check(self) -> None:
-        """Raises the error that `start` has met, if any."""
-        if self._error is not None:
-            raise self._error
-
-    def finish(self) -> None:
-        """Lets orbax merge the databases, whose indexes process 0 has in its folder."""
-        self.check()
-        self._written.set_result(None)
-        self._checkpointer.wait_until_finished()
-
-    def close(self) -> None:
-        """Abandons the save unless it has finished, and removes the folder."""
-        with self._resources:
-            if not self._written.done():
-                self._written.set_exception(OSError("the arrays were not written"))
-            if self._checkpointer is not None:
-                with contextlib.suppress(Exception):  # the cause has been reported
-                    self._checkpointer.wait_until_finished()
-                self._checkpointer.close()
+    types = ocp.type_handlers.create_type_handler_registry(
+        (_ArrayPath, _make_save_handler()),
+        (str, ocp.type_handlers.StringHandler()),
+        (jax.Array, ocp.type_handlers.ArrayHandler()),  # orbax warns without it
+    )
+    state = ocp.PyTreeCheckpointHandler(use_zarr3=True, type_handler_registry=types)
+    handlers = ocp.DefaultCheckpointHandlerRegistry()
+    handlers.add("description", ocp.args.JsonSave, ocp.JsonCheckpointHandler())
+    handlers.add(layout.STATE, ocp.args.PyTreeSave, state)
+    items: dict[str, Any] = {"description": ocp.args.JsonSave({})}
+    if jax.tree.leaves(tree):  # orbax rejects an empty tree
+        items[layout.STATE] = ocp.args.PyTreeSave(tree)
+    # No barriers, since they only time out if another process has failed.
+    alone = ocp.options.MultiprocessingOptions(active_processes={jax.process_index()})
+    common: dict[str, Any] = {
+        "multiprocessing_options": alone,
+        "async_options": ocp.AsyncOptions(create_directories_asynchronously=False),
+        # As a copy in a bucket needs, whose completion markers are files.
+        "temporary_path_class": ocp.path.atomicity.CommitFileTemporaryPath,
+    }
+    composite = ocp.CompositeCheckpointHandler(
+        composite_options=ocp.CompositeOptions(**common), handler_registry=handlers
+    )
+    with ocp.AsyncCheckpointer(composite, **common) as checkpointer:
+        checkpointer.save(folder, args=ocp.args.Composite(**items))
+        checkpointer.wait_until_finished()
 
 
 def _to_containers(tree: Any) -> Any:
@@ -271,23 +256,38 @@ def _read_tree_metadata(folder: AnyPath) -> bytes:
     raise layout.CorruptionError(f"{layout.TREE_METADATA} is unreadable")
 
 
+class _LastResort(logging.Handler):
+    """A root handler that does what `logging` does without one."""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        handler = logging.lastResort
+        if handler is not None and record.levelno >= handler.level:
+            handler.handle(record)
+
+
 @contextlib.contextmanager
 def _mute_orbax() -> Iterator[None]:
     """Drops orbax's progress lines, and the tracebacks of errors that it also raises.
 
-    Under `absl.app`, a save would log 30 lines, which name the temporary folder.
+    Under `absl.app`, a save would log 30 lines, which name the temporary folder. And
+    each line, shown or not, makes absl configure a root logger that has no handler.
     """
 
     def is_shown(record: logging.LogRecord) -> bool:
-        is_noise = bool(record.exc_info) or record.levelno == logging.INFO
+        is_noise = (
+            bool(record.exc_info)
+            or record.levelno == logging.INFO
+            or "Skipping merge" in str(record.msg)  # `chunks` merges the databases
+        )
         return not (is_noise and "orbax" in record.pathname)
 
     logger = logging.getLogger("absl")
     with contextlib.ExitStack() as stack:
         logger.addFilter(is_shown)
         stack.callback(logger.removeFilter, is_shown)
-        # absl would configure the root logger for good if that had no handler.
-        if not logging.root.handlers and (handler := logging.lastResort):
+        # Another thread's `_LastResort` may go before this block ends.
+        if all(isinstance(x, _LastResort) for x in logging.root.handlers):
+            handler = _LastResort()
             logging.root.addHandler(handler)
             stack.callback(logging.root.removeHandler, handler)
         yield

@@ -2,17 +2,17 @@
 
 1. Process 0 removes the leftovers of interrupted saves.
 2. Every process writes its shards to its own database, and reports the files.
-3. In process 0, orbax merges the databases. The manifest is added, and it is committed.
+3. Process 0 merges the databases, adds orbax's metadata and the manifest, and commits.
 4. Process 0 removes the checkpoints that have expired.
 
 The threads exchange these messages through JAX's coordination service, as a collective
 would interleave with those of the training step. A failure in any process reaches all.
 """
 
+import atexit
 import contextlib
 import itertools
 import json
-import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
@@ -22,9 +22,10 @@ import jax
 
 from jaxlab.checkpoint import chunks, layout, manifest, orbax_io
 from jaxlab.errors import UserError
-from jaxlab.storage import AnyPath, check_lock, copy_file
+from jaxlab.storage import AnyPath, check_lock
 from jaxlab.system import coordination
 from jaxlab.system.logs import get_logger
+from jaxlab.system.private_names import find_private
 
 logger = get_logger(__name__)
 _MARKERS = layout.ORBAX_MARKER, "commit_success.txt"
@@ -33,6 +34,8 @@ _unreported: dict[Future[None], str] = {}
 """The saves whose outcome nobody has waited for, and their checkpoints' paths."""
 Files = dict[str, Any]
 """The manifest's entries, by relative path."""
+Metadata = Future[dict[str, bytes]]
+"""The finished result of `orbax_io.make_metadata`, or its error."""
 
 
 class SaveRequest(NamedTuple):
@@ -53,13 +56,18 @@ class SaveRequest(NamedTuple):
 
 def start_save(request: SaveRequest) -> Future[None]:
     """Starts writing; the future raises OSError if any process could not write."""
-    orbax = orbax_io.OrbaxSave()
-    orbax.start(request.outline, json.loads(request.record))
+    metadata: Metadata = Future()
+    try:
+        metadata.set_result(orbax_io.make_metadata(request.outline, request.record))
+    except Exception as error:  # raised in the thread, so that all processes get it
+        metadata.set_exception(error)
     pool = ThreadPoolExecutor(1, "checkpoint")
     key = f"jaxlab/checkpoint/{next(_serial)}-{request.step}"
-    future = pool.submit(_save, request, orbax, key)
+    future = pool.submit(_save, request, metadata, key)
     pool.shutdown(wait=False)
     _unreported[future] = str(request.root / str(request.step))
+    if not _CAN_FINISH_AT_EXIT:
+        future.exception()  # waits
     return future
 
 
@@ -76,27 +84,33 @@ def _finish_at_exit() -> None:
             logger.error(f"checkpoint {path} was not written: {error}")
 
 
-# A save needs thread pools, which Python closes before it calls the hooks of `atexit`.
-# This hook runs before that, as it is registered after the pools' own.
-with contextlib.suppress(RuntimeError):  # the interpreter is already exiting
-    threading._register_atexit(_finish_at_exit)  # pyright: ignore[reportAttributeAccessIssue]
+def _register_exit_hook() -> bool:
+    """Runs `_finish_at_exit` at exit; returns whether a save can still run by then."""
+    # A save needs thread pools, which Python closes before it calls the hooks of
+    # `atexit`. This hook runs before that, as it is registered after the pools' own.
+    register = find_private("threading:_register_atexit")
+    with contextlib.suppress(RuntimeError):  # the interpreter is already exiting
+        (register or atexit.register)(_finish_at_exit)
+    return register is not None
 
 
-def _save(request: SaveRequest, orbax: orbax_io.OrbaxSave, key: str) -> None:
+_CAN_FINISH_AT_EXIT = _register_exit_hook()
+
+
+def _save(request: SaveRequest, metadata: Metadata, key: str) -> None:
     try:
         if process := jax.process_index():
             _unpack(coordination.receive(f"{key}/started"))
-            receipt = _attempt(lambda: _follow(request, orbax))
+            receipt = _attempt(lambda: _follow(request, metadata))
             coordination.publish(f"{key}/{process}", receipt)
             _unpack(coordination.receive(f"{key}/committed"))
         else:
             peers = _Peers(key)
-            outcome = _attempt(lambda: _lead(request, orbax, peers))
+            outcome = _attempt(lambda: _lead(request, metadata, peers))
             peers.announce(outcome)
             _unpack(outcome)
     finally:
         request.shards.clear()
-        orbax.close()
 
 
 class _Peers:
@@ -151,11 +165,11 @@ def _write_shards(request: SaveRequest) -> Files:
     return manifest.describe_database(folder, name)
 
 
-def _fetch_index(folder: AnyPath, local: Path, process: int, files: Files) -> None:
-    """Copies the index of a process's database to `local`, for orbax to merge."""
+def _read_index(folder: AnyPath, process: int, files: Files) -> dict[str, bytes]:
+    """Returns the files of a process's database that are not chunks."""
+    names = [name for name in files if Path(name).parent.name != chunks.DATA]
     try:
-        for name in (x for x in files if Path(x).parent.name != chunks.DATA):
-            copy_file(folder / name, local / name)
+        return {name: (folder / name).read_bytes() for name in names}
     except FileNotFoundError:
         raise OSError(
             f"process 0 cannot see the files of process {process}; "
@@ -163,37 +177,33 @@ def _fetch_index(folder: AnyPath, local: Path, process: int, files: Files) -> No
         ) from None
 
 
-def _follow(request: SaveRequest, orbax: orbax_io.OrbaxSave) -> Files:
-    orbax.finish()
+def _follow(request: SaveRequest, metadata: Metadata) -> Files:
+    metadata.result()  # raises orbax's error
     return _write_shards(request)
 
 
-def _stage(request: SaveRequest, orbax: orbax_io.OrbaxSave, peers: _Peers) -> None:
+def _stage(request: SaveRequest, metadata: Metadata, peers: _Peers) -> None:
     """Writes all files; in a bucket, orbax's completion markers follow the manifest."""
     folder = layout.staging_folder(request.root, request.step)
-    local = orbax.folder
-    orbax.check()
+    contents = metadata.result()
     written = peers.run_together(lambda: _write_shards(request))
-    layout.map_threads(lambda x: _fetch_index(folder, local, *x), enumerate(written))
-    with chunks.translate_errors():
-        orbax.finish()
+    indexes = layout.map_threads(lambda x: _read_index(folder, *x), enumerate(written))
+    contents = contents | chunks.merge_indexes(indexes)
     files = {name: entry for part in written for name, entry in part.items()}
-    names = {str(x.relative_to(local)) for x in local.rglob("*") if x.is_file()}
-    markers = {name for name in names if name.endswith(_MARKERS)}
+    markers = {name for name in contents if name.endswith(_MARKERS)}
 
     def store(name: str) -> tuple[str, Any]:
-        data = (local / name).read_bytes()
-        layout.write_file(folder, name, data)
-        return name, manifest.describe_file(data)
+        layout.write_file(folder, name, contents[name])
+        return name, manifest.describe_file(contents[name])
 
-    files.update(layout.map_threads(store, sorted(names - markers - set(files))))
+    files.update(layout.map_threads(store, sorted(contents.keys() - markers)))
     if request.before_commit is not None:
         request.before_commit()
     manifest.write_manifest(folder, (), files)
     layout.map_threads(store, markers)
 
 
-def _lead(request: SaveRequest, orbax: orbax_io.OrbaxSave, peers: _Peers) -> None:
+def _lead(request: SaveRequest, metadata: Metadata, peers: _Peers) -> None:
     root = request.root
     step = request.step
     check_lock(root)  # TensorStore's writes do not
@@ -201,7 +211,7 @@ def _lead(request: SaveRequest, orbax: orbax_io.OrbaxSave, peers: _Peers) -> Non
     if layout.is_committed(root / str(step)):
         raise FileExistsError("another job has written this step")
     try:
-        _stage(request, orbax, peers)
+        _stage(request, metadata, peers)
         layout.commit(root, step)
     except Exception:
         with contextlib.suppress(OSError, UserError):  # or else before the next save

@@ -109,6 +109,18 @@ def test_orbax_adds_no_lines_to_a_log_at_level_info(tmp_path, caplog):
     assert [x.message for x in caplog.records if "orbax" in x.pathname] == []
 
 
+def test_a_later_save_has_its_own_time_and_description_for_orbax(tmp_path):
+    _, _, save = checkpoint.resume(tmp_path, {"total": 0})
+    for step in (1, 2):
+        save(step, {"total": step}, {"loss": step})
+    save.wait()
+    with ocp.CheckpointManager(tmp_path) as orbax:
+        first, second = (orbax.metadata(x).commit_timestamp_nsecs for x in (1, 2))
+        items = ocp.args.Composite(description=ocp.args.JsonRestore())
+        assert orbax.restore(2, args=items).description["metrics"] == {"loss": 2}
+    assert first < second
+
+
 MONITORED = """
 import logging, sys
 from jaxlab import checkpoint, health
