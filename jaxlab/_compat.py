@@ -8,59 +8,59 @@ from pathlib import Path
 from typing import Any
 
 import jax
-from jax._src import compilation_cache, compiler, distributed
-from jax._src.mesh import get_concrete_mesh
 
+from jaxlab.system.coordination import get_process_position
 from jaxlab.system.files import require_local
-
-
-@functools.cache
-def cache_on_every_process() -> None:
-    """Makes every process of a CPU job write to the persistent compilation cache.
-
-    JAX writes on process 0 only, expecting the others to find its entries. On CPU they
-    do not, because the key includes the topology as each process sees it. After a
-    restart all other processes would recompile while process 0 waits. Entries are named
-    by their keys, so no two processes write the same file.
-    """
-    original = getattr(compiler, "_cache_write", None)
-    if original is None or not hasattr(compilation_cache, "put_executable_and_time"):
-        return  # unsupported JAX version: restarts are slower
-
-    def write(
-        key: str, seconds: float, module: str, backend: Any, executable: Any, *rest: Any
-    ) -> None:
-        min_seconds = jax.config.jax_persistent_cache_min_compile_time_secs  # pyright: ignore
-        callbacks = any(rest)
-        # jax 0.12 cannot serialize a program that calls oneDNN; it is recompiled.
-        with contextlib.suppress(MemoryError):
-            if distributed.global_state.process_id == 0 or backend.platform != "cpu":
-                original(key, seconds, module, backend, executable, *rest)
-            elif seconds >= min_seconds and not callbacks:
-                compilation_cache.put_executable_and_time(
-                    key, module, executable, backend, int(seconds)
-                )
-
-    message = "Error writing persistent compilation cache entry .*bad_alloc"
-    warnings.filterwarnings("ignore", message)
-    compiler._cache_write = write
+from jaxlab.system.private_names import find_private
 
 
 def use_compilation_cache() -> None:
     """Enables the persistent compilation cache, unless the user has configured one.
 
+    This configures the process for good, so only commands and whole jobs call it, after
+    they have connected their processes.
+
     A GPU job of several processes gets none. XLA divides autotuning among them, so if
     only some found a program in their host's cache, the others would wait for a day.
     """
-    cache_on_every_process()
-    is_distributed = (distributed.global_state.num_processes or 1) > 1
-    if is_distributed and jax.default_backend() == "gpu":
+    # jax 0.12 cannot serialize a program that calls oneDNN; it is recompiled.
+    message = "Error writing persistent compilation cache entry .*bad_alloc"
+    warnings.filterwarnings("ignore", message)
+    index, processes = get_process_position()
+    if index > 0 and jax.default_backend() == "cpu":
+        _write_cache_from_this_process()
+    if processes > 1 and jax.default_backend() == "gpu":
         return
     if jax.config.jax_compilation_cache_dir is None:  # pyright: ignore
         home = os.environ.get("JAXLAB_CACHE", "~/.cache/jaxlab")
         home = require_local(home, "JAXLAB_CACHE").expanduser()
         jax.config.update("jax_compilation_cache_dir", str(home / "xla"))
         jax.config.update("jax_persistent_cache_min_compile_time_secs", 0.5)
+
+
+def _write_cache_from_this_process() -> None:
+    """Makes a later process of a CPU job write to the persistent compilation cache.
+
+    JAX writes on process 0 only, expecting the others to find its entries. On CPU they
+    do not, because the key includes the topology as each process sees it. After a
+    restart all other processes would recompile while process 0 waits. Entries are named
+    by their keys, so no two processes write the same file.
+    """
+    compiler = find_private("jax._src.compiler")
+    put = find_private("jax._src.compilation_cache:put_executable_and_time")
+    if not hasattr(compiler, "_cache_write") or put is None:
+        return  # restarts are slower
+
+    def write(
+        key: str, seconds: float, module: str, backend: Any, executable: Any, *rest: Any
+    ) -> None:
+        min_seconds = jax.config.jax_persistent_cache_min_compile_time_secs  # pyright: ignore
+        has_callbacks = any(rest)
+        if seconds >= min_seconds and not has_callbacks:
+            with contextlib.suppress(MemoryError):  # a program that calls oneDNN
+                put(key, module, executable, backend, int(seconds))
+
+    compiler._cache_write = write
 
 
 @functools.cache
@@ -89,7 +89,6 @@ def cpu_compiler_options(dtype: str, few_rows: bool = False) -> dict[str, Any]:
         jax.jit(lambda: 0, compiler_options=options).lower().compile()
     except jax.errors.JaxRuntimeError:
         return {}
-    cache_on_every_process()  # also skips programs that cannot be cached
     return options
 
 
@@ -102,8 +101,18 @@ def _read_cpuinfo() -> str:
 
 def get_target_device() -> Any:
     """Returns a device of the current mesh, also under `jit`, or else a local one."""
-    mesh = get_concrete_mesh()
-    return jax.local_devices()[0] if mesh.empty else mesh.devices.flat[0]
+    # The public `get_mesh` fails under `jit`, and an abstract mesh lacks the compute
+    # capability of its GPUs.
+    get_mesh = find_private("jax._src.mesh:get_concrete_mesh")
+    if get_mesh is None or get_mesh().empty:
+        return jax.local_devices()[0]
+    return get_mesh().devices.flat[0]
+
+
+def count_local_tpus() -> int:
+    """Counts the TPUs on this host's PCI bus, without libtpu; 0 if JAX cannot."""
+    scan = find_private("jax._src.hardware_utils:num_available_tpu_chips_and_device_id")
+    return 0 if scan is None else scan()[0]
 
 
 def single_device_sharding(device: Any) -> jax.sharding.Sharding:

@@ -64,8 +64,10 @@ def main(arguments: list[str]) -> None:
     options = vars(parse_options(Generation, arguments, program_name("generate")))
     folder = options.pop("folder")
     code = options.pop("code")
+    from jaxlab._compat import use_compilation_cache
     from jaxlab.inference import generation
 
+    use_compilation_cache()
     images, base, prompt = (options.pop(name) for name in ("image", "base", "prompt"))
     tiles = options.pop("tiles")
     step = options.pop("step")

@@ -6,11 +6,12 @@ from collections.abc import Iterator
 from typing import Any
 
 import jax
-from jax._src.lib import _jax, _profiler  # pyright: ignore
-from jax._src.profiler import _profile_state
+
+from jaxlab.system.private_names import find_private
 
 NO_TIMEOUT_S = 20 * 86400
 """A timeout that never expires in practice, and whose milliseconds fit an int32."""
+_PROFILER = "jax._src.lib:_profiler"
 
 
 @contextlib.contextmanager
@@ -22,7 +23,13 @@ def coordination_service(address: str, processes: int) -> Iterator[None]:
     This one starts before the program has chosen its timeouts, so it has none, and the
     supervisor enforces the program's.
     """
-    service = _jax.get_distributed_runtime_service(
+    start = find_private("jax._src.lib:_jax.get_distributed_runtime_service")
+    if start is None:
+        raise RuntimeError(
+            f"jaxlab cannot find the coordinator of jax {jax.__version__}, which a job "
+            "of several processes needs; upgrade jaxlab, or install jax 0.12.1"
+        )
+    service = start(
         address,
         processes,
         heartbeat_timeout=NO_TIMEOUT_S,
@@ -49,28 +56,43 @@ def capture_profile_if_free() -> Iterator[list[Any]]:
 
     A process can run only one profiler session. This one is not started while the
     program has one, and is dropped when the program starts one. Otherwise the yielded
-    list receives the `ProfileData` after the block.
+    list receives the `ProfileData` after the block. It also stays empty if this JAX
+    lacks the names by which the program's own profile is noticed.
     """
     profiles: list[Any] = []
+    create_session = _find_session_type()
+    state = find_private("jax._src.profiler:_profile_state")
+    if create_session is None or state is None:
+        yield profiles
+        return
+    profiler = find_private(_PROFILER)
     sessions: list[Any] = []
-    create_session = _profiler.ProfilerSession
     lock = threading.Lock()
 
     def stop() -> list[Any]:
         with lock:
-            _profiler.ProfilerSession = create_session
+            profiler.ProfilerSession = create_session
             return [sessions.pop().stop_and_get_profile_data()] if sessions else []
 
     def give_way(*args: Any, **kwargs: Any) -> Any:
         stop()
         return create_session(*args, **kwargs)
 
-    with _profile_state.lock:
+    with state.lock:
         names = "profile_session", "session"  # in jax 0.10 and 0.12
-        if not any(getattr(_profile_state, name, None) for name in names):
+        if not any(getattr(state, name, None) for name in names):
             sessions.append(create_session(make_profile_options()))
-            _profiler.ProfilerSession = give_way
+            profiler.ProfilerSession = give_way
     try:
         yield profiles
     finally:
         profiles += stop()
+
+
+def is_capturing() -> bool:
+    """Returns whether `capture_profile_if_free` has the profiler, for a supervisor."""
+    return not isinstance(_find_session_type(), type | None)
+
+
+def _find_session_type() -> Any:
+    return getattr(find_private(_PROFILER), "ProfilerSession", None)

@@ -272,9 +272,6 @@ def evaluate(
     from lm_eval import evaluator  # pyright: ignore[reportMissingImports]
     from lm_eval.api.model import LM  # pyright: ignore[reportMissingImports]
     from lm_eval.tasks import TaskManager  # pyright: ignore[reportMissingImports]
-    from lm_eval.tasks._yaml_loader import (  # pyright: ignore[reportMissingImports]
-        load_yaml,
-    )
 
     class HarnessLM(Harness, LM):
         """The harness accepts only subclasses of `LM`."""
@@ -286,7 +283,7 @@ def evaluate(
         if Path(task).suffix in (".yaml", ".yml"):
             if not Path(task).is_file():
                 raise UserError(f"there is no file {task}")
-            task_specs.append(load_yaml(task))
+            task_specs.append(task)
         elif task in manager.all_tasks:
             task_specs.append(task)
         else:

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 import jax
 
 from jaxlab import config, models
-from jaxlab._compat import use_compilation_cache
 from jaxlab.core import sampling
 from jaxlab.core.model import build_model
 from jaxlab.core.state import weight_shardings
@@ -95,7 +94,6 @@ def load_generator(
     Raises:
         UserError: the folder has no readable model.
     """
-    use_compilation_cache()
     if hf.is_checkpoint(folder):
         reject_run_options(folder, base, step)
         model = hf.load_config(folder)
@@ -153,7 +151,6 @@ def load_vlm_generator(
     """
     from jaxlab.models import vlm
 
-    use_compilation_cache()
     if (hub.resolve(folder).folder / "adapter_config.json").exists():
         raise UserError(f"{folder} is an adapter; export the run without --adapter")
     if find_config(folder).is_file() and not hf.is_checkpoint(folder):

@@ -1,10 +1,12 @@
 """Differences between JAX versions that affect the models."""
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import jax
-from jax._src import shard_map as shard_map_module
+from jax.extend import core
+from jax.sharding import AxisType, PartitionSpec
 
 
 def shard_map_unchecked(
@@ -15,21 +17,36 @@ def shard_map_unchecked(
     There may be no such axis: nothing else turns an outer `shard_map`'s check off for
     one call. jax 0.12.1 rejects that case, although it traces and lowers it correctly.
     """
-    mapped = jax.shard_map(
+    mesh = jax.sharding.get_abstract_mesh()
+    if jax.__version_info__ >= (0, 11) and mesh.are_all_axes_manual:
+        return partial(_map_over_no_axes, function)
+    return jax.shard_map(
         function, in_specs=in_specs, out_specs=out_specs, check_vma=False
     )
+
+
+def _map_over_no_axes(function: Callable[..., Any], *args: Any) -> Any:
+    """Traces an unchecked `shard_map` over all axes, and calls it over none.
+
+    Nothing is sharded, so `function` sees the same shapes and mesh in both.
+    """
     mesh = jax.sharding.get_abstract_mesh()
-    if jax.__version_info__ < (0, 11) or not mesh.are_all_axes_manual:
-        return mapped
+    automatic = mesh.update_axis_types(dict.fromkeys(mesh.axis_names, AxisType.Auto))
+    replicated = PartitionSpec()
+    shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), args)
+    with jax.sharding.use_abstract_mesh(automatic):
+        mapped = jax.shard_map(
+            function, in_specs=replicated, out_specs=replicated, check_vma=False
+        )
+        traced, out_shapes = jax.make_jaxpr(mapped, return_shape=True)(*shapes)
 
-    from unittest import mock
-
-    check_arguments = shard_map_module._shmap_checks
-
-    def accept_no_axes(*arguments: Any) -> Any:
-        # Another thread may be tracing a `shard_map` of its own.
-        if jax.sharding.get_abstract_mesh() == mesh:
-            return mesh, frozenset()
-        return check_arguments(*arguments)
-
-    return mock.patch.object(shard_map_module, "_shmap_checks", accept_no_axes)(mapped)
+    jaxpr: Any = getattr(traced, "jaxpr", traced)  # one class from jax 0.12 on
+    (call,) = jaxpr.eqns
+    params = call.params | {"mesh": mesh, "newly_manual_axes": frozenset()}
+    inputs = [*traced.consts, *jax.tree.leaves(args)]
+    values = dict(zip([*jaxpr.constvars, *jaxpr.invars], inputs, strict=True))
+    operands = [
+        x.val if isinstance(x, core.Literal) else values[x] for x in call.invars
+    ]
+    outputs = call.primitive.bind(*operands, **call.primitive.get_bind_params(params))
+    return jax.tree.unflatten(jax.tree.structure(out_shapes), list(outputs))

@@ -3,21 +3,22 @@
 import contextlib
 import dataclasses
 import functools
+import math
 import os
 import re
+import sys
+import warnings
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any
 
 import jax
-from jax._src import compilation_cache, hardware_utils, source_info_util, xla_bridge
-from jax._src.core import NamedAxisEffect, ShapedArray, eval_jaxpr, trace_ctx
-from jax._src.interpreters import partial_eval
-from jax._src.interpreters.ad import LinearizeTracer
-from jax._src.lib import _jax  # pyright: ignore[reportPrivateImportUsage]
-from jax._src.named_sharding import UNSPECIFIED
-from jax.extend import core, linear_util
-from jax.interpreters import ad
+from jax.core import ShapedArray, eval_jaxpr
+from jax.extend import core, linear_util, source_info_util
+from jax.interpreters import ad, partial_eval
 from jax.sharding import AxisType
+
+from jaxlab._compat import count_local_tpus
+from jaxlab.system.private_names import find_private
 
 if TYPE_CHECKING:  # JAX's classes, narrowed to the array types that are rewritten here
 
@@ -50,6 +51,28 @@ JAXPR_TYPES = (core.Jaxpr, core.ClosedJaxpr)
 """These are one class in jax 0.12."""
 REDUCED_CASTS = ("reduced_vary_cast", "vary_unreduced_cast")
 REDUCED_CASTS += tuple(f"{name}_p" for name in REDUCED_CASTS)  # as in jax 0.10
+_AXIS_EFFECT = "jax._src.core:NamedAxisEffect"
+_LINEARIZE_TRACER = "jax._src.interpreters.ad:LinearizeTracer"
+
+
+def find_missing_internal() -> str:
+    """Returns a private name that rewriting needs and this JAX lacks, or ""."""
+    for name in (_AXIS_EFFECT, _LINEARIZE_TRACER):
+        if find_private(name) is None:
+            return name
+    return "" if _can_open_vjp() else "the jaxpr in the result of jax.vjp"
+
+
+@functools.cache
+def _can_open_vjp() -> bool:
+    """Returns whether `jax.vjp` returns what `apply_vjp` expects; needs no backend."""
+    scalar = jax.ShapeDtypeStruct((), "float32")
+    vjp_fn = jax.eval_shape(lambda x: jax.vjp(jax.lax.neg, x)[1], scalar)
+    try:
+        _, _, jaxpr, _ = vjp_fn.fun.args
+    except (AttributeError, ValueError):
+        return False
+    return isinstance(jaxpr, core.Jaxpr) and dataclasses.is_dataclass(vjp_fn)
 
 
 def variables(atoms: Iterable[Atom]) -> list[Var]:
@@ -144,7 +167,9 @@ def evaluate(jaxpr: Jaxpr, *args: object) -> list[Any]:
 
 def is_differentiated(x: object) -> bool:
     """Returns whether `jax.grad` or `jax.vjp` is tracing `x`, with no jit between."""
-    return isinstance(x, LinearizeTracer) and x._trace is trace_ctx.trace
+    if not isinstance(x, find_private(_LINEARIZE_TRACER)):
+        return False
+    return getattr(x, "_trace", None) is core.find_top_trace(())
 
 
 def with_eqns(jaxpr: Jaxpr, eqns: list[JaxprEqn], **changes: Any) -> Any:
@@ -169,13 +194,14 @@ def make_jit_eqn(jaxpr: Jaxpr, consts: Sequence[object], name: str) -> JaxprEqn:
     closed: Any = core.ClosedJaxpr(jaxpr, list(consts))
     n_in = len(closed.in_avals)
     n_out = len(closed.out_avals)
+    (unspecified,) = template.params["out_shardings"]
     params = template.params | dict(
         jaxpr=closed,
         name=name,
-        in_shardings=(UNSPECIFIED,) * n_in,
+        in_shardings=(unspecified,) * n_in,
         in_layouts=(None,) * n_in,
         donated_invars=(False,) * n_in,
-        out_shardings=(UNSPECIFIED,) * n_out,
+        out_shardings=(unspecified,) * n_out,
         out_layouts=(None,) * n_out,
     )
     invars, outvars = (
@@ -257,7 +283,7 @@ def bind_custom_vjp(eqn: JaxprEqn, args: list[Any], transform: Callable) -> list
 
 def has_effects(eqn: JaxprEqn) -> bool:
     """Returns whether an equation has an effect, such as accessing a mutable array."""
-    return any(not isinstance(e, NamedAxisEffect) for e in eqn.effects)
+    return any(not isinstance(e, find_private(_AXIS_EFFECT)) for e in eqn.effects)
 
 
 def has_compiler_hints(eqn: JaxprEqn) -> bool:
@@ -285,9 +311,10 @@ _LIBRARY_PATH = re.compile(r"-packages/(flax|equinox|haiku|optax)/")
 @functools.lru_cache(4096)  # reading a traceback is slow, and copies of `eqn` share it
 def _summarize(traceback: Any) -> str:
     """Returns the innermost frame outside the model libraries, if there is one."""
-    frames = list(source_info_util.user_frames(traceback))
-    own = [x for x in frames if not _LIBRARY_PATH.search(x.file_name)]
-    return "".join(map(source_info_util._summarize_frame, (own or frames)[:1]))
+    info = source_info_util.SourceInfo(traceback, source_info_util.NameStack())
+    frames = source_info_util.summarize(info, num_frames=sys.maxsize).splitlines()
+    own = [frame for frame in frames if not _LIBRARY_PATH.search(frame)]
+    return "".join((own or frames)[-1:])
 
 
 _CUDNN_NEEDS_DEVICE = jax.__version_info__ >= (0, 11)
@@ -297,11 +324,20 @@ _CUDNN_NEEDS_DEVICE = jax.__version_info__ >= (0, 11)
 def assume_cudnn(capability: tuple[int, int]) -> contextlib.AbstractContextManager:
     """Makes JAX trace attention for cuDNN 9.10 on such a GPU, instead of the host's.
 
-    Compile the result with `absent_gpu_options`.
+    Compile the result with `absent_gpu_options`. The block replaces names of JAX for
+    all threads, so only commands enter it.
     """
     from unittest import mock
 
-    from jax._src.cudnn import fused_attention_stablehlo as attention
+    attention = find_private("jax._src.cudnn.fused_attention_stablehlo")
+    names = "check_cudnn_version", "check_compute_capability", "_custom_name_maps"
+    if not all(hasattr(attention, name) for name in names):
+        warnings.warn(
+            f"jax {jax.__version__} cannot trace cuDNN's attention without the GPU, so "
+            "the result is for XLA's attention, which needs more memory",
+            stacklevel=2,
+        )
+        return contextlib.nullcontext()
 
     def is_at_least(version: str) -> bool:
         return capability >= tuple(map(int, version.split(".")))
@@ -327,19 +363,14 @@ def absent_gpu_options() -> dict[str, Any]:
     return options
 
 
-@functools.cache
-def skip_cache_for_absent_devices() -> None:
-    """Keeps programs for compile-only devices out of the persistent compilation cache.
+def skip_cache_writes() -> contextlib.AbstractContextManager:
+    """Keeps this thread's programs out of the persistent compilation cache, in a block.
 
-    JAX can store them, but fails when it reads one back.
+    JAX stores a program for compile-only devices, but cannot read it back: it warns,
+    and compiles again.
     """
-    is_cache_used = compilation_cache.is_cache_used
-
-    def is_used_for(backend: Any) -> bool:
-        is_absent = isinstance(backend, _jax.CompileOnlyPyClient)
-        return not is_absent and is_cache_used(backend)
-
-    compilation_cache.is_cache_used = is_used_for
+    setting = find_private("jax._src.config:persistent_cache_min_compile_time_secs")
+    return contextlib.nullcontext() if setting is None else setting(math.inf)
 
 
 def load_libtpu() -> None:
@@ -348,8 +379,10 @@ def load_libtpu() -> None:
     JAX would also register libtpu's profiler, which is useless without a device and,
     with some jaxlib versions, crashes the process at the next CPU profile.
     """
-    bridge: Any = xla_bridge
-    num_devices, _ = hardware_utils.num_available_tpu_chips_and_device_id()
-    path = bridge.get_tpu_library_path()
-    if path and not num_devices and not bridge.xla_client.pjrt_plugin_loaded("tpu"):
-        bridge.xla_client.load_pjrt_plugin_dynamically("tpu", path)
+    get_path = find_private("jax._src.xla_bridge:get_tpu_library_path")
+    is_loaded = find_private("jax._src.lib:xla_client.pjrt_plugin_loaded")
+    load = find_private("jax._src.lib:xla_client.load_pjrt_plugin_dynamically")
+    if get_path is None or is_loaded is None or load is None:
+        return  # JAX loads it
+    if (path := get_path()) and not count_local_tpus() and not is_loaded("tpu"):
+        load("tpu", path)

@@ -87,6 +87,13 @@ def overlap(
     """
     if on_skip not in ("warn", "error", "ignore"):
         raise ValueError(f'on_skip is {on_skip!r}: use "warn", "error" or "ignore"')
+    if site := _check_internals():
+        text = f"overlap left {_get_name(fn)} unchanged: {site.reason}"
+        if on_skip == "error":
+            raise ValueError(text)
+        if on_skip == "warn":
+            warnings.warn(text, OverlapSkipped, stacklevel=2)
+        return fn
     policy = policy or Policy()
 
     # A replicated step knows its arguments' shardings, and keeps them as they are.
@@ -117,6 +124,17 @@ def overlap(
             warnings.warn(text, OverlapSkipped, stacklevel=2)
 
     return _transform(fn, policy, report_skip, report_unchanged)
+
+
+def _check_internals() -> Site | None:
+    """Returns a skipped site if this JAX lacks something that rewriting needs."""
+    if not (missing := _compat.find_missing_internal()):
+        return None
+    reason = (
+        f"jax {jax.__version__} lacks {missing}; upgrade jaxlab, or call the "
+        "collective matmuls yourself"
+    )
+    return Site("the function", "the call", "skipped", reason=reason)
 
 
 def _get_name(fn: Callable[..., Any]) -> str:
@@ -153,6 +171,9 @@ def explain(
     """
     sites: list[Site] = []
     overlapped = _transform(fn, policy or Policy(), sites.append, lambda reason: None)
+    if site := _check_internals():
+        sites.append(site)
+        overlapped = fn
     leaves, tree = jax.tree.flatten((args, kwargs))
     traced = {
         i: x

@@ -5,21 +5,17 @@ import importlib.util
 from typing import Any
 
 import jax
-from jax._src import hardware_utils
-from jax._src.clusters import GceTpuCluster, K8sCluster
 
-
-def count_local_tpus() -> int:
-    """Counts the TPUs on this host's PCI bus; needs no libtpu."""
-    return hardware_utils.num_available_tpu_chips_and_device_id()[0]
+from jaxlab.system.private_names import find_private
 
 
 def tpu_hosts() -> int:
     """Counts the Cloud TPU slices' hosts; 1 without a TPU or a metadata server."""
+    cluster = find_private("jax._src.clusters:GceTpuCluster")
+    if cluster is None:
+        return 1
     try:
-        return (
-            GceTpuCluster.get_process_count() if GceTpuCluster.is_env_present() else 1
-        )
+        return cluster.get_process_count() if cluster.is_env_present() else 1
     except (ImportError, OSError):
         return 1
 
@@ -32,8 +28,11 @@ def kubernetes_pods() -> int | None:
     """
     if importlib.util.find_spec("kubernetes") is None:
         return None  # JAX would log a long warning, even in a single pod
+    cluster = find_private("jax._src.clusters:K8sCluster")
+    if cluster is None:
+        return None
     try:
-        return K8sCluster.get_process_count() if K8sCluster.is_env_present() else None
+        return cluster.get_process_count() if cluster.is_env_present() else None
     except Exception:  # the package has many exception types
         return None
 

@@ -7,8 +7,9 @@ from pathlib import Path
 
 import jax
 
+from jaxlab._compat import count_local_tpus
 from jaxlab.errors import ConfigError, UserError
-from jaxlab.parallel import _compat, clusters, cpu_dispatch
+from jaxlab.parallel import clusters, cpu_dispatch
 from jaxlab.parallel.mesh_config import Distributed, MeshShape, count_devices
 
 
@@ -104,7 +105,7 @@ def find_unused_accelerator() -> str | None:
     if glob.glob("/dev/nvidia[0-9]*") or glob.glob("/usr/lib/wsl/lib/libcuda.so*"):
         kind = "an NVIDIA GPU"
         extra = "'.[gpu]' ('.[cuda12]' with a driver before 580)"
-    elif _compat.count_local_tpus():
+    elif count_local_tpus():
         kind = "a TPU"
         extra = "'.[tpu]'"
     else:

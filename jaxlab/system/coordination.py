@@ -7,25 +7,51 @@ and works while the devices are blocked. Each key can be used once in a job.
 import json
 from typing import Any
 
-from jax._src import distributed
+import jax
+
+from jaxlab.errors import UserError
+from jaxlab.system.private_names import find_private
 
 RECEIVE_TIMEOUT_MS = 3_600_000
 """Longest wait for another process; JAX's heartbeats detect a dead one much sooner."""
 
 
+def find_state() -> Any:
+    """Returns the state of `jax.distributed`, or None if this JAX has no such name."""
+    return find_private("jax._src.distributed:global_state")
+
+
+def _get_job_state() -> Any:
+    """Returns the state of a job that `jax.distributed` has connected, or None."""
+    if not jax.distributed.is_initialized():
+        return None
+    if (state := find_state()) is None:
+        raise UserError(
+            f"jaxlab cannot find the key-value store of jax {jax.__version__}, which a "
+            "job of several processes needs; upgrade jaxlab, or install jax 0.12.1"
+        )
+    return state
+
+
 def get_client() -> Any:
     """Returns the store's client, or None outside `jax.distributed`."""
-    return distributed.global_state.client
+    state = _get_job_state()
+    return None if state is None else state.client
 
 
 def get_process_position() -> tuple[int, int]:
-    """Returns this process's index and the job's size, without starting a backend."""
-    return distributed.global_state.process_id, distributed.global_state.num_processes
+    """Returns this process's index and the job's size; normally starts no backend."""
+    if (state := find_state()) is not None:
+        return state.process_id, state.num_processes or 1
+    if jax.distributed.is_initialized():
+        return jax.process_index(), jax.process_count()
+    return 0, 1
 
 
 def get_coordinator_host() -> str:
     """Returns the name or address by which this process reached the coordinator."""
-    address = distributed.global_state.coordinator_address or ""
+    state = _get_job_state()
+    address = "" if state is None else state.coordinator_address
     return address.rpartition(":")[0].strip("[]")
 
 

@@ -1,11 +1,14 @@
 """Keeps compiled programs between runs, workers and clones."""
 
+import contextlib
+import functools
 import os
 import tempfile
 from pathlib import Path
 
 import jax
-from jax._src import lru_cache
+from jax._src import compilation_cache, lru_cache
+from jax._src.lib import _jax
 
 DEFAULT_TRACEBACK_LIMIT = 100  # JAX's
 
@@ -15,6 +18,18 @@ def put_atomically(cache, key, value):
     with tempfile.NamedTemporaryFile(dir=cache.path, delete=False) as file:
         file.write(value)
     os.replace(file.name, cache.path / f"{key}{lru_cache._CACHE_SUFFIX}")
+
+
+def skip_unstorable(put):
+    """Wraps JAX's write, so that it skips the programs that would raise an error."""
+
+    @functools.wraps(put)
+    def put_storable(key, module, executable, backend, seconds):
+        if not isinstance(backend, _jax.CompileOnlyPyClient):  # cannot be read back
+            with contextlib.suppress(MemoryError):  # jax 0.12, if it calls oneDNN
+                put(key, module, executable, backend, seconds)
+
+    return put_storable
 
 
 def pytest_configure(config):
@@ -31,6 +46,8 @@ def pytest_configure(config):
     shared = user_cache / "jaxlab-tests" / name
     shared.mkdir(parents=True, exist_ok=True)
     lru_cache.LRUCache.put = put_atomically
+    put = compilation_cache.put_executable_and_time
+    compilation_cache.put_executable_and_time = skip_unstorable(put)
     jax.config.update("jax_compilation_cache_dir", str(shared))
     jax.config.update("jax_raise_persistent_cache_errors", True)
 

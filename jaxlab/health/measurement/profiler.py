@@ -39,6 +39,7 @@ from jaxlab.health._compat import make_profile_options
 from jaxlab.health.types import Window
 
 # Instructions are named after HLO operations or, under shard_map, JAX primitives.
+_has_read_stats = False
 _COLLECTIVE_NAME = re.compile(
     r"(all-reduce|all-gather|reduce-scatter|collective-permute|collective-broadcast"
     r"|(ragged-)?all-to-all|psum|pmax|pmin|ppermute|psum-scatter)"
@@ -126,10 +127,15 @@ def find_collectives(hlo: str) -> frozenset[str]:
 
 
 def _event_stats(event: Any) -> dict[str, Any]:
-    with warnings.catch_warnings():
-        # Python 3.12 warns that the iterator's type has no __module__.
-        warnings.simplefilter("ignore", DeprecationWarning)
+    global _has_read_stats
+    if _has_read_stats:
         return dict(event.stats)
+    # The first read creates an iterator type, and Python 3.12 warns that it has no
+    # __module__. Only that read changes the filters, which all threads share.
+    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+        stats = dict(event.stats)
+    _has_read_stats = True
+    return stats
 
 
 def _cpu_events(plane: Any) -> Iterator[_Event]:

@@ -6,8 +6,9 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import jax
-from jax._src import api, distributed, xla_bridge
-from jax._src.lib import _profiler  # pyright: ignore
+
+from jaxlab.system import coordination
+from jaxlab.system.private_names import find_private
 
 
 def get_job() -> tuple[Any, int, int]:
@@ -16,25 +17,34 @@ def get_job() -> tuple[Any, int, int]:
     Starts no backend. Outside `jax.distributed` the result is (None, 0, 1). The
     client is also None until it has connected: a request would abort the process.
     """
-    state = distributed.global_state
-    client = state.client
-    if client is None:
+    if not jax.distributed.is_initialized():
         return None, 0, 1
+    state = coordination.find_state()
+    if state is None:  # the public functions know the rank, but need the backend
+        rank, size = coordination.get_process_position() if _has_backend() else (0, 1)
+        return None, rank, size
     # JAX publishes the client before it connects, and creates both of these after.
-    is_connected = (
-        state.preemption_sync_manager is not None  # optional
-        or xla_bridge.backends_are_initialized()
-    )
-    return client if is_connected else None, state.process_id, state.num_processes
+    has_manager = state.preemption_sync_manager is not None  # which is optional
+    client = state.client if has_manager or _has_backend() else None
+    return client, state.process_id, state.num_processes
+
+
+def _has_backend() -> bool:
+    check = find_private("jax._src.xla_bridge:backends_are_initialized")
+    return check is not None and check()
 
 
 @contextlib.contextmanager
 def observe_launches(callback: Callable[[Any, Any], None]) -> Iterator[None]:
     """Calls `callback(function, output)` after each jitted call of this thread.
 
-    JAX omits calls that compile or have effects, such as `jax.debug.print`.
+    JAX omits calls that compile or have effects, such as `jax.debug.print`. If it
+    has no such hook, there is no callback, and the monitor times a step by its output.
     """
-    state = api._post_hook_state
+    state = find_private("jax._src.api:_post_hook_state")
+    if state is None:
+        yield
+        return
     other = state.value  # that of `jax_debug_nans`
 
     def hook(fun: Any, args: Any, kwargs: Any, out: Any) -> None:
@@ -73,8 +83,3 @@ def may_run_inline(name: str, output: Any) -> bool:
 def unwrap_key(array: Any) -> Any:
     """Returns a PRNG key's data without a computation, and anything else as it is."""
     return getattr(array, "_base_array", array)
-
-
-def is_capturing() -> bool:
-    """Returns whether `capture_profile_if_free` has the profiler, for a supervisor."""
-    return not isinstance(_profiler.ProfilerSession, type)

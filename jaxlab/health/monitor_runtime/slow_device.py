@@ -12,11 +12,10 @@ from typing import NamedTuple
 
 import numpy as np
 
-from jaxlab.health._compat import capture_profile_if_free
+from jaxlab.health._compat import capture_profile_if_free, is_capturing
 from jaxlab.health.detectors.step_times.sentences import format_seconds
 from jaxlab.health.detectors.step_times.times import Finding, StepTimes
 from jaxlab.health.measurement.profiler import read_runs
-from jaxlab.health.monitor_runtime._compat import is_capturing
 from jaxlab.health.types import format_list
 
 MIN_FRACTION = 0.1  # of the step time, for a wait to matter

@@ -18,7 +18,7 @@ from jaxlab.overlap._compat import (
     absent_gpu_options,
     assume_cudnn,
     load_libtpu,
-    skip_cache_for_absent_devices,
+    skip_cache_writes,
 )
 from jaxlab.system.device_specs import read_compute_capability
 
@@ -83,6 +83,9 @@ def find_gpu(target: str) -> GPUSpec | None:
 def target_mesh(target: str, axes: dict[str, int]) -> Mesh:
     """Returns a mesh of compile-only devices, for `aot_compile`.
 
+    A TPU target loads libtpu, and sets its variables `TPU_SKIP_MDS_QUERY` and
+    `ALLOW_MULTIPLE_LIBTPU_LOAD` unless they are set. Both last as long as the process.
+
     Args:
         target: "tpu:v5e:2x4" (a libtpu topology; needs libtpu), "cuda:h100:8" (GPUs
             of one node; needs the CUDA PJRT plugin) or "cuda:h100:4x8" (four such
@@ -93,7 +96,6 @@ def target_mesh(target: str, axes: dict[str, int]) -> Mesh:
         ValueError: for an unknown target or mismatched axes.
         RuntimeError: if the compiler is not installed.
     """
-    skip_cache_for_absent_devices()
     devices = _devices(target)
     if int(np.prod(list(axes.values()))) != len(devices):
         raise ValueError(f"axes {axes} do not multiply to {len(devices)} of {target}")
@@ -103,7 +105,10 @@ def target_mesh(target: str, axes: dict[str, int]) -> Mesh:
 
 @contextlib.contextmanager
 def trace_for(mesh: Mesh) -> Iterator[None]:
-    """Sets a `target_mesh`, and selects the kernels that its devices would get."""
+    """Sets a `target_mesh`, and selects the kernels that its devices would get.
+
+    For commands only: it replaces JAX's checks of cuDNN, for all threads.
+    """
     capability = read_compute_capability(mesh.devices.flat[0])
     libraries = assume_cudnn(capability) if capability else contextlib.nullcontext()
     with jax.set_mesh(mesh), libraries:
@@ -219,4 +224,6 @@ def aot_compile(
     if target.startswith("cuda"):
         options = absent_gpu_options() | options
     jitted = fn if hasattr(fn, "lower") else jax.jit(fn)
-    return jitted.lower(*avals).compile(compiler_options=options or None)
+    lowered = jitted.lower(*avals)
+    with skip_cache_writes():
+        return lowered.compile(compiler_options=options or None)

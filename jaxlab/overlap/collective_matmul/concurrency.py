@@ -20,14 +20,14 @@ import jax.numpy as jnp
 from jax import lax
 from jax.experimental.xla_metadata import set_xla_metadata
 
-from jaxlab._compat import get_target_device
-
 NUM_FILLERS = 10
 
 
 def has_blocking_transfers() -> bool:
     """Returns whether the program is traced for CPUs in several processes."""
-    return jax.process_count() > 1 and get_target_device().platform == "cpu"
+    device = jax.sharding.get_abstract_mesh().abstract_device
+    platform = jax.default_backend() if device is None else device.platform
+    return jax.process_count() > 1 and platform == "cpu"
 
 
 def transfer_during(

@@ -1,6 +1,7 @@
 """Tests that every form of collective is found, and none wrongly counts as hidden."""
 
 import collections
+import inspect
 
 import pytest
 
@@ -236,8 +237,14 @@ def test_every_collective_is_found_exposed_on_every_target(target, rows):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("target", "rows"), with_compilers([("cuda:h100:8", 256)]))
-def test_a_target_compiles_again_with_the_compilation_cache_enabled(target, rows):
+def test_a_target_compiles_again_with_the_compilation_cache_enabled(
+    target, rows, monkeypatch
+):
     """The tests raise on an entry that cannot be read, as this one would be."""
+    from jax._src import compilation_cache
+
+    put = inspect.unwrap(compilation_cache.put_executable_and_time)  # JAX's own
+    monkeypatch.setattr(compilation_cache, "put_executable_and_time", put)
     _, first = compile_serial_collectives(target, rows)
     _, second = compile_serial_collectives(target, rows)
     assert schedule_report(second).transfers == schedule_report(first).transfers

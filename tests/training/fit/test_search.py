@@ -130,6 +130,7 @@ def test_cpu_run_beside_a_gpu_names_the_extra_unless_it_was_requested(monkeypatc
 @pytest.mark.parametrize("processes", [1, 2])
 def test_gpu_job_of_several_processes_has_no_default_cache(processes, monkeypatch):
     from jaxlab import _compat
+    from jaxlab.system import coordination
 
     updates = {}
     unset = types.SimpleNamespace(
@@ -137,6 +138,6 @@ def test_gpu_job_of_several_processes_has_no_default_cache(processes, monkeypatc
     )
     monkeypatch.setattr(jax, "config", unset)
     monkeypatch.setattr(jax, "default_backend", lambda: "gpu")
-    monkeypatch.setattr(_compat.distributed.global_state, "num_processes", processes)
+    monkeypatch.setattr(coordination.find_state(), "num_processes", processes)
     _compat.use_compilation_cache()
     assert ("jax_compilation_cache_dir" in updates) == (processes == 1)
