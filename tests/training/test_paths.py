@@ -43,7 +43,7 @@ def jaxlab(*arguments):
     run_command(list(arguments))
 
 
-def test_language_model_commands(path, target, tmp_path, capsys):
+def test_language_model_commands(path, target, tmp_path):
     write_corpus(target / "text")
     config.save(tiny(tmp_path), target / "tiny.json")
     jaxlab("data", path("text"), f"--cache={path('tokens')}", "--eval-fraction=0.2")
@@ -103,7 +103,7 @@ def test_supervise(path, target):
     assert any((target / "health/logs").iterdir())
 
 
-def test_agent_commands(path, target, capsys):
+def test_agent_commands(path, target):
     config.save(rl_runs.tiny(path("run"), steps=1), target / "agent.json")
     jaxlab("env", "check", path("agent.json"), f"--render-dir={path('check')}")
     jaxlab("train", path("agent.json"))
@@ -132,7 +132,7 @@ def test_agent_with_a_path_that_tensorstore_rejects_does_not_train(tmp_path, cap
     assert not any((tmp_path / "a.__lock").glob("weights/*"))
 
 
-def test_research(path, target, capsys):
+def test_research(path, target):
     assert drive(target / "old", "a").code == 0
     for command in ("status", "cost", "log"):
         jaxlab("research", command, path("old"))

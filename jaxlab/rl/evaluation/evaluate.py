@@ -15,7 +15,6 @@ retried once in a new one, then excluded and counted.
 
 import contextlib
 import dataclasses
-import functools
 import itertools
 import sys
 import threading
@@ -72,7 +71,12 @@ from jaxlab.system.files import require_local
 from jaxlab.system.process_tree import kill_children_on_exit
 
 logger = logs.get_logger(__name__)
-_print_to_stderr = functools.partial(print, file=sys.stderr)
+
+
+def _print_to_stderr(line: str) -> None:
+    print(line, file=sys.stderr)  # the current one, which a program may have replaced
+
+
 ACTORS = ("policy", "shuffled", "oracle", "random")
 _KNOWN_ACTORS = (*ACTORS, "swapped")
 EVAL_ENVS = {"jaxlab/MiniWoB-v0": "jaxlab/Farama-v0"}
