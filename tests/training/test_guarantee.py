@@ -15,12 +15,15 @@ import jax
 import numpy as np
 import pytest
 
-from jaxlab import checkpoint, config, health
+from jaxlab import checkpoint, config, health, training
 from jaxlab.checkpoint.manager import check_free_space
 from jaxlab.cli import run_command, run_main
 from jaxlab.errors import ConfigError, UserError
+from jaxlab.system import logs
 from jaxlab.system.flatten import flatten_config
 from jaxlab.train import train
+from jaxlab.training.loggers import open_loggers
+from jaxlab.training.run_info import write_run_files
 from tests.support.runs import find_files_with, tiny
 from tests.support.spellings import SPELLINGS, enter_tree, spell
 
@@ -183,6 +186,22 @@ def train_with_secret(tmp_path, monkeypatch, url, out, steps):
     assert int(train(run).step) == steps
 
 
+def test_start_of_a_run_records_no_secret(tmp_path, monkeypatch):
+    url = f"https://me:{SECRET}@host/a?token={SECRET}"
+    monkeypatch.setattr(sys, "argv", ["train.py", f"--url={url}"])
+    run = tiny(tmp_path, loggers=(FailingLogger(url),), sample=config.Sample(url))
+    tokens = training.load_tokens(run.data, run.data.corpus)
+    program = training.build_program(run, tokens.tokenizer.vocab_size)
+    lines = []
+    with logs.forward_to(lines.append), training.open_writer(run.out, None) as writer:
+        write_run_files(program, tokens, writer, 0)
+        open_loggers(run.loggers, Path(run.out))
+    assert "https://...@host" in lines[0] and SECRET not in lines[0]
+    assert len(find_files_with("https://...@host", tmp_path)) == 3
+    assert not find_files_with(SECRET, tmp_path)
+
+
+@pytest.mark.slow
 def test_run_saves_and_keeps_no_secret(tmp_path, monkeypatch, capfd):
     target = enter_tree(tmp_path, monkeypatch)
     url = f"https://me:{SECRET}@host/a?token={SECRET}"

@@ -99,7 +99,7 @@ class Renderer:
     def _join_preformatted(
         self, messages: Messages, notes: list[str]
     ) -> Conversation | None:
-        """Returns the document of a record that already has the template, if it has."""
+        """Returns the document of a record that has the template, or else None."""
         if self._markup is None:
             return None
         documents = (
