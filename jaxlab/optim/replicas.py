@@ -74,10 +74,10 @@ def list_outer_states(tree: Any) -> list[Any]:
 
 def get_exchanged(state: Any) -> optax.Params:
     """Returns a part of an outer state that is shaped like the exchanged parameters."""
-    return _get_field(state, "lag" if _is_gossip(state) else "slow")
+    return get_field(state, "lag" if _is_gossip(state) else "slow")
 
 
-def _get_field(state: Any, name: str) -> Any:
+def get_field(state: Any, name: str) -> Any:
     """Returns a field of an optimizer state, which Flax NNX may have made a mapping."""
     return state[name] if isinstance(state, Mapping) else getattr(state, name)
 
@@ -100,7 +100,7 @@ def _is_accumulating(x: object) -> bool:
         is_multi_steps = {*ACCUMULATION_COUNTERS, "inner_opt_state"} <= {*x}
     else:
         is_multi_steps = isinstance(x, optax.MultiStepsState)
-    return is_multi_steps and bool(list_outer_states(_get_field(x, "inner_opt_state")))
+    return is_multi_steps and bool(list_outer_states(get_field(x, "inner_opt_state")))
 
 
 def _is_outer_state(x: object) -> bool:
@@ -178,12 +178,12 @@ def _restart_gossip(state: Tree, axis_size: int) -> Tree:
     def clear(node: Any) -> Any:
         if not _is_gossip(node):
             return node
-        lag = _get_field(node, "lag")
+        lag = get_field(node, "lag")
         unsent = [jax.tree.map(jnp.zeros_like, lag) for _ in neighbor_table(axis_size)]
         changes: dict[str, Any] = {"unsent": tuple(unsent)}
         if "expected_params" in getattr(node, "_fields", node):
             changes["expected_params"] = mark_unknown(
-                _get_field(node, "expected_params")
+                get_field(node, "expected_params")
             )
         if not isinstance(node, Mapping):
             return node._replace(**changes)
