@@ -50,8 +50,9 @@ class UserError(Exception):
 
     exit_code = 1
 
-    def __init__(self, *args: object) -> None:
-        super().__init__(*redact_tree(args))
+    def __init__(self, *args: object, **kwargs: object) -> None:
+        # A subclass's other base may take keywords, as ImportError does.
+        super().__init__(*redact_tree(args), **kwargs)
 
 
 class CheckpointError(UserError):
