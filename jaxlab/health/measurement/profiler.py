@@ -38,8 +38,8 @@ from jax.experimental import multihost_utils
 from jaxlab.health._compat import make_profile_options
 from jaxlab.health.types import Window
 
-# Instructions are named after HLO operations or, under shard_map, JAX primitives.
 _has_read_stats = False
+# Instructions are named after HLO operations or, under shard_map, JAX primitives.
 _COLLECTIVE_NAME = re.compile(
     r"(all-reduce|all-gather|reduce-scatter|collective-permute|collective-broadcast"
     r"|(ragged-)?all-to-all|psum|pmax|pmin|ppermute|psum-scatter)"
