@@ -33,7 +33,7 @@ def use_compilation_cache() -> None:
         return
     if jax.config.jax_compilation_cache_dir is None:  # pyright: ignore
         home = os.environ.get("JAXLAB_CACHE", "~/.cache/jaxlab")
-        home = require_local(home, "JAXLAB_CACHE").expanduser()
+        home = require_local(home, "JAXLAB_CACHE")
         jax.config.update("jax_compilation_cache_dir", str(home / "xla"))
         jax.config.update("jax_persistent_cache_min_compile_time_secs", 0.5)
 

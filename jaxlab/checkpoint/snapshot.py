@@ -365,13 +365,13 @@ def _prepare_folder(folder: AnyPath) -> None:
 
 
 def _expand_path(path: str) -> str:
-    expanded = os.path.expanduser(os.path.expandvars(path))
+    expanded = os.path.expandvars(path)
     if "$" in expanded:
         raise UserError(
             f"checkpoint.snapshot_folder is {path!r}, and that variable is not set in "
             f"process {jax.process_index()}"
         )
-    return expanded
+    return str(require_local(expanded, "checkpoint.snapshot_folder"))
 
 
 def _local_run_name(folder: AnyPath) -> str:

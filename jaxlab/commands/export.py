@@ -23,11 +23,8 @@ def main(arguments: list[str]) -> None:
     from jaxlab.storage import as_path
     from jaxlab.training import saved_run
 
-    name = options.folder
-    check_empty_folder(name)  # before the weights are read
-    # The export is renamed into place, which must replace a link's target.
-    folder = as_path(name).resolve()
-    options = dataclasses.replace(options, folder=str(folder))
+    check_empty_folder(options.folder)  # before the weights are read
+    folder = as_path(options.folder).resolve()  # the export may replace "."
     run = export.load_exportable_run(options.run, options.code)
     if options.text_only and (options.adapter or not isinstance(run, Run)):
         raise ConfigError("--text-only applies to a merged language model; remove it")
@@ -45,7 +42,7 @@ def main(arguments: list[str]) -> None:
         policy_export.export_policy(options, run, warn=_print_warning)
     files = folder.iterdir()
     size = sum(path.stat().st_size for path in files if path.is_file())
-    print(f"wrote {name}, {size / 1e6:,.1f} MB")
+    print(f"wrote {options.folder}, {size / 1e6:,.1f} MB")
 
 
 def _print_warning(message: str) -> None:

@@ -17,6 +17,7 @@ from jaxlab.models.hf.config import (
 from jaxlab.models.hf.loader import list_weight_files
 from jaxlab.models.hf.tensor_files import fingerprint_files
 from jaxlab.storage import AnyPath, as_path
+from jaxlab.system.files import absolute_path
 
 RECORD = "base.json"
 """The file in a run folder that holds the result of `describe_base`."""
@@ -90,7 +91,7 @@ def read_base(
     """
     if init_path is None:
         return BaseModel()
-    record = _read_record(as_path(os.path.expanduser(str(folder))))
+    record = _read_record(as_path(folder))
     if record and moved_to in (None, record.name):
         return record
     if moved_to is not None:
@@ -99,8 +100,9 @@ def read_base(
     here = os.path.abspath(str(folder))
     ending = os.sep + os.path.normpath(out)
     directories = [here.removesuffix(ending) or os.sep] if here.endswith(ending) else []
+    is_in_home = init_path.startswith("~")
     for directory in *directories, "":
-        path = Path(directory, os.path.expanduser(init_path)).absolute()
+        path = absolute_path(init_path if is_in_home else Path(directory, init_path))
         if is_checkpoint(path):
             return inspect_model(path)
     return BaseModel(path=init_path, missing=True)

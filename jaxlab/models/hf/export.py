@@ -138,7 +138,7 @@ def atomic_folder(folder: str | AnyPath) -> Iterator[Path]:
         with _uploaded_folder(folder) as temporary:
             yield temporary
         return
-    folder = folder.expanduser().absolute()
+    folder = Path(os.path.realpath(folder))  # the rename must replace a link's target
     try:
         check_empty_folder(folder)
         folder.parent.mkdir(parents=True, exist_ok=True)
@@ -182,7 +182,7 @@ def _uploaded_folder(folder: BucketPath) -> Iterator[Path]:
 
 def check_empty_folder(folder: str | AnyPath) -> None:
     """Raises `UserError` unless `folder` is missing or an empty folder."""
-    folder = as_path(os.path.expanduser(str(folder)))
+    folder = as_path(folder)
     if folder.exists() and not folder.is_dir():
         raise UserError(f"cannot write {folder}: it is a file; choose a new folder")
     if folder.exists() and any(folder.iterdir()):

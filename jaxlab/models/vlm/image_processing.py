@@ -18,6 +18,7 @@ import numpy as np
 from jaxlab.errors import UserError
 from jaxlab.models.vlm import tiling
 from jaxlab.storage import AnyPath
+from jaxlab.system.files import normalize_path
 
 Grid = tuple[int, int]
 """The numbers of patch rows and columns in an image."""
@@ -72,7 +73,7 @@ def read_image(path: str | Path) -> np.ndarray:
     from PIL import Image, ImageOps  # a dependency of tensorboard
 
     try:
-        with Image.open(Path(path).expanduser()) as image:
+        with Image.open(normalize_path(path)) as image:
             return np.asarray(ImageOps.exif_transpose(image).convert("RGB"))
     except (OSError, ValueError, Image.DecompressionBombError) as error:
         reason = getattr(error, "strerror", None) or "it is not an image, or is corrupt"

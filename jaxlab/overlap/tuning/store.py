@@ -52,7 +52,7 @@ def describe_setup(program: str, devices: Sequence[Any]) -> dict[str, str]:
 def locate(setup: dict[str, str]) -> Path:
     """Returns the file of a setup's result, in `$JAXLAB_CACHE/overlap`."""
     home = os.environ.get("JAXLAB_CACHE") or "~/.cache/jaxlab"
-    folder = files.require_local(home, "JAXLAB_CACHE").expanduser() / "overlap"
+    folder = files.require_local(home, "JAXLAB_CACHE") / "overlap"
     return folder / f"{hash_text(json.dumps(setup, sort_keys=True))}.json"
 
 

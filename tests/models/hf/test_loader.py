@@ -177,6 +177,17 @@ JAXLAB_MODELS = {
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("spelling", ["~/link", "~/link/", "~/link/../target"])
+def test_save_writes_through_a_link(tmp_path, monkeypatch, spelling):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    target = tmp_path / "disk/target"
+    target.mkdir(parents=True)
+    (tmp_path / "link").symlink_to(target)
+    hf.save(spelling, *make_model(SMALL))
+    assert (tmp_path / "link").is_symlink()
+    assert hf.is_checkpoint(target)
+
+
 @requires_transformers
 @pytest.mark.parametrize("name", JAXLAB_MODELS)
 def test_transformers_loads_what_we_save(tmp_path, name):
