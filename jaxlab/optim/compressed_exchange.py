@@ -1,7 +1,8 @@
 """Sends and receives the message of one step of `compressed_gossip`.
 
 A message has one fragment, or one for each neighbor. A fragment holds quantized blocks,
-and after them a sketch of the sender's parameters, so that one permute sends both.
+and after them a sketch of the sender's parameters and the low 16 bits of its step
+count, so that one permute sends them all.
 
 Shape suffixes: f fragments, g blocks, b bytes of a block, s buckets of a sketch, r rows
 of the neighbor table, n replicas.
@@ -24,6 +25,8 @@ SMALL_ARRAY = 2**16
 MAX_GATHERED = 2**26
 """Bytes of a message up to which each device of a replica assembles all of it. Sharded,
 it takes less memory, but several collectives for each array."""
+TAIL_BYTES = sketch.BYTES + 2
+"""Bytes of the sketch and the count. The count fits into the sketch's last block."""
 
 
 class GossipSettings(NamedTuple):
@@ -44,7 +47,8 @@ class Exchange(NamedTuple):
     sent: list[jax.Array]
     received: list[jax.Array]
     sq_distance: jax.Array
-    """Half the squared distance to a partner's parameters; 0 without a partner."""
+    """Half the squared distance to a partner's parameters; 0 without a partner.
+    Unless NaN, it is +inf if the exchange was refused or the counts differ."""
 
 
 def exchange(
@@ -86,7 +90,7 @@ def message_bytes(
     leaves = jax.tree.leaves(mask_params(params, None))
     blocks = sum(low_bit.count_blocks(x.shape) for x in leaves)
     blocks += -blocks % neighbors
-    blocks += _count_fragments(axis_size, fan_out) * _count_sketch_blocks(bits)
+    blocks += _count_fragments(axis_size, fan_out) * _count_tail_blocks(bits)
     return blocks * low_bit.block_bytes(bits) * (axis_size > 1)
 
 
@@ -111,13 +115,18 @@ def _exchange_message(
     # message would then wait for the gradient.
     sketch_s = sketch.sketch_arrays(jax.lax.optimization_barrier(params), _replicate)
 
-    message_fgb = _shard_blocks(gather(_append_sketch(blocks_fgb, sketch_s, bits)))
+    short_count = count.astype(jnp.int16)
+    message_fgb = _append_tail(blocks_fgb, sketch_s, short_count, bits)
+    message_fgb = _shard_blocks(gather(message_fgb))
     row = count % len(table_rn)
     reply_fgb = _shard_blocks(_permute(message_fgb, row, table_rn, settings.axis_name))
-    reply_fgb, sketch_fs = _split_sketch(gather(reply_fgb), bits)
+    reply_fgb, sketch_fs, short_count_f = _split_tail(gather(reply_fgb), bits)
+    steps_ahead_f = short_count_f - short_count  # wraps, as the short counts do
 
     both = [low_bit.unpack(x) for x in (blocks_fgb, reply_fgb)]
     is_valid_f = jax.vmap(gossip.norms_plausible)(*([scale] for _, scale in both))
+    # At another row, the partner has sent what it owes to another neighbor.
+    is_valid_f &= steps_ahead_f % len(table_rn) == 0
     is_valid_f = inner_axes.holds_on_all_shards(is_valid_f, settings.axis_name)
 
     def decode(codes_fgb: jax.Array, scale_fg: jax.Array) -> list[jax.Array]:
@@ -129,8 +138,11 @@ def _exchange_message(
         ]
         return list(map(_replicate_small, decoded))
 
-    partners = jnp.maximum(_find_partners(settings, count).sum(), 1)
+    is_paired_f = _find_partners(settings, count)
+    partners = jnp.maximum(is_paired_f.astype(jnp.float32).sum(), 1)
     sq_distance = gossip.sum_of_squares(sketch_fs - sketch_s[None]) / (2 * partners)
+    is_faulty = jnp.any(is_paired_f & (~is_valid_f | (steps_ahead_f != 0)))
+    sq_distance += jnp.where(is_faulty, jnp.inf, 0)  # NaN stays NaN
     return Exchange(decode(*both[0]), decode(*both[1]), sq_distance)
 
 
@@ -145,27 +157,37 @@ def _find_partners(settings: GossipSettings, count: jax.Array) -> jax.Array:
     return jnp.roll(is_paired_r, -(count % len(table_rn)))[:fragments]
 
 
-def _count_sketch_blocks(bits: int) -> int:
-    return -(-sketch.BYTES // low_bit.block_bytes(bits))
+def _count_tail_blocks(bits: int) -> int:
+    return -(-TAIL_BYTES // low_bit.block_bytes(bits))
 
 
-def _append_sketch(blocks_fgb: jax.Array, sketch_s: jax.Array, bits: int) -> jax.Array:
+def _append_tail(
+    blocks_fgb: jax.Array, sketch_s: jax.Array, short_count: jax.Array, bits: int
+) -> jax.Array:
+    """Appends the sketch and the int16 count to each fragment."""
     fragments, _, width = blocks_fgb.shape
-    rows = _count_sketch_blocks(bits)
-    data = jax.lax.bitcast_convert_type(sketch_s, jnp.uint8).ravel()
-    tail_gb = jnp.pad(data, (0, rows * width - sketch.BYTES)).reshape(rows, width)
+    rows = _count_tail_blocks(bits)
+    fields = sketch_s, short_count
+    data = jnp.concatenate(
+        [jax.lax.bitcast_convert_type(x, jnp.uint8).ravel() for x in fields]
+    )
+    tail_gb = jnp.pad(data, (0, rows * width - TAIL_BYTES)).reshape(rows, width)
     tail_fgb = jnp.broadcast_to(tail_gb, (fragments, rows, width))
     return jnp.concatenate([blocks_fgb, _replicate(tail_fgb)], axis=1)
 
 
-def _split_sketch(message_fgb: jax.Array, bits: int) -> tuple[jax.Array, jax.Array]:
-    """Inverts `_append_sketch`, giving a sketch for each fragment."""
+def _split_tail(
+    message_fgb: jax.Array, bits: int
+) -> tuple[jax.Array, jax.Array, jax.Array]:
+    """Inverts `_append_tail`, giving a sketch and a count for each fragment."""
     fragments, blocks, _ = message_fgb.shape
-    end = blocks - _count_sketch_blocks(bits)
+    end = blocks - _count_tail_blocks(bits)
     blocks_fgb, tail_fgb = jnp.split(message_fgb, [end], axis=1)
-    data = _replicate(tail_fgb).reshape(fragments, -1)[:, : sketch.BYTES]
-    data = data.reshape(fragments, sketch.SIZE, -1)
-    return blocks_fgb, jax.lax.bitcast_convert_type(data, jnp.float32)
+    data = _replicate(tail_fgb).reshape(fragments, -1)
+    sketch_bytes = data[:, : sketch.BYTES].reshape(fragments, sketch.SIZE, -1)
+    sketch_fs = jax.lax.bitcast_convert_type(sketch_bytes, jnp.float32)
+    count_bytes = data[:, sketch.BYTES : TAIL_BYTES]
+    return blocks_fgb, sketch_fs, jax.lax.bitcast_convert_type(count_bytes, jnp.int16)
 
 
 def _permute(

@@ -27,7 +27,7 @@ import jax.numpy as jnp
 import optax
 from jax.typing import DTypeLike
 
-from jaxlab.optim import compressed_exchange, gossip, inner_axes, low_bit
+from jaxlab.optim import compressed_exchange, dtypes, gossip, inner_axes, low_bit
 from jaxlab.optim.checks import check_shapes, is_absent
 from jaxlab.optim.compressed_exchange import GossipSettings
 from jaxlab.optim.outer_update import as_update, map_present, mask_params
@@ -39,7 +39,13 @@ UNKNOWN = float("inf")
 
 
 class GossipState(NamedTuple):
-    """State of `compressed_gossip`; `count` must be identical on all replicas."""
+    """State of `compressed_gossip`; `count` must be identical on all replicas.
+
+    Under `jax.pmap`, a program can break that rule by rolling back one replica's state.
+    Partners compare the low 16 bits of their counts, and set `replica_std` to +inf if
+    they differ. They skip the exchange only if the counts select different neighbors.
+    Without `fan_out`, more than two replicas at different counts hang instead.
+    """
 
     count: jax.Array
     """int32[]: number of steps taken, which selects the partner."""
@@ -50,7 +56,9 @@ class GossipState(NamedTuple):
     """For each neighbor, the next one first: the target minus the pair's estimate."""
     replica_std: jax.Array
     """float32[]: the parameters' standard deviation across replicas, as an RMS over
-    them, estimated from the distance to the last partner."""
+    them, estimated from the distance to the last partner. +inf if that exchange was
+    refused for a non-finite or implausible message, or if the partner's `count`
+    differs; but NaN if the distance is NaN."""
 
 
 class TrackedGossipState(NamedTuple):
@@ -197,9 +205,9 @@ def _add_outside_changes(
     def add_change(unsent: Any, expected: Any, theta: Any) -> Any:
         if is_absent(unsent) or theta is None:
             return unsent
-        change = _widen(jnp.asarray(theta)) - _widen(expected)
+        change = dtypes.subtract(_widen(jnp.asarray(theta)), _widen(expected))
         change = jnp.where(expected == UNKNOWN, 0, change)
-        return (unsent + change).astype(unsent.dtype)
+        return dtypes.add(unsent, change).astype(unsent.dtype)
 
     unsent = [
         map_present(add_change, tree, state.expected_params, params)
@@ -232,7 +240,7 @@ def gossip_step(
     # The queue rotates in every step, so its head belongs to this step's partner.
     outgoing = [_widen(unsent_by_neighbor[0][i]) for i in trained]
     if not settings.overlap:
-        outgoing = [x + all_updates[i] for x, i in zip(outgoing, trained, strict=True)]
+        outgoing = list(map(dtypes.add, outgoing, [all_updates[i] for i in trained]))
     result = compressed_exchange.exchange(settings, outgoing, thetas, state.count)
 
     momentum = _evaluate_schedule(settings.momentum, state.count)
@@ -287,12 +295,15 @@ def _advance_leaf(
     direct: Any,
 ) -> _LeafState:
     """Moves one array's target, and lets the parameters follow it."""
-    theta, lag, unsent = leaf
+    # `sent` and `received` are float32, so the common dtype is at least that wide.
+    update, sent, received, momentum, direct, theta, lag, *unsent = dtypes.promote(
+        update, sent, received, momentum, direct, leaf.theta, leaf.lag, *leaf.unsent
+    )
     target_move = update + (received - sent) / 2
-    distance = _widen(lag) + target_move  # from the old parameters to the new target
+    distance = lag + target_move  # from the old parameters to the new target
     # What rounding takes from the lag goes to the parameters, and the reverse.
-    new_lag = _round(momentum * (distance - direct * target_move), like=lag)
-    new_theta = _round(theta + (distance - new_lag), like=theta)
+    new_lag = _round(momentum * (distance - direct * target_move), like=leaf.lag)
+    new_theta = _round(theta + (distance - new_lag), like=leaf.theta)
     new_lag = distance - (new_theta - theta)
 
     # The estimates shared with the other neighbors stay, while the target moves.
@@ -300,9 +311,9 @@ def _advance_leaf(
     # This partner's estimate moves by (sent + received) / 2, and it goes to the back.
     queue.append(unsent[0] - sent + update)
 
-    new_lag = new_lag.astype(lag.dtype)
-    queue = [x.astype(lag.dtype) for x in queue]
-    return _LeafState(new_theta.astype(theta.dtype), new_lag, queue)
+    new_lag = new_lag.astype(leaf.lag.dtype)
+    queue = [x.astype(leaf.lag.dtype) for x in queue]
+    return _LeafState(new_theta.astype(leaf.theta.dtype), new_lag, queue)
 
 
 def _select_exchanged(lag: optax.Updates, tree: Any) -> list[Any]:
@@ -322,7 +333,7 @@ def _evaluate_schedule(value: Any, count: jax.Array) -> Any:
 
 
 def _widen(x: jax.Array) -> jax.Array:
-    return x.astype(jnp.promote_types(x.dtype, jnp.float32))
+    return x.astype(dtypes.common_dtype(x.dtype, jnp.float32))
 
 
 def _round(x: jax.Array, like: jax.Array) -> jax.Array:

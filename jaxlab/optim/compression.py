@@ -13,6 +13,8 @@ import jax.numpy as jnp
 import numpy as np
 from jax.typing import DTypeLike
 
+from jaxlab.optim import dtypes
+
 MIN_ROW_LENGTH = 16
 """A row has its own scale if it is at least this long."""
 SMALL_ARRAY_SIZE = 4096
@@ -57,7 +59,8 @@ def encode(x: jax.Array, wire_dtype: str | None) -> tuple[jax.Array, ...]:
     blocks = x.reshape(shape)
     absmax = jnp.max(jnp.abs(blocks), axis=block_axes, keepdims=True, initial=0)
     scale = _truncate(jnp.where(absmax == 0, 1, absmax / 127).astype(jnp.float32))
-    return jnp.round(blocks / scale).astype(jnp.int8).reshape(x.shape), scale
+    levels = jnp.round(dtypes.divide(blocks, scale))
+    return levels.astype(jnp.int8).reshape(x.shape), scale
 
 
 def _truncate(scale: jax.Array) -> jax.Array:

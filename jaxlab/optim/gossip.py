@@ -15,7 +15,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jaxlab.optim import inner_axes, modular
+from jaxlab.optim import dtypes, inner_axes, modular
 from jaxlab.optim.compression import Difference, decode, encode
 from jaxlab.optim.pairing import row_index
 
@@ -132,7 +132,9 @@ def add_residuals(
 def measure_updates(delta: object, replica_std: jax.Array) -> list[jax.Array]:
     """Returns each array's largest update, or the replicas' distance if larger."""
     sizes = (jnp.max(jnp.abs(x), initial=0) for x in jax.tree.leaves(delta))
-    return [jnp.where(x > 0, jnp.fmax(x, replica_std), 0) for x in sizes]
+    return [
+        jnp.where(x > 0, jnp.fmax(*dtypes.promote(x, replica_std)), 0) for x in sizes
+    ]
 
 
 def encode_all(
@@ -207,11 +209,11 @@ def pair_fractions(
     partner_n: jax.Array, alive: jax.Array | None, weight_n: jax.Array | None
 ) -> tuple[jax.Array, jax.Array, jax.Array | None]:
     """Returns, per replica: is it paired, the partner's fraction, the pair's weight."""
-    paired_n = partner_n != jnp.arange(len(partner_n))
+    paired_n = partner_n != jnp.arange(len(partner_n), dtype=partner_n.dtype)
     if alive is not None:
         paired_n &= alive & alive[partner_n]
     if weight_n is None:
-        return paired_n, 0.5 * paired_n, None
+        return paired_n, jnp.where(paired_n, 0.5, 0.0), None
     partner_weight_n = weight_n[partner_n]
     pair_weight_n = weight_n + partner_weight_n
     fraction_n = partner_weight_n / jnp.where(pair_weight_n > 0, pair_weight_n, 1)

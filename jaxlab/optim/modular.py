@@ -17,7 +17,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
-from jaxlab.optim import compression
+from jaxlab.optim import compression, dtypes
 
 RANGE = 16
 """Partners may differ by this many times the largest update."""
@@ -43,12 +43,12 @@ def encode(x: jax.Array, update_size: jax.Array) -> Message:
     least = jnp.maximum(RANGE / 127 * jnp.float32(update_size), scale / MAX_REFINEMENT)
     exponent = (_to_bits(least) >> 23) + 1  # rounds up to a power of 2
     step = _to_float(exponent << 23)
-    levels = jnp.round(x.reshape(shape) / step).astype(jnp.int32)
+    levels = jnp.round(dtypes.divide(x.reshape(shape), step)).astype(jnp.int32)
     checksum = _checksum(levels, axes)
     is_coarse = (update_size > 0) & (step < scale)
     is_coarse &= jnp.isfinite(scale + least) & (scale != 1)  # 1: a row of zeros
     is_fine = is_coarse & (checksum % PLAIN_EVERY != 0)
-    scale = _to_float(_to_bits(scale) | is_coarse)
+    scale = _to_float(_to_bits(scale) | is_coarse.astype(jnp.uint32))
     codes = jnp.where(is_fine, levels.astype(jnp.int8), plain.reshape(shape))
     header = _to_float(MARKER | exponent << CHECKSUM_BITS | checksum)
     return codes.reshape(x.shape), jnp.where(is_fine, header, scale)
@@ -68,7 +68,7 @@ def subtract(x: jax.Array, own: Message, other: Message) -> compression.Differen
     # If a plain row is too coarse, a difference of one step is only its rounding.
     is_noise = is_coarse & ~(own_fine & other_fine)
     is_noise &= jnp.abs(gap) <= 0.51 * (own_step + other_step)
-    error = jnp.where(is_coarse, 0, x.reshape(shape) - sent)
+    error = jnp.where(is_coarse, 0, dtypes.subtract(x.reshape(shape), sent))
     fields = sent, received, jnp.where(is_valid & ~is_noise, gap, 0), error
     unknown = jnp.sum(jnp.where(is_valid, 0, jnp.square(sent)))
     arrays = (y.reshape(x.shape).astype(x.dtype) for y in fields)
@@ -84,8 +84,9 @@ def _decode(
     is_fine = message[1] < 0
     step = _to_float(((header >> CHECKSUM_BITS) & 0xFF) << 23)
     step = jnp.where(is_fine, step, _to_float(header >> 1 << 1))
-    base = jnp.where(is_fine, jnp.round(near / step), 0).astype(jnp.int32)
-    levels = base + (codes - base.astype(jnp.int8))  # the subtraction wraps
+    base = jnp.where(is_fine, jnp.round(dtypes.divide(near, step)), 0).astype(jnp.int32)
+    offset = codes - base.astype(jnp.int8)  # wraps
+    levels = base + offset.astype(jnp.int32)
     is_valid = ~is_fine | (_checksum(levels, axes) == header % 2**CHECKSUM_BITS)
     return levels.astype(jnp.float32) * step, step, is_valid
 

@@ -35,6 +35,7 @@ from jax.typing import DTypeLike
 
 from jaxlab.optim import (
     compression,
+    dtypes,
     gossip,
     inner_axes,
     inner_state,
@@ -175,21 +176,21 @@ def noloco(
         [-2.0, -2.0]
     """
     settings = OuterSettings(
-        axis_size,
-        outer_lr,
-        momentum,
-        gamma,
-        nesterov,
-        axis_name,
-        pairing,
-        group_size,
-        seed,
-        exchange,
-        wire_dtype,
-        error_feedback,
-        mask,
-        check,
-        tuple(exchange_inner),
+        axis_size=axis_size,
+        outer_lr=outer_lr,
+        momentum=momentum,
+        gamma=gamma,
+        nesterov=nesterov,
+        axis_name=axis_name,
+        pairing=pairing,
+        group_size=group_size,
+        seed=seed,
+        exchange=exchange,
+        wire_dtype=wire_dtype,
+        error_feedback=error_feedback,
+        mask=mask,
+        check=check,
+        exchange_inner=tuple(exchange_inner),
     )
     check_settings(settings, inner_steps)
     inner = optax.with_extra_args_support(inner)
@@ -393,11 +394,13 @@ def _adopt_loaded(is_first: jax.Array, slow: Any, param: Any) -> Any:
     if param is None or isinstance(slow, optax.MaskedNode):
         return slow
     is_replaced = is_first & (slow.astype(jnp.result_type(param)) != param)
-    return jnp.where(is_replaced, param, slow).astype(slow.dtype)
+    return jnp.where(is_replaced, *dtypes.promote(param, slow)).astype(slow.dtype)
 
 
 def _apply_update(param: Any, update: Any) -> Any:
-    return param if update is None else optax.apply_updates(param, update)
+    if update is None:
+        return param
+    return dtypes.add(param, update).astype(jnp.result_type(param))
 
 
 def _replace_update(update: Any, new: Any, old: Any) -> Any:
@@ -495,8 +498,10 @@ def _take_outer_step(
             (mean,), residual, sq_distance, extras = quantized_all_reduce.average_all(
                 (payload,), residual, wire_dtype, *args
             )
-        update = jax.tree.map(lambda x, s: x - gamma * s, mean, slow)
-        sq_distance = sq_distance / jnp.maximum(beta, 1e-12) ** 2
+        update = jax.tree.map(
+            lambda x, s: dtypes.subtract(x, dtypes.multiply(gamma, s)), mean, slow
+        )
+        sq_distance = dtypes.divide(sq_distance, jnp.maximum(beta, 1e-12) ** 2)
     else:
         pair = settings.exchange == "pair"
         change, residual, sq_distance, extras_change = gossip.average_groups(
@@ -514,11 +519,15 @@ def _take_outer_step(
         extras = jax.tree.map(jnp.add, extras, extras_change)
         if pair:
             update = jax.tree.map(
-                lambda d, c, e: beta * (d + c) + gamma * e, delta, *change
+                lambda d, c, e: dtypes.add(
+                    dtypes.multiply(beta, d + c), dtypes.multiply(gamma, e)
+                ),
+                delta,
+                *change,
             )
         else:
-            update = jax.tree.map(jnp.add, scaled, *change)
-            sq_distance = sq_distance / jnp.maximum(beta, 1e-12) ** 2
+            update = jax.tree.map(dtypes.add, scaled, *change)
+            sq_distance = dtypes.divide(sq_distance, jnp.maximum(beta, 1e-12) ** 2)
 
     theta, slow, momentum = outer_update.apply_outer_update(
         settings, hparams, theta, slow, carry["momentum"], update

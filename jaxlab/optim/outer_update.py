@@ -13,6 +13,7 @@ import jax.numpy as jnp
 import optax
 from jax.typing import ArrayLike, DTypeLike
 
+from jaxlab.optim import dtypes
 from jaxlab.optim.settings import OuterSettings, resolve_gamma
 
 
@@ -36,7 +37,7 @@ def outer_message(
     """Returns the outer gradient Delta, beta Delta, and beta Delta + gamma phi."""
     delta = jax.tree.map(lambda p, s: p.astype(s.dtype) - s, fast, slow)
     scaled = jax.tree.map(lambda d: _mul_no_fma(hparams.outer_lr, d), delta)
-    payload = jax.tree.map(lambda d, s: d + _mul_no_fma(hparams.gamma, s), scaled, slow)
+    payload = jax.tree.map(partial(_scale_and_add, hparams.gamma), slow, scaled)
     return delta, scaled, payload
 
 
@@ -46,10 +47,15 @@ def _mul_no_fma(rate: ArrayLike, x: jax.Array) -> jax.Array:
     XLA emits a fused multiply-add in some programs and not in others, which changes the
     last bit. The `minimum` that prevents it affects only infinities.
     """
-    product: Any = rate * x
+    product = dtypes.multiply(rate, x)
     if jnp.iscomplexobj(product):
         return product
     return jnp.minimum(product, jnp.finfo(product.dtype).max)
+
+
+def _scale_and_add(rate: ArrayLike, x: jax.Array, y: jax.Array) -> jax.Array:
+    """Returns `rate * x + y`, without a fused multiply-add."""
+    return dtypes.add(_mul_no_fma(rate, x), y)
 
 
 def apply_outer_update(
@@ -66,12 +72,12 @@ def apply_outer_update(
     """
     alpha = hparams.momentum
     momentum = jax.tree.map(
-        lambda m, u: (_mul_no_fma(alpha, m) + u).astype(m.dtype), momentum, update
+        lambda m, u: _scale_and_add(alpha, m, u).astype(m.dtype), momentum, update
     )
     step = momentum
     if settings.nesterov:
-        step = jax.tree.map(lambda m, u: _mul_no_fma(alpha, m) + u, momentum, update)
-    slow = jax.tree.map(lambda s, d: (s + d).astype(s.dtype), slow, step)
+        step = jax.tree.map(partial(_scale_and_add, alpha), momentum, update)
+    slow = jax.tree.map(lambda s, d: dtypes.add(s, d).astype(s.dtype), slow, step)
     theta = jax.tree.map(
         lambda p, s: p if isinstance(s, optax.MaskedNode) else s.astype(p.dtype),
         theta,
@@ -110,10 +116,10 @@ def slow_dtype_for(x: Any, slow_dtype: DTypeLike) -> DTypeLike:
     """Returns `slow_dtype`, promoted if parameter `x` is float64 or complex."""
     dtype = jnp.result_type(x)
     wide = dtype == jnp.float64 or jnp.issubdtype(dtype, jnp.complexfloating)
-    return jnp.promote_types(dtype, slow_dtype) if wide else slow_dtype
+    return dtypes.common_dtype(dtype, slow_dtype) if wide else slow_dtype
 
 
 def as_update(new: jax.Array, old: jax.Array, update: jax.Array) -> jax.Array:
     """Returns the update that takes `old` to `new`, in the dtype of `update`."""
-    wide = jnp.promote_types(old.dtype, update.dtype)
+    wide = dtypes.common_dtype(old.dtype, update.dtype)
     return (new.astype(wide) - old.astype(wide)).astype(update.dtype)

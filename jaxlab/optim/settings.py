@@ -1,7 +1,8 @@
 """Settings of the outer step, and their validation."""
 
 import warnings
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 import jax
@@ -160,18 +161,20 @@ def check_axis(settings: OuterSettings, state: Any) -> None:
             f"but axis {settings.axis_name!r} has size {size}: pass axis_size={size}"
         )
     for name in ("count", "key"):
-        if name in state._fields and varies_over(
-            getattr(state, name), settings.axis_name
-        ):
-            raise ValueError(
-                f"noloco: state.{name} varies over {settings.axis_name!r}, so replicas "
-                "could disagree on when to exchange and deadlock: give it the spec "
-                "P() (see replica_specs and replica_axes). Wrappers that skip a step "
-                "on some replicas belong inside: "
-                "noloco(optax.apply_if_finite(inner, 3), ...)"
-            )
+        if name in state._fields:
+            reject = partial(_reject_varying, name, settings.axis_name)
+            _call_if_varying(getattr(state, name), settings.axis_name, reject)
     if settings.check and not uses_all_reduce(settings):
         _warn_if_gathered(settings, state)
+
+
+def _reject_varying(field: str, axis_name: str) -> None:
+    raise ValueError(
+        f"noloco: state.{field} varies over {axis_name!r}, so replicas could disagree "
+        "on when to exchange and deadlock: give it the spec P() (see replica_specs and "
+        "replica_axes). Wrappers that skip a step on some replicas belong inside: "
+        "noloco(optax.apply_if_finite(inner, 3), ...)"
+    )
 
 
 def _warn_if_gathered(settings: OuterSettings, state: Any) -> None:
@@ -199,8 +202,45 @@ def _warn_if_gathered(settings: OuterSettings, state: Any) -> None:
 
 
 def varies_over(x: jax.Array, axis_name: str) -> bool:
-    """Returns whether `x` varies over the axis, under `shard_map` or `vmap`."""
-    mapped = getattr(getattr(x, "_trace", None), "axis_data", None)
-    if getattr(mapped, "name", None) == axis_name:
-        return getattr(x, "batch_dim", None) is not None
-    return axis_name in jax.typeof(x).manual_axis_type.varying
+    """Returns whether `x` varies over a bound axis of `shard_map` or `vmap`.
+
+    It returns False in a `jit`, `scan` or `cond` inside the `vmap`, since those are
+    batched only after they have been traced.
+    """
+    calls: list[bool] = []
+    _call_if_varying(x, axis_name, lambda: calls.append(True))
+    return any(calls)
+
+
+def _call_if_varying(x: jax.Array, axis_name: str, action: Callable[[], None]) -> None:
+    """Calls `action` at trace time if `x` varies over an axis of `shard_map` or `vmap`.
+
+    In a `jit`, `scan` or `cond` inside the `vmap`, the call comes when that is batched,
+    and only if it closes over `x`, as the `cond` of `optax.apply_if_finite` does.
+    Programs may pass an argument that is batched but equal on all replicas.
+    """
+    if axis_name in jax.sharding.get_abstract_mesh().manual_axes:
+        if axis_name in jax.typeof(x).manual_axis_type.varying:
+            action()
+        return
+    if not isinstance(x, Tracer):
+        return
+    is_active = True
+
+    @jax.custom_batching.custom_vmap
+    def probe(x: jax.Array, index: jax.Array) -> tuple[()]:
+        return ()
+
+    @probe.def_vmap
+    def rule(_: Any, in_batched: list[bool], x: Any, index: Any) -> tuple[Any, Any]:
+        # Of nested vmaps, only the one with this axis batches the index.
+        if not in_batched[1]:
+            probe(x, index)
+        elif in_batched[0] and is_active:
+            action()
+        return (), ()
+
+    index = jax.lax.axis_index(axis_name)
+    probe(x, index)
+    # The index is of the innermost trace, so another kind of tracer is closed over.
+    is_active = type(x) is not type(index)

@@ -14,31 +14,7 @@ from jaxlab.optim.compressed_exchange import message_bytes
 from jaxlab.optim.pairing import check_table, neighbor_table
 from jaxlab.overlap.analysis.hlo_collectives import collectives
 from tests.optim.support import gossip_reference
-
-
-def normal(*shape):
-    return np.random.default_rng(0).normal(size=shape)
-
-
-def apply_all(start, updates, state=None, **settings):
-    """Takes a step for each of the inner updates, [steps, replicas, elements]."""
-    size = updates.shape[1]
-    tx = optim.compressed_gossip(optax.identity(), axis_size=size, **settings)
-    carry = (start, state) if state else optim.replicate((start, tx.init(start)), size)
-    axes = optim.replica_axes(carry)
-
-    def step(carry, update):
-        update, state = tx.update(update, carry[1], carry[0])
-        return (optax.apply_updates(carry[0], update), state), None
-
-    mapped = jax.vmap(step, (axes, 0), (axes, None), axis_name="replica")
-    return jax.lax.scan(mapped, carry, updates)[0]
-
-
-def noise_then_rest(replicas, scale=1.0):
-    updates = scale * normal(400, replicas, 800).astype("float32")
-    updates[20:] = 0
-    return updates
+from tests.optim.support.gossip_steps import apply_all, noise_then_rest, normal
 
 
 @pytest.mark.parametrize(
@@ -90,6 +66,57 @@ def test_diverged_replica_stays_isolated(value):
     params, _ = apply_all(jnp.zeros(800), updates)
     assert np.abs(params[1:]).max() < 30
     assert np.ptp(params[1:], axis=0).max() < 0.3  # alone, they would be 20 apart
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("value", [np.inf, 1e12])
+def test_refused_exchange_is_reported(value):
+    updates = noise_then_rest(4)[:3]
+    updates[2, 0, 7] = value  # the parameters are still finite when they are sketched
+    _, state = apply_all(jnp.zeros(800), updates, overlap=False)
+    np.testing.assert_array_equal(np.isposinf(state.replica_std), [1, 1, 0, 0])
+
+
+@pytest.mark.slow
+def test_nan_parameters_keep_replica_std_nan():
+    updates = noise_then_rest(2)[:3]
+    updates[0, 0, 7] = np.nan
+    assert np.isnan(apply_all(jnp.zeros(800), updates)[1].replica_std).all()
+
+
+@pytest.mark.parametrize(
+    "counts, bits, reported, skipped",
+    [
+        ([6, 7], 8, [1, 1], False),
+        *(
+            pytest.param(*case, marks=pytest.mark.slow)
+            for case in [
+                ([7, 7], 8, [0, 0], False),
+                ([7, 7, 7, 7], 1, [0, 0, 0, 0], False),
+                ([5, 7, 7, 7], 2, [1, 1, 1, 0], False),
+                ([6, 7, 7, 7], 4, [1, 1, 1, 0], True),
+                # Three rows do not divide 2**16, at which the sent count wraps.
+                ([2**16 - 1] + 7 * [2**16 + 2], 2, [1, 1, 1, 0, 1, 0, 0, 0], False),
+            ]
+        ),
+    ],
+)
+def test_counts_that_differ_under_pmap_are_reported(counts, bits, reported, skipped):
+    size = len(counts)
+    tx = optim.compressed_gossip(
+        optax.identity(), axis_size=size, bits=bits, fan_out=size > 2, overlap=False
+    )
+
+    def step(count, update):
+        params = jnp.zeros_like(update)
+        return tx.update(update, tx.init(params)._replace(count=count), params)
+
+    own = np.float32(normal(size, 1536))
+    updates, state = jax.device_get(jax.pmap(step, "replica")(np.int32(counts), own))
+    np.testing.assert_array_equal(state.replica_std, np.where(reported, np.inf, 0))
+    targets = updates + np.float32(state.lag)
+    assert np.allclose(targets[0], own[0], atol=0.02) == skipped
+    np.testing.assert_allclose(targets.mean(0), own.mean(0), atol=0.02)
 
 
 @pytest.mark.slow

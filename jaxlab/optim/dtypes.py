@@ -1,0 +1,43 @@
+"""Arithmetic on mixed dtypes, by explicit casts.
+
+Parameters, state and schedules may each have another dtype. These functions give the
+results of JAX's standard promotion, also under `jax.numpy_dtype_promotion("strict")`.
+"""
+
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+
+def common_dtype(*arrays_or_dtypes: Any) -> np.dtype:
+    """Returns the dtype that standard promotion gives."""
+    with jax.numpy_dtype_promotion("standard"):
+        return jnp.result_type(*arrays_or_dtypes)
+
+
+def promote(*arrays: Any) -> list[Any]:
+    """Casts arrays or scalars to their common dtype."""
+    dtype = common_dtype(*arrays)
+    return [x if jnp.result_type(x) == dtype else jnp.asarray(x, dtype) for x in arrays]
+
+
+def add(x: Any, y: Any) -> jax.Array:
+    """Returns `x + y` in their common dtype."""
+    return jnp.add(*promote(x, y))
+
+
+def subtract(x: Any, y: Any) -> jax.Array:
+    """Returns `x - y` in their common dtype."""
+    return jnp.subtract(*promote(x, y))
+
+
+def multiply(x: Any, y: Any) -> jax.Array:
+    """Returns `x * y` in their common dtype."""
+    return jnp.multiply(*promote(x, y))
+
+
+def divide(x: Any, y: Any) -> jax.Array:
+    """Returns `x / y` in their common dtype."""
+    return jnp.divide(*promote(x, y))
