@@ -16,11 +16,7 @@ import numpy as np
 import optax
 from jax.sharding import PartitionSpec
 
-from jaxlab.optim.compressed_gossip import (
-    GossipState,
-    TrackedGossipState,
-    mark_unknown,
-)
+from jaxlab.optim.compressed_gossip import GossipState, TrackedGossipState
 from jaxlab.optim.keys import derive_key, is_raw_key, is_typed_key
 from jaxlab.optim.noloco import NoLoCoState
 from jaxlab.optim.pairing import neighbor_table
@@ -148,10 +144,16 @@ def resize(state: Tree, axis_size: int) -> Tree:
     gives the copies PRNG keys of their own, unless all replicas had the same one.
     Rebuild the optimizer with the new `axis_size` afterwards.
 
-    With `compressed_gossip`, pass the parameters and the state in one tree. New
-    neighbors must start equal, so all replicas continue from the mean of those kept.
+    With `compressed_gossip`, new neighbors need a common starting point, which is the
+    mean of the replicas kept. Parameters in the same tree as the state are set to it.
+    Parameters that are resized in a call of their own converge in the next steps.
+
+    Raises:
+        ValueError: for a state of `compressed_gossip(track_params=False)` whose
+            parameters are not in the same tree.
     """
     if any(map(_is_gossip, jax.tree.leaves(state, is_leaf=_is_gossip))):
+        _check_untracked_params(state)
         state = _restart_gossip(state, axis_size)
     return _map_arrays(partial(_resize_array, axis_size=axis_size), state)
 
@@ -168,8 +170,36 @@ def _resize_array(x: Any, axis_size: int) -> jax.Array:
     return jax.vmap(derive_key)(resized, new_n)
 
 
+def _check_untracked_params(tree: Any) -> None:
+    """Raises ValueError if a gossip state neither tracks nor comes with its parameters.
+
+    The parameters are recognized by their shapes, outside all optimizer states.
+    """
+
+    def is_optimizer_state(x: object) -> bool:
+        kind = type(x)
+        is_optax = kind.__module__.startswith("optax.") and "State" in kind.__name__
+        return is_optax or _is_outer_state(x) or _is_accumulating(x)
+
+    others = jax.tree.leaves(tree, is_leaf=is_optimizer_state)
+    shapes = {x.shape for x in others if is_array(x)}
+    for state in filter(_is_gossip, jax.tree.leaves(tree, is_leaf=_is_gossip)):
+        if "expected_params" in getattr(state, "_fields", state):
+            continue
+        if any(x.shape not in shapes for x in jax.tree.leaves(get_exchanged(state))):
+            raise ValueError(
+                "resize received a state of compressed_gossip(track_params=False) "
+                "without its parameters, so the replicas would never converge: pass "
+                "both in one tree, as in resize((params, state), axis_size)"
+            )
+
+
 def _restart_gossip(state: Tree, axis_size: int) -> Tree:
-    """Averages the first `axis_size` replicas, and clears what they had to send."""
+    """Averages the first `axis_size` replicas, and clears what they had to send.
+
+    That includes `expected_params`, so the next update sends each replica's offset from
+    the mean, if the parameters were not averaged here.
+    """
 
     def average(x: Any) -> Any:
         is_float = jnp.issubdtype(x.dtype, jnp.inexact)
@@ -180,15 +210,10 @@ def _restart_gossip(state: Tree, axis_size: int) -> Tree:
             return node
         lag = get_field(node, "lag")
         unsent = [jax.tree.map(jnp.zeros_like, lag) for _ in neighbor_table(axis_size)]
-        changes: dict[str, Any] = {"unsent": tuple(unsent)}
-        if "expected_params" in getattr(node, "_fields", node):
-            changes["expected_params"] = mark_unknown(
-                get_field(node, "expected_params")
-            )
         if not isinstance(node, Mapping):
-            return node._replace(**changes)
-        changes["unsent"] = dict(enumerate(unsent))  # as NNX stores a tuple
-        return type(node)({**node, **changes})  # pyright: ignore[reportCallIssue]
+            return node._replace(unsent=tuple(unsent))
+        fields = {**node, "unsent": dict(enumerate(unsent))}  # as NNX stores a tuple
+        return type(node)(fields)  # pyright: ignore[reportCallIssue]
 
     return jax.tree.map(clear, _map_arrays(average, state), is_leaf=_is_gossip)
 
