@@ -6,7 +6,7 @@ import jax.numpy as jnp
 import optax
 from flax.training.train_state import TrainState
 
-from jaxlab.optim import merge_replicas, noloco, replicate_state, replicate_step
+from jaxlab.optim import merge_replicas, noloco, replicate_step
 
 REPLICAS = 4
 jax.config.update("jax_num_cpu_devices", REPLICAS)  # virtual devices, one per replica
@@ -37,13 +37,12 @@ def main() -> None:
     # Each replica takes 10 AdamW steps alone, then exchanges with one partner.
     tx = noloco(optax.adamw(1e-2), axis_size=REPLICAS, inner_steps=10)
     state = TrainState.create(apply_fn=model.apply, params=params, tx=tx)
-    state = replicate_state(state, REPLICAS)
     step = replicate_step(train_step, REPLICAS)
 
     for number in range(1, 201):
         x = jax.random.normal(jax.random.fold_in(data_key, number), (128, 4))
-        state, losses = step(state, x)  # 32 examples for each replica
-        losses = jax.device_get(losses)
+        state, loss = step(state, x)  # 32 examples for each replica
+        losses = jax.device_get(loss.stacked)
         if number % 50 == 0:
             print(f"step {number}: loss by replica", *(f"{v:.3f}" for v in losses))
 

@@ -53,7 +53,7 @@ def main() -> None:
     model = nnx.Sequential(up, nnx.gelu, make_layer(64, 16, "tensor", None))
     tx = optim.compressed_gossip(optax.adamw(1e-2, b1=0), axis_size=2)
     optimizer = nnx.Optimizer(model, tx, wrt=nnx.Param)
-    baseline = optim.replicate_step(train_step, mesh, stacked=False)
+    baseline = optim.replicate_step(train_step, mesh)
     step = overlap.overlap(baseline, policy=overlap.Policy(mode="ring"))
 
     batch = next(load_batches(1))
@@ -61,12 +61,12 @@ def main() -> None:
     permutes = [text.count("collective_permute") for text in programs]
     print(f"permutes without and with rings: {permutes[0]} -> {permutes[1]}")
 
-    before = compute_loss(model, batch[32:])  # the loop sees the first replica's model
+    before = compute_loss(model, batch[32:])
     with health.monitor(LOGS) as monitor:
         step = monitor.wrap(step)
         for x in monitor.iterate(load_batches(260)):
             monitor.record_loss(step(model, optimizer, x))
-    after = compute_loss(model, batch[32:])
+    after = compute_loss(optim.select_replica(model, 0), batch[32:])
     print(f"loss on the other replica's data: {before:.3f} -> {after:.3f}")
 
 

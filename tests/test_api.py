@@ -33,7 +33,7 @@ def test_about_250_names_are_public():
     """0.3.0 reached the limit and its names must stay, so each new one is listed."""
     added = {"Gossip", "auto", "compressed_gossip"}
     added |= {"ElementPolicy", "WebAppEnv", "WebProblem"}
-    added |= {"resume", "stack_replicas", "start_monitor", "unstack_replicas"}
+    added |= {"resume", "start_monitor", "Replicas", "select_replica"}
     added |= {"ActResult", "act", "apply"}
     names = [name for module in PUBLIC_MODULES for name in public_names(module)]
     assert added <= {*names}

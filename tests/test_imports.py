@@ -295,6 +295,7 @@ def test_only_loaders_import_a_computed_name():
         if not isinstance(dynamic_import(node), ast.Constant | None)
     }
     assert loaders <= {
+        "jaxlab._moved.adapters",
         "jaxlab._moved.aliases",
         "jaxlab._moved.importer",
         "jaxlab.cli",

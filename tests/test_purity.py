@@ -122,6 +122,21 @@ def optax_transforms(folder, check):
 
 
 @case
+def replicated_step(folder, check):
+    from jaxlab import optim
+
+    tx = optim.noloco(optax.sgd(0.1), axis_size=2)
+
+    def step(w, state, x):
+        check()
+        return tx.update(w - x.mean(), state, w)
+
+    w = np.ones(8, np.float32)
+    w, _ = optim.replicate_step(step, make_mesh("replica"))(w, tx.init(w), w)
+    optim.merge_replicas(w)
+
+
+@case
 def overlapped_gradient(folder, check):
     from jaxlab.overlap import Policy, overlap
 

@@ -7,14 +7,14 @@ from collections.abc import Callable, Mapping
 from types import FunctionType, ModuleType
 from typing import Any
 
-from jaxlab._moved.adapters import ADAPTERS
+from jaxlab._moved.adapters import ADAPTERS, DECORATORS, load
 from jaxlab._moved.arguments import ARGUMENTS
 from jaxlab._moved.fields import FIELDS, STORED_MODULES, find_tables
 from jaxlab._moved.members import MEMBERS
 from jaxlab._moved.modules import MODULES
 from jaxlab._moved.names import NAMES
 
-_TABLES = NAMES, FIELDS, STORED_MODULES, MEMBERS, ARGUMENTS, ADAPTERS
+_TABLES = NAMES, FIELDS, STORED_MODULES, MEMBERS, ARGUMENTS, ADAPTERS, DECORATORS
 _METHODS = FunctionType, classmethod, staticmethod
 
 
@@ -36,6 +36,8 @@ def add_aliases(module: ModuleType) -> None:
         _alias_members(scope[name], renames)
     for name, converter in ADAPTERS.get(module.__name__, {}).items():
         scope[name].__getattr__ = functools.partialmethod(_get_adapted, converter)
+    for name, decorate in DECORATORS.get(module.__name__, {}).items():
+        scope[name] = decorate(scope[name])
     for path, renames in ARGUMENTS.get(module.__name__, {}).items():
         name, _, method = path.partition(".")
         if method:
@@ -128,8 +130,7 @@ def _get_adapted(instance: object, converter: str, name: str) -> Any:
     """Reads an attribute from the released form of an instance."""
     if name.startswith("__") or not vars(instance):  # as while it is unpickled
         raise AttributeError(name)
-    module, _, function = converter.partition(":")
-    return getattr(getattr(importlib.import_module(module), function)(instance), name)
+    return getattr(load(converter)(instance), name)
 
 
 class _Forward:

@@ -753,6 +753,10 @@ NAMES: dict[str, dict[str, str]] = {
         "patch_places": "patch_coordinates",
         "windows": "window_indices",
     },
+    "jaxlab.optim": {
+        "stack_replicas": "jaxlab._legacy.unstacked:stack_replicas",
+        "unstack_replicas": "jaxlab._legacy.unstacked:unstack_replicas",
+    },
     "jaxlab.optim.compression": {
         "BLOCK": "BLOCK_SIZE",
         "ROW": "MIN_ROW_LENGTH",

@@ -442,11 +442,11 @@ def _restore_step(
     def load() -> Any:
         record = _read_record(folder)
         read = functools.partial(orbax_io.restore, folder)
-        stored, read = replicas.adapt(target, record["leaves"], read, log)
-        check_target(record["description"], stored, description, target, partial, path)
+        flat, stored, read = replicas.adapt(target, record["leaves"], read, log)
+        check_target(record["description"], stored, description, flat, partial, path)
         if not verified:
             log(f"checkpoint {path} has no manifest.json; restoring it unverified")
-        return leaves.load(target, stored, set(record.get("weak", ())), read)
+        return leaves.load(flat, stored, set(record.get("weak", ())), read)
 
     verified = _run_on_all_processes(verify, path)
     return _run_on_all_processes(load, path)

@@ -1,8 +1,12 @@
-"""Saves and restores the replicas of `optim.replicate_step(..., stacked=False)`.
+"""Saves and restores the replicas of `optim.replicate_step`.
 
-Their arrays count as replicated over the mesh axis `replica`, although each replica
-has values of its own. They are stored with a leading replica axis, as a stacked state
-is. Such a state is recognized by the fields of its optimizer, which can never change.
+`Replicas` are stored like any other node, and come back also where the target has one
+model's array.
+
+The arrays of the released form `stacked=False` count as replicated over the mesh axis
+`replica`, although each replica has values of its own. They are stored with a leading
+replica axis, as a stacked state is. Such a state is recognized by the fields of its
+optimizer, which can never change.
 """
 
 import re
@@ -14,10 +18,14 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 
-from jaxlab.checkpoint.leaves import FlatState, Leaf, Read, describe_types
+from jaxlab.checkpoint.leaves import FlatState, Leaf, Read, describe_types, flatten
+from jaxlab.checkpoint.shards import parse_leaf_type
 from jaxlab.system.logs import Sink
+from jaxlab.system.replicas import box
 
 AXIS = "replica"
+_BOXED = "stacked"
+"""The field of `Replicas`, and so the last part of the name of its array."""
 _MARKER = re.compile(r"(^|/)replica_std(/|$)")
 _UNSENT = re.compile(r"(^|/)unsent/\d+(/|$)")
 """Gossip's state for one neighbor. Their number depends on that of the replicas."""
@@ -55,6 +63,63 @@ def stack(state: FlatState, description: Mapping[str, Any] | None) -> FlatState:
 
 def adapt(
     target: FlatState, stored: Mapping[str, str], read: Read, log: Sink
+) -> tuple[FlatState, dict[str, str], Read]:
+    """Returns a target, stored types and their reader, that agree on the replicas."""
+    has_boxes = any(_is_boxed(name) and _MARKER.search(name) for name in stored)
+    target = _box_target(target, stored)
+    stored, read = _box_stored(target, stored, read)
+    return target, *_adapt_unstacked(target, stored, read, log, has_boxes)
+
+
+def _is_boxed(name: str) -> bool:
+    return name.rpartition("/")[2] == _BOXED
+
+
+def _name_boxed(name: str) -> str:
+    return f"{name}/{_BOXED}" if name else _BOXED
+
+
+def _box_target(target: FlatState, stored: Mapping[str, str]) -> FlatState:
+    """Gives the target `Replicas` of the stored number wherever those were stored."""
+    names = {x.name for x in target.leaves}
+    plain = {x for x in names - stored.keys() if _name_boxed(x) in stored}
+    if not plain:
+        return target
+    count = _parse_shape(stored[_name_boxed(min(plain))])[0]
+    # Another number of replicas may have more neighbors than were stored.
+    plain |= {x for x in names - stored.keys() if _UNSENT.search(x)}
+    mesh = _choose_mesh(target, count)
+
+    def add_axis(leaf: Leaf) -> Any:
+        if leaf.name not in plain:
+            return leaf.value
+        if not hasattr(leaf.value, "dtype"):  # a Python number has become an array
+            dtype, _ = parse_leaf_type(stored[_name_boxed(leaf.name)])
+            leaf = leaf._replace(value=jax.ShapeDtypeStruct((), dtype))
+        return box(_widen(leaf, count, mesh).value)
+
+    return flatten(target.unflatten(list(map(add_axis, target.leaves))))
+
+
+def _box_stored(
+    target: FlatState, stored: Mapping[str, str], read: Read
+) -> tuple[dict[str, str], Read]:
+    """Lets a target's `Replicas` read the bare arrays of the released forms."""
+    missing = {x.name for x in target.leaves} - stored.keys()
+    bare = {_name_boxed(x): x for x in stored if _name_boxed(x) in missing}
+    types = {k: v for k, v in stored.items() if _name_boxed(k) not in bare}
+    types |= {boxed: stored[name] for boxed, name in bare.items()}
+
+    def unbox(leaf: Leaf) -> Leaf:
+        if leaf.name not in bare:
+            return leaf
+        return Leaf(bare[leaf.name], leaf.path.rpartition(".")[0], leaf.value)
+
+    return types, lambda requests: read(list(map(unbox, requests)))
+
+
+def _adapt_unstacked(
+    target: FlatState, stored: Mapping[str, str], read: Read, log: Sink, has_boxes: bool
 ) -> tuple[dict[str, str], Read]:
     """Returns the stored types and their reader, as they appear to this target.
 
@@ -69,9 +134,10 @@ def adapt(
         if _parse_shape(stored[name]) == (count, *_parse_shape(wanted[name]))
     }
     types = {k: _drop_axis(v) if k in stacked else v for k, v in stored.items()}
-    initial = _list_initial_values(wanted, stored, is_unstacked=bool(stacked))
+    may_resize = has_boxes or bool(stacked)
+    initial = _list_initial_values(wanted, stored, may_resize)
     types |= {name: wanted[name] for name in initial}
-    if stacked:
+    if may_resize:
         types = {k: v for k, v in types.items() if k in wanted or not _UNSENT.search(k)}
     mesh = _choose_mesh(target, count) if stacked else None
 
@@ -101,14 +167,14 @@ def _count_replicas(stored: Mapping[str, str]) -> int:
 
 
 def _list_initial_values(
-    wanted: Mapping[str, str], stored: Mapping[str, str], is_unstacked: bool
+    wanted: Mapping[str, str], stored: Mapping[str, str], may_resize: bool
 ) -> dict[str, float]:
     """Returns the value of each array of gossip's state that may be missing."""
     if not any(map(_UNSENT.search, stored)):
         return {}
     missing = [name for name in wanted if name not in stored]
     initial = {name: np.inf for name in missing if _EXPECTED_PARAMS.search(name)}
-    if is_unstacked:  # with other neighbors, all replicas continue from the first
+    if may_resize:  # with other neighbors, all replicas continue from one model
         initial |= {name: 0.0 for name in missing if _UNSENT.search(name)}
     return initial
 

@@ -529,9 +529,9 @@ def restore_snapshot(
             index = read_index(paths)
             path = snapshots.folder / f"{step}-*"
             read = functools.partial(_read_leaves, index)
-            stored, read = replicas.adapt(target, index.leaves, read, log)
-            check_target(index.description, stored, description, target, partial, path)
-            state = leaves.load(target, stored, index.weak, read)
+            flat, stored, read = replicas.adapt(target, index.leaves, read, log)
+            check_target(index.description, stored, description, flat, partial, path)
+            state = leaves.load(flat, stored, index.weak, read)
         except ValueError as error:
             problem = str(error)
         except OSError as error:

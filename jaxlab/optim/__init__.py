@@ -5,12 +5,8 @@ Depends only on jax, numpy, optax and chex.
 
 from jaxlab.optim.adamw import adamw, learning_rate
 from jaxlab.optim.compressed_gossip import compressed_gossip
-from jaxlab.optim.loop.state import (
-    merge_replicas,
-    replicate_state,
-    stack_replicas,
-    unstack_replicas,
-)
+from jaxlab.optim.loop.merging import merge_replicas, select_replica
+from jaxlab.optim.loop.state import replicate_state
 from jaxlab.optim.loop.step import replicate_step
 from jaxlab.optim.noloco import NoLoCoState, diloco, exchange_bytes, noloco, outer_step
 from jaxlab.optim.pairing import partners
@@ -23,9 +19,11 @@ from jaxlab.optim.replicas import (
     resize,
 )
 from jaxlab.optim.stability import contraction, gamma_max, stationary_variance
+from jaxlab.system.replicas import Replicas
 
 __all__ = [
     "NoLoCoState",
+    "Replicas",
     "adamw",
     "compressed_gossip",
     "contraction",
@@ -45,7 +43,6 @@ __all__ = [
     "replicate_state",
     "replicate_step",
     "resize",
-    "stack_replicas",
+    "select_replica",
     "stationary_variance",
-    "unstack_replicas",
 ]

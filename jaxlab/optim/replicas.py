@@ -20,6 +20,7 @@ from jaxlab.optim.compressed_gossip import GossipState, TrackedGossipState
 from jaxlab.optim.keys import derive_key, is_raw_key, is_typed_key
 from jaxlab.optim.noloco import NoLoCoState
 from jaxlab.optim.pairing import neighbor_table
+from jaxlab.system.replicas import unbox
 
 Tree = TypeVar("Tree")
 
@@ -205,6 +206,12 @@ def _restart_gossip(state: Tree, axis_size: int) -> Tree:
         is_float = jnp.issubdtype(x.dtype, jnp.inexact)
         return merge_array(unshard_first_axis(x)[:axis_size])[None] if is_float else x
 
+    return clear_unsent(_map_arrays(average, state), axis_size)
+
+
+def clear_unsent(state: Tree, axis_size: int) -> Tree:
+    """Gives gossip the neighbors of `axis_size` replicas, and nothing to send."""
+
     def clear(node: Any) -> Any:
         if not _is_gossip(node):
             return node
@@ -215,7 +222,7 @@ def _restart_gossip(state: Tree, axis_size: int) -> Tree:
         fields = {**node, "unsent": dict(enumerate(unsent))}  # as NNX stores a tuple
         return type(node)(fields)  # pyright: ignore[reportCallIssue]
 
-    return jax.tree.map(clear, _map_arrays(average, state), is_leaf=_is_gossip)
+    return jax.tree.map(clear, state, is_leaf=_is_gossip)
 
 
 def mean_params(params: Tree) -> Tree:
@@ -223,7 +230,7 @@ def mean_params(params: Tree) -> Tree:
 
     Of integers, booleans and PRNG keys, it takes replica 0's.
     """
-    return _map_arrays(merge_array, params)
+    return _map_arrays(merge_array, unbox(params))
 
 
 def merge_array(x: Any) -> jax.Array:

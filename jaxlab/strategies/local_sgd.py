@@ -245,7 +245,8 @@ def exchange_metrics(
 
 def replica_metrics(values: dict[str, np.ndarray], sent: int) -> dict[str, float]:
     """Returns the replicas' spread in a step, and the bytes that each has sent."""
-    std = values["replica_std"][np.isfinite(values["replica_std"])]
+    # NaN stands for a replica without a partner, and infinity for a refused exchange.
+    std = values["replica_std"][~np.isnan(values["replica_std"])]
     return {
         "noloco/replica_std": float(np.sqrt(np.mean(std**2))) if std.size else 0.0,
         "noloco/bytes": float(sent),

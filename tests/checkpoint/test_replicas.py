@@ -14,7 +14,7 @@ from jaxlab import checkpoint, optim
 from tests.optim.support.regression import INITIAL, make_batches, squared_error
 from tests.optim.support.replicas import make_mesh
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:with stacked=False")]
 BATCHES = make_batches()
 
 

@@ -15,7 +15,7 @@ from jaxlab import optim
 from jaxlab.optim import compressed_exchange
 from tests.optim.support.replicas import make_mesh
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:with stacked=False")]
 
 REPLICAS = 2
 STEPS = 6

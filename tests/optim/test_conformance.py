@@ -20,6 +20,7 @@ NOISE = np.array([[0.1, 0.0, -0.1], [-0.1, 0.0, 0.1]], "float32")
 
 pytestmark = [
     pytest.mark.slow,
+    pytest.mark.filterwarnings("ignore:with stacked=False"),
     pytest.mark.parametrize(
         "wrap",
         [

@@ -28,6 +28,7 @@ from jaxlab.health.monitor_runtime._compat import (
     unwrap_key,
 )
 from jaxlab.health.monitor_runtime.accounting import IN_FLIGHT, INLINE, PAUSES, Event
+from jaxlab.system.replicas import is_boxed
 
 MAX_QUEUED = 500_000  # steps or events, in case their reader is stuck on a file system
 MAX_CALLS = 256  # in one step
@@ -131,6 +132,7 @@ class Timeline(StepTimer):
 
     def record_loss(self, loss: Any) -> None:
         """Attaches a loss, unread, to the current step."""
+        loss = loss.stacked if is_boxed(loss) else loss
         if self._step is not None and not isinstance(loss, Tracer):
             if isinstance(loss, jax.Array) and not loss.is_fully_replicated:
                 # JAX lists an array's shards on first use, without a lock. If the

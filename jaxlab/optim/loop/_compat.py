@@ -1,82 +1,57 @@
-"""Lets a step that was written for `jit` trace inside the replicas' `shard_map`.
+"""Reads the options of a jitted function, which JAX has no public interface for."""
 
-That sets a mesh whose replica axis is manual. Flax reacts to any mesh, and JAX then
-rejects the program's own mesh. Neither has an option for this, so their private
-functions are replaced while the step is traced. If one is gone, their errors remain.
-"""
-
-import contextlib
-import sys
-from collections.abc import Callable, Iterator
-from typing import Any
+import warnings
+from collections.abc import Callable
+from typing import Any, NamedTuple
 
 import jax
-from jax.sharding import Mesh, NamedSharding
+
+_OPTIONS_ATTRIBUTE = "_jit_info"
 
 
-@contextlib.contextmanager
-def hide_mesh_from_flax() -> Iterator[None]:
-    """Makes Flax ignore the current mesh, for a program that has set none.
+class JitOptions(NamedTuple):
+    """The options of a `jit` that an enclosing `jit` must repeat."""
 
-    Under a mesh, Flax turns partitioning annotations into constraints. That fails for
-    logical names and for `DenseGeneral`, which work without one.
-    """
-    hidden = jax.sharding.get_abstract_mesh()
-
-    def get_global_mesh(original: Callable[[], Any]) -> Any:
-        mesh = original()
-        return None if mesh == hidden else mesh
-
-    with _replace("flax.core.meta", "get_global_mesh", get_global_mesh):
-        yield
+    function: Callable[..., Any]
+    """The function, in a form that may be called inside another `jit`."""
+    static: tuple[int | str, ...] = ()
+    donated: tuple[int | str, ...] = ()
+    compiler_options: dict[str, Any] | None = None
 
 
-@contextlib.contextmanager
-def accept_own_mesh(mesh: Mesh) -> Iterator[None]:
-    """Makes `shard_map` and `out_sharding` take `mesh` for the current mesh."""
-
-    def is_own(candidate: Any) -> bool:
-        current = jax.sharding.get_abstract_mesh()
-        is_same = getattr(candidate, "abstract_mesh", None) == mesh.abstract_mesh
-        return is_same and current.shape == mesh.shape and bool(current.manual_axes)
-
-    def check_shard_map(original: Callable[..., Any], given: Any, *args: Any) -> Any:
-        return original(None if is_own(given) else given, *args)
-
-    def canonicalize(
-        original: Callable[..., Any], sharding: Any, *args: Any, **kwargs: Any
-    ) -> Any:
-        if isinstance(sharding, NamedSharding) and is_own(sharding.mesh):
-            sharding = sharding.spec
-        return original(sharding, *args, **kwargs)
-
-    with (
-        _replace("jax._src.shard_map", "_shmap_checks", check_shard_map),
-        _replace("jax._src.sharding_impls", "canonicalize_sharding", canonicalize),
-    ):
-        yield
-
-
-@contextlib.contextmanager
-def _replace(module: str, name: str, wrapper: Callable[..., Any]) -> Iterator[None]:
-    """Wraps a function wherever its package has imported it, if it exists."""
-    original = getattr(sys.modules.get(module), name, None)
-    package = module.partition(".")[0]
-    importers = [
-        imported
-        for path, imported in list(sys.modules.items())
-        if original is not None
-        and path.startswith(f"{package}.")
-        and getattr(imported, "__dict__", {}).get(name) is original
-    ]
-
-    def replacement(*args: Any, **kwargs: Any) -> Any:
-        return wrapper(original, *args, **kwargs)
-
-    for importer in importers:
-        setattr(importer, name, replacement)
+def read_jit_options(function: Callable[..., Any]) -> JitOptions:
+    """Returns the options of a function under `jax.jit` or `nnx.jit`, if it is one."""
+    jitted: Any = getattr(function, "jitted_fn", function)  # NNX's wraps that of JAX
     try:
-        yield
-    finally:
-        for importer in importers:
-            setattr(importer, name, original)
+        info = getattr(jitted, _OPTIONS_ATTRIBUTE)
+        static = *info.static_argnums, *info.static_argnames
+        donated = *info.donate_argnums, *info.donate_argnames
+        if not info.compiler_options_kvs:
+            return JitOptions(function, static, donated)
+        nestable = _drop_compiler_options(jitted, info)
+        return JitOptions(nestable, static, donated, dict(info.compiler_options_kvs))
+    except AttributeError:
+        if isinstance(jitted, jax.stages.Wrapped):
+            warnings.warn(
+                f"jax {jax.__version__} does not reveal the options of the step's jit, "
+                "so no argument is donated or static: bind static ones with "
+                "functools.partial, or upgrade jaxlab",
+                stacklevel=1,
+            )
+        return JitOptions(function)
+
+
+def _drop_compiler_options(jitted: Any, info: Any) -> Callable[..., Any]:
+    """Jits the function again; JAX rejects compiler options on a nested `jit`."""
+    shardings = {
+        "out_shardings": info.out_shardings_treedef.unflatten(info.out_shardings_leaves)
+    }
+    if info.user_specified_in_shardings:
+        leaves = info.in_shardings_leaves
+        shardings["in_shardings"] = info.in_shardings_treedef.unflatten(leaves)
+    return jax.jit(
+        jitted.__wrapped__,
+        static_argnums=info.static_argnums,
+        static_argnames=info.static_argnames,
+        **shardings,
+    )

@@ -7,10 +7,13 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Any, NamedTuple
 
 import jax
+import numpy as np
 
 from jaxlab.optim.keys import is_raw_key, is_typed_key
 from jaxlab.optim.loop import trees
-from jaxlab.optim.replicas import get_exchanged, list_outer_states
+from jaxlab.optim.loop._compat import read_jit_options
+from jaxlab.optim.replicas import get_exchanged, get_field, list_outer_states
+from jaxlab.system.replicas import is_boxed
 
 Selection = Collection[int | str]
 """Arguments, by position or name."""
@@ -20,7 +23,7 @@ class Role(enum.Enum):
     """The part of an array that a replica receives."""
 
     STACKED = "its entry along the leading axis"
-    LOCAL = "the values on its devices"
+    LOCAL = "the values on its devices"  # only in the compatibility layer
     BATCH = "its share of the examples"
     KEY = "a PRNG key derived from it"
     SHARED = "all of it"
@@ -43,12 +46,15 @@ class Argument(NamedTuple):
 class Signature(NamedTuple):
     """A step's parameters, and the options of the `jit` that it is wrapped in."""
 
+    function: Callable[..., Any]
+    """The step, in a form that may be called inside another `jit`."""
     names: tuple[str, ...]
     """Names of the positional parameters."""
     static: Selection
     donated: Selection
     static_numbers: bool
     """Whether Python numbers are static, as under `equinox.filter_jit`."""
+    compiler_options: dict[str, Any] | None = None
 
     def label(self, count: int, keywords: Collection[str]) -> tuple[Argument, ...]:
         """Identifies `count` positional arguments, and then the keyword arguments."""
@@ -63,8 +69,7 @@ class Signature(NamedTuple):
 def inspect_step(step: Callable[..., Any]) -> Signature:
     """Returns a function's signature, also under JAX's, NNX's or Equinox's `jit`.
 
-    JAX ignores the donation of a nested `jit`, so the outer one must repeat it. No
-    public interface gives these options before tracing.
+    JAX ignores the donation of a nested `jit`, so the outer one must repeat it.
     """
     names = _positional_names(step)
     if hasattr(step, "donate_rest"):  # Equinox's `filter_jit`
@@ -73,20 +78,12 @@ def inspect_step(step: Callable[..., Any]) -> Signature:
             donated.append(0)
         if getattr(step, "donate_rest", False):
             donated += range(1, len(names))
-        return Signature(names, static=(), donated=tuple(donated), static_numbers=True)
+        return Signature(step, names, (), tuple(donated), static_numbers=True)
 
-    jitted = getattr(step, "jitted_fn", step)  # NNX's `jit` wraps that of JAX
-    options = getattr(jitted, "_jit_info", None)
-    if options is None:
-        return Signature(names, static=(), donated=(), static_numbers=False)
+    function, static, donated_args, compiler_options = read_jit_options(step)
     # A negative position counts from the end.
-    static_positions = [i + len(names) if i < 0 else i for i in options.static_argnums]
-    return Signature(
-        names,
-        static=(*static_positions, *options.static_argnames),
-        donated=(*options.donate_argnums, *options.donate_argnames),
-        static_numbers=False,
-    )
+    static = [x + len(names) if isinstance(x, int) and x < 0 else x for x in static]
+    return Signature(function, names, static, donated_args, False, compiler_options)
 
 
 def _positional_names(step: Callable[..., Any]) -> tuple[str, ...]:
@@ -98,12 +95,32 @@ def _positional_names(step: Callable[..., Any]) -> tuple[str, ...]:
     return tuple(parameter.name for parameter in parameters if parameter.kind in kinds)
 
 
+class Form(enum.Enum):
+    """The form of the optimizer's state in a call, which the results follow."""
+
+    PLAIN = "one model's state"
+    REPLICAS = "the results of a step that has received a plain state"
+    STACKED = "a result of `replicate_state`"
+
+
+def find_form(values: Sequence[Any]) -> tuple[Form, int]:
+    """Returns the form of a call's optimizer state, and its number of replicas."""
+    states = list_outer_states(values)
+    if not states:
+        return Form.PLAIN, 1  # `find_state` gives the remedy
+    field = get_field(states[0], "replica_std")
+    (replica_std,) = jax.tree.leaves(field)
+    if any(trees.find_boxed(field)):
+        return Form.REPLICAS, len(replica_std)
+    return (Form.STACKED, len(replica_std)) if np.ndim(replica_std) else (Form.PLAIN, 1)
+
+
 def find_state(
     arguments: Sequence[Argument],
     values: Sequence[Any],
     state_args: Selection | None,
     shared_args: Selection,
-    stacked: bool,
+    form: Form,
 ) -> tuple[bool, ...]:
     """Returns whether each argument is state; see `replicate_step` for the rule."""
     for option, selection in ("state_args", state_args), ("shared_args", shared_args):
@@ -125,19 +142,20 @@ def find_state(
             "optimizer, with optax.apply_if_finite inside it"
         )
     leading = range(max(argument.position or 0 for argument in optimizers))
-    if state_args is None and stacked:
+    if state_args is None and form == Form.STACKED:
         state_args = leading
     elif state_args is None:
-        state_args = _infer_unstacked_state(arguments, values, leading, shared_args)
+        state_args = _infer_state(arguments, values, leading, shared_args)
     return tuple(
         argument in optimizers
+        or any(trees.find_boxed(value))
         or not argument.is_in(shared_args)
         and (argument.is_in(state_args) or trees.has_modules(value))
         for argument, value in zip(arguments, values, strict=True)
     )
 
 
-def _infer_unstacked_state(
+def _infer_state(
     arguments: Sequence[Argument],
     values: Sequence[Any],
     leading: range,
@@ -148,12 +166,16 @@ def _infer_unstacked_state(
     Without a replica axis, a batch that is taken for state would cause no error: all
     replicas would silently train on the same examples.
     """
-    exchanged = jax.tree.leaves(get_exchanged(list_outer_states(values)[0]))
-    param_shapes = Counter(x.shape for x in exchanged)
+    exchanged = jax.tree.leaves(get_exchanged(list_outer_states(values)[0]), is_boxed)
+    param_shapes = Counter(
+        x.stacked.shape[1:] if is_boxed(x) else x.shape for x in exchanged
+    )
 
     def is_model(argument: Argument, value: Any) -> bool:
         """Returns whether it holds parameters, or a copy such as their average."""
-        if trees.has_modules(value) or list_outer_states(value):
+        if trees.has_modules(value) or any(trees.find_boxed(value)):
+            return True
+        if list_outer_states(value):
             return True
         shapes = Counter(x.shape for x in trees.partition(value)[0])
         if len(exchanged) == 1:  # a batch might have that shape too
@@ -183,9 +205,10 @@ def assign_roles(
     is_state: Sequence[bool],
     shared_args: Selection,
     replicas: int,
-    stacked: bool,
+    form: Form,
 ) -> list[Role]:
     """Returns the role of each array in `values`, and checks its shape."""
+    stacked = form == Form.STACKED
     leaves = [trees.list_arrays(value) for value in values]
     inputs = [
         (argument, leaf.value)
@@ -195,19 +218,17 @@ def assign_roles(
     ]
     batch_size = _find_batch_size(inputs, replicas, stacked)
     roles = []
+    boxed = iter(trees.find_boxed(values))
     for argument, own, state in zip(arguments, leaves, is_state, strict=True):
         for leaf in own:
-            if state and stacked:
+            if next(boxed) or state and stacked:
                 roles.append(_assign_state_role(argument, leaf, replicas))
             elif state:
-                roles.append(_assign_unstacked_role(leaf))
+                roles.append(_assign_plain_role(leaf))
             elif argument.is_in(shared_args):
                 roles.append(Role.SHARED)
             else:
-                role = _assign_role(argument, leaf.value, batch_size, replicas)
-                if role == Role.STACKED and not stacked:  # an array of keys
-                    role = Role.BATCH if batch_size == replicas else Role.KEY
-                roles.append(role)
+                roles.append(_assign_role(argument, leaf.value, batch_size, replicas))
     return roles
 
 
@@ -253,21 +274,15 @@ def _assign_state_role(
         raise ValueError(
             f"argument {argument}{path and f' ({path})'} has shape {x.shape}, without "
             f"a leading axis of {replicas} replicas: pass it through replicate_state, "
-            "or set stacked=False; if it is not state, set state_args or shared_args"
+            "or replicate nothing; if it is not state, set state_args or shared_args"
         )
     return Role.STACKED
 
 
-def _assign_unstacked_role(leaf: trees.ArrayLeaf) -> Role:
-    path, x, shared = leaf
-    if shared:
-        return Role.SHARED
-    if "replica_std" in path.split("/") and x.ndim:
-        raise ValueError(
-            "the state has a replica axis, but stacked is False: leave out "
-            "replicate_state, or pass the state through unstack_replicas"
-        )
-    return Role.KEY if is_typed_key(x) or is_raw_key(x) else Role.LOCAL
+def _assign_plain_role(leaf: trees.ArrayLeaf) -> Role:
+    """Returns the role of one model's array in the state, such as a reset metric."""
+    is_key = is_typed_key(leaf.value) or is_raw_key(leaf.value)
+    return Role.KEY if is_key and not leaf.shared else Role.SHARED
 
 
 def _assign_role(

@@ -13,7 +13,7 @@ from jax.core import Tracer
 from jax.sharding import Mesh
 
 from jaxlab.optim.loop import trees
-from jaxlab.optim.loop.layout import get_spec, make_sharding
+from jaxlab.optim.loop.layout import get_host_memory, get_spec, make_sharding
 
 Spec = tuple[Any, ...] | None
 """An array's partition spec; None if it is not known."""
@@ -47,8 +47,14 @@ def fix_counter_type(x: Any) -> Any:
 
 
 def read_specs(arrays: Sequence[Any]) -> tuple[Spec, ...]:
-    """Returns the partition specs of a step's inputs."""
-    return tuple(None if isinstance(x, Tracer) else get_spec(x) for x in arrays)
+    """Returns the partition specs of a step's inputs.
+
+    That of an array in the host's memory is omitted: a constraint would move it.
+    """
+    return tuple(
+        None if isinstance(x, Tracer) or get_host_memory(x) else get_spec(x)
+        for x in arrays
+    )
 
 
 def constrain_inputs(

@@ -10,7 +10,6 @@ from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 
 from jaxlab.optim.keys import is_typed_key
 
-REPLICA_AXIS = "replica"
 DATA_AXIS = "data"
 """Mesh axis that shards a replica's batch, if the batch is not sharded already."""
 
@@ -64,42 +63,42 @@ def make_layout(replicas: int | Mesh, axis: str) -> Layout:
     return Layout(replicas, axis, mesh)
 
 
-def check_unstacked(layout: Layout) -> None:
-    """Raises ValueError unless replicas can hold their own values of an array."""
-    if layout.mesh is None and layout.size > 1:
-        raise ValueError(
-            f"with stacked=False, each of the {layout.size} replicas needs a device, "
-            f"but there are {jax.device_count()}: on CPU, set the environment variable "
-            f"JAX_NUM_CPU_DEVICES={layout.size}; otherwise use replicate_state"
-        )
-    if layout.axis != REPLICA_AXIS:  # checkpoints find the replicas by this name
-        raise ValueError(
-            f"with stacked=False, axis_name must be {REPLICA_AXIS!r}, not "
-            f"{layout.axis!r}: add an axis of that name to the mesh"
-        )
-
-
 def get_spec(x: Any) -> tuple[Any, ...]:
     """Returns an array's partition spec; () if it is not on a mesh."""
     sharding = getattr(x, "sharding", None)
     return tuple(sharding.spec) if isinstance(sharding, NamedSharding) else ()
 
 
-def make_sharding(mesh: Mesh, spec: tuple[Any, ...]) -> NamedSharding:
+def get_host_memory(x: Any) -> str | None:
+    """Returns the kind of memory of an array that was offloaded to the host."""
+    kind = getattr(getattr(x, "sharding", None), "memory_kind", None)
+    return kind if kind == "pinned_host" else None
+
+
+def to_device_memory(x: Any) -> Any:
+    """Fetches an array from the host's memory, where it cannot be computed with."""
+    if jax.typeof(x).memory_space == jax.memory.Space.Host:
+        return jax.device_put(x, jax.memory.Space.Device)
+    return x
+
+
+def make_sharding(
+    mesh: Mesh, spec: tuple[Any, ...], memory_kind: str | None = None
+) -> NamedSharding:
     """Returns a sharding, and explains a spec that is from another mesh."""
     if missing := [name for name in jax.tree.leaves(spec) if name not in mesh.shape]:
         raise ValueError(
             f"an array is sharded over {missing[0]!r}, but the replicas' mesh has axes "
             f"{mesh.axis_names}: pass a Mesh with all of these axes as replicas"
         )
-    return NamedSharding(mesh, PartitionSpec(*spec))
+    return NamedSharding(mesh, PartitionSpec(*spec), memory_kind=memory_kind)
 
 
 def put(x: Any, mesh: Mesh, spec: tuple[Any, ...]) -> Any:
     """Shards an array. Of a host array, each process takes its devices' parts."""
     if isinstance(x, Tracer):
         return _put_tracer(x, mesh, spec)
-    sharding = make_sharding(mesh, spec)
+    sharding = make_sharding(mesh, spec, get_host_memory(x))
     if getattr(x, "sharding", None) == sharding:
         return x
     if sharding.is_fully_addressable or not getattr(x, "is_fully_addressable", True):

@@ -5,17 +5,18 @@ compiler partitions each replica over the other axes. On one device, it is a `vm
 """
 
 import contextlib
+import re
+import traceback
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import jax
 import jax.extend
-import jax.numpy as jnp
 import numpy as np
 from jax.sharding import Mesh, PartitionSpec
 
 from jaxlab.optim.keys import derive_key
-from jaxlab.optim.loop import _compat, trees
+from jaxlab.optim.loop import diagnosis, trees
 from jaxlab.optim.loop.arguments import Role
 from jaxlab.optim.loop.layout import Layout, put
 from jaxlab.optim.loop.rewrite import adapt_jaxpr
@@ -34,18 +35,20 @@ class FlatStep(NamedTuple):
 
     call: Callable[..., Any]
     """Returns a tree whose leaves are arrays."""
-    probe: Callable[..., Any]
-    """The same, for abstract evaluation: it leaves no trace in NNX objects."""
     roles: list[Role]
-    returns_only_state: Callable[[Any], bool]
-    """Returns whether every result is a scalar or a part of the state."""
+    trace: Callable[..., Any] = jax.make_jaxpr
+    """Traces `call`, with the arguments of `jax.make_jaxpr`."""
 
 
 def map_stacked(step: FlatStep, layout: Layout) -> Callable[..., Any]:
-    """Returns the step of all replicas, whose results have a leading replica axis."""
+    """Returns the step of all replicas, whose results have a leading replica axis.
+
+    It returns the step's results and their `diagnosis.Status`.
+    """
 
     def per_replica(*arrays: Any) -> tuple[list[Any], list[Any], trees.Static]:
-        outputs = _call_replica(step, arrays, layout)
+        outputs = call_replica(step, arrays, layout)
+        outputs = outputs, diagnosis.measure_status(outputs)
         return trees.separate(outputs, trees.find_shared(outputs))
 
     def on_one_device(*arrays: Any) -> Any:
@@ -72,53 +75,26 @@ def map_stacked(step: FlatStep, layout: Layout) -> Callable[..., Any]:
         return [x[None] for x in own], shared, structure
 
     def on_mesh(*arrays: Any) -> Any:
-        return trees.join(*_shard_map(per_shard, step.roles, layout)(*arrays))
+        return trees.join(*map_shards(per_shard, step.roles, layout)(*arrays))
 
-    return on_one_device if layout.mesh is None else on_mesh
-
-
-def map_unstacked(step: FlatStep, layout: Layout) -> Callable[..., Any]:
-    """Returns the step of all replicas, whose results have the shapes of one's.
-
-    Results for each example are concatenated. All others are declared replicated over
-    the replica axis, so each replica's devices keep their own values.
-    """
-    if layout.mesh is None:
-        return _map_single_replica(step, layout)
-
-    def on_mesh(*arrays: Any) -> Any:
-        batch_axes: list[int | None] = []
-
-        def per_shard(*arrays: Any) -> Any:
-            outputs = _call_replica(step, arrays, layout)
-            batch_axes[:] = _find_batch_axes(step, arrays, outputs, layout.size)
-            is_local = [axis is None for axis in batch_axes]
-            examples, local, structure = trees.separate(outputs, is_local)
-            return _swap_to_front(examples, batch_axes), local, structure
-
-        size = _get_batch_size(arrays, step.roles) or 0
-        padding = -size % layout.size
-        if padding:
-            arrays = _pad_batch(arrays, step.roles, padding, layout)
-        examples, local, structure = _shard_map(per_shard, step.roles, layout)(*arrays)
-        if padding:
-            examples = [_trim(x, len(x) * size // (size + padding)) for x in examples]
-        return trees.join(_swap_to_front(examples, batch_axes), local, structure)
-
-    return on_mesh
+    mapped = on_one_device if layout.mesh is None else on_mesh
+    return lambda *arrays: mapped(*pad_batch(arrays, step.roles, layout))
 
 
-def _get_batch_size(arrays: Sequence[Any], roles: list[Role]) -> int | None:
+def get_batch_size(arrays: Sequence[Any], roles: list[Role]) -> int | None:
+    """Returns the number of examples, or None if no array is a batch."""
     pairs = zip(arrays, roles, strict=True)
     return next((len(x) for x, role in pairs if role == Role.BATCH), None)
 
 
-def _pad_batch(
-    arrays: Sequence[Any], roles: list[Role], padding: int, layout: Layout
-) -> tuple[Any, ...]:
+def pad_batch(
+    arrays: Sequence[Any], roles: list[Role], layout: Layout
+) -> Sequence[Any]:
     """Repeats the first examples, as an epoch's last batch may need."""
-    size = _get_batch_size(arrays, roles)
-    assert size is not None and layout.mesh is not None
+    size = get_batch_size(arrays, roles) or 0
+    padding = -size % layout.size
+    if not padding:
+        return arrays
     logger.warning(
         f"{layout.size} replicas cannot share a batch of {size} examples equally, so "
         f"{padding} of them are used twice in such steps"
@@ -127,80 +103,23 @@ def _pad_batch(
     padded = []
     for x, role in zip(arrays, roles, strict=True):
         if role == Role.BATCH:
-            x = put(unshard_first_axis(x)[order], layout.mesh, (layout.axis,))
+            x = unshard_first_axis(x)[order]
+            x = x if layout.mesh is None else put(x, layout.mesh, (layout.axis,))
         padded.append(x)
-    return tuple(padded)
+    return padded
 
 
-def _trim(x: jax.Array, length: int) -> jax.Array:
-    return unshard_first_axis(x)[:length]
-
-
-def _map_single_replica(step: FlatStep, layout: Layout) -> Callable[..., Any]:
-    def call(*arrays: Any) -> Any:
-        return jax.vmap(
-            lambda: step.call(*arrays),
-            out_axes=None,
-            axis_name=layout.axis,
-            axis_size=1,
-        )()
-
-    return call
-
-
-def _swap_to_front(arrays: list[Any], batch_axes: Sequence[int | None]) -> list[Any]:
-    axes = [axis for axis in batch_axes if axis is not None]
-    return [jnp.swapaxes(x, 0, axis) for x, axis in zip(arrays, axes, strict=True)]
-
-
-def _find_batch_axes(
-    step: FlatStep, arrays: Sequence[Any], outputs: Any, replicas: int
-) -> list[int | None]:
-    """Returns for each result the axis that grows with the batch, if it has one."""
-    results = jax.tree.leaves(outputs)
-    if Role.BATCH not in step.roles or step.returns_only_state(outputs):
-        return [None] * len(results)
-
-    def widen(x: Any, role: Role) -> Any:
-        if role != Role.BATCH:
-            return x
-        shape = (replicas * len(x), *x.shape[1:])
-        return jax.ShapeDtypeStruct(shape, x.dtype, sharding=jax.typeof(x).sharding)
-
-    try:
-        widened = jax.eval_shape(step.probe, *map(widen, arrays, step.roles))
-    except (TypeError, ValueError):  # the step is written for one size of batch
-        return [None] * len(results)
-
-    def find_axis(x: Any, wide: Any) -> int | None:
-        grown = [i for i in range(x.ndim) if wide.shape[i] != x.shape[i]]
-        if len(grown) == 1 and wide.shape[grown[0]] == replicas * x.shape[grown[0]]:
-            return grown[0]
-        return None
-
-    return list(map(find_axis, results, jax.tree.leaves(widened)))
-
-
-def _shard_map(
+def map_shards(
     per_shard: Callable[..., Any], roles: list[Role], layout: Layout
 ) -> Callable[..., Any]:
     """Maps a function that returns arrays to concatenate, others, and a structure."""
     mesh = layout.mesh
     assert isinstance(mesh, Mesh)
-    program_has_mesh = not jax.sharding.get_abstract_mesh().empty
-
-    def per_shard_as_written(*arrays: Any) -> Any:
-        with contextlib.ExitStack() as stack:
-            stack.enter_context(_compat.accept_own_mesh(mesh))
-            if not program_has_mesh:
-                stack.enter_context(_compat.hide_mesh_from_flax())
-            return per_shard(*arrays)
-
     sharded = PartitionSpec(layout.axis)
     replicated = PartitionSpec()
     in_specs = [sharded if role in _MAPPED_ROLES else replicated for role in roles]
     return jax.shard_map(
-        per_shard_as_written,
+        per_shard,
         mesh=mesh,
         in_specs=tuple(in_specs),
         out_specs=(sharded, replicated, replicated),
@@ -210,7 +129,7 @@ def _shard_map(
     )
 
 
-def _call_replica(step: FlatStep, arrays: Sequence[Any], layout: Layout) -> Any:
+def call_replica(step: FlatStep, arrays: Sequence[Any], layout: Layout) -> Any:
     """Calls the step with this replica's keys."""
     inputs = []
     for x, role in zip(arrays, step.roles, strict=True):
@@ -218,10 +137,12 @@ def _call_replica(step: FlatStep, arrays: Sequence[Any], layout: Layout) -> Any:
             x = derive_key(x, jax.lax.axis_index(layout.axis))
         inputs.append(x)
     try:
-        jaxpr, shapes = jax.make_jaxpr(step.call, return_shape=True)(*inputs)
+        jaxpr, shapes = step.trace(step.call, return_shape=True)(*inputs)
     except (TypeError, ValueError) as error:
         _explain_batch_size(error, inputs, step.roles, layout.size)
+        _explain_mesh(error)
         raise
+    diagnosis.warn_if_all_reduced(jaxpr.jaxpr, shapes, layout.axis)
     flat_call = jax.extend.core.jaxpr_as_fun(adapt_jaxpr(jaxpr, layout.axis))
 
     def run(*arrays: Any) -> Any:
@@ -235,11 +156,34 @@ def _explain_batch_size(
     error: Exception, inputs: list[Any], roles: list[Role], replicas: int
 ) -> None:
     """Adds the remedy to an error that comes from a batch size in the step's code."""
-    size = _get_batch_size(inputs, roles)
-    if size is not None and replicas > 1 and f"{replicas * size}" in str(error):
+    size = get_batch_size(inputs, roles)
+    if (
+        size is not None
+        and replicas > 1
+        and re.search(rf"\b{replicas * size}\b", str(error))
+    ):
         error.add_note(
             f"Each of the {replicas} replicas receives {size} of the {replicas * size} "
             "examples: in the step, take the batch size from an argument's shape."
+        )
+
+
+def _explain_mesh(error: Exception) -> None:
+    """Adds the remedy to an error that comes from the replicas' `shard_map`.
+
+    That sets a mesh whose replica axis is manual. JAX then rejects the program's own
+    mesh, and Linen turns partitioning annotations into constraints.
+    """
+    files = [frame.filename for frame in traceback.extract_tb(error.__traceback__)]
+    if any(name.endswith("flax/core/meta.py") for name in files):
+        error.add_note(
+            "The replicas run under a mesh, where Flax applies partitioning "
+            "annotations: replace nn.with_partitioning by nn.with_logical_partitioning."
+        )
+    elif "mesh" in str(error).lower() and "Manual" in str(error):
+        error.add_note(
+            "The replicas run in a shard_map, so the step must not name its mesh: omit "
+            "mesh= from its own shard_map, and pass out_sharding a bare PartitionSpec."
         )
 
 

@@ -6,29 +6,35 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Any, NamedTuple
 
 import jax
+import jax.numpy as jnp
 from jax.core import Tracer
 from jax.sharding import Mesh
 
-from jaxlab.optim.loop import carry, mapping, trees
+from jaxlab.optim.loop import carry, diagnosis, dispatch, mapping, trees
 from jaxlab.optim.loop.arguments import (
     Argument,
+    Form,
     Role,
     assign_roles,
+    find_form,
     find_state,
     inspect_step,
 )
 from jaxlab.optim.loop.layout import (
     Layout,
-    check_unstacked,
     get_batch_spec,
     get_spec,
     make_layout,
     normalize_spec,
     put,
 )
-from jaxlab.optim.loop.relayout import move_replicas
-from jaxlab.optim.replicas import numbers_to_arrays
+from jaxlab.optim.loop.merging import merge_state
+from jaxlab.optim.loop.state import Tree, stack_state
+from jaxlab.optim.replicas import clear_unsent, is_array, numbers_to_arrays
+from jaxlab.system.logs import get_logger
+from jaxlab.system.replicas import Replicas, unbox
 
+logger = get_logger(__name__)
 TAG = "jaxlab.optim.replicate_step"
 _Transform = Callable[[Callable[..., Any]], Callable[..., Any]]
 
@@ -40,75 +46,98 @@ def replicate_step(
     state_args: Collection[int | str] | None = None,
     shared_args: Collection[int | str] = (),
     axis_name: str = "replica",
-    stacked: bool = True,
 ) -> "ReplicatedStep":
     """Returns a compiled step that runs `step` on every replica, with its signature.
 
     `step` is written for one model, and its optimizer is `compressed_gossip`, `noloco`
-    or `diloco`. If it is under `jax.jit`, `nnx.jit` or `equinox.filter_jit`, its static
+    or `diloco`. Call the result with one model's state, and then with what it returns.
+    In its results, and in NNX objects that it updates, each array has become
+    `Replicas`. `merge_replicas` and `select_replica` turn those into one model.
+
+    If `step` is under `jax.jit`, `nnx.jit` or `equinox.filter_jit`, its static
     arguments stay static and its donated state stays donated. Each replica receives:
 
-    - its own state: the arguments up to the optimizer's state, and all NNX objects,
-      which are updated in place;
+    - its own state: the parameters, the optimizer's state, other arguments before it,
+      all NNX objects, and all `Replicas`;
     - its own version of any PRNG key;
-    - its share of the leading axis of all other arrays, which are the global batch;
+    - its share of the leading axis of all other arrays, which are the global batch. If
+      that does not divide evenly, its first examples are repeated, with a warning;
     - scalars, and leaves that are not arrays, unchanged.
 
-    No result is averaged, since all replicas would then wait for each other.
+    The step logs a warning if a replica is ruined, if the replicas' counters drift
+    apart, or if it all-reduces its gradient. Given a state from `replicate_state`, it
+    returns bare arrays with a leading replica axis, and the batch must divide evenly.
 
     Args:
         step: the training step.
         replicas: a mesh with the axis `axis_name`, or a number of replicas, which
-            divide all devices among them.
+            divide all devices among them. With too few devices, they share one.
         state_args: positions or names of the state arguments, if not the leading ones.
         shared_args: positions or names of read-only arguments that every replica
             receives unchanged, such as frozen weights.
         axis_name: as passed to `noloco`.
-        stacked: if True, the state comes from `replicate_state`, and it and every
-            result have a leading replica axis. If False, they have the shapes of one
-            model, so the loop around the step needs no change. Each replica's devices
-            then hold their own values, and the host reads those of its first replica.
-            Results for each example cover the global batch. If that does not divide
-            evenly, its first examples are repeated. See `stack_replicas`.
+
+    Returns:
+        The step. Its method `lower` is that of a jitted function, and
+        `replicate(state)` returns one model's state in the form of the step's results.
 
     Raises:
-        ValueError: when the step is called with state that is not replicated or not
-            `noloco`'s, or, if `stacked`, with a batch that the replicas cannot share
-            equally.
+        ValueError: when the step is called without the state of such an optimizer, or
+            with arrays whose role is ambiguous.
 
     Examples:
         >>> import jax, jax.numpy as jnp, optax
-        >>> from jaxlab.optim import noloco, replicate_state, replicate_step
-        >>> tx, w = noloco(optax.sgd(0.1), axis_size=2), jnp.zeros(3)
+        >>> from jaxlab.optim import merge_replicas, noloco, replicate_step
+        >>> tx, w = noloco(optax.sgd(0.5), axis_size=2), jnp.ones(3)
         >>> def step(w, state, x):
         ...     loss, grads = jax.value_and_grad(lambda w: jnp.mean(x @ w))(w)
         ...     updates, state = tx.update(grads, state, w)
         ...     return optax.apply_updates(w, updates), state, loss
-        >>> x = jnp.ones((8, 3))
-        >>> _, _, loss = replicate_step(step, 2, stacked=False)(w, tx.init(w), x)
-        >>> loss.shape
-        ()
-        >>> w, state = replicate_state((w, tx.init(w)), 2)
-        >>> w, state, loss = replicate_step(step, 2)(w, state, x)
-        >>> loss.shape
-        (2,)
+        >>> w, state, loss = replicate_step(step, 2)(w, tx.init(w), jnp.ones((8, 3)))
+        >>> float(loss), merge_replicas(w).tolist()
+        (3.0, [0.5, 0.5, 0.5])
     """
     layout = make_layout(replicas, axis_name)
-    if not stacked:
-        check_unstacked(layout)
-    return ReplicatedStep(step, layout, state_args, shared_args, stacked)
+    return ReplicatedStep(step, layout, state_args, shared_args)
+
+
+class Call(NamedTuple):
+    """The arguments of a call, with NNX objects as pure trees."""
+
+    num_positional: int
+    arguments: tuple[Argument, ...]
+    values: list[Any]
 
 
 class _Program(NamedTuple):
     """The step of all replicas, for one structure and shape of the arguments."""
 
     run: Any
-    """Jitted function of the arrays' partition specs, and the arguments' arrays."""
+    """Jitted function of the arrays' partition specs, and the arguments' arrays. It
+    returns the results' arrays, their `_Structure`, and a `diagnosis.Status`."""
     roles: list[Role]
     state: Collection[int]
     """Indices of the state's arrays among all arrays."""
     batch_shapes: dict[int, tuple[int, ...]]
     """Shapes of the batch's arrays, by their index among all arrays."""
+
+
+class _Structure(NamedTuple):
+    """The results of a program, without their arrays."""
+
+    skeleton: trees.Skeleton
+    is_boxed: tuple[bool, ...]
+    """For each array, whether it is returned in `Replicas`."""
+    has_modules: bool
+
+
+class _LastCall(NamedTuple):
+    """All that is needed to run another call with the same kinds of arguments."""
+
+    shortcut: dispatch.Shortcut
+    run: Any
+    specs: trees.Static
+    has_modules: bool
 
 
 class ReplicatedStep:
@@ -120,17 +149,18 @@ class ReplicatedStep:
         layout: Layout,
         state_args: Collection[int | str] | None,
         shared_args: Collection[int | str],
-        stacked: bool,
     ):
         functools.update_wrapper(self, step, updated=())
-        self._step = step
-        self._layout = layout
+        self.layout = layout
+        self.make_stacked_tracer: Callable[[], Any] = lambda: jax.make_jaxpr
+        """Returns the `FlatStep.trace` for a state from `replicate_state`."""
         self._signature = inspect_step(step)
         self._state_args = None if state_args is None else _as_tuple(state_args)
         self._shared_args = _as_tuple(shared_args)
-        self._stacked = stacked
         self._transforms: tuple[_Transform, ...] = ()
         self._programs: dict[Any, _Program] = {}
+        self._last: _LastCall | None = None
+        self._watcher = diagnosis.Watcher()
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         """Runs the step on every replica."""
@@ -141,16 +171,36 @@ class ReplicatedStep:
                 step = transform(functools.partial(step))
             return step(*args, **kwargs)
         with trees.track_modules(TAG):
-            run, arrays = self._prepare(args, kwargs)
-            outputs = trees.thaw_constants(run(carry.read_specs(arrays), *arrays))
-            _, result = trees.merge_modules(outputs, TAG, inner=False)
-        return result
+            run, inputs = self._prepare(args, kwargs)
+            arrays, structure, status = run(*inputs)
+            skeleton, is_boxed, has_modules = structure.value
+            # This is three times as fast as unflattening a tree that has the boxes.
+            pairs = zip(arrays, is_boxed, strict=True)
+            arrays = [Replicas(x) if flag else x for x, flag in pairs]
+            outputs = skeleton.fill(arrays)
+            if has_modules:
+                outputs = trees.merge_modules(outputs, TAG, inner=False)
+        self._watcher.observe(status)
+        return outputs[1]
 
     def lower(self, *args: Any, **kwargs: Any) -> jax.stages.Lowered:
         """Lowers the step, to inspect its collectives and memory as with `jax.jit`."""
         with trees.track_modules(TAG):
-            run, arrays = self._prepare(args, kwargs)
-            return run.lower(carry.read_specs(arrays), *arrays)
+            run, inputs = self._prepare(args, kwargs)
+            return run.lower(*inputs)
+
+    def replicate(self, state: Tree) -> Tree:
+        """Returns one model's state as the step's results have it, with `Replicas`.
+
+        Use it for the target of a checkpoint library, or the carry of a `lax.scan`. If
+        the state has `Replicas` already, all replicas get their mean.
+        """
+        return trees.merge_modules(self._replicate(trees.split_modules(state)))
+
+    def _replicate(self, tree: Tree) -> Tree:
+        if any(trees.find_boxed(tree)):
+            tree = clear_unsent(merge_state(tree), self.layout.size)
+        return trees.box_stacked(stack_state(tree, self.layout))
 
     def transform_program(self, transform: _Transform) -> "ReplicatedStep":
         """Returns this step with a transformation, such as `overlap`, inside its `jit`.
@@ -165,25 +215,83 @@ class ReplicatedStep:
         step = copy.copy(self)
         step._transforms = transforms
         step._programs = {}
+        step._last = None
         return step
 
     def _prepare(
         self, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> tuple[Any, list[Any]]:
-        """Returns the jitted function for these arguments, and its sharded inputs."""
-        signature = self._signature
-        arguments = signature.label(len(args), kwargs)
+        """Returns the jitted function for these arguments, and its inputs."""
+        arguments = self._signature.label(len(args), kwargs)
         values = [
-            trees.Static(value) if argument.is_in(signature.static) else value
+            trees.Static(value) if argument.is_in(self._signature.static) else value
             for argument, value in zip(
                 arguments, (*args, *kwargs.values()), strict=True
             )
         ]
-        values = trees.split_modules(values, TAG)
-        if not signature.static_numbers:
-            values = numbers_to_arrays(values, keep_bools=True)
-        arrays, skeleton = trees.partition(values)
-        key = len(args), arguments, skeleton, *((x.shape, x.dtype) for x in arrays)
+        last = self._last
+        labels = trees.Static((len(args), arguments))
+        # A search for NNX objects costs as much as the rest of a call. Without it, any
+        # that have been added give another structure, and so do not match.
+        is_searched = last is None or last.has_modules
+        if is_searched:
+            values = trees.split_modules(values, TAG)
+        if last is not None:
+            inputs = last.shortcut.match((labels, values))
+            if inputs is not None:
+                return last.run, [last.specs, *inputs]
+        if not is_searched:
+            values = trees.split_modules(values, TAG)
+
+        call = Call(len(args), arguments, values)
+        replicated = self._replicate_arguments(call)
+        converted = replicated.values
+        if not self._signature.static_numbers:
+            converted = numbers_to_arrays(converted, keep_bools=True)
+        program = self._find_program(call._replace(values=converted))
+        converters = [
+            functools.partial(self._convert, role, index in program.state)
+            for index, role in enumerate(program.roles)
+        ]
+        arrays, _ = trees.partition(converted)
+        inputs = [f(x) for f, x in zip(converters, arrays, strict=True)]
+        specs = trees.Static(carry.read_specs(inputs))
+        if replicated is call and not _is_traced(inputs):
+            shortcut = dispatch.record_shortcut(
+                (labels, values), converted, inputs, converters
+            )
+            has_modules = trees.has_modules(values)
+            self._last = _LastCall(shortcut, program.run, specs, has_modules)
+        return program.run, [specs, *inputs]
+
+    def _replicate_arguments(self, call: Call) -> Call:
+        """Returns the call with `Replicas` for its state, or itself if it has them."""
+        form, count = find_form(call.values)
+        size = self.layout.size
+        if form == Form.STACKED or (form == Form.REPLICAS and count == size):
+            return call
+        is_state = self._find_state(call, form)
+        state = {i: x for i, x in enumerate(call.values) if is_state[i]}
+        if form == Form.REPLICAS:
+            logger.warning(
+                f"the state has {count} replicas and the step {size}, so all continue "
+                "from their mean"
+            )
+        # Gossip sends only changes, so replicas with a new optimizer must start equal.
+        state = self._replicate(state)
+        return call._replace(
+            values=[state.get(i, x) for i, x in enumerate(call.values)]
+        )
+
+    def _find_state(self, call: Call, form: Form) -> tuple[bool, ...]:
+        return find_state(
+            call.arguments, call.values, self._state_args, self._shared_args, form
+        )
+
+    def _find_program(self, call: Call) -> _Program:
+        arrays, skeleton = trees.partition(call.values)
+        types = [(x.shape, x.dtype) for x in arrays]
+        key = call.num_positional, call.arguments, skeleton, *types
         try:
             program = self._programs.get(key)
         except TypeError as error:
@@ -192,99 +300,107 @@ class ReplicatedStep:
                 "convert it, or bind it to the step with functools.partial"
             ) from None
         if program is None:
-            program = self._programs[key] = self._build(len(args), arguments, values)
-        inputs = []
-        for index, (x, role) in enumerate(zip(arrays, program.roles, strict=True)):
-            if not self._stacked:
-                x = move_replicas(x, self._layout)
-            if index in program.state:
-                x = carry.fix_counter_type(x)
-            inputs.append(_shard(x, role, self._layout))
-        return program.run, inputs
+            program = self._programs[key] = self._build(call)
+        return program
 
-    def _build(
-        self, num_positional: int, arguments: Sequence[Argument], values: list[Any]
-    ) -> _Program:
-        layout = self._layout
-        shared_args = self._shared_args
-        stacked = self._stacked
-        is_state = find_state(arguments, values, self._state_args, shared_args, stacked)
+    def _convert(self, role: Role, is_state: bool, x: Any) -> Any:
+        """Puts an input on the mesh, if it is not there already."""
+        size, axis, mesh = self.layout
+        x = x if is_array(x) else jnp.asarray(x)
+        if is_state:
+            x = carry.fix_counter_type(x)
+        if mesh is None:
+            return x
+        spec = get_spec(x)
+        if role == Role.BATCH and len(x) % size == 0:  # else the step pads it
+            spec = get_batch_spec(x, mesh, axis)
+        elif role == Role.STACKED:
+            spec = (axis, *spec[1:])
+        return put(x, mesh, normalize_spec(spec, x.ndim, mesh))
+
+    def _build(self, call: Call) -> _Program:
+        _, arguments, values = call
+        form, _ = find_form(values)
+        is_state = self._find_state(call, form)
         roles = assign_roles(
-            arguments, values, is_state, shared_args, layout.size, stacked
+            arguments, values, is_state, self._shared_args, self.layout.size, form
         )
         inputs, _ = trees.partition(values)
         shapes = {i: x.shape for i, x in enumerate(inputs) if roles[i] == Role.BATCH}
         for earlier in self._programs.values():
             _check_not_fed_back(earlier.batch_shapes, shapes)
         state, donated = self._list_state(arguments, values, is_state)
-        call = self._flatten_call(num_positional, arguments, values, is_state)
-
-        def returns_only_state(outputs: Any) -> bool:
-            matches = carry.match_state(state, outputs)
-            results = enumerate(jax.tree.leaves(outputs))
-            return all(i in matches or not x.ndim for i, x in results)
-
-        step = mapping.FlatStep(
-            call=functools.partial(call, TAG),
-            probe=functools.partial(call, None),
-            roles=roles,
-            returns_only_state=returns_only_state,
-        )
-        map_over_replicas = mapping.map_stacked if stacked else mapping.map_unstacked
+        mapped = self._map(self._flatten_call(call, is_state), roles, form, state)
         donate = [i for i in donated if roles[i] != Role.KEY]
-        run = self._jit(map_over_replicas(step, layout), state, donate)
+        run = self._jit(mapped, state, donate, form)
         return _Program(run, roles, state.keys(), shapes)
 
-    def _flatten_call(
+    def _map(
         self,
-        num_positional: int,
-        arguments: Sequence[Argument],
-        values: list[Any],
-        is_state: Sequence[bool],
+        call: Callable[..., Any],
+        roles: list[Role],
+        form: Form,
+        state: dict[int, trees.ArrayLeaf],
     ) -> Callable[..., Any]:
+        """Returns the step of all replicas, given a result of `_flatten_call`."""
+        trace = self.make_stacked_tracer() if form == Form.STACKED else jax.make_jaxpr
+        step = mapping.FlatStep(functools.partial(call, TAG), roles, trace)
+        return mapping.map_stacked(step, self.layout)
+
+    def _flatten_call(self, call: Call, is_state: Sequence[bool]) -> Callable[..., Any]:
         """Returns the step as a function of NNX's tag and the arguments' arrays."""
-        _, skeleton = trees.partition(values)
+        num_positional, arguments, values = call
+        _, skeleton = trees.partition(unbox(values))
         mutable = [
             s and trees.has_modules(v) for s, v in zip(is_state, values, strict=True)
         ]
 
-        def call(tag: str | None, *arrays: Any) -> Any:
+        def call_step(tag: str | None, *arrays: Any) -> Any:
             values = trees.merge_modules(skeleton.fill(arrays), tag, inner=True)
             values = [v.value if isinstance(v, trees.Static) else v for v in values]
             names = [str(argument) for argument in arguments[num_positional:]]
             kwargs = dict(zip(names, values[num_positional:], strict=True))
-            result = self._step(*values[:num_positional], **kwargs)
+            result = self._signature.function(*values[:num_positional], **kwargs)
             mutated = [v for v, flag in zip(values, mutable, strict=True) if flag]
             outputs = trees.split_modules((mutated, result), tag)
             if not self._signature.static_numbers:
                 outputs = numbers_to_arrays(outputs, keep_bools=True)
             return trees.freeze_constants(outputs)
 
-        return call
+        return call_step
 
     def _jit(
         self,
         mapped: Callable[..., Any],
         state: dict[int, trees.ArrayLeaf],
         donate: Sequence[int],
+        form: Form,
     ) -> Any:
         """Returns `_Program.run` for the step of all replicas."""
-        layout = self._layout
+        _, axis, mesh = self.layout
 
-        def run(specs: Sequence[carry.Spec], *arrays: Any) -> Any:
+        def run(specs: trees.Static, *arrays: Any) -> Any:
             program = mapped
-            if self._transforms and layout.mesh is not None:
-                program = carry.constrain_inputs(program, specs, layout.mesh)
+            if self._transforms and mesh is not None:
+                program = carry.constrain_inputs(program, specs.value, mesh)
             for transform in self._transforms:
                 program = transform(program)
-            outputs = program(*arrays)
-            if layout.mesh is None:
-                return outputs
-            return carry.keep_shardings(outputs, state, specs, layout.mesh, layout.axis)
+            outputs, status = program(*arrays)
+            if mesh is not None:
+                outputs = carry.keep_shardings(outputs, state, specs.value, mesh, axis)
+            boxed = trees.box_stacked(outputs) if form == Form.REPLICAS else outputs
+            is_boxed = tuple(trees.find_boxed(boxed))
+            results, skeleton = trees.partition(trees.thaw_constants(outputs))
+            structure = _Structure(skeleton, is_boxed, trees.has_modules(outputs))
+            return results, trees.Static(structure), status
 
         # Profiles and reports of recompilation then name the user's function.
-        run.__name__ = getattr(self._step, "__name__", "step")
-        return jax.jit(run, static_argnums=0, donate_argnums=[1 + i for i in donate])
+        run.__name__ = getattr(self, "__name__", "step")
+        return jax.jit(
+            run,
+            donate_argnums=[1 + i for i in donate],
+            compiler_options=self._signature.compiler_options,
+        )
 
     def _list_state(
         self, arguments: Sequence[Argument], values: list[Any], is_state: Sequence[bool]
@@ -294,7 +410,7 @@ class ReplicatedStep:
         donated = []
         start = 0
         for argument, value, flag in zip(arguments, values, is_state, strict=True):
-            leaves = dict(enumerate(trees.list_arrays(value), start))
+            leaves = dict(enumerate(trees.list_arrays(unbox(value)), start))
             start += len(leaves)
             if not flag:
                 continue
@@ -328,16 +444,3 @@ def _is_traced(tree: Any) -> bool:
 
 def _as_tuple(selection: Collection[int | str]) -> tuple[int | str, ...]:
     return (selection,) if isinstance(selection, int | str) else tuple(selection)
-
-
-def _shard(x: Any, role: Role, layout: Layout) -> Any:
-    """Puts an input on the mesh, if it is not there already."""
-    _, axis, mesh = layout
-    if mesh is None:
-        return x
-    spec = get_spec(x)
-    if role == Role.BATCH and len(x) % layout.size == 0:  # else the step pads it
-        spec = get_batch_spec(x, mesh, axis)
-    elif role == Role.STACKED:
-        spec = (axis, *spec[1:])
-    return put(x, mesh, normalize_spec(spec, x.ndim, mesh))

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 import jax
 
 from jaxlab.optim.replicas import is_array, map_replicas
+from jaxlab.system.replicas import box, is_boxed
 
 
 @jax.tree_util.register_static
@@ -44,6 +45,8 @@ class Skeleton:
 
     def fill(self, arrays: Iterable[Any]) -> Any:
         """Returns the tree with these arrays."""
+        if not any(self.constants):
+            return self.treedef.unflatten(arrays)
         arrays = iter(arrays)
         leaves = [next(arrays) if c is None else c[1] for c in self.constants]
         return jax.tree.unflatten(self.treedef, leaves)
@@ -96,9 +99,15 @@ def join(unflagged: list[Any], flagged: list[Any], structure: Static) -> Any:
     return skeleton.fill(next(sources[flag]) for flag in flags)
 
 
-def freeze_constants(tree: Any) -> Any:
-    """Makes the leaves that are not arrays static, so that `jit` can return them."""
-    return jax.tree.map(lambda x: x if is_array(x) else _Constant(type(x), x), tree)
+def find_boxed(tree: Any) -> list[bool]:
+    """Returns for each of a tree's arrays whether it is in `Replicas`."""
+    nodes = jax.tree.leaves(tree, is_leaf=is_boxed)
+    return [is_boxed(x) for x in nodes if is_boxed(x) or is_array(x)]
+
+
+def box_stacked(tree: Any) -> Any:
+    """Puts each array of a tree in `Replicas`, unless all replicas share it."""
+    return map_replicas(lambda x: box(x) if is_array(x) else x, lambda x: x, tree)
 
 
 def thaw_constants(tree: Any) -> Any:
@@ -108,6 +117,11 @@ def thaw_constants(tree: Any) -> Any:
         tree,
         is_leaf=lambda x: isinstance(x, _Constant),
     )
+
+
+def freeze_constants(tree: Any) -> Any:
+    """Makes the leaves that are not arrays static, so that `jit` can return them."""
+    return jax.tree.map(lambda x: x if is_array(x) else _Constant(type(x), x), tree)
 
 
 class _SplitModule(NamedTuple):

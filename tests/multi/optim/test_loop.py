@@ -68,6 +68,57 @@ np.testing.assert_allclose(float(mean), losses.mean(), rtol=1e-5)
 """
 
 
+BOXED = """
+import sys
+import jax, jax.numpy as jnp, numpy as np, orbax.checkpoint as ocp, pytest
+
+rank = int(sys.argv[2])
+jax.distributed.initialize(f"127.0.0.1:{sys.argv[1]}", 2, rank)
+
+from jaxlab import checkpoint, optim
+from tests.optim.support import regression
+
+tx = regression.make_optimizer(2)
+step = optim.replicate_step(regression.make_step(tx), 2)
+batches = regression.make_batches()
+w = jnp.asarray(regression.INITIAL)
+for stop in 3, 5:
+    state, start, save = checkpoint.resume(f"{FOLDER}/own", [w, tx.init(w)])
+    for batch in batches[start:stop]:
+        *state, loss = step(*state, *batch)
+    save(stop, state)
+    save.wait()
+assert start == 3
+with ocp.StandardCheckpointer() as orbax:
+    orbax.save(f"{FOLDER}/orbax", state)
+    state = orbax.restore(f"{FOLDER}/orbax", step.replicate([w, tx.init(w)]))
+for batch in batches[5:]:
+    *state, loss = step(*state, *batch)
+expected, losses = regression.train_reference(2, batches)
+np.testing.assert_allclose(optim.merge_replicas(state)[0], expected.mean(0), atol=1e-5)
+np.testing.assert_allclose(optim.select_replica(state, 1)[0], expected[1], atol=1e-5)
+np.testing.assert_allclose(float(loss.mean()), losses.mean(), rtol=1e-5)
+if rank == 0:  # as when only one process logs
+    with pytest.raises(TypeError, match="in every process"):
+        float(loss)
+
+x, y = batches[0]
+y[-1] = np.nan
+for _ in range(3):
+    *state, _ = jax.block_until_ready(step(*state, x, y))
+optim.merge_replicas(state[0])
+"""
+
+
+@pytest.mark.slow
+def test_two_processes_resume_merge_and_report_a_ruined_replica(tmp_path):
+    results = run_ranks(f"FOLDER = {str(tmp_path)!r}{BOXED}", 2)
+    for rank, (code, _, errors) in enumerate(results):
+        assert code == 0, errors[-3000:]
+        assert "replica 1 is not finite, which ruins the mean" in errors
+        assert ("replica 1 is not finite, and its" in errors) == (rank == 1)
+
+
 @pytest.mark.slow
 def test_two_processes_match_the_reference():
     for code, _, errors in run_ranks(PROGRAM, 2):

@@ -275,9 +275,7 @@ def test_misuse_gives_one_line_with_the_remedy():
         "wrap the step in jaxlab.optim.replicate_step": lambda: plain(
             single, tx.init(single), X, Y
         ),
-        "argument w has shape .* replicate_state": lambda: step(
-            single, tx.init(single), X, Y
-        ),
+        "argument w has shape .* replicate_state": lambda: step(single, state[1], X, Y),
         "use noloco": lambda: step(*start(optax.adam(0.1), 8), X, Y),
         "apply_if_finite inside it": lambda: step(*start(outside, 8), X, Y),
         "12 examples, .* pad or drop": lambda: step(*state, X[:12], Y[:12]),

@@ -40,6 +40,7 @@ from tests.optim.support.replicas import (
     make_mesh,
 )
 
+pytestmark = pytest.mark.filterwarnings("ignore:with stacked=False")
 slow = pytest.mark.slow
 EXPECTED, LOSSES = train_reference(4, make_batches())
 

@@ -1,0 +1,202 @@
+"""Returns one model from the state of all replicas: their mean, or one of them."""
+
+from collections.abc import Callable, Sequence
+from typing import Any, TypeVar
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax.core import Tracer
+from jax.sharding import NamedSharding, PartitionSpec
+
+from jaxlab.optim.keys import is_raw_key, is_typed_key
+from jaxlab.optim.loop import diagnosis, trees
+from jaxlab.optim.loop.layout import get_spec, to_device_memory
+from jaxlab.optim.replicas import (
+    get_field,
+    list_outer_states,
+    merge_array,
+    unshard_first_axis,
+)
+from jaxlab.system.logs import get_logger
+from jaxlab.system.replicas import unbox
+
+logger = get_logger(__name__)
+Tree = TypeVar("Tree")
+_MAY_BE_UNKNOWN = frozenset({"replica_std", "expected_params"})
+"""Fields of the optimizers' states that are not finite until they are first set."""
+_EQUAL_STEPS = 10
+"""Steps for which an equal start and a warmup from zero may keep the replicas equal."""
+
+
+def merge_replicas(state: Tree) -> Tree:
+    """Returns one model from the replicas' state, to evaluate, export or serve.
+
+    Floating-point and complex arrays are averaged, BatchNorm statistics included. Of
+    integers, booleans and PRNG keys, replica 0's are taken. Arrays keep their sharding
+    over the other mesh axes. `state` is not modified, so training can continue. In a
+    multi-process job, all processes must call this.
+
+    Outside `jit`, it logs a warning if a replica is not finite or has diverged, and if
+    integers such as counters differ between the replicas.
+
+    Args:
+        state: results of a replicated step, or a part of them. Without any `Replicas`,
+            every array must have a leading replica axis, as under `jax.pmap`.
+
+    Raises:
+        ValueError: if the arrays have no common leading axis.
+
+    Examples:
+        >>> import jax.numpy as jnp
+        >>> from jaxlab.optim import merge_replicas
+        >>> merge_replicas(jnp.array([[1.0, 2.0], [3.0, 6.0]])).tolist()
+        [2.0, 4.0]
+    """
+    return trees.merge_modules(merge_state(trees.split_modules(state)))
+
+
+def merge_state(tree: Tree) -> Tree:
+    """Does the work of `merge_replicas`, for a state whose NNX objects are split."""
+    stacked = _find_stacked(tree)
+    if not any(isinstance(leaf.value, Tracer) for leaf in stacked.values()):
+        _report_problems(list(stacked.values()))
+        _report_equal_replicas(tree)
+    return _reduce(tree, stacked, _merge_arrays)
+
+
+def select_replica(state: Tree, index: int) -> Tree:
+    """Returns the model of one replica; see `merge_replicas` for `state`.
+
+    In a multi-process job, all processes must call this with the same index.
+
+    Raises:
+        ValueError: if there is no replica with that index.
+
+    Examples:
+        >>> import jax.numpy as jnp
+        >>> from jaxlab.optim import select_replica
+        >>> select_replica(jnp.array([[1.0, 2.0], [3.0, 6.0]]), 1).tolist()
+        [3.0, 6.0]
+    """
+    tree = trees.split_modules(state)
+    stacked = _find_stacked(tree)
+    for count in {len(leaf.value) for leaf in stacked.values()}:
+        if not 0 <= index < count:
+            raise ValueError(f"index is {index}; the replicas are 0 to {count - 1}")
+    return trees.merge_modules(_reduce(tree, stacked, _select_arrays, index))
+
+
+def _find_stacked(tree: Any) -> dict[int, trees.ArrayLeaf]:
+    """Returns the arrays that have a replica axis, by their index among all arrays."""
+    leaves = trees.list_arrays(unbox(tree))
+    is_stacked = trees.find_boxed(tree)
+    if not any(is_stacked):
+        is_stacked = [leaf.value.ndim > _count_own_dims(leaf) for leaf in leaves]
+    stacked = {i: leaf for i, leaf in enumerate(leaves) if is_stacked[i]}
+    sizes = {len(leaf.value) for leaf in stacked.values()}
+    if len(sizes) > 1:
+        raise ValueError(
+            f"the arrays' leading axes have sizes {sorted(sizes)}, so they are not "
+            "replicas: merge the state from replicate_state or a replicated step, once"
+        )
+    return stacked
+
+
+def _count_own_dims(leaf: trees.ArrayLeaf) -> int:
+    """Returns the rank up to which an array has no replica axis.
+
+    The shared `count` and `key` have that axis only under `pmap`.
+    """
+    return 1 if leaf.shared and leaf.value.dtype == jnp.uint32 else 0
+
+
+def _reduce(
+    tree: Any,
+    stacked: dict[int, trees.ArrayLeaf],
+    reduce: Callable[..., Any],
+    *args: Any,
+) -> Any:
+    """Replaces the stacked arrays by the results of `reduce`, and copies the others."""
+    arrays, skeleton = trees.partition(unbox(tree))
+    values = {i: leaf.value for i, leaf in stacked.items()}
+    shardings = {i: _drop_leading_axis(x) for i, x in values.items()}
+    reduced = jax.jit(reduce, out_shardings=shardings)(values, *args)
+    # Copy: the next step may donate the state.
+    arrays = [reduced[i] if i in reduced else jnp.copy(x) for i, x in enumerate(arrays)]
+    return skeleton.fill(arrays)
+
+
+def _drop_leading_axis(x: Any) -> NamedSharding | None:
+    sharding = getattr(x, "sharding", None)
+    if not isinstance(sharding, NamedSharding):
+        return None
+    return NamedSharding(sharding.mesh, PartitionSpec(*get_spec(x)[1:]))
+
+
+def _merge_arrays(arrays: dict[int, jax.Array]) -> dict[int, jax.Array]:
+    return {i: merge_array(to_device_memory(x)) for i, x in arrays.items()}
+
+
+def _select_arrays(arrays: dict[int, jax.Array], index: Any) -> dict[int, jax.Array]:
+    return {
+        i: unshard_first_axis(to_device_memory(x))[index] for i, x in arrays.items()
+    }
+
+
+def _report_problems(leaves: Sequence[trees.ArrayLeaf]) -> None:
+    """Logs what makes the merged state differ from a healthy replica's."""
+    floats = []
+    integers = {}
+    for path, x, _ in leaves:
+        if jnp.issubdtype(x.dtype, jnp.inexact):
+            if _MAY_BE_UNKNOWN.isdisjoint(path.split("/")):
+                floats.append(x)
+        elif not (is_typed_key(x) or is_raw_key(x, 1)):
+            integers[path] = x
+    sq_norms, differs = jax.tree.map(_fetch, _measure(floats, integers))
+    if floats and (ruin := diagnosis.describe_ruin(dict(enumerate(sq_norms.tolist())))):
+        logger.warning(f"{ruin}, which ruins the mean: {diagnosis.RUIN_REMEDY}")
+    if names := [path or "the value" for path, flag in differs.items() if flag]:
+        logger.warning(
+            f"counters or other integers differ between the replicas, and the merged "
+            f"state has those of replica 0: {', '.join(names[:5])}"
+        )
+
+
+@jax.jit
+def _measure(floats: list[jax.Array], integers: dict[str, jax.Array]) -> Any:
+    """Returns each replica's squared norm, and which integers are not all equal."""
+
+    def sum_squares(x: jax.Array) -> jax.Array:
+        squares = jnp.square(jnp.abs(to_device_memory(x)).astype(jnp.float32))
+        return unshard_first_axis(squares.sum(tuple(range(1, x.ndim))))
+
+    def differs(x: jax.Array) -> jax.Array:
+        x = unshard_first_axis(to_device_memory(x))
+        return jnp.any(x != x[:1])
+
+    sq_norms = sum(map(sum_squares, floats))
+    return sq_norms, {path: differs(x) for path, x in integers.items()}
+
+
+def _fetch(x: jax.Array) -> np.ndarray:
+    """Returns a small array on the host, also if other processes hold parts of it."""
+    if not x.is_fully_addressable:
+        replicated = NamedSharding(x.sharding.mesh, PartitionSpec())  # pyright: ignore
+        x = jax.device_put(x, replicated)
+    return np.asarray(x)
+
+
+def _report_equal_replicas(tree: Any) -> None:
+    """Logs if the replicas have never differed, as under `pmap` with its `pmean`."""
+    for state in list_outer_states(tree):
+        (count,) = jax.tree.leaves(get_field(state, "count"))
+        (replica_std,) = jax.tree.leaves(get_field(state, "replica_std"))
+        if np.size(replica_std) < 2 or _fetch(jnp.max(jnp.abs(replica_std))) != 0:
+            continue
+        if _fetch(jnp.max(count)) > _EQUAL_STEPS:
+            logger.warning(
+                "the replicas are exactly equal, so gossip only adds traffic: remove "
+                "the pmean or psum of the gradient, and give each its own examples"
+            )
