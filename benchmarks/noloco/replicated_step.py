@@ -125,7 +125,9 @@ def read_schedule() -> dict[str, Any]:
         "matmuls": report.n_dots,
         "matmuls_during_each_permute": [len(x.dots) for x in report.windows],
         "synchronous": len(report.synchronous),
-        "collectives": [(x.kind, x.bytes) for x in collectives(compiled.as_text())],
+        "collectives": [
+            (x.kind, x.bytes) for x in collectives(compiled.as_text() or "")
+        ],
     }
 
 

@@ -102,11 +102,13 @@ def _replace(module: str, name: str, wrapper: Callable[..., Any]) -> Iterator[No
     """Wraps a function wherever its package has imported it, if it exists."""
     original: Any = getattr(sys.modules.get(module), name, None)
     package = module.partition(".")[0]
+    if original is None:
+        yield
+        return
     importers = [
         imported
         for path, imported in list(sys.modules.items())
-        if original is not None
-        and path.startswith(f"{package}.")
+        if path.startswith(f"{package}.")
         and getattr(imported, "__dict__", {}).get(name) is original
     ]
 
