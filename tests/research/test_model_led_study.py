@@ -67,6 +67,7 @@ def test_documented_command_replays_the_study(tmp_path):
         assert (replay / paper).read_bytes() == (STUDY / paper).read_bytes()
 
 
+@pytest.mark.slow
 def test_docs_state_the_verified_facts():
     assert verify(STUDY).findings == ()
     ledger = facts.load_ledger(open_workspace(STUDY))

@@ -109,6 +109,7 @@ def test_missing_bucket_and_wrong_key(bucket, monkeypatch):
     assert "denied (SignatureDoesNotMatch)" in fail(f"{bucket}/x")
 
 
+@pytest.mark.slow
 def test_no_server_no_credentials_no_extra(point_at, monkeypatch):
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))

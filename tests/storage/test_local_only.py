@@ -18,7 +18,7 @@ from tests.support.s3_server import loopback_environment
         "supervise --local 1 --health gs://b/health -- true",
         "supervise status s3://b/health",
         "supervise dump s3://b/health",
-        "train gui_pix --out S3://b/run",
+        pytest.param("train gui_pix --out S3://b/run", marks=pytest.mark.slow),
         "env check CartPole-v1 --render-dir s3://b/images",
         "configs copy gpt_tiny s3://b/mine.py",
         "islands status s3://b/group",

@@ -50,6 +50,7 @@ def start(tx):
     return w, tx.init(w)
 
 
+@slow
 def test_linen_loop_needs_no_change_and_has_no_barrier(compiled):
     @jax.jit
     def train_step(state, x, y):

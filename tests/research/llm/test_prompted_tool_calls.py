@@ -129,6 +129,7 @@ def test_study_completes_with_text_tool_calls(tmp_path):
     assert outcome.code == 0 and set(starts(tmp_path / "ws")) == {"a"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("task", ["Read.", "Read. " * 2000], ids=["short", "long"])
 def test_silently_dropped_tools_stay_in_the_prompt_after_a_resume(tmp_path, task):
     """Token counts reveal the loss only beside a short prompt."""
