@@ -13,6 +13,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax.core import Tracer
+from jax.typing import ArrayLike
 
 REMEDY = (
     "call jaxlab.optim.merge_replicas(tree) for the mean model, or "
@@ -47,12 +48,12 @@ class Replicas:
     def __init__(self, stacked: Any) -> None:
         self.stacked = stacked
 
-    def mean(self, *args: Any, **kwargs: Any) -> jax.Array:
+    def mean(self, *args: Any, **kwargs: Any) -> ArrayLike:
         """Returns the mean of a scalar over the replicas."""
         self._check_scalar()
         return self.stacked.mean(*args, **kwargs)
 
-    def sum(self, *args: Any, **kwargs: Any) -> jax.Array:
+    def sum(self, *args: Any, **kwargs: Any) -> ArrayLike:
         """Returns the sum of a scalar over the replicas, such as a count of tokens."""
         self._check_scalar()
         return self.stacked.sum(*args, **kwargs)

@@ -15,6 +15,7 @@ from jax.sharding import PartitionSpec as P
 
 from jaxlab import optim
 from jaxlab._legacy import mesh_patches
+from jaxlab.optim.loop import diagnosis
 from tests.optim.support.regression import INITIAL, make_batches, make_step
 from tests.optim.support.replicas import X, Y, make_mesh
 from tests.support.cases import slow_after
@@ -91,6 +92,15 @@ def test_healthy_replicas_are_not_reported(name, count, caplog):
     assert not caplog.text
 
 
+def test_a_problem_is_logged_once_and_again_if_it_returns(caplog):
+    healthy = jnp.zeros((2, 2))
+    ruined = healthy.at[1].set(np.nan)
+    watcher = diagnosis.Watcher()
+    for values in [ruined, healthy] * 3 + [healthy] * 20 + [ruined]:
+        watcher.observe(diagnosis.Status(values.block_until_ready(), ()))
+    assert caplog.text.count("replica 1 is not finite") == 2
+
+
 def test_counters_that_have_drifted_apart_are_reported(caplog):
     inner = optax.apply_if_finite(optax.sgd(optax.constant_schedule(0.1)), 3)
     tx = optim.noloco(inner, axis_size=2)
@@ -146,11 +156,13 @@ def make_gossip_step(during_trace):
     return step, (*start(tx), X)
 
 
-def test_the_released_form_warns_of_what_it_gets_wrong():
+def test_the_released_form_warns_of_what_it_gets_wrong(pytestconfig):
     step, _ = make_gossip_step(lambda w: w)
     with pytest.warns(FutureWarning, match="sharded evaluation") as warnings:
         optim.replicate_step(step, 2, stacked=False)
-    assert [x.filename for x in warnings] == [__file__]
+    (warning,) = warnings
+    # Python shows it once for each line that it names. The type checks add frames.
+    assert warning.filename == __file__ or pytestconfig.getoption("check_types")
 
 
 @slow

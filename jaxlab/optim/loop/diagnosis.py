@@ -25,7 +25,7 @@ from jaxlab.optim.replicas import get_exchanged, get_field, list_outer_states
 from jaxlab.system.logs import get_logger
 
 logger = get_logger(__name__)
-COUNTER_NAMES = frozenset({"count", "step"})
+_COUNTER_NAMES = frozenset({"count", "step"})
 """The fields that count steps in optax's states and in Flax's."""
 RUIN_REMEDY = (
     "resume from a checkpoint, or continue from select_replica(state, HEALTHY). To "
@@ -34,6 +34,9 @@ RUIN_REMEDY = (
 MAX_IN_FLIGHT = 8
 """Steps that the host may run ahead, which is enough to keep the devices busy. With
 dozens, XLA's CPU runtime can also run out of threads, and deadlock in a collective."""
+_QUIET_STEPS = 16
+"""Steps without a problem after which it counts as new. A lasting one can be invisible
+for a few, while gossip takes turns among its neighbors."""
 _EXACT_FLOATS = 2**24
 """float32 holds the integers below this exactly."""
 _ALL_REDUCES = "psum", "psum_invariant"
@@ -87,7 +90,7 @@ def _list_counters(outputs: Any) -> dict[str, Any]:
     for path, x, _ in leaves:
         parent, name = _split_path(path)
         if (
-            name not in COUNTER_NAMES
+            name not in _COUNTER_NAMES
             or x.ndim
             or not jnp.issubdtype(x.dtype, jnp.integer)
         ):
@@ -108,7 +111,8 @@ class Watcher:
 
     def __init__(self) -> None:
         self._pending: collections.deque[Status] = collections.deque()
-        self._reported: set[str] = set()
+        self._steps = 0
+        self._last_seen: dict[str, int] = {}
         self._shards: dict[jax.sharding.Sharding, dict[int, int]] = {}
 
     def observe(self, status: Status | None) -> None:
@@ -120,15 +124,18 @@ class Watcher:
             is_late = len(self._pending) > MAX_IN_FLIGHT
             if not (is_late or self._pending[0].values.is_ready()):
                 break
-            ready = self._pending.popleft()
-            sharding = ready.values.sharding
-            if sharding not in self._shards:
-                self._shards[sharding] = _find_shards(ready.values)
-            rows = _read_rows(ready.values, self._shards[sharding])
-            for problem in _list_problems(rows, ready.counters):
-                if problem not in self._reported:
-                    self._reported.add(problem)
-                    logger.warning(problem)
+            self._report(self._pending.popleft())
+
+    def _report(self, status: Status) -> None:
+        sharding = status.values.sharding
+        if sharding not in self._shards:
+            self._shards[sharding] = _find_shards(status.values)
+        rows = _read_rows(status.values, self._shards[sharding])
+        self._steps += 1
+        for problem in _list_problems(rows, status.counters):
+            if self._steps - self._last_seen.get(problem, -math.inf) > _QUIET_STEPS:
+                logger.warning(problem)
+            self._last_seen[problem] = self._steps
 
 
 def _read_rows(values: jax.Array, shards: dict[int, int]) -> dict[int, list[float]]:

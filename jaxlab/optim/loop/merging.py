@@ -65,7 +65,7 @@ def merge_state(tree: Tree) -> Tree:
     return _reduce(tree, stacked, _merge_arrays)
 
 
-def select_replica(state: Tree, index: int) -> Tree:
+def select_replica(state: Tree, index: int | np.integer) -> Tree:
     """Returns the model of one replica; see `merge_replicas` for `state`.
 
     In a multi-process job, all processes must call this with the same index.
