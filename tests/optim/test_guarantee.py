@@ -144,6 +144,8 @@ def test_merging_the_state_of_pmap_reports_a_leftover_all_reduce(averages, caplo
     w, opt_state = optim.merge_replicas(state)
     assert w.shape == INITIAL.shape and opt_state.count.tolist() == 12
     assert ("remove the pmean" in caplog.text) == averages
+    with pytest.raises(ValueError, match="leave in_axes and out_axes at 0"):
+        optim.merge_replicas((w, opt_state))
 
 
 def make_gossip_step(during_trace):

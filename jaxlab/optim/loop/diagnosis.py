@@ -28,8 +28,8 @@ logger = get_logger(__name__)
 _COUNTER_NAMES = frozenset({"count", "step"})
 """The fields that count steps in optax's states and in Flax's."""
 RUIN_REMEDY = (
-    "resume from a checkpoint, or continue from select_replica(state, HEALTHY). To "
-    "skip bad batches, wrap the inner optimizer in optax.apply_if_finite"
+    "resume from a checkpoint, or from select_replica(state, i) if a replica is "
+    "healthy. To skip bad batches, wrap the inner optimizer in optax.apply_if_finite"
 )
 MAX_IN_FLIGHT = 8
 """Steps that the host may run ahead, which is enough to keep the devices busy. With
