@@ -98,8 +98,8 @@ def _find_stacked(tree: Any) -> dict[int, trees.ArrayLeaf]:
     if len(sizes) > 1:
         raise ValueError(
             f"the arrays' leading axes have sizes {sorted(sizes)}, so they are not "
-            "replicas: merge the state from replicate_state or a replicated step, once; "
-            "under pmap, leave in_axes and out_axes at 0"
+            "replicas: merge the state from replicate_state or a replicated step, "
+            "once; under pmap, leave in_axes and out_axes at 0"
         )
     return stacked
 
