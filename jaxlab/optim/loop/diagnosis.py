@@ -32,8 +32,7 @@ RUIN_REMEDY = (
     "healthy. To skip bad batches, wrap the inner optimizer in optax.apply_if_finite"
 )
 MAX_IN_FLIGHT = 8
-"""Steps that the host may run ahead, which is enough to keep the devices busy. With
-dozens, XLA's CPU runtime can also run out of threads, and deadlock in a collective."""
+"""Steps that the host may run ahead, which is enough to keep the devices busy."""
 _QUIET_STEPS = 16
 """Steps without a problem after which it counts as new. A lasting one can be invisible
 for a few, while gossip takes turns among its neighbors."""

@@ -424,7 +424,7 @@ def test_state_in_the_memory_of_the_host_stays_there(compiled):
 def test_gossip_converges_after_a_change_of_replicas_or_optimizer(change):
     def build(replicas, lr):
         tx = compressed_gossip(optax.sgd(lr), axis_size=replicas)
-        return tx, replicate_step(make_step(tx), replicas)
+        return tx, replicate_step(make_step(tx), make_mesh(replica=replicas))
 
     tx, step = build(2, 0.1)
     w, opt_state, _ = train(step, start(tx))
