@@ -139,7 +139,9 @@ def write_inputs(folder: Path) -> None:
 def shorten(command: Command, steps: int) -> list[str]:
     """Returns the arguments that train a tiny model for `steps` steps or epochs."""
     run = config.parse(command.arguments)
-    flags = f"--out run {'--epochs' if run.epochs else '--steps'} {steps} --seq-len 32"
+    flags = f"--out run {'--epochs' if run.epochs else '--steps'} {steps}"
+    # A conversation's template alone can take 32 tokens.
+    flags += f" --seq-len {64 if run.init.path == 'base' else 32}"
     flags += " --evaluate.batches 1 --data.eval-fraction 0.2 --data.cache cache"
     flags += f" --data.corpus {'talks.jsonl' if run.init.path == 'base' else 'corpus'}"
     if "--batch-size" not in command.arguments:  # the others sample on a partial mesh
