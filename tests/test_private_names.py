@@ -28,7 +28,7 @@ from jaxlab.system.private_names import find_private
 from tests.support import ROOT
 
 OTHER_HOMES = (
-    "jaxlab/_legacy/mesh_patches.py",  # tested in optim/test_guarantee.py
+    "jaxlab/_legacy/mesh_patches.py",  # tested in promises/test_mesh_patches.py
     "jaxlab/health/supervisor/node/in_worker/sitecustomize.py",  # must import nothing
     "jaxlab/cli.py",  # the name of a logger
 )

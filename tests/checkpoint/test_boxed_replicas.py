@@ -18,7 +18,7 @@ pytestmark = pytest.mark.slow
 BATCHES = make_batches()
 
 
-def build(replicas, outer=optim.compressed_gossip, **options):
+def build(replicas, outer=optim.compressed_gossip):
     """Returns one model's fresh state, and its replicated step."""
     is_mesh = isinstance(replicas, jax.sharding.Mesh)
     tx = outer(
@@ -37,7 +37,7 @@ def build(replicas, outer=optim.compressed_gossip, **options):
     if is_mesh:
         w = jax.device_put(w, jax.NamedSharding(replicas, jax.P(None, "model")))
     state = {"w": w, "opt": tx.init(w), "key": jax.random.key(0), "step": 0}
-    return state, optim.replicate_step(step, replicas, **options)
+    return state, optim.replicate_step(step, replicas)
 
 
 def train(step, state, batches):
@@ -131,19 +131,3 @@ def test_a_lone_model_is_restored_as_replicas(tmp_path):
         checkpoint.save(checkpoints, 3, state)
         model, _ = checkpoint.restore(checkpoints, {"w": fresh["w"]}, partial=True)
     np.testing.assert_array_equal(model["w"].stacked, state["w"].stacked)
-
-
-@pytest.mark.filterwarnings("ignore:with stacked=False")
-@pytest.mark.parametrize("is_plain", [False, True])
-def test_a_checkpoint_of_unstacked_replicas_keeps_them_all(tmp_path, is_plain):
-    fresh, released = build(4, stacked=False)
-    state = train(released, fresh, BATCHES[:3])
-    _, step = build(4)
-    resumed = pass_through_resume(
-        tmp_path, state, fresh if is_plain else step.replicate(fresh)
-    )
-    resumed = step.replicate(resumed) if is_plain else resumed
-    np.testing.assert_array_equal(
-        resumed["w"].stacked, optim.stack_replicas(state["w"], 4)
-    )
-    assert int(step(resumed, *BATCHES[3])["step"]) == 4

@@ -30,7 +30,7 @@ def run_snippet(package, **names):
 
 def check_noloco():
     names = run_snippet("optim")
-    assert (names["params"].sum() - 1) ** 2 < 0.1  # the loss, which starts at 1
+    assert (names["model"].sum() - 1) ** 2 < 0.1  # the loss, which starts at 1
     arguments = names["params"], names["state"], jnp.ones((64, 8))
     text = jax.jit(names["step"]).lower(*arguments).as_text()
     assert "collective_permute" in text

@@ -13,9 +13,10 @@ from jax.sharding import PartitionSpec as P
 
 from jaxlab import optim
 from jaxlab.optim import compressed_exchange
+from jaxlab.system.replicas import unbox
 from tests.optim.support.replicas import make_mesh
 
-pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:with stacked=False")]
+pytestmark = pytest.mark.slow
 
 REPLICAS = 2
 STEPS = 6
@@ -104,10 +105,10 @@ def check_against_one_device(name, kind, dtype, stacked):
         params = jax.device_put(start, shardings)
         state = params, tx.init(params)
         state = optim.replicate_state(state, mesh) if stacked else state
-        step = optim.replicate_step(make_step(tx, kind), mesh, stacked=stacked)
+        step = optim.replicate_step(make_step(tx, kind), mesh)
         for batch in make_batches():
             state = step(*state, jax.device_put(batch, NamedSharding(mesh, P("fsdp"))))
-        params, opt_state = state if stacked else optim.stack_replicas(state, mesh)
+        params, opt_state = unbox(state)
 
     expected, expected_state = train_on_one_device(name, dtype)
     for key, x in params.items():

@@ -11,6 +11,7 @@ import optax
 import pytest
 
 from jaxlab import optim
+from jaxlab.system.replicas import unbox
 
 REPLICAS = 2
 STATIC = {"axis_size", "bits", "inner_steps", "group_size", "seed"}
@@ -20,7 +21,6 @@ NOISE = np.array([[0.1, 0.0, -0.1], [-0.1, 0.0, 0.1]], "float32")
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.filterwarnings("ignore:with stacked=False"),
     pytest.mark.parametrize(
         "wrap",
         [
@@ -33,23 +33,23 @@ pytestmark = [
 ]
 
 
-def make_step(tx, stacked=False, **extra):
+def make_step(tx, **extra):
     def step(w, state, noise):
         grads = w - (OPTIMUM + noise[0]).astype(w.dtype)
         updates, state = tx.update(grads, state, w, **extra)
         assert updates.dtype == w.dtype
         return optax.apply_updates(w, updates), state
 
-    return optim.replicate_step(step, REPLICAS, stacked=stacked)
+    return optim.replicate_step(step, REPLICAS)
 
 
 def train(tx, steps, dtype=jnp.float32, **extra):
     w = jnp.zeros(3, dtype)
     step = make_step(tx, **extra)
-    state = w, tx.init(w)
+    state = step.replicate((w, tx.init(w)))
     for _ in range(steps):
         state = jax.block_until_ready(step(*state, NOISE))
-    return optim.stack_replicas(state, REPLICAS)
+    return unbox(state)
 
 
 def test_converges_with_one_compilation_and_ignores_unknown_arguments(wrap, compiled):
@@ -98,10 +98,10 @@ def test_gradients_can_be_accumulated_around_it(wrap, stacked):
     accumulating = optax.MultiSteps(tx, 3)
     state = jnp.zeros(3), accumulating.init(jnp.zeros(3))
     state = optim.replicate_state(state, REPLICAS) if stacked else state
-    step = make_step(accumulating, stacked)
+    step = make_step(accumulating)
     for _ in range(3 * 4 + 2):
         state = step(*state, NOISE)
-    w = state[0] if stacked else optim.stack_replicas(state[0], REPLICAS)
+    w = unbox(state[0])
     np.testing.assert_allclose(w, train(tx, 4)[0], rtol=1e-5)
     assert int(state[1].gradient_step) == 4
 

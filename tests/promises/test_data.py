@@ -73,6 +73,7 @@ def find_differences(old, new, path=""):
         for sample in readers
     ],
 )
+@pytest.mark.filterwarnings("ignore:with stacked=False")
 def test_sample_matches_recorded_values(extract, request, version, sample):
     if sample.startswith("bucket"):
         request.getfixturevalue("bucket")

@@ -170,3 +170,14 @@ def test_gossip_state_of_jaxlab_0_4_is_migrated(tmp_path):
         old = old_step(*old, *batch)
         new = step(*new, *batch)
     np.testing.assert_allclose(new[0], old[0], atol=1e-5)
+
+
+@pytest.mark.parametrize("is_plain", [False, True])
+def test_a_program_that_now_gets_replicas_resumes_them_all(tmp_path, is_plain):
+    fresh, train = build(4)
+    state = train(fresh, BATCHES[:3])
+    step = optim.replicate_step(lambda state: state, 4)
+    target = fresh if is_plain else step.replicate(fresh)
+    resumed = step(save_and_resume(tmp_path, state, target))
+    np.testing.assert_array_equal(resumed["w"].stacked, list_weights(state, 4))
+    assert int(resumed["step"]) == 3

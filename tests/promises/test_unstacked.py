@@ -22,6 +22,7 @@ from jaxlab.optim import (
     unstack_replicas,
 )
 from jaxlab.overlap import Policy, overlap
+from tests.optim.conftest import compiled as compiled
 from tests.optim.support.regression import (
     FEATURES,
     INITIAL,
