@@ -85,10 +85,10 @@ class Loop(NamedTuple):
 @contextlib.contextmanager
 def open_job(run: config.Run) -> Iterator[Job]:
     """Connects the processes, locks the run folder and builds the program."""
+    loggers.check_loggers(run.loggers)
     if not storage.is_url(run.out):  # config.json must name the same folder anywhere
         run = dataclasses.replace(run, out=str(storage.as_path(run.out)))
     check_secrets(config.to_json(run, stored=False))
-    loggers.check_loggers(run.loggers)
     config.check_epochs(run)
     config.check_strategy(run)
     choose_preempted_exit_code(os.environ)  # rejects a bad value now
