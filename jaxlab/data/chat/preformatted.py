@@ -112,5 +112,5 @@ def _split_at_answer(
     if question_end and prompt.rstrip().endswith(question_end):
         question = prompt.rstrip().removesuffix(question_end)
         return question + markup.bridge.lstrip(), response
-    # The prompt may go on into the answer, as with a "<think>" that opens it.
+    # The prompt may extend into the answer, as with a "<think>" that opens it.
     return (prompt, response) if matches else None

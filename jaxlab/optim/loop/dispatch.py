@@ -19,7 +19,7 @@ _describe_array = operator.attrgetter("aval", "sharding")
 
 
 class Shortcut(NamedTuple):
-    """How the leaves of a call's arguments became the inputs of its program.
+    """The mapping from the leaves of a call's arguments to its program's inputs.
 
     `Replicas` count as leaves, and their arrays are appended to the list of leaves. All
     positions refer to that list.
