@@ -95,7 +95,7 @@ def serve(index: int, processes: int) -> None:
 
     from jaxlab import data, optim
     from jaxlab.core.step import mean_loss
-    from jaxlab.islands import member, runner
+    from jaxlab.islands.rounds import member, runner
     from jaxlab.islands.transport import connect
     from jaxlab.parallel.host_batch import local_rows, put_batch
     from jaxlab.parallel.mesh import make_mesh

@@ -195,9 +195,6 @@ ARGUMENTS: dict[str, dict[str, dict[str, str]]] = {
         "written": {"saved": "generator"},
     },
     "jaxlab.islands.member": {
-        "Member.__init__": {"made": "program", "say": "log", "stored": "to_saved"},
-        "Member.after": {"ending": "final"},
-        "Member.joined": {"folder": "snapshots"},
         "exchange": {"made": "program"},
         "opened": {"made": "program", "say": "log", "stored": "to_saved"},
         "told": {"figures": "stats"},
@@ -210,7 +207,12 @@ ARGUMENTS: dict[str, dict[str, dict[str, str]]] = {
     },
     "jaxlab.islands.membership.rendezvous": {"board_at": {"make": "create"}},
     "jaxlab.islands.membership.status": {"table": {"seen": "observed"}},
-    "jaxlab.islands.runner": {
+    "jaxlab.islands.rounds.member": {
+        "Member.__init__": {"made": "program", "say": "log", "stored": "to_saved"},
+        "Member.after": {"ending": "final"},
+        "Member.joined": {"folder": "snapshots"},
+    },
+    "jaxlab.islands.rounds.runner": {
         "ExchangeStats.__new__": {"apart": "distance"},
         "FragmentState.__init__": {
             "needs": "transfer_seconds",

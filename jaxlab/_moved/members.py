@@ -162,13 +162,13 @@ MEMBERS: dict[str, dict[str, dict[str, str]]] = {
     "jaxlab.islands.config": {
         "Island": {"called": "resolved_name", "outer": "outer_kwargs"}
     },
-    "jaxlab.islands.member": {
-        "Member": {"after": "sync", "joined": "initial_state", "turn": "data_offset"}
-    },
     "jaxlab.islands.membership.leases": {
         "ObservedLease": {"lives": "is_alive", "quiet": "age"}
     },
-    "jaxlab.islands.runner": {
+    "jaxlab.islands.rounds.member": {
+        "Member": {"after": "sync", "joined": "initial_state", "turn": "data_offset"}
+    },
+    "jaxlab.islands.rounds.runner": {
         "ExchangeStats": {"apart": "distance"},
         "FragmentState": {
             "needs": "transfer_seconds",

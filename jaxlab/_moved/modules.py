@@ -67,6 +67,7 @@ MODULES: dict[str, str] = {
     "jaxlab.islands.options": "jaxlab.islands.config",
     "jaxlab.islands.parts": "jaxlab.islands.transport.chunking",
     "jaxlab.islands.post": "jaxlab.islands.transport.relay",
+    "jaxlab.islands.runner": "jaxlab.islands.rounds.runner",
     "jaxlab.islands.station": "jaxlab.islands.transport.io_thread",
     "jaxlab.islands.status": "jaxlab.islands.membership.status",
     "jaxlab.islands.swap": "jaxlab.islands.transport.exchange",

@@ -546,14 +546,15 @@ NAMES: dict[str, dict[str, str]] = {
         "unpacked": "install_snapshot",
     },
     "jaxlab.islands.member": {
-        "BUSY": "FETCH_RETRY_S",
-        "FAR": "MAX_LAG_ROUNDS",
-        "PATIENCE": "STATE_TIMEOUT_S",
-        "SETTLED": "DISCOVERY_DELAY_S",
-        "exchange": "build_exchange",
+        "BUSY": "jaxlab.islands.rounds.member:FETCH_RETRY_S",
+        "FAR": "jaxlab.islands.rounds.member:MAX_LAG_ROUNDS",
+        "Member": "jaxlab.islands.rounds.member:Member",
+        "PATIENCE": "jaxlab.islands.rounds.member:STATE_TIMEOUT_S",
+        "SETTLED": "jaxlab.islands.rounds.member:DISCOVERY_DELAY_S",
+        "exchange": "jaxlab.islands.rounds.member:build_exchange",
         "island": "island_strategy",
-        "opened": "open_member",
-        "told": "stats_to_metrics",
+        "opened": "jaxlab.islands.rounds.member:open_member",
+        "told": "jaxlab.islands.rounds.member:stats_to_metrics",
     },
     "jaxlab.islands.membership.leases": {
         "BEATS": "RENEWALS_PER_TERM",
@@ -578,7 +579,7 @@ NAMES: dict[str, dict[str, str]] = {
         "TRAFFIC": "TRAFFIC_COLUMNS",
         "table": "format_status",
     },
-    "jaxlab.islands.runner": {
+    "jaxlab.islands.rounds.runner": {
         "Exchange": "ExchangeSpec",
         "Figures": "ExchangeStats",
         "Fragment": "FragmentState",

@@ -7,10 +7,11 @@ import pytest
 
 from jaxlab import config
 from jaxlab.errors import ConfigError
-from jaxlab.islands import bootstrap, member
+from jaxlab.islands import bootstrap, run_connection
 from jaxlab.islands.clock import Progress
 from jaxlab.islands.config import Island
 from jaxlab.islands.membership import profiles
+from jaxlab.islands.rounds import member
 from tests.islands.support.in_memory import InMemoryGroup, InMemoryPeers
 from tests.support.runs import tiny
 
@@ -100,7 +101,7 @@ def test_unknown_setting_in_may_differ_is_rejected(tmp_path):
 def make_profile(tmp_path, **fields):
     run = tiny(tmp_path, **{"island": Island()} | fields)
     program = types.SimpleNamespace(run=run, abstract=None, weight_shapes=None)
-    return member._build_profile(run.island, program, {})
+    return run_connection.build_profile(run.island, program, {})
 
 
 def make_member(tmp_path):

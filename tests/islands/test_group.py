@@ -16,7 +16,9 @@ from jaxlab.islands import bootstrap, loop
 from jaxlab.islands.clock import Progress
 from jaxlab.islands.membership.profiles import Profile
 from jaxlab.islands.peers import FINISHED, SERVING, TRAINING, WAITING
+from jaxlab.islands.rounds import loop as rounds_loop
 from jaxlab.islands.transport import ending
+from jaxlab.optim.islands import island_optimizer
 from tests.islands.support.in_memory import InMemoryGroup, InMemoryPeers
 from tests.support.waiting import wait_until
 
@@ -40,7 +42,7 @@ class ScriptedPartner(InMemoryPeers):
         return own._replace(arrays=arrays, progress=self.progress)
 
     def fetch(self, seconds):
-        tx = loop.islands.island_optimizer(optax.identity())
+        tx = island_optimizer(optax.identity())
         params = jnp.full(2, self.gap)
         state = [params, jnp.int32(self.progress.step)], tx.init(params)
         description = {"progress": self.progress._asdict()}
@@ -95,7 +97,7 @@ def test_every_fragment_catches_up_after_the_clock_has(monkeypatch, tmp_path):
 
 def test_islands_that_read_the_same_data_are_warned(monkeypatch, tmp_path):
     warnings = []
-    monkeypatch.setattr(loop.logger, "warning", warnings.append)
+    monkeypatch.setattr(rounds_loop.logger, "warning", warnings.append)
     run_scripted(monkeypatch, tmp_path, ScriptedPartner(0.0, 0), 400, count=8)
     assert len(warnings) == 1 and "same data" in warnings[0]
 

@@ -12,7 +12,7 @@ import optax
 import pytest
 
 from jaxlab.islands.peers import Peers
-from jaxlab.islands.runner import ExchangeSpec, Runner
+from jaxlab.islands.rounds.runner import ExchangeSpec, Runner
 from jaxlab.optim import islands
 from tests.islands.support.in_memory import InMemoryGroup, InMemoryPeers
 from tests.support.waiting import PATIENCE_S
@@ -161,7 +161,7 @@ def test_timeout_grows_on_a_slow_link(monkeypatch):
             return echo if seconds > 60 else None
 
     clock = types.SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
-    monkeypatch.setattr("jaxlab.islands.runner.time", clock)
+    monkeypatch.setattr("jaxlab.islands.rounds.runner.time", clock)
     group, state = InMemoryGroup(rounds={"b": 0}), initial_state(0.0)
     runner = Runner(SlowLink(group, "a"), make_spec())
     for step in range(1, 33):

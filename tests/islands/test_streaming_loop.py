@@ -15,10 +15,11 @@ from jaxlab import config, islands
 from jaxlab.commands import islands as command
 from jaxlab.config_json import from_json, to_json
 from jaxlab.errors import ConfigError, UserError
-from jaxlab.islands import bootstrap, finale, loop
+from jaxlab.islands import bootstrap, finale, loop_state
 from jaxlab.islands.membership import leases
 from jaxlab.islands.membership.status import format_status
 from jaxlab.islands.streaming import group
+from jaxlab.islands.streaming import loop as streaming_loop
 from jaxlab.islands.transport import connect, relay
 from jaxlab.training import resume, run_info
 from jaxlab.training.program import build_program
@@ -109,7 +110,7 @@ def test_mixed_group_is_rejected_with_the_remedy(tmp_path, first):
 
 def test_island_without_a_peer_says_so_once(tmp_path, monkeypatch):
     lines = []
-    monkeypatch.setattr(loop.logger, "info", lines.append)
+    monkeypatch.setattr(streaming_loop.logger, "info", lines.append)
     params = jnp.zeros(2)
     island = islands.join(params, steps=9, name="a", rendezvous=str(tmp_path))
     for _ in island:
@@ -235,10 +236,10 @@ def test_flax_states_follow_the_clock_and_only_their_parameters_are_averaged():
     state = TrainState.create(apply_fn=None, params={"w": jnp.ones(3)}, tx=tx)
     optimizer = nnx.Optimizer(nnx.Linear(2, 2, rngs=nnx.Rngs(0)), tx, wrt=nnx.Param)
     trees = state.replace(step=jnp.int32(0)), optimizer
-    view = loop._build_view(trees)
-    arrays = loop._list_arrays(trees)
+    view = streaming_loop._build_view(trees)
+    arrays = loop_state.list_arrays(trees)
     assert [x.tolist() for x in view.get_params(arrays)] == [[1, 1, 1]]
-    state, optimizer = loop._fill_arrays(trees, view.skip(arrays, 7))
+    state, optimizer = loop_state.fill_arrays(trees, view.skip(arrays, 7))
     assert state.step == state.opt_state[1].count == 7
     assert optimizer.step[...] == optimizer.opt_state[1].count[...] == 7
     assert state.opt_state[0].count == 0  # it corrects the bias of the own moments

@@ -1,7 +1,7 @@
 """Trains islands in simulated time.
 
 Matchmaking, the merge plan and the outer step are jaxlab's own functions. The loop
-around them follows `jaxlab.islands.runner.Runner`, whose threads need a real clock.
+around them follows `islands.rounds.runner.Runner`, whose threads need a real clock.
 """
 
 import collections
@@ -24,7 +24,7 @@ from benchmarks.noloco.support.task import (
 )
 from jaxlab import optim
 from jaxlab.islands.clock import Progress, inherit_ancestors, plan_merge
-from jaxlab.islands.runner import MIN_TIMEOUT_S
+from jaxlab.islands.rounds.runner import MIN_TIMEOUT_S
 from jaxlab.islands.transport import matchmaking
 from jaxlab.optim import islands
 

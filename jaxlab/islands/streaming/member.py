@@ -2,6 +2,7 @@
 
 import contextlib
 import time
+from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -9,22 +10,47 @@ from typing import Any
 import chex
 import jax
 import jax.numpy as jnp
+import optax
 
 from jaxlab.core.state import State, bypass_frozen, with_frozen
 from jaxlab.islands import bootstrap, clock
+from jaxlab.islands.run_connection import connect_run, locate_final
 from jaxlab.islands.streaming.arrays import Arrays, GossipArrays, Programs
 from jaxlab.islands.streaming.group import Follower, StreamingGroup
 from jaxlab.islands.streaming.processes import Pause, Processes, StateView
 from jaxlab.islands.streaming.report import report_to_metrics
 from jaxlab.islands.transport.connect import NetworkPeers
 from jaxlab.optim.islands import advance_schedules
-from jaxlab.parallel.multihost import broadcast_from_process_0
+from jaxlab.parallel.multihost import broadcast_from_process_0, create_on_process_0
 from jaxlab.storage import AnyPath, require_local
 from jaxlab.strategies.base import NoPeers, ProgramSpec, Restore, WriteScalars
 from jaxlab.system.logs import Sink
 
 LINEAGE_S = 2.0
 """The least time between two writes of the lineage."""
+
+
+def wrap_optimizer(
+    settings: Any, tx: optax.GradientTransformation
+) -> optax.GradientTransformation:
+    """Returns `tx`, since gossip's state is no part of the optimizer's."""
+    return tx
+
+
+@contextlib.contextmanager
+def open_member(
+    settings: Any,
+    program: ProgramSpec,
+    to_saved: Callable[[State], State],
+    description: dict[str, Any],
+    log: Sink,
+) -> Iterator["StreamingMember"]:
+    """Joins the group on every process, and leaves it on exit."""
+    final_path = locate_final(settings, program, description)
+    peers = create_on_process_0(partial(connect_run, settings, program, description))
+    member = StreamingMember(settings.resolved_name(), program, peers, final_path, log)
+    with contextlib.closing(member):
+        yield member
 
 
 class StreamingMember(NoPeers):

@@ -18,7 +18,7 @@ from jaxlab.islands import bootstrap, clock
 from jaxlab.islands.clock import Progress
 from jaxlab.islands.finale import POLL_S, STATE_TIMEOUT_S, Finale
 from jaxlab.islands.peers import SERVING, Peers
-from jaxlab.islands.runner import ExchangeSpec, Runner
+from jaxlab.islands.rounds.runner import ExchangeSpec, Runner
 from jaxlab.system import logs
 from jaxlab.system.files import write_bytes
 

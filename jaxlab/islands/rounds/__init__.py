@@ -1,0 +1,1 @@
+"""Exchanges in rounds: two islands average all weights at a fixed interval."""

@@ -1,0 +1,103 @@
+"""Connects a training run to its peers, with the settings that they compare."""
+
+import hashlib
+import json
+from pathlib import Path
+from typing import Any
+
+from jaxlab.config_json import get_stored_name, to_json
+from jaxlab.core.state import parameter_count
+from jaxlab.errors import ConfigError
+from jaxlab.islands import bootstrap
+from jaxlab.islands.membership import profiles
+from jaxlab.islands.transport.connect import (
+    NetworkPeers,
+    connect_peers,
+    describe_exchange,
+)
+from jaxlab.storage import require_local
+from jaxlab.strategies.base import (
+    ProgramSpec,
+)
+
+
+def locate_final(
+    settings: Any, program: ProgramSpec, description: dict[str, Any]
+) -> Path | None:
+    """Returns the file for the final model; None if the store is Redis."""
+    arguments = settings, program, description
+    return bootstrap.locate_final(
+        settings.rendezvous, _fingerprint(*arguments), build_profile(*arguments)
+    )
+
+
+def connect_run(
+    settings: Any, program: ProgramSpec, description: dict[str, Any]
+) -> NetworkPeers:
+    """Joins the group that the `Island` config `settings` names."""
+    return connect_peers(
+        settings.rendezvous,
+        settings.resolved_name(),
+        _fingerprint(settings, program, description),
+        address=settings.address,
+        relay=settings.relay,
+        key=settings.key,
+        profile=build_profile(settings, program, description),
+        max_mbit=float(settings.max_mbit),
+    )
+
+
+def _fingerprint(
+    settings: Any, program: ProgramSpec, description: dict[str, Any]
+) -> str:
+    """Summarizes everything that must be equal for two islands to average."""
+    # Peers compare this text, so rewording it would separate jaxlab versions.
+    shared_settings = (
+        program.run.seed,
+        settings.inner_steps,
+        settings.fragments,
+        settings.outer_kwargs(),
+    )
+    digest = hashlib.sha256(
+        json.dumps([description["model"], shared_settings]).encode()
+    )
+    return (
+        f"{description['model'].get('type', 'a model')} of "
+        f"{parameter_count(program.weight_shapes):,} weights "
+        f"with seed {program.run.seed}, {describe_exchange(settings)} "
+        f"({digest.hexdigest()[:8]})"
+    )
+
+
+def build_profile(
+    settings: Any, program: ProgramSpec, description: dict[str, Any]
+) -> profiles.Profile:
+    """Collects the hyperparameters that the fingerprint does not cover."""
+    run = program.run
+    values = {}
+    for name in ("optimizer", "z_loss", "ema", "lora", "trainable"):
+        values |= _flatten_config(name, to_json(getattr(run, name)))
+    values["init"] = description.get("frozen", {}).get("fingerprint", "")[:12]
+    patterns = tuple(get_stored_name(run, name) for name in settings.may_differ)
+    for pattern in patterns:
+        if not any(profiles.covers(pattern, name) for name in ("steps", *values)):
+            raise ConfigError(
+                f"island.may_differ has {pattern}, which islands do not compare; "
+                f"choose from steps, {', '.join(values)}"
+            )
+    is_strict = bootstrap.is_strict(require_local(run.out, "--out of an island"))
+    may_differ = patterns if is_strict else (profiles.ANYTHING,)
+    values = json.loads(json.dumps(values, default=str))  # as peers will read them
+    return profiles.Profile(run.steps, run.batch_size * run.seq_len, values, may_differ)
+
+
+def _flatten_config(name: str, value: Any) -> dict[str, Any]:
+    """Returns the fields of a config's JSON by dotted name, without file names."""
+    # Unlike `system.flatten`, this keeps a field that is a plain dict as
+    # one value. Peers of other jaxlab versions compare these names.
+    if not (isinstance(value, dict) and "type" in value):
+        return {name: value}
+    fields = [
+        _flatten_config(f"{name}.{k}", x) for k, x in value.items() if k != "file"
+    ]
+    return {k: x for field in fields for k, x in field.items()}
