@@ -59,6 +59,8 @@ class Lease(NamedTuple):
     """Lower bound on the tickets issued, in case the store loses its counter."""
     relayed: bool = False
     """Whether `address` is a relay's."""
+    answers_pings: bool = False
+    """False up to version 0.5, whose silence therefore shows no outage."""
 
     @property
     def is_streaming(self) -> bool:

@@ -94,6 +94,8 @@ class StreamingGroup(Finale):
         self._members: tuple[dict[str, str], frozenset[str]] | None = None
         """The live and the slow islands from which the neighbors were chosen."""
         self._neighbors = Neighbors()
+        self._partners: list[str] | None = None
+        """The neighbors that were last logged as reached."""
         self._inbox: list[tuple[str, GossipMessage]] = []
         self._own_steps = 0
         self._called_at = 0.0
@@ -193,17 +195,17 @@ class StreamingGroup(Finale):
             self._warn_once(f"trains alone: {error}")
             live = {}
         members = live, self._peers.list_slow()
-        if members == self._members:
-            return
-        is_first = self._members is None
-        self._members = members
-        neighbors = choose_neighbors(self._name, *members)
-        before = self._neighbors
-        self._neighbors = neighbors.to_ids(live)
-        if is_first or self._neighbors.regular != before.regular:
-            names = ", ".join(neighbors.regular)
-            partners = f"gossips with {names}" if names else "trains alone"
-            self._report(f"{partners} from step {self.step}")
+        if members != self._members:
+            self._members = members
+            self._neighbors = choose_neighbors(self._name, *members).to_ids(live)
+        reached = self._peers.list_reached()
+        regular, spare = ([x for x in ids if x in reached] for ids in self._neighbors)
+        partners = regular or spare
+        if partners != self._partners:
+            self._partners = partners
+            names = ", ".join(map(clock.island_name, partners))
+            activity = f"gossips with {names}" if names else "trains alone"
+            self._report(f"{activity} from step {self.step}")
 
     def _update_report(self) -> None:
         now = time.monotonic()

@@ -97,7 +97,7 @@ def connect_peers(
                     raise UserError(difference.describe(other_name))
     keys = keys._replace(address=own_address)
     io_thread = IOThread(keys, incarnation, lease.relayed, max_mbit)
-    lease = lease._replace(address=io_thread.address)
+    lease = lease._replace(address=io_thread.address, answers_pings=True)
     entry = profiles.attach_profile(leases.encode_lease(lease), profile)
     try:
         if name in observed:  # take over a dead island's lease
@@ -258,6 +258,7 @@ class NetworkPeers:
         self._slow: frozenset[str] = frozenset()
         self._profiles: dict[str, Profile] = {}
         self._warnings: set[str] = set()
+        io_thread.watch_links(lease)
         self._update_peers(observed, entries or {})
         self._thread = threading.Thread(
             target=self._renew_lease, args=(observed,), name="lease", daemon=True
@@ -277,6 +278,10 @@ class NetworkPeers:
     def list_live(self) -> dict[str, str]:
         """Returns the live peers' IDs by name; UserError if this one was replaced."""
         return self._io_thread.list_live()
+
+    def list_reached(self) -> frozenset[str]:
+        """Returns the IDs of the live peers that answer this island."""
+        return self._io_thread.reachability.reached
 
     def list_slow(self) -> frozenset[str]:
         """Returns the islands, this one included, whose leases report them as slow."""
@@ -348,7 +353,7 @@ class NetworkPeers:
         while not self._left.wait(interval):
             stats = self._io_thread.stats._asdict() | {"tickets": self._num_tickets()}
             self._lease = self._lease._replace(beat=self._lease.beat + 1, **stats)
-            with contextlib.suppress(StoreUnavailableError):
+            try:
                 entries = self._store.read()
                 if self._fail_if_replaced(entries.get(self._lease.name, b"")):
                     return
@@ -366,6 +371,8 @@ class NetworkPeers:
                 for name in leases.find_stale(observed):
                     del observed[name]
                     self._store.remove(name)
+            except StoreUnavailableError as error:
+                self._io_thread.record_store_error(str(error))
         with contextlib.suppress(StoreUnavailableError):
             self._store.remove(self._lease.name)
 
@@ -389,7 +396,9 @@ class NetworkPeers:
         self._profiles = known
         reports = {name: leases.decode_report(x) for name, x in entries.items()}
         self._slow = frozenset(k for k, x in reports.items() if x.get("is_slow"))
-        self._io_thread.update_peers(peers)
+        # An island that leaves deletes its entry.
+        expired = [k for k, x in observed.items() if k in entries and not x.is_alive]
+        self._io_thread.update_peers(peers, expired)
 
     def _accepts(self, name: str, profile: Profile | None) -> bool:
         """Warns of a peer's differences, and returns whether they are all allowed."""

@@ -10,7 +10,7 @@ import random
 import socket
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from concurrent.futures import Future, wait
 from functools import partial
 from typing import NamedTuple, TypeVar
@@ -26,6 +26,7 @@ from jaxlab.islands.transport import (
     state_transfer,
 )
 from jaxlab.islands.transport.exchange import Transfer
+from jaxlab.islands.transport.reachability import Reachability
 from jaxlab.islands.transport.shared_streams import SharedStreams
 from jaxlab.islands.transport.state_transfer import StateReceiver, StateSender
 from jaxlab.system import channel, logs
@@ -74,6 +75,8 @@ class IOThread:
         self.streams = SharedStreams(max_mbit, lambda: self._call_soon(lambda _: None))
         self._peer_ids: dict[str, str] = {}
         """The ID of each live peer's stream, by name; replaced, never changed."""
+        self.reachability = Reachability(logger.warning)
+        """Other threads may only read its `reached`."""
         self._ending = ending.State()
         self.is_ending = False
         """Whether a live peer has reached the last step."""
@@ -142,9 +145,19 @@ class IOThread:
             raise self._error
         return self._peer_ids
 
-    def update_peers(self, live_peers: Mapping[str, Lease]) -> None:
-        """Replaces the set of live peers."""
-        self._call_soon(lambda now: self._set_peers(live_peers, now))
+    def watch_links(self, own: Lease) -> None:
+        """Starts to ping the peers, and to warn of outages, as the island `own`."""
+        self._call_soon(lambda _: self.reachability.start(own))
+
+    def update_peers(
+        self, live_peers: Mapping[str, Lease], expired: Collection[str] = ()
+    ) -> None:
+        """Replaces the set of live peers; the `expired` ones died without leaving."""
+        self._call_soon(lambda now: self._set_peers(live_peers, expired, now))
+
+    def record_store_error(self, error: str) -> None:
+        """See `Reachability.record_store_error`."""
+        self._call_soon(lambda _: self.reachability.record_store_error(error))
 
     def leave(self) -> None:
         """Stops the thread once the exchanges in progress have finished."""
@@ -213,6 +226,7 @@ class IOThread:
         now = time.monotonic()
         self._apply(matchmaking.tick(self._state, now), now)
         self._state_sender.tick(now)
+        self._send(self.reachability.tick(now))
         self._ending, outbox = ending.tick(self._ending, now)
         self._send(outbox)
         stages = ending.list_stages(self._ending, self._ending.received, now)
@@ -253,8 +267,11 @@ class IOThread:
         )
         self._apply(transition, now)
 
-    def _set_peers(self, peers: Mapping[str, Lease], now: float) -> None:
+    def _set_peers(
+        self, peers: Mapping[str, Lease], expired: Collection[str], now: float
+    ) -> None:
         live_peers = {k: v for k, v in peers.items() if v.life not in self._ignored}
+        self.reachability.record_store_read(expired)
         for name, lease in [*self._peers.items()]:
             if name not in live_peers or live_peers[name].life != lease.life:
                 self._remove_peer(name, now)
@@ -263,7 +280,9 @@ class IOThread:
             new = name not in self._peers
             self._peers[name] = lease
             self._names[lease.life] = name
-            self._send(matchmaking.announce_offers(self._state, name) if new else [])
+            if new:
+                self._send(matchmaking.announce_offers(self._state, name))
+                self._send(self.reachability.add_peer(lease))
         self._peer_ids = {name: x.id for name, x in self._peers.items()}
 
     def _remove_peer(self, name: str, now: float) -> None:
@@ -271,11 +290,15 @@ class IOThread:
         del self._names[lease.life]
         self._peer_ids = {name: x.id for name, x in self._peers.items()}
         self._exchanged_at.pop(name, None)
+        self.reachability.remove_peer(name)
         self._ending = ending.remove_peer(self._ending, name)
         self._transport.set_peers({peer.address for peer in self._peers.values()})
         self._apply(matchmaking.remove_peer(self._state, name, now), now)
 
     def _handle_packet(self, name: str, packet: messages.Packet, now: float) -> None:
+        self._send(self.reachability.handle_packet(name, packet))
+        if isinstance(packet, messages.Ping | messages.Pong):
+            return  # no sign that an exchange makes progress
         self._state = matchmaking.record_activity(self._state, name, now)
         if isinstance(packet, messages.Get):
             self._send_chunk(name, packet, now)

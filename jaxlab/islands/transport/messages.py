@@ -78,9 +78,18 @@ class Ack(NamedTuple):
     offset: int
 
 
-# Version 0.2 ignores `Stamp` and `Stage`, as it does any unknown packet.
+class Ping(NamedTuple):
+    """Requests a `Pong`; see `reachability`."""
+
+
+class Pong(NamedTuple):
+    """Answers a `Ping`."""
+
+
+# Earlier versions ignore the packets that they do not know.
 TransferPacket = Get | Part | Fetch | Soon | Here | Stamp
-Packet = matchmaking.ControlPacket | TransferPacket | Bye | Stage | Chunk | Ack
+LinkPacket = Bye | Ping | Pong
+Packet = matchmaking.ControlPacket | TransferPacket | LinkPacket | Stage | Chunk | Ack
 _PACKET_TYPES = {kind.__name__: kind for kind in Packet.__args__}
 
 
