@@ -101,6 +101,7 @@ LATER_DEFAULTS = {
         "features_version": None,
         "offscreen": False,
         "require_finish": None,
+        "page_version": None,
     },
     "Cloning": {"recordings": None},
     "Objective": {
@@ -242,7 +243,7 @@ def from_json(
     hints = {field.name: annotations[field.name] for field in list_fields(cls)}
     fields = {}
     renames = _find_renames(cls)
-    for name, item in (OLD_DEFAULTS.get(cls.__name__, {}) | value).items():
+    for name, item in (_infer_old_defaults(cls.__name__, value) | value).items():
         if name in ("type", "file"):
             continue
         if renames.get(name) in value:
@@ -386,7 +387,18 @@ def from_stored_dict(cls: type, stored: Mapping[str, Any]) -> dict[str, Any]:
 
 def get_recorded(stored: Mapping[str, Any], name: str) -> Any:
     """Returns a field of a config's JSON, even if that predates the field."""
-    return stored[name] if name in stored else OLD_DEFAULTS[stored["type"]][name]
+    kind = stored["type"]
+    defaults = LATER_DEFAULTS.get(kind, {}) | _infer_old_defaults(kind, stored)
+    return stored[name] if name in stored else defaults[name]
+
+
+def _infer_old_defaults(kind: str, stored: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns a class's `OLD_DEFAULTS`, and those that only one release needs."""
+    defaults = OLD_DEFAULTS.get(kind, {})
+    # Only 0.4.0 had actions by element, but not yet the field `offscreen`.
+    if kind == "Envs" and stored.get("elements") and "offscreen" not in stored:
+        return defaults | {"page_version": 1}
+    return defaults
 
 
 def _to_plain(value: Any) -> Any:

@@ -35,6 +35,7 @@ __all__ = [
     "validate",
 ]
 _ELEMENT_FIELDS = ("elements", "screenshots", "max_actions", "page_format", "offscreen")
+_ELEMENT_FIELDS += ("page_version",)
 
 
 @dataclass(frozen=True)
@@ -157,6 +158,9 @@ class Envs:
     """in a WebAppEnv, an episode lasts until the agent finishes, and that state is
     rewarded; False: it ends as soon as the success check is true, so the agent never
     learns to stop; None: the stored run's, or else True"""
+    page_version: Literal[1, 2] | None = field(default=None, kw_only=True)
+    """with elements: the way in which they are found and named; 1: as in jaxlab 0.4.0;
+    None: the stored run's, or else 2"""
 
 
 @dataclass(frozen=True)
@@ -511,6 +515,11 @@ def _check_elements(run: RLRun) -> None:
         raise ConfigError(
             f"envs.span_words {envs.span_words} requires policy.action_format "
             "element-name; set it to 0"
+        )
+    if envs.page_version == 1 and envs.offscreen:
+        raise ConfigError(
+            "envs.page_version 1 lists no elements off the screen, which "
+            "envs.offscreen and ElementPolicy's later versions need; leave it unset"
         )
     if page_format is None:
         is_builtin = isinstance(run.policy, TinyPolicy | PointerPolicy | VLMPolicy)

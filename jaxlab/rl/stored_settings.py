@@ -7,7 +7,11 @@ from pathlib import Path
 from jaxlab.config_json import get_recorded
 from jaxlab.rl.config import RLRun
 
-_FIELDS = (("policy", "ElementPolicy", "version"), ("envs", "Envs", "require_finish"))
+_FIELDS = (
+    ("policy", "ElementPolicy", "version"),
+    ("envs", "Envs", "require_finish"),
+    ("envs", "Envs", "page_version"),
+)
 """The section, class and name of each field whose None means: as in the stored run."""
 
 

@@ -454,6 +454,24 @@ def read_state() -> dict[str, Any]:
     return {"step": step} | {name: checksum(leaf) for name, leaf in state.items()}
 
 
+def evaluate_spinner() -> dict[str, Any]:
+    """Returns a stored policy's success in a browser, and the elements that it sees."""
+    from jaxlab import config, rl
+    from jaxlab.rl.env_cluster.factory import make_env
+
+    seeds = range(1_000_000, 1_000_015)
+    report = rl.evaluate_run("runs/spinner", (), seeds, ["policy"])
+    results = report["success"]["policy"]["tasks"]
+    values = {}
+    with make_env(config.load("runs/spinner/config.json").envs) as env:
+        for task, result in results.items():
+            env.reset(seed=0, options={"task": task})
+            elements = env.unwrapped.page.elements[:4]
+            seen = [f"{x.role}|{x.name}|{x.context}|{x.hint}" for x in elements]
+            values[task] = {"success": result["success"], "elements": seen}
+    return values
+
+
 def read_element_agent() -> dict[str, Any]:
     """Returns an RL run's store, and how its latest weights score the stored pages.
 
@@ -655,6 +673,7 @@ READERS = {
         "gossip": lambda: read_and_resume("runs/gossip", replica=4),
         "elements": read_element_agent,
         "elements.resumed": lambda: resume_agent("runs/elements"),
+        "spinner": evaluate_spinner,
         "git_study": read_git_study,
     },
     "v5": {
@@ -669,6 +688,7 @@ READERS = {
         },
         "elements": read_element_agent,
         "elements.resumed": lambda: resume_agent("runs/elements"),
+        "spinner": evaluate_spinner,
         "events_study": read_events_study,
     },
 }

@@ -36,6 +36,7 @@ MARKS = {
     "bucket": (pytest.mark.slow, pytest.mark.requires("weed", "obstore")),
     "bucket.resumed": (pytest.mark.slow, pytest.mark.requires("weed", "obstore")),
     "elements.resumed": (pytest.mark.slow, needs_browser),
+    "spinner": (pytest.mark.slow, needs_browser),
     "recordings.imported": (pytest.mark.slow, needs_browser),
     "events_study": (pytest.mark.slow, pytest.mark.requires("git")),
     "git_study": (pytest.mark.slow, pytest.mark.requires("git")),

@@ -22,6 +22,7 @@ import contextlib
 import json
 import os
 import random
+import shutil
 import signal
 import socket
 import struct
@@ -540,6 +541,18 @@ def write_elements() -> list[str]:
     return ["runs/elements"]
 
 
+def write_spinner() -> list[str]:
+    """Writes an element policy for two tasks whose buttons are only icons."""
+    Path("elements.py").write_text(ELEMENT_AGENT)
+    flags = """--out=runs/spinner --steps=0 --envs.tasks use-spinner social-media
+        --envs.max-steps=14 --envs.max-actions=48 --policy.hidden-size=16
+        --cloning.episodes=30 --cloning.updates=200 --cloning.batch-size=32
+        --no-monitor --loggers=jsonl"""
+    run("scripts/train.py", "elements.py", *flags.split())
+    shutil.rmtree("runs/spinner/checkpoints")  # evaluation needs only the weights
+    return ["runs/spinner"]
+
+
 HOLDOUT_PROJECT = {
     "fit.toml": 'command = "python3 fit.py"\nholdout = "python3 fit.py --rows 20"\n'
     'metric = "loss"\nrows = "rows.json"\nmeasures = ["fit.py"]\n[fields]\nx = 1\n',
@@ -736,6 +749,7 @@ WRITERS = {
         "bucket": lambda: write_bucket("v4"),
         "gossip": write_gossip,
         "elements": write_elements,
+        "spinner": write_spinner,
         "git_study": write_git_study,
     },
     "v5": {
@@ -746,6 +760,7 @@ WRITERS = {
         "objects": write_objects,
         "recordings": write_recordings,
         "elements": write_elements,
+        "spinner": write_spinner,
         "events_study": write_events_study,
     },
 }

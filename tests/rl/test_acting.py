@@ -19,7 +19,14 @@ from jaxlab import config, rl
 from jaxlab.commands import act as act_command
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.rl import acting
-from jaxlab.rl.config import Cloning, ElementPolicy, Envs, RLRun, Rollout
+from jaxlab.rl.config import (
+    Cloning,
+    ElementPolicy,
+    Envs,
+    RLRun,
+    Rollout,
+    resolve_defaults,
+)
 from jaxlab.rl.envs import WebAppEnv, WebProblem
 from jaxlab.rl.envs.api import expert_action, parse_action
 from jaxlab.rl.envs.pix.env import PixEnv
@@ -226,3 +233,15 @@ def test_a_run_resumes_with_the_settings_that_it_began_with(tmp_path):
     assert (resumed.policy.version, resumed.envs.require_finish) == (1, False)
     explicit = replace(run, envs=replace(run.envs, require_finish=True))
     assert adopt_stored_settings(explicit).envs.require_finish
+
+
+@pytest.mark.parametrize("release, expected", [("0.4.0", 1), ("0.5.0", None)])
+def test_a_stored_run_keeps_the_pages_of_its_release(release, expected, tmp_path):
+    run = RLRun(out=str(tmp_path), policy=ElementPolicy(version=1))
+    stored = config.to_json(resolve_defaults(run))
+    del stored["envs"]["page_version"]
+    if release == "0.4.0":
+        del stored["envs"]["offscreen"]
+    (tmp_path / "config.json").write_text(json.dumps(stored))
+    assert config.load(tmp_path / "config.json").envs.page_version == expected
+    assert adopt_stored_settings(run).envs.page_version == expected

@@ -17,9 +17,9 @@ from jaxlab.rl.envs.gestures import ElementAction
 from jaxlab.rl.envs.marks import BLANK_SHAPE, draw_marks
 
 _SCRIPTS = "dom listeners quiet frames names context layout hover scan observe".split()
-_SCRIPTS += ["dates", "act", "emulate"]
+_SCRIPTS += ["dates", "act", "emulate", "version1"]
 _EXPORTS = "settings, observe, snapshot, reset, find, controlAt, begin, prepare, "
-_EXPORTS += "emulate, settle"
+_EXPORTS += "emulate, settle, observeVersion1"
 SETTLE_JS = "jaxlabPage.settle()"
 """Evaluates to a promise that resolves when the page is quiet."""
 HIDE_JS = "document.documentElement.style.opacity = 0"
@@ -77,6 +77,8 @@ class PageEnv(BrowserEnv):
     by_element = False
     list_offscreen = False
     """Whether `page` also has the elements that scrolling would bring into view."""
+    page_version = 2
+    """The way in which elements are found and named; see `Envs.page_version`."""
     screenshots = "plain"
     page = Page("")
     _history: tuple[PastAction, ...] = ()
@@ -130,6 +132,8 @@ class PageEnv(BrowserEnv):
     @property
     def _observe_js(self) -> str:
         """JavaScript for a promise of a snapshot of the page, as JSON."""
+        if self.page_version == 1:
+            return "jaxlabPage.observeVersion1()"
         options = json.dumps({"offscreen": self.list_offscreen})
         return f"jaxlabPage.observe({options})"
 
