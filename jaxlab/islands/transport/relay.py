@@ -6,8 +6,12 @@ way, so a group can mix both kinds.
 """
 
 import contextlib
+import errno
 import secrets
+import time
 from collections.abc import Callable, Iterator, Sequence, Set
+
+import zmq
 
 from jaxlab.errors import UserError
 from jaxlab.islands.transport import messages
@@ -18,6 +22,47 @@ ECHO_TIMEOUT_S = 10.0
 SENDER_HEARTBEAT_S = 2
 LISTENER_HEARTBEAT_S = 10
 """Heartbeats take from a slow link, and only the sender's lead to a reconnect."""
+RECONNECT_S = 2.0
+"""The least time between two attempts to replace a connection.
+
+ZeroMQ reconnects by itself, but gives up for good if a handshake fails, as when another
+program answers at the port for a moment. Sending then fails.
+"""
+
+
+class RelayInbox:
+    """The connection over which a relay forwards an island's packets."""
+
+    def __init__(self, keys: channel.Keys, incarnation: str) -> None:
+        self._keys = keys
+        self._incarnation = incarnation
+        self._resources = contextlib.ExitStack()
+        self._channel = self._connect()
+        self._checked_at = time.monotonic()
+
+    def send_echo(self) -> bool:
+        """Sends a message to this island itself; False if ZeroMQ has given up."""
+        return self._channel.send("Echo", {"to": self._incarnation})
+
+    def receive(
+        self, seconds: float, wake_fds: Sequence[int] = ()
+    ) -> list[channel.Message]:
+        """Like `Channel.receive`, after replacing a connection that has failed."""
+        if time.monotonic() - self._checked_at > RECONNECT_S:
+            self._checked_at = time.monotonic()
+            if not self.send_echo():
+                self.close()
+                self._channel = self._connect()
+        return self._channel.receive(seconds, wake_fds)
+
+    def close(self) -> None:
+        """Closes the connection."""
+        self._resources.close()
+
+    def _connect(self) -> channel.Channel:
+        routing_id = self._incarnation.encode()
+        connection = channel.connect(self._keys, messages.CODEC, name=routing_id)
+        return self._resources.enter_context(connection)
 
 
 class Transport:
@@ -27,7 +72,7 @@ class Transport:
         self,
         incarnation: str,
         address: str,
-        inbox: channel.Channel,
+        inbox: channel.Channel | RelayInbox,
         outlet: channel.MultiChannel,
     ) -> None:
         self._incarnation = incarnation
@@ -35,23 +80,25 @@ class Transport:
         self._outlet = outlet
         self._routing_ids: dict[str, bytes] = {}
         """ZeroMQ routing ID of each connection, by address."""
+        self._connected_at: dict[str, float] = {}
         self.address = address
         """The address that peers send to."""
 
     def set_peers(self, addresses: Set[str]) -> None:
         """Connects to `addresses` and closes all other connections."""
         for address in self._routing_ids.keys() - addresses:
-            del self._routing_ids[address]
-            self._outlet.disconnect(address)
+            self._disconnect(address)
         for address in addresses - self._routing_ids.keys():
-            # A new ID each time: ZeroMQ reserves the previous connection's for a while.
-            self._routing_ids[address] = secrets.token_hex(8).encode()
-            self._outlet.connect(address, self._routing_ids[address])
+            self._connect(address)
 
     def send(self, address: str, incarnation: str, packet: messages.Packet) -> None:
         """Sends a packet to a connected peer, without guaranteeing delivery."""
         body = messages.encode_packet(self._incarnation, packet) | {"to": incarnation}
-        self._outlet.send(type(packet).__name__, body, self._routing_ids[address])
+        if self._outlet.send(type(packet).__name__, body, self._routing_ids[address]):
+            return
+        if time.monotonic() - self._connected_at[address] > RECONNECT_S:
+            self._disconnect(address)
+            self._connect(address)
 
     def receive(
         self, seconds: float, wakeup_fds: Sequence[int]
@@ -60,6 +107,21 @@ class Transport:
         received = self._inbox.receive(seconds, wakeup_fds)
         decoded = (messages.decode_packet(x.kind, x.body) for x in received)
         return [pair for pair in decoded if pair]
+
+    def _connect(self, address: str) -> None:
+        # A new ID each time: ZeroMQ reserves the previous connection's for a while.
+        self._routing_ids[address] = secrets.token_hex(8).encode()
+        self._connected_at[address] = time.monotonic()
+        self._outlet.connect(address, self._routing_ids[address])
+
+    def _disconnect(self, address: str) -> None:
+        del self._routing_ids[address]
+        del self._connected_at[address]
+        try:
+            self._outlet.disconnect(address)
+        except zmq.ZMQError as error:
+            if error.errno != errno.ENOENT:  # ZeroMQ has given up on it already
+                raise
 
 
 @contextlib.contextmanager
@@ -72,11 +134,10 @@ def open_transport(
     """
     with contextlib.ExitStack() as stack:
         if relayed:
-            routing_id = incarnation.encode()
-            connection = channel.connect(keys, messages.CODEC, name=routing_id)
-            inbox = stack.enter_context(connection)
+            inbox = RelayInbox(keys, incarnation)
+            stack.callback(inbox.close)
             address = keys.address
-            inbox.send("Echo", {"to": incarnation})
+            inbox.send_echo()
             if not inbox.receive(ECHO_TIMEOUT_S):
                 raise UserError(
                     f"no relay answers at {address.removeprefix('tcp://')}: start one "
