@@ -10,6 +10,7 @@ import itertools
 import os
 import re
 import tempfile
+import weakref
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Protocol, TypeVar, runtime_checkable
@@ -154,7 +155,9 @@ class _RedisStore:
         try:
             parts = urlsplit(where)
             shown = urlsplit(redact_urls(where))  # for error messages
-            self._address = f"{shown.hostname or shown.path}:{shown.port or 6379}"
+            host = shown.hostname or shown.path
+            host = f"[{host}]" if ":" in host else host
+            self._address = f"{host}:{shown.port or 6379}"
         except ValueError as error:
             raise ConfigError(
                 f"invalid Redis address: {self._describe(error)}"
@@ -167,12 +170,15 @@ class _RedisStore:
                 format_missing_extra("a Redis server", "cluster")
             ) from error
         self._errors = redis.RedisError
-        self._connect = functools.partial(
-            redis.Redis.from_url,
-            parts._replace(fragment="").geturl(),
-            socket_timeout=5.0,
-            socket_connect_timeout=5.0,
-        )
+        url = parts._replace(fragment="").geturl()
+        try:
+            # The client keeps its connection, and opens another if that one breaks.
+            self._client = redis.Redis.from_url(
+                url, socket_timeout=5.0, socket_connect_timeout=5.0
+            )
+        except ValueError as error:
+            raise self._wrap_error(error) from None
+        weakref.finalize(self, self._client.close)
         self._call("ping")
 
     def read(self) -> dict[str, bytes]:
@@ -199,10 +205,17 @@ class _RedisStore:
 
     def _call(self, command: str, *arguments: object) -> Any:
         try:
-            # Reconnects each time, as the server may have restarted.
-            with self._connect() as server:
-                return getattr(server, command)(*arguments)
+            return getattr(self._client, command)(*arguments)
         except (self._errors, OSError, ValueError) as error:
-            raise StoreUnavailableError(
-                f"the Redis server at {self._address} failed: {self._describe(error)}"
-            ) from None
+            raise self._wrap_error(error) from None
+
+    def _wrap_error(self, error: Exception) -> StoreUnavailableError:
+        reason = self._describe(error)
+        if "protected mode" in reason:  # the server's own text is a page long
+            reason = (
+                "it has no password, so its protected mode rejects other hosts; start "
+                "it with --requirepass PASSWORD, and put :PASSWORD@ before the host"
+            )
+        return StoreUnavailableError(
+            f"the Redis server at {self._address} failed: {reason}"
+        )
