@@ -600,7 +600,7 @@ NAMES: dict[str, dict[str, str]] = {
         "Island": "NetworkPeers",
         "PORT": "RELAY_PORT",
         "connect": "connect_peers",
-        "endpoint": "resolve_endpoint",
+        "endpoint": "jaxlab.islands.transport.addresses:resolve_endpoint",
         "group_keys": "load_group_keys",
         "partners": "compatible_peers",
     },

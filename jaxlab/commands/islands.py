@@ -17,7 +17,8 @@ class Relay:
     """Forwards messages to islands that peers cannot reach directly, until Ctrl-C."""
 
     address: str = "127.0.0.1"
-    """address to listen on, as HOST or HOST:PORT; the default port is 7377"""
+    """address to listen on, as HOST or HOST:PORT, or for a forwarded port as
+    HOST:PORT:LOCAL_PORT; the default port is 7377"""
     key: str = "runs/islands/islands.key"
     """path of the group's key file; created if missing"""
 
@@ -59,13 +60,15 @@ def print_status(where: str) -> None:
 
 def serve_relay(options: Relay) -> None:
     """Runs a relay until the process is terminated."""
-    from jaxlab.islands.transport import connect, relay
-
-    def on_ready(address: str) -> None:
-        print(f"relay at {address.removeprefix('tcp://')} with the key {options.key}")
+    from jaxlab.islands.transport import addresses, connect, relay
 
     if not options.key:
         raise ConfigError("--key is empty: pass the path of the group's key file")
-    address = connect.resolve_endpoint(options.address, connect.RELAY_PORT)
+    endpoints = addresses.resolve_listener(options.address, connect.RELAY_PORT)
     keys = connect.load_group_keys("", options.key)
-    relay.run_relay(keys._replace(address=address), on_ready, lambda: False)
+
+    def on_ready(bound: str) -> None:
+        address = (endpoints.forwarded or bound).removeprefix("tcp://")
+        print(f"relay at {address} with the key {options.key}", flush=True)
+
+    relay.run_relay(keys._replace(address=endpoints.bound), on_ready, lambda: False)

@@ -41,7 +41,8 @@ class Island(AutoFields):
     rendezvous: str = "runs/islands"
     """rendezvous store for peer discovery: a shared directory or redis://HOST:PORT"""
     address: str = "127.0.0.1"
-    """address at which peers reach this host, as HOST or HOST:PORT"""
+    """address at which peers reach this host, as HOST or HOST:PORT; for a port that is
+    forwarded to a cloud host or into a container, HOST:PORT:LOCAL_PORT"""
     key: str = ""
     """path of the group's key file; empty: islands.key in the rendezvous directory"""
     inner_steps: int = auto_field(50)

@@ -25,6 +25,7 @@ from jaxlab.islands.membership.rendezvous import (
     open_store,
 )
 from jaxlab.islands.peers import Message
+from jaxlab.islands.transport import addresses
 from jaxlab.islands.transport.io_thread import IOThread
 from jaxlab.islands.transport.shared_streams import SharedStreams
 from jaxlab.system import channel, logs
@@ -57,7 +58,8 @@ def connect_peers(
         fingerprint: identifies everything that must be equal for two islands to
             average, such as a hash of the model and exchange settings.
         address: HOST or HOST:PORT at which peers reach this host; only this address is
-            bound.
+            bound. With HOST:PORT:LOCAL_PORT, for a forwarded port, LOCAL_PORT is bound
+            on all interfaces instead.
         relay: address of a relay through which peers reach this host instead.
         key: path of the group's key file, created if missing; empty: the one in the
             rendezvous directory.
@@ -85,8 +87,12 @@ def connect_peers(
     version = leases.PROTOCOL_VERSION
     public_key = keys.master_public
     lease = Lease(name, incarnation, "", host, version, fingerprint, public_key, term)
-    own_address = resolve_endpoint(relay or address, RELAY_PORT if relay else 0)
-    lease = lease._replace(address=own_address, relayed=bool(relay))
+    if relay:
+        endpoint = addresses.resolve_endpoint(relay, RELAY_PORT)
+        forwarded = ""
+    else:
+        endpoint, forwarded = addresses.resolve_listener(address)
+    lease = lease._replace(address=forwarded or endpoint, relayed=bool(relay))
     entries = store.read()
     for other_name, other in observed.items():
         if other.is_alive:
@@ -95,9 +101,9 @@ def connect_peers(
             for difference in profiles.find_differences(profile, theirs):
                 if not difference.is_allowed:
                     raise UserError(difference.describe(other_name))
-    keys = keys._replace(address=own_address)
+    keys = keys._replace(address=endpoint)
     io_thread = IOThread(keys, incarnation, lease.relayed, max_mbit)
-    lease = lease._replace(address=io_thread.address, answers_pings=True)
+    lease = lease._replace(address=forwarded or io_thread.address, answers_pings=True)
     entry = profiles.attach_profile(leases.encode_lease(lease), profile)
     try:
         if name in observed:  # take over a dead island's lease
@@ -152,24 +158,6 @@ def load_group_keys(where: str, key: str = "") -> channel.Keys:
     return channel.read_keys(path)
 
 
-def resolve_endpoint(address: str, default_port: int = 0) -> str:
-    """Resolves HOST[:PORT] to `tcp://IP:PORT` (0: any), or raises `ConfigError`."""
-    if "@" in address or "?" in address:  # not quoted, as it may hold a password
-        raise ConfigError(
-            "an island's or a relay's address has a login or a query: use HOST or "
-            "HOST:PORT, since the group's key file authenticates"
-        )
-    host, colon, port = address.rpartition(":")
-    host, port = (host, port) if colon else (address, str(default_port))
-    try:
-        ip = socket.gethostbyname(host)
-    except OSError as error:
-        raise ConfigError(f"cannot resolve the host {host!r}: {error}") from None
-    if not port.isdecimal() or int(port) >= 2**16:
-        raise ConfigError(f"invalid address {address!r}: use HOST or HOST:PORT")
-    return f"tcp://{ip}:{port}"
-
-
 def _check_compatible(own: Lease, other: Lease) -> None:
     if other.name == own.name:
         raise UserError(
@@ -193,7 +181,7 @@ def _check_compatible(own: Lease, other: Lease) -> None:
             "separate group with another --island.rendezvous"
         )
     for local, remote in ((own, other), (other, own)):
-        if local.host != remote.host and local.address.startswith("tcp://127."):
+        if local.host != remote.host and addresses.is_loopback(local.address):
             owner = "relay's" if local.relayed else "host's"
             raise UserError(
                 f"island {local.name} is reachable only from {local.host}, but "
