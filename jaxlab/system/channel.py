@@ -174,6 +174,7 @@ def listen(keys: Keys, codec: Codec = JSON, heartbeat_s: int = 1) -> Iterator[Ch
         socket.curve_publickey = keys.master_public.encode()
         socket.curve_secretkey = keys.master_secret.encode()
         _configure_socket(socket, codec, heartbeat_s)
+        _select_ip_version(socket, keys.address)
         try:
             socket.bind(keys.address)
         except zmq.ZMQError as error:
@@ -205,6 +206,7 @@ def connect(keys: Keys, codec: Codec = JSON, name: bytes = b"") -> Iterator[Chan
     with _agent_socket(keys, codec, zmq.DEALER) as socket:
         if name:
             socket.setsockopt(zmq.ROUTING_ID, name)
+        _select_ip_version(socket, keys.address)
         socket.connect(keys.address)
         yield Channel(socket, False, codec)
 
@@ -215,6 +217,7 @@ class MultiChannel(Channel):
     def connect(self, address: str, name: bytes) -> None:
         """Routes messages for `name` to the master at `address`."""
         self._socket.setsockopt(zmq.CONNECT_ROUTING_ID, name)
+        _select_ip_version(self._socket, address)
         self._socket.connect(address)
 
     def disconnect(self, address: str) -> None:
@@ -248,6 +251,12 @@ def _agent_socket(
         yield socket
     finally:
         context.destroy(linger=200)
+
+
+def _select_ip_version(socket: zmq.Socket, address: str) -> None:
+    """Enables IPv6 for the next bind or connect, if the address is in brackets."""
+    # Otherwise ZeroMQ would report an IPv4 address as [::ffff:a.b.c.d].
+    socket.setsockopt(zmq.IPV6, address.startswith("tcp://["))
 
 
 def _configure_socket(socket: zmq.Socket, codec: Codec, heartbeat_s: int) -> None:

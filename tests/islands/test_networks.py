@@ -106,6 +106,19 @@ def test_peers_connect_through_a_forwarded_port(join, tmp_path):
 
 
 @pytest.mark.slow
+def test_islands_of_both_ip_versions_reach_each_other(join, tmp_path):
+    try:
+        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
+    except OSError:
+        pytest.skip("this host has no IPv6")
+    with running_relay(load_group_keys(str(tmp_path)), "[::1]:0") as address:
+        group = [join("a", relay=address), join("b", address="::1"), join("c")]
+        wait_until(lambda: all(len(x.list_reached()) == 2 for x in group))
+    hosts = [island._lease.address.rpartition(":")[0] for island in group]
+    assert hosts == ["tcp://[::1]", "tcp://[::1]", "tcp://127.0.0.1"]
+
+
+@pytest.mark.slow
 def test_islands_reconnect_after_a_failed_handshake(join, tmp_path, caplog):
     """For a while, the relay's port belongs to a program with other agents' keys."""
     keys = load_group_keys(str(tmp_path))
