@@ -105,8 +105,7 @@ def length_cap(
     This is ceil(slack * longest_success) + extra, clipped to [l_min, l_max]. The paper
     (there is no code for it) caps at the longest success itself, which can only shrink.
     So we add slack, and run some uncapped probes to find longer solutions. A rollout
-    truncated below l_max has reward 0 but is no evidence about the task: flag it in the
-    `capped` argument of `success_rate`.
+    that the cap truncates is scored like any other, so it usually counts as a failure.
 
     Args:
         longest_success: steps of the task's longest success; None: none yet, no cap.
@@ -150,8 +149,9 @@ def success_rate(
     Args:
         rewards: in [0, 1], oldest first. None entries (the environment crashed, which
             is no failure of the policy) are skipped.
-        capped: whether each was truncated by a `length_cap` below l_max; those count
-            only if they succeeded. None: none was.
+        capped: whether each was truncated by a `length_cap` below l_max, to skip those
+            that failed. That overestimates a task whose failures wander until they are
+            truncated. None: all count, as in DART and in `train`.
         window: how many of the rollouts that count are averaged.
 
     Raises:

@@ -9,6 +9,7 @@ import numpy as np
 
 from jaxlab.rl.config import RLRun
 from jaxlab.rl.data_manager.queries import DROP_REASONS
+from jaxlab.rl.data_manager.schema import CurationCounts
 from jaxlab.rl.data_manager.trajectory import Trajectory
 from jaxlab.rl.env_cluster.host import SLOT_STATES
 from jaxlab.rl.envs.elements import extract_instruction
@@ -69,9 +70,8 @@ class RunStats:
             self.best = max(self.best, traj.reward)
             self.at_limit += traj.truncated and traj.length == self.run.envs.max_steps
             self.capped.append(traj.cap_truncated)
-            if not traj.cap_truncated or traj.is_success:
-                recent = self.rewards.setdefault(traj.task, deque(maxlen=64))
-                recent.append(float(traj.is_success))
+            recent = self.rewards.setdefault(traj.task, deque(maxlen=64))
+            recent.append(float(traj.is_success))
 
     def record_startup(self, coordinator: Coordinator) -> None:
         """Counts started slots and workers, until the trainer's first report."""
@@ -154,11 +154,22 @@ class RunStats:
         for (reason, task), count in coordinator.store_writer.dropped.items():
             values[f"rl/dropped/{reason}"] += count
             values[f"rl/dropped/{reason}/{task}"] = float(count)
+        shares = compute_curation_shares(coordinator.store_writer.curation)
+        values |= {f"rl/curation/{name}": share for name, share in shares.items()}
         success = self.success_rates()
         values |= {f"rl/success/{task}": rate for task, rate in success.items()}
         if success:
             values["rl/success"] = sum(success.values()) / len(success)
         return values
+
+
+def compute_curation_shares(counts: CurationCounts) -> dict[str, float]:
+    """Returns the fractions of all groups or rollouts that curation has changed."""
+    return {
+        "shrunk_groups": counts.shrunk_groups / max(counts.groups, 1),
+        "injected_groups": counts.injected_groups / max(counts.groups, 1),
+        "capped_rollouts": counts.capped_rollouts / max(counts.rollouts, 1),
+    }
 
 
 def filmstrip(trajectory: Trajectory, max_steps: int = 8) -> np.ndarray:

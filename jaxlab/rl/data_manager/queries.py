@@ -1,7 +1,12 @@
 """Read-only queries on the trajectory store."""
 
 from jaxlab.rl.data_manager.database import Database
-from jaxlab.rl.data_manager.schema import ModelVersion, TaskStats
+from jaxlab.rl.data_manager.schema import (
+    IS_SUCCESS,
+    CurationCounts,
+    ModelVersion,
+    TaskStats,
+)
 
 DROP_REASONS = ("stale", "equal_rewards", "crashed", "group_too_small")
 
@@ -18,8 +23,8 @@ def latest_version(database: Database) -> ModelVersion | None:
 def task_stats(database: Database, task: str, window: int = 64) -> TaskStats:
     """Returns a task's recent rewards and the length of its longest success."""
     rows = database.query(
-        "SELECT reward, cap_truncated FROM trajectory WHERE task = ?"
-        " ORDER BY rollout DESC LIMIT ?",
+        f"SELECT CASE WHEN {IS_SUCCESS} THEN 1.0 ELSE reward END, cap_truncated"
+        " FROM trajectory WHERE task = ? ORDER BY rollout DESC LIMIT ?",
         *(task, window),
     )[::-1]
     longest = database.query("SELECT longest FROM task WHERE task = ?", task)
@@ -28,6 +33,29 @@ def task_stats(database: Database, task: str, window: int = 64) -> TaskStats:
         [bool(row[1]) for row in rows],
         longest[0][0] if longest else None,
     )
+
+
+def group_successes(database: Database, group: int) -> list[bool]:
+    """Returns whether each rollout of a group succeeded, except the stale ones."""
+    rows = database.query(
+        f"SELECT {IS_SUCCESS} FROM trajectory WHERE grouping = ? AND stale = 0"
+        " ORDER BY rollout",
+        group,
+    )
+    return [bool(is_success) for (is_success,) in rows]
+
+
+def count_curation(database: Database, n_max: int) -> CurationCounts:
+    """Counts how often the group size, the pool and the length cap took effect."""
+    [counts] = database.query(
+        "SELECT (SELECT COUNT(*) FROM grouping),"
+        " (SELECT COUNT(*) FROM grouping WHERE size < ?),"
+        " (SELECT COUNT(DISTINCT grouping) FROM injection),"
+        " (SELECT COUNT(*) FROM trajectory),"
+        " (SELECT COUNT(*) FROM trajectory WHERE cap_truncated = 1)",
+        n_max,
+    )
+    return CurationCounts(*counts)
 
 
 def count_env_steps(database: Database) -> int:

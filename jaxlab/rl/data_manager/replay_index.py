@@ -7,7 +7,7 @@ entries. So a blob is never deleted between being listed and being read.
 from collections.abc import Sequence
 
 from jaxlab.rl.data_manager.database import with_retry
-from jaxlab.rl.data_manager.schema import ReplayEntry
+from jaxlab.rl.data_manager.schema import IS_SUCCESS, ReplayEntry
 from jaxlab.rl.data_manager.store import Store
 
 _INSERT = "INSERT INTO replay (task, source, path, sha256)"
@@ -26,7 +26,7 @@ def add_stored_successes(store: Store) -> None:
             tx.execute(
                 f"{_INSERT} SELECT task,"
                 " CASE WHEN v_min < 0 THEN 'human' ELSE 'self' END, path, sha256"
-                " FROM trajectory WHERE reward >= 1 AND path IS NOT NULL"
+                f" FROM trajectory WHERE {IS_SUCCESS} AND path IS NOT NULL"
                 " ORDER BY rollout ON CONFLICT DO NOTHING"
             )
 

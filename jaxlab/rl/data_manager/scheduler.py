@@ -39,7 +39,7 @@ from jaxlab.rl.data_manager.schema import (
     RolloutRequest,
     TaskStats,
 )
-from jaxlab.rl.data_manager.store import GroupFilter, Store
+from jaxlab.rl.data_manager.store import Store
 
 NUM_TRAINING_SEEDS = FIRST_EVAL_SEED
 HISTORY_PER_TASK = 16
@@ -91,7 +91,7 @@ def plan_group(
     size = curation.n_max
     if curation.dynamic_rollouts:
         size = rollout_number(
-            success_rate(stats.rewards, stats.cap_truncated),
+            success_rate(stats.rewards),
             curation.n_max,
             curation.n_min,
             threshold=curation.threshold,
@@ -113,17 +113,24 @@ def group_seeds(curation: Curation, first: int, size: int) -> list[int]:
     return [(first + i * curation.own_seeds) % NUM_TRAINING_SEEDS for i in range(size)]
 
 
-def make_group_filter(curation: Curation, version: int, seed: int) -> GroupFilter:
-    """Returns the filter that keeps, rejects or adds a pooled success to a group."""
+def make_group_filter(
+    curation: Curation, version: int, seed: int
+) -> Callable[..., GroupDecision]:
+    """Returns the filter that keeps, rejects or adds a pooled success to a group.
+
+    It is a `GroupFilter` that also accepts whether each rollout succeeded. Without
+    that, only a reward of 1 is a success.
+    """
 
     def filter_group(
         group: int,
         task: str,
         rewards: Sequence[float],
         pool: Callable[[], list[PoolEntry]],
+        successes: Sequence[bool] | None = None,
     ) -> GroupDecision:
         injected = None
-        if curation.experience and needs_experience(rewards):
+        if curation.experience and needs_experience(successes or rewards):
             entries = pool()
             items = tuple(
                 Experience(task, str(x.id), Source(x.source), x.version, x.injected)

@@ -27,6 +27,7 @@ CREATE TABLE IF NOT EXISTS trajectory (
     sha256 TEXT NOT NULL, created REAL NOT NULL);
 CREATE INDEX IF NOT EXISTS trajectory_grouping ON trajectory (grouping);
 CREATE INDEX IF NOT EXISTS trajectory_task ON trajectory (task, rollout);
+CREATE TABLE IF NOT EXISTS flagged_success (rollout INTEGER PRIMARY KEY);
 CREATE TABLE IF NOT EXISTS step (
     rollout INTEGER NOT NULL, t INTEGER NOT NULL, version INTEGER NOT NULL,
     worker INTEGER NOT NULL, tokens INTEGER NOT NULL, logp REAL, entropy REAL,
@@ -54,6 +55,11 @@ CREATE TABLE IF NOT EXISTS problem (
 CREATE TABLE IF NOT EXISTS event (
     id AUTOKEY, at REAL NOT NULL, kind TEXT NOT NULL, body TEXT NOT NULL)
 """
+IS_SUCCESS = (
+    "(trajectory.reward >= 1 OR EXISTS (SELECT 1 FROM flagged_success"
+    " WHERE flagged_success.rollout = trajectory.rollout))"
+)
+"""`Trajectory.is_success`, as a condition on a row of the table `trajectory`."""
 
 
 class RolloutRequest(NamedTuple):
@@ -126,10 +132,24 @@ class ModelVersion(NamedTuple):
     sha256: str
 
 
+class CurationCounts(NamedTuple):
+    """Counts of a run's groups and rollouts, and of those that curation changed."""
+
+    groups: int = 0
+    shrunk_groups: int = 0
+    """Groups of fewer than `curation.n_max` rollouts."""
+    injected_groups: int = 0
+    """Groups that were trained on with a success from the experience pool."""
+    rollouts: int = 0
+    capped_rollouts: int = 0
+    """Rollouts that the dynamic length cap truncated."""
+
+
 class TaskStats(NamedTuple):
     """A task's recent results, oldest first."""
 
     rewards: list[float]
+    """1 for every success, also for one that the environment flagged at less."""
     cap_truncated: list[bool]
     longest: int | None
     """Length of the longest success, in steps."""

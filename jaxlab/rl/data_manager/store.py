@@ -195,6 +195,8 @@ class Store:
                     self._clock(),
                 )
                 tx.execute_many("INSERT INTO step VALUES (?, ?, ?, ?, ?, ?, ?)", steps)
+                if traj.flagged_success:
+                    tx.execute("INSERT INTO flagged_success VALUES (?)", rollout)
                 _insert_problems(tx, [traj])
                 self._finish_rollout(tx, group)
                 if traj.is_success:

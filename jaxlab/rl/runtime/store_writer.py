@@ -11,7 +11,7 @@ from jaxlab.rl.config import RLRun
 from jaxlab.rl.data_manager import queries
 from jaxlab.rl.data_manager.retention import prune_blobs
 from jaxlab.rl.data_manager.scheduler import RolloutScheduler
-from jaxlab.rl.data_manager.schema import RolloutRequest
+from jaxlab.rl.data_manager.schema import CurationCounts, RolloutRequest
 from jaxlab.rl.data_manager.store import Store
 from jaxlab.system import logs
 
@@ -29,6 +29,7 @@ class StoreWriter:
         """Numbers of live slots, running rollouts and queued rollouts."""
         self.dropped: dict[tuple[str, str], int] = {}
         """Rollouts that will never be trained on, by reason and task."""
+        self.curation = CurationCounts()
         self._next_count = 0.0
         self.failure: BaseException | None = None
         self.thread = threading.Thread(target=self._main, daemon=True, name="keeper")
@@ -55,10 +56,10 @@ class StoreWriter:
             items = self._drain_inbox()
             self._write(store, pool, items)
             if any(kind == "stop" for kind, _ in items):
-                self._count_dropped(store)
+                self._recount(store)
                 return
             if time.monotonic() > self._next_count:
-                self._count_dropped(store)
+                self._recount(store)
             if self.run.keep_blobs is not None and time.monotonic() - last_prune > 10.0:
                 last_prune = time.monotonic()
                 prune_blobs(store, self.run.keep_blobs)
@@ -73,10 +74,11 @@ class StoreWriter:
                     self.demand = (slots, running, queued + len(requests))
                     self.outbox.put(("tickets", (scheduler.version, requests)))
 
-    def _count_dropped(self, store: Store) -> None:
+    def _recount(self, store: Store) -> None:
         """Recounts, and schedules the next count so that they take 1 % of the time."""
         start = time.monotonic()
         self.dropped = queries.dropped_rollouts(store.database)
+        self.curation = queries.count_curation(store.database, self.run.curation.n_max)
         self._next_count = start + 100 * min(time.monotonic() - start, 5.0)
 
     def _drain_inbox(self) -> list[tuple[str, Any]]:

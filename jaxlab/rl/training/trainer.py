@@ -317,10 +317,11 @@ class Trainer:
             group: int, task: str, rewards: Sequence[float], pool: Callable
         ) -> GroupDecision:
             nonlocal rejected, best
-            decision = group_filter(group, task, rewards, pool)
+            successes = queries.group_successes(self.store.database, group)
+            decision = group_filter(group, task, rewards, pool, successes)
             rejected = rejected + (not decision.keep)
             best = max(best, *rewards)
-            self.solved_streak = self.solved_streak + 1 if min(rewards) >= 1 else 0
+            self.solved_streak = self.solved_streak + 1 if all(successes) else 0
             if (
                 not decision.keep
                 and rejected in NOTICE_COUNTS

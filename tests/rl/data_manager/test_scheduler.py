@@ -23,7 +23,7 @@ from jaxlab.rl.data_manager.scheduler import (
 )
 from jaxlab.rl.data_manager.schema import PoolEntry, TaskStats
 from jaxlab.rl.data_manager.store import Store
-from tests.rl.support.store import add_done, finish, lease
+from tests.rl.support.store import add, add_done, finish, lease
 
 small = st.integers(0, 12)
 
@@ -248,3 +248,29 @@ def test_staleness_bound_holds_for_any_completion_order(
     assert staleness <= max_lag
     if mode == "rollout" and max_lag:
         assert staleness >= min(max_lag, 2)  # the bound is actually reached
+
+
+def plan_after(make_scheduler, folder, results):
+    """Returns the group that follows rollouts with these fields."""
+    scheduler, store = make_scheduler(folder, envs=Envs(tasks=("click",)))
+    store.publish(0, 0, "weights/0", "00")
+    for request, fields in zip(add(store, size=len(results)), results, strict=True):
+        finish(store, request, **fields)
+    return scheduler.plan(1, 0, 0)
+
+
+def test_capped_failures_keep_a_hard_task_at_full_size(make_scheduler, tmp_path):
+    results = [{"reward": 1.0}] + 3 * [{"reward": 0.0, "cap_truncated": True}]
+    assert len(plan_after(make_scheduler, tmp_path, results)) == 8
+
+
+def test_flagged_successes_shrink_a_group(make_scheduler, tmp_path):
+    results = 2 * [{"reward": 0.8, "flagged_success": True}]
+    assert len(plan_after(make_scheduler, tmp_path / "a", results)) == 2
+    assert len(plan_after(make_scheduler, tmp_path / "b", 2 * [{"reward": 0.8}])) == 8
+
+
+def test_group_with_a_flagged_success_gets_no_injection():
+    choose = make_group_filter(Curation(), 3, 0)
+    assert choose(1, "click", [0.8, 0.3], pool, [True, False]) == (True, None)
+    assert choose(1, "click", [0.8, 0.3], pool, [False, False]) == (True, pool()[0])

@@ -15,7 +15,7 @@ from jaxlab.errors import UserError
 from jaxlab.rl.algorithm.curation import Experience, PoolState, Source, pool_add
 from jaxlab.rl.data_manager import demonstrations, queries, replay_index
 from jaxlab.rl.data_manager.retention import delete_orphan_blobs, prune_blobs
-from jaxlab.rl.data_manager.schema import GroupDecision
+from jaxlab.rl.data_manager.schema import CurationCounts, GroupDecision
 from jaxlab.rl.data_manager.store import Store
 from tests.rl.support.store import (
     Clock,
@@ -328,6 +328,29 @@ def test_prune_spares_the_experience_pool(store):
     assert prune_blobs(store, 0) == 1
     [pooled] = store.experience("click")
     assert store.load(pooled).is_success
+
+
+def test_flagged_success_counts_in_every_query(store):
+    flagged, partial = add(store)
+    finish(store, flagged, 0.8, flagged_success=True)
+    finish(store, partial, 0.5)
+    assert queries.task_stats(store.database, "click").rewards == [1.0, 0.5]
+    assert queries.group_successes(store.database, flagged.group) == [True, False]
+    replay_index.add_stored_successes(store)
+    [entry] = replay_index.list_entries(store)
+    assert store.load(entry).id == flagged.rollout
+
+
+def test_curation_is_counted(store):
+    store.add_experience(example(reward=1.0, source="oracle"))
+    first, second = add(store)
+    finish(store, first, 0.0, cap_truncated=True)
+    finish(store, second, 0.0)
+    add(store, size=3)
+    lease(store, choose=lambda group, task, r, pool: GroupDecision(True, pool()[0]))
+    assert queries.count_curation(store.database, n_max=3) == CurationCounts(
+        groups=2, shrunk_groups=1, injected_groups=1, rollouts=2, capped_rollouts=1
+    )
 
 
 def test_task_stats(store):

@@ -120,3 +120,11 @@ def test_task_names_are_not_parsed_as_markup():
     with console.capture() as output:
         console.print(build_table([("success", "[bold]a[/x] 0.50")]))
     assert "[bold]a[/x] 0.50" in output.get()
+
+
+def test_capped_failure_counts_in_the_success_rate():
+    stats = RunStats(RLRun(envs=Envs(tasks=("a",))))
+    capped = episode(0.0)
+    capped.cap_truncated = True
+    stats.record_trajectories([episode(1.0), capped])
+    assert stats.success_rates() == {"a": 0.5}
