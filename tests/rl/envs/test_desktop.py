@@ -14,10 +14,20 @@ from jaxlab.errors import UserError
 from jaxlab.rl.envs.api import Crash, Kind, parse_action
 from jaxlab.rl.envs.desktop.display import Display, require_programs, to_xdotool_args
 from jaxlab.rl.envs.desktop.tasks import DESKTOP_TASKS, read_files, sample_scene
-from jaxlab.rl.envs.gestures import Click, Done, Drag, Move, Point, Press, Scroll, Type
+from jaxlab.rl.envs.gestures import (
+    ButtonDown,
+    Click,
+    Done,
+    Drag,
+    Move,
+    Point,
+    Press,
+    Scroll,
+    Type,
+)
 from jaxlab.rl.policies.pointer.action_tokens import ActionTokens
 from jaxlab.system.process_tree import find_marked
-from tests.rl.support.requirements import PROGRAMS, programs
+from tests.rl.support.requirements import PROGRAMS, TIMEOUT_S, programs
 from tests.support.waiting import wait_until
 
 needs_display = pytest.mark.requires(*PROGRAMS)
@@ -137,6 +147,23 @@ def test_wrong_gestures_then_done_fail_the_episode(env):
     assert (reward, terminated, info["outcome"]) == (0, True, "failed")
     with pytest.raises(gymnasium.error.ResetNeeded):
         env.step({"kind": Kind.WAIT})
+
+
+@pytest.mark.slow
+@programs
+def test_reset_restores_the_keyboard_and_the_mouse(env):
+    def start():
+        observation, _ = env.reset(seed=7, options={"task": "editor-add"})
+        pointer = env.unwrapped._display.run_xdotool("getmouselocation").split()[:2]
+        return observation["text"].split('"')[1], pointer
+
+    first = start()
+    env.step(Press(("Caps_Lock",)))
+    env.step(ButtonDown(Point(50, 200)))
+    assert start() == first
+    env.step(Type(first[0] + "\n"))
+    env.step(Press(("Control_L", "s")))
+    assert env.unwrapped.judge(TIMEOUT_S)
 
 
 @pytest.mark.slow

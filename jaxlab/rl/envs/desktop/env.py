@@ -1,6 +1,5 @@
 """An environment of real X11 applications, scored by the files that they write."""
 
-import shutil
 import time
 from collections.abc import Mapping
 from pathlib import Path
@@ -70,7 +69,7 @@ class DesktopEnv(GestureEnv):
         The option `shuffled` shows the instruction of `seed + 1` instead.
 
         Raises:
-            Crash: if the program fails to start, even after a retry on a new display.
+            Crash: if the program fails to start, even after a retry.
             ValueError: if the task is unknown, or an option is not task or shuffled.
         """
         super().reset(seed=seed)
@@ -86,8 +85,6 @@ class DesktopEnv(GestureEnv):
         try:
             self._launch_task()
         except Crash:
-            self.close()
-            self.outcome = ""
             self._launch_task()
         return self._observation(), self._info(False)
 
@@ -141,22 +138,27 @@ class DesktopEnv(GestureEnv):
 
     def close(self) -> None:
         """Closes the display and kills its programs."""
+        self._close_display()
+        self.outcome = self.outcome or "closed"
+
+    def _close_display(self) -> None:
         display = self._display
         self._display = None
         if display is not None:
             display.close()
-        self.outcome = self.outcome or "closed"
 
     def _home(self, display: Display) -> Path:
         return display.folder / "home"
 
     def _launch_task(self) -> None:
-        if self._display is None:
-            self._display = Display(640, 480)
-        display = self._display
-        home = self._home(self._display)
-        display.clear()
-        shutil.rmtree(home, ignore_errors=True)
+        """Starts the scene's program on a new display.
+
+        An X server would keep the last episode's lock keys, held buttons, pointer and
+        whatever a program has set in it.
+        """
+        self._close_display()
+        display = self._display = Display(640, 480)
+        home = self._home(display)
         for name, text in (_SETTINGS | dict(self.scene.files)).items():
             (home / name).parent.mkdir(parents=True, exist_ok=True)
             (home / name).write_text(text or "")
