@@ -17,7 +17,7 @@ from jaxlab.rl.envs.gestures import ElementAction
 from jaxlab.rl.envs.marks import BLANK_SHAPE, draw_marks
 
 _SCRIPTS = "dom listeners quiet frames names context layout hover scan observe".split()
-_SCRIPTS += ["dates", "act", "emulate", "version1"]
+_SCRIPTS += ["dates", "identity", "act", "emulate", "version1"]
 _EXPORTS = "settings, observe, snapshot, reset, find, controlAt, begin, prepare, "
 _EXPORTS += "emulate, settle, observeVersion1"
 SETTLE_JS = "jaxlabPage.settle()"
@@ -142,6 +142,8 @@ class PageEnv(BrowserEnv):
         try:
             fields = json.loads(snapshot)
             targets = dict(enumerate(fields["targets"]))
+            if (missed := fields.get("missed", -1)) >= 0:
+                self._history = self._history[:missed]  # that action did nothing
             self.page = Page(
                 self.full_text,
                 elements.parse_elements(fields["elements"]),

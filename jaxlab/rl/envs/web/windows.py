@@ -40,6 +40,7 @@ class Windows:
         self._timeout = timeout
         self._keeps_prompts = keeps_prompts
         self._observed = tab
+        self._shows_prompt = False
         self._close_id = -1
         hide = f"addEventListener('DOMContentLoaded', () => {HIDE_JS})"
         tab.install_script(load_page_script() + (hide if is_hidden else ""), timeout)
@@ -82,6 +83,8 @@ class Windows:
         """Performs an action on an element of the last observation."""
         tab = self._observed
         self._begin_step()
+        if (tab.prompt is not None) != self._shows_prompt:
+            return  # a prompt has since opened or closed, so the ids are of others
         if tab.prompt is not None:
             _act_on_prompt(tab, tab.prompt, request)
         elif request.element == self._close_id >= 0:
@@ -106,7 +109,9 @@ class Windows:
         """
         for _ in range(_MAX_WINDOW_CHANGES):
             tab = self._observed = self.current
-            if (prompt := tab.prompt) is not None:
+            prompt = tab.prompt
+            self._shows_prompt = prompt is not None
+            if prompt is not None:
                 return _describe_prompt(prompt, tab.browser._window)
             with self._allow_interruption(tab):
                 tab.evaluate_settled(SETTLE_JS, self._timeout)

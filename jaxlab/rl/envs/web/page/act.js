@@ -41,22 +41,41 @@ const reveal = async ({ e }) => {
   surface.scrollIntoView({ block: 'center', inline: 'nearest', behavior: 'instant' });
   await afterScroll();
 };
-// A page that renders again on a timer may have replaced the element by an equal one.
-const findReplacement = ({ e, point }) => {
-  const isEqual = (other) => other.localName === e.localName && other.textContent === e.textContent;
-  return point && findAncestor(hitTest(...point), isEqual);
+
+// Returns an entry's element as it is now, or null; scrolling may reuse or replace it.
+const revealChosen = async (entry) => {
+  await reveal(entry);
+  return findChosen(entry);
 };
 
-const prepareMouse = async (entry, clicks) => {
-  let point = findFreshPoint(entry);
-  if (!point) {
-    await reveal(entry);
-    point = findFreshPoint(entry);
-  }
-  return point && { point, clicks };
+const prepareMouse = async (chosen, action) => {
+  const entry = findFreshPoint(chosen) ? chosen : await revealChosen(chosen);
+  const point = entry && findFreshPoint(entry);
+  if (!point) return miss(action);
+  targets[action.step] = entry.e;
+  const clicks = { hover: 0, click: 1, double_click: 2 }[action.kind];
+  if (clicks) guardMouse(entry, action, point);
+  return { point, clicks };
 };
-const prepareTyping = (e, text) => {
-  e.focus({ preventScroll: true });
+const prepareEnter = (entry, action) => {
+  if (findFocused() !== entry.e) return miss(action);
+  guardKeys(entry, action);
+  return { key: entry.key };
+};
+// Returns whether the focus has moved to the element, or on to a field of its choice.
+const takeFocus = (entry) => {
+  const before = findFocused();
+  const isIntact = watchRecord(entry);
+  const leavesRecord = !isEditing(entry);
+  entry.e.focus({ preventScroll: true });
+  // A page may sort its rows when another one loses the focus.
+  if (leavesRecord && before !== entry.e && !isIntact(entry.e)) return false;
+  return findFocused() === entry.e || findFocused() !== before;
+};
+const prepareTyping = (entry, action) => {
+  const { e } = entry;
+  const { text } = action;
+  if (!takeFocus(entry)) return miss(action);
   if (SET_BY_VALUE.test(e.type)) {
     // React ignores a value that is set through the element's own property.
     const { set } = Object.getOwnPropertyDescriptor(HTMLInputElement.prototype, 'value');
@@ -67,12 +86,16 @@ const prepareTyping = (e, text) => {
   // An editor keeps a selection of its own, which only the shortcut changes.
   const selectAll = e.isContentEditable || (e.localName === 'textarea' && Boolean(widgetOf(e)));
   if (!selectAll) e.select();
+  guardKeys(entry, action);
   return { text: toFieldText(e, text), selectAll };
 };
-const selectOption = (e, choice) => {
-  const option = optionsOf(e)[choice];
-  if (!option) return null;
-  e.focus({ preventScroll: true });
+const selectOption = (entry, action) => {
+  const { e } = entry;
+  if (!takeFocus(entry)) return miss(action);
+  // The options may have moved since they were numbered.
+  const options = optionsOf(e);
+  const option = [options[action.choice], ...options].find((other) => other && clean(other.label) === action.text);
+  if (!option) return miss(action);
   option.selected = !(e.multiple && option.selected);
   notify(e);
   return null;
@@ -85,26 +108,34 @@ const scroll = async (e, action) => {
 };
 const prepareInFrame = async ({ e, index }, action) => {
   const input = await callFrame(e, 'prepare', { ...action, element: index });
-  return input?.point ? { ...input, point: shift(input.point, originOf(e)) } : input;
+  if (!input?.point) return input;
+  const point = shift(input.point, originOf(e));
+  if (hitTest(...point) !== e) return miss(action);
+  guardFrame(action);
+  return { ...input, point };
 };
 
 const begin = async () => {
+  guard = null;
+  missedStep = -1;
   beginAction();
   await Promise.all(listFrames().map((frame) => callFrame(frame, 'begin')));
 };
 // `action` has the fields of an ElementAction, its text, and its number in the episode.
 const prepare = async (action) => {
-  const { kind, element, choice, text, step } = action;
+  const { kind, element, step } = action;
   if (window === window.top) await begin();
-  let entry = listed[element];
-  if (entry && !entry.e.isConnected) entry = { ...entry, e: findReplacement(entry), inside: [] };
-  if (step >= 0) targets[step] = entry?.e;
+  const observed = listed[element];
+  if (step >= 0) targets[step] = observed?.e;
   if (scrollers[kind]) return scroll(scrollers[kind], action);
-  if (!entry?.e) return null;
-  if (isFrame(entry.e)) return prepareInFrame(entry, action);
-  if (entry.offscreen) await reveal(entry);
-  if (entry.key) return { key: entry.key };
-  if (kind === 'type') return prepareTyping(entry.e, text);
-  if (kind === 'select') return selectOption(entry.e, choice);
-  return prepareMouse(entry, { hover: 0, click: 1, double_click: 2 }[kind]);
+  if (element < 0) return null;
+  if (observed && isFrame(observed.e)) return observed.e.isConnected ? prepareInFrame(observed, action) : miss(action);
+  let entry = observed && findChosen({ ...observed, ...compareWithOthers(observed) });
+  if (entry?.offscreen) entry = await revealChosen(entry);
+  if (!entry) return miss(action);
+  targets[step] = entry.e;
+  if (entry.key) return prepareEnter(entry, action);
+  if (kind === 'type') return prepareTyping(entry, action);
+  if (kind === 'select') return selectOption(entry, action);
+  return prepareMouse(entry, action);
 };

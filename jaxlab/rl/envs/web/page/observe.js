@@ -7,6 +7,8 @@ const KEYS = ['keydown', 'keypress', 'keyup'];
 // The entries of the last observation. `e` is the element, or its frame, in whose own
 // list it has an `index`.
 let listed = [];
+let scanned = []; // the elements of the last observation's candidates
+let missedStep = -1; // the last action's number if it did nothing, because its element had changed
 let scrollers = {}; // the element that each kind of scroll moves
 let targets = []; // the element of each action so far
 let scrollerAges = new Map();
@@ -89,16 +91,19 @@ const joinPageText = (texts) => {
 // Returns what this document and its frames show within `clip`, in its own pixels.
 const snapshot = async ({ offscreen, clip }) => {
   clearCaches();
+  guard = null;
   const { candidates, texts, scrollViews, views } = scanPage(makeRootView(intersect(clip, screenBox())));
   const located = candidates.flatMap((candidate) => {
     const place = !candidate.e.matches(':disabled, [aria-disabled=true]') && locate(candidate, views, offscreen);
     return place ? [{ ...candidate, ...place }] : [];
   });
-  const findContext = makeContextFinder(candidates.map(({ e }) => e));
+  scanned = candidates.map(({ e }) => e);
+  const findContext = makeContextFinder(scanned);
   const own = keepNearest(located).flatMap((entry) => {
     if (isFrame(entry.e)) return [entry];
-    const described = { ...entry, fields: describe(entry, findContext) };
-    const key = { ...entry, key: 'Enter' };
+    const fields = describe(entry, findContext);
+    const described = { ...entry, fields, identity: identify(entry.e, fields.context) };
+    const key = { ...described, key: 'Enter' };
     return takesEnter(entry.e) ? [described, { ...key, fields: describeKey(key) }] : [described];
   });
   const allTexts = listTexts(texts, offscreen);
@@ -123,6 +128,7 @@ const snapshot = async ({ offscreen, clip }) => {
     texts: allTexts,
     scrolls: Object.keys(scrollers).filter((kind) => scrollers[kind]),
     targets: Array.from(targets, findTarget),
+    missed: Math.max(missedStep, ...[...inFrames.values()].map((inner) => inner.missed)),
   };
 };
 
@@ -141,6 +147,7 @@ const observe = async ({ offscreen }) => {
 // Forgets the last episode, on a page that is not loaded again.
 const reset = () => {
   targets = [];
+  missedStep = -1;
   scrollerAges = new Map();
 };
 // Returns the id of the control that a click on `e` reaches, or -1; for scripted experts.

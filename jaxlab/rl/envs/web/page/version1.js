@@ -122,6 +122,7 @@ const observeVersion1 = (() => {
     };
     if (!settings.size && document.scrollingElement) addScroller(document.scrollingElement, screen);
     if (document.body) visit(document.body, screen, '', false);
+    identifyListed();
     const elements = listed.map(({ e, box, key }, id) => {
       const name = nameOf(e), at = box.map((v, i) => Math.round(1e3 * v / (i % 2 ? height : width)) / 1e3);
       if (key) return [id, 'key', 'Enter', [], '', [], name, '', at];
@@ -133,6 +134,7 @@ const observeVersion1 = (() => {
       text: clean(words.join(' '), MAX_TEXT),
       scrolls: ['scroll_up', 'scroll_down'].filter((kind) => scrollers[kind]),
       targets: Array.from(targets, (e) => listed.findIndex((entry) => entry.e === e)),
+      missed: missedStep,
       size: [height, width],
     });
   };
