@@ -6,7 +6,8 @@ Each seed clones a few demonstrations (`start`). All its arms begin with those w
 
 - shipped: asynchronous RL as the config has it, up to its `max_env_steps`;
 - replay_only: the same without the policy gradient;
-- dart: the same without replay;
+- replay_entropy (on request): `replay_only` with an entropy bonus, so that it explores;
+- dart: `shipped` without replay;
 - demos: thorough behavior cloning on the demonstrations alone;
 - cloning (on request): as much on the demonstrations and every success of `shipped`;
 - none (on request): `dart` with its five techniques of curation off. It also gets as
@@ -35,7 +36,6 @@ from statistics import fmean
 from typing import Any, Literal
 
 import jax
-from scipy import stats
 
 from benchmarks.common.report import print_report
 from benchmarks.rl.support.commands import measure_training
@@ -44,13 +44,14 @@ from benchmarks.rl.support.evaluation import (
     log,
     open_results,
     summarize,
+    summarize_gain,
 )
 from jaxlab.cli import run_main
 from jaxlab.config import AdamW, load, to_json
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.rl.config import Cloning, RLRun, resolve_defaults
 from jaxlab.rl.data_manager import queries
-from jaxlab.rl.data_manager.schema import TrajectoryRef
+from jaxlab.rl.data_manager.schema import IS_SUCCESS, TrajectoryRef
 from jaxlab.rl.data_manager.store import Store
 from jaxlab.rl.data_manager.trajectory import Trajectory
 from jaxlab.rl.env_cluster.factory import make_env
@@ -61,7 +62,9 @@ from jaxlab.rl.training.update import clone_policy
 from jaxlab.system.flags import parse_options
 from jaxlab.training.program import use_compilation_cache
 
-Arm = Literal["shipped", "replay_only", "dart", "demos", "cloning", "none"]
+Arm = Literal[
+    "shipped", "replay_only", "replay_entropy", "dart", "demos", "cloning", "none"
+]
 Decoding = Literal["greedy", "sampled"]
 NO_REPLAY = ("--objective.replay", "0")
 NO_CURATION = (
@@ -72,6 +75,7 @@ NO_CURATION = (
 RL_FLAGS = {
     "shipped": (),
     "replay_only": ("--objective.no-policy-gradient",),
+    "replay_entropy": ("--objective.no-policy-gradient", "--cloning.entropy", "0.3"),
     "dart": NO_REPLAY,
     "none": (*NO_REPLAY, *NO_CURATION),
 }
@@ -80,6 +84,7 @@ CLONED_RUNS = {"demos": "start", "cloning": "shipped"}
 TEMPERATURES = {"greedy": 0.0, "sampled": 1.0}
 COMPARISONS = [
     *(("shipped", x) for x in ("start", "demos", "replay_only", "dart", "cloning")),
+    ("shipped", "replay_entropy"),
     ("replay_only", "demos"),
     ("dart", "demos"),
     ("dart", "none"),
@@ -225,7 +230,7 @@ def read_successes(folder: Path) -> list[Trajectory]:
         rows = store.database.query(
             "SELECT path, sha256 FROM experience WHERE source != 'self' UNION"
             " SELECT path, sha256 FROM replay WHERE source != 'self' UNION"
-            " SELECT path, sha256 FROM trajectory WHERE reward >= 1 ORDER BY path"
+            f" SELECT path, sha256 FROM trajectory WHERE {IS_SUCCESS} ORDER BY path"
         )
         return [store.load(TrajectoryRef(0, 1.0, 0, *row)) for row in rows]
 
@@ -252,11 +257,7 @@ def summarize_seeds(seeds: list[dict[str, Any]], decoding: str) -> dict[str, Any
     summary = {arm: summarize(values) for arm, values in rates.items()}
     for a, b in COMPARISONS:
         if a in rates and b in rates:
-            gain = summarize([x - y for x, y in zip(rates[a], rates[b], strict=True)])
-            if (n := len(seeds)) > 1:
-                half = float(stats.t.ppf(0.975, n - 1)) * gain["sd"] / n**0.5
-                gain["interval"] = [round(gain["mean"] + x, 4) for x in (-half, half)]
-            summary[f"{a} - {b}"] = gain
+            summary[f"{a} - {b}"] = summarize_gain(rates[a], rates[b])
     return summary
 
 
@@ -301,10 +302,11 @@ def check_config(options: Options, run: RLRun) -> None:
             f"{options.config} needs max_env_steps, cloning.updates, and either replay "
             "or an experience pool that holds all of cloning.episodes"
         )
-    if not run.objective.replay and {"replay_only", "dart"} & set(options.arms):
+    replay_arms = {"replay_only", "replay_entropy", "dart"} & set(options.arms)
+    if replay_arms and not run.objective.replay:
         raise ConfigError(
-            f"{options.config} has no objective.replay, which the arms replay_only and "
-            "dart vary; set it, or choose other --arms"
+            f"{options.config} has no objective.replay, which the arms "
+            f"{sorted(replay_arms)} vary; set it, or choose other --arms"
         )
 
 

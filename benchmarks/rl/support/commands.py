@@ -30,6 +30,16 @@ def run_jaxlab(*arguments: object, on_cpu: Callable[[float], object] = float) ->
         raise UserError(f"`{' '.join(command[2:])}` failed; rerun to resume")
 
 
+def count_cpu_seconds() -> float:
+    """Returns the CPU time of this process and its descendants, alive or reaped."""
+    root = psutil.Process()
+    seconds = 0.0
+    for process in (root, *root.children(recursive=True)):
+        with contextlib.suppress(psutil.Error):  # it has just exited
+            seconds += sum(process.cpu_times()[:4])
+    return seconds
+
+
 def measure_training(config: str, out: Path, *flags: object) -> float:
     """Trains a config; returns the CPU minutes, with those of interrupted attempts."""
     path = out.with_suffix(".cpu")

@@ -20,6 +20,17 @@ def summarize(values: list[float]) -> dict[str, Any]:
     }
 
 
+def summarize_gain(values: list[float], baseline: list[float]) -> dict[str, Any]:
+    """Summarizes paired differences, with a 95 % t interval if there are several."""
+    from scipy import stats
+
+    gain = summarize([x - y for x, y in zip(values, baseline, strict=True)])
+    if (n := len(values)) > 1:
+        half = float(stats.t.ppf(0.975, n - 1)) * gain["sd"] / n**0.5
+        gain["interval"] = [round(gain["mean"] + x, 4) for x in (-half, half)]
+    return gain
+
+
 def cache_json(path: Path, compute: Callable[[], Any]) -> Any:
     """Returns the JSON at `path`, after computing and writing it if it is missing."""
     if not path.exists():

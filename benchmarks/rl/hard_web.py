@@ -1,0 +1,25 @@
+"""A config for `curation`: the two hardest tasks of gui_web, demonstrated twice each.
+
+It compares the policy gradient with replay where failures are frequent:
+
+    python -m benchmarks.rl.curation --config benchmarks/rl/hard_web.py \
+        --seeds 1 2 3 --arms shipped replay_entropy --episodes 40
+"""
+
+from dataclasses import replace
+
+from jaxlab.config import load
+from jaxlab.rl.config import RLRun
+
+TASKS = ("social-media-all", "book-flight-nodelay")
+
+
+def config() -> RLRun:
+    """Returns the run's configuration."""
+    run = load("gui_web")
+    return replace(
+        run,
+        max_env_steps=3000,
+        envs=replace(run.envs, tasks=TASKS),
+        cloning=replace(run.cloning, episodes=2 * len(TASKS)),
+    )
