@@ -218,6 +218,13 @@ def act_after(app, html, script, action, **options):
             ElementAction("type", 0, 0),
             [],
         ),
+        (  # the row is reused when another field loses the focus
+            "<li><b id=x>tea</b><input title=A oninput='got.push(1)'></li>"
+            "<input id=y title=B onblur='x.innerText = `bread`'>",
+            "y.focus()",
+            ElementAction("type", 0, 0),
+            [],
+        ),
         (  # Enter was offered for another field
             "<input id=x title=A value=a><input id=y title=B onkeydown='got.push(1)'>"
             "<script>x.focus()</script>",
