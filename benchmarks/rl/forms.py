@@ -19,13 +19,14 @@ The first two settings were searched for, on seeds below 10, as ones in which th
 helps. Success is greedy, on problems whose seeds training never draws. Differences are
 paired by seed, with 95 % t intervals.
 
-Everything is kept in `--out`, so the same command resumes, and one with more seeds or
-arms runs only what is missing.
+Finished runs are kept in `--out`, so the same command resumes, and one with more seeds
+or arms runs only what is missing.
 """
 
 import dataclasses
 import json
 import os
+import shutil
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -217,7 +218,7 @@ def describe_training(run: RLRun) -> dict[str, float]:
 
 
 def measure_arm(arm: str, run: RLRun) -> dict[str, Any]:
-    """Trains and evaluates one run; its CPU time omits interrupted attempts."""
+    """Trains and evaluates one run, from its start."""
     from benchmarks.rl.support.commands import count_cpu_seconds
     from benchmarks.rl.support.form_policy import shuffling_trainer
     from jaxlab.rl.launch import EntryPoints, train
@@ -225,6 +226,8 @@ def measure_arm(arm: str, run: RLRun) -> dict[str, Any]:
     mains = (
         EntryPoints(learner=shuffling_trainer) if arm == "shuffled" else EntryPoints()
     )
+    # A killed run would resume with fewer updates for its environment steps.
+    shutil.rmtree(run.out, ignore_errors=True)
     began = count_cpu_seconds()
     # One process coordinates all runs, which saves its start-up.
     train(run, log_fn=lambda line: None, mains=mains)
