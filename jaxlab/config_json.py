@@ -393,11 +393,11 @@ def get_recorded(stored: Mapping[str, Any], name: str) -> Any:
 
 
 def _infer_old_defaults(kind: str, stored: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns a class's `OLD_DEFAULTS`, and those that only one release needs."""
+    """Returns a class's `OLD_DEFAULTS`, and those that differ by release."""
     defaults = OLD_DEFAULTS.get(kind, {})
-    # Only 0.4.0 had actions by element, but not yet the field `offscreen`.
-    if kind == "Envs" and stored.get("elements") and "offscreen" not in stored:
-        return defaults | {"page_version": 1}
+    if kind == "Envs" and stored.get("elements"):
+        # Only 0.4.0 had actions by element, but not yet the field `offscreen`.
+        return defaults | {"page_version": 2 if "offscreen" in stored else 1}
     return defaults
 
 

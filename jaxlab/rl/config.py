@@ -158,9 +158,9 @@ class Envs:
     """in a WebAppEnv, an episode lasts until the agent finishes, and that state is
     rewarded; False: it ends as soon as the success check is true, so the agent never
     learns to stop; None: the stored run's, or else True"""
-    page_version: Literal[1, 2] | None = field(default=None, kw_only=True)
-    """with elements: the way in which they are found and named; 1: as in jaxlab 0.4.0;
-    None: the stored run's, or else 2"""
+    page_version: Literal[1, 2, 3] | None = field(default=None, kw_only=True)
+    """with elements: the way in which they are found, named and scrolled to; 1: as in
+    jaxlab 0.4.0; 2: as in 0.5.0; None: the stored run's, or else 3"""
 
 
 @dataclass(frozen=True)

@@ -235,7 +235,7 @@ def test_a_run_resumes_with_the_settings_that_it_began_with(tmp_path):
     assert adopt_stored_settings(explicit).envs.require_finish
 
 
-@pytest.mark.parametrize("release, expected", [("0.4.0", 1), ("0.5.0", None)])
+@pytest.mark.parametrize("release, expected", [("0.4.0", 1), ("0.5.0", 2)])
 def test_a_stored_run_keeps_the_pages_of_its_release(release, expected, tmp_path):
     run = RLRun(out=str(tmp_path), policy=ElementPolicy(version=1))
     stored = config.to_json(resolve_defaults(run))

@@ -51,7 +51,7 @@ def prepare_env(env: gymnasium.Env, envs: Envs) -> Any:
         env.get_wrapper_attr("use_elements")(envs.screenshots)
     if isinstance(inner, PageEnv):
         inner.list_offscreen = envs.offscreen
-        inner.page_version = envs.page_version or 2
+        inner.page_version = envs.page_version or 3
     if envs.require_finish and not isinstance(inner, WebAppEnv):
         env.close()
         raise ConfigError(

@@ -133,6 +133,37 @@ def test_page_behind_a_modal_is_neither_listed_nor_scrolled(app, modal):
     solve(app, html, "window.ok && !scrollY", click("OK"))
 
 
+def scroll_box(content, height=100):
+    return f"<div style='height: {height}px; overflow: auto'>{content}</div>"
+
+
+SPACE = "<div style='height: 300px'></div>"
+
+
+@pytest.mark.parametrize(
+    "html",
+    [
+        scroll_box(SPACE + OK) + GAP,
+        2 * SPACE + scroll_box(SPACE + OK) + GAP,
+        scroll_box(SPACE + scroll_box(SPACE + OK) + SPACE, 250) + GAP,
+        scroll_box(f"{SPACE}<button>other</button>") + SPACE + OK + GAP,
+        f'<iframe srcdoc="{SPACE}{OK}"></iframe>{GAP}',
+    ],
+)
+def test_control_in_a_scrolling_list_is_reached_on_a_long_page(app, html):
+    solve(app, html, "window.ok", click("OK"))
+
+
+@pytest.mark.parametrize(("version", "content"), [(2, OK), (3, "Terms")])
+def test_page_scrolls_past_a_box_of_text_or_for_a_stored_policy(
+    app, monkeypatch, version, content
+):
+    monkeypatch.setattr(app.env, "page_version", version)
+    show(app, scroll_box(SPACE + content) + GAP)
+    app.env.step(ElementAction("scroll_down"))
+    assert app.env.evaluate("scrollY") > 0
+
+
 def test_control_under_a_fixed_bar_is_scrolled_out_of_it(app):
     bar = "<div style='position: fixed; inset: auto 0 0; height: 80px'></div>"
     html = f"<div style='height: 350px'></div>{OK}{GAP}{bar}"

@@ -77,7 +77,7 @@ class PageEnv(BrowserEnv):
     by_element = False
     list_offscreen = False
     """Whether `page` also has the elements that scrolling would bring into view."""
-    page_version = 2
+    page_version = 3
     """The way in which elements are found and named; see `Envs.page_version`."""
     screenshots = "plain"
     page = Page("")
@@ -134,7 +134,10 @@ class PageEnv(BrowserEnv):
         """JavaScript for a promise of a snapshot of the page, as JSON."""
         if self.page_version == 1:
             return "jaxlabPage.observeVersion1()"
-        options = json.dumps({"offscreen": self.list_offscreen})
+        # A list's controls need no scrolling if those off the screen are listed.
+        lists_first = self.page_version >= 3 and not self.list_offscreen
+        options = {"offscreen": self.list_offscreen, "listsFirst": lists_first}
+        options = json.dumps(options)
         return f"jaxlabPage.observe({options})"
 
     def _read_page(self, snapshot: Any, emphasized: Sequence[str] = ()) -> None:

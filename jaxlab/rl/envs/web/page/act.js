@@ -102,7 +102,7 @@ const selectOption = (entry, action) => {
 };
 const scroll = async (e, action) => {
   if (isFrame(e)) return callFrame(e, 'prepare', action);
-  e.scrollBy({ top: e.clientHeight / (action.kind === 'scroll_up' ? -2 : 2), behavior: 'instant' });
+  e.scrollBy({ top: SCROLL_FRACTION * e.clientHeight * (action.kind === 'scroll_up' ? -1 : 1), behavior: 'instant' });
   await afterScroll();
   return null;
 };

@@ -2,6 +2,7 @@
 
 const MAX_TEXT = 1000;
 const MAX_OFFSCREEN = 300;
+const SCROLL_FRACTION = 0.5; // of a box's height, per action
 const KEYS = ['keydown', 'keypress', 'keyup'];
 
 // The entries of the last observation. `e` is the element, or its frame, in whose own
@@ -58,8 +59,19 @@ const keepNearest = (entries) => {
   return entries.filter((entry) => !dropped.has(entry));
 };
 
+// Whether one scroll of an outer view would move a part of an inner one out of sight.
+const isCarriedOff = (inner, outer, kind) => {
+  const moves = inner.scroller !== outer.scroller && contains(outer.scroller, inner.scroller) &&
+    layerOf(inner.scroller) === layerOf(outer.scroller);
+  const margin = kind === 'scroll_up' ? outer.clip[3] - inner.clip[3] : inner.clip[1] - outer.clip[1];
+  return moves && margin < SCROLL_FRACTION * outer.scroller.clientHeight;
+};
+// Whether scrolling a view leads to any of the `hidden` candidates; a frame's are unknown.
+const hidesControls = ({ scroller, clip }, hidden, kind) => isFrame(scroller) || hidden.some(({ e }) =>
+  contains(scroller, e) && areaOf(boxOf(e)) > 0 && (kind === 'scroll_up' ? boxOf(e)[1] < clip[1] : boxOf(e)[3] > clip[3]));
 // A list that an action has opened scrolls first, and otherwise the largest box that can.
-const chooseScrollers = (views, inFrames) => {
+// But no box carries off a list before that has shown its `hidden` candidates.
+const chooseScrollers = (views, inFrames, hidden) => {
   const exposed = views.filter((view) => view.clip && (inFrames.has(view.scroller) || isExposed(view.zone)));
   scrollerAges = new Map(exposed.map(({ scroller, floating }) =>
     [scroller, floating ? scrollerAges.get(scroller) ?? targets.length : 0]));
@@ -70,7 +82,14 @@ const chooseScrollers = (views, inFrames) => {
     const room = extendByContent([0, 0, 0, 0], e, false, true);
     return kind === 'scroll_up' ? room[1] < -1 : room[3] > 1;
   };
-  const findMovable = (kind) => exposed.map((view) => view.scroller).find((e) => canMove(e, kind));
+  const findMovable = (kind) => {
+    const movable = exposed.filter((view) => canMove(view.scroller, kind));
+    const findInnermost = (outer) => {
+      const inner = hidden && movable.find((view) => isCarriedOff(view, outer, kind) && hidesControls(view, hidden, kind));
+      return inner ? findInnermost(inner) : outer;
+    };
+    return movable.length ? findInnermost(movable[0]).scroller : undefined;
+  };
   return { scroll_up: findMovable('scroll_up'), scroll_down: findMovable('scroll_down') };
 };
 
@@ -89,7 +108,7 @@ const joinPageText = (texts) => {
 };
 
 // Returns what this document and its frames show within `clip`, in its own pixels.
-const snapshot = async ({ offscreen, clip }) => {
+const snapshot = async ({ offscreen, listsFirst, clip }) => {
   clearCaches();
   guard = null;
   const { candidates, texts, scrollViews, views } = scanPage(makeRootView(intersect(clip, screenBox())));
@@ -110,7 +129,7 @@ const snapshot = async ({ offscreen, clip }) => {
 
   const inFrames = new Map();
   for (const { e, view, box, offscreen: isAway } of own.filter((entry) => isFrame(entry.e))) {
-    const inner = await callFrame(e, 'snapshot', { offscreen, clip: isAway ? null : shift(box, originOf(e), -1) });
+    const inner = await callFrame(e, 'snapshot', { offscreen, listsFirst, clip: isAway ? null : shift(box, originOf(e), -1) });
     if (!inner) continue;
     inFrames.set(e, inner);
     allTexts.push(...inner.texts);
@@ -120,7 +139,8 @@ const snapshot = async ({ offscreen, clip }) => {
     if (!isFrame(entry.e)) return [entry];
     return inFrames.has(entry.e) ? adoptElements(entry.e, inFrames.get(entry.e)) : [];
   }));
-  scrollers = chooseScrollers(scrollViews, inFrames);
+  const shown = new Set(located.map(({ e }) => e));
+  scrollers = chooseScrollers(scrollViews, inFrames, listsFirst && candidates.filter(({ e }) => !shown.has(e)));
   const findTarget = (e, step) =>
     listed.findIndex((entry) => entry.e === e && entry.index === inFrames.get(e)?.targets[step]);
   return {
@@ -133,10 +153,11 @@ const snapshot = async ({ offscreen, clip }) => {
 };
 
 // Returns the page as JSON, which CDP transfers much faster than nested arrays. With
-// `offscreen`, it includes what scrolling would bring into view.
-const observe = async ({ offscreen }) => {
+// `offscreen`, it includes what scrolling would bring into view; for `listsFirst`, see
+// `chooseScrollers`.
+const observe = async ({ offscreen, listsFirst }) => {
   const screen = screenBox();
-  const { elements, texts, ...rest } = await snapshot({ offscreen, clip: screen });
+  const { elements, texts, ...rest } = await snapshot({ offscreen, listsFirst, clip: screen });
   const toRow = ({ box, fields: { role, name, state, value, options, context, hint } }, id) => {
     const normalized = box.map((side, i) => Math.round(1e3 * side / screen[2 + (i % 2)]) / 1e3);
     return [id, role, name, state, value, options, context, hint, normalized];
