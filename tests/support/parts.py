@@ -14,6 +14,7 @@ OTHER_FILES = {
     "optim": ["benchmarks/test_noloco"],
     "overlap": ["commands/test_overlap", "benchmarks/test_overlap"],
     "research": ["commands/test_research"],
+    "rl": ["benchmarks/test_rl"],
     "training": ["test_train", "test_config", "test_cli"],
     "docs": ["test_docs", "test_examples", "test_api", "test_notebook"],
 }
