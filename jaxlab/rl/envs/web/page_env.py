@@ -145,8 +145,9 @@ class PageEnv(BrowserEnv):
         try:
             fields = json.loads(snapshot)
             targets = dict(enumerate(fields["targets"]))
-            if (missed := fields.get("missed", -1)) >= 0:
-                self._history = self._history[:missed]  # that action did nothing
+            # A window that is back in front may still report an earlier action.
+            if fields.get("missed") == len(self._history) - 1:
+                self._history = self._history[:-1]  # the last action did nothing
             self.page = Page(
                 self.full_text,
                 elements.parse_elements(fields["elements"]),
