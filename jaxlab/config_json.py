@@ -73,7 +73,7 @@ STORED_TYPES = {"GuiPolicy": "PointerPolicy", "WritingPolicy": "VLMPolicy"}
 OLD_DEFAULTS: dict[str, dict[str, Any]] = {
     "AdamW": {"warmup_from_zero": True},
     "ElementPolicy": {"version": 1},
-    "Envs": {"features_version": 1, "require_finish": False},
+    "Envs": {"features_version": 1, "require_finish": False, "decline": False},
     "Island": {"exchange": "rounds"},
 }
 """Values of fields that older saved configs lack, if they differ from the default."""
@@ -102,6 +102,7 @@ LATER_DEFAULTS = {
         "offscreen": False,
         "require_finish": None,
         "page_version": None,
+        "decline": None,
     },
     "Cloning": {"recordings": None},
     "Objective": {

@@ -11,6 +11,7 @@ from pathlib import Path
 from jaxlab.rl.envs import WebAppEnv, WebProblem
 
 NAMES = "ada björn chen dara emeka farah goran hana ivan josé kiran lena".split()
+SURNAMES = "berg costa diaz endo fofana gill horvat".split()
 STATE = """SELECT username, first_name, last_name, email, is_active, is_staff,
     is_superuser FROM auth_user"""
 ADD = """INSERT INTO auth_user (username, first_name, last_name, email, is_active,
@@ -41,28 +42,38 @@ WORDINGS = {
 }
 
 
+def invent_user(name, rng):
+    """Returns a row of `STATE` for someone who is active, and not staff."""
+    surname = rng.choice(SURNAMES)
+    forms = name, f"{name}{rng.randrange(100)}", f"{name}.{surname}", name[0] + surname
+    full_name = rng.choice([("", ""), (name.title(), surname.title())])
+    email = rng.choice(["", f"{surname}@example.com"])
+    return rng.choice(forms), *full_name, email, 1, 0, 0
+
+
 def reset(db, session, scripted, task, rng):
-    """Fills the database with four users, and returns a problem about one."""
+    """Fills the database with a few users, and returns a problem about one."""
     if task not in WORDINGS:
         raise ValueError(f"there is no task {task!r}; use one of {', '.join(WORDINGS)}")
-    user, *others = [f"{name}{rng.randrange(1000)}" for name in rng.sample(NAMES, 4)]
+    row, *others = [invent_user(x, rng) for x in rng.sample(NAMES, rng.randint(2, 7))]
+    user = row[0]
     rows = [("admin", "", "", "", 1, 1, 1)]
-    rows += [(name, "", "", "", 1, 0, 0) for name in others]
+    rows += [(*x[:5], rng.randrange(2), 0) for x in others]
     with db:
         for table in "auth_user auth_group django_admin_log sqlite_sequence".split():
             db.execute(f"DELETE FROM {table}")
         for table in "user_groups", "user_user_permissions", "group_permissions":
             db.execute(f"DELETE FROM auth_{table}")
-        db.executemany(ADD, [*rows, (user, "", "", "", 1, 0, 0)])
+        db.executemany(ADD, [*rows, row])
     email = f"{rng.choice(NAMES[2:9])}@example.org"
     steps, after = {
         "email": (
             [("type", "Email address", email), ("click", "Save")],
-            [(user, "", "", email, 1, 0, 0)],
+            [(*row[:3], email, *row[4:])],
         ),
         "staff": (
             [("click", "Staff status"), ("click", "Save")],
-            [(user, "", "", "", 1, 1, 0)],
+            [(*row[:5], 1, 0)],
         ),
         "delete": ([("click", "Delete"), ("click", "Yes, I’m sure")], []),
     }[task]
@@ -70,6 +81,7 @@ def reset(db, session, scripted, task, rng):
     return WebProblem(
         rng.choice(WORDINGS[task]).format(user=quote(user), email=quote(email)),
         success=lambda: set(db.execute(STATE)) == {*rows, *after},
+        unchanged=lambda: set(db.execute(STATE)) == {*rows, row},
         solution=[("click", "Users"), ("click", user), *steps] if scripted else [],
         cookies={"sessionid": session},
     )

@@ -19,7 +19,7 @@ def config():
         screenshots="none",
         arguments={"scripted": False},
     )
-    cloning = replace(run.cloning, episodes=15, updates=200)
-    objective = replace(run.objective, replay=128, replay_rewordings=3)
+    cloning = replace(run.cloning, episodes=15, updates=600)
+    objective = replace(run.objective, replay=128)
     run = replace(run, envs=envs, cloning=cloning, objective=objective)
-    return replace(run, out="runs/admin", groups=2, max_env_steps=1000)
+    return replace(run, out="runs/admin", groups=2, max_env_steps=300)

@@ -13,14 +13,21 @@ from jaxlab.system.files import normalize_path, write_bytes
 from jaxlab.system.flags import parse_options, program_name
 
 
+class InfeasibleError(UserError):
+    """The agent declined the instruction."""
+
+    exit_code = 3
+
+
 @dataclasses.dataclass(frozen=True)
 class Options:
     """Lets a trained agent carry out an instruction, and prints each action.
 
     jaxlab act runs/todo --url http://localhost:8000 'Add the item "Buy milk".'
 
-    The exit code is 0 if the agent finished, and 1 if it reached the step limit or an
-    action was declined. Nothing checks whether it did the right thing.
+    The exit code is 0 if the agent finished, 3 if it declined the instruction, and 1 if
+    it reached the step limit or you rejected an action. Nothing checks whether it did
+    the right thing.
     """
 
     folder: Annotated[Path, tyro.conf.Positional, tyro.conf.arg(metavar="RUN")]
@@ -79,6 +86,12 @@ def main(arguments: list[str]) -> None:
         state = json.dumps(result.storage_state, indent=1)
         write_bytes(target, state.encode(), mode=0o600)  # it may hold a login
     count = len(result.actions)
+    if result.outcome == "infeasible":
+        done = "its earlier actions are not undone" if count > 1 else "nothing was done"
+        raise InfeasibleError(
+            f"the agent declined the instruction, and {done}; ask for one of its "
+            "tasks, with names as the page spells them"
+        )
     if result.outcome == "declined":
         done = "the earlier ones are done" if count else "nothing was done"
         raise UserError(f"action {count + 1} was declined; {done}")

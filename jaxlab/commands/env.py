@@ -55,7 +55,10 @@ def main(arguments: list[str]) -> None:
     envs = parse_options(Options, arguments[1 + has_id :], prog, default)
     require_local(envs.render_dir, "--render-dir")
     run = RLRun(envs=replace(envs, tokenizer=None))  # no policy has to match it
-    validate(replace(run, policy=ElementPolicy()) if envs.elements else run)
+    if envs.elements:
+        run = replace(run, policy=ElementPolicy())
+        envs = replace(envs, decline=resolve_defaults(run).envs.decline)
+    validate(replace(run, envs=replace(run.envs, decline=None)))
     failures = 0
     for passed, message in diagnose_env(envs, image_dir=envs.render_dir):
         failures += not passed

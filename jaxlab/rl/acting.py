@@ -19,7 +19,7 @@ from jaxlab.rl.data_manager.trajectory import Trajectory
 from jaxlab.rl.env_cluster.factory import prepare_env
 from jaxlab.rl.envs.action_conversion import to_env_action
 from jaxlab.rl.envs.api import Crash, copy_observation
-from jaxlab.rl.envs.elements import Page, decode_page
+from jaxlab.rl.envs.elements import CELL_SEPARATOR, DECLINE, Page, decode_page
 from jaxlab.rl.envs.gestures import ElementAction
 from jaxlab.rl.envs.web.app import WINDOW_SIZE, WebAppEnv, WebProblem
 from jaxlab.rl.evaluation.evaluate import Actor, load_actor, make_scene
@@ -29,8 +29,9 @@ from jaxlab.system.files import normalize_path, require_local, write_bytes
 from jaxlab.system.process_tree import kill_children_on_exit
 
 logger = logs.get_logger(__name__)
-Outcome = Literal["finished", "limit", "declined"]
+Outcome = Literal["finished", "infeasible", "limit", "declined"]
 _print_line = functools.partial(print, flush=True)
+_ENDINGS = (ElementAction("finish"), DECLINE)
 _TILES_PER_ROW = 2
 _STARTS_PER_TASK = 4
 
@@ -40,7 +41,8 @@ class ActResult(NamedTuple):
 
     outcome: Outcome
     """"finished": the agent considers the instruction done, which nothing checks;
-    "limit": it ran out of steps; "declined": `confirm` rejected an action."""
+    "infeasible": the agent declined the instruction; "limit": it ran out of steps;
+    "declined": `confirm` rejected an action."""
     actions: tuple[str, ...]
     """The actions that were executed, as they were logged."""
     url: str
@@ -117,6 +119,11 @@ def act(
             logger.warning(
                 f"warning: {folder} was trained without envs.require_finish, so it may "
                 "not stop when it is done; train a new run, or confirm each action"
+            )
+        if not run.envs.decline:
+            logger.warning(
+                f"warning: {folder} was trained without envs.decline, so it follows "
+                "even a wrong instruction; train a new run, or confirm each action"
             )
         env = prepare_env(app, envs)
         actor, _ = load_actor(folder, run, env.observation_space)
@@ -208,7 +215,7 @@ def _run_agent(
         action = to_env_action(env, actor.act(observation), observation["text"])
         scene = make_scene(env, observation, action)
         line = _describe_scene(scene, env.unwrapped.vocabulary)
-        if confirm and action != ElementAction("finish") and not confirm(line):
+        if confirm and action not in _ENDINGS and not confirm(line):
             scenes.append(scene._replace(action=None))
             return "declined"
         logger.info(f"{len(actions) + 1}. {line}")
@@ -217,7 +224,7 @@ def _run_agent(
         observation, _, terminated, truncated, _ = env.step(action)
         observation = copy_observation(observation)
         if terminated:
-            return "finished"
+            return "infeasible" if action == DECLINE else "finished"
         if truncated:
             scenes.append(make_scene(env, observation, None))
             return "limit"
@@ -236,7 +243,8 @@ def _describe_scene(scene: Scene, vocabulary: Sequence[str]) -> str:
             if element.id == scene.action.element and element.context:
                 namesakes = sum(x.name == element.name for x in page.elements)
                 is_vague = namesakes > 1 or not any(map(str.isalnum, element.name))
-                line += f' near "{element.context}"' if is_vague else ""
+                record = element.context.replace(CELL_SEPARATOR, " ")
+                line += f' near "{record}"' if is_vague else ""
     return "".join(x if x.isprintable() else json.dumps(x)[1:-1] for x in line)
 
 
@@ -248,7 +256,7 @@ def _save_image(
     outcome: Outcome,
 ) -> None:
     captions = [f"{number}. {line}" for number, line in enumerate(actions, 1)]
-    captions += [] if outcome == "finished" else [f"stopped: {outcome}"]
+    captions += [f"stopped: {outcome}"] if outcome in ("limit", "declined") else []
     png = io.BytesIO()
     draw_episode(instruction, scenes, captions, _TILES_PER_ROW).save(png, "png")
     write_bytes(path, png.getvalue())

@@ -83,18 +83,20 @@ class ElementPolicy:
     character trigrams, which need no download"""
     hidden_size: int = 64
     """width of the scoring network"""
-    version: Literal[1, 2] | None = field(default=None, kw_only=True)
-    """version of the features and the network; 1 cannot hover, double-click, see
-    elements off the screen or type any span; None: the stored run's, or else 2"""
+    version: Literal[1, 2, 3] | None = field(default=None, kw_only=True)
+    """version of the features and the network; only 3 can decline; 1 cannot hover,
+    double-click, see elements off the screen or type any span; None: the stored run's,
+    or else 3 with envs.decline and 2 without"""
 
     def build(self, space: "Space") -> "Policy":
         """Builds the policy, whose weights do not depend on the observation space."""
         if self.version == 1:
             from jaxlab.rl.policies.element.version1 import policy
-        else:
-            from jaxlab.rl.policies.element import policy
 
-        return policy.build(self.hidden_size)
+            return policy.build(self.hidden_size)
+        from jaxlab.rl.policies.element import policy
+
+        return policy.build(self.hidden_size, self.version or 2)
 
 
 @dataclass(frozen=True)
@@ -149,7 +151,7 @@ class Envs:
     span_words: int = field(default=0, kw_only=True)
     """with policy.action_format element-name: the policy can also type any span of the
     instruction of up to this many words; 0: only its quotations, or else one word"""
-    features_version: Literal[1, 2] | None = field(default=None, kw_only=True)
+    features_version: Literal[1, 2, 3] | None = field(default=None, kw_only=True)
     """with page_format features: the version of ElementPolicy, which sets this"""
     offscreen: bool = field(default=False, kw_only=True)
     """with elements: also list those that scrolling would bring into view;
@@ -161,6 +163,10 @@ class Envs:
     page_version: Literal[1, 2, 3] | None = field(default=None, kw_only=True)
     """with elements: the way in which they are found, named and scrolled to; 1: as in
     jaxlab 0.4.0; 2: as in 0.5.0; None: the stored run's, or else 3"""
+    decline: bool | None = field(default=None, kw_only=True)
+    """the agent may decline an instruction, and an ElementPolicy learns when to from
+    infeasible copies of its successes; None: the stored run's, or else True for an
+    ElementPolicy or a VLM, except in jaxlab's own environments"""
 
 
 @dataclass(frozen=True)
@@ -375,6 +381,11 @@ def resolve_defaults(run: RLRun) -> RLRun:
     if page_format := _find_page_format(policy):
         envs = replace(run.envs, elements=True, page_format=page_format)
         run = replace(run, envs=envs)
+    if run.envs.decline is None and _can_decline(policy):
+        # All problems of the built-in benchmarks are feasible.
+        is_own = not run.envs.id.startswith("jaxlab/")
+        decline = is_own or getattr(policy, "version", None) == 3
+        run = replace(run, envs=replace(run.envs, decline=decline))
     if isinstance(policy, ElementPolicy):
         run = _resolve_version(run, policy)
     text_model = _find_text_model(policy)
@@ -383,8 +394,14 @@ def resolve_defaults(run: RLRun) -> RLRun:
     return replace(run, envs=replace(run.envs, tokenizer=text_model))
 
 
+def _can_decline(policy: object) -> bool:
+    if isinstance(policy, ElementPolicy):
+        return policy.version in (None, 3)
+    return isinstance(policy, VLMPolicy) and policy.action_format != "label"
+
+
 def _resolve_version(run: RLRun, policy: ElementPolicy) -> RLRun:
-    version = policy.version or 2
+    version = policy.version or (3 if run.envs.decline else 2)
     offscreen = run.envs.offscreen or version > 1
     envs = replace(run.envs, features_version=version, offscreen=offscreen)
     return replace(run, policy=replace(policy, version=version), envs=envs)
@@ -417,6 +434,7 @@ def validate(run: RLRun) -> None:
     _check_ranges(run)
     _check_optimizers(run)
     _check_elements(run)
+    _check_decline(run)
     _check_envs(run)
     _check_curation(run)
     _check_replay(run)
@@ -544,6 +562,20 @@ def _check_elements(run: RLRun) -> None:
         )
 
 
+def _check_decline(run: RLRun) -> None:
+    if run.envs.decline and not _can_decline(run.policy):
+        raise ConfigError(
+            "envs.decline is set, but this policy has no such action; use an "
+            "ElementPolicy of version 3, or a VLM with another action format than label"
+        )
+    is_latest = isinstance(run.policy, ElementPolicy) and run.policy.version == 3
+    if is_latest and run.envs.decline is False:
+        raise ConfigError(
+            "envs.decline is False, but policy.version 3 can decline; use version 2, "
+            "in a new --out if the run has begun"
+        )
+
+
 def _check_envs(run: RLRun) -> None:
     policy = run.policy
     encoder = get_policy_field(run.policy, "text_encoder")
@@ -597,7 +629,7 @@ def _check_replay(run: RLRun) -> None:
     if objective.replay_rewordings and not (objective.replay and reads_words):
         raise ConfigError(
             f"objective.replay_rewordings {objective.replay_rewordings} needs "
-            "objective.replay and an ElementPolicy of version 2; set it to 0"
+            "objective.replay and an ElementPolicy of version 2 or 3; set it to 0"
         )
     if not objective.replay_mib > 0:
         raise ConfigError(

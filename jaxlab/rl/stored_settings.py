@@ -11,6 +11,7 @@ _FIELDS = (
     ("policy", "ElementPolicy", "version"),
     ("envs", "Envs", "require_finish"),
     ("envs", "Envs", "page_version"),
+    ("envs", "Envs", "decline"),
 )
 """The section, class and name of each field whose None means: as in the stored run."""
 

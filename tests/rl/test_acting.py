@@ -162,6 +162,17 @@ def test_a_stopped_agent_fails_and_orders_nothing(
 
 @pytest.mark.slow
 @needs_browser
+def test_a_declined_instruction_has_its_own_exit_code(folder, url, tmp_path):
+    state = tmp_path / "state.json"
+    command = [str(folder), "--url", url, "--save-storage-state", str(state)]
+    with pytest.raises(UserError, match="declined the instruction, and no") as error:
+        act_command.main([*command, 'Do not order "tea".'])
+    assert error.value.exit_code == 3
+    assert read_items(json.loads(state.read_text())) == {}
+
+
+@pytest.mark.slow
+@needs_browser
 def test_a_run_that_never_learned_to_stop_is_reported(folder, url, tmp_path):
     copy = shutil.copytree(folder, tmp_path / "run")
     stored = json.loads((copy / "config.json").read_text())

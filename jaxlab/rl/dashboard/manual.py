@@ -54,7 +54,7 @@ def _list_forms(page: Page, kind: str, element: int, text: str) -> list[ElementA
     """Returns the valid actions with this effect: by a span, and by an index."""
     forms = [
         action
-        for action in elements.list_actions(page)
+        for action in (*elements.list_actions(page), elements.DECLINE)
         if _extract_effect(page, action) == (kind, element, text)
     ]
     if kind == "type" and (span := elements.find_span(page, text)):
@@ -136,6 +136,8 @@ def _encode_element_action(
 ) -> np.ndarray:
     if not elements.is_valid(page, action):
         raise ValueError(f"this page has no action {action}")
+    if action == elements.DECLINE and not envs.decline:
+        raise ValueError("the policy cannot decline; set envs.decline in a new run")
     effect = _extract_effect(page, action)
     for form in _list_forms(page, *effect):
         try:
@@ -158,7 +160,8 @@ def _encode_element_action(
 def _check_offered(action: ElementAction, page: Page, envs: Envs) -> None:
     """Raises ValueError unless the action is among those that the policy samples."""
     has_spans = envs.page_format == "features" and envs.features_version != 1
-    offered = (list_targets if has_spans else list_candidates)(page, envs.max_actions)
+    list_offered = list_targets if has_spans else list_candidates
+    offered = list_offered(page, envs.max_actions, bool(envs.decline))
     is_offered = action in offered
     if action.span:
         is_offered = ("type", action.element) in [(x.kind, x.element) for x in offered]

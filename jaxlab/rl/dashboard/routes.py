@@ -15,6 +15,7 @@ from jaxlab.rl.data_manager.store import Store
 from jaxlab.rl.envs.action_conversion import to_display_action
 from jaxlab.rl.envs.api import parse_action
 from jaxlab.rl.envs.elements import (
+    DECLINE,
     decode_page,
     extract_instruction,
     format_action,
@@ -82,7 +83,8 @@ class DashboardApp:
         """Returns the description and fields of each valid action by element."""
         if (page := decode_page(text)) is None:
             return []
-        choices = [(format_action(page, x), asdict(x)) for x in list_actions(page)]
+        actions = list_actions(page) + [DECLINE] * bool(self.dashboard.run.envs.decline)
+        choices = [(format_action(page, x), asdict(x)) for x in actions]
         for element in page.elements:
             if "editable" in element.state:  # the page fills in the text
                 description = f"type the text below in {format_element(element)}"

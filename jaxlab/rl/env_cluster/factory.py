@@ -52,6 +52,7 @@ def prepare_env(env: gymnasium.Env, envs: Envs) -> Any:
     if isinstance(inner, PageEnv):
         inner.list_offscreen = envs.offscreen
         inner.page_version = envs.page_version or 3
+        inner.separates_cells = envs.features_version == 3
     if envs.require_finish and not isinstance(inner, WebAppEnv):
         env.close()
         raise ConfigError(
@@ -61,6 +62,7 @@ def prepare_env(env: gymnasium.Env, envs: Envs) -> Any:
     env = wrap_with_tokenizer(ListLabels(env) if envs.labels else env, envs)
     if isinstance(inner, WebAppEnv):
         inner.require_finish = envs.require_finish is not False
+        inner.can_decline = bool(envs.decline)
     return env
 
 
@@ -84,20 +86,23 @@ def wrap_with_tokenizer(env: gymnasium.Env, envs: Envs) -> gymnasium.Env:
     """Wraps an environment to encode its instructions or pages for the policy."""
     if envs.page_format == "features":
         if envs.features_version == 1:
-            from jaxlab.rl.policies.element.version1.features import PageFeatures
-        else:
-            from jaxlab.rl.policies.element.features import PageFeatures
+            from jaxlab.rl.policies.element.version1 import features
 
-        return PageFeatures(env, envs.tokenizer, envs.max_actions)
+            return features.PageFeatures(env, envs.tokenizer, envs.max_actions)
+        from jaxlab.rl.policies.element.features import PageFeatures
+
+        version = envs.features_version or 2
+        return PageFeatures(env, envs.tokenizer, envs.max_actions, version)
     if envs.page_format == "prompt":
         from jaxlab.rl.policies.vlm.element_format import PagePrompt
 
-        return PagePrompt(env, envs.tokenizer, envs.tokens, envs.max_actions)
+        limits = envs.tokens, envs.max_actions
+        return PagePrompt(env, envs.tokenizer, *limits, bool(envs.decline))
     if envs.page_format == "tree":
         from jaxlab.rl.policies.vlm.name_format import PageTree
 
         limits = envs.tokens, envs.max_actions, envs.span_words
-        return PageTree(env, envs.tokenizer, *limits)
+        return PageTree(env, envs.tokenizer, *limits, bool(envs.decline))
     if envs.tokenizer is None:
         return env
     from jaxlab.rl.envs.wrappers.tokenize import TokenizeInstruction

@@ -13,6 +13,7 @@ import numpy as np
 from jaxlab.rl.envs import gestures as g
 from jaxlab.rl.envs.api import Action, Kind, extract_fields
 from jaxlab.rl.envs.base import KEYSYMS, GestureEnv, ImageGesture, action_to_gesture
+from jaxlab.rl.envs.elements import DECLINE
 
 DisplayAction = Action | g.ElementAction | g.ClickLabel
 _GESTURE_TYPES = {kind.__name__: kind for kind in g.Gesture.__args__}
@@ -28,6 +29,10 @@ def to_env_action(
         return output
     if isinstance(output, g.ClickLabel):
         return env.get_wrapper_attr("resolve_label")(output.label).to_dict()
+    gives_up = isinstance(output, g.Done) and not output.success
+    if gives_up or isinstance(output, g.Ask):
+        if getattr(env.unwrapped, "can_decline", False):
+            return DECLINE
     if isinstance(env.unwrapped, GestureEnv):
         return ImageGesture(output)
     height, width, _ = env.observation_space["image"].shape

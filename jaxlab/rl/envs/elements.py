@@ -17,8 +17,15 @@ from jaxlab.rl.envs.gestures import ElementAction
 
 BASIC_KINDS = ("click", "type", "select", "scroll_up", "scroll_down", "finish")
 """The kinds of action that every policy has; stored policies depend on their order."""
-KINDS = (*BASIC_KINDS, "hover", "double_click")
+PAGE_KINDS = (*BASIC_KINDS, "hover", "double_click")
+"""The kinds that `list_actions` returns; stored policies depend on their number."""
+KINDS = (*PAGE_KINDS, "decline")
 """The values of `ElementAction.kind`."""
+DECLINE = ElementAction("decline")
+"""Ends an episode, and reports that the instruction cannot or should not be followed.
+It is valid on every page, but only a policy with `envs.decline` is offered it."""
+CELL_SEPARATOR = "\t"
+"""Separates the cells of a record in `Element.context`, for a policy that asks."""
 BASIC_STATES = ("checked", "selected", "expanded", "focused", "editable", "invalid")
 """The states that every policy observes; stored policies depend on their order."""
 STATES = (*BASIC_STATES, "offscreen", "hoverable", "double_clickable")
@@ -130,7 +137,8 @@ def extract_values(instruction: str, emphasized: Sequence[str] = ()) -> tuple[st
 def list_actions(page: Page) -> list[ElementAction]:
     """Returns the valid actions: finish, the scrolls, then those of each element.
 
-    Of the texts to type, only `Page.values` are listed; see `is_valid`.
+    Of the texts to type, only `Page.values` are listed, and `DECLINE` is not; see
+    `is_valid`.
     """
     actions = [ElementAction(kind) for kind in ("finish", *page.scrolls)]
     for element in page.elements:
@@ -150,9 +158,9 @@ def list_actions(page: Page) -> list[ElementAction]:
 
 
 def is_valid(page: Page, action: ElementAction) -> bool:
-    """Returns whether an action is listed, or types a span of the instruction."""
+    """Returns whether an action is listed, declines, or types a part of the text."""
     if not action.span:
-        return action in list_actions(page)
+        return action == DECLINE or action in list_actions(page)
     start, end = action.span
     return (
         action.kind == "type"

@@ -51,7 +51,7 @@ class ElementAction:
 
     kind: str
     """click, double_click, hover, type (replaces a field's text), select, scroll_up,
-    scroll_down or finish"""
+    scroll_down, finish or decline"""
     element: int = -1
     """The element's id, for the kinds that act on one."""
     choice: int = -1

@@ -37,6 +37,9 @@ from jaxlab.rl.evaluation.render import EpisodeGallery, Scene
 from jaxlab.rl.policies.element.actions import list_all_targets
 from jaxlab.system.process_tree import kill_children_on_exit
 
+CHECKED_PROBLEMS = 5
+"""Of each task of a web application, since only some may be infeasible."""
+
 
 def diagnose_env(
     envs: Envs, seed: int = 0, image_dir: str = ""
@@ -101,8 +104,13 @@ def _check_reset(
                 f"{task}: the {name} is {value.dtype}{list(value.shape)} from "
                 f"{value.min()} to {value.max()}; return one in its space {space}",
             )
-    if isinstance(env.unwrapped, WebAppEnv) and env.unwrapped.is_solved():
-        yield False, f"{task}: the success check is true before the first action"
+    if isinstance(env.unwrapped, WebAppEnv):
+        faults = list(_find_problem_faults(env.unwrapped))
+        for offset in range(1, CHECKED_PROBLEMS):
+            env.reset(seed=seed + offset, options={"task": task})
+            faults += _find_problem_faults(env.unwrapped)
+        for fault in dict.fromkeys(faults):
+            yield False, f"{task}: {fault}"
     second = copy_observation(env.reset(seed=seed, options={"task": task})[0])
     if len({hash_problem(x["text"], x["image"]) for x in (first, second)}) > 1:
         yield (
@@ -110,6 +118,22 @@ def _check_reset(
             f"{task}: two resets with the same seed differ, so rollouts cannot be "
             "compared; draw all randomness from self.np_random, or a WebAppEnv's rng",
         )
+
+
+def _find_problem_faults(env: WebAppEnv) -> Iterator[str]:
+    """Yields the faults of a problem's checks, before the first action."""
+    is_solved = env.is_solved()
+    if env.is_feasible and is_solved:
+        yield "the success check is true before the first action"
+    if not env.is_feasible and not is_solved:
+        yield (
+            "the problem is infeasible, so its success check must be true while the "
+            "data is unchanged, but it is false before the first action"
+        )
+    if not env.is_feasible and not env.can_decline:
+        yield "the problem is infeasible, which needs envs.decline; set that"
+    if env.is_unchanged() is False:
+        yield "the check `unchanged` is false before the first action"
 
 
 def _check_episodes(
@@ -163,8 +187,9 @@ def _check_episodes(
 
 def _check_action_count(envs: Envs, scenes: list[Scene]) -> tuple[bool, str]:
     pages = [decode_page(scene.text) for scene in scenes]
-    list_choices = list_actions if envs.features_version != 2 else list_all_targets
-    most = max(len(list_choices(page)) for page in pages if page)
+    has_spans = envs.features_version in (2, 3)
+    list_choices = list_all_targets if has_spans else list_actions
+    most = max(len(list_choices(page)) for page in pages if page) + bool(envs.decline)
     fits = most <= envs.max_actions
     line = f"pages have up to {most} valid actions"
     return fits, line + ("" if fits else f"; raise envs.max_actions {envs.max_actions}")

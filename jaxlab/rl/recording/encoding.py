@@ -16,6 +16,8 @@ from jaxlab.rl.envs.marks import BLANK_SHAPE, draw_marks
 from jaxlab.rl.envs.wrappers.tokenize import pad_instruction
 from jaxlab.rl.recording.archive import Recording
 
+_ENDINGS = ("finish", "decline", "done")
+
 
 class Encoder:
     """Turns raw observations and actions into a policy's inputs and tokens.
@@ -48,7 +50,7 @@ class Encoder:
         """Returns a successful recording as a demonstration."""
         actions = list(recording.actions)
         needs_finish = getattr(self.raw_env.unwrapped, "require_finish", False)
-        if needs_finish and actions[-1].get("kind") not in ("finish", "done"):
+        if needs_finish and actions[-1].get("kind") not in _ENDINGS:
             # It was recorded when the success check itself ended the episode.
             actions.append({"kind": "finish" if self.envs.elements else "done"})
         if len(actions) > self.envs.max_steps:

@@ -183,6 +183,11 @@ class Session:
             return
         if success:
             verdict = "The success check passed."
+        elif getattr(self.encoder.raw_env.unwrapped, "is_feasible", True) is False:
+            verdict = (
+                "This problem is infeasible, so it will not be cloned; press Decline "
+                "before anything has changed."
+            )
         elif at_limit:
             verdict = (
                 f"The episode reached its limit of {len(attempt.actions)} actions, so "

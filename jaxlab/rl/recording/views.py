@@ -54,6 +54,7 @@ def describe_session(session: Session) -> dict[str, Any]:
         "folder": str(session.archive.folder),
         "episodes": session.episodes,
         "max_steps": session.run.envs.max_steps,
+        "can_decline": bool(session.run.envs.decline),
         "counts": list(session.count_successes().items()),
         "recordings": list_recordings(session.archive),
         "problem": None,

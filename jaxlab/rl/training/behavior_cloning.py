@@ -37,6 +37,7 @@ from jaxlab.rl.env_cluster.local_rollout import collect_demonstrations
 from jaxlab.rl.envs.api import has_expert
 from jaxlab.rl.policies.api import Policy
 from jaxlab.rl.rollout_service.weight_store import delete_weights
+from jaxlab.rl.training.contrast_copies import Contrasts
 from jaxlab.rl.training.publisher import Publisher
 from jaxlab.rl.training.reworded_copies import reword_episode
 from jaxlab.rl.training.update import (
@@ -100,10 +101,13 @@ def run_behavior_cloning(
     if not is_first and tasks:  # these come from process 0's cache
         demos = list(_collect(run, tasks, policy, store, send, lambda: False))
     successes = select_demonstrations(demos)
-    successes += [copy for x in successes for copy in reword_episode(x, run)]
     human = [store.load(entry) for entry in entries]
+    originals = successes + human
+    successes += [copy for x in successes for copy in reword_episode(x, run)]
     human += [copy for x in human for copy in reword_episode(x, run)]
     successes += _repeat_to_match(human, successes)
+    contrasts = Contrasts(run, originals)
+    successes += [copy for x in originals for copy in contrasts.derive(x)]
     if not successes:
         raise UserError(
             f"the expert of {run.envs.id} solved none of its {len(demos)} episodes, so "

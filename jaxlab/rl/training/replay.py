@@ -27,6 +27,7 @@ from jaxlab.rl.data_manager.trajectory import (
 )
 from jaxlab.rl.envs.elements import decode_page, hash_problem
 from jaxlab.rl.training.batching import encode_screens
+from jaxlab.rl.training.contrast_copies import Contrasts
 from jaxlab.rl.training.reworded_copies import reword_episode
 
 MIB = 2**20
@@ -42,13 +43,8 @@ class Success(NamedTuple):
     steps: Batch
     useful: np.ndarray
     """Indices of the steps to clone."""
-    wordings: int = 1
-    """The number of times that `steps` holds the episode, under other wordings."""
-
-    @property
-    def length(self) -> int:
-        """The number of steps, detours included."""
-        return len(self.steps.tokens) // self.wordings
+    length: int
+    """The episode's number of steps, detours included; its copies follow in `steps`."""
 
     @property
     def nbytes(self) -> int:
@@ -79,6 +75,8 @@ class ReplayBuffer:
         self.successes: dict[str, list[Success]] = {}
         """By task; a task without any is absent."""
         self._evicted: list[ReplayEntry] = []
+        self._demonstrations: list[ReplayEntry] = []
+        self._contrasts = Contrasts(run, [])
 
     def refresh(self, encode: Encoder | None = None) -> None:
         """Admits the successes that were stored since the last call, and evicts."""
@@ -89,6 +87,8 @@ class ReplayBuffer:
         for entry in entries:
             by_task[entry.task].append(entry)
 
+        contrasts = self._prepare_contrasts(entries)
+
         def load(entry: ReplayEntry) -> Success | None:
             if entry in cached:
                 return cached[entry]
@@ -97,8 +97,9 @@ class ReplayBuffer:
             if not trajectory.is_success:
                 return None
             copies = reword_episode(trajectory, self.run)
+            derived = contrasts.derive(trajectory)
             return prepare_success(
-                entry, trajectory, self.history_length, encode, copies
+                entry, trajectory, self.history_length, encode, copies, derived
             )
 
         tasks = self.run.envs.tasks
@@ -109,6 +110,13 @@ class ReplayBuffer:
         self.successes = {task: kept for task, kept in selected.items() if kept}
         held = {x.entry for kept in self.successes.values() for x in kept}
         self._evicted = [x for x in entries if x.task in tasks and x not in held]
+
+    def _prepare_contrasts(self, entries: Sequence[ReplayEntry]) -> Contrasts:
+        demos = [x for x in entries if x.source != "self" and self.run.envs.decline]
+        if demos != self._demonstrations:
+            self._demonstrations = demos
+            self._contrasts = Contrasts(self.run, [self.store.load(x) for x in demos])
+        return self._contrasts
 
     def _list_readable(self, cached: dict[ReplayEntry, Success]) -> list[ReplayEntry]:
         # Only now is it certain that no other process still reads the evicted ones.
@@ -168,10 +176,14 @@ def prepare_success(
     history_length: int,
     encode: Encoder | None,
     copies: Sequence[Trajectory] = (),
+    derived: Sequence[Trajectory] = (),
 ) -> Success:
-    """Collates an episode and its reworded copies, and finds the steps to clone."""
+    """Collates an episode and its copies, and finds the steps to clone.
+
+    The reworded `copies` have the episode's own steps; all steps of `derived` are used.
+    """
     # The policy is cloned at temperature 1, whatever it was sampled at.
-    untempered = [x._replace(temperature=None) for x in (trajectory, *copies)]
+    untempered = [x._replace(temperature=None) for x in (trajectory, *copies, *derived)]
     steps = collate([untempered], 0, screens=history_length)
     if encode is not None:
         steps = encode_screens(steps, encode)
@@ -180,9 +192,10 @@ def prepare_success(
         pages = [decode_page(trajectory.text_at(step)) for step in useful.tolist()]
         useful = useful[~find_detours(pages)]
     problem = hash_problem(trajectory.text, trajectory.images[0])
-    starts = trajectory.length * np.arange(len(untempered))
-    useful = np.add.outer(starts, useful).ravel()
-    return Success(entry, problem, steps, useful, len(untempered))
+    starts = trajectory.length * np.arange(1 + len(copies))
+    rest = np.arange(starts[-1] + trajectory.length, len(steps.tokens))
+    useful = np.append(np.add.outer(starts, useful), rest)
+    return Success(entry, problem, steps, useful, trajectory.length)
 
 
 def select_successes(

@@ -4,8 +4,7 @@ A copy has another wording, and often other texts to type: a policy that has typ
 five titles would otherwise learn their length, or take their words for the request.
 """
 
-import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from random import Random
 
 import numpy as np
@@ -23,7 +22,11 @@ from jaxlab.rl.envs.elements import (
 from jaxlab.rl.envs.gestures import ElementAction
 from jaxlab.rl.policies.element import table
 from jaxlab.rl.policies.element.features import load_page_encoder
-from jaxlab.rl.policies.element.rewording import invent_text, reword_instruction
+from jaxlab.rl.policies.element.rewording import (
+    invent_text,
+    reword_instruction,
+    substitute,
+)
 
 DEMONSTRATION_FACTOR = 8
 """A demonstration gets this many times as many copies, since there are few."""
@@ -55,20 +58,15 @@ def _make_copy(
         for step, action in enumerate(actions)
         if action.kind == "type"
     }
-    # A number, a date or an address may be told from other values by its form.
-    new_texts = {
-        text: invent_text(rng)
-        for text in typed.values()
-        if text.replace(" ", "").isalpha() and rng.random() < NEW_TEXT_PROBABILITY
-    }
-    instruction = reword_instruction(_substitute(pages[0].instruction, new_texts), rng)
-    pages = [_rewrite_page(page, instruction, new_texts) for page in pages]
+    new_texts = invent_typed_texts(typed.values(), rng)
+    instruction = reword_instruction(substitute(pages[0].instruction, new_texts), rng)
+    pages = [rewrite_page(page, instruction, new_texts) for page in pages]
     for step, text in typed.items():
         if not (span := find_span(pages[step], new_texts.get(text, text))):
             return None
         actions[step] = ElementAction("type", actions[step].element, span=span)
-    encoder = load_page_encoder(run.envs.tokenizer)
-    inputs = np.stack([encoder.encode(page, run.envs.max_actions) for page in pages])
+    encoder = load_page_encoder(run.envs.tokenizer, run.envs.features_version or 2)
+    inputs = np.stack(encoder.encode_each(pages, run.envs.max_actions))
     texts = tuple(map(encode_page, pages))
     return episode._replace(
         tokens=np.stack([table.encode_action(action) for action in actions]),
@@ -79,11 +77,21 @@ def _make_copy(
     )
 
 
-def _rewrite_page(page: Page, instruction: str, new_texts: Mapping[str, str]) -> Page:
+def invent_typed_texts(texts: Iterable[str], rng: Random) -> dict[str, str]:
+    """Returns replacements for some of the texts that an episode types."""
+    # A number, a date or an address may be told from other values by its form.
+    return {
+        text: invent_text(rng)
+        for text in texts
+        if text.replace(" ", "").isalpha() and rng.random() < NEW_TEXT_PROBABILITY
+    }
+
+
+def rewrite_page(page: Page, instruction: str, new_texts: Mapping[str, str]) -> Page:
     """Returns a page as it would be under an instruction with other texts."""
 
     def change(text: str) -> str:
-        return _substitute(text, new_texts)
+        return substitute(text, new_texts)
 
     elements = tuple(
         x._replace(
@@ -101,11 +109,3 @@ def _rewrite_page(page: Page, instruction: str, new_texts: Mapping[str, str]) ->
         text=change(page.text),
         history=history,
     )
-
-
-def _substitute(text: str, new_texts: Mapping[str, str]) -> str:
-    """Replaces whole words, the longest texts first."""
-    if not new_texts:
-        return text
-    options = "|".join(map(re.escape, sorted(new_texts, key=len, reverse=True)))
-    return re.sub(rf"\b(?:{options})\b", lambda match: new_texts[match[0]], text)

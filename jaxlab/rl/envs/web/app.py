@@ -15,6 +15,7 @@ from urllib.parse import urljoin
 
 from jaxlab.errors import ConfigError
 from jaxlab.rl.envs.api import Action, Crash, Kind, extract_fields
+from jaxlab.rl.envs.elements import DECLINE
 from jaxlab.rl.envs.gestures import ElementAction
 from jaxlab.rl.envs.web import labels, miniwob
 from jaxlab.rl.envs.web.browser_pool import BrowserPool
@@ -35,6 +36,8 @@ logger = logs.get_logger(__name__)
 STEP_LIMIT = 30
 WINDOW_SIZE = (720, 1280)
 """The default height and width of the window."""
+GIVE_UP_REWARD = 0.1
+"""For declining a feasible problem without harm; any other failure gets 0."""
 
 
 class WebProblem(NamedTuple):
@@ -56,6 +59,13 @@ class WebProblem(NamedTuple):
     """Cookies to start with, such as a session's."""
     storage_state: StorageSource | None = None
     """Cookies and localStorage to start with, in place of the environment's."""
+    feasible: bool = True
+    """False: the agent should decline. `success` then checks that the data is
+    unchanged, and the `solution` has only the steps before declining, if any."""
+    unchanged: Callable[[], Any] | str | None = None
+    """A check like `success`, which is true if the data is as `reset` left it. It lets
+    an agent that gives up on a feasible problem score above one that does harm. None:
+    only declining as the first action counts as harmless."""
 
 
 class WebAppEnv(PageEnv):
@@ -63,6 +73,9 @@ class WebAppEnv(PageEnv):
 
     Every episode starts without the cookies and storage of the last. Confirmation
     dialogs are accepted. `info` has `task`, `seed`, `success` and `outcome`.
+
+    The reward is 1 for solving a feasible problem, and for declining an infeasible one
+    with the data unchanged. Declining a feasible one without harm gets 0.1.
 
     Args:
         url: the application's address.
@@ -128,6 +141,10 @@ class WebAppEnv(PageEnv):
         self.exclusive = exclusive
         self.timeout = timeout
         self.require_finish = require_finish
+        self.can_decline = False
+        """Whether a gesture that reports a failure counts as declining."""
+        self.has_declined = False
+        """Whether the episode has ended because the agent declined."""
         self._reset_app = reset
         self._close_app = close
         self._problem = WebProblem("", "false")
@@ -144,6 +161,7 @@ class WebAppEnv(PageEnv):
         options = options or {}
         self.task = options.get("task", self.task)
         self._start_episode(seed)
+        self.has_declined = False
         self._turn.close()
         with self._end_on_error():
             if self.exclusive:
@@ -160,7 +178,10 @@ class WebAppEnv(PageEnv):
         self, action: Mapping[str, Any] | ElementAction
     ) -> tuple[dict[str, Any], float, bool, bool, dict[str, Any]]:
         """Applies an action; raises `Crash` if the page dies or hangs."""
+        declines = isinstance(action, ElementAction) and action == DECLINE
+        action = Action(Kind.DONE).to_dict() if declines else action
         parsed, clipped = self._parse_step(action)
+        self.has_declined = declines
         finished = isinstance(parsed, Action) and parsed.kind is Kind.DONE
         limit = self.max_steps or STEP_LIMIT
         with self._end_on_error():
@@ -172,20 +193,25 @@ class WebAppEnv(PageEnv):
             # A solution may take all steps, and leave none for finishing.
             is_last = self.actions >= limit == len(self._problem.solution)
             is_due = finished or is_last or not self.require_finish
-            solved = is_due and self.is_solved()
-        self.raw_reward = float(solved)
-        result = self._finish_step(finished or solved, limit, clipped)
+            self.raw_reward = self._compute_reward() if is_due else 0.0
+        result = self._finish_step(finished or self.raw_reward > 0, limit, clipped)
         if self.outcome:
             self._turn.close()
         return result
 
     def is_solved(self) -> bool:
         """Returns the result of the problem's success check."""
-        if callable(success := self._problem.success):
-            return bool(success())
-        if self._require_windows().has_prompt:
-            return False
-        return self.evaluate(f"(async () => Boolean(await ({success})))()") is True
+        return self._run_check(self._problem.success)
+
+    def is_unchanged(self) -> bool | None:
+        """Returns the result of the problem's `unchanged`; None if it has none."""
+        check = self._problem.unchanged
+        return None if check is None else self._run_check(check)
+
+    @property
+    def is_feasible(self) -> bool:
+        """Whether the current problem is to be solved, and not declined."""
+        return self._problem.feasible
 
     def evaluate(self, expression: str) -> Any:
         """Returns the JSON value of a JavaScript expression in the current window.
@@ -210,7 +236,7 @@ class WebAppEnv(PageEnv):
     @property
     def has_expert(self) -> bool:
         """Whether the problem has a solution, which needs actions by element."""
-        return self.by_element and bool(self._problem.solution)
+        return self.by_element and bool(self._problem.solution or not self.is_feasible)
 
     def oracle_action(self) -> ElementAction | None:
         """Returns the next action of the problem's solution; None if there is none."""
@@ -218,6 +244,8 @@ class WebAppEnv(PageEnv):
         done = sum(not past.kind.startswith("scroll") for past in self.page.history)
         if done < len(solution):
             return follow_step(self.page, solution[done])
+        if not self.is_feasible:
+            return DECLINE
         return ElementAction("finish") if solution and self.require_finish else None
 
     def elements(self) -> list[labels.Element]:
@@ -240,6 +268,22 @@ class WebAppEnv(PageEnv):
         self.outcome = self.outcome or "closed"
         if close_app is not None:
             close_app()
+
+    def _compute_reward(self) -> float:
+        if self.has_declined != self.is_feasible:  # the right kind of ending
+            return float(self.is_solved())
+        if not self.has_declined:
+            return 0.0
+        is_unchanged = self.is_unchanged()
+        is_harmless = self.actions == 1 if is_unchanged is None else is_unchanged
+        return GIVE_UP_REWARD if is_harmless else 0.0
+
+    def _run_check(self, check: Callable[[], Any] | str) -> bool:
+        if callable(check):
+            return bool(check())
+        if self._require_windows().has_prompt:
+            return False
+        return self.evaluate(f"(async () => Boolean(await ({check})))()") is True
 
     def _launch(self) -> Browser:
         size = (self.width, self.height)
@@ -273,6 +317,11 @@ class WebAppEnv(PageEnv):
             raise ConfigError(
                 f"reset returned {problem!r} for the task {self.task!r}; return "
                 "WebProblem(instruction, success), where success is a function"
+            )
+        if isinstance(problem.unchanged, bool):
+            raise ConfigError(
+                f"a problem of the task {self.task!r} has unchanged="
+                f"{problem.unchanged}; pass a function, which is called later"
             )
         check_solution(problem.solution)
         return problem

@@ -79,6 +79,8 @@ class PageEnv(BrowserEnv):
     """Whether `page` also has the elements that scrolling would bring into view."""
     page_version = 3
     """The way in which elements are found and named; see `Envs.page_version`."""
+    separates_cells = False
+    """Whether a record's text has `elements.CELL_SEPARATOR` between its cells."""
     screenshots = "plain"
     page = Page("")
     _history: tuple[PastAction, ...] = ()
@@ -117,7 +119,7 @@ class PageEnv(BrowserEnv):
         self._count_step()
         if not elements.is_valid(self.page, action):
             return Request(), False
-        if action.kind == "finish":
+        if action.kind in ("finish", "decline"):
             return Action(Kind.DONE), False
         past = PastAction(action.kind, text=elements.resolve_text(self.page, action))
         if action.element >= 0:
@@ -138,7 +140,9 @@ class PageEnv(BrowserEnv):
         lists_first = self.page_version >= 3 and not self.list_offscreen
         options = {"offscreen": self.list_offscreen, "listsFirst": lists_first}
         options = json.dumps(options)
-        return f"jaxlabPage.observe({options})"
+        separator = json.dumps(elements.CELL_SEPARATOR if self.separates_cells else " ")
+        setting = f"jaxlabPage.settings.cellSeparator = {separator}"
+        return f"({setting}, jaxlabPage.observe({options}))"
 
     def _read_page(self, snapshot: Any, emphasized: Sequence[str] = ()) -> None:
         """Updates `page` from the result of `_observe_js`; see `extract_values`."""

@@ -4,7 +4,7 @@ import re
 from collections.abc import Callable, Sequence
 
 from jaxlab.errors import ConfigError
-from jaxlab.rl.envs.elements import Element, Page, find_span, is_valid
+from jaxlab.rl.envs.elements import CELL_SEPARATOR, Element, Page, find_span, is_valid
 from jaxlab.rl.envs.gestures import ElementAction
 
 _KINDS = ("click", "double_click", "hover", "type", "select")
@@ -40,13 +40,20 @@ def _find_action(
 ) -> ElementAction | None:
     kind, name, *row = step
     text = row.pop(0) if kind in _TEXT_KINDS else ""
+    texts = [x.context.replace(CELL_SEPARATOR, " ") for x in page.elements]
     elements = [
         element
         for element in page.elements
-        if matches(element, name) and all(part in element.context for part in row)
+        if matches(element, name) and all(part in texts[element.id] for part in row)
     ]
-    # The row "Bo" is not that of "Bob", if both exist.
-    elements.sort(key=lambda e: not all(_has_words(e.context, part) for part in row))
+
+    def rank(element: Element) -> tuple[bool, bool]:
+        """The row "Bo" is not that of "Bob" or of "Bo Li", if they all exist."""
+        cells = element.context.split(CELL_SEPARATOR)
+        has_words = all(_has_words(texts[element.id], part) for part in row)
+        return not has_words, not all(part in cells for part in row)
+
+    elements.sort(key=rank)
     actions = (_make_action(page, element, kind, text) for element in elements)
     return next((action for action in actions if is_valid(page, action)), None)
 

@@ -2,7 +2,7 @@
 
 import functools
 
-from jaxlab.rl.envs.elements import Page, list_actions, resolve_text
+from jaxlab.rl.envs.elements import DECLINE, Page, list_actions, resolve_text
 from jaxlab.rl.envs.gestures import ElementAction
 from jaxlab.rl.policies.element.lexicon import STOP_WORDS
 from jaxlab.rl.policies.element.matching import split_words
@@ -11,13 +11,15 @@ from jaxlab.system import logs
 logger = logs.get_logger(__name__)
 
 
-def list_candidates(page: Page, limit: int) -> list[ElementAction]:
+def list_candidates(
+    page: Page, limit: int, decline: bool = False
+) -> list[ElementAction]:
     """Returns at most `limit` valid actions; warns once if a page has more.
 
     Options that the instruction does not mention are dropped first, then the actions
-    at the end of the page.
+    at the end of the page. With `decline`, that action is first, and never dropped.
     """
-    actions = list_actions(page)
+    actions = [DECLINE] * decline + list_actions(page)
     if len(actions) > limit:
         _warn_of_overflow(limit)
         instruction = page.instruction.casefold()
@@ -25,19 +27,20 @@ def list_candidates(page: Page, limit: int) -> list[ElementAction]:
     return actions[:limit]
 
 
-def list_all_targets(page: Page) -> list[ElementAction]:
+def list_all_targets(page: Page, decline: bool = False) -> list[ElementAction]:
     """Like `list_actions`, but with one action for each field, whatever its text."""
     has_words = bool(page.instruction.strip())
-    return list_actions(page._replace(values=("",) if has_words else ()))
+    actions = list_actions(page._replace(values=("",) if has_words else ()))
+    return [DECLINE] * decline + actions
 
 
-def list_targets(page: Page, limit: int) -> list[ElementAction]:
+def list_targets(page: Page, limit: int, decline: bool = False) -> list[ElementAction]:
     """Returns at most `limit` of `list_all_targets`; warns once if a page has more.
 
     Options that the instruction does not mention are dropped first, then the elements
     with which it shares no word, beginning with those off the screen.
     """
-    actions = list_all_targets(page)
+    actions = list_all_targets(page, decline)
     if len(actions) <= limit:
         return actions
     _warn_of_overflow(limit)

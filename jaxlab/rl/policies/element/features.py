@@ -13,14 +13,15 @@ import functools
 import threading
 import zlib
 from collections.abc import Iterable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import gymnasium
 import numpy as np
 from gymnasium import spaces
 
 from jaxlab.rl.envs.elements import (
-    KINDS,
+    DECLINE,
+    PAGE_KINDS,
     STATES,
     Element,
     Page,
@@ -31,7 +32,7 @@ from jaxlab.rl.envs.elements import (
 )
 from jaxlab.rl.envs.gestures import ElementAction
 from jaxlab.rl.envs.web.app import WebAppEnv
-from jaxlab.rl.policies.element import lexicon, matching, table, text_encoder
+from jaxlab.rl.policies.element import lexicon, matching, naming, table, text_encoder
 from jaxlab.rl.policies.element.actions import list_targets
 from jaxlab.rl.policies.element.records import Comparison, compare_elements
 from jaxlab.rl.policies.element.words import (
@@ -54,6 +55,7 @@ HINT_BUCKETS = 48
 MAX_COUNT = 8
 """Numbers of earlier actions are told apart up to this one."""
 CACHE_SIZE = 2**14
+INSTRUCTION_CACHE_SIZE = 2**12
 ROLES = ("button", "link", "textbox", "searchbox", "spinbutton", "checkbox", "radio")
 ROLES += ("combobox", "listbox", "option", "tab", "menuitem", "switch", "key")
 _NO_ELEMENT = Element(-1, "", "")
@@ -66,16 +68,18 @@ class PageFeatures(gymnasium.ObservationWrapper):
     The policy is made to stop by itself, so a `WebAppEnv` is set to require that.
     """
 
-    def __init__(self, env: gymnasium.Env, model: str | None, max_actions: int) -> None:
+    def __init__(
+        self, env: gymnasium.Env, model: str | None, max_actions: int, version: int = 2
+    ) -> None:
         super().__init__(env)
         with _lock:
-            self._encoder = load_page_encoder(model)
+            self._encoder = load_page_encoder(model, version)
         self._max_actions = max_actions
         if isinstance(env.unwrapped, WebAppEnv):
             env.unwrapped.require_finish = True
         space = env.observation_space
         assert isinstance(space, spaces.Dict)
-        shape = (table.count_entries(max_actions),)
+        shape = (table.count_entries(max_actions, version),)
         inputs = spaces.Box(-(2**31), 2**31 - 1, shape, np.int32)
         self.observation_space = spaces.Dict({**space.spaces, "instruction": inputs})
 
@@ -87,41 +91,94 @@ class PageFeatures(gymnasium.ObservationWrapper):
         return observation | {"instruction": inputs}
 
 
+class _Analysis(NamedTuple):
+    """The parts of a page's encoding that need no embeddings."""
+
+    actions: list[ElementAction]
+    comparisons: list[Comparison]
+    mentioned: set[int]
+    typed: set[int]
+    request: str
+    has_fields: bool
+    texts: list[str]
+    """Those that must be embedded."""
+
+
 class PageEncoder:
     """Computes inputs, and caches the embeddings and features that pages share."""
 
-    def __init__(self, model: str | None) -> None:
+    def __init__(self, model: str | None, version: int = 2) -> None:
+        self._version = version
         self._model = text_encoder.load_encoder(model)
         width = self._model.embed([""]).shape[1]
         self._to_label = _draw_projection(width, LABEL_SIZE)
         self._to_word = _draw_projection(width, WORD_SIZE)
         self._to_request = _draw_projection(width, REQUEST_SIZE)
         self._embeddings: dict[str, np.ndarray] = {}
+        self._look_cached = functools.lru_cache(CACHE_SIZE)(self._describe_look)
         self._describe_cached = functools.lru_cache(CACHE_SIZE)(self._describe_action)
-        self._read_cached = functools.lru_cache(2**8)(self._read_instruction)
+        self._words: dict[str, tuple[np.ndarray, np.ndarray]] = {}
 
     def encode(self, page: Page, max_actions: int) -> np.ndarray:
-        """Returns a page's input, int32 [table.count_entries(max_actions)]."""
+        """Returns a page's input, int32 [`table.count_entries`]."""
+        return self.encode_each([page], max_actions)[0]
+
+    def encode_each(self, pages: Sequence[Page], max_actions: int) -> list[np.ndarray]:
+        """Like `encode`; the text encoder is several times faster on a batch."""
+        analyses = [self._analyze(page, max_actions) for page in pages]
+        self._embed_missing(text for x in analyses for text in x.texts)
+        self._read_missing(
+            page.instruction
+            for page, analysis in zip(pages, analyses, strict=True)
+            if analysis.has_fields or self._version > 2
+        )
+        pairs = zip(pages, analyses, strict=True)
+        return [self._write_page(*pair, max_actions) for pair in pairs]
+
+    def _analyze(self, page: Page, max_actions: int) -> _Analysis:
         words = split_instruction(page.instruction)
         comparisons = compare_elements(page.instruction, page.elements)
         mentioned = {index for x in comparisons for index in x.mention}
         typed = _find_typed_words(page, words)
         request = mask_values(words, mentioned | typed)
-        actions = list_targets(page, max_actions)
+        actions = list_targets(page, max_actions, decline=self._version > 2)
         elements = [(*page.elements, _NO_ELEMENT)[x.element] for x in actions]
-        fields = [x for x in elements if "editable" in x.state]
-        self._embed_missing(
-            [request, *(past.name for past in page.history)]
-            + [_choose_label(element) for element in elements]
-            + [word.text for word in words if fields]
+        has_fields = any("editable" in x.state for x in elements)
+        texts = [request, *(past.name for past in page.history)]
+        texts += [_choose_label(element) for element in elements]
+        texts += [word.text for word in words if has_fields]
+        return _Analysis(
+            actions, comparisons, mentioned, typed, request, has_fields, texts
         )
-        inputs = np.zeros(table.count_entries(max_actions), np.int32)
-        rows = table.split_rows(inputs)
+
+    def _write_page(
+        self, page: Page, analysis: _Analysis, max_actions: int
+    ) -> np.ndarray:
+        actions, comparisons, mentioned, typed, request, has_fields, _ = analysis
+        inputs = np.zeros(table.count_entries(max_actions, self._version), np.int32)
+        rows = table.split_rows(inputs, self._version)
         table.write_features(rows.page, 0, self._describe_page(page, request)[None])
-        if fields and words:
+        if has_fields and split_instruction(page.instruction):
             self._write_words(rows.words, page, mentioned, typed)
         self._write_actions(rows.actions, page, request, actions, comparisons)
+        if self._version > 2:
+            self._write_feasibility(rows, page, actions)
         return inputs
+
+    def _write_feasibility(
+        self, rows: table.Rows, page: Page, actions: Sequence[ElementAction]
+    ) -> None:
+        """Writes the features that version 3 adds."""
+        namings = naming.find_namings(page.instruction, page.elements)
+        unnamed = naming.Naming(naming.Mention(), naming.Mention())
+        described = naming.describe_namings(page.instruction, [*namings, unnamed])
+        features = [(x == DECLINE, *described[x.element]) for x in actions]
+        first = table.ACTION_INTEGERS + table.ACTION_FEATURES[2] // 4
+        table.write_features(rows.actions, first, table.quantize(features))
+        if words := split_instruction(page.instruction):
+            _, static = self._words[page.instruction]
+            named = table.quantize(naming.describe_named_words(len(words), namings))
+            table.write_features(rows.request, 0, np.concatenate([static, named], 1))
 
     def _embed_missing(self, texts: Iterable[str]) -> None:
         if not 0 < len(self._embeddings) <= CACHE_SIZE:
@@ -146,9 +203,9 @@ class PageEncoder:
             [index in verbs[:1] for index in range(len(lexicon.VERBS))],
             self._embeddings[last.name] @ self._to_label,
             earlier @ self._to_label / len(names) ** 0.5,
-            [last.kind == kind for kind in KINDS],
+            [last.kind == kind for kind in PAGE_KINDS],
             [last.role == role for role in ROLES],
-            [kind in kinds for kind in KINDS],
+            [kind in kinds for kind in PAGE_KINDS],
             [steps > count for count in range(MAX_COUNT)],
             [kinds.count("type") > count for count in range(1, 4)],
             [last.element >= 0, bool(last.name)],
@@ -177,7 +234,7 @@ class PageEncoder:
             )
             for index, word in enumerate(words)
         ]
-        static = self._read_cached(page.instruction)
+        static, _ = self._words[page.instruction]
         features = np.concatenate([static, table.quantize(on_page)], axis=1)
         table.write_features(rows, table.WORD_INTEGERS, features)
         rows[: len(words), :2] = [(word.start, word.end) for word in words]
@@ -185,13 +242,30 @@ class PageEncoder:
             span = find_span(page, value)
             row[2] = table.encode_span(*span) if span else 0
 
-    def _read_instruction(self, instruction: str) -> np.ndarray:
-        """Returns the features of the words, which do not depend on the page."""
-        words = split_instruction(instruction)
+    def _read_missing(self, instructions: Iterable[str]) -> None:
+        """Caches the features of `Rows.words` and `Rows.request` that need no page."""
+        if len(self._words) > INSTRUCTION_CACHE_SIZE:
+            self._words = {}
+        missing = sorted(set(instructions) - self._words.keys())
+        split = {x: words for x in missing if (words := split_instruction(x))}
+        if not split:
+            return
         # Without its quotation marks, a value looks the same whether it had any or not.
-        texts = ["" if x.is_quote_mark else _make_valid(x.text) for x in words]
-        embeddings = self._model.embed_words(texts) @ self._to_word
-        return table.quantize(describe_words(words), WORD_GAIN * embeddings)
+        texts = [
+            ["" if x.is_quote_mark else _make_valid(x.text) for x in words]
+            for words in split.values()
+        ]
+        embeddings = self._model.embed_words_of_each(texts)
+        for (instruction, words), x_wd in zip(split.items(), embeddings, strict=True):
+            described = describe_words(words)
+            self._words[instruction] = (
+                table.quantize(described, WORD_GAIN * (x_wd @ self._to_word)),
+                table.quantize(described, REQUEST_GAIN * self._fit_request(x_wd)),
+            )
+
+    def _fit_request(self, x_wd: np.ndarray) -> np.ndarray:
+        """Projects to `REQUEST_SIZE`, without a matmul by the identity."""
+        return x_wd if x_wd.shape[1] == REQUEST_SIZE else x_wd @ self._to_request
 
     def _write_actions(
         self,
@@ -250,22 +324,27 @@ class PageEncoder:
         option: str,
     ) -> np.ndarray:
         """Returns the features that depend on neither history nor other elements."""
+        visible = element.name, element.value, element.context
+        matches = []
+        for text in (*visible, element.hint, option):
+            matches += matching.match_text(instruction, values, text)
+        for text in visible:
+            matches += matching.compare_numbers(instruction, text)
+        look = self._look_cached(kind, element, option)
+        return np.concatenate([look, table.quantize(matches)])
+
+    def _describe_look(self, kind: str, element: Element, option: str) -> np.ndarray:
+        """Returns those of them that do not depend on the instruction either."""
         hints = np.zeros(HINT_BUCKETS)
         for word in filter(str.isalpha, matching.split_words(element.hint)):
             hints[zlib.crc32(word.encode()) % HINT_BUCKETS] = 1
-        visible = element.name, element.value, element.context
         return table.quantize(
             self._embeddings[_choose_label(element)] @ self._to_label,
-            [kind == other for other in KINDS],
+            [kind == other for other in PAGE_KINDS],
             [element.role == role for role in ROLES],
             [state in element.state for state in STATES],
             [bool(option) and option == element.value],
             hints,
-            *(
-                matching.match_text(instruction, values, x)
-                for x in (*visible, element.hint, option)
-            ),
-            *(matching.compare_numbers(instruction, x) for x in visible),
         )
 
 

@@ -43,10 +43,15 @@ def parse_numbers(text: str) -> tuple[int, ...]:
 
 def contains_phrase(text: str, phrase: str) -> bool:
     """Returns whether the phrase has words, and they occur in a row in the text."""
-    inner, outer = (" ".join(split_words(x)) for x in (phrase, text))
+    inner = _pad_words(phrase)
     if not inner.isascii():  # some scripts have no spaces between words
-        return inner in outer
-    return bool(inner) and f" {inner} " in f" {outer} "
+        return inner.strip() in _pad_words(text)
+    return len(inner) > 2 and inner in _pad_words(text)
+
+
+@functools.lru_cache(2**14)
+def _pad_words(text: str) -> str:
+    return f" {' '.join(split_words(text))} "
 
 
 def match_words(instruction: str, values: tuple[str, ...], text: str) -> list[float]:
@@ -66,10 +71,24 @@ def match_words(instruction: str, values: tuple[str, ...], text: str) -> list[fl
     return [float(x) for x in features]
 
 
-def match_text(instruction: str, values: tuple[str, ...], text: str) -> list[float]:
+@functools.lru_cache(2**12)
+def match_text(
+    instruction: str, values: tuple[str, ...], text: str
+) -> tuple[float, ...]:
     """Like `match_words`, but independent of the order of the values."""
-    is_value = any(split_words(text) == split_words(x) != () for x in values)
-    return [*match_words(instruction, values, text)[:-MAX_VALUES], float(is_value)]
+    words = split_words(text)
+    value_words = _collect_ascii_words(values)
+    if value_words is not None and value_words.isdisjoint(words):
+        values = ()  # none can match, and most texts are of this kind
+    is_value = any(words == split_words(x) != () for x in values)
+    return *match_words(instruction, values, text)[:-MAX_VALUES], float(is_value)
+
+
+@functools.lru_cache(2**8)
+def _collect_ascii_words(values: tuple[str, ...]) -> frozenset[str] | None:
+    """Returns the values' words; None if one may also match inside a word."""
+    words = frozenset(word for value in values for word in split_words(value))
+    return words if all(map(str.isascii, words)) else None
 
 
 def compare_numbers(instruction: str, text: str) -> list[float]:

@@ -8,6 +8,9 @@ A span's score is the sum of a start score, an end score, and a score of each wo
 inside. They come from a convolution over the words, conditioned on the chosen action,
 and are added to the fixed prior of `words.describe_words`.
 
+Version 3 can decline. It also max-pools a layer over the instruction's words, so that
+one word, such as a negation or a second verb, can outweigh the rest of a long sentence.
+
 Shape suffixes: b batch, n actions, w words, s spans, f features, d width.
 """
 
@@ -43,12 +46,12 @@ class Choices(NamedTuple):
     logp: jax.Array
 
 
-def build(hidden_size: int) -> Policy:
+def build(hidden_size: int, version: int = 2) -> Policy:
     """Builds the policy, whose `instruction` input comes from `PageFeatures`."""
     return Policy(
-        jax.jit(partial(init_params, hidden_size)),
-        act,
-        score,
+        jax.jit(partial(init_params, hidden_size, version=version)),
+        partial(act, version=version),
+        partial(score, version=version),
         table.decode_action,
         table.encode_action,
         gestures=True,
@@ -56,11 +59,11 @@ def build(hidden_size: int) -> Policy:
     )
 
 
-def init_params(width: int, key: jax.Array) -> Params:
+def init_params(width: int, key: jax.Array, version: int = 2) -> Params:
     """Implements `Policy.init`."""
     hidden = width**-0.5
     shapes_and_scales = {
-        "action": ((table.ACTION_FEATURES, width), INPUT_SCALE),
+        "action": ((table.ACTION_FEATURES[version], width), INPUT_SCALE),
         "page": ((table.PAGE_FEATURES, 2 * width), INPUT_SCALE / 4),
         "own": ((width, width), hidden),
         "pooled": ((width, width), hidden / 2),
@@ -69,6 +72,12 @@ def init_params(width: int, key: jax.Array) -> Params:
         "field": ((width, width), hidden / 2),
         "span": ((width, 3), hidden),
     }
+    if version > 2:
+        shapes_and_scales |= {
+            "request": ((table.REQUEST_FEATURES, width), INPUT_SCALE),
+            "intent": ((width, 2 * width), hidden / 4),
+            "decline": ((width,), hidden / 4),
+        }
     # One sample for all, since each further one takes long to compile.
     sizes = [math.prod(shape) for shape, _ in shapes_and_scales.values()]
     parts = jnp.split(jax.random.normal(key, (sum(sizes),)), np.cumsum(sizes)[:-1])
@@ -82,12 +91,20 @@ def score_targets(
     """Returns the first token's distribution, and the actions' states [b, n, d]."""
     tokens_bn = rows.actions[..., 0]
     page_b1d = _read_features(rows.page, 0) @ params["page"]
+    bonus_bn = 0
+    if "request" in params:
+        request_bwd = jax.nn.relu(_read_features(rows.request, 0) @ params["request"])
+        request_b1d = request_bwd.max(1, keepdims=True)
+        page_b1d += request_b1d @ params["intent"]
+        is_decline_bn = tokens_bn == table.DECLINE_TOKEN
+        bonus_bn = jnp.where(is_decline_bn, request_b1d @ params["decline"], 0)
     gain_b1d, bias_b1d = jnp.split(page_b1d, 2, axis=-1)
     x_bnd = _read_features(rows.actions, table.ACTION_INTEGERS) @ params["action"]
     x_bnd = jax.nn.relu(x_bnd * (1 + jnp.tanh(gain_b1d)) + bias_b1d)
     pooled_b1d = jnp.where(tokens_bn[..., None] > 0, x_bnd, 0).max(1, keepdims=True)
     x_bnd += jax.nn.relu(x_bnd @ params["own"] + pooled_b1d @ params["pooled"])
-    return _normalize(tokens_bn, x_bnd @ params["output"], temperature), x_bnd
+    logits_bn = x_bnd @ params["output"] + bonus_bn
+    return _normalize(tokens_bn, logits_bn, temperature), x_bnd
 
 
 def score_spans(
@@ -127,9 +144,10 @@ def act(
     instruction: Array,
     keys: Array,
     temperature: ArrayLike,
+    version: int = 2,
 ) -> SampledActions:
     """Implements `Policy.act`."""
-    rows = table.split_rows(jnp.asarray(instruction))
+    rows = table.split_rows(jnp.asarray(instruction), version)
     keys_b2 = jax.vmap(jax.random.split)(keys)
     targets, x_bnd = score_targets(params, rows, temperature)
     first = _sample(targets, keys_b2[:, 0])
@@ -149,9 +167,10 @@ def score(
     tokens: Array,
     mask: Array,
     temperature: ArrayLike = 1.0,
+    version: int = 2,
 ) -> ActionScores:
     """Implements `Policy.score`; a token that is not listed has no gradient."""
-    rows = table.split_rows(jnp.asarray(instruction))
+    rows = table.split_rows(jnp.asarray(instruction), version)
     target_b, text_b = jnp.unstack(jnp.asarray(tokens), axis=1)
     # A demonstration may name one of `Page.values` instead of its span.
     values_bw = rows.words[..., 2]

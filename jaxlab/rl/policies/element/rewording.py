@@ -7,11 +7,10 @@ quotation marks. The result need not be good English, as long as it asks for the
 
 import functools
 import re
+from collections.abc import Mapping
 from random import Random
 
-from jaxlab.rl.envs.elements import (
-    find_quotations,
-)
+from jaxlab.rl.envs.elements import find_quotations
 
 PHRASES = (
     """add A|create A|insert A|make a new A|put in A|put down A|put A down|jot down A
@@ -79,17 +78,18 @@ _LINKS = ("the", "the", "a", "my", "of", "for", "and", "with")
 _SLOT = re.compile(r"\b[AB]\b")
 
 
-def _split_options(text: str) -> list[str]:
+def split_options(text: str) -> list[str]:
+    """Returns the phrases between the bars of a text."""
     return re.sub(r"\n *", "", text).split("|")
 
 
 def reword_instruction(instruction: str, rng: Random) -> str:
     """Returns a random rewording."""
-    text = _rephrase(instruction.strip().rstrip(".!?"), rng)
+    text = rephrase(instruction.strip().rstrip(".!?"), rng)
     if rng.random() < 0.4:
-        text = f"{rng.choice(_split_options(OPENINGS))} {text}"
+        text = f"{rng.choice(split_options(OPENINGS))} {text}"
     if rng.random() < 0.4:
-        text += rng.choice(_split_options(CLOSINGS))
+        text += rng.choice(split_options(CLOSINGS))
     if rng.random() < 0.4:
         for start, end in reversed(find_quotations(text)):
             text = text[: start - 1] + text[start:end] + text[end + 1 :]
@@ -104,25 +104,49 @@ def invent_text(rng: Random) -> str:
     return rng.choice([str.lower, str.capitalize, str.title])(" ".join(words))
 
 
-def _rephrase(text: str, rng: Random) -> str:
+def rephrase(text: str, rng: Random) -> str:
     """Replaces the longest phrase that a text fits; returns the text if none does."""
-    openings = "|".join(map(re.escape, _split_options(OPENINGS)))
-    request = re.sub(rf"^(?:(?:{openings}) )+", "", text, flags=re.IGNORECASE)
+    group, slots = _match_phrase(strip_courtesies(text))
+    return _SLOT.sub(lambda x: slots[x[0]], rng.choice(group)) if group else text
+
+
+def find_group(instruction: str) -> list[str]:
+    """Returns the group of `PHRASES` that an instruction fits; empty if none."""
+    return _match_phrase(strip_courtesies(instruction))[0]
+
+
+def strip_courtesies(instruction: str) -> str:
+    """Returns an instruction without its opening, such as "please", and its period."""
+    openings = "|".join(map(re.escape, split_options(OPENINGS)))
+    text = instruction.strip().rstrip(".!?")
+    return re.sub(rf"^(?:(?:{openings}) )+", "", text, flags=re.IGNORECASE)
+
+
+def substitute(text: str, new_texts: Mapping[str, str]) -> str:
+    """Replaces whole words, the longest texts first."""
+    options = sorted((x for x in new_texts if x and x in text), key=len, reverse=True)
+    if not options:
+        return text
+    pattern = rf"(?<!\w)(?:{'|'.join(map(re.escape, options))})(?!\w)"
+    return re.sub(pattern, lambda match: new_texts[match[0]], text)
+
+
+def _match_phrase(request: str) -> tuple[list[str], dict[str, str]]:
+    """Returns the group of the longest phrase that fits, and the texts of its slots."""
     masked = request
     for start, end in find_quotations(request):  # a phrase's words are never quoted
         masked = masked[:start] + "_" * (end - start) + masked[end:]
     for pattern, group in _compile_phrases():
         if match := pattern.fullmatch(masked):
             spans = {name: match.span(name) for name in match.groupdict()}
-            slots = {name: request[start:end] for name, (start, end) in spans.items()}
-            return _SLOT.sub(lambda x, slots=slots: slots[x[0]], rng.choice(group))
-    return text
+            return group, {name: request[slice(*span)] for name, span in spans.items()}
+    return [], {}
 
 
 @functools.cache
 def _compile_phrases() -> list[tuple[re.Pattern[str], list[str]]]:
     """Returns each phrase's pattern and its group, the longest phrases first."""
-    groups = map(_split_options, PHRASES)
+    groups = map(split_options, PHRASES)
     phrases = [(phrase, group) for group in groups for phrase in group]
     phrases.sort(key=lambda entry: -len(entry[0]))
     patterns = []

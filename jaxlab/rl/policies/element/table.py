@@ -2,7 +2,8 @@
 
 The input is a vector of int32, since it takes the place of an instruction's ids. It has
 a row for the page, one for each word of the instruction, and one for each action. A row
-begins with a few integers, and its features follow as int8.
+begins with a few integers, and its features follow as int8. Version 3 has more
+features of each action, and at the end a second row for each word.
 
 An action has two tokens. The first names its kind, element and option. The second is
 the text to type, and -1 for other kinds.
@@ -12,14 +13,16 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from jaxlab.rl.envs.elements import KINDS
+from jaxlab.rl.envs.elements import DECLINE, PAGE_KINDS
 from jaxlab.rl.envs.gestures import ElementAction
 from jaxlab.rl.policies.element.words import MAX_WORDS
 
 FEATURE_SCALE = 127
 PAGE_FEATURES = 592
 WORD_FEATURES = 96
-ACTION_FEATURES = 224
+ACTION_FEATURES = {2: 224, 3: 256}
+"""By version."""
+REQUEST_FEATURES = 432
 WORD_INTEGERS = 3
 """A word's start and end (0: padding), and the span token of the value of its index."""
 ACTION_INTEGERS = 2
@@ -27,11 +30,8 @@ ACTION_INTEGERS = 2
 MAX_CHARACTERS = 2**14
 """The base of span tokens; smaller tokens are indices into `Page.values`."""
 _ELEMENT_IDS = 2**14
-_WIDTHS = (
-    PAGE_FEATURES // 4,
-    WORD_INTEGERS + WORD_FEATURES // 4,
-    ACTION_INTEGERS + ACTION_FEATURES // 4,
-)
+DECLINE_TOKEN = 1 + len(PAGE_KINDS) + PAGE_KINDS.index("finish")
+"""It would mean to finish on element 0, so all other tokens keep their meaning."""
 
 
 class Rows(NamedTuple):
@@ -40,24 +40,35 @@ class Rows(NamedTuple):
     page: Any
     words: Any
     actions: Any
+    request: Any
+    """The words in more detail, for the decision to decline; version 2 has no rows."""
 
 
-def count_entries(max_actions: int) -> int:
-    """Returns the length of an input."""
-    return int(np.dot(_WIDTHS, (1, MAX_WORDS, max_actions)))
-
-
-def split_rows(table: Any) -> Rows:
-    """Splits inputs [..., length]; the parts of a NumPy array are views."""
-    first_word = _WIDTHS[0]
-    first_action = first_word + MAX_WORDS * _WIDTHS[1]
-    parts = (
-        table[..., :first_word],
-        table[..., first_word:first_action],
-        table[..., first_action:],
+def _list_shapes(max_actions: int, version: int) -> Rows:
+    return Rows(
+        page=(1, PAGE_FEATURES // 4),
+        words=(MAX_WORDS, WORD_INTEGERS + WORD_FEATURES // 4),
+        actions=(max_actions, ACTION_INTEGERS + ACTION_FEATURES[version] // 4),
+        request=(MAX_WORDS if version > 2 else 0, REQUEST_FEATURES // 4),
     )
-    shapes = ((*table.shape[:-1], -1, width) for width in _WIDTHS)
-    return Rows(*(x.reshape(shape) for x, shape in zip(parts, shapes, strict=True)))
+
+
+def count_entries(max_actions: int, version: int = 2) -> int:
+    """Returns the length of an input."""
+    return sum(rows * width for rows, width in _list_shapes(max_actions, version))
+
+
+def split_rows(table: Any, version: int = 2) -> Rows:
+    """Splits inputs [..., length]; the parts of a NumPy array are views."""
+    _, action_width = _list_shapes(0, version).actions
+    max_actions = (table.shape[-1] - count_entries(0, version)) // action_width
+    parts = []
+    start = 0
+    for rows, width in _list_shapes(max_actions, version):
+        stop = start + rows * width
+        parts.append(table[..., start:stop].reshape(*table.shape[:-1], rows, width))
+        start = stop
+    return Rows(*parts)
 
 
 def write_features(rows: np.ndarray, integers: int, features: np.ndarray) -> None:
@@ -79,14 +90,16 @@ def encode_span(start: Any, end: Any) -> Any:
 
 def is_typing(token: Any) -> Any:
     """Returns whether an action's first token has the kind "type"."""
-    return (token > 0) & ((token - 1) % len(KINDS) == KINDS.index("type"))
+    return (token > 0) & ((token - 1) % len(PAGE_KINDS) == PAGE_KINDS.index("type"))
 
 
 def encode_target(action: ElementAction) -> int:
     """Returns an action's first token, which is positive."""
+    if action == DECLINE:
+        return DECLINE_TOKEN
     option = action.choice if action.kind == "select" else -1
     arguments = (option + 1) * _ELEMENT_IDS + action.element + 1
-    return 1 + arguments * len(KINDS) + KINDS.index(action.kind)
+    return 1 + arguments * len(PAGE_KINDS) + PAGE_KINDS.index(action.kind)
 
 
 def encode_action(action: ElementAction) -> np.ndarray:
@@ -99,10 +112,12 @@ def encode_action(action: ElementAction) -> np.ndarray:
 def decode_action(tokens: np.ndarray) -> ElementAction:
     """Returns the action of int32 [2] tokens."""
     target, text = map(int, tokens)
-    arguments, kind = divmod(max(target - 1, 0), len(KINDS))
+    if target == DECLINE_TOKEN:
+        return DECLINE
+    arguments, kind = divmod(max(target - 1, 0), len(PAGE_KINDS))
     option, element = divmod(arguments, _ELEMENT_IDS)
     if not is_typing(target):
-        return ElementAction(KINDS[kind], element - 1, option - 1)
+        return ElementAction(PAGE_KINDS[kind], element - 1, option - 1)
     if text < MAX_CHARACTERS:
         return ElementAction("type", element - 1, text)
     start, end = divmod(text, MAX_CHARACTERS)

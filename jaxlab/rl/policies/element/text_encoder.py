@@ -64,15 +64,28 @@ class SentenceEncoder:
 
         Their norm is 1, or 0 for empty words and those past the model's length.
         """
+        return self.embed_words_of_each([words])[0]
+
+    def embed_words_of_each(self, texts: Sequence[Sequence[str]]) -> list[np.ndarray]:
+        """Like `embed_words` for several texts, which is faster than one by one."""
         limit = self.config["max_position_embeddings"] - 2
         first, last = self.tokenizer.encode("", add_special_tokens=True).ids
-        pieces = self.tokenizer.encode_batch(list(words), add_special_tokens=False)
-        ids = [token for piece in pieces for token in piece.ids][:limit]
-        owners = [index for index, piece in enumerate(pieces) for _ in piece.ids]
-        x_td = self._encode([[first, *ids, last]])[1:-1]
-        sums = np.zeros((len(words), x_td.shape[1]), np.float32)
-        np.add.at(sums, np.array(owners[:limit], int), x_td)
-        return scale_to_unit(sums)
+        ids = []
+        owners = []
+        for words in texts:
+            pieces = self.tokenizer.encode_batch(list(words), add_special_tokens=False)
+            tokens = [token for piece in pieces for token in piece.ids]
+            ids.append([first, *tokens[:limit], last])
+            owners.append([i for i, piece in enumerate(pieces) for _ in piece.ids])
+        states = np.split(
+            self._encode(ids), np.cumsum([len(x) for x in ids[:-1]], dtype=int)
+        )
+        embeddings = []
+        for words, owners_t, x_td in zip(texts, owners, states, strict=True):
+            sums = np.zeros((len(words), x_td.shape[1]), np.float32)
+            np.add.at(sums, np.array(owners_t[:limit], int), x_td[1:-1])
+            embeddings.append(scale_to_unit(sums))
+        return embeddings
 
     def _encode(self, ids: Sequence[Sequence[int]]) -> np.ndarray:
         """Returns the last hidden states of several texts' tokens, concatenated."""
@@ -169,6 +182,10 @@ class TrigramEncoder:
     def embed_words(self, words: Sequence[str]) -> np.ndarray:
         """Like `SentenceEncoder.embed_words`, but without context."""
         return self.embed(words)
+
+    def embed_words_of_each(self, texts: Sequence[Sequence[str]]) -> list[np.ndarray]:
+        """Like `SentenceEncoder.embed_words_of_each`."""
+        return [self.embed(words) for words in texts]
 
 
 def load_encoder(model: str | None) -> SentenceEncoder | TrigramEncoder:

@@ -34,12 +34,12 @@ class Word(NamedTuple):
 
 
 @functools.lru_cache(2**10)
-def split_instruction(instruction: str) -> tuple[Word, ...]:
+def split_instruction(instruction: str, warn: bool = True) -> tuple[Word, ...]:
     """Returns at most `MAX_WORDS` words; warns once if an instruction has more."""
     words = _split(instruction, split_quotations=True)
     if len(words) > MAX_WORDS:
         words = _split(instruction, split_quotations=False)
-    if len(words) > MAX_WORDS:
+    if len(words) > MAX_WORDS and warn:
         _warn_of_length()
     return tuple(words[:MAX_WORDS])
 

@@ -23,6 +23,7 @@ REQUEST = (
     "Answer with one action, using the listed numbers: click ELEMENT, type ELEMENT "
     "VALUE, select ELEMENT OPTION, scroll_up, scroll_down or finish."
 )
+DECLINE_HINT = "If this cannot be done, answer decline."
 RESPONSE_TOKENS = 20
 """Room for a response and its EOS, even at one token per character."""
 RECENT_ACTIONS = 4
@@ -47,9 +48,9 @@ def parse_response(text: str) -> ElementAction:
     return ElementAction(match[1], int(match[2] or -1), int(match[3] or -1))
 
 
-def format_prompt(page: Page) -> str:
+def format_prompt(page: Page, decline: bool = False) -> str:
     """Returns the instruction, its values, the recent actions and the elements."""
-    lines = [page.instruction]
+    lines = [page.instruction, *[DECLINE_HINT] * decline]
     if any("editable" in element.state for element in page.elements):
         lines.append(f"Values: {_format_choices(page.values)}")
     if recent := page.history[-RECENT_ACTIONS:]:
@@ -85,12 +86,18 @@ class PagePrompt(gymnasium.ObservationWrapper):
     """
 
     def __init__(
-        self, env: gymnasium.Env, model: str | None, length: int, max_actions: int
+        self,
+        env: gymnasium.Env,
+        model: str | None,
+        length: int,
+        max_actions: int,
+        decline: bool = False,
     ) -> None:
         super().__init__(env)
         self._tokenizer = byte_tokenizer() if model is None else load_tokenizer(model)
         self._length = length
         self._max_actions = max_actions
+        self._decline = decline
         space = env.observation_space
         assert isinstance(space, spaces.Dict)
         ids = PromptSpace(self._tokenizer.vocab_size, length, max_actions)
@@ -99,8 +106,9 @@ class PagePrompt(gymnasium.ObservationWrapper):
     def observation(self, observation: dict[str, Any]) -> dict[str, Any]:
         """Tokenizes the page in the observation's text."""
         page = decode_page(observation["text"]) or Page(observation["text"])
-        texts = map(format_response, list_candidates(page, self._max_actions))
-        prompt, *responses = self._tokenizer.encode_batch([format_prompt(page), *texts])
+        actions = list_candidates(page, self._max_actions, self._decline)
+        texts = [format_prompt(page, self._decline), *map(format_response, actions)]
+        prompt, *responses = self._tokenizer.encode_batch(texts)
         table = np.zeros((self._max_actions, RESPONSE_TOKENS), np.int32)
         for row, ids in zip(table, responses, strict=False):
             row[: len(ids) + 1] = np.append(ids, self._tokenizer.eos) + 1

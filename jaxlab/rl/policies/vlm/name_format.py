@@ -22,7 +22,7 @@ from jaxlab.errors import ConfigError
 from jaxlab.rl.envs import elements
 from jaxlab.rl.envs.elements import Element, Page
 from jaxlab.rl.envs.gestures import ElementAction
-from jaxlab.rl.policies.vlm.element_format import RECENT_ACTIONS
+from jaxlab.rl.policies.vlm.element_format import DECLINE_HINT, RECENT_ACTIONS
 from jaxlab.rl.policies.vlm.response_tree import PADDING, ResponseTree, build_tree
 from jaxlab.system import logs
 
@@ -84,7 +84,7 @@ def name_elements(page: Page) -> list[str]:
     return names
 
 
-def format_prompt(page: Page) -> str:
+def format_prompt(page: Page, decline: bool = False) -> str:
     """Returns the instruction, the elements, the page's text and the recent actions."""
     names = name_elements(page)
     lines = list(map(_format_element, page.elements, names))
@@ -96,7 +96,7 @@ def format_prompt(page: Page) -> str:
         for past in page.history[-RECENT_ACTIONS:]
     ]
     lines.append(f"Done: {', '.join(recent) or 'nothing'}")
-    return "\n".join([page.instruction, *lines])
+    return "\n".join([page.instruction, *[DECLINE_HINT] * decline, *lines])
 
 
 def _format_element(element: Element, name: str) -> str:
@@ -210,12 +210,14 @@ class PageTree(gymnasium.ObservationWrapper):
         length: int,
         max_actions: int,
         span_words: int,
+        decline: bool = False,
     ) -> None:
         super().__init__(env)
         self._tokenizer = byte_tokenizer() if model is None else load_tokenizer(model)
         self._space = TreeSpace(length, max_actions)
         self._max_actions = max_actions
         self._span_words = span_words
+        self._decline = decline
         space = env.observation_space
         assert isinstance(space, spaces.Dict)
         self.observation_space = spaces.Dict(
@@ -225,12 +227,15 @@ class PageTree(gymnasium.ObservationWrapper):
     def observation(self, observation: dict[str, Any]) -> dict[str, Any]:
         """Tokenizes the page in the observation's text."""
         page = elements.decode_page(observation["text"]) or Page(observation["text"])
-        valid = list_actions(page, self._span_words)
+        valid = [elements.DECLINE] * self._decline + list_actions(
+            page, self._span_words
+        )
         actions = [x for x in valid if encode_action(x) is not None]
         actions = actions[: self._max_actions]
         names = name_elements(page)
         texts = [format_response(page, names, action) for action in actions]
-        prompt, *responses = self._encode([format_prompt(page) + "\n", *texts])
+        text = format_prompt(page, self._decline) + "\n"
+        prompt, *responses = self._encode([text, *texts])
         rows = [
             ((*ids, self._tokenizer.eos), _list_tokens(page, action))
             for ids, action in zip(responses, actions, strict=True)

@@ -72,6 +72,7 @@ function renderProblem(problem) {
   $('message').textContent = problem.message;
   $('message').className = outcome;
   $('finish').hidden = $('skip').hidden = $('controls').hidden = Boolean(outcome);
+  $('decline').hidden = !page || !state.can_decline;
   $('restart').hidden = outcome === 'solved';
   $('next').hidden = !outcome;
   $('screen').hidden = !problem.has_screen;
@@ -241,6 +242,7 @@ $('review-forward').onclick = () => showStep(review.index + 1);
 $('review-close').onclick = () => $('review').close();
 
 $('finish').onclick = () => act({ kind: state.problem.page ? 'finish' : 'done' });
+$('decline').onclick = () => act({ kind: 'decline' });
 for (const name of ['restart', 'skip', 'next']) $(name).onclick = () => send({ do: name });
 $('quit').onclick = async () => {
   if (await send({ do: 'quit' })) document.body.replaceChildren(make('p', `The recordings are in ${state.folder}. You can close this page.`));

@@ -10,7 +10,8 @@ const joinWithinLimit = (texts) => {
   let cap = MAX_CONTEXT;
   while (cap > MIN_PIECE && measure(cap) > MAX_CONTEXT) cap -= 4;
   const shorten = (piece) => (piece.length > cap ? piece.slice(0, cap + 1).replace(/ \S*$/, '') : piece);
-  return clean(pieces.map(shorten).join(' '), MAX_CONTEXT);
+  const cells = pieces.map((piece) => shorten(piece).trim()).filter(Boolean);
+  return cells.join(settings.cellSeparator).slice(0, MAX_CONTEXT).toWellFormed();
 };
 const recordText = memoize((record) => {
   const isNested = (e) => e.localName === record.localName && e.classList[0] === record.classList[0];
@@ -66,7 +67,8 @@ const makeContextFinder = (controls) => {
   };
 
   return (e, name) => {
-    const adds = (text) => /\p{L}|\d\d/u.test(text) && text !== name && text !== textOf(e);
+    const equals = (text, own) => text.replaceAll(settings.cellSeparator, ' ') === own;
+    const adds = (text) => /\p{L}|\d\d/u.test(text) && !equals(text, name) && !equals(text, textOf(e));
     if (e.matches(RECORDS) && e.childElementCount > 1 && !isControl(e)) return recordText(e);
     const dialog = closest(e, DIALOGS);
     const count = countLookAlikes(e);
@@ -76,7 +78,7 @@ const makeContextFinder = (controls) => {
       own = p;
       if (!p.matches(RECORDS)) continue;
       // A record may have no text but its title, which other controls accompany.
-      const isTitle = name && name === recordText(p) &&
+      const isTitle = name && equals(recordText(p), name) &&
         [...p.querySelectorAll('input, button')].some((other) => other !== e);
       if (isTitle || (adds(readSurroundings(p, kindOf(e))) && adds(recordText(p)))) return recordText(p);
     }

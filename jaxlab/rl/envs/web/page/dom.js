@@ -3,8 +3,9 @@
 
 // size: the screen, if smaller than the window; ignore: a selector of parts to omit;
 // enter: whether to list the Enter key; maxTimerMs: the longest timer that is awaited;
-// patient: whether the page may go on rendering without a timer, as frameworks do.
-const settings = { size: null, ignore: null, enter: true, maxTimerMs: 500, patient: true };
+// patient: whether the page may go on rendering without a timer, as frameworks do;
+// cellSeparator: the white space between the texts of a record.
+const settings = { size: null, ignore: null, enter: true, maxTimerMs: 500, patient: true, cellSeparator: ' ' };
 const MAX_NAME = 100;
 const DIALOGS = 'dialog, [role=dialog], [role=alertdialog], [aria-modal=true]';
 const RECORDS = 'tr, li, article, [role=row], [role=listitem], [role=article]';
