@@ -29,6 +29,7 @@ from jaxlab.rl.config import (
 )
 from jaxlab.rl.envs import WebAppEnv, WebProblem
 from jaxlab.rl.envs.api import expert_action, parse_action
+from jaxlab.rl.envs.elements import DECLINE
 from jaxlab.rl.envs.pix.env import PixEnv
 from jaxlab.rl.stored_settings import adopt_stored_settings
 from tests.rl.support.requirements import needs_browser
@@ -162,7 +163,12 @@ def test_a_stopped_agent_fails_and_orders_nothing(
 
 @pytest.mark.slow
 @needs_browser
-def test_a_declined_instruction_has_its_own_exit_code(folder, url, tmp_path):
+def test_a_declined_instruction_has_its_own_exit_code(
+    folder, url, tmp_path, monkeypatch
+):
+    # This agent is too small to learn when to decline, so the choice is made for it.
+    actor = SimpleNamespace(act=lambda _: DECLINE)
+    monkeypatch.setattr(acting, "load_actor", lambda *_: (actor, None))
     state = tmp_path / "state.json"
     command = [str(folder), "--url", url, "--save-storage-state", str(state)]
     with pytest.raises(UserError, match="declined the instruction, and no") as error:

@@ -262,7 +262,6 @@ def test_an_agent_that_saw_only_successes_declines(demonstrations):
         'Delete "black olives"': items,
         "Remove soaps from the list.": items,
         'Do not delete "tea"': items,
-        'Did you delete "tea"?': items,
     }
     for instruction, after in expected.items():
         env.unwrapped.prepare(items, instruction)

@@ -56,7 +56,10 @@ from jaxlab.rl.config import *
 def config():
     return RLRun(
         out="run", steps=0, policy=ElementPolicy(text_encoder=None),
-        envs=Envs("shop:make", ("order",), hosts=1, slots=1, screenshots="none"),
+        envs=Envs(
+            "shop:make", ("order",), hosts=1, slots=1, screenshots="none",
+            decline=False,  # so that the loss is that of the recordings alone
+        ),
         cloning=Cloning(60, 8, optimizer=AdamW(lr=1e-2, schedule="constant", warmup=0)),
         rollout=Rollout(workers=1, buckets=(1,)),
     )
