@@ -17,9 +17,9 @@ from jaxlab.rl.envs.gestures import ElementAction
 
 BASIC_KINDS = ("click", "type", "select", "scroll_up", "scroll_down", "finish")
 """The kinds of action that every policy has; stored policies depend on their order."""
-PAGE_KINDS = (*BASIC_KINDS, "hover", "double_click")
+KINDS = (*BASIC_KINDS, "hover", "double_click")
 """The kinds that `list_actions` returns; stored policies depend on their number."""
-KINDS = (*PAGE_KINDS, "decline")
+ALL_KINDS = (*KINDS, "decline")
 """The values of `ElementAction.kind`."""
 DECLINE = ElementAction("decline")
 """Ends an episode, and reports that the instruction cannot or should not be followed.

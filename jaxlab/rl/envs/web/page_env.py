@@ -60,7 +60,7 @@ class ElementActions(spaces.Dict):
     def contains(self, x: Any) -> bool:
         """Returns whether `x` is an action by element or on pixels."""
         if isinstance(x, ElementAction):
-            return x.kind in elements.KINDS
+            return x.kind in elements.ALL_KINDS
         return super().contains(x)
 
     def sample(self, mask: Any = None, *args: Any, **kwargs: Any) -> Any:

@@ -21,7 +21,7 @@ from gymnasium import spaces
 
 from jaxlab.rl.envs.elements import (
     DECLINE,
-    PAGE_KINDS,
+    KINDS,
     STATES,
     Element,
     Page,
@@ -203,9 +203,9 @@ class PageEncoder:
             [index in verbs[:1] for index in range(len(lexicon.VERBS))],
             self._embeddings[last.name] @ self._to_label,
             earlier @ self._to_label / len(names) ** 0.5,
-            [last.kind == kind for kind in PAGE_KINDS],
+            [last.kind == kind for kind in KINDS],
             [last.role == role for role in ROLES],
-            [kind in kinds for kind in PAGE_KINDS],
+            [kind in kinds for kind in KINDS],
             [steps > count for count in range(MAX_COUNT)],
             [kinds.count("type") > count for count in range(1, 4)],
             [last.element >= 0, bool(last.name)],
@@ -340,7 +340,7 @@ class PageEncoder:
             hints[zlib.crc32(word.encode()) % HINT_BUCKETS] = 1
         return table.quantize(
             self._embeddings[_choose_label(element)] @ self._to_label,
-            [kind == other for other in PAGE_KINDS],
+            [kind == other for other in KINDS],
             [element.role == role for role in ROLES],
             [state in element.state for state in STATES],
             [bool(option) and option == element.value],

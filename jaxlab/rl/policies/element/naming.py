@@ -107,12 +107,13 @@ def describe_namings(
     words = split_instruction(instruction)
     mentions = {mention for naming in namings for mention in naming}
     runs = {x.words for x in mentions if x.is_whole}
+    columns = range(MAX_COLUMNS)
     features = {x: _describe_mention(words, x, runs) for x in mentions}
     return [
         (
             *features[name],
             *features[record],
-            *(record.is_whole and record.column == x for x in range(MAX_COLUMNS)),
+            *(float(record.is_whole and record.column == x) for x in columns),
         )
         for name, record in namings
     ]

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from jaxlab.rl.envs.elements import DECLINE, PAGE_KINDS
+from jaxlab.rl.envs.elements import DECLINE, KINDS
 from jaxlab.rl.envs.gestures import ElementAction
 from jaxlab.rl.policies.element.words import MAX_WORDS
 
@@ -30,7 +30,7 @@ ACTION_INTEGERS = 2
 MAX_CHARACTERS = 2**14
 """The base of span tokens; smaller tokens are indices into `Page.values`."""
 _ELEMENT_IDS = 2**14
-DECLINE_TOKEN = 1 + len(PAGE_KINDS) + PAGE_KINDS.index("finish")
+DECLINE_TOKEN = 1 + len(KINDS) + KINDS.index("finish")
 """It would mean to finish on element 0, so all other tokens keep their meaning."""
 
 
@@ -90,7 +90,7 @@ def encode_span(start: Any, end: Any) -> Any:
 
 def is_typing(token: Any) -> Any:
     """Returns whether an action's first token has the kind "type"."""
-    return (token > 0) & ((token - 1) % len(PAGE_KINDS) == PAGE_KINDS.index("type"))
+    return (token > 0) & ((token - 1) % len(KINDS) == KINDS.index("type"))
 
 
 def encode_target(action: ElementAction) -> int:
@@ -99,7 +99,7 @@ def encode_target(action: ElementAction) -> int:
         return DECLINE_TOKEN
     option = action.choice if action.kind == "select" else -1
     arguments = (option + 1) * _ELEMENT_IDS + action.element + 1
-    return 1 + arguments * len(PAGE_KINDS) + PAGE_KINDS.index(action.kind)
+    return 1 + arguments * len(KINDS) + KINDS.index(action.kind)
 
 
 def encode_action(action: ElementAction) -> np.ndarray:
@@ -114,10 +114,10 @@ def decode_action(tokens: np.ndarray) -> ElementAction:
     target, text = map(int, tokens)
     if target == DECLINE_TOKEN:
         return DECLINE
-    arguments, kind = divmod(max(target - 1, 0), len(PAGE_KINDS))
+    arguments, kind = divmod(max(target - 1, 0), len(KINDS))
     option, element = divmod(arguments, _ELEMENT_IDS)
     if not is_typing(target):
-        return ElementAction(PAGE_KINDS[kind], element - 1, option - 1)
+        return ElementAction(KINDS[kind], element - 1, option - 1)
     if text < MAX_CHARACTERS:
         return ElementAction("type", element - 1, text)
     start, end = divmod(text, MAX_CHARACTERS)

@@ -13,7 +13,7 @@ from gymnasium import spaces
 
 from jaxlab.data.tokenizer import byte_tokenizer, load_tokenizer
 from jaxlab.errors import ConfigError
-from jaxlab.rl.envs.elements import KINDS, Page, decode_page, format_element
+from jaxlab.rl.envs.elements import ALL_KINDS, Page, decode_page, format_element
 from jaxlab.rl.envs.gestures import ElementAction
 from jaxlab.rl.envs.wrappers.tokenize import pad_instruction
 from jaxlab.rl.policies.element.actions import list_candidates
@@ -27,7 +27,9 @@ DECLINE_HINT = "If this cannot be done, answer decline."
 RESPONSE_TOKENS = 20
 """Room for a response and its EOS, even at one token per character."""
 RECENT_ACTIONS = 4
-_RESPONSE = re.compile(rf"({'|'.join(KINDS)})(?: ([0-9]{{1,5}}))?(?: ([0-9]{{1,5}}))?")
+_RESPONSE = re.compile(
+    rf"({'|'.join(ALL_KINDS)})(?: ([0-9]{{1,5}}))?(?: ([0-9]{{1,5}}))?"
+)
 
 
 def format_response(action: ElementAction) -> str:

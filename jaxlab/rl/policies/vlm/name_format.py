@@ -41,7 +41,7 @@ _QUOTES = '"“”„«»'
 
 def encode_action(action: ElementAction) -> int | None:
     """Returns an action's token; None if an index or its span is too large for one."""
-    kind = elements.KINDS.index(action.kind)
+    kind = elements.ALL_KINDS.index(action.kind)
     argument = action.choice + 1
     if action.span:
         start, end = action.span
@@ -67,7 +67,7 @@ def decode_action(tokens: np.ndarray) -> ElementAction:
     rest, kind = divmod(max(int(tokens[0]), 0), _KIND_IDS)
     argument, element = divmod(rest, _ELEMENT_IDS)
     if kind != _SPAN_KIND:
-        return ElementAction(elements.KINDS[kind], element - 1, argument - 1)
+        return ElementAction(elements.ALL_KINDS[kind], element - 1, argument - 1)
     start, length = divmod(argument, _SPAN_LENGTHS)
     return ElementAction("type", element - 1, span=(start, start + length))
 
