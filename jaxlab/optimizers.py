@@ -347,6 +347,19 @@ ADAMW_UPDATE_RMS = 0.2
 """
 
 
+def find_momentum(optimizer: object) -> float | None:
+    """Returns the decay rate of Adam's first moment; None for another optimizer.
+
+    Lion's and Muon's updates are no linear function of their momentum.
+    """
+    if isinstance(optimizer, AdamW):
+        return optimizer.b1
+    if isinstance(optimizer, Optax) and optimizer.name in ("adam", "adamw"):
+        is_plain = not optimizer.options.get("nesterov")
+        return float(optimizer.options.get("b1", AdamW.b1) or 0) if is_plain else None
+    return None
+
+
 def get_inner(optimizer: Any) -> Any:
     """Returns the optimizer that takes a replica's steps: its `inner`, or itself."""
     return optimizer.inner if isinstance(optimizer, OuterOptimizer) else optimizer

@@ -66,14 +66,20 @@ def is_strict(out: Path) -> bool:
     return stored.get("strict", not stored)
 
 
-def save_lineage(out: Path, progress: Progress) -> None:
-    """Stores the ancestors of the weights, for this island's next start."""
-    write_bytes(out / LINEAGE_FILE, json.dumps(progress._asdict()).encode(), sync=False)
+def save_lineage(out: Path, progress: Progress, **more: Any) -> None:
+    """Stores the weights' ancestors and any JSON values, for the next start."""
+    record = progress._asdict() | more
+    write_bytes(out / LINEAGE_FILE, json.dumps(record).encode(), sync=False)
+
+
+def load_lineage(out: Path) -> dict[str, Any]:
+    """Returns what `save_lineage` has stored; {} if it is missing or corrupt."""
+    return _read_json(out / LINEAGE_FILE)
 
 
 def load_ancestors(out: Path, step: int) -> dict[str, int]:
     """Returns the ancestors of the checkpoint of `step`; {} if none are stored."""
-    stored = clock.decode_progress(_read_json(out / LINEAGE_FILE))
+    stored = clock.decode_progress(load_lineage(out))
     if stored is None:
         return {}
     ancestors = {k: min(n, step) for k, n in stored.ancestors.items()}

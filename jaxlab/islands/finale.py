@@ -9,7 +9,7 @@ from jaxlab.checkpoint import shards
 from jaxlab.islands import clock
 from jaxlab.islands.clock import Progress
 from jaxlab.islands.peers import FINISHED, SERVING, TRAINING, WAITING, GroupPeers, Peers
-from jaxlab.islands.transport.ending import choose_source
+from jaxlab.islands.transport.ending import SILENCE_S, choose_source
 from jaxlab.system import logs
 
 logger = logs.get_logger(__name__)
@@ -39,6 +39,8 @@ class Finale(abc.ABC):
         self._log = log
         self._next_final_check = 0
         self._failed_fetches = 0
+        self._declined: set[str] = set()
+        """The peers that still offer a final model that is worse than this one."""
         self._has_shared = False
         """Whether another island has asked for this one's weights."""
         self._served_at = 0.0
@@ -69,6 +71,14 @@ class Finale(abc.ABC):
     def _adopt(self, path: Path, state: Any) -> Any:
         """Loads a serialized state, and moves the clock up to it."""
 
+    def _is_own_better(self, description: dict[str, Any]) -> bool:
+        """Returns whether to decline the final model that has this description."""
+        return False
+
+    def _awaits_peers(self) -> bool:
+        """Returns whether an island that has finished waits for a better model."""
+        return False
+
     @property
     def is_done(self) -> bool:
         """Whether the clock has reached the end of training."""
@@ -84,7 +94,7 @@ class Finale(abc.ABC):
         if waiting:
             self._report(f"sends the final model to {', '.join(waiting)}")
         self._served_at = time.monotonic()
-        while self._list_waiting(SERVING):
+        while self._list_waiting(SERVING) and not self._awaits_peers():
             if time.monotonic() > self._served_at + STATE_TIMEOUT_S:
                 return
             self._serve(state)
@@ -98,7 +108,7 @@ class Finale(abc.ABC):
 
     def _conclude(self, state: Any, may_serve: bool = True) -> Any:
         """Returns the final model and leaves; or `state`, if its island disappears."""
-        if self._is_final_related():
+        if self._can_take_stored_final():
             state = self._adopt_stored_final(state, may_serve)
         else:
             state = self._end(state, may_serve)
@@ -108,25 +118,34 @@ class Finale(abc.ABC):
 
     def _end(self, state: Any, may_serve: bool) -> Any:
         stage = FINISHED if self.is_done and may_serve else WAITING
-        deadline = time.monotonic() + STATE_TIMEOUT_S
+        active_at = time.monotonic()
+        deadline = active_at + STATE_TIMEOUT_S
         while self._failed_fetches < MAX_FINAL_FETCHES:
             stages = self._poll_stages(stage) | {self._name: stage}
-            if self._is_final_related():
+            if self._can_take_stored_final():
                 return self._adopt_stored_final(state, may_serve)
-            if max(stages.values()) < FINISHED:
+            if TRAINING in stages.values() or max(stages.values()) >= FINISHED:
+                active_at = time.monotonic()
+            # Peers that have stopped for a withdrawn model take a moment to train on.
+            may_finish = len(stages) > 1 and time.monotonic() < active_at + SILENCE_S
+            is_waiting = may_finish and self._awaits_peers()
+            if max(stages.values()) < FINISHED and not is_waiting:
                 break
             source = choose_source(stages, time.monotonic() > deadline)
             if source == self._name:
                 self.serve_final(state)
-                return state
-            if source is not None and stages[source] == SERVING:
+                if not self._awaits_peers():
+                    return state
+                stage = WAITING
+            elif source and stages[source] == SERVING and source not in self._declined:
                 adopted = self._adopt_from(source, state)
                 if adopted is not state and self.is_done:
                     return adopted
                 state = adopted
-                self._failed_fetches += 1
+                self._failed_fetches += source not in self._declined
             self._serve(state)
             time.sleep(POLL_S)
+        self._declined.clear()
         self._poll_stages(TRAINING)
         return state
 
@@ -142,22 +161,29 @@ class Finale(abc.ABC):
         if self.progress.step < self._next_final_check:
             return False
         self._next_final_check = self.progress.step + self._check_every
-        return self._is_final_related()
+        return self._can_take_stored_final()
 
     def _must_store(self) -> bool:
-        return self._final_path is not None and not self._is_final_related()
+        return self._final_path is not None and not self._can_take_stored_final()
 
-    def _is_final_related(self) -> bool:
-        """Returns whether a final model is stored, and not by an earlier experiment."""
+    def _can_take_stored_final(self) -> bool:
+        """Returns whether a stored final model is this group's, and no worse."""
+        description = self._describe_stored_final()
+        return description is not None and not self._is_own_better(description)
+
+    def _describe_stored_final(self) -> dict[str, Any] | None:
+        """Returns the stored model's description, if a peer of this group stored it."""
         if self._final_path is None:
-            return False
+            return None
         try:
             description = shards.read_header(self._final_path)[0].description
         except (OSError, ValueError):
-            return False
+            return None
         final = clock.decode_progress(description.get("progress"))
         own = clock.list_islands(self.progress)
-        return final is not None and bool(own & clock.list_islands(final))
+        if final is None or final.island == self.progress.island:
+            return None
+        return description if own & clock.list_islands(final) else None
 
     def _adopt_stored_final(self, state: Any, may_serve: bool) -> Any:
         assert self._final_path is not None

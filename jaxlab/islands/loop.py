@@ -24,7 +24,7 @@ from jaxlab.islands.loop_state import (
 )
 from jaxlab.islands.membership.profiles import Profile
 from jaxlab.islands.rounds.loop import RoundsExchange
-from jaxlab.islands.streaming.loop import StreamingExchange
+from jaxlab.islands.streaming.loop import LoopOptions, StreamingExchange
 from jaxlab.islands.transport.connect import connect_peers, describe_exchange
 from jaxlab.parallel.multihost import broadcast_from_process_0, create_on_process_0
 from jaxlab.system.auto import is_auto
@@ -65,6 +65,9 @@ def join(
     steps: int,
     start: int = 0,
     hyperparameters: Mapping[str, Any] | None = None,
+    inner_momentum: float = 0.0,
+    mask: Any = None,
+    donate: bool = False,
     **settings: Any,
 ) -> "IslandLoop":
     """Joins a group of islands. Iterate over the result, and `sync` after each step.
@@ -77,6 +80,13 @@ def join(
         steps: length of the run, the same on all islands.
         start: steps that `params` has been trained for, when resuming.
         hyperparameters: JSON values that must be equal on all islands, by name.
+        inner_momentum: `b1` of Adam or AdamW, or the `momentum` of SGD. Gossip has a
+            momentum of its own, and removes this one while it has neighbors.
+        mask: the leaves to exchange, as in `optax.masked`: a tree of booleans like the
+            parameters, a prefix of it, or a function that returns one. None selects
+            all but Flax's `batch_stats`.
+        donate: whether `sync` may reuse the memory of the parameters that it gets,
+            which saves a copy of them. The arrays passed in are then invalid.
         **settings: fields of `Island`, such as `name`, `rendezvous` and `address`.
 
     Raises:
@@ -104,9 +114,19 @@ def join(
             "an island that exchanges in rounds must be a single process; remove the "
             "settings for rounds, and use float32 or bfloat16 parameters"
         )
+    if not 0 <= inner_momentum < 1:
+        raise ConfigError(
+            f"inner_momentum is {inner_momentum}, and must be at least 0 and below 1"
+        )
+    if (inner_momentum or donate or mask is not None) and not config.is_streaming:
+        raise ConfigError(
+            "inner_momentum, mask and donate are for streaming gossip, but this island "
+            "exchanges in rounds: remove them"
+        )
     values = json.loads(json.dumps(dict(hyperparameters or {}), default=repr))
     profile = Profile(steps, 1, values, tuple(config.may_differ))
-    return IslandLoop(params, config, profile, start)
+    options = LoopOptions(float(inner_momentum), mask, donate)
+    return IslandLoop(params, config, profile, start, options)
 
 
 def _choose_exchange(
@@ -138,10 +158,20 @@ class IslandLoop:
             of the data with it.
     """
 
-    def __init__(self, params: Any, config: Island, profile: Profile, start: int):
+    def __init__(
+        self,
+        params: Any,
+        config: Island,
+        profile: Profile,
+        start: int,
+        options: LoopOptions | None = None,
+    ):
         """Connects; use `join`."""
-        method = StreamingExchange if config.is_streaming else RoundsExchange
-        self._exchange: LoopExchange = method(params, config)
+        self._exchange: LoopExchange = (
+            StreamingExchange(params, config, options or LoopOptions())
+            if config.is_streaming
+            else RoundsExchange(params, config)
+        )
         if not self._exchange.shapes:
             raise ConfigError("params has no floating-point arrays to average")
         name = config.resolved_name()

@@ -2,7 +2,7 @@
 
 As in `compressed_gossip`, each island has a target z, a pair shares an estimate e of
 their targets, and they send one-bit differences from it. With the fractions
-f_i + f_j = 1, which are equal unless one island is behind:
+f_i + f_j = 1, which are equal unless one island has stalled:
 
     s_i   = q(z_i - e)
     c_i   = 1.25 f_i (s_j - s_i)
@@ -14,6 +14,9 @@ need not be updated: the state is the offset z - gain * theta. An exchange also 
 parameters follow the target, and their lag acts as outer Nesterov momentum:
 
     theta <- theta + follow * (z - theta) + direct * c_i
+
+Equal values have equal signs in both messages, but the scales differ. So c_i is 0 where
+the signs agree and z_i = theta_i, and a value that nobody trains keeps its bits.
 
 Every product in the update of e is exact in float32, so both islands get the same bits
 on any device. A message has a checksum of e, which reveals when they have not.
@@ -40,6 +43,15 @@ FRACTION_STEPS = 256
 """A fraction must be a multiple of its inverse, for the products to be exact."""
 OVERRELAXATION = 1.25
 """One bit conveys only 64% of a difference on average; this makes up for a part."""
+MAX_MOVE_RATIO = 20.0
+"""An island has diverged if it has moved further than the size of the weights, and this
+many times as far as its partner. Unequal speeds explain a ratio of 4."""
+MIN_VALUES = 64
+"""With fewer values in a fragment, that ratio also occurs by chance."""
+TARGET_ROUNDING = 4 * float(np.finfo(np.float32).eps)
+"""The relative error of a target restored from its offset, per unit of gain."""
+KEPT_MOMENTUM = 0.3
+"""The decay rate of the inner momentum that suits gossip best, found by tuning."""
 SKETCH_SIZE = 16
 TRAILER_BYTES = 4 + 4 * SKETCH_SIZE
 """A message ends with the checksum of the estimate, and a sketch of the parameters."""
@@ -60,7 +72,9 @@ class Outcome(NamedTuple):
 
     has_same_estimate: jax.Array
     is_plausible: jax.Array
-    """Whether both messages are finite, and no large one is 10,000 times the other."""
+    """Whether both messages are finite, and neither shows a diverged island."""
+    has_moved_further: jax.Array
+    """Whether this island's message is the larger one, or is not finite."""
     distance: jax.Array
     """The RMS difference of the two islands' parameters, to about 20%; or NaN."""
 
@@ -90,31 +104,36 @@ def encode_difference(
     return _encode(difference, DIFFERENCE_BITS, compute_checksum(estimate), theta)
 
 
+def find_resting(theta: Pieces, offset: Pieces, gain: ArrayLike) -> Pieces:
+    """Returns where the target equals the parameter, as if nothing trains it."""
+    target = _compute_target(theta, offset, gain)
+    return [z == x for x, z in zip(theta, target, strict=True)]
+
+
 def compute_correction(
-    estimate: Pieces, sent: jax.Array, received: jax.Array, fraction: ArrayLike
+    estimate: Pieces,
+    sent: jax.Array,
+    received: jax.Array,
+    fraction: ArrayLike,
+    is_resting: Pieces,
 ) -> tuple[Pieces, Pieces, Outcome]:
     """Returns the correction c, the new estimate and the outcome of an exchange.
 
     The partner calls it with the messages swapped, and with `1 - fraction`.
+    `is_resting` is the result of `find_resting`.
     """
     own = _decode(sent, DIFFERENCE_BITS, estimate)
     other = _decode(received, DIFFERENCE_BITS, estimate)
-    size = float(sum(x.size for x in estimate))
-    # Once a pair has converged, one tiny message can be 10,000 times the other.
-    largest = jnp.stack([jnp.abs(e).max(initial=0) for e in estimate]).max()
-    is_small = (own.scales < largest).all() & (other.scales < largest).all()
-    outcome = Outcome(
-        has_same_estimate=own.checksum == other.checksum,
-        is_plausible=is_small | gossip.norms_plausible([own.scales], [other.scales]),
-        distance=jnp.sqrt(jnp.square(own.sketch - other.sketch).sum() / size),
-    )
+    outcome = _check_exchange(estimate, own, other, fraction)
     is_valid = outcome.has_same_estimate & outcome.is_plausible
     corrections = []
     estimates = []
-    for e, s_i, s_j in zip(estimate, own.values, other.values, strict=True):
-        corrections.append(
-            jnp.where(is_valid, OVERRELAXATION * fraction * (s_j - s_i), 0)
-        )
+    for e, s_i, s_j, rests in zip(
+        estimate, own.values, other.values, is_resting, strict=True
+    ):
+        stays = rests & (jnp.signbit(s_i) == jnp.signbit(s_j))
+        correction = OVERRELAXATION * fraction * (s_j - s_i)
+        corrections.append(jnp.where(is_valid & ~stays, correction, 0))
         mean = (1 - jnp.asarray(fraction)) * s_i + fraction * s_j
         estimates.append(e + jnp.where(is_valid, mean, 0))
     return corrections, estimates, outcome
@@ -150,11 +169,91 @@ def decode_target(message: jax.Array, like: Shapes) -> tuple[Pieces, Outcome]:
     """Returns the estimate in a result of `encode_target`, and whether it is finite."""
     target = _decode(message, TARGET_BITS, like)
     is_finite = jnp.isfinite(target.scales).all()
-    return target.values, Outcome(jnp.array(True), is_finite, jnp.float32(jnp.nan))
+    outcome = Outcome(
+        jnp.array(True), is_finite, jnp.array(False), jnp.float32(jnp.nan)
+    )
+    return target.values, outcome
+
+
+def adopt_target(theta: Pieces, target: Pieces) -> Pieces:
+    """Returns a result of `decode_target`, but keeps the values that round to it.
+
+    Values that both islands have, such as constants, thus keep their precision.
+    """
+    adopted = []
+    for x, z in zip(theta, target, strict=True):
+        codes, scales = low_bit.encode(z, TARGET_BITS)
+        # The code above the middle stands for half of a level's spacing.
+        codes = jnp.full_like(codes, 2 ** (TARGET_BITS - 1))
+        half_spacing = low_bit.decode(codes, scales, TARGET_BITS, z.shape)
+        # The scale is rounded, so a block's largest value errs by a whole spacing.
+        adopted.append(jnp.where(jnp.abs(x - z) <= 2.5 * half_spacing, x, z))
+    return adopted
+
+
+def remove_momentum(
+    theta: jax.Array, previous: jax.Array, lead: jax.Array, lookahead: ArrayLike
+) -> tuple[jax.Array, jax.Array]:
+    """Keeps an array ahead of its optimizer's path, as if that had less momentum.
+
+    With the decay rate b, an update is u = b u' + (1 - b) d. The lead L = c L' +
+    lookahead u puts the array on the path of the rate c, which is `KEPT_MOMENTUM`, if
+    lookahead = (b - c) / (1 - b).
+
+    Args:
+        theta: the array after the optimizer's step.
+        previous: the array before it.
+        lead: the last call's, or zeros. Its rounding cancels in the next call, so
+            bfloat16 is enough.
+        lookahead: that factor; with 0, the array returns to the optimizer's path.
+
+    Returns:
+        The array, and its new lead over the optimizer's path.
+    """
+    wide = theta.astype(jnp.float32)
+    info = jnp.finfo(lead.dtype)
+    old_lead = lead.astype(jnp.float32)
+    update = wide - previous.astype(jnp.float32)
+    new_lead = jnp.where(
+        lookahead == 0, 0, KEPT_MOMENTUM * old_lead + lookahead * update
+    )
+    new_lead = jax.lax.reduce_precision(new_lead, info.nexp, info.nmant)
+    moved = wide + (new_lead - old_lead)
+    return moved.astype(theta.dtype), new_lead.astype(lead.dtype)
 
 
 def _compute_target(theta: Pieces, offset: Pieces, gain: ArrayLike) -> Pieces:
-    return [x * gain + w for x, w in zip(theta, offset, strict=True)]
+    """Returns the target; where only rounding separates it from theta, theta."""
+    targets = []
+    for x, w in zip(theta, offset, strict=True):
+        z = x * gain + w
+        is_rounding = jnp.abs(z - x) <= TARGET_ROUNDING * gain * jnp.abs(x)
+        targets.append(jnp.where(is_rounding, x, z))
+    return targets
+
+
+def _check_exchange(
+    estimate: Pieces, own: "_Decoded", other: "_Decoded", fraction: ArrayLike
+) -> Outcome:
+    """Returns the outcome. Sizes are mean squares, and both islands get the same."""
+    count = float(sum(x.size for x in estimate))
+    size = sum(jnp.square(e).sum() for e in estimate) / count
+    spacing = low_bit.SPACING[DIFFERENCE_BITS]
+    own_move = jnp.square(own.scales / spacing).mean()
+    other_move = jnp.square(other.scales / spacing).mean()
+    larger = jnp.maximum(own_move, other_move)
+    ratio = MAX_MOVE_RATIO if count >= MIN_VALUES else gossip.MAX_NORM_RATIO
+    limit = jnp.maximum(size, ratio**2 * jnp.minimum(own_move, other_move))
+    # Unequal fractions mean that one island has stalled or joined, and lags far behind.
+    balance = 4 * jnp.asarray(fraction) * (1 - jnp.asarray(fraction))
+    slack = jnp.minimum(1 / balance, gossip.MAX_NORM_RATIO / MAX_MOVE_RATIO)
+    has_diverged = (larger > slack**2 * limit) & (size > 0)
+    return Outcome(
+        has_same_estimate=own.checksum == other.checksum,
+        is_plausible=jnp.isfinite(own_move + other_move) & ~has_diverged,
+        has_moved_further=(own_move > other_move) | ~jnp.isfinite(own_move),
+        distance=jnp.sqrt(jnp.square(own.sketch - other.sketch).sum() / count),
+    )
 
 
 def _encode(values: Pieces, bits: int, checksum: jax.Array, theta: Pieces) -> jax.Array:

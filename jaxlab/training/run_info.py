@@ -19,7 +19,12 @@ from jaxlab.core.model import compute_dtype, implements
 from jaxlab.core.state import device_bytes, parameter_count, with_frozen
 from jaxlab.data import Tokens
 from jaxlab.health.monitor_runtime.accounting import CAUSES, PAUSES
-from jaxlab.optimizers import HasLearningRate, SupportsSchedule, get_inner
+from jaxlab.optimizers import (
+    HasLearningRate,
+    SupportsSchedule,
+    find_momentum,
+    get_inner,
+)
 from jaxlab.parallel.slices import format_links
 from jaxlab.redaction import redact_tree
 from jaxlab.system.flatten import flatten_config
@@ -127,7 +132,8 @@ def find_ineffective_settings(program: Program) -> Iterator[str]:
             f"are in {run.out}/{OVERLAP_FILE}"
         )
     b1 = getattr(run.optimizer, "b1", 0.0)
-    if run.island and run.island.is_streaming and b1 > MAX_ISLAND_B1:
+    keeps_momentum = find_momentum(run.optimizer) is None and b1 > MAX_ISLAND_B1
+    if run.island and run.island.is_streaming and keeps_momentum:
         yield (
             f"islands gain little with optimizer.b1 {b1:g}, because gossip has a "
             "momentum of its own; pass --optimizer.b1 0.3 on all of them"

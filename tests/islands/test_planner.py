@@ -8,7 +8,7 @@ from jaxlab.islands.clock import ROOT, Progress
 from jaxlab.islands.streaming import actions, outer_rates
 from jaxlab.islands.streaming.messages import Refusal, Reply, Request, Status
 from jaxlab.islands.streaming.neighbors import Neighbors
-from jaxlab.islands.streaming.planner import Planner, Sizes
+from jaxlab.islands.streaming.planner import Outcome, Planner, Sizes
 
 SIZES = Sizes(fragments=2, difference_bytes=1, target_bytes=8)
 TUNING = outer_rates.Tuning()
@@ -80,10 +80,22 @@ def test_only_a_valid_reply_is_applied_and_only_once(planner, change, fractions)
 
 @pytest.mark.parametrize("is_plausible", [True, False])
 def test_model_that_is_far_ahead_is_adopted_unless_implausible(planner, is_plausible):
-    planner.record_outcome(planner.edges["b"].slot, 0, True, is_plausible, 1.0)
+    outcome = Outcome(True, is_plausible, has_moved_further=False, distance=1.0)
+    planner.record_outcome(planner.edges["b"].slot, 0, outcome)
     plan = deliver(planner, 400, make_status(900))  # after the pause of a rejection
     assert planner.is_joining == is_plausible
     assert bool(plan.warnings) != is_plausible
+
+
+@pytest.mark.parametrize(("lag", "debt"), [(4, 0), (9, 0), (30, 21)])
+def test_only_a_stall_causes_debt(planner, lag, debt):
+    [request] = select(deliver(planner, 2, make_status(2 + lag), room=10), Request)
+    assert (request.step, request.debt) == (1 + lag, debt)
+
+
+def test_only_momentum_beyond_the_tuned_one_is_removed():
+    assert outer_rates.choose_lookahead(0.9) == pytest.approx(6)
+    assert outer_rates.choose_lookahead(0.3) == outer_rates.choose_lookahead(0.0) == 0
 
 
 def test_gain_grows_with_the_islands_and_fades_with_the_interval():

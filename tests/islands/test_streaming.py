@@ -22,6 +22,8 @@ from jaxlab.training.program import build_program
 SIZE = 4096
 PLAIN = Tuning(gain_exponent=0.0)
 """Without a gain, the islands' common limit is a weighted mean of their updates."""
+BASE = np.random.default_rng(1).uniform(-1, 1, SIZE).astype(np.float32)
+"""The weights under `Tracers`. Beside zeros, a tracer would be a divergence."""
 
 
 @functools.cache
@@ -39,13 +41,14 @@ def stand_still(params, step):
     return params
 
 
-def start_all(group, hosts, make_train=lambda host: stand_still):
+def start_all(group, hosts, make_train=lambda host: stand_still, initial=0.0):
     for host in range(hosts):
-        group.start(host, [jnp.zeros(SIZE)], make_train(host), 0.5)
+        group.start(host, [jnp.zeros(SIZE) + initial], make_train(host), 0.5)
 
 
 def get_weights(group):
-    return np.array([island.params[0] for island in group.live.values()])
+    """Returns what `Tracers` have added to each island's weights."""
+    return np.array([island.params[0] - BASE for island in group.live.values()])
 
 
 def count(group, name):
@@ -80,7 +83,7 @@ class Tracers:
 def test_every_update_counts_exactly_once_despite_lost_packets(hosts, rate):
     group = make_group(hosts, hosts, PLAIN._replace(debt_intervals=np.inf), rate)
     tracers = Tracers(group, until=30)
-    start_all(group, hosts, lambda host: tracers.train)
+    start_all(group, hosts, lambda host: tracers.train, BASE)
     group.run(5)
     group.loss_rate = 0.1
     group.run(30)
@@ -99,7 +102,7 @@ def inject_fault(group, tracers):
     kind = rng.choice(["restart", "resume", "leave", "freeze", "cut", "expire", "lose"])
     island = group.live.get(host)
     if kind == "restart" or island is None:
-        group.start(host, [jnp.zeros(SIZE)], tracers.train, rng.choice([0.5, 1.5]))
+        group.start(host, [jnp.asarray(BASE)], tracers.train, rng.choice([0.5, 1.5]))
     elif kind == "resume":
         step = island.planner.progress.step
         group.start(host, island.params, tracers.train, 0.5, step)
@@ -128,7 +131,7 @@ def heal(group):
 def test_islands_converge_after_random_faults_and_no_update_counts_twice(seed):
     group = make_group(5, seed)
     tracers = Tracers(group, until=120)
-    start_all(group, 4, lambda host: tracers.train)
+    start_all(group, 4, lambda host: tracers.train, BASE)
     while group.now < 120:
         group.run(group.now + group.random.expovariate(1 / 6))
         if group.random.random() < 0.3:
@@ -138,10 +141,7 @@ def test_islands_converge_after_random_faults_and_no_update_counts_twice(seed):
     heal(group)
     group.run(group.now + 200)
     weights = get_weights(group)
-    # Slow islands get little of the links, so they follow the others from further away.
-    is_fast = [not island.planner.speed.is_slow for island in group.live.values()]
-    assert np.std(weights[is_fast], axis=0).mean() < 0.02 * np.std(weights[0])
-    assert np.std(weights, axis=0).mean() < 0.1 * np.std(weights[0])
+    assert np.std(weights, axis=0).mean() < 0.02 * np.std(weights[0])
     assert -0.1 < tracers.measure(weights[0]).min()
     assert 0.1 < tracers.measure(weights[0]).max() < 1.1
     steps = [island.planner.progress.step for island in group.live.values()]
@@ -152,7 +152,7 @@ def test_islands_converge_after_random_faults_and_no_update_counts_twice(seed):
 def test_pair_notices_and_repairs_different_estimates():
     group = make_group(2)
     tracers = Tracers(group, until=60)
-    start_all(group, 2, lambda host: tracers.train)
+    start_all(group, 2, lambda host: tracers.train, BASE)
     group.run(20)
     estimates = group.live[0].arrays._estimates[0]
     estimates[1] = [estimates[1][0] + 0.5]
@@ -196,10 +196,16 @@ def test_outdated_island_does_not_set_the_others_back(fault):
     group.run(200)
     for host in range(3 if fault == "not finite" else 4):
         island = group.live[host]
-        slack = 50 if (fault, host) == ("slow", 3) else 20
-        assert measure_progress(island) == pytest.approx(400, abs=slack)
-    assert group.live[3].planner.counts["adoptions"] == (fault in ("new", "unrelated"))
-    assert bool(count(group, "rejected")) == (fault == "not finite")
+        # Without a gain the model is the mean, in which every step counts once.
+        expected = (3 * 400 + 400 / 3) / 4 if fault == "slow" else 400
+        assert measure_progress(island) == pytest.approx(expected, abs=20)
+    adoptions = group.live[3].planner.counts["adoptions"]
+    assert adoptions == count(group, "adoptions")
+    if fault == "not finite":  # it recovers in vain, and ever more rarely
+        assert 1 <= adoptions <= 4
+    else:
+        assert adoptions == (fault in ("new", "unrelated"))
+        assert not count(group, "rejected")
 
 
 def test_group_keeps_its_model_when_a_loop_returns_with_an_unknown_checkpoint():
@@ -224,9 +230,11 @@ def test_slow_islands_do_not_separate_the_fast_ones():
         seconds = 0.5 if host in (0, other) else 2.0
         group.start(host, [jnp.zeros(SIZE)], stand_still, seconds)
     group.run(70)
+    assert group.live[other].peer in group.live[0].planner.edges
     group.live[0].params = [jnp.asarray(DIRECTION)]
     group.run(150)
-    assert measure_progress(group.live[other]) == pytest.approx(0.5, abs=0.1)
+    for island in group.live.values():
+        assert measure_progress(island) == pytest.approx(1 / 6, abs=0.05)
 
 
 @pytest.mark.slow

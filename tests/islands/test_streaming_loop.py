@@ -6,6 +6,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
+import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
@@ -18,13 +19,15 @@ from jaxlab.errors import ConfigError, UserError
 from jaxlab.islands import bootstrap, finale, loop_state
 from jaxlab.islands.membership import leases
 from jaxlab.islands.membership.status import format_status
-from jaxlab.islands.streaming import group
+from jaxlab.islands.streaming import finale as streaming_finale
 from jaxlab.islands.streaming import loop as streaming_loop
+from jaxlab.islands.streaming.standing import Standing
 from jaxlab.islands.transport import connect, relay
+from jaxlab.optimizers import find_momentum
 from jaxlab.training import resume, run_info
 from jaxlab.training.program import build_program
 from tests.support.runs import tiny
-from tests.support.waiting import wait_until
+from tests.support.waiting import PATIENCE_S, wait_until
 
 
 @pytest.mark.parametrize(
@@ -75,6 +78,8 @@ def test_stored_run_keeps_its_rounds_unless_streaming_is_named(tmp_path):
         ({"exchange": "streaming", "delay": 2}, "delay is for exchanges in rounds"),
         ({"inner_steps": 10, "max_mbit": 5.0}, "max_mbit is for streaming"),
         ({"max_mbit": -1.0}, "must be positive"),
+        ({"inner_momentum": 1.0}, "must be at least 0 and below 1"),
+        ({"inner_steps": 10, "donate": True}, "are for streaming gossip"),
         ({"exchange": "stream"}, "must be streaming or rounds"),
     ],
 )
@@ -139,7 +144,7 @@ def test_loops_gossip_through_a_relay_and_download_the_final_model(
     tmp_path, monkeypatch, capsys
 ):
     monkeypatch.setattr(bootstrap, "locate_final", lambda *_: None)  # as with Redis
-    monkeypatch.setattr(group, "BLOCK_BYTES", 500)
+    monkeypatch.setattr(streaming_finale, "BLOCK_BYTES", 500)
     keys = connect.load_group_keys(str(tmp_path))._replace(address="tcp://127.0.0.1:0")
     addresses = []
     has_shown = threading.Event()
@@ -196,7 +201,199 @@ def test_island_with_weights_that_are_not_finite_spoils_no_other(tmp_path, monke
     with ThreadPoolExecutor(2) as pool:
         _, healthy = pool.map(run, "ab")
     assert (healthy["w"] == 1).all()
-    assert all("not finite" in text for text in warnings)
+    assert all("not finite" in x or "waits for" in x for x in warnings), warnings
+
+
+class Pair:
+    """Runs islands in threads, slowly until they have exchanged."""
+
+    def __init__(self, folder):
+        self.folder = folder
+        self.has_exchanged = {"a": threading.Event(), "b": threading.Event()}
+
+    def run(self, name, train, steps=600, **settings):
+        rng = np.random.default_rng(ord(name))
+        params = {"w": jnp.ones(300)}
+        tx = optax.sgd(1e-3, momentum=0.9)
+        opt_state = tx.init(params)
+        island = islands.join(
+            params, steps=steps, name=name, rendezvous=str(self.folder), **settings
+        )
+        wait_until(island._peers.list_live)
+        for step in island:
+            gradient = {"w": jnp.asarray(rng.normal(0, 0.1, 300), jnp.float32)}
+            updates, opt_state = tx.update(train(island, step, gradient), opt_state)
+            params = optax.apply_updates(params, updates)
+            params, opt_state = island.sync(params, opt_state)
+            if island.metrics()["island/rounds"] > 4:
+                self.has_exchanged[name].set()
+            if not all(x.is_set() for x in self.has_exchanged.values()):
+                time.sleep(0.3)
+        return np.asarray(params["w"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_folder", [True, False])
+def test_island_that_diverges_in_its_last_step_takes_a_healthy_model(
+    tmp_path, monkeypatch, has_folder
+):
+    monkeypatch.chdir(tmp_path)
+    if not has_folder:
+        monkeypatch.setattr(bootstrap, "locate_final", lambda *_: None)  # as with Redis
+    has_diverged = threading.Event()
+
+    def diverge(island, step, gradient):
+        if step < 599:
+            return gradient
+        has_diverged.set()
+        return {"w": 1e6 * gradient["w"]}
+
+    def lag(island, step, gradient):
+        if all(x.is_set() for x in pair.has_exchanged.values()):
+            assert has_diverged.wait(PATIENCE_S)
+        return gradient
+
+    pair = Pair(tmp_path)
+    with ThreadPoolExecutor(2) as pool:
+        a, b = pool.map(pair.run, "ab", (diverge, lag))
+    np.testing.assert_array_equal(a, b)
+    assert np.abs(a - 1).max() < 0.5
+    [backup] = tmp_path.glob("replaced-a-*.npz")
+    assert np.abs(np.load(backup)["w"]).max() > 10
+
+
+@pytest.mark.slow
+def test_diverged_island_recovers_with_a_fresh_momentum(tmp_path):
+    has_recovered = threading.Event()
+    faults = [np.nan]
+
+    def diverge(island, step, gradient):
+        if island.metrics().get("island/adoptions"):
+            has_recovered.set()
+        elif pair.has_exchanged["a"].is_set() and faults:
+            return {"w": faults.pop() * gradient["w"]}
+        return hold_back(island, step, gradient)
+
+    def hold_back(island, step, gradient):
+        time.sleep(0.002 if has_recovered.is_set() else 0.1)
+        return gradient
+
+    def check(island, step, gradient):
+        if has_recovered.is_set():
+            assert island._exchange._group.own_standing.is_healthy
+        return diverge(island, step, gradient)
+
+    pair = Pair(tmp_path)
+    with ThreadPoolExecutor(2) as pool:
+        a, b = pool.map(pair.run, "ab", (check, hold_back))
+    np.testing.assert_array_equal(a, b)
+    assert has_recovered.is_set() and np.isfinite(a).all()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_folder", [True, False])
+def test_first_to_finish_takes_the_model_of_a_peer_with_more_work(
+    tmp_path, monkeypatch, has_folder
+):
+    monkeypatch.chdir(tmp_path)
+    if not has_folder:
+        monkeypatch.setattr(bootstrap, "locate_final", lambda *_: None)
+    warnings = []
+    monkeypatch.setattr(finale.logger, "warning", warnings.append)
+    is_called = threading.Event()
+
+    def hurry(island, step, gradient):
+        return gradient
+
+    def gain_work(island, step, gradient):
+        """Stops until a has finished, and meanwhile gets the work of other islands."""
+        has_exchanged = all(x.is_set() for x in pair.has_exchanged.values())
+        if has_exchanged and not is_called.is_set():
+            wait_until(island._peers.is_ending)
+            is_called.set()
+            island._exchange._group._planner.standing = Standing({"c/0": 3.0})
+        return {"w": gradient["w"] - 0.1 * is_called.is_set()}
+
+    pair = Pair(tmp_path)
+    with ThreadPoolExecutor(2) as pool:
+        a, b = pool.map(pair.run, "ab", (hurry, gain_work))
+    np.testing.assert_array_equal(a, b)
+    assert any("b keeps its model" in text for text in warnings)
+    [backup] = tmp_path.glob("replaced-a-*.npz")
+    assert a.mean() > np.load(backup)["w"].mean() + 0.01
+
+
+@pytest.mark.parametrize("has_more_work", [True, False])
+def test_stored_final_model_replaces_only_one_with_less_work(
+    tmp_path, monkeypatch, has_more_work
+):
+    """Island a ends while it is cut off; b has once exchanged with it."""
+
+    def train(name, value, work):
+        params = {"w": jnp.ones(4)}
+        island = islands.join(
+            params, steps=400, start=397, name=name, rendezvous=str(tmp_path)
+        )
+        for step in island:
+            params = island.sync({"w": jnp.full(4, value)})
+            if step == 397:
+                planner = island._exchange._group._planner
+                ancestors = {"a/0": 10, "b/0": 10}
+                planner.progress = planner.progress._replace(ancestors=ancestors)
+                planner.standing = Standing(work)
+        return params["w"].tolist()
+
+    assert train("a", 1.5, {"a/0": 1.0}) == [1.5] * 4
+    monkeypatch.setattr(streaming_finale, "FINAL_CHECK_STEPS", 1)
+    work = {"b/0": 0.9, "c/0": 0.9} if has_more_work else {"b/0": 0.6}
+    final = [1.25 if has_more_work else 1.5] * 4
+    assert train("b", 1.25, work) == final
+    backups = [np.load(x)["w"].tolist() for x in tmp_path.glob("replaced-*.npz")]
+    assert backups == ([] if has_more_work else [[1.25] * 4])
+    assert train("c", 1.0, {}) == final  # the store now has the better one
+
+
+def list_exchanged(params, mask=None):
+    is_exchanged = streaming_loop._find_exchanged(params, mask)
+    return streaming_loop._build_view((params,), is_exchanged).names
+
+
+def test_mask_selects_the_leaves_and_statistics_stay_local_by_default():
+    x = jnp.ones(2)
+    params = {"params": {"w": x, "rope": x, "n": jnp.int32(0)}, "batch_stats": {"v": x}}
+    assert list_exchanged(params) == ["params/rope", "params/w"]
+    assert list_exchanged(params, {"params": False, "batch_stats": True}) == [
+        "batch_stats/v"
+    ]
+
+    def select(tree):
+        return jax.tree.map_with_path(lambda path, _: path[-1].key == "w", tree)
+
+    assert list_exchanged(params, select) == ["params/w"]
+    with pytest.raises(ConfigError, match="mask must be a tree of booleans"):
+        list_exchanged(params, {"other": True})
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("donate", [True, False])
+def test_arrays_that_a_loop_holds_stay_valid_unless_it_donates(tmp_path, donate):
+    held = {"a": [], "b": []}
+
+    def run(name):
+        params = jnp.ones(300)
+        settings = {"inner_momentum": 0.9, "donate": donate, "name": name}
+        island = islands.join(params, steps=500, rendezvous=str(tmp_path), **settings)
+        wait_until(island._peers.list_live)
+        for _ in island:
+            held[name].append(params + 1e-5 * ord(name))
+            params = island.sync(held[name][-1])
+            held[name].append(params)
+            time.sleep(0.1 * (island.metrics()["island/rounds"] < 8))
+        return np.asarray(params)
+
+    with ThreadPoolExecutor(2) as pool:
+        np.testing.assert_array_equal(*pool.map(run, "ab"))
+    assert any(x.is_deleted() for x in held["a"]) == donate
 
 
 @pytest.mark.slow
@@ -214,17 +411,33 @@ def test_streaming_islands_that_read_the_same_data_are_warned(tmp_path, monkeypa
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("command", "warns"),
-    [
-        ("gpt_islands --optimizer.b1 0.9", True),
-        ("gpt_islands", False),
-        ("gpt_tiny", False),
-    ],
+    "command", ["gpt_islands --optimizer.b1 0.9", "gpt_islands", "gpt_tiny"]
 )
-def test_trainer_warns_of_a_second_momentum(command, warns):
+def test_trainer_accepts_any_momentum_of_adam(command):
     program = build_program(config.parse(command.split()), 257)
     messages = list(run_info.find_ineffective_settings(program))
-    assert any("--optimizer.b1 0.3" in text for text in messages) == warns
+    assert not any("optimizer.b1" in text for text in messages)
+
+
+@pytest.mark.slow
+def test_trainer_warns_of_a_momentum_that_it_cannot_remove():
+    @dataclasses.dataclass(frozen=True)
+    class Lion:
+        b1: float = 0.9
+
+        def build(self, steps):
+            return optax.lion(1e-4, self.b1)
+
+    run = dataclasses.replace(config.parse(["gpt_islands"]), optimizer=Lion())
+    messages = list(run_info.find_ineffective_settings(build_program(run, 257)))
+    assert any("--optimizer.b1 0.3" in text for text in messages)
+
+
+def test_momentum_is_known_only_where_updates_are_linear_in_it():
+    assert find_momentum(config.AdamW(b1=0.95)) == 0.95
+    assert find_momentum(config.Optax("adam", {"b1": 0.8})) == 0.8
+    assert find_momentum(config.Optax("adamw")) == 0.9
+    assert find_momentum(config.Optax("lion")) is None
 
 
 @pytest.mark.requires("flax")
@@ -236,7 +449,7 @@ def test_flax_states_follow_the_clock_and_only_their_parameters_are_averaged():
     state = TrainState.create(apply_fn=None, params={"w": jnp.ones(3)}, tx=tx)
     optimizer = nnx.Optimizer(nnx.Linear(2, 2, rngs=nnx.Rngs(0)), tx, wrt=nnx.Param)
     trees = state.replace(step=jnp.int32(0)), optimizer
-    view = streaming_loop._build_view(trees)
+    view = streaming_loop._build_view(trees, is_exchanged=[True])
     arrays = loop_state.list_arrays(trees)
     assert [x.tolist() for x in view.get_params(arrays)] == [[1, 1, 1]]
     state, optimizer = loop_state.fill_arrays(trees, view.skip(arrays, 7))

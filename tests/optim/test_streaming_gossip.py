@@ -30,8 +30,9 @@ class Island:
         return encode(self.theta, self.offset, self.gain, self.estimate)
 
     def apply(self, sent, received, fraction, follow=0.3, direct=0.6, next_gain=1.0):
+        is_resting = streaming_gossip.find_resting(self.theta, self.offset, self.gain)
         correction, self.estimate, outcome = correct(
-            self.estimate, sent, received, fraction
+            self.estimate, sent, received, fraction, is_resting
         )
         rates = Rates(self.gain, next_gain, follow, direct)
         self.theta, target = streaming_gossip.move_parameters(
@@ -77,16 +78,19 @@ def test_late_exchanges_equal_the_reference_and_keep_the_estimates_bitwise_equal
         np.testing.assert_allclose(fast[0].estimate[0], estimate, atol=2e-6)
 
 
-@pytest.mark.parametrize("fault", ["one bit of the estimate", "nan", "huge"])
+@pytest.mark.parametrize("fault", ["one bit of the estimate", "nan", "huge", "large"])
 def test_both_islands_skip_a_faulty_exchange(fault):
     a, b = make_pair()
     if fault == "one bit of the estimate":
         b.estimate = [b.estimate[0].at[5].set(jnp.nextafter(b.estimate[0][5], 9.0))]
     else:
-        b.train(np.full(SIZE, np.nan if fault == "nan" else 1e5))
+        b.train(np.full(SIZE, {"nan": np.nan, "huge": 1e5, "large": 3.0}[fault]))
     before = a.theta, a.estimate
     messages = a.encode(), b.encode()
-    for outcome in a.apply(*messages, 0.5), b.apply(*messages[::-1], 0.5):
+    outcomes = a.apply(*messages, 0.5), b.apply(*messages[::-1], 0.5)
+    if fault != "one bit of the estimate":
+        assert [bool(x.has_moved_further) for x in outcomes] == [False, True]
+    for outcome in outcomes:
         assert outcome.has_same_estimate == (fault != "one bit of the estimate")
         assert outcome.is_plausible == (fault == "one bit of the estimate")
     np.testing.assert_array_equal((a.theta, a.estimate), before)
@@ -96,6 +100,39 @@ def test_ordinary_message_is_plausible_beside_a_tiny_one():
     a, b = make_pair()
     a.theta = [a.estimate[0] * (1 + 2e-7)]
     assert a.apply(a.encode(), b.encode(), 0.5).is_plausible
+
+
+def test_stalled_island_does_not_make_its_partner_implausible():
+    a, b = make_pair()
+    a.theta = a.estimate  # as just after an adoption
+    b.train(np.full(SIZE, 3.0))
+    assert a.apply(a.encode(), b.encode(), 1.0).is_plausible
+
+
+def test_adoption_keeps_the_values_that_both_islands_have():
+    a, b = make_pair()
+    b.theta = [b.theta[0].at[::2].set(a.theta[0][::2])]
+    message = streaming_gossip.encode_target(a.theta, a.offset, 1.0)
+    target, _ = streaming_gossip.decode_target(message, a.theta)
+    (adopted,) = jax.jit(streaming_gossip.adopt_target)(b.theta, target)
+    np.testing.assert_array_equal(adopted[::2], a.theta[0][::2])
+    np.testing.assert_allclose(adopted, a.theta[0], atol=0.05)
+
+
+def test_removing_momentum_gives_the_path_of_a_lower_one():
+    directions = 0.01 * np.random.default_rng(0).normal(size=(40, SIZE))
+    remove = jax.jit(streaming_gossip.remove_momentum)
+    theta = jnp.ones(SIZE)
+    lead = jnp.zeros(SIZE, jnp.bfloat16)
+    update = np.zeros(SIZE)
+    expected = np.ones(SIZE)
+    expected_update = np.zeros(SIZE)
+    for direction in directions:
+        update = 0.9 * update + 0.1 * direction
+        theta, lead = remove(theta + update.astype(np.float32), theta, lead, 6.0)
+        expected_update = 0.3 * expected_update + 0.7 * direction
+        expected += expected_update
+    np.testing.assert_allclose(theta, expected, atol=5e-4)
 
 
 def test_distance_estimates_the_rms_difference_of_the_parameters():

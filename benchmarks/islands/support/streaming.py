@@ -80,14 +80,20 @@ class Group:
         self._events: list[tuple[float, int, Callable[[], Any]]] = []
 
     def start(
-        self, host: int, params: Arrays, train: TrainStep, seconds: float, step: int = 0
+        self,
+        host: int,
+        params: Arrays,
+        train: TrainStep,
+        seconds: float,
+        step: int = 0,
+        inner_momentum: float = 0.0,
     ) -> Island:
         """Starts an island at `step`, in place of any that runs on its host."""
         peer = f"i{host}/{self.random.getrandbits(32):08x}"
         arrays = GossipArrays(self._programs, params)
         progress = Progress(peer, step, self._steps, {"weights:": step})
         planner = Planner(peer, progress, arrays.sizes, self._tuning)
-        gossiper = Gossiper(planner, arrays.run)
+        gossiper = Gossiper(planner, arrays.run, inner_momentum)
         island = Island(host, peer, params, train, seconds, arrays, gossiper, Streams())
         self.live[host] = island
         # Islands do not step in phase.
@@ -133,9 +139,8 @@ class Group:
         inbox: Any = [(peer, decode_message(data)) for peer, data in messages]
         room = island.streams.measure_room(by_name.values(), island.seconds)
         budget = 2 * island.arrays.sizes.fragments
-        island.params, _, outgoing = island.gossiper.advance(
-            step + 1, params, neighbors, inbox, room, budget
-        )
+        plan = island.gossiper.plan(step + 1, neighbors, inbox, room, budget)
+        island.params, outgoing = island.gossiper.run(plan, params)
         for peer, encode, replaces in outgoing:
             island.streams.send(peer, encode(), self.now, replaces)
         self._flush(island)

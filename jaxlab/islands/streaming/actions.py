@@ -57,12 +57,28 @@ class Adopt(NamedTuple):
     """Replaces the parameters and the target by a slot's estimates."""
 
     slot: int
+    is_recovery: bool
+    """Whether the parameters have diverged, and with them the optimizer's moments."""
 
 
 class Skip(NamedTuple):
     """Moves the schedules forward."""
 
     steps: int
+
+
+class MeasureNorm(NamedTuple):
+    """Results in the norm of the parameters."""
+
+
+class RemoveMomentum(NamedTuple):
+    """Moves the parameters as if the inner optimizer had less momentum."""
+
+    lookahead: float
+
+
+class Remember(NamedTuple):
+    """Copies the parameters, so that `RemoveMomentum` can find the next update."""
 
 
 Action = (
@@ -74,4 +90,7 @@ Action = (
     | ClearSlot
     | Adopt
     | Skip
+    | MeasureNorm
+    | RemoveMomentum
+    | Remember
 )

@@ -1,8 +1,9 @@
 """Holds an island's gossip state on its devices, and runs the planner's actions.
 
 The state is one offset and up to three estimates for each parameter, in float32 and
-sharded like it. It is not part of a checkpoint: a restart loses the target's lead of a
-few steps, and fetches new estimates.
+sharded like it. Removing an inner momentum takes a copy of the parameter, and its lead
+in bfloat16. The state is not part of a checkpoint: a restart loses the target's lead
+of a few steps, and fetches new estimates.
 """
 
 import contextlib
@@ -16,7 +17,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 
-from jaxlab.islands.streaming import actions
+from jaxlab.islands.streaming import actions, outer_rates
 from jaxlab.islands.streaming.neighbors import MAX_NEIGHBORS
 from jaxlab.islands.streaming.planner import Sizes
 from jaxlab.optim import fragments, streaming_gossip
@@ -24,21 +25,23 @@ from jaxlab.optim.fragments import Pieces
 from jaxlab.optim.streaming_gossip import Outcome, Rates
 
 STATE_BYTES = 16
-"""The most that the state takes for each parameter."""
+"""The most that the offset and the estimates take for each parameter."""
+MOMENTUM_BYTES = 6
 Arrays = list[jax.Array]
 
 
 def count_device_bytes(params: Any) -> int:
     """Returns a device's most state, for a tree of shapes with shardings."""
     shapes = (x.sharding.shard_shape(x.shape) for x in jax.tree.leaves(params))
-    return STATE_BYTES * sum(map(math.prod, shapes))
+    return (STATE_BYTES + MOMENTUM_BYTES) * sum(map(math.prod, shapes))
 
 
 class Programs:
     """The jitted functions of streaming gossip, for parameters like the given ones."""
 
     def __init__(self, params: streaming_gossip.Shapes, donate: bool) -> None:
-        """With `donate`, the functions that return new parameters reuse the old."""
+        """With `donate`, a plan may reuse the memory of the parameters that it gets."""
+        self.donates = donate
         self.mesh = _find_mesh(params)
         self._count = fragments.count_fragments(params)
         take = partial(fragments.take_fragment, index=0, count=self._count)
@@ -57,13 +60,17 @@ class Programs:
                 pieces[position] = _fit_sharding(weights[index], self._like[position])
         self.shardings = weights
 
-        def jit(function: Callable[..., Any], out: Any, donates: bool = False) -> Any:
-            donated = (0,) if donates and donate else ()
+        def jit(function: Callable[..., Any], out: Any, *donated: int) -> Any:
             return jax.jit(function, out_shardings=out, donate_argnums=donated)
 
         self.take = jit(self._take, pieces)
         # Apart from the programs that read the parameters, or XLA would copy them all.
-        self.put = jit(self._put, weights, donates=True)
+        self.put = jit(self._put, weights, 0)
+        self.copy = jit(lambda params: [jnp.copy(x) for x in params], weights)
+        self.start_leads = jit(_start_leads, weights)
+        self.remove_momentum = jit(_remove_momentum, (weights, weights), 1, 2)
+        self.norm = jit(_measure_norm, replicated)
+        self.adopt = jit(self._adopt, pieces)
         self.zeros = jit(lambda: [jnp.zeros_like(x) for x in self._like], pieces)
         self.checksum = jit(streaming_gossip.compute_checksum, replicated)
         self.measure = jit(_measure_norms, replicated)
@@ -77,6 +84,9 @@ class Programs:
 
     def _put(self, params: Arrays, index: jax.Array, theta: Pieces) -> Arrays:
         return fragments.put_fragment(params, theta, index, self._count)
+
+    def _adopt(self, params: Arrays, index: jax.Array, estimate: Pieces) -> Pieces:
+        return streaming_gossip.adopt_target(self._take(params, index), estimate)
 
     def _encode(
         self,
@@ -108,12 +118,14 @@ class Programs:
         messages: tuple[jax.Array, jax.Array],
         fraction: jax.Array,
     ) -> tuple[Pieces, Pieces, Pieces, jax.Array]:
-        correction, estimate, outcome = streaming_gossip.compute_correction(
-            estimate, *messages, fraction
-        )
         named_rates = Rates(*rates)
+        theta = self._take(params, index)
+        is_resting = streaming_gossip.find_resting(theta, offset, named_rates.gain)
+        correction, estimate, outcome = streaming_gossip.compute_correction(
+            estimate, *messages, fraction, is_resting
+        )
         theta, target = streaming_gossip.move_parameters(
-            self._take(params, index), offset, correction, named_rates
+            theta, offset, correction, named_rates
         )
         theta = fragments.round_fragment(params, theta, index, self._count)
         offset = streaming_gossip.to_offset(theta, target, named_rates.next_gain)
@@ -136,18 +148,29 @@ class GossipArrays:
         self._estimates = [dict(enumerate(pieces)) for _ in range(MAX_NEIGHBORS)]
         """By slot and fragment."""
         self._sent: dict[tuple[int, int], jax.Array] = {}
+        self._previous: Arrays = []
+        self._leads: Arrays = []
+        self._owns_params = False
+        """Whether the running plan may donate the parameters."""
 
     @property
     def _initial(self) -> dict[int, Pieces]:
         """The initial parameters by fragment, until the first plan has run."""
         return self._estimates[0]
 
-    def compile_exchange(self, params: Arrays) -> None:
+    def compile_exchange(self, params: Arrays, inner_momentum: float = 0.0) -> None:
         """Compiles an exchange now, so that no step stalls for it."""
+        programs = self._programs
         with self._enter_mesh():
             params = self._to_auto(params)
             theta, _ = self._move_alone(params, 0, (1.0, 1.0, 0.0, 0.0))
-            self._programs.put.lower(params, np.int32(0), theta).compile()
+            programs.put.lower(params, np.int32(0), theta).compile()
+            programs.copy.lower(params).compile()
+            programs.norm(params)
+            if outer_rates.choose_lookahead(inner_momentum):
+                leads = programs.start_leads(params)
+                arguments = params, params, leads, np.float32(0)
+                programs.remove_momentum.lower(*arguments).compile()
 
     def hash_initial(self) -> int:
         """Returns a hash of the initial parameters, whatever their sharding."""
@@ -166,6 +189,14 @@ class GossipArrays:
             checksum = int(self._programs.checksum(theta))
         return checksum if moved else 0, bool(moved <= norm / 2)
 
+    def free(self) -> None:
+        """Drops the state once training has ended, to make room for the final model."""
+        self._offsets = []
+        self._estimates = []
+        self._sent = {}
+        self._previous = []
+        self._leads = []
+
     def count_bytes(self) -> int:
         """Returns the size of the state on all devices, without replicas."""
         state = jax.tree.leaves((self._offsets, self._estimates))
@@ -177,6 +208,7 @@ class GossipArrays:
         """Dispatches the actions; returns the new parameters and each one's result."""
         results = []
         shardings = [getattr(x, "sharding", None) for x in params]
+        self._owns_params = self._programs.donates
         with self._enter_mesh():
             new = start = self._to_auto(params)
             for action in plan:
@@ -201,7 +233,7 @@ class GossipArrays:
                 params, result = self._exchange(params, action)
             case actions.StepAlone(index, rates):
                 theta, self._offsets[index] = self._move_alone(params, index, rates)
-                params = programs.put(params, np.int32(index), theta)
+                params = self._put(params, index, theta)
             case actions.OfferEstimate(slot, index, gain):
                 arguments = self._select(params, index)
                 result = programs.encode_target(*arguments, np.float32(gain))
@@ -213,9 +245,35 @@ class GossipArrays:
                 self._estimates[slot] = {}
             case actions.Adopt(slot):
                 for index, estimate in self._estimates[slot].items():
-                    params = programs.put(params, np.int32(index), estimate)
+                    theta = programs.adopt(params, np.int32(index), estimate)
+                    params = self._put(params, index, theta)
                 self._offsets = [programs.zeros()] * self.sizes.fragments
+                self._leads = []
+            case actions.MeasureNorm():
+                result = programs.norm(params)
+            case actions.RemoveMomentum(lookahead):
+                params = self._remove_momentum(params, lookahead)
+            case actions.Remember():
+                self._previous = programs.copy(params)
         return params, result
+
+    def _put(self, params: Arrays, index: int, theta: Pieces) -> Arrays:
+        """Replaces a fragment. A caller's arrays are copied once for a whole plan."""
+        if not self._owns_params:
+            params = self._programs.copy(params)
+            self._owns_params = True
+        return self._programs.put(params, np.int32(index), theta)
+
+    def _remove_momentum(self, params: Arrays, lookahead: float) -> Arrays:
+        """Returns new parameters, in the memory of those that were remembered."""
+        leads = self._leads or self._programs.start_leads(params)
+        params, leads = self._programs.remove_momentum(
+            params, self._previous, leads, np.float32(lookahead)
+        )
+        self._previous = []
+        self._leads = leads if lookahead else []
+        self._owns_params = True
+        return params
 
     def _exchange(
         self, params: Arrays, action: actions.Exchange
@@ -232,7 +290,7 @@ class GossipArrays:
         )
         self._estimates[slot][index] = estimate
         self._offsets[index] = offset
-        return self._programs.put(params, np.int32(index), theta), outcome
+        return self._put(params, index, theta), outcome
 
     def _move_alone(
         self, params: Arrays, index: int, rates: Sequence[float]
@@ -281,6 +339,22 @@ def _place(x: Any, sharding: NamedSharding) -> jax.Array:
 def _stack(outcome: Outcome) -> jax.Array:
     """Returns the fields in one array, which takes one transfer to the host."""
     return jnp.stack([x.astype(jnp.float32) for x in outcome])
+
+
+def _start_leads(params: Arrays) -> Arrays:
+    return [jnp.zeros_like(x, jnp.bfloat16) for x in params]
+
+
+def _remove_momentum(
+    params: Arrays, previous: Arrays, leads: Arrays, lookahead: jax.Array
+) -> tuple[Arrays, Arrays]:
+    triples = zip(params, previous, leads, strict=True)
+    pairs = [streaming_gossip.remove_momentum(*x, lookahead) for x in triples]
+    return [theta for theta, _ in pairs], [lead for _, lead in pairs]
+
+
+def _measure_norm(params: Arrays) -> jax.Array:
+    return jnp.sqrt(sum(jnp.square(x.astype(jnp.float32)).sum() for x in params))
 
 
 def _measure_norms(theta: Pieces, initial: Pieces) -> jax.Array:

@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 from jaxlab.islands.clock import Progress
 from jaxlab.islands.streaming.messages import Request
+from jaxlab.islands.streaming.standing import Rank, Standing
 
 
 class Pending(NamedTuple):
@@ -29,6 +30,12 @@ class Edge:
     opened_at: int
     partner: Progress | None = None
     """The neighbor's latest clock and lineage, in its own steps."""
+    standing: Standing = field(default_factory=lambda: Standing({}))
+    """The work and the health in the neighbor's latest status."""
+    announced: Rank = (True, 0.0)
+    """The rank in the latest status that this island has sent it."""
+    lag_when_received: int = 0
+    """The steps by which the neighbor was ahead when its latest message arrived."""
     is_joining: bool = False
     pending: dict[int, Pending] = field(default_factory=dict)
     """This island's requests, by fragment."""
@@ -36,12 +43,10 @@ class Edge:
     """The neighbor's requests that are still to be answered."""
     exchanged_at: dict[int, int] = field(default_factory=dict)
     """The step of each fragment's latest exchange."""
-    adoptable: set[int] = field(default_factory=set)
-    """The fragments whose estimate is the neighbor's target, while this one joins."""
+    unconfirmed: set[int] = field(default_factory=set)
+    """The fragments whose estimate is the neighbor's, and has served no exchange."""
     lateness: float | None = None
     """The usual age of the neighbor's requests, in steps."""
-    fraction: float = 0.5
-    """This island's usual fraction in the average; lower if the neighbor is slower."""
     status_at: int = 0
     """The step at which this island last sent its status."""
     paused_until: int = 0

@@ -1,11 +1,14 @@
 """Moves the final model between an island's devices and a file on process 0.
 
-The file has the format of a snapshot. Arrays pass through the hosts one shard at a
-time, so that none holds the whole model. All processes call these functions together.
+The file has the format of a snapshot; a model that is replaced is kept in NumPy's.
+Arrays pass through the hosts one shard at a time, so that none holds the whole model.
+All processes call these functions together.
 """
 
+import itertools
 import tempfile
-from collections.abc import Iterator
+import zipfile
+from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -26,6 +29,17 @@ def save_model(path: Path, model: chex.ArrayTree, description: dict[str, Any]) -
         if jax.process_index() == 0:
             header = shards.Header(description, leaf_types(model), ())
             _write_through_disk(path, header, pieces)
+    finally:
+        for _ in pieces:  # every process takes part in every broadcast
+            pass
+
+
+def save_npz(path: Path, names: Sequence[str], arrays: Sequence[jax.Array]) -> None:
+    """Writes arrays in float32 for `numpy.load`; process 0 may raise OSError."""
+    pieces = _gather_shards(list(arrays))
+    try:
+        if jax.process_index() == 0:
+            _write_npz(path, names, arrays, pieces)
     finally:
         for _ in pieces:  # every process takes part in every broadcast
             pass
@@ -90,6 +104,26 @@ def _gather_shards(model: chex.ArrayTree) -> Iterator[tuple[int, shards.Range, b
             if owner == jax.process_index():
                 data = np.asarray(local[bounds].data).tobytes()
             yield leaf, bounds, broadcast_bytes(data, owner) if owner else data
+
+
+def _write_npz(
+    path: Path,
+    names: Sequence[str],
+    arrays: Sequence[jax.Array],
+    pieces: Iterator[tuple[int, shards.Range, bytes]],
+) -> None:
+    """Writes atomically, and holds one array at a time."""
+    unfinished = path.with_suffix(".part")
+    with zipfile.ZipFile(unfinished, "w") as archive:
+        for leaf, group in itertools.groupby(pieces, key=lambda piece: piece[0]):
+            x = arrays[leaf]
+            values = np.empty(x.shape, np.float32)
+            for _, bounds, data in group:
+                block = np.frombuffer(data, x.dtype).reshape(shards.range_shape(bounds))
+                values[tuple(slice(*bound) for bound in bounds)] = block
+            with archive.open(f"{names[leaf]}.npy", "w", force_zip64=True) as file:
+                np.save(file, values)
+    unfinished.replace(path)
 
 
 def _write_through_disk(

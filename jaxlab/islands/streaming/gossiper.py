@@ -7,10 +7,10 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from jaxlab.islands.streaming import actions
+from jaxlab.islands.streaming import actions, outer_rates
 from jaxlab.islands.streaming.messages import Close, GossipMessage, encode_message
 from jaxlab.islands.streaming.neighbors import Neighbors
-from jaxlab.islands.streaming.planner import Plan, Planner
+from jaxlab.islands.streaming.planner import Outcome, Plan, Planner
 
 RunActions = Callable[[Any, list[actions.Action]], tuple[Any, list[jax.Array | None]]]
 """Maps a train state and actions to the new state, and to each action's result."""
@@ -29,40 +29,54 @@ class Outgoing(NamedTuple):
 class Gossiper:
     """Plans and dispatches an island's exchanges between two steps."""
 
-    def __init__(self, planner: Planner, run: RunActions) -> None:
+    def __init__(
+        self, planner: Planner, run: RunActions, inner_momentum: float = 0.0
+    ) -> None:
+        """`inner_momentum` is the decay rate of the optimizer's first moment."""
         self.planner = planner
         self._run = run
-        self._outcomes: list[tuple[int, int, Any]] = []
-        """The last plan's, with slot and fragment; read a step late, when ready."""
+        self._lookahead = outer_rates.choose_lookahead(inner_momentum)
+        self._has_remembered = False
+        self._results: list[tuple[actions.Action, Any]] = []
+        """The last plan's; they are read a step late, when they are ready."""
 
-    def advance(
+    def plan(
         self,
         step: int,
-        state: Any,
         neighbors: Neighbors,
         inbox: Sequence[tuple[str, GossipMessage]],
         room: Mapping[str, int],
         budget: int,
-    ) -> tuple[Any, Plan, list[Outgoing]]:
-        """Returns the new state, its plan and the messages; see `Planner.plan`."""
-        for slot, fragment, outcome in self._outcomes:
-            is_same, is_plausible, distance = np.asarray(outcome).tolist()
-            self.planner.record_outcome(
-                slot, fragment, bool(is_same), bool(is_plausible), distance
-            )
-        plan = self.planner.plan(step, neighbors, inbox, room, budget)
-        state, results = self._run(state, plan.actions) if plan.actions else (state, [])
-        self._outcomes = [
-            (action.slot, action.fragment, result)
-            for action, result in zip(plan.actions, results, strict=True)
-            if isinstance(action, actions.Exchange | actions.TakeEstimate)
-        ]
+    ) -> Plan:
+        """Plans the work after a step; see `Planner.plan`. Call `run` with it next."""
+        for action, result in self._results:
+            if isinstance(action, actions.Exchange | actions.TakeEstimate):
+                *checks, distance = np.asarray(result).tolist()
+                is_same, is_plausible, is_further = map(bool, checks)
+                outcome = Outcome(is_same, is_plausible, is_further, distance)
+                self.planner.record_outcome(action.slot, action.fragment, outcome)
+            elif isinstance(action, actions.MeasureNorm):
+                self.planner.record_norm(float(result))
+        return self.planner.plan(step, neighbors, inbox, room, budget)
+
+    def run(self, plan: Plan, state: Any) -> tuple[Any, list[Outgoing]]:
+        """Dispatches a plan; returns the new state and the messages to send."""
+        # An island that is alone has no outer momentum, and keeps its optimizer's.
+        lookahead = self._lookahead if self.planner.has_gain else 0.0
+        before = [actions.RemoveMomentum(lookahead)] if self._has_remembered else []
+        after = [actions.Remember()] if lookahead else []
+        self._has_remembered = bool(after)
+        results = []
+        if work := [*before, *plan.actions, *after]:
+            state, results = self._run(state, work)
+        results = results[len(before) :]
+        self._results = list(zip(plan.actions, results, strict=False))
         outgoing = []
         for peer, message, index in plan.sends:
             payload = None if index is None else results[index]
             encode = partial(_encode_with_payload, message, payload)
             outgoing.append(Outgoing(peer, encode, isinstance(message, Close)))
-        return state, plan, outgoing
+        return state, outgoing
 
 
 def _encode_with_payload(message: Any, payload: jax.Array | None) -> bytes:

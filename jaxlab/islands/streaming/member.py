@@ -15,12 +15,16 @@ import optax
 from jaxlab.core.state import State, bypass_frozen, with_frozen
 from jaxlab.islands import bootstrap, clock
 from jaxlab.islands.run_connection import connect_run, locate_final
+from jaxlab.islands.streaming import standing
 from jaxlab.islands.streaming.arrays import Arrays, GossipArrays, Programs
+from jaxlab.islands.streaming.finale import GroupOptions
 from jaxlab.islands.streaming.group import Follower, StreamingGroup
-from jaxlab.islands.streaming.processes import Pause, Processes, StateView
+from jaxlab.islands.streaming.processes import Pause, Processes, StateView, name_leaves
+from jaxlab.islands.streaming.recovery import reset_moments
 from jaxlab.islands.streaming.report import report_to_metrics
 from jaxlab.islands.transport.connect import NetworkPeers
 from jaxlab.optim.islands import advance_schedules
+from jaxlab.optimizers import find_momentum
 from jaxlab.parallel.multihost import broadcast_from_process_0, create_on_process_0
 from jaxlab.storage import AnyPath, require_local
 from jaxlab.strategies.base import NoPeers, ProgramSpec, Restore, WriteScalars
@@ -93,7 +97,8 @@ class StreamingMember(NoPeers):
         run = self._program.run
         params = jax.tree.leaves(state.params)
         arrays = GossipArrays(Programs(params, donate=True), params)
-        arrays.compile_exchange(params)
+        momentum = find_momentum(run.optimizer) or 0.0
+        arrays.compile_exchange(params, momentum)
         processes = Processes(build_view(self._program), arrays, pause)
         weights = f"{arrays.hash_initial():x}"
         start = self._logged_step = step or 0
@@ -107,8 +112,10 @@ class StreamingMember(NoPeers):
                 ancestors[clock.ROOT + weights] = step
             island = clock.make_id(self._name)
             progress = clock.Progress(island, start, run.steps, ancestors)
+            options = GroupOptions(self._final_path, self._out, momentum)
+            work = self._load_standing(progress)
             self._group = StreamingGroup(
-                self._peers, processes, progress, self._final_path, self._log
+                self._peers, processes, progress, work, options, self._log
             )
         self._save_lineage()
         if start >= run.steps:
@@ -141,11 +148,20 @@ class StreamingMember(NoPeers):
         elif self._peers is not None:
             self._peers.leave()
 
+    def _load_standing(self, progress: clock.Progress) -> standing.Standing:
+        record = bootstrap.load_lineage(self._out)
+        stored = clock.decode_progress(record)
+        if stored is None or not progress.step:
+            return standing.start_standing(progress)
+        latest = standing.decode_standing(record, stored)
+        return standing.rewind(latest, stored, progress.step)
+
     def _save_lineage(self) -> None:
         self._lineage_saved_at = time.monotonic()
         if isinstance(self._group, StreamingGroup):
+            work = self._group.own_standing
             with contextlib.suppress(OSError):  # an older record only costs an adoption
-                bootstrap.save_lineage(self._out, self._group.progress)
+                bootstrap.save_lineage(self._out, self._group.progress, standing=work)
 
 
 def build_view(program: ProgramSpec) -> StateView:
@@ -162,6 +178,10 @@ def build_view(program: ProgramSpec) -> StateView:
         opt_state = advance_schedules(state.opt_state, steps)
         return state._replace(step=state.step + steps, opt_state=opt_state)
 
+    @partial(jax.jit, donate_argnums=0, out_shardings=shardings)
+    def reset_optimizer(state: State) -> State:
+        return state._replace(opt_state=reset_moments(state.opt_state))
+
     def set_model(state: State, model: dict[str, Any]) -> State:
         return state._replace(**model)
 
@@ -171,10 +191,12 @@ def build_view(program: ProgramSpec) -> StateView:
         return state._replace(ema=jax.tree.map(jnp.copy, state.params))
 
     return StateView(
+        names=name_leaves(abstract.params),
         get_params=lambda state: jax.tree.leaves(state.params),
         set_params=set_params,
         skip=bypass_frozen(skip),
         get_model=lambda state: {"params": state.params, "ema": state.ema},
         set_model=set_model,
+        after_recovery=bypass_frozen(reset_optimizer),
         after_adoption=restart_ema,
     )

@@ -66,8 +66,12 @@ class FinalBlock(NamedTuple):
     payload: bytes
 
 
+class FinalDeclined(NamedTuple):
+    """Reports that the sender trains on, because its model holds more work."""
+
+
 GossipMessage = Status | Request | Reply | Refusal | Close
-Message = GossipMessage | FinalRequest | FinalBlock
+Message = GossipMessage | FinalRequest | FinalBlock | FinalDeclined
 _TYPES = {kind.__name__: kind for kind in Message.__args__}
 
 

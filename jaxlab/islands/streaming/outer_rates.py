@@ -3,24 +3,27 @@
 import math
 from typing import NamedTuple
 
-from jaxlab.optim.streaming_gossip import FRACTION_STEPS
+from jaxlab.optim.streaming_gossip import FRACTION_STEPS, KEPT_MOMENTUM
 
 ERROR_REMOVED = 2 / math.pi
 """The fraction of a normal difference's square that one bit per value conveys."""
 MAX_GAIN_ISLANDS = 3.0
 """An island and two neighbors; the updates of further ones arrive too late to count."""
+DEBT_DECAY = 0.9
+"""Only differences matter, so a debt that all islands have must not accumulate."""
 
 
 class Tuning(NamedTuple):
     """The constants of streaming gossip; `benchmarks.islands.tune` varies them."""
 
-    gain_exponent: float = 0.7
-    """The mean of n islands' updates has less noise, so it is scaled by n to this."""
+    gain_exponent: float = 1.0
+    """The mean of n islands' updates is scaled by n to this. With 1 the updates add up,
+    so a slow island does not dilute those of a fast one."""
     gain_steps: float = 40.0
     """The interval between exchanges at which half of that gain remains."""
-    follow_steps: float = 10.5
+    follow_steps: float = 20.0
     """The time constant with which the parameters follow the target."""
-    debt_intervals: float = 0.4
+    debt_intervals: float = 1.0
     """The debt, in intervals, that divides an island's weight in the average by e."""
 
 
@@ -49,25 +52,23 @@ def choose_fraction(
     """Returns the fraction of their distance that an island moves to its partner.
 
     A fragment's debt is the number of the group's steps that its weights lack, because
-    the island was slower or stalled. Outdated weights thus do not set a partner back.
+    the island was stalled. Outdated weights thus do not set a partner back.
     """
     excess = (debt - partner_debt) / (tuning.debt_intervals * interval)
     fraction = (1 + math.tanh(excess / 2)) / 2
     return round(fraction * FRACTION_STEPS) / FRACTION_STEPS
 
 
-def choose_rest(fraction: float, interval: float) -> float:
-    """Returns the least steps between a fragment's exchanges with one neighbor.
-
-    An exchange with unequal fractions averages little noise away, so a slow neighbor
-    gets little of the link.
-    """
-    benefit = max(4 * fraction * (1 - fraction), 0.1)
-    return 2 * (1 / benefit - 1) * interval
-
-
 def reduce_debt(debt: float, partner_debt: float, fraction: float) -> float:
     """Returns a fragment's debt after an exchange."""
     debt -= ERROR_REMOVED * fraction * max(debt - partner_debt, 0.0)
-    # Only differences matter, so a debt that all islands have must not accumulate.
-    return 0.9 * debt
+    return DEBT_DECAY * debt
+
+
+def choose_lookahead(inner_momentum: float) -> float:
+    """Returns the argument of `remove_momentum` for a decay rate; 0 for a low one.
+
+    A moving average with the decay rate b lags by b / (1 - b) steps. Added to the lag
+    of the exchanges and of the outer momentum, that makes the weights overshoot.
+    """
+    return max(inner_momentum - KEPT_MOMENTUM, 0.0) / (1 - inner_momentum)

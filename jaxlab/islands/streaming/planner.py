@@ -12,10 +12,10 @@ refused, because its difference is out of date.
 **Estimates.** Islands that start together take their initial weights as the estimate.
 Otherwise, and when checksums differ, a request without a payload fetches a new one.
 
-**The clock.** An island skips ahead to the latest step that a neighbor reports, and
-records the steps that its weights lack as debt. One that is far behind, or whose
-weights are unrelated, joins instead: it fetches new estimates of all fragments from one
-neighbor, and adopts them at once.
+**The clock.** An island skips ahead to the latest step that a neighbor reports.
+Partners move equally far, so that every update counts once, however slow its island.
+Only a stall is recorded as debt, which lowers an island's weight. One that is far
+behind, unrelated or diverged adopts a neighbor's model instead; see `joining`.
 """
 
 import collections
@@ -26,7 +26,7 @@ from typing import NamedTuple
 
 from jaxlab.islands import clock
 from jaxlab.islands.clock import Progress
-from jaxlab.islands.streaming import actions, outer_rates
+from jaxlab.islands.streaming import actions, joining, outer_rates, standing
 from jaxlab.islands.streaming.edge import Edge, Pending, smooth
 from jaxlab.islands.streaming.messages import (
     Close,
@@ -39,6 +39,7 @@ from jaxlab.islands.streaming.messages import (
 from jaxlab.islands.streaming.neighbors import MAX_NEIGHBORS, Neighbors, hash_names
 from jaxlab.islands.streaming.outer_rates import Tuning
 from jaxlab.islands.streaming.speed import SpeedMeter
+from jaxlab.islands.streaming.standing import Standing
 
 INITIAL_INTERVAL = 4.0
 BUSY_INTERVALS = 2
@@ -48,15 +49,32 @@ ALONE_INTERVALS = 4
 SILENT_INTERVALS = 8
 """Intervals without an exchange after which a neighbor no longer raises the gain."""
 WEAK_INTERVALS = 5
-WEAK_FRACTION = 0.35
-"""A neighbor is weak if exchanges with it are that rare, or move this island less."""
-STATUS_INTERVALS = 16
+"""A neighbor is weak if exchanges with it are that rare."""
+FAR_INTERVALS = 8
+"""An 8-bit copy of the model takes as long as this many exchanges of it."""
+FAR_MARGIN_STEPS = 32
+"""Steps beyond that for which a lag is still closed by gossip, which loses no work."""
+STATUS_PERIOD = 0.5
+"""The time between statuses, as a fraction of the lag that is far for their link."""
+IDLE_STATUS_PERIOD = 4.0
+"""The same for a neighbor with which there are no regular exchanges."""
+STATUS_EXCHANGES = 24
+"""The fewest exchanges with a neighbor between two statuses."""
+STALL_STEPS = 8
+"""The longest skip that causes no debt: twice a step at a quarter of the speed."""
 ADOPTION_DEBT_INTERVALS = 32
 """The debt after an adoption; a few exchanges remove it, and the rounding to 8 bits."""
-MIN_ROUND_STEPS = 50
-"""The least round length for `clock.plan_merge`, which decides what is unrelated."""
-MAX_RESTARTS = 2
-"""Requests for estimates that a joining island has under way."""
+PAUSE_FACTOR = 4
+"""After an implausible exchange, a pair pauses for this many times a far lag."""
+LATE_FACTOR = 3
+LATE_MARGIN_STEPS = 6
+"""A request is refused from that multiple of the usual age, plus this margin."""
+MAX_INTERVAL_GROWTH = 3
+"""A pause must not look like a slow link, so it counts as at most so many intervals."""
+INTERVAL_SAMPLES = 10
+"""The exchanges over which the interval is averaged."""
+NORM_STEPS = 8
+"""An island's own steps between two checks of its weights."""
 
 
 class Sizes(NamedTuple):
@@ -65,6 +83,15 @@ class Sizes(NamedTuple):
     fragments: int
     difference_bytes: int
     target_bytes: int
+
+
+class Outcome(NamedTuple):
+    """The result of an `Exchange` or a `TakeEstimate`; see `streaming_gossip`."""
+
+    has_same_estimate: bool
+    is_plausible: bool
+    has_moved_further: bool
+    distance: float
 
 
 class Send(NamedTuple):
@@ -84,6 +111,8 @@ class Plan:
     sends: list[Send] = field(default_factory=list)
     adopted_from: str = ""
     """The neighbor whose model the actions adopt, if any."""
+    replaced: tuple[Standing, Standing] | None = None
+    """The standing of the model that they then replace, and that of the adopted one."""
     warnings: list[str] = field(default_factory=list)
 
 
@@ -103,6 +132,7 @@ class Planner:
 
     Attributes:
         progress: the clock and the lineage after the latest plan.
+        standing: the work in the weights, and their health.
         edges: the neighbors, by peer ID.
         interval: the usual steps between two exchanges of a fragment, with anyone.
         speed: whether this island is slow, which decides its place in the ring.
@@ -115,6 +145,7 @@ class Planner:
     ) -> None:
         """`peer` is the ID under which the neighbors know this island."""
         self.progress = progress
+        self.standing = standing.start_standing(progress)
         self.edges: dict[str, Edge] = {}
         self.interval = INITIAL_INTERVAL
         self.counts = collections.Counter[str]()
@@ -127,8 +158,8 @@ class Planner:
         self._unused_slots = set(range(MAX_NEIGHBORS))
         """The slots that still hold the initial weights, for a new neighbor."""
         self._fragments = self._start_fragments(debt=0.0)
-        self._source: Edge | None = None
-        """The neighbor whose model this island is about to adopt."""
+        self._joiner = joining.Joiner(sizes.fragments)
+        self._own_steps = 0
         self._spare: tuple[str, ...] = ()
         self._uses_spare_until = -1
         self._requests_sent = 0
@@ -159,6 +190,7 @@ class Planner:
             budget: the number of exchanges for which there is time.
         """
         self.progress = self.progress._replace(step=step)
+        self.standing = standing.count_step(self.standing, self.progress)
         self._expire_initial()
         self._set_neighbors(neighbors)
         self._adopt_if_complete()
@@ -171,36 +203,48 @@ class Planner:
         self._engage_spare()
         self._exchange(dict(room), budget)
         self._step_overdue_fragments()
+        if self._own_steps % NORM_STEPS == 0:
+            self._plan.actions.append(actions.MeasureNorm())
+        self._own_steps += 1
         for edge in self.edges.values():
-            if self._step - edge.status_at > STATUS_INTERVALS * self.interval:
+            if self._is_status_due(edge):
                 self._send_status(edge)
         plan = self._plan
         self._plan = Plan()
         return plan
 
-    def record_outcome(
-        self,
-        slot: int,
-        fragment: int,
-        has_same_estimate: bool,
-        is_plausible: bool,
-        distance: float,
-    ) -> None:
+    def record_outcome(self, slot: int, fragment: int, outcome: Outcome) -> None:
         """Takes the outcome of an `Exchange` or a `TakeEstimate`."""
         edge = next((x for x in self.edges.values() if x.slot == slot), None)
         if edge is None:
             return
-        if not (has_same_estimate and is_plausible):
+        if not (outcome.has_same_estimate and outcome.is_plausible):
             edge.estimated.discard(fragment)
-            edge.adoptable.discard(fragment)
-        if not has_same_estimate:
+            self._joiner.discard_fetch(edge, fragment)
+        if not outcome.has_same_estimate:
             self.counts["mismatches"] += 1
-        elif not is_plausible:
-            self._reject(edge)
-        elif math.isfinite(distance):
+        elif not outcome.is_plausible:
+            # Healthy weights are far from an estimate that a diverged neighbor sent.
+            if outcome.has_moved_further and fragment not in edge.unconfirmed:
+                self.counts["rejected"] += 1
+                self._set_standing(self.standing._replace(is_healthy=False))
+            else:
+                self._reject(edge)
+        elif math.isfinite(outcome.distance):
             edge.is_suspect = False
-            mean_square = smooth(edge.distance and edge.distance**2, distance**2)
-            edge.distance = math.sqrt(mean_square)
+            edge.unconfirmed.discard(fragment)
+            usual = edge.distance and edge.distance**2
+            edge.distance = math.sqrt(smooth(usual, outcome.distance**2))
+
+    def record_norm(self, norm: float) -> None:
+        """Takes the result of a `MeasureNorm`."""
+        self._set_standing(standing.check_norm(self.standing, norm, self.progress))
+
+    def take_warnings(self) -> list[str]:
+        """Returns the warnings since the last plan, which the next one then lacks."""
+        warnings = self._plan.warnings
+        self._plan.warnings = []
+        return warnings
 
     def measure_interval(self, edge: Edge | None = None) -> float | None:
         """Returns the steps between a fragment's exchanges, with one neighbor or any.
@@ -215,7 +259,18 @@ class Planner:
     @property
     def is_joining(self) -> bool:
         """Whether this island is fetching a neighbor's model to adopt it."""
-        return self._source is not None
+        return self._joiner.source is not None
+
+    @property
+    def has_gain(self) -> bool:
+        """Whether neighbors are active, so that there is an outer momentum."""
+        return any(fragment.gain > 1 for fragment in self._fragments)
+
+    @property
+    def far_steps(self) -> float:
+        """The lag from which an 8-bit copy costs less than catching up by gossip."""
+        lateness = min((x.lateness or 0.0 for x in self.edges.values()), default=0.0)
+        return FAR_MARGIN_STEPS + FAR_INTERVALS * max(self.interval, lateness)
 
     def _discard_initial(self) -> None:
         self._plan.actions += map(actions.ClearSlot, sorted(self._unused_slots))
@@ -226,17 +281,29 @@ class Planner:
         return self.progress.step
 
     @property
-    def _far_steps(self) -> float:
-        """The lag from which an 8-bit copy costs less than catching up by gossip."""
-        lateness = min((x.lateness or 0.0 for x in self.edges.values()), default=0.0)
-        return 32 + 8 * max(self.interval, lateness)
+    def _position(self) -> joining.Position:
+        return joining.Position(
+            self._peer, self.progress, self.standing, self.interval, self.far_steps
+        )
+
+    def _set_standing(self, new: Standing) -> None:
+        """Informs the user and the neighbors if the weights have just diverged."""
+        has_diverged = self.standing.is_healthy and not new.is_healthy
+        self.standing = new
+        if has_diverged:
+            self._plan.warnings.append(
+                "has diverged: its weights are not finite or implausibly large. It "
+                "takes a healthy neighbor's model if there is one; check its data and "
+                "its learning rate"
+            )
+            self._broadcast_status()
 
     def _start_fragments(self, debt: float) -> list[Fragment]:
         count = self._sizes.fragments
         return [Fragment(self._step, self._step, debt=debt) for _ in range(count)]
 
     def _expire_initial(self) -> None:
-        if self._step - self._first_step > self._far_steps:
+        if self._step - self._first_step > self.far_steps:
             self._discard_initial()
 
     def _set_neighbors(self, neighbors: Neighbors) -> None:
@@ -262,9 +329,23 @@ class Planner:
 
     def _send_status(self, edge: Edge, wants_status: bool = False) -> None:
         edge.status_at = self._step
-        progress = self.progress._asdict()
-        status = Status(progress, self.is_joining, wants_status, self._early_checksum)
+        edge.announced = standing.rank(self.standing)
+        record = standing.encode_record(self.progress, self.standing)
+        status = Status(record, self.is_joining, wants_status, self._early_checksum)
         self._plan.sends.append(Send(edge.peer, status))
+
+    def _is_status_due(self, edge: Edge) -> bool:
+        is_in_use = edge.interval is not None and not self._is_idle(edge)
+        period = STATUS_PERIOD if is_in_use else IDLE_STATUS_PERIOD
+        # On a slow link or for a tiny model, statuses would crowd out the exchanges.
+        interval = edge.interval or self.interval
+        wait = period * (FAR_MARGIN_STEPS + FAR_INTERVALS * interval)
+        least_wait = STATUS_EXCHANGES / self._sizes.fragments * interval
+        return self._step - edge.status_at > max(wait, least_wait)
+
+    def _broadcast_status(self) -> None:
+        for edge in self.edges.values():
+            self._send_status(edge)
 
     def _receive(self, edge: Edge, message: GossipMessage) -> None:
         if isinstance(message, Close):
@@ -273,6 +354,7 @@ class Planner:
             return self._receive_status(edge, message)
         if edge.partner is not None:
             edge.partner = edge.partner._replace(step=message.step)
+            edge.lag_when_received = joining.measure_lag(self.progress, edge)
         if isinstance(message, Request):
             return edge.requests.append(message)
         for fragment, pending in list(edge.pending.items()):
@@ -283,6 +365,15 @@ class Planner:
     def _receive_status(self, edge: Edge, status: Status) -> None:
         edge.partner = clock.decode_progress(status.progress)
         edge.is_joining = status.is_joining
+        if edge.partner is not None:
+            was_healthy = edge.standing.is_healthy
+            edge.standing = standing.decode_standing(status.progress, edge.partner)
+            edge.lag_when_received = joining.measure_lag(self.progress, edge)
+            if edge.standing.is_healthy and not was_healthy:  # it has recovered
+                edge.is_suspect = False
+                edge.paused_until = 0
+            elif was_healthy and not edge.standing.is_healthy:
+                self._warn_of(edge)
         if status.wants_status:
             self._send_status(edge)
         if status.early_checksum == self._early_checksum != 0:
@@ -306,99 +397,84 @@ class Planner:
             action = actions.TakeEstimate(edge.slot, fragment, answer.payload)
             self._plan.actions.append(action)
             edge.estimated.add(fragment)
-            if edge is self._source:
-                edge.adoptable.add(fragment)
+            edge.unconfirmed.add(fragment)
+            self._joiner.record_fetch(edge, fragment)
             self.counts["restarts"] += 1
         else:
             self._apply(edge, fragment, answer, answer.fraction)
 
     def _reject(self, edge: Edge) -> None:
         self.counts["rejected"] += 1
-        edge.is_suspect = True
-        edge.exchanged_at.clear()
-        edge.paused_until = self._step + math.ceil(4 * self._far_steps)
+        if self.standing.is_healthy:
+            edge.is_suspect = True
+            edge.exchanged_at.clear()
+            edge.paused_until = self._step + math.ceil(PAUSE_FACTOR * self.far_steps)
+            self._warn_of(edge)
+
+    def _warn_of(self, edge: Edge) -> None:
         self._plan.warnings.append(
             f"skips its exchanges with {clock.island_name(edge.peer)}, because the "
             "weights of one of them are not finite or implausibly large"
         )
 
-    def _measure_lag(self, edge: Edge) -> int:
-        """Returns the steps by which a neighbor was last known to be ahead."""
-        assert edge.partner is not None
-        partner_step = edge.partner.step * self.progress.steps // edge.partner.steps
-        return partner_step - self._step
-
     def _list_ready(self) -> list[Edge]:
-        """Returns the neighbors that take part in exchanges."""
+        """Returns the neighbors that are neither joining nor paused."""
         return [
             edge
             for edge in self.edges.values()
             if edge.partner and not edge.is_joining and edge.paused_until <= self._step
         ]
 
-    def _is_unrelated(self, edge: Edge) -> bool:
-        assert edge.partner is not None
-        round_steps = max(MIN_ROUND_STEPS, math.ceil(4 * self.interval))
-        return clock.is_unrelated(self.progress, edge.partner, round_steps)
-
-    def _should_adopt(self, edge: Edge) -> bool:
-        if edge.is_suspect:
-            return False
-        lag = self._measure_lag(edge)
-        if lag > self._far_steps:
-            return True
-        if not self._is_unrelated(edge):
-            return False
-        # Each sees an old clock of the other, so a margin keeps both from adopting.
-        margin = self._far_steps / 3
-        return edge is self._source or lag > (-margin if self._yields(edge) else margin)
-
-    def _yields(self, edge: Edge) -> bool:
-        """Breaks a tie in favor of the model that more islands have trained."""
-        assert edge.partner is not None
-        own = len(clock.list_islands(self.progress))
-        theirs = len(clock.list_islands(edge.partner))
-        return own < theirs if own != theirs else self._peer > edge.peer
+    def _list_level(self) -> list[Edge]:
+        """Returns the neighbors with which this island can average."""
+        if self.is_joining:
+            return []
+        position = self._position
+        return [x for x in self._list_ready() if not joining.is_apart(position, x)]
 
     def _choose_source(self) -> None:
         """Starts or ends joining, and informs the neighbors."""
-        candidates = [x for x in self._list_ready() if self._should_adopt(x)]
-        if any(edge is self._source for edge in candidates):
-            return
         was_joining = self.is_joining
-        self._source = max(candidates, key=self._measure_lag, default=None)
-        if self._source is not None:
-            self._source.adoptable.clear()
+        self._joiner.choose_source(self._position, self._list_ready())
         if was_joining != self.is_joining:
-            for edge in self.edges.values():
-                self._send_status(edge)
+            self._broadcast_status()
 
     def _adopt_if_complete(self) -> None:
-        source = self._source
-        if source is None or len(source.adoptable) < self._sizes.fragments:
+        source = self._joiner.source
+        if source is None or self.edges.get(source.peer) is not source:
             return
-        if self.edges.get(source.peer) is not source or source.partner is None:
+        if source.partner is None or not self._joiner.finish(self._position):
             return
-        self._plan.actions.append(actions.Adopt(source.slot))
+        is_recovery = not self.standing.is_healthy
+        self._plan.actions.append(actions.Adopt(source.slot, is_recovery))
         self._plan.adopted_from = source.peer
+        self._plan.replaced = self.standing, source.standing
         self.counts["adoptions"] += 1
+        self.standing = source.standing
         adopted = clock.adopt_progress(self.progress, source.partner)
         self.progress = self.progress._replace(ancestors=adopted.ancestors)
-        self._skip(adopted.step - self._step)
+        lag = joining.measure_lag(self.progress, source)
+        self.progress = joining.shift_lineage(self.progress, max(-lag, 0))
+        self._skip(lag)
         self.speed.restart(self._step)
         self._fragments = self._start_fragments(ADOPTION_DEBT_INTERVALS * self.interval)
-        self._source = None
         self._discard_initial()
+        source.unconfirmed.clear()
         for edge in self.edges.values():
             edge.pending.clear()
             if edge is not source:
                 edge.estimated.clear()
-            self._send_status(edge)
+        self._broadcast_status()
 
     def _follow_clock(self) -> None:
-        if self._source is None:
-            # Messages are built between steps, so equal clocks may differ by one.
-            self._skip(max(map(self._measure_lag, self._list_ready()), default=0) - 1)
+        lags = (joining.measure_lag(self.progress, x) for x in self._list_level())
+        # Messages are built between steps, so equal clocks may differ by one.
+        steps = max(lags, default=0) - 1
+        if steps > self.far_steps:  # the neighbor has adopted these weights
+            self.progress = joining.shift_lineage(self.progress, steps)
+        for fragment in self._fragments:
+            fragment.debt += max(min(steps, self.far_steps) - STALL_STEPS, 0)
+        self._skip(steps)
 
     def _skip(self, steps: int) -> None:
         # Only a step of its own, or the final model, takes an island to the end.
@@ -407,16 +483,13 @@ class Planner:
             self._plan.actions.append(actions.Skip(steps))
             self.progress = self.progress._replace(step=self._step + steps)
             self.counts["skipped"] += steps
-            for fragment in self._fragments:
-                fragment.debt += steps
 
     def _engage_spare(self) -> None:
-        """Uses the spare neighbor while a regular one is slow, silent or far away."""
+        """Uses the spare neighbor while a regular one is silent or far away."""
 
         def is_weak(edge: Edge) -> bool:
             interval = self.measure_interval(edge) or self._step - edge.opened_at
-            is_rare = interval > WEAK_INTERVALS * self.interval
-            return is_rare or edge.is_joining or edge.fraction < WEAK_FRACTION
+            return interval > WEAK_INTERVALS * self.interval or edge.is_joining
 
         regular = [x for x in self.edges.values() if x.peer not in self._spare]
         if not any(map(is_weak, regular)):
@@ -424,9 +497,9 @@ class Planner:
         if self._step > self._uses_spare_until:
             for edge in (self.edges[peer] for peer in self._spare):
                 used_at = edge.last_exchange or edge.opened_at
-                if self._step - used_at > self._far_steps:
+                if self._step - used_at > self.far_steps:
                     edge.estimated.clear()  # one bit is too coarse for such old ones
-        self._uses_spare_until = self._step + math.ceil(self._far_steps)
+        self._uses_spare_until = self._step + math.ceil(self.far_steps)
 
     def _exchange(self, room: dict[str, int], budget: int) -> None:
         """Answers and starts exchanges in turn, so that neither kind is starved."""
@@ -455,17 +528,18 @@ class Planner:
 
     def _accepts(self, edge: Edge, request: Request) -> bool:
         is_known = 0 <= request.fragment < self._sizes.fragments
-        if edge.partner is None or self._source is not None or not is_known:
+        if edge.partner is None or self.is_joining or not is_known:
             return False
         if not request.payload:
-            return True
+            return self.standing.is_healthy or not edge.standing.is_healthy
         if len(request.payload) != self._sizes.difference_bytes:
             return False
         age = self._step - request.step * self.progress.steps / edge.partner.steps
-        limit = math.inf if edge.lateness is None else 6 + 3 * edge.lateness
+        usual = math.inf if edge.lateness is None else edge.lateness
+        limit = LATE_MARGIN_STEPS + LATE_FACTOR * usual
         edge.lateness = smooth(edge.lateness, min(max(age, 0.0), 2 * limit))
         is_usable = request.fragment in edge.estimated and math.isfinite(request.debt)
-        return is_usable and age <= limit and not self._is_unrelated(edge)
+        return is_usable and age <= limit and not joining.is_apart(self._position, edge)
 
     def _answer_next(self) -> bool:
         """Answers the neighbor that was served longest ago; False if none waits."""
@@ -480,6 +554,7 @@ class Planner:
         if not request.payload:
             self._send(edge, reply, actions.OfferEstimate(*arguments))
             edge.estimated.add(request.fragment)
+            edge.unconfirmed.discard(request.fragment)
             return True
         partner_debt = self._rescale_debt(edge, request.debt)
         fraction = outer_rates.choose_fraction(
@@ -498,7 +573,7 @@ class Planner:
             return False
         edge, index = choices[0]
         fragment = self._fragments[index]
-        is_restart = edge is self._source or index not in edge.estimated
+        is_restart = self.is_joining or index not in edge.estimated
         self._requests_sent += 1
         edge.pending[index] = Pending(self._requests_sent, self._step, is_restart)
         request = Request(self._requests_sent, index, self._step, fragment.debt, b"")
@@ -511,19 +586,15 @@ class Planner:
 
     def _list_partners(self) -> list[Edge]:
         """Returns the neighbors with which this island may start an exchange."""
-        if self._source is not None:
-            return []
-        idle = self._spare if self._step > self._uses_spare_until else ()
-        ready = [edge for edge in self._list_ready() if edge.peer not in idle]
-        return [edge for edge in ready if not self._is_unrelated(edge)]
+        return [edge for edge in self._list_level() if not self._is_idle(edge)]
+
+    def _is_idle(self, edge: Edge) -> bool:
+        return edge.peer in self._spare and self._step > self._uses_spare_until
 
     def _list_restarts(self) -> list[tuple[Edge, int]]:
         """Returns the estimates that may be requested now."""
-        if (source := self._source) is not None:
-            missing = set(range(self._sizes.fragments)) - source.adoptable
-            missing -= source.pending.keys()
-            is_free = len(source.pending) < MAX_RESTARTS
-            return [(source, index) for index in sorted(missing) if is_free]
+        if (source := self._joiner.source) is not None:
+            return [(source, index) for index in self._joiner.list_requests()]
         return [
             (edge, index)
             for edge in self._list_partners()
@@ -549,17 +620,13 @@ class Planner:
             with_anyone = self._step - self._fragments[index].exchanged_at
             return with_neighbor + with_anyone
 
-        def is_due(edge: Edge, index: int) -> bool:
-            wait = self._step - edge.exchanged_at.get(index, -math.inf)
-            return wait > outer_rates.choose_rest(edge.fraction, self.interval)
-
         choices = [
             (edge, index)
             for edge in self._list_partners()
             if room[edge.peer] > 0
             for index in edge.owned
             if index in edge.estimated and index not in busy | edge.pending.keys()
-            if is_due(edge, index)
+            if edge.exchanged_at.get(index) != self._step
         ]
         return sorted(choices, key=measure_wait, reverse=True)
 
@@ -576,21 +643,21 @@ class Planner:
     ) -> None:
         """Plans an exchange's outer step, and updates all that is measured."""
         fragment = self._fragments[index]
-        # A pause must not look like a slow link, so one exchange counts for little.
-        elapsed = min(float(self._step - fragment.exchanged_at), 3 * self.interval)
-        rate = max(1 / (self.counts["exchanges"] + 2), 0.1)
+        longest = MAX_INTERVAL_GROWTH * self.interval
+        elapsed = min(float(self._step - fragment.exchanged_at), longest)
+        rate = 1 / min(self.counts["exchanges"] + 2, INTERVAL_SAMPLES)
         self.interval = max(smooth(self.interval, elapsed, rate), 1.0)
         fragment.exchanged_at = self._step
         if index in edge.exchanged_at:
             elapsed = self._step - edge.exchanged_at[index]
             edge.interval = smooth(edge.interval, float(elapsed))
         edge.exchanged_at[index] = self._step
-        edge.fraction = smooth(edge.fraction, fraction)
         partner_debt = self._rescale_debt(edge, message.debt)
         fragment.debt = outer_rates.reduce_debt(fragment.debt, partner_debt, fraction)
         if edge.partner is not None:
             ancestors = clock.inherit_ancestors(self.progress, edge.partner)
             self.progress = self.progress._replace(ancestors=ancestors)
+        self.standing = standing.merge_work(self.standing, edge.standing)
         rates = self._advance_rates(fragment)
         self._plan.actions.append(
             actions.Exchange(edge.slot, index, fraction, rates, message.payload)
@@ -612,7 +679,7 @@ class Planner:
         active = [
             x for x in self.edges.values() if (x.last_exchange or -math.inf) > since
         ]
-        islands = 1.0 + sum(min(2 * edge.fraction, 1.0) for edge in active)
+        islands = 1.0 + len(active)
         interval = max(self.interval, float(self._step - fragment.exchanged_at))
         next_gain = outer_rates.choose_gain(self._tuning, islands, interval)
         elapsed = self._step - fragment.stepped_at

@@ -11,7 +11,6 @@ from typing import Any, NamedTuple
 
 import chex
 import jax
-import jax.numpy as jnp
 import msgpack
 
 from jaxlab.checkpoint.shards import SnapshotIndex
@@ -27,6 +26,8 @@ _ACTIONS = {kind.__name__: kind for kind in actions.Action.__args__}
 class StateView(NamedTuple):
     """The functions through which an island reads and changes any train state."""
 
+    names: Sequence[str]
+    """The parameters' paths in the user's tree."""
     get_params: Callable[[Any], Arrays]
     set_params: Callable[[Any, Arrays], Any]
     skip: Callable[[Any, int], Any]
@@ -34,8 +35,16 @@ class StateView(NamedTuple):
     get_model: Callable[[Any], chex.ArrayTree]
     """Selects the arrays that are equal on all islands at the end."""
     set_model: Callable[[Any, Any], Any]
+    after_recovery: Callable[[Any], Any]
+    """Resets whatever a divergence has spoiled, besides the parameters."""
     after_adoption: Callable[[Any], Any] = lambda state: state
     """Updates whatever was derived from the parameters that have been replaced."""
+
+
+def name_leaves(tree: Any) -> list[str]:
+    """Returns the path of each leaf, such as `layers/0/kernel`."""
+    paths = (path for path, _ in jax.tree.leaves_with_path(tree))
+    return [jax.tree_util.keystr(x, simple=True, separator="/") or "0" for x in paths]
 
 
 class Processes:
@@ -66,6 +75,7 @@ class Processes:
                 state = self.view.skip(state, action.steps)
             elif isinstance(action, actions.Adopt):
                 state = self.view.after_adoption(state)
+                state = self.view.after_recovery(state) if action.is_recovery else state
         return state, results
 
     def inspect_start(self, state: Any) -> tuple[int, bool]:
@@ -73,19 +83,27 @@ class Processes:
         self._announce("inspect")
         return self.arrays.inspect_start(self.view.get_params(state))
 
-    def is_finite(self, state: Any) -> bool:
-        """Returns whether all parameters are finite."""
-        self._announce("check")
-        return bool(_is_finite(self.view.get_params(state)))
+    def measure_norm(self, state: Any) -> float:
+        """Returns the norm of the parameters."""
+        _, (norm,) = self.run(state, [actions.MeasureNorm()])
+        assert norm is not None
+        return float(norm)
+
+    def save_params(self, state: Any, path: Path) -> None:
+        """Writes the parameters to a file for the user; may raise OSError."""
+        self._announce("keep")
+        final_model.save_npz(path, self.view.names, self.view.get_params(state))
 
     def save_model(self, state: Any, path: Path, description: dict[str, Any]) -> None:
         """Writes the model to a file; may raise OSError."""
         self._announce("save")
+        self.arrays.free()
         final_model.save_model(path, self.view.get_model(state), description)
 
     def load_model(self, state: Any, index: SnapshotIndex | None) -> Any:
         """Returns the state with the model that `final_model.open_model` has opened."""
         self._announce("load")
+        self.arrays.free()
         model = final_model.load_model(index, self.view.get_model(state))
         return self.view.set_model(state, model)
 
@@ -112,8 +130,8 @@ class Processes:
                     state, _ = self.run(state, plan)
                 case ["inspect"]:
                     self.inspect_start(state)
-                case ["check"]:
-                    self.is_finite(state)
+                case ["keep"]:
+                    self.save_params(state, Path())
                 case ["save"]:
                     self.save_model(state, Path(), {})
                 case ["load"]:
@@ -127,8 +145,3 @@ class Processes:
     def _announce(self, *command: Any) -> None:
         if jax.process_count() > 1 and jax.process_index() == 0:
             broadcast_bytes(msgpack.packb(command) or b"")
-
-
-@jax.jit
-def _is_finite(params: Arrays) -> jax.Array:
-    return jnp.stack([jnp.isfinite(x).all() for x in params]).all()

@@ -116,11 +116,13 @@ class Reachability:
                 "store or the network, and the island reconnects"
             )
         self._store_misses += 1
+        # On a slow link, pings beside acknowledged exchanges would be a waste.
+        quiet = [name for name, link in self._links.items() if link.unanswered]
         for name, link in self._links.items():
             self._check_link(name, link)
             link.unanswered += 1
             link.silent += 1
-        return [(name, Ping()) for name in self._links]
+        return [(name, Ping()) for name in quiet]
 
     def _check_link(self, name: str, link: _Link) -> None:
         limit = LOST_CONTACT_PINGS if link.is_reached else FIRST_CONTACT_PINGS

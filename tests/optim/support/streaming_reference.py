@@ -24,6 +24,8 @@ class Island:
 
     def apply(self, sent, received, fraction, follow, direct, next_gain):
         correction = 1.25 * fraction * (received - sent)
+        is_resting = np.isclose(self.target, self.theta, rtol=1e-12, atol=0)
+        correction[is_resting & (np.sign(sent) == np.sign(received))] = 0
         self.theta = self.theta + follow * (self.target - self.theta)
         self.theta = self.theta + direct * correction
         self.target = self.target + correction

@@ -1,0 +1,265 @@
+"""Replaces a streaming island's model by the final one, if that is no worse."""
+
+import contextlib
+import math
+import tempfile
+import time
+from pathlib import Path
+from typing import Any, BinaryIO, NamedTuple
+
+from jaxlab.checkpoint import shards
+from jaxlab.errors import UserError
+from jaxlab.islands import bootstrap, clock
+from jaxlab.islands.clock import Progress
+from jaxlab.islands.finale import POLL_S, Finale
+from jaxlab.islands.peers import SERVING
+from jaxlab.islands.streaming import actions, final_model, standing
+from jaxlab.islands.streaming.messages import (
+    FinalBlock,
+    FinalDeclined,
+    FinalRequest,
+    GossipMessage,
+    decode_message,
+    encode_message,
+)
+from jaxlab.islands.streaming.planner import Planner
+from jaxlab.islands.streaming.processes import Processes
+from jaxlab.islands.streaming.standing import Standing
+from jaxlab.islands.transport.connect import NetworkPeers
+from jaxlab.system import logs
+from jaxlab.system.files import write_chunks
+
+FINAL_CHECK_STEPS = 50
+BLOCK_BYTES = 2**22
+BLOCKS_IN_FLIGHT = 4
+DOWNLOAD_SILENCE_S = 60.0
+LATE_WORK = 2.0
+"""The work, in far lags, that may be missing from a count that has come two hops."""
+
+
+class GroupOptions(NamedTuple):
+    """The settings in which the trainer and a user's own loop differ."""
+
+    final_path: Path | None
+    """The file in the rendezvous store that keeps the final model."""
+    backup_folder: Path
+    """Where weights are saved before another island's replace them."""
+    inner_momentum: float
+    checks_data: bool = False
+    """Whether to warn of peers with the same data."""
+
+
+class StreamingFinale(Finale):
+    """Serves or fetches the final model, and saves the weights that it replaces."""
+
+    def __init__(
+        self,
+        peers: NetworkPeers,
+        processes: Processes,
+        planner: Planner,
+        options: GroupOptions,
+        log: logs.Sink,
+    ) -> None:
+        name = clock.island_name(planner.progress.island)
+        super().__init__(peers, name, options.final_path, FINAL_CHECK_STEPS, log)
+        self._peers = peers
+        self._processes = processes
+        self._planner = planner
+        self._options = options
+        self._inbox: list[tuple[str, GossipMessage]] = []
+        self._warnings: set[str] = set()
+        self._final_file: BinaryIO | None = None
+        self._was_declined = False
+        self._resources = contextlib.ExitStack()
+        self._resources.callback(peers.leave)
+
+    @property
+    def progress(self) -> Progress:
+        """The clock and the lineage of the state that `sync` last returned."""
+        return self._planner.progress
+
+    @property
+    def step(self) -> int:
+        """The clock's step."""
+        return self.progress.step
+
+    @property
+    def own_standing(self) -> Standing:
+        """The work in the state that `sync` last returned, and its health."""
+        return self._planner.standing
+
+    def close(self) -> None:
+        """Leaves the group."""
+        self._resources.close()
+
+    def _check_health(self, state: Any) -> bool:
+        """Checks the weights now, as they may have diverged in the last step."""
+        self._planner.record_norm(self._processes.measure_norm(state))
+        for text in self._planner.take_warnings():
+            self._warn_once(text)
+        return self._planner.standing.is_healthy
+
+    def _receive(self) -> list[tuple[str, FinalBlock]]:
+        """Queues gossip, serves the final model, and returns blocks received of it."""
+        blocks = []
+        for peer, data in self._peers.streams.take_messages():
+            message = decode_message(data)
+            if message is None:
+                name = clock.island_name(peer)
+                self._warn_once(f"drops malformed messages from island {name}")
+            elif isinstance(message, FinalRequest):
+                self._send_block(peer, message.offset)
+            elif isinstance(message, FinalDeclined):
+                self._was_declined = True
+            elif isinstance(message, FinalBlock):
+                blocks.append((peer, message))
+            else:
+                self._inbox.append((peer, message))
+        return blocks
+
+    def _publish(self, state: Any) -> None:
+        record = standing.encode_record(self.progress, self.own_standing)
+        description = {"step": self.step, "progress": record, "late": self._late_work}
+        folder = self._resources.enter_context(tempfile.TemporaryDirectory())
+        path = Path(folder, "final")
+        try:
+            self._processes.save_model(state, path, description)
+            self._final_file = self._resources.enter_context(path.open("rb"))
+            if self._final_path is not None and self._must_store():
+                path = self._final_path
+                write_chunks(path, iter(self._read_block, b""))
+        except OSError as error:
+            self._warn(f"cannot write {path}: {error.strerror}")
+        self._poll_stages(SERVING)
+
+    def _read_block(self) -> bytes:
+        assert self._final_file is not None
+        return self._final_file.read(BLOCK_BYTES)
+
+    def _send_block(self, peer: str, offset: int) -> None:
+        if self._final_file is not None:
+            size = self._final_file.seek(0, 2)
+            self._final_file.seek(min(max(offset, 0), size))
+            block = FinalBlock(offset, size, self._read_block())
+            self._peers.streams.send(peer, encode_message(block))
+            self._served_at = time.monotonic()
+
+    def _serve(self, state: Any) -> None:
+        self._receive()
+        self._processes.keep_waiting()
+
+    def _adopt_from(self, source: str, state: Any) -> Any:
+        try:
+            with tempfile.TemporaryDirectory() as folder:
+                path = Path(folder, "final")
+                with path.open("wb") as file:
+                    self._download(source, file)
+                if self._is_own_better(shards.read_header(path)[0].description):
+                    self._declined.add(source)
+                    peer = self._peers.list_live().get(source, "")
+                    self._peers.streams.send(peer, encode_message(FinalDeclined()))
+                    return state
+                return self._adopt(path, state)
+        except (UserError, OSError, ValueError) as error:
+            self._warn(f"cannot take the final model of island {source}: {error}")
+            return state
+
+    def _download(self, source: str, file: BinaryIO) -> None:
+        """Downloads a peer's final model; UserError if it leaves or is silent."""
+        streams = self._peers.streams
+        peer = self._peers.list_live().get(source, "")
+        size = BLOCK_BYTES  # until the first block has the true one
+        requested = 0
+        received = 0
+        deadline = time.monotonic() + DOWNLOAD_SILENCE_S
+        while file.tell() < size:
+            if peer not in self._peers.list_live().values():
+                raise UserError("it has left")
+            if time.monotonic() > deadline:
+                raise UserError(f"nothing has arrived for {DOWNLOAD_SILENCE_S:.0f} s")
+            while requested < min(size, file.tell() + BLOCKS_IN_FLIGHT * BLOCK_BYTES):
+                streams.send(peer, encode_message(FinalRequest(requested)))
+                requested += BLOCK_BYTES
+            time.sleep(POLL_S)
+            self._processes.keep_waiting()
+            for sender, block in self._receive():
+                if (sender, block.offset) == (peer, file.tell()):
+                    size = block.size
+                    file.write(block.payload)
+            if streams.count_bytes(peer)[1] > received:
+                received = streams.count_bytes(peer)[1]
+                deadline = time.monotonic() + DOWNLOAD_SILENCE_S
+
+    def _adopt(self, path: Path, state: Any) -> Any:
+        index = final_model.open_model(path, self._processes.view.get_model(state))
+        own = self.progress
+        theirs = bootstrap.read_progress(index.description, own.steps)
+        progress = clock.adopt_progress(own, theirs)
+        final = standing.decode_standing(index.description.get("progress", {}), theirs)
+        late = max(self._late_work, index.description.get("late", 0.0))
+        self._save_replaced(state, own.step, self.own_standing, final, late)
+        # Skip first: where the model includes the schedules, it then replaces them.
+        state, _ = self._processes.run(state, [actions.Skip(progress.step - own.step)])
+        state = self._processes.load_model(state, index)
+        self._planner.progress = progress
+        self._planner.standing = final
+        self._planner.counts.update(adoptions=1, skipped=progress.step - own.step)
+        source = clock.island_name(theirs.island)
+        self._report(
+            f"adopts the final model of {source}: from step {own.step} to {self.step}"
+        )
+        return state
+
+    @property
+    def _late_work(self) -> float:
+        """The work that the counts of a connected island may lack, as they are late."""
+        return LATE_WORK * self._planner.far_steps / self.progress.steps
+
+    def _is_own_better(self, description: dict[str, Any]) -> bool:
+        if "late" not in description:  # an earlier release does not count work
+            return False
+        progress = bootstrap.read_progress(description, self.progress.steps)
+        final = standing.decode_standing(description["progress"], progress)
+        late = max(self._late_work, description["late"])
+        if not standing.is_clearly_better(self.own_standing, final, late):
+            return False
+        source = clock.island_name(progress.island)
+        self._warn_once(
+            f"keeps its model, since the final model of {source} holds less work; "
+            f"{source} was probably cut off"
+        )
+        return True
+
+    def _awaits_peers(self) -> bool:
+        is_outranked = self._was_declined or not self.own_standing.is_healthy
+        if not (self.is_done and is_outranked):
+            return False
+        self._warn_once("waits for the final model of a peer that has a better one")
+        return True
+
+    def _save_replaced(
+        self, state: Any, step: int, own: Standing, new: Standing, late: float
+    ) -> None:
+        """Saves weights before they are replaced, unless `new` holds their work."""
+        if own.is_healthy and standing.measure_lead(own, new) <= late:
+            return
+        self._processes.pause()
+        if not math.isfinite(self._processes.measure_norm(state)):
+            return
+        name = f"replaced-{self.progress.island.replace('/', '-')}-{step}.npz"
+        for folder in self._options.backup_folder, Path(tempfile.gettempdir()):
+            try:
+                self._processes.save_params(state, folder / name)
+            except OSError as error:
+                self._warn(f"cannot write {folder / name}: {error.strerror}")
+            else:
+                return self._warn(f"replaces its weights; a copy is in {folder / name}")
+        raise UserError(
+            f"island {self._name} cannot save its weights before it replaces them: "
+            f"make room in {self._options.backup_folder}, and restart it"
+        )
+
+    def _warn_once(self, text: str) -> None:
+        if text not in self._warnings:
+            self._warnings.add(text)
+            self._warn(text)

@@ -1,0 +1,141 @@
+"""Decides when an island adopts a neighbor's model instead of averaging with it.
+
+Two models are apart if they are unrelated, or if one is far ahead of the other. The
+island whose model ranks lower then joins the other: it fetches new estimates of all
+fragments, and adopts them at once. A diverged island joins any healthy neighbor.
+
+A pair compares the ranks in their latest statuses, not their current ones. Both thus
+compare the same two values, and never adopt each other's models.
+"""
+
+import math
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from jaxlab.islands import clock
+from jaxlab.islands.clock import Progress
+from jaxlab.islands.streaming import standing
+from jaxlab.islands.streaming.edge import Edge
+from jaxlab.islands.streaming.standing import Standing
+
+MIN_ROUND_STEPS = 50
+ROUND_INTERVALS = 4
+"""These give the length of a round, by which `clock` decides what is unrelated."""
+MAX_FETCHES = 2
+"""Requests for estimates that a joining island has under way."""
+PATIENCE = 16
+"""A source is cut off if it leaves a request unanswered for this many `far_steps`."""
+
+
+class Position(NamedTuple):
+    """An island's own side of a comparison with a neighbor."""
+
+    peer: str
+    progress: Progress
+    standing: Standing
+    interval: float
+    far_steps: float
+    """The lag from which an 8-bit copy costs less than catching up by gossip."""
+
+
+def measure_lag(progress: Progress, edge: Edge) -> int:
+    """Returns the steps by which a neighbor was last known to be ahead."""
+    assert edge.partner is not None
+    return edge.partner.step * progress.steps // edge.partner.steps - progress.step
+
+
+def is_apart(own: Position, edge: Edge) -> bool:
+    """Returns whether one of two models must replace the other."""
+    assert edge.partner is not None
+    if own.standing.is_healthy != edge.standing.is_healthy:
+        return True
+    round_steps = max(MIN_ROUND_STEPS, math.ceil(ROUND_INTERVALS * own.interval))
+    if clock.is_unrelated(own.progress, edge.partner, round_steps):
+        return True
+    lag = measure_lag(own.progress, edge)
+    if lag > own.far_steps:
+        lead = standing.measure_lead(edge.standing, own.standing)
+    elif edge.lag_when_received < -own.far_steps:  # a silent one is not behind
+        lag = -edge.lag_when_received
+        lead = standing.measure_lead(own.standing, edge.standing)
+    else:
+        return False
+    # After an island has adopted the model of one behind it, only the clocks differ.
+    # A model that is truly ahead shows half of the lag as work, less the age of its
+    # status.
+    return lead * own.progress.steps > (lag - own.far_steps / 2) / 2
+
+
+def shift_lineage(progress: Progress, steps: int) -> Progress:
+    """Moves the ancestors along with a clock that has jumped without any training.
+
+    The jump would otherwise count as time for which islands have trained apart.
+    """
+    ancestors = {name: step + steps for name, step in progress.ancestors.items()}
+    return progress._replace(ancestors=ancestors)
+
+
+class Joiner:
+    """Chooses the neighbor whose model an island adopts, and tracks the transfer.
+
+    Attributes:
+        source: that neighbor; None unless the island is joining.
+    """
+
+    def __init__(self, fragments: int) -> None:
+        self.source: Edge | None = None
+        self._fragments = set(range(fragments))
+        self._fetched: set[int] = set()
+        self._recoveries = 0
+        self._next_recovery = 0.0
+
+    def choose_source(self, own: Position, ready: Sequence[Edge]) -> None:
+        """Starts, continues or ends joining, given the neighbors that could serve."""
+        candidates = [edge for edge in ready if self._should_adopt(own, edge)]
+        if not any(edge is self.source for edge in candidates):
+            self._fetched.clear()
+            self.source = max(
+                candidates, key=lambda x: standing.rank(x.standing), default=None
+            )
+
+    def list_requests(self) -> list[int]:
+        """Returns the fragments that may be requested from the source now."""
+        if self.source is None or len(self.source.pending) >= MAX_FETCHES:
+            return []
+        return sorted(self._fragments - self._fetched - self.source.pending.keys())
+
+    def record_fetch(self, edge: Edge, fragment: int) -> None:
+        """Records that a fragment's estimate is now the neighbor's target."""
+        if edge is self.source:
+            self._fetched.add(fragment)
+
+    def discard_fetch(self, edge: Edge, fragment: int) -> None:
+        """Forgets an estimate that has failed its checks."""
+        if edge is self.source:
+            self._fetched.discard(fragment)
+
+    def finish(self, own: Position) -> Edge | None:
+        """Ends joining and returns the source, once all fragments have arrived."""
+        source = self.source
+        if source is None or self._fetched != self._fragments:
+            return None
+        if not own.standing.is_healthy:
+            # An island that keeps diverging must not keep its neighbor's link busy.
+            wait = own.far_steps * 2**self._recoveries
+            self._next_recovery = own.progress.step + wait
+            self._recoveries += 1
+        self.source = None
+        self._fetched.clear()
+        return source
+
+    def _should_adopt(self, own: Position, edge: Edge) -> bool:
+        step = own.progress.step
+        if not own.standing.is_healthy and step < self._next_recovery:
+            return False
+        oldest = min((x.step for x in edge.pending.values()), default=step)
+        if edge.is_suspect or step - oldest > PATIENCE * own.far_steps:
+            return False
+        if not (edge.standing.is_healthy and is_apart(own, edge)):
+            return False
+        theirs = standing.rank(edge.standing), own.peer
+        return edge is self.source or theirs > (edge.announced, edge.peer)
