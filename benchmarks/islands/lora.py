@@ -4,7 +4,7 @@
 
 Every job is `jaxlab train finetune_hf` on one CPU core, with unpadded steps, and two
 run at a time. The islands' link has a 50 ms round trip. Streaming gossip lengthens the
-steps of two islands by a factor of up to 1.6, so the control `one, higher rate` trains
+steps of two islands by a factor of up to 1.9, so the control `one, higher rate` trains
 one machine at that multiple of the learning rate. The islands have the `b1` that the
 guide recommends, and nothing is tuned.
 """
@@ -20,7 +20,6 @@ from typing import Any
 
 from benchmarks.common import namespaces
 from benchmarks.common.report import print_report
-from benchmarks.islands.support.real_clock import ROUND_TRIP_S
 from benchmarks.islands.support.router import open_router
 from benchmarks.islands.support.wires import Wires
 from jaxlab.cli import run_main
@@ -28,7 +27,8 @@ from jaxlab.errors import UserError
 from jaxlab.system.flags import parse_options
 
 LEARNING_RATE = 3e-4
-GAIN = 1.6
+ROUND_TRIP_S = 0.05
+GAIN = 1.9
 FLAGS = (
     "--init.path HuggingFaceTB/SmolLM2-135M-Instruct --data.corpus pydocs "
     "--lora.rank 16 --batch-size 1 --seq-len 128 --evaluate.every 0 "

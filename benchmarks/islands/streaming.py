@@ -1,15 +1,14 @@
 """Measures streaming gossip on slow links by the real clock, beside its opponents.
 
-    python -m benchmarks.islands.streaming --out runs.json    # as root, 15 minutes
+    python -m benchmarks.islands.streaming --out runs.json    # as root, 45 minutes
 
-Four islands call `islands.join` with its defaults, each in a network namespace whose
-link has a 50 ms round trip. A sleep pads each step to 0.1 s, and exchanges add to that.
-The groups of all seeds run side by side. `loss` is that of the group's final model, on
-held-out text that tuning has not used; `seconds` ends with the last step.
+Four islands call `islands.join` with its defaults and Adam's usual `b1`, each in a
+network namespace whose link has a 75 ms round trip. A sleep pads each step to 0.15 s,
+and exchanges add to that. The groups of all seeds run side by side. `loss` is that of
+the group's final model, on held-out text that tuning has not used; `seconds` ends with
+the last step.
 
-- `streaming`: each of `arms.CASES`. `streaming, usual Adam` has one machine's learning
-  rate and a `b1` of 0.9.
-- `rounds`: islands that exchange int8 weights at a fixed interval, by the same clock.
+- `streaming`: each case of `arms.CASES`. `streaming, low b1` has a tuned momentum.
 - `diloco` and `alone` need no network. They get as many steps as fit into the seconds
   of streaming gossip, or into a multiple of them.
 """
@@ -18,7 +17,7 @@ import contextlib
 import dataclasses
 import functools
 import statistics
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import jax
@@ -27,43 +26,47 @@ import optax
 from benchmarks.common import namespaces
 from benchmarks.common.report import print_report
 from benchmarks.islands.support import arms, baselines
-from benchmarks.islands.support.arms import CASES, REPORT_SIZES, STEP_S, Results
+from benchmarks.islands.support.arms import CASES, LONG, SHORT, STEP_S
 from benchmarks.islands.support.baselines import Inner
-from benchmarks.islands.support.island_process import CURVE_STEPS
+from benchmarks.islands.support.island_process import CURVE_POINTS
 from benchmarks.islands.support.real_clock import GroupRun, Testbed, open_testbed
+from benchmarks.islands.support.results import Results
 from benchmarks.noloco.support.task import Sizes
+from jaxlab._compat import use_compilation_cache
 from jaxlab.cli import run_main
 from jaxlab.errors import ConfigError
 from jaxlab.system.flags import parse_options
 
-ALONE_MULTIPLES = (1.0, 1.5, 2.0)
+ALONE_MULTIPLES = {LONG: (1.0, 2.0, 2.5, 3.0), SHORT: (1.0, 1.5, 2.0, 2.5)}
 
 
 @dataclasses.dataclass(frozen=True)
 class Options:
     """Prints each arm's losses as JSON."""
 
-    seeds: tuple[int, ...] = (21, 22, 23)
+    seeds: tuple[int, ...] = (31, 32, 33)
     """random seeds, which tuning has not used"""
-    cases: tuple[str, ...] = tuple(CASES)
+    cases: tuple[str, ...] = tuple(CASES)[:4]
     """conditions; see CASES in support/arms.py"""
-    steps: int = REPORT_SIZES.steps
-    """steps of the islands"""
+    steps: int = LONG
+    """steps of the islands; below 3,000, the settings are those tuned for 600"""
     simulated: bool = True
     """also run the arms that need no network"""
     out: str = ""
     """file that keeps finished runs, from which the benchmark resumes"""
 
+    @property
+    def length(self) -> int:
+        """The length of run whose tuned settings apply."""
+        return LONG if self.steps >= LONG else SHORT
 
-def list_live_arms(
-    options: Options,
-) -> Iterator[tuple[str, str, Inner, dict[str, Any]]]:
-    """Yields each real-clock arm's name, case, optimizer and settings for `join`."""
+
+def list_live_arms(options: Options) -> Iterator[tuple[str, str, Inner]]:
+    """Yields each real-clock arm's name, case and optimizer."""
     for case in options.cases:
-        yield "streaming", case, arms.STREAMING, {}
-        if case == "equal":
-            yield "rounds", case, *arms.ROUNDS
-            yield "streaming, usual Adam", case, arms.USUAL, {}
+        yield "streaming", case, arms.STREAMING[options.length]
+        if case == "equal" and options.length == SHORT:
+            yield "streaming, low b1", case, arms.LOW_B1
 
 
 def measure_live(options: Options, sizes: Sizes, results: Results) -> Iterator[dict]:
@@ -78,9 +81,9 @@ def measure_live(options: Options, sizes: Sizes, results: Results) -> Iterator[d
         def train(case: str, runs: list[GroupRun], has_curve: bool) -> list[dict]:
             return get_testbed().run(CASES[case], sizes, runs, has_curve)
 
-        for arm, case, inner, settings in list_live_arms(options):
-            runs = [GroupRun(seed, inner, settings) for seed in options.seeds]
-            has_curve = case == "equal" and arm in ("streaming", "rounds")
+        for arm, case, inner in list_live_arms(options):
+            runs = [GroupRun(seed, inner) for seed in options.seeds]
+            has_curve = case == "equal" and options.length == LONG
             compute = functools.partial(train, case, runs, has_curve)
             yield summarize(arm, case, results.get((case, sizes, runs), compute))
 
@@ -91,8 +94,7 @@ def measure_simulated(
     """Yields the rows of the opponents of a row of streaming gossip."""
     task = baselines.load_task(sizes)
     name = live["case"]
-    case = CASES[name]
-    steps = round(live["seconds"] / STEP_S)
+    steps = live["seconds"] / STEP_S
 
     def measure(arm: str, train: Any, count: int, has_curve: bool) -> dict:
         runs = [
@@ -104,33 +106,34 @@ def measure_simulated(
         ]
         return summarize(arm, name, runs)
 
-    if name in arms.DILOCO:
+    for multiple in ALONE_MULTIPLES[options.length] if name == "equal" else ():
+        setting = arms.ALONE[options.length]
+        train = functools.partial(baselines.train_alone, task, *setting)
+        count = round(multiple * steps)
+        yield measure(f"alone, {multiple:g} x", train, count, has_curve=multiple == 1)
+    if name in arms.DILOCO and options.length == LONG:
         train = functools.partial(
             baselines.train_streaming_diloco,
             task,
             *arms.DILOCO[name],
-            bits_per_step=case.bits_per_step / case.link_slowdown,
+            link=arms.describe_link(CASES[name]),
         )
-        yield measure("diloco", train, steps, has_curve=name == "equal")
-    if name == "equal":
-        train = functools.partial(baselines.train_alone, task, arms.USUAL)
-        yield measure("alone, usual Adam", train, steps, has_curve=False)
-    for multiple in ALONE_MULTIPLES if name == "equal" else ():
-        inner = arms.ALONE if multiple == 1 else arms.ALONE_LONGER
-        train = functools.partial(baselines.train_alone, task, inner)
-        count = round(multiple * steps)
-        yield measure(f"alone, {multiple:g} x", train, count, has_curve=multiple == 1)
+        yield measure("diloco", train, round(steps), has_curve=name == "equal")
 
 
 def follow(
-    sizes: Sizes, trajectory: Iterator[optax.Params], steps: int, has_curve: bool
+    sizes: Sizes,
+    trajectory: Iterator[Callable[[], optax.Params]],
+    steps: int,
+    has_curve: bool,
 ) -> dict[str, Any]:
     """Trains in simulated time, and returns a result like that of a live group."""
     task = baselines.load_task(sizes)
+    every = max(sizes.steps // CURVE_POINTS, 1)
     points = []
-    for step, params in enumerate(trajectory, 1):
-        if step == steps or (has_curve and step % CURVE_STEPS == 1 and step > 1):
-            points.append((round(step * STEP_S, 2), task.loss([params])))
+    for step, get_params in enumerate(trajectory, 1):
+        if step == steps or (has_curve and step % every == 0):
+            points.append((round(step * STEP_S, 2), task.loss([get_params()])))
     seconds, loss = points.pop()
     return {"seconds": seconds, "loss": loss, "curve": points}
 
@@ -157,7 +160,8 @@ def main(arguments: list[str]) -> None:
         )
     namespaces.stop_on_signals()
     jax.config.update("jax_cpu_enable_async_dispatch", False)
-    sizes = dataclasses.replace(REPORT_SIZES, steps=options.steps)
+    use_compilation_cache()
+    sizes = dataclasses.replace(arms.REPORT_SIZES, steps=options.steps)
     results = Results(options.out)
     rows = list(measure_live(options, sizes, results))
     for live in [

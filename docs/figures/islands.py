@@ -22,11 +22,12 @@ from matplotlib import pyplot as plt  # noqa: E402
 
 ARMS = {
     "alone, 1 x": ("One machine", "#777777"),
-    "rounds": ("Islands, int8 in rounds", "#009E73"),
     "diloco": ("Streaming DiLoCo, simulated", "#E69F00"),
-    "streaming": ("Islands, streaming gossip", "#0072B2"),
+    "streaming": ("Islands", "#0072B2"),
 }
-CASES = {"equal": "equal links", "one slow link": "one link\n4 × slower"}
+CASES = {"equal": "equal\nlinks", "one slow link": "one link\n4 × slower"}
+MULTIPLES = (2, 2.5, 3)
+"""One machine's longer runs, in multiples of the islands' time."""
 
 
 def plot_curves(axes: Any, rows: dict[tuple[str, str], dict]) -> None:
@@ -46,30 +47,32 @@ def plot_curves(axes: Any, rows: dict[tuple[str, str], dict]) -> None:
 
 
 def plot_final(axes: Any, rows: dict[tuple[str, str], dict]) -> None:
-    """Draws the final losses of each case."""
+    """Draws the final losses of each case, and those of one machine's longer runs."""
+
+    def plot_row(x: float, row: dict, color: str) -> None:
+        losses = [run["loss"] for run in row["runs"]]
+        axes.plot([x, x], [min(losses), max(losses)], color=color)
+        axes.plot(x, row["loss"], "o", color=color)
+
     for position, case in enumerate(CASES):
-        for shift, (arm, (_, color)) in enumerate(ARMS.items()):
-            row = rows.get((arm, "equal" if arm.startswith("alone") else case))
-            if row is not None:
-                x = position + 0.15 * (shift - 1.5)
-                losses = [run["loss"] for run in row["runs"]]
-                axes.plot([x, x], [min(losses), max(losses)], color=color)
-                axes.plot(x, row["loss"], "o", color=color)
-    axes.set_xticks(range(len(CASES)), CASES.values())
-    axes.set_xlim(-0.5, len(CASES) - 0.5)
-    axes.set_title("Final loss", fontsize="medium")
+        for shift, arm in (-0.15, "diloco"), (0.15, "streaming"):
+            plot_row(position + shift, rows[arm, case], ARMS[arm][1])
+    for position, multiple in enumerate(MULTIPLES, len(CASES)):
+        plot_row(position, rows[f"alone, {multiple:g} x", "equal"], "#777777")
+    labels = [*CASES.values(), *(f"{x:g} × the\ntime" for x in MULTIPLES)]
+    axes.set_xticks(range(len(labels)), labels, fontsize="small")
+    axes.set_xlim(-0.5, len(labels) - 0.5)
+    axes.set_title("Final loss, and one machine given longer", fontsize="medium")
 
 
 def main(path: str) -> None:
     """Writes the figure."""
     report = json.loads(Path(path).read_text())
     rows = {(row["arm"], row["case"]): row for row in report["rows"]}
-    figure, panels = plt.subplots(
-        1, 2, figsize=(8, 3.8), width_ratios=(5, 2), sharey=True, layout="constrained"
-    )
+    figure, panels = plt.subplots(1, 2, figsize=(8.6, 3.8), layout="constrained")
     plot_curves(panels[0], rows)
     plot_final(panels[1], rows)
-    panels[0].set_ylim(min(rows[arm, "equal"]["loss"] for arm in ARMS) - 0.05, 3.0)
+    panels[0].set_ylim(min(rows[arm, "equal"]["loss"] for arm in ARMS) - 0.05, 2.7)
     for axes in panels:
         axes.grid(alpha=0.3)
     figure.savefig(Path(__file__).with_suffix(".svg"), metadata={"Date": None})

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from jaxlab.errors import UserError
 
-CURVE_STEPS = 25
+CURVE_POINTS = 15
 
 
 class Trial(NamedTuple):
@@ -34,8 +34,11 @@ class Trial(NamedTuple):
 class IslandProcess:
     """Runs `serve` in a network namespace."""
 
-    def __init__(self, namespace: str) -> None:
-        command = ["ip", "netns", "exec", namespace, sys.executable, "-m", __name__]
+    def __init__(self, namespace: str, host: int) -> None:
+        # On one core XLA starts no threads, which would double a small step's cost.
+        cores = sorted(os.sched_getaffinity(0))
+        command = ["taskset", "-c", str(cores[host % len(cores)])]
+        command += ["ip", "netns", "exec", namespace, sys.executable, "-m", __name__]
         self._process = subprocess.Popen(
             command,
             cwd=Path(__file__).parents[3],
@@ -90,26 +93,28 @@ def run_trial(trial: Trial) -> Iterator[dict[str, Any]]:
 
     sizes = Sizes(**trial.sizes)
     task = load_task(sizes)
-    worker = Worker(task, Inner(*trial.inner), sizes.steps, trial.seed, trial.index)
+    inner = Inner(*trial.inner)
+    worker = Worker(task, inner, sizes.steps, trial.seed, trial.index)
     params = task.init(trial.seed)
-    island = islands.join(params, steps=sizes.steps, **trial.settings)
+    island = islands.join(
+        params, steps=sizes.steps, inner_momentum=inner.b1, **trial.settings
+    )
     started_at = last_step_at = 0.0
     snapshots = []
     for count, step in enumerate(island):
         deadline = time.monotonic() + trial.step_seconds
-        params = worker.train(params, step)
+        with _yield_to_others():
+            params = worker.train(params, step)
         time.sleep(max(deadline - time.monotonic(), 0))
         last_step_at = time.monotonic()
         params = island.sync(params)
         if count == 0:
-            if "inner_steps" in trial.settings:
-                _compile_rounds(island, jax.tree.leaves(params))
             yield {}
             while len(island._peers.list_live()) < trial.peers:
                 time.sleep(0.1)
             yield {}
             started_at = time.monotonic() - trial.step_seconds
-        elif trial.has_curve and count % CURVE_STEPS == 0:
+        elif trial.has_curve and count % max(sizes.steps // CURVE_POINTS, 1) == 0:
             copy = jax.tree.map(lambda x: x.copy(), params)
             snapshots.append((last_step_at - started_at, copy))
     yield {}
@@ -121,17 +126,12 @@ def run_trial(trial: Trial) -> Iterator[dict[str, Any]]:
     }
 
 
-def _compile_rounds(island: Any, arrays: list[Any]) -> None:
-    """Compiles the exchanges in rounds before the clock runs, as streaming does."""
-    import jax
-
-    exchange = island._group._exchange
-    state = arrays, island._outer
-    for fragment in range(exchange.fragments):
-        offer = exchange.offer(state, fragment)
-        message = tuple(jax.tree.leaves(offer.message))
-        for received in message, jax.device_get(message):
-            exchange.absorb(state, fragment, offer, received, (1.0, 1.0), (0.0, 0.0))
+@contextlib.contextmanager
+def _yield_to_others() -> Iterator[None]:
+    """Lets other islands' exchanges go first, as they would on hosts of their own."""
+    os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
+    yield
+    os.sched_setscheduler(0, os.SCHED_OTHER, os.sched_param(0))
 
 
 if __name__ == "__main__":

@@ -2,6 +2,7 @@
 
 import contextlib
 import dataclasses
+import itertools
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
@@ -15,19 +16,24 @@ from benchmarks.islands.support.wires import Wires
 from benchmarks.noloco.support.task import Sizes
 
 ISLANDS = 4
-ROUND_TRIP_S = 0.05
+ROUND_TRIP_S = 0.075
 
 
 class Case(NamedTuple):
-    """The conditions of a run. Faults and slowness affect the first island."""
+    """The conditions of a run. Faults and a slow link affect the first island."""
 
     bits_per_step: float = 0.25
     """What a link carries for each parameter, in each direction, headers included."""
     link_slowdown: float = 1.0
+    slow_islands: int = 0
     step_slowdown: float = 1.0
     islands: int = ISLANDS
     is_killed: bool = False
     """Whether it gets SIGKILL after a third of the run, and restarts from scratch."""
+
+    def get_slowdown(self, index: int) -> float:
+        """Returns the factor by which an island's steps are longer."""
+        return self.step_slowdown if index < self.slow_islands else 1.0
 
     def list_rates(self, parameters: int, step_seconds: float) -> list[float]:
         """Returns each island's bytes per second."""
@@ -40,8 +46,6 @@ class GroupRun(NamedTuple):
 
     seed: int
     inner: Inner
-    settings: dict[str, Any]
-    """Keywords of `islands.join`, beyond the name and the addresses."""
 
 
 class Testbed:
@@ -51,7 +55,7 @@ class Testbed:
         self._router = router
         self._parameters = parameters
         self._step_seconds = step_seconds
-        self._processes = [IslandProcess(name) for name in router.names]
+        self._processes = list(map(IslandProcess, router.names, itertools.count()))
 
     def run(
         self,
@@ -124,8 +128,8 @@ class Testbed:
             inner=run.inner,
             seed=run.seed,
             index=index,
-            step_seconds=self._step_seconds * (1 if index else case.step_slowdown),
-            settings=run.settings | names,
+            step_seconds=self._step_seconds * case.get_slowdown(index),
+            settings=names,
             peers=case.islands - 1,
             has_curve=has_curve and index == case.islands - 1,
         )
@@ -138,7 +142,7 @@ class Testbed:
     def _restart(self, trials: dict[int, Trial]) -> None:
         for host, trial in trials.items():
             self._processes[host].close()
-            self._processes[host] = IslandProcess(self._router.names[host])
+            self._processes[host] = IslandProcess(self._router.names[host], host)
             # Other data, or it would repeat what it has contributed.
             self._processes[host].send(trial._replace(index=ISLANDS, peers=0))
         for host in trials:
