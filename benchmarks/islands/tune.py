@@ -51,8 +51,6 @@ DILOCO = {
     "one slow link": [
         (Inner(3e-3, 0.6), Outer(1.5, 0.05, 4)),
         (Inner(2e-3, 0.6), Outer(2.2, 0.4, 4)),
-        (Inner(2e-3, 0.6), Outer(2.0, 0.2, 8)),
-        (Inner(1.4e-3, 0.6), Outer(2.6, 0.4, 4)),
     ],
 }
 STREAMING = {
