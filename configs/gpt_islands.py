@@ -5,8 +5,8 @@
 
 They exchange one-bit differences whenever their links are free, and never wait. Jobs
 may join, leave and crash at any time. On separate machines they also need
-`--island.rendezvous` and `--island.address`. Gossip has a momentum of its own, and would
-remove most of a `b1` above this one.
+`--island.rendezvous` and `--island.address`. Gossip has a momentum of its own, and
+would remove most of a `b1` above this one.
 """
 
 from dataclasses import replace

@@ -38,7 +38,7 @@ ALONE = {
     SHORT: (Inner(lr=3e-3, b1=0.7), Outer(gain=1.0, momentum=0.0)),
 }
 DILOCO = {
-    "equal": (Inner(lr=3e-3, b1=0.6), Outer(1.7, 0.25, fragments=4)),
+    "equal": (Inner(lr=2.2e-3, b1=0.6), Outer(1.9, 0.25, fragments=6)),
     "one slow link": (Inner(lr=2e-3, b1=0.6), Outer(2.2, 0.4, fragments=4)),
 }
 
