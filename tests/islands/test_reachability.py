@@ -10,7 +10,7 @@ import jax.numpy as jnp
 import pytest
 
 from jaxlab import islands
-from jaxlab.islands.membership.leases import Lease
+from jaxlab.islands.membership.leases import PINGS_MARK, Lease
 from jaxlab.islands.transport.reachability import Reachability
 from tests.support.waiting import PATIENCE_S, wait_until
 
@@ -25,7 +25,7 @@ class Pair:
         self.warnings = {"a": [], "b": []}
         self.ends = {k: Reachability(x.append) for k, x in self.warnings.items()}
         a = Lease("a", "1", "tcp://10.0.0.1:5", "one", 2, "m", "k", 10.0)
-        a = a._replace(answers_pings=True)
+        a = a._replace(life="1" + PINGS_MARK)
         b = a._replace(name="b", address="tcp://10.0.0.2:6", host="two", **fields_of_b)
         for own, other in (a, b), (b, a):
             self.ends[own.name].start(own)
@@ -88,7 +88,7 @@ def test_pauses_short_outages_and_earlier_versions_give_no_warning():
     pair.closed = set()
     pair.has_store = True
     assert not pair.run(100)
-    pair = Pair(answers_pings=False)
+    pair = Pair(life="1")
     pair.closed = {"b"}
     assert not pair.run(100)
 

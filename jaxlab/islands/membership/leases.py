@@ -17,6 +17,8 @@ PROTOCOL_VERSION = 2
 STREAMING = "by streaming gossip"
 """Part of the fingerprint of every island that uses it."""
 RENEWALS_PER_TERM = 5
+PINGS_MARK = "p"
+"""Ends the `life` of an island that answers pings; programs unpack a lease's fields."""
 RETENTION_TERMS = 100
 """Terms after which a dead island's lease is deleted."""
 
@@ -59,8 +61,11 @@ class Lease(NamedTuple):
     """Lower bound on the tickets issued, in case the store loses its counter."""
     relayed: bool = False
     """Whether `address` is a relay's."""
-    answers_pings: bool = False
-    """False up to version 0.5, whose silence therefore shows no outage."""
+
+    @property
+    def answers_pings(self) -> bool:
+        """False up to version 0.5, whose silence therefore shows no outage."""
+        return self.life.endswith(PINGS_MARK)
 
     @property
     def is_streaming(self) -> bool:

@@ -82,7 +82,7 @@ def connect_peers(
     keys = load_group_keys(where, key)
     store = open_store(where)
     observed = leases.discover_members(store)
-    incarnation = secrets.token_hex(8)
+    incarnation = secrets.token_hex(8) + leases.PINGS_MARK
     host = socket.gethostname()
     version = leases.PROTOCOL_VERSION
     public_key = keys.master_public
@@ -103,7 +103,7 @@ def connect_peers(
                     raise UserError(difference.describe(other_name))
     keys = keys._replace(address=endpoint)
     io_thread = IOThread(keys, incarnation, lease.relayed, max_mbit)
-    lease = lease._replace(address=forwarded or io_thread.address, answers_pings=True)
+    lease = lease._replace(address=forwarded or io_thread.address)
     entry = profiles.attach_profile(leases.encode_lease(lease), profile)
     try:
         if name in observed:  # take over a dead island's lease
