@@ -61,7 +61,7 @@ def test_being_cut_off_is_reported():
         assert not pair.run(100) and not a.reached and not pair.ends["b"].reached
         pair.closed = set()
         assert pair.run(2) == ["island a reaches island b again"]
-        assert not pair.run(100) and a.reached == {"b/1"}
+        assert not pair.run(100) and a.reached == {"b/1p"}
 
     pair.has_store = False
     a.record_store_error("the disk is gone")
