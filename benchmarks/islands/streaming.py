@@ -1,6 +1,6 @@
 """Measures streaming gossip on slow links by the real clock, beside its opponents.
 
-    python -m benchmarks.islands.streaming --out runs.json    # as root, 45 minutes
+    python -m benchmarks.islands.streaming --out runs.json    # as root, an hour
 
 Four islands call `islands.join` with its defaults and Adam's usual `b1`, each in a
 network namespace whose link has a 75 ms round trip. A sleep pads each step to 0.15 s,
@@ -37,7 +37,7 @@ from jaxlab.cli import run_main
 from jaxlab.errors import ConfigError
 from jaxlab.system.flags import parse_options
 
-ALONE_MULTIPLES = {LONG: (1.0, 2.0, 2.5, 3.0), SHORT: (1.0, 1.5, 2.0, 2.5)}
+ALONE_MULTIPLES = {LONG: (1.0, 2.0, 2.5), SHORT: (1.0, 1.5, 2.0)}
 
 
 @dataclasses.dataclass(frozen=True)

@@ -26,7 +26,7 @@ ARMS = {
     "streaming": ("Islands", "#0072B2"),
 }
 CASES = {"equal": "equal\nlinks", "one slow link": "one link\n4 × slower"}
-MULTIPLES = (2, 2.5, 3)
+MULTIPLES = (2, 2.5)
 """One machine's longer runs, in multiples of the islands' time."""
 
 

@@ -226,8 +226,11 @@ def _derive_pair(
     if name:
         new_name, twin = _invent_twins(name, rng)
         new_texts |= {name.text: new_name, name.shown: new_name}
-    texts = (substitute(text, new_texts) for text in request[:3])
-    request = Request(*texts, request.control)
+    request = request._replace(
+        instruction=substitute(request.instruction, new_texts),
+        subject=substitute(request.subject, new_texts),
+        value=substitute(request.value, new_texts),
+    )
 
     def rewrite(step: int, instruction: str) -> Example:
         page, action = solution[step]
