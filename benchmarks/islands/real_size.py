@@ -1,6 +1,6 @@
 """Runs two islands of 100M parameters through joining, gossip and the final model.
 
-    python -m benchmarks.islands.real_size    # 3 minutes, 8 GB
+    python -m benchmarks.islands.real_size    # Linux; 10 minutes, 14 GB
 
 A step adds a constant to the weights, so nearly all time and memory are jaxlab's. The
 second island starts late, and adopts the first one's model. For each way to call
@@ -10,11 +10,11 @@ include the model itself, and the CPU seconds that applying a fragment takes.
 
 import dataclasses
 import multiprocessing
-import resource
 import statistics
 import tempfile
 import time
 from concurrent.futures import ProcessPoolExecutor
+from pathlib import Path
 from typing import Any
 
 import jax
@@ -59,7 +59,9 @@ def make_params(matrices: int) -> list[jax.Array]:
 
 def read_peak_bytes() -> int:
     """Returns the most memory that this process has used."""
-    return 1024 * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+    # Unlike this count, `getrusage` includes the parent's peak.
+    status = Path("/proc/self/status").read_text()
+    return 1024 * int(status.partition("VmHWM:")[2].split()[0])
 
 
 def run_island(name: str, folder: str, matrices: int, arm: str) -> dict[str, Any]:

@@ -21,7 +21,8 @@ from tests.support.cases import slow_after
 HOSTS = 5
 RATE = 0.002
 _rng = np.random.default_rng(0)
-INITIAL = _rng.normal(size=(HOSTS, 512)).astype(np.float32)
+INITIAL = _rng.normal(size=(HOSTS, 500)).astype(np.float32)
+"""The size makes the constants share a block of the codec with trained weights."""
 DIRECTION = _rng.choice([-RATE, RATE], INITIAL.shape).astype(np.float32)
 CONSTANTS = np.r_[1e4 ** -(np.arange(32) / 32), np.tri(6).ravel()].astype(np.float32)
 DIVERGENCES = {

@@ -296,6 +296,21 @@ def test_neighbors_are_mutual_connected_and_stable(size):
     assert len(build_graph([*names, "new"]) - edges) <= 2 * 6
 
 
+@pytest.mark.parametrize("donate", [True, False])
+def test_momentum_is_removed_with_and_without_donation(donate):
+    params = [jnp.zeros(SIZE)]
+    arrays = GossipArrays(Programs(params, donate), params)
+    params, _ = arrays.run(params, [actions.Remember()])
+    path = []
+    for lookahead in 2.0, 2.0, 0.0:
+        stepped = [params[0] + 1]
+        plan = [actions.RemoveMomentum(lookahead), actions.Remember()]
+        params, _ = arrays.run(stepped, plan)
+        assert stepped[0].is_deleted() == donate
+        path.append(float(params[0][0]))
+    assert path == pytest.approx([1 + 2, 2 + 2.6, 3], abs=0.01)
+
+
 @pytest.mark.slow
 def test_islands_with_different_meshes_exchange_and_shard_their_state():
     def start(shape, spec, axis_type, seed):

@@ -68,7 +68,16 @@ class Programs:
         self.put = jit(self._put, weights, 0)
         self.copy = jit(lambda params: [jnp.copy(x) for x in params], weights)
         self.start_leads = jit(_start_leads, weights)
-        self.remove_momentum = jit(_remove_momentum, (weights, weights), 1, 2)
+        # A new model in every step would fragment the host's heap. So the result reuses
+        # the parameters if it may, and otherwise their copy.
+        reused = 0 if donate else 1
+        self.remove_momentum = jit(_remove_momentum, (weights, weights), reused, 2)
+        self.copy_into = jax.jit(
+            lambda params, _: [jnp.copy(x) for x in params],
+            out_shardings=weights,
+            donate_argnums=1,
+            keep_unused=True,
+        )
         self.norm = jit(_measure_norm, replicated)
         self.adopt = jit(self._adopt, pieces)
         self.zeros = jit(lambda: [jnp.zeros_like(x) for x in self._like], pieces)
@@ -171,6 +180,7 @@ class GossipArrays:
                 leads = programs.start_leads(params)
                 arguments = params, params, leads, np.float32(0)
                 programs.remove_momentum.lower(*arguments).compile()
+                programs.copy_into.lower(params, params).compile()
 
     def hash_initial(self) -> int:
         """Returns a hash of the initial parameters, whatever their sharding."""
@@ -253,6 +263,8 @@ class GossipArrays:
                 result = programs.norm(params)
             case actions.RemoveMomentum(lookahead):
                 params = self._remove_momentum(params, lookahead)
+            case actions.Remember() if self._previous:
+                self._previous = programs.copy_into(params, self._previous)
             case actions.Remember():
                 self._previous = programs.copy(params)
         return params, result
@@ -265,12 +277,13 @@ class GossipArrays:
         return self._programs.put(params, np.int32(index), theta)
 
     def _remove_momentum(self, params: Arrays, lookahead: float) -> Arrays:
-        """Returns new parameters, in the memory of those that were remembered."""
+        """Returns new parameters, which the rest of the plan may donate."""
         leads = self._leads or self._programs.start_leads(params)
         params, leads = self._programs.remove_momentum(
             params, self._previous, leads, np.float32(lookahead)
         )
-        self._previous = []
+        if not (lookahead and self._programs.donates):
+            self._previous = []
         self._leads = leads if lookahead else []
         self._owns_params = True
         return params
