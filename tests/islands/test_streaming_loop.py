@@ -372,6 +372,10 @@ def test_mask_selects_the_leaves_and_statistics_stay_local_by_default():
     assert list_exchanged(params, select) == ["params/w"]
     with pytest.raises(ConfigError, match="mask must be a tree of booleans"):
         list_exchanged(params, {"other": True})
+    with pytest.raises(ConfigError, match="has the leaf 'frozen'"):
+        list_exchanged(params, {"params": True, "batch_stats": "frozen"})
+    with pytest.raises(ConfigError, match="mask selects no array"):
+        list_exchanged(params, False)
 
 
 @pytest.mark.slow
