@@ -43,7 +43,7 @@ class GroupOptions(NamedTuple):
     final_path: Path | None
     """The file in the rendezvous store that keeps the final model."""
     backup_folder: Path
-    """Where weights are saved before another island's replace them."""
+    """The folder for backups of the weights that an adoption replaces."""
     inner_momentum: float
     checks_data: bool = False
     """Whether to warn of peers with the same data."""
