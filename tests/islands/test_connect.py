@@ -8,6 +8,7 @@ import socket
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import ml_dtypes
 import numpy as np
@@ -19,7 +20,11 @@ from jaxlab.islands.membership import leases, status
 from jaxlab.islands.membership.rendezvous import open_store
 from jaxlab.islands.peers import Message, Peers
 from jaxlab.islands.transport import chunking, messages, relay
-from jaxlab.islands.transport.connect import connect_peers, load_group_keys
+from jaxlab.islands.transport.connect import (
+    connect_peers,
+    has_peers_in_rounds,
+    load_group_keys,
+)
 from jaxlab.system import channel
 from tests.support.redis_server import server
 from tests.support.waiting import PATIENCE_S, wait_until
@@ -231,6 +236,15 @@ def test_relay_of_another_group_is_rejected(join, tmp_path, monkeypatch):
         with pytest.raises(UserError, match=f"no relay answers at {address}: start"):
             join("a", relay=address)
     assert not open_store(str(tmp_path / "group")).read()
+
+
+def test_store_that_a_peer_creates_during_a_read_is_a_new_group(tmp_path, monkeypatch):
+    def list_too_early(folder):
+        folder.mkdir()
+        raise FileNotFoundError(folder)
+
+    monkeypatch.setattr(Path, "iterdir", list_too_early)
+    assert not has_peers_in_rounds(str(tmp_path))
 
 
 def lease_of(island, name, address):

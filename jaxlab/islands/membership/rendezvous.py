@@ -4,7 +4,6 @@ The store holds a few hundred bytes per island. It is polled periodically and ma
 unavailable for a while; exchanges never wait for it.
 """
 
-import contextlib
 import functools
 import itertools
 import os
@@ -92,12 +91,7 @@ class _DirectoryStore:
             self._call(lambda: self._folder.mkdir(parents=True, exist_ok=True))
 
     def read(self) -> dict[str, bytes]:
-        entries = {}
-        for path in self._call(lambda: [*self._folder.iterdir()]):
-            with contextlib.suppress(FileNotFoundError):
-                if not path.name.startswith("."):  # skip temporary files
-                    entries[path.name] = self._call(path.read_bytes)
-        return entries
+        return self._call(self._read_entries)
 
     def claim(self, name: str, data: bytes) -> bool:
         return self._call(lambda: create_exclusive(self._folder / name, data))
@@ -115,12 +109,21 @@ class _DirectoryStore:
         claimed = (n for n in numbers if create_exclusive(tickets_dir / str(n), b""))
         return self._call(lambda: next(claimed))
 
+    def _read_entries(self) -> dict[str, bytes]:
+        entries = {}
+        for path in [*self._folder.iterdir()]:
+            try:
+                if not path.name.startswith("."):  # skip temporary files
+                    entries[path.name] = path.read_bytes()
+            except FileNotFoundError:
+                if not self._folder.is_dir():  # or else its island has just left
+                    raise
+        return entries
+
     def _call(self, operation: Callable[[], T]) -> T:
         try:
             return operation()
         except FileNotFoundError:
-            if self._folder.is_dir():
-                raise
             raise StoreUnavailableError(
                 f"the directory {self._folder} does not exist"
             ) from None
