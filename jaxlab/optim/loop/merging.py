@@ -27,6 +27,10 @@ _MAY_BE_UNKNOWN = frozenset({"replica_std", "expected_params"})
 """Fields of the optimizers' states that are not finite until they are first set."""
 _EQUAL_STEPS = 10
 """Steps for which an equal start and a warmup from zero may keep the replicas equal."""
+_AXIS_REMEDY = (
+    "merge the state from replicate_state or a replicated step, once; under pmap, "
+    "leave in_axes and out_axes at 0"
+)
 
 
 def merge_replicas(state: Tree) -> Tree:
@@ -92,16 +96,26 @@ def _find_stacked(tree: Any) -> dict[int, trees.ArrayLeaf]:
     leaves = trees.list_arrays(unbox(tree))
     is_stacked = trees.find_boxed(tree)
     if not any(is_stacked):
+        _check_replica_axis(tree)
         is_stacked = [leaf.value.ndim > _count_own_dims(leaf) for leaf in leaves]
     stacked = {i: leaf for i, leaf in enumerate(leaves) if is_stacked[i]}
     sizes = {len(leaf.value) for leaf in stacked.values()}
     if len(sizes) > 1:
         raise ValueError(
             f"the arrays' leading axes have sizes {sorted(sizes)}, so they are not "
-            "replicas: merge the state from replicate_state or a replicated step, "
-            "once; under pmap, leave in_axes and out_axes at 0"
+            f"replicas: {_AXIS_REMEDY}"
         )
     return stacked
+
+
+def _check_replica_axis(tree: Any) -> None:
+    """Rejects the optimizer state of one replica, whose rows would pass as replicas."""
+    for state in list_outer_states(tree):
+        replica_std = jax.tree.leaves(get_field(state, "replica_std"))
+        if any(np.ndim(x) == 0 for x in replica_std):
+            raise ValueError(
+                f"the optimizer's state has no replica axis: {_AXIS_REMEDY}"
+            )
 
 
 def _count_own_dims(leaf: trees.ArrayLeaf) -> int:
