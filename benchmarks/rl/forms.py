@@ -104,10 +104,9 @@ def make_base_run(tasks: tuple[str, ...], dead_ends: bool) -> RLRun:
     """Returns the settings that all arms share."""
     from benchmarks.rl.support.form_policy import FormPolicy
 
-    policy: Any = FormPolicy()
     return RLRun(
         steps=100_000,
-        policy=policy,
+        policy=FormPolicy(),
         envs=Envs(
             id=f"{FormEnv.__module__}:FormEnv",
             tasks=tasks,
@@ -151,7 +150,7 @@ def make_replay_arms() -> dict[str, RLRun]:
 def make_shared_arms() -> dict[str, RLRun]:
     """Returns the same comparison for a policy whose weights all pages share."""
     base = make_replay_arms()["gradient"]
-    policy = replace(base.policy, shared_width=64)
+    policy = replace(base.policy, width=64)
     gradient = replace(base, policy=policy, max_env_steps=30_000)
     replay = replace(
         gradient,

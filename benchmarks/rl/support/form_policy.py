@@ -12,6 +12,7 @@ from jax.typing import ArrayLike
 
 from benchmarks.rl.support import form_env
 from benchmarks.rl.support.form_env import FEATURES, PAGES
+from jaxlab.rl.config import TinyPolicy
 from jaxlab.rl.data_manager.trajectory import Batch, Trajectory, collate
 from jaxlab.rl.envs.api import Action, Kind
 from jaxlab.rl.policies.api import ActionScores, Policy, SampledActions
@@ -24,16 +25,16 @@ Params = dict[str, jax.Array]
 
 
 @dataclass(frozen=True)
-class FormPolicy:
+class FormPolicy(TinyPolicy):
     """A linear head for each page, or a network of two layers that all pages share."""
 
-    shared_width: int = 0
+    width: int = 0
     """width of the shared network; 0: linear heads"""
 
     def build(self, space: object) -> Policy:
         """Builds the policy, whose one token is the action."""
         return Policy(
-            partial(init_params, self.shared_width),
+            partial(init_params, self.width),
             sample_actions,
             score_actions,
             action=lambda tokens: Action(Kind.TYPE, token=int(tokens[0])),
