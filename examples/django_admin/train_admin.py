@@ -19,7 +19,8 @@ def config():
         screenshots="none",
         arguments={"scripted": False},
     )
-    cloning = replace(run.cloning, episodes=15, updates=600)
+    optimizer = replace(run.cloning.optimizer, schedule="cosine")
+    cloning = replace(run.cloning, episodes=15, updates=1200, optimizer=optimizer)
     objective = replace(run.objective, replay=128)
     run = replace(run, envs=envs, cloning=cloning, objective=objective)
     return replace(run, out="runs/admin", groups=2, max_env_steps=300)

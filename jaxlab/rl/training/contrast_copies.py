@@ -39,7 +39,7 @@ from jaxlab.rl.training.reworded_copies import invent_typed_texts, rewrite_page
 
 PAIRS_PER_SUCCESS = 4
 """Pairs of a feasible and an infeasible instruction for a success of the policy."""
-PAIRS_PER_DEMONSTRATION = 80
+PAIRS_PER_DEMONSTRATION = 120
 MAX_DEMONSTRATION_PAIRS = 1200
 """Many demonstrations share this many pairs, which bounds time and memory."""
 MAX_LABEL_WORDS = 4
@@ -240,12 +240,11 @@ def _derive_pair(
             action = ElementAction("type", action.element, span=span)
         return copy, action
 
+    feasible, infeasible = contrasts.write_pair(request, repertoire, rng)
     # The first step decides most, but a later page may show what a request means.
-    infeasible = contrasts.write_infeasible(request, repertoire, rng)
     later = rng.randrange(max(len(solution) - 1, 1))
     for step in sorted({0, rng.choice([0, 0, 0, later])}):
         yield rewrite(step, infeasible)[0], DECLINE
-    feasible = contrasts.write_feasible(request, rng)
     needed = [substitute(x, new_texts) for x in (*typed, *(x.text for x in names))]
     if not all(text in feasible for text in needed):
         return

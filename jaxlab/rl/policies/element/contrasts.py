@@ -1,115 +1,22 @@
 """Writes English instructions that mean the same as a given one, and ones that do not.
 
 They are training data: no rule here decides what an agent declines. Both sides share
-their names, courtesies and remarks, so that only the request tells them apart. In the
-phrases, A is the subject, B a text to enter, L a control's label and R a request.
+their names, courtesies and background, so that only the request tells them apart.
 """
 
 import re
 from collections.abc import Sequence
 from random import Random
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 
 from jaxlab.rl.envs.elements import find_quotations
+from jaxlab.rl.policies.element import contrast_phrases as phrases
 from jaxlab.rl.policies.element import lexicon, rewording
+from jaxlab.rl.policies.element.contrast_phrases import Effect
 from jaxlab.rl.policies.element.matching import split_words
 from jaxlab.rl.policies.element.rewording import split_options, substitute
 
-Effect = Literal["set", "on", "off", "press"]
-CONTROL_PHRASES: dict[Effect, str] = {
-    "set": """set the L of A to B|change A's L to B|update the L for A to B
-    |update A's L: B|A's L should be B|A's L is now B|A has a new L: B|use B as A's L
-    |put B as the L of A|replace the L of A with B|switch A's L over to B
-    |correct the L on A to B|for A, the L needs to be B|B is the new L of A
-    |save B as the L for A|A's L has changed to B|give A the L B|new L for A: B
-    |edit A so that the L is B|make B the L of A|A's L is wrong, it should read B
-    |A now uses B|enter B in the L field of A|A wants the L changed to B
-    |assign the L B to A|record B as L for A|point A's L to B|A L -> B|A moved to B
-    |put B down as A's L|use B for A instead|store B for A|B is right for A, save it
-    |A's L no longer works, use B instead|the L on file for A should be B
-    |the L that we have for A is outdated. It is B now|note that A's L is B""",
-    "on": """turn on L for A|enable L for A|give A L|grant A L|grant L to A|make A L
-    |make A a L|mark A as L|tick L for A|check the L box for A|set A to L|set A as L
-    |A should be L|A needs L|A should have L|switch on the L flag of A|flag A as L
-    |promote A to L|upgrade A to L|add A to L|set L to true for A|A is now L
-    |A must get L rights|give A L access|let A have L permissions|put A on L
-    |A has to become L|assign L to A|A gets L|I want A to be L|bump A up to L""",
-    "off": """turn off L for A|disable L for A|remove L from A|revoke A's L
-    |take L away from A|untick L for A|uncheck the L box for A|A should lose L
-    |A is no longer L|demote A from L|strip A of L rights|set L to false for A
-    |remove A's L access|unmark A as L|take A off L|remove A from L|make A non-L
-    |withdraw the L permissions of A|A should not be L anymore|drop the L flag of A""",
-    "press": """L A|L for A|L: A|L of A|do a L on A|use L on A""",
-}
-"""Ways to ask for an effect on a control."""
-OTHER_REQUESTS = """reset the password of A|change A's password to B|lock A|unlock A
-    |suspend A|ban A|block A|deactivate A|freeze A|log out A|merge A with B|export A
-    |download A as a file|print A|share A with B|send a message to A|email A about B
-    |send A a reminder|invite A|call A|notify A|forward A to B|assign A to B|approve A
-    |reject A|publish A|hide A|pin A|star A|tag A with B|add A to the group B
-    |remove A from the group B|add a note to A|attach a file to A|comment on A|restore A
-    |undo the last change to A|back up A|translate A|summarize A|schedule A for Monday
-    |postpone A|set a due date for A|give A a high priority|move A to the top|pay A
-    |refund A|verify A|sort everything by name|count the entries|list all entries
-    |export everything|import the file B|log me out|change the language to B
-    |switch to dark mode|restart the server|book a flight to B|order a pizza
-    |write a poem about B|play some music|tell me a joke|create a group called B
-    |delete the group B|clear the log|upload a photo for A|show the history of A
-    |do something about A|thanks, that is all|hello"""
-NEGATIONS = """don't R|do not R|do not R|never R|please don't R|you must not R
-    |you shouldn't R|no need to R|there is no reason to R|I don't want you to R
-    |make sure you do not R|be careful not to R|whatever you do, don't R|let's not R
-    |we decided not to R|under no circumstances R|I'd rather you didn't R|don't R yet
-    |do not R after all|it would be wrong to R|nobody should R|remember not to R
-    |ignore my request to R|I was going to ask you to R, but never mind|avoid G
-    |hold off on G|refrain from G|stop G|forget about G|cancel the plan to R
-    |leave A alone|keep A|keep A as it is|A must stay|leave A unchanged|don't touch A
-    |leave A as is, don't R|A should stay the same|A must not be P|A is not to be P"""
-"""G is a request in its -ing form, and P its verb's participle."""
-QUESTIONS = """should I R?|should we R?|did you R?|did anyone R?|how do I R?
-    |how would one R?|why did you R?|who is allowed to R?|what happens if I R?
-    |is it safe to R?|would it be a good idea to R?|do we need to R?|when did we R?
-    |do you think we should R?|explain how to R|I wonder whether to R
-    |what would G do?|has A been P?|was A P?|who P A?|when was A P?|does A exist?
-    |is A still there?|who is A?|what is A?|what do we know about A?|is there A?
-    |tell me about A|can you tell me if A was P?|how many are there?|which ones are L?
-    |is A L?|is A a L?|does A have L?|what is the L of A?|what's A's L?|is A's L B?
-    |which L does A have?|check whether A is L|tell me the L of A|is A currently L?
-    |can you tell me whether A has L?|do you know A's L?|find out if A has L
-    |could you check what L A has?|let me know if A is L|how many have L?"""
-REQUESTS = """would you mind G?|I'd like you to R|we need to R|we should R|you can R
-    |make sure to R|don't forget to R|be sure to R|remember to R|it's time to R
-    |any chance you could R?|I was asked to R|my manager wants us to R|feel free to R
-    |could you R when you get a moment?|it would be great if you could R|task: R
-    |go into the app and R|can we R?|please R and save|R and confirm|R permanently
-    |R completely|R in the system|R for good|R today|R, nothing else
-    |they asked us to R, so please do|it was agreed to R; go ahead"""
-"""Further ways to ask for a request itself."""
-REMARKS = """A has left|A just joined us|A doesn't work here anymore|A got in touch
-    |A asked for this|A is out of date|A was entered by mistake|A is a duplicate
-    |A starts on Monday|A changed teams|A has a new role|I just talked to A
-    |A was only a test|we heard back about A|A isn't right|A has been approved
-    |A's contract ended last week|A moved and let us know|there is news about A
-    |A can't get any work done|A has not been used for months|about A|regarding A
-    |find A|look up A|open A|go to A|A is helping us out now|A was promoted
-    |A is X|A looks like X|A switched to another X|A wrote to us about the X
-    |A is with the X team|there is a problem with A|A requested it|A is fake"""
-"""X is any word, so that an unknown one is no reason to decline."""
-ASIDES = """good morning|hi there|sorry to bother you|quick favor|we are tidying up
-    |the boss signed off on it|this came in from support|it's not urgent|thanks a lot
-    |I can't do it myself|the old one is wrong|that was agreed yesterday|cheers
-    |it is overdue|they asked for it|we don't have much time|small request|no rush"""
-NOUNS = "entry|record|item|row|account|profile|user|task"
-NOUN_FORMS = """the {1} {0}|the {1} {0}|{1} {0}|the {0} {1}|the {1} named {0}|{0}'s {1}
-    |the {1} for {0}|the {1} belonging to {0}|{0}"""
-PRONOUNS = "it|it|them|her|him|that one|that entry|the account|their record"
-CONNECTORS = (
-    " and | and |, and also |, then | and then |. Also |; |. After that, |, plus "
-)
-PEOPLE = """maria john priya wei omar sofia liam noah emma olga yuki carlos fatima tom
-    anna raj nina paul sara david grace hugo ines jack kim leo mia oscar pia ruth sam
-    smith jones garcia patel kumar nguyen brown lee meyer lopez khan park wilson"""
-_SLOT = re.compile(r"\b[ABLRGPX]\b")
+_SLOT = re.compile(r"\b[ABLRGPXTW]\b")
 _MODAL = re.compile(r" (should|must|can|is|has|needs) ")
 _NO_IMPERATIVE = frozenset("i we there b a my the this that for new done where".split())
 
@@ -175,7 +82,7 @@ def list_other_phrases(
             if control.effect in effects
             for label in _shorten_label(control.label)
             if control in opposites or is_other(label)
-            for phrase in split_options(CONTROL_PHRASES[control.effect])
+            for phrase in split_options(phrases.CONTROL_PHRASES[control.effect])
         ]
 
     toggles = [x for x in used if x.effect in ("on", "off")]
@@ -186,16 +93,16 @@ def list_other_phrases(
     groups = [split_options(text) for text in rewording.PHRASES]
     groups = [x for x in groups if x not in own_groups and has_other_verb(x[0])]
     buttons = [x for x in unused if has_other_verb(x.label)]
-    phrases = [
+    others = [
         # A group may hold a phrase that the user's own wordings use otherwise.
         [phrase for group in groups for phrase in group if is_other(phrase)],
-        list(filter(is_other, split_options(OTHER_REQUESTS))),
+        list(filter(is_other, split_options(phrases.OTHER_REQUESTS))),
         fill(unused, "set"),
         fill(unused, "on", "off"),
         fill(buttons, "press"),
         fill(opposites, "on", "off"),
     ]
-    return [group for group in phrases if group]
+    return [group for group in others if group]
 
 
 def _shorten_label(label: str) -> list[str]:
@@ -204,24 +111,54 @@ def _shorten_label(label: str) -> list[str]:
     return list(dict.fromkeys([" ".join(words), *words[: len(words) == 2]]))
 
 
-def write_feasible(request: Request, rng: Random) -> str:
-    """Returns an instruction that asks for the same as a request."""
-    text = _paraphrase(request, rng)
-    if _is_imperative(text, request) and rng.random() < 0.25:
-        text = _fill(rng.choice(split_options(REQUESTS)), request, R=text)
-    return _decorate(text, request, rng)
+def write_pair(
+    request: Request, repertoire: Repertoire, rng: Random
+) -> tuple[str, str]:
+    """Returns an instruction that asks for the same as a request, and one that doesn't.
 
-
-def write_infeasible(request: Request, repertoire: Repertoire, rng: Random) -> str:
-    """Returns a negation, a question, another task or two tasks."""
+    The second is a negation, a question, another task or two tasks.
+    """
+    feasible = _rephrase_request(_paraphrase(request, rng), request, rng)
     writers = _negate, _ask, _write_other_task, _write_two_tasks
     [write] = rng.choices(writers, weights=(2, 2, 4, 2))
-    return _decorate(write(request, repertoire, rng), request, rng)
+    infeasible = write(request, repertoire, rng)
+    if write not in (_negate, _ask):
+        infeasible = _rephrase_request(infeasible, request, rng)
+    seed = rng.random()
+    return (
+        _decorate(feasible, request, Random(seed)),
+        _decorate(infeasible, request, Random(seed)),
+    )
+
+
+def _rephrase_request(text: str, request: Request, rng: Random) -> str:
+    """Sometimes makes a request indirect, or follows it with a call to act."""
+    kind = rng.random()
+    call = rng.choice(split_options(phrases.CALLS))
+    if not _is_imperative(text, request):
+        return _join_clauses(text, call, request, rng) if kind < 0.35 else text
+    if kind < 0.2:
+        return _fill(rng.choice(split_options(phrases.REQUESTS)), request, R=text)
+    if kind < 0.35:
+        return _join_clauses(_report_request(text, request, rng), call, request, rng)
+    return text
+
+
+def _report_request(imperative: str, request: Request, rng: Random) -> str:
+    """Returns a statement that somebody wants a request carried out."""
+    phrase = rng.choice(split_options(phrases.REPORTS))
+    if request.subject not in imperative or not request.subject:
+        phrase = phrase.replace("A ", "W ", 1)
+    elif phrase.startswith("A "):
+        imperative = _refer_back(imperative, request, rng)
+    return _fill_background(phrase, request, rng, R=imperative)
 
 
 def _paraphrase(request: Request, rng: Random) -> str:
     if request.control and rng.random() < 0.65:
-        phrase = rng.choice(split_options(CONTROL_PHRASES[request.control.effect]))
+        phrase = rng.choice(
+            split_options(phrases.CONTROL_PHRASES[request.control.effect])
+        )
         return _fill(
             phrase, request, L=rng.choice(_shorten_label(request.control.label))
         )
@@ -256,7 +193,11 @@ def _negate(request: Request, repertoire: Repertoire, rng: Random) -> str:
     text = _paraphrase(request, rng)
     if _MODAL.search(text) and not re.search(r"\bno|n't", text):
         return _MODAL.sub(rf" \1 {rng.choice(['not', 'never'])} ", text, count=1)
-    phrase = rng.choice(split_options(NEGATIONS))
+    if rng.random() < 0.15:
+        report = _report_request(_find_imperative(request, rng), request, rng)
+        refusal = rng.choice(split_options(phrases.REFUSALS))
+        return _join_clauses(report, refusal, request, rng)
+    phrase = rng.choice(split_options(phrases.NEGATIONS))
     return _fill(phrase, request, R=_find_imperative(request, rng))
 
 
@@ -267,7 +208,7 @@ def _ask(request: Request, repertoire: Repertoire, rng: Random) -> str:
             return f"{modal[1]} {text[: modal.start()]} {text[modal.end() :]}?"
     labels = [request.control.label] if request.control else repertoire.labels
     label = rng.choice(_shorten_label(rng.choice(labels or ["status", "date", "done"])))
-    phrase = rng.choice(split_options(QUESTIONS))
+    phrase = rng.choice(split_options(phrases.QUESTIONS))
     value = request.value or rewording.invent_text(rng)
     return _fill(phrase, request, R=_find_imperative(request, rng), L=label, B=value)
 
@@ -297,11 +238,12 @@ def _write_two_tasks(request: Request, repertoire: Repertoire, rng: Random) -> s
     else:
         second = _paraphrase(other, rng)
         is_same_task = other.control == request.control
-        if not is_same_task and rng.random() < 0.4:
-            name = rng.choice(split_options(PRONOUNS))
-            return f"{first} and {_replace_subject(second, other, name)}"
+        if not is_same_task and rng.random() < 0.5:
+            return f"{first} and {_refer_back(second, other, rng)}"
         second = substitute(second, {other.subject: name})
-    return rng.choice(split_options(CONNECTORS)).join(rng.sample([first, second], 2))
+    return rng.choice(split_options(phrases.CONNECTORS)).join(
+        rng.sample([first, second], 2)
+    )
 
 
 def _fill(phrase: str, request: Request, **slots: str) -> str:
@@ -320,24 +262,70 @@ def _replace_subject(text: str, request: Request, new: str) -> str:
     return re.sub(pattern, lambda _: new, text, count=1) if request.subject else text
 
 
+def _refer_back(text: str, request: Request, rng: Random) -> str:
+    """Replaces the subject by a pronoun, for a text that follows its mention."""
+    owner = rng.choice(split_options(phrases.POSSESSIVES))
+    noun = rng.choice(split_options(phrases.NOUNS))
+    pronoun = rng.choice(split_options(phrases.PRONOUNS)).format(owner, noun)
+    if request.subject and f"{request.subject}'s" in text:
+        return text.replace(f"{request.subject}'s", owner, 1)
+    return _replace_subject(text, request, pronoun)
+
+
+def _fill_background(phrase: str, request: Request, rng: Random, **slots: str) -> str:
+    slots |= {
+        "X": rng.choice(rewording.CONTENT_WORDS.split()),
+        "T": rng.choice(split_options(phrases.TIMES)),
+        "W": rng.choice(split_options(phrases.BYSTANDERS)),
+    }
+    return _fill(phrase, request, **slots)
+
+
+def _join_clauses(first: str, second: str, request: Request, rng: Random) -> str:
+    separator = rng.choice([", ", ", so ", ". ", ". ", ". ", "; ", " - "])
+    if first.endswith("?"):
+        separator = " "
+    if separator in (". ", " ") and not _starts_with_value(second, request):
+        second = second[0].upper() + second[1:]
+    return first.removesuffix(".") + separator + second
+
+
+def _write_remark(request: Request, rng: Random) -> str:
+    """Returns one or two statements about the subject, which ask for nothing."""
+    first, second = rng.sample(split_options(phrases.REMARKS), 2)
+    if rng.random() < 0.35 and first.startswith("A ") and second.startswith("A "):
+        link = rng.choice([" and", " and", ", but", ", and it", ". She", ". He"])
+        first += link + second.removeprefix("A")
+    return _fill_background(first, request, rng)
+
+
 def _decorate(text: str, request: Request, rng: Random) -> str:
-    """Adds what does not change the meaning: a noun, a remark, quotes, courtesies."""
+    """Adds what does not change the meaning: a noun, background, quotes, courtesies."""
     subject = request.subject
-    kind = rng.random()
-    remark = rng.choice(split_options(ASIDES)) if kind > 0.85 else ""
-    if subject and subject in text and kind < 0.25:
-        word = rng.choice(rewording.CONTENT_WORDS.split())
-        remark = _fill(rng.choice(split_options(REMARKS)), request, X=word)
-        text = _replace_subject(text, request, rng.choice(split_options(PRONOUNS)))
-    elif rng.random() < 0.35:
-        noun = rng.choice(split_options(NOUNS))
-        form = rng.choice(split_options(NOUN_FORMS))
+    # Drawn first, so that equal generators give two texts the same background.
+    remark = _write_remark(request, rng) if subject and rng.random() < 0.4 else ""
+    aside = _fill_background(rng.choice(split_options(phrases.ASIDES)), request, rng)
+    aside = aside if rng.random() < 0.3 else ""
+    remark_place, aside_place, reference = rng.random(), rng.random(), rng.random()
+    if remark and remark_place < 0.7 and reference < 0.75:
+        text = _refer_back(text, request, rng)
+    elif reference < 0.3 or reference > 0.9:
+        noun = rng.choice(split_options(phrases.NOUNS))
+        form = rng.choice(split_options(phrases.NOUN_FORMS))
         text = _replace_subject(text, request, form.format(subject, noun))
     text = _add_courtesies(text, request, rng)
-    if remark and kind > 0.92:
-        text = f"{text.removesuffix('.')}{rng.choice([',', '.', ' -'])} {remark}."
+    if remark and remark_place < 0.7:
+        text = _join_clauses(remark, text, request, rng)
     elif remark:
-        text = remark + rng.choice([", ", ", so ", ". ", "; ", " - ", " and "]) + text
+        reason = substitute(remark, {subject: rng.choice(["it", "it", "he", "she"])})
+        if text.endswith("?") or rng.random() < 0.5:
+            text = _join_clauses(text, f"{reason}.", request, rng)
+        else:
+            link = rng.choice([", as", " because", ", since"])
+            text = f"{text.removesuffix('.')}{link} {reason}."
+    if aside:
+        clauses = (aside, text) if aside_place < 0.6 else (text, f"{aside}.")
+        text = _join_clauses(*clauses, request, rng)
     for value in subject, request.value:
         if rng.random() < 0.25:
             text = substitute(text, {value: rng.choice(['"{}"', "'{}'"]).format(value)})
@@ -362,7 +350,7 @@ def invent_name(like: str, rng: Random) -> str:
     """Returns a random name: a number, a title or a handle, as `like` is."""
     if like.isdigit():
         return str(rng.randrange(10 ** len(like)))
-    first, last = rng.sample(PEOPLE.split(), 2)
+    first, last = rng.sample(phrases.PEOPLE.split(), 2)
     if " " in like or like[:1].isupper():
         people = [first.title(), f"{first} {last}".title()]
         return rng.choice([rewording.invent_text(rng)] * 3 + people)
@@ -377,7 +365,7 @@ def invent_similar_name(name: str, rng: Random, may_add_words: bool) -> str:
     """Returns a name that differs from another one by a character or a word."""
     position = rng.randrange(len(name))
     letter = rng.choice("0123456789" if name[position].isdigit() else "aeilnorst")
-    word = rng.choice(rng.choice([PEOPLE, rewording.CONTENT_WORDS]).split())
+    word = rng.choice(rng.choice([phrases.PEOPLE, rewording.CONTENT_WORDS]).split())
     word = word.title() if name.istitle() else word
     names = [
         name[:position] + letter + name[position + 1 :],

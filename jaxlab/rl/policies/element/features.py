@@ -40,6 +40,7 @@ from jaxlab.rl.policies.element.words import (
     Word,
     describe_words,
     find_mention,
+    mask_code,
     mask_values,
     split_instruction,
 )
@@ -51,6 +52,9 @@ REQUEST_SIZE = 384
 REQUEST_GAIN = 3
 WORD_GAIN = 2
 """Factors of embeddings, whose entries are small beside the other features."""
+WORD_DEPTH = 2 / 3
+"""The fraction of the encoder's layers that version 3 applies to words. The last ones
+turn each word toward the sentence's topic, which a request shares with its negation."""
 HINT_BUCKETS = 48
 MAX_COUNT = 8
 """Numbers of earlier actions are told apart up to this one."""
@@ -250,18 +254,22 @@ class PageEncoder:
         split = {x: words for x in missing if (words := split_instruction(x))}
         if not split:
             return
-        # Without its quotation marks, a value looks the same whether it had any or not.
-        texts = [
-            ["" if x.is_quote_mark else _make_valid(x.text) for x in words]
-            for words in split.values()
-        ]
-        embeddings = self._model.embed_words_of_each(texts)
+        texts = [list(map(self._spell_word, words)) for words in split.values()]
+        depth = WORD_DEPTH if self._version > 2 else 1.0
+        embeddings = self._model.embed_words_of_each(texts, depth)
         for (instruction, words), x_wd in zip(split.items(), embeddings, strict=True):
             described = describe_words(words)
             self._words[instruction] = (
                 table.quantize(described, WORD_GAIN * (x_wd @ self._to_word)),
                 table.quantize(described, REQUEST_GAIN * self._fit_request(x_wd)),
             )
+
+    def _spell_word(self, word: Word) -> str:
+        """Returns the text that the encoder reads in place of a word."""
+        # Without its quotation marks, a value looks the same whether it had any or not.
+        if word.is_quote_mark:
+            return ""
+        return _make_valid(mask_code(word.text) if self._version > 2 else word.text)
 
     def _fit_request(self, x_wd: np.ndarray) -> np.ndarray:
         """Projects to `REQUEST_SIZE`, without a matmul by the identity."""

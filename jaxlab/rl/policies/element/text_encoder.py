@@ -66,8 +66,13 @@ class SentenceEncoder:
         """
         return self.embed_words_of_each([words])[0]
 
-    def embed_words_of_each(self, texts: Sequence[Sequence[str]]) -> list[np.ndarray]:
-        """Like `embed_words` for several texts, which is faster than one by one."""
+    def embed_words_of_each(
+        self, texts: Sequence[Sequence[str]], depth: float = 1.0
+    ) -> list[np.ndarray]:
+        """Like `embed_words` for several texts, which is faster than one by one.
+
+        `depth` is the fraction of the model's layers to apply.
+        """
         limit = self.config["max_position_embeddings"] - 2
         first, last = self.tokenizer.encode("", add_special_tokens=True).ids
         ids = []
@@ -78,7 +83,7 @@ class SentenceEncoder:
             ids.append([first, *tokens[:limit], last])
             owners.append([i for i, piece in enumerate(pieces) for _ in piece.ids])
         states = np.split(
-            self._encode(ids), np.cumsum([len(x) for x in ids[:-1]], dtype=int)
+            self._encode(ids, depth), np.cumsum([len(x) for x in ids[:-1]], dtype=int)
         )
         embeddings = []
         for words, owners_t, x_td in zip(texts, owners, states, strict=True):
@@ -87,8 +92,8 @@ class SentenceEncoder:
             embeddings.append(scale_to_unit(sums))
         return embeddings
 
-    def _encode(self, ids: Sequence[Sequence[int]]) -> np.ndarray:
-        """Returns the last hidden states of several texts' tokens, concatenated."""
+    def _encode(self, ids: Sequence[Sequence[int]], depth: float = 1.0) -> np.ndarray:
+        """Returns the hidden states of several texts' tokens, concatenated."""
         bounds = np.cumsum([0, *map(len, ids)])
         positions_t = np.concatenate([np.arange(len(x)) for x in ids])
         x_td = (
@@ -100,7 +105,7 @@ class SentenceEncoder:
         # BLAS threads spin while they wait for each other. On a busy machine, that
         # makes these small matmuls tens of times slower than one thread does.
         with self._thread_pools.limit(limits=1, user_api="blas"):
-            for index in range(self.config["num_hidden_layers"]):
+            for index in range(round(depth * self.config["num_hidden_layers"])):
                 x_td = self._apply_layer(f"encoder.layer.{index}", x_td, bounds)
         return x_td
 
@@ -183,7 +188,9 @@ class TrigramEncoder:
         """Like `SentenceEncoder.embed_words`, but without context."""
         return self.embed(words)
 
-    def embed_words_of_each(self, texts: Sequence[Sequence[str]]) -> list[np.ndarray]:
+    def embed_words_of_each(
+        self, texts: Sequence[Sequence[str]], depth: float = 1.0
+    ) -> list[np.ndarray]:
         """Like `SentenceEncoder.embed_words_of_each`."""
         return [self.embed(words) for words in texts]
 

@@ -118,6 +118,13 @@ def mask_values(words: Sequence[Word], mentioned: Collection[int]) -> str:
     return " ".join(texts)
 
 
+def mask_code(text: str) -> str:
+    """Returns a word, or one stand-in for all addresses and another for all codes."""
+    if "@" in text:
+        return "x@y"
+    return "x" if re.search(r"\d", text) else text
+
+
 def describe_words(words: Sequence[Word]) -> np.ndarray:
     """Returns the features of each word that depend only on the instruction.
 
