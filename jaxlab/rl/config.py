@@ -120,8 +120,8 @@ class Envs:
     """maximum instruction length in tokens, for a tokenizer or an environment with its
     own spaces; the rest is truncated, with a warning"""
     step_timeout: float = 30.0
-    """seconds allowed for one step or reset; after that the environment is replaced and
-    its rollout retried"""
+    """seconds allowed for an environment's start, a step or a reset; after that it is
+    replaced and its rollout retried"""
     arguments: dict[str, bool | int | float | str] = field(default_factory=dict)
     """keyword arguments for the environment's constructor"""
     size: tuple[int, ...] = ()

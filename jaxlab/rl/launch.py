@@ -32,7 +32,7 @@ from jaxlab.rl.data_manager import retention
 from jaxlab.rl.data_manager.store import Store
 from jaxlab.rl.data_manager.trajectory import Trajectory
 from jaxlab.rl.env_cluster.factory import describe_lower_limit, make_env
-from jaxlab.rl.env_cluster.host import HostSpec, host_main
+from jaxlab.rl.env_cluster.host import HUNG_CODE, HostSpec, host_main
 from jaxlab.rl.envs.api import Crash, expert_action, has_expert
 from jaxlab.rl.envs.wrappers.screen import require_spaces
 from jaxlab.rl.policies.pretrained import pin_hub_models
@@ -60,6 +60,10 @@ IMAGE_INTERVAL_S = 30.0
 """Time between episode images in TensorBoard."""
 SAVED_FOLDERS = ("blobs", "checkpoints", "spool", "weights")
 """The folders of a run without which it cannot save."""
+EXIT_CAUSES = {
+    messages.ORPHANED_CODE: "the coordinator was silent; is the machine overloaded?",
+    HUNG_CODE: "its environments keep exceeding envs.step_timeout",
+}
 
 
 class EntryPoints(NamedTuple):
@@ -279,9 +283,11 @@ class MainLoop:
 
     def _log_status(self) -> None:
         hint = self.stats.hint()
-        crashes = self.coordinator.env_crashes
-        suffix = f"; {crashes} env crashes since the last episode" if crashes else ""
-        self.log(format_status(self.coordinator, self.stats) + suffix)
+        status = format_status(self.coordinator, self.stats)
+        if crashes := self.coordinator.env_crashes:
+            status += f"; {crashes} env crashes since the last episode"
+            status += f"; last error: {self.coordinator.last_env_error}"
+        self.log(status)
         if hint and hint != self._last_hint:
             self._last_hint = hint
             self.log(hint)
@@ -302,7 +308,8 @@ class MainLoop:
                 f"{name} crashed {MAX_CRASHES} times in a minute (exit code {code}; "
                 "see above); stored data is kept, so rerun the same command to resume"
             )
-        self.log(f"{name} exited with code {code}; restarting it")
+        cause = f" ({EXIT_CAUSES[code]})" if code in EXIT_CAUSES else ""
+        self.log(f"{name} exited with code {code}{cause}; restarting it")
         if name.startswith("learner"):
             self._restart_trainers(process.start_at)
 
@@ -333,7 +340,7 @@ class MainLoop:
         self.stats.record_progress(body)
         if self._live is None and self.stats.progress.current != phase:
             self._log_status()
-        if "shown" in body:
+        if "shown" in body or "derived" in body:
             return
         if "imitation" in body:
             values = {f"imitation/{k}": v for k, v in body["imitation"].items()}

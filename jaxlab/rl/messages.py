@@ -23,6 +23,8 @@ __all__ = ["Channel", "Keys", "Message", "connect", "listen", "new_keys", "pack"
 HEARTBEAT_INTERVAL_S = 0.5
 COORDINATOR_TIMEOUT_S = 60.0
 """A process exits after this long without a message from the coordinator."""
+ORPHANED_CODE = 3
+"""The exit code of such a process, and of one whose parent is gone."""
 _ARRAY_EXT_CODE = 1
 _DTYPES = {name: np.dtype(name) for name in ("uint8", "int32", "float32", "bool")}
 
@@ -107,4 +109,4 @@ def heartbeat_ticks(channel: Channel) -> Iterator[None]:
                     return
         timed_out = time.monotonic() - last_received > COORDINATOR_TIMEOUT_S
         if os.getppid() != parent or timed_out:
-            os._exit(3)
+            os._exit(ORPHANED_CODE)

@@ -17,6 +17,7 @@ from jaxlab.rl.envs.marks import BLANK_SHAPE, to_display_image
 from jaxlab.rl.runtime.coordinator import Coordinator
 from jaxlab.rl.runtime.progress import (
     CLONING,
+    DERIVING,
     EXPERT,
     LEARNING,
     START,
@@ -42,10 +43,12 @@ class RunStats:
         self.stored = self.consumed = self.injected = 0
         self.env_steps = 0
         cloning = run.cloning
+        derives = cloning.updates and run.envs.features_version == 3
         self.progress = ProgressTracker(
             {
                 START: run.envs.hosts * run.envs.slots + run.rollout.workers,
                 EXPERT: cloning.episodes if cloning.updates else 0,
+                DERIVING: max(cloning.episodes, 1) if derives else 0,
                 CLONING: cloning.updates,
                 LEARNING: run.max_env_steps or run.steps,
             }
@@ -84,12 +87,15 @@ class RunStats:
         now = time.monotonic()
         step = body["step"]
         self.wait_notice = ""
+        if step < 0 and "shown" not in body and self.progress.current == START:
+            self.progress.totals.pop(EXPERT, None)  # only recordings are cloned
         if "shown" in body:
             self.expert = body["expert"]
             self.progress.update(EXPERT, body["shown"], now)
+        elif "derived" in body:
+            self.progress.totals[DERIVING] = body["demonstrations"]
+            self.progress.update(DERIVING, body["derived"], now)
         elif step < 0:
-            if self.progress.current == START:  # only recordings are cloned
-                self.progress.totals.pop(EXPERT, None)
             self.loss = body.get("imitation", {}).get("loss", self.loss)
             self.progress.update(CLONING, step + self.run.cloning.updates + 1, now)
         elif self.run.max_env_steps:
@@ -271,6 +277,10 @@ def progress_summary(coordinator: Coordinator, stats: RunStats) -> dict[str, Any
 def format_status(coordinator: Coordinator, stats: RunStats) -> str:
     """Formats the current phase and the success rates as one line."""
     phase = next(p for p in stats.progress.phases(time.monotonic()) if p.now)
+    if phase.name == EXPERT:
+        return f"{format_phase(phase)}; expert success: {format_success(stats.expert)}"
+    if phase.name in (START, DERIVING):
+        return format_phase(phase)
     rates = task_success_rates(coordinator, stats)
     counts_steps = phase.name == LEARNING and stats.run.max_env_steps
     unit = " environment steps" if counts_steps else ""

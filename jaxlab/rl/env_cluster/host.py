@@ -34,6 +34,8 @@ from jaxlab.system.files import write_bytes
 
 SLOT_STATES: tuple[str, ...] = ("busy", "reset", "wait_policy", "wait_task", "down")
 """In `env.step` or `reset`, awaiting an action or a rollout, or creating the env."""
+HUNG_CODE = 4
+"""The exit code of a host that has leaked too many threads of hung environments."""
 RESEND_INTERVAL_S = 5.0
 """Unanswered requests are resent after this long; they are answered only once."""
 CLOSE_TIMEOUT_S = 10.0
@@ -279,7 +281,7 @@ def host_main(spec: HostSpec) -> None:
                 _add_totals(retired, slot)
                 slots[index] = EnvSlot(spec, index)
             if hung > 2 * spec.envs.slots:
-                os._exit(4)  # too many leaked threads
+                os._exit(HUNG_CODE)
             totals = dict(retired)
             for slot in slots:
                 _add_totals(totals, slot)
@@ -294,7 +296,11 @@ def host_main(spec: HostSpec) -> None:
 
 def _abandon(slot: EnvSlot, channel: messages.Channel) -> None:
     slot.abandoned.set()
-    error = f"{slot.timer.state} for more than {slot.spec.envs.step_timeout} s"
+    activity = {"down": "starting", "reset": "resetting"}.get(slot.timer.state, "busy")
+    error = (
+        f"the environment was {activity} for more than "
+        f"{slot.spec.envs.step_timeout} s; if it is only slow, raise envs.step_timeout"
+    )
     body = {"slot": slot.name, "rollout": slot.rollout, "error": error}
     channel.send("died", body)
     inner = None if slot.env is None else slot.env.unwrapped

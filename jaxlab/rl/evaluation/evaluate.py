@@ -209,7 +209,10 @@ def load_policy(
     with Store(folder, run.store) as store:
         latest = queries.latest_version(store.database)
     if latest is None:
-        raise UserError(f"{folder} has no weights yet; train it first")
+        raise UserError(
+            f"{folder} has no weights yet; run its `jaxlab train` command until "
+            "reinforcement learning begins"
+        )
     shapes = jax.eval_shape(policy.init, jax.random.key(0))
     try:
         params = load_weights(store.folder / latest.path, latest.sha256, shapes)

@@ -83,7 +83,7 @@ def worker_main(
                 body = {"name": spec.name, "pid": os.getpid(), "totals": totals}
                 channel.send("beat", body)
             if os.getppid() != parent or silent > COORDINATOR_TIMEOUT_S:
-                os._exit(3)
+                os._exit(messages.ORPHANED_CODE)
             if queue:
                 start = time.monotonic()
                 size = min(len(queue), spec.run.rollout.buckets[-1])

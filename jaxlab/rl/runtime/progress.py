@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 START = "startup"
 EXPERT = "expert demonstrations"
+DERIVING = "deriving instructions to decline"
 CLONING = "behavior cloning"
 LEARNING = "reinforcement learning"
 EVALUATION = "evaluation"

@@ -106,8 +106,8 @@ def run_behavior_cloning(
     successes += [copy for x in successes for copy in reword_episode(x, run)]
     human += [copy for x in human for copy in reword_episode(x, run)]
     successes += _repeat_to_match(human, successes)
-    contrasts = Contrasts(run, originals)
-    successes += [copy for x in originals for copy in contrasts.derive(x)]
+    if run.envs.features_version == 3:
+        successes += _derive_contrasts(run, originals, send)
     if not successes:
         raise UserError(
             f"the expert of {run.envs.id} solved none of its {len(demos)} episodes, so "
@@ -115,6 +115,19 @@ def run_behavior_cloning(
         )
     key = _cache_keys(run, tasks, [entry.sha256 for entry in entries])[1]
     return _train(run, key, policy, params, successes, send, stopped, offer)
+
+
+def _derive_contrasts(
+    run: RLRun, demos: Sequence[Trajectory], send: SendFn
+) -> list[Trajectory]:
+    """Returns the copies from which a policy learns to decline; reports progress."""
+    contrasts = Contrasts(run, demos)
+    copies = []
+    for count, demo in enumerate(demos):
+        progress = {"derived": count, "demonstrations": len(demos)}
+        send("trained", {"step": -run.cloning.updates - 1, **progress})
+        copies += contrasts.derive(demo)
+    return copies
 
 
 def _find_expert_tasks(

@@ -12,6 +12,7 @@ from jaxlab.rl.dashboard.metrics import (
     RunStats,
     build_table,
     format_no_reward_hint,
+    format_status,
     format_success,
 )
 from jaxlab.rl.data_manager.eval_rollouts import (
@@ -22,6 +23,7 @@ from jaxlab.rl.data_manager.eval_rollouts import (
     is_monitoring_rollout,
 )
 from jaxlab.rl.data_manager.trajectory import Trajectory
+from jaxlab.rl.runtime.coordinator import Coordinator
 from jaxlab.rl.runtime.progress import ProgressTracker, format_duration, format_phase
 
 
@@ -91,6 +93,16 @@ def test_a_run_with_max_env_steps_counts_those():
     assert stats.progress.phases(0.0)[-1][1:3] == (109, 500)
     stats.record_progress({"step": 5, "env_steps": 520})
     assert stats.progress.phases(0.0)[-1][1:3] == (500, 500)
+
+
+def test_phases_before_cloning_show_their_own_progress():
+    envs = Envs(page_format="features", features_version=3)
+    stats = RunStats(RLRun(envs=envs, cloning=Cloning(updates=9, episodes=4)))
+    coordinator = mock.Mock(spec=Coordinator)
+    stats.record_progress({"step": -10, "shown": 4, "expert": {"a": 0.75}})
+    assert format_status(coordinator, stats).endswith("4 of 4; expert success: a 0.75")
+    stats.record_progress({"step": -10, "derived": 1, "demonstrations": 3})
+    assert format_status(coordinator, stats).endswith("to decline: 1 of 3")
 
 
 def test_run_without_reward_gets_a_hint():
