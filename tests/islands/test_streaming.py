@@ -296,6 +296,13 @@ def test_neighbors_are_mutual_connected_and_stable(size):
     assert len(build_graph([*names, "new"]) - edges) <= 2 * 6
 
 
+@pytest.mark.parametrize("slow", [(), ("a", "c")])
+def test_four_islands_all_exchange_with_each_other(slow):
+    for name in "abcd":
+        others = tuple("abcd".replace(name, ""))
+        assert choose_neighbors(name, others, slow) == (others, ())
+
+
 @pytest.mark.parametrize("donate", [True, False])
 def test_momentum_is_removed_with_and_without_donation(donate):
     params = [jnp.zeros(SIZE)]

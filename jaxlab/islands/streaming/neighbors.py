@@ -14,8 +14,9 @@ from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 MAX_NEIGHBORS = 3
-MAX_PLAIN_RING = 6
-"""Up to this size, using the third neighbor would only make each estimate older."""
+PLAIN_RING_SIZES = (5, 6)
+"""In these groups, using the third neighbor would only make each estimate older. With
+four islands it lowers the loss, since every update then arrives in one exchange."""
 
 
 class Neighbors(NamedTuple):
@@ -44,9 +45,9 @@ def choose_neighbors(
             unmatched -= set(pair)
             if name in pair:
                 matched = tuple(set(pair) - {name})
-    if len(ring) > MAX_PLAIN_RING:
-        return Neighbors(adjacent + matched)
-    return Neighbors(adjacent, matched)
+    if len(ring) in PLAIN_RING_SIZES:
+        return Neighbors(adjacent, matched)
+    return Neighbors(tuple(sorted(adjacent + matched)))
 
 
 def hash_names(*names: str) -> int:

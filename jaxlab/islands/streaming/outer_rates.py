@@ -8,7 +8,7 @@ from jaxlab.optim.streaming_gossip import FRACTION_STEPS, KEPT_MOMENTUM
 ERROR_REMOVED = 2 / math.pi
 """The fraction of a normal difference's square that one bit per value conveys."""
 MAX_GAIN_ISLANDS = 3.0
-"""An island and two neighbors; the updates of further ones arrive too late to count."""
+"""Counting a third neighbor drives the islands further apart, and gains nothing."""
 DEBT_DECAY = 0.9
 """Only differences matter, so a debt that all islands have must not accumulate."""
 

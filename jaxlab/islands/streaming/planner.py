@@ -605,13 +605,15 @@ class Planner:
 
     def _list_exchanges(self, room: dict[str, int]) -> list[tuple[Edge, int]]:
         """Returns the exchanges that may start now, the most overdue first."""
-        # Concurrent exchanges would each correct the same difference.
+        # Concurrent exchanges would each correct the same difference. But waiting for
+        # an answer that usually takes longer than the wait would only idle the link.
+        wait = BUSY_INTERVALS * self.interval
         busy = {
             index
             for edge in self.edges.values()
+            if 2 * (edge.lateness or 0.0) <= wait
             for index, pending in edge.pending.items()
-            if self._step - pending.step <= BUSY_INTERVALS * self.interval
-            and not pending.is_restart
+            if self._step - pending.step <= wait and not pending.is_restart
         }
 
         def measure_wait(choice: tuple[Edge, int]) -> int:
