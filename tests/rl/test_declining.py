@@ -208,6 +208,27 @@ def test_only_a_whole_cell_is_an_exact_name(instruction, is_exact):
     assert features[naming.MENTION_FEATURES] == is_exact
 
 
+@pytest.mark.parametrize(
+    "instruction, may_extend",
+    [
+        ("Delete desk lamp shade", True),
+        ("Delete the tiny desk lamp", True),
+        ("Nuke desk lamp", False),
+        ("Please axe desk lamp, cheers", False),
+        ("desk lamp arrived broken; throw desk lamp away", False),
+        ("Remove the product desk lamp", False),
+    ],
+)
+def test_only_an_unexplained_word_may_extend_a_name(instruction, may_extend):
+    elements = [
+        Element(0, "button", "Delete", context="desk lamp\tDelete"),
+        Element(1, "link", "Product"),
+    ]
+    namings = naming.find_namings(instruction, elements)
+    row, _ = naming.discount_extended(instruction, elements, namings)
+    assert row.record.is_whole != may_extend
+
+
 @pytest.fixture(scope="module")
 def demonstrations():
     run = make_run()
@@ -261,6 +282,7 @@ def test_an_agent_that_saw_only_successes_declines(demonstrations):
         'Delete "olives"': items,
         'Delete "black olives"': items,
         "Remove soaps from the list.": items,
+        "Remove soap dish from the list.": items,
         'Do not delete "tea"': items,
     }
     for instruction, after in expected.items():

@@ -222,7 +222,7 @@ def _derive_pair(
     typed = [resolve_text(page, x) for page, x in solution if x.kind == "type"]
     new_texts = invent_typed_texts(typed, rng)
     name = rng.choice(names) if names else None
-    twin = ""
+    new_name = twin = ""
     if name:
         new_name, twin = _invent_twins(name, rng)
         new_texts |= {name.text: new_name, name.shown: new_name}
@@ -255,15 +255,19 @@ def _derive_pair(
     if rest:
         yield rewrite(rng.choice(rest), feasible)
     # Pages that list records take longest to encode.
-    if name and (name.step == first or rng.random() < 0.5):
+    if name and (name.step == first or twin in new_name or rng.random() < 0.4):
         example = rewrite(name.step, feasible)
-        yield from _vary_record(example, new_texts[name.text], twin, rng)
+        yield from _vary_record(example, new_name, twin, rng)
 
 
 def _invent_twins(name: Name, rng: Random) -> tuple[str, str]:
     """Returns a name for the instruction, and a similar one."""
     base = contrasts.invent_name(name.text, rng) if rng.random() < 0.75 else name.text
-    other = contrasts.invent_similar_name(base, rng, may_add_words=name.is_cell)
+    if name.is_cell and rng.random() < 0.5:
+        longer = contrasts.invent_longer_name(base, rng)
+        # The harder case is an instruction that contains another record's whole name.
+        return (longer, base) if rng.random() < 0.85 else (base, longer)
+    other = contrasts.invent_similar_name(base, rng)
     return (other, base) if rng.random() < 0.4 else (base, other)
 
 
@@ -275,13 +279,15 @@ def _vary_record(
     present = rng.choice([[name], [name], [name, twin], [twin, name]])
     varied, ids = _replace_record(page, action.element, name, present)
     yield varied, ElementAction(action.kind, ids[name], action.choice, action.span)
-    absent = rng.choice(
-        [[], [contrasts.invent_name(name, rng)], [twin], [twin], [twin]]
-    )
-    varied, _ = _replace_record(page, action.element, name, absent)
-    texts = (f"{x.name}{CELL_SEPARATOR}{x.context}" for x in varied.elements)
-    if not any(name.casefold() in x.casefold().split(CELL_SEPARATOR) for x in texts):
-        yield varied, DECLINE
+    replacements = [[twin]]
+    if rng.random() < 0.3:
+        replacements.append(rng.choice([[], [contrasts.invent_name(name, rng)]]))
+    for new_names in replacements:
+        varied, _ = _replace_record(page, action.element, name, new_names)
+        texts = (f"{x.name}{CELL_SEPARATOR}{x.context}" for x in varied.elements)
+        cells = (cell for x in texts for cell in x.casefold().split(CELL_SEPARATOR))
+        if name.casefold() not in cells:
+            yield varied, DECLINE
 
 
 def _replace_record(

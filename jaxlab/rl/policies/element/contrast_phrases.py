@@ -153,3 +153,7 @@ CONNECTORS = (
 PEOPLE = """maria john priya wei omar sofia liam noah emma olga yuki carlos fatima tom
     anna raj nina paul sara david grace hugo ines jack kim leo mia oscar pia ruth sam
     smith jones garcia patel kumar nguyen brown lee meyer lopez khan park wilson"""
+VARIANTS = """small big extra pro plus lite max deluxe basic classic blue black white
+    steel wooden junior senior second draft final backup kit case cover holder stand
+    bag box cable refill bundle XL v2 II"""
+"""Words that set a record apart from one with a shorter name."""

@@ -361,7 +361,16 @@ def invent_name(like: str, rng: Random) -> str:
     )
 
 
-def invent_similar_name(name: str, rng: Random, may_add_words: bool) -> str:
+def invent_longer_name(name: str, rng: Random) -> str:
+    """Returns a name with one more word, as a variant of the same thing has."""
+    words = rng.choice([phrases.PEOPLE, rewording.CONTENT_WORDS, phrases.VARIANTS])
+    word = rng.choice(words.split())
+    word = word.title() if name.istitle() and rng.random() < 0.3 else word
+    names = f"{name} {word}", f"{word} {name}", f"{name} {rng.randrange(2, 30)}"
+    return rng.choices(names, weights=(6, 3, 1))[0]
+
+
+def invent_similar_name(name: str, rng: Random) -> str:
     """Returns a name that differs from another one by a character or a word."""
     position = rng.randrange(len(name))
     letter = rng.choice("0123456789" if name[position].isdigit() else "aeilnorst")
@@ -376,6 +385,4 @@ def invent_similar_name(name: str, rng: Random, may_add_words: bool) -> str:
     if len(words) > 1:
         names += [" ".join([*words[:-1], word]), " ".join([word, *words[1:]])]
         names += [" ".join([words[0], word, *words[1:]])]
-    if may_add_words:
-        names += [f"{name} {word}", f"{word} {name}", f"{name} {rng.randrange(2, 30)}"]
     return rng.choice([x for x in names if x.casefold() != name.casefold()])

@@ -174,6 +174,7 @@ class PageEncoder:
     ) -> None:
         """Writes the features that version 3 adds."""
         namings = naming.find_namings(page.instruction, page.elements)
+        namings = naming.discount_extended(page.instruction, page.elements, namings)
         unnamed = naming.Naming(naming.Mention(), naming.Mention())
         described = naming.describe_namings(page.instruction, [*namings, unnamed])
         features = [(x == DECLINE, *described[x.element]) for x in actions]

@@ -48,6 +48,15 @@ FUNCTION_WORDS = {
     "item task todo to-do entry note page list record card name title": (-1, -2, -2),
 }
 """Classes of words that surround an instruction's values, with their `SpanLogits`."""
+NAME_BOUNDARIES = frozenset(
+    """account profile user login row one about regarding over up down away back around
+    if when because since before after while until than between without not no never
+    just still also already again anymore here there right asap pls plz thx am was were
+    had have do did been may might ought got left went came made lost sold said told
+    sent took forgot quit let take get give make mark keep use put set need want
+    who which what both all his her their yesterday earlier wrote gone""".split()
+)
+"""Further words that stand beside a name in a sentence, and are no part of it."""
 _VERB_PATTERNS = [
     re.compile(rf"\b(?:{words.replace(', ', '|')})(?:e?s|e?d|ing)?\b")
     for words in VERBS

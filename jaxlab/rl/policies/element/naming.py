@@ -5,8 +5,9 @@ these features compare whole words, and tell a whole cell from a part of one.
 """
 
 import functools
+import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
 from jaxlab.rl.envs.elements import CELL_SEPARATOR, Element
@@ -17,6 +18,11 @@ from jaxlab.rl.policies.element.words import Word, split_instruction
 MAX_COLUMNS = 6
 """The cells of a record are told apart up to this one."""
 MENTION_FEATURES = 12
+_BEFORE_IMPERATIVE = frozenset(
+    "please kindly you we to and then so just now pls".split()
+)
+_INFLECTED = re.compile(r"([^s]s|ed|ing|ly|n['’]t)$")
+"""The endings of verbs and adverbs."""
 
 
 class Mention(NamedTuple):
@@ -64,6 +70,31 @@ def find_namings(instruction: str, elements: Sequence[Element]) -> list[Naming]:
     return [
         Naming(match_cell(instruction, x.name), match_record(x.context))
         for x in elements
+    ]
+
+
+def discount_extended(
+    instruction: str, elements: Sequence[Element], namings: Sequence[Naming]
+) -> list[Naming]:
+    """Makes a mention partial if the instruction continues it, as in "lamp shade"."""
+    words = split_instruction(instruction)
+    labels = {word for x in elements for word in split_words(x.name)}
+
+    def extends(index: int) -> bool:
+        return 0 <= index < len(words) and _may_extend_name(words[index], labels)
+
+    def discount(mention: Mention) -> Mention:
+        if not mention.is_whole:
+            return mention
+        before = mention.words[0] - 1
+        has_prefix = extends(before) and not _is_imperative(words, before)
+        has_suffix = extends(mention.words[-1] + 1)
+        return mention._replace(starts_cell=not has_prefix, ends_cell=not has_suffix)
+
+    # Only a link's name is a record's; beside a field's label stands its value.
+    return [
+        Naming(discount(name) if x.role == "link" else name, discount(record))
+        for x, (name, record) in zip(elements, namings, strict=True)
     ]
 
 
@@ -144,17 +175,30 @@ def _describe_mention(
         is_cut,
         is_inside,
         min(mention.letters / 12, 1),
-        *(_may_extend_name(word) for word in neighbors),
+        *(_may_extend_name(word, ()) for word in neighbors),
         *(_looks_like_name(word) for word in neighbors),
     )
     return tuple(map(float, features))
 
 
-def _may_extend_name(word: Word | None) -> bool:
+def _may_extend_name(word: Word | None, labels: Collection[str]) -> bool:
+    """Returns whether a word beside a name has no other role, as in "lamp shade"."""
     if word is None or not split_words(word.text):
         return False
-    is_known = any(lexicon.classify_function_word(word.text))
-    return not is_known and not lexicon.find_verbs(word.text)
+    text = word.text.casefold()
+    return not (
+        any(lexicon.classify_function_word(text))
+        or lexicon.find_verbs(text)
+        or text in lexicon.NAME_BOUNDARIES
+        or text in labels
+        or _INFLECTED.search(text)
+    )
+
+
+def _is_imperative(words: Sequence[Word], index: int) -> bool:
+    """Returns whether a word is where a request has its verb."""
+    before = words[index - 1].text.casefold() if index else ""
+    return not split_words(before) or before in _BEFORE_IMPERATIVE
 
 
 def _looks_like_name(word: Word | None) -> bool:
