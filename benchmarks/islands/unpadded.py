@@ -1,6 +1,6 @@
 """Trains two `gpt_islands` on loopback, with a core each and without padded steps.
 
-    python -m benchmarks.islands.unpadded --out runs.json    # 20 minutes
+    python -m benchmarks.islands.unpadded --out runs.json    # 30 minutes
 
 - `repeats`: equal runs, which differ only through timing. Each gives its held-out loss.
 - `texts`: one island reads Python's source, and the other its documentation, at equal
