@@ -1,7 +1,7 @@
 """Writes English instructions that mean the same as a given one, and ones that do not.
 
 They are training data: no rule here decides what an agent declines. Both sides share
-their names, courtesies and background, so that only the request tells them apart.
+their names, courtesies and background, so that they differ only in the request.
 """
 
 import re
@@ -306,7 +306,9 @@ def _decorate(text: str, request: Request, rng: Random) -> str:
     remark = _write_remark(request, rng) if subject and rng.random() < 0.4 else ""
     aside = _fill_background(rng.choice(split_options(phrases.ASIDES)), request, rng)
     aside = aside if rng.random() < 0.3 else ""
-    remark_place, aside_place, reference = rng.random(), rng.random(), rng.random()
+    remark_place = rng.random()
+    aside_place = rng.random()
+    reference = rng.random()
     if remark and remark_place < 0.7 and reference < 0.75:
         text = _refer_back(text, request, rng)
     elif reference < 0.3 or reference > 0.9:
