@@ -1,18 +1,14 @@
 """Reads the stacks of a rank's processes without disturbing them.
 
-A process dumps its own Python stacks on a signal whose handler
-`in_worker/sitecustomize.py` installs. If `py-spy` is installed, it adds native frames
-and reads processes that are stopped or lack the handler. For any other process, only
+Python stacks come from a process's memory (`python_memory`). If `py-spy` is installed,
+it adds native frames and reads other versions of Python. For any other process, only
 the kernel's state is available.
 """
 
 import contextlib
 import functools
 import json
-import os
-import re
 import shutil
-import signal
 import subprocess
 import sys
 import threading
@@ -21,18 +17,11 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from jaxlab.health.supervisor.diagnostics.python_memory import Frame, read_stacks
 from jaxlab.system.process import DEAD_STATES, read_all_stats, read_state
 
-STACKS_SUFFIX = ".stacks"
-"""Appended to the path of a rank's status file, names the file for its stack dumps."""
-DUMP_SIGNAL = signal.SIGRTMAX - 2
-"""The signal that triggers a dump; see `in_worker/sitecustomize.py`."""
 STOPPED_STATES = ("T", "t")
-"""States in which a process cannot handle a signal."""
-DUMP_START_S = 0.3
-"""Seconds to wait for a dump to start."""
-DUMP_QUIET_S = 0.04
-"""Seconds of silence that mark the end of a dump."""
+"""States of a process that a signal or a debugger has stopped."""
 MAX_PROCESSES = 12
 """Limit per rank."""
 MAX_THREADS = 24
@@ -40,17 +29,6 @@ MAX_THREADS = 24
 MAX_FRAMES = 48
 """Limit per thread."""
 MAX_NAME_LENGTH = 200
-_THREAD = re.compile(r"^(?:Current thread|Thread) 0x\w+(?: \[(.*)\])? \(most recent")
-_FRAME = re.compile(r'^  File "(.*)", line (\d+|\?+) in (.*)$')
-
-
-class Frame(NamedTuple):
-    """A stack frame."""
-
-    function: str
-    file: str
-    line: int
-    """0 in native code."""
 
 
 class Thread(NamedTuple):
@@ -86,21 +64,22 @@ def list_process_tree(pid: int) -> list[int]:
 
 
 def dump_stacks(
-    workers: Mapping[int, tuple[int, Path]], seconds: float
+    workers: Mapping[int, tuple[int, Path]], seconds: float, native: bool = True
 ) -> dict[int, list[Process]]:
     """Reads the stacks of all processes of some ranks, given by pid and status file.
 
-    Whatever has not been read after `seconds` is omitted.
+    Whatever has not been read after `seconds` is omitted. `native` adds native frames
+    if `py-spy` is installed, which pauses the processes; turn it off for a healthy job.
     """
     deadline = time.monotonic() + seconds
     dumps: dict[int, list[Process]] = {rank: [] for rank in workers}
 
-    def read(rank: int, pid: int, status_path: Path) -> None:
+    def read(rank: int, pid: int) -> None:
         processes = dumps[rank]
         pids = list_process_tree(pid)[:MAX_PROCESSES]
         processes += [_read_kernel_state(p) for p in pids]
         for i, process in enumerate(processes):
-            threads = _dump_with_signal(process, status_path, deadline)
+            threads = _read_python_threads(process.pid)
             threads = threads or _dump_with_py_spy(process, deadline)
             processes[i] = process._replace(threads=threads)
 
@@ -108,14 +87,15 @@ def dump_stacks(
         threads = _dump_with_py_spy(processes[i], deadline, native=True)
         processes[i] = processes[i]._replace(threads=threads or processes[i].threads)
 
-    _run_in_threads(read, [(r, *worker) for r, worker in workers.items()], deadline)
+    _run_in_threads(read, [(r, pid) for r, (pid, _) in workers.items()], deadline)
     by_stack: dict[tuple[Frame, ...], tuple[list[Process], int]] = {}
     for processes in dumps.values():
         for i, process in enumerate(processes):
             if process.threads and process.state not in STOPPED_STATES:
                 by_stack.setdefault(process.threads[0].stack, (processes, i))
     # Native stacks are slow to read, so read one process per distinct Python stack.
-    _run_in_threads(read_native, [*by_stack.values()], deadline)
+    if native:
+        _run_in_threads(read_native, [*by_stack.values()], deadline)
     return {rank: list(dumps[rank]) for rank in dumps}  # copy: a reader may still run
 
 
@@ -192,56 +172,8 @@ def _make_thread(name: str, frames: Iterable[tuple[str, str, int]]) -> Thread:
     return Thread(name[:n], tuple(named[:MAX_FRAMES]))
 
 
-def _dump_with_signal(
-    process: Process, status_path: Path, deadline: float
-) -> tuple[Thread, ...]:
-    """Signals a process to dump its stacks; returns () if it has no handler."""
-    path = Path(f"{status_path}{STACKS_SUFFIX}")
-    if process.state in STOPPED_STATES or not _has_dump_handler(process.pid, path):
-        return ()
-    with contextlib.suppress(OSError), open(path, "rb") as file:
-        file.seek(0, os.SEEK_END)
-        os.kill(process.pid, DUMP_SIGNAL)
-        text = b""
-        changed = time.monotonic()
-        while (now := time.monotonic()) < deadline:
-            if not (text or find_py_spy()) and read_state(process.pid)[0] == "R":
-                changed = now  # it may be waiting for a CPU, and there is no fallback
-            more = file.read()
-            text = text + more
-            changed = now if more else changed
-            if now - changed > (DUMP_QUIET_S if text else DUMP_START_S):
-                break
-            time.sleep(0.01)
-        return parse_faulthandler(text.decode(errors="replace"))
-    return ()
-
-
-def _has_dump_handler(pid: int, path: Path) -> bool:
-    """Returns whether the signal would make a process dump its stacks to `path`.
-
-    A process that does not catch the signal would die, and one that has closed the file
-    might write to another with the same descriptor.
-    """
-    with contextlib.suppress(OSError, ValueError, IndexError):
-        status = Path(f"/proc/{pid}/status").read_text()
-        caught = int(status.partition("SigCgt:")[2].split()[0], 16)
-        if caught >> (DUMP_SIGNAL - 1) & 1:
-            # Not psutil's `open_files`: it stats each file, which may hang on NFS.
-            descriptors = Path(f"/proc/{pid}/fd").iterdir()
-            return any(os.readlink(fd) == str(path) for fd in descriptors)
-    return False
-
-
-def parse_faulthandler(text: str) -> tuple[Thread, ...]:
-    """Parses the output of `faulthandler`, which lists the main thread last."""
-    threads: list[tuple[str, list[tuple[str, str, int]]]] = []
-    for line in text.splitlines():
-        if head := _THREAD.match(line):
-            threads.append((head[1] or "", []))
-        elif threads and (frame := _FRAME.match(line)):
-            number = int(frame[2]) if frame[2].isdigit() else 0
-            threads[-1][1].append((frame[3], frame[1], number))
-    if threads and not threads[-1][0]:
-        threads[-1] = ("MainThread", threads[-1][1])
-    return tuple(_make_thread(*thread) for thread in threads[: -MAX_THREADS - 1 : -1])
+def _read_python_threads(pid: int) -> tuple[Thread, ...]:
+    return tuple(
+        _make_thread("" if i else "MainThread", stack)
+        for i, stack in enumerate(read_stacks(pid, MAX_THREADS, MAX_FRAMES))
+    )

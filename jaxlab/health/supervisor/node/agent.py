@@ -50,7 +50,6 @@ from jaxlab.health.supervisor.diagnostics.collect import (
     is_traced,
 )
 from jaxlab.health.supervisor.diagnostics.process_stats import ThreadTimes
-from jaxlab.health.supervisor.diagnostics.stacks import STACKS_SUFFIX
 from jaxlab.health.supervisor.node.in_worker import sitecustomize as hook
 from jaxlab.health.types import Phase
 from jaxlab.system.channel import Channel, Keys, Message, connect
@@ -429,7 +428,6 @@ def start_worker(
     paths = str(Path(hook.__file__).parent), env.get("PYTHONPATH")
     env["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
     env[STATUS_FILE_ENV] = str(path)
-    Path(f"{path}{STACKS_SUFFIX}").touch()
     log_out, log_in = _open_log(log)
     process = subprocess.Popen(
         command,

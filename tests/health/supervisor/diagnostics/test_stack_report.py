@@ -1,21 +1,12 @@
 """Tests stack dumps, log errors and the report that combines them."""
 
-import contextlib
-import os
-import signal
-import subprocess
-import sys
-import time
-from pathlib import Path
-
 import numpy as np
 import pytest
 
 from jaxlab.health.detectors.hang import detect_stall
 from jaxlab.health.detectors.straggler import init_baseline
-from jaxlab.health.protocol import STATUS_FILE_ENV
 from jaxlab.health.supervisor.debugger import DebuggerTracker
-from jaxlab.health.supervisor.diagnostics import stack_report, stacks
+from jaxlab.health.supervisor.diagnostics import stack_report
 from jaxlab.health.supervisor.diagnostics.log_errors import (
     LogTail,
     find_primary_failures,
@@ -25,9 +16,7 @@ from jaxlab.health.supervisor.diagnostics.stack_report import RankDiagnostics
 from jaxlab.health.supervisor.diagnostics.stacks import Frame, Process, Thread
 from jaxlab.health.supervisor.reporting.event_log import EventLog
 from jaxlab.health.types import JobStatus, Kind, Phase
-from jaxlab.system.process import read_state
 
-IN_WORKER = Path(stacks.__file__).parents[1] / "node/in_worker"
 LIBRARY = "/venv/lib/python3.11/site-packages"
 MAIN = Frame("main", "/job/train.py", 24)
 BOOT = Frame("_bootstrap", "/usr/lib/python3.11/multiprocessing/process.py", 314)
@@ -166,78 +155,3 @@ def test_lost_connection_is_not_a_primary_failure():
         find_primary_failures({0: parse_log_tail(TRACE), 1: parse_log_tail(TRACE)})
         == ()
     )
-
-
-LOOPS = """
-import signal, sys, time
-def wait():
-    print("ready", flush=True)
-    while True:
-        time.sleep(0.01)
-if "own" in sys.argv:
-    signal.signal(signal.SIGRTMAX - 2, lambda *_: sys.exit("the program's own"))
-if "starved" in sys.argv:  # runnable, but slow to take the signal
-    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGRTMAX - 2])
-    print("ready", flush=True)
-    while not signal.sigpending():
-        pass
-    end = time.monotonic() + 0.6
-    while time.monotonic() < end:
-        pass
-    signal.pthread_sigmask(signal.SIG_SETMASK, [])
-wait()
-"""
-
-
-@contextlib.contextmanager
-def looping(tmp_path, *arguments, prepared=True):
-    """Yields a process that loops in a function, and the path of its status file."""
-    board = tmp_path / "board"
-    Path(f"{board}{stacks.STACKS_SUFFIX}").touch()
-    (tmp_path / "loops.py").write_text(LOOPS)
-    env = {STATUS_FILE_ENV: str(board), "JAX_NUM_PROCESSES": "1"}
-    env |= {"PYTHONPATH": str(IN_WORKER)} if prepared else {}
-    command = [sys.executable, str(tmp_path / "loops.py"), *arguments]
-    with subprocess.Popen(command, env=env, stdout=subprocess.PIPE) as process:
-        try:
-            assert process.stdout and process.stdout.readline() == b"ready\n"
-            yield process, board
-            assert process.poll() is None  # it survived
-        finally:
-            process.kill()
-
-
-def test_stacks_are_dumped_without_py_spy(tmp_path, monkeypatch):
-    monkeypatch.setattr(stacks, "find_py_spy", lambda: None)
-    with looping(tmp_path) as (process, board):
-        for _ in range(2):
-            processes = stacks.dump_stacks({3: (process.pid, board)}, 20.0)[3]
-            assert [frame.function for frame in processes[0].threads[0].stack] == [
-                "wait",
-                "<module>",
-            ]
-        os.kill(process.pid, signal.SIGSTOP)
-        while read_state(process.pid)[0] != "T":
-            time.sleep(0.01)
-        assert stacks.dump_stacks({3: (process.pid, board)}, 20.0)[3][0].threads == ()
-
-
-@pytest.mark.slow
-def test_dump_waits_for_a_starved_process(tmp_path, monkeypatch):
-    monkeypatch.setattr(stacks, "find_py_spy", lambda: None)
-    with looping(tmp_path, "starved") as (process, board):
-        assert stacks.dump_stacks({0: (process.pid, board)}, 20.0)[0][0].threads
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("arguments", "prepared"), [(["own"], True), ([], False)])
-def test_process_without_the_dump_handler_is_not_signaled(
-    tmp_path, monkeypatch, arguments, prepared
-):
-    monkeypatch.setattr(stacks, "find_py_spy", lambda: None)
-    with looping(tmp_path, *arguments, prepared=prepared) as (process, board):
-        processes = stacks.dump_stacks({0: (process.pid, board)}, 20.0)[0]
-        assert [(entry.pid, entry.threads) for entry in processes] == [
-            (process.pid, ())
-        ]
-        time.sleep(0.1)

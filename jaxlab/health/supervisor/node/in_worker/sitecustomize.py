@@ -1,7 +1,7 @@
 """Start-up hook for every Python process of a supervised job.
 
 The agent prepends this folder to `PYTHONPATH`. The hook uses only the standard library,
-and has four effects:
+and has three effects:
 
 - `jax.distributed.initialize()` joins the job, whatever its arguments. JAX itself reads
   the coordinator's address from the environment, but not the process count or id.
@@ -9,7 +9,6 @@ and has four effects:
   code 0, which would otherwise look like success.
 - The agent learns when a program fails or finishes. Its process lives on, for minutes
   or for ever, while it waits for its threads and for its peers in JAX's shutdown.
-- Each process dumps its stacks on request (`supervisor.diagnostics.stacks`).
 """
 
 from __future__ import annotations
@@ -35,8 +34,6 @@ JOINED_SUFFIX = ".joined"
 """The same while JAX is connected; it holds the shutdown and heartbeat timeouts."""
 FINISHED_SUFFIX = ".finished"
 """The same while JAX's shutdown waits for the other ranks."""
-STACKS_SUFFIX = ".stacks"
-"""The same for the file of stack dumps, which the agent creates."""
 FIRST_PID_ENV = "JAXLAB_HEALTH_FIRST"
 """Variable with the pid of the worker's first Python process."""
 JOINED_PID_ENV = "JAXLAB_HEALTH_JOINED"
@@ -141,32 +138,6 @@ def wrap_shutdown(shutdown: Callable[[], None]) -> Callable[[], None]:
         remove_marker(FINISHED_SUFFIX)
 
     return notifying
-
-
-def install_stack_dump() -> None:
-    """Dumps the stacks of all threads on a rarely used real-time signal.
-
-    If the program installs its own handler, the file is closed, so the agent does
-    not send the signal.
-    """
-    try:
-        import faulthandler
-
-        number = signal.SIGRTMAX - 2
-        path = os.environ[STATUS_FILE_ENV] + STACKS_SUFFIX
-        file = os.open(path, os.O_WRONLY | os.O_APPEND)
-        faulthandler.register(number, file)
-    except (ImportError, AttributeError, OSError, ValueError, RuntimeError):
-        return  # run without stack dumps
-    set_handler = signal.signal
-    open_fds = [file]
-
-    def set_and_close(signum: int, handler: Any) -> object:
-        if signum == number and open_fds:
-            os.close(open_fds.pop())
-        return set_handler(signum, handler)
-
-    signal.signal = set_and_close
 
 
 def wrap_signal(set_handler: Callable[..., Any]) -> Callable[..., Any]:
@@ -294,7 +265,6 @@ def run_shadowed() -> None:
 if __name__ == "sitecustomize":
     if STATUS_FILE_ENV in os.environ and "JAX_NUM_PROCESSES" in os.environ:
         sys.meta_path.insert(0, PatchingFinder())
-        install_stack_dump()
         install_failure_notice()
         if claim(FIRST_PID_ENV):
             signal.signal = wrap_signal(signal.signal)
