@@ -202,6 +202,59 @@ except ZeroDivisionError:
     write(f"model{rank}", 20 * (rank == 0))
 """),
 }
+LOADER = """
+import concurrent.futures, multiprocessing
+ignore_interrupts = dict(
+    initializer=signal.signal, initargs=(signal.SIGINT, signal.SIG_IGN)
+)
+def load(number):
+    signal.signal(signal.SIGTERM, lambda *_: None)
+    signal.raise_signal(signal.SIGTERM)  # which is no request to stop the rank
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    return int(number) ** 2
+class Squares:
+    def __len__(self):
+        return 4
+    def __getitem__(self, index):
+        return load(index)
+if __name__ == "__main__":
+    contexts = map(multiprocessing.get_context, ["fork", "spawn", "forkserver"])
+"""
+LOADERS = {
+    "multiprocessing": """
+    for context in contexts:
+        with context.Pool(2, **ignore_interrupts) as pool:
+            print(pool.map(load, range(4)))
+        child = context.Process(target=sys.exit, args=(3,))
+        child.start()
+        child.join()
+        print(child.exitcode)
+""",
+    "futures": """
+    Executor = concurrent.futures.ProcessPoolExecutor
+    for context in contexts:
+        with Executor(2, context, **ignore_interrupts) as pool:
+            print([*pool.map(load, range(4))], pool.submit(sys.exit, 3).exception())
+""",
+    "grain": """
+    import grain
+    from absl import flags
+    flags.FLAGS.mark_as_parsed()
+    def start(index, count, set_handler=signal.signal, exit=sys.exit):
+        set_handler(signal.SIGINT, signal.SIG_IGN)
+    data = grain.MapDataset.range(4).map(abs).to_iter_dataset()
+    options = grain.MultiprocessingOptions(num_workers=2)
+    print(list(data.mp_prefetch(options, worker_init_fn=start)))
+    sampler = grain.samplers.IndexSampler(4, num_epochs=1)
+    print(list(grain.DataLoader(data_source=range(4), sampler=sampler, worker_count=1)))
+""",
+    "torch": """
+    from torch.utils.data import DataLoader
+    for context in contexts:
+        loader = DataLoader(Squares(), num_workers=1, multiprocessing_context=context)
+        print(list(loader))
+""",
+}
 
 
 def run(program, folder, supervised):
@@ -275,3 +328,15 @@ def test_outcome_is_the_same_as_without_a_supervisor(programs, tmp_path):
     errors = {name: result.exception() for name, result in results.items()}
     failures = [f"{name}: {error!r}" for name, error in errors.items() if error]
     assert not failures, "\n\n".join(failures)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "name",
+    [
+        *("multiprocessing", "futures", "grain"),
+        pytest.param("torch", marks=pytest.mark.requires("torch")),
+    ],
+)
+def test_loader_works_as_without_a_supervisor(name, tmp_path):
+    compare(Program(LOADER + LOADERS[name], ranks=1), tmp_path / name)

@@ -428,6 +428,8 @@ def start_worker(
     paths = str(Path(hook.__file__).parent), env.get("PYTHONPATH")
     env["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
     env[STATUS_FILE_ENV] = str(path)
+    for name in (hook.FIRST_PID_ENV, hook.JOINED_PID_ENV):
+        env.pop(name, None)  # set if a supervised program has started this agent
     log_out, log_in = _open_log(log)
     process = subprocess.Popen(
         command,

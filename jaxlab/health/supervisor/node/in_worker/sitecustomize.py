@@ -1,4 +1,4 @@
-"""Start-up hook for every Python process of a supervised job.
+"""Start-up hook for the Python program of a supervised rank.
 
 The agent prepends this folder to `PYTHONPATH`. The hook uses only the standard library,
 and has three effects:
@@ -9,6 +9,10 @@ and has three effects:
   code 0, which would otherwise look like success.
 - The agent learns when a program fails or finishes. Its process lives on, for minutes
   or for ever, while it waits for its threads and for its peers in JAX's shutdown.
+
+The program is the rank's first Python process, or the descendant that joins the job if
+that one is only a launcher. Other processes, such as a loader's, never notify the
+agent. Each function that replaces something says why no hook can do its work.
 """
 
 from __future__ import annotations
@@ -21,6 +25,7 @@ TYPE_CHECKING = False  # importing `typing` would take longer than the rest of t
 if TYPE_CHECKING:
     from collections.abc import Callable
     from importlib.machinery import ModuleSpec
+    from types import FrameType, ModuleType
     from typing import Any
 
 STATUS_FILE_ENV = "JAXLAB_HEALTH_BOARD"
@@ -73,61 +78,168 @@ def remove_marker(suffix: str) -> None:
         pass
 
 
-def notify_if_failed() -> None:
-    """Notifies the agent at exit if the program has raised or exited with an error.
+class Replacement:
+    """Replaces a module's function; pickles and prints as that, and never binds."""
+
+    def __init__(self, module: ModuleType, name: str, call: Callable[..., Any]) -> None:
+        self._call = call
+        self.__wrapped__ = getattr(module, name)
+        self.__module__ = module.__name__
+        self.__doc__ = self.__wrapped__.__doc__
+
+    def __call__(self, *args: object, **kwargs: object) -> object:
+        """Calls the replacement."""
+        return self._call(*args, **kwargs)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.__wrapped__, name)
+
+    def __reduce__(self) -> str:
+        return self.__name__
+
+    def __repr__(self) -> str:
+        return repr(self.__wrapped__)
+
+
+def replace(module: ModuleType, name: str, call: Callable[..., Any]) -> None:
+    """Makes a module's function run `call` instead."""
+    setattr(module, name, Replacement(module, name, call))
+
+
+class ExitWatcher:
+    """Reports the code of a `sys.exit` whose exception ends the program.
+
+    The exception's traceback holds this, and Python frees an uncaught exception with
+    no frame running.
+    """
+
+    def __init__(self, status: object, report: Callable[[int], None]) -> None:
+        is_number = isinstance(status, int)
+        self._code = status % 256 if is_number else int(status is not None)
+        self._report = report
+        self._callers: list[tuple[FrameType, int]] = []
+        frame = sys._getframe(1)  # not kept: it holds this, which would make a cycle
+        while frame := frame.f_back:
+            self._callers.append((frame, frame.f_lasti))
+
+    def __del__(self, system: ModuleType = sys) -> None:
+        if system.is_finalizing() or system._getframe().f_back is not None:
+            return
+        # A caught exception is freed here too, as the context of a later one.
+        if all(has_propagated(frame, call) for frame, call in self._callers):
+            self._report(self._code)
+
+
+def has_propagated(frame: FrameType, call: int) -> bool:
+    """Returns whether a frame ended with the exception from the instruction `call`."""
+    from opcode import opname
+
+    last = frame.f_lasti
+    operation, argument = frame.f_code.co_code[last : last + 2]
+    is_bare_raise = opname[operation] == "RAISE_VARARGS" and argument == 0
+    return last == call or is_bare_raise or opname[operation] == "RERAISE"
+
+
+def install_failure_notice() -> None:
+    """Notifies the agent of a failure before Python waits for threads and for JAX.
+
+    `sys.exit` is replaced because neither `sys.excepthook` nor `atexit` learns its
+    code, and /proc has that only after the waits, which may never end. Nor can a hook
+    stand in for `threading._shutdown`: programs overwrite `sys.excepthook`, and exit
+    handlers run after the wait for the threads of `concurrent.futures`.
+    """
+    import threading
+
+    exit_program = sys.exit
+    join_threads = getattr(threading, "_shutdown")  # noqa: B009
+    has_ended = False
+
+    def report(code: int) -> None:
+        nonlocal has_ended
+        if code and not has_ended and is_program():
+            notify_agent(FAILED_SUFFIX, f"{os.getpid()} {code}")
+        has_ended = True  # an exit handler cannot change the code
+
+    def exit(*args: Any, **kwargs: Any) -> None:
+        try:
+            exit_program(*args, **kwargs)
+        except SystemExit as error:
+            if is_program() and threading.get_ident() == threading.main_thread().ident:
+                _watcher = ExitWatcher(error.code, report)
+            raise
+
+    def report_and_join() -> None:
+        report(int(has_raised()))
+        join_threads()
+
+    replace(sys, "exit", exit)
+    replace(threading, "_shutdown", report_and_join)
+
+
+def has_raised() -> bool:
+    """Returns whether an exception has ended the program.
 
     Python keeps the last exception that it printed. One raised in a callback is
     ignored: its traceback does not start in the main module.
     """
     trace = getattr(sys, "last_traceback", None)
-    raised = trace and trace.tb_frame.f_globals.get("__name__") in ("__main__", "runpy")
-    if (code := ExitWatcher.code or int(bool(raised))) and is_program():
-        notify_agent(FAILED_SUFFIX, f"{os.getpid()} {code}")
+    module = trace and trace.tb_frame.f_globals.get("__name__")
+    return module in ("__main__", "runpy")
 
 
-class ExitWatcher:
-    """Records the code of the `SystemExit` that holds it, if nothing catches that.
+class StopHandler:
+    """Notifies the agent, and calls the program's handler of SIGTERM."""
 
-    Python has no hook for this, but it frees an uncaught one with no frame running.
+    def __init__(self, handler: Callable[..., object]) -> None:
+        self.handler = handler
+
+    def __call__(self, number: int, frame: FrameType | None) -> object:
+        """Handles the signal."""
+        if is_program():  # not a fork that has inherited the handler
+            notify_agent(STOP_SUFFIX)
+        return self.handler(number, frame)
+
+
+def install_stop_notice() -> None:
+    """Wraps the program's handlers of SIGTERM, in the native module below `signal`.
+
+    The public functions stay as they are, and return the program's own handlers. /proc
+    does not show that a signal has arrived, and `signal.set_wakeup_fd` has room for one
+    user, which asyncio takes.
     """
+    native = sys.modules["_signal"]
+    set_handler = native.signal
+    get_handler = native.getsignal
 
-    code = 0
+    def unwrap(handler: object) -> object:
+        return handler.handler if isinstance(handler, StopHandler) else handler
 
-    def __init__(self, status: object) -> None:
-        self._code = (
-            status % 256 if isinstance(status, int) else int(status is not None)
-        )
+    def set_wrapped(number: int, handler: object, /) -> object:
+        if number != signal.SIGTERM or not callable(handler) or not is_program():
+            return unwrap(set_handler(number, handler))
+        previous = set_handler(number, StopHandler(handler))
+        notify_agent(LISTENS_SUFFIX)
+        return unwrap(previous)
 
-    def __del__(self, get_frame: Callable[[], Any] = sys._getframe) -> None:
-        if get_frame().f_back is None:
-            type(self).code = self._code
+    def get_unwrapped(number: int, /) -> object:
+        return unwrap(get_handler(number))
+
+    replace(native, "signal", set_wrapped)
+    replace(native, "getsignal", get_unwrapped)
 
 
-def install_failure_notice() -> None:
-    """Runs `notify_if_failed` before Python waits for threads, which may never end."""
-    import threading
-
-    join_threads = getattr(threading, "_shutdown")  # noqa: B009
-    exit_program = sys.exit
-
-    def notify_and_join() -> None:
-        notify_if_failed()
-        join_threads()
-
-    def exit(status: Any = None, /) -> None:
-        try:
-            exit_program(status)
-        except SystemExit as error:
-            if threading.current_thread() is threading.main_thread() and is_program():
-                vars(error)["watcher"] = ExitWatcher(status)
-            raise
-
-    setattr(threading, "_shutdown", notify_and_join)  # noqa: B010
-    setattr(sys, "exit", exit)  # noqa: B010
+def install_notices() -> None:
+    """Installs the notices of a failure and of a stop request, once."""
+    if not isinstance(sys.modules["_signal"].signal, Replacement):
+        install_failure_notice()
+        install_stop_notice()
 
 
 def wrap_shutdown(shutdown: Callable[[], None]) -> Callable[[], None]:
-    """Wraps JAX's shutdown, so that the agent knows while it waits for other ranks."""
+    """Wraps JAX's shutdown, so that the agent knows while it waits for other ranks.
+
+    JAX has no hook for it, and `atexit` would miss `jax.distributed.shutdown()`.
+    """
 
     def notifying() -> None:
         if not is_program():  # a fork
@@ -140,30 +252,12 @@ def wrap_shutdown(shutdown: Callable[[], None]) -> Callable[[], None]:
     return notifying
 
 
-def wrap_signal(set_handler: Callable[..., Any]) -> Callable[..., Any]:
-    """Wraps `signal.signal` so that SIGTERM handlers also notify the agent."""
-
-    def set_notifying(number: int, handler: object) -> object:
-        wrapped = hasattr(handler, "notifies_agent")  # an old handler is being restored
-        if number != signal.SIGTERM or not callable(handler) or wrapped:
-            return set_handler(number, handler)
-        pid = os.getpid()
-        if is_program():
-            notify_agent(LISTENS_SUFFIX)
-
-        def notifying(number: int, frame: object) -> object:
-            if os.getpid() == pid:  # not in a fork that inherited the handler
-                notify_agent(STOP_SUFFIX)
-            return handler(number, frame)
-
-        notifying.notifies_agent = True
-        return set_handler(number, notifying)
-
-    return set_notifying
-
-
 class PreemptionNotifier:
-    """Wraps JAX's preemption sync manager to notify the agent of an agreed stop."""
+    """Wraps JAX's preemption sync manager to notify the agent of an agreed stop.
+
+    JAX takes SIGTERM in native code whether or not the program polls for it, so neither
+    /proc nor Python's handlers show that the program listens, or was asked to stop.
+    """
 
     def __init__(self, manager: Any) -> None:
         self._manager = manager
@@ -202,7 +296,10 @@ def initialize_arguments() -> dict[str, Any]:
 
 
 def patch_initialize(module: Any) -> None:
-    """Patches `initialize` in JAX's distributed module to join the job."""
+    """Patches `initialize` in JAX's distributed module to join the job.
+
+    JAX's detection of clusters would not override the program's own arguments.
+    """
     import functools
     import inspect
 
@@ -211,9 +308,13 @@ def patch_initialize(module: Any) -> None:
 
     @functools.wraps(initialize)
     def initialize_in_job(*args: object, **kwargs: object) -> None:
-        if not claim(JOINED_PID_ENV):
+        try:
+            arguments = inspect.signature(initialize).bind(*args, **kwargs).arguments
+        except TypeError:
+            arguments = None  # JAX raises its own message
+        if arguments is None or not claim(JOINED_PID_ENV):
             return initialize(*args, **kwargs)
-        arguments = inspect.signature(initialize).bind(*args, **kwargs).arguments
+        install_notices()
         arguments.pop("coordinator_bind_address", None)
         initialize(**{**arguments, **initialize_arguments()})
         timeouts = (arguments.get(name, value) for name, value in TIMEOUTS.items())
@@ -244,9 +345,27 @@ class PatchingFinder:
             def load_and_join(module: Any) -> None:
                 load(module)
                 patch_initialize(module)
+                # A launcher's script may join later, but `sys.exit(main())` looks up
+                # `exit` before. The children of multiprocessing end in another way.
+                if not is_multiprocessing_child():
+                    install_notices()
 
             spec.loader.exec_module = load_and_join
         return spec
+
+
+def is_multiprocessing_child() -> bool:
+    """Returns whether multiprocessing has spawned this process, or its fork server."""
+    return any("from multiprocessing." in argument for argument in sys.orig_argv)
+
+
+def install() -> None:
+    """Installs what this process needs: nothing, if an ancestor has joined the job."""
+    claim(FIRST_PID_ENV)
+    if is_program():
+        install_notices()
+    if is_program() or JOINED_PID_ENV not in os.environ:
+        sys.meta_path.insert(0, PatchingFinder())
 
 
 def run_shadowed() -> None:
@@ -264,8 +383,5 @@ def run_shadowed() -> None:
 
 if __name__ == "sitecustomize":
     if STATUS_FILE_ENV in os.environ and "JAX_NUM_PROCESSES" in os.environ:
-        sys.meta_path.insert(0, PatchingFinder())
-        install_failure_notice()
-        if claim(FIRST_PID_ENV):
-            signal.signal = wrap_signal(signal.signal)
+        install()
     run_shadowed()
