@@ -1,0 +1,38 @@
+"""Decides which of a rank's processes writes its status file."""
+
+import os
+
+import psutil
+
+from jaxlab.errors import UserError
+from jaxlab.health.measurement.status_file import read_status_file
+from jaxlab.health.protocol import STATUS_FILE_ENV
+from jaxlab.health.supervisor.node.in_worker import sitecustomize as hook
+from jaxlab.system.process import DEAD_STATES, read_state
+
+
+def find_own_status_file() -> str | None:
+    """Returns the status file's path; None without a supervisor, or in a helper.
+
+    Children inherit the path, since a launcher's child needs it. A child is a helper if
+    its ancestor has joined the job, or if another live process has opened the file.
+    """
+    path = os.environ.get(STATUS_FILE_ENV)
+    if path is None or hook.is_program():
+        return path
+    if hook.JOINED_PID_ENV in os.environ:
+        return None
+    return None if _has_other_writer(path) else path
+
+
+def _has_other_writer(path: str) -> bool:
+    try:
+        writer = read_status_file(path)
+    except (OSError, UserError):
+        return False
+    state, started = read_state(writer.pid)
+    if writer.pid == os.getpid() or state in DEAD_STATES or started != writer.started:
+        return False
+    # A program takes the file over from a helper that has opened it first.
+    helpers = psutil.Process().children(recursive=True)
+    return writer.pid not in {helper.pid for helper in helpers}
