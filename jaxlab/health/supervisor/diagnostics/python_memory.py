@@ -57,6 +57,8 @@ LAYOUTS = {
 """By minor version."""
 DEBUG_OFFSETS = {
     13: (40, 72, 168, 184, 232, 240, 248, 264, 280, 288, 304, 312, 344, 560),
+    14: (40, 72, 192, 208, 256, 264, 272, 288, 320, 328, 344, 352, 384, 640),
+    15: (40, 72, 192, 208, 320, 328, 336, 352, 384, 392, 408, 416, 448, 736),
 }
 """Where later versions publish each field of `Layout`, in `_Py_DebugOffsets`."""
 _FREE_THREADED = 16  # _Py_DebugOffsets.free_threaded
