@@ -7,8 +7,11 @@ import psutil
 from jaxlab.errors import UserError
 from jaxlab.health.measurement.status_file import read_status_file
 from jaxlab.health.protocol import STATUS_FILE_ENV
-from jaxlab.health.supervisor.node.in_worker import sitecustomize as hook
 from jaxlab.system.process import DEAD_STATES, read_state
+
+# The supervisor's `sitecustomize.py` sets these, and cannot import jaxlab.
+FIRST_PID_ENV = "JAXLAB_HEALTH_FIRST"
+JOINED_PID_ENV = "JAXLAB_HEALTH_JOINED"
 
 
 def find_own_status_file() -> str | None:
@@ -18,9 +21,10 @@ def find_own_status_file() -> str | None:
     its ancestor has joined the job, or if another live process has opened the file.
     """
     path = os.environ.get(STATUS_FILE_ENV)
-    if path is None or hook.is_program():
+    program = os.environ.get(JOINED_PID_ENV) or os.environ.get(FIRST_PID_ENV)
+    if path is None or program == str(os.getpid()):
         return path
-    if hook.JOINED_PID_ENV in os.environ:
+    if JOINED_PID_ENV in os.environ:
         return None
     return None if _has_other_writer(path) else path
 
