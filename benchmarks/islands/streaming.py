@@ -25,12 +25,12 @@ import optax
 
 from benchmarks.common import namespaces
 from benchmarks.common.report import print_report
+from benchmarks.common.results import Results
 from benchmarks.islands.support import arms, baselines
 from benchmarks.islands.support.arms import CASES, LONG, SHORT, STEP_S
 from benchmarks.islands.support.baselines import Inner
 from benchmarks.islands.support.island_process import CURVE_POINTS
 from benchmarks.islands.support.real_clock import GroupRun, Testbed, open_testbed
-from benchmarks.islands.support.results import Results
 from benchmarks.noloco.support.task import Sizes
 from jaxlab._compat import use_compilation_cache
 from jaxlab.cli import run_main

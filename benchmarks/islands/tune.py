@@ -15,10 +15,10 @@ from typing import Any
 import jax
 
 from benchmarks.common.report import print_report
+from benchmarks.common.results import Results
 from benchmarks.islands.support import arms, baselines
 from benchmarks.islands.support.arms import CASES, LONG, SHORT, TUNING_SIZES
 from benchmarks.islands.support.baselines import Inner, Outer
-from benchmarks.islands.support.results import Results
 from jaxlab._compat import use_compilation_cache
 from jaxlab.cli import run_main
 from jaxlab.errors import ConfigError

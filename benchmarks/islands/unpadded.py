@@ -22,7 +22,7 @@ from threading import Barrier
 from typing import Any
 
 from benchmarks.common.report import print_report
-from benchmarks.islands.support.results import Results
+from benchmarks.common.results import Results
 from jaxlab.cli import run_main
 from jaxlab.system.flags import parse_options
 
