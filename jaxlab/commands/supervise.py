@@ -149,7 +149,8 @@ def main(arguments: list[str]) -> None:
     else:
         split = arguments.index("--") if "--" in arguments else len(arguments)
         schema = Options if {"-h", "--help"} & {*arguments[:split]} else _All
-        options = parse_options(schema, arguments[:split], prog)
+        # With an instance as defaults, the options record which limits the user set.
+        options = parse_options(schema, arguments[:split], prog, schema())
         sys.exit(_supervise(options, arguments[split + 1 :]))
 
 

@@ -15,7 +15,7 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 from signal import SIGABRT, SIGKILL, SIGTERM, Signals
-from typing import Any
+from typing import Any, TypedDict
 
 import numpy as np
 
@@ -54,6 +54,17 @@ BUSY_CORES = 0.5
 """CPU cores that a stalled rank must use to count as computing rather than waiting."""
 BUSY_WINDOW_S = 0.3
 """Minimum number of seconds over which that CPU use is measured."""
+
+
+class Pauses(TypedDict):
+    """A rank's record of its declared pauses."""
+
+    name: str
+    """The name of the current pause; "" outside one."""
+    launches: int
+    """The number of computations that pauses have launched."""
+    lengths: dict[str, list[float]]
+    """The seconds of the latest pauses of each name, oldest first."""
 
 
 @dataclass
@@ -98,7 +109,7 @@ def _parse_float(value: object) -> float:
 
 def parse_hello(sender: bytes, body: Mapping[str, Any], now: float) -> AgentInfo:
     """Parses a hello message; raises KeyError, TypeError or ValueError if invalid."""
-    platform, number, is_exact = body.get("devices", SlotDevices())
+    platform, number, is_exact = dict(body).get("devices", SlotDevices())
     return AgentInfo(
         sender,
         str(body["instance"]),
@@ -139,6 +150,8 @@ def parse_worker_report(
         state["used"] = _parse_float(entry["used"])
     if "saved" in entry:
         state["saved"] = now - _parse_float(entry["saved"])
+    if "pauses" in entry:
+        state["pauses"] = _parse_pauses(entry["pauses"])
     names = ("enter_seq", "exit_seq", "phase", "step")
     state |= {name: _parse_int(entry[name]) for name in names}
     Phase(state["phase"])  # raises ValueError for an unknown phase
@@ -148,6 +161,15 @@ def parse_worker_report(
         extra = _parse_int(phase), _parse_float(paused)
         samples.append(RankSample(_parse_int(step), *times, *extra))
     return state, samples
+
+
+def _parse_pauses(pauses: Pauses) -> Pauses:
+    lengths = dict(pauses["lengths"])
+    return Pauses(
+        name=str(pauses["name"]),
+        launches=_parse_int(pauses["launches"]),
+        lengths={str(name): [*map(_parse_float, x)] for name, x in lengths.items()},
+    )
 
 
 def merge_rank_state(
@@ -163,6 +185,8 @@ def merge_rank_state(
         merged.pop("heartbeat", None)
         if merged["stopped"]:
             merged["heartbeat"] = previous.get("heartbeat", merged["told"])
+    if "saved" in update and update["phase"] != Phase.CHECKPOINT:
+        merged["save_completed"] = update["saved"]
     # CPU time ("used") is reported only during a stall; "began" is its first reading.
     merged.pop("began", None)
     if "used" in update:
@@ -211,7 +235,7 @@ def build_job_status(
 
     Ages are taken as of each rank's last report, so a late report does not make a rank
     look frozen. Nor is a computing rank frozen; outside a collective, it is treated as
-    being in an undeclared pause, and during start-up as making progress.
+    being in an undeclared pause.
     """
     by_rank = [states.get(rank, {}) for rank in range(n)]
     report_age = np.array([now - state.get("told", now) for state in by_rank])
@@ -229,12 +253,11 @@ def build_job_status(
     phase[np.array([has_left(state) for state in by_rank], bool)] = Phase.DONE
     phase[failed] = column("phase", Phase.STARTING, int)[failed]
     phase[failed & (phase == Phase.DONE)] = Phase.OTHER  # it failed after its loop
-    progress = column("progress", launched_at) + report_age
     return JobStatus(
         alive=np.array([code is None for code in codes]),
         stopped=column("stopped", False, bool),
         heartbeat=np.where(busy, now, column("heartbeat", np.nan) + report_age),
-        progress=np.where(busy & (phase == Phase.STARTING), now, progress),
+        progress=column("progress", launched_at) + report_age,
         enter_seq=enter,
         exit_seq=leave,
         phase=phase,

@@ -58,6 +58,8 @@ class Job(NamedTuple):
     """Whether the program has declared a checkpoint, in any generation."""
     patience: float = 0.0
     """Seconds for which a hang may still be one of the program's own stalls."""
+    is_tentative: bool = False
+    """Whether `suspicion` may still be a slow phase; it then causes no restart."""
 
 
 @dataclass(frozen=True)
@@ -175,17 +177,22 @@ def decide(
     cost = min(restart_cost, MAX_HANG_WAIT_S)
     if kind == Kind.CORRUPT:
         faulty = _evictable(job, faulty, now, config)
-    elif not _is_restart_due(job, now, now - since, cost, config):
+    elif job.is_tentative or not _is_restart_due(job, now, now - since, cost, config):
         return job, CONTINUE
     elif job.has_checkpoints and config.evict_after and kind != Kind.COMM_HANG:
         job, faulty = _count_failures(job, faulty, now, config)
         if kind == Kind.NONCOMM_HANG:  # it might have ended, so let the next one try
             job = job._replace(patience=max(job.patience, config.evict_after))
+    elif kind == Kind.NONCOMM_HANG:  # the slot itself may well be healthy
+        faulty = _evictable(job, faulty, now, config)
     return _restart_without(job, faulty, now, step, config, str(suspected))
 
 
 def _clear_suspicion(job: Job, now: float, config: SteerConfig) -> Job:
     """Ends the suspicion; a hang that has ended by itself may last twice as long."""
+    # A phase has its own history, and predicts nothing about the steps.
+    if job.is_tentative:
+        return job._replace(suspicion=None, asked="", is_tentative=False)
     if job.suspicion and job.suspicion[0].kind == Kind.NONCOMM_HANG:
         hang, since, _ = job.suspicion
         limit = config.evict_after if _affects_all_ranks(job, hang) else MAX_HANG_WAIT_S
@@ -410,6 +417,7 @@ def apply_restart(job: Job, action: Action, now: float, step: int) -> Job:
         restarts=(*job.restarts, (now, step)),
         suspicion=None,
         asked="",
+        is_tentative=False,
     )
 
 

@@ -23,6 +23,8 @@ from typing import NamedTuple
 
 import numpy as np
 
+from jaxlab.system.auto import AutoFields, auto_field
+
 
 class Kind(enum.StrEnum):
     """The kind of fault in a `Diagnosis`."""
@@ -161,11 +163,15 @@ class Window(NamedTuple):
 
 
 @dataclass(frozen=True)
-class DetectConfig:
+class DetectConfig(AutoFields):
     """Timeouts and thresholds of the fault detectors.
 
     Straggler detection averages steps over *blocks* of half a second. A block is
     *anomalous* if it is clearly slower than a baseline learned from the job itself.
+
+    The supervisor also learns how long start-up, compilation and pauses take. A timeout
+    that you set for one of them replaces that. The defaults apply only to a new phase,
+    and count only the time without a sign of progress.
     """
 
     stall_min: float = 1.5
@@ -173,8 +179,8 @@ class DetectConfig:
     stall_factor: float = 12.0
     """hang timeout as a multiple of the median step time"""
     stall_alone: float = 4.0
-    """multiplier of the hang timeout while no rank is waiting for another"""
-    stall_first: float = 1800.0
+    """multiplier of a timeout while no rank is known to be waiting for another"""
+    stall_first: float = auto_field(1800.0)
     """hang timeout in seconds until the median step time is known"""
     silent_after: float = 1.0
     """heartbeat timeout in seconds for a process that also makes no progress or is
@@ -182,14 +188,14 @@ class DetectConfig:
     """
     heartbeat_after: float = 10.0
     """heartbeat timeout in seconds after which any process is reported as frozen"""
-    starting_limit: float = 1800.0
-    """timeout in seconds for start-up (imports and compilation)"""
-    checkpoint_limit: float = 600.0
+    starting_limit: float = auto_field(1800.0)
+    """timeout in seconds for idle ranks in start-up or compilation"""
+    checkpoint_limit: float = auto_field(600.0)
     """timeout in seconds for saving a checkpoint"""
-    evaluation_limit: float = 1800.0
+    evaluation_limit: float = auto_field(1800.0)
     """timeout in seconds for an evaluation"""
-    other_limit: float = 300.0
-    """timeout in seconds for any other declared pause"""
+    other_limit: float = auto_field(300.0)
+    """timeout in seconds for any other pause"""
     false_alarms_per_hour: float = 0.05
     """bound on the mean rate of false straggler alarms in a healthy job"""
     min_slowdown: float = 0.1

@@ -14,6 +14,7 @@ from typing import Any, Literal
 
 from jaxlab.errors import UserError
 from jaxlab.health.detectors.step_times.times import Finding
+from jaxlab.health.measurement.pause_file import PauseWriter
 from jaxlab.health.protocol import REQUEST_FILE, RESPONSE_FILE, STATUS_FILE_ENV
 from jaxlab.health.types import Phase
 from jaxlab.storage import BucketPath, as_path, is_url
@@ -72,7 +73,8 @@ class Monitor:
     def pause(self, name: str) -> contextlib.AbstractContextManager[Any]:
         """Returns a context whose duration counts as a pause, not as a slow step.
 
-        `name` is "checkpoint", "evaluation" or any other label.
+        `name` is "checkpoint", "evaluation" or any other label. A supervisor compares
+        a pause with the earlier ones of its name.
         """
         return contextlib.nullcontext()
 
@@ -125,6 +127,7 @@ class _TimingMonitor(Monitor):
 
         self._timeline = timeline
         self._recorder = timeline.recorder
+        self._pause_writer = self._recorder and PauseWriter(self._recorder.path)
         self._block_profiler = self._make_profiler()
         self._save_requests = poll_sigterm(lambda: timeline.step_number)
 
@@ -139,11 +142,17 @@ class _TimingMonitor(Monitor):
 
     @contextlib.contextmanager
     def pause(self, name: str) -> Iterator[None]:
-        recorder = self._recorder
-        phase = PAUSE_PHASES.get(name, Phase.OTHER)
-        with self.section(name if name in PAUSE_PHASES else "pause"):
-            with recorder.phase(phase) if recorder else contextlib.nullcontext():
-                yield
+        from jaxlab.health.monitor_runtime._compat import observe_launches
+
+        with contextlib.ExitStack() as stack:
+            enter = stack.enter_context
+            enter(self.section(name if name in PAUSE_PHASES else "pause"))
+            if (writer := self._pause_writer) is not None:
+                enter(writer.record(str(name)))
+                enter(self._recorder.phase(PAUSE_PHASES.get(name, Phase.OTHER)))
+                # On an accelerator, nothing else shows that an evaluation advances.
+                enter(observe_launches(lambda *_: writer.count_launch()))
+            yield
 
     def wrap(self, step_fn: Callable[..., Any]) -> Callable[..., Any]:
         timed = functools.partial(self._timeline.attach().time_call, step_fn)

@@ -1,5 +1,6 @@
 """The real supervisor with simulated agents and ranks, on a controlled clock."""
 
+import abc
 import contextlib
 import dataclasses
 import math
@@ -8,11 +9,15 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import numpy as np
+
+from jaxlab.health.protocol import encode_delays
 from jaxlab.health.steer import SteerConfig
 from jaxlab.health.supervisor.membership import Roster
+from jaxlab.health.supervisor.phases.history import HISTORY_FILE
 from jaxlab.health.supervisor.reporting.event_log import EventLog
 from jaxlab.health.supervisor.supervisor import Supervisor
-from jaxlab.health.types import Phase
+from jaxlab.health.types import DetectConfig, Phase
 from jaxlab.system.channel import Channel, Message
 
 VICTIM, PEER = "a", "b"
@@ -47,28 +52,37 @@ class Program:
     ranks: int = 4
 
 
-class Cluster(Channel):
+class Agents(Channel, abc.ABC):
     """Answers the supervisor as the agents of a job's hosts and one spare would."""
 
-    def __init__(self, program: Program, faults: Sequence[Fault]) -> None:
-        """The program starts when the supervisor requests it."""
-        self.program, self.faults = program, list(faults)
-        self.hosts = "abcdefgh"[: program.ranks + 1]
-        self.now, self.steps_run = 0.0, 0
+    def __init__(self, ranks: int) -> None:
+        """The job starts when the supervisor requests it."""
+        self.ranks = ranks
+        self.hosts = "abcdefgh"[: ranks + 1]
+        self.now = 0.0
+        self.generation = 0
         self.events: list[Mapping[str, Any]] = []
         self.members: dict[str, int] = {}
         self._inbox: list[Message] = []
-        self._saved_step = 0
         for host in self.hosts:
             hello = dict(instance="", slots=1, probe=1, port=2, running=[])
             self._reply(host, "hello", host=host, address=host, **hello)
 
-    @property
-    def seconds_lost(self) -> float:
-        """The run time beyond that of the program without faults."""
-        program = self.program
-        own = sum(f.seconds for f in self.faults if f.kind in ("stall", "pause"))
-        return self.now - program.startup - program.steps * program.step_time - own
+    @abc.abstractmethod
+    def start(self) -> None:
+        """Begins a generation."""
+
+    @abc.abstractmethod
+    def advance(self) -> dict[str, dict[str, Any]]:
+        """Advances the clock, and returns the report of each host's rank."""
+
+    @abc.abstractmethod
+    def diagnose(self, host: str) -> dict[str, Any]:
+        """Returns the stack and the counters of a host's rank."""
+
+    @abc.abstractmethod
+    def link_delay(self, source: str, target: str) -> float:
+        """Returns the seconds that a fault adds to a link."""
 
     def select(self, *names: str) -> list[Mapping[str, Any]]:
         """Returns the supervisor's events with these names."""
@@ -80,41 +94,79 @@ class Cluster(Channel):
         if kind == "start":
             for worker in body["workers"]:
                 self.members[host] = worker["rank"]
-            self._generation, self._step = body["generation"], self._saved_step + 1
-            self._began, self._saved_at = self.now + self.program.startup, None
-            self._is_stopping = self._has_exited = False
-        elif kind == "end":
-            self._is_stopping = self.program.handles_sigterm
+            self.generation = body["generation"]
+            self.start()
         elif kind == "kill":
-            ended = [f for f in self._active() if f.kind in ("crash", "stop", "hang")]
-            self.members, self.faults = {}, [f for f in self.faults if f not in ended]
+            self.members = {}
             self._reply(host, "killed", port=2)
         elif kind == "probe":
-            delay = [p and 1e-3 + self._link_delay(host, p[0]) for p in body["peers"]]
-            self._reply(host, "probed", id=body["id"], delay=delay)
+            delay = [p and 1e-3 + self.link_delay(host, p[0]) for p in body["peers"]]
+            cells = encode_delays(np.array(delay, float))
+            self._reply(host, "probed", id=body["id"], delay=cells)
         elif kind == "tell" and host in self.members:
-            process = 1, "python", "S", "", [("main", [("load", "train.py", 7)])]
-            waited = self.now * self._delay("starved") * (host == VICTIM)
-            stats = 0.02 * self.now, waited, 0
-            row = self.members[host], [process], ("", [], [], False), stats
-            self._reply(host, "told", id=body["id"], ranks=[row])
+            self._reply(host, "told", id=body["id"], **self.diagnose(host))
         return True
 
     def receive(self, seconds: float, wake_fds: Sequence[int] = ()) -> list[Message]:
         """Returns pending replies, or else advances the clock and reports."""
         if not self._inbox:
-            self.now += max(self.program.step_time, 0.5)
-            samples = self._run_steps()
-            for host in self.hosts:
-                workers = (
-                    [self._describe(host, samples[host])] if host in samples else []
-                )
-                self._reply(host, "report", workers=workers, facts=[])
+            workers = {host: [] for host in self.hosts}
+            for host, entry in self.advance().items():
+                rank = self.members[host]
+                entry |= {"rank": rank, "generation": self.generation, "pid": 1}
+                workers[host].append(entry)
+            for host, entries in workers.items():
+                self._reply(host, "report", workers=entries, facts=[])
         messages, self._inbox = self._inbox, []
         return messages
 
     def _reply(self, sender: str, kind: str, **body: Any) -> None:
         self._inbox.append(Message(sender.encode(), kind, body))
+
+
+class Cluster(Agents):
+    """Runs a program that has faults in its steps."""
+
+    def __init__(self, program: Program, faults: Sequence[Fault]) -> None:
+        """The program starts when the supervisor requests it."""
+        super().__init__(program.ranks)
+        self.program, self.faults = program, list(faults)
+        self.steps_run = 0
+        self._saved_step = 0
+
+    @property
+    def seconds_lost(self) -> float:
+        """The run time beyond that of the program without faults."""
+        program = self.program
+        own = sum(f.seconds for f in self.faults if f.kind in ("stall", "pause"))
+        return self.now - program.startup - program.steps * program.step_time - own
+
+    def start(self) -> None:
+        """Resumes from the last checkpoint."""
+        self._step = self._saved_step + 1
+        self._began, self._saved_at = self.now + self.program.startup, None
+        self._is_stopping = self._has_exited = False
+
+    def send(self, kind: str, body: Any, to: bytes = b"") -> bool:
+        """Executes a command of the supervisor."""
+        if kind == "end":
+            self._is_stopping = self.program.handles_sigterm
+        elif kind == "kill":
+            ended = [f for f in self._active() if f.kind in ("crash", "stop", "hang")]
+            self.faults = [f for f in self.faults if f not in ended]
+        return super().send(kind, body, to)
+
+    def diagnose(self, host: str) -> dict[str, Any]:
+        """Returns the stack and the counters of a host's rank."""
+        process = 1, "python", "S", "", [("main", [("load", "train.py", 7)])]
+        waited = self.now * self._delay("starved") * (host == VICTIM)
+        stats = 0.02 * self.now, waited, 0
+        return {"ranks": [(self.members[host], [process], ("", [], [], False), stats)]}
+
+    def advance(self) -> dict[str, dict[str, Any]]:
+        """Runs for a step, or for half a second."""
+        self.now += max(self.program.step_time, 0.5)
+        return {host: self._describe(host, x) for host, x in self._run_steps().items()}
 
     def _active(self) -> list[Fault]:
         lasting = "slow", "slow_out", "link", "starved"
@@ -124,7 +176,8 @@ class Cluster(Channel):
     def _delay(self, *kinds: str) -> float:
         return math.fsum(f.seconds for f in self._active() if f.kind in kinds)
 
-    def _link_delay(self, source: str, target: str) -> float:
+    def link_delay(self, source: str, target: str) -> float:
+        """Returns the seconds that a fault adds to a link."""
         kinds = ["slow_out"] + ["link"] * (target == PEER)
         return self._delay(*kinds) if source == VICTIM else 0.0
 
@@ -137,7 +190,7 @@ class Cluster(Channel):
         samples: dict[str, list[tuple]] = {host: [] for host in ring}
         while ring and not self._has_exited:
             end = max(map(self._arrival, ring)) + 0.2 * program.step_time
-            end += max(map(self._link_delay, ring, ring[1:] + ring[:1]))
+            end += max(map(self.link_delay, ring, ring[1:] + ring[:1]))
             end += self._delay("starved") * (VICTIM in ring)
             if end > self.now:
                 break
@@ -156,9 +209,6 @@ class Cluster(Channel):
         age, waited = self.now - self._began, self.now - self._arrival(host)
         kinds = [f.kind for f in self._active() if host == VICTIM and age >= 0]
         entry = {
-            "rank": self.members[host],
-            "generation": self._generation,
-            "pid": 1,
             "code": 0 if self._has_exited else -9 if "crash" in kinds else None,
             "stopped": "stop" in kinds,
             "listens": self.program.handles_sigterm,
@@ -178,24 +228,37 @@ class Cluster(Channel):
 class _EventsOnly(EventLog):
     def write_json(self, name: str, contents: Mapping[str, Any]) -> None:
         """Skips the status file, which would be written for every simulated second."""
+        if name == HISTORY_FILE:
+            super().write_json(name, contents)
+
+
+def supervise(*jobs: Agents, detect: DetectConfig | None = None) -> None:
+    """Supervises runs of one command to their ends, in turn and in the same folder."""
+    with tempfile.TemporaryDirectory() as name:
+        for job in jobs:
+            _run_supervisor(job, Path(name), detect)
+
+
+def _run_supervisor(job: Agents, folder: Path, detect: DetectConfig | None) -> None:
+    def clock() -> float:
+        return job.now
+
+    log = _EventsOnly(folder, None, lambda _: None, clock, job.events.append)
+    with contextlib.closing(log):
+        supervisor = Supervisor(
+            ["train"],
+            Roster(job, log, clock=clock),
+            folder,
+            log,
+            steer_config=SteerConfig(sizes=(job.ranks,)),
+            detect_config=detect,
+            clock=clock,
+        )
+        supervisor.run(dict.fromkeys(job.hosts, 1))
 
 
 def simulate(program: Program, *faults: Fault) -> Cluster:
     """Supervises a program with the default options until the job is over."""
     cluster = Cluster(program, faults)
-
-    def clock() -> float:
-        return cluster.now
-
-    with tempfile.TemporaryDirectory() as name:
-        log = _EventsOnly(
-            Path(name), None, lambda _: None, clock, cluster.events.append
-        )
-        with contextlib.closing(log):
-            roster = Roster(cluster, log, clock=clock)
-            config = SteerConfig(sizes=(program.ranks,))
-            supervisor = Supervisor(
-                ["train"], roster, Path(name), log, steer_config=config, clock=clock
-            )
-            supervisor.run(dict.fromkeys(cluster.hosts, 1))
+    supervise(cluster)
     return cluster

@@ -31,6 +31,7 @@ def detect_stall(
     now: float,
     baseline: Baseline,
     cfg: DetectConfig = DetectConfig(),  # noqa: B008  (frozen)
+    steps_only: bool = False,
 ) -> Diagnosis:
     """Diagnoses a stalled program: a crash, a frozen process or a hang.
 
@@ -49,7 +50,9 @@ def detect_stall(
     fault. Survivors of a crash are not reported. Call this again before acting on it.
 
     `board` is the status of all ranks, `now` the time in seconds on the same clock, and
-    `baseline` provides the median step time.
+    `baseline` provides the median step time. One status cannot tell a slow pause from a
+    hung one, so pauses get the fixed limits of `cfg`. With `steps_only` they get none,
+    and nor do start-up and the first steps.
 
     Returns:
         A `Diagnosis` with scope "rank", "all" (every rank hangs in local work) or
@@ -67,9 +70,7 @@ def detect_stall(
     dead = ~board.alive & ~done
     running = board.alive & ~done
     limit = stall_limit(baseline, cfg)
-    pauses = cfg.checkpoint_limit, cfg.evaluation_limit, cfg.other_limit
-    limits = np.array([cfg.starting_limit, limit, *pauses, np.inf])[board.phase]
-    limits[np.isnan(board.heartbeat)] = np.inf
+    limits = _select_limits(board, baseline, cfg, steps_only)
     age = now - board.progress
     silence = now - board.heartbeat  # NaN compares as False
     overdue = running & (age > limits)
@@ -87,11 +88,13 @@ def detect_stall(
     responsive = running & ~frozen
     inside = responsive & entered
     outside = responsive & ~inside
-    pausing = outside & ~overdue & (board.phase != Phase.STEP)
+    # A pause may run steps of its own, as when one rank evaluates.
+    is_ahead = board.exit_seq > board.exit_seq.min() + 1
+    pausing = (outside | inside & is_ahead) & ~overdue & (board.phase != Phase.STEP)
     hung = outside & overdue & ~board.stopped & ~_in_grace_period(board, inside, age)
     if not inside.any() and (age < cfg.stall_alone * limits)[outside].all():
         hung[:] = False
-    if not inside.any() and (pausing.any() or done.any()):
+    if not (inside & ~pausing).any() and (pausing.any() or done.any()):
         # They may be in a non-JAX barrier, waiting for a paused rank, or past the loop.
         hung[:] = False
     if inside.any() and (overdue | ~inside)[responsive].all() and not outside.any():
@@ -129,6 +132,19 @@ def detect_stall(
         evidence += f"; waiting for rank {format_list(awaited)} in phase {phase}"
     confidence = float(np.clip(1 - (age / limits)[running].max(initial=0), 0, 1))
     return Diagnosis(Kind.HEALTHY, evidence=evidence, confidence=confidence)
+
+
+def _select_limits(
+    status: JobStatus, baseline: Baseline, cfg: DetectConfig, steps_only: bool
+) -> np.ndarray:
+    """Returns float[n]: each rank's hang timeout in its current phase."""
+    step = stall_limit(baseline, cfg)
+    pauses = cfg.checkpoint_limit, cfg.evaluation_limit, cfg.other_limit
+    limits = np.array([cfg.starting_limit, step, *pauses, np.inf])[status.phase]
+    limits[np.isnan(status.heartbeat)] = np.inf
+    if steps_only:
+        limits[(status.phase != Phase.STEP) | math.isnan(baseline.step)] = np.inf
+    return limits
 
 
 def _diagnose_corruption(ranks: np.ndarray, n: int) -> Diagnosis:

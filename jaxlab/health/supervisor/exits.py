@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from jaxlab.health import protocol
 from jaxlab.health.steer import RESIZE_CRASH_WINDOW_S
 from jaxlab.health.supervisor import uninstrumented
-from jaxlab.health.supervisor.membership import Roster
+from jaxlab.health.supervisor.membership import STACK_DUMP_TIMEOUT_S, Roster
 from jaxlab.health.supervisor.uninstrumented import StackLocation
 from jaxlab.health.types import Phase, format_list
 
@@ -141,7 +141,7 @@ class DepartureTracker:
         if now - self._checked_at < min(max(waited / 4, 1.0), MAX_CHECK_INTERVAL_S):
             return self._is_working
         self._checked_at = now
-        reports = self._roster.collect_diagnostics(uninstrumented.STACK_DUMP_TIMEOUT_S)
+        reports = self._roster.collect_diagnostics(STACK_DUMP_TIMEOUT_S, native=False)
         locations = uninstrumented.update_locations(self._locations, reports, now)
         self._locations = {}
         blocked = set()

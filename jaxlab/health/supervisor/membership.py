@@ -23,6 +23,8 @@ HOST_TIMEOUT_S = 5.0
 """Seconds without a report after which a host is considered dead."""
 REPLY_MARGIN_S = HOST_TIMEOUT_S
 """Seconds allowed for a reply in addition to the time that the request takes."""
+STACK_DUMP_TIMEOUT_S = 1.5
+"""Seconds that the agents get to read stacks."""
 RELAUNCH_DELAY_S = 30.0
 """Seconds before a stopping host's agent is relaunched: the host may be going away."""
 
@@ -316,15 +318,17 @@ class Roster:
         """Dismisses the agents, which kill their workers; `done` reports success."""
         self._broadcast("bye", {"done": done})
 
-    def collect_diagnostics(self, seconds: float) -> dict[int, RankDiagnostics]:
+    def collect_diagnostics(
+        self, seconds: float, native: bool = True
+    ) -> dict[int, RankDiagnostics]:
         """Collects each rank's stacks, log tail and statistics.
 
-        The agents get `seconds` to read stacks; 0 skips them. Ranks on unresponsive
-        hosts are omitted.
+        The agents get `seconds` to read stacks; 0 skips them. Reading `native` frames
+        briefly pauses a rank. Ranks on unresponsive hosts are omitted.
         """
         self._diagnostics = {}
         self._request_id = self._request_id + 1
-        body = {"id": self._request_id, "seconds": seconds}
+        body = {"id": self._request_id, "seconds": seconds, "native": native}
         self._broadcast("tell", body)
         self._wait_for_replies(self._diagnostics, seconds)
         by_rank = {r: d for ds in self._diagnostics.values() for r, d in ds.items()}

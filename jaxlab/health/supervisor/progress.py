@@ -4,7 +4,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from jaxlab.health.protocol import STARTUP_S
-from jaxlab.health.types import RankSample
+from jaxlab.health.types import Phase, RankSample
 
 MAX_UNSAVED_S = 900.0
 """Seconds of work that a program without declared checkpoints is assumed to repeat."""
@@ -72,7 +72,11 @@ def estimate_restart_cost(
     `states` are the rank states. `first_step_at` is None if it has reported no step.
     """
     started_at = launched_at + STARTUP_S if first_step_at is None else first_step_at
-    saves = [state["saved"] for state in states if "saved" in state]
+    savers = [state for state in states if "saved" in state]
+    saves = [state["saved"] for state in savers]
+    unfinished = [state for state in savers if state.get("phase") == Phase.CHECKPOINT]
+    if unfinished:  # a restart would lose this checkpoint
+        saves = [state.get("save_completed", started_at) for state in unfinished]
     unsaved = max(until - max([started_at, *saves]), 0.0)
     unsaved = unsaved if saves else min(unsaved, MAX_UNSAVED_S)
     return RestartCost(started_at - launched_at, unsaved, bool(saves))

@@ -9,12 +9,15 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+import numpy as np
+
 from jaxlab.errors import UserError
 from jaxlab.health import protocol
 from jaxlab.health.steer import SLOW_KINDS, Job
 from jaxlab.health.supervisor.diagnostics import log_errors, stack_report
 from jaxlab.health.supervisor.diagnostics.stack_report import RankDiagnostics
 from jaxlab.health.supervisor.membership import Roster
+from jaxlab.health.supervisor.phases.activity import find_awaited
 from jaxlab.health.types import Diagnosis, JobStatus, Kind, format_list
 from jaxlab.system.files import write_text
 
@@ -65,22 +68,36 @@ class RootCauseAnalyzer:
             return self._describe_crash(tuple(failed), "has failed", diagnostics, job)
         if any(map(stack_report.is_in_debugger, diagnostics.values())):
             return Finding(Diagnosis(Kind.HEALTHY))
-        cwd = str(Path.cwd())
-        locations = stack_report.group_by_location(diagnostics, cwd)
         if diagnosis.kind not in SLOW_KINDS:
-            faulty = [loc for ranks, loc in locations if {*ranks} & {*diagnosis.ranks}]
-            faulty = faulty or [loc for _, loc in locations[-1:]]
-            if faulty and faulty[0]:
-                evidence = f"{diagnosis.evidence}; in {faulty[0]}"
-                diagnosis = diagnosis._replace(evidence=evidence)
+            diagnosis = _append_location(diagnosis, diagnostics, status)
+        lines = self._save_stacks(str(diagnosis), diagnostics, job, status, now, step)
+        return Finding(diagnosis, lines)
+
+    def describe_stacks(
+        self, title: str, job: Job, status: JobStatus, now: float, step: int
+    ) -> tuple[str, ...]:
+        """Writes the stacks of a job that may be healthy; returns a summary's lines."""
+        diagnostics = self._roster.collect_diagnostics(DUMP_TIMEOUT_S, native=False)
+        return self._save_stacks(title, diagnostics, job, status, now, step)
+
+    def _save_stacks(
+        self,
+        title: str,
+        diagnostics: Mapping[int, RankDiagnostics],
+        job: Job,
+        status: JobStatus,
+        now: float,
+        step: int,
+    ) -> tuple[str, ...]:
+        locations = stack_report.group_by_location(diagnostics, str(Path.cwd()))
         unknown = stack_report.UNKNOWN_LOCATION
         lines = [
             f"{stack_report.format_ranks(group)}: {text or unknown}"
             for group, text in locations[:5]
         ]
         name = f"g{job.generation}-step{step}.txt"
-        path = self._write_report(name, str(diagnosis), diagnostics, job, status, now)
-        return Finding(diagnosis, (*lines, f"all stacks: {path}"))
+        path = self._write_report(name, title, diagnostics, job, status, now)
+        return (*lines, f"all stacks: {path}")
 
     def analyze_crash(self, diagnosis: Diagnosis, job: Job) -> Finding:
         """Attributes a crash to the ranks that failed first, and adds their error."""
@@ -177,6 +194,23 @@ class RootCauseAnalyzer:
             path.parent.mkdir(exist_ok=True)
             write_text(path, text)
         return path
+
+
+def _append_location(
+    diagnosis: Diagnosis, diagnostics: Mapping[int, RankDiagnostics], status: JobStatus
+) -> Diagnosis:
+    """Adds the source line of a faulty rank, rather than that of one that waits."""
+    ranks = diagnosis.ranks or diagnostics
+    suspects = {rank: diagnostics[rank] for rank in ranks if rank in diagnostics}
+    if not suspects:
+        return diagnosis
+    in_step = np.flatnonzero(status.enter_seq > status.exit_seq).tolist()
+    awaited = {rank: suspects[rank] for rank in find_awaited(suspects, in_step).ranks}
+    group, location = stack_report.group_by_location(awaited, str(Path.cwd()))[0]
+    if not location:
+        return diagnosis
+    subject = f"{stack_report.format_ranks(group)} " * (len(group) < len(suspects))
+    return diagnosis._replace(evidence=f"{diagnosis.evidence}; {subject}in {location}")
 
 
 def request_dump(folder: Path, seconds: float = 15.0) -> str:

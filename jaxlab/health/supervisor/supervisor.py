@@ -18,11 +18,16 @@ from jaxlab.errors import UserError
 from jaxlab.health import protocol, steer
 from jaxlab.health.detectors import slow_link, straggler
 from jaxlab.health.detectors.hang import detect_stall
+from jaxlab.health.detectors.step_times.sentences import format_seconds
 from jaxlab.health.steer import Action, Job, Slot, SteerConfig
 from jaxlab.health.supervisor import decisions, exits
 from jaxlab.health.supervisor.debugger import DEBUGGER_RECHECK_S, DebuggerTracker
 from jaxlab.health.supervisor.hardware_history import HANG_KINDS, HardwareHistory
 from jaxlab.health.supervisor.membership import HOST_TIMEOUT_S, ExitTracker, Roster
+from jaxlab.health.supervisor.phases import history
+from jaxlab.health.supervisor.phases.stall import Hang
+from jaxlab.health.supervisor.phases.tracker import Overdue, PhaseTracker
+from jaxlab.health.supervisor.phases.undeclared import TransferTracker
 from jaxlab.health.supervisor.profile_requests import ProfileRequests
 from jaxlab.health.supervisor.progress import estimate_restart_cost
 from jaxlab.health.supervisor.reporting.event_log import Downtime, EventLog, Goodput
@@ -33,6 +38,7 @@ from jaxlab.health.supervisor.uninstrumented import (
     probe_starvation,
 )
 from jaxlab.health.types import (
+    Baseline,
     DetectConfig,
     Diagnosis,
     JobStatus,
@@ -70,7 +76,11 @@ class _Generation:
         event_log: EventLog,
         config: DetectConfig,
         clock: Callable[[], float],
+        phase_lengths: history.Lengths,
     ) -> None:
+        self.phases = PhaseTracker(roster, config, clock, phase_lengths)
+        self.phase_hang: Hang | None = None
+        self.transfers = TransferTracker(roster)
         self.baseline = straggler.init_baseline(config)
         self.stragglers = straggler.init_slow(n, config)
         limits = config.uninstrumented_timeout, config.slow_unreported
@@ -156,6 +166,8 @@ class Supervisor:
         self._open_restart: Downtime | None = None  # accounted for after its first step
         self._last_failure: exits.Failure | None = None
         self._has_failed_to_save = False
+        self._phase_lengths = history.load_lengths(folder, command)
+        self._restarted_phase: dict[int, str] = {}  # by the step of the last restart
         self._hosts: Mapping[str, int] = {}
         self._state = decisions.State(Job(()))
         self._reset(self._job)
@@ -188,6 +200,7 @@ class Supervisor:
             raise
         finally:
             self._write_status(self._roster.job_status(), self._clock(), outcome)
+            self._save_phase_lengths()
             self._roster.dismiss_agents(done=code == 0)
 
     def stop(self, reason: str) -> None:
@@ -254,7 +267,9 @@ class Supervisor:
         self._state = decisions.start_generation(self._state, job)
         n = max(len(job.members), 1)
         config = self._detect
-        self._gen = _Generation(n, self._roster, self._event_log, config, self._clock)
+        self._gen = _Generation(
+            n, self._roster, self._event_log, config, self._clock, self._phase_lengths
+        )
 
     def _launch(self, job: Job, reason: str | None = None) -> None:
         self._reset(job)
@@ -476,8 +491,15 @@ class Supervisor:
             return
         self._gen.status_at = now
         self._write_status(status, now)
+        self._save_phase_lengths()
         self._roster.ping()
         self._analyzer.serve_dump_request(self._job, status, now, self._goodput.step)
+
+    def _save_phase_lengths(self) -> None:
+        if self._phase_lengths != self._gen.phases.lengths:
+            self._phase_lengths = self._gen.phases.lengths
+            stored = history.to_json(self._phase_lengths, self._command)
+            self._event_log.write_json(history.HISTORY_FILE, stored)
 
     def _write_status(self, status: JobStatus, now: float, outcome: str = "") -> None:
         pids = {rank: s.get("pid") for rank, s in self._roster.rank_states.items()}
@@ -547,9 +569,10 @@ class Supervisor:
         baseline = gen.baseline
         if is_slow and baseline.step > 0:  # a straggler's steps are not hangs
             baseline = baseline._replace(step=gen.step_time())
-        diagnosis = detect_stall(status, now, baseline, self._detect)
+        diagnosis = self._detect_hang(status, now, baseline)
         if diagnosis.kind == Kind.HEALTHY:
             diagnosis = gen.uninstrumented.poll(now)
+        self._warn_if_overdue(status, now)
         has_cleared = suspicion is not None and not (is_slow and baseline.step > 0)
         if diagnosis.kind != Kind.HEALTHY or has_cleared:
             return diagnosis
@@ -564,6 +587,36 @@ class Supervisor:
         cooling_down = now < profiles.cooldown_until
         defer = decisions.should_defer(diagnosis, profiles.is_pending, cooling_down)
         return None if defer else diagnosis
+
+    def _detect_hang(
+        self, status: JobStatus, now: float, baseline: Baseline
+    ) -> Diagnosis:
+        """Diagnoses a stall in the ordinary steps, or else a hang in another phase."""
+        gen = self._gen
+        suspected = self._job.suspicion[0] if self._job.suspicion else None
+        in_step = None if gen.phase_hang else suspected
+        status = gen.transfers.excuse_ranks(status, in_step, now)
+        retried = self._restarted_phase.get(self._goodput.step, "")
+        gen.phases.update(status, now, baseline.step > 0, retried)
+        diagnosis = detect_stall(status, now, baseline, self._detect, steps_only=True)
+        is_stalled = diagnosis.kind != Kind.HEALTHY
+        gen.phase_hang = None if is_stalled else gen.phases.find_hang()
+        return gen.phase_hang.diagnosis if gen.phase_hang else diagnosis
+
+    def _warn_if_overdue(self, status: JobStatus, now: float) -> None:
+        """Logs all ranks' stacks if a phase takes long, even if it shows progress."""
+        warning = self._gen.phases.pop_warning()
+        if warning is None and (silence := self._gen.uninstrumented.pop_silence()):
+            text = (
+                f"the job has had no step and no output for {format_seconds(silence)}"
+            )
+            warning = Overdue("", (), text)
+        if warning is None:
+            return
+        phase, ranks, text = warning
+        step = self._goodput.step
+        lines = self._analyzer.describe_stacks(text, self._job, status, now, step)
+        self._record("overdue", text, phase=phase, ranks=ranks, lines=lines)
 
     def _pop_window(self, now: float) -> Window | None:
         """Accounts for the new steps; returns those that the detectors can use."""
@@ -669,10 +722,14 @@ class Supervisor:
         is_broken = any(self._job.members[rank] in broken for rank in diagnosis.ranks)
         # The hang of an uninstrumented program has outlasted its own, long timeout.
         is_unreported = diagnosis.kind == Kind.NONCOMM_HANG and (status.step < 0).all()
-        if urgent or is_broken or is_unreported:
+        hang = self._gen.phase_hang
+        if urgent or is_broken or (is_unreported and hang is None):
             config = dataclasses.replace(config, evict_after=0.0)
 
         def policy(job: Job) -> tuple[Job, Action]:
+            if diagnosis.kind != Kind.HEALTHY:
+                is_certain = hang is None or hang.is_certain or urgent or is_broken
+                job = job._replace(is_tentative=not is_certain)
             slowdown = self._gen.slowdown()
             states = self._roster.rank_states
             cost = self._estimate_restart_cost(now, diagnosis.kind in steer.SLOW_KINDS)
@@ -777,6 +834,9 @@ class Supervisor:
         now = self._clock()
         self._open_restart = Downtime(detection=detection_s, isolation=now - since)
         self._stopper.clear()
+        self._save_phase_lengths()
+        if hang := self._gen.phase_hang:
+            self._restarted_phase = {self._goodput.step: hang.phase}
         job = steer.apply_restart(self._job, action, now, self._goodput.step)
         job = job if is_counted else job._replace(restarts=self._job.restarts)
         self._launch(job, action.reason)

@@ -19,6 +19,9 @@ from jaxlab.health.protocol import has_left
 from jaxlab.health.supervisor.diagnostics import stack_report
 from jaxlab.health.supervisor.diagnostics.process_stats import ProcessStats
 from jaxlab.health.supervisor.diagnostics.stack_report import RankDiagnostics
+from jaxlab.health.supervisor.membership import STACK_DUMP_TIMEOUT_S
+from jaxlab.health.supervisor.phases.activity import has_transferred
+from jaxlab.health.supervisor.phases.timeouts import NEW_OVERDUE_S
 from jaxlab.health.types import DetectConfig, Diagnosis, Kind, format_list
 
 POLL_INTERVAL_S = 10.0
@@ -26,7 +29,6 @@ POLL_INTERVAL_S = 10.0
 FIRST_POLL_INTERVAL_S = 2.5
 """Seconds between the first polls, to get a baseline before an early fault."""
 BASELINE_POLLS = 30
-STACK_DUMP_TIMEOUT_S = 1.5
 MIN_CPU_DEMAND = 0.05
 """Minimum CPU demand, in cores, for a rank's CPU share to be meaningful."""
 STARVED_FRACTION = 1 / 3
@@ -221,8 +223,8 @@ def detect_hang(
 class UninstrumentedDetector:
     """Polls a `supervisor.membership.Roster` whose ranks do not report steps.
 
-    `limit` is the hang timeout: seconds without any output or change of stack. For
-    `patience`, see `StarvationTracker`.
+    `limit` is the hang timeout: seconds without any output, transfer of data or change
+    of stack. For `patience`, see `StarvationTracker`.
     """
 
     def __init__(
@@ -235,7 +237,20 @@ class UninstrumentedDetector:
         self._last = StatsSample(-math.inf, {})
         self._locations: dict[int, StackLocation] = {}
         self._diagnosis = HEALTHY
+        self._reports: Mapping[int, RankDiagnostics] = {}
+        self._warn_after = NEW_OVERDUE_S
         self.starvation = StarvationTracker(patience)
+
+    def pop_silence(self) -> float:
+        """Returns the seconds without output if they merit a warning, and else 0.
+
+        The next warning takes twice as long, since the program may rarely log.
+        """
+        silence = self._last.time - self._last_output if self._reports else 0.0
+        if silence < self._warn_after:
+            return 0.0
+        self._warn_after = 2 * silence
+        return silence
 
     def poll(self, now: float) -> Diagnosis:
         """Returns the latest diagnosis, after polling the ranks if that is due."""
@@ -258,14 +273,22 @@ class UninstrumentedDetector:
         if not same_ranks or counter_rates(before, self._last)[2].any():
             self._last_output = now
             self._locations = {}
+        elif any(
+            has_transferred(self._reports[rank], report, now - before.time)
+            for rank, report in reports.items()
+        ):
+            self._locations = {}
+        self._reports = reports
         self._diagnosis = (
             self.starvation.update(before, self._last) if same_ranks else HEALTHY
         )
-        # Stack dumps disturb the ranks, so take them only after a long silence.
+        # Reading stacks takes time, so do it only after a long silence.
         silent = now - self._last_output >= self._limit / 2
         if silent and len(rows) > 1 and now >= self._next_stack_dump:
             self._next_stack_dump = now + self._limit / 20
-            reports = self._roster.collect_diagnostics(STACK_DUMP_TIMEOUT_S)
+            reports = self._roster.collect_diagnostics(
+                STACK_DUMP_TIMEOUT_S, native=False
+            )
             self._locations = update_locations(self._locations, reports, now)
         if self._locations.keys() == stats.keys():
             hang = detect_hang(self._locations, stats, now, self._limit / 2)

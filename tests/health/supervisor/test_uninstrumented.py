@@ -18,6 +18,7 @@ from jaxlab.health.supervisor.diagnostics.process_stats import (
 )
 from jaxlab.health.supervisor.diagnostics.stack_report import RankDiagnostics
 from jaxlab.health.supervisor.diagnostics.stacks import Frame, Process, Thread
+from jaxlab.health.supervisor.diagnostics.transfers import Transfers
 from jaxlab.health.supervisor.uninstrumented import (
     StarvationTracker,
     StatsSample,
@@ -194,7 +195,7 @@ class FakeRoster:
         self.rank_states, self.requests = {0: {"code": None}, 1: {"code": None}}, []
         self.reports = {0: IN_JAX, 1: LOADS}
 
-    def collect_diagnostics(self, seconds):
+    def collect_diagnostics(self, seconds, native=True):
         self.requests.append(seconds)
         return self.reports
 
@@ -207,6 +208,20 @@ def test_stacks_are_dumped_only_after_long_silence():
     assert max(roster.requests[:40]) == 0 < max(roster.requests)
     roster.reports = {0: IN_JAX, 1: make_diagnostics(("load", "/me/a.py"), written=8)}
     assert detector.poll(first + 10.0).kind == Kind.HEALTHY
+
+
+def test_rank_that_downloads_is_not_hung_but_the_silence_is_reported():
+    roster = FakeRoster()
+    detector = UninstrumentedDetector(roster, 900.0)
+    warned_at = []
+    for now in range(0, 2000, 10):
+        roster.reports = {
+            0: IN_JAX,
+            1: LOADS._replace(transfers=Transfers(10**5 * now)),
+        }
+        assert detector.poll(float(now)).kind == Kind.HEALTHY
+        warned_at += [now] * bool(detector.pop_silence())
+    assert warned_at == [270, 540, 1080]
 
 
 def test_late_host_does_not_break_polling():

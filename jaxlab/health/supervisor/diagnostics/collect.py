@@ -10,7 +10,9 @@ from typing import Any, BinaryIO, Protocol, runtime_checkable
 
 import psutil
 
-from jaxlab.health.supervisor.diagnostics import log_errors, stacks
+from jaxlab.errors import UserError
+from jaxlab.health.measurement.status_file import read_status_file
+from jaxlab.health.supervisor.diagnostics import log_errors, stacks, transfers
 from jaxlab.health.supervisor.diagnostics.process_stats import (
     ThreadTimes,
     read_process_stats,
@@ -36,10 +38,12 @@ def collect_in_background(
     """Collects stacks, log errors and CPU statistics on a background thread.
 
     The request `body` has an `id` and the `seconds` allowed for reading stacks (0 skips
-    them). `reply` is called on that thread with the response.
+    them), and may decline `native` frames. `reply` is called on that thread with the
+    response.
     """
     request_id = int(body["id"])
     seconds = float(body["seconds"])
+    native = bool(body.get("native", True))
     running = {
         worker.rank: (worker.process.pid, worker.board)
         for worker in workers
@@ -48,7 +52,9 @@ def collect_in_background(
     logs = {w.rank: (w.process.pid, str(w.log.name), w.threads) for w in workers}
 
     def collect() -> None:
-        dumps = stacks.dump_stacks(running, seconds)
+        dumps = stacks.dump_stacks(running, seconds, native=native)
+        for rank, (_, status_path) in running.items():
+            dumps[rank] = _skip_launchers(dumps[rank], status_path)
         rows = [
             [
                 rank,
@@ -58,9 +64,24 @@ def collect_in_background(
             ]
             for rank, (pid, log, threads) in logs.items()
         ]
-        reply({"id": request_id, "ranks": rows})
+        connections = transfers.read_connections()
+        counts = [
+            (rank, transfers.read_transfers(stacks.list_process_tree(pid), connections))
+            for rank, (pid, _, _) in logs.items()
+        ]
+        reply({"id": request_id, "ranks": rows, "transfers": counts})
 
     threading.Thread(target=collect, daemon=True).start()
+
+
+def _skip_launchers(
+    processes: list[stacks.Process], status_path: Path
+) -> list[stacks.Process]:
+    """Drops the processes that precede the monitored program, as they only wait."""
+    with contextlib.suppress(OSError, UserError, ValueError):
+        pids = [process.pid for process in processes]
+        return processes[pids.index(read_status_file(status_path).pid) :]
+    return processes
 
 
 def _read_tail(log: str) -> str:

@@ -12,11 +12,12 @@ from typing import Any, NamedTuple, TypeVar
 from jaxlab.health.supervisor.diagnostics.log_errors import LogTail
 from jaxlab.health.supervisor.diagnostics.process_stats import ProcessStats
 from jaxlab.health.supervisor.diagnostics.stacks import Frame, Process, Thread
+from jaxlab.health.supervisor.diagnostics.transfers import Transfers
 from jaxlab.health.types import JobStatus, Phase, format_list
 
 MAX_GROUPS = 12
 """Maximum number of groups whose stacks are printed in full."""
-UNKNOWN_LOCATION = "unknown; install py-spy to read the stack of a stopped process"
+UNKNOWN_LOCATION = "unknown, because the process's memory cannot be read"
 _LIBRARY = re.compile(r"^.*/(?:site-packages|dist-packages|lib/python3[^/]*)/")
 _JAXLAB_INTERNAL = re.compile(r"/jaxlab/(health/|cli\.py|__main__\.py)")
 _DEBUGGERS = re.compile(r"/(bdb|pdb|pydevd|debugpy)\b")
@@ -31,6 +32,7 @@ class RankDiagnostics(NamedTuple):
     processes: tuple[Process, ...] = ()
     log_tail: LogTail = LogTail()
     stats: ProcessStats = ProcessStats()
+    transfers: Transfers = Transfers()
 
 
 def parse_response(body: Mapping[str, Any]) -> dict[int, RankDiagnostics]:
@@ -39,6 +41,7 @@ def parse_response(body: Mapping[str, Any]) -> dict[int, RankDiagnostics]:
     def stack(frames: Iterable[Sequence[Any]]) -> tuple[Frame, ...]:
         return tuple(Frame(str(f), str(file), int(line)) for f, file, line in frames)
 
+    transfers = dict(body.get("transfers", ()))
     diagnostics = {}
     for rank, processes, (error, trace, lines, is_fatal), stats in body["ranks"]:
         parsed = tuple(
@@ -55,6 +58,7 @@ def parse_response(body: Mapping[str, Any]) -> dict[int, RankDiagnostics]:
             parsed,
             LogTail(str(error), stack(trace), tuple(map(str, lines)), bool(is_fatal)),
             ProcessStats(float(stats[0]), float(stats[1]), int(stats[2])),
+            Transfers(*map(int, transfers.get(rank, ()))),
         )
     return diagnostics
 

@@ -36,7 +36,7 @@ import psutil
 from jaxlab.errors import UserError
 from jaxlab.health._compat import coordination_service
 from jaxlab.health.hardware.listener import Listener, node_name
-from jaxlab.health.measurement import status_file
+from jaxlab.health.measurement import pause_file, status_file
 from jaxlab.health.measurement.socket_probe import tcp_listener, tcp_probe
 from jaxlab.health.protocol import (
     REQUEST_FILE,
@@ -535,6 +535,8 @@ def _poll_worker(worker: Worker) -> bool:
         }
         if stalled:
             worker.entry["used"] = cpu_time(state.pid)
+        if pauses := pause_file.read_pauses(worker.board):
+            worker.entry["pauses"] = pauses
         if saved_at is not None:
             worker.entry["saved"] = now - saved_at
     watched = ("code", "exited", "finished", "stopped", "phase")

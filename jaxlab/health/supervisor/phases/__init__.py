@@ -1,0 +1,1 @@
+"""Finds hangs outside the ordinary steps: in start-up, compilation and pauses."""

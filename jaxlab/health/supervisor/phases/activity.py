@@ -1,0 +1,134 @@
+"""Compares stalled ranks with their peers, and with their own earlier samples.
+
+C4 (arXiv 2406.04594) finds the faulty rank as the one that does not reach a collective.
+Outside the steps nobody counts collectives, so the stacks show which ranks have.
+"""
+
+import collections
+import enum
+import re
+from collections.abc import Collection, Mapping
+from typing import NamedTuple
+
+from jaxlab.health.protocol import BUSY_CORES
+from jaxlab.health.supervisor.diagnostics import stack_report
+from jaxlab.health.supervisor.diagnostics.stack_report import RankDiagnostics
+from jaxlab.health.supervisor.diagnostics.stacks import Frame, Thread
+
+MIN_CPU_CORES = 0.05
+"""CPU use that counts as work; the monitor's and JAX's own threads take about 0.01."""
+MIN_BYTES_PER_S = 16_000
+"""Traffic that counts as work; heartbeats and logs stay below it."""
+
+_COMPILER = re.compile(r"/jax/.*/(compiler|compilation_cache|partial_eval|mlir)\.py")
+_BARRIER = re.compile(
+    r"/jaxlab/system/coordination\.py|/orbax/.*/(multihost|signaling_client)\.py"
+)
+_THREAD_WAIT = re.compile(r"/(threading|selectors)\.py")
+
+Stack = tuple[Frame, ...]
+
+
+class Activity(enum.IntEnum):
+    """A rank's occupation, in the order in which ranks wait for each other."""
+
+    HOST = 0
+    """Its own work on the host, including compilation."""
+    UNCLEAR = 1
+    """A native call that may wait for a lock or for the devices."""
+    WAITING = 2
+    """A wait for its devices or its peers, during which it may spin."""
+
+
+class Awaited(NamedTuple):
+    """The ranks that the others wait for; all of them if none stands out."""
+
+    ranks: tuple[int, ...]
+    activity: Activity
+
+
+def read_stack(report: RankDiagnostics) -> Stack:
+    """Returns the Python frames of a rank's main thread; () if they are unknown."""
+    threads = _list_threads(report)
+    return _select_python(threads[0]) if threads else ()
+
+
+def _list_threads(report: RankDiagnostics) -> tuple[Thread, ...]:
+    return next((p.threads for p in report.processes if p.threads), ())
+
+
+def _select_python(thread: Thread) -> Stack:
+    return tuple(frame for frame in thread.stack if frame.line)
+
+
+def classify_activity(report: RankDiagnostics, is_in_step: bool) -> Activity:
+    """Returns a rank's activity; `is_in_step` means that it has an unfinished step."""
+    stack = read_stack(report)
+    if not stack:
+        return Activity.UNCLEAR
+    if any(_COMPILER.search(frame.file) for frame in stack):
+        return Activity.HOST
+    innermost = [stack[0]]
+    if _THREAD_WAIT.search(stack[0].file):  # as for an asynchronous save
+        stacks = map(_select_python, _list_threads(report))
+        innermost = [frames[0] for frames in stacks if frames]
+    if any(_BARRIER.search(frame.file) for frame in innermost):
+        return Activity.WAITING
+    # A jitted function has no frame, so its wrapper's is the innermost one.
+    if re.search(r"/jax(lib)?/|/jaxlab/health/", stack[0].file):
+        return Activity.WAITING
+    is_blocked = stack_report.is_waiting_in_jax(report)
+    if is_blocked and is_in_step:
+        return Activity.WAITING
+    return Activity.UNCLEAR if is_blocked or is_in_step else Activity.HOST
+
+
+def find_awaited(
+    reports: Mapping[int, RankDiagnostics],
+    in_step: Collection[int],
+    in_phase: Collection[int] = (),
+) -> Awaited:
+    """Finds the ranks that are furthest from the next collective.
+
+    Args:
+        reports: the stacks of at least one rank.
+        in_step: the ranks with an unfinished step.
+        in_phase: the ranks that are outside the ordinary steps.
+    """
+    activities = {r: classify_activity(x, r in in_step) for r, x in reports.items()}
+    activity = min(activities.values())
+    ranks = [rank for rank in sorted(reports) if activities[rank] == activity]
+    if activity == Activity.WAITING:
+        return Awaited(tuple(ranks), activity)
+    if activity == Activity.HOST and len(ranks) < len(reports):
+        return Awaited(tuple(ranks), activity)
+    # The barrier is not JAX's. Those that wait have left the phase, or share a stack.
+    ranks = [rank for rank in ranks if rank in in_phase] or ranks
+    stacks = {rank: read_stack(reports[rank]) for rank in ranks}
+    [(common, count)] = collections.Counter(stacks.values()).most_common(1)
+    if len(ranks) / 2 < count < len(ranks):
+        ranks = [rank for rank in ranks if stacks[rank] != common]
+    return Awaited(tuple(ranks), activity)
+
+
+def has_transferred(
+    before: RankDiagnostics, after: RankDiagnostics, seconds: float
+) -> bool:
+    """Returns whether a rank has read or written data between two samples."""
+    change = abs(after.transfers.total - before.transfers.total)
+    return change > MIN_BYTES_PER_S * seconds
+
+
+def has_computed(
+    before: RankDiagnostics, after: RankDiagnostics, seconds: float
+) -> bool:
+    """Returns whether a rank has used a CPU between two samples, or was denied one."""
+    ran = after.stats.cpu_time - before.stats.cpu_time
+    waited = after.stats.runqueue_wait - before.stats.runqueue_wait
+    return ran > MIN_CPU_CORES * seconds or ran + waited > BUSY_CORES * seconds
+
+
+def has_printed(before: RankDiagnostics, after: RankDiagnostics) -> bool:
+    """Returns whether a rank's main thread has added to its log between two samples."""
+    has_written = after.transfers.main_written != before.transfers.main_written
+    return has_written and after.stats.log_bytes != before.stats.log_bytes

@@ -1,0 +1,160 @@
+"""Follows a phase that is taking long, and decides whether it hangs.
+
+These are pure functions of the ranks' samples; `tracker` collects those.
+"""
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from jaxlab.health.detectors.step_times.sentences import format_seconds
+from jaxlab.health.supervisor.diagnostics.stack_report import (
+    RankDiagnostics,
+    format_ranks,
+)
+from jaxlab.health.supervisor.phases import activity, timeouts
+from jaxlab.health.supervisor.phases.activity import Activity, Awaited, Stack
+from jaxlab.health.supervisor.phases.timeouts import Timeouts
+from jaxlab.health.types import Diagnosis, Kind
+
+WATCH_FRACTION = 0.5
+"""Fraction of `Timeouts.overdue` after which the ranks are sampled."""
+IDLE_FRACTION = 1 / 3
+"""Fraction of it without progress that makes an overdue phase a hang. It is below
+`WATCH_FRACTION`, so that most hangs are known as such when they become overdue."""
+MAX_SPIN_S = 7200.0
+"""Seconds for which CPU time and output alone count, as endless loops have both."""
+
+
+class RankPhase(NamedTuple):
+    """The phase of a rank that is outside the ordinary steps."""
+
+    name: str
+    age: float
+    """Seconds since the rank entered it, or last finished a step in it."""
+    timeouts: Timeouts
+
+
+class Sample(NamedTuple):
+    """The state of all running ranks at one time."""
+
+    time: float
+    reports: Mapping[int, RankDiagnostics]
+    in_step: frozenset[int]
+    """The ranks with an unfinished step."""
+    launches: int
+    """The computations that the ranks have launched in their current phases."""
+    steps: int
+    """The steps that all ranks have finished; independent ones continue in a hang."""
+    dead_links: Diagnosis | None = None
+    """The result of a link probe, if one has run and failed."""
+
+
+class Stall(NamedTuple):
+    """The knowledge about a phase that is taking long."""
+
+    sample: Sample
+    awaited: Awaited
+    stacks: frozenset[tuple[int, Stack]]
+    """Each rank's stacks so far; a loop that only retries soon adds none."""
+    advanced_at: float
+    """The time of the last sample with a launch, a transfer or a new stack."""
+    active_at: float
+    """The same, but CPU time, output and other ranks' steps count too."""
+
+
+class Hang(NamedTuple):
+    """A hang in a phase."""
+
+    phase: str
+    diagnosis: Diagnosis
+    is_certain: bool
+    """Whether it has lasted long enough to restart the job."""
+
+
+def update_stall(
+    stall: Stall | None, sample: Sample, phases: Mapping[int, RankPhase]
+) -> Stall:
+    """Adds a sample; the first one counts as progress, since nothing else is known."""
+    reports = sample.reports
+    awaited = activity.find_awaited(reports, sample.in_step, phases)
+    stacks = frozenset((rank, activity.read_stack(x)) for rank, x in reports.items())
+    if stall is None or stall.sample.reports.keys() != reports.keys():
+        return Stall(sample, awaited, stacks, sample.time, sample.time)
+
+    last = stall.sample
+    seconds = sample.time - last.time
+    has_advanced = sample.launches != last.launches or not stacks <= stall.stacks
+    is_active = sample.steps != last.steps
+    for rank, report in reports.items():
+        before = last.reports[rank]
+        has_advanced |= activity.has_transferred(before, report, seconds)
+        # A rank that waits may spin, or log that it waits.
+        own = activity.classify_activity(report, rank in sample.in_step)
+        if own == awaited.activity != Activity.WAITING and not sample.dead_links:
+            is_active |= activity.has_computed(before, report, seconds)
+            is_active |= activity.has_printed(before, report)
+    return Stall(
+        sample,
+        awaited,
+        stacks | stall.stacks,
+        advanced_at=sample.time if has_advanced else stall.advanced_at,
+        active_at=sample.time if has_advanced or is_active else stall.active_at,
+    )
+
+
+def select_phase(stall: Stall, phases: Mapping[int, RankPhase]) -> RankPhase:
+    """Returns the awaited ranks' phase; of several, the one with most time left."""
+    awaited = [phases[rank] for rank in stall.awaited.ranks if rank in phases]
+    return max(awaited or phases.values(), key=lambda x: x.timeouts.overdue - x.age)
+
+
+def detect_hang(stall: Stall, phase: RankPhase, stall_alone: float) -> Hang | None:
+    """Returns the hang of an overdue phase that shows no progress, if that is so.
+
+    The patience is `stall_alone` times as long unless the fault has been located.
+    """
+    overdue, patience, limit = phase.timeouts
+    max_spin = max(MAX_SPIN_S, stall_alone * patience)
+    idle = stall.sample.time - min(stall.active_at, stall.advanced_at + max_spin)
+    if limit is not None:
+        idle = phase.age if phase.age >= limit else 0.0
+    if phase.age < overdue or idle < IDLE_FRACTION * overdue:
+        return None
+    if not _is_located(stall, phase):
+        patience *= stall_alone
+    return Hang(phase.name, _describe_hang(stall, phase, idle), idle >= patience)
+
+
+def _is_located(stall: Stall, phase: RankPhase) -> bool:
+    """Returns whether a stall is unlike a long computation on the devices."""
+    ranks, own = stall.awaited
+    size = len(stall.sample.reports)
+    if stall.sample.dead_links:
+        return True
+    if phase.timeouts.limit is not None:  # the user has ruled that out
+        return len(ranks) < size or bool(stall.sample.in_step)
+    if own == Activity.HOST:
+        return 2 * len(ranks) <= size
+    # Steps do not grow, as evaluations may.
+    return phase.name in (timeouts.COMPILATION, timeouts.FIRST_STEPS)
+
+
+def _describe_hang(stall: Stall, phase: RankPhase, idle: float) -> Diagnosis:
+    ranks, own = stall.awaited
+    duration = f"for {format_seconds(idle)} in {phase.name}"
+    confidence = 1 - 0.5 * phase.timeouts.overdue / phase.age
+    if probed := stall.sample.dead_links:
+        return probed._replace(evidence=f"no progress {duration}; {probed.evidence}")
+    is_everyone = len(ranks) == len(stall.sample.reports) > 1
+    if is_everyone and own != Activity.HOST:
+        evidence = f"all ranks have waited for their devices or each other {duration}"
+        return Diagnosis(Kind.COMM_HANG, evidence=evidence, confidence=confidence)
+    evidence = f"{_format_subject(ranks)} made no progress {duration}"
+    if (limit := phase.timeouts.limit) is not None:
+        evidence = f"{_format_subject(ranks)} exceeded {limit:g} s in {phase.name}"
+    scope = "all" if is_everyone else "rank"
+    return Diagnosis(Kind.NONCOMM_HANG, ranks, (), scope, evidence, confidence)
+
+
+def _format_subject(ranks: tuple[int, ...]) -> str:
+    return f"{format_ranks(ranks)} {'has' if len(ranks) == 1 else 'have'}"

@@ -1,0 +1,116 @@
+"""A hang is reported in bounded time in every phase, and no healthy job is restarted.
+
+The real supervisor runs simulated jobs on a controlled clock.
+"""
+
+import pytest
+
+from benchmarks.health import phases
+from benchmarks.health.support import phased
+from benchmarks.health.support.phased import Hang, PhasedCluster, Script, Stage
+from benchmarks.health.support.simulated import supervise
+from jaxlab.health import DetectConfig
+
+SPINNING = phased.DEVICE._replace(cores=1.0)
+STEPS = [Stage("step", phased.DEVICE, 1.0)] * 2
+START = [
+    Stage("start-up", phased.COMPUTE, 10.0),
+    Stage("compilation", phased.COMPILE, 10.0),
+    *STEPS,
+]
+SAVE = Stage("checkpoint", phased.TRANSFER, 2.0)
+EVALUATE = Stage("evaluation", phased.BATCHES, 10.0)
+KNOWN = [*START, SAVE, *STEPS, EVALUATE, *STEPS]
+BLOCKED = Hang(len(KNOWN), 1, phased.BLOCKED)
+
+
+def make_job(*stages, **more):
+    script = Script([*KNOWN, *stages, *STEPS], **{"ranks": 2, "wait": SPINNING} | more)
+    return PhasedCluster(script)
+
+
+def run(*stages, detect=None, **more):
+    job = make_job(*stages, **more)
+    supervise(job, detect=detect)
+    assert job.events[-1]["event"] == "done", job.events
+    return job
+
+
+def delay(job, event):
+    return job.select(event)[0]["time"] - job.hung_at
+
+
+@pytest.mark.seeds(0)
+def test_random_hang_is_reported_in_time_and_ended(seed):
+    for index in range(len(phases.PHASES)):
+        result = phases.run_hang(seed * len(phases.PHASES) + index)
+        assert result.reported <= result.bound, result
+        assert result.restarts == 1 and result.restarted > 0, result
+        assert not result.is_wrong, result
+
+
+@pytest.mark.seeds(0)
+def test_random_healthy_job_is_not_restarted(seed):
+    for index in range(len(phases.PHASES)):
+        result = phases.run_healthy(seed * len(phases.PHASES) + index)
+        assert result.restarts == 0, result
+
+
+@pytest.mark.parametrize("stage", [START[1], EVALUATE, SAVE], ids=lambda x: x.name)
+def test_culprit_is_named_while_its_victim_spins(stage):
+    job = run(stage, hang=BLOCKED)
+    diagnosis = job.select("diagnosis")[0]
+    assert diagnosis["ranks"] == (1,) and "recv_into" in diagnosis["text"]
+    assert delay(job, "diagnosis") <= 60 and delay(job, "restart") <= 130
+
+
+def test_lengths_survive_the_supervisor():
+    first, second = (make_job(hang=BLOCKED._replace(stage=0)) for _ in range(2))
+    supervise(first, second)
+    assert 60 < delay(first, "overdue") <= 300 and delay(first, "restart") > 1800
+    assert delay(second, "diagnosis") <= 60
+    lines = first.select("overdue")[0]["lines"]
+    assert [line.split(":")[0] for line in lines] == ["rank 0", "rank 1", "all stacks"]
+
+
+@pytest.mark.parametrize(
+    "stage",
+    [
+        Stage("compilation", phased.COMPILE, 2400.0, 0),
+        Stage("evaluation", phased.BATCHES, 2400.0),
+        Stage("evaluation", phased.REQUESTS, 2400.0, 0),
+        Stage("evaluation", phased.BLOCKED._replace(lines=10**6), 2400.0, 0),
+        Stage("checkpoint", phased.TRANSFER._replace(outage=60.0), 2400.0, 0),
+        Stage("undeclared", phased.TRANSFER, 2400.0, 0),
+        Stage("undeclared", phased.COMPUTE, 2400.0, 0),
+    ],
+    ids=["cpu", "launches", "output", "stacks", "bytes", "download", "computation"],
+)
+def test_each_sign_of_progress_prevents_a_restart(stage):
+    job = run(stage, waits_in_step=True)
+    assert job.select("overdue") and not job.select("restart")
+
+
+def test_long_silent_pause_is_cut_short_only_once():
+    job = run(Stage("evaluation", phased.BLOCKED, 1000.0, 0))
+    assert len(job.select("restart")) == 1
+
+
+def test_hung_save_counts_the_work_that_a_restart_would_lose():
+    work = [Stage("step", phased.DEVICE, 1.0)] * 200
+    job = run(*work, SAVE, hang=BLOCKED._replace(stage=len(KNOWN) + len(work)))
+    assert delay(job, "diagnosis") <= 60 and delay(job, "restart") > len(work)
+
+
+@pytest.mark.parametrize("limit", [20.0, DetectConfig().evaluation_limit])
+@pytest.mark.parametrize("work", [phased.BLOCKED, phased.COMPUTE])
+def test_limit_of_the_user_decides_whatever_the_signs(limit, work):
+    detect = DetectConfig(evaluation_limit=limit)
+    job = run(EVALUATE, hang=BLOCKED._replace(work=work), detect=detect)
+    assert limit <= delay(job, "diagnosis") <= 1.1 * limit
+    assert delay(job, "restart") <= 1.2 * limit + 60
+
+
+def test_starting_limit_spares_a_busy_rank():
+    stage = START[1]._replace(seconds=300.0, worker=0)
+    assert not run(stage, detect=DetectConfig(starting_limit=20)).select("diagnosis")

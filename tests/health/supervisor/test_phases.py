@@ -1,0 +1,80 @@
+"""Tests the measurements from which the supervisor judges a long phase."""
+
+import json
+import os
+import socket
+
+import jax
+import pytest
+
+from jaxlab.commands import supervise
+from jaxlab.health import monitor
+from jaxlab.health.measurement import pause_file
+from jaxlab.health.protocol import STATUS_FILE_ENV
+from jaxlab.health.supervisor.diagnostics import transfers
+from jaxlab.health.supervisor.phases import history
+from jaxlab.health.supervisor.phases.timeouts import compute_timeouts
+
+
+def test_pauses_record_their_name_launches_and_lengths(tmp_path, monkeypatch):
+    path = tmp_path / "status"
+    monkeypatch.setenv(STATUS_FILE_ENV, str(path))
+    evaluate = jax.jit(lambda x: x + 1)
+    evaluate(0.0)
+    with monitor() as health:
+        for step in range(7):
+            with health.pause(f"plot {step}"):
+                assert pause_file.read_pauses(path)["name"] == "plot N"
+                evaluate(0.0)
+        with health.pause("checkpoint"), health.pause("checkpoint"):
+            pass
+    pauses = pause_file.read_pauses(path)
+    assert (pauses["name"], pauses["launches"]) == ("", 7)
+    counts = {name: len(x) for name, x in pauses["lengths"].items()}
+    assert counts == {"plot N": pause_file.NUM_LENGTHS, "checkpoint": 1}
+
+
+def test_transfers_include_sockets_and_files(tmp_path):
+    def count():
+        return transfers.read_transfers([os.getpid()], transfers.read_connections())
+
+    chunk = bytes(10_000)
+    with (
+        socket.create_server(("127.0.0.1", 0)) as server,
+        socket.create_connection(server.getsockname()) as client,
+        server.accept()[0] as peer,
+    ):
+        before = count()
+        for _ in range(100):
+            client.sendall(chunk)
+            peer.recv(len(chunk), socket.MSG_WAITALL)
+        assert transfers.read_connections()[os.fstat(peer.fileno()).st_ino] == 10**6
+        sent = count()
+        (tmp_path / "file").write_bytes(100 * chunk)
+        assert sent.total - before.total >= 10**6
+        assert count().total - sent.total >= 10**6
+
+
+def test_history_belongs_to_one_command(tmp_path):
+    lengths = {"evaluation": [1.5, 2.0]}
+    stored = history.to_json(lengths, ["train", "secret"])
+    (tmp_path / history.HISTORY_FILE).write_text(json.dumps(stored))
+    assert "secret" not in json.dumps(stored)
+    assert history.load_lengths(tmp_path, ["train", "secret"]) == lengths
+    assert history.load_lengths(tmp_path, ["train", "other"]) == {}
+
+
+@pytest.mark.parametrize("lengths", ["{", "[]", "null", '{"a": 1}', '{"a": ["b"]}'])
+def test_corrupt_history_makes_all_phases_new(tmp_path, lengths):
+    text = json.dumps(history.to_json({}, ["train"])).replace("{}", lengths)
+    (tmp_path / history.HISTORY_FILE).write_text(text)
+    assert history.load_lengths(tmp_path, ["train"]) == {}
+
+
+def test_flag_sets_a_limit_even_at_its_default_value(monkeypatch):
+    monkeypatch.setattr(supervise, "_supervise", lambda options, _: options.detect)
+    with pytest.raises(SystemExit) as raised:
+        supervise.main(["--detect.evaluation-limit", "1800", "--", "true"])
+    detect = raised.value.code
+    assert compute_timeouts("evaluation", [1.0], detect).limit == 1800
+    assert compute_timeouts("checkpoint", [1.0], detect).limit is None
