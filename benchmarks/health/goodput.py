@@ -1,37 +1,39 @@
 r"""Measures goodput with and without C4, under one fault every 15 minutes.
 
-    python -m benchmarks.health.goodput   # as root; 2.5 hours
+    python -m benchmarks.health.goodput   # as root; 3.5 hours
     python -m benchmarks.health.goodput --arms supervised plain --back-to-back \
-        --classes stop stuck cut --faults 3 --slot 300 --step-seconds 0.2  # 11 minutes
+        --classes stop stuck cut --faults 3 --slot 300 --step-seconds 0.2 --watchdog 60
     python -m benchmarks.health.goodput --summary
 
-Needs Linux. Uses the job, hosts and faults of `fault_injection`: each class in turn,
-in random order. Each fault starts at a random time in the first minute of its slot, and
-is removed when the slot ends or a supervised job recovers. The supervisor has its
-default options; with shorter slots, its hourly limits are scaled to match. Arms:
+Needs Linux. Uses the job, hosts and faults of `fault_injection`, and a hang in each
+other phase: each class in turn, in random order. Each fault starts at a random time in
+the first minute of its slot, and is removed when the slot ends or a supervised job
+recovers. The supervisor has its default options; with shorter slots, its hourly limits
+are scaled to match. Before the first slot, one evaluation is ten times as long. Arms:
 
-- `quiet`: a supervised minute without faults, as the reference. It runs first and
-  alone; the other two then run side by side.
+- `quiet`: that healthy beginning under the supervisor, as the reference. It runs first
+  and alone; the other two then run side by side.
 - `supervised`: the same job with faults.
 - `plain`: the same faults without C4, in a restart loop with a watchdog. When a process
-  exits, or the job has logged no step for 60 s, it kills all ranks and restarts them
-  from the checkpoint, on the same hosts. It notices no slowdown and cannot locate a
-  broken link, but at the end of each slot an operator repairs the fault and restarts a
-  hung job, so no fault costs more than a slot. JAX's own heartbeat has its default
-  settings.
+  exits, or the job has logged no step for a tenth longer than it ever does in `quiet`,
+  it restarts all ranks from the checkpoint, on the same hosts. It notices no slowdown
+  and cannot locate a broken link, but at the end of each slot an operator repairs the
+  fault and restarts a hung job, so no fault costs more than a slot. JAX's own heartbeat
+  has its default settings.
 
 `--back-to-back` skips the healthy rest of each slot, and gives only the seconds lost.
 Each fault then starts halfway between two checkpoints, and the operator comes after the
 mean time, so that both arms get the average case.
 
 `goodput` is the rate of steps completed for the first time, relative to `quiet`. A
-fault is detected at the first diagnosis or, in `plain`, at the first restart. Each
-line of `--out` is one slot, and the summary is printed as JSON. All arms write a
-checkpoint every 200 steps, and on SIGTERM.
+fault is detected at the first report or, in `plain`, at the first restart. Each line of
+`--out` is one slot, and the summary is printed as JSON. All arms evaluate and write a
+checkpoint every 200 steps, and save on SIGTERM.
 """
 
 import contextlib
 import dataclasses
+import itertools
 import json
 import multiprocessing
 import os
@@ -42,12 +44,13 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 from benchmarks.common.faults import (
     JobLayout,
+    Victim,
     find_ring_links,
     inject_fault,
     sample_victim,
@@ -66,6 +69,7 @@ from benchmarks.health.fault_injection import (
     summarize_events,
 )
 from benchmarks.health.support.supervised import (
+    PROGRESS_EVERY,
     Job,
     Policy,
     Workload,
@@ -86,11 +90,16 @@ SPARES = 3
 """Enough to replace the hosts that are evicted before the first is readmitted."""
 BASELINE_S = 14.0
 """Seconds of healthy steps from which the supervisor learns its baseline."""
-QUIET_S = 60.0
+PERIOD = Workload.checkpoint
+"""Steps from one checkpoint and evaluation to the next."""
+WATCHDOG_MARGIN = 1.1
+"""The watchdog's timeout over the longest healthy pause, which varies a little."""
 DELAYS_S = (5.0, 60.0)
 """The range of a fault's delay from the start of its slot."""
 ARMS = ("quiet", "supervised", "plain")
-FAULTS = tuple(kind for kind in EXPECTED_KINDS if kind != "clean")
+PHASE_HANGS = "startup", "compilation", "evaluation", "checkpoint"
+"""One rank hangs in that phase; to reach start-up, it is killed first."""
+FAULTS = (*(kind for kind in EXPECTED_KINDS if kind != "clean"), *PHASE_HANGS)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -103,7 +112,7 @@ class Options:
     classes: tuple[str, ...] = FAULTS
     back_to_back: bool = False
     """end a slot once the job has recovered; gives only the seconds lost"""
-    faults: int = 10
+    faults: int = len(FAULTS)
     """number of slots"""
     slot: float = 900.0
     """seconds from one fault to the next"""
@@ -116,8 +125,20 @@ class Options:
     """the supervisor's --profile"""
     step_seconds: float = 0.1
     """time that a step waits, as for an accelerator; longer steps need less CPU"""
-    watchdog: float = 60.0
-    """seconds without a step after which the arm `plain` restarts; inf: never"""
+    watchdog: float | None = None
+    """seconds without a step after which the arm `plain` restarts; inf: never; None:
+    the shortest that spares the pauses of the arm `quiet`
+    """
+
+    @property
+    def workload(self) -> Workload:
+        """The job, whose second evaluation is long."""
+        return Workload(
+            rest=self.step_seconds,
+            evaluation=PERIOD,
+            evaluation_batches=25,
+            long_evaluation=2 * PERIOD,
+        )
 
     @property
     def repair_after(self) -> float:
@@ -254,15 +275,38 @@ def has_caught_up(job: Job) -> bool:
     return progress[-1] == max(progress)
 
 
-def wait_for_half_interval(job: Job, timeout: float) -> None:
-    """Waits until the job next reports the step halfway between two checkpoints."""
+def wait_for_step(job: Job, offsets: Container[int], timeout: float) -> None:
+    """Waits until the job next reports a step at one of these offsets in a period."""
     seen = len(job.progress())
     deadline = time.time() + timeout
-    half = Workload.checkpoint // 2
-    while all(step % Workload.checkpoint != half for step, _ in job.progress()[seen:]):
+    while all(step % PERIOD not in offsets for step, _ in job.progress()[seen:]):
         if time.time() > deadline:
             raise UserError(f"the job does not step, see the logs in {job.folder}")
         time.sleep(0.1)
+
+
+def wait_for_training(job: Job, timeout: float) -> None:
+    """Waits until no evaluation is near, so that the traffic shows the ring's links."""
+    wait_for_step(job, range(1, PERIOD - PROGRESS_EVERY), timeout)
+
+
+def apply_fault(
+    fault: str, job: Job, layout: JobLayout, victim: Victim, options: Options
+) -> contextlib.AbstractContextManager[None]:
+    """Returns a context in which the job has the fault."""
+    if fault in PHASE_HANGS:
+        (job.folder / f"hang-{fault}-{victim.ranks[0]}").touch()
+        if fault != "startup":
+            return contextlib.nullcontext()
+        fault = "kill"
+    return inject_fault(fault, layout, victim, *options.severity)
+
+
+def read_onset(fault: str, job: Job, injected_at: float) -> float:
+    """Returns when a fault began; a hang waits for its phase."""
+    return (
+        (job.folder / "hung").stat().st_mtime if fault in PHASE_HANGS else injected_at
+    )
 
 
 def run_plain_slot(
@@ -273,6 +317,7 @@ def run_plain_slot(
     options: Options,
 ) -> dict[str, Any]:
     """Injects a fault that an operator repairs at `end`, and returns the result."""
+    wait_for_training(launcher.job, options.slot)
     layout = launcher.layout()
     victim = sample_victim(fault, layout, rng)
     start = time.time()
@@ -281,18 +326,21 @@ def run_plain_slot(
         has_restarted = launcher.started_at > start
         return options.back_to_back and has_restarted and launcher.has_new_steps()
 
-    with inject_fault(fault, layout, victim, *options.severity):
+    with apply_fault(fault, launcher.job, layout, victim, options):
         restarts = launcher.watch(end, is_over)
     stalled = launcher.is_stalled()
     if stalled:
         launcher.start()
     if options.back_to_back:
         restarts += launcher.watch(time.time() + options.slot, launcher.has_new_steps)
+    onset = read_onset(fault, launcher.job, start)
+    delays = [at - onset for at in restarts if at > onset]
     return {
         "victim": victim._asdict(),
-        "first": {"seconds": restarts[0] - start} if restarts else None,
+        "first": {"seconds": delays[0]} if delays else None,
         "restarts": len(restarts),
         "stood": stalled,
+        "watchdog": launcher.watchdog,
     }
 
 
@@ -302,38 +350,45 @@ def run_supervised_slot(
     """Injects a fault into a supervised job, and returns the result."""
     try:
         job.wait(lambda: is_training(job), 60, "steps")
+        wait_for_training(job, 60)
     except UserError:
         return {"skipped": True}
     layout = read_layout(job)
     victim, start = sample_victim(fault, layout, rng), time.time()
-    with inject_fault(fault, layout, victim, *options.severity):
+    with apply_fault(fault, job, layout, victim, options):
         while time.time() < end:
             seen = [event["event"] for event in job.events(start)]
             if "recovered" in seen or "give_up" in seen:
                 break
             time.sleep(0.1)
-    return {"victim": victim._asdict()} | summarize_events(job.events(start), start)
+    onset = read_onset(fault, job, start)
+    return {"victim": victim._asdict()} | summarize_events(job.events(onset), onset)
 
 
-def run_quiet_slot(job: Job, begin: float, end: float) -> dict[str, Any]:
-    """Waits through a fault-free slot, and counts the false alarms."""
-    time.sleep(max(end - time.time(), 0))
-    num_diagnoses = [event["event"] for event in job.events(begin)].count("diagnosis")
-    return {"diagnoses": num_diagnoses}
+def run_healthy_start(job: Job, timeout: float) -> dict[str, Any]:
+    """Waits until the long evaluation is over; returns the speed and longest pause."""
+    while job.progress()[-1][0] <= 2 * PERIOD:
+        wait_for_step(job, range(PERIOD), timeout)
+    times = dict(job.progress())
+    pairs = itertools.pairwise(times.values())
+    return {
+        "steps": PERIOD,
+        "seconds": times[PROGRESS_EVERY + PERIOD] - times[PROGRESS_EVERY],
+        "longest_pause": max(later - earlier for earlier, later in pairs),
+        "diagnoses": [event["event"] for event in job.events()].count("diagnosis"),
+    }
 
 
 @contextlib.contextmanager
 def open_arm(arm: str, options: Options, hosts: Hosts, folder: Path) -> Iterator[Any]:
     """Starts an arm's job; yields it and a function that runs one slot."""
-    schedule, workload = fault_schedule(options), Workload(rest=options.step_seconds)
+    schedule, workload = fault_schedule(options), options.workload
     if arm != "plain":
         with run_job(hosts, folder, workload, RANKS, options.policy) as job:
             job.wait(lambda: is_training(job), 180, "steps")
 
             def with_c4(index: int, begin: float) -> dict[str, Any]:
                 end = begin + options.slot
-                if arm == "quiet":
-                    return run_quiet_slot(job, begin, begin + QUIET_S)
                 fault, delay = schedule[index]
                 if not options.back_to_back:
                     time.sleep(max(begin + delay - time.time(), 0))
@@ -349,6 +404,7 @@ def open_arm(arm: str, options: Options, hosts: Hosts, folder: Path) -> Iterator
             yield job, with_c4
         return
     job = Job(hosts, folder, workload, RANKS)
+    assert options.watchdog is not None
     launcher = BaselineLauncher(hosts, job, options.watchdog)
     launcher.start()
     try:
@@ -380,14 +436,15 @@ def measure(arm: str, options: Options) -> None:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         out = stack.enter_context(open(options.out, "a", encoding="utf-8"))
         job, slot = stack.enter_context(open_arm(arm, options, hosts, folder))
-        # The first slot begins like the others: after a checkpoint.
-        time.sleep(max(BASELINE_S, 1.3 * Workload.checkpoint * options.step_seconds))
+        start = run_healthy_start(job, options.slot)
+        if arm == "quiet":
+            out.write(json.dumps({"arm": arm, **start}) + "\n")
+            return
+        healthy = throughput([start])
         begin = time.time()
-        (first, first_at), *_, (last, last_at) = job.progress()
-        healthy = (last - first) / (last_at - first_at)
-        for index in range(1 if arm == "quiet" else options.faults):
+        for index in range(options.faults):
             if options.back_to_back:
-                wait_for_half_interval(job, options.slot)
+                wait_for_step(job, [PERIOD // 2], options.slot)
                 begin = time.time()
             row = slot(index, begin)
             end = time.time()
@@ -406,10 +463,21 @@ def measure(arm: str, options: Options) -> None:
             begin = end
 
 
+def choose_watchdog(rows: Sequence[dict[str, Any]]) -> float:
+    """Returns the shortest timeout that spares the pauses of the quiet arm."""
+    pauses = [row["longest_pause"] for row in rows if "longest_pause" in row]
+    if not pauses:
+        raise ConfigError("without the arm quiet, the arm plain needs --watchdog")
+    return WATCHDOG_MARGIN * max(pauses)
+
+
 def measure_arms(options: Options) -> None:
     """Runs the reference alone, and then the arms with faults at the same time."""
     if "quiet" in options.arms:
         measure("quiet", options)
+    if options.watchdog is None and "plain" in options.arms:
+        watchdog = choose_watchdog(read_results(Path(options.out)))
+        options = dataclasses.replace(options, watchdog=watchdog)
     fork = multiprocessing.get_context("fork").Process  # namespaces are named by pid
     arms = [arm for arm in options.arms if arm != "quiet"]
     children = [fork(target=measure, args=(a, options), daemon=True) for a in arms]
@@ -465,7 +533,7 @@ def main(arguments: list[str]) -> None:
         raise ConfigError(
             "--back-to-back has no arm quiet; pass --arms supervised plain"
         )
-    if not options.watchdog > 0:
+    if options.watchdog is not None and not options.watchdog > 0:
         raise ConfigError(f"--watchdog {options.watchdog:g} must be positive, or inf")
     stop_on_signals()
     if not options.summary:

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from benchmarks.common.faults import Victim
 from benchmarks.health import false_alarms, fault_injection, goodput
 from benchmarks.health.fault_injection import is_correct
+from jaxlab.errors import ConfigError
 from jaxlab.health.steer import SteerConfig
 
 
@@ -131,7 +132,7 @@ def test_goodput_is_measured_with_the_default_options():
 def test_watchdog_is_reset_by_each_step_and_each_start(tmp_path):
     hosts = types.SimpleNamespace(names=[], head="head")
     job = goodput.Job(hosts, tmp_path, goodput.Workload(), ranks=4)
-    launcher = goodput.BaselineLauncher(hosts, job, goodput.Options().watchdog)
+    launcher = goodput.BaselineLauncher(hosts, job, watchdog=60.0)
     (tmp_path / "progress").write_text("10 100.0\n20 102.0\n")
     assert not launcher.is_overdue(162.0) and launcher.is_overdue(162.1)
     launcher.started_at = 163.0
@@ -141,6 +142,13 @@ def test_watchdog_is_reset_by_each_step_and_each_start(tmp_path):
         assert not launcher.is_overdue(223.1) and not launcher.has_new_steps()
         print("30 184.0", file=file, flush=True)
         assert launcher.has_new_steps()
+
+
+def test_watchdog_just_spares_the_longest_healthy_pause():
+    rows = [{"arm": "quiet", "longest_pause": 50.0}, {"arm": "plain"}]
+    assert goodput.choose_watchdog(rows) == pytest.approx(55.0)
+    with pytest.raises(ConfigError, match="--watchdog"):
+        goodput.choose_watchdog(rows[1:])
 
 
 def test_goodput_is_relative_to_the_quiet_arm():

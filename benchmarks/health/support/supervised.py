@@ -5,11 +5,13 @@
 
 The ranks train a small data-parallel network and all-reduce one gradient matrix per
 step. Checkpoints go to the job's folder, so a restart resumes from the last one.
-SIGTERM makes the ranks save and exit. SIGUSR1 makes a rank's host code hang.
+SIGTERM makes the ranks save and exit. SIGUSR1 makes a rank's host code hang, and
+so does a file `hang-PHASE-RANK` in the folder, once, in that phase.
 """
 
 import contextlib
 import dataclasses
+import functools
 import gc
 import json
 import os
@@ -69,6 +71,10 @@ class Workload:
     """Steps between changes of the batch size, which recompile; 0: never."""
     garbage: int = 0
     """Steps between forced collections of much garbage; 0: none."""
+    evaluation_batches: int = 10
+    """The length of an evaluation; a batch takes as long as a step."""
+    long_evaluation: int = 0
+    """The step after which the evaluation is ten times as long; 0: none."""
 
 
 # -------------------------------------------------------------------------- a rank
@@ -90,6 +96,8 @@ def run_rank(folder: Path, workload: Workload) -> None:
     with monitor() as health:
         start_processes(resolve_distributed(Distributed()), MeshShape())
         rank, n = jax.process_index(), jax.process_count()
+        hang_on_request = functools.partial(_hang_on_request, folder, rank)
+        hang_on_request("startup")
         mesh = jax.make_mesh((n,), ("data",), axis_types=(AxisType.Auto,))
         data_sharding = NamedSharding(mesh, P("data"))
 
@@ -97,6 +105,7 @@ def run_rank(folder: Path, workload: Workload) -> None:
             return jnp.mean(jnp.square(jnp.tanh(x @ w) @ w.T - x))
 
         def train(w, x):
+            hang_on_request("compilation")
             value, grad = jax.value_and_grad(loss)(jax.lax.pcast(w, "data", to=VARY), x)
             grad, value = jax.lax.pmean((grad, value), "data")
             return w - 0.1 * grad, value
@@ -118,14 +127,13 @@ def run_rank(folder: Path, workload: Workload) -> None:
             )
 
         checkpoint_path = folder / "state.npz"
-        w, first = np.eye(workload.width, dtype=np.float32) / 2, 1
-        if checkpoint_path.exists():
-            with np.load(checkpoint_path) as state:
-                w, first = state["w"], int(state["step"]) + 1
+        w, first = _restore(checkpoint_path, workload.width)
         w, last, x = jnp.asarray(w), None, batch(workload.rows)
         progress_file = open(folder / "progress", "a") if rank == 0 else None  # noqa: SIM115
         for step in range(first, 10**9):
             health.step(step)
+            if (folder / f"hang-compilation-{rank}").exists():
+                jax.clear_caches()
             if workload.recompile and step % workload.recompile == 0:
                 x = batch(workload.rows + step // workload.recompile % 1000)
             time.sleep(workload.rest)
@@ -138,15 +146,27 @@ def run_rank(folder: Path, workload: Workload) -> None:
             is_stopping = health.should_save()
             if is_stopping or step % workload.checkpoint == 0:
                 with health.pause("checkpoint"):
+                    hang_on_request("checkpoint")
                     _save(checkpoint_path, rank, w=w, step=step)
             if is_stopping:
                 break
             if workload.evaluation and step % workload.evaluation == 0:
                 with health.pause("evaluation"):
-                    for _ in range(10):
+                    hang_on_request("evaluation")
+                    growth = 10 if step == workload.long_evaluation else 1
+                    for _ in range(growth * workload.evaluation_batches):
+                        time.sleep(workload.rest)
                         test(w, x).block_until_ready()
             if workload.garbage and step % workload.garbage == 0:
                 _collect_garbage()
+
+
+def _hang_on_request(folder: Path, rank: int, phase: str) -> None:
+    request = folder / f"hang-{phase}-{rank}"
+    if request.exists():
+        request.unlink()
+        (folder / "hung").touch()  # records the time
+        time.sleep(3600)
 
 
 def _collect_garbage() -> None:
@@ -158,6 +178,16 @@ def _collect_garbage() -> None:
 
 
 VARY = "varying"
+
+
+def _restore(path: Path, width: int) -> tuple[Any, int]:
+    """Returns the weights and the next step."""
+    import numpy as np
+
+    if not path.exists():
+        return np.eye(width, dtype=np.float32) / 2, 1
+    with np.load(path) as state:
+        return state["w"], int(state["step"]) + 1
 
 
 def _save(path: Path, rank: int, **arrays: Any) -> None:
