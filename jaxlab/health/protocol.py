@@ -1,24 +1,17 @@
 """The protocol between workers, agents and the supervisor.
 
-Validates the agents' messages and converts their times to the supervisor's clock. A
-*rank state* is the dict that `parse_worker_report` returns. Its `code` is the exit code
-(None while running), and `told` is the time of the report. A program that has failed
-has a `code` before its process has `exited`. It is `finished` while it waits for its
-peers in JAX's shutdown, and `timeout` is how long JAX lets them go on without it.
-
-Message kinds, as command -> reply: "start"; "end" (SIGTERM); "kill" -> "killed"; "tell"
-(diagnostics) -> "told"; "request" (profile) -> "looked"; "probe" -> "probed"; "who" ->
-"hello"; "warned"; "ping"; "bye". Agents also send "report", and "failed" after errors.
+Validates the agents' `messages` and converts their times to the supervisor's clock.
 """
 
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 from signal import SIGABRT, SIGKILL, SIGTERM, Signals
-from typing import Any, TypedDict
+from typing import Any, NotRequired
 
 import numpy as np
 
+from jaxlab.health.messages import LoopStatus, Pauses, ProcessStatus
 from jaxlab.health.types import (
     Diagnosis,
     JobStatus,
@@ -56,15 +49,18 @@ BUSY_WINDOW_S = 0.3
 """Minimum number of seconds over which that CPU use is measured."""
 
 
-class Pauses(TypedDict):
-    """A rank's record of its declared pauses."""
+class WorkerState(ProcessStatus, LoopStatus):
+    """The latest report of a rank, with times on the supervisor's clock."""
 
-    name: str
-    """The name of the current pause; "" outside one."""
-    launches: int
-    """The number of computations that pauses have launched."""
-    lengths: dict[str, list[float]]
-    """The seconds of the latest pauses of each name, oldest first."""
+    told: float
+    """The time of the report."""
+    began: NotRequired[tuple[float, float]]
+    """The first `told` and `used` of the current stall."""
+    save_completed: NotRequired[float]
+    """The latest `saved` of a checkpoint that has ended."""
+
+
+RankStates = Mapping[int, WorkerState]
 
 
 @dataclass
@@ -108,7 +104,7 @@ def _parse_float(value: object) -> float:
 
 
 def parse_hello(sender: bytes, body: Mapping[str, Any], now: float) -> AgentInfo:
-    """Parses a hello message; raises KeyError, TypeError or ValueError if invalid."""
+    """Parses a `Hello`; raises KeyError, TypeError or ValueError if invalid."""
     platform, number, is_exact = dict(body).get("devices", SlotDevices())
     return AgentInfo(
         sender,
@@ -127,34 +123,40 @@ def parse_hello(sender: bytes, body: Mapping[str, Any], now: float) -> AgentInfo
 
 def parse_worker_report(
     entry: Mapping[str, Any], now: float
-) -> tuple[dict[str, Any], list[RankSample]]:
-    """Parses a worker's report entry into its rank state and its new samples.
+) -> tuple[WorkerState, list[RankSample]]:
+    """Parses a `messages.WorkerReport` into its rank state and its new samples.
 
     The entry gives times as ages, which are subtracted from `now`. A malformed one
     raises KeyError, TypeError or ValueError.
     """
     code = entry["code"]
-    state: dict[str, Any] = {
-        "code": None if code is None else _parse_int(code),
-        "stopped": bool(entry["stopped"]),
-        "pid": _parse_int(entry["pid"]),
-        "told": now,
-        "exited": bool(entry.get("exited", code is not None)),
-        "finished": bool(entry.get("finished")),
-        "timeout": _parse_float(entry.get("timeout", 0)),
-    }
+    state = WorkerState(
+        pid=_parse_int(entry["pid"]),
+        code=None if code is None else _parse_int(code),
+        exited=bool(entry.get("exited", code is not None)),
+        finished=bool(entry.get("finished")),
+        timeout=_parse_float(entry.get("timeout", 0)),
+        stopped=bool(entry["stopped"]),
+        traced=bool(entry.get("traced")),
+        listens=bool(entry.get("listens")),
+        asked=bool(entry.get("asked")),
+        unread=bool(entry.get("unread")),
+        told=now,
+    )
     if "heartbeat" not in entry:
         return state, []
-    state |= {k: now - _parse_float(entry[k]) for k in ("heartbeat", "progress")}
+    state["heartbeat"] = now - _parse_float(entry["heartbeat"])
+    state["progress"] = now - _parse_float(entry["progress"])
     if "used" in entry:
         state["used"] = _parse_float(entry["used"])
     if "saved" in entry:
         state["saved"] = now - _parse_float(entry["saved"])
     if "pauses" in entry:
         state["pauses"] = _parse_pauses(entry["pauses"])
-    names = ("enter_seq", "exit_seq", "phase", "step")
-    state |= {name: _parse_int(entry[name]) for name in names}
-    Phase(state["phase"])  # raises ValueError for an unknown phase
+    state["enter_seq"] = _parse_int(entry["enter_seq"])
+    state["exit_seq"] = _parse_int(entry["exit_seq"])
+    state["step"] = _parse_int(entry["step"])
+    state["phase"] = Phase(_parse_int(entry["phase"])).value
     samples = []
     for step, start, enter, leave, phase, paused in entry["samples"]:
         times = _parse_float(start), _parse_float(enter), _parse_float(leave)
@@ -172,20 +174,19 @@ def _parse_pauses(pauses: Pauses) -> Pauses:
     )
 
 
-def merge_rank_state(
-    previous: Mapping[str, Any], update: Mapping[str, Any]
-) -> dict[str, Any]:
+def merge_rank_state(previous: WorkerState | None, update: WorkerState) -> WorkerState:
     """Merges a newer rank state into an older one.
 
     An uninstrumented process has no heartbeat. While it is stopped by a signal, the
     time at which it was first seen stopped serves as its last heartbeat.
     """
-    merged = {**previous, **update}
+    previous = previous or update
+    merged: WorkerState = {**previous, **update}
     if "phase" not in merged:
         merged.pop("heartbeat", None)
         if merged["stopped"]:
             merged["heartbeat"] = previous.get("heartbeat", merged["told"])
-    if "saved" in update and update["phase"] != Phase.CHECKPOINT:
+    if "saved" in update and update.get("phase") != Phase.CHECKPOINT:
         merged["save_completed"] = update["saved"]
     # CPU time ("used") is reported only during a stall; "began" is its first reading.
     merged.pop("began", None)
@@ -194,9 +195,9 @@ def merge_rank_state(
     return merged
 
 
-def is_computing(state: Mapping[str, Any]) -> bool:
+def is_computing(state: WorkerState) -> bool:
     """Returns whether a stalled rank is using CPU, for example to plot or evaluate."""
-    if "began" not in state or state["stopped"]:
+    if "began" not in state or "used" not in state or state["stopped"]:
         return False
     start, start_cpu = state["began"]
     seconds = state["told"] - start
@@ -204,7 +205,7 @@ def is_computing(state: Mapping[str, Any]) -> bool:
     return seconds >= BUSY_WINDOW_S and cpu >= BUSY_CORES * seconds
 
 
-def has_left(state: Mapping[str, Any]) -> bool:
+def has_left(state: WorkerState) -> bool:
     """Returns whether a rank's program has ended, even if its process has not."""
     return state.get("code") is not None or bool(state.get("finished"))
 
@@ -229,7 +230,7 @@ def pop_window(logs: dict[int, list[RankSample]]) -> Window | None:
 
 
 def build_job_status(
-    states: Mapping[int, Mapping[str, Any]], n: int, launched_at: float, now: float
+    states: RankStates, n: int, launched_at: float, now: float
 ) -> JobStatus:
     """Stacks the states of `n` ranks into arrays; a missing rank is still starting.
 
@@ -247,10 +248,12 @@ def build_job_status(
     phase = column("phase", Phase.STARTING, int)
     enter = column("enter_seq", 0, int)
     leave = column("exit_seq", 0, int)
-    busy = np.array([is_computing(state) for state in by_rank], bool)
+    busy = np.array([r in states and is_computing(states[r]) for r in range(n)], bool)
     phase[busy & (phase == Phase.STEP) & (enter == leave)] = Phase.OTHER
     failed = np.array([bool(code) for code in codes], bool)
-    phase[np.array([has_left(state) for state in by_rank], bool)] = Phase.DONE
+    phase[[rank for rank in range(n) if rank in states and has_left(states[rank])]] = (
+        Phase.DONE
+    )
     phase[failed] = column("phase", Phase.STARTING, int)[failed]
     phase[failed & (phase == Phase.DONE)] = Phase.OTHER  # it failed after its loop
     return JobStatus(
@@ -265,6 +268,11 @@ def build_job_status(
     )
 
 
+def select_failures(states: RankStates) -> dict[int, int]:
+    """Returns the nonzero exit codes, by rank."""
+    return {rank: code for rank, state in states.items() if (code := state.get("code"))}
+
+
 def find_first_killed(codes: Mapping[int, int]) -> tuple[int, ...]:
     """Given nonzero exit codes by rank, returns the ranks that certainly died first.
 
@@ -277,7 +285,7 @@ def find_first_killed(codes: Mapping[int, int]) -> tuple[int, ...]:
 
 
 def find_non_retryable(
-    states: Mapping[int, Mapping[str, Any]], runtime: float, first_attempt: bool
+    states: RankStates, runtime: float, first_attempt: bool
 ) -> int | None:
     """Returns a rank whose exit during start-up shows that a restart would fail too.
 
@@ -286,7 +294,7 @@ def find_non_retryable(
     yet), it is taken for a bug in the program or its data. `runtime`, the seconds from
     launch to the first exit, stands in for the phase of an uninstrumented program.
     """
-    codes = {rank: entry["code"] for rank, entry in states.items() if entry.get("code")}
+    codes = select_failures(states)
     if find_first_killed(codes):
         return None
     for rank, code in sorted(codes.items()):
@@ -297,9 +305,7 @@ def find_non_retryable(
     return None
 
 
-def append_exit_status(
-    diagnosis: Diagnosis, states: Mapping[int, Mapping[str, Any]]
-) -> Diagnosis:
+def append_exit_status(diagnosis: Diagnosis, states: RankStates) -> Diagnosis:
     """Appends the ranks' exit codes or signals to the evidence of a crash."""
     if diagnosis.kind != Kind.CRASH:
         return diagnosis
@@ -316,9 +322,7 @@ def format_exit_code(code: int) -> str:
     return f"killed by {names.get(-code, f'signal {-code}')}"
 
 
-def find_unreported(
-    states: Mapping[int, Mapping[str, Any]], n: int, since: float
-) -> list[int]:
+def find_unreported(states: RankStates, n: int, since: float) -> list[int]:
     """Returns the ranks below `n` that have not been reported on since `since`."""
     return [r for r in range(n) if states.get(r, {}).get("told", -math.inf) < since]
 

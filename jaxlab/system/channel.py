@@ -9,7 +9,7 @@ and decoded as data (JSON, or another `Codec`), never unpickled or evaluated.
 import contextlib
 import hmac
 import json
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -110,7 +110,7 @@ class Channel:
         """The bound address, with the port that the system assigned for port 0."""
         return self._socket.getsockopt_string(zmq.LAST_ENDPOINT)
 
-    def send(self, kind: str, body: dict[str, Any], to: bytes = b"") -> bool:
+    def send(self, kind: str, body: Mapping[str, object], to: bytes = b"") -> bool:
         """Queues a message; returns False if the peer is gone or its queue is full."""
         data = self._codec.dumps({"kind": kind, "body": body})
         try:

@@ -12,7 +12,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from jaxlab.health.protocol import Pauses
+from jaxlab.health.messages import Pauses
 from jaxlab.system.files import write_bytes
 
 PAUSES_SUFFIX = ".pauses"

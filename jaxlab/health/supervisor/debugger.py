@@ -1,11 +1,10 @@
 """Suspends hang detection while a debugger has paused the job."""
 
 import math
-from collections.abc import Mapping
-from typing import Any
 
 import numpy as np
 
+from jaxlab.health.protocol import RankStates
 from jaxlab.health.supervisor.reporting.event_log import EventLog
 from jaxlab.health.types import JobStatus, format_list
 
@@ -32,7 +31,7 @@ class DebuggerTracker:
         self._until = until
 
     def discount_pause(
-        self, status: JobStatus, states: Mapping[int, Mapping[str, Any]], now: float
+        self, status: JobStatus, states: RankStates, now: float
     ) -> JobStatus:
         """Returns `status` with the time paused in a debugger counted as progress."""
         traced = [

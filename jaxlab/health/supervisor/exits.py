@@ -6,10 +6,11 @@ time here, unless they only wait for the rank that has left.
 """
 
 import math
-from collections.abc import Collection, Mapping
-from typing import Any, NamedTuple
+from collections.abc import Collection
+from typing import NamedTuple
 
 from jaxlab.health import protocol
+from jaxlab.health.protocol import RankStates, WorkerState
 from jaxlab.health.steer import RESIZE_CRASH_WINDOW_S
 from jaxlab.health.supervisor import uninstrumented
 from jaxlab.health.supervisor.membership import STACK_DUMP_TIMEOUT_S, Roster
@@ -22,8 +23,6 @@ NOTICE_S = 10.0
 """Seconds after which the ranks that have left the others behind are named."""
 MAX_CHECK_INTERVAL_S = 10.0
 """Maximum seconds between stack dumps of the ranks that are still working."""
-
-RankStates = Mapping[int, Mapping[str, Any]]
 
 
 class Failure(NamedTuple):
@@ -158,7 +157,9 @@ class DepartureTracker:
         return self._is_working
 
 
-def _is_stuck_in_step(state: Mapping[str, Any], now: float) -> bool:
+def _is_stuck_in_step(state: WorkerState, now: float) -> bool:
     is_inside = state.get("enter_seq", 0) > state.get("exit_seq", 0)
-    is_stuck = is_inside and state["phase"] != Phase.DONE
-    return state["stopped"] or (is_stuck and now - state["progress"] >= BLOCKED_S)
+    is_stuck = is_inside and state.get("phase") != Phase.DONE
+    return state["stopped"] or (
+        is_stuck and now - state.get("progress", now) >= BLOCKED_S
+    )

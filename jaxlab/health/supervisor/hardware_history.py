@@ -9,13 +9,11 @@ from signal import SIGKILL
 from typing import Any, NamedTuple
 
 from jaxlab.health.hardware.events import OOM_KIND, HardwareEvent, Verdict, parse_event
-from jaxlab.health.protocol import AgentInfo
+from jaxlab.health.protocol import AgentInfo, RankStates
 from jaxlab.health.steer import SLOW_KINDS, Action, Job, Slot, SteerConfig, next_members
 from jaxlab.health.supervisor.reporting.event_log import EventLog
 from jaxlab.health.types import Diagnosis, Kind
 from jaxlab.system.host_devices import count_slot_gpus
-
-RankStates = Mapping[int, Mapping[str, Any]]
 
 CORRELATION_WINDOW_S = 300.0
 """Seconds in which an event can explain a fault; lasting ones repeat each minute."""

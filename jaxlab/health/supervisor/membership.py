@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from jaxlab.health import protocol
+from jaxlab.health import messages, protocol
 from jaxlab.health.steer import Slot
 from jaxlab.health.supervisor.diagnostics import stack_report
 from jaxlab.health.supervisor.diagnostics.stack_report import RankDiagnostics
@@ -48,8 +48,8 @@ class Roster:
         self._show = show
         self._start_agent = start_agent
         self.agents: dict[str, protocol.AgentInfo] = {}
-        self.rank_states: dict[int, dict[str, Any]] = {}
-        """The latest state of each rank; see `protocol`."""
+        self.rank_states: dict[int, protocol.WorkerState] = {}
+        """The latest state of each rank that has been reported."""
         self.samples: dict[int, list[RankSample]] = {}
         """Step samples by rank. The supervisor removes those that it has processed."""
         self.step_counts: dict[int, StepCount] = {}
@@ -129,20 +129,18 @@ class Roster:
             self._leaving.pop(host, None)
         self.agents[host] = agent
 
-    def _update_rank(self, entry: Mapping[str, Any], now: float) -> None:
+    def _update_rank(self, entry: messages.WorkerReport, now: float) -> None:
         rank = int(entry["rank"])
         if not 0 <= rank < len(self._members):
             raise ValueError(f"rank {rank} is not in this generation")
         state, samples = protocol.parse_worker_report(entry, now)
-        flags = "asked", "listens", "traced", "unread"
-        state |= {name: bool(entry.get(name)) for name in flags}
-        previous = self.rank_states.get(rank, {})
+        previous = self.rank_states.get(rank)
         self.rank_states[rank] = protocol.merge_rank_state(previous, state)
         count = self.step_counts[rank]
         self.step_counts[rank], samples = renumber_samples(count, samples)
         self.samples[rank] += samples
-        if rank == 0 and entry.get("output"):
-            self._show(str(entry["output"]))
+        if rank == 0 and (output := entry.get("output")):
+            self._show(str(output))
 
     def job_status(self) -> JobStatus:
         """Returns the state of all ranks, with times on this roster's clock."""
@@ -171,9 +169,10 @@ class Roster:
         """Displays the rest of rank 0's output, for up to `seconds`."""
 
         def is_drained() -> bool:
-            state = self.rank_states.get(0, {})
+            state = self.rank_states.get(0)
             return (
-                not state.get("unread")
+                state is None
+                or not state.get("unread")
                 or self._clock() - state["told"] > HOST_TIMEOUT_S
             )
 
@@ -254,24 +253,26 @@ class Roster:
         first = self.agents[members[0].host]
         n = len(members)
         # A single process needs no coordinator.
-        coordinator = {"address": f"{first.address}:{first.port}", "processes": n}
+        coordinator = messages.Coordinator(
+            address=f"{first.address}:{first.port}", processes=n
+        )
         env = {**(variables or {}), "JAX_NUM_PROCESSES": str(n)}
         if n > 1:
             env["JAX_COORDINATOR_ADDRESS"] = coordinator["address"]
             env["JAX_COORDINATOR_BIND_ADDRESS"] = "127.0.0.1:0"
         for host, agent in self._live_agents():
             specs = [
-                {"rank": rank, "env": _rank_env(rank, slot, n, agent)}
+                messages.WorkerSpec(rank=rank, env=_rank_env(rank, slot, n, agent))
                 for rank, slot in enumerate(members)
                 if slot.host == host
             ]
-            body = {
+            body: messages.Start = {
                 "generation": generation,
                 "command": list(command),
                 "folder": str(Path.cwd()),
                 "env": env,
                 "workers": specs,
-                "coordinator": coordinator if n > 1 and agent is first else {},
+                "coordinator": coordinator if n > 1 and agent is first else None,
             }
             self._channel.send("start", body, agent.sender)
 
@@ -294,7 +295,7 @@ class Roster:
         """Kills all workers with SIGKILL, since JAX ignores SIGTERM in a collective."""
         self._killed = set()
         for _, agent in self._live_agents():
-            body = {"generation": self._generation, "address": agent.address}
+            body = messages.Kill(generation=self._generation, address=agent.address)
             self._channel.send("kill", body, agent.sender)
         expected = {host for host, _ in self._live_agents()}
         self.receive_until(lambda: expected <= self._killed, HOST_TIMEOUT_S)
@@ -307,7 +308,7 @@ class Roster:
         self, request_id: int, kind: str, step: int, steps: int
     ) -> None:
         """Asks all ranks to profile from `step` on; see `measurement.on_demand`."""
-        body = {"id": request_id, "kind": kind, "step": step, "steps": steps}
+        body = messages.ProfileRequest(id=request_id, kind=kind, step=step, steps=steps)
         self._broadcast("request", body)
 
     def announce_warning(self) -> None:
@@ -316,7 +317,7 @@ class Roster:
 
     def dismiss_agents(self, done: bool = False) -> None:
         """Dismisses the agents, which kill their workers; `done` reports success."""
-        self._broadcast("bye", {"done": done})
+        self._broadcast("bye", messages.Dismissal(done=done))
 
     def collect_diagnostics(
         self, seconds: float, native: bool = True
@@ -328,7 +329,9 @@ class Roster:
         """
         self._diagnostics = {}
         self._request_id = self._request_id + 1
-        body = {"id": self._request_id, "seconds": seconds, "native": native}
+        body = messages.DiagnosticsRequest(
+            id=self._request_id, seconds=seconds, native=native
+        )
         self._broadcast("tell", body)
         self._wait_for_replies(self._diagnostics, seconds)
         by_rank = {r: d for ds in self._diagnostics.values() for r, d in ds.items()}
@@ -349,7 +352,7 @@ class Roster:
         in_use = {slot.host for slot in self._members}
         return [host for host, _ in self._live_agents() if host in in_use]
 
-    def _broadcast(self, kind: str, body: dict[str, Any]) -> None:
+    def _broadcast(self, kind: str, body: Mapping[str, object]) -> None:
         for agent in self.agents.values():
             self._channel.send(kind, body, agent.sender)
 
@@ -363,8 +366,10 @@ class Roster:
         agents = [self.agents[h] for h in hosts]
         self._request_id = self._request_id + 1
         for agent in agents:
-            peers = [None if a is agent else [a.address, a.probe_port] for a in agents]
-            body = {"peers": peers, "timeout": seconds, "id": self._request_id}
+            peers = [None if a is agent else (a.address, a.probe_port) for a in agents]
+            body = messages.ProbeRequest(
+                id=self._request_id, peers=peers, timeout=seconds
+            )
             self._channel.send("probe", body, agent.sender)
         self._wait_for_replies(self._delays, seconds)
         no_response = np.full(len(hosts), math.inf)
@@ -399,8 +404,7 @@ class ExitTracker:
         If the exit codes do not identify them, all ranks count as alive for
         `EXIT_SETTLE_S`; after that, the exits that were reported first are used.
         """
-        states = self._roster.rank_states
-        codes = {rank: s["code"] for rank, s in states.items() if s.get("code")}
+        codes = protocol.select_failures(self._roster.rank_states)
         if not codes or alive.all():
             return alive
         first_exit_at, dead = self._first_exit = self._first_exit or (now, tuple(codes))

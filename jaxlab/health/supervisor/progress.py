@@ -1,9 +1,9 @@
 """A job's progress across epochs and restarts, and the cost of restarting it."""
 
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
 
-from jaxlab.health.protocol import STARTUP_S
+from jaxlab.health.protocol import STARTUP_S, WorkerState
 from jaxlab.health.types import Phase, RankSample
 
 MAX_UNSAVED_S = 900.0
@@ -62,7 +62,7 @@ class RestartCost(NamedTuple):
 
 
 def estimate_restart_cost(
-    states: Iterable[Mapping[str, Any]],
+    states: Iterable[WorkerState],
     launched_at: float,
     first_step_at: float | None,
     until: float,
@@ -72,9 +72,9 @@ def estimate_restart_cost(
     `states` are the rank states. `first_step_at` is None if it has reported no step.
     """
     started_at = launched_at + STARTUP_S if first_step_at is None else first_step_at
-    savers = [state for state in states if "saved" in state]
-    saves = [state["saved"] for state in savers]
-    unfinished = [state for state in savers if state.get("phase") == Phase.CHECKPOINT]
+    states = list(states)
+    saves = [state["saved"] for state in states if "saved" in state]
+    unfinished = [state for state in states if state.get("phase") == Phase.CHECKPOINT]
     if unfinished:  # a restart would lose this checkpoint
         saves = [state.get("save_completed", started_at) for state in unfinished]
     unsaved = max(until - max([started_at, *saves]), 0.0)

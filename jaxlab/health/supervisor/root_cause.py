@@ -102,9 +102,7 @@ class RootCauseAnalyzer:
     def analyze_crash(self, diagnosis: Diagnosis, job: Job) -> Finding:
         """Attributes a crash to the ranks that failed first, and adds their error."""
         states = self._roster.rank_states
-        codes = {
-            rank: state["code"] for rank, state in states.items() if state.get("code")
-        }
+        codes = protocol.select_failures(states)
         dead = tuple(rank for rank in diagnosis.ranks if rank in codes)
         if not dead:
             return Finding(diagnosis)  # their host is unresponsive

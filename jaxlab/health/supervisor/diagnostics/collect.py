@@ -4,19 +4,21 @@ import contextlib
 import os
 import subprocess
 import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, BinaryIO, Protocol, runtime_checkable
+from typing import BinaryIO, Protocol, runtime_checkable
 
 import psutil
 
 from jaxlab.errors import UserError
 from jaxlab.health.measurement.status_file import read_status_file
+from jaxlab.health.messages import DiagnosticsRequest
 from jaxlab.health.supervisor.diagnostics import log_errors, stacks, transfers
 from jaxlab.health.supervisor.diagnostics.process_stats import (
     ThreadTimes,
     read_process_stats,
 )
+from jaxlab.health.supervisor.diagnostics.stack_report import DiagnosticsReply
 
 
 @runtime_checkable
@@ -31,15 +33,13 @@ class Worker(Protocol):
 
 
 def collect_in_background(
-    body: Mapping[str, Any],
+    body: DiagnosticsRequest,
     workers: Sequence[Worker],
-    reply: Callable[[dict[str, Any]], object],
+    reply: Callable[[DiagnosticsReply], object],
 ) -> None:
     """Collects stacks, log errors and CPU statistics on a background thread.
 
-    The request `body` has an `id` and the `seconds` allowed for reading stacks (0 skips
-    them), and may decline `native` frames. `reply` is called on that thread with the
-    response.
+    `reply` is called on that thread with the response.
     """
     request_id = int(body["id"])
     seconds = float(body["seconds"])
@@ -56,12 +56,12 @@ def collect_in_background(
         for rank, (_, status_path) in running.items():
             dumps[rank] = _skip_launchers(dumps[rank], status_path)
         rows = [
-            [
+            (
                 rank,
                 dumps.get(rank, []),
                 log_errors.parse_log_tail(_read_tail(log)),
                 read_process_stats(pid, log, threads),
-            ]
+            )
             for rank, (pid, log, threads) in logs.items()
         ]
         connections = transfers.read_connections()

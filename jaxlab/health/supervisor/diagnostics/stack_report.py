@@ -7,7 +7,7 @@ hundreds of ranks and the report stays short.
 import re
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from pathlib import PurePath
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypedDict, TypeVar
 
 from jaxlab.health.supervisor.diagnostics.log_errors import LogTail
 from jaxlab.health.supervisor.diagnostics.process_stats import ProcessStats
@@ -33,6 +33,14 @@ class RankDiagnostics(NamedTuple):
     log_tail: LogTail = LogTail()
     stats: ProcessStats = ProcessStats()
     transfers: Transfers = Transfers()
+
+
+class DiagnosticsReply(TypedDict):
+    """An agent's reply to a `messages.DiagnosticsRequest`; rows begin with the rank."""
+
+    id: int
+    ranks: list[tuple[int, list[Process], LogTail, ProcessStats]]
+    transfers: list[tuple[int, Transfers]]
 
 
 def parse_response(body: Mapping[str, Any]) -> dict[int, RankDiagnostics]:

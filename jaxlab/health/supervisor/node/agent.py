@@ -29,11 +29,12 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import IO, Any, BinaryIO
+from typing import IO, Any, BinaryIO, cast
 
 import psutil
 
 from jaxlab.errors import UserError
+from jaxlab.health import messages
 from jaxlab.health._compat import coordination_service
 from jaxlab.health.hardware.listener import Listener, node_name
 from jaxlab.health.measurement import pause_file, status_file
@@ -92,8 +93,8 @@ class Worker:
     """Its log file, opened for reading."""
     num_samples: int = 0
     """Number of samples already read from its status file."""
-    entry: dict[str, Any] = field(default_factory=dict)
-    """Its entry in the next report."""
+    entry: messages.WorkerReport = field(default_factory=dict)  # pyright: ignore
+    """Its entry in the next report; empty until it has been polled."""
     log_thread: threading.Thread | None = None
     """Copies its output to the log file."""
     terminating: bool = False
@@ -180,7 +181,7 @@ class Worker:
         limit = max(STALL_S, 3 * self.step_time)
         if entry.get("code") is not None or "heartbeat" not in entry:
             return False
-        stalled = entry["phase"] == Phase.STEP and entry["progress"] > limit
+        stalled = entry.get("phase") == Phase.STEP and entry.get("progress", 0) > limit
         return entry["stopped"] or entry["heartbeat"] > IDLE_POLL_S or stalled
 
 
@@ -215,7 +216,7 @@ def run_agent(
         cancel_watchdog = stack.enter_context(watchdog(_env_marker(status_dir)))
         token = keys.agent_secret.encode()
         listener = stack.enter_context(tcp_listener(token, host=address))
-        hello = {
+        hello: messages.Hello = {
             "host": host,
             "slots": slots,
             "address": address,
@@ -223,7 +224,9 @@ def run_agent(
             "probe": listener.address[1],
             "node": node_name(),
             "gpus": list(list_gpus(os.environ)),
-            "devices": list(find_slot_devices(os.environ, slots)),
+            "devices": find_slot_devices(os.environ, slots),
+            "running": [],
+            "port": 0,
         }
         hardware = stack.enter_context(contextlib.closing(Listener()))
         pool = stack.enter_context(_WorkerPool(Path(status_dir), logs, token))
@@ -231,9 +234,9 @@ def run_agent(
         channel = stack.enter_context(connect(keys))
 
         def send_hello() -> None:
-            running = [[w.generation, rank] for rank, w in workers.items()]
-            current = {"running": running, "port": free_port(address)}
-            channel.send("hello", hello | current)
+            hello["running"] = [(w.generation, rank) for rank, w in workers.items()]
+            hello["port"] = free_port(address)
+            channel.send("hello", hello)
 
         send_hello()
         last_contact = clock()
@@ -270,7 +273,7 @@ def run_agent(
             is_report_due = now - last_report >= REPORT_PERIOD_S
             if changed or events or has_unread or is_report_due:
                 last_report = now
-                report = {
+                report: messages.Report = {
                     "host": host,
                     "workers": [_pop_entry(w) for w in workers.values()],
                     "leaving": is_leaving,
@@ -301,7 +304,7 @@ class _WorkerPool:
         self.workers: dict[int, Worker] = {}
         self.coordinator = contextlib.ExitStack()
         self.response_mtime = 0
-        self.replies = queue.SimpleQueue[tuple[str, dict[str, Any]]]()
+        self.replies = queue.SimpleQueue[tuple[str, Mapping[str, object]]]()
         """Messages from background threads, ready to send."""
 
     def __enter__(self) -> "_WorkerPool":
@@ -309,6 +312,17 @@ class _WorkerPool:
 
     def __exit__(self, *_: object) -> None:
         self.kill()
+
+    def start(self, body: messages.Start) -> None:
+        """Replaces the workers by those of a new generation."""
+        self.kill()
+        if coordinator := body["coordinator"]:
+            address = coordinator["address"]
+            n = int(coordinator["processes"])
+            self.coordinator.enter_context(coordination_service(address, n))
+        for spec in body["workers"]:
+            worker = start_worker(body, spec, self.status_dir, self.logs)
+            self.workers[worker.rank] = worker
 
     def terminate(self) -> None:
         """Asks all workers to checkpoint and exit."""
@@ -343,10 +357,12 @@ class _WorkerPool:
         for name in (REQUEST_FILE, RESPONSE_FILE, WARNED_FILE):
             (self.status_dir / name).unlink(missing_ok=True)
 
-    def probe(self, peers: Sequence[Any], timeout: float, request_id: int) -> None:
+    def probe(
+        self, peers: Sequence[tuple[str, int] | None], timeout: float, request_id: int
+    ) -> None:
         """Measures the links to `peers`, which may outlast the timeout of a report."""
         delay = encode_delays(tcp_probe(peers, self.token, timeout))
-        self.replies.put(("probed", {"id": request_id, "delay": delay}))
+        self.replies.put(("probed", messages.ProbeReply(id=request_id, delay=delay)))
 
     def read_response(self) -> dict[str, Any] | None:
         """Returns rank 0's response to a profile request, if there is a new one."""
@@ -373,20 +389,15 @@ def _handle_command(message: Message, pool: _WorkerPool, channel: Channel) -> No
     body = message.body
     try:
         if message.kind == "start":
-            pool.kill()
-            if coordinator := body["coordinator"]:
-                address = coordinator["address"]
-                n = int(coordinator["processes"])
-                pool.coordinator.enter_context(coordination_service(address, n))
-            for spec in body["workers"]:
-                worker = start_worker(body, spec, pool.status_dir, pool.logs)
-                pool.workers[worker.rank] = worker
+            pool.start(cast(messages.Start, body))
         elif message.kind == "end":
             pool.terminate()
         elif message.kind == "kill":
             pool.kill()
             port = free_port(body["address"])
-            channel.send("killed", {"generation": body["generation"], "port": port})
+            channel.send(
+                "killed", messages.Killed(generation=body["generation"], port=port)
+            )
         elif message.kind == "request":
             write_text(pool.status_dir / REQUEST_FILE, json.dumps(body))
         elif message.kind == "warned":
@@ -394,13 +405,16 @@ def _handle_command(message: Message, pool: _WorkerPool, channel: Channel) -> No
         elif message.kind == "tell":
             workers = [*pool.workers.values()]
             put = pool.replies.put
-            collect_in_background(body, workers, lambda reply: put(("told", reply)))
+            request = cast(messages.DiagnosticsRequest, body)
+            collect_in_background(request, workers, lambda reply: put(("told", reply)))
         elif message.kind == "probe":
             peers = [p and (str(p[0]), int(p[1])) for p in body["peers"]]
             args = peers, float(body["timeout"]), int(body["id"])
             threading.Thread(target=pool.probe, args=args, daemon=True).start()
     except (KeyError, TypeError, ValueError, OSError, RuntimeError) as error:
-        channel.send("failed", {"what": message.kind, "why": repr(error)})
+        channel.send(
+            "failed", messages.CommandError(what=message.kind, why=repr(error))
+        )
 
 
 def free_port(address: str) -> int:
@@ -410,13 +424,9 @@ def free_port(address: str) -> int:
 
 
 def start_worker(
-    body: Mapping[str, Any], spec: Mapping[str, Any], status_dir: Path, logs: Path
+    body: messages.Start, spec: messages.WorkerSpec, status_dir: Path, logs: Path
 ) -> Worker:
-    """Starts one worker, with its status file in `status_dir` and its log in `logs`.
-
-    The message `body` gives the `command`, its working `folder`, the common `env` and
-    the `generation`. `spec` gives this worker's `rank` and additional `env`.
-    """
+    """Starts a worker, with its status file in `status_dir` and its log in `logs`."""
     rank = int(spec["rank"])
     generation = int(body["generation"])
     path = status_dir / f"g{generation}-r{rank}.board"
@@ -524,7 +534,8 @@ def _poll_worker(worker: Worker) -> bool:
         worker.num_samples = state.count
         for sample in state.samples[-1:]:
             worker.step_time = sample.t_exit - sample.t_start
-        worker.entry |= {
+        worker.entry = {
+            **worker.entry,
             "heartbeat": now - state.heartbeat,
             "progress": now - state.progress,
             "enter_seq": state.enter_seq,
@@ -543,10 +554,11 @@ def _poll_worker(worker: Worker) -> bool:
     return any(before.get(name) != worker.entry.get(name) for name in watched)
 
 
-def _pop_entry(worker: Worker) -> dict[str, Any]:
+def _pop_entry(worker: Worker) -> messages.WorkerReport:
     # Only rank 0's output is displayed. The escapes keep its bytes as they are.
     data = worker.log.read(FINAL_OUTPUT_BYTES) if worker.rank == 0 else b""
     output = data.decode(errors="surrogateescape")
-    entry = worker.entry | {"output": output, "unread": worker.has_unread_output()}
+    unread = worker.has_unread_output()
+    entry: messages.WorkerReport = {**worker.entry, "output": output, "unread": unread}
     worker.entry = {**worker.entry, "samples": []}
     return entry

@@ -1,0 +1,194 @@
+"""The bodies of the messages between the supervisor and its agents, which are JSON.
+
+| Command   | Body                 | Reply    | Body                            |
+|-----------|----------------------|----------|---------------------------------|
+| "who"     |                      | "hello"  | `Hello`                         |
+| "start"   | `Start`              |          |                                 |
+| "kill"    | `Kill`               | "killed" | `Killed`                        |
+| "tell"    | `DiagnosticsRequest` | "told"   | `stack_report.DiagnosticsReply` |
+| "request" | `ProfileRequest`     | "looked" | see `measurement.on_demand`     |
+| "probe"   | `ProbeRequest`       | "probed" | `ProbeReply`                    |
+| "bye"     | `Dismissal`          |          |                                 |
+
+"end" (SIGTERM), "warned" and "ping" have no body and no reply. Agents also send a
+"report" (`Report`) several times a second, and "failed" (`CommandError`).
+
+The names are sent, so they cannot change. Receivers still validate what they use.
+"""
+
+from typing import NotRequired, TypedDict
+
+from jaxlab.health.types import RankSample
+from jaxlab.system.host_devices import SlotDevices
+
+
+class Hello(TypedDict):
+    """An agent's description of its host; see `protocol.AgentInfo`."""
+
+    host: str
+    instance: str
+    slots: int
+    address: str
+    probe: int
+    port: int
+    running: list[tuple[int, int]]
+    node: NotRequired[str]
+    gpus: NotRequired[list[str]]
+    devices: NotRequired[SlotDevices]
+
+
+class WorkerSpec(TypedDict):
+    """A worker to start, with the variables that it alone gets."""
+
+    rank: int
+    env: dict[str, str]
+
+
+class Coordinator(TypedDict):
+    """The settings of JAX's coordination service."""
+
+    address: str
+    processes: int
+
+
+class Start(TypedDict):
+    """A command to start a host's part of a generation."""
+
+    generation: int
+    command: list[str]
+    folder: str
+    """The working directory."""
+    env: dict[str, str]
+    workers: list[WorkerSpec]
+    coordinator: Coordinator | None
+    """None unless this agent is to run it."""
+
+
+class Kill(TypedDict):
+    """A command to kill the workers, and to find a free port at `address`."""
+
+    generation: int
+    address: str
+
+
+class Killed(TypedDict):
+    """The reply to `Kill`, with a port for the next coordinator."""
+
+    generation: int
+    port: int
+
+
+class DiagnosticsRequest(TypedDict):
+    """A request for the ranks' stacks, log tails and counters."""
+
+    id: int
+    seconds: float
+    """The time allowed for reading stacks; 0 skips them."""
+    native: NotRequired[bool]
+
+
+class ProfileRequest(TypedDict):
+    """A request to profile `steps` steps from `step` on."""
+
+    id: int
+    kind: str
+    step: int
+    steps: int
+
+
+class ProbeRequest(TypedDict):
+    """A request to measure the links to other agents."""
+
+    id: int
+    peers: list[tuple[str, int] | None]
+    """The address and port of each host; None for the receiver."""
+    timeout: float
+
+
+class ProbeReply(TypedDict):
+    """The seconds to each peer, from `protocol.encode_delays`."""
+
+    id: int
+    delay: list[float | str | None]
+
+
+class Dismissal(TypedDict):
+    """A command to exit; `done` means that the job has succeeded."""
+
+    done: bool
+
+
+class CommandError(TypedDict):
+    """The kind of a command that has failed, and its error."""
+
+    what: str
+    why: str
+
+
+class Pauses(TypedDict):
+    """A rank's record of its declared pauses."""
+
+    name: str
+    """The name of the current pause; "" outside one."""
+    launches: int
+    """The number of computations that pauses have launched."""
+    lengths: dict[str, list[float]]
+    """The seconds of the latest pauses of each name, oldest first."""
+
+
+class ProcessStatus(TypedDict):
+    """The state of any worker's process."""
+
+    pid: int
+    code: int | None
+    """The exit code; a program that has failed has one before it has `exited`."""
+    exited: bool
+    finished: bool
+    """Whether it waits for its peers in JAX's shutdown."""
+    timeout: float
+    """The seconds for which JAX lets the peers continue without it; 0: any time."""
+    stopped: bool
+    traced: bool
+    """Whether a debugger is attached."""
+    listens: bool
+    """Whether it handles requests to stop."""
+    asked: bool
+    """Whether it has left on such a request."""
+    unread: NotRequired[bool]
+    """Whether it has output that is yet to be displayed."""
+
+
+class LoopStatus(TypedDict, total=False):
+    """The state of a worker that has a monitor; see `types.JobStatus`."""
+
+    heartbeat: float
+    progress: float
+    enter_seq: int
+    exit_seq: int
+    phase: int
+    step: int
+    saved: float
+    """The start of its last declared checkpoint."""
+    used: float
+    """Its CPU seconds, while it is stalled."""
+    pauses: Pauses
+
+
+class WorkerReport(ProcessStatus, LoopStatus):
+    """A worker's entry in a report; times are ages, since the hosts' clocks differ."""
+
+    rank: int
+    generation: int
+    samples: NotRequired[list[RankSample]]
+    output: NotRequired[str]
+
+
+class Report(TypedDict):
+    """An agent's periodic report."""
+
+    host: str
+    workers: list[WorkerReport]
+    leaving: bool
+    """Whether the host has been asked to stop."""
+    facts: list[dict[str, object]]
+    """The fields of each new `HardwareEvent`."""
