@@ -324,12 +324,13 @@ def report_to_supervisor() -> contextlib.AbstractContextManager[Monitor]:
 
 @contextlib.contextmanager
 def _open_monitor(has_reporter: bool) -> Iterator[_TimingMonitor]:
+    from jaxlab.health.measurement.ownership import find_own_status_file
     from jaxlab.health.measurement.recorder import Recorder
     from jaxlab.health.monitor_runtime.timeline import Timeline
 
     with contextlib.ExitStack() as stack:
         recorder = None
-        if (path := os.environ.get(STATUS_FILE_ENV)) is not None:
+        if (path := find_own_status_file()) is not None:
             rank = int(os.environ.get("JAX_PROCESS_ID", 0))
             recorder = stack.enter_context(Recorder(path, rank))
         timeline = Timeline(recorder, has_reporter)

@@ -65,6 +65,25 @@ def main():
     return 3
 sys.exit(main())
 """
+MONITORS = """
+import multiprocessing, os, subprocess
+from jaxlab.health import monitor
+from jaxlab.health.measurement.status_file import read_status_file
+def work(*methods):
+    with monitor():
+        for method in methods:
+            child = multiprocessing.get_context(method).Process(target=work)
+            child.start()
+            child.join()
+            assert child.exitcode == 0
+        writer = read_status_file(os.environ["JAXLAB_HEALTH_BOARD"]).pid
+        assert (writer == os.getpid()) == bool(methods)
+if __name__ == "__main__":
+    if not sys.argv[1:]:  # first as a launcher of two programs, then as the program
+        for method in "spawn", "forkserver":
+            subprocess.run([sys.executable, __file__, method], check=True)
+    work(*sys.argv[1:] or ["fork"])
+"""
 
 
 @contextlib.contextmanager
@@ -149,3 +168,8 @@ def test_launchers_child_becomes_the_program_by_joining(tmp_path):
     assert hook.STOP_SUFFIX in markers, output
     (failure,) = tmp_path.glob(f"*{hook.FAILED_SUFFIX}")
     assert failure.read_text().endswith(" 3"), output
+
+
+@pytest.mark.slow
+def test_childs_monitor_leaves_the_status_file_to_the_program(tmp_path):
+    run(MONITORS, tmp_path)
