@@ -40,7 +40,7 @@ def delay(job, event):
     return job.select(event)[0]["time"] - job.hung_at
 
 
-@pytest.mark.seeds(0)
+@pytest.mark.seeds(18)
 def test_random_hang_is_reported_in_time_and_ended(seed):
     for index in range(len(phases.PHASES)):
         result = phases.run_hang(seed * len(phases.PHASES) + index)

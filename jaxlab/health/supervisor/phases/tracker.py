@@ -178,10 +178,10 @@ class PhaseTracker:
     ) -> None:
         """Times a phase until its last rank has left; ranks time their own pauses."""
         running: dict[str, float] = {}
-        for rank, name in names.items():
-            if name in _FIRST_PHASES:
-                longest = running.get(name, self._running.get(name, 0.0))
-                running[name] = max(longest, ages[rank])
+        # Ranks that are further ahead only wait, so their time is not their phase's.
+        if name := next((x for x in _FIRST_PHASES if x in names.values()), None):
+            age = min(ages[rank] for rank in names if names[rank] == name)
+            running[name] = max(age, self._running.get(name, 0.0))
         ended = {x: [age] for x, age in self._running.items() if x not in running}
         self._running = running
         states = self._roster.rank_states.values()
