@@ -64,6 +64,15 @@ def test_culprit_is_named_while_its_victim_spins(stage):
     assert delay(job, "diagnosis") <= 60 and delay(job, "restart") <= 130
 
 
+@pytest.mark.parametrize("wrapper", ["equinox/_jit.py", "other/jit.py"])
+def test_victim_may_wait_in_a_library_of_an_environment_named_jax(wrapper):
+    library = "/envs/jax/lib/python3.12"
+    wait = phased.NATIVE._replace(file=f"{library}/site-packages/{wrapper}")
+    work = phased.NATIVE._replace(file=f"{library}/threading.py")
+    job = run(EVALUATE, wait=wait, hang=BLOCKED._replace(work=work))
+    assert job.select("diagnosis")[0]["ranks"] == (1,)
+
+
 def test_lengths_survive_the_supervisor():
     first, second = (make_job(hang=BLOCKED._replace(stage=0)) for _ in range(2))
     supervise(first, second)
@@ -113,4 +122,4 @@ def test_limit_of_the_user_decides_whatever_the_signs(limit, work):
 
 def test_starting_limit_spares_a_busy_rank():
     stage = START[1]._replace(seconds=300.0, worker=0)
-    assert not run(stage, detect=DetectConfig(starting_limit=20)).select("diagnosis")
+    assert not run(stage, detect=DetectConfig(starting_limit=20.0)).select("diagnosis")

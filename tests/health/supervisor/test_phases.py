@@ -10,9 +10,11 @@ import pytest
 from jaxlab.commands import supervise
 from jaxlab.health import monitor
 from jaxlab.health.measurement import pause_file
-from jaxlab.health.protocol import STATUS_FILE_ENV
-from jaxlab.health.supervisor.diagnostics import transfers
+from jaxlab.health.protocol import STATUS_FILE_ENV, build_job_status
+from jaxlab.health.supervisor.diagnostics import stack_report, transfers
+from jaxlab.health.supervisor.diagnostics.stacks import Frame, Process, Thread
 from jaxlab.health.supervisor.phases import history
+from jaxlab.health.supervisor.phases.activity import find_awaited
 from jaxlab.health.supervisor.phases.timeouts import compute_timeouts
 
 
@@ -53,6 +55,21 @@ def test_transfers_include_sockets_and_files(tmp_path):
         (tmp_path / "file").write_bytes(100 * chunk)
         assert sent.total - before.total >= 10**6
         assert count().total - sent.total >= 10**6
+
+
+def test_rank_whose_background_save_hangs_is_named_with_that_thread():
+    def make_report(writer):
+        main = Thread("main", (Frame("join", "/lib/python3.11/threading.py", 9),))
+        threads = main, Thread("", (writer,))
+        return stack_report.RankDiagnostics((Process(1, "", "S", "futex", threads),))
+
+    barrier = Frame("sync", "/site-packages/orbax/checkpoint/multihost.py", 3)
+    reports = {0: make_report(barrier), 1: make_report(Frame("write", "save.py", 7))}
+    assert find_awaited(reports, in_step=()).ranks == (1,)
+    status = build_job_status({}, 2, 0.0, 0.0)
+    assert "write (save.py:7)" in stack_report.format_report(
+        "", reports, status, 0.0, "ab"
+    )
 
 
 def test_history_belongs_to_one_command(tmp_path):

@@ -20,6 +20,9 @@ MAX_GROUPS = 12
 UNKNOWN_LOCATION = "unknown, because the process's memory cannot be read"
 _LIBRARY = re.compile(r"^.*/(?:site-packages|dist-packages|lib/python3[^/]*)/")
 _JAXLAB_INTERNAL = re.compile(r"/jaxlab/(health/|cli\.py|__main__\.py)")
+JAX_SOURCE = re.compile(r"/jax/(_src|experimental)/|-packages/jaxlib/")
+"""Matches JAX's files, but not all those of an environment that is named "jax"."""
+_STANDARD_LIBRARY = re.compile(r"^<frozen|/lib(64)?/python3[^/]*/(?!\w+-packages/)")
 _DEBUGGERS = re.compile(r"/(bdb|pdb|pydevd|debugpy)\b")
 _MAIN_MODULE = re.compile(r"<module>|_run_code|_run_module_as_main")
 
@@ -136,14 +139,16 @@ def has_failed(diagnostics: RankDiagnostics) -> bool:
 def is_waiting_in_jax(diagnostics: RankDiagnostics) -> bool:
     """Returns whether a rank is inside JAX, where it may be waiting for its peers.
 
-    That means in JAX's Python code, or in native code that was called from user code
-    and blocks on another thread, as a compiled program does on CPU.
+    That means in JAX's Python code, or in native code that blocks on another thread, as
+    a compiled program does on CPU. Any code but the standard library's may call one.
     """
     main = next((p for p in diagnostics.processes if p.threads), None)
     inner = next(iter(_python_frames(main.threads[0].stack)), None) if main else None
     if main is None or inner is None:
         return False
-    return "/jax/" in inner.file or (_is_user_code(inner) and "futex" in main.wait)
+    if JAX_SOURCE.search(inner.file):
+        return True
+    return "futex" in main.wait and not _STANDARD_LIBRARY.search(inner.file)
 
 
 def is_in_debugger(diagnostics: RankDiagnostics) -> bool:
@@ -209,19 +214,32 @@ def format_report(
     lines += ["", "Collectives, as counted by each rank:"]
     lines += _format_collectives(status, now)
     lines += ["", "Stacks, innermost call first:"]
-    for group, _ in locations[:MAX_GROUPS]:
+    # Ranks at one location may differ in another thread, such as a checkpoint's writer.
+    groups = [
+        subgroup
+        for group, _ in locations
+        for subgroup in group_ranks({r: diagnostics[r] for r in group}, _collect_stacks)
+    ]
+    for group in groups[:MAX_GROUPS]:
         first = group[0]
         more = f"; of these, rank {first}" * (len(group) > 1)
         lines += ["", f"{format_ranks(group)}{more} on {hosts[first]}:"]
         for process in diagnostics[first].processes:
             lines += _format_process(process, folder)
-    if len(locations) > MAX_GROUPS:
-        lines += ["", f"and {len(locations) - MAX_GROUPS} more groups"]
+    if len(groups) > MAX_GROUPS:
+        lines += ["", f"and {len(groups) - MAX_GROUPS} more groups"]
     failed = {r: d.log_tail for r, d in diagnostics.items() if d.log_tail.is_fatal}
     for group in group_ranks(failed, lambda tail: tail.error)[:MAX_GROUPS]:
         lines += ["", f"Last error in the output of {format_ranks(group)}:"]
         lines += [f"  {line}" for line in failed[group[0]].lines]
     return "\n".join(lines) + "\n"
+
+
+def _collect_stacks(diagnostics: RankDiagnostics) -> frozenset[tuple[Frame, ...]]:
+    """Returns the distinct Python stacks of a rank's own threads."""
+    threads = [x for process in diagnostics.processes for x in process.threads]
+    stacks = (_python_frames(x.stack) for x in threads if not _is_recorder(x))
+    return frozenset(tuple(stack) for stack in stacks if stack)
 
 
 def _format_collectives(status: JobStatus, now: float) -> list[str]:

@@ -20,10 +20,14 @@ MIN_CPU_CORES = 0.05
 MIN_BYTES_PER_S = 16_000
 """Traffic that counts as work; heartbeats and logs stay below it."""
 
-_COMPILER = re.compile(r"/jax/.*/(compiler|compilation_cache|partial_eval|mlir)\.py")
+_COMPILER = re.compile(
+    r"/jax/_src/.*\b(compiler|compilation_cache|partial_eval|mlir)\.py"
+)
 _BARRIER = re.compile(
     r"/jaxlab/system/coordination\.py|/orbax/.*/(multihost|signaling_client)\.py"
 )
+# A jitted function has no frame, so that of a library which wraps it is the innermost.
+_JIT_WRAPPER = re.compile(r"-packages/(equinox|flax)/")
 _THREAD_WAIT = re.compile(r"/(threading|selectors)\.py")
 
 Stack = tuple[Frame, ...]
@@ -74,11 +78,10 @@ def classify_activity(report: RankDiagnostics, is_in_step: bool) -> Activity:
         innermost = [frames[0] for frames in stacks if frames]
     if any(_BARRIER.search(frame.file) for frame in innermost):
         return Activity.WAITING
-    # A jitted function has no frame, so its wrapper's is the innermost one.
-    if re.search(r"/jax(lib)?/|/jaxlab/health/", stack[0].file):
+    if stack_report.JAX_SOURCE.search(stack[0].file):
         return Activity.WAITING
     is_blocked = stack_report.is_waiting_in_jax(report)
-    if is_blocked and is_in_step:
+    if is_blocked and (is_in_step or _JIT_WRAPPER.search(stack[0].file)):
         return Activity.WAITING
     return Activity.UNCLEAR if is_blocked or is_in_step else Activity.HOST
 

@@ -83,7 +83,8 @@ def update_stall(
 
     last = stall.sample
     seconds = sample.time - last.time
-    has_advanced = sample.launches != last.launches or not stacks <= stall.stacks
+    has_new_stack = any(stack for _, stack in stacks - stall.stacks)  # () is unknown
+    has_advanced = sample.launches != last.launches or has_new_stack
     is_active = sample.steps != last.steps
     for rank, report in reports.items():
         before = last.reports[rank]
@@ -141,7 +142,7 @@ def _is_located(stall: Stall, phase: RankPhase) -> bool:
 
 def _describe_hang(stall: Stall, phase: RankPhase, idle: float) -> Diagnosis:
     ranks, own = stall.awaited
-    duration = f"for {format_seconds(idle)} in {phase.name}"
+    duration = f"for at least {format_seconds(idle)} in {phase.name}"
     confidence = 1 - 0.5 * phase.timeouts.overdue / phase.age
     if probed := stall.sample.dead_links:
         return probed._replace(evidence=f"no progress {duration}; {probed.evidence}")
