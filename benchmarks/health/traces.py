@@ -21,9 +21,9 @@ from jaxlab.health.detectors.step_times.anomalies import (
     update_findings,
 )
 from jaxlab.health.detectors.step_times.times import Finding, StepTimes, slice_times
-from jaxlab.health.offline.findings import locate_findings
-from jaxlab.health.offline.recurring import find_stalls
-from jaxlab.health.offline.sources import load_trace
+from jaxlab.health.offline.analysis.findings import locate_findings
+from jaxlab.health.offline.analysis.recurring import find_stalls
+from jaxlab.health.offline.reading.sources import load_trace
 
 CHUNK = 20  # steps per call, as in the monitor
 

@@ -37,6 +37,7 @@ MODULES: dict[str, str] = {
     "jaxlab.health.leftovers": "jaxlab.system.process_tree",
     "jaxlab.health.look": "jaxlab.health.measurement.on_demand",
     "jaxlab.health.matrix": "jaxlab.health.detectors.slow_link",
+    "jaxlab.health.offline.sources": "jaxlab.health.offline.reading.sources",
     "jaxlab.health.on_ray": "jaxlab.health.supervisor.node.launch_ray",
     "jaxlab.health.pairs": "jaxlab.health.planning.pairing",
     "jaxlab.health.plan": "jaxlab.health.planning.topology",

@@ -7,15 +7,12 @@ jaxlab analyze profiles/ --heatmap ranks.png
 """
 
 import dataclasses
-import json
 import sys
 from typing import Annotated, Literal
 
 import tyro
 
 from jaxlab.system.flags import parse_options, program_name
-
-JSON_FIELDS = ("kind", "ranks", "first_step", "last_step", "seconds_lost", "message")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -46,43 +43,27 @@ class Analyze:
 def main(arguments: list[str]) -> None:
     """Analyzes the step times that the command line names."""
     options = parse_options(Analyze, arguments, program_name("analyze"))
-    from jaxlab.health.detectors.step_times.sentences import format_seconds
-    from jaxlab.health.offline.account import format_account, make_account
-    from jaxlab.health.offline.figures import make_figure
-    from jaxlab.health.offline.heat_map import save_heat_map
-    from jaxlab.health.offline.launches import analyze_launches
-    from jaxlab.health.offline.plot import save_plot
-    from jaxlab.health.offline.sources import load_trace
+    from jaxlab.health.offline.analysis.launches import analyze_trace
+    from jaxlab.health.offline.drawing.figures import make_figure
+    from jaxlab.health.offline.drawing.heat_map import save_heat_map
+    from jaxlab.health.offline.drawing.plot import save_plot
+    from jaxlab.health.offline.drawing.text import format_json, format_text
+    from jaxlab.health.offline.reading.sources import load_trace
 
     for flag, file in (("--heatmap", options.heatmap), ("--plot", options.plot)):
         if file is not None:
             make_figure(flag, file)  # fails before a long log is read
-    times, ledger, is_profile = load_trace(
-        options.path, options.pattern, options.durations
-    )
-    series, other_stalls, located = analyze_launches(times, ledger, is_profile)
-    account = make_account(times, ledger, series, other_stalls)
-    findings = [entry.finding for entry in located]
-    for note in ledger.notes:
+    trace = load_trace(options.path, options.pattern, options.durations)
+    report = analyze_trace(trace)
+    for note in report.summary.notes:
         print(f"note: {note}", file=sys.stderr)
     if options.heatmap is not None:
-        save_heat_map(times, findings, options.heatmap)
+        save_heat_map(trace.times, report.findings, options.heatmap)
     if options.plot is not None:
-        save_plot(times, located, options.plot, ledger.is_relative)
+        save_plot(trace.times, report.findings, options.plot, trace.is_relative)
     if options.json:
-        rounded = [x._replace(seconds_lost=round(x.seconds_lost, 6)) for x in findings]
-        rows = [{name: getattr(x, name) for name in JSON_FIELDS} for x in rounded]
-        print(json.dumps({"findings": rows, "summary": account}))
+        print(format_json(report))
         return
-    print(format_account(account))
-    for number, finding in enumerate(findings, 1):
-        print(f"{number}. {finding.kind}: {finding}")
-    if len(findings) > 1:
-        lost = sum(finding.seconds_lost for finding in findings)
-        print(f"together, the findings cost {format_seconds(lost)}")
-    if ledger.is_relative:
-        print("findings need times in seconds, which the log lacks")
-    elif not findings:
-        print("no findings")
+    print(format_text(report))
     for file in filter(None, (options.heatmap, options.plot)):
         print(f"wrote {file}")

@@ -10,8 +10,8 @@ from jaxlab.commands.analyze import main
 from jaxlab.errors import UserError
 from jaxlab.health import StepTimes, find_anomalies
 from jaxlab.health.detectors.step_times.step_log import append_times
-from jaxlab.health.offline import findings as offline_findings
-from jaxlab.health.offline.recurring import find_stalls
+from jaxlab.health.offline.analysis import findings as offline_findings
+from jaxlab.health.offline.analysis.recurring import find_stalls
 from tests.health.support.step_times import FAULTS, simulate
 
 PATTERN = r"iter (?P<step>\d+).* time (?P<step_ms>[\d.]+)ms"

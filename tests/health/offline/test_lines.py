@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given, settings
 
 from jaxlab.errors import UserError
-from jaxlab.health.offline import lines
-from jaxlab.health.offline.json_logs import MAX_DEPTH
-from jaxlab.health.offline.sources import load_trace
+from jaxlab.health.offline.reading.formats import lines
+from jaxlab.health.offline.reading.formats.json_logs import MAX_DEPTH
+from jaxlab.health.offline.reading.sources import load_trace
 
 
 @pytest.mark.slow

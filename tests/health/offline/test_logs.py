@@ -12,7 +12,7 @@ from tensorboard.summary import Writer
 from jaxlab.commands.analyze import main
 from jaxlab.errors import UserError
 from jaxlab.health import find_anomalies
-from jaxlab.health.offline.sources import load_trace
+from jaxlab.health.offline.reading.sources import load_trace
 
 START = 1.75e9
 
@@ -98,7 +98,7 @@ def test_restart_is_skipped_and_reported(tmp_path):
     rows = [(10, 0, 5.5), (20, 0, 10.5), (10, 0, 900.5), (20, 0, 905.5)]
     trace = load_trace(write_log(tmp_path / "x", *LOGS["ISO 8601"], rows))
     assert trace.times.seconds.tolist() == [0.5] * 20
-    assert any("goes back" in note for note in trace.ledger.notes)
+    assert any("goes back" in note for note in trace.notes)
 
 
 def test_tokens_as_steps_are_not_expanded(tmp_path):

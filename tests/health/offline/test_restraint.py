@@ -8,7 +8,7 @@ from tensorboard.summary import Writer
 
 from jaxlab.commands.analyze import main
 from jaxlab.errors import UserError
-from jaxlab.health.offline.sources import load_trace
+from jaxlab.health.offline.reading.sources import load_trace
 from tests.health.support.time_stamps import stamp
 
 
@@ -107,8 +107,7 @@ def test_loss_is_read_although_another_tag_is_the_clock(tmp_path):
                 "Loss/train", loss, step, wall_time=1e9 + 1.5 * step + 0.1
             )
     writer.close()
-    ledger = load_trace(tmp_path).ledger
-    assert (ledger.losses, ledger.first_nonfinite) == (20, 30)
+    assert load_trace(tmp_path).losses == (20, 30)
 
 
 def test_bar_numbers_the_steps_of_loss_dictionaries(report):

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 
 from jaxlab.errors import UserError
-from jaxlab.health.offline.sources import load_trace
+from jaxlab.health.offline.reading.sources import load_trace
 
 EPOCH = 500
 STEPS = 5 * EPOCH
@@ -264,9 +264,10 @@ def test_any_lines_give_valid_times_or_a_user_error(tmp_path_factory, lines, is_
     words = [("" if is_dense else " ").join(line) for line in lines]
     path.write_text("\n".join(f"{x} step {i} time {x}" for i, x in enumerate(words)))
     try:
-        times, ledger, _ = load_trace(path)
+        trace = load_trace(path)
     except UserError as error:
         assert "\n" not in str(error)
     else:
-        assert np.isfinite(times.seconds).all() and (times.seconds > 0).all()
-        assert sum(entry.lines for entry in ledger.skipped.values()) < ledger.total
+        seconds = trace.times.seconds
+        assert np.isfinite(seconds).all() and (seconds > 0).all()
+        assert trace.lines.read > 0

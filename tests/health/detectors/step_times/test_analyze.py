@@ -15,7 +15,7 @@ from jaxlab.commands.analyze import main
 from jaxlab.errors import UserError
 from jaxlab.health.detectors.step_times.step_log import append_times, format_times
 from jaxlab.health.measurement import profiler
-from jaxlab.health.offline.sources import load_trace
+from jaxlab.health.offline.reading.sources import load_trace
 from tests.health.support.step_times import FAULTS, simulate
 from tests.support import ROOT
 

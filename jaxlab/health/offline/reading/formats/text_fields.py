@@ -12,12 +12,14 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from jaxlab.health.offline.columns import (
+from jaxlab.health.offline.reading.columns import (
     EVALUATION,
+    Role,
     choose_columns,
     find_role,
     normalize_name,
 )
+from jaxlab.health.offline.reading.rows import Meaning
 
 
 class Field(NamedTuple):
@@ -29,12 +31,33 @@ class Field(NamedTuple):
     """Its name in the log."""
     regex: str
     """Has the group `value`, and perhaps `total` or `unit`."""
-    meaning: str | None = None
+    meaning: Meaning | None = None
     """For a duration: "sample", "mean" or "total", if its form shows that."""
 
 
-Layout = dict[str | int, Field]
-"""The field for each key of `Rows`."""
+Layout = dict[Role, Field]
+"""The field for each role."""
+Values = dict[Field, dict[int, str]]
+"""Each field's values in a sample, by the index of their lines."""
+
+MAX_KEYS = 200
+"""The most frequent keys are tried, since each costs a pass over the sample."""
+MEANING_LINES = 20
+"""Training lines that are compared with known trainers'; they all have one form."""
+MIN_PRESENCE = 0.5
+"""The fraction of the training lines that must have a field."""
+MIN_LOSS_PRESENCE = 0.05
+"""The same for a loss, which may be left out where it is NaN, or logged less often."""
+FULL_PRESENCE = 0.9
+"""A field this frequent beats a rarer one with a more usual name."""
+LOSS_WEIGHT = 4
+"""Multiplies a counter's score if its lines have a loss, the best sign of training."""
+DURATION_WEIGHT = 2
+"""The same for a duration, which other work prints too."""
+LAST_RESORT = 0.1
+"""The weight of a counter that should lose to nearly any other."""
+EPOCH_RISE = 1.01
+"""The score of a new epoch; above 1, so that a step beats the epoch's own counter."""
 
 _NUMBER = r"\d+(?:\.\d*)?(?:[eE][-+]?\d+)?"
 _SEPARATOR = r"""["']?\s*[:=]?\s*(?:tensor\(|np\.float\d+\(|Array\()?["'\[(]?\s*"""
@@ -46,7 +69,7 @@ _SPAN = (
 )
 _COUNT = r"\d+(?:,\d\d\d)*"
 _TIME = rf"(?P<value>{_SPAN}|\d+(?:,\d\d\d)+(?:\.\d+)?\b|{_NUMBER}){_UNIT}"
-_VALUES = {
+_VALUES: dict[Role, str] = {
     # With its suffix, a rounded step such as 12K is rejected instead of misread.
     "step": rf"(?P<value>{_COUNT}(?:(?:\.\d+)?[kKM]\b)?)"
     rf"(?:\s*(?:/|of)\s*(?P<total>{_COUNT}))?",
@@ -173,12 +196,12 @@ def make_evaluation_regex(step: Field) -> str:
     return f"{before}|{after}"
 
 
-def find_fields(lines: Iterable[str]) -> dict[Field, dict[int, str]]:
-    """Returns each known field's values, by the index of their lines."""
+def find_fields(lines: Iterable[str]) -> Values:
+    """Returns the values of each known field."""
     lines = list(lines)
     keys = Counter(key for line in lines for key in sorted(_list_keys(line)))
-    named = (_make_field(*key) for key, _ in keys.most_common(200))
-    values: dict[Field, dict[int, str]] = defaultdict(dict)
+    named = (_make_field(*key) for key, _ in keys.most_common(MAX_KEYS))
+    values: Values = defaultdict(dict)
     for field in dict.fromkeys([*filter(None, named), *_UNNAMED]):
         regex = re.compile(field.regex, re.ASCII)
         for index, line in enumerate(lines):
@@ -219,12 +242,11 @@ def _make_field(key: str, before: str) -> Field | None:
     return None
 
 
-def choose_layout(lines: list[str]) -> Layout:
+def choose_layout(lines: list[str], values: Values) -> Layout:
     """Returns the fields of the training lines; none if no steps have times.
 
     Of several counters, the one that rises most often is the step.
     """
-    values = find_fields(lines)
     best: Layout = {}
     most = (0.0, False)
     for step in values:
@@ -243,17 +265,31 @@ def choose_layout(lines: list[str]) -> Layout:
         if not has_loss and (step == KERAS or (is_unnamed and not has_duration)):
             continue  # it may count anything, such as the files of a download
         rises = _count_rises(values[step], values[layout.get("epoch", step)], indices)
-        weight = (4 if has_loss else 1) * (2 if has_duration and step != BAR else 1)
+        weight = LOSS_WEIGHT if has_loss else 1
+        if has_duration and step != BAR:
+            weight *= DURATION_WEIGHT
         if role == "epoch" and any(float(values[step][i]) % 1 for i in indices):
-            weight = 0.1  # a fraction of an epoch numbers no steps, unlike a bar
-        least = 0.1 * (has_loss and has_duration and role == "step")  # a single step
+            weight = LAST_RESORT  # a fraction of an epoch numbers no steps
+        # A log of a single step has no rise.
+        least = LAST_RESORT if has_loss and has_duration and role == "step" else 0
         score = weight * max(rises, least), step.column in _PREFERRED
         if step == KERAS:  # it prints each epoch's last step
             score = weight * len(indices), True
         if score > most and score[0]:
-            best = _add_meaning(layout, [lines[i] for i in indices[:20]])
+            best = _add_meaning(layout, [lines[i] for i in indices[:MEANING_LINES]])
             most = score
     return best or _choose_epoch_layout(lines)
+
+
+def find_rival(duration: Field, values: Values) -> Field | None:
+    """Returns another name for a step's duration that has other values in its lines."""
+    chosen = values.get(duration, {})
+    for field, others in values.items():
+        role, _ = find_role(field.column) or ("", 0)
+        differing = sum(others.get(i, value) != value for i, value in chosen.items())
+        if role == "seconds" and differing > MIN_PRESENCE * len(chosen):
+            return field
+    return None
 
 
 def _choose_epoch_layout(lines: list[str]) -> Layout:
@@ -272,17 +308,16 @@ def _has_fields(line: str, layout: Layout) -> bool:
 def _count_rises(
     steps: dict[int, str], epochs: dict[int, str], indices: list[int]
 ) -> float:
-    """Counts the lines in which a counter or its epoch has risen.
-
-    The second counts a little more, so that a step beats the epoch's own counter.
-    """
+    """Counts the lines in which a counter or its epoch has risen."""
 
     def list_rises(values: dict[int, str]) -> list[bool]:
         counts = [float(re.sub(r"[^\d.]", "", values.get(i, "0"))) for i in indices]
         return [a < b for a, b in itertools.pairwise(counts)]
 
     pairs = zip(list_rises(steps), list_rises(epochs), strict=True)
-    return math.fsum(1 if of_step else 1.01 * of_epoch for of_step, of_epoch in pairs)
+    return math.fsum(
+        1 if of_step else EPOCH_RISE * of_epoch for of_step, of_epoch in pairs
+    )
 
 
 def _select_training_lines(
@@ -295,19 +330,16 @@ def _select_training_lines(
     return indices
 
 
-def complete_layout(
-    layout: Layout, values: dict[Field, dict[int, str]], indices: list[int]
-) -> Layout:
+def complete_layout(layout: Layout, values: Values, indices: list[int]) -> Layout:
     """Adds the fields that most of the lines `indices` have."""
     counter = layout.get("step")
     counts = {field: len(x.keys() & indices) for field, x in values.items()}
     candidates = []
     for field, count in counts.items():
         role, place = find_role(field.column) or ("", 0)
-        # A loss may be left out where it is NaN, or be logged less often.
-        least = 0.05 if role == "loss" else 0.5
+        least = MIN_LOSS_PRESENCE if role == "loss" else MIN_PRESENCE
         if count and count >= least * len(indices):
-            is_rare = count < 0.9 * len(indices)
+            is_rare = count < FULL_PRESENCE * len(indices)
             candidates.append((is_rare, place, role, field))
     layout = dict(layout)
     for _, _, role, field in sorted(candidates, key=lambda entry: entry[:2]):
@@ -332,7 +364,7 @@ def _add_meaning(layout: Layout, lines: list[str]) -> Layout:
     return layout
 
 
-def assume_meaning(layout: Layout) -> str:
+def assume_meaning(layout: Layout) -> Meaning:
     """Returns what a duration most likely covers, if nothing shows it.
 
     Scripts usually time each step and print some; the other names suggest a mean.
@@ -342,7 +374,7 @@ def assume_meaning(layout: Layout) -> str:
     return "sample" if is_sample else "mean"
 
 
-def find_meaning(lines: list[str]) -> str | None:
+def find_meaning(lines: list[str]) -> Meaning | None:
     """Returns "sample" or "mean", if the lines are of a trainer that is known."""
     for regex, meaning in _MEANINGS:
         if 2 * sum(bool(re.search(regex, line)) for line in lines) > len(lines):

@@ -10,19 +10,22 @@ from typing import NamedTuple
 import numpy as np
 
 from jaxlab.errors import UserError
-from jaxlab.health.offline.cells import RowParser, Rows
-from jaxlab.health.offline.columns import (
-    Columns,
+from jaxlab.health.offline.reading.columns import (
+    Role,
     check_header,
     choose_columns,
     normalize_name,
 )
-from jaxlab.health.offline.ledger import Ledger
-from jaxlab.health.offline.lines import Cells, Lines, TextFile, compute
+from jaxlab.health.offline.reading.formats.cells import RowParser
+from jaxlab.health.offline.reading.formats.lines import Cells, Lines, TextFile, compute
+from jaxlab.health.offline.reading.ledger import Ledger
+from jaxlab.health.offline.reading.rows import Rows, describe_table
 
 _DELIMITERS = ",;\t| "
 _HEADER_LINES = 100  # among which the header is looked for
 _HEADER_WIDTH = 2**20  # characters; a longer line is no header
+_FIRST_ROWS = 10  # of which one must have a number; the first may be empty or units
+_MAX_JOINED = 8  # blocks, so that a stray quotation mark does not join them all
 _EMPTY_OR_COMMENT = r"""^[\s,;|"']*$|^\s*"?(#|```)|^[\s|:+]*---[-\s|:+]*$"""
 _SPREADSHEET_ERROR = r'^\s*"?#[A-Z/0]+[!?A]"?[\s,;|]'  # such as #N/A or #DIV/0!
 
@@ -69,8 +72,8 @@ def find_header(file: TextFile) -> Header | None:
 def _has_rows(lines: list[str], names: list[str], delimiter: str) -> bool:
     """Returns whether a table follows, so that a line is no chance match in a log."""
     places = [names.index(name) for name in choose_columns(names).values()]
-    following = [line for line in lines if not re.search(_EMPTY_OR_COMMENT, line)][:10]
-    rows = [_split_names(line, delimiter) for line in following]
+    following = [line for line in lines if not re.search(_EMPTY_OR_COMMENT, line)]
+    rows = [_split_names(line, delimiter) for line in following[:_FIRST_ROWS]]
     cells = (row[i] for row in rows if len(row) > max(places) for i in places)
     return not rows or any(re.fullmatch(r"\d[\d_e]*", cell) for cell in cells)
 
@@ -104,15 +107,17 @@ def _split_names(line: str, delimiter: str) -> list[str]:
     return names
 
 
-def read_csv(file: TextFile, header: Header, ledger: Ledger) -> tuple[Rows, Columns]:
-    """Returns the rows below a header, and the columns that they were read from.
+def read_csv(file: TextFile, header: Header, ledger: Ledger) -> Rows:
+    """Returns the rows below a header.
 
     Raises:
         UserError: a row has too many values, or a value cannot be parsed.
     """
     columns = choose_columns(header.names)
     check_header(header.names, columns, ledger)
-    places = {role: header.names.index(name) for role, name in columns.items()}
+    places: dict[Role, int] = {
+        role: header.names.index(name) for role, name in columns.items()
+    }
     parser = RowParser(columns, ledger)
     for block in _keep_quotes_together(file.read_blocks()):
         ledger.skip(
@@ -134,9 +139,11 @@ def read_csv(file: TextFile, header: Header, ledger: Ledger) -> tuple[Rows, Colu
         numbers = block.numbers
         if table is None:
             table, numbers = _split_any_rows(block, header, wanted, ledger)
-        cells = {role: _trim_cells(table[place]) for role, place in places.items()}
+        cells: dict[Role, Cells] = {
+            role: _trim_cells(table[place]) for role, place in places.items()
+        }
         parser.add(cells, numbers)
-    return parser.finish(), columns
+    return parser.finish(describe_table(columns, file.line_count))
 
 
 def _keep_quotes_together(blocks: Iterator[Lines]) -> Iterator[Lines]:
@@ -144,7 +151,7 @@ def _keep_quotes_together(blocks: Iterator[Lines]) -> Iterator[Lines]:
     import pyarrow as pa
 
     for block in blocks:
-        for _ in range(8):  # a stray quotation mark must not join them all
+        for _ in range(_MAX_JOINED):
             if block.join().count(b'"') % 2 == 0 or not (more := next(blocks, None)):
                 break
             text = pa.concat_arrays([block.text, more.text])

@@ -18,7 +18,7 @@ from jaxlab.health.detectors.step_times.history import (
     median_of_others,
 )
 from jaxlab.health.detectors.step_times.times import StepTimes
-from jaxlab.health.offline.recurring import (
+from jaxlab.health.offline.analysis.recurring import (
     Stalls,
     measure_usual,
     subtract_planned_work,

@@ -8,7 +8,12 @@ from typing import NamedTuple
 
 import numpy as np
 
-from jaxlab.health.offline.lines import Cells, Lines, compute, match_cells
+from jaxlab.health.offline.reading.formats.lines import (
+    Cells,
+    Lines,
+    compute,
+    match_cells,
+)
 
 _TO_ZEROS = bytes.maketrans(b"123456789", b"0" * 9)
 

@@ -12,35 +12,15 @@ from collections.abc import Mapping
 import numpy as np
 
 from jaxlab.errors import UserError
-from jaxlab.health.offline.columns import EVALUATION, Columns
-from jaxlab.health.offline.ledger import Ledger
-from jaxlab.health.offline.lines import Cells, compute, match_cells
+from jaxlab.health.offline.reading.columns import EVALUATION, Columns, Role, is_in_ms
+from jaxlab.health.offline.reading.formats.lines import Cells, compute, match_cells
+from jaxlab.health.offline.reading.ledger import Ledger
+from jaxlab.health.offline.reading.rows import Rows, Source
 from jaxlab.system import parsing
-
-Rows = dict[str | int, np.ndarray]
-"""float[r] by key, NaN where unknown. Only "line" is always there.
-
-    line     the row's number in its file
-    step     the step counter, which may restart
-    total    the counter's value at the end of an epoch
-    batch    the step within its epoch, once `step` is numbered through the epochs
-    epoch    the epoch
-    rank     the rank that wrote the row
-    seconds  a step's duration
-    clock    the time in seconds
-    either   one of these two, as the values will show
-    rate     steps per second
-    input    a step's wait for data
-    waited   that wait, summed since the row before
-    loss     infinite if it was logged as NaN
-    nans     the steps since the row before whose loss was NaN
-    mode     1 in the rows of an evaluation
-    a rank   that rank's own seconds
-"""
 
 _MISSING = {"", "-", "–", "—", "na", "n/a", "#n/a", "null", "none"}
 _TIMES = ("seconds", "clock", "either")
-_RULES: dict[str | int, str] = {
+_RULES: dict[Role, str] = {
     "step": "whole number",
     "loss": "number",
     "rate": "number",
@@ -50,6 +30,9 @@ _UNITS = {"us": 1e-6, "µs": 1e-6, "μs": 1e-6, "ms": 1e-3, "s": 1, "m": 60, "h"
 _QUANTITY = r"(\d+(?:\.\d+)?) ?(ms|[uµμ]s|s|m|h)(?:ec|in|r|our|econd|inute)?s? ?"
 _MAY_OMIT_HOURS = re.compile("elapsed|duration")  # elsewhere 4:25 may be a time of day
 _DECIMAL_SAMPLE = 2000  # cells of a block and column that may show the decimal mark
+_MAX_VALUE = 1e15  # float64 counts exactly up to about here
+_MAX_CLOCK = 1e19  # Unix time in nanoseconds is below this
+_MAX_FAILURES = 20  # first cells of an optional column, after which it is given up
 
 
 class RowParser:
@@ -68,7 +51,7 @@ class RowParser:
         elif "either" in columns:
             self._optional |= {"clock"}
 
-    def add(self, cells: Mapping[str | int, Cells], numbers: np.ndarray) -> None:
+    def add(self, cells: Mapping[Role, Cells], numbers: np.ndarray) -> None:
         """Parses the cells, by role, of the lines `numbers`.
 
         Raises:
@@ -81,16 +64,22 @@ class RowParser:
             values = self._parse_column(cells[role], role, numbers)
             self._values[role] += values.tobytes()
 
-    def finish(self) -> Rows:
-        """Returns all rows, and lets go of them."""
+    def finish(self, source: Source) -> Rows:
+        """Returns all rows."""
         import pyarrow as pa
 
         pa.default_memory_pool().release_unused()  # NumPy cannot reuse that memory
-        roles = list(self._values)
-        return {role: np.frombuffer(self._values.pop(role)) for role in roles}
+        named = {}
+        own = {}
+        for role, values in self._values.items():
+            group = own if isinstance(role, int) else named
+            group[role] = np.frombuffer(values)
+        if "step" not in named:
+            named["step"] = np.arange(len(named["line"]), dtype=float)
+        return Rows(source, own=own, **named)
 
     def _find_decimal_mark(
-        self, cells: Mapping[str | int, Cells], numbers: np.ndarray
+        self, cells: Mapping[Role, Cells], numbers: np.ndarray
     ) -> str:
         """Returns the mark of the first value that leaves no doubt about it, or ""."""
         ambiguous = []
@@ -114,16 +103,16 @@ class RowParser:
         return ""
 
     def _locate(self, number: np.integer) -> str:
-        return f"{self._ledger.name}, {self._ledger.noun} {number}"
+        return f"{self._ledger.name}, {self._ledger.unit} {number}"
 
     def _parse_column(
-        self, cells: Cells, role: str | int, numbers: np.ndarray
+        self, cells: Cells, role: Role, numbers: np.ndarray
     ) -> np.ndarray:
         if role == "mode":
             return 1.0 * match_cells(cells.cast("string"), f"(?i)^{EVALUATION}$")
         values, is_invalid = self._convert_cells(cells, role)
         if role != "loss":
-            limit = 1e19 if role in ("clock", "either") else 1e15
+            limit = _MAX_CLOCK if role in ("clock", "either") else _MAX_VALUE
             is_invalid |= (values < 0) | (values > limit)
         if role == "step":
             is_invalid |= np.floor(values) < values
@@ -138,9 +127,7 @@ class RowParser:
             f"no {_RULES.get(role, 'duration')}; correct the value or remove the line"
         )
 
-    def _convert_cells(
-        self, cells: Cells, role: str | int
-    ) -> tuple[np.ndarray, np.ndarray]:
+    def _convert_cells(self, cells: Cells, role: Role) -> tuple[np.ndarray, np.ndarray]:
         """Returns the cells' values, and a mask of those that have none."""
         is_invalid = np.zeros(len(cells), bool)
         values = _cast_numbers(cells, role, self._decimal)
@@ -158,7 +145,8 @@ class RowParser:
         parsed = []
         for cell in others.dictionary.to_pylist():
             parsed.append(_parse_cell(cell, role, self._columns[role], self._decimal))
-            if role in self._optional and len(parsed) == 20 == parsed.count(None):
+            all_failed = len(parsed) == _MAX_FAILURES == parsed.count(None)
+            if all_failed and role in self._optional:
                 return values, ~is_plain  # trying the rest would only take time
         index = _to_numpy(others.indices)
         values[~is_plain] = np.array(parsed, float)[index]
@@ -171,7 +159,7 @@ def _to_numpy(cells: Cells) -> np.ndarray:
     return np.array(cells.to_numpy(zero_copy_only=False))
 
 
-def _cast_numbers(cells: Cells, role: str | int, decimal: str) -> np.ndarray | None:
+def _cast_numbers(cells: Cells, role: Role, decimal: str) -> np.ndarray | None:
     """Converts cells that are all plain numbers or null; otherwise returns None."""
     if cells.type == "string":
         may_group = role == "step" or decimal == ","
@@ -218,7 +206,7 @@ def _cast_times(cells: Cells, column: str) -> np.ndarray | None:
     return None
 
 
-def _parse_cell(cell: str, role: str | int, column: str, decimal: str) -> float | None:
+def _parse_cell(cell: str, role: Role, column: str, decimal: str) -> float | None:
     """Parses a cell in any known spelling; NaN if it is empty, None if invalid."""
     text = unicodedata.normalize("NFKC", cell).strip()
     if text.lower() in _MISSING:
@@ -232,7 +220,7 @@ def _parse_cell(cell: str, role: str | int, column: str, decimal: str) -> float 
             text = f"0:{text}"
         if role not in (*_TIMES, "input") or (seconds := _parse_time(text)) is None:
             return None
-        return seconds * (1e3 if "ms" in column.split("_") else 1)
+        return seconds * (1e3 if is_in_ms(column) else 1)
     return math.inf if role == "loss" and not math.isfinite(value) else value
 
 

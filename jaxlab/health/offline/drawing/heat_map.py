@@ -4,13 +4,14 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from jaxlab.health.detectors.step_times.times import Finding, StepTimes
-from jaxlab.health.offline.figures import make_figure, save_figure
+from jaxlab.health.detectors.step_times.times import StepTimes
+from jaxlab.health.offline.drawing.figures import make_figure, save_figure
+from jaxlab.health.offline.records import Located
 
 MAX_COLUMNS = 800
 
 
-def save_heat_map(times: StepTimes, findings: Sequence[Finding], file: str) -> None:
+def save_heat_map(times: StepTimes, findings: Sequence[Located], file: str) -> None:
     """Writes the figure, in the format that the file's suffix names.
 
     Raises:
@@ -32,10 +33,8 @@ def save_heat_map(times: StepTimes, findings: Sequence[Finding], file: str) -> N
     # The first steps compile, and would flatten the rest.
     limit = np.nanmax(seconds[len(seconds) // 50 :], initial=1e-9)
     top.set(ylabel="step time (s)", ylim=(0, 1.3 * limit))
-    for number, finding in enumerate(findings[:6], 1):
-        at = np.flatnonzero(times.steps == finding.first_step)
-        if len(at) == 1:  # step numbers that restart are ambiguous
-            top.axvline(at[0], color=f"C{number}", label=f"{number}. {finding.kind}")
+    for number, (finding, start, _) in enumerate(findings[:6], 1):
+        top.axvline(start, color=f"C{number}", label=f"{number}. {finding.kind}")
     if top.get_legend_handles_labels()[0]:
         top.legend(loc="lower left", bbox_to_anchor=(0, 1), ncols=6, frameon=False)
 

@@ -1,7 +1,5 @@
 """Runs the detectors over a recorded run of any length, and words the results."""
 
-from typing import NamedTuple
-
 import numpy as np
 
 from jaxlab.health.detectors.step_times import history, loss_spikes
@@ -13,22 +11,15 @@ from jaxlab.health.detectors.step_times.sentences import (
 )
 from jaxlab.health.detectors.step_times.stalls import FRACTION, MAX_RHYTHM
 from jaxlab.health.detectors.step_times.times import Finding, StepTimes, slice_times
-from jaxlab.health.offline.overlaps import BASELINE_STEPS, subtract_overlaps
-from jaxlab.health.offline.recurring import Stalls, subtract_planned_work
+from jaxlab.health.offline.analysis.overlaps import BASELINE_STEPS, subtract_overlaps
+from jaxlab.health.offline.analysis.recurring import Stalls, subtract_planned_work
+from jaxlab.health.offline.records import Located
 
 MAX_ROWS = 2**17  # of the detectors' table; a longer run's steps are merged
 RHYTHM_FRACTION = 1 / 3  # of the time, from which even a program's rhythm is reported
 MIN_RISE = {"slowdown": 1.1, "drift": 1.06}  # over a longer past than the detectors'
 MIN_ROWS = 3  # of a log, on each side of a change of the step time
 _CHUNK = 2**15
-
-
-class Located(NamedTuple):
-    """A finding, and the positions of its steps, whose numbers may repeat."""
-
-    finding: Finding
-    start: int
-    end: int
 
 
 def locate_findings(

@@ -9,11 +9,12 @@ import numpy as np
 from jaxlab.errors import UserError
 from jaxlab.health.detectors.step_times.times import StepTimes
 from jaxlab.health.measurement.profiler import Execution, read_executions
+from jaxlab.health.offline.records import Trace
 from jaxlab.storage import AnyPath
 
 
-def read_profiles(files: Sequence[AnyPath]) -> tuple[StepTimes, tuple[str, ...]]:
-    """Returns the steps of the repeated program that takes the most time, and a note.
+def read_profiles(files: Sequence[AnyPath]) -> Trace:
+    """Returns the steps of the repeated program that takes the most time.
 
     A step lasts from the end of one execution to the end of the next. Each file is one
     host's profile; their devices are numbered in the order of the files.
@@ -55,7 +56,7 @@ def read_profiles(files: Sequence[AnyPath]) -> tuple[StepTimes, tuple[str, ...]]
     own_tn = step_tn - peers_tn if peers_tn.any() else busy_tn
     times = StepTimes(np.arange(1, count), np.median(step_tn, axis=1), own_tn, causes)
     note = f"the steps are the intervals between {count} executions of {name}"
-    return times, (note,)
+    return Trace(times, notes=(note,), is_profile=True)
 
 
 def _parse_profile(file: AnyPath) -> Any:

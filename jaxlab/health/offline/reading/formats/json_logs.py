@@ -11,18 +11,26 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from jaxlab.errors import UserError
-from jaxlab.health.offline.cells import RowParser, Rows
-from jaxlab.health.offline.columns import (
+from jaxlab.health.offline.reading.columns import (
     Columns,
+    Role,
     check_header,
     choose_columns,
     explain_missing_times,
     normalize_name,
 )
-from jaxlab.health.offline.ledger import Ledger
-from jaxlab.health.offline.lines import SAMPLE_BLOCKS, Cells, Lines, TextFile, compute
+from jaxlab.health.offline.reading.formats.cells import RowParser
+from jaxlab.health.offline.reading.formats.lines import (
+    SAMPLE_BLOCKS,
+    Cells,
+    Lines,
+    TextFile,
+    compute,
+)
+from jaxlab.health.offline.reading.ledger import Ledger
+from jaxlab.health.offline.reading.rows import Rows, Source, describe_table
 
-MAX_DEPTH = 64
+MAX_DEPTH = 64  # the parsers recurse, so deeper nesting could exhaust their stack
 SAMPLE_RECORDS = 5000  # from which the columns are chosen
 _STRING = re.compile(rb'"[^"\\\n]*(?:\\.[^"\\\n]*)*"?')
 _NO_OPENING = bytes(set(range(256)) - set(b"[{\n"))
@@ -41,8 +49,12 @@ class Schema(NamedTuple):
     """The values that are strings."""
     records: int
 
+    def find_paths(self, columns: Columns) -> dict[Role, KeyPath]:
+        """Returns the keys that lead to each chosen column."""
+        return {role: self.paths[name] for role, name in columns.items()}
 
-def read_document(file: TextFile, ledger: Ledger) -> tuple[Rows, Columns] | None:
+
+def read_document(file: TextFile, ledger: Ledger) -> Rows | None:
     """Reads an array of objects or a `log_history`; None if the file is neither.
 
     Raises:
@@ -63,8 +75,7 @@ def read_document(file: TextFile, ledger: Ledger) -> tuple[Rows, Columns] | None
         items = _transpose(document)
     if not isinstance(items, list):
         return None
-    ledger.noun = "record"
-    ledger.total = len(items)
+    ledger.unit = "record"
     schema = _infer_schema(item for item in items if isinstance(item, dict))
     columns = choose_columns([*schema.paths])
     if not columns:
@@ -72,9 +83,9 @@ def read_document(file: TextFile, ledger: Ledger) -> tuple[Rows, Columns] | None
         raise explain_missing_times(ledger.name, [*names])
     check_header([*schema.paths], columns, ledger)
     parser = RowParser(columns, ledger)
-    paths = {role: schema.paths[name] for role, name in columns.items()}
+    paths = schema.find_paths(columns)
     parser.add(*_collect_cells(items, 1 + np.arange(len(items)), paths, ledger))
-    return parser.finish(), columns
+    return parser.finish(Source(columns, len(items)))
 
 
 def _transpose(document: dict) -> list[dict]:
@@ -97,17 +108,15 @@ def sample_schema(file: TextFile) -> Schema:
     return _infer_schema(record for record in records if record is not None)
 
 
-def read_json_lines(
-    file: TextFile, schema: Schema, ledger: Ledger
-) -> tuple[Rows, Columns]:
-    """Returns the rows of JSON Lines, and the columns that they were read from.
+def read_json_lines(file: TextFile, schema: Schema, ledger: Ledger) -> Rows:
+    """Returns the rows of JSON Lines.
 
     Raises:
         UserError: a line is nested too deeply, or a value cannot be parsed.
     """
     columns = choose_columns([*schema.paths])
     check_header([*schema.paths], columns, ledger)
-    paths = {role: schema.paths[name] for role, name in columns.items()}
+    paths = schema.find_paths(columns)
     parser = RowParser(columns, ledger)
     for block in file.read_blocks():
         objects = _select_objects(block, file)
@@ -119,7 +128,7 @@ def read_json_lines(
         else:
             records = [_load_json(line) for line in objects.text.to_pylist()]
             parser.add(*_collect_cells(records, objects.numbers, paths, ledger))
-    return parser.finish(), columns
+    return parser.finish(describe_table(columns, file.line_count))
 
 
 def _select_objects(block: Lines, file: TextFile) -> Lines:
@@ -179,8 +188,8 @@ def _infer_schema(records: Iterable[dict]) -> Schema:
 
 
 def _parse_regular_lines(
-    lines: Lines, paths: dict[str | int, KeyPath], texts: set[KeyPath]
-) -> dict[str | int, Cells] | None:
+    lines: Lines, paths: dict[Role, KeyPath], texts: set[KeyPath]
+) -> dict[Role, Cells] | None:
     """Parses valid objects whose values keep their types; otherwise returns None."""
     import pyarrow as pa
     import pyarrow.json
@@ -205,8 +214,9 @@ def _parse_regular_lines(
                 unexpected_field_behavior="ignore",
             ),
         )
-        cells = {role: table[x[0]].combine_chunks() for role, x in paths.items()}
+        cells: dict[Role, Cells] = {}
         for role, path in paths.items():
+            cells[role] = table[path[0]].combine_chunks()
             if path[1:]:
                 cells[role] = compute("struct_field", cells[role], list(path[1:]))
     except (ValueError, TypeError):
@@ -215,8 +225,8 @@ def _parse_regular_lines(
 
 
 def _collect_cells(
-    records: list, numbers: np.ndarray, paths: dict[str | int, KeyPath], ledger: Ledger
-) -> tuple[dict[str | int, Cells], np.ndarray]:
+    records: list, numbers: np.ndarray, paths: dict[Role, KeyPath], ledger: Ledger
+) -> tuple[dict[Role, Cells], np.ndarray]:
     """Returns the chosen values of the records that are objects, and their numbers."""
     import pyarrow as pa
 

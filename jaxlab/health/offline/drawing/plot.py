@@ -7,8 +7,8 @@ import numpy as np
 
 from jaxlab.health.detectors.step_times.sentences import format_seconds
 from jaxlab.health.detectors.step_times.times import StepTimes
-from jaxlab.health.offline.figures import make_figure, save_figure
-from jaxlab.health.offline.findings import Located
+from jaxlab.health.offline.drawing.figures import make_figure, save_figure
+from jaxlab.health.offline.records import Located
 
 MAX_COLUMNS = 1200
 MAX_FINDINGS = 8

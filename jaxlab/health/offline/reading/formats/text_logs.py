@@ -3,30 +3,45 @@
 import itertools
 import re
 from collections.abc import Iterator
+from dataclasses import replace
 
 import numpy as np
 
 from jaxlab.errors import ConfigError, UserError
-from jaxlab.health.offline import text_fields
-from jaxlab.health.offline.cells import RowParser, Rows
-from jaxlab.health.offline.columns import (
+from jaxlab.health.offline.reading.columns import (
     Columns,
+    Role,
     check_header,
     choose_columns,
     explain_missing_times,
     find_role,
+    is_in_ms,
     normalize_name,
 )
-from jaxlab.health.offline.counters import drop_rows
-from jaxlab.health.offline.ledger import Ledger
-from jaxlab.health.offline.lines import Cells, Lines, TextFile, compute, match_cells
-from jaxlab.health.offline.rows import Reading
-from jaxlab.health.offline.shapes import ShapedLines, find_shapes
-from jaxlab.health.offline.text_fields import BAR, EPOCH_TIME, KERAS, Field, Layout
+from jaxlab.health.offline.reading.formats import text_fields
+from jaxlab.health.offline.reading.formats.cells import RowParser
+from jaxlab.health.offline.reading.formats.lines import (
+    Cells,
+    Lines,
+    TextFile,
+    compute,
+    match_cells,
+)
+from jaxlab.health.offline.reading.formats.shapes import ShapedLines, find_shapes
+from jaxlab.health.offline.reading.formats.text_fields import (
+    BAR,
+    EPOCH_TIME,
+    KERAS,
+    Field,
+    Layout,
+)
+from jaxlab.health.offline.reading.ledger import Ledger
+from jaxlab.health.offline.reading.rows import Rows, Source
 
 SAMPLE_RUNS = 20  # of consecutive lines, from which the layout is chosen
 RUN_LINES = 20
 SAMPLE_WIDTH = 1000  # characters of each line
+CLOCK_RISES = 0.9  # of the gaps; a clock falls only at restarts, a duration in half
 _SECONDS_BY_UNIT = {"^ms": 1e-3, "^us": 1e-6, "^m($|in)": 60.0, "^h": 3600.0}
 _KERAS_EPOCH = Field("epoch", "Epoch", r"^Epoch (?P<value>\d+)/\d+")
 _LONE_LOSS = Field(
@@ -42,11 +57,19 @@ _LONE_TRAIN_LOSS = _LONE_LOSS._replace(
 _NO_STEP = "without a training step"
 
 
-def find_layout(file: TextFile) -> Layout:
+def find_layout(file: TextFile, ledger: Ledger) -> Layout:
     """Returns the fields of a log's training lines; none if no steps have times."""
     # Lines with a loss are sampled apart, since other output may far outnumber them.
     sample = _sample_lines(file, text_fields.MAY_HAVE_STEP, r"(?i)loss.*\d")
-    return text_fields.choose_layout(sample)
+    values = text_fields.find_fields(sample)
+    layout = text_fields.choose_layout(sample, values)
+    duration = layout.get("seconds")
+    if duration and (rival := text_fields.find_rival(duration, values)):
+        ledger.note(
+            f"both {duration.label} and {rival.label} may be the step time; "
+            f"pass --pattern to read {rival.label} instead"
+        )
+    return layout
 
 
 def list_fields(file: TextFile) -> list[str]:
@@ -76,9 +99,25 @@ def _sample_lines(file: TextFile, *regexes: str) -> list[str]:
     return [sample[number][:SAMPLE_WIDTH] for number in sorted(sample)]
 
 
-def read_text_log(
-    file: TextFile, layout: Layout, ledger: Ledger
-) -> tuple[Rows, Reading]:
+class _LooseField:
+    """Collects the values of a field that has lines of its own."""
+
+    def __init__(self, role: Role, field: Field, ledger: Ledger) -> None:
+        self._layout: Layout = {role: field}
+        self._columns: Columns = {role: field.column}
+        self._parser = RowParser(self._columns, ledger, decimal=".")
+
+    def add(self, lines: ShapedLines) -> None:
+        """Parses lines that have the field."""
+        if len(lines.numbers):
+            self._parser.add(_extract_cells(lines, self._layout), lines.numbers)
+
+    def finish(self, file: TextFile) -> Rows:
+        """Returns a row for each value."""
+        return self._parser.finish(Source(self._columns, file.line_count))
+
+
+def read_text_log(file: TextFile, layout: Layout, ledger: Ledger) -> Rows:
     """Returns the rows of the lines that have a layout's fields."""
     counter = layout.get("step") or layout["epoch"]
     evaluation = text_fields.make_evaluation_regex(counter)
@@ -88,15 +127,14 @@ def read_text_log(
         loose["loss"] = _choose_lone_loss(file)
     columns: Columns = {role: field.column for role, field in layout.items()}
     totals: Columns = {"total": "total"} if "step" in layout else {}
-    parser = RowParser(columns | totals, ledger, decimal=".")
-    loose_parsers = {k: RowParser({k: x.column}, ledger, ".") for k, x in loose.items()}
-    epoch_parser = RowParser({"either": EPOCH_TIME.column}, ledger, ".")
+    parser = RowParser({**columns, **totals}, ledger, decimal=".")
+    loose_fields = {role: _LooseField(role, x, ledger) for role, x in loose.items()}
+    epoch_times = _LooseField("either", EPOCH_TIME, ledger)
     for block in map(find_shapes, file.read_blocks()):
         is_loose = np.zeros(len(block.numbers), bool)
         for role, field in loose.items():
             has_field = block.match(field.regex)
-            lines = block.select(has_field)
-            loose_parsers[role].add(_extract_cells(lines, {role: field}), lines.numbers)
+            loose_fields[role].add(block.select(has_field))
             is_loose |= has_field
         has_step = block.match(counter.regex)
         if counter == BAR:
@@ -104,37 +142,44 @@ def read_text_log(
         states_time = block.match(EPOCH_TIME.regex)
         if EPOCH_TIME in layout.values():
             has_step &= states_time
-        lines = block.select(states_time & ~has_step)
-        if len(lines.numbers):
-            epoch_parser.add(
-                _extract_cells(lines, {"either": EPOCH_TIME}), lines.numbers
-            )
+        epoch_times.add(block.select(states_time & ~has_step))
         ledger.skip(_NO_STEP, block.numbers[~has_step & ~is_loose])
         block = block.select(has_step)
         is_evaluation = block.match(evaluation)
         ledger.skip("of evaluations", block.numbers[is_evaluation])
         block = block.select(~is_evaluation)
         parser.add(_extract_cells(block, layout), block.numbers)
-    rows = parser.finish()
-    if is_keras or (counter == BAR and "epoch" not in layout):
-        _keep_training_bar(rows, is_keras, ledger)
-    for role, loose_parser in loose_parsers.items():
-        _attach_loose_values(rows, role, loose_parser.finish(), ledger)
+
+    rows = parser.finish(_describe_text(layout, epoch_times.finish(file)))
+    if is_keras:
+        rows = _keep_keras_epochs(rows, ledger)
+        rows = _attach_epochs(rows, loose_fields["epoch"].finish(file))
+    elif counter == BAR and "epoch" not in layout:
+        rows = _keep_longest_bar(rows, ledger)
+    if "loss" in loose:
+        rows = _attach_losses(rows, loose_fields["loss"].finish(file))
     labels = [field.label for field in layout.values()]
-    ledger.notes.append(f"read from each line: {', '.join(labels)}")
+    ledger.note(f"read from each line: {', '.join(labels)}")
+    return rows
+
+
+def _describe_text(layout: Layout, epoch_times: Rows) -> Source:
+    assert epoch_times.either is not None
     duration = layout.get("seconds") or layout.get("either")
-    return rows, Reading(
+    meaning = duration.meaning if duration else None
+    return Source(
         _name_in_seconds(layout),
+        epoch_times.source.line_count,
         is_text=True,
-        meaning="mean" if "rate" in layout else duration and duration.meaning,
+        meaning="mean" if "rate" in layout else meaning,
         assumed=text_fields.assume_meaning(layout),
-        epoch_seconds=_find_epoch_seconds(epoch_parser.finish()["either"]),
+        epoch_seconds=_find_epoch_seconds(epoch_times.either),
     )
 
 
 def _find_epoch_seconds(stated: np.ndarray) -> float | None:
     """Returns the median of the epochs' times, unless they may be a clock."""
-    is_rising = len(stated) > 2 and np.mean(np.diff(stated) > 0) > 0.9
+    is_rising = len(stated) > 2 and np.mean(np.diff(stated) > 0) > CLOCK_RISES
     return None if is_rising or len(stated) < 2 else float(np.median(stated))
 
 
@@ -150,11 +195,11 @@ def _name_in_seconds(layout: Layout) -> Columns:
     return {role: re.sub(r"\bms\b", "msec", x.label) for role, x in layout.items()}
 
 
-def _extract_cells(lines: ShapedLines, layout: Layout) -> dict[str | int, Cells]:
+def _extract_cells(lines: ShapedLines, layout: Layout) -> dict[Role, Cells]:
     """Returns each field's values, null where a line lacks it; times in seconds."""
     import pyarrow as pa
 
-    cells: dict[str | int, Cells] = {}
+    cells: dict[Role, Cells] = {}
     for role, field in layout.items():
         parts = lines.extract(field.regex)
         cells[role] = parts["value"]
@@ -170,7 +215,7 @@ def _apply_units(values: Cells, units: Cells, column: str) -> Cells:
     import pyarrow as pa
 
     kinds = units.fill_null("").dictionary_encode()
-    default = "ms" if "ms" in column.split("_") else "s"
+    default = "ms" if is_in_ms(column) else "s"
     factors = [_find_factor(unit or default) for unit in kinds.dictionary.to_pylist()]
     factor = np.array(factors)[kinds.indices.to_numpy()]
     try:
@@ -190,59 +235,77 @@ def _find_factor(unit: str) -> float:
     return next(factors, 1.0)
 
 
-def _keep_training_bar(rows: Rows, is_keras: bool, ledger: Ledger) -> None:
-    """Drops the progress bars of other work, which have other totals."""
-    if not len(rows["line"]):
-        return
-    rows["total"] = np.nan_to_num(rows["total"])
-    if is_keras:
-        # Its time per step is the mean since the start of the epoch.
-        drop_rows(rows, rows["step"] < rows["total"], "within an epoch", ledger)
-        _refine_keras_times(rows)
-        totals, counts = np.unique(rows["total"], return_counts=True)
-        total = totals[np.lexsort((totals, counts))[-1]] if len(totals) else 0
-    else:
-        total = rows["total"][np.nan_to_num(rows["either"]).argmax()]
-        ledger.notes.append("the progress bar that ran longest is taken for training")
-    drop_rows(rows, rows["total"] != total, "of other progress bars", ledger)
-    if not total:
-        del rows["total"]
+def _keep_longest_bar(rows: Rows, ledger: Ledger) -> Rows:
+    """Keeps the rows of the progress bar that ran longest."""
+    if not len(rows):
+        return rows
+    assert rows.total is not None and rows.either is not None
+    totals = np.nan_to_num(rows.total)
+    total = totals[np.nan_to_num(rows.either).argmax()]
+    remedy = "; pass --pattern to read another" if np.ptp(totals) else ""
+    ledger.note(f"the progress bar that ran longest is taken for training{remedy}")
+    return _keep_bar(rows, total, ledger)
 
 
-def _refine_keras_times(rows: Rows) -> None:
+def _keep_keras_epochs(rows: Rows, ledger: Ledger) -> Rows:
+    """Keeps each epoch's last bar, whose time per step is the mean of the epoch."""
+    assert rows.total is not None
+    rows = rows.drop(rows.step < rows.total, "within an epoch", ledger)
+    rows = _refine_keras_times(rows)
+    if not len(rows):
+        return rows
+    assert rows.total is not None
+    totals, counts = np.unique(rows.total, return_counts=True)
+    most_frequent = totals[np.lexsort((totals, counts))[-1]]
+    return _keep_bar(rows, most_frequent, ledger)
+
+
+def _keep_bar(rows: Rows, total: float, ledger: Ledger) -> Rows:
+    """Drops the progress bars of other work, which have other totals; 0 means none."""
+    assert rows.total is not None
+    is_other = np.nan_to_num(rows.total) != total
+    rows = rows.drop(is_other, "of other progress bars", ledger)
+    return rows if total else replace(rows, total=None)
+
+
+def _refine_keras_times(rows: Rows) -> Rows:
     """Takes the step time from the epoch's, if Keras has rounded that one less."""
-    epoch_seconds = rows.pop("either")
-    step_seconds = rows["seconds"]
-    rounding = 1e3 ** np.floor(np.log10(step_seconds.clip(1e-6)) / 3)  # s, ms or us
-    is_finer = (rounding * rows["total"] > 1) & (step_seconds > 0)
+    assert rows.seconds is not None and rows.either is not None
+    assert rows.total is not None
+    rounding = 1e3 ** np.floor(np.log10(rows.seconds.clip(1e-6)) / 3)  # s, ms or us
+    is_finer = (rounding * rows.total > 1) & (rows.seconds > 0)
     # A bar that still shows the time left, 0s, gets no time, and yields to the next.
-    finer = np.where(epoch_seconds > 0, epoch_seconds, np.nan) / rows["total"].clip(1)
-    rows["seconds"] = np.where(is_finer, finer, step_seconds)
+    epoch_seconds = np.where(rows.either > 0, rows.either, np.nan)
+    finer = epoch_seconds / rows.total.clip(1)
+    return replace(rows, seconds=np.where(is_finer, finer, rows.seconds), either=None)
 
 
-def _attach_loose_values(
-    rows: Rows, role: str | int, loose: Rows, ledger: Ledger
-) -> None:
-    """Gives an epoch to the rows after its line, and a loss to the row before it."""
-    if not len(loose["line"]) or not len(rows["line"]):
-        return
-    if role == "epoch":
-        before = np.searchsorted(loose["line"], rows["line"]) - 1
-        # A log may begin after the heading of its first epoch.
-        rows[role] = np.append(loose[role], max(loose[role][0] - 1, 1))[before]
-        return
-    before = np.searchsorted(rows["line"], loose["line"], "right") - 1
-    rows[role] = np.full(len(rows["line"]), np.nan)
-    losses = loose[role][before >= 0]
+def _attach_epochs(rows: Rows, headings: Rows) -> Rows:
+    """Gives each heading's epoch to the rows after it."""
+    if not len(headings):
+        return rows
+    assert headings.epoch is not None
+    # A log may begin after the heading of its first epoch.
+    epochs = np.append(max(headings.epoch[0] - 1, 1), headings.epoch)
+    return replace(rows, epoch=epochs[np.searchsorted(headings.line, rows.line)])
+
+
+def _attach_losses(rows: Rows, lone: Rows) -> Rows:
+    """Gives each loss on a line of its own to the row before it."""
+    if not len(lone):
+        return rows
+    assert lone.loss is not None
+    before = np.searchsorted(rows.line, lone.line, "right") - 1
+    losses = lone.loss[before >= 0]
     before = before[before >= 0]
-    rows[role][before] = losses
-    rows[role][before[np.isinf(losses)]] = np.inf  # several may share a row
-    ledger.losses = len(losses)
+    by_row = np.full(len(rows), np.nan)
+    by_row[before] = losses
+    by_row[before[np.isinf(losses)]] = np.inf  # several may share a row
+    source = rows.source._replace(lone_losses=len(losses))
+    return replace(rows, source=source, loss=by_row)
 
 
-def read_with_pattern(
-    file: TextFile, pattern: str, ledger: Ledger
-) -> tuple[Rows, Reading]:
+def read_with_pattern(file: TextFile, pattern: str, ledger: Ledger) -> Rows:
     """Returns the rows of the lines that match a regular expression.
 
     The groups of `pattern` are named like the columns of a table.
@@ -277,12 +340,14 @@ def read_with_pattern(
                 values = [match[index] or None for match in matches if match]
                 cells[role] = pa.array(values, "string")
         parser.add(cells, block.numbers)
-    return parser.finish(), Reading(
-        columns | _name_in_seconds(extras),
+    source = Source(
+        {**columns, **_name_in_seconds(extras)},
+        file.line_count,
         is_text=True,
         meaning=text_fields.find_meaning(sample),
         assumed=text_fields.assume_meaning(layout),
     )
+    return parser.finish(source)
 
 
 def _compile_pattern(pattern: str) -> re.Pattern:

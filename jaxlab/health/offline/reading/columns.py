@@ -3,20 +3,27 @@
 import functools
 import re
 import unicodedata
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from typing import Literal
 
 from jaxlab.errors import UserError
-from jaxlab.health.offline.ledger import Ledger
+from jaxlab.health.offline.reading.ledger import Ledger
 from jaxlab.health.types import format_list
 
-Columns = dict[str | int, str]
-"""The name of the column for each key of `Rows`."""
+Role = (
+    Literal["step", "total", "epoch", "rank", "mode", "loss", "nans"]
+    | Literal["seconds", "clock", "either", "rate", "input", "waited"]
+    | int
+)
+"""The field of `Rows` that a column fills, or the rank whose own seconds it has."""
+Columns = Mapping[Role, str]
+"""The name of the column for each role."""
 
 _STEP = "(?:step|iter|iteration|it|batch|update)"
 _UNIT = "(?:s|secs?|seconds|ms)"
 _IN_UNIT = f"(?:_(?:in_)?{_UNIT})?"
 _PREFIX = "(?:(?:train|trainer|training|perf|metrics|timing|learning|stats)_)*"
-_NAMES = {
+_NAMES: dict[Role, tuple[str, ...]] = {
     "step": (
         "global_(?:steps?|iter)|num_updates",
         "(?:current_)?steps?(?:_num)?",
@@ -54,8 +61,8 @@ _NAMES = {
     "rank": ("(?:global_)?rank",),
     "mode": ("mode|split|phase|stage",),
 }
-"""The normalized column names for each key of `Rows`, the preferred ones first."""
-_PATTERNS = {
+"""The normalized column names for each role, the preferred ones first."""
+_PATTERNS: dict[Role, list[re.Pattern]] = {
     role: [re.compile(f"{_PREFIX}(?:{pattern})") for pattern in patterns]
     for role, patterns in _NAMES.items()
 }
@@ -81,13 +88,18 @@ def normalize_name(cell: str) -> str:
 
 
 @functools.lru_cache(4096)
-def find_role(column: str) -> tuple[str, int] | None:
-    """Returns the key of `Rows` that a name fits, and its place among those names."""
+def find_role(column: str) -> tuple[Role, int] | None:
+    """Returns the role that a name fits, and its place among those names."""
     for role, patterns in _PATTERNS.items():
         for place, pattern in enumerate(patterns):
             if pattern.fullmatch(column):
                 return role, place
     return None
+
+
+def is_in_ms(column: str) -> bool:
+    """Returns whether a name states milliseconds as its unit."""
+    return "ms" in column.split("_")
 
 
 def is_throughput(column: str) -> bool:
@@ -96,9 +108,9 @@ def is_throughput(column: str) -> bool:
 
 
 def choose_columns(header: Sequence[str]) -> Columns:
-    """Returns the column for each key of `Rows`; none if there are no step times."""
+    """Returns the column for each role; none if there are no step times."""
     fitting = [(role, column) for column in header if (role := find_role(column))]
-    chosen: Columns = {}
+    chosen: dict[Role, str] = {}
     for (role, _), column in sorted(fitting, key=lambda pair: pair[0][1]):
         chosen.setdefault(role, column)
     if chosen.keys() & {"seconds", "clock", "either"}:
@@ -126,10 +138,10 @@ def check_header(header: Sequence[str], chosen: Columns, ledger: Ledger) -> None
         if header.count(column) > 1:
             raise UserError(f"{ledger.name} has the column {column} twice; remove one")
     if "loss" in chosen and not find_role(chosen["loss"]):
-        ledger.notes.append(f"there is no total loss, so {chosen['loss']} is read")
+        ledger.note(f"there is no total loss, so {chosen['loss']} is read")
     used = set(chosen.values())
     if unused := [column for column in header if column and column not in used]:
-        ledger.notes.append(f"unused columns: {format_list(unused, 8)}")
+        ledger.note(f"unused columns: {format_list(unused, 8)}")
 
 
 def explain_missing_times(name: str, fields: Sequence[str]) -> UserError:

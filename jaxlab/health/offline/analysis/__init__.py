@@ -1,0 +1,1 @@
+"""Finds where a `Trace` lost time; `launches.analyze_trace` is the entry point."""

@@ -1,0 +1,1 @@
+"""Presents the findings and the summary as text, JSON and figures."""

@@ -1,0 +1,1 @@
+"""Parses each supported file format."""

@@ -1,0 +1,80 @@
+"""Divides the time of each row among the steps that it stands for.
+
+Shape suffixes in names: r is the row.
+"""
+
+from typing import NamedTuple
+
+import numpy as np
+from numpy.lib.stride_tricks import sliding_window_view
+
+from jaxlab.health.offline.reading.rows import Meaning
+
+STALL_RATIO = 1.15
+"""A row's step time over its neighbors'. Spread over all of the row's steps, this much
+would pass for a slowdown."""
+LEVEL_ROWS = 3
+"""Rows that make a new level. An evaluation and a checkpoint may lengthen two."""
+HIGH_LEVEL_ROWS = 5
+"""The same for a level above `HIGH_RATIO`, which is more likely a run of stalls."""
+HIGH_RATIO = 2
+"""The ratio from which the detectors call a single step a stall."""
+
+
+class Spans(NamedTuple):
+    """The steps that each row stands for; all arrays are [r]."""
+
+    steps: np.ndarray
+    usual: np.ndarray
+    """The seconds of each of them."""
+    extra: np.ndarray
+    """Further seconds of one of them, which stalled."""
+    stalls_last: bool = False
+    """Whether that is the row's own step, and not the first after the row before."""
+
+    @property
+    def total(self) -> np.ndarray:
+        """The seconds of all of them."""
+        return self.steps * self.usual + self.extra
+
+
+def divide_rows(
+    value_r: np.ndarray,
+    count_r: np.ndarray,
+    interval: np.ndarray | int,
+    meaning: Meaning,
+    tick: float = 0.0,
+) -> Spans:
+    """Returns the spans, in which a brief excess over the neighbors is a stall.
+
+    Args:
+        value_r: the durations.
+        count_r: the number of steps that each row stands for.
+        interval: the most steps that a duration has measured.
+        meaning: the steps that a duration covers.
+        tick: the clock's resolution. An excess within its rounding is no stall.
+    """
+    if count_r.max() == 1:
+        return Spans(count_r, value_r, np.zeros(len(value_r)))
+    measured_r = np.minimum(count_r, interval)
+    if meaning == "total":
+        value_r = value_r / measured_r
+    # A row of one step among longer ones is an epoch's first, which sets no level.
+    is_level_r = (count_r > 1) | (interval <= 2) | (tick > 0)
+    levels = value_r[is_level_r] + tick / count_r[is_level_r] / 2
+    narrow = _remove_peaks(levels, LEVEL_ROWS)
+    wide = _remove_peaks(levels, HIGH_LEVEL_ROWS)
+    levels = np.where(narrow > HIGH_RATIO * wide, wide, narrow)
+    usual_r = levels[(np.cumsum(is_level_r) - 1).clip(0)]
+    is_stall_r = value_r > STALL_RATIO * usual_r + 2 * tick / count_r
+    usual_r = np.where(is_stall_r, usual_r, value_r)
+    if meaning in ("sample", "running"):
+        return Spans(count_r, usual_r, value_r - usual_r, stalls_last=True)
+    return Spans(count_r, usual_r, measured_r * (value_r - usual_r))
+
+
+def _remove_peaks(values: np.ndarray, width: int) -> np.ndarray:
+    """Returns the morphological opening, which keeps levels of `width` values."""
+    padded = np.pad(values, width - 1, "reflect")
+    lowest = sliding_window_view(padded, len(values) + width - 1).min(0)
+    return sliding_window_view(lowest, len(values)).max(0)
