@@ -27,7 +27,7 @@ class Analyze:
     json: bool = False
     """print the findings and the summary as JSON"""
     heatmap: str | None = None
-    """draw each rank's time by step into this .png, .svg or .pdf file"""
+    """draw each rank's lag behind the others into this .png, .svg or .pdf file"""
     pattern: str | None = None
     """for a text log that is not read without it: a regular expression with the named
     group step or epoch and, unless the lines have time stamps, step_seconds or
@@ -45,8 +45,7 @@ def main(arguments: list[str]) -> None:
     options = parse_options(Analyze, arguments, program_name("analyze"))
     from jaxlab.health.offline.analysis.launches import analyze_trace
     from jaxlab.health.offline.drawing.figures import make_figure
-    from jaxlab.health.offline.drawing.heat_map import save_heat_map
-    from jaxlab.health.offline.drawing.plot import save_plot
+    from jaxlab.health.offline.drawing.plot import save_heat_map, save_plot
     from jaxlab.health.offline.drawing.text import format_json, format_text
     from jaxlab.health.offline.reading.sources import load_trace
 
@@ -58,9 +57,9 @@ def main(arguments: list[str]) -> None:
     for note in report.summary.notes:
         print(f"note: {note}", file=sys.stderr)
     if options.heatmap is not None:
-        save_heat_map(trace.times, report.findings, options.heatmap)
+        save_heat_map(trace, report.findings, options.heatmap)
     if options.plot is not None:
-        save_plot(trace.times, report.findings, options.plot, trace.is_relative)
+        save_plot(trace, report.findings, options.plot)
     if options.json:
         print(format_json(report))
         return

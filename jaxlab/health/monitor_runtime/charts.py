@@ -16,6 +16,12 @@ from typing import Any
 import numpy as np
 from PIL import Image, ImageColor, ImageDraw, ImageFont
 
+from jaxlab.health.detectors.step_times.heat_map import (
+    FULL_COLOR,
+    HeatMap,
+    make_heat_map,
+    paint_cells,
+)
 from jaxlab.health.detectors.step_times.sentences import format_ranks, format_seconds
 from jaxlab.health.monitor_runtime.overview import REPEATED, Overview
 
@@ -28,9 +34,8 @@ LINE_CHARACTERS = 68
 MAX_ROWS = 32
 """Larger jobs have several ranks in a row, which shows the slowest of them."""
 MAX_LABELS = 5
-FULL_COLOR = 0.5  # of the step time, at which a rank's excess gets the darkest color
 
-INK, MUTED, ALERT, UNKNOWN = "#202124", "#5f6368", "#b3140a", "#c8c8c8"
+INK, MUTED, ALERT, FRAME = "#202124", "#5f6368", "#b3140a", "#c8c8c8"
 RESTARTS = "restarts"
 COLORS = {
     "device": "#4c9f70",
@@ -46,7 +51,6 @@ COLORS = {
     RESTARTS: INK,
 }
 SECTION_COLORS = "#17becf", "#ff9da7", "#bcbd22", "#6a3d9a"
-HEAT_COLORS = "#fff8ec", "#fdbb84", "#e34a33", "#8f0000"
 
 
 class _Card:
@@ -79,7 +83,7 @@ class _Card:
     def draw_step_axis(self, overview: Overview) -> None:
         """Draws the plot's frame, the step numbers, and a line at each restart."""
         count = len(overview.steps_c)
-        self.draw.rectangle((LEFT, TOP, RIGHT, BOTTOM), outline=UNKNOWN, width=2)
+        self.draw.rectangle((LEFT, TOP, RIGHT, BOTTOM), outline=FRAME, width=2)
         for column in sorted({0, count // 3, 2 * count // 3}):
             x = LEFT + (RIGHT - LEFT) * column / count
             self.draw.line((x, BOTTOM, x, BOTTOM + 8), MUTED, 2)
@@ -122,7 +126,9 @@ def draw_causes(overview: Overview) -> bytes:
     limit = min(1.05 * step_c[-1], 1.6 * step_c[int(0.9 * (len(step_c) - 1))])
     height_y1 = np.linspace(limit, 0, BOTTOM - TOP, endpoint=False)[:, None]
     layer_yc = (tops[:, None, :] < height_y1).sum(0)
-    _paste_cells(card, layer_yc, [*(colors[name] for name in stacked), "white"])
+    layer_colors = [*(colors[name] for name in stacked), "white"]
+    palette = np.array([ImageColor.getrgb(x) for x in layer_colors], np.uint8)
+    _paste_cells(card, palette[layer_yc])
     card.draw_step_axis(overview)
     for fraction in (0.0, 0.5, 1.0):
         label = format_seconds(fraction * limit) if fraction else "0"
@@ -136,21 +142,14 @@ def draw_causes(overview: Overview) -> bytes:
     return card.encode()
 
 
-def compute_heat(overview: Overview) -> tuple[np.ndarray, int]:
-    """Returns the heat map and its number of ranks per row.
-
-    The map is float[r, c]: the largest excess of a row's ranks over the median rank, as
-    a fraction of the step time, or NaN if none of them has reported.
-    """
+def compute_heat(overview: Overview) -> HeatMap:
+    """Returns the heat map of the columns that have steps."""
     steps_c = overview.steps_c
     used = slice(len(steps_c))
     step_c = sum(overview.seconds.values(), np.zeros(1))[used] / steps_c
     known_cn = overview.known_cn[used]
     excess_cn = overview.excess_cn[used] / np.where(known_cn, known_cn, np.nan)
-    fraction_cn = excess_cn / np.maximum(step_c, 1e-9)[:, None]
-    size = known_cn.shape[1]
-    per_row = math.ceil(size / MAX_ROWS)
-    return np.fmax.reduceat(fraction_cn.T, np.arange(0, size, per_row)), per_row
+    return make_heat_map(excess_cn, step_c, MAX_ROWS)
 
 
 def draw_ranks(overview: Overview) -> bytes:
@@ -168,10 +167,9 @@ def draw_ranks(overview: Overview) -> bytes:
         since = " since the restart" if overview.restarts else ""
         card = _Card(f"No rank has been found slow{since}")
 
-    heat_rc, per_row = compute_heat(overview)
-    palette = _make_heat_palette()
-    level_rc = np.rint(np.clip(heat_rc / FULL_COLOR, 0, 1) * (len(palette) - 1))
-    _paste_cells(card, np.nan_to_num(level_rc, nan=len(palette)), [*palette, UNKNOWN])
+    heat = compute_heat(overview)
+    heat_rc, per_row = heat
+    _paste_cells(card, paint_cells(heat))
     card.draw_step_axis(overview)
 
     def find_y(rank: int) -> float:
@@ -217,17 +215,8 @@ def draw_notes(overview: Overview) -> bytes:
     return card.encode()
 
 
-def _paste_cells(card: _Card, index_yx: np.ndarray, colors: list[str]) -> None:
-    """Fills the plotting area with a grid of indices into `colors`."""
-    cells = Image.fromarray(index_yx.astype(np.uint8))
-    cells.putpalette([x for color in colors for x in ImageColor.getrgb(color)])
+def _paste_cells(card: _Card, rgb_yx3: np.ndarray) -> None:
+    """Fills the plotting area with a grid of colors."""
+    cells = Image.fromarray(rgb_yx3)
     size = RIGHT - LEFT, BOTTOM - TOP
     card.image.paste(cells.resize(size, Image.Resampling.NEAREST), (LEFT, TOP))
-
-
-@functools.cache
-def _make_heat_palette() -> list[str]:
-    anchors = np.array([ImageColor.getrgb(color) for color in HEAT_COLORS])
-    at = np.linspace(0, len(anchors) - 1, 16)
-    channels = [np.interp(at, np.arange(len(anchors)), x) for x in anchors.T]
-    return [f"rgb({r:.0f},{g:.0f},{b:.0f})" for r, g, b in np.transpose(channels)]

@@ -12,8 +12,8 @@ from typing import NamedTuple
 
 import numpy as np
 
+from jaxlab.health.detectors.step_times.heat_map import measure_lags
 from jaxlab.health.detectors.step_times.times import StepTimes, slice_times
-from jaxlab.health.monitor_runtime.accounting import PAUSES
 
 FORMAT = 1
 COLUMNS = 128
@@ -58,7 +58,7 @@ class Overview:
     seconds: dict[str, np.ndarray] = dataclasses.field(default_factory=dict)
     """float[c] by cause: the time of each step's slowest rank, which sets the pace."""
     excess_cn: np.ndarray = dataclasses.field(default_factory=lambda: _zeros(0))
-    """Seconds of own work beyond the median rank's, without pauses."""
+    """Seconds of own work beyond the other ranks' median, without pauses."""
     known_cn: np.ndarray = dataclasses.field(default_factory=lambda: _zeros(0))
     """The number of steps that a rank has reported."""
 
@@ -87,20 +87,14 @@ class Overview:
             self._add_seconds(name, column_t, x_tn[slowest] * ~is_repeated_t)
             self._add_seconds(REPEATED, column_t, x_tn[slowest] * is_repeated_t)
 
-        # A rank that writes more of a checkpoint is not slow.
-        own_tn = own_tn - sum(times.causes.get(name, 0.0) for name in PAUSES)
         size = own_tn.shape[1]
         if size > self.excess_cn.shape[1]:
             added = _zeros(size - self.excess_cn.shape[1])
             self.excess_cn = np.hstack([self.excess_cn, added])
             self.known_cn = np.hstack([self.known_cn, added])
-        # The lower median, so that the slower of two ranks gets the whole difference.
-        is_known_tn = np.isfinite(own_tn)
-        middle_t = (is_known_tn.sum(1) - 1) // 2
-        median_t1 = np.take_along_axis(np.sort(own_tn, axis=1), middle_t[:, None], 1)
-        excess_tn = np.where(is_known_tn, own_tn - median_t1, 0.0)
-        np.add.at(self.excess_cn[:, :size], column_t, excess_tn)
-        np.add.at(self.known_cn[:, :size], column_t, is_known_tn)
+        lag_tn = measure_lags(times)
+        np.add.at(self.excess_cn[:, :size], column_t, np.nan_to_num(lag_tn))
+        np.add.at(self.known_cn[:, :size], column_t, np.isfinite(lag_tn))
 
     def add_note(self, note: Note) -> None:
         """Adds a note of the current attempt, and forgets the oldest ones."""

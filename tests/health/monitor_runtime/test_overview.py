@@ -10,6 +10,8 @@ from PIL import Image, ImageColor
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 from jaxlab.health import Finding, StepTimes, monitor
+from jaxlab.health.detectors.step_times.heat_map import HEAT_COLORS
+from jaxlab.health.detectors.step_times.times import concatenate_times, slice_times
 from jaxlab.health.monitor_runtime import charts, log_folder
 from jaxlab.health.monitor_runtime.log_folder import OVERVIEW_FILE, LogFolder
 from jaxlab.health.monitor_runtime.overview import (
@@ -20,6 +22,7 @@ from jaxlab.health.monitor_runtime.overview import (
     decode_overview,
     encode_overview,
 )
+from jaxlab.health.offline.drawing import plot
 from jaxlab.health.protocol import RESTART_ENV
 from tests.health.support.ranks import FOUR_RANKS, run_ranks
 from tests.health.support.tensorboard import (
@@ -79,7 +82,7 @@ def test_causes_are_those_of_the_slowest_rank_however_steps_arrive(batch):
 def test_one_slow_rank_stays_visible_in_a_job_of_any_size(size, slow):
     overview = start(make_times(range(65), size))
     overview.add_steps(make_times(range(65, 129), size, slow), 0.0)
-    rows, columns = find_color(charts.draw_ranks(overview), charts.HEAT_COLORS[-1])
+    rows, columns = find_color(charts.draw_ranks(overview), HEAT_COLORS[-1])
     height = charts.BOTTOM - charts.TOP
     assert rows.min() - 10 <= (slow + 0.5) / size * height <= rows.max() + 10
     assert 7 <= np.ptp(rows) <= max(height / size, 11)
@@ -92,6 +95,19 @@ def test_rank_that_writes_a_checkpoint_is_not_slow():
     overview = start(times)
     assert sum_causes(overview) == {"device": 9, "checkpoint": 9}
     assert not charts.compute_heat(overview)[0].any()
+
+
+@pytest.mark.parametrize("size", [2, 3, 8])
+def test_analyze_shows_the_same_heat_map_of_ranks_that_take_turns(size, monkeypatch):
+    monkeypatch.setattr(plot, "HEAT_COLUMNS", COLUMNS)
+    steps = range(2 * COLUMNS + 1)
+    times = concatenate_times([make_times([i], size, slow=i % 2) for i in steps])
+    expected_rc = np.zeros((size, COLUMNS))
+    expected_rc[:2] = 0.25  # each is 1 s behind in one of a column's two steps of 2 s
+    live = charts.compute_heat(start(times))
+    recorded = plot.compute_heat(slice_times(times, slice(1, None)))
+    np.testing.assert_array_equal(live.fraction_rc, expected_rc)
+    np.testing.assert_array_equal(recorded.fraction_rc, expected_rc)
 
 
 def test_restart_counts_its_downtime_and_the_repeated_steps():

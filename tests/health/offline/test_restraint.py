@@ -132,3 +132,31 @@ def test_plot_without_matplotlib_is_rejected_before_reading(monkeypatch):
     monkeypatch.setitem(sys.modules, "matplotlib.figure", None)
     with pytest.raises(UserError, match="--plot needs matplotlib"):
         main(["missing.log", "--plot", "steps.png"])
+
+
+def test_two_durations_get_one_note_with_the_option_that_decides(report):
+    lines = [f"step {i} loss 2 step_time 0.5 iter_time 2.0" for i in range(1, 41)]
+    [note] = [x for x in report(lines)[0]["notes"] if "--pattern" in x]
+    assert "pass --pattern to read step_time" in note
+    pattern = r"step (?P<step>\d+).* step_time (?P<step_seconds>\S+)"
+    summary, _ = report(lines, "--pattern", pattern)
+    assert (summary["seconds"], summary["notes"]) == (20, [])
+
+
+def test_conflict_with_the_clock_gets_one_note_with_the_option_that_decides(report):
+    lines = ["step,step_time,runtime", *(f"{i},1,{2.5 * i}" for i in range(1, 41))]
+    summary, _ = report(lines)
+    assert summary["median_seconds"] == 2.5
+    assert sum("pass --durations" in x for x in summary["notes"]) == 1
+    assert report(lines, "--durations", "mean")[0]["median_seconds"] == 1
+
+
+def test_interleaved_jobs_are_rejected_with_the_option_that_selects_one(report):
+    lines = []
+    for i in range(1, 41):
+        lines.append(f"a: step {2 * i + 9} loss 2 dt 1s")
+        lines.append(f"b: step {2 * i} loss 2 dt 3s")
+    with pytest.raises(UserError, match="several jobs.*--pattern"):
+        report(lines)
+    pattern = r"b: step (?P<step>\d+).* dt (?P<step_seconds>\d+)"
+    assert report(lines, "--pattern", pattern)[0]["median_seconds"] == 3

@@ -13,6 +13,7 @@ import numpy as np
 from jaxlab.health.detectors.step_times import history
 from jaxlab.health.detectors.step_times.history import CONTEXT, WASTE, Anomaly, Table
 from jaxlab.health.detectors.step_times.loss_spikes import (
+    MAX_LOSS,
     MEMORY,
     Losses,
     find_divergences,
@@ -33,6 +34,9 @@ from jaxlab.health.detectors.step_times.times import (
     slice_times,
 )
 
+RUN_UNITS = 300  # in a run, so that the unit grows from the fifth minute on
+MAX_UNIT_S = 10.0  # so that a lost minute still counts in a run of days
+BRIEF_UNITS = 50  # in a brief sample, so that the thresholds on fractions decide
 MIN_STEPS = 10  # in which the job must have waited for a straggler
 MAX_STALLS = 256  # latest stalls that a stream remembers
 MAX_REPORTED = 64  # latest reported anomalies that a stream remembers
@@ -134,8 +138,9 @@ def _summarize_pending(state: FindingsState) -> FindingsState:
     end = state.count - CONTEXT
     rows = slice(state.summarized - first, end - first)
     table, stalls = history.summarize_steps(pending, first, rows)
-    table = history.join_tables(state.table, table)
-    stalls = history.join_tables(state.stalls, stalls)
+    if state.table is not None and state.stalls is not None:
+        table = history.join_tables([state.table, table])
+        stalls = history.join_tables([state.stalls, stalls])
     index = np.arange(len(stalls.start))
     kept = (index < FIRST_STALLS) | (index >= len(index) - MAX_STALLS)
     return state._replace(
@@ -148,12 +153,19 @@ def _summarize_pending(state: FindingsState) -> FindingsState:
     )
 
 
+def choose_unit(seconds: float, brief: bool = False) -> float:
+    """Returns the detectors' unit for a run of this length, or for a brief sample."""
+    if brief:
+        return min(seconds / BRIEF_UNITS, 1.0)
+    return min(max(seconds / RUN_UNITS, 1.0), MAX_UNIT_S)
+
+
 def run_detectors(table: Table, stalls: Table, brief: bool) -> list[Anomaly]:
     """Returns the anomalies of the step time, each in its most specific description."""
     if not len(table.start):
         return []
     seconds = float(table.sums["seconds"].sum())
-    unit = min(seconds / 50, 1.0) if brief else min(max(seconds / 300, 1.0), 10.0)
+    unit = choose_unit(seconds, brief)
     min_steps = min(max(len(table.start) // 2, 3), MIN_STEPS) if brief else MIN_STEPS
     anomalies: list[Anomaly] = []
     for found in (
@@ -189,7 +201,7 @@ def _update_losses(
     new = Losses(times.loss[at], state.count + at, times.steps[at], clock[at])
     losses = Losses(*map(np.append, state.losses, new))
     seen = len(state.losses.values)
-    initial = state.initial_loss if seen else float(min(new.values[0], 1e30))
+    initial = state.initial_loss if seen else float(min(new.values[0], MAX_LOSS))
     kept = Losses(*(x[-MEMORY - 8 :] for x in losses))
     state = state._replace(losses=kept, initial_loss=initial)
     findings = []

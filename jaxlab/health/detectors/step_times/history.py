@@ -7,7 +7,7 @@ the run's length.
 Shape suffixes in names: t is the step, r the row, n the rank.
 """
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -88,15 +88,33 @@ def median_of_others(x_tn: np.ndarray) -> np.ndarray:
     return np.where(np.isfinite(x_tn) & (count > 1), others, np.nan)
 
 
+def measure_excess(x_tn: np.ndarray) -> np.ndarray:
+    """Returns each rank's time less the median of the others'; 0 where unknown."""
+    return _fill_unknown(x_tn - median_of_others(x_tn))
+
+
+def sum_planned_work(times: StepTimes) -> np.ndarray:
+    """Returns each rank's seconds in the causes `PLANNED`; one column if none has."""
+    causes = times.causes or {}
+    planned = (_fill_unknown(causes[name]) for name in PLANNED if name in causes)
+    return sum(planned, np.zeros((len(times.steps), 1)))
+
+
+def mark_stalls(seconds_t: np.ndarray, usual_t: np.ndarray) -> np.ndarray:
+    """Returns a mask of the steps that take at least twice their usual time."""
+    return seconds_t - usual_t >= np.maximum(usual_t, MIN_STALL_S)
+
+
 def _fill_unknown(x: np.ndarray) -> np.ndarray:
     return np.where(np.isfinite(x), x, 0.0)
 
 
 def _subtract_planned_work(times: StepTimes) -> tuple[StepTimes, np.ndarray]:
     """Returns the times without planned work, and a mask of the steps to judge."""
-    causes = {k: _fill_unknown(x) for k, x in (times.causes or {}).items()}
+    causes = times.causes or {}
+    causes = {k: _fill_unknown(x) for k, x in causes.items() if k not in PLANNED}
     zeros_tn = np.zeros((len(times.steps), max(len(times.rank_ids), 1)))
-    planned_tn = np.sum([causes.pop(name, zeros_tn) for name in PLANNED], axis=0)
+    planned_tn = sum_planned_work(times)
     planned_t = planned_tn.max(1)
     seconds_t = np.maximum(_fill_unknown(times.seconds) - planned_t, 1e-9)
     own_tn = zeros_tn if times.own is None else times.own - planned_tn
@@ -143,8 +161,8 @@ def summarize_steps(times: StepTimes, first: int, rows: slice) -> tuple[Table, T
         padded = np.pad(np.arange(length), CONTEXT, "reflect")
         around_tw = sliding_window_view(padded, 2 * CONTEXT + 1)
     usual_t = np.sort(seconds_t[around_tw], axis=1)[:, CONTEXT]
-    stalled_t = seconds_t - usual_t >= np.maximum(usual_t, MIN_STALL_S)
-    excess_tn = _fill_unknown(times.own - median_of_others(times.own))
+    stalled_t = mark_stalls(seconds_t, usual_t)
+    excess_tn = measure_excess(times.own)
     excess_tn = np.clip(excess_tn, -seconds_t[:, None], seconds_t[:, None])
     lag_t = excess_tn.max(1, initial=0.0)
     sums = {
@@ -189,22 +207,24 @@ def select_rows(table: Table, rows: np.ndarray) -> Table:
     return Table(table.start[rows], table.labels[rows], sums, causes)
 
 
-def join_tables(a: Table | None, b: Table) -> Table:
-    """Appends the rows of `b` to `a`; a statistic that one of them lacks is zero."""
-    if a is None:
-        return b
+def join_tables(tables: Sequence[Table]) -> Table:
+    """Joins tables in order; a statistic that one of them lacks is zero."""
+    start = np.concatenate([table.start for table in tables])
+    labels = np.concatenate([table.labels for table in tables])
 
-    def join(x: Mapping, y: Mapping) -> dict[str, np.ndarray]:
-        joined = {}
-        for name, like in {**x, **y}.items():
-            joined[name] = np.zeros((len(a.start) + len(b.start), *like.shape[1:]))
-            joined[name][: len(a.start)] = x.get(name, 0.0)
-            joined[name][len(a.start) :] = y.get(name, 0.0)
+    def join(parts: list[Mapping[str, np.ndarray]]) -> dict[str, np.ndarray]:
+        shapes = {name: x.shape[1:] for part in parts for name, x in part.items()}
+        joined = {name: np.zeros((len(start), *x)) for name, x in shapes.items()}
+        first = 0
+        for table, part in zip(tables, parts, strict=True):
+            for name, x in part.items():
+                joined[name][first : first + len(x)] = x
+            first += len(table.start)
         return joined
 
-    start = np.append(a.start, b.start)
-    labels = np.concatenate([a.labels, b.labels])
-    return Table(start, labels, join(a.sums, b.sums), join(a.causes, b.causes))
+    sums = join([table.sums for table in tables])
+    causes = join([table.causes for table in tables])
+    return Table(start, labels, sums, causes)
 
 
 def merge_old_rows(table: Table) -> Table:

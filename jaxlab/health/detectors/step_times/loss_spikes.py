@@ -9,6 +9,7 @@ from jaxlab.health.detectors.step_times.history import Anomaly
 
 MEMORY = 128  # earlier values from which the fluctuation is taken
 MIN_VALUES = 12
+MAX_LOSS = 1e30  # larger ones are clipped, so that their differences do not overflow
 ONSET = 3  # the latest values, which may be the start of the spike
 
 
@@ -31,7 +32,7 @@ def find_loss_spikes(losses: Losses, initial: float, first: int = 0) -> list[Ano
     """
     is_finite = np.isfinite(losses.values)
     losses = Losses(*(x[is_finite] for x in losses))
-    values = np.minimum(losses.values, 1e30)
+    values = np.minimum(losses.values, MAX_LOSS)
     first = max(int(is_finite[:first].sum()), MIN_VALUES)
     if len(values) <= first:
         return []

@@ -16,6 +16,8 @@ from jaxlab.health.detectors.step_times.history import (
 from jaxlab.health.detectors.step_times.sentences import format_seconds
 
 FRACTION = 0.1  # of the time, for periodic stalls
+SERIES_UNITS = 3  # that periodic stalls must cost
+MIN_SERIES = 4  # stalls; their three gaps are the fewest that confirm a period
 FRACTION_IRREGULAR = 0.25
 LONG_STALL_S = 300.0  # a single stall of this length matters in a run of any length
 MAX_RHYTHM = 16
@@ -105,7 +107,7 @@ def _find_costly_spans(
     lost_s: np.ndarray, clock_s: np.ndarray, unit: float
 ) -> list[slice]:
     gap_s = np.diff(clock_s, prepend=clock_s[0])  # each is charged the time before it
-    return find_spans(lost_s, lost_s + gap_s, FRACTION, 3 * unit)
+    return find_spans(lost_s, lost_s + gap_s, FRACTION, SERIES_UNITS * unit)
 
 
 def _find_exceptional(
@@ -135,7 +137,7 @@ def _find_series(
             rows = slice(before, rows.stop)
         lost = lost_s[rows].sum()
         count = np.count_nonzero(lost_s[rows])
-        if count < 4:
+        if count < MIN_SERIES:
             continue
         seconds = lost + np.ptp(clock_s[rows]) * count / (count - 1)
         period = _find_period(stalls.start[rows])

@@ -9,7 +9,7 @@ from jaxlab.health.detectors.step_times.history import (
     find_outliers,
     find_spans,
     make_anomaly,
-    median_of_others,
+    measure_excess,
 )
 from jaxlab.health.detectors.step_times.sentences import format_seconds
 
@@ -17,6 +17,13 @@ FRACTION = 0.1  # of the step time, for a rank that is slow throughout
 FRACTION_MOVING = 0.15  # higher, since the slowest of many noisy ranks always lags
 MIN_LAG_S = 0.01  # per step; ranks that share CPUs take turns by less
 MIN_Z = 5.0  # standard errors by which a rank must be slower; takes 25 steps
+MIN_UNITS = 2  # that a straggler must cost
+MIN_UNITS_MOVING = 5  # higher, since no one rank confirms it
+MIN_LATE = 0.6  # of the steps; noise makes a rank late in half of them at most
+MAX_SPACING = 5  # steps per lagging one; rarer lags are reported as stalls
+EXPLAINED = 0.7  # of the lag, to name one rank; the others' noise adds the rest
+MINOR = 0.2  # of a lag, below which a rank's part in it is taken for noise
+MIN_TURNS = 3  # stragglers in a row that count as a moving one; two may be chance
 Group = tuple[tuple[int, ...], slice]  # columns that are slow together, and the rows
 
 
@@ -31,25 +38,27 @@ def find_stragglers(table: Table, unit: float, min_steps: int) -> list[Anomaly]:
     sums = table.sums
     anomalies = []
     unexplained_r = sums["usual_lag"].copy()
-    groups = _group_spans(_find_steady_ranks(table, 2 * unit))
+    groups = _group_spans(_find_steady_ranks(table, MIN_UNITS * unit))
     for columns, rows in _drop_turns(table, groups):
         anomalies.append(_describe_straggler(table, rows, columns))
         unexplained_r[rows] = 0.0
-    for rows in find_spans(unexplained_r, sums["level"], FRACTION_MOVING, 2 * unit):
+    for rows in find_spans(
+        unexplained_r, sums["level"], FRACTION_MOVING, MIN_UNITS * unit
+    ):
         lag = sums["lag"][rows].sum()
         lagging = sums["lagging"][rows].sum()
         count = sums["count"][rows].sum()
-        is_frequent = lagging >= max(min_steps, count / 5)  # else it is a stall
+        is_frequent = lagging >= max(min_steps, count / MAX_SPACING)
         if not is_frequent or lag < MIN_LAG_S * min(unit, 1) * lagging:
             continue
         excess_n = sums["excess"][rows].sum(0)
         columns = find_outliers(excess_n)
-        if excess_n.max() < 0.7 * lag:  # no rank explains it
-            if lag < 5 * unit or count < 2 * min_steps:
+        if excess_n.max() < EXPLAINED * lag:  # no rank explains it
+            if lag < MIN_UNITS_MOVING * unit or count < 2 * min_steps:
                 continue
             others = np.delete(excess_n, columns).max(initial=0.0)
-            is_group = len(columns) > 1 and others < 0.2 * excess_n.max()
-            columns = columns if is_group and excess_n.max() > 0.2 * lag else ()
+            is_group = len(columns) > 1 and others < MINOR * excess_n.max()
+            columns = columns if is_group and excess_n.max() > MINOR * lag else ()
         anomalies.append(_describe_straggler(table, rows, columns))
     return anomalies
 
@@ -64,7 +73,7 @@ def _find_steady_ranks(table: Table, min_lost: float) -> list[tuple[int, slice]]
         for rows in find_spans(excess_r, sums["seconds"], FRACTION, min_lost):
             z = excess_r[rows].sum() / np.sqrt(sums["square"][rows, column].sum())
             late = sums["late"][rows, column].sum() / sums["count"][rows].sum()
-            if z >= MIN_Z and late >= 0.6:
+            if z >= MIN_Z and late >= MIN_LATE:
                 spans.append((column, rows))
     return spans
 
@@ -85,7 +94,7 @@ def _group_spans(spans: list[tuple[int, slice]]) -> list[Group]:
 
 def _drop_turns(table: Table, groups: list[Group]) -> list[Group]:
     """Drops stragglers that take over from each other, to count as one that moves."""
-    if len(groups) < 3:
+    if len(groups) < MIN_TURNS:
         return groups
     lag_r = table.sums["usual_lag"]
     for span in find_spans(lag_r, table.sums["level"], FRACTION_MOVING, 0.0):
@@ -93,7 +102,7 @@ def _drop_turns(table: Table, groups: list[Group]) -> list[Group]:
             x for x in groups if span.start < x[1].stop and x[1].start < span.stop
         ]
         largest = max((lag_r[rows].sum() for _, rows in inside), default=0.0)
-        if len({x[0] for x in inside}) >= 3 and largest < lag_r[span].sum() / 2:
+        if len({x[0] for x in inside}) >= MIN_TURNS and largest < lag_r[span].sum() / 2:
             groups = [x for x in groups if x not in inside]
     return groups
 
@@ -103,11 +112,11 @@ def _describe_straggler(table: Table, rows: slice, columns: tuple[int, ...]) -> 
     count = table.sums["count"][rows].sum()
     lag = table.sums["lag"][rows].sum()
     steady = max((excess_rn[:, column].sum() for column in columns), default=0.0)
-    moving = len(columns) != 1 and steady < 0.7 * lag
+    moving = len(columns) != 1 and steady < EXPLAINED * lag
     lost = lag if moving else steady
     added = {}
     for name, x_rn in table.causes.items():
-        more_rn = np.nan_to_num(x_rn[rows] - median_of_others(x_rn[rows]))
+        more_rn = measure_excess(x_rn[rows])
         more = more_rn[:, columns].sum(0).max() if columns else more_rn.max(1).sum()
         added[name] = float(more)
     added.pop("peers", None)

@@ -3,22 +3,36 @@
 import numpy as np
 
 from jaxlab.health.detectors.step_times import history, loss_spikes
-from jaxlab.health.detectors.step_times.anomalies import is_ongoing, run_detectors
+from jaxlab.health.detectors.step_times.anomalies import (
+    choose_unit,
+    is_ongoing,
+    run_detectors,
+)
 from jaxlab.health.detectors.step_times.history import CONTEXT, Anomaly, Table
 from jaxlab.health.detectors.step_times.sentences import (
     describe_anomaly,
     format_seconds,
 )
-from jaxlab.health.detectors.step_times.stalls import FRACTION, MAX_RHYTHM
+from jaxlab.health.detectors.step_times.stalls import FRACTION, MAX_RHYTHM, SERIES_UNITS
 from jaxlab.health.detectors.step_times.times import Finding, StepTimes, slice_times
 from jaxlab.health.offline.analysis.overlaps import BASELINE_STEPS, subtract_overlaps
 from jaxlab.health.offline.analysis.recurring import Stalls, subtract_planned_work
 from jaxlab.health.offline.records import Located
 
-MAX_ROWS = 2**17  # of the detectors' table; a longer run's steps are merged
-RHYTHM_FRACTION = 1 / 3  # of the time, from which even a program's rhythm is reported
-MIN_RISE = {"slowdown": 1.1, "drift": 1.06}  # over a longer past than the detectors'
-MIN_ROWS = 3  # of a log, on each side of a change of the step time
+MAX_ROWS = 2**17
+"""Rows of the detectors' table. A longer run's steps are merged, to bound memory."""
+RHYTHM_FRACTION = 1 / 3
+"""The part of the time from which even a program's own rhythm is worth reporting."""
+MIN_RISE = {"slowdown": 1.1, "drift": 1.06}
+"""The rise over a longer past. It is below the detectors' own, as it only confirms."""
+SMALL_RATIO = 5
+"""A rise needs confirming only if its steps take this many times what it costs."""
+MIN_ROWS = 3
+"""Rows on each side of a rise: the fewest of which a median outvotes one stall."""
+SAME_COST = 0.05
+"""Two measures of one series differ by this fraction, since their baselines differ."""
+MIN_SHARED = 0.01
+"""A smaller overlap of two findings vanishes in the rounding of their messages."""
 _CHUNK = 2**15
 
 
@@ -65,7 +79,7 @@ def _detect_anomalies(times: StepTimes, brief: bool) -> list[Anomaly]:
         rows = slice(start - first, start - first + _CHUNK)
         table, stalls = history.summarize_steps(part, first, rows)
         parts.append((_merge_rows(table, width), stalls))
-    table, stalls = (_concatenate(tables) for tables in zip(*parts, strict=True))
+    table, stalls = map(history.join_tables, zip(*parts, strict=True))
     anomalies = run_detectors(table, stalls, brief)
     return [x for x in anomalies if not _is_fluctuation(x, table)]
 
@@ -75,7 +89,7 @@ def _is_fluctuation(anomaly: Anomaly, table: Table) -> bool:
 
     The detectors compare with the latest level, which in a noisy log may be a dip.
     """
-    if anomaly.kind not in ("slowdown", "drift") or anomaly.lost > anomaly.seconds / 5:
+    if anomaly.kind not in MIN_RISE or anomaly.lost > anomaly.seconds / SMALL_RATIO:
         return False
 
     def measure_level(start: int, end: int) -> float:
@@ -114,22 +128,13 @@ def _merge_rows(table: Table, width: int) -> Table:
     return history.merge_rows(table, np.arange(0, len(table.start), width))
 
 
-def _concatenate(tables: tuple[Table, ...]) -> Table:
-    sums = {k: np.concatenate([x.sums[k] for x in tables]) for k in tables[0].sums}
-    causes = {
-        k: np.concatenate([x.causes[k] for x in tables]) for k in tables[0].causes
-    }
-    start = np.concatenate([x.start for x in tables])
-    return Table(start, np.concatenate([x.labels for x in tables]), sums, causes)
-
-
 def _detect_loss_spikes(times: StepTimes) -> list[Anomaly]:
     if times.loss is None or not len(at := np.flatnonzero(times.loss > -np.inf)):
         return []
     known = slice(None) if len(at) == len(times.loss) else at  # a slice is no copy
     clock = np.nancumsum(times.seconds)[known]
     losses = loss_spikes.Losses(times.loss[known], at, times.steps[known], clock)
-    initial = float(min(losses.values[0], 1e30))
+    initial = float(min(losses.values[0], loss_spikes.MAX_LOSS))
     divergences = loss_spikes.find_divergences(losses)
     return divergences + loss_spikes.find_loss_spikes(losses, initial)
 
@@ -144,8 +149,8 @@ def _describe_series(times: StepTimes, stalls: Stalls) -> Anomaly | None:
     usual = (seconds_t[start:end].sum() - lost) / (end - start)
     seconds = float(lost + usual * (end - start + stalls.period - 1))
     fraction = RHYTHM_FRACTION if stalls.period <= MAX_RHYTHM else FRACTION
-    unit = min(max(seconds_t.sum() / 300, 1.0), 10.0)
-    if lost < max(fraction * seconds, 3 * unit):
+    unit = choose_unit(float(seconds_t.sum()))
+    if lost < max(fraction * seconds, SERIES_UNITS * unit):
         return None
     length = format_seconds(lost / stalls.bursts)
     symptom = f"the job has stalled for {length} every {stalls.period} steps"
@@ -171,7 +176,7 @@ def _explains(anomaly: Anomaly, series: Anomaly, causes: set[str]) -> bool:
         return shared > 0 and anomaly.lost >= series.lost / 2
     # The detector's series may have a false period, or count noise with it.
     has_period = anomaly.symptom.split()[-2:] == series.symptom.split()[-2:]
-    return has_period and abs(anomaly.lost - series.lost) < 0.05 * series.lost
+    return has_period and abs(anomaly.lost - series.lost) < SAME_COST * series.lost
 
 
 def _describe(anomaly: Anomaly, lost: float, times: StepTimes) -> Finding:
@@ -179,7 +184,7 @@ def _describe(anomaly: Anomaly, lost: float, times: StepTimes) -> Finding:
     if anomaly.kind != "loss_spike":
         ongoing = is_ongoing(anomaly, len(times.steps))
         finding = describe_anomaly(anomaly._replace(lost=lost), times.rank_ids, ongoing)
-        if anomaly.lost - lost < 0.01 * anomaly.lost:
+        if anomaly.lost - lost < MIN_SHARED * anomaly.lost:
             return finding
         shared = format_seconds(anomaly.lost - lost)
         message = f"{finding}, besides {shared} that other findings count"
@@ -188,6 +193,6 @@ def _describe(anomaly: Anomaly, lost: float, times: StepTimes) -> Finding:
     ongoing = not np.isfinite(times.loss[anomaly.end :]).any()
     finding = describe_anomaly(anomaly, (), ongoing)
     message = finding.message + f" after {format_seconds(anomaly.lost)}" * ongoing
-    if anomaly.lost - lost >= 0.01 * anomaly.lost > 0:
+    if anomaly.lost - lost >= MIN_SHARED * anomaly.lost > 0:
         message += f", of which {format_seconds(lost)} are in no other finding"
     return finding._replace(seconds_lost=lost, message=message)

@@ -12,10 +12,10 @@ from typing import NamedTuple
 import numpy as np
 
 from jaxlab.health.detectors.step_times.history import (
-    MIN_STALL_S,
     WASTE,
     Anomaly,
-    median_of_others,
+    mark_stalls,
+    measure_excess,
 )
 from jaxlab.health.detectors.step_times.times import StepTimes
 from jaxlab.health.offline.analysis.recurring import (
@@ -77,32 +77,28 @@ def _measure_saving(anomaly: Anomaly, run: _Run, times: StepTimes) -> np.ndarray
         assert times.causes is not None
         spent_tn = np.nan_to_num(times.causes[anomaly.kind][steps])
         saving_t = spent_tn.max(1)
-        if run.own is not None:
+        if run.own is not None and times.own is not None:
             # Ranks that waste time at once, for whatever cause, delay the job once.
             own_tn = np.nan_to_num(run.own[steps])
-            original_tn = np.nan_to_num(times.own[steps])  # pyright: ignore
+            original_tn = np.nan_to_num(times.own[steps])
             saved_t = original_tn.max(1) - own_tn.max(1)
             reached_t = own_tn.max(1) - (own_tn - spent_tn).max(1)
             saving_t = np.maximum(saving_t - saved_t, reached_t)
         return np.minimum(saving_t, seconds_t)
     if anomaly.kind == "straggler":
         assert run.own is not None
-        excess_tn = _measure_excess(run.own[steps])
+        excess_tn = measure_excess(run.own[steps]).clip(0)
         columns = list(anomaly.columns) or slice(None)
         return np.minimum(excess_tn[:, columns].max(1), seconds_t)
     first = max(anomaly.start - BASELINE_STEPS, 0)
     around_t = run.seconds[first : anomaly.end + BASELINE_STEPS]
     usual_t = measure_usual(around_t)
-    is_stall_t = around_t - usual_t >= np.maximum(usual_t, MIN_STALL_S)
+    is_stall_t = mark_stalls(around_t, usual_t)
     level_t = np.where(is_stall_t, usual_t, around_t)
     own_steps = slice(anomaly.start - first, anomaly.end - first)
     if anomaly.kind in ("stall", "periodic_stall"):
         return seconds_t - level_t[own_steps]
     return level_t[own_steps] - np.median(level_t[: max(own_steps.start, 1)])
-
-
-def _measure_excess(own_tn: np.ndarray) -> np.ndarray:
-    return np.nan_to_num(own_tn - median_of_others(own_tn)).clip(0)
 
 
 def _remove_anomaly(
@@ -116,7 +112,7 @@ def _remove_anomaly(
         assert times.causes is not None
         rest.own[steps] -= np.nan_to_num(times.causes[anomaly.kind][steps])
     else:
-        excess_tn = _measure_excess(rest.own[steps])
+        excess_tn = measure_excess(rest.own[steps]).clip(0)
         rest.own[steps] -= np.minimum(excess_tn, saving_t.clip(0)[:, None])
 
 

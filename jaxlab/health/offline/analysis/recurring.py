@@ -9,17 +9,38 @@ from typing import NamedTuple
 import numpy as np
 from numpy.lib.stride_tricks import sliding_window_view
 
-from jaxlab.health.detectors.step_times.history import CONTEXT, PLANNED
+from jaxlab.health.detectors.step_times.history import (
+    CONTEXT,
+    START_UP,
+    sum_planned_work,
+)
+from jaxlab.health.detectors.step_times.stalls import MIN_SERIES
 from jaxlab.health.detectors.step_times.times import StepTimes
 
-RECURRING_RATIO = 1.5  # of a step's time to the usual, to be part of a series
-SINGLE_RATIO = 2.0  # the same, to count as a stall without recurring
-FAINT_RATIO = 1.25  # the same, to continue a series that others have shown
-STARTUP_STEPS = 5
-MAX_SERIES = 3
-MIN_SCORE = 4.3  # standard deviations by which a period must beat chance
+# A step's time over the usual one. The more evidence a period gives, the less it needs.
+SINGLE_RATIO = 2.0  # to be a stall on its own, as in the detectors
+RECURRING_RATIO = 1.5  # to be part of a series
+FAINT_RATIO = 1.25  # to continue a series that others have shown
+
+# These bound the cost of the search.
+MAX_SERIES = 3  # such as logging, evaluation and checkpoints
+SEARCHED = 2000  # stalls among which a period is searched for
+NEIGHBORS = 12  # consecutive stalls whose distances may be the period
+CANDIDATES = 8  # the most frequent of those distances, which are scored
+MAX_MULTIPLE = 16  # of the true period, which the best candidate may be
+
+# Two stalls are linked if they are one period apart, within a tolerance.
 JITTER = 0.1  # of the period, for stalls that follow the clock and not the step
-_SEARCHED = 2000  # stalls among which a period is looked for
+MAX_TOLERANCE = 0.25  # of the period; on both sides, that covers half of all steps
+MIN_SCORE = 4.3  # standard deviations above chance: 1 in 100,000, as many are tried
+MAX_CHANCE = 0.6  # of a random link, above which links show nothing
+LOW_CHANCE = 0.25  # the same, below which three exact links suffice: 1 in 64
+MIN_LINKED = 0.4  # of the stalls, since a few are always evenly spaced
+ENOUGH_LINKS = 6  # however many other stalls there are
+MIN_FILLED = 0.75  # of a period's slots; half the true period fills only half
+NEAR_BEST = 0.7  # of the best score, since a multiple of the period fits about as well
+SAME_PERIOD = 1.5  # ratio of two candidates: halfway from equal to double
+NOISY = 1.2  # stalls per slot, from which some cannot belong to the series
 _CHUNK = 2**16
 
 
@@ -42,9 +63,7 @@ class Stalls(NamedTuple):
 def subtract_planned_work(times: StepTimes) -> np.ndarray:
     """Returns each step's seconds without checkpoints and the like; 0 if unknown."""
     seconds_t = np.where(np.isfinite(times.seconds), times.seconds, 0.0)
-    causes = times.causes or {}
-    if planned := [np.nan_to_num(causes[name]) for name in PLANNED if name in causes]:
-        seconds_t -= np.sum(planned, axis=0).max(1)
+    seconds_t -= sum_planned_work(times).max(1)
     return seconds_t.clip(0)
 
 
@@ -58,9 +77,8 @@ def measure_usual(seconds_t: np.ndarray) -> np.ndarray:
     usual_t = np.empty(len(seconds_t))
     for start in range(0, len(seconds_t), _CHUNK):
         part = padded_t[start : start + _CHUNK + 2 * CONTEXT]
-        low = np.sort(sliding_window_view(part, 2 * CONTEXT + 1), axis=1)[
-            :, CONTEXT - 1
-        ]
+        windows = sliding_window_view(part, 2 * CONTEXT + 1)
+        low = np.sort(windows, axis=1)[:, CONTEXT - 1]
         eroded = sliding_window_view(part, len(part) - CONTEXT).min(0)
         opened = sliding_window_view(eroded, len(eroded) - CONTEXT).max(0)
         usual_t[start : start + _CHUNK] = np.maximum(low, opened)
@@ -77,7 +95,7 @@ def find_stalls(times: StepTimes, resolution: int) -> tuple[list[Stalls], Stalls
     at_s = np.flatnonzero((seconds_t >= RECURRING_RATIO * usual_t) & (usual_t > 0))
     lost_t = seconds_t - usual_t
     number_t = _number_steps(times.steps)
-    startup = max(STARTUP_STEPS, resolution)
+    startup = max(START_UP, resolution)
     is_free_t = (seconds_t >= FAINT_RATIO * usual_t) & (usual_t > 0)
     is_free_t[:startup] = False
     series = []
@@ -115,14 +133,14 @@ def _complete_series(
     """
     assert stalls.period is not None
     numbers = number_t[stalls.positions]
-    for parts in range(16, 1, -1):
+    for parts in range(MAX_MULTIPLE, 1, -1):
         period, rest = divmod(stalls.period, parts)
         if rest or period < 2:
             continue
         phase = np.bincount(numbers % period).argmax()
         grid = np.flatnonzero(number_t % period == phase)
         is_alike = is_free_t[grid] & (lost_t[grid] > np.median(stalls.lost) / 2)
-        if is_alike.mean() > 0.75:
+        if is_alike.mean() > MIN_FILLED:
             at = grid[is_free_t[grid]]
             return Stalls(at, lost_t[at], period)
     return stalls
@@ -145,7 +163,7 @@ def _find_series(
     best = (MIN_SCORE, 0, 0, 0.0)
     least = float(lost.min())
     size = 0
-    while np.count_nonzero(lost >= least) >= 4:
+    while np.count_nonzero(lost >= least) >= MIN_SERIES:
         admitted = at[lost >= least]
         if len(admitted) != size:
             size = len(admitted)
@@ -163,39 +181,44 @@ def _search_period(
     at: np.ndarray, length: int, resolution: int
 ) -> tuple[float, int, int]:
     """Returns the score, length and tolerance of the best period; zeros if none."""
-    if len(at) > _SEARCHED:
-        at = at[(len(at) - _SEARCHED) // 2 :][:_SEARCHED]
+    if len(at) > SEARCHED:
+        at = at[(len(at) - SEARCHED) // 2 :][:SEARCHED]
         length = int(at[-1] - at[0])
-    gaps = np.concatenate([at[k:] - at[:-k] for k in range(1, min(len(at), 12))])
+    distances = range(1, min(len(at), NEIGHBORS))
+    gaps = np.concatenate([at[k:] - at[:-k] for k in distances])
     values, counts = np.unique(gaps, return_counts=True)
-    periods = set(values[np.argsort(-counts)[:8]].tolist())
+    periods = set(values[np.argsort(-counts)[:CANDIDATES]].tolist())
     periods |= {int(np.median(np.diff(at))), round(float(np.diff(at).mean()))}
     results = []
     for period in sorted(periods):
         for tolerance in {0, resolution - 1, int(JITTER * period)}:
-            if 4 * tolerance > period:
+            if tolerance > MAX_TOLERANCE * period:
                 continue
             following = _find_following(at, period, tolerance)
             linked = at[following >= 0]
             chance = len(at) * max(2 * tolerance + 1, resolution) / length
-            if len(linked) < 3 or chance > 0.6:
+            if len(linked) < MIN_SERIES - 1 or chance > MAX_CHANCE:
                 continue
-            slots = np.ptp(linked) / period + 1
+            slots = int(np.ptp(linked)) / period + 1
             score = _score_links(len(linked), len(at) - 1, chance)
-            if chance < 0.25 and np.all(np.diff(at) == period):
+            if chance < LOW_CHANCE and np.all(np.diff(at) == period):
                 score = max(score, MIN_SCORE)  # a short log allows no higher one
-            # Among many stalls, a few are always evenly spaced.
-            is_enough = len(linked) >= min(0.4 * len(at), 6) and len(linked) > slots / 2
-            if tolerance > 2 * resolution:  # any stalls are roughly evenly spaced
-                is_enough = len(linked) >= 0.75 * max(len(at), slots)
-            if is_enough:
+            if _has_enough_links(len(linked), len(at), slots, tolerance, resolution):
                 gap = round(float(np.mean(at[following[following >= 0]] - linked)))
                 results.append((score, gap, tolerance))
-    # A multiple of the period fits about as well as the period itself.
-    enough = 0.7 * max(results, default=(0.0,))[0]
+    enough = NEAR_BEST * max(results, default=(0.0,))[0]
     good = [result for result in results if result[0] >= enough > 0]
     shortest = min((result[1] for result in good), default=0)
-    return max((x for x in good if x[1] < 1.5 * shortest), default=(0.0, 0, 0))
+    return max((x for x in good if x[1] < SAME_PERIOD * shortest), default=(0.0, 0, 0))
+
+
+def _has_enough_links(
+    links: int, stalls: int, slots: float, tolerance: int, resolution: int
+) -> bool:
+    """Returns whether enough of the stalls, and of a period's slots, are linked."""
+    if tolerance > 2 * resolution:  # any stalls are roughly evenly spaced
+        return links >= MIN_FILLED * max(stalls, slots)
+    return links >= min(MIN_LINKED * stalls, ENOUGH_LINKS) and links > slots / 2
 
 
 def _score_links(hits: int, tries: int, chance: float) -> float:
@@ -223,7 +246,7 @@ def _find_members(
     has_next = following >= 0
     has_previous = np.zeros(len(at), bool)
     has_previous[following[has_next]] = True
-    if len(at) < 1.2 * length / period:
+    if len(at) < NOISY * length / period:
         return has_next | has_previous
     # With this much noise, two stalls are often a period apart, but three are not.
     is_middle = has_next & has_previous

@@ -1,63 +1,115 @@
-"""Draws a run's step times and loss, with the findings marked."""
+"""Draws a run's step times and findings, above its loss or its ranks' heat map.
 
+Shape suffixes in names: t is the step, c the column, n the rank.
+"""
+
+import itertools
+import math
 from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
 
+from jaxlab.health.detectors.step_times import heat_map
 from jaxlab.health.detectors.step_times.sentences import format_seconds
-from jaxlab.health.detectors.step_times.times import StepTimes
+from jaxlab.health.detectors.step_times.times import StepTimes, slice_times
 from jaxlab.health.offline.drawing.figures import make_figure, save_figure
-from jaxlab.health.offline.records import Located
+from jaxlab.health.offline.records import Located, Trace
 
-MAX_COLUMNS = 1200
-MAX_FINDINGS = 8
+MAX_COLUMNS = 1200  # the figure's width in pixels
+HEAT_COLUMNS = 600  # fewer than the panel's pixels, so that none is dropped
+HEAT_ROWS = 256  # the same for its height
+RANK_LABELS = 16
+MAX_FINDINGS = 8  # matplotlib's colors repeat after ten
+MAX_RESTARTS = 100  # more lines would hide the steps
+LOG_RATIO = 10  # of the longest step to the median, which a linear axis would flatten
+
+Axes = Any
+"""A panel of a figure; matplotlib is imported only where it is used."""
 
 
-def save_plot(
-    times: StepTimes, findings: Sequence[Located], file: str, is_relative: bool = False
-) -> None:
-    """Writes the figure, in the format that the file's suffix names.
+def save_plot(trace: Trace, findings: Sequence[Located], file: str) -> None:
+    """Writes the step times and the loss, in the format that the suffix names.
 
     Raises:
         UserError: the suffix is unknown, or the file cannot be written.
     """
     figure = make_figure("--plot", file)
-    from matplotlib.ticker import FuncFormatter, MaxNLocator
+    loss_t = trace.times.loss
+    has_loss = loss_t is not None and not np.isnan(loss_t).all()
+    panels = _draw_run(figure, trace, findings, [1.8] if has_loss else [])
+    if has_loss:
+        _draw_loss(panels[1], trace.times)
+    _mark_onsets(findings, time_panel=panels[0], loss_panel=panels[-1])
+    _label_steps(panels[-1], trace.times)
+    save_figure(figure, file)
 
+
+def save_heat_map(trace: Trace, findings: Sequence[Located], file: str) -> None:
+    """Writes the step times and the ranks' lags, in the format that the suffix names.
+
+    Raises:
+        UserError: the suffix is unknown, or the file cannot be written.
+    """
+    figure = make_figure("--heatmap", file)
+    ranks = 0 if trace.times.own is None else len(trace.times.rank_ids)
+    height = min(1.2 + 0.2 * ranks, 6.0)
+    panels = _draw_run(figure, trace, findings, [height] if ranks > 1 else [])
+    if ranks > 1:
+        _draw_ranks(panels[1], trace.times)
+    else:
+        figure.suptitle("A heat map needs the times of several ranks")
+    _mark_onsets(findings, time_panel=panels[0], loss_panel=panels[0])
+    _label_steps(panels[-1], trace.times)
+    save_figure(figure, file)
+
+
+def _draw_run(
+    figure: Any, trace: Trace, findings: Sequence[Located], inches_below: list[float]
+) -> list[Axes]:
+    """Draws the findings and the step times; returns their panel and those below."""
     shown = findings[:MAX_FINDINGS]
-    has_loss = times.loss is not None and not np.isnan(times.loss).all()
-    heights = [0.2 + 0.25 * len(shown)] * bool(shown) + [3.0] + [1.8] * has_loss
+    heights = [3.0, *inches_below]
+    if shown:
+        heights.insert(0, 0.2 + 0.25 * len(shown))
     figure.set_size_inches(10, sum(heights) + 0.6)
     grid = figure.subplots(len(heights), sharex=True, height_ratios=heights)
     panels = list(np.atleast_1d(grid))
     if shown:
         _draw_findings(panels.pop(0), shown, len(findings))
-    _draw_times(panels[0], times)
-    panels[0].set_ylabel("median steps" if is_relative else "seconds")
-    if has_loss:
-        _draw_loss(panels[1], times)
-    for number, (finding, start, _) in enumerate(shown):
-        panel = panels[-1 if finding.kind == "loss_spike" else 0]
-        panel.axvline(start, color=f"C{number + 1}", linewidth=1, zorder=0)
+    _draw_times(panels[0], trace.times)
+    panels[0].set_ylabel("median steps" if trace.is_relative else "seconds")
+    return panels
+
+
+def _mark_onsets(
+    findings: Sequence[Located], time_panel: Axes, loss_panel: Axes
+) -> None:
+    for number, (finding, start, _) in enumerate(findings[:MAX_FINDINGS], 1):
+        panel = loss_panel if finding.kind == "loss_spike" else time_panel
+        panel.axvline(start, color=f"C{number}", linewidth=1, zorder=0)
+
+
+def _label_steps(panel: Axes, times: StepTimes) -> None:
+    """Labels the positions on the x axis with their steps, which may restart."""
+    from matplotlib.ticker import FuncFormatter, MaxNLocator
 
     def format_step(position: float, _: object) -> str:
         is_inside = 0 <= position < len(times.steps)
         return f"{times.steps[int(position)]:,}" if is_inside else ""
 
     margin = 0.5 + len(times.steps) / 100
-    panels[-1].set(xlabel="step", xlim=(-margin, len(times.steps) - 1 + margin))
+    panel.set(xlabel="step", xlim=(-margin, len(times.steps) - 1 + margin))
     locator = MaxNLocator(integer=True, min_n_ticks=1)
-    panels[-1].xaxis.set_major_locator(locator)
+    panel.xaxis.set_major_locator(locator)
     if np.all(np.diff(times.steps) == 1):  # round step numbers, not positions
         ticks = np.array(locator.tick_values(times.steps[0], times.steps[-1]))
         ticks = ticks[(ticks >= times.steps[0]) & (ticks <= times.steps[-1])]
-        panels[-1].set_xticks(ticks - times.steps[0])
-    panels[-1].xaxis.set_major_formatter(FuncFormatter(format_step))
-    save_figure(figure, file)
+        panel.set_xticks(ticks - times.steps[0])
+    panel.xaxis.set_major_formatter(FuncFormatter(format_step))
 
 
-def _draw_findings(panel: Any, shown: Sequence[Located], total: int) -> None:
+def _draw_findings(panel: Axes, shown: Sequence[Located], total: int) -> None:
     """Draws a bar over the steps of each finding, numbered as in the report."""
     labels = []
     for row, (finding, start, end) in enumerate(shown):
@@ -71,7 +123,7 @@ def _draw_findings(panel: Any, shown: Sequence[Located], total: int) -> None:
         panel.set_title(f"the {len(shown)} costliest of {total} findings", loc="left")
 
 
-def _draw_times(panel: Any, times: StepTimes) -> None:
+def _draw_times(panel: Axes, times: StepTimes) -> None:
     seconds_t = np.where(times.seconds > 0, times.seconds, np.nan)
     is_reduced = len(seconds_t) > MAX_COLUMNS
     _draw_series(panel, seconds_t, "mean step time" if is_reduced else "step time")
@@ -81,17 +133,17 @@ def _draw_times(panel: Any, times: StepTimes) -> None:
     if np.isfinite(seconds_t).any():
         median = np.nanmedian(seconds_t)
         panel.axhline(median, color="black", ls="--", linewidth=0.8, label="median")
-        if np.nanmax(seconds_t) > 10 * median:
+        if np.nanmax(seconds_t) > LOG_RATIO * median:
             panel.set_yscale("log")
             panel.set_ylim(bottom=max(np.nanmin(seconds_t) / 2, median / 100))
         else:
             panel.set_ylim(bottom=0)
-    for i, at in enumerate(np.flatnonzero(np.diff(times.steps) <= 0)[:100]):
+    for i, at in enumerate(np.flatnonzero(np.diff(times.steps) <= 0)[:MAX_RESTARTS]):
         panel.axvline(at + 0.5, color="black", ls=":", label=None if i else "restart")
     panel.legend(loc="lower left", bbox_to_anchor=(0, 1), ncols=5, frameon=False)
 
 
-def _draw_loss(panel: Any, times: StepTimes) -> None:
+def _draw_loss(panel: Axes, times: StepTimes) -> None:
     assert times.loss is not None
     is_infinite_t = np.isinf(times.loss)
     _draw_series(panel, np.where(is_infinite_t, np.nan, times.loss), None)
@@ -104,7 +156,40 @@ def _draw_loss(panel: Any, times: StepTimes) -> None:
     panel.set_ylabel("loss")
 
 
-def _draw_series(panel: Any, x_t: np.ndarray, label: str | None) -> None:
+def _draw_ranks(panel: Axes, times: StepTimes) -> None:
+    from matplotlib.cm import ScalarMappable
+    from matplotlib.colors import ListedColormap, Normalize
+
+    heat = compute_heat(times)
+    rows = len(heat.fraction_rc)
+    panel.imshow(
+        heat_map.paint_cells(heat),
+        aspect="auto",
+        interpolation="nearest",
+        extent=(-0.5, len(times.steps) - 0.5, rows - 0.5, -0.5),
+    )
+    labeled = range(0, rows, math.ceil(rows / RANK_LABELS))
+    first_ranks = times.rank_ids[:: heat.ranks_per_row]
+    panel.set_yticks(labeled, [str(first_ranks[row]) for row in labeled])
+    panel.set_ylabel("rank")
+    colors = ListedColormap(heat_map.make_palette() / 255)
+    scale = ScalarMappable(Normalize(0, 100 * heat_map.FULL_COLOR), colors)
+    panel.figure.colorbar(scale, ax=panel, label="% of a step\nbehind the median")
+
+
+def compute_heat(times: StepTimes) -> heat_map.HeatMap:
+    """Returns the heat map of a run with times by rank."""
+    firsts = _split_steps(len(times.steps), HEAT_COLUMNS)
+    lags = []
+    # One column at a time, since comparing the ranks copies their times.
+    for start, end in itertools.pairwise([*firsts, len(times.steps)]):
+        lag_tn = heat_map.measure_lags(slice_times(times, slice(start, end)))
+        lags.append(_average_steps(lag_tn, firsts=np.array([0])))
+    step_c = _average_steps(times.seconds, firsts)
+    return heat_map.make_heat_map(np.concatenate(lags), step_c, HEAT_ROWS)
+
+
+def _draw_series(panel: Axes, x_t: np.ndarray, label: str | None) -> None:
     """Draws values; where a column holds several, their mean and their range."""
     positions, lowest, mean, highest = _reduce_steps(x_t)
     panel.plot(positions, mean, color="C0", linewidth=1, label=label)
@@ -115,11 +200,21 @@ def _draw_series(panel: Any, x_t: np.ndarray, label: str | None) -> None:
 
 def _reduce_steps(x_t: np.ndarray) -> tuple[np.ndarray, ...]:
     """Returns the position, minimum, mean and maximum of each column with values."""
-    columns = min(len(x_t), MAX_COLUMNS)
-    firsts = np.linspace(0, len(x_t), columns, endpoint=False).astype(int)
-    counts = np.add.reduceat(np.isfinite(x_t), firsts, dtype=float)
-    is_known = counts > 0
-    mean = np.add.reduceat(np.nan_to_num(x_t), firsts)[is_known] / counts[is_known]
+    firsts = _split_steps(len(x_t), MAX_COLUMNS)
+    mean = _average_steps(x_t, firsts)
+    is_known = ~np.isnan(mean)
     lowest = np.fmin.reduceat(x_t, firsts)[is_known]
     highest = np.fmax.reduceat(x_t, firsts)[is_known]
-    return firsts[is_known], lowest, mean, highest
+    return firsts[is_known], lowest, mean[is_known], highest
+
+
+def _split_steps(count: int, max_columns: int) -> np.ndarray:
+    """Returns the position of each column's first step."""
+    return np.linspace(0, count, min(count, max_columns), endpoint=False).astype(int)
+
+
+def _average_steps(x_t: np.ndarray, firsts: np.ndarray) -> np.ndarray:
+    """Returns the mean of each column's known values; NaN if it has none."""
+    known_c = np.add.reduceat(np.isfinite(x_t), firsts, dtype=float)
+    total_c = np.add.reduceat(np.nan_to_num(x_t), firsts)
+    return total_c / np.where(known_c > 0, known_c, np.nan)

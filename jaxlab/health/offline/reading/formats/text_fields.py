@@ -174,7 +174,7 @@ _UNNAMED = (
     ),
     STAMP,
 )
-_MEANINGS = (
+_MEANINGS: tuple[tuple[str, Meaning], ...] = (
     (r"iter \d+: loss \S+, time [\d.]+ms", "sample"),  # nanoGPT
     (r"(?i)\btime:? +[\d.]+s?(?:, +[\d.]+/s)? *\( *[\d.]+", "sample"),  # and its mean
     (r"\beta: .*\btime: [\d.]+,? +data(?:_time)?: ", "mean"),  # OpenMMLab, torchvision

@@ -257,7 +257,7 @@ def _keep_keras_epochs(rows: Rows, ledger: Ledger) -> Rows:
     assert rows.total is not None
     totals, counts = np.unique(rows.total, return_counts=True)
     most_frequent = totals[np.lexsort((totals, counts))[-1]]
-    return _keep_bar(rows, most_frequent, ledger)
+    return _keep_bar(rows, float(most_frequent), ledger)
 
 
 def _keep_bar(rows: Rows, total: float, ledger: Ledger) -> Rows:
