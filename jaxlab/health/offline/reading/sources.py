@@ -137,6 +137,10 @@ def _read_rows(file: TextFile, pattern: str | None, ledger: Ledger) -> Rows:
         return step_csv.read_csv(file, header, ledger)
     if layout := text_logs.find_layout(file, ledger):
         return text_logs.read_text_log(file, layout, ledger)
+    if file.path.name == METRICS_FILE:  # a run may have timed only its first step
+        all_values = json_logs.sample_schema(file, min_count=1)
+        if "waited" in choose_columns([*all_values.paths]):
+            return json_logs.read_json_lines(file, all_values, ledger)
     fields = [*schema.paths] if is_json else []
     fields = fields or step_csv.list_columns(file) or text_logs.list_fields(file)
     raise explain_missing_times(ledger.name, fields)

@@ -135,7 +135,10 @@ def test_run_folders_of_earlier_releases(tmp_path, analyze):
                         path.mkdir(parents=True)
                         (path / "metrics.jsonl").write_bytes(content)
     folders = list(tmp_path.glob("*/*"))
-    assert len(folders) >= 2 and not any(map(analyze, folders))
+    assert len(folders) >= 2
+    kinds = [(x.parent.name, x.stem, y["kind"]) for x in folders for y in analyze(x)]
+    # That run logged a third of its time as `time/data`.
+    assert kinds == [("v5", "final_model.tar", "input_stall")]
 
 
 @pytest.mark.slow

@@ -32,6 +32,7 @@ from jaxlab.health.offline.reading.rows import Rows, Source, describe_table
 
 MAX_DEPTH = 64  # the parsers recurse, so deeper nesting could exhaust their stack
 SAMPLE_RECORDS = 5000  # from which the columns are chosen
+MIN_COUNT = 2  # a value that only a summary has, such as the total time, is no column
 _STRING = re.compile(rb'"[^"\\\n]*(?:\\.[^"\\\n]*)*"?')
 _NO_OPENING = bytes(set(range(256)) - set(b"[{\n"))
 _NO_BRACKET = bytes(set(range(256)) - set(b"[]{}"))
@@ -99,13 +100,13 @@ def _transpose(document: dict) -> list[dict]:
     return [dict(zip(lists, row, strict=True)) for row in rows]
 
 
-def sample_schema(file: TextFile) -> Schema:
-    """Returns the values in the first lines that are JSON objects."""
+def sample_schema(file: TextFile, min_count: int = MIN_COUNT) -> Schema:
+    """Returns the values that `min_count` of the first lines with JSON objects have."""
     blocks = itertools.islice(file.read_blocks(), SAMPLE_BLOCKS)
     objects = (_select_objects(block, file) for block in blocks)
     lines = itertools.chain.from_iterable(x.text.to_pylist() for x in objects)
     records = map(_load_json, itertools.islice(lines, SAMPLE_RECORDS))
-    return _infer_schema(record for record in records if record is not None)
+    return _infer_schema((x for x in records if x is not None), min_count)
 
 
 def read_json_lines(file: TextFile, schema: Schema, ledger: Ledger) -> Rows:
@@ -170,7 +171,7 @@ def _flatten(record: dict, path: KeyPath = ()) -> Iterator[tuple[KeyPath, Any]]:
             yield (*path, key), value
 
 
-def _infer_schema(records: Iterable[dict]) -> Schema:
+def _infer_schema(records: Iterable[dict], min_count: int = MIN_COUNT) -> Schema:
     counts: Counter[KeyPath] = Counter()
     texts = set()
     total = 0
@@ -180,8 +181,7 @@ def _infer_schema(records: Iterable[dict]) -> Schema:
             counts[path] += 1
             if isinstance(value, str):
                 texts.add(path)
-    # A value that only a summary has, such as the total time, is no column.
-    common = [path for path, count in counts.items() if count >= min(total, 2)]
+    common = [path for path, count in counts.items() if count >= min(total, min_count)]
     # Sorted so that `step` replaces W&B's row counter `_step`.
     paths = {normalize_name("_".join(path)): path for path in sorted(common)}
     return Schema(paths, texts, total)
