@@ -594,8 +594,8 @@ class Supervisor:
         """Diagnoses a stall in the ordinary steps, or else a hang in another phase."""
         gen = self._gen
         suspected = self._job.suspicion[0] if self._job.suspicion else None
-        in_step = None if gen.phase_hang else suspected
-        status = gen.transfers.excuse_ranks(status, in_step, now)
+        step_fault = None if gen.phase_hang else suspected
+        status = gen.transfers.excuse_ranks(status, step_fault, now)
         retried = self._restarted_phase.get(self._goodput.step, "")
         gen.phases.update(status, now, baseline.step > 0, retried)
         diagnosis = detect_stall(status, now, baseline, self._detect, steps_only=True)

@@ -100,6 +100,19 @@ def test_each_sign_of_progress_prevents_a_restart(stage):
     assert job.select("overdue") and not job.select("restart")
 
 
+def test_program_whose_monitor_was_removed_is_not_ended_as_a_long_start_up():
+    class Unmonitored(PhasedCluster):
+        def advance(self):
+            entries = super().advance()
+            for entry in entries.values():
+                del entry["heartbeat"]
+            return entries
+
+    job = Unmonitored(Script([Stage("step", SPINNING, 3600.0)], ranks=2))
+    supervise(make_job(), job)
+    assert job.select("done") and not job.select("restart")
+
+
 def test_long_silent_pause_is_cut_short_only_once():
     job = run(Stage("evaluation", phased.BLOCKED, 1000.0, 0))
     assert len(job.select("restart")) == 1

@@ -5,7 +5,7 @@ import os
 from pathlib import Path
 from typing import NamedTuple
 
-from jaxlab.system.process import read_all_stats
+from jaxlab.health.supervisor.diagnostics.stacks import list_process_tree
 
 
 class ProcessStats(NamedTuple):
@@ -28,7 +28,7 @@ EXITED_TID = 0
 def read_process_stats(
     group: int, log: str | Path, seen: ThreadTimes | None = None
 ) -> ProcessStats:
-    """Reads the statistics of a process group and its log file; zero if unknown.
+    """Reads the statistics of a group, its descendants and its log; zero if unknown.
 
     `seen` is updated in place across calls, so that the times of exited threads and
     processes (such as data loader workers) stay in the totals.
@@ -36,7 +36,7 @@ def read_process_stats(
     seen = {} if seen is None else seen
     live = {}
     written = 0
-    for pid in (pid for pid, stat in read_all_stats().items() if stat.group == group):
+    for pid in list_process_tree(group):
         with contextlib.suppress(OSError):
             for task in Path(f"/proc/{pid}/task").iterdir():
                 with contextlib.suppress(OSError, ValueError):  # it just exited

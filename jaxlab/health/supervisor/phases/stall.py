@@ -89,11 +89,11 @@ def update_stall(
     for rank, report in reports.items():
         before = last.reports[rank]
         has_advanced |= activity.has_transferred(before, report, seconds)
-        # A rank that waits may spin, or log that it waits.
+        is_active |= activity.has_printed(before, report)
+        # A rank that waits may spin.
         own = activity.classify_activity(report, rank in sample.in_step)
         if own == awaited.activity != Activity.WAITING and not sample.dead_links:
             is_active |= activity.has_computed(before, report, seconds)
-            is_active |= activity.has_printed(before, report)
     return Stall(
         sample,
         awaited,

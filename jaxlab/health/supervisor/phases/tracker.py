@@ -60,9 +60,9 @@ class PhaseTracker:
         self._earlier = earlier
         self.lengths = earlier
         """The lengths so far, including this generation's."""
-        self._own: Lengths = {}
-        self._timed: Lengths = {}
-        self._running: dict[str, float] = {}
+        self._own: Lengths = {}  # of this generation
+        self._timed: Lengths = {}  # of those, the ones that no rank times itself
+        self._running: dict[str, float] = {}  # the age of the one being timed
         self._phases: dict[int, RankPhase] = {}
         self._stall: Stall | None = None
         self._sampled_at = -math.inf
@@ -81,8 +81,7 @@ class PhaseTracker:
         names = self._name_phases(status, has_baseline)
         ages = self._measure_ages(status, names, now)
         self._update_lengths(names, ages, has_baseline)
-        has_monitor = any("phase" in x for x in self._roster.rank_states.values())
-        if not has_monitor and timeouts.STARTUP not in self._earlier:
+        if not self._has_monitor() and timeouts.STARTUP not in self._earlier:
             names = {}  # it may be an uninstrumented program that trains
         limits = {
             name: timeouts.compute_timeouts(
@@ -93,11 +92,11 @@ class PhaseTracker:
         self._phases = {r: RankPhase(x, ages[r], limits[x]) for r, x in names.items()}
         self._is_ending = bool((status.phase == Phase.DONE).any())
 
-        warning_ages = [
-            age
-            for phase in self._phases.values()
-            if phase.age >= WATCH_FRACTION * (age := self._find_warning_age(phase))
-        ]
+        warning_ages = []
+        for phase in self._phases.values():
+            warning_age = self._find_warning_age(phase)
+            if phase.age >= WATCH_FRACTION * warning_age:
+                warning_ages.append(warning_age)
         if not warning_ages:
             self._stall = None
             self._warned_ages = {}
@@ -132,7 +131,12 @@ class PhaseTracker:
         if self._stall is None or self._is_ending:
             return None
         phase = select_phase(self._stall, self._phases)
-        return detect_hang(self._stall, phase, self._config.stall_alone)
+        # The program may have lost its monitor since the last run, and be training.
+        stall_alone = self._config.stall_alone if self._has_monitor() else math.inf
+        return detect_hang(self._stall, phase, stall_alone)
+
+    def _has_monitor(self) -> bool:
+        return any("phase" in state for state in self._roster.rank_states.values())
 
     def _find_warning_age(self, phase: RankPhase) -> float:
         """Returns when to warn: after a restart, as soon as a new monitor would."""
