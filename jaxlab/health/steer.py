@@ -58,8 +58,9 @@ class Job(NamedTuple):
     """Whether the program has declared a checkpoint, in any generation."""
     patience: float = 0.0
     """Seconds for which a hang may still be one of the program's own stalls."""
-    is_tentative: bool = False
-    """Whether `suspicion` may still be a slow phase; it then causes no restart."""
+    phase_hang: Literal["", "tentative", "certain"] = ""
+    """Set if `suspicion` is a hang outside the steps. Phases have their own patience,
+    during which the hang is tentative, and causes no restart."""
 
 
 @dataclass(frozen=True)
@@ -177,11 +178,12 @@ def decide(
     cost = min(restart_cost, MAX_HANG_WAIT_S)
     if kind == Kind.CORRUPT:
         faulty = _evictable(job, faulty, now, config)
-    elif job.is_tentative or not _is_restart_due(job, now, now - since, cost, config):
+    elif not _is_restart_due(job, now, now - since, cost, config):
         return job, CONTINUE
     elif job.has_checkpoints and config.evict_after and kind != Kind.COMM_HANG:
         job, faulty = _count_failures(job, faulty, now, config)
-        if kind == Kind.NONCOMM_HANG:  # it might have ended, so let the next one try
+        if kind == Kind.NONCOMM_HANG and not job.phase_hang:
+            # It might have ended, so let the next one try.
             job = job._replace(patience=max(job.patience, config.evict_after))
     elif kind == Kind.NONCOMM_HANG:  # the slot itself may well be healthy
         faulty = _evictable(job, faulty, now, config)
@@ -191,8 +193,8 @@ def decide(
 def _clear_suspicion(job: Job, now: float, config: SteerConfig) -> Job:
     """Ends the suspicion; a hang that has ended by itself may last twice as long."""
     # A phase has its own history, and predicts nothing about the steps.
-    if job.is_tentative:
-        return job._replace(suspicion=None, asked="", is_tentative=False)
+    if job.phase_hang:
+        return job._replace(suspicion=None, asked="", phase_hang="")
     if job.suspicion and job.suspicion[0].kind == Kind.NONCOMM_HANG:
         hang, since, _ = job.suspicion
         limit = config.evict_after if _affects_all_ranks(job, hang) else MAX_HANG_WAIT_S
@@ -206,16 +208,17 @@ def _is_restart_due(
     """Returns whether the fault has lasted long enough, and `lost` a restart's cost."""
     assert job.suspicion is not None
     fault, since, _ = job.suspicion
+    if job.phase_hang == "tentative":
+        return False
+    patience = 0.0 if job.phase_hang else job.patience
     may_be_own = fault.kind == Kind.NONCOMM_HANG
     if fault.kind not in SLOW_KINDS and _affects_all_ranks(job, fault):
         timeout = config.pause if may_be_own else config.standstill
-        if job.has_checkpoints and job.patience < config.evict_after:
+        if job.has_checkpoints and patience < config.evict_after:
             timeout = min(timeout, config.standstill)
         if now - since < timeout:
             return False
-    wait = max(
-        job.patience * may_be_own, config.evict_after * (not job.has_checkpoints)
-    )
+    wait = max(patience * may_be_own, config.evict_after * (not job.has_checkpoints))
     return not config.evict_after or (now - since >= wait and lost >= cost)
 
 
@@ -417,7 +420,7 @@ def apply_restart(job: Job, action: Action, now: float, step: int) -> Job:
         restarts=(*job.restarts, (now, step)),
         suspicion=None,
         asked="",
-        is_tentative=False,
+        phase_hang="",
     )
 
 

@@ -17,7 +17,7 @@ from jaxlab.health.steer import SLOW_KINDS, Job
 from jaxlab.health.supervisor.diagnostics import log_errors, stack_report
 from jaxlab.health.supervisor.diagnostics.stack_report import RankDiagnostics
 from jaxlab.health.supervisor.membership import Roster
-from jaxlab.health.supervisor.phases.activity import find_awaited
+from jaxlab.health.supervisor.phases.activity import classify_ranks, find_awaited
 from jaxlab.health.types import Diagnosis, JobStatus, Kind, format_list
 from jaxlab.system.files import write_text
 
@@ -203,7 +203,10 @@ def _append_location(
     if not suspects:
         return diagnosis
     in_step = np.flatnonzero(status.enter_seq > status.exit_seq).tolist()
-    awaited = {rank: suspects[rank] for rank in find_awaited(suspects, in_step).ranks}
+    activities = classify_ranks(suspects, in_step)
+    awaited = {
+        rank: suspects[rank] for rank in find_awaited(suspects, activities).ranks
+    }
     group, location = stack_report.group_by_location(awaited, str(Path.cwd()))[0]
     if not location:
         return diagnosis

@@ -727,9 +727,11 @@ class Supervisor:
             config = dataclasses.replace(config, evict_after=0.0)
 
         def policy(job: Job) -> tuple[Job, Action]:
-            if diagnosis.kind != Kind.HEALTHY:
-                is_certain = hang is None or hang.is_certain or urgent or is_broken
-                job = job._replace(is_tentative=not is_certain)
+            if hang is not None:
+                is_certain = hang.is_certain or urgent or is_broken
+                job = job._replace(phase_hang="certain" if is_certain else "tentative")
+            elif diagnosis.kind != Kind.HEALTHY:
+                job = job._replace(phase_hang="")
             slowdown = self._gen.slowdown()
             states = self._roster.rank_states
             cost = self._estimate_restart_cost(now, diagnosis.kind in steer.SLOW_KINDS)

@@ -73,6 +73,30 @@ def test_victim_may_wait_in_a_library_of_an_environment_named_jax(wrapper):
     assert job.select("diagnosis")[0]["ranks"] == (1,)
 
 
+def test_victim_that_is_sometimes_caught_awake_is_not_named():
+    class Restless(PhasedCluster):
+        samples = 0
+
+        def diagnose(self, host):
+            reply = super().diagnose(host)
+            [(rank, processes, _, _)] = reply["ranks"]
+            self.samples += rank == 0
+            if rank == 0 and self.samples % 6 == 0:
+                processes[0] = 1, "python", "R", "0", processes[0][4]
+            return reply
+
+    job = Restless(make_job(EVALUATE, hang=BLOCKED, wait=phased.NATIVE).script)
+    supervise(job)
+    assert {x["ranks"] for x in job.select("overdue", "diagnosis")} == {(1,)}
+    assert delay(job, "restart") <= 130
+
+
+def test_hang_in_a_phase_does_not_delay_the_next_restart():
+    stall = Stage("undeclared", phased.BLOCKED, 150.0, 0)
+    job = run(EVALUATE, *STEPS, stall, hang=BLOCKED, waits_in_step=True)
+    assert len(job.select("restart")) == 2
+
+
 def test_lengths_survive_the_supervisor():
     first, second = (make_job(hang=BLOCKED._replace(stage=0)) for _ in range(2))
     supervise(first, second)

@@ -14,7 +14,7 @@ from jaxlab.health.protocol import STATUS_FILE_ENV, build_job_status
 from jaxlab.health.supervisor.diagnostics import stack_report, transfers
 from jaxlab.health.supervisor.diagnostics.stacks import Frame, Process, Thread
 from jaxlab.health.supervisor.phases import history
-from jaxlab.health.supervisor.phases.activity import find_awaited
+from jaxlab.health.supervisor.phases.activity import classify_ranks, find_awaited
 from jaxlab.health.supervisor.phases.timeouts import compute_timeouts
 
 
@@ -65,7 +65,7 @@ def test_rank_whose_background_save_hangs_is_named_with_that_thread():
 
     barrier = Frame("sync", "/site-packages/orbax/checkpoint/multihost.py", 3)
     reports = {0: make_report(barrier), 1: make_report(Frame("write", "save.py", 7))}
-    assert find_awaited(reports, in_step=()).ranks == (1,)
+    assert find_awaited(reports, classify_ranks(reports, in_step=())).ranks == (1,)
     status = build_job_status({}, 2, 0.0, 0.0)
     assert "write (save.py:7)" in stack_report.format_report(
         "", reports, status, 0.0, "ab"

@@ -65,8 +65,14 @@ def _select_python(thread: Thread) -> Stack:
     return tuple(frame for frame in thread.stack if frame.line)
 
 
-def classify_activity(report: RankDiagnostics, is_in_step: bool) -> Activity:
-    """Returns a rank's activity; `is_in_step` means that it has an unfinished step."""
+def classify_ranks(
+    reports: Mapping[int, RankDiagnostics], in_step: Collection[int]
+) -> dict[int, Activity]:
+    """Returns each rank's activity; the ranks `in_step` have an unfinished step."""
+    return {rank: _classify_rank(x, rank in in_step) for rank, x in reports.items()}
+
+
+def _classify_rank(report: RankDiagnostics, is_in_step: bool) -> Activity:
     stack = read_stack(report)
     if not stack:
         return Activity.UNCLEAR
@@ -88,17 +94,16 @@ def classify_activity(report: RankDiagnostics, is_in_step: bool) -> Activity:
 
 def find_awaited(
     reports: Mapping[int, RankDiagnostics],
-    in_step: Collection[int],
+    activities: Mapping[int, Activity],
     in_phase: Collection[int] = (),
 ) -> Awaited:
     """Finds the ranks that are furthest from the next collective.
 
     Args:
         reports: the stacks of at least one rank.
-        in_step: the ranks with an unfinished step.
+        activities: the activity of each.
         in_phase: the ranks that are outside the ordinary steps.
     """
-    activities = {r: classify_activity(x, r in in_step) for r, x in reports.items()}
     activity = min(activities.values())
     ranks = [rank for rank in sorted(reports) if activities[rank] == activity]
     if activity == Activity.WAITING:

@@ -3,6 +3,7 @@
 These are pure functions of the ranks' samples; `tracker` collects those.
 """
 
+import statistics
 from collections.abc import Mapping
 from typing import NamedTuple
 
@@ -21,6 +22,8 @@ WATCH_FRACTION = 0.5
 IDLE_FRACTION = 1 / 3
 """Fraction of it without progress that makes an overdue phase a hang. It is below
 `WATCH_FRACTION`, so that most hangs are known as such when they become overdue."""
+NUM_VOTES = 5
+"""Samples whose median is a rank's activity; one may catch a waiting thread awake."""
 MAX_SPIN_S = 7200.0
 """Seconds for which CPU time and output alone count, as endless loops have both."""
 
@@ -54,6 +57,8 @@ class Stall(NamedTuple):
 
     sample: Sample
     awaited: Awaited
+    votes: Mapping[int, tuple[Activity, ...]]
+    """Each rank's activities in the latest samples that had its current stack."""
     stacks: frozenset[tuple[int, Stack]]
     """Each rank's stacks so far; a loop that only retries soon adds none."""
     advanced_at: float
@@ -76,10 +81,14 @@ def update_stall(
 ) -> Stall:
     """Adds a sample; the first one counts as progress, since nothing else is known."""
     reports = sample.reports
-    awaited = activity.find_awaited(reports, sample.in_step, phases)
+    if stall is not None and stall.sample.reports.keys() != reports.keys():
+        stall = None
+    votes = _add_votes(stall, sample)
+    activities = {rank: statistics.median_high(x) for rank, x in votes.items()}
+    awaited = activity.find_awaited(reports, activities, phases)
     stacks = frozenset((rank, activity.read_stack(x)) for rank, x in reports.items())
-    if stall is None or stall.sample.reports.keys() != reports.keys():
-        return Stall(sample, awaited, stacks, sample.time, sample.time)
+    if stall is None:
+        return Stall(sample, awaited, votes, stacks, sample.time, sample.time)
 
     last = stall.sample
     seconds = sample.time - last.time
@@ -91,16 +100,30 @@ def update_stall(
         has_advanced |= activity.has_transferred(before, report, seconds)
         is_active |= activity.has_printed(before, report)
         # A rank that waits may spin.
-        own = activity.classify_activity(report, rank in sample.in_step)
+        own = activities[rank]
         if own == awaited.activity != Activity.WAITING and not sample.dead_links:
             is_active |= activity.has_computed(before, report, seconds)
     return Stall(
         sample,
         awaited,
+        votes,
         stacks | stall.stacks,
         advanced_at=sample.time if has_advanced else stall.advanced_at,
         active_at=sample.time if has_advanced or is_active else stall.active_at,
     )
+
+
+def _add_votes(stall: Stall | None, sample: Sample) -> dict[int, tuple[Activity, ...]]:
+    votes = {}
+    for rank, vote in activity.classify_ranks(sample.reports, sample.in_step).items():
+        earlier = ()
+        if stall is not None:
+            stack = activity.read_stack(sample.reports[rank])
+            last_stack = activity.read_stack(stall.sample.reports[rank])
+            has_moved = stack and last_stack and stack != last_stack
+            earlier = () if has_moved else stall.votes[rank]
+        votes[rank] = (*earlier, vote)[-NUM_VOTES:]
+    return votes
 
 
 def select_phase(stall: Stall, phases: Mapping[int, RankPhase]) -> RankPhase:
