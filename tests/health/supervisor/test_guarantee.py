@@ -40,7 +40,7 @@ def delay(job, event):
     return job.select(event)[0]["time"] - job.hung_at
 
 
-@pytest.mark.seeds(18)
+@pytest.mark.seeds(18, 1667)
 def test_random_hang_is_reported_in_time_and_ended(seed):
     for index in range(len(phases.PHASES)):
         result = phases.run_hang(seed * len(phases.PHASES) + index)
@@ -49,7 +49,7 @@ def test_random_hang_is_reported_in_time_and_ended(seed):
         assert not result.is_wrong, result
 
 
-@pytest.mark.seeds(0)
+@pytest.mark.seeds(1711)
 def test_random_healthy_job_is_not_restarted(seed):
     for index in range(len(phases.PHASES)):
         result = phases.run_healthy(seed * len(phases.PHASES) + index)

@@ -22,6 +22,8 @@ WATCH_FRACTION = 0.5
 IDLE_FRACTION = 1 / 3
 """Fraction of it without progress that makes an overdue phase a hang. It is below
 `WATCH_FRACTION`, so that most hangs are known as such when they become overdue."""
+DEVICE_MARGIN = 1.5
+"""Extends the patience with the devices, to cover tenfold growth and its variation."""
 NUM_VOTES = 5
 """Samples whose median is a rank's activity; one may catch a waiting thread awake."""
 MAX_SPIN_S = 7200.0
@@ -129,7 +131,12 @@ def _add_votes(stall: Stall | None, sample: Sample) -> dict[int, tuple[Activity,
 def select_phase(stall: Stall, phases: Mapping[int, RankPhase]) -> RankPhase:
     """Returns the awaited ranks' phase; of several, the one with most time left."""
     awaited = [phases[rank] for rank in stall.awaited.ranks if rank in phases]
-    return max(awaited or phases.values(), key=lambda x: x.timeouts.overdue - x.age)
+    candidates = awaited or list(phases.values())
+    names = {phase.name for phase in candidates}
+    # Ranks that are further ahead in the start only wait for the others.
+    ahead = [name for name in timeouts.FIRST_PHASES if name in names][1:]
+    candidates = [phase for phase in candidates if phase.name not in ahead]
+    return max(candidates, key=lambda x: x.timeouts.overdue - x.age)
 
 
 def detect_hang(stall: Stall, phase: RankPhase, stall_alone: float) -> Hang | None:
@@ -146,6 +153,8 @@ def detect_hang(stall: Stall, phase: RankPhase, stall_alone: float) -> Hang | No
         return None
     if not _is_located(stall, phase):
         patience *= stall_alone
+        if limit is None and stall.awaited.activity != Activity.HOST:
+            patience *= DEVICE_MARGIN
     return Hang(phase.name, _describe_hang(stall, phase, idle), idle >= patience)
 
 

@@ -11,6 +11,8 @@ STARTUP = "start-up"
 COMPILATION = "compilation"
 FIRST_STEPS = "the first steps"
 """Until the step time is known."""
+FIRST_PHASES = STARTUP, COMPILATION, FIRST_STEPS
+"""In the order in which a rank goes through them."""
 UNDECLARED = "work between steps"
 """A rank computes or transfers data outside `Monitor.pause`."""
 AFTER_LOOP = "work after the loop"

@@ -25,12 +25,12 @@ from jaxlab.health.supervisor.phases.stall import (
     select_phase,
     update_stall,
 )
+from jaxlab.health.supervisor.phases.timeouts import FIRST_PHASES
 from jaxlab.health.types import DetectConfig, Diagnosis, JobStatus, Kind, Phase
 
 SAMPLES_UNTIL_OVERDUE = 10
 """`Timeouts.overdue` divided by this is the time between samples."""
 MAX_SAMPLE_INTERVAL_S = 60.0
-_FIRST_PHASES = timeouts.STARTUP, timeouts.COMPILATION, timeouts.FIRST_STEPS
 _PAUSE_NAMES = {Phase.CHECKPOINT: "checkpoint", Phase.EVALUATION: "evaluation"}
 
 
@@ -183,7 +183,7 @@ class PhaseTracker:
         """Times a phase until its last rank has left; ranks time their own pauses."""
         running: dict[str, float] = {}
         # Ranks that are further ahead only wait, so their time is not their phase's.
-        if name := next((x for x in _FIRST_PHASES if x in names.values()), None):
+        if name := next((x for x in FIRST_PHASES if x in names.values()), None):
             age = min(ages[rank] for rank in names if names[rank] == name)
             running[name] = max(age, self._running.get(name, 0.0))
         ended = {x: [age] for x, age in self._running.items() if x not in running}
@@ -193,7 +193,7 @@ class PhaseTracker:
             self._timed = history.append_lengths(self._timed, ended)
         if has_baseline and timeouts.STARTUP in self._timed:
             # These are over too, even if they fell between two reports.
-            self._timed = {name: [0.0] for name in _FIRST_PHASES} | self._timed
+            self._timed = {name: [0.0] for name in FIRST_PHASES} | self._timed
         pauses = [state["pauses"]["lengths"] for state in states if "pauses" in state]
         self._own = history.select_slowest([self._timed, *pauses])
         self.lengths = history.append_lengths(self._earlier, self._own)
