@@ -45,8 +45,8 @@ class Options:
 
     jobs: int = 1000
     """number of jobs with a hang, and of healthy ones"""
-    first: int = 10_000
-    """the first job's seed; the tests use lower ones"""
+    first: int = 20_000
+    """the first job's seed; the rules were developed on lower ones"""
     out: str = ""
     """file that keeps finished jobs, from which the benchmark resumes"""
 
