@@ -16,7 +16,7 @@ from typing import NamedTuple
 READ_ATTEMPTS = 10
 """Attempts to read a structure that the process is changing."""
 MAX_LIST_LENGTH = 4096
-"""A linked list with more threads or frames is cut; it may have become a cycle."""
+"""A linked list with more threads or frames is truncated; it may be a cycle."""
 MAX_READ_BYTES = 2**24
 """A larger size must have come from freed memory."""
 

@@ -12,7 +12,7 @@ and has three effects:
 
 The program is the rank's first Python process, or the descendant that joins the job if
 that one is only a launcher. Other processes, such as a loader's, never notify the
-agent. Each function that replaces something says why no hook can do its work.
+agent. Each function that replaces something explains why no hook can do its work.
 """
 
 from __future__ import annotations
