@@ -31,10 +31,10 @@ import numpy as np
 from benchmarks.common.report import print_report
 from jaxlab.research import improvement
 from jaxlab.research.experimentation import arms, preregistration, runner
-from jaxlab.research.manager.registry import PROTOCOL
 from jaxlab.research.statistics.attempts import fold_attempts
 from jaxlab.research.storage.journal import Event
 from jaxlab.research.storage.workspace import Workspace
+from jaxlab.research.study_format import LATEST
 from jaxlab.research.tool import Context
 from jaxlab.research.types import Arm, Ref
 from jaxlab.rl.algorithm.intervals import wilson_interval
@@ -86,7 +86,12 @@ def make_context(
         events.append(Event(len(events), 0.0, "loop", kind, data, "", ""))
         return events[-1]
 
-    options = {"alpha": ALPHA, "protocol": PROTOCOL, "led_by": "verbs", "keys": keys}
+    options = {
+        "alpha": ALPHA,
+        "protocol": LATEST.version,
+        "led_by": "verbs",
+        "keys": keys,
+    }
     return Context(workspace, "", "", options, record, lambda: events, record, bool)
 
 

@@ -3,10 +3,15 @@
 import dataclasses
 import re
 from collections.abc import Sequence
-from typing import Literal
+from pathlib import Path
+from typing import Any, Literal
 
 from jaxlab.errors import UserError
+from jaxlab.research.experimentation.fingerprint import program_fingerprint
+from jaxlab.research.experimentation.program_commands import resolve_program_arm
+from jaxlab.research.experimentation.program_schema import load_program
 from jaxlab.research.literature.related_work import Subject
+from jaxlab.research.types import Arm
 
 ALLOWED_ENV = re.compile(
     r"PATH|HOME|USER|LANG|LC_\w+|TZ|TMPDIR|PYTHONPATH|VIRTUAL_ENV|LD_LIBRARY_PATH"
@@ -43,3 +48,13 @@ def cited_keys(subjects: Sequence[Subject]) -> list[str]:
     """Returns the distinct keys that the subjects' sentences cite."""
     text = " ".join(s.known for s in subjects)
     return list(dict.fromkeys(re.findall(r"\{cite:([^{}]+)\}", text)))
+
+
+def resolve_program_file(path: Path, arm: Arm) -> dict[str, Any]:
+    """Resolves an arm of the program that a TOML file describes."""
+    return resolve_program_arm(load_program(path), arm)
+
+
+def hash_program_file(path: Path) -> str:
+    """Returns the fingerprint of the program that a TOML file describes."""
+    return program_fingerprint(load_program(path))

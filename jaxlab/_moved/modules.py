@@ -172,7 +172,7 @@ MODULES: dict[str, str] = {
     "jaxlab.research.plans": "jaxlab.research.experimentation.preregistration",
     "jaxlab.research.policy": "jaxlab.research.manager.rule_model",
     "jaxlab.research.process": "jaxlab.system.process",
-    "jaxlab.research.programs": "jaxlab.research.experimentation.external_programs",
+    "jaxlab.research.programs": "jaxlab.research.experimentation.program_schema",
     "jaxlab.research.questions": "jaxlab.research.ideation.question_parser",
     "jaxlab.research.readings": "jaxlab.research.experimentation.metric_parsers",
     "jaxlab.research.references": "jaxlab.research.literature.ingest",

@@ -1029,17 +1029,17 @@ NAMES: dict[str, dict[str, str]] = {
         "LONGEST": "MAX_LINES",
         "project": "find_project",
     },
-    "jaxlab.research.experimentation.external_programs": {
+    "jaxlab.research.experimentation.program_schema": {
         "KEPT": "RESERVED_NAMES",
         "KINDS": "METRIC_FORMATS",
         "LIMITED": "LIMIT_NAMES",
-        "MOST": "MAX_FILES",
+        "MOST": "jaxlab.research.experimentation.fingerprint:MAX_FILES",
         "PLACE": "jaxlab.research.experimentation.command_lines:PLACEHOLDER",
         "WORD": "jaxlab.research.experimentation.command_lines:SAFE_STRING",
-        "described": "resolve_program_arm",
+        "described": "jaxlab._legacy.research:resolve_program_file",
         "describes": "is_program_file",
-        "fingerprint": "program_fingerprint",
-        "launched": "program_launch_spec",
+        "fingerprint": "jaxlab._legacy.research:hash_program_file",
+        "launched": "jaxlab.research.experimentation.program_commands:program_launch_spec",
         "read": "load_program",
     },
     "jaxlab.research.experimentation.fingerprint": {

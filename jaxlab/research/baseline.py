@@ -12,20 +12,22 @@ from pathlib import Path
 from typing import Any
 
 from jaxlab.errors import ConfigError
-from jaxlab.research import improvement, memory
+from jaxlab.research import improvement, memory, study_format
 from jaxlab.research.experimentation import (
     by_hand,
-    external_programs,
     holdout_check,
+    program_commands,
+    program_files,
     program_inputs,
 )
-from jaxlab.research.manager.registry import PROTOCOL
+from jaxlab.research.experimentation.program_schema import load_program
 from jaxlab.research.patching import outputs, patches, untracked, working_tree
 from jaxlab.research.patching.repository import BASE, Repository
 from jaxlab.research.statistics import analysis, history
 from jaxlab.research.statistics.attempts import arm_name
 from jaxlab.research.storage.journal import open_journal
 from jaxlab.research.storage.workspace import REPOSITORY, Workspace, open_workspace
+from jaxlab.research.stored_plan import StoredPlan
 from jaxlab.research.tool import Context
 from jaxlab.research.types import ToolError
 from jaxlab.system import logs, package
@@ -44,7 +46,7 @@ def list_text_fields(folder: str | Path, config: str) -> set[str]:
     first_plan = normalize_path(folder) / "plans/1.json"
     with contextlib.suppress(ToolError, OSError, ValueError):  # the verb reports it
         if config.endswith(".toml"):
-            fields = external_programs.load_program(normalize_path(config)).fields
+            fields = load_program(normalize_path(config)).fields
         elif not config:
             resolved = json.loads(first_plan.read_text())["resolved"][arm_name(0)]
             fields = resolved["config"] if "program" in resolved else {}
@@ -71,7 +73,7 @@ def create_study(
     with open_journal(workspace.root / "journal.jsonl") as journal:
         options = {
             **{k: arguments[k] for k in _STUDY_OPTIONS if arguments[k] is not None},
-            "protocol": PROTOCOL,
+            study_format.OPTION: study_format.LATEST.version,
             **{"led_by": "verbs", "model": "external", "warnings": []},
             **{"arguments": arguments, "configs": [str(config)], "past": past},
         }
@@ -103,7 +105,7 @@ def run_baseline(context: Context) -> Json | None:
     warnings = list(context.options["warnings"])
     started = time.time_ns()
 
-    def accept(plan: Json) -> bool:
+    def accept(plan: StoredPlan) -> bool:
         for warning in _describe_stray_files(context, started):
             logger.warning(warning)
             warnings.append(warning)
@@ -134,7 +136,7 @@ def may_need_out_as_cwd(context: Context, error: ToolError) -> bool:
     resolved = plan["resolved"][arm_name(0)] if plan else {}
     if not {"program", "snapshot"} <= resolved.keys() or resolved["program"]["cwd"]:
         return False
-    has_own_folder = external_programs.name_out_folder(resolved["program"]) != "."
+    has_own_folder = program_commands.name_out_folder(resolved["program"]) != "."
     return has_own_folder and bool(_MISSING_FILE.search(str(error)))
 
 
@@ -159,7 +161,7 @@ def _describe_stray_files(context: Context, since_ns: int) -> Iterator[str]:
         )
 
 
-def _check_status(context: Context, plan: Json) -> None:
+def _check_status(context: Context, plan: StoredPlan) -> None:
     """Raises `ToolError` if a run failed; with a remedy for rejected arguments."""
     if not (error := improvement.find_error(context, plan, arm_name(0))):
         return
@@ -169,21 +171,23 @@ def _check_status(context: Context, plan: Json) -> None:
     result = analysis.read_result(context.workspace, run) or {}
     if program and result.get("rc") and context.workspace.exists(log):
         text = context.workspace.read_text(log)
-        if remedy := external_programs.suggest_remedy(Path(program["file"]), text):
+        if remedy := program_commands.suggest_remedy(
+            load_program(Path(program["file"])), text
+        ):
             error = f"{result['reason']}; {remedy}"
         else:
             error += f"; it ran `{_format_commands(context, plan)}`"
     raise ToolError(f"the baseline failed: {error}")
 
 
-def _format_commands(context: Context, plan: Json) -> str:
+def _format_commands(context: Context, plan: StoredPlan) -> str:
     """Returns the baseline's command line, as the user would type it."""
     folder = Path(context.options["baseline"]["config"]).parent
     resolved = plan["resolved"][arm_name(0)]
     return " && ".join(by_hand.format_program(resolved, folder, str(plan["seeds"][0])))
 
 
-def _learn_outputs(context: Context, plan: Json) -> list[str]:
+def _learn_outputs(context: Context, plan: StoredPlan) -> list[str]:
     """Records what the baseline wrote; returns the outputs that it started with."""
     resolved = plan["resolved"][arm_name(0)]
     if not {"program", "snapshot"} <= resolved.keys():
@@ -243,12 +247,11 @@ def _snapshot_project(
     patterns = []
     leftovers = []
     if config.suffix == ".toml":
-        measures = external_programs.load_program(config).measures
-        measures += map(glob.escape, external_programs.scoring_files(config))
+        program = load_program(config)
+        measures = [*program.measures]
+        measures += map(glob.escape, program_files.scoring_files(program))
         protected += [str(name), *(os.path.normpath(name.parent / m) for m in measures)]
-        patterns = sorted(
-            {*known_outputs, *external_programs.list_outputs(config, root)}
-        )
+        patterns = sorted({*known_outputs, *program_files.list_outputs(program, root)})
         leftovers = _select_leftovers(
             patches.project_files(root), patterns, root, config
         )
@@ -267,7 +270,7 @@ def _snapshot_project(
     }
 
 
-def _describe_inputs(context: Context, plan: Json) -> Iterator[str]:
+def _describe_inputs(context: Context, plan: StoredPlan) -> Iterator[str]:
     """Yields warnings about the ignored files that a program's runs lack or share."""
     resolved = plan["resolved"][arm_name(0)]
     if not {"program", "snapshot"} <= resolved.keys():

@@ -24,6 +24,7 @@ from jaxlab.research.review import old_scores
 from jaxlab.research.statistics import analysis, history, matched_budget
 from jaxlab.research.statistics.attempts import Attempt, arm_name, fold_attempts
 from jaxlab.research.storage.journal import canonical_json
+from jaxlab.research.stored_plan import StoredPlan
 from jaxlab.research.tool import Context, tool
 from jaxlab.research.types import Arm, Comparison, Plan, ToolError
 from jaxlab.system import logs
@@ -36,7 +37,7 @@ SAME_DATA = "on fresh seeds, with the same data"
 UNSEEN_DATA = "on fresh seeds and the holdout"
 WAITING = {"waiting": "a user's message is pending; then repeat this call"}
 Json = dict[str, Any]
-Accept = Callable[[Json], bool]
+Accept = Callable[[StoredPlan], bool]
 """Receives a pilot plan after its runs, and returns whether to record it as a try."""
 
 
@@ -88,7 +89,7 @@ def start_loop(
     )
     if (
         is_language_model
-        and arms.is_current(context.options)
+        and context.format.has_holdouts
         and not arms.has_holdout(defaults, metric)
     ):
         baseline = Arm(
@@ -110,7 +111,7 @@ def start_loop(
     return describe_loop(context) | {"baseline": result}
 
 
-def find_error(context: Context, plan: Json, arm: str) -> str:
+def find_error(context: Context, plan: StoredPlan, arm: str) -> str:
     """Returns the reason why one of an arm's runs failed, or ""."""
     return _measure(context, plan, arm).get("error", "")
 
@@ -182,7 +183,7 @@ def run_try(
         return None
     new, old = (_measure(context, body, arm.name) for arm in pair)
     if (
-        arms.is_current(context.options)
+        context.format.repeats_failed_runs
         and base.status == "done"
         and old["status"] in ("failed", "timeout")
     ):
@@ -229,7 +230,7 @@ def confirm(
     if candidate.n == reference.n:
         raise ToolError(f"try {candidate.n} would be tested against itself; try first")
     for bad in (a for a in (candidate, reference) if a.status != "done"):
-        if arms.is_current(context.options):
+        if context.format.repeats_failed_runs:
             raise ToolError(
                 f"try {bad.n} ended as {bad.status}; repeat or fix it first"
             )
@@ -250,7 +251,7 @@ def confirm(
     test = {"plan": number, "attempt": candidate.n, "against": reference.n}
     test |= {"found": verdict.found, "confirmed": is_gain}
     details = {}
-    if arms.is_current(context.options):
+    if context.format.has_holdouts:
         test["data"] = UNSEEN_DATA if "holdout" in plan else SAME_DATA
         if not history.passes_seed(plan):
             test["data"] = test["data"].replace("fresh seeds", "repeated runs")
@@ -388,9 +389,9 @@ def _run_pilot(
     return number if _run_plan(context, number) else None
 
 
-def _needs_retry(context: Context, plan: Json) -> bool:
+def _needs_retry(context: Context, plan: StoredPlan) -> bool:
     """Returns whether a plan has failed runs; earlier agents replay without a retry."""
-    is_allowed = arms.is_current(context.options) or "led_by" in context.options
+    is_allowed = context.format.repeats_failed_runs or "led_by" in context.options
     return is_allowed and bool(runner.failed_runs(context.workspace, plan))
 
 
@@ -413,7 +414,7 @@ def _register_test(
     (new, old) = (arm.name for arm in pair)
     resolved = (
         arms.resolve_arm(pair[1], context)
-        if arms.is_current(context.options)
+        if context.format.has_holdouts
         else {"config": {}}
     )
     has_holdout = arms.has_holdout(resolved, metric)
@@ -440,7 +441,7 @@ def _count_holdout_uses(context: Context) -> int:
     )
 
 
-def _iter_caveats(context: Context, plan: Json) -> Iterator[str]:
+def _iter_caveats(context: Context, plan: StoredPlan) -> Iterator[str]:
     """Yields the limits of a test's result."""
     if "holdout" not in plan:
         yield "without a holdout, a gain may only fit the data that selected the tries"
@@ -462,13 +463,13 @@ def _iter_caveats(context: Context, plan: Json) -> Iterator[str]:
 
 def _describe_budget(context: Context, number: int) -> Json:
     plan = preregistration.read_plan(context.workspace, number)
-    changes = arms.is_current(context.options) and history.budget_changes(
+    changes = context.format.measures_budgets and history.budget_changes(
         context.workspace, plan
     )
     return {"budget_change": changes} if changes else {}
 
 
-def _measure(context: Context, plan: Json, arm: str) -> Json:
+def _measure(context: Context, plan: StoredPlan, arm: str) -> Json:
     """Returns an arm's status, mean metric, values by seed and times in a plan."""
     workspace = context.workspace
     runs = plan["runs"][arm]
@@ -512,7 +513,7 @@ def _record_try(
     measured = {name: result[name] for name in ("status", "score", "step_seconds")}
     context.record("try", plan=plan, **fields, **measured, kept=kept)
     options = context.options
-    if arms.is_current(options) and not {"recorded", "led_by"} & options.keys():
+    if context.format.commits_tries and not {"recorded", "led_by"} & options.keys():
         try:
             update_repository(context)
         except ToolError as error:  # agents can vary settings without git
@@ -555,7 +556,7 @@ def _describe_data_change(context: Context, n: int) -> Json:
 
 def _list_changed_inputs(
     context: Context,
-    plan: Json,
+    plan: StoredPlan,
     arm: str,
     kinds: Sequence[str] = preregistration.ALL_INPUTS,
 ) -> list[str]:
@@ -568,7 +569,7 @@ def _list_changed_inputs(
     return preregistration.list_changed_inputs(context, plan, arm, kinds)
 
 
-def _has_unpatched_scorer(context: Context, plan: Json) -> bool:
+def _has_unpatched_scorer(context: Context, plan: StoredPlan) -> bool:
     """Returns whether the verbs must not reuse a plan, whose scores may be wrong."""
     is_wrong = any(map(old_scores.has_unpatched_scorer, plan["resolved"].values()))
     return is_wrong and arms.is_led_by_user(context.options)
@@ -611,7 +612,7 @@ def _check_seeds_matter(context: Context, goal: Json, pair: Sequence[Arm]) -> bo
         pair = [arm for arm in pair if analysis.ignores_seed(table[arm.name])]
         if not pair:
             return True
-    rows = ", or write `rows`" if arms.is_current(context.options) else ""
+    rows = ", or write `rows`" if context.format.has_holdouts else ""
     raise ToolError(
         f"{pair[0].name} has the same {goal['metric']} with {SEED_CHECKS[-1]} seeds, "
         "so a test would count one draw many times; make the program use its seed"

@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 from jaxlab.config_json import from_stored_dict, to_stored_dict
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.redaction import redact_tree, restore_tree
-from jaxlab.research import config_names, memory
+from jaxlab.research import config_names, memory, study_format
 from jaxlab.research.experimentation import arms
 from jaxlab.research.llm.client import (
     ModelOptions,
@@ -22,7 +22,6 @@ from jaxlab.research.llm.context import reply_text
 from jaxlab.research.manager import interventions
 from jaxlab.research.manager.driver import Driver, Gates, Settings, StudyOutcome
 from jaxlab.research.manager.registry import (
-    PROTOCOL,
     Registry,
     configure_registry,
     load_registry,
@@ -93,7 +92,7 @@ def run(
         raise ConfigError("the question is empty")
     check_model(model, settings.budget.usd)
     all_options = {
-        "protocol": PROTOCOL,
+        study_format.OPTION: study_format.LATEST.version,
         config_names.OPTION: list(shipped_configs()),
         **(options or {}),
         "model": _recorded_model_name(model),
@@ -189,7 +188,7 @@ def replay(
     settings = options_from_json(Settings, study.options["settings"])
     past = tuple(p["study"] for p in study.options["past"])
     options[config_names.OPTION] = list(config_names.listed_configs(study.options))
-    options.setdefault("protocol", 1)
+    options[study_format.OPTION] = study.format.version
     options["recorded"] = str(normalize_path(recorded).resolve())
     return run(
         study.question,

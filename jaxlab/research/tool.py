@@ -10,6 +10,7 @@ import docstring_parser
 
 from jaxlab.research.storage.journal import Event
 from jaxlab.research.storage.workspace import Workspace
+from jaxlab.research.study_format import StudyFormat, read_format
 from jaxlab.research.types import Ref, ToolError
 
 
@@ -43,6 +44,11 @@ class Context:
     """Returns True if a user message is pending, in which case the tool should return
     early. Long-running tools call it a few times a second. Raises `Interrupted` or
     `BudgetSpent`."""
+
+    @property
+    def format(self) -> StudyFormat:
+        """The study's format."""
+        return read_format(self.options)
 
 
 @dataclasses.dataclass(frozen=True)

@@ -7,14 +7,17 @@ from typing import Any
 
 from jaxlab.research import improvement
 from jaxlab.research.experimentation import (
-    external_programs,
     overridden_edits,
     preregistration,
+    program_files,
+    program_schema,
 )
+from jaxlab.research.experimentation.program_schema import load_program
 from jaxlab.research.patching import outputs, patches, untracked, working_tree
 from jaxlab.research.patching.repository import BASE, Entries, Repository
 from jaxlab.research.statistics import analysis
 from jaxlab.research.statistics.attempts import fold_attempts
+from jaxlab.research.stored_plan import StoredPlan
 from jaxlab.research.tool import Context
 from jaxlab.research.types import ToolError
 from jaxlab.system import logs
@@ -53,7 +56,7 @@ def try_working_tree(
     omitted: list[str] = []
     warnings = []
 
-    def accept(plan: Json) -> bool:
+    def accept(plan: StoredPlan) -> bool:
         if not _is_free_of_outputs(context, changes, plan):
             return False
         warnings.extend(_check_overridden(context, plan, base.patch, patch))
@@ -93,7 +96,7 @@ def read_changes(
     if config.suffix == ".toml":  # an earlier release recorded no outputs
         snapshot = context.workspace.root / patches.SNAPSHOT
         frozen = snapshot / config.relative_to(root)
-        patterns += external_programs.list_outputs(frozen, snapshot)
+        patterns += program_files.list_outputs(load_program(frozen), snapshot)
         patterns += _find_other_outputs(context, root)
     repository = Repository(context.workspace)
     protected = context.options["protected"]
@@ -130,7 +133,9 @@ def describe_protected(context: Context, omitted: Sequence[str]) -> Iterator[str
         )
 
 
-def _is_free_of_outputs(context: Context, changes: Collection[str], plan: Json) -> bool:
+def _is_free_of_outputs(
+    context: Context, changes: Collection[str], plan: StoredPlan
+) -> bool:
     """Records a try's new outputs; returns whether its code holds none of them."""
     candidate = plan["arms"][0]["name"]
     known = outputs.list_patterns(context.events())
@@ -151,7 +156,9 @@ def _is_free_of_outputs(context: Context, changes: Collection[str], plan: Json) 
     return not leftovers
 
 
-def _check_overridden(context: Context, plan: Json, old: str, new: str) -> list[str]:
+def _check_overridden(
+    context: Context, plan: StoredPlan, old: str, new: str
+) -> list[str]:
     """Returns a warning for each field whose default is edited between two patches.
 
     Raises `ToolError` if the scores are also equal, since the idea has then not run.
@@ -160,7 +167,7 @@ def _check_overridden(context: Context, plan: Json, old: str, new: str) -> list[
     resolved = plan["resolved"][candidate]
     if "program" not in resolved:
         return []
-    fields = resolved["config"].keys() - {"type", *external_programs.RESERVED_NAMES}
+    fields = resolved["config"].keys() - {"type", *program_schema.RESERVED_NAMES}
     lines = working_tree.list_changed_lines(Repository(context.workspace), old, new)
     files = overridden_edits.find_overridden(sorted(fields), lines)
     warnings = [

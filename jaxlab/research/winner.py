@@ -12,14 +12,16 @@ from jaxlab.research import improvement, tree_tries
 from jaxlab.research.experimentation import (
     by_hand,
     code_tools,
-    external_programs,
     preregistration,
+    program_files,
 )
+from jaxlab.research.experimentation.program_schema import load_program
 from jaxlab.research.patching import merging, outputs, patches, untracked
 from jaxlab.research.patching.repository import BASE, Repository, compare_entries
 from jaxlab.research.review import old_scores
 from jaxlab.research.statistics import analysis, history
 from jaxlab.research.statistics.attempts import Attempt, fold_attempts
+from jaxlab.research.stored_plan import StoredPlan
 from jaxlab.research.tool import Context
 from jaxlab.research.types import ToolError
 from jaxlab.system.files import write_text
@@ -92,7 +94,7 @@ def _list_settings(attempt: Attempt) -> Json:
     return {name: value for name, value in attempt.overrides.items() if name != "patch"}
 
 
-def _find_start_folder(context: Context, plan: Json, winner: Attempt) -> Path:
+def _find_start_folder(context: Context, plan: StoredPlan, winner: Attempt) -> Path:
     """Returns a program's folder, or the one in which jaxlab's trainer was started."""
     if "snapshot" in context.options:
         tree_tries.find_root(context)
@@ -135,7 +137,7 @@ def _merge_code(
 
 
 def _prepare_set_aside(
-    context: Context, plan: Json, winner: Attempt, folder: Path
+    context: Context, plan: StoredPlan, winner: Attempt, folder: Path
 ) -> list[str]:
     """Returns the command, if any, that lets a run start without earlier outputs.
 
@@ -149,7 +151,7 @@ def _prepare_set_aside(
     stored = repository.read_tree(repository.apply(winner.patch)).keys()
     written = outputs.read_written(context.workspace, plan["runs"][winner.arm]) - stored
     frozen = context.workspace.root / patches.SNAPSHOT / config.relative_to(root)
-    data = [folder / path for path in external_programs.data_paths(frozen)]
+    data = [folder / path for path in program_files.data_paths(load_program(frozen))]
     program = plan["resolved"][winner.arm]["program"]
     results = {folder / program["metrics"], folder / program.get("rows", "")}
     patterns = outputs.list_patterns(context.events())
@@ -174,7 +176,7 @@ def _prepare_set_aside(
 
 
 def _format_commands(
-    plan: Json, winner: Attempt, folder: Path, seed: str, name: str
+    plan: StoredPlan, winner: Attempt, folder: Path, seed: str, name: str
 ) -> list[str]:
     resolved = plan["resolved"][winner.arm]
     if "program" in resolved:
@@ -203,7 +205,7 @@ def _format_script(
 
 
 def _iter_warnings(
-    context: Context, attempts: Sequence[Attempt], winner: Attempt, plan: Json
+    context: Context, attempts: Sequence[Attempt], winner: Attempt, plan: StoredPlan
 ) -> Iterator[str]:
     """Yields why the gain is uncertain, or the command may score otherwise."""
     incumbent = improvement.select_try(attempts, None)

@@ -10,7 +10,7 @@ import sys
 import pytest
 
 from jaxlab import research
-from jaxlab.research.experimentation import external_programs
+from jaxlab.research.experimentation import program_commands
 from jaxlab.research.llm import images
 from jaxlab.research.llm.client import ReplayMiss
 from jaxlab.research.review.verify import verify
@@ -100,7 +100,7 @@ def test_shipped_program_gives_the_recorded_loss(tmp_path):
     run = plan["runs"]["cosine"][0]
     program = plan["resolved"]["cosine"]["program"] | {"file": EXAMPLE / "fit.toml"}
     config = workspace.read_json(f"runs/{run}/run.json")
-    launch = external_programs.program_launch_spec(program, config, tmp_path)
+    launch = program_commands.program_launch_spec(program, config, tmp_path)
     output = subprocess.check_output(
         [sys.executable, *launch["command"][1:]], text=True
     )

@@ -10,7 +10,12 @@ import pytest
 from jaxlab.commands import research as command
 from jaxlab.errors import UserError
 from jaxlab.research import verbs
-from jaxlab.research.experimentation import by_hand, external_programs, overridden_edits
+from jaxlab.research.experimentation import (
+    by_hand,
+    overridden_edits,
+    program_commands,
+)
+from jaxlab.research.experimentation.program_schema import load_program
 from jaxlab.research.types import Arm, ToolError
 from tests.research.support.projects import (
     describe_program,
@@ -23,15 +28,15 @@ needs_research = pytest.mark.requires("scipy", "matplotlib", "typst")
 def resolve(folder, toml, script="", is_trusted=True, **overrides):
     (folder / "fit.py").write_text(script)
     (path := folder / "fit.toml").write_text(toml)
-    return external_programs.resolve_program_arm(
-        path, Arm("a", str(path), overrides), is_trusted
+    return program_commands.resolve_program_arm(
+        load_program(path), Arm("a", str(path), overrides), is_trusted
     )
 
 
 def list_arguments(resolved):
     """Returns the arguments behind the script of a run with the seed 7."""
     config = resolved["config"] | {"seed": 7}
-    launch = external_programs.program_launch_spec(resolved["program"], config, Path())
+    launch = program_commands.program_launch_spec(resolved["program"], config, Path())
     return launch["command"][2:]
 
 

@@ -15,6 +15,7 @@ from jaxlab.research.statistics import alpha_spending, analysis
 from jaxlab.research.statistics.attempts import Attempt, fold_attempts
 from jaxlab.research.storage.journal import Event, read_journal
 from jaxlab.research.storage.workspace import Workspace
+from jaxlab.research.stored_plan import StoredPlan
 from jaxlab.research.types import ToolError
 
 Json = dict[str, Any]
@@ -71,7 +72,7 @@ def _describe_until(ws: Workspace, index: int, hash: str) -> Json:
     return loop
 
 
-def _has_same_data(test: Json, pilot: Json) -> bool:
+def _has_same_data(test: StoredPlan, pilot: StoredPlan) -> bool:
     """Returns whether an arm of a program had the same inputs in two plans."""
     for arm in test["resolved"].keys() & pilot["resolved"].keys():
         before, now = (read_hashes(plan["resolved"][arm]) for plan in (test, pilot))
@@ -97,7 +98,7 @@ def _format_settings(settings: Json) -> list[str]:
 
 
 def _compare_with_parent(
-    ws: Workspace, plan: Json, attempt: Attempt, attempts: Sequence[Attempt]
+    ws: Workspace, plan: StoredPlan, attempt: Attempt, attempts: Sequence[Attempt]
 ) -> Json:
     """Returns the difference from the parent's runs on the same seeds and data."""
     difference = None
@@ -110,7 +111,7 @@ def _compare_with_parent(
     return {"difference": difference, "runs": runs, "reason": "".join(reasons[:1])}
 
 
-def _measure_test(ws: Workspace, plan: Json) -> Json:
+def _measure_test(ws: Workspace, plan: StoredPlan) -> Json:
     """Returns a test's difference and interval, as `confirm` computes them."""
     design = {
         "alpha": plan["alpha"],

@@ -18,7 +18,12 @@ from pathlib import Path
 from typing import Any
 
 from jaxlab.research.config_names import unlisted_configs
-from jaxlab.research.experimentation import external_programs, program_inputs
+from jaxlab.research.experimentation import (
+    program_commands,
+    program_files,
+    program_inputs,
+    program_schema,
+)
 from jaxlab.research.experimentation.environment import (
     import_prefix,
     passed_secrets,
@@ -30,12 +35,15 @@ from jaxlab.research.experimentation.fingerprint import (
     TRAINER,
     code_fingerprint,
     library_versions,
+    program_fingerprint,
 )
 from jaxlab.research.experimentation.metric_parsers import OUTPUT
+from jaxlab.research.experimentation.program_schema import load_program
 from jaxlab.research.patching import outputs, patches, untracked
 from jaxlab.research.patching.repository import Repository
 from jaxlab.research.storage.journal import canonical_json, hash_json
 from jaxlab.research.storage.workspace import Workspace
+from jaxlab.research.stored_plan import Resolution
 from jaxlab.research.tool import Context
 from jaxlab.research.types import Arm, ToolError
 from jaxlab.system import package
@@ -48,11 +56,6 @@ FORBIDDEN_FIELDS = re.compile(
 )
 FIELD_LIMITS = {"steps": 10**7, "batch": 2**16, "length": 2**20, "accumulate": 2**12}
 HOLDOUT_FRACTION = "evaluate.holdout_fraction"
-
-
-def is_current(options: Mapping[str, Any]) -> bool:
-    """Returns whether a study has holdouts and repeats failed runs, as new ones do."""
-    return options.get("protocol", 1) >= 3
 
 
 def is_led_by_user(options: Mapping[str, Any]) -> bool:
@@ -78,7 +81,7 @@ def has_rows(resolved: Mapping[str, Any], metric: str, on_holdout: bool) -> bool
     return is_final and "rows" in program and metric == program["metric"]
 
 
-def plan_code_hash(plan: dict[str, Any]) -> str:
+def plan_code_hash(plan: Resolution) -> str:
     """Returns the hash of the code behind a plan's `trainer` and `resolved` arms."""
     trainer = Path(plan["trainer"])
     resolved = plan["resolved"].values()
@@ -88,7 +91,7 @@ def plan_code_hash(plan: dict[str, Any]) -> str:
         platforms = os.environ.get("JAX_PLATFORMS", "")
         return hash_json({"snapshot": pinned[0], "versions": versions, "on": platforms})
     program_files = sorted({a["program"]["file"] for a in resolved if "program" in a})
-    hashes = [external_programs.program_fingerprint(Path(f)) for f in program_files]
+    hashes = [program_fingerprint(load_program(Path(f))) for f in program_files]
     arms = [a for a in resolved if "program" not in a]
     if hashes and arms:
         hashes.append(_trainer_code_hash(trainer, arms))
@@ -299,14 +302,15 @@ def _launch_program(
     relative_file = Path(program["file"]).relative_to(project.get("tree", root))
     file = (tree or root) / relative_file
     live_folder = (root / relative_file).parent  # in the working tree, not in its copy
-    external_programs.remove_stale_bytecode(file)
+    loaded = load_program(file)
+    program_files.remove_stale_bytecode(loaded)
     program = program | {"file": str(file)}
     in_place = "hash" in project  # under the verbs, it runs as it would by hand
-    launch = external_programs.program_launch_spec(program, config, folder, in_place)
+    launch = program_commands.program_launch_spec(program, config, folder, in_place)
     launch |= {"links": {}, "in_place": in_place}
     if not in_place and not program["cwd"]:
-        launch["links"] = external_programs.input_links(file, live_folder)
-    data = [live_folder / path for path in external_programs.data_paths(file)]
+        launch["links"] = program_files.input_links(loaded, live_folder)
+    data = [live_folder / path for path in program_files.data_paths(loaded)]
     return launch, data
 
 
@@ -367,7 +371,7 @@ def resolve_arm(arm: Arm, context: Context) -> dict[str, Any]:
     """Resolves an arm to its full `config` and `data` by a dry run of the trainer.
 
     If the config's model or optimizer is defined outside jaxlab, `code` is its file.
-    Arms of a TOML program go to `external_programs.resolve_program_arm`. Raises
+    Arms of a TOML program go to `program_commands.resolve_program_arm`. Raises
     `ToolError` if the config or a field is not allowed, or the trainer rejects it.
     """
     if "patch" in arm.overrides:
@@ -375,7 +379,7 @@ def resolve_arm(arm: Arm, context: Context) -> dict[str, Any]:
     else:
         resolved = _resolve_in_copy(arm, context, "")
     if "program" in resolved and (
-        is_current(context.options) or is_led_by_user(context.options)
+        context.format.isolates_runs or is_led_by_user(context.options)
     ):
         resolved["outputs"] = outputs.list_baseline_patterns(context.events())
     return resolved
@@ -403,7 +407,9 @@ def _resolve_config(
 ) -> dict[str, Any]:
     if path.suffix == ".toml":
         is_trusted = is_led_by_user(options)
-        resolved = external_programs.resolve_program_arm(path, arm, is_trusted)
+        resolved = program_commands.resolve_program_arm(
+            load_program(path), arm, is_trusted
+        )
         if options.get("out_is_cwd"):
             resolved["program"]["out"] = "."
         return resolved
@@ -494,7 +500,7 @@ def shipped_configs() -> list[Path]:
 def configs_by_name() -> dict[str, Path]:
     """Returns `shipped_configs` by name; a renamed config has both of its names."""
     folder = CHECKOUT / "configs"
-    programs = filter(external_programs.is_program_file, folder.glob("*.toml"))
+    programs = filter(program_schema.is_program_file, folder.glob("*.toml"))
     local = [*folder.glob("*.py"), *programs]
     by_name = {path.stem: path for path in sorted(local)}
     return package.shipped_configs(aliases=True) | by_name
@@ -510,7 +516,7 @@ def mentioned_files(text: str) -> list[str]:
     for word in re.findall(r"[\w./-]{0,200}\w", text):
         path = Path(word)
         path = path if path.suffix in (".py", ".toml") else Path(f"{path}.toml")
-        is_config = path.suffix == ".py" or external_programs.is_program_file(path)
+        is_config = path.suffix == ".py" or program_schema.is_program_file(path)
         if is_config and path.is_file() and path.resolve() not in shipped:
             paths.append(str(path.resolve()))
     return list(dict.fromkeys(paths))

@@ -9,7 +9,12 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from jaxlab.research.experimentation import arms, command_lines, external_programs
+from jaxlab.research.experimentation import (
+    arms,
+    command_lines,
+    program_commands,
+    program_files,
+)
 
 EARLIER = ".earlier-outputs"
 """The folder for outputs that a program could otherwise resume from, or score."""
@@ -24,7 +29,7 @@ def format_program(resolved: Mapping[str, Any], folder: Path, seed: str) -> list
     cwd = folder / program["cwd"]
 
     def locate(word: str) -> str:
-        path = external_programs.absolute_if_file(word, folder)
+        path = program_files.absolute_if_file(word, folder)
         return word if path == word or cwd == folder else os.path.relpath(path, cwd)
 
     values = {
@@ -33,7 +38,7 @@ def format_program(resolved: Mapping[str, Any], folder: Path, seed: str) -> list
     }
     values |= {"seed": seed, "out": '"$PWD"'}
     commands = [f"cd {shlex.quote(program['cwd'])}"] if program["cwd"] else []
-    out = os.path.relpath(folder / external_programs.name_out_folder(program), cwd)
+    out = os.path.relpath(folder / program_commands.name_out_folder(program), cwd)
     used = command_lines.list_placeholders([*stages["words"], *stages["score"]])
     if out != "." and "out" in used:
         values["out"] = f'"$PWD"/{shlex.quote(out)}'

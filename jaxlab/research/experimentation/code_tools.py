@@ -8,8 +8,13 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from jaxlab.research.experimentation import arms, environment, external_programs
+from jaxlab.research.experimentation import (
+    arms,
+    environment,
+    program_files,
+)
 from jaxlab.research.experimentation.fingerprint import TRAINER
+from jaxlab.research.experimentation.program_schema import load_program
 from jaxlab.research.patching import patches, stacking, untracked
 from jaxlab.research.tool import Context, Result, tool
 from jaxlab.research.types import ToolError
@@ -77,7 +82,7 @@ def propose_patch(
     workspace = context.workspace
     root, protected = find_project(context, of or _only_program(context))
     is_editable = None
-    if arms.is_current(context.options):
+    if context.format.protects_scorer:
         is_editable = patches.editable(protected)
     has_diff = bool(diff.strip())
     if bool(edits) == has_diff:
@@ -157,7 +162,7 @@ def _test_patch(
 def _only_program(context: Context) -> str:
     """Returns the program that a study is about, or "" unless it is exactly one."""
     configs = context.options.get("configs", ())
-    is_default = context.options.get("protocol", 1) >= 2 and len(configs) == 1
+    is_default = context.format.shares_code and len(configs) == 1
     return configs[0] if is_default and configs[0].endswith(".toml") else ""
 
 
@@ -178,9 +183,10 @@ def find_project(context: Context, of: str) -> tuple[Path, tuple[str, ...]]:
         return find_project(context, "")
     root = patches.repository_root(path)
     folder = path.parent.relative_to(root)
-    measures = external_programs.load_program(path).measures
-    if arms.is_current(context.options):
-        measures += external_programs.scoring_files(path)
+    program = load_program(path)
+    measures = [*program.measures]
+    if context.format.protects_scorer:
+        measures += program_files.scoring_files(program)
     protected = (str(folder / name) for name in measures)
     return root, (*patches.PACKAGE_RULES, str(path.relative_to(root)), *protected)
 

@@ -6,7 +6,12 @@ import os
 import platform
 from pathlib import Path
 
+from jaxlab.research.experimentation.command_lines import format_value
+from jaxlab.research.experimentation.input_hashes import hash_file
+from jaxlab.research.experimentation.program_files import absolute_if_file, match_files
+from jaxlab.research.experimentation.program_schema import Program, list_arguments
 from jaxlab.research.storage.journal import canonical_json
+from jaxlab.research.types import ToolError
 from jaxlab.system.package import PACKAGE, installed_versions
 
 TRAINER = PACKAGE / "commands/train.py"
@@ -21,6 +26,8 @@ LANGUAGE_MODEL = (
 """The parts of jaxlab that affect a language-model run's results."""
 NEVER_HASHED = ("research", "configs")
 """Parts that affect no run's results; the run id hashes the config separately."""
+MAX_FILES = 5_000
+"""The most files to hash; more than that are data, which `files` should not match."""
 # Base of relative paths: the checkout, or the working directory for an installed wheel.
 CHECKOUT = Path.cwd() if (PACKAGE / "configs").is_dir() else PACKAGE.parent
 
@@ -52,3 +59,24 @@ def library_versions() -> dict[str, str]:
     """Returns the versions of the numerical libraries."""
     libraries = "jax", "jaxlib", "flax", "optax", "numpy", "grain", "tokenizers"
     return installed_versions(libraries)
+
+
+def program_fingerprint(program: Program) -> str:
+    """Hashes a program's file names and contents; `ToolError` above `MAX_FILES`."""
+    sha = hashlib.sha256()
+    argv = list_arguments(program)
+    argv += map(format_value, program.fields.values())
+    named = {
+        Path(p) for a in argv if (p := absolute_if_file(a, program.path.parent)) != a
+    }
+    files = sorted({program.path, *named, *match_files(program, program.path.parent)})
+    if len(files) > MAX_FILES:
+        raise ToolError(
+            f"{program.path.name}: more than {MAX_FILES} files fit {program.files}; "
+            "name what decides its numbers, such as "
+            'files = ["fit.py", "lib/*.py"]'
+        )
+    for file in files:
+        name = os.path.relpath(file, program.path.parent)
+        sha.update(f"{name}\0{hash_file(file)}\0".encode())
+    return sha.hexdigest()

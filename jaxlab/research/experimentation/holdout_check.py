@@ -13,6 +13,7 @@ from typing import Any
 
 from jaxlab.research.experimentation import runner
 from jaxlab.research.statistics import alpha_spending, analysis, grouped
+from jaxlab.research.stored_plan import StoredPlan
 from jaxlab.research.tool import Context
 from jaxlab.research.types import ToolError
 from jaxlab.system import logs
@@ -24,7 +25,7 @@ _NUMBER = re.compile(
 )
 
 
-def check_holdout(context: Context, plan: Mapping[str, Any], arm: str) -> list[str]:
+def check_holdout(context: Context, plan: StoredPlan, arm: str) -> list[str]:
     """Runs the holdout command on an arm's first run, and returns warnings on its rows.
 
     Raises `ToolError` if the command fails.
@@ -61,7 +62,7 @@ def _describe_rows(
 
 
 def _run_holdout(
-    context: Context, plan: Mapping[str, Any], arm: str, trained: Path | None
+    context: Context, plan: StoredPlan, arm: str, trained: Path | None
 ) -> dict[str, Any]:
     """Returns a discarded run's result; `trained` has the outputs of its training."""
     workspace = context.workspace

@@ -23,6 +23,7 @@ from jaxlab.research.statistics import (
 )
 from jaxlab.research.storage.journal import Event, canonical_json
 from jaxlab.research.storage.workspace import Workspace
+from jaxlab.research.stored_plan import Plans, Resolution, StoredPlan
 from jaxlab.research.tool import Context, Result, tool
 from jaxlab.research.types import Arm, Comparison, Plan, Ref, ToolError
 
@@ -36,7 +37,7 @@ ADDED_KEYS = ("rules", "before")
 """Keys that registration adds to a proposed plan."""
 
 
-def iter_runs(plan: dict[str, Any]) -> Iterator[tuple[int, str, str]]:
+def iter_runs(plan: StoredPlan) -> Iterator[tuple[int, str, str]]:
     """Yields (seed index, arm, run id) for a registered plan, in seed order."""
     for i, _ in enumerate(plan["seeds"]):
         for arm in plan["arms"]:
@@ -74,11 +75,11 @@ def register(context: Context, plan: Plan, why: str | None = None) -> Result:
     return _registration_result(context, n)
 
 
-def _proposed_fields(body: dict[str, Any]) -> dict[str, Any]:
+def _proposed_fields(body: StoredPlan) -> dict[str, Any]:
     return {name: value for name, value in body.items() if name not in ADDED_KEYS}
 
 
-def _recorded_plan(context: Context, plan: Plan) -> dict[str, Any] | None:
+def _recorded_plan(context: Context, plan: Plan) -> StoredPlan | None:
     """In a replay, returns the matching recorded plan, with its original run ids."""
     if "recorded" not in context.options:
         return None
@@ -102,7 +103,7 @@ def _resolve_with_data(arm: Arm, context: Context) -> dict[str, Any]:
 
 
 def list_changed_inputs(
-    context: Context, plan: dict[str, Any], name: str, kinds: Sequence[str] = ALL_INPUTS
+    context: Context, plan: StoredPlan, name: str, kinds: Sequence[str] = ALL_INPUTS
 ) -> list[str]:
     """Returns the inputs of a plan's arm that have changed since its registration."""
     stored = plan["resolved"][name]
@@ -122,7 +123,7 @@ def list_changed_inputs(
     ]
 
 
-def _resolve_plan(context: Context, plan: Plan) -> dict[str, Any]:
+def _resolve_plan(context: Context, plan: Plan) -> StoredPlan:
     resolved = {arm.name: _resolve_with_data(arm, context) for arm in plan.arms}
     if plan.comparisons and plan.metric == "eval/loss":
         for info in resolved.values():  # see `jaxlab.inference.scoring`
@@ -132,7 +133,7 @@ def _resolve_plan(context: Context, plan: Plan) -> dict[str, Any]:
         info |= {"holdout": True, "rescore": "program" not in info}
         info["data"] = {"holdout": info["data"]}  # so that the runs have other ids
     trainer = trainer_path(context.options)
-    resolution = {"trainer": str(trainer), "resolved": resolved}
+    resolution: Resolution = {"trainer": str(trainer), "resolved": resolved}
     code = plan_code_hash(resolution)
     body: dict[str, Any] = dataclasses.asdict(plan) | resolution
     for name in ("why", "holdout"):
@@ -369,7 +370,7 @@ def with_alpha(context: Context, plan: Plan, alpha: float | None) -> Plan:
     return updated
 
 
-def _find_registered(plans: dict[int, dict[str, Any]], plan: Plan) -> Plan | None:
+def _find_registered(plans: Plans, plan: Plan) -> Plan | None:
     """Returns `plan` with its stored alpha if it was registered before a crash."""
     for other in plans.values():
         candidate = dataclasses.replace(plan, alpha=other["alpha"])
@@ -379,7 +380,7 @@ def _find_registered(plans: dict[int, dict[str, Any]], plan: Plan) -> Plan | Non
     return None
 
 
-def _all_plans(context: Context) -> dict[int, dict[str, Any]]:
+def _all_plans(context: Context) -> Plans:
     numbers = registration_events(context.events())
     return {n: read_plan(context.workspace, n) for n in numbers}
 
@@ -401,9 +402,7 @@ def registration_events(events: Sequence[Event]) -> dict[int, Event]:
     return {event.data["n"]: event for event in events if event.kind in kinds}
 
 
-def active_plans(
-    workspace: Workspace, events: Sequence[Event]
-) -> dict[int, dict[str, Any]]:
+def active_plans(workspace: Workspace, events: Sequence[Event]) -> Plans:
     """Returns the question's plans that no amendment has replaced, by number."""
     question = events[0].data["question"] if events else ""
     registrations = registration_events(events)
@@ -427,7 +426,7 @@ def _from_dict(cls: Callable[..., Any], fields: object, label: str) -> Any:
         raise ToolError(f"{label} {fields!r}: {error}") from None
 
 
-def read_plan(workspace: Workspace, n: int) -> dict[str, Any]:
+def read_plan(workspace: Workspace, n: int) -> StoredPlan:
     """Returns plan `n` with its resolved configs and run ids, or raises `ToolError`."""
     if not workspace.exists(f"plans/{n}.json"):
         raise ToolError(f"there is no plan {n}")

@@ -10,7 +10,12 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from jaxlab.research.experimentation import external_programs, input_hashes, scorers
+from jaxlab.research.experimentation import (
+    input_hashes,
+    program_files,
+    scorers,
+)
+from jaxlab.research.experimentation.program_schema import load_program
 from jaxlab.research.patching import outputs, patches, untracked
 from jaxlab.research.types import ToolError
 
@@ -21,7 +26,9 @@ def list_declared(resolved: Mapping[str, Any]) -> list[Path]:
     root, live = _locate(resolved)
     data = list_data(file, live)
     patterns = resolved.get("outputs") or []
-    declared = external_programs.declared_inputs(file, live, resolved["config"])
+    declared = program_files.declared_inputs(
+        load_program(file), live, resolved["config"]
+    )
     return [
         path
         for path in map(_normalize, declared)
@@ -32,7 +39,9 @@ def list_declared(resolved: Mapping[str, Any]) -> list[Path]:
 
 def list_data(file: Path, live: Path) -> list[Path]:
     """Returns the `data` of the TOML `file`, whose folder in the project is `live`."""
-    return [_normalize(live / path) for path in external_programs.data_paths(file)]
+    return [
+        _normalize(live / path) for path in program_files.data_paths(load_program(file))
+    ]
 
 
 def hash_data(resolved: Mapping[str, Any]) -> input_hashes.Hashes:
@@ -68,7 +77,8 @@ def list_guarded(resolved: Mapping[str, Any], tree: Path) -> list[str]:
     folder = live.relative_to(root)
     file = tree / folder / Path(resolved["program"]["file"]).name
     names = [
-        os.path.normpath(folder / n) for n in external_programs.scoring_files(file)
+        os.path.normpath(folder / n)
+        for n in program_files.scoring_files(load_program(file))
     ]
     if (patterns := resolved.get("outputs")) is not None:
         names = [name for name in names if not outputs.find_output(name, patterns)]

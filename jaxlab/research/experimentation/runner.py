@@ -14,7 +14,7 @@ import shutil
 import subprocess
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Protocol, runtime_checkable
 
@@ -24,11 +24,11 @@ from jaxlab.research import memory
 from jaxlab.research.experimentation import (
     arms,
     environment,
-    external_programs,
     fork_server,
     input_hashes,
     preregistration,
     program_inputs,
+    program_schema,
     ray_executor,
     worker,
 )
@@ -38,6 +38,7 @@ from jaxlab.research.patching.repository import Repository
 from jaxlab.research.statistics import analysis, hypothesis_tests
 from jaxlab.research.storage.journal import hash_json
 from jaxlab.research.storage.workspace import Workspace
+from jaxlab.research.stored_plan import StoredPlan
 from jaxlab.research.tool import Context, Result, tool
 from jaxlab.research.types import Stopped, ToolError
 from jaxlab.system import logs, package, process
@@ -194,7 +195,7 @@ def run_plan(context: Context, plan: int) -> Result:
     Args:
         plan: the plan's number.
     """
-    return execute_plan(context, plan, retry=arms.is_current(context.options))
+    return execute_plan(context, plan, retry=context.format.repeats_failed_runs)
 
 
 def execute_plan(context: Context, plan: int, retry: bool = False) -> Result:
@@ -226,7 +227,7 @@ def execute_plan(context: Context, plan: int, retry: bool = False) -> Result:
     return Result(value, tuple(refs))
 
 
-def failed_runs(workspace: Workspace, plan: dict[str, Any]) -> list[str]:
+def failed_runs(workspace: Workspace, plan: StoredPlan) -> list[str]:
     """Returns a plan's runs whose failure may pass, which divergence does not."""
     runs = [run for _, _, run in preregistration.iter_runs(plan)]
     return [
@@ -236,7 +237,7 @@ def failed_runs(workspace: Workspace, plan: dict[str, Any]) -> list[str]:
     ]
 
 
-def _find_sporadic(workspace: Workspace, plan: dict[str, Any]) -> list[str]:
+def _find_sporadic(workspace: Workspace, plan: StoredPlan) -> list[str]:
     """Returns the runs that failed for the first time, in arms with a finished run."""
     statuses = analysis.run_statuses(workspace, plan)
     return [
@@ -261,7 +262,7 @@ def _next_failure(workspace: Workspace, run: str) -> str:
     return f"failed/{run}-{len([*workspace.root.glob(f'failed/{run}-*')]) + 1}"
 
 
-def _failure_reasons(workspace: Workspace, plan: dict[str, Any]) -> dict[str, str]:
+def _failure_reasons(workspace: Workspace, plan: StoredPlan) -> dict[str, str]:
     reasons = {}
     for _, arm, run in preregistration.iter_runs(plan):
         status = analysis.run_status(workspace, plan, run)
@@ -278,7 +279,7 @@ def _failure_reasons(workspace: Workspace, plan: dict[str, Any]) -> dict[str, st
 def run_all(
     context: Context,
     number: int,
-    plan: dict[str, Any],
+    plan: StoredPlan,
     wanted: Sequence[tuple[int, str, str]],
 ) -> bool:
     """Executes the unfinished runs in `wanted`, each (seed index, arm, run id).
@@ -356,7 +357,7 @@ def _start_run(
     context: Context,
     backend: Executor,
     number: int,
-    plan: dict[str, Any],
+    plan: StoredPlan,
     item: tuple[int, str, str],
     gpus: dict[str, str],
 ) -> None:
@@ -384,7 +385,7 @@ def _start_run(
 
 def prepare_run(
     context: Context,
-    plan: Mapping[str, Any],
+    plan: StoredPlan,
     resolved: dict[str, Any],
     seed: int,
     name: str,
@@ -429,7 +430,7 @@ def prepare_run(
             config,
             folder,
             tree,
-            arms.is_current(context.options),
+            context.format.isolates_runs,
         )
     if spec.get("sandboxed"):  # a model's code receives no secrets
         spec["unset"] = environment.passed_secrets(context.options)
@@ -468,7 +469,7 @@ def _reset_work(work: Path, out: Path) -> None:
     if out == work:
         work.mkdir(parents=True)
     else:
-        if out.name == external_programs.OUT_FOLDER:  # the user may have committed one
+        if out.name == program_schema.OUT_FOLDER:  # the user may have committed one
             shutil.rmtree(out, ignore_errors=True)
             out.mkdir()
         work.symlink_to(out.relative_to(work.parent))

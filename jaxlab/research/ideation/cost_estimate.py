@@ -19,6 +19,7 @@ import numpy as np
 from jaxlab.research.experimentation import preregistration, runner
 from jaxlab.research.statistics import alpha_spending, analysis, hypothesis_tests
 from jaxlab.research.storage.journal import read_journal
+from jaxlab.research.stored_plan import StoredPlan
 from jaxlab.research.tool import Context, tool
 
 PILOT_SEEDS = 3
@@ -125,13 +126,13 @@ def estimate_question(
     return recorded or format_cost(context, counts, run_seconds(context, configs))
 
 
-def estimate_plan(context: Context, plan: Mapping[str, Any]) -> str:
+def estimate_plan(context: Context, plan: StoredPlan) -> str:
     """Estimates a plan's remaining cost, from its first look to its last."""
     if (estimate := recorded_estimate(context)) is not None:
         return estimate
     counts = []
     for n in (plan["looks"][0], plan["looks"][-1]):
-        runs = {run for i, _, run in preregistration.iter_runs(dict(plan)) if i < n}
+        runs = {run for i, _, run in preregistration.iter_runs(plan) if i < n}
         finished = sum(analysis.has_finished(context.workspace, run) for run in runs)
         counts.append(len(runs) - finished)
     configs = [arm["config"] for arm in plan["resolved"].values()]

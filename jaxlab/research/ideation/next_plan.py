@@ -35,6 +35,7 @@ from jaxlab.research.statistics import alpha_spending, analysis, hypothesis_test
 from jaxlab.research.storage.journal import open_journal
 from jaxlab.research.storage.state import fold_events
 from jaxlab.research.storage.workspace import open_workspace
+from jaxlab.research.stored_plan import StoredArm, StoredPlan
 from jaxlab.research.tool import Context, Result, tool
 from jaxlab.research.types import BudgetSpent
 from jaxlab.system.package import shipped_configs
@@ -126,7 +127,7 @@ def preview_plan(question: str, options: Mapping[str, Any]) -> dict[str, Any]:
             return parse_question(context) | {"takes": takes}
 
 
-def _latest_plan(context: Context) -> tuple[int, dict[str, Any]] | None:
+def _latest_plan(context: Context) -> tuple[int, StoredPlan] | None:
     numbers = list(preregistration.registration_events(context.events()))
     if not numbers:
         return None
@@ -156,7 +157,7 @@ def _shared_fields(experiment: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _propose_main(
-    context: Context, experiment: dict[str, Any], n: int, pilot: dict[str, Any]
+    context: Context, experiment: dict[str, Any], n: int, pilot: StoredPlan
 ) -> dict[str, Any]:
     values = analysis.metric_by_arm(context.workspace, pilot)
     # A variance takes at least two finite results.
@@ -264,7 +265,7 @@ def _runs_left(context: Context) -> int | None:
     return int(budget) - len(started)
 
 
-def _max_seeds(context: Context, arms: int, pilot: dict[str, Any]) -> int:
+def _max_seeds(context: Context, arms: int, pilot: StoredPlan) -> int:
     max_seeds = int(context.options.get("seeds", cost_estimate.MAX_SEEDS))
     if (remaining := _runs_left(context)) is not None:
         max_seeds = min(max_seeds, remaining // arms)
@@ -286,7 +287,7 @@ def _max_seeds(context: Context, arms: int, pilot: dict[str, Any]) -> int:
 
 
 def _propose_follow_up(
-    context: Context, experiment: dict[str, Any], n: int, body: dict[str, Any]
+    context: Context, experiment: dict[str, Any], n: int, body: StoredPlan
 ) -> dict[str, Any]:
     verdicts = analysis.compute_verdicts(context.workspace, body)
     if body["stage"] == "follow-up":
@@ -313,7 +314,7 @@ def _propose_follow_up(
         next_value = float(f"{next_value:.2g}")
     if next_value in numbers:
         return {"next": "none", "why": "the sweep cannot be extended by a whole number"}
-    arm = best_arm | {"name": setting_name(field, next_value)}
+    arm: StoredArm = {**best_arm, "name": setting_name(field, next_value)}
     arm["overrides"] = overrides | {field: next_value}
     seeds = min(len(body["seeds"]), _max_seeds(context, 1, body))
     remaining = preregistration.remaining_alpha(context)
@@ -337,7 +338,7 @@ def _propose_follow_up(
 
 
 def _propose_lower_lr(
-    context: Context, experiment: dict[str, Any], n: int, body: dict[str, Any]
+    context: Context, experiment: dict[str, Any], n: int, body: StoredPlan
 ) -> dict[str, Any]:
     """Proposes repeating a diverged plan at a third of each learning rate."""
     if body["stage"] == "follow-up" or any(
@@ -378,7 +379,7 @@ def _propose_lower_lr(
 def _propose_amendment(
     context: Context,
     experiment: dict[str, Any],
-    plan: tuple[int, dict[str, Any]] | None,
+    plan: tuple[int, StoredPlan] | None,
     request: str,
 ) -> dict[str, Any]:
     if plan is None:
@@ -404,9 +405,9 @@ def _amend_arms(
     context: Context,
     experiment: dict[str, Any],
     n: int,
-    plan: dict[str, Any],
+    plan: StoredPlan,
     request: str,
-) -> tuple[list[dict[str, Any]], dict[str, Any]]:
+) -> tuple[list[StoredArm], dict[str, Any]]:
     """Returns the arms and factors of plan `n`, after a request to drop or add one."""
     arms = list(plan["arms"])
     factors = dict(plan["factors"])
@@ -432,7 +433,7 @@ def _amend_arms(
             overrides[resolve_field(word, fields, base["config"])] = value
         labels = [setting_name(field, value) for field, value in overrides.items()]
         name = sanitize_name("+".join(labels))
-        arms.append(base | {"name": name, "overrides": base["overrides"] | overrides})
+        arms.append({**base, "name": name, "overrides": base["overrides"] | overrides})
         if factors and len(overrides) == 1:
             factors[name] = next(iter(overrides.values()))
     elif compared:
@@ -447,7 +448,7 @@ def _amend_arms(
     return arms, factors
 
 
-def _has_results(context: Context, plan: dict[str, Any]) -> bool:
+def _has_results(context: Context, plan: StoredPlan) -> bool:
     """Returns whether any run of a plan has finished."""
     runs = itertools.chain.from_iterable(plan["runs"].values())
     return any(analysis.has_finished(context.workspace, run) for run in runs)

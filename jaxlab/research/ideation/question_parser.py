@@ -20,6 +20,7 @@ from jaxlab.research.config_names import unlisted_configs
 from jaxlab.research.experimentation.arms import configs_by_name, resolve_arm
 from jaxlab.research.ideation import cost_estimate, question_check, question_rewriter
 from jaxlab.research.statistics import matched_budget
+from jaxlab.research.study_format import LATEST, StudyFormat
 from jaxlab.research.tool import Context, tool
 from jaxlab.research.types import Arm, NeedsHuman, ToolError, to_jsonable
 from jaxlab.system.flatten import flatten_config
@@ -109,7 +110,7 @@ def parse_question(context: Context) -> dict[str, Any]:
     if "corpus" in modifiers:
         common["data.corpus"] = modifiers["corpus"]
     arms, factors = _build_arms(parsed, common, context)
-    if by_options and _is_checked(context):
+    if by_options and _select_format(context).checks_question:
         _check_against_arms(core, arms, context)
     resolved = resolve_arm(arms[-1], context)  # a program names its metric
     default_metric = resolved.get("metric", "eval/loss")
@@ -219,7 +220,7 @@ def _parse_free_text(
         path = configs.get(name, name)
         return question_rewriter.suggest_question(text, lambda: fields(path), name)
 
-    negation = _is_checked(context, since=3)
+    negation = _select_format(context).checks_negation
     form = question_rewriter.rewrite_question(text, configs, fields, default, negation)
     if not form or not (parsed := _parse_form(_strip_modifiers(form)[0])):
         if literal:
@@ -242,7 +243,7 @@ def _parse_free_text(
     rest = question_check.find_unaccounted(text, form, values, known)
     if negation and not rest:
         rest = question_check.find_ignored_negation(text, form)
-    if rest and _is_checked(context):
+    if rest and _select_format(context).checks_question:
         example = (len(set(names)) == 1 and suggest(names[0])) or form
         raise QuestionError(
             f"the rule policy cannot account for {rest!r} in {text[:120]!r}; type the "
@@ -251,12 +252,12 @@ def _parse_free_text(
     return parsed | {"read_as": form}
 
 
-def _is_checked(context: Context, since: int = 2) -> bool:
-    """Returns False for a begun study of a protocol before `since`."""
+def _select_format(context: Context) -> StudyFormat:
+    """Returns the format whose checks apply: the latest, until a study has begun."""
     has_begun = "recorded" in context.options or any(
         event.kind == "plan" for event in context.events()
     )
-    return context.options.get("protocol", 1) >= since or not has_begun
+    return context.format if has_begun else LATEST
 
 
 def _check_against_arms(text: str, arms: list[Arm], context: Context) -> None:

@@ -17,9 +17,10 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from jaxlab.research.config_names import listed_configs
-from jaxlab.research.llm import images, old_prompts
+from jaxlab.research.llm import images, released_prompts
 from jaxlab.research.llm.prompted_tool_calls import CALL_START
 from jaxlab.research.storage.state import Entry, Outcome, Remark, Reply, Session, Study
+from jaxlab.research.study_format import LATEST, StudyFormat, read_format
 from jaxlab.research.tool import Tool
 from jaxlab.research.types import AgentSpec, NeedsHuman, Ref
 
@@ -89,8 +90,11 @@ def study_prompt(options: Mapping[str, Any], question: str = "") -> str:
     user_options = {k: v for k, v in planning.items() if v not in (None, "", [])}
     budget = options.get("settings", {}).get("budget", {})
     budget = {k: v for k, v in budget.items() if v is not None}
-    is_old = options.get("protocol", 1) < 3
-    return (old_prompts.TEXT["study"] if is_old else STUDY_PROMPT).format(
+    study_format = read_format(options)
+    template = STUDY_PROMPT
+    if not study_format.is_latest:
+        template = released_prompts.load_prompts(study_format)["study"]
+    return template.format(
         question=json.dumps(question, ensure_ascii=False),
         options=json.dumps(user_options),
         budget=json.dumps(budget),
@@ -394,18 +398,19 @@ def render_compacted(
 
 
 def tool_definitions(
-    names: Sequence[str], tools: Mapping[str, Tool], protocol: int = 3
+    names: Sequence[str], tools: Mapping[str, Tool], study_format: StudyFormat = LATEST
 ) -> list["ToolDefinition"]:
     """Returns the definitions of the named tools, as sent to the model."""
     from pydantic_ai.tools import ToolDefinition
 
     definitions = []
     for name in filter(tools.__contains__, names):
-        text = tools[name].description or tools[name].purpose
-        schema = tools[name].schema
-        if protocol < 3:
-            text, schema = old_prompts.describe_tool(tools[name], protocol)
+        text = released_prompts.describe_tool(tools[name], study_format)
         definitions.append(
-            ToolDefinition(name=name, description=text, parameters_json_schema=schema)
+            ToolDefinition(
+                name=name,
+                description=text["description"],
+                parameters_json_schema=text["schema"],
+            )
         )
     return definitions

@@ -4,10 +4,11 @@ The manager sees the other agents' purposes and delegates to them in any order. 
 communicate only with the manager, and pass files by reference. The modules that define
 the tools are listed in `registry.TOOL_MODULES`.
 
-Do not reword text that reaches a model. A strict replay looks up each response by a
-hash of its request (`llm.client.request_key`), which covers these prompts, the names,
-signatures and docstrings of tools, and all tool results and `ToolError` messages. New
-text therefore goes behind `registry.PROTOCOL`, and `llm.old_prompts` restores the old.
+A strict replay looks up each response by a hash of its request
+(`llm.client.request_key`), which covers these prompts, the names, signatures and
+docstrings of tools, and all tool results and `ToolError` messages. Rewording any of
+them therefore needs a new version in `study_format`. `llm.released_prompts` restores
+the prompts and tools of earlier versions; a changed result needs a capability.
 """
 
 from jaxlab.research.types import AgentSpec

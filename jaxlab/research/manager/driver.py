@@ -196,8 +196,8 @@ class Driver:
                 self._run_turn(session, spec)
 
     def _run_turn(self, session: Session, spec: AgentSpec) -> None:
-        protocol = self.study.options.get("protocol", 1)
-        tools = context.tool_definitions((*spec.tools, "finish"), self.tools, protocol)
+        names = (*spec.tools, "finish")
+        tools = context.tool_definitions(names, self.tools, self.study.format)
         backoff = self.settings.backoff
         fraction = 1.0
         failure = None
@@ -431,7 +431,7 @@ class Driver:
     def _check_stuck(self, session: Session, spec: AgentSpec) -> None:
         """Ends a session that makes no progress; for the manager, ends the study."""
         why = budget.stuck_reason(session, self.study.last_progress)
-        if why and self.study.options.get("protocol", 1) < 3:  # replay hashes the text
+        if why and not self.study.format.has_revised_wording:
             why = why.replace("--max-new-tokens", "--answer")
         out_of_turns = session.turns - session.reopened_at >= spec.max_turns
         if why is None and not out_of_turns:
@@ -586,7 +586,7 @@ class Driver:
             characters = context.count_characters(render(compaction), tools)
             return characters + context.PREFIX_CHARS
 
-        keep_unread = self.study.options.get("protocol", 1) >= 3
+        keep_unread = self.study.format.keeps_unread_results
         compaction = context.choose_compaction(session, size, window, keep_unread)
         if compaction is not None:
             name = f"agents/{spec.name}/history-{session.id}.json"

@@ -16,6 +16,7 @@ from jaxlab.research.llm import images
 from jaxlab.research.storage.journal import Event, read_journal
 from jaxlab.research.storage.state import Study
 from jaxlab.research.storage.workspace import Workspace
+from jaxlab.research.study_format import read_format
 
 _STEPS = ("agent_start", "agent_end", "reply", "tool_end", "remark")
 """Events that a replay repeats one for one, so that their count is a position."""
@@ -25,7 +26,7 @@ _QUESTION_PARSERS = ("read_question", "follow_up")
 
 
 class Recording:
-    """The study that `options` replay; empty without one, and before protocol 3."""
+    """The study that `options` replay; empty without one, and before format 3."""
 
     def __init__(self, options: Mapping[str, Any]) -> None:
         self.initial_options: dict[str, Any] = {}
@@ -42,7 +43,7 @@ class Recording:
         """Calls that need missing configs, with the events of the plans they added."""
         self._results: dict[str, Any] = {}
         self._interventions: list[tuple[int, Event]] = []
-        if "recorded" in options and options.get("protocol", 1) >= 3:
+        if "recorded" in options and read_format(options).replays_interventions:
             self.workspace = Workspace(Path(options["recorded"]))
             self._load(read_journal(self.workspace.root / "journal.jsonl"))
 

@@ -12,17 +12,16 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from jaxlab.errors import ConfigError, UserError
-from jaxlab.research.llm import old_prompts
+from jaxlab.research.llm import released_prompts
 from jaxlab.research.manager import agents
 from jaxlab.research.manager.rule_model import Rule
+from jaxlab.research.study_format import StudyFormat, read_format
 from jaxlab.research.tool import Tool
 from jaxlab.research.types import AgentSpec
 from jaxlab.system import logs
 
 logger = logs.get_logger(__name__)
 ENTRY_POINT_GROUP = "jaxlab.research"
-PROTOCOL = 3
-"""Version of the text that reaches models, which a study records as an option."""
 TOOL_MODULES = (
     "memory",
     "ideation.question_parser",
@@ -102,10 +101,10 @@ def configure_registry(registry: Registry, options: Mapping[str, Any]) -> Regist
                 f"warning: agent {spec.name} asks for {spec.model}, but all agents use "
                 "the study's model; choose that with --model"
             )
-    protocol = options.get("protocol", 1)
+    study_format = read_format(options)
     for builtin in agents.AGENTS:
-        if protocol < 3 and (spec := registry.agents.get(builtin.name)):
-            registry.agent(old_prompts.restore_agent(spec, builtin, protocol))
+        if spec := registry.agents.get(builtin.name):
+            registry.agent(released_prompts.restore_agent(spec, builtin, study_format))
     if options.get("allow_code"):
         from jaxlab.research.experimentation import code_tools
         from jaxlab.research.patching import sandbox
@@ -120,7 +119,7 @@ def configure_registry(registry: Registry, options: Mapping[str, Any]) -> Regist
         _grant(registry, ["experiment"], names)
         if not _has_agent_for(registry, "experiment"):
             _grant(registry, ["manager"], names)
-        if protocol >= 2:
+        if study_format.shares_code:
             _grant(registry, ["ideation", "writer", "reviewer"], ["read_code"])
     if options.get("literature"):
         if registry.literature is None:
@@ -134,16 +133,23 @@ def configure_registry(registry: Registry, options: Mapping[str, Any]) -> Regist
         _grant(registry, ["ideation", "writer"], ["search_literature"])
     for spec in agents.AGENTS:
         is_needed = agents.NEEDED_TOOLS.get(spec.name) in registry.tools
-        if protocol >= 2 and is_needed and not _has_agent_for(registry, spec.name):
-            _assign_to_manager(registry, spec, protocol)
+        if (
+            study_format.manager_takes_over
+            and is_needed
+            and not _has_agent_for(registry, spec.name)
+        ):
+            _assign_to_manager(registry, spec, study_format)
     return registry
 
 
-def _assign_to_manager(registry: Registry, spec: AgentSpec, protocol: int) -> None:
+def _assign_to_manager(
+    registry: Registry, spec: AgentSpec, study_format: StudyFormat
+) -> None:
     text = "\n" + spec.instructions.removesuffix(agents.SHARED_INSTRUCTIONS)
-    if protocol < 3:
-        spec = old_prompts.restore_agent(spec, spec, protocol)
-        text = old_prompts.TEXT["verb_instructions"].get(spec.name, "")
+    if not study_format.is_latest:
+        spec = released_prompts.restore_agent(spec, spec, study_format)
+        prompts = released_prompts.load_prompts(study_format)
+        text = prompts["agents"][spec.name]["take_over"]
     _grant(registry, ["manager"], spec.tools)
     manager = registry.agents["manager"]
     text = f"{manager.instructions}\n{agents.TAKE_OVER.format(spec)}{text}"

@@ -6,13 +6,14 @@ from typing import Any
 
 from jaxlab.research.patching import patches
 from jaxlab.research.storage.workspace import Workspace
+from jaxlab.research.stored_plan import StoredPlan
 from jaxlab.research.types import ToolError
 
 PATCH_FIELDS = ("patch", "why", "files", "added", "removed", "tests")
 """The properties of a patch that a fact can state; "patch" is its hash."""
 
 
-def patch_field(plan: Mapping[str, Any], arm: str, field: str) -> str | int:
+def patch_field(plan: StoredPlan, arm: str, field: str) -> str | int:
     """Returns one of the `PATCH_FIELDS` of an arm's patch, or raises `ToolError`."""
     change = plan["resolved"].get(arm, {}).get("change")
     if change is None or field not in PATCH_FIELDS:
@@ -21,7 +22,7 @@ def patch_field(plan: Mapping[str, Any], arm: str, field: str) -> str | int:
     return ", ".join(value) or "none" if isinstance(value, list) else value
 
 
-def patch_paragraphs(plan: Mapping[str, Any], n: int) -> Iterator[str]:
+def patch_paragraphs(plan: StoredPlan, n: int) -> Iterator[str]:
     """Yields a paragraph for the paper about each patched arm."""
     for arm in _patched_arms(plan):
         fact = {name: f"{{fact:p{n}.change.{arm}.{name}}}" for name in PATCH_FIELDS}
@@ -33,9 +34,7 @@ def patch_paragraphs(plan: Mapping[str, Any], n: int) -> Iterator[str]:
         )
 
 
-def check_patches(
-    workspace: Workspace, plan: Mapping[str, Any], n: int
-) -> Iterator[str]:
+def check_patches(workspace: Workspace, plan: StoredPlan, n: int) -> Iterator[str]:
     """Yields a finding for each modified patch file or patch that the paper omits."""
     source = "paper/paper.json"
     text = workspace.read_text(source) if workspace.exists(source) else ""
@@ -49,7 +48,7 @@ def check_patches(
                 yield f"the paper does not say {{fact:p{n}.change.{arm}.{name}}}"
 
 
-def _patched_arms(plan: Mapping[str, Any]) -> list[str]:
+def _patched_arms(plan: StoredPlan) -> list[str]:
     return [arm for arm, resolved in plan["resolved"].items() if "change" in resolved]
 
 

@@ -18,6 +18,7 @@ from jaxlab.research.patching import patch_report
 from jaxlab.research.statistics import analysis, history, matched_budget
 from jaxlab.research.storage.journal import Event, hash_json
 from jaxlab.research.storage.workspace import Workspace
+from jaxlab.research.stored_plan import StoredPlan
 from jaxlab.research.tool import Context, Result, tool
 from jaxlab.research.types import GateResult, ToolError
 from jaxlab.research.writeup import build_pdf, facts, figures
@@ -71,7 +72,7 @@ def check_plans(workspace: Workspace, events: Events) -> Iterator[str]:
         yield from _check_run_ids(preregistration.read_plan(workspace, n), n)
 
 
-def _check_run_ids(plan: dict[str, Any], n: int) -> Iterator[str]:
+def _check_run_ids(plan: StoredPlan, n: int) -> Iterator[str]:
     for arm, resolved in plan["resolved"].items():
         for seed, run in zip(plan["seeds"], plan["runs"][arm], strict=True):
             config = resolved["config"] | {"seed": seed}
@@ -97,7 +98,7 @@ def check_runs(workspace: Workspace, events: Events) -> Iterator[str]:
 
 
 def check_looks(
-    workspace: Workspace, events: Events, plan: dict[str, Any], n: int
+    workspace: Workspace, events: Events, plan: StoredPlan, n: int
 ) -> Iterator[str]:
     """Yields a finding if a plan is unfinished although there was budget left."""
     state = analysis.summarize(workspace, plan)
@@ -111,7 +112,7 @@ def _has_agents(events: Events) -> bool:
 
 
 def check_run_files(
-    workspace: Workspace, events: Events, plan: dict[str, Any], run: str
+    workspace: Workspace, events: Events, plan: StoredPlan, run: str
 ) -> Iterator[str]:
     """Yields a finding for each file of a run that differs from the journal's hash."""
     result = analysis.read_result(workspace, run)
@@ -214,7 +215,7 @@ def _matches_plan(planned: dict[str, Any], actual: dict[str, Any]) -> bool:
     )
 
 
-def _check_budgets(workspace: Workspace, plan: dict[str, Any], n: int) -> Iterator[str]:
+def _check_budgets(workspace: Workspace, plan: StoredPlan, n: int) -> Iterator[str]:
     resource = matched_budget.matched_resource(plan["question"])
     if resource is None or not plan["comparisons"] or "before" not in plan:
         return
@@ -284,7 +285,7 @@ def check_review(workspace: Workspace, events: Events) -> Iterator[str]:
     numbers = [int(f[8:-5]) for f in workspace.files("reviews") if f[8:-5].isdigit()]
     if not numbers:
         starts = [e.data for e in events if e.kind in ("study", "resume")]
-        no_agents = workspace.protocol >= 2 and not _has_agents(events)
+        no_agents = workspace.format.reports_pilots and not _has_agents(events)
         if not no_agents and (not starts or starts[-1].get("reviewed", True)):
             yield "the paper was not reviewed"
         return

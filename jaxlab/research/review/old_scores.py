@@ -6,10 +6,14 @@ Such a study still verifies, since its paper states what its runs recorded.
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from jaxlab.research.experimentation import external_programs, metric_parsers
+from jaxlab.research.experimentation import (
+    metric_parsers,
+)
+from jaxlab.research.experimentation.program_schema import load_program
 from jaxlab.research.patching import patches
 from jaxlab.research.statistics import analysis, history
 from jaxlab.research.storage.workspace import Workspace
+from jaxlab.research.stored_plan import StoredPlan
 from jaxlab.research.types import ToolError
 
 UNPATCHED_SCORER = (
@@ -65,14 +69,12 @@ def _has_data(workspace: Workspace, resolved: Mapping[str, Any]) -> bool:
     name = resolved["program"]["file"].removeprefix(resolved["snapshot"]["tree"])
     path = workspace.root / f"{patches.SNAPSHOT}{name}"
     try:
-        return bool(external_programs.load_program(path).data)
+        return bool(load_program(path).data)
     except ToolError:
         return False
 
 
-def _iter_misread(
-    workspace: Workspace, plan: Mapping[str, Any], arm: str
-) -> Iterator[str]:
+def _iter_misread(workspace: Workspace, plan: StoredPlan, arm: str) -> Iterator[str]:
     """Yields the runs whose output has another metric than was recorded."""
     metric = plan["resolved"][arm]["program"]["metric"]
     for run in plan["runs"][arm]:

@@ -6,6 +6,8 @@ from typing import Any
 from jaxlab.research.literature import ingest, library
 from jaxlab.research.review import verify
 from jaxlab.research.statistics import history
+from jaxlab.research.stored_plan import Plans
+from jaxlab.research.study_format import StudyFormat
 from jaxlab.research.tool import Context
 from jaxlab.research.types import Ref, ToolError
 from jaxlab.research.writeup import build_pdf, figures, manuscript
@@ -58,7 +60,7 @@ def collect_facts(
         if (
             name.startswith(f"p{plan}.")
             if plan
-            else _is_headline(fact, plans, workspace.protocol)
+            else _is_headline(fact, plans, workspace.format)
         )
     }
     return {
@@ -72,7 +74,7 @@ def collect_facts(
 def _list_citations(context: Context) -> dict[str, Any]:
     """Returns the citable titles by key, and how to get others."""
     is_external = context.options.get("led_by") == "verbs"
-    if context.workspace.protocol < 3 and not is_external:
+    if not context.workspace.format.lists_citations and not is_external:
         return {}
     # Agents search the user's library instead, so that they replay on other machines.
     user = library.user_entries() if is_external else {}
@@ -85,7 +87,9 @@ def _list_citations(context: Context) -> dict[str, Any]:
     return {"citations": titles, "other_citations": hint}
 
 
-def _is_headline(fact: Mapping[str, Any], plans: history.Plans, protocol: int) -> bool:
+def _is_headline(
+    fact: Mapping[str, Any], plans: Plans, study_format: StudyFormat
+) -> bool:
     op = fact["op"]
     selector = fact["selector"]
     if op == "verdict":
@@ -94,7 +98,7 @@ def _is_headline(fact: Mapping[str, Any], plans: history.Plans, protocol: int) -
     if op in ("mean", "sd", "difference", "relative"):
         return is_tested or (op == "mean" and "metric" not in selector)
     if op in ("arm", "measured", "data"):
-        return is_tested and protocol >= 3
+        return is_tested and study_format.describes_tries
     return op == "script"
 
 
@@ -144,8 +148,8 @@ def publish_paper(context: Context, markdown: str, bibtex: str = "") -> dict[str
     }
 
 
-def _require_plans(context: Context) -> history.Plans:
-    if context.workspace.protocol < 2:
+def _require_plans(context: Context) -> Plans:
+    if not context.workspace.format.has_markdown_paper:
         raise ToolError(
             "this study was started by an earlier release, whose papers are not in "
             "Markdown; open a new one with this one as its past"

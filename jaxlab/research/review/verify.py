@@ -96,7 +96,8 @@ def _list_warnings(workspace: Workspace) -> tuple[str, ...]:
 def _precedes_paper(workspace: Workspace, events: Sequence[Event]) -> bool:
     """Returns whether no paper was built; earlier agents replay the full report."""
     if not events or (
-        workspace.protocol < 3 and "led_by" not in events[0].data.get("options", {})
+        not workspace.format.verifies_before_paper
+        and "led_by" not in events[0].data.get("options", {})
     ):
         return False
     is_finished = any(e.kind == "finish" and e.data.get("code") == 0 for e in events)

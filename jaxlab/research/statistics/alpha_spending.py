@@ -10,20 +10,18 @@ rejection, plans with a true null release nothing, so their levels sum to at mos
 """
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
+from collections.abc import Iterator, Sequence
 
 from jaxlab.research.statistics import analysis, hypothesis_tests
 from jaxlab.research.storage.journal import Event
 from jaxlab.research.storage.workspace import Workspace
+from jaxlab.research.stored_plan import Plans, StoredPlan
 from jaxlab.research.types import ToolError
 
 MIN_ALPHA = 1e-6
 
 
-def remaining_alpha(
-    workspace: Workspace, plans: Mapping[int, dict[str, Any]], alpha: float
-) -> float:
+def remaining_alpha(workspace: Workspace, plans: Plans, alpha: float) -> float:
     """Returns the part of the question's `alpha` that `plans` have not reserved."""
     amendments = {plan["amends"]: plan for plan in plans.values()}
     reserved = [reserved_alpha(workspace, plans[n], amendments.get(n)) for n in plans]
@@ -31,7 +29,7 @@ def remaining_alpha(
 
 
 def reserved_alpha(
-    workspace: Workspace, plan: dict[str, Any], amendment: dict[str, Any] | None = None
+    workspace: Workspace, plan: StoredPlan, amendment: StoredPlan | None = None
 ) -> float:
     """Returns the alpha that `plan` reserves, given its `amendment`, if any."""
     taken = analysis.completed_looks(workspace, plan)
@@ -46,9 +44,7 @@ def reserved_alpha(
     return math.fsum(levels[: len(taken)])
 
 
-def amendment_alpha(
-    workspace: Workspace, plans: Mapping[int, dict[str, Any]], n: int, alpha: float
-) -> float:
+def amendment_alpha(workspace: Workspace, plans: Plans, n: int, alpha: float) -> float:
     """Returns the alpha available to an amendment of plan `n`.
 
     This is the plan's alpha minus what its completed looks spent, or less if the plan
@@ -61,9 +57,7 @@ def amendment_alpha(
     return min(plans[n]["alpha"], available) - spent
 
 
-def check_unseen(
-    events: Sequence[Event], plans: Mapping[int, dict[str, Any]], new: dict[str, Any]
-) -> None:
+def check_unseen(events: Sequence[Event], plans: Plans, new: StoredPlan) -> None:
     """Rejects post hoc tests: comparisons chosen after their results were known.
 
     Plan `new` may test a pair of runs if one of them has not finished, or if an earlier
@@ -80,7 +74,7 @@ def check_unseen(
             )
 
 
-def _pairs(plan: dict[str, Any]) -> Iterator[tuple[str, int, frozenset[str]]]:
+def _pairs(plan: StoredPlan) -> Iterator[tuple[str, int, frozenset[str]]]:
     """Yields (comparison, seed, run ids) for everything that a plan tests."""
     for comparison in plan["comparisons"]:
         arms = [arm for arm, weight in comparison["weights"].items() if weight]

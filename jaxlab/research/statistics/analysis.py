@@ -6,13 +6,13 @@ A plan's looks are its interim analyses: the numbers of seeds at which it is tes
 import dataclasses
 import json
 import math
-from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
 
 from jaxlab.research.statistics import grouped, hypothesis_tests, row_scores
 from jaxlab.research.storage.workspace import Workspace
+from jaxlab.research.stored_plan import StoredPlan
 from jaxlab.research.types import ToolError
 
 NON_FINITE = {"NaN": math.nan, "Infinity": math.inf, "-Infinity": -math.inf}
@@ -49,7 +49,7 @@ def _metric_lines(workspace: Workspace, run: str) -> list[str]:
     return workspace.read_text(path).split("\n")[:-1] if workspace.exists(path) else []
 
 
-def run_status(workspace: Workspace, plan: Mapping[str, Any], run: str) -> str:
+def run_status(workspace: Workspace, plan: StoredPlan, run: str) -> str:
     """Returns the status in a run's result, or "planned" (no result) or "no metric"."""
     result = read_result(workspace, run)
     if result is None:
@@ -62,7 +62,7 @@ def run_status(workspace: Workspace, plan: Mapping[str, Any], run: str) -> str:
     return "done" if math.isfinite(value) else "diverged"
 
 
-def run_statuses(workspace: Workspace, plan: Mapping[str, Any]) -> dict[str, list[str]]:
+def run_statuses(workspace: Workspace, plan: StoredPlan) -> dict[str, list[str]]:
     """Returns the status of each of a plan's runs, by arm, in seed order."""
     return {
         arm: [run_status(workspace, plan, run) for run in runs]
@@ -70,9 +70,7 @@ def run_statuses(workspace: Workspace, plan: Mapping[str, Any]) -> dict[str, lis
     }
 
 
-def metric_by_arm(
-    workspace: Workspace, plan: Mapping[str, Any]
-) -> dict[str, np.ndarray]:
+def metric_by_arm(workspace: Workspace, plan: StoredPlan) -> dict[str, np.ndarray]:
     """Returns each arm's final metric, float64[seeds]; NaN for unsuccessful runs."""
     table = {}
     for arm, runs in plan["runs"].items():
@@ -86,7 +84,7 @@ def metric_by_arm(
     return table
 
 
-def check_units(workspace: Workspace, plan: Mapping[str, Any]) -> None:
+def check_units(workspace: Workspace, plan: StoredPlan) -> None:
     """Raises `ToolError` if runs wrote the metric in different units, as ms and s."""
     paths = [f"runs/{run}/unit.txt" for runs in plan["runs"].values() for run in runs]
     units = {workspace.read_text(path) for path in paths if workspace.exists(path)}
@@ -97,7 +95,7 @@ def check_units(workspace: Workspace, plan: Mapping[str, Any]) -> None:
         )
 
 
-def seeds_complete(workspace: Workspace, plan: Mapping[str, Any]) -> int:
+def seeds_complete(workspace: Workspace, plan: StoredPlan) -> int:
     """Returns the number of leading seeds whose runs have finished in every arm."""
     by_arm = plan["runs"].values()
     done = [[has_finished(workspace, run) for run in runs] for runs in by_arm]
@@ -105,15 +103,13 @@ def seeds_complete(workspace: Workspace, plan: Mapping[str, Any]) -> int:
     return next(incomplete, len(plan["seeds"]))
 
 
-def completed_looks(workspace: Workspace, plan: Mapping[str, Any]) -> list[int]:
+def completed_looks(workspace: Workspace, plan: StoredPlan) -> list[int]:
     """Returns the zero-based indices of the looks whose runs have all finished."""
     n_complete = seeds_complete(workspace, plan)
     return [k for k, n in enumerate(plan["looks"]) if n <= n_complete]
 
 
-def paired_differences(
-    workspace: Workspace, plan: Mapping[str, Any]
-) -> dict[str, np.ndarray]:
+def paired_differences(workspace: Workspace, plan: StoredPlan) -> dict[str, np.ndarray]:
     """Returns each comparison's differences, float64[seeds]; NaN if a run failed."""
     table = metric_by_arm(workspace, plan)
     by_comparison = {}
@@ -131,24 +127,24 @@ def paired_differences(
     return by_comparison
 
 
-def describe_rows(workspace: Workspace, plan: Mapping[str, Any]) -> row_scores.Record:
+def describe_rows(workspace: Workspace, plan: StoredPlan) -> row_scores.Record:
     """Returns the record of the rows that a plan tests on; {} if its runs' differ."""
     runs = [run for runs in plan["runs"].values() for run in runs if plan.get("rows")]
     records = [(read_result(workspace, run) or {}).get("row_scores") for run in runs]
     return row_scores.find_shared_record([record for record in records if record])
 
 
-def count_rows(workspace: Workspace, plan: Mapping[str, Any]) -> int:
+def count_rows(workspace: Workspace, plan: StoredPlan) -> int:
     """Returns the number of rows that a plan tests on; 0 if its runs' rows differ."""
     return describe_rows(workspace, plan).get("count", 0)
 
 
-def count_groups(workspace: Workspace, plan: Mapping[str, Any]) -> int:
+def count_groups(workspace: Workspace, plan: StoredPlan) -> int:
     """Returns the number of groups that a plan tests on; 0 if its rows name none."""
     return describe_rows(workspace, plan).get("groups", 0)
 
 
-def list_row_caveats(workspace: Workspace, plan: Mapping[str, Any]) -> list[str]:
+def list_row_caveats(workspace: Workspace, plan: StoredPlan) -> list[str]:
     """Returns what the test of a plan's rows assumes, and why it could find nothing."""
     record = describe_rows(workspace, plan)
     if "groups" not in record:  # replay hashes the results of earlier releases
@@ -183,7 +179,7 @@ def list_row_caveats(workspace: Workspace, plan: Mapping[str, Any]) -> list[str]
 
 
 def _row_differences(
-    workspace: Workspace, plan: Mapping[str, Any]
+    workspace: Workspace, plan: StoredPlan
 ) -> dict[str, np.ndarray | grouped.GroupedSample]:
     shared = describe_rows(workspace, plan)
     records = {
@@ -204,7 +200,7 @@ def ignores_seed(values: np.ndarray) -> bool:
 
 
 def compute_verdicts(
-    workspace: Workspace, plan: Mapping[str, Any], taken: list[int] | None = None
+    workspace: Workspace, plan: StoredPlan, taken: list[int] | None = None
 ) -> dict[str, hypothesis_tests.Verdict]:
     """Returns each comparison's verdict; empty for a pilot or before the first look.
 
@@ -236,16 +232,14 @@ def compute_verdicts(
     )
 
 
-def is_better(
-    plan: Mapping[str, Any], verdict: hypothesis_tests.Verdict
-) -> bool | None:
+def is_better(plan: StoredPlan, verdict: hypothesis_tests.Verdict) -> bool | None:
     """Returns whether a comparison's positive side is better; None if no difference."""
     if verdict.found not in ("higher", "lower"):
         return None
     return verdict.found == plan["direction"]
 
 
-def summarize(workspace: Workspace, plan: Mapping[str, Any]) -> dict[str, Any]:
+def summarize(workspace: Workspace, plan: StoredPlan) -> dict[str, Any]:
     """Returns a plan's progress and verdicts as JSON."""
     counts: dict[str, dict[str, int]] = {}
     for arm, arm_statuses in run_statuses(workspace, plan).items():
@@ -266,7 +260,7 @@ def summarize(workspace: Workspace, plan: Mapping[str, Any]) -> dict[str, Any]:
     }
 
 
-def summarize_briefly(workspace: Workspace, plan: Mapping[str, Any]) -> dict[str, Any]:
+def summarize_briefly(workspace: Workspace, plan: StoredPlan) -> dict[str, Any]:
     """Returns a plan's run counts, each comparison's outcome and each arm's values."""
     full = summarize(workspace, plan)
     counts: dict[str, int] = {}

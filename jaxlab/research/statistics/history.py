@@ -14,16 +14,14 @@ from jaxlab.research.statistics import analysis, hypothesis_tests, matched_budge
 from jaxlab.research.statistics.matched_budget import TOKEN_FIELDS
 from jaxlab.research.storage.journal import canonical_json
 from jaxlab.research.storage.workspace import Workspace
+from jaxlab.research.stored_plan import Plans, StoredPlan
 from jaxlab.research.tool import Context
 
-Plans = dict[int, dict[str, Any]]
 TIME_TOLERANCE = 0.1
 """Relative tolerance when arms are compared at equal wall-clock time."""
 
 
-def prior_knowledge(
-    context: Context, plans: Plans, new: Mapping[str, Any]
-) -> dict[str, Any]:
+def prior_knowledge(context: Context, plans: Plans, new: StoredPlan) -> dict[str, Any]:
     """Returns what is known when plan `new` is registered, which a paper must disclose.
 
     The keys are `runs` (the study's finished runs), `own` (those of them in `new`),
@@ -84,7 +82,7 @@ def fact_specs(
     return specs
 
 
-def amendment_of(plans: Plans, n: int) -> dict[str, Any] | None:
+def amendment_of(plans: Plans, n: int) -> StoredPlan | None:
     """Returns the amendment that replaced plan `n`, or None if the plan is active."""
     return next((plan for plan in plans.values() if plan["amends"] == n), None)
 
@@ -128,25 +126,25 @@ def dropped_arms(plans: Plans, n: int) -> list[str]:
     return [a for a in plans[n]["resolved"] if _config_key(plans[n], a) not in kept]
 
 
-def _config_key(plan: Mapping[str, Any], arm: str) -> str:
+def _config_key(plan: StoredPlan, arm: str) -> str:
     resolved = plan["resolved"][arm]
     return canonical_json(resolved | {"config": resolved["config"] | {"seed": 0}})
 
 
-def format_overrides(plan: Mapping[str, Any], arm: str) -> str:
+def format_overrides(plan: StoredPlan, arm: str) -> str:
     """Formats an arm's overrides, or its config's name if it has none."""
     spec = next(a for a in plan["arms"] if a["name"] == arm)
     assignments = [f"{name}={value}" for name, value in spec["overrides"].items()]
     return ", ".join(assignments) or Path(spec["config"]).stem
 
 
-def passes_seed(plan: Mapping[str, Any]) -> bool:
+def passes_seed(plan: StoredPlan) -> bool:
     """Returns whether a plan's runs receive their seed, which a program may decline."""
     programs = [arm["program"] for arm in plan["resolved"].values() if "program" in arm]
     return all("{seed}" in " ".join(x.get("words", ["{seed}"])) for x in programs)
 
 
-def describe_amendment(old: Mapping[str, Any], new: Mapping[str, Any]) -> str:
+def describe_amendment(old: StoredPlan, new: StoredPlan) -> str:
     """Describes how an amendment differs from the plan that it replaces."""
     changes = []
     for arm in dict.fromkeys([*old["resolved"], *new["resolved"]]):
@@ -185,9 +183,7 @@ def _join(items: Iterable[object]) -> str:
     return " ".join(map(str, items)) or "none"
 
 
-def successful_runs(
-    workspace: Workspace, plan: Mapping[str, Any], arm: str
-) -> list[str]:
+def successful_runs(workspace: Workspace, plan: StoredPlan, arm: str) -> list[str]:
     """Returns the ids of an arm's successful runs."""
     runs = plan["runs"][arm]
     return [run for run in runs if analysis.run_status(workspace, plan, run) == "done"]
@@ -206,7 +202,7 @@ def _read_count(result: Mapping[str, Any], *units: str) -> float | None:
 
 
 def mean_usage(
-    workspace: Workspace, plan: Mapping[str, Any], arm: str, resource: str
+    workspace: Workspace, plan: StoredPlan, arm: str, resource: str
 ) -> float | None:
     """Returns an arm's mean steps, tokens or seconds per run, as `resource` selects.
 
@@ -218,7 +214,7 @@ def mean_usage(
     fields = TOKEN_FIELDS if resource in ("tokens", "compute") else ()
     if resource == "time":
         usages = [result.get("seconds") for result in results]
-    elif workspace.protocol >= 3 and "program" in plan["resolved"][arm]:
+    elif workspace.format.measures_budgets and "program" in plan["resolved"][arm]:
         # In a program's metrics, `step` may only number the records.
         usages = [_read_count(result, "step", "iter") for result in results]
         tokens = [_read_count(result, "token") for result in results]
@@ -235,7 +231,7 @@ def mean_usage(
 
 
 def budget_changes(
-    workspace: Workspace, plan: Mapping[str, Any]
+    workspace: Workspace, plan: StoredPlan
 ) -> dict[str, dict[str, float]]:
     """Returns each arm's mean steps, tokens or epochs, for those that differ.
 
@@ -259,7 +255,7 @@ def budget_changes(
 
 
 def budget_mismatch(
-    workspace: Workspace, plan: Mapping[str, Any], resource: str
+    workspace: Workspace, plan: StoredPlan, resource: str
 ) -> str | None:
     """Describes the arms whose budgets do not match, or returns None if all do."""
     by_arm = {arm: mean_usage(workspace, plan, arm, resource) for arm in plan["runs"]}

@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from jaxlab.research.storage.journal import Event
+from jaxlab.research.study_format import StudyFormat, read_format
 from jaxlab.research.types import DELEGATIONS_PER_MESSAGE, Ref
 
 
@@ -157,6 +158,11 @@ class Study:
     _paused_seconds: float = 0.0
     reserved_usd: list[float] = dataclasses.field(default_factory=list)
     """The most that each request without a reply may have cost; see `Budget.usd`."""
+
+    @property
+    def format(self) -> StudyFormat:
+        """The study's format."""
+        return read_format(self.options)
 
     def apply(self, event: Event) -> None:
         """Updates the state with one event."""

@@ -33,6 +33,7 @@ from pathlib import Path
 from typing import Any
 
 from jaxlab.errors import UserError
+from jaxlab.research.study_format import StudyFormat, read_format
 from jaxlab.research.types import Ref, ToolError, to_jsonable
 from jaxlab.system.files import require_local
 
@@ -58,13 +59,13 @@ class Workspace:
     """Strings, such as API keys, that are redacted from all text written."""
 
     @functools.cached_property
-    def protocol(self) -> int:
-        """The version in the study's first event, which fixes its paper's format."""
+    def format(self) -> StudyFormat:
+        """The format that the study's first event names."""
         if not self.exists("journal.jsonl"):
-            return 1
+            return read_format({})
         with (self.root / "journal.jsonl").open("rb") as journal:
             first = json.loads(journal.readline() or "{}")
-        return first.get("data", {}).get("options", {}).get("protocol", 1)
+        return read_format(first.get("data", {}).get("options", {}))
 
     def redact(self, text: str) -> str:
         """Replaces each secret in `text`, both in raw and in JSON-escaped form."""

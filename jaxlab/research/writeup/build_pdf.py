@@ -20,6 +20,8 @@ from jaxlab.research.literature import library
 from jaxlab.research.statistics import history
 from jaxlab.research.storage.journal import read_journal
 from jaxlab.research.storage.workspace import Workspace
+from jaxlab.research.stored_plan import Plans
+from jaxlab.research.study_format import StudyFormat, read_format
 from jaxlab.research.tool import Context, Result, tool
 from jaxlab.research.types import Ref, ToolError
 from jaxlab.research.writeup import fonts, manuscript, templates
@@ -47,7 +49,7 @@ def lint_manuscript(workspace: Workspace) -> list[str]:
 
 
 def render_section(
-    workspace: Workspace, section: str, plan: int, plans: history.Plans
+    workspace: Workspace, section: str, plan: int, plans: Plans
 ) -> dict[str, Any]:
     """Returns a section from the templates; see `templates.render_section`."""
     return select_format(workspace).render_section(workspace, section, plan, plans)
@@ -130,7 +132,7 @@ def compile_latex(workspace: Workspace) -> tuple[bytes, list[str]]:
 def authorship_footer(options: dict[str, Any]) -> str:
     """Returns the page footer that states who wrote the paper."""
     rule_based = str(options.get("model", "rule")) == "rule"
-    if options.get("protocol", 1) < 2:
+    if not read_format(options).has_markdown_paper:
         return RULE_BASED_FOOTER if rule_based else LLM_FOOTER
     footer = (
         RULE_BASED_FOOTER if rule_based else "Written by a language model's agents."
@@ -155,7 +157,7 @@ def draft_section(
     """
     plans = preregistration.active_plans(context.workspace, context.events())
     untested = plans and not any(p["comparisons"] for p in plans.values())
-    if plan is None and untested and context.workspace.protocol >= 2:
+    if plan is None and untested and context.workspace.format.reports_pilots:
         ran = [
             n for n in plans if history.finished_runs(context.workspace, {n: plans[n]})
         ]
@@ -201,7 +203,7 @@ def write_section(context: Context, title: str, blocks: list[dict[str, Any]]) ->
         if title in titles and blocks:
             document["sections"][titles.index(title)] = section
         elif blocks:
-            index = _insertion_index(titles, title, workspace.protocol)
+            index = _insertion_index(titles, title, workspace.format)
             document["sections"].insert(index, section)
         else:
             sections = document["sections"]
@@ -215,8 +217,8 @@ SECTION_ORDER = ("Introduction", "Related work", "Method", "Results", "Follow-up
 SECTION_ORDER += ("Discussion", "Limitations", "Runs")
 
 
-def _insertion_index(titles: list[str], title: str, protocol: int) -> int:
-    order = [reword(name, protocol) for name in SECTION_ORDER]
+def _insertion_index(titles: list[str], title: str, study_format: StudyFormat) -> int:
+    order = [reword(name, study_format) for name in SECTION_ORDER]
     later = order[order.index(title) + 1 :] if title in order else ()
     return next((i for i, t in enumerate(titles) if t in later), len(titles))
 

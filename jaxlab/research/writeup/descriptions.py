@@ -1,14 +1,14 @@
-"""Describes tries, and the data and budgets of tests, for papers since protocol 3."""
+"""Describes tries, and the data and budgets of tests, for papers since format 3."""
 
 import re
 import textwrap
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Sequence
 
 from jaxlab.research.experimentation import preregistration
 from jaxlab.research.statistics import history
 from jaxlab.research.statistics.attempts import Attempt
 from jaxlab.research.storage.workspace import Workspace
+from jaxlab.research.stored_plan import NumberedPlan, StoredPlan, read_prior_knowledge
 from jaxlab.research.types import ToolError
 
 _RATIONALE = re.compile(r"(, (so|since|which)|,? because) .*|\.$")
@@ -23,7 +23,7 @@ def trace_lineages(tries: Sequence[Attempt]) -> dict[int | None, set[int]]:
 
 
 def describe_arms(
-    workspace: Workspace, plan: Mapping[str, Any], tries: Sequence[Attempt]
+    workspace: Workspace, plan: StoredPlan, tries: Sequence[Attempt]
 ) -> dict[str, str]:
     """Returns the idea and number of each arm that is a try.
 
@@ -45,7 +45,7 @@ def describe_arms(
     return labels
 
 
-def describe_data(workspace: Workspace, plan: Mapping[str, Any]) -> str:
+def describe_data(workspace: Workspace, plan: NumberedPlan) -> str:
     """Returns the seeds and data that a plan was evaluated on."""
     if plan["comparisons"] and not history.passes_seed(plan):
         data = " and the holdout" if plan.get("holdout") else ", with the same data"
@@ -56,19 +56,19 @@ def describe_data(workspace: Workspace, plan: Mapping[str, Any]) -> str:
         return "on the exploration seeds"
     earlier = (preregistration.read_plan(workspace, n) for n in range(1, plan["n"]))
     seen = {seed for other in earlier for seed in other["seeds"]}
-    if plan["before"]["own"] or seen & set(plan["seeds"]):
+    if read_prior_knowledge(plan)["own"] or seen & set(plan["seeds"]):
         return "on seeds shared with an earlier plan, with the same data"
     return "on fresh seeds, with the same data"
 
 
 def describe_budgets(
-    workspace: Workspace, plan: Mapping[str, Any], comparison: str | None = None
+    workspace: Workspace, plan: StoredPlan, comparison: str | None = None
 ) -> str:
     """Returns text such as "400 vs. 100 steps"; `ToolError` if no budget differs."""
     arms = [arm["name"] for arm in plan["arms"]]
     phrases = []
     for c in (c for c in plan["comparisons"] if c["name"] == comparison):
-        arms = sorted(c["weights"], key=c["weights"].get, reverse=True)
+        arms = sorted(c["weights"], key=c["weights"].__getitem__, reverse=True)
     for name, usage in history.budget_changes(workspace, plan).items():
         values = [f"{usage[arm]:,.12g}" for arm in arms if arm in usage]
         if len(set(values)) > 1:

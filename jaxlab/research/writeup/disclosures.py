@@ -9,6 +9,8 @@ from collections.abc import Iterator
 
 from jaxlab.research.statistics import history, matched_budget
 from jaxlab.research.storage.workspace import Workspace
+from jaxlab.research.stored_plan import Plans, read_prior_knowledge
+from jaxlab.research.study_format import StudyFormat
 from jaxlab.research.writeup.facts import fact_id
 from jaxlab.research.writeup.old_wording import reword
 
@@ -19,36 +21,40 @@ def required_disclosures(workspace: Workspace) -> list[str]:
     tracked = {n: plan for n, plan in plans.items() if "before" in plan}  # not v1 plans
     if not tracked:
         return []
-    items = [_run_count(plans), *_earlier_studies(tracked, workspace.protocol)]
-    if workspace.protocol >= 3:
+    items = [_run_count(plans), *_earlier_studies(tracked, workspace.format)]
+    if workspace.format.has_holdouts:
         items += _holdout_uses(plans)
         if count := len(list(workspace.root.glob("failed/*/result.json"))):
             items.append(f"Failed runs that were retried, not counted above: {count}.")
     items += _measured_budgets(workspace, plans)
     for n, plan in tracked.items():
         if plan["amends"] is not None:
-            items.append(_amendment(workspace, plans, n))
+            items.append(_amendment(workspace, plans, n, plan["amends"]))
         elif plan["comparisons"] and history.amendment_of(plans, n) is None:
             items += _prior_knowledge(plans, n)
         items += _dropped_arms(workspace, plans, n)
-    return [reword(item, workspace.protocol) for item in items]
+    return [reword(item, workspace.format) for item in items]
 
 
 def _fact(n: int, op: str, **selector: object) -> str:
     return f"{{fact:{fact_id(n, op, **selector)}}}"
 
 
-def full_stop(text: str, protocol: int) -> str:
-    """Returns the period that a user's sentence lacks, from protocol 3 on."""
-    return "." if protocol >= 3 and text.rstrip()[-1:] not in ".?!。" else ""
+def full_stop(text: str, study_format: StudyFormat) -> str:
+    """Returns the period that a user's sentence lacks, from format 3 on."""
+    return (
+        "."
+        if study_format.has_revised_wording and text.rstrip()[-1:] not in ".?!。"
+        else ""
+    )
 
 
-def total_runs_sentence(plans: history.Plans) -> str:
+def total_runs_sentence(plans: Plans) -> str:
     """Returns the sentence that gives the total number of finished runs."""
     return f"In all, {_fact(max(plans), 'made')} runs of this study have ended."
 
 
-def _run_count(plans: history.Plans) -> str:
+def _run_count(plans: Plans) -> str:
     text = total_runs_sentence(plans)
     active = [p for n, p in plans.items() if not history.amendment_of(plans, n)]
     rows = [plan["runs"].values() for plan in active]
@@ -58,9 +64,9 @@ def _run_count(plans: history.Plans) -> str:
     return text
 
 
-def _holdout_uses(plans: history.Plans) -> Iterator[str]:
+def _holdout_uses(plans: Plans) -> Iterator[str]:
     if uses := [n for n, plan in plans.items() if plan.get("holdout")]:
-        count = plans[uses[-1]]["holdout"]
+        count = plans[uses[-1]].get("holdout", 0)
         text = f"The holdout was used for {_fact(uses[-1], 'plan', field='holdout')} "
         text += "test" if count == 1 else "tests"
         text += ", including those of earlier studies" if count > len(uses) else ""
@@ -75,12 +81,12 @@ def _holdout_uses(plans: history.Plans) -> Iterator[str]:
         )
 
 
-def _earlier_studies(plans: history.Plans, protocol: int) -> Iterator[str]:
+def _earlier_studies(plans: Plans, study_format: StudyFormat) -> Iterator[str]:
     n, first = next(iter(plans.items()))
-    for i, study in enumerate(first["before"]["studies"]):
+    for i, study in enumerate(read_prior_knowledge(first)["studies"]):
         text = (
             f"An earlier study had asked: {_fact(n, 'study', i=i, part='question')}"
-            f"{full_stop(study['question'], protocol)} Of "
+            f"{full_stop(study['question'], study_format)} Of "
             f"its runs {_fact(n, 'study', i=i, part='runs')} are used here, which were "
             "known when the plans of this study were made."
         )
@@ -89,7 +95,7 @@ def _earlier_studies(plans: history.Plans, protocol: int) -> Iterator[str]:
         yield text
 
 
-def _measured_budgets(workspace: Workspace, plans: history.Plans) -> Iterator[str]:
+def _measured_budgets(workspace: Workspace, plans: Plans) -> Iterator[str]:
     resource = matched_budget.matched_resource(next(iter(plans.values()))["question"])
     if resource is None:
         return
@@ -104,33 +110,33 @@ def _measured_budgets(workspace: Workspace, plans: history.Plans) -> Iterator[st
         if usages:
             unit = {"time": "seconds", "compute": "tokens"}.get(resource, resource)
             yield f"Measured {unit} per run, on average: {', '.join(usages)}."
-        elif workspace.protocol >= 3:
+        elif workspace.format.measures_budgets:
             yield f"The runs of plan {n} do not report their {resource}."
 
 
-def _prior_knowledge(plans: history.Plans, n: int) -> Iterator[str]:
+def _prior_knowledge(plans: Plans, n: int) -> Iterator[str]:
     """Yields what was known at plan `n`'s registration, if earlier tests had begun."""
     earlier = [m for m, plan in plans.items() if m < n and plan["comparisons"]]
-    if not earlier or not plans[n]["before"]["runs"]:
+    if not earlier or not read_prior_knowledge(plans[n])["runs"]:
         return
     tests = " and ".join(_fact(n, "arm", arm=arm) for arm in plans[n]["runs"])
     text = (
         f"The plan for {tests} was made when {_fact(n, 'before', part='runs')} runs of "
         "this study had ended and their results were known"
     )
-    if plans[n]["before"]["own"]:
+    if read_prior_knowledge(plans[n])["own"]:
         text += f"; it takes over {_fact(n, 'before', part='own')} of those runs"
     yield f"{text}."
 
 
-def _amendment(workspace: Workspace, plans: history.Plans, n: int) -> str:
-    m = plans[n]["amends"]
+def _amendment(workspace: Workspace, plans: Plans, n: int, m: int) -> str:
+    """Describes plan `n`, which amends plan `m`."""
     text = f"A plan was amended when {_fact(n, 'before', part='runs')} runs had ended"
-    if plans[n]["before"]["own"]:
+    if read_prior_knowledge(plans[n])["own"]:
         text += f"; {_fact(n, 'before', part='own')} of those runs are still its own"
     text += (
         f". The reason: {_fact(n, 'plan', field='why')}"
-        f"{full_stop(plans[n]['why'], workspace.protocol)} What was changed: "
+        f"{full_stop(plans[n].get('why', ''), workspace.format)} What was changed: "
         f"{_fact(n, 'changed')}."
     )
     names = history.plan_verdicts(workspace, plans, m)
@@ -138,7 +144,7 @@ def _amendment(workspace: Workspace, plans: history.Plans, n: int) -> str:
     return text + (f" The results until then:{claims}" if claims else "")
 
 
-def _dropped_arms(workspace: Workspace, plans: history.Plans, n: int) -> Iterator[str]:
+def _dropped_arms(workspace: Workspace, plans: Plans, n: int) -> Iterator[str]:
     for arm in plans[n]["runs"]:
         dropped = arm in history.dropped_arms(plans, n)
         if not dropped and not history.unused_runs(workspace, plans, n, arm):

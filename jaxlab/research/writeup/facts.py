@@ -52,6 +52,8 @@ from jaxlab.research.experimentation import preregistration
 from jaxlab.research.patching import patch_report
 from jaxlab.research.statistics import analysis, attempts, history, hypothesis_tests
 from jaxlab.research.storage.workspace import Workspace
+from jaxlab.research.stored_plan import NumberedPlan, StoredPlan
+from jaxlab.research.study_format import StudyFormat
 from jaxlab.research.tool import Context, Result, tool
 from jaxlab.research.types import Fact, Ref, ToolError
 from jaxlab.research.writeup import descriptions, scripts
@@ -110,10 +112,10 @@ class CachedWorkspace(Workspace):
         return attempts.list_attempts(self)
 
 
-def label_arm(workspace: Workspace, plan: Mapping[str, Any], arm: str) -> str:
+def label_arm(workspace: Workspace, plan: StoredPlan, arm: str) -> str:
     """Returns what a paper calls an arm: its name, or a try's description."""
     _require_arm(plan, arm)
-    if workspace.protocol < 3 or not arm.startswith("try"):
+    if not workspace.format.describes_tries or not arm.startswith("try"):
         return arm
     if not isinstance(workspace, CachedWorkspace):
         workspace = CachedWorkspace(workspace)
@@ -125,16 +127,16 @@ def is_try(ledger: Ledger, plan: int, arm: str) -> bool:
     return ledger.get(f"p{plan}.arm.{arm}", {}).get("value", arm) != arm
 
 
-def ledger_protocol(ledger: Ledger, plan: int) -> int:
-    """Returns 3 if a plan's facts are of that protocol, or 2 for earlier ones."""
-    return 3 if f"p{plan}.data" in ledger else 2
+def ledger_format(ledger: Ledger, plan: int) -> StudyFormat:
+    """Returns the oldest Markdown format that has a plan's facts."""
+    return StudyFormat(3 if f"p{plan}.data" in ledger else 2)
 
 
-def _question(_: Workspace, plan: Mapping[str, Any]) -> Value:
+def _question(_: Workspace, plan: StoredPlan) -> Value:
     return plan["question"]
 
 
-def _plan(_: Workspace, plan: Mapping[str, Any], field: str) -> Value:
+def _plan(_: Workspace, plan: StoredPlan, field: str) -> Value:
     if field in ("seeds", "looks", "arms", "comparisons"):
         return len(plan[field])
     value = plan.get(field)
@@ -143,15 +145,13 @@ def _plan(_: Workspace, plan: Mapping[str, Any], field: str) -> Value:
     return value
 
 
-def _setting(
-    workspace: Workspace, plan: Mapping[str, Any], arm: str, field: str
-) -> Value:
+def _setting(workspace: Workspace, plan: StoredPlan, arm: str, field: str) -> Value:
     _require_arm(plan, arm)
     value = plan["resolved"][arm]["config"]
     field = match_spelling(field, arm_settings(plan, arm))
     if field == "patch" and field not in value:
         return "none"
-    if field == "steps" and value.get("epochs") and workspace.protocol >= 3:
+    if field == "steps" and value.get("epochs") and workspace.format.measures_budgets:
         return _measured(workspace, plan, arm, "steps")  # epochs override steps
     # A program's fields are not nested, but may have dots in their names.
     for part in [field] if field in value else field.split("."):
@@ -163,11 +163,11 @@ def _setting(
     return str(value) if value is None or isinstance(value, bool | list) else value
 
 
-def _change(_: Workspace, plan: Mapping[str, Any], arm: str, part: str) -> Value:
+def _change(_: Workspace, plan: StoredPlan, arm: str, part: str) -> Value:
     return patch_report.patch_field(plan, arm, part)
 
 
-def _field(_: Workspace, plan: Mapping[str, Any], field: str) -> Value:
+def _field(_: Workspace, plan: StoredPlan, field: str) -> Value:
     if not any(field in arm["overrides"] for arm in plan["arms"]):
         raise ToolError(f"no arm changes {field!r}")
     return field
@@ -175,7 +175,7 @@ def _field(_: Workspace, plan: Mapping[str, Any], field: str) -> Value:
 
 def _runs(
     workspace: Workspace,
-    plan: Mapping[str, Any],
+    plan: StoredPlan,
     arm: str | None = None,
     status: str | None = None,
 ) -> Value:
@@ -186,31 +186,31 @@ def _runs(
     return len(statuses) if status is None else statuses.count(status)
 
 
-def _left_out(workspace: Workspace, plan: dict[str, Any], arm: str) -> Value:
+def _left_out(workspace: Workspace, plan: NumberedPlan, arm: str) -> Value:
     _require_arm(plan, arm)
     plans = history.load_plans(workspace)
     return len(history.unused_runs(workspace, plans, plan["n"], arm))
 
 
-def _settings(_: Workspace, plan: Mapping[str, Any], arm: str) -> Value:
+def _settings(_: Workspace, plan: StoredPlan, arm: str) -> Value:
     _require_arm(plan, arm)
     return history.format_overrides(plan, arm)
 
 
-def _before(_: Workspace, plan: Mapping[str, Any], part: str) -> Value:
+def _before(_: Workspace, plan: StoredPlan, part: str) -> Value:
     if part not in ("runs", "own", "looks") or "before" not in plan:
         raise ToolError("what there was before a plan are its runs, own and looks")
     return plan["before"][part]
 
 
-def _changed(workspace: Workspace, plan: Mapping[str, Any]) -> Value:
+def _changed(workspace: Workspace, plan: StoredPlan) -> Value:
     if plan["amends"] is None:
         raise ToolError("the plan amends no other")
     previous = preregistration.read_plan(workspace, plan["amends"])
     return history.describe_amendment(previous, plan)
 
 
-def _study(workspace: Workspace, plan: Mapping[str, Any], i: int, part: str) -> Value:
+def _study(workspace: Workspace, plan: StoredPlan, i: int, part: str) -> Value:
     studies = plan.get("before", {}).get("studies", [])
     if not 0 <= i < len(studies) or part not in ("question", "found", "runs"):
         raise ToolError("of each earlier study there are question, found and runs")
@@ -224,9 +224,7 @@ def _made(workspace: Workspace, _: Mapping[str, Any]) -> Value:
     return len(history.finished_runs(workspace, history.load_plans(workspace)))
 
 
-def _measured(
-    workspace: Workspace, plan: Mapping[str, Any], arm: str, what: str
-) -> Value:
+def _measured(workspace: Workspace, plan: StoredPlan, arm: str, what: str) -> Value:
     _require_arm(plan, arm)
     value = history.mean_usage(workspace, plan, arm, what)
     if value is None:
@@ -253,7 +251,7 @@ def _run_value(
 
 def _arm_values(
     workspace: Workspace,
-    plan: Mapping[str, Any],
+    plan: StoredPlan,
     arm: str,
     metric: str | None = None,
     over: str | None = None,
@@ -269,7 +267,7 @@ def _arm_values(
     return np.array([values.get(run, math.nan) for run in runs], np.float64)
 
 
-def other_metrics(workspace: Workspace, plan: Mapping[str, Any]) -> list[str]:
+def other_metrics(workspace: Workspace, plan: StoredPlan) -> list[str]:
     """Returns the metrics that a plan's runs log beside its own."""
     runs = [history.successful_runs(workspace, plan, arm)[:1] for arm in plan["runs"]]
     rows = [
@@ -285,17 +283,17 @@ def _finite(values: np.ndarray, arm: str, single: bool = False) -> np.ndarray:
     return values
 
 
-def _mean(workspace: Workspace, plan: Mapping[str, Any], arm: str, **of: str) -> Value:
+def _mean(workspace: Workspace, plan: StoredPlan, arm: str, **of: str) -> Value:
     values = _arm_values(workspace, plan, arm, **of)
-    return float(_finite(values, arm, workspace.protocol >= 2).mean())
+    return float(_finite(values, arm, workspace.format.has_markdown_paper).mean())
 
 
-def _sd(workspace: Workspace, plan: Mapping[str, Any], arm: str, **of: str) -> Value:
+def _sd(workspace: Workspace, plan: StoredPlan, arm: str, **of: str) -> Value:
     return float(_finite(_arm_values(workspace, plan, arm, **of), arm).std(ddof=1))
 
 
 def _paired_means(
-    workspace: Workspace, plan: Mapping[str, Any], arms: list[str], of: dict[str, str]
+    workspace: Workspace, plan: StoredPlan, arms: list[str], of: dict[str, str]
 ) -> tuple[float, float]:
     values = np.array([_arm_values(workspace, plan, arm, **of) for arm in arms])
     if len(arms) != 2 or not (paired := np.isfinite(values).all(axis=0)).any():
@@ -304,14 +302,14 @@ def _paired_means(
 
 
 def _difference(
-    workspace: Workspace, plan: Mapping[str, Any], arms: list[str], **of: str
+    workspace: Workspace, plan: StoredPlan, arms: list[str], **of: str
 ) -> Value:
     a, b = _paired_means(workspace, plan, arms, of)
     return a - b
 
 
 def _relative(
-    workspace: Workspace, plan: Mapping[str, Any], arms: list[str], **of: str
+    workspace: Workspace, plan: StoredPlan, arms: list[str], **of: str
 ) -> Value:
     a, b = _paired_means(workspace, plan, arms, of)
     if not b:
@@ -319,7 +317,7 @@ def _relative(
     return (a - b) / abs(b)
 
 
-def swept_values(plan: Mapping[str, Any]) -> tuple[str, dict[str, float]] | None:
+def swept_values(plan: StoredPlan) -> tuple[str, dict[str, float]] | None:
     """Returns the one number in which three or more arms differ: field and values."""
     configs = {arm: arm_settings(plan, arm) for arm in plan["resolved"]}
     fields = varied_fields(plan)
@@ -335,19 +333,19 @@ def swept_values(plan: Mapping[str, Any]) -> tuple[str, dict[str, float]] | None
     return (field, numbers) if len(set(numbers.values())) == len(configs) else None
 
 
-def varied_fields(plan: Mapping[str, Any]) -> list[str]:
+def varied_fields(plan: StoredPlan) -> list[str]:
     """Returns the fields that any arm overrides, in order of appearance."""
     fields = (field for arm in plan["arms"] for field in arm["overrides"])
     return list(dict.fromkeys(fields))
 
 
-def arm_settings(plan: Mapping[str, Any], arm: str) -> dict[str, Any]:
+def arm_settings(plan: StoredPlan, arm: str) -> dict[str, Any]:
     """Returns everything in an arm's resolved config, by dotted name."""
     config = plan["resolved"][arm]["config"]
     return flatten_config(config, keep_none=True, keep_types=True)
 
 
-def _design(workspace: Workspace, plan: Mapping[str, Any]) -> Value:
+def _design(workspace: Workspace, plan: StoredPlan) -> Value:
     if not plan.get("rows") and all(
         map(analysis.ignores_seed, analysis.metric_by_arm(workspace, plan).values())
     ):
@@ -357,7 +355,7 @@ def _design(workspace: Workspace, plan: Mapping[str, Any]) -> Value:
     return "sweep" if swept_values(plan) else "contrast"
 
 
-def _contrast(_: Workspace, plan: Mapping[str, Any], comparison: str) -> Value:
+def _contrast(_: Workspace, plan: StoredPlan, comparison: str) -> Value:
     spec = next((c for c in plan["comparisons"] if c["name"] == comparison), None)
     if spec is None:
         raise ToolError(f"the plan has no comparison {comparison!r}")
@@ -409,7 +407,7 @@ def _script(workspace: Workspace, _: Mapping[str, Any], name: str, key: str) -> 
 
 def _value(
     workspace: Workspace,
-    plan: Mapping[str, Any],
+    plan: StoredPlan,
     arm: str,
     seed: int,
     metric: str | None = None,
@@ -425,7 +423,7 @@ def _value(
     return value if math.isfinite(value) else str(value)
 
 
-def _spread(workspace: Workspace, plan: Mapping[str, Any], arms: list[str]) -> Value:
+def _spread(workspace: Workspace, plan: StoredPlan, arms: list[str]) -> Value:
     values = analysis.metric_by_arm(workspace, plan)
     d = values[arms[0]] - values[arms[1]]
     d = d[np.isfinite(d)]
@@ -435,7 +433,7 @@ def _spread(workspace: Workspace, plan: Mapping[str, Any], arms: list[str]) -> V
 
 
 def _verdict(
-    workspace: Workspace, plan: Mapping[str, Any], comparison: str, part: str
+    workspace: Workspace, plan: NumberedPlan, comparison: str, part: str
 ) -> Value:
     plans = history.load_plans(workspace)
     verdicts = history.plan_verdicts(workspace, plans, plan["n"])
@@ -457,7 +455,7 @@ def _verdict(
     )
 
 
-def _cost(workspace: Workspace, plan: Mapping[str, Any], part: str) -> Value:
+def _cost(workspace: Workspace, plan: StoredPlan, part: str) -> Value:
     runs = {run for runs in plan["runs"].values() for run in runs}
     results = [r for run in runs if (r := analysis.read_result(workspace, run))]
     if part == "longest":
@@ -467,7 +465,7 @@ def _cost(workspace: Workspace, plan: Mapping[str, Any], part: str) -> Value:
     return math.fsum(r[part] for r in results)
 
 
-def _require_arm(plan: Mapping[str, Any], arm: str) -> list[str]:
+def _require_arm(plan: StoredPlan, arm: str) -> list[str]:
     if arm not in plan["runs"]:
         raise ToolError(f"the plan has no arm {arm!r}")
     return plan["runs"][arm]
@@ -495,14 +493,14 @@ _OPS: dict[str, tuple[Callable[..., Value], str]] = {
     "verdict": (_verdict, "+.3g"),
     "cost": (_cost, ".3g"),
 }
-_OPS_2 = _OPS | {
+_MARKDOWN_OPS = _OPS | {
     "difference": (_difference, "+.3g"),
     "relative": (_relative, "+.1%"),
     "contrast": (_contrast, "s"),
     "design": (_design, "s"),
     "script": (_script, ".4g"),
 }
-_OPS_3 = _OPS_2 | {
+_ALL_OPS = _MARKDOWN_OPS | {
     "data": (descriptions.describe_data, "s"),
     "budget": (descriptions.describe_budgets, "s"),
     "rows": (analysis.count_rows, "d"),
@@ -532,7 +530,9 @@ def compute(
     fmt: str | None = None,
 ) -> Fact:
     """Computes a fact; raises `ToolError` for a bad op or selector, or missing data."""
-    ops = {1: _OPS, 2: _OPS_2}.get(workspace.protocol, _OPS_3)
+    ops = _OPS
+    if workspace.format.has_markdown_paper:
+        ops = _ALL_OPS if workspace.format.describes_tries else _MARKDOWN_OPS
     if op not in ops:
         raise ToolError(f"no operation {op!r}; there are {', '.join(ops)}")
     selector = dict(sorted(selector.items()))  # as stored, which decides the id
@@ -543,9 +543,13 @@ def compute(
         raise ToolError(f"{op}: {error}") from None
     if isinstance(value, float) and not math.isfinite(value):
         value = str(value)
-    if workspace.protocol >= 2 and isinstance(value, int | float):
+    if workspace.format.has_markdown_paper and isinstance(value, int | float):
         fmt = fmt or _format_by_size(op, selector, value)
-        if workspace.protocol >= 3 and op in ("measured", "setting") and value >= 1e4:
+        if (
+            workspace.format.measures_budgets
+            and op in ("measured", "setting")
+            and value >= 1e4
+        ):
             fmt = fmt or ".0f"  # a count of steps or tokens keeps all its digits
     fmt = fmt or _default_format(op, selector, value)
     if not FORMAT.fullmatch(fmt) or (isinstance(value, str) and fmt != "s"):
@@ -585,7 +589,7 @@ def _default_format(op: str, selector: dict[str, Any], value: Value) -> str:
         return ".0%"
     if op == "cost" and value >= 100:
         return ".0f"
-    return ".6g" if isinstance(value, int) else _OPS_3[op][1]
+    return ".6g" if isinstance(value, int) else _ALL_OPS[op][1]
 
 
 def plan_number(fact: Mapping[str, Any]) -> int:
@@ -688,12 +692,12 @@ def standard_specs(workspace: Workspace, plan: int) -> list[tuple[str, dict[str,
     for part in ("seconds", "cpu_seconds"):
         specs.append(("cost", {"part": part}))
     specs += history.fact_specs(workspace, plans, plan)
-    if workspace.protocol >= 2:
+    if workspace.format.has_markdown_paper:
         specs += _later_specs(workspace, body)
     return specs
 
 
-def _plan_specs(plan: Mapping[str, Any], varied: list[str]) -> Iterator[Spec]:
+def _plan_specs(plan: StoredPlan, varied: list[str]) -> Iterator[Spec]:
     """Yields the default facts about a plan as a whole."""
     yield "question", {}
     for field in _STANDARD_PLAN_FIELDS:
@@ -709,7 +713,7 @@ def _plan_specs(plan: Mapping[str, Any], varied: list[str]) -> Iterator[Spec]:
 
 
 def _arm_specs(
-    plan: Mapping[str, Any], arm: str, varied: list[str], done: int
+    plan: StoredPlan, arm: str, varied: list[str], done: int
 ) -> Iterator[Spec]:
     """Yields the default facts about an arm that has `done` successful runs."""
     resolved = plan["resolved"][arm]
@@ -730,10 +734,10 @@ def _arm_specs(
         yield "setting", {"arm": arm, "field": field}
 
 
-def _later_specs(workspace: Workspace, plan: Mapping[str, Any]) -> Iterator[Spec]:
-    """Yields the default facts that protocols 2 and 3 added."""
+def _later_specs(workspace: Workspace, plan: StoredPlan) -> Iterator[Spec]:
+    """Yields the default facts that plain-text papers lack."""
     yield "design", {}
-    if workspace.protocol >= 3:
+    if workspace.format.describes_tries:
         yield from (("data", {}), ("budget", {}))
         yield from (("budget", {"comparison": c["name"]}) for c in plan["comparisons"])
         yield from (("measured", {"arm": arm, "what": "steps"}) for arm in plan["runs"])
@@ -747,10 +751,13 @@ def _later_specs(workspace: Workspace, plan: Mapping[str, Any]) -> Iterator[Spec
         yield "contrast", {"comparison": comparison["name"]}
         weights = comparison["weights"]
         if sorted(weights.values()) == [-1, 1]:
-            yield "relative", {"arms": sorted(weights, key=weights.get, reverse=True)}
+            yield (
+                "relative",
+                {"arms": sorted(weights, key=weights.__getitem__, reverse=True)},
+            )
 
 
-def _optional_specs(workspace: Workspace, plan: Mapping[str, Any]) -> Iterator[Spec]:
+def _optional_specs(workspace: Workspace, plan: StoredPlan) -> Iterator[Spec]:
     """Yields the facts that are computed only if a paper names them."""
     names = [plan["metric"], *other_metrics(workspace, plan), "seconds"]
     metrics = [{}, *({"metric": name} for name in names)]

@@ -13,7 +13,7 @@ import itertools
 import math
 import re
 import textwrap
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -24,6 +24,7 @@ from jaxlab.research.experimentation import preregistration
 from jaxlab.research.experimentation.fingerprint import TRAINER
 from jaxlab.research.statistics import analysis, attempts, history
 from jaxlab.research.storage.workspace import Workspace
+from jaxlab.research.stored_plan import StoredPlan
 from jaxlab.research.tool import Context, Result, tool
 from jaxlab.research.types import Ref, ToolError
 from jaxlab.research.writeup import facts, fonts
@@ -61,7 +62,7 @@ def figure_data(workspace: Workspace, figure: str) -> Table:
         if changes := attempts.list_data_changes(workspace):
             marked = tuple((*row, row[0] in changes) for row in rows)
             return (*header, "data_changed"), marked
-        width = 5 if workspace.protocol >= 3 else 4
+        width = 5 if workspace.format.describes_tries else 4
         return header[:width], tuple(row[:width] for row in rows)
     match = NAME_PATTERN.fullmatch(figure)
     if match is None:
@@ -78,7 +79,7 @@ def figure_data(workspace: Workspace, figure: str) -> Table:
     return tuple(header), tuple(map(tuple, rows))
 
 
-def _curves(workspace: Workspace, plan: dict[str, Any], _: int) -> TableLists:
+def _curves(workspace: Workspace, plan: StoredPlan, _: int) -> TableLists:
     rows: list[list[Any]] = []
     metric = plan["metric"]
     axis = _select_axis(workspace, plan)
@@ -97,18 +98,18 @@ def _curves(workspace: Workspace, plan: dict[str, Any], _: int) -> TableLists:
             bounds = min(values), max(values)
             rows.append([arm, step, len(values), float(np.mean(values)), *bounds])
     if rows and len({row[0] for row in rows}) == len(rows):
-        if workspace.protocol >= 2:
+        if workspace.format.plots_sweeps:
             raise ToolError(f"each run logs {plan['metric']} once, which is no curve")
     return ["arm", axis, "runs", "mean", "lowest", "highest"], rows
 
 
-def _select_axis(workspace: Workspace, plan: dict[str, Any]) -> str:
+def _select_axis(workspace: Workspace, plan: StoredPlan) -> str:
     """Returns a curve's x-axis; a program's `step` may only number its records."""
     runs = []
     for arm, resolved in plan["resolved"].items():
         if "program" in resolved:
             runs += history.successful_runs(workspace, plan, arm)
-    if workspace.protocol < 3 or not runs:
+    if not workspace.format.measures_budgets or not runs:
         return "step"
     # The axis must be a counter in every run's budget and every record of the metric.
     logged_names = []
@@ -124,7 +125,7 @@ def _select_axis(workspace: Workspace, plan: dict[str, Any]) -> str:
     return min(counters, default="evaluation")
 
 
-def _arms(workspace: Workspace, plan: dict[str, Any], _: int) -> TableLists:
+def _arms(workspace: Workspace, plan: StoredPlan, _: int) -> TableLists:
     rows: list[list[Any]] = []
     for arm, values in analysis.metric_by_arm(workspace, plan).items():
         for seed, value in zip(plan["seeds"], values, strict=True):
@@ -133,8 +134,11 @@ def _arms(workspace: Workspace, plan: dict[str, Any], _: int) -> TableLists:
     return ["arm", "seed", plan["metric"]], rows
 
 
-def _sweep(workspace: Workspace, plan: dict[str, Any], n: int) -> TableLists:
-    is_mixed = workspace.protocol >= 3 and len({a["config"] for a in plan["arms"]}) > 1
+def _sweep(workspace: Workspace, plan: StoredPlan, n: int) -> TableLists:
+    is_mixed = (
+        workspace.format.separates_configs
+        and len({a["config"] for a in plan["arms"]}) > 1
+    )
     if is_mixed or (sweep := facts.swept_values(plan)) is None:
         raise ToolError(f"plan {n} does not sweep one number over three or more arms")
     (field, values) = sweep
@@ -142,7 +146,7 @@ def _sweep(workspace: Workspace, plan: dict[str, Any], n: int) -> TableLists:
     return [field, *header[1:]], sorted([values[arm], *rest] for arm, *rest in rows)
 
 
-def _effects(workspace: Workspace, plan: dict[str, Any], n: int) -> TableLists:
+def _effects(workspace: Workspace, plan: StoredPlan, n: int) -> TableLists:
     rows: list[list[Any]] = []
     for name, verdict in analysis.compute_verdicts(workspace, plan).items():
         if math.isfinite(verdict.low) and math.isfinite(verdict.mean):
@@ -255,7 +259,7 @@ class _Try(NamedTuple):
     kept: bool
     confirmed: bool | None
     incumbent: int | None = None
-    """The try that is the best so far; tables before protocol 3 lack this column."""
+    """The try that is the best so far; tables before format 3 lack this column."""
     data_changed: bool = False
     """Whether it is the first try on other data; most tables lack this column."""
 
@@ -284,7 +288,7 @@ def _draw_progress(axes: Any, rows: Sequence[Any]) -> None:
         off_scale = [n for n in off_scale if n not in incumbents]
         best_scores = [scores.get(n, math.nan) for n in incumbents]
         axes.step(range(len(tries)), best_scores, **line)
-    elif kept:  # before protocol 3, which missed a return to an earlier try
+    elif kept:  # before format 3, which missed a return to an earlier try
         best_scores = [scores[n] for n in kept]
         # The last score is repeated, so that the line reaches the last try.
         axes.step(kept + [tries[-1].number], best_scores + best_scores[-1:], **line)
@@ -380,7 +384,7 @@ def short_labels(names: Sequence[str], width: int = 26) -> list[str]:
     return labels
 
 
-def axis_label(plan: Mapping[str, Any]) -> str:
+def axis_label(plan: StoredPlan) -> str:
     """Returns a plan's metric name, with its unit if jaxlab's trainer logged it."""
     programs = any("program" in arm for arm in plan["resolved"].values())
     trainer = Path(plan.get("trainer", ""))  # jaxlab may have been elsewhere then
@@ -425,7 +429,7 @@ def _metadata(workspace: Workspace, data: Table, figure: str) -> dict[str, Any]:
     label = axis_label(plan := preregistration.read_plan(workspace, n))
     if plan.get("holdout") and not figure.startswith("curves"):
         label += " on the holdout"
-    label = _drawable(label) if workspace.protocol >= 2 else label
+    label = _drawable(label) if workspace.format.has_markdown_paper else label
     metadata = {"figure": figure, "columns": list(data[0]), "rows": len(data[1])}
     renderer = {"matplotlib": matplotlib.__version__, "drawing": DRAWING_VERSION}
     return metadata | {"metric": label} | renderer
@@ -471,7 +475,7 @@ def make_figures(
     plans = preregistration.active_plans(workspace, context.events())
     tested = [n for n, p in plans.items() if p["comparisons"]]
     kinds = "curves", "arms", "effects"
-    if workspace.protocol >= 2:
+    if workspace.format.plots_sweeps:
         tested = tested or list(plans)[-1:]
         kinds = (*kinds, "sweep")
     numbers = tested if plan is None else [plan]

@@ -3,9 +3,9 @@
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Protocol, runtime_checkable
 
-from jaxlab.research.statistics.history import Plans
 from jaxlab.research.storage.journal import Event
 from jaxlab.research.storage.workspace import Workspace
+from jaxlab.research.stored_plan import Plans
 from jaxlab.research.types import Ref
 from jaxlab.research.writeup.markdown import paper as markdown
 from jaxlab.research.writeup.plain import paper as plain
@@ -34,5 +34,5 @@ class PaperFormat(Protocol):
 
 
 def select_format(workspace: Workspace) -> PaperFormat:
-    """Returns the format of the protocol that a study was started with."""
-    return markdown if workspace.protocol >= 2 else plain
+    """Returns the paper format that a study was started with."""
+    return markdown if workspace.format.has_markdown_paper else plain

@@ -55,7 +55,7 @@ def expand_claim(value: str, ledger: Facts) -> list[Inline]:
     numbers = _inlines(f": {estimate} ", f["mean"], ", ", f["level"], " interval ")
     numbers += _inlines(f["low"], " to ", f["high"], ", ", f["n"])
     numbers += _inlines(" pairs, corrected p ", f["p_adjusted"])
-    if is_current := facts.ledger_protocol(ledger, plan) >= 3:
+    if is_current := facts.ledger_format(ledger, plan).describes_tries:
         numbers = _evidence(value, estimate, ledger)
     if arms is None and contrast in ledger:
         sign = {"higher": "positive", "lower": "negative", "equivalent": "negligible"}
@@ -90,7 +90,7 @@ def expand_claim(value: str, ledger: Facts) -> list[Inline]:
 
 
 def _name_arm(ledger: Facts, plan: int, arm: str) -> Inline:
-    if arm == "baseline" and facts.ledger_protocol(ledger, plan) >= 3:
+    if arm == "baseline" and facts.ledger_format(ledger, plan).describes_tries:
         return Inline("text", "the baseline")
     return Inline("fact", require_fact(ledger, f"p{plan}.arm.{arm}"))
 
@@ -138,7 +138,7 @@ def _inconclusive_claim(
     ledger: Facts,
 ) -> list[Inline]:
     reason = "runs diverged" if diverged else "too few runs completed"
-    reason = reword(reason, facts.ledger_protocol(ledger, plan))
+    reason = reword(reason, facts.ledger_format(ledger, plan))
     subject = [Inline("text", "the slope")]
     if contrast in ledger:
         subject = _inlines("the ", Inline("fact", contrast))

@@ -8,10 +8,10 @@ from typing import Any
 
 from jaxlab.research.statistics import analysis
 from jaxlab.research.storage.workspace import Workspace
+from jaxlab.research.stored_plan import StoredPlan
 from jaxlab.research.writeup import facts
 
 Block = dict[str, Any]
-Plan = Mapping[str, Any]
 Ledger = Mapping[str, Mapping[str, Any]]
 MAX_SETTING_COLUMNS = 3
 STATUS_TITLES = {
@@ -38,7 +38,7 @@ def setting_cell(ledger: Ledger, n: int, arm: str, field: str) -> str:
 
 
 def partition_fields(
-    plan: Plan, n: int, ledger: Ledger
+    plan: StoredPlan, n: int, ledger: Ledger
 ) -> tuple[dict[str, str], dict[str, str]]:
     """Returns the fields that differ between arms and the shared ones, with labels."""
     arms = [arm["name"] for arm in plan["arms"]]
@@ -50,7 +50,7 @@ def partition_fields(
     for field in varied:
         # Its name may contain digits, which a paper can state only as a fact.
         labels[field] = f"{{fact:{facts.fact_id(n, 'field', field=field)}}}"
-    if facts.ledger_protocol(ledger, n) >= 3:
+    if facts.ledger_format(ledger, n).has_revised_wording:
         for field, label in labels.items():
             labels[field] = facts.SETTING_LABELS.get(label, label)
 
@@ -75,7 +75,7 @@ def _is_shared(ledger: Ledger, n: int, arms: list[str], field: str) -> bool:
     return values.count(values[0]) == len(values)
 
 
-def settings_table(plan: Plan, n: int, ledger: Ledger) -> list[Block]:
+def settings_table(plan: StoredPlan, n: int, ledger: Ledger) -> list[Block]:
     """Returns a table of per-arm settings if they do not fit in the results table."""
     per_arm, _ = partition_fields(plan, n, ledger)
     if len(per_arm) <= MAX_SETTING_COLUMNS:
@@ -95,7 +95,7 @@ def settings_table(plan: Plan, n: int, ledger: Ledger) -> list[Block]:
 
 
 def results_blocks(
-    workspace: Workspace, plan: Plan, n: int, ledger: Ledger
+    workspace: Workspace, plan: StoredPlan, n: int, ledger: Ledger
 ) -> list[Block]:
     """Returns the results table, the table of tests, and the existing figures."""
     per_arm, _ = partition_fields(plan, n, ledger)
@@ -116,7 +116,7 @@ def results_blocks(
             "rows": rows,
         }
     ]
-    if verdicts := analysis.compute_verdicts(workspace, dict(plan)):
+    if verdicts := analysis.compute_verdicts(workspace, plan):
         blocks.append(_tests_table(list(verdicts), n, ledger))
     captions = {
         "curves": f"{{fact:p{n}.plan.metric}} by step: mean (line) and range (band) "

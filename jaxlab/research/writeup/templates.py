@@ -6,19 +6,19 @@ an entry in `old_wording.toml`, or stored studies no longer replay.
 
 import json
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Any
 
 from jaxlab.research.literature import related_work
 from jaxlab.research.patching import patch_report
 from jaxlab.research.statistics import analysis, history, row_scores
 from jaxlab.research.storage.workspace import Workspace
+from jaxlab.research.stored_plan import Plans, StoredPlan
 from jaxlab.research.types import ToolError
 from jaxlab.research.writeup import disclosures, facts, tables
 from jaxlab.research.writeup.old_wording import reword
 from jaxlab.research.writeup.tables import Block, Ledger
 
-Plans = dict[int, dict[str, Any]]
 Section = tuple[str, list[Block]]
 SECTIONS = (
     "title",
@@ -60,7 +60,7 @@ def render_section(
         raise ToolError(f"compute the facts of plan {plan} first")
     title, blocks = _TEMPLATES[section](workspace, plans, plan, ledger)
     draft = json.dumps({"title": title, "blocks": blocks})
-    return json.loads(reword(draft, workspace.protocol))
+    return json.loads(reword(draft, workspace.format))
 
 
 def _later_plans(plans: Plans, n: int) -> list[int]:
@@ -78,10 +78,9 @@ def _title(_: Workspace, __: Plans, n: int, ___: Ledger) -> Section:
 
 def _state_question(n: int, ledger: Ledger) -> str:
     question = ledger[f"p{n}.question"]["value"]
-    protocol = facts.ledger_protocol(ledger, n)
-    return (
-        f"We asked: {{fact:p{n}.question}}{disclosures.full_stop(question, protocol)}"
-    )
+    study_format = facts.ledger_format(ledger, n)
+    stop = disclosures.full_stop(question, study_format)
+    return f"We asked: {{fact:p{n}.question}}{stop}"
 
 
 def _abstract(workspace: Workspace, plans: Plans, n: int, ledger: Ledger) -> Section:
@@ -105,7 +104,7 @@ def _abstract(workspace: Workspace, plans: Plans, n: int, ledger: Ledger) -> Sec
     return "Abstract", [{"text": text}]
 
 
-def _answer(plan: Mapping[str, Any], n: int, ledger: Ledger) -> str:
+def _answer(plan: StoredPlan, n: int, ledger: Ledger) -> str:
     """Returns a plan's claims, led by the best arm if it wins every comparison."""
     names = _tested_comparisons(plan, n, ledger)
     if not names:
@@ -125,7 +124,7 @@ def _answer(plan: Mapping[str, Any], n: int, ledger: Ledger) -> str:
     return " ".join(f"{claim}." for claim in claims)
 
 
-def _untested_answer(plan: Mapping[str, Any], n: int, ledger: Ledger) -> str:
+def _untested_answer(plan: StoredPlan, n: int, ledger: Ledger) -> str:
     """Returns the means of a plan without comparisons, else that it is undecided."""
     means = [
         f"{{fact:p{n}.mean.{arm}}} for {{fact:p{n}.arm.{arm}}}"
@@ -138,7 +137,7 @@ def _untested_answer(plan: Mapping[str, Any], n: int, ledger: Ledger) -> str:
     return text if len(plan["arms"]) == 1 else f"{text} No difference was tested."
 
 
-def _tested_comparisons(plan: Mapping[str, Any], n: int, ledger: Ledger) -> list[str]:
+def _tested_comparisons(plan: StoredPlan, n: int, ledger: Ledger) -> list[str]:
     names = [c["name"] for c in plan["comparisons"]]
     return [name for name in names if f"p{n}.verdict.{name}.found" in ledger]
 
@@ -188,7 +187,7 @@ def _related(_: Workspace, plans: Plans, n: int, __: Ledger) -> Section:
     return "Related work", [{"text": " ".join(sentences)}]
 
 
-def _differing_fields(plan: Mapping[str, Any]) -> list[str]:
+def _differing_fields(plan: StoredPlan) -> list[str]:
     """Returns the config types and dotted field names in which the arms differ."""
     configs = [facts.arm_settings(plan, arm["name"]) for arm in plan["arms"]]
     differing = []
@@ -220,7 +219,7 @@ def _method(workspace: Workspace, plans: Plans, n: int, ledger: Ledger) -> Secti
 
 
 def _protocol(
-    workspace: Workspace, plan: dict[str, Any], n: int, ledger: Ledger, lead: str = ""
+    workspace: Workspace, plan: StoredPlan, n: int, ledger: Ledger, lead: str = ""
 ) -> list[Block]:
     _, shared = tables.partition_fields(plan, n, ledger)
     first = plan["arms"][0]["name"]
@@ -248,7 +247,7 @@ def _protocol(
     return blocks
 
 
-def _describe_tests(plan: dict[str, Any], n: int, rows: row_scores.Record) -> str:
+def _describe_tests(plan: StoredPlan, n: int, rows: row_scores.Record) -> str:
     f = f"{{fact:p{n}.plan."
     student = "a paired *t*-test {cite:student1908}"
     is_t_test = plan["test"] == "t" and not row_scores.is_resampled(rows)

@@ -8,10 +8,12 @@ import pytest
 
 from jaxlab.research.experimentation import (
     arms,
-    external_programs,
     preregistration,
+    program_commands,
+    program_schema,
     runner,
 )
+from jaxlab.research.experimentation.program_schema import load_program
 from jaxlab.research.statistics import analysis
 from jaxlab.research.types import Arm, ToolError
 from tests.research.support.study import study
@@ -134,7 +136,7 @@ def test_program_times_out(tmp_path):
 def test_invalid_toml_is_rejected(tmp_path, text, complaint):
     path = write_program(tmp_path, text)
     with pytest.raises(ToolError, match=complaint):
-        external_programs.resolve_program_arm(path, Arm("a", str(path)))
+        program_commands.resolve_program_arm(load_program(path), Arm("a", str(path)))
 
 
 @pytest.mark.parametrize(
@@ -143,11 +145,13 @@ def test_invalid_toml_is_rejected(tmp_path, text, complaint):
 def test_invalid_overrides_are_rejected(tmp_path, overrides):
     path = write_program(tmp_path, TOML + "name = 'a'")
     with pytest.raises(ToolError, match="arm a"):
-        external_programs.resolve_program_arm(path, Arm("a", str(path), overrides))
+        program_commands.resolve_program_arm(
+            load_program(path), Arm("a", str(path), overrides)
+        )
 
 
 @pytest.mark.parametrize(
-    "key", [*external_programs.Program.__annotations__, "limits.wall"]
+    "key", [*program_schema.Program.__annotations__, "limits.wall"]
 )
 def test_a_value_of_another_type_is_rejected_by_its_key(tmp_path, key):
     for value in ("true", "nan", "[[1]]", "[{a = 1}]", "2020-01-01"):
@@ -156,14 +160,14 @@ def test_a_value_of_another_type_is_rejected_by_its_key(tmp_path, key):
         table = {"command": "'f'", "metric": "'a'", key: value}
         path = write_program(tmp_path, "\n".join(map("=".join, table.items())))
         with pytest.raises(ToolError, match=key.removeprefix("limits.")):
-            external_programs.load_program(path)
+            load_program(path)
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-32"])
 def test_byte_order_marks_are_read(tmp_path, encoding):
     (path := tmp_path / "fit.toml").write_text(TOML, encoding, newline="\r\n")
-    assert external_programs.is_program_file(path)
-    assert external_programs.load_program(path).fields == {"x": 1}
+    assert program_schema.is_program_file(path)
+    assert load_program(path).fields == {"x": 1}
 
 
 def test_placeholders_and_paths_are_substituted(tmp_path):
@@ -175,11 +179,11 @@ def test_placeholders_and_paths_are_substituted(tmp_path):
     fields = {x = 1.5, data = "data.csv", on = true}
     """
     path = write_program(tmp_path, text)
-    resolved = external_programs.resolve_program_arm(
-        path, Arm("a", str(path), {"x": 2})
+    resolved = program_commands.resolve_program_arm(
+        load_program(path), Arm("a", str(path), {"x": 2})
     )
     config = resolved["config"] | {"seed": 7}
-    launch = external_programs.program_launch_spec(
+    launch = program_commands.program_launch_spec(
         resolved["program"], config, Path("/runs/1")
     )
     assert launch["command"] == [

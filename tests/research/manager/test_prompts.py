@@ -10,11 +10,11 @@ from jaxlab.research.ideation.config_help import describe_config
 from jaxlab.research.llm.context import study_prompt, tool_definitions
 from jaxlab.research.manager import driver
 from jaxlab.research.manager.registry import (
-    PROTOCOL,
     builtin_registry,
     configure_registry,
 )
 from jaxlab.research.patching import sandbox
+from jaxlab.research.study_format import LATEST, StudyFormat
 from tests.research.support.study import study
 
 WORKERS = "experiment", "curator", "writer"
@@ -31,7 +31,9 @@ def collect_prompts(monkeypatch, protocol, removed=()):
     options = {"protocol": protocol, "allow_code": True, "literature": True}
     registry, rows = configure_registry(registry, options), []
     for spec in registry.agents.values():
-        tools = tool_definitions((*spec.tools, "finish"), registry.tools, protocol)
+        tools = tool_definitions(
+            (*spec.tools, "finish"), registry.tools, StudyFormat(protocol)
+        )
         tools = [[t.name, t.description, t.parameters_json_schema] for t in tools]
         prompt = spec.instructions + study_prompt(options, "Is it so?")
         rows.append([spec.purpose, prompt, tools])
@@ -46,16 +48,17 @@ def collect_prompts(monkeypatch, protocol, removed=()):
         (1, WORKERS, "93a3f1963322"),
         (2, (), "0909ead7ff00"),
         (2, WORKERS, "e74141925bf9"),
+        (3, (), "83daa5709a89"),
+        (3, WORKERS, "fbdc3c5d8936"),
     ],
 )
 def test_earlier_protocols_keep_their_text(monkeypatch, protocol, removed, released):
-    """List new tools and arguments in jaxlab/research/llm/old_prompts.toml."""
     text = json.dumps(collect_prompts(monkeypatch, protocol, removed))
     assert hashlib.sha256(text.encode()).hexdigest()[:12] == released
 
 
 def test_agents_see_the_question_and_every_arguments_description(monkeypatch):
-    for _, prompt, tools in collect_prompts(monkeypatch, PROTOCOL):
+    for _, prompt, tools in collect_prompts(monkeypatch, LATEST.version):
         assert "Is it so?" in prompt
         for name, description, schema in tools:
             assert "Args:" not in description
@@ -72,7 +75,7 @@ def test_a_plugins_tool_keeps_its_text_in_an_earlier_protocol():
             path: a file.
         """
 
-    (old,) = tool_definitions(["read"], {"read": read}, 2)
+    (old,) = tool_definitions(["read"], {"read": read}, StudyFormat(2))
     assert old.description == "Reads.\nArgs: path: a file."
     assert "a file" not in str(old.parameters_json_schema)
 

@@ -6,9 +6,9 @@ import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
-from jaxlab.research.manager.registry import PROTOCOL
 from jaxlab.research.storage.journal import open_journal
 from jaxlab.research.storage.workspace import open_workspace
+from jaxlab.research.study_format import LATEST
 from jaxlab.research.tool import Context
 
 TRAINER = Path(__file__).parent / "fake_trainer.py"
@@ -47,7 +47,7 @@ def study(
     root: Path, question="Is b as good as a?", poll=lambda: False, **options
 ) -> Iterator[Context]:
     """Yields a tool context like the driver's, with its own journal."""
-    version = {"protocol": options.get("protocol", PROTOCOL)}
+    version = {"protocol": options.get("protocol", LATEST.version)}
     workspace = open_workspace(root, create=True)
     with open_journal(workspace.root / "journal.jsonl") as journal:
         if not journal.events:

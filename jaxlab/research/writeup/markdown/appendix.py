@@ -11,6 +11,8 @@ from typing import Any
 
 from jaxlab.research.statistics import analysis, attempts, grouped, history, row_scores
 from jaxlab.research.storage.workspace import Workspace
+from jaxlab.research.stored_plan import Plans
+from jaxlab.research.study_format import StudyFormat
 from jaxlab.research.writeup import descriptions, disclosures, facts, scripts, tables
 from jaxlab.research.writeup.manuscript import Facts
 from jaxlab.research.writeup.markdown.syntax import escape, fence, format_block
@@ -33,14 +35,14 @@ def format_appendix(workspace: Workspace, ledger: Facts, shown: Collection[str])
         "This appendix is generated from the study's records. Pilots and tries are "
         "exploratory: their results are untested, and subject to selection bias.",
     ]
-    protocol = workspace.protocol
-    blocks = [reword(block, protocol) for block in blocks]
+    study_format = workspace.format
+    blocks = [reword(block, study_format) for block in blocks]
     tries = attempts.list_attempts(workspace)
     if tries:
-        blocks += _attempts_table(tries, ledger, protocol)
+        blocks += _attempts_table(tries, ledger, study_format)
         blocks += _describe_data_changes(workspace)
         if len(tries) > 1 and "progress" not in shown:
-            blocks.append(f"![{reword(PROGRESS_CAPTION, protocol)}](progress)")
+            blocks.append(f"![{reword(PROGRESS_CAPTION, study_format)}](progress)")
     others = {n: p for n, p in plans.items() if n not in {a.plan for a in tries}}
     if others:
         blocks += _arms_table(workspace, others, ledger, {a.arm for a in tries})
@@ -68,13 +70,17 @@ def _format_settings(settings: Mapping[str, Any]) -> str:
     return ", ".join(f"{name}={value}" for name, value in settings.items())
 
 
-def _format_arm(arm: str, protocol: int) -> str:
+def _format_arm(arm: str, study_format: StudyFormat) -> str:
     """Returns an arm's name; a try's number refers to the table of tries."""
-    return re.sub(r"^try(?=\d+$)", "try&nbsp;" if protocol >= 3 else "try", escape(arm))
+    return re.sub(
+        r"^try(?=\d+$)",
+        "try&nbsp;" if study_format.describes_tries else "try",
+        escape(arm),
+    )
 
 
 def _attempts_table(
-    tries: list[attempts.Attempt], ledger: Facts, protocol: int
+    tries: list[attempts.Attempt], ledger: Facts, study_format: StudyFormat
 ) -> list[str]:
     is_timed = any(attempt.step_seconds for attempt in tries)
     lineage = descriptions.trace_lineages(tries)[tries[-1].n]
@@ -82,22 +88,22 @@ def _attempts_table(
     for attempt in tries:
         parent = "" if attempt.parent is None else attempts.arm_name(attempt.parent)
         mean = _cell(ledger, attempt.plan, "mean", arm=attempt.arm)
-        if attempt.score is None and protocol >= 3:
+        if attempt.score is None and study_format.repeats_failed_runs:
             mean = "–"  # a later try may have repeated its runs
         row = [
-            _format_arm(attempt.arm, protocol),
-            _format_arm(parent, protocol),
+            _format_arm(attempt.arm, study_format),
+            _format_arm(parent, study_format),
             _format_idea(attempt, ledger),
             _cell(ledger, attempt.plan, "runs", arm=attempt.arm, status="done"),
             mean,
         ]
         if is_timed:
             row.append(f"{attempt.step_seconds:#.3g}" if attempt.step_seconds else "–")
-        row.append(_format_outcome(attempt, attempt.n in lineage, protocol))
+        row.append(_format_outcome(attempt, attempt.n in lineage, study_format))
         rows.append(row)
 
     metric = f"{{fact:p{tries[0].plan}.plan.metric}}"
-    if protocol >= 3:
+    if study_format.has_revised_wording:
         header = {"try": "-", "parent": "-"}
     else:
         header = {"attempt": "-", "from": "-"}
@@ -106,7 +112,7 @@ def _attempts_table(
         header["s/step"] = "-:"
     header["outcome"] = "-"
     caption = f"All tries, with their mean {metric} on the exploration seeds."
-    return _table(reword(caption, protocol), header, rows)
+    return _table(reword(caption, study_format), header, rows)
 
 
 def _format_idea(attempt: attempts.Attempt, ledger: Facts) -> str:
@@ -121,15 +127,17 @@ def _format_idea(attempt: attempts.Attempt, ledger: Facts) -> str:
     return text
 
 
-def _format_outcome(attempt: attempts.Attempt, in_lineage: bool, protocol: int) -> str:
+def _format_outcome(
+    attempt: attempts.Attempt, in_lineage: bool, study_format: StudyFormat
+) -> str:
     """Returns a try's outcome; `in_lineage` means that the last try builds on it."""
     if attempt.n == 0:  # the baseline
         return ""
     if attempt.status != "done":
-        outcome = reword(tables.STATUS_TITLES[attempt.status], protocol)
+        outcome = reword(tables.STATUS_TITLES[attempt.status], study_format)
     elif not attempt.kept:
         outcome = "discarded"
-    elif not in_lineage and protocol >= 3:
+    elif not in_lineage and study_format.describes_tries:
         outcome = "kept, later reverted"
     else:
         outcome = "kept"
@@ -139,10 +147,10 @@ def _format_outcome(attempt: attempts.Attempt, in_lineage: bool, protocol: int) 
 
 
 def _arms_table(
-    workspace: Workspace, plans: history.Plans, ledger: Facts, described: set[str]
+    workspace: Workspace, plans: Plans, ledger: Facts, described: set[str]
 ) -> list[str]:
     all_plans = history.load_plans(workspace)
-    protocol = workspace.protocol
+    study_format = workspace.format
     metrics = list(dict.fromkeys(escape(plan["metric"]) for plan in plans.values()))
     rows = []
     for n, plan in plans.items():
@@ -159,7 +167,7 @@ def _arms_table(
             titles["planned"] = "not run"
 
         for arm, statuses in analysis.run_statuses(workspace, plan).items():
-            name = _format_arm(arm, protocol)
+            name = _format_arm(arm, study_format)
             if arm not in described:
                 settings = history.format_overrides(plan, arm)
                 if settings != arm:
@@ -168,7 +176,7 @@ def _arms_table(
             for status, title in titles.items():
                 if status in statuses:
                     count = _cell(ledger, n, "runs", arm=arm, status=status)
-                    counts.append(f"{count} {reword(title, protocol)}")
+                    counts.append(f"{count} {reword(title, study_format)}")
             mean = _cell(ledger, n, "mean", arm=arm)
             sd = _cell(ledger, n, "sd", arm=arm)
             rows.append([label, name, ", ".join(counts), mean, sd])
@@ -177,11 +185,11 @@ def _arms_table(
     caption = (
         f"The arms of all {'other ' if described else ''}plans, with the mean and "
         f"standard deviation of {' or '.join(metrics)} over the runs that "
-    ) + reword("completed.", protocol)
+    ) + reword("completed.", study_format)
     return _table(caption, header, rows)
 
 
-def _tests(workspace: Workspace, plans: history.Plans, ledger: Facts) -> Iterator[str]:
+def _tests(workspace: Workspace, plans: Plans, ledger: Facts) -> Iterator[str]:
     for n, plan in plans.items():
         verdicts = history.plan_verdicts(workspace, plans, n)
         rows = analysis.describe_rows(workspace, plan)
@@ -193,7 +201,9 @@ def _tests(workspace: Workspace, plans: history.Plans, ledger: Facts) -> Iterato
         elif plan.get("rows"):
             test += f"{over} and evaluation samples"
         has_try = any(facts.is_try(ledger, n, arm) for arm in plan["runs"])
-        if workspace.protocol >= 3 and not has_try:  # a try's claim names its data
+        if (
+            workspace.format.describes_tries and not has_try
+        ):  # a try's claim names its data
             test += f" {{fact:p{n}.data}}"
         lead = f"Plan {n} ({test}, $\\alpha$ = {{fact:p{n}.plan.alpha}})."
         lead = " ".join([lead, *_describe_row_limits(rows, plan["alpha"])])
@@ -220,7 +230,7 @@ def _describe_data_changes(workspace: Workspace) -> Iterator[str]:
         )
 
 
-def _patches(workspace: Workspace, plans: history.Plans) -> Iterator[str]:
+def _patches(workspace: Workspace, plans: Plans) -> Iterator[str]:
     """Yields a section for each patch of `plans`; the last one shows its diff."""
     changes = {
         resolved["change"]["patch"]: (arm, resolved["change"])
@@ -234,7 +244,7 @@ def _patches(workspace: Workspace, plans: history.Plans) -> Iterator[str]:
         for arm in plan["arms"]
     ]
     for patch, (arm, change) in changes.items():
-        yield f"### Code of {_format_arm(arm, workspace.protocol)}"
+        yield f"### Code of {_format_arm(arm, workspace.format)}"
         text = (
             f"Patch {patch} (“{change['why']}”) adds {change['added']} lines to "
             f"{', '.join(change['files'])} and removes {change['removed']}."
@@ -242,7 +252,7 @@ def _patches(workspace: Workspace, plans: history.Plans) -> Iterator[str]:
         tests = ", ".join(change["tests"])
         yield escape(f"{text} It passed {tests}." if tests else text)
         diff = workspace.read_text(f"patches/{patch}.patch")
-        if workspace.protocol >= 3:
+        if workspace.format.describes_tries:
             diff = re.sub(
                 r"(?ms)(?<=^GIT binary patch\n).*?(?=^diff --git |\Z)", "", diff
             )

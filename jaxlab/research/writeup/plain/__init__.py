@@ -1,1 +1,1 @@
-"""The plain-text papers of protocol 1, in which every number is a fact."""
+"""The plain-text papers of format 1, in which every number is a fact."""

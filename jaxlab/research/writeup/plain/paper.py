@@ -13,6 +13,7 @@ from jaxlab.research.literature import library
 from jaxlab.research.statistics import analysis
 from jaxlab.research.storage.journal import Event
 from jaxlab.research.storage.workspace import Workspace
+from jaxlab.research.study_format import StudyFormat
 from jaxlab.research.types import Ref
 from jaxlab.research.writeup import disclosures, facts, manuscript, templates
 from jaxlab.research.writeup.manuscript import iter_texts
@@ -44,7 +45,7 @@ RELEASED_WORDING = {
     "was put together from templates by a rule-based driver. It has no ideas of its "
     "own, offers no mechanism, and did not",
 }
-"""Each phrase of the templates that protocol 2 changed, and its earlier wording."""
+"""Each phrase of the templates that format 2 changed, and its earlier wording."""
 
 
 PLACEHOLDER = re.compile(r"\{(?:fact|claim):[^{}]*\}")
@@ -107,7 +108,7 @@ def runs_table(ledger: Ledger, numbers: list[int], complete: bool) -> Block:
             statuses.append(status)
 
     header = ["plan", "planned"]
-    header += [reword(titles[status], 1) for status in statuses]
+    header += [reword(titles[status], StudyFormat(1)) for status in statuses]
     header.append("time")
     rows = []
     for n in plans:

@@ -1,0 +1,101 @@
+"""The capabilities of each version of a study.
+
+A study keeps the version that it began with, because a replay hashes every request and
+`verify` rebuilds the paper byte for byte. A change of either needs a capability here.
+No other module compares versions.
+"""
+
+import dataclasses
+from collections.abc import Mapping
+from typing import Any
+
+from jaxlab.errors import UserError
+
+OPTION = "protocol"
+"""The option under which a study's first event stores its version."""
+
+
+@dataclasses.dataclass(frozen=True)
+class _Since:
+    """A capability that studies have from this version on."""
+
+    version: int
+
+    def __get__(self, study_format: "StudyFormat | None", owner: type) -> bool:
+        return (study_format or LATEST).version >= self.version
+
+
+@dataclasses.dataclass(frozen=True)
+class StudyFormat:
+    """A study's version, as named capabilities."""
+
+    version: int
+
+    # Agents and their prompts.
+    manager_takes_over = _Since(2)
+    """The manager does the work of a needed agent that was removed."""
+    describes_arguments = _Since(3)
+    """A tool's schema has the description of each argument."""
+    keeps_unread_results = _Since(3)
+    """Compaction spares the results that the model has not seen."""
+    replays_interventions = _Since(3)
+    """A replay repeats the user's messages, and results that depend on timing."""
+
+    # Questions, code and literature.
+    checks_question = _Since(2)
+    """The rules reject a question with words that they cannot account for."""
+    checks_negation = _Since(3)
+    """The rules also account for a question's negations."""
+    shares_code = _Since(2)
+    """More agents read code, by default that of the study's only program."""
+    protects_scorer = _Since(3)
+    """A patch may neither edit the scorer's files nor tamper with them."""
+    lists_citations = _Since(3)
+    """The tool `facts` returns the keys that a paper may cite."""
+
+    # Runs, tries and tests.
+    has_holdouts = _Since(3)
+    """`confirm` uses the holdout and its rows, and reports its limits."""
+    repeats_failed_runs = _Since(3)
+    """A failed run is started again, and no verdict rests on it."""
+    isolates_runs = _Since(3)
+    """A program runs in a copy of its project, and its data are hashed."""
+    commits_tries = _Since(3)
+    """The built-in agents' tries are commits of the study's repository."""
+    measures_budgets = _Since(3)
+    """Steps, tokens and epochs are read from what a run logs."""
+
+    # Papers.
+    has_markdown_paper = _Since(2)
+    """The paper is Markdown, with its own facts, number formats and footer."""
+    reports_pilots = _Since(2)
+    """A study without a test, or without a reviewer, still gets a paper."""
+    plots_sweeps = _Since(2)
+    """A sweep has a figure, and a single point is not drawn as a curve."""
+    separates_configs = _Since(3)
+    """Arms of different configs are not plotted as one sweep."""
+    describes_tries = _Since(3)
+    """Claims and tables name a try's change, its data and its budget."""
+    has_revised_wording = _Since(3)
+    """Generated text has the field's terms; see `writeup.old_wording`."""
+    verifies_before_paper = _Since(3)
+    """Before there is a paper, `verify` checks the plans and runs alone."""
+
+    @property
+    def is_latest(self) -> bool:
+        """Whether this is the format of new studies."""
+        return self == LATEST
+
+
+LATEST = StudyFormat(4)
+
+
+def read_format(options: Mapping[str, Any]) -> StudyFormat:
+    """Returns the format in a study's options; `UserError` if it is too new."""
+    version = options.get(OPTION, 1)
+    if version > LATEST.version:
+        raise UserError(
+            f"the study has format {version}, and this jaxlab reads up to "
+            f"{LATEST.version}; upgrade jaxlab"
+        )
+    return StudyFormat(version)
