@@ -40,6 +40,10 @@ class StudyFormat:
     """Compaction spares the results that the model has not seen."""
     replays_interventions = _Since(3)
     """A replay repeats the user's messages, and results that depend on timing."""
+    approves_each_plan = _Since(4)
+    """An approval names one plan, and a message holds back the calls that follow."""
+    digests_tries = _Since(4)
+    """Compaction keeps each try's verdict, and frees enough room to last."""
 
     # Questions, code and literature.
     checks_question = _Since(2)
@@ -52,6 +56,10 @@ class StudyFormat:
     """A patch may neither edit the scorer's files nor tamper with them."""
     lists_citations = _Since(3)
     """The tool `facts` returns the keys that a paper may cite."""
+    writes_programs = _Since(4)
+    """Agents can write a program and its scorer, and a patch can add a setting."""
+    searches_online = _Since(4)
+    """Agents search arXiv and a citation index, and a replay reuses what they found."""
 
     # Runs, tries and tests.
     has_holdouts = _Since(3)
@@ -64,6 +72,12 @@ class StudyFormat:
     """The built-in agents' tries are commits of the study's repository."""
     measures_budgets = _Since(3)
     """Steps, tokens and epochs are read from what a run logs."""
+    tracks_environment = _Since(4)
+    """Runs with other libraries or variables are measured again, not compared."""
+    keeps_min_effect = _Since(4)
+    """A plan's minimum effect size applies to every comparison."""
+    flags_jumps = _Since(4)
+    """A gain far outside the study's history is flagged."""
 
     # Papers.
     has_markdown_paper = _Since(2)
@@ -80,6 +94,10 @@ class StudyFormat:
     """Generated text has the field's terms; see `writeup.old_wording`."""
     verifies_before_paper = _Since(3)
     """Before there is a paper, `verify` checks the plans and runs alone."""
+    states_only_known = _Since(4)
+    """Curves use logged steps, and claims credit each change and assume no data."""
+    rejects_typed_citations = _Since(4)
+    """A citation that is not a stored entry's key fails the paper's check."""
 
     @property
     def is_latest(self) -> bool:
