@@ -10,7 +10,8 @@ the last step.
 
 - `streaming`: each case of `arms.CASES`. `streaming, low b1` has a tuned momentum.
 - `diloco` and `alone` need no network. They get as many steps as fit into the seconds
-  of streaming gossip, or into a multiple of them.
+  of streaming gossip, or into a multiple of them. `diloco` is tuned for 3,000 steps
+  only, so it is no fair opponent in a shorter run.
 """
 
 import contextlib
@@ -111,7 +112,7 @@ def measure_simulated(
         train = functools.partial(baselines.train_alone, task, *setting)
         count = round(multiple * steps)
         yield measure(f"alone, {multiple:g} x", train, count, has_curve=multiple == 1)
-    if name in arms.DILOCO and options.length == LONG:
+    if name in arms.DILOCO:
         train = functools.partial(
             baselines.train_streaming_diloco,
             task,
