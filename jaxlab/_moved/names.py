@@ -1143,7 +1143,7 @@ NAMES: dict[str, dict[str, str]] = {
         "add": "add_files",
         "decoded": "decode_text",
         "parsed": "parse_bibtex",
-        "searching": "make_search_tool",
+        "searching": "jaxlab.research.literature.search:make_search_tool",
     },
     "jaxlab.research.literature.library": {
         "KEY": "KEY_PATTERN",

@@ -8,12 +8,13 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from jaxlab.research import improvement, tree_tries
+from jaxlab.research import improvement, program_export, tree_tries
 from jaxlab.research.experimentation import (
     by_hand,
     code_tools,
     preregistration,
     program_files,
+    written_program,
 )
 from jaxlab.research.experimentation.program_schema import load_program
 from jaxlab.research.patching import merging, outputs, patches, untracked
@@ -34,48 +35,112 @@ _UNIQUE_NAME = re.compile(r"\d{4}-\d\d-\d\d|\d{8}[-_T]\d{4}|[0-9a-f]{12}|tfevent
 
 def apply_try(context: Context, n: int | None) -> Json:
     """Merges a try into the working tree, and writes the script that runs it."""
-    goal = improvement.read_goal(context)
     attempts = fold_attempts(context.events())
+    has_written = context.workspace.exists(written_program.CONFIG)
+    if has_written and n is None and len(attempts) <= 1:
+        return _apply_best_arm(context)
+    improvement.read_goal(context)  # raises an error if there is no baseline
     winner = _select_winner(attempts, n)
     tests = [e.data for e in context.events() if e.kind == "confirm"]
     plans = [test["plan"] for test in tests if test["attempt"] == winner.n]
     plan = preregistration.read_plan(context.workspace, [winner.plan, *plans][-1])
-    values = analysis.metric_by_arm(context.workspace, plan)[winner.arm]
-    scores = {
-        str(seed): value if math.isfinite(value) else None
-        for seed, value in zip(plan["seeds"], values.tolist(), strict=True)
-    }
-
-    folder = _find_start_folder(context, plan, winner)
-    script = folder / tree_tries.name_script(context)
-    if script.exists() and not script.read_bytes().startswith(SCRIPT_HEADER.encode()):
-        raise ToolError(f"{script} exists, and `apply` did not write it; rename it")
-    changed, undo = _merge_code(context, attempts, winner)
-
-    seed = str(plan["seeds"][0])
-    first = _prepare_set_aside(context, plan, winner, folder)
-    commands = first + _format_commands(plan, winner, folder, '"$seed"', script.stem)
-    data = "the holdout" if "holdout" in plan else "the data of the tries"
-    unit = "seed" if history.passes_seed(plan) else "run"
-    summary = f"{goal['metric']} on {data}, by {unit}"
-    write_text(script, _format_script(winner, summary, scores, commands))
-    script.chmod(0o755)
-    commands = first + _format_commands(plan, winner, folder, seed, script.stem)
+    title = f"Try {winner.n}: {winner.idea}"
+    if "written" in plan["resolved"][winner.arm]:
+        delivery = _export(context, plan, winner.arm, title)
+        warnings = [program_export.UNREVIEWED]
+    else:
+        script = _locate_script(context, _find_start_folder(context, plan, winner))
+        changed, undo = _merge_code(context, attempts, winner)
+        first = _prepare_set_aside(context, plan, winner, script.parent)
+        delivery = {"changed_files": changed, "undo": undo}
+        delivery |= _write_script(context, plan, winner.arm, title, script, first)
+        warnings = []
     return {
         "try": winner.n,
         "idea": winner.idea,
         "confirmed": bool(winner.confirmed),
-        "settings": _list_settings(winner),
-        "changed_files": changed,
-        "undo": undo,
+        **delivery,
+        "warnings": [*warnings, *_iter_warnings(context, attempts, winner, plan)],
+    }
+
+
+def _apply_best_arm(context: Context) -> Json:
+    """Delivers the agents' program from a study that has plans instead of tries."""
+    number, arm = program_export.select_best_arm(context)
+    plan = preregistration.read_plan(context.workspace, number)
+    beaten = program_export.list_beaten(context.workspace, plan, arm)
+    warnings = [program_export.UNREVIEWED]
+    if rivals := sorted(plan["runs"].keys() - beaten - {arm}):
+        warnings.append(
+            f"{arm} has the best mean, but no test shows that it beats "
+            + ", ".join(rivals)
+        )
+    return {
+        "plan": number,
+        "arm": arm,
+        "confirmed": bool(beaten) and not rivals,
+        **_export(context, plan, arm, f"Arm {arm} of plan {number}"),
+        "warnings": warnings,
+    }
+
+
+def _export(context: Context, plan: StoredPlan, arm: str, title: str) -> Json:
+    """Copies the agents' program into a new folder of the working directory."""
+    folder = Path.cwd() / f"{context.workspace.root.name}-program"
+    script = _locate_script(context, folder)
+    patch = plan["resolved"][arm]["config"].get("patch", "none")
+    files = program_export.export_program(context.workspace, patch, folder)
+    result = {"changed_files": files, "undo": ""}
+    return result | _write_script(context, plan, arm, title, script, [])
+
+
+def _locate_script(context: Context, folder: Path) -> Path:
+    """Returns the script's path; `ToolError` if a file of the user's is there."""
+    script = folder / tree_tries.name_script(context)
+    if script.exists() and not script.read_bytes().startswith(SCRIPT_HEADER.encode()):
+        raise ToolError(f"{script} exists, and `apply` did not write it; rename it")
+    return script
+
+
+def _write_script(
+    context: Context,
+    plan: StoredPlan,
+    arm: str,
+    title: str,
+    script: Path,
+    first: list[str],
+) -> Json:
+    """Writes the script that runs `first` and an arm; returns the expected scores."""
+    workspace = context.workspace
+    # A plan that an interim analysis has decided lacks its last seeds.
+    looks = analysis.completed_looks(workspace, plan) or [-1]
+    values = analysis.metric_by_arm(workspace, plan)[arm][: plan["looks"][looks[-1]]]
+    scores = {
+        str(seed): value if math.isfinite(value) else None
+        for seed, value in zip(plan["seeds"], values.tolist(), strict=False)
+    }
+    data = "the data of the tries"
+    if "holdout" in plan:
+        data = "the holdout"
+    elif "written" in plan["resolved"][arm]:
+        data = "the split valid"
+    unit = "seed" if history.passes_seed(plan) else "run"
+    summary = f"{plan['metric']} on {data}, by {unit}"
+    folder = script.parent
+    commands = first + _format_commands(plan, arm, folder, '"$seed"', script.stem)
+    write_text(script, _format_script(title, summary, scores, commands))
+    script.chmod(0o755)
+    seed = str(plan["seeds"][0])
+    commands = first + _format_commands(plan, arm, folder, seed, script.stem)
+    return {
+        "settings": _list_settings(plan, arm),
         "command": " && ".join([f"cd {shlex.quote(str(folder))}", *commands]),
         "script": str(script),
-        "metric": goal["metric"],
+        "metric": plan["metric"],
         "scored_on": data,
         "score": scores[seed],
         "scores_by_seed": scores,
         "mean_score": None if None in scores.values() else float(values.mean()),
-        "warnings": [*_iter_warnings(context, attempts, winner, plan)],
     }
 
 
@@ -90,8 +155,9 @@ def _select_winner(attempts: Sequence[Attempt], n: int | None) -> Attempt:
     return winner
 
 
-def _list_settings(attempt: Attempt) -> Json:
-    return {name: value for name, value in attempt.overrides.items() if name != "patch"}
+def _list_settings(plan: StoredPlan, arm: str) -> Json:
+    (overrides,) = (x["overrides"] for x in plan["arms"] if x["name"] == arm)
+    return {name: value for name, value in overrides.items() if name != "patch"}
 
 
 def _find_start_folder(context: Context, plan: StoredPlan, winner: Attempt) -> Path:
@@ -176,23 +242,25 @@ def _prepare_set_aside(
 
 
 def _format_commands(
-    plan: StoredPlan, winner: Attempt, folder: Path, seed: str, name: str
+    plan: StoredPlan, arm: str, folder: Path, seed: str, name: str
 ) -> list[str]:
-    resolved = plan["resolved"][winner.arm]
+    resolved = plan["resolved"][arm]
     if "program" in resolved:
         return by_hand.format_program(resolved, folder, seed)
     out = f"runs/{name}"
-    (config,) = (arm["config"] for arm in plan["arms"] if arm["name"] == winner.arm)
+    (config,) = (x["config"] for x in plan["arms"] if x["name"] == arm)
     if Path(config).is_relative_to(folder):
         config = os.path.relpath(config, folder)
-    return by_hand.format_training(resolved, config, _list_settings(winner), seed, out)
+    return by_hand.format_training(
+        resolved, config, _list_settings(plan, arm), seed, out
+    )
 
 
 def _format_script(
-    winner: Attempt, summary: str, scores: Json, commands: Sequence[str]
+    title: str, summary: str, scores: Json, commands: Sequence[str]
 ) -> str:
     lines = [
-        f"# Try {winner.n}: {winner.idea}",
+        f"# {title}",
         f"# {' '.join(summary.split())}:",
         *(f"#   {seed}: {score}" for seed, score in scores.items()),
         "set -e",

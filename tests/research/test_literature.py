@@ -127,15 +127,16 @@ def test_missing_and_unsupported_files_are_rejected(tmp_path, library_dir, name)
         ingest.add_files([tmp_path / name], library.user_library_dir())
 
 
-def test_literature_search_needs_a_plugin_and_an_option(tmp_path, library_dir):
+def test_literature_search_needs_consent_and_may_be_a_plugins(tmp_path, library_dir):
     from jaxlab.research import study as studies
     from jaxlab.research.manager.registry import builtin_registry, configure_registry
 
     parts = builtin_registry()
-    with pytest.raises(ConfigError, match="parts.literature"):
-        options = {"literature": True}
-        studies.run("?", tmp_path / "no", options=options, parts=parts, say=str)
-    assert not any("search_literature" in a.tools for a in parts.agents.values())
+    with pytest.raises(ConfigError, match="true or false"):
+        studies.run("?", tmp_path / "no", options={"literature": "no"}, say=str)
+    agents = configure_registry(parts, {}).agents.values()
+    assert not any("search_literature" in agent.tools for agent in agents)
+    options = {"literature": True}
     parts.literature = lambda query: f"@misc{{q, title={{{query}}}, abstract={{Yes}}}}"
     studies.run("?", tmp_path / "ws", options=options, parts=parts, say=str)
     assert "search_literature" not in parts.tools  # a later study does not inherit it

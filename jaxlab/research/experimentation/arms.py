@@ -1,8 +1,8 @@
 """Resolves a plan's arms to full configs, run ids and launch commands.
 
-An agent supplies no code here: it names a config that ships with jaxlab or that the
-user chose, and fields to override. A run's id hashes everything that its results depend
-on, so no run is repeated, in this study or in one that builds on it.
+An agent names a config that ships with jaxlab, one that the user chose, or its own
+`written_program`, and fields to override. A run's id hashes everything that its results
+depend on, so no run is repeated, in this study or in one that builds on it.
 """
 
 import dataclasses
@@ -19,10 +19,12 @@ from typing import Any
 
 from jaxlab.research.config_names import unlisted_configs
 from jaxlab.research.experimentation import (
+    added_settings,
     program_commands,
     program_files,
     program_inputs,
     program_schema,
+    written_program,
 )
 from jaxlab.research.experimentation.environment import (
     import_prefix,
@@ -38,7 +40,7 @@ from jaxlab.research.experimentation.fingerprint import (
     program_fingerprint,
 )
 from jaxlab.research.experimentation.metric_parsers import OUTPUT
-from jaxlab.research.experimentation.program_schema import load_program
+from jaxlab.research.experimentation.program_schema import Program, load_program
 from jaxlab.research.patching import outputs, patches, untracked
 from jaxlab.research.patching.repository import Repository
 from jaxlab.research.storage.journal import canonical_json, hash_json
@@ -145,7 +147,9 @@ def launch_spec(
     if program and resolved.get("holdout"):
         program["score" if "score" in program else "words"] = program["holdout"]
     resolved = {**resolved, "program": program}
-    if "snapshot" in resolved or (program and is_isolated and not tree):
+    is_written = "written" in resolved
+    needs_copy = program and is_isolated and not tree and not is_written
+    if "snapshot" in resolved or needs_copy:
         resolved = _make_own_tree(resolved, config, folder, is_isolated)
         tree = folder / "tree" if "snapshot" in resolved else None
     launch = _launch_in_copy(resolved, trainer, config, folder, tree)
@@ -157,7 +161,8 @@ def launch_spec(
                 resolved, tree
             )
         scorer = {**resolved, "program": program | {"words": score}}
-        launch["score"] = _launch_in_copy(scorer, trainer, config, folder, tree)
+        code = None if is_written else tree  # that scorer is frozen, imports included
+        launch["score"] = _launch_in_copy(scorer, trainer, config, folder, code)
     elif resolved.get("rescore"):
         launch |= _rescoring_spec(resolved, folder, tree)
     if "rows" in program:
@@ -259,6 +264,10 @@ def _launch_in_copy(
 
     A model's patch is sandboxed to write only to `work/`; the user's snapshot is not.
     """
+    if "written" in resolved:
+        return written_program.launch_sandboxed(
+            resolved["program"], config, folder, tree
+        )
     project = resolved.get("snapshot") or resolved.get("change") or {"root": "/"}
     root = Path(project["root"])
     program = resolved.get("program")
@@ -356,7 +365,10 @@ def _resolve_patched_arm(arm: Arm, context: Context) -> dict[str, Any]:
         )
     record = workspace.read_json(record_path)
     unpatched = dataclasses.replace(arm, overrides=settings)
-    resolved = _resolve_in_copy(unpatched, context, patch_id)
+    if added := record.get("settings"):
+        resolved = _resolve_with_settings(unpatched, context, added)
+    else:
+        resolved = _resolve_in_copy(unpatched, context, patch_id)
     change = {"patch": patch_id} | {k: v for k, v in record.items() if k != "id"}
     if "snapshot" in resolved:
         change["root"] = resolved["snapshot"]["root"]
@@ -365,6 +377,24 @@ def _resolve_patched_arm(arm: Arm, context: Context) -> dict[str, Any]:
         change["root"] = str(patches.repository_root(Path(file)))
     config = resolved["config"] | {"patch": patch_id}
     return resolved | {"config": config, "change": change}
+
+
+def _resolve_with_settings(
+    arm: Arm, context: Context, added: added_settings.Settings
+) -> dict[str, Any]:
+    """Resolves an arm whose patch adds settings, without running the patched code."""
+    path = config_path(arm.config, context)
+    if path.suffix == ".toml":
+        program = load_program(path)
+        if known := sorted(added.keys() & program.fields.keys()):
+            raise ToolError(f"the patch adds {known[0]}, which {path.name} has already")
+        program = dataclasses.replace(program, fields=program.fields | added)
+        return _resolve_program(arm, program, context.options)
+    values = {name: arm.overrides.get(name, added[name]) for name in added}
+    others = {name: x for name, x in arm.overrides.items() if name not in added}
+    resolved = _resolve_in_copy(Arm(arm.name, arm.config, others), context, "")
+    config = added_settings.add_to_config(resolved["config"], values)
+    return resolved | {"config": config}
 
 
 def resolve_arm(arm: Arm, context: Context) -> dict[str, Any]:
@@ -402,17 +432,23 @@ def _resolve_in_copy(arm: Arm, context: Context, patch: str) -> dict[str, Any]:
     return _resolve_config(arm, tree / name, options, prefix) | {"snapshot": snapshot}
 
 
+def _resolve_program(
+    arm: Arm, program: Program, options: Mapping[str, Any]
+) -> dict[str, Any]:
+    is_trusted = is_led_by_user(options)
+    resolved = program_commands.resolve_program_arm(program, arm, is_trusted)
+    if options.get("out_is_cwd"):
+        resolved["program"]["out"] = "."
+    if patches.is_written(program.path.parent):
+        resolved["written"] = {"folder": patches.WRITTEN}
+    return resolved
+
+
 def _resolve_config(
     arm: Arm, path: Path, options: dict[str, Any], prefix: list[str]
 ) -> dict[str, Any]:
     if path.suffix == ".toml":
-        is_trusted = is_led_by_user(options)
-        resolved = program_commands.resolve_program_arm(
-            load_program(path), arm, is_trusted
-        )
-        if options.get("out_is_cwd"):
-            resolved["program"]["out"] = "."
-        return resolved
+        return _resolve_program(arm, load_program(path), options)
     command = [*prefix, *trainer_command(trainer_path(options)), str(path)]
     for name, value in arm.overrides.items():
         if not re.fullmatch(r"[a-z_][a-z0-9_]*(\.[a-z_][a-z0-9_]*)*", name):
@@ -475,6 +511,8 @@ def forget_dry_runs() -> None:
 
 def config_path(name: str, context: Context) -> Path:
     """Returns a config's path. Configs are code, so only bundled or user-named ones."""
+    if name == written_program.CONFIG and context.workspace.exists(name):
+        return context.workspace.resolve(name)
     user_configs = context.options.get("configs", ())
     named = {str((CHECKOUT / str(path)).resolve()) for path in user_configs}
     path = (CHECKOUT / name).resolve()

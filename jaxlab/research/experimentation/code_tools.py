@@ -9,9 +9,11 @@ from pathlib import Path
 from typing import Any
 
 from jaxlab.research.experimentation import (
+    added_settings,
     arms,
     environment,
     program_files,
+    written_program,
 )
 from jaxlab.research.experimentation.fingerprint import TRAINER
 from jaxlab.research.experimentation.program_schema import load_program
@@ -40,6 +42,8 @@ def read_code(
     root, _ = find_project(context, of or _only_program(context))
     files = patches.project_files(root)
     path = path.removeprefix(f"{root}/")
+    if patches.is_written(root):
+        path = path.removeprefix(patches.WRITTEN)
     path = path.strip("/.") if path.strip("./") == "" else path.strip("/")
     if path in files:
         text = (root / path).read_text(errors="replace").splitlines()
@@ -64,6 +68,7 @@ def propose_patch(
     diff: str = "",
     of: str = "",
     parent: str = "",
+    settings: added_settings.Settings | None = None,
 ) -> Result:
     """Stores a code change, runs tests on it, and returns its patch ID.
 
@@ -78,12 +83,20 @@ def propose_patch(
         diff: a unified diff, instead of `edits`.
         of: TOML file of an external program; empty: the study's only one, or jaxlab.
         parent: ID of an earlier patch to apply this one on top of.
+        settings: new settings that the patched code reads, with their defaults. Arms
+            with this patch can override them. A program receives them like its other
+            fields; in jaxlab, name a new dataclass field, such as "optimizer.gain".
     """
     workspace = context.workspace
     root, protected = find_project(context, of or _only_program(context))
     is_editable = None
     if context.format.protects_scorer:
         is_editable = patches.editable(protected)
+    if patches.is_written(root):  # agents also know its files by their workspace paths
+        edits = [
+            edit | {"file": edit.get("file", "").removeprefix(f"{patches.WRITTEN}/")}
+            for edit in edits
+        ]
     has_diff = bool(diff.strip())
     if bool(edits) == has_diff:
         raise ToolError("give either edits or a diff")
@@ -91,10 +104,13 @@ def propose_patch(
     if not 10 <= len(why) <= 400:
         raise ToolError("why takes a sentence, of 400 letters at most")
 
+    settings = settings or {}
     if parent:
         parent_path = f"patches/{parent}.patch"
         if not workspace.exists(parent_path):
             raise ToolError(f"there is no patch {parent!r} to build on")
+        if workspace.exists(parent_record := f"patches/{parent}.json"):
+            settings = workspace.read_json(parent_record).get("settings", {}) | settings
         inherited = workspace.read_text(parent_path)
         diff = stacking.stack_patch(root, inherited, edits, diff, is_editable)
     elif not has_diff:
@@ -104,6 +120,9 @@ def propose_patch(
     changed = patches.validate_patch(diff, protected)
     _check_test_names(root, tests)
 
+    if settings:
+        diff = added_settings.declare_in_diff(diff, settings)
+        changed["settings"] = settings
     patch_id = patches.patch_hash(diff)
     diff_path = f"patches/{patch_id}.patch"
     record_path = f"patches/{patch_id}.json"
@@ -161,6 +180,8 @@ def _test_patch(
 
 def _only_program(context: Context) -> str:
     """Returns the program that a study is about, or "" unless it is exactly one."""
+    if context.workspace.exists(written_program.CONFIG):
+        return written_program.CONFIG
     configs = context.options.get("configs", ())
     is_default = context.format.shares_code and len(configs) == 1
     return configs[0] if is_default and configs[0].endswith(".toml") else ""

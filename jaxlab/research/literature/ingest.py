@@ -8,7 +8,7 @@ keys and no TeX commands.
 import logging
 import re
 import shutil
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -16,7 +16,6 @@ from jaxlab.errors import UserError, format_missing_extra
 from jaxlab.research import pdf
 from jaxlab.research.literature import library
 from jaxlab.research.storage.workspace import Workspace
-from jaxlab.research.tool import Context, Result, Tool, tool
 from jaxlab.research.types import Ref, ToolError
 from jaxlab.system.files import require_local
 from jaxlab.system.parsing import decode_text
@@ -92,7 +91,9 @@ def parse_bibtex(
     for entry in bibliography.entries:
         raw = {field.key.lower(): str(field.value) for field in entry.fields}
         if "title" in raw:
-            references.append(_normalize(entry.entry_type, entry.key, raw, base_dir))
+            references.append(
+                normalize_entry(entry.entry_type, entry.key, raw, base_dir)
+            )
         else:
             errors.append(f"{entry.key!r} has no title")
     for block in bibliography.failed_blocks:
@@ -102,9 +103,10 @@ def parse_bibtex(
     return references, errors
 
 
-def _normalize(
+def normalize_entry(
     kind: str, key: str, raw: dict[str, str], base_dir: Path | None
 ) -> Reference:
+    """Returns an entry with a safe key, the `FIELDS` of `raw`, and no TeX commands."""
     fields = {}
     for name, value in raw.items():
         name = FIELD_ALIASES.get(name, name)
@@ -154,7 +156,7 @@ def _store_entry(reference: Reference, library_dir: Path) -> str:
     titles = dict(_titles(library_dir))
     for letter in ("", *"bcdefghijkl"):
         key = reference.key + letter
-        if titles.get(key) in (None, _normalize_title(reference.title)):
+        if titles.get(key) in (None, normalize_title(reference.title)):
             break
     if key not in titles:
         text = reference.bibtex.replace(f"{{{reference.key},", f"{{{key},", 1)
@@ -173,7 +175,7 @@ def _store_pdf(path: Path, library_dir: Path) -> str:
     except ToolError as error:
         raise UserError(f"{path}: {error}") from None
     titles = dict(_titles(library_dir))
-    page = _normalize_title(first_page)
+    page = normalize_title(first_page)
     key = path.stem if path.stem in titles else None
     key = key or next((k for k, title in titles.items() if title in page), None)
     if key is None:
@@ -190,8 +192,8 @@ def _entry_from_pdf(path: Path, body: bytes, first_page: str) -> Reference:
 
     metadata: dict[str, Any] = pypdfium2.PdfDocument(body).get_metadata_dict()
     title = str(metadata.get("Title") or "").strip()
-    normalized = _normalize_title(title)
-    if len(normalized) < 8 or normalized not in _normalize_title(first_page):
+    normalized = normalize_title(title)
+    if len(normalized) < 8 or normalized not in normalize_title(first_page):
         raise UserError(
             f"{path} has no usable title metadata; also pass a .bib file with an entry "
             f"whose title is on its first page or whose key is {path.stem}"
@@ -200,7 +202,7 @@ def _entry_from_pdf(path: Path, body: bytes, first_page: str) -> Reference:
     if stamp := ARXIV_STAMP.search(first_page):
         raw |= {"journal": f"arXiv preprint arXiv:{stamp[1]}", "year": stamp[2]}
     raw = {name: value for name, value in raw.items() if value}
-    return _normalize("article" if stamp else "misc", path.stem, raw, path.parent)
+    return normalize_entry("article" if stamp else "misc", path.stem, raw, path.parent)
 
 
 def write_reference(workspace: Workspace, reference: Reference) -> list[Ref]:
@@ -212,34 +214,12 @@ def write_reference(workspace: Workspace, reference: Reference) -> list[Ref]:
     return [*refs, workspace.write_text(f"{path}.bib", reference.bibtex)]
 
 
-def make_search_tool(search: Callable[[str], str]) -> Tool:
-    """Wraps a plug-in's search, which maps a query to BibTeX, as a tool."""
-
-    # The tool's docstring is hashed for replay; see `manager.agents`.
-    @tool("idempotent")
-    def search_literature(context: Context, query: str) -> Result:
-        """Searches an external literature service, and returns keys that can be cited.
-
-        Args:
-            query: search terms, which leave this machine.
-        """
-        references, _ = parse_bibtex(search(query))
-        refs = []
-        workspace = context.workspace
-        for reference in references:
-            if not workspace.exists(f"library/{reference.key}.bib"):
-                refs += write_reference(workspace, reference)
-        entries = {r.key: {"title": r.title, "note": r.note[:600]} for r in references}
-        return Result({"entries": entries}, tuple(refs))
-
-    return search_literature
-
-
 def _titles(folder: Path) -> Iterator[tuple[str, str]]:
     for path in sorted(folder.glob("*.bib")):
         for entry in library.parse_entries(path.read_text(encoding="utf-8")):
-            yield entry.key, _normalize_title(entry.title)
+            yield entry.key, normalize_title(entry.title)
 
 
-def _normalize_title(text: str) -> str:
+def normalize_title(text: str) -> str:
+    """Returns the letters and digits by which titles are compared."""
     return re.sub(r"[\W_]+", "", text.lower())

@@ -25,6 +25,14 @@ person", which is the user's, and "the driver", the program that runs the agents
 your task with finish, and report failures as clearly as successes.
 """.strip()
 
+CODE_INSTRUCTIONS = """
+The user allows code. If no config fits the question, the experiment agent writes a
+small program and its scorer with write_program. It can change a program's code, and
+add settings to sweep, with propose_patch.
+""".strip()
+PLANNERS = "manager", "ideation", "experiment"
+"""The agents that get `CODE_INSTRUCTIONS`."""
+
 NEEDED_TOOLS = {
     "experiment": "run_plan",
     "curator": "compute_facts",

@@ -47,8 +47,8 @@ class Registry:
     tools: dict[str, Tool] = dataclasses.field(default_factory=dict)
     rules: dict[str, Rule] = dataclasses.field(default_factory=dict)
     literature: Callable[[str], str] | None = None
-    """Maps a search query to BibTeX, ideally with abstracts. Used by studies with the
-    option literature=true."""
+    """Maps a search query to BibTeX, ideally with abstracts. Studies with the option
+    literature=true use it instead of arXiv and Semantic Scholar."""
 
     def agent(self, spec: AgentSpec) -> None:
         """Adds an agent, replacing any of the same name."""
@@ -106,28 +106,12 @@ def configure_registry(registry: Registry, options: Mapping[str, Any]) -> Regist
         if spec := registry.agents.get(builtin.name):
             registry.agent(released_prompts.restore_agent(spec, builtin, study_format))
     if options.get("allow_code"):
-        from jaxlab.research.experimentation import code_tools
-        from jaxlab.research.patching import sandbox
-
-        if why := sandbox.check():
-            raise UserError(
-                f"--allow-code needs a sandbox, which is unavailable: {why}"
-            )
-        tools = sandbox.run_code, *code_tools.TOOLS
-        registry.tool(*tools)
-        names = [tool.name for tool in tools]
-        _grant(registry, ["experiment"], names)
-        if not _has_agent_for(registry, "experiment"):
-            _grant(registry, ["manager"], names)
-        if study_format.shares_code:
-            _grant(registry, ["ideation", "writer", "reviewer"], ["read_code"])
-    if options.get("literature"):
-        if registry.literature is None:
-            raise ConfigError(
-                "literature=true needs a plug-in that provides a literature search, by "
-                "setting parts.literature in its entry point"
-            )
-        from jaxlab.research.literature.ingest import make_search_tool
+        _allow_code(registry, study_format)
+    consent = options.get("literature") or False
+    if study_format.searches_online and consent not in (True, False):
+        raise ConfigError(f"the option literature is true or false, not {consent!r}")
+    if consent:
+        from jaxlab.research.literature.search import make_search_tool
 
         registry.tool(make_search_tool(registry.literature))
         _grant(registry, ["ideation", "writer"], ["search_literature"])
@@ -140,6 +124,28 @@ def configure_registry(registry: Registry, options: Mapping[str, Any]) -> Regist
         ):
             _assign_to_manager(registry, spec, study_format)
     return registry
+
+
+def _allow_code(registry: Registry, study_format: StudyFormat) -> None:
+    """Gives agents the tools that read, write and run code."""
+    from jaxlab.research.experimentation import code_tools, written_program
+    from jaxlab.research.patching import sandbox
+
+    if why := sandbox.check():
+        raise UserError(f"--allow-code needs a sandbox, which is unavailable: {why}")
+    tools = [sandbox.run_code, *code_tools.TOOLS]
+    if study_format.writes_programs:
+        tools.append(written_program.write_program)
+        for spec in filter(None, map(registry.agents.get, agents.PLANNERS)):
+            text = f"{spec.instructions}\n{agents.CODE_INSTRUCTIONS}"
+            registry.agent(dataclasses.replace(spec, instructions=text))
+    registry.tool(*tools)
+    names = [tool.name for tool in tools]
+    _grant(registry, ["experiment"], names)
+    if not _has_agent_for(registry, "experiment"):
+        _grant(registry, ["manager"], names)
+    if study_format.shares_code:
+        _grant(registry, ["ideation", "writer", "reviewer"], ["read_code"])
 
 
 def _assign_to_manager(

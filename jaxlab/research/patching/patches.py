@@ -51,14 +51,23 @@ JOURNAL = "journal.jsonl"
 """The file that identifies a study's workspace."""
 SNAPSHOT = "snapshot"
 """Folder in a workspace that holds the project as it was when the study was opened."""
+WRITTEN = "agent_program"
+"""Folder in a workspace that holds the program which its agents wrote."""
 CACHE = ".cache"
 """Folder in a copy where its runs cache compiled programs and tokenized data."""
 MAX_PATCH_LINES = 2_000
 TEST_TIMEOUT_SECONDS = 600.0
 
 
+def is_written(folder: Path) -> bool:
+    """Returns whether a folder is the agents' program, a project that needs no git."""
+    return folder.name == WRITTEN and (folder.parent / JOURNAL).exists()
+
+
 def repository_root(file: Path) -> Path:
     """Returns the root of a file's git repository, or raises `ToolError`."""
+    if is_written(file.parent):
+        return file.parent
     process = run_git(["rev-parse", "--show-toplevel"], file.parent)
     root = Path(process.stdout.strip())
     if process.returncode != 0 or str(file.relative_to(root)) not in project_files(
@@ -73,6 +82,8 @@ def repository_root(file: Path) -> Path:
 
 def project_files(root: Path) -> list[str]:
     """Returns a project's tracked and unignored files, excluding study workspaces."""
+    if is_written(root):
+        return sorted(path.name for path in root.iterdir() if path.is_file())
     argv = ["ls-files", "-z", "--cached", "--others", "--exclude-standard"]
     process = run_git(argv, root)
     names = dict.fromkeys(name for name in process.stdout.split("\0") if name)
