@@ -178,10 +178,9 @@ def test_field_that_a_patch_adds_reaches_jaxlabs_optimizer(tmp_path):
             [edit | {"file": "jaxlab/optimizers.py"} for edit in edits],
             settings={"optimizer.gain": 1.0},
         ).value["patch"]
-        improvement.open_goal(context, "gpt_tiny", settings=small)
-        result = improvement.try_change(
-            context, "Faster.", {"optimizer.gain": 8.0}, gain
+        improvement.open_goal(
+            context, "gpt_tiny", settings=small | {"optimizer.lr": 0.01}
         )
-        assert result["difference"] < -0.05, result
-        test = improvement.confirm(context, seeds=2)  # the unpatched code scores it
-        assert test["candidate"]["status"] == "done", test
+        same_rate = {"optimizer.lr": 0.005, "optimizer.gain": 2.0}
+        result = improvement.try_change(context, "The same rate.", same_rate, gain)
+        assert result["difference"] == 0, result
