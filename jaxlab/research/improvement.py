@@ -24,6 +24,7 @@ from jaxlab.research.review import old_scores
 from jaxlab.research.statistics import analysis, history, matched_budget
 from jaxlab.research.statistics.attempts import Attempt, arm_name, fold_attempts
 from jaxlab.research.storage.journal import canonical_json
+from jaxlab.research.storage.state import fold_events
 from jaxlab.research.stored_plan import StoredPlan
 from jaxlab.research.tool import Context, tool
 from jaxlab.research.types import Arm, Comparison, Plan, ToolError
@@ -632,6 +633,8 @@ def _find_test(context: Context, name: str, seeds: int) -> int | None:
         ) == seeds
         names = [comparison["name"] for comparison in plan["comparisons"]]
         if names != [name] or (n in finished and not is_repeat):
+            continue
+        if len(plan["seeds"]) != seeds and n in fold_events(events).denied_plans:
             continue
         # A run may write to a shared input, and that must not cost the study alpha.
         inputs = _list_changed_inputs(
