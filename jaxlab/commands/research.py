@@ -24,7 +24,7 @@ While it runs, from another terminal:
     jaxlab research message studies/a "also try lr=3e-4"
     jaxlab research interrupt studies/a     also terminates the current training runs
     jaxlab research pause studies/a         until resume or stop
-    jaxlab research approve studies/a PLAN  or deny; `status` lists pending requests
+    jaxlab research approve studies/a plan-1    or deny; `status` shows the request
 
 Afterwards:
 
@@ -478,6 +478,8 @@ def _status(workspace: str) -> None:
         print(f"gate {gate}: {'; '.join(findings[:3])}")
     for target in status["waits_for"]:
         print(f"waiting for: {program_name('research')} approve {workspace} {target}")
+    for question in status["questions"]:
+        print(f"{question['agent']} asks (answer with `message`): {question['text']}")
     if status["messages"]["waiting"]:
         print(f"unread messages: {status['messages']['waiting']}")
     if status["led_by"] == "verbs":

@@ -210,8 +210,15 @@ def say(
     command: interventions.Command = "say",
     target: str = "",
 ) -> str:
-    """Sends a message or command to a running or stopped study; returns its ID."""
-    return interventions.send_message(open_workspace(workspace), command, text, target)
+    """Sends a message or command to a running or stopped study; returns its ID.
+
+    Raises:
+        UserError: `approve` or `deny` names a target that the study has not requested.
+    """
+    ws = open_workspace(workspace)
+    if command in ("approve", "deny"):
+        interventions.check_target(ws, target)
+    return interventions.send_message(ws, command, text, target)
 
 
 def status(workspace: str | Path, lines: int = 12) -> dict[str, Any]:
@@ -265,7 +272,8 @@ def status(workspace: str | Path, lines: int = 12) -> dict[str, Any]:
         "runs": counts,
         "plan": study.plan,
         "findings": {g: f for g, f in study.findings.items() if f},
-        "waits_for": [t for t in study.approval_requests if t not in study.approvals],
+        "waits_for": [study.awaited] if study.awaited else [],
+        "questions": to_jsonable(study.questions),
         "messages": {
             "taken": len(study.messages),
             "waiting": len(interventions.unread_messages(ws)) if has_agents else 0,
@@ -313,15 +321,18 @@ def format_event(event: Event) -> str | None:
         case "model_error":
             return f"model request failed: {data['text'][:100]}"
         case "approval_request":
-            return f"waiting for approval of {data['target']}: {data['what']}"
+            line = f"waiting for approval of {data['target']}: {data['what']}"
+            return f"{line}\n{data.get('shown', '')}".rstrip()
         case "finish":
             return f"ended ({data['status']}): {data['why'][:200]}"
-    return _format_loop_event(event)
+    return _format_tool_event(event)
 
 
-def _format_loop_event(event: Event) -> str | None:
+def _format_tool_event(event: Event) -> str | None:
     data = event.data
     match event.kind:
+        case "question":
+            return f"{event.agent} asks: {data['text']}"
         case "try":
             score = data["status"] if data["score"] is None else f"{data['score']:.6g}"
             verdict = "kept" if data["kept"] else "discarded"

@@ -39,11 +39,15 @@ class Context:
     """Returns all events so far."""
     start_run: Callable[..., Event]
     """`start_run(run_id, **data)` records `run_start`; call it before launching the
-    process. Raises `BudgetSpent` if the run budget is exhausted."""
+    process. Raises `BudgetSpent` if the run budget is exhausted, and `Held` or
+    `Denied` if the user has intervened."""
     poll: Callable[[], bool]
     """Returns True if a user message is pending, in which case the tool should return
     early. Long-running tools call it a few times a second. Raises `Interrupted` or
     `BudgetSpent`."""
+    admit_plan: Callable[[int], None] = lambda plan: None
+    """`admit_plan(number)` returns once the user allows the plan's next run. Raises
+    `Held` or `Denied` otherwise."""
 
     @property
     def format(self) -> StudyFormat:

@@ -19,7 +19,7 @@ The driver writes these journal events:
 | compact | session, cut (`digest_end`), offload, history (see `state.Session`) |
 | human | message (its ID), command, text, target, sender |
 | ack | message, session, decision (the agent's next action, or its words) |
-| approval_request | target, what; shown (long texts and code of the call) |
+| approval_request | target, what; shown (a plan's arms and cost, or a call's code) |
 | gate | gate, ok, findings |
 | closing | steps, refs (of the partial report) |
 | run_start | run, plan, arm, seed |
@@ -33,6 +33,7 @@ Tools write these with `Context.record`:
 | look | plan, look, found (verdicts by comparison) |
 | fact | plan, count, sha256 (of the ledger) |
 | note | id, type, text, refs |
+| question | text; open until the user's next `say` |
 | goal | config, metric, direction, settings, seeds |
 | try | n, plan, arm, parent, idea, settings, files, overrides, status, value, kept |
 | confirm | plan, attempt, against, found, confirmed; data, holdout_uses |
@@ -61,6 +62,14 @@ class StoppedByUser(Stopped):
     """The user or a signal stopped the driver."""
 
 
+class Denied(Stopped):
+    """The user denied a call or its plan; a tool should end its processes."""
+
+
+class Held(Stopped):
+    """No run may start until the model has read a message; started runs continue."""
+
+
 class BudgetSpent(Stopped):
     """A limit of the study's budget is reached."""
 
@@ -75,6 +84,8 @@ class NeedsHuman(UserError):
     exit_code = 5
 
 
+PLAN_TOOLS = ("run_plan", "open", "try", "confirm")
+"""The built-in tools that run plans."""
 RefKind = Literal["file", "run", "fact", "event"]
 
 

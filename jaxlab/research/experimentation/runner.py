@@ -40,7 +40,7 @@ from jaxlab.research.storage.journal import hash_json
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.stored_plan import StoredPlan
 from jaxlab.research.tool import Context, Result, tool
-from jaxlab.research.types import Stopped, ToolError
+from jaxlab.research.types import Held, Stopped, ToolError
 from jaxlab.system import logs, package, process
 
 logger = logs.get_logger(__name__)
@@ -159,14 +159,21 @@ class ReplayExecutor(LocalExecutor):
 
     def start(self, folder: Path) -> None:
         """Copies the recorded run, or starts it if there is none."""
-        workspace = Workspace(folder.parent.parent)
-        failure = self._study.root / _next_failure(workspace, folder.name)
-        if failure.is_dir():
-            shutil.copytree(failure, folder, symlinks=True, dirs_exist_ok=True)
-        elif self.has(folder.name):
-            memory.copy_run(self._study, workspace, folder.name)
-        else:
+        if not self.copy_attempt(Workspace(folder.parent.parent), folder.name):
             super().start(folder)
+
+    def copy_attempt(self, workspace: Workspace, run: str) -> bool:
+        """Copies a run's next recorded attempt, and returns whether there is one."""
+        failure = self._study.root / _next_failure(workspace, run)
+        if failure.is_dir() and analysis.has_finished(workspace, run):
+            archive_failures(workspace, [run])  # as the skipped call had done
+            return self.copy_attempt(workspace, run)
+        if failure.is_dir():
+            folder = workspace.root / "runs" / run
+            shutil.copytree(failure, folder, symlinks=True, dirs_exist_ok=True)
+        elif self.has(run):
+            memory.copy_run(self._study, workspace, run)
+        return failure.is_dir() or self.has(run)
 
 
 def make_executor(options: dict[str, Any]) -> Executor:
@@ -307,13 +314,19 @@ def run_all(
             waiting = [run for run in unfinished if run not in active]
             for run in waiting[: max(0, max_active - len(active))]:
                 if (gpus := find_free_gpus(context, backend)) is not None:
+                    context.admit_plan(number)
                     _start_run(context, backend, number, plan, unfinished[run], gpus)
                     active.append(run)
             if not unfinished:
                 return True
             if context.poll():
-                return False
+                # The model need not see a pause, so that one ends no call.
+                context.admit_plan(number)
+                if context.poll():
+                    return False
             time.sleep(POLL_SECONDS)
+    except Held:
+        return False
     except Stopped:
         for run in active:
             _cancel(context, backend, run)
@@ -380,7 +393,11 @@ def _start_run(
     if not is_logged and not is_recorded:
         _log_environment(context.options)
     context.start_run(run, plan=number, arm=arm, seed=seed)
-    backend.start(workspace.root / "runs" / run)
+    folder = workspace.root / "runs" / run
+    for file in ("result.json", "process.json"):  # left by a cancelled attempt
+        if workspace.exists(f"runs/{run}/{file}"):
+            (folder / file).rename(folder / f"{file}.{time.time_ns()}")
+    backend.start(folder)
 
 
 def prepare_run(
@@ -434,9 +451,6 @@ def prepare_run(
         )
     if spec.get("sandboxed"):  # a model's code receives no secrets
         spec["unset"] = environment.passed_secrets(context.options)
-    for file in ("result.json", "process.json"):  # left by a cancelled attempt
-        if workspace.exists(f"{name}/{file}"):
-            (folder / file).rename(folder / f"{file}.{time.time_ns()}")
     if "reads" in spec:  # an interrupted external program restarts from scratch
         _reset_work(folder / "work", Path(spec.get("out", folder / "work")))
     trainer_config = {k: v for k, v in config.items() if k != "patch"}
@@ -480,6 +494,14 @@ def _record_if_finished(context: Context, run: str) -> bool:
     if finished := analysis.has_finished(context.workspace, run):
         _record_end(context, run)
     return finished
+
+
+def record_late_ends(context: Context, runs: Sequence[str]) -> None:
+    """Journals those of `runs` that have ended while no call was waiting for them."""
+    for run in runs:
+        result = analysis.read_result(context.workspace, run) or {}
+        if "metrics_sha256" in result:  # a plug-in journals its own runs
+            _record_end(context, run)
 
 
 def _record_end(context: Context, run: str) -> None:

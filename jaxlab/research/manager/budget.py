@@ -79,7 +79,7 @@ def stuck_reason(session: Session, last_progress: int) -> str | None:
     entries = session.entries[session.stuck_check_start :]
     outcomes = [e for e in entries if isinstance(e, Outcome)]
     recent = [e for e in outcomes if e.event > last_progress]
-    rejected = [e for e in recent if e.call.tool == "finish"]
+    rejected = [e for e in recent if e.call.tool == "finish" and e.status != "held"]
     if len(rejected) > MAX_REJECTED_FINISHES:
         return f"asked to finish {len(rejected)} times without mending anything"
     replies = [e for e in entries if isinstance(e, Reply)][-MAX_REPEATS:]
@@ -139,7 +139,7 @@ def count_repeats(session: Session, call: Call) -> int:
         for e in session.entries[max(user_positions, default=0) :]
         if isinstance(e, Outcome)
         and (e.call.tool, e.call.args) == (call.tool, call.args)
-        and e.status != "refused"
+        and e.status not in ("refused", "held")
     ]
     count = 0
     for outcome in reversed(outcomes):

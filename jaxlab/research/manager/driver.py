@@ -16,13 +16,16 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, get_args
 
+from jaxlab.research.experimentation import runner
 from jaxlab.research.llm import client, context, server_compat
 from jaxlab.research.manager import budget, interventions
+from jaxlab.research.manager.admission import Admission
 from jaxlab.research.manager.interventions import Inbox
 from jaxlab.research.manager.recording import Recording
 from jaxlab.research.storage.journal import Event, Journal, JournalError, canonical_json
 from jaxlab.research.storage.state import (
     Call,
+    Outcome,
     Remark,
     Session,
     Study,
@@ -35,8 +38,10 @@ from jaxlab.research.types import (
     AgentSpec,
     Budget,
     BudgetSpent,
+    Denied,
     GateResult,
     GatesFailed,
+    Held,
     Interrupted,
     NeedsHuman,
     Ref,
@@ -136,7 +141,9 @@ class Driver:
         bound_delegate = dataclasses.replace(delegate, fn=self._delegate)
         self.tools = {**tools, "finish": finish, "delegate": bound_delegate}
         self.study: Study = fold_events(journal.events)
-        self._inbox = Inbox(ws, self.study, self._append, log, self._check_limits)
+        self._inbox = Inbox(
+            ws, self.study, self._append, log, self._check_limits, self._terminate_runs
+        )
         self._disk_checked_at = 0.0
         self._disk_bytes = 0
         self._recording = Recording({})
@@ -153,6 +160,7 @@ class Driver:
             if key_env := self.backend.options.key_env:
                 data["key_env"] = key_env
             self._append("driver", "resume", **data)
+            self._complete_finish()
             revert_report(self.ws)
         else:
             options = options | self._recording.initial_options
@@ -187,11 +195,14 @@ class Driver:
         while session.status is None:
             self._inbox.process_messages()
             for call in session.pending():
+                self._recording.check_stop(self.journal.events)
                 self._run_call(session, spec, call)
                 self._inbox.process_messages()
             if session.status is None:
+                self._recording.check_stop(self.journal.events)
                 self._check_stuck(session, spec)
             if session.status is None:
+                self._recording.check_stop(self.journal.events)
                 self._check_limits(between_turns=True)
                 self._run_turn(session, spec)
 
@@ -291,36 +302,15 @@ class Driver:
         interventions.write_reply(self.ws, message, text)
 
     def _run_call(self, session: Session, spec: AgentSpec, call: Call) -> None:
-        was_started = call.id in self.study.started
         record = partial(self._record_outcome, session, spec, call)
         try:
-            called_tool, args = self._validate_call(spec, call)
-            if budget.count_repeats(session, call) >= budget.MAX_REPEATS:
-                return record(
-                    "refused",
-                    f"you made this call {budget.MAX_REPEATS} times with the same "
-                    "result; do something else, or finish",
-                )
-            if call.tool == "finish":
-                return self._finish(session, spec, call, **args)
-            if not self._is_approved(called_tool, call):
-                return record("refused", "a person denied this")
-            if was_started and called_tool.kind == "once":
-                return record("unknown", "the driver died during this call; check it")
-            ids = {"session": session.id, "call": call.id}
-            self._append(spec.name, "tool_start", **ids, tool=call.tool, args=call.args)
-            if call.id in self._recording.rejected:
-                return record("error", None)  # replaced by the recorded outcome
-            if call.id in self._recording.skipped:
-                self._copy_plans(self._recording.skipped[call.id])
-                return record("ok", None)  # likewise
-            returned = called_tool.fn(self._context(spec.name, call.id), **args)
-            result = returned if isinstance(returned, Result) else Result(returned)
-            for ref in result.refs:
-                self.ws.check(ref)
-            record("ok", result.value, result.refs)
+            self._execute_call(session, spec, call)
         except ToolError as error:
             record("error", str(error))
+        except Held as reason:
+            record("held", str(reason))
+        except Denied as reason:
+            record("refused", str(reason))
         except Interrupted:
             self._terminate_runs()
             record("interrupted", "a person interrupted this")
@@ -330,12 +320,53 @@ class Driver:
             trace = "".join(traceback.format_exception(error)[-3:])
             record("error", f"{type(error).__name__}: {error}\n{trace}"[:1500])
 
-    def _copy_plans(self, registrations: Sequence[Event]) -> None:
-        """Registers plans of the recorded study, as it did."""
-        for event in registrations:
-            path = f"plans/{event.data['n']}.json"
-            self.ws.write_bytes(path, self._recording.workspace.read_bytes(path))
-            self._append(event.agent, event.kind, **event.data)
+    def _execute_call(self, session: Session, spec: AgentSpec, call: Call) -> None:
+        record = partial(self._record_outcome, session, spec, call)
+        if call.id in self._recording.unstarted:
+            return record("refused", None)  # replaced by the recorded outcome
+        called_tool, args = self._validate_call(spec, call)
+        if budget.count_repeats(session, call) >= budget.MAX_REPEATS:
+            return record(
+                "refused",
+                f"you made this call {budget.MAX_REPEATS} times with the same "
+                "result; do something else, or finish",
+            )
+        was_started = call.id in self.study.started
+        admission = self._create_admission(session, call)
+        # After a crash, a call completes its work; its runs are still checked.
+        if admission and not was_started:
+            if self.study.format.approves_each_plan:
+                # After a message, the model may never return to the plan that ran.
+                running = [r for r, s in self.study.runs.items() if s == "running"]
+                runner.record_late_ends(self._context("driver", call.id), running)
+            admission.check_call(called_tool)
+        if call.tool == "finish":
+            return self._finish(session, spec, call, **args)
+        if was_started and called_tool.kind == "once":
+            return record("unknown", "the driver died during this call; check it")
+        ids = {"session": session.id, "call": call.id}
+        self._append(spec.name, "tool_start", **ids, tool=call.tool, args=call.args)
+        if call.id in self._recording.rejected:
+            return record("error", None)  # replaced by the recorded outcome
+        if call.id in self._recording.skipped:
+            self._recording.copy_effects(call.id, self.ws, self._append)
+            return record("ok", None)  # likewise
+        tool_context = self._context(spec.name, call.id)
+        if admission:
+            tool_context = admission.guard(tool_context)
+        returned = called_tool.fn(tool_context, **args)
+        result = returned if isinstance(returned, Result) else Result(returned)
+        for ref in result.refs:
+            self.ws.check(ref)
+        record("ok", result.value, result.refs)
+
+    def _create_admission(self, session: Session, call: Call) -> Admission | None:
+        """Returns the user's control over a call; None if a recording settles it."""
+        if call.id in self._recording.settled:
+            return None
+        autonomy = self.settings.autonomy
+        patience = self.settings.patience
+        return Admission(self.study, self._inbox, session, call, autonomy, patience)
 
     def _validate_call(
         self, spec: AgentSpec, call: Call
@@ -349,20 +380,6 @@ class Driver:
             raise ToolError(f"the tool {call.tool!r} is not installed")
         called_tool = self.tools[call.tool]
         return called_tool, called_tool.validate(call.args)
-
-    def _is_approved(self, called_tool: Tool, call: Call) -> bool:
-        """Returns whether a call may run, asking the user if `autonomy` requires it."""
-        autonomy = self.settings.autonomy
-        if autonomy == "approve-each" and called_tool.kind != "pure":
-            target = call.id
-        elif autonomy == "approve-plan" and call.tool in ("open", "try", "confirm"):
-            target = call.id  # these verbs register and run a plan in one call
-        elif autonomy == "approve-plan" and called_tool.name == "run_plan":
-            target = f"plan-{(self.study.plan or {}).get('sha256', 'none')[:12]}"
-        else:
-            return True
-        timeout = self.settings.patience
-        return self._inbox.await_approval(target, format_call(call), timeout, call)
 
     def _record_outcome(
         self,
@@ -421,6 +438,15 @@ class Driver:
             return self._record_outcome(session, spec, call, "refused", findings)
         self._record_outcome(session, spec, call, "ok", None, checked_refs)
         self._close_session(session, "done", summary[:MAX_SUMMARY_CHARS], checked_refs)
+
+    def _complete_finish(self) -> None:
+        """Closes the session whose `finish` succeeded just before a crash."""
+        session = self.study.active()
+        last = session.entries[-1] if session and session.entries else None
+        if session and isinstance(last, Outcome) and last.call.tool == "finish":
+            if last.status == "ok" and session.turns > session.reopened_at:
+                summary = (last.call.args or {})["summary"][:MAX_SUMMARY_CHARS]
+                self._close_session(session, "done", summary, last.refs)
 
     def _failed_gates(self) -> list[GateResult]:
         results = list(self._gates(self.ws, self.journal.events))

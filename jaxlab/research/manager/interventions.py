@@ -19,12 +19,17 @@ from typing import Literal, get_args
 
 from jaxlab.errors import UserError
 from jaxlab.research.patching.patch_report import format_for_approval
-from jaxlab.research.storage.state import TEXT_COMMANDS, Call, Study
+from jaxlab.research.storage.journal import read_journal
+from jaxlab.research.storage.state import TEXT_COMMANDS, Call, Study, fold_events
 from jaxlab.research.storage.workspace import Workspace
+from jaxlab.research.tool import Context, tool
 from jaxlab.research.types import Interrupted, NeedsHuman, StoppedByUser, ToolError
+from jaxlab.system import logs
 
+logger = logs.get_logger(__name__)
 Command = Literal["say", "interrupt", "pause", "resume", "stop", "approve", "deny"]
 MAX_MESSAGE_CHARS = 16_384
+MAX_QUESTION_CHARS = 2_000
 
 
 @dataclasses.dataclass(frozen=True)
@@ -60,6 +65,37 @@ def send_message(
     except OSError as error:
         raise UserError(f"cannot write {ws.root}/inbox: {error.strerror}") from error
     return name
+
+
+def check_target(ws: Workspace, target: str) -> None:
+    """Raises `UserError` unless the study has requested an approval of `target`."""
+    study = fold_events(read_journal(ws.root / "journal.jsonl"))
+    if target not in study.approval_requests:
+        raise UserError(
+            f"the study has requested no approval of {target!r}; it waits for "
+            f"{study.awaited or 'none'}"
+        )
+
+
+@tool("idempotent")
+def ask_user(context: Context, question: str) -> str:
+    """Shows the user a question, and returns at once.
+
+    Continue on your best assumption. An answer, if any, arrives as a message.
+
+    Args:
+        question: a self-contained question, and what you assume until it is answered.
+    """
+    text = " ".join(question.split())
+    if not 0 < len(text) <= MAX_QUESTION_CHARS:
+        raise ToolError(f"a question has 1 to {MAX_QUESTION_CHARS} characters")
+    if all(text != other.text for other in fold_events(context.events()).questions):
+        context.record("question", text=text)
+        logger.info(f"{context.agent} asks: {text}")
+    return "asked; continue without waiting for an answer"
+
+
+TOOLS = (ask_user,)
 
 
 def unread_messages(ws: Workspace) -> list[Message]:
@@ -101,6 +137,7 @@ def drain_inbox(
         if message.id not in journaled_ids:
             row = dataclasses.asdict(message)
             append("human", "human", message=row.pop("id"), **row)
+        cur.mkdir(exist_ok=True)  # git and some archives drop an empty folder
         with contextlib.suppress(FileNotFoundError):
             os.replace(new / f"{message.id}.json", cur / f"{message.id}.json")
         yield message
@@ -116,25 +153,27 @@ class Inbox:
         append: Callable[..., object],
         log: Callable[[str], object],
         check_limits: Callable[[], None],
+        terminate_runs: Callable[[], None] = lambda: None,
     ) -> None:
         self._ws = ws
         self._study = study
         self._append = append
         self._log = log
         self._check_limits = check_limits
+        self._terminate_runs = terminate_runs
         self._signals: list[int] = []
         self._polled_at = 0.0
         self._has_unread = False
 
-    def poll(self) -> bool:
-        """Returns whether a message is pending, checking at most ten times a second.
+    def poll(self, force: bool = False) -> bool:
+        """Returns whether a message is pending, checking at 10 Hz unless `force`.
 
         Raises:
             Interrupted: an `interrupt` or `stop` message or a signal has arrived.
             BudgetSpent: a limit is reached.
         """
         now = time.monotonic()
-        if now - self._polled_at >= 0.1:
+        if force or now - self._polled_at >= 0.1:
             self._polled_at = now
             messages = unread_messages(self._ws)
             self._has_unread = bool(messages)
@@ -156,46 +195,63 @@ class Inbox:
                     write_reply(self._ws, message.id, f"{message.command}: done")
                 if message.command == "stop":
                     raise StoppedByUser(message.text or "stopped by the user")
+                if message.command == "interrupt":
+                    self._terminate_runs()
                 if message.command in ("pause", "resume", "interrupt"):
                     paused = message.command == "pause"
             self._has_unread = False
-            if not paused:
+            if paused:
+                time.sleep(0.1)
+            elif not unread_messages(self._ws):  # more may have arrived meanwhile
                 return
-            time.sleep(0.1)
 
     def await_approval(
-        self, target: str, description: str, timeout: float, call: Call | None = None
+        self,
+        target: str,
+        description: str,
+        timeout: float,
+        call: Call | None = None,
+        details: str = "",
+        check: Callable[[], None] = lambda: None,
     ) -> bool:
-        """Requests approval, showing the call's long texts and patches, and awaits it.
+        """Requests approval, showing `details` or the call's long texts, and awaits it.
 
-        Raises `NeedsHuman` if no `approve` or `deny` arrives within `timeout` seconds.
+        `check` may raise to end the wait. Raises `NeedsHuman` if no `approve` or `deny`
+        arrives within `timeout` seconds, not counting pauses.
         """
-        approvals = self._study.approvals
-        if target not in approvals and target not in self._study.approval_requests:
-            details = call and format_for_approval(self._ws, call.tool, call.args or {})
+        study = self._study
+        if target in study.approvals:
+            return study.approvals[target]
+        if call and not details:
+            details = format_for_approval(self._ws, call.tool, call.args or {})
+        if target != study.awaited:
             shown = {"shown": details} if details else {}
             data = {"target": target, "what": description, **shown}
             self._append("driver", "approval_request", **data)
-            line = f"waiting for `approve {target}`: {description}"
-            self._log(f"{line}\n{details or ''}".rstrip())
-        deadline = time.monotonic() + timeout
-        while target not in approvals:
+        self._log(f"waiting for `approve {target}`: {description}\n{details}".rstrip())
+        deadline = study.active_seconds(time.time()) + timeout
+        while True:
             self.process_messages()
+            if study.approvals.get(target) is False:
+                return False
+            check()
+            if target in study.approvals:
+                return True
             self._check_limits()
-            if time.monotonic() > deadline:
+            if study.active_seconds(time.time()) >= deadline:
                 raise NeedsHuman(
                     f"{description} needs approval; resume after `jaxlab research "
                     f"approve {self._ws.root} {target}`"
                 )
             time.sleep(0.05)
-        return approvals[target]
 
     def sleep(self, seconds: float) -> None:
-        """Sleeps for `seconds`, or until a message arrives."""
+        """Sleeps for `seconds`, while it handles messages and enforces the budget."""
         deadline = time.monotonic() + seconds
-        with contextlib.suppress(Interrupted):
-            while time.monotonic() < deadline and not self.poll():
-                time.sleep(0.05)
+        while time.monotonic() < deadline:
+            time.sleep(min(seconds, 0.05))
+            self.process_messages()
+            self._check_limits()
 
     @contextlib.contextmanager
     def catch_signals(self) -> Iterator[None]:

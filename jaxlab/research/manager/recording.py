@@ -7,19 +7,22 @@ by rounding errors, the model receives the recorded digits.
 
 import json
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypeGuard
 
+from jaxlab.research.experimentation import runner
 from jaxlab.research.experimentation.fingerprint import CHECKOUT
 from jaxlab.research.llm import images
 from jaxlab.research.storage.journal import Event, read_journal
 from jaxlab.research.storage.state import Study
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.study_format import read_format
+from jaxlab.research.types import PLAN_TOOLS, StoppedByUser
 
 _STEPS = ("agent_start", "agent_end", "reply", "tool_end", "remark")
 """Events that a replay repeats one for one, so that their count is a position."""
+_REGISTRATIONS = ("plan", "amendment")
 _READERS = ("list_files", "read", "read_code", "describe_config", "look")
 _QUESTION_PARSERS = ("read_question", "follow_up")
 """Tools that load the user's configs, which a study that was moved may lack."""
@@ -40,7 +43,13 @@ class Recording:
         self.runs: dict[str, set[str]] = {}
         """For each call in `outcomes`, the runs that had started when it returned."""
         self.skipped: dict[str, list[Event]] = {}
-        """Calls that need missing configs, with the events of the plans they added."""
+        """Calls that the user cut short or that need missing configs, with the events
+        that a replay copies instead."""
+        self.settled: set[str] = set()
+        """Calls whose approval and timing the recording has settled."""
+        self.unstarted: set[str] = set()
+        """Those of them that were denied, held or invalid."""
+        self._stop: tuple[int, str] | None = None
         self._results: dict[str, Any] = {}
         self._interventions: list[tuple[int, Event]] = []
         if "recorded" in options and read_format(options).replays_interventions:
@@ -53,42 +62,99 @@ class Recording:
         self.initial_options["settings"] = events[0].data["options"]["settings"]
         configs = events[0].data["options"].get("configs", ())
         has_configs = all((CHECKOUT / path).exists() for path in configs)
+        effects: dict[str, list[Event]] = {}
+        call = ""
         for event in events[:-1] if events[-1].kind == "finish" else events:
             study.apply(event)
             position += event.kind in _STEPS
             data = event.data
-            if event.kind in ("human", "finish", "resume"):
+            is_late_end = (event.agent, event.kind) == ("driver", "run_end")
+            if event.kind in ("human", "finish", "resume") or is_late_end:
                 self._interventions.append((position, event))
             elif event.kind == "request":
                 self.windows[data["session"], data["turn"]] = data["window"]
-            elif event.kind == "tool_end" and data["tool"] not in (
-                "delegate",
-                "finish",
-            ):
+            elif event.kind == "tool_start":
                 call = data["call"]
-                status = data["status"]
-                if status != "ok" and study.started.get(call) == event.i - 1:
-                    self.rejected.add(call)
-                if data["tool"] in _QUESTION_PARSERS and not has_configs:
-                    during = events[study.started.get(call, event.i) : event.i]
-                    self.skipped[call] = [
-                        e for e in during if e.kind in ("plan", "amendment")
-                    ]
-                in_flight = {"running", "cancelled"} & {*study.runs.values()}
-                is_input = data["tool"] in _READERS or call in self.skipped
-                if in_flight or status != "ok" or is_input:
-                    self.outcomes[call] = data
-                    self.runs[call] = set(study.runs)
-                self._results[call] = data["result"]
+                if data["tool"] == "delegate":  # even if the study ended during it
+                    self.settled.add(call)
+            elif event.kind == "tool_end":
+                self._load_call(
+                    study, event, effects.get(data["call"], []), has_configs
+                )
+            elif event.agent != "driver":
+                effects.setdefault(call, []).append(event)
+        ending = events[-1].data if events[-1].kind == "finish" else {}
+        if ending.get("status") == "stopped" and study.format.approves_each_plan:
+            self._stop = position, ending["why"]
+
+    def _load_call(
+        self, study: Study, end: Event, effects: list[Event], has_configs: bool
+    ) -> None:
+        """Decides how to replay a call, which has journaled `effects` before `end`."""
+        data = end.data
+        call = data["call"]
+        tool = data["tool"]
+        status = data["status"]
+        self.settled.add(call)
+        if call not in study.started and (tool != "finish" or status == "held"):
+            self.unstarted.add(call)
+        elif tool in ("delegate", "finish"):
+            return
+        self._results[call] = data["result"]
+        if status != "ok" and study.started.get(call) == end.i - 1:
+            self.rejected.add(call)
+        if tool in _QUESTION_PARSERS and not has_configs:
+            self.skipped[call] = [e for e in effects if e.kind in _REGISTRATIONS]
+        is_cut_short = tool in PLAN_TOOLS and self._is_cut_short(call, status)
+        if is_cut_short and study.format.approves_each_plan:
+            # Recorded runs end at once, so the call would get further than it did.
+            self.skipped[call] = list(effects)
+            self.rejected.discard(call)
+        in_flight = {"running", "cancelled"} & {*study.runs.values()}
+        is_input = tool in _READERS or call in self.skipped
+        if in_flight or status != "ok" or is_input or is_cut_short:
+            self.outcomes[call] = data
+            self.runs[call] = set(study.runs)
+
+    def _is_cut_short(self, call: str, status: str) -> bool:
+        result = self._read_result(call)
+        is_waiting = isinstance(result, dict) and "waiting" in result
+        return is_waiting or status in ("refused", "interrupted")
+
+    def _read_result(self, call: str) -> object:
+        result = self._results.get(call)
+        if _is_blob(result):
+            return json.loads(self.workspace.read_text(f"blobs/{result['blob']}"))
+        return result
+
+    def copy_effects(
+        self, call: str, target: Workspace, append: Callable[..., Event]
+    ) -> None:
+        """Copies the plans, runs and events of a call in `skipped`."""
+        executor = runner.ReplayExecutor(str(self.workspace.root))
+        for event in self.skipped[call]:
+            if event.kind in _REGISTRATIONS:
+                path = f"plans/{event.data['n']}.json"
+                target.write_bytes(path, self.workspace.read_bytes(path))
+            elif event.kind == "run_start":
+                executor.copy_attempt(target, event.data["run"])
+            append(event.agent, event.kind, **event.data)
+
+    def check_stop(self, events: Sequence[Event]) -> None:
+        """Raises `StoppedByUser`, once, where the user stopped the study for good."""
+        if self._stop is None:
+            return
+        position, why = self._stop
+        has_ended = any(e.kind == "finish" and "replayed" not in e.data for e in events)
+        if not has_ended and sum(e.kind in _STEPS for e in events) >= position:
+            raise StoppedByUser(why)
 
     def restore_digits(self, call: str, result: Any) -> Any:
         """Returns the call's recorded result if `result` equals it up to rounding.
 
         The last digits of a statistic depend on the CPU and on SciPy's version.
         """
-        recorded = self._results.get(call)
-        if _is_blob(recorded):
-            recorded = json.loads(self.workspace.read_text(f"blobs/{recorded['blob']}"))
+        recorded = self._read_result(call)
         return recorded if _is_close(result, recorded) else result
 
     def copy_blobs(self, outcome: Mapping[str, Any], target: Workspace) -> None:

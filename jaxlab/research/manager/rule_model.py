@@ -180,7 +180,8 @@ def parse_transcript(messages: Sequence[Any], tools: Sequence[str]) -> Transcrip
                 refs = tuple(row.get("refs", ()))
                 status = row["status"]
                 data = row.get("data")
-                done.append(CompletedCall(name, args, status, data, refs))
+                if status != "held":  # so that the rule chooses the call again
+                    done.append(CompletedCall(name, args, status, data, refs))
     said = tuple(user_messages.values())
     return TranscriptView(
         agent, task, tuple(task_refs), tuple(tools), agents, tuple(done), said
@@ -195,6 +196,8 @@ def _parse_result(content: object) -> dict[str, Any]:
 def _calls_from_digest(digest: dict[str, Any]) -> list[CompletedCall]:
     calls = []
     for row in digest["calls"]:
+        if row["status"] == "held":
+            continue
         args = row["args"] if isinstance(row["args"], dict) else {}
         parts = [ref.partition(":") for ref in row["refs"]]
         refs = tuple({"kind": kind, "id": id} for kind, _, id in parts)

@@ -122,7 +122,7 @@ def experiment(view: TranscriptView) -> Action:
         last_request = last.args.get("request")
         if last.status == "ok" and data.get("next") == "run":
             previous_run = view.last("run_plan", plan=data["plan_number"])
-            if previous_run is None or previous_run.status != "error":
+            if previous_run is None or previous_run.status not in ("error", "refused"):
                 return view.call("run_plan", plan=data["plan_number"])
             why = f"The runs cannot be made: {previous_run.data}"
             return view.finish(f"{why}. {_handled_summary(view)}"[:1100])

@@ -62,17 +62,15 @@ def format_for_approval(
         lines.append(f"{file}\n{_prefix_lines('-', old)}{_prefix_lines('+', new)}")
     path = f"plans/{args.get('plan')}.json"
     if tool == "run_plan" and workspace.exists(path):
-        plan = workspace.read_json(path)
-        for arm in _patched_arms(plan):
-            patch_id = plan["resolved"][arm]["change"]["patch"]
-            text = workspace.read_text(f"patches/{patch_id}.patch")
-            header = f"arm {arm} runs the code with patches/{patch_id}.patch:"
-            lines.append(f"{header}\n{text}")
-    if tool in ("open", "try"):
-        lines.append(f"settings: {args.get('settings') or {}}")
-        if workspace.exists(path := f"patches/{args.get('patch')}.patch"):
-            lines.append(f"it runs the code with {path}:\n{workspace.read_text(path)}")
+        lines += format_patches(workspace, workspace.read_json(path))
     return "\n".join(lines)
+
+
+def format_patches(workspace: Workspace, plan: StoredPlan) -> Iterator[str]:
+    """Yields the full diff of each patched arm, under a line that names it."""
+    for arm in _patched_arms(plan):
+        path = f"patches/{plan['resolved'][arm]['change']['patch']}.patch"
+        yield f"arm {arm} runs the code with {path}:\n{workspace.read_text(path)}"
 
 
 def _prefix_lines(sign: str, text: str) -> str:

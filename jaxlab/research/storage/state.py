@@ -44,7 +44,7 @@ class Outcome:
 
     call: Call
     status: str
-    """One of ok, error, refused, interrupted, unknown."""
+    """One of ok, error, refused, held, interrupted, unknown."""
     result: Any
     """A JSON value; a long one is stored as {"blob": SHA-256, "head": prefix}."""
     refs: tuple[Ref, ...]
@@ -58,6 +58,14 @@ class Remark:
     origin: str
     """Either "human" or "driver"."""
     id: str
+    text: str
+
+
+@dataclasses.dataclass(frozen=True)
+class Question:
+    """An agent's question to the user."""
+
+    agent: str
     text: str
 
 
@@ -98,6 +106,8 @@ class Session:
     """The file that lists all references and calls, after a compaction."""
     reopened_at: int = 0
     """Number of turns before a user message last reopened the session."""
+    last_reply: int = 0
+    """Index of the last `reply` event."""
 
     def pending(self) -> list[Call]:
         """Returns the calls of the last turn that have no outcome yet."""
@@ -158,6 +168,21 @@ class Study:
     _paused_seconds: float = 0.0
     reserved_usd: list[float] = dataclasses.field(default_factory=list)
     """The most that each request without a reply may have cost; see `Budget.usd`."""
+    last_message: int = 0
+    """Index of the last message or interrupt, which the models must read."""
+    awaited: str | None = None
+    """The target of the approval for which the current call waits."""
+    questions: list[Question] = dataclasses.field(default_factory=list)
+    """The questions that no message has followed yet."""
+
+    @property
+    def denied_plans(self) -> list[int]:
+        """The numbers of the plans on which the user's last decision was `deny`."""
+        count = self.plan["n"] if self.plan else 0
+        numbers = range(1, count + 1)
+        return [
+            n for n in numbers if self.approvals.get(format_plan_target(n)) is False
+        ]
 
     @property
     def format(self) -> StudyFormat:
@@ -224,6 +249,7 @@ class Study:
         calls = tuple(parse_calls(data["message"]))
         session.entries.append(Reply(data["turn"], data["message"], calls))
         session.turns += 1
+        session.last_reply = event.i
         session.unanswered = []
         del self.reserved_usd[-1:]
         usage = data["usage"]
@@ -253,6 +279,7 @@ class Study:
         refs = tuple(Ref(**r) for r in data["refs"])
         outcome = Outcome(call, data["status"], data["result"], refs, event.i)
         session.entries.append(outcome)
+        self.awaited = None
         for ref in refs:
             self.refs[f"{ref.kind}:{ref.id}"] = ref
 
@@ -266,22 +293,37 @@ class Study:
         text = data["text"]
         if command in ("approve", "deny"):
             self.approvals[data["target"]] = command == "approve"
-        elif command != "say":
+            if data["target"] == self.awaited:
+                self.awaited = None
+        elif command == "say":
+            self.questions = []
+        else:
             self._paused_seconds = self._total_paused(event.t)
             self.paused = event.t if command == "pause" else None
-        if not text:
-            return
-        remark = Remark("human", data["message"], text)
+        if text:
+            self.last_message = event.i
+            self._deliver(Remark("human", data["message"], text), command)
+        elif command == "interrupt":
+            self.last_message = event.i
+            if self.format.approves_each_plan and (session := self.active()):
+                notice = "a person interrupted your work, and ended any runs"
+                session.entries.append(Remark("driver", data["message"], notice))
+
+    def _deliver(self, remark: Remark, command: str) -> None:
         self.remarks.append(remark)
         for session in self.sessions.values():
             if command in TEXT_COMMANDS:
                 self._reopen(session)
             if session.status is None:
                 session.entries.append(remark)
-                session.unanswered.append(data["message"])
+                session.unanswered.append(remark.id)
 
     def _on_approval_request(self, event: Event, data: dict[str, Any]) -> None:
         self.approval_requests.append(data["target"])
+        self.awaited = data["target"]
+
+    def _on_question(self, event: Event, data: dict[str, Any]) -> None:
+        self.questions.append(Question(event.agent, data["text"]))
 
     def _on_plan(self, event: Event, data: dict[str, Any]) -> None:
         self.plan = data
@@ -340,6 +382,11 @@ def fold_events(events: Iterable[Event]) -> Study:
 
 
 MESSAGE_ID = re.compile(r"(Message )?\d{20}-[0-9a-f]{8}: ")  # hidden from the user
+
+
+def format_plan_target(number: int) -> str:
+    """Returns the name under which the user approves or denies a plan."""
+    return f"plan-{number}"
 
 
 def format_call(call: Call) -> str:
