@@ -13,7 +13,7 @@ the prompts and tools of earlier versions; a changed result needs a capability.
 
 from jaxlab.research.types import AgentSpec
 
-COMMON_TOOLS = ("list_files", "read", "note", "past_findings")
+COMMON_TOOLS = ("list_files", "read", "note", "past_findings", "ask_user")
 
 SHARED_INSTRUCTIONS = """
 Act by calling tools; several calls in one response run in order. The agents share a

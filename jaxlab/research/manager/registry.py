@@ -36,6 +36,7 @@ TOOL_MODULES = (
     "review.checks",
     "llm.images",
     "manager.verb_tools",
+    "manager.interventions",
 )
 
 
