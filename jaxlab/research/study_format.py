@@ -42,6 +42,8 @@ class StudyFormat:
     """A replay repeats the user's messages, and results that depend on timing."""
     approves_each_plan = _Since(4)
     """An approval names one plan, and a message holds back the calls that follow."""
+    has_agent_models = _Since(4)
+    """An agent uses the model that its `AgentSpec` names."""
     digests_tries = _Since(4)
     """Compaction keeps each try's verdict, and frees enough room to last."""
 

@@ -18,9 +18,7 @@ from jaxlab.research.manager.rule_model import Rule
 from jaxlab.research.study_format import StudyFormat, read_format
 from jaxlab.research.tool import Tool
 from jaxlab.research.types import AgentSpec
-from jaxlab.system import logs
 
-logger = logs.get_logger(__name__)
 ENTRY_POINT_GROUP = "jaxlab.research"
 TOOL_MODULES = (
     "memory",
@@ -96,12 +94,6 @@ def configure_registry(registry: Registry, options: Mapping[str, Any]) -> Regist
     registry = dataclasses.replace(
         registry, agents=dict(registry.agents), tools=dict(registry.tools)
     )
-    for spec in registry.agents.values():
-        if spec.model is not None:
-            logger.warning(
-                f"warning: agent {spec.name} asks for {spec.model}, but all agents use "
-                "the study's model; choose that with --model"
-            )
     study_format = read_format(options)
     for builtin in agents.AGENTS:
         if spec := registry.agents.get(builtin.name):
