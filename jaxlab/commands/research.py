@@ -86,9 +86,9 @@ class CommonOptions:
     allow_remote: bool | None = None
     """allow a remote model server, which receives the study's data"""
     window: int | None = None
-    """context window of the model, in tokens; default: 32768"""
+    """context window of the model, in tokens; default: the model's, else 32768"""
     max_new_tokens: int | None = None
-    """maximum output tokens per response, including reasoning; default: 2048"""
+    """maximum output tokens per response, including reasoning; default: the model's"""
     images: str | None = None
     """send the paper's pages and figures as images:
     auto: unless the server rejects images (default)
@@ -110,6 +110,11 @@ class CommonOptions:
     """seconds to wait for an approval before exiting with code 5; default: 60"""
     temperature: float | None = dataclasses.field(default=None, kw_only=True)
     """sampling temperature of the model; default: the server's"""
+    thinking: str | None = dataclasses.field(default=None, kw_only=True)
+    """thinking budget in tokens, or an effort: minimal, low, medium, high, xhigh"""
+    agent_model: tuple[str, ...] = dataclasses.field(default=(), kw_only=True)
+    """models of single agents as AGENT=MODEL, and their options as AGENT.OPTION=VALUE,
+    such as writer=openai:gpt-5 writer.thinking=high writer.price=1.25,10"""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -300,7 +305,7 @@ def _run(flags: Run) -> None:
     if flags.dry_run:
         from jaxlab.research.ideation.next_plan import preview_plan
 
-        if model.model != "rule":
+        if model.model != "rule" or model.agents:
             raise ConfigError("--dry-run prints the rules' plan; leave out --model")
         options["settings"] = dataclasses.asdict(settings)
         print(json.dumps(preview_plan(question, options), indent=1))
@@ -349,6 +354,7 @@ def _replay(flags: Replay) -> None:
 def _merge_options(
     flags: CommonOptions, stored_model: dict[str, Any], stored_settings: dict[str, Any]
 ) -> "tuple[ModelOptions, Settings]":
+    from jaxlab.research.llm import agent_models
     from jaxlab.research.llm.client import ModelOptions
     from jaxlab.research.llm.credentials import merge_model_options
     from jaxlab.research.manager.budget import parse_budget
@@ -356,6 +362,9 @@ def _merge_options(
     from jaxlab.research.study import options_from_json
 
     overrides = {k: v for k, v in vars(flags).items() if v is not None}
+    overrides["agents"] = agent_models.parse_flags(
+        flags.agent_model, stored_model.get("agents", {})
+    )
     model = options_from_json(
         ModelOptions, merge_model_options(stored_model, overrides)
     )

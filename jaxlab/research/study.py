@@ -12,10 +12,10 @@ from jaxlab.errors import ConfigError, UserError
 from jaxlab.redaction import redact_tree, restore_tree
 from jaxlab.research import config_names, memory, study_format
 from jaxlab.research.experimentation import arms
+from jaxlab.research.llm import agent_models
 from jaxlab.research.llm.client import (
     ModelOptions,
-    backend_context,
-    check_model,
+    check_options,
     find_secrets,
 )
 from jaxlab.research.llm.context import reply_text
@@ -90,7 +90,7 @@ def run(
         )
     if not question.strip():
         raise ConfigError("the question is empty")
-    check_model(model, settings.budget.usd)
+    check_options(model)
     all_options = {
         study_format.OPTION: study_format.LATEST.version,
         config_names.OPTION: list(shipped_configs()),
@@ -106,10 +106,11 @@ def run(
         configs = [*all_options.get("configs", ()), *named_configs]
         all_options["configs"] = list(dict.fromkeys(configs))
     parts = configure_registry(parts or load_registry(), all_options)
+    models = _assign_models(model, parts, all_options, settings)
     ws = open_workspace(workspace, create=True, secrets=_secrets(model))
     all_options["taken_over"] = memory.import_runs(ws, all_options["past"])
     return _drive(
-        ws, question, all_options, model, settings, parts, gates, log_fn, fsync
+        ws, question, all_options, models, settings, parts, gates, log_fn, fsync
     )
 
 
@@ -153,10 +154,11 @@ def resume(
     _require_agents(options, workspace)
     model = model or options_from_json(ModelOptions, read_model_options(options))
     settings = settings or options_from_json(Settings, options["settings"])
-    check_model(model, settings.budget.usd)
+    check_options(model)
     parts = configure_registry(parts or load_registry(), options)
+    models = _assign_models(model, parts, options, settings)
     ws = dataclasses.replace(ws, secrets=_secrets(model))
-    return _drive(ws, "", options, model, settings, parts, gates, log_fn, fsync)
+    return _drive(ws, "", options, models, settings, parts, gates, log_fn, fsync)
 
 
 def replay(
@@ -367,11 +369,24 @@ def options_from_json(cls: type[T], row: Mapping[str, Any]) -> T:
     return cls(**values)
 
 
+def _assign_models(
+    model: ModelOptions,
+    registry: Registry,
+    options: Mapping[str, Any],
+    settings: Settings,
+) -> dict[str, ModelOptions]:
+    """Returns each agent's model, or raises `ConfigError` if one is unusable."""
+    version = study_format.read_format(options)
+    models = agent_models.assign_models(model, registry.agents, version)
+    agent_models.check_models(model, models, settings.budget.usd)
+    return models
+
+
 def _drive(
     ws: Workspace,
     question: str,
     options: dict[str, Any],
-    model: ModelOptions,
+    models: Mapping[str, ModelOptions],
     settings: Settings,
     registry: Registry,
     gates: Gates | None,
@@ -385,15 +400,26 @@ def _drive(
         options = options | {"reviewed": False}
     gates = gates or checks.run_gates
     path = ws.root / "journal.jsonl"
+    policy = make_policy(registry.rules)
     with (
         logs.forward_to(log_fn),
         open_journal(path, redact=ws.redact, fsync=fsync) as journal,
-        backend_context(model, make_policy(registry.rules), journal.events) as backend,
+        agent_models.open_backends(models, policy, journal.events) as backends,
     ):
         agents = registry.agents
         tools = registry.tools
         log = logger.info
-        driver = Driver(ws, journal, agents, tools, backend, gates, settings, log)
+        driver = Driver(
+            ws,
+            journal,
+            agents,
+            tools,
+            backends["manager"],
+            gates,
+            settings,
+            log,
+            backends,
+        )
         return driver.drive(question, options)
 
 
@@ -416,5 +442,6 @@ def _recorded_model_name(model: ModelOptions) -> str:
 
 
 def _secrets(model: ModelOptions) -> tuple[str, ...]:
-    key = os.environ.get(model.key_env, "")
-    return tuple({*find_secrets(os.environ), *([key] if len(key) >= 8 else [])})
+    names = [model.key_env, *(own.get("key_env", "") for own in model.agents.values())]
+    keys = [os.environ.get(name, "") for name in names]
+    return tuple({*find_secrets(os.environ), *(key for key in keys if len(key) >= 8)})

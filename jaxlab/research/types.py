@@ -6,13 +6,15 @@ The driver writes these journal events:
 | --- | --- |
 | study | schema, question, options; reviewed (false if no agent can review) |
 | resume | since (number of events before it), settings; reviewed |
+| | agent_models (lists of names, by agent), later_key_envs; also in a study's options |
 | finish | code (the exit code), status, why |
 | agent_start | session, agent, task, refs, call (the one that delegated) |
 | agent_end | session, status, summary, refs |
 | request | session, turn, key (hash of the request), characters; reserved_usd |
-| | window, fallbacks |
+| | window, max_tokens, fallbacks |
 | reply | session, turn, message, usage |
 | model_error, interrupted | session, turn; of an error also attempt, text, billable |
+| | rate_limited |
 | tool_start | session, call, tool, args |
 | tool_end | session, call, tool, status, result, refs |
 | remark | session, text (from the driver to the agent) |
@@ -210,7 +212,8 @@ class AgentSpec:
     """Names of the tools that it may call, in addition to `finish`."""
     max_turns: int = 40
     model: str | None = None
-    """Not supported: all agents use the study's model, and setting it warns."""
+    """Its own model, as PROVIDER:NAME, in a study that an LLM leads; None: the study's.
+    `ModelOptions.agents` takes precedence."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -227,7 +230,7 @@ class Budget:
     disk: int | None = None
     """Size of the workspace in bytes."""
     turns: int = 400
-    """Model requests, summed over all agents."""
+    """Model requests, summed over all agents, except those that met a rate limit."""
     delegations: int = 12
     """Tasks delegated to agents; each user message allows four more."""
 

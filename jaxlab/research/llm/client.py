@@ -25,6 +25,8 @@ from jaxlab.research.llm import (
     prompted_tool_calls,
     providers,
     server_compat,
+    thinking,
+    token_limits,
 )
 from jaxlab.research.llm.context import DEFAULT_CHARS_PER_TOKEN, count_characters
 from jaxlab.research.llm.credentials import is_loopback
@@ -42,7 +44,10 @@ if TYPE_CHECKING:
     from pydantic_ai.tools import ToolDefinition
 
 MAX_RETRY_DELAY_S = 3600.0
-"""Longest retry delay to honor; beyond it, the study stops for the user."""
+"""Longest wait for one turn in a study without a time budget."""
+LISTING_TIMEOUT_S = 5.0
+RATE_LIMIT_STATUSES = (429, 529)
+"""Too many requests, and Anthropic's "overloaded"."""
 SECRET_NAME = re.compile(r"SECRET|PASSW|CREDENTIAL|(KEYS?|TOKENS?)(?![A-Z])", re.I)
 
 
@@ -56,18 +61,21 @@ class ModelFailure(Exception):
         too_long: bool = False,
         retry_after: float = 0.0,
         billable: bool = True,
+        rate_limited: bool = False,
     ) -> None:
         """Describes the failure and how to recover from it.
 
         `retryable`: the same request may succeed later, after `retry_after` seconds if
         the server asks for that. `too_long`: a shorter request may succeed.
         `billable`: the provider may have processed the request and charge for it.
+        `rate_limited`: waiting helps, so the request counts as no attempt and no turn.
         """
         super().__init__(text)
         self.retryable = retryable
         self.too_long = too_long
         self.retry_after = retry_after
         self.billable = billable
+        self.rate_limited = rate_limited
 
 
 class AccessDenied(ModelFailure):
@@ -97,10 +105,10 @@ class ModelOptions:
     except for openai: and anthropic: with the URL of another remote host"""
     allow_remote: bool = False
     """allow requests, which quote the study's files, to leave this machine"""
-    window: int = 32_768
-    """context window, in tokens"""
-    max_new_tokens: int = 2_048
-    """maximum output tokens per response"""
+    window: int | None = None
+    """context window, in tokens; None: the model's"""
+    max_new_tokens: int | None = None
+    """maximum output tokens per response; None: the model's"""
     timeout: float = 300.0
     """request timeout, in seconds"""
     attempts: int = 5
@@ -115,6 +123,18 @@ class ModelOptions:
     text only"""
     temperature: float | None = None
     """sampling temperature; None: the server's default"""
+    thinking: str | int = ""
+    """thinking budget in tokens, or minimal, low, medium, high or xhigh; empty: the
+    model's default"""
+    agents: dict[str, dict[str, Any]] = dataclasses.field(
+        default_factory=dict, hash=False
+    )
+    """options of single agents, such as {"writer": {"model": "openai:NAME"}}"""
+
+    @property
+    def is_llm(self) -> bool:
+        """Whether requests go to a server, and not to the rules or a recording."""
+        return self.model != "rule" and not self.model.startswith("replay:")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -162,6 +182,58 @@ class Backend:
             options.model, options.base_url, options.key_env
         )
         self._key = os.environ.get(self._key_variable, "").strip()
+        self.limits = token_limits.choose_limits(
+            options.window, options.max_new_tokens, token_limits.ServedModel(), {}
+        )
+        self._thinking: dict[str, object] = {}
+
+    def fit_model(self) -> None:
+        """Takes the limits and thinking settings from the model; see `check_model`."""
+        model = self._model
+        assert model is not None
+        options = self.options
+        served = token_limits.parse_served_model(self._list_models(), model.model_name)
+        effort = str(options.thinking)
+        self._thinking = thinking.build_settings(effort, model, served.owner)
+        budget = thinking.count_tokens(effort, model)
+        profile = (
+            {**model.profile, "supports_thinking": True} if effort else model.profile
+        )
+        self.limits = token_limits.choose_limits(
+            options.window, options.max_new_tokens, served, profile, budget
+        )
+        if not budget < self.limits.output < self.limits.window:
+            raise ConfigError(
+                f"{options.model} has {self.limits.description}; set --max-new-tokens "
+                f"above the {budget} tokens of --thinking, and below --window"
+            )
+
+    def describe_settings(self) -> str:
+        """Returns the limits with their origins, and the options that may not apply."""
+        parts = [self.limits.description]
+        if self._thinking:
+            parts.append(f"thinking {self.options.thinking}")
+        if "openai_reasoning_effort" in self._thinking:
+            parts[-1] += " (sent as reasoning_effort, which some servers ignore)"
+        unsupported = self._model.unsupported_settings if self._model else ()
+        if self.options.temperature is not None and "temperature" in unsupported:
+            parts.append("no --temperature, which this API lacks")
+        return ", ".join(parts)
+
+    def _list_models(self) -> object:
+        """Returns the response of the user's OpenAI-compatible server to `/models`."""
+        import openai
+
+        options = self.options
+        client = getattr(self._model, "client", None)
+        if options.base_url is None or not isinstance(client, openai.AsyncOpenAI):
+            return None
+        with credentials.hide_other_accounts(options.model, options.base_url):
+            client = client.with_options(max_retries=0, timeout=LISTING_TIMEOUT_S)
+            try:
+                return self._runner.run(client.get("/models", cast_to=object))
+            except (openai.OpenAIError, ValueError, RecursionError):
+                return None  # the route is optional; a turn reports a server's failure
 
     def restore_fallbacks(self, history: Sequence[Event]) -> None:
         """Continues in the format of the study's last request to the same model."""
@@ -188,13 +260,17 @@ class Backend:
         tools: Sequence["ToolDefinition"],
         key: str,
         poll: Callable[[], object],
+        max_tokens: int | None = None,
     ) -> Turn:
         """Requests one turn. `poll` is called at 10 Hz and may raise to cancel it.
 
         Raises `ModelFailure` on a server error, invalid data or a timeout.
         """
+        max_tokens = max_tokens or self.limits.output
         with credentials.hide_other_accounts(self.options.model, self.options.base_url):
-            response = self._runner.run(self._request(messages, tools, poll))
+            response = self._runner.run(
+                self._request(messages, tools, poll, max_tokens)
+            )
         usage = response.usage
         size = count_characters(messages, tools)
         if response.tool_calls:
@@ -210,7 +286,7 @@ class Backend:
         tokens = usage.input_tokens, usage.output_tokens
         usd = self._cost_usd(response)
         if usd is None:  # usage that the table rejects must not be free
-            usd = self.max_cost_usd(usage.input_tokens)
+            usd = self.max_cost_usd(usage.input_tokens, max_tokens)
         return Turn(dump_response(response), *tokens, usd or 0.0)
 
     def _check_tools_arrived(
@@ -232,7 +308,9 @@ class Backend:
         text = f"{evidence} dropped the tools; switching to prompted tool calls"
         raise ModelFailure(text, retryable=True)
 
-    def max_cost_usd(self, input_tokens: int) -> float | None:
+    def max_cost_usd(
+        self, input_tokens: int, max_tokens: int | None = None
+    ) -> float | None:
         """Returns the most that a request can cost, or None if the price is unknown."""
         from pydantic_ai.messages import ModelResponse
         from pydantic_ai.usage import RequestUsage
@@ -240,11 +318,11 @@ class Backend:
         usage = RequestUsage(
             input_tokens=input_tokens,
             cache_write_tokens=input_tokens,
-            output_tokens=self.options.max_new_tokens,
+            output_tokens=self.limits.output if max_tokens is None else max_tokens,
         )
         return self._cost_usd(ModelResponse([], usage=usage))
 
-    async def _request(self, messages, tools, poll) -> "ModelResponse":
+    async def _request(self, messages, tools, poll, max_tokens) -> "ModelResponse":
         from pydantic_ai import exceptions
         from pydantic_ai.direct import model_request
         from pydantic_ai.models import ModelRequestParameters
@@ -277,7 +355,7 @@ class Backend:
             model_request(
                 self._model,
                 sent,
-                model_settings=self._settings(self._model),
+                model_settings=self._settings(self._model, max_tokens),
                 model_request_parameters=params,
             )
         )
@@ -307,10 +385,10 @@ class Backend:
                 with contextlib.suppress(BaseException):
                     await request
 
-    def _settings(self, model: "Model") -> "ModelSettings":
+    def _settings(self, model: "Model", max_tokens: int) -> "ModelSettings":
         options = self.options
         settings: Any = {
-            "max_tokens": options.max_new_tokens,
+            "max_tokens": max_tokens,
             "temperature": options.temperature,
             "timeout": options.timeout,
             "request_timeout": options.timeout,
@@ -320,7 +398,7 @@ class Backend:
         for name, value in list(settings.items()):
             if value is None or name in model.unsupported_settings:
                 del settings[name]
-        return settings
+        return settings | self._thinking
 
     def _handle_http_error(
         self, error: "ModelHTTPError", messages: Sequence["ModelMessage"]
@@ -332,6 +410,8 @@ class Backend:
         status = error.status_code
         too_long = isinstance(error, exceptions.ModelContextWindowExceededError)
         too_long = too_long or (status in (400, 413) and "context" in body)
+        # OpenAI's answer if one request exceeds the tokens per minute; no wait helps.
+        too_long = too_long or (status == 429 and "Request too large" in body)
         transient = status in (408, 409, 425, 429) or status >= 500
         hint = error.provider_retry_hint
         retryable = transient if hint is None else hint
@@ -347,10 +427,15 @@ class Backend:
         elif denial:
             return AccessDenied(f"{denial} ({' '.join(text.split())})")
         retry_after = error.retry_after or parse_retry_delay(error.headers or {})
-        if retryable and retry_after > MAX_RETRY_DELAY_S:
-            retryable = False
-            text = f"{text}; retry in {retry_after:.0f} s"
-        return ModelFailure(text, retryable, too_long, retry_after, billable=False)
+        is_limited = status in RATE_LIMIT_STATUSES and retryable and not too_long
+        return ModelFailure(
+            text,
+            retryable,
+            too_long,
+            retry_after,
+            billable=False,
+            rate_limited=is_limited,
+        )
 
     def _explain_denial(self, error: "ModelHTTPError") -> str:
         """Returns the cause and remedy of an error that no retry can fix, or ""."""
@@ -418,20 +503,31 @@ class ReplayBackend(Backend):
     def __init__(self, options: ModelOptions, events: Sequence[Event]) -> None:
         super().__init__(options, None)
         self._recorded: list[tuple[str, dict[str, Any]]] = []
+        self._windows: dict[str, list[int] | None] = {}
         request_hash = ""
         for event in events:
             if event.kind == "request":
                 request_hash = event.data["key"]
+                self._windows[request_hash] = event.data.get("window")
             elif event.kind == "reply":
                 self._recorded.append((request_hash, event.data))
         endings = [event.data["why"] for event in events if event.kind == "finish"]
         self._reached_cap = bool(endings) and endings[-1].startswith("usd: with")
 
-    def max_cost_usd(self, input_tokens: int) -> float | None:
+    def fit_model(self) -> None:
+        """Takes the limits that the user has not set from the next recorded request."""
+        if self._recorded and (recorded := self._windows[self._recorded[0][0]]):
+            window = self.options.window or recorded[0]
+            output = self.options.max_new_tokens or recorded[1]
+            self.limits = token_limits.TokenLimits(window, output, output)
+
+    def max_cost_usd(
+        self, input_tokens: int, max_tokens: int | None = None
+    ) -> float | None:
         """Returns 0, or infinity at the request that the recording could not afford."""
         return math.inf if self._reached_cap and not self._recorded else 0.0
 
-    def request_turn(self, messages, tools, key, poll) -> Turn:
+    def request_turn(self, messages, tools, key, poll, max_tokens=None) -> Turn:
         """Returns the turn recorded for `key`, or the next one in `order` mode."""
         if not self._recorded:
             raise ReplayMiss("no recorded responses are left")
@@ -446,6 +542,7 @@ class ReplayBackend(Backend):
                 )
             index = keys.index(key)
         _, data = self._recorded.pop(index)
+        self.fit_model()
         usage = data["usage"]
         return Turn(data["message"], usage["input"], usage["output"], usage["usd"])
 
@@ -467,24 +564,34 @@ def open_backend(
         events = read_journal(normalize_path(name) / "journal.jsonl")
         backend = ReplayBackend(options, events)
         del backend._recorded[: sum(e.kind == "reply" for e in history)]
+        backend.fit_model()
         return backend
     if options.model == "rule":
         from pydantic_ai.models.function import FunctionModel
 
         return Backend(options, FunctionModel(policy, model_name="rule"))
+    backend = _connect(options)
+    backend.restore_fallbacks(history)
+    return backend
+
+
+def _connect(options: ModelOptions) -> Backend:
     model = providers.open_model(options.model, options.base_url, options.key_env)
     backend = Backend(options, *model)
-    backend.restore_fallbacks(history)
+    try:
+        backend.fit_model()
+    except ConfigError:
+        backend.close()
+        raise
     return backend
 
 
 def check_model(options: ModelOptions, usd_cap: float | None) -> None:
     """Raises `ConfigError` unless the model opens and, under a cap, has a price."""
     check_options(options)
-    if options.model == "rule" or options.model.startswith("replay:"):
+    if not options.is_llm:
         return
-    model = providers.open_model(options.model, options.base_url, options.key_env)
-    with contextlib.closing(Backend(options, *model)) as backend:
+    with contextlib.closing(_connect(options)) as backend:
         if usd_cap is not None and backend.max_cost_usd(1) is None:
             raise ConfigError(
                 f"--budget usd={usd_cap:g} needs the price of {options.model}, which "
@@ -499,6 +606,12 @@ def check_options(options: ModelOptions) -> None:
         raise ConfigError(format_missing_extra("a study", "research"))
     if not all(0 <= usd < math.inf for usd in options.price or ()):
         raise ConfigError(f"--price {options.price}: pass two amounts of at least 0")
+    counts = {"--window": options.window, "--max-new-tokens": options.max_new_tokens}
+    for flag, count in counts.items():
+        if count is not None and count < 1:
+            raise ConfigError(f"{flag} {count}: pass a positive number of tokens")
+    if options.model == "rule" and options.thinking != "":
+        raise ConfigError("--thinking needs an LLM; pass --model, or --thinking ''")
     kind, _, name = options.model.partition(":")
     if options.model == "rule" or (kind == "replay" and name):
         return

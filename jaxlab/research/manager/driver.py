@@ -14,7 +14,7 @@ import time
 import traceback
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Literal, get_args
+from typing import Any, Literal, get_args
 
 from jaxlab.research.experimentation import runner
 from jaxlab.research.llm import client, context, server_compat
@@ -22,6 +22,7 @@ from jaxlab.research.manager import budget, interventions
 from jaxlab.research.manager.admission import Admission
 from jaxlab.research.manager.interventions import Inbox
 from jaxlab.research.manager.recording import Recording
+from jaxlab.research.manager.turns import TurnRequest
 from jaxlab.research.storage.journal import Event, Journal, JournalError, canonical_json
 from jaxlab.research.storage.state import (
     Call,
@@ -53,10 +54,6 @@ from jaxlab.research.types import (
 )
 from jaxlab.research.writeup.partial_report import revert_report, write_partial_report
 from jaxlab.system.process import Process, terminate_groups
-
-if TYPE_CHECKING:
-    from pydantic_ai.messages import ModelMessage
-    from pydantic_ai.tools import ToolDefinition
 
 Gates = Callable[[Workspace, Sequence[Event]], Sequence[GateResult]]
 Refs = list[dict[str, Any]]
@@ -130,10 +127,12 @@ class Driver:
         gates: Gates,
         settings: Settings,
         log: Callable[[str], object],
+        agent_backends: Mapping[str, client.Backend] | None = None,
     ) -> None:
         self.ws = ws
         self.journal = journal
         self.backend = backend
+        self._backends = {**dict.fromkeys(agents, backend), **(agent_backends or {})}
         self.agents = agents
         self.settings = settings
         self._gates = gates
@@ -156,14 +155,14 @@ class Driver:
         unreviewed = {} if options.get("reviewed", True) else {"reviewed": False}
         if self.journal.events:
             data = {"since": len(self.journal.events), "settings": self.settings}
-            data |= unreviewed
-            if key_env := self.backend.options.key_env:
-                data["key_env"] = key_env
+            data |= unreviewed | self._describe_models()
             self._append("driver", "resume", **data)
             self._complete_finish()
             revert_report(self.ws)
         else:
-            options = options | self._recording.initial_options
+            options = (
+                options | self._describe_models() | self._recording.initial_options
+            )
             header = {"schema": 1, "question": question, "options": options}
             self._append("driver", "study", **header, **unreviewed)
         try:
@@ -190,6 +189,16 @@ class Driver:
         except NeedsHuman as stop:
             return self._end_study(5, "person", str(stop))
 
+    def _describe_models(self) -> dict[str, object]:
+        """Returns the agents' models, and the variables that runs must not receive."""
+        if isinstance(self.backend, client.ReplayBackend):
+            return {}
+        models = {agent: backend.options for agent, backend in self._backends.items()}
+        return {
+            "agent_models": {agent: [m.model] for agent, m in models.items()},
+            "later_key_envs": sorted({m.key_env for m in models.values()} - {""}),
+        }
+
     def _run_session(self, session: Session) -> None:
         spec = self.agents[session.agent]
         while session.status is None:
@@ -207,57 +216,29 @@ class Driver:
                 self._run_turn(session, spec)
 
     def _run_turn(self, session: Session, spec: AgentSpec) -> None:
-        names = (*spec.tools, "finish")
-        tools = context.tool_definitions(names, self.tools, self.study.format)
-        backoff = self.settings.backoff
-        fraction = 1.0
-        failure = None
-        options = self.backend.options
-        attempt = 0
-        while attempt < options.attempts:
-            limits = [int(options.window * fraction), options.max_new_tokens]
-            limits = self._recording.windows.get((session.id, session.turns), limits)
-            window = context.Window(limits[0], self._chars_per_token(), limits[1])
-            messages = self._build_request(session, spec, tools, window)
-            size = context.count_characters(messages, tools)
-            self._check_tokens(size)
-            key = client.request_key(messages, tools)
-            turn_id = {"session": session.id, "turn": session.turns}
-            request = {"key": key, "characters": size, **self._reserve_usd(size)}
-            fallbacks = sorted(self.backend.fallbacks)
-            request |= {"window": limits, "fallbacks": {options.model: fallbacks}}
-            self._append(spec.name, "request", **turn_id, **request)
-            try:
-                turn = self.backend.request_turn(messages, tools, key, self._inbox.poll)
-            except Interrupted:
-                self._append(spec.name, "interrupted", **turn_id)
-                self._terminate_runs()
-                return
-            except client.ModelFailure as error:
-                failure = error
-                text = str(error)
-                details = {"attempt": attempt, "text": text, "billable": error.billable}
-                self._append(spec.name, "model_error", **turn_id, **details)
-                if isinstance(error, client.AccessDenied):
-                    raise NeedsHuman(text) from None
-                self._log(f"{spec.name}: model request failed: {text}")
-                if self.backend.fallbacks != set(fallbacks):
-                    continue  # a request in another format is not a retry
-                attempt += 1
-                if error.too_long:
-                    fraction /= 2
-                elif not error.retryable:
-                    break
-                elif attempt < options.attempts:
-                    self._inbox.sleep(max(backoff, error.retry_after))
-                    backoff *= 2
-            else:
-                self._record_reply(session, spec, turn)
-                return
-        raise NeedsHuman(
-            f"the model {self.backend.options.model} returned no usable response "
-            f"({failure}); resume when it is available"
+        request = TurnRequest(
+            ws=self.ws,
+            journal=self.journal,
+            study=self.study,
+            session=session,
+            agents=self.agents,
+            tools=self.tools,
+            backend=self._backends[spec.name],
+            budget=self.settings.budget,
+            inbox=self._inbox,
+            recording=self._recording,
+            append=self._append,
+            log=self._log,
         )
+        try:
+            turn = request.send(self.settings.backoff)
+        except Interrupted:
+            self._append(
+                spec.name, "interrupted", session=session.id, turn=session.turns
+            )
+            self._terminate_runs()
+        else:
+            self._record_reply(session, spec, turn)
 
     def _record_reply(
         self, session: Session, spec: AgentSpec, turn: client.Turn
@@ -461,9 +442,8 @@ class Driver:
             why = why.replace("--max-new-tokens", "--answer")
         out_of_turns = session.turns - session.reopened_at >= spec.max_turns
         if why is None and not out_of_turns:
-            if text := budget.next_reminder(
-                session, self.backend.options.max_new_tokens
-            ):
+            limit = session.max_tokens or self._backends[spec.name].limits.output
+            if text := budget.next_reminder(session, limit):
                 self._append("driver", "remark", session=session.id, text=text)
         elif session.call is not None:
             self._close_session(session, "stuck", why or "all its turns are used", ())
@@ -488,30 +468,6 @@ class Driver:
         usage = dataclasses.replace(self.study.usage, wall=wall, requests=turns)
         if why := budget.exhausted_limit(usage, self._disk_bytes, limits):
             raise BudgetSpent(why)
-
-    def _check_tokens(self, size: int) -> None:
-        usage = self.study.usage
-        cap = self.settings.budget.tokens
-        ratio = self._chars_per_token()
-        projected = usage.tokens_in + usage.tokens_out + int(size / ratio)
-        if cap is not None and projected > cap:
-            raise BudgetSpent(f"tokens: with the next request {projected} of {cap}")
-
-    def _reserve_usd(self, size: int) -> dict[str, float]:
-        """Returns a request's reservation, its cost at one token per character.
-
-        Raises `BudgetSpent` if that could exceed the cap.
-        """
-        if (cap := self.settings.budget.usd) is None:
-            return {}
-        tokens = int(size / min(self._chars_per_token(), 1.0))
-        reserved = self.backend.max_cost_usd(tokens) or 0.0
-        total = self.study.usage.usd + sum(self.study.reserved_usd) + reserved
-        if total > cap:
-            raise BudgetSpent(
-                f"usd: with the next request up to {total:.4g} of {cap:g}"
-            )
-        return {"reserved_usd": reserved}
 
     def _start_run(self, agent: str, call: str, run: str, /, **data: object) -> Event:
         if run not in self._recording.runs.get(call, {run}):
@@ -584,48 +540,6 @@ class Driver:
             self.ws.check(ref)
             refs.append(ref)
         return tuple(refs)
-
-    def _chars_per_token(self) -> float:
-        return self.study.chars_per_token or context.DEFAULT_CHARS_PER_TOKEN
-
-    def _build_request(
-        self,
-        session: Session,
-        spec: AgentSpec,
-        tools: Sequence["ToolDefinition"],
-        window: context.Window,
-    ) -> list["ModelMessage"]:
-        others = [a for a in self.agents.values() if a.name != spec.name]
-        can_delegate = "delegate" in spec.tools
-        instructions = context.system_prompt(spec, others if can_delegate else ())
-        instructions += context.study_prompt(self.study.options, self.study.question)
-
-        def read_blob(sha: str) -> str:
-            return self.ws.read_text(f"blobs/{sha}")
-
-        def render(compaction: context.Compaction) -> list["ModelMessage"]:
-            return context.render_compacted(
-                session, self.study, compaction, instructions, read_blob, window
-            )
-
-        def size(compaction: context.Compaction) -> int:
-            characters = context.count_characters(render(compaction), tools)
-            return characters + context.PREFIX_CHARS
-
-        keep_unread = self.study.format.keeps_unread_results
-        compaction = context.choose_compaction(session, size, window, keep_unread)
-        if compaction is not None:
-            name = f"agents/{spec.name}/history-{session.id}.json"
-            history = context.all_references(session, self.study)
-            self._append(
-                spec.name,
-                "compact",
-                session=session.id,
-                cut=compaction.digest_end,
-                offload=sorted(compaction.offload),
-                history=self.ws.write_json(name, history),
-            )
-        return render(context.Compaction(session.digest_end, session.offload))
 
     def _terminate_runs(self) -> None:
         jobs = []

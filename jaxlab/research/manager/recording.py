@@ -14,6 +14,7 @@ from typing import Any, TypeGuard
 from jaxlab.research.experimentation import runner
 from jaxlab.research.experimentation.fingerprint import CHECKOUT
 from jaxlab.research.llm import images
+from jaxlab.research.llm.context import Compaction
 from jaxlab.research.storage.journal import Event, read_journal
 from jaxlab.research.storage.state import Study
 from jaxlab.research.storage.workspace import Workspace
@@ -23,6 +24,7 @@ from jaxlab.research.types import PLAN_TOOLS, StoppedByUser
 _STEPS = ("agent_start", "agent_end", "reply", "tool_end", "remark")
 """Events that a replay repeats one for one, so that their count is a position."""
 _REGISTRATIONS = ("plan", "amendment")
+_CHANGEABLE = ("settings", "agent_models")
 _READERS = ("list_files", "read", "read_code", "describe_config", "look")
 _QUESTION_PARSERS = ("read_question", "follow_up")
 """Tools that load the user's configs, which a study that was moved may lack."""
@@ -36,6 +38,9 @@ class Recording:
         """The options that a resumption may have changed, as they were at first."""
         self.windows: dict[tuple[str, int], list[int]] = {}
         """Context and output limits of each answered request, by session and turn."""
+        self.max_tokens: dict[tuple[str, int], int] = {}
+        """The output limits that were sent, which the dollar budget may lower."""
+        self.compactions: dict[tuple[str, int], Compaction] = {}
         self.outcomes: dict[str, dict[str, Any]] = {}
         """The `tool_end` data that replaces a call's own outcome, by call ID."""
         self.rejected: set[str] = set()
@@ -59,8 +64,9 @@ class Recording:
     def _load(self, events: Sequence[Event]) -> None:
         study = Study()
         position = 0
-        self.initial_options["settings"] = events[0].data["options"]["settings"]
-        configs = events[0].data["options"].get("configs", ())
+        options = events[0].data["options"]
+        self.initial_options = {k: options[k] for k in _CHANGEABLE if k in options}
+        configs = options.get("configs", ())
         has_configs = all((CHECKOUT / path).exists() for path in configs)
         effects: dict[str, list[Event]] = {}
         call = ""
@@ -72,7 +78,13 @@ class Recording:
             if event.kind in ("human", "finish", "resume") or is_late_end:
                 self._interventions.append((position, event))
             elif event.kind == "request":
-                self.windows[data["session"], data["turn"]] = data["window"]
+                turn = data["session"], data["turn"]
+                self.windows[turn] = data["window"]
+                self.max_tokens[turn] = data.get("max_tokens", data["window"][1])
+            elif event.kind == "compact":
+                session = study.sessions[data["session"]]
+                compaction = Compaction(session.digest_end, session.offload)
+                self.compactions[session.id, session.turns] = compaction
             elif event.kind == "tool_start":
                 call = data["call"]
                 if data["tool"] == "delegate":  # even if the study ended during it

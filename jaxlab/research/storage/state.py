@@ -108,6 +108,8 @@ class Session:
     """Number of turns before a user message last reopened the session."""
     last_reply: int = 0
     """Index of the last `reply` event."""
+    max_tokens: int | None = None
+    """Output limit of the last request; earlier releases did not record it."""
 
     def pending(self) -> list[Call]:
         """Returns the calls of the last turn that have no outcome yet."""
@@ -211,9 +213,16 @@ class Study:
     def _on_resume(self, event: Event, data: dict[str, Any]) -> None:
         if "settings" in data:  # for example a larger budget, which tools read too
             self.options = {**self.options, "settings": data["settings"]}
-        if "key_env" in data:  # runs must not receive this variable either
-            names = [*self.options.get("later_key_envs", ()), data["key_env"]]
+        # Runs must not receive these variables either. Earlier releases had only one.
+        keys = [data["key_env"]] if "key_env" in data else data.get("later_key_envs")
+        if keys:
+            names = [*self.options.get("later_key_envs", ()), *keys]
             self.options = {**self.options, "later_key_envs": names}
+        if "agent_models" in self.options:
+            models = dict(self.options["agent_models"])
+            for agent, names in data.get("agent_models", {}).items():
+                models[agent] = list(dict.fromkeys([*models.get(agent, ()), *names]))
+            self.options = {**self.options, "agent_models": models}
         if self.finished is not None and self.finished["status"] == "gates":
             for session in self.sessions.values():
                 session.stuck_check_start = len(session.entries)
@@ -264,9 +273,12 @@ class Study:
     def _on_request(self, event: Event, data: dict[str, Any]) -> None:
         self.usage.requests += 1
         self.characters = data["characters"]
+        self.sessions[data["session"]].max_tokens = data.get("max_tokens")
         self.reserved_usd.append(data.get("reserved_usd", 0.0))
 
     def _on_model_error(self, event: Event, data: dict[str, Any]) -> None:
+        if data.get("rate_limited"):
+            self.usage.requests -= 1
         if not data.get("billable"):
             del self.reserved_usd[-1:]
 

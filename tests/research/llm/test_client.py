@@ -82,7 +82,6 @@ DELEGATE = ("delegate", {"agent": "trainer", "task": "train: a"})
         ("other JSON", [RawResponse(200, b'{"ok": true}')], 5),
         ("empty", [RawResponse(200, b"")], 5),
         ("cut stream", [RawResponse(cut=b'{"id": "x", "choices": [')], 5),
-        ("429", [RawResponse(429, b'{"error": {"message": "slow down"}}')], 5),
         ("500", [RawResponse(500, b"oops")], 5),
         ("401", [RawResponse(401, b'{"error": {"message": "no key"}}')], 5),
         ("delegates for ever", [chat_completion(DELEGATE)], 4),

@@ -198,3 +198,34 @@ def test_usd_cap_is_never_exceeded(lead, tmp_path, options):
 def test_lost_responses_count_against_the_cap(lead, failure, count):
     _, requests = lead("openai:house", failure, usd=0.05, price=(0.0, 10.0))
     assert len(requests) == count
+
+
+@pytest.mark.requires("anthropic")
+@pytest.mark.parametrize("thinking, tokens", [(3000, 3000), ("low", 2048)])
+def test_a_large_output_limit_shrinks_to_the_usd_budget(
+    lead, tmp_path, thinking, tokens
+):
+    name = "anthropic:claude-sonnet-4-5"
+    options = {"hosted": True, "thinking": thinking}
+    _, (request,) = lead(name, RawResponse(401, b"{}"), **options)
+    assert request["max_tokens"] >= 50_000
+    truncated = anthropic_message(LIST) | {"stop_reason": "max_tokens"}
+    outcome, requests = lead(
+        name, truncated, anthropic_message(FINISH), usd=0.2, **options
+    )
+    assert outcome.code == 0
+    assert requests[0]["thinking"]["budget_tokens"] == tokens
+    assert requests[0]["max_tokens"] == tokens + 2048
+    assert f"its limit of {tokens + 2048} tokens" in json.dumps(requests[1])
+    options = {"parts": toy_parts(), "gates": no_gates, "say": quiet}
+    assert replay(tmp_path / "ws", tmp_path / "again", **options).code == 0
+
+
+def test_a_thinking_level_is_sent_or_rejected(lead):
+    answer = openai_response(FINISH)
+    for name, thinking in ("gpt-4o", "high"), ("gpt-5", 4000), ("gpt-5", "much"):
+        with pytest.raises(ConfigError, match=f"--thinking {thinking}"):
+            lead(f"openai:{name}", answer, hosted=True, thinking=thinking)
+    _, (request,) = lead("openai:gpt-5", answer, hosted=True, thinking="high")
+    assert request["reasoning"]["effort"] == "high"
+    assert request["max_output_tokens"] == 16_384

@@ -1,6 +1,5 @@
 """Tests that users can talk to a study at any time, and remove any of its agents."""
 
-import dataclasses
 import json
 
 import pytest
@@ -178,10 +177,3 @@ def test_patches_stack_on_the_studys_only_program(tmp_path):
             parent = result.value["patch"]
         diff = context.workspace.read_text(f"patches/{parent}.patch")
     assert diff.endswith("-y = 1\n+y = 3\n")
-
-
-def test_an_agents_own_model_is_reported_as_unsupported(caplog):
-    parts = builtin_registry()
-    parts.agent(dataclasses.replace(parts.agents["writer"], model="openai:other"))
-    configure_registry(parts, {"protocol": 2})
-    assert "writer asks for openai:other" in caplog.text

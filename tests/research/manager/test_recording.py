@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from jaxlab import research
-from jaxlab.research.manager.driver import Driver
 from jaxlab.research.manager.registry import builtin_registry
+from jaxlab.research.manager.turns import TurnRequest
 from tests.research.support.runs import assert_verifies, events_of, make_options
 
 pytestmark = pytest.mark.slow
@@ -55,7 +55,7 @@ def test_replay_repeats_messages_resumptions_and_rejections(
         "?", folder, options=options, settings=limit, fsync=send_at_first_run, **shared
     )
     assert stopped.code == 3
-    monkeypatch.setattr(Driver, "_chars_per_token", lambda self: 4.0)
+    monkeypatch.setattr(TurnRequest, "_chars_per_token", lambda self: 4.0)
     model = research.ModelOptions(window=7000, answer=100)
     assert (
         research.resume(

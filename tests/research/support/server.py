@@ -73,12 +73,24 @@ def chat_completion(*requested, text=None, usage=None):
 
 
 @contextlib.contextmanager
-def fake_server(answer):
-    """Runs the server; yields its URL and the list of request bodies."""
+def fake_server(answer, listing=None):
+    """Runs the server; yields its URL and the list of request bodies.
+
+    `listing` is the body of `/v1/models`; without it, the server lacks that route.
+    """
     requests = []
 
     class Handler(BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"
+
+        def do_GET(self):
+            if listing is None or self.path != "/v1/models":
+                return self.send_error(404)
+            self.send_response(200)
+            self.send_header("content-type", "application/json")
+            self.send_header("content-length", str(len(listing)))
+            self.end_headers()
+            self.wfile.write(listing.encode())
 
         def do_POST(self):
             length = int(self.headers["content-length"])
