@@ -201,7 +201,8 @@ class Driver:
 
     def _run_session(self, session: Session) -> None:
         spec = self.agents[session.agent]
-        while session.status is None:
+        # Calls may follow `finish` in a response, and a crash may come between them.
+        while session.status is None or session.pending():
             self._inbox.process_messages()
             for call in session.pending():
                 self._recording.check_stop(self.journal.events)
