@@ -8,7 +8,6 @@ on the holdout if there is one, and spends part of the study's alpha.
 Tool docstrings, results and errors are hashed for replay; see `manager.agents`.
 """
 
-import dataclasses
 import math
 import random
 import statistics
@@ -22,7 +21,12 @@ from jaxlab.research.patching import patches, working_tree
 from jaxlab.research.patching.repository import BASE, Repository
 from jaxlab.research.review import old_scores
 from jaxlab.research.statistics import analysis, history, matched_budget
-from jaxlab.research.statistics.attempts import Attempt, arm_name, fold_attempts
+from jaxlab.research.statistics.attempts import (
+    Attempt,
+    arm_name,
+    find_incumbent,
+    fold_attempts,
+)
 from jaxlab.research.storage.journal import canonical_json
 from jaxlab.research.storage.state import fold_events
 from jaxlab.research.stored_plan import StoredPlan
@@ -294,7 +298,7 @@ def describe_loop(context: Context) -> Json:
     attempts = fold_attempts(context.events())
     return read_goal(context) | {
         "incumbent": select_try(attempts, None).n,
-        "tries": [dataclasses.asdict(attempt) for attempt in attempts],
+        "tries": [attempt.json() for attempt in attempts],
         "tests": _tests(context),
         "alpha_left": analysis.round_metric(preregistration.remaining_alpha(context)),
         "notes": memory.past_findings(context),
@@ -332,10 +336,9 @@ def _diff_code(context: Context, old: str, new: str) -> str:
 
 
 def select_try(attempts: Sequence[Attempt], n: int | None) -> Attempt:
-    """Returns try `n`. The incumbent (None) is the last try if kept, or its parent."""
+    """Returns try `n`, or the incumbent for None."""
     if n is None:
-        last = attempts[-1]
-        return last if last.kept else attempts[last.parent or 0]
+        return find_incumbent(attempts)
     if not 0 <= n < len(attempts):
         raise ToolError(f"there is no try {n}; they are 0 to {len(attempts) - 1}")
     return attempts[n]

@@ -34,6 +34,10 @@ class Attempt:
     """Whether it beat its parent on the exploration seeds, and became the incumbent."""
     confirmed: bool | None = None
     """Whether its latest test on fresh seeds found a gain; None if it had none."""
+    retracted: str = ""
+    """The reason why it, or a try that it builds on, is no part of the results."""
+    jump: str = ""
+    """A warning if its gain is far outside the study's history."""
 
     @property
     def arm(self) -> str:
@@ -47,6 +51,14 @@ class Attempt:
         """The id of its cumulative diff; "none" for the baseline's code."""
         return self.overrides.get("patch", "none")
 
+    def json(self) -> dict[str, Any]:
+        """Returns the fields, without the empty ones that earlier formats lack."""
+        fields = dataclasses.asdict(self)
+        for name in ("retracted", "jump"):
+            if not fields[name]:
+                del fields[name]
+        return fields
+
 
 def arm_name(n: int) -> str:
     """Returns the name of attempt `n`'s arm."""
@@ -57,8 +69,28 @@ def fold_attempts(events: Sequence[Event]) -> list[Attempt]:
     """Returns the attempts in a journal, in order."""
     tests = [e.data for e in events if e.kind == "confirm"]
     confirmed = {test["attempt"]: test["confirmed"] for test in tests}
-    tries = [e.data for e in events if e.kind == "try"]
-    return [Attempt(**row, confirmed=confirmed.get(row["n"])) for row in tries]
+    reasons = {e.data["n"]: e.data["reason"] for e in events if e.kind == "retract"}
+    attempts = []
+    for row in (e.data for e in events if e.kind == "try"):
+        n = row["n"]
+        reason = reasons.setdefault(n, reasons.get(row["parent"], ""))
+        attempts.append(Attempt(**row, confirmed=confirmed.get(n), retracted=reason))
+    return attempts
+
+
+def list_lineage(attempts: Sequence[Attempt], n: int) -> list[Attempt]:
+    """Returns try `n`, its parent and so on, up to the baseline."""
+    lineage = [attempts[n]]
+    while (parent := lineage[-1].parent) is not None:
+        lineage.append(attempts[parent])
+    return lineage
+
+
+def find_incumbent(attempts: Sequence[Attempt]) -> Attempt:
+    """Returns the last try if kept, or else its parent, skipping retracted tries."""
+    last = attempts[-1]
+    lineage = list_lineage(attempts, last.n if last.kept else last.parent or 0)
+    return next(attempt for attempt in lineage if not attempt.retracted)
 
 
 def list_data_changes(workspace: Workspace) -> dict[int, list[str]]:
