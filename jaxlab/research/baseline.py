@@ -24,7 +24,7 @@ from jaxlab.research.experimentation.program_schema import load_program
 from jaxlab.research.patching import outputs, patches, untracked, working_tree
 from jaxlab.research.patching.repository import BASE, Repository
 from jaxlab.research.statistics import analysis, history
-from jaxlab.research.statistics.attempts import arm_name
+from jaxlab.research.statistics.attempts import Attempt, arm_name, find_incumbent
 from jaxlab.research.storage.journal import open_journal
 from jaxlab.research.storage.workspace import REPOSITORY, Workspace, open_workspace
 from jaxlab.research.stored_plan import StoredPlan
@@ -84,7 +84,7 @@ def create_study(
         options["taken_over"] = memory.import_runs(workspace, past)
         earlier = {Path(row["study"]) for study in past for row in study["tries"]}
         plans = [p for s in earlier for p in history.load_plans(Workspace(s)).values()]
-        options["holdout_uses"] = sum("holdout" in plan for plan in plans)
+        options["holdout_uses"] = sum("holdout" in p and not p["amends"] for p in plans)
         options |= _snapshot_project(workspace, config, known_outputs)
         patterns = options.pop("outputs", None)
         settings = _inherit_settings(workspace, options) | (arguments["settings"] or {})
@@ -312,14 +312,17 @@ def _inherit_settings(workspace: Workspace, options: Mapping[str, Any]) -> Json:
     tries = [row for study in options["past"] for row in study["tries"]]
     if not tries:
         return {}
-    last = tries[-1]
-    key = last["study"], last["n"] if last["kept"] else last["parent"]
-    settings = dict(next(t for t in tries if (t["study"], t["n"]) == key)["overrides"])
+    study = tries[-1]["study"]
+    rows = {row["n"]: dict(row) for row in tries if row["study"] == study}
+    for row in rows.values():
+        del row["study"]
+    incumbent = find_incumbent([Attempt(**row) for row in rows.values()])
+    settings = dict(incumbent.overrides)
     if (patch := settings.pop("patch", None)) and "snapshot" in options:
         with contextlib.suppress(ToolError):  # it applies only where it is missing
             Repository(workspace).apply(patch)
             options["warnings"].append(
-                f"the baseline lacks the code of try {key[1]} of {key[0]}; to add it, "
-                f"git apply {workspace.root}/patches/{patch}.patch and try"
+                f"the baseline lacks the code of try {incumbent.n} of {study}; to add "
+                f"it, git apply {workspace.root}/patches/{patch}.patch and try"
             )
     return settings

@@ -8,6 +8,7 @@ on the holdout if there is one, and spends part of the study's alpha.
 Tool docstrings, results and errors are hashed for replay; see `manager.agents`.
 """
 
+import dataclasses
 import math
 import random
 import statistics
@@ -16,11 +17,17 @@ from typing import Any
 
 from jaxlab.config_json import match_spelling
 from jaxlab.research import memory
-from jaxlab.research.experimentation import arms, code_tools, preregistration, runner
+from jaxlab.research.experimentation import (
+    arms,
+    code_tools,
+    preregistration,
+    runner,
+    runtime,
+)
 from jaxlab.research.patching import patches, working_tree
 from jaxlab.research.patching.repository import BASE, Repository
 from jaxlab.research.review import old_scores
-from jaxlab.research.statistics import analysis, history, matched_budget
+from jaxlab.research.statistics import analysis, history, jumps, matched_budget
 from jaxlab.research.statistics.attempts import (
     Attempt,
     arm_name,
@@ -39,6 +46,8 @@ STEP_TIME = "time/step"
 SEED_CHECKS = 2, 3, 4
 """Numbers of seeds run until a metric varies; a count of errors can tie by chance."""
 SAME_DATA = "on fresh seeds, with the same data"
+NO_HOLDOUT = "on fresh seeds, without a holdout"
+"""Replaces `SAME_DATA`, since a program may draw its data from the seed."""
 UNSEEN_DATA = "on fresh seeds and the holdout"
 WAITING = {"waiting": "a user's message is pending; then repeat this call"}
 Json = dict[str, Any]
@@ -170,8 +179,10 @@ def run_try(
     last_plan = preregistration.read_plan(context.workspace, last.plan)
     inputs = _list_changed_inputs(context, last_plan, select_try(attempts, None).arm)
     is_repeat = (last.idea, last.overrides) == (idea, overrides)  # as after a timeout
+    is_repeat = is_repeat and not last.retracted
     if is_repeat and last.parent is not None and len(last_plan["seeds"]) == n_seeds:
         is_stale = bool(inputs) or _has_unpatched_scorer(context, last_plan)
+        is_stale = is_stale or bool(runtime.list_changes(context, last_plan))
         if not _needs_retry(context, last_plan) and not is_stale:
             return _describe_try(context, last.n)
         if is_stale and parent is None:
@@ -184,6 +195,8 @@ def run_try(
     if (plan := _run_pilot(context, goal, pair, n_seeds, idea)) is None:
         return WAITING
     body = preregistration.read_plan(context.workspace, plan)
+    if arms.is_led_by_user(context.options):  # it may have changed during the last run
+        preregistration.check_environment(context, body)
     if not accept(body):
         return None
     new, old = (_measure(context, body, arm.name) for arm in pair)
@@ -198,11 +211,11 @@ def run_try(
         _diff_code(context, base.patch, overrides.get("patch", "none"))
     )
     fields |= {"overrides": overrides, "files": files}
-    if inputs:
-        context.record("data_change", n=len(attempts), inputs=inputs)
-    _record_try(
-        context, plan, fields, new, _is_better(goal, new["score"], old["score"])
-    )
+    _record_changes(context, inputs, runtime.compare_plans(last_plan, body))
+    is_kept = _is_better(goal, new["score"], old["score"])
+    if is_kept and (jump := _describe_jump(context, old["score"], new["score"])):
+        fields["jump"] = jump
+    _record_try(context, plan, fields, new, is_kept)
     return _describe_try(context, len(attempts))
 
 
@@ -244,6 +257,7 @@ def confirm(
     pair = [_to_arm(goal, candidate), _to_arm(goal, reference)]
     name = "_vs_".join(arm.name for arm in pair)
     number = _find_test(context, name, seeds)
+    number = number and _renew_test(context, goal, pair, number)
     number = number or _register_test(context, goal, pair, seeds, alpha)
     if number is None or not _run_plan(context, number):
         return WAITING
@@ -257,7 +271,8 @@ def confirm(
     test |= {"found": verdict.found, "confirmed": is_gain}
     details = {}
     if context.format.has_holdouts:
-        test["data"] = UNSEEN_DATA if "holdout" in plan else SAME_DATA
+        seen_data = NO_HOLDOUT if context.format.states_only_known else SAME_DATA
+        test["data"] = UNSEEN_DATA if "holdout" in plan else seen_data
         if not history.passes_seed(plan):
             test["data"] = test["data"].replace("fresh seeds", "repeated runs")
         test["holdout_uses"] = _count_holdout_uses(context)
@@ -267,6 +282,15 @@ def confirm(
         details["rows"] = analysis.count_rows(context.workspace, plan)
         if groups := analysis.count_groups(context.workspace, plan):
             details["groups"] = groups
+    warnings = jumps.list_warnings(attempts, candidate.n)
+    tried = preregistration.read_plan(context.workspace, candidate.plan)
+    if changes := runtime.compare_plans(tried, plan):
+        warnings.append(
+            f"{runtime.format_changes(changes)} changed since try {candidate.n}; both "
+            "tries of this test ran after that"
+        )
+    if warnings:
+        details["warnings"] = [*warnings, *details.get("warnings", [])]
     if test not in _tests(context):
         context.record("confirm", **test)
     return test | {
@@ -296,10 +320,15 @@ def read_goal(context: Context) -> Json:
 def describe_loop(context: Context) -> Json:
     """Returns the goal, all tries, tests and notes, and the alpha that is left."""
     attempts = fold_attempts(context.events())
+    retracted = {attempt.n for attempt in attempts if attempt.retracted}
+    tests = [dict(test) for test in _tests(context)]
+    for test in tests:
+        if retracted & {test["attempt"], test["against"]}:
+            test |= {"confirmed": False, "withdrawn": True}
     return read_goal(context) | {
         "incumbent": select_try(attempts, None).n,
         "tries": [attempt.json() for attempt in attempts],
-        "tests": _tests(context),
+        "tests": tests,
         "alpha_left": analysis.round_metric(preregistration.remaining_alpha(context)),
         "notes": memory.past_findings(context),
     }
@@ -341,12 +370,14 @@ def select_try(attempts: Sequence[Attempt], n: int | None) -> Attempt:
         return find_incumbent(attempts)
     if not 0 <= n < len(attempts):
         raise ToolError(f"there is no try {n}; they are 0 to {len(attempts) - 1}")
+    if reason := attempts[n].retracted:
+        raise ToolError(f"try {n} was retracted ({reason}); choose another")
     return attempts[n]
 
 
 def describe_abandoned(attempts: Sequence[Attempt]) -> list[str]:
     """Returns a warning if a discarded try has made an earlier one the incumbent."""
-    last_kept = [attempt.n for attempt in attempts if attempt.kept][-1]
+    last_kept = [a.n for a in attempts if a.kept and not a.retracted][-1]
     incumbent = select_try(attempts, None).n
     if incumbent == last_kept:
         return []
@@ -415,7 +446,6 @@ def _register_test(
 ) -> int | None:
     """Preregisters a test; returns its plan's number, or None if it paused."""
     metric = goal["metric"]
-    (new, old) = (arm.name for arm in pair)
     resolved = (
         arms.resolve_arm(pair[1], context)
         if context.format.has_holdouts
@@ -425,15 +455,46 @@ def _register_test(
     has_rows = arms.has_rows(resolved, metric, has_holdout)
     if not has_rows and not _check_seeds_matter(context, goal, pair):
         return None
-    plan = Plan(
-        *(_question(context), metric, goal["direction"], tuple(pair)),
-        comparisons=(Comparison(f"{new}_vs_{old}", {new: 1.0, old: -1.0}),),
-        seeds=tuple(_draw_seeds(context, pair, seeds)),
-        looks=(seeds,),
-        holdout=_count_holdout_uses(context) + 1 if has_holdout else None,
-    )
+    holdout = _count_holdout_uses(context) + 1 if has_holdout else None
+    plan = _plan_test(context, goal, pair, _draw_seeds(context, pair, seeds), holdout)
     plan = preregistration.with_alpha(context, plan, alpha)
     return preregistration.register(context, plan).value["plan"]
+
+
+def _plan_test(
+    context: Context,
+    goal: Json,
+    pair: Sequence[Arm],
+    seeds: Sequence[int],
+    holdout: int | None,
+) -> Plan:
+    new, old = (arm.name for arm in pair)
+    return Plan(
+        *(_question(context), goal["metric"], goal["direction"], tuple(pair)),
+        comparisons=(Comparison(f"{new}_vs_{old}", {new: 1.0, old: -1.0}),),
+        seeds=tuple(seeds),
+        looks=(len(seeds),),
+        holdout=holdout,
+    )
+
+
+def _renew_test(
+    context: Context, goal: Json, pair: Sequence[Arm], n: int
+) -> int | None:
+    """Returns the plan that continues test `n` here; None if it takes a new test."""
+    old = preregistration.read_plan(context.workspace, n)
+    if not (changes := runtime.list_changes(context, old)):
+        return n
+    is_reported = any(test["plan"] == n for test in _tests(context))
+    if is_reported or analysis.completed_looks(context.workspace, old):
+        return None
+    # It has no result yet, so it starts over with the same seeds and the same alpha.
+    why = f"{runtime.format_changes(changes)} changed during the test"
+    plan = _plan_test(context, goal, pair, old["seeds"], old.get("holdout"))
+    plan = dataclasses.replace(
+        plan, alpha=old["alpha"], min_effect=old["min_effect"], amends=n, why=why
+    )
+    return preregistration.register(context, plan, why).value["plan"]
 
 
 def _count_holdout_uses(context: Context) -> int:
@@ -441,7 +502,7 @@ def _count_holdout_uses(context: Context) -> int:
     numbers = preregistration.registration_events(context.events())
     plans = [preregistration.read_plan(context.workspace, n) for n in numbers]
     return context.options.get("holdout_uses", 0) + sum(
-        "holdout" in plan for plan in plans
+        "holdout" in plan and not plan["amends"] for plan in plans
     )
 
 
@@ -460,6 +521,9 @@ def _iter_caveats(context: Context, plan: StoredPlan) -> Iterator[str]:
     yield from analysis.list_row_caveats(context.workspace, plan)
     if inputs := _list_changed_inputs(context, plan, plan["arms"][0]["name"]):
         yield f"{', '.join(inputs[:5])} changed after this test began"
+    if arms.is_led_by_user(context.options):
+        if changes := runtime.list_changes(context, plan):
+            yield f"{runtime.format_changes(changes)} changed after this test began"
     for arm, values in analysis.metric_by_arm(context.workspace, plan).items():
         if analysis.ignores_seed(values):
             yield f"{arm} has the same score with every seed"
@@ -516,12 +580,39 @@ def _record_try(
 ) -> None:
     measured = {name: result[name] for name in ("status", "score", "step_seconds")}
     context.record("try", plan=plan, **fields, **measured, kept=kept)
+    commit_agents_tries(context)
+
+
+def commit_agents_tries(context: Context) -> None:
+    """Updates the repository of the built-in agents; the verbs update their own."""
     options = context.options
     if context.format.commits_tries and not {"recorded", "led_by"} & options.keys():
         try:
             update_repository(context)
         except ToolError as error:  # agents can vary settings without git
-            logger.info(f"try {fields['n']} has no commit: {error}")
+            n = fold_attempts(context.events())[-1].n
+            logger.info(f"try {n} has no commit: {error}")
+
+
+def _record_changes(
+    context: Context, inputs: list[str], environment: list[str]
+) -> None:
+    """Records that the next try has other data, or another environment."""
+    n = len(fold_attempts(context.events()))
+    if environment:
+        what = "data and environment" if inputs else "environment"
+        context.record("data_change", n=n, inputs=inputs + environment, what=what)
+    elif inputs:
+        context.record("data_change", n=n, inputs=inputs)
+
+
+def _describe_jump(context: Context, old: float | None, new: float) -> str:
+    """Returns a warning if the next try's gain is a jump, or ""."""
+    is_flagged = context.format.flags_jumps or arms.is_led_by_user(context.options)
+    if old is None or not is_flagged:
+        return ""
+    gains = jumps.list_gains(context.workspace, fold_attempts(context.events()))
+    return jumps.describe_jump(read_goal(context)["metric"], old, new, gains)
 
 
 def _describe_try(context: Context, n: int) -> Json:
@@ -533,6 +624,9 @@ def _describe_try(context: Context, n: int) -> Json:
     difference = math.nan
     if new["score"] is not None and old["score"] is not None:
         difference = new["score"] - old["score"]
+    warnings = _describe_data_change(context, n)
+    if attempt.jump:
+        warnings.append(f"{attempt.jump}; {jumps.ADVICE}")
     return {
         "try": n,
         "kept": attempt.kept,
@@ -541,21 +635,21 @@ def _describe_try(context: Context, n: int) -> Json:
         "parent": {"try": parent.n} | old,
         "incumbent": select_try(attempts, None).n,
         **_describe_budget(context, attempt.plan),
-        **_describe_data_change(context, n),
+        **({"warnings": warnings} if warnings else {}),
     }
 
 
-def _describe_data_change(context: Context, n: int) -> Json:
-    """Returns a warning if try `n` is the first on changed data."""
+def _describe_data_change(context: Context, n: int) -> list[str]:
+    """Returns a warning if the data or the environment changed before try `n`."""
     for event in context.events():
         if event.kind == "data_change" and event.data["n"] == n:
-            names = ", ".join(event.data["inputs"][:5])
-            warning = (
-                f"the data changed since the last try ({names}), so the parent ran "
+            names = runtime.format_changes(event.data["inputs"])
+            what = event.data.get("what", "data")
+            return [
+                f"the {what} changed since the last try ({names}), so the parent ran "
                 "again; earlier scores are not comparable with these"
-            )
-            return {"warnings": [warning]}
-    return {}
+            ]
+    return []
 
 
 def _list_changed_inputs(
@@ -629,7 +723,11 @@ def _find_test(context: Context, name: str, seeds: int) -> int | None:
     events = context.events()
     finished = {test["plan"] for test in _tests(context)}
     numbers = preregistration.registration_events(events)
-    for n in numbers.keys() - {attempt.plan for attempt in fold_attempts(events)}:
+    candidates = numbers.keys() - {attempt.plan for attempt in fold_attempts(events)}
+    if runtime.is_tracked(context):  # a test in a new environment replaces the old one
+        amended = {event.data.get("amends") for event in numbers.values()}
+        candidates = sorted(candidates - amended, reverse=True)
+    for n in candidates:
         plan = preregistration.read_plan(context.workspace, n)
         is_repeat = (n == max(numbers) or _needs_retry(context, plan)) and len(
             plan["seeds"]

@@ -19,6 +19,7 @@ from jaxlab.research.statistics import analysis
 from jaxlab.research.statistics.attempts import fold_attempts
 from jaxlab.research.stored_plan import StoredPlan
 from jaxlab.research.tool import Context
+from jaxlab.research.try_edits import Edits, Undo
 from jaxlab.research.types import ToolError
 from jaxlab.system import logs
 
@@ -60,6 +61,9 @@ def try_working_tree(
         if not _is_free_of_outputs(context, changes, plan):
             return False
         warnings.extend(_check_overridden(context, plan, base.patch, patch))
+        # A repeated call on changed data keeps the parent that it had.
+        attempts = {attempt.arm: attempt for attempt in fold_attempts(context.events())}
+        Edits(context, root).record(attempts[plan["arms"][1]["name"]], patch, settings)
         return True
 
     while result is None:
@@ -80,11 +84,49 @@ def try_working_tree(
     if omitted:
         result["left_out"] = omitted
     warnings += describe_protected(context, omitted)
+    if "try" in result and not result["kept"] and result["candidate"]["files"]:
+        undo = _prepare_undo(context, result["try"])
+        result |= _describe_undo(undo)
+        warnings += undo.warnings
     if warnings:
         result["warnings"] = [*result.get("warnings", []), *warnings]
-    if "try" in result and (command := _restore(context, patch, None)):
-        result["restore"] = command
     return result
+
+
+def add_restore(context: Context, retraction: Json) -> Json:
+    """Adds to `retract`'s result how to take the edits out of the working tree."""
+    attempts = fold_attempts(context.events())
+    retracted = [attempts[n] for n in retraction["retracted"]]
+    edits = Edits(context, find_root(context))
+    source = edits.find_present(retracted)
+    undo = _prepare_undo(context, source.n, retracted[0].parent)
+    warnings = [*retraction["warnings"], *undo.warnings]
+    script = Path(improvement.read_goal(context)["config"]).with_name(
+        name_script(context)
+    )
+    if script.exists():
+        warnings.append(f"{script.name} may run a retracted try; repeat `apply`")
+    return retraction | _describe_undo(undo) | {"warnings": warnings}
+
+
+def _prepare_undo(context: Context, n: int, target: int | None = None) -> Undo:
+    """Returns the way back from try `n`, by default to its parent."""
+    attempts = fold_attempts(context.events())
+    edits = Edits(context, find_root(context))
+    if target is None:
+        target = attempts[n].parent or 0
+    undo = edits.prepare_undo(attempts[n], attempts[target])
+    if names := edits.list_other_work(attempts[n]):
+        undo.warnings.append(
+            f"try {n} also ran changes of {', '.join(names[:5])} that are committed or "
+            "that the program does not seem to use. They stay, and later tries run "
+            "them too; if they belong to this idea, undo them by hand"
+        )
+    return undo
+
+
+def _describe_undo(undo: Undo) -> Json:
+    return {"restore": undo.command, "copy": undo.copy} if undo.command else {}
 
 
 def read_changes(
@@ -188,24 +230,17 @@ def _check_no_rejected_edit(
     attempts = fold_attempts(context.events())
     base = improvement.select_try(attempts, parent)
     last = attempts[-1]
-    if (last.idea, last.patch) == (" ".join(idea.split()), patch):
+    if (last.idea, last.patch) == (
+        " ".join(idea.split()),
+        patch,
+    ) and not last.retracted:
         return  # a repeated call
-    repository = Repository(context.workspace)
-    if rejected := working_tree.find_rejected_edit(repository, attempts, base, patch):
+    edits = Edits(context, find_root(context))
+    if rejected := edits.find_rejected(base, patch):
+        undo = edits.prepare_undo(rejected, base)
+        remedy = "; ".join(filter(None, [*undo.warnings, undo.command]))
         raise ToolError(
             f"the working tree has the edit of try {rejected.n}, which the parent, try "
             f"{base.n}, lacks. Pass --patch {patch} to include it or --no-tree to run "
-            "the parent's code, or undo it: "
-            f"{_restore(context, rejected.patch, base.n)}"
+            "the parent's code, or undo it" + (f": {remedy}" if remedy else "")
         )
-
-
-def _restore(context: Context, patch: str, n: int | None) -> str:
-    """Returns the command that turns the code `patch` into that of try `n`."""
-    target = improvement.select_try(fold_attempts(context.events()), n)
-    repository = Repository(context.workspace)
-    old, new = map(repository.apply, (patch, target.patch))
-    name = f"{patch}-{target.patch}"
-    return working_tree.write_restore_patch(
-        repository, find_root(context), old, new, name
-    )

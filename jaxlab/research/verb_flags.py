@@ -84,7 +84,7 @@ def parse_arguments(
         default = parameter.default
         if default is not parameter.empty and default and name != "tree":
             options["help"] += f" (default: {default})"
-        if name in POSITIONAL:
+        if name in POSITIONAL or default is parameter.empty:
             nargs: Any = None if default is parameter.empty else "?"
             parser.add_argument(name, nargs=nargs, **options)
         else:

@@ -1,9 +1,9 @@
 """The verbs with which a user's own agent leads a study.
 
-`open`, `try_`, `confirm`, `apply`, `facts`, `paper` and `verify` are the same in
-Python, as `jaxlab research` commands and as MCP tools; their docstrings are the help of
-all three. Each locks the workspace, does its work as the built-in agents would, and
-returns JSON.
+`open`, `try_`, `confirm`, `retract`, `apply`, `facts`, `paper` and `verify` are the
+same in Python, as `jaxlab research` commands and as MCP tools; their docstrings are the
+help of all three. Each locks the workspace, does its work as the built-in agents would,
+and returns JSON.
 """
 
 import contextlib
@@ -16,7 +16,14 @@ from pathlib import Path
 from typing import Any
 
 from jaxlab.errors import ConfigError, UserError
-from jaxlab.research import baseline, improvement, memory, tree_tries, winner
+from jaxlab.research import (
+    baseline,
+    improvement,
+    memory,
+    retraction,
+    tree_tries,
+    winner,
+)
 from jaxlab.research.experimentation import arms, environment, runner
 from jaxlab.research.llm.client import find_secrets
 from jaxlab.research.patching import outputs
@@ -34,7 +41,7 @@ from jaxlab.research.types import ToolError
 from jaxlab.system import logs
 from jaxlab.system.files import normalize_path
 
-__all__ = ["apply", "confirm", "facts", "open", "paper", "try_", "verify"]
+__all__ = ["apply", "confirm", "facts", "open", "paper", "retract", "try_", "verify"]
 
 logger = logs.get_logger(__name__)
 INSTRUCTIONS = Path(__file__).with_name("AGENTS.md")
@@ -138,8 +145,9 @@ def try_(
 ) -> dict[str, Any]:
     """Runs the working tree and settings beside the incumbent, and keeps the better.
 
-    Changes stack. If the code is not kept, `restore` is the command that undoes it. A
-    kept try may be luck: only `confirm` shows a gain, and `apply` takes the winner.
+    Changes stack. If the code is not kept, `restore` is the command that undoes it, and
+    `copy` has the edited files. A kept try may be luck: only `confirm` shows a gain,
+    and `apply` takes the winner.
 
     Args:
         workspace: the study's directory.
@@ -201,6 +209,29 @@ def confirm(
         _commit_tries(context)
         result = improvement.confirm(context, attempt, against, seeds, alpha)
         return result | _finish_step(context, note)
+
+
+def retract(workspace: str | Path, attempt: int, reason: str) -> dict[str, Any]:
+    """Takes a try, and all tries that build on it, out of the results for good.
+
+    Use it when a score is invalid, as after a leak of the targets. `restore` is the
+    command that takes their edits out of your working tree.
+
+    Args:
+        workspace: the study's directory.
+        attempt: number of the try that introduced the fault.
+        reason: the fault in a sentence, which the paper's appendix lists.
+    """
+    with _open_context(workspace) as context:
+        result = retraction.retract(context, attempt, reason)
+        result |= _finish_step(context, "")
+        if "snapshot" not in context.options:
+            return result
+        try:
+            return tree_tries.add_restore(context, result)
+        except ToolError as error:  # the retraction stands without the project
+            result["warnings"].append(f"there is no `restore`, since {error}")
+            return result
 
 
 def apply(workspace: str | Path, attempt: int | None = None) -> dict[str, Any]:
@@ -272,8 +303,8 @@ def verify(workspace: str | Path) -> dict[str, Any]:
 
 
 VERBS: dict[str, Callable[..., dict[str, Any]]]
-VERBS = {"open": open, "try": try_, "confirm": confirm, "apply": apply}
-VERBS |= {"facts": facts, "paper": paper, "verify": verify}
+VERBS = {"open": open, "try": try_, "confirm": confirm, "retract": retract}
+VERBS |= {"apply": apply, "facts": facts, "paper": paper, "verify": verify}
 
 
 def _create_study(

@@ -104,9 +104,11 @@ def test_random_edits_score_as_by_hand_and_the_winner_is_applied(make_project, s
     assert score == (run_by_hand(0) if expected is None else expected)
     x = 0
     for n in range(1, 5):
+        data = next(p for p in map(Path, ("train.csv", "data/train.csv")) if p.exists())
+        old_data = data.read_text()
         settings = edit_randomly(rng, folder, n)
         expected = run_by_hand(settings.get("x", x))
-        if rng.random() < 0.4:
+        if is_committed := rng.random() < 0.4:
             shell(f"git add -A && {GIT} commit -qm Experiment --allow-empty")
         result = verbs.try_(study, f"Edit {n}.", settings)
         assert result["candidate"]["score"] == expected
@@ -115,6 +117,11 @@ def test_random_edits_score_as_by_hand_and_the_winner_is_applied(make_project, s
             for name in result["candidate"]["files"]
         )
         x = settings.get("x", x) if result["kept"] else x
+        has_both = is_committed and settings and result["candidate"]["files"]
+        if has_both and not result["kept"]:  # the setting is the try, not the commit
+            assert "restore" not in result and "train.csv" in result["warnings"][-1]
+            data.write_text(old_data)
+            shell(f"{GIT} commit -qam Revert")
         if n < 4:
             shell(result.get("restore", "true"))
             best = result["candidate" if result["kept"] else "parent"]

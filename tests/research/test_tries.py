@@ -101,7 +101,7 @@ open("rows.csv", "w").write(f"{{x * 0.999}}\\n{{x * 1.001}}")
         result = call()
         assert result[outcome]
         assert result["budget_change"] == {"tokens": {"baseline": 50, "try2": 100}}
-    assert result["data"] == "on fresh seeds, with the same data"
+    assert result["data"] == "on fresh seeds, without a holdout"
     assert (result["alpha_left"], result["holdout_uses"]) == (0.05, 0)
     assert len([*study.glob("failed/*/stdout.log")]) == 5
 

@@ -7,9 +7,10 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Literal
 
-from jaxlab.research.experimentation import input_hashes, program_inputs
+from jaxlab.research.experimentation import input_hashes, program_inputs, runtime
 from jaxlab.research.experimentation.arms import (
     has_rows,
+    is_led_by_user,
     plan_code_hash,
     resolve_arm,
     run_id,
@@ -20,8 +21,9 @@ from jaxlab.research.statistics import (
     history,
     hypothesis_tests,
     matched_budget,
+    minimum_effect,
 )
-from jaxlab.research.storage.journal import Event, canonical_json
+from jaxlab.research.storage.journal import Event, canonical_json, hash_json
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.stored_plan import Plans, Resolution, StoredPlan
 from jaxlab.research.tool import Context, Result, tool
@@ -50,6 +52,8 @@ def register(context: Context, plan: Plan, why: str | None = None) -> Result:
     An identical plan gets the existing number; an invalid one raises `ToolError`.
     """
     validate_plan(plan)
+    if context.format.keeps_min_effect:
+        minimum_effect.check_plan(plan)
     body = _recorded_plan(context, plan) or _resolve_plan(context, plan)
     plans = _all_plans(context)
     for n, other in plans.items():
@@ -84,8 +88,11 @@ def _recorded_plan(context: Context, plan: Plan) -> StoredPlan | None:
     if "recorded" not in context.options:
         return None
     fields = dataclasses.asdict(plan)
-    for path in sorted(Path(context.options["recorded"], "plans").glob("*.json")):
-        body = json.loads(path.read_text())
+    paths = sorted(Path(context.options["recorded"], "plans").glob("*.json"))
+    bodies = [json.loads(path.read_text()) for path in paths]
+    if context.format.tracks_environment:  # two plans may differ in nothing else
+        bodies = [*runtime.list_recorded_plans(context), *bodies]
+    for body in bodies:
         shared = [name for name in fields if name in body]
         if canonical_json({k: fields[k] for k in shared}) == canonical_json(
             {k: body[k] for k in shared}
@@ -123,6 +130,28 @@ def list_changed_inputs(
     ]
 
 
+def hash_code(plan: Resolution) -> str:
+    """Returns a plan's `code_hash`, for today's code and the plan's environment."""
+    code = plan_code_hash(plan)
+    if "environment" not in plan:
+        return code
+    return hash_json({"code": code, "environment": plan["environment"]})
+
+
+def check_environment(context: Context, plan: StoredPlan) -> None:
+    """Raises `ToolError` if a library or variable has changed since a plan."""
+    if "recorded" in context.options:
+        return
+    if changes := runtime.list_changes(context, plan):
+        remedy = "repeat the call"
+        if not is_led_by_user(context.options):
+            remedy = "amend the plan, or call open, try or confirm again"
+        raise ToolError(
+            f"the environment has changed since this plan was registered "
+            f"({runtime.format_changes(changes)}); {remedy}, which repeats all its runs"
+        )
+
+
 def _resolve_plan(context: Context, plan: Plan) -> StoredPlan:
     resolved = {arm.name: _resolve_with_data(arm, context) for arm in plan.arms}
     if plan.comparisons and plan.metric == "eval/loss":
@@ -134,7 +163,9 @@ def _resolve_plan(context: Context, plan: Plan) -> StoredPlan:
         info["data"] = {"holdout": info["data"]}  # so that the runs have other ids
     trainer = trainer_path(context.options)
     resolution: Resolution = {"trainer": str(trainer), "resolved": resolved}
-    code = plan_code_hash(resolution)
+    if runtime.is_tracked(context):
+        resolution["environment"] = runtime.read_environment(context, resolution)
+    code = hash_code(resolution)
     body: dict[str, Any] = dataclasses.asdict(plan) | resolution
     for name in ("why", "holdout"):
         if body[name] is None:  # omitted, as in plans stored before the field existed
@@ -171,6 +202,12 @@ def _registration_result(context: Context, n: int) -> Result:
     if plan["comparisons"]:
         remaining = remaining_alpha(context)
         value |= {"alpha": plan["alpha"], "alpha_left": float(f"{remaining:.3g}")}
+    previous = read_plan(context.workspace, max(n - 1, 1))
+    if changes := runtime.compare_plans(previous, plan):
+        value["warning"] = (
+            f"the environment differs from plan {n - 1}'s "
+            f"({runtime.format_changes(changes)}), so none of its runs is reused"
+        )
     return Result(value, (ref,))
 
 
@@ -267,7 +304,8 @@ def propose_plan(
         alpha: this plan's part of the study's error rate (usually 0.05), which is
             refunded if every comparison is significant. Default: half of what is left.
         test: the paired t-test, or a sign-flip permutation test.
-        min_effect: equivalence margin in units of the metric; 0: no equivalence test.
+        min_effect: equivalence margin in units of the metric; 0: the user's, or none.
+            It needs comparisons on the linear scale.
         power: power to detect `min_effect`, from `forecast`, for the paper.
         stage: a pilot estimates variance and has no comparisons; the others need some.
         factors: for a sweep, the swept value by arm name, which figures use as x axis.
@@ -331,6 +369,8 @@ def amend_plan(
     for name in ("seeds", "looks"):
         fields[name] = tuple(fields[name])
     fields |= {"amends": plan, "holdout": None}  # only `confirm` uses the holdout
+    if context.format.keeps_min_effect and fields["min_effect"] != old["min_effect"]:
+        fields["power"] = None  # it was the power to detect the old one
     plans = _all_plans(context)
     if (existing := _find_registered(plans, Plan(**fields))) is not None:
         return register(context, existing, why)
@@ -350,8 +390,12 @@ def amend_plan(
 
 
 def with_alpha(context: Context, plan: Plan, alpha: float | None) -> Plan:
-    """Returns the plan with its `alpha` set; None takes half of what remains."""
+    """Returns the plan with the user's `min_effect`, and with its `alpha` set.
+
+    None takes half of the alpha that remains.
+    """
     plans = _all_plans(context)
+    plan = minimum_effect.apply_option(context, plan, plans)
     existing = _find_registered(plans, plan)
     if existing is not None and alpha in (None, existing.alpha):
         return existing

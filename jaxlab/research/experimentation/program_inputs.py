@@ -23,7 +23,7 @@ from jaxlab.research.types import ToolError
 def list_declared(resolved: Mapping[str, Any]) -> list[Path]:
     """Returns the inputs that an arm names, as paths in the user's working tree."""
     file = Path(resolved["program"]["file"])
-    root, live = _locate(resolved)
+    root, live = locate_project(resolved)
     data = list_data(file, live)
     patterns = resolved.get("outputs") or []
     declared = program_files.declared_inputs(
@@ -47,7 +47,7 @@ def list_data(file: Path, live: Path) -> list[Path]:
 def hash_data(resolved: Mapping[str, Any]) -> input_hashes.Hashes:
     """Hashes the inputs of an arm that the hash of its code does not cover."""
     file = Path(resolved["program"]["file"])
-    root, live = _locate(resolved)
+    root, live = locate_project(resolved)
     data = list_data(file, live)
     if "snapshot" in resolved:
         declared = list_declared(resolved)
@@ -73,7 +73,7 @@ def read_hashes(resolved: Mapping[str, Any]) -> input_hashes.Hashes | None:
 
 def list_guarded(resolved: Mapping[str, Any], tree: Path) -> list[str]:
     """Returns the scorer's files in a run's copy, which its training may not change."""
-    root, live = _locate(resolved)
+    root, live = locate_project(resolved)
     folder = live.relative_to(root)
     file = tree / folder / Path(resolved["program"]["file"]).name
     names = [
@@ -89,7 +89,7 @@ def list_guarded(resolved: Mapping[str, Any], tree: Path) -> list[str]:
 
 def list_stored_outputs(resolved: Mapping[str, Any], tree: Path) -> list[str]:
     """Returns the outputs that a run's copy has from git, and that are not its data."""
-    root, live = _locate(resolved)
+    root, live = locate_project(resolved)
     data = list_data(Path(resolved["program"]["file"]), live)
     patterns = [
         pattern
@@ -104,7 +104,7 @@ def list_stored_outputs(resolved: Mapping[str, Any], tree: Path) -> list[str]:
     ]
 
 
-def _locate(resolved: Mapping[str, Any]) -> tuple[Path, Path]:
+def locate_project(resolved: Mapping[str, Any]) -> tuple[Path, Path]:
     """Returns the snapshot's root, if there is one, and the TOML file's folder."""
     folder = Path(resolved["program"]["file"]).parent
     if snapshot := resolved.get("snapshot"):

@@ -17,8 +17,8 @@ from typing import Any
 import numpy as np
 
 from jaxlab.research.config_names import OPTION
-from jaxlab.research.experimentation import preregistration, runner
-from jaxlab.research.experimentation.arms import mentioned_files, plan_code_hash
+from jaxlab.research.experimentation import preregistration, runner, runtime
+from jaxlab.research.experimentation.arms import mentioned_files
 from jaxlab.research.ideation import cost_estimate
 from jaxlab.research.ideation.question_parser import (
     QuestionError,
@@ -98,7 +98,11 @@ def propose_next(context: Context, request: str = "") -> dict[str, Any]:
     n, body = plan
     if not analysis.summarize(context.workspace, body)["over"]:
         replayed = "recorded" in context.options
-        if not replayed and plan_code_hash(body) != body["code_hash"]:
+        if changes := runtime.list_changes(context, body):
+            names = runtime.format_changes(changes)
+            why = f"libraries or variables have changed since plan {n} ({names})"
+            return {"next": "amend", "plan_number": n, "why": why, "changes": {}}
+        if not replayed and preregistration.hash_code(body) != body["code_hash"]:
             why = f"the code or its versions have changed since plan {n} was registered"
             return {"next": "amend", "plan_number": n, "why": why, "changes": {}}
         return {"next": "run", "plan_number": n, "why": f"plan {n} is not over"}
@@ -359,6 +363,9 @@ def _propose_lower_lr(
     seeds = min(max(len(body["seeds"]), 6), _max_seeds(context, len(arms), body))
     names = [a["name"] for a in arms]
     reference = experiment["reference"] or names[0]
+    effect = experiment["min_effect"] or 0.0
+    if context.format.keeps_min_effect:
+        effect = body["min_effect"] or effect
     return {
         "next": "follow-up",
         "why": f"the arms of plan {n} diverged; a third of their learning rate",
@@ -369,7 +376,7 @@ def _propose_lower_lr(
             "seeds": list(range(1, seeds + 1)),
             "looks": [seeds],
             "alpha": experiment["alpha"],
-            "min_effect": experiment["min_effect"] or 0.0,
+            "min_effect": effect,
             "stage": "follow-up",
             "based_on": [f"plans/{n}.json"],
         },

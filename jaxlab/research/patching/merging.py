@@ -5,7 +5,6 @@ not record which. Each file is therefore merged from the version that is closest
 """
 
 import difflib
-import os
 import shlex
 import subprocess
 import tempfile
@@ -69,20 +68,39 @@ def _merge_file(
         return "" if theirs == versions[0] else theirs
     if not theirs:  # the user has edited a file that the winner lacks
         return ours
-    text = repository.read_blob(ours)
-    latest_first = dict.fromkeys(entry for entry in reversed(versions) if entry)
-    ancestors = [repository.read_blob(entry) for entry in latest_first]
-    ancestor = min(ancestors, key=lambda other: _count_changed_lines(other, text))
-    merged = _merge_text(text, ancestor, repository.read_blob(theirs))
+    latest_first = [entry for entry in reversed(versions) if entry]
+    ancestor = find_closest(repository, latest_first, ours)
+    merged = merge_entries(repository, ours, ancestor, theirs)
     if merged is None:
         stash = shlex.join(["git", "-C", str(root), "stash", "-u", "--", name])
         raise ToolError(
             f"your own edits of {name} overlap the try's, so nothing was changed; set "
             f"them aside with `{stash}`, and repeat the command"
         )
-    write = ["hash-object", "-w", "--stdin"]
-    blob = repository.git(write, text=os.fsdecode(merged)).strip()
-    return f"{ours.split()[0]} {blob} 0"
+    return merged
+
+
+def find_closest(repository: Repository, versions: Sequence[str], entry: str) -> str:
+    """Returns the first of a file's `versions` that differs least from `entry`."""
+    if entry in versions:
+        return entry
+    if len(set(versions)) == 1:
+        return versions[0]
+    texts = {x: repository.read_blob(x) if x else b"" for x in {*versions, entry}}
+    distinct = dict.fromkeys(versions)
+    return min(distinct, key=lambda x: _count_changed_lines(texts[x], texts[entry]))
+
+
+def merge_entries(
+    repository: Repository, ours: str, ancestor: str, theirs: str
+) -> str | None:
+    """Returns the three-way merge of a file's entries, or None on a conflict."""
+    if ours in (ancestor, theirs):
+        return theirs
+    if not (ours and ancestor and theirs):
+        return None
+    merged = _merge_text(*map(repository.read_blob, (ours, ancestor, theirs)))
+    return None if merged is None else repository.write_blob(merged, ours)
 
 
 def _count_changed_lines(old: bytes, new: bytes) -> int:

@@ -101,6 +101,12 @@ class Repository:
         """Returns the contents of a stored file."""
         return os.fsencode(self.git(["cat-file", "blob", entry.split()[1]]))
 
+    def write_blob(self, contents: bytes, like: str) -> str:
+        """Stores a file with the mode of the entry `like`; returns its entry."""
+        blob = self.git(["hash-object", "-w", "--stdin"], text=os.fsdecode(contents))
+        mode = like.split()[0] if like else "100644"
+        return f"{mode} {blob.strip()} 0"
+
     def check_out(self, patch: str, folder: Path) -> None:
         """Fills a folder with a patch's code."""
         shutil.rmtree(folder, ignore_errors=True)

@@ -104,32 +104,18 @@ def find_unnamed(
     return {name for name, word in words.items() if word not in named}
 
 
-def find_rejected_edit(
-    repository: Repository, attempts: Sequence[Attempt], parent: Attempt, patch: str
-) -> Attempt | None:
-    """Returns a try whose whole edit is in the code `patch`, but not in `parent`'s.
-
-    A try that crashed does not count once its code was edited further.
-    """
-    lines = list_changed_lines(repository, parent.patch, patch)
-    files = {name for name, _ in lines}
-    for attempt in reversed(attempts):
-        is_fixed = attempt.status == "failed" and attempt.patch != patch
-        if files & set(attempt.files) and not is_fixed:
-            before = attempts[attempt.parent or 0].patch
-            edit = list_changed_lines(repository, before, attempt.patch)
-            if edit and ({x for x in edit if x[1][0] == "+"} or edit) <= lines:
-                return attempt
-    return None
-
-
 def list_changed_lines(
     repository: Repository, old: str, new: str
 ) -> set[tuple[str, str]]:
     """Returns (file, line) for each line that one patch adds to another or removes."""
     if old == new:
         return set()
-    trees = repository.apply(old), repository.apply(new)
+    return compare_lines(repository, repository.apply(old), repository.apply(new))
+
+
+def compare_lines(repository: Repository, old: str, new: str) -> set[tuple[str, str]]:
+    """Returns (file, line) for each line that one tree adds to another or removes."""
+    trees = old, new
     diff = repository.git(["diff-tree", "-p", "--text", "-U0", *trees])
     sections = re.split(r"^diff --git .*", diff, flags=re.M)[1:]
     names = repository.git(["diff-tree", "-r", "-z", "--name-only", *trees]).split("\0")

@@ -22,7 +22,7 @@ from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.stored_plan import StoredPlan
 from jaxlab.research.tool import Context, Result, tool
 from jaxlab.research.types import GateResult, ToolError
-from jaxlab.research.writeup import build_pdf, facts, figures
+from jaxlab.research.writeup import build_pdf, caveats, facts, figures
 from jaxlab.research.writeup.formats import select_format
 
 Events = Sequence[Event]
@@ -89,8 +89,10 @@ def check_runs(workspace: Workspace, events: Events) -> Iterator[str]:
     """
     paper = select_format(workspace)
     yield from paper.find_omissions(workspace, None)
+    withdrawn = caveats.read_retractions(workspace).by_plan
     for n, plan in preregistration.active_plans(workspace, events).items():
-        if not paper.HAS_APPENDIX or (plan["comparisons"] and _has_agents(events)):
+        is_test = plan["comparisons"] and n not in withdrawn
+        if not paper.HAS_APPENDIX or (is_test and _has_agents(events)):
             yield from check_looks(workspace, events, plan, n)
         yield from paper.find_omissions(workspace, n)
         for runs in plan["runs"].values():
@@ -229,8 +231,10 @@ def _check_budgets(workspace: Workspace, plan: StoredPlan, n: int) -> Iterator[s
 def check_method(workspace: Workspace, events: Events) -> Iterator[str]:
     """G8: the runs used the planned configs, patches and budgets."""
     has_appendix = select_format(workspace).HAS_APPENDIX
+    withdrawn = caveats.read_retractions(workspace).by_plan
     for n, plan in preregistration.active_plans(workspace, events).items():
-        yield from _check_budgets(workspace, plan, n)
+        if n not in withdrawn:
+            yield from _check_budgets(workspace, plan, n)
         for finding in patch_report.check_patches(workspace, plan, n):
             if not (has_appendix and "does not say" in finding):
                 yield finding  # an appendix names every patch

@@ -10,7 +10,7 @@ from jaxlab.research.stored_plan import Plans
 from jaxlab.research.study_format import StudyFormat
 from jaxlab.research.tool import Context
 from jaxlab.research.types import Ref, ToolError
-from jaxlab.research.writeup import build_pdf, figures, manuscript
+from jaxlab.research.writeup import build_pdf, caveats, figures, manuscript
 from jaxlab.research.writeup import facts as ledgers
 from jaxlab.research.writeup.markdown import paper, syntax
 from jaxlab.research.writeup.markdown.syntax import SYNTAX
@@ -49,14 +49,17 @@ def collect_facts(
         named = result.value["facts"]
     ledger = ledgers.refresh_facts(workspace)
     _record(context, "fact", [ledgers.write_ledger(workspace, ledger)])
+    retractions = caveats.read_retractions(workspace)
     claims = [
         f"{n}/{name}"
         for n in plans
+        if n not in retractions.by_plan
         for name in history.plan_verdicts(workspace, plans, n)
     ]
     listed = {
         name: ledgers.format_fact(fact)
         for name, fact in ledger.items()
+        if not retractions.find_in_fact(fact)
         if (
             name.startswith(f"p{plan}.")
             if plan
@@ -66,7 +69,11 @@ def collect_facts(
     return {
         "facts": listed | named,
         "claims": {claim: manuscript.format_claim(claim, ledger) for claim in claims},
-        "figures": figures.list_figures(workspace),
+        "figures": [
+            name
+            for name in figures.list_figures(workspace)
+            if not retractions.find_in_figure(name)
+        ],
         "syntax": SYNTAX,
     } | _list_citations(context)
 

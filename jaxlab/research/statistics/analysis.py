@@ -218,6 +218,7 @@ def compute_verdicts(
         for c in plan["comparisons"]
         if any("diverged" in by_arm[arm][:n_seeds] for arm in c["weights"])
     ]
+    # Only plans before format 4 can have both a margin and another scale.
     scales = {c["scale"] for c in plan["comparisons"]}
     margin = plan["min_effect"] if scales == {"linear"} else 0.0
     return hypothesis_tests.decide(

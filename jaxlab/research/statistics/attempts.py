@@ -33,7 +33,7 @@ class Attempt:
     kept: bool
     """Whether it beat its parent on the exploration seeds, and became the incumbent."""
     confirmed: bool | None = None
-    """Whether its latest test on fresh seeds found a gain; None if it had none."""
+    """Whether its latest test found a gain; None without one, or if withdrawn."""
     retracted: str = ""
     """The reason why it, or a try that it builds on, is no part of the results."""
     jump: str = ""
@@ -67,15 +67,24 @@ def arm_name(n: int) -> str:
 
 def fold_attempts(events: Sequence[Event]) -> list[Attempt]:
     """Returns the attempts in a journal, in order."""
-    tests = [e.data for e in events if e.kind == "confirm"]
-    confirmed = {test["attempt"]: test["confirmed"] for test in tests}
+    tries = [e.data for e in events if e.kind == "try"]
     reasons = {e.data["n"]: e.data["reason"] for e in events if e.kind == "retract"}
-    attempts = []
-    for row in (e.data for e in events if e.kind == "try"):
-        n = row["n"]
-        reason = reasons.setdefault(n, reasons.get(row["parent"], ""))
-        attempts.append(Attempt(**row, confirmed=confirmed.get(n), retracted=reason))
-    return attempts
+    for row in tries:
+        if row["parent"] in reasons:
+            reasons.setdefault(row["n"], reasons[row["parent"]])
+    confirmed = {
+        test["attempt"]: test["confirmed"]
+        for test in (e.data for e in events if e.kind == "confirm")
+        if test["attempt"] not in reasons and test["against"] not in reasons
+    }
+    return [
+        Attempt(
+            **row,
+            confirmed=confirmed.get(row["n"]),
+            retracted=reasons.get(row["n"], ""),
+        )
+        for row in tries
+    ]
 
 
 def list_lineage(attempts: Sequence[Attempt], n: int) -> list[Attempt]:

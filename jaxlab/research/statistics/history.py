@@ -171,7 +171,9 @@ def describe_amendment(old: StoredPlan, new: StoredPlan) -> str:
     if old["limits"] != new["limits"]:
         changes.append("limits of the runs")
     if old["code_hash"] != new["code_hash"]:
-        changes.append("the code, so that all runs were made anew")
+        is_same = old.get("environment") == new.get("environment")
+        cause = "the code" if is_same else "the environment"
+        changes.append(f"{cause}, so that all runs were made anew")
     for arm in old["resolved"].keys() & new["resolved"].keys():
         before, now = (plan["resolved"][arm] for plan in (old, new))
         if "outputs" in before and before["data"] != now["data"]:  # a program's hashes

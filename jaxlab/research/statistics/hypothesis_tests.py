@@ -127,7 +127,7 @@ def equivalence_p(differences: Floats, margin: float) -> float:
     if len(d) < 2 or margin <= 0:
         return 1.0
     if np.ptp(d) == 0:
-        return 2.0 ** -len(d) if abs(d[0]) < margin else 1.0
+        return 2.0 ** -d.shape[-1] if abs(d.flat[0]) < margin else 1.0
     error, dof = _standard_error(d)
     return float(stdtr(dof, (abs(d.mean()) - margin) / error))
 

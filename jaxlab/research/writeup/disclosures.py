@@ -69,7 +69,8 @@ def _holdout_uses(plans: Plans) -> Iterator[str]:
         count = plans[uses[-1]].get("holdout", 0)
         text = f"The holdout was used for {_fact(uses[-1], 'plan', field='holdout')} "
         text += "test" if count == 1 else "tests"
-        text += ", including those of earlier studies" if count > len(uses) else ""
+        own = sum(not plans[n]["amends"] for n in uses)
+        text += ", including those of earlier studies" if count > own else ""
         text += "."
         if count > 1:
             text += " The error rate holds only if no test's result guided a later try."

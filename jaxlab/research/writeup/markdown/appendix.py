@@ -10,10 +10,18 @@ from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
 from jaxlab.research.statistics import analysis, attempts, grouped, history, row_scores
+from jaxlab.research.storage.journal import read_journal
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.stored_plan import Plans
 from jaxlab.research.study_format import StudyFormat
-from jaxlab.research.writeup import descriptions, disclosures, facts, scripts, tables
+from jaxlab.research.writeup import (
+    caveats,
+    descriptions,
+    disclosures,
+    facts,
+    scripts,
+    tables,
+)
 from jaxlab.research.writeup.manuscript import Facts
 from jaxlab.research.writeup.markdown.syntax import escape, fence, format_block
 from jaxlab.research.writeup.old_wording import reword
@@ -41,6 +49,7 @@ def format_appendix(workspace: Workspace, ledger: Facts, shown: Collection[str])
     if tries:
         blocks += _attempts_table(tries, ledger, study_format)
         blocks += _describe_data_changes(workspace)
+        blocks += _describe_doubts(tries)
         if len(tries) > 1 and "progress" not in shown:
             blocks.append(f"![{reword(PROGRESS_CAPTION, study_format)}](progress)")
     others = {n: p for n, p in plans.items() if n not in {a.plan for a in tries}}
@@ -133,6 +142,8 @@ def _format_outcome(
     """Returns a try's outcome; `in_lineage` means that the last try builds on it."""
     if attempt.n == 0:  # the baseline
         return ""
+    if attempt.retracted:
+        return "retracted"
     if attempt.status != "done":
         outcome = reword(tables.STATUS_TITLES[attempt.status], study_format)
     elif not attempt.kept:
@@ -143,7 +154,23 @@ def _format_outcome(
         outcome = "kept"
     if attempt.confirmed is not None:
         outcome += ", confirmed" if attempt.confirmed else ", not confirmed"
-    return outcome
+    return f"{outcome}, flagged" if attempt.jump else outcome
+
+
+def _describe_doubts(tries: list[attempts.Attempt]) -> Iterator[str]:
+    """Yields a paragraph for each retraction, and for each jump that still stands."""
+    for attempt in tries:
+        name = f"Try&nbsp;{attempt.n}"
+        parent = tries[attempt.parent or 0]
+        if attempt.retracted and attempt.retracted == parent.retracted:
+            yield f"{name} was retracted with try&nbsp;{parent.n}, on which it builds."
+        elif attempt.retracted:
+            yield f"{name} was retracted: {escape(attempt.retracted.rstrip('.'))}."
+        elif attempt.jump:
+            yield (
+                f"{name} is flagged: {escape(attempt.jump)}. A leak or a broken "
+                "measurement would pass every test, also in the tries that build on it."
+            )
 
 
 def _arms_table(
@@ -152,6 +179,7 @@ def _arms_table(
     all_plans = history.load_plans(workspace)
     study_format = workspace.format
     metrics = list(dict.fromkeys(escape(plan["metric"]) for plan in plans.values()))
+    withdrawn = caveats.read_retractions(workspace).by_plan
     rows = []
     for n, plan in plans.items():
         label = f"{n}, {plan['stage']}"
@@ -159,6 +187,8 @@ def _arms_table(
             label += ", holdout"
         if history.amendment_of(all_plans, n):
             label += ", amended"
+        if n in withdrawn:
+            label += ", withdrawn"
         if len(metrics) > 1:
             label += f", {escape(plan['metric'])}"
         titles = dict(tables.STATUS_TITLES)
@@ -190,7 +220,15 @@ def _arms_table(
 
 
 def _tests(workspace: Workspace, plans: Plans, ledger: Facts) -> Iterator[str]:
+    retractions = caveats.read_retractions(workspace).by_plan
     for n, plan in plans.items():
+        if plan["comparisons"] and n in retractions:
+            yield (
+                f"Plan {n} ($\\alpha$ = {{fact:p{n}.plan.alpha}}) is withdrawn, since "
+                f"try&nbsp;{retractions[n][0].n} was retracted. It still counts toward "
+                "the study's error rate."
+            )
+            continue
         verdicts = history.plan_verdicts(workspace, plans, n)
         rows = analysis.describe_rows(workspace, plan)
         is_t_test = plan["test"] == "t" and not row_scores.is_resampled(rows)
@@ -223,9 +261,13 @@ def _describe_row_limits(rows: row_scores.Record, alpha: float) -> Iterator[str]
 
 
 def _describe_data_changes(workspace: Workspace) -> Iterator[str]:
-    for n, inputs in attempts.list_data_changes(workspace).items():
+    events = read_journal(workspace.root / "journal.jsonl")
+    changes = {e.data["n"]: e.data for e in events if e.kind == "data_change"}
+    for n, change in changes.items():
+        what = change.get("what", "data")
+        names = escape(", ".join(change["inputs"]))
         yield (
-            f"The data changed before try&nbsp;{n} ({escape(', '.join(inputs))}), so "
+            f"The {what} changed before try&nbsp;{n} ({names}), so "
             f"scores before try&nbsp;{n} are not comparable with those from then on."
         )
 

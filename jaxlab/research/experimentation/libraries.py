@@ -1,0 +1,132 @@
+"""Finds the versions of what a command runs: its executable, Python and libraries.
+
+A program may have another Python than jaxlab. That one is asked once for its search
+path, and afterwards a check only lists folders.
+"""
+
+import contextlib
+import functools
+import itertools
+import json
+import os
+import re
+import shutil
+import subprocess
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from jaxlab.research.experimentation.environment import run_environment
+from jaxlab.research.experimentation.input_hashes import hash_file
+from jaxlab.research.storage.journal import hash_json
+from jaxlab.system.package import PACKAGE
+
+Versions = Iterator[tuple[str, str]]
+"""Pairs of a name, such as "the library numpy", and its version."""
+MAX_SOURCE_FILES = 2000
+"""The most files to hash of a library that is not installed; checks must be cheap."""
+_PROBE_TIMEOUT_S = 60
+_PYTHON = re.compile(r"(python|pypy)[\d.]*t?")
+_SITE_FOLDERS = "site-packages", "dist-packages"
+_PROBE = """import json, os, site, sys
+standard = os.path.dirname(os.__file__)
+paths = [path for path in sys.path if path != standard]
+if sys.prefix == sys.base_prefix:
+    paths.insert(0, site.getusersitepackages())
+print(json.dumps([sys.version.split()[0], *paths]))
+"""
+
+
+def find_executables(words: Sequence[str], folders: Sequence[Path]) -> list[Path]:
+    """Returns a command's executable and the Pythons that it may start.
+
+    `folders` are its working directory, and then others that may hold a `.venv`.
+    """
+
+    def locate(word: str) -> list[Path]:
+        path = shutil.which(folders[0] / word if "/" in word else word)
+        return [Path(path).absolute()] if path else []
+
+    executables = locate(words[0])
+    tokens = [*words, *" ".join(words).split()]  # as in `sh -c "python fit.py"`
+    for executable in executables:
+        tokens += _read_shebang(executable)
+    pythons = [token for token in tokens if _PYTHON.fullmatch(Path(token).name)]
+    if words[0] not in pythons:  # a launcher such as uv, make or a shell script
+        pythons = pythons or ["python", "python3"]
+        pythons += [str(folder / ".venv/bin/python") for folder in folders]
+    return executables + [path for python in pythons for path in locate(python)]
+
+
+def _read_shebang(path: Path) -> list[str]:
+    with contextlib.suppress(OSError), path.open("rb") as file:
+        if file.read(2) == b"#!":
+            return os.fsdecode(file.readline()).split()
+    return []
+
+
+def iter_versions(executable: Path, project: Path) -> Versions:
+    """Yields the versions of an executable and its libraries, without the project's."""
+    if not _PYTHON.fullmatch(executable.name):
+        if not executable.resolve().is_relative_to(project):
+            yield f"the program {executable.name}", str(executable.stat().st_size)
+        return
+    version, *paths = _probe(executable, project, executable.stat().st_mtime_ns)
+    yield "Python", version
+    # An empty entry, which `export PYTHONPATH=a:$PYTHONPATH` leaves, is the terminal's
+    # working directory.
+    entries = os.environ.get("PYTHONPATH", "").split(os.pathsep)
+    entries = [entry for entry in entries if entry not in ("", ".")]
+    versions: dict[str, str] = {}
+    for entry in reversed([*entries, *paths]):  # an earlier one shadows a later one
+        folder = Path(entry).resolve()
+        is_site = folder.name in _SITE_FOLDERS
+        if not is_site and (folder.is_relative_to(project) or folder == PACKAGE.parent):
+            continue
+        with contextlib.suppress(OSError):  # Python also skips what it cannot read
+            versions.update(_iter_installed(folder))
+            if not is_site:
+                versions.update(_iter_sources(folder, project))
+    for name, version in versions.items():
+        yield f"the library {name}", version
+
+
+@functools.lru_cache(32)
+def _probe(python: Path, folder: Path, mtime_ns: int) -> list[str]:
+    """Returns a Python's version and then its search path; the time is a cache key."""
+    try:
+        output = subprocess.check_output(
+            [str(python), "-I", "-c", _PROBE],  # -I imports none of the project's code
+            cwd=folder,  # pyenv selects a version by it
+            env=run_environment(),
+            stdin=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            timeout=_PROBE_TIMEOUT_S,
+        )
+        return json.loads(output.splitlines()[-1])
+    except (OSError, subprocess.SubprocessError, ValueError, IndexError):
+        return ["unknown"]  # if the program needs it, its run reports the error
+
+
+def _iter_installed(folder: Path) -> Versions:
+    for entry in sorted(os.listdir(folder)):
+        if entry.endswith((".dist-info", ".egg-info")):
+            name, _, version = entry.rpartition(".")[0].partition("-")
+            origin = os.path.join(folder, entry, "direct_url.json")
+            if os.path.exists(origin):  # two commits of a library can share a version
+                version += f"+{hash_file(Path(origin))[:8]}"
+            yield name.lower(), version
+
+
+def _iter_sources(folder: Path, project: Path) -> Versions:
+    """Yields a hash for each module and package, which can change without a version."""
+    for path in sorted(folder.iterdir()):
+        if project.is_relative_to(path):
+            continue
+        if os.path.exists(path / "__init__.py"):
+            files = itertools.islice(path.rglob("*.py"), MAX_SOURCE_FILES)
+        elif path.suffix == ".py":
+            files = [path]
+        else:
+            continue
+        hashes = {str(f.relative_to(folder)): hash_file(f) for f in files if f.exists()}
+        yield path.stem.lower(), hash_json(hashes)[:8]

@@ -1,0 +1,224 @@
+"""Tells a try's edit from the user's other work, and undoes the edit alone.
+
+A try runs the whole working tree, so that it scores as it would by hand. Its edit is
+less than that. It excludes the files that the program does not use, and commits, unless
+the try consists of nothing else.
+"""
+
+import dataclasses
+import subprocess
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from jaxlab.research import improvement
+from jaxlab.research.patching import merging, usage, working_tree
+from jaxlab.research.patching.repository import Entries, Repository, compare_entries
+from jaxlab.research.statistics.attempts import Attempt, fold_attempts, list_lineage
+from jaxlab.research.tool import Context
+from jaxlab.system.package import PACKAGE
+
+
+class Edit(NamedTuple):
+    """The edited files without and with an edit; an absent file's entry is empty."""
+
+    before: Entries
+    after: Entries
+
+
+class Undo(NamedTuple):
+    """The way to take edits out of the working tree."""
+
+    command: str
+    """Empty if there is nothing to undo."""
+    copy: str
+    """The folder with the files that the command changes, as they were tried."""
+    warnings: list[str]
+
+
+@dataclasses.dataclass(frozen=True)
+class Edits:
+    """The edits of the tries in a study of the checkout `root`."""
+
+    context: Context
+    root: Path
+
+    @property
+    def _repository(self) -> Repository:
+        return Repository(self.context.workspace)
+
+    @property
+    def _attempts(self) -> list[Attempt]:
+        return fold_attempts(self.context.events())
+
+    def _read_code(self, patch: str) -> Entries:
+        return self._repository.read_tree(self._repository.apply(patch))
+
+    def record(self, parent: Attempt, patch: str, settings: dict[str, object]) -> None:
+        """Stores the edit of the next try, which depends on what is committed now."""
+        if patch == parent.patch:
+            return
+        before, after = self._compare_used(parent, patch, settings)
+        committed = {name: self._read_head(name, after[name]) for name in after}
+        is_commit = committed == after and settings.items() <= parent.overrides.items()
+        earlier = [(attempt, self.read(attempt)) for attempt in self._attempts]
+        baseline = self._read_code("none")
+        for name in after:
+            versions = [before[name]]
+            # Work that an earlier try has left to the user is still the user's.
+            for attempt, edit in earlier:
+                if attempt.parent == parent.n and name in edit.before:
+                    versions.append(edit.before[name])
+            tried = [baseline.get(name, "")]
+            tried += [e.after[name] for _, e in earlier if name in _list_edited(e)]
+            if not is_commit and committed[name] not in tried:
+                versions.append(committed[name])
+            before[name] = merging.find_closest(self._repository, versions, after[name])
+        path = _name_record(len(earlier), patch)
+        edit = Edit(before, after)
+        self.context.workspace.write_json(path, edit._asdict(), redact=False)
+
+    def read(self, attempt: Attempt) -> Edit:
+        """Returns a try's edit."""
+        path = _name_record(attempt.n, attempt.patch)
+        if attempt.parent is None or not attempt.files:
+            return Edit({}, {})
+        if self.context.workspace.exists(path):
+            return Edit(**self.context.workspace.read_json(path))
+        # It ran a stored patch, or under an earlier release.
+        parent = self._attempts[attempt.parent]
+        return self._compare_used(parent, attempt.patch, attempt.settings)
+
+    def _compare_used(
+        self, parent: Attempt, patch: str, settings: dict[str, object]
+    ) -> Edit:
+        old = self._read_code(parent.patch)
+        new = self._read_code(patch)
+        names = set(compare_entries(old, new))
+        config = Path(improvement.read_goal(self.context)["config"])
+        # In jaxlab's own checkout, a try can only hold the trainer's code.
+        if config.suffix == ".toml" or self.root != PACKAGE.parent:
+            values = [config.name, *parent.overrides.values(), *settings.values()]
+            start = " ".join(map(str, values))
+            used = usage.select_used(self._repository, new, names, start)
+            names = used | usage.select_used(self._repository, old, names - used, start)
+        before = {name: old.get(name, "") for name in sorted(names)}
+        return Edit(before, {name: new.get(name, "") for name in before})
+
+    def _read_head(self, name: str, entry: str) -> str:
+        """Returns a file's entry in the user's last commit, with `entry`'s mode."""
+        command = ["git", "cat-file", "--filters", f"HEAD:{name}"]
+        process = subprocess.run(command, cwd=self.root, capture_output=True)
+        if process.returncode:
+            return ""
+        return self._repository.write_blob(process.stdout, entry)
+
+    def list_other_work(self, attempt: Attempt) -> list[str]:
+        """Returns the files with changes that a try ran, but which are not its edit."""
+        before = self.read(attempt).before
+        old = self._read_code(self._attempts[attempt.parent or 0].patch)
+        return [name for name in attempt.files if before.get(name) != old.get(name, "")]
+
+    def find_rejected(self, parent: Attempt, patch: str) -> Attempt | None:
+        """Returns a try whose whole edit is in the code `patch`, but not in `parent`'s.
+
+        A try that crashed does not count once its code was edited further.
+        """
+        repository = self._repository
+        lines = working_tree.list_changed_lines(repository, parent.patch, patch)
+        files = {name for name, _ in lines}
+        for attempt in reversed(self._attempts):
+            is_fixed = attempt.status == "failed" and attempt.patch != patch
+            if files & set(attempt.files) and not is_fixed:
+                old, new = map(repository.write_tree, self.read(attempt))
+                edit = working_tree.compare_lines(repository, old, new)
+                if edit and ({x for x in edit if x[1][0] == "+"} or edit) <= lines:
+                    return attempt
+        return None
+
+    def find_present(self, tries: Sequence[Attempt]) -> Attempt:
+        """Returns the last of `tries` whose edit the working tree has, or the first."""
+        for attempt in reversed(tries):
+            edit = self.read(attempt)
+            names = _list_edited(edit)
+            current = self._read_working_tree(names)
+            for name in names:
+                versions = [edit.before[name], edit.after[name]]
+                entry = current.get(name, "")
+                closest = merging.find_closest(self._repository, versions, entry)
+                if closest == edit.after[name]:
+                    return attempt
+        return tries[0]
+
+    def _read_working_tree(self, names: Sequence[str]) -> Entries:
+        present = [name for name in names if (self.root / name).is_file()]
+        return self._repository.hash_files(self.root, present)
+
+    def prepare_undo(self, source: Attempt, target: Attempt) -> Undo:
+        """Returns the way from try `source` to try `target`, which keeps other work."""
+        repository = self._repository
+        old = list_lineage(self._attempts, source.n)
+        new = list_lineage(self._attempts, target.n)
+        undone = [self.read(attempt) for attempt in old if attempt not in new]
+        steps = [Edit(edit.after, edit.before) for edit in undone]
+        steps += [self.read(attempt) for attempt in reversed(new) if attempt not in old]
+        names = sorted({name for step in steps for name in _list_edited(step)})
+        if not names:
+            return Undo("", "", [])
+        current = self._read_working_tree(names)
+        tried = self._read_code(source.patch)
+        merged = dict(current)
+        warnings = []
+        for name in names:
+            entry = self._replay_steps(name, current.get(name, ""), steps)
+            if entry is None:
+                warnings.append(
+                    f"your later edits of {name} overlap those of try {source.n}, so "
+                    "undo that file by hand"
+                )
+            else:
+                merged[name] = entry
+        before, after = map(repository.write_tree, (current, merged))
+        label = f"{source.arm}-{before[:8]}-{after[:8]}"
+        command = working_tree.write_restore_patch(
+            repository, self.root, before, after, label
+        )
+        workspace = self.context.workspace
+        copy = workspace.root / "restore" / source.arm
+        copy.mkdir(parents=True, exist_ok=True)
+        for name in tried.keys() & names:
+            (copy / name).parent.mkdir(parents=True, exist_ok=True)
+            (copy / name).write_bytes(repository.read_blob(tried[name]))
+        return Undo(command, str(copy), warnings)
+
+    def _replay_steps(self, name: str, entry: str, steps: Sequence[Edit]) -> str | None:
+        """Returns a file after successive edits, or None on a conflict."""
+        steps = [step for step in steps if name in _list_edited(step)]
+        # The user may have taken some of the steps already.
+        versions = [*(step.before[name] for step in steps), steps[-1].after[name]]
+        start = versions.index(merging.find_closest(self._repository, versions, entry))
+        for step in steps[min(start, len(steps) - 1) :]:
+            merged = merging.merge_entries(
+                self._repository, entry, step.before[name], step.after[name]
+            )
+            if merged is None:
+                return None
+            entry = merged
+        return entry
+
+    def isolate(self, attempt: Attempt, parent: Entries) -> Entries:
+        """Returns the code `parent` with a try's edit, and without the other work."""
+        edit = self.read(attempt)
+        code = dict(parent)
+        for name in _list_edited(edit):
+            merged = self._replay_steps(name, parent.get(name, ""), [edit])
+            code[name] = edit.after[name] if merged is None else merged
+        return {name: entry for name, entry in code.items() if entry}
+
+
+def _list_edited(edit: Edit) -> list[str]:
+    return list(compare_entries(edit.before, edit.after))
+
+
+def _name_record(n: int, patch: str) -> str:
+    return f"restore/try{n}-{patch}.json"
