@@ -5,6 +5,7 @@ Lead a study yourself, or let your coding agent; each command prints JSON:
     jaxlab research open studies/a gpt_tiny        snapshot the code, run the baseline
     jaxlab research try studies/a "IDEA" --set optimizer.lr=3e-3    or edit the code
     jaxlab research confirm studies/a              test the best try on fresh seeds
+    jaxlab research retract studies/a 3 "REASON"   take try 3 out of the results
     jaxlab research apply studies/a                take the winner, with its settings
     jaxlab research facts studies/a                the values that a paper may state
     jaxlab research paper studies/a paper.md       check and compile the paper
@@ -201,6 +202,9 @@ class LibraryAdd:
     """add them to this study only; default: to the library of all studies"""
 
 
+_VERBS = "open", "try", "confirm", "retract", "apply", "facts", "paper", "verify"
+
+
 def main(arguments: list[str]) -> None:
     """Dispatches to the subcommand named by the first argument."""
     command, argv = (arguments[0], arguments[1:]) if arguments else ("--help", [])
@@ -208,7 +212,7 @@ def main(arguments: list[str]) -> None:
     prog = program_name("research")
     if command in ("-h", "--help"):
         print(__doc__)
-    elif command in ("open", "try", "confirm", "apply", "facts", "paper", "verify"):
+    elif command in _VERBS:
         _call_verb(command, argv, prog)
     elif command in ("mcp", "instructions"):
         _serve_agent(command, argv)

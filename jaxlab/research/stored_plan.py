@@ -49,6 +49,8 @@ class Resolution(TypedDict):
     """The script that trains the arms which are no external program."""
     resolved: dict[str, dict[str, Any]]
     """Each arm's full config and launch settings, from `arms.resolve_arm`."""
+    environment: NotRequired[dict[str, str]]
+    """The libraries and variables of its runs, from `runtime.read_environment`."""
 
 
 class StoredPlan(Resolution):

@@ -260,7 +260,8 @@ def status(workspace: str | Path, lines: int = 12) -> dict[str, Any]:
         wall = sum(e.data.get("seconds", 0.0) for e in events if e.kind == "run_end")
     logged = events[-8 * lines :]
     if not has_agents:  # the many runs of a test would push the tries out
-        logged = [e for e in events if e.kind in ("try", "confirm", "data_change")]
+        kinds = "try", "confirm", "retract", "data_change"
+        logged = [e for e in events if e.kind in kinds]
         starts = {e.data["run"]: e for e in events if e.kind == "run_start"}
         logged += [e for run, e in starts.items() if study.runs[run] == "running"]
     return {
@@ -338,10 +339,14 @@ def _format_tool_event(event: Event) -> str | None:
         case "try":
             score = data["status"] if data["score"] is None else f"{data['score']:.6g}"
             verdict = "kept" if data["kept"] else "discarded"
+            verdict += ", unusually large gain" if data.get("jump") else ""
             return f"try {data['n']} {verdict} ({score}): {data['idea'][:100]}"
         case "confirm":
             verdict = "confirmed" if data["confirmed"] else "not confirmed"
             return f"try {data['attempt']} against try {data['against']}: {verdict}"
+        case "retract":
+            reason = data["reason"][:100]
+            return f"try {data['n']} and the tries built on it are retracted: {reason}"
         case "data_change":
             names = ", ".join(data["inputs"])[:100]
             return f"{names} changed; scores before try {data['n']} are not comparable"

@@ -39,6 +39,7 @@ Tools write these with `Context.record`:
 | goal | config, metric, direction, settings, seeds |
 | try | n, plan, arm, parent, idea, settings, files, overrides, status, value, kept |
 | confirm | plan, attempt, against, found, confirmed; data, holdout_uses |
+| retract | n, reason |
 """
 
 import dataclasses

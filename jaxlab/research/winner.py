@@ -14,16 +14,18 @@ from jaxlab.research.experimentation import (
     code_tools,
     preregistration,
     program_files,
+    runtime,
     written_program,
 )
 from jaxlab.research.experimentation.program_schema import load_program
 from jaxlab.research.patching import merging, outputs, patches, untracked
 from jaxlab.research.patching.repository import BASE, Repository, compare_entries
 from jaxlab.research.review import old_scores
-from jaxlab.research.statistics import analysis, history
-from jaxlab.research.statistics.attempts import Attempt, fold_attempts
+from jaxlab.research.statistics import analysis, history, jumps
+from jaxlab.research.statistics.attempts import Attempt, fold_attempts, list_lineage
 from jaxlab.research.stored_plan import StoredPlan
 from jaxlab.research.tool import Context
+from jaxlab.research.try_edits import Edits
 from jaxlab.research.types import ToolError
 from jaxlab.system.files import write_text
 
@@ -199,6 +201,12 @@ def _merge_code(
             if not outputs.find_output(name, patterns)
         }
     tries = [trees[attempt.patch] for attempt in attempts]
+    if "snapshot" in context.options:
+        # The merge undoes the other tries, but not the user's work that ran with them.
+        edits = Edits(context, root)
+        lineage = list_lineage(attempts, winner.n)
+        for attempt in (a for a in attempts if a not in lineage):
+            tries[attempt.n] = edits.isolate(attempt, tries[attempt.parent or 0])
     return merging.merge_try(repository, root, tries, trees[winner.patch])
 
 
@@ -285,6 +293,9 @@ def _iter_warnings(
         yield f"the incumbent is not confirmed; --attempt {incumbent.n} takes it anyway"
     if winner == incumbent:
         yield from improvement.describe_abandoned(attempts)
+    yield from jumps.list_warnings(attempts, winner.n)
+    if changes := runtime.list_changes(context, plan):
+        yield f"{runtime.format_changes(changes)} changed since this score was measured"
     if old_scores.has_unpatched_scorer(plan["resolved"][winner.arm]):
         yield old_scores.UNPATCHED_SCORER.format(arms=winner.arm)
     if "snapshot" not in context.options:

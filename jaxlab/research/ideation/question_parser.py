@@ -124,6 +124,12 @@ def parse_question(context: Context) -> dict[str, Any]:
     )
     kind = parsed["kind"]
     margin = modifiers.get("min_effect")
+    effect = options.get("min_effect", margin and float(margin))
+    if effect and kind == "scale" and context.format.keeps_min_effect:
+        raise QuestionError(
+            f"min_effect {effect} is in units of {metric}, so it cannot apply to the "
+            "slope that `scale` tests; omit it, or ask for a `sweep`"
+        )
     return {
         "kind": kind,
         "arms": to_jsonable(arms),
@@ -131,7 +137,7 @@ def parse_question(context: Context) -> dict[str, Any]:
         "factors": factors,
         "metric": metric,
         "direction": _direction(metric, options),
-        "min_effect": options.get("min_effect", margin and float(margin)),
+        "min_effect": effect,
         "alpha": float(options.get("alpha", 0.05)),
         "read_as": parsed.get("read_as", text),
     }

@@ -107,6 +107,7 @@ AGENTS = (
             "open",
             "try",
             "confirm",
+            "retract",
             "describe_config",
         ),
     ),

@@ -1,11 +1,11 @@
-"""The six verbs as tools of the built-in agents; see `jaxlab.research.verbs`.
+"""The verbs as tools of the built-in agents; see `jaxlab.research.verbs`.
 
 Docstrings, results and errors are hashed for replay; see `manager.agents`.
 """
 
 from typing import Any
 
-from jaxlab.research import improvement
+from jaxlab.research import improvement, retraction
 from jaxlab.research.review import publish
 from jaxlab.research.review.verify import verify as verify_workspace
 from jaxlab.research.tool import Context, tool
@@ -52,4 +52,4 @@ def verify(context: Context) -> dict[str, Any]:
     return verify_workspace(context.workspace.root).json()
 
 
-TOOLS = (*improvement.TOOLS, facts, paper, verify)
+TOOLS = (*improvement.TOOLS, retraction.retract, facts, paper, verify)
