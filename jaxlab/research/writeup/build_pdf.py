@@ -24,7 +24,7 @@ from jaxlab.research.stored_plan import Plans
 from jaxlab.research.study_format import StudyFormat, read_format
 from jaxlab.research.tool import Context, Result, tool
 from jaxlab.research.types import Ref, ToolError
-from jaxlab.research.writeup import fonts, manuscript, templates
+from jaxlab.research.writeup import caveats, fonts, manuscript, templates
 from jaxlab.research.writeup.formats import select_format
 from jaxlab.research.writeup.manuscript import (
     BUILD_INFO_PATH,
@@ -156,6 +156,10 @@ def draft_section(
         place: put the draft into the paper instead of returning it.
     """
     plans = preregistration.active_plans(context.workspace, context.events())
+    withdrawn = caveats.read_retractions(context.workspace).by_plan
+    if plan in withdrawn:
+        raise ToolError(f"plan {plan} has a retracted try; describe another")
+    plans = {n: body for n, body in plans.items() if n not in withdrawn}
     untested = plans and not any(p["comparisons"] for p in plans.values())
     if plan is None and untested and context.workspace.format.reports_pilots:
         ran = [

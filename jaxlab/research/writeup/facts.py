@@ -27,6 +27,7 @@ checked. Operation names and their parameters are stored in ledgers; `?` is opti
 | design | | single, contrast, sweep, or unseeded if the seed has no effect |
 | data, rows | | the seeds and data of a test, as text; its number of scored rows |
 | budget | comparison? | the steps and tokens that differ between arms, as text |
+| jump | | the caveat of a test that includes a flagged try |
 | script | name, key | a value that a recorded script prints; see `scripts` |
 | spread | arms: [a, b] | standard deviation of the paired difference, for a pilot |
 | verdict | comparison, part | a `hypothesis_tests.Verdict` field, boot_low, boot_high |
@@ -56,7 +57,7 @@ from jaxlab.research.stored_plan import NumberedPlan, StoredPlan
 from jaxlab.research.study_format import StudyFormat
 from jaxlab.research.tool import Context, Result, tool
 from jaxlab.research.types import Fact, Ref, ToolError
-from jaxlab.research.writeup import descriptions, scripts
+from jaxlab.research.writeup import caveats, descriptions, scripts
 from jaxlab.system.flatten import flatten_config
 
 LEDGER = "facts/ledger.json"
@@ -533,6 +534,8 @@ def compute(
     ops = _OPS
     if workspace.format.has_markdown_paper:
         ops = _ALL_OPS if workspace.format.describes_tries else _MARKDOWN_OPS
+    if op == "jump":  # a study of any format may get one, when the verbs continue it
+        ops = _ALL_OPS | {op: (caveats.describe_jumps, "s")}
     if op not in ops:
         raise ToolError(f"no operation {op!r}; there are {', '.join(ops)}")
     selector = dict(sorted(selector.items()))  # as stored, which decides the id
@@ -737,6 +740,7 @@ def _arm_specs(
 def _later_specs(workspace: Workspace, plan: StoredPlan) -> Iterator[Spec]:
     """Yields the default facts that plain-text papers lack."""
     yield "design", {}
+    yield from [("jump", {})] if caveats.list_jumps(workspace, plan) else []
     if workspace.format.describes_tries:
         yield from (("data", {}), ("budget", {}))
         yield from (("budget", {"comparison": c["name"]}) for c in plan["comparisons"])

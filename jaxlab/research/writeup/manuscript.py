@@ -57,6 +57,8 @@ def expand_claim(value: str, ledger: Facts) -> list[Inline]:
     numbers += _inlines(" pairs, corrected p ", f["p_adjusted"])
     if is_current := facts.ledger_format(ledger, plan).describes_tries:
         numbers = _evidence(value, estimate, ledger)
+    if f"p{plan}.jump" in ledger:
+        numbers += _inlines("; ", Inline("fact", f"p{plan}.jump"))
     if arms is None and contrast in ledger:
         sign = {"higher": "positive", "lower": "negative", "equivalent": "negligible"}
         lead = f" is {sign.get(outcome, 'not detectably different from zero')}"

@@ -8,7 +8,14 @@ from jaxlab.research.statistics import history
 from jaxlab.research.storage.journal import Event
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.types import Ref
-from jaxlab.research.writeup import facts, figures, fonts, manuscript, templates
+from jaxlab.research.writeup import (
+    caveats,
+    facts,
+    figures,
+    fonts,
+    manuscript,
+    templates,
+)
 from jaxlab.research.writeup.manuscript import BUILD_INFO_PATH, load_manuscript
 from jaxlab.research.writeup.markdown import appendix, lint, render, syntax
 from jaxlab.system.package import installed_versions
@@ -38,7 +45,12 @@ def lint_markdown(
     shown = syntax.list_floats(parts)["figure"]
     available = figures.list_figures(workspace) if shown else []
     keys = [*library.citable_entries(workspace), *new_keys]
-    return lint.lint(parts, ledger, keys, available)
+    retracted = caveats.read_retractions(workspace).check_uses(
+        [ledger[name] for name in wanted if name in ledger],
+        syntax.placeholders(parts, "claim"),
+        shown,
+    )
+    return [*retracted, *lint.lint(parts, ledger, keys, available)]
 
 
 def parse_paper(workspace: Workspace) -> tuple[list[syntax.Part], syntax.Part]:
