@@ -30,7 +30,7 @@ import numpy as np
 
 from benchmarks.common.report import print_report
 from jaxlab.research import improvement
-from jaxlab.research.experimentation import arms, preregistration, runner
+from jaxlab.research.experimentation import arms, preregistration, runner, runtime
 from jaxlab.research.statistics.attempts import fold_attempts
 from jaxlab.research.storage.journal import Event
 from jaxlab.research.storage.workspace import Workspace
@@ -203,6 +203,7 @@ def simulate_loops(
             mock.patch.object(arms, "resolve_arm", resolve_arm),
             mock.patch.object(preregistration, "resolve_arm", resolve_arm),
             mock.patch.object(preregistration, "plan_code_hash", lambda plan: "fixed"),
+            mock.patch.object(runtime, "is_tracked", lambda context: False),
         ):
             results.append(simulate_loop(problem, f"loop{number}", rules))
     summary: dict[str, Any] = {rule: {} for rule in results[0]}
