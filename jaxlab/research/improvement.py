@@ -177,7 +177,9 @@ def run_try(
     last = attempts[-1]
     n_seeds = goal["seeds"] if seeds is None else seeds
     last_plan = preregistration.read_plan(context.workspace, last.plan)
-    inputs = _list_changed_inputs(context, last_plan, select_try(attempts, None).arm)
+    # After a retraction, the incumbent need not be among that plan's arms.
+    last_winner = last.arm if last.kept else arm_name(last.parent or 0)
+    inputs = _list_changed_inputs(context, last_plan, last_winner)
     is_repeat = (last.idea, last.overrides) == (idea, overrides)  # as after a timeout
     is_repeat = is_repeat and not last.retracted
     if is_repeat and last.parent is not None and len(last_plan["seeds"]) == n_seeds:

@@ -86,6 +86,7 @@ def test_a_retracted_try_and_its_descendants_cannot_be_used(study, capsys):
         verbs.try_(study, "A lower x.", {"x": 0.9})
     shell(result["restore"])
     assert Path("fit.py").read_text() == FILES["fit.py"][:-1] + "  # mine\n"
+    assert verbs.try_(study, "A higher x.", {"x": 2})["parent"]["try"] == 0
     later = verbs.open(study.with_name("b"), "fit.toml", past=(str(study),))
     assert (later["baseline"]["score"], later["warnings"]) == (2.29, [])
     assert "It sees the target." in later["notes"][0]["text"]

@@ -80,7 +80,9 @@ def iter_versions(executable: Path, project: Path) -> Versions:
     for entry in reversed([*entries, *paths]):  # an earlier one shadows a later one
         folder = Path(entry).resolve()
         is_site = folder.name in _SITE_FOLDERS
-        if not is_site and (folder.is_relative_to(project) or folder == PACKAGE.parent):
+        # `fingerprint` decides which parts of a checkout of jaxlab count.
+        is_jaxlab = os.path.exists(folder / PACKAGE.name / "__init__.py")
+        if not is_site and (folder.is_relative_to(project) or is_jaxlab):
             continue
         with contextlib.suppress(OSError):  # Python also skips what it cannot read
             versions.update(_iter_installed(folder))
