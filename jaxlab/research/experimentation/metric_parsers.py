@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from jaxlab.research.experimentation import printed_values
+from jaxlab.research.experimentation import counters, printed_values
 from jaxlab.research.experimentation.printed_values import Ambiguous
 from jaxlab.system import parsing
 from jaxlab.system.parsing import Quantity, decode_text
@@ -36,6 +36,9 @@ class UnreadableMetricError(ValueError):
 def parse_records(text: str, kind: str, metric: str = "") -> list[dict[str, Any]]:
     """Parses metrics into records of numbers by name, each with a `step`.
 
+    The records of `metric` have the counter that `read_counter` names. Any other `step`
+    may only number the records.
+
     Non-numeric values are dropped, non-finite ones become strings ("NaN", "Infinity"),
     and nested keys are joined as in `test/accuracy`.
 
@@ -58,11 +61,38 @@ def _parse_with_unit(text: str, kind: str, metric: str) -> tuple[list[Fields], s
     rows = _read_fields(text, kind, metric)
     decimal = _find_decimal_mark(rows, kind, metric)
     unit = _check_last_value(rows, kind, metric, decimal)
-    records = []
-    for row in rows:
-        if numbers := _parse_fields(row, metric, decimal):
-            records.append({"step": len(records) + 1} | numbers)
-    return records, unit
+    parsed = [_parse_fields(row, metric, decimal) for row in rows]
+    if axis := _find_axis(text, kind, metric, parsed):
+        scored = [numbers for numbers in parsed if metric in numbers]
+        for numbers, position in zip(scored, axis.positions, strict=True):
+            numbers[axis.name] = position
+    numbered = enumerate(filter(None, parsed), start=1)
+    return [{"step": i} | numbers for i, numbers in numbered], unit
+
+
+def _find_axis(
+    text: str, kind: str, metric: str, parsed: list[Fields]
+) -> counters.Axis | None:
+    """Returns the x-axis of a metric, given the numbers of each line or record."""
+    if kind == OUTPUT:
+        lines = parsing.split_terminal_lines(text)
+        parsed = [
+            _parse_fields(counters.find_printed_counters(line)) | numbers
+            for line, numbers in zip(lines, parsed, strict=True)
+        ]
+    return counters.find_axis(parsed, metric)
+
+
+def read_counter(path: Path, kind: str, offset: int, metric: str) -> str:
+    """Returns the name of the step, iteration or epoch that orders a metric, or ""."""
+    with contextlib.suppress(*READ_ERRORS):
+        text = decode_text(path.read_bytes()[offset:])
+        rows = _read_fields(text, kind, metric)
+        decimal = _find_decimal_mark(rows, kind, metric)
+        parsed = [_parse_fields(row, metric, decimal) for row in rows]
+        if axis := _find_axis(text, kind, metric, parsed):
+            return axis.name
+    return ""
 
 
 def convert_metrics(

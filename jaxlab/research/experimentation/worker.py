@@ -14,6 +14,7 @@ is written atomically when the run and all processes that it started are over:
     started, ended              Unix time
     seconds, cpu_seconds, peak_memory (bytes), disk (bytes)
     budget, row_scores          see `read_budget` and `convert_row_scores`
+    counter                     the x-axis of a program's metric; see `read_counter`
 """
 
 import contextlib
@@ -178,6 +179,7 @@ def main(folder: Path, start: Callable[..., Any] = start) -> None:
     metrics_status = None
     if reads:
         metrics_status = _convert_metrics(folder, reads, stage.log_offset)
+        extra["counter"] = _read_counter(folder, reads, stage.log_offset)
     if spec.get("in_place"):
         shutil.rmtree(folder / "tree/.git", ignore_errors=True)
     written = _remove_unchanged(folder / "tree", copied_files)
@@ -228,6 +230,13 @@ def _read_budget(folder: Path, spec: dict[str, Any]) -> Any:
     reads = spec["reads"]
     outputs = {folder / "stdout.log": "output", _locate(reads): reads["kind"]}
     return metric_parsers.read_budget(spec["config"], outputs)
+
+
+def _read_counter(folder: Path, reads: dict[str, str], log_offset: int) -> str:
+    """Returns the result's `counter`; the arguments are `_convert_metrics`'s."""
+    path = _locate(reads)
+    offset = log_offset if path == folder / "stdout.log" else 0
+    return metric_parsers.read_counter(path, reads["kind"], offset, reads["metric"])
 
 
 def _list_files(folder: Path) -> set[tuple[Path, int]]:
