@@ -100,6 +100,8 @@ class StudyFormat:
     """Curves use logged steps, and claims credit each change and assume no data."""
     rejects_typed_citations = _Since(4)
     """A citation that is not a stored entry's key fails the paper's check."""
+    withholds_rendering = _Since(4)
+    """No tool result depends on the bytes of a figure, a PDF or the ledger."""
 
     @property
     def is_latest(self) -> bool:

@@ -49,7 +49,10 @@ def paper(context: Context, markdown: str) -> dict[str, Any]:
 @tool("pure")
 def verify(context: Context) -> dict[str, Any]:
     """Recomputes every result in the paper from the runs, and lists any mismatch."""
-    return verify_workspace(context.workspace.root).json()
+    report = verify_workspace(context.workspace.root).json()
+    if context.format.withholds_rendering:
+        del report["numbers"]  # their count depends on where lines and pages break
+    return report
 
 
 TOOLS = (*improvement.TOOLS, retraction.retract, facts, paper, verify)

@@ -117,7 +117,7 @@ def _check_file_hashes(workspace: Workspace, events: Sequence[Event]) -> Iterato
             if (
                 isinstance(ref, dict)
                 and ref.get("kind") == "file"
-                and event.kind in ("tool_end", "closing", "fact", "paper")
+                and event.kind in ("tool_end", "closing", "fact", "paper", "rendered")
                 and event.data.get("tool") != "read"  # the file may change after a read
                 and ref.get("sha256")
             ):
