@@ -24,7 +24,7 @@ from jaxlab.research.stored_plan import Plans
 from jaxlab.research.study_format import StudyFormat, read_format
 from jaxlab.research.tool import Context, Result, tool
 from jaxlab.research.types import Ref, ToolError
-from jaxlab.research.writeup import caveats, fonts, manuscript, templates
+from jaxlab.research.writeup import caveats, fonts, manuscript, rendered, templates
 from jaxlab.research.writeup.formats import select_format
 from jaxlab.research.writeup.manuscript import (
     BUILD_INFO_PATH,
@@ -129,6 +129,29 @@ def compile_latex(workspace: Workspace) -> tuple[bytes, list[str]]:
         return (folder / "main.pdf").read_bytes(), order
 
 
+def _credit_models(options: dict[str, Any]) -> str:
+    """Names the manager's models, of which a resumed study may have had several."""
+    by_agent = options.get("agent_models") or {
+        "manager": [options.get("model", "rule")]
+    }
+    leaders = by_agent["manager"]
+    others = sorted({m for models in by_agent.values() for m in models} - {*leaders})
+    if {*leaders, *others} == {"rule"}:
+        return RULE_BASED_FOOTER
+    if not others:
+        return f"Led and written by {_name_models(leaders)}."
+    return (
+        f"Led by {_name_models(leaders)}, with {_name_models(others)} for other agents."
+    )
+
+
+def _name_models(models: list[str]) -> str:
+    names = [
+        "fixed rules" if m == "rule" else f"the language model {m}" for m in models
+    ]
+    return " and ".join(names)
+
+
 def authorship_footer(options: dict[str, Any]) -> str:
     """Returns the page footer that states who wrote the paper."""
     rule_based = str(options.get("model", "rule")) == "rule"
@@ -137,6 +160,8 @@ def authorship_footer(options: dict[str, Any]) -> str:
     footer = (
         RULE_BASED_FOOTER if rule_based else "Written by a language model's agents."
     )
+    if read_format(options).states_only_known:
+        footer = _credit_models(options)
     if options.get("author") or options.get("led_by") == "verbs":
         footer = f"Led and written by {options.get('author') or 'an external agent'}."
     footer += "" if options.get("reviewed", True) else " It was not reviewed."
@@ -160,6 +185,8 @@ def draft_section(
     if plan in withdrawn:
         raise ToolError(f"plan {plan} has a retracted try; describe another")
     plans = {n: body for n, body in plans.items() if n not in withdrawn}
+    if plan is None and context.format.states_only_known:
+        plans = _omit_unstarted(context.workspace, plans)
     untested = plans and not any(p["comparisons"] for p in plans.values())
     if plan is None and untested and context.workspace.format.reports_pilots:
         ran = [
@@ -175,6 +202,12 @@ def draft_section(
         result = write_section(context, draft["title"], draft["blocks"])
         return Result(result.value, (*refs, *result.refs))
     return {"findings": [], "empty": True} if place else Result(draft, refs)
+
+
+def _omit_unstarted(workspace: Workspace, plans: Plans) -> Plans:
+    """Omits the plans without any run, such as denied ones, if a test has run."""
+    ran = {n: p for n, p in plans.items() if history.finished_runs(workspace, {n: p})}
+    return ran if any(plan["comparisons"] for plan in ran.values()) else plans
 
 
 @tool("idempotent")
@@ -250,8 +283,8 @@ def compile_paper(context: Context) -> Result:
         raise ToolError(f"the number {untraced[0].text!r} of the PDF has no source")
     pdf_ref = workspace.write_bytes("paper/paper.pdf", pdf_bytes)
     refs.append(pdf_ref)
-    # The result reaches the model. If a replay has built the recorded PDF, it reports
-    # the recorded machine's tools too, so that the next request is the recorded one.
+    # Before format 4, all of `build` reaches the model. If a replay has built the
+    # recorded PDF, it reports the recorded machine's tools too.
     recorded = _find_recorded_result(context, pdf_ref)
     build |= {
         "versions": recorded.get("versions") or tool_versions(),
@@ -268,7 +301,15 @@ def compile_paper(context: Context) -> Result:
             refs.append(workspace.write_bytes("paper/latex.pdf", body))
         except (ToolError, subprocess.TimeoutExpired) as error:
             value["latex"] = f"failed: {error}"
-    return Result(value, tuple(refs))
+    if context.format.withholds_rendering:
+        layout = rendered.Layout(
+            pages=value["pages"],
+            filled=value["filled"],
+            warnings=value["warnings"],
+            latex=value["latex"],
+        )
+        value = dict(rendered.record_layout(context, layout))
+    return Result(value, rendered.withhold_hashes(context, refs))
 
 
 def _find_recorded_result(context: Context, pdf_ref: Ref) -> dict[str, Any]:

@@ -23,11 +23,15 @@ def trace_lineages(tries: Sequence[Attempt]) -> dict[int | None, set[int]]:
 
 
 def describe_arms(
-    workspace: Workspace, plan: StoredPlan, tries: Sequence[Attempt]
+    workspace: Workspace,
+    plan: StoredPlan,
+    tries: Sequence[Attempt],
+    brief: bool = False,
 ) -> dict[str, str]:
     """Returns the idea and number of each arm that is a try.
 
-    Changes stack, so it also counts the earlier ones that the other arms lack.
+    Changes stack, so it also names the earlier ones that the other arms lack. A
+    `brief` label, as for a figure, only counts them.
     """
     lineages = trace_lineages(tries)
     compared = []
@@ -38,27 +42,50 @@ def describe_arms(
             compared += [a] if arm in plan["arms"] else []
     for a in (a for a in compared if a.n):
         others = [lineages[b.n] for b in compared if b is not a] or [{0}]
-        count = len(lineages[a.parent] - set.intersection(*others))
+        earlier = sorted(lineages[a.parent] - set.intersection(*others))
+        if workspace.format.states_only_known and not brief:
+            changes = [f"{_quote_idea(tries[n])} (try {n})" for n in (*earlier, a.n)]
+            labels[a.arm] = " plus ".join(changes)
+            continue
+        count = len(earlier)
         stacked = f", with {count} earlier change{'s' * (count > 1)}" if count else ""
-        idea = re.sub(r"(?s)\n.*", "…", textwrap.fill(_RATIONALE.sub("", a.idea), 80))
-        labels[a.arm] = f"“{idea}” (try {a.n}{stacked})"
+        labels[a.arm] = f"{_quote_idea(a)} (try {a.n}{stacked})"
     return labels
+
+
+def _quote_idea(attempt: Attempt) -> str:
+    lines = textwrap.fill(_RATIONALE.sub("", attempt.idea), 80)
+    idea = re.sub(r"(?s)\n.*", "…", lines)
+    return f"“{idea}”"
 
 
 def describe_data(workspace: Workspace, plan: NumberedPlan) -> str:
     """Returns the seeds and data that a plan was evaluated on."""
+    # A program may generate or split its data by the seed, or by an arm's settings.
+    data = "" if workspace.format.states_only_known else ", with the same data"
+    if plan.get("holdout"):
+        data = " and the holdout"
     if plan["comparisons"] and not history.passes_seed(plan):
-        data = " and the holdout" if plan.get("holdout") else ", with the same data"
         return f"on repeated runs{data}"
     if plan.get("holdout"):
-        return "on fresh seeds and the holdout"
+        return f"on fresh seeds{data}"
     if not plan["comparisons"]:
         return "on the exploration seeds"
-    earlier = (preregistration.read_plan(workspace, n) for n in range(1, plan["n"]))
+    earlier = [preregistration.read_plan(workspace, n) for n in range(1, plan["n"])]
+    if workspace.format.states_only_known:
+        earlier = [
+            other for other in earlier if _has_other_runs(workspace, other, plan)
+        ]
     seen = {seed for other in earlier for seed in other["seeds"]}
     if read_prior_knowledge(plan)["own"] or seen & set(plan["seeds"]):
-        return "on seeds shared with an earlier plan, with the same data"
-    return "on fresh seeds, with the same data"
+        return f"on seeds shared with an earlier plan{data}"
+    return f"on fresh seeds{data}"
+
+
+def _has_other_runs(workspace: Workspace, other: StoredPlan, plan: StoredPlan) -> bool:
+    """Returns whether `other` has results beside `plan`'s; a denied plan has none."""
+    shared = {run for runs in plan["runs"].values() for run in runs}
+    return bool(history.finished_runs(workspace, {0: other}) - shared)
 
 
 def describe_budgets(

@@ -54,13 +54,14 @@ from jaxlab.research.patching import patch_report
 from jaxlab.research.statistics import analysis, attempts, history, hypothesis_tests
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.stored_plan import NumberedPlan, StoredPlan
-from jaxlab.research.study_format import StudyFormat
+from jaxlab.research.study_format import LATEST, StudyFormat
 from jaxlab.research.tool import Context, Result, tool
 from jaxlab.research.types import Fact, Ref, ToolError
-from jaxlab.research.writeup import caveats, descriptions, scripts
+from jaxlab.research.writeup import caveats, descriptions, rendered, scripts
 from jaxlab.system.flatten import flatten_config
 
 LEDGER = "facts/ledger.json"
+MIN_SWEEP_ARMS = 3
 FORMAT = re.compile(r"\+?\.\d[feg%]|d|s|p")
 PLAN_OPS = ("question", "plan", "arm", "setting", "field", "change")
 PLAN_OPS += history.PLAN_OPS
@@ -113,14 +114,17 @@ class CachedWorkspace(Workspace):
         return attempts.list_attempts(self)
 
 
-def label_arm(workspace: Workspace, plan: StoredPlan, arm: str) -> str:
+def label_arm(
+    workspace: Workspace, plan: StoredPlan, arm: str, brief: bool = False
+) -> str:
     """Returns what a paper calls an arm: its name, or a try's description."""
     _require_arm(plan, arm)
     if not workspace.format.describes_tries or not arm.startswith("try"):
         return arm
     if not isinstance(workspace, CachedWorkspace):
         workspace = CachedWorkspace(workspace)
-    return descriptions.describe_arms(workspace, plan, workspace.tries).get(arm, arm)
+    labels = descriptions.describe_arms(workspace, plan, workspace.tries, brief)
+    return labels.get(arm, arm)
 
 
 def is_try(ledger: Ledger, plan: int, arm: str) -> bool:
@@ -318,20 +322,27 @@ def _relative(
     return (a - b) / abs(b)
 
 
-def swept_values(plan: StoredPlan) -> tuple[str, dict[str, float]] | None:
-    """Returns the one number in which three or more arms differ: field and values."""
+def swept_values(
+    plan: StoredPlan, study_format: StudyFormat = LATEST
+) -> tuple[str, dict[str, float]] | None:
+    """Returns the one number in which three or more arms differ: field and values.
+
+    An arm without that number, such as one without the patch that adds it, is omitted.
+    """
     configs = {arm: arm_settings(plan, arm) for arm in plan["resolved"]}
     fields = varied_fields(plan)
     columns = {
         f: {arm: c.get(match_spelling(f, c)) for arm, c in configs.items()}
         for f in fields
     }
-    varied = [(f, c) for f, c in columns.items() if len(set(map(str, c.values()))) > 1]
-    if len(varied) != 1 or len(configs) < 3:
-        return None
-    field, column = varied[0]
-    numbers = {a: float(v) for a, v in column.items() if isinstance(v, int | float)}
-    return (field, numbers) if len(set(numbers.values())) == len(configs) else None
+    for field, column in columns.items():
+        numbers = {a: float(v) for a, v in column.items() if isinstance(v, int | float)}
+        arms = numbers if study_format.states_only_known else configs
+        varied = [f for f, c in columns.items() if len({str(c[a]) for a in arms}) > 1]
+        is_distinct = len(set(numbers.values())) == len(arms)
+        if varied == [field] and is_distinct and len(arms) >= MIN_SWEEP_ARMS:
+            return field, numbers
+    return None
 
 
 def varied_fields(plan: StoredPlan) -> list[str]:
@@ -353,10 +364,10 @@ def _design(workspace: Workspace, plan: StoredPlan) -> Value:
         return "unseeded"
     if len(plan["arms"]) == 1:
         return "single"
-    return "sweep" if swept_values(plan) else "contrast"
+    return "sweep" if swept_values(plan, workspace.format) else "contrast"
 
 
-def _contrast(_: Workspace, plan: StoredPlan, comparison: str) -> Value:
+def _contrast(workspace: Workspace, plan: StoredPlan, comparison: str) -> Value:
     spec = next((c for c in plan["comparisons"] if c["name"] == comparison), None)
     if spec is None:
         raise ToolError(f"the plan has no comparison {comparison!r}")
@@ -366,7 +377,8 @@ def _contrast(_: Workspace, plan: StoredPlan, comparison: str) -> Value:
     if [weights[arm] for arm in arms] == [1, -1]:
         return f"{log}{arms[0]} − {log}{arms[1]}"
 
-    field, factors = swept_values(plan) or ("the varied setting", plan["factors"])
+    sweep = swept_values(plan, workspace.format)
+    field, factors = sweep or ("the varied setting", plan["factors"])
     if log and _is_log_slope(weights, factors):
         return f"slope of log {plan['metric']} on log {field}"
 
@@ -857,7 +869,7 @@ def compute_facts(
     value: dict[str, Any] = {"computed": len(computed), "skipped": skipped}
     if facts:
         value["facts"] = {k: format_fact(f) for k, f in computed.items()}
-    return Result(value, (ref,))
+    return Result(value, rendered.withhold_hashes(context, [ref]))
 
 
 @tool("pure")

@@ -27,7 +27,7 @@ from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.stored_plan import StoredPlan
 from jaxlab.research.tool import Context, Result, tool
 from jaxlab.research.types import Ref, ToolError
-from jaxlab.research.writeup import facts, fonts
+from jaxlab.research.writeup import facts, fonts, rendered
 
 TableLists = tuple[list[str], list[list[Any]]]  # a mutable `Table`
 Table = tuple[tuple[str, ...], tuple[tuple[Any, ...], ...]]
@@ -40,6 +40,10 @@ UNITS = {
 }
 DRAWING_VERSION = 2
 """Version of the plotting code; for older figures only the data are compared."""
+SYMLOG_SPAN = 16
+"""Ratio of a sweep's positive values from which a linear axis crowds them near 0."""
+PORTABLE_DIGITS = 9
+"""Significant digits of a statistic on which all CPUs and SciPy versions agree."""
 COLORS = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9")
 """Okabe and Ito's colorblind-safe palette; `DASHES` helps in grayscale."""
 DASHES = ("-", "--", "-.", ":", (0, (5, 1)), (0, (1, 1)), (0, (3, 1, 1, 1)))
@@ -54,16 +58,7 @@ def figure_data(workspace: Workspace, figure: str) -> Table:
     `ToolError` if the name is invalid or there are no data for it.
     """
     if figure == "progress" and (tries := attempts.list_attempts(workspace)):
-        header = "attempt", "score", "kept", "confirmed", "incumbent"
-        rows = [
-            (a.n, a.score, a.kept, a.confirmed, a.n if a.kept else a.parent)
-            for a in tries
-        ]
-        if changes := attempts.list_data_changes(workspace):
-            marked = tuple((*row, row[0] in changes) for row in rows)
-            return (*header, "data_changed"), marked
-        width = 5 if workspace.format.describes_tries else 4
-        return header[:width], tuple(row[:width] for row in rows)
+        return _progress(workspace, tries)
     match = NAME_PATTERN.fullmatch(figure)
     if match is None:
         raise ToolError(f"no figure {figure!r}: curves-pN, arms-pN or effects-pN")
@@ -73,16 +68,47 @@ def figure_data(workspace: Workspace, figure: str) -> Table:
     header, rows = build[match[1]](workspace, plan, n)
     if not rows:
         raise ToolError(f"figure {figure} has no data yet")
-    labels = {arm: facts.label_arm(workspace, plan, arm) for arm in plan["runs"]}
+    labels = {a: facts.label_arm(workspace, plan, a, brief=True) for a in plan["runs"]}
     for row in rows if match[1] != "sweep" else ():
         row[0] = "_vs_".join(labels.get(arm, arm) for arm in str(row[0]).split("_vs_"))
+    if workspace.format.withholds_rendering and match[1] in ("curves", "effects"):
+        rows = [[_round_statistic(cell) for cell in row] for row in rows]
     return tuple(header), tuple(map(tuple, rows))
+
+
+def _round_statistic(cell: object) -> object:
+    return float(f"{cell:.{PORTABLE_DIGITS}g}") if isinstance(cell, float) else cell
+
+
+def _progress(workspace: Workspace, tries: Sequence[attempts.Attempt]) -> Table:
+    changes = attempts.list_data_changes(workspace)
+    rows = [
+        _Try(
+            number=a.n,
+            score=a.score,
+            kept=a.kept and not a.retracted,
+            confirmed=None if a.retracted else a.confirmed,
+            incumbent=attempts.find_incumbent(tries[: a.n + 1]).n,
+            data_changed=a.n in changes,
+            retracted=bool(a.retracted),
+            flagged=bool(a.jump),
+        )
+        for a in tries
+    ]
+    # Stored tables end with the last column that their study needs.
+    last = "incumbent" if workspace.format.describes_tries else "confirmed"
+    if any(row.retracted or row.flagged for row in rows):
+        last = "flagged"
+    elif changes:
+        last = "data_changed"
+    width = _Try._fields.index(last) + 1
+    return ("attempt", *_Try._fields[1:width]), tuple(row[:width] for row in rows)
 
 
 def _curves(workspace: Workspace, plan: StoredPlan, _: int) -> TableLists:
     rows: list[list[Any]] = []
     metric = plan["metric"]
-    axis = _select_axis(workspace, plan)
+    axis = select_axis(workspace, plan)
     for arm, runs in plan["runs"].items():
         by_step: dict[int, list[float]] = {}
         for run in runs:
@@ -91,9 +117,12 @@ def _curves(workspace: Workspace, plan: StoredPlan, _: int) -> TableLists:
             records = [r for r in analysis.read_metrics(workspace, run) if metric in r]
             if plan.get("holdout") and "program" not in plan["resolved"][arm]:
                 del records[-1:]  # the holdout's score follows the validation curve
-            for i, row in enumerate(records):
-                if row[metric] is not None and math.isfinite(row[metric]):
-                    by_step.setdefault(row.get(axis, i + 1), []).append(row[metric])
+            points = [(r.get(axis, i + 1), r[metric]) for i, r in enumerate(records)]
+            if workspace.format.states_only_known:
+                points = dict(points).items()  # a final score may repeat the last step
+            for step, value in points:
+                if value is not None and math.isfinite(value):
+                    by_step.setdefault(step, []).append(value)
         for step, values in sorted(by_step.items()):
             bounds = min(values), max(values)
             rows.append([arm, step, len(values), float(np.mean(values)), *bounds])
@@ -103,8 +132,10 @@ def _curves(workspace: Workspace, plan: StoredPlan, _: int) -> TableLists:
     return ["arm", axis, "runs", "mean", "lowest", "highest"], rows
 
 
-def _select_axis(workspace: Workspace, plan: StoredPlan) -> str:
+def select_axis(workspace: Workspace, plan: StoredPlan) -> str:
     """Returns a curve's x-axis; a program's `step` may only number its records."""
+    if workspace.format.states_only_known:
+        return _find_shared_counter(workspace, plan)
     runs = []
     for arm, resolved in plan["resolved"].items():
         if "program" in resolved:
@@ -125,6 +156,20 @@ def _select_axis(workspace: Workspace, plan: StoredPlan) -> str:
     return min(counters, default="evaluation")
 
 
+def _find_shared_counter(workspace: Workspace, plan: StoredPlan) -> str:
+    """Returns the counter that all runs logged with the metric, else "evaluation"."""
+    counters = set()
+    for arm, resolved in plan["resolved"].items():
+        if "program" not in resolved:
+            counters.add("step")
+            continue
+        for run in plan["runs"][arm]:
+            if analysis.final_metric(workspace, run, plan["metric"]) is not None:
+                result = analysis.read_result(workspace, run) or {}
+                counters.add(result.get("counter") or "evaluation")
+    return counters.pop() if len(counters) == 1 else "evaluation"
+
+
 def _arms(workspace: Workspace, plan: StoredPlan, _: int) -> TableLists:
     rows: list[list[Any]] = []
     for arm, values in analysis.metric_by_arm(workspace, plan).items():
@@ -139,11 +184,14 @@ def _sweep(workspace: Workspace, plan: StoredPlan, n: int) -> TableLists:
         workspace.format.separates_configs
         and len({a["config"] for a in plan["arms"]}) > 1
     )
-    if is_mixed or (sweep := facts.swept_values(plan)) is None:
+    if is_mixed or (sweep := facts.swept_values(plan, workspace.format)) is None:
         raise ToolError(f"plan {n} does not sweep one number over three or more arms")
     (field, values) = sweep
     (header, rows) = _arms(workspace, plan, n)
-    return [field, *header[1:]], sorted([values[arm], *rest] for arm, *rest in rows)
+    swept = sorted([values[arm], *rest] for arm, *rest in rows if arm in values)
+    # An arm without the setting keeps its name, and is drawn as a level.
+    references = [row for row in rows if row[0] not in values]
+    return [field, *header[1:]], swept + references if swept else []
 
 
 def _effects(workspace: Workspace, plan: StoredPlan, n: int) -> TableLists:
@@ -166,10 +214,13 @@ def to_csv(data: Table) -> str:
 
 
 @functools.lru_cache(64)  # every run of the gates redraws all figures
-def draw(figure: str, data: Table, metric: str, form: str) -> bytes:
+def draw(
+    figure: str, data: Table, metric: str, form: str, symlog: bool = False
+) -> bytes:
     """Renders `figure_data` at text width as svg, pdf or png; `metric` labels it.
 
-    The result is deterministic for a given matplotlib version.
+    The result is deterministic for a given matplotlib version. `symlog` allows a
+    logarithmic axis for a sweep that includes 0.
     """
     try:
         import matplotlib
@@ -197,7 +248,7 @@ def draw(figure: str, data: Table, metric: str, form: str) -> bytes:
             _draw_values(axes, rows, names)
             axes.set(xlabel=metric)
         elif kind == "sweep":
-            _draw_sweep(axes, rows, names)
+            _draw_sweep(axes, rows, symlog)
             axes.set(xlabel=_drawable(data[0][0]), ylabel=metric)
         elif kind == "progress":
             _draw_progress(axes, rows)
@@ -239,13 +290,32 @@ def _draw_values(axes: Any, rows: Sequence[Any], names: Sequence[str]) -> None:
         axes.plot([np.mean(values)], [i], "|", ms=18, mew=2, color=_color(i))
 
 
-def _draw_sweep(axes: Any, rows: Sequence[Any], values: Sequence[float]) -> None:
+def _draw_references(axes: Any, rows: Sequence[Any]) -> None:
+    """Draws the mean and range of each arm that lacks the swept setting."""
+    names = list(dict.fromkeys(row[0] for row in rows))
+    for i, (name, label) in enumerate(zip(names, short_labels(names), strict=True), 1):
+        values = [row[2] for row in rows if row[0] == name]
+        axes.axhspan(min(values), max(values), alpha=0.1, lw=0, color=_color(i))
+        axes.axhline(np.mean(values), ls="--", lw=1, color=_color(i), label=label)
+    axes.figure.legend(frameon=False, loc="outside right upper")
+
+
+def _draw_sweep(axes: Any, rows: Sequence[Any], symlog: bool) -> None:
+    if references := [row for row in rows if isinstance(row[0], str)]:
+        _draw_references(axes, references)
+    rows = [row for row in rows if row not in references]
+    values = list(dict.fromkeys(row[0] for row in rows))
     means = [np.mean([row[2] for row in rows if row[0] == x]) for x in values]
     xs, _, ys = zip(*rows, strict=True)
     axes.plot(xs, ys, "o", ms=4, alpha=0.4, color=_color(0))
     axes.plot(values, means, color=_color(0))
     if values[0] > 0 and values[-1] >= 8 * values[0]:
         axes.set_xscale("log")
+    elif (
+        symlog and values[0] == 0 < values[-1] and values[-1] >= SYMLOG_SPAN * values[1]
+    ):
+        axes.set_xscale("symlog", linthresh=values[1], linscale=0.5)
+        axes.autoscale(axis="x")
     axes.minorticks_off()
     if len(values) <= 12:
         axes.set_xticks(values, [f"{x:g}" for x in values])
@@ -262,11 +332,15 @@ class _Try(NamedTuple):
     """The try that is the best so far; tables before format 3 lack this column."""
     data_changed: bool = False
     """Whether it is the first try on other data; most tables lack this column."""
+    retracted: bool = False
+    flagged: bool = False
+    """Whether its gain is far outside the study's history."""
 
 
 def _draw_progress(axes: Any, rows: Sequence[Any]) -> None:
     tries = [_Try(*row) for row in rows]
-    scores = {t.number: t.score for t in tries if t.score is not None}
+    results = [t for t in tries if not t.retracted]
+    scores = {t.number: t.score for t in results if t.score is not None}
     # Number 0 is the baseline, which is the first incumbent.
     kept = [t.number for t in tries if t.number in scores and (t.kept or t.number == 0)]
     changes = [t.number for t in tries if t.data_changed]
@@ -307,13 +381,18 @@ def _draw_progress(axes: Any, rows: Sequence[Any]) -> None:
     mark("discarded", discarded, "o", **gray)
     mark("confirmed", confirmed, "o", **ring, color=_color(2))
     mark("not confirmed", not_confirmed, "s", **ring, color=_color(1))
+    flagged = [t.number for t in tries if t.flagged]
+    mark("flagged jump", flagged, "D", **ring, color=_color(4))
 
     # Tries without a place on the scale go on the edge of the worse scores. With this
     # transform, y is 0 at the bottom of the axes and 1 at the top.
     edge = gray | {"transform": axes.get_xaxis_transform(), "clip_on": False}
     edge_y = 1 if gain <= 0 else 0
     arrow = "v" if gain > 0 else "^"
-    failed = [t.number for t in tries if t.score is None]
+    failed = [t.number for t in results if t.score is None]
+    if retracted := [t.number for t in tries if t.retracted]:
+        style = edge | {"color": _color(1), "ms": 7, "label": "retracted"}
+        axes.plot(retracted, [edge_y] * len(retracted), "X", **style)
     if off_scale:
         axes.plot(
             off_scale, [edge_y] * len(off_scale), arrow, label="off scale", **edge
@@ -408,8 +487,9 @@ def check_figure(workspace: Workspace, figure: str) -> list[str]:
         changed = any(metadata.get(key) != current[key] for key in checked)
         if changed or not metadata.keys() <= current.keys():
             findings.append(f"figure {figure}: its description was changed")
+        symlog = workspace.format.states_only_known
         for form in ("svg", "pdf") if same_renderer else ():
-            image = draw(figure, data, current["metric"], form)
+            image = draw(figure, data, current["metric"], form, symlog)
             if workspace.read_bytes(f"figures/{figure}.{form}") != image:
                 findings.append(
                     f"figure {figure}.{form}: drawn from its data it differs"
@@ -453,8 +533,9 @@ def write_figure(workspace: Workspace, name: str) -> list[Ref]:
     data = figure_data(workspace, name)
     metadata = _metadata(workspace, data, name)
     refs = [workspace.write_text(f"figures/{name}.csv", to_csv(data))]
+    symlog = workspace.format.states_only_known
     for form in ("svg", "pdf", "png") if name == "progress" else ("svg", "pdf"):
-        image = draw(name, data, metadata["metric"], form)
+        image = draw(name, data, metadata["metric"], form, symlog)
         refs.append(workspace.write_bytes(f"figures/{name}.{form}", image))
     return [*refs, workspace.write_json(f"figures/{name}.json", metadata)]
 
@@ -466,7 +547,7 @@ def make_figures(
     """Plots results into figures/, and returns the figures' names.
 
     Args:
-        plan: a plan's number; default: every plan with comparisons.
+        plan: a plan's number; default: every plan with comparisons, and every sweep.
         figures: names like "curves-p2" for plan 2. The kinds are curves (metric by
             step), arms (final values), effects (confidence intervals) and sweep (metric
             by swept value). Default: all that apply.
@@ -480,6 +561,8 @@ def make_figures(
         kinds = (*kinds, "sweep")
     numbers = tested if plan is None else [plan]
     defaults = [f"{kind}-p{n}" for n in numbers for kind in kinds]
+    if plan is None and workspace.format.states_only_known:
+        defaults += [f"sweep-p{n}" for n in plans if n not in numbers]
     written = []
     refs = []
     for name in figures or defaults:
@@ -490,7 +573,7 @@ def make_figures(
                 raise
             continue
         written.append(name)
-    return Result({"figures": written}, tuple(refs))
+    return Result({"figures": written}, rendered.withhold_hashes(context, refs))
 
 
 TOOLS = (make_figures,)

@@ -9,7 +9,7 @@ from typing import Any
 from jaxlab.research.statistics import analysis
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.stored_plan import StoredPlan
-from jaxlab.research.writeup import facts
+from jaxlab.research.writeup import facts, figures
 
 Block = dict[str, Any]
 Ledger = Mapping[str, Mapping[str, Any]]
@@ -34,7 +34,7 @@ def count_fact_id(n: int, status: str) -> str:
 def setting_cell(ledger: Ledger, n: int, arm: str, field: str) -> str:
     """Returns the table cell for an arm's value of a config field."""
     key = facts.fact_id(n, "setting", arm=arm, field=field)
-    return f"{{fact:{key}}}" if key in ledger else "as in the config"
+    return f"{{fact:{key}}}" if key in ledger else "no such setting"
 
 
 def partition_fields(
@@ -118,8 +118,11 @@ def results_blocks(
     ]
     if verdicts := analysis.compute_verdicts(workspace, plan):
         blocks.append(_tests_table(list(verdicts), n, ledger))
+    axis = "step"
+    if workspace.format.states_only_known:
+        axis = figures.select_axis(workspace, plan)
     captions = {
-        "curves": f"{{fact:p{n}.plan.metric}} by step: mean (line) and range (band) "
+        "curves": f"{{fact:p{n}.plan.metric}} by {axis}: mean (line) and range (band) "
         "over seeds.",
         "arms": f"Final {{fact:p{n}.plan.metric}} of every run; bars are means.",
         "sweep": f"Final {{fact:p{n}.plan.metric}} of every run against the swept "

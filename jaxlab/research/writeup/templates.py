@@ -33,6 +33,8 @@ SECTIONS = (
     "runs",
 )
 UNTESTED_TEXT = "Too few runs finished for any test, so the question is open."
+UNAMBIGUOUS_FIELDS = ("lr", "warmup", "weight_decay")
+"""Fields that mean the same in any program, whose `alpha` need not be LoRA's."""
 CITATION_QUERIES = ("student", "holm", "landemets")
 """Queries for the templates' citations, to pass to `cite` before compiling."""
 
@@ -84,10 +86,11 @@ def _state_question(n: int, ledger: Ledger) -> str:
 
 
 def _abstract(workspace: Workspace, plans: Plans, n: int, ledger: Ledger) -> Section:
-    claims = [_answer(plans[n], n, ledger)]
+    claims = [_answer(workspace, plans[n], n, ledger)]
     for m in _later_plans(plans, n):
-        claims.append(f"In a follow-up experiment, {_answer(plans[m], m, ledger)}")
-    when = "before any had started"
+        answer = _answer(workspace, plans[m], m, ledger)
+        claims.append(f"In a follow-up experiment, {answer}")
+    when = "before any had ended"
     if plans[n].get("before", {}).get("own"):
         when = f"when {{fact:p{n}.before.own}} of them had ended"
     elif plans[n]["amends"] is not None:
@@ -104,7 +107,7 @@ def _abstract(workspace: Workspace, plans: Plans, n: int, ledger: Ledger) -> Sec
     return "Abstract", [{"text": text}]
 
 
-def _answer(plan: StoredPlan, n: int, ledger: Ledger) -> str:
+def _answer(workspace: Workspace, plan: StoredPlan, n: int, ledger: Ledger) -> str:
     """Returns a plan's claims, led by the best arm if it wins every comparison."""
     names = _tested_comparisons(plan, n, ledger)
     if not names:
@@ -113,8 +116,10 @@ def _answer(plan: StoredPlan, n: int, ledger: Ledger) -> str:
     baselines = {name.partition("_vs_")[2] for name in names}
     outcomes = {ledger.get(f"p{n}.verdict.{x}.found", {}).get("value") for x in names}
     worse = {"lower": "higher", "higher": "lower"}[plan["direction"]]
+    has_all_arms = len(names) == len(plan["arms"]) - 1
     if (
         len(names) > 1
+        and (has_all_arms or not workspace.format.states_only_known)
         and len(baselines) == 1
         and "" not in baselines
         and outcomes == {worse}
@@ -160,9 +165,11 @@ def _describe_outcomes(ledger: Ledger, n: int, complete: bool) -> str:
     return ", ".join(phrases)
 
 
-def _introduction(_: Workspace, plans: Plans, n: int, ledger: Ledger) -> Section:
+def _introduction(
+    workspace: Workspace, plans: Plans, n: int, ledger: Ledger
+) -> Section:
     plan = plans[n]
-    subjects = related_work.subjects_for_fields(_differing_fields(plan))
+    subjects = _select_subjects(workspace, plan)
     why = " ".join(subject.why for subject in subjects)
     arms = ", ".join(f"{{fact:p{n}.arm.{a['name']}}}" for a in plan["arms"])
     text = (
@@ -179,12 +186,22 @@ def _introduction(_: Workspace, plans: Plans, n: int, ledger: Ledger) -> Section
     return "Introduction", [{"text": f"{why} {text}".strip()}]
 
 
-def _related(_: Workspace, plans: Plans, n: int, __: Ledger) -> Section:
-    subjects = related_work.subjects_for_fields(_differing_fields(plans[n]))
+def _related(workspace: Workspace, plans: Plans, n: int, _: Ledger) -> Section:
+    subjects = _select_subjects(workspace, plans[n])
     sentences = [subject.known for subject in subjects]
     if not sentences:
         return "Related work", []
     return "Related work", [{"text": " ".join(sentences)}]
+
+
+def _select_subjects(
+    workspace: Workspace, plan: StoredPlan
+) -> list[related_work.Subject]:
+    fields = _differing_fields(plan)
+    is_program = any("program" in arm for arm in plan["resolved"].values())
+    if is_program and workspace.format.states_only_known:
+        fields = [f for f in fields if f.rpartition(".")[2] in UNAMBIGUOUS_FIELDS]
+    return related_work.subjects_for_fields(fields)
 
 
 def _differing_fields(plan: StoredPlan) -> list[str]:
@@ -210,6 +227,8 @@ def _differing_fields(plan: StoredPlan) -> list[str]:
 def _method(workspace: Workspace, plans: Plans, n: int, ledger: Ledger) -> Section:
     pilots = [m for m in plans if m < n and plans[m]["stage"] == "pilot"]
     text = ""
+    if workspace.format.states_only_known:  # a registered pilot need not have run
+        pilots = [m for m in pilots if all_complete(workspace, {m: plans[m]})]
     if pilots and f"p{pilots[-1]}.runs" in ledger:
         text = (
             f"A pilot of {{fact:p{pilots[-1]}.runs}} runs came first; the appendix "
@@ -231,6 +250,13 @@ def _protocol(
     if len(plan["arms"]) == 1:
         text = f"{lead}We made {{fact:p{n}.runs}} runs, one per seed."
         subject = "They share"
+    if workspace.format.states_only_known:
+        text = text.replace("We made", "We planned")
+        if not history.passes_seed(plan):
+            text = (
+                f"{lead}Each arm was run {{fact:p{n}.plan.seeds}} times at most. The "
+                "program receives no seed."
+            )
     if shared:
         settings = [
             f"{name} {tables.setting_cell(ledger, n, first, field)}"
@@ -270,7 +296,7 @@ def _describe_tests(plan: StoredPlan, n: int, rows: row_scores.Record) -> str:
     if plan["min_effect"]:
         text += f" The minimum effect size is {f}min_effect}}"
         if plan["power"] is not None:
-            text += f"; the power to detect it, estimated from the pilot, is {f}power}}"
+            text += f"; the plan's estimate of the power to detect it is {f}power}}"
         text += "."
     return text
 
@@ -343,24 +369,24 @@ _INTERPRETATIONS = {
     "lower": _SIGNIFICANT,
     "equivalent": "Between {pair} any difference lies within the equivalence margin, "
     "so other criteria such as speed or memory can decide",
-    "unstable": "For {pair} the question is open, since runs diverged; that is a "
-    "result as well: these settings are unstable",
+    "unstable": "For {pair} the question is open, since runs diverged, which is a "
+    "result as well",
     "negligible": "For {pair} any effect is below the minimum effect size",
     "unseeded": "For {pair} the question is open: the seed has no effect, so repeated "
     "runs give no estimate of the variance",
     "failed": "For {pair} the question is open, since too few runs completed",
     "alike": "In every pair, runs of {pair} agree to the last digit: the varied "
-    "settings did not affect the computation. More seeds will not tell them apart",
+    "settings may have no effect on the computation",
     "undecided": "For {pair} the question is open: effects from {low} to {high} are "
-    "consistent with the data, and more seeds would narrow this interval",
+    "consistent with the runs",
 }
 
 
 def _limits(_: Workspace, plans: Plans, n: int, ledger: Ledger) -> Section:
     items = [
-        "The result holds for these settings and this data; the appendix lists all "
+        "Other settings and data may give another result; the appendix lists all "
         "that was tried.",
-        "This text comes from templates, which offer no mechanism and do not search "
+        "Sections that come from templates offer no mechanism and do not search "
         "the literature.",
     ]
     return "Limitations", [{"items": items}]

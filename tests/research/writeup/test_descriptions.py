@@ -107,8 +107,8 @@ def test_paper_names_the_idea_data_budget_and_added_citation(loop, tmp_path):
     assert verbs.paper(ws, PAPER, BIBTEX)["problems"] == []
     text = story.pdf_text(ws / "paper/paper.pdf")
     for phrase in (
-        "“Train longer” (try 4, with 1 earlier change) has a lower (better) loss than "
-        "the baseline on fresh seeds and the holdout",
+        "“Widen the MLP” (try 1) plus “Train longer” (try 4) has a lower (better) "
+        "loss than the baseline on fresh seeds and the holdout",
         "2 paired seeds and 3 evaluation samples",
         "with 400 vs. 100 iters",
         "train for 400 steps",

@@ -7,14 +7,14 @@ may rest on any in the paper. If the evidence was tested, the test must agree.
 
 import re
 import unicodedata
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
 from jaxlab.research.types import ToolError
 from jaxlab.research.writeup import claim_lint, facts, manuscript
 from jaxlab.research.writeup.claim_lint import PLACEHOLDER
 from jaxlab.research.writeup.manuscript import Facts
-from jaxlab.research.writeup.markdown import formulas, results, syntax
+from jaxlab.research.writeup.markdown import citations, formulas, results, syntax
 
 _OPPOSITE = {"better": "worse", "worse": "better", "higher": "lower", "lower": "higher"}
 
@@ -24,8 +24,12 @@ def lint(
     ledger: Facts,
     keys: Collection[str],
     figures: Collection[str],
+    cited: Mapping[str, str] | None = None,
 ) -> list[str]:
-    """Returns one line per problem; `keys` may be cited and `figures` shown."""
+    """Returns one line per problem; `keys` may be cited and `figures` shown.
+
+    `cited` has the BibTeX of the cited entries by key; None allows typed citations.
+    """
     floats = syntax.list_floats(parts)
     findings = []
     units = [
@@ -37,7 +41,7 @@ def lint(
     everything = " ".join(_plain_text(node) for _, node in units)
     names = results.Names.from_ledger(ledger)
     for location, unit in units:
-        problems = []
+        problems = [] if cited is None else [*citations.check_citations(unit, cited)]
         for node in unit.walk():
             try:
                 _check_node(node, ledger, floats | {"cite": keys, "image": figures})

@@ -31,7 +31,10 @@ def lint_manuscript(workspace: Workspace) -> list[str]:
 
 
 def lint_markdown(
-    workspace: Workspace, parts: list[syntax.Part], new_keys: Sequence[str] = ()
+    workspace: Workspace,
+    parts: list[syntax.Part],
+    new_keys: Sequence[str] = (),
+    new_bibtex: str = "",
 ) -> list[str]:
     """Returns the findings of parsed Markdown, computing the facts that it names."""
     ledger = facts.load_ledger(workspace)
@@ -44,13 +47,18 @@ def lint_markdown(
         ledger = facts.refresh_facts(workspace, wanted)
     shown = syntax.list_floats(parts)["figure"]
     available = figures.list_figures(workspace) if shown else []
-    keys = [*library.citable_entries(workspace), *new_keys]
     retracted = caveats.read_retractions(workspace).check_uses(
         [ledger[name] for name in wanted if name in ledger],
         syntax.placeholders(parts, "claim"),
         shown,
     )
-    return [*retracted, *lint.lint(parts, ledger, keys, available)]
+    stored = library.citable_entries(workspace)
+    entries = {key: entry.bibtex for key, entry in stored.items()}
+    entries |= dict.fromkeys(new_keys, new_bibtex)
+    cited = None
+    if workspace.format.rejects_typed_citations:
+        cited = {k: entries.get(k, "") for k in syntax.placeholders(parts, "cite")}
+    return [*retracted, *lint.lint(parts, ledger, entries, available, cited)]
 
 
 def parse_paper(workspace: Workspace) -> tuple[list[syntax.Part], syntax.Part]:
