@@ -127,7 +127,7 @@ def publish_paper(context: Context, markdown: str, bibtex: str = "") -> dict[str
     if bibtex.strip() and not references and not errors:
         errors = ["there is no entry such as @article{key, title = {...}}"]
     new_keys = [reference.key for reference in references]
-    problems = paper.lint_markdown(workspace, parts, new_keys)
+    problems = paper.lint_markdown(workspace, parts, new_keys, bibtex)
     if new_keys and set(keys) - {*new_keys, *library.citable_entries(workspace)}:
         errors.append(f"its entries are cited as {', '.join(new_keys)}")
     problems += [f"bibtex: {error}" for error in errors]

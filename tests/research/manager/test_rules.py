@@ -420,8 +420,8 @@ def test_a_study_from_question_to_verified_paper(tmp_path):
         for facts in [json.loads((x / "facts/ledger.json").read_text())]
     ]
     assert [f.pop("value") for x in ledgers for f in x if f["id"] == "p2.data"] == [
-        "on fresh seeds, with the same data",
-        "on seeds shared with an earlier plan, with the same data",
+        "on fresh seeds",
+        "on seeds shared with an earlier plan",
     ]
     assert ledgers[0] == ledgers[1]  # except for the facts about earlier studies
 
