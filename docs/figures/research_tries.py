@@ -3,17 +3,14 @@
 PYTHONPATH=. python docs/figures/research_tries.py
 """
 
-import base64
 import contextlib
 import subprocess
 import sys
 import tempfile
 from pathlib import Path
 
+from docs.figures.research_page import capture
 from jaxlab.research import verbs
-from jaxlab.research.dashboard import server
-from jaxlab.system import web
-from tests.support.browser import Tab
 
 MODEL = """import numpy as np
 
@@ -69,24 +66,10 @@ def lead_study(study: Path) -> None:
     verbs.confirm(study)
 
 
-def capture(study: Path, profile: Path) -> bytes:
-    """Returns a PNG of the study's dashboard."""
-    listener = web.listen(0)
-    url = web.format_url(listener.getsockname()[1], "token")
-    with (
-        web.serve_in_thread(server.make_app(str(study), "token"), listener),
-        contextlib.closing(Tab(url, profile)) as tab,
-    ):
-        size = {"width": 1200, "height": 830, "deviceScaleFactor": 1}
-        tab.call("Emulation.setDeviceMetricsOverride", mobile=False, **size)
-        tab.wait_for("document.querySelector('#diff p') !== null")
-        return base64.b64decode(tab.call("Page.captureScreenshot")["data"])
-
-
 if __name__ == "__main__":
     figure = Path(__file__).resolve().with_suffix(".png")
     with tempfile.TemporaryDirectory() as scratch, contextlib.chdir(scratch):
         Path("project").mkdir()
         with contextlib.chdir("project"):
             lead_study(Path(scratch, "studies/a"))
-        figure.write_bytes(capture(Path("studies/a"), Path(scratch, "profile")))
+        figure.write_bytes(capture(Path("studies/a"), "#diff p", height=830))

@@ -7,11 +7,13 @@ import subprocess
 
 import pytest
 
-from jaxlab.research.dashboard import diffs
+from jaxlab.research.dashboard import answers, diffs, timeline
 from jaxlab.research.statistics.attempts import Attempt
 from jaxlab.research.storage import journal
 from jaxlab.research.storage.workspace import open_workspace
+from jaxlab.research.writeup import facts
 from tests.research.support.study import repository
+from tests.support import ROOT
 
 BASELINE = Attempt(0, 1, None, "", {}, [], {}, "done", 1.0, None, True)
 FILES = {"a.py": "one\n", "b c.py": "two\n", "gone.py": "three\n"}
@@ -78,3 +80,19 @@ def test_a_status_check_does_not_lock_a_verb_out(tmp_path, monkeypatch):
         monkeypatch.setattr(journal.time, "sleep", lambda _: reader.close())
         with journal.open_journal(path):
             assert journal.is_locked(path)
+
+
+def test_answers_match_the_paper_and_entries_have_their_full_text():
+    ws = open_workspace(ROOT / "examples/model_led_study/study")
+    events = journal.read_journal(ws.root / "journal.jsonl")
+    ledger = facts.load_ledger(ws)
+    shown = answers.summarize_plans(ws, events)[-1]["answers"]
+    for answer, arm in zip(shown, ("cosine", "last"), strict=True):
+        verdict = f"p3.verdict.average_vs_{arm}"
+        low, high = (ledger[f"{verdict}.{end}"]["value"] for end in ("low", "high"))
+        assert f"{low:+.3g} to {high:+.3g}" in answer["evidence"].replace("−", "-")
+    entries = timeline.list_entries(events)
+    text = "\n".join(timeline.read_entry(ws, events, entry["i"]) for entry in entries)
+    assert all(e.data["task"] in text for e in events if e.kind == "agent_start")
+    assert all(line in text for line in ws.read_text("paper/paper.md").splitlines())
+    assert "other_citations" in text  # the end of a result that is stored as a blob

@@ -7,6 +7,16 @@ let paperVersion = null;
 let loop = null;       // the study's tries and tests
 let chosenTry = null;  // null: follow the incumbent
 let diffKey = null;    // the try whose diff is shown or requested
+let chosenPlan = null; // null: follow the latest plan that has runs
+const drawnFrom = new Map();
+
+// Fills an element if its data changed. Redrawing would drop focus, input and selection.
+function update(id, data, build) {
+  const key = JSON.stringify(data);
+  if (drawnFrom.get(id) === key) return;
+  drawnFrom.set(id, key);
+  byId(id).replaceChildren(...build());
+}
 
 function setList(id, rows) {
   byId(id).replaceChildren(...rows.map((row) => {
@@ -75,31 +85,144 @@ function drawCurves(id, runs, colour) {
   }));
 }
 
-function describePlan(plan) {
-  const tests = plan.comparisons.length
-    ? `analyzed after ${plan.looks.join(" and ")}; minimum effect size ${plan.min_effect}`
-    : "pilot, no tests";
-  return `${plan.metric}, ${plan.direction} is better; ${plan.seeds.length} seeds, ${tests}`;
+function showAnswer(study) {
+  const tested = study.plans.filter((plan) => plan.answers.length);
+  const isDone = study.state === "ended" && study.ending.code === 0;
+  byId("answer-title").textContent = isDone ? "Answer" : "Answer so far";
+  const hasValues = study.plans.some((plan) => plan.arms.some((arm) => arm.values.length));
+  update("answers", [tested, hasValues, Boolean(loop)], () => {
+    if (!tested.length && !loop) return [element("div", "card", hasValues
+      ? "No test has finished, so the values below are exploratory." : "There are no results yet.")];
+    return tested.flatMap((plan) => plan.answers.map((answer) =>
+      element("div", answer.decided && !plan.amended ? "card decided" : "card",
+              element("b", "", `${answer.claim}:`), ` ${answer.evidence} `,
+              element("span", "quiet", `(plan ${plan.n}${plan.amended ? ", later amended" : ""})`))));
+  });
 }
 
-function showExperiments(study) {
-  const plan = study.plan, names = Object.values(study.experiments).map((r) => r.arm);
-  const arms = [...new Set([...(plan ? plan.arms.map((a) => a.name) : []), ...names])];
-  const colour = (arm) => colours[arms.indexOf(arm) % colours.length];
-  byId("plan").textContent = plan ? describePlan(plan) : "none yet";
-  byId("registered").textContent = plan ? JSON.stringify(plan, null, 1) : "";
-  setRows("arms", plan ? plan.arms.map((a) => [
-    swatch(colour(a.name), a.name), a.config,
-    Object.entries(a.overrides).map(([k, v]) => `${k}=${v}`).join(" ")]) : []);
-  setList("looks", study.looks.flatMap((look) => Object.entries(look.found).map(([name, found]) =>
-    `plan ${look.plan}, analysis ${look.look + 1}: ${name} is ${found}`)));
-  byId("metric").textContent = study.metric;
-  drawCurves("curves", study.experiments, colour);
-  setRows("runs", Object.entries(study.experiments).reverse().map(([run, r]) => {
-    const [step, value] = r.points.at(-1) || ["", ""];
-    return [swatch(colour(r.arm), r.arm), r.seed, run, r.status, step,
+// Returns a text field with a button for each command, given as {command: label}.
+function replyForm(prompt, labels, target = "") {
+  const input = element("input", "");
+  input.placeholder = input.ariaLabel = prompt;
+  const form = element("form", "", input, ...Object.entries(labels).map(([command, label]) => {
+    const button = element("button", command, label);
+    button.type = command === "say" ? "submit" : "button";  // Enter must not approve
+    button.onclick = () => send(command, input, target);
+    return button;
+  }));
+  form.onsubmit = (event) => event.preventDefault();
+  return form;
+}
+
+function showAwaiting(study) {
+  const card = (title, ...rest) => element("div", "card warning", paragraph(element("b", "", title)), ...rest);
+  const questions = study.questions || [];
+  const isStopped = ["ended", "dead"].includes(study.state);
+  const unread = isStopped ? study.messages.waiting : 0;
+  update("waits", [study.approvals, questions, study.state, unread], () => {
+    const cards = study.approvals.map((request) => card(
+      `Approve ${request.what}?`, element("pre", "", request.shown || ""),
+      request.sent ? paragraph(`You sent: ${request.sent}.`)
+        : replyForm("A reason or advice (optional)", {approve: "Approve", deny: "Deny"}, request.target)));
+    cards.push(...questions.map((question) => card(
+      `The ${question.agent} agent asks`, paragraph(question.text), replyForm("Your answer", {say: "Answer"}))));
+    if (study.state === "paused") cards.push(card("The study is paused until you resume it."));
+    if (isStopped && (study.ending?.code !== 0 || unread)) {
+      const why = study.ending?.code && !study.approvals.length ? [paragraph(study.ending.why)] : [];
+      const waiting = unread ? `It has ${count(unread, "unread message")}. ` : "";
+      cards.push(card("The study is not running", ...why,
+                      paragraph(`${waiting}Continue it with `, element("code", "", study.resume))));
+    }
+    return cards;
+  });
+  byId("awaiting").hidden = !byId("waits").children.length;
+}
+
+// Returns a row for each arm, with its runs' final values on a shared axis.
+function drawArms(arms, colour) {
+  const all = arms.flatMap((arm) => arm.values);
+  const low = Math.min(...all);
+  const high = Math.max(...all);
+  const x = (value) => `${high > low ? 6 + 88 * (value - low) / (high - low) : 50}%`;
+  const marks = high > low ? ticks(low, high) : [];
+  const rows = arms.map((arm) => {
+    const mean = arm.values.length ? arm.values.reduce((a, b) => a + b) / arm.values.length : null;
+    const strip = svg("svg", {role: "img", "aria-label": arm.values.join(", ")});
+    strip.append(...marks.map((v) => svg("line", {x1: x(v), x2: x(v), y1: 0, y2: 28, class: "grid"})));
+    strip.append(...arm.values.map((v) =>
+      svg("circle", {cx: x(v), cy: 14, r: 4.5, fill: colour(arm.name), opacity: 0.5})));
+    if (mean !== null) strip.append(svg("line", {
+      x1: x(mean), x2: x(mean), y1: 2, y2: 26, stroke: colour(arm.name), "stroke-width": 3}));
+    const detail = element("div", "quiet", `${arm.settings}; ${arm.values.length} of ${count(arm.runs.length, "run")}`);
+    return element("div", "arm", element("div", "", swatch(colour(arm.name), arm.name), detail),
+                   element("b", "", formatNumber(mean, 4)), strip);
+  });
+  const axis = svg("svg", {});
+  axis.append(...marks.map((v) => svg("text", {x: x(v), y: 12, "text-anchor": "middle"}, v)));
+  return [...rows, element("div", "arm", element("span", ""), element("span", ""), axis)];
+}
+
+function showMetric(study) {
+  const started = study.plans.filter((p) => p.arms.some((arm) =>
+    arm.values.length || arm.runs.some((run) => run in study.experiments)));
+  const plan = started.find((p) => p.n === chosenPlan) || started.at(-1);
+  const runs = Object.entries(study.experiments);
+  const arms = plan ? plan.arms : [];
+  const names = [...new Set([...arms.map((arm) => arm.name), ...runs.map(([, run]) => run.arm)])];
+  const colour = (arm) => colours[names.indexOf(arm) % colours.length];
+  byId("results").hidden = !plan && (Boolean(loop) || !runs.length);
+  byId("metric").textContent = plan ? `${plan.metric}, ${plan.direction} is better` : study.metric;
+  const options = started.map((p) => [`plan ${p.n}, ${p.stage}`, p.n]);
+  update("plans", options, () => options.map((option) => new Option(...option)));
+  byId("plans").hidden = byId("finals").hidden = !plan;
+  byId("plans").value = plan?.n;
+  byId("plans").onchange = (event) => {
+    chosenPlan = Number(event.target.value);
+    showMetric(study);
+  };
+  update("arms", arms, () => drawArms(arms, colour));
+  // Plans may share a run, and name its arm differently.
+  const own = arms.flatMap((arm) => runs.filter(([id]) => arm.runs.includes(id))
+    .map(([id, run]) => [id, {...run, arm: arm.name}]));
+  drawCurves("curves", Object.fromEntries(plan ? own : runs), colour);
+  byId("training").hidden = !byId("curves").children.length;
+  byId("axis").textContent = `${study.metric} of the latest runs, by ${plan ? plan.axis : "step"}`;
+  setRows("runs", runs.toReversed().map(([id, run]) => {
+    const [step, value] = run.points.at(-1) || ["", ""];
+    return [swatch(colour(run.arm), run.arm), run.seed, id, run.status, step,
             value === "" ? "" : value.toPrecision(4)];
   }));
+}
+
+function timelineEntry(entry) {
+  const date = new Date(1000 * entry.time);
+  const time = element("time", "quiet", date.toTimeString().slice(0, 5));
+  time.title = date.toLocaleString();
+  const headline = element("span", entry.failed ? "bad" : "", entry.headline);
+  const text = element("pre", "");
+  const node = element("details", "entry", element("summary", "", time, element("b", "", entry.agent), headline), text);
+  node.classList.toggle("routine", entry.routine);
+  node.classList.toggle("user", entry.agent === "user");
+  node.ontoggle = async () => {
+    if (!node.open) return;
+    text.textContent = await fetch(`/entry/${entry.i}`).then((reply) => reply.text())
+      .catch(() => "The text could not be loaded.");
+  };
+  return node;
+}
+
+function showTimeline(study) {
+  update("timeline", study.timeline[0], () => []);  // another study has taken the folder
+  // Only new entries are added, so that open ones stay open.
+  const added = study.timeline.slice(byId("timeline").children.length);
+  byId("timeline").prepend(...added.map(timelineEntry).reverse());
+  byId("messages").hidden = !study.said.length;
+  update("said", study.said, () => study.said.map((message) => element("details", "entry",
+    element("summary", "", element("span", "", message.text), element("i", "quiet", message.answer ? "read" : "unread")),
+    element("pre", "", message.answer.replaceAll(" — ", "\n")))));
+  const findings = Object.entries(study.findings);
+  byId("checks").hidden = !findings.length;
+  setList("findings", findings.map(([gate, lines]) => `${gate}: ${lines.join("; ")}`));
 }
 
 function element(name, className, ...children) {
@@ -130,7 +253,7 @@ function showWinner() {
   const lines = [];
   if (best.n === 0) {
     lines.push(paragraph(`The baseline is the best so far: ${score}`));
-    lines.push(paragraph(loop.tries.length > 1 ? "No try has beaten it." : "Nothing has been tried yet."));
+    lines.push(paragraph(loop.tries.length > 1 ? "No valid try has beaten it." : "Nothing has been tried yet."));
   } else {
     const baseline = dataVersion(best.n) === dataVersion(0)
       ? `, from ${formatNumber(loop.tries[0].score)} at the baseline` : "";
@@ -144,9 +267,10 @@ function showWinner() {
     if (test) verdict = `Its test against ${nameTry(test.against)} did not confirm a gain.`;
     if (test && test.stale) verdict = "It has not been tested since the data changed.";
     if (isConfirmed) verdict = `Confirmed against ${nameTry(test.against)}, ${describeData(test)}.`;
+    if (test && !test.stale && test.difference != null) verdict += ` Difference in ${describeDifference(test)}.`;
     lines.push(paragraph(verdict));
   }
-  const winner = loop.tries.findLast((t) => t.confirmed);  // the try that `apply` takes
+  const winner = loop.tries.findLast((t) => t.confirmed && !t.retracted);  // the try that `apply` takes
   if (winner && loop.apply) {
     const subject = winner === best ? "it" : `the last confirmed one, try ${winner.n},`;
     lines.at(-1).append(` Take ${subject} with `, element("code", "", loop.apply));
@@ -154,15 +278,21 @@ function showWinner() {
   byId("winner").className = isConfirmed ? "card confirmed" : "card";
   byId("winner").replaceChildren(...lines);
   const warnings = loop.data_changes.map((change) =>
-    `The data changed before try ${change.n} (${shorten(change.inputs.join(", "), 200)}). `
+    `The data changed before try ${change.n} (${change.inputs.join(", ")}). `
     + "Scores before and after are not comparable.");
+  for (const t of loop.tries) {
+    if (t.jump && !t.retracted) warnings.push(`Try ${t.n} is flagged: ${t.jump}`);
+    if (t.retracted && t.retracted !== loop.tries[t.parent].retracted)
+      warnings.push(`Try ${t.n} is retracted, with all that builds on it: ${t.retracted}`);
+  }
   warnings.push(...loop.warnings.map(toSentence));
   byId("changes").replaceChildren(...warnings.map((text) => element("div", "card warning", text)));
 }
 
 function drawScores() {
-  const scores = loop.tries.map((t) => t.score).filter((score) => score !== null);
-  const kept = loop.tries.filter((t) => t.kept && t.score !== null).map((t) => t.score);
+  const valid = loop.tries.filter((t) => !t.retracted);
+  const scores = valid.map((t) => t.score).filter((score) => score !== null);
+  const kept = valid.filter((t) => t.kept && t.score !== null).map((t) => t.score);
   // One diverged try must not flatten the others, so it is drawn at the edge.
   const reach = 3 * (Math.max(...kept) - Math.min(...kept)) || Infinity;
   const near = scores.filter((s) => s >= Math.min(...kept) - reach && s <= Math.max(...kept) + reach);
@@ -188,7 +318,8 @@ function drawScores() {
   let path = "";
   let version = null;
   for (const t of loop.tries) {
-    const best = t.kept ? t : loop.tries[t.parent];
+    let best = t.kept ? t : loop.tries[t.parent];
+    while (best.retracted) best = loop.tries[best.parent];
     if (best.score === null || dataVersion(best.n) !== dataVersion(t.n)) {
       version = null;
       continue;
@@ -199,36 +330,42 @@ function drawScores() {
   shapes.push(svg("path", {d: path, class: "best good"}));
   for (const t of loop.tries) {
     const isOutside = t.score < low || t.score > high;
-    const mark = t.score === null
-      ? svg("text", {x: x(t.n), y: 198, "text-anchor": "middle", class: "bad"}, "✕")
+    const hasScore = t.score !== null && !t.retracted;
+    const mark = !hasScore
+      ? svg("text", {x: x(t.n), y: 198, "text-anchor": "middle", class: "bad"}, t.retracted ? "⊘" : "✕")
       : svg("circle", {cx: x(t.n), cy: y(t.score), r: t.n === loop.incumbent ? 7 : 4.5,
-                       class: t.kept ? "good" : ""});
+                       class: `${t.kept ? "good" : ""} ${t.jump ? "flagged" : ""}`});
     mark.append(svg("title", {}, `try ${t.n}: ${shorten(t.idea, 200)}`));
     mark.onclick = () => selectTry(t.n);
     shapes.push(mark);
-    if (t.score !== null && isOutside)
+    if (hasScore && isOutside)
       shapes.push(svg("text", {x: x(t.n) - 8, y: y(t.score) + 4, "text-anchor": "end"},
                       `${formatNumber(t.score, 3)} ${t.score > high ? "↑" : "↓"}`));
   }
+  byId("marks").hidden = !loop.tries.some((t) => t.retracted || t.jump);
   byId("goal").textContent = `${loop.metric}, ${loop.direction} is better`;
   byId("scores").replaceChildren(...shapes);
 }
 
-// Studies of release 0.3.0 record no data, and had no holdout.
-const describeData = (test) => test.data || "on fresh seeds, with the same data";
+// Studies of release 0.3.0 record no data.
+const describeData = (test) => test.data || "on fresh seeds";
+
+function describeDifference(test) {
+  const level = test.level ? `${formatNumber(100 * test.level, 4)} % ` : "";
+  const interval = test.interval.includes(null) ? ""
+    : `, ${level}interval ${test.interval.map(formatSigned).join(" to ")}`;
+  return `${loop.metric} ${formatSigned(test.difference)}${interval}`;
+}
 
 function describeTest(test) {
   const outcomes = {undecided: "no difference was shown", unstable: "a run diverged",
                     equivalent: "they are equivalent", [loop.direction]: "runs failed"};
-  const verdict = test.confirmed ? "confirmed" : `not confirmed, ${outcomes[test.found] || "it is worse"}`;
+  const isRetracted = [test.attempt, test.against].some((n) => loop.tries[n].retracted);
+  let verdict = test.confirmed ? "confirmed" : `not confirmed, ${outcomes[test.found] || "it is worse"}`;
+  if (isRetracted) verdict = "retracted";
   const lines = [paragraph(element("b", "", `Try ${test.attempt} against ${nameTry(test.against)}: ${verdict}`))];
-  if (test.difference != null) {
-    const level = test.level ? `${formatNumber(100 * test.level, 4)} % ` : "";
-    const interval = test.interval.includes(null) ? ""
-      : `, ${level}interval ${test.interval.map(formatSigned).join(" to ")}`;
-    lines.push(paragraph(`${loop.metric} ${formatSigned(test.difference)}${interval}, `
-                         + `p = ${formatNumber(test.p, 2)}`));
-  }
+  if (test.difference != null)
+    lines.push(paragraph(`${describeDifference(test)}, p = ${formatNumber(test.p, 2)}`));
   const design = [test.seeds && count(test.seeds, "seed"), test.rows && count(test.rows, "row"),
                   test.groups && count(test.groups, "group"),
                   test.holdout_uses && `use ${test.holdout_uses} of the holdout`,
@@ -236,7 +373,7 @@ function describeTest(test) {
   lines.push(element("p", "quiet", `Tested ${describeData(test)}: ${design.join(", ")}.`));
   lines.push(...(test.caveats || []).map((text) => element("p", "quiet", toSentence(text))));
   if (test.stale) lines.push(paragraph("The data has changed since."));
-  return element("div", test.confirmed && !test.stale ? "card confirmed" : "card", ...lines);
+  return element("div", test.confirmed && !test.stale && !isRetracted ? "card confirmed" : "card", ...lines);
 }
 
 function showTests() {
@@ -248,6 +385,8 @@ function showTests() {
 
 function describeResult(t) {
   if (t.n === 0) return element("span", "", "baseline");
+  if (t.retracted) return element("span", "bad", "retracted");
+  if (t.jump) return element("b", "flagged", `${t.kept ? "kept" : "discarded"}, flagged`);
   if (t.status !== "done") return element("span", "bad", t.status);
   if (t.n === loop.incumbent) return element("b", "good", "kept, best");
   return t.kept ? element("span", "good", "kept") : element("span", "quiet", "discarded");
@@ -278,6 +417,8 @@ function selectTry(n) {
   byId("selected").textContent = t.n ? `Try ${t.n}: change against ${nameTry(t.parent)}` : "The baseline";
   const lines = t.n ? [paragraph(t.idea)] : [];
   if (t.status !== "done") lines.push(element("p", "bad", `${t.status}: ${t.reason || "no score"}`));
+  if (t.retracted) lines.push(element("p", "bad", `Retracted: ${t.retracted}`));
+  if (t.jump) lines.push(element("p", "flagged", `Flagged: ${t.jump}`));
   lines.push(paragraph("Settings: ", ...t.settings.length ? formatCodes(t.settings) : ["unchanged"]));
   const inherited = t.overrides.filter((setting) => !t.settings.includes(setting));
   if (inherited.length) lines.push(paragraph("Inherited: ", ...formatCodes(inherited)));
@@ -310,7 +451,7 @@ async function showDiff(t) {
 }
 
 function showLoop(study) {
-  byId("loop").hidden = !study.loop;
+  for (const id of ["loop", "winner", "changes"]) byId(id).hidden = !study.loop;
   // Redrawing would drop the user's focus and text selection.
   if (JSON.stringify(study.loop) === JSON.stringify(loop)) return;
   loop = study.loop;
@@ -329,7 +470,7 @@ function showCurrentVerb(study) {
   if (runs.length && study.plan) {
     const arms = study.plan.arms.map((arm) => arm.name.replace(/^try/, "try "));
     const title = study.plan.comparisons.length
-      ? `Testing ${arms.join(" against ")}` : `Running ${arms[0]}: ${shorten(study.plan.why || "", 300)}`;
+      ? `Testing ${arms.join(" against ")}` : `Running ${arms[0]}: ${study.plan.why || ""}`;
     lines.push(paragraph(element("b", "", title)), ...runs.map((run) => {
       const [step, value] = run.points.at(-1) || [];
       const last = value === undefined ? "" : `: ${study.metric} ${formatNumber(value)} at step ${step}`;
@@ -360,11 +501,8 @@ function showPaper(study) {
 function render(study) {
   byId("question").textContent = study.question;
   document.title = `${study.state}: ${study.question}`;
-  const active = study.active && study.state === "running" ? `, active: ${study.active.agent}` : "";
-  const end = study.ending && study.state !== "running"
-    ? ` (${study.ending.status}, ${study.ending.code}): ${study.ending.why}` : "";
-  byId("state").textContent = study.state + active + end;
-  byId("box").hidden = byId("agents").hidden = study.led_by !== "agents";
+  byId("state").textContent = study.state;
+  for (const id of ["answer", "awaiting", "box", "agents"]) byId(id).hidden = study.led_by !== "agents";
   byId("progress").hidden = true;
   showLoop(study);
   showPaper(study);
@@ -375,31 +513,29 @@ function render(study) {
     showCurrentVerb(study);
     return;
   }
-  byId("usage").textContent = `${usage.requests} requests, ${usage.tokens_in + usage.tokens_out} `
-    + `tokens, ${usage.usd.toFixed(4)} USD, ${usage.wall.toFixed(0)} s, `
-    + `${(usage.disk / 1e6).toFixed(1)} MB`;
-  const turns = byId("turns"), below = turns.scrollHeight - turns.scrollTop - turns.clientHeight;
-  setList("turns", study.last);
-  if (below < 40) turns.scrollTop = turns.scrollHeight;
-  showExperiments(study);
-  setList("said", study.said.map((m) => `${m.text} — ${m.answer || "unread"}`));
-  setList("sessions", study.sessions.map((s) =>
-    `${s.agent}: ${s.task.slice(0, 120)} (${s.status || "active"}, ${s.turns} turns)`));
-  setList("findings", Object.entries(study.findings).map(([g, f]) => `${g}: ${f.join("; ")}`));
-  byId("waits").replaceChildren(...study.waits_for.map((target) => {
-    const item = document.createElement("li");
-    item.append(`approval needed for ${target} `);
-    for (const command of ["approve", "deny"]) {
-      const button = document.createElement("button");
-      button.textContent = command;
-      button.onclick = () => send(command, "", target);
-      item.append(button);
-    }
-    return item;
-  }));
+  const tokens = usage.tokens_in + usage.tokens_out;
+  const isWorking = study.active && study.state === "running" && !study.approvals.length;
+  byId("usage").textContent = [
+    isWorking && `${study.active.agent} is working`,
+    `led by ${study.model === "rule" ? "fixed rules" : study.model}`,
+    ...Object.entries(study.runs).map(([status, n]) => `${count(n, "run")} ${status}`),
+    count(usage.requests, "request"), tokens && `${tokens.toLocaleString("en")} tokens`,
+    usage.usd && `${formatNumber(usage.usd, 3)} USD`,
+    usage.wall < 120 ? `${usage.wall.toFixed(0)} s` : `${(usage.wall / 60).toFixed(0)} min`,
+    `${(usage.disk / 1e6).toFixed(1)} MB`,
+  ].filter(Boolean).map((text) => `· ${text}`).join(" ");
+  // These commands reach only a driver that is running.
+  for (const button of document.querySelectorAll("[data-command]"))
+    button.hidden = !["running", "paused"].includes(study.state);
+  showAnswer(study);
+  showAwaiting(study);
+  showMetric(study);
+  showTimeline(study);
 }
 
-async function send(command, text, target = "") {
+async function send(command, input, target = "") {
+  const text = input.value.trim();
+  if (command === "say" && !text) return;
   const reply = await fetch("/message", {
     method: "POST",
     headers: {"content-type": "application/json"},
@@ -407,15 +543,15 @@ async function send(command, text, target = "") {
   });
   byId("sent").textContent = reply.ok ? `sent: ${command} ${target} ${text}`
                                     : `not sent: ${await reply.text()}`;
-  if (reply.ok) byId("text").value = "";
+  if (reply.ok) input.value = "";
 }
 
 byId("box").addEventListener("submit", (event) => {
   event.preventDefault();
-  if (byId("text").value.trim()) send("say", byId("text").value.trim());
+  send("say", byId("text"));
 });
 for (const button of document.querySelectorAll("[data-command]"))
-  button.onclick = () => send(button.dataset.command, byId("text").value.trim());
+  button.onclick = () => send(button.dataset.command, byId("text"));
 
 const source = new EventSource("/events");
 source.onmessage = (event) => render(JSON.parse(event.data));

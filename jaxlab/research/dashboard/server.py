@@ -11,15 +11,16 @@ import math
 import secrets
 import shlex
 import threading
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, get_args
 
 from jaxlab.errors import UserError
 from jaxlab.research import study
-from jaxlab.research.dashboard import diffs, tries
+from jaxlab.research.dashboard import answers, diffs, timeline, tries
 from jaxlab.research.manager import interventions
 from jaxlab.research.statistics.attempts import list_attempts
-from jaxlab.research.storage.journal import JournalError, read_journal
+from jaxlab.research.storage.journal import Event, JournalError, read_journal
 from jaxlab.research.storage.state import fold_events
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.types import ToolError
@@ -81,6 +82,15 @@ def make_app(workspace: str, token: str) -> "Starlette":
         body = await asyncio.to_thread(diffs.describe_diff, ws, attempt, parent)
         return JSONResponse(body)
 
+    async def entry(request: Request) -> Response:
+        ws = Workspace(root.resolve())
+        try:
+            events = await asyncio.to_thread(read_journal, root / "journal.jsonl")
+            text = timeline.read_entry(ws, events, request.path_params["i"])
+        except (JournalError, IndexError):
+            return Response("there is no such entry", 404)
+        return Response(text.encode(errors="replace"), media_type="text/plain")
+
     async def paper(request: Request) -> Response:
         try:
             body = Workspace(root.resolve()).read_bytes("paper/paper.pdf")
@@ -118,6 +128,7 @@ def make_app(workspace: str, token: str) -> "Starlette":
         Route("/state", state),
         Route("/events", stream),
         Route("/diff/{n:int}", diff),
+        Route("/entry/{i:int}", entry),
         Route("/paper.pdf", paper),
         Route("/message", message, methods=["POST"]),
     ]
@@ -143,23 +154,35 @@ def dashboard_state(root: Path) -> dict[str, Any]:
     if status["led_by"] == "verbs":  # finished runs appear as tries and tests
         is_running = status["state"] == "running"
         recent_runs = [r for r in recent_runs if is_running and r[1] == "running"]
+    has_agents = status["led_by"] == "agents"
+    plans = answers.summarize_plans(ws, events) if has_agents else []
+    axes = {run: p["axis"] for p in plans for arm in p["arms"] for run in arm["runs"]}
     for metric in (plan["metric"] if plan else "eval/loss", "train/loss"):
-        curves = {run: read_curve(ws, run, metric) for run, _ in recent_runs}
+        curves = {
+            run: read_curve(ws, run, metric, axes.get(run, "step"))
+            for run, _ in recent_runs
+        }
         if any(len(points) > 1 for points in curves.values()):
             break  # otherwise no run has two evaluations yet
-    answers: dict[str, list[str]] = {}
+    replies: dict[str, list[str]] = {}
     for ack in (e.data for e in events if e.kind == "ack"):
-        answers.setdefault(ack["message"], []).append(ack["decision"])
+        replies.setdefault(ack["message"], []).append(ack["decision"])
     loop = tries.describe_loop(ws, events)
     if loop and status["led_by"] == "verbs":
         loop = loop | {"apply": shlex.join(["jaxlab", "research", "apply", str(root)])}
+    leaders = current.options.get("agent_models", {}).get("manager")
     pdf = root / "paper/paper.pdf"
     return status | {
+        "model": leaders[-1] if leaders else current.options.get("model"),
+        "plans": plans,
+        "approvals": _list_approvals(ws, events, status["waits_for"]),
+        "resume": shlex.join(["jaxlab", "research", "resume", str(root)]),
+        "timeline": timeline.list_entries(events) if has_agents else [],
         "loop": loop,
         "plan": plan,
         "metric": metric,
         "said": [
-            {"id": r.id, "text": r.text, "answer": " — ".join(answers.get(r.id, ()))}
+            {"id": r.id, "text": r.text, "answer": " — ".join(replies.get(r.id, ()))}
             for r in current.remarks
         ],
         "sessions": [
@@ -180,7 +203,22 @@ def dashboard_state(root: Path) -> dict[str, Any]:
     }
 
 
-def read_curve(ws: Workspace, run: str, metric: str) -> list[list[int | float]]:
+def _list_approvals(
+    ws: Workspace, events: Sequence[Event], targets: Sequence[str]
+) -> list[dict[str, str]]:
+    """Returns the open requests; "sent" is a decision that the driver has not read."""
+    if not targets:
+        return []
+    requests = {
+        e.data["target"]: e.data for e in events if e.kind == "approval_request"
+    }
+    sent = {m.target: m.command for m in interventions.unread_messages(ws)}
+    return [requests[target] | {"sent": sent.get(target, "")} for target in targets]
+
+
+def read_curve(
+    ws: Workspace, run: str, metric: str, axis: str = "step"
+) -> list[list[int | float]]:
     """Returns a run's subsampled (step, value) points, skipping malformed lines."""
     points = []
     with contextlib.suppress(ToolError):
@@ -188,6 +226,7 @@ def read_curve(ws: Workspace, run: str, metric: str) -> list[list[int | float]]:
             with contextlib.suppress(ValueError, TypeError, KeyError, RecursionError):
                 row = json.loads(line)
                 if math.isfinite(value := row[metric]):  # JSON has no NaN or infinity
-                    points.append([row["step"], value])
+                    x = len(points) + 1 if axis == "evaluation" else row[axis]
+                    points.append([x, value])
     stride = max(len(points) // CURVE_POINTS, 1)
     return points[::stride]

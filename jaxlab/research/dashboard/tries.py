@@ -7,12 +7,11 @@ import math
 from collections.abc import Sequence
 from typing import Any
 
-from jaxlab.research import improvement
 from jaxlab.research.experimentation import preregistration
 from jaxlab.research.experimentation.program_inputs import read_hashes
 from jaxlab.research.review import old_scores
 from jaxlab.research.statistics import alpha_spending, analysis
-from jaxlab.research.statistics.attempts import Attempt, fold_attempts
+from jaxlab.research.statistics.attempts import Attempt, find_incumbent, fold_attempts
 from jaxlab.research.storage.journal import Event, read_journal
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.stored_plan import StoredPlan
@@ -25,7 +24,7 @@ def describe_loop(ws: Workspace, events: Sequence[Event]) -> Json | None:
     """Returns a study's loop as JSON; None if it has no baseline yet."""
     if not any(event.kind == "try" for event in events):
         return None
-    kinds = "plan", "amendment", "look", "try", "confirm", "data_change"
+    kinds = "plan", "amendment", "look", "try", "confirm", "data_change", "retract"
     last = next(event for event in reversed(events) if event.kind in kinds)
     return _describe_until(ws, last.i, last.hash)
 
@@ -44,7 +43,7 @@ def _describe_until(ws: Workspace, index: int, hash: str) -> Json:
     loop = {
         "metric": goal["metric"],
         "direction": goal["direction"],
-        "incumbent": improvement.select_try(attempts, None).n,
+        "incumbent": find_incumbent(attempts).n,
         "tries": [_describe_try(attempt) for attempt in attempts],
         "tests": [
             test.data | {"stale": any(change.i > test.i for change in changes)}

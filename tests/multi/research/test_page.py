@@ -2,6 +2,7 @@
 
 import http.client
 import json
+import shutil
 import subprocess
 import sys
 import tarfile
@@ -14,7 +15,9 @@ import pytest
 
 from jaxlab.commands.research import main
 from jaxlab.research import verbs
+from jaxlab.research.manager.interventions import unread_messages
 from jaxlab.research.storage.journal import open_journal, read_journal
+from jaxlab.research.storage.workspace import open_workspace
 from jaxlab.research.types import GateResult
 from tests.research.support.runs import edit
 from tests.research.support.study import repository
@@ -77,6 +80,7 @@ def test_dashboard_shows_and_steers_a_study(tmp_path, folder):
             )
             thread.start()
             tab.wait_for("document.title.startsWith('running: train: a')")
+            tab.get("document.getElementById('recent').open = true")
             tab.wait_for(
                 "document.getElementById('runs').innerText.includes('a\\trunning')"
             )
@@ -93,9 +97,9 @@ def test_dashboard_shows_and_steers_a_study(tmp_path, folder):
                 "document.getElementById('say').click()"
             )
             tab.wait_for(
-                "document.getElementById('said').innerText.includes('decided')"
+                "document.getElementById('said').textContent.includes('decided')"
             )
-            messages = tab.get("document.getElementById('said').innerText")
+            messages = tab.get("document.getElementById('said').textContent")
             assert hostile in messages and "read it and decided: train(" in messages
             assert tab.get("document.images.length") == 0
             release_runs(folder, "a", "d")
@@ -127,6 +131,7 @@ def test_unauthorized_and_invalid_requests_are_rejected(folder):
             "/state",
             "/events",
             "/diff/0",
+            "/entry/0",
             "/paper.pdf",
             "/?token=x",
             "/state?token=",
@@ -142,6 +147,7 @@ def test_unauthorized_and_invalid_requests_are_rejected(folder):
             "/%2e%2e/secret",
             "/journal.jsonl",
             "/diff/0",
+            "/entry/9999",
             "/notes/x",
         ):
             assert http_request(url, f"{path}?token={token}")[0] == 404, path
@@ -238,7 +244,7 @@ def test_dashboard_follows_a_study_led_by_verbs(tmp_path, folder, monkeypatch, c
         assert tab.get("document.querySelectorAll('#scores circle').length") == 4
         card = wait_for_text(tab, "tests", "Try 4 against the baseline: confirmed")
         assert "97.5 % interval {:.3g} to {:.3g}".format(*test["interval"]) in card
-        assert "with the same data: 3 seeds" in card
+        assert f"Tested {test['data']}: 3 seeds" in card
         wait_for_text(tab, "alpha", "Alpha left: 0.05 of 0.05")
         # The diff is against the parent, although the stored patch is cumulative.
         assert "-OFFSET = 2\n" in wait_for_text(tab, "diff", f"+OFFSET = 1  # {MARKUP}")
@@ -263,6 +269,21 @@ def test_dashboard_follows_a_study_led_by_verbs(tmp_path, folder, monkeypatch, c
         with open_journal(folder / "journal.jsonl") as journal:
             journal.append("external", "run_start", run="x", arm="try7", seed=1)
         wait_for_text(tab, "current", "left 1 run unfinished")
+
+        with open_journal(folder / "journal.jsonl") as journal:
+            last = [e.data for e in journal.events if e.kind == "try"][-1]
+            plan = json.loads((folder / f"plans/{last['plan']}.json").read_text())
+            for table in plan["runs"], plan["resolved"]:
+                table["try7"] = table["try6"]
+            (folder / f"plans/{last['plan']}.json").write_text(json.dumps(plan))
+            journal.append("external", "try", **last | {"n": 7, "jump": "too good"})
+            wait_for_text(tab, "changes", "Try 7 is flagged: too good")
+            wait_for_text(tab, "tries", "kept, flagged")
+            journal.append("external", "retract", n=4, reason=MARKUP)
+        assert "flagged: too good" not in wait_for_text(tab, "changes", MARKUP)
+        assert "apply" not in wait_for_text(tab, "winner", "Try 1 is the best")
+        assert wait_for_text(tab, "tries", "retracted").count("retracted") == 4
+        wait_for_text(tab, "tests", "Try 4 against the baseline: retracted")
     main(["status", str(folder)])
     status = capsys.readouterr().out
     assert "\nidle, " in status and "1 unfinished" in status and "USD" not in status
@@ -272,7 +293,7 @@ def test_dashboard_follows_a_study_led_by_verbs(tmp_path, folder, monkeypatch, c
 @pytest.mark.slow
 @needs_browser
 @pytest.mark.parametrize(
-    "sample, data", [("v3/verbs_study", "the same data"), ("v4/git_study", "holdout")]
+    "sample, data", [("v3/verbs_study", "fresh seeds:"), ("v4/git_study", "holdout")]
 )
 def test_dashboard_shows_the_studies_of_earlier_releases(tmp_path, sample, data):
     with tarfile.open(ROOT / f"tests/promises/{sample}.tar.xz") as archive:
@@ -286,3 +307,43 @@ def test_dashboard_shows_the_studies_of_earlier_releases(tmp_path, sample, data)
         assert tab.get("document.title") == "idle: Lower the loss"
         assert tab.get("document.querySelector('#paper iframe').checkVisibility()")
     assert read_files(folder) == before
+
+
+@pytest.mark.slow
+@needs_browser
+def test_dashboard_leads_with_the_answer_and_what_awaits_the_user(tmp_path, folder):
+    shutil.copytree(ROOT / "examples/model_led_study/study", folder)
+    question = f"{'Which width? ' * 99}{MARKUP}"
+    request = {"target": "plan-4", "what": "run_plan(plan=4)", "shown": MARKUP}
+    with (
+        serve_dashboard(folder) as url,
+        closing(Tab(url, tmp_path / "profile")) as tab,
+        open_journal(folder / "journal.jsonl") as journal,
+    ):
+        wait_for_text(tab, "answers", "“average” has a lower (better) loss than “last”")
+        assert tab.get("document.querySelectorAll('#arms b').length") == 3
+        assert tab.get("document.getElementById('awaiting').hidden")
+
+        journal.append("manager", "question", text=question)
+        assert MARKUP not in wait_for_text(tab, "timeline", "Question: Which width?")
+        tab.get("document.querySelector('#timeline summary').click()")
+        wait_for_text(tab, "timeline", question)
+        journal.append("driver", "approval_request", **request)
+        wait_for_text(tab, "waits", f"run_plan(plan=4)?\n\n{MARKUP}")
+        tab.get("document.querySelector('#waits input').value = 'Too costly.'")
+        # A new event neither closes an entry nor clears what the user has typed.
+        journal.append("manager", "note", text="Later.")
+        assert question in wait_for_text(tab, "timeline", "Note: Later.")
+        tab.get("document.querySelector('#waits .deny').click()")
+        wait_for_text(tab, "waits", "You sent: deny")
+        (sent,) = unread_messages(open_workspace(folder))
+        assert (sent.command, sent.target, sent.text) == (
+            "deny",
+            "plan-4",
+            "Too costly.",
+        )
+
+        assert tab.get("document.getElementById('injected') === null")
+        size = {"width": 360, "height": 700, "deviceScaleFactor": 1}
+        tab.call("Emulation.setDeviceMetricsOverride", mobile=False, **size)
+        assert tab.get("document.documentElement.scrollWidth") <= 360
