@@ -263,13 +263,15 @@ def check_pdf(workspace: Workspace, events: Events) -> Iterator[str]:
     if not body.startswith(b"%PDF-"):
         yield "paper.pdf is no PDF"
     text = "".join(c.text for c in pdf.read_chars(body))
+    text = text.replace("\x02", "-")  # PDFium's form of a hyphen that ends a line
     if len(text) < 500:
         yield f"paper.pdf has {len(text)} letters"
     if not select_format(workspace).HAS_FREE_TEXT and (
         "??" in text or "\ufffd" in text
     ):
         yield "paper.pdf has open references or letters without a font"
-    options = events[0].data.get("options", {}) if events else {}
+    # A resumption may add a model.
+    options = fold_events(e for e in events if e.kind in ("study", "resume")).options
     footer = build_pdf.authorship_footer(options)
     if workspace.read_json(build_pdf.BUILD_INFO_PATH)["footer"] != footer:
         yield "the footer does not say who wrote the paper"
