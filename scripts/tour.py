@@ -61,7 +61,7 @@ def compare_gossip(steps: int) -> Iterator[str]:
 
 
 def kill_rank(steps: int) -> Iterator[str]:
-    """Kills rank 1 of a supervised job halfway, after it has saved a checkpoint."""
+    """Kills rank 1 of a supervised job, after it has saved a checkpoint."""
     supervise = "-m jaxlab supervise --local 2 --".split()
     flags = f"gpt_tiny --steps {steps} --checkpoint.every {steps // 10} --out job"
     flags += " --sample.tokens 0"
@@ -69,12 +69,12 @@ def kill_rank(steps: int) -> Iterator[str]:
     with launch("job", *supervise, sys.executable, *TRAIN, *flags.split()) as job:
         while job.poll() is None:
             ranks = json.loads(status.read_text())["ranks"] if status.exists() else []
-            if len(ranks) == 2 and ranks[1]["step"] >= steps // 2:
+            if len(ranks) == 2 and ranks[1]["step"] >= steps // 3:
                 os.kill(ranks[1]["pid"], signal.SIGKILL)
                 yield f"killed rank 1 after step {ranks[1]['step']}"
                 break
             time.sleep(0.1)
-    yield from search_log("job", r"(?:\[diagnosis\]|resum\w+ |\[done\]).*")
+    yield from search_log("job", r"(?:\[diagnosis\]|restored from|\[done\]).*")
 
 
 def run_example(name: str, pattern: str) -> Iterator[str]:
@@ -99,7 +99,7 @@ def main() -> None:
         "T3: rings in place of collectives": run_example(
             "overlap_mlp", r".*are overlapped.*|largest difference.*"
         ),
-        "C4: a killed rank": kill_rank(200),
+        "C4: a killed rank": kill_rank(150),
         "DART: an agent learns to click": run_example(
             "custom_gui_env", r"held-out success.*"
         ),

@@ -126,7 +126,9 @@ def test_tour_shows_the_five_methods(tmp_path):
     parallel = parse_numbers("gpt_dp: held-out loss {}, {} MB", output)
     assert max(gossip[0], parallel[0]) < 5 and 10 * gossip[1] < parallel[1]
     assert parse_numbers("difference from the baseline: {}", output)[0] < 1e-5
-    assert re.search(r"(?s)\[diagnosis\] CRASH rank 1.*resum.*\[done\]", output), output
+    assert re.search(r"(?s)\[diagnosis\] CRASH rank 1.*restored.*\[done\]", output), (
+        output
+    )
     assert parse_numbers("held-out success, policy: {}", output)[0] > 0.8
     assert "all recomputed values match" in output
     (events,) = tmp_path.glob("runs/tour/*/summary/**/events.out.*")
