@@ -67,11 +67,11 @@ function drawCurves(id, runs, colour) {
   const all = drawn.flatMap(([, r]) => r.points);
   const span = (k) => [Math.min(...all.map((p) => p[k])), Math.max(...all.map((p) => p[k]))];
   const [[x0, x1], [y0, y1]] = all.length ? [span(0), span(1)] : [[0, 1], [0, 1]];
-  const x = (step) => 45 + 545 * (step - x0) / (x1 - x0 || 1);
+  const x = (step) => 45 + 525 * (step - x0) / (x1 - x0 || 1);
   const y = (value) => 235 - 225 * (value - y0) / (y1 - y0 || 1);
   const grid = all.length ? [
     ...ticks(y0, y1).flatMap((v) => [
-      svg("line", {x1: 45, x2: 590, y1: y(v), y2: y(v), class: "grid"}),
+      svg("line", {x1: 45, x2: 570, y1: y(v), y2: y(v), class: "grid"}),
       svg("text", {x: 40, y: y(v) + 4, "text-anchor": "end"}, v)]),
     ...ticks(x0, x1).map((v) => svg("text", {x: x(v), y: 253, "text-anchor": "middle"}, v)),
   ] : [];
@@ -116,12 +116,13 @@ function replyForm(prompt, labels, target = "") {
 
 function showAwaiting(study) {
   const card = (title, ...rest) => element("div", "card warning", paragraph(element("b", "", title)), ...rest);
-  const questions = study.questions || [];
+  const questions = study.questions;
   const isStopped = ["ended", "dead"].includes(study.state);
   const unread = isStopped ? study.messages.waiting : 0;
   update("waits", [study.approvals, questions, study.state, unread], () => {
     const cards = study.approvals.map((request) => card(
-      `Approve ${request.what}?`, element("pre", "", request.shown || ""),
+      `Approve ${/^plan-\d{1,6}$/.test(request.target) ? request.target.replace("-", " ") : request.what}?`,
+      element("pre", "", request.shown || ""),
       request.sent ? paragraph(`You sent: ${request.sent}.`)
         : replyForm("A reason or advice (optional)", {approve: "Approve", deny: "Deny"}, request.target)));
     cards.push(...questions.map((question) => card(

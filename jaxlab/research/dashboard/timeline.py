@@ -88,6 +88,8 @@ def _format_headline(event: Event) -> str | None:
         case "look":
             verdicts = [f"{name} is {found}" for name, found in data["found"].items()]
             return f"Analyzed plan {data['plan']}: {', '.join(verdicts) or 'no tests'}"
+        case "approval_request":
+            return f"Asked you to approve {data['what']}"
         case "retract":
             return f"Retracted try {data['n']}: {data['reason']}"
         case "tool_end":

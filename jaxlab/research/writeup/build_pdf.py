@@ -24,7 +24,14 @@ from jaxlab.research.stored_plan import Plans
 from jaxlab.research.study_format import StudyFormat, read_format
 from jaxlab.research.tool import Context, Result, tool
 from jaxlab.research.types import Ref, ToolError
-from jaxlab.research.writeup import caveats, fonts, manuscript, rendered, templates
+from jaxlab.research.writeup import (
+    caveats,
+    descriptions,
+    fonts,
+    manuscript,
+    rendered,
+    templates,
+)
 from jaxlab.research.writeup.formats import select_format
 from jaxlab.research.writeup.manuscript import (
     BUILD_INFO_PATH,
@@ -185,8 +192,9 @@ def draft_section(
     if plan in withdrawn:
         raise ToolError(f"plan {plan} has a retracted try; describe another")
     plans = {n: body for n, body in plans.items() if n not in withdrawn}
-    if plan is None and context.format.states_only_known:
-        plans = _omit_unstarted(context.workspace, plans)
+    if context.format.states_only_known:
+        denied = descriptions.find_denied_plans(context.events()) - {plan}
+        plans = {n: p for n, p in plans.items() if n not in denied}
     untested = plans and not any(p["comparisons"] for p in plans.values())
     if plan is None and untested and context.workspace.format.reports_pilots:
         ran = [
@@ -202,12 +210,6 @@ def draft_section(
         result = write_section(context, draft["title"], draft["blocks"])
         return Result(result.value, (*refs, *result.refs))
     return {"findings": [], "empty": True} if place else Result(draft, refs)
-
-
-def _omit_unstarted(workspace: Workspace, plans: Plans) -> Plans:
-    """Omits the plans without any run, such as denied ones, if a test has run."""
-    ran = {n: p for n, p in plans.items() if history.finished_runs(workspace, {n: p})}
-    return ran if any(plan["comparisons"] for plan in ran.values()) else plans
 
 
 @tool("idempotent")

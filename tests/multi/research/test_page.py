@@ -329,7 +329,7 @@ def test_dashboard_leads_with_the_answer_and_what_awaits_the_user(tmp_path, fold
         tab.get("document.querySelector('#timeline summary').click()")
         wait_for_text(tab, "timeline", question)
         journal.append("driver", "approval_request", **request)
-        wait_for_text(tab, "waits", f"run_plan(plan=4)?\n\n{MARKUP}")
+        wait_for_text(tab, "waits", f"Approve plan 4?\n\n{MARKUP}")
         tab.get("document.querySelector('#waits input').value = 'Too costly.'")
         # A new event neither closes an entry nor clears what the user has typed.
         journal.append("manager", "note", text="Later.")
@@ -342,6 +342,12 @@ def test_dashboard_leads_with_the_answer_and_what_awaits_the_user(tmp_path, fold
             "plan-4",
             "Too costly.",
         )
+
+        wait_for_text(tab, "waits", question)
+        tab.get("document.querySelector('#waits input').value = '64'")
+        tab.get("document.querySelector('#waits .say').click()")
+        wait_for_text(tab, "sent", "64")
+        assert unread_messages(open_workspace(folder))[-1].text == "64"
 
         assert tab.get("document.getElementById('injected') === null")
         size = {"width": 360, "height": 700, "deviceScaleFactor": 1}

@@ -3,6 +3,7 @@
 import dataclasses
 import json
 
+import numpy as np
 import pytest
 
 from jaxlab.research.statistics.attempts import Attempt
@@ -33,7 +34,7 @@ def store_pilot(workspace, arms, counter="step"):
         ]
         text = "".join(json.dumps(row) + "\n" for row in rows)
         workspace.write_text(f"runs/{arm}/metrics.jsonl", text)
-    return plan
+    return workspace.read_json("plans/1.json")
 
 
 @pytest.fixture
@@ -77,6 +78,6 @@ def test_retracted_try_is_marked_and_is_never_the_incumbent(context):
     axes = Figure().subplots()
     figures._draw_progress(axes, figures.figure_data(context.workspace, "progress")[1])
     lines = {line.get_label(): line for line in axes.lines}
-    assert list(lines["incumbent"].get_ydata()) == [3, 3, 3, 2]
-    assert list(lines["retracted"].get_xdata()) == [1, 2]
-    assert list(lines["flagged jump"].get_xdata()) == [3]
+    assert list(np.ravel(lines["incumbent"].get_ydata())) == [3, 3, 3, 2]
+    assert list(np.ravel(lines["retracted"].get_xdata())) == [1, 2]
+    assert list(np.ravel(lines["flagged jump"].get_xdata())) == [3]

@@ -8,13 +8,14 @@ from jaxlab import research
 from jaxlab.research.manager.rule_model import Action, make_policy
 from jaxlab.research.review.verify import verify
 from jaxlab.research.statistics import hypothesis_tests
-from jaxlab.research.writeup import build_pdf, figures, rendered
+from jaxlab.research.writeup import build_pdf, descriptions, figures, rendered
 from jaxlab.research.writeup.markdown import render
 from tests.research.support import scripted
 from tests.research.support.runs import assert_verifies, events_of, text_of
 from tests.research.support.server import fake_server, policy_handler
 from tests.research.support.study import repository, study
 
+MODEL = "openai:small" + "-and-long" * 14  # the footer wraps at a hyphen
 PROGRAM = """awk -v x=$1 -v seed=$2 'BEGIN {
   for (i = 1; i < 5; i++)
     print "step", 500 * i, "| loss", 1 / i + x + sin(seed + x) / 99
@@ -97,6 +98,18 @@ def test_verify_has_the_hashes_that_the_model_lacks(tmp_path):
     assert "figures/a.svg was changed" in verify(tmp_path).findings[0]
 
 
+def test_denied_plan_is_no_result_unless_it_had_started(tmp_path):
+    with study(tmp_path) as context:
+        for n in 1, 2, 3:
+            context.record("plan", n=n)
+        context.start_run("a", plan=2)
+        for target in "plan-1", "plan-2":
+            context.record(
+                "human", message=target, command="deny", text="", target=target
+            )
+        assert descriptions.find_denied_plans(context.events()) == {1}
+
+
 def test_footer_names_every_model():
     models = {"manager": ["rule", "x:a"], "writer": ["x:b"]}
     footer = build_pdf.authorship_footer({"protocol": 4, "agent_models": models})
@@ -111,7 +124,7 @@ def test_study_replays_with_other_renderers_and_rounding(tmp_path, monkeypatch):
     config = str(project / "fit.toml")
     first = tmp_path / "first"
     with fake_server(policy_handler(make_policy(make_rules(config)))) as (url, _):
-        model = research.ModelOptions("openai:small", url, window=200_000, images="no")
+        model = research.ModelOptions(MODEL, url, window=200_000, images="no")
         options = {"configs": [config], "parallel": 2}
         assert research.run("Which eps?", first, model=model, options=options).code == 0
     ends = [e.data for e in events_of(first) if e.kind == "tool_end"]
@@ -121,7 +134,7 @@ def test_study_replays_with_other_renderers_and_rounding(tmp_path, monkeypatch):
     assert "'Guo et al. (2017)' is typed" in results["paper"]["problems"][0]
     assert "\na,2000,3," in (first / "figures/curves-p2.csv").read_text()
     text = text_of(first / "paper/paper.pdf")
-    assert "by the language model openai:small." in text and "same data" not in text
+    assert "by the language model openai:small-" in text and "same data" not in text
 
     decide = hypothesis_tests.decide
 
