@@ -230,11 +230,9 @@ def _check_no_rejected_edit(
     attempts = fold_attempts(context.events())
     base = improvement.select_try(attempts, parent)
     last = attempts[-1]
-    if (last.idea, last.patch) == (
-        " ".join(idea.split()),
-        patch,
-    ) and not last.retracted:
-        return  # a repeated call
+    is_repeat = (last.idea, last.patch) == (" ".join(idea.split()), patch)
+    if is_repeat and not last.retracted:
+        return
     edits = Edits(context, find_root(context))
     if rejected := edits.find_rejected(base, patch):
         undo = edits.prepare_undo(rejected, base)

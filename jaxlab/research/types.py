@@ -40,6 +40,8 @@ Tools write these with `Context.record`:
 | try | n, plan, arm, parent, idea, settings, files, overrides, status, value, kept |
 | confirm | plan, attempt, against, found, confirmed; data, holdout_uses |
 | retract | n, reason |
+| program | files (the hashes of a program that agents wrote) |
+| rendered | refs (with hashes), or call and layout; see `writeup.rendered` |
 """
 
 import dataclasses

@@ -55,7 +55,7 @@ def is_tracked(context: Context) -> bool:
 def read_environment(context: Context, plan: Resolution) -> dict[str, str]:
     """Returns each library's version and each variable's hash, as a run gets them."""
     arms = plan["resolved"].values()
-    executables = {pair for arm in arms for pair in _iter_executables(context, arm)}
+    executables = {pair for arm in arms for pair in _iter_executables(arm)}
     versions: dict[str, set[str]] = {}
     for executable, project in executables:
         for name, version in libraries.iter_versions(executable, project):
@@ -64,9 +64,7 @@ def read_environment(context: Context, plan: Resolution) -> dict[str, str]:
     return joined | _hash_variables(context.options)
 
 
-def _iter_executables(
-    context: Context, arm: Mapping[str, Any]
-) -> Iterator[tuple[Path, Path]]:
+def _iter_executables(arm: Mapping[str, Any]) -> Iterator[tuple[Path, Path]]:
     """Yields each executable of a resolved arm, with the root of its project."""
     if "program" not in arm:
         yield Path(sys.executable), Path(arm.get("snapshot", {}).get("root", PACKAGE))
@@ -74,9 +72,7 @@ def _iter_executables(
     program = arm["program"]
     for words in filter(None, map(program.get, ("words", "score", "holdout"))):
         root, folder = locate_project(arm)
-        is_own = is_led_by_user(context.options)
-        if not is_own and root.is_relative_to(context.workspace.root):
-            # Agents wrote this program, so nothing that it names may run unsandboxed.
+        if "written" in arm:  # the sandbox has only jaxlab's interpreter
             yield Path(sys.executable), root
             return
         folders = [folder / program["cwd"], folder, root]

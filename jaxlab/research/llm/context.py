@@ -297,6 +297,10 @@ def build_digest(
 
 def _summarize_try(attempt: Attempt, idea_chars: int) -> str:
     verdict = "kept" if attempt.kept else "discarded"
+    if attempt.retracted:
+        verdict = "retracted"
+    elif attempt.jump:
+        verdict += ", flagged"
     if attempt.confirmed is not None:
         verdict += ", confirmed" if attempt.confirmed else ", not confirmed"
     score = attempt.status if attempt.score is None else f"{attempt.score:.6g}"

@@ -67,10 +67,15 @@ def format_for_approval(
 
 
 def format_patches(workspace: Workspace, plan: StoredPlan) -> Iterator[str]:
-    """Yields the full diff of each patched arm, under a line that names it."""
+    """Yields the full diff of each patch, under the names of the arms that run it."""
+    headers: dict[str, str] = {}
     for arm in _patched_arms(plan):
         path = f"patches/{plan['resolved'][arm]['change']['patch']}.patch"
-        yield f"arm {arm} runs the code with {path}:\n{workspace.read_text(path)}"
+        headers[path] = (
+            headers.get(path, "") + f"arm {arm} runs the code with {path}:\n"
+        )
+    for path, header in headers.items():
+        yield header + workspace.read_text(path)
 
 
 def _prefix_lines(sign: str, text: str) -> str:

@@ -11,6 +11,7 @@ from typing import Any
 
 from jaxlab.research.statistics import analysis, attempts, grouped, history, row_scores
 from jaxlab.research.storage.journal import read_journal
+from jaxlab.research.storage.state import fold_events
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.stored_plan import Plans
 from jaxlab.research.study_format import StudyFormat
@@ -23,6 +24,7 @@ from jaxlab.research.writeup import (
     tables,
 )
 from jaxlab.research.writeup.manuscript import Facts
+from jaxlab.research.writeup.markdown.program import describe_program
 from jaxlab.research.writeup.markdown.syntax import escape, fence, format_block
 from jaxlab.research.writeup.old_wording import reword
 
@@ -59,6 +61,7 @@ def format_appendix(workspace: Workspace, ledger: Facts, shown: Collection[str])
         blocks += ["### Tests", format_block({"items": tests})]
     if items := disclosures.required_disclosures(workspace):
         blocks += ["### History", format_block({"items": items})]
+    blocks += describe_program(workspace)
     blocks += _patches(workspace, others)
     for name, code in scripts.load_scripts(workspace).items():
         blocks += [f"### Script {escape(name)}", fence(code, "python")]
@@ -180,6 +183,7 @@ def _arms_table(
     study_format = workspace.format
     metrics = list(dict.fromkeys(escape(plan["metric"]) for plan in plans.values()))
     withdrawn = caveats.read_retractions(workspace).by_plan
+    denied = fold_events(read_journal(workspace.root / "journal.jsonl")).denied_plans
     rows = []
     for n, plan in plans.items():
         label = f"{n}, {plan['stage']}"
@@ -187,6 +191,8 @@ def _arms_table(
             label += ", holdout"
         if history.amendment_of(all_plans, n):
             label += ", amended"
+        if n in denied and study_format.approves_each_plan:
+            label += ", denied"
         if n in withdrawn:
             label += ", withdrawn"
         if len(metrics) > 1:

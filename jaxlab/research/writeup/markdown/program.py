@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from jaxlab.research.experimentation.written_program import FROZEN_FILES
 from jaxlab.research.patching import patches
 from jaxlab.research.storage.journal import read_journal
+from jaxlab.research.storage.state import fold_events
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.writeup.markdown.syntax import escape, fence
 
@@ -18,7 +19,8 @@ def describe_program(workspace: Workspace) -> Iterator[str]:
     if not versions:
         return
     agent = versions[-1].agent
-    model = events[0].data["options"].get("model", "rule")
+    options = fold_events(events[: versions[-1].i]).options
+    model = " or ".join(options["agent_models"][agent])  # a resume may have changed it
     text = (
         f"The study's agent “{agent}” ({model}) wrote the program, its task and its "
         "scorer, so the measurement is not independent of the authors. The task and "
