@@ -349,8 +349,7 @@ def candidate_compactions(session: Session) -> list[Compaction]:
     recent_ids = _call_ids(session.entries[digest_end:])
     old_ids = frozenset(ids - recent_ids)
     all_ids = frozenset(ids)
-    results = [e for e in session.entries if isinstance(e, Outcome)]
-    image_ids = frozenset(e.call.id for e in results if images.is_image(e.result))
+    image_ids = _image_ids(session)
     candidates = [
         Compaction(session.digest_end, session.offload | image_ids - recent_ids),
         Compaction(session.digest_end, session.offload | image_ids),
@@ -360,6 +359,11 @@ def candidate_compactions(session: Session) -> list[Compaction]:
     ]
     candidates += [Compaction(start, all_ids) for start in recent[1:]]
     return candidates
+
+
+def _image_ids(session: Session) -> frozenset[str]:
+    results = [e for e in session.entries if isinstance(e, Outcome)]
+    return frozenset(e.call.id for e in results if images.is_image(e.result))
 
 
 def _call_ids(entries: Sequence[Entry]) -> set[str]:
@@ -428,6 +432,11 @@ def choose_lasting_compaction(
         return choose_compaction(session, size, window)
     if size(current) <= smallest + COMPACT_ABOVE * room:
         return None
+    # An image is cheap to request again, so dropping only images may free less.
+    seen_images = _image_ids(session) - unread
+    without_images = Compaction(session.digest_end, session.offload | seen_images)
+    if size(without_images) <= smallest + COMPACT_TO * room:
+        return without_images
     return next(c for c in sparing if sizes[c] <= smallest + KEPT_FRACTION * room)
 
 
