@@ -11,7 +11,6 @@ from typing import Any
 
 from jaxlab.research.statistics import analysis, attempts, grouped, history, row_scores
 from jaxlab.research.storage.journal import read_journal
-from jaxlab.research.storage.state import fold_events
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.stored_plan import Plans
 from jaxlab.research.study_format import StudyFormat
@@ -183,7 +182,9 @@ def _arms_table(
     study_format = workspace.format
     metrics = list(dict.fromkeys(escape(plan["metric"]) for plan in plans.values()))
     withdrawn = caveats.read_retractions(workspace).by_plan
-    denied = fold_events(read_journal(workspace.root / "journal.jsonl")).denied_plans
+    denied = descriptions.find_denied_plans(
+        read_journal(workspace.root / "journal.jsonl")
+    )
     rows = []
     for n, plan in plans.items():
         label = f"{n}, {plan['stage']}"
