@@ -205,14 +205,14 @@ class Driver:
         while session.status is None or session.pending():
             self._inbox.process_messages()
             for call in session.pending():
-                self._recording.check_stop(self.journal.events)
+                self._recording.check_stop(self.journal.events, self.ws, self._append)
                 self._run_call(session, spec, call)
                 self._inbox.process_messages()
             if session.status is None:
-                self._recording.check_stop(self.journal.events)
+                self._recording.check_stop(self.journal.events, self.ws, self._append)
                 self._check_stuck(session, spec)
             if session.status is None:
-                self._recording.check_stop(self.journal.events)
+                self._recording.check_stop(self.journal.events, self.ws, self._append)
                 self._check_limits(between_turns=True)
                 self._run_turn(session, spec)
 
@@ -331,7 +331,8 @@ class Driver:
         if call.id in self._recording.rejected:
             return record("error", None)  # replaced by the recorded outcome
         if call.id in self._recording.skipped:
-            self._recording.copy_effects(call.id, self.ws, self._append)
+            effects = self._recording.skipped[call.id]
+            self._recording.copy_effects(effects, self.ws, self._append)
             return record("ok", None)  # likewise
         tool_context = self._context(spec.name, call.id)
         if admission:

@@ -5,6 +5,7 @@ files which a replay lacks. All other results are computed again; where they dif
 by rounding errors, the model receives the recorded digits.
 """
 
+import collections
 import json
 import math
 from collections.abc import Callable, Mapping, Sequence
@@ -55,6 +56,8 @@ class Recording:
         self.unstarted: set[str] = set()
         """Those of them that were denied, held or invalid."""
         self._stop: tuple[int, str] | None = None
+        self._effects_before_stop: list[Event] = []
+        self._starts: collections.Counter[str] = collections.Counter()
         self._results: dict[str, Any] = {}
         self._interventions: list[tuple[int, Event]] = []
         if "recorded" in options and read_format(options).replays_interventions:
@@ -87,6 +90,7 @@ class Recording:
                 self.compactions[session.id, session.turns] = compaction
             elif event.kind == "tool_start":
                 call = data["call"]
+                self._starts[call] += 1
                 if data["tool"] == "delegate":  # even if the study ended during it
                     self.settled.add(call)
             elif event.kind == "tool_end":
@@ -98,6 +102,8 @@ class Recording:
         ending = events[-1].data if events[-1].kind == "finish" else {}
         if ending.get("status") == "stopped" and study.format.approves_each_plan:
             self._stop = position, ending["why"]
+            if call and call not in self.settled:
+                self._effects_before_stop = effects.get(call, [])
 
     def _load_call(
         self, study: Study, end: Event, effects: list[Event], has_configs: bool
@@ -124,7 +130,9 @@ class Recording:
             self.rejected.discard(call)
         in_flight = {"running", "cancelled"} & {*study.runs.values()}
         is_input = tool in _READERS or call in self.skipped
-        if in_flight or status != "ok" or is_input or is_cut_short:
+        # After a crash, a call finds part of its work done, and may report less.
+        is_timed = in_flight or is_cut_short or self._starts[call] > 1
+        if is_timed or status != "ok" or is_input:
             self.outcomes[call] = data
             self.runs[call] = set(study.runs)
 
@@ -140,11 +148,11 @@ class Recording:
         return result
 
     def copy_effects(
-        self, call: str, target: Workspace, append: Callable[..., Event]
+        self, effects: Sequence[Event], target: Workspace, append: Callable[..., Event]
     ) -> None:
-        """Copies the plans, runs and events of a call in `skipped`."""
+        """Copies the recorded events of a call, with their plans and runs."""
         executor = runner.ReplayExecutor(str(self.workspace.root))
-        for event in self.skipped[call]:
+        for event in effects:
             if event.kind in _REGISTRATIONS:
                 path = f"plans/{event.data['n']}.json"
                 target.write_bytes(path, self.workspace.read_bytes(path))
@@ -152,13 +160,16 @@ class Recording:
                 executor.copy_attempt(target, event.data["run"])
             append(event.agent, event.kind, **event.data)
 
-    def check_stop(self, events: Sequence[Event]) -> None:
+    def check_stop(
+        self, events: Sequence[Event], target: Workspace, append: Callable[..., Event]
+    ) -> None:
         """Raises `StoppedByUser`, once, where the user stopped the study for good."""
         if self._stop is None:
             return
         position, why = self._stop
         has_ended = any(e.kind == "finish" and "replayed" not in e.data for e in events)
         if not has_ended and sum(e.kind in _STEPS for e in events) >= position:
+            self.copy_effects(self._effects_before_stop, target, append)
             raise StoppedByUser(why)
 
     def restore_digits(self, call: str, result: Any) -> Any:

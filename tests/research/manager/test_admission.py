@@ -38,6 +38,12 @@ def test_no_run_starts_against_the_users_commands(tmp_path, monkeypatch, seed):
     assert 'File "' not in str(recorded)  # the traceback of a tool's bug
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [88, 96])
+def test_replay_after_a_crash_or_a_stop_within_a_call(tmp_path, monkeypatch, seed):
+    test_no_run_starts_against_the_users_commands(tmp_path, monkeypatch, seed)
+
+
 @pytest.mark.parametrize("autonomy", ["approve-plan", "approve-each"])
 def test_an_approval_names_one_plan_and_shows_it(scripted, autonomy):
     scripted.autonomy = autonomy
