@@ -198,7 +198,11 @@ def _registration_result(context: Context, n: int) -> Result:
     ref = context.workspace.ref(f"plans/{n}.json", f"plan {n}")
     runs = [run for _, _, run in iter_runs(plan)]
     finished = [r for r in runs if context.workspace.exists(f"runs/{r}/result.json")]
-    value = {"plan": n, "runs": len(set(runs)), "finished": len(set(finished))}
+    value: dict[str, Any] = {
+        "plan": n,
+        "runs": len(set(runs)),
+        "finished": len(set(finished)),
+    }
     if plan["comparisons"]:
         remaining = remaining_alpha(context)
         value |= {"alpha": plan["alpha"], "alpha_left": float(f"{remaining:.3g}")}

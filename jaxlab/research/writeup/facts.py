@@ -519,6 +519,9 @@ _ALL_OPS = _MARKDOWN_OPS | {
     "rows": (analysis.count_rows, "d"),
     "groups": (analysis.count_groups, "d"),
 }
+_JUMP_OPS: dict[str, tuple[Callable[..., Value], str]] = {
+    "jump": (caveats.describe_jumps, "s")
+}
 
 
 def fact_id(plan: int, op: str, **selector: object) -> str:
@@ -547,7 +550,7 @@ def compute(
     if workspace.format.has_markdown_paper:
         ops = _ALL_OPS if workspace.format.describes_tries else _MARKDOWN_OPS
     if op == "jump":  # a study of any format may get one, when the verbs continue it
-        ops = _ALL_OPS | {op: (caveats.describe_jumps, "s")}
+        ops = _JUMP_OPS
     if op not in ops:
         raise ToolError(f"no operation {op!r}; there are {', '.join(ops)}")
     selector = dict(sorted(selector.items()))  # as stored, which decides the id
