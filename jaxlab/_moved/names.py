@@ -1492,6 +1492,7 @@ NAMES: dict[str, dict[str, str]] = {
     },
     "jaxlab.research.writeup.tables": {
         "BESIDE": "MAX_SETTING_COLUMNS",
+        "Plan": "jaxlab.research.stored_plan:StoredPlan",
         "WENT": "STATUS_TITLES",
         "count": "count_fact_id",
         "fields": "partition_fields",
