@@ -98,6 +98,8 @@ class StudyFormat:
     """Before there is a paper, `verify` checks the plans and runs alone."""
     states_only_known = _Since(4)
     """Curves use logged steps, and claims credit each change and assume no data."""
+    plots_grids = _Since(4)
+    """A sweep's figure may have a line for each value of a second setting."""
     rejects_typed_citations = _Since(4)
     """A citation that is not a stored entry's key fails the paper's check."""
     withholds_rendering = _Since(4)

@@ -5,7 +5,7 @@ import json
 from jaxlab.research.experimentation import preregistration
 from jaxlab.research.ideation.cost_estimate import estimate_plan
 from jaxlab.research.patching.patch_report import format_patches
-from jaxlab.research.stored_plan import StoredArm, StoredPlan
+from jaxlab.research.stored_plan import StoredArm
 from jaxlab.research.tool import Context
 
 
@@ -18,7 +18,11 @@ def format_plan(context: Context, number: int) -> str:
         lines.append(f"amends: plan {plan['amends']}")
     if "why" in plan:
         lines.append(f"purpose: {plan['why']}")
-    lines += [_format_arm(plan, arm) for arm in plan["arms"]]
+    lines += [_format_arm(arm) for arm in plan["arms"]]
+    for folder in {
+        x["written"]["folder"] for x in plan["resolved"].values() if "written" in x
+    }:
+        lines.append(f"code: written by an agent; read it in the study's {folder}/")
     lines.append(f"seeds: {', '.join(map(str, plan['seeds']))}")
     if tests := ", ".join(c["name"] for c in plan["comparisons"]):
         data = ", on the holdout" if "holdout" in plan else ""
@@ -28,10 +32,8 @@ def format_plan(context: Context, number: int) -> str:
     return "\n".join(lines)
 
 
-def _format_arm(plan: StoredPlan, arm: StoredArm) -> str:
+def _format_arm(arm: StoredArm) -> str:
     line = f"arm {arm['name']}: {arm['config']}"
     if settings := [f"{k}={json.dumps(v)}" for k, v in arm["overrides"].items()]:
         line += f" with {', '.join(settings)}"
-    if written := plan["resolved"][arm["name"]].get("written"):
-        line += f"; an agent wrote this program, in the workspace's {written['folder']}"
     return line

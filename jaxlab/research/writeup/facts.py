@@ -322,6 +322,15 @@ def _relative(
     return (a - b) / abs(b)
 
 
+def tabulate_settings(plan: StoredPlan) -> dict[str, dict[str, Any]]:
+    """Returns each overridden field's value by arm; None if an arm lacks the field."""
+    configs = {arm: arm_settings(plan, arm) for arm in plan["resolved"]}
+    return {
+        field: {arm: c.get(match_spelling(field, c)) for arm, c in configs.items()}
+        for field in varied_fields(plan)
+    }
+
+
 def swept_values(
     plan: StoredPlan, study_format: StudyFormat = LATEST
 ) -> tuple[str, dict[str, float]] | None:
@@ -329,15 +338,10 @@ def swept_values(
 
     An arm without that number, such as one without the patch that adds it, is omitted.
     """
-    configs = {arm: arm_settings(plan, arm) for arm in plan["resolved"]}
-    fields = varied_fields(plan)
-    columns = {
-        f: {arm: c.get(match_spelling(f, c)) for arm, c in configs.items()}
-        for f in fields
-    }
+    columns = tabulate_settings(plan)
     for field, column in columns.items():
         numbers = {a: float(v) for a, v in column.items() if isinstance(v, int | float)}
-        arms = numbers if study_format.states_only_known else configs
+        arms = numbers if study_format.states_only_known else column
         varied = [f for f, c in columns.items() if len({str(c[a]) for a in arms}) > 1]
         is_distinct = len(set(numbers.values())) == len(arms)
         if varied == [field] and is_distinct and len(arms) >= MIN_SWEEP_ARMS:

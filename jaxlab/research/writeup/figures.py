@@ -179,12 +179,40 @@ def _arms(workspace: Workspace, plan: StoredPlan, _: int) -> TableLists:
     return ["arm", "seed", plan["metric"]], rows
 
 
+def _tabulate_grid(workspace: Workspace, plan: StoredPlan, n: int) -> TableLists | None:
+    """Returns a sweep with a line for each value of a second setting, if it is one."""
+    columns = facts.tabulate_settings(plan)
+    levels = {field: len({*map(str, c.values())}) for field, c in columns.items()}
+    varied = [field for field in columns if levels[field] > 1]
+    numeric = [
+        field
+        for field in varied
+        if levels[field] >= facts.MIN_SWEEP_ARMS
+        and all(isinstance(value, int | float) for value in columns[field].values())
+    ]
+    if len(varied) != 2 or not numeric:
+        return None
+    swept = max(numeric, key=levels.__getitem__)
+    (other,) = set(varied) - {swept}
+    if levels[other] == len(plan["arms"]):  # both change together, so there is no line
+        return None
+    header, rows = _arms(workspace, plan, n)
+    points = [
+        [float(columns[swept][arm]), *rest, f"{other}={columns[other][arm]}"]
+        for arm, *rest in rows
+    ]
+    return [swept, *header[1:], "line"], sorted(points)
+
+
 def _sweep(workspace: Workspace, plan: StoredPlan, n: int) -> TableLists:
     is_mixed = (
         workspace.format.separates_configs
         and len({a["config"] for a in plan["arms"]}) > 1
     )
     if is_mixed or (sweep := facts.swept_values(plan, workspace.format)) is None:
+        if workspace.format.plots_grids and not is_mixed:
+            if grid := _tabulate_grid(workspace, plan, n):
+                return grid
         raise ToolError(f"plan {n} does not sweep one number over three or more arms")
     (field, values) = sweep
     (header, rows) = _arms(workspace, plan, n)
@@ -300,15 +328,27 @@ def _draw_references(axes: Any, rows: Sequence[Any]) -> None:
     axes.figure.legend(frameon=False, loc="outside right upper")
 
 
+def _draw_means(axes: Any, rows: Sequence[Any], i: int, **style: object) -> None:
+    """Draws a sweep's runs as dots, and their means as line number `i`."""
+    xs, _, ys, *_ = zip(*rows, strict=True)
+    values = list(dict.fromkeys(xs))
+    means = [np.mean([row[2] for row in rows if row[0] == x]) for x in values]
+    axes.plot(xs, ys, "o", ms=4, alpha=0.4, color=_color(i))
+    axes.plot(values, means, color=_color(i), **style)
+
+
 def _draw_sweep(axes: Any, rows: Sequence[Any], symlog: bool) -> None:
     if references := [row for row in rows if isinstance(row[0], str)]:
         _draw_references(axes, references)
     rows = [row for row in rows if row not in references]
     values = list(dict.fromkeys(row[0] for row in rows))
-    means = [np.mean([row[2] for row in rows if row[0] == x]) for x in values]
-    xs, _, ys = zip(*rows, strict=True)
-    axes.plot(xs, ys, "o", ms=4, alpha=0.4, color=_color(0))
-    axes.plot(values, means, color=_color(0))
+    if lines := sorted({line for row in rows for line in row[3:]}):
+        for i, line in enumerate(lines):
+            own = [row for row in rows if row[3] == line]
+            _draw_means(axes, own, i, label=_drawable(line), ls=DASHES[i % len(DASHES)])
+        axes.figure.legend(frameon=False, loc="outside right upper")
+    else:
+        _draw_means(axes, rows, 0)
     if values[0] > 0 and values[-1] >= 8 * values[0]:
         axes.set_xscale("log")
     elif (

@@ -81,3 +81,14 @@ def test_retracted_try_is_marked_and_is_never_the_incumbent(context):
     assert list(np.ravel(lines["incumbent"].get_ydata())) == [3, 3, 3, 2]
     assert list(np.ravel(lines["retracted"].get_xdata())) == [1, 2]
     assert list(np.ravel(lines["flagged jump"].get_xdata())) == [3]
+
+
+def test_grid_has_a_line_for_each_value_of_its_second_setting(context):
+    arms = {f"{k}{x}": {"kind": k, "eps": x} for k in "ab" for x in (0, 1, 2)}
+    store_pilot(context.workspace, arms)
+    header, rows = figures.figure_data(context.workspace, "sweep-p1")
+    assert header == ("eps", "seed", "loss", "line")
+    assert [row[2] for row in rows if row[3] == "kind=b"] == [3, 4, 5]
+    assert b"kind=b" in figures.draw("sweep-p1", (header, rows), "loss", "svg")
+    store_pilot(context.workspace, {f"a{x}": {"lr": x, "eps": x} for x in (1, 2, 3)})
+    assert "sweep-p1" not in figures.list_figures(context.workspace)

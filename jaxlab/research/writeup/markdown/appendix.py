@@ -192,8 +192,6 @@ def _arms_table(
             label += ", holdout"
         if history.amendment_of(all_plans, n):
             label += ", amended"
-        if n in denied and study_format.approves_each_plan:
-            label += ", denied"
         if n in withdrawn:
             label += ", withdrawn"
         if len(metrics) > 1:
@@ -209,6 +207,10 @@ def _arms_table(
                 settings = history.format_overrides(plan, arm)
                 if settings != arm:
                     name += f" *({escape(settings)})*"
+            if n in denied and study_format.approves_each_plan:
+                # Any run that it shares with another plan is listed there.
+                rows.append([label, name, "none: denied by the user", "–", "–"])
+                continue
             counts = []
             for status, title in titles.items():
                 if status in statuses:
