@@ -78,6 +78,8 @@ class StudyFormat:
     """Runs with other libraries or variables are measured again, not compared."""
     keeps_min_effect = _Since(4)
     """A plan's minimum effect size applies to every comparison."""
+    moves_final_look = _Since(4)
+    """An amendment of the seeds moves a plan's only analysis to the last of them."""
     flags_jumps = _Since(4)
     """A gain far outside the study's history is flagged."""
 

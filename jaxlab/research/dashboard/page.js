@@ -279,7 +279,7 @@ function showWinner() {
   byId("winner").className = isConfirmed ? "card confirmed" : "card";
   byId("winner").replaceChildren(...lines);
   const warnings = loop.data_changes.map((change) =>
-    `The data changed before try ${change.n} (${change.inputs.join(", ")}). `
+    `The ${change.what || "data"} changed before try ${change.n} (${change.inputs.join(", ")}). `
     + "Scores before and after are not comparable.");
   for (const t of loop.tries) {
     if (t.jump && !t.retracted) warnings.push(`Try ${t.n} is flagged: ${t.jump}`);
@@ -314,7 +314,7 @@ function drawScores() {
   for (const change of loop.data_changes) {
     const at = x(change.n - 0.5);
     shapes.push(svg("line", {x1: at, x2: at, y1: 12, y2: 200, class: "change"}));
-    shapes.push(svg("text", {x: at, y: 9, "text-anchor": "end"}, "data changed"));
+    shapes.push(svg("text", {x: at, y: 9, "text-anchor": "end"}, `${change.what || "data"} changed`));
   }
   let path = "";
   let version = null;
@@ -404,7 +404,7 @@ function showTries() {
     row.onclick = () => selectTry(t.n);
     row.onkeydown = (event) => { if (event.key === "Enter") selectTry(t.n); };
     if (!loop.data_changes.some((c) => c.n === t.n)) return [row];
-    const divider = element("td", "", "The data changed: scores above and below are not comparable.");
+    const divider = element("td", "", "The data or the environment changed: scores above and below are not comparable.");
     divider.colSpan = cells.length;
     return [element("tr", "", divider), row];
   });

@@ -293,7 +293,8 @@ def propose_plan(
     """Preregisters an experiment and returns its plan number, for `run_plan`.
 
     Every arm is trained once per seed, and comparisons are paired by seed with Holm's
-    correction. Only `amend_plan` can change a registered plan.
+    correction. Only `amend_plan` can change a registered plan. Plans are scored on the
+    validation data; only `confirm` uses a holdout.
 
     Args:
         metric: a logged metric such as "eval/loss"; each run's last value is used.
@@ -370,6 +371,9 @@ def amend_plan(
     )
     refs = fields["based_on"]
     fields["based_on"] = tuple(_from_dict(Ref, r, "reference") for r in refs)
+    has_one_look = len(old["looks"]) == 1 and "looks" not in changes
+    if has_one_look and context.format.moves_final_look:
+        fields["looks"] = [len(fields["seeds"])]
     for name in ("seeds", "looks"):
         fields[name] = tuple(fields[name])
     fields |= {"amends": plan, "holdout": None}  # only `confirm` uses the holdout

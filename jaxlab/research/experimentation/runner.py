@@ -37,6 +37,7 @@ from jaxlab.research.patching import patches
 from jaxlab.research.patching.repository import Repository
 from jaxlab.research.statistics import analysis, hypothesis_tests
 from jaxlab.research.storage.journal import hash_json
+from jaxlab.research.storage.state import find_denials
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.stored_plan import StoredPlan
 from jaxlab.research.tool import Context, Result, tool
@@ -197,7 +198,8 @@ def run_plan(context: Context, plan: int) -> Result:
     """Runs a plan's experiments, waits for them, and returns the test results.
 
     It stops at the first interim analysis that decides every comparison. If the result
-    has "waiting", read the user's message and call it again; no run is repeated.
+    has "waiting", read the user's message and call it again; no run is repeated. The
+    user may have to approve the plan, and can deny it.
 
     Args:
         plan: the plan's number.
@@ -222,7 +224,7 @@ def execute_plan(context: Context, plan: int, retry: bool = False) -> Result:
         if hypothesis_tests.all_settled(verdicts.values()):
             break
     value = {"plan": plan} | analysis.summarize_briefly(context.workspace, body)
-    if failures := _failure_reasons(context.workspace, body):
+    if failures := describe_failures(context.workspace, body):
         value["went_wrong"] = failures
     if done:
         patches.remove_trees(context.workspace)
@@ -269,7 +271,8 @@ def _next_failure(workspace: Workspace, run: str) -> str:
     return f"failed/{run}-{len([*workspace.root.glob(f'failed/{run}-*')]) + 1}"
 
 
-def _failure_reasons(workspace: Workspace, plan: StoredPlan) -> dict[str, str]:
+def describe_failures(workspace: Workspace, plan: StoredPlan) -> dict[str, str]:
+    """Returns the status and reason of each arm's first unsuccessful run."""
     reasons = {}
     for _, arm, run in preregistration.iter_runs(plan):
         status = analysis.run_status(workspace, plan, run)
@@ -579,6 +582,8 @@ def run_status(context: Context, plan: int | None = None) -> dict[str, Any]:
                 live[run] = {"arm": arm, "seed": body["seeds"][i]} | (rows or [{}])[-1]
         summary = analysis.summarize(context.workspace, body)
         by_plan[str(n)] = summary | {"running": live}
+        if context.format.approves_each_plan and n in find_denials(context.events()):
+            by_plan[str(n)]["denied"] = "its counts include runs of other plans"
     return {"plans": by_plan}
 
 

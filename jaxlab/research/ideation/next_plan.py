@@ -169,6 +169,13 @@ def _propose_main(
     arms = [a for a in pilot["arms"] if a["name"] in usable]  # includes user amendments
     experiment = experiment | {"factors": pilot["factors"]}
     if len(arms) < 2:
+        failures = runner.describe_failures(context.workspace, pilot)
+        crashes = [
+            f"{k} {v}" for k, v in failures.items() if not v.startswith("diverged")
+        ]
+        if crashes and context.format.states_only_known:  # no lower rate helps these
+            why = f"too few runs ended well to compare anything; {crashes[0]}"
+            return {"next": "none", "why": why}
         return _propose_lower_lr(context, experiment, n, pilot)
     names = [arm["name"] for arm in arms]
     reference = experiment["reference"]

@@ -29,14 +29,29 @@ def select_used(
     wanted = tree.keys() & set(names)
     unused = set(tree)
     words = set(_PATH.findall(start))
+    reached: set[str] = set()
     while words and wanted & unused:
-        reached = _select_named(unused, words)
+        named = _select_named(tree, words)
+        reached = unused & _drop_namesakes(named, words | reached)
         unused -= reached
         words = set()
         for name in reached if wanted & unused else ():
             if not name.endswith(_INERT):
                 words.update(_iter_words(name, repository.read_blob(tree[name])))
     return wanted - unused
+
+
+def _drop_namesakes(names: set[str], mentions: Collection[str]) -> set[str]:
+    """Of modules with one name, keeps those whose folders are mentioned, if any are.
+
+    `mentions` are the words that led to `names`, and the files that hold those words.
+    """
+    folders = {"src", *(part for x in mentions for part in re.split(r"[./]", x))}
+    paths = {PurePosixPath(name) for name in names}
+    modules = {p for p in paths if p.suffix == ".py" and p.stem != "__init__"}
+    located = {path for path in modules if folders.issuperset(path.parent.parts)}
+    taken = {path.name for path in located}
+    return names - {str(path) for path in modules - located if path.name in taken}
 
 
 def _select_named(names: Collection[str], words: Collection[str]) -> set[str]:

@@ -77,6 +77,8 @@ def verify(root: str | Path) -> Report:
         return Report(tuple(dict.fromkeys(findings)), runs=runs, warnings=warnings)
     results = checks.run_gates(workspace, events)
     findings += [f"{r.gate}: {finding}" for r in results for finding in r.findings]
+    if workspace.format.states_only_known:  # an outdated paper explains the others
+        findings.sort(key=lambda line: not line.endswith("write the paper again"))
     return Report(
         tuple(dict.fromkeys(findings)),
         tuple(_traced_numbers(workspace, results)),

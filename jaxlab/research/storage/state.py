@@ -393,6 +393,12 @@ def fold_events(events: Iterable[Event]) -> Study:
     return study
 
 
+def find_denials(events: Iterable[Event]) -> set[int]:
+    """Returns the plans on which the user's last decision was `deny`."""
+    kinds = "study", "plan", "amendment", "approval_request", "human"
+    return set(fold_events(e for e in events if e.kind in kinds).denied_plans)
+
+
 MESSAGE_ID = re.compile(r"(Message )?\d{20}-[0-9a-f]{8}: ")  # hidden from the user
 
 

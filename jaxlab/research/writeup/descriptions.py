@@ -8,7 +8,7 @@ from jaxlab.research.experimentation import preregistration
 from jaxlab.research.statistics import history
 from jaxlab.research.statistics.attempts import Attempt
 from jaxlab.research.storage.journal import Event
-from jaxlab.research.storage.state import fold_events
+from jaxlab.research.storage.state import find_denials
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.stored_plan import NumberedPlan, StoredPlan, read_prior_knowledge
 from jaxlab.research.types import ToolError
@@ -18,9 +18,10 @@ _RATIONALE = re.compile(r"(, (so|since|which)|,? because) .*|\.$")
 
 def find_denied_plans(events: Sequence[Event]) -> set[int]:
     """Returns the plans that the user denied before they had started any run."""
-    kinds = "study", "plan", "amendment", "approval_request", "human"
-    denied = fold_events(e for e in events if e.kind in kinds).denied_plans
-    return set(denied) - {e.data.get("plan") for e in events if e.kind == "run_start"}
+    started = {
+        e.data["plan"] for e in events if e.kind == "run_start" and "plan" in e.data
+    }
+    return find_denials(events) - started
 
 
 def trace_lineages(tries: Sequence[Attempt]) -> dict[int | None, set[int]]:

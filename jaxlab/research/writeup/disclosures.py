@@ -77,8 +77,8 @@ def _holdout_uses(plans: Plans) -> Iterator[str]:
         yield text
     elif any(plan["comparisons"] for plan in plans.values()):
         yield (
-            "No holdout was used: the tests cannot detect overfitting to the "
-            "evaluation data."
+            "No holdout was used: if all seeds share their evaluation data, the tests "
+            "cannot detect overfitting to it."
         )
 
 

@@ -102,7 +102,10 @@ def _progress(workspace: Workspace, tries: Sequence[attempts.Attempt]) -> Table:
     elif changes:
         last = "data_changed"
     width = _Try._fields.index(last) + 1
-    return ("attempt", *_Try._fields[1:width]), tuple(row[:width] for row in rows)
+    header = ["attempt", *_Try._fields[1:]]
+    if workspace.format.tracks_environment:  # a library or a variable may be the cause
+        header[header.index("data_changed")] = "setup_changed"
+    return tuple(header[:width]), tuple(row[:width] for row in rows)
 
 
 def _curves(workspace: Workspace, plan: StoredPlan, _: int) -> TableLists:
@@ -279,7 +282,9 @@ def draw(
             _draw_sweep(axes, rows, symlog)
             axes.set(xlabel=_drawable(data[0][0]), ylabel=metric)
         elif kind == "progress":
-            _draw_progress(axes, rows)
+            _draw_progress(
+                axes, rows, "setup" if "setup_changed" in data[0] else "data"
+            )
             axes.set(
                 xlabel="try" if "incumbent" in data[0] else "attempt", ylabel=metric
             )
@@ -377,7 +382,7 @@ class _Try(NamedTuple):
     """Whether its gain is far outside the study's history."""
 
 
-def _draw_progress(axes: Any, rows: Sequence[Any]) -> None:
+def _draw_progress(axes: Any, rows: Sequence[Any], changed: str = "data") -> None:
     tries = [_Try(*row) for row in rows]
     results = [t for t in tries if not t.retracted]
     scores = {t.number: t.score for t in results if t.score is not None}
@@ -396,7 +401,7 @@ def _draw_progress(axes: Any, rows: Sequence[Any]) -> None:
     line = {"where": "post", "color": _color(0), "label": "incumbent"}
     has_incumbents = len(rows[0]) > _Try._fields.index("incumbent")
     if changes:
-        _draw_data_changes(axes, tries, changes, line)
+        _draw_data_changes(axes, tries, changes, line, changed)
     elif has_incumbents:
         incumbents: list[Any] = [t.incumbent for t in tries]
         off_scale = [n for n in off_scale if n not in incumbents]
@@ -445,7 +450,11 @@ def _draw_progress(axes: Any, rows: Sequence[Any]) -> None:
 
 
 def _draw_data_changes(
-    axes: Any, tries: Sequence[_Try], changes: Sequence[int], line: dict[str, Any]
+    axes: Any,
+    tries: Sequence[_Try],
+    changes: Sequence[int],
+    line: dict[str, Any],
+    changed: str,
 ) -> None:
     """Draws a separate line of the incumbent for each version of the data."""
     for start, stop in itertools.pairwise([0, *changes, len(tries)]):
@@ -457,7 +466,7 @@ def _draw_data_changes(
         axes.step(range(start, stop), best_scores, **line)
         line = line | {"label": None}
     for n in changes:
-        label = "data changed" if n == changes[0] else None
+        label = f"{changed} changed" if n == changes[0] else None
         axes.axvline(n - 0.5, color="0.3", ls="--", lw=1, label=label)
 
 

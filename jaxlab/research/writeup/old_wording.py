@@ -29,6 +29,8 @@ _ASSUMPTIONS = {
     "Sections that come from templates offer no mechanism": (
         "This text comes from templates, which offer no mechanism"
     ),
+    "if all seeds share their evaluation data, the tests cannot detect overfitting "
+    "to it": "the tests cannot detect overfitting to the evaluation data",
     "no such setting": "as in the config",
 }
 """Today's phrases, and those before format 4, which stated more than a study knows."""

@@ -3,6 +3,7 @@
 import pytest
 
 from jaxlab.research.experimentation import preregistration, runner
+from jaxlab.research.ideation import next_plan
 from tests.research.support.study import study, write_config
 
 
@@ -20,3 +21,13 @@ def test_sporadic_failure_is_repeated_once(tmp_path):
             assert result["runs"] == {"done": 3, "failed": 3}
             assert result["went_wrong"].keys() == {"twice", "all"}
             assert [e.kind for e in context.events()].count("run_start") == 8
+
+
+def test_rules_report_a_crash_instead_of_lowering_the_rate(tmp_path):
+    configs = [write_config(tmp_path, x, lr=0.1, crash=1, salt=x) for x in "ab"]
+    with study(tmp_path / "ws", "Does a match b?", configs=configs) as context:
+        next_plan.follow_up(context, register_plan=True)
+        preregistration.amend_plan(context, 1, "Fewer seeds.", {"seeds": [1, 2]})
+        runner.run_plan(context, 2)
+        proposal = next_plan.propose_next(context)
+    assert proposal["next"] == "none" and "a failed: exit code" in proposal["why"]

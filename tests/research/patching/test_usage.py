@@ -28,3 +28,20 @@ def test_imports_and_paths_are_followed_and_prose_is_not(make_project):
     repository.create(study.parents[1], USED | UNUSED)
     tree = repository.read_tree(BASE)
     assert usage.select_used(repository, tree, tree, "fit.toml") == set(USED)
+
+
+def test_module_of_the_same_name_in_another_folder_is_unused(make_project):
+    used = {
+        "fit.toml": 'command = "python -m lab.examples.mlp"',
+        "lab/examples/mlp.py": "from . import plots\nfrom lab.deep import layers",
+        "lab/examples/plots.py": "",
+        "lab/deep/layers.py": "",
+    }
+    files = used | dict.fromkeys(
+        ["lab/old/mlp.py", "old/plots.py", "old/layers.py"], ""
+    )
+    study = make_project(files)
+    repository = Repository(open_workspace(study, create=True))
+    repository.create(study.parents[1], files)
+    tree = repository.read_tree(BASE)
+    assert usage.select_used(repository, tree, tree, "fit.toml") == set(used)

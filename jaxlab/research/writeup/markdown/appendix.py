@@ -11,6 +11,7 @@ from typing import Any
 
 from jaxlab.research.statistics import analysis, attempts, grouped, history, row_scores
 from jaxlab.research.storage.journal import read_journal
+from jaxlab.research.storage.state import find_denials
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.stored_plan import Plans
 from jaxlab.research.study_format import StudyFormat
@@ -61,7 +62,10 @@ def format_appendix(workspace: Workspace, ledger: Facts, shown: Collection[str])
     if items := disclosures.required_disclosures(workspace):
         blocks += ["### History", format_block({"items": items})]
     blocks += describe_program(workspace)
-    blocks += _patches(workspace, others)
+    withdrawn = caveats.read_retractions(workspace).by_plan
+    blocks += _patches(
+        workspace, {n: p for n, p in others.items() if n not in withdrawn}
+    )
     for name, code in scripts.load_scripts(workspace).items():
         blocks += [f"### Script {escape(name)}", fence(code, "python")]
     return "\n\n".join(blocks)
@@ -182,9 +186,9 @@ def _arms_table(
     study_format = workspace.format
     metrics = list(dict.fromkeys(escape(plan["metric"]) for plan in plans.values()))
     withdrawn = caveats.read_retractions(workspace).by_plan
-    denied = descriptions.find_denied_plans(
-        read_journal(workspace.root / "journal.jsonl")
-    )
+    events = read_journal(workspace.root / "journal.jsonl")
+    denied = descriptions.find_denied_plans(events)
+    denied_later = find_denials(events) - denied
     rows = []
     for n, plan in plans.items():
         label = f"{n}, {plan['stage']}"
@@ -200,6 +204,8 @@ def _arms_table(
         # Only a plan that is over shows that its remaining runs were not needed.
         if not analysis.summarize(workspace, plan)["over"]:
             titles["planned"] = "not run"
+            if n in denied_later:
+                label += ", ended by the user"
 
         for arm, statuses in analysis.run_statuses(workspace, plan).items():
             name = _format_arm(arm, study_format)

@@ -58,7 +58,11 @@ def lint_markdown(
     cited = None
     if workspace.format.rejects_typed_citations:
         cited = {k: entries.get(k, "") for k in syntax.placeholders(parts, "cite")}
-    return [*retracted, *lint.lint(parts, ledger, entries, available, cited)]
+    findings = [*retracted, *lint.lint(parts, ledger, entries, available, cited)]
+    if workspace.format.states_only_known:  # the ledger above is up to date
+        remedy = "`facts` lists the claims and facts that exist"
+        return [x.replace("compute the plan's facts first", remedy) for x in findings]
+    return findings
 
 
 def parse_paper(workspace: Workspace) -> tuple[list[syntax.Part], syntax.Part]:

@@ -28,7 +28,7 @@ def describe_program(workspace: Workspace) -> Iterator[str]:
     )
     if len(versions) > 1:
         text += f" This is version {len(versions)}; early pilots may have used others."
-    yield "### The program and its scorer"
+    yield "### The task and its scorer"
     yield escape(text)
     for name in FROZEN_FILES:
         source = workspace.read_text(f"{patches.WRITTEN}/{name}")
