@@ -35,7 +35,7 @@ from jaxlab.research.statistics.attempts import (
     fold_attempts,
 )
 from jaxlab.research.storage.journal import canonical_json
-from jaxlab.research.storage.state import fold_events
+from jaxlab.research.storage.state import find_denials
 from jaxlab.research.stored_plan import StoredPlan
 from jaxlab.research.tool import Context, tool
 from jaxlab.research.types import Arm, Comparison, Plan, ToolError
@@ -737,7 +737,7 @@ def _find_test(context: Context, name: str, seeds: int) -> int | None:
         names = [comparison["name"] for comparison in plan["comparisons"]]
         if names != [name] or (n in finished and not is_repeat):
             continue
-        if len(plan["seeds"]) != seeds and n in fold_events(events).denied_plans:
+        if len(plan["seeds"]) != seeds and n in find_denials(events):
             continue
         # A run may write to a shared input, and that must not cost the study alpha.
         inputs = _list_changed_inputs(

@@ -84,6 +84,14 @@ def has_rows(resolved: Mapping[str, Any], metric: str, on_holdout: bool) -> bool
 
 
 def plan_code_hash(plan: Resolution) -> str:
+    """Returns a plan's `code_hash`, for today's code and the plan's environment."""
+    code = _hash_code(plan)
+    if "environment" not in plan:
+        return code
+    return hash_json({"code": code, "environment": plan["environment"]})
+
+
+def _hash_code(plan: Resolution) -> str:
     """Returns the hash of the code behind a plan's `trainer` and `resolved` arms."""
     trainer = Path(plan["trainer"])
     resolved = plan["resolved"].values()

@@ -23,7 +23,7 @@ from jaxlab.research.statistics import (
     matched_budget,
     minimum_effect,
 )
-from jaxlab.research.storage.journal import Event, canonical_json, hash_json
+from jaxlab.research.storage.journal import Event, canonical_json
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.stored_plan import Plans, Resolution, StoredPlan
 from jaxlab.research.tool import Context, Result, tool
@@ -130,14 +130,6 @@ def list_changed_inputs(
     ]
 
 
-def hash_code(plan: Resolution) -> str:
-    """Returns a plan's `code_hash`, for today's code and the plan's environment."""
-    code = plan_code_hash(plan)
-    if "environment" not in plan:
-        return code
-    return hash_json({"code": code, "environment": plan["environment"]})
-
-
 def check_environment(context: Context, plan: StoredPlan) -> None:
     """Raises `ToolError` if a library or variable has changed since a plan."""
     if "recorded" in context.options:
@@ -165,7 +157,7 @@ def _resolve_plan(context: Context, plan: Plan) -> StoredPlan:
     resolution: Resolution = {"trainer": str(trainer), "resolved": resolved}
     if runtime.is_tracked(context):
         resolution["environment"] = runtime.read_environment(context, resolution)
-    code = hash_code(resolution)
+    code = plan_code_hash(resolution)
     body: dict[str, Any] = dataclasses.asdict(plan) | resolution
     for name in ("why", "holdout"):
         if body[name] is None:  # omitted, as in plans stored before the field existed

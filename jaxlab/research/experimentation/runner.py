@@ -382,7 +382,7 @@ def _start_run(
     workspace = context.workspace
     is_recorded = isinstance(backend, ReplayExecutor) and backend.has(run)
     preregistration.check_environment(context, plan)
-    if not is_recorded and preregistration.hash_code(plan) != plan["code_hash"]:
+    if not is_recorded and arms.plan_code_hash(plan) != plan["code_hash"]:
         raise ToolError(
             "the code, a library or JAX_PLATFORMS has changed since plan "
             f"{number} was registered, so its runs would differ from the planned ones; "

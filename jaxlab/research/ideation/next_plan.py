@@ -18,7 +18,7 @@ import numpy as np
 
 from jaxlab.research.config_names import OPTION
 from jaxlab.research.experimentation import preregistration, runner, runtime
-from jaxlab.research.experimentation.arms import mentioned_files
+from jaxlab.research.experimentation.arms import mentioned_files, plan_code_hash
 from jaxlab.research.ideation import cost_estimate
 from jaxlab.research.ideation.question_parser import (
     QuestionError,
@@ -102,7 +102,7 @@ def propose_next(context: Context, request: str = "") -> dict[str, Any]:
             names = runtime.format_changes(changes)
             why = f"libraries or variables have changed since plan {n} ({names})"
             return {"next": "amend", "plan_number": n, "why": why, "changes": {}}
-        if not replayed and preregistration.hash_code(body) != body["code_hash"]:
+        if not replayed and plan_code_hash(body) != body["code_hash"]:
             why = f"the code or its versions have changed since plan {n} was registered"
             return {"next": "amend", "plan_number": n, "why": why, "changes": {}}
         return {"next": "run", "plan_number": n, "why": f"plan {n} is not over"}

@@ -17,7 +17,7 @@ from jaxlab.research.experimentation import preregistration
 from jaxlab.research.patching import patch_report
 from jaxlab.research.statistics import analysis, history, matched_budget
 from jaxlab.research.storage.journal import Event, hash_json
-from jaxlab.research.storage.state import fold_events
+from jaxlab.research.storage.state import find_denials
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.stored_plan import StoredPlan
 from jaxlab.research.tool import Context, Result, tool
@@ -104,7 +104,7 @@ def check_looks(
     workspace: Workspace, events: Events, plan: StoredPlan, n: int
 ) -> Iterator[str]:
     """Yields a finding if a plan is unfinished although it was allowed to run."""
-    if n in fold_events(events).denied_plans:
+    if n in find_denials(events):
         return
     state = analysis.summarize(workspace, plan)
     endings = [e.data.get("status") for e in events if e.kind == "finish"]
