@@ -32,7 +32,7 @@ OTHER_SOURCES = {
         "configs/gui_",
     ],
     "promises": ["jaxlab/_legacy/", "jaxlab/_moved/"],
-    "docs": ["README.md", "docs/", "examples/", "scripts/tour"],
+    "docs": ["README.md", "docs/", "examples/"],
 }
 """Prefixes of the files outside a package that its tests cover."""
 
