@@ -17,7 +17,7 @@ from jaxlab.research.experimentation import preregistration
 from jaxlab.research.patching import patch_report
 from jaxlab.research.statistics import analysis, history, matched_budget
 from jaxlab.research.storage.journal import Event, hash_json
-from jaxlab.research.storage.state import find_denials
+from jaxlab.research.storage.state import find_denials, fold_events
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.stored_plan import StoredPlan
 from jaxlab.research.tool import Context, Result, tool
