@@ -81,8 +81,13 @@ def color(context: research.Context) -> str:
     return "blue"
 
 
-def advance(folder, url, until="reply", answer=1, task='Call the tool "color".'):
-    """Runs a study until it crashes after an event; returns the new events' data."""
+def advance(
+    folder, url, until="reply", answer=1, task='Call the tool "color".', window=32_768
+):
+    """Runs a study until it crashes after an event; returns the new events' data.
+
+    The default `window` overstates the server's, so that its own errors are tested.
+    """
     journal, parts = folder / "journal.jsonl", Registry()
     before = read_journal(journal) if journal.exists() else []
     parts.tool(color)
@@ -92,7 +97,9 @@ def advance(folder, url, until="reply", answer=1, task='Call the tool "color".')
         if until in [event.kind for event in read_journal(journal)[len(before) :]]:
             raise SystemExit
 
-    model = research.ModelOptions("openai:m", url, answer=answer, temperature=0.0)
+    model = research.ModelOptions(
+        "openai:m", url, window=window, answer=answer, temperature=0.0
+    )
     options = {"parts": parts, "model": model, "fsync": crash}
     with contextlib.suppress(SystemExit):
         if before:
@@ -145,3 +152,10 @@ def test_prompt_beyond_the_servers_context_stops_for_the_user(tmp_path, weights)
         events = advance(tmp_path, url, task="word " * 4000)
     assert "context size (1024" in events["model_error"][0]["text"]
     assert "larger --window or model" in events["finish"][0]["why"]
+
+
+def test_window_comes_from_the_server(tmp_path, weights):
+    with llama_server(weights) as url:
+        events = advance(tmp_path, url, task="word " * 4000, window=None)
+    assert "request" not in events
+    assert "window of 1024" in events["finish"][0]["why"]
