@@ -14,6 +14,7 @@ from jaxlab.research.experimentation.written_program import CONFIG, write_progra
 from jaxlab.research.patching import sandbox
 from jaxlab.research.statistics import analysis
 from jaxlab.research.types import ToolError
+from jaxlab.research.writeup import figures
 from tests.research.support.study import study
 
 UNAVAILABLE = sandbox.check()
@@ -184,3 +185,11 @@ def test_field_that_a_patch_adds_reaches_jaxlabs_optimizer(tmp_path):
         same_rate = {"optimizer.lr": 0.005, "optimizer.gain": 2.0}
         result = improvement.try_change(context, "The same rate.", same_rate, gain)
         assert result["difference"] == 0, result
+
+
+def test_setting_that_a_patch_adds_is_plotted(context):
+    gain = {"patch": patch(context, GAIN, settings={"gain": 1})}
+    run_arms(context, a=gain | {"gain": 0}, b=gain, c=gain | {"gain": 2})
+    header, rows = figures.figure_data(context.workspace, "sweep-p1")
+    assert header == ("gain", "seed", "loss")
+    assert rows[::2] == ((0, 0, 10), (1, 0, 9), (2, 0, 8))
