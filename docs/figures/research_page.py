@@ -1,6 +1,6 @@
 """Captures the dashboard of a study that the built-in agents led.
 
-PYTHONPATH=. python docs/figures/research_page.py examples/model_led_study/study
+PYTHONPATH=. python docs/figures/research_page.py examples/idea_study/study
 """
 
 import base64

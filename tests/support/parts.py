@@ -26,7 +26,11 @@ OTHER_SOURCES = {
     "islands": ["jaxlab/commands/islands", "configs/gpt_islands"],
     "optim": ["benchmarks/noloco/"],
     "overlap": ["jaxlab/commands/overlap", "jaxlab/commands/_overlap"],
-    "research": ["jaxlab/commands/research", "examples/model_led_study"],
+    "research": [
+        "jaxlab/commands/research",
+        "examples/idea_study",
+        "examples/model_led_study",
+    ],
     "rl": [
         *(f"jaxlab/commands/{x}" for x in ("act", "env", "eval", "record")),
         "configs/gui_",

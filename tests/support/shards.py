@@ -28,6 +28,7 @@ ESSENTIAL = {
     "DART": "tests/rl/test_launch.py::test_killed_trainer_resumes_",
     "freephdlabor": "tests/research/test_study.py::test_from_a_question_to_",
     "a model-led study": "tests/research/test_model_led_study.py::test_documented_",
+    "a study from an idea": "tests/research/test_idea_study.py::test_study_replays_",
     "Hugging Face": "tests/models/hf/test_export.py::test_transformers_chats_",
 }
 """The beginnings of the ids of the tests that CI runs beside every shard."""

@@ -1,0 +1,58 @@
+"""The study in examples/idea_study replays, and the docs report it correctly."""
+
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from jaxlab import research
+from jaxlab.research import verbs
+from jaxlab.research.patching import sandbox
+from jaxlab.research.review.verify import verify
+from tests.research.support.runs import events_of, text_of
+from tests.support import ROOT
+
+pytestmark = pytest.mark.slow
+STUDY = ROOT / "examples/idea_study/study"
+
+
+def list_events(study, kind):
+    return [event.data for event in events_of(study) if event.kind == kind]
+
+
+def test_study_replays_from_one_sentence_to_its_paper(tmp_path, monkeypatch):
+    if unavailable := sandbox.check():
+        pytest.skip(f"no sandbox here: {unavailable}")
+    monkeypatch.setenv("PATH", str(tmp_path))  # no run can start, and TeX is skipped
+    replay = tmp_path / "replay"
+    assert research.replay(STUDY, replay).code == 0
+    old, new = ([x["key"] for x in list_events(s, "request")] for s in (STUDY, replay))
+    assert new == old
+    source = (replay / "paper/main.typ").read_text()
+    assert source == (STUDY / "paper/main.typ").read_text() and "sweep-p3" in source
+    text = "".join(text_of(replay / "paper/paper.pdf").split())
+    assert "Ledandwrittenbythelanguagemodelopenai:claude" in text
+    assert "(openai:claude)wrotetheprogram" in text and "deniedbytheuser" in text
+
+
+def test_record_verifies_and_shows_the_users_control():
+    assert verify(STUDY).findings == ()
+    commands = {(x["command"], x["target"]) for x in list_events(STUDY, "human")}
+    assert {("deny", "plan-1"), ("say", "")} <= commands
+    runs = list_events(STUDY, "run_start")
+    assert {run["plan"] for run in runs} == {2, 3}
+    docs = " ".join((ROOT / "docs/results/research.md").read_text().split())
+    assert list_events(STUDY, "study")[0]["question"] in docs
+    assert f"{len(list_events(STUDY, 'reply'))} requests and {len(runs)} runs" in docs
+
+
+def test_applied_program_gives_the_recorded_score(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=":")
+    result = verbs.apply(shutil.copytree(STUDY, "study"))
+    lines = subprocess.check_output([result["script"]], text=True).splitlines()
+    scores = dict(line.split(":") for line in lines)
+    # Another BLAS rounds differently, which training with ReLUs amplifies.
+    assert float(scores["accuracy"]) == pytest.approx(result["score"], rel=0.05)
