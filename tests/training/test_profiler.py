@@ -1,6 +1,8 @@
 """Tests the trace of `--profile`."""
 
 import contextlib
+import subprocess
+import sys
 
 import jax
 import pytest
@@ -33,3 +35,20 @@ def test_trace_is_written_however_early_a_run_ends(steps, taken, traced, tmp_pat
     ]
     numbers = [_event_stats(event)["step_num"] for event in events]
     assert f"{min(numbers)}-{max(numbers)}" == traced
+
+
+def test_events_are_read_without_a_warning_after_a_garbage_collection():
+    """If warnings are errors, that one aborts the process."""
+    program = """
+import gc, warnings, jax
+from jaxlab.health.measurement.profiler import _event_stats
+warnings.simplefilter("error")
+text = '''planes { event_metadata { key: 1 value { id: 1 name: "a" } }
+    lines { events { metadata_id: 1 } } }'''
+(plane,) = jax.profiler.ProfileData.from_text_proto(text).planes
+(line,) = plane.lines
+for _ in range(3):
+    assert [_event_stats(event) for event in line.events] == [{}]
+    gc.collect()
+"""
+    subprocess.run([sys.executable, "-c", program], check=True)

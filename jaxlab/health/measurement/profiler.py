@@ -38,7 +38,7 @@ from jax.experimental import multihost_utils
 from jaxlab.health._compat import make_profile_options
 from jaxlab.health.types import Window
 
-_has_read_stats = False
+_stats_type: type | None = None
 # Instructions are named after HLO operations or, under shard_map, JAX primitives.
 _COLLECTIVE_NAME = re.compile(
     r"(all-reduce|all-gather|reduce-scatter|collective-permute|collective-broadcast"
@@ -127,15 +127,16 @@ def find_collectives(hlo: str) -> frozenset[str]:
 
 
 def _event_stats(event: Any) -> dict[str, Any]:
-    global _has_read_stats
-    if _has_read_stats:
+    global _stats_type
+    if _stats_type is not None:
         return dict(event.stats)
     # The first read creates an iterator type, and Python 3.12 warns that it has no
     # __module__. Only that read changes the filters, which all threads share.
     with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
-        stats = dict(event.stats)
-    _has_read_stats = True
-    return stats
+        stats = event.stats
+    # Nothing else refers to the type, so it would be collected, and warn again.
+    _stats_type = type(stats)
+    return dict(stats)
 
 
 def _cpu_events(plane: Any) -> Iterator[_Event]:
