@@ -51,7 +51,9 @@ def amendment_alpha(workspace: Workspace, plans: Plans, n: int, alpha: float) ->
     had released its alpha and another has taken it since.
     """
     taken = len(analysis.completed_looks(workspace, plans[n]))
-    spent = reserved_alpha(workspace, plans[n], {"before": {"looks": taken}})
+    amendment = plans[n].copy()
+    amendment["before"] = {"runs": 0, "own": 0, "looks": taken, "studies": []}
+    spent = reserved_alpha(workspace, plans[n], amendment)
     released = reserved_alpha(workspace, plans[n])  # released when the plan is replaced
     available = remaining_alpha(workspace, plans, alpha) + released
     return min(plans[n]["alpha"], available) - spent
