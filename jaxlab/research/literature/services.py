@@ -23,7 +23,7 @@ MAX_PAGES = 999 // PAGE_SIZE
 ATTEMPTS = 4
 TIMEOUT_SECONDS = 20.0
 MAX_WAIT_SECONDS = 120.0
-"""A longer Retry-After is reported, and the agents go on with the other service."""
+"""A longer Retry-After is reported, and the agents use the other service."""
 MAX_BYTES = 10_000_000
 """The largest response that Semantic Scholar sends."""
 _ATOM = {"": "http://www.w3.org/2005/Atom", "arxiv": "http://arxiv.org/schemas/atom"}

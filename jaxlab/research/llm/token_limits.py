@@ -79,7 +79,8 @@ def choose_limits(
         )
         room = thinking_tokens + int(MAX_OUTPUT_FRACTION * window)
         if output > room:
-            output, origin = room, "limited by the window"
+            output = room
+            origin = "limited by the window"
     text = f"window {window} ({window_origin}), output limit {output} ({origin})"
     return TokenLimits(window, output, min(min_output, output), text)
 
