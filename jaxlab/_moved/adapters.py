@@ -39,7 +39,34 @@ def _accept_stacked(replicate_step: Callable[..., Any]) -> Callable[..., Any]:
     return wrapper
 
 
+def _accept_first_policy(build: Callable[..., Any]) -> Callable[..., Any]:
+    """Lets the element policy's `build` take version 1."""
+
+    @functools.wraps(build)
+    def wrapper(hidden_size: int, version: int = 2) -> Any:
+        if version == 1:
+            return load("jaxlab._legacy.element_v1.policy:build")(hidden_size)
+        return build(hidden_size, version)
+
+    return wrapper
+
+
+def _accept_first_features(wrap: Callable[..., Any]) -> Callable[..., Any]:
+    """Lets `wrap_with_tokenizer` encode pages for version 1 of the element policy."""
+
+    @functools.wraps(wrap)
+    def wrapper(env: Any, envs: Any) -> Any:
+        if envs.page_format == "features" and envs.features_version == 1:
+            features = load("jaxlab._legacy.element_v1.features:PageFeatures")
+            return features(env, envs.tokenizer, envs.max_actions)
+        return wrap(env, envs)
+
+    return wrapper
+
+
 DECORATORS: dict[str, dict[str, Callable[..., Any]]] = {
     "jaxlab.optim.loop.step": {"replicate_step": _accept_stacked},
+    "jaxlab.rl.env_cluster.factory": {"wrap_with_tokenizer": _accept_first_features},
+    "jaxlab.rl.policies.element.policy": {"build": _accept_first_policy},
 }
 """Functions by module, each with the decorator that adds its released behavior."""

@@ -90,12 +90,9 @@ class ElementPolicy:
 
     def build(self, space: "Space") -> "Policy":
         """Builds the policy, whose weights do not depend on the observation space."""
-        if self.version == 1:
-            from jaxlab.rl.policies.element.version1 import policy
-
-            return policy.build(self.hidden_size)
         from jaxlab.rl.policies.element import policy
 
+        # The compatibility layer adds version 1 to `build`.
         return policy.build(self.hidden_size, self.version or 2)
 
 

@@ -40,10 +40,9 @@ from jaxlab.rl.envs.elements import (
 from jaxlab.rl.envs.gestures import ElementAction
 from jaxlab.rl.policies.element import actions, features, matching
 from jaxlab.rl.policies.element.text_encoder import SentenceEncoder
-from jaxlab.rl.policies.element.version1 import features as first_features
-from jaxlab.rl.policies.element.version1 import tokens as first_tokens
 from jaxlab.rl.policies.vlm import element_format
 from jaxlab.rl.training.update import clone_policy
+from tests.rl.support.feature_cache import assert_cache_keeps_features
 from tests.rl.support.policies import SMALL, random_params
 
 SCORER = ElementPolicy(text_encoder=None, hidden_size=16)
@@ -163,13 +162,11 @@ def test_cloning_pooled_demonstrations_solves_unseen_problems(config, tmp_path):
         assert episode.reward == 1
 
 
-def test_actions_round_trip_through_tokens_and_text():
+def test_actions_round_trip_through_text():
     rng = Random(0)
     sizes = [(rng.randrange(16000), rng.randrange(16000)) for _ in range(200)]
     large = [ElementAction("select", *size) for size in sizes]
     for action in list_actions(make_page(0)[0]) + large:
-        tokens = np.array([first_tokens.encode_action(action)], np.int32)
-        assert first_tokens.decode_action(tokens) == action
         text = element_format.format_response(action)
         assert element_format.parse_response(text) == action
         assert len(text) < element_format.RESPONSE_TOKENS
@@ -200,19 +197,8 @@ def test_texts_are_compared_by_words_and_numbers():
     assert matching.compare_numbers("5 4 3", "4") == np.eye(3).ravel().tolist()
 
 
-@pytest.mark.parametrize("module", [features, first_features])
-def test_any_text_gives_the_same_features_with_and_without_the_cache(
-    module, monkeypatch
-):
-    monkeypatch.setattr(module, "CACHE_SIZE", 8)
-    rng, cached = Random(0), module.PageEncoder(None)
-    pieces = "", " ", "a", "(", "東", "\ud83d", "-1", "9" * 30, "²", '"', "\\"
-    for _ in range(50):
-        a, b, c = ("".join(rng.choices(pieces, k=2)) for _ in range(3))
-        field = Element(0, "textbox", a, ("editable",), b, (), c, a)
-        page = Page(a + b, (field,)[: rng.randrange(3)], (b, c), c)
-        expected = module.PageEncoder(None).encode(page, 8)
-        np.testing.assert_array_equal(cached.encode(page, 8), expected)
+def test_any_text_gives_the_same_features_with_and_without_the_cache(monkeypatch):
+    assert_cache_keeps_features(features, monkeypatch)
 
 
 @pytest.mark.parametrize(
