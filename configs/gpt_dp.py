@@ -1,8 +1,6 @@
 """The model of gpt_noloco with ordinary data parallelism: an all-reduce every step.
 
 jaxlab train gpt_dp
-
-Ends near eval/loss 1.31, after 2 minutes on 2 CPU cores.
 """
 
 from jaxlab.config import GPT, AdamW, Checkpoint, Evaluate, MeshShape, Run

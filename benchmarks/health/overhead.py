@@ -43,7 +43,6 @@ from jaxlab.cli import run_main
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.system.flags import parse_options
 
-GOAL = {"overhead": 0.005, "agent": 0.01, "supervisor": 0.01}
 STEP_S = 0.1
 QUICK = dict(pairs=10, steps=3, width=64, rows=8)
 RESULTS_FOLDER_ENV = "OVERHEAD_FOLDER"
@@ -265,13 +264,7 @@ def main(arguments: list[str]) -> None:
     report = {
         "benchmark": "health_overhead",
         "options": dataclasses.asdict(options),
-        "goal": GOAL,
         **results,
-        "meets": {
-            name: results[name]["interval"][1] < goal
-            for name, goal in GOAL.items()
-            if name in results
-        },
     }
     print_report(report)
 

@@ -872,7 +872,6 @@ def test_overhead_benchmark_runs():
         low, high = report[name]["interval"]
         assert low <= report[name]["median"] <= high
     assert report["step"]["median"] > report["threads"]["median"] > 0
-    assert report["goal"].keys() == report["meets"].keys()
     few = subprocess.run(
         [*command, "--pairs", "9"], cwd=ROOT, capture_output=True, text=True
     )
