@@ -102,6 +102,8 @@ def evaluate(
     """Evaluates a jaxpr with explicit collectives, emitting a ring for each match."""
     rewrites = context.manual and has_collective(jaxpr)
     if rewrites:
+        # Matching sees one jaxpr, so a nested jit would separate a collective from its
+        # matmul.
         jaxpr = inlining.inline_calls(jaxpr, _hides_pattern)
     graph = Graph(jaxpr)
     plans = _plan_rings(jaxpr, graph, context) if rewrites else {}
@@ -112,6 +114,8 @@ def evaluate(
     def read(atom: Atom) -> Any:
         if isinstance(atom, _compat.Literal):
             return atom.val
+        # A ring runs at the position of its collective, and may need weights that the
+        # jaxpr computes only later.
         if atom not in env:
             run(graph.producer[atom])
         return env[atom]
@@ -226,7 +230,7 @@ def _run_ring(
         return {variables[n]: y for n, y in context.traces[key](*arrays).items()}
 
 
-def _live_eqns(jaxpr, plans, members, producer) -> list[int]:
+def _live_eqns(jaxpr: Jaxpr, plans, members, producer) -> list[int]:
     """Returns the equations that outputs or effects depend on after the rewrite."""
     todo = _compat.variables(jaxpr.outvars)
     seen: set[int] = set()

@@ -165,6 +165,7 @@ def choose_form(
         mode, chunks, *seconds = cost_model.choose_fastest(
             **match_cost.cost_shape(jaxpr, match, size),
             hardware=hardware,
+            # This margin can be small, since `reject_rewrite` also checks the sum.
             margin=MIN_SITE_GAIN,
             backward=differentiated and not is_all_reduce,
             save_gathered=True,
@@ -183,6 +184,8 @@ def choose_form(
     else:
         rows = match.factor.size // size
         n = chunks * (1 + (mode == "bidirectional"))
+        # The cost model counts all rows, but the ring splits only one factor of them,
+        # which may not divide into the chosen chunks.
         if rows % n and policy.mode == "auto":
             mode = "ring"
             chunks = 1

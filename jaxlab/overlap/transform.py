@@ -12,7 +12,7 @@ from typing import Any, Literal, TypeVar
 
 import jax
 from jax.core import Tracer
-from jax.sharding import NamedSharding
+from jax.sharding import AbstractMesh, Mesh, NamedSharding
 
 from jaxlab.overlap import _compat, inlining, interpreter, jitted_call
 from jaxlab.overlap._compat import Atom, Jaxpr, JaxprEqn
@@ -206,7 +206,10 @@ def _transform(
     compiled: dict[Hashable, Callable[..., list[Any]]] = {}
 
     def run(
-        jaxpr: Jaxpr, shardings: Sequence[Any], is_traced: bool, *inputs: Any
+        jaxpr: Jaxpr,
+        shardings: Sequence[NamedSharding | None],
+        is_traced: bool,
+        *inputs: Any,
     ) -> list[Any]:
         sites: list[Site] = []
 
@@ -235,6 +238,7 @@ def _transform(
         key = call.key, is_traced, *shardings
         if key not in compiled:
             if len(compiled) == MAX_COMPILED:
+                # A dict keeps its insertion order, so this drops the oldest program.
                 del compiled[next(iter(compiled))]
             function.__name__ = _get_name(fn)  # type: ignore[attr-defined]
             compiled[key] = jax.jit(function, donate_argnums=call.donated)
@@ -353,7 +357,9 @@ def _trace_rings(
     return _compat.trace(lambda *xs: interpreter.evaluate(jaxpr, (), xs, context), args)
 
 
-def _find_obstacle(meshes: list[Any], args: list[Any]) -> str:
+def _find_obstacle(
+    meshes: Sequence[Mesh | AbstractMesh], args: Sequence[object]
+) -> str:
     """Returns why XLA's collectives cannot be made explicit, or "" if they can."""
     if len(meshes) > 1:
         shapes = " and ".join(str(dict(mesh.shape)) for mesh in meshes)
@@ -367,6 +373,7 @@ def _attempt(
     jaxpr: Jaxpr, rewrite: Callable[[Context], T], context: Context, devices: int = 1
 ) -> T | None:
     """Runs a rewrite and records its sites; returns None to keep the original."""
+    # Sites are held back, since the rewrite may yet fail or be rejected as a whole.
     sites: list[Site] = []
     record = sites.append
     try:

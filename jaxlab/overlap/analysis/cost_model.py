@@ -1,5 +1,7 @@
 """A roofline model of collective matmuls, by which `Policy(mode="auto")` chooses.
 
+The formulas are ours, not those of the T3 paper.
+
 Rates come from data sheets, and matmuls and transfers do not contend, unless the
 hardware has a `calibration`: then measured times replace those of each matmul, wire and
 plain collective below. All `size` devices run in lockstep, so one is modeled. With
@@ -37,10 +39,14 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 from jax.sharding import AxisType, Mesh, PartitionSpec
+from jax.typing import DTypeLike
 
 from jaxlab.overlap.analysis import calibration
 from jaxlab.overlap.analysis.calibration import Calibration, Transport
-from jaxlab.overlap.collective_matmul.ring import MAX_BLOCKWISE_GRAD_BYTES
+from jaxlab.overlap.collective_matmul.ring import (
+    FLOAT32_BYTES,
+    MAX_BLOCKWISE_GRAD_BYTES,
+)
 from jaxlab.system.device_specs import data_sheet_flops
 
 Kind = Literal["gather", "scatter", "reduce"]
@@ -64,6 +70,14 @@ accurate than that, and the baseline is simpler."""
 HIDDEN_FRACTION = 0.5
 """The fraction of a baseline collective that XLA is expected to hide, if enough matmuls
 are independent of it. In the backward pass of a Llama layer on H100 it hides 5 of 8."""
+
+_COPIES_PER_ADDITION = 1.5
+"""An addition reads two blocks and writes one, where a copy reads only one."""
+_BOTH_WAYS_RATIO = 0.75
+"""The time of a permute in two directions over that in one, below which they count as
+independent. It is midway between independent links (0.5) and a shared one (1)."""
+_NUM_TIMINGS = 5
+"""Timings per measurement; their median tolerates two outliers."""
 
 
 @dataclass(frozen=True)
@@ -243,6 +257,7 @@ def predict_backward(
     rows, k, n, size = (shape[name] for name in ("rows", "k", "n", "size"))
     itemsize = shape["itemsize"]
     hardware = shape["hardware"]
+    # dx = dy @ w^T exchanges k and n, and dw = x^T @ dy contracts the rows.
     transposed: Shape = {**shape, "k": n, "n": k}
     weights = _matmul_time(k, rows, n, itemsize, hardware) + hardware.launch
     if kind == "reduce":
@@ -253,7 +268,7 @@ def predict_backward(
         # As on v5e. Elsewhere both directions share a matmul, so this favors plain.
         directions = 2 if mode == "bidirectional" else 1
         work = _copy_time(k if kind == "gather" else n, shape)
-        if 4 * k * n <= MAX_BLOCKWISE_GRAD_BYTES:
+        if FLOAT32_BYTES * k * n <= MAX_BLOCKWISE_GRAD_BYTES:
             chunk_rows = -(-rows // size // directions)
             matmul = _matmul_time(k, chunk_rows, n, itemsize, hardware)
             work = directions * (matmul + hardware.launch)
@@ -314,6 +329,7 @@ def _surrounding_seconds(
     copied = around.plain_copy_bytes if plain else around.ring_copy_bytes
     per_pass = (1 if plain else size) * (around.num_matmuls - 1) * hardware.launch
     if hardware.copies_operands:
+        # A copy reads and writes each byte.
         per_pass += 2 * copied / (hardware.copy_rate or hardware.memory_rate)
     seconds = per_pass * (2 if communicates_backward else 1)
     if not plain:
@@ -369,6 +385,8 @@ def _seconds(kind: Kind, mode: Mode, chunks: int, side: _SideWork, shape: Shape)
     num_chunks = directions if kind == "gather" else num_chunks
     chunk_rows = rows // size // num_chunks
     step = num_chunks * _matmul_time(chunk_rows, k, n, itemsize, hardware)
+    # Each chunk launches a matmul and a transfer, and a side gather one more transfer
+    # per direction.
     step += (2 * num_chunks + (directions if side.columns else 0)) * hardware.launch
     step += side.work
     extra = rows / size * side.columns * itemsize
@@ -377,10 +395,13 @@ def _seconds(kind: Kind, mode: Mode, chunks: int, side: _SideWork, shape: Shape)
     if kind == "gather":
         fixed += _copy_time(k, shape) if directions == 2 else 0.0  # splitting the block
     two_phase = kind != "gather" and chunks % 2 == 0
-    addition = 0.0 if kind == "gather" or two_phase else 1.5 * _copy_time(n, shape)
+    addition = 0.0
+    if kind != "gather" and not two_phase:
+        addition = _COPIES_PER_ADDITION * _copy_time(n, shape)
     if not hardware.overlaps:
         return fixed + size * step + (size - 1) * (wire + addition)
     if hardware.transport:
+        # A matmul and a transfer slow each other only while both run.
         fixed += (size - 1) * hardware.transport.contention * min(step, wire)
     if two_phase:
         return fixed + step + (size - 1) * max(step, wire)
@@ -411,6 +432,8 @@ _HLO_NAMES = dict(gather="all-gather", scatter="reduce-scatter", reduce="all-red
 
 def _plain_seconds(kind: Kind, block: float, size: int, hardware: Hardware) -> float:
     """Returns the seconds of XLA's own collective on all links, without launches."""
+    # An all-reduce is a reduce-scatter and then an all-gather, and in each of those a
+    # device sends size - 1 blocks.
     passes = 1 + (kind == "reduce")
     directions = 2 if hardware.both_ways else 1
     ideal = passes * (size - 1) * block / (directions * hardware.link_rate)
@@ -508,8 +531,8 @@ def measure_hardware(devices: Iterable[Any] | None = None) -> Hardware:
         memory_rate=2 * num_bytes / addition_s,  # one read and one write
         link_rate=num_bytes / transfer_s,
         latency=latency_s,
-        # Independent directions would halve the time; two devices have one neighbor.
-        both_ways=count > 2 and both_ways_s < 0.75 * one_way_s,
+        # With two devices, both directions lead to the same neighbor.
+        both_ways=count > 2 and both_ways_s < _BOTH_WAYS_RATIO * one_way_s,
         launch=launch_s,
         tile=tile,
         overlaps=not on_cpu or num_processes > 1,
@@ -524,7 +547,7 @@ def _time_on_devices(
     shape: tuple[int, ...],
     repeats: int,
     mesh: Mesh,
-    dtype: Any,
+    dtype: DTypeLike,
 ) -> float:
     """Returns the median seconds per call, over a compiled loop of `repeats` calls.
 
@@ -543,7 +566,7 @@ def _time_on_devices(
     x = jax.jit(zeros, out_shardings=jax.NamedSharding(mesh, spec))()
     jax.block_until_ready(loop(x))  # compiles
     timings = []
-    for _ in range(5):
+    for _ in range(_NUM_TIMINGS):
         start = time.perf_counter()
         jax.block_until_ready(loop(x))
         timings.append(time.perf_counter() - start)

@@ -21,6 +21,7 @@ from jax import lax
 from jax.experimental.xla_metadata import set_xla_metadata
 
 NUM_FILLERS = 10
+"""More than the eight waiting operations that XLA's executor keeps on one thread."""
 
 
 def has_blocking_transfers() -> bool:

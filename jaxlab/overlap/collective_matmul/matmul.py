@@ -3,6 +3,9 @@
 A ring of N devices takes N steps. In each, a device multiplies one shard while the next
 is permuted, which hides the communication (Wang et al., ASPLOS 2023; T3, arXiv
 2401.16677, does this in hardware). All functions run inside `jax.shard_map`.
+
+A ring multiplies N blocks and sends N - 1, so one block's matmul overlaps nothing. If
+communication and compute take equally long, the speedup is thus at most 2N / (N + 1).
 """
 
 import warnings
@@ -94,6 +97,8 @@ def all_gather_matmul(
         constants: tuple[Any, ...] = ()
         if epilogue is not None:
             blocks = ring.empty_outputs(x, ws)
+            # A `custom_vjp` cannot differentiate a closure, so the arrays in it, such
+            # as a bias, become arguments.
             epilogue, hoisted = jax.closure_convert(epilogue, *blocks)
             constants = cast_varying(hoisted, axis_name)
         (x,) = cast_varying((x,), axis_name)

@@ -31,7 +31,7 @@ from jax.typing import DTypeLike
 from jaxlab.overlap.collective_matmul.concurrency import transfer_during
 
 MAX_UNROLLED = 16
-"""Larger rings use a `fori_loop` instead of unrolled steps."""
+"""Larger rings use a `fori_loop` instead of unrolled steps, to bound compile time."""
 
 Index = int | jax.Array
 Axis = str | tuple[str, ...]
@@ -183,6 +183,8 @@ def _permute(
 
 def _run_steps(size: int, step: Callable[..., Any], state: chex.ArrayTree) -> Any:
     """Runs all steps of a ring; the middle ones are a loop if the ring is large."""
+    # The first and last steps may change the structure of the state, which the body of
+    # a `fori_loop` must not.
     state = step(0, state)
     if size <= MAX_UNROLLED:
         for s in range(1, size - 1):
@@ -249,6 +251,8 @@ def circulate_sums(ring: Ring, compute, ws, side_gather=(None, None, None)):
         per_phase = ring.num_chunks // ring.phases
         terms = []
         for i in range(per_phase):
+            # The sum with the farthest to go starts first, and the device's own shard
+            # comes last. T3 staggers the devices' chunks in the same way.
             position = ring.peer(-ring.direction(i) * (s + 1)), phase * per_phase + i
             terms.append(compute(position, ws))
         sums = list(map(_as_matrix, terms))

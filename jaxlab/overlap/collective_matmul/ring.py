@@ -1,4 +1,11 @@
-"""Ring matmuls and their VJPs, which are rings too. `permute` has the schedules."""
+"""Ring matmuls and their VJPs, which are rings too. `permute` has the schedules.
+
+For y = x @ w, the cotangents are dx = dy @ w^T and dw = x^T @ dy. An all-gather and a
+reduce-scatter are each other's transposes, so each ring's dx is the other ring.
+
+The VJPs are custom because JAX's own transpose of a ring always accumulates dw step by
+step, which costs cycles and memory for large weights. `_WeightGrads` chooses by size.
+"""
 
 import functools
 from typing import Any, NamedTuple
@@ -15,6 +22,8 @@ MAX_BLOCKWISE_GRAD_BYTES = 32 * 2**20
 """Weight gradients below this size in float32 are accumulated block by block, which XLA
 on TPU fuses into the matmuls. The limit is rough: at exactly this size it still pays on
 v5e and v6e, but not on v5p."""
+FLOAT32_BYTES = 4
+"""Bytes per element of a sum over blocks, even if its terms are narrower."""
 
 
 def _gather_multiply(ring: Ring, x, ws, visit, results):
@@ -78,6 +87,7 @@ def gather_ring(ring: Ring, epilogue, keep: bool, save: bool, x, ws, constants):
 
     With `save`, the backward pass reuses the gathered `x` instead of gathering again.
     """
+    # Only the rules of the VJP read it.
     del save
     results = _gather(ring, epilogue, keep, False, x, ws, constants)
     return results["y"], results.get("x")
@@ -152,8 +162,8 @@ class _WeightGrads(NamedTuple):
 
     @property
     def _blockwise(self) -> bool:
-        size = sum(a.shape[-1] for a in self.stationary) * self.shard.shape[-1] * 4
-        return size < MAX_BLOCKWISE_GRAD_BYTES
+        size = sum(a.shape[-1] for a in self.stationary) * self.shard.shape[-1]
+        return size * FLOAT32_BYTES < MAX_BLOCKWISE_GRAD_BYTES
 
     @property
     def _merge_directions(self) -> bool:
@@ -255,6 +265,7 @@ def _gather_ring_backward(ring: Ring, epilogue, keep, save, saved, cotangents):
         grads = _vjp_of_used_outputs(mapped, (*pre_epilogue, *constants), dys)
         dys = grads[: len(ws)]
         dconstants = grads[len(ws) :]
+    # The cotangent of the gathered x needs a reduce-scatter too, so it shares this one.
     addend = dgathered if keep and not isinstance(dgathered, SymbolicZero) else None
     trained_dys = _select_trained(dys, marks)
     if not trained_dys:
@@ -313,6 +324,7 @@ scatter_ring.defvjp(_scatter_ring_forward, _scatter_ring_backward, symbolic_zero
 @functools.partial(jax.custom_vjp, nondiff_argnums=(0,))
 def reduce_ring(ring: Ring, xs, ws):
     """All-reduces the sum of `x @ w` over the pairs."""
+    # As in T3 (arXiv 2401.16677), only the reduce-scatter overlaps with the matmul.
     return ring.gather(_multiply_scatter(ring, xs, ws)[0])
 
 

@@ -28,6 +28,9 @@ ELEMENTWISE = frozenset(
 )
 CALL_PRIMITIVES = ("jit", "pjit", "closed_call")
 
+_OutputLayout = tuple[int, dim_tracking.Layout, tuple[int, ...]]
+"""A matmul's gathered side, its row factors, and the shape of its output."""
+
 
 class RowBroadcast(NamedTuple):
     """An operand, such as a bias, that is broadcast over all rows of a matmul."""
@@ -134,7 +137,7 @@ def _match_candidate(
     graph: Graph,
     eqn: JaxprEqn,
     matmul_of: dict[Atom, int],
-    layouts: list[tuple[Any, ...]],
+    layouts: list[_OutputLayout],
     ring: set[int],
 ) -> _Candidate | None:
     """Matches an elementwise op on blocks of one layout, scalars and row broadcasts."""
@@ -219,7 +222,7 @@ def call_jaxpr(eqn: JaxprEqn) -> Jaxpr:
 
 
 def _match_broadcast(
-    graph: Graph, a: Atom, matmul: int, layout: tuple[Any, ...]
+    graph: Graph, a: Atom, matmul: int, layout: _OutputLayout
 ) -> RowBroadcast | None:
     """Matches an operand that is broadcast over all rows of a matmul's output."""
     side, free, shape = layout

@@ -6,6 +6,7 @@ from typing import Any
 from jaxlab.overlap._compat import Atom, Jaxpr, JaxprEqn, ShapedArray
 from jaxlab.overlap.analysis.cost_model import Kind, Surroundings
 from jaxlab.overlap.analysis.matmul_flops import count_eqn_flops
+from jaxlab.overlap.collective_matmul.ring import FLOAT32_BYTES
 from jaxlab.overlap.rewriting import matching
 from jaxlab.overlap.rewriting.blockwise_matching import BlockwiseMatch
 from jaxlab.overlap.rewriting.matching import GatherMatch, SumMatch
@@ -37,6 +38,8 @@ def cost_shape(jaxpr: Jaxpr, match: Match, size: int) -> dict[str, Any]:
         operand = _sliced_operands(jaxpr, match)[0].aval
         contracted = dots[0].params["dimension_numbers"][0][_sides(match)[0]]
         rows = operand.size // math.prod(operand.shape[d] for d in contracted)
+    # A matmul takes 2 rows k n FLOPs. The communicated array has the rows and one of k
+    # and n, so this solves for the other.
     weight_dim = max(1, round(sum(map(count_eqn_flops, dots)) / 2 / full.size))
     row_size = full.size // rows
     return dict(
@@ -61,7 +64,9 @@ def describe_surroundings(
         copied = sum(_nbytes(v) for v, dim in match.inputs if dim is not None)
         for v, dim in match.results if kind == "gather" else ():
             # A result without rows is accumulated in float32 in each step.
-            copied += _nbytes(v) if dim is not None else size * 4 * v.aval.size
+            copied += (
+                _nbytes(v) if dim is not None else size * FLOAT32_BYTES * v.aval.size
+            )
     elif isinstance(match, GatherMatch):
         copied = sum(_nbytes(jaxpr.eqns[p.index].outvars[0]) for p in match.matmuls)
         # A cast to a wider type precedes the ring, which then sends more.

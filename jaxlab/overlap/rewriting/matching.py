@@ -21,6 +21,8 @@ GATHERS = ("all_gather", "all_gather_invariant", "all_gather_reduced")
 SCATTERS = ("reduce_scatter", "unreduced_reduce_scatter")
 SUMS = (*SCATTERS, "psum", "psum_invariant", "unreduced_psum")
 MATMUL_PARAMS = ("precision", "preferred_element_type")
+_PREFERRED_CHUNKS = 8
+"""A block that divides by this allows 1, 2 or 4 chunks in each of two directions."""
 
 
 class MatmulOperand(NamedTuple):
@@ -382,7 +384,9 @@ def _match_sum(
         if not flat:
             return Skipped(i, f"no dimension divides among {size}", True)
         # Any works; prefer one that also divides into chunks and directions.
-        factor = next((f for f in flat if f.size % (8 * size) == 0), flat[0])
+        factor = next(
+            (f for f in flat if f.size % (_PREFERRED_CHUNKS * size) == 0), flat[0]
+        )
     terms = tuple(_make_term(graph, j, layout, factor) for j, layout in matmuls)
     # Equal signatures imply equal factor sizes.
     if len({_signature(graph, t) for t in terms}) > 1:

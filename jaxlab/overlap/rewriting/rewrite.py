@@ -76,6 +76,8 @@ def emit_gather(jaxpr, match, read, options) -> dict[Atom, Any]:
         columns = [n for d, n in enumerate(other.shape) if d not in contract]
         y = y.reshape((*(dim_tracking.extent(fs) for fs in matmul.free), *columns))
         if matmul.side == 1:
+            # The ring puts the gathered rows first, but `dot_general` puts those of its
+            # right operand last.
             rows = len(matmul.free)
             y = jnp.moveaxis(y, range(rows), range(-rows, 0))
         values[variable] = y
@@ -134,6 +136,7 @@ def emit_sum(jaxpr, match, read, options) -> dict[Atom, Any]:
     total = dim_tracking.from_factors(
         y, rows + columns, first.layout, sharded=scattered, size=size
     )
+    # The sum is linear, so a bias can be summed on its own, before it is broadcast.
     for bias in match.biases:
         total += _sum_bias(read(bias.source), bias, eqn, options)
     return {out: total.reshape(out.aval.shape)}
@@ -158,7 +161,7 @@ def _operand_factors(dot: JaxprEqn, side: int, layout: Layout) -> tuple[Factor, 
     return tuple(factor for factor in _list_factors(layout) if factor.dim in dims)
 
 
-def _factor_operand(x: Any, dot: JaxprEqn, side: int, layout: Layout) -> Any:
+def _factor_operand(x: Any, dot: JaxprEqn, side: int, layout: Layout) -> jax.Array:
     """Reshapes a matmul's operand to [*its factors of `layout`, contracted]."""
     contracted = dot.params["dimension_numbers"][0][side]
     free = [d for d in range(x.ndim) if d not in contracted]
@@ -177,7 +180,9 @@ def _factor_operand(x: Any, dot: JaxprEqn, side: int, layout: Layout) -> Any:
     return x.reshape([factor.size for factor in factors])
 
 
-def _sum_bias(value: Any, bias: Bias, eqn: JaxprEqn, options: dict[str, Any]) -> Any:
+def _sum_bias(
+    value: Any, bias: Bias, eqn: JaxprEqn, options: dict[str, Any]
+) -> jax.Array:
     """Sums a bias over devices, and broadcasts it like the result of the sum `eqn`."""
     size = _ring_size(options)
     summed = _psum(value, options).astype(eqn.outvars[0].aval.dtype)
@@ -214,6 +219,7 @@ def _psum(x: Any, options: dict[str, Any]) -> Any:
     varying = jax.typeof(x).manual_axis_type.varying
     summed = tuple(name for name in axes if name in varying)
     x = lax.psum(x, summed) if summed else x
+    # Along a replicated axis all terms are equal, so their sum needs no communication.
     return x * math.prod(lax.axis_size(name) for name in axes if name not in varying)
 
 
@@ -251,7 +257,7 @@ def emit_blockwise(jaxpr, match, read, options) -> dict[Atom, Any]:
         linear=match.linear and not options.get("save_gathered"),
     )
 
-    values: dict[Any, Any] = {}
+    values: dict[Atom, Any] = {}
     if gathers:
         result: Any = blockwise_ring.blockwise_all_gather(
             ring, fn, match.keep_gathered, shard, inputs
@@ -307,7 +313,9 @@ def _gather_matmul(
     return parts if epilogue is None else epilogue(*parts), gathered
 
 
-def _matmul_sum(scatters, xs, ws, dim, *, mode, chunks, axis_name, **settings) -> Any:
+def _matmul_sum(
+    scatters, xs, ws, dim, *, mode, chunks, axis_name, **settings
+) -> jax.Array:
     """Runs the reduce-scatter or all-reduce as a ring or a Pallas kernel."""
     if mode != "pallas":
         ring = matmul_reduce_scatter if scatters else matmul_all_reduce
