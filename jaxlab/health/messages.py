@@ -6,7 +6,7 @@
 | "start"   | `Start`              |          |                                 |
 | "kill"    | `Kill`               | "killed" | `Killed`                        |
 | "tell"    | `DiagnosticsRequest` | "told"   | `stack_report.DiagnosticsReply` |
-| "request" | `ProfileRequest`     | "looked" | see `measurement.on_demand`     |
+| "request" | `ProfileRequest`     | "looked" | `ProfileReply`                  |
 | "probe"   | `ProbeRequest`       | "probed" | `ProbeReply`                    |
 | "bye"     | `Dismissal`          |          |                                 |
 
@@ -94,6 +94,27 @@ class ProfileRequest(TypedDict):
     kind: str
     step: int
     steps: int
+
+
+class ProfileReply(TypedDict):
+    """Rank 0's reply to a `ProfileRequest`, which its agent forwards.
+
+    A "probe" returns `delay`. The other kinds return `busy`, `failed`, or the five
+    arrays of `on_demand.ProfileTimes`, with `delay` if communication has slowed down.
+    """
+
+    id: int
+    step: NotRequired[list[list[float]]]
+    wait: NotRequired[list[list[float]]]
+    local: NotRequired[list[list[float]]]
+    pure_comm: NotRequired[list[float]]
+    paused: NotRequired[list[list[float]]]
+    delay: NotRequired[list[list[float | str | None]]]
+    """The seconds from rank to rank, from `protocol.encode_delays`."""
+    busy: NotRequired[bool]
+    """Present if the program itself was profiling on some rank."""
+    failed: NotRequired[str]
+    """The reason that the program cannot be profiled."""
 
 
 class ProbeRequest(TypedDict):

@@ -12,6 +12,9 @@ repaired and diagnoses can be wrong.
 A restart has a cost, and most stalls end by themselves. So live ranks are killed only
 once their fault has cost more than a restart would (the ski-rental rule). Unless the
 program declares checkpoints, the fault must also have lasted `evict_after`.
+
+C4 (arXiv 2406.04594) also isolates a faulty node and restarts the job. The rules for
+when to do so, and their thresholds, are ours.
 """
 
 from collections.abc import Mapping
@@ -133,6 +136,8 @@ REPORT_PAUSE_S = 20.0
 """Seconds beyond the hang timeout after which a pause of all ranks is reported."""
 RESIZE_CRASH_WINDOW_S = 300.0
 """Seconds after a restart in which a crash may be due to the new process count."""
+HOUR_S = 3600
+"""The sliding window of `SteerConfig`'s limits on crashes, evictions and restarts."""
 
 
 def decide(
@@ -162,6 +167,7 @@ def decide(
         return _handle_crash(job, ranks, now, step, config, str(diagnosis))
     if kind in SLOW_KINDS:
         job, action = _handle_slowdown(job, suspected, now, step, slowdown, config)
+        # The job runs at 1 / slowdown of its healthy speed, and loses the rest.
         lost = (now - since) * (1 - 1 / max(slowdown, 1.0))
         is_due = _is_restart_due(job, now, lost, restart_cost, config)
         is_measurement = action.kind in ("profile", "probe")
@@ -232,6 +238,7 @@ def decide_growth(
     """
     if len(members) <= len(job.members) or job.suspicion or waited < config.grow_after:
         return False
+    # By the ski-rental rule, grow once the idle slots have cost as much as a restart.
     return waited * (1 - len(job.members) / len(members)) >= cost
 
 
@@ -289,6 +296,8 @@ def _handle_slowdown(job, diagnosis, now, step, slowdown, config) -> tuple[Job, 
         return job, _check_restart_limits(job, now, step, config, reason) or action
     remaining = next_members(job, diagnosis.ranks, now, config)
     evictable = _evictable(job, diagnosis.ranks, now, config)
+    # This is the slowdown from running on fewer processes, if throughput is
+    # proportional to their number. The straggler must cause a larger one.
     cost = len(job.members) / len(remaining) if evictable else float("inf")
     allowed = _may_evict(job, diagnosis.ranks, now, config)
     if not allowed or slowdown * (1 - config.gain) < cost:
@@ -321,7 +330,7 @@ def _handle_crash(job, ranks, now, step, config, reason) -> tuple[Job, Action]:
 
 def _count_failures(job, ranks, now, config) -> tuple[Job, tuple[int, ...]]:
     """Records a failure of `ranks`; returns those to evict for failing repeatedly."""
-    recent = [c for c in job.crashes if now - c[1] < 3600]
+    recent = [c for c in job.crashes if now - c[1] < HOUR_S]
     job = job._replace(crashes=(*recent, *((job.members[r], now) for r in ranks)))
     slots = [slot for slot, _ in job.crashes]
     repeated = tuple(r for r in ranks if slots.count(job.members[r]) >= config.crashes)
@@ -362,14 +371,14 @@ def _restart_without(job, ranks, now, step, config, reason) -> tuple[Job, Action
 
 
 def _may_evict(job, ranks, now, config) -> bool:
-    recent = [at for at in job.evictions if now - at < 3600]
+    recent = [at for at in job.evictions if now - at < HOUR_S]
     return len(recent) + len(ranks) <= config.evictions_per_hour
 
 
 def _check_hourly_limit(
     job: Job, now: float, config: SteerConfig, reason: str
 ) -> Action | None:
-    restarts = [r for r in job.restarts if now - r[0] < 3600]
+    restarts = [r for r in job.restarts if now - r[0] < HOUR_S]
     if len(restarts) >= config.restarts_per_hour:
         text = f"{len(restarts)} restarts within an hour; the last: {reason}"
         return Action("give_up", text)
@@ -383,7 +392,7 @@ def _check_restart_limits(job, now, step, config, reason) -> Action | None:
     stuck = [
         (at, done)
         for at, done in job.restarts[-config.without_progress :]
-        if done == step and (step or now - at < 3600)
+        if done == step and (step or now - at < HOUR_S)
     ]
     if len(stuck) >= config.without_progress:
         text = f"{len(stuck)} restarts without progress; the last: {reason}"

@@ -77,7 +77,10 @@ class Diagnosis(NamedTuple):
     evidence: str = ""
     """A human-readable line with the measurements."""
     confidence: float = 0.0
-    """From 0 to 1; for HEALTHY, the distance of all values from their limits."""
+    """From 0 to 1; for HEALTHY, the distance of all values from their limits.
+
+    It is our own score, not a probability. Most faults get 1 - limit / (2 value), which
+    is 0.5 at the limit and approaches 1 far beyond it."""
 
     def __str__(self) -> str:
         location = []

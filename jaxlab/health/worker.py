@@ -10,7 +10,7 @@ import sys
 import time
 import types
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 from jaxlab.errors import UserError
 from jaxlab.health.detectors.step_times.times import Finding
@@ -19,6 +19,9 @@ from jaxlab.health.protocol import REQUEST_FILE, RESPONSE_FILE, STATUS_FILE_ENV
 from jaxlab.health.types import Phase
 from jaxlab.storage import BucketPath, as_path, is_url
 from jaxlab.system import pauses
+
+if TYPE_CHECKING:
+    from jaxlab.health.measurement.on_demand import OnDemandProfiler
 
 FALLBACK_SIZES_ENV = "JAXLAB_HEALTH_SMALLER"
 """Environment variable that holds the result of `Monitor.fallback_sizes` as JSON."""
@@ -177,11 +180,13 @@ class _TimingMonitor(Monitor):
     def report_corruption(self, ranks: Sequence[int], reason: str) -> None:
         if self._recorder is not None:
             print(reason, file=sys.stderr, flush=True)
+            # The phase in the status file is the report, so it must last until the
+            # supervisor has acted.
             is_corrupt = self._recorder.rank in ranks
             with self._recorder.phase(Phase.CORRUPT if is_corrupt else Phase.OTHER):
                 time.sleep(TERMINATION_TIMEOUT_S)
 
-    def _make_profiler(self) -> Any:
+    def _make_profiler(self) -> "OnDemandProfiler | None":
         if (recorder := self._recorder) is None:
             return None
         from jaxlab.health.measurement.on_demand import OnDemandProfiler

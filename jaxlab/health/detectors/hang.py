@@ -2,6 +2,9 @@
 
 Faults are checked in the order crash, freeze, hang: a dead rank explains why the others
 wait, and a rank that only waits is not faulty.
+
+The distinction between hangs inside and outside communication is the paper's. The
+timeouts, the heartbeats and the rules for pauses are ours.
 """
 
 import math
@@ -17,6 +20,12 @@ from jaxlab.health.types import (
     Phase,
     format_list,
 )
+
+_SILENCE_RATIO = 2
+"""A frozen rank's silence over the shortest one. The test is relative because all
+heartbeats stop together when every rank runs code that holds the GIL."""
+_MIN_AGE_S = 1e-9
+"""Avoids a division by zero for a rank that has only just left the loop."""
 
 
 def stall_limit(baseline: Baseline, cfg: DetectConfig) -> float:
@@ -81,9 +90,8 @@ def detect_stall(
     if (running & entered).any():  # some rank is waiting
         silent_limit[overdue] = cfg.silent_after
     silent_limit[board.stopped] = cfg.silent_after
-    # All heartbeats stop together when every rank runs code that holds the GIL.
     min_silence = np.fmin.reduce(silence[running], initial=np.inf)
-    stands_out = board.stopped | (silence > 2 * min_silence)
+    stands_out = board.stopped | (silence > _SILENCE_RATIO * min_silence)
     frozen = running & (silence > silent_limit) & stands_out
     responsive = running & ~frozen
     inside = responsive & entered
@@ -92,6 +100,7 @@ def detect_stall(
     is_ahead = board.exit_seq > board.exit_seq.min() + 1
     pausing = (outside | inside & is_ahead) & ~overdue & (board.phase != Phase.STEP)
     hung = outside & overdue & ~board.stopped & ~_in_grace_period(board, inside, age)
+    # If no rank waits in a collective, this may be an undeclared pause of all ranks.
     if not inside.any() and (age < cfg.stall_alone * limits)[outside].all():
         hung[:] = False
     if not (inside & ~pausing).any() and (pausing.any() or done.any()):
@@ -117,7 +126,8 @@ def detect_stall(
         evidence += f", {waiting} wait inside a collective" * bool(waiting)
         if done[hung].all():
             evidence = f"has left the loop early, {waiting} wait inside a collective"
-        margin = np.where(running, limits, limit)[hung] / np.maximum(age[hung], 1e-9)
+        hung_age = np.maximum(age[hung], _MIN_AGE_S)
+        margin = np.where(running, limits, limit)[hung] / hung_age
         confidence = 1 - 0.5 * min(margin.max(), 1)
         findings.append((Kind.NONCOMM_HANG, hung, evidence, confidence))
     if findings:
@@ -140,6 +150,7 @@ def _select_limits(
     """Returns float[n]: each rank's hang timeout in its current phase."""
     step = stall_limit(baseline, cfg)
     pauses = cfg.checkpoint_limit, cfg.evaluation_limit, cfg.other_limit
+    # The entries are in the order of `Phase`.
     limits = np.array([cfg.starting_limit, step, *pauses, np.inf])[status.phase]
     limits[np.isnan(status.heartbeat)] = np.inf
     if steps_only:

@@ -49,6 +49,7 @@ def fingerprint(tree: chex.ArrayTree) -> jax.Array:
 
 def _hash_array(x: jax.typing.ArrayLike) -> jax.Array:
     words = _to_uint32(jnp.asarray(x))
+    # Each word is salted with its index, or the sum would miss swapped elements.
     salt = jnp.zeros(words.shape, jnp.uint32)
     stride = 1
     for axis in reversed(range(words.ndim)):

@@ -7,7 +7,7 @@ Outliers are found by forward search, which tolerates faults in up to half of th
 The fastest half is assumed healthy. The next fastest cell is added repeatedly until one
 is too far above the mean so far; it and all slower cells are outliers. The threshold
 depends on the spread of the healthy cells, shrunk towards a prior because a few cells
-estimate it poorly.
+estimate it poorly. This test and its thresholds are our choice.
 """
 
 import math
@@ -20,6 +20,8 @@ from jaxlab.health.types import DetectConfig, Diagnosis, Kind, format_list
 
 _PRIOR_COUNT = 10.0  # pseudo-count of the configured spread, in cells
 _LINE_FRACTION = 0.75  # fraction of its measured cells that makes a row or column slow
+_MIN_LINE_CELLS = 2  # a single slow cell cannot tell its sender from its receiver
+_SCATTERED_FRACTION = 0.25  # more isolated slow cells suggest topology, not faults
 
 
 class FaultyCells(NamedTuple):
@@ -45,7 +47,7 @@ def cover_faulty_cells(bad: np.ndarray, measured: np.ndarray) -> FaultyCells:
     while True:
         best = []
         for hits, cells in counts:
-            qualifies = (hits >= 2) & (hits >= _LINE_FRACTION * cells)
+            qualifies = (hits >= _MIN_LINE_CELLS) & (hits >= _LINE_FRACTION * cells)
             best.append(np.where(qualifies, hits, 0))
         max_hits = [int(hits.max(initial=0)) for hits in best]
         if not max(max_hits):
@@ -218,7 +220,10 @@ def _forward_search(
     mean = np.cumsum(clipped)[first - 1 :] / size
     squares = np.maximum(np.cumsum(clipped**2)[first - 1 :] - size * mean**2, 0.0)
     variance = (_PRIOR_COUNT * cfg.link_spread**2 + squares) / (_PRIOR_COUNT + size - 1)
+    # Any cell could raise a false alarm, so they share the level (Bonferroni).
     z_score = -NormalDist().inv_cdf(cfg.link_false_alarms / count)
+    # This is a Gaussian prediction limit for the next cell; 1 / size accounts for the
+    # error of the mean.
     limit = np.maximum(min_log_ratio, z_score * np.sqrt(variance * (1 + 1 / size)))
     outliers = np.flatnonzero(clipped[first:] > mean[:-1] + limit[:-1])
     k = int(outliers[0]) if len(outliers) else len(size) - 1
@@ -229,7 +234,7 @@ def _forward_search(
 def _is_scattered(bad: np.ndarray, measured: np.ndarray) -> bool:
     """Returns whether the isolated bad cells exceed both n and a quarter of all."""
     points = len(cover_faulty_cells(bad, measured).points)
-    return points > max(len(bad), int(0.25 * measured.sum()))
+    return points > max(len(bad), int(_SCATTERED_FRACTION * measured.sum()))
 
 
 def _diagnose_cells(

@@ -1,5 +1,8 @@
 """Detects stragglers and slow communication with a sequential test.
 
+As in C4 (arXiv 2406.04594), a straggler is the rank that reaches a collective last. The
+statistics, the null hypothesis and the thresholds below are ours.
+
 **Statistics.** For each rank and step, in seconds:
 
     busy      the rank's local time, excluding waits for other ranks
@@ -68,6 +71,17 @@ _MIN_SHIFTED_BLOCKS = 8  # from which a new baseline is learned
 _MIN_FAST_BLOCKS = 4  # after which the former baseline returns
 _COSTLY_FRACTION, _COSTLY_S = 0.2, 30.0  # time lost at which a finding is an alarm
 _FINDINGS_INTERVAL_S = 5.0  # how often that is checked
+_MAX_PROBABILITY = 0.9
+"""Caps the learned p and q; at 1, an anomalous block would be no evidence at all."""
+_MIN_HEALTHY_CONFIDENCE = 0.5
+"""Below this, the log evidence is over halfway to an alarm, so a fault may have
+begun."""
+_MAX_AGE_STEPS = 8
+"""Steps since a drift or a straggler was last seen, up to which it is ongoing."""
+_MIN_STEPS_BEFORE = 8
+"""Steps that must precede a finding for their mean to serve as the normal step time."""
+_MIN_STEP_RATIO = 1.15
+"""A finding's step time over that mean, from which steps count as longer."""
 
 
 def step_statistics(window: Window) -> np.ndarray:
@@ -114,6 +128,7 @@ def _average_blocks(
     elapsed = 0.0
     for t, seconds in enumerate(rows[:, -1]):
         elapsed += 0.0 if math.isnan(seconds) else seconds
+        # Rounding must not add a step to a block that is exactly full.
         if elapsed >= cfg.block * (1 - 1e-9):
             starts.append(t + 1)
             elapsed = 0.0
@@ -162,7 +177,10 @@ def update_baseline(
     warming_up = baseline.center is None
     unhealthy = diagnosis is not None and (
         diagnosis.kind not in (Kind.HEALTHY, Kind.UNKNOWN)
-        or (diagnosis.kind == Kind.HEALTHY and diagnosis.confidence < 0.5)
+        or (
+            diagnosis.kind == Kind.HEALTHY
+            and diagnosis.confidence < _MIN_HEALTHY_CONFIDENCE
+        )
     )
     if unhealthy:
         return baseline._replace(pending=pending[:0], doubted=None)
@@ -290,6 +308,8 @@ def alarm_limit(n: int, cfg: DetectConfig) -> float:
     """Returns the log evidence at which one of n + 2 hypotheses raises an alarm."""
     blocks_per_hour = 3600 / cfg.block
     mean_blocks = max(blocks_per_hour / cfg.false_alarms_per_hour, 1.0)
+    # An e-detector's mean run length to a false alarm is at least its threshold (Shin,
+    # Ramdas, Rinaldo). The hypotheses share the allowed rate equally.
     return math.log((n + 2) * mean_blocks)
 
 
@@ -311,6 +331,7 @@ def excess_and_margin(
     late = delta[2 * n : 3 * n]
     excess = np.full(n + 2, np.nan)
     margin = np.empty(n + 2)
+    # All three must exceed the margin, but `fmin` ignores waits that are unknown.
     excess[:n] = np.fmin(np.minimum(busy, relative), late)
     excess[n] = delta[-3]
     if n > 1:
@@ -346,8 +367,9 @@ def _transition_probabilities(chain: np.ndarray, cfg: DetectConfig) -> np.ndarra
     shared = _PRIOR_COUNT * floor[:, :1] + hits[:, :-2].sum(1, keepdims=True)
     pooled[:, :-2] = shared / (_PRIOR_COUNT + trials[:, :-2].sum(1, keepdims=True))
     pooled = np.fmax(pooled, floor)
+    # This is the posterior mean under a beta prior whose mean is the pooled rate.
     posterior = (_PRIOR_COUNT * pooled + hits) / (_PRIOR_COUNT + trials)
-    return np.clip(posterior, floor, 0.9)
+    return np.clip(posterior, floor, _MAX_PROBABILITY)
 
 
 def _advance(
@@ -374,8 +396,11 @@ def _observe(
     """Adds one block to the evidence of the hypotheses selected by `mask`."""
     n = len(state.run) - 2
     p = np.where(state.unusual, *_transition_probabilities(state.chain, cfg)[::-1])
+    # This is the e-value. Betting everything would let one normal block erase all
+    # evidence.
     ratio = 1 - _BET_FRACTION + _BET_FRACTION * anomalous / p
     limit = alarm_limit(n, cfg)
+    # This is the Shiryaev-Roberts recursion, R <- (R + 1) e, in logarithms.
     log_evidence = np.logaddexp(state.log_evidence, 0.0) + np.log(ratio)
     log_evidence = np.minimum(log_evidence, limit)  # so that recovery shows quickly
     log_evidence = np.where(mask, log_evidence, state.log_evidence)
@@ -386,6 +411,7 @@ def _observe(
 
     before = state.unusual
     transitions = np.stack([~before, ~before & anomalous, before, before & anomalous])
+    # A fault's own blocks must not raise p and q, which describe a healthy job.
     tentative = np.where(active, 0.0, state.tentative + transitions)
     no_evidence = (log_evidence < 0) & ~active
     run = np.where(no_evidence, 0.0, state.run + 1)
@@ -465,15 +491,15 @@ def _is_costly(anomaly: Anomaly, findings: FindingsState) -> bool:
     age = findings.summarized - anomaly.end
     if anomaly.kind == "periodic_stall":
         return age <= length / 3
-    if anomaly.kind not in ("drift", "straggler") or age > 8:
+    if anomaly.kind not in ("drift", "straggler") or age > _MAX_AGE_STEPS:
         return False
     # Steps must have become longer: with asynchronous dispatch a rank may be late at no
     # cost, and a host that was slower from the start may be intended.
     before = table.start < anomaly.start
     count, seconds = (table.sums[name][before].sum() for name in ("count", "seconds"))
-    if count < 8:
+    if count < _MIN_STEPS_BEFORE:
         return anomaly.moving
-    return bool(anomaly.seconds / length >= 1.15 * seconds / count)
+    return bool(anomaly.seconds / length >= _MIN_STEP_RATIO * seconds / count)
 
 
 def _diagnose_time_lost(state: SlowState) -> tuple[SlowState, Diagnosis | None]:

@@ -30,6 +30,7 @@ from jaxlab.health._compat import capture_profile_if_free
 from jaxlab.health.measurement.link_probe import ppermute_probe
 from jaxlab.health.measurement.profiler import collective_times
 from jaxlab.health.measurement.recorder import Recorder
+from jaxlab.health.messages import ProfileReply
 from jaxlab.health.protocol import MAX_PROFILE_STEPS, encode_delays
 from jaxlab.health.types import Diagnosis, Kind, Phase, format_list, format_ms
 from jaxlab.system.files import write_text
@@ -95,7 +96,7 @@ class OnDemandProfiler:
         if request["kind"] == "probe":
             with self._recorder.phase(Phase.OTHER):
                 delay = ppermute_probe(make_process_mesh())
-            self._reply(request["id"], {"delay": encode_delays(delay)})
+            self._reply(ProfileReply(id=request["id"], delay=encode_delays(delay)))
             return
         self._profile = contextlib.ExitStack()
         self._active = request
@@ -115,12 +116,12 @@ class OnDemandProfiler:
             self._profile.close()
             self._profile = None
             if not np.all(multihost_utils.process_allgather(len(self._profiles))):
-                self._reply(self._active["id"], {"busy": True})
+                self._reply(ProfileReply(id=self._active["id"], busy=True))
                 return
             try:
                 measured = collective_times(self._profiles[0]).per_process()
             except ValueError as error:  # for example, a program without collectives
-                self._reply(self._active["id"], {"failed": str(error)})
+                self._reply(ProfileReply(id=self._active["id"], failed=str(error)))
                 return
             all_paused = np.atleast_1d(multihost_utils.process_allgather(paused))
             times = ProfileTimes(
@@ -130,7 +131,14 @@ class OnDemandProfiler:
                 measured.pure_comm,
                 paused=all_paused[None].astype(float),
             )
-            reply = {name: x.tolist() for name, x in times._asdict().items()}
+            reply = ProfileReply(
+                id=self._active["id"],
+                step=times.step.tolist(),
+                wait=times.wait.tolist(),
+                local=times.local.tolist(),
+                pure_comm=times.pure_comm.tolist(),
+                paused=times.paused.tolist(),
+            )
             if self._active["kind"] == "learn":
                 self._reference = times
                 ppermute_probe(make_process_mesh(), reps=1, retries=0)  # compiles
@@ -138,11 +146,11 @@ class OnDemandProfiler:
                 if compare_profiles(self._reference, times).kind == Kind.COMM_SLOW:
                     delay = ppermute_probe(make_process_mesh())
                     reply["delay"] = encode_delays(delay)
-        self._reply(self._active["id"], reply)
+        self._reply(reply)
 
-    def _reply(self, request_id: int, reply: dict[str, Any]) -> None:
+    def _reply(self, reply: ProfileReply) -> None:
         if jax.process_index() == 0:
-            write_text(self._result, json.dumps({"id": request_id, **reply}))
+            write_text(self._result, json.dumps(reply))
 
 
 def _parse_request(text: str) -> dict[str, Any] | None:
@@ -205,7 +213,7 @@ class ProfileTimes(NamedTuple):
 
 
 def parse_profile(body: Mapping[str, Any]) -> ProfileTimes:
-    """Parses a profile reply; raises KeyError, TypeError or ValueError if invalid."""
+    """Parses a `ProfileReply`; raises KeyError, TypeError or ValueError if invalid."""
     times = ProfileTimes(
         *(np.array(body[name], float) for name in ProfileTimes._fields)
     )

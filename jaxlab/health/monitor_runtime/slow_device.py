@@ -60,6 +60,7 @@ def find_waits(
     """Returns the ranks' waits, from each one's profile and the recent steps."""
     assert times.causes is not None
     least_n = np.array([min(seconds.values()) for seconds in by_rank])
+    # The last device to arrive waits for none, so its time is the communication itself.
     wait_n = least_n - least_n.min()
     busy_tn = times.causes["device"] + times.causes["peers"]
     busy_tn = busy_tn[np.isfinite(busy_tn).all(1)]

@@ -18,7 +18,8 @@ from jaxlab.health.monitor_runtime.timeline import Timeline
 HANG_S = 20.0
 PAUSED_HANG_S = 300.0  # in the first two steps, in pauses, and while compiling
 CULPRIT_FIRST_S = 5.0  # that ranks which wait for others leave those to report a hang
-CLAIM_TIMEOUT_S = 3.0
+CLAIM_TIMEOUT_S = 3.0  # after which a rank logs its hang without an answer
+_TICK_S = 1.0  # between checks, and thus the resolution of a reported wait
 _JAX = re.compile(r"/jax(lib)?/(_src|experimental)/")
 _LIBRARY = re.compile(r"^<frozen|/lib(64)?/python3(?!.*/jaxlab/)")
 
@@ -34,14 +35,14 @@ def find_hangs(timeline: Timeline, sleep: Callable[[float], bool]) -> Iterator[F
     waited = 0.0
     is_paused = True
     is_reported = False
-    while not sleep(1.0):
+    while not sleep(_TICK_S):
         if progress != timeline.progress:
             limits[is_paused] = max(limits[is_paused], 2 * waited)
             progress = timeline.progress
             waited = 0.0
             is_reported = False
             continue
-        waited += 1.0
+        waited += _TICK_S
         is_paused = timeline.is_paused or not timeline.finished_count
         if waited < limits[is_paused or timeline.finished_count < 2] or is_reported:
             continue

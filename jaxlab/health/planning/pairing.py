@@ -21,6 +21,13 @@ EXACT_PAIRS = 12
 """Largest number of nodes that is matched exactly; above it, by local search."""
 MAX_ROWS = 32
 """Rows that `choose_pairing` requests at most; each adds compile time."""
+_MIN_KICKS = 10
+_KICK_BUDGET = 2000
+"""Random kicks times nodes. Larger searches get fewer kicks, since each costs more."""
+_KICKED_NODES = 4
+"""Nodes that a kick rotates; a kick of two would be undone by the next swap."""
+_MIN_IMPROVEMENT = 1e-9
+"""A smaller decrease of the sum may be rounding error."""
 
 
 def measure_pairing(
@@ -96,6 +103,7 @@ def plan_pairs(
     """
     edge = link_delays(delay, both_ways=True)
     n = len(edge)
+    # As in a round-robin tournament, even n has n - 1 rounds, and odd n has n.
     max_rows = max(n - 1 + n % 2, 1)
     min_rows = max(n // 2, 1) if rows is None else rows
     if not 1 <= min_rows <= max_rows:
@@ -132,6 +140,8 @@ def _best_pairs(edge: np.ndarray, rng: np.random.Generator) -> np.ndarray:
     """Returns the best perfect matching, int[n / 2, 2], for even n."""
     n = len(edge)
     if n <= EXACT_PAIRS:
+        # This takes two passes: a subset with a slower worst pair but a smaller sum may
+        # win once an even slower pair is added.
         limit, pairs = _exact_matching(edge, max)
         if math.isfinite(limit):
             allowed = np.where(edge <= limit, edge, np.inf)
@@ -143,8 +153,9 @@ def _best_pairs(edge: np.ndarray, rng: np.random.Generator) -> np.ndarray:
         return Cost(float(used.max()), math.fsum(used))
 
     off_diagonal = edge + np.diag(np.full(n, np.inf))
-    search = partial(_search_pairs, rng=rng, kicks=max(10, 2000 // n))
+    search = partial(_search_pairs, rng=rng, kicks=max(_MIN_KICKS, _KICK_BUDGET // n))
     start = np.array(_greedy_matching(off_diagonal)).ravel()
+    # Every node needs a partner, so no matching beats the slowest of their best links.
     bound = float(off_diagonal.min(1).max())
     order = minimize_bottleneck(start, (edge,), (edge,), bound, 0.0, cost, search)
     return order.reshape(-1, 2)
@@ -195,11 +206,11 @@ def _search_pairs(
     value = edge[best[::2], best[1::2]].sum()
     for _ in range(kicks):
         kicked = best.copy()
-        chosen = rng.choice(best.size, 4, replace=False)
+        chosen = rng.choice(best.size, _KICKED_NODES, replace=False)
         kicked[chosen] = kicked[np.roll(chosen, 1)]
         candidate = _improve_pairs(kicked, edge)
         candidate_value = edge[candidate[::2], candidate[1::2]].sum()
-        if candidate_value < value - 1e-9:
+        if candidate_value < value - _MIN_IMPROVEMENT:
             best = candidate
             value = candidate_value
     return best

@@ -2,7 +2,8 @@
 
 The slowest link of a ring limits a collective's speed (C4, arXiv 2406.04594, plans
 traffic for that reason). Plans minimize first the slowest link used, then the sum over
-links. The input order is kept unless another is better.
+links. The input order is kept unless another is better. The paper chooses paths through
+the network, which a JAX program cannot do; ordering the ranks is our substitute.
 
 `delay` is float[n, n] in seconds from source (row) to destination (column), as measured
 by `ppermute_probe`. The diagonal is ignored. inf means unreachable; such a link is
@@ -42,6 +43,13 @@ from jaxlab.health.planning.ring_search import (
 
 EXACT_GRID = 9
 """Largest multi-axis mesh, in devices, for which all arrangements are tried."""
+_MIN_KICKS = 3
+_KICK_BUDGET = 400
+"""Random kicks times nodes. Larger searches get fewer kicks, since each costs more."""
+_KICKED_NODES = 4
+"""Nodes that a kick rotates; a kick of two would be undone by the next swap."""
+_MIN_IMPROVEMENT = 1e-9
+"""A smaller decrease of the sum may be rounding error."""
 AxisWeights = Sequence[float | int] | np.ndarray | None
 PerAxis = tuple[np.ndarray, ...]
 
@@ -291,7 +299,7 @@ def _search_grid(
     n = grid.size
     rng = np.random.default_rng(seed)
     cost = partial(_grid_cost, links=links, successors=successors)
-    kicks = max(3, 400 // n)
+    kicks = max(_MIN_KICKS, _KICK_BUDGET // n)
     search = partial(_search_swaps, successors=successors, rng=rng, kicks=kicks)
     bound = bottleneck_lower_bound(np.minimum.reduce(links))
     axes = [axis for axis, size in enumerate(shape) if size > 1]
@@ -335,11 +343,11 @@ def _search_swaps(
     value = _grid_cost(best, links, successors).total
     for _ in range(kicks):
         kicked = best.copy()
-        chosen = rng.choice(best.size, 4, replace=False)
+        chosen = rng.choice(best.size, _KICKED_NODES, replace=False)
         kicked[chosen] = kicked[np.roll(chosen, 1)]
         candidate = _improve_grid(kicked, links, successors)
         candidate_value = _grid_cost(candidate, links, successors).total
-        if candidate_value < value - 1e-9:
+        if candidate_value < value - _MIN_IMPROVEMENT:
             best = candidate
             value = candidate_value
     return best
@@ -356,6 +364,7 @@ def _improve_grid(grid: np.ndarray, links: PerAxis, successors: PerAxis) -> np.n
         for edge, after, before in zip(links, successors, predecessors, strict=True):
             alone += edge[grid[before]] + edge[:, grid[after]].T
         placed = alone[:, grid]
+        # gain[a, b] is the change in cost if cells a and b swap, so negative is better.
         gain = placed + placed.T - np.diag(placed)[:, None] - np.diag(placed)
         for edge, after in zip(links, successors, strict=True):
             # For neighbours, `placed` counts their link twice before and never after.

@@ -55,7 +55,7 @@ class Roster:
         self.step_counts: dict[int, StepCount] = {}
         """Each rank's progress, by which the samples' steps count across epochs."""
         self.responses: list[dict[str, Any]] = []
-        """The ranks' responses to profile requests."""
+        """The bodies that arrived as a `messages.ProfileReply`, not yet validated."""
         self.host_events: list[HostEvent] = []
         self.absent: frozenset[str] = frozenset()
         """Hosts that have stopped reporting, or were asked to stop."""

@@ -7,7 +7,7 @@ That module imports JAX, so it is imported only when it is needed.
 import math
 import time
 from collections.abc import Callable, Mapping
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
@@ -17,6 +17,9 @@ from jaxlab.health.supervisor.membership import Roster
 from jaxlab.health.supervisor.reporting.event_log import EventLog
 from jaxlab.health.types import Diagnosis, Kind, format_ms
 
+if TYPE_CHECKING:
+    from jaxlab.health.measurement.on_demand import ProfileTimes
+
 LEAD_TIME_S = 1.0
 """Seconds between a request and its first step, so that every rank gets it in time."""
 PROFILE_DURATION_S = 2.0
@@ -24,7 +27,9 @@ PROFILE_DURATION_S = 2.0
 COOLDOWN_S = 60.0
 """Seconds without further profiles after an inconclusive one."""
 RESPONSE_TIMEOUT_S = 60.0
+"""Seconds allowed for a reply, in addition to the steps that it waits for."""
 PROBE_TIMEOUT_S = 1.0
+"""Seconds for which the agents' probe waits for a peer."""
 
 
 class PendingRequest(NamedTuple):
@@ -49,7 +54,7 @@ class ProfileRequests:
         self._clock = clock
         self._request_id = int(time.time())  # above the ids of earlier generations
         self._pending: PendingRequest | None = None
-        self._baseline: Any = None  # an `on_demand.ProfileTimes`
+        self._baseline: ProfileTimes | None = None
         self._unprofilable = False
         self._early_result: Diagnosis | None = None
         self._early_cooldown_until = -math.inf
@@ -76,6 +81,7 @@ class ProfileRequests:
         states = self._roster.rank_states.values()
         step = max((state.get("step", 0) for state in states), default=0)
         lead_steps = 2 + math.ceil(LEAD_TIME_S / step_time)
+        # One step is added, since the first only marks the start of the second.
         steps = max(math.ceil(PROFILE_DURATION_S / step_time) + 1, 3)
         steps = min(steps, protocol.MAX_PROFILE_STEPS)
         deadline = now + RESPONSE_TIMEOUT_S + (lead_steps + steps) * step_time
@@ -133,6 +139,7 @@ class ProfileRequests:
     def _handle_response(
         self, body: Mapping[str, Any], step: int, step_time: float
     ) -> Diagnosis | None:
+        """Validates and evaluates a `messages.ProfileReply`."""
         from jaxlab.health.measurement import on_demand
 
         if self._pending is None or int(body["id"]) != self._pending.id:

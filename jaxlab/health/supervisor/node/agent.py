@@ -29,7 +29,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import IO, Any, BinaryIO, cast
+from typing import IO, BinaryIO, cast
 
 import psutil
 
@@ -364,7 +364,7 @@ class _WorkerPool:
         delay = encode_delays(tcp_probe(peers, self.token, timeout))
         self.replies.put(("probed", messages.ProbeReply(id=request_id, delay=delay)))
 
-    def read_response(self) -> dict[str, Any] | None:
+    def read_response(self) -> messages.ProfileReply | None:
         """Returns rank 0's response to a profile request, if there is a new one."""
         path = self.status_dir / RESPONSE_FILE
         with contextlib.suppress(OSError, ValueError):
