@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol, cast, runtime_checkabl
 from jaxlab.errors import ConfigError, suggest_name
 
 if TYPE_CHECKING:
+    import numpy as np
     import optax
     from jax.sharding import Mesh
 
@@ -175,7 +176,7 @@ class NoLoCo:
         mesh: Mesh,
         seed: int,
         saved: int | None = None,
-        table: Any = None,
+        table: np.ndarray | None = None,
     ) -> Strategy:
         """Returns the local SGD strategy; `seed` and a `table` determine the pairs."""
         from jaxlab.strategies.local_sgd import AXIS, make_local_sgd
@@ -254,6 +255,7 @@ class Gossip:
         from jaxlab.strategies.gossip import make_gossip
 
         if type(self.inner) is AdamW and self.inner.b1 == 0:
+            # The first moment then equals the gradient, so it need not be stored.
             tx = first_moment.omit(tx)
         names = "bits", "momentum", "direct", "overlap", "fan_out"
         settings = {name: getattr(self, name) for name in names}
@@ -398,6 +400,7 @@ def choose_optimizer(current: Any, name: str) -> Any:
         if (outer.pairing == "all") == (name == "diloco"):
             return outer
         if name == "diloco":
+            # An all-reduce keeps the slow weights equal, so gamma has nothing to do.
             return replace(outer, pairing="all", gamma=0.0)
         return replace(outer, pairing="round_robin", gamma=None)
     target = MUON if name == "muon" else name
@@ -428,7 +431,7 @@ def build_optimizer(
     return inner.build(steps, muon_weight_dimension_numbers=matrices)
 
 
-def _find_matrices(params: Any, stack: str) -> Any:
+def _find_matrices(params: optax.Params, stack: str) -> Any:
     """Returns Muon's dimension numbers for each matrix or stack of them, else None."""
     import jax
     from optax.contrib import MuonDimensionNumbers

@@ -26,6 +26,7 @@ from jaxtyping import Array, Float, Int
 from jaxlab.parallel import collectives
 from jaxlab.parallel.mesh import RULES, get_target_platform
 
+FLOAT32_BYTES = 4
 CHUNK_BYTES = 2**30
 """Bytes of float32 logits that one device computes at a time."""
 CPU_UNCHUNKED_BYTES = 2**26
@@ -67,7 +68,7 @@ def sum_in_chunks(
     def loss_fn(x_btd, head, targets_bt, mask_bt):
         return sum_losses(logits(x_btd, head), targets_bt, mask_bt)
 
-    size = 4 * math.prod(jax.eval_shape(logits, x_btd, head).shape)
+    size = FLOAT32_BYTES * math.prod(jax.eval_shape(logits, x_btd, head).shape)
     axes = _batch_axes(len(x_btd))
     if axes is not None:
         mesh = jax.sharding.get_abstract_mesh()
@@ -122,6 +123,8 @@ def _backward(sum_chunks, gradients, cotangents):
     return (*jax.tree.map(scaled, gradients), None, None)
 
 
+# With symbolic zeros, `_forward` receives which arguments are differentiated, so a
+# frozen head costs no gradient.
 _chunked_sums.defvjp(_forward, _backward, symbolic_zeros=True)
 
 
@@ -194,10 +197,13 @@ def _loop_over_chunks(loss_fn, size, argnums, x_btd, head, targets_bt, mask_bt):
 
     zeros = zeros_like_result(sum_chunk, 0)[0]
     carry = zeros, jnp.zeros_like(x_nd) if 0 in argnums else None
+    # The trip count depends on the data. JAX cannot differentiate such a loop in
+    # reverse mode, but here the gradients are computed inside it.
     chunks = -(-jnp.count_nonzero(mask_bt) // size)
     (totals, dhead), dx_nd = jax.lax.fori_loop(0, chunks, add, carry)
     dx_btd = None
     if dx_nd is not None:
+        # The argsort of a permutation is its inverse, and it omits the padding.
         dx_btd = dx_nd[jnp.argsort(order_n)].reshape(x_btd.shape)
     if 1 in argnums:
         dhead = jax.tree.map(lambda g, w: g.astype(w.dtype), dhead, head)

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 import chex
 import jax
 import jax.numpy as jnp
+from jax.tree_util import KeyPath
 
 from jaxlab.core.model import Model, compute_dtype
 from jaxlab.core.param_types import Int8, LowRank, TokenRows, materialize, quantize_int8
@@ -111,6 +112,7 @@ def plan_tuning(run: Any, model: Model, shapes: chex.ArrayTree) -> TuningPlan:
     if tokens:
         leaf_shapes = [leaf.shape for leaf in leaves]
         roles = _unfreeze_tokens(roles, tokens, leaf_shapes, axis_names)
+    # LoRA scales its update by alpha / rank (arXiv 2106.09685).
     scale = lora.alpha / max(lora.rank, 1)
     return TuningPlan(roles, tree, rank=lora.rank, scale=scale, tokens=tokens)
 
@@ -174,7 +176,7 @@ def _unfreeze_tokens(
     return roles | changed
 
 
-def weight_name(path: tuple[Any, ...]) -> str:
+def weight_name(path: KeyPath) -> str:
     """Returns a weight's name, such as `layer_0/mlp/up/kernel`."""
     return jax.tree_util.keystr(path, simple=True, separator="/")
 
@@ -190,6 +192,7 @@ def _match_names(field: str, pattern: str | None, names: list[str]) -> set[str]:
             f"{field} {pattern!r} is not a regular expression: {error}"
         ) from None
     if not matches:
+        # Names that differ only in their layer number make one example.
         kinds = {re.sub(r"\d+", "", name): name for name in reversed(names)}
         examples = ", ".join(sorted(kinds.values())[:12])
         raise ConfigError(
@@ -198,23 +201,21 @@ def _match_names(field: str, pattern: str | None, names: list[str]) -> set[str]:
     return matches
 
 
-def to_storage(
-    plan: TuningPlan, path: tuple[Any, ...], x: chex.ArrayTree
-) -> chex.ArrayTree:
+def to_storage(plan: TuningPlan, path: KeyPath, x: chex.ArrayTree) -> chex.ArrayTree:
     """Converts a weight to its storage dtype."""
     role = plan.roles[weight_name(path)]
     return x if role.trained else _store(role, x)
 
 
 def frozen_to_storage(
-    plan: TuningPlan, path: tuple[Any, ...], x: chex.ArrayTree
+    plan: TuningPlan, path: KeyPath, x: chex.ArrayTree
 ) -> chex.ArrayTree | None:
     """Converts a frozen weight to its storage dtype; None for a trainable one."""
     role = plan.roles[weight_name(path)]
     return None if role.trained else _store(role, x)
 
 
-def loading_dtype(plan: TuningPlan, path: tuple[Any, ...]) -> str:
+def loading_dtype(plan: TuningPlan, path: KeyPath) -> str:
     """Returns the dtype to which the host casts a weight; devices quantize to int8."""
     dtype = plan.roles[weight_name(path)].dtype
     return "float32" if dtype == "int8" else dtype
@@ -277,6 +278,7 @@ def _init_adapters(
     pieces = jax.lax.split(jax.lax.optimization_barrier(values), sizes)
     adapters = {}
     for (index, (*layers, width, out)), a in zip(adapted.items(), pieces, strict=True):
+        # B is zero, so training starts from exactly the base model.
         a = a.reshape(*layers, width, plan.rank) * width**-0.5
         adapters[index] = LowRank(a, jnp.zeros((*layers, plan.rank, out)), plan.scale)
     return adapters

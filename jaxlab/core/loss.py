@@ -19,6 +19,8 @@ from jaxlab.parallel import collectives
 
 Apply = Callable[..., Any]
 """A Flax-style apply function: `({"params": ...}, tokens_bt) -> float32[b, t, v]`."""
+UNIFORM_MARGIN_NATS = 1e-4
+"""Equal logits give a loss of log(vocab) only up to rounding, which this allows for."""
 
 
 def cross_entropy(
@@ -75,7 +77,10 @@ def _is_top_logit(
     if manual:
         top_bt = jax.lax.pmax(top_bt, collectives.TENSOR)
         vocab *= jax.lax.axis_size(collectives.TENSOR)
-    return (nll_bt <= log_z_bt - top_bt) & (nll_bt < math.log(vocab) - 1e-4)
+    # Since nll = log_z - logit, the first test is that the target's logit is the top.
+    return (nll_bt <= log_z_bt - top_bt) & (
+        nll_bt < math.log(vocab) - UNIFORM_MARGIN_NATS
+    )
 
 
 def summed_loss(
@@ -104,6 +109,8 @@ def summed_loss(
         else:
             nll_bt, log_z_bt = _cross_entropy_along(logits, targets_bt, axis)
         nll = jnp.sum(mask_bt * nll_bt)
+        # The softmax ignores a shift of all logits, and the z-loss keeps that from
+        # drifting. The reported loss omits it.
         total = nll + z_loss * jnp.sum(mask_bt * log_z_bt**2) if z_loss else nll
         sums = nll, jnp.sum(mask_bt)
         if count_correct:

@@ -51,7 +51,7 @@ class Layers(NamedTuple):
 class Model(NamedTuple):
     """A language model as pure functions; only `init` and `apply` are required."""
 
-    init: Callable[[Any], Any]
+    init: Callable[[jax.Array], Any]
     """Initializes the weights, a pytree of float32 arrays, from a random key."""
     apply: Apply
     logical_axes: Any = None
@@ -72,13 +72,13 @@ class Model(NamedTuple):
     features: Callable[..., tuple[Any, Any]] | None = None
     """With `logits`, enables the chunked loss. It takes the arguments of `apply` and
     returns the final hidden states, [b, t, width], and the output head's weights."""
-    logits: Callable[[Any, Any], Any] | None = None
+    logits: Callable[[jax.Array, Any], jax.Array] | None = None
     """Computes the logits of any chunk of the sequence from the `features`."""
     shapes: Any = None
     """Shapes and dtypes of the weights, if that is faster than tracing `init`."""
     layers: Layers | None = None
     """For pipeline parallelism (`mesh.stage`), with `logical_axes` and `logits`."""
-    vocab_major_logits: Callable[[Any, Any], Any] | None = None
+    vocab_major_logits: Callable[[jax.Array, Any], jax.Array] | None = None
     """`logits` as [vocab, b, t], for the chunked loss on CPU. If the head is stored as
     [vocab, width], that takes 0.6 of the time."""
 

@@ -16,6 +16,9 @@ from jaxtyping import Array, Float
 
 from jaxlab.parallel.mesh import lookup_aborts_partitioner
 
+INT8_MAX = 127
+"""The largest level; -128 is unused, so that the levels are symmetric around zero."""
+
 
 class Int8(NamedTuple):
     """A frozen matrix [..., in, out], quantized to int8 with a scale per output."""
@@ -40,7 +43,8 @@ def quantize_int8(x: Float[Array, "*layers i o"]) -> Int8:
 
     A weight's error is at most 1/254 of the largest weight of its output.
     """
-    scale = jnp.max(jnp.abs(x), axis=-2, keepdims=True).astype(jnp.float32) / 127
+    scale = jnp.max(jnp.abs(x), axis=-2, keepdims=True).astype(jnp.float32) / INT8_MAX
+    # An output whose weights are all zero would divide by zero.
     scale = jnp.where(scale > 0, scale, 1)
     return Int8(jnp.round(x / scale).astype(jnp.int8), scale)
 

@@ -107,12 +107,13 @@ def state_shardings(
     )
     by_path = {path: (x.shape, sharding) for (path, x), sharding in pairs}
 
-    def shard_like_weight(path: tuple, x: Any) -> NamedSharding:
+    def shard_like_weight(path: jax.tree_util.KeyPath, x: Any) -> NamedSharding:
         # In any optimizer, the path of a per-weight state ends with that weight's path.
         for start in range(len(path) + 1):
             shape, sharding = by_path.get(path[start:], (None, replicated))
             if shape == x.shape:
                 return sharding
+        # Counters and factored moments have the shape of no weight.
         return replicated
 
     opt_state = jax.tree.map_with_path(shard_like_weight, abstract.opt_state)

@@ -62,11 +62,14 @@ def mean_gradient(
         lambda p, micro: loss(merge_params(p, frozen), micro), has_aux=True
     )
     if row_axes is not None:
+        # The gradient of a replicated value would be all-reduced in every micro-batch.
+        # That of a varying one stays local until the sum below.
         params = collectives.mark_varying(params, row_axes)
     total = _sum_over_micro_batches(partial(grad_fn, params), batch)
     if row_axes is not None:
         total = collectives.all_reduce_sums(total, row_axes)
     gradient, (nll, count, *correct) = total
+    # A batch without targets gives a zero gradient instead of NaN.
     divisor = jnp.maximum(count, 1.0)
     means = jax.tree.map(lambda g: g / divisor, gradient), nll / divisor
     return (*means, {"tokens": count, "correct": correct[0]}) if with_counts else means
@@ -161,9 +164,11 @@ def apply_gradient(
         The new state, and the scalars `loss`, `grad_norm`, `param_norm`, `finite` and
         `skipped` (steps so far); with `exchange` also `replica_std`.
     """
+    # Frozen weights never change, so they bypass the selection below.
     frozen = state.frozen
     state = with_frozen(state, None)
     norm = optax.tree.norm(gradient)
+    # One non-finite element makes the norm non-finite, so no other pass is needed.
     finite = jnp.isfinite(loss) & jnp.isfinite(norm)
     with jax.named_scope("optimizer"):
         updates, opt_state = tx.update(gradient, state.opt_state, state.params)

@@ -123,6 +123,7 @@ def join(
             "inner_momentum, mask and donate are for streaming gossip, but this island "
             "exchanges in rounds: remove them"
         )
+    # Peers' values arrive as JSON, so these must be in that form to compare equal.
     values = json.loads(json.dumps(dict(hyperparameters or {}), default=repr))
     profile = Profile(steps, 1, values, tuple(config.may_differ))
     options = LoopOptions(float(inner_momentum), mask, donate)

@@ -41,6 +41,10 @@ from jaxlab.models.rotary import apply_rope, rope_tables_by_kind
 from jaxlab.parallel.collectives import embed_tokens, gather_sequence, scatter_sequence
 from jaxlab.parallel.mesh import constrain
 
+EMBEDDING_STD = 0.02
+"""The initial embeddings' standard deviation. A tied table is also the output matrix,
+so a small one keeps the first logits small."""
+
 
 class Attention(nn.Module):
     """Causal grouped-query attention with rotary embeddings (arXiv 2305.13245)."""
@@ -142,6 +146,7 @@ class MLP(nn.Module):
         else:
             h_btf = nn.gelu(hidden(name="up")(x_btd))
         h_btf = constrain(h_btf, "batch", None, "mlp")
+        # The initial variance shrinks with the depth, as for the output of attention.
         down = linear(c.width, ("mlp", "embed"), 1 / (2 * c.layers), name="down")
         return scatter_sequence(down(h_btf), self.by_hand)
 
@@ -257,7 +262,7 @@ class GPT(nn.Module):
         assert mask_bts is None or cache is None, "a cache implies the causal mask"
         b, t = tokens_bt.shape
         dtype = jnp.dtype(c.dtype)
-        init = nn.initializers.normal(0.02)
+        init = nn.initializers.normal(EMBEDDING_STD)
         param = partial(get_param, self, dtype=dtype, manual=by_hand)
         table_vd = param("embedding", init, (c.vocab, c.width), ("vocab", "embed"))
         # Gather the width before the lookup. Otherwise the partitioner replicates the
@@ -286,6 +291,8 @@ class GPT(nn.Module):
             shape = (c.width, c.vocab)
             kernel_dv = param("output", init, shape, ("embed", "vocab"))
         x_btd = gather_sequence(x_btd, by_hand)
+        # A cache means decoding, where transposing the table is a large part of the
+        # work.
         few_rows = cache is not None
         logits_btv = compute_logits(c, x_btd, kernel_dv, by_hand, few_rows=few_rows)
         return logits_btv if cache is None else (logits_btv, cache)
@@ -338,6 +345,7 @@ def _block_class(model: GPTSizes) -> Any:
         policies.save_only_these_names(ADAPTED_OUTPUT, kernels.SAVED_ATTENTION),
     )
     policy = dots if model.remat == "dots" else None
+    # A scan already keeps XLA from merging the recomputation with the forward pass.
     return nn.remat(Block, prevent_cse=not model.scan, policy=policy)
 
 
@@ -381,6 +389,7 @@ def _rope_by_layer(rope, kinds):
     if len(used) == 1:
         return lambda layer: rope[used[0]]
     cos, sin = next(pair for pair in rope.values() if pair is not None)
+    # A layer without RoPE rotates by the angle 0, so that all tables can be stacked.
     identity = jnp.ones_like(cos), jnp.zeros_like(sin)
     tables = [rope[kind] or identity for kind in used]
     cos_kbte, sin_kbte = (jnp.stack(parts) for parts in zip(*tables, strict=True))
@@ -423,6 +432,7 @@ def _scale_logits(model: GPTSizes, logits: Array) -> Array:
     if scales.logits != 1:
         logits /= scales.logits
     if scales.logits_cap is not None:
+        # The soft cap bounds the logits but, unlike clipping, leaves them a gradient.
         logits = jnp.tanh(logits / scales.logits_cap) * scales.logits_cap
     return logits
 
@@ -513,6 +523,7 @@ def _expand_layers(
 
 
 def _boxed_params(model, key):
+    # No parameter's shape depends on the batch, so a tiny one is enough.
     return GPT(model).init(key, jnp.zeros((1, 2), jnp.int32))["params"]
 
 
@@ -533,12 +544,14 @@ def train_flops_per_token(model: Any, length: int) -> float:
     model = GPTSizes(**{k: v for k, v in vars(model).items() if k in fields})
     assert model.head_dim and model.kv_heads and model.mlp and model.vocab
     heads = model.heads * model.head_dim
-    attention = 2 * model.width * heads
-    attention += 2 * model.width * model.kv_heads * model.head_dim
+    attention = 2 * model.width * heads  # q and out
+    attention += 2 * model.width * model.kv_heads * model.head_dim  # k and v
     mlp = (3 if model.activation in GATED_ACTIVATIONS else 2) * model.width * model.mlp
     if model.experts:
         mlp = model.experts_per_token * mlp + model.width * model.experts
     weights = model.layers * (attention + mlp) + model.vocab * model.width
     context = {"window": min(model.window or length, length)}
     positions = sum(context.get(kind, length) for kind in model.kinds())
+    # A multiply-add is 2 FLOPs, and the backward pass costs two forward passes, which
+    # makes 6. Attention has two matmuls, for the scores and the values, which makes 12.
     return float(6 * weights + 12 * heads * positions)

@@ -4,7 +4,6 @@ With manual collectives (`by_hand`) they run under `shard_map`, on per-device sh
 """
 
 import dataclasses
-from collections.abc import Callable
 from typing import Any
 
 import flax.linen as nn
@@ -16,7 +15,7 @@ from jaxtyping import Array
 
 from jaxlab.core.param_types import AdaptedMatrix, Int8
 from jaxlab.models import kernels
-from jaxlab.models.initializers import fan_in_normal, postpone
+from jaxlab.models.initializers import Initializer, fan_in_normal, postpone
 from jaxlab.parallel import collectives
 from jaxlab.parallel.mesh import RULES
 
@@ -77,7 +76,7 @@ class Linear(nn.Module):
 def get_param(
     module: nn.Module,
     name: str,
-    init: Callable[..., Any],
+    init: Initializer,
     shape: tuple[int, ...],
     names: tuple[str | None, ...],
     dtype: DTypeLike,
@@ -113,6 +112,7 @@ def _gather_param(param: Any, names: tuple[str | None, ...], dtype: DTypeLike) -
         # It is dequantized at once, since `_int8_matmul` would hide its dot_general.
         gathered = Int8(gather(param.values, names), gather(param.scale, out_names))
         return gathered.astype(dtype)
+    # Casting first halves the bytes that are gathered in bfloat16.
     return gather(param.astype(dtype), names)
 
 
@@ -144,6 +144,7 @@ def _int8_matmul_forward(x: Array, kernel: Int8) -> tuple[Array, Int8]:
 
 
 def _int8_matmul_backward(kernel: Int8, dy: Array) -> tuple[Array, None]:
+    # An int8 kernel is always frozen, so it gets no gradient.
     return apply_kernel(dy, _dequantize_after(dy, kernel).T), None
 
 

@@ -32,6 +32,9 @@ from jaxlab.parallel.mesh import constrain, count_shards, lookup_aborts_partitio
 
 GATED_ACTIVATIONS = {"swiglu": nn.silu, "geglu": nn.gelu}
 """The gate function of each gated activation."""
+BLOCKS_PER_EXPERT = 4
+"""The blocks that an expert fills under balanced routing. More would need less padding,
+but each gathers a copy of the expert's matrices."""
 
 
 class Experts(nn.Module):
@@ -155,7 +158,8 @@ def sort_into_blocks(choice_r: Int[Array, " r"], experts: int) -> Blocks:
     few.
     """
     rows = len(choice_r)
-    size = max(rows // (4 * experts), 1)
+    size = max(rows // (BLOCKS_PER_EXPERT * experts), 1)
+    # Each expert's last block may be partly empty, so each needs at most one more.
     count = -(-rows // size) + (experts if size > 1 else 0)
     rows_n = jnp.bincount(choice_r, length=experts)
     blocks_n = -(-rows_n // size)

@@ -15,6 +15,8 @@ from jaxlab.models.gpt_sizes import GPTSizes
 
 RopeTables = tuple[Float[Array, "#b t half"], Float[Array, "#b t half"]]
 """The cosines and sines of the rotation angles."""
+MIN_RAMP_WIDTH = 0.001
+"""Makes YaRN's ramp a step if its ends coincide, instead of a division by zero."""
 
 
 def rope_frequencies(model: GPTSizes) -> np.ndarray:
@@ -29,6 +31,8 @@ def rope_frequencies(model: GPTSizes) -> np.ndarray:
         return frequency
     low, high = scaling.low_freq_factor, scaling.high_freq_factor
     if scaling.kind == "llama3":
+        # A pair with over `high` periods in the original context keeps its frequency,
+        # one with under `low` is scaled fully, and those between are interpolated.
         periods = scaling.original_length * frequency / (2 * np.pi)
         keep = np.clip((periods - low) / (high - low), 0, 1)
     elif scaling.kind == "yarn":
@@ -37,7 +41,7 @@ def rope_frequencies(model: GPTSizes) -> np.ndarray:
         pair = len(frequency) * np.log(periods) / np.log(model.rope_theta)
         first = max(np.floor(pair[0]), 0)
         last = min(np.ceil(pair[1]), 2 * len(frequency) - 1)
-        ramp = (np.arange(len(frequency)) - first) / max(last - first, 0.001)
+        ramp = (np.arange(len(frequency)) - first) / max(last - first, MIN_RAMP_WIDTH)
         keep = 1 - np.clip(ramp, 0, 1)
     else:
         keep = 0
@@ -91,6 +95,8 @@ def apply_rope(
 ) -> Float[Array, "b t h e"]:
     """Rotates each pair (i, i + e/2) of a head by its angle, in float32."""
     cos, sin = (x[:, :, None] for x in rope_bte)
+    # The halves (a, b) become (a cos - b sin, b cos + a sin), which is
+    # (a, b) (cos, cos) + (b, a) (-sin, sin) elementwise.
     cos = jnp.concatenate([cos, cos], axis=-1)
     sin = jnp.concatenate([-sin, sin], axis=-1)
     y_bthe = kernels.rotate_halves(x_bthe.astype(jnp.float32), cos, sin)

@@ -18,6 +18,8 @@ a replica's own noise is thus averaged away before it reaches them:
 
 The state holds the distances z - theta and z - e, for which bfloat16 is enough. If
 anything else moves theta, z moves along, so that the pair's estimates stay equal.
+
+This adaptation of CHOCO-SGD is ours; it is in neither the NoLoCo nor the DiLoCo paper.
 """
 
 from typing import Any, NamedTuple
@@ -165,7 +167,10 @@ def compressed_gossip(
         return TrackedGossipState(*state, expected_params=mark_unknown(exchanged))
 
     def update(
-        updates: optax.Updates, state: Any, params: Any = None, **extra: Any
+        updates: optax.Updates,
+        state: Any,
+        params: optax.Params | None = None,
+        **extra: Any,
     ) -> tuple[optax.Updates, Any]:
         if params is None:
             raise ValueError(
@@ -301,6 +306,8 @@ def _advance_leaf(
     )
     target_move = update + (received - sent) / 2
     distance = lag + target_move  # from the old parameters to the new target
+    # The lag z - theta is (1 - direct) (z - EMA(z)), so a step of the average makes it
+    # momentum (lag + (1 - direct) target_move).
     # What rounding takes from the lag goes to the parameters, and the reverse.
     new_lag = _round(momentum * (distance - direct * target_move), like=leaf.lag)
     new_theta = _round(theta + (distance - new_lag), like=leaf.theta)
@@ -316,7 +323,7 @@ def _advance_leaf(
     return _LeafState(new_theta.astype(leaf.theta.dtype), new_lag, queue)
 
 
-def _select_exchanged(lag: optax.Updates, tree: Any) -> list[Any]:
+def _select_exchanged(lag: optax.Updates, tree: optax.Params) -> list[Any]:
     """Returns for each array of `lag` the leaf of `tree`, which may be None."""
     leaves = []
 

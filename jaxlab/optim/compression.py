@@ -15,8 +15,10 @@ from jax.typing import DTypeLike
 
 from jaxlab.optim import dtypes
 
+INT8_MAX = 127
+"""The largest level; -128 is unused, so that the levels are symmetric around zero."""
 MIN_ROW_LENGTH = 16
-"""A row has its own scale if it is at least this long."""
+"""A row has its own scale if it is at least this long, which adds at most 25%."""
 SMALL_ARRAY_SIZE = 4096
 """In an array with fewer elements, shorter rows have their own scale too."""
 BLOCK_SIZE = 64
@@ -58,7 +60,7 @@ def encode(x: jax.Array, wire_dtype: str | None) -> tuple[jax.Array, ...]:
     shape, block_axes = block_layout(x.shape)
     blocks = x.reshape(shape)
     absmax = jnp.max(jnp.abs(blocks), axis=block_axes, keepdims=True, initial=0)
-    scale = _truncate(jnp.where(absmax == 0, 1, absmax / 127).astype(jnp.float32))
+    scale = _truncate(jnp.where(absmax == 0, 1, absmax / INT8_MAX).astype(jnp.float32))
     levels = jnp.round(dtypes.divide(blocks, scale))
     return levels.astype(jnp.int8).reshape(x.shape), scale
 

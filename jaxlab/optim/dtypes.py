@@ -9,6 +9,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.typing import ArrayLike
 
 
 def common_dtype(*arrays_or_dtypes: Any) -> np.dtype:
@@ -23,21 +24,21 @@ def promote(*arrays: Any) -> list[Any]:
     return [x if jnp.result_type(x) == dtype else jnp.asarray(x, dtype) for x in arrays]
 
 
-def add(x: Any, y: Any) -> jax.Array:
+def add(x: ArrayLike, y: ArrayLike) -> jax.Array:
     """Returns `x + y` in their common dtype."""
     return jnp.add(*promote(x, y))
 
 
-def subtract(x: Any, y: Any) -> jax.Array:
+def subtract(x: ArrayLike, y: ArrayLike) -> jax.Array:
     """Returns `x - y` in their common dtype."""
     return jnp.subtract(*promote(x, y))
 
 
-def multiply(x: Any, y: Any) -> jax.Array:
+def multiply(x: ArrayLike, y: ArrayLike) -> jax.Array:
     """Returns `x * y` in their common dtype."""
     return jnp.multiply(*promote(x, y))
 
 
-def divide(x: Any, y: Any) -> jax.Array:
+def divide(x: ArrayLike, y: ArrayLike) -> jax.Array:
     """Returns `x / y` in their common dtype."""
     return jnp.divide(*promote(x, y))

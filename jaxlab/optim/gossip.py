@@ -24,6 +24,8 @@ Message = tuple[jax.Array, ...]
 
 MAX_NORM_RATIO = 1e4
 """Partners whose payload norms differ by more than this factor skip the exchange."""
+MIN_TOTAL_WEIGHT = 1e-30
+"""Avoids 0 / 0 if no replica is alive."""
 
 
 def average_groups(
@@ -105,6 +107,8 @@ def average_groups(
         ]
         if stage == 0:
             trees = jax.tree.unflatten(payload_def, diffs[:num_params])
+            # For independent replicas, E|x_i - x_j|^2 is twice the variance, so a pair
+            # can estimate that without an all-reduce.
             sq_distance = sum_of_squares(jax.tree.map(lambda *d: sum(d), *trees)) / 2
             sq_distance = jnp.where(paired, sq_distance + sq_skipped, jnp.nan)
     if residuals:
@@ -202,6 +206,7 @@ def norms_plausible(sent: list[jax.Array], received: list[jax.Array]) -> jax.Arr
     """Returns whether both norms are finite and their ratio is within the limit."""
     sq_norms = sum_of_squares(sent), sum_of_squares(received)
     low, high = jnp.minimum(*sq_norms), jnp.maximum(*sq_norms)
+    # A payload of zeros is valid, although any ratio to it is infinite.
     return jnp.isfinite(high) & ((low == 0) | (high <= MAX_NORM_RATIO**2 * low))
 
 
@@ -216,6 +221,8 @@ def pair_fractions(
         return paired_n, jnp.where(paired_n, 0.5, 0.0), None
     partner_weight_n = weight_n[partner_n]
     pair_weight_n = weight_n + partner_weight_n
+    # Moving by w_j / (w_i + w_j) of the difference reaches the weighted mean. In the
+    # next stage, each partner stands for both, and so has the weight of the pair.
     fraction_n = partner_weight_n / jnp.where(pair_weight_n > 0, pair_weight_n, 1)
     pair_weight_n = jnp.where(paired_n, pair_weight_n, weight_n)
     return paired_n, jnp.where(paired_n, fraction_n, 0), pair_weight_n
@@ -233,6 +240,8 @@ def permute(
         pairs = [(i, int(j)) for i, j in enumerate(partner)]
         return jax.lax.ppermute(messages, axis_name, pairs)
 
+    # `ppermute` needs static pairs, so each row is a branch. Indexing the replica axis
+    # by a traced partner would compile to an all-gather.
     return jax.lax.switch(index, [partial(exchange, row) for row in table_rn], messages)
 
 
@@ -272,7 +281,7 @@ def global_fractions(
     """Returns each replica's normalized weight in the global mean; 0 if it is dead."""
     weight_n = jnp.ones(axis_size) if weight is None else weight
     weight_n = weight_n if alive is None else jnp.where(alive, weight_n, 0)
-    return weight_n / jnp.maximum(jnp.sum(weight_n), 1e-30)
+    return weight_n / jnp.maximum(jnp.sum(weight_n), MIN_TOTAL_WEIGHT)
 
 
 def root_mean_square(sq_norm: chex.Numeric, tree: object) -> jax.Array:

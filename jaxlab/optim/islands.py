@@ -161,6 +161,7 @@ def finish_exchange(
     """
     settings = _make_settings(outer)
     if received is None:
+        # A partner of weight 0 counts as absent, so the same code takes the step alone.
         received = jax.tree.leaves(pending.message)
         weights = (weights[0], 0.0)
     split = fragment, fragments
@@ -212,8 +213,12 @@ def finish_exchange(
     inner = inner_state.extract(state.inner, settings.exchange_inner)
     inner = _write_fragment(inner, extras, split)
 
+    # Half a pair's squared distance estimates the variance. With gamma = beta the
+    # payload is beta theta, so beta is divided out.
     sq_distance = gossip.sum_of_squares(diffs[:num_params]) / 2 + sq_skipped
-    sq_distance = sq_distance / jnp.maximum(hparams.outer_lr, 1e-12) ** 2
+    sq_distance = (
+        sq_distance / jnp.maximum(hparams.outer_lr, outer_update.MIN_RATE) ** 2
+    )
     replica_std = gossip.root_mean_square(sq_distance, slow)
     return theta, state._replace(
         inner=inner_state.insert(state.inner, settings.exchange_inner, inner),
@@ -263,7 +268,9 @@ def _catch_up(
     Delta_i). With the default gamma = beta, that is gamma (theta_j - theta_i).
     """
     # The floors keep a small gamma from amplifying the Deltas.
-    scale = jnp.maximum(jnp.maximum(hparams.gamma, hparams.outer_lr / 2), 1e-12)
+    scale = jnp.maximum(
+        jnp.maximum(hparams.gamma, hparams.outer_lr / 2), outer_update.MIN_RATE
+    )
 
     def move(gap: jax.Array, fast: jax.Array, phi: jax.Array) -> jax.Array:
         start = jnp.where(part == 1, fast.astype(phi.dtype), phi)

@@ -16,6 +16,7 @@ import numpy as np
 
 BITS = (1, 2, 4, 8)
 BLOCK_SIZE = 256
+"""The values that share a scale, which thus adds 1/16 of a bit to each."""
 SPACING = {1: 1.6, 2: 1.0}
 """The spacing of the levels, in units of the RMS. With the mean magnitude instead, an
 outlier would shrink by less than bfloat16 can record."""
@@ -44,10 +45,14 @@ def encode(x: jax.Array, bits: int) -> tuple[jax.Array, jax.Array]:
     if bits in SPACING:
         square_g = jnp.square(x_gkb).mean((-2, -1))
         if padding:
+            # The padding's zeros must not lower the last block's RMS.
             square_g = square_g.at[-1].mul(BLOCK_SIZE / (BLOCK_SIZE - padding))
         scale_g = SPACING[bits] * jnp.sqrt(square_g)
     else:
+        # Levels are odd multiples of half the spacing, and the outermost is the
+        # maximum.
         scale_g = jnp.abs(x_gkb).max((-2, -1)) / (half - 0.5)
+    # The codes must be computed with the scale as it is sent, in bfloat16.
     scale_g = jax.lax.reduce_precision(scale_g, exponent_bits=8, mantissa_bits=7)
     divisor_g1 = jnp.where(scale_g > 0, scale_g, 1)[..., None]
 

@@ -27,6 +27,11 @@ PLAIN_EVERY = 16
 MARKER = np.uint32(0xFF000000)
 """As a float32 it is about -2e38, so islands of jaxlab 0.3 reject the message."""
 CHECKSUM_BITS = 15
+"""With the exponent's 8 bits, they fill the mantissa, so a header stays finite."""
+MANTISSA_BITS = 23
+"""The bits of a float32 below its exponent."""
+ROUNDING_ERROR = 0.51
+"""The largest error of a level, in steps: one half, and a margin."""
 
 Message = tuple[jax.Array, ...]
 
@@ -40,9 +45,11 @@ def encode(x: jax.Array, update_size: jax.Array) -> Message:
     """Encodes weights whose updates in this round were at most `update_size`."""
     plain, scale = compression.encode(x, "int8")
     shape, axes = compression.block_layout(x.shape)
-    least = jnp.maximum(RANGE / 127 * jnp.float32(update_size), scale / MAX_REFINEMENT)
-    exponent = (_to_bits(least) >> 23) + 1  # rounds up to a power of 2
-    step = _to_float(exponent << 23)
+    least = jnp.maximum(
+        RANGE / compression.INT8_MAX * jnp.float32(update_size), scale / MAX_REFINEMENT
+    )
+    exponent = (_to_bits(least) >> MANTISSA_BITS) + 1  # rounds up to a power of 2
+    step = _to_float(exponent << MANTISSA_BITS)
     levels = jnp.round(dtypes.divide(x.reshape(shape), step)).astype(jnp.int32)
     checksum = _checksum(levels, axes)
     is_coarse = (update_size > 0) & (step < scale)
@@ -60,6 +67,7 @@ def subtract(x: jax.Array, own: Message, other: Message) -> compression.Differen
     sent, own_step, _ = _decode(own, x.reshape(shape), axes)
     received, other_step, is_valid = _decode(other, sent, axes)
     is_valid &= _decode(own, received, axes)[2]  # as the partner finds
+    # `MARKER` sets the sign bit, whereas a plain row's scale is positive.
     own_fine = own[1] < 0
     other_fine = other[1] < 0
     is_flagged = (_to_bits(own[1]) | _to_bits(other[1])) % 2 == 1
@@ -67,7 +75,7 @@ def subtract(x: jax.Array, own: Message, other: Message) -> compression.Differen
     gap = received - sent
     # If a plain row is too coarse, a difference of one step is only its rounding.
     is_noise = is_coarse & ~(own_fine & other_fine)
-    is_noise &= jnp.abs(gap) <= 0.51 * (own_step + other_step)
+    is_noise &= jnp.abs(gap) <= ROUNDING_ERROR * (own_step + other_step)
     error = jnp.where(is_coarse, 0, dtypes.subtract(x.reshape(shape), sent))
     fields = sent, received, jnp.where(is_valid & ~is_noise, gap, 0), error
     unknown = jnp.sum(jnp.where(is_valid, 0, jnp.square(sent)))
@@ -82,7 +90,7 @@ def _decode(
     codes = jnp.reshape(message[0], near.shape)
     header = _to_bits(message[1])
     is_fine = message[1] < 0
-    step = _to_float(((header >> CHECKSUM_BITS) & 0xFF) << 23)
+    step = _to_float(((header >> CHECKSUM_BITS) & 0xFF) << MANTISSA_BITS)
     step = jnp.where(is_fine, step, _to_float(header >> 1 << 1))
     base = jnp.where(is_fine, jnp.round(dtypes.divide(near, step)), 0).astype(jnp.int32)
     offset = codes - base.astype(jnp.int8)  # wraps
@@ -95,6 +103,8 @@ def _checksum(levels: jax.Array, axes: tuple[int, ...]) -> jax.Array:
     """Returns the high bits of a weighted sum of each row, with fixed odd weights."""
     shape = [n if i - levels.ndim in axes else 1 for i, n in enumerate(levels.shape)]
     index = lax.iota(jnp.uint32, math.prod(shape)).reshape(shape)
+    # The constants hash the index. Odd weights are invertible modulo 2^32, so a single
+    # wrong level always changes the sum.
     weights = (index + 1) * np.uint32(0x9E3779B1)
     weights = (weights ^ (weights >> 15)) * np.uint32(0x85EBCA6B) | 1
     total = jnp.sum(_to_bits(levels) * weights, axes, jnp.uint32, keepdims=True)

@@ -14,8 +14,8 @@ where alpha is the momentum, beta the outer learning rate and gamma the gossip s
 and code: the printed "- beta" would ascend). For any grouping, the mean over replicas
 moves as in DiLoCo (arXiv 2311.08105). With a single global group this is DiLoCo.
 
-Sending one tensor is enough. With the payload s = beta Delta + gamma phi and the
-quantizer q, replicas i and j compute
+The paper sends Delta and phi; we send one tensor. With the quantizer q and the payload
+s = beta Delta + gamma phi, replicas i and j compute
 
     m_i <- alpha m_i + beta Delta_i + (q(s_j) - q(s_i)) / 2
 
@@ -31,7 +31,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-from jax.typing import DTypeLike
+from jax.typing import ArrayLike, DTypeLike
 
 from jaxlab.optim import (
     compression,
@@ -122,6 +122,8 @@ def noloco(
 
     Because optax updates are differences, the parameters may differ from `state.slow`
     in the last bit after an exchange. This does not accumulate; `outer_step` avoids it.
+
+    The defaults of `inner_steps`, `outer_lr` and `momentum` are the paper's.
 
     Args:
         inner: optimizer for the local steps; gets `update`'s other keyword arguments.
@@ -378,6 +380,7 @@ def exchange_bytes(
         extras = inner_state.extract(jax.eval_shape(inner.init, params), fields)
     else:
         extras = [params] * len(fields)
+    # The inner state spans too many orders of magnitude for int8.
     sent += [
         (x.shape, wire_dtype and "bfloat16", x.dtype) for x in jax.tree.leaves(extras)
     ]
@@ -393,6 +396,7 @@ def _adopt_loaded(is_first: jax.Array, slow: Any, param: Any) -> Any:
     """Starts the slow weights from parameters that were replaced after `init`."""
     if param is None or isinstance(slow, optax.MaskedNode):
         return slow
+    # Comparing in the parameter's dtype keeps the extra precision of an unchanged phi.
     is_replaced = is_first & (slow.astype(jnp.result_type(param)) != param)
     return jnp.where(is_replaced, *dtypes.promote(param, slow)).astype(slow.dtype)
 
@@ -455,6 +459,7 @@ def _exchange(
 ) -> tuple[optax.Params, dict[str, Any]]:
     """Takes one outer step, and returns the new theta and carry."""
     check_membership(alive, weight, settings.axis_size)
+    # `count` already includes this step, and rounds are numbered from 0.
     outer_round = state.count // inner_steps - 1
     hparams = outer_update.hparams_at(settings, outer_round)
     current = _Round(outer_round, state.key, hparams, alive, weight)
@@ -498,10 +503,11 @@ def _take_outer_step(
             (mean,), residual, sq_distance, extras = quantized_all_reduce.average_all(
                 (payload,), residual, wire_dtype, *args
             )
+        # The mean payload is beta mean(Delta) + gamma mean(phi), so this is u.
         update = jax.tree.map(
             lambda x, s: dtypes.subtract(x, dtypes.multiply(gamma, s)), mean, slow
         )
-        sq_distance = dtypes.divide(sq_distance, jnp.maximum(beta, 1e-12) ** 2)
+        sq_distance = _unscale_distance(sq_distance, beta)
     else:
         pair = settings.exchange == "pair"
         change, residual, sq_distance, extras_change = gossip.average_groups(
@@ -514,10 +520,12 @@ def _take_outer_step(
             alive,
             weight,
             extras,
+            # With "pair", the list is repeated: once for Delta and once for phi.
             gossip.measure_updates(delta, carry["replica_std"]) * (1 + pair),
         )
         extras = jax.tree.map(jnp.add, extras, extras_change)
         if pair:
+            # The changes are c = mean_g(Delta) - Delta and e = mean_g(phi) - phi.
             update = jax.tree.map(
                 lambda d, c, e: dtypes.add(
                     dtypes.multiply(beta, d + c), dtypes.multiply(gamma, e)
@@ -526,8 +534,10 @@ def _take_outer_step(
                 *change,
             )
         else:
+            # Here u = beta Delta + (mean_g(s) - s). Only the second term is quantized,
+            # and it sums to zero over the group.
             update = jax.tree.map(dtypes.add, scaled, *change)
-            sq_distance = dtypes.divide(sq_distance, jnp.maximum(beta, 1e-12) ** 2)
+            sq_distance = _unscale_distance(sq_distance, beta)
 
     theta, slow, momentum = outer_update.apply_outer_update(
         settings, hparams, theta, slow, carry["momentum"], update
@@ -540,6 +550,15 @@ def _take_outer_step(
         "replica_std": gossip.root_mean_square(sq_distance, slow),
         "extras": inner_state.from_offsets(extras, theta),
     }
+
+
+def _unscale_distance(sq_distance: jax.Array, beta: ArrayLike) -> jax.Array:
+    """Converts a squared distance between payloads to one between parameters.
+
+    Payloads differ by beta (theta_j - theta_i) if gamma = beta, or if the slow weights
+    are equal, as in DiLoCo. Otherwise the result is approximate.
+    """
+    return dtypes.divide(sq_distance, jnp.maximum(beta, outer_update.MIN_RATE) ** 2)
 
 
 def _cast_varying(settings: OuterSettings, tree: gossip.Tree) -> gossip.Tree:

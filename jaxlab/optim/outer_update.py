@@ -1,6 +1,7 @@
 """The equations of the outer step, shared by in-program replicas and islands.
 
-See `jaxlab.optim.noloco` for the notation.
+See `jaxlab.optim.noloco` for the notation. Equation numbers are those of the NoLoCo
+paper, arXiv 2506.10911.
 """
 
 from collections.abc import Callable
@@ -15,6 +16,9 @@ from jax.typing import ArrayLike, DTypeLike
 
 from jaxlab.optim import dtypes
 from jaxlab.optim.settings import OuterSettings, resolve_gamma
+
+MIN_RATE = 1e-12
+"""The floor of a rate that is used as a divisor, since a schedule may reach 0."""
 
 
 class OuterHParams(NamedTuple):
@@ -37,6 +41,8 @@ def outer_message(
     """Returns the outer gradient Delta, beta Delta, and beta Delta + gamma phi."""
     delta = jax.tree.map(lambda p, s: p.astype(s.dtype) - s, fast, slow)
     scaled = jax.tree.map(lambda d: _mul_no_fma(hparams.outer_lr, d), delta)
+    # The fused payload is ours. Equation 2 is linear in Delta and phi, so a partner
+    # needs only this sum, which halves the bytes.
     payload = jax.tree.map(partial(_scale_and_add, hparams.gamma), slow, scaled)
     return delta, scaled, payload
 
@@ -71,11 +77,14 @@ def apply_outer_update(
     Leaves of `theta` that are masked in `slow` are unchanged.
     """
     alpha = hparams.momentum
+    # This is equation 2, with the sign that beta has in equation 32.
     momentum = jax.tree.map(
         lambda m, u: _scale_and_add(alpha, m, u).astype(m.dtype), momentum, update
     )
     step = momentum
     if settings.nesterov:
+        # This is the original DiLoCo's step. The NoLoCo paper calls its momentum
+        # Nesterov too, but adds m itself, which is the heavy-ball form.
         step = jax.tree.map(partial(_scale_and_add, alpha), momentum, update)
     slow = jax.tree.map(lambda s, d: dtypes.add(s, d).astype(s.dtype), slow, step)
     theta = jax.tree.map(
@@ -93,7 +102,7 @@ def mask_params(tree: optax.Params, mask: Any) -> optax.Params:
         inexact = jnp.issubdtype(jnp.result_type(x), jnp.inexact)
         return x if selected and inexact else optax.MaskedNode()
 
-    def keep_subtree(selected: bool, subtree: Any) -> chex.ArrayTree:
+    def keep_subtree(selected: bool, subtree: optax.Params) -> chex.ArrayTree:
         return jax.tree.map(partial(keep, selected), subtree)
 
     # `optax.tree.map_params` passes a placeholder without leaves, which fits no mask.

@@ -17,6 +17,11 @@ MAX_ROWS = 32
 """Limit on generated rows: more barely improve mixing, and each adds compile time."""
 MAX_NEIGHBORS = 4
 """Limit on the rows of `neighbor_table`; each costs one value per parameter."""
+CANDIDATE_TABLES = 64
+PROBE_VECTORS = 8
+PROBE_PASSES = 3
+"""`neighbor_table` rates each candidate by the variance left in random vectors after
+these passes over its rows. Checkpoints depend on its choice, so all three are fixed."""
 
 
 def round_robin(axis_size: int, rows: np.ndarray | None = None) -> np.ndarray:
@@ -34,6 +39,8 @@ def round_robin(axis_size: int, rows: np.ndarray | None = None) -> np.ndarray:
     circle = max(seats - 1, 1)  # all but the last seat, which stays in the middle
     row_r1 = (np.arange(circle) if rows is None else np.asarray(rows))[:, None]
     own_n = np.arange(axis_size)
+    # Row r pairs i and j if i + j = 2 r modulo `circle`. That is odd, so each pair is
+    # in exactly one row, and only seat r is left over.
     table = (2 * row_r1 - own_n) % circle
     table = np.where(table == own_n, seats - 1, table)  # paired with the middle seat
     table = np.where(own_n == seats - 1, row_r1, table)
@@ -110,15 +117,18 @@ def neighbor_table(axis_size: int) -> np.ndarray:
     if axis_size == 2**rows:
         return np.stack([own_n ^ (1 << row) for row in range(rows)])
     rng = np.random.RandomState(0)  # unlike a Generator's, its stream never changes
-    start_n = rng.standard_normal((axis_size, 8))
+    start_n = rng.standard_normal((axis_size, PROBE_VECTORS))
 
     def remaining_variance(table_rn: np.ndarray) -> float:
         x_n = start_n
-        for partner_n in np.tile(table_rn, (3, 1)):
+        for partner_n in np.tile(table_rn, (PROBE_PASSES, 1)):
             x_n = (x_n + x_n[partner_n]) / 2
+        # Rounding keeps the last bits of a sum from deciding between equal tables.
         return round(float(x_n.var(0).mean()), 12)
 
-    tables = (random_groups(axis_size, 2, rows, rng)[:, 0] for _ in range(64))
+    tables = (
+        random_groups(axis_size, 2, rows, rng)[:, 0] for _ in range(CANDIDATE_TABLES)
+    )
     return min(tables, key=remaining_variance)
 
 

@@ -15,6 +15,11 @@ from jaxlab.optim import compression
 from jaxlab.optim.pairing import check_table, pairing_table
 from jaxlab.optim.stability import contraction, gamma_max
 
+CHECKED_ROUNDS = (0, *(2**k for k in range(17)))
+"""The rounds at which schedules are checked; the run's length is unknown here."""
+SLOW_CONTRACTION = 0.95
+"""Above this factor, halving the replicas' variance takes over 13 rounds."""
+
 
 class OuterSettings(NamedTuple):
     """The arguments of `noloco` that configure an exchange."""
@@ -89,9 +94,8 @@ def check_settings(settings: OuterSettings, inner_steps: int | None) -> None:
         return  # `optax.inject_hyperparams` has checked their initial values
     size = settings.axis_size
     group_size = size if uses_all_reduce(settings) else 2**stages
-    rounds = [0, *(2**k for k in range(17))]  # at which schedules are checked
     scheduled = callable(settings.momentum) or callable(resolve_gamma(settings))
-    for outer_round in rounds if scheduled else rounds[:1]:
+    for outer_round in CHECKED_ROUNDS if scheduled else CHECKED_ROUNDS[:1]:
         alpha, gamma = (
             np.asarray(x(outer_round) if callable(x) else x).item()
             for x in (settings.momentum, resolve_gamma(settings))
@@ -99,7 +103,7 @@ def check_settings(settings: OuterSettings, inner_steps: int | None) -> None:
         _check_stability(alpha, gamma, size, group_size, settings.nesterov)
 
 
-def check_static(**values: Any) -> None:
+def check_static(**values: object) -> None:
     """Raises ValueError for settings that shape the program but are arrays."""
     arrays = tuple(name for name, x in values.items() if isinstance(x, jax.Array))
     if "axis_size" in arrays or any(isinstance(x, Tracer) for x in values.values()):
@@ -115,6 +119,7 @@ def _check_stability(
     if not 0 <= alpha < 1:
         raise ValueError(f"momentum is {alpha}; it must be at least 0 and below 1")
     kind = "Nesterov momentum" if nesterov else "momentum"
+    # The bound is ours, since the paper's (equation 74) admits values that diverge.
     bound = gamma_max(alpha, axis_size, group_size, nesterov=nesterov)
     if not 0 <= gamma < bound:
         raise ValueError(
@@ -123,7 +128,8 @@ def _check_stability(
             "(jaxlab.optim.gamma_max)"
         )
     factor = contraction(alpha, gamma, axis_size, group_size, nesterov=nesterov)
-    if factor > 0.95 and group_size < axis_size:
+    # In a single group, replicas that start equal stay equal without any contraction.
+    if factor > SLOW_CONTRACTION and group_size < axis_size:
         warnings.warn(
             f"gamma {gamma:.4g} with momentum {alpha:.4g} barely keeps {axis_size} "
             f"replicas together: their variance contracts by {factor:.3f} per round",

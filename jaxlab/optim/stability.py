@@ -9,8 +9,8 @@ round maps the second moments A = E|x|^2, C = E<x, v> and D = E|v|^2 to
     A' = A + 2 (alpha C - gamma p A) + D'
 
 where p = (n - 1) N / (n (N - 1)), for groups of n among N replicas, is the expected
-fraction of the deviation that group averaging removes. This follows from equations 1 to
-3 of arXiv 2506.10911. The paper's condition (equation 74) agrees with it only at
+fraction of the deviation that group averaging removes. We derive this from equations 1
+to 3 of arXiv 2506.10911. The paper's condition (equation 74) agrees with it only at
 alpha = 0.5; at alpha = 0.9 every gamma that it recommends diverges.
 tests/optim/test_pairing.py checks both kinds of momentum against simulations.
 
@@ -24,6 +24,11 @@ Q projects x onto its deviation from the group mean (E Q = p, Q Q = Q). So
 """
 
 import numpy as np
+
+GAMMA_SEARCH_LIMIT = 4.0
+"""The upper end of the bisection, which the largest bound, 2 (1 + alpha), is below."""
+GAMMA_TOLERANCE = 1e-9
+"""The width at which the bisection ends; it returns the stable end."""
 
 
 def mixing_fraction(axis_size: int, group_size: int = 2) -> float:
@@ -90,8 +95,8 @@ def gamma_max(
     if not nesterov:
         p = mixing_fraction(axis_size, group_size)
         return 2 * (1 - momentum**2) / (1 + momentum - 2 * p * momentum)
-    low, high = 0.0, 4.0
-    while high - low > 1e-9:
+    low, high = 0.0, GAMMA_SEARCH_LIMIT
+    while high - low > GAMMA_TOLERANCE:
         gamma = (low + high) / 2
         factor = contraction(momentum, gamma, axis_size, group_size, nesterov=True)
         low, high = (gamma, high) if factor < 1 else (low, gamma)
@@ -112,10 +117,13 @@ def stationary_variance(
     The noise is the per-replica deviation of theta - phi, independent in each round.
     The arguments are those of `noloco`.
     """
+    # The noise's deviation from the global mean has the variance 1 - 1 / N. Averaging
+    # in groups leaves 1 - p of it, and beta scales the result.
     noise = (
         outer_lr**2 * (1 - mixing_fraction(axis_size, group_size)) * (1 - 1 / axis_size)
     )
     matrix = moment_matrix(momentum, gamma, axis_size, group_size, nesterov=nesterov)
     gain = 1 + momentum if nesterov else 1.0  # immediate response of phi to noise
     forcing = noise * np.array([gain * gain, gain, 1.0])
+    # The moments are the fixed point of v = matrix v + forcing, and A is the first.
     return float(np.linalg.solve(np.eye(3) - matrix, forcing)[0])

@@ -21,6 +21,8 @@ the signs agree and z_i = theta_i, and a value that nobody trains keeps its bits
 Every product in the update of e is exact in float32, so both islands get the same bits
 on any device. A message has a checksum of e, which reveals when they have not.
 
+The method is ours, and docs/design/noloco.md explains its rates.
+
 All arguments are the pieces of one fragment; see `fragments`.
 """
 
@@ -52,7 +54,11 @@ TARGET_ROUNDING = 4 * float(np.finfo(np.float32).eps)
 """The relative error of a target restored from its offset, per unit of gain."""
 KEPT_MOMENTUM = 0.3
 """The decay rate of the inner momentum that suits gossip best, found by tuning."""
+ADOPTION_TOLERANCE = 2.5
+"""The error of an 8-bit target in half spacings, with a margin. The scale is rounded,
+so a block's largest value errs by a whole spacing."""
 SKETCH_SIZE = 16
+"""The buckets of the sketch in a message, which give a distance to about 20%."""
 TRAILER_BYTES = 4 + 4 * SKETCH_SIZE
 """A message ends with the checksum of the estimate, and a sketch of the parameters."""
 
@@ -90,6 +96,8 @@ def compute_checksum(pieces: Pieces) -> jax.Array:
     total = jnp.uint32(0)
     for x in pieces:
         bits = jax.lax.bitcast_convert_type(x, jnp.uint32)
+        # Integer sums wrap and are exact in any order. The bits are mixed first, so
+        # that opposite errors in two values do not cancel.
         bits = (bits ^ (bits >> 16)) * np.uint32(0x85EBCA6B)
         total += (bits ^ (bits >> 13)).sum(dtype=jnp.uint32)
     return total
@@ -186,8 +194,9 @@ def adopt_target(theta: Pieces, target: Pieces) -> Pieces:
         # The code above the middle stands for half of a level's spacing.
         codes = jnp.full_like(codes, 2 ** (TARGET_BITS - 1))
         half_spacing = low_bit.decode(codes, scales, TARGET_BITS, z.shape)
-        # The scale is rounded, so a block's largest value errs by a whole spacing.
-        adopted.append(jnp.where(jnp.abs(x - z) <= 2.5 * half_spacing, x, z))
+        adopted.append(
+            jnp.where(jnp.abs(x - z) <= ADOPTION_TOLERANCE * half_spacing, x, z)
+        )
     return adopted
 
 
@@ -239,6 +248,7 @@ def _check_exchange(
     count = float(sum(x.size for x in estimate))
     size = sum(jnp.square(e).sum() for e in estimate) / count
     spacing = low_bit.SPACING[DIFFERENCE_BITS]
+    # A scale is `spacing` times its block's RMS, so the scales alone give the size.
     own_move = jnp.square(own.scales / spacing).mean()
     other_move = jnp.square(other.scales / spacing).mean()
     larger = jnp.maximum(own_move, other_move)

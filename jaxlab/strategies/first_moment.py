@@ -18,7 +18,12 @@ Read = Callable[..., tuple[State, int] | None]
 def omit(tx: optax.GradientTransformation) -> optax.GradientTransformation:
     """Returns an optimizer with Adam at `b1=0`, whose `mu` is None between steps."""
 
-    def update(updates: Any, state: Any, params: Any = None) -> tuple[Any, Any]:
+    def update(
+        updates: optax.Updates,
+        state: optax.OptState,
+        params: optax.Params | None = None,
+    ) -> tuple[optax.Updates, optax.OptState]:
+        # Adam multiplies the old moment by b1, so zeros give the same update.
         updates, state = tx.update(updates, _add_zeros(state), params)
         return updates, _remove(state)
 
@@ -54,7 +59,9 @@ def _add_zeros(state: Any) -> Any:
     )
 
 
-def _map_adam(function: Callable[[Any], Any], state: Any) -> Any:
+def _map_adam(
+    function: Callable[[optax.ScaleByAdamState], optax.ScaleByAdamState], state: Any
+) -> Any:
     def is_adam(x: object) -> bool:
         return isinstance(x, optax.ScaleByAdamState)
 

@@ -24,8 +24,13 @@ class CompressedGossip(LocalSGD):
     its partner does.
     """
 
-    def apply_gradient(self, state: State, *args: Any, **options: Any) -> Any:
-        def exchange(params: optax.Params, opt_state: Any) -> tuple[Any, Any]:
+    def apply_gradient(
+        self, state: State, *args: Any, **options: Any
+    ) -> tuple[State, dict[str, jax.Array]]:
+        def exchange(
+            params: optax.Params, opt_state: Any
+        ) -> tuple[Any, optax.OptState]:
+            # After a skipped step this is zero, so no non-finite update is sent.
             updates = optax.tree.sub(params, state.params)
             # From the state before the step, so the message waits for no gradient.
             before = state.opt_state._replace(inner=opt_state.inner)
@@ -57,7 +62,9 @@ def make_gossip(
     except ValueError as error:
         raise ConfigError(f"optimizer: {error}") from error
 
-    def update(updates: Any, state: Any, params: Any = None) -> tuple[Any, Any]:
+    def update(
+        updates: optax.Updates, state: Any, params: optax.Params | None = None
+    ) -> tuple[optax.Updates, optax.OptState]:
         updates, inner = tx.update(updates, state.inner, params)
         return updates, state._replace(inner=inner)
 

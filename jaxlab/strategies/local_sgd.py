@@ -62,7 +62,9 @@ class LocalSGD(DataParallel):
             # the update gets its own.
             update = map_update(apply, shapes, self.mesh)
 
-            def manual_step(state: State, batch: Batch) -> Any:
+            def manual_step(
+                state: State, batch: Batch
+            ) -> tuple[State, dict[str, jax.Array]]:
                 frozen = () if state.frozen is None else (state.frozen,)
                 return update(state, *gradient(state.params, batch, *frozen))
 
@@ -78,7 +80,9 @@ class LocalSGD(DataParallel):
 
         return map_step(step, shapes, self.mesh)
 
-    def apply_gradient(self, state: State, *args: Any, **options: Any) -> Any:
+    def apply_gradient(
+        self, state: State, *args: Any, **options: Any
+    ) -> tuple[State, dict[str, jax.Array]]:
         """Runs one replica's `core.apply_gradient`, with the exchange."""
         exchange: Any = partial(optim.outer_step, **self.outer)
         return apply_gradient(state, *args, tx=self.tx, exchange=exchange, **options)
@@ -119,6 +123,7 @@ def _is_all_reduce(outer: dict[str, Any]) -> bool:
 
 def _make_route(outer: dict[str, Any], routing: str, state: optim.NoLoCoState) -> Route:
     """Routes to this round's partner, or to a partner that changes every step."""
+    # DiLoCo has no partners, so its routing needs a table of its own.
     pairing = "round_robin" if _is_all_reduce(outer) else outer["pairing"]
     size, seed, group = (outer[name] for name in ("axis_size", "seed", "group_size"))
     table_rn = pairing_table(pairing, size, seed, group)[:, 0]
@@ -169,6 +174,7 @@ def _map_replicas(step, state, mesh, spec):
     specs = optim.replica_specs(with_frozen(state, None), AXIS)
 
     def per_replica(state, frozen, inputs):
+        # `shard_map` keeps the replica axis, with size 1, and `step` expects none.
         state = optim.map_replicas(lambda x: x[0], lambda x: x, state)
         local_frozen = collectives.mark_varying(frozen, (AXIS,))
         state, metrics = step(with_frozen(state, local_frozen), inputs)
@@ -232,6 +238,7 @@ def exchange_metrics(
     scalars = replica_metrics(values, outer_round * sent)
     if _is_all_reduce(outer):
         return scalars
+    # Partners follow from the seed and the round, so the step need not return them.
     row = optim.partners(
         outer["pairing"],
         outer["axis_size"],

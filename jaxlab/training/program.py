@@ -143,6 +143,8 @@ def assemble_program(plan: StatePlan, best: str = "off") -> Program:
         run=run,
         mesh=mesh,
         abstract=plan.abstract,
+        # With `out_shardings`, the state is created in shards, so it need not fit on
+        # one device.
         init=jax.jit(
             lambda: from_params(model.init(jax.random.key(run.seed))),
             out_shardings=plan.shardings,
@@ -206,6 +208,8 @@ def _build_step(
             gradient, plan.shapes, is_manual, ema=run.ema, on_nonfinite=run.on_nonfinite
         ),
         donate_argnums=0,
+        # The state keeps its shardings, so that the donated buffers can be reused and
+        # the next step is not compiled again.
         out_shardings=(plan.shardings, None),
         compiler_options=(options or {}) | extra_options,
     )
@@ -217,7 +221,10 @@ def _build_gradient(plan: StatePlan, with_counts: bool) -> Gradient:
     tokens = _micro_batch_tokens(plan.run, plan.mesh)
 
     def gradient(
-        params: chex.ArrayTree, batch: Batch, *frozen: Any, swap: Route | None = None
+        params: chex.ArrayTree,
+        batch: Batch,
+        *frozen: chex.ArrayTree | None,
+        swap: Route | None = None,
     ) -> tuple[Any, ...]:
         return mean_gradient(
             params,
@@ -251,6 +258,7 @@ def fit_mesh(
 
 
 def _measure_delays(run: config.Run) -> np.ndarray | None:
+    # Two processes have a single link, so there is nothing to choose.
     planned = run.health.plan_mesh and jax.process_count() > 2
     return measure_link_delays() if planned else None
 

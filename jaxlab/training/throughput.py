@@ -17,6 +17,18 @@ from jaxlab.core.state import parameter_count
 from jaxlab.system.device_specs import data_sheet_flops
 from jaxlab.training.program import Program
 
+FLOPS_PER_WEIGHT = 6
+"""Training FLOPs per weight and token: 2 forward and 4 backward (PaLM, arXiv
+2204.02311, appendix B)."""
+MATMUL_SIZES = (1024, 8192)
+"""The second is used only if the first is too fast to time."""
+MIN_MATMUL_S = 1e-3
+"""The shortest matmul that can be timed, since its time includes the dispatch."""
+TIMING_WINDOW_S = 0.1
+"""The time for which a matmul is repeated. Noise only adds time, so the best counts."""
+MIN_LAP_S = 1e-9
+"""Keeps the rates finite if all of a lap is excluded."""
+
 
 def peak_flops(device: Any, dtype: jax.typing.DTypeLike) -> float:
     """Returns the dense matmul rate in FLOP/s that MFU is measured against.
@@ -36,17 +48,17 @@ def _measure_flops(device: Any, dtype: str) -> float:
     rate = 0.0
     with jax.set_mesh(mesh):  # the caller's mesh may span more devices
         matmul = jax.jit(jnp.matmul)
-        for size in (1024, 8192):  # the second only if the first is too fast to time
+        for size in MATMUL_SIZES:
             a = jax.device_put(np.ones((size, size), jnp.dtype(dtype)), device)
             matmul(a, a).block_until_ready()
             best = math.inf
-            deadline = time.perf_counter() + 0.1
+            deadline = time.perf_counter() + TIMING_WINDOW_S
             while time.perf_counter() < deadline:
                 begin = time.perf_counter()
                 matmul(a, a).block_until_ready()
                 best = min(best, time.perf_counter() - begin)
             rate = 2 * size**3 / best
-            if best > 1e-3:
+            if best > MIN_MATMUL_S:
                 break
     return rate
 
@@ -55,6 +67,7 @@ def skipped_gradient_flops(program: Program) -> int:
     """Returns the FLOPs per token that LoRA saves on frozen matrices' gradients."""
     roles = program.tuning.roles.values()
     leaves = zip(jax.tree.leaves(program.weight_shapes), roles, strict=True)
+    # The gradient of a matrix is one matmul, with 2 FLOPs per weight and token.
     return 2 * sum(x.size for x, role in leaves if role.adapted)
 
 
@@ -72,14 +85,14 @@ class StepTimer:
         self,
         program: Program,
         start: int,
-        pause: Callable[[str], AbstractContextManager[Any]] = nullcontext,
+        pause: Callable[[str], AbstractContextManager[object]] = nullcontext,
         clock: Callable[[], float] = time.perf_counter,
     ):
         """Starts at step `start`; `pause` wraps evaluations and checkpoints."""
         run = program.run
         self._tokens = run.batch_size * run.seq_len
         flops = program.model.flops or (
-            lambda _: 6 * parameter_count(program.weight_shapes)
+            lambda _: FLOPS_PER_WEIGHT * parameter_count(program.weight_shapes)
         )
         per_token = flops(run.seq_len) - skipped_gradient_flops(program)
         self._flops = self._tokens * per_token
@@ -111,7 +124,8 @@ class StepTimer:
         """Returns the seconds by section, tokens/s and MFU since the last lap."""
         now = self._clock()
         excluded = sum(self._spent[name] for name in self._EXCLUDED)
-        seconds = max(now - self._since - excluded, 1e-9) / max(step - self._step, 1)
+        elapsed = max(now - self._since - excluded, MIN_LAP_S)
+        seconds = elapsed / max(step - self._step, 1)
         scalars = {f"time/{name}": spent for name, spent in self._spent.items()} | {
             "time/step": seconds,
             "time/tokens_per_second": self._tokens / seconds,

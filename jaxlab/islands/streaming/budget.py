@@ -6,9 +6,13 @@ import statistics
 TIME_FRACTION = 0.08
 """The fraction of the time that exchanges may take."""
 SAMPLE_EVERY = 16
+"""One plan in this many is measured, once there are enough samples."""
 SAMPLES = 7
+"""The cost is the median of this many samples, so that an outlier does not set it."""
 ACTIONS_PER_EXCHANGE = 2
+"""An island encodes its own message, and applies its partner's."""
 STEP_WINDOW = 32
+"""The steps over which the step time is averaged."""
 
 
 class TimeBudget:
@@ -47,6 +51,7 @@ class TimeBudget:
     def count_exchanges(self, most: int) -> int:
         """Returns the number of exchanges for which there is time now."""
         if not self._cost:
+            # The cost is unknown until an exchange has been measured.
             return 1
         return min(max(int(self._credit / self._cost / ACTIONS_PER_EXCHANGE), 0), most)
 

@@ -1,4 +1,8 @@
-"""Derives the outer step's hyperparameters from what an island measures."""
+"""Derives the outer step's hyperparameters from what an island measures.
+
+The formulas are ours, and the constants of `Tuning` were tuned on one small model. See
+"Streaming gossip between islands" in docs/design/noloco.md.
+"""
 
 import math
 from typing import NamedTuple
@@ -40,6 +44,7 @@ def choose_rates(
     tuning: Tuning, gain: float, next_gain: float, elapsed: int
 ) -> tuple[float, ...]:
     """Returns the `Rates` of an outer step, `elapsed` steps after the last one."""
+    # With an exponential, two short intervals close as much of the lag as one long one.
     follow = 1 - math.exp(-elapsed / tuning.follow_steps)
     # The parameters take as much of a correction as they have of their own progress.
     direct = follow + (1 - follow) / gain
@@ -55,12 +60,16 @@ def choose_fraction(
     the island was stalled. Outdated weights thus do not set a partner back.
     """
     excess = (debt - partner_debt) / (tuning.debt_intervals * interval)
+    # This is the partner's part of an average with weights exp(-debt), in those units:
+    # the logistic function of `excess`, in a form that cannot overflow.
     fraction = (1 + math.tanh(excess / 2)) / 2
+    # On this grid, both islands compute the same bits for their shared estimate.
     return round(fraction * FRACTION_STEPS) / FRACTION_STEPS
 
 
 def reduce_debt(debt: float, partner_debt: float, fraction: float) -> float:
     """Returns a fragment's debt after an exchange."""
+    # A one-bit message closes only a part of the gap, so it pays only that part.
     debt -= ERROR_REMOVED * fraction * max(debt - partner_debt, 0.0)
     return DEBT_DECAY * debt
 

@@ -42,6 +42,7 @@ from jaxlab.islands.streaming.speed import SpeedMeter
 from jaxlab.islands.streaming.standing import Standing
 
 INITIAL_INTERVAL = 4.0
+"""The steps assumed between a fragment's exchanges, until they are measured."""
 BUSY_INTERVALS = 2
 """Intervals for which an unanswered request holds back others for its fragment."""
 ALONE_INTERVALS = 4
@@ -320,6 +321,7 @@ class Planner:
 
     def _open_edge(self, peer: str, slot: int) -> None:
         count = self._sizes.fragments
+        # The two islands get opposite parities, so their requests never cross.
         parity = (hash_names(self._peer, peer) + (self._peer < peer)) % 2
         estimated = set(range(count)) if slot in self._unused_slots else set()
         self._unused_slots.discard(slot)
@@ -505,6 +507,7 @@ class Planner:
         """Answers and starts exchanges in turn, so that neither kind is starved."""
         for edge in self.edges.values():
             self._refuse_requests(edge)
+            # A reply to a difference is as large as its request, and needs room too.
             room[edge.peer] -= sum(len(x.payload) for x in edge.requests)
         for _ in range(budget):
             if self._prefers_answer:
@@ -534,9 +537,12 @@ class Planner:
             return self.standing.is_healthy or not edge.standing.is_healthy
         if len(request.payload) != self._sizes.difference_bytes:
             return False
+        # Islands may differ in their total steps, so the sender's clock is rescaled.
         age = self._step - request.step * self.progress.steps / edge.partner.steps
         usual = math.inf if edge.lateness is None else edge.lateness
         limit = LATE_MARGIN_STEPS + LATE_FACTOR * usual
+        # Late requests count too, so the limit adapts to a link that has become slower.
+        # The cap keeps a single stall from inflating it.
         edge.lateness = smooth(edge.lateness, min(max(age, 0.0), 2 * limit))
         is_usable = request.fragment in edge.estimated and math.isfinite(request.debt)
         return is_usable and age <= limit and not joining.is_apart(self._position, edge)
@@ -611,6 +617,7 @@ class Planner:
         busy = {
             index
             for edge in self.edges.values()
+            # The lateness is one way, and an answer takes a round trip.
             if 2 * (edge.lateness or 0.0) <= wait
             for index, pending in edge.pending.items()
             if self._step - pending.step <= wait and not pending.is_restart
@@ -647,6 +654,7 @@ class Planner:
         fragment = self._fragments[index]
         longest = MAX_INTERVAL_GROWTH * self.interval
         elapsed = min(float(self._step - fragment.exchanged_at), longest)
+        # At first this is a plain mean, with `INITIAL_INTERVAL` as one sample.
         rate = 1 / min(self.counts["exchanges"] + 2, INTERVAL_SAMPLES)
         self.interval = max(smooth(self.interval, elapsed, rate), 1.0)
         fragment.exchanged_at = self._step

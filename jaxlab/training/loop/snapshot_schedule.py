@@ -18,6 +18,11 @@ ASSUMED_LATENCY_S = 0.05
 """A snapshot's fixed cost, until one has been measured."""
 ASSUMED_BYTES_PER_S = 5e8
 """The rate at which a process writes a snapshot, until one has been measured."""
+MAX_EXTRAPOLATION = 8
+"""The steps until the next comparison are at most this multiple of those just timed,
+since the time of a few steps is no basis for extrapolating far."""
+MIN_STEP_S = 1e-6
+"""Avoids a division by zero if the clock has not advanced."""
 
 
 def read_mtbf() -> float:
@@ -34,6 +39,8 @@ def estimate_cost(state: State) -> float:
 
 def young_interval(cost: float, mtbf: float) -> float:
     """Returns the seconds between saves that lose least time, within `MAX_OVERHEAD`."""
+    # An interval T loses the fraction cost / T to saving, and T / (2 mtbf) to repeated
+    # work. Young's interval minimizes their sum; the lower bound is ours.
     return max(math.sqrt(2 * cost * mtbf), cost / MAX_OVERHEAD)
 
 
@@ -86,8 +93,8 @@ class SnapshotSchedule:
         )
         interval = self._interval or young_interval(cost, self._mtbf)
         remaining = interval - age if age < interval else interval
-        # The time of a few steps is no basis for extrapolating far.
-        steps = min(math.ceil(remaining / max(step_time, 1e-6)), 8 * self._steps)
+        steps = math.ceil(remaining / max(step_time, MIN_STEP_S))
+        steps = min(steps, MAX_EXTRAPOLATION * self._steps)
         self._steps = 0
         self._check_after = steps
         self._checked_at = now

@@ -119,6 +119,7 @@ class StepMetrics:
         # Independent replicas have trained on, so only a single model can be saved.
         outcome = "the last checkpoint there is intact"
         if self._program.outer is None:
+            # With a nonzero `skipped`, the resumed run would reject every update.
             self._save(step - 1, state._replace(skipped=state.skipped * 0))
             outcome = "the state before it is saved there"
         # The research worker recognizes divergence by the words "is not finite".
