@@ -45,6 +45,13 @@ logger = logs.get_logger(__name__)
 STEP_TIME = "time/step"
 SEED_CHECKS = 2, 3, 4
 """Numbers of seeds run until a metric varies; a count of errors can tie by chance."""
+_MAX_SEEDS = 1000
+"""The most seeds of a try or a test."""
+_FRESH_SEEDS = range(1000, 2**31)
+"""The seeds of tests: above the small ones that tries use, and within int32. A replay
+draws the same seeds only from the same range."""
+_DEFAULT_HOLDOUT_FRACTION = 0.5
+"""The part of a language model's evaluation data that is kept for `confirm`."""
 SAME_DATA = "on fresh seeds, with the same data"
 NO_HOLDOUT = "on fresh seeds, without a holdout"
 """Replaces `SAME_DATA`, since a program may draw its data from the seed."""
@@ -106,9 +113,9 @@ def start_loop(
         and context.format.has_holdouts
         and not arms.has_holdout(defaults, metric)
     ):
-        baseline = Arm(
-            baseline.name, config, {arms.HOLDOUT_FRACTION: 0.5} | baseline.overrides
-        )
+        # Tries are selected on the evaluation data, so a test needs data of its own.
+        holdout = {arms.HOLDOUT_FRACTION: _DEFAULT_HOLDOUT_FRACTION}
+        baseline = Arm(baseline.name, config, holdout | baseline.overrides)
     goal = {"config": config, "metric": metric, "direction": direction, "seeds": seeds}
     if (plan := _run_pilot(context, goal, [baseline], seeds, "The baseline.")) is None:
         return WAITING
@@ -192,6 +199,7 @@ def run_try(
     if overrides == base.overrides:
         raise ToolError(f"the code and settings are those of try {base.n}; change one")
     candidate = Arm(arm_name(len(attempts)), goal["config"], overrides)
+    # The parent is in the plan, so both scores have the same seeds, data and libraries.
     pair = [candidate, _to_arm(goal, base)]
     _check_comparable(context, pair)
     if (plan := _run_pilot(context, goal, pair, n_seeds, idea)) is None:
@@ -254,10 +262,11 @@ def confirm(
             raise ToolError(
                 f"try {bad.n} ended as {bad.status}; repeat or fix it first"
             )
-    if not 2 <= seeds <= 1000:
-        raise ToolError(f"seeds is {seeds}, but a test takes 2 to 1000")
+    if not 2 <= seeds <= _MAX_SEEDS:
+        raise ToolError(f"seeds is {seeds}, but a test takes 2 to {_MAX_SEEDS}")
     pair = [_to_arm(goal, candidate), _to_arm(goal, reference)]
     name = "_vs_".join(arm.name for arm in pair)
+    # A repeated call continues its test, since a new one would spend alpha again.
     number = _find_test(context, name, seeds)
     number = number and _renew_test(context, goal, pair, number)
     number = number or _register_test(context, goal, pair, seeds, alpha)
@@ -411,8 +420,8 @@ def _run_pilot(
     context: Context, goal: Json, pilot_arms: Sequence[Arm], seeds: int, why: str
 ) -> int | None:
     """Runs arms on the first seeds; returns the plan's number, or None if it paused."""
-    if not 1 <= seeds <= 1000:
-        raise ToolError(f"seeds is {seeds}, but a try takes 1 to 1000")
+    if not 1 <= seeds <= _MAX_SEEDS:
+        raise ToolError(f"seeds is {seeds}, but a try takes 1 to {_MAX_SEEDS}")
     first = context.options.get("first_seed", 0)
     plan = Plan(
         *(_question(context), goal["metric"], goal["direction"], tuple(pilot_arms)),
@@ -455,6 +464,7 @@ def _register_test(
     )
     has_holdout = arms.has_holdout(resolved, metric)
     has_rows = arms.has_rows(resolved, metric, has_holdout)
+    # Without rows, the seeds are the test's only source of variance.
     if not has_rows and not _check_seeds_matter(context, goal, pair):
         return None
     holdout = _count_holdout_uses(context) + 1 if has_holdout else None
@@ -503,6 +513,7 @@ def _count_holdout_uses(context: Context) -> int:
     """Returns the tests on the holdout so far, including those of earlier studies."""
     numbers = preregistration.registration_events(context.events())
     plans = [preregistration.read_plan(context.workspace, n) for n in numbers]
+    # An amendment continues an earlier test, so it is no further use.
     return context.options.get("holdout_uses", 0) + sum(
         "holdout" in plan and not plan["amends"] for plan in plans
     )
@@ -757,4 +768,4 @@ def _draw_seeds(context: Context, pair: Sequence[Arm], count: int) -> list[int]:
     ended |= {run["id"] for run in context.options.get("taken_over", ())}
     overrides = [arm.overrides for arm in pair]
     generator = random.Random(canonical_json([overrides, sorted(ended)]))
-    return generator.sample(range(1000, 2**31), count)
+    return generator.sample(_FRESH_SEEDS, count)

@@ -48,7 +48,18 @@ class Resolution(TypedDict):
     trainer: str
     """The script that trains the arms which are no external program."""
     resolved: dict[str, dict[str, Any]]
-    """Each arm's full config and launch settings, from `arms.resolve_arm`."""
+    """Each arm's full config and launch settings, from `arms.resolve_arm`.
+
+    All have `config` and `data`. The other keys depend on the kind of arm:
+
+    - `program`, `metric`, `direction`, `limits`, `outputs`: an external program;
+    - `written`: a program that the agents wrote;
+    - `code`: a config that defines classes outside jaxlab;
+    - `snapshot`: an arm that runs in the study's copy of the project;
+    - `change`: an arm with a patch;
+    - `holdout`: an arm that is evaluated on the holdout;
+    - `rescore`: if true, the original code computes the language model's loss.
+    """
     environment: NotRequired[dict[str, str]]
     """The libraries and variables of its runs, from `runtime.read_environment`."""
 

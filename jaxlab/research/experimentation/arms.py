@@ -58,6 +58,10 @@ FORBIDDEN_FIELDS = re.compile(
 )
 FIELD_LIMITS = {"steps": 10**7, "batch": 2**16, "length": 2**20, "accumulate": 2**12}
 HOLDOUT_FRACTION = "evaluate.holdout_fraction"
+_DRY_RUN_TIMEOUT_S = 120
+"""A config is code, so resolving it may hang."""
+_STDERR_TAIL_CHARS = 600
+"""A failed dry run reports the end of its stderr, where a traceback has its error."""
 
 
 def is_led_by_user(options: Mapping[str, Any]) -> bool:
@@ -112,6 +116,7 @@ def _hash_code(plan: Resolution) -> str:
 
 def _trainer_code_hash(trainer: Path, arms: Sequence[Mapping[str, Any]]) -> str:
     kinds = {arm["config"].get("type") for arm in arms}
+    # Language models hash only their own loop, so other edits keep their runs valid.
     only_lm = (trainer, kinds) == (TRAINER, {"Run"})
     code = code_fingerprint(LM_LOOP if only_lm else trainer)
     user_files = sorted({Path(arm["code"]) for arm in arms if "code" in arm})
@@ -468,6 +473,7 @@ def _resolve_config(
             if name not in base["config"]:  # the trainer would set another field
                 field = SYNONYMS[name].replace("-", "_")
                 raise ToolError(f"arm {arm.name}: the field {name} is called {field}")
+        # Values become arguments of the trainer, where a flag could set any field.
         is_flag = isinstance(value, str) and value.startswith("-")
         is_forbidden = is_flag or (_is_path(value) and not is_led_by_user(options))
         if not isinstance(value, str | int | float | bool) or is_forbidden:
@@ -489,6 +495,7 @@ def _resolve_config(
     for name, limit in FIELD_LIMITS.items():
         if name in config and not 0 < config[name] <= limit:
             raise ToolError(f"arm {arm.name}: {name} {config[name]}, at most {limit}")
+    # The output folder does not affect the results, so it stays out of the run's id.
     config.pop("out", None)
     if '"file":' in canonical_json(config):  # the config names a class outside jaxlab
         resolved["code"] = str(path)
@@ -505,10 +512,10 @@ def _dry_run(command: tuple[str, ...], code: str, secrets: tuple[str, ...]) -> s
         cwd=CHECKOUT,
         env=run_environment({"pass_env": secrets}),
         stdin=subprocess.DEVNULL,
-        timeout=120,
+        timeout=_DRY_RUN_TIMEOUT_S,
     )
     if process.returncode != 0:
-        raise ToolError(process.stderr.strip()[-600:])
+        raise ToolError(process.stderr.strip()[-_STDERR_TAIL_CHARS:])
     return process.stdout[process.stdout.index("{") :]
 
 

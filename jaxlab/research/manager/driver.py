@@ -65,6 +65,16 @@ DRIVER_EVENT_KINDS = frozenset(
 )
 """Events that only the driver writes."""
 MAX_SUMMARY_CHARS = 1_200
+"""Agents pass results as files, and a summary only points to them. The docstring of
+`finish` states this limit to the model."""
+_DISK_CHECK_INTERVAL_S = 2
+"""Measuring the workspace visits every file, so it is throttled within a turn."""
+
+# These bound the context that a failure takes up. Replays hash the truncated texts.
+_MAX_TRACEBACK_ENTRIES = 3
+_MAX_ERROR_CHARS = 1500
+_MAX_QUOTED_CHARS = 200
+_MAX_FINDINGS_PER_GATE = 10
 
 
 @dataclasses.dataclass(frozen=True)
@@ -137,6 +147,7 @@ class Driver:
         self.settings = settings
         self._gates = gates
         self._log = log
+        # As in freephdlabor, delegation is a tool call, so no workflow is fixed.
         bound_delegate = dataclasses.replace(delegate, fn=self._delegate)
         self.tools = {**tools, "finish": finish, "delegate": bound_delegate}
         self.study: Study = fold_events(journal.events)
@@ -299,8 +310,9 @@ class Driver:
         except (Stopped, JournalError, NeedsHuman, client.ReplayMiss):
             raise
         except Exception as error:  # a bug in a tool fails the call, not the study
-            trace = "".join(traceback.format_exception(error)[-3:])
-            record("error", f"{type(error).__name__}: {error}\n{trace}"[:1500])
+            trace = "".join(traceback.format_exception(error)[-_MAX_TRACEBACK_ENTRIES:])
+            text = f"{type(error).__name__}: {error}\n{trace}"
+            record("error", text[:_MAX_ERROR_CHARS])
 
     def _execute_call(self, session: Session, spec: AgentSpec, call: Call) -> None:
         record = partial(self._record_outcome, session, spec, call)
@@ -324,6 +336,7 @@ class Driver:
             admission.check_call(called_tool)
         if call.tool == "finish":
             return self._finish(session, spec, call, **args)
+        # The call may have taken effect before the crash, so it is not repeated.
         if was_started and called_tool.kind == "once":
             return record("unknown", "the driver died during this call; check it")
         ids = {"session": session.id, "call": call.id}
@@ -355,7 +368,8 @@ class Driver:
         self, spec: AgentSpec, call: Call
     ) -> tuple[Tool, dict[str, Any]]:
         if call.args is None:
-            raise ToolError(f"the arguments are no JSON object: {call.raw_args[:200]}")
+            quoted = call.raw_args[:_MAX_QUOTED_CHARS]
+            raise ToolError(f"the arguments are no JSON object: {quoted}")
         if call.tool != "finish" and call.tool not in spec.tools:
             yours = ", ".join((*spec.tools, "finish"))
             raise ToolError(f"you have no tool {call.tool!r}; yours are {yours}")
@@ -399,6 +413,7 @@ class Driver:
             names = ", ".join(sorted(set(self.agents) - {context.agent}))
             raise ToolError(f"there is no agent {agent!r}; there are {names}")
         sessions = self.study.sessions.values()
+        # After a crash, the call resumes the session that it had opened.
         child = next((s for s in sessions if s.call == context.call), None)
         if child is None:
             limit = self.study.delegations(self.settings.budget.delegations)
@@ -417,7 +432,9 @@ class Driver:
         checked_refs = self._parse_refs(refs)
         failed = self._failed_gates() if session.call is None else []
         if failed:
-            findings = {r.gate: list(r.findings)[:10] for r in failed}
+            findings = {
+                r.gate: list(r.findings)[:_MAX_FINDINGS_PER_GATE] for r in failed
+            }
             return self._record_outcome(session, spec, call, "refused", findings)
         self._record_outcome(session, spec, call, "ok", None, checked_refs)
         self._close_session(session, "done", summary[:MAX_SUMMARY_CHARS], checked_refs)
@@ -441,6 +458,7 @@ class Driver:
         """Ends a session that makes no progress; for the manager, ends the study."""
         why = budget.stuck_reason(session, self.study.last_progress)
         if why and not self.study.format.has_revised_wording:
+            # Studies of earlier formats replay only with the flag's name that they saw.
             why = why.replace("--max-new-tokens", "--answer")
         out_of_turns = session.turns - session.reopened_at >= spec.max_turns
         if why is None and not out_of_turns:
@@ -460,7 +478,9 @@ class Driver:
     def _check_limits(self, between_turns: bool = False) -> None:
         limits = self.settings.budget
         now = time.monotonic()
-        disk_check_due = between_turns or now - self._disk_checked_at > 2
+        disk_check_due = (
+            between_turns or now - self._disk_checked_at > _DISK_CHECK_INTERVAL_S
+        )
         if limits.disk is not None and disk_check_due:
             self._disk_bytes = self.ws.size()
             self._disk_checked_at = now
@@ -481,6 +501,7 @@ class Driver:
         return self._append(agent, "run_start", run=run, **data)
 
     def _append(self, agent: str, kind: str, /, **data: object) -> Event:
+        # The state changes only through journaled events, so a resume can rebuild it.
         event = self.journal.append(agent, kind, **to_jsonable(data))
         self.study.apply(event)
         if kind in ("study", "resume") and self._recording.initial_options:

@@ -19,6 +19,7 @@ from jaxlab.research.stored_plan import Plans, StoredPlan
 from jaxlab.research.types import ToolError
 
 MIN_ALPHA = 1e-6
+"""With less than this left, alpha counts as spent; halving alone never reaches 0."""
 
 
 def remaining_alpha(workspace: Workspace, plans: Plans, alpha: float) -> float:
@@ -34,6 +35,7 @@ def reserved_alpha(
     """Returns the alpha that `plan` reserves, given its `amendment`, if any."""
     taken = analysis.completed_looks(workspace, plan)
     if amendment is not None:
+        # Runs that finish after the amendment do not add looks to the replaced plan.
         taken = taken[: amendment.get("before", {}).get("looks", len(taken))]
     verdicts = analysis.compute_verdicts(workspace, plan, taken).values()
     if not plan["comparisons"] or hypothesis_tests.all_settled(verdicts):

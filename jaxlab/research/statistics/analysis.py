@@ -17,6 +17,8 @@ from jaxlab.research.types import ToolError
 
 NON_FINITE = {"NaN": math.nan, "Infinity": math.inf, "-Infinity": -math.inf}
 FINAL_STATUSES = ("done", "failed", "diverged", "timeout")
+_SEED_TOLERANCE = 1e-6
+"""A relative spread up to this is roundoff: about 8 times float32's epsilon."""
 
 
 def read_result(workspace: Workspace, run: str) -> dict[str, Any] | None:
@@ -46,6 +48,7 @@ def read_metrics(workspace: Workspace, run: str) -> list[dict[str, Any]]:
 
 def _metric_lines(workspace: Workspace, run: str) -> list[str]:
     path = f"runs/{run}/metrics.jsonl"
+    # The text after the last newline is empty, or a record that is being written.
     return workspace.read_text(path).split("\n")[:-1] if workspace.exists(path) else []
 
 
@@ -196,7 +199,9 @@ def _row_differences(
 def ignores_seed(values: np.ndarray) -> bool:
     """Returns whether there are several finite values, equal up to roundoff."""
     finite = values[np.isfinite(values)]
-    return len(finite) > 1 and bool(np.ptp(finite) <= 1e-6 * np.abs(finite).max())
+    if len(finite) < 2:
+        return False
+    return bool(np.ptp(finite) <= _SEED_TOLERANCE * np.abs(finite).max())
 
 
 def compute_verdicts(

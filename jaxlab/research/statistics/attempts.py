@@ -69,6 +69,7 @@ def fold_attempts(events: Sequence[Event]) -> list[Attempt]:
     """Returns the attempts in a journal, in order."""
     tries = [e.data for e in events if e.kind == "try"]
     reasons = {e.data["n"]: e.data["reason"] for e in events if e.kind == "retract"}
+    # A parent precedes its children, so one pass retracts all descendants.
     for row in tries:
         if row["parent"] in reasons:
             reasons.setdefault(row["n"], reasons[row["parent"]])

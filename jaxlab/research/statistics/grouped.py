@@ -25,8 +25,16 @@ RESAMPLES = 2**14
 MAX_BLOCKS = 256
 """More groups are merged into this many blocks, whose signs flip together."""
 _RELIABLE_TAIL = 16 / RESAMPLES
-"""The smallest tail probability that is estimated from random subsets."""
+"""The smallest tail probability that is estimated from random subsets: 16 of them."""
 _SMALLEST_TAIL = 1e-12
+"""The lower end of the search for a p-value, which bisects its logarithm."""
+_BISECTIONS = 40
+"""These leave a relative error of 3e-11, below the digits that `_round` keeps."""
+_SKEW_ALLOWANCE = 0.75
+"""Our own correction, chosen by simulation; see `widen_tail`."""
+_RELATIVE_ROUNDOFF = 1e-9
+"""Intervals are widened by this fraction of the statistic, so that rounding errors of
+one sign are never significant."""
 
 
 def widen_tail(tail: float, groups: int) -> float:
@@ -39,11 +47,12 @@ def widen_tail(tail: float, groups: int) -> float:
     """
     from scipy.special import ndtr, ndtri
 
-    return float(ndtr(ndtri(tail) * (1 + 0.75 / groups ** (1 / 3))))
+    return float(ndtr(ndtri(tail) * (1 + _SKEW_ALLOWANCE / groups ** (1 / 3))))
 
 
 def count_groups_needed(alpha: float) -> int:
     """Returns the fewest groups with which a two-sided p-value can reach `alpha`."""
+    # The observed signs are one of 2^g patterns, so no tail is smaller than 2^-g.
     return next(g for g in itertools.count(2) if widen_tail(alpha / 2, g) >= 2.0**-g)
 
 
@@ -105,7 +114,7 @@ class GroupedSample:
         large = 0.5
         if not rejects(*self._find_bounds(large)):
             return 1.0
-        for _ in range(40):
+        for _ in range(_BISECTIONS):
             middle = math.sqrt(small * large)
             if rejects(*self._find_bounds(middle)):
                 large = middle
@@ -157,8 +166,10 @@ class GroupedSample:
         fraction_g = self.fraction_sg.mean(axis=0)
         # For a mean, this is the group's fraction times (its effect minus the mean).
         excess_g = (self.mean - self.without_sg.mean(axis=0)) * (1 - fraction_g)
+        # For other statistics, the contributions sum to zero only after centering.
         excess_g -= fraction_g * excess_g.sum()
         parts_g2 = np.stack([excess_g, fraction_g], axis=1)[fraction_g > 0]
+        # Unlike an array, its bytes can be a cache key.
         return _resample_effects(_merge_groups(parts_g2).tobytes())
 
 
@@ -176,7 +187,7 @@ def contrast_runs(
         difference_s=np.einsum("a,as->s", weight_a, value_as),
         without_sg=np.einsum("a,asg->sg", weight_a, stack("without_g")),
         fraction_sg=stack("fraction_g").mean(axis=0),
-        roundoff_s=1e-9 * np.abs(value_as).max(axis=0),
+        roundoff_s=_RELATIVE_ROUNDOFF * np.abs(value_as).max(axis=0),
     )
 
 

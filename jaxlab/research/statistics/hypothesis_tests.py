@@ -30,6 +30,12 @@ RULES = 3
 interval dual to the test, at the level of its step in Holm's procedure, so it excludes
 zero exactly when a difference is claimed; for equivalent arms, the interval within the
 margin. 3: as 2, and arms that ignore their seed count as one pair."""
+_MAX_SIGN_FLIP_PAIRS = 20
+"""The exact test holds all 2^n sums in memory, which is a million at this size."""
+_MAX_CONSTANT_ROWS = 1000
+"""Keeps 2^n within float64, which overflows at n = 1024."""
+_TIE_TOLERANCE = 1e-12
+"""The observed sum must count as extreme, even if it was added in another order."""
 
 
 def p_value(differences: Floats, test: str = "t") -> float:
@@ -51,6 +57,7 @@ def p_value(differences: Floats, test: str = "t") -> float:
     if test == "sign-flip":
         return _sign_flip_p(d)
     if _is_constant(d):
+        # Only 2 of the 2^n sign patterns are this extreme: all plus, and all minus.
         return 2.0 ** (1 - d.shape[-1])
     from scipy.special import stdtr
 
@@ -78,7 +85,7 @@ def confidence_interval(
     if test == "sign-flip":
         alpha = 1 - level
         if d.ndim != 1:
-            d = d[0, :1000]  # constant rows
+            d = d[0, :_MAX_CONSTANT_ROWS]  # constant rows
         return _sign_flip_lower_bound(d, alpha), -_sign_flip_lower_bound(-d, alpha)
     half = stdtrit(len(d) - 1, (1 + level) / 2) * d.std(ddof=1) / math.sqrt(len(d))
     if d.ndim == 2:
@@ -105,8 +112,10 @@ def bootstrap_interval(
         return float(d[0]), float(d[0])
     draws = np.random.default_rng(seed).integers(0, n, (resamples, n))
     means = d[draws].mean(axis=1)
+    # Efron's bias correction z0 counts ties half here, and the clip keeps it finite.
     below = ((means < d.mean()).mean() + (means <= d.mean()).mean()) / 2
     bias = ndtri(np.clip(below, 1 / resamples, 1 - 1 / resamples))
+    # The acceleration is estimated from the skew of the leave-one-out means.
     jackknife = (d.sum() - d) / (n - 1)
     spread = jackknife.mean() - jackknife
     acceleration = (spread**3).sum() / (6 * (spread**2).sum() ** 1.5)
@@ -127,8 +136,10 @@ def equivalence_p(differences: Floats, margin: float) -> float:
     if len(d) < 2 or margin <= 0:
         return 1.0
     if np.ptp(d) == 0:
+        # Without a variance, each one-sided test gets the sign-flip p-value.
         return 2.0 ** -d.shape[-1] if abs(d.flat[0]) < margin else 1.0
     error, dof = _standard_error(d)
+    # TOST takes the larger of its two p-values, which is that of the nearer margin.
     return float(stdtr(dof, (abs(d.mean()) - margin) / error))
 
 
@@ -138,6 +149,7 @@ def holm(ps: Floats) -> list[float]:
     adjusted = [0.0] * len(order)
     running_max = 0.0
     for rank, i in enumerate(order):
+        # The procedure stops at its first failure, so adjusted values never decrease.
         running_max = max(running_max, min(1.0, (len(order) - rank) * float(ps[i])))
         adjusted[i] = running_max
     return adjusted
@@ -155,6 +167,7 @@ def look_levels(looks: Sequence[int], alpha: float) -> list[float]:
     from scipy.special import ndtr, ndtri
 
     fractions = np.asarray(looks, float) / looks[-1]
+    # Each side spends a = alpha / 2 by 2 - 2 Phi(z(1 - a/2) / sqrt(t)), hence the 4s.
     spent = 4 * ndtr(ndtri(alpha / 4) / np.sqrt(fractions))
     return [float(level) for level in np.diff(spent, prepend=0.0)]
 
@@ -171,6 +184,7 @@ def power(n: int, effect: float, sd: float, alpha: float) -> float:
     if sd <= 1e-9 * abs(effect):  # constant differences get the sign-flip test
         return float(effect != 0 and smallest_p(n, "sign-flip") <= alpha)
     critical = stdtrit(n - 1, 1 - alpha / 2)
+    # Under the alternative, the statistic is noncentral t with this noncentrality.
     shift = abs(effect) / sd * math.sqrt(n)
     if shift - critical > 8:  # the noncentral t series does not converge out here
         return 1.0
@@ -198,6 +212,7 @@ def sd_bound(differences: Floats, confidence: float = 0.8) -> float:
     if len(d) < 2:
         return math.inf
     dof = len(d) - 1
+    # For normal differences, dof * s^2 / sigma^2 has a chi-squared distribution.
     return float(d.std(ddof=1) * math.sqrt(dof / chdtri(dof, confidence)))
 
 
@@ -419,6 +434,7 @@ def holm_levels(ps: Floats, level: float) -> list[float]:
     n_rejected = sum(p <= level for p in holm(ps))
     levels = [0.0] * len(order)
     for rank, i in enumerate(order):
+        # Hypotheses after the first failure keep the level at which it stopped.
         levels[i] = level / (len(order) - min(rank, n_rejected))
     return levels
 
@@ -478,14 +494,15 @@ def _sign_flip_p(d: np.ndarray) -> float:
     sums = np.zeros(1)
     for value in np.abs(d):
         sums = np.concatenate([sums + value, sums - value])
-    observed = abs(d.sum()) * (1 - 1e-12)
+    observed = abs(d.sum()) * (1 - _TIE_TOLERANCE)
     return float((np.abs(sums) >= observed).mean())
 
 
 def _check_sign_flip_size(d: np.ndarray) -> None:
-    if len(d) > 20:
+    if len(d) > _MAX_SIGN_FLIP_PAIRS:
         raise ValueError(
-            f"sign-flip takes at most 20 pairs, got {len(d)}; use test 't'"
+            f"sign-flip takes at most {_MAX_SIGN_FLIP_PAIRS} pairs, got {len(d)}; "
+            "use test 't'"
         )
 
 
@@ -495,6 +512,8 @@ def _sign_flip_lower_bound(d: np.ndarray, level: float) -> float:
     The number of sign vectors at least as extreme for a candidate mean equals the
     number of subsets whose mean, or whose complement's mean, is no higher.
     """
+    # A mean is rejected if at most this many sign vectors are as extreme. The observed
+    # one and its negation always are. The 1e-9 keeps roundoff from lowering the floor.
     allowed = math.floor(level * 2.0 ** len(d) + 1e-9)
     if allowed < 2:
         return -math.inf
@@ -507,5 +526,6 @@ def _sign_flip_lower_bound(d: np.ndarray, level: float) -> float:
         sums = np.concatenate([sums, sums + value])
         sizes = np.concatenate([sizes, sizes + 1])
     means = sums[1:-1] / sizes[1:-1]
+    # A subset's index is its bit mask, so the reverse order lists the complements.
     lower = np.minimum(means, means[::-1])
     return float(np.partition(lower, allowed - 2)[allowed - 2])

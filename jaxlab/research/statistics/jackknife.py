@@ -1,7 +1,7 @@
 """Computes a statistic of rows with each group left out in turn, in O(n log n).
 
 The statistics are those of `experimentation.row_files`, which defines them plainly.
-Dimensions: n rows, g groups.
+Dimensions: n rows, g groups, m mentions of a class, c cells (a class within a group).
 """
 
 from collections.abc import Callable, Mapping
@@ -63,6 +63,7 @@ def _mse(rows: _Rows) -> np.ndarray:
 
 def _r2(rows: _Rows) -> np.ndarray:
     target_n = rows.columns["target"]
+    # Centering keeps E[x^2] - E[x]^2 from cancelling when the mean is large.
     centered_n = target_n - np.average(target_n, weights=rows.weight_n)
     variance = rows.mean(centered_n**2) - rows.mean(centered_n) ** 2
     # What is left of a zero variance is roundoff.
@@ -71,6 +72,7 @@ def _r2(rows: _Rows) -> np.ndarray:
 
 def _auc(rows: _Rows) -> np.ndarray:
     """Subtracts the pairs of a positive and a negative that touch each group."""
+    # AUC is the fraction of those pairs that are ranked correctly, with ties as half.
     positive_n = rows.columns["target"]
     negative_n = 1 - positive_n
     rank_n = np.unique(rows.columns["prediction"], return_inverse=True)[1]
@@ -125,6 +127,7 @@ def _macro_f1(rows: _Rows) -> np.ndarray:
     scores = _score_f1(np.bincount(class_m, hit_m), np.bincount(class_m, weight_m))
     change_c = _score_f1(sum_outside(hit_m), sum_outside(weight_m)) - scores[class_c]
     changes = np.bincount(group_c, change_c, rows.groups + 1)
+    # A class that occurs only in the omitted group leaves the average.
     vanished = np.bincount(group_c, sum_outside(None) == 0, rows.groups + 1)
     return (scores.sum() + changes) / (len(np.unique(class_m)) - vanished)
 

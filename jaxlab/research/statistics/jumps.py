@@ -1,7 +1,7 @@
 """Flags gains that are too large to take on trust.
 
 A leak of the targets holds on fresh seeds and on the holdout, so no test can reject it.
-Its size is the only sign.
+Its size is the only sign. The thresholds are our heuristics, so a jump only warns.
 """
 
 import math
@@ -17,7 +17,9 @@ EXTREME_FRACTION = 0.9
 LARGE_FRACTION = 1 / 3
 """A gain of more than this part is a jump if the study has seen nothing like it."""
 HISTORY_FACTOR = 10
+"""A gain is unlike the earlier ones if it exceeds this multiple of their largest."""
 MIN_HISTORY = 3
+"""With fewer earlier tries to compare with, only `EXTREME_FRACTION` applies."""
 ADVICE = "check for a leak or a broken measurement, and `retract` it if there is one"
 _PERPLEXITY = re.compile(r"perplexity|(?<![a-z])ppl", re.IGNORECASE)
 
@@ -44,7 +46,7 @@ def _measure_fraction(metric: str, old: float, new: float) -> float | None:
     if old < new and 0 < new <= 1:  # such as an accuracy
         return gain / (1 - old)
     if 1 <= new < old and _PERPLEXITY.search(metric):
-        return gain / (old - 1)
+        return gain / (old - 1)  # a perfect perplexity is 1
     if old * new < 0 or not old:
         return None
     # A loss approaches zero, and so does the reciprocal of a throughput.

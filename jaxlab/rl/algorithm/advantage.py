@@ -50,6 +50,7 @@ def stepwise_advantage(
         rewards = jnp.where(jnp.asarray(mask, bool), rewards, 0)
     count = jnp.maximum(sizes, 1).astype(rewards.dtype)
 
+    # The padding has a segment of its own, after at most `steps` groups.
     def mean(values: Array) -> Array:
         return (jax.ops.segment_sum(values, index, steps + 1) / count)[index]
 

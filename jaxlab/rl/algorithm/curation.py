@@ -364,9 +364,11 @@ def entropy_mask(
     values = values.astype(jnp.promote_types(values.dtype, jnp.float32))
     if values.size == 0:
         return jnp.zeros(values.shape, bool)
+    # Demonstrated steps have no recorded entropy, and must not be dropped for that.
     values = jnp.where(jnp.isnan(values), jnp.inf, values)
     index, sizes = group_index(values.shape[0], group, mask)
     drop = jnp.floor(quantile * sizes).astype(jnp.int32)
+    # Even at quantile 1, a group keeps its step of highest entropy.
     drop = jnp.clip(drop, 0, jnp.maximum(sizes - 1, 0))
     # Sort by group, then entropy: each threshold is the group's first kept entry.
     ascending = values[jnp.lexsort((values, index))]
@@ -394,6 +396,7 @@ def group_index(
             )
     index = jnp.zeros(steps, jnp.int32)
     if group is not None:
+        # Under jit the number of groups must be static, and `steps` bounds it.
         index = jnp.unique(group, return_inverse=True, size=steps)[1]
         index = index.astype(jnp.int32)
     if mask is not None:

@@ -26,6 +26,9 @@ from jaxlab.rl.algorithm.advantage import promote_to_float32
 
 MAX_LOG_RATIO = 20.0
 """Log-ratios are clipped here to keep exp finite; beyond it the gradient is zero."""
+_TRUNCATION_TOLERANCE = 1.001
+"""A ratio counts as truncated above this multiple of the cap. On-policy ratios are 1
+up to rounding, and would otherwise often count at the default cap of 1."""
 
 
 def truncated_importance_weights(
@@ -43,7 +46,7 @@ def truncated_importance_weights(
     Args:
         logp_old: log-probabilities under the trainer's policy before the update.
         logp_rollout: log-probabilities recorded by the rollout policy.
-        cap: the truncation level C; inf gives ordinary importance sampling.
+        cap: the truncation level C, 1 in the paper; inf: ordinary importance sampling.
 
     Returns:
         Weights in [0, cap], float32 or wider, with the gradient stopped. Where both
@@ -131,6 +134,8 @@ def dart_loss(
         kept_s = valid_s & jnp.asarray(step_mask, bool)
     mask_st = mask_st & kept_s[:, None]
 
+    # The inputs are masked, and not only the result: a weight of 0 would not keep a NaN
+    # or an infinity out of the sum or the gradient.
     def clean(name: str, values: ArrayLike, mask: Array) -> Array:
         _check_shape(name, values, mask)
         return jnp.where(mask, promote_to_float32(values), 0)
@@ -158,6 +163,8 @@ def dart_loss(
     log_rho_st = jnp.clip(log_rho_st, -MAX_LOG_RATIO, MAX_LOG_RATIO)
     rho_st = jnp.exp(log_rho_st)
     weight_st = truncated_importance_weights(old_st, rollout_st, cap)
+    # This is PPO's clipped surrogate. The weight w stays outside the clip, so the clip
+    # limits only this update's change, however stale the rollout is.
     unclipped_st = rho_st * advantage_s1
     clipped_st = jnp.clip(rho_st, 1 - clip_low, 1 + clip_high) * advantage_s1
     policy_loss = -average(weight_st * jnp.minimum(unclipped_st, clipped_st))
@@ -167,11 +174,13 @@ def dart_loss(
         ref_st = stop_gradient(clean("logp_ref", logp_ref, mask_st))
         d_st = _log_ratio(ref_st, logp_st)
         d_st = jnp.clip(d_st, -MAX_LOG_RATIO, MAX_LOG_RATIO)
+        # Near the reference policy, exp(d) - 1 would lose its digits to cancellation.
         kl = average(jnp.expm1(d_st) - d_st)
     loss = policy_loss + beta * kl
 
     mismatch_st = jnp.abs(_log_ratio(old_st, rollout_st))
-    truncated_st = jnp.exp(_log_ratio(old_st, rollout_st)) > 1.001 * cap
+    truncated_st = jnp.exp(_log_ratio(old_st, rollout_st)) > _TRUNCATION_TOLERANCE * cap
+    # A token counts only if the minimum took the clipped term, which has no gradient.
     is_clipped_st = clipped_st < unclipped_st
     metrics = {
         "loss": loss,

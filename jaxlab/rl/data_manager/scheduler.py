@@ -71,6 +71,9 @@ def group_capacity(mode: str, pending: PendingGroups, batch: int, max_lag: int) 
         # Rejected groups are replaced in a further wave.
         missing = batch - pending.ready - pending.leased
         return 0 if pending.open else max(missing, 0)
+    # A group that starts now must be in one of the next max_lag + 1 batches. This limit
+    # is ours: the authors' code only discards stale rollouts afterwards, which wastes
+    # the environments' time.
     return max((max_lag + 1) * batch - pending.total, 0)
 
 
@@ -197,6 +200,8 @@ class RolloutScheduler:
                 free_slots = count_free_slots(
                     mode, slots, running, queued + len(requests), held + len(requests)
                 )
+                # An idle run always starts a group, even one with more rollouts than
+                # there are environments.
                 idle = not pending.open and not requests
                 if not synchronous and free_slots < slots_needed and not idle:
                     break

@@ -2,6 +2,9 @@
 
 `RLRun.policy` is a dataclass whose `build(observation_space)` returns a `Policy`. The
 rollout workers and the trainer are separate processes, and each builds its own.
+
+Arrays and pytrees are `Any` here: the same records hold NumPy arrays on the host and
+tracers under `jax.jit`, and a policy chooses the structure of its parameters.
 """
 
 from collections.abc import Callable, Sequence
@@ -23,9 +26,13 @@ class ObservationHistory(NamedTuple):
     tokens]; -1 after the end of an action and for padding screens."""
 
 
+ImageInput = np.ndarray | ObservationHistory
+"""Screenshots on the host, or their features from `Policy.encode`."""
+
+
 def build_image_input(
     policy: "Policy", image: np.ndarray, history: Sequence[tuple[Any, Any]]
-) -> Any:
+) -> ImageInput:
     """Returns one step's unbatched input: the image, or an `ObservationHistory`.
 
     `history` holds the (image, action tokens) of at least the last
@@ -34,6 +41,7 @@ def build_image_input(
     if policy.history_length == 1:
         return image
     history = history[-(policy.history_length - 1) :]
+    # A fixed number of screens keeps `act` from recompiling early in an episode.
     padding = image, np.full(policy.length, -1, np.int32)
     history = [*[padding] * (policy.history_length - 1 - len(history)), *history]
     return ObservationHistory(
@@ -42,7 +50,7 @@ def build_image_input(
     )
 
 
-def stack_image_inputs(inputs: Sequence[Any]) -> Any:
+def stack_image_inputs(inputs: Sequence[ImageInput]) -> ImageInput:
     """Batches results of `build_image_input` for `Policy.act`."""
     if isinstance(inputs[0], ObservationHistory):
         return ObservationHistory(

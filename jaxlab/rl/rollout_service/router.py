@@ -16,6 +16,9 @@ RequestId = tuple[int, int]
 """(rollout, t)"""
 NO_WEIGHTS = -(2**31)
 """Below every version, including the negative ones of monitoring rollouts."""
+_MAX_CACHED_RESPONSES = 4096
+"""Each rollout's last response is kept for a repeated request, until `cancel`. This
+bounds the memory of those that are never cancelled."""
 
 
 @dataclass
@@ -50,7 +53,8 @@ class OutgoingMessage(NamedTuple):
 class Router:
     """Routes action requests to workers and rolls out new weights.
 
-    `sync` "per_worker" updates one worker at a time, and "all" all at once.
+    `sync` "per_worker" updates one worker at a time while the others keep serving, as
+    in DART. "all" updates all at once, which is the paper's baseline.
     """
 
     def __init__(self, sync: str = "per_worker") -> None:
@@ -86,7 +90,7 @@ class Router:
             return []  # another worker was faster
         self._responses[key[0]] = (key[1], body)
         self._responses.move_to_end(key[0])
-        while len(self._responses) > 4096:
+        while len(self._responses) > _MAX_CACHED_RESPONSES:
             self._responses.popitem(last=False)
         return [OutgoingMessage(peer, "acted", body), *self.dispatch()]
 
@@ -118,6 +122,7 @@ class Router:
             for worker in self.workers.values()
             if worker.is_serving and worker.version >= min_version
         ]
+        # DART's released rollout service also routes by the fewest requests in flight.
         return min(serving, key=lambda w: (len(w.in_flight), w.last), default=None)
 
     def add_worker(self, name: str, peer: bytes) -> list[OutgoingMessage]:
@@ -132,6 +137,7 @@ class Router:
         if worker is None:
             return []
         rerouted = [x for x in worker.in_flight.items() if x[0] in self._requesters]
+        # These have already waited once, so they go first, in their original order.
         self.waiting.extendleft(reversed(rerouted))
         return self._sync_weights() + self.dispatch()
 

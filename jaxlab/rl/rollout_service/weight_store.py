@@ -79,7 +79,9 @@ def _write_shards(path: Path, shards: list[dict[str, Any]]) -> dict[str, str]:
     return dict(sorted(x for t in all_gather_text(own) for x in json.loads(t).items()))
 
 
-def _write_file(path: Path, arrays: dict[str, Any], parts: dict[str, str]) -> str:
+def _write_file(
+    path: Path, arrays: dict[str, np.ndarray], parts: dict[str, str]
+) -> str:
     from safetensors.numpy import save
 
     index = json.dumps({"format": FORMAT_VERSION, "parts": parts})
@@ -141,6 +143,7 @@ def _read_file(
     data = path.read_bytes()
     if hashlib.sha256(data).hexdigest() != sha256:
         raise ValueError(f"weights {path} are corrupt")
+    # A safetensors file begins with the length of its JSON header, in 8 bytes.
     header = json.loads(data[8 : 8 + int.from_bytes(data[:8], "little")])
     index = json.loads(header.get("__metadata__", {}).get("jaxlab", "{}"))
     if index.get("format", 1) > FORMAT_VERSION:
@@ -160,6 +163,7 @@ def _to_array(tensor: dict[str, Any]) -> np.ndarray:
     """Converts a deserialized tensor; `safetensors.numpy` cannot read bfloat16."""
     code = tensor["dtype"]
     named = {"BF16": jnp.bfloat16, "BOOL": np.bool_}
+    # Other codes are a kind and a width in bits: F32 is NumPy's "<f4".
     dtype = named.get(code) or f"<{code[0].lower()}{int(code[1:]) // 8}"
     return np.frombuffer(tensor["data"], dtype).reshape(tensor["shape"])
 

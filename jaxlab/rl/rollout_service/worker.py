@@ -25,7 +25,12 @@ from jaxlab.rl import messages
 from jaxlab.rl.config import RLRun
 from jaxlab.rl.envs.action_conversion import pack_action
 from jaxlab.rl.messages import COORDINATOR_TIMEOUT_S, HEARTBEAT_INTERVAL_S
-from jaxlab.rl.policies.api import build_image_input, stack_image_inputs
+from jaxlab.rl.policies.api import (
+    ImageInput,
+    SampledActions,
+    build_image_input,
+    stack_image_inputs,
+)
 from jaxlab.rl.rollout_service.features import cache_features
 from jaxlab.rl.rollout_service.router import NO_WEIGHTS
 from jaxlab.rl.rollout_service.weight_store import load_weights
@@ -46,6 +51,7 @@ def worker_main(
     spec: WorkerSpec, load: Callable[[str, str, Any], Any] = load_weights
 ) -> None:
     """Serves actions until it receives "stop"; `load` is as `load_weights`."""
+    # On a CPU, the workers share the cores with the trainer and the environments.
     os.environ["XLA_FLAGS"] = (
         os.environ.get("XLA_FLAGS", "") + " --xla_cpu_multi_thread_eigen=false"
     )
@@ -136,12 +142,14 @@ class PolicyServer:
 
         def act(
             params: optax.Params, images: object, instruction: jax.Array, ids: jax.Array
-        ) -> Any:
+        ) -> SampledActions:
             return policy.act(
                 params, images, instruction, derive_keys(ids), temperature
             )
 
-        def decode(params: optax.Params, states: list[Any], ids: jax.Array) -> Any:
+        def decode(
+            params: optax.Params, states: list[Any], ids: jax.Array
+        ) -> SampledActions:
             assert policy.decode is not None
             state = jax.tree.map(lambda *rows: jnp.concatenate(rows), *states)
             return policy.decode(params, state, derive_keys(ids), temperature)
@@ -149,13 +157,13 @@ class PolicyServer:
         self._act = jax.jit(act)
         self._decode = jax.jit(decode)
         self._prefilled: dict[bytes, Any] = {}
-        self._prefilled_params: Any = None
+        self._prefilled_params: optax.Params | None = None
         if policy.prefill is not None:
             dtype = getattr(run.policy, "dtype", "float32")
             options = cpu_compiler_options(dtype, few_rows=True)
             self._prefill = jax.jit(policy.prefill, compiler_options=options)
 
-    def _build_input(self, params: optax.Params, request: dict[str, Any]) -> Any:
+    def _build_input(self, params: optax.Params, request: dict[str, Any]) -> ImageInput:
         """Returns a request's screenshots, or their features if the policy has any."""
         image = request["image"]
         history = request.get("before", ())
@@ -165,7 +173,7 @@ class PolicyServer:
         return build_image_input(self.policy, image, history)
 
     def _prefill_once(
-        self, params: optax.Params, image: Any, instruction: np.ndarray
+        self, params: optax.Params, image: ImageInput, instruction: np.ndarray
     ) -> Any:
         """Returns a prompt's state; keeps the latest ones until the weights change."""
         if params is not self._prefilled_params:
@@ -174,6 +182,8 @@ class PolicyServer:
         prompt = stack_image_inputs([image]), instruction[None]
         content = b"".join(x.tobytes() for x in jax.tree.leaves(prompt))
         digest = hashlib.sha256(content).digest()
+        # Reinserting an entry moves it to the end, so the least recently used is
+        # evicted. The cache has room for all prompts of the largest batch.
         state = self._prefilled.pop(digest, None)
         if state is None:
             state = self._prefill(params, *prompt)
@@ -182,7 +192,7 @@ class PolicyServer:
             del self._prefilled[next(iter(self._prefilled))]
         return state
 
-    def load_params(self, load: Callable[[Any], Any]) -> Any:
+    def load_params(self, load: Callable[[optax.Params], optax.Params]) -> optax.Params:
         """Calls `load(template)` without allocating on the trainer's device."""
         with jax.default_device(self.device):
             return self.to_device(load(self.template))
@@ -206,6 +216,7 @@ class PolicyServer:
         """Returns one response per request; the batch must fit the largest bucket."""
         size = next(size for size in self.buckets if size >= len(batch))
         padded = [*batch, *[batch[-1]] * (size - len(batch))]
+        # Monitoring rollouts have negative ids, and `fold_in` takes unsigned ones.
         ids = np.array([(r["rollout"] % 2**31, r["t"]) for r in padded], np.uint32)
         images = [self._build_input(params, r) for r in padded]
         instructions = np.stack([r["instruction"] for r in padded])

@@ -19,9 +19,11 @@ from jaxlab.rl.data_manager.eval_rollouts import (
     is_monitoring_rollout,
 )
 from jaxlab.rl.data_manager.schema import ModelVersion, RolloutRequest
-from jaxlab.rl.data_manager.trajectory import decode
+from jaxlab.rl.data_manager.trajectory import Trajectory, decode
 from jaxlab.rl.env_cluster.host import SLOT_STATES
 from jaxlab.rl.envs.action_conversion import pack_action
+from jaxlab.rl.envs.api import Action
+from jaxlab.rl.envs.gestures import Gesture
 from jaxlab.rl.rollout_service.router import NO_WEIGHTS, OutgoingMessage, Router
 from jaxlab.rl.runtime.store_writer import StoreWriter
 
@@ -29,7 +31,7 @@ from jaxlab.rl.runtime.store_writer import StoreWriter
 class Frame(NamedTuple):
     """An environment's latest observation."""
 
-    image: Any
+    image: np.ndarray
     """uint8 [height, width, 3]"""
     text: str
     t: int
@@ -92,10 +94,11 @@ class Coordinator:
         self.paused: set[str] = set()
         self.queue: list[RolloutRequest] = []
         self.version = -1
+        """The latest published version; -1 until RL starts."""
         self.finished = False
         self.stopping = False
         self.num_actions = 0
-        self.stored: list[Any] = []
+        self.stored: list[Trajectory] = []
         """Newly stored trajectories; drained by the main loop."""
         self.trainer_reports: list[dict[str, Any]] = []
         """New progress reports from the trainer; drained by the main loop."""
@@ -176,6 +179,7 @@ class Coordinator:
             self._held.pop(body["slot"], None)
         self.env_crashes = 0
         self.router.cancel(trajectory.id)
+        # A rollout that was requeued as lost may still arrive from a host's spool.
         self.queue = [t for t in self.queue if t.rollout != trajectory.id]
         if is_monitoring_rollout(trajectory.id):
             self.monitoring.record_result(
@@ -183,6 +187,7 @@ class Coordinator:
             )
             self.channel.send("stored", {"rollout": trajectory.id}, peer)
         else:
+            # The host keeps its copy until "stored", which follows the commit.
             self.store_writer.inbox.put(("done", (peer, body["blob"], trajectory)))
 
     def _reject(
@@ -322,7 +327,12 @@ class Coordinator:
             self._route_request(*pending)
 
     def act(
-        self, slot: str, rollout: int, t: int, tokens: np.ndarray, action: Any
+        self,
+        slot: str,
+        rollout: int,
+        t: int,
+        tokens: np.ndarray,
+        action: Action | Gesture,
     ) -> None:
         """Sends the user's action, if the slot is waiting for step `t` of `rollout`.
 
@@ -333,6 +343,7 @@ class Coordinator:
             return
         self.manual_slots[slot] = None
         peer, body = pending
+        # As in a demonstration, NaN gives the step an importance weight of 1.
         unknown = np.full(len(tokens), np.nan, np.float32)
         response = {
             "rollout": body["rollout"],

@@ -16,6 +16,13 @@ from jaxlab.rl.data_manager.store import Store
 from jaxlab.system import logs
 
 logger = logs.get_logger(__name__)
+_BLOB_THREADS = 4
+"""Blobs are written in parallel, since each write waits for the disk."""
+_MAX_BATCH_ITEMS = 64
+"""Bounds a transaction, so that a full inbox does not hold up the scheduling."""
+_POLL_INTERVAL_S = 0.05
+"""The scheduler also runs without messages, as new versions appear in the store."""
+_PRUNE_INTERVAL_S = 10.0
 
 
 class StoreWriter:
@@ -37,7 +44,7 @@ class StoreWriter:
     def _main(self) -> None:
         try:
             with Store(self.run.out, self.run.store) as store:
-                with ThreadPoolExecutor(4) as pool:
+                with ThreadPoolExecutor(_BLOB_THREADS) as pool:
                     self._loop(store, pool)
         except BaseException as error:  # re-raised in the main thread
             if not isinstance(error, UserError):
@@ -60,16 +67,20 @@ class StoreWriter:
                 return
             if time.monotonic() > self._next_count:
                 self._recount(store)
-            if self.run.keep_blobs is not None and time.monotonic() - last_prune > 10.0:
+            if (
+                self.run.keep_blobs is not None
+                and time.monotonic() - last_prune > _PRUNE_INTERVAL_S
+            ):
                 last_prune = time.monotonic()
                 prune_blobs(store, self.run.keep_blobs)
-            if items or time.monotonic() - last_plan > 0.05:
+            if items or time.monotonic() - last_plan > _POLL_INTERVAL_S:
                 last_plan = time.monotonic()
                 previous = scheduler.version
                 requests = store.database.retry(lambda: scheduler.plan(*self.demand))
                 if scheduler.version != previous:
                     self.outbox.put(("version", scheduler.latest))
                 if requests:
+                    # The next plan may come before the coordinator has counted these.
                     slots, running, queued = self.demand
                     self.demand = (slots, running, queued + len(requests))
                     self.outbox.put(("tickets", (scheduler.version, requests)))
@@ -84,8 +95,8 @@ class StoreWriter:
     def _drain_inbox(self) -> list[tuple[str, Any]]:
         items = []
         try:
-            items.append(self.inbox.get(timeout=0.05))
-            while len(items) < 64:
+            items.append(self.inbox.get(timeout=_POLL_INTERVAL_S))
+            while len(items) < _MAX_BATCH_ITEMS:
                 items.append(self.inbox.get_nowait())
         except queue.Empty:
             pass

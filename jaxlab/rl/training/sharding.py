@@ -18,7 +18,7 @@ from urllib.parse import urlsplit
 import chex
 import jax
 import numpy as np
-from jax.sharding import Mesh
+from jax.sharding import AbstractMesh, Mesh
 
 from jaxlab.core.state import weight_shardings
 from jaxlab.errors import ConfigError
@@ -97,7 +97,7 @@ def count_batch_shards() -> int:
     return math.prod(sizes.get(axis, 1) for axis in RULES["batch"])
 
 
-def fsdp_shardings(tree: chex.ArrayTree, mesh: Any) -> Any:
+def fsdp_shardings(tree: chex.ArrayTree, mesh: Mesh | AbstractMesh) -> Any:
     """Returns the shardings of weights, or of a state: they depend only on shapes."""
 
     def name_axes(x: Any) -> tuple[str | None, ...]:

@@ -20,6 +20,8 @@ from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+import chex
+import gymnasium
 import jax
 import numpy as np
 
@@ -46,12 +48,23 @@ from jaxlab.system import logs
 
 if TYPE_CHECKING:
     from jaxlab.checkpoint import Checkpoints
+    from jaxlab.rl.training.update import LearnerState
 
 CONSUMER = "learner"
+"""The owner of the leases. It is fixed, so a restarted trainer can release them."""
 NOTICE_COUNTS = tuple(16 * 4**power for power in range(12))
 """Counts of rejected groups at which the user is notified."""
 SOLVED_STREAK = 256
 """With `curation.max_rejected`, this many groups without a failure end the run."""
+_LEASE_RENEWAL_S = 10.0
+"""A lease lasts 60 s (`Store.renew`), so it survives several failed renewals."""
+_LEASE_POLL_S = 0.02
+"""The trainer polls for groups, since the store does not notify it."""
+_STOP_TIMEOUT_S = 30.0
+"""A finished trainer keeps its channel open for this long, or until "stop" arrives."""
+_SPARE_VERSIONS = 4
+"""Weight files kept beyond one for each worker, since workers load them with a delay.
+A worker that finds its file pruned is sent a newer version."""
 
 
 class TrainerSpec(NamedTuple):
@@ -60,7 +73,7 @@ class TrainerSpec(NamedTuple):
     name: str
     keys: messages.Keys
     run: RLRun
-    space: Any
+    space: gymnasium.Space
     """The environments' observation space."""
     index: int = 0
     """Its rank among the trainer processes."""
@@ -79,7 +92,7 @@ def trainer_main(spec: TrainerSpec) -> None:
             Trainer(spec, channel, store, stopping).train()
         if spec.index == 0:
             channel.send("finished", {})
-        stopping.wait(30.0)
+        stopping.wait(_STOP_TIMEOUT_S)
 
 
 @contextlib.contextmanager
@@ -112,7 +125,7 @@ def _heartbeat(spec: TrainerSpec, stopping: threading.Event) -> None:
         for _ in heartbeat_ticks(channel):
             body = {"name": spec.name, "pid": os.getpid(), "totals": {}}
             channel.send("beat", body)
-            if spec.index == 0 and time.monotonic() - renewed > 10.0:
+            if spec.index == 0 and time.monotonic() - renewed > _LEASE_RENEWAL_S:
                 renewed = time.monotonic()
                 with contextlib.suppress(UserError):  # the main thread waits it out
                     store.renew(CONSUMER)
@@ -227,7 +240,7 @@ class Trainer:
         latest = queries.latest_version(self.store.database)
         return -1 if latest is None else latest.version
 
-    def _initial_params(self) -> Any:
+    def _initial_params(self) -> chex.ArrayTree:
         from jax.experimental.multihost_utils import broadcast_one_to_all
 
         from jaxlab.rl.training.update import cast_frozen
@@ -240,7 +253,7 @@ class Trainer:
             params = merge_params(broadcast_one_to_all(trained), frozen)
         return sharding.place_weights(params)
 
-    def _initial_state(self) -> Any:
+    def _initial_state(self) -> "LearnerState":
         from jaxlab.rl.training import behavior_cloning
 
         params = self._initial_params()
@@ -282,11 +295,12 @@ class Trainer:
             return restored
         return _replace_frozen(restored[0], self._load_frozen(sha256)), restored[1]
 
-    def _load_frozen(self, sha256: str) -> Any:
+    def _load_frozen(self, sha256: str) -> chex.ArrayTree:
         """Reads the frozen weights, or creates them again if their file is lost."""
         frozen: Any = None
         with contextlib.suppress(OSError, ValueError):
             frozen = self.publisher.read_frozen(sha256, self.abstract.params)
+        # Creating the weights is collective, so all processes take the same branch.
         if on_all_processes(frozen is not None):
             return sharding.place_weights(frozen)
         params = self._initial_params()
@@ -308,6 +322,7 @@ class Trainer:
         rejected = 0
         max_rejected = run.curation.max_rejected
         if max_rejected is None and run.objective.replay:
+            # Replay can learn without any informative group, so the wait is bounded.
             max_rejected = 2 * run.groups
         bounded = max_rejected is not None
         group_filter = make_group_filter(run.curation, self.version, run.seed)
@@ -337,6 +352,7 @@ class Trainer:
             run.rollout.max_lag,
             counting_filter,
             consumer=CONSUMER,
+            # A group of one has no baseline, so its advantage is zero.
             smallest=1 if run.curation.keep_uninformative else 2,
         )
         while not self.stopping.is_set():
@@ -381,7 +397,7 @@ class Trainer:
             if lease is not None:  # a broadcast turns named tuples into lists
                 groups = tuple(tuple(map(_to_entry, group)) for group in lease[1])
                 return Lease(lease[0], groups), rejected
-            time.sleep(0.02)
+            time.sleep(_LEASE_POLL_S)
         return None
 
     def _update(self) -> bool:
@@ -482,7 +498,8 @@ class Trainer:
         sha256 = self.publisher.save(path, self.state.params)
         if jax.process_index() == 0:
             self.store.publish(self.version, self.step, path, sha256, lease)
-            prune_weights(Path(self.run.out) / "weights", 4 + self.run.rollout.workers)
+            keep = _SPARE_VERSIONS + self.run.rollout.workers
+            prune_weights(Path(self.run.out) / "weights", keep)
 
     def _save(self, checkpoints: "Checkpoints") -> None:
         """Saves all but the frozen weights, then marks the groups behind it as used."""
@@ -491,6 +508,7 @@ class Trainer:
         state = _replace_frozen(self.state, None)
         with self.health.pause("checkpoint"):
             checkpoint.save(checkpoints, self.step, state, self._description())
+            # If a crash interrupts the write, its groups must be trained on again.
             checkpoints.wait()
         if jax.process_index() == 0:
             self.store.acknowledge(self.version, CONSUMER)
@@ -509,7 +527,7 @@ def _print_finding(message: str) -> None:
         print(message, file=sys.stderr, flush=True)
 
 
-def _replace_frozen(state: Any, frozen: Any) -> Any:
+def _replace_frozen(state: Any, frozen: chex.ArrayTree | None) -> Any:
     return state._replace(train=with_frozen(state.train, frozen))
 
 

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import cache, partial
 from typing import Any, NamedTuple
 
+import chex
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -52,6 +53,11 @@ ScoreFn = Callable[..., Scores]
 
 CPU_MICROBATCH = 4
 """Steps per micro-batch on CPU; more overflow the cache and take twice as long."""
+_MIN_PADDED_STEPS = 32
+_MIN_PADDED_STEPS_ON_CPU = 512
+"""Batches are padded to these sizes times a power of 2; see `padded_batch_size`."""
+_SCORE_ARGUMENTS = 5
+"""The number of arguments that `Policy.score` has before `temperature`."""
 
 
 class LearnerState(NamedTuple):
@@ -62,7 +68,7 @@ class LearnerState(NamedTuple):
     """The initial trainable parameters; None without a KL penalty."""
 
     @property
-    def params(self) -> Any:
+    def params(self) -> optax.Params:
         """The policy's full parameters, for rollouts."""
         return full_params(self.train)
 
@@ -93,6 +99,7 @@ def build_learner(run: RLRun, policy: Policy) -> Learner:
         assert policy.score_shared is not None
         score = partial(batching.score_blocks, policy.score_shared, block)
         if size or kernels.on_cpu():
+            # A micro-batch must not split a block of responses to one prompt.
             size = math.ceil((size or CPU_MICROBATCH) / block) * block
     options = {"objective": run.objective, "curation": run.curation, "size": size}
     update = partial(dart_update, score=score, tx=tx, **options)
@@ -101,12 +108,15 @@ def build_learner(run: RLRun, policy: Policy) -> Learner:
     xla = cpu_compiler_options(compute_dtype(run.policy)) if is_tuned else None
     update = jax.jit(update, donate_argnums=0, compiler_options=xla)
 
-    def init(params: optax.Params) -> LearnerState:
+    def init(params: chex.ArrayTree) -> LearnerState:
         train = _init_train_state(cast_frozen(run, params), tx)
+        # The update donates the state, and one buffer cannot be donated twice.
         reference = jax.tree.map(jnp.copy, train.params) if run.objective.beta else None
         return LearnerState(train, reference)
 
-    def prepare_and_update(state: LearnerState, batch: Batch) -> Any:
+    def prepare_and_update(
+        state: LearnerState, batch: Batch
+    ) -> tuple[LearnerState, dict[str, jax.Array]]:
         if policy.encode is not None:
             batch = batching.encode_screens(batch, partial(policy.encode, state.params))
         if block > 1:
@@ -132,7 +142,9 @@ def build_replay_step(
     )
     clone = jax.jit(clone, donate_argnums=0)
 
-    def replay_step(state: LearnerState, batch: Batch) -> Any:
+    def replay_step(
+        state: LearnerState, batch: Batch
+    ) -> tuple[LearnerState, dict[str, jax.Array]]:
         train, metrics = clone(state.train, batch)
         return state._replace(train=train), metrics
 
@@ -142,15 +154,16 @@ def build_replay_step(
 def _build_optimizer(run: RLRun) -> optax.GradientTransformation:
     objective = run.objective
     passes = objective.passes if objective.policy_gradient else 0
+    # The schedule counts optimizer steps: one for each pass and each replay batch.
     return run.optimizer.build(max(run.steps, 1) * (passes + objective.replay))
 
 
-def full_params(train: TrainState) -> Any:
+def full_params(train: TrainState) -> optax.Params:
     """Returns the trainable and frozen parameters as one tree."""
     return merge_params(train.params, train.frozen)
 
 
-def cast_matrices(weights: Any, dtype: str) -> Any:
+def cast_matrices(weights: optax.Params | None, dtype: str) -> Any:
     """Casts the floating-point matrices; norm scales and biases stay as they are."""
 
     def cast(x: Any) -> Any:
@@ -160,7 +173,7 @@ def cast_matrices(weights: Any, dtype: str) -> Any:
     return jax.tree.map(cast, weights)
 
 
-def cast_frozen(run: RLRun, params: Any) -> Any:
+def cast_frozen(run: RLRun, params: chex.ArrayTree) -> chex.ArrayTree:
     """Returns a policy's weights with the frozen matrices in `run.frozen_dtype`."""
     trained, frozen = split_adapters(params)
     auto = run.frozen_dtype == "auto"
@@ -171,13 +184,13 @@ def cast_frozen(run: RLRun, params: Any) -> Any:
 def _adapt_score(score: ScoreFn) -> ScoreFn:
     """Lets a `score` without the argument `temperature` be called with one."""
     try:
-        inspect.signature(score).bind(*range(6))
+        inspect.signature(score).bind(*range(_SCORE_ARGUMENTS + 1))
     except TypeError:
 
-        def score_at_1(*arguments: Any) -> Scores:
-            if arguments[5:]:
+        def score_at_1(*arguments: object) -> Scores:
+            if arguments[_SCORE_ARGUMENTS:]:
                 _warn_of_temperature()
-            return score(*arguments[:5])
+            return score(*arguments[:_SCORE_ARGUMENTS])
 
         return score_at_1
     return score
@@ -211,7 +224,8 @@ def padded_batch_size(steps: int) -> int:
     Each new size triggers a compilation. CPUs use fewer sizes, because micro-batching
     skips the padding there.
     """
-    return padded_size(steps, 512 if kernels.on_cpu() else 32)
+    minimum = _MIN_PADDED_STEPS_ON_CPU if kernels.on_cpu() else _MIN_PADDED_STEPS
+    return padded_size(steps, minimum)
 
 
 def precompute_batch(
@@ -257,16 +271,18 @@ def dart_gradient(
     objective: Objective,
     curation: Curation,
     size: int | None = None,
-) -> tuple[Any, dict[str, jax.Array]]:
+) -> tuple[optax.Updates, dict[str, jax.Array]]:
     """Returns the gradient of `dart_loss` and its metrics.
 
     Steps without rollout log-probabilities (NaN: demonstrations) get importance weight
-    1. The entropy bonus uses the mean over trained steps of each action's entropy,
-    summed over its tokens.
+    1. The entropy bonus, which is not in the paper, uses the mean over trained steps of
+    each action's entropy, summed over its tokens.
     """
     full_batch = batch
 
-    def on_microbatch(inputs: tuple[BatchConstants, Batch]) -> tuple[Any, Any]:
+    def on_microbatch(
+        inputs: tuple[BatchConstants, Batch],
+    ) -> tuple[chex.ArrayTree, dict[str, jax.Array]]:
         """Returns a micro-batch's sums and its maxima."""
         constants, batch = inputs
 
@@ -274,6 +290,7 @@ def dart_gradient(
             scores = _score(score, theta, batch, full_batch)
             logp = scores.logp
             old = constants.logp_old
+            # In a single pass pi_old is pi, so rho is 1 and only its gradient matters.
             old = jax.lax.stop_gradient(logp) if old is None else old
             rollout = jnp.where(jnp.isnan(batch.logp), old, batch.logp)
             value, metrics = dart_loss(
@@ -307,10 +324,13 @@ def dart_gradient(
             name: metrics.pop(name)[None] for name in ("ratio_max", "mismatch_max")
         }
         del metrics["kept"]  # recomputed below over the full batch
+        # Micro-batches differ in their numbers of trained steps. Weighting each mean by
+        # that number makes the result independent of how the batch is split.
         means = constrain_state(gradient), metrics
         return (jax.tree.map(lambda x: counts["steps"] * x, means), counts), maxima
 
     valid = jnp.asarray(batch.mask).any(1)
+    # Optax has no accumulator for a maximum, so the maxima are collected and reduced.
     accumulator = AccumulationType.SUM, AccumulationType.CONCAT
     (means, counts), maxima = _microbatched(
         on_microbatch, (constants, batch), valid, accumulator, size
@@ -424,7 +444,7 @@ def cloning_step(
     batch = jax.tree.map(jnp.asarray, batch)
     valid = jnp.asarray(batch.mask).any(1)
 
-    def on_microbatch(subset: Batch) -> tuple[Any, dict[str, jax.Array]]:
+    def on_microbatch(subset: Batch) -> tuple[optax.Updates, dict[str, jax.Array]]:
         def loss(theta: optax.Params) -> tuple[jax.Array, dict[str, jax.Array]]:
             scores = _score(_bind_frozen(score, train), theta, subset, subset)
             nll = -jnp.sum(jnp.where(subset.mask, scores.logp, 0))
@@ -504,7 +524,7 @@ def clone_policy(
     params: optax.Params,
     demonstrations: Sequence[Trajectory],
     seed: int,
-) -> Iterator[tuple[Any, dict[str, jax.Array]]]:
+) -> Iterator[tuple[optax.Params, dict[str, jax.Array]]]:
     """Like `cloning_updates`, but yields the parameters instead of the state."""
     for train, metrics in cloning_updates(config, policy, params, demonstrations, seed):
         yield full_params(train), metrics
@@ -532,7 +552,9 @@ def _microbatched(
         padding = [(0, -len(x) % size)] + [(0, 0)] * (x.ndim - 1)
         return jnp.pad(x, padding).reshape(-1, size, *x.shape[1:])
 
+    # This bound is traced, so skipping the trailing padding needs no recompilation.
     last = jnp.max(jnp.where(valid, 1 + jnp.arange(len(valid)), 0))
+    # `split` has made each micro-batch one entry, so optax maps argument 0 with size 1.
     accumulate = microbatch(
         lambda micro: function(jax.tree.map(lambda x: x[0], micro)),
         *(0, 1, accumulator),
