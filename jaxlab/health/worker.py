@@ -154,7 +154,8 @@ class _TimingMonitor(Monitor):
                 enter(writer.record(str(name)))
                 enter(self._recorder.phase(PAUSE_PHASES.get(name, Phase.OTHER)))
                 # On an accelerator, nothing else shows that an evaluation advances.
-                enter(observe_launches(lambda *_: writer.count_launch()))
+                hook_state = self._timeline.hook_state
+                enter(observe_launches(hook_state, lambda *_: writer.count_launch()))
             yield
 
     def wrap(self, step_fn: Callable[..., Any]) -> Callable[..., Any]:

@@ -34,14 +34,21 @@ def _has_backend() -> bool:
     return check is not None and check()
 
 
+def find_hook_state() -> Any:
+    """Returns the holder of JAX's hook for jitted calls, or None if it has none."""
+    return find_private("jax._src.api:_post_hook_state")
+
+
 @contextlib.contextmanager
-def observe_launches(callback: Callable[[Any, Any], None]) -> Iterator[None]:
+def observe_launches(
+    state: Any, callback: Callable[[Any, Any], None]
+) -> Iterator[None]:
     """Calls `callback(function, output)` after each jitted call of this thread.
 
-    JAX omits calls that compile or have effects, such as `jax.debug.print`. If it
-    has no such hook, there is no callback, and the monitor times a step by its output.
+    JAX omits calls that compile or have effects, such as `jax.debug.print`.
+    `state` is from `find_hook_state`, which is too slow for every step. With None,
+    there is no callback, and the monitor times a step by its output.
     """
-    state = find_private("jax._src.api:_post_hook_state")
     if state is None:
         yield
         return

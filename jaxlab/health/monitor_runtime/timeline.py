@@ -23,6 +23,7 @@ from jax.core import Tracer
 
 from jaxlab.health.measurement.recorder import Dispatch, Recorder, StepTimer
 from jaxlab.health.monitor_runtime._compat import (
+    find_hook_state,
     may_run_inline,
     observe_launches,
     unwrap_key,
@@ -75,6 +76,7 @@ class Timeline(StepTimer):
         self.progress = 0
         """Changes whenever the loop is seen to advance."""
         self.training_thread = threading.get_ident()
+        self.hook_state = find_hook_state()
         self.uses_jax = False
         self.first_step = 0
         """The number of the first step, if the loop gives none."""
@@ -186,7 +188,7 @@ class Timeline(StepTimer):
                 self._add_launch(call, None if fun is step_fn else fun, _pick(arrays))
 
         with self.dispatch() as dispatch, self.section("host"):
-            with observe_launches(on_launch):
+            with observe_launches(self.hook_state, on_launch):
                 out = step_fn(*args, **kwargs)
             # Without an observed launch, the first argument may be updated in place.
             arrays = _find_arrays(out) or _find_arrays(() if launched else args[:1])
