@@ -266,9 +266,12 @@ def average_all(
     else:
         fraction_n = global_fractions(axis_size, alive, weight)
         fraction = fraction_n[jax.lax.axis_index(axis_name)]
-        mean = jax.lax.psum(
-            jax.tree.map(lambda x: x * fraction.astype(x.dtype), own), axis_name
-        )
+
+        def weigh(x: jax.Array) -> jax.Array:
+            # A dead replica may hold NaN, which a factor of 0 would not remove.
+            return jnp.where(fraction > 0, x * fraction.astype(x.dtype), 0)
+
+        mean = jax.lax.psum(jax.tree.map(weigh, own), axis_name)
         mean = jax.tree.map(lambda a, x: jnp.where(fraction > 0, a, x), mean, own)
     mean, extras = mean
     sq_distance = sum_of_squares(jax.tree.map(jnp.subtract, mean, payload))

@@ -323,11 +323,13 @@ def test_dead_replica_gets_a_bye_and_the_survivors_mean_is_exact():
     )
 
 
-def test_all_reduce_excludes_dead_replicas():
+@pytest.mark.parametrize("dead_value", [1.0, np.nan])
+def test_all_reduce_excludes_dead_replicas(dead_value):
     rng = np.random.default_rng(5)
     phi, theta, m = (
         jnp.asarray(rng.normal(size=(4, 9)), jnp.float32) for _ in range(3)
     )
+    theta = theta.at[2, 0].set(dead_value)
     _, state = one_exchange(
         phi, theta, m, 4, alive=jnp.arange(4) != 2, pairing="all", gamma=0.0
     )
