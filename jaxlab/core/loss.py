@@ -77,10 +77,8 @@ def _is_top_logit(
     if manual:
         top_bt = jax.lax.pmax(top_bt, collectives.TENSOR)
         vocab *= jax.lax.axis_size(collectives.TENSOR)
-    # Since nll = log_z - logit, the first test is that the target's logit is the top.
-    return (nll_bt <= log_z_bt - top_bt) & (
-        nll_bt < math.log(vocab) - UNIFORM_MARGIN_NATS
-    )
+    is_top_bt = nll_bt <= log_z_bt - top_bt  # since nll = log_z - logit
+    return is_top_bt & (nll_bt < math.log(vocab) - UNIFORM_MARGIN_NATS)
 
 
 def summed_loss(
