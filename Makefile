@@ -13,7 +13,7 @@ SHARD  ?=
 ARGS   ?=
 
 .DEFAULT_GOAL := help
-.PHONY: help train test test-all test-campaigns test-device lint format bench docs e2e installed constraints clean
+.PHONY: help train tour test test-all test-campaigns test-device lint format bench docs e2e installed constraints clean
 # Run targets serially, even under `make -j`: concurrent installs corrupt an environment.
 .NOTPARALLEL:
 
@@ -23,6 +23,7 @@ comma   := ,
 RUN     := $(VENV)/.ready-run$(addprefix -,$(EXTRAS))
 DEV     := $(VENV)/.ready-dev$(addprefix -,$(EXTRAS))
 DOCS    := $(VENV)/.ready-docs
+TOUR    := $(VENV)/.ready-tour
 PEER    := $(PEERS)/.ready-peers$(addprefix -,$(EXTRAS))
 setup    = @PYTHON='$(PYTHON)' sh scripts/setup.sh $(1) '$(2)' && touch $@
 
@@ -35,6 +36,9 @@ $(DEV): $(SOURCES)
 $(DOCS): $(SOURCES)
 	$(call setup,$(VENV),docs)
 
+$(TOUR): $(SOURCES)
+	$(call setup,$(VENV),research)
+
 $(PEER): $(SOURCES)
 	$(call setup,$(PEERS),dev$(comma)peers$(comma)cluster$(addprefix $(comma),$(EXTRAS)))
 
@@ -45,6 +49,9 @@ help:  ## list the targets
 
 train: $(RUN)  ## train a language model on real text (CONFIG=configs/gpt_tiny.py)
 	$(VENV)/bin/python scripts/train.py $(CONFIG) $(ARGS)
+
+tour: $(TOUR)  ## show the five methods at work, on CPU
+	$(VENV)/bin/python scripts/tour.py $(ARGS)
 
 # Without cached bytecode, set-up would compile every package, and each of the tests'
 # subprocesses would compile jaxlab again.

@@ -117,3 +117,19 @@ def test_study_own_program_ends_in_a_verified_paper(run_example, tmp_path):
     assert "all recomputed values match" in output
     paper = tmp_path / "runs/examples/study_own_program/study/paper/paper.pdf"
     assert paper.read_bytes().startswith(b"%PDF")
+
+
+def test_tour_shows_the_five_methods(tmp_path):
+    command = [sys.executable, ROOT / "scripts/tour.py", "--steps", "10"]
+    output = subprocess.check_output(command, cwd=tmp_path, text=True)
+    gossip = parse_numbers("gpt_gossip: held-out loss {}, {} MB", output)
+    parallel = parse_numbers("gpt_dp: held-out loss {}, {} MB", output)
+    assert max(gossip[0], parallel[0]) < 5 and 10 * gossip[1] < parallel[1]
+    assert parse_numbers("difference from the baseline: {}", output)[0] < 1e-5
+    assert re.search(r"(?s)\[diagnosis\] CRASH rank 1.*restored.*\[done\]", output), (
+        output
+    )
+    assert parse_numbers("held-out success, policy: {}", output)[0] > 0.8
+    assert "all recomputed values match" in output
+    (events,) = tmp_path.glob("runs/tour/*/summary/**/events.out.*")
+    assert events.read_bytes().count(b"tour/") == 5

@@ -36,7 +36,7 @@ OTHER_SOURCES = {
         "configs/gui_",
     ],
     "promises": ["jaxlab/_legacy/", "jaxlab/_moved/"],
-    "docs": ["README.md", "docs/", "examples/"],
+    "docs": ["README.md", "docs/", "examples/", "scripts/tour"],
 }
 """Prefixes of the files outside a package that its tests cover."""
 

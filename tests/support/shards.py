@@ -29,6 +29,7 @@ ESSENTIAL = {
     "freephdlabor": "tests/research/test_study.py::test_from_a_question_to_",
     "a model-led study": "tests/research/test_model_led_study.py::test_documented_",
     "a study from an idea": "tests/research/test_idea_study.py::test_study_replays_",
+    "the tour": "tests/test_examples.py::test_tour_",
     "Hugging Face": "tests/models/hf/test_export.py::test_transformers_chats_",
 }
 """The beginnings of the ids of the tests that CI runs beside every shard."""
