@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from jaxlab.errors import ConfigError, UserError
+from jaxlab.errors import ConfigError, UserError, explain_missing_module
 from jaxlab.research import (
     baseline,
     improvement,
@@ -344,14 +344,24 @@ def _commit_tries(context: Context) -> dict[str, str]:
 
 def _finish_step(context: Context, note: str) -> dict[str, Any]:
     """Keeps a note, commits new tries, and redraws the plot of their scores."""
-    from jaxlab.research.writeup import figures
-
     if note.strip():
         memory.note(context, note)
-    figures.write_figure(context.workspace, "progress")
-    return _commit_tries(context) | {
-        "plot": str(context.workspace.root / "figures/progress.png")
-    }
+    return _commit_tries(context) | {"plot": _plot_progress(context.workspace)}
+
+
+def _plot_progress(workspace: Workspace) -> str | None:
+    """Draws the tries' scores; returns the path, or None without the extra."""
+    try:
+        from jaxlab.research.writeup import figures
+
+        figures.write_figure(workspace, "progress")
+    except ModuleNotFoundError as error:
+        if (reason := explain_missing_module(error.name)) is None:
+            raise
+        # The step is recorded and may have spent alpha, so its result must be returned.
+        logger.warning(f"warning: there is no plot, since {reason}")
+        return None
+    return str(workspace.root / "figures/progress.png")
 
 
 def _find_secrets(
