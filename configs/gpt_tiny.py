@@ -2,7 +2,7 @@
 
     jaxlab train gpt_tiny        (or: make train)
 
-docs/results/training.md says how the sizes were chosen.
+docs/results/training.md explains how the sizes were chosen.
 """
 
 from jaxlab.config import GPT, AdamW, Checkpoint, Data, Evaluate, Run, Sample

@@ -20,7 +20,7 @@ from jaxlab.health.types import DetectConfig, Diagnosis, Kind, format_list
 
 _PRIOR_COUNT = 10.0  # pseudo-count of the configured spread, in cells
 _LINE_FRACTION = 0.75  # fraction of its measured cells that makes a row or column slow
-_MIN_LINE_CELLS = 2  # a single slow cell cannot tell its sender from its receiver
+_MIN_LINE_CELLS = 2  # a single slow cell may be due to its sender or its receiver
 _SCATTERED_FRACTION = 0.25  # more isolated slow cells suggest topology, not faults
 
 
