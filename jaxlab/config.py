@@ -627,11 +627,16 @@ def resolve_model(model: ModelConfig, tokenizer_vocab: int) -> ModelConfig:
     return model
 
 
-def validate(run: Run, mesh: MeshShape) -> None:
-    """Raises ConfigError on out-of-range or incompatible fields of a resolved run."""
+def check_counts(run: Run) -> None:
+    """Raises ConfigError for a count below 1, with which no program can be built."""
     for name in ("steps", "batch_size", "seq_len", "grad_accum_steps", "log_every"):
         if getattr(run, name) < 1:
             raise ConfigError(f"{name} is {getattr(run, name)}, and must be at least 1")
+
+
+def validate(run: Run, mesh: MeshShape) -> None:
+    """Raises ConfigError on out-of-range or incompatible fields of a resolved run."""
+    check_counts(run)
     if run.ema is not None and not 0 < run.ema < 1:
         raise ConfigError(f"ema is {run.ema}, and must be between 0 and 1")
     if run.checkpoint.keep_last < 1:

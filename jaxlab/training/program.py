@@ -265,6 +265,7 @@ def _measure_delays(run: config.Run) -> np.ndarray | None:
 
 def build_valid_program(run: config.Run, vocab: int, mesh: Mesh) -> Program:
     """Builds a program to train with; raises ConfigError if fields are incompatible."""
+    config.check_counts(run)
     program = build_program(run, vocab, mesh=mesh)
     config.validate(program.run, config.MeshShape(**mesh.shape))
     return program

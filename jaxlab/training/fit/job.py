@@ -40,6 +40,7 @@ def build_fitted_program(
 
     def build(candidate: config.Run) -> Program:
         nonlocal overlap_reason  # the last candidate built is the one that runs
+        config.check_counts(candidate)
         plan = plan_state(candidate, tokens.tokenizer.vocab_size, mesh, pairs=pairs)
         config.validate(plan.run, config.MeshShape(**mesh.shape))
         best, overlap_reason = _choose_overlap(plan)
