@@ -359,7 +359,8 @@ class Roster:
     def probe_links(self, seconds: float = 1.0) -> np.ndarray:
         """Measures the delays between the ranks' hosts, from agent to agent.
 
-        Returns float64[n, n] seconds between ranks; inf: no response; NaN: same host.
+        Returns float64[n, n] seconds between ranks; inf: no response; NaN: the same
+        host, or a lost one, which `check_liveness` reports.
         """
         hosts = self._member_hosts()
         self._delays = {}
@@ -372,10 +373,15 @@ class Roster:
             )
             self._channel.send("probe", body, agent.sender)
         self._wait_for_replies(self._delays, seconds)
+        n = len(self._members)
+        ranks = [rank for rank in range(n) if self._members[rank].host in hosts]
+        columns = [hosts.index(self._members[rank].host) for rank in ranks]
         no_response = np.full(len(hosts), math.inf)
-        table = np.array([self._delays.get(h, no_response) for h in hosts])
-        indices = [hosts.index(s.host) for s in self._members if s.host in hosts]
-        return table[np.ix_(indices, indices)]
+        delay = np.full((n, n), math.nan)
+        for rank in ranks:
+            row = self._delays.get(self._members[rank].host, no_response)
+            delay[rank, ranks] = row[columns]
+        return delay
 
 
 def _rank_env(

@@ -1,7 +1,8 @@
-"""Tests how long the roster waits for its agents, on a simulated clock."""
+"""Tests the roster's requests to its agents, on a simulated clock."""
 
 import math
 
+import numpy as np
 import pytest
 
 from jaxlab.health.steer import Slot
@@ -47,3 +48,46 @@ def test_diagnostics_are_awaited_until_the_host_is_dead(delay, errors, tmp_path)
     event_log.close()
     assert [d.log_tail.error for d in diagnostics.values()] == errors
     assert agent.now == pytest.approx(min(delay, HOST_TIMEOUT_S), abs=0.11)
+
+
+class ProbingAgents(Channel):
+    """The connection to agents that measure the given delays to their peers."""
+
+    def __init__(self, delays):
+        self.now = 0.0
+        self.delays = delays
+        self.inbox = []
+
+    def greet(self, hosts):
+        self.inbox += [Message(x.encode(), "hello", HELLO | {"host": x}) for x in hosts]
+
+    def send(self, kind, body, to=b""):
+        if kind == "probe":
+            reply = {"id": body["id"], "delay": self.delays[to.decode()]}
+            self.inbox.append(Message(to, "probed", reply))
+        return True
+
+    def receive(self, seconds, wake_fds=()):
+        self.now += seconds
+        messages, self.inbox = self.inbox, []
+        return messages
+
+
+@pytest.mark.parametrize("live_hosts", ["bc", ""])
+def test_a_lost_host_does_not_shift_the_ranks_of_a_probe(live_hosts, tmp_path):
+    agents = ProbingAgents({"b": [None, 0.25], "c": [0.5, None]})
+    event_log = EventLog(tmp_path, None, print)
+    roster = Roster(agents, event_log, clock=lambda: agents.now)
+    agents.greet("abc")
+    roster.receive(0.0)
+    roster.start(0, [Slot(host, 0) for host in "abc"], ["true"])
+    agents.greet(live_hosts)
+    roster.receive(2 * HOST_TIMEOUT_S)
+    roster.check_liveness()
+    delay = roster.probe_links()
+    event_log.close()
+    expected = np.full((3, 3), math.nan)
+    if live_hosts:
+        expected[1, 2] = 0.25
+        expected[2, 1] = 0.5
+    np.testing.assert_array_equal(delay, expected)
