@@ -169,7 +169,9 @@ def look_levels(looks: Sequence[int], alpha: float) -> list[float]:
     fractions = np.asarray(looks, float) / looks[-1]
     # Each side spends a = alpha / 2 by 2 - 2 Phi(z(1 - a/2) / sqrt(t)), hence the 4s.
     spent = 4 * ndtr(ndtri(alpha / 4) / np.sqrt(fractions))
-    return [float(level) for level in np.diff(spent, prepend=0.0)]
+    # The level of a very early look underflows, and `decide` divides by it.
+    levels = np.maximum(np.diff(spent, prepend=0.0), np.finfo(float).tiny)
+    return [float(level) for level in levels]
 
 
 def power(n: int, effect: float, sd: float, alpha: float) -> float:
@@ -186,10 +188,9 @@ def power(n: int, effect: float, sd: float, alpha: float) -> float:
     critical = stdtrit(n - 1, 1 - alpha / 2)
     # Under the alternative, the statistic is noncentral t with this noncentrality.
     shift = abs(effect) / sd * math.sqrt(n)
-    if shift - critical > 8:  # the noncentral t series does not converge out here
-        return 1.0
-    low, high = nctdtr(n - 1, shift, -critical), nctdtr(n - 1, shift, critical)
-    return float(1 - high + (0 if math.isnan(low) else low))
+    # SciPy can return NaN for a probability that underflows.
+    low, high = np.nan_to_num(nctdtr(n - 1, shift, [-critical, critical]))
+    return float(1 - high + low)
 
 
 def sample_size(

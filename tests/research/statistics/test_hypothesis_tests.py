@@ -93,6 +93,20 @@ def test_power_is_that_of_the_noncentral_t(n, effect):
     )
 
 
+@pytest.mark.parametrize("effect", [1.0, 18.0, 50.0, 1e3, 1e8])
+@pytest.mark.parametrize("alpha", [0.05, 0.002])
+def test_power_of_three_pairs_has_its_closed_form(effect, alpha):
+    # With two degrees of freedom, the sample variance is exponentially distributed.
+    miss = (1 - alpha) * math.exp(-3 * effect**2 * alpha * (2 - alpha) / 2)
+    assert hypothesis_tests.power(3, effect, 1.0, alpha) == pytest.approx(1 - miss)
+
+
+def test_a_look_whose_level_underflows_decides_nothing():
+    verdict = hypothesis_tests.decide({"a": [1.0, 2.0]}, [2, 1000], 0.05)["a"]
+    assert (verdict.found, verdict.p_adjusted) == ("undecided", 1.0)
+    assert (verdict.low, verdict.high) == (-math.inf, math.inf)
+
+
 def test_sample_size_is_minimal():
     n = hypothesis_tests.sample_size(0.8, 1.0, 0.05, 0.9)
     assert n is not None
