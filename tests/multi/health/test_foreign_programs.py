@@ -179,7 +179,8 @@ def test_throttled_rank_is_evicted(job):
 def test_throttled_rank_is_identified_in_every_program(job, name):
     # Independent ranks reveal their speed only through their output, so the healthy
     # period must outweigh the silent start-up.
-    assert_straggler_detected(job, name, healthy=70.0 * (name in ("torch", "chatty")))
+    is_independent = name in ("torch", "compile", "chatty")
+    assert_straggler_detected(job, name, healthy=70.0 * is_independent)
 
 
 @pytest.mark.slow

@@ -22,4 +22,8 @@ for size in (8, 16):
     for step in range(int(sys.argv[2])):
         x = step_fn(x).block_until_ready()
         print(f"step {step} of size {size}")
+        # As in chatty.py, a step under a CPU quota must outlast the sleep by far.
+        end = time.process_time() + 0.01
+        while time.process_time() < end:
+            pass
         time.sleep(0.02)
