@@ -6,6 +6,7 @@ import re
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 import pytest
 from flax import linen, nnx
 from jax import lax
@@ -248,9 +249,12 @@ def test_compilers_overlap_most_collectives_of_an_nnx_module(target):
 def test_nnx_module_with_logical_axes():
     args, mesh = arrays([(4, 16, 32)], [ACTIVATIONS], False)
     results = []
-    with jax.set_mesh(mesh), nnx.logical_axis_rules(RULES):
+    # A ring sums in another order. In float32 that shows where a gradient cancels.
+    with jax.enable_x64(), jax.set_mesh(mesh), nnx.logical_axis_rules(RULES):
+        args = optax.tree.cast(args, jnp.float64)
         for wrap in (lambda f: f, lambda f: overlap(f, policy=RING, on_skip="error")):
             block = Block(Sizes())
+            nnx.update(block, optax.tree.cast(nnx.state(block, nnx.Param), jnp.float64))
 
             def loss(block, x, wrap=wrap):
                 return jnp.sum(wrap(lambda block, x: block(x))(block, x) ** 2)
@@ -262,7 +266,7 @@ def test_nnx_module_with_logical_axes():
             Block.__call__, block, *args, policy=RING, log=lambda text: None
         )
     assert len(sites.rewritten) == 2 == len(sites.sites)
-    jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=2e-4), *results)
+    jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=1e-9), *results)
 
 
 @pytest.mark.slow
