@@ -1,10 +1,12 @@
 """Conversion between actions and gestures, and their serialization.
 
 Small policies emit an `api.Action` and VLM policies a gesture. A `GestureEnv` accepts
-both; for other environments a gesture is converted to the equivalent action.
+both; for other environments a gesture is converted to the equivalent action. A
+response that has none, or is invalid, waits for a step and is reported.
 """
 
 import dataclasses
+import itertools
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -14,9 +16,12 @@ from jaxlab.rl.envs import gestures as g
 from jaxlab.rl.envs.api import Action, Kind, extract_fields
 from jaxlab.rl.envs.base import KEYSYMS, GestureEnv, ImageGesture, action_to_gesture
 from jaxlab.rl.envs.elements import DECLINE
+from jaxlab.system import logs
 
+logger = logs.get_logger(__name__)
 DisplayAction = Action | g.ElementAction | g.ClickLabel
 _GESTURE_TYPES = {kind.__name__: kind for kind in g.Gesture.__args__}
+_unexecuted = itertools.count(1)
 
 
 def to_env_action(
@@ -29,6 +34,8 @@ def to_env_action(
         return output
     if isinstance(output, g.ClickLabel):
         return env.get_wrapper_attr("resolve_label")(output.label).to_dict()
+    if isinstance(output, g.Invalid):
+        _report_unexecuted(output.reason)
     gives_up = isinstance(output, g.Done) and not output.success
     if gives_up or isinstance(output, g.Ask):
         if getattr(env.unwrapped, "can_decline", False):
@@ -37,7 +44,20 @@ def to_env_action(
         return ImageGesture(output)
     height, width, _ = env.observation_space["image"].shape
     vocabulary = getattr(env.unwrapped, "vocabulary", ())
-    return gesture_to_action(output, text, width, height, vocabulary).to_dict()
+    action = gesture_to_action(output, text, width, height, vocabulary)
+    if action.kind is Kind.WAIT and not isinstance(output, g.Wait | g.Look):
+        _report_unexecuted(f"this environment has no action for {output}")
+    return action.to_dict()
+
+
+def _report_unexecuted(reason: str) -> None:
+    """Counts a response that becomes a wait; warns of the 1st, 2nd, 4th and so on."""
+    count = next(_unexecuted)
+    if count.bit_count() == 1:
+        logger.warning(
+            f"warning: a response was not executed ({count} so far in this process): "
+            f"{reason}"
+        )
 
 
 def to_env_gesture(env: Any, action: Action, text: str) -> g.Gesture:
@@ -89,6 +109,8 @@ def to_display_action(
 
 def pack_action(action: Action | g.Gesture) -> dict[str, Any]:
     """Serializes an action or gesture to plain Python types."""
+    if isinstance(action, g.Series):
+        return {"gesture": "Series", "gestures": [*map(pack_action, action.gestures)]}
     if isinstance(action, g.Gesture):
         return {"gesture": type(action).__name__, **dataclasses.asdict(action)}
     return {
@@ -111,7 +133,9 @@ def unpack_action(entries: Mapping[str, Any]) -> Action | g.Gesture:
 
 
 def _restore_tuples(value: Any) -> Any:
-    """Converts lists back to tuples, and pairs of ints to points."""
+    """Converts lists back to tuples, pairs of ints to points, maps to gestures."""
+    if isinstance(value, Mapping):
+        return unpack_action(value)
     if not isinstance(value, (list, tuple)):
         return value
     if len(value) == 2 and all(type(entry) is int for entry in value):

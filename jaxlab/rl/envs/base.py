@@ -190,6 +190,8 @@ def scale_gesture(gesture: Gesture, x_scale: float, y_scale: float) -> Gesture:
     def scale(value: object) -> object:
         if isinstance(value, Point):
             return Point(int((value.x + 0.5) * x_scale), int((value.y + 0.5) * y_scale))
+        if isinstance(value, Gesture):  # in a series
+            return scale_gesture(value, x_scale, y_scale)
         return tuple(map(scale, value)) if isinstance(value, tuple) else value
 
     entries = {entry.name: getattr(gesture, entry.name) for entry in fields(gesture)}

@@ -110,6 +110,20 @@ class Press:
 
 
 @dataclass(frozen=True)
+class KeyDown:
+    """Presses and holds keys."""
+
+    keys: Chord
+
+
+@dataclass(frozen=True)
+class KeyUp:
+    """Releases keys."""
+
+    keys: Chord
+
+
+@dataclass(frozen=True)
 class Type:
     """Types text; a newline presses Enter."""
 
@@ -121,6 +135,13 @@ class Wait:
     """Waits without any input."""
 
     seconds: float = 1.0
+
+
+@dataclass(frozen=True)
+class Invalid(Wait):
+    """Waits in place of a response without a valid action, which is reported."""
+
+    reason: str = ""
 
 
 @dataclass(frozen=True)
@@ -147,6 +168,14 @@ class Ask:
     question: str = ""
 
 
+@dataclass(frozen=True)
+class Series:
+    """Performs the gestures of one response in order, as one environment step."""
+
+    gestures: tuple["Gesture", ...]
+    """Only the last may end the episode, and none is a `Series`."""
+
+
 Gesture = (
     Move
     | Click
@@ -162,4 +191,13 @@ Gesture = (
     | Ask
     | ClickLabel
     | ElementAction
+    | KeyDown
+    | KeyUp
+    | Invalid
+    | Series
 )
+
+
+def list_gestures(gesture: Gesture) -> tuple[Gesture, ...]:
+    """Returns the gestures of a `Series`, or else the gesture itself."""
+    return gesture.gestures if isinstance(gesture, Series) else (gesture,)

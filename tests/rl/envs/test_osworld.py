@@ -72,7 +72,7 @@ def test_episode_sends_pyautogui_calls_and_is_evaluated(monkeypatch, task):
     env.close()
     calls = env._inner.calls
     assert calls[:2] == ["one", to_pyautogui(Click(Point(96, 54)))]
-    assert calls[2] == "pyautogui.typewrite('oak')"
+    assert calls[2] == "pyautogui.write('oak', interval=0.02)"
     assert calls[-3:] == ["one", "FAIL", "closed"]
 
 

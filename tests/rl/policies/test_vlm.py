@@ -185,10 +185,9 @@ def test_expert_actions_round_trip_in_every_format(grammar):
 def test_unparseable_response_is_a_no_op(small):
     policy, _, _ = small
     for tokens in ([-1] * 8, [1] * 8, [0, -1, -1, -1, -1, -1, -1, -1]):
-        assert policy.action(np.array(tokens)) == NO_OP
-    codec = ResponseCodec("ui-tars", (64, 64))
-    twice = "Action: wait()\n\nclick(start_box='(5,5)')"
-    assert codec.parse(twice) == NO_OP
+        gesture = policy.action(np.array(tokens))
+        assert gesture == g.Invalid(NO_OP.seconds, gesture.reason)
+        assert ("policy.max_new_tokens 8" in gesture.reason) == (tokens[-1] > 0)
     assert gesture_to_action(NO_OP, "", 64, 64, ()).kind is Kind.WAIT
     assert (
         gesture_to_action(g.Press(("Control_L", "c")), "", 64, 64, ()).kind is Kind.WAIT

@@ -21,10 +21,13 @@ from jaxlab.rl.envs.gestures import (
     Click,
     Drag,
     Gesture,
+    KeyDown,
+    KeyUp,
     Move,
     Point,
     Press,
     Scroll,
+    Series,
     Type,
     Wait,
 )
@@ -199,7 +202,11 @@ class Display:
 
         Raises ValueError for an unknown key, and `Crash` if the display dies or hangs.
         """
-        if isinstance(gesture, Wait):
+        if isinstance(gesture, Series):
+            for part in gesture.gestures:
+                self.act(part)
+                self.settle()  # the next one may need a window that this one opens
+        elif isinstance(gesture, Wait):
             time.sleep(gesture.seconds)
         elif isinstance(gesture, Type):
             for chunk in _split_text(gesture.text):
@@ -288,6 +295,10 @@ def to_xdotool_args(gesture: Gesture) -> list[str]:
         case Press(keys, times, seconds):
             pause = ["sleep", str(seconds)] if seconds else []
             return _with_keys_held(keys, pause) * times
+        case KeyDown(keys):
+            return [arg for key in keys for arg in ("keydown", key)]
+        case KeyUp(keys):
+            return [arg for key in reversed(keys) for arg in ("keyup", key)]
     return []
 
 
@@ -333,8 +344,8 @@ def _drag_args(path: Sequence[Point], button: str) -> list[str]:
 
 
 def _with_keys_held(keys: Sequence[str], args: list[str]) -> list[str]:
-    down = [arg for key in keys for arg in ("keydown", key)]
-    return down + args + [arg for key in reversed(keys) for arg in ("keyup", key)]
+    chord = tuple(keys)
+    return to_xdotool_args(KeyDown(chord)) + args + to_xdotool_args(KeyUp(chord))
 
 
 def _encode_xauth_entry(

@@ -13,7 +13,7 @@ from jaxlab.rl.envs.base import GestureEnv
 from jaxlab.rl.envs.desktop import display
 from jaxlab.rl.envs.desktop.display import Display
 from jaxlab.rl.envs.desktop.tasks import PROGRAMS, STEP_LIMIT, read_files, sample_scene
-from jaxlab.rl.envs.gestures import Ask, Done, Gesture
+from jaxlab.rl.envs.gestures import Ask, Done, Gesture, list_gestures
 
 _SETTINGS = {
     ".config/gtk-3.0/settings.ini": "[Settings]\ngtk-cursor-blink=0\n"
@@ -102,7 +102,7 @@ class DesktopEnv(GestureEnv):
         self._display.act(gesture)
         self._capture(self._display)
         limit = self.max_steps or STEP_LIMIT
-        ended = isinstance(gesture, Done | Ask)
+        ended = isinstance(list_gestures(gesture)[-1], Done | Ask)
         solved = self.judge(0.5 if ended or self.actions >= limit else 0.0)
         self.raw_reward = float(solved)
         return self._finish_step(solved or ended, limit, clipped)

@@ -3,14 +3,16 @@
 UI-TARS, UI-TARS-1.5 and DART-GUI share this format. Sources: the prompts of
 `Computer-use-agents/dart-gui` (`mm_agents/prompts.py`) and the parser of
 `bytedance/UI-TARS` (`codes/ui_tars/action_parser.py`). Supports every action in those
-prompts, plus `hover`.
+prompts, and those that the two projects' parsers add.
 
 - A position is `(x,y)` or a four-number box, whose center is used. Also accepted:
   `<|box_start|>(x,y)<|box_end|>`, `<point>x y</point>`, `<bbox>x1 y1 x2 y2</bbox>`.
 - `scroll` moves five wheel notches, and `wait` takes five seconds.
+- `press` taps a key, as in DART-GUI. If the response later releases the key, it is
+  held until then, as in UI-TARS. `keydown` always holds it.
 - Quotes inside a string may be unescaped, since models often omit the backslash.
-- The reasoning ends at the first line that starts with `Action:`. Several actions may
-  follow, one per line.
+- The reasoning ends at the first line that starts with `Action:`, or else at the first
+  `Action:` within a line. Several actions may follow, one per line.
 """
 
 import re
@@ -36,7 +38,12 @@ SCHEMA = {
     "right_single": ("start_box",),
     "hover": ("start_box",),
     "drag": ("start_box", "end_box"),
+    "select": ("start_box", "end_box"),
     "hotkey": ("key",),
+    "press": ("key",),
+    "keydown": ("key",),
+    "release": ("key",),
+    "keyup": ("key",),
     "type": ("content",),
     "scroll": ("direction", "start_box"),
     "wait": (),
@@ -46,6 +53,14 @@ SCHEMA = {
 """The arguments of each action."""
 _OPTIONAL = {("scroll", "start_box"), ("finished", "content"), ("call_user", "content")}
 _ALIASES = {"point": "start_box", "start_point": "start_box", "end_point": "end_box"}
+_ALIASES |= {"hotkey": "key", "press": "key"}
+_KEY_GESTURES = {
+    "hotkey": g.Press,
+    "press": g.Press,
+    "keydown": g.KeyDown,
+    "release": g.KeyUp,
+    "keyup": g.KeyUp,
+}
 _DIRECTIONS = {"down": (1, 0), "up": (-1, 0), "right": (0, 1), "left": (0, -1)}
 
 _ACTION = re.compile(r"^[ \t]*Action:", re.MULTILINE)
@@ -67,16 +82,23 @@ _NUMBERS = re.compile(r"[(\[]?\s*(\d{1,6}(?:(?:\s*,\s*|\s+)\d{1,6})*)\s*[)\]]?")
 
 def parse_response(text: str, coords: CoordinateMap) -> Response:
     """Parses a response; raises `ParseError` on a missing or invalid action."""
-    action = _ACTION.search(text)
+    action = _ACTION.search(text) or re.search("Action:", text)
     if action is None:
         raise ParseError(f"no line begins with 'Action:' in {reprlib.repr(text)}")
     thought = text[: action.start()].strip().removeprefix("Thought:").strip()
     body = text.rstrip()
     position = action.end()
     gestures = []
+    pressed: dict[g.Chord, int] = {}
     while position < len(body):
         name, arguments, position = _parse_call(body, position)
-        gestures.append(_to_gesture(name, arguments, coords))
+        gesture = _to_gesture(name, arguments, coords)
+        match gesture:
+            case g.Press(keys) if name == "press":
+                pressed[keys] = len(gestures)
+            case g.KeyUp(keys) if keys in pressed:
+                gestures[pressed.pop(keys)] = g.KeyDown(keys)
+        gestures.append(gesture)
     return Response(tuple(gestures), thought)
 
 
@@ -125,13 +147,13 @@ def _to_gesture(name: str, args: dict[str, str], coords: CoordinateMap) -> g.Ges
     match name:
         case "hover" if at:
             return g.Move(at)
-        case "drag" if at:
+        case "drag" | "select" if at:
             return g.Drag((at, _parse_point(args["end_box"], coords)))
-        case "hotkey":
+        case _ if name in _KEY_GESTURES:
             keys = merge_keys(args["key"].split())
             if not keys:
-                raise ParseError("hotkey has no key")
-            return g.Press(keys)
+                raise ParseError(f"{name} has no key")
+            return _KEY_GESTURES[name](keys)
         case "type":
             return g.Type(text)
         case "scroll":
@@ -178,8 +200,9 @@ def _to_call(gesture: g.Gesture, coords: CoordinateMap) -> str:
             return f"hover(start_box={box(at)})"
         case g.Drag((start, end), "left", ()):
             return f"drag(start_box={box(start)}, end_box={box(end)})"
-        case g.Press(keys, 1, 0):
-            return f"hotkey(key={_quote(' '.join(map(to_common_name, keys)))})"
+        case g.Press(keys, 1, 0) | g.KeyDown(keys) | g.KeyUp(keys):
+            name = next(x for x, kind in _KEY_GESTURES.items() if kind is type(gesture))
+            return f"{name}(key={_quote(' '.join(map(to_common_name, keys)))})"
         case g.Type(text):
             return f"type(content={_quote(text)})"
         case g.Scroll(at, down, right, ()):

@@ -44,7 +44,7 @@ from jaxlab.models.vlm.image_processing import (
 )
 from jaxlab.models.vlm.model import VisionGPT
 from jaxlab.models.vlm.vision_encoder import VisionSizes
-from jaxlab.rl.envs.gestures import Gesture
+from jaxlab.rl.envs.gestures import Gesture, Invalid
 from jaxlab.rl.policies import api
 from jaxlab.rl.policies.action_formats.parsing import ACTION_FORMATS
 from jaxlab.rl.policies.action_formats.types import Size
@@ -118,7 +118,11 @@ def build(config: VLMSizes, space: Any) -> api.Policy:
 
     def action(tokens: np.ndarray) -> Gesture:
         ids = [int(token) for token in tokens if token >= 0 and token != spec.eos]
-        return codec.parse(tokenizer.decode(ids))
+        gesture = codec.parse(tokenizer.decode(ids))
+        if isinstance(gesture, Invalid) and len(ids) == config.max_new_tokens:
+            reason = f"it was truncated at policy.max_new_tokens {len(ids)}"
+            return dataclasses.replace(gesture, reason=reason)
+        return gesture
 
     def tokens(gesture: Gesture) -> np.ndarray:
         ids = [*tokenizer.encode(codec.format(gesture)), spec.eos]

@@ -23,7 +23,7 @@ from jaxlab.rl.policies.action_formats.types import ParseError, Response, Size
 from jaxlab.rl.policies.vlm import element_format, name_format
 
 NO_OP = g.Wait(0.2)
-"""The gesture of a response that cannot be parsed."""
+"""The wait that replaces a response that cannot be parsed."""
 LABEL_FORMAT = "label"
 """The action format whose response is a label, or its beginning."""
 LABEL_REQUEST = "Give a very brief answer."
@@ -38,16 +38,16 @@ class ResponseCodec(NamedTuple):
     model_size: Size | None = None
 
     def parse(self, text: str) -> g.Gesture:
-        """Returns a response's gesture, or `NO_OP` unless it has exactly one."""
+        """Returns a response's gesture, which may be a `Series` or `Invalid`."""
         if self.action_format == LABEL_FORMAT:
             return g.ClickLabel(text.strip())
         if self.action_format == element_format.NAME:
             return element_format.parse_response(text)
         try:
             gestures = parsing.parse_response(text, *self).gestures
-        except ParseError:
-            return NO_OP
-        return gestures[0] if len(gestures) == 1 else NO_OP
+        except ParseError as error:
+            return g.Invalid(NO_OP.seconds, str(error))
+        return gestures[0] if len(gestures) == 1 else g.Series(gestures)
 
     def format(self, gesture: g.Gesture) -> str:
         """Formats a gesture or its closest variant, or raises ConfigError."""
@@ -63,8 +63,9 @@ class ResponseCodec(NamedTuple):
                 return element_format.format_response(gesture)
             raise ConfigError(f"policy.action_format element cannot express {gesture}")
         for variant in _variants(gesture):
+            response = Response(g.list_gestures(variant))
             try:
-                return parsing.format_response(Response((variant,)), *self)
+                return parsing.format_response(response, *self)
             except ValueError:
                 continue
         raise ConfigError(
