@@ -111,6 +111,7 @@ LATER_DEFAULTS = {
         "require_finish": None,
         "page_version": None,
         "decline": None,
+        "python": None,
     },
     "Cloning": {"recordings": None},
     "Objective": {

@@ -81,14 +81,14 @@ class AgentEvaluation:
     """run folder"""
     tasks: tuple[str, ...] = ()
     """tasks to evaluate; empty: the run's tasks"""
-    seeds: str = "1000000:1000200"
+    seeds: str | None = None
     """episode seeds for each task, FIRST:END (END excluded); training never uses seeds
-    from 1000000 on
+    from 1000000 on; None: 1000000:1000200, or one episode on OSWorld
     """
-    actors: tuple[str, ...] = ("policy", "shuffled", "oracle", "random")
+    actors: tuple[str, ...] = ()
     """policies to roll out: the agent (policy), the agent with other episodes'
     instructions (shuffled) or screens (swapped), a scripted expert (oracle), random
-    actions (random)
+    actions (random); empty: all but swapped, or only policy on OSWorld
     """
     env: str | None = None
     """gymnasium environment id; None: jaxlab/Farama-v0 for MiniWoB++, else the run's
@@ -237,8 +237,8 @@ def evaluate_agent(options: AgentEvaluation) -> dict[str, object]:
     return evaluate.evaluate_run(
         options.folder,
         options.tasks,
-        evaluate.parse_seeds(options.seeds),
-        options.actors,
+        None if options.seeds is None else evaluate.parse_seeds(options.seeds),
+        options.actors or None,
         env=options.env,
         workers=options.workers,
         render_dir=options.render_dir,

@@ -164,6 +164,9 @@ class Envs:
     """the agent may decline an instruction, and an ElementPolicy learns when to from
     infeasible copies of its successes; None: the stored run's, or else True for an
     ElementPolicy or a VLM, except in jaxlab's own environments"""
+    python: str | None = field(default=None, kw_only=True)
+    """interpreter or virtual environment in which the environment runs, with its own
+    libraries and without jaxlab; None: this one"""
 
 
 @dataclass(frozen=True)

@@ -61,10 +61,14 @@ def kill_marked(
 
 
 @contextlib.contextmanager
-def watchdog(marker: str, grace: float = 0.0) -> Iterator[Callable[[], None]]:
+def watchdog(
+    marker: str, grace: float = 0.0, leader: int = 0
+) -> Iterator[Callable[[], None]]:
     """Runs `kill_marked` when the block exits or this process dies.
 
-    Yields a function that cancels this.
+    If the pid of a `leader` is given, only that process receives SIGTERM, and has
+    `grace` seconds to clean up while the others still run. Yields a function that
+    cancels all this.
     """
     command = [
         sys.executable,
@@ -74,9 +78,12 @@ def watchdog(marker: str, grace: float = 0.0) -> Iterator[Callable[[], None]]:
         marker,
         str(grace),
         str(os.getpid()),
+        str(leader),
     ]
+    # Unmarked, so that an outer watchdog lets this one finish.
+    variables = {k: v for k, v in os.environ.items() if k != OWNER_ENV}
     with subprocess.Popen(
-        command, stdin=subprocess.PIPE, start_new_session=True
+        command, env=variables, stdin=subprocess.PIPE, start_new_session=True
     ) as watcher:
         try:
             yield watcher.kill
@@ -102,10 +109,23 @@ def kill_children_on_exit() -> Iterator[None]:
                 os.environ[OWNER_ENV] = previous
 
 
-def _run_watchdog(marker: str, grace: str, parent: str) -> None:
+def _stop_leader(marker: str, leader: int, grace: float) -> None:
+    deadline = time.monotonic() + grace
+    if leader in find_marked(marker):  # proves that its pid was not reused
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(leader, signal.SIGTERM)
+    while leader in find_marked(marker) and time.monotonic() < deadline:
+        time.sleep(0.05)
+
+
+def _run_watchdog(marker: str, grace: str, parent: str, leader: str) -> None:
     # A fork of the parent may keep the pipe open, so also poll the parent pid.
     while os.getppid() == int(parent) and not select.select([0], [], [], 0.2)[0]:
         pass
+    if int(leader):
+        _stop_leader(marker, int(leader), float(grace))
+        kill_marked(marker)
+        return
     pipe = os.readlink("/proc/self/fd/0") if os.path.exists("/proc/self/fd/0") else ""
     kill_marked(marker, 2.0, float(grace), pipe, (os.getpid(), int(parent)))
 

@@ -1,5 +1,6 @@
 """Creates the environments that a run's configuration describes."""
 
+from functools import partial
 from typing import Any
 
 import gymnasium
@@ -9,6 +10,8 @@ from jaxlab.config_json import check_secrets
 from jaxlab.errors import ConfigError
 from jaxlab.rl.config import Envs
 from jaxlab.rl.envs.base import BrowserEnv
+from jaxlab.rl.envs.bridge.env import BridgedEnv
+from jaxlab.rl.envs.desktop.osworld_tasks import expand_tasks, is_osworld
 from jaxlab.rl.envs.pix.env import PixEnv
 from jaxlab.rl.envs.web.app import WebAppEnv
 from jaxlab.rl.envs.web.labels import ListLabels
@@ -23,10 +26,23 @@ def make_env(envs: Envs) -> Any:
     """
     arguments = envs.arguments
     check_secrets(arguments, "envs.arguments.")
-    first_task = envs.tasks[0]
+    first_task = expand_tasks(envs.id, envs.tasks[:1])[0]
+    construct = None
+    if envs.python is not None:
+        timeout = float(envs.step_timeout)
+        if is_osworld(envs.id):  # our adapter stays here, and only OSWorld runs there
+            arguments = {"python": envs.python, "timeout": timeout, **arguments}
+        else:
+            construct = partial(BridgedEnv, envs.python, timeout=timeout)
     try:
         env = make_adapted_env(
-            envs.id, arguments, first_task, envs.size, envs.returns, envs.tokens
+            envs.id,
+            arguments,
+            first_task,
+            envs.size,
+            envs.returns,
+            envs.tokens,
+            construct,
         )
     except ModuleNotFoundError as error:
         hint = "set PYTHONPATH=FOLDER to search another folder for modules"

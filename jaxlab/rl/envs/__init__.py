@@ -23,3 +23,14 @@ register(
     "jaxlab.rl.envs.desktop.env:DesktopEnv",
     kwargs={"scale": 2},
 )
+register(
+    "jaxlab/OSWorld-v0",
+    "jaxlab.rl.envs.desktop.osworld:OSWorldEnv",
+    # The pause is DART-GUI's, and the other waits are those of OSWorld's runner.
+    kwargs={
+        "size": (1080, 1920),
+        "boot_seconds": 60,
+        "pause_seconds": 5,
+        "settle_seconds": 20,
+    },
+)

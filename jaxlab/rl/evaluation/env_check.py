@@ -22,6 +22,8 @@ from jaxlab.rl.envs.api import (
     split_words,
     vocabulary_ids,
 )
+from jaxlab.rl.envs.desktop.osworld import OSWorldEnv
+from jaxlab.rl.envs.desktop.osworld_tasks import expand_tasks
 from jaxlab.rl.envs.elements import (
     decode_page,
     extract_instruction,
@@ -58,7 +60,7 @@ def diagnose_env(
         if warning := describe_lower_limit(env, envs):
             yield True, warning
         scenes: list[Scene] = []
-        for task in envs.tasks:
+        for task in expand_tasks(envs.id, envs.tasks):
             try:
                 yield from _check_reset(env, task, seed, scenes)
             except Crash as error:
@@ -111,6 +113,8 @@ def _check_reset(
             faults += _find_problem_faults(env.unwrapped)
         for fault in dict.fromkeys(faults):
             yield False, f"{task}: {fault}"
+    if isinstance(env.unwrapped, OSWorldEnv):  # it has no seed, and shows a clock
+        return
     second = copy_observation(env.reset(seed=seed, options={"task": task})[0])
     if len({hash_problem(x["text"], x["image"]) for x in (first, second)}) > 1:
         yield (

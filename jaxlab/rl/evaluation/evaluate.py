@@ -22,6 +22,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any, Protocol, runtime_checkable
@@ -32,7 +33,7 @@ from tqdm import tqdm
 
 from jaxlab import config
 from jaxlab.errors import ConfigError, UserError
-from jaxlab.rl.config import FIRST_EVAL_SEED, RLRun
+from jaxlab.rl.config import FIRST_EVAL_SEED, Envs, RLRun
 from jaxlab.rl.data_manager import queries
 from jaxlab.rl.data_manager.schema import ModelVersion
 from jaxlab.rl.data_manager.store import Store
@@ -53,10 +54,18 @@ from jaxlab.rl.envs.api import (
     score_episode,
 )
 from jaxlab.rl.envs.base import ImageGesture
+from jaxlab.rl.envs.desktop.osworld_tasks import expand_tasks, is_osworld
 from jaxlab.rl.envs.elements import decode_page, hash_problem, list_actions
 from jaxlab.rl.envs.gestures import ElementAction
 from jaxlab.rl.evaluation.render import EpisodeGallery, Scene
-from jaxlab.rl.evaluation.report import Episode, summarize, summarize_seen, write_report
+from jaxlab.rl.evaluation.report import (
+    Episode,
+    average_rewards,
+    summarize,
+    summarize_seen,
+    write_report,
+)
+from jaxlab.rl.evaluation.resume import EpisodeLog
 from jaxlab.rl.evaluation.seen import mark_seen
 from jaxlab.rl.policies.api import Policy, build_image_input, stack_image_inputs
 from jaxlab.rl.rollout_service.features import cache_features
@@ -79,6 +88,7 @@ def _print_to_stderr(line: str) -> None:
 
 ACTORS = ("policy", "shuffled", "oracle", "random")
 _KNOWN_ACTORS = (*ACTORS, "swapped")
+DEFAULT_SEEDS = range(FIRST_EVAL_SEED, FIRST_EVAL_SEED + 200)
 EVAL_ENVS = {"jaxlab/MiniWoB-v0": "jaxlab/Farama-v0"}
 """The environment that evaluates a policy, by its training environment."""
 
@@ -119,6 +129,7 @@ def evaluate(
     on_episode: Callable[[Episode], object] = lambda episode: None,
     limit: int | None = None,
     gallery: EpisodeGallery | None = None,
+    finished: Sequence[Episode] = (),
 ) -> list[Episode]:
     """Runs every actor on every task and seed; returns the episodes in that order.
 
@@ -126,7 +137,7 @@ def evaluate(
     `actors` must be of `ACTORS` or "swapped" (ConfigError otherwise); all but "oracle"
     and "random" need the agent `actor`. An episode is scored after `limit` steps (None:
     the environment's limit) and passed to `on_episode`, by one thread at a time.
-    `gallery` renders the first actor's episodes.
+    `gallery` renders the first actor's episodes. Those in `finished` do not run again.
     """
     for name in actors:
         if name not in _KNOWN_ACTORS:
@@ -135,6 +146,7 @@ def evaluate(
     size = max(-(-len(seeds) // workers), 1)
     chunks = [seeds[start : start + size] for start in range(0, len(seeds), size)]
     lock = threading.Lock()
+    earlier = {(e.actor, e.task, e.seed): e for e in finished}
 
     def run_twice(
         env: Any, name: str, task: str, seed: int, render: bool
@@ -164,6 +176,9 @@ def evaluate(
         render = gallery is not None and name == actors[0]
         try:
             for seed in chunk_seeds:
+                if (name, task, seed) in earlier:
+                    episodes.append(earlier[name, task, seed])
+                    continue
                 env, episode, scenes = run_twice(env, name, task, seed, render)
                 episodes.append(episode)
                 with lock:
@@ -254,8 +269,8 @@ def build_actor(policy: Policy, params: Any) -> Actor:
 def evaluate_run(
     folder: str | Path,
     tasks: Sequence[str],
-    seeds: Sequence[int],
-    actors: Sequence[str] = ACTORS,
+    seeds: Sequence[int] | None,
+    actors: Sequence[str] | None = None,
     *,
     env: str | None = None,
     workers: int = 1,
@@ -266,11 +281,14 @@ def evaluate_run(
 ) -> dict[str, Any]:
     """Evaluates a run's latest policy, and writes the report to its `eval/` folder.
 
+    After an interruption, the same call runs only the missing episodes.
+
     Args:
         folder: the run folder.
         tasks: task names; empty: the run's tasks.
-        seeds: held-out episode seeds, from 1,000,000 up.
-        actors: any of "policy", "shuffled", "swapped", "oracle" and "random".
+        seeds: held-out episode seeds, from 1,000,000 up; None: 200, or one on OSWorld.
+        actors: any of "policy", "shuffled", "swapped", "oracle" and "random"; None:
+            all but "swapped", or only "policy" on OSWorld.
         env: gymnasium id; None: Farama's for MiniWoB++ on pixels, else the run's own.
         workers: number of environments that run at once.
         render_dir: folder for images of the first actor's episodes; None: no images.
@@ -281,7 +299,7 @@ def evaluate_run(
     Returns:
         The report, whose "success" holds the success rates by actor and task. Its
         "seen" holds the "fraction" of the problems that occurred in training, and the
-        success rates on the "unseen" ones.
+        success rates on the "unseen" ones. "reward" holds each actor's mean reward.
 
     Raises:
         UserError: the run has no weights, a dependency is not installed, or
@@ -290,10 +308,14 @@ def evaluate_run(
     """
     path = require_local(folder, "the folder of an RL run") / "config.json"
     run = config.load(path, code)
-    tasks = tuple(tasks) or run.envs.tasks
     needs_own_env = run.envs.elements or "held_out" in run.envs.arguments
     independent_env = None if needs_own_env else EVAL_ENVS.get(run.envs.id)
     env_id = env or independent_env or run.envs.id
+    tasks = expand_tasks(env_id, tasks or run.envs.tasks)
+    if seeds is None:
+        seeds = DEFAULT_SEEDS[:1] if is_osworld(env_id) else DEFAULT_SEEDS
+    if actors is None:
+        actors = ("policy",) if is_osworld(env_id) else ACTORS
     actor = None
     latest = None
     with kill_children_on_exit(), contextlib.ExitStack() as stack:
@@ -306,40 +328,31 @@ def evaluate_run(
             actor = build_actor(policy, policy.init(jax.random.key(run.seed)))
         elif set(actors) - {"oracle", "random"}:
             actor, latest = load_actor(folder, run, train_env.observation_space)
-        for seed in seeds[:3]:  # the episodes report a failure
-            with contextlib.suppress(Crash), _as_crash():
-                train_env.reset(seed=seed, options={"task": tasks[0]})
-                break
-        if not has_expert(train_env):
+        if "oracle" in actors and not _probe_expert(train_env, tasks[0], seeds):
             actors = [name for name in actors if name != "oracle"]
-
-    def make(task: str) -> Any:
-        envs = dataclasses.replace(run.envs, id=env_id, tasks=(task,))
-        if env_id != run.envs.id:
-            envs = dataclasses.replace(envs, arguments={}, size=(), returns=(0.0, 1.0))
-        arguments = {**envs.arguments, "task": task}
-        try:
-            return make_env(dataclasses.replace(envs, arguments=arguments))
-        except ValueError as error:
-            raise ConfigError(str(error)) from None
-        except ConfigError as error:
-            if "argument" not in str(error):
-                raise
-            return make_env(envs)  # it takes the task in `reset` instead
-
-    total = len(actors) * len(tasks) * len(seeds)
+    weights = latest.sha256 if latest else None
+    subfolder = "eval/initial" if initial else "eval"
+    identity = path.read_text(), weights, env_id, tasks, [*map(int, seeds)], [*actors]
+    episode_log = EpisodeLog(path.parent / subfolder, identity)
+    finished = episode_log.read()
+    total = len(actors) * len(tasks) * len(seeds) - len(finished)
     bar = tqdm(total=total, unit="episode", disable=None)
     with bar, logs.forward_to(log_fn), kill_children_on_exit():
+        if finished:
+            logger.info(
+                f"resuming after {len(finished)} episodes in {episode_log.path}"
+            )
         episodes = evaluate(
-            make,
+            partial(_make_eval_env, run.envs, env_id),
             actor,
             tasks,
             seeds,
             actors,
             workers=workers,
-            on_episode=_progress_callback(total, bar),
+            on_episode=_progress_callback(total, bar, episode_log),
             limit=run.envs.max_steps,
             gallery=None if render_dir is None else EpisodeGallery(render_dir),
+            finished=finished,
         )
         _report_crashes(episodes)
         result = summarize(episodes)
@@ -354,13 +367,40 @@ def evaluate_run(
     report = {
         "run": str(folder),
         "step": latest.step if latest else 0,
-        "weights": latest.sha256 if latest else None,
+        "weights": weights,
         "env": env_id,
         "seeds": [seeds[0], seeds[-1] + 1],
         "success": result,
+        "reward": average_rewards(episodes),
         "seen": seen,
     }
-    return write_report(folder, report, episodes, "eval/initial" if initial else "eval")
+    report = write_report(folder, report, episodes, subfolder)
+    episode_log.path.unlink(missing_ok=True)
+    return report
+
+
+def _probe_expert(env: gymnasium.Env, task: str, seeds: Sequence[int]) -> bool:
+    """Returns whether the environment has an expert for a task."""
+    for seed in seeds[:3]:  # the episodes report a failure
+        with contextlib.suppress(Crash), _as_crash():
+            env.reset(seed=seed, options={"task": task})
+            break
+    return has_expert(env)
+
+
+def _make_eval_env(train_envs: Envs, env_id: str, task: str) -> Any:
+    envs = dataclasses.replace(train_envs, id=env_id, tasks=(task,))
+    if env_id != train_envs.id:
+        envs = dataclasses.replace(envs, arguments={}, size=(), returns=(0.0, 1.0))
+    arguments = {**envs.arguments, "task": task}
+    try:
+        return make_env(dataclasses.replace(envs, arguments=arguments))
+    except ValueError as error:
+        raise ConfigError(str(error)) from None
+    except ConfigError as error:
+        if "argument" not in str(error):
+            raise
+        return make_env(envs)  # it takes the task in `reset` instead
 
 
 def _format_seen(seen: dict[str, Any]) -> str:
@@ -384,14 +424,17 @@ def _report_crashes(episodes: Sequence[Episode]) -> None:
     )
 
 
-def _progress_callback(total: int, bar: tqdm) -> Callable[[Episode], None]:
-    """Returns a callback that updates the bar, or logs progress off a terminal."""
+def _progress_callback(
+    total: int, bar: tqdm, episode_log: EpisodeLog
+) -> Callable[[Episode], None]:
+    """Returns a callback that saves an episode, and then shows the progress."""
     progress = ProgressTracker({EVALUATION: total})
     solved = defaultdict[str, list[bool]](list)
     last_log = time.monotonic()
 
     def on_episode(episode: Episode) -> None:
         nonlocal last_log
+        episode_log.append(episode)
         solved[episode.actor].append(episode.success)
         rates = ", ".join(f"{name} {np.mean(xs):.2f}" for name, xs in solved.items())
         bar.set_postfix_str(rates, refresh=False)

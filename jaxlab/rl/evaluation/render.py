@@ -226,4 +226,4 @@ class EpisodeGallery:
 
 
 def _file_name(task: str) -> str:
-    return re.sub(r"[^\w.-]+", "-", task)[:80]
+    return re.sub(r"[^\w.-]+", "-", task)[-80:]  # paths differ at their end

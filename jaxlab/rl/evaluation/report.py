@@ -63,6 +63,14 @@ def summarize(episodes: Iterable[Episode]) -> dict[str, Any]:
     return result
 
 
+def average_rewards(episodes: Sequence[Episode]) -> dict[str, float]:
+    """Returns each actor's mean reward, with partial credit, and 0 for a crash."""
+    rewards: dict[str, list[float]] = {}
+    for episode in episodes:
+        rewards.setdefault(episode.actor, []).append(episode.reward)
+    return {name: round(float(np.mean(xs)), 4) for name, xs in rewards.items()}
+
+
 def summarize_seen(episodes: Sequence[Episode]) -> dict[str, Any] | None:
     """Returns the fraction of problems seen in training, and a summary of the rest."""
     seen = {(e.task, e.seed): e.seen for e in episodes if e.seen is not None}
@@ -133,7 +141,11 @@ def verify_report(folder: str | Path, address: str | None = None) -> dict[str, A
         raise UserError(f"{folder} has no evaluation yet: run one first") from None
     except (ValueError, TypeError, KeyError) as error:
         raise UserError(f"{folder}/eval is corrupt ({error}): evaluate again") from None
-    if summarize(episodes) != success or summarize_seen(episodes) != report.get("seen"):
+    if (
+        summarize(episodes) != success
+        or summarize_seen(episodes) != report.get("seen")
+        or report.get("reward") not in (None, average_rewards(episodes))
+    ):
         raise UserError(
             f"{folder}/eval/report.json does not match episodes.jsonl: evaluate again"
         )

@@ -11,6 +11,7 @@ from jaxlab.rl.config import FIRST_EVAL_SEED, Envs, RLRun
 from jaxlab.rl.data_manager.store import Store
 from jaxlab.rl.env_cluster.factory import make_env
 from jaxlab.rl.envs.api import copy_observation
+from jaxlab.rl.envs.desktop.osworld_tasks import is_osworld, load_task
 from jaxlab.rl.envs.elements import hash_problem
 from jaxlab.rl.evaluation.report import Episode
 from jaxlab.system import logs
@@ -27,6 +28,8 @@ def mark_seen(
 
     `rehash`: they ran in another browser than training did, whose pixels differ.
     """
+    if is_osworld(run.envs.id):
+        return _mark_by_task_id(folder, run, episodes)
     scored = {(e.task, e.seed) for e in episodes if e.outcome != "crash"}
     hashes = {(e.task, e.seed): e.problem for e in episodes if e.problem and not rehash}
     trained, unrecorded = _read_training_problems(folder, run)
@@ -39,6 +42,21 @@ def mark_seen(
         episode
         if episode.outcome == "crash"
         else episode._replace(seen=hashes[episode.task, episode.seed] in trained)
+        for episode in episodes
+    ]
+
+
+def _mark_by_task_id(
+    folder: str | Path, run: RLRun, episodes: Sequence[Episode]
+) -> list[Episode]:
+    """Compares OSWorld's task ids, since its screens differ by their clock."""
+    with Store(folder, run.store) as store:
+        rows = store.database.query("SELECT DISTINCT task FROM trajectory")
+    trained = {load_task(task)["id"] for (task,) in rows}
+    return [
+        episode
+        if episode.outcome == "crash"
+        else episode._replace(seen=load_task(episode.task)["id"] in trained)
         for episode in episodes
     ]
 

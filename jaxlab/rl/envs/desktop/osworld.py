@@ -2,34 +2,45 @@
 
 import importlib
 import io
-import json
+import time
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 
 import numpy as np
 
 from jaxlab.errors import UserError
-from jaxlab.rl.envs.base import GestureEnv
+from jaxlab.rl.envs.api import AnyText, Crash
+from jaxlab.rl.envs.base import GestureEnv, ImageGesture, make_observation
+from jaxlab.rl.envs.bridge.remote import Remote
+from jaxlab.rl.envs.desktop.osworld_tasks import load_task
 from jaxlab.rl.envs.desktop.pyautogui_code import to_pyautogui
 from jaxlab.rl.envs.gestures import Gesture
 from jaxlab.rl.envs.vocabulary import sanitize_instruction
-from jaxlab.system.files import normalize_path
 
 STEP_LIMIT = 15
 """Default step limit, as in OSWorld's results table."""
+_MODULE = "desktop_env.desktop_env"
 
 
 class OSWorldEnv(GestureEnv):
     """Runs OSWorld's own `DesktopEnv`, sending it gestures as pyautogui calls.
 
-    OSWorld's evaluator runs when the agent ends the episode or reaches the step limit.
-    The seed has no effect, since each task has one initial state.
+    The id `jaxlab/OSWorld-v0` creates it with the benchmark's resolution and waits. The
+    virtual machine starts at the first reset. OSWorld's evaluator runs when the agent
+    ends the episode or reaches the step limit. The seed has no effect, since each task
+    has one initial state.
 
     Args:
         task: path of the task's JSON file; `reset(options={"task": ...})` changes it.
         size: height and width in pixels to which screenshots are resized.
         max_steps: steps before an episode is truncated; None: 15.
         render_mode: "rgb_array" or None.
+        python: the interpreter that has `desktop-env`; None: this one.
+        timeout: with `python`, the seconds that a call of OSWorld may take.
+        boot_seconds: wait between a task's setup and its first screenshot.
+        pause_seconds: wait between an action and the next screenshot.
+        settle_seconds: wait between the last action and the evaluator.
         **kwargs: passed to OSWorld's `DesktopEnv`, such as `provider_name="docker"`.
 
     Raises:
@@ -43,13 +54,27 @@ class OSWorldEnv(GestureEnv):
         size: tuple[int, int] = (540, 960),
         max_steps: int | None = None,
         render_mode: str | None = None,
+        python: str | None = None,
+        timeout: int | float = 900,
+        boot_seconds: int | float = 0,
+        pause_seconds: int | float = 2,
+        settle_seconds: int | float = 0,
         **kwargs: Any,
     ) -> None:
         super().__init__(task, max_steps, render_mode, size)
-        _load_task(task)
+        self.observation_space["text"] = AnyText()  # pyright: ignore
+        load_task(task)
         options = {"action_space": "pyautogui", "require_a11y_tree": False} | kwargs
-        self._inner = _import_osworld()(**options)
+        if python is None:
+            self._create = partial(_import_osworld(), **options)
+        else:
+            name = f"{_MODULE}:DesktopEnv"
+            self._create = partial(Remote, python, name, options, float(timeout))
+        self._inner: Any = None
         self._screen_size = size
+        self._boot_seconds = boot_seconds
+        self._pause_seconds = pause_seconds
+        self._settle_seconds = settle_seconds
 
     def reset(
         self, *, seed: int | None = None, options: dict[str, Any] | None = None
@@ -57,36 +82,69 @@ class OSWorldEnv(GestureEnv):
         """Restarts the task."""
         super().reset(seed=seed)
         self.task = (options or {}).get("task", self.task)
-        config = _load_task(self.task)
+        config = load_task(self.task)
         self._start_episode(seed)
-        self.text = sanitize_instruction(config["instruction"])
-        self._update_observation(self._inner.reset(task_config=config))
+        self.text = config["instruction"]
+        if self._inner is None:
+            self._inner = self._start_machine()
+        observation = self._call("reset", task_config=config)
+        if self._boot_seconds:
+            time.sleep(self._boot_seconds)
+            observation = self._call("_get_obs")  # as OSWorld's own runner does
+        self._update_observation(observation)
         return self._observation(), self._info(False)
 
     def step(
-        self, action: Mapping[str, Any] | Gesture
+        self, action: Mapping[str, Any] | Gesture | ImageGesture
     ) -> tuple[dict[str, Any], float, bool, bool, dict[str, Any]]:
         """Applies an element of the action space or a gesture; raises like `PixEnv`."""
         height, width = self._screen_size
         gesture, clipped = self._to_gesture(action, width, height)
-        observation, _, done, _ = self._inner.step(to_pyautogui(gesture))
+        code = to_pyautogui(gesture)
+        observation, _, done, _ = self._call("step", code, self._pause_seconds)
         self._update_observation(observation)
         limit = self.max_steps or STEP_LIMIT
         if done or self.actions >= limit:
+            time.sleep(self._settle_seconds)
             self.raw_reward = self.judge()
         return self._finish_step(done or self.raw_reward > 0, limit, clipped)
 
     def judge(self) -> float:
         """Returns OSWorld's score for the current state, in [0, 1]."""
-        return float(self._inner.evaluate())
+        return float(self._call("evaluate"))
 
     def close(self) -> None:
         """Stops the virtual machine."""
-        self._inner.close()
+        if self._inner is not None:
+            self._inner.close()
+
+    def abort(self) -> None:
+        """Interrupts a hung call of OSWorld in another Python, from another thread."""
+        if isinstance(self._inner, Remote):
+            self._inner.close()
+
+    def _start_machine(self) -> Any:
+        try:
+            return self._create()
+        except TypeError as error:
+            raise UserError(f"{error}; check envs.arguments") from error
+
+    def _call(self, method: str, *args: object, **kwargs: object) -> Any:
+        if isinstance(self._inner, Remote):
+            return self._inner.call(method, *args, **kwargs)
+        return getattr(self._inner, method)(*args, **kwargs)
+
+    def _observation(self) -> dict[str, Any]:
+        # The small policies' word ids cover only ASCII; a tokenizer reads the text.
+        ascii_text = sanitize_instruction(self.text)
+        observation = make_observation(self._image, ascii_text, self.words)
+        return observation | {"text": self.text}
 
     def _update_observation(self, observation: Mapping[str, Any]) -> None:
         from PIL import Image
 
+        if observation["screenshot"] is None:
+            raise Crash("OSWorld's virtual machine returned no screenshot")
         with Image.open(io.BytesIO(observation["screenshot"])) as screen:
             self._screen_size = screen.height, screen.width
             size = self.width, self.height
@@ -94,20 +152,11 @@ class OSWorldEnv(GestureEnv):
             self._image = np.array(resized)
 
 
-def _load_task(task: str) -> dict[str, Any]:
-    try:
-        config = json.loads(normalize_path(task).read_text())
-    except (OSError, ValueError) as error:
-        raise UserError(f"cannot read the OSWorld task {task!r}: {error}") from None
-    if not isinstance(config, dict) or "instruction" not in config:
-        raise UserError(f"{task} is not an OSWorld task: it has no instruction")
-    return config
-
-
 def _import_osworld() -> Callable[..., Any]:
     try:
-        return importlib.import_module("desktop_env.desktop_env").DesktopEnv
+        return importlib.import_module(_MODULE).DesktopEnv
     except ImportError as error:
         raise UserError(
-            f"OSWorld is missing ({error}): pip install desktop-env"
+            f"OSWorld is missing ({error}): pip install desktop-env in a virtual "
+            "environment of its own, and set envs.python to that"
         ) from None

@@ -93,8 +93,9 @@ def to_rgb(pixels: np.ndarray, stacked: bool = False) -> np.ndarray:
         pixels = pixels[..., :3]
     else:
         pixels = pixels[..., -3:] if channels % 3 == 0 else pixels[..., -1:]
-    rounded = np.clip(np.rint(pixels), 0, 255).astype(np.uint8)
-    return np.broadcast_to(rounded, (*rounded.shape[:2], 3))
+    if pixels.dtype != np.uint8:
+        pixels = np.clip(np.rint(pixels), 0, 255)
+    return np.broadcast_to(pixels.astype(np.uint8), (*pixels.shape[:2], 3))
 
 
 def resize_image(image: np.ndarray, height: int, width: int) -> np.ndarray:

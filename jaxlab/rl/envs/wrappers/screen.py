@@ -15,6 +15,7 @@ from gymnasium import spaces
 from jaxlab.errors import ConfigError
 from jaxlab.rl.envs import api
 from jaxlab.rl.envs.api import ARGUMENTS, UNKNOWN, Action, Kind
+from jaxlab.rl.envs.bridge.env import BridgedEnv
 from jaxlab.rl.envs.wrappers import observations
 from jaxlab.rl.envs.wrappers.actions import build_controls
 from jaxlab.rl.envs.wrappers.tokenize import pad_instruction
@@ -34,6 +35,8 @@ MAX_SIDE = 160
 """By default, image sides are at most this long."""
 SIDE_MULTIPLE = 8
 """By default, image sides are multiples of this."""
+Construct = Callable[[str, Mapping[str, Any]], gymnasium.Env]
+"""Creates an environment from its name and its constructor's arguments."""
 
 
 class ScreenAdapter(gymnasium.Env[dict[str, Any], dict[str, Any]]):
@@ -343,23 +346,26 @@ def make_adapted_env(
     size: tuple[int, ...] = (),
     returns: tuple[float, float] = (0.0, 1.0),
     tokens: int = INSTRUCTION_TOKENS,
+    construct: Construct | None = None,
 ) -> gymnasium.Env:
     """Creates the environment `name`, a gymnasium id or `module:factory`, for `api`.
 
     Its constructor gets `arguments`, and `task` only if it requires one. `size`,
-    `returns` and `tokens` are as in `ScreenAdapter`. Raises ConfigError if it cannot be
-    adapted, or the constructor rejects the arguments.
+    `returns` and `tokens` are as in `ScreenAdapter`. Without `construct`, it lives in
+    this process. Raises ConfigError if it cannot be adapted, or the constructor rejects
+    the arguments.
     """
+    construct = construct or _construct
     kwargs = dict(arguments)
     try:
-        env = _construct(name, kwargs)
+        env = construct(name, kwargs)
     except TypeError as error:
         if "missing" not in str(error) or "'task'" not in str(error):
             if "argument" not in str(error):
                 raise
             raise ConfigError(f"{error}; check envs.arguments") from error
         kwargs["task"] = task
-        env = _construct(name, kwargs)
+        env = construct(name, kwargs)
     try:
         if not has_spaces(env):  # usable for rollouts, but not for training
             return env
@@ -375,9 +381,8 @@ def make_adapted_env(
         if not has_image and "rgb_array" in modes and env.render_mode is None:
             kwargs["render_mode"] = "rgb_array"
             env.close()
-            env = _construct(name, kwargs)
-        takes_task = "task" in inspect.signature(type(env.unwrapped)).parameters
-        remake = partial(_remake, name, kwargs) if takes_task else None
+            env = construct(name, kwargs)
+        remake = partial(_remake, construct, name, kwargs) if _takes_task(env) else None
         return ScreenAdapter(env, size, returns, remake, tokens)
     except BaseException:
         env.close()
@@ -394,13 +399,21 @@ def _construct(name: str, arguments: Mapping[str, Any]) -> gymnasium.Env:
     return gymnasium.make(name, disable_env_checker=True, **arguments)
 
 
-def _remake(name: str, arguments: Mapping[str, Any], task: str) -> gymnasium.Env:
+def _takes_task(env: gymnasium.Env) -> bool:
+    if isinstance(env, BridgedEnv):
+        return env.takes_task
+    return "task" in inspect.signature(type(env.unwrapped)).parameters
+
+
+def _remake(
+    construct: Construct, name: str, arguments: Mapping[str, Any], task: str
+) -> gymnasium.Env:
     try:
-        return _construct(name, {**arguments, "task": task})
+        return construct(name, {**arguments, "task": task})
     except TypeError as error:  # a factory's signature may differ from its class's
         if "argument" not in str(error):
             raise
-        return _construct(name, arguments)
+        return construct(name, arguments)
 
 
 def _lookup(names: Sequence[str], kind: type | tuple, *sources: object) -> Any:
