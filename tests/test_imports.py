@@ -302,6 +302,7 @@ def test_only_loaders_import_a_computed_name():
         "jaxlab.config_json",
         "jaxlab.research.experimentation.fork_server",
         "jaxlab.research.manager.registry",
+        "jaxlab.rl.envs.bridge.server",
         "jaxlab.rl.envs.web.adapters",
         "jaxlab.rl.envs.wrappers.screen",
     }

@@ -37,7 +37,7 @@ class Options:
 
 def main(arguments: list[str]) -> None:
     """Runs the benchmark."""
-    options = parse_options(Options, arguments, "benchmarks.rl.bridge")
+    options = parse_options(Options, arguments, "python -m benchmarks.rl.bridge")
     envs = Envs(id=f"{StillScreen.__module__}:StillScreen", size=SHAPE[:2])
     point = np.zeros(2, np.float32)
     click = Action(Kind.CLICK).to_dict()

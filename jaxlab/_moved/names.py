@@ -1669,7 +1669,11 @@ NAMES: dict[str, dict[str, str]] = {
         "commands": "to_xdotool_args",
         "need": "require_programs",
     },
-    "jaxlab.rl.envs.desktop.osworld": {"LIMIT": "STEP_LIMIT", "spoken": "to_pyautogui"},
+    "jaxlab.rl.envs.desktop.osworld": {
+        "LIMIT": "STEP_LIMIT",
+        "spoken": "jaxlab.rl.envs.desktop.pyautogui_code:to_pyautogui",
+        "to_pyautogui": "jaxlab.rl.envs.desktop.pyautogui_code:to_pyautogui",
+    },
     "jaxlab.rl.envs.desktop.tasks": {
         "LIMIT": "STEP_LIMIT",
         "TASKS": "DESKTOP_TASKS",

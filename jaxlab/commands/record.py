@@ -18,6 +18,7 @@ from urllib.parse import urlsplit
 from jaxlab import config
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.rl.config import RLRun, normalize_out, resolve_defaults, validate
+from jaxlab.rl.envs.desktop.osworld_tasks import expand_tasks
 from jaxlab.rl.stored_settings import adopt_stored_settings
 from jaxlab.system.flags import parse_options, program_name
 
@@ -62,6 +63,8 @@ def main(arguments: list[str]) -> None:
             f"{arguments[0]} has no environment; give the config of an RL run"
         )
     run = resolve_defaults(adopt_stored_settings(normalize_out(run)))
+    tasks = expand_tasks(run.envs.id, run.envs.tasks)
+    run = dataclasses.replace(run, envs=dataclasses.replace(run.envs, tasks=tasks))
     validate(run)
     _check_options(options, run)
     if options.list or options.show or options.delete:

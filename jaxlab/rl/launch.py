@@ -34,6 +34,7 @@ from jaxlab.rl.data_manager.trajectory import Trajectory
 from jaxlab.rl.env_cluster.factory import describe_lower_limit, make_env
 from jaxlab.rl.env_cluster.host import HUNG_CODE, HostSpec, host_main
 from jaxlab.rl.envs.api import Crash, expert_action, has_expert
+from jaxlab.rl.envs.desktop.osworld_tasks import expand_tasks, is_osworld
 from jaxlab.rl.envs.wrappers.screen import require_spaces
 from jaxlab.rl.policies.pretrained import pin_hub_models
 from jaxlab.rl.recording import transfer
@@ -105,6 +106,8 @@ def train(
     from jaxlab.training.signals import catch_stop_signals, raise_if_restart_needed
 
     run = resolve_defaults(adopt_stored_settings(normalize_out(run)))
+    tasks = expand_tasks(run.envs.id, run.envs.tasks)
+    run = dataclasses.replace(run, envs=dataclasses.replace(run.envs, tasks=tasks))
     validate(run)
     # PostgreSQL has its own sources of a password.
     check_secrets(config.to_json(run, stored=False) | {"store": None})
@@ -167,7 +170,10 @@ def probe_env(run: RLRun, needs_expert: bool = True) -> Space:
         try:
             expert_ok = not run.cloning.updates or not needs_expert
             expert_tasks = run.cloning.tasks or run.envs.tasks
-            for task in run.envs.tasks:
+            tasks = run.envs.tasks
+            if is_osworld(run.envs.id):  # `expand_tasks` has checked all their files
+                tasks = tasks[:1]
+            for task in tasks:
                 env.reset(seed=0, options={"task": task})
                 expert = task in expert_tasks and has_expert(env)
                 expert_ok = expert_ok or (expert and expert_action(env) is not None)

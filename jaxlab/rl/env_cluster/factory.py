@@ -1,5 +1,6 @@
 """Creates the environments that a run's configuration describes."""
 
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -24,20 +25,17 @@ def make_env(envs: Envs) -> Any:
 
     Raises ConfigError if the id is unknown, or its spaces are unsupported.
     """
-    arguments = envs.arguments
-    check_secrets(arguments, "envs.arguments.")
+    check_secrets(envs.arguments, "envs.arguments.")
     first_task = expand_tasks(envs.id, envs.tasks[:1])[0]
+    if is_osworld(envs.id):
+        envs = _delegate_to_osworld(envs)
     construct = None
     if envs.python is not None:
-        timeout = float(envs.step_timeout)
-        if is_osworld(envs.id):  # our adapter stays here, and only OSWorld runs there
-            arguments = {"python": envs.python, "timeout": timeout, **arguments}
-        else:
-            construct = partial(BridgedEnv, envs.python, timeout=timeout)
+        construct = partial(BridgedEnv, envs.python, timeout=float(envs.step_timeout))
     try:
         env = make_adapted_env(
             envs.id,
-            arguments,
+            envs.arguments,
             first_task,
             envs.size,
             envs.returns,
@@ -50,6 +48,14 @@ def make_env(envs: Envs) -> Any:
     except (gymnasium.error.Error, ImportError, ConfigError) as error:
         raise ConfigError(f"envs.id {envs.id}: {error}") from error
     return prepare_env(env, envs)
+
+
+def _delegate_to_osworld(envs: Envs) -> Envs:
+    """Turns settings into arguments of `OSWorldEnv`, which stays in this Python."""
+    arguments: dict[str, Any] = {"python": envs.python, "timeout": envs.step_timeout}
+    if envs.size:
+        arguments["size"] = envs.size
+    return replace(envs, arguments=arguments | envs.arguments, size=(), python=None)
 
 
 def prepare_env(env: gymnasium.Env, envs: Envs) -> Any:

@@ -10,7 +10,8 @@ import pytest
 
 from jaxlab.errors import UserError
 from jaxlab.rl.envs.api import Action, Kind
-from jaxlab.rl.envs.desktop.osworld import OSWorldEnv, to_pyautogui
+from jaxlab.rl.envs.desktop.osworld import OSWorldEnv
+from jaxlab.rl.envs.desktop.pyautogui_code import to_pyautogui
 from jaxlab.rl.envs.gestures import Click, Done, Drag, Point, Press, Scroll, Type
 
 

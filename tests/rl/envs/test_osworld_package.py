@@ -7,7 +7,7 @@ import pytest
 
 from jaxlab.rl.config import Envs
 from jaxlab.rl.env_cluster.factory import make_env
-from jaxlab.rl.envs import Done
+from jaxlab.rl.envs.gestures import Done, Series
 from jaxlab.rl.policies import parse_response
 from tests.rl.support.osworld_docker import Docker
 from tests.rl.support.other_python import install_python
@@ -16,7 +16,7 @@ from tests.support.waiting import PATIENCE_S
 pytestmark = [
     pytest.mark.campaign,
     pytest.mark.oldest_python,
-    pytest.mark.requires("Xvfb", "l3afpad", "xclip"),
+    pytest.mark.requires("Xvfb", "l3afpad"),
 ]
 
 TEXT = "=IF(A1<5,1,0)\nit's <b>\nGrüße 日本"
@@ -39,8 +39,7 @@ SOLUTION = (
     "hotkey(key='a')\n\nrelease(key='ctrl')",
     r"type(content='=IF(A1<5,1,0)\nit\'s <b>\n')",
     "type(content='Grüße 日本')",
-    "hotkey(key='ctrl s')",
-    "finished(content='')",
+    "hotkey(key='ctrl s')\n\nfinished(content='')",
 )
 
 
@@ -65,8 +64,7 @@ def test_task_is_solved_and_scored(tmp_path, monkeypatch):
             for action in SOLUTION:
                 text = f"Action: {action}"
                 response = parse_response(text, "ui-tars-1.5", (1920, 1080))
-                for gesture in response.gestures:
-                    _, reward, terminated, _, _ = env.step(gesture)
+                _, reward, terminated, _, _ = env.step(Series(response.gestures))
             assert (docker.running["1"].home / "note").read_text() == TEXT
             assert (reward, terminated) == (1, True)
 

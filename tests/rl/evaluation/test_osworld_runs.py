@@ -13,10 +13,10 @@ from jaxlab import rl
 from jaxlab.errors import UserError
 from jaxlab.rl.config import Curation, Envs, Rollout
 from jaxlab.rl.env_cluster.factory import make_env
-from jaxlab.rl.envs import Done
 from jaxlab.rl.envs.api import Crash
 from jaxlab.rl.envs.desktop import osworld
 from jaxlab.rl.envs.desktop.osworld_tasks import expand_tasks
+from jaxlab.rl.envs.gestures import Done
 from jaxlab.rl.evaluation import evaluate
 from jaxlab.rl.evaluation.report import verify_report
 from tests.rl.support.runs import tiny
@@ -109,7 +109,7 @@ def test_episode_follows_the_benchmarks_runner(envs, monkeypatch):
 @pytest.mark.slow
 def test_evaluation_runs_each_task_once_and_resumes(envs, monkeypatch):
     Path("train.json").write_text(json.dumps({"os": ["a"]}))
-    envs = replace(envs, tasks=("train.json",), max_steps=1)
+    envs = replace(envs, tasks=("train.json",), max_steps=1, size=(32, 32))
     envs = replace(envs, arguments={"boot_seconds": 0, "settle_seconds": 0})
     curation = Curation(n_max=2, keep_uninformative=True, experience=False)
     rollout = Rollout(workers=1, max_lag=0, buckets=(1,))

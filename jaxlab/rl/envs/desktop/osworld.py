@@ -14,13 +14,12 @@ from jaxlab.rl.envs.api import AnyText, Crash
 from jaxlab.rl.envs.base import GestureEnv, ImageGesture, make_observation
 from jaxlab.rl.envs.bridge.remote import Remote
 from jaxlab.rl.envs.desktop.osworld_tasks import load_task
-from jaxlab.rl.envs.desktop.pyautogui_code import to_pyautogui
+from jaxlab.rl.envs.desktop.pyautogui_code import to_commands
 from jaxlab.rl.envs.gestures import Gesture
 from jaxlab.rl.envs.vocabulary import sanitize_instruction
 
 STEP_LIMIT = 15
 """Default step limit, as in OSWorld's results table."""
-_MODULE = "desktop_env.desktop_env"
 
 
 class OSWorldEnv(GestureEnv):
@@ -68,7 +67,7 @@ class OSWorldEnv(GestureEnv):
         if python is None:
             self._create = partial(_import_osworld(), **options)
         else:
-            name = f"{_MODULE}:DesktopEnv"
+            name = "desktop_env.desktop_env:DesktopEnv"
             self._create = partial(Remote, python, name, options, float(timeout))
         self._inner: Any = None
         self._screen_size = size
@@ -100,8 +99,10 @@ class OSWorldEnv(GestureEnv):
         """Applies an element of the action space or a gesture; raises like `PixEnv`."""
         height, width = self._screen_size
         gesture, clipped = self._to_gesture(action, width, height)
-        code = to_pyautogui(gesture)
-        observation, _, done, _ = self._call("step", code, self._pause_seconds)
+        *earlier, last = to_commands(gesture)
+        for command in earlier:
+            self._call("step", command, self._pause_seconds)
+        observation, _, done, _ = self._call("step", last, self._pause_seconds)
         self._update_observation(observation)
         limit = self.max_steps or STEP_LIMIT
         if done or self.actions >= limit:
@@ -154,7 +155,7 @@ class OSWorldEnv(GestureEnv):
 
 def _import_osworld() -> Callable[..., Any]:
     try:
-        return importlib.import_module(_MODULE).DesktopEnv
+        return importlib.import_module("desktop_env.desktop_env").DesktopEnv
     except ImportError as error:
         raise UserError(
             f"OSWorld is missing ({error}): pip install desktop-env in a virtual "
