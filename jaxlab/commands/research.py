@@ -166,7 +166,7 @@ class Replay:
     into: str
     """directory for the new study"""
     order: bool = False
-    """return the recorded responses in sequence, even if the requests differ"""
+    """return the recorded responses in sequence, even if the results differ"""
 
 
 @dataclasses.dataclass(frozen=True)

@@ -1,7 +1,6 @@
 """Keeps the list of shipped configs that a study's agents see fixed.
 
-The list is part of their requests, which strict replay hashes. A study therefore
-records it when it starts, and adding a config changes nothing for existing studies.
+A study records it when it starts, so adding a config changes no existing study.
 """
 
 from collections.abc import Mapping, Sequence

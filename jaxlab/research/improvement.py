@@ -4,8 +4,6 @@ A try is a pilot plan that runs a candidate beside its parent, whose runs are re
 Keeping the better one selects lucky seeds as well as good ideas, so a try claims
 nothing. Only `confirm` does: it preregisters a test on seeds that nobody has seen, and
 on the holdout if there is one, and spends part of the study's alpha.
-
-Tool docstrings, results and errors are hashed for replay; see `manager.agents`.
 """
 
 import dataclasses
@@ -52,9 +50,8 @@ _FRESH_SEEDS = range(1000, 2**31)
 draws the same seeds only from the same range."""
 _DEFAULT_HOLDOUT_FRACTION = 0.5
 """The part of a language model's evaluation data that is kept for `confirm`."""
-SAME_DATA = "on fresh seeds, with the same data"
 NO_HOLDOUT = "on fresh seeds, without a holdout"
-"""Replaces `SAME_DATA`, since a program may draw its data from the seed."""
+"""Names no data, since a program may draw its data from the seed."""
 UNSEEN_DATA = "on fresh seeds and the holdout"
 WAITING = {"waiting": "a user's message is pending; then repeat this call"}
 Json = dict[str, Any]
@@ -282,8 +279,7 @@ def confirm(
     test |= {"found": verdict.found, "confirmed": is_gain}
     details = {}
     if context.format.has_holdouts:
-        seen_data = NO_HOLDOUT if context.format.states_only_known else SAME_DATA
-        test["data"] = UNSEEN_DATA if "holdout" in plan else seen_data
+        test["data"] = UNSEEN_DATA if "holdout" in plan else NO_HOLDOUT
         if not history.passes_seed(plan):
             test["data"] = test["data"].replace("fresh seeds", "repeated runs")
         test["holdout_uses"] = _count_holdout_uses(context)
@@ -723,11 +719,10 @@ def _check_seeds_matter(context: Context, goal: Json, pair: Sequence[Arm]) -> bo
         pair = [arm for arm in pair if analysis.ignores_seed(table[arm.name])]
         if not pair:
             return True
-    rows = ", or write `rows`" if context.format.has_holdouts else ""
     raise ToolError(
         f"{pair[0].name} has the same {goal['metric']} with {SEED_CHECKS[-1]} seeds, "
         "so a test would count one draw many times; make the program use its seed"
-        f"{rows}. No alpha was spent"
+        ", or write `rows`. No alpha was spent"
     )
 
 

@@ -1,8 +1,4 @@
-"""Tools for workspace files and notes, and the transfer of results between studies.
-
-Tool docstrings, errors and the notes' Markdown are hashed for replay; do not reword
-them (see `manager.agents`).
-"""
+"""Tools for workspace files and notes, and the transfer of results between studies."""
 
 import dataclasses
 import hashlib

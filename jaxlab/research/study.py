@@ -174,11 +174,11 @@ def replay(
 
     It reuses the recorded model responses and run results. User messages are
     delivered again at the same points.
-    `order` returns the responses in sequence, even if the requests differ. The other
+    `order` returns the responses in sequence, even if the results differ. The other
     arguments and errors are those of `run`.
 
     Raises:
-        ReplayMiss: the journal has no response for a request.
+        ReplayMiss: a turn, a result or a fact differs from the recorded one.
     """
     study = fold_events(read_journal(normalize_path(recorded) / "journal.jsonl"))
     _require_agents(study.options, recorded)

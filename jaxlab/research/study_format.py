@@ -1,8 +1,8 @@
 """The capabilities of each version of a study.
 
-A study keeps the version that it began with, because a replay hashes every request and
-`verify` rebuilds the paper byte for byte. A change of either needs a capability here.
-No other module compares versions.
+A study keeps the version that it began with, so that the same calls make the same runs
+and tests when it is resumed or replayed. Only a change of what a call does or accepts
+needs a capability here. Wording never does. No other module compares versions.
 """
 
 import dataclasses
@@ -31,21 +31,13 @@ class StudyFormat:
 
     version: int
 
-    # Agents and their prompts.
+    # Agents.
     manager_takes_over = _Since(2)
     """The manager does the work of a needed agent that was removed."""
-    describes_arguments = _Since(3)
-    """A tool's schema has the description of each argument."""
-    keeps_unread_results = _Since(3)
-    """Compaction spares the results that the model has not seen."""
-    replays_interventions = _Since(3)
-    """A replay repeats the user's messages, and results that depend on timing."""
     approves_each_plan = _Since(4)
     """An approval names one plan, and a message holds back the calls that follow."""
     has_agent_models = _Since(4)
     """An agent uses the model that its `AgentSpec` names."""
-    digests_tries = _Since(4)
-    """Compaction keeps each try's verdict, and frees enough room to last."""
 
     # Questions, code and literature.
     checks_question = _Since(2)
@@ -56,8 +48,6 @@ class StudyFormat:
     """More agents read code, by default that of the study's only program."""
     protects_scorer = _Since(3)
     """A patch may neither edit the scorer's files nor tamper with them."""
-    lists_citations = _Since(3)
-    """The tool `facts` returns the keys that a paper may cite."""
     writes_programs = _Since(4)
     """Agents can write a program and its scorer, and a patch can add a setting."""
     searches_online = _Since(4)
@@ -82,35 +72,16 @@ class StudyFormat:
     """An amendment of the seeds moves a plan's only analysis to the last of them."""
     flags_jumps = _Since(4)
     """A gain far outside the study's history is flagged."""
+    stops_after_crashes = _Since(4)
+    """The rules propose no lower learning rate for a pilot that crashed."""
 
-    # Papers.
-    has_markdown_paper = _Since(2)
-    """The paper is Markdown, with its own facts, number formats and footer."""
-    reports_pilots = _Since(2)
-    """A study without a test, or without a reviewer, still gets a paper."""
-    plots_sweeps = _Since(2)
-    """A sweep has a figure, and a single point is not drawn as a curve."""
+    # The contents that a paper may have.
+    rejects_single_points = _Since(2)
+    """A single point is not drawn as a curve."""
     separates_configs = _Since(3)
     """Arms of different configs are not plotted as one sweep."""
-    describes_tries = _Since(3)
-    """Claims and tables name a try's change, its data and its budget."""
-    has_revised_wording = _Since(3)
-    """Generated text has the field's terms; see `writeup.old_wording`."""
-    verifies_before_paper = _Since(3)
-    """Before there is a paper, `verify` checks the plans and runs alone."""
-    states_only_known = _Since(4)
-    """Curves use logged steps, and claims credit each change and assume no data."""
-    plots_grids = _Since(4)
-    """A sweep's figure may have a line for each value of a second setting."""
     rejects_typed_citations = _Since(4)
     """A citation that is not a stored entry's key fails the paper's check."""
-    withholds_rendering = _Since(4)
-    """No tool result depends on the bytes of a figure, a PDF or the ledger."""
-
-    @property
-    def is_latest(self) -> bool:
-        """Whether this is the format of new studies."""
-        return self == LATEST
 
 
 LATEST = StudyFormat(4)

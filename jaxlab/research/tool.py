@@ -117,8 +117,8 @@ def tool(
 
     The function takes a `Context` and JSON-typed arguments, and returns a JSON value or
     a `Result`. The message of a `ToolError` that it raises becomes the agent's result.
-    Its name, signature and docstring are sent to the model, so changing them breaks the
-    strict replay of recorded studies. An `Args:` section describes the arguments.
+    Its name, signature and docstring are sent to the model. An `Args:` section
+    describes the arguments.
 
     `kind` sets how a call that a crash interrupted is recovered; see `Tool.kind`.
     `name` defaults to the function's.

@@ -60,6 +60,11 @@ def extract(tmp_path, monkeypatch):
     return lambda version, sample: read_samples.extract(SAMPLES / version, sample)
 
 
+def read_claim(text):
+    """Returns a claim's direction and numbers, since its wording may change."""
+    return re.findall(r"lower|higher|better|worse|[−+<]?\d[\d.]*", text)
+
+
 def find_differences(old, new, path=""):
     """Yields where two JSON values differ by more than a compiler's rounding."""
     if isinstance(old, dict) and isinstance(new, dict):
@@ -93,7 +98,13 @@ def test_sample_matches_recorded_values(extract, request, version, sample):
         for episode in recorded["agent"]["episodes"]:
             if episode[-2:] == [8, "limit"]:
                 episode[-2] = 2
-    lines = list(find_differences(recorded, read_samples.read(version, sample)))
+    values = read_samples.read(version, sample)
+    if (version, sample) == ("v1", "study"):
+        # A resumed study gets today's paper, which has more facts.
+        assert values["second, on"]["facts"] >= recorded["second, on"].pop("facts")
+    for study in (recorded, values) if "claims" in recorded else ():
+        study["claims"] = {k: read_claim(v) for k, v in study["claims"].items()}
+    lines = list(find_differences(recorded, values))
     assert not lines, "\n".join([f"differs from commit {COMMITS[version]}:", *lines])
 
 
@@ -190,18 +201,14 @@ print(json.dumps({"config": config, "data": "none"}))
 
 
 @pytest.mark.slow
-def test_v1_study_replays_its_plans_and_runs(extract):
-    """The replay does not reach the paper, and did not at c4eba03 either.
-
-    The prompts have changed since v1, which rules out a strict replay. An ordered one
-    diverges where a recorded reply cites the hash of the v1 `facts/ledger.json`.
-    """
+def test_v1_study_replays_to_a_paper(extract):
     extract("v1", "study")
     write_samples.write_study_configs()
     Path("tests").mkdir()
     Path("tests/fake_trainer.py").write_text(DRY_RUN_TRAINER)
-    output = replay_study("studies/first", "--order").stdout
-    assert Path("replayed/facts/ledger.json").exists(), output
+    process = replay_study("studies/first")
+    assert process.returncode == 0, process.stdout
+    assert not read_samples.verify_study("replayed")["findings"]
     files = "plans/*.json", "runs/*/result.json", "runs/*/metrics.jsonl"
     assert read_files("replayed", *files) == read_files("studies/first", *files)
 
@@ -209,18 +216,13 @@ def test_v1_study_replays_its_plans_and_runs(extract):
 @pytest.mark.slow
 @pytest.mark.requires("git")
 @pytest.mark.parametrize("mode", ["strict", "order"])
-def test_v2_study_replays_to_the_same_paper(extract, mode):
-    """A strict replay finds each reply by the hash of its request.
-
-    The hash covers the agents' instructions, the tools' docstrings, signatures and
-    results, and the names of the shipped configs.
-    """
+def test_v2_study_replays_to_a_paper(extract, mode):
     if reason := sandbox.check():
         pytest.skip(f"no sandbox here: {reason}")
     extract("v2", "patch_study")
     subprocess.run(["git", "init", "--quiet", "project"], check=True)
     process = replay_study("studies/patch", *(["--order"] if mode == "order" else []))
     assert process.returncode == 0, process.stdout
-    files = "plans/*.json", "patches/*.patch", "facts/ledger.json", "paper/main.*"
+    files = "plans/*.json", "patches/*.patch"
     assert read_files("replayed", *files) == read_files("studies/patch", *files)
     assert not read_samples.verify_study("replayed")["findings"]

@@ -28,10 +28,9 @@ def test_study_replays_from_one_sentence_to_its_paper(tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", str(tmp_path))  # no run can start, and TeX is skipped
     replay = tmp_path / "replay"
     assert research.replay(STUDY, replay).code == 0
-    old, new = ([x["key"] for x in list_events(s, "request")] for s in (STUDY, replay))
-    assert new == old
-    source = (replay / "paper/main.typ").read_text()
-    assert source == (STUDY / "paper/main.typ").read_text() and "sweep-p3" in source
+    assert list_events(replay, "reply") == list_events(STUDY, "reply")
+    source = (replay / "paper/paper.json").read_text()
+    assert source == (STUDY / "paper/paper.json").read_text() and "sweep-p3" in source
     text = "".join(text_of(replay / "paper/paper.pdf").split())
     assert "Ledandwrittenbythelanguagemodelopenai:claude" in text
     assert "(openai:claude)wrotetheprogram" in text and "deniedbytheuser" in text

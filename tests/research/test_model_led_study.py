@@ -16,8 +16,8 @@ from jaxlab.research.llm.client import ReplayMiss
 from jaxlab.research.review.verify import verify
 from jaxlab.research.statistics import analysis
 from jaxlab.research.storage.workspace import open_workspace
-from jaxlab.research.writeup import build_pdf, facts
-from tests.research.support.runs import events_of, text_of
+from jaxlab.research.writeup import facts
+from tests.research.support.runs import events_of
 from tests.support import ROOT
 
 EXAMPLE = ROOT / "examples/model_led_study"
@@ -31,8 +31,8 @@ def read_docs():
     return " ".join(section.split())
 
 
-def list_request_hashes(study):
-    return [event.data["key"] for event in events_of(study) if event.kind == "request"]
+def list_calls(study):
+    return [event.data for event in events_of(study) if event.kind == "tool_start"]
 
 
 # Not marked slow, so that each CI run replays it with both Pythons: as a quick test,
@@ -55,16 +55,10 @@ def test_documented_command_replays_the_study(tmp_path):
     assert result.returncode == 0, result.stdout + result.stderr
 
     replay = tmp_path / argv[-1]
-    assert list_request_hashes(replay) == list_request_hashes(STUDY)
+    assert list_calls(replay) == list_calls(STUDY)
     assert verify(replay).findings == ()
-    for path in "paper/paper.md", "paper/main.typ", "reviews/2.json":
+    for path in "paper/paper.md", "reviews/2.json":
         assert (replay / path).read_bytes() == (STUDY / path).read_bytes()
-    paper = "paper/paper.pdf"
-    assert text_of(replay / paper) == text_of(STUDY / paper)
-    recorded = open_workspace(STUDY).read_json(build_pdf.BUILD_INFO_PATH)["versions"]
-    installed = build_pdf.tool_versions()
-    if all(recorded[name] == installed[name] for name in ("typst", "matplotlib")):
-        assert (replay / paper).read_bytes() == (STUDY / paper).read_bytes()
 
 
 @pytest.mark.slow

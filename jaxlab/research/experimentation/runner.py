@@ -582,7 +582,7 @@ def run_status(context: Context, plan: int | None = None) -> dict[str, Any]:
                 live[run] = {"arm": arm, "seed": body["seeds"][i]} | (rows or [{}])[-1]
         summary = analysis.summarize(context.workspace, body)
         by_plan[str(n)] = summary | {"running": live}
-        if context.format.approves_each_plan and n in find_denials(context.events()):
+        if n in find_denials(context.events()):
             by_plan[str(n)]["denied"] = "its counts include runs of other plans"
     return {"plans": by_plan}
 

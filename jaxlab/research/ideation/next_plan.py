@@ -173,7 +173,7 @@ def _propose_main(
         crashes = [
             f"{k} {v}" for k, v in failures.items() if not v.startswith("diverged")
         ]
-        if crashes and context.format.states_only_known:  # no lower rate helps these
+        if crashes and context.format.stops_after_crashes:  # no lower rate helps these
             why = f"too few runs ended well to compare anything; {crashes[0]}"
             return {"next": "none", "why": why}
         return _propose_lower_lr(context, experiment, n, pilot)

@@ -25,7 +25,6 @@ from jaxlab.research.tool import Context, tool
 from jaxlab.research.types import Arm, NeedsHuman, ToolError, to_jsonable
 from jaxlab.system.flatten import flatten_config
 
-# Shown to the model, so hashed for strict replay.
 FORMS = """\
     does A match|beat|improve on|differ from B?      compare A and B [and C]
     sweep FIELD over 1e-4, 3e-4, 1e-3 of A            ablate FIELD=VALUE, ... of A

@@ -124,7 +124,6 @@ def normalize_entry(
     rows = [f"  {name} = {{{fields[name]}}},\n" for name in FIELDS if name in fields]
     title = re.sub(r"[{}]", "", fields["title"])
     note = raw.get("abstract") or raw.get("annote") or raw.get("annotation")
-    # This placeholder reaches models and is hashed for replay.
     note = note or "Of this work the library has the entry alone, and not the text."
     bibtex = f"@{kind}{{{key},\n{''.join(rows)}}}\n"
     paper = _linked_pdf(raw.get("file", ""), base_dir)

@@ -5,8 +5,6 @@ source, the text itself or reading notes, is stored as `library/KEY.pdf` (or .tx
 .html). Entries are copied from the user's library or from the bundled `jaxlab.bib`,
 which has annotated entries for the implemented methods and for `related_work`. With
 the user's consent, `search` adds entries from the network.
-
-`jaxlab.bib` and the tool's docstring are hashed for replay; see `manager.agents`.
 """
 
 import os

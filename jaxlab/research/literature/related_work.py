@@ -2,9 +2,6 @@
 
 The draft templates use them, for rule-based papers and as a starting point for LLMs.
 They contain no numbers or measurable claims, and cite only bundled entries.
-
-The sentences appear in tool results, which are hashed for replay; do not reword them
-(see `manager.agents`).
 """
 
 from collections.abc import Iterable

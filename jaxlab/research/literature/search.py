@@ -157,6 +157,6 @@ def _make_citable(context: Context, findings: Findings) -> Result:
         if hit["citations"] is not None:
             entries[key]["citations"] = hit["citations"]
     value: dict[str, object] = {"entries": entries}
-    if findings["failures"] and context.format.searches_online:
+    if findings["failures"]:
         value["warnings"] = findings["failures"]
     return Result(value, tuple(refs))

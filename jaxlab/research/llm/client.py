@@ -86,7 +86,7 @@ class AccessDenied(ModelFailure):
 
 
 class ReplayMiss(UserError):
-    """The recording has no response for a request."""
+    """A replay has departed from its recording."""
 
     exit_code = 4
 
@@ -116,8 +116,8 @@ class ModelOptions:
     price: tuple[float, float] | None = None
     """USD per million input and output tokens; None: pydantic-ai's price table"""
     replay: Literal["strict", "order"] = "strict"
-    """strict: match recorded responses by request hash; order: return them in sequence,
-    whatever the request"""
+    """strict: stop where a call's status, numbers or verdicts differ from the recorded
+    ones; order: return the recorded responses in sequence, whatever the results"""
     images: Literal["auto", "no"] = "auto"
     """auto: send pages and figures as images unless the server rejects them; no: send
     text only"""
@@ -502,21 +502,19 @@ class ReplayBackend(Backend):
 
     def __init__(self, options: ModelOptions, events: Sequence[Event]) -> None:
         super().__init__(options, None)
-        self._recorded: list[tuple[str, dict[str, Any]]] = []
-        self._windows: dict[str, list[int] | None] = {}
-        request_hash = ""
+        self._recorded: list[tuple[list[int] | None, dict[str, Any]]] = []
+        window = None
         for event in events:
             if event.kind == "request":
-                request_hash = event.data["key"]
-                self._windows[request_hash] = event.data.get("window")
+                window = event.data.get("window")
             elif event.kind == "reply":
-                self._recorded.append((request_hash, event.data))
+                self._recorded.append((window, event.data))
         endings = [event.data["why"] for event in events if event.kind == "finish"]
         self._reached_cap = bool(endings) and endings[-1].startswith("usd: with")
 
     def fit_model(self) -> None:
         """Takes the limits that the user has not set from the next recorded request."""
-        if self._recorded and (recorded := self._windows[self._recorded[0][0]]):
+        if self._recorded and (recorded := self._recorded[0][0]):
             window = self.options.window or recorded[0]
             output = self.options.max_new_tokens or recorded[1]
             self.limits = token_limits.TokenLimits(window, output, output)
@@ -528,20 +526,10 @@ class ReplayBackend(Backend):
         return math.inf if self._reached_cap and not self._recorded else 0.0
 
     def request_turn(self, messages, tools, key, poll, max_tokens=None) -> Turn:
-        """Returns the turn recorded for `key`, or the next one in `order` mode."""
+        """Returns the next recorded turn; `manager.divergence` checks that it fits."""
         if not self._recorded:
             raise ReplayMiss("no recorded responses are left")
-        index = 0
-        if self.options.replay == "strict":
-            keys = [k for k, _ in self._recorded]
-            if key not in keys:
-                raise ReplayMiss(
-                    f"no recorded response for request {key[:12]}: the version, "
-                    "question or data differ; pass --order to replay the responses in "
-                    "sequence"
-                )
-            index = keys.index(key)
-        _, data = self._recorded.pop(index)
+        _, data = self._recorded.pop(0)
         self.fit_model()
         usage = data["usage"]
         return Turn(data["message"], usage["input"], usage["output"], usage["usd"])
@@ -689,7 +677,7 @@ def dump_response(response: "ModelResponse") -> dict[str, Any]:
 def request_key(
     messages: Sequence["ModelMessage"], tools: Sequence["ToolDefinition"]
 ) -> str:
-    """Returns the SHA-256 replay key of a request, ignoring timestamps and IDs."""
+    """Returns the SHA-256 of a request, ignoring timestamps and IDs."""
     contents = [
         {
             "kind": message.kind,

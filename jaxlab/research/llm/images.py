@@ -2,8 +2,6 @@
 
 The journal refers to an image by the hash of a base64 blob. A text-only model receives
 a note instead. Images use many tokens, so compaction drops them first.
-
-The tool's docstring and errors are hashed for replay; see `manager.agents`.
 """
 
 import base64

@@ -3,12 +3,6 @@
 The manager sees the other agents' purposes and delegates to them in any order. Agents
 communicate only with the manager, and pass files by reference. The modules that define
 the tools are listed in `registry.TOOL_MODULES`.
-
-A strict replay looks up each response by a hash of its request
-(`llm.client.request_key`), which covers these prompts, the names, signatures and
-docstrings of tools, and all tool results and `ToolError` messages. Rewording any of
-them therefore needs a new version in `study_format`. `llm.released_prompts` restores
-the prompts and tools of earlier versions; a changed result needs a capability.
 """
 
 from jaxlab.research.types import AgentSpec

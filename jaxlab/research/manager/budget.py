@@ -1,7 +1,6 @@
 """Budget checks and loop detection, as pure functions of a study's state.
 
-The driver enforces them, so a model cannot override them. The texts of `stuck_reason`
-and `next_reminder` are hashed for replay; see `manager.agents`.
+The driver enforces them, so a model cannot override them.
 """
 
 import dataclasses

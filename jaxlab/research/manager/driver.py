@@ -4,9 +4,6 @@ Each turn reads user messages, checks the budget, compacts the transcript, queri
 model and journals its response. Each call in the response is then checked against the
 agent's tools, journaled, run, and journaled again with its result. A study that is
 killed at any point can therefore resume from its journal.
-
-Tool docstrings, tool results and `ToolError` messages here are hashed for replay; do
-not reword them (see `manager.agents`).
 """
 
 import dataclasses
@@ -20,8 +17,9 @@ from jaxlab.research.experimentation import runner
 from jaxlab.research.llm import client, context, server_compat
 from jaxlab.research.manager import budget, interventions
 from jaxlab.research.manager.admission import Admission
+from jaxlab.research.manager.divergence import DivergenceCheck
 from jaxlab.research.manager.interventions import Inbox
-from jaxlab.research.manager.recording import Recording
+from jaxlab.research.manager.recording import Recording, rebind_refs
 from jaxlab.research.manager.turns import TurnRequest
 from jaxlab.research.storage.journal import Event, Journal, JournalError, canonical_json
 from jaxlab.research.storage.state import (
@@ -70,7 +68,7 @@ MAX_SUMMARY_CHARS = 1_200
 _DISK_CHECK_INTERVAL_S = 2
 """Measuring the workspace visits every file, so it is throttled within a turn."""
 
-# These bound the context that a failure takes up. Replays hash the truncated texts.
+# These bound the context that a failure takes up.
 _MAX_TRACEBACK_ENTRIES = 3
 _MAX_ERROR_CHARS = 1500
 _MAX_QUOTED_CHARS = 200
@@ -157,6 +155,9 @@ class Driver:
         self._disk_checked_at = 0.0
         self._disk_bytes = 0
         self._recording = Recording({})
+        self._is_replay = isinstance(backend, client.ReplayBackend)
+        is_strict = self._is_replay and backend.options.replay == "strict"
+        self._divergence = DivergenceCheck(backend.options) if is_strict else None
 
     def drive(
         self, question: str, options: dict[str, Any], manager: str = "manager"
@@ -186,6 +187,8 @@ class Driver:
                 while interventions.has_unread_text(self.ws):
                     self._inbox.process_messages()
                     self._run_session(root)
+            if self._divergence:
+                self._divergence.check_facts(self.ws)
             return self._end_study(0, "done", root.summary)
         except BudgetSpent as stop:
             self._terminate_runs()
@@ -202,7 +205,7 @@ class Driver:
 
     def _describe_models(self) -> dict[str, object]:
         """Returns the agents' models, and the variables that runs must not receive."""
-        if isinstance(self.backend, client.ReplayBackend):
+        if self._is_replay:
             return {}
         models = {agent: backend.options for agent, backend in self._backends.items()}
         return {
@@ -250,6 +253,8 @@ class Driver:
             )
             self._terminate_runs()
         else:
+            if self._divergence:
+                self._divergence.check_turn(self.study.question, session)
             self._record_reply(session, spec, turn)
 
     def _record_reply(
@@ -389,7 +394,9 @@ class Driver:
     ) -> None:
         for line in interventions.result_log_lines(value):
             self._log(line)
-        value = self._recording.restore_digits(call.id, to_jsonable(value))
+        value = to_jsonable(value)
+        if self._divergence and call.id not in self._recording.outcomes:
+            self._divergence.check_outcome(call, status, value)
         text = canonical_json(value)
         if len(text) > context.MAX_INLINE_CHARS:
             sha = self.ws.put_blob(text).sha256
@@ -397,8 +404,8 @@ class Driver:
         ids = {"session": session.id, "call": call.id, "tool": call.tool}
         data = {"status": status, "result": value, "refs": [r.json() for r in refs]}
         if recorded := self._recording.outcomes.get(call.id):
-            data = recorded
             self._recording.copy_blobs(recorded, self.ws)
+            data = recorded | {"refs": rebind_refs(recorded["refs"], self.ws)}
         self._append(spec.name, "tool_end", **ids | data)
 
     def _delegate(
@@ -431,7 +438,7 @@ class Driver:
         """Implements `finish`; the manager's succeeds only if the gates pass."""
         checked_refs = self._parse_refs(refs)
         failed = self._failed_gates() if session.call is None else []
-        if failed:
+        if failed or call.id in self._recording.outcomes:
             findings = {
                 r.gate: list(r.findings)[:_MAX_FINDINGS_PER_GATE] for r in failed
             }
@@ -457,9 +464,6 @@ class Driver:
     def _check_stuck(self, session: Session, spec: AgentSpec) -> None:
         """Ends a session that makes no progress; for the manager, ends the study."""
         why = budget.stuck_reason(session, self.study.last_progress)
-        if why and not self.study.format.has_revised_wording:
-            # Studies of earlier formats replay only with the flag's name that they saw.
-            why = why.replace("--max-new-tokens", "--answer")
         out_of_turns = session.turns - session.reopened_at >= spec.max_turns
         if why is None and not out_of_turns:
             limit = session.max_tokens or self._backends[spec.name].limits.output
@@ -553,7 +557,7 @@ class Driver:
 
     def _parse_refs(self, rows: Refs) -> tuple[Ref, ...]:
         refs = []
-        for row in rows:
+        for row in rebind_refs(rows, self.ws) if self._is_replay else rows:
             try:
                 ref = Ref(**{"kind": "file", **row})
                 if ref.kind not in get_args(RefKind) or not isinstance(ref.id, str):

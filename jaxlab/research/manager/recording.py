@@ -1,13 +1,11 @@
 """The inputs that a replay takes from a recorded study, besides responses and runs.
 
 These are the user's interventions, and the tool results that depend on timing or on
-files which a replay lacks. All other results are computed again; where they differ only
-by rounding errors, the model receives the recorded digits.
+files which a replay lacks. All other results are computed again; see `divergence`.
 """
 
 import collections
 import json
-import math
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypeGuard
@@ -19,7 +17,6 @@ from jaxlab.research.llm.context import Compaction
 from jaxlab.research.storage.journal import Event, read_journal
 from jaxlab.research.storage.state import Study
 from jaxlab.research.storage.workspace import Workspace
-from jaxlab.research.study_format import read_format
 from jaxlab.research.types import PLAN_TOOLS, StoppedByUser
 
 _STEPS = ("agent_start", "agent_end", "reply", "tool_end", "remark")
@@ -32,11 +29,15 @@ _QUESTION_PARSERS = ("read_question", "follow_up")
 
 
 class Recording:
-    """The study that `options` replay; empty without one, and before format 3."""
+    """The study that `options` replay; empty without one."""
 
     def __init__(self, options: Mapping[str, Any]) -> None:
         self.initial_options: dict[str, Any] = {}
         """The options that a resumption may have changed, as they were at first."""
+        self.turns: set[tuple[str, int]] = set()
+        """The session and turn of each request."""
+        self.spent_budget = ""
+        """The limit that ended the study, if one did."""
         self.windows: dict[tuple[str, int], list[int]] = {}
         """Context and output limits of each answered request, by session and turn."""
         self.max_tokens: dict[tuple[str, int], int] = {}
@@ -60,7 +61,7 @@ class Recording:
         self._starts: collections.Counter[str] = collections.Counter()
         self._results: dict[str, Any] = {}
         self._interventions: list[tuple[int, Event]] = []
-        if "recorded" in options and read_format(options).replays_interventions:
+        if "recorded" in options:
             self.workspace = Workspace(Path(options["recorded"]))
             self._load(read_journal(self.workspace.root / "journal.jsonl"))
 
@@ -82,8 +83,10 @@ class Recording:
                 self._interventions.append((position, event))
             elif event.kind == "request":
                 turn = data["session"], data["turn"]
-                self.windows[turn] = data["window"]
-                self.max_tokens[turn] = data.get("max_tokens", data["window"][1])
+                self.turns.add(turn)
+                if window := data.get("window"):  # earlier releases did not record it
+                    self.windows[turn] = window
+                    self.max_tokens[turn] = data.get("max_tokens", window[1])
             elif event.kind == "compact":
                 session = study.sessions[data["session"]]
                 compaction = Compaction(session.digest_end, session.offload)
@@ -100,6 +103,8 @@ class Recording:
             elif event.agent != "driver":
                 effects.setdefault(call, []).append(event)
         ending = events[-1].data if events[-1].kind == "finish" else {}
+        if ending.get("status") == "budget":
+            self.spent_budget = ending["why"]
         if ending.get("status") == "stopped" and study.format.approves_each_plan:
             self._stop = position, ending["why"]
             if call and call not in self.settled:
@@ -116,7 +121,7 @@ class Recording:
         self.settled.add(call)
         if call not in study.started and (tool != "finish" or status == "held"):
             self.unstarted.add(call)
-        elif tool in ("delegate", "finish"):
+        elif tool in ("delegate", "finish") and status == "ok":
             return
         self._results[call] = data["result"]
         if status != "ok" and study.started.get(call) == end.i - 1:
@@ -137,15 +142,9 @@ class Recording:
             self.runs[call] = set(study.runs)
 
     def _is_cut_short(self, call: str, status: str) -> bool:
-        result = self._read_result(call)
+        result = read_result(self.workspace, self._results[call])
         is_waiting = isinstance(result, dict) and "waiting" in result
         return is_waiting or status in ("refused", "interrupted")
-
-    def _read_result(self, call: str) -> object:
-        result = self._results.get(call)
-        if _is_blob(result):
-            return json.loads(self.workspace.read_text(f"blobs/{result['blob']}"))
-        return result
 
     def copy_effects(
         self, effects: Sequence[Event], target: Workspace, append: Callable[..., Event]
@@ -172,14 +171,6 @@ class Recording:
             self.copy_effects(self._effects_before_stop, target, append)
             raise StoppedByUser(why)
 
-    def restore_digits(self, call: str, result: Any) -> Any:
-        """Returns the call's recorded result if `result` equals it up to rounding.
-
-        The last digits of a statistic depend on the CPU and on SciPy's version.
-        """
-        recorded = self._read_result(call)
-        return recorded if _is_close(result, recorded) else result
-
     def copy_blobs(self, outcome: Mapping[str, Any], target: Workspace) -> None:
         """Copies the long text or the image that a recorded outcome refers to."""
         result = outcome["result"]
@@ -197,16 +188,31 @@ class Recording:
         return pending[0][1] if pending and pending[0][0] <= position else None
 
 
+def read_result(workspace: Workspace, result: object) -> object:
+    """Returns a journaled tool result, from its blob if it is long."""
+    if _is_blob(result):
+        return json.loads(workspace.read_text(f"blobs/{result['blob']}"))
+    return result
+
+
+def rebind_refs(
+    refs: Sequence[dict[str, Any]], target: Workspace
+) -> list[dict[str, Any]]:
+    """Returns recorded references with the hashes of the replay's own files.
+
+    Generated files change with jaxlab's wording. Those that the replay lacks, such as
+    the blob of a reworded result, are omitted.
+    """
+    rebound = []
+    for ref in refs:
+        path = ref.get("id")
+        if ref.get("kind", "file") != "file" or not isinstance(path, str):
+            rebound.append(ref)
+        elif target.exists(path):
+            sha = {"sha256": target.ref(path).sha256} if ref.get("sha256") else {}
+            rebound.append(ref | sha)
+    return rebound
+
+
 def _is_blob(result: object) -> TypeGuard[dict[str, str]]:
     return isinstance(result, dict) and set(result) == {"blob", "head"}
-
-
-def _is_close(a: object, b: object) -> bool:
-    """Returns whether two JSON values are equal, except for floats' last digits."""
-    if isinstance(a, float) and isinstance(b, float):
-        return math.isclose(a, b, rel_tol=1e-9)
-    if isinstance(a, dict) and isinstance(b, dict):
-        return a.keys() == b.keys() and all(_is_close(a[k], b[k]) for k in a)
-    if isinstance(a, list) and isinstance(b, list):
-        return len(a) == len(b) and all(map(_is_close, a, b))
-    return type(a) is type(b) and a == b

@@ -12,7 +12,6 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from jaxlab.errors import ConfigError, UserError
-from jaxlab.research.llm import released_prompts
 from jaxlab.research.manager import agents
 from jaxlab.research.manager.rule_model import Rule
 from jaxlab.research.study_format import StudyFormat, read_format
@@ -95,9 +94,6 @@ def configure_registry(registry: Registry, options: Mapping[str, Any]) -> Regist
         registry, agents=dict(registry.agents), tools=dict(registry.tools)
     )
     study_format = read_format(options)
-    for builtin in agents.AGENTS:
-        if spec := registry.agents.get(builtin.name):
-            registry.agent(released_prompts.restore_agent(spec, builtin, study_format))
     if options.get("allow_code"):
         _allow_code(registry, study_format)
     consent = options.get("literature") or False
@@ -115,7 +111,7 @@ def configure_registry(registry: Registry, options: Mapping[str, Any]) -> Regist
             and is_needed
             and not _has_agent_for(registry, spec.name)
         ):
-            _assign_to_manager(registry, spec, study_format)
+            _assign_to_manager(registry, spec)
     return registry
 
 
@@ -141,14 +137,8 @@ def _allow_code(registry: Registry, study_format: StudyFormat) -> None:
         _grant(registry, ["ideation", "writer", "reviewer"], ["read_code"])
 
 
-def _assign_to_manager(
-    registry: Registry, spec: AgentSpec, study_format: StudyFormat
-) -> None:
+def _assign_to_manager(registry: Registry, spec: AgentSpec) -> None:
     text = "\n" + spec.instructions.removesuffix(agents.SHARED_INSTRUCTIONS)
-    if not study_format.is_latest:
-        spec = released_prompts.restore_agent(spec, spec, study_format)
-        prompts = released_prompts.load_prompts(study_format)
-        text = prompts["agents"][spec.name]["take_over"]
     _grant(registry, ["manager"], spec.tools)
     manager = registry.agents["manager"]
     text = f"{manager.instructions}\n{agents.TAKE_OVER.format(spec)}{text}"

@@ -73,7 +73,7 @@ class TurnRequest:
         backend = self.backend
         turn = self.session.id, self.session.turns
         names = (*self.agents[self.session.agent].tools, "finish")
-        tools = context.tool_definitions(names, self.tools, self.study.format)
+        tools = context.tool_definitions(names, self.tools)
         tokens = int(backend.limits.window * window_fraction)
         output = int(backend.limits.output * window_fraction)
         limits = [tokens, max(output, backend.limits.min_output)]
@@ -108,6 +108,11 @@ class TurnRequest:
         return self.study.chars_per_token or context.DEFAULT_CHARS_PER_TOKEN
 
     def _check_tokens(self, size: int) -> None:
+        # A request's size depends on its wording, so a replay follows the recording.
+        if (self.session.id, self.session.turns) in self.recording.turns:
+            return
+        if self.recording.spent_budget:
+            raise BudgetSpent(self.recording.spent_budget)
         usage = self.study.usage
         cap = self.budget.tokens
         ratio = self._chars_per_token()
@@ -148,7 +153,7 @@ class TurnRequest:
         can_delegate = "delegate" in spec.tools
         instructions = context.system_prompt(spec, others if can_delegate else ())
         instructions += context.study_prompt(study.options, study.question)
-        tries = fold_attempts(self.journal.events) if study.format.digests_tries else []
+        tries = fold_attempts(self.journal.events)
 
         def read_blob(sha: str) -> str:
             return self.ws.read_text(f"blobs/{sha}")
@@ -178,10 +183,7 @@ class TurnRequest:
         self, size: Callable[[context.Compaction], int], window: context.Window
     ) -> context.Compaction | None:
         session = self.session
-        if not self.study.format.digests_tries:
-            keep_unread = self.study.format.keeps_unread_results
-            return context.choose_compaction(session, size, window, keep_unread)
         turn = session.id, session.turns
-        if turn in self.recording.windows:  # a failed request may have caused it
+        if turn in self.recording.turns:
             return self.recording.compactions.get(turn)
         return context.choose_lasting_compaction(session, size, window)

@@ -1,7 +1,4 @@
-"""The verbs as tools of the built-in agents; see `jaxlab.research.verbs`.
-
-Docstrings, results and errors are hashed for replay; see `manager.agents`.
-"""
+"""The verbs as tools of the built-in agents; see `jaxlab.research.verbs`."""
 
 from typing import Any
 
@@ -49,10 +46,7 @@ def paper(context: Context, markdown: str) -> dict[str, Any]:
 @tool("pure")
 def verify(context: Context) -> dict[str, Any]:
     """Recomputes every result in the paper from the runs, and lists any mismatch."""
-    report = verify_workspace(context.workspace.root).json()
-    if context.format.withholds_rendering:
-        del report["numbers"]  # their count depends on where lines and pages break
-    return report
+    return verify_workspace(context.workspace.root).json()
 
 
 TOOLS = (*improvement.TOOLS, retraction.retract, facts, paper, verify)

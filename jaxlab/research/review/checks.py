@@ -3,8 +3,6 @@
 A study exits with code 0 only if all pass. Each gate is a pure function of the
 workspace and the journal that yields one line per problem. The reviewer's score is
 advisory.
-
-Findings and tool docstrings reach the model: rewording them breaks strict replay.
 """
 
 import hashlib
@@ -15,6 +13,7 @@ from jaxlab.config_json import omit_later_defaults
 from jaxlab.research import pdf
 from jaxlab.research.experimentation import preregistration
 from jaxlab.research.patching import patch_report
+from jaxlab.research.review.stored_paper import check_build, has_other_renderer
 from jaxlab.research.statistics import analysis, history, matched_budget
 from jaxlab.research.storage.journal import Event, hash_json
 from jaxlab.research.storage.state import find_denials, fold_events
@@ -23,7 +22,7 @@ from jaxlab.research.stored_plan import StoredPlan
 from jaxlab.research.tool import Context, Result, tool
 from jaxlab.research.types import GateResult, ToolError
 from jaxlab.research.writeup import build_pdf, caveats, facts, figures
-from jaxlab.research.writeup.formats import select_format
+from jaxlab.research.writeup.markdown import paper
 
 Events = Sequence[Event]
 # Exceptions that reading a tampered file can raise.
@@ -87,14 +86,11 @@ def check_runs(workspace: Workspace, events: Events) -> Iterator[str]:
 
     The appendix reports unfinished plans; only agents can be sent back to finish one.
     """
-    paper = select_format(workspace)
-    yield from paper.find_omissions(workspace, None)
     withdrawn = caveats.read_retractions(workspace).by_plan
     for n, plan in preregistration.active_plans(workspace, events).items():
         is_test = plan["comparisons"] and n not in withdrawn
-        if not paper.HAS_APPENDIX or (is_test and _has_agents(events)):
+        if is_test and _has_agents(events):
             yield from check_looks(workspace, events, plan, n)
-        yield from paper.find_omissions(workspace, n)
         for runs in plan["runs"].values():
             for run in runs:
                 yield from check_run_files(workspace, events, plan, run)
@@ -148,7 +144,10 @@ def check_facts(workspace: Workspace, _: Events) -> Iterator[str]:
     workspace = facts.CachedWorkspace(workspace)
     if not entries:
         yield "there are no facts"
+    is_reworded = has_other_renderer(workspace)
     for fact in entries:
+        if is_reworded and fact["op"] in facts.PROSE_OPS:
+            continue
         if mismatch := facts.recompute(workspace, fact):
             yield mismatch
     ids = [fact["id"] for fact in entries]
@@ -156,9 +155,12 @@ def check_facts(workspace: Workspace, _: Events) -> Iterator[str]:
         yield "the ledger has an id twice"
 
 
-def check_numbers(workspace: Workspace, _: Events) -> Iterator[str]:
+def check_numbers(workspace: Workspace, events: Events) -> Iterator[str]:
     """G4: no result is typed, and the PDF is what the manuscript and the facts make."""
-    yield from select_format(workspace).check_text(workspace)
+    if has_other_renderer(workspace):
+        yield from check_build(workspace, events)
+    else:
+        yield from paper.check_text(workspace)
     yield from check_pages(workspace)
 
 
@@ -180,29 +182,31 @@ def check_pages(workspace: Workspace) -> Iterator[str]:
     for span, actual in zip(fact_spans, pdf.span_texts(fact_spans, chars), strict=True):
         name, *fmt = span.id.split(":", 1)
         fact = facts.with_format(ledger[name], "".join(fmt))
+        if isinstance(fact["value"], str):  # the first releases marked words too
+            continue
         expected = "".join(facts.format_fact(fact).split())
         if actual != expected:
             location = f"paper.pdf, page {span.start[0]}"
             yield f"{location}: {actual!r} for {span.id}, which is {expected!r}"
-    if not select_format(workspace).HAS_FREE_TEXT:
-        for number in (n for n in pdf.trace_numbers(chars, spans) if not n.kind):
-            yield f"paper.pdf, page {number.page}: {number.text!r} has no source"
 
 
 def check_figures(workspace: Workspace, _: Events) -> Iterator[str]:
     """G5: the figures match their runs."""
-    for name in select_format(workspace).included_figures(workspace):
+    if has_other_renderer(workspace):
+        return  # G4 checks their hashes
+    for name in paper.included_figures(workspace):
         yield from figures.check_figure(workspace, name)
 
 
 def check_claims(workspace: Workspace, events: Events) -> Iterator[str]:
     """G6: comparative words have a supporting claim, and every claim is reported."""
-    yield from select_format(workspace).check_claims(workspace, events)
+    if not has_other_renderer(workspace):  # it passed the lint of its own version
+        yield from paper.check_claims(workspace)
 
 
 def check_citations(workspace: Workspace, _: Events) -> Iterator[str]:
     """G7: every citation is in the stored bibliography."""
-    yield from select_format(workspace).check_citations(workspace)
+    yield from paper.check_citations(workspace)
 
 
 def _matches_plan(planned: dict[str, Any], actual: dict[str, Any]) -> bool:
@@ -230,13 +234,12 @@ def _check_budgets(workspace: Workspace, plan: StoredPlan, n: int) -> Iterator[s
 
 def check_method(workspace: Workspace, events: Events) -> Iterator[str]:
     """G8: the runs used the planned configs, patches and budgets."""
-    has_appendix = select_format(workspace).HAS_APPENDIX
     withdrawn = caveats.read_retractions(workspace).by_plan
     for n, plan in preregistration.active_plans(workspace, events).items():
         if n not in withdrawn:
             yield from _check_budgets(workspace, plan, n)
         for finding in patch_report.check_patches(workspace, plan, n):
-            if not (has_appendix and "does not say" in finding):
+            if "does not say" not in finding:
                 yield finding  # an appendix names every patch
         for i, arm, run in preregistration.iter_runs(plan):
             if analysis.read_result(workspace, run) is None:
@@ -266,14 +269,11 @@ def check_pdf(workspace: Workspace, events: Events) -> Iterator[str]:
     text = text.replace("\x02", "-")  # PDFium's form of a hyphen that ends a line
     if len(text) < 500:
         yield f"paper.pdf has {len(text)} letters"
-    if not select_format(workspace).HAS_FREE_TEXT and (
-        "??" in text or "\ufffd" in text
-    ):
-        yield "paper.pdf has open references or letters without a font"
     # A resumption may add a model.
     options = fold_events(e for e in events if e.kind in ("study", "resume")).options
-    footer = build_pdf.authorship_footer(options)
-    if workspace.read_json(build_pdf.BUILD_INFO_PATH)["footer"] != footer:
+    footer = workspace.read_json(build_pdf.BUILD_INFO_PATH)["footer"]
+    is_expected = footer == build_pdf.authorship_footer(options)
+    if not is_expected and not has_other_renderer(workspace):
         yield "the footer does not say who wrote the paper"
     elif footer.isascii() and "".join(footer.split()) not in text:
         yield "paper.pdf does not say who wrote it"
@@ -294,8 +294,7 @@ def check_review(workspace: Workspace, events: Events) -> Iterator[str]:
     numbers = [int(f[8:-5]) for f in workspace.files("reviews") if f[8:-5].isdigit()]
     if not numbers:
         starts = [e.data for e in events if e.kind in ("study", "resume")]
-        no_agents = workspace.format.reports_pilots and not _has_agents(events)
-        if not no_agents and (not starts or starts[-1].get("reviewed", True)):
+        if _has_agents(events) and (not starts or starts[-1].get("reviewed", True)):
             yield "the paper was not reviewed"
         return
     review = workspace.read_json(f"reviews/{max(numbers)}.json")

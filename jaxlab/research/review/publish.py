@@ -7,7 +7,6 @@ from jaxlab.research.literature import ingest, library
 from jaxlab.research.review import verify
 from jaxlab.research.statistics import history
 from jaxlab.research.stored_plan import Plans
-from jaxlab.research.study_format import StudyFormat
 from jaxlab.research.tool import Context
 from jaxlab.research.types import Ref, ToolError
 from jaxlab.research.writeup import build_pdf, caveats, figures, manuscript
@@ -60,11 +59,7 @@ def collect_facts(
         name: ledgers.format_fact(fact)
         for name, fact in ledger.items()
         if not retractions.find_in_fact(fact)
-        if (
-            name.startswith(f"p{plan}.")
-            if plan
-            else _is_headline(fact, plans, workspace.format)
-        )
+        if (name.startswith(f"p{plan}.") if plan else _is_headline(fact, plans))
     }
     return {
         "facts": listed | named,
@@ -81,8 +76,6 @@ def collect_facts(
 def _list_citations(context: Context) -> dict[str, Any]:
     """Returns the citable titles by key, and how to get others."""
     is_external = context.options.get("led_by") == "verbs"
-    if not context.workspace.format.lists_citations and not is_external:
-        return {}
     # Agents search the user's library instead, so that they replay on other machines.
     user = library.user_entries() if is_external else {}
     stored = library.citable_entries(context.workspace)
@@ -94,9 +87,7 @@ def _list_citations(context: Context) -> dict[str, Any]:
     return {"citations": titles, "other_citations": hint}
 
 
-def _is_headline(
-    fact: Mapping[str, Any], plans: Plans, study_format: StudyFormat
-) -> bool:
+def _is_headline(fact: Mapping[str, Any], plans: Plans) -> bool:
     op = fact["op"]
     selector = fact["selector"]
     if op == "verdict":
@@ -105,7 +96,7 @@ def _is_headline(
     if op in ("mean", "sd", "difference", "relative"):
         return is_tested or (op == "mean" and "metric" not in selector)
     if op in ("arm", "measured", "data"):
-        return is_tested and study_format.describes_tries
+        return is_tested
     return op == "script"
 
 
@@ -156,11 +147,6 @@ def publish_paper(context: Context, markdown: str, bibtex: str = "") -> dict[str
 
 
 def _require_plans(context: Context) -> Plans:
-    if not context.workspace.format.has_markdown_paper:
-        raise ToolError(
-            "this study was started by an earlier release, whose papers are not in "
-            "Markdown; open a new one with this one as its past"
-        )
     if not (plans := history.load_plans(context.workspace)):
         raise ToolError("the study has no runs yet; try something first")
     return plans

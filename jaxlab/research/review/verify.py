@@ -2,7 +2,8 @@
 
 It trusts nothing that an agent or tool wrote. The journal's hashes detect modified
 files. The gates in `checks` recompute every fact, figure and page, so they also detect
-changes for which the journal was rewritten.
+changes for which the journal was rewritten. See `stored_paper` for the papers of other
+versions.
 """
 
 import dataclasses
@@ -12,7 +13,7 @@ from typing import Any
 
 from jaxlab.research import pdf
 from jaxlab.research.experimentation import preregistration
-from jaxlab.research.review import checks, old_scores
+from jaxlab.research.review import checks, old_scores, stored_paper
 from jaxlab.research.storage.journal import Event, JournalError, read_journal
 from jaxlab.research.storage.workspace import Workspace, open_workspace
 from jaxlab.research.types import GateResult
@@ -77,8 +78,8 @@ def verify(root: str | Path) -> Report:
         return Report(tuple(dict.fromkeys(findings)), runs=runs, warnings=warnings)
     results = checks.run_gates(workspace, events)
     findings += [f"{r.gate}: {finding}" for r in results for finding in r.findings]
-    if workspace.format.states_only_known:  # an outdated paper explains the others
-        findings.sort(key=lambda line: not line.endswith("write the paper again"))
+    # An outdated paper explains the others.
+    findings.sort(key=lambda line: not line.endswith("write the paper again"))
     return Report(
         tuple(dict.fromkeys(findings)),
         tuple(_traced_numbers(workspace, results)),
@@ -96,11 +97,8 @@ def _list_warnings(workspace: Workspace) -> tuple[str, ...]:
 
 
 def _precedes_paper(workspace: Workspace, events: Sequence[Event]) -> bool:
-    """Returns whether no paper was built; earlier agents replay the full report."""
-    if not events or (
-        not workspace.format.verifies_before_paper
-        and "led_by" not in events[0].data.get("options", {})
-    ):
+    """Returns whether no paper was built."""
+    if not events:
         return False
     is_finished = any(e.kind == "finish" and e.data.get("code") == 0 for e in events)
     outputs = "paper/paper.pdf", build_pdf.BUILD_INFO_PATH
@@ -108,23 +106,7 @@ def _precedes_paper(workspace: Workspace, events: Sequence[Event]) -> bool:
 
 
 def _check_file_hashes(workspace: Workspace, events: Sequence[Event]) -> Iterator[str]:
-    hashes: dict[str, str] = {}
-    before_report = hashes
-    for event in events:
-        if event.kind == "closing":
-            hashes = {**(before_report := hashes)}
-        elif event.kind == "resume":
-            hashes = before_report  # the partial report was reverted
-        for ref in event.data.get("refs", ()):
-            if (
-                isinstance(ref, dict)
-                and ref.get("kind") == "file"
-                and event.kind in ("tool_end", "closing", "fact", "paper", "rendered")
-                and event.data.get("tool") != "read"  # the file may change after a read
-                and ref.get("sha256")
-            ):
-                hashes[ref["id"]] = ref["sha256"]
-    for path, sha in hashes.items():
+    for path, sha in stored_paper.fold_hashes(events).items():
         if path.startswith(("notes/", "inbox/", "outbox/")):
             continue
         if not workspace.exists(path):

@@ -150,7 +150,7 @@ def count_groups(workspace: Workspace, plan: StoredPlan) -> int:
 def list_row_caveats(workspace: Workspace, plan: StoredPlan) -> list[str]:
     """Returns what the test of a plan's rows assumes, and why it could find nothing."""
     record = describe_rows(workspace, plan)
-    if "groups" not in record:  # replay hashes the results of earlier releases
+    if "groups" not in record:  # earlier releases did not record them
         return []
     caveats = []
     if not record["groups"]:
@@ -277,8 +277,6 @@ def summarize_briefly(workspace: Workspace, plan: StoredPlan) -> dict[str, Any]:
     stage = plan["stage"]
     over = full["over"]
     summary = {"stage": stage, "over": over, "runs": counts, "found": outcomes}
-    if plan.get("rules", 1) < 3:  # strict replay hashes the summary
-        return summary
     n_seeds = max(plan["looks"][: full["looks_taken"]], default=0)
     table = {arm: v[:n_seeds] for arm, v in metric_by_arm(workspace, plan).items()}
     summary["values"] = {arm: [*map(round_metric, v)] for arm, v in table.items()}

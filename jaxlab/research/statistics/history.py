@@ -1,8 +1,4 @@
-"""Reconstructs a study's history: amendments, dropped arms, unused runs and budgets.
-
-Facts take their values from here. `verify` recomputes them and compares them with the
-stored ledger, so the wording of the returned strings must not change.
-"""
+"""Reconstructs a study's history: amendments, dropped arms, unused runs and budgets."""
 
 import math
 import re

@@ -16,8 +16,6 @@ directory on a path is opened with O_NOFOLLOW, which prevents time-of-check race
     library/                 citable sources (see `literature.library`)
     .gitignore               makes git ignore the whole study
     before.json              hashes of the files that a partial report has overwritten
-
-`ToolError` messages are hashed for replay; do not reword them (see `manager.agents`).
 """
 
 import contextlib

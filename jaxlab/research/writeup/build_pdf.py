@@ -18,12 +18,10 @@ from jaxlab.research import pdf
 from jaxlab.research.experimentation import preregistration
 from jaxlab.research.literature import library
 from jaxlab.research.statistics import history
-from jaxlab.research.storage.journal import read_journal
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.stored_plan import Plans
-from jaxlab.research.study_format import StudyFormat, read_format
 from jaxlab.research.tool import Context, Result, tool
-from jaxlab.research.types import Ref, ToolError
+from jaxlab.research.types import ToolError
 from jaxlab.research.writeup import (
     caveats,
     descriptions,
@@ -32,42 +30,37 @@ from jaxlab.research.writeup import (
     rendered,
     templates,
 )
-from jaxlab.research.writeup.formats import select_format
 from jaxlab.research.writeup.manuscript import (
     BUILD_INFO_PATH,
     MANUSCRIPT_PATH,
     load_manuscript,
 )
-from jaxlab.research.writeup.old_wording import reword
+from jaxlab.research.writeup.markdown import paper
 from jaxlab.system.package import installed_versions
 
 RULE_BASED_FOOTER = (
     "Written by a rule-based driver, not by a person or a language model."
-)
-LLM_FOOTER = (
-    "Written by a language model's agents; every number is recomputed from its runs."
 )
 _NO_TEX = "no TeX here"
 
 
 def lint_manuscript(workspace: Workspace) -> list[str]:
     """Returns the manuscript's lint findings."""
-    return select_format(workspace).lint_manuscript(workspace)
+    return paper.lint_manuscript(workspace)
 
 
 def render_section(
     workspace: Workspace, section: str, plan: int, plans: Plans
 ) -> dict[str, Any]:
     """Returns a section from the templates; see `templates.render_section`."""
-    return select_format(workspace).render_section(workspace, section, plan, plans)
+    return templates.render_section(workspace, section, plan, plans)
 
 
 def render_sources(
     workspace: Workspace, footer: str, layout: int | None = None
 ) -> dict[str, str]:
-    """Returns the compilers' input files, by default in the stored paper's layout."""
-    build = {"footer": footer, "layout": layout}
-    return select_format(workspace).render_sources(workspace, build)
+    """Returns the compilers' input files; `layout` no longer has an effect."""
+    return paper.render_sources(workspace, {"footer": footer})
 
 
 def check_no_symlinks(workspace: Workspace) -> None:
@@ -116,7 +109,6 @@ def compile_latex(workspace: Workspace) -> tuple[bytes, list[str]]:
         shutil.copytree(workspace.root / "figures", Path(name) / "figures")
         env = {"PATH": os.environ.get("PATH", ""), "HOME": name}
         env |= {"openin_any": "r", "openout_any": "p"}
-        # The PDF's hash reaches the model, so a date in it would break strict replay.
         env["SOURCE_DATE_EPOCH"] = "0"
         tex = ["pdflatex", "-interaction=nonstopmode", "-halt-on-error"]
         tex += ["-no-shell-escape", "main.tex"]
@@ -161,14 +153,7 @@ def _name_models(models: list[str]) -> str:
 
 def authorship_footer(options: dict[str, Any]) -> str:
     """Returns the page footer that states who wrote the paper."""
-    rule_based = str(options.get("model", "rule")) == "rule"
-    if not read_format(options).has_markdown_paper:
-        return RULE_BASED_FOOTER if rule_based else LLM_FOOTER
-    footer = (
-        RULE_BASED_FOOTER if rule_based else "Written by a language model's agents."
-    )
-    if read_format(options).states_only_known:
-        footer = _credit_models(options)
+    footer = _credit_models(options)
     if options.get("author") or options.get("led_by") == "verbs":
         footer = f"Led and written by {options.get('author') or 'an external agent'}."
     footer += "" if options.get("reviewed", True) else " It was not reviewed."
@@ -192,11 +177,10 @@ def draft_section(
     if plan in withdrawn:
         raise ToolError(f"plan {plan} has a retracted try; describe another")
     plans = {n: body for n, body in plans.items() if n not in withdrawn}
-    if context.format.states_only_known:
-        denied = descriptions.find_denied_plans(context.events()) - {plan}
-        plans = {n: p for n, p in plans.items() if n not in denied}
+    denied = descriptions.find_denied_plans(context.events()) - {plan}
+    plans = {n: p for n, p in plans.items() if n not in denied}
     untested = plans and not any(p["comparisons"] for p in plans.values())
-    if plan is None and untested and context.workspace.format.reports_pilots:
+    if plan is None and untested:
         ran = [
             n for n in plans if history.finished_runs(context.workspace, {n: plans[n]})
         ]
@@ -242,7 +226,7 @@ def write_section(context: Context, title: str, blocks: list[dict[str, Any]]) ->
         if title in titles and blocks:
             document["sections"][titles.index(title)] = section
         elif blocks:
-            index = _insertion_index(titles, title, workspace.format)
+            index = _insertion_index(titles, title)
             document["sections"].insert(index, section)
         else:
             sections = document["sections"]
@@ -256,8 +240,8 @@ SECTION_ORDER = ("Introduction", "Related work", "Method", "Results", "Follow-up
 SECTION_ORDER += ("Discussion", "Limitations", "Runs")
 
 
-def _insertion_index(titles: list[str], title: str, study_format: StudyFormat) -> int:
-    order = [reword(name, study_format) for name in SECTION_ORDER]
+def _insertion_index(titles: list[str], title: str) -> int:
+    order = SECTION_ORDER
     later = order[order.index(title) + 1 :] if title in order else ()
     return next((i for i, t in enumerate(titles) if t in later), len(titles))
 
@@ -269,7 +253,6 @@ def compile_paper(context: Context) -> Result:
     `filled` in the result is the fraction of each page's height that is used.
     """
     workspace = context.workspace
-    paper = select_format(context.workspace)
     problems = paper.lint_manuscript(workspace)
     if problems:
         raise ToolError("\n".join(problems[:20]))
@@ -280,51 +263,25 @@ def compile_paper(context: Context) -> Result:
     pdf_bytes, spans = compile_typst(workspace)
     chars = pdf.read_chars(pdf_bytes)
     numbers = pdf.trace_numbers(chars, spans)
-    untraced = [n for n in numbers if not n.kind]
-    if untraced and not paper.HAS_FREE_TEXT:
-        raise ToolError(f"the number {untraced[0].text!r} of the PDF has no source")
-    pdf_ref = workspace.write_bytes("paper/paper.pdf", pdf_bytes)
-    refs.append(pdf_ref)
-    # Before format 4, all of `build` reaches the model. If a replay has built the
-    # recorded PDF, it reports the recorded machine's tools too.
-    recorded = _find_recorded_result(context, pdf_ref)
+    refs.append(workspace.write_bytes("paper/paper.pdf", pdf_bytes))
     build |= {
-        "versions": recorded.get("versions") or tool_versions(),
+        "renderer": rendered.hash_renderer(),
+        "versions": tool_versions(),
         "pages": max((c.page for c in chars), default=0),
         "numbers": len(numbers),
         "facts": sum(n.kind == "fact" for n in numbers),
     }
     refs.append(workspace.write_json(BUILD_INFO_PATH, build))
-    value = build | {"latex": _NO_TEX, "filled": pdf.page_fill(pdf_bytes)}
-    if shutil.which("pdflatex") and recorded.get("latex") != _NO_TEX:
+    value = {"pages": build["pages"], "warnings": build["warnings"]}
+    value |= {"latex": _NO_TEX, "filled": pdf.page_fill(pdf_bytes)}
+    if shutil.which("pdflatex"):
         value["latex"] = "compiled"
         try:
             body, _ = compile_latex(workspace)
             refs.append(workspace.write_bytes("paper/latex.pdf", body))
         except (ToolError, subprocess.TimeoutExpired) as error:
             value["latex"] = f"failed: {error}"
-    if context.format.withholds_rendering:
-        layout = rendered.Layout(
-            pages=value["pages"],
-            filled=value["filled"],
-            warnings=value["warnings"],
-            latex=value["latex"],
-        )
-        value = dict(rendered.record_layout(context, layout))
     return Result(value, rendered.withhold_hashes(context, refs))
-
-
-def _find_recorded_result(context: Context, pdf_ref: Ref) -> dict[str, Any]:
-    """In a replay, returns the recorded result of building this PDF; otherwise {}."""
-    if "recorded" not in context.options:
-        return {}
-    for event in read_journal(Path(context.options["recorded"], "journal.jsonl")):
-        if event.kind != "tool_end" or event.data["tool"] != "compile_paper":
-            continue
-        if any(ref["sha256"] == pdf_ref.sha256 for ref in event.data.get("refs", ())):
-            result = event.data.get("result")
-            return result if isinstance(result, dict) else {}
-    return {}
 
 
 def tool_versions() -> dict[str, str]:

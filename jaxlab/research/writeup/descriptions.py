@@ -1,4 +1,4 @@
-"""Describes tries, and the data and budgets of tests, for papers since format 3."""
+"""Describes tries, and the data and budgets of tests."""
 
 import re
 import textwrap
@@ -53,7 +53,7 @@ def describe_arms(
     for a in (a for a in compared if a.n):
         others = [lineages[b.n] for b in compared if b is not a] or [{0}]
         earlier = sorted(lineages[a.parent] - set.intersection(*others))
-        if workspace.format.states_only_known and not brief:
+        if not brief:
             changes = [f"{_quote_idea(tries[n])} (try {n})" for n in (*earlier, a.n)]
             labels[a.arm] = " plus ".join(changes)
             continue
@@ -72,9 +72,7 @@ def _quote_idea(attempt: Attempt) -> str:
 def describe_data(workspace: Workspace, plan: NumberedPlan) -> str:
     """Returns the seeds and data that a plan was evaluated on."""
     # A program may generate or split its data by the seed, or by an arm's settings.
-    data = "" if workspace.format.states_only_known else ", with the same data"
-    if plan.get("holdout"):
-        data = " and the holdout"
+    data = " and the holdout" if plan.get("holdout") else ""
     if plan["comparisons"] and not history.passes_seed(plan):
         return f"on repeated runs{data}"
     if plan.get("holdout"):
@@ -82,10 +80,7 @@ def describe_data(workspace: Workspace, plan: NumberedPlan) -> str:
     if not plan["comparisons"]:
         return "on the exploration seeds"
     earlier = [preregistration.read_plan(workspace, n) for n in range(1, plan["n"])]
-    if workspace.format.states_only_known:
-        earlier = [
-            other for other in earlier if _has_other_runs(workspace, other, plan)
-        ]
+    earlier = [other for other in earlier if _has_other_runs(workspace, other, plan)]
     seen = {seed for other in earlier for seed in other["seeds"]}
     if read_prior_knowledge(plan)["own"] or seen & set(plan["seeds"]):
         return f"on seeds shared with an earlier plan{data}"

@@ -1,8 +1,7 @@
 """Disclosures that every paper must make about how its study was conducted.
 
 They cover amendments, dropped arms, what was known when a plan was registered, earlier
-studies, and measured budgets. The appendix prints them; any rewording needs an entry in
-`old_wording.toml`.
+studies, and measured budgets. The appendix prints them.
 """
 
 from collections.abc import Iterator
@@ -10,9 +9,7 @@ from collections.abc import Iterator
 from jaxlab.research.statistics import history, matched_budget
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.stored_plan import Plans, read_prior_knowledge
-from jaxlab.research.study_format import StudyFormat
 from jaxlab.research.writeup.facts import fact_id
-from jaxlab.research.writeup.old_wording import reword
 
 
 def required_disclosures(workspace: Workspace) -> list[str]:
@@ -21,11 +18,10 @@ def required_disclosures(workspace: Workspace) -> list[str]:
     tracked = {n: plan for n, plan in plans.items() if "before" in plan}  # not v1 plans
     if not tracked:
         return []
-    items = [_run_count(plans), *_earlier_studies(tracked, workspace.format)]
-    if workspace.format.has_holdouts:
-        items += _holdout_uses(plans)
-        if count := len(list(workspace.root.glob("failed/*/result.json"))):
-            items.append(f"Failed runs that were retried, not counted above: {count}.")
+    items = [_run_count(plans), *_earlier_studies(tracked)]
+    items += _holdout_uses(plans)
+    if count := len(list(workspace.root.glob("failed/*/result.json"))):
+        items.append(f"Failed runs that were retried, not counted above: {count}.")
     items += _measured_budgets(workspace, plans)
     for n, plan in tracked.items():
         if plan["amends"] is not None:
@@ -33,20 +29,16 @@ def required_disclosures(workspace: Workspace) -> list[str]:
         elif plan["comparisons"] and history.amendment_of(plans, n) is None:
             items += _prior_knowledge(plans, n)
         items += _dropped_arms(workspace, plans, n)
-    return [reword(item, workspace.format) for item in items]
+    return items
 
 
 def _fact(n: int, op: str, **selector: object) -> str:
     return f"{{fact:{fact_id(n, op, **selector)}}}"
 
 
-def full_stop(text: str, study_format: StudyFormat) -> str:
-    """Returns the period that a user's sentence lacks, from format 3 on."""
-    return (
-        "."
-        if study_format.has_revised_wording and text.rstrip()[-1:] not in ".?!。"
-        else ""
-    )
+def full_stop(text: str) -> str:
+    """Returns the period that a user's sentence lacks."""
+    return "." if text.rstrip()[-1:] not in ".?!。" else ""
 
 
 def total_runs_sentence(plans: Plans) -> str:
@@ -82,12 +74,12 @@ def _holdout_uses(plans: Plans) -> Iterator[str]:
         )
 
 
-def _earlier_studies(plans: Plans, study_format: StudyFormat) -> Iterator[str]:
+def _earlier_studies(plans: Plans) -> Iterator[str]:
     n, first = next(iter(plans.items()))
     for i, study in enumerate(read_prior_knowledge(first)["studies"]):
         text = (
             f"An earlier study had asked: {_fact(n, 'study', i=i, part='question')}"
-            f"{full_stop(study['question'], study_format)} Of "
+            f"{full_stop(study['question'])} Of "
             f"its runs {_fact(n, 'study', i=i, part='runs')} are used here, which were "
             "known when the plans of this study were made."
         )
@@ -111,7 +103,7 @@ def _measured_budgets(workspace: Workspace, plans: Plans) -> Iterator[str]:
         if usages:
             unit = {"time": "seconds", "compute": "tokens"}.get(resource, resource)
             yield f"Measured {unit} per run, on average: {', '.join(usages)}."
-        elif workspace.format.measures_budgets:
+        else:
             yield f"The runs of plan {n} do not report their {resource}."
 
 
@@ -137,7 +129,7 @@ def _amendment(workspace: Workspace, plans: Plans, n: int, m: int) -> str:
         text += f"; {_fact(n, 'before', part='own')} of those runs are still its own"
     text += (
         f". The reason: {_fact(n, 'plan', field='why')}"
-        f"{full_stop(plans[n].get('why', ''), workspace.format)} What was changed: "
+        f"{full_stop(plans[n].get('why', ''))} What was changed: "
         f"{_fact(n, 'changed')}."
     )
     names = history.plan_verdicts(workspace, plans, m)

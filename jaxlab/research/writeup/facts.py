@@ -54,7 +54,6 @@ from jaxlab.research.patching import patch_report
 from jaxlab.research.statistics import analysis, attempts, history, hypothesis_tests
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.stored_plan import NumberedPlan, StoredPlan
-from jaxlab.research.study_format import LATEST, StudyFormat
 from jaxlab.research.tool import Context, Result, tool
 from jaxlab.research.types import Fact, Ref, ToolError
 from jaxlab.research.writeup import caveats, descriptions, rendered, scripts
@@ -69,6 +68,8 @@ PLAN_OPS += history.PLAN_OPS
 TESTED_OPS = ("mean", "value", "difference", "relative", "verdict")
 """Operations whose value for a plan's own metric is evidence that its tests judge."""
 RESULT_OPS = (*TESTED_OPS, "sd", "measured", "cost", "script")
+PROSE_OPS = "arm", "settings", "changed", "contrast", "design", "data", "budget", "jump"
+"""Operations whose value is jaxlab's wording, which another version may change."""
 _STANDARD_PLAN_FIELDS = (
     "stage",
     "metric",
@@ -119,7 +120,7 @@ def label_arm(
 ) -> str:
     """Returns what a paper calls an arm: its name, or a try's description."""
     _require_arm(plan, arm)
-    if not workspace.format.describes_tries or not arm.startswith("try"):
+    if not arm.startswith("try"):
         return arm
     if not isinstance(workspace, CachedWorkspace):
         workspace = CachedWorkspace(workspace)
@@ -130,11 +131,6 @@ def label_arm(
 def is_try(ledger: Ledger, plan: int, arm: str) -> bool:
     """Returns whether an arm's fact is a try's description."""
     return ledger.get(f"p{plan}.arm.{arm}", {}).get("value", arm) != arm
-
-
-def ledger_format(ledger: Ledger, plan: int) -> StudyFormat:
-    """Returns the oldest Markdown format that has a plan's facts."""
-    return StudyFormat(3 if f"p{plan}.data" in ledger else 2)
 
 
 def _question(_: Workspace, plan: StoredPlan) -> Value:
@@ -290,7 +286,7 @@ def _finite(values: np.ndarray, arm: str, single: bool = False) -> np.ndarray:
 
 def _mean(workspace: Workspace, plan: StoredPlan, arm: str, **of: str) -> Value:
     values = _arm_values(workspace, plan, arm, **of)
-    return float(_finite(values, arm, workspace.format.has_markdown_paper).mean())
+    return float(_finite(values, arm, single=True).mean())
 
 
 def _sd(workspace: Workspace, plan: StoredPlan, arm: str, **of: str) -> Value:
@@ -331,9 +327,7 @@ def tabulate_settings(plan: StoredPlan) -> dict[str, dict[str, Any]]:
     }
 
 
-def swept_values(
-    plan: StoredPlan, study_format: StudyFormat = LATEST
-) -> tuple[str, dict[str, float]] | None:
+def swept_values(plan: StoredPlan) -> tuple[str, dict[str, float]] | None:
     """Returns the one number in which three or more arms differ: field and values.
 
     An arm without that number, such as one without the patch that adds it, is omitted.
@@ -341,10 +335,11 @@ def swept_values(
     columns = tabulate_settings(plan)
     for field, column in columns.items():
         numbers = {a: float(v) for a, v in column.items() if isinstance(v, int | float)}
-        arms = numbers if study_format.states_only_known else column
-        varied = [f for f, c in columns.items() if len({str(c[a]) for a in arms}) > 1]
-        is_distinct = len(set(numbers.values())) == len(arms)
-        if varied == [field] and is_distinct and len(arms) >= MIN_SWEEP_ARMS:
+        varied = [
+            f for f, c in columns.items() if len({str(c[a]) for a in numbers}) > 1
+        ]
+        is_distinct = len(set(numbers.values())) == len(numbers)
+        if varied == [field] and is_distinct and len(numbers) >= MIN_SWEEP_ARMS:
             return field, numbers
     return None
 
@@ -368,7 +363,7 @@ def _design(workspace: Workspace, plan: StoredPlan) -> Value:
         return "unseeded"
     if len(plan["arms"]) == 1:
         return "single"
-    return "sweep" if swept_values(plan, workspace.format) else "contrast"
+    return "sweep" if swept_values(plan) else "contrast"
 
 
 def _contrast(workspace: Workspace, plan: StoredPlan, comparison: str) -> Value:
@@ -381,7 +376,7 @@ def _contrast(workspace: Workspace, plan: StoredPlan, comparison: str) -> Value:
     if [weights[arm] for arm in arms] == [1, -1]:
         return f"{log}{arms[0]} − {log}{arms[1]}"
 
-    sweep = swept_values(plan, workspace.format)
+    sweep = swept_values(plan)
     field, factors = sweep or ("the varied setting", plan["factors"])
     if log and _is_log_slope(weights, factors):
         return f"slope of log {plan['metric']} on log {field}"
@@ -509,22 +504,16 @@ _OPS: dict[str, tuple[Callable[..., Value], str]] = {
     "spread": (_spread, ".2g"),
     "verdict": (_verdict, "+.3g"),
     "cost": (_cost, ".3g"),
-}
-_MARKDOWN_OPS = _OPS | {
     "difference": (_difference, "+.3g"),
     "relative": (_relative, "+.1%"),
     "contrast": (_contrast, "s"),
     "design": (_design, "s"),
     "script": (_script, ".4g"),
-}
-_ALL_OPS = _MARKDOWN_OPS | {
     "data": (descriptions.describe_data, "s"),
     "budget": (descriptions.describe_budgets, "s"),
     "rows": (analysis.count_rows, "d"),
     "groups": (analysis.count_groups, "d"),
-}
-_JUMP_OPS: dict[str, tuple[Callable[..., Value], str]] = {
-    "jump": (caveats.describe_jumps, "s")
+    "jump": (caveats.describe_jumps, "s"),
 }
 
 
@@ -550,28 +539,19 @@ def compute(
     fmt: str | None = None,
 ) -> Fact:
     """Computes a fact; raises `ToolError` for a bad op or selector, or missing data."""
-    ops = _OPS
-    if workspace.format.has_markdown_paper:
-        ops = _ALL_OPS if workspace.format.describes_tries else _MARKDOWN_OPS
-    if op == "jump":  # a study of any format may get one, when the verbs continue it
-        ops = _JUMP_OPS
-    if op not in ops:
-        raise ToolError(f"no operation {op!r}; there are {', '.join(ops)}")
+    if op not in _OPS:
+        raise ToolError(f"no operation {op!r}; there are {', '.join(_OPS)}")
     selector = dict(sorted(selector.items()))  # as stored, which decides the id
     body: dict[str, Any] = preregistration.read_plan(workspace, plan) | {"n": plan}
     try:
-        value = ops[op][0](workspace, body, **selector)
+        value = _OPS[op][0](workspace, body, **selector)
     except TypeError as error:
         raise ToolError(f"{op}: {error}") from None
     if isinstance(value, float) and not math.isfinite(value):
         value = str(value)
-    if workspace.format.has_markdown_paper and isinstance(value, int | float):
+    if isinstance(value, int | float):
         fmt = fmt or _format_by_size(op, selector, value)
-        if (
-            workspace.format.measures_budgets
-            and op in ("measured", "setting")
-            and value >= 1e4
-        ):
+        if op in ("measured", "setting") and value >= 1e4:
             fmt = fmt or ".0f"  # a count of steps or tokens keeps all its digits
     fmt = fmt or _default_format(op, selector, value)
     if not FORMAT.fullmatch(fmt) or (isinstance(value, str) and fmt != "s"):
@@ -611,7 +591,7 @@ def _default_format(op: str, selector: dict[str, Any], value: Value) -> str:
         return ".0%"
     if op == "cost" and value >= 100:
         return ".0f"
-    return ".6g" if isinstance(value, int) else _ALL_OPS[op][1]
+    return ".6g" if isinstance(value, int) else _OPS[op][1]
 
 
 def plan_number(fact: Mapping[str, Any]) -> int:
@@ -714,8 +694,7 @@ def standard_specs(workspace: Workspace, plan: int) -> list[tuple[str, dict[str,
     for part in ("seconds", "cpu_seconds"):
         specs.append(("cost", {"part": part}))
     specs += history.fact_specs(workspace, plans, plan)
-    if workspace.format.has_markdown_paper:
-        specs += _later_specs(workspace, body)
+    specs += _result_specs(workspace, body)
     return specs
 
 
@@ -756,17 +735,16 @@ def _arm_specs(
         yield "setting", {"arm": arm, "field": field}
 
 
-def _later_specs(workspace: Workspace, plan: StoredPlan) -> Iterator[Spec]:
-    """Yields the default facts that plain-text papers lack."""
+def _result_specs(workspace: Workspace, plan: StoredPlan) -> Iterator[Spec]:
+    """Yields the default facts about a plan's design, data and further metrics."""
     yield "design", {}
     yield from [("jump", {})] if caveats.list_jumps(workspace, plan) else []
-    if workspace.format.describes_tries:
-        yield from (("data", {}), ("budget", {}))
-        yield from (("budget", {"comparison": c["name"]}) for c in plan["comparisons"])
-        yield from (("measured", {"arm": arm, "what": "steps"}) for arm in plan["runs"])
-        yield from [("rows", {})] if plan.get("rows") else []
-        yield from [("groups", {})] if analysis.count_groups(workspace, plan) else []
-        yield from [("plan", {"field": "holdout"})] if plan.get("holdout") else []
+    yield from (("data", {}), ("budget", {}))
+    yield from (("budget", {"comparison": c["name"]}) for c in plan["comparisons"])
+    yield from (("measured", {"arm": arm, "what": "steps"}) for arm in plan["runs"])
+    yield from [("rows", {})] if plan.get("rows") else []
+    yield from [("groups", {})] if analysis.count_groups(workspace, plan) else []
+    yield from [("plan", {"field": "holdout"})] if plan.get("holdout") else []
     metrics = [{}, *({"metric": name} for name in other_metrics(workspace, plan))]
     for arm, of in itertools.product(plan["runs"], metrics):
         yield "mean", {"arm": arm, **of}

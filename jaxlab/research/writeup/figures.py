@@ -71,7 +71,7 @@ def figure_data(workspace: Workspace, figure: str) -> Table:
     labels = {a: facts.label_arm(workspace, plan, a, brief=True) for a in plan["runs"]}
     for row in rows if match[1] != "sweep" else ():
         row[0] = "_vs_".join(labels.get(arm, arm) for arm in str(row[0]).split("_vs_"))
-    if workspace.format.withholds_rendering and match[1] in ("curves", "effects"):
+    if match[1] in ("curves", "effects"):
         rows = [[_round_statistic(cell) for cell in row] for row in rows]
     return tuple(header), tuple(map(tuple, rows))
 
@@ -89,23 +89,13 @@ def _progress(workspace: Workspace, tries: Sequence[attempts.Attempt]) -> Table:
             kept=a.kept and not a.retracted,
             confirmed=None if a.retracted else a.confirmed,
             incumbent=attempts.find_incumbent(tries[: a.n + 1]).n,
-            data_changed=a.n in changes,
+            setup_changed=a.n in changes,
             retracted=bool(a.retracted),
             flagged=bool(a.jump),
         )
         for a in tries
     ]
-    # Stored tables end with the last column that their study needs.
-    last = "incumbent" if workspace.format.describes_tries else "confirmed"
-    if any(row.retracted or row.flagged for row in rows):
-        last = "flagged"
-    elif changes:
-        last = "data_changed"
-    width = _Try._fields.index(last) + 1
-    header = ["attempt", *_Try._fields[1:]]
-    if workspace.format.tracks_environment:  # a library or a variable may be the cause
-        header[header.index("data_changed")] = "setup_changed"
-    return tuple(header[:width]), tuple(row[:width] for row in rows)
+    return ("attempt", *_Try._fields[1:]), tuple(map(tuple, rows))
 
 
 def _curves(workspace: Workspace, plan: StoredPlan, _: int) -> TableLists:
@@ -121,8 +111,7 @@ def _curves(workspace: Workspace, plan: StoredPlan, _: int) -> TableLists:
             if plan.get("holdout") and "program" not in plan["resolved"][arm]:
                 del records[-1:]  # the holdout's score follows the validation curve
             points = [(r.get(axis, i + 1), r[metric]) for i, r in enumerate(records)]
-            if workspace.format.states_only_known:
-                points = dict(points).items()  # a final score may repeat the last step
+            points = dict(points).items()  # a final score may repeat the last step
             for step, value in points:
                 if value is not None and math.isfinite(value):
                     by_step.setdefault(step, []).append(value)
@@ -130,36 +119,12 @@ def _curves(workspace: Workspace, plan: StoredPlan, _: int) -> TableLists:
             bounds = min(values), max(values)
             rows.append([arm, step, len(values), float(np.mean(values)), *bounds])
     if rows and len({row[0] for row in rows}) == len(rows):
-        if workspace.format.plots_sweeps:
+        if workspace.format.rejects_single_points:
             raise ToolError(f"each run logs {plan['metric']} once, which is no curve")
     return ["arm", axis, "runs", "mean", "lowest", "highest"], rows
 
 
 def select_axis(workspace: Workspace, plan: StoredPlan) -> str:
-    """Returns a curve's x-axis; a program's `step` may only number its records."""
-    if workspace.format.states_only_known:
-        return _find_shared_counter(workspace, plan)
-    runs = []
-    for arm, resolved in plan["resolved"].items():
-        if "program" in resolved:
-            runs += history.successful_runs(workspace, plan, arm)
-    if not workspace.format.measures_budgets or not runs:
-        return "step"
-    # The axis must be a counter in every run's budget and every record of the metric.
-    logged_names = []
-    for run in runs:
-        result = analysis.read_result(workspace, run) or {}
-        logged_names.append(set(result.get("budget", {})))
-        for row in analysis.read_metrics(workspace, run):
-            if plan["metric"] in row:
-                logged_names.append(set(row))
-    counters = set.intersection(*logged_names)
-    if "step" in counters:
-        return "step"
-    return min(counters, default="evaluation")
-
-
-def _find_shared_counter(workspace: Workspace, plan: StoredPlan) -> str:
     """Returns the counter that all runs logged with the metric, else "evaluation"."""
     counters = set()
     for arm, resolved in plan["resolved"].items():
@@ -169,7 +134,9 @@ def _find_shared_counter(workspace: Workspace, plan: StoredPlan) -> str:
         for run in plan["runs"][arm]:
             if analysis.final_metric(workspace, run, plan["metric"]) is not None:
                 result = analysis.read_result(workspace, run) or {}
-                counters.add(result.get("counter") or "evaluation")
+                # Earlier releases recorded only the counters' last values.
+                logged = "step" if "step" in result.get("budget", {}) else ""
+                counters.add(result.get("counter", logged) or "evaluation")
     return counters.pop() if len(counters) == 1 else "evaluation"
 
 
@@ -212,8 +179,8 @@ def _sweep(workspace: Workspace, plan: StoredPlan, n: int) -> TableLists:
         workspace.format.separates_configs
         and len({a["config"] for a in plan["arms"]}) > 1
     )
-    if is_mixed or (sweep := facts.swept_values(plan, workspace.format)) is None:
-        if workspace.format.plots_grids and not is_mixed:
+    if is_mixed or (sweep := facts.swept_values(plan)) is None:
+        if not is_mixed:
             if grid := _tabulate_grid(workspace, plan, n):
                 return grid
         raise ToolError(f"plan {n} does not sweep one number over three or more arms")
@@ -245,13 +212,10 @@ def to_csv(data: Table) -> str:
 
 
 @functools.lru_cache(64)  # every run of the gates redraws all figures
-def draw(
-    figure: str, data: Table, metric: str, form: str, symlog: bool = False
-) -> bytes:
+def draw(figure: str, data: Table, metric: str, form: str) -> bytes:
     """Renders `figure_data` at text width as svg, pdf or png; `metric` labels it.
 
-    The result is deterministic for a given matplotlib version. `symlog` allows a
-    logarithmic axis for a sweep that includes 0.
+    The result is deterministic for a given matplotlib version.
     """
     try:
         import matplotlib
@@ -279,15 +243,11 @@ def draw(
             _draw_values(axes, rows, names)
             axes.set(xlabel=metric)
         elif kind == "sweep":
-            _draw_sweep(axes, rows, symlog)
+            _draw_sweep(axes, rows)
             axes.set(xlabel=_drawable(data[0][0]), ylabel=metric)
         elif kind == "progress":
-            _draw_progress(
-                axes, rows, "setup" if "setup_changed" in data[0] else "data"
-            )
-            axes.set(
-                xlabel="try" if "incumbent" in data[0] else "attempt", ylabel=metric
-            )
+            _draw_progress(axes, rows)
+            axes.set(xlabel="try", ylabel=metric)
             fig.legend(frameon=False, loc="outside right upper")
         else:
             _draw_effects(axes, rows)
@@ -342,7 +302,7 @@ def _draw_means(axes: Any, rows: Sequence[Any], i: int, **style: object) -> None
     axes.plot(values, means, color=_color(i), **style)
 
 
-def _draw_sweep(axes: Any, rows: Sequence[Any], symlog: bool) -> None:
+def _draw_sweep(axes: Any, rows: Sequence[Any]) -> None:
     if references := [row for row in rows if isinstance(row[0], str)]:
         _draw_references(axes, references)
     rows = [row for row in rows if row not in references]
@@ -356,9 +316,7 @@ def _draw_sweep(axes: Any, rows: Sequence[Any], symlog: bool) -> None:
         _draw_means(axes, rows, 0)
     if values[0] > 0 and values[-1] >= 8 * values[0]:
         axes.set_xscale("log")
-    elif (
-        symlog and values[0] == 0 < values[-1] and values[-1] >= SYMLOG_SPAN * values[1]
-    ):
+    elif values[0] == 0 < values[-1] and values[-1] >= SYMLOG_SPAN * values[1]:
         axes.set_xscale("symlog", linthresh=values[1], linscale=0.5)
         axes.autoscale(axis="x")
     axes.minorticks_off()
@@ -374,21 +332,21 @@ class _Try(NamedTuple):
     kept: bool
     confirmed: bool | None
     incumbent: int | None = None
-    """The try that is the best so far; tables before format 3 lack this column."""
-    data_changed: bool = False
-    """Whether it is the first try on other data; most tables lack this column."""
+    """The try that is the best so far."""
+    setup_changed: bool = False
+    """Whether it is the first try with other data, libraries or variables."""
     retracted: bool = False
     flagged: bool = False
     """Whether its gain is far outside the study's history."""
 
 
-def _draw_progress(axes: Any, rows: Sequence[Any], changed: str = "data") -> None:
+def _draw_progress(axes: Any, rows: Sequence[Any]) -> None:
     tries = [_Try(*row) for row in rows]
     results = [t for t in tries if not t.retracted]
     scores = {t.number: t.score for t in results if t.score is not None}
     # Number 0 is the baseline, which is the first incumbent.
     kept = [t.number for t in tries if t.number in scores and (t.kept or t.number == 0)]
-    changes = [t.number for t in tries if t.data_changed]
+    changes = [t.number for t in tries if t.setup_changed]
     gain = 0.0
     off_scale = []
     if kept and not changes:  # scores on other data show no gain
@@ -399,18 +357,13 @@ def _draw_progress(axes: Any, rows: Sequence[Any], changed: str = "data") -> Non
             off_scale = [n for n in scores if (first_score - scores[n]) / gain > 3]
 
     line = {"where": "post", "color": _color(0), "label": "incumbent"}
-    has_incumbents = len(rows[0]) > _Try._fields.index("incumbent")
     if changes:
-        _draw_data_changes(axes, tries, changes, line, changed)
-    elif has_incumbents:
+        _draw_data_changes(axes, tries, changes, line)
+    else:
         incumbents: list[Any] = [t.incumbent for t in tries]
         off_scale = [n for n in off_scale if n not in incumbents]
         best_scores = [scores.get(n, math.nan) for n in incumbents]
         axes.step(range(len(tries)), best_scores, **line)
-    elif kept:  # before format 3, which missed a return to an earlier try
-        best_scores = [scores[n] for n in kept]
-        # The last score is repeated, so that the line reaches the last try.
-        axes.step(kept + [tries[-1].number], best_scores + best_scores[-1:], **line)
 
     def mark(label: str, numbers: list[int], marker: str, **style: Any) -> None:
         xs = [n for n in scores if n in numbers and n not in off_scale]
@@ -454,7 +407,6 @@ def _draw_data_changes(
     tries: Sequence[_Try],
     changes: Sequence[int],
     line: dict[str, Any],
-    changed: str,
 ) -> None:
     """Draws a separate line of the incumbent for each version of the data."""
     for start, stop in itertools.pairwise([0, *changes, len(tries)]):
@@ -466,7 +418,7 @@ def _draw_data_changes(
         axes.step(range(start, stop), best_scores, **line)
         line = line | {"label": None}
     for n in changes:
-        label = f"{changed} changed" if n == changes[0] else None
+        label = "setup changed" if n == changes[0] else None
         axes.axvline(n - 0.5, color="0.3", ls="--", lw=1, label=label)
 
 
@@ -536,9 +488,8 @@ def check_figure(workspace: Workspace, figure: str) -> list[str]:
         changed = any(metadata.get(key) != current[key] for key in checked)
         if changed or not metadata.keys() <= current.keys():
             findings.append(f"figure {figure}: its description was changed")
-        symlog = workspace.format.states_only_known
         for form in ("svg", "pdf") if same_renderer else ():
-            image = draw(figure, data, current["metric"], form, symlog)
+            image = draw(figure, data, current["metric"], form)
             if workspace.read_bytes(f"figures/{figure}.{form}") != image:
                 findings.append(
                     f"figure {figure}.{form}: drawn from its data it differs"
@@ -558,7 +509,7 @@ def _metadata(workspace: Workspace, data: Table, figure: str) -> dict[str, Any]:
     label = axis_label(plan := preregistration.read_plan(workspace, n))
     if plan.get("holdout") and not figure.startswith("curves"):
         label += " on the holdout"
-    label = _drawable(label) if workspace.format.has_markdown_paper else label
+    label = _drawable(label)
     metadata = {"figure": figure, "columns": list(data[0]), "rows": len(data[1])}
     renderer = {"matplotlib": matplotlib.__version__, "drawing": DRAWING_VERSION}
     return metadata | {"metric": label} | renderer
@@ -582,9 +533,8 @@ def write_figure(workspace: Workspace, name: str) -> list[Ref]:
     data = figure_data(workspace, name)
     metadata = _metadata(workspace, data, name)
     refs = [workspace.write_text(f"figures/{name}.csv", to_csv(data))]
-    symlog = workspace.format.states_only_known
     for form in ("svg", "pdf", "png") if name == "progress" else ("svg", "pdf"):
-        image = draw(name, data, metadata["metric"], form, symlog)
+        image = draw(name, data, metadata["metric"], form)
         refs.append(workspace.write_bytes(f"figures/{name}.{form}", image))
     return [*refs, workspace.write_json(f"figures/{name}.json", metadata)]
 
@@ -604,13 +554,11 @@ def make_figures(
     workspace = context.workspace
     plans = preregistration.active_plans(workspace, context.events())
     tested = [n for n, p in plans.items() if p["comparisons"]]
-    kinds = "curves", "arms", "effects"
-    if workspace.format.plots_sweeps:
-        tested = tested or list(plans)[-1:]
-        kinds = (*kinds, "sweep")
+    kinds = "curves", "arms", "effects", "sweep"
+    tested = tested or list(plans)[-1:]
     numbers = tested if plan is None else [plan]
     defaults = [f"{kind}-p{n}" for n in numbers for kind in kinds]
-    if plan is None and workspace.format.states_only_known:
+    if plan is None:
         defaults += [f"sweep-p{n}" for n in plans if n not in numbers]
     written = []
     refs = []

@@ -13,7 +13,6 @@ from typing import Any, NamedTuple
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.types import ToolError
 from jaxlab.research.writeup import facts
-from jaxlab.research.writeup.old_wording import reword
 
 MANUSCRIPT_PATH = "paper/paper.json"
 BUILD_INFO_PATH = "paper/build.json"
@@ -39,7 +38,6 @@ def load_manuscript(workspace: Workspace) -> Document:
 
 def expand_claim(value: str, ledger: Facts) -> list[Inline]:
     """Expands the claim "PLAN/NAME" into text and facts, or raises `ToolError`."""
-    # Do not reword: `verify` rebuilds stored papers from these strings.
     plan, verdict, arms = parse_claim(value, ledger)
     f = {p: Inline("fact", verdict[p]) for p in verdict}
     metric = Inline("fact", require_fact(ledger, f"p{plan}.plan.metric"))
@@ -52,11 +50,7 @@ def expand_claim(value: str, ledger: Facts) -> list[Inline]:
         estimate = "estimate"
     elif contrast in ledger and str(ledger[contrast]["value"]).startswith("log "):
         estimate = "mean log ratio"
-    numbers = _inlines(f": {estimate} ", f["mean"], ", ", f["level"], " interval ")
-    numbers += _inlines(f["low"], " to ", f["high"], ", ", f["n"])
-    numbers += _inlines(" pairs, corrected p ", f["p_adjusted"])
-    if is_current := facts.ledger_format(ledger, plan).describes_tries:
-        numbers = _evidence(value, estimate, ledger)
+    numbers = _evidence(value, estimate, ledger)
     if f"p{plan}.jump" in ledger:
         numbers += _inlines("; ", Inline("fact", f"p{plan}.jump"))
     if arms is None and contrast in ledger:
@@ -67,32 +61,26 @@ def expand_claim(value: str, ledger: Facts) -> list[Inline]:
         lead = {
             "higher": "the slope is positive",
             "lower": "the slope is negative",
-        }.get(outcome, "no detectable difference from a slope of nought")
+        }.get(outcome, "no detectable difference from a slope of zero")
         return [metric, Inline("text", f": {lead}"), *numbers]
     a, b = (_name_arm(ledger, plan, arm) for arm in arms)
     if outcome in ("higher", "lower"):
         direction = ledger[require_fact(ledger, f"p{plan}.plan.direction")]["value"]
         quality = "better" if outcome == direction else "worse"
-        if is_current:
-            lead = _inlines(a, f" has a {outcome} ({quality}) ", metric, " than ", b)
-        else:
-            lead = _inlines(a, f" has a {outcome} ", metric, " than ", b)
-            lead.append(Inline("text", f", which is {quality}"))
+        lead = _inlines(a, f" has a {outcome} ({quality}) ", metric, " than ", b)
     elif outcome == "equivalent":
         margin = Inline("fact", require_fact(ledger, f"p{plan}.plan.min_effect"))
         lead = [a, Inline("text", " and "), b, Inline("text", " are equivalent in ")]
         lead += [metric, Inline("text", " within "), margin, Inline("text", " (p ")]
         lead += [f["p_equivalence"], Inline("text", ")")]
     else:
-        lead = _inlines(
-            "there is " * is_current + "no detectable difference between ", a
-        )
+        lead = _inlines("there is no detectable difference between ", a)
         lead += [Inline("text", " and "), b, Inline("text", " in "), metric]
     return [*lead, *numbers]
 
 
 def _name_arm(ledger: Facts, plan: int, arm: str) -> Inline:
-    if arm == "baseline" and facts.ledger_format(ledger, plan).describes_tries:
+    if arm == "baseline":
         return Inline("text", "the baseline")
     return Inline("fact", require_fact(ledger, f"p{plan}.arm.{arm}"))
 
@@ -140,7 +128,6 @@ def _inconclusive_claim(
     ledger: Facts,
 ) -> list[Inline]:
     reason = "runs diverged" if diverged else "too few runs completed"
-    reason = reword(reason, facts.ledger_format(ledger, plan))
     subject = [Inline("text", "the slope")]
     if contrast in ledger:
         subject = _inlines("the ", Inline("fact", contrast))

@@ -1,7 +1,4 @@
-"""Table and figure blocks for the templates: settings, results and tests.
-
-Any rewording needs an entry in `old_wording.toml`.
-"""
+"""Table and figure blocks for the templates: settings, results and tests."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -50,9 +47,8 @@ def partition_fields(
     for field in varied:
         # Its name may contain digits, which a paper can state only as a fact.
         labels[field] = f"{{fact:{facts.fact_id(n, 'field', field=field)}}}"
-    if facts.ledger_format(ledger, n).has_revised_wording:
-        for field, label in labels.items():
-            labels[field] = facts.SETTING_LABELS.get(label, label)
+    for field, label in labels.items():
+        labels[field] = facts.SETTING_LABELS.get(label, label)
 
     per_arm = {}
     shared = {}
@@ -118,9 +114,7 @@ def results_blocks(
     ]
     if verdicts := analysis.compute_verdicts(workspace, plan):
         blocks.append(_tests_table(list(verdicts), n, ledger))
-    axis = "step"
-    if workspace.format.states_only_known:
-        axis = figures.select_axis(workspace, plan)
+    axis = figures.select_axis(workspace, plan)
     captions = {
         "curves": f"{{fact:p{n}.plan.metric}} by {axis}: mean (line) and range (band) "
         "over seeds.",

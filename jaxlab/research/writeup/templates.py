@@ -1,10 +1,8 @@
 """Templates that draft a paper's sections from its plans, facts and library.
 
-A section with no content has no blocks. Drafts are tool results, so any rewording needs
-an entry in `old_wording.toml`, or stored studies no longer replay.
+A section with no content has no blocks.
 """
 
-import json
 import math
 from collections.abc import Callable
 from typing import Any
@@ -16,7 +14,6 @@ from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.stored_plan import Plans, StoredPlan
 from jaxlab.research.types import ToolError
 from jaxlab.research.writeup import disclosures, facts, tables
-from jaxlab.research.writeup.old_wording import reword
 from jaxlab.research.writeup.tables import Block, Ledger
 
 Section = tuple[str, list[Block]]
@@ -61,8 +58,7 @@ def render_section(
     if f"p{plan}.question" not in ledger or plan not in plans:
         raise ToolError(f"compute the facts of plan {plan} first")
     title, blocks = _TEMPLATES[section](workspace, plans, plan, ledger)
-    draft = json.dumps({"title": title, "blocks": blocks})
-    return json.loads(reword(draft, workspace.format))
+    return {"title": title, "blocks": blocks}
 
 
 def _later_plans(plans: Plans, n: int) -> list[int]:
@@ -80,8 +76,7 @@ def _title(_: Workspace, __: Plans, n: int, ___: Ledger) -> Section:
 
 def _state_question(n: int, ledger: Ledger) -> str:
     question = ledger[f"p{n}.question"]["value"]
-    study_format = facts.ledger_format(ledger, n)
-    stop = disclosures.full_stop(question, study_format)
+    stop = disclosures.full_stop(question)
     return f"We asked: {{fact:p{n}.question}}{stop}"
 
 
@@ -119,7 +114,7 @@ def _answer(workspace: Workspace, plan: StoredPlan, n: int, ledger: Ledger) -> s
     has_all_arms = len(names) == len(plan["arms"]) - 1
     if (
         len(names) > 1
-        and (has_all_arms or not workspace.format.states_only_known)
+        and has_all_arms
         and len(baselines) == 1
         and "" not in baselines
         and outcomes == {worse}
@@ -199,7 +194,7 @@ def _select_subjects(
 ) -> list[related_work.Subject]:
     fields = _differing_fields(plan)
     is_program = any("program" in arm for arm in plan["resolved"].values())
-    if is_program and workspace.format.states_only_known:
+    if is_program:
         fields = [f for f in fields if f.rpartition(".")[2] in UNAMBIGUOUS_FIELDS]
     return related_work.subjects_for_fields(fields)
 
@@ -227,8 +222,8 @@ def _differing_fields(plan: StoredPlan) -> list[str]:
 def _method(workspace: Workspace, plans: Plans, n: int, ledger: Ledger) -> Section:
     pilots = [m for m in plans if m < n and plans[m]["stage"] == "pilot"]
     text = ""
-    if workspace.format.states_only_known:  # a registered pilot need not have run
-        pilots = [m for m in pilots if all_complete(workspace, {m: plans[m]})]
+    # A registered pilot need not have run.
+    pilots = [m for m in pilots if all_complete(workspace, {m: plans[m]})]
     if pilots and f"p{pilots[-1]}.runs" in ledger:
         text = (
             f"A pilot of {{fact:p{pilots[-1]}.runs}} runs came first; the appendix "
@@ -248,15 +243,13 @@ def _protocol(
     )
     subject = "All arms share"
     if len(plan["arms"]) == 1:
-        text = f"{lead}We made {{fact:p{n}.runs}} runs, one per seed."
+        text = f"{lead}We planned {{fact:p{n}.runs}} runs, one per seed."
         subject = "They share"
-    if workspace.format.states_only_known:
-        text = text.replace("We made", "We planned")
-        if not history.passes_seed(plan):
-            text = (
-                f"{lead}Each arm was run {{fact:p{n}.plan.seeds}} times at most. The "
-                "program receives no seed."
-            )
+    if not history.passes_seed(plan):
+        text = (
+            f"{lead}Each arm was run {{fact:p{n}.plan.seeds}} times at most. The "
+            "program receives no seed."
+        )
     if shared:
         settings = [
             f"{name} {tables.setting_cell(ledger, n, first, field)}"

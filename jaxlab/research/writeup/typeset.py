@@ -1,7 +1,6 @@
 """Escapes text for Typst and LaTeX, and marks the spans that Typst locates.
 
 A span is anything that puts a number on the page, such as a fact or a citation.
-`verify` rebuilds a stored paper's source byte for byte, so do not change these strings.
 """
 
 SPAN_MACROS = """\

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from jaxlab.errors import ConfigError, UserError
-from jaxlab.research.llm.client import ModelOptions, ReplayMiss
+from jaxlab.research.llm.client import ModelOptions
 from jaxlab.research.manager.budget import parse_budget
 from jaxlab.research.manager.driver import Settings
 from jaxlab.research.manager.rule_model import Action
@@ -99,15 +99,13 @@ def test_replay_gives_the_same_kinds_of_events(tmp_path):
 
 
 @pytest.mark.slow
-def test_changed_prompt_needs_ordered_replay(tmp_path):
+def test_changed_prompt_replays_strictly(tmp_path):
     drive(tmp_path / "a")
     parts = toy_parts()
     spec = parts.agents["manager"]
     parts.agent(dataclasses.replace(spec, instructions="Lead otherwise."))
     options = {"parts": parts, "gates": toy_gates, "say": quiet}
-    with pytest.raises(ReplayMiss, match="no recorded response for request"):
-        replay(tmp_path / "a", tmp_path / "b", **options)
-    assert replay(tmp_path / "a", tmp_path / "c", order=True, **options).code == 0
+    assert replay(tmp_path / "a", tmp_path / "c", **options).code == 0
     assert fact_values(tmp_path / "a") == fact_values(tmp_path / "c")
 
 

@@ -149,7 +149,7 @@ def test_latex_compiles_with_the_same_facts(finished_study):
     body, order = build_pdf.compile_latex(workspace)
     _, spans = build_pdf.compile_typst(workspace)
     assert body.startswith(b"%PDF")
-    assert b"/CreationDate (D:1970" in body  # strict replay hashes the PDF
+    assert b"/CreationDate (D:1970" in body
     assert order == [span.id for span in spans if span.kind == "fact"]
 
 

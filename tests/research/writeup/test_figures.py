@@ -7,7 +7,6 @@ import numpy as np
 import pytest
 
 from jaxlab.research.statistics.attempts import Attempt
-from jaxlab.research.study_format import StudyFormat
 from jaxlab.research.writeup import facts, figures
 from tests.research.support.study import study
 
@@ -45,13 +44,12 @@ def context(tmp_path):
 
 def test_pilot_sweeps_a_setting_that_a_patch_adds(context):
     arms = {"plain": {}} | {f"e{x}": {"patch": "p", "eps": x} for x in (0.1, 0, 0.001)}
-    plan = store_pilot(context.workspace, arms)
+    store_pilot(context.workspace, arms)
     assert "sweep-p1" in figures.list_figures(context.workspace)
     header, rows = figures.figure_data(context.workspace, "sweep-p1")
     assert header == ("eps", "seed", "loss")
     assert rows == ((0, 1, 2), (0.001, 1, 3), (0.1, 1, 1), ("plain", 1, 0))
-    assert b"plain" in figures.draw("sweep-p1", (header, rows), "loss", "svg", True)
-    assert facts.swept_values(plan, StudyFormat(3)) is None
+    assert b"plain" in figures.draw("sweep-p1", (header, rows), "loss", "svg")
     arms["e0"]["patch"] = "another"
     assert facts.swept_values(store_pilot(context.workspace, arms)) is None
 

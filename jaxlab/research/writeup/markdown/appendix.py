@@ -1,8 +1,7 @@
 """Generates a paper's appendix, which lists everything that its study tried.
 
 It is rendered from the plans and the journal, never stored in the manuscript, so an
-author cannot leave anything out. `verify` regenerates it: any rewording needs an
-entry in `old_wording.toml`.
+author cannot leave anything out.
 """
 
 import re
@@ -14,7 +13,6 @@ from jaxlab.research.storage.journal import read_journal
 from jaxlab.research.storage.state import find_denials
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.stored_plan import Plans
-from jaxlab.research.study_format import StudyFormat
 from jaxlab.research.writeup import (
     caveats,
     descriptions,
@@ -26,7 +24,6 @@ from jaxlab.research.writeup import (
 from jaxlab.research.writeup.manuscript import Facts
 from jaxlab.research.writeup.markdown.program import describe_program
 from jaxlab.research.writeup.markdown.syntax import escape, fence, format_block
-from jaxlab.research.writeup.old_wording import reword
 
 MAX_DIFF_LINES = 120
 PROGRESS_CAPTION = (
@@ -45,15 +42,13 @@ def format_appendix(workspace: Workspace, ledger: Facts, shown: Collection[str])
         "This appendix is generated from the study's records. Pilots and tries are "
         "exploratory: their results are untested, and subject to selection bias.",
     ]
-    study_format = workspace.format
-    blocks = [reword(block, study_format) for block in blocks]
     tries = attempts.list_attempts(workspace)
     if tries:
-        blocks += _attempts_table(tries, ledger, study_format)
+        blocks += _attempts_table(tries, ledger)
         blocks += _describe_data_changes(workspace)
         blocks += _describe_doubts(tries)
         if len(tries) > 1 and "progress" not in shown:
-            blocks.append(f"![{reword(PROGRESS_CAPTION, study_format)}](progress)")
+            blocks.append(f"![{PROGRESS_CAPTION}](progress)")
     others = {n: p for n, p in plans.items() if n not in {a.plan for a in tries}}
     if others:
         blocks += _arms_table(workspace, others, ledger, {a.arm for a in tries})
@@ -85,49 +80,40 @@ def _format_settings(settings: Mapping[str, Any]) -> str:
     return ", ".join(f"{name}={value}" for name, value in settings.items())
 
 
-def _format_arm(arm: str, study_format: StudyFormat) -> str:
+def _format_arm(arm: str) -> str:
     """Returns an arm's name; a try's number refers to the table of tries."""
-    return re.sub(
-        r"^try(?=\d+$)",
-        "try&nbsp;" if study_format.describes_tries else "try",
-        escape(arm),
-    )
+    return re.sub(r"^try(?=\d+$)", "try&nbsp;", escape(arm))
 
 
-def _attempts_table(
-    tries: list[attempts.Attempt], ledger: Facts, study_format: StudyFormat
-) -> list[str]:
+def _attempts_table(tries: list[attempts.Attempt], ledger: Facts) -> list[str]:
     is_timed = any(attempt.step_seconds for attempt in tries)
     lineage = descriptions.trace_lineages(tries)[tries[-1].n]
     rows = []
     for attempt in tries:
         parent = "" if attempt.parent is None else attempts.arm_name(attempt.parent)
         mean = _cell(ledger, attempt.plan, "mean", arm=attempt.arm)
-        if attempt.score is None and study_format.repeats_failed_runs:
+        if attempt.score is None:
             mean = "–"  # a later try may have repeated its runs
         row = [
-            _format_arm(attempt.arm, study_format),
-            _format_arm(parent, study_format),
+            _format_arm(attempt.arm),
+            _format_arm(parent),
             _format_idea(attempt, ledger),
             _cell(ledger, attempt.plan, "runs", arm=attempt.arm, status="done"),
             mean,
         ]
         if is_timed:
             row.append(f"{attempt.step_seconds:#.3g}" if attempt.step_seconds else "–")
-        row.append(_format_outcome(attempt, attempt.n in lineage, study_format))
+        row.append(_format_outcome(attempt, attempt.n in lineage))
         rows.append(row)
 
     metric = f"{{fact:p{tries[0].plan}.plan.metric}}"
-    if study_format.has_revised_wording:
-        header = {"try": "-", "parent": "-"}
-    else:
-        header = {"attempt": "-", "from": "-"}
+    header = {"try": "-", "parent": "-"}
     header |= {"idea and change": "-", "runs": "-:", metric: "-:"}
     if is_timed:
         header["s/step"] = "-:"
     header["outcome"] = "-"
     caption = f"All tries, with their mean {metric} on the exploration seeds."
-    return _table(reword(caption, study_format), header, rows)
+    return _table(caption, header, rows)
 
 
 def _format_idea(attempt: attempts.Attempt, ledger: Facts) -> str:
@@ -142,19 +128,17 @@ def _format_idea(attempt: attempts.Attempt, ledger: Facts) -> str:
     return text
 
 
-def _format_outcome(
-    attempt: attempts.Attempt, in_lineage: bool, study_format: StudyFormat
-) -> str:
+def _format_outcome(attempt: attempts.Attempt, in_lineage: bool) -> str:
     """Returns a try's outcome; `in_lineage` means that the last try builds on it."""
     if attempt.n == 0:  # the baseline
         return ""
     if attempt.retracted:
         return "retracted"
     if attempt.status != "done":
-        outcome = reword(tables.STATUS_TITLES[attempt.status], study_format)
+        outcome = tables.STATUS_TITLES[attempt.status]
     elif not attempt.kept:
         outcome = "discarded"
-    elif not in_lineage and study_format.describes_tries:
+    elif not in_lineage:
         outcome = "kept, later reverted"
     else:
         outcome = "kept"
@@ -183,7 +167,6 @@ def _arms_table(
     workspace: Workspace, plans: Plans, ledger: Facts, described: set[str]
 ) -> list[str]:
     all_plans = history.load_plans(workspace)
-    study_format = workspace.format
     metrics = list(dict.fromkeys(escape(plan["metric"]) for plan in plans.values()))
     withdrawn = caveats.read_retractions(workspace).by_plan
     events = read_journal(workspace.root / "journal.jsonl")
@@ -208,12 +191,12 @@ def _arms_table(
                 label += ", ended by the user"
 
         for arm, statuses in analysis.run_statuses(workspace, plan).items():
-            name = _format_arm(arm, study_format)
+            name = _format_arm(arm)
             if arm not in described:
                 settings = history.format_overrides(plan, arm)
                 if settings != arm:
                     name += f" *({escape(settings)})*"
-            if n in denied and study_format.approves_each_plan:
+            if n in denied:
                 # Any run that it shares with another plan is listed there.
                 rows.append([label, name, "none: denied by the user", "–", "–"])
                 continue
@@ -221,7 +204,7 @@ def _arms_table(
             for status, title in titles.items():
                 if status in statuses:
                     count = _cell(ledger, n, "runs", arm=arm, status=status)
-                    counts.append(f"{count} {reword(title, study_format)}")
+                    counts.append(f"{count} {title}")
             mean = _cell(ledger, n, "mean", arm=arm)
             sd = _cell(ledger, n, "sd", arm=arm)
             rows.append([label, name, ", ".join(counts), mean, sd])
@@ -230,7 +213,8 @@ def _arms_table(
     caption = (
         f"The arms of all {'other ' if described else ''}plans, with the mean and "
         f"standard deviation of {' or '.join(metrics)} over the runs that "
-    ) + reword("completed.", study_format)
+        "completed."
+    )
     return _table(caption, header, rows)
 
 
@@ -254,9 +238,7 @@ def _tests(workspace: Workspace, plans: Plans, ledger: Facts) -> Iterator[str]:
         elif plan.get("rows"):
             test += f"{over} and evaluation samples"
         has_try = any(facts.is_try(ledger, n, arm) for arm in plan["runs"])
-        if (
-            workspace.format.describes_tries and not has_try
-        ):  # a try's claim names its data
+        if not has_try:  # a try's claim names its data
             test += f" {{fact:p{n}.data}}"
         lead = f"Plan {n} ({test}, $\\alpha$ = {{fact:p{n}.plan.alpha}})."
         lead = " ".join([lead, *_describe_row_limits(rows, plan["alpha"])])
@@ -266,7 +248,7 @@ def _tests(workspace: Workspace, plans: Plans, ledger: Facts) -> Iterator[str]:
 
 
 def _describe_row_limits(rows: row_scores.Record, alpha: float) -> Iterator[str]:
-    if "groups" not in rows:  # an earlier release's paper must stay as it is
+    if "groups" not in rows:  # earlier releases did not record them
         return
     if not rows["groups"]:
         yield "The test assumes that the evaluation samples are independent."
@@ -301,7 +283,7 @@ def _patches(workspace: Workspace, plans: Plans) -> Iterator[str]:
         for arm in plan["arms"]
     ]
     for patch, (arm, change) in changes.items():
-        yield f"### Code of {_format_arm(arm, workspace.format)}"
+        yield f"### Code of {_format_arm(arm)}"
         text = (
             f"Patch {patch} (“{change['why']}”) adds {change['added']} lines to "
             f"{', '.join(change['files'])} and removes {change['removed']}."
@@ -309,10 +291,7 @@ def _patches(workspace: Workspace, plans: Plans) -> Iterator[str]:
         tests = ", ".join(change["tests"])
         yield escape(f"{text} It passed {tests}." if tests else text)
         diff = workspace.read_text(f"patches/{patch}.patch")
-        if workspace.format.describes_tries:
-            diff = re.sub(
-                r"(?ms)(?<=^GIT binary patch\n).*?(?=^diff --git |\Z)", "", diff
-            )
+        diff = re.sub(r"(?ms)(?<=^GIT binary patch\n).*?(?=^diff --git |\Z)", "", diff)
         if (
             patch == next(filter(None, latest), None)
             and diff.count("\n") <= MAX_DIFF_LINES

@@ -179,8 +179,7 @@ def _agrees(
     plan, verdict, pair = manuscript.parse_claim(claim, ledger)
     found = str(ledger[verdict["found"]]["value"])
     true = {found}
-    if facts.ledger_format(ledger, plan).describes_tries:
-        sentence = re.sub(r"\b[Tt]ry\s?(?=\d)", "try", sentence)
+    sentence = re.sub(r"\b[Tt]ry\s?(?=\d)", "try", sentence)
     if found in ("higher", "lower"):
         direction = ledger[f"p{plan}.plan.direction"]["value"]
         true.add("better" if found == direction else "worse")

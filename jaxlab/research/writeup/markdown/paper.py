@@ -1,11 +1,10 @@
-"""The `PaperFormat` of Markdown papers."""
+"""Lints a study's manuscript, and renders and checks its sources."""
 
 from collections.abc import Iterator, Sequence
 from typing import Any
 
 from jaxlab.research.literature import library
 from jaxlab.research.statistics import history
-from jaxlab.research.storage.journal import Event
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.types import Ref
 from jaxlab.research.writeup import (
@@ -14,15 +13,10 @@ from jaxlab.research.writeup import (
     figures,
     fonts,
     manuscript,
-    templates,
 )
 from jaxlab.research.writeup.manuscript import BUILD_INFO_PATH, load_manuscript
 from jaxlab.research.writeup.markdown import appendix, lint, render, syntax
 from jaxlab.system.package import installed_versions
-
-HAS_APPENDIX: bool = True
-HAS_FREE_TEXT: bool = True
-render_section = templates.render_section
 
 
 def lint_manuscript(workspace: Workspace) -> list[str]:
@@ -59,10 +53,9 @@ def lint_markdown(
     if workspace.format.rejects_typed_citations:
         cited = {k: entries.get(k, "") for k in syntax.placeholders(parts, "cite")}
     findings = [*retracted, *lint.lint(parts, ledger, entries, available, cited)]
-    if workspace.format.states_only_known:  # the ledger above is up to date
-        remedy = "`facts` lists the claims and facts that exist"
-        return [x.replace("compute the plan's facts first", remedy) for x in findings]
-    return findings
+    # The ledger above is up to date.
+    remedy = "`facts` lists the claims and facts that exist"
+    return [x.replace("compute the plan's facts first", remedy) for x in findings]
 
 
 def parse_paper(workspace: Workspace) -> tuple[list[syntax.Part], syntax.Part]:
@@ -102,7 +95,7 @@ def prepare_build(
     refs = [facts.write_ledger(workspace, ledger)]
     for name in included_figures(workspace):
         refs += figures.write_figure(workspace, name)
-    build = {"footer": footer, "layout": render.LAYOUT, "formulas": formula_version()}
+    build = {"footer": footer, "formulas": formula_version()}
     text = "".join(render_sources(workspace, build).values())
     missing, font_refs = fonts.embed_fonts(workspace, text)
     warning = f"no installed font has {missing!r}, so code points are printed"
@@ -113,11 +106,6 @@ def prepare_build(
 def formula_version() -> str | None:
     """Returns the version of the package that parses formulas."""
     return installed_versions(["latex2mathml"]).get("latex2mathml")
-
-
-def find_omissions(workspace: Workspace, plan: int | None) -> Iterator[str]:
-    """Yields nothing, since the appendix reports all runs and disclosures."""
-    yield from ()
 
 
 def check_text(workspace: Workspace) -> Iterator[str]:
@@ -134,7 +122,7 @@ def check_text(workspace: Workspace) -> Iterator[str]:
     yield from manuscript.check_sources(workspace, sources, ignored)
 
 
-def check_claims(workspace: Workspace, events: Sequence[Event]) -> Iterator[str]:
+def check_claims(workspace: Workspace) -> Iterator[str]:
     """Yields the comparisons that no evidence supports."""
     yield from (x for x in lint_manuscript(workspace) if " is said" in x)
 

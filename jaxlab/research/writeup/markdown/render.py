@@ -1,8 +1,7 @@
 """Renders a Markdown paper as Typst source and as LaTeX.
 
 Text is always quoted or escaped. Measured values are spans (see `typeset`) and are
-printed in color. `verify` rebuilds the source byte for byte, so any change to the
-output needs a new `LAYOUT`.
+printed in color.
 """
 
 import re
@@ -14,7 +13,6 @@ from jaxlab.research.writeup.claim_lint import PLACEHOLDER
 from jaxlab.research.writeup.markdown import formulas, syntax
 from jaxlab.research.writeup.typeset import escape_latex, quote
 
-LAYOUT = 3
 FORMULA = r"/\*<\*/.*?/\*>\*/"
 """Matches a formula in Typst source, whose form depends on latex2mathml's version."""
 

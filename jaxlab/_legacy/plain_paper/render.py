@@ -3,9 +3,9 @@
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
+from jaxlab._legacy.plain_paper.lint import expand
 from jaxlab.research.writeup import facts
 from jaxlab.research.writeup.manuscript import Document, Facts, Inline
-from jaxlab.research.writeup.plain.lint import expand
 from jaxlab.research.writeup.typeset import (
     BREAK,
     LATEX_PREAMBLE,
