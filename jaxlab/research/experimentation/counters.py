@@ -3,10 +3,11 @@
 The worker imports this module, so it may import only the standard library.
 """
 
+import collections
 import itertools
 import re
 from collections.abc import Mapping, Sequence
-from typing import NamedTuple
+from typing import NamedTuple, TypedDict
 
 _UNITS = "step", "it", "update", "epoch", "token"
 """The units of an x-axis, from the most preferred."""
@@ -22,6 +23,8 @@ _PRINTED = re.compile(
     """,
     re.IGNORECASE | re.VERBOSE,
 )
+MAX_CURVES = 64
+"""A log can have any number of names, so only the most frequent become curves."""
 
 Record = Mapping[str, object]
 
@@ -31,6 +34,28 @@ class Axis(NamedTuple):
 
     name: str
     positions: list[int | float]
+
+
+class Curve(TypedDict):
+    """The values that a run logged under one name."""
+
+    counter: str
+    """The unit of `x`; "evaluation" if it only numbers the values."""
+    x: list[int | float]
+    y: list[object]
+
+
+def find_curves(records: Sequence[Record]) -> dict[str, Curve]:
+    """Returns a curve for each name in several records, except for the counters."""
+    counts = collections.Counter(name for record in records for name in record)
+    curves = {}
+    for name, count in counts.most_common(MAX_CURVES):
+        if count > 1 and not _NAME.fullmatch(name):
+            numbered = Axis("evaluation", list(range(1, count + 1)))
+            axis = find_axis(records, name) or numbered
+            values = [record[name] for record in records if name in record]
+            curves[name] = Curve(counter=axis.name, x=axis.positions, y=values)
+    return curves
 
 
 def find_printed_counters(line: str) -> dict[str, str]:

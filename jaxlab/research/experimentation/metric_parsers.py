@@ -74,13 +74,27 @@ def _find_axis(
     text: str, kind: str, metric: str, parsed: list[Fields]
 ) -> counters.Axis | None:
     """Returns the x-axis of a metric, given the numbers of each line or record."""
-    if kind == OUTPUT:
-        lines = parsing.split_terminal_lines(text)
-        parsed = [
-            _parse_fields(counters.find_printed_counters(line)) | numbers
-            for line, numbers in zip(lines, parsed, strict=True)
-        ]
-    return counters.find_axis(parsed, metric)
+    return counters.find_axis(_add_counters(text, kind, parsed), metric)
+
+
+def _add_counters(text: str, kind: str, parsed: list[Fields]) -> list[Fields]:
+    """Adds to each line's numbers the counters that it prints as in "step 500"."""
+    if kind != OUTPUT:
+        return parsed
+    lines = parsing.split_terminal_lines(text)
+    return [
+        _parse_fields(counters.find_printed_counters(line)) | numbers
+        for line, numbers in zip(lines, parsed, strict=True)
+    ]
+
+
+def read_curves(path: Path, kind: str, offset: int) -> dict[str, counters.Curve]:
+    """Returns the values that a file logs repeatedly, by name; {} if unreadable."""
+    with contextlib.suppress(*READ_ERRORS):
+        text = decode_text(path.read_bytes()[offset:])
+        parsed = [_parse_fields(row) for row in _read_fields(text, kind, "")]
+        return counters.find_curves(_add_counters(text, kind, parsed))
+    return {}
 
 
 def read_counter(path: Path, kind: str, offset: int, metric: str) -> str:

@@ -146,8 +146,7 @@ class LocalExecutor:
 class ReplayExecutor(LocalExecutor):
     """Copies runs from a recorded study, and runs locally those that it lacks.
 
-    Replay needs this: even a different running time would change later requests, and
-    the recorded replies would no longer match.
+    A replay needs this, since even a different running time would change its results.
     """
 
     def __init__(self, study: str, options: dict[str, Any] | None = None) -> None:

@@ -163,6 +163,7 @@ def main(folder: Path, start: Callable[..., Any] = start) -> None:
     # Read before scoring, which replaces the program's own metrics.
     if reads and reads["metric"]:
         extra["budget"] = _read_budget(folder, spec)
+        extra |= _store_curves(folder, spec, stage.log_offset)
     violation = _check_guarded(guarded)
     verdict = stage.verdict or violation
     is_scored = "score" in spec and stage.rc == 0 and not verdict and not signals
@@ -230,6 +231,24 @@ def _read_budget(folder: Path, spec: dict[str, Any]) -> Any:
     reads = spec["reads"]
     outputs = {folder / "stdout.log": "output", _locate(reads): reads["kind"]}
     return metric_parsers.read_budget(spec["config"], outputs)
+
+
+def _store_curves(
+    folder: Path, spec: dict[str, Any], log_offset: int
+) -> dict[str, str]:
+    """Writes a program's `curves.json`, if it logged any; returns the result's hash."""
+    log = folder / "stdout.log"
+    curves = metric_parsers.read_curves(log, "output", log_offset)
+    if (path := _locate(spec["reads"])) != log:
+        curves |= metric_parsers.read_curves(path, spec["reads"]["kind"], 0)
+    if not curves:
+        return {}
+    if "score" in spec:  # the scorer may use the same names for other quantities
+        curves = {f"training/{name}": curve for name, curve in curves.items()}
+    body = json.dumps(curves).encode()
+    _remove(folder, Path("curves.json"))
+    (folder / "curves.json").write_bytes(body)
+    return {"curves_sha256": hashlib.sha256(body).hexdigest()}
 
 
 def _read_counter(folder: Path, reads: dict[str, str], log_offset: int) -> str:

@@ -54,7 +54,8 @@ def write_program(
         task: task.py, which both scripts can import: the data, and what they share.
             It generates the data, or reads them from $DATA_DIR if the user set that.
         train: train.py. It receives --seed N and --NAME VALUE for each setting, and
-            writes its model or predictions to the working directory.
+            writes its model or predictions to the working directory. Lines that it
+            prints like "step=100 loss=0.52" become learning curves.
         score: score.py. Its arguments are the split and the seed. The split is "valid",
             or "test" under `confirm`, which must be other data. It reads what train.py
             wrote, must not import it, and prints a line "NAME: VALUE" for each metric.

@@ -123,6 +123,9 @@ def check_run_files(
     body = workspace.read_bytes(metrics) if workspace.exists(metrics) else b""
     if hashlib.sha256(body).hexdigest() != result["metrics_sha256"]:
         yield f"{metrics} was changed after the run ended"
+    curves = f"runs/{run}/curves.json"
+    if (sha := result.get("curves_sha256")) and workspace.ref(curves).sha256 != sha:
+        yield f"{curves} was changed after the run ended"
     ends = [e for e in events if e.kind == "run_end" and e.data.get("run") == run]
     sha = workspace.ref(f"runs/{run}/result.json").sha256
     taken_over = events[0].data.get("options", {}).get("taken_over", ())
@@ -155,10 +158,10 @@ def check_facts(workspace: Workspace, _: Events) -> Iterator[str]:
         yield "the ledger has an id twice"
 
 
-def check_numbers(workspace: Workspace, events: Events) -> Iterator[str]:
+def check_numbers(workspace: Workspace, _: Events) -> Iterator[str]:
     """G4: no result is typed, and the PDF is what the manuscript and the facts make."""
     if has_other_renderer(workspace):
-        yield from check_build(workspace, events)
+        yield from check_build(workspace)
     else:
         yield from paper.check_text(workspace)
     yield from check_pages(workspace)

@@ -140,7 +140,7 @@ def test_paper_prints_its_method_results_and_every_attempt(published):
         "that is 0.20; see Table 1 and Figure 1",
         "try2 900 12",
         "“A good idea” (try 2) has a lower (better) eval/loss than the baseline on "
-        "fresh seeds, with the same data",
+        "fresh seeds: mean difference",
         "No holdout was used",
         "try 1 baseline A *bad* | idea (level=2.5)",
         "kept, confirmed",
