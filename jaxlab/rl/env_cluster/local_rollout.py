@@ -39,7 +39,10 @@ from jaxlab.rl.envs.api import (
 from jaxlab.rl.envs.elements import decode_page
 from jaxlab.rl.envs.gestures import ElementAction
 from jaxlab.rl.policies.api import Policy, build_image_input, stack_image_inputs
+from jaxlab.system import logs
 
+logger = logs.get_logger(__name__)
+EXPERT_ATTEMPTS = 3
 EPISODES_PER_CHUNK = 20
 """Demonstrations are collected and cached in chunks of this size."""
 
@@ -163,15 +166,26 @@ def run_expert(
     """Yields episodes of the environment's expert, in the policy's action tokens.
 
     Each action is round-tripped through the tokens before it is executed, so the policy
-    can reproduce every success. Episodes that crash or exceed their limit are skipped;
-    failed ones are not.
+    can reproduce every success. An episode that crashes or does not finish is tried
+    again, since a page may only have been slow, and is then dropped with a warning.
+    Failed episodes are yielded.
     """
     for spec in specs:
-        try:
-            trajectory = _run_expert_episode(policy, env, spec)
-        except Crash:
-            continue
-        if trajectory is not None:
+        trajectory = None
+        reason = f"the expert had no action, or needed more than {spec.limit}"
+        for _ in range(EXPERT_ATTEMPTS):
+            try:
+                trajectory = _run_expert_episode(policy, env, spec)
+            except Crash as error:
+                reason = str(error)
+            if trajectory and (trajectory.is_success or not trajectory.truncated):
+                break
+        if trajectory is None:
+            logger.warning(
+                f"warning: dropped the demonstration of {spec.task}, seed {spec.seed}, "
+                f"after {EXPERT_ATTEMPTS} attempts: {reason}"
+            )
+        else:
             yield trajectory
 
 

@@ -102,6 +102,13 @@ def run_behavior_cloning(
     if not is_first and tasks:  # these come from process 0's cache
         demos = list(_collect(run, tasks, policy, store, send, lambda: False))
     successes = select_demonstrations(demos)
+    if tasks and len(successes) < run.cloning.episodes:
+        line = (
+            f"warning: cloning {len(successes)} of {run.cloning.episodes} "
+            f"demonstrations: {len(demos) - len(successes)} failed, and "
+            f"{run.cloning.episodes - len(demos)} crashed or did not finish"
+        )
+        send("line", {"line": line})
     human = [store.load(entry) for entry in entries]
     originals = successes + human
     successes += [copy for x in successes for copy in reword_episode(x, run)]

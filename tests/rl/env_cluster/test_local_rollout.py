@@ -203,3 +203,27 @@ def test_wilson_interval_matches_published_values():
         1
     ] == pytest.approx(0.1611, abs=1e-4)
     assert wilson_interval(0, 0) == (0.0, 1.0)
+
+
+@pytest.mark.parametrize("symptom", ["timed out", "had no action"])
+def test_slow_page_costs_no_demonstration_unreported(symptom, caplog):
+    class SlowPage(PixEnv):
+        failures = 0
+
+        def oracle_action(self, *arguments, **options):
+            self.failures -= 1
+            if self.failures < 0:
+                return super().oracle_action(*arguments, **options)
+            if symptom == "timed out":
+                raise Crash(symptom)
+
+    env, specs = SlowPage("color"), [EpisodeSpec(0, "color", 7)]
+    policy = TinyPolicy().build(env.observation_space)
+    [expected] = run_expert(policy, env, specs)
+    env.failures = 2
+    [retried] = run_expert(policy, env, specs)
+    np.testing.assert_array_equal(retried.images, expected.images)
+    assert retried.is_success and not caplog.text
+    env.failures = 3
+    assert not list(run_expert(policy, env, specs))
+    assert "color, seed 7" in caplog.text and symptom in caplog.text
