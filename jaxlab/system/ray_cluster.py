@@ -1,7 +1,9 @@
 """Connects to an existing Ray cluster, or starts a local one."""
 
 import os
+import signal
 import socket
+import threading
 from typing import Any
 
 from jaxlab.system.package import PACKAGE
@@ -13,11 +15,22 @@ def join(ray: Any, address: str | None, cpus: int, **options: Any) -> bool:
     `address` is HOST:PORT, or ray://HOST:PORT from outside the cluster. "auto" uses
     RAY_ADDRESS (set in submitted jobs) or the cluster on this machine; "local" starts a
     new one; None tries "auto", then starts a new one. A new cluster shuts down with
-    this process. `options` are passed to `ray.init`.
+    this process. `options` are passed to `ray.init`. The caller's handler of SIGTERM
+    stays in place.
 
     Raises:
         OSError, RuntimeError, ValueError: the cluster is unreachable.
     """
+    handler = signal.getsignal(signal.SIGTERM)
+    try:
+        return _init(ray, address, cpus, options)
+    finally:
+        # `ray.init` installs one that exits at once, before anything is saved.
+        if callable(handler) and threading.current_thread() is threading.main_thread():
+            signal.signal(signal.SIGTERM, handler)
+
+
+def _init(ray: Any, address: str | None, cpus: int, options: dict[str, Any]) -> bool:
     new_cluster = {"num_cpus": cpus, "include_dashboard": False}
     runtime: dict[str, Any] = {}
     if "RAY_JOB_CONFIG_JSON_ENV_VAR" not in os.environ:  # a Ray job has its own env

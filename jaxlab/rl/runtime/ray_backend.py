@@ -6,12 +6,13 @@ channel as on one machine. The run folder must be on a shared file system.
 
 import math
 import os
+import sys
 from collections.abc import Callable, Sequence
 from typing import Any
 
 from jaxlab.errors import UserError, format_missing_extra
 from jaxlab.rl.config import RLRun, count_trainer_devices
-from jaxlab.rl.runtime.local_backend import Backend, ManagedProcess
+from jaxlab.rl.runtime.local_backend import USER_ERROR_CODE, Backend, ManagedProcess
 from jaxlab.system import logs, ray_cluster
 from jaxlab.system.process_tree import kill_children_on_exit
 
@@ -45,6 +46,17 @@ def plan_gpus(run: RLRun, gpus: Sequence[int]) -> tuple[int, float]:
 class ProcessActor:
     """A Ray actor that hosts one of the run's processes."""
 
+    def __init__(self, folder: str = ".", module_paths: Sequence[str] = ()) -> None:
+        """Adopts the main process's working folder and `sys.path`, as a child does."""
+        sys.path += [path for path in module_paths if path not in sys.path]
+        try:
+            os.chdir(folder)
+        except OSError as error:
+            logger.warning(
+                f"warning: this host cannot enter the working folder {folder} "
+                f"({error.strerror}), so relative paths start at {os.getcwd()}"
+            )
+
     def pid(self) -> int:
         """Returns the actor's process id."""
         return os.getpid()
@@ -52,8 +64,12 @@ class ProcessActor:
     def main(self, main: Callable[[Any], None], spec: object) -> None:
         """Runs `main(spec)`, then kills any child processes that it left."""
         os.environ.setdefault("XLA_PYTHON_CLIENT_PREALLOCATE", "false")
-        with kill_children_on_exit():
-            main(spec)
+        try:
+            with kill_children_on_exit():
+                main(spec)
+        except SystemExit as error:
+            if error.code:  # Ray takes even an orderly exit for a death
+                raise
 
 
 class RayBackend(Backend):
@@ -127,11 +143,11 @@ class RayBackend(Backend):
             )
             options = {"num_cpus": 0, "num_gpus": self._trainer_gpus}
             options["scheduling_strategy"] = bundle
-        actor = self._actor.options(**options).remote()
+        actor = self._actor.options(**options).remote(os.getcwd(), sys.path)
         return actor, actor.main.remote(process.main, process.spec)
 
     def code(self, handle: Any) -> int | None:
-        """Returns 0 after a normal exit, 1 after a crash, and None while running."""
+        """Returns 0, `USER_ERROR_CODE`, 1 after a crash, or None while running."""
         _, done = handle
         ready, _ = self._ray.wait([done], timeout=0)
         if not ready:
@@ -139,6 +155,9 @@ class RayBackend(Backend):
         try:
             self._ray.get(done)
         except Exception as error:  # raised by the actor, or by Ray if it died
+            if isinstance(cause := getattr(error, "cause", None), UserError):
+                logger.error(f"error: {cause}")
+                return USER_ERROR_CODE
             logger.error(f"{type(error).__name__}: {error}")
             return 1
         return 0

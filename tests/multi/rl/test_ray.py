@@ -29,15 +29,19 @@ def train(out):
     from jaxlab.rl import launch
 
     ray.init(num_cpus=3, num_gpus=2, include_dashboard=False)
+    os.mkdir("project")
+    os.chdir("project")  # not the folder in which the cluster started
     kill, visible = killer("host0"), {}
 
     def watch(coordinator, backend):
         if coordinator.version >= 1 and not visible:
             for name, process in backend.processes.items():
                 call = process.handle[0].__ray_call__.remote(
-                    lambda _: ray.get_gpu_ids()
+                    lambda _: (ray.get_gpu_ids(), os.getcwd())
                 )
-                visible[name] = [int(x) for x in ray.get(call)]
+                gpus, folder = ray.get(call)
+                assert folder == os.getcwd()
+                visible[name] = [int(x) for x in gpus]
         kill(coordinator, backend)
 
     launch.train(ray_run(out), print, watch)
