@@ -1610,7 +1610,10 @@ NAMES: dict[str, dict[str, str]] = {
         "Ticket": "RolloutRequest",
         "Version": "ModelVersion",
     },
-    "jaxlab.rl.data_manager.store": {"Choose": "GroupFilter"},
+    "jaxlab.rl.data_manager.store": {
+        "Choose": "GroupFilter",
+        "schema_name": "jaxlab.rl.data_manager.identity:schema_name",
+    },
     "jaxlab.rl.data_manager.trajectory": {
         "LARGEST": "MAX_BLOB_BYTES",
         "assemble": "stack_steps",

@@ -17,8 +17,9 @@ from jaxlab.health.supervisor.reporting.hook import open_hook
 from jaxlab.islands.membership.rendezvous import open_store
 from jaxlab.rl import launch
 from jaxlab.rl.data_manager import database
+from jaxlab.rl.data_manager.identity import schema_name
 from jaxlab.rl.data_manager.schema import TABLES
-from jaxlab.rl.data_manager.store import Store, schema_name
+from jaxlab.rl.data_manager.store import Store
 from jaxlab.rl.env_cluster.factory import make_env
 from jaxlab.train import train
 from tests.core.support.pair import PAIR_FILE, Pair

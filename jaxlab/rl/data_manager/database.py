@@ -272,6 +272,23 @@ def has_schema(address: str, schema: str) -> bool:
         )
 
 
+def copy_schema(source: Database, schema: str, tables: str) -> None:
+    """Copies a PostgreSQL store to a new schema; see `connect` for `tables`."""
+    inserts = [
+        f'copy_{name} AS (INSERT INTO {name} SELECT * FROM "{source.schema}".{name})'
+        for name in re.findall(r"TABLE IF NOT EXISTS (\w+)", tables)
+    ]
+    with contextlib.closing(connect(source.address, schema, tables)) as target:
+        with target.transaction() as tx:
+            # A single statement reads all tables as they were at one moment.
+            tx.execute(f"WITH {', '.join(inserts)} SELECT 1")
+            for name in re.findall(r"(\w+) \(\s*id AUTOKEY", tables):
+                tx.execute(
+                    f"SELECT setval('{name}_id_seq', last_value, is_called)"
+                    f' FROM "{source.schema}".{name}_id_seq'
+                )
+
+
 def _create_tables(database: Database, schema: str, tables: str) -> None:
     key = "INTEGER PRIMARY KEY AUTOINCREMENT"
     if database.is_postgres:

@@ -5,18 +5,18 @@ from jaxlab.rl.data_manager.store import Store
 
 
 def delete_orphan_blobs(store: Store) -> int:
-    """Deletes blobs without a database row, as a kill leaves; returns their count.
+    """Deletes unfinished writes and pruned blobs that a kill left; returns their count.
 
-    Call it only at the start of a run, while nothing else is writing.
+    A blob that the store merely does not list is kept, since the store may be the
+    wrong one. Call it only at the start of a run, while nothing else is writing.
     """
-    referenced = {
-        row[0]
-        for table in ("trajectory", "experience", "replay")
-        for row in store.database.query(f"SELECT path FROM {table}")
-    }
+    rows = store.database.query(
+        "SELECT rollout, sha256 FROM trajectory WHERE path IS NULL"
+    )
+    pruned = {f"{rollout}-{sha256[:16]}.trajectory" for rollout, sha256 in rows}
     deleted = 0
     for path in (store.folder / "blobs").rglob("*"):
-        if path.is_file() and str(path.relative_to(store.folder)) not in referenced:
+        if path.name in pruned or path.match(".*.trajectory.*"):
             path.unlink()
             deleted += 1
     return deleted

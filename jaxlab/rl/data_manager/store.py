@@ -11,21 +11,20 @@ transaction marks them USED. If the trainer dies in between, it resumes from the
 checkpoint and `release` makes later groups READY again, so the final model has seen
 each trajectory at most once. Only leases without published weights expire by timeout.
 
-A blob is synced to disk before its row is written; orphans are deleted at startup.
+A blob is synced to disk before its row is written, so a kill may leave it unlisted.
 Every step is stamped with an integer version, which never repeats, even on resume.
 """
 
 import functools
-import hashlib
 import json
-import re
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
 from jaxlab.rl.data_manager import stragglers
-from jaxlab.rl.data_manager.database import Transaction, connect, has_schema, with_retry
+from jaxlab.rl.data_manager.database import Transaction, connect, with_retry
+from jaxlab.rl.data_manager.identity import find_run_id
 from jaxlab.rl.data_manager.schema import (
     TABLES,
     GroupDecision,
@@ -77,11 +76,9 @@ class Store:
         self.folder = require_local(folder, "the folder of an RL run")
         self._clock = clock
         (self.folder / "blobs").mkdir(parents=True, exist_ok=True)
-        self.database = connect(
-            address or self.folder / "store.db",
-            _choose_schema(self.folder, address),
-            TABLES,
-        )
+        is_postgres = address is not None and address.startswith("postgresql://")
+        schema = find_run_id(self.folder, str(address)).id if is_postgres else ""
+        self.database = connect(address or self.folder / "store.db", schema, TABLES)
 
     def close(self) -> None:
         """Closes the connection."""
@@ -203,7 +200,10 @@ class Store:
                     self._add_success(tx, traj, path, sha256, experience, replay)
                 return True
             in_use = tx.fetch_all("SELECT path FROM trajectory WHERE path = ?", path)
-        if not in_use:
+            has_ended = tx.fetch_all("SELECT 1 FROM rollout WHERE id = ?", rollout)
+            if not in_use:
+                self.log_event("result_unused", rollout=rollout, path=path)
+        if has_ended and not in_use:
             (self.folder / path).unlink(missing_ok=True)
         return False
 
@@ -584,18 +584,3 @@ def _release(tx: Transaction, condition: str, value: object) -> int:
     return tx.execute_many(
         "UPDATE grouping SET state = 'READY', lease = NULL WHERE lease = ?", ended
     )
-
-
-def _choose_schema(folder: Path, address: str | None) -> str:
-    """Returns the same schema for every path to a folder, unless a release differed."""
-    real = schema_name(folder.resolve())
-    # Releases up to 0.5 hashed the path as it was typed, with its links.
-    typed = schema_name(folder)
-    return typed if typed != real and address and has_schema(address, typed) else real
-
-
-def schema_name(folder: str | Path) -> str:
-    """Returns the run's PostgreSQL schema: its folder name plus a hash of the path."""
-    path = Path(folder).absolute()
-    slug = re.sub(r"[^a-z0-9]+", "_", path.name.lower())[:30].strip("_")
-    return f"rl_{slug}_{hashlib.sha256(str(path).encode()).hexdigest()[:8]}"

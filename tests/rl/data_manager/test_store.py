@@ -13,9 +13,9 @@ import pytest
 
 from jaxlab.errors import UserError
 from jaxlab.rl.algorithm.curation import Experience, PoolState, Source, pool_add
-from jaxlab.rl.data_manager import demonstrations, queries, replay_index
+from jaxlab.rl.data_manager import demonstrations, identity, queries, replay_index
 from jaxlab.rl.data_manager.retention import delete_orphan_blobs, prune_blobs
-from jaxlab.rl.data_manager.schema import CurationCounts, GroupDecision
+from jaxlab.rl.data_manager.schema import CurationCounts, GroupDecision, TrajectoryRef
 from jaxlab.rl.data_manager.store import Store
 from tests.rl.support.store import (
     Clock,
@@ -293,12 +293,19 @@ def test_policy_successes_enter_the_pool(store):
     assert [x.source for x in store.experience("click")] == ["self"]
 
 
-def test_orphan_blobs_are_deleted(store):
+def test_only_pruned_and_unfinished_blobs_are_deleted(store):
     add_done(store)
-    orphan = store.folder / "blobs/00000/9-beef.trajectory"
-    orphan.write_bytes(b"half")
-    (store.folder / "blobs/.x.tmp").write_bytes(b"")
-    assert delete_orphan_blobs(store) == 2 and not orphan.exists()
+    store.publish(1, 1, "weights/1", "00", lease(store).id)
+    store.acknowledge(1, "a")
+    pruned = list(store.folder.glob("blobs/*/*"))
+    prune_blobs(store, keep=0)
+    add_done(store)
+    assert not store.put(example(id=99))  # a rollout that this store does not know
+    kept = set(store.folder.glob("blobs/*/*"))
+    for path in *pruned, store.folder / "blobs/00000/.9-beef.trajectory.01ab":
+        path.write_bytes(b"left by a kill")
+    assert delete_orphan_blobs(store) == 3
+    assert set(store.folder.glob("blobs/*/*")) == kept and len(kept) == 3
     member = lease(store).groups[0][0]
     store.load(member)
     (store.folder / member.path).write_bytes(b"flipped")
@@ -452,6 +459,75 @@ def test_killed_process_rolls_back_its_transaction(address, tmp_path):
         assert process.exitcode == -9
         assert counts(store) == {"READY": 1}
         assert lease(store) is not None
+
+
+# ---------------------------------------------------------------- identity
+
+
+def train_once(folder, address, seed=3):
+    """Resumes a run for one group and version; returns the seeds of its episodes."""
+    with Store(folder, address) as store:
+        identity.claim_rows(folder, store.database)
+        delete_orphan_blobs(store)
+    with Store(folder, address) as store:
+        version = len(store.database.query("SELECT 1 FROM checkpoint"))
+        path = f"weights/{version}.safetensors"
+        (folder / "weights").mkdir(exist_ok=True)
+        (folder / path).touch()
+        store.publish(version, version, path, "00")
+        add_done(store, [1.0], seed=seed, task=folder.parent.name)
+        rows = store.database.query(
+            "SELECT rollout, reward, steps, path, sha256 FROM trajectory ORDER BY 1"
+        )
+        return [store.load(TrajectoryRef(*row)).seed for row in rows]
+
+
+def remove_id(folder, address):
+    """Leaves a PostgreSQL run as releases up to 0.6 stored it."""
+    with Store(folder, address) as store, store.database.transaction() as tx:
+        released = identity.schema_name(folder)
+        tx.execute(f"ALTER SCHEMA {store.database.schema} RENAME TO {released}")
+    (folder / identity.ID_FILE).unlink()
+
+
+@pytest.mark.parametrize("has_id", [True, False])
+def test_episodes_follow_a_moved_or_copied_folder(address, tmp_path, has_id):
+    first, moved, copy = (tmp_path / name for name in "abc")
+    train_once(first, address, 1)
+    if address and not has_id:
+        remove_id(first, address)
+    shutil.copytree(first, copy)
+    assert train_once(copy, address, 2) == [1, 2]
+    first.rename(moved)
+    assert train_once(first, address, 3) == [3]  # a new run at the old path
+    assert train_once(moved, address, 4) == [1, 4]
+    assert train_once(copy, address, 5) == [1, 2, 5]
+
+
+def test_run_without_an_id_keeps_its_schema(postgres, tmp_path):
+    folder = tmp_path / "run"
+    train_once(folder, postgres, 1)
+    remove_id(folder, postgres)
+    assert train_once(folder, postgres, 2) == [1, 2]
+    assert identity.schema_name(folder) in (folder / identity.ID_FILE).read_text()
+
+
+def test_copy_whose_original_has_trained_on_is_rejected(postgres, tmp_path):
+    train_once(tmp_path / "run", postgres, 1)
+    shutil.copytree(tmp_path / "run", tmp_path / "copy")
+    train_once(tmp_path / "run", postgres, 2)
+    with pytest.raises(UserError, match="original has trained since"):
+        train_once(tmp_path / "copy", postgres)
+    assert train_once(tmp_path / "run", postgres, 3) == [1, 2, 3]
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_wrong_store_is_rejected_and_deletes_nothing(postgres, tmp_path, order):
+    right, wrong = (postgres, None)[::order]
+    train_once(tmp_path / "run", right, 1)
+    with pytest.raises(UserError, match="does not know the episodes"):
+        train_once(tmp_path / "run", wrong)
+    assert train_once(tmp_path / "run", right, 2) == [1, 2]
 
 
 # ------------------------------------------------------------------ errors
