@@ -16,7 +16,7 @@ from gymnasium import Space
 from jaxlab import config
 from jaxlab.config_json import check_secrets
 from jaxlab.errors import ConfigError, UserError
-from jaxlab.rl import messages
+from jaxlab.rl import messages, protocol
 from jaxlab.rl.config import RLRun, normalize_out, resolve_defaults, validate
 from jaxlab.rl.dashboard.metrics import (
     RunStats,
@@ -28,7 +28,7 @@ from jaxlab.rl.dashboard.metrics import (
     table_rows,
 )
 from jaxlab.rl.dashboard.server import serve
-from jaxlab.rl.data_manager import retention
+from jaxlab.rl.data_manager import identity, retention
 from jaxlab.rl.data_manager.store import Store
 from jaxlab.rl.data_manager.trajectory import Trajectory
 from jaxlab.rl.env_cluster.factory import describe_lower_limit, make_env
@@ -59,6 +59,8 @@ from jaxlab.training import loggers, metrics
 logger = logs.get_logger(__name__)
 IMAGE_INTERVAL_S = 30.0
 """Time between episode images in TensorBoard."""
+SAVE_TIMEOUT_S = 1800.0
+"""Time for the trainer to finish its update and save, after a signal."""
 SAVED_FOLDERS = ("blobs", "checkpoints", "spool", "weights")
 """The folders of a run without which it cannot save."""
 EXIT_CAUSES = {
@@ -122,6 +124,7 @@ def train(
         if not (out / "config.json").exists():  # otherwise once the trainer accepts it
             write_run_info(run, out)
         with Store(out, run.store) as store:
+            identity.claim_rows(store.folder, store.database)
             transfer.import_recordings(run, store)
             if not needs_expert and transfer.lacks_demonstrations(run, store):
                 probe_env(run)  # no recording was usable, so an expert is needed
@@ -157,7 +160,7 @@ def train(
                 if not coordinator.finished:
                     raise_if_restart_needed(signals)
         finally:
-            loop.close()
+            loop.close(awaits_save=bool(signals))
 
 
 def probe_env(run: RLRun, needs_expert: bool = True) -> Space:
@@ -260,10 +263,13 @@ class MainLoop:
         self.coordinator.step(0.02)
         now = time.monotonic()
         if now - self._last_poll > 0.1:
-            self._last_poll = now
+            self._check_deadlines(now)
             for name in self.backend.poll():
                 self._on_exit(name)
             self._check_environments()
+            if count := self.coordinator.channel.num_dropped:
+                self.coordinator.channel.num_dropped = 0
+                self.coordinator.report_bad_message("undecodable", f"{count} in all")
         stored = self.coordinator.stored
         self.coordinator.stored = []
         self.stats.record_trajectories(stored)
@@ -287,6 +293,15 @@ class MainLoop:
                 build_table(table_rows(self.coordinator, self.stats, self.step))
             )
 
+    def _check_deadlines(self, now: float) -> None:
+        # Time in which this process was itself suspended or blocked does not count.
+        seconds = min(now - self._last_poll, 1.0)
+        self._last_poll = now
+        processes = self.backend.processes
+        running = [name for name, x in processes.items() if x.handle is not None]
+        for name in self.coordinator.check_deadlines(seconds, running):
+            self.backend.kill(processes[name].handle)
+
     def _log_status(self) -> None:
         hint = self.stats.hint()
         status = format_status(self.coordinator, self.stats)
@@ -303,7 +318,9 @@ class MainLoop:
         code = process.code
         crashes = len(process.deaths)
         if name.startswith("learner") and code == 0:
-            return  # it has finished normally
+            # Its own message is lost if the connection broke just then.
+            self.coordinator.finished |= name == "learner"
+            return
         self.coordinator.on_process_exit(name)
         if code == USER_ERROR_CODE:
             raise UserError(f"{name} cannot continue; see the error above")
@@ -340,7 +357,7 @@ class MainLoop:
                 f"a rollout; last error: {self.coordinator.last_env_error}"
             )
 
-    def _on_trainer_report(self, body: dict[str, Any]) -> None:
+    def _on_trainer_report(self, body: protocol.Trained) -> None:
         """Handles a trainer report. Behavior cloning has negative step numbers."""
         phase = self.stats.progress.current
         self.stats.record_progress(body)
@@ -364,6 +381,7 @@ class MainLoop:
             self._writer = metrics.open_writer(out, body["step"], configured)
             self._writer.add(loggers.open_loggers(configured, out))
             return
+        assert "figures" in body and "metrics" in body
         self.stats.record_update(body["figures"])
         if self.step % self.run.log_every and self.step != self.run.steps:
             return
@@ -400,7 +418,23 @@ class MainLoop:
             yield
         self._live = None
 
-    def close(self) -> None:
+    def _wait_for_save(self, drain: Callable[[], None]) -> None:
+        """Waits until a trainer process exits, as a large model takes minutes."""
+        processes = self.backend.processes
+        handles = [x.handle for x in processes.values() if x.name.startswith("learner")]
+        start = time.monotonic()
+        while all(x is not None and self.backend.code(x) is None for x in handles):
+            drain()
+            time.sleep(0.02)
+            now = time.monotonic()
+            self._check_deadlines(now)
+            if now - start > SAVE_TIMEOUT_S:
+                self.log(f"warning: the trainer did not save in {SAVE_TIMEOUT_S:.0f} s")
+                return
+            if now - max(self._last_log, start) > LOG_INTERVAL_S:
+                self.log("waiting for the trainer to save; a second signal exits")
+
+    def close(self, awaits_save: bool = False) -> None:
         """Stops all processes, including those that are still starting."""
 
         def drain() -> None:
@@ -408,6 +442,8 @@ class MainLoop:
                 self.coordinator.step(0.02)
 
         self.coordinator.stop()
+        if awaits_save and self._writer is not None:  # training has begun
+            self._wait_for_save(drain)
         self.backend.stop(60.0, drain)  # a checkpoint may take a while
         drain()  # receives the last trajectories
         self.coordinator.store_writer.inbox.put(("stop", None))

@@ -8,8 +8,11 @@ import math
 import os
 import socket
 import time
+import uuid
+import zlib
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 from typing import Any
 
 import msgpack
@@ -25,8 +28,35 @@ COORDINATOR_TIMEOUT_S = 60.0
 """A process exits after this long without a message from the coordinator."""
 ORPHANED_CODE = 3
 """The exit code of such a process, and of one whose parent is gone."""
+MAX_MESSAGE_BYTES = 2**27
+LARGE_BYTES = 2**18
+"""A larger screenshot is sent compressed, and a larger blob through the run folder."""
 _ARRAY_EXT_CODE = 1
+_IMAGE_EXT_CODE = 2
 _DTYPES = {name: np.dtype(name) for name in ("uint8", "int32", "float32", "bool")}
+
+
+@dataclass(frozen=True)
+class CompressedImage:
+    """A screenshot, compressed without loss; `np.asarray` returns its pixels."""
+
+    shape: tuple[int, ...]
+    data: bytes
+
+    def __array__(self, dtype: Any = None, copy: bool | None = None) -> np.ndarray:
+        pixels = zlib.decompressobj().decompress(self.data, math.prod(self.shape))
+        image = np.frombuffer(pixels, np.uint8).reshape(self.shape)
+        return np.array(image, dtype, copy=copy)
+
+
+Screenshot = np.ndarray | CompressedImage
+
+
+def compress_image(image: np.ndarray) -> Screenshot:
+    """Returns a screenshot in the form in which it is cheapest to pass on."""
+    if image.nbytes <= LARGE_BYTES or image.dtype != np.uint8:
+        return image
+    return CompressedImage(image.shape, zlib.compress(image.tobytes(), 1))
 
 
 def pack(value: object) -> bytes:
@@ -50,24 +80,41 @@ def _pack_array(value: object) -> object:
     if isinstance(value, np.ndarray):
         fields = [value.dtype.name, list(value.shape), value.tobytes()]
         return msgpack.ExtType(_ARRAY_EXT_CODE, msgpack.packb(fields))
+    if isinstance(value, CompressedImage):
+        fields = ["uint8", list(value.shape), value.data]
+        return msgpack.ExtType(_IMAGE_EXT_CODE, msgpack.packb(fields))
     if isinstance(value, np.generic):
         return value.item()
     raise TypeError(f"cannot send a {type(value).__name__}")
 
 
-def _unpack_array(code: int, data: bytes) -> np.ndarray:
+def _unpack_array(code: int, data: bytes) -> np.ndarray | CompressedImage:
     name, shape, content = msgpack.unpackb(data)
-    if code != _ARRAY_EXT_CODE or name not in _DTYPES or len(shape) > 4:
+    is_known = code in (_ARRAY_EXT_CODE, _IMAGE_EXT_CODE)
+    if not is_known or name not in _DTYPES or len(shape) > 4:
         raise ValueError("unsupported extension type, array dtype or rank")
     dtype = _DTYPES[name]
     if any(type(n) is not int or n < 0 for n in shape):
         raise ValueError("invalid array shape")
+    if code == _IMAGE_EXT_CODE:
+        return CompressedImage(tuple(shape), content)
     if len(content) != math.prod(shape) * dtype.itemsize:
         raise ValueError("array size does not match its shape")
     return np.frombuffer(content, dtype).reshape(shape)
 
 
-CODEC = channel.Codec(pack, unpack, 2**27)
+def _pack_message(value: object) -> bytes:
+    packed = pack(value)
+    if len(packed) > MAX_MESSAGE_BYTES:  # the receiver would silently disconnect
+        raise ValueError(
+            f"a message of {len(packed) >> 20} MiB exceeds the limit of "
+            f"{MAX_MESSAGE_BYTES >> 20}; lower envs.size or policy.history_length"
+        )
+    return packed
+
+
+# Encryption adds a few bytes.
+CODEC = channel.Codec(_pack_message, unpack, MAX_MESSAGE_BYTES + 1024)
 
 
 def new_keys(host: str = "127.0.0.1") -> Keys:
@@ -89,6 +136,13 @@ def listen(keys: Keys) -> Iterator[Channel]:
 def connect(keys: Keys) -> Iterator[Channel]:
     """Opens a peer's end of the channel; `keys` need not hold the master secret."""
     with channel.connect(keys, CODEC) as endpoint:
+        yield endpoint
+
+
+@contextmanager
+def connect_watched(keys: Keys) -> Iterator[channel.WatchedChannel]:
+    """Opens a peer's end that keeps its address when it reconnects."""
+    with channel.connect_watched(keys, uuid.uuid4().hex.encode(), CODEC) as endpoint:
         yield endpoint
 
 

@@ -232,6 +232,8 @@ class WatchedChannel(Channel):
         events = zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_DISCONNECTED
         self._monitor = socket.get_monitor_socket(events)
         self._is_connected = False
+        self.num_connections = 0
+        """Connections that `is_connected` has seen; a break may lose messages."""
 
     def is_connected(self) -> bool:
         """Returns whether the master answers heartbeats; call this regularly.
@@ -241,14 +243,17 @@ class WatchedChannel(Channel):
         while self._monitor.poll(0):
             event = recv_monitor_message(self._monitor)["event"]
             self._is_connected = event == zmq.EVENT_HANDSHAKE_SUCCEEDED
+            self.num_connections += self._is_connected
         return self._is_connected
 
 
 @contextlib.contextmanager
-def connect_watched(keys: Keys, name: bytes) -> Iterator[WatchedChannel]:
+def connect_watched(
+    keys: Keys, name: bytes, codec: Codec = JSON
+) -> Iterator[WatchedChannel]:
     """Opens a `WatchedChannel`; see `connect`."""
-    with _agent_socket(keys, JSON, zmq.DEALER) as socket:
-        channel = WatchedChannel(socket, JSON)
+    with _agent_socket(keys, codec, zmq.DEALER) as socket:
+        channel = WatchedChannel(socket, codec)
         try:
             _connect_socket(socket, keys.address, name)
             yield channel

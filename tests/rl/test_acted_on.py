@@ -1,6 +1,7 @@
 """Tests the invariant that without staleness every importance weight is 1."""
 
 import functools
+import zlib
 
 import gymnasium
 import jax
@@ -98,8 +99,12 @@ def roll_out_on_host(run, server, params):
     ],
 )
 def test_importance_weights_are_one_without_staleness(
-    env, policy, temperature, tmp_path
+    env, policy, temperature, tmp_path, monkeypatch
 ):
+    def compress(image):  # as if it were large
+        return messages.CompressedImage(image.shape, zlib.compress(image.tobytes()))
+
+    monkeypatch.setattr(messages, "compress_image", compress)
     run = RLRun(
         out=str(tmp_path),
         policy=policy,

@@ -1,6 +1,8 @@
 """End-to-end RL runs with all processes, the Pix environment and a tiny policy."""
 
 import dataclasses
+import os
+import signal
 
 import chex
 import jax
@@ -170,3 +172,21 @@ def test_replay_trains_a_run_whose_rollouts_all_succeed(tmp_path):
     with Store(run.out) as store:
         sql = "SELECT step, saved FROM checkpoint ORDER BY version"
         assert store.database.query(sql)[-1] == (updates, 1) and updates > 3
+
+
+@pytest.mark.slow
+def test_signal_to_all_processes_saves_the_latest_update(tmp_path, monkeypatch):
+    monkeypatch.setenv("JAXLAB_PREEMPTED_EXIT_CODE", "0")
+    rarely, pids = config.Checkpoint(every=10**6), []
+    run = tiny(tmp_path, steps=10**6, rollout=ONE_WORKER, checkpoint=rarely)
+
+    def preempt(coordinator, backend):
+        if coordinator.version >= 2 and not pids:
+            pids.extend([*map(backend.pid, backend.processes), os.getpid()])
+            for pid in pids:
+                os.kill(pid, signal.SIGTERM)
+
+    launch.train(run, print, preempt)
+    with Store(run.out) as store:
+        steps = queries.latest_version(store.database).step
+    check_store(dataclasses.replace(run, steps=steps))

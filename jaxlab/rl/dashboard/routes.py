@@ -99,7 +99,7 @@ class DashboardApp:
         view = self.dashboard.snapshot.slots.get(name)
         if view is None or view.image is None:
             return Response(status_code=404)
-        return await respond_with_png(view.image, view.text)
+        return await respond_with_png(np.asarray(view.image), view.text)
 
     async def _episodes(self, request: "Request") -> Any:
         from starlette.concurrency import run_in_threadpool

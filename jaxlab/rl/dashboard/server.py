@@ -27,6 +27,7 @@ from jaxlab.rl.env_cluster.factory import make_env
 from jaxlab.rl.envs.action_conversion import to_display_action, unpack_action
 from jaxlab.rl.envs.api import ARGUMENTS, KEYS, MAX_FIELDS
 from jaxlab.rl.evaluation.render import action_points, describe_action
+from jaxlab.rl.messages import Screenshot
 from jaxlab.rl.runtime.coordinator import Coordinator
 from jaxlab.system import web
 
@@ -46,7 +47,7 @@ class SlotSnapshot(NamedTuple):
     """actions so far"""
     action: str
     """description of the latest action; empty while it is pending"""
-    image: np.ndarray | None
+    image: Screenshot | None
     """uint8 [height, width, 3]"""
     taken: bool
     """whether the user controls it"""
@@ -134,7 +135,7 @@ class Dashboard:
         if slot is None or slot.frame is None or slot.frame.t != command["t"]:
             return  # the screen has changed since
         action = command["action"]
-        observation = {"text": slot.frame.text, "image": slot.frame.image}
+        observation = {"text": slot.frame.text, "image": np.asarray(slot.frame.image)}
         words = self.vocabulary
         try:
             if "text" in command:
@@ -173,7 +174,9 @@ class Dashboard:
             action = None
             if frame.action is not None:
                 decoded = unpack_action(frame.action)
-                action = to_display_action(decoded, frame.text, frame.image, words)
+                # Only the size matters, so the screenshot stays compressed.
+                blank = np.broadcast_to(np.uint8(0), frame.image.shape)
+                action = to_display_action(decoded, frame.text, blank, words)
             rollout = -1 if request is None else request.rollout
             rejected = self._rejections.get(name, (-1, -1, ""))
             slots[name] = SlotSnapshot(

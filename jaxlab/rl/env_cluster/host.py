@@ -15,11 +15,11 @@ import contextlib
 import os
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from jaxlab.rl import messages
+from jaxlab.rl import messages, protocol
 from jaxlab.rl.config import Envs
 from jaxlab.rl.data_manager.trajectory import (
     Step,
@@ -38,6 +38,8 @@ HUNG_CODE = 4
 """The exit code of a host that has leaked too many threads of hung environments."""
 RESEND_INTERVAL_S = 5.0
 """Unanswered requests are resent after this long; they are answered only once."""
+MAX_RESEND_INTERVAL_S = 60.0
+"""The interval grows with a slow policy, since a request carries its screenshots."""
 CLOSE_TIMEOUT_S = 10.0
 
 
@@ -94,9 +96,7 @@ class EnvSlot:
     def _run(self) -> None:
         with messages.connect(self.spec.keys) as channel:
             for path in sorted(Path(self.spec.spool).glob("*.trajectory")):
-                # Another slot may have deleted the file since it was listed.
-                with contextlib.suppress(FileNotFoundError):
-                    self._submit(channel, int(path.stem), path.read_bytes())
+                self._submit(channel, int(path.stem))
             while not self.abandoned.is_set():
                 try:
                     if self.env is None:
@@ -111,7 +111,7 @@ class EnvSlot:
     def _report_crash(self, channel: messages.Channel, reason: str) -> None:
         self.timer.enter("down")
         if not self.abandoned.is_set():
-            body = {"slot": self.name, "rollout": self.rollout, "error": reason}
+            body = protocol.Died(slot=self.name, rollout=self.rollout, error=reason)
             channel.send("died", body)
             self._close()
             if self.rollout < 0:
@@ -129,7 +129,11 @@ class EnvSlot:
 
     def _run_rollout(self, channel: messages.Channel) -> None:
         self.timer.enter("wait_task")
-        request = self._request(channel, "run", {"kind": "free"})
+        free = protocol.Free(slot=self.name)
+        request: protocol.Run = self._request(channel, "free", free, "run")
+        if self._spool_path(request["rollout"]).exists():  # its "done" was lost
+            self._submit(channel, request["rollout"])
+            return
         self.rollout = request["rollout"]
         started = time.time()
         start_time = time.monotonic()
@@ -138,6 +142,7 @@ class EnvSlot:
         observation, _ = self.env.reset(seed=request["seed"], options=task)
         observation = copy_observation(observation)
         steps: list[Step] = []
+        screens: list[messages.Screenshot] = []
         reward = 0.0
         terminated = False
         truncated = False
@@ -148,7 +153,10 @@ class EnvSlot:
             if self.abandoned.is_set():
                 return
             self.timer.enter("wait_policy")
-            response = self._request_action(channel, request, steps, observation)
+            screens.append(messages.compress_image(observation["image"]))
+            response = self._request_action(
+                channel, request, steps, screens, observation
+            )
             wait = self.timer.enter("busy")
             previous = observation
             action = to_env_action(
@@ -179,6 +187,13 @@ class EnvSlot:
         capped = unfinished and request["cap"] < self.spec.envs.max_steps
         self.timer.enter("busy")
         reward, info = score_episode(self.env, reward, info, not unfinished)
+        self.timer.enter("wait_task")  # `step_timeout` does not apply to the encoding
+        if unfinished and max_steps < request["cap"]:
+            line = (
+                f"warning: rollout {request['rollout']} was truncated, since only "
+                f"{max_steps} such screenshots can be stored; lower envs.max_steps"
+            )
+            channel.send("line", protocol.Line(line=line))
         trajectory = stack_steps(
             steps,
             id=request["rollout"],
@@ -200,52 +215,68 @@ class EnvSlot:
         write_bytes(self._spool_path(request["rollout"]), blob, sync=False)
         self.episodes += 1
         self.rollout = -1
-        self._submit(channel, request["rollout"], blob)
+        self._submit(channel, request["rollout"])
 
-    def _submit(self, channel: messages.Channel, rollout: int, blob: bytes) -> None:
-        body = {"slot": self.name, "rollout": rollout, "blob": blob}
-        channel.send("done", body)
+    def _submit(self, channel: messages.Channel, rollout: int) -> None:
+        """Hands a spooled rollout to the coordinator."""
+        path = self._spool_path(rollout)
+        body = protocol.Done(slot=self.name, rollout=rollout)
+        # Another slot deletes the file once it is stored.
+        with contextlib.suppress(FileNotFoundError):
+            if path.stat().st_size <= messages.LARGE_BYTES:
+                body["blob"] = path.read_bytes()
+            channel.send("done", body)
 
     def _request_action(
         self,
         channel: messages.Channel,
-        request: dict,
+        request: protocol.Run,
         steps: list[Step],
+        screens: list[messages.Screenshot],
         observation: dict[str, Any],
-    ) -> dict[str, Any]:
+    ) -> protocol.Acted:
         t = len(steps)
-        history = steps[max(len(steps) - self.spec.screens + 1, 0) :]
-        body = {
-            "kind": "act",
-            "rollout": request["rollout"],
-            "t": t,
-            "image": observation["image"],
-            "instruction": observation["instruction"],
-            "text": observation["text"],
-            "least": request["least"],
-            "before": [(step.image, step.tokens) for step in history],
-        }
+        history = range(max(t - self.spec.screens + 1, 0), t)
+        body = protocol.Act(
+            slot=self.name,
+            rollout=request["rollout"],
+            t=t,
+            image=screens[t],
+            instruction=observation["instruction"],
+            text=observation["text"],
+            least=request["least"],
+            before=[(screens[i], steps[i].tokens) for i in history],
+        )
+        expected_s = steps[-1].wait if steps else 0.0
         while True:
-            response = self._request(channel, "acted", body)
+            response = self._request(channel, "act", body, "acted", expected_s)
             if (response["rollout"], response["t"]) == (request["rollout"], t):
                 return response
 
     def _request(
-        self, channel: messages.Channel, kind: str, request: dict[str, Any]
-    ) -> dict[str, Any]:
-        """Resends a request until a message of the given kind arrives."""
-        request = {"slot": self.name, **request}
-        last_sent = -1e9
+        self,
+        channel: messages.Channel,
+        kind: str,
+        body: Mapping[str, object],
+        reply_kind: str,
+        expected_s: float = 0.0,
+    ) -> Any:
+        """Resends a request until its reply arrives, and returns the reply's body."""
+        interval = max(RESEND_INTERVAL_S, 2 * expected_s)
+        send_at = 0.0
         while not self.abandoned.is_set():
-            if time.monotonic() - last_sent > RESEND_INTERVAL_S:
-                channel.send(request["kind"], request)
-                last_sent = time.monotonic()
+            if time.monotonic() >= send_at:
+                channel.send(kind, body)
+                interval = min(interval, MAX_RESEND_INTERVAL_S)
+                send_at = time.monotonic() + interval
+                if kind == "act":
+                    interval *= 2
             reply = None
             for message in channel.receive(0.5):
                 if message.kind == "stored":
                     path = self._spool_path(message.body["rollout"])
                     path.unlink(missing_ok=True)
-                elif message.kind == kind:
+                elif message.kind == reply_kind:
                     reply = message.body
             if reply is not None:
                 return reply
@@ -285,8 +316,7 @@ def host_main(spec: HostSpec) -> None:
             totals = dict(retired)
             for slot in slots:
                 _add_totals(totals, slot)
-            body = {"name": spec.name, "pid": os.getpid(), "totals": totals}
-            channel.send("beat", body)
+            channel.send("beat", protocol.Beat(name=spec.name, totals=totals))
     for slot in slots:
         slot.abandoned.set()
     deadline = time.monotonic() + CLOSE_TIMEOUT_S
@@ -301,7 +331,7 @@ def _abandon(slot: EnvSlot, channel: messages.Channel) -> None:
         f"the environment was {activity} for more than "
         f"{slot.spec.envs.step_timeout} s; if it is only slow, raise envs.step_timeout"
     )
-    body = {"slot": slot.name, "rollout": slot.rollout, "error": error}
+    body = protocol.Died(slot=slot.name, rollout=slot.rollout, error=error)
     channel.send("died", body)
     inner = None if slot.env is None else slot.env.unwrapped
     abort = getattr(inner, "abort", None)  # for example, kills a hung browser

@@ -7,10 +7,12 @@ idempotent: a repeated (rollout, t) gets the same response.
 """
 
 from collections import OrderedDict, deque
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from jaxlab.rl.data_manager.schema import ModelVersion
+from jaxlab.rl.protocol import Act, Acted
 
 RequestId = tuple[int, int]
 """(rollout, t)"""
@@ -30,7 +32,7 @@ class WorkerState:
     """Version of its current weights."""
     loading: int | None = None
     """Version that it is loading; None: it is not loading."""
-    in_flight: dict[RequestId, dict[str, Any]] = field(default_factory=dict)
+    in_flight: dict[RequestId, Act] = field(default_factory=dict)
     last: int = 0
     """Sequence number of the last request dispatched to it."""
     totals: dict[str, float] = field(default_factory=dict)
@@ -47,7 +49,7 @@ class OutgoingMessage(NamedTuple):
 
     peer: bytes
     kind: str
-    body: dict[str, Any]
+    body: Mapping[str, Any]
 
 
 class Router:
@@ -60,13 +62,13 @@ class Router:
     def __init__(self, sync: str = "per_worker") -> None:
         self.sync = sync
         self.workers: dict[str, WorkerState] = {}
-        self.waiting: deque[tuple[RequestId, dict[str, Any]]] = deque()
+        self.waiting: deque[tuple[RequestId, Act]] = deque()
         self.target: ModelVersion | None = None
         self._num_dispatched = 0
         self._requesters: dict[RequestId, bytes] = {}
-        self._responses: OrderedDict[int, tuple[int, dict[str, Any]]] = OrderedDict()
+        self._responses: OrderedDict[int, tuple[int, Acted]] = OrderedDict()
 
-    def submit(self, peer: bytes, body: dict[str, Any]) -> list[OutgoingMessage]:
+    def submit(self, peer: bytes, body: Act) -> list[OutgoingMessage]:
         """Handles an environment's request for an action."""
         key = (body["rollout"], body["t"])
         cached = self._responses.get(key[0])
@@ -79,7 +81,7 @@ class Router:
         self.waiting.append((key, body))
         return self.dispatch()
 
-    def complete(self, name: str, body: dict[str, Any]) -> list[OutgoingMessage]:
+    def complete(self, name: str, body: Acted) -> list[OutgoingMessage]:
         """Handles a worker's response."""
         key = (body["rollout"], body["t"])
         worker = self.workers.get(name)
@@ -104,8 +106,10 @@ class Router:
     def dispatch(self) -> list[OutgoingMessage]:
         """Sends waiting requests to workers whose weights are recent enough."""
         outgoing: list[OutgoingMessage] = []
-        unassigned: deque[tuple[RequestId, dict[str, Any]]] = deque()
+        unassigned: deque[tuple[RequestId, Act]] = deque()
         for key, body in self.waiting:
+            if key not in self._requesters:
+                continue  # an overdue worker has answered it after all
             worker = self._pick_worker(body["least"])
             if worker is None:
                 unassigned.append((key, body))

@@ -21,7 +21,7 @@ import numpy as np
 import optax
 
 from jaxlab._compat import cpu_compiler_options
-from jaxlab.rl import messages
+from jaxlab.rl import messages, protocol
 from jaxlab.rl.config import RLRun
 from jaxlab.rl.envs.action_conversion import pack_action
 from jaxlab.rl.messages import COORDINATOR_TIMEOUT_S, HEARTBEAT_INTERVAL_S
@@ -47,6 +47,14 @@ class WorkerSpec(NamedTuple):
     """The environments' observation space."""
 
 
+class _Weights(NamedTuple):
+    """The weights that a worker serves."""
+
+    params: Any = None
+    version: int = NO_WEIGHTS
+    sha256: str | None = None
+
+
 def worker_main(
     spec: WorkerSpec, load: Callable[[str, str, Any], Any] = load_weights
 ) -> None:
@@ -58,19 +66,23 @@ def worker_main(
     if load is load_weights:  # reads the frozen weights only once
         load = partial(load_weights, cache={})
     server = PolicyServer(spec)
-    params: Any = None
-    version = NO_WEIGHTS
+    weights = _Weights()
     parent = os.getppid()
     busy = 0.0
     served = 0
     batches = 0
-    with messages.connect(spec.keys) as channel:
-        channel.send("serve", {"name": spec.name, "pid": os.getpid()})
+    with messages.connect_watched(spec.keys) as channel:
+        channel.send("serve", protocol.Serve(name=spec.name))
+        connections = 1
         last_beat = time.monotonic()
         silent = 0.0
         queue: deque[dict[str, Any]] = deque()
         to_load: dict[str, Any] | None = None
         while True:
+            if channel.is_connected() and channel.num_connections > connections:
+                connections = channel.num_connections
+                # Messages may have been lost, so the coordinator assigns them again.
+                channel.send("serve", protocol.Serve(name=spec.name))
             start = time.monotonic()
             received = channel.receive(0.0 if queue else HEARTBEAT_INTERVAL_S)
             now = time.monotonic()
@@ -86,30 +98,22 @@ def worker_main(
             if now - last_beat > HEARTBEAT_INTERVAL_S:
                 last_beat = now
                 totals = {"busy": busy, "rows": served, "batches": batches}
-                body = {"name": spec.name, "pid": os.getpid(), "totals": totals}
-                channel.send("beat", body)
+                channel.send("beat", protocol.Beat(name=spec.name, totals=totals))
             if os.getppid() != parent or silent > COORDINATOR_TIMEOUT_S:
                 os._exit(messages.ORPHANED_CODE)
             if queue:
                 start = time.monotonic()
                 size = min(len(queue), spec.run.rollout.buckets[-1])
                 batch = [queue.popleft() for _ in range(size)]
-                for response in server(params, batch, version):
+                for response in server(weights.params, batch, weights.version):
                     channel.send("acted", {"name": spec.name, **response})
                 busy += time.monotonic() - start
                 served = served + size
                 batches = batches + 1
             if to_load is not None and not queue:  # earlier requests go first
-                path = f"{spec.run.out}/{to_load['path']}"
-                try:
-                    params = server.load_params(partial(load, path, to_load["sha256"]))
-                except FileNotFoundError:  # pruned, because newer versions exist
-                    time.sleep(0.1)  # the coordinator may request it again
-                else:
-                    version = to_load["version"]
-                    if not server.compiled:
-                        server.warm_up(params)
-                channel.send("loaded", {"name": spec.name, "version": version})
+                weights = _load(server, weights, to_load, spec.run.out, load)
+                loaded = protocol.Loaded(name=spec.name, version=weights.version)
+                channel.send("loaded", loaded)
                 to_load = None
 
 
@@ -218,7 +222,8 @@ class PolicyServer:
         padded = [*batch, *[batch[-1]] * (size - len(batch))]
         # Monitoring rollouts have negative ids, and `fold_in` takes unsigned ones.
         ids = np.array([(r["rollout"] % 2**31, r["t"]) for r in padded], np.uint32)
-        images = [self._build_input(params, r) for r in padded]
+        images = [self._build_input(params, _decompress(r)) for r in batch]
+        images += images[-1:] * (size - len(batch))
         instructions = np.stack([r["instruction"] for r in padded])
         if self.policy.prefill is None:
             sampled = self._act(params, stack_image_inputs(images), instructions, ids)
@@ -242,3 +247,32 @@ class PolicyServer:
             }
             for i, request in enumerate(batch)
         ]
+
+
+def _load(
+    server: PolicyServer,
+    current: _Weights,
+    request: dict[str, Any],
+    folder: str,
+    load: Callable[[str, str, Any], Any],
+) -> _Weights:
+    """Returns the requested weights, or the current ones if those were pruned."""
+    version = request["version"]
+    sha256 = request["sha256"]
+    if (version, sha256) == (current.version, current.sha256):  # it has rejoined
+        return current
+    path = f"{folder}/{request['path']}"
+    try:
+        params = server.load_params(partial(load, path, sha256))
+    except FileNotFoundError:
+        time.sleep(0.1)  # the coordinator may request it again
+        return current
+    if not server.compiled:
+        server.warm_up(params)
+    return _Weights(params, version, sha256)
+
+
+def _decompress(request: dict[str, Any]) -> dict[str, Any]:
+    """Returns a request with all its screenshots as arrays."""
+    before = [(np.asarray(x), tokens) for x, tokens in request.get("before", ())]
+    return request | {"image": np.asarray(request["image"]), "before": before}

@@ -3,16 +3,20 @@
 It does no disk I/O, so no environment waits for a disk: `StoreWriter` batches the
 writes and schedules rollouts on its own thread. The trainer reads the store and writes
 weights directly. The dashboard and the terminal display the state kept here.
+Large screenshots pass through compressed, and other threads read large trajectories.
 """
 
 import math
 import time
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from jaxlab.rl import messages
+from jaxlab.rl import messages, protocol
 from jaxlab.rl.config import RLRun
 from jaxlab.rl.data_manager.eval_rollouts import (
     MonitoringRollouts,
@@ -25,13 +29,16 @@ from jaxlab.rl.envs.action_conversion import pack_action
 from jaxlab.rl.envs.api import Action
 from jaxlab.rl.envs.gestures import Gesture
 from jaxlab.rl.rollout_service.router import NO_WEIGHTS, OutgoingMessage, Router
+from jaxlab.rl.runtime.deadlines import Activity, Deadlines
 from jaxlab.rl.runtime.store_writer import StoreWriter
+
+_READER_THREADS = 4
 
 
 class Frame(NamedTuple):
     """An environment's latest observation."""
 
-    image: np.ndarray
+    image: messages.Screenshot
     """uint8 [height, width, 3]"""
     text: str
     t: int
@@ -48,6 +55,15 @@ class SlotState:
     waiting: bool = False
     """Whether it has asked for a rollout."""
     frame: Frame | None = None
+
+
+class _Submission(NamedTuple):
+    """A finished rollout that has yet to be decoded."""
+
+    peer: bytes
+    rollout: int
+    request: RolloutRequest | None
+    """None if the slot was not running it, but found it in the spool."""
 
 
 @dataclass
@@ -89,7 +105,7 @@ class Coordinator:
         self.slots: dict[str, SlotState] = {}
         self.hosts = Counters()
         self.workers = Counters()
-        self.manual_slots: dict[str, tuple[bytes, dict[str, Any]] | None] = {}
+        self.manual_slots: dict[str, tuple[bytes, protocol.Act] | None] = {}
         """Slots that the user has taken over, each with its pending action request."""
         self.paused: set[str] = set()
         self.queue: list[RolloutRequest] = []
@@ -100,33 +116,50 @@ class Coordinator:
         self.num_actions = 0
         self.stored: list[Trajectory] = []
         """Newly stored trajectories; drained by the main loop."""
-        self.trainer_reports: list[dict[str, Any]] = []
+        self.trainer_reports: list[protocol.Trained] = []
         """New progress reports from the trainer; drained by the main loop."""
         self.env_crashes = 0
         """Environment crashes since the last finished rollout."""
         self.last_env_error = ""
         self.log_lines: list[str] = []
         """Messages for the user; drained by the main loop."""
-        self._held: dict[str, tuple[bytes, dict[str, Any]]] = {}
+        self._held: dict[str, tuple[bytes, protocol.Act]] = {}
         """In lockstep mode, the action requests that wait at the barrier."""
         self._first_group = math.inf
         """The first group that started at the current version."""
         self._start_time = time.monotonic()
         self._peers: dict[str, bytes] = {}
         """Channel addresses by process name."""
+        self._deadlines = Deadlines(self._probe, run.rollout.buckets[-1])
+        self._readers = ThreadPoolExecutor(_READER_THREADS)
+        self._reads: dict[Future[tuple[bytes, Trajectory]], _Submission] = {}
+        self._bad_kinds: set[str] = set()
+        self._handlers: dict[str, tuple[Any, Callable[[bytes, Any], None]]] = {
+            "free": (protocol.Free, self._on_free),
+            "act": (protocol.Act, self._on_act),
+            "done": (protocol.Done, self._on_done),
+            "died": (protocol.Died, self._on_died),
+            "serve": (protocol.Serve, self._on_serve),
+            "acted": (protocol.Acted, self._on_acted),
+            "loaded": (protocol.Loaded, self._on_loaded),
+            "beat": (protocol.Beat, self._on_beat),
+            "trained": (protocol.Trained, self._on_trained),
+            "line": (protocol.Line, self._on_line),
+            "trial": (protocol.Weights, self._on_trial),
+            "finished": (protocol.Empty, self._on_finished),
+        }
+        """The type of the body and the handler, for each kind of message."""
 
     def step(self, seconds: float) -> None:
         """Handles the messages that arrive within `seconds`."""
         if self.store_writer.failure is not None:
             raise self.store_writer.failure
         for message in self.channel.receive(seconds):
-            handler = getattr(self, f"_on_{message.kind}", None)
-            if handler is None:
-                continue
             try:
-                handler(message.sender, message.body)
+                self._dispatch(message.sender, message.kind, message.body)
             except (KeyError, TypeError, ValueError) as error:
-                self.log_event("bad_message", message=message.kind, error=repr(error))
+                self.report_bad_message(message.kind, str(error))
+        self._drain_readers()
         self._drain_store_writer()
         if not self.stopping:
             self._assign_rollouts()
@@ -134,6 +167,21 @@ class Coordinator:
         self.store_writer.demand = (len(self.slots), running, len(self.queue))
         if self.run.rollout.mode == "lockstep":
             self._barrier()
+
+    def _dispatch(self, peer: bytes, kind: str, body: dict[str, Any]) -> None:
+        if kind not in self._handlers:
+            raise ValueError("unknown kind; do all hosts have the same jaxlab?")
+        body_type, handler = self._handlers[kind]
+        if missing := body_type.__required_keys__ - body.keys():
+            raise ValueError(f"it lacks {', '.join(sorted(missing))}")
+        handler(peer, body)
+
+    def report_bad_message(self, kind: str, error: str) -> None:
+        """Logs an event, and warns of the first bad message of each kind."""
+        self.log_event("bad_message", message=kind, error=error)
+        if kind not in self._bad_kinds:
+            self._bad_kinds.add(kind)
+            self.log_lines.append(f"warning: ignored a message ({kind}): {error}")
 
     def log_event(self, kind: str, **body: object) -> None:
         """Queues an event for the store's event table."""
@@ -147,36 +195,58 @@ class Coordinator:
 
     # ---------------------------------------------------------- environments
 
-    def _on_free(self, peer: bytes, body: dict[str, Any]) -> None:
-        slot = self._slot(peer, body)
+    def _on_free(self, peer: bytes, body: protocol.Free) -> None:
+        slot = self._slot(peer, body["slot"])
         slot.waiting = True
         if slot.request is not None:
             self._send_rollout(slot)  # the slot has not received it yet
 
-    def _on_act(self, peer: bytes, body: dict[str, Any]) -> None:
-        slot = self._slot(peer, body)
+    def _on_act(self, peer: bytes, body: protocol.Act) -> None:
+        slot = self._slot(peer, body["slot"])
         slot.frame = Frame(body["image"], body["text"], body["t"], None)
         if body["slot"] in self.manual_slots:
             self.manual_slots[body["slot"]] = peer, body
         else:
             self._route_request(peer, body)
 
-    def _route_request(self, peer: bytes, body: dict[str, Any]) -> None:
+    def _route_request(self, peer: bytes, body: protocol.Act) -> None:
         if self.run.rollout.mode == "lockstep":
             self._held[body["slot"]] = (peer, body)
         else:
             self._send(self.router.submit(peer, body))
 
-    def _on_done(self, peer: bytes, body: dict[str, Any]) -> None:
-        slot = self._slot(peer, body)
-        try:
-            trajectory = decode(body["blob"])
-        except ValueError as error:
-            self._reject(peer, slot, body, str(error))
-            raise
-        if slot.request is not None and slot.request.rollout == trajectory.id:
+    def _on_done(self, peer: bytes, body: protocol.Done) -> None:
+        slot = self._slot(peer, body["slot"])
+        rollout = int(body["rollout"])
+        request = None
+        if slot.request is not None and slot.request.rollout == rollout:
+            request = slot.request
             slot.request = None
             self._held.pop(body["slot"], None)
+        submission = _Submission(peer, rollout, request)
+        if "blob" in body:
+            try:
+                self._accept(peer, body["blob"], decode(body["blob"]))
+            except ValueError as error:
+                self._reject(submission, error)
+        # Each slot of a restarted host submits the whole spool.
+        elif request or all(x.rollout != rollout for x in self._reads.values()):
+            host = body["slot"].partition("/")[0]
+            path = Path(self.run.out, "spool", host, f"{rollout}.trajectory")
+            self._reads[self._readers.submit(_read_spooled, path)] = submission
+
+    def _drain_readers(self) -> None:
+        for read in [read for read in self._reads if read.done()]:
+            submission = self._reads.pop(read)
+            try:
+                self._accept(submission.peer, *read.result())
+            except FileNotFoundError as error:
+                if submission.request is not None:  # otherwise it was stored meanwhile
+                    self._reject(submission, error)
+            except (OSError, ValueError) as error:
+                self._reject(submission, error)
+
+    def _accept(self, peer: bytes, blob: bytes, trajectory: Trajectory) -> None:
         self.env_crashes = 0
         self.router.cancel(trajectory.id)
         # A rollout that was requeued as lost may still arrive from a host's spool.
@@ -185,23 +255,24 @@ class Coordinator:
             self.monitoring.record_result(
                 trajectory.id, trajectory.task, float(trajectory.is_success)
             )
-            self.channel.send("stored", {"rollout": trajectory.id}, peer)
+            self.channel.send("stored", protocol.Stored(rollout=trajectory.id), peer)
         else:
             # The host keeps its copy until "stored", which follows the commit.
-            self.store_writer.inbox.put(("done", (peer, body["blob"], trajectory)))
+            self.store_writer.inbox.put(("done", (peer, blob, trajectory)))
 
-    def _reject(
-        self, peer: bytes, slot: SlotState, body: dict[str, Any], error: str
-    ) -> None:
-        """Treats an undecodable trajectory as a crash, and clears it from the spool."""
-        rollout = body.get("rollout", slot.request and slot.request.rollout)
-        if rollout is None:
-            return
+    def _reject(self, submission: _Submission, error: Exception) -> None:
+        """Reports an unreadable trajectory, and treats it as a crash."""
+        peer, rollout, request = submission
         self.log_lines.append(f"rollout {rollout} cannot be stored: {error}")
-        self._on_died(peer, {**body, "rollout": rollout, "error": error})
-        self.channel.send("stored", {"rollout": rollout}, peer)
+        self.env_crashes += 1
+        self.last_env_error = str(error)
+        if request is not None:
+            self._mark_lost(request, str(error))
+        self.log_event("bad_message", message="done", error=repr(error))
+        if not isinstance(error, OSError):  # a failed read does not prove it corrupt
+            self.channel.send("stored", protocol.Stored(rollout=rollout), peer)
 
-    def _on_died(self, peer: bytes, body: dict[str, Any]) -> None:
+    def _on_died(self, peer: bytes, body: protocol.Died) -> None:
         self.env_crashes = self.env_crashes + 1
         self.last_env_error = str(body["error"])
         slot = self.slots.get(body["slot"])
@@ -220,8 +291,8 @@ class Coordinator:
         else:
             self.store_writer.inbox.put(("died", (request, error)))
 
-    def _slot(self, peer: bytes, body: dict[str, Any]) -> SlotState:
-        slot = self.slots.setdefault(body["slot"], SlotState(peer))
+    def _slot(self, peer: bytes, name: str) -> SlotState:
+        slot = self.slots.setdefault(name, SlotState(peer))
         slot.peer = peer
         return slot
 
@@ -243,7 +314,7 @@ class Coordinator:
         min_version = max(self.version - lag, 0)
         if is_monitoring_rollout(slot.request.rollout):
             min_version = NO_WEIGHTS
-        body = {**slot.request._asdict(), "least": min_version}
+        body = protocol.Run(**slot.request._asdict(), least=min_version)
         slot.waiting = False
         self.channel.send("run", body, slot.peer)
 
@@ -258,11 +329,12 @@ class Coordinator:
 
     # --------------------------------------------------------------- workers
 
-    def _on_serve(self, peer: bytes, body: dict[str, Any]) -> None:
+    def _on_serve(self, peer: bytes, body: protocol.Serve) -> None:
         self._peers[body["name"]] = peer
+        self._deadlines.record(body["name"], "starting")
         self._send(self.router.add_worker(body["name"], peer))
 
-    def _on_acted(self, peer: bytes, body: dict[str, Any]) -> None:
+    def _on_acted(self, peer: bytes, body: protocol.Acted) -> None:
         self.num_actions += 1
         for slot in self.slots.values():
             request = slot.request
@@ -270,23 +342,28 @@ class Coordinator:
             if request is not None and request.rollout == body["rollout"] and frame:
                 slot.frame = frame._replace(action=body["action"])
         self._send(self.router.complete(body["name"], body))
+        self._record_message(body["name"], peer, "sampling")
 
-    def _on_loaded(self, peer: bytes, body: dict[str, Any]) -> None:
+    def _on_loaded(self, peer: bytes, body: protocol.Loaded) -> None:
         self._send(self.router.on_loaded(body["name"], body["version"]))
+        has_compiled = body["version"] > NO_WEIGHTS
+        finished = "loading or compiling" if has_compiled else None
+        self._record_message(body["name"], peer, finished)
 
-    def _on_beat(self, peer: bytes, body: dict[str, Any]) -> None:
+    def _on_beat(self, peer: bytes, body: protocol.Beat) -> None:
         name = body["name"]
         self._peers[name] = peer
+        self._record_message(name, peer)
         if name.startswith("host"):
             self.hosts.update(name, body["totals"])
         elif name.startswith("worker"):
             self.workers.update(name, body["totals"])
         self.channel.send("stop" if self.stopping else "beat", {}, peer)
 
-    def _on_trained(self, peer: bytes, body: dict[str, Any]) -> None:
+    def _on_trained(self, peer: bytes, body: protocol.Trained) -> None:
         self.trainer_reports.append(body)
 
-    def _on_trial(self, peer: bytes, body: dict[str, Any]) -> None:
+    def _on_trial(self, peer: bytes, body: protocol.Weights) -> None:
         """Starts monitoring rollouts with weights offered during behavior cloning."""
         if self.version >= 0:
             return
@@ -296,10 +373,10 @@ class Coordinator:
             self._send(self.router.publish(ModelVersion(**body)))
         self.queue += requests
 
-    def _on_line(self, peer: bytes, body: dict[str, Any]) -> None:
+    def _on_line(self, peer: bytes, body: protocol.Line) -> None:
         self.log_lines.append(str(body["line"]))
 
-    def _on_finished(self, peer: bytes, body: dict[str, Any]) -> None:
+    def _on_finished(self, peer: bytes, body: protocol.Empty) -> None:
         self.finished = True
 
     def _send(self, outgoing: list[OutgoingMessage]) -> None:
@@ -345,7 +422,8 @@ class Coordinator:
         peer, body = pending
         # As in a demonstration, NaN gives the step an importance weight of 1.
         unknown = np.full(len(tokens), np.nan, np.float32)
-        response = {
+        response: protocol.Acted = {
+            "name": "",
             "rollout": body["rollout"],
             "t": t,
             "tokens": tokens,
@@ -378,14 +456,55 @@ class Coordinator:
                 self.paused = item
             elif kind == "stored":
                 peer, trajectory, new = item
-                self.channel.send("stored", {"rollout": trajectory.id}, peer)
+                self.channel.send(
+                    "stored", protocol.Stored(rollout=trajectory.id), peer
+                )
                 if new:
                     self.stored.append(trajectory)
+
+    def check_deadlines(self, seconds: float, running: Sequence[str]) -> list[str]:
+        """Lets `seconds` pass for the running processes; returns those to restart.
+
+        An overdue worker loses its requests to the others, until its next message.
+        """
+        activities: dict[str, Activity] = {x: self._find_activity(x) for x in running}
+        expired = []
+        for name, text, has_expired in self._deadlines.advance(seconds, activities):
+            self.log_event("process_overdue", name=name, expired=has_expired)
+            self._send(self.router.remove_worker(name))
+            if has_expired:
+                expired.append(name)
+                text += "; killing it"
+            self.log_lines.append(text)
+        return expired
+
+    def _find_activity(self, name: str) -> Activity:
+        if not name.startswith("worker"):
+            return "running"
+        worker = self.router.workers.get(name)
+        if worker is None:
+            return "starting"
+        is_loading = worker.loading is not None and not worker.in_flight
+        return "loading or compiling" if is_loading else "sampling"
+
+    def _probe(self, name: str) -> bool:
+        """Returns False if a process had a connection, and has lost it."""
+        peer = self._peers.get(name)
+        return peer is None or self.channel.send("beat", {}, peer)
+
+    def _record_message(
+        self, name: str, peer: bytes, finished: Activity | None = None
+    ) -> None:
+        if self._deadlines.record(name, finished):
+            self.log_lines.append(f"{name} responds again")
+            if name.startswith("worker"):
+                self._send(self.router.add_worker(name, peer))
 
     def on_process_exit(self, name: str) -> None:
         """Reassigns the work of a process that has exited."""
         self.log_event("process_ended", name=name)
         self._peers.pop(name, None)
+        self._deadlines.record(name)  # its successor is timed from its own start
         if name.startswith("host"):
             self.hosts.retire(name)
             for slot in [s for s in self.slots if s.startswith(name + "/")]:
@@ -406,3 +525,8 @@ class Coordinator:
         wall = (time.monotonic() - self._start_time) * slots
         seconds["down"] = max(wall - sum(seconds.values()) + seconds["down"], 0.0)
         return seconds
+
+
+def _read_spooled(path: Path) -> tuple[bytes, Trajectory]:
+    blob = path.read_bytes()
+    return blob, decode(blob)

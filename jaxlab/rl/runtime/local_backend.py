@@ -155,7 +155,7 @@ class LocalBackend(Backend):
     def kill(self, handle: BaseProcess) -> None:
         """Sends SIGKILL and waits for the exit."""
         handle.kill()
-        handle.join()
+        handle.join(10.0)  # a process that is stuck in a driver may never exit
 
     def handle_pid(self, handle: BaseProcess) -> int | None:
         """Returns the process id."""

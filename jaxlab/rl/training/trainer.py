@@ -10,6 +10,7 @@ Process 0 alone leases, records versions and reports, and broadcasts its decisio
 
 import contextlib
 import os
+import signal
 import sys
 import threading
 import time
@@ -32,7 +33,7 @@ from jaxlab.core.state import with_frozen, with_shardings
 from jaxlab.errors import UserError
 from jaxlab.health.worker import Monitor, monitor
 from jaxlab.parallel.multihost import broadcast_from_process_0, on_all_processes
-from jaxlab.rl import messages
+from jaxlab.rl import messages, protocol
 from jaxlab.rl.config import RLRun
 from jaxlab.rl.data_manager import queries, replay_index
 from jaxlab.rl.data_manager.scheduler import make_group_filter
@@ -88,11 +89,43 @@ def trainer_main(spec: TrainerSpec) -> None:
     store = Store(spec.run.out, spec.run.store)
     store.database.log_retries = False  # the main process already logs outages
     with store, messages.connect(spec.keys) as channel:
-        with _join_job(spec):
+        with _join_job(spec), _save_on_signal(spec, stopping):
             Trainer(spec, channel, store, stopping).train()
         if spec.index == 0:
             channel.send("finished", {})
         stopping.wait(_STOP_TIMEOUT_S)
+
+
+@contextlib.contextmanager
+def _save_on_signal(spec: TrainerSpec, stopping: threading.Event) -> Iterator[None]:
+    """Postpones SIGTERM and SIGHUP until the block has stopped.
+
+    A scheduler or a closing terminal signals all of a job's processes at once.
+    """
+    # JAX catches SIGTERM in a job of several processes, and Ray in an actor.
+    if spec.run.trainers > 1 or threading.current_thread() != threading.main_thread():
+        yield
+        return
+    received = []
+
+    def request_stop(signum: int, frame: object) -> None:
+        received.append(signum)
+        stopping.set()
+
+    signums = [signal.SIGTERM, signal.SIGHUP]
+    signums = [x for x in signums if signal.getsignal(x) == signal.SIG_DFL]
+    for signum in signums:
+        signal.signal(signum, request_stop)
+    try:
+        yield
+    except SystemExit:  # behavior cloning has saved
+        if not received:
+            raise
+    finally:
+        for signum in signums:
+            signal.signal(signum, signal.SIG_DFL)
+    if received:
+        signal.raise_signal(received[0])
 
 
 @contextlib.contextmanager
@@ -123,8 +156,7 @@ def _heartbeat(spec: TrainerSpec, stopping: threading.Event) -> None:
     store.database.retry_timeout = 1.0  # heartbeats must not block on the server
     with store, messages.connect(spec.keys) as channel:
         for _ in heartbeat_ticks(channel):
-            body = {"name": spec.name, "pid": os.getpid(), "totals": {}}
-            channel.send("beat", body)
+            channel.send("beat", protocol.Beat(name=spec.name, totals={}))
             if spec.index == 0 and time.monotonic() - renewed > _LEASE_RENEWAL_S:
                 renewed = time.monotonic()
                 with contextlib.suppress(UserError):  # the main thread waits it out

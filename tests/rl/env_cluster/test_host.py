@@ -147,6 +147,16 @@ def test_unacknowledged_rollout_is_resubmitted_after_restart(spec):
     assert restarted.received[0][1]["blob"] == coordinator.received[0][1]["blob"]
 
 
+def test_rollout_whose_message_was_lost_is_not_run_again(spec):
+    with messages.listen(spec.keys) as channel:
+        coordinator = FakeCoordinator(channel, [rollout_request(4, "end")] * 2)
+        coordinator.store = False
+        slot = EnvSlot(spec, 0)
+        coordinator.run(lambda received: len(received) == 2)
+        slot.abandoned.set()
+    assert coordinator.received[0] == coordinator.received[1] and slot.episodes == 1
+
+
 def test_raising_env_is_reported_and_recreated(spec):
     with messages.listen(spec.keys) as channel:
         coordinator = FakeCoordinator(

@@ -19,7 +19,7 @@ from jaxlab.rl.env_cluster.factory import make_env
 from jaxlab.rl.rollout_service import worker as worker_module
 from jaxlab.rl.rollout_service.router import Router
 from jaxlab.rl.rollout_service.worker import PolicyServer, WorkerSpec
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import PATIENCE_S, wait_until
 
 
 def version(number):
@@ -328,3 +328,23 @@ def test_slow_compilation_does_not_time_out_worker(monkeypatch, tmp_path):
         channel.send("stop", {}, worker)
         thread.join(PATIENCE_S)
     assert not thread.is_alive() and not exits
+
+
+@pytest.mark.slow
+def test_worker_registers_again_after_a_broken_connection(monkeypatch, tmp_path):
+    monkeypatch.setenv("XLA_FLAGS", os.environ.get("XLA_FLAGS", ""))
+    space = make_env(Envs()).observation_space
+    spec = WorkerSpec("w", 0, messages.new_keys(), RLRun(out=str(tmp_path)), space)
+    thread = threading.Thread(target=worker_module.worker_main, args=(spec,))
+    thread.start()
+
+    def find_worker():
+        return [x.sender for x in channel.receive(0.05) if x.kind == "serve"][:1]
+
+    with messages.listen(spec.keys) as channel:
+        [first] = wait_until(find_worker)
+    with messages.listen(spec.keys) as channel:
+        [second] = wait_until(find_worker)
+        channel.send("stop", {}, second)
+        thread.join(PATIENCE_S)
+    assert first == second and not thread.is_alive()

@@ -86,8 +86,9 @@ class Harness:
             self.store.publish(0, 0, "weights/0", "00")
         self.coordinator = Coordinator(self.run, channel)
         self.coordinator.store_writer.thread.start()
-        self.spec = HostSpec("host0", keys, self.run.envs, str(tmp_path / "spool"))
-        (tmp_path / "spool").mkdir()
+        spool = tmp_path / "spool/host0"
+        self.spec = HostSpec("host0", keys, self.run.envs, str(spool), screens=2)
+        spool.mkdir(parents=True)
         self.slots = [EnvSlot(self.spec, i) for i in range(self.run.envs.slots)]
         self.version = 0
 
@@ -277,9 +278,70 @@ def test_bad_message_is_logged_and_ignored(stage):
             rows = stage.store.database.query(
                 "SELECT body FROM event WHERE kind = 'bad_message'"
             )
-            return len(rows) == 2
+            return len(rows) == 3
 
         stage.until(noted)
+    assert "(no_such_kind): unknown kind" in stage.coordinator.log_lines[-1]
+
+
+def test_large_episode_is_stored_as_the_worker_saw_it(monkeypatch, request):
+    """Its screenshots are sent compressed, and its blob is not sent at all."""
+    monkeypatch.setattr(messages, "LARGE_BYTES", 0)
+    stage, seen = request.getfixturevalue("stage"), {}
+
+    class Recording(RandomWorker):
+        def answer(self, body):
+            screens = [*(image for image, _ in body["before"]), body["image"]]
+            seen[body["rollout"], body["t"]] = screens
+            return super().answer(body)
+
+    worker, stored = Recording(stage.spec.keys, "worker0"), stage.coordinator.stored
+    stage.until(lambda: any(traj.length > 1 for traj in stored))
+    worker.stopped.set()
+    traj = max(stored, key=lambda traj: traj.length)
+    assert all(isinstance(x, messages.CompressedImage) for x in seen[traj.id, 1])
+    np.testing.assert_array_equal(seen[traj.id, 1], traj.images[:2])
+
+
+def test_message_above_the_limit_is_an_error(monkeypatch):
+    monkeypatch.setattr(messages, "MAX_MESSAGE_BYTES", 10)
+    with pytest.raises(ValueError, match="exceeds the limit"):
+        messages.CODEC.dumps(bytes(11))
+
+
+def test_unreadable_spool_file_is_reported_and_kept(tmp_path):
+    (tmp_path / "spool/host0/7.trajectory").mkdir(parents=True)
+    channel = mock.Mock(spec=messages.Channel)
+    done = messages.Message(b"peer", "done", {"slot": "host0/0", "rollout": 7})
+    channel.receive.return_value = [done]
+    coordinator = Coordinator(RLRun(out=str(tmp_path)), channel)
+    wait_until(lambda: coordinator.step(0.0) or coordinator.log_lines)
+    assert "rollout 7 cannot be stored" in coordinator.log_lines[0]
+    channel.send.assert_not_called()
+
+
+def test_others_serve_while_a_worker_is_overdue(stage):
+    coordinator, released = stage.coordinator, threading.Event()
+    workers = coordinator.router.workers
+
+    class Stuck(RandomWorker):
+        def answer(self, body):
+            released.wait(PATIENCE_S)
+            return super().answer(body)
+
+    stuck = Stuck(stage.spec.keys, "worker0")
+    stage.until(lambda: "worker0" in workers and workers["worker0"].in_flight)
+    other = RandomWorker(stage.spec.keys, "worker1")
+    assert coordinator.check_deadlines(61.0, ["worker0"]) == []
+    assert "worker0 has been sampling for 61 s" in coordinator.log_lines[0]
+    assert "worker0" not in workers
+    stage.update()
+    released.set()
+    stage.until(lambda: coordinator.router.num_serving() == 2)
+    for worker in stuck, other:
+        worker.stopped.set()
+    stuck.join(PATIENCE_S)  # its connection closes
+    stage.until(lambda: coordinator.check_deadlines(10.0, ["worker0"]))
 
 
 def test_undecodable_rollout_counts_as_crash(tmp_path):
