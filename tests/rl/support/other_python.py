@@ -3,12 +3,27 @@
 import fcntl
 import hashlib
 import os
+import shutil
 import subprocess
 import sys
 from pathlib import Path
 
+from tests.support import ROOT
+
 OLD_GYMNASIUM = ("gymnasium==0.28.1", "numpy==1.26.4")
 """The versions that OSWorld needs; they have no build for Python 3.13."""
+
+
+def _install(python, requirements):
+    """Prefers uv, since pip backtracks for very long among OSWorld's requirements."""
+    folders = os.pathsep.join([os.path.dirname(sys.executable), *os.get_exec_path()])
+    if uv := shutil.which("uv", path=folders):
+        script = 'eval "$("$0" scripts/pip_settings.py)" && exec "$@"'
+        command = ["sh", "-c", script, sys.executable]
+        command += [uv, "pip", "install", "--python", python]
+    else:
+        command = [sys.executable, "-m", "pip", "--python", python, "install"]
+    subprocess.run([*command, "--quiet", *requirements], cwd=ROOT, check=True)
 
 
 def install_python(*requirements):
@@ -23,7 +38,6 @@ def install_python(*requirements):
         fcntl.flock(lock, fcntl.LOCK_EX)  # other workers may be installing it
         if not (folder / "ready").exists():
             subprocess.run([base, "-m", "venv", "--without-pip", folder], check=True)
-            pip = [sys.executable, "-m", "pip", "--python", python, "install"]
-            subprocess.run([*pip, "-q", "--no-compile", *requirements], check=True)
+            _install(python, requirements)
             (folder / "ready").touch()
     return str(python)
