@@ -127,7 +127,8 @@ class Run(CommonOptions):
     workspace: str = "studies/study"
     """new directory for the study's files"""
     past: tuple[str, ...] = ()
-    """workspaces of earlier studies whose findings and finished runs are reused"""
+    """workspaces of earlier studies to continue, with their programs, verdicts, papers
+    and runs; for an LLM, the question can then be feedback on them"""
     compare: tuple[str, ...] = ()
     """bundled config names or config files to compare; the last is the baseline"""
     sweep: tuple[str, ...] = ()

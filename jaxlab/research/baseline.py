@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from jaxlab.errors import ConfigError
-from jaxlab.research import improvement, memory, study_format
+from jaxlab.research import continuation, improvement, study_format
 from jaxlab.research.experimentation import (
     by_hand,
     holdout_check,
@@ -63,7 +63,7 @@ def create_study(
     if not 0 < arguments["alpha"] < 0.5:
         raise ConfigError(f"alpha is {arguments['alpha']}, but must be in (0, 0.5)")
     config = package.find_config(arguments["config"]).resolve()
-    past = [memory.summarize_study(study) for study in arguments["past"]]
+    past = continuation.summarize_studies(arguments["past"])
     workspace = open_workspace(folder, create=True)
     if workspace.exists("journal.jsonl"):
         with open_journal(workspace.root / "journal.jsonl") as journal:
@@ -81,10 +81,7 @@ def create_study(
             options["first_seed"] = 1
         if out_is_cwd:
             options["out_is_cwd"] = True
-        options["taken_over"] = memory.import_runs(workspace, past)
-        earlier = {Path(row["study"]) for study in past for row in study["tries"]}
-        plans = [p for s in earlier for p in history.load_plans(Workspace(s)).values()]
-        options["holdout_uses"] = sum("holdout" in p and not p["amends"] for p in plans)
+        options |= continuation.inherit(workspace, options)
         options |= _snapshot_project(workspace, config, known_outputs)
         patterns = options.pop("outputs", None)
         settings = _inherit_settings(workspace, options) | (arguments["settings"] or {})

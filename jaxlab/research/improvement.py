@@ -21,6 +21,7 @@ from jaxlab.research.experimentation import (
     preregistration,
     runner,
     runtime,
+    task_settings,
 )
 from jaxlab.research.patching import patches, working_tree
 from jaxlab.research.patching.repository import BASE, Repository
@@ -683,8 +684,10 @@ def _has_unpatched_scorer(context: Context, plan: StoredPlan) -> bool:
 
 
 def _check_comparable(context: Context, pair: Sequence[Arm]) -> None:
-    """Raises `ToolError` if two arms differ in their budget or held-out data."""
-    configs = {arm.name: arms.resolve_arm(arm, context)["config"] for arm in pair}
+    """Raises `ToolError` if two arms differ in their budget, task or held-out data."""
+    resolved = {arm.name: arms.resolve_arm(arm, context) for arm in pair}
+    task_settings.check_same_task(context, *resolved.values())
+    configs = {name: arm["config"] for name, arm in resolved.items()}
     resource = matched_budget.matched_resource(_question(context))
     matched_budget.check_budgets(pair, resource, configs)
     if all(config.get("type") == "Run" for config in configs.values()):

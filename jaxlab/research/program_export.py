@@ -3,9 +3,15 @@
 import math
 import shutil
 import tempfile
+from functools import partial
 from pathlib import Path
 
-from jaxlab.research.experimentation import preregistration, written_program
+from jaxlab.research.experimentation import (
+    preregistration,
+    task_settings,
+    written_program,
+)
+from jaxlab.research.experimentation.program_schema import load_program
 from jaxlab.research.patching import patches
 from jaxlab.research.statistics import analysis
 from jaxlab.research.storage.workspace import Workspace
@@ -17,7 +23,10 @@ UNREVIEWED = "a model wrote this code; read it before you run it outside the san
 
 
 def select_best_arm(context: Context) -> tuple[int, str]:
-    """Returns the last tested plan, or else the last pilot, and its best arm."""
+    """Returns the last tested plan, or else the last pilot, and its best arm.
+
+    A control, which has another task, is never chosen.
+    """
     workspace = context.workspace
     plans = preregistration.active_plans(workspace, context.events())
     tests_last = sorted(plans, key=lambda n: (bool(plans[n]["comparisons"]), n))
@@ -26,15 +35,49 @@ def select_best_arm(context: Context) -> tuple[int, str]:
         if not (looks := analysis.completed_looks(workspace, plan)):
             continue
         seeds = plan["looks"][looks[-1]]
+        controls = list_controls(context, plan)
         means = {}
         for arm, values in analysis.metric_by_arm(workspace, plan).items():
             mean = float(values[:seeds].mean())  # NaN if a run failed
-            if math.isfinite(mean) and "written" in plan["resolved"][arm]:
+            is_candidate = "written" in plan["resolved"][arm] and arm not in controls
+            if is_candidate and math.isfinite(mean):
                 means[arm] = mean
         if means:
             best = min if plan["direction"] == "lower" else max
             return number, best(means, key=means.__getitem__)
-    raise ToolError("no arm of the agents' program has finished; resume the study")
+    raise ToolError(
+        "no arm of the agents' program has finished, other than controls; resume the "
+        "study"
+    )
+
+
+def list_controls(context: Context, plan: StoredPlan) -> set[str]:
+    """Returns the arms of a plan whose task is not the study's.
+
+    That is the program's default task, or the only one that the study's plans have.
+    """
+    workspace = context.workspace
+    events = context.events()
+    names = task_settings.read_names(events) or ()
+    defaults = load_program(workspace.resolve(written_program.CONFIG)).fields
+    read_task = partial(task_settings.read_task, names, defaults=defaults)
+    plans = preregistration.active_plans(workspace, events).values()
+    tasks = [read_task(arm) for other in plans for arm in other["resolved"].values()]
+    if all(task == tasks[0] for task in tasks):
+        return set()
+    return {name for name, arm in plan["resolved"].items() if read_task(arm)}
+
+
+def describe_controls(context: Context, plan: StoredPlan) -> list[str]:
+    """Returns a warning if arms were passed over, or if the winner may be a control."""
+    if task_settings.read_names(context.events()) is None:
+        return [
+            "the agents did not declare which settings change the task; check that "
+            "this arm's settings do not make it easier"
+        ]
+    if controls := sorted(list_controls(context, plan)):
+        return [f"controls with another task did not compete: {', '.join(controls)}"]
+    return []
 
 
 def list_beaten(workspace: Workspace, plan: StoredPlan, arm: str) -> set[str]:

@@ -28,6 +28,8 @@ class EarlierStudy(TypedDict):
     question: str
     found: str
     runs: list[str]
+    verdicts: NotRequired[list[str]]
+    code_hashes: NotRequired[list[str]]
 
 
 class PriorKnowledge(TypedDict):

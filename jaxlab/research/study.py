@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 from jaxlab.config_json import from_stored_dict, to_stored_dict
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.redaction import redact_tree, restore_tree
-from jaxlab.research import config_names, memory, study_format
+from jaxlab.research import config_names, continuation, study_format
 from jaxlab.research.experimentation import arms
 from jaxlab.research.llm import agent_models
 from jaxlab.research.llm.client import (
@@ -56,12 +56,13 @@ def run(
 
     Args:
         question: a question that the rule-based model can parse, or any task for an
-            LLM.
+            LLM, such as feedback on a study in `past`.
         workspace: the study's directory, which is created.
         model: the model behind the agents.
         settings: the budget and the level of autonomy.
         options: options for the tools, such as compare, sweep, metric and parallel.
-        past: workspaces of earlier studies whose notes and runs are reused.
+        past: workspaces of earlier studies that this one continues. Its agents get
+            their programs, verdicts, papers, notes and runs.
         parts: the registry of agents, tools and rules; None: built-ins and plug-ins.
         gates: the checks that must pass before the study may finish; None: those of
             `jaxlab.research.review.checks`.
@@ -99,7 +100,7 @@ def run(
         "ask": redact_tree(to_jsonable(to_stored_dict(model))),
         "names_key": bool(model.key_env),
         "settings": to_jsonable(settings),
-        "past": [memory.summarize_study(folder) for folder in past],
+        "past": continuation.summarize_studies(past),
     }
     named_configs = arms.mentioned_files(question)
     if named_configs and "recorded" not in all_options:  # a replay keeps their paths
@@ -108,7 +109,11 @@ def run(
     parts = configure_registry(parts or load_registry(), all_options)
     models = _assign_models(model, parts, all_options, settings)
     ws = open_workspace(workspace, create=True, secrets=_secrets(model))
-    all_options["taken_over"] = memory.import_runs(ws, all_options["past"])
+    with logs.forward_to(log_fn):
+        if "recorded" in all_options:
+            all_options |= continuation.inherit_recorded(ws, all_options)
+        else:
+            all_options |= continuation.inherit(ws, all_options)
     return _drive(
         ws, question, all_options, models, settings, parts, gates, log_fn, fsync
     )
@@ -188,7 +193,6 @@ def replay(
     derived = "ask", "settings", "past", "taken_over", "model", "reviewed"
     options = {k: v for k, v in study.options.items() if k not in derived}
     settings = options_from_json(Settings, study.options["settings"])
-    past = tuple(p["study"] for p in study.options["past"])
     options[config_names.OPTION] = list(config_names.listed_configs(study.options))
     options[study_format.OPTION] = study.format.version
     options["recorded"] = str(normalize_path(recorded).resolve())
@@ -198,7 +202,6 @@ def replay(
         model=model,
         settings=settings,
         options=options,
-        past=past,
         parts=parts,
         gates=gates,
         log_fn=log_fn,

@@ -71,8 +71,10 @@ def _apply_best_arm(context: Context) -> Json:
     number, arm = program_export.select_best_arm(context)
     plan = preregistration.read_plan(context.workspace, number)
     beaten = program_export.list_beaten(context.workspace, plan, arm)
+    controls = program_export.list_controls(context, plan)
     warnings = [program_export.UNREVIEWED]
-    if rivals := sorted(plan["runs"].keys() - beaten - {arm}):
+    warnings += program_export.describe_controls(context, plan)
+    if rivals := sorted(plan["runs"].keys() - controls - beaten - {arm}):
         warnings.append(
             f"{arm} has the best mean, but no test shows that it beats "
             + ", ".join(rivals)
@@ -80,7 +82,7 @@ def _apply_best_arm(context: Context) -> Json:
     return {
         "plan": number,
         "arm": arm,
-        "confirmed": bool(beaten) and not rivals,
+        "confirmed": bool(beaten - controls) and not rivals,
         **_export(context, plan, arm, f"Arm {arm} of plan {number}"),
         "warnings": warnings,
     }

@@ -17,6 +17,7 @@ from jaxlab.research.experimentation import (
 )
 from jaxlab.research.experimentation.fingerprint import TRAINER
 from jaxlab.research.experimentation.program_schema import load_program
+from jaxlab.research.experimentation.task_settings import check_names, declare
 from jaxlab.research.patching import patches, stacking, untracked
 from jaxlab.research.tool import Context, Result, tool
 from jaxlab.research.types import ToolError
@@ -69,6 +70,7 @@ def propose_patch(
     of: str = "",
     parent: str = "",
     settings: added_settings.Settings | None = None,
+    task_settings: list[str] | None = None,
 ) -> Result:
     """Stores a code change, runs tests on it, and returns its patch ID.
 
@@ -86,6 +88,8 @@ def propose_patch(
         settings: new settings that the patched code reads, with their defaults. Arms
             with this patch can override them. A program receives them like its other
             fields; in jaxlab, name a new dataclass field, such as "optimizer.gain".
+        task_settings: those of `settings` that make the task easier or harder. Put any
+            such change behind one of them, with a default that keeps the task.
     """
     workspace = context.workspace
     root, protected = find_project(context, of or _only_program(context))
@@ -105,6 +109,7 @@ def propose_patch(
         raise ToolError("why takes a sentence, of 400 letters at most")
 
     settings = settings or {}
+    check_names(task_settings, settings)
     if parent:
         parent_path = f"patches/{parent}.patch"
         if not workspace.exists(parent_path):
@@ -138,6 +143,7 @@ def propose_patch(
         record = {"id": patch_id, "why": why, "tests": tests}
         workspace.write_json(record_path, record | changed)
 
+    declare(context, task_settings)
     record = workspace.read_json(record_path)
     summary = {"patch": patch_id, "files": record["files"], "tests": record["tests"]}
     return Result(summary, (workspace.ref(diff_path), workspace.ref(record_path)))

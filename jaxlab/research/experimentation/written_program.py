@@ -19,6 +19,7 @@ from jaxlab.research.experimentation import (
 )
 from jaxlab.research.experimentation.added_settings import Settings
 from jaxlab.research.experimentation.program_schema import load_program
+from jaxlab.research.experimentation.task_settings import check_names, declare
 from jaxlab.research.patching import patches
 from jaxlab.research.storage.journal import canonical_json
 from jaxlab.research.storage.state import fold_events
@@ -41,6 +42,7 @@ def write_program(
     direction: Literal["lower", "higher"],
     settings: Settings,
     rows: bool = False,
+    task_settings: list[str] | None = None,
 ) -> Result:
     """Stores a new experiment in Python, and returns the config that its arms name.
 
@@ -64,10 +66,14 @@ def write_program(
         settings: the settings that arms may override, with their defaults.
         rows: whether score.py also writes rows.json, the list of each example's metric.
             Do so if the metric is their mean and all seeds score the same examples.
+        task_settings: the names of the settings that make the task easier or harder,
+            such as its noise or amount of data. Always give this, if need be empty. An
+            arm that changes one is a control, and is never delivered as the winner.
     """
     if not _METRIC_NAME.fullmatch(metric):
         raise ToolError(f"the metric {metric!r} is no name; use letters, digits and _")
     added_settings.check_settings(settings)
+    check_names(task_settings, settings)
     files = {"task.py": task, "train.py": train, "score.py": score}
     for name, source in files.items():
         _check_source(name, source)
@@ -83,6 +89,7 @@ def write_program(
     earlier = [event.data for event in context.events() if event.kind == "program"]
     if earlier[-1:] != [version]:  # a resumed study may repeat the call
         context.record("program", **version)
+    declare(context, task_settings)
     return Result({"config": CONFIG}, tuple(refs))
 
 

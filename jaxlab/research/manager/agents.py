@@ -27,6 +27,19 @@ add settings to sweep, with propose_patch.
 PLANNERS = "manager", "ideation", "experiment"
 """The agents that get `CODE_INSTRUCTIONS`."""
 
+CONTINUATION_INSTRUCTIONS = """
+This study continues earlier work, and the user's question may be feedback on it:
+{studies}
+Each folder has summary.json with the plans and verdicts, and may have the manuscript
+(paper/paper.json), its PDF and its reviews. Read them first. The earlier program, its
+scorer and its patches are available under the same names. Extend the experiments, and
+revise the manuscript into one paper that stands alone, with a section on what is new
+and which conclusions changed. Its old placeholders and figures do not carry over. To
+show an earlier result again, propose its plan with the same arms and seeds: its runs
+are reused if the code is unchanged, and repeated otherwise. The facts p1.study.* quote
+the earlier verdicts. A holdout that was used stays used.
+""".strip()
+
 NEEDED_TOOLS = {
     "experiment": "run_plan",
     "curator": "compute_facts",

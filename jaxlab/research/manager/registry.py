@@ -96,6 +96,7 @@ def configure_registry(registry: Registry, options: Mapping[str, Any]) -> Regist
     study_format = read_format(options)
     if options.get("allow_code"):
         _allow_code(registry, study_format)
+    _introduce_past(registry, options.get("past", ()))
     consent = options.get("literature") or False
     if study_format.searches_online and consent not in (True, False):
         raise ConfigError(f"the option literature is true or false, not {consent!r}")
@@ -135,6 +136,21 @@ def _allow_code(registry: Registry, study_format: StudyFormat) -> None:
         _grant(registry, ["manager"], names)
     if study_format.shares_code:
         _grant(registry, ["ideation", "writer", "reviewer"], ["read_code"])
+
+
+def _introduce_past(registry: Registry, past: Sequence[Mapping[str, Any]]) -> None:
+    """Adds the earlier studies' folders and questions to every agent's prompt."""
+    lines = [
+        f"- past/{number}/ asked: {study['question']}"
+        for number, study in enumerate(past, 1)
+        if "verdicts" in study  # up to 0.6.0, a study got no files
+    ]
+    if not lines:
+        return
+    addition = agents.CONTINUATION_INSTRUCTIONS.format(studies="\n".join(lines))
+    for spec in list(registry.agents.values()):
+        text = f"{spec.instructions}\n{addition}"
+        registry.agent(dataclasses.replace(spec, instructions=text))
 
 
 def _assign_to_manager(registry: Registry, spec: AgentSpec) -> None:

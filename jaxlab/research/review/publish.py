@@ -97,7 +97,7 @@ def _is_headline(fact: Mapping[str, Any], plans: Plans) -> bool:
         return is_tested or (op == "mean" and "metric" not in selector)
     if op in ("arm", "measured", "data"):
         return is_tested
-    return op == "script"
+    return op == "script" or (op == "study" and ledgers.plan_number(fact) == 1)
 
 
 def publish_paper(context: Context, markdown: str, bibtex: str = "") -> dict[str, Any]:

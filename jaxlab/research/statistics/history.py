@@ -10,7 +10,7 @@ from jaxlab.research.statistics import analysis, hypothesis_tests, matched_budge
 from jaxlab.research.statistics.matched_budget import TOKEN_FIELDS
 from jaxlab.research.storage.journal import canonical_json
 from jaxlab.research.storage.workspace import Workspace
-from jaxlab.research.stored_plan import Plans, StoredPlan
+from jaxlab.research.stored_plan import EarlierStudy, Plans, StoredPlan
 from jaxlab.research.tool import Context
 
 TIME_TOLERANCE = 0.1
@@ -41,7 +41,9 @@ def _summarize_study(
     reused = [r["id"] for r in options["taken_over"] if r["study"] == study["study"]]
     notes = study["notes"]
     findings = [n["text"] for n in notes if n["type"] in ("finding", "negative")]
-    return {"question": study["question"], "found": " ".join(findings), "runs": reused}
+    names = "question", "verdicts", "code_hashes"
+    copied = {name: study[name] for name in names if name in study}
+    return copied | {"found": " ".join(findings), "runs": reused}
 
 
 def load_plans(workspace: Workspace) -> Plans:
@@ -69,13 +71,18 @@ def fact_specs(
     specs += [("made", {}), *(("before", {"part": p}) for p in ("runs", "own"))]
     if plan["amends"] is not None:
         specs.append(("changed", {}))
-    for i, _ in enumerate(plan["before"]["studies"]):
-        parts = "question", "found", "runs"
+    for i, study in enumerate(plan["before"]["studies"]):
+        parts = "question", "found", "runs", *name_verdicts(study)
         specs += [("study", {"i": i, "part": part}) for part in parts]
     resource = matched_budget.matched_resource(plan["question"])
     if resource is not None:
         specs += [("measured", {"arm": arm, "what": resource}) for arm in plan["runs"]]
     return specs
+
+
+def name_verdicts(study: EarlierStudy) -> dict[str, str]:
+    """Returns an earlier study's verdicts, by the last part of their facts' ids."""
+    return {f"verdict{i}": x for i, x in enumerate(study.get("verdicts", ()), 1)}
 
 
 def amendment_of(plans: Plans, n: int) -> StoredPlan | None:

@@ -81,8 +81,14 @@ def _earlier_studies(plans: Plans) -> Iterator[str]:
             f"An earlier study had asked: {_fact(n, 'study', i=i, part='question')}"
             f"{full_stop(study['question'])} Of "
             f"its runs {_fact(n, 'study', i=i, part='runs')} are used here, which were "
-            "known when the plans of this study were made."
+            "known when the plans of this study were made; all others are new."
         )
+        hashes = study.get("code_hashes")
+        if hashes and any(plan["code_hash"] not in hashes for plan in plans.values()):
+            text += " The code or the libraries differ from that study's."
+        parts = history.name_verdicts(study)
+        if verdicts := [_fact(n, "study", i=i, part=part) for part in parts]:
+            text += f" It found that {'; '.join(verdicts)}."
         if study["found"]:
             text += f" It noted: {_fact(n, 'study', i=i, part='found')}"
         yield text

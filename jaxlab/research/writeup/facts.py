@@ -213,6 +213,9 @@ def _changed(workspace: Workspace, plan: StoredPlan) -> Value:
 
 def _study(workspace: Workspace, plan: StoredPlan, i: int, part: str) -> Value:
     studies = plan.get("before", {}).get("studies", [])
+    verdicts = history.name_verdicts(studies[i]) if 0 <= i < len(studies) else {}
+    if part in verdicts:
+        return verdicts[part]
     if not 0 <= i < len(studies) or part not in ("question", "found", "runs"):
         raise ToolError("of each earlier study there are question, found and runs")
     if part != "runs":
@@ -803,6 +806,16 @@ def refresh_facts(
             # An unchanged fact keeps the format that it was requested in.
             unchanged = name in stored and stored[name]["value"] == fact["value"]
             ledger[name] = fact | {"fmt": stored[name]["fmt"]} if unchanged else fact
+    return ledger
+
+
+def compute_standard_facts(workspace: Workspace, n: int) -> dict[str, dict[str, Any]]:
+    """Returns the default facts of one plan that have data; no script is run."""
+    ledger = {}
+    for op, selector in standard_specs(workspace, n):
+        with contextlib.suppress(ToolError):
+            fact = compute(workspace, n, op, selector)
+            ledger[fact.id] = dataclasses.asdict(fact)
     return ledger
 
 

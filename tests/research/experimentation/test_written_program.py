@@ -16,27 +16,13 @@ from jaxlab.research.statistics import analysis
 from jaxlab.research.types import ToolError
 from jaxlab.research.writeup import figures
 from tests.research.support.study import study
+from tests.research.support.written import PROGRAM
 
 UNAVAILABLE = sandbox.check()
 pytestmark = pytest.mark.skipif(
     bool(UNAVAILABLE), reason=f"no sandbox here: {UNAVAILABLE}"
 )
 
-PROGRAM = {
-    "task": 'TARGETS = {"valid": 10, "test": 20}',
-    "train": """import sys
-flags = dict(zip(sys.argv[1::2], map(float, sys.argv[2::2])))
-guess = flags["--x"] * (1 + flags["--seed"] % 97 / 1000)
-open("guess.txt", "w").write(str(guess))
-""",
-    "score": """import statistics, sys, task
-error = task.TARGETS[sys.argv[1]] - float(open("guess.txt").read())
-print("loss:", statistics.mean([abs(error)]))
-""",
-    "metric": "loss",
-    "direction": "lower",
-    "settings": {"x": 1},
-}
 GAIN = {"file": "train.py", "old": "guess = ", "new": 'guess = flags["--gain"] * '}
 
 
@@ -193,3 +179,21 @@ def test_setting_that_a_patch_adds_is_plotted(context):
     header, rows = figures.figure_data(context.workspace, "sweep-p1")
     assert header == ("gain", "seed", "loss")
     assert rows[::2] == ((0, 0, 10), (1, 0, 9), (2, 0, 8))
+
+
+def test_control_with_an_easier_task_never_wins(context):
+    with pytest.raises(ToolError, match="names hint, which is not in settings"):
+        patch(context, GAIN, settings={"gain": 1}, task_settings=["hint"])
+    hint = patch(context, GAIN, settings={"gain": 1}, task_settings=["gain"])
+    easy = {"patch": hint, "gain": 9}
+    scores = run_arms(context, a={}, b={"patch": hint, "x": 2}, easy=easy)
+    assert scores == {"a": 9, "b": 8, "easy": 1}
+    result = winner.apply_try(context, None)
+    assert result["arm"] == "b"
+    assert "controls with another task did not compete: easy" in result["warnings"]
+
+    run_arms(context, easy=easy)  # nor in a later plan of its own
+    assert winner.apply_try(context, None)["arm"] == "b"
+    improvement.open_goal(context, CONFIG)
+    with pytest.raises(ToolError, match="gain changes the task"):
+        improvement.try_change(context, "Make it easy.", {"gain": 9}, hint)
