@@ -146,3 +146,29 @@ def test_literature_search_needs_consent_and_may_be_a_plugins(tmp_path, library_
         result = parts.tools["search_literature"].fn(context, query="warm-up")
         assert result.value["entries"]["q"]["note"] == "Yes"
         assert "q" in library.citable_entries(context.workspace)
+
+
+def test_pdf_is_not_filed_under_a_title_that_it_mentions(tmp_path, library_dir):
+    import typst
+
+    def add(name, text):
+        (tmp_path / name).write_bytes(typst.compile(text.encode()))
+        return ingest.add_files([tmp_path / name], library_dir)[-1].partition(":")[0]
+
+    titles = {"a": "Deep Learning", "b": "Clipping Helps", "c": "Deep Learning at Sea"}
+    entries = [
+        f"@misc{{{key}, title={{{x}}}, author={{J}}}}" for key, x in titles.items()
+    ]
+    (tmp_path / "r.bib").write_text("\n".join(entries))
+    ingest.add_files([tmp_path / "r.bib"], library_dir)
+    assert add("1.pdf", "= Clipping Helps\nNoise in deep learning is heavy.") == "b"
+    assert add("2.pdf", "= DEEP LEARNING \\ at Sea") == "c"
+    for text, error in (
+        ("= Another Work\nIt is about deep learning.", "also pass a .bib file"),
+        ("= Deep Learning\n= Clipping Helps", "has the titles of a and b"),
+        ("= Clipping Helps\nA reply.", "has another PDF"),
+    ):
+        with pytest.raises(UserError, match=error):
+            add("3.pdf", text)
+    assert (library_dir / "b.pdf").read_bytes() == (tmp_path / "1.pdf").read_bytes()
+    assert add("b.pdf", "A new version.") == "b"

@@ -86,7 +86,7 @@ def test_results_are_merged_stored_and_replayed_offline(web, tmp_path):
     scholar, arxiv = web.requests
     assert scholar["query"] == "label smoothing OR over confidence x"
     assert arxiv["search_query"] == (
-        'all:"label smoothing" AND all:or AND all:"over confidence" AND all:x'
+        '(all:"label smoothing" OR all:"over confidence") AND all:x'
     )
     assert scholar["offset"] == arxiv["start"] == arxiv["max_results"] == "8"
     assert (scholar["key"], arxiv["key"]) == ("dummy-key", None)
@@ -125,6 +125,18 @@ def test_outage_is_an_error_and_not_an_empty_result(web, tmp_path):
         assert "arXiv:1906.02629}" in library.format_bibliography(
             context.workspace, keys
         )
+
+
+@pytest.mark.parametrize("total, start, works", [(9, 0, 1), (0, 0, 0), (8, 8, 0)])
+def test_empty_page_is_retried_if_it_claims_results(web, total, start, works):
+    empty = (
+        '<feed xmlns="http://www.w3.org/2005/Atom" '
+        'xmlns:o="http://a9.com/-/spec/opensearch/1.1/">'
+        f"<o:totalResults>{total}</o:totalResults>"
+        f"<o:startIndex>{start}</o:startIndex></feed>"
+    )
+    web.arxiv.insert(0, (200, empty, ""))
+    assert len(services.Client(services.SERVICES[1]).search("a", 1, str)) == works
 
 
 def test_user_can_interrupt_the_wait_for_a_rate_limit(web, tmp_path):

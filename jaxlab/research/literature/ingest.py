@@ -17,7 +17,7 @@ from jaxlab.research import pdf
 from jaxlab.research.literature import library
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.types import Ref, ToolError
-from jaxlab.system.files import require_local
+from jaxlab.system.files import require_local, write_bytes
 from jaxlab.system.parsing import decode_text
 
 FIELDS = (
@@ -27,6 +27,7 @@ FIELDS = (
 FIELD_ALIASES = {"journaltitle": "journal", "date": "year"}
 """Maps biblatex field names to BibTeX's."""
 TYPE_ALIASES = {"online": "misc", "thesis": "phdthesis", "report": "techreport"}
+MAX_TITLE_LINES = 6
 ARXIV_STAMP = re.compile(
     r"arXiv:(\d{4}\.\d{4,5})(?:v\d+)?\s+\[[\w.-]+\]\s+\d+ \w+ (\d{4})"
 )
@@ -149,14 +150,19 @@ def _linked_pdf(value: str, base_dir: Path | None) -> Path | None:
     return None
 
 
-def _store_entry(reference: Reference, library_dir: Path) -> str:
-    """Stores an entry. An existing one with the same title only gains a missing PDF."""
-    key = reference.key
-    titles = dict(_titles(library_dir))
+def _choose_key(reference: Reference, titles: dict[str, str]) -> str:
+    """Returns an entry's key, with a letter added if another work has that."""
     for letter in ("", *"bcdefghijkl"):
         key = reference.key + letter
         if titles.get(key) in (None, normalize_title(reference.title)):
-            break
+            return key
+    raise UserError(f"too many works have the key {reference.key}; choose another")
+
+
+def _store_entry(reference: Reference, library_dir: Path) -> str:
+    """Stores an entry. An existing one with the same title only gains a missing PDF."""
+    titles = dict(_titles(library_dir))
+    key = _choose_key(reference, titles)
     if key not in titles:
         text = reference.bibtex.replace(f"{{{reference.key},", f"{{{key},", 1)
         (library_dir / f"{key}.bib").write_text(text, encoding="utf-8")
@@ -174,15 +180,41 @@ def _store_pdf(path: Path, library_dir: Path) -> str:
     except ToolError as error:
         raise UserError(f"{path}: {error}") from None
     titles = dict(_titles(library_dir))
-    page = normalize_title(first_page)
-    key = path.stem if path.stem in titles else None
-    key = key or next((k for k, title in titles.items() if title in page), None)
-    if key is None:
+    keys = [path.stem] if path.stem in titles else _match_titles(first_page, titles)
+    if len(keys) > 1:
+        raise UserError(
+            f"the first page of {path} has the titles of {' and '.join(keys)}; name "
+            f"the file after its entry, as in {keys[0]}.pdf"
+        )
+    if keys:
+        (key,) = keys
+    else:
         reference = _entry_from_pdf(path, body, first_page)
-        _store_entry(reference, library_dir)
-        key = reference.key
-    shutil.copyfile(path, library_dir / f"{key}.pdf")
+        same = [k for k in titles if titles[k] == normalize_title(reference.title)]
+        key = same[0] if same else _choose_key(reference, titles)
+        if not same:
+            _store_entry(reference, library_dir)
+    target = library_dir / f"{key}.pdf"
+    if key != path.stem and target.exists() and target.read_bytes() != body:
+        raise UserError(
+            f"{path} has the title of {key}, which has another PDF; to replace that, "
+            f"name the file {key}.pdf"
+        )
+    write_bytes(target, body)
     return f"{key}: attached {path.name}"
+
+
+def _match_titles(page: str, titles: dict[str, str]) -> list[str]:
+    """Returns the keys whose title fills whole lines, and is no part of another's."""
+    lines = [normalize_title(line) for line in page.splitlines()]
+    spans = {
+        "".join(lines[start : start + count])
+        for start in range(len(lines))
+        for count in range(1, MAX_TITLE_LINES + 1)
+    }
+    matches = {title for title in titles.values() if title and title in spans}
+    longest = {x for x in matches if not any(x in other for other in matches - {x})}
+    return [key for key, title in titles.items() if title in longest]
 
 
 def _entry_from_pdf(path: Path, body: bytes, first_page: str) -> Reference:
@@ -195,7 +227,7 @@ def _entry_from_pdf(path: Path, body: bytes, first_page: str) -> Reference:
     if len(normalized) < 8 or normalized not in normalize_title(first_page):
         raise UserError(
             f"{path} has no usable title metadata; also pass a .bib file with an entry "
-            f"whose title is on its first page or whose key is {path.stem}"
+            f"whose title heads its first page or whose key is {path.stem}"
         )
     raw = {"title": title, "author": str(metadata.get("Author") or "")}
     if stamp := ARXIV_STAMP.search(first_page):

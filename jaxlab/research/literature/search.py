@@ -51,7 +51,8 @@ def make_search_tool(search: Callable[[str], str] | None) -> Tool:
         Each work's whole abstract is stored as library/KEY.md.
 
         Args:
-            query: a few keywords or "quoted phrases", which leave this machine.
+            query: a few keywords or "quoted phrases", which leave this machine. OR
+                between two of them accepts either.
             page: the page of results, from 1.
         """
         last_page = 1 if search else services.MAX_PAGES

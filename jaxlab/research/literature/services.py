@@ -26,7 +26,11 @@ MAX_WAIT_SECONDS = 120.0
 """A longer Retry-After is reported, and the agents use the other service."""
 MAX_BYTES = 10_000_000
 """The largest response that Semantic Scholar sends."""
-_ATOM = {"": "http://www.w3.org/2005/Atom", "arxiv": "http://arxiv.org/schemas/atom"}
+_ATOM = {
+    "": "http://www.w3.org/2005/Atom",
+    "search": "http://a9.com/-/spec/opensearch/1.1/",
+    "arxiv": "http://arxiv.org/schemas/atom",
+}
 
 
 class Work(NamedTuple):
@@ -46,6 +50,10 @@ class SearchError(Exception):
     """A service gave no usable answer."""
 
 
+class _EmptyPage(SearchError):
+    """A page lacks the results that it counts, which happens to arXiv under load."""
+
+
 @dataclasses.dataclass(frozen=True)
 class Service:
     """A search endpoint, with its query language and its rate limit."""
@@ -62,11 +70,20 @@ class Service:
 
 
 def _encode_arxiv(query: str, start: int) -> dict[str, str | int]:
-    # Only words are sent, in lower case, so that none is read as an operator.
-    terms = []
-    for phrase in re.findall(r'"[^"]*"|[\w-]+', query.lower()):
-        if words := " ".join(re.findall(r"\w+", phrase)):
-            terms.append(f'all:"{words}"' if " " in words else f"all:{words}")
+    """Requires every term of the query, or any of those that an OR joins."""
+    groups: list[list[str]] = []
+    follows_or = False
+    for phrase in re.findall(r'"[^"]*"|[\w-]+', query):
+        # Only words are sent, in lower case, so that none is read as an operator.
+        words = " ".join(re.findall(r"\w+", phrase.lower()))
+        if phrase in ("OR", "AND"):
+            follows_or = phrase == "OR" and bool(groups)
+        elif words:
+            if not follows_or:
+                groups.append([])
+            groups[-1].append(f'all:"{words}"' if " " in words else f"all:{words}")
+            follows_or = False
+    terms = [x[0] if len(x) == 1 else f"({' OR '.join(x)})" for x in groups]
     return {
         "search_query": " AND ".join(terms),
         "start": start,
@@ -95,6 +112,9 @@ def _parse_arxiv(body: bytes) -> list[Work]:
             doi=read(entry, "arxiv:doi"),
         )
         works.append(work)
+    total = int(read(feed, "search:totalResults") or 0)
+    if not works and int(read(feed, "search:startIndex") or 0) < total:
+        raise _EmptyPage(f"it counts {total} results, but sends an empty page")
     return works
 
 
@@ -159,15 +179,17 @@ class Client:
         """Returns a page of results, from 1; `poll` may raise to end a wait."""
         parameters = self.service.encode(query, (page - 1) * PAGE_SIZE)
         url = f"{self.service.url}?{urllib.parse.urlencode(parameters)}"
-        if not self._pages.get(url):  # under load, arXiv sends spurious empty pages
-            body = self._fetch(url, poll)
-            try:
-                self._pages[url] = self.service.parse(body)
-            except (ValueError, SyntaxError, LookupError, TypeError, AttributeError):
-                raise SearchError("its response is no list of papers") from None
+        if not self._pages.get(url):
+            self._pages[url] = self._fetch(url, poll)
         return self._pages[url]
 
-    def _fetch(self, url: str, poll: Callable[[], object]) -> bytes:
+    def _parse(self, body: bytes) -> list[Work]:
+        try:
+            return self.service.parse(body)
+        except (ValueError, SyntaxError, LookupError, TypeError, AttributeError):
+            raise SearchError("its response is no list of papers") from None
+
+    def _fetch(self, url: str, poll: Callable[[], object]) -> list[Work]:
         request = urllib.request.Request(url, headers={"User-Agent": "jaxlab"})
         if key := os.environ.get(self.service.key_variable, "").strip():
             request.add_unredirected_header("x-api-key", key)
@@ -177,7 +199,9 @@ class Client:
             delay = self.service.interval * 2**attempt
             try:
                 with urllib.request.urlopen(request, timeout=TIMEOUT_SECONDS) as reply:
-                    return reply.read(MAX_BYTES)
+                    return self._parse(reply.read(MAX_BYTES))
+            except _EmptyPage as error:
+                failure = str(error)
             except urllib.error.HTTPError as error:
                 error.close()
                 failure = f"HTTP {error.code}"
