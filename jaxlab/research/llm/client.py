@@ -30,6 +30,7 @@ from jaxlab.research.llm import (
 )
 from jaxlab.research.llm.context import DEFAULT_CHARS_PER_TOKEN, count_characters
 from jaxlab.research.llm.credentials import is_loopback
+from jaxlab.research.llm.truncation import TruncationCheck
 from jaxlab.research.storage.journal import Event, canonical_json, read_journal
 from jaxlab.research.storage.state import parse_calls
 from jaxlab.research.types import Stopped
@@ -177,6 +178,7 @@ class Backend:
             self._stack.push_async_callback(client.close)
         self.fallbacks: set[str] = set()
         """The workarounds that this server needs; see `server_compat.find_fallback`."""
+        self.truncation = TruncationCheck()
         self._has_called_tools = False
         self._key_variable = credentials.find_key_variable(
             options.model, options.base_url, options.key_env

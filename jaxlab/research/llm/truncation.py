@@ -1,0 +1,57 @@
+"""Detects a server that drops part of each long request, from the usage it reports."""
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, NamedTuple
+
+from jaxlab.research.llm.context import count_characters
+
+if TYPE_CHECKING:
+    from pydantic_ai.messages import ModelMessage
+
+MIN_GROWTH_CHARS = 2000
+MAX_CHARS_PER_TOKEN = 20
+"""Five times that of English text, so that repetitive results raise no alarm."""
+
+
+class _Request(NamedTuple):
+    characters: int
+    result_characters: int
+    """Those of the tools' text, since servers may omit reasoning and images."""
+    tokens: int
+
+
+class TruncationCheck:
+    """Warns once, when a conversation grows but its reported tokens do not."""
+
+    def __init__(self) -> None:
+        self._requests: dict[object, list[_Request]] = {}
+        self._has_warned = False
+
+    def check(
+        self, conversation: object, messages: Sequence["ModelMessage"], tokens: int
+    ) -> str:
+        """Records a request and its reported input tokens; returns a warning or ""."""
+        parts = [part for message in messages for part in message.parts]
+        results = [part.content for part in parts if part.part_kind == "tool-return"]
+        text = sum(len(str(x)) for x in results if not isinstance(x, list))
+        new = _Request(count_characters(messages, ()), text, tokens)
+        requests = self._requests.setdefault(conversation, [])
+        requests.append(new)
+        if self._has_warned or not any(_lacks_tokens(old, new) for old in requests):
+            return ""
+        self._has_warned = True
+        most = max(request.tokens for request in requests)
+        return (
+            f"warning: the server reports at most {most} prompt tokens for ever longer "
+            "requests, so it seems to truncate them, and agents may lose their task; "
+            "raise its context length (for Ollama, OLLAMA_CONTEXT_LENGTH), and pass "
+            "that as --window"
+        )
+
+
+def _lacks_tokens(old: _Request, new: _Request) -> bool:
+    growth = min(
+        new.characters - old.characters, new.result_characters - old.result_characters
+    )
+    explained = (new.tokens - old.tokens) * MAX_CHARS_PER_TOKEN
+    return growth >= MIN_GROWTH_CHARS and explained < growth
