@@ -9,10 +9,8 @@ incompatible fields fail before compilation, with both values in the message.
 import contextlib
 import dataclasses
 import glob
-import importlib.util
 import json
 import os
-import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -50,6 +48,7 @@ from jaxlab.parallel.mesh_config import Distributed, MeshShape, check_multiple
 from jaxlab.system.allocator import is_cpu_only
 from jaxlab.system.auto import AutoFields, auto, auto_field
 from jaxlab.system.package import find_config
+from jaxlab.system.python_files import execute_file
 
 if TYPE_CHECKING:
     import chex
@@ -541,16 +540,9 @@ def _anchor_paths(run: Run, folder: storage.AnyPath) -> Run:
 
 
 def _execute_file(path: Path) -> ModuleType:
-    """Executes a Python file as a module, which may import its siblings."""
-    name = f"{path.stem} (config)"  # cannot clash with an importable module
-    spec = importlib.util.spec_from_file_location(name, path)
-    if path.suffix != ".py" or spec is None or spec.loader is None:
+    if path.suffix != ".py":
         raise ConfigError(f"{path} is neither a .py nor a .json config")
-    if (folder := str(path.resolve().parent)) not in sys.path:
-        sys.path.append(folder)
-    module = sys.modules[name] = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(module)
-    return module
+    return execute_file(path)
 
 
 def parse(argv: Sequence[str], prog: str = "jaxlab train") -> Any:

@@ -65,6 +65,7 @@ if TYPE_CHECKING:
     from jaxlab.research.llm.client import ModelOptions
     from jaxlab.research.manager.driver import Settings, StudyOutcome
     from jaxlab.research.manager.interventions import Command
+    from jaxlab.research.manager.registry import Registry
 
 Workspace = Annotated[str, tyro.conf.Positional]
 
@@ -116,6 +117,8 @@ class CommonOptions:
     agent_model: tuple[str, ...] = dataclasses.field(default=(), kw_only=True)
     """models of single agents as AGENT=MODEL, and their options as AGENT.OPTION=VALUE,
     such as writer=openai:gpt-5 writer.thinking=high writer.price=1.25,10"""
+    plugin: tuple[str, ...] = dataclasses.field(default=(), kw_only=True)
+    """Python files whose register(registry) adds agents and tools; they are executed"""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -168,6 +171,8 @@ class Replay:
     """directory for the new study"""
     order: bool = False
     """return the recorded responses in sequence, even if the results differ"""
+    plugin: tuple[str, ...] = ()
+    """the Python files with the study's own agents and tools; they are executed"""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -324,6 +329,7 @@ def _run(flags: Run) -> None:
         settings=settings,
         options=options,
         past=flags.past,
+        parts=_load_plugins(flags.plugin),
         log_fn=_print,
     )
     _report_outcome(outcome, flags.workspace)
@@ -341,7 +347,11 @@ def _resume(flags: Resume) -> None:
     stored_model = study.read_model_options(stored)
     model, settings = _merge_options(flags, stored_model, stored["settings"])
     outcome = study.resume(
-        flags.workspace, model=model, settings=settings, log_fn=_print
+        flags.workspace,
+        model=model,
+        settings=settings,
+        parts=_load_plugins(flags.plugin),
+        log_fn=_print,
     )
     _report_outcome(outcome, flags.workspace)
 
@@ -351,9 +361,19 @@ def _replay(flags: Replay) -> None:
 
     _reject_verb_study(flags.workspace)
     outcome = study.replay(
-        flags.workspace, flags.into, order=flags.order, log_fn=_print
+        flags.workspace,
+        flags.into,
+        order=flags.order,
+        parts=_load_plugins(flags.plugin),
+        log_fn=_print,
     )
     _report_outcome(outcome, flags.into)
+
+
+def _load_plugins(files: Sequence[str]) -> "Registry | None":
+    from jaxlab.research.manager.registry import load_registry
+
+    return load_registry(files=files) if files else None
 
 
 def _merge_options(
@@ -393,6 +413,8 @@ def _study_options(flags: Run) -> dict[str, Any]:
     for name in ("compare", "sweep", "metric"):
         if value := getattr(flags, name):
             options[name] = list(value) if isinstance(value, tuple) else value
+    if flags.plugin:
+        options["plugins"] = list(flags.plugin)
     if flags.allow_code:
         options["allow_code"] = True
     for item in flags.option:

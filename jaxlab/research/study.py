@@ -24,6 +24,7 @@ from jaxlab.research.manager.driver import Driver, Gates, Settings, StudyOutcome
 from jaxlab.research.manager.registry import (
     Registry,
     configure_registry,
+    describe_withheld_tools,
     load_registry,
 )
 from jaxlab.research.manager.rule_model import make_policy
@@ -106,7 +107,7 @@ def run(
     if named_configs and "recorded" not in all_options:  # a replay keeps their paths
         configs = [*all_options.get("configs", ()), *named_configs]
         all_options["configs"] = list(dict.fromkeys(configs))
-    parts = configure_registry(parts or load_registry(), all_options)
+    parts = configure_registry(parts or _load_installed(all_options), all_options)
     models = _assign_models(model, parts, all_options, settings)
     ws = open_workspace(workspace, create=True, secrets=_secrets(model))
     with logs.forward_to(log_fn):
@@ -117,6 +118,15 @@ def run(
     return _drive(
         ws, question, all_options, models, settings, parts, gates, log_fn, fsync
     )
+
+
+def _load_installed(options: Mapping[str, Any]) -> Registry:
+    """Returns the default registry; a file is never executed on a journal's word."""
+    if files := options.get("plugins"):
+        raise ConfigError(
+            f"the study needs its plug-ins; pass --plugin {' '.join(files)}"
+        )
+    return load_registry()
 
 
 def _has_progress(journal: Path) -> bool:
@@ -160,7 +170,7 @@ def resume(
     model = model or options_from_json(ModelOptions, read_model_options(options))
     settings = settings or options_from_json(Settings, options["settings"])
     check_options(model)
-    parts = configure_registry(parts or load_registry(), options)
+    parts = configure_registry(parts or _load_installed(options), options)
     models = _assign_models(model, parts, options, settings)
     ws = dataclasses.replace(ws, secrets=_secrets(model))
     return _drive(ws, "", options, models, settings, parts, gates, log_fn, fsync)
@@ -414,6 +424,8 @@ def _drive(
         open_journal(path, redact=ws.redact, fsync=fsync) as journal,
         agent_models.open_backends(models, policy, journal.events) as backends,
     ):
+        for warning in describe_withheld_tools(registry):
+            logger.warning(warning)
         agents = registry.agents
         tools = registry.tools
         log = logger.info

@@ -1,14 +1,16 @@
 """The registry of agents, tools and rules, including those of plug-ins.
 
-A plug-in declares an entry point in the group `jaxlab.research` that names a function
-`register(registry)`, as in docs/research_agents.md. Plug-ins are trusted like jaxlab
-itself, but their agents can call only the tools that their specs name.
+A plug-in is a function `register(registry)`, as in docs/research_agents.md. The user
+names its file, or a package declares it as an entry point in the group
+`jaxlab.research`. Plug-ins are trusted like jaxlab itself, but their agents can call
+only the tools that their specs name.
 """
 
 import dataclasses
 import importlib
 import importlib.metadata
 from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 from jaxlab.errors import ConfigError, UserError
@@ -17,6 +19,8 @@ from jaxlab.research.manager.rule_model import Rule
 from jaxlab.research.study_format import StudyFormat, read_format
 from jaxlab.research.tool import Tool
 from jaxlab.research.types import AgentSpec
+from jaxlab.system.files import normalize_path
+from jaxlab.system.python_files import execute_file
 
 ENTRY_POINT_GROUP = "jaxlab.research"
 TOOL_MODULES = (
@@ -35,6 +39,14 @@ TOOL_MODULES = (
     "manager.verb_tools",
     "manager.interventions",
 )
+OPTIONAL_TOOLS = {
+    "search_literature": "--option literature=true",
+    "run_code": "--allow-code",
+    "read_code": "--allow-code",
+    "propose_patch": "--allow-code",
+    "write_program": "--allow-code",
+}
+"""The built-in tools that need the user's consent, and the flag that gives it."""
 
 
 @dataclasses.dataclass
@@ -174,10 +186,34 @@ def _grant(registry: Registry, names: Sequence[str], tools: Sequence[str]) -> No
         registry.agent(dataclasses.replace(spec, tools=all_tools))
 
 
-def load_registry(registry: Registry | None = None) -> Registry:
-    """Adds the installed plug-ins to `registry`, by default to the built-in one.
+def describe_withheld_tools(registry: Registry) -> list[str]:
+    """Returns a warning for each tool that an agent names, but the study forbids."""
+    return [
+        f"warning: {spec.name} does not get {name}, which needs {OPTIONAL_TOOLS[name]}"
+        for spec in registry.agents.values()
+        for name in spec.tools
+        if name in OPTIONAL_TOOLS and name not in registry.tools
+    ]
 
-    Raises `UserError` if an entry point fails or its agent names an unknown tool.
+
+def _register_file(registry: Registry, path: Path) -> None:
+    if path.suffix != ".py" or not path.is_file():
+        raise ConfigError(f"--plugin {path} is no Python file")
+    try:
+        execute_file(path).register(registry)
+    except Exception as error:
+        raise UserError(
+            f"--plugin {path} failed ({type(error).__name__}: {error}); it needs a "
+            "function register(registry) that runs"
+        ) from error
+
+
+def load_registry(
+    registry: Registry | None = None, files: Sequence[str] = ()
+) -> Registry:
+    """Adds the installed plug-ins, and those in `files`, to the (built-in) registry.
+
+    Raises `UserError` if a plug-in fails or its agent names an unknown tool.
     """
     registry = builtin_registry() if registry is None else registry
     builtin_agents = set(registry.agents)
@@ -191,11 +227,14 @@ def load_registry(registry: Registry | None = None) -> Registry:
                 f"group {ENTRY_POINT_GROUP} failed ({type(error).__name__}: {error}); "
                 "fix or uninstall it"
             ) from error
+    for file in files:
+        _register_file(registry, normalize_path(file))
+    known = {*registry.tools, *OPTIONAL_TOOLS, "delegate", "finish"}
     for spec in registry.agents.values():
-        missing = sorted({*spec.tools} - {*registry.tools, "delegate", "finish"})
+        missing = sorted({*spec.tools} - known)
         if missing and spec.name not in builtin_agents:
             raise UserError(
                 f"agent {spec.name!r} names unknown tools: {', '.join(missing)}; "
-                f"available: {', '.join(sorted(registry.tools))}"
+                f"available: {', '.join(sorted(known))}"
             )
     return registry

@@ -7,7 +7,12 @@ import zipfile
 
 import pytest
 
+from jaxlab.commands import research as research_command
+from jaxlab.errors import ConfigError
+from jaxlab.research.manager.registry import builtin_registry, configure_registry
+from jaxlab.research.patching import sandbox
 from jaxlab.research.storage.journal import read_journal
+from jaxlab.research.study_format import LATEST
 from tests.research.support.runs import assert_verifies, run_study
 from tests.support import ROOT
 
@@ -123,3 +128,26 @@ def test_broken_plugin_is_reported(tmp_path, source, words):
     process = run_python(env, "scripts/research.py", "agents")
     assert process.returncode == 1 and process.stderr.startswith("error: ")
     assert words in process.stderr
+
+
+def test_plugin_in_one_file_names_every_builtin_tool(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(sandbox, "check", lambda: "")  # no code runs here
+    consent = {"allow_code": True, "literature": True, "protocol": LATEST.version}
+    tools = tuple(configure_registry(builtin_registry(), consent).tools)
+    source = plugin_source().replace('("read", "label_noise")', repr(tools))
+    (tmp_path / "mine.py").write_text(source)
+
+    def run(*arguments):
+        with pytest.raises(SystemExit, match="3"):  # its budget has no turns
+            research_command.main([*arguments, "--plugin", "mine.py"])
+
+    run("run", "Why?", "--workspace", "ws", "--allow-code", "--budget", "turns=0")
+    output = "".join(capsys.readouterr())
+    assert "auditor does not get search_literature, which needs --option" in output
+    assert output.count("does not get") == 1
+    for arguments in ["replay", "ws", "--into", "again"], ["resume", "ws"]:
+        with pytest.raises(ConfigError, match="pass --plugin mine.py"):
+            research_command.main(arguments)
+        run(*arguments)
