@@ -1,10 +1,10 @@
-"""Estimates the memory use of `gui_vlm_7b` on H100s, by ahead-of-time compilation.
+"""Estimates the memory use of `gui_osworld` on H100s, by ahead-of-time compilation.
 
     python -m benchmarks.rl.vlm_memory > vlm_memory.json    # needs the extra `peers`
 
-Compiles the update of the largest batch on the config's mesh, for full fine-tuning and
-for LoRA, and `act` for a worker's largest batch. No weights are loaded and nothing is
-run. Without a GPU there is no cuDNN attention, which would need less memory.
+Compiles the update of the largest batch, for full fine-tuning on the config's mesh and
+for LoRA on a smaller one, and `act` for a worker's largest batch. No weights are loaded
+and nothing is run.
 """
 
 import dataclasses
@@ -12,7 +12,6 @@ import sys
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Literal
-from unittest import mock
 
 import chex
 import jax
@@ -22,11 +21,11 @@ from benchmarks.common.report import print_report
 from jaxlab import config
 from jaxlab.cli import run_main
 from jaxlab.core.state import parameter_count, with_shardings
-from jaxlab.models import kernels
 from jaxlab.models.vlm import model as vlm_model
 from jaxlab.models.vlm.image_processing import ImageConfig, smart_resize
 from jaxlab.models.vlm.vision_encoder import VisionSizes
 from jaxlab.overlap import aot_compile, target_mesh
+from jaxlab.overlap.analysis.aot import trace_for
 from jaxlab.rl.config import resolve_trainer_mesh
 from jaxlab.rl.data_manager.trajectory import Batch
 from jaxlab.rl.policies.api import ObservationHistory, Policy
@@ -78,20 +77,23 @@ MODELS = {
         interleaved=False,
     ),
 }
+MODELS["gui_osworld"] = MODELS["gui_vlm_7b"]
 
 
 @dataclasses.dataclass(frozen=True)
 class Options:
     """Prints the memory use of a config's programs in GiB per GPU, as JSON."""
 
-    config: Literal["gui_vlm", "gui_vlm_7b"] = "gui_vlm_7b"
+    config: Literal["gui_vlm", "gui_vlm_7b", "gui_osworld"] = "gui_osworld"
     """the shipped config"""
-    screen: tuple[int, int] = (480, 640)
-    """height and width of a screenshot"""
+    screen: tuple[int, int] = (1080, 1920)
+    """height and width of a screenshot; the desktop tasks have 480 640"""
     system: int = 500
-    """length of the system prompt in tokens"""
+    """length of jaxlab's system prompt in tokens, unless policy.prompt replaces it"""
     ranks: tuple[int, ...] = (0, 16)
     """LoRA ranks; 0: full fine-tuning"""
+    lora_devices: int = 4
+    """GPUs of the trainer with LoRA, at most"""
     act: bool = True
     """also compile a rollout worker's program"""
 
@@ -103,14 +105,17 @@ def build_policy(sizes: VLMSizes, rank: int, options: Options) -> Policy:
         model.text, dtype=sizes.dtype, remat=sizes.remat, scan=sizes.scan
     )
     model = dataclasses.replace(model, text=text)
-    images = ImageConfig(model.vision.patch)
+    images = ImageConfig(model.vision.patch, max_pixels=sizes.pixels)
+    head = 14 if sizes.prompt else options.system
     prompt = prompts.PromptTemplate(
-        *(np.ones(n, np.int32) for n in (options.system, 1, 6, 4))
+        *(np.ones(n, np.int32) for n in (head, 1, 6, 4)),
+        older_response_prefix=np.ones(4, np.int32),
     )
     size = smart_resize(*options.screen, images)
     spec = policy.VLMSpec(
         model, images, size, prompt, -1, 0, text.vocab, sizes.max_new_tokens
     )
+    spec = spec._replace(max_screens=sizes.history_length, exact=bool(sizes.prompt))
 
     def init(key: jax.Array) -> Any:
         params = vlm_model.init_params(model, key)
@@ -135,7 +140,7 @@ def measure_memory(
         with_shardings(state, fsdp_shardings(state, mesh)),
         *jax.tree.map(lambda x: x.update(sharding=replicated), inputs),
     )
-    with jax.set_mesh(mesh), mock.patch.object(kernels, "on_cpu", lambda: False):
+    with trace_for(mesh):
         memory = aot_compile(function, shapes, target, options=XLA).memory_analysis()
     results = memory.output_size_in_bytes - memory.alias_size_in_bytes
     sizes = {
@@ -156,6 +161,7 @@ def main(arguments: list[str]) -> None:
         run.policy.max_new_tokens,
         run.envs.tokens,
     )
+    history_steps = policy.count_history_steps(run.policy)
     steps = training_update.padded_batch_size(
         run.groups * run.curation.n_max * run.envs.max_steps
     )
@@ -167,7 +173,7 @@ def main(arguments: list[str]) -> None:
             struct((steps,), dtype)
             for dtype in ("float32", "float32", "int32", "int32")
         ),
-        struct((steps, screens), "int32"),
+        struct((steps, history_steps), "int32"),
     )
     report = {"benchmark": "rl_vlm_memory", "options": dataclasses.asdict(options)}
     for rank in options.ranks:
@@ -175,10 +181,14 @@ def main(arguments: list[str]) -> None:
         params = jax.eval_shape(vlm_policy.init, jax.random.key(0))
         init, update = training_update.build_learner(run, vlm_policy)
         state = jax.eval_shape(init, params)
-        memory = measure_memory(update, resolve_trainer_mesh(run), state, batch)
+        mesh = resolve_trainer_mesh(run)
+        if rank:
+            mesh = dataclasses.replace(mesh, fsdp=min(mesh.fsdp, options.lora_devices))
+        memory = measure_memory(update, mesh, state, batch)
         cast = partial(training_update.cast_matrices, dtype=run.rollout.dtype)
         version = jax.tree.leaves(jax.eval_shape(cast, state.train.params))
         report[f"update, rank {rank}"] = memory | {
+            "devices": mesh.data * mesh.fsdp,
             "weights": parameter_count(params),
             "version": round(
                 sum(x.size * x.dtype.itemsize for x in version) / 2**30, 2
@@ -187,7 +197,7 @@ def main(arguments: list[str]) -> None:
     batch_size = run.rollout.buckets[-1]
     history = ObservationHistory(
         struct((batch_size, screens, *options.screen, 3), "uint8"),
-        struct((batch_size, screens - 1, answer), "int32"),
+        struct((batch_size, history_steps - 1, answer), "int32"),
     )
     inputs = (
         history,

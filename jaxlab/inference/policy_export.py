@@ -60,13 +60,18 @@ def _format_card(checkpoint: hf_checkpoint.Checkpoint, run: RLRun, step: int) ->
     layout = "The user's turn is the instruction, then the screenshot. System prompt:"
     if checkpoint.model.vision.siglip:
         layout = "The user's turn is the screenshot, then this text:"
+    if sizes.prompt is not None:
+        layout = "The user's first turn is this text, then the screenshot:"
+    responses = ""
+    if sizes.history_responses is not None:
+        responses = f"- Earlier responses in a prompt: {sizes.history_responses}\n"
     return (
         f"# A GUI agent\n\n`{checkpoint.base}` after {step} updates of reinforcement "
         f"learning with jaxlab, on {', '.join(run.envs.tasks)} of `{run.envs.id}`.\n\n"
         f"{layout}\n\n```text\n{checkpoint.prompt}\n```\n\n"
         "The instruction is the `text` of the environment's observation.\n\n"
         "- Screenshots in a prompt, each with the response to it: "
-        f"{sizes.history_length}\n"
+        f"{sizes.history_length}\n{responses}"
         f"- Action format: `{sizes.action_format}`\n"
         f"- Decoding: `do_sample=False, max_new_tokens={sizes.max_new_tokens}`\n"
     )

@@ -35,7 +35,7 @@ class VisionGPT:
     """The config of a vision-language model; the defaults are those of Qwen3-VL."""
 
     text: GPT
-    """The resolved language model; its `dtype` also applies to the vision encoder."""
+    """The resolved language model; the vision encoder has its `dtype` and `remat`."""
     vision: VisionSizes = VisionSizes()
     image_token: int = 151655
     """The id of the image placeholder, which occurs once per block of patches."""
@@ -61,7 +61,7 @@ def encode_images(
     grids: tuple[Grid, ...],
 ) -> Float[Array, "k m d"]:
     """Runs the vision encoder; see `vision_encoder.VisionTower`."""
-    encoder = VisionTower(model.vision, model.text.dtype)
+    encoder = VisionTower(model.vision, model.text.dtype, model.text.remat)
     encode: Any = functools.partial(encoder.apply, {"params": params["vision"]})
     shards = count_shards("batch", len(grids)) if len(set(grids)) == 1 else 1
     if shards == 1:

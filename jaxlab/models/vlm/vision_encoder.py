@@ -266,6 +266,8 @@ class VisionTower(nn.Module):
     model: VisionSizes
     dtype: str = "float32"
     """The compute dtype; parameters are float32."""
+    remat: str = "none"
+    """The rematerialization policy of each block: none, block or dots."""
 
     @nn.compact
     def __call__(
@@ -287,10 +289,11 @@ class VisionTower(nn.Module):
         full_attention = local_attention = partial(_per_image_attention, grids)
         if c.window:
             local_attention = partial(_window_attention, window_indices(grids, c))
+        block = self._block_class()
         deepstack = []
         for i in range(c.layers):
             attend = full_attention if i in c.full else local_attention
-            x_nd = VisionBlock(c, name=f"layer_{i}")(x_nd, rope, attend)
+            x_nd = block(c, name=f"layer_{i}")(x_nd, rope, attend)
             if i in c.deep:
                 merger = Merger(c, whole=True, name=f"deep_{c.deep.index(i)}")
                 deepstack.append(merger(x_nd))
@@ -298,6 +301,14 @@ class VisionTower(nn.Module):
             x_md = norm(c, x_nd, "norm").reshape(-1, c.merge**2 * c.width)
             return Linear(c.out, names, name="connector")(x_md)[None]
         return jnp.stack([Merger(c, whole=False, name="merger")(x_nd), *deepstack])
+
+    def _block_class(self) -> Any:
+        """Returns `VisionBlock`, wrapped in `nn.remat` if `remat` asks for it."""
+        if self.remat == "none":
+            return VisionBlock
+        dots = jax.checkpoint_policies.dots_with_no_batch_dims_saveable
+        policy = dots if self.remat == "dots" else None
+        return nn.remat(VisionBlock, policy=policy, static_argnums=(3,))  # `attend`
 
     def _position_embeddings(self, grids: tuple[Grid, ...]) -> Array:
         """Returns each patch's position embedding."""

@@ -22,8 +22,8 @@ class ObservationHistory(NamedTuple):
     screens: Any
     """uint8 [batch, screens, height, width, 3], newest last; padding is arbitrary."""
     answers: Any
-    """The action tokens for all but the newest screen, int32 [batch, screens - 1,
-    tokens]; -1 after the end of an action and for padding screens."""
+    """The action tokens of the earlier steps, int32 [batch, history_length - 1,
+    tokens]; -1 after the end of an action and for padding steps."""
 
 
 ImageInput = np.ndarray | ObservationHistory
@@ -36,7 +36,8 @@ def build_image_input(
     """Returns one step's unbatched input: the image, or an `ObservationHistory`.
 
     `history` holds the (image, action tokens) of at least the last
-    `policy.history_length - 1` steps, or of all steps if the episode is shorter.
+    `policy.history_length - 1` steps, or of all steps if the episode is shorter. Images
+    from before `policy.max_screens` are not used, and may be None.
     """
     if policy.history_length == 1:
         return image
@@ -44,8 +45,9 @@ def build_image_input(
     # A fixed number of screens keeps `act` from recompiling early in an episode.
     padding = image, np.full(policy.length, -1, np.int32)
     history = [*[padding] * (policy.history_length - 1 - len(history)), *history]
+    screens = [*(screen for screen, _ in history), image]
     return ObservationHistory(
-        np.stack([*(screen for screen, _ in history), image]),
+        np.stack(screens[-(policy.max_screens or len(screens)) :]),
         np.stack([answer for _, answer in history]),
     )
 
@@ -109,7 +111,7 @@ class Policy(NamedTuple):
     tokens: Callable[[Any], np.ndarray]
     """`tokens(action) -> int32 [n]` encodes a demonstration, rounded to the grid."""
     history_length: int = 1
-    """Number of recent screenshots that it sees. With more than one, `act` and `score`
+    """Number of recent steps that it sees. With more than one, `act` and `score`
     receive an `ObservationHistory` as `images`."""
     length: int = 0
     """Tokens per action; needed if `history_length` is more than one."""
@@ -135,6 +137,9 @@ class Policy(NamedTuple):
     of `encode` for some screens, one array per task."""
     export: Callable[[Any], Any] | None = None
     """`export(params)` returns a Hugging Face model's config and ordinary weights."""
+    max_screens: int | None = None
+    """Number of recent steps whose screenshots it sees; of the older ones it
+    sees the actions, and ignores any screenshots. None: all `history_length`."""
 
 
 class Learner(NamedTuple):

@@ -10,6 +10,7 @@ import numpy as np
 from gymnasium import spaces
 
 from jaxlab.rl.envs.api import PAD
+from jaxlab.rl.envs.vocabulary import MAX_CHARACTERS
 from jaxlab.system import logs
 
 logger = logs.get_logger(__name__)
@@ -34,6 +35,8 @@ class TokenizeInstruction(gymnasium.ObservationWrapper):
 
     def observation(self, observation: dict[str, Any]) -> dict[str, Any]:
         """Tokenizes the text; ids are offset by 1, so that 0 is padding."""
+        if getattr(self.unwrapped, "full_text", "") not in observation["text"]:
+            _warn_of_ascii()
         ids = [int(token) + 1 for token in self.tokenizer.encode(observation["text"])]
         return observation | {"instruction": pad_instruction(ids, self.length)}
 
@@ -50,4 +53,12 @@ def _warn_of_truncation(length: int) -> None:
     logger.warning(
         f"an instruction is longer than envs.tokens {length}, so the policy does not "
         "see its end; increase it (`jaxlab env check` shows what the policy sees)"
+    )
+
+
+@functools.cache
+def _warn_of_ascii() -> None:
+    logger.warning(
+        f"the policy sees only an instruction's first {MAX_CHARACTERS} characters, in "
+        "ASCII; for all of it, set policy.prompt or use a policy that acts by element"
     )

@@ -33,8 +33,8 @@ class VLMSizes:
     history_length: int = 1
     """history length: recent screenshots in the prompt, with the responses to them"""
     max_new_tokens: int = 32
-    """maximum response length in tokens; a truncated action is a no-op; element-name
-    has none"""
+    """maximum response length in tokens; a truncated action is reported and not
+    executed; element-name has none"""
     thoughts: bool = True
     """prompt a pretrained model (policy.model) for reasoning before each action;
     label, element and element-name have none"""
@@ -76,3 +76,10 @@ class VLMSizes:
     image_adapter: float = 0.0
     """scale of a trained linear map on the image features that differ between a task's
     screens, such as 0.3; requires SmolVLM and cache_features; 0: none"""
+    prompt: str | None = field(default=None, kw_only=True)
+    """the prompt that a Qwen-VL model was trained with: ui-tars for that package's, or
+    a text file that contains {instruction}; it begins the user's first turn, and counts
+    toward envs.tokens; None: jaxlab's description of the action format"""
+    history_responses: int | None = field(default=None, kw_only=True)
+    """with prompt: recent responses in the prompt; those from before history_length
+    appear without their screenshots; None: history_length - 1"""

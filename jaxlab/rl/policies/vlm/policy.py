@@ -35,6 +35,7 @@ from jaxlab.models import gpt, kernels, kv_cache
 from jaxlab.models.gpt_config import GPT
 from jaxlab.models.vlm import hf_checkpoint, vision_encoder
 from jaxlab.models.vlm import model as vlm_model
+from jaxlab.models.vlm.bicubic import resize_bicubic
 from jaxlab.models.vlm.image_processing import (
     Grid,
     ImageConfig,
@@ -55,6 +56,7 @@ from jaxlab.rl.policies.vlm import (
     image_adapter,
     label_bonus,
     name_format,
+    own_prompt,
     prompts,
     response_tree,
 )
@@ -88,6 +90,12 @@ class VLMSpec(NamedTuple):
     """For a pretrained model that acts by label."""
     prompt_length: int | None = None
     """With actions by element, where an instruction's valid responses begin."""
+    max_screens: int | None = None
+    """As in `Policy`."""
+    exact: bool = False
+    """Whether the inputs equal those of transformers' processor, as with
+    `policy.prompt`. Other runs keep what they were trained on: pixels that are rounded
+    differently, and no end-of-turn token after a truncated response."""
 
     @property
     def grid(self) -> Grid:
@@ -113,6 +121,11 @@ def build(config: VLMSizes, space: Any) -> api.Policy:
     if config.model is not None:
         spec, codec, tokenizer = _configure_pretrained(config, config.model, screen)
     _check_config(config, spec.model)
+    _check_prompt(config, spec.model)
+    if config.prompt is not None:
+        template = prompts.chatml_template(tokenizer)
+        screens = config.history_length
+        spec = spec._replace(prompt=template, max_screens=screens, exact=True)
     if config.action_format == element_format.NAME:
         spec = spec._replace(prompt_length=space["instruction"].prompt_length)
 
@@ -137,6 +150,8 @@ def build(config: VLMSizes, space: Any) -> api.Policy:
         assert config.model is not None
         request = codec.describe(config.thoughts)
         prompt = f"{{instruction}} {request}" if spec.model.vision.siglip else request
+        if config.prompt is not None:
+            prompt = own_prompt.load_prompt(config.prompt)
         weights = image_adapter.merge_adapter(params)
         return hf_checkpoint.Checkpoint(
             spec.model, weights, spec.preprocessing, config.model, prompt
@@ -149,7 +164,8 @@ def build(config: VLMSizes, space: Any) -> api.Policy:
         partial(score, spec),
         action,
         tokens,
-        history_length=config.history_length,
+        history_length=count_history_steps(config),
+        max_screens=spec.max_screens,
         length=config.max_new_tokens,
         gestures=True,
         micro_batch_size=config.micro_batch_size,
@@ -175,6 +191,41 @@ def build(config: VLMSizes, space: Any) -> api.Policy:
         prefill=partial(prefill, spec),
         decode=partial(decode, spec),
     )
+
+
+def count_history_steps(config: VLMSizes) -> int:
+    """Returns the number of steps in a prompt, the current one included."""
+    if config.history_responses is None:
+        return config.history_length
+    return config.history_responses + 1
+
+
+def _check_prompt(config: VLMSizes, model: VisionGPT) -> None:
+    responses = config.history_responses
+    if config.prompt is None:
+        if responses is not None:
+            raise ConfigError(
+                f"policy.history_responses {responses} requires policy.prompt; set "
+                "that, or leave it unset"
+            )
+        return
+    is_qwen = config.model is not None and not model.vision.siglip
+    if not is_qwen or config.action_format not in ACTION_FORMATS:
+        raise ConfigError(
+            f"policy.prompt {config.prompt} requires a Qwen-VL as policy.model, and a "
+            "policy.action_format that acts on pixels; leave it unset"
+        )
+    if not config.thoughts:
+        raise ConfigError(
+            "policy.thoughts is off, which changes only jaxlab's own prompt; leave it "
+            "on, and edit the text of policy.prompt instead"
+        )
+    if count_history_steps(config) < config.history_length:
+        raise ConfigError(
+            f"policy.history_responses is {responses}, but each earlier screenshot has "
+            f"its response; set it to at least {config.history_length - 1}"
+        )
+    own_prompt.load_prompt(config.prompt)  # fails before any environment is reset
 
 
 def _check_config(config: VLMSizes, model: VisionGPT) -> None:
@@ -247,7 +298,7 @@ def _build_encoder(spec: VLMSpec) -> Callable[[Any, np.ndarray], np.ndarray]:
     """Returns `Policy.encode`, which compiles once and returns [i, k, m, d]."""
 
     def encode_one(vision: Any, image: Array) -> Array:
-        patches_nc = patchify(image[None], spec.preprocessing, spec.size)
+        patches_nc = _preprocess(spec, image[None])
         params = {"vision": vision}
         grids = (spec.grid,)
         features_kmd = vlm_model.encode_images(spec.model, params, patches_nc, grids)
@@ -385,7 +436,13 @@ def build_prompts(
         no_history = jnp.zeros((len(images), 0, spec.max_tokens), jnp.int32)
         images = api.ObservationHistory(images[:, None], no_history)
     screens_bshwc, history_bsa = (jnp.asarray(x) for x in images)
+    if spec.max_screens is not None:
+        screens_bshwc = screens_bshwc[:, -spec.max_screens :]
     batch, screens = screens_bshwc.shape[:2]
+    if spec.exact:
+        history_bsa = _end_turns(history_bsa, spec.eos)
+    num_older = history_bsa.shape[1] - (screens - 1)
+    older_bsa, history_bsa = jnp.split(history_bsa, [num_older], axis=1)
     prompt = spec.prompt
     grid = spec.grid
     current_b1 = jnp.ones((batch, 1), bool)
@@ -406,6 +463,14 @@ def build_prompts(
     instruction = instruction_bl + spec.instruction_offset, instruction_bl > 0
     if prompt.request is None:
         append(*instruction)
+    if num_older:  # their turns come between the instruction and the oldest screenshot
+        is_older_bs = (older_bsa >= 0).any(2)
+        has_older_b1 = is_older_bs.any(1, keepdims=True)
+        append(np.array([[spec.eos]]), has_older_b1)
+        for i in range(num_older):
+            append(prompt.older_response_prefix[None], is_older_bs[:, i, None])
+            append(older_bsa[:, i], older_bsa[:, i] >= 0)
+        append(prompt.turn_separator[None], has_older_b1)
     for i in range(screens):
         append(image_p[None], present_bs[:, i, None])
         if prompt.request is not None and i == screens - 1:
@@ -427,8 +492,22 @@ def build_prompts(
     grids = (grid,) * (batch * screens)
     if jnp.issubdtype(frames.dtype, jnp.floating):
         return PromptBatch(tokens_bt, valid_bt.sum(1), None, grids, frames)
-    patches_nc = patchify(frames, spec.preprocessing, spec.size)
+    patches_nc = _preprocess(spec, frames)
     return PromptBatch(tokens_bt, valid_bt.sum(1), patches_nc, grids)
+
+
+def _end_turns(history_bsa: Array, eos: int) -> Array:
+    """Appends a token to each response: EOS if it was truncated, and else padding."""
+    last_bs1 = history_bsa[..., -1:]
+    is_truncated_bs1 = (last_bs1 >= 0) & (last_bs1 != eos)
+    return jnp.concatenate([history_bsa, jnp.where(is_truncated_bs1, eos, -1)], 2)
+
+
+def _preprocess(spec: VLMSpec, images: Array) -> Array:
+    """Returns the patches of screenshots."""
+    if spec.exact:
+        images = resize_bicubic(images, spec.size)
+    return patchify(images, spec.preprocessing, spec.size)
 
 
 def patchify(

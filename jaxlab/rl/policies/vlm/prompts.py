@@ -4,6 +4,11 @@ A prompt is the instruction, followed by each screenshot and the response to it.
 pretrained Qwen gets ChatML, with a system prompt that describes the action format.
 SmolVLM gets its own chat format, with the instruction after the newest screenshot. A
 randomly initialized model gets only the environment's word ids.
+
+With `policy.prompt`, the conversation is DART-GUI's (`src/core/trajectory_runner.py` of
+`Computer-use-agents/dart_rollouter`): Qwen's default system prompt, a user turn with
+the prompt and the first screenshot, and then a turn for each response and screenshot.
+A screenshot that leaves the history is removed, and the response to it stays.
 """
 
 import functools
@@ -28,6 +33,8 @@ LABEL_FORMAT = "label"
 """The action format whose response is a label, or its beginning."""
 LABEL_REQUEST = "Give a very brief answer."
 """SmolVLM was trained to answer this with a word or two."""
+QWEN_SYSTEM_PROMPT = "You are a helpful assistant."
+"""The default of Qwen2.5-VL's chat template."""
 
 
 class ResponseCodec(NamedTuple):
@@ -168,6 +175,8 @@ class PromptTemplate(NamedTuple):
     """Follows the instruction, and both follow the newest image; None: the instruction
     follows `head`."""
     response_prefix: np.ndarray = np.zeros(0, np.int32)
+    older_response_prefix: np.ndarray = np.zeros(0, np.int32)
+    """Begins the turn of a response whose screenshot has left the history."""
 
 
 def minimal_template(tokenizer: Tokenizer) -> PromptTemplate:
@@ -179,17 +188,26 @@ def minimal_template(tokenizer: Tokenizer) -> PromptTemplate:
 def chat_template(
     tokenizer: Tokenizer, codec: ResponseCodec, thoughts: bool
 ) -> PromptTemplate:
+    """Returns the ChatML template whose system prompt describes the action format."""
+    return chatml_template(tokenizer, codec.describe(thoughts))
+
+
+def chatml_template(
+    tokenizer: Tokenizer, system_prompt: str = QWEN_SYSTEM_PROMPT
+) -> PromptTemplate:
     """Returns the template in Qwen's ChatML format."""
-    system_prompt = codec.describe(thoughts)
+    assistant = "<|im_start|>assistant\n"
     user = "<|im_start|>user\n"
     end_of_turn = "<|im_end|>\n"
     parts = (
         f"<|im_start|>system\n{system_prompt}{end_of_turn}{user}",
         "<|vision_start|>",
-        f"<|vision_end|>{end_of_turn}<|im_start|>assistant\n",
+        f"<|vision_end|>{end_of_turn}{assistant}",
         f"\n{user}",
     )
-    return PromptTemplate(*(tokenizer.encode(ChatText(part)) for part in parts))
+    template = PromptTemplate(*(tokenizer.encode(ChatText(part)) for part in parts))
+    older = tokenizer.encode(ChatText(f"\n{assistant}"))
+    return template._replace(older_response_prefix=older)
 
 
 def smolvlm_template(
