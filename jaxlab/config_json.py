@@ -101,6 +101,7 @@ LATER_DEFAULTS = {
     "Data": {"columns": (), "overlong": "truncate", "mix": (), "allow_change": False},
     "Envs": {
         "labels": False,
+        "prompt": None,
         "elements": False,
         "screenshots": "plain",
         "max_actions": 128,
@@ -122,7 +123,14 @@ LATER_DEFAULTS = {
     },
     "ElementPolicy": {"version": None},
     "Rollout": {"dtype": "float32"},
-    "WritingPolicy": dict(scan=False, cache_features=False, shared=1, image_adapter=0),
+    "WritingPolicy": {
+        "scan": False,
+        "cache_features": False,
+        "shared": 1,
+        "image_adapter": 0,
+        "prompt": None,
+        "history_responses": None,
+    },
     "RLRun": {
         "mesh": dict(type="MeshShape", replica=1, data=-1, fsdp=1, tensor=1, stage=1),
         "trainers": 1,

@@ -130,6 +130,8 @@ class Envs:
     labels: bool = field(default=False, kw_only=True)
     """append the labels of the clickable elements, from the DOM, to the instruction;
     policy.action_format label sets it"""
+    prompt: str | None = field(default=None, kw_only=True)
+    """the prompt that is tokenized with each instruction; policy.prompt sets it"""
     elements: bool = field(default=False, kw_only=True)
     """act on the page's elements instead of pixels; ElementPolicy and
     policy.action_format element set it"""
@@ -378,6 +380,8 @@ def resolve_defaults(run: RLRun) -> RLRun:
     policy = run.policy
     if get_policy_field(policy, "action_format") == "label":
         run = replace(run, envs=replace(run.envs, labels=True))
+    if prompt := _find_prompt(policy):
+        run = replace(run, envs=replace(run.envs, prompt=prompt))
     if page_format := _find_page_format(policy):
         envs = replace(run.envs, elements=True, page_format=page_format)
         run = replace(run, envs=envs)
@@ -414,6 +418,10 @@ def _find_page_format(policy: object) -> Literal["features", "prompt", "tree"] |
     if action_format == "element-name":
         return "tree"
     return "prompt" if action_format == "element" else None
+
+
+def _find_prompt(policy: object) -> str | None:
+    return policy.prompt if isinstance(policy, VLMPolicy) else None
 
 
 def _find_text_model(policy: object) -> str | None:
@@ -592,6 +600,11 @@ def _check_envs(run: RLRun) -> None:
         raise ConfigError(
             "policy.text_encoder requires policy.typed, the size of the environment's "
             "typing vocabulary: len(env.unwrapped.vocabulary)"
+        )
+    if run.envs.prompt not in (None, _find_prompt(policy)):
+        raise ConfigError(
+            f"envs.prompt is {run.envs.prompt}, but it follows policy.prompt; set only "
+            "that"
         )
     if not run.envs.step_timeout > 0:
         raise ConfigError(

@@ -123,6 +123,10 @@ def wrap_with_tokenizer(env: gymnasium.Env, envs: Envs) -> gymnasium.Env:
         return PageTree(env, envs.tokenizer, *limits, bool(envs.decline))
     if envs.tokenizer is None:
         return env
+    if envs.prompt is not None:
+        from jaxlab.rl.policies.vlm.own_prompt import TokenizePrompt
+
+        return TokenizePrompt(env, envs.tokenizer, envs.tokens, envs.prompt)
     from jaxlab.rl.envs.wrappers.tokenize import TokenizeInstruction
 
     return TokenizeInstruction(env, envs.tokenizer, envs.tokens)

@@ -14,7 +14,7 @@ import pytest
 
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.models import gpt, hf
-from jaxlab.models.vlm import hf_checkpoint
+from jaxlab.models.vlm import hf_checkpoint, vision_encoder
 from jaxlab.models.vlm import model as vlm_model
 from jaxlab.models.vlm.image_processing import (
     ImagePatches,
@@ -26,6 +26,7 @@ from tests.models.support.gpt import SMALL, make_model
 from tests.models.support.vlm import (
     IMAGE,
     IMAGE_CONFIG,
+    SIZES,
     batch,
     compute_logits,
     random_images,
@@ -262,3 +263,26 @@ def test_invalid_images_and_prompts_raise():
         preprocess_images([np.zeros((4, 4), np.uint8)])
     with pytest.raises(UserError, match="1 x 201"):
         preprocess_images([np.zeros((1, 201, 3), np.uint8)])
+
+
+@pytest.mark.slow
+def test_vision_encoder_honors_remat_and_stores_nothing_quadratic():
+    sizes = dataclasses.replace(SIZES, layers=2, full=(1,))
+
+    def count_residuals(remat, grids):
+        text = dataclasses.replace(SMALL, remat=remat)
+        model = vlm_model.VisionGPT(text, sizes)
+        patches = jnp.zeros((sum(rows * columns for rows, columns in grids), 96))
+
+        def forward():
+            params = {"vision": vision_encoder.init_params(sizes, jax.random.key(0))}
+            encode = functools.partial(vlm_model.encode_images, model, grids=grids)
+            return jax.tree.leaves(jax.vjp(encode, params, patches)[1])
+
+        return sum(x.size for x in jax.eval_shape(forward))
+
+    full_hd = ((78, 138),)
+    one = count_residuals("none", full_hd)
+    assert one < (78 * 138) ** 2 / 10
+    assert count_residuals("none", full_hd * 5) < 5.1 * one
+    assert count_residuals("block", full_hd) < one / 2
