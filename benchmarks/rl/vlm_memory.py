@@ -176,6 +176,7 @@ def main(arguments: list[str]) -> None:
         struct((steps, history_steps), "int32"),
     )
     report = {"benchmark": "rl_vlm_memory", "options": dataclasses.asdict(options)}
+    cast = partial(training_update.cast_matrices, dtype=run.rollout.dtype)
     for rank in options.ranks:
         vlm_policy = build_policy(run.policy, rank, options)
         params = jax.eval_shape(vlm_policy.init, jax.random.key(0))
@@ -185,7 +186,6 @@ def main(arguments: list[str]) -> None:
         if rank:
             mesh = dataclasses.replace(mesh, fsdp=min(mesh.fsdp, options.lora_devices))
         memory = measure_memory(update, mesh, state, batch)
-        cast = partial(training_update.cast_matrices, dtype=run.rollout.dtype)
         version = jax.tree.leaves(jax.eval_shape(cast, state.train.params))
         report[f"update, rank {rank}"] = memory | {
             "devices": mesh.data * mesh.fsdp,
@@ -206,7 +206,9 @@ def main(arguments: list[str]) -> None:
         struct((), "float32"),
     )
     if options.act:
-        params, one = jax.eval_shape(cast, state.params), config.MeshShape(data=1)
+        vlm_policy = build_policy(run.policy, max(options.ranks, default=0), options)
+        params = jax.eval_shape(lambda: cast(vlm_policy.init(jax.random.key(0))))
+        one = config.MeshShape(data=1)
         report["act"] = measure_memory(vlm_policy.act, one, params, *inputs)
     print_report(report)
 
