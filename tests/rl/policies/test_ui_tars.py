@@ -230,7 +230,7 @@ def test_responses_that_become_waits_are_counted_and_reported(monkeypatch):
 
 def test_series_is_scaled_and_converted():
     series = g.Series((g.KeyDown(SHIFT), g.Move(AT), g.Type("A1<5"), g.Done()))
-    code, ending = to_commands(scale_gesture(series, 2, 2))
+    code, ending = to_commands(scale_gesture(series, 2.0, 2.0))
     pyautogui = mock.Mock()
     exec(code, {"pyautogui": pyautogui, "time": mock.Mock()})
     assert [(name, *args) for name, args, _ in pyautogui.mock_calls] == [
