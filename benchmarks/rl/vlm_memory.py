@@ -92,6 +92,8 @@ class Options:
     """length of jaxlab's system prompt in tokens, unless policy.prompt replaces it"""
     ranks: tuple[int, ...] = (0, 16)
     """LoRA ranks; 0: full fine-tuning"""
+    devices: int | None = None
+    """GPUs of the trainer; None: the config's"""
     lora_devices: int = 4
     """GPUs of the trainer with LoRA, at most"""
     act: bool = True
@@ -183,6 +185,7 @@ def main(arguments: list[str]) -> None:
         init, update = training_update.build_learner(run, vlm_policy)
         state = jax.eval_shape(init, params)
         mesh = resolve_trainer_mesh(run)
+        mesh = dataclasses.replace(mesh, fsdp=options.devices or mesh.fsdp)
         if rank:
             mesh = dataclasses.replace(mesh, fsdp=min(mesh.fsdp, options.lora_devices))
         memory = measure_memory(update, mesh, state, batch)

@@ -218,11 +218,12 @@ def add_processes(
     backend: Backend, run: RLRun, keys: messages.Keys, space: Space, mains: EntryPoints
 ) -> None:
     """Registers the env hosts, rollout workers and trainers with the backend."""
-    screens = run.policy.build(space).history_length
+    policy = run.policy.build(space)
+    history = policy.history_length, policy.max_screens
     for index in range(run.envs.hosts):
         name = f"host{index}"
         spool = str(Path(run.out) / "spool" / name)
-        backend.add(name, mains.host, HostSpec(name, keys, run.envs, spool, screens))
+        backend.add(name, mains.host, HostSpec(name, keys, run.envs, spool, *history))
     for index in range(run.rollout.workers):
         name = f"worker{index}"
         spec = WorkerSpec(name, index, keys, run, space)

@@ -43,8 +43,9 @@ class Act(TypedDict):
     instruction: np.ndarray
     text: str
     least: int
-    before: NotRequired[list[tuple[Screenshot, np.ndarray]]]
-    """The screenshots and action tokens of the history, oldest first."""
+    before: NotRequired[list[tuple[Screenshot | None, np.ndarray]]]
+    """The screenshots and action tokens of the history, oldest first; None: a
+    screenshot that the policy no longer sees."""
 
 
 class Acted(TypedDict):

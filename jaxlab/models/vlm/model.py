@@ -61,8 +61,10 @@ def encode_images(
     grids: tuple[Grid, ...],
 ) -> Float[Array, "k m d"]:
     """Runs the vision encoder; see `vision_encoder.VisionTower`."""
-    encoder = VisionTower(model.vision, model.text.dtype, model.text.remat)
-    encode: Any = functools.partial(encoder.apply, {"params": params["vision"]})
+    encoder = VisionTower(model.vision, model.text.dtype)
+    encode: Any = functools.partial(
+        encoder.apply, {"params": params["vision"]}, remat=model.text.remat
+    )
     shards = count_shards("batch", len(grids)) if len(set(grids)) == 1 else 1
     if shards == 1:
         return encode(patches_nc, grids)

@@ -266,17 +266,19 @@ class VisionTower(nn.Module):
     model: VisionSizes
     dtype: str = "float32"
     """The compute dtype; parameters are float32."""
-    remat: str = "none"
-    """The rematerialization policy of each block: none, block or dots."""
 
     @nn.compact
     def __call__(
-        self, patches_nc: Float[Array, "n c"], grids: tuple[Grid, ...]
+        self,
+        patches_nc: Float[Array, "n c"],
+        grids: tuple[Grid, ...],
+        remat: str = "none",
     ) -> Float[Array, "k m o"]:
         """Encodes images.
 
         Takes the output of `preprocess_images` for at least one image. Returns the
-        image token embeddings, stacked with the DeepStack features.
+        image token embeddings, stacked with the DeepStack features. `remat` is each
+        block's rematerialization policy: none, block or dots.
         """
         c = self.model
         patches_nc = patches_nc.astype(self.dtype)
@@ -289,7 +291,7 @@ class VisionTower(nn.Module):
         full_attention = local_attention = partial(_per_image_attention, grids)
         if c.window:
             local_attention = partial(_window_attention, window_indices(grids, c))
-        block = self._block_class()
+        block = _block_class(remat)
         deepstack = []
         for i in range(c.layers):
             attend = full_attention if i in c.full else local_attention
@@ -302,14 +304,6 @@ class VisionTower(nn.Module):
             return Linear(c.out, names, name="connector")(x_md)[None]
         return jnp.stack([Merger(c, whole=False, name="merger")(x_nd), *deepstack])
 
-    def _block_class(self) -> Any:
-        """Returns `VisionBlock`, wrapped in `nn.remat` if `remat` asks for it."""
-        if self.remat == "none":
-            return VisionBlock
-        dots = jax.checkpoint_policies.dots_with_no_batch_dims_saveable
-        policy = dots if self.remat == "dots" else None
-        return nn.remat(VisionBlock, policy=policy, static_argnums=(3,))  # `attend`
-
     def _position_embeddings(self, grids: tuple[Grid, ...]) -> Array:
         """Returns each patch's position embedding."""
         c = self.model
@@ -321,6 +315,15 @@ class VisionTower(nn.Module):
             return table[np.concatenate([_bucket_indices(x, c) for x in grids])]
         index_n4, weight_n4 = _bilinear_weights(grids, c)
         return jnp.einsum("nid,ni->nd", table[index_n4], weight_n4)
+
+
+def _block_class(remat: str) -> Any:
+    """Returns `VisionBlock`, wrapped in `nn.remat` if `remat` asks for it."""
+    if remat == "none":
+        return VisionBlock
+    dots = jax.checkpoint_policies.dots_with_no_batch_dims_saveable
+    policy = dots if remat == "dots" else None
+    return nn.remat(VisionBlock, policy=policy, static_argnums=(3,))  # `attend`
 
 
 def _bucket_indices(grid: Grid, c: VisionSizes) -> np.ndarray:

@@ -52,7 +52,9 @@ class HostSpec(NamedTuple):
     spool: str
     """This host's folder for unacknowledged trajectories."""
     screens: int = 1
-    """Length of the policy's screenshot history."""
+    """The policy's `history_length`."""
+    max_screens: int | None = None
+    """The policy's `max_screens`."""
 
 
 class StateTimer:
@@ -237,6 +239,7 @@ class EnvSlot:
     ) -> protocol.Acted:
         t = len(steps)
         history = range(max(t - self.spec.screens + 1, 0), t)
+        shown = range(t + 1 - (self.spec.max_screens or self.spec.screens), t)
         body = protocol.Act(
             slot=self.name,
             rollout=request["rollout"],
@@ -245,7 +248,9 @@ class EnvSlot:
             instruction=observation["instruction"],
             text=observation["text"],
             least=request["least"],
-            before=[(screens[i], steps[i].tokens) for i in history],
+            before=[
+                (screens[i] if i in shown else None, steps[i].tokens) for i in history
+            ],
         )
         expected_s = steps[-1].wait if steps else 0.0
         while True:

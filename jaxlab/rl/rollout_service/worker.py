@@ -173,7 +173,10 @@ class PolicyServer:
         history = request.get("before", ())
         if (encode := self.policy.encode) is not None:
             image = encode(params, image[None])[0]
-            history = [(encode(params, x[None])[0], tokens) for x, tokens in history]
+            history = [
+                (None if x is None else encode(params, x[None])[0], tokens)
+                for x, tokens in history
+            ]
         return build_image_input(self.policy, image, history)
 
     def _prefill_once(
@@ -274,5 +277,8 @@ def _load(
 
 def _decompress(request: dict[str, Any]) -> dict[str, Any]:
     """Returns a request with all its screenshots as arrays."""
-    before = [(np.asarray(x), tokens) for x, tokens in request.get("before", ())]
+    before = [
+        (None if x is None else np.asarray(x), tokens)
+        for x, tokens in request.get("before", ())
+    ]
     return request | {"image": np.asarray(request["image"]), "before": before}

@@ -40,6 +40,7 @@ from jaxlab.rl.data_manager.scheduler import make_group_filter
 from jaxlab.rl.data_manager.schema import GroupDecision, Lease, PoolEntry, TrajectoryRef
 from jaxlab.rl.data_manager.store import Store
 from jaxlab.rl.data_manager.trajectory import Trajectory, collate
+from jaxlab.rl.envs.gestures import Invalid
 from jaxlab.rl.messages import heartbeat_ticks
 from jaxlab.rl.rollout_service import features
 from jaxlab.rl.rollout_service.weight_store import prune_weights
@@ -515,7 +516,7 @@ class Trainer:
         else:  # the update consisted of replay
             lag = np.zeros(1)
             reward = queries.mean_recent_reward(self.store.database)
-        return {
+        figures = {
             "lag_mean": float(lag.mean()),
             "lag_max": int(lag.max()),
             "steps": sum(traj.length for traj in trajectories),
@@ -523,6 +524,11 @@ class Trainer:
             "injected": len(trajectories) - len(sampled),
             "reward": reward,
         }
+        if sampled and self.policy.gestures:
+            actions = [self.policy.action(x) for traj in sampled for x in traj.tokens]
+            invalid = sum(isinstance(action, Invalid) for action in actions)
+            figures["invalid"] = invalid / len(actions)
+        return figures
 
     def _publish(self, lease: int | None) -> None:
         self.version += 1

@@ -1,12 +1,14 @@
 """A model with its own prompt sees DART-GUI's conversation, and its actions arrive."""
 
 import dataclasses
+import functools
 import itertools
 import json
 import sys
 from types import SimpleNamespace
 from unittest import mock
 
+import chex
 import jax
 import numpy as np
 import pytest
@@ -19,6 +21,7 @@ from jaxlab.models.vlm.bicubic import resize_bicubic
 from jaxlab.rl import messages
 from jaxlab.rl.config import Envs, RLRun, VLMPolicy, resolve_defaults
 from jaxlab.rl.data_manager.trajectory import collate, gather_history
+from jaxlab.rl.env_cluster import host
 from jaxlab.rl.env_cluster.factory import prepare_env
 from jaxlab.rl.env_cluster.local_rollout import EpisodeSpec, run_rollouts
 from jaxlab.rl.envs import action_conversion
@@ -31,8 +34,11 @@ from jaxlab.rl.envs.pix.env import PixEnv
 from jaxlab.rl.policies.api import SampledActions
 from jaxlab.rl.policies.vlm.own_prompt import load_prompt
 from jaxlab.rl.policies.vlm.policy import build_prompts
+from jaxlab.rl.rollout_service.worker import PolicyServer, WorkerSpec
 from jaxlab.system import logs
 from tests.models.support.vlm import ARCHITECTURES, random_images, requires_transformers
+from tests.rl.support.coordinator import FakeCoordinator, rollout_request
+from tests.support.waiting import PATIENCE_S
 
 INSTRUCTION = "Écris “你好” {language}\n  in A1. " + "Then save it. " * 20 + "Thanks."
 PROMPT = "Point with <|box_start|>, and think in {language}.\n{instruction}\n"
@@ -214,6 +220,39 @@ def test_every_action_reaches_the_environment(run):
     for gesture in SCRIPT.values():
         message = messages.unpack(messages.pack(pack_action(gesture)))
         assert unpack_action(message) == gesture
+
+
+@pytest.mark.slow
+def test_host_and_worker_agree_with_a_local_rollout(run, tmp_path, monkeypatch):
+    local = roll_out(run)
+    env = prepare_env(RecordingEnv(), run.envs)
+    monkeypatch.setattr(host, "make_env", lambda envs: env)
+    keys = messages.new_keys()
+    server = PolicyServer(WorkerSpec("worker", 0, keys, run, env.observation_space))
+    inputs = []
+    server._act = script_responses(run, inputs)
+    history = local.policy.history_length, local.policy.max_screens
+    screens_sent = []
+
+    @functools.cache  # a host repeats a request if the answer takes long
+    def serve(message):
+        request = messages.unpack(message)
+        screens_sent.append(sum(x is not None for x, _ in request["before"]))
+        return server({}, [request], 0)[0]
+
+    with messages.listen(keys) as channel:
+        coordinator = FakeCoordinator(channel, [rollout_request(0, "task", cap=9)])
+        coordinator.answer = lambda body: serve(messages.pack(body))
+        spec = host.HostSpec("host", keys, run.envs, str(tmp_path), *history)
+        slot = host.EnvSlot(spec, 0)
+        try:
+            coordinator.run(until=bool)
+        finally:
+            slot.abandoned.set()
+            slot.thread.join(PATIENCE_S)
+    assert env.unwrapped.gestures == [*SCRIPT.values()]
+    assert max(screens_sent) == 1
+    chex.assert_trees_all_equal(inputs, local.inputs)
 
 
 def test_responses_that_become_waits_are_counted_and_reported(monkeypatch):
