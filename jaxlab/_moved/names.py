@@ -1472,7 +1472,9 @@ NAMES: dict[str, dict[str, str]] = {
         "NAME": "NAME_PATTERN",
         "axis": "axis_label",
         "recheck": "check_figure",
-        "short": "short_labels",
+        "short": "jaxlab.research.writeup.plots:short_labels",
+        "COLORS": "jaxlab.research.writeup.plots:COLORS",
+        "DASHES": "jaxlab.research.writeup.plots:DASHES",
         "table": "figure_data",
     },
     "jaxlab.research.writeup.manuscript": {

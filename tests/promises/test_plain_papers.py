@@ -63,7 +63,7 @@ def test_dropped_arm_is_disclosed(tmp_path):
         preregistration.amend_plan(context, 1, "drop c", changes)
         runner.run_plan(context, plan=2)
         write_paper(context)
-        source = context.workspace.read_text("paper/main.typ")
+        source = context.workspace.read_text("paper/supplement.typ")
     for text in "drop c", "p1.left_out.c", "p1.verdict.c_vs_a.mean":
         assert text in source
 

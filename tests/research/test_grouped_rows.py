@@ -8,7 +8,7 @@ import pytest
 from jaxlab.errors import UserError
 from jaxlab.research import pdf, verbs
 from jaxlab.research.storage.workspace import open_workspace
-from jaxlab.research.writeup import facts, figures
+from jaxlab.research.writeup import facts, figures, plots
 from tests.research.support.study import repository
 from tests.support.cases import campaign
 
@@ -47,8 +47,8 @@ def write_paper(study, text):
     """Returns the text of a paper that verifies, without white space."""
     verbs.paper(study, f"# Errors\n\n## Abstract\n\n{text}\n")
     assert verbs.verify(study)["ok"]
-    chars = pdf.read_chars((study / "paper/paper.pdf").read_bytes())
-    return "".join("".join(char.text for char in chars).split())
+    files = [study / f"paper/{name}.pdf" for name in ("paper", "supplement")]
+    return "".join(c.text for file in files for c in pdf.read_chars(file.read_bytes()))
 
 
 @pytest.mark.parametrize("noise", [campaign(0), 0.1])
@@ -103,7 +103,7 @@ def test_paper_separates_the_scores_on_changed_data(tmp_path):
     assert "(noise.txt),soscoresbeforetry2arenotcomparable" in text
 
     axes = Figure().subplots()
-    figures._draw_progress(
+    plots._draw_progress(
         axes, figures.figure_data(open_workspace(study), "progress")[1]
     )
     before, after, mark = (list(line.get_xdata()) for line in axes.lines[:3])

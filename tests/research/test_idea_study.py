@@ -34,6 +34,7 @@ def test_study_replays_from_one_sentence_to_its_paper(tmp_path, monkeypatch):
     text = "".join(text_of(replay / "paper/paper.pdf").split())
     assert "Ledandwrittenbythelanguagemodelopenai:claude" in text
     assert "(openai:claude)wrotetheprogram" in text and "deniedbytheuser" in text
+    assert "#train.py" in text
 
 
 def test_record_verifies_and_shows_the_users_control():

@@ -125,7 +125,8 @@ def test_a_paper_flags_a_jump_and_cannot_claim_it_once_retracted(study, monkeypa
     assert "unusually" not in text
     assert verbs.paper(study, PAPER.format(f"{{claim:{claim}}}"))["problems"] == []
     printed = "".join(text_of(study / "paper/paper.pdf").split())
-    assert "wasretracted:Itseesthe*target*" in printed and "iswithdrawn" in printed
+    assert "wasretracted:Itseesthe*target*" in printed and ",withdrawn" in printed
+    assert "is withdrawn" in text_of(study / "paper/supplement.pdf")
 
 
 @pytest.mark.slow

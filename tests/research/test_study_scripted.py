@@ -83,7 +83,7 @@ def test_three_part_study_with_a_patch_verifies(project):
     assert [len(plan["arms"]) for plan in plans] == [3, 2, 2]
     patch = plans[2]["resolved"][plans[2]["arms"][0]["name"]]["change"]["patch"]
     text = (folder / "paper/main.typ").read_text()
-    assert why in text and patch in text
+    assert why in (folder / "paper/supplement.typ").read_text() and patch in text
     abstract = text.partition("= Introduction")[0]
     run_ids = {run for plan in plans for runs in plan["runs"].values() for run in runs}
     assert f'"{len(run_ids)}")#" runs of this study have ended."' in abstract

@@ -164,39 +164,45 @@ def check_numbers(workspace: Workspace, _: Events) -> Iterator[str]:
         yield from check_build(workspace)
     else:
         yield from paper.check_text(workspace)
-    yield from check_pages(workspace)
+    yield from check_pages(workspace, "main.typ", "paper.pdf")
+    if workspace.exists("paper/supplement.typ"):  # earlier releases wrote none
+        yield from check_pages(workspace, "supplement.typ", "supplement.pdf")
 
 
-def check_pages(workspace: Workspace) -> Iterator[str]:
+def check_pages(workspace: Workspace, source: str, name: str) -> Iterator[str]:
     """Yields each difference between the PDF and what its source and facts give."""
-    rebuilt, spans = build_pdf.compile_typst(workspace)
-    stored = workspace.read_bytes("paper/paper.pdf")
+    rebuilt, spans = build_pdf.compile_typst(workspace, source)
+    stored = workspace.read_bytes(f"paper/{name}")
     chars = pdf.read_chars(stored)
     if mismatch := pdf.first_difference(chars, pdf.read_chars(rebuilt)):
-        yield f"paper.pdf: {mismatch}"
+        yield f"{name}: {mismatch}"
     elif (
         stored != rebuilt
         and build_pdf.tool_versions()
         == workspace.read_json(build_pdf.BUILD_INFO_PATH)["versions"]
     ):
-        yield "paper.pdf differs from what its source makes, though not in its text"
+        yield f"{name} differs from what its source makes, though not in its text"
     ledger = facts.load_ledger(workspace)
     fact_spans = [span for span in spans if span.kind == "fact"]
     for span, actual in zip(fact_spans, pdf.span_texts(fact_spans, chars), strict=True):
-        name, *fmt = span.id.split(":", 1)
-        fact = facts.with_format(ledger[name], "".join(fmt))
+        fact_id, *fmt = span.id.split(":", 1)
+        fact = facts.with_format(ledger[fact_id], "".join(fmt))
         if isinstance(fact["value"], str):  # the first releases marked words too
             continue
         expected = "".join(facts.format_fact(fact).split())
         if actual != expected:
-            location = f"paper.pdf, page {span.start[0]}"
+            location = f"{name}, page {span.start[0]}"
             yield f"{location}: {actual!r} for {span.id}, which is {expected!r}"
 
 
 def check_figures(workspace: Workspace, _: Events) -> Iterator[str]:
     """G5: the figures match their runs."""
     if has_other_renderer(workspace):
-        return  # G4 checks their hashes
+        # G4 checks the images' hashes. A script is the study's own, so it still runs.
+        for name in paper.list_shown_figures(workspace):
+            if name.startswith(figures.SCRIPT_PREFIX):
+                yield from figures.check_figure(workspace, name, redraw=False)
+        return
     for name in paper.included_figures(workspace):
         yield from figures.check_figure(workspace, name)
 
@@ -243,7 +249,7 @@ def check_method(workspace: Workspace, events: Events) -> Iterator[str]:
             yield from _check_budgets(workspace, plan, n)
         for finding in patch_report.check_patches(workspace, plan, n):
             if "does not say" not in finding:
-                yield finding  # an appendix names every patch
+                yield finding  # the supplement names every patch
         for i, arm, run in preregistration.iter_runs(plan):
             if analysis.read_result(workspace, run) is None:
                 continue

@@ -42,6 +42,10 @@ def collect_facts(
         raise ToolError(f"there is no plan {plan}; the plans are 1 to {max(plans)}")
     for name, code in (scripts or {}).items():
         _record(context, "fact", [record_script(workspace, name, code)])
+        # It is stored at once, so that its author can inspect it.
+        drawn = [figures.SCRIPT_PREFIX + name] if code.strip() else []
+        for figure in figures.select_available(workspace, drawn):
+            _record(context, "fact", figures.write_figure(workspace, figure))
     named = {}
     if facts:
         result = ledgers.compute_facts(context, plan, [*map(dict, facts)])

@@ -72,8 +72,10 @@ def check_no_symlinks(workspace: Workspace) -> None:
                 raise ToolError(f"{name} is a symbolic link; remove it")
 
 
-def compile_typst(workspace: Workspace) -> tuple[bytes, list[pdf.Span]]:
-    """Compiles `paper/main.typ`; returns the PDF and the positions of its spans.
+def compile_typst(
+    workspace: Workspace, source: str = "main.typ"
+) -> tuple[bytes, list[pdf.Span]]:
+    """Compiles a source in `paper/`; returns the PDF and the positions of its spans.
 
     The output is deterministic for a given Typst version, since only workspace files
     and Typst's bundled fonts are used. A failure raises `ToolError`.
@@ -86,7 +88,7 @@ def compile_typst(workspace: Workspace) -> tuple[bytes, list[pdf.Span]]:
     root = str(workspace.root)
     embedded = [str(workspace.root / fonts.FOLDER)]
     compiler = typst.Compiler(root=root, font_paths=embedded, ignore_system_fonts=True)
-    main = str(workspace.root / "paper/main.typ")
+    main = str(workspace.root / "paper" / source)
     pdf_bytes = b""
     try:
         pdf_bytes = compiler.compile(main, timestamp=0)
@@ -264,6 +266,8 @@ def compile_paper(context: Context) -> Result:
     chars = pdf.read_chars(pdf_bytes)
     numbers = pdf.trace_numbers(chars, spans)
     refs.append(workspace.write_bytes("paper/paper.pdf", pdf_bytes))
+    supplement, _ = compile_typst(workspace, "supplement.typ")
+    refs.append(workspace.write_bytes("paper/supplement.pdf", supplement))
     build |= {
         "renderer": rendered.hash_renderer(),
         "versions": tool_versions(),

@@ -1,6 +1,7 @@
 """Keeps retracted tries out of a paper's results, and qualifies claims of jumps."""
 
 import dataclasses
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
@@ -32,7 +33,8 @@ class Retractions:
 
     def find_in_figure(self, name: str) -> list[Attempt]:
         """Returns the retracted tries in a plan's figure, such as "arms-p4"."""
-        return self._find_in_plan(name.rpartition("-p")[2])
+        match = re.match(r"(?!script-)\w+-p(\d+)", name)
+        return self._find_in_plan(match[1]) if match else []
 
     def _find_in_plan(self, number: str) -> list[Attempt]:
         return self.by_plan.get(int(number), []) if number.isdecimal() else []

@@ -1,7 +1,7 @@
 """Disclosures that every paper must make about how its study was conducted.
 
 They cover amendments, dropped arms, what was known when a plan was registered, earlier
-studies, and measured budgets. The appendix prints them.
+studies, and measured budgets. The supplement prints them.
 """
 
 from collections.abc import Iterator
@@ -19,7 +19,7 @@ def required_disclosures(workspace: Workspace) -> list[str]:
     if not tracked:
         return []
     items = [_run_count(plans), *_earlier_studies(tracked)]
-    items += _holdout_uses(plans)
+    items += describe_holdout(plans)
     if count := len(list(workspace.root.glob("failed/*/result.json"))):
         items.append(f"Failed runs that were retried, not counted above: {count}.")
     items += _measured_budgets(workspace, plans)
@@ -56,7 +56,8 @@ def _run_count(plans: Plans) -> str:
     return text
 
 
-def _holdout_uses(plans: Plans) -> Iterator[str]:
+def describe_holdout(plans: Plans) -> Iterator[str]:
+    """Yields how often the tests used the holdout."""
     if uses := [n for n, plan in plans.items() if plan.get("holdout")]:
         count = plans[uses[-1]].get("holdout", 0)
         text = f"The holdout was used for {_fact(uses[-1], 'plan', field='holdout')} "

@@ -414,7 +414,7 @@ def compared_arms(ledger: Ledger, plan: int, comparison: str) -> tuple[str, str]
 
 
 def _script(workspace: Workspace, _: Mapping[str, Any], name: str, key: str) -> Value:
-    values = scripts.script_values(workspace, name)
+    values = scripts.run_script(workspace, name).values
     if key not in values:
         raise ToolError(f"script {name} prints {', '.join(values)}, but no {key!r}")
     return values[key]
@@ -797,7 +797,7 @@ def refresh_facts(
             optional = _optional_specs(workspace, plan)
             specs += [(n, op, s) for op, s in optional if fact_id(n, op, **s) in wanted]
     for name in scripts.load_scripts(workspace):
-        keys = scripts.script_values(workspace, name)
+        keys = scripts.run_script(workspace, name).values
         specs += [(1, "script", {"name": name, "key": key}) for key in keys]
     ledger = {}
     for name, spec in {fact_id(n, op, **s): (n, op, s) for n, op, s in specs}.items():

@@ -217,7 +217,7 @@ def check_schema(document: object) -> None:
                 raise ToolError(f"sections[{i}].blocks[{j}]: a row of another length")
             for name in (block.get("figure"), block.get("table")):
                 if name is not None and not re.fullmatch(
-                    r"[a-z][a-z0-9_-]*", str(name)
+                    r"[a-z][A-Za-z0-9_-]*", str(name)
                 ):
                     raise ToolError(f"sections[{i}].blocks[{j}]: no name {name!r}")
     if not all(isinstance(text, str) for _, text in iter_texts(document)):

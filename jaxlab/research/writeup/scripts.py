@@ -1,11 +1,13 @@
-"""Recorded scripts, which derive facts from a study's runs.
+"""Recorded scripts, which derive facts and figures from a study's runs.
 
 A script is Python source in `scripts/NAME.py`. It runs in the sandbox beside
 `runs.json`, and prints one JSON object as its last line; each entry becomes the fact
-script.NAME.KEY. `verify` runs it again, and the paper's appendix prints it.
+script.NAME.KEY. It may also, or instead, leave a pyplot figure open, which becomes the
+figure script-NAME. `verify` runs it again, and the paper's supplement prints it.
 
 `runs.json` is a list with an entry for each finished run of each plan: plan, stage,
-arm, seed, status, seconds, config, and metrics (the rows of its `metrics.jsonl`).
+arm, seed, status, seconds, retracted, config, metrics (the rows of its
+`metrics.jsonl`), and curves (see `curves.read_curves`).
 """
 
 import functools
@@ -14,17 +16,33 @@ import math
 import re
 import tempfile
 from pathlib import Path
+from typing import NamedTuple
 
 from jaxlab.research.experimentation import preregistration
 from jaxlab.research.patching import sandbox
 from jaxlab.research.statistics import analysis, history
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.types import Ref, ToolError
+from jaxlab.research.writeup import caveats, curves, plots, script_harness
 
 Values = dict[str, float | int | str]
 _NAME = re.compile(r"\w[\w-]{0,60}", re.ASCII)
-# BLAS threads reserve address space, and their number can change a sum's last digits.
-_PRELUDE = "import os; os.environ['OPENBLAS_NUM_THREADS'] = '1'; "
+
+
+class Plot(NamedTuple):
+    """The figure of a script."""
+
+    points: tuple[tuple[object, ...], ...]
+    """The panel, series, x and y of everything that is plotted."""
+    images: dict[str, bytes]
+    """The figure as "svg" and as "pdf"."""
+
+
+class Output(NamedTuple):
+    """The facts and the figure of a script."""
+
+    values: Values
+    plot: Plot | None
 
 
 def load_scripts(workspace: Workspace) -> dict[str, str]:
@@ -41,20 +59,21 @@ def record_script(workspace: Workspace, name: str, code: str) -> Ref:
     runs = _format_runs(workspace)
     if code.strip() and _run_cached(name, code, runs) != _run(name, code, runs):
         raise ToolError(
-            f"script {name} printed different values in two runs, so they cannot be "
+            f"script {name} gave different values in two runs, so they cannot be "
             "verified; seed its random numbers and measure no times in it"
         )
     return workspace.write_text(f"scripts/{name}.py", code)
 
 
-def script_values(workspace: Workspace, name: str) -> Values:
-    """Returns what a recorded script prints for the study's runs as they are now."""
+def run_script(workspace: Workspace, name: str) -> Output:
+    """Returns a recorded script's output for the study's runs as they are now."""
     code = workspace.read_text(f"scripts/{name}.py")
     return _run_cached(name, code, _format_runs(workspace))
 
 
 def _format_runs(workspace: Workspace) -> str:
     rows = []
+    retracted = caveats.read_retractions(workspace).by_plan
     for n, plan in history.load_plans(workspace).items():
         for i, arm, run in preregistration.iter_runs(plan):
             if result := analysis.read_result(workspace, run):
@@ -62,22 +81,50 @@ def _format_runs(workspace: Workspace) -> str:
                 row |= {"seed": plan["seeds"][i], "seconds": result["seconds"]}
                 row["status"] = analysis.run_status(workspace, plan, run)
                 row["config"] = plan["resolved"][arm]["config"]
+                row["retracted"] = any(a.arm == arm for a in retracted.get(n, ()))
+                row["curves"] = curves.read_curves(workspace, plan, arm, run)
                 rows.append(row | {"metrics": analysis.read_metrics(workspace, run)})
     return json.dumps(rows)
 
 
-def _run(name: str, code: str, runs: str) -> Values:
-    program = f"{_PRELUDE}exec(compile({code!r}, {name + '.py'!r}, 'exec'))"
+def _format_style() -> str:
+    """Returns `plots.STYLE` as a matplotlibrc, in which # would start a comment."""
+    lines = []
+    for key, value in plots.STYLE.items():
+        text = ", ".join(map(str, value)) if isinstance(value, tuple) else value
+        lines.append(f'{key}: "{text}"')
+    return "\n".join(lines)
+
+
+def _read_plot(folder: Workspace) -> Plot | None:
+    """Returns the harness's files; a `Workspace` follows no link that a script made."""
+    if not folder.exists(".plot.json"):
+        return None
+    images = {form: folder.read_bytes(f".plot.{form}") for form in ("svg", "pdf")}
+    return Plot(tuple(map(tuple, folder.read_json(".plot.json"))), images)
+
+
+def _run(name: str, code: str, runs: str) -> Output:
+    harness = Path(script_harness.__file__).read_text()
+    program = f"{harness}\nrun({name!r}, {code!r})"
     with tempfile.TemporaryDirectory() as folder:
         Path(folder, "runs.json").write_text(runs)
+        Path(folder, "matplotlibrc").write_text(_format_style())
         try:
             result = sandbox.run(program, Path(folder))
         except sandbox.SandboxError as error:
             raise ToolError(f"script {name}: {error}") from None
+        plot = _read_plot(Workspace(Path(folder)))
     lines = result.output.strip().splitlines()
     if result.code:
         cause = "it ran out of time" if result.timed_out else " ".join(lines[-3:])
         raise ToolError(f"script {name} failed: {' '.join(cause.split())[-300:]}")
+    if plot and not any(line.startswith("{") for line in lines):
+        return Output({}, plot)
+    return Output(_parse_values(name, lines), plot)
+
+
+def _parse_values(name: str, lines: list[str]) -> Values:
     starts = [i for i, line in enumerate(lines) if line.startswith("{")] or [0]
     try:
         values = dict(json.loads("\n".join(lines[starts[-1] :])).items())
@@ -87,7 +134,8 @@ def _run(name: str, code: str, runs: str) -> Values:
     if not values or not scalars or not all(map(_NAME.fullmatch, values)):
         raise ToolError(
             f"script {name} must end by printing a JSON object of numbers or strings, "
-            f"with letters, digits, _ and - in its keys; it printed {lines[-1:]}"
+            "with letters, digits, _ and - in its keys, or leave a pyplot figure open; "
+            f"it printed {lines[-1:]}"
         )
     return {
         key: str(v) if isinstance(v, float) and not math.isfinite(v) else v
@@ -95,4 +143,4 @@ def _run(name: str, code: str, runs: str) -> Values:
     }
 
 
-_run_cached = functools.lru_cache(8)(_run)  # one run serves all of a script's facts
+_run_cached = functools.lru_cache(32)(_run)  # one run serves all of a script's facts

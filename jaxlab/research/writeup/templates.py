@@ -226,7 +226,7 @@ def _method(workspace: Workspace, plans: Plans, n: int, ledger: Ledger) -> Secti
     pilots = [m for m in pilots if all_complete(workspace, {m: plans[m]})]
     if pilots and f"p{pilots[-1]}.runs" in ledger:
         text = (
-            f"A pilot of {{fact:p{pilots[-1]}.runs}} runs came first; the appendix "
+            f"A pilot of {{fact:p{pilots[-1]}.runs}} runs came first; the supplement "
             "lists its arms. "
         )
     return "Method", _protocol(workspace, plans[n], n, ledger, text)
@@ -377,7 +377,7 @@ _INTERPRETATIONS = {
 
 def _limits(_: Workspace, plans: Plans, n: int, ledger: Ledger) -> Section:
     items = [
-        "Other settings and data may give another result; the appendix lists all "
+        "Other settings and data may give another result; the supplement lists all "
         "that was tried.",
         "Sections that come from templates offer no mechanism and do not search "
         "the literature.",

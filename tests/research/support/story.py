@@ -333,13 +333,18 @@ def audit_paper(ws):
     events = [json.loads(x) for x in (ws / "journal.jsonl").read_text().splitlines()]
     plans = {int(p.stem): json.loads(p.read_text()) for p in ws.glob("plans/*.json")}
     plans = dict(sorted(plans.items()))
-    text = pdf_text(ws / "paper/paper.pdf")
+    text = read_publication(ws)
     return [
         *_audit_runs(ws, events, plans, text),
         *_audit_plans(events, plans, text),
         *_audit_claims(ws, plans, text),
         *_audit_budgets(ws, events, plans, text),
     ]
+
+
+def read_publication(ws):
+    """Returns the text of a study's paper, and then that of its supplement."""
+    return " ".join(pdf_text(ws / f"paper/{x}.pdf") for x in ("paper", "supplement"))
 
 
 def pdf_text(path):

@@ -7,7 +7,7 @@ import pytest
 from jaxlab.research import verbs
 from jaxlab.research.statistics import history
 from jaxlab.research.storage.workspace import open_workspace
-from jaxlab.research.writeup import figures
+from jaxlab.research.writeup import figures, plots
 from tests.research.support import story
 from tests.research.support.study import repository
 
@@ -69,9 +69,7 @@ def test_plot_follows_the_incumbent_back_to_an_earlier_try(loop):
     from matplotlib.figure import Figure
 
     axes = Figure().subplots()
-    figures._draw_progress(
-        axes, figures.figure_data(open_workspace(loop), "progress")[1]
-    )
+    plots._draw_progress(axes, figures.figure_data(open_workspace(loop), "progress")[1])
     assert list(axes.lines[0].get_ydata()) == [5.1, 4.1, 1.1, 4.1, 3.1]
 
 
@@ -105,7 +103,7 @@ def test_paper_names_the_idea_data_budget_and_added_citation(loop, tmp_path):
         assert problem in verbs.paper(ws, "# T {cite:doi:1/x}", bibtex)["problems"][-1]
     assert not list(ws.glob("library/*"))
     assert verbs.paper(ws, PAPER, BIBTEX)["problems"] == []
-    text = story.pdf_text(ws / "paper/paper.pdf")
+    text = story.read_publication(ws)
     for phrase in (
         "“Widen the MLP” (try 1) plus “Train longer” (try 4) has a lower (better) "
         "loss than the baseline on fresh seeds and the holdout",

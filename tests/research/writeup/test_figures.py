@@ -6,9 +6,12 @@ import json
 import numpy as np
 import pytest
 
+from jaxlab.research.experimentation import preregistration, runner
+from jaxlab.research.review import checks
 from jaxlab.research.statistics.attempts import Attempt
-from jaxlab.research.writeup import facts, figures
-from tests.research.support.study import study
+from jaxlab.research.types import ToolError
+from jaxlab.research.writeup import facts, figures, plots
+from tests.research.support.study import repository, study
 
 
 def store_pilot(workspace, arms, counter="step"):
@@ -74,7 +77,7 @@ def test_retracted_try_is_marked_and_is_never_the_incumbent(context):
         context.record("try", **row)
     context.record("retract", n=1, reason="a leak")
     axes = Figure().subplots()
-    figures._draw_progress(axes, figures.figure_data(context.workspace, "progress")[1])
+    plots._draw_progress(axes, figures.figure_data(context.workspace, "progress")[1])
     lines = {line.get_label(): line for line in axes.lines}
     assert list(np.ravel(lines["incumbent"].get_ydata())) == [3, 3, 3, 2]
     assert list(np.ravel(lines["retracted"].get_xdata())) == [1, 2]
@@ -90,3 +93,62 @@ def test_grid_has_a_line_for_each_value_of_its_second_setting(context):
     assert b"kind=b" in figures.draw("sweep-p1", (header, rows), "loss", "svg")
     store_pilot(context.workspace, {f"a{x}": {"lr": x, "eps": x} for x in (1, 2, 3)})
     assert "sweep-p1" not in figures.list_figures(context.workspace)
+
+
+@pytest.mark.parametrize(
+    ("values", "scale"),
+    [
+        ([1, 0.1, 0.01, 0.001], "log"),
+        ([1, 0.9, 0.8, 0.002, 0.001], "log"),
+        ([1, 0.01, 0.001, 0], "symlog"),
+        ([0.001, 0.6, 0.8, 0.9], "linear"),
+        ([2.1, 2.2, 2.4], "linear"),
+        ([-1, 0.001, 0.01, 1], "linear"),
+    ],
+)
+def test_axis_is_logarithmic_only_for_crowded_values(values, scale):
+    from matplotlib.figure import Figure
+
+    sweep, curves = Figure().subplots(2)
+    plots._draw_sweep(sweep, [(x, 0, y) for x, y in enumerate(values)])
+    plots._draw_curves(curves, [("a", x, 1, y, y, y) for x, y in enumerate(values)])
+    for axes in sweep, curves:
+        assert (axes.get_xscale(), axes.get_yscale()) == ("linear", scale)
+        low, high = axes.get_ylim()
+        assert low <= min(values) and max(values) <= high
+
+
+SCORED = {
+    "fit.sh": 'echo "epoch 5 loss=9"; echo "epoch 10 loss=$1"; echo $1.$2$1 > model',
+    "score.sh": 'echo "loss=$(cat model)"',
+    "fit.toml": """command = "sh fit.sh {x} {seed}"
+score = "sh score.sh"
+metric = "loss"
+metrics = "output"
+fields = { x = 1 }
+""",
+}
+
+
+@pytest.mark.slow
+def test_scored_program_has_training_curves_and_a_named_log_ratio(tmp_path):
+    config = str(repository(tmp_path / "project", SCORED) / "fit.toml")
+    arms = [{"name": f"x{x}", "config": config, "overrides": {"x": x}} for x in (1, 4)]
+    test = {"name": "x4_vs_x1", "weights": {"x4": 1, "x1": -1}, "scale": "log"}
+    plan = {"metric": "loss", "direction": "lower", "seeds": [1, 2]}
+    with study(tmp_path / "ws", configs=[config]) as context:
+        preregistration.propose_plan(context, **plan, arms=arms, comparisons=[test])
+        runner.run_plan(context, 1)
+    workspace = context.workspace
+    assert "curves-p1-training_loss" in figures.list_figures(workspace)
+    header, rows = figures.figure_data(workspace, "curves-p1-training_loss")
+    assert header[1] == "epoch"
+    assert [row[1:4] for row in rows if row[0] == "x4"] == [(5, 2, 9), (10, 2, 4)]
+    with pytest.raises(ToolError, match="one of loss, training_loss"):
+        figures.figure_data(workspace, "curves-p1-other")
+    figures.write_figure(workspace, "effects-p1")
+    image = workspace.read_text("figures/effects-p1.svg")
+    assert "log ratio of loss" in image and "x4 / x1" in image
+    next(workspace.root.glob("runs/*/curves.json")).write_text("{}")
+    (finding,) = checks.check_runs(workspace, context.events())
+    assert "curves.json was changed" in finding

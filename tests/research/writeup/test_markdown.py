@@ -19,8 +19,15 @@ from jaxlab.research.statistics import hypothesis_tests
 from jaxlab.research.storage.journal import open_journal
 from jaxlab.research.storage.workspace import Workspace, open_workspace
 from jaxlab.research.types import ToolError
-from jaxlab.research.writeup import build_pdf, facts, figures, manuscript, templates
-from jaxlab.research.writeup.markdown import appendix, formulas, lint, syntax
+from jaxlab.research.writeup import (
+    build_pdf,
+    facts,
+    figures,
+    manuscript,
+    rendered,
+    templates,
+)
+from jaxlab.research.writeup.markdown import formulas, lint, supplement, syntax
 from tests.research.support import fake_trainer, story
 from tests.research.support.mutations import mutate, rehash
 from tests.research.support.study import study, write_config
@@ -99,7 +106,7 @@ def run_plan(context, arms, **fields):
 
 
 def text_of(context):
-    return story.pdf_text(context.workspace.root / "paper/paper.pdf")
+    return story.read_publication(context.workspace.root)
 
 
 @pytest.fixture(scope="module")
@@ -131,7 +138,7 @@ def copy(published, tmp_path):
 
 
 def test_paper_prints_its_method_results_and_every_attempt(published):
-    text = story.pdf_text(published / "ws/paper/paper.pdf")
+    text = story.read_publication(published / "ws")
     for phrase in (
         "third input is scaled by 0.5 [1]",
         'x[0] = {"a": 1}',
@@ -149,6 +156,52 @@ def test_paper_prints_its_method_results_and_every_attempt(published):
     ):
         assert story.contains(text, phrase), phrase
     assert "∑" in text and "frac" not in text
+
+
+def test_appendix_is_one_table_and_the_supplement_is_verified(copy):
+    root = copy.workspace.root
+    appendix = story.pdf_text(root / "paper/paper.pdf").partition("Appendix")[2]
+    assert appendix.count("Table") == 1 and "A crash" not in appendix
+    for phrase in "3 tried, 1 kept", "1 failed", "8 completed 1 significant":
+        assert story.contains(appendix, phrase), appendix
+    shutil.copy(root / "paper/paper.pdf", root / "paper/supplement.pdf")
+    rehash(root)
+    assert verify.verify(root).findings[0].startswith("G4: supplement.pdf")
+
+
+PLOT = """import json
+import matplotlib.pyplot as plt
+for run in json.load(open("runs.json")):
+    if run["plan"] == 6:
+        curve = run["curves"]["eval/loss"]
+        plt.plot(curve["x"], curve["y"])
+plt.bar(0, 1)
+plt.scatter(0, 2)
+"""
+
+
+def test_plotting_script_is_shown_and_rerun(copy, monkeypatch):
+    if reason := sandbox.check():
+        pytest.skip(reason)
+    workspace = copy.workspace
+    assert "script-all" in publish.collect_facts(copy, scripts={"all": PLOT})["figures"]
+    text = "# T\n\n![Runs.](script-all)\n\n![Memory.](arms-p6-gpu_memory)"
+    assert publish.publish_paper(copy, text)["problems"] == []
+    assert figures.figure_data(workspace, "arms-p6-gpu_memory")[1][0][2] == 777
+    assert "#0072b2" in workspace.read_text("figures/script-all.svg")
+    assert "plt.plot" in text_of(copy)
+    outside = f"open({str(workspace.root / 'journal.jsonl')!r})"
+    with pytest.raises(ToolError, match="PermissionError"):
+        publish.collect_facts(copy, scripts={"bad": outside})
+
+    # No fact uses a run's first value, and another version redraws no other figure.
+    monkeypatch.setattr(rendered, "hash_renderer", lambda: "another")
+    run = workspace.read_json("plans/6.json")["runs"]["try2"][0]
+    path = workspace.root / f"runs/{run}/metrics.jsonl"
+    path.write_text(path.read_text().replace('"eval/loss": ', '"eval/loss": 1', 1))
+    rehash(workspace.root)
+    (finding,) = verify.verify(workspace.root).findings
+    assert finding.startswith("G5: figure script-all")
 
 
 def test_facts_cover_every_logged_metric(copy):
@@ -268,7 +321,7 @@ def test_retried_runs_are_disclosed(copy):
         copy.workspace, copy.workspace.read_json("plans/4.json")
     )
     runner.archive_failures(copy.workspace, failed)
-    text = appendix.format_appendix(copy.workspace, {}, [])
+    text = supplement.format_supplement(copy.workspace, {}, [])
     assert "retried, not counted above: 1." in text
 
 

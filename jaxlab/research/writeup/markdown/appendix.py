@@ -1,299 +1,98 @@
-"""Generates a paper's appendix, which lists everything that its study tried.
+"""Generates a paper's appendix: one table of all plans, and the program.
 
-It is rendered from the plans and the journal, never stored in the manuscript, so an
-author cannot leave anything out.
+Like the supplement, it is rendered from the records, so an author can omit no plan.
 """
 
-import re
-from collections.abc import Collection, Iterator, Mapping
-from typing import Any
+import collections
 
-from jaxlab.research.statistics import analysis, attempts, grouped, history, row_scores
+from jaxlab.research.experimentation import preregistration
+from jaxlab.research.statistics import analysis, attempts, history
 from jaxlab.research.storage.journal import read_journal
-from jaxlab.research.storage.state import find_denials
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.stored_plan import Plans
-from jaxlab.research.writeup import (
-    caveats,
-    descriptions,
-    disclosures,
-    facts,
-    scripts,
-    tables,
-)
+from jaxlab.research.writeup import caveats, descriptions, disclosures, tables
 from jaxlab.research.writeup.manuscript import Facts
-from jaxlab.research.writeup.markdown.program import describe_program
-from jaxlab.research.writeup.markdown.syntax import escape, fence, format_block
+from jaxlab.research.writeup.markdown import program, supplement
 
-MAX_DIFF_LINES = 120
-PROGRESS_CAPTION = (
-    "Every try on the exploration seeds, and the incumbent. The best of many tries is "
-    "optimistic; only the tests on fresh seeds are evidence."
-)
+MAX_NAMED_ARMS = 8
+_STATUS_TITLES = tables.STATUS_TITLES | {"planned": "not run"}
+_OUTCOMES = {
+    "higher": "significant",
+    "lower": "significant",
+    "equivalent": "equivalent",
+    "unstable": "unstable",
+}
 
 
-def format_appendix(workspace: Workspace, ledger: Facts, shown: Collection[str]) -> str:
-    """Returns the appendix as Markdown; `shown` are the figures of the main text."""
+def format_appendix(workspace: Workspace, ledger: Facts) -> str:
+    """Returns the appendix as Markdown."""
     plans = history.load_plans(workspace)
     if not plans:
         return ""
-    blocks = [
-        "## Appendix: everything that was tried",
-        "This appendix is generated from the study's records. Pilots and tries are "
-        "exploratory: their results are untested, and subject to selection bias.",
-    ]
     tries = attempts.list_attempts(workspace)
-    if tries:
-        blocks += _attempts_table(tries, ledger)
-        blocks += _describe_data_changes(workspace)
-        blocks += _describe_doubts(tries)
-        if len(tries) > 1 and "progress" not in shown:
-            blocks.append(f"![{PROGRESS_CAPTION}](progress)")
-    others = {n: p for n, p in plans.items() if n not in {a.plan for a in tries}}
-    if others:
-        blocks += _arms_table(workspace, others, ledger, {a.arm for a in tries})
-    if tests := list(_tests(workspace, plans, ledger)):
-        blocks += ["### Tests", format_block({"items": tests})]
-    if items := disclosures.required_disclosures(workspace):
-        blocks += ["### History", format_block({"items": items})]
-    blocks += describe_program(workspace)
-    withdrawn = caveats.read_retractions(workspace).by_plan
-    blocks += _patches(
-        workspace, {n: p for n, p in others.items() if n not in withdrawn}
+    rows = [_summarize_tries(workspace, plans, tries)] if tries else []
+    denied = descriptions.find_denied_plans(
+        read_journal(workspace.root / "journal.jsonl")
     )
-    for name, code in scripts.load_scripts(workspace).items():
-        blocks += [f"### Script {escape(name)}", fence(code, "python")]
+    withdrawn = caveats.read_retractions(workspace).by_plan
+    for n in sorted(plans.keys() - {attempt.plan for attempt in tries}):
+        names = [program.format_arm(arm["name"]) for arm in plans[n]["arms"]]
+        arms = (
+            ", ".join(names) if len(names) <= MAX_NAMED_ARMS else f"{len(names)} arms"
+        )
+        runs = "denied by the user" if n in denied else _count_runs(ledger, n)
+        is_void = n in denied or n in withdrawn
+        tests = "–" if is_void else _count_tests(workspace, plans, n)
+        rows.append(
+            [supplement.label_plan(plans, n, n in withdrawn), arms, runs, tests]
+        )
+    caption = (
+        "All plans, from the study's records. The supplement has each arm, try, test, "
+        "amendment and script."
+    )
+    header = dict.fromkeys(("plan", "arms", "runs", "tests"), "-")
+    # These qualify the paper's claims, so they are not left to the supplement.
+    limits = [
+        *disclosures.describe_holdout(plans),
+        *supplement.describe_data_changes(workspace),
+        *supplement.describe_doubts(tries),
+    ]
+    blocks = ["## Appendix", *supplement.format_table(caption, header, rows)]
+    blocks.append(" ".join(limits))
+    blocks += program.describe_program(workspace)
+    blocks += program.describe_patches(workspace, brief=True)
     return "\n\n".join(blocks)
 
 
-def _cell(ledger: Facts, n: int, op: str, **selector: object) -> str:
-    name = facts.fact_id(n, op, **selector)
-    return f"{{fact:{name}}}" if name in ledger else "–"
-
-
-def _table(caption: str, header: dict[str, str], rows: list[list[str]]) -> list[str]:
-    lines = (f"| {' | '.join(row)} |" for row in (header, header.values(), *rows))
-    return [f"Table: {caption}", "\n".join(lines)]
-
-
-def _format_settings(settings: Mapping[str, Any]) -> str:
-    return ", ".join(f"{name}={value}" for name, value in settings.items())
-
-
-def _format_arm(arm: str) -> str:
-    """Returns an arm's name; a try's number refers to the table of tries."""
-    return re.sub(r"^try(?=\d+$)", "try&nbsp;", escape(arm))
-
-
-def _attempts_table(tries: list[attempts.Attempt], ledger: Facts) -> list[str]:
-    is_timed = any(attempt.step_seconds for attempt in tries)
-    lineage = descriptions.trace_lineages(tries)[tries[-1].n]
-    rows = []
-    for attempt in tries:
-        parent = "" if attempt.parent is None else attempts.arm_name(attempt.parent)
-        mean = _cell(ledger, attempt.plan, "mean", arm=attempt.arm)
-        if attempt.score is None:
-            mean = "–"  # a later try may have repeated its runs
-        row = [
-            _format_arm(attempt.arm),
-            _format_arm(parent),
-            _format_idea(attempt, ledger),
-            _cell(ledger, attempt.plan, "runs", arm=attempt.arm, status="done"),
-            mean,
-        ]
-        if is_timed:
-            row.append(f"{attempt.step_seconds:#.3g}" if attempt.step_seconds else "–")
-        row.append(_format_outcome(attempt, attempt.n in lineage))
-        rows.append(row)
-
-    metric = f"{{fact:p{tries[0].plan}.plan.metric}}"
-    header = {"try": "-", "parent": "-"}
-    header |= {"idea and change": "-", "runs": "-:", metric: "-:"}
-    if is_timed:
-        header["s/step"] = "-:"
-    header["outcome"] = "-"
-    caption = f"All tries, with their mean {metric} on the exploration seeds."
-    return _table(caption, header, rows)
-
-
-def _format_idea(attempt: attempts.Attempt, ledger: Facts) -> str:
-    """Returns a try's idea, with the settings, files and budget that it changed."""
-    text = escape(attempt.idea)
-    changes = [_format_settings(attempt.settings), *attempt.files]
-    listed = "; ".join(change for change in changes if change)
-    if listed:
-        text += f" *({escape(listed)})*"
-    if f"p{attempt.plan}.budget" in ledger:
-        text += f" Ran {{fact:p{attempt.plan}.budget}}."
-    return text
-
-
-def _format_outcome(attempt: attempts.Attempt, in_lineage: bool) -> str:
-    """Returns a try's outcome; `in_lineage` means that the last try builds on it."""
-    if attempt.n == 0:  # the baseline
-        return ""
-    if attempt.retracted:
-        return "retracted"
-    if attempt.status != "done":
-        outcome = tables.STATUS_TITLES[attempt.status]
-    elif not attempt.kept:
-        outcome = "discarded"
-    elif not in_lineage:
-        outcome = "kept, later reverted"
-    else:
-        outcome = "kept"
-    if attempt.confirmed is not None:
-        outcome += ", confirmed" if attempt.confirmed else ", not confirmed"
-    return f"{outcome}, flagged" if attempt.jump else outcome
-
-
-def _describe_doubts(tries: list[attempts.Attempt]) -> Iterator[str]:
-    """Yields a paragraph for each retraction, and for each jump that still stands."""
-    for attempt in tries:
-        name = f"Try&nbsp;{attempt.n}"
-        parent = tries[attempt.parent or 0]
-        if attempt.retracted and attempt.retracted == parent.retracted:
-            yield f"{name} was retracted with try&nbsp;{parent.n}, on which it builds."
-        elif attempt.retracted:
-            yield f"{name} was retracted: {escape(attempt.retracted.rstrip('.'))}."
-        elif attempt.jump:
-            yield (
-                f"{name} is flagged: {escape(attempt.jump)}. A leak or a broken "
-                "measurement would pass every test, also in the tries that build on it."
-            )
-
-
-def _arms_table(
-    workspace: Workspace, plans: Plans, ledger: Facts, described: set[str]
+def _summarize_tries(
+    workspace: Workspace, plans: Plans, tries: list[attempts.Attempt]
 ) -> list[str]:
-    all_plans = history.load_plans(workspace)
-    metrics = list(dict.fromkeys(escape(plan["metric"]) for plan in plans.values()))
-    withdrawn = caveats.read_retractions(workspace).by_plan
-    events = read_journal(workspace.root / "journal.jsonl")
-    denied = descriptions.find_denied_plans(events)
-    denied_later = find_denials(events) - denied
-    rows = []
-    for n, plan in plans.items():
-        label = f"{n}, {plan['stage']}"
-        if plan.get("holdout"):
-            label += ", holdout"
-        if history.amendment_of(all_plans, n):
-            label += ", amended"
-        if n in withdrawn:
-            label += ", withdrawn"
-        if len(metrics) > 1:
-            label += f", {escape(plan['metric'])}"
-        titles = dict(tables.STATUS_TITLES)
-        # Only a plan that is over shows that its remaining runs were not needed.
-        if not analysis.summarize(workspace, plan)["over"]:
-            titles["planned"] = "not run"
-            if n in denied_later:
-                label += ", ended by the user"
-
-        for arm, statuses in analysis.run_statuses(workspace, plan).items():
-            name = _format_arm(arm)
-            if arm not in described:
-                settings = history.format_overrides(plan, arm)
-                if settings != arm:
-                    name += f" *({escape(settings)})*"
-            if n in denied:
-                # Any run that it shares with another plan is listed there.
-                rows.append([label, name, "none: denied by the user", "–", "–"])
-                continue
-            counts = []
-            for status, title in titles.items():
-                if status in statuses:
-                    count = _cell(ledger, n, "runs", arm=arm, status=status)
-                    counts.append(f"{count} {title}")
-            mean = _cell(ledger, n, "mean", arm=arm)
-            sd = _cell(ledger, n, "sd", arm=arm)
-            rows.append([label, name, ", ".join(counts), mean, sd])
-
-    header = {"plan": "-", "arm": "-", "runs": "-", "mean": "-:", "s.d.": "-:"}
-    caption = (
-        f"The arms of all {'other ' if described else ''}plans, with the mean and "
-        f"standard deviation of {' or '.join(metrics)} over the runs that "
-        "completed."
-    )
-    return _table(caption, header, rows)
-
-
-def _tests(workspace: Workspace, plans: Plans, ledger: Facts) -> Iterator[str]:
-    retractions = caveats.read_retractions(workspace).by_plan
-    for n, plan in plans.items():
-        if plan["comparisons"] and n in retractions:
-            yield (
-                f"Plan {n} ($\\alpha$ = {{fact:p{n}.plan.alpha}}) is withdrawn, since "
-                f"try&nbsp;{retractions[n][0].n} was retracted. It still counts toward "
-                "the study's error rate."
-            )
-            continue
-        verdicts = history.plan_verdicts(workspace, plans, n)
-        rows = analysis.describe_rows(workspace, plan)
-        is_t_test = plan["test"] == "t" and not row_scores.is_resampled(rows)
-        test = "paired *t*-test" if is_t_test else "paired sign-flip test"
-        over = " over seeds" if history.passes_seed(plan) else " over repeated runs"
-        if rows.get("groups"):
-            test += f"{over} and {{fact:p{n}.groups}} groups of evaluation samples"
-        elif plan.get("rows"):
-            test += f"{over} and evaluation samples"
-        has_try = any(facts.is_try(ledger, n, arm) for arm in plan["runs"])
-        if not has_try:  # a try's claim names its data
-            test += f" {{fact:p{n}.data}}"
-        lead = f"Plan {n} ({test}, $\\alpha$ = {{fact:p{n}.plan.alpha}})."
-        lead = " ".join([lead, *_describe_row_limits(rows, plan["alpha"])])
-        for name in (comparison["name"] for comparison in plan["comparisons"]):
-            untested = f"The test {escape(name)} was planned and not completed"
-            yield f"{lead} {f'{{claim:{n}/{name}}}' if name in verdicts else untested}."
-
-
-def _describe_row_limits(rows: row_scores.Record, alpha: float) -> Iterator[str]:
-    if "groups" not in rows:  # earlier releases did not record them
-        return
-    if not rows["groups"]:
-        yield "The test assumes that the evaluation samples are independent."
-    count = rows["groups"] or rows["count"]
-    if row_scores.is_resampled(rows) and count < grouped.count_groups_needed(alpha):
-        yield "They are too few for any difference to be significant."
-
-
-def _describe_data_changes(workspace: Workspace) -> Iterator[str]:
-    events = read_journal(workspace.root / "journal.jsonl")
-    changes = {e.data["n"]: e.data for e in events if e.kind == "data_change"}
-    for n, change in changes.items():
-        what = change.get("what", "data")
-        names = escape(", ".join(change["inputs"]))
-        yield (
-            f"The {what} changed before try&nbsp;{n} ({names}), so "
-            f"scores before try&nbsp;{n} are not comparable with those from then on."
-        )
-
-
-def _patches(workspace: Workspace, plans: Plans) -> Iterator[str]:
-    """Yields a section for each patch of `plans`; the last one shows its diff."""
-    changes = {
-        resolved["change"]["patch"]: (arm, resolved["change"])
-        for plan in plans.values()
-        for arm, resolved in plan["resolved"].items()
-        if "change" in resolved
+    statuses = {
+        run: analysis.run_status(workspace, plans[attempt.plan], run)
+        for attempt in tries
+        for _, _, run in preregistration.iter_runs(plans[attempt.plan])
     }
-    latest = [
-        plan["resolved"][arm["name"]].get("change", {}).get("patch")
-        for plan in list(plans.values())[-1:]
-        for arm in plan["arms"]
-    ]
-    for patch, (arm, change) in changes.items():
-        yield f"### Code of {_format_arm(arm)}"
-        text = (
-            f"Patch {patch} (“{change['why']}”) adds {change['added']} lines to "
-            f"{', '.join(change['files'])} and removes {change['removed']}."
-        )
-        tests = ", ".join(change["tests"])
-        yield escape(f"{text} It passed {tests}." if tests else text)
-        diff = workspace.read_text(f"patches/{patch}.patch")
-        diff = re.sub(r"(?ms)(?<=^GIT binary patch\n).*?(?=^diff --git |\Z)", "", diff)
-        if (
-            patch == next(filter(None, latest), None)
-            and diff.count("\n") <= MAX_DIFF_LINES
-        ):
-            yield fence(diff, "diff")
+    titles = [_STATUS_TITLES.get(status, status) for status in statuses.values()]
+    kept = sum(attempt.kept and not attempt.retracted for attempt in tries[1:])
+    arms = f"baseline, {len(tries) - 1} tried, {kept} kept"
+    return ["exploration", arms, _format_counts(titles), "–"]
+
+
+def _count_runs(ledger: Facts, n: int) -> str:
+    counts = []
+    for status, title in _STATUS_TITLES.items():
+        fact = tables.count_fact_id(n, status)
+        if ledger.get(fact, {}).get("value"):
+            counts.append(f"{{fact:{fact}}} {title}")
+    return ", ".join(counts)
+
+
+def _count_tests(workspace: Workspace, plans: Plans, n: int) -> str:
+    verdicts = history.plan_verdicts(workspace, plans, n).values()
+    outcomes = [_OUTCOMES.get(verdict.found, "inconclusive") for verdict in verdicts]
+    outcomes += ["not completed"] * (len(plans[n]["comparisons"]) - len(outcomes))
+    return _format_counts(outcomes) or "–"
+
+
+def _format_counts(words: list[str]) -> str:
+    return ", ".join(f"{n} {word}" for word, n in collections.Counter(words).items())

@@ -15,7 +15,7 @@ from jaxlab.research.writeup import (
     manuscript,
 )
 from jaxlab.research.writeup.manuscript import BUILD_INFO_PATH, load_manuscript
-from jaxlab.research.writeup.markdown import appendix, lint, render, syntax
+from jaxlab.research.writeup.markdown import appendix, lint, render, supplement, syntax
 from jaxlab.system.package import installed_versions
 
 
@@ -40,7 +40,9 @@ def lint_markdown(
     } - set(ledger):
         ledger = facts.refresh_facts(workspace, wanted)
     shown = syntax.list_floats(parts)["figure"]
-    available = figures.list_figures(workspace) if shown else []
+    available = figures.select_available(workspace, shown)
+    if available != shown:  # the finding names the alternatives
+        available = list(dict.fromkeys(available + figures.list_figures(workspace)))
     retracted = caveats.read_retractions(workspace).check_uses(
         [ledger[name] for name in wanted if name in ledger],
         syntax.placeholders(parts, "claim"),
@@ -58,30 +60,40 @@ def lint_markdown(
     return [x.replace("compute the plan's facts first", remedy) for x in findings]
 
 
-def parse_paper(workspace: Workspace) -> tuple[list[syntax.Part], syntax.Part]:
-    """Returns the parsed parts of a Markdown manuscript, and its generated appendix."""
+def list_shown_figures(workspace: Workspace) -> list[str]:
+    """Returns the figures that the manuscript shows."""
     parts = syntax.parse_document(load_manuscript(workspace))
-    shown = syntax.list_floats(parts)["figure"]
-    ledger = facts.load_ledger(workspace)
-    return parts, syntax.parse(appendix.format_appendix(workspace, ledger, shown))
+    return syntax.list_floats(parts)["figure"]
 
 
 def included_figures(workspace: Workspace) -> list[str]:
-    """Returns the figures that a Markdown paper and its appendix show."""
-    parts, generated = parse_paper(workspace)
-    return list(dict.fromkeys(syntax.list_floats([*parts, generated])["figure"]))
+    """Returns the figures of the paper and of its supplement."""
+    added = syntax.list_floats([_parse_supplement(workspace)])["figure"]
+    return list(dict.fromkeys(list_shown_figures(workspace) + added))
+
+
+def _parse_supplement(workspace: Workspace) -> syntax.Part:
+    ledger = facts.load_ledger(workspace)
+    shown = list_shown_figures(workspace)
+    return syntax.parse(supplement.format_supplement(workspace, ledger, shown))
 
 
 def render_sources(workspace: Workspace, build: dict[str, Any]) -> dict[str, str]:
     """Returns the compilers' input files; `missing` characters print as code points."""
     footer = build["footer"]
     missing = build.get("missing", "")
-    parts, generated = parse_paper(workspace)
-    paper = parts, generated, facts.load_ledger(workspace), footer, missing
+    workspace = facts.CachedWorkspace(workspace)
+    ledger = facts.load_ledger(workspace)
+    parts = syntax.parse_document(load_manuscript(workspace))
+    generated = syntax.parse(appendix.format_appendix(workspace, ledger))
+    paper = parts, generated, ledger, footer, missing
+    heading = [syntax.parse("# Supplement"), syntax.parse("")]
+    record = heading, _parse_supplement(workspace), ledger, footer, missing
     keys = syntax.placeholders(parts, "cite")
     return {
         "main.typ": render.render(*paper),
         "main.tex": render.render(*paper, latex=True),
+        "supplement.typ": render.render(*record),
         "refs.bib": library.format_bibliography(workspace, keys),
     }
 

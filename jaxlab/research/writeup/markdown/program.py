@@ -1,23 +1,52 @@
-"""Discloses, in the appendix, a program and scorer that the study's agents wrote."""
+"""Prints a study's program and its patches."""
 
+import re
 from collections.abc import Iterator
+from pathlib import Path
 
 from jaxlab.research.experimentation.written_program import FROZEN_FILES
 from jaxlab.research.patching import patches
-from jaxlab.research.storage.journal import read_journal
+from jaxlab.research.statistics import attempts, history
+from jaxlab.research.storage.journal import Event, read_journal
 from jaxlab.research.storage.state import fold_events
 from jaxlab.research.storage.workspace import Workspace
+from jaxlab.research.writeup import caveats
 from jaxlab.research.writeup.markdown.syntax import escape, fence
+
+MAX_DIFF_LINES = 120
+"""Length above which a patch is printed only in the supplement."""
+
+
+def format_arm(arm: str) -> str:
+    """Returns an arm's name; a try's number refers to the table of tries."""
+    return re.sub(r"^try(?=\d+$)", "try&nbsp;", escape(arm))
 
 
 def describe_program(workspace: Workspace) -> Iterator[str]:
-    """Yields Markdown blocks with the program's author, and its frozen code."""
-    if not workspace.files(patches.WRITTEN):
+    """Yields Markdown blocks with the agents' program, or with the user's configs."""
+    yield "### The program"
+    if workspace.files(patches.WRITTEN):
+        yield from _describe_written(workspace)
         return
+    plans = history.load_plans(workspace).values()
+    configs = {Path(arm["config"]).name for plan in plans for arm in plan["arms"]}
+    yield escape(f"The runs are configured by {', '.join(sorted(configs))}.")
+    arms = [arm for plan in plans for arm in plan["resolved"].values()]
+    if commands := {" ".join(a["program"]["words"]) for a in arms if "program" in a}:
+        yield fence("\n".join(sorted(commands)), "txt")
+
+
+def _describe_written(workspace: Workspace) -> Iterator[str]:
     events = read_journal(workspace.root / "journal.jsonl")
     versions = [event for event in events if event.kind == "program"]
-    if not versions:
-        return
+    if versions:
+        yield _credit_author(events, versions)
+    for name in "train.py", *FROZEN_FILES:
+        source = workspace.read_text(f"{patches.WRITTEN}/{name}")
+        yield fence(f"# {name}\n{source}", "python")
+
+
+def _credit_author(events: list[Event], versions: list[Event]) -> str:
     agent = versions[-1].agent
     options = fold_events(events[: versions[-1].i]).options
     model = " or ".join(options["agent_models"][agent])  # a resume may have changed it
@@ -28,8 +57,32 @@ def describe_program(workspace: Workspace) -> Iterator[str]:
     )
     if len(versions) > 1:
         text += f" This is version {len(versions)}; early pilots may have used others."
-    yield "### The task and its scorer"
-    yield escape(text)
-    for name in FROZEN_FILES:
-        source = workspace.read_text(f"{patches.WRITTEN}/{name}")
-        yield fence(f"# {name}\n{source}", "python")
+    return escape(text)
+
+
+def describe_patches(workspace: Workspace, brief: bool = False) -> Iterator[str]:
+    """Yields a section for each patch of a plan that is neither a try nor withdrawn.
+
+    With `brief`, it has only the last such plan's patches, and no long diff.
+    """
+    omitted = {attempt.plan for attempt in attempts.list_attempts(workspace)}
+    omitted.update(caveats.read_retractions(workspace).by_plan)
+    plans = [p for n, p in history.load_plans(workspace).items() if n not in omitted]
+    changes = {
+        resolved["change"]["patch"]: (arm, resolved["change"])
+        for plan in (plans[-1:] if brief else plans)
+        for arm, resolved in plan["resolved"].items()
+        if "change" in resolved
+    }
+    for patch, (arm, change) in changes.items():
+        yield f"### Code of {format_arm(arm)}"
+        text = (
+            f"Patch {patch} (“{change['why']}”) adds {change['added']} lines to "
+            f"{', '.join(change['files'])} and removes {change['removed']}."
+        )
+        tests = ", ".join(change["tests"])
+        yield escape(f"{text} It passed {tests}." if tests else text)
+        diff = workspace.read_text(f"patches/{patch}.patch")
+        diff = re.sub(r"(?ms)(?<=^GIT binary patch\n).*?(?=^diff --git |\Z)", "", diff)
+        is_omitted = brief and diff.count("\n") > MAX_DIFF_LINES
+        yield "The supplement prints it." if is_omitted else fence(diff, "diff")

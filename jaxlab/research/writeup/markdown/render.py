@@ -28,6 +28,7 @@ _TYPST_PREAMBLE = """\
 #show heading: set block(above: 1.4em, below: 0.8em)
 #show raw.where(block: true): set par(justify: false, leading: 0.5em)
 #show raw.where(block: true): block.with(fill: luma(246), inset: 6pt, width: 100%)
+#show raw.where(block: true): set text(7pt)
 #show table: set text(8.5pt)
 #show table: set par(justify: false, leading: 0.45em)
 #show link: underline
