@@ -24,7 +24,8 @@ def facts(
             "a", "metric": "train/loss"}}. "sd" takes the same selector; "difference"
             and "relative" take "arms", a list of two names.
         scripts: Python sources by name, which read runs.json and print a JSON object of
-            further facts. They need the user's --allow-code.
+            further facts, or leave a pyplot figure open, which becomes the figure
+            script-NAME. They need the user's --allow-code.
     """
     if scripts and not context.options.get("allow_code"):
         raise ToolError("scripts need --allow-code, which the user has not given")

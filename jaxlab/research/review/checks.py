@@ -36,6 +36,8 @@ READ_ERRORS = (
     OSError,
     RecursionError,
 )
+MIN_LETTERS = 200
+"""The footer and the appendix alone have more, so a shorter PDF has lost its text."""
 REVIEW_ITEMS = ("claims", "tests", "failures", "method", "limits")
 
 
@@ -276,7 +278,7 @@ def check_pdf(workspace: Workspace, events: Events) -> Iterator[str]:
         yield "paper.pdf is no PDF"
     text = "".join(c.text for c in pdf.read_chars(body))
     text = text.replace("\x02", "-")  # PDFium's form of a hyphen that ends a line
-    if len(text) < 500:
+    if len(text) < MIN_LETTERS:
         yield f"paper.pdf has {len(text)} letters"
     # A resumption may add a model.
     options = fold_events(e for e in events if e.kind in ("study", "resume")).options

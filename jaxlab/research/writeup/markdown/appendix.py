@@ -50,7 +50,7 @@ def format_appendix(workspace: Workspace, ledger: Facts) -> str:
         "All plans, from the study's records. The supplement has each arm, try, test, "
         "amendment and script."
     )
-    header = dict.fromkeys(("plan", "arms", "runs", "tests"), "-")
+    header = {"plan": "-", "arms": "-", "runs": "-", "tests": "-"}
     # These qualify the paper's claims, so they are not left to the supplement.
     limits = [
         *disclosures.describe_holdout(plans),
