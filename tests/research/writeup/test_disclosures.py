@@ -1,12 +1,11 @@
 """Tests that no sequence of plan changes produces a misleading paper."""
 
-import re
-
 import pytest
 
 from jaxlab.research import study
 from tests.research.support.story import (
     audit_paper,
+    contains,
     in_process,
     pdf_text,
     registry_without_figures,
@@ -46,4 +45,5 @@ def test_paper_reports_a_clear_difference(tmp_path):
     assert ending.code == 0, ending
     assert audit_paper(tmp_path / "ws") == []
     text = pdf_text(tmp_path / "ws/paper/paper.pdf")
-    assert re.search(r"level=1.5 has a lower \(better\) eval/loss than \S+: ", text)
+    other = "a_config_with_a_long_name+level=3"  # a line may break inside it
+    assert contains(text, f"level=1.5 has a lower (better) eval/loss than {other}: ")
