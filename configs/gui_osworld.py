@@ -2,7 +2,8 @@
 
     jaxlab train gui_osworld --engine ray --store postgresql://HOST/DATABASE
 
-The trainer takes one host of 8 H100s, and the rollout workers a second one. With LoRA,
+The trainer takes one host of 8 H100s, where Ray must be started with
+XLA_PYTHON_CLIENT_MEM_FRACTION=0.95, and the rollout workers a second one. With LoRA,
 both share one host:
 
     jaxlab train gui_osworld --policy.lora.rank 16 --mesh.fsdp 4 --rollout.workers 4

@@ -371,6 +371,7 @@ def test_training_run_and_evaluation(tmp_path, rank):
         curation=Curation(n_max=2, keep_uninformative=True),
     )
     launch.train(run, lambda line: None)
+    assert "rl/invalid" in (tmp_path / "run/metrics.jsonl").read_text()
     with Store(run.out) as store:
         paths = store.database.query("SELECT path, sha256 FROM trajectory")
         stored = [store.load(TrajectoryRef(0, 0.0, 0, *row)) for row in paths]
