@@ -35,8 +35,7 @@ TASK = {
 }
 SOLUTION = (
     "click(start_box='(900,500)')",
-    "press(key='ctrl')",
-    "hotkey(key='a')\n\nrelease(key='ctrl')",
+    "press(key='ctrl')\n\nhotkey(key='a')\n\nrelease(key='ctrl')",
     r"type(content='=IF(A1<5,1,0)\nit\'s <b>\n')",
     "type(content='Grüße 日本')",
     "hotkey(key='ctrl s')\n\nfinished(content='')",
