@@ -135,7 +135,11 @@ class RayBackend(Backend):
         )
 
         options: dict[str, Any] = {"num_cpus": self._cpus, "num_gpus": 0}
-        if process.name.startswith("worker"):
+        if process.name.startswith("host"):
+            # Ray would kill the watchdogs that close a dead host's environments.
+            variables = {"RAY_kill_child_processes_on_worker_exit": "false"}
+            options["runtime_env"] = {"env_vars": variables}
+        elif process.name.startswith("worker"):
             options["num_gpus"] = self._worker_gpus
         elif process.name.startswith("learner") and self._trainer_group is not None:
             bundle = PlacementGroupSchedulingStrategy(

@@ -3,21 +3,23 @@
 import os
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
-from jaxlab.rl.config import Envs, Rollout
-from tests.rl.support.runs import check_store, killer, tiny
+from jaxlab.rl.config import Rollout
+from tests.rl.support.machines import configure_machines, count_unclosed
+from tests.rl.support.runs import check_store, tiny
 from tests.support import ROOT
 
 
 def ray_run(out):
-    """Returns a two-update run on Ray with one env host."""
+    """Returns a two-update run on Ray with one host of bridged environments."""
     return tiny(
         out,
         engine="ray",
         steps=2,
-        envs=Envs(tasks=("color",), hosts=1, slots=2, max_steps=3),
+        envs=configure_machines(Path(out).parent, close_seconds=2),
         rollout=Rollout(max_lag=1, buckets=(1,), workers=1),
     )
 
@@ -31,7 +33,7 @@ def train(out):
     ray.init(num_cpus=3, num_gpus=2, include_dashboard=False)
     os.mkdir("project")
     os.chdir("project")  # not the folder in which the cluster started
-    kill, visible = killer("host0"), {}
+    visible = {}
 
     def watch(coordinator, backend):
         if coordinator.version >= 1 and not visible:
@@ -42,10 +44,9 @@ def train(out):
                 gpus, folder = ray.get(call)
                 assert folder == os.getcwd()
                 visible[name] = [int(x) for x in gpus]
-        kill(coordinator, backend)
+            backend.kill(backend.processes["host0"].handle)
 
     launch.train(ray_run(out), print, watch)
-    assert not kill.left
     assert visible.pop("host0") == []
     assert sorted(visible.values()) == [[0], [1]], visible
 
@@ -66,3 +67,4 @@ def test_ray_actors_reserve_gpus_and_one_may_die(tmp_path):
     )
     assert result.returncode == 0, result.stdout
     check_store(ray_run(tmp_path / "run"))
+    assert count_unclosed(tmp_path) == 0
