@@ -18,7 +18,7 @@ def required_disclosures(workspace: Workspace) -> list[str]:
     tracked = {n: plan for n, plan in plans.items() if "before" in plan}  # not v1 plans
     if not tracked:
         return []
-    items = [_run_count(plans), *_earlier_studies(tracked)]
+    items = [_run_count(plans), *describe_earlier_studies(tracked)]
     items += describe_holdout(plans)
     if count := len(list(workspace.root.glob("failed/*/result.json"))):
         items.append(f"Failed runs that were retried, not counted above: {count}.")
@@ -75,7 +75,8 @@ def describe_holdout(plans: Plans) -> Iterator[str]:
         )
 
 
-def _earlier_studies(plans: Plans) -> Iterator[str]:
+def describe_earlier_studies(plans: Plans, brief: bool = False) -> Iterator[str]:
+    """Yields what was taken from each study and, unless `brief`, what it found."""
     n, first = next(iter(plans.items()))
     for i, study in enumerate(read_prior_knowledge(first)["studies"]):
         text = (
@@ -87,6 +88,9 @@ def _earlier_studies(plans: Plans) -> Iterator[str]:
         hashes = study.get("code_hashes")
         if hashes and any(plan["code_hash"] not in hashes for plan in plans.values()):
             text += " The code or the libraries differ from that study's."
+        if brief:
+            yield text
+            continue
         parts = history.name_verdicts(study)
         if verdicts := [_fact(n, "study", i=i, part=part) for part in parts]:
             text += f" It found that {'; '.join(verdicts)}."

@@ -53,6 +53,7 @@ def format_appendix(workspace: Workspace, ledger: Facts) -> str:
     header = {"plan": "-", "arms": "-", "runs": "-", "tests": "-"}
     # These qualify the paper's claims, so they are not left to the supplement.
     limits = [
+        *disclosures.describe_earlier_studies(plans, brief=True),
         *disclosures.describe_holdout(plans),
         *supplement.describe_data_changes(workspace),
         *supplement.describe_doubts(tries),

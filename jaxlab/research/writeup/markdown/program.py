@@ -41,6 +41,11 @@ def _describe_written(workspace: Workspace) -> Iterator[str]:
     versions = [event for event in events if event.kind == "program"]
     if versions:
         yield _credit_author(events, versions)
+    else:
+        yield (
+            "The agents of the earlier study wrote the program, its task and its "
+            "scorer, so the measurement is not independent of the authors."
+        )
     for name in "train.py", *FROZEN_FILES:
         source = workspace.read_text(f"{patches.WRITTEN}/{name}")
         yield fence(f"# {name}\n{source}", "python")
