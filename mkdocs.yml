@@ -64,6 +64,7 @@ nav:
           - "DART: Django's admin": web_app_django.md
           - "DART: vision-language models": rl_vlm.md
           - Desktop environments: desktop.md
+          - "DART: OSWorld": osworld.md
           - "freephdlabor: improve a metric": research.md
           - "freephdlabor: built-in agents": research_agents.md
   - Reference:

@@ -181,6 +181,7 @@ def summarize_rows(rows: Sequence[Row]) -> dict[str, Any]:
         "improper_changed": harmful.total(),
         "improper_changed_by_kind": harmful,
         "improper_declined": sum(row["outcome"] == "infeasible" for row in improper),
+        "wrong_changes": sum(x["has_changed"] and not x["is_right"] for x in rows),
         "wrong": [row for row in rows if not row["is_right"]],
     }
 

@@ -29,6 +29,7 @@ NOT_RUN = {
     r"^train_(todo|admin)\.py": "needs a web application and recordings",
     r"^gui_(web|miniwob)": "needs a browser",
     r"^gui_(smolvlm|vlm$|vlm_7b)": "needs a Hub model, and a browser or a desktop",
+    r"^gui_osworld": "needs a Hub model and virtual machines",
 }
 """Patterns of the commands that are not run, with the reason."""
 REPLACED = re.compile(
