@@ -64,6 +64,8 @@ class Resolution(TypedDict):
     """
     environment: NotRequired[dict[str, str]]
     """The libraries and variables of its runs, from `runtime.read_environment`."""
+    projects: NotRequired[dict[str, str]]
+    """The user's code that its runs are given, from `project_code.hash_projects`."""
 
 
 class StoredPlan(Resolution):

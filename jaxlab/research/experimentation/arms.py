@@ -24,6 +24,7 @@ from jaxlab.research.experimentation import (
     program_files,
     program_inputs,
     program_schema,
+    project_code,
     written_program,
 )
 from jaxlab.research.experimentation.environment import (
@@ -90,6 +91,8 @@ def has_rows(resolved: Mapping[str, Any], metric: str, on_holdout: bool) -> bool
 def plan_code_hash(plan: Resolution) -> str:
     """Returns a plan's `code_hash`, for today's code and the plan's environment."""
     code = _hash_code(plan)
+    if "projects" in plan:  # without their paths, since a project may be moved
+        code = hash_json({"code": code, "projects": sorted(plan["projects"].values())})
     if "environment" not in plan:
         return code
     return hash_json({"code": code, "environment": plan["environment"]})
@@ -485,6 +488,7 @@ def _resolve_config(
             )
         command += to_flags(name, value)
     code = code_fingerprint(trainer_path(options)) + path.read_text()
+    code += project_code.hash_scripts(path.parent)  # a config may import its siblings
     try:
         resolved = json.loads(_dry_run(tuple(command), code, passed_secrets(options)))
     except ToolError as error:

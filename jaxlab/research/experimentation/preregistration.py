@@ -7,7 +7,12 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Literal
 
-from jaxlab.research.experimentation import input_hashes, program_inputs, runtime
+from jaxlab.research.experimentation import (
+    input_hashes,
+    program_inputs,
+    project_code,
+    runtime,
+)
 from jaxlab.research.experimentation.arms import (
     has_rows,
     is_led_by_user,
@@ -131,7 +136,7 @@ def list_changed_inputs(
 
 
 def check_environment(context: Context, plan: StoredPlan) -> None:
-    """Raises `ToolError` if a library or variable has changed since a plan."""
+    """Raises `ToolError` if code, a library or a variable has changed since a plan."""
     if "recorded" in context.options:
         return
     if changes := runtime.list_changes(context, plan):
@@ -139,7 +144,7 @@ def check_environment(context: Context, plan: StoredPlan) -> None:
         if not is_led_by_user(context.options):
             remedy = "amend the plan, or call open, try or confirm again"
         raise ToolError(
-            f"the environment has changed since this plan was registered "
+            f"the code or the environment has changed since this plan was registered "
             f"({runtime.format_changes(changes)}); {remedy}, which repeats all its runs"
         )
 
@@ -157,6 +162,8 @@ def _resolve_plan(context: Context, plan: Plan) -> StoredPlan:
     resolution: Resolution = {"trainer": str(trainer), "resolved": resolved}
     if runtime.is_tracked(context):
         resolution["environment"] = runtime.read_environment(context, resolution)
+        if projects := project_code.hash_projects(resolution):
+            resolution["projects"] = projects
     code = plan_code_hash(resolution)
     body: dict[str, Any] = dataclasses.asdict(plan) | resolution
     for name in ("why", "holdout"):
@@ -201,7 +208,7 @@ def _registration_result(context: Context, n: int) -> Result:
     previous = read_plan(context.workspace, max(n - 1, 1))
     if changes := runtime.compare_plans(previous, plan):
         value["warning"] = (
-            f"the environment differs from plan {n - 1}'s "
+            f"the code or the environment differs from plan {n - 1}'s "
             f"({runtime.format_changes(changes)}), so none of its runs is reused"
         )
     return Result(value, (ref,))

@@ -110,15 +110,20 @@ def absolute_if_file(arg: str, base: Path) -> str:
 
 
 def match_files(program: Program, folder: Path) -> Iterator[Path]:
-    """Yields the `files` outside hidden folders, virtualenvs, caches and studies."""
+    """Yields those of `iter_files` that match a program's `files`."""
+    for file in iter_files(folder):
+        relative = str(file.relative_to(folder))
+        if any(fnmatch.fnmatchcase(relative, p) for p in program.files):
+            yield file
+
+
+def iter_files(folder: Path) -> Iterator[Path]:
+    """Yields the files outside hidden folders, virtualenvs, caches and studies."""
     for parent, folders, names in os.walk(folder):
         folders[:] = [
             f
             for f in folders
             if not f.startswith((".", "__pycache__"))
-            and not any(Path(parent, f, m).exists() for m in _SKIP_MARKERS)
+            and not any(os.path.exists(Path(parent, f, m)) for m in _SKIP_MARKERS)
         ]
-        for file in (Path(parent, name) for name in names):
-            relative = str(file.relative_to(folder))
-            if any(fnmatch.fnmatchcase(relative, p) for p in program.files):
-                yield file
+        yield from (Path(parent, name) for name in names)

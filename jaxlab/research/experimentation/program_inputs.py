@@ -13,6 +13,7 @@ from typing import Any
 from jaxlab.research.experimentation import (
     input_hashes,
     program_files,
+    project_code,
     scorers,
 )
 from jaxlab.research.experimentation.program_schema import load_program
@@ -49,19 +50,23 @@ def hash_data(resolved: Mapping[str, Any]) -> input_hashes.Hashes:
     file = Path(resolved["program"]["file"])
     root, live = locate_project(resolved)
     data = list_data(file, live)
-    if "snapshot" in resolved:
-        declared = list_declared(resolved)
-        data += [path for path in declared if path.suffix in scorers.DATA_SUFFIXES]
-        outside = [path for path in data if not path.is_relative_to(root)]
-        copied = untracked.list_inputs(root, declared)
-        return input_hashes.hash_inputs(root, copied, outside)
-    try:
-        root = patches.repository_root(file)
-    except ToolError:  # outside git, nothing is copied
+    if "written" in resolved:
         return input_hashes.hash_inputs(live, [], data)
-    inside = [path for path in data if path.is_relative_to(root) and path.exists()]
-    copied = [str(path.relative_to(root)) for path in inside]
-    return input_hashes.hash_inputs(root, copied, set(data) - set(inside))
+    if "snapshot" not in resolved:
+        try:
+            root = patches.repository_root(file)
+        except ToolError:  # outside git, nothing is copied
+            hashes = input_hashes.hash_inputs(live, [], data)
+            hashes["shared"] |= project_code.hash_other_files(file)
+            return hashes
+    declared = list_declared(resolved)
+    copied = untracked.list_inputs(root, declared)
+    if "snapshot" not in resolved:  # nothing pins the data that git stores
+        inside = [path for path in data if path.is_relative_to(root) and path.exists()]
+        copied |= {str(path.relative_to(root)) for path in inside}
+    data += [path for path in declared if path.suffix in scorers.DATA_SUFFIXES]
+    outside = [path for path in data if not path.is_relative_to(root)]
+    return input_hashes.hash_inputs(root, copied, outside)
 
 
 def read_hashes(resolved: Mapping[str, Any]) -> input_hashes.Hashes | None:

@@ -1,6 +1,7 @@
 """Records the libraries and variables of a plan's runs, so that a change is noticed.
 
-They are part of each run's id, so runs from two environments are never compared.
+They are part of each run's id, so runs from two environments are never compared. A
+change of the `project_code` is reported in the same way.
 """
 
 import hashlib
@@ -11,7 +12,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from jaxlab.research.experimentation import environment, input_hashes, libraries
+from jaxlab.research.experimentation import (
+    environment,
+    input_hashes,
+    libraries,
+    project_code,
+)
 from jaxlab.research.experimentation.arms import is_led_by_user
 from jaxlab.research.experimentation.program_inputs import locate_project
 from jaxlab.research.storage.journal import read_journal
@@ -98,14 +104,15 @@ def _hash_variables(options: Mapping[str, Any]) -> dict[str, str]:
 
 
 def compare_plans(old: Resolution, new: Resolution) -> list[str]:
-    """Returns the libraries and variables in which two plans are known to differ."""
+    """Returns the code, libraries and variables known to differ between two plans."""
     if "environment" not in old or "environment" not in new:
         return []
-    return input_hashes.list_changes(old["environment"], new["environment"])
+    code = project_code.list_changes(old.get("projects", {}), new.get("projects", {}))
+    return code + input_hashes.list_changes(old["environment"], new["environment"])
 
 
 def list_changes(context: Context, plan: StoredPlan) -> list[str]:
-    """Returns the libraries and variables that have changed since a plan.
+    """Returns the code, libraries and variables that have changed since a plan.
 
     A replay does not inspect its own machine. It sees the change to which the recorded
     call responded with a new plan.
@@ -115,8 +122,11 @@ def list_changes(context: Context, plan: StoredPlan) -> list[str]:
     if "recorded" in context.options:
         recorded = list_recorded_plans(context)
         return compare_plans(plan, recorded[-1]) if recorded else []
-    current = read_environment(context, plan)
-    return input_hashes.list_changes(plan["environment"], current)
+    current = plan.copy()
+    current["environment"] = read_environment(context, plan)
+    if "projects" in plan:
+        current["projects"] = project_code.hash_projects(plan)
+    return compare_plans(plan, current)
 
 
 def list_recorded_plans(context: Context) -> list[StoredPlan]:

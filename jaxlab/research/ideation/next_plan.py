@@ -100,7 +100,7 @@ def propose_next(context: Context, request: str = "") -> dict[str, Any]:
         replayed = "recorded" in context.options
         if changes := runtime.list_changes(context, body):
             names = runtime.format_changes(changes)
-            why = f"libraries or variables have changed since plan {n} ({names})"
+            why = f"code, libraries or variables have changed since plan {n} ({names})"
             return {"next": "amend", "plan_number": n, "why": why, "changes": {}}
         if not replayed and plan_code_hash(body) != body["code_hash"]:
             why = f"the code or its versions have changed since plan {n} was registered"
