@@ -26,7 +26,10 @@ def build_server() -> Any:
 
 
 def _to_tool(name: str, verb: Callable[..., Any], lock: Any) -> Any:
-    """Wraps a verb. Calls take turns, so a retry after a timeout gets the result."""
+    """Wraps a verb. Calls take turns, so a retry after a timeout gets the result.
+
+    A cancelled call lets its current runs finish, and starts no others.
+    """
     import anyio.from_thread
     import anyio.to_thread
     from mcp.server.mcpserver import Context
@@ -40,7 +43,10 @@ def _to_tool(name: str, verb: Callable[..., Any], lock: Any) -> Any:
             anyio.from_thread.run(context.report_progress, next(count), None, line)
 
         def run() -> dict[str, Any]:
+            # Each call's thread has its own copy of the context variables.
+            verbs.CANCELLATION_CHECK.set(anyio.from_thread.check_cancelled)
             with lock, logs.forward_to(report):
+                anyio.from_thread.check_cancelled()  # while it waited for its turn
                 return verb(**arguments)
 
         try:

@@ -22,7 +22,8 @@ MAX_READ_CHARS = 16_000
 NOTES_PATH = "notes/past_findings.md"
 RUN_FILES = (
     *("spec.json", "run.json", "config.json", "versions.json", "metrics.jsonl"),
-    *("stdout.log", "row_scores.json", "outputs.json", "curves.json", "result.json"),
+    *("stdout.log", "row_scores.json", "outputs.json", "curves.json"),
+    *("accessed.json", "result.json"),
 )
 
 

@@ -48,6 +48,10 @@ class Context:
     admit_plan: Callable[[int], None] = lambda plan: None
     """`admit_plan(number)` returns once the user allows the plan's next run. Raises
     `Held` or `Denied` otherwise."""
+    check_cancelled: Callable[[], None] = dataclasses.field(
+        default=lambda: None, kw_only=True
+    )
+    """Raises if the caller of a verb has cancelled it; `start_run` checks this too."""
 
     @property
     def format(self) -> StudyFormat:

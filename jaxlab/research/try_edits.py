@@ -1,8 +1,9 @@
 """Tells a try's edit from the user's other work, and undoes the edit alone.
 
 A try runs the whole working tree, so that it scores as it would by hand. Its edit is
-less than that. It excludes the files that the program does not use, and commits, unless
-the try consists of nothing else.
+only what is known to belong to it: the changes of files that its runs or its parent's
+have read. That excludes new files that git does not track, and also commits, unless the
+try consists of nothing else.
 """
 
 import dataclasses
@@ -12,11 +13,12 @@ from pathlib import Path
 from typing import NamedTuple
 
 from jaxlab.research import improvement
-from jaxlab.research.patching import merging, usage, working_tree
+from jaxlab.research.experimentation import preregistration
+from jaxlab.research.patching import merging, working_tree
 from jaxlab.research.patching.repository import Entries, Repository, compare_entries
 from jaxlab.research.statistics.attempts import Attempt, fold_attempts, list_lineage
+from jaxlab.research.stored_plan import StoredPlan
 from jaxlab.research.tool import Context
-from jaxlab.system.package import PACKAGE
 
 
 class Edit(NamedTuple):
@@ -54,11 +56,13 @@ class Edits:
     def _read_code(self, patch: str) -> Entries:
         return self._repository.read_tree(self._repository.apply(patch))
 
-    def record(self, parent: Attempt, patch: str, settings: dict[str, object]) -> None:
+    def record(
+        self, plan: StoredPlan, parent: Attempt, patch: str, settings: dict[str, object]
+    ) -> None:
         """Stores the edit of the next try, which depends on what is committed now."""
         if patch == parent.patch:
             return
-        before, after = self._compare_used(parent, patch, settings)
+        before, after = self._compare_known(plan, parent, patch, settings)
         committed = {name: self._read_head(name, after[name]) for name in after}
         is_commit = committed == after and settings.items() <= parent.overrides.items()
         earlier = [(attempt, self.read(attempt)) for attempt in self._attempts]
@@ -75,7 +79,7 @@ class Edits:
                 versions.append(committed[name])
             before[name] = merging.find_closest(self._repository, versions, after[name])
         path = _name_record(len(earlier), patch)
-        edit = Edit(before, after)
+        edit = self._omit_untracked(Edit(before, after))
         self.context.workspace.write_json(path, edit._asdict(), redact=False)
 
     def read(self, attempt: Attempt) -> Edit:
@@ -84,24 +88,46 @@ class Edits:
         if attempt.parent is None or not attempt.files:
             return Edit({}, {})
         if self.context.workspace.exists(path):
-            return Edit(**self.context.workspace.read_json(path))
-        # It ran a stored patch, or under an earlier release.
-        parent = self._attempts[attempt.parent]
-        return self._compare_used(parent, attempt.patch, attempt.settings)
+            edit = Edit(**self.context.workspace.read_json(path))
+        else:  # it ran a stored patch, or under an earlier release
+            plan = preregistration.read_plan(self.context.workspace, attempt.plan)
+            parent = self._attempts[attempt.parent]
+            edit = self._compare_known(plan, parent, attempt.patch, attempt.settings)
+        return self._omit_untracked(edit)
 
-    def _compare_used(
-        self, parent: Attempt, patch: str, settings: dict[str, object]
+    def _omit_untracked(self, edit: Edit) -> Edit:
+        """Returns an edit without its new files that git would never delete."""
+        if all(edit.before.values()):
+            return edit
+        tracked = working_tree.list_tracked(self.root)
+        before = {n: entry for n, entry in edit.before.items() if entry or n in tracked}
+        return Edit(before, {name: edit.after[name] for name in before})
+
+    def list_accessed(self, plans: Sequence[StoredPlan]) -> tuple[set[str], bool]:
+        """Returns the files that plans' runs have read, and whether those are all."""
+        workspace = self.context.workspace
+        config = Path(improvement.read_goal(self.context)["config"])
+        names = {str(config.relative_to(self.root))}
+        is_complete = config.suffix == ".toml"  # a config is executed before its runs
+        for plan in plans:
+            for _, _, run in preregistration.iter_runs(plan):
+                if workspace.exists(path := f"runs/{run}/accessed.json"):
+                    names.update(workspace.read_json(path))
+                else:
+                    is_complete = False
+        return names, is_complete
+
+    def _compare_known(
+        self, plan: StoredPlan, parent: Attempt, patch: str, settings: dict[str, object]
     ) -> Edit:
         old = self._read_code(parent.patch)
         new = self._read_code(patch)
         names = set(compare_entries(old, new))
-        config = Path(improvement.read_goal(self.context)["config"])
-        # In jaxlab's own checkout, a try can only hold the trainer's code.
-        if config.suffix == ".toml" or self.root != PACKAGE.parent:
-            values = [config.name, *parent.overrides.values(), *settings.values()]
-            start = " ".join(map(str, values))
-            used = usage.select_used(self._repository, new, names, start)
-            names = used | usage.select_used(self._repository, old, names - used, start)
+        accessed, is_complete = self.list_accessed([plan])
+        # Even without a record of reads, a try's only change is known to be the try.
+        is_alone = len(names) == 1 and settings.items() <= parent.overrides.items()
+        if is_complete or not is_alone:
+            names &= accessed
         before = {name: old.get(name, "") for name in sorted(names)}
         return Edit(before, {name: new.get(name, "") for name in before})
 
@@ -118,6 +144,16 @@ class Edits:
         before = self.read(attempt).before
         old = self._read_code(self._attempts[attempt.parent or 0].patch)
         return [name for name in attempt.files if before.get(name) != old.get(name, "")]
+
+    def format_manual_undo(self, attempt: Attempt) -> str:
+        """Returns the command that undoes all changes that a try ran of one FILE."""
+        repository = self._repository
+        parent = self._attempts[attempt.parent or 0]
+        old, new = (repository.apply(a.patch) for a in (attempt, parent))
+        command = working_tree.write_restore_patch(
+            repository, self.root, old, new, f"{attempt.arm}-all"
+        )
+        return f"{command} --include=FILE"
 
     def find_rejected(self, parent: Attempt, patch: str) -> Attempt | None:
         """Returns a try whose whole edit is in the code `patch`, but not in `parent`'s.
@@ -212,7 +248,8 @@ class Edits:
         code = dict(parent)
         for name in _list_edited(edit):
             merged = self._replay_steps(name, parent.get(name, ""), [edit])
-            code[name] = edit.after[name] if merged is None else merged
+            if merged is not None:  # otherwise the two cannot be told apart
+                code[name] = merged
         return {name: entry for name, entry in code.items() if entry}
 
 

@@ -7,6 +7,7 @@ and returns JSON.
 """
 
 import contextlib
+import contextvars
 import json
 import os
 import re
@@ -46,6 +47,9 @@ __all__ = ["apply", "confirm", "facts", "open", "paper", "retract", "try_", "ver
 logger = logs.get_logger(__name__)
 INSTRUCTIONS = Path(__file__).with_name("AGENTS.md")
 """The instructions that a user gives to a coding agent."""
+CANCELLATION_CHECK: contextvars.ContextVar[Callable[[], None]]
+CANCELLATION_CHECK = contextvars.ContextVar("cancellation_check", default=lambda: None)
+"""A function that raises if the current call is cancelled; it precedes each run."""
 
 
 def open(
@@ -404,6 +408,7 @@ def _open_context(
             )
         hide_from_git(workspace.root)  # an earlier release did not
         arms.forget_dry_runs()
+        check_cancelled = CANCELLATION_CHECK.get()
 
         def record(kind: str, /, **data: Any) -> Event:
             if kind == "run_start":
@@ -411,11 +416,13 @@ def _open_context(
             return journal.append("external", kind, **data)
 
         def start_run(run: str, /, **data: Any) -> Event:
+            check_cancelled()
             return record("run_start", run=run, **data)
 
         context = Context(
             *(workspace, "external", str(len(journal.events)), options, record),
             *(lambda: journal.events, start_run, lambda: False),
+            check_cancelled=check_cancelled,
         )
         try:
             yield context

@@ -1,5 +1,6 @@
 """Delivers a study's winner: its code, and a command that carries its settings."""
 
+import hashlib
 import math
 import os
 import re
@@ -18,8 +19,13 @@ from jaxlab.research.experimentation import (
     written_program,
 )
 from jaxlab.research.experimentation.program_schema import load_program
-from jaxlab.research.patching import merging, outputs, patches, untracked
-from jaxlab.research.patching.repository import BASE, Repository, compare_entries
+from jaxlab.research.patching import merging, outputs, patches, untracked, working_tree
+from jaxlab.research.patching.repository import (
+    BASE,
+    Entries,
+    Repository,
+    compare_entries,
+)
 from jaxlab.research.review import old_scores
 from jaxlab.research.statistics import analysis, history, jumps
 from jaxlab.research.statistics.attempts import Attempt, fold_attempts, list_lineage
@@ -52,7 +58,7 @@ def apply_try(context: Context, n: int | None) -> Json:
         warnings = [program_export.UNREVIEWED]
     else:
         script = _locate_script(context, _find_start_folder(context, plan, winner))
-        changed, undo = _merge_code(context, attempts, winner)
+        changed, undo = _merge_code(context, attempts, winner, plan)
         first = _prepare_set_aside(context, plan, winner, script.parent)
         delivery = {"changed_files": changed, "undo": undo}
         delivery |= _write_script(context, plan, winner.arm, title, script, first)
@@ -101,9 +107,18 @@ def _export(context: Context, plan: StoredPlan, arm: str, title: str) -> Json:
 def _locate_script(context: Context, folder: Path) -> Path:
     """Returns the script's path; `ToolError` if a file of the user's is there."""
     script = folder / tree_tries.name_script(context)
-    if script.exists() and not script.read_bytes().startswith(SCRIPT_HEADER.encode()):
-        raise ToolError(f"{script} exists, and `apply` did not write it; rename it")
+    is_ours = script.is_file() and context.workspace.exists(_name_copy(script))
+    if os.path.lexists(script) and not is_ours:
+        raise ToolError(
+            f"{script} exists, and is not as this study's `apply` wrote it, so nothing "
+            "was changed; rename or remove it"
+        )
     return script
+
+
+def _name_copy(script: Path) -> str:
+    """Returns the path at which a study keeps a script that it has written."""
+    return f"restore/scripts/{hashlib.sha256(script.read_bytes()).hexdigest()}.sh"
 
 
 def _write_script(
@@ -133,6 +148,7 @@ def _write_script(
     folder = script.parent
     commands = first + _format_commands(plan, arm, folder, '"$seed"', script.stem)
     write_text(script, _format_script(title, summary, scores, commands))
+    workspace.write_bytes(_name_copy(script), script.read_bytes())
     script.chmod(0o755)
     seed = str(plan["seeds"][0])
     commands = first + _format_commands(plan, arm, folder, seed, script.stem)
@@ -180,7 +196,7 @@ def _find_start_folder(context: Context, plan: StoredPlan, winner: Attempt) -> P
 
 
 def _merge_code(
-    context: Context, attempts: Sequence[Attempt], winner: Attempt
+    context: Context, attempts: Sequence[Attempt], winner: Attempt, plan: StoredPlan
 ) -> tuple[list[str], str]:
     """Returns the files that the merge changed, and the command that undoes it."""
     if all(attempt.patch == "none" for attempt in attempts):
@@ -204,12 +220,30 @@ def _merge_code(
         }
     tries = [trees[attempt.patch] for attempt in attempts]
     if "snapshot" in context.options:
-        # The merge undoes the other tries, but not the user's work that ran with them.
-        edits = Edits(context, root)
-        lineage = list_lineage(attempts, winner.n)
-        for attempt in (a for a in attempts if a not in lineage):
-            tries[attempt.n] = edits.isolate(attempt, tries[attempt.parent or 0])
-    return merging.merge_try(repository, root, tries, trees[winner.patch])
+        tries = _omit_other_work(Edits(context, root), tries, winner, plan)
+    return merging.merge_try(repository, root, tries, tries[winner.n])
+
+
+def _omit_other_work(
+    edits: Edits, tries: list[Entries], winner: Attempt, plan: StoredPlan
+) -> list[Entries]:
+    """Returns each try's code without the user's work that only ran along with it."""
+    attempts = fold_attempts(edits.context.events())
+    lineage = list_lineage(attempts, winner.n)
+    tries = list(tries)
+    names = set()
+    for attempt in (a for a in attempts if a not in lineage):
+        parent = tries[attempt.parent or 0]
+        tries[attempt.n] = edits.isolate(attempt, parent)
+        names.update(compare_entries(parent, tries[attempt.n]))
+    workspace = edits.context.workspace
+    plans = [preregistration.read_plan(workspace, a.plan) for a in lineage]
+    accessed, is_complete = edits.list_accessed([plan, *plans])
+    # Without a record of reads, the winner may need any of its files.
+    names |= accessed if is_complete else accessed | tries[winner.n].keys()
+    # Like git, the merge deletes no untracked file.
+    names &= working_tree.list_tracked(edits.root) | tries[winner.n].keys()
+    return [{name: code[name] for name in names & code.keys()} for code in tries]
 
 
 def _prepare_set_aside(
@@ -247,7 +281,8 @@ def _prepare_set_aside(
     if not paths:
         return []
     (folder / by_hand.EARLIER).mkdir(exist_ok=True)
-    write_text(folder / by_hand.EARLIER / ".gitignore", "*\n")
+    if not (ignore := folder / by_hand.EARLIER / ".gitignore").exists():
+        write_text(ignore, "*\n")
     return [by_hand.format_set_aside(sorted(paths))]
 
 

@@ -52,6 +52,7 @@ def study(make_project):
     assert verbs.try_(study, "A lower A and x.", {"x": 2})["kept"]
     edit("B = 5", "from extra import B", "model.py")
     Path("extra.py").write_text("B = 9\n")
+    shell("git add extra.py")
     Path("README.md").write_text("My project.\n")
     assert not verbs.try_(study, "A higher B.")["kept"]
     return study
@@ -135,6 +136,14 @@ def test_a_conflict_or_a_foreign_script_changes_nothing(study):
             verbs.apply(study, 0)
         assert {p: p.read_bytes() for p in Path().glob("*.*") if p.is_file()} == before
         Path("run_a.sh").unlink(missing_ok=True)
+
+
+def test_an_edited_script_is_not_replaced(study):
+    script = Path(verbs.apply(study)["script"])
+    script.write_text(text := script.read_text() + "echo mine\n")
+    with pytest.raises(UserError, match="run_a.sh exists"):
+        verbs.apply(study, 0)
+    assert script.read_text() == text and "A = 1" in Path("model.py").read_text()
 
 
 def test_the_command_sets_aside_what_a_program_would_not_replace(make_project):

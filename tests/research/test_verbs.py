@@ -1,5 +1,6 @@
 """Tests of the verbs, in Python, as commands and through the MCP SDK's client."""
 
+import asyncio
 import json
 import os
 import subprocess
@@ -10,11 +11,13 @@ import pytest
 
 from jaxlab.commands import research as command
 from jaxlab.errors import ConfigError, UserError
-from jaxlab.research import verb_flags, verbs
+from jaxlab.research import mcp_server, verb_flags, verbs
+from jaxlab.research.experimentation import runner
 from jaxlab.research.storage.journal import read_journal
 from jaxlab.system.package import PACKAGE
 from tests.research.support.runs import edit
 from tests.research.support.study import repository
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.requires("scipy", "matplotlib", "typst")
 FIT = """import json, random, sys
@@ -84,7 +87,7 @@ def test_changes_stack_and_discarded_code_is_restored(project, no_plot):
     assert third["left_out"] == ["fit.py", "notes.md"]
     subprocess.run(third["restore"], shell=True, check=True)
     assert Path("learner.py").read_text() == "LEVEL = 3\nNOISE = 1\n"
-    assert not Path("extra.py").exists()
+    assert Path("extra.py").exists() and "extra.py" in third["warnings"][-1]
     with pytest.raises(UserError, match="those of try 2.*fit.py"):
         verbs.try_("ws", "Nothing.")
 
@@ -269,6 +272,41 @@ def test_an_mcp_client_gets_from_a_change_to_a_verified_paper(project, tmp_path)
 
     anyio.run(connect)
     assert any("running try1, seed 1" in line for line in progress)
+
+
+@pytest.mark.slow
+@pytest.mark.requires("mcp")
+def test_a_cancelled_mcp_call_starts_no_more_runs(project, no_plot, monkeypatch):
+    import anyio
+    from mcp import Client
+
+    verbs.open("ws", "fit.toml", parallel=1)
+    start = runner.LocalExecutor.start
+    arguments = {"workspace": "ws", "idea": "More.", "settings": {"x": 2}, "seeds": 2}
+
+    def is_cancelled():
+        try:
+            anyio.from_thread.check_cancelled()
+        except asyncio.CancelledError:
+            return True
+        return False
+
+    async def lead():
+        def start_and_cancel(executor, folder):
+            start(executor, folder)
+            anyio.from_thread.run_sync(scope.cancel)
+            wait_until(is_cancelled)
+
+        async with Client(mcp_server.build_server()) as client:
+            with monkeypatch.context() as patch, anyio.CancelScope() as scope:
+                patch.setattr(runner.LocalExecutor, "start", start_and_cancel)
+                await client.call_tool("try", arguments)
+            await client.call_tool("open", {"workspace": "ws"})  # waits for its turn
+            assert count_runs("ws") == 2
+            result = await client.call_tool("try", arguments)
+            assert result.structured_content["kept"] and count_runs("ws") == 4
+
+    anyio.run(lead)
 
 
 @pytest.mark.slow

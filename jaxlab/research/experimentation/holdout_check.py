@@ -79,6 +79,7 @@ def _run_holdout(
             shutil.copytree(trained, folder / "tree", symlinks=True, dirs_exist_ok=True)
             spec["command"] = ["true"]
         workspace.write_json(f"{name}/spec.json", spec, redact=False)
+        context.check_cancelled()
         executor.start(folder)
         while executor.running(folder):
             time.sleep(runner.POLL_SECONDS)

@@ -452,6 +452,8 @@ def prepare_run(
             tree,
             context.format.isolates_runs,
         )
+    if "snapshot" in resolved:  # see `try_edits`
+        spec["lists_accessed"] = True
     if spec.get("sandboxed"):  # a model's code receives no secrets
         spec["unset"] = environment.passed_secrets(context.options)
     if "reads" in spec:  # an interrupted external program restarts from scratch

@@ -168,6 +168,7 @@ class Driver:
         if self.journal.events:
             data = {"since": len(self.journal.events), "settings": self.settings}
             data |= unreviewed | self._describe_models()
+            interventions.end_unread_pause(self.ws)
             self._append("driver", "resume", **data)
             self._complete_finish()
             revert_report(self.ws)

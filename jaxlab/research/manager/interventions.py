@@ -123,6 +123,12 @@ def has_unread_text(ws: Workspace) -> bool:
     return any(m.text and m.command in TEXT_COMMANDS for m in unread_messages(ws))
 
 
+def end_unread_pause(ws: Workspace) -> None:
+    """Ends a pause that was sent before this resumption, and is still in the inbox."""
+    if any(message.command == "pause" for message in unread_messages(ws)):
+        send_message(ws, "resume")
+
+
 def drain_inbox(
     ws: Workspace, journaled_ids: Container[str], append: Callable[..., object]
 ) -> Iterator[Message]:
@@ -197,7 +203,7 @@ class Inbox:
                     raise StoppedByUser(message.text or "stopped by the user")
                 if message.command == "interrupt":
                     self._terminate_runs()
-                if message.command in ("pause", "resume", "interrupt"):
+                if message.command in ("pause", "resume"):
                     paused = message.command == "pause"
             self._has_unread = False
             if paused:

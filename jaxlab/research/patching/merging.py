@@ -26,12 +26,6 @@ def merge_try(
     """
     baseline = tries[0]
     names = {name for entries in tries for name in compare_entries(baseline, entries)}
-    # A note that was edited during a discarded try is still the user's.
-    untouched = names - compare_entries(baseline, winner).keys()
-    notes = [name for name in untouched if name.endswith(working_tree.NOTES)]
-    code = [name for name in winner if (root / name).is_file()]
-    names -= working_tree.find_unnamed(root, notes, code)
-
     current = repository.hash_files(root, [n for n in names if (root / n).is_file()])
     merged = {}
     for name in sorted(names):

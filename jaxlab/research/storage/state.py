@@ -309,7 +309,7 @@ class Study:
                 self.awaited = None
         elif command == "say":
             self.questions = []
-        else:
+        elif command in ("pause", "resume", "stop"):
             self._paused_seconds = self._total_paused(event.t)
             self.paused = event.t if command == "pause" else None
         if text:

@@ -65,6 +65,27 @@ def test_an_approval_names_one_plan_and_shows_it(scripted, autonomy):
         main(["approve", str(scripted.root), "plan-9"])
 
 
+@pytest.mark.parametrize("command", ["interrupt", "say"])
+def test_only_resume_ends_a_pause(scripted, command):
+    def pause_and_approve(request):
+        scripted.send("pause")
+        scripted.send(command, with_text=command == "say")
+        return True
+
+    scripted.decide = pause_and_approve
+    scripted.script = [[scripted.propose(2), run_plan(1)], [run_plan(1)]]
+    assert scripted.run().code == 0
+    assert scripted.started == [1, 1, 1] and scripted.counts["resume"] == 1
+
+
+def test_resume_ends_a_pause_that_an_ended_study_has_not_read(scripted):
+    scripted.run()
+    scripted.send("pause")
+    scripted.send("say", with_text=True)
+    scripted.script = [[scripted.propose(2), run_plan(1)]]
+    assert scripted.run().code == 0 and scripted.started == [1, 1, 1]
+
+
 def test_a_denial_outlasts_an_approval_an_amendment_and_full_autonomy(scripted):
     def approve_and_deny(request):
         scripted.send("approve", request["target"])
@@ -85,7 +106,7 @@ def test_a_denial_outlasts_an_approval_an_amendment_and_full_autonomy(scripted):
 def test_a_question_is_open_until_the_next_message(scripted, capsys):
     scripted.autonomy = "approve-each"
     scripted.script = [[("ask_user", {"question": "Which data?"})] * 2]
-    assert scripted.run().code == 0 and not scripted.decisions
+    assert scripted.run().code == 0 and not scripted.guide.decisions
     status = research.status(scripted.root)
     assert status["questions"] == [{"agent": "manager", "text": "Which data?"}]
     assert "manager asks: Which data?" in status["last"]
@@ -93,7 +114,7 @@ def test_a_question_is_open_until_the_next_message(scripted, capsys):
     assert "(answer with `message`): Which data?" in capsys.readouterr().out
     scripted.send("say", with_text=True)
     scripted.run()
-    assert not research.status(scripted.root)["questions"] and not scripted.unread
+    assert not research.status(scripted.root)["questions"] and not scripted.guide.unread
 
 
 def test_a_denied_test_blocks_neither_a_smaller_one_nor_the_gates(scripted):
@@ -104,7 +125,9 @@ def test_a_denied_test_blocks_neither_a_smaller_one_nor_the_gates(scripted):
         [("confirm", {"seeds": 20}), ("confirm", {"seeds": 3})],
     ]
     scripted.run()
-    assert scripted.decisions["plan-4"] is False and scripted.started.count(5) == 6
+    assert (
+        scripted.guide.decisions["plan-4"] is False and scripted.started.count(5) == 6
+    )
     ws = open_workspace(scripted.root)
     plan = ws.read_json("plans/4.json")
     assert not [*check_looks(ws, events_of(ws.root), plan, 4)]

@@ -332,9 +332,10 @@ def test_pauses_do_not_count_against_the_budget():
         (15, "resume"),
         (20, "pause"),
         (21, "interrupt"),
+        (23, "resume"),
     ]
     study = fold_events([first, *(human(*step) for step in steps)])
-    assert study.wall(30.0) == 30 and study.active_seconds(30.0) == 30 - 5 - 1
+    assert study.wall(30.0) == 30 and study.active_seconds(30.0) == 30 - 5 - 3
     study = fold_events([first, *(human(*step) for step in steps[:1])])
     assert study.active_seconds(30.0) == 10
 

@@ -2,7 +2,7 @@
 
 The driver, inbox, journal, tools and runner are real. The model, the user, the workers
 and the passing of time are simulated. Each start of a worker is checked against the
-commands that the user has sent and the messages that the model has received.
+`Guide`, which knows only what the user has typed and what the model has received.
 """
 
 import collections
@@ -41,6 +41,49 @@ class Violation(BaseException):
     """A broken guarantee; the driver would catch an `AssertionError` in a tool."""
 
 
+class Guide:
+    """The user's commands as docs/research_agents.md describes them, in quotations."""
+
+    def __init__(self):
+        self.decisions = {}
+        self.unread = set()
+        self.interrupted = self.paused = self.stopped = False
+
+    def receive(self, command, text="", target=""):
+        # "No run starts until the agent has read your message or interrupt"
+        self.unread |= {text} - {""}
+        match command:
+            case "interrupt":
+                self.interrupted = True
+            case "pause":  # "until resume or stop"
+                self.paused = True
+            case "resume":
+                self.paused = False
+            case "stop":
+                self.paused = False
+                self.stopped = True
+            case "approve" | "deny":  # "Your last decision on a plan holds"
+                self.decisions[target] = command == "approve"
+
+    def restart(self):
+        """Receives `resume` for a study "once it has ended"."""
+        self.receive("resume")
+        self.stopped = False
+
+    def list_objections(self, plan, autonomy):
+        """Returns the reasons why no run of a plan may start now."""
+        # "each plan waits before its first run"
+        is_approved = self.decisions.get(f"plan-{plan}", autonomy == "full")
+        rules = {
+            "without approval": not is_approved,
+            "before a message was read": self.unread,
+            "after an interrupt": self.interrupted,
+            "during a pause": self.paused,  # "none starts during a pause"
+            "after stop": self.stopped,
+        }
+        return [reason for reason, applies in rules.items() if applies]
+
+
 class Simulation:
     """One study; `script` replaces the random model, and `rate` scales the chaos."""
 
@@ -53,9 +96,9 @@ class Simulation:
         self.rate = rate
         self.autonomy = self.random.choice(["full", "approve-plan", "approve-each"])
         self.decide = lambda request: self.random.random() < 0.7
-        self.decisions = {}
-        self.unread = set()
-        self.interrupted = self.paused = self.stopped = self.is_over = False
+        self.guide = Guide()
+        self.is_checked = True
+        self.is_over = False
         self.workers = {}
         self.started = []
         self.counts = collections.Counter()
@@ -100,6 +143,7 @@ class Simulation:
         while True:
             try:
                 if self.root.exists():
+                    self.guide.restart()
                     outcome = research.resume(self.root, **arguments)
                 else:
                     outcome = research.run("?", self.root, options=options, **arguments)
@@ -109,7 +153,6 @@ class Simulation:
                 if outcome.status != "stopped" or self.random.random() < 0.1:
                     self.is_over = True
                     return outcome
-            self.stopped = False
             self.intervene(0.5)
 
     def replay(self):
@@ -121,13 +164,8 @@ class Simulation:
         self.counts[command] += 1
         text = f"remark {self.counts.total()}." if with_text else ""
         research.say(self.root, text, command=command, target=target)
-        self.unread |= {text} - {""}
-        self.interrupted |= command == "interrupt"
-        self.stopped |= command == "stop"
-        if target:
-            self.decisions[target] = command == "approve"
-        elif command != "say":
-            self.paused = command == "pause"
+        self.guide.receive(command, text, target)
+        self.is_checked = False
 
     def intervene(self, probability):
         if self.is_over or self.random.random() >= probability * self.rate:
@@ -136,18 +174,28 @@ class Simulation:
         with_text = command == "say" or self.random.random() < 0.3
         if command != "deny":
             self.send(command, with_text=with_text)
-        elif self.decisions:
-            self.send("deny", [*self.decisions][-1], with_text)
+        elif self.guide.decisions:
+            self.send("deny", [*self.guide.decisions][-1], with_text)
 
     def sleep(self, seconds):
         self.now += seconds
+        self.check_status()
         self.intervene(0.04)
-        if self.paused and self.random.random() < 0.2:
+        if self.guide.paused and self.random.random() < 0.2:
             self.send("resume")
         if request := self.request:
             self.request = None
             self.send("approve" if self.decide(request) else "deny", request["target"])
             self.intervene(0.2)
+
+    def check_status(self):
+        """Compares `status` with the guide, once the study has read all commands."""
+        if self.is_over or self.is_checked or any(self.root.glob("inbox/new/*")):
+            return
+        self.is_checked = True
+        state = research.status(self.root)["state"]
+        if (state == "paused") != self.guide.paused:
+            raise Violation(f"the study is {state}, against the user's last command")
 
     def observe(self, handle):
         """Lets the user act, or the driver crash, after a journaled event."""
@@ -157,9 +205,7 @@ class Simulation:
         if kind == "approval_request":
             self.request = self.event["data"]
         if kind == "request":
-            self.interrupted = False
-        if kind == "resume" and self.paused:
-            self.send("resume")
+            self.guide.interrupted = False
         if kind != "run_start":  # with this event, the run counts as started
             self.intervene(0.03)
         if self.random.random() < 0.02 * self.rate:
@@ -169,7 +215,7 @@ class Simulation:
 
     async def respond(self, messages, info):
         view = parse_transcript(messages, [])
-        self.unread -= set(re.findall(r"remark \d+\.", repr(view.said)))
+        self.guide.unread -= set(re.findall(r"remark \d+\.", repr(view.said)))
         self.counts["turn"] += 1
         calls = [("finish", {"summary": "Done."})]
         if self.script:
@@ -206,15 +252,9 @@ class Simulation:
     def start(self, folder):
         number = self.event["data"]["plan"]
         plan = (self.root / f"plans/{number}.json").read_text()
-        is_allowed = self.decisions.get(f"plan-{number}", self.autonomy == "full")
-        faults = {
-            "without approval": not is_allowed or folder.name not in plan,
-            "before a message was read": self.unread,
-            "after an interrupt": self.interrupted,
-            "during a pause": self.paused,
-            "after stop": self.stopped,
-        }
-        for fault in filter(faults.get, faults):
+        if folder.name not in plan:
+            raise Violation(f"a run started that plan {number} does not have")
+        for fault in self.guide.list_objections(number, self.autonomy):
             raise Violation(f"a run of plan {number} started {fault}")
         self.started.append(number)
         self.workers[folder] = self.now + self.random.uniform(0, 0.2)

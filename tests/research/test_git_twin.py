@@ -1,0 +1,102 @@
+"""`restore` and `apply` leave a project as the same steps with git alone leave it."""
+
+import random
+import re
+import shutil
+from pathlib import Path
+
+import pytest
+
+from jaxlab.research import verbs
+from tests.research.support.projects import describe_program, score_by_hand, shell
+from tests.research.support.runs import edit
+
+# No search for names could tell which of these files the program uses.
+FIT = """import sys
+UNUSED = "scratch", "plot.py"
+levels = [int(open(f"part{i}.cfg").readline()) for i in range(2)]
+print("loss=", sum(levels) + int(sys.argv[2]))
+"""
+PARTS = ["part0.cfg", "part1.cfg"]
+FILES = {
+    "fit.toml": describe_program("PYTHON fit.py", "fields.x = 0"),
+    "fit.py": FIT,
+    "plot.py": "",
+    **dict.fromkeys(PARTS, "500\n1\n2\n3\n4\n5\n"),
+}
+CHORES = [
+    "echo '# {n}' >> plot.py",
+    "echo '# {n}' >> scratch.py",
+    "echo {n} >> notes.md",
+    "git restore plot.py",
+    "rm -f scratch.py",
+]
+
+
+def read_project(folder):
+    files = [p for p in folder.iterdir() if p.is_file() and p.name != "run_a.sh"]
+    return {path.name: path.read_text() for path in files}
+
+
+@pytest.mark.slow
+@pytest.mark.seeds(1, 2, stop=20)
+def test_drawn_tries_leave_the_files_as_git_does(make_project, tmp_path, seed):
+    rng = random.Random(seed)
+    study = make_project(FILES)
+    twin = shutil.copytree(Path.cwd(), tmp_path / "twin")
+    verbs.open(study, "fit.toml")
+    x = 0
+
+    def type_in_both(command):
+        shell(f"{command} && cd {twin} && {command}")
+
+    for n in range(1, 5):
+        for chore in rng.sample(CHORES, 3):
+            type_in_both(chore.format(n=n))
+        step = rng.choice([-1, 1]) * 2**n
+        parts = rng.sample(PARTS, rng.randint(0, 2))
+        for name in parts:
+            level = int(Path(name).read_text().split()[0])
+            type_in_both(f"sed -i '1s/.*/{level + step}/' {name}")
+        new_x = x + step if not parts or rng.random() < 0.5 else x
+        result = verbs.try_(study, f"Idea {n}.", {"x": new_x})
+        assert result["kept"] == (step < 0)
+        x = new_x if result["kept"] else x
+        shell(f"git -C {twin} {'add' if result['kept'] else 'restore'} 'part*'")
+        for chore in rng.sample(CHORES, 2):
+            type_in_both(chore.format(n=-n))
+        if n == 4:  # a later edit of a file that the try may have changed
+            type_in_both("echo mine >> part0.cfg")
+        if rng.random() < 0.5:
+            shell(result.get("restore", "true"))
+        else:
+            verbs.apply(study)
+        assert read_project(Path.cwd()) == read_project(twin)
+    applied = verbs.apply(study)
+    assert read_project(Path.cwd()) == read_project(twin)
+    assert score_by_hand(applied["command"]) == applied["score"]
+
+
+def test_restore_keeps_an_unread_script_and_an_untracked_input(make_project):
+    study = make_project(FILES)
+    verbs.open(study, "fit.toml")
+    shell("echo '# Mine' | tee plot.py scratch.py")
+    edit("import sys", "import sys, scratch", "fit.py")
+    shell(verbs.try_(study, "Worse.", {"x": 1})["restore"])
+    assert shell("git status --short") == " M plot.py\n?? scratch.py\n"
+
+
+@pytest.mark.slow
+def test_without_a_record_of_reads_only_a_single_change_is_undone(make_project):
+    study = make_project(FILES | {"fit.py": f"import os\nos.system('git diff')\n{FIT}"})
+    verbs.open(study, "fit.toml")
+    edit("500", "600", "part0.cfg")
+    shell(verbs.try_(study, "Worse.")["restore"])
+    assert shell("git status --short") == ""
+    edit("500", "700", "part0.cfg")
+    shell("echo '# Mine' > plot.py")
+    result = verbs.try_(study, "Even worse.")
+    assert "restore" not in result and verbs.apply(study)["changed_files"] == []
+    (command,) = re.findall("`(.*)FILE`", result["warnings"][-1])
+    shell(f"{command}part0.cfg")
+    assert shell("git status --short") == " M plot.py\n?? run_a.sh\n"
