@@ -239,8 +239,9 @@ def _omit_other_work(
     workspace = edits.context.workspace
     plans = [preregistration.read_plan(workspace, a.plan) for a in lineage]
     accessed, is_complete = edits.list_accessed([plan, *plans])
-    # Without a record of reads, the winner may need any of its files.
-    names |= accessed if is_complete else accessed | tries[winner.n].keys()
+    names |= accessed
+    if not is_complete:  # the winner may then need any of its changes
+        names.update(compare_entries(tries[0], tries[winner.n]))
     # Like git, the merge deletes no untracked file.
     names &= working_tree.list_tracked(edits.root) | tries[winner.n].keys()
     return [{name: code[name] for name in names & code.keys()} for code in tries]
