@@ -152,15 +152,18 @@ def train(
                         dashboard.tick(coordinator, loop.stats)
                     if watch is not None:
                         watch(coordinator, backend)
-            if signals:
-                logger.info(
-                    f"stopped by {signals[0]} after update {loop.step}; rerun the same "
-                    "command to resume"
-                )
-                if not coordinator.finished:
-                    raise_if_restart_needed(signals)
+            is_interrupted = bool(signals) and not coordinator.finished
+            if is_interrupted:
+                logger.info(f"received {signals[0]}; saving")
         finally:
             loop.close(awaits_save=bool(signals))
+        if signals:
+            logger.info(
+                f"stopped by {signals[0]} after update {loop.step}; rerun the same "
+                "command to resume"
+            )
+        if is_interrupted:
+            raise_if_restart_needed(signals)
 
 
 def probe_env(run: RLRun, needs_expert: bool = True) -> Space:
@@ -447,6 +450,9 @@ class MainLoop:
             self._wait_for_save(drain)
         self.backend.stop(60.0, drain)  # a checkpoint may take a while
         drain()  # receives the last trajectories
+        if awaits_save:  # the trainer may have finished another update
+            for body in self.coordinator.trainer_reports:
+                self._on_trainer_report(body)
         self.coordinator.store_writer.inbox.put(("stop", None))
         self.coordinator.store_writer.thread.join(20.0)
         if dropped := self.coordinator.store_writer.dropped:

@@ -1,8 +1,10 @@
 """End-to-end RL runs with all processes, the Pix environment and a tiny policy."""
 
 import dataclasses
+import json
 import os
 import signal
+from pathlib import Path
 
 import chex
 import jax
@@ -190,3 +192,5 @@ def test_signal_to_all_processes_saves_the_latest_update(tmp_path, monkeypatch):
     with Store(run.out) as store:
         steps = queries.latest_version(store.database).step
     check_store(dataclasses.replace(run, steps=steps))
+    last_row = Path(run.out, "metrics.jsonl").read_text().splitlines()[-1]
+    assert json.loads(last_row)["step"] == steps
