@@ -115,6 +115,8 @@ def _check_reset(
             yield False, f"{task}: {fault}"
     if isinstance(env.unwrapped, OSWorldEnv):  # it has no seed, and shows a clock
         return
+    if isinstance(env.unwrapped, ScreenAdapter):  # its reset may do nothing at all
+        run_episode(env, "random", None, task, seed, limit=10)
     second = copy_observation(env.reset(seed=seed, options={"task": task})[0])
     if len({hash_problem(x["text"], x["image"]) for x in (first, second)}) > 1:
         yield (

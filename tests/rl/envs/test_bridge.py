@@ -25,6 +25,7 @@ from jaxlab.rl.envs.api import Action, Crash, Kind
 from jaxlab.rl.envs.bridge import protocol
 from jaxlab.rl.envs.bridge.env import BridgedEnv
 from jaxlab.rl.envs.bridge.remote import Remote
+from jaxlab.rl.evaluation.env_check import diagnose_env
 from jaxlab.rl.evaluation.evaluate import run_episode
 from tests.rl.support.machines import MODULE, configure_machines, count_unclosed
 from tests.rl.support.other_python import OLD_GYMNASIUM, install_python
@@ -114,6 +115,13 @@ def test_api_of_old_gym_is_converted():
         assert env.step(1)[2:4] == (False, True)
 
 
+def test_environment_without_a_seed_runs_and_is_reported(capfd):
+    envs = Envs(f"{MODULE}:Forwarding", step_timeout=PATIENCE_S, python=sys.executable)
+    (failure,) = [message for passed, message in diagnose_env(envs) if not passed]
+    assert "two resets with the same seed differ" in failure
+    assert capfd.readouterr().err.count("takes no seed") == 1
+
+
 @pytest.mark.campaign
 @pytest.mark.oldest_python
 @pytest.mark.parametrize("version", ["0.17.3", "0.23.1", "0.25.2", "0.26.2"])
@@ -131,6 +139,7 @@ def test_real_gym_is_seeded_and_truncated(version):
     ("fields", "message"),
     [
         ({"python": "none/python"}, "envs.python none/python is no program"),
+        ({"python": "false"}, "must be Python 3.8 or newer, with NumPy"),
         ({"id": "absent:Env"}, r"No module named 'absent' \(in envs.python"),
         ({"id": "Absent-v0"}, "gymnasium: Environment `?Absent`? doesn't exist"),
         ({"arguments": {"color": 1}}, "'color'; check envs.arguments"),

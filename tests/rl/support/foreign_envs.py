@@ -111,4 +111,30 @@ class OldApi:
         return np.full((32, 32, 3), self.state, np.uint8)
 
 
+class Unseeded(OldApi):
+    """Takes no seed, and its `reset` does nothing, like Procgen's."""
+
+    state = 0
+
+    def seed(self):
+        pass
+
+    def step(self, action):
+        self.state += 1
+        return super().step(action)
+
+
+class Forwarding:
+    """Passes all arguments on to `Unseeded`, like the wrappers of gym 0.26."""
+
+    def __init__(self):
+        self.env = self.unwrapped = Unseeded()
+
+    def __getattr__(self, name):
+        return getattr(self.env, name)
+
+    def reset(self, **kwargs):
+        return self.env.reset(**kwargs)
+
+
 gymnasium.register("Doors-v0", Doors, max_episode_steps=3, disable_env_checker=True)

@@ -48,6 +48,7 @@ class Remote:
         self._cleanup = contextlib.ExitStack()
         try:
             self._start_server(find_interpreter(python))
+            self._await_greeting()
             self.request("create", name, arguments)
         except BaseException:
             self.close()
@@ -73,6 +74,23 @@ class Remote:
         self._cleanup.enter_context(watchdog(marker, self._timeout, self._process.pid))
         self._cleanup.callback(self._disconnect)
 
+    def _await_greeting(self) -> None:
+        try:
+            protocol.receive(self._connection)
+        except TimeoutError:
+            raise self._make_timeout_error() from None
+        except (EOFError, OSError):
+            raise ConfigError(
+                f"envs.python {self._python} exited at its start; it must be Python "
+                "3.8 or newer, with NumPy and the environment installed"
+            ) from None
+
+    def _make_timeout_error(self) -> Crash:
+        return Crash(
+            f"the environment did not answer within {self._timeout:g} s; if it is only "
+            "slow, raise envs.step_timeout"
+        )
+
     def request(self, method: str, *arguments: object) -> Any:
         """Calls a method of `server.Server`.
 
@@ -84,10 +102,7 @@ class Remote:
             reply = protocol.receive(self._connection)
         except TimeoutError:
             self.close()
-            raise Crash(
-                f"the environment did not answer within {self._timeout:g} s; if it is "
-                "only slow, raise envs.step_timeout"
-            ) from None
+            raise self._make_timeout_error() from None
         except (EOFError, OSError):
             self.close()
             status = self._process.returncode
@@ -132,7 +147,8 @@ def find_interpreter(python: str) -> Path:
     if path is None:
         raise ConfigError(
             f"envs.python {python} is no program, seen from {os.getcwd()} on "
-            f"{socket.gethostname()}; give the bin/python of a virtual environment"
+            f"{socket.gethostname()}; give the bin/python of a virtual environment, "
+            "and use a stored run from the folder in which it was trained"
         )
     return Path(path).absolute()  # a resolved link would leave its environment
 

@@ -1,7 +1,8 @@
 """Serves one environment on an inherited socket: `python server.py DESCRIPTOR`.
 
-A request is the name of a method of `Server`, with its arguments. The reply holds a
-"result" or an "error". The environment is closed when the socket is, and on SIGTERM.
+It begins with an empty message. A request is the name of a method of `Server`, with
+its arguments, and the reply holds a "result" or an "error". The environment is closed
+when the socket is, and on SIGTERM.
 """
 
 from __future__ import annotations
@@ -22,6 +23,10 @@ else:
 
     del sys.path[0], sys.modules["protocol"]  # the user's modules may have our names
 
+_NO_SEED = (
+    "warning: the environment takes no seed, so the rollouts of a group may get "
+    "different problems; wrap it in a class whose reset(seed, options) applies one"
+)
 _SPACE_FIELDS = {
     "Box": ("low", "high"),
     "Discrete": ("n", "start"),
@@ -35,6 +40,7 @@ class Server:
     """An environment of gymnasium or of any version of gym, with gymnasium's API."""
 
     env: Any = None
+    _has_warned = False
 
     @property
     def unwrapped(self) -> Any:
@@ -76,8 +82,8 @@ class Server:
         offered = {"seed": seed, "options": options, "return_info": True}
         reset = self.unwrapped.reset
         arguments = {name: offered[name] for name in offered if _takes(reset, name)}
-        if seed is not None and "seed" not in arguments and hasattr(self.env, "seed"):
-            self.env.seed(seed)
+        if seed is not None and "seed" not in arguments:
+            self._seed(seed)
         result = self.env.reset(**arguments)
         return result if "return_info" in arguments else (result, {})
 
@@ -103,15 +109,18 @@ class Server:
         value = getattr(self.unwrapped, name)
         if not callable(value):
             return {"value": value}
-        try:
-            inspect.signature(value).bind()
-        except (TypeError, ValueError):
-            return {}
-        return {"method": True}
+        return {"method": True} if _accepts(value) else {}
 
     def call(self, name: str, args: Any, kwargs: dict[str, Any]) -> Any:
         """Calls a method of the unwrapped environment."""
         return getattr(self.unwrapped, name)(*args, **kwargs)
+
+    def _seed(self, seed: int) -> None:
+        if _accepts(getattr(self.unwrapped, "seed", None), seed):
+            self.env.seed(seed)
+        elif not self._has_warned:
+            self._has_warned = True
+            print(_NO_SEED, file=sys.stderr)
 
     def _has_old_reset(self) -> bool:
         """Returns whether `reset` follows the API from before gym 0.26."""
@@ -119,7 +128,18 @@ class Server:
         if gym is not None and isinstance(self.env, gym.Env):
             if [int(part) for part in gym.__version__.split(".")[:2]] < [0, 26]:
                 return True
-        return not inspect.signature(self.env.reset).parameters
+        env = self.env
+        while env is not self.unwrapped and not _takes(env.reset, "seed"):
+            env = getattr(env, "env", self.unwrapped)  # it passes its arguments on
+        return not _accepts(env.reset, seed=0)
+
+
+def _accepts(function: Any, *args: object, **kwargs: object) -> bool:
+    try:
+        inspect.signature(function).bind(*args, **kwargs)
+    except (TypeError, ValueError):
+        return False
+    return True
 
 
 def _takes(function: Any, parameter: str) -> bool:
@@ -135,7 +155,9 @@ def _make_registered(name: str, arguments: dict[str, Any]) -> Any:
             return library.make(name, **arguments)
         except library.error.Error as error:
             reasons.append(f"{library_name}: {error}")
-    raise ImportError("; ".join(reasons) or "neither gymnasium nor gym is installed")
+    if not reasons:
+        raise ImportError("neither gymnasium nor gym is installed")
+    raise ImportError(f"{' '.join(reasons)} PACKAGE:ID imports a package first")
 
 
 def _describe_space(space: Any) -> tuple[str, Any]:
@@ -178,6 +200,7 @@ def _serve(server: Server, connection: socket.socket) -> None:
     """
     _ignore_sigterm()
     try:
+        protocol.send(connection, None)
         _answer_request(server, connection)
         signal.signal(signal.SIGTERM, _exit_once)
         while True:

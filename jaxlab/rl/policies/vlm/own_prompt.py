@@ -23,7 +23,7 @@ def load_prompt(source: str) -> str:
         if source == PACKAGE:
             text = importlib.import_module("ui_tars.prompt").COMPUTER_USE_DOUBAO
         else:
-            text = normalize_path(source).read_text(encoding="utf-8")
+            text = normalize_path(source).read_text(encoding="utf-8-sig")
     except (ImportError, AttributeError) as error:
         raise ConfigError(
             f"policy.prompt {source} needs that package ({error}): pip install "
