@@ -47,7 +47,7 @@ class Event:
     """SHA-256 of all other fields."""
 
 
-def hash_json(row: dict[str, Any]) -> str:
+def hash_json(row: dict[str, Any] | list[Any]) -> str:
     """Returns the SHA-256 of canonical JSON; raises `ValueError` on NaN or inf."""
     return hashlib.sha256(canonical_json(row).encode()).hexdigest()
 
