@@ -39,7 +39,7 @@ def config() -> RLRun:
         envs=Envs(
             id="jaxlab/OSWorld-v0",
             python=".venv-osworld/bin/python",
-            tasks=("OSWorld/evaluation_examples/test_all.json",),
+            tasks=("evaluation_examples/test_all.json",),
             arguments={"provider_name": "docker", "headless": True},
             hosts=8,
             slots=4,

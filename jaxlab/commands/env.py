@@ -54,7 +54,8 @@ def main(arguments: list[str]) -> None:
     default = _load_defaults(arguments[1]) if has_id else Options()
     envs = parse_options(Options, arguments[1 + has_id :], prog, default)
     require_local(envs.render_dir, "--render-dir")
-    run = RLRun(envs=replace(envs, tokenizer=None))  # no policy has to match it
+    # No policy has to match these two.
+    run = RLRun(envs=replace(envs, tokenizer=None, prompt=None))
     if envs.elements:
         run = replace(run, policy=ElementPolicy())
         envs = replace(envs, decline=resolve_defaults(run).envs.decline)

@@ -34,6 +34,7 @@ from jaxlab.rl.data_manager.trajectory import Trajectory
 from jaxlab.rl.env_cluster.factory import describe_lower_limit, make_env
 from jaxlab.rl.env_cluster.host import HUNG_CODE, HostSpec, host_main
 from jaxlab.rl.envs.api import Crash, expert_action, has_expert
+from jaxlab.rl.envs.bridge.remote import find_interpreter
 from jaxlab.rl.envs.desktop.osworld_tasks import expand_tasks, is_osworld
 from jaxlab.rl.envs.wrappers.screen import require_spaces
 from jaxlab.rl.policies.pretrained import pin_hub_models
@@ -115,6 +116,8 @@ def train(
     check_secrets(config.to_json(run, stored=False) | {"store": None})
     for name in SAVED_FOLDERS:  # some are first used after behavior cloning
         check_writable(Path(run.out, name))
+    if run.envs.python is not None:  # before a model is downloaded
+        find_interpreter(run.envs.python)
     run = pin_hub_models(run)
     with logs.forward_to(log_fn), contextlib.ExitStack() as stack:
         needs_expert = not transfer.may_replace_expert(run)

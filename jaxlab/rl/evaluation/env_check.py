@@ -182,7 +182,15 @@ def _check_episodes(
         if not isinstance(inner, ScreenAdapter):
             continue
         flag = find_number(SUCCESS_KEYS, inner.info, inner.inner_observation)
-        if flag is None and not low <= inner.inner_return <= high:
+        score = find_number(("score",), inner.info, inner.inner_observation)
+        if flag is None and score is not None:
+            yield (
+                True,
+                f"{task}: the episode is scored by its entry `score`, {score:g}, and "
+                f"not by its rewards, {inner.inner_return:g} in all; to use those, "
+                "remove that entry in a wrapper",
+            )
+        elif flag is None and not low <= inner.inner_return <= high:
             yield (
                 False,
                 f"{task}: rewards add up to {inner.inner_return:g}, outside {low:g} to "
@@ -237,7 +245,8 @@ def _check_instructions(
         yield (
             False,
             f"the policy sees only {length} of the {needed} tokens of {text!r}; set "
-            f"{setting} to at least {needed}",
+            f"{setting} to at least {needed}"
+            + (", or use a policy with a tokenizer" if own_ids else ""),
         )
         return
     texts: dict[bytes, str] = {}

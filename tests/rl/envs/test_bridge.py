@@ -115,6 +115,13 @@ def test_api_of_old_gym_is_converted():
         assert env.step(1)[2:4] == (False, True)
 
 
+@pytest.mark.parametrize("info", [{}, {"goal": "run"}])
+def test_wrapper_that_takes_no_arguments_is_seeded(info):
+    arguments = {"returns_info": bool(info)}
+    with BridgedEnv(sys.executable, f"{MODULE}:Joypad", arguments, PATIENCE_S) as env:
+        assert env.reset(seed=5, options={"task": "a"}) == ((5, {}), info)
+
+
 def test_environment_without_a_seed_runs_and_is_reported(capfd):
     envs = Envs(f"{MODULE}:Forwarding", step_timeout=PATIENCE_S, python=sys.executable)
     (failure,) = [message for passed, message in diagnose_env(envs) if not passed]
@@ -159,6 +166,16 @@ def test_errors_arrive_and_an_exit_leaves_no_process(tmp_path):
             with pytest.raises(Crash, match=message):
                 env.step(CLICK)
     assert count_unclosed(tmp_path) == 1
+
+
+def test_hang_stays_the_cause_of_later_errors(tmp_path):
+    with contextlib.closing(make_env(configure_machines(tmp_path))) as env:
+        env.reset(options={"task": "hang"})
+        env.unwrapped.env._remote._connection.settimeout(0.1)  # its start may be slow
+        for _ in range(2):
+            with pytest.raises(Crash, match="raise envs.step_timeout"):
+                env.step(CLICK)
+    assert count_unclosed(tmp_path) == 0
 
 
 def test_abort_closes_a_hung_environment(tmp_path):

@@ -73,6 +73,15 @@ class Wordy(Coin):
         return self.look(), -1.0, False, False, info
 
 
+class Arcade(Coin):
+    """Pays 3 for any action, and has a score that stays 0."""
+
+    expert_action = None
+
+    def step(self, action):
+        return self.look(), 3.0, True, False, {"score": 0}
+
+
 class Native(gymnasium.Env):
     """Has jaxlab's spaces, one buffer, and the fault that its task names."""
 
@@ -104,6 +113,11 @@ def check(capsys, env, *flags):
     except UserError:
         return False, capsys.readouterr().out
     return True, capsys.readouterr().out
+
+
+def test_score_that_replaces_the_rewards_is_named(capsys):
+    passes, output = check(capsys, "Arcade")
+    assert passes and "entry `score`, 0, and not by its rewards, 3 in all" in output
 
 
 @pytest.mark.slow

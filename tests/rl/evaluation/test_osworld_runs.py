@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import shlex
 import sys
 from dataclasses import replace
 from pathlib import Path
@@ -10,8 +11,10 @@ from types import SimpleNamespace
 import pytest
 
 from jaxlab import rl
+from jaxlab.commands import env as env_command
+from jaxlab.data import bpe
 from jaxlab.errors import UserError
-from jaxlab.rl.config import Curation, Envs, Rollout
+from jaxlab.rl.config import Curation, Envs, RLRun, Rollout, VLMPolicy
 from jaxlab.rl.env_cluster.factory import make_env
 from jaxlab.rl.envs.api import Crash
 from jaxlab.rl.envs.desktop import osworld
@@ -20,6 +23,8 @@ from jaxlab.rl.envs.gestures import Done
 from jaxlab.rl.evaluation import evaluate
 from jaxlab.rl.evaluation.report import verify_report
 from tests.rl.support.runs import tiny
+from tests.support import ROOT
+from tests.support.markdown import commands
 from tests.support.waiting import PATIENCE_S
 
 PACKAGE = """
@@ -31,7 +36,7 @@ def log(*words):
         print(*words, file=file)
 
 class DesktopEnv:
-    def __init__(self, action_space, require_a11y_tree):
+    def __init__(self, action_space, require_a11y_tree, provider_name="", headless=0):
         log("start")
     def reset(self, task_config):
         self.task = task_config
@@ -104,6 +109,25 @@ def test_episode_follows_the_benchmarks_runner(envs, monkeypatch):
         with pytest.raises(Crash, match="no screenshot"):
             env.reset(options={"task": FILES[3]})
     assert take_calls()[-1] == "close"
+
+
+@pytest.mark.slow
+@pytest.mark.requires("ui_tars")
+def test_guide_checks_one_task_of_the_recipe(envs, capsys):
+    Path("tokenizer.json").write_text(bpe.byte_tokenizer_json("<|endoftext|>"))
+    page = (ROOT / "docs/osworld.md").read_text()
+    (command,) = [x for _, x in commands(page) if x.startswith("jaxlab env check")]
+    argv = [*shlex.split(command)[2:-1], FILES[0], "--python", sys.executable]
+    argv += "--tokenizer . --tokens 2000 --arguments".split()
+    env_command.main([*argv, "boot_seconds", "0", "settle_seconds", "0"])
+    assert "Öffne" in capsys.readouterr().out
+    assert take_calls()[-2:] == ["evaluate", "close"]
+
+
+def test_missing_python_is_reported_before_the_model_is_downloaded(envs):
+    policy = VLMPolicy(model="nobody/nothing")
+    with pytest.raises(UserError, match="envs.python absent is no program"):
+        rl.train(RLRun(out="run", policy=policy, envs=replace(envs, python="absent")))
 
 
 @pytest.mark.slow

@@ -137,4 +137,30 @@ class Forwarding:
         return self.env.reset(**kwargs)
 
 
+class Joypad:
+    """Passes no argument on to an environment that takes a seed, like nes-py's."""
+
+    def __init__(self, returns_info):
+        self.env = self.unwrapped = Console(returns_info)
+
+    def __getattr__(self, name):
+        return getattr(self.env, name)
+
+    def reset(self):
+        return self.env.reset()
+
+
+class Console(OldApi):
+    """Names all arguments of gym 0.25's `reset`, and observes a pair."""
+
+    observation_space = spaces.Tuple([spaces.Discrete(100), spaces.Dict()])
+
+    def __init__(self, returns_info):
+        self.returns_info = returns_info
+
+    def reset(self, seed=None, options=None, return_info=None):
+        observation = self.state, {}
+        return (observation, {"goal": "run"}) if self.returns_info else observation
+
+
 gymnasium.register("Doors-v0", Doors, max_episode_steps=3, disable_env_checker=True)

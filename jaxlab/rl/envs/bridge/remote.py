@@ -46,6 +46,7 @@ class Remote:
         self._timeout = min(timeout, 1e6)  # sockets reject infinity
         self._closing = threading.Lock()
         self._cleanup = contextlib.ExitStack()
+        self._has_timed_out = False
         try:
             self._start_server(find_interpreter(python))
             self._await_greeting()
@@ -100,11 +101,11 @@ class Remote:
         try:
             protocol.send(self._connection, (method, *arguments))
             reply = protocol.receive(self._connection)
-        except TimeoutError:
+        except (EOFError, OSError) as error:
+            self._has_timed_out |= isinstance(error, TimeoutError)
             self.close()
-            raise self._make_timeout_error() from None
-        except (EOFError, OSError):
-            self.close()
+            if self._has_timed_out:  # later requests fail for the same reason
+                raise self._make_timeout_error() from None
             status = self._process.returncode
             raise Crash(f"{self._python} exited with status {status}") from None
         except BaseException:  # the next request would get this one's reply
@@ -146,9 +147,9 @@ def find_interpreter(python: str) -> Path:
     path = shutil.which(python) or shutil.which(os.path.join(python, "bin", "python"))
     if path is None:
         raise ConfigError(
-            f"envs.python {python} is no program, seen from {os.getcwd()} on "
-            f"{socket.gethostname()}; give the bin/python of a virtual environment, "
-            "and use a stored run from the folder in which it was trained"
+            f"envs.python {python} is no program or virtual environment, seen from "
+            f"{os.getcwd()} on {socket.gethostname()}; correct it, or change to the "
+            "folder from which it counts"
         )
     return Path(path).absolute()  # a resolved link would leave its environment
 

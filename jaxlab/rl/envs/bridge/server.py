@@ -77,15 +77,17 @@ class Server:
 
     def reset(self, seed: int | None, options: dict[str, Any] | None) -> Any:
         """Returns the first observation and `info`."""
-        if not self._has_old_reset():
-            return self.env.reset(seed=seed, options=options)
-        offered = {"seed": seed, "options": options, "return_info": True}
-        reset = self.unwrapped.reset
-        arguments = {name: offered[name] for name in offered if _takes(reset, name)}
-        if seed is not None and "seed" not in arguments:
-            self._seed(seed)
+        reset = self._find_reset()
+        offered = {"seed": seed, "options": options}
+        arguments = {k: v for k, v in offered.items() if _accepts(reset, **{k: v})}
+        if seed is not None and not _takes(reset, "seed"):
+            if _accepts(getattr(self.unwrapped, "seed", None), seed):
+                self.env.seed(seed)
+            elif "seed" not in arguments and not self._has_warned:
+                self._has_warned = True
+                print(_NO_SEED, file=sys.stderr)
         result = self.env.reset(**arguments)
-        return result if "return_info" in arguments else (result, {})
+        return result if self._has_info(result) else (result, {})
 
     def step(self, action: Any) -> Any:
         """Returns the observation, reward, terminated, truncated and `info`."""
@@ -115,23 +117,22 @@ class Server:
         """Calls a method of the unwrapped environment."""
         return getattr(self.unwrapped, name)(*args, **kwargs)
 
-    def _seed(self, seed: int) -> None:
-        if _accepts(getattr(self.unwrapped, "seed", None), seed):
-            self.env.seed(seed)
-        elif not self._has_warned:
-            self._has_warned = True
-            print(_NO_SEED, file=sys.stderr)
-
-    def _has_old_reset(self) -> bool:
-        """Returns whether `reset` follows the API from before gym 0.26."""
-        gym = sys.modules.get("gym")
-        if gym is not None and isinstance(self.env, gym.Env):
-            if [int(part) for part in gym.__version__.split(".")[:2]] < [0, 26]:
-                return True
+    def _find_reset(self) -> Any:
+        """Returns the outermost `reset` that does not just pass a seed on."""
         env = self.env
-        while env is not self.unwrapped and not _takes(env.reset, "seed"):
-            env = getattr(env, "env", self.unwrapped)  # it passes its arguments on
-        return not _accepts(env.reset, seed=0)
+        while env is not self.unwrapped:
+            if _takes(env.reset, "seed") or not _accepts(env.reset, seed=0):
+                break
+            env = getattr(env, "env", self.unwrapped)
+        return env.reset
+
+    def _has_info(self, result: Any) -> bool:
+        """Returns whether `reset` gave `info` too, which it does since gym 0.26."""
+        if not isinstance(result, tuple) or len(result) != 2:
+            return False
+        space: Any = getattr(self.env, "observation_space", None)
+        is_observation = _describe_space(space)[0] == "Tuple" and space.contains(result)
+        return not is_observation
 
 
 def _accepts(function: Any, *args: object, **kwargs: object) -> bool:
