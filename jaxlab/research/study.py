@@ -12,6 +12,7 @@ from jaxlab.errors import ConfigError, UserError
 from jaxlab.redaction import redact_tree, restore_tree
 from jaxlab.research import config_names, continuation, study_format
 from jaxlab.research.experimentation import arms
+from jaxlab.research.ideation.cost_estimate import MIN_SEEDS
 from jaxlab.research.llm import agent_models
 from jaxlab.research.llm.client import (
     ModelOptions,
@@ -103,6 +104,11 @@ def run(
         "settings": to_jsonable(settings),
         "past": continuation.summarize_studies(past),
     }
+    seeds = all_options.get("seeds")
+    if model.model == "rule" and seeds in range(MIN_SEEDS):
+        raise ConfigError(
+            f"the option seeds is {seeds}, but a test takes {MIN_SEEDS}; raise it"
+        )
     named_configs = arms.mentioned_files(question)
     if named_configs and "recorded" not in all_options:  # a replay keeps their paths
         configs = [*all_options.get("configs", ()), *named_configs]

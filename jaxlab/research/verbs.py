@@ -241,7 +241,7 @@ def retract(workspace: str | Path, attempt: int, reason: str) -> dict[str, Any]:
 def apply(workspace: str | Path, attempt: int | None = None) -> dict[str, Any]:
     """Brings the winner's code into your working tree, and returns its command line.
 
-    Your other edits are kept, nothing is committed, and `undo` reverts the change. The
+    Your other edits are kept, nothing is committed, and `undo` reverts the code. The
     `command` carries the winner's settings and prints its `score`. It is also written
     to the project as a `script`, whose argument is the seed.
 

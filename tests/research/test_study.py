@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from jaxlab.errors import ConfigError
 from jaxlab.research.manager.driver import Settings
 from jaxlab.research.study import replay, resume, run, say
 from jaxlab.research.types import Budget
@@ -243,6 +244,30 @@ def test_insufficient_budget_is_reported_before_any_run(tmp_path):
     outcome = resume(tmp_path / "ws", settings=Settings(Budget(runs=60)), say=quiet)
     assert outcome.code == 0, outcome
     assert_verifies(tmp_path / "ws")
+
+
+def test_too_few_seeds_are_rejected_before_the_pilot(tmp_path):
+    with pytest.raises(ConfigError, match="seeds is 2, but a test takes 3"):
+        run(QUESTION, tmp_path / "ws", options={"seeds": 2}, say=quiet)
+    assert not (tmp_path / "ws").exists()
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("inline_runs")
+def test_config_that_vanishes_after_the_pilot_needs_the_user(tmp_path):
+    options = make_options(tmp_path)
+    config = Path(options["configs"][0])
+    hidden = config.with_suffix(".hidden")
+
+    def hide_after_pilot(line):
+        if "follow_up" in line and started_runs(tmp_path / "ws") and config.exists():
+            config.rename(hidden)
+
+    outcome = run(QUESTION, tmp_path / "ws", options=options, say=hide_after_pilot)
+    assert outcome.code == 5 and config.name in outcome.why
+    hidden.rename(config)
+    assert resume(tmp_path / "ws", say=quiet).code == 0
+    assert (tmp_path / "ws/plans/2.json").exists()
 
 
 HOSTILE = (

@@ -253,7 +253,10 @@ def _check_comparisons(plan: Plan) -> None:
     for c in plan.comparisons:
         a, versus, b = c.name.partition("_vs_")
         if versus and c.weights != {a: 1, b: -1}:
-            raise ToolError(f"comparison {c.name}: the weights are not {a} minus {b}")
+            raise ToolError(
+                f"comparison {c.name}: the weights are not {a} minus {b}; a name with "
+                "_vs_ must join the names of its two arms"
+            )
         missing = sorted(set(c.weights) - set(names))
         if missing or not any(c.weights.values()):
             raise ToolError(

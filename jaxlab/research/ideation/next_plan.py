@@ -37,7 +37,7 @@ from jaxlab.research.storage.state import fold_events
 from jaxlab.research.storage.workspace import open_workspace
 from jaxlab.research.stored_plan import StoredArm, StoredPlan
 from jaxlab.research.tool import Context, Result, tool
-from jaxlab.research.types import BudgetSpent
+from jaxlab.research.types import BudgetSpent, NeedsHuman, ToolError
 from jaxlab.system.package import shipped_configs
 
 PILOT = cost_estimate.PILOT_SEEDS
@@ -88,9 +88,18 @@ def propose_next(context: Context, request: str = "") -> dict[str, Any]:
         QuestionError: the question or request cannot be parsed, or the budget is too
             small for a follow-up.
         BudgetSpent: the budget is too small for the main test.
+        NeedsHuman: the rules cannot read a config, and its test has yet to finish.
     """
-    experiment = parse_question(context)
     plan = _latest_plan(context)
+    try:
+        experiment = parse_question(context)
+    except (ToolError, OSError) as error:
+        # The rules would go on to a paper that lacks the test.
+        is_rule = context.options.get("model") == "rule"
+        if is_rule and plan is not None and not _is_tested(context, plan[1]):
+            remedy = "Fix this, then run `jaxlab research resume`."
+            raise NeedsHuman(f"{error}\n{remedy}") from None
+        raise
     if request:
         return _propose_amendment(context, experiment, plan, request)
     if plan is None:
@@ -136,6 +145,11 @@ def _latest_plan(context: Context) -> tuple[int, StoredPlan] | None:
     if not numbers:
         return None
     return numbers[-1], preregistration.read_plan(context.workspace, numbers[-1])
+
+
+def _is_tested(context: Context, plan: StoredPlan) -> bool:
+    is_over = analysis.summarize(context.workspace, plan)["over"]
+    return is_over and plan["stage"] != "pilot"
 
 
 def _propose_pilot(context: Context, experiment: dict[str, Any]) -> dict[str, Any]:

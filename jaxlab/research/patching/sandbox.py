@@ -156,7 +156,9 @@ def _run(
     script = folder / launcher.PROGRAM
     script.unlink(missing_ok=True)  # an earlier program may have made it a symlink
     script.write_text(code)
-    program = [sys.executable, "-I", str(script)]
+    # As with -I, which would ignore the seed that gives sets the same order each time.
+    program = [sys.executable, "-s", "-P", str(script)]
+    variables = {"PATH": "/usr/bin:/bin", "HOME": str(folder), "TMPDIR": str(folder)}
     with tempfile.TemporaryFile() as out:
         child = subprocess.Popen(
             confined_command(program, folder, limits),
@@ -164,7 +166,7 @@ def _run(
             stdout=out,
             stderr=subprocess.STDOUT,
             cwd=folder,
-            env={"PATH": "/usr/bin:/bin", "HOME": str(folder), "TMPDIR": str(folder)},
+            env=variables | {"PYTHONHASHSEED": "0"},
             start_new_session=True,
         )
         timed_out = False

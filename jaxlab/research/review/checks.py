@@ -199,6 +199,7 @@ def check_pages(workspace: Workspace, source: str, name: str) -> Iterator[str]:
 
 def check_figures(workspace: Workspace, _: Events) -> Iterator[str]:
     """G5: the figures match their runs."""
+    workspace = facts.CachedWorkspace(workspace)
     if has_other_renderer(workspace):
         # G4 checks the images' hashes. A script is the study's own, so it still runs.
         for name in paper.list_shown_figures(workspace):

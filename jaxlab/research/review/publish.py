@@ -40,8 +40,9 @@ def collect_facts(
     plans = _require_plans(context)
     if plan is not None and plan not in plans:
         raise ToolError(f"there is no plan {plan}; the plans are 1 to {max(plans)}")
+    is_replay = "recorded" in context.options
     for name, code in (scripts or {}).items():
-        _record(context, "fact", [record_script(workspace, name, code)])
+        _record(context, "fact", [record_script(workspace, name, code, is_replay)])
         # It is stored at once, so that its author can inspect it.
         drawn = [figures.SCRIPT_PREFIX + name] if code.strip() else []
         for figure in figures.select_available(workspace, drawn):
@@ -63,7 +64,8 @@ def collect_facts(
         name: ledgers.format_fact(fact)
         for name, fact in ledger.items()
         if not retractions.find_in_fact(fact)
-        if (name.startswith(f"p{plan}.") if plan else _is_headline(fact, plans))
+        if fact["op"] == "script"
+        or (name.startswith(f"p{plan}.") if plan else _is_headline(fact, plans))
     }
     return {
         "facts": listed | named,
@@ -101,7 +103,7 @@ def _is_headline(fact: Mapping[str, Any], plans: Plans) -> bool:
         return is_tested or (op == "mean" and "metric" not in selector)
     if op in ("arm", "measured", "data"):
         return is_tested
-    return op == "script" or (op == "study" and ledgers.plan_number(fact) == 1)
+    return op == "study" and ledgers.plan_number(fact) == 1
 
 
 def publish_paper(context: Context, markdown: str, bibtex: str = "") -> dict[str, Any]:

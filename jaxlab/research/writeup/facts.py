@@ -114,6 +114,23 @@ class CachedWorkspace(Workspace):
         """The study's tries."""
         return attempts.list_attempts(self)
 
+    @functools.cached_property
+    def script_input(self) -> str:
+        """The `runs.json` of all scripts, which takes long to format."""
+        return scripts.format_runs(self)
+
+
+def cache_workspace(workspace: Workspace) -> CachedWorkspace:
+    """Returns a cached view of a workspace, or the workspace if it is one."""
+    if isinstance(workspace, CachedWorkspace):
+        return workspace
+    return CachedWorkspace(workspace)
+
+
+def run_script(workspace: Workspace, name: str) -> scripts.Output:
+    """Returns a recorded script's output for the study's runs."""
+    return scripts.run_script(workspace, name, cache_workspace(workspace).script_input)
+
 
 def label_arm(
     workspace: Workspace, plan: StoredPlan, arm: str, brief: bool = False
@@ -122,8 +139,7 @@ def label_arm(
     _require_arm(plan, arm)
     if not arm.startswith("try"):
         return arm
-    if not isinstance(workspace, CachedWorkspace):
-        workspace = CachedWorkspace(workspace)
+    workspace = cache_workspace(workspace)
     labels = descriptions.describe_arms(workspace, plan, workspace.tries, brief)
     return labels.get(arm, arm)
 
@@ -414,7 +430,7 @@ def compared_arms(ledger: Ledger, plan: int, comparison: str) -> tuple[str, str]
 
 
 def _script(workspace: Workspace, _: Mapping[str, Any], name: str, key: str) -> Value:
-    values = scripts.run_script(workspace, name).values
+    values = run_script(workspace, name).values
     if key not in values:
         raise ToolError(f"script {name} prints {', '.join(values)}, but no {key!r}")
     return values[key]
@@ -797,7 +813,7 @@ def refresh_facts(
             optional = _optional_specs(workspace, plan)
             specs += [(n, op, s) for op, s in optional if fact_id(n, op, **s) in wanted]
     for name in scripts.load_scripts(workspace):
-        keys = scripts.run_script(workspace, name).values
+        keys = run_script(workspace, name).values
         specs += [(1, "script", {"name": name, "key": key}) for key in keys]
     ledger = {}
     for name, spec in {fact_id(n, op, **s): (n, op, s) for n, op, s in specs}.items():

@@ -78,7 +78,7 @@ def figure_data(workspace: Workspace, figure: str) -> Table:
 
 def _run_script(workspace: Workspace, figure: str) -> scripts.Plot:
     name = figure.removeprefix(SCRIPT_PREFIX)
-    if (plot := scripts.run_script(workspace, name).plot) is None:
+    if (plot := facts.run_script(workspace, name).plot) is None:
         raise ToolError(f"script {name} leaves no pyplot figure open")
     return plot
 
@@ -337,6 +337,7 @@ def list_figures(workspace: Workspace) -> list[str]:
 
 def select_available(workspace: Workspace, names: Sequence[str]) -> list[str]:
     """Returns those of the named figures for which a study has data."""
+    workspace = facts.cache_workspace(workspace)
     available = []
     for name in names:
         with contextlib.suppress(ToolError):
@@ -347,11 +348,12 @@ def select_available(workspace: Workspace, names: Sequence[str]) -> list[str]:
 
 def write_figure(workspace: Workspace, name: str) -> list[Ref]:
     """Draws a figure into `figures/`, beside its data; "progress" also as a PNG."""
-    data = figure_data(workspace, name)
-    metadata = _metadata(workspace, data, name)
+    cached = facts.cache_workspace(workspace)
+    data = figure_data(cached, name)
+    metadata = _metadata(cached, data, name)
     refs = [workspace.write_text(f"figures/{name}.csv", to_csv(data))]
     for form in ("svg", "pdf", "png") if name == "progress" else ("svg", "pdf"):
-        image = _render(workspace, name, data, form)
+        image = _render(cached, name, data, form)
         refs.append(workspace.write_bytes(f"figures/{name}.{form}", image))
     return [*refs, workspace.write_json(f"figures/{name}.json", metadata)]
 

@@ -52,26 +52,33 @@ def load_scripts(workspace: Workspace) -> dict[str, str]:
     return {name: code for name, code in sources.items() if code.strip()}
 
 
-def record_script(workspace: Workspace, name: str, code: str) -> Ref:
-    """Stores a script if two runs of it agree; empty `code` withdraws it."""
+def record_script(
+    workspace: Workspace, name: str, code: str, is_replay: bool = False
+) -> Ref:
+    """Stores a script if two runs of it agree; empty `code` withdraws it.
+
+    A replay runs it once, since the recorded study has compared two runs.
+    """
     if not _NAME.fullmatch(name):
         raise ToolError(f"script {name!r}: a name has letters, digits, _ and - only")
-    runs = _format_runs(workspace)
-    if code.strip() and _run_cached(name, code, runs) != _run(name, code, runs):
-        raise ToolError(
-            f"script {name} gave different values in two runs, so they cannot be "
-            "verified; seed its random numbers and measure no times in it"
-        )
+    if code.strip():
+        runs = format_runs(workspace)
+        output = _run_cached(name, code, runs)
+        if not is_replay and output != _run(name, code, runs):
+            raise ToolError(
+                f"script {name} gave different values in two runs, so they cannot be "
+                "verified; seed its random numbers and measure no times in it"
+            )
     return workspace.write_text(f"scripts/{name}.py", code)
 
 
-def run_script(workspace: Workspace, name: str) -> Output:
-    """Returns a recorded script's output for the study's runs as they are now."""
-    code = workspace.read_text(f"scripts/{name}.py")
-    return _run_cached(name, code, _format_runs(workspace))
+def run_script(workspace: Workspace, name: str, runs: str) -> Output:
+    """Returns a recorded script's output for a result of `format_runs`."""
+    return _run_cached(name, workspace.read_text(f"scripts/{name}.py"), runs)
 
 
-def _format_runs(workspace: Workspace) -> str:
+def format_runs(workspace: Workspace) -> str:
+    """Returns the text of `runs.json` for the study's runs as they are now."""
     rows = []
     retracted = caveats.read_retractions(workspace).by_plan
     for n, plan in history.load_plans(workspace).items():

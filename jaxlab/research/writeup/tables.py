@@ -93,7 +93,7 @@ def settings_table(plan: StoredPlan, n: int, ledger: Ledger) -> list[Block]:
 def results_blocks(
     workspace: Workspace, plan: StoredPlan, n: int, ledger: Ledger
 ) -> list[Block]:
-    """Returns the results table, the table of tests, and the existing figures."""
+    """Returns the results table, the table of tests, and the figures."""
     per_arm, _ = partition_fields(plan, n, ledger)
     per_arm = per_arm if len(per_arm) <= MAX_SETTING_COLUMNS else {}
     rows = []
@@ -127,6 +127,10 @@ def results_blocks(
         del captions["arms"]  # the same points
     if len(verdicts) < 2:
         del captions["effects"]  # it would be a single dot
+    # With a scorer, the metric is logged once, and only the training has a curve.
+    for name in figures.select_available(workspace, [f"curves-p{n}-training_loss"]):
+        caption = "The loss during training: mean (line) and range (band) over seeds."
+        blocks.append({"figure": name, "caption": caption})
     for kind, caption in captions.items():
         if workspace.exists(f"figures/{kind}-p{n}.svg"):
             blocks.append({"figure": f"{kind}-p{n}", "caption": caption})

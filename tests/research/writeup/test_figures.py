@@ -10,7 +10,7 @@ from jaxlab.research.experimentation import preregistration, runner
 from jaxlab.research.review import checks
 from jaxlab.research.statistics.attempts import Attempt
 from jaxlab.research.types import ToolError
-from jaxlab.research.writeup import facts, figures, plots
+from jaxlab.research.writeup import facts, figures, plots, tables
 from tests.research.support.study import repository, study
 
 
@@ -144,6 +144,9 @@ def test_scored_program_has_training_curves_and_a_named_log_ratio(tmp_path):
     header, rows = figures.figure_data(workspace, "curves-p1-training_loss")
     assert header[1] == "epoch"
     assert [row[1:4] for row in rows if row[0] == "x4"] == [(5, 2, 9), (10, 2, 4)]
+    stored = preregistration.read_plan(workspace, 1)
+    blocks = tables.results_blocks(workspace, stored, 1, facts.refresh_facts(workspace))
+    assert blocks[-1]["figure"] == "curves-p1-training_loss"  # in the rules' paper
     with pytest.raises(ToolError, match="one of loss, training_loss"):
         figures.figure_data(workspace, "curves-p1-other")
     figures.write_figure(workspace, "effects-p1")

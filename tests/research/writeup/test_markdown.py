@@ -204,6 +204,14 @@ def test_plotting_script_is_shown_and_rerun(copy, monkeypatch):
     assert finding.startswith("G5: figure script-all")
 
 
+def test_script_that_iterates_over_a_set_is_reproducible(copy):
+    if reason := sandbox.check():
+        pytest.skip(reason)
+    code = "import json\nprint(json.dumps({'order': ''.join(set('abcdefghijklm'))}))"
+    listed = publish.collect_facts(copy, plan=6, scripts={"letters": code})["facts"]
+    assert sorted(listed["script.letters.order"]) == [*"abcdefghijklm"]
+
+
 def test_facts_cover_every_logged_metric(copy):
     listed = publish.collect_facts(copy)
     assert listed["facts"]["p6.mean.try2.gpu_memory"] == "777"

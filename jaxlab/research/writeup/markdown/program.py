@@ -1,9 +1,11 @@
 """Prints a study's program and its patches."""
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
+from jaxlab.research.experimentation.command_lines import format_value
 from jaxlab.research.experimentation.written_program import FROZEN_FILES
 from jaxlab.research.patching import patches
 from jaxlab.research.statistics import attempts, history
@@ -29,11 +31,24 @@ def describe_program(workspace: Workspace) -> Iterator[str]:
         yield from _describe_written(workspace)
         return
     plans = history.load_plans(workspace).values()
-    configs = {Path(arm["config"]).name for plan in plans for arm in plan["arms"]}
-    yield escape(f"The runs are configured by {', '.join(sorted(configs))}.")
+    files = {Path(arm["config"]).name for plan in plans for arm in plan["arms"]}
+    yield escape(f"The runs are configured by {', '.join(sorted(files))}.")
     arms = [arm for plan in plans for arm in plan["resolved"].values()]
-    if commands := {" ".join(a["program"]["words"]) for a in arms if "program" in a}:
+    arms = [arm for arm in arms if "program" in arm]
+    configs = [arm["config"] for arm in arms]
+    if commands := {_format_command(arm, configs) for arm in arms}:
         yield fence("\n".join(sorted(commands)), "txt")
+
+
+def _format_command(
+    arm: Mapping[str, Any], configs: Sequence[Mapping[str, Any]]
+) -> str:
+    """Returns an arm's command, with the values that all `configs` share filled in."""
+    command = " ".join(arm["program"]["words"])
+    for name, value in arm["config"].items():
+        if name != "seed" and all(other.get(name) == value for other in configs):
+            command = command.replace(f"{{{name}}}", format_value(value))
+    return command
 
 
 def _describe_written(workspace: Workspace) -> Iterator[str]:

@@ -66,7 +66,9 @@ _FORMS = {
     "subsection": ("#heading(level: 2, text(10pt)[@])", r"\subsection*{@}"),
     "caption": ("#caption[@]", r"\begin{center}\small @\end{center}"),
     "keep": ("#keep[@]", "@"),
-    "figure": ("#apart(spacing: 1.8em, breakable: false)[@]", "@"),
+    # At the top of a page, a figure could precede the title or its own section.
+    "figure": ("#place(bottom + center, float: true, clearance: 1.8em)[@]", "@"),
+    "flush": ("#place.flush()", ""),
     "upper": ("#apart(above: 1.8em, sticky: true)[@]", "@"),
     "lower": ("#apart(below: 1.8em)[@]", "@"),
     "cite": ('#span("cite", "@", cite(label("@")))', r"\cite{@}"),
@@ -281,6 +283,7 @@ def render(
         unkept = re.sub(r"^#keep\[", "#[", abstract)
         rows.append(writer.form("abstract", unkept))
     rows += [writer.blocks(part.tree) for part in parts[2:]]
+    rows.append(writer.form("flush"))  # no figure floats into the references
     if syntax.placeholders(parts, "cite"):
         rows.append(writer.form("references"))
     rows.append(writer.blocks(appendix.tree))
