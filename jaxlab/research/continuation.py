@@ -1,9 +1,11 @@
 """Gives a new study the program, verdicts, paper and runs of the studies in `--past`.
 
 It gets copies, so it resumes and replays without those studies. Their verdicts are
-quoted, and never mixed into its own: those rest only on runs of the present code.
+quoted, and never mixed into its own: those rest only on runs of the present code. A
+script may show their runs beside its own.
 """
 
+import json
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -100,10 +102,15 @@ def inherit(workspace: Workspace, options: Mapping[str, Any]) -> Json:
         _copy_files(source, workspace, study["library"])
     _install_program(workspace, options)
     inherited: Json = {"taken_over": taken_over}
+    if past:
+        inherited["past_runs"] = _store_runs(workspace, past)
     inherited["holdout_uses"] = len(_merge_holdout_tests(past))
     configs = [x for study in past for x in study["configs"] if (CHECKOUT / x).exists()]
-    if configs and not options.get("configs"):
-        inherited["configs"] = list(dict.fromkeys(configs))
+    own = options.get("configs", ())
+    # Feedback may name any file, whereas the rules and the verbs name their program.
+    is_feedback = options.get("model", "rule") != "rule" and "led_by" not in options
+    if configs and (is_feedback or not own):
+        inherited["configs"] = list(dict.fromkeys([*configs, *own]))
     return inherited
 
 
@@ -120,6 +127,18 @@ def inherit_recorded(workspace: Workspace, options: Mapping[str, Any]) -> Json:
         _copy_files(source, workspace, source.files(FOLDER) + source.files("patches"))
     _install_program(workspace, {**options, **inherited})
     return inherited
+
+
+def _store_runs(workspace: Workspace, past: Sequence[Json]) -> str | None:
+    """Writes the earlier studies' runs for scripts, and returns the file's hash."""
+    from jaxlab.research.writeup import scripts  # slow to import
+
+    rows = [
+        {"study": number} | row
+        for number, study in enumerate(past, 1)
+        for row in scripts.list_runs(Workspace(Path(study["study"])))
+    ]
+    return workspace.write_text(scripts.PAST_RUNS, json.dumps(rows)).sha256
 
 
 def _copy_files(source: Workspace, target: Workspace, paths: Sequence[str]) -> None:

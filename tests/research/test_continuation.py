@@ -13,7 +13,7 @@ from jaxlab.research.manager.registry import builtin_registry, configure_registr
 from jaxlab.research.patching import sandbox
 from jaxlab.research.storage.workspace import open_workspace
 from jaxlab.research.types import ToolError
-from jaxlab.research.writeup import disclosures, facts
+from jaxlab.research.writeup import disclosures, facts, scripts
 from tests.research.support.runs import events_of
 from tests.research.support.study import study
 from tests.research.support.written import PROGRAM
@@ -107,6 +107,32 @@ def test_users_config_carries_over_and_a_replay_needs_no_past(tmp_path):
     shutil.rmtree(tmp_path / "a")
     assert research.replay(tmp_path / "b", tmp_path / "c").status == "budget"
     assert (tmp_path / "c/past/1/summary.json").exists()
+
+
+def test_feedback_that_names_a_file_keeps_the_earlier_program(tmp_path):
+    config, module = tmp_path / "mine.py", tmp_path / "optimizer.py"
+    config.touch()
+    start(tmp_path / "a", configs=[str(config)])
+    options = {"past": continuation.summarize_studies([tmp_path / "a"])}
+    options |= {"model": "openai:any", "configs": [str(module)]}
+    workspace = open_workspace(tmp_path / "b", create=True)
+    inherited = continuation.inherit(workspace, options)
+    assert inherited["configs"] == [str(config), str(module)]
+
+
+def test_script_reads_the_earlier_runs_unless_they_were_edited(first, tmp_path):
+    code = (
+        "import json\nrows = json.load(open('past/runs.json'))\n"
+        "print(json.dumps({'n': len(rows), 'study': rows[0]['study']}))"
+    )
+    with continue_study(tmp_path, first) as context:
+        workspace = context.workspace
+        scripts.record_script(workspace, "old", code)
+        expected = {"n": len(scripts.list_runs(open_workspace(first))), "study": 1}
+        assert facts.run_script(workspace, "old").values == expected
+        workspace.write_text("past/runs.json", "[]")
+        with pytest.raises(ToolError, match="past/runs.json changed"):
+            facts.run_script(workspace, "old")
 
 
 def test_verdict_of_an_edited_run_is_not_quoted(first, tmp_path):

@@ -36,8 +36,9 @@ scorer and its patches are available under the same names. Extend the experiment
 revise the manuscript into one paper that stands alone, with a section on what is new
 and which conclusions changed. Its old placeholders and figures do not carry over. To
 show an earlier result again, propose its plan with the same arms and seeds: its runs
-are reused if the code is unchanged, and repeated otherwise. The facts p1.study.* quote
-the earlier verdicts. A holdout that was used stays used.
+are reused if the code is unchanged, and repeated otherwise. A script can also show the
+earlier runs as they were: past/runs.json is like runs.json, with a number in "study".
+The facts p1.study.* quote the earlier verdicts. A holdout that was used stays used.
 """.strip()
 
 NEEDED_TOOLS = {

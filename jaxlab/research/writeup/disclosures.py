@@ -80,10 +80,10 @@ def describe_earlier_studies(plans: Plans, brief: bool = False) -> Iterator[str]
     n, first = next(iter(plans.items()))
     for i, study in enumerate(read_prior_knowledge(first)["studies"]):
         text = (
-            f"An earlier study had asked: {_fact(n, 'study', i=i, part='question')}"
-            f"{full_stop(study['question'])} Of "
-            f"its runs {_fact(n, 'study', i=i, part='runs')} are used here, which were "
-            "known when the plans of this study were made; all others are new."
+            f"An earlier study had asked: “{_fact(n, 'study', i=i, part='question')}"
+            f"{full_stop(study['question'])}” Its results were known when the plans "
+            "of this study were made, which reuse "
+            f"{_fact(n, 'study', i=i, part='runs')} of its runs."
         )
         hashes = study.get("code_hashes")
         if hashes and any(plan["code_hash"] not in hashes for plan in plans.values()):

@@ -115,9 +115,9 @@ class CachedWorkspace(Workspace):
         return attempts.list_attempts(self)
 
     @functools.cached_property
-    def script_input(self) -> str:
-        """The `runs.json` of all scripts, which takes long to format."""
-        return scripts.format_runs(self)
+    def script_inputs(self) -> scripts.Inputs:
+        """The files that all scripts read, which take long to format."""
+        return scripts.format_inputs(self)
 
 
 def cache_workspace(workspace: Workspace) -> CachedWorkspace:
@@ -129,7 +129,7 @@ def cache_workspace(workspace: Workspace) -> CachedWorkspace:
 
 def run_script(workspace: Workspace, name: str) -> scripts.Output:
     """Returns a recorded script's output for the study's runs."""
-    return scripts.run_script(workspace, name, cache_workspace(workspace).script_input)
+    return scripts.run_script(workspace, name, cache_workspace(workspace).script_inputs)
 
 
 def label_arm(

@@ -7,7 +7,8 @@ figure script-NAME. `verify` runs it again, and the paper's supplement prints it
 
 `runs.json` is a list with an entry for each finished run of each plan: plan, stage,
 arm, seed, status, seconds, retracted, config, metrics (the rows of its
-`metrics.jsonl`), and curves (see `curves.read_curves`).
+`metrics.jsonl`), and curves (see `curves.read_curves`). With `--past`, `past/runs.json`
+has the same for the earlier studies, with the number of each in `study`.
 """
 
 import functools
@@ -16,16 +17,20 @@ import math
 import re
 import tempfile
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from jaxlab.research.experimentation import preregistration
 from jaxlab.research.patching import sandbox
 from jaxlab.research.statistics import analysis, history
+from jaxlab.research.storage.journal import read_journal
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.types import Ref, ToolError
 from jaxlab.research.writeup import caveats, curves, plots, script_harness
 
 Values = dict[str, float | int | str]
+Inputs = tuple[tuple[str, str], ...]
+"""The path and the text of each file that a script can read."""
+PAST_RUNS = "past/runs.json"
 _NAME = re.compile(r"\w[\w-]{0,60}", re.ASCII)
 
 
@@ -62,9 +67,9 @@ def record_script(
     if not _NAME.fullmatch(name):
         raise ToolError(f"script {name!r}: a name has letters, digits, _ and - only")
     if code.strip():
-        runs = format_runs(workspace)
-        output = _run_cached(name, code, runs)
-        if not is_replay and output != _run(name, code, runs):
+        inputs = format_inputs(workspace)
+        output = _run_cached(name, code, inputs)
+        if not is_replay and output != _run(name, code, inputs):
             raise ToolError(
                 f"script {name} gave different values in two runs, so they cannot be "
                 "verified; seed its random numbers and measure no times in it"
@@ -72,13 +77,23 @@ def record_script(
     return workspace.write_text(f"scripts/{name}.py", code)
 
 
-def run_script(workspace: Workspace, name: str, runs: str) -> Output:
-    """Returns a recorded script's output for a result of `format_runs`."""
-    return _run_cached(name, workspace.read_text(f"scripts/{name}.py"), runs)
+def run_script(workspace: Workspace, name: str, inputs: Inputs) -> Output:
+    """Returns a recorded script's output for a result of `format_inputs`."""
+    return _run_cached(name, workspace.read_text(f"scripts/{name}.py"), inputs)
 
 
-def format_runs(workspace: Workspace) -> str:
-    """Returns the text of `runs.json` for the study's runs as they are now."""
+def format_inputs(workspace: Workspace) -> Inputs:
+    """Returns a script's files; raises `ToolError` if the earlier runs were edited."""
+    files = {"runs.json": json.dumps(list_runs(workspace))}
+    options = read_journal(workspace.root / "journal.jsonl")[0].data["options"]
+    if sha256 := options.get("past_runs"):
+        workspace.check(Ref("file", PAST_RUNS, sha256))
+        files[PAST_RUNS] = workspace.read_text(PAST_RUNS)
+    return tuple(files.items())
+
+
+def list_runs(workspace: Workspace) -> list[dict[str, Any]]:
+    """Returns the entries of `runs.json` for the study's runs as they are now."""
     rows = []
     retracted = caveats.read_retractions(workspace).by_plan
     for n, plan in history.load_plans(workspace).items():
@@ -91,7 +106,7 @@ def format_runs(workspace: Workspace) -> str:
                 row["retracted"] = any(a.arm == arm for a in retracted.get(n, ()))
                 row["curves"] = curves.read_curves(workspace, plan, arm, run)
                 rows.append(row | {"metrics": analysis.read_metrics(workspace, run)})
-    return json.dumps(rows)
+    return rows
 
 
 def _format_style() -> str:
@@ -111,11 +126,13 @@ def _read_plot(folder: Workspace) -> Plot | None:
     return Plot(tuple(map(tuple, folder.read_json(".plot.json"))), images)
 
 
-def _run(name: str, code: str, runs: str) -> Output:
+def _run(name: str, code: str, inputs: Inputs) -> Output:
     harness = Path(script_harness.__file__).read_text()
     program = f"{harness}\nrun({name!r}, {code!r})"
     with tempfile.TemporaryDirectory() as folder:
-        Path(folder, "runs.json").write_text(runs)
+        for path, text in inputs:
+            Path(folder, path).parent.mkdir(exist_ok=True)
+            Path(folder, path).write_text(text)
         Path(folder, "matplotlibrc").write_text(_format_style())
         try:
             result = sandbox.run(program, Path(folder))
