@@ -82,9 +82,15 @@ def user_library_dir() -> Path:
     return require_local(path, "JAXLAB_LIBRARY")
 
 
-def user_entries() -> dict[str, Entry]:
-    """Returns the entries of the user's library, by key."""
-    files = sorted(user_library_dir().glob("*.bib"))
+def find_user_library(context: Context) -> Path:
+    """Returns the user's library; in a replay, the recorded study's copies from it."""
+    recorded = context.options.get("recorded")
+    return Path(recorded, "library") if recorded else user_library_dir()
+
+
+def user_entries(folder: Path | None = None) -> dict[str, Entry]:
+    """Returns the entries of a library, by default the user's, by key."""
+    files = sorted((folder or user_library_dir()).glob("*.bib"))
     return {e.key: e for file in files for e in parse_entries(file.read_text("utf-8"))}
 
 
@@ -97,15 +103,21 @@ def format_bibliography(workspace: Workspace, keys: list[str]) -> str:
     return "".join(f"{citable[key].bibtex}\n\n" for key in keys)
 
 
-def copy_entries(workspace: Workspace, keys: Iterable[str]) -> tuple[Ref, ...]:
-    """Copies user or bundled entries, with their sources, into the workspace."""
+def copy_entries(
+    workspace: Workspace, keys: Iterable[str], folder: Path | None = None
+) -> tuple[Ref, ...]:
+    """Copies entries, with their sources, into the workspace.
+
+    They come from `folder`, by default the user's library, or else are bundled.
+    """
+    folder = folder or user_library_dir()
     bundled = bundled_entries()
-    user = user_entries()
+    user = user_entries(folder)
     citable = citable_entries(workspace)
     refs = []
     for key in keys:
         if key in user and key not in citable:
-            for path in sorted(user_library_dir().glob(f"{key}.*")):
+            for path in sorted(folder.glob(f"{key}.*")):
                 body = path.read_bytes()
                 refs.append(workspace.write_bytes(f"library/{path.name}", body))
         elif key in bundled and key not in citable:
@@ -134,7 +146,9 @@ def cite(context: Context, query: str) -> Result:
         text = f"{entry.key} {entry.bibtex}".lower()
         return bool(words) and all(word in text for word in words)
 
-    available = {**bundled_entries(), **user_entries()}
-    refs = copy_entries(workspace, [k for k, e in available.items() if matches(e)])
+    folder = find_user_library(context)
+    available = {**bundled_entries(), **user_entries(folder)}
+    keys = [key for key, entry in available.items() if matches(entry)]
+    refs = copy_entries(workspace, keys, folder)
     titles = {k: e.title for k, e in citable_entries(workspace).items() if matches(e)}
     return Result({"entries": titles}, refs)

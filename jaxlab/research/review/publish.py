@@ -119,7 +119,8 @@ def publish_paper(context: Context, markdown: str, bibtex: str = "") -> dict[str
     text = text.encode(errors="replace").decode()  # lone surrogates
     parts = [syntax.parse(text)]
     keys = syntax.placeholders(parts, "cite")
-    _record(context, "paper", library.copy_entries(workspace, keys))
+    folder = library.find_user_library(context)
+    _record(context, "paper", library.copy_entries(workspace, keys, folder))
     references, errors = ingest.parse_bibtex(bibtex) if bibtex else ([], [])
     if bibtex.strip() and not references and not errors:
         errors = ["there is no entry such as @article{key, title = {...}}"]

@@ -191,7 +191,8 @@ def draft_section(
     draft = render_section(context.workspace, section, main, plans)
     texts = json.dumps(draft["blocks"])
     keys = re.findall(r"\{cite:([^{}]+)\}", texts)
-    refs = library.copy_entries(context.workspace, keys)
+    folder = library.find_user_library(context)
+    refs = library.copy_entries(context.workspace, keys, folder)
     if place and draft["blocks"]:
         result = write_section(context, draft["title"], draft["blocks"])
         return Result(result.value, (*refs, *result.refs))

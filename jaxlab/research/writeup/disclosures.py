@@ -82,7 +82,7 @@ def describe_earlier_studies(plans: Plans, brief: bool = False) -> Iterator[str]
         text = (
             f"An earlier study had asked: “{_fact(n, 'study', i=i, part='question')}"
             f"{full_stop(study['question'])}” Its results were known when the plans "
-            "of this study were made, which reuse "
+            "of this study were made. Those plans include "
             f"{_fact(n, 'study', i=i, part='runs')} of its runs."
         )
         hashes = study.get("code_hashes")

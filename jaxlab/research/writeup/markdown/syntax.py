@@ -27,9 +27,10 @@ paragraph `Table: caption {#name}` labels a table for {table:name}.
 metric. Each claim of the abstract should be visible in a figure or table.
 - For any other plot, pass `facts` a script that leaves one matplotlib.pyplot figure \
 open, 6.4 inches wide; it gets a constrained layout, and becomes the figure \
-script-NAME. It can read only runs.json, a list of {plan, stage, arm, seed, status, \
+script-NAME. It reads runs.json, a list of {plan, stage, arm, seed, status, \
 retracted, config, metrics: [{NAME: value}], curves: {NAME: {counter, x, y}}}; a row \
-of metrics may have only some names.
+of metrics may have only some names. Its only other input is past/runs.json, with the \
+runs of any earlier studies.
 - {cite:KEY} cites an entry of the library.
 The references, an appendix with the plans and the program, and \
 paper/supplement.pdf with everything that was tried are added."""
