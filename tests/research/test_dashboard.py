@@ -83,12 +83,13 @@ def test_a_status_check_does_not_lock_a_verb_out(tmp_path, monkeypatch):
 
 
 def test_answers_match_the_paper_and_entries_have_their_full_text():
-    ws = open_workspace(ROOT / "examples/model_led_study/study")
+    ws = open_workspace(ROOT / "examples/continued_study/first")
     events = journal.read_journal(ws.root / "journal.jsonl")
     ledger = facts.load_ledger(ws)
-    shown = answers.summarize_plans(ws, events)[-1]["answers"]
-    for answer, arm in zip(shown, ("cosine", "last"), strict=True):
-        verdict = f"p3.verdict.average_vs_{arm}"
+    shown = answers.summarize_plans(ws, events)[2]["answers"]
+    tests = ws.read_json("plans/3.json")["comparisons"]
+    for answer, test in zip(shown, tests, strict=True):
+        verdict = f"p3.verdict.{test['name']}"
         low, high = (ledger[f"{verdict}.{end}"]["value"] for end in ("low", "high"))
         assert f"{low:+.3g} to {high:+.3g}" in answer["evidence"].replace("−", "-")
     entries = timeline.list_entries(events)

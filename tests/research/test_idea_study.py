@@ -9,8 +9,11 @@ import pytest
 
 from jaxlab import research
 from jaxlab.research import verbs
+from jaxlab.research.llm import images
+from jaxlab.research.llm.client import ReplayMiss
 from jaxlab.research.patching import sandbox
 from jaxlab.research.review.verify import verify
+from jaxlab.research.statistics import analysis
 from tests.research.support.runs import events_of, text_of
 from tests.support import ROOT
 
@@ -35,6 +38,23 @@ def test_study_replays_from_one_sentence_to_its_paper(tmp_path, monkeypatch):
     assert "Ledandwrittenbythelanguagemodelopenai:claude" in text
     assert "(openai:claude)wrotetheprogram" in text and "deniedbytheuser" in text
     assert "#train.py" in text
+
+
+@pytest.mark.parametrize("error", [1e-13, 1e-6])
+def test_replay_tolerates_only_rounding_and_rendering(tmp_path, monkeypatch, error):
+    def perturb(value):
+        return value * (1 + error) if isinstance(value, float) else value
+
+    if unavailable := sandbox.check():
+        pytest.skip(f"no sandbox here: {unavailable}")
+    monkeypatch.setattr(analysis, "_to_json", perturb)
+    monkeypatch.setattr(images, "MAX_SIDE_PIXELS", 600)
+    monkeypatch.setenv("PATH", str(tmp_path))  # TeX would take half of the time
+    if error < 1e-9:
+        assert research.replay(STUDY, tmp_path / "replay").code == 0
+    else:
+        with pytest.raises(ReplayMiss):
+            research.replay(STUDY, tmp_path / "replay")
 
 
 def test_record_verifies_and_shows_the_users_control():

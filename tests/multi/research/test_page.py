@@ -312,7 +312,7 @@ def test_dashboard_shows_the_studies_of_earlier_releases(tmp_path, sample, data)
 @pytest.mark.slow
 @needs_browser
 def test_dashboard_leads_with_the_answer_and_what_awaits_the_user(tmp_path, folder):
-    shutil.copytree(ROOT / "examples/model_led_study/study", folder)
+    shutil.copytree(ROOT / "examples/continued_study/first", folder)
     question = f"{'Which width? ' * 99}{MARKUP}"
     request = {"target": "plan-4", "what": "run_plan(plan=4)", "shown": MARKUP}
     with (
@@ -320,8 +320,8 @@ def test_dashboard_leads_with_the_answer_and_what_awaits_the_user(tmp_path, fold
         closing(Tab(url, tmp_path / "profile")) as tab,
         open_journal(folder / "journal.jsonl") as journal,
     ):
-        wait_for_text(tab, "answers", "“average” has a lower (better) loss than “last”")
-        assert tab.get("document.querySelectorAll('#arms b').length") == 3
+        wait_for_text(tab, "answers", "“long1e-10” has a higher (better) test_accuracy")
+        assert tab.get("document.querySelectorAll('#arms b').length") == 2
         assert tab.get("document.getElementById('awaiting').hidden")
 
         journal.append("manager", "question", text=question)

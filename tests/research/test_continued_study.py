@@ -1,0 +1,100 @@
+"""The studies in examples/continued_study replay, and are as the docs report."""
+
+import json
+import os
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+from jaxlab.research.experimentation import program_commands
+from jaxlab.research.patching import sandbox
+from jaxlab.research.review.verify import verify
+from jaxlab.research.statistics import analysis
+from jaxlab.research.storage.workspace import open_workspace
+from jaxlab.research.writeup import facts
+from tests.research.support.runs import events_of, started_runs, text_of
+from tests.support import ROOT
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(bool(sandbox.check()), reason="no sandbox here"),
+]
+EXAMPLE = ROOT / "examples/continued_study"
+FIRST = EXAMPLE / "first"
+SECOND = EXAMPLE / "second"
+
+
+def read_docs():
+    """Returns the studies' section of the results page, on one line."""
+    page = (ROOT / "docs/results/research.md").read_text()
+    section = page.partition("## A study that continues another\n")[2]
+    return " ".join(section.partition("\n## ")[0].replace("> ", "").split())
+
+
+def list_calls(study):
+    return [event.data for event in events_of(study) if event.kind == "tool_start"]
+
+
+@pytest.mark.parametrize("study", [FIRST, SECOND], ids=lambda path: path.name)
+def test_documented_command_replays_the_study(tmp_path, study):
+    name = study.relative_to(ROOT)
+    shutil.copytree(study, tmp_path / name)  # without the program and the other study
+    (command,) = re.findall(rf"jaxlab research replay {name} --into \S+", read_docs())
+    argv = shlex.split(command)
+    # There is no key, and no program on the PATH with which a run could start.
+    env = {"HOME": str(tmp_path), "PATH": str(tmp_path), "PYTHONPATH": str(ROOT)}
+    env |= {k: v for k, v in os.environ.items() if k.startswith(("PYTHONPYC", "LD_"))}
+    result = subprocess.run(
+        [sys.executable, "-m", *argv],
+        cwd=tmp_path,
+        env=env,
+        capture_output=True,
+        text=True,
+    )
+    assert result.returncode == 0, result.stdout + result.stderr
+
+    replay = tmp_path / argv[-1]
+    assert list_calls(replay) == list_calls(study)
+    for path in "paper/paper.json", "reviews/1.json":
+        assert (replay / path).read_bytes() == (study / path).read_bytes()
+    text = " ".join(text_of(replay / "paper/paper.pdf").split())
+    assert "--train_fraction 0.6 --lr 0.01" in text
+    assert ("The code or the libraries differ" in text) == (study == SECOND)
+
+
+@pytest.mark.parametrize(("study", "plan"), [(FIRST, 3), (SECOND, 2)], ids="12")
+def test_docs_state_the_verified_facts(study, plan):
+    assert verify(study).findings == ()
+    ledger = facts.load_ledger(open_workspace(study))
+    arms = "wd0", "wd1e-5", "wd1e-2"
+    means = [f"{ledger[f'p{plan}.mean.{arm}']['value']:.2f}" for arm in arms]
+    events = events_of(study)
+    replies = sum(event.kind == "reply" for event in events)
+    docs = read_docs()
+    assert f"| {replies} | {len(started_runs(study))} | {' | '.join(means)} |" in docs
+    assert events[0].data["question"] in docs
+
+
+def test_changed_code_repeats_a_run_that_has_the_same_config():
+    first = open_workspace(FIRST).read_json("plans/3.json")
+    second = open_workspace(SECOND).read_json("plans/2.json")
+    assert first["seeds"] == second["seeds"]
+    assert first["resolved"]["wd0"]["config"] == second["resolved"]["wd0"]["config"]
+    assert {*second["runs"]["wd0"]} <= {*started_runs(SECOND)} - {*started_runs(FIRST)}
+
+
+def test_shipped_program_gives_the_recorded_accuracy(tmp_path):
+    workspace = open_workspace(SECOND)
+    plan = workspace.read_json("plans/2.json")
+    run = plan["runs"]["wd1"][0]
+    program = plan["resolved"]["wd1"]["program"] | {"file": EXAMPLE / "grok.toml"}
+    config = workspace.read_json(f"runs/{run}/run.json")
+    launch = program_commands.program_launch_spec(program, config, tmp_path)
+    command = [sys.executable, "-B", *launch["command"][1:]]
+    last = json.loads(subprocess.check_output(command, text=True).splitlines()[-1])
+    # Another BLAS rounds differently, which training can amplify.
+    assert last == pytest.approx(analysis.read_metrics(workspace, run)[-1], rel=0.02)
