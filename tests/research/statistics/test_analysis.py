@@ -23,4 +23,4 @@ def test_arms_that_ignore_their_seed_count_once(tmp_path):
     assert summary["found"] == {"a_vs_b": "undecided"} and "seed" in summary["warning"]
     assert summary["values"] == {"a": [2.0] * 8, "b": [1.0] * 8}
     stored = analysis.summarize_briefly(workspace, plan | {"rules": 2})
-    assert stored["found"] == {"a_vs_b": "higher"} and "values" not in stored
+    assert stored == summary | {"found": {"a_vs_b": "higher"}}

@@ -24,7 +24,8 @@ def check_validity(command):
     has_sizes = any(map(FLAG_OF_SIZES.match, flags))
     run = config.parse(command.arguments) if has_sizes else config.load(name)
     if not isinstance(run, config.Run):
-        assert count_devices(resolve_trainer_mesh(run)) in (1, 8)
+        trainer = count_devices(resolve_trainer_mesh(run))
+        assert trainer in (1, 8) or trainer + run.rollout.workers == 8
         return
     run = dataclasses.replace(run, model=config.resolve_model(run.model, 2048))
     for devices in count_devices(run.mesh), 8:
