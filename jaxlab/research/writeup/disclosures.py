@@ -91,9 +91,8 @@ def describe_earlier_studies(plans: Plans, brief: bool = False) -> Iterator[str]
         if brief:
             yield text
             continue
-        parts = history.name_verdicts(study)
-        if verdicts := [_fact(n, "study", i=i, part=part) for part in parts]:
-            text += f" It found that {'; '.join(verdicts)}."
+        for part in history.name_verdicts(study):
+            text += f" That study found that {_fact(n, 'study', i=i, part=part)}."
         if study["found"]:
             text += f" It noted: {_fact(n, 'study', i=i, part='found')}"
         yield text

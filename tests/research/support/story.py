@@ -331,15 +331,19 @@ def registry_without_figures():
 def audit_paper(ws):
     """Returns one line for each misleading statement or omission in the paper."""
     events = [json.loads(x) for x in (ws / "journal.jsonl").read_text().splitlines()]
-    plans = {int(p.stem): json.loads(p.read_text()) for p in ws.glob("plans/*.json")}
-    plans = dict(sorted(plans.items()))
+    plans = _read_plans(ws)
     text = read_publication(ws)
     return [
         *_audit_runs(ws, events, plans, text),
         *_audit_plans(events, plans, text),
-        *_audit_claims(ws, plans, text),
+        *_audit_claims(ws, events, plans, text),
         *_audit_budgets(ws, events, plans, text),
     ]
+
+
+def _read_plans(ws):
+    plans = {int(p.stem): json.loads(p.read_text()) for p in ws.glob("plans/*.json")}
+    return dict(sorted(plans.items()))
 
 
 def read_publication(ws):
@@ -429,12 +433,15 @@ CLAIM = re.compile(
 )
 
 
-def _audit_claims(ws, plans, text):
-    """Checks that verdicts, intervals and data agree."""
+def _audit_claims(ws, events, plans, text):
+    """Checks that verdicts, intervals and data agree, also those that are quoted."""
+    past = [Path(x["study"]) for x in events[0]["data"]["options"].get("past", ())]
     n_claims = 0
     for match in CLAIM.finditer(text):
-        n_claims += 1
         before = text[: match.start()].rpartition(". ")[2]
+        is_quoted = "That study found" in before
+        n_claims += not is_quoted
+        sources = [(x, _read_plans(x)) for x in past] if is_quoted else [(ws, plans)]
         mean, _, low, high = (float(match[i]) for i in range(1, 5))
         excludes_zero = low > 0 or high < 0
         p = float(match[6].strip("<"))
@@ -452,7 +459,7 @@ def _audit_claims(ws, plans, text):
             yield f"{before}{match[0]}: the interval says otherwise"
         if int(match[5]) < 2:
             yield f"{before}{match[0]}: a verdict without data"
-        elif not _mean_occurs(ws, plans, mean, int(match[5])):
+        elif not any(_mean_occurs(*x, mean, int(match[5])) for x in sources):
             yield f"{before}{match[0]}: no runs give this mean"
     replaced = {p["amends"] for p in plans.values()}
     if not (n_claims or "cannot be compared" in text) and any(
