@@ -2,6 +2,7 @@
 
 import dataclasses
 import json
+import os
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -413,7 +414,10 @@ def test_streaming_islands_that_read_the_same_data_are_warned(tmp_path, monkeypa
     assert sorted(text.split()[1] for text in warnings[:2]) == ["a", "b"]
     assert all("same data" in text for text in warnings[:2])
     # The threads then race to the end, where one may well have done less of the work.
-    assert all("the final model of" in text for text in warnings[2:]), warnings
+    # It then saves its weights, and takes the other's.
+    for text in warnings[2:]:
+        _, _, copy = text.partition("replaces its weights; a copy is in ")
+        assert "the final model of" in text or os.path.isfile(copy), warnings
 
 
 def test_configs_of_adam_state_their_momentum():
