@@ -94,7 +94,7 @@ def propose_next(context: Context, request: str = "") -> dict[str, Any]:
     try:
         experiment = parse_question(context)
     except (ToolError, OSError) as error:
-        # The rules would go on to a paper that lacks the test.
+        # Otherwise the rules would write a paper that lacks the test.
         is_rule = context.options.get("model") == "rule"
         if is_rule and plan is not None and not _is_tested(context, plan[1]):
             remedy = "Fix this, then run `jaxlab research resume`."
