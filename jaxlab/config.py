@@ -437,7 +437,7 @@ class Run(AutoFields):
     corpus's special tokens that the base model has not learned; empty: none"""
     lora: LoRA = field(default_factory=LoRA)
     island: Island | None = None
-    """train one model together with other jobs, by periodic averaging; any of its
+    """train one model together with other jobs, by streaming gossip; any of its
     flags turns it on, as does --island; None or --no-island: train alone"""
     # Keyword-only, so that the positional fields of subclasses stay where they are.
     epochs: float | None = field(default=None, kw_only=True)

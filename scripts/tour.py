@@ -1,4 +1,4 @@
-"""Shows the five methods at work, and prints what each part has measured."""
+"""Shows the five components at work, and prints what each part has measured."""
 
 import argparse
 import contextlib
@@ -95,7 +95,7 @@ def main() -> None:
     os.environ["JAX_PLATFORMS"] = "cpu"  # the parts use virtual devices
     print(f"The runs and their logs go to {folder}.")
     parts = {
-        "NoLoCo: gossip beside data parallelism": compare_gossip(steps),
+        "Gossip: compressed gossip beside data parallelism": compare_gossip(steps),
         "T3: rings in place of collectives": run_example(
             "overlap_mlp", r".*are overlapped.*|largest difference.*"
         ),

@@ -55,7 +55,7 @@ def _attend_sharded(attend, varying, q, k, v, segments):
     """Maps `attend` over the devices.
 
     The forward and backward passes each get a `shard_map`, because JAX cannot
-    differentiate one that is nested in another, such as NoLoCo's over the replicas.
+    differentiate one that is nested in another, such as the one over the replicas.
     """
     heads, rows, _ = _specs()
     return _shard_map(attend, (heads, heads, heads, rows), heads, varying)(

@@ -1,4 +1,4 @@
-"""Optax optimizers: compressed gossip, NoLoCo, DiLoCo, and AdamW with a schedule.
+"""Optax transforms: compressed gossip, NoLoCo, DiLoCo, and AdamW with a schedule.
 
 Depends only on jax, numpy, optax and chex.
 """

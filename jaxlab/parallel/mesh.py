@@ -63,7 +63,7 @@ def lookup_aborts_partitioner(*table_names: str | None) -> bool:
 
     If the batch and the table are sharded, and two automatic mesh axes or more are in
     use, it partitions a gather or scatter in nested steps. Next to a manual axis, such
-    as NoLoCo's `replica`, an all-reduce in the inner step fails a check: for some
+    as `replica`, an all-reduce in the inner step fails a check: for some
     gathers in jax 0.10.2, and in 0.12.1 for scatters too.
     """
     if not jax.sharding.get_abstract_mesh().manual_axes:

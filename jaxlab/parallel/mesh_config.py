@@ -16,8 +16,8 @@ class MeshShape:
     """
 
     replica: int = 1
-    """number of replicas that NoLoCo trains independently; with other optimizers it
-    acts like data"""
+    """number of replicas for --optimizer gossip, noloco or diloco; with other
+    optimizers it acts like data"""
     data: int = -1
     """data-parallel degree: shards the batch; -1: all remaining devices"""
     fsdp: int = 1
