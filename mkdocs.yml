@@ -1,11 +1,12 @@
 site_name: jaxlab
-site_description: JAX training over slow links, on unreliable hardware, and for GUI agents
+site_description: A framework for training models in JAX, whose components also work alone
 docs_dir: docs
 site_dir: site
 exclude_docs: |
   *.py
   __pycache__/
 hooks: [docs/hooks.py, docs/command_help.py]
+extra_css: [assets/tables.css]
 extra:
   polyfills: [assets/iframe-worker.js]
 
@@ -37,9 +38,12 @@ nav:
       - Examples: examples.md
       - Troubleshooting: troubleshooting.md
       - Glossary: glossary.md
+      - Upgrading: upgrading.md
   - Guides:
       - Training:
           - Configs: configs.md
+          - The built-in model: model.md
+          - Optimizers, schedules and EMA: reference/recipes.md
           - Data: data.md
           - Token shards: token_shards.md
           - Fine-tuning: finetuning.md
@@ -52,8 +56,8 @@ nav:
           - Checkpoints: checkpoints.md
           - TensorBoard: tensorboard.md
       - Components:
-          - Combining features: composition.md
-          - NoLoCo: noloco.md
+          - Gossip and NoLoCo: noloco.md
+          - Optax transforms: optax.md
           - Islands: islands.md
           - "T3: overlap": overlap.md
           - "C4: monitor a loop": health.md
@@ -67,12 +71,12 @@ nav:
           - "DART: OSWorld": osworld.md
           - "freephdlabor: improve a metric": research.md
           - "freephdlabor: built-in agents": research_agents.md
+          - Combining features: composition.md
   - Reference:
       - Commands: reference/commands.md
       - Environment variables: reference/environment.md
       - Training:
           - Configs and runs: reference/configs.md
-          - Optimizers, schedules, EMA and experts: reference/recipes.md
           - Data formats: reference/data.md
           - Token formats: reference/tokens.md
           - Fine-tuning options: reference/finetuning.md
@@ -81,7 +85,7 @@ nav:
           - Buckets: reference/buckets.md
           - Checkpoint details: reference/checkpoints.md
           - Metrics: reference/metrics.md
-      - NoLoCo: reference/noloco.md
+      - Gossip and NoLoCo: reference/noloco.md
       - Islands: reference/islands.md
       - T3: reference/overlap.md
       - "C4: the monitor": reference/monitor.md
@@ -119,7 +123,7 @@ nav:
   - Results:
       - Training: results/training.md
       - Clusters: results/clusters.md
-      - NoLoCo and islands: results/noloco.md
+      - Gossip, NoLoCo and islands: results/noloco.md
       - T3: results/overlap.md
       - C4: results/health.md
       - DART: results/rl.md
@@ -128,7 +132,7 @@ nav:
       - Architecture: architecture.md
       - Guarantees: guarantees.md
       - Dependencies: dependencies.md
-      - NoLoCo: design/noloco.md
+      - Gossip, NoLoCo and islands: design/noloco.md
       - T3: design/overlap.md
       - C4: design/health.md
       - DART: design/rl.md

@@ -7,6 +7,8 @@ repository's scripts, configs and docs. A block that cannot run here has a title
 `make docs` checks links, and that the API reference has every public name.
 """
 
+import dataclasses
+import inspect
 import os
 import re
 import runpy
@@ -17,6 +19,7 @@ from pathlib import Path
 import pytest
 
 from docs.command_help import format_reference
+from jaxlab import config
 from jaxlab.commands import COMMANDS
 from jaxlab.system.package import shipped_configs
 from tests.support import ROOT
@@ -199,6 +202,47 @@ def test_environment_variables_are_those_of_the_source():
     source = "".join(path.read_text() for path in (ROOT / "jaxlab").rglob("*.py"))
     page = (ROOT / "docs/reference/environment.md").read_text()
     assert set(find(page)) == set(find(source))
+
+
+def test_model_page_has_each_option_with_its_default():
+    def list_defaults(section, prefix=""):
+        for field in dataclasses.fields(section):
+            value = getattr(section, field.name)
+            if dataclasses.is_dataclass(value):
+                yield from list_defaults(value, f"{field.name}.")
+            elif not field.name.startswith("_"):
+                yield prefix + field.name, str(value)
+
+    page = (ROOT / "docs/model.md").read_text()
+    rows = re.findall(r"^\| `([\w.]+)` \| `(.*?)` \|", page, re.MULTILINE)
+    assert sorted(rows) == sorted(list_defaults(config.GPT()))
+
+
+def test_optax_page_names_each_transform():
+    from jaxlab import optim
+    from jaxlab.optim import islands
+
+    transforms = {
+        name
+        for module in (optim, islands)
+        for name in module.__all__
+        if inspect.isfunction(function := getattr(module, name))
+        and "GradientTransformation" in str(function.__annotations__.get("return"))
+    }
+    page = (ROOT / "docs/optax.md").read_text()
+    assert len(transforms) >= 5 and not [x for x in transforms if f"`{x}" not in page]
+
+
+def test_named_test_files_exist():
+    text = "\n".join(page.read_text() for page in PAGES)
+    named = set(re.findall(r"\btests/[\w/]+\.py\b", text))
+    assert len(named) > 50 and not [x for x in named if not (ROOT / x).exists()]
+
+
+def test_only_the_page_on_upgrading_names_earlier_releases():
+    release = re.compile(r"(jaxlab|release)\s+0\.\d|\b0\.\d\s+(or|and)\s+earlier")
+    pages = [name(page) for page in PAGES if release.search(page.read_text())]
+    assert pages == ["docs/upgrading.md"]
 
 
 def test_readme_links_exist():
