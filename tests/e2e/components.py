@@ -1,7 +1,7 @@
 """Runs each of the five components once, and asserts its effect.
 
-`installed.py` runs this file in an empty folder, with only the wheel installed. NoLoCo,
-T3 and C4 run the README's snippets.
+`installed.py` runs this file in an empty folder, with only the wheel installed. Gossip
+runs the README's snippet, and T3 and C4 those of the manual's home page.
 """
 
 import json
@@ -16,19 +16,19 @@ import jax.numpy as jnp
 import numpy as np
 
 ROOT = Path(__file__).parents[2]
-README = (ROOT / "README.md").read_text()
+PAGES = (ROOT / "README.md").read_text() + (ROOT / "docs/index.md").read_text()
 
 
 def run_snippet(package, **names):
-    """Runs the README's block that imports from a package; returns its variables."""
-    blocks = re.findall(r"```python.*?\n(.*?)```", README, re.DOTALL)
+    """Runs the one block that imports from a package; returns its variables."""
+    blocks = re.findall(r"```python.*?\n(.*?)```", PAGES, re.DOTALL)
     (code,) = [block for block in blocks if f"from jaxlab.{package} import" in block]
     names["jax"] = jax  # which the first snippet imports
     exec(code, names)
     return names
 
 
-def check_noloco():
+def check_gossip():
     names = run_snippet("optim")
     assert (names["model"].sum() - 1) ** 2 < 0.1  # the loss, which starts at 1
     arguments = names["params"], names["state"], jnp.ones((64, 8))
@@ -99,6 +99,6 @@ def check_research():
 
 if __name__ == "__main__":
     jax.config.update("jax_num_cpu_devices", 4)
-    for check in check_noloco, check_overlap, check_monitor, check_rl, check_research:
+    for check in check_gossip, check_overlap, check_monitor, check_rl, check_research:
         check()
         print(f"{check.__name__} passed", flush=True)
