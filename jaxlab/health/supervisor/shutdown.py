@@ -31,6 +31,8 @@ class StopRequest(NamedTuple):
     exited: bool = False
     action: Action | None = None
     """The restart for which the supervisor itself has stopped the job."""
+    is_extended: bool = False
+    """Whether a save has kept the workers alive past the deadline."""
 
 
 class GracefulStop:
@@ -80,12 +82,20 @@ class GracefulStop:
         if request is None or request.exited:
             return request
         if not self._roster.all_exited() and now < self._kill_time(request):
-            return request
+            if now >= request.deadline and not request.is_extended:
+                self._report_extension(request, step)
+            return self._request
         self._roster.drain_output(1.0)
         self._roster.kill_workers()
         deadline = max(request.deadline, now)
         self._request = request._replace(exited=True, deadline=deadline)
         return self._request
+
+    def _report_extension(self, request: StopRequest, step: int) -> None:
+        self._request = request._replace(is_extended=True)
+        text = f"the job is still saving, and gets up to {CHECKPOINT_GRACE_S:g} s more"
+        text += "; a second signal kills it" * request.final
+        self._event_log.record("waiting", step, text)
 
     def _kill_time(self, request: StopRequest) -> float:
         """Returns when to kill the workers; later while a checkpoint is in progress."""

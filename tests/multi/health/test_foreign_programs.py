@@ -9,6 +9,7 @@ import subprocess
 import sys
 import time
 
+import psutil
 import pytest
 
 from tests.support import ROOT
@@ -27,6 +28,7 @@ ENDLESS = {
 }
 RESUMABLE = {"flax", "maxtext", "torch"}
 """Programs that resume from their own checkpoints."""
+STILL_SAVING = "600 s more; a second signal kills it"
 EXPECTED = {
     signal.SIGKILL: "CRASH rank {rank}, SIGKILL",
     signal.SIGSTOP: "FROZEN rank {rank}, stopped by a signal",
@@ -84,6 +86,17 @@ class Job:
 
         return self.wait_for(check)
 
+    def stop(self):
+        """Sends a second signal if the supervisor reports that it waits for a save."""
+        self.process.terminate()
+
+        def has_answered():
+            return self.process.poll() is not None or STILL_SAVING in self.output()
+
+        wait_until(has_answered, explain=lambda: self.output()[-3000:], interval=0.2)
+        self.process.terminate()
+        self.process.wait(60)
+
     def wait_for(self, check):
         return wait_until(
             check,
@@ -103,8 +116,7 @@ def job(tmp_path):
 
     yield start
     for started in jobs:
-        started.process.terminate()
-        started.process.wait(60)
+        started.stop()
 
 
 def assert_survives(job, name, *faults):
@@ -179,6 +191,18 @@ def test_throttled_rank_is_identified_in_every_program(job, name):
     # period must outweigh the silent start-up.
     is_independent = name in ("torch", "compile", "chatty")
     assert_straggler_detected(job, name, healthy=70.0 * is_independent)
+
+
+@pytest.mark.slow
+def test_stop_reports_endless_saves_and_a_second_signal_ends_them(job):
+    running = job(1, "always_saving.py")
+    pid = running.pid(0, running.steps()[0])
+    running.process.terminate()
+    running.wait_for(lambda: STILL_SAVING in running.output())
+    running.process.terminate()
+    assert running.process.wait(TIMEOUT_S) == 130
+    assert running.output().count(STILL_SAVING) == 1
+    wait_until(lambda: not psutil.pid_exists(pid))
 
 
 @pytest.mark.slow
