@@ -21,7 +21,6 @@ behind, unrelated or diverged adopts a neighbor's model instead; see `joining`.
 import collections
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 
 from jaxlab.islands import clock
 from jaxlab.islands.clock import Progress
@@ -35,6 +34,7 @@ from jaxlab.islands.streaming import (
     statuses,
 )
 from jaxlab.islands.streaming.edge import Edge, Pending, smooth
+from jaxlab.islands.streaming.fragments import Fragments
 from jaxlab.islands.streaming.identity import History
 from jaxlab.islands.streaming.messages import (
     Close,
@@ -50,14 +50,6 @@ from jaxlab.islands.streaming.plan import Outcome, Plan, Send, Sizes
 from jaxlab.islands.streaming.speed import SpeedMeter
 from jaxlab.islands.streaming.standing import Standing
 
-INITIAL_INTERVAL = 4.0
-"""The steps assumed between a fragment's exchanges, until they are measured."""
-BUSY_INTERVALS = 2
-"""Intervals for which an unanswered request holds back others for its fragment."""
-ALONE_INTERVALS = 4
-"""Intervals without an exchange after which a fragment takes its outer step alone."""
-SILENT_INTERVALS = 8
-"""Intervals without an exchange after which a neighbor no longer raises the gain."""
 WEAK_INTERVALS = 5
 """A neighbor is weak if exchanges with it are that rare."""
 STALL_STEPS = 8
@@ -69,27 +61,10 @@ PAUSE_FACTOR = 4
 LATE_FACTOR = 3
 LATE_MARGIN_STEPS = 6
 """A request is refused from that multiple of the usual age, plus this margin."""
-MAX_INTERVAL_GROWTH = 3
-"""A pause must not look like a slow link, so it counts as at most so many intervals."""
-INTERVAL_SAMPLES = 10
-"""The exchanges over which the interval is averaged."""
 ROUNDING_ERROR = 0.007
 """The RMS error of normal values in 8 bits, relative to their own RMS."""
 NORM_STEPS = 8
 """An island's own steps between two checks of its weights."""
-
-
-@dataclass
-class Fragment:
-    """The scalars of one fragment."""
-
-    stepped_at: int
-    """The step of its latest outer step."""
-    exchanged_at: int
-    gain: float = 1.0
-    debt: float = 0.0
-    trailing_debt: float = 0.0
-    """The debt that its target has paid, and that its parameters have yet to follow."""
 
 
 class Planner:
@@ -99,7 +74,6 @@ class Planner:
         progress: the clock and the lineage after the latest plan.
         standing: the work in the weights, and their health.
         edges: the neighbors, by peer ID.
-        interval: the usual steps between two exchanges of a fragment, with anyone.
         speed: whether this island is slow, which decides its place in the ring.
         counts: totals of "exchanges", "alone", "restarts", "mismatches", "rejected",
             "refused", "skipped" and "adoptions".
@@ -112,7 +86,6 @@ class Planner:
         self.progress = progress
         self.standing = standing.start_standing(progress)
         self.edges: dict[str, Edge] = {}
-        self.interval = INITIAL_INTERVAL
         self.counts = collections.Counter[str]()
         self.speed = SpeedMeter(progress.step)
         self._peer = peer
@@ -122,7 +95,7 @@ class Planner:
         self._first_step = progress.step
         self._unused_slots = set(range(MAX_NEIGHBORS))
         """The slots that still hold the initial weights, for a new neighbor."""
-        self._fragments = self._start_fragments(debt=0.0)
+        self._fragments = Fragments(sizes.fragments, progress.step, tuning)
         self._joiner = joining.Joiner(sizes.fragments)
         self._own_steps = 0
         self._spare: tuple[str, ...] = ()
@@ -224,6 +197,11 @@ class Planner:
         return max(usual, float(self._step - latest)) if usual and latest else None
 
     @property
+    def interval(self) -> float:
+        """The usual steps between two exchanges of a fragment, with anyone."""
+        return self._fragments.interval
+
+    @property
     def history(self) -> History:
         """The lineage and the work of the weights."""
         return History(self.progress, self.standing)
@@ -232,7 +210,7 @@ class Planner:
     def candidate(self) -> replacement.Candidate:
         """This island's model, for the choice of the final one."""
         late = replacement.LATE_WORK * self.far_steps
-        debt = max(x.debt + x.trailing_debt for x in self._fragments)
+        debt = self._fragments.largest_debt
         steps = self.progress.steps
         return replacement.Candidate(self.history, late / steps, debt / steps)
 
@@ -244,7 +222,7 @@ class Planner:
     @property
     def has_gain(self) -> bool:
         """Whether neighbors are active, so that there is an outer momentum."""
-        return any(fragment.gain > 1 for fragment in self._fragments)
+        return self._fragments.has_gain
 
     @property
     def far_steps(self) -> float:
@@ -287,10 +265,6 @@ class Planner:
                 "its learning rate"
             )
             self._broadcast_status()
-
-    def _start_fragments(self, debt: float) -> list[Fragment]:
-        count = self._sizes.fragments
-        return [Fragment(self._step, self._step, debt=debt) for _ in range(count)]
 
     def _expire_initial(self) -> None:
         if self._step - self._first_step > self.far_steps:
@@ -428,7 +402,7 @@ class Planner:
         self.progress = joining.shift_lineage(self.progress, max(-lag, 0))
         self._skip(lag)
         self.speed.restart(self._step)
-        self._fragments = self._start_fragments(ADOPTION_DEBT_INTERVALS * self.interval)
+        self._fragments.restart(self._step, ADOPTION_DEBT_INTERVALS * self.interval)
         self._discard_initial()
         source.unconfirmed.clear()
         for edge in self.edges.values():
@@ -443,8 +417,7 @@ class Planner:
         steps = max(lags, default=0) - 1
         if steps > self.far_steps:  # the neighbor has adopted these weights
             self.progress = joining.shift_lineage(self.progress, steps)
-        for fragment in self._fragments:
-            fragment.debt += max(min(steps, self.far_steps) - STALL_STEPS, 0)
+        self._fragments.add_debt(max(min(steps, self.far_steps) - STALL_STEPS, 0))
         self._skip(steps)
 
     def _skip(self, steps: int) -> None:
@@ -544,7 +517,9 @@ class Planner:
 
     def _request_next(self, room: dict[str, int]) -> bool:
         """Starts the most overdue exchange; returns False if none can start."""
-        choices = self._list_restarts() or self._list_exchanges(room)
+        choices = self._list_restarts() or self._fragments.list_exchanges(
+            self._step, self.edges.values(), self._list_partners(), room
+        )
         if not choices:
             return False
         edge, index = choices[0]
@@ -579,36 +554,6 @@ class Planner:
             if index not in edge.estimated and index not in edge.pending
         ]
 
-    def _list_exchanges(self, room: dict[str, int]) -> list[tuple[Edge, int]]:
-        """Returns the exchanges that may start now, the most overdue first."""
-        # Concurrent exchanges would each correct the same difference. But waiting for
-        # an answer that usually takes longer than the wait would only idle the link.
-        wait = BUSY_INTERVALS * self.interval
-        busy = {
-            index
-            for edge in self.edges.values()
-            # The lateness is one way, and an answer takes a round trip.
-            if 2 * (edge.lateness or 0.0) <= wait
-            for index, pending in edge.pending.items()
-            if self._step - pending.step <= wait and not pending.is_restart
-        }
-
-        def measure_wait(choice: tuple[Edge, int]) -> int:
-            edge, index = choice
-            with_neighbor = self._step - edge.exchanged_at.get(index, self._first_step)
-            with_anyone = self._step - self._fragments[index].exchanged_at
-            return with_neighbor + with_anyone
-
-        choices = [
-            (edge, index)
-            for edge in self._list_partners()
-            if room[edge.peer] > 0
-            for index in edge.owned
-            if index in edge.estimated and index not in busy | edge.pending.keys()
-            if edge.exchanged_at.get(index) != self._step
-        ]
-        return sorted(choices, key=measure_wait, reverse=True)
-
     def _send(self, edge: Edge, message: GossipMessage, encode: actions.Action) -> None:
         self._plan.sends.append(Send(edge.peer, message, len(self._plan.actions)))
         self._plan.actions.append(encode)
@@ -621,26 +566,18 @@ class Planner:
         self, edge: Edge, index: int, message: Request | Reply, fraction: float
     ) -> None:
         """Plans an exchange's outer step, and updates all that is measured."""
-        fragment = self._fragments[index]
-        longest = MAX_INTERVAL_GROWTH * self.interval
-        elapsed = min(float(self._step - fragment.exchanged_at), longest)
-        # At first this is a plain mean, with `INITIAL_INTERVAL` as one sample.
-        rate = 1 / min(self.counts["exchanges"] + 2, INTERVAL_SAMPLES)
-        self.interval = max(smooth(self.interval, elapsed, rate), 1.0)
-        fragment.exchanged_at = self._step
+        self._fragments.record_exchange(index, self._step, self.counts["exchanges"])
         if index in edge.exchanged_at:
             elapsed = self._step - edge.exchanged_at[index]
             edge.interval = smooth(edge.interval, float(elapsed))
         edge.exchanged_at[index] = self._step
         partner_debt = self._rescale_debt(edge, message.debt)
-        debt = outer_rates.reduce_debt(fragment.debt, partner_debt, fraction)
-        fragment.trailing_debt += fragment.debt - debt
-        fragment.debt = debt
+        self._fragments[index].pay_debt(partner_debt, fraction)
         if edge.partner is not None:
             ancestors = clock.inherit_ancestors(self.progress, edge.partner)
             self.progress = self.progress._replace(ancestors=ancestors)
         self.standing = standing.merge_work(self.standing, edge.standing)
-        rates = self._advance_rates(fragment)
+        rates = self._fragments.advance_rates(index, self._step, self.edges.values())
         self._plan.actions.append(
             actions.Exchange(edge.slot, index, fraction, rates, message.payload)
         )
@@ -648,31 +585,11 @@ class Planner:
 
     def _step_overdue_fragments(self) -> None:
         """Keeps the target near the parameters while no exchange does."""
-        overdue = self._step - ALONE_INTERVALS * self.interval
-        for index, fragment in enumerate(self._fragments):
-            if fragment.stepped_at < overdue and fragment.gain > 1:
-                rates = self._advance_rates(fragment)
-                self._plan.actions.append(actions.StepAlone(index, rates))
-                self.counts["alone"] += 1
-
-    def _advance_rates(self, fragment: Fragment) -> tuple[float, ...]:
-        """Returns the rates of a fragment's outer step, and records that step."""
-        since = self._step - SILENT_INTERVALS * self.interval
-        active = [
-            x for x in self.edges.values() if (x.last_exchange or -math.inf) > since
-        ]
-        islands = 1.0 + len(active)
-        interval = max(self.interval, float(self._step - fragment.exchanged_at))
-        next_gain = outer_rates.choose_gain(self._tuning, islands, interval)
-        elapsed = self._step - fragment.stepped_at
-        rates = outer_rates.choose_rates(
-            self._tuning, fragment.gain, next_gain, elapsed
-        )
-        _, _, follow, _ = rates
-        fragment.trailing_debt *= 1 - follow
-        fragment.gain = next_gain
-        fragment.stepped_at = self._step
-        return rates
+        edges = self.edges.values()
+        for index in self._fragments.list_overdue(self._step):
+            rates = self._fragments.advance_rates(index, self._step, edges)
+            self._plan.actions.append(actions.StepAlone(index, rates))
+            self.counts["alone"] += 1
 
 
 def _is_valid_reply(reply: Reply) -> bool:
