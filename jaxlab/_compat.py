@@ -113,10 +113,3 @@ def count_local_tpus() -> int:
     """Counts the TPUs on this host's PCI bus, without libtpu; 0 if JAX cannot."""
     scan = find_private("jax._src.hardware_utils:num_available_tpu_chips_and_device_id")
     return 0 if scan is None else scan()[0]
-
-
-def single_device_sharding(device: Any) -> jax.sharding.Sharding:
-    """Returns the sharding of an array that is on a single device."""
-    name = "make_single_device_sharding"  # from 0.12.1 on, where the class warns
-    make = getattr(jax.sharding, name, None) or jax.sharding.SingleDeviceSharding
-    return make(device)

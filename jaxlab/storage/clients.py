@@ -71,14 +71,6 @@ def request(scheme: str, bucket: str, key: str, call: Callable[[Any], T]) -> T:
         raise _explain(error, scheme, bucket, url) from None
 
 
-def read_s3_settings(bucket: str = "") -> dict[str, Any]:
-    """Returns the region, the keys, and the endpoint of a bucket or of the service."""
-    try:
-        return open_provider("s3", bucket)()
-    except CredentialsError as error:
-        raise _explain(error, "s3", bucket, f"s3://{bucket}") from None
-
-
 class _Connection:
     """A bucket's client, which is replaced whenever the credentials change."""
 

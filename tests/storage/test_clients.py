@@ -9,7 +9,7 @@ import pytest
 
 from jaxlab import storage
 from jaxlab.errors import UserError
-from jaxlab.storage import clients
+from jaxlab.storage import clients, providers
 from tests.support.s3_server import loopback_environment
 
 pytest.importorskip("obstore")
@@ -135,12 +135,12 @@ def test_settings_come_from_the_aws_profile(point_at, tmp_path, monkeypatch):
         (tmp_path / name).write_text(text)
         monkeypatch.setenv(f"AWS_{name}_FILE", str(tmp_path / name))
     monkeypatch.setenv("AWS_PROFILE", "lab")
-    assert clients.read_s3_settings() == {
-        "endpoint": "http://127.0.0.1:0",
+    assert providers.open_provider("s3", "runs")() == {
+        "endpoint": "http://127.0.0.1:0/runs",
         "region": "eu",
         "access_key_id": "a",
         "secret_access_key": "b%",
     }
     monkeypatch.setenv("AWS_PROFILE", "lap")
     with pytest.raises(UserError, match="no such profile"):
-        clients.read_s3_settings()
+        providers.open_provider("s3", "runs")()

@@ -84,7 +84,7 @@ def test_endpoint_is_resolved_without_a_request(service, monkeypatch, lines, end
     monkeypatch.delenv("AWS_ENDPOINT_URL_S3")
     monkeypatch.setenv("AWS_REGION", "eu-west-1")
     service.config.write_text(make_profile("first", lines))
-    assert clients.read_s3_settings("runs")["endpoint"] == endpoint
+    assert providers.open_provider("s3", "runs")()["endpoint"] == endpoint
 
 
 @pytest.mark.slow

@@ -59,18 +59,12 @@ class SentenceEncoder:
         bounds = np.cumsum([0, *map(len, ids)])
         return scale_to_unit(np.add.reduceat(self._encode(ids), bounds[:-1]))
 
-    def embed_words(self, words: Sequence[str]) -> np.ndarray:
-        """Returns the embeddings of a text's words in their context, float32 [n, d].
-
-        Their norm is 1, or 0 for empty words and those past the model's length.
-        """
-        return self.embed_words_of_each([words])[0]
-
     def embed_words_of_each(
         self, texts: Sequence[Sequence[str]], depth: float = 1.0
     ) -> list[np.ndarray]:
-        """Like `embed_words` for several texts, which is faster than one by one.
+        """Returns the embeddings of each text's words in context, float32 [n, d].
 
+        Their norm is 1, or 0 for empty words and those past the model's length.
         `depth` is the fraction of the model's layers to apply.
         """
         limit = self.config["max_position_embeddings"] - 2
@@ -184,14 +178,10 @@ class TrigramEncoder:
                 counts[zlib.crc32(trigram) % len(counts)] += 1
         return scale_to_unit(counts_nd)
 
-    def embed_words(self, words: Sequence[str]) -> np.ndarray:
-        """Like `SentenceEncoder.embed_words`, but without context."""
-        return self.embed(words)
-
     def embed_words_of_each(
         self, texts: Sequence[Sequence[str]], depth: float = 1.0
     ) -> list[np.ndarray]:
-        """Like `SentenceEncoder.embed_words_of_each`."""
+        """Like `SentenceEncoder.embed_words_of_each`, but without context."""
         return [self.embed(words) for words in texts]
 
 
