@@ -18,6 +18,8 @@ class _Held(NamedTuple):
     since: float
     """The Unix time after which a warning of the supervisor concerns the same fault."""
     until: float
+    is_divergence: bool
+    """Whether the loss at the finding's first step is not finite."""
 
 
 class WarningQueue:
@@ -43,7 +45,10 @@ class WarningQueue:
             age = max(self._latest_step - finding.first_step, 0) * step_s
             since = now - finding.seconds_lost - min(age, MAX_LOOKBACK_S) - SAME_FAULT_S
             waits = self._warned_file is not None and not is_single_stall(finding)
-            self._held.append(_Held(finding, since, now + margin * waits))
+            is_divergence = _has_infinite_loss(times, finding.first_step)
+            self._held.append(
+                _Held(finding, since, now + margin * waits, is_divergence)
+            )
 
     def pop(self, now: float, is_last: bool, is_explained: bool = False) -> list[str]:
         """Removes the findings that need wait no longer, and returns their lines.
@@ -61,7 +66,7 @@ class WarningQueue:
                 is_latest = 0 <= self._latest_step - finding.first_step <= 1
                 if is_latest and not is_last:
                     kept.append(held)
-                elif not (is_latest and is_explained and "NaN" in finding.message):
+                elif not (is_latest and is_explained and held.is_divergence):
                     lines.append(f"warning: {finding}")
             elif self._read_warning_time() >= held.since:
                 lines += [_format_cause(finding)] if finding.cause else []
@@ -82,6 +87,11 @@ class WarningQueue:
 def is_single_stall(finding: Finding) -> bool:
     """Returns whether a finding is one long step, as a hang is once it has ended."""
     return finding.first_step == finding.last_step and finding.kind != "loss_spike"
+
+
+def _has_infinite_loss(times: StepTimes, step: int) -> bool:
+    """The monitor records a NaN as infinite, since NaN stands for an unread loss."""
+    return times.loss is not None and math.inf in times.loss[times.steps == step]
 
 
 def _format_cause(finding: Finding) -> str:
