@@ -1103,7 +1103,7 @@ NAMES: dict[str, dict[str, str]] = {
         "START": "STARTUP_SECONDS",
         "USED": "UTILIZATION",
         "cost": "format_cost",
-        "duration": "format_duration",
+        "duration": "jaxlab.system.durations:format_seconds",
         "of_plan": "estimate_plan",
         "of_question": "estimate_question",
         "operations": "training_flops",
@@ -1958,7 +1958,7 @@ NAMES: dict[str, dict[str, str]] = {
         "NEWEST": "ETA_WINDOW",
         "QUIET": "LOG_INTERVAL_S",
         "of_phase": "format_phase",
-        "span": "format_duration",
+        "span": "jaxlab.system.durations:format_seconds",
     },
     "jaxlab.rl.runtime.ray_backend": {"Part": "ProcessActor", "Ray": "RayBackend"},
     "jaxlab.rl.training.behavior_cloning": {

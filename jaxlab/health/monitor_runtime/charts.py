@@ -22,8 +22,9 @@ from jaxlab.health.detectors.step_times.heat_map import (
     make_heat_map,
     paint_cells,
 )
-from jaxlab.health.detectors.step_times.sentences import format_ranks, format_seconds
+from jaxlab.health.detectors.step_times.sentences import format_ranks
 from jaxlab.health.monitor_runtime.overview import REPEATED, Overview
+from jaxlab.system.durations import format_seconds
 
 WIDTH, HEIGHT = 768, 432
 LEFT, TOP, RIGHT, BOTTOM = 92, 60, 524, 384

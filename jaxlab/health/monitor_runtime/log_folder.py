@@ -15,7 +15,6 @@ from typing import Any
 import numpy as np
 
 from jaxlab import storage
-from jaxlab.health.detectors.step_times.sentences import format_seconds
 from jaxlab.health.detectors.step_times.step_log import append_times, format_times
 from jaxlab.health.detectors.step_times.times import Finding, StepTimes
 from jaxlab.health.monitor_runtime.overview import (
@@ -31,6 +30,7 @@ from jaxlab.storage.append import AppendStream
 from jaxlab.storage.event_files import open_event_file
 from jaxlab.storage.summaries import encode_summary
 from jaxlab.system import logs
+from jaxlab.system.durations import format_seconds
 
 logger = logs.get_logger(__name__)
 

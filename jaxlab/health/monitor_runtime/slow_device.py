@@ -13,10 +13,10 @@ from typing import NamedTuple
 import numpy as np
 
 from jaxlab.health._compat import capture_profile_if_free, is_capturing
-from jaxlab.health.detectors.step_times.sentences import format_seconds
 from jaxlab.health.detectors.step_times.times import Finding, StepTimes
 from jaxlab.health.measurement.profiler import read_runs
 from jaxlab.health.types import format_list
+from jaxlab.system.durations import format_seconds
 
 MIN_FRACTION = 0.1  # of the step time, for a wait to matter
 MIN_WAIT_S = 0.01  # devices that share CPUs take turns by less

@@ -2,8 +2,8 @@
 
 from collections.abc import Mapping
 
-from jaxlab.health.detectors.step_times.sentences import format_seconds
 from jaxlab.health.detectors.step_times.times import Finding
+from jaxlab.system.durations import format_seconds
 
 MIN_GAIN = 0.1  # of the time, for a change to be suggested
 REMEDIES = {

@@ -9,11 +9,11 @@ from collections.abc import Callable, Iterator
 
 import jax
 
-from jaxlab.health.detectors.step_times.sentences import format_seconds
 from jaxlab.health.detectors.step_times.times import Finding
 from jaxlab.health.monitor_runtime._compat import get_job
 from jaxlab.health.monitor_runtime.exchange import Mailbox
 from jaxlab.health.monitor_runtime.timeline import Timeline
+from jaxlab.system.durations import format_seconds
 
 HANG_S = 20.0
 PAUSED_HANG_S = 300.0  # in the first two steps, in pauses, and while compiling

@@ -9,7 +9,6 @@ import numpy as np
 from jaxlab.health import steer
 from jaxlab.health.detectors import slow_link, straggler
 from jaxlab.health.detectors.hang import detect_stall
-from jaxlab.health.detectors.step_times.sentences import format_seconds
 from jaxlab.health.steer import Job
 from jaxlab.health.supervisor import decisions
 from jaxlab.health.supervisor.accounting import StepAccount
@@ -35,6 +34,7 @@ from jaxlab.health.types import (
     format_list,
     format_ms,
 )
+from jaxlab.system.durations import format_seconds
 
 WINDOW_PERIOD_S = 0.4
 """Minimum seconds between two runs of the straggler test."""

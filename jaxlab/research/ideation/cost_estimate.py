@@ -21,6 +21,7 @@ from jaxlab.research.statistics import alpha_spending, analysis, hypothesis_test
 from jaxlab.research.storage.journal import read_journal
 from jaxlab.research.stored_plan import StoredPlan
 from jaxlab.research.tool import Context, tool
+from jaxlab.system.durations import format_seconds
 
 PILOT_SEEDS = 3
 """Default number of seeds of a pilot."""
@@ -81,22 +82,14 @@ def measure_cpu_flops(size: int = 512) -> float:
 
 
 def format_cost(context: Context, runs: Sequence[int], seconds: float | None) -> str:
-    """Formats a cost such as "12 to 46 runs, about 3 to 12 minutes"."""
+    """Formats a cost such as "12 to 46 runs, about 180 s to 12 min"."""
     low, high = min(runs), max(runs)
     text = f"{low} to {high} runs" if low < high else f"{low} run{'s' * (low != 1)}"
     if seconds is None:
         return f"{text}; how long one takes is known after the first"
     concurrency = runner.max_concurrent_runs(context.options)
-    times = [format_duration(math.ceil(n / concurrency) * seconds) for n in (low, high)]
+    times = [format_seconds(math.ceil(n / concurrency) * seconds) for n in (low, high)]
     return f"{text}, about {' to '.join(dict.fromkeys(times))}"
-
-
-def format_duration(seconds: float) -> str:
-    """Formats a duration to two significant digits."""
-    for unit, size in (("hours", 3600.0), ("minutes", 60.0)):
-        if seconds >= 1.5 * size:
-            return f"{float(f'{seconds / size:.2g}'):g} {unit}"
-    return f"{float(f'{seconds:.2g}'):g} seconds"
 
 
 def recorded_estimate(context: Context) -> str | None:

@@ -22,9 +22,9 @@ from jaxlab.rl.runtime.progress import (
     LEARNING,
     START,
     ProgressTracker,
-    format_duration,
     format_phase,
 )
+from jaxlab.system.durations import format_seconds
 
 MAX_LISTED_TASKS = 6
 """With more tasks than this, the status line lists only the worst ones."""
@@ -257,7 +257,7 @@ def progress_summary(coordinator: Coordinator, stats: RunStats) -> dict[str, Any
     success = task_success_rates(coordinator, stats)
     return {
         "phases": [
-            p._asdict() | {"left": "" if p.left is None else format_duration(p.left)}
+            p._asdict() | {"left": "" if p.left is None else format_seconds(p.left)}
             for p in stats.progress.phases(time.monotonic())
         ],
         "tasks": [

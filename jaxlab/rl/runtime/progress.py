@@ -1,9 +1,10 @@
 """Tracks the phases of a run, and estimates the time left in the current one."""
 
-import math
 from collections import deque
 from collections.abc import Mapping
 from typing import NamedTuple
+
+from jaxlab.system.durations import format_seconds
 
 START = "startup"
 EXPERT = "expert demonstrations"
@@ -77,17 +78,7 @@ class ProgressTracker:
         return phases
 
 
-def format_duration(seconds: float) -> str:
-    """Formats a duration, such as `40 s`, `12 min` or `3 h 20 min`."""
-    if seconds < 60:
-        return f"{math.ceil(seconds)} s"
-    minutes = round(seconds / 60)
-    if minutes < 60:
-        return f"{minutes} min"
-    return f"{minutes // 60} h {minutes % 60} min"
-
-
 def format_phase(phase: Phase, unit: str = "") -> str:
-    """Formats a phase, such as `behavior cloning: 340 of 2000, 3 min left`."""
-    left = "" if phase.left is None else f", {format_duration(phase.left)} left"
+    """Formats a phase, such as `behavior cloning: 340 of 2000, 12 min left`."""
+    left = "" if phase.left is None else f", {format_seconds(phase.left)} left"
     return f"{phase.name}: {phase.done} of {phase.total}{unit}{left}"

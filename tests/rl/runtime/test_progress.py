@@ -3,7 +3,6 @@
 from typing import Any
 from unittest import mock
 
-import pytest
 from rich.console import Console
 
 from jaxlab.rl.config import Cloning, Envs, RLRun
@@ -24,7 +23,7 @@ from jaxlab.rl.data_manager.eval_rollouts import (
 )
 from jaxlab.rl.data_manager.trajectory import Trajectory
 from jaxlab.rl.runtime.coordinator import Coordinator
-from jaxlab.rl.runtime.progress import ProgressTracker, format_duration, format_phase
+from jaxlab.rl.runtime.progress import ProgressTracker, format_phase
 
 
 def test_eta_follows_recent_updates():
@@ -37,17 +36,10 @@ def test_eta_follows_recent_updates():
     assert progress.eta(120.0) == 80 and progress.eta(130.0) == 70
     first, second, third = progress.phases(120.0)
     assert (first.done, first.now, first.left) == (4, False, None)
-    assert format_phase(second) == "b: 20 of 100, 1 min left"
+    assert format_phase(second) == "b: 20 of 100, 80 s left"
     assert (third.done, third.now) == (0, False)
     progress.update("b", 5, 130.0)  # its process restarted
     assert progress.eta(131.0) is None and progress.done == 5
-
-
-@pytest.mark.parametrize(
-    "seconds, expected", [(0.2, "1 s"), (90.0, "2 min"), (12e3, "3 h 20 min")]
-)
-def test_format_duration(seconds, expected):
-    assert format_duration(seconds) == expected
 
 
 def test_monitoring_rollouts_have_negative_ids_and_idle_between_rounds():

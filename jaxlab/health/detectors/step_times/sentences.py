@@ -4,6 +4,7 @@ from collections.abc import Iterable, Sequence
 
 from jaxlab.health.detectors.step_times.history import WASTE, Anomaly
 from jaxlab.health.detectors.step_times.times import Finding
+from jaxlab.system.durations import format_seconds
 
 _MAX_RUNS = 12  # of consecutive ranks, up to which they are listed
 KIND_BY_CAUSE = {
@@ -19,15 +20,6 @@ _CAUSES = {
     "device": "work on the device",
     "peers": "waiting for other ranks or the network",
 }
-
-
-def format_seconds(seconds: float) -> str:
-    """Formats a duration as "3.1 ms", "0.31 s", "46 s", "12 min" or "3.5 h"."""
-    for limit, unit, name in ((0.0995, 1e-3, "ms"), (600, 1, "s"), (7200, 60, "min")):
-        if seconds < limit:
-            value = seconds / unit
-            return f"{value:.0f} {name}" if value >= 10 else f"{value:.2g} {name}"
-    return f"{seconds / 3600:.1f} h"
 
 
 def format_ranks(numbers: Iterable[int]) -> str:

@@ -18,7 +18,7 @@ from jaxlab.health.detectors.step_times.history import (
     find_cause,
     make_anomaly,
 )
-from jaxlab.health.detectors.step_times.sentences import format_seconds
+from jaxlab.system.durations import format_seconds
 
 SHIFT_RATIO = 1.15  # smallest ratio of step times that is a sudden slowdown
 DRIFT_RATIO = 1.1  # smallest ratio of step times that is a gradual one

@@ -13,7 +13,7 @@ from jaxlab.health.detectors.step_times.history import (
     make_anomaly,
     select_rows,
 )
-from jaxlab.health.detectors.step_times.sentences import format_seconds
+from jaxlab.system.durations import format_seconds
 
 FRACTION = 0.1  # of the time, for periodic stalls
 SERIES_UNITS = 3  # that periodic stalls must cost

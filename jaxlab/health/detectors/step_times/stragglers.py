@@ -11,7 +11,7 @@ from jaxlab.health.detectors.step_times.history import (
     make_anomaly,
     measure_excess,
 )
-from jaxlab.health.detectors.step_times.sentences import format_seconds
+from jaxlab.system.durations import format_seconds
 
 FRACTION = 0.1  # of the step time, for a rank that is slow throughout
 FRACTION_MOVING = 0.15  # higher, since the slowest of many noisy ranks always lags

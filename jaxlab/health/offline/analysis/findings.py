@@ -11,13 +11,13 @@ from jaxlab.health.detectors.step_times.anomalies import (
 from jaxlab.health.detectors.step_times.history import CONTEXT, Anomaly, Table
 from jaxlab.health.detectors.step_times.sentences import (
     describe_anomaly,
-    format_seconds,
 )
 from jaxlab.health.detectors.step_times.stalls import FRACTION, MAX_RHYTHM, SERIES_UNITS
 from jaxlab.health.detectors.step_times.times import Finding, StepTimes, slice_times
 from jaxlab.health.offline.analysis.overlaps import BASELINE_STEPS, subtract_overlaps
 from jaxlab.health.offline.analysis.recurring import Stalls, subtract_planned_work
 from jaxlab.health.offline.records import Located
+from jaxlab.system.durations import format_seconds
 
 MAX_ROWS = 2**17
 """Rows of the detectors' table. A longer run's steps are merged, to bound memory."""

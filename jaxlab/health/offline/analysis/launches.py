@@ -4,12 +4,12 @@ from dataclasses import replace
 
 import numpy as np
 
-from jaxlab.health.detectors.step_times.sentences import format_seconds
 from jaxlab.health.detectors.step_times.times import slice_times
 from jaxlab.health.offline.analysis.findings import MIN_RISE, MIN_ROWS, locate_findings
 from jaxlab.health.offline.analysis.recurring import Stalls, find_stalls
 from jaxlab.health.offline.analysis.summary import summarize_trace
 from jaxlab.health.offline.records import Located, Report, Trace
+from jaxlab.system.durations import format_seconds
 
 FAST_START = 1.15
 """The median epoch over the first ones, from which it is noted, as for a slowdown."""

@@ -11,10 +11,10 @@ from typing import Any
 import numpy as np
 
 from jaxlab.health.detectors.step_times import heat_map
-from jaxlab.health.detectors.step_times.sentences import format_seconds
 from jaxlab.health.detectors.step_times.times import StepTimes, slice_times
 from jaxlab.health.offline.drawing.figures import make_figure, save_figure
 from jaxlab.health.offline.records import Located, Trace
+from jaxlab.system.durations import format_seconds
 
 MAX_COLUMNS = 1200  # the figure's width in pixels
 HEAT_COLUMNS = 600  # fewer than the panel's pixels, so that none is dropped

@@ -4,8 +4,8 @@ import dataclasses
 import json
 from collections.abc import Mapping
 
-from jaxlab.health.detectors.step_times.sentences import format_seconds
 from jaxlab.health.offline.records import LineCounts, Report, Summary
+from jaxlab.system.durations import format_seconds
 
 JSON_FIELDS = ("kind", "ranks", "first_step", "last_step", "seconds_lost", "message")
 

@@ -7,7 +7,6 @@ import statistics
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from jaxlab.health.detectors.step_times.sentences import format_seconds
 from jaxlab.health.supervisor.diagnostics.stack_report import (
     RankDiagnostics,
     format_ranks,
@@ -16,6 +15,7 @@ from jaxlab.health.supervisor.phases import activity, timeouts
 from jaxlab.health.supervisor.phases.activity import Activity, Awaited, Stack
 from jaxlab.health.supervisor.phases.timeouts import Timeouts
 from jaxlab.health.types import Diagnosis, Kind
+from jaxlab.system.durations import format_seconds
 
 WATCH_FRACTION = 0.5
 """Fraction of `Timeouts.overdue` after which the ranks are sampled."""

@@ -8,7 +8,6 @@ from typing import NamedTuple
 import numpy as np
 
 from jaxlab.health.detectors.slow_link import classify_hang
-from jaxlab.health.detectors.step_times.sentences import format_seconds
 from jaxlab.health.protocol import has_left
 from jaxlab.health.supervisor.diagnostics.stack_report import format_ranks
 from jaxlab.health.supervisor.membership import STACK_DUMP_TIMEOUT_S, Roster
@@ -27,6 +26,7 @@ from jaxlab.health.supervisor.phases.stall import (
 )
 from jaxlab.health.supervisor.phases.timeouts import FIRST_PHASES
 from jaxlab.health.types import DetectConfig, Diagnosis, JobStatus, Kind, Phase
+from jaxlab.system.durations import format_seconds
 
 SAMPLES_UNTIL_OVERDUE = 10
 """`Timeouts.overdue` divided by this is the time between samples."""

@@ -7,10 +7,10 @@ import math
 
 import numpy as np
 
-from jaxlab.health.detectors.step_times.sentences import format_seconds
 from jaxlab.health.offline.reading.ledger import Ledger
 from jaxlab.health.offline.reading.rows import Rows
 from jaxlab.health.offline.reading.steps.spans import Spans, divide_rows
+from jaxlab.system.durations import format_seconds
 
 MIN_TICKS = 20
 """Whole seconds between two rows, at which rounding changes a step time by 5 %."""

@@ -7,12 +7,12 @@ from dataclasses import replace
 
 import numpy as np
 
-from jaxlab.health.detectors.step_times.sentences import format_seconds
 from jaxlab.health.offline.reading.ledger import Ledger
 from jaxlab.health.offline.reading.rows import Meaning, Rows
 from jaxlab.health.offline.reading.steps import clock
 from jaxlab.health.offline.reading.steps.counters import slice_stretches
 from jaxlab.health.offline.reading.steps.spans import STALL_RATIO, Spans, divide_rows
+from jaxlab.system.durations import format_seconds
 
 MIN_STRETCH = 4
 """Rows after a restart that show their own interval: three gaps have a majority."""

@@ -7,10 +7,10 @@ from dataclasses import replace
 
 import numpy as np
 
-from jaxlab.health.detectors.step_times.sentences import format_seconds
 from jaxlab.health.offline.reading.ledger import Ledger
 from jaxlab.health.offline.reading.rows import Rows
 from jaxlab.health.offline.reading.steps.counters import find_latest, slice_stretches
+from jaxlab.system.durations import format_seconds
 
 MISMATCH = 1.5
 """The ratio from which two times of an epoch disagree; the smallest batch gives 2."""
