@@ -575,7 +575,7 @@ def parse(argv: Sequence[str], prog: str = "jaxlab train") -> Any:
     """
     # Imported here, since a program that only builds its config needs no parser.
     from jaxlab.config_flags import apply_flags
-    from jaxlab.system.flag_help import take_help
+    from jaxlab.system.flags.config_help import take_help
 
     base = Run()
     flags = list(argv)

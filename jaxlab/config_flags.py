@@ -24,10 +24,9 @@ from jaxlab.islands.config import ROUND_FIELDS, Island
 from jaxlab.models.gpt_config import GPT
 from jaxlab.models.gpt_sizes import EXECUTION_FIELDS
 from jaxlab.optimizers import Optax, OuterOptimizer, choose_optimizer, get_inner
-from jaxlab.system import flag_help
 from jaxlab.system.auto import is_auto
-from jaxlab.system.flag_synonyms import translate_flag
-from jaxlab.system.flags import parse_options, rename_flag, take_option
+from jaxlab.system.flags import config_help, parse_options, rename_flag, take_option
+from jaxlab.system.flags.synonyms import translate_flag
 
 
 class _Pending(NamedTuple):
@@ -58,7 +57,7 @@ def apply_flags(
     Raises:
         ConfigError: a usage error.
     """
-    help_request, flags = flag_help.take_help(flags)
+    help_request, flags = config_help.take_help(flags)
     flags = [translate_flag(flag, base) for flag in flags]
     pending = _select_sections(_Pending(base, flags, is_language_model))
     if help_request is not None:
@@ -161,15 +160,15 @@ def _add_island(run: Any) -> Any:
 
 
 def _print_help(
-    pending: _Pending, request: flag_help.HelpRequest, prog: str
+    pending: _Pending, request: config_help.HelpRequest, prog: str
 ) -> NoReturn:
     run = _name_loggers(pending.run)
     # An island's flags exist for every language model, since they turn it on.
     with_all_sections = _add_island(run) if pending.is_language_model else run
     if request.is_complete or request.section is not None:
-        flag_help.print_help(with_all_sections, request, prog)
-    sections = list(flag_help.group_by_section(with_all_sections))
-    print(flag_help.format_summary(run, sections, prog))
+        config_help.print_help(with_all_sections, request, prog)
+    sections = list(config_help.group_by_section(with_all_sections))
+    print(config_help.format_summary(run, sections, prog))
     sys.exit(0)
 
 

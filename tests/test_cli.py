@@ -17,7 +17,8 @@ import pytest
 from jaxlab import cli, config
 from jaxlab.commands import COMMANDS, MODULES
 from jaxlab.errors import EXTRAS
-from jaxlab.system import allocator, flag_help, package
+from jaxlab.system import allocator, package
+from jaxlab.system.flags import config_help
 from tests.support.package import ROOT, Installed
 
 PROGRAM = """
@@ -183,9 +184,9 @@ def test_each_flag_is_in_exactly_one_section(train_help, name):
 def test_each_usual_flag_exists_in_a_shipped_config(train_help):
     names = "gpt_islands", "gpt_noloco", "gui_pix"
     summaries = "".join(train_help(f"{name} --help") for name in names)
-    usual = {f"--{path.replace('_', '-')}" for path in flag_help.USUAL_FIELDS}
+    usual = {f"--{path.replace('_', '-')}" for path in config_help.USUAL_FIELDS}
     assert usual <= find_flags(summaries)
-    assert all(text in summaries for text in flag_help.USUAL_FIELDS.values())
+    assert all(text in summaries for text in config_help.USUAL_FIELDS.values())
 
 
 @pytest.mark.parametrize("name", COMMANDS)

@@ -13,9 +13,9 @@ from typing import Any
 import docstring_parser  # tyro's own docstring parser
 
 from jaxlab.research.baseline import list_text_fields
-from jaxlab.system.dict_flags import parse_value
 from jaxlab.system.files import normalize_path
 from jaxlab.system.flags import ArgumentParser
+from jaxlab.system.flags.dicts import parse_value
 from jaxlab.system.parsing import decode_text
 
 POSITIONAL = "workspace", "config", "idea", "markdown"

@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from jaxlab import config
 from jaxlab.errors import ConfigError
-from jaxlab.system.dict_flags import apply_dict_flags
+from jaxlab.system.flags.dicts import apply_dict_flags
 
 
 @settings(max_examples=60)

@@ -7,7 +7,7 @@ import pytest
 
 from jaxlab import config
 from jaxlab.errors import ConfigError
-from jaxlab.system.flag_synonyms import HINTS, SYNONYMS, translate_flag
+from jaxlab.system.flags.synonyms import HINTS, SYNONYMS, translate_flag
 
 
 def read_field(run, flag):

@@ -50,7 +50,7 @@ from jaxlab.research.stored_plan import Resolution
 from jaxlab.research.tool import Context
 from jaxlab.research.types import Arm, ToolError
 from jaxlab.system import package
-from jaxlab.system.flag_synonyms import SYNONYMS
+from jaxlab.system.flags.synonyms import SYNONYMS
 
 # Fields that a plan may not set: they choose a run's outputs, inputs and peers.
 FORBIDDEN_FIELDS = re.compile(

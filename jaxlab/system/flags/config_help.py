@@ -14,7 +14,7 @@ from typing import Any, ClassVar, NamedTuple, NoReturn
 
 from jaxlab.errors import ConfigError
 from jaxlab.system.fields import list_fields
-from jaxlab.system.flags import parse_options, unwrap_help
+from jaxlab.system.flags.parser import parse_options, unwrap_help
 
 GENERAL = "general"
 USUAL_FIELDS = {

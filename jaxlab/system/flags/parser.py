@@ -12,8 +12,8 @@ from typing import Any, NoReturn
 
 from jaxlab.errors import ConfigError
 from jaxlab.system.auto import attach_marks
-from jaxlab.system.dict_flags import apply_dict_flags
 from jaxlab.system.fields import find_aliases, hide_aliases, list_fields
+from jaxlab.system.flags.dicts import apply_dict_flags
 
 
 class ArgumentParser(argparse.ArgumentParser):
