@@ -53,7 +53,7 @@ help:  ## list the targets
 train: $(RUN)  ## train a language model on real text (CONFIG=configs/gpt_tiny.py)
 	$(VENV)/bin/python scripts/train.py $(CONFIG) $(ARGS)
 
-tour: $(TOUR)  ## show the five methods at work, on CPU
+tour: $(TOUR)  ## show the five components at work, on CPU
 	$(VENV)/bin/python scripts/tour.py $(ARGS)
 
 # Without cached bytecode, set-up would compile every package, and each of the tests'

@@ -1,4 +1,4 @@
-"""jaxlab: JAX training over slow links, on unreliable hardware, and for GUI agents.
+"""A framework for training models in JAX, whose components also work alone.
 
 `import jaxlab` loads no JAX. Import the component that you need, such as
 `jaxlab.optim`, `jaxlab.overlap` or `jaxlab.health`.
