@@ -19,6 +19,7 @@ from jaxlab.rl.envs.api import Action, Kind, action_space, observation_space
 from jaxlab.rl.rollout_service.worker import PolicyServer, WorkerSpec
 from jaxlab.rl.training.update import build_learner
 from tests.rl.support.coordinator import FakeCoordinator, rollout_request
+from tests.rl.support.policies import random_params
 from tests.support.cases import campaign
 
 STEPS, EPISODES = 3, 4
@@ -115,7 +116,7 @@ def test_importance_weights_are_one_without_staleness(
     keys, key = messages.new_keys(), jax.random.key(0)
     server = PolicyServer(WorkerSpec("worker0", 0, keys, run, env.observation_space))
     policy = run.policy.build(env.observation_space)
-    params = jax.jit(policy.init)(key)
+    params = jax.device_put(random_params(policy))
     specs = [EpisodeSpec(i, "task", i, limit=2 * STEPS) for i in range(EPISODES)]
     groups = [
         roll_out_on_host(run, server, params),

@@ -116,7 +116,7 @@ def test_supervise(path, target):
 
 
 def test_agent_commands(path, target):
-    config.save(rl_runs.tiny(path("run"), steps=1), target / "agent.json")
+    config.save(rl_runs.smallest(path("run"), steps=1), target / "agent.json")
     jaxlab("env", "check", path("agent.json"), f"--render-dir={path('check')}")
     jaxlab("train", path("agent.json"))
     assert (target / "run/checkpoints/1").is_dir()
@@ -139,7 +139,7 @@ def test_agent_that_cannot_save_does_not_start(tmp_path, name):
 
 def test_agent_with_a_path_that_tensorstore_rejects_does_not_train(tmp_path, capfd):
     with pytest.raises(UserError, match="cannot continue"):
-        launch.train(rl_runs.tiny(tmp_path / "a.__lock"))
+        launch.train(rl_runs.smallest(tmp_path / "a.__lock"))
     assert "cannot write the checkpoint folder" in capfd.readouterr().err
     assert not any((tmp_path / "a.__lock").glob("weights/*"))
 

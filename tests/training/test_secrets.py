@@ -118,7 +118,7 @@ def test_agent_resumes_with_another_password(server, tmp_path, capfd, monkeypatc
     urls += [server.replace("test@", "me@") + f"&password={SECRET}2"]
     for steps, url in enumerate(urls, 1):
         execute(server, f"ALTER USER me PASSWORD '{SECRET}{steps}'")
-        launch.train(rl_runs.tiny(tmp_path, steps=steps, store=url))
+        launch.train(rl_runs.smallest(tmp_path, steps=steps, store=url))
     evaluate = ["eval", str(tmp_path), "--seeds=1000000:1000002", "--actors=policy"]
     with pytest.raises(UserError, match="not stored, so set PGPASSWORD"):
         run_command(evaluate)

@@ -149,15 +149,16 @@ def test_loss_matches_reference(ratio, cap):
 @RATIOS
 def test_loss_matches_reference_in_float64(ratio):
     options = {"clip_low": 0.1, "clip_high": 0.5, "beta": 0.03, "cap": 1.7}
+    compute_loss = jax.jit(partial(dart_loss, ratio=ratio, **options))
     with jax.enable_x64(True):
         for seed in range(3):
             case = batch(seed, dtype=np.float64)
-            loss, metrics = dart_loss(*case, ratio=ratio, **options)
+            loss, metrics = compute_loss(*case)
             assert loss.dtype == jnp.float64
             expected = reference_loss(*case, ratio=ratio, **options)
             assert float(loss) == pytest.approx(expected, rel=1e-12)
             no_reference = (*case[:3], None, *case[4:])
-            loss, metrics = dart_loss(*no_reference, ratio=ratio, **options)
+            loss, metrics = compute_loss(*no_reference)
             expected = reference_loss(*no_reference, ratio=ratio, **options)
             assert float(loss) == pytest.approx(expected, rel=1e-12)
             assert float(metrics["kl"]) == 0
@@ -169,7 +170,7 @@ def test_gradient_matches_finite_differences(ratio):
     with jax.enable_x64(True):
         case = batch(3, dtype=np.float64, steps=6, tokens=3)
         logp, rest, token_mask = case[0], case[1:], case[5]
-        gradient = jax.grad(lambda x: dart_loss(x, *rest, ratio=ratio)[0])(logp)
+        _, _, gradient = loss_and_gradient(case, ratio=ratio)
         for s, t in np.ndindex(logp.shape):
             if not token_mask[s, t]:
                 assert gradient[s, t] == 0
@@ -191,25 +192,20 @@ def test_gradient_of_the_token_ratio_by_check_grads():
         logp, *rest = batch(4, dtype=np.float64, steps=6, tokens=3)
         token_mask = rest[4]
         finite = np.where(token_mask, logp, 0.0)  # differences of -inf are not numbers
-        check_grads(
-            lambda x: dart_loss(x, *rest)[0], (finite,), order=1, modes=("rev", "fwd")
-        )
+        loss = jax.jit(lambda x: dart_loss(x, *rest)[0])
+        check_grads(loss, (finite,), order=1, modes=("rev", "fwd"))
 
 
 @pytest.mark.slow
 @RATIOS
 def test_only_the_policy_has_a_gradient(ratio):
     case = batch(0)
-    gradients = jax.grad(
-        lambda *logps: dart_loss(*logps, *case[5:], ratio=ratio)[0],
-        argnums=(0, 1, 2, 3, 4),
-    )(*case[:5])
+    loss = partial(dart_loss, ratio=ratio)
+    gradients, _ = jax.jit(jax.grad(loss, (0, 1, 2, 3, 4), has_aux=True))(*case)
     assert np.abs(gradients[0]).max() > 0
     assert not any(np.asarray(g).any() for g in gradients[1:])
-    metrics_gradient = jax.grad(
-        lambda x: sum(dart_loss(x, *case[1:], ratio=ratio)[1].values())
-    )(case[0])
-    assert not metrics_gradient.any()
+    metrics_gradient = jax.jit(jax.grad(lambda *x: sum(loss(*x)[1].values())))(*case)
+    assert not np.any(metrics_gradient)
 
 
 @partial(jax.jit, static_argnames="ratio")
@@ -238,10 +234,13 @@ def test_equal_policies_give_vanilla_policy_gradient(ratio, seed):
     np.testing.assert_allclose(gradient, expected, rtol=1e-5, atol=1e-7)
 
 
+@partial(jax.jit, static_argnames="ratio")
+def differentiate(case, **options):
+    return jax.value_and_grad(partial(dart_loss, **options), has_aux=True)(*case)
+
+
 def loss_and_gradient(case, **options):
-    (loss, metrics), gradient = jax.value_and_grad(
-        lambda x: jitted_loss(x, *case[1:], **options), has_aux=True
-    )(case[0])
+    (loss, metrics), gradient = jax.device_get(differentiate(tuple(case), **options))
     return loss, metrics, np.asarray(gradient)
 
 
@@ -317,9 +316,7 @@ def test_clipping_zeroes_gradient_on_the_correct_side():
         advantage,
         np.ones((6, 1), bool),
     )
-    (_, metrics), gradient = jax.value_and_grad(
-        lambda x: dart_loss(x, *case[1:]), has_aux=True
-    )(case[0])
+    _, metrics, gradient = loss_and_gradient(case)
     expected = -advantage * rho / 6 * [1, 1, 0, 0, 1, 1]
     np.testing.assert_allclose(gradient[:, 0], expected, rtol=1e-5)
     assert float(metrics["clipped_low"]) == pytest.approx(1 / 6)
@@ -332,7 +329,7 @@ def test_clipping_zeroes_gradient_on_the_correct_side():
 def test_rounding_is_not_counted_as_truncated():
     logp = np.full((2, 2), -1.0, np.float32)
     mask = np.ones((2, 2), bool)
-    _, metrics = dart_loss(logp, logp, logp - 1e-6, None, np.ones(2), mask)
+    _, metrics = jitted_loss(logp, logp, logp - 1e-6, None, np.ones(2), mask)
     assert metrics["truncated"] == 0
 
 
@@ -341,7 +338,7 @@ def test_metrics_known_values():
     gap = np.log([[0.5, 3.0], [1.0, 7.0]]).astype(np.float32)  # pi_old / pi_rollout
     zero = np.zeros((2, 2), np.float32)
     token_mask = np.array([[True, True], [True, False]])
-    _, metrics = dart_loss(
+    _, metrics = jitted_loss(
         zero, zero, -gap, zero, np.array([1.0, -3.0], np.float32), token_mask
     )
     expected = {
@@ -358,7 +355,7 @@ def test_metrics_known_values():
     }
     for name, value in expected.items():
         assert float(metrics[name]) == pytest.approx(value, rel=1e-5), name
-    _, metrics = dart_loss(
+    _, metrics = jitted_loss(
         *[zero] * 4,
         np.ones(2, np.float32),
         token_mask,
@@ -427,9 +424,9 @@ def test_jit_matches_eager(ratio, dtype):
 @pytest.mark.slow
 def test_micro_batch_losses_combine_by_step_count():
     case = batch(5)
-    full_loss, metrics = dart_loss(*case)
+    full_loss, metrics = jitted_loss(*case)
     micro_batches = [
-        dart_loss(*(x[rows] for x in case)) for rows in (slice(5), slice(5, None))
+        jitted_loss(*(x[rows] for x in case)) for rows in (slice(5), slice(5, None))
     ]
     steps = [float(micro_metrics["steps"]) for _, micro_metrics in micro_batches]
     added = sum(

@@ -42,6 +42,8 @@ from jaxlab.rl.envs.wrappers.tokenize import TokenizeInstruction
 from jaxlab.rl.evaluation.evaluate import evaluate_run, load_actor
 from jaxlab.rl.policies.pointer import network
 from jaxlab.rl.policies.pointer.action_tokens import MAX_ACTION_TOKENS, ActionTokens
+from tests.models.support.gpt import make_model
+from tests.rl.support.policies import draw_params
 
 pytestmark = pytest.mark.slow
 
@@ -49,6 +51,7 @@ SMALL = PointerPolicy(cell=4, stride=2, patch=6, features=4, width=8, layers=1, 
 WORDS = 12
 SPACE = observation_space(16, 20, WORDS, 5, 64)
 GRID = ActionTokens(4, 5, WORDS)
+BATCH_SIZE = 64
 
 
 @cache
@@ -63,7 +66,22 @@ def build_policy():
     act, score = (
         jax.jit(f, compiler_options=options) for f in (policy.act, policy.score)
     )
-    return policy, params, act, score
+    return policy, params, in_batches(act), in_batches(score)
+
+
+def in_batches(function):
+    """Calls `function` on `BATCH_SIZE` examples at a time, so that it compiles once."""
+
+    def call(params, *inputs):
+        count = len(inputs[0])
+        results = []
+        for start in range(0, count, BATCH_SIZE):
+            index = np.arange(start, start + BATCH_SIZE) % count
+            batch = [x if isinstance(x, float) else x[index] for x in inputs]
+            results.append(function(params, *batch))
+        return jax.tree.map(lambda *x: np.concatenate(x)[:count], *results)
+
+    return call
 
 
 def random_inputs(rows, seed=0):
@@ -375,10 +393,8 @@ def test_builds_for_browser_sized_screens():
 def checkpoint(tmp_path):
     """A language model in Hugging Face's format, with its tokenizer."""
     tokenizer = data_tokenizer.train_bpe(["PRESS THE RED BOX AND OPEN CAT"], 270)
-    model = config.resolve_model(
-        config.GPT(layers=1, width=16, heads=2), tokenizer.vocab_size
-    )
-    params = jax.jit(lambda key: gpt.init_params(model, key))(jax.random.key(5))
+    sizes = config.GPT(layers=1, width=16, heads=2)
+    model, params = make_model(sizes.resolved(tokenizer.vocab_size))
     hf.save(tmp_path, model, params, tokenizer=tokenizer)
     tokenizer.save(tmp_path / "tokenizer.json")
     return tmp_path, model, params
@@ -417,10 +433,10 @@ def test_training_run_with_text_encoder(checkpoint, tmp_path):
 
 @pytest.mark.parametrize("train", [True, False])
 def test_text_encoder_is_loaded_and_optionally_trained(checkpoint, train, monkeypatch):
-    # Under `jit`, `policy.init` would load nothing, so only its slow part is compiled.
+    # Under `jit`, `policy.init` would load nothing, so its slow part is replaced.
     init_network = network.init_params
     monkeypatch.setattr(
-        network, "init_params", lambda *args: jax.jit(partial(init_network, *args))()
+        network, "init_params", lambda *args: draw_params(partial(init_network, *args))
     )
     folder, model, weights = checkpoint
     env = TokenizeInstruction(PixEnv("click"), folder, 12)
@@ -443,8 +459,8 @@ def test_text_encoder_is_loaded_and_optionally_trained(checkpoint, train, monkey
     def total(params):
         return jnp.sum(jnp.where(inputs[3], policy.score(params, *inputs).logp, 0))
 
-    gradient = jax.jit(jax.grad(total))(params)
-    size = float(sum(np.abs(x).sum() for x in jax.tree.leaves(gradient["tower"])))
+    gradient = jax.jit(lambda params: jax.grad(total)(params)["tower"])(params)
+    size = float(sum(np.abs(x).sum() for x in jax.tree.leaves(gradient)))
     assert size > 0 if train else size == 0
     # The features that it reads are the language model's final hidden states.
     apply = jax.jit(gpt.GPT(model).apply, static_argnames="features")

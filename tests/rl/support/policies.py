@@ -18,9 +18,14 @@ SMALL = VLMSizes(
 )
 
 
-def random_params(policy):
+def draw_params(init):
+    """Returns random parameters of the shapes of `init()`, which is not compiled."""
     rng = np.random.default_rng(0)
     return jax.tree.map(
         lambda x: np.float32(1.0 * (x.ndim < 2) + rng.normal(0, 0.2, x.shape)),
-        jax.eval_shape(policy.init, jax.random.key(0)),
+        jax.eval_shape(init),
     )
+
+
+def random_params(policy):
+    return draw_params(lambda: policy.init(jax.random.key(0)))

@@ -34,6 +34,11 @@ def tiny(out, **fields) -> RLRun:
     return RLRun(out=str(out), **(defaults | fields))
 
 
+def smallest(out, **fields) -> RLRun:
+    """Returns the tiny run with one rollout worker, which saves a process."""
+    return tiny(out, rollout=Rollout(max_lag=0, buckets=(1,), workers=1), **fields)
+
+
 def roll_out(run, policy, act, params, version, request, env, root) -> list:
     """Runs one rollout in this process."""
     observation, _ = env.reset(seed=request.seed, options={"task": request.task})

@@ -33,6 +33,8 @@ from tests.support.cases import slow_after
 
 STEPS, TOKENS, CHOICES, KINDS = 13, 3, 5, 4
 SGD = optax.sgd(0.5)
+CURATION = Curation(entropy_quantile=0.4, importance_cap=1.0)
+"""Tests with the same settings share their compiled programs."""
 
 
 def score(params, images, instruction, tokens, mask):
@@ -180,10 +182,10 @@ def jit_update(objective, curation, on_cpu):
     return jax.jit(partial(dart_update, tx=SGD, **settings))
 
 
-def run_update(batch, objective, curation=None, params=None):
+def run_update(batch, objective, params=None):
     params = weights(0) if params is None else params
     state = LearnerState(init_state(params, SGD, ema=False), weights(1))
-    update = jit_update(objective, curation or Curation(), kernels.on_cpu())
+    update = jit_update(objective, CURATION, kernels.on_cpu())
     return update(state, batch)
 
 
@@ -191,8 +193,8 @@ def run_update(batch, objective, curation=None, params=None):
 def test_single_pass_uses_current_params_as_old_policy():
     batch, objective = example(), Objective(beta=0.1)
     state, metrics = run_update(batch, objective)
-    constants = precompute(weights(0), weights(1), batch, Curation())
-    gradient, _ = jit_gradient(objective, Curation())(weights(0), constants, batch)
+    constants = precompute(weights(0), weights(1), batch, CURATION)
+    gradient, _ = jit_gradient(objective, CURATION)(weights(0), constants, batch)
     np.testing.assert_allclose(
         state.params["table"],
         weights(0)["table"] - 0.5 * gradient["table"],
@@ -212,8 +214,8 @@ def test_multiple_passes_keep_old_policy_fixed():
     objective = Objective(beta=0.1, passes=3)
     state, metrics = run_update(batch, objective)
     params = weights(0)
-    constants = precompute(params, weights(1), batch, Curation())
-    compute_gradient = jit_gradient(objective, Curation())
+    constants = precompute(params, weights(1), batch, CURATION)
+    compute_gradient = jit_gradient(Objective(beta=0.1), CURATION)
     for _ in range(3):
         gradient, _ = compute_gradient(params, constants, batch)
         params = jax.tree.map(lambda p, g: p - 0.5 * g, params, gradient)
@@ -242,17 +244,16 @@ def test_microbatching_matches_full_batch(monkeypatch):
 
 @pytest.mark.slow
 def test_dropped_steps_and_padding_have_no_effect():
-    batch, objective = example(), Objective()
-    curation = Curation(entropy_quantile=0.4)
-    constants = precompute(weights(0), weights(1), batch, curation)
+    batch, objective = example(), Objective(beta=0.1)
+    constants = precompute(weights(0), weights(1), batch, CURATION)
     out = ~np.asarray(constants.keep)
     assert out.sum() > 3
     other = batch._replace(
         tokens=np.where(out[:, None], (batch.tokens + 1) % CHOICES, batch.tokens),
         logp=np.where(out[:, None], -9.0, batch.logp).astype(np.float32),
     )
-    one, _ = run_update(batch, objective, curation)
-    two, _ = run_update(other, objective, curation)
+    one, _ = run_update(batch, objective)
+    two, _ = run_update(other, objective)
     np.testing.assert_array_equal(one.params["table"], two.params["table"])
 
 
