@@ -15,6 +15,7 @@ from jaxlab.optim.pairing import check_table, neighbor_table
 from jaxlab.overlap.analysis.hlo_collectives import collectives
 from tests.optim.support import gossip_reference
 from tests.optim.support.gossip_steps import apply_all, noise_then_rest, normal
+from tests.support.cases import campaign, each_value_once
 
 
 @pytest.mark.parametrize(
@@ -88,10 +89,10 @@ def test_nan_parameters_keep_replica_std_nan():
     "counts, bits, reported, skipped",
     [
         ([6, 7], 8, [1, 1], False),
+        pytest.param([7, 7], 8, [0, 0], False, marks=pytest.mark.slow),
         *(
             pytest.param(*case, marks=pytest.mark.slow)
             for case in [
-                ([7, 7], 8, [0, 0], False),
                 ([7, 7, 7, 7], 1, [0, 0, 0, 0], False),
                 ([5, 7, 7, 7], 2, [1, 1, 1, 0], False),
                 ([6, 7, 7, 7], 4, [1, 1, 1, 0], True),
@@ -193,7 +194,7 @@ def test_masked_arrays_get_the_inner_update():
         optax.sgd(0.5), axis_size=1, mask=lambda tree: {"own": False, "sent": True}
     )
     params = {"own": jnp.ones(2), "sent": jnp.ones(2)}
-    updates, _ = tx.update(params, tx.init(params), params)
+    updates, _ = jax.jit(lambda w: tx.update(w, tx.init(w), w))(params)
     np.testing.assert_array_equal(updates["own"], -0.5)
     np.testing.assert_allclose(updates["sent"], -0.5 * (0.25 + 0.75 * 0.2), rtol=1e-2)
 
@@ -203,11 +204,12 @@ def measure_std(params):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("replicas", [2, 5])
-@pytest.mark.parametrize("track_params", [True, False])
+@pytest.mark.parametrize(
+    ("replicas", "track_params"), each_value_once([5, 2], [True, False])
+)
 def test_changes_outside_the_optimizer_are_exchanged(replicas, track_params):
     updates = noise_then_rest(replicas)
-    settings = dict(track_params=track_params)
+    settings = {} if track_params else dict(track_params=False)
     params, state = apply_all(jnp.zeros(800), updates[:20], **settings)
     changes = np.float32(normal(replicas, 800))
     params, state = apply_all(params + changes, updates[20:], state, **settings)
@@ -232,7 +234,7 @@ def test_weights_loaded_after_init_are_not_sent():
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "replicas, bits, fan_out",
-    [(2, 1, False), (3, 2, False), (3, 2, True), (8, 8, True)],
+    [(2, 1, False), campaign(3, 2, False), (3, 2, True), campaign(8, 8, True)],
 )
 def test_replica_std_is_that_of_the_parameters(replicas, bits, fan_out):
     common = 3 * normal(800)  # quantizing it drives replicas apart
@@ -246,7 +248,7 @@ def test_replica_std_is_that_of_the_parameters(replicas, bits, fan_out):
 def test_sketch_estimates_the_norm_of_constant_arrays(shape):
     """Without a random sign for each element, equal values would add up or cancel."""
     arrays = [jnp.ones(shape), -jnp.ones(shape)]
-    norm = np.linalg.norm(sketch.sketch_arrays(arrays))
+    norm = np.linalg.norm(jax.jit(sketch.sketch_arrays)(arrays))
     np.testing.assert_allclose(norm, np.sqrt(2 * np.prod(shape)), rtol=0.25)
 
 

@@ -412,10 +412,10 @@ def test_varying_count_raises_at_trace_time():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("replicas", [8])
+@pytest.mark.parametrize("replicas", [2, campaign(8)])
 def test_state_survives_jit_eager_and_abstract_init(replicas):
     tx = noloco(optax.adam(1e-2), axis_size=replicas, inner_steps=2)
-    params, state = setup(tx)
+    params, state = setup(tx, replicas)
     axes = replica_axes(state)
     eager = jax.vmap(
         partial(replica_step, tx),
@@ -425,10 +425,10 @@ def test_state_survives_jit_eager_and_abstract_init(replicas):
     )
     a, b = (params, state), (params, state)
     with jax.disable_jit():
-        for batch in batches(3):
+        for batch in batches(3, replicas):
             *a, _ = eager(*a, batch)
     jitted = vmapped_step(tx, state)
-    for batch in batches(3):
+    for batch in batches(3, replicas):
         *b, _ = jitted(*b, batch)
     jax.tree.map(partial(np.testing.assert_allclose, rtol=1e-4, atol=1e-6), a, b)
     abstract = jax.eval_shape(

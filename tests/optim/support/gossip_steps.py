@@ -1,5 +1,7 @@
 """Steps of compressed gossip with given inner updates."""
 
+import functools
+
 import jax
 import numpy as np
 import optax
@@ -11,19 +13,33 @@ def normal(*shape):
     return np.random.default_rng(0).normal(size=shape)
 
 
-def apply_all(start, updates, state=None, **settings):
-    """Takes a step for each of the inner updates, [steps, replicas, elements]."""
-    size = updates.shape[1]
+@functools.cache
+def jit_gossip(size, **settings):
+    """Returns `init` and one step of all replicas, which runs of any length share."""
     tx = optim.compressed_gossip(optax.identity(), axis_size=size, **settings)
-    carry = (start, state) if state else optim.replicate((start, tx.init(start)), size)
-    axes = optim.replica_axes(carry)
+
+    def init(start):
+        return optim.replicate((start, tx.init(start)), size)
+
+    def step_replica(carry, update):
+        update, state = tx.update(update, carry[1], carry[0])
+        return optax.apply_updates(carry[0], update), state
 
     def step(carry, update):
-        update, state = tx.update(update, carry[1], carry[0])
-        return (optax.apply_updates(carry[0], update), state), None
+        axes = optim.replica_axes(carry)
+        mapped = jax.vmap(step_replica, (axes, 0), axes, axis_name="replica")
+        return mapped(carry, update)
 
-    mapped = jax.vmap(step, (axes, 0), (axes, None), axis_name="replica")
-    return jax.lax.scan(mapped, carry, updates)[0]
+    return jax.jit(init), jax.jit(step)
+
+
+def apply_all(start, updates, state=None, **settings):
+    """Takes a step for each of the inner updates, [steps, replicas, elements]."""
+    init, step = jit_gossip(updates.shape[1], **settings)
+    carry = (start, state) if state else init(start)
+    for update in updates:
+        carry = step(carry, update)
+    return jax.device_get(carry)
 
 
 def noise_then_rest(replicas, scale=1.0):
