@@ -42,9 +42,10 @@ def test_wrong_type():
 """
 
 
-@pytest.fixture
-def run_tests(tmp_path):
+@pytest.fixture(scope="module")
+def run_tests(tmp_path_factory):
     """Returns a function that runs TESTS, and returns the printed values by name."""
+    tmp_path = tmp_path_factory.mktemp("sample")
     (tmp_path / "test_sample.py").write_text(TESTS)
     (tmp_path / "literals.py").write_text(f"X = {[*range(1000, 99000, 1001)]}")
     (tmp_path / "pytest.ini").touch()
@@ -68,15 +69,18 @@ def run_tests(tmp_path):
     return run
 
 
-def test_inputs_are_the_same_in_ci_and_whatever_is_imported(run_tests):
-    printed = run_tests()
-    assert printed["seed"] == ["3", "7", "20"]
-    assert len(printed["example"]) == 100
-    assert run_tests(CI="true") == printed
+@pytest.fixture(scope="module")
+def default(run_tests):
+    return run_tests()
 
 
-def test_options_add_seeds_other_examples_and_type_checks(run_tests):
-    default = run_tests()
+def test_inputs_are_the_same_in_ci_and_whatever_is_imported(run_tests, default):
+    assert default["seed"] == ["3", "7", "20"]
+    assert len(default["example"]) == 100
+    assert run_tests(CI="true") == default
+
+
+def test_options_add_seeds_other_examples_and_type_checks(run_tests, default):
     printed = run_tests("--more-seeds=2", "--random-search", "--check-types")
     assert printed["seed"] == ["3", "7", "8", "9", "20", "21"]
     assert printed["example"] != default["example"]

@@ -239,6 +239,7 @@ def test_cases_change_nothing_in_a_new_process(tmp_path):
     """The tests' own process has a disk cache, log handlers and jaxlab's modules."""
     env = {k: v for k, v in os.environ.items() if not k.startswith("JAX_")}
     env |= {"JAX_PLATFORMS": "cpu", "JAX_NUM_CPU_DEVICES": "2"}
+    env["JAX_DISABLE_MOST_OPTIMIZATIONS"] = "1"
     env["JAXLAB_CACHE"] = str(tmp_path / "cache")
     command = [sys.executable, "-m", "tests.test_purity"]
     result = subprocess.run(command, cwd=ROOT, env=env, capture_output=True, text=True)

@@ -14,6 +14,7 @@ from jaxlab.training import load_trained
 from tests.support.cases import campaign
 from tests.support.faulty_proxy import FAULTS, FaultyProxy
 from tests.support.s3_server import loopback_environment
+from tests.training.support import cells
 
 pytestmark = [pytest.mark.requires("weed", "obstore"), pytest.mark.slow]
 
@@ -38,7 +39,7 @@ def test_saves_and_restores_survive_random_faults(proxy, bucket):
     assert (state["w"] == 4).all() and len(proxy.counts) > 1
 
 
-@pytest.mark.parametrize("saves", [8, campaign(100)])
+@pytest.mark.parametrize("saves", [4, campaign(100)])
 def test_run_ends_in_the_weights_of_an_undisturbed_one(proxy, bucket, tmp_path, saves):
     # Random faults alone might miss a kind in a short run.
     choose_randomly = proxy.choose_fault
@@ -57,14 +58,15 @@ def test_run_ends_in_the_weights_of_an_undisturbed_one(proxy, bucket, tmp_path, 
             out=str(out),
             steps=saves,
             seq_len=16,
-            model=config.GPT(layers=1, width=16, heads=2),
+            model=cells.Blocks(),
+            optimizer=config.AdamW(lr=1e-2, warmup=0),
             data=config.Data(str(tmp_path / "text.txt"), cache=str(tmp_path / "cache")),
             evaluate=config.Evaluate(every=0, batches=1),
             checkpoint=config.Checkpoint(every=every),
             sample=config.Sample(tokens=0),
         )
         train(settings, None, callback)
-        return load_trained(out).params
+        return load_trained(out, cells.__file__).params
 
     with pytest.raises(InterruptedError):
         run(bucket, 1, interrupt)

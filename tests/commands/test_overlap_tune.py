@@ -15,6 +15,7 @@ from jaxlab.train import train
 from jaxlab.training.program import build_program
 from tests.overlap.tuning.planted import plant_times
 from tests.support import runs
+from tests.training.support import cells
 
 
 @pytest.fixture
@@ -34,6 +35,8 @@ def overlap_lines(run):
 
 @pytest.mark.slow
 def test_run_resumes_with_the_fastest_correct_mode(run, capsys, monkeypatch):
+    run = dataclasses.replace(run, model=cells.Blocks())
+    config.save(run, "run.json")
     assert overlap_lines(run)[0].startswith("overlap   off: XLA inserts the")
     build = tensor_parallel.build_manual_gradient
 
@@ -51,7 +54,7 @@ def test_run_resumes_with_the_fastest_correct_mode(run, capsys, monkeypatch):
     monkeypatch.setattr(tensor_parallel, "build_manual_gradient", spoil_plain)
     flags = "run.json --seconds 0 --json --candidates plain ring-saved".split()
     with plant_times(plain=0.1, **{"ring-saved": 0.8}):
-        cli.run_command(["overlap", "tune", *flags])
+        cli.run_command(["overlap", "tune", *flags, "--code", cells.__file__])
     output, progress = capsys.readouterr()
     result = json.loads(output)
     assert result["winner"] == "ring-saved"

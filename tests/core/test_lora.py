@@ -39,6 +39,7 @@ from jaxlab.parallel.mesh import make_mesh
 from jaxlab.train import train
 from jaxlab.training import restore, run_info, trained
 from jaxlab.training.program import build_program, resolve_init
+from tests.models.support.gpt import make_model
 from tests.support.cases import campaign, slow_after
 from tests.support.runs import losses, tiny, write_corpus
 
@@ -62,9 +63,7 @@ def base(tmp_path_factory):
     """A Hugging Face folder with a tiny model and the byte tokenizer."""
     folder = tmp_path_factory.mktemp("base") / "model"
     shape = config.GPT(layers=2, width=16, heads=2, mlp=32, vocab=320)
-    model = config.resolve_model(shape, 257)
-    params = jax.jit(model.build(257).init)(jax.random.key(5))
-    hf.save(folder, model, params, byte_tokenizer())
+    hf.save(folder, *make_model(shape), byte_tokenizer())
     return folder
 
 

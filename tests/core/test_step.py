@@ -76,8 +76,8 @@ def test_loss_is_the_mean_over_unmasked_targets_of_all_micro_batches(params):
 def test_masked_targets_have_no_gradient(params):
     batch = make_batch()
     other = jnp.where(batch.mask_abt > 0, batch.targets_abt, 0)
-    expected, _ = gradient(params, batch, z_loss=1e-2)
-    actual, _ = gradient(params, batch._replace(targets_abt=other), z_loss=1e-2)
+    expected, _ = gradient(params, batch, z_loss=0.1)
+    actual, _ = gradient(params, batch._replace(targets_abt=other), z_loss=0.1)
     chex.assert_trees_all_equal(expected, actual)
 
 

@@ -482,6 +482,7 @@ def test_a_mixture_in_a_bucket_trains_like_a_local_one(bucket):
 
     from jaxlab import config
     from jaxlab.train import train
+    from tests.training.support.cells import Blocks
 
     write_corpus(), write_corpus("pairs", pairs=True)
     weights, lines = [], []
@@ -492,7 +493,7 @@ def test_a_mixture_in_a_bucket_trains_like_a_local_one(bucket):
             epochs=1.0,
             batch_size=8,
             seq_len=48,
-            model=config.GPT(layers=1, width=16, heads=2),
+            model=Blocks(),
             data=config.Data(str(folder), cache=cache, mix=("pairs=0.25",)),
             sample=config.Sample(tokens=0),
         )

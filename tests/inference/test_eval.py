@@ -20,6 +20,7 @@ from jaxlab.inference.eval_harness import Harness
 from jaxlab.inference.generation import load_generator
 from jaxlab.train import train
 from jaxlab.training import trained
+from tests.core.support.pair import PAIR_FILE, Pair
 from tests.data.support.tokenizers import llama_2
 from tests.support.runs import ROOT, WORDS, tiny, write_corpus
 
@@ -86,12 +87,13 @@ def test_progress_goes_to_stderr(run, capsys, monkeypatch):
 @pytest.mark.slow
 def test_other_corpus_uses_the_tokenizer_of_the_run(tmp_path, capsys):
     """A BPE tokenizer retrained on the other corpus would have different tokens."""
-    run_config = tiny(tmp_path, steps=1)
+    run_config = tiny(tmp_path, steps=1, model=Pair())
     text = dataclasses.replace(run_config.data, tokenizer="bpe:300")
     train(dataclasses.replace(run_config, data=text), lambda line: None)
     capsys.readouterr()
     corpus = str(write_corpus(tmp_path / "other", 3))
-    run_command(["eval", run_config.out, "--corpus", corpus, "--batches", "1"])
+    flags = "--corpus", corpus, "--batches", "1", "--code", PAIR_FILE
+    run_command(["eval", run_config.out, *flags])
     folders = [path.parent for path in (tmp_path / "cache").glob("*/tokenizer.json")]
     assert len(folders) == 2
     assert {load_tokenizer(folder).fingerprint for folder in folders} == {
@@ -173,7 +175,10 @@ from lm_eval import tasks
 from jaxlab.cli import run_command
 from jaxlab.errors import UserError
 
-manager = tasks.TaskManager()  # reads thousands of files, so all commands share one
+# By default it reads thousands of files, so it gets only one family of its tasks.
+manager = tasks.TaskManager(
+    include_path=f"{tasks.__path__[0]}/arc", include_defaults=False
+)
 tasks.TaskManager = lambda: manager
 for names in json.loads(sys.argv[2]):
     try:

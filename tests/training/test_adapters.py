@@ -91,7 +91,9 @@ def start(run):
 
 def train(flags):
     common = "--data.corpus rows.jsonl --batch-size 8 --seq-len 32 --sample.tokens 0"
-    run_command(f"train finetune_hf {common} --optimizer.lr 0.02 {flags}".split())
+    # With a constant rate, runs of any length share their compiled step.
+    common += " --optimizer.lr 0.02 --optimizer.schedule constant --optimizer.warmup 0"
+    run_command(f"train finetune_hf {common} {flags}".split())
 
 
 @pytest.mark.requires("peft")

@@ -77,7 +77,11 @@ COMBINATIONS = [
     ("NoLoCo", "overlap", "LoRA", "custom"),
     ("gossip", "overlap", "Muon", "custom", "supervisor"),
 ]
-UNSUPERVISED_ISLAND = ("islands", "FSDP", "pipeline", "LoRA", "Muon", "custom")
+TRAINED_IN_CI = [
+    ("gossip", "FSDP", "custom"),
+    ("islands", "FSDP", "pipeline", "LoRA", "Muon", "custom"),
+]
+"""With `COMPOSED`, these have each feature."""
 EVIDENCE = {
     "NoLoCo": "noloco/partner_of_1",
     "gossip": "opt_state/unsent",
@@ -206,6 +210,7 @@ def test_combinations_cover_the_supported_pairs():
     }
     assert covered == set(WITHOUT_RL)
     assert set(COMPOSED).union(*COMBINATIONS) == set(FLAGS) - {"RL"}
+    assert set(COMPOSED).union(*TRAINED_IN_CI) == set(FLAGS) - {"RL"}
 
 
 @pytest.mark.slow
@@ -231,7 +236,7 @@ def check_features(features, capsys):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("features", COMBINATIONS[2:], ids="+".join)
+@pytest.mark.parametrize("features", [COMBINATIONS[0], *COMBINATIONS[2:]], ids="+".join)
 def test_step_of_a_combination_is_traced(features):
     command = write_command(features)
     if {"gossip", "Muon"} <= {*features}:
@@ -246,7 +251,7 @@ def test_step_of_a_combination_is_traced(features):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "features",
-    [COMBINATIONS[0], UNSUPERVISED_ISLAND, *map(campaign, COMBINATIONS[1:])],
+    [*TRAINED_IN_CI, *map(campaign, COMBINATIONS)],
     ids="+".join,
 )
 def test_features_give_the_weights_of_a_plain_loop(features, capsys):

@@ -13,6 +13,7 @@ from jaxlab.health.steer import Job, Slot, SteerConfig, decide
 from jaxlab.training.loop import setup
 from tests.support.flipped import flipping
 from tests.support.runs import tiny
+from tests.training.support.cells import Blocks
 
 
 def saved_steps(run):
@@ -33,6 +34,7 @@ def test_a_flipped_bit_stops_the_run_before_it_is_saved(tmp_path, monkeypatch):
 def test_two_replicas_give_no_majority(tmp_path, monkeypatch):
     run = tiny(
         tmp_path,
+        model=Blocks(),
         loggers=("jsonl",),
         mesh=config.MeshShape(data=2, fsdp=4),
         checkpoint=config.Checkpoint(every=0),

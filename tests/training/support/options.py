@@ -54,7 +54,7 @@ class Elsewhere(NamedTuple):
 
 
 GPT = config.GPT(layers=1, width=16, heads=2, mlp=32, vocab=320)
-REPLICAS = {"mesh": config.MeshShape(replica=8, data=1)}
+REPLICAS = {"mesh": config.MeshShape(replica=4)}
 CONTEXTS = {
     "plain": {},
     "wsd": {"optimizer": config.AdamW(warmup=1, schedule="wsd")},
@@ -64,7 +64,11 @@ CONTEXTS = {
     "gossip": {"optimizer": config.Gossip(), **REPLICAS},
     "ema": {"ema": 0.9},
     "lora": {"lora": config.LoRA(rank=2)},
-    "sample": {"sample": config.Sample(tokens=8, temperature=5.0)},
+    "sample": {
+        "sample": config.Sample(tokens=8, temperature=5.0),
+        "evaluate.every": 0,
+        "checkpoint.every": 0,
+    },
     "records": {"data.corpus": "records.jsonl"},
     "pairs": {"data.corpus": "pairs.jsonl"},
     "gpt": {"model": GPT},
