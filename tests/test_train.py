@@ -47,6 +47,7 @@ from tests.support.runs import (
     without_gloo_lines,
 )
 from tests.support.waiting import wait_until
+from tests.training.support import cells
 
 equal = chex.assert_trees_all_equal
 
@@ -472,11 +473,12 @@ def test_a_signal_to_one_of_two_processes_stops_and_saves_both(tmp_path):
 @pytest.mark.slow
 def test_nonfinite_loss_stops_with_the_last_good_state_saved(tmp_path):
     bad = config.AdamW(lr=1e30, warmup=0, clip=None, schedule="constant")
-    run = tiny(tmp_path, optimizer=bad, checkpoint=Checkpoint(every=100), log_every=1)
+    rarely = Checkpoint(every=100)
+    run = tiny(tmp_path, model=cells.Blocks(), optimizer=bad, checkpoint=rarely)
     with pytest.raises(UserError, match=r"step \d+ is not finite") as caught:
         train(run, quiet)
     step = int(str(caught.value).split("step ")[1].split()[0])
-    loaded = trained.load_trained(run.out)
+    loaded = trained.load_trained(run.out, cells.__file__)
     assert loaded.step == step - 1
     assert all(
         np.isfinite(x).all() for x in jax.tree.leaves(jax.device_get(loaded.params))
@@ -486,7 +488,7 @@ def test_nonfinite_loss_stops_with_the_last_good_state_saved(tmp_path):
 @pytest.mark.slow
 def test_nonfinite_loss_can_be_skipped(tmp_path):
     bad = config.AdamW(lr=1e30, warmup=0, clip=None, schedule="constant")
-    run = tiny(tmp_path, optimizer=bad, on_nonfinite="skip")
+    run = tiny(tmp_path, model=cells.Blocks(), optimizer=bad, on_nonfinite="skip")
     state = train(run, quiet)
     assert int(state.step) == 6 and int(state.skipped) > 0
     assert metrics(run.out)[6]["train/skipped"] == int(state.skipped)

@@ -85,12 +85,12 @@ def start(run):
     """Returns the resolved model of a run, and its first weights, merged."""
     program = build_program(resolve_init(run), TOKENIZER.vocab_size)
     with jax.set_mesh(program.mesh):
-        weights = materialize(program.weights(restore.initial_state(program)))
+        weights = jax.jit(materialize)(program.weights(restore.initial_state(program)))
     return program.run.model, jax.device_get(weights)
 
 
 def train(flags):
-    common = "--data.corpus rows.jsonl --batch-size 8 --seq-len 32 --sample.tokens 0"
+    common = "--data.corpus rows.jsonl --batch-size 1 --seq-len 32 --sample.tokens 0"
     # With a constant rate, runs of any length share their compiled step.
     common += " --optimizer.lr 0.02 --optimizer.schedule constant --optimizer.warmup 0"
     run_command(f"train finetune_hf {common} {flags}".split())

@@ -70,6 +70,7 @@ def test_lora_learns_to_stop(tmp_path, capsys, tied, mesh, fields):
     run = tiny(
         tmp_path,
         steps=60,
+        batch_size=8 if mesh else 1,  # all examples are equal
         seq_len=64,
         init=config.Init(str(tmp_path / "base")),
         model=config.GPT(scan=True),

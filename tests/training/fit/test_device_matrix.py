@@ -19,7 +19,7 @@ from jaxlab.system.package import shipped_configs
 from jaxlab.training.fit import footprint, search
 from jaxlab.training.program import build_valid_program
 from tests.support import ROOT
-from tests.support.cases import campaign, campaign_except, each_value_once
+from tests.support.cases import campaign, campaign_except
 
 pytestmark = [
     pytest.mark.slow,
@@ -75,7 +75,19 @@ def test_variant_gets_the_cards_kernel_and_dtype(variant, card):
     assert ("collective_permute" in text) == (variant in ("noloco", "overlap"))
 
 
-@pytest.mark.parametrize(("name", "card"), each_value_once(CONFIGS, CARDS[::-1]))
+@pytest.mark.parametrize(
+    ("name", "card"),
+    # The others differ from these, or from a variant, in their sizes.
+    campaign_except(
+        itertools.product(CONFIGS, CARDS),
+        ("finetune_hf", "h100"),
+        ("gpt_composed", "h100"),
+        ("gpt_diloco", "a100"),
+        ("gpt_gossip", "t4"),
+        ("gpt_islands", "h100"),
+        ("gpt_tiny", "rtx4090"),
+    ),
+)
 def test_shipped_config_gets_the_cards_kernel_and_dtype(name, card):
     program = build(f"{name} --model.layers 1", f"cuda:{card}:8")
     is_mixed = card != "t4" and program.run.island is None
