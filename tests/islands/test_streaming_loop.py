@@ -2,7 +2,6 @@
 
 import dataclasses
 import json
-import os
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -403,21 +402,30 @@ def test_arrays_that_a_loop_holds_stay_valid_unless_it_donates(tmp_path, donate)
 
 @pytest.mark.slow
 def test_streaming_islands_that_read_the_same_data_are_warned(tmp_path, monkeypatch):
+    """The islands take turns and never finish, so that neither gets ahead."""
     warnings = []
     monkeypatch.setattr(finale.logger, "warning", warnings.append)
+    params = {name: jnp.ones(300) for name in "ab"}
+    settings = {"steps": 10**6, "rendezvous": str(tmp_path)}
+    loops = {x: islands.join(params[x], name=x, **settings) for x in "ab"}
+    steps = zip(*loops.values(), strict=True)
 
-    def run(name):
-        run_island(str(tmp_path), name, lambda *_: len(warnings) >= 2, lambda _: 1e-3)
+    def step_both():
+        next(steps)
+        for name, island in loops.items():
+            params[name] = island.sync(params[name] + 1e-3)
+        return [island.metrics()["island/rounds"] for island in loops.values()]
 
-    with ThreadPoolExecutor(2) as pool:
-        list(pool.map(run, "ab"))
-    assert sorted(text.split()[1] for text in warnings[:2]) == ["a", "b"]
-    assert all("same data" in text for text in warnings[:2])
-    # The threads then race to the end, where one may well have done less of the work.
-    # It then saves its weights, and takes the other's.
-    for text in warnings[2:]:
-        _, _, copy = text.partition("replaces its weights; a copy is in ")
-        assert "the final model of" in text or os.path.isfile(copy), warnings
+    try:
+        wait_until(lambda: min(step_both()) > 4 and len(warnings) >= 2)
+    finally:
+        for island in loops.values():
+            island.close()
+    assert sorted(warnings) == [
+        f"island {own} computed the same weights as {other}, so they read the same "
+        "data: seed its order with island.index"
+        for own, other in ("ab", "ba")
+    ]
 
 
 def test_configs_of_adam_state_their_momentum():
