@@ -5,9 +5,11 @@ import sys
 
 import pytest
 
+from jaxlab import config
 from jaxlab.training import trained
+from tests.core.support.pair import PAIR_FILE, Pair
 from tests.health.support.jobs import IGNORE_LOAD, TIMEOUT_S, job
-from tests.support import ROOT
+from tests.support import ROOT, runs
 
 __all__ = ["job"]  # a fixture
 
@@ -15,10 +17,10 @@ __all__ = ["job"]  # a fixture
 @pytest.mark.slow
 def test_corrupt_rank_is_evicted_and_the_job_resumes(job, tmp_path):
     run = tmp_path / "run"
+    config.save(runs.tiny(tmp_path, model=Pair()), tmp_path / "run.json")
     trainer = [sys.executable, str(ROOT / "tests/support/flipped.py")]
-    args = f"""train gpt_tiny --out {run} --batch-size 6 --seq-len 16 --steps 40
-    --model.layers 1 --model.width 16 --model.heads 2 --model.mlp 32 --log-every 20
-    --evaluate.every 0 --evaluate.batches 1 --sample.tokens 0
+    args = f"""train run.json --code {PAIR_FILE} --batch-size 6 --steps 40
+    --log-every 20 --evaluate.every 0 --evaluate.batches 1
     --checkpoint.every 20 --health.sdc-check-every 10""".split()
     fault = "1", "3", "25"  # rank 1 of 3, after step 25
     supervised = job(*IGNORE_LOAD.split(), command=[*trainer, *fault, *args])
@@ -31,4 +33,4 @@ def test_corrupt_rank_is_evicted_and_the_job_resumes(job, tmp_path):
         r"corruption between steps 20 and 30 in process 1 on \S+, dev", log
     )
     assert "restored from step 20" in (supervised.health / "logs/g1-r0.log").read_text()
-    assert trained.load_trained(run).step == 40
+    assert trained.load_trained(run, PAIR_FILE).step == 40

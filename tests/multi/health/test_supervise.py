@@ -17,6 +17,7 @@ import pytest
 
 from jaxlab.health.supervisor.reporting.event_log import format_status
 from jaxlab.training import trained
+from tests.health.support import trainer
 from tests.health.support.jobs import (
     AT_ONCE,
     IDLE,
@@ -141,14 +142,9 @@ def test_unsupervised_job_hangs_on_a_stuck_rank(tmp_path):
 def test_trainer_resumes_identically_on_fewer_processes(job, tmp_path):
     """The result equals that of resuming the checkpoint with that process count."""
     run = tmp_path / "run"
-    sizes = "--model.layers 1 --model.width 16 --model.heads 2 --model.mlp 32"
-    training = (
-        "--batch-size 4 --seq-len 16 --steps 300 --log-every 100 --evaluate.every 0 "
-    )
-    training += "--evaluate.batches 16"
-    checkpoints = "--checkpoint.every 50 --checkpoint.keep-last 99 --sample.tokens 0"
-    command = [sys.executable, "-m", "jaxlab", "train", "gpt_tiny", "--out", str(run)]
-    command += f"{sizes} {training} {checkpoints}".split()
+    training = f"--out {run} --steps 150 --evaluate.batches 16"
+    checkpoints = "--checkpoint.every 50 --checkpoint.keep-last 99"
+    command = trainer.make_command(tmp_path, f"{training} {checkpoints}")
     # It declares checkpoints, so it is restarted early.
     options = f"{IGNORE_LOAD} --recovery.crashes 1".split()
     supervised = job(*options, processes=2, command=command)
@@ -174,9 +170,11 @@ def test_trainer_resumes_identically_on_fewer_processes(job, tmp_path):
     args = supervised.events("start")[1]["text"].partition(", with ")[2].split()
     assert args == ["--grad-accum-steps", "2", "--evaluate.batches", "32"]
     command += args
-    subprocess.run(command, env=environment(), check=True, stdout=subprocess.DEVNULL)
-    actual, expected = (trained.load_trained(folder) for folder in (run, reference))
-    assert actual.step == expected.step == 300
+    subprocess.check_output(command, env=environment())
+    actual, expected = (
+        trained.load_trained(folder, trainer.CODE_FILE) for folder in (run, reference)
+    )
+    assert actual.step == expected.step == 150
     chex.assert_trees_all_equal(actual.params, expected.params)
 
 
@@ -208,7 +206,8 @@ def test_trainer_straggler_is_identified(tmp_path):
 @pytest.mark.slow
 def test_trainer_resumes_from_an_automatic_snapshot(job, tmp_path):
     options = "--recovery.gain 1 --recovery.mtbf 1".split()
-    supervised = job(*options, processes=2, command=small_trainer(tmp_path))
+    command = trainer.make_command(tmp_path, "--steps 1000000 --checkpoint.every 10000")
+    supervised = job(*options, processes=2, command=command)
     folder = tmp_path / "run/checkpoints/snapshots"
     supervised.wait(lambda: len([*folder.glob("*.snapshot")]) >= 2, "snapshot")
     os.kill(supervised.pids(0)[1], signal.SIGKILL)
