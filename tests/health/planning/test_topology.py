@@ -83,21 +83,22 @@ def test_cost_is_invariant_to_node_permutation(delay, names):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("n", [8, campaign(9), campaign(10)])
+@pytest.mark.parametrize("seed", [0, campaign(1), campaign(2)])
 @pytest.mark.parametrize("kind", [campaign("random"), "one way", "clustered"])
-def test_ring_search_matches_exact_solution(monkeypatch, n, kind):
+def test_ring_search_matches_exact_solution(monkeypatch, n, seed, kind):
     both_ways = kind != "one way"
-    for seed in range(3):
-        delay = random_delay(n, seed, 3 if kind == "clustered" else 0)
-        exact = ring_cost(
-            delay, plan_order(delay, both_ways=both_ways), both_ways=both_ways
-        )
-        with monkeypatch.context() as patch:
-            patch.setattr(ring_search, "EXACT_RING", 3)
-            order_found = plan_order(delay, both_ways=both_ways)
-        searched = ring_cost(delay, order_found, both_ways=both_ways)
-        assert searched.worst <= 1.05 * exact.worst
-        if searched.worst == exact.worst:
-            assert searched.total <= 1.05 * exact.total
+    delay = random_delay(n, seed, 3 if kind == "clustered" else 0)
+
+    def plan():
+        order = plan_order(delay, both_ways=both_ways)
+        return ring_cost(delay, order, both_ways=both_ways)
+
+    exact = plan()
+    monkeypatch.setattr(ring_search, "EXACT_RING", 3)
+    searched = plan()
+    assert searched.worst <= 1.05 * exact.worst
+    if searched.worst == exact.worst:
+        assert searched.total <= 1.05 * exact.total
 
 
 @pytest.mark.slow
