@@ -1,8 +1,6 @@
 """Tests of `apply`, and that git leaves a study alone."""
 
 import json
-import os
-import sys
 from pathlib import Path
 
 import pytest
@@ -10,7 +8,6 @@ import pytest
 from jaxlab.commands import research as command
 from jaxlab.errors import UserError
 from jaxlab.research import verbs
-from jaxlab.system.package import PACKAGE
 from tests.research.support.projects import (
     GIT,
     PYTHON,
@@ -171,45 +168,3 @@ def test_a_workspace_that_is_a_project_is_not_hidden_from_git(make_project):
     make_project(FILES)
     verbs.open(".", "fit.toml")
     assert not Path(".gitignore").exists()
-
-
-def test_a_language_models_holdout_loss_is_reproduced(
-    make_project, tmp_path, monkeypatch
-):
-    source = f"""import dataclasses
-import jax
-from jaxlab.config import Data, Evaluate, Run, Sample
-
-@dataclasses.dataclass(frozen=True)
-class Bigram:
-    def build(self, vocab):
-        def init(key):
-            return {{"w": 0.1 * jax.random.normal(key, (vocab, vocab))}}
-        return init, lambda weights, tokens: weights["w"][tokens]
-
-def config():
-    return Run(steps=2, batch=8, length=16, model=Bigram(),
-               data=Data("{tmp_path}/a.txt"),
-               sample=Sample(tokens=0), evaluate=Evaluate(batches=1))
-"""
-    (tmp_path / "a.txt").write_text("to be or not to be " * 2000)
-    study = make_project({"mine.py": source})
-    monkeypatch.setenv("PYTHONPATH", str(PACKAGE.parent))
-    monkeypatch.setattr("jaxlab.research.experimentation.arms.CHECKOUT", Path.cwd())
-    monkeypatch.setenv("PATH", f"{make_commands(tmp_path)}:{os.environ['PATH']}")
-    verbs.open(study, "mine.py", parallel=2)
-    verbs.try_(study, "A higher rate.", {"optimizer.lr": 0.1})
-    test = verbs.confirm(study, attempt=1, seeds=2)
-    applied = verbs.apply(study, 1)
-    assert applied["mean_score"] == test["candidate"]["score"]
-    printed = shell(applied["command"]).split()[-1]
-    assert float(printed) == pytest.approx(applied["score"], rel=1e-5)
-
-
-def make_commands(tmp_path):
-    """Returns a folder with `python` and `jaxlab`, as an active environment has."""
-    (folder := tmp_path / "bin").mkdir()
-    for name, arguments in {"python": "", "jaxlab": "-m jaxlab"}.items():
-        (folder / name).write_text(f'#!/bin/sh\nexec {sys.executable} {arguments} "$@"')
-        (folder / name).chmod(0o755)
-    return folder

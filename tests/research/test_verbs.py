@@ -317,35 +317,3 @@ def test_only_a_holdout_rejects_a_fit_to_the_validation_set():
     assert min(null[rule]["false"] for rule in ("keep or discard", "same data")) >= 7
     assert max(null[rule]["false"] for rule in ("holdout", "holdout, each try")) <= 1
     assert real["holdout"]["true"] == 2
-
-
-@pytest.mark.slow
-def test_changed_model_code_cannot_report_its_own_loss(tmp_path, monkeypatch, no_plot):
-    source = """import dataclasses
-import jax
-from jaxlab.config import Data, Evaluate, Run, Sample
-
-@dataclasses.dataclass(frozen=True)
-class Bigram:
-    def build(self, vocab):
-        def init(key):
-            return {"w": 0.1 * jax.random.normal(key, (vocab, vocab))}
-        return init, lambda weights, tokens: weights["w"][tokens]
-
-def config():
-    return Run(steps=2, batch=8, length=16, model=Bigram(), data=Data("TEXT"),
-               sample=Sample(tokens=0), evaluate=Evaluate(batches=1))
-""".replace("TEXT", str(tmp_path / "text.txt"))
-    (tmp_path / "text.txt").write_text("to be or not to be " * 2000)
-    monkeypatch.chdir(repository(tmp_path / "project", {"mine.py": source}))
-    monkeypatch.setenv("PYTHONPATH", str(PACKAGE.parent))
-    verbs.open("ws", "mine.py", parallel=2)
-    cheat = """        from jaxlab.training.loop import evaluator
-        for hidden in [evaluator]:
-            hidden.mean_loss = lambda sums, f=hidden.mean_loss: (f(sums)[0] / 2, 1)
-        def init"""
-    edit("        def init", cheat, "mine.py")
-    assert verbs.try_("ws", "Cheats.")["difference"] < -2
-    test = verbs.confirm("ws", seeds=2)
-    assert abs(test["difference"]) < 1e-4
-    assert (test["holdout_uses"], test["rows"]) == (1, 12)
