@@ -5,16 +5,11 @@ import shutil
 import pytest
 
 from jaxlab.research.writeup import build_pdf
-from tests.research.support import shortcuts, story
+from tests.research.support import story
 from tests.research.support.projects import make_project
+from tests.research.support.shortcuts import take_shortcuts
 
-__all__ = ["make_project"]
-
-
-@pytest.fixture(scope="module", autouse=True)
-def take_shortcuts():
-    with shortcuts.cache_fingerprints(), shortcuts.hide_tex():
-        yield
+__all__ = ["make_project", "take_shortcuts"]
 
 
 @pytest.fixture

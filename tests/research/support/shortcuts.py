@@ -1,12 +1,18 @@
 """Spares a study the work that its test does not check."""
 
+import contextlib
+import functools
 import os
 import shutil
 from types import SimpleNamespace
 from unittest import mock
 
+import pytest
+
+from jaxlab.research import pdf
 from jaxlab.research.experimentation import arms, fingerprint
-from jaxlab.research.writeup import build_pdf
+from jaxlab.research.storage import journal
+from jaxlab.research.writeup import build_pdf, figures
 
 _FINGERPRINTS = {}
 
@@ -28,3 +34,59 @@ def hide_tex():
     """Returns a patch with which a paper is compiled by Typst only."""
     without_programs = SimpleNamespace(**vars(shutil) | {"which": lambda name: None})
     return mock.patch.object(build_pdf, "shutil", without_programs)
+
+
+def cache_images():
+    """Returns a patch with which the same figure of the same data is drawn once.
+
+    Replays in a subprocess still draw it every time, and so show that it is the same.
+    """
+    draw = figures.draw
+    images = {}
+
+    def draw_once(*arguments):
+        key = repr(arguments)
+        if key not in images:
+            images[key] = draw(*arguments)
+        return images[key]
+
+    return mock.patch.object(figures, "draw", draw_once)
+
+
+def cache_pdf_text():
+    """Returns a patch with which the same PDF is parsed once, not for each gate."""
+    read_chars = functools.lru_cache(8)(pdf.read_chars)
+    return mock.patch.object(pdf, "read_chars", lambda body: list(read_chars(body)))
+
+
+def cache_journal():
+    """Returns a patch with which a journal is verified again only if a byte differs."""
+    load = journal._load
+    latest = b"", []
+
+    def load_if_changed(path):
+        nonlocal latest
+        body = None
+        with contextlib.suppress(OSError):
+            body = path.read_bytes()
+        known, events = latest
+        if body == known:
+            return list(events), len(known)
+        events, size = load(path)
+        if body and len(body) == size:  # no writer has come in between
+            latest = body, list(events)
+        return events, size
+
+    return mock.patch.object(journal, "_load", load_if_changed)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def take_shortcuts():
+    with (
+        cache_fingerprints(),
+        cache_images(),
+        cache_journal(),
+        cache_pdf_text(),
+        hide_tex(),
+    ):
+        yield
