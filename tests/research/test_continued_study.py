@@ -1,5 +1,6 @@
 """The studies in examples/continued_study replay, and are as the docs report."""
 
+import contextlib
 import json
 import os
 import re
@@ -7,9 +8,11 @@ import shlex
 import shutil
 import subprocess
 import sys
+from unittest import mock
 
 import pytest
 
+from jaxlab.cli import run_command
 from jaxlab.research.experimentation import program_commands
 from jaxlab.research.patching import sandbox
 from jaxlab.research.review.verify import verify
@@ -39,23 +42,41 @@ def list_calls(study):
     return [event.data for event in events_of(study) if event.kind == "tool_start"]
 
 
-@pytest.mark.parametrize("study", [FIRST, SECOND], ids=lambda path: path.name)
-def test_documented_command_replays_the_study(tmp_path, study):
+def run_in_subprocess(argv, folder, env):
+    result = subprocess.run(
+        [sys.executable, "-m", *argv],
+        cwd=folder,
+        env=env,
+        capture_output=True,
+        text=True,
+    )
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
+def run_in_process(argv, folder, env):
+    """Spares the imports, and shares the outputs of scripts with the other tests."""
+    with contextlib.chdir(folder), mock.patch.dict(os.environ, env, clear=True):
+        try:
+            run_command(argv[1:])
+        except SystemExit as stop:
+            assert not stop.code
+
+
+@pytest.mark.parametrize(
+    ("study", "run"),
+    [(FIRST, run_in_process), (SECOND, run_in_subprocess)],
+    ids=["first", "second"],
+)
+def test_documented_command_replays_the_study(tmp_path, study, run):
     name = study.relative_to(ROOT)
     shutil.copytree(study, tmp_path / name)  # without the program and the other study
     (command,) = re.findall(rf"jaxlab research replay {name} --into \S+", read_docs())
     argv = shlex.split(command)
     # There is no key, and no program on the PATH with which a run could start.
     env = {"HOME": str(tmp_path), "PATH": str(tmp_path), "PYTHONPATH": str(ROOT)}
-    env |= {k: v for k, v in os.environ.items() if k.startswith(("PYTHONPYC", "LD_"))}
-    result = subprocess.run(
-        [sys.executable, "-m", *argv],
-        cwd=tmp_path,
-        env=env,
-        capture_output=True,
-        text=True,
-    )
-    assert result.returncode == 0, result.stdout + result.stderr
+    inherited = "PYTHONPYC", "LD_", "OMP_", "OPENBLAS_"
+    env |= {k: v for k, v in os.environ.items() if k.startswith(inherited)}
+    run(argv, tmp_path, env)
 
     replay = tmp_path / argv[-1]
     assert list_calls(replay) == list_calls(study)

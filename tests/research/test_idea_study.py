@@ -16,6 +16,7 @@ from jaxlab.research.review.verify import verify
 from jaxlab.research.statistics import analysis
 from tests.research.support.runs import events_of, text_of
 from tests.support import ROOT
+from tests.support.cases import campaign
 
 pytestmark = pytest.mark.slow
 STUDY = ROOT / "examples/idea_study/study"
@@ -25,10 +26,28 @@ def list_events(study, kind):
     return [event.data for event in events_of(study) if event.kind == kind]
 
 
-def test_study_replays_from_one_sentence_to_its_paper(tmp_path, monkeypatch):
+@pytest.fixture
+def perturb(tmp_path, monkeypatch):
+    """Returns a function that gives statistics an error, and images another size."""
     if unavailable := sandbox.check():
         pytest.skip(f"no sandbox here: {unavailable}")
     monkeypatch.setenv("PATH", str(tmp_path))  # no run can start, and TeX is skipped
+
+    def add_error(error):
+        def to_json(value):
+            return value * (1 + error) if isinstance(value, float) else value
+
+        monkeypatch.setattr(analysis, "_to_json", to_json)
+        monkeypatch.setattr(images, "MAX_SIDE_PIXELS", 600)
+
+    return add_error
+
+
+@pytest.mark.parametrize("error", [campaign(0), 1e-13])
+def test_study_replays_from_one_sentence_to_its_paper(tmp_path, perturb, error):
+    """CI adds rounding errors; test_continued_study.py has replays without them."""
+    if error:
+        perturb(error)
     replay = tmp_path / "replay"
     assert research.replay(STUDY, replay).code == 0
     assert list_events(replay, "reply") == list_events(STUDY, "reply")
@@ -40,21 +59,10 @@ def test_study_replays_from_one_sentence_to_its_paper(tmp_path, monkeypatch):
     assert "#train.py" in text
 
 
-@pytest.mark.parametrize("error", [1e-13, 1e-6])
-def test_replay_tolerates_only_rounding_and_rendering(tmp_path, monkeypatch, error):
-    def perturb(value):
-        return value * (1 + error) if isinstance(value, float) else value
-
-    if unavailable := sandbox.check():
-        pytest.skip(f"no sandbox here: {unavailable}")
-    monkeypatch.setattr(analysis, "_to_json", perturb)
-    monkeypatch.setattr(images, "MAX_SIDE_PIXELS", 600)
-    monkeypatch.setenv("PATH", str(tmp_path))  # TeX would take half of the time
-    if error < 1e-9:
-        assert research.replay(STUDY, tmp_path / "replay").code == 0
-    else:
-        with pytest.raises(ReplayMiss):
-            research.replay(STUDY, tmp_path / "replay")
+def test_replay_tolerates_no_more_than_rounding(tmp_path, perturb):
+    perturb(1e-6)
+    with pytest.raises(ReplayMiss):
+        research.replay(STUDY, tmp_path / "replay")
 
 
 def test_record_verifies_and_shows_the_users_control():
