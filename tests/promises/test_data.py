@@ -21,8 +21,11 @@ import pytest
 import jaxlab
 from jaxlab.research.patching import sandbox
 from tests.promises import read_samples, write_samples
+from tests.research.support.shortcuts import take_shortcuts
 from tests.rl.support.requirements import needs_browser
 from tests.support import postgres
+
+__all__ = ["take_shortcuts"]  # a fixture
 
 SAMPLES = Path(__file__).parent
 ROOT = SAMPLES.parent.parent
@@ -50,6 +53,20 @@ MARKS = {
     "declining.acted": (pytest.mark.slow, needs_browser),
 }
 """Other samples are `slow`."""
+FURTHER_RESUMES = {
+    ("v3", "agent.resumed"),
+    ("v3", "bucket.resumed"),
+    ("v3", "lora.resumed"),
+    ("v4", "elements.resumed"),
+}
+"""Only campaigns resume these samples. CI opens them, and resumes the same kind of run
+in v1-agent and v6-postgres, v4-bucket, v2-lora, and v5-elements.resumed."""
+
+
+def list_marks(version, sample):
+    marks = MARKS.get(sample, (pytest.mark.slow,))
+    is_further = (version, sample) in FURTHER_RESUMES
+    return (*marks, pytest.mark.campaign) if is_further else marks
 
 
 @pytest.fixture
@@ -82,7 +99,7 @@ def find_differences(old, new, path=""):
 @pytest.mark.parametrize(
     ("version", "sample"),
     [
-        pytest.param(version, sample, marks=MARKS.get(sample, pytest.mark.slow))
+        pytest.param(version, sample, marks=list_marks(version, sample))
         for version, readers in read_samples.READERS.items()
         for sample in readers
     ],
@@ -176,10 +193,14 @@ def replay_study(study, *flags):
     package = Path(jaxlab.__file__).parent
     shutil.copytree(package, "jaxlab")
     shutil.copytree(package.parent / "configs", "configs")
+    programs = Path("bin").resolve()  # without TeX, which would take most of the time
+    programs.mkdir()
+    if git := shutil.which("git"):
+        (programs / "git").symlink_to(git)
     argv = ["-m", "jaxlab", "research", "replay", study, "--into=replayed", *flags]
     return subprocess.run(
         [sys.executable, *argv],
-        env=os.environ | {"PYTHONPATH": str(Path.cwd())},
+        env=os.environ | {"PYTHONPATH": str(Path.cwd()), "PATH": str(programs)},
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,

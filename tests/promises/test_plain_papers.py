@@ -18,8 +18,11 @@ from jaxlab.research.writeup import (
 from tests.promises import read_samples
 from tests.research.support.mutations import mutate, rehash
 from tests.research.support.papers import SHARED, finish_study, write_paper
+from tests.research.support.shortcuts import take_shortcuts
 from tests.research.support.study import study, write_config
 from tests.support import ROOT
+
+__all__ = ["take_shortcuts"]  # a fixture
 
 pytestmark = pytest.mark.slow  # all in one run of CI, to build the study once
 
