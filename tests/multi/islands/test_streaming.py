@@ -12,16 +12,16 @@ import pytest
 
 from jaxlab import config
 from jaxlab.training import load_trained
+from tests.islands.support.wide import VOCABULARY, WIDE_FILE
 from tests.support.runs import ROOT, losses, metrics, tiny, xla_flags
 from tests.support.waiting import PATIENCE_S, wait_until
 
-VOCABULARY = 4352
-"""Makes the embedding a large array, whose fragments stay sharded."""
 PROGRAM = """
-import os, sys, time
+import dataclasses, os, sys, time
 from pathlib import Path
 from jaxlab import config
 from jaxlab.train import train
+from tests.islands.support.wide import Wide
 
 def hold_back(step, state, metrics):  # until the test has seen enough
     if (step > 80 or Path(f"{name}.late").exists()) and not Path("enough").exists():
@@ -30,7 +30,8 @@ def hold_back(step, state, metrics):  # until the test has seen enough
 name = sys.argv[1]
 Path(f"{name}{os.environ.get('JAX_PROCESS_ID', 0)}.pid").write_text(str(os.getpid()))
 flags = ["--out", name, "--island.name", name, *sys.argv[2:]]
-train(config.parse(["run.json", *flags]), print, hold_back)
+run = config.parse(["run.json", *flags])
+train(dataclasses.replace(run, model=Wide()), print, hold_back)
 """
 
 
@@ -43,7 +44,6 @@ def start(tmp_path):
         seq_len=8,
         batch_size=4,
         ema=0.9,
-        model=config.GPT(layers=1, width=16, heads=2, mlp=32, vocab=VOCABULARY),
         optimizer=config.AdamW(lr=5e-3, b1=0.3, warmup=2),
         island=config.Island(rendezvous="group"),
         evaluate=config.Evaluate(every=0, batches=1),
@@ -94,7 +94,9 @@ def finish_with_one_model(folder, *processes):
     (folder / "enough").touch()
     codes = [process.wait(PATIENCE_S) for process in processes]
     assert codes == [0] * len(processes), read_logs(folder)
-    a, b = (jax.device_get(load_trained(folder / name).params) for name in "ab")
+    a, b = (
+        jax.device_get(load_trained(folder / name, WIDE_FILE).params) for name in "ab"
+    )
     np.testing.assert_equal(a, b)
     for name in "ab":
         assert np.mean(losses(folder / name)[-5:]) < 0.5 * np.log(VOCABULARY)

@@ -17,6 +17,7 @@ from jaxlab.train import train
 from jaxlab.training import load_trained
 from tests.support.runs import ROOT, losses, metrics, tiny, xla_flags
 from tests.support.waiting import wait_until
+from tests.training.support import cells
 
 CONFIG = """
 import dataclasses
@@ -124,7 +125,7 @@ def pace(step, state, metrics):
     elif not Path("skipped").exists():
         time.sleep(0.05)
 
-train(config.load(f"{name}.json"), print, pace)
+train(config.load(f"{name}.json", code=sys.argv[2]), print, pace)
 """
 
 
@@ -133,6 +134,7 @@ def test_every_folder_ends_with_the_same_model(tmp_path):
     """A fast island joins a slow one, and a third returns after both have left."""
     base = tiny(
         tmp_path,
+        model=cells.Blocks(),
         steps=800,
         log_every=100,
         evaluate=config.Evaluate(every=0, batches=1),
@@ -147,7 +149,7 @@ def test_every_folder_ends_with_the_same_model(tmp_path):
 
     def start(name):
         config.save(make_run(name), tmp_path / f"{name}.json")
-        command = [sys.executable, "-c", PACED_ISLAND, name]
+        command = [sys.executable, "-c", PACED_ISLAND, name, cells.__file__]
         process = stack.enter_context(subprocess.Popen(command, env=env, cwd=tmp_path))
         stack.callback(process.kill)
         return process
@@ -161,5 +163,5 @@ def test_every_folder_ends_with_the_same_model(tmp_path):
     late = train(make_run("late"), None)
     assert late.step == 800
     for name in ("fast", "slow", "late"):
-        model = load_trained(tmp_path / name)
+        model = load_trained(tmp_path / name, cells.__file__)
         np.testing.assert_equal(*jax.device_get((model.params, late.params)))
