@@ -86,8 +86,8 @@ def test_independent_replicas_match_one_device():
         per_replica, mesh=mesh, in_specs=along, out_specs=along, axis_names={"replica"}
     )
     with jax.set_mesh(mesh):
-        both = jax.tree.map(lambda x: jnp.stack([x, x]), params)
-        got = jax.jit(local_gradient)(both, tokens)
+        both = jax.tree.map(lambda x: np.stack([x, x]), params)
+        got = jax.device_get(jax.jit(local_gradient)(both, tokens))
     for i, rows in enumerate(jnp.split(tokens, 2)):
         grads = jax.tree.map(lambda x, i=i: x[i], got)
         close(grads, jax.jit(gradient)(params, rows), 2e-5)

@@ -12,6 +12,7 @@ from jaxlab.data import Batch
 from jaxlab.parallel.host_batch import local_rows, put_batch
 from jaxlab.parallel.mesh import make_mesh
 from jaxlab.training.program import build_program
+from tests.strategies.support.gradients import draw_state
 from tests.support.cases import campaign_except
 
 pytestmark = pytest.mark.slow
@@ -56,7 +57,8 @@ def train(shape, fields):
     mask = np.ones(tokens[..., 1:].shape, np.float32)
     batch = Batch(tokens[..., :-1], tokens[..., 1:], mask, None)
     with jax.set_mesh(mesh):
-        state = program.init()
+        is_gpt = isinstance(run.model, config.GPT)
+        state = draw_state(program) if is_gpt else program.init()
         batch = put_batch(mesh, batch, BATCH_SIZE, local_rows(mesh, BATCH_SIZE))
         for _ in range(2):
             state, metrics = program.step(state, batch)

@@ -15,7 +15,7 @@ from jaxlab.parallel.mesh import make_mesh
 from jaxlab.strategies.pipeline_parallel import run_pipeline
 from jaxlab.train import train
 from jaxlab.training.program import build_program
-from tests.strategies.support.gradients import make_batch
+from tests.strategies.support.gradients import draw_state, make_batch
 from tests.support import runs
 from tests.support.cases import campaign
 from tests.training.support.cells import Blocks
@@ -53,7 +53,7 @@ def run_steps(run, steps, **sizes):
     """Returns the weights after some steps, and the losses."""
     program, losses = build(run, **sizes), []
     with jax.set_mesh(program.mesh):
-        state = program.init()
+        state = draw_state(program)
         for step in range(steps):
             batch = make_batch(run.grad_accum_steps, 8, segments=True, seed=step)
             batch = batch._replace(mask_abt=np.ones_like(batch.mask_abt))

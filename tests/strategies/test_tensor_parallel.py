@@ -24,6 +24,7 @@ from jaxlab.training.program import build_program
 from tests.strategies.support.gradients import (
     SMALL,
     close,
+    draw_state,
     make_batch,
     manual_gradient,
     mesh_of,
@@ -177,7 +178,7 @@ def training_curve(program, steps=6):
     values, run = [], program.run
     rows = run.batch_size // run.grad_accum_steps
     with jax.set_mesh(program.mesh):
-        state = program.init()
+        state = draw_state(program)
         for seed in range(steps):
             batch = make_batch(run.grad_accum_steps, rows, run.seq_len, seed=seed)
             local = local_rows(program.mesh, rows)

@@ -70,14 +70,27 @@ def on_one_device(model, **options):
     return jax.jit(partial(mean_gradient, apply=gpt.GPT(model).apply, **options))
 
 
-@partial(jax.jit, static_argnums=0)
-def weights(model):
+def draw_weights(shapes):
     """Returns random weights, none of them at a special value."""
-    key = jax.random.key(1)
-    return jax.tree.map(
-        lambda x: 1.5 * x + 0.1 * jax.random.normal(key, x.shape),
-        gpt.init_params(model, jax.random.key(0)),
-    )
+    rng = np.random.default_rng(0)
+
+    def draw(path, x):
+        mean, deviation = (1, 0.1) if path[-1].key == "scale" else (0, 0.2)
+        return np.float32(rng.normal(mean, deviation, x.shape))
+
+    return jax.tree.map_with_path(draw, shapes)
+
+
+def weights(model):
+    return draw_weights(gpt.param_shapes(model))
+
+
+def draw_state(program):
+    """Returns a first state, without compiling the model's slow initializers."""
+    shardings = jax.tree.map(lambda x: x.sharding, program.abstract)
+    # The outer `jit` does not donate, which would warn of weights that are quantized.
+    create = jax.jit(lambda w: program.from_params(w), out_shardings=shardings)
+    return create(draw_weights(program.weight_shapes))
 
 
 def close(actual, expected, tolerance):
