@@ -56,12 +56,12 @@ def list_steps(compilations):
 def test_guessed_vocabulary_changes_no_loss(
     tmp_path, compilations, monkeypatch, vocab, count
 ):
-    early = make_run(tmp_path / "early", vocab)
+    early = make_run(tmp_path / "early", vocab, batch_size=1)
     train(early, None)
     assert list_steps(compilations) == [True] * count  # a wrong guess is discarded
 
     monkeypatch.setattr(cpu_dispatch, "is_synchronous", lambda: False)
-    late = make_run(tmp_path / "late", vocab)
+    late = make_run(tmp_path / "late", vocab, batch_size=1)
     train(late, None)
     assert list_steps(compilations)[count:] == [False]
     assert runs.losses(early.out) == runs.losses(late.out)
@@ -69,7 +69,7 @@ def test_guessed_vocabulary_changes_no_loss(
 
 @pytest.mark.slow
 def test_resumed_run_compiles_early_unless_it_has_finished(tmp_path, compilations):
-    run = make_run(tmp_path, FILLED_VOCAB)
+    run = make_run(tmp_path, FILLED_VOCAB, batch_size=1)
     train(run, None)
     assert list_steps(compilations) == [True]
     compilations.clear()

@@ -55,7 +55,7 @@ def jaxlab(*arguments):
 def test_language_model_commands(path, target, tmp_path):
     write_corpus(target / "text")
     constant = config.AdamW(schedule="constant", warmup=0)  # one step for any --steps
-    config.save(tiny(tmp_path, optimizer=constant), target / "tiny.json")
+    config.save(tiny(tmp_path, optimizer=constant, batch_size=1), target / "tiny.json")
     jaxlab("data", path("text"), f"--cache={path('tokens')}", "--eval-fraction=0.2")
     flags = f"--data.corpus={path('text')}", f"--data.cache={path('tokens')}"
     jaxlab("train", path("tiny.json"), f"--out={path('run')}", *flags)

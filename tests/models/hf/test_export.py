@@ -32,6 +32,7 @@ def run(tmp_path_factory):
     run_config = tiny(
         folder,
         steps=60,
+        batch_size=1,  # all examples are equal
         seq_len=64,
         model=SHAPE,
         data=config.Data(
@@ -150,6 +151,7 @@ def fine_tune(tmp_path, base, **fields):
     talks = write_conversations(tmp_path / "a.jsonl")
     run_config = tiny(
         tmp_path,
+        batch_size=1,
         seq_len=64,
         init=config.Init(base),
         model=config.GPT(scan=True),
