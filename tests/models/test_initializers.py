@@ -48,7 +48,9 @@ def test_weights_are_those_of_flax(changes):
 
 
 @pytest.mark.slow
+@pytest.mark.campaign
 def test_weights_are_those_of_flax_without_jit():
+    """CI runs `test_weights_are_those_of_flax`."""
     assert_same_weights(resolve(tied=False), transform=lambda function: function)
 
 

@@ -142,7 +142,6 @@ def find_tolerance(name, kind, dtype):
     ("name", "kind"),
     campaign_except(
         itertools.product(OPTIMIZERS, KINDS),
-        ("noloco-int8", "explicit"),
         ("noloco-int8", "manual"),
         ("diloco-int8", "explicit"),
         ("gossip-2", "manual"),

@@ -54,7 +54,7 @@ def test_step_and_its_metrics(optimizer, billions):
         assert scalars["noloco/bytes"] > 1000 * weights
 
 
-@pytest.mark.parametrize("billions", SIZES)
+@pytest.mark.parametrize("billions", campaign_except(SIZES, 70))
 def test_island_exchange_and_corruption_check(billions):
     def exchange(params):
         state = islands.island_optimizer(optax.sgd(0.1)).init(params)

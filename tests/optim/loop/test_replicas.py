@@ -340,7 +340,7 @@ def test_overlap_and_the_monitor_wrap_the_step(compiled):
 
 
 @slow
-@pytest.mark.parametrize("fan_out", [False, True])
+@pytest.mark.parametrize("fan_out", [campaign(False), True])
 def test_the_same_bytes_cross_replicas_as_with_bare_arrays(fan_out):
     mesh = make_mesh(replica=4, model=2)
     tx = compressed_gossip(optax.adam(0.1), axis_size=4, fan_out=fan_out)
