@@ -217,7 +217,7 @@ def test_int8_error_is_bounded_per_output(x):
 @pytest.mark.slow
 @pytest.mark.campaign
 def test_replicas_share_frozen_weights(base, tmp_path):
-    """CI has replicas with LoRA in test_composition.py and test_warm_start.py."""
+    """CI has replicas with LoRA in test_lookup_tables.py and test_warm_start.py."""
     optimizer = config.NoLoCo(config.AdamW(lr=1e-2, warmup=2), inner_steps=2)
     mesh = config.MeshShape(replica=4, fsdp=2)
     run = lora_run(base, tmp_path, optimizer=optimizer, mesh=mesh, frozen_dtype="int8")
