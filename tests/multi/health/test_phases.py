@@ -1,6 +1,6 @@
 """Supervises a real job that hangs, or is only slow, in each phase.
 
-The timeouts are the defaults, so the jobs run side by side, and mostly wait.
+The phases' timeouts are the defaults, so the jobs run side by side, and mostly wait.
 `tests/health/supervisor/test_guarantee.py` simulates every phase and sign of progress.
 """
 
@@ -23,6 +23,8 @@ MORE_PHASES = {
     "slow": ("compilation", "checkpoint"),
 }
 """Each slow phase shows another sign of progress."""
+OPTIONS = {"hang": ("--recovery.evict-after", "50"), "slow": ()}
+"""By default, a job that has not yet saved is restarted 180 s after its diagnosis."""
 
 pytestmark = pytest.mark.slow
 
@@ -31,8 +33,8 @@ def make_command(phase, mode):
     return [sys.executable, str(PROGRAM), phase, mode]
 
 
-def start_job(stack, folder, command):
-    options = "--sizes", "2", *IGNORE_LOAD.split()
+def start_job(stack, folder, command, *options):
+    options += "--sizes", "2", *IGNORE_LOAD.split()
     job = Job(folder, *options, processes=2, command=command)
     stack.callback(job.stop)
     return job
@@ -62,7 +64,7 @@ def jobs(request, tmp_path_factory, lengths):
                 stored = json.dumps(history.to_json(lengths, command))
                 (folder / "health").mkdir()
                 (folder / "health" / history.HISTORY_FILE).write_text(stored)
-                job = start_job(stack, folder, command)
+                job = start_job(stack, folder, command, *OPTIONS[mode])
                 # Jobs that start together could be overdue in their start-up.
                 job.wait((folder / "entered").exists, phase)
                 jobs[mode][phase] = job
