@@ -65,6 +65,7 @@ def jobs(request, tmp_path_factory, lengths):
                 (folder / "health").mkdir()
                 (folder / "health" / history.HISTORY_FILE).write_text(stored)
                 job = start_job(stack, folder, command, *OPTIONS[mode])
+                stack.callback((folder / "release").touch)  # a stop waits for saves
                 # Jobs that start together could be overdue in their start-up.
                 job.wait((folder / "entered").exists, phase)
                 jobs[mode][phase] = job
