@@ -417,7 +417,8 @@ class Planner:
         steps = max(lags, default=0) - 1
         if steps > self.far_steps:  # the neighbor has adopted these weights
             self.progress = joining.shift_lineage(self.progress, steps)
-        self._fragments.add_debt(max(min(steps, self.far_steps) - STALL_STEPS, 0))
+        stall = min(float(steps), self.far_steps) - STALL_STEPS
+        self._fragments.add_debt(max(stall, 0.0))
         self._skip(steps)
 
     def _skip(self, steps: int) -> None:
