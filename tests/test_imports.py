@@ -447,6 +447,20 @@ def test_importing_health_needs_neither_jax_nor_zmq():
 
 
 @pytest.mark.slow
+def test_supervisor_and_agent_run_a_job_without_jax(tmp_path):
+    """It would cost every host a second and much memory; the agent needs jaxlib."""
+    command = [sys.executable, "-m", "jaxlab", "supervise", "--local", "2"]
+    command += ["--health", str(tmp_path), "--", "true"]
+    env = os.environ | {"PYTHONPROFILEIMPORTTIME": "1"}  # the agent inherits it
+    log = subprocess.check_output(
+        command, cwd=ROOT, env=env, stderr=subprocess.STDOUT, text=True
+    )
+    loaded = {line.rpartition("|")[2].strip() for line in log.splitlines()}
+    assert "jaxlab.health.supervisor.node.agent" in loaded
+    assert "jax" not in loaded
+
+
+@pytest.mark.slow
 def test_no_module_imports_a_heavy_package_eagerly():
     modules = [module_name(path) for path in files("jaxlab")]
     offences = {

@@ -1,17 +1,26 @@
-"""Wrappers for the private JAX APIs that `health` uses (jax 0.10.2 to 0.12.0.1)."""
+"""Wrappers for the private JAX APIs that `health` uses (jax 0.10.2 to 0.12.0.1).
+
+The agent imports this module, and must not pay for importing JAX.
+"""
 
 import contextlib
+import importlib.metadata
+import os
 import threading
 from collections.abc import Iterator
 from typing import Any
-
-import jax
 
 from jaxlab.system.private_names import find_private
 
 NO_TIMEOUT_S = 20 * 86400
 """A timeout that never expires in practice, and whose milliseconds fit an int32."""
 _PROFILER = "jax._src.lib:_profiler"
+
+
+def load_coordinator() -> Any:
+    """Returns jaxlib's function that starts a coordinator; None if it has moved."""
+    os.environ.setdefault("TF_CPP_MIN_LOG_LEVEL", "1")  # as importing JAX does
+    return find_private("jaxlib._jax:get_distributed_runtime_service")
 
 
 @contextlib.contextmanager
@@ -23,10 +32,11 @@ def coordination_service(address: str, processes: int) -> Iterator[None]:
     This one starts before the program has chosen its timeouts, so it has none, and the
     supervisor enforces the program's.
     """
-    start = find_private("jax._src.lib:_jax.get_distributed_runtime_service")
+    start = load_coordinator()
     if start is None:
+        version = importlib.metadata.version("jax")
         raise RuntimeError(
-            f"jaxlab cannot find the coordinator of jax {jax.__version__}, which a job "
+            f"jaxlab cannot find the coordinator of jax {version}, which a job "
             "of several processes needs; upgrade jaxlab, or install jax 0.12.1"
         )
     service = start(
@@ -43,6 +53,8 @@ def coordination_service(address: str, processes: int) -> Iterator[None]:
 
 def make_profile_options() -> Any:
     """Returns the cheapest profiler options that still record XLA's operations."""
+    import jax
+
     options = jax.profiler.ProfileOptions()
     options.host_tracer_level = 1
     options.python_tracer_level = 0

@@ -35,7 +35,7 @@ import psutil
 
 from jaxlab.errors import UserError
 from jaxlab.health import messages
-from jaxlab.health._compat import coordination_service
+from jaxlab.health._compat import coordination_service, load_coordinator
 from jaxlab.health.hardware.listener import Listener, node_name
 from jaxlab.health.measurement import pause_file, status_file
 from jaxlab.health.measurement.socket_probe import tcp_listener, tcp_probe
@@ -232,6 +232,7 @@ def run_agent(
     Raises:
         UserError: the supervisor was unreachable for `patience` seconds.
     """
+    load_coordinator()  # once connected, a slow disk would delay the reports
     logs = folder / "logs"
     logs.mkdir(parents=True, exist_ok=True)
     shm = Path("/dev/shm") if os.access("/dev/shm", os.W_OK) else None

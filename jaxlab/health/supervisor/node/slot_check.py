@@ -8,7 +8,6 @@ import threading
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
-import jax
 import numpy as np
 
 from jaxlab.health.messages import SlotTestReply, SlotTestRequest
@@ -101,6 +100,8 @@ def make_test_env(env: Mapping[str, str], index: int, slots: int) -> dict[str, s
 
 def check_devices() -> str:
     """Returns why a device fails to multiply matrices as NumPy does; "" if none."""
+    import jax  # not in the agent, which also imports this module
+
     shape = MATRIX_SIZE, MATRIX_SIZE
     # Small integers make the result exact at any precision, in any order of summation.
     matrix = np.random.default_rng(0).integers(-8, 8, shape).astype(np.float32)
