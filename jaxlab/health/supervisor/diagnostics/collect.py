@@ -19,6 +19,7 @@ from jaxlab.health.supervisor.diagnostics.process_stats import (
 )
 from jaxlab.health.supervisor.diagnostics.stack_report import DiagnosticsReply
 from jaxlab.health.supervisor.diagnostics.worker_log import WorkerLog
+from jaxlab.system.process import read_all_stats
 
 
 @runtime_checkable
@@ -55,19 +56,19 @@ def collect_in_background(
         dumps = stacks.dump_stacks(running, seconds, native=native)
         for rank, (_, status_path) in running.items():
             dumps[rank] = _skip_launchers(dumps[rank], status_path)
-        rows = [
-            (
-                rank,
-                dumps.get(rank, []),
-                log_errors.parse_log_tail(log.tail.decode(errors="replace")),
-                read_process_stats(pid, None, threads)._replace(log_bytes=log.size),
-            )
-            for rank, (pid, log, threads) in logs.items()
-        ]
+        by_pid = read_all_stats()
+        trees = {}
+        rows = []
+        for rank, (pid, log, threads) in logs.items():
+            trees[rank] = stacks.list_process_tree(pid, by_pid)
+            errors = log_errors.parse_log_tail(log.tail.decode(errors="replace"))
+            stats = read_process_stats(pid, None, threads, trees[rank])
+            stats = stats._replace(log_bytes=log.size)
+            rows.append((rank, dumps.get(rank, []), errors, stats))
         connections = transfers.read_connections()
         counts = [
-            (rank, transfers.read_transfers(stacks.list_process_tree(pid), connections))
-            for rank, (pid, _, _) in logs.items()
+            (rank, transfers.read_transfers(pids, connections))
+            for rank, pids in trees.items()
         ]
         reply({"id": request_id, "ranks": rows, "transfers": counts})
 

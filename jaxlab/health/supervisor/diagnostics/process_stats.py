@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -26,17 +27,21 @@ EXITED_TID = 0
 
 
 def read_process_stats(
-    group: int, log: str | Path | None, seen: ThreadTimes | None = None
+    group: int,
+    log: str | Path | None,
+    seen: ThreadTimes | None = None,
+    pids: Sequence[int] | None = None,
 ) -> ProcessStats:
     """Reads the statistics of a group, its descendants and its log; zero if unknown.
 
     `seen` is updated in place across calls, so that the times of exited threads and
-    processes (such as data loader workers) stay in the totals.
+    processes (such as data loader workers) stay in the totals. `pids` is the group's
+    `list_process_tree`, if the caller has it.
     """
     seen = {} if seen is None else seen
     live = {}
     written = 0
-    for pid in list_process_tree(group):
+    for pid in list_process_tree(group) if pids is None else pids:
         with contextlib.suppress(OSError):
             for task in Path(f"/proc/{pid}/task").iterdir():
                 with contextlib.suppress(OSError, ValueError):  # it just exited

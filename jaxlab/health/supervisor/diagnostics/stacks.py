@@ -17,7 +17,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
-from jaxlab.system.process import DEAD_STATES, read_all_stats, read_state
+from jaxlab.system.process import DEAD_STATES, ProcStat, read_all_stats, read_state
 
 STOPPED_STATES = ("T", "t")
 """States of a process that a signal or a debugger has stopped."""
@@ -65,9 +65,14 @@ class Process(NamedTuple):
     """The reason why its stacks cannot be read."""
 
 
-def list_process_tree(pid: int) -> list[int]:
-    """Returns a process, its descendants and its group, ordered by start time."""
-    by_pid = read_all_stats()
+def list_process_tree(
+    pid: int, by_pid: Mapping[int, ProcStat] | None = None
+) -> list[int]:
+    """Returns a process, its descendants and its group, ordered by start time.
+
+    `by_pid` is a result of `read_all_stats`, which several calls can share.
+    """
+    by_pid = read_all_stats() if by_pid is None else by_pid
     pids = {pid}
     for child in sorted(by_pid, key=lambda child: by_pid[child].started):
         if by_pid[child].parent in pids or by_pid[child].group == pid:
