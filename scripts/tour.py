@@ -16,7 +16,7 @@ from jaxlab.training import open_writer, read_jsonl
 
 EXAMPLES = Path(__file__).resolve().parents[1] / "examples"
 TRAIN = ["-m", "jaxlab", "train"]
-SMALL = "--model.layers 2 --seq-len 32 --sample.tokens 0".split()
+SMALL = "--seq-len 32 --sample.tokens 0".split()
 """Flags that shrink a shipped config to the length of a tour."""
 REPLICAS = 8
 """The mesh size of `gpt_gossip` and of `gpt_dp`."""
@@ -46,10 +46,10 @@ def read_final(run: str, tag: str) -> float:
     return [row[tag] for row in read_jsonl(f"{run}/metrics.jsonl") if tag in row][-1]
 
 
-def compare_gossip(steps: int) -> Iterator[str]:
+def compare_gossip(steps: int, layers: int) -> Iterator[str]:
     """Trains one model by gossip and by data parallelism, on the same tokens."""
     for config in "gpt_gossip", "gpt_dp":
-        flags = f"--steps {steps} --out {config}".split()
+        flags = f"--steps {steps} --model.layers {layers} --out {config}".split()
         with launch(config, *TRAIN, config, *SMALL, *flags) as job:
             job.wait()
         if config == "gpt_gossip":
@@ -66,6 +66,8 @@ def kill_rank() -> Iterator[str]:
     """Kills rank 1 of a supervised job, after it has saved a checkpoint."""
     supervise = "-m jaxlab supervise --local 2 --".split()
     flags = "gpt_bytes --steps 200 --checkpoint.every 40 --out job".split()
+    # Recovery does not depend on the model, so it is tiny.
+    flags += "--model.layers 1 --model.width 48 --batch-size 4".split()
     with launch("job", *supervise, sys.executable, *TRAIN, *flags, *SMALL) as job:
         while job.poll() is None:
             if any(x.name.isdigit() for x in Path("job").glob("checkpoints/*")):
@@ -88,14 +90,17 @@ def main() -> None:
     """Runs the five parts in a new folder."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--steps", type=int, default=300, help="steps of gossip and DP")
-    steps = parser.parse_args().steps
+    parser.add_argument("--layers", type=int, default=2, help="layers of their model")
+    args = parser.parse_args()
     folder = Path("runs/tour", time.strftime("%Y%m%d-%H%M%S"))
     folder.mkdir(parents=True)
     os.chdir(folder)
     os.environ["JAX_PLATFORMS"] = "cpu"  # the parts use virtual devices
     print(f"The runs and their logs go to {folder}.")
     parts = {
-        "Gossip: compressed gossip beside data parallelism": compare_gossip(steps),
+        "Gossip: compressed gossip beside data parallelism": compare_gossip(
+            args.steps, args.layers
+        ),
         "T3: rings in place of collectives": run_example(
             "overlap_mlp", r".*are overlapped.*|largest difference.*"
         ),

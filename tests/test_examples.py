@@ -40,7 +40,7 @@ def run_example(tmp_path):
 def tour(tmp_path_factory):
     """Returns the folder of a tour, which has the output of three examples as logs."""
     cwd = tmp_path_factory.mktemp("tour")
-    output = run_script(ROOT / "scripts/tour.py", "--steps", "10", cwd=cwd)
+    output = run_script(ROOT / "scripts/tour.py", "--steps=10", "--layers=1", cwd=cwd)
     (folder,) = cwd.glob("runs/tour/*")
     (folder / "tour.log").write_text(output)
     return folder
