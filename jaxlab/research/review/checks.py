@@ -43,6 +43,7 @@ REVIEW_ITEMS = ("claims", "tests", "failures", "method", "limits")
 
 def run_gates(workspace: Workspace, events: Events) -> list[GateResult]:
     """Returns the results of all gates."""
+    workspace = facts.cache_workspace(workspace)  # no gate writes
     return [run_gate(name, workspace, events) for name in GATES]
 
 
@@ -146,7 +147,7 @@ def check_run_files(
 def check_facts(workspace: Workspace, _: Events) -> Iterator[str]:
     """G3: every fact in the ledger equals its recomputed value."""
     entries = workspace.facts()
-    workspace = facts.CachedWorkspace(workspace)
+    workspace = facts.cache_workspace(workspace)
     if not entries:
         yield "there are no facts"
     is_reworded = has_other_renderer(workspace)
@@ -199,7 +200,7 @@ def check_pages(workspace: Workspace, source: str, name: str) -> Iterator[str]:
 
 def check_figures(workspace: Workspace, _: Events) -> Iterator[str]:
     """G5: the figures match their runs."""
-    workspace = facts.CachedWorkspace(workspace)
+    workspace = facts.cache_workspace(workspace)
     if has_other_renderer(workspace):
         # G4 checks the images' hashes. A script is the study's own, so it still runs.
         for name in paper.list_shown_figures(workspace):

@@ -45,8 +45,9 @@ def collect_facts(
         _record(context, "fact", [record_script(workspace, name, code, is_replay)])
         # It is stored at once, so that its author can inspect it.
         drawn = [figures.SCRIPT_PREFIX + name] if code.strip() else []
-        for figure in figures.select_available(workspace, drawn):
-            _record(context, "fact", figures.write_figure(workspace, figure))
+        cached = ledgers.CachedWorkspace(workspace)
+        for figure in figures.select_available(cached, drawn):
+            _record(context, "fact", figures.write_figure(cached, figure))
     named = {}
     if facts:
         result = ledgers.compute_facts(context, plan, [*map(dict, facts)])

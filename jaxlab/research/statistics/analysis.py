@@ -34,22 +34,26 @@ def has_finished(workspace: Workspace, run: str) -> bool:
 
 def final_metric(workspace: Workspace, run: str, metric: str) -> int | float | None:
     """Returns the last value of a metric in a run's `metrics.jsonl`, or None."""
-    for line in reversed(_metric_lines(workspace, run)):
-        if metric in (row := json.loads(line)):
+    text = _read_metrics_text(workspace, run)
+    end = text.rfind("\n")
+    while end >= 0:  # backwards, since splitting a long file takes most of the time
+        previous = text.rfind("\n", 0, end)
+        if metric in (row := json.loads(text[previous + 1 : end])):
             return NON_FINITE.get(row[metric], row[metric])
+        end = previous
     return None
 
 
 def read_metrics(workspace: Workspace, run: str) -> list[dict[str, Any]]:
     """Returns the complete records of a run's `metrics.jsonl`, even while it runs."""
-    records = [json.loads(line) for line in _metric_lines(workspace, run)]
+    records = map(json.loads, _read_metrics_text(workspace, run).split("\n")[:-1])
     return [{k: NON_FINITE.get(v, v) for k, v in row.items()} for row in records]
 
 
-def _metric_lines(workspace: Workspace, run: str) -> list[str]:
+def _read_metrics_text(workspace: Workspace, run: str) -> str:
+    """Returns `metrics.jsonl`; a record after the last newline is being written."""
     path = f"runs/{run}/metrics.jsonl"
-    # The text after the last newline is empty, or a record that is being written.
-    return workspace.read_text(path).split("\n")[:-1] if workspace.exists(path) else []
+    return workspace.read_text(path) if workspace.exists(path) else ""
 
 
 def run_status(workspace: Workspace, plan: StoredPlan, run: str) -> str:

@@ -119,6 +119,16 @@ class CachedWorkspace(Workspace):
         """The files that all scripts read, which take long to format."""
         return scripts.format_inputs(self)
 
+    @functools.cached_property
+    def _verdicts(self) -> dict[int, dict[str, hypothesis_tests.Verdict]]:
+        return {}
+
+    def plan_verdicts(self, n: int) -> dict[str, hypothesis_tests.Verdict]:
+        """Returns the verdicts of plan `n`, each of which has many facts."""
+        if n not in self._verdicts:
+            self._verdicts[n] = history.plan_verdicts(self, history.load_plans(self), n)
+        return self._verdicts[n]
+
 
 def cache_workspace(workspace: Workspace) -> CachedWorkspace:
     """Returns a cached view of a workspace, or the workspace if it is one."""
@@ -466,8 +476,7 @@ def _spread(workspace: Workspace, plan: StoredPlan, arms: list[str]) -> Value:
 def _verdict(
     workspace: Workspace, plan: NumberedPlan, comparison: str, part: str
 ) -> Value:
-    plans = history.load_plans(workspace)
-    verdicts = history.plan_verdicts(workspace, plans, plan["n"])
+    verdicts = cache_workspace(workspace).plan_verdicts(plan["n"])
     if comparison not in verdicts:
         raise ToolError(f"the plan has no finished comparison {comparison!r}")
     verdict = verdicts[comparison]
@@ -802,7 +811,7 @@ def refresh_facts(
 
     Facts without data are left out. A failing script raises `ToolError`.
     """
-    workspace = CachedWorkspace(workspace)
+    workspace = cache_workspace(workspace)
     plans = history.load_plans(workspace)
     wanted = set(wanted)
     stored = load_ledger(workspace)

@@ -323,7 +323,7 @@ def _metadata(workspace: Workspace, data: Table, figure: str) -> dict[str, Any]:
 
 def list_figures(workspace: Workspace) -> list[str]:
     """Returns a study's figures; of further metrics, only the curves are listed."""
-    workspace = facts.CachedWorkspace(workspace)
+    workspace = facts.cache_workspace(workspace)
     names = ["progress"]
     tries = {attempt.plan for attempt in workspace.tries}
     for n, plan in history.load_plans(workspace).items():

@@ -31,6 +31,7 @@ def lint_markdown(
     new_bibtex: str = "",
 ) -> list[str]:
     """Returns the findings of parsed Markdown, computing the facts that it names."""
+    workspace = facts.cache_workspace(workspace)
     ledger = facts.load_ledger(workspace)
     wanted = syntax.placeholders(parts, "fact")
     claims = (c.partition("/") for c in syntax.placeholders(parts, "claim"))
@@ -82,7 +83,7 @@ def render_sources(workspace: Workspace, build: dict[str, Any]) -> dict[str, str
     """Returns the compilers' input files; `missing` characters print as code points."""
     footer = build["footer"]
     missing = build.get("missing", "")
-    workspace = facts.CachedWorkspace(workspace)
+    workspace = facts.cache_workspace(workspace)
     ledger = facts.load_ledger(workspace)
     parts = syntax.parse_document(load_manuscript(workspace))
     generated = syntax.parse(appendix.format_appendix(workspace, ledger))
@@ -105,10 +106,11 @@ def prepare_build(
     parts = syntax.parse_document(load_manuscript(workspace))
     ledger = facts.refresh_facts(workspace, syntax.placeholders(parts, "fact"))
     refs = [facts.write_ledger(workspace, ledger)]
-    for name in included_figures(workspace):
-        refs += figures.write_figure(workspace, name)
+    cached = facts.CachedWorkspace(workspace)  # after the ledger was written
+    for name in included_figures(cached):
+        refs += figures.write_figure(cached, name)
     build = {"footer": footer, "formulas": formula_version()}
-    text = "".join(render_sources(workspace, build).values())
+    text = "".join(render_sources(cached, build).values())
     missing, font_refs = fonts.embed_fonts(workspace, text)
     warning = f"no installed font has {missing!r}, so code points are printed"
     build |= {"missing": missing, "warnings": [warning] if missing else []}
