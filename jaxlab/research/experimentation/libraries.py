@@ -121,8 +121,9 @@ def _iter_installed(folder: Path) -> Versions:
 
 def _iter_sources(folder: Path, project: Path) -> Versions:
     """Yields a hash for each module and package, which can change without a version."""
-    for path in sorted(folder.iterdir()):
-        if project.is_relative_to(path):
+    enclosing = {project, *project.parents}
+    for name in sorted(os.listdir(folder)):
+        if (path := folder / name) in enclosing:
             continue
         if os.path.exists(path / "__init__.py"):
             files = itertools.islice(path.rglob("*.py"), MAX_SOURCE_FILES)

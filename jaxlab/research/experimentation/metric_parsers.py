@@ -241,11 +241,11 @@ def _read_output(text: str, metric: str) -> list[Fields]:
         rows.append(printed_values.find_pairs(rest) | dict(_flatten(printed, "")))
         lines.append(rest)
     patterns = printed_values.compile_pair_patterns(metric) if metric else []
-    for pattern in patterns:
+    for i, pattern in enumerate(patterns):
         for row, line in zip(rows, lines, strict=True):
             if (value := printed_values.find_value(pattern, line)) is not None:
                 row[metric] = value
-        if pattern is not patterns[0]:
+        if i > 0:
             _rename_metric(rows, metric)
         if any(_has_number(row.get(metric)) for row in rows):
             break

@@ -51,11 +51,12 @@ class Ambiguous(NamedTuple):
     cause: str
 
 
-def compile_pair_patterns(name: str) -> list[re.Pattern[str]]:
-    """Returns patterns for a name and its value, from the strictest to the loosest.
+def compile_pair_patterns(name: str) -> Iterator[re.Pattern[str]]:
+    """Yields patterns for a name and its value, from the strictest to the loosest.
 
     The name is spelled exactly, or in any case and with spaces for underscores. At
-    last, a space alone may separate it from a number.
+    last, a space alone may separate it from a number. Each is compiled only if needed,
+    since that takes a good part of a worker's time.
     """
     words = map(re.escape, re.split(r"[\s_]+", name.strip()))
     loose = "(?i:" + r"[\s_]+".join(words) + r")(?:\ ?\(%\))?"
@@ -64,10 +65,8 @@ def compile_pair_patterns(name: str) -> list[re.Pattern[str]]:
         (loose, "[=:：]"),
         (loose, rf"[\s│|](?=\s*(?:{NUMERAL}|(?i:nan|inf)\b|[\w.]+\())"),
     )
-    return [
-        re.compile(_PAIR.format(name=n, separator=s, value=_VALUE), re.VERBOSE)
-        for n, s in forms
-    ]
+    for n, s in forms:
+        yield re.compile(_PAIR.format(name=n, separator=s, value=_VALUE), re.VERBOSE)
 
 
 def split_object(line: str) -> tuple[dict[str, Any], str]:

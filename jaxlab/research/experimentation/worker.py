@@ -569,10 +569,15 @@ def _terminate_all(child: _Child) -> int:
 def _descendants(child: _Child) -> dict[int, int]:
     """Returns the resident bytes of each live descendant by pid; reaps orphans."""
     children: dict[int, list[tuple[int, str, int]]] = {}
-    for path in Path("/proc").glob("[0-9]*"):
-        with contextlib.suppress(OSError, ValueError, IndexError):
-            fields = (path / "stat").read_text().rpartition(")")[2].split()
-            entry = int(path.name), fields[0], int(fields[21])
+    # This runs at each poll, and `pathlib` would make it several times slower.
+    names = os.listdir("/proc") if os.path.isdir("/proc") else []
+    for name in filter(str.isdigit, names):
+        with (
+            contextlib.suppress(OSError, ValueError, IndexError),
+            open(f"/proc/{name}/stat", "rb", buffering=0) as file,
+        ):
+            fields = file.read(4096).rpartition(b")")[2].split()
+            entry = int(name), fields[0].decode(), int(fields[21])
             children.setdefault(int(fields[1]), []).append(entry)
     resident = {}
     stack = children.pop(os.getpid(), [])
