@@ -7,9 +7,9 @@ import pytest
 from jaxlab.research.writeup import build_pdf
 from tests.research.support import story
 from tests.research.support.projects import make_project
-from tests.research.support.shortcuts import take_shortcuts
+from tests.research.support.shortcuts import plotting_bytecode, take_shortcuts
 
-__all__ = ["make_project", "take_shortcuts"]
+__all__ = ["make_project", "plotting_bytecode", "take_shortcuts"]
 
 
 @pytest.fixture

@@ -62,6 +62,7 @@ def run_in_process(argv, folder, env):
             assert not stop.code
 
 
+@pytest.mark.usefixtures("plotting_bytecode")
 @pytest.mark.parametrize(
     ("study", "run"),
     [(FIRST, run_in_process), (SECOND, run_in_subprocess)],

@@ -179,7 +179,7 @@ def test_code_that_changes_between_runs_amends_the_plan(tmp_path, monkeypatch):
     def fsync(handle):
         os.fsync(handle)
         journal = tmp_path / "ws/journal.jsonl"
-        if journal.exists() and len(started_runs(tmp_path / "ws")) == 8:
+        if journal.exists() and journal.read_text().count('"kind":"run_start"') == 8:
             monkeypatch.setenv("JAX_PLATFORMS", "cpu,other")  # changes the fingerprint
 
     assert run_study(tmp_path, fsync=fsync).code == 0

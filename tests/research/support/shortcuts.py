@@ -2,6 +2,7 @@
 
 import contextlib
 import functools
+import importlib
 import os
 import shutil
 from types import SimpleNamespace
@@ -90,3 +91,13 @@ def take_shortcuts():
         hide_tex(),
     ):
         yield
+
+
+@pytest.fixture(scope="session")
+def plotting_bytecode():
+    """Imports what a script needs to plot, since the sandbox cannot store bytecode.
+
+    In a new environment, each script would otherwise compile all of it again.
+    """
+    for name in "pyplot", *(f"backends.backend_{x}" for x in ("agg", "pdf", "svg")):
+        importlib.import_module(f"matplotlib.{name}")

@@ -180,6 +180,7 @@ plt.scatter(0, 2)
 """
 
 
+@pytest.mark.usefixtures("plotting_bytecode")
 def test_plotting_script_is_shown_and_rerun(copy, monkeypatch):
     if reason := sandbox.check():
         pytest.skip(reason)
