@@ -77,7 +77,9 @@ class Repository:
 
     def read_tree(self, tree: str) -> Entries:
         """Returns the entries of a tree or commit."""
-        return _parse_entries(self.git(["read-tree", tree], ["ls-files", "-sz"]))
+        listing = _parse_entries(self.git(["ls-tree", "-rz", "--full-tree", tree]))
+        rows = {name: entry.split() for name, entry in listing.items()}
+        return {name: f"{mode} {blob} 0" for name, (mode, _, blob) in rows.items()}
 
     def write_tree(self, entries: Entries) -> str:
         """Stores a tree without the entries that are empty; returns its id."""

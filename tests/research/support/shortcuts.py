@@ -12,6 +12,7 @@ import pytest
 
 from jaxlab.research import pdf
 from jaxlab.research.experimentation import arms, fingerprint
+from jaxlab.research.patching.repository import BASE, Repository
 from jaxlab.research.storage import journal
 from jaxlab.research.writeup import build_pdf, figures
 
@@ -81,12 +82,32 @@ def cache_journal():
     return mock.patch.object(journal, "_load", load_if_changed)
 
 
+def cache_patched_trees():
+    """Returns a patch with which a repository applies the same diff only once."""
+    apply = Repository.apply
+    trees = {}
+
+    def apply_once(repository, patch):
+        try:
+            base = (repository.path / BASE).stat()  # changes with a new repository
+            diff = (repository.workspace.root / f"patches/{patch}.patch").read_bytes()
+        except OSError:
+            return apply(repository, patch)
+        key = repository.path, base.st_ino, base.st_ctime_ns, diff
+        if key not in trees:
+            trees[key] = apply(repository, patch)
+        return trees[key]
+
+    return mock.patch.object(Repository, "apply", apply_once)
+
+
 @pytest.fixture(scope="module", autouse=True)
 def take_shortcuts():
     with (
         cache_fingerprints(),
         cache_images(),
         cache_journal(),
+        cache_patched_trees(),
         cache_pdf_text(),
         hide_tex(),
     ):
