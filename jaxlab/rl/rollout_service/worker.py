@@ -20,7 +20,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jaxlab._compat import cpu_compiler_options
+from jaxlab._compat import cpu_compiler_options, use_compilation_cache
 from jaxlab.rl import messages, protocol
 from jaxlab.rl.config import RLRun
 from jaxlab.rl.envs.action_conversion import pack_action
@@ -121,8 +121,6 @@ class PolicyServer:
     """Runs batched policy inference on one device."""
 
     def __init__(self, spec: WorkerSpec) -> None:
-        from jaxlab.training.program import use_compilation_cache
-
         use_compilation_cache()
         run = spec.run
         self.index = spec.index

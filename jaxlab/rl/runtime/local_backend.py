@@ -6,6 +6,7 @@ by signal after `MIN_UPTIME_S` is external and does not count as a crash.
 """
 
 import atexit
+import gc
 import multiprocessing
 import os
 import signal
@@ -173,3 +174,5 @@ def run_child(main: Callable[[Any], None], spec: object) -> None:
     except UserError as error:
         print(f"error: {error}", file=sys.stderr)
         sys.exit(USER_ERROR_CODE)
+    finally:
+        gc.freeze()  # at exit, the collector would scan all of JAX's objects repeatedly

@@ -26,6 +26,7 @@ import gymnasium
 import jax
 import numpy as np
 
+from jaxlab._compat import use_compilation_cache
 from jaxlab.config_json import to_policy_json
 from jaxlab.core.lora import weight_name
 from jaxlab.core.param_types import merge_params, split_adapters
@@ -179,7 +180,6 @@ class Trainer:
         from jaxlab.rl.training import update
         from jaxlab.rl.training.publisher import Publisher
         from jaxlab.rl.training.replay import ReplayBuffer
-        from jaxlab.training.program import use_compilation_cache
 
         if message := find_unused_accelerator():
             channel.send("line", {"line": f"warning: {message}"})
