@@ -27,6 +27,7 @@ from tests.rl.support.runs import (
     killer,
     synchronous,
     tiny,
+    train_forked,
 )
 
 ONE_WORKER = Rollout(max_lag=0, buckets=(1,), workers=1)
@@ -36,7 +37,7 @@ ONE_WORKER = Rollout(max_lag=0, buckets=(1,), workers=1)
 def test_zero_staleness_matches_synchronous_grpo_despite_kills(tmp_path):
     run, lines = tiny(tmp_path / "run"), []
     watch = killer("host0", "worker1", "worker0")
-    launch.train(run, lines.append, watch)
+    train_forked(run, lines.append, watch)
     assert not watch.left, lines
     versions, counts = check_store(run)
     assert [v[0] for v in versions] == [0, 1, 2, 3]
@@ -102,7 +103,7 @@ def test_cloning_metrics_are_logged_at_negative_steps(tmp_path):
         "rollout": ONE_WORKER,
     }
     run = tiny(tmp_path / "run", steps=0, **fields)
-    launch.train(run)
+    train_forked(run)
     with Store(run.out) as store:  # the pool holds exactly the demonstrations
         assert [len(store.experience(task)) for task in run.envs.tasks] == [15, 5, 0]
         assert not queries.group_counts(store.database)
@@ -116,7 +117,7 @@ def test_cloning_metrics_are_logged_at_negative_steps(tmp_path):
     def read_config_once(*_):
         saved[:] = saved or [config.load(f"{run.out}/config.json")]
 
-    launch.train(longer, print, read_config_once)
+    train_forked(longer, print, read_config_once)
     assert saved == [run]  # kept until the trainer has accepted the new one
     assert config.load(f"{run.out}/config.json") == longer
     with Store(run.out) as store:
@@ -143,7 +144,7 @@ def test_run_stops_when_no_rollout_fails(tmp_path):
     envs = Envs("tests.rl.support.envs:Easy", ("easy",), hosts=1, max_steps=1)
     curation, lines = Curation(n_max=2, max_rejected=4), []
     run = tiny(tmp_path, groups=32, envs=envs, curation=curation, rollout=ONE_WORKER)
-    launch.train(run, lines.append)
+    train_forked(run, lines.append)
     assert any(line.startswith("stopping after update 0: no rollout") for line in lines)
 
 
@@ -159,7 +160,7 @@ def test_replay_trains_a_run_whose_rollouts_all_succeed(tmp_path):
         cloning=Cloning(batch_size=4),
         checkpoint=config.Checkpoint(every=1000),
     )
-    launch.train(run)
+    train_forked(run)
     rows = metrics.read_jsonl(f"{run.out}/metrics.jsonl")
     assert [row["rl/trajectories"] for row in rows] == [0, 0, 0]
     with Store(run.out) as store:
@@ -169,7 +170,7 @@ def test_replay_trains_a_run_whose_rollouts_all_succeed(tmp_path):
     # However soon the rollouts use up the budget, an update learns from them.
     with Store(run.out) as store:
         budget = queries.count_env_steps(store.database) + 1
-    launch.train(dataclasses.replace(run, steps=1000, max_env_steps=budget))
+    train_forked(dataclasses.replace(run, steps=1000, max_env_steps=budget))
     updates = len(metrics.read_jsonl(f"{run.out}/metrics.jsonl"))
     with Store(run.out) as store:
         sql = "SELECT step, saved FROM checkpoint ORDER BY version"

@@ -14,7 +14,7 @@ from jaxlab.rl.data_manager.store import Store
 from jaxlab.rl.rollout_service import weight_store
 from jaxlab.rl.training.trainer import trainer_main
 from jaxlab.training import metrics
-from tests.rl.support.runs import check_store, killer, synchronous, tiny
+from tests.rl.support.runs import check_store, killer, synchronous, tiny, train_forked
 
 
 def sharded_run(out):
@@ -38,7 +38,7 @@ def trainer_with_small_shards(spec):
 @pytest.mark.slow
 def test_two_trainers_match_a_plain_loop_on_one_device(tmp_path):
     run = sharded_run(tmp_path / "run")
-    launch.train(run, mains=launch.EntryPoints(learner=trainer_with_small_shards))
+    train_forked(run, mains=launch.EntryPoints(learner=trainer_with_small_shards))
     check_store(run)
     first, *_, expected = synchronous(run, tmp_path / "alone")
     with Store(run.out) as store:
@@ -62,7 +62,7 @@ def test_trainers_clone_and_replay_together_and_restart_together(tmp_path):
         watch(coordinator, backend)
         starts.update({name: x.starts for name, x in backend.processes.items()})
 
-    launch.train(run, print, record)
+    train_forked(run, print, record)
     assert starts["learner"] == starts["learner1"] == 2
     versions, _ = check_store(run)
     assert versions[-1][1] == 4

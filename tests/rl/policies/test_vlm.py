@@ -24,8 +24,15 @@ from jaxlab.models.vlm.image_processing import (
     smart_resize,
 )
 from jaxlab.optimizers import AdamW
-from jaxlab.rl import launch
-from jaxlab.rl.config import Cloning, Curation, Envs, RLRun, Rollout, VLMPolicy
+from jaxlab.rl.config import (
+    Cloning,
+    Curation,
+    Envs,
+    Objective,
+    RLRun,
+    Rollout,
+    VLMPolicy,
+)
 from jaxlab.rl.data_manager.schema import TrajectoryRef
 from jaxlab.rl.data_manager.store import Store
 from jaxlab.rl.data_manager.trajectory import collate, decode, encode, gather_history
@@ -52,6 +59,7 @@ from jaxlab.rl.training import update
 from tests.models.support.vlm import ARCHITECTURES
 from tests.rl.support.policies import SMALL, random_params
 from tests.rl.support.requirements import programs
+from tests.rl.support.runs import train_forked
 from tests.support.cases import campaign
 
 
@@ -68,6 +76,12 @@ def small():
     return policy, jax.tree.map(np.float32, params), env
 
 
+@pytest.fixture(scope="module")
+def score(small):
+    """The policy's jitted `score`; the tests share its program for three examples."""
+    return jax.jit(small[0].score)
+
+
 def observations():
     """Returns examples with 0, 1 and 2 earlier screens, and ragged instructions."""
     rng = np.random.default_rng(0)
@@ -82,7 +96,7 @@ def observations():
 
 
 @pytest.mark.slow
-def test_act_and_score_agree(small):
+def test_act_and_score_agree(small, score):
     policy, params, _ = small
     images, histories, instruction = observations()
     keys = jax.random.split(jax.random.key(2), 3)
@@ -93,7 +107,7 @@ def test_act_and_score_agree(small):
     sampled = act(params, history, instruction, keys, 1.0)
     mask = sampled.tokens >= 0
     assert mask[:, 0].all()
-    scored = jax.jit(policy.score)(params, history, instruction, sampled.tokens, mask)
+    scored = score(params, history, instruction, sampled.tokens, mask)
     for name in ("logp", "entropy"):
         pair = (jnp.where(mask, getattr(x, name), 0) for x in (sampled, scored))
         np.testing.assert_allclose(*pair, atol=2e-5)
@@ -109,13 +123,13 @@ def test_act_and_score_agree(small):
 
 
 @pytest.mark.slow
-def test_learner_inputs_match_rollout_inputs(small):
+def test_learner_inputs_match_rollout_inputs(small, score):
     policy, params, env = small
     jobs = [EpisodeSpec(i, "enter", i, limit=4) for i in range(2)]
     rollouts = list(run_rollouts(policy, params, [env], jobs, jax.random.key(0)))
     rollouts = [decode(encode(trajectory)) for trajectory in rollouts]
-    batch = collate([rollouts], 0, steps=16, screens=3)
-    assert batch.images.shape == (16, 64, 64, 3)
+    batch = collate([rollouts], 0, steps=9, screens=3)
+    assert batch.images.shape == (9, 64, 64, 3)
     gathered = gather_history(batch, batch)
     index = 0
     for trajectory in rollouts:
@@ -132,10 +146,11 @@ def test_learner_inputs_match_rollout_inputs(small):
             )
             index += 1
     args = gathered.images, gathered.instruction, gathered.tokens, gathered.mask
-    scored = jax.jit(policy.score)(params, *args)
-    np.testing.assert_allclose(
-        np.where(batch.mask, scored.logp, 0), batch.logp, atol=2e-5
-    )
+    for rows in np.arange(9).reshape(3, 3):
+        scored = score(params, *jax.tree.map(lambda x, i=rows: np.asarray(x)[i], args))
+        np.testing.assert_allclose(
+            np.where(batch.mask[rows], scored.logp, 0), batch.logp[rows], atol=2e-5
+        )
     assert collate([rollouts], 0).seen is None
 
 
@@ -369,8 +384,9 @@ def test_training_run_and_evaluation(tmp_path, rank):
         envs=Envs(tasks=("slider",), hosts=1, slots=2, max_steps=3),
         rollout=Rollout(workers=1, max_lag=0, buckets=(2,)),
         curation=Curation(n_max=2, keep_uninformative=True),
+        objective=Objective(beta=0.0),  # compiles no pass of the reference policy
     )
-    launch.train(run, lambda line: None)
+    train_forked(run, lambda line: None)
     assert "rl/invalid" in (tmp_path / "run/metrics.jsonl").read_text()
     with Store(run.out) as store:
         paths = store.database.query("SELECT path, sha256 FROM trajectory")

@@ -4,21 +4,33 @@ import collections
 import contextlib
 import os
 import signal
+from unittest import mock
 
 import jax
 import numpy as np
 
 from jaxlab import config
 from jaxlab.optimizers import AdamW
+from jaxlab.rl import launch
 from jaxlab.rl.config import Curation, Envs, RLRun, Rollout
 from jaxlab.rl.data_manager import queries
 from jaxlab.rl.data_manager.scheduler import RolloutScheduler
 from jaxlab.rl.data_manager.store import Store
 from jaxlab.rl.data_manager.trajectory import Step, collate, stack_steps
 from jaxlab.rl.env_cluster.factory import make_env
+from jaxlab.rl.runtime.local_backend import LocalBackend, run_child
 from jaxlab.rl.training import update
+from tests.support.fork_server import start_forked
 
 CONSTANT = AdamW(lr=3e-2, schedule="constant", warmup=1, weight_decay=0.0)
+PRELOADED = (
+    "flax.linen",
+    "jaxlab.checkpoint.manager",
+    "jaxlab.rl.launch",
+    "jaxlab.rl.training.update",
+    "orbax.checkpoint",
+    "pytest",  # test files define environments and entry points
+)
 
 
 def tiny(out, **fields) -> RLRun:
@@ -37,6 +49,29 @@ def tiny(out, **fields) -> RLRun:
 def smallest(out, **fields) -> RLRun:
     """Returns the tiny run with one rollout worker, which saves a process."""
     return tiny(out, rollout=Rollout(max_lag=0, buckets=(1,), workers=1), **fields)
+
+
+def _run_child(environment, main, spec):
+    os.environ.clear()  # the fork server has that of its first user
+    os.environ.update(environment)
+    run_child(main, spec)
+
+
+class _ForkingBackend(LocalBackend):
+    def start(self, process):
+        if process.name.startswith("host"):
+            return super().start(process)
+        arguments = dict(os.environ), process.main, process.spec
+        return start_forked(_run_child, *arguments, preload=PRELOADED)
+
+
+def train_forked(run: RLRun, *arguments, **options) -> None:
+    """Calls `launch.train`, but forks the workers and trainers after their imports.
+
+    Those take half of a tiny run's CPU time. `capfd` misses the processes' output.
+    """
+    with mock.patch.object(launch, "LocalBackend", _ForkingBackend):
+        launch.train(run, *arguments, **options)
 
 
 def roll_out(run, policy, act, params, version, request, env, root) -> list:
