@@ -32,7 +32,6 @@ VLM = dataclasses.replace(
     action_format="element-name",
     history_length=1,
     max_new_tokens=VLMPolicy().max_new_tokens,
-    layers=2,
     responses_per_prompt=2,
 )
 PAGE = Page(
@@ -234,9 +233,10 @@ def decode_separately(spec, params, prompt, responses):
 def test_one_pass_gives_the_probabilities_of_constrained_decoding(mrope):
     env = make_env(span_words=1)
     space = env.observation_space["instruction"]
-    params = jax.device_put(random_params(VLM.build(env.observation_space)))
+    config = dataclasses.replace(VLM, layers=2)  # the second reads masked features
+    params = jax.device_put(random_params(config.build(env.observation_space)))
     tokenizer = byte_tokenizer()
-    spec = vlm_policy._configure_random(VLM, (32, 32), tokenizer.vocab_size)[0]
+    spec = vlm_policy._configure_random(config, (32, 32), tokenizer.vocab_size)[0]
     if not mrope:  # as SmolVLM
         spec = spec._replace(model=dataclasses.replace(spec.model, sections=()))
     menu = PAGE.elements[3]._replace(options=("S", "SM"))

@@ -274,13 +274,12 @@ def test_non_finite_gradient_is_skipped_and_counted():
 
 @pytest.mark.slow
 def test_sharded_update_matches_single_device():
-    batch = example()
+    batch, objective = example(), Objective(beta=0.1, passes=3)
+    single, metrics = run_update(batch, objective)
     pad = 16 - STEPS
     batch = jax.tree.map(
         lambda x: np.concatenate([x, np.repeat(x[-1:], pad, 0)]), batch
     )
-    objective = Objective(beta=0.1, passes=2)
-    single, metrics = run_update(batch, objective)
     mesh = jax.make_mesh((8,), ("data",), axis_types=(AxisType.Auto,))
     by_step = NamedSharding(mesh, PartitionSpec("data"))
     replicated = NamedSharding(mesh, PartitionSpec())
