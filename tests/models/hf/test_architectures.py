@@ -20,7 +20,7 @@ TINY = {
     "vocab_size": 32,
     "hidden_size": 16,
     "intermediate_size": 24,
-    "num_hidden_layers": 3,
+    "num_hidden_layers": 2,
     "num_attention_heads": 4,
     "num_key_value_heads": 2,
     "max_position_embeddings": 64,
@@ -29,6 +29,7 @@ TINY = {
     "eos_token_id": 2,
     "pad_token_id": None,  # its embedding would get no gradient
 }
+THREE_LAYERS = {"num_hidden_layers": 3}  # where the layers are of several kinds
 BY_LAYER = ["full_attention", "sliding_attention", "sliding_attention"]
 YARN = {"rope_type": "yarn", "factor": 4.0, "original_max_position_embeddings": 16}
 GEMMA = {"sliding_window": 5, "head_dim": 8, "query_pre_attn_scalar": 12}
@@ -58,7 +59,7 @@ ARCHITECTURES = {
             "moe_intermediate_size": 8,
         },
     ),
-    "smollm3": ("SmolLM3", {"no_rope_layer_interval": 2}),
+    "smollm3": ("SmolLM3", THREE_LAYERS | {"no_rope_layer_interval": 2}),
     "granite": (
         "Granite",
         {
@@ -74,11 +75,14 @@ ARCHITECTURES = {
     "qwen2": ("Qwen2", {"tie_word_embeddings": True}),
     "qwen3-windows": (
         "Qwen3",
-        {"use_sliding_window": True, "sliding_window": 5, "layer_types": BY_LAYER},
+        THREE_LAYERS
+        | {"use_sliding_window": True, "sliding_window": 5, "layer_types": BY_LAYER},
     ),
     "gemma2": (
         "Gemma2",
-        GEMMA | {"attn_logit_softcapping": 2.0, "final_logit_softcapping": 3.0},
+        GEMMA
+        | THREE_LAYERS
+        | {"attn_logit_softcapping": 2.0, "final_logit_softcapping": 3.0},
     ),
     "olmo2": ("Olmo2", {"rms_norm_eps": 1e-3}),
     "mixtral": ("Mixtral", {"num_local_experts": 6, "sliding_window": 5}),
@@ -145,7 +149,7 @@ def test_logits_and_gradients_match_transformers(reference, tmp_path, name):
         worst = np.abs(got - expected).max() / np.abs(expected).max()
         assert worst < 1e-4, f"{jax.tree_util.keystr(path)}: {worst:.1e}"
 
-    jax.tree.map_with_path(compare, gradient, expected)
+    jax.tree.map_with_path(compare, jax.device_get(gradient), expected)
 
 
 def test_language_model_of_a_multimodal_checkpoint_loads(tmp_path):

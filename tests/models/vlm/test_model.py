@@ -118,7 +118,7 @@ def test_logits_and_gradients_match_transformers(reference, tmp_path):
         worst = np.abs(got - expected).max() / np.abs(expected).max()
         assert worst < 1e-4, f"{jax.tree_util.keystr(path)}: {worst:.1e}"
 
-    jax.tree.map_with_path(compare, gradient, expected)
+    jax.tree.map_with_path(compare, *jax.device_get((gradient, expected)))
 
 
 @pytest.mark.slow
@@ -230,18 +230,18 @@ def test_unsupported_config_error_names_the_field(
 @pytest.mark.slow
 def test_multimodal_inputs_under_scan_match_unrolled():
     sizes, scanned = make_model(dataclasses.replace(SMALL, layers=3, scan=True))
-    layers = scanned["layers"]
+    layers = jax.device_get(scanned["layers"])
     unrolled = {name: x for name, x in scanned.items() if name != "layers"}
     unrolled |= {
         f"layer_{i}": jax.tree.map(lambda x, i=i: x[i], layers) for i in range(3)
     }
-    keys = jax.random.split(jax.random.key(1))
+    rng = np.random.default_rng(1)
     inputs: dict[str, Any] = {
-        "embeddings_btd": jax.random.normal(keys[0], (1, 5, 16)),
-        "places_bte": jnp.arange(10).reshape(1, 5, 2),
-        "added_nbtd": jax.random.normal(keys[1], (2, 1, 5, 16)),
+        "embeddings_btd": rng.standard_normal((1, 5, 16), np.float32),
+        "places_bte": np.arange(10, dtype=np.int32).reshape(1, 5, 2),
+        "added_nbtd": rng.standard_normal((2, 1, 5, 16), np.float32),
     }
-    no_tokens = jnp.zeros((1, 5), jnp.int32)
+    no_tokens = np.zeros((1, 5), np.int32)
     unrolled_sizes = dataclasses.replace(sizes, scan=False)
     expected = jax.jit(gpt.GPT(unrolled_sizes).apply)(
         {"params": unrolled}, no_tokens, **inputs
