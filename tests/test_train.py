@@ -34,7 +34,7 @@ from jaxlab.training import signals, trained
 from jaxlab.training.loop import checkpointer, evaluator, progress, step_metrics
 from jaxlab.training.metrics import Writer
 from tests.core.support.pair import PAIR_FILE, Pair
-from tests.support.cases import campaign, slow_after
+from tests.support.cases import slow_after
 from tests.support.runs import (
     finish,
     free_port,
@@ -326,17 +326,19 @@ def test_finished_run_can_be_extended(reference, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.campaign
 @pytest.mark.parametrize(
     "shape",
     [
-        campaign(MeshShape(fsdp=4, tensor=2)),
+        MeshShape(fsdp=4, tensor=2),
         MeshShape(replica=2, data=2, fsdp=1, tensor=2),
-        campaign(MeshShape(fsdp=8)),
-        campaign(MeshShape(fsdp=2, tensor=2)),
+        MeshShape(fsdp=8),
+        MeshShape(fsdp=2, tensor=2),
     ],
     ids=str,
 )
 def test_every_mesh_gives_the_same_curve(reference, tmp_path, shape):
+    """CI compares the curves of the first two meshes in the next two tests."""
     run = dataclasses.replace(reference[0], out=str(tmp_path / "run"), mesh=shape)
     train(run, quiet)
     np.testing.assert_allclose(losses(run.out), losses(reference[0].out), rtol=2e-5)
@@ -564,6 +566,7 @@ def with_extras(tmp_path_factory):
     run = tiny(
         tmp_path_factory.mktemp("extras"),
         steps=8,
+        batch_size=1,  # one device
         ema=0.5,
         profile=True,
         sample=config.Sample(prompt="def ", tokens=5),

@@ -294,6 +294,8 @@ def test_gpt_composed_survives_a_kill_and_tensorboard_has_each_component(
 def test_rl_trains_resumes_and_evaluates(features):
     """Rollouts depend on the scheduling of processes, so there is no reference run."""
     arguments = write_command((*features, "RL"))
+    # With a constant rate, runs of any length share their compiled update.
+    arguments += ["--optimizer.schedule", "constant", "--optimizer.warmup", "0"]
     for steps in "12":
         done = run_jaxlab("train", *arguments, "--steps", steps)
         assert done.returncode == 0, done.stdout

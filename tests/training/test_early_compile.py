@@ -18,7 +18,7 @@ from tests.support import runs
 from tests.support.cases import campaign
 
 FILLED_VOCAB = 270  # the corpus has enough words for these merges
-CONSTANT_LR = config.AdamW(lr=1e-2, schedule="constant", warmup=0)
+CONSTANT_LR = config.Optax("sgd", lr=0.5, schedule="constant", warmup=0)
 
 
 @pytest.fixture

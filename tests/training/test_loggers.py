@@ -151,13 +151,13 @@ def mine(tmp_path):
 
 @pytest.mark.slow
 def test_run_with_custom_loggers(tmp_path, mine, capsys):
-    run = tiny(tmp_path, loggers=config.load(mine).loggers, steps=2)
+    run = tiny(tmp_path, loggers=config.load(mine).loggers)
     train(run, lambda line: None)
     out = Path(run.out)
     rows = [
         f"{row['step']} {len(row) - 1}" for row in read_jsonl(out / "metrics.jsonl")
     ]
-    assert (out / "copy.txt").read_text().splitlines() == ["2 0", *rows]
+    assert (out / "copy.txt").read_text().splitlines() == ["6 0", *rows]
     assert capsys.readouterr().out.splitlines() == [f"sent {row}" for row in rows]
     assert not list(out.glob("events*"))
 
@@ -165,7 +165,7 @@ def test_run_with_custom_loggers(tmp_path, mine, capsys):
     for code in (None, mine):
         config.save(config.load(stored, code), tmp_path / "again.json")
         assert (tmp_path / "again.json").read_text() == stored.read_text()
-    assert trained.load_trained(out).step == 2  # without the user's file
+    assert trained.load_trained(out).step == 6  # without the user's file
     with pytest.raises(ConfigError, match="send of the file mine.py.*--code mine.py"):
         train(config.load(stored))
 

@@ -6,18 +6,17 @@ import math
 import shutil
 from pathlib import Path
 
-import jax
 import pytest
 from huggingface_hub import constants
 
 from jaxlab import config, data
-from jaxlab.core.model import build_model
 from jaxlab.data import hub
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.models import hf
 from jaxlab.train import train
 from jaxlab.training import load_tokens, resume
 from jaxlab.training.inputs import provenance
+from tests.models.support.gpt import make_model
 from tests.support.runs import metrics, tiny, write_corpus
 
 NAME, FIRST, SECOND = "someone/tiny", "1" * 40, "2" * 40
@@ -47,13 +46,12 @@ def original(tmp_path_factory):
             optimizer=config.AdamW(warmup=0),
             evaluate=config.Evaluate(every=0, batches=1),
             checkpoint=config.Checkpoint(every=0),
+            # On a loaded machine, the monitor could add a warning of its own.
+            health=config.Health(monitor=False, sdc_check_every=0),
         )
         model = run.model.resolved(257)
-        init = jax.jit(build_model(model, 257).init)
         for seed, commit in enumerate((FIRST, SECOND)):
-            hf.save(
-                REPOSITORY / "snapshots" / commit, model, init(jax.random.key(seed))
-            )
+            hf.save(REPOSITORY / "snapshots" / commit, *make_model(model, seed))
         (REPOSITORY / "refs").mkdir()
         (REPOSITORY / "refs/main").write_text(FIRST)
         train(run, None)
@@ -65,8 +63,7 @@ def original(tmp_path_factory):
 def run(original, tmp_path, monkeypatch):
     """The same run in a copy of its folder; the Hub's main has moved on since."""
     use_project(monkeypatch, shutil.copytree(original[0], tmp_path / "project"))
-    # On a loaded machine, the monitor could add a warning of its own.
-    return dataclasses.replace(original[1], health=config.Health(monitor=False))
+    return original[1]
 
 
 def with_data(run, **fields):

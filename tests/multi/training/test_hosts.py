@@ -3,6 +3,7 @@
 import pytest
 
 from jaxlab import config
+from tests.core.support.pair import PAIR_FILE, Pair
 from tests.support.runs import run_ranks, tiny, without_gloo_lines, write_corpus
 
 pytestmark = pytest.mark.slow
@@ -19,7 +20,7 @@ from jaxlab.training.loop import hosts
 port, rank, folder = sys.argv[1], int(sys.argv[2]), sys.argv[3]
 jax.distributed.initialize(f"127.0.0.1:{port}", 2, rank)
 hosts.VISIBILITY_TIMEOUT_S, hosts.POLL_INTERVAL_S = 0.0, 0.1
-run = config.load(f"{folder}/run.json")
+run = config.load(f"{folder}/run.json", sys.argv[4])
 
 def on_own_disk(corpus):
     data = replace(run.data, corpus=f"{folder}/{corpus}", cache=f"{folder}/{rank}")
@@ -47,10 +48,10 @@ cli.run_main(lambda _: train(on_own_disk(["corpus", "copy"][rank]), None, fail))
 def results(tmp_path_factory):
     """The exit code, stdout and stderr of both processes."""
     folder = tmp_path_factory.mktemp("hosts")
-    config.save(tiny(folder), folder / "run.json")
+    config.save(tiny(folder, model=Pair()), folder / "run.json")
     write_corpus(folder / "copy")
     write_corpus(folder / "incomplete", documents=23)
-    return run_ranks(PROGRAM, 2, folder)
+    return run_ranks(PROGRAM, 2, folder, PAIR_FILE)
 
 
 def test_differences_are_reported_on_every_process(results):
