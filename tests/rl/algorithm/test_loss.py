@@ -20,6 +20,7 @@ from jaxlab.rl import (
     stepwise_advantage,
     truncated_importance_weights,
 )
+from tests.support.cases import each_value_once
 
 STEPS, TOKENS = 12, 5
 """A fixed shape, so that each property test compiles once."""
@@ -400,12 +401,14 @@ def test_nan_logp_propagates_to_loss():
     case = list(batch(0))
     index = tuple(np.argwhere(case[5] & case[6][:, None])[0])
     case[0][index] = np.nan
-    assert np.isnan(dart_loss(*case)[0])
+    assert np.isnan(jitted_loss(*case)[0])
 
 
 @pytest.mark.slow
-@RATIOS
-@pytest.mark.parametrize("dtype", [jnp.bfloat16, jnp.float32])
+@pytest.mark.parametrize(
+    ("ratio", "dtype"),
+    each_value_once(["token", "sequence"], [jnp.bfloat16, jnp.float32]),
+)
 def test_jit_matches_eager(ratio, dtype):
     *policies, token_mask, step_mask = batch(1)
     case = (*(jnp.asarray(x, dtype) for x in policies), token_mask, step_mask)

@@ -32,10 +32,12 @@ TIMEOUT_S = 240.0
 """Generous, because the run and a browser may start on a busy machine."""
 CONFIG = """
 from jaxlab.rl.config import *
+from tests.rl.support.runs import CONSTANT
 
 def config():
     return RLRun(
         out={out!r}, steps=100000, groups=1, dashboard_port=0,
+        optimizer=CONSTANT,  # shares its compiled update with the other tests
         envs=Envs(tasks=("click", "check"), hosts=1, slots=2, max_steps=6),
         rollout=Rollout(workers=1, buckets=(1,)),
         curation=Curation(n_max=2, dynamic_rollouts=False, dynamic_length=False),
@@ -118,6 +120,7 @@ def live_run(tmp_path_factory):
     folder = tmp_path_factory.mktemp("page")
     (folder / "config.py").write_text(CONFIG.format(out=str(folder / "run")))
     environment = {**os.environ, "JAX_PLATFORMS": "cpu", "PYTHONUNBUFFERED": "1"}
+    environment["PYTHONPATH"] = str(ROOT)
     log_file = folder / "log"  # an unread pipe would block the run once it is full
     with open(log_file, "w") as output:
         program = subprocess.Popen(

@@ -22,7 +22,7 @@ from jaxlab.rl.envs.desktop.osworld_tasks import expand_tasks
 from jaxlab.rl.envs.gestures import Done
 from jaxlab.rl.evaluation import evaluate
 from jaxlab.rl.evaluation.report import verify_report
-from tests.rl.support.runs import tiny
+from tests.rl.support.runs import tiny, train_forked
 from tests.support import ROOT
 from tests.support.markdown import commands
 from tests.support.waiting import PATIENCE_S
@@ -138,7 +138,7 @@ def test_evaluation_runs_each_task_once_and_resumes(envs, monkeypatch):
     curation = Curation(n_max=2, keep_uninformative=True, experience=False)
     rollout = Rollout(workers=1, max_lag=0, buckets=(1,))
     options = {"envs": envs, "curation": curation, "rollout": rollout}
-    rl.train(tiny("run", steps=1, groups=1, **options))
+    train_forked(tiny("run", steps=1, groups=1, **options))
     take_calls()
     run_episode = evaluate.run_episode
 
