@@ -41,10 +41,10 @@ def make_mesh(*sizes, names=("replica", "fsdp")):
     )
 
 
-def init_params(rng):
+def init_params(rng, widths=WIDTHS):
     return {
         f"w{i}": jnp.asarray(rng.normal(size=shape) / 4, jnp.float32)
-        for i, shape in enumerate(itertools.pairwise(WIDTHS))
+        for i, shape in enumerate(itertools.pairwise(widths))
     }
 
 
@@ -68,10 +68,18 @@ def replica_step(tx, params, state, batch, loss=loss, after=lambda p, s: (p, s))
     return params, state, value
 
 
-def setup(tx, replicas=REPLICAS):
-    params = init_params(np.random.default_rng(0))
+def setup(tx, replicas=REPLICAS, widths=WIDTHS):
+    params = init_params(np.random.default_rng(0), widths)
     return jax.jit(lambda params: replicate((params, tx.init(params)), replicas))(
         params
+    )
+
+
+def place(params, state, mesh):
+    """Shards a step's inputs like its outputs, so that it is compiled only once."""
+    specs = P("replica"), replica_specs(state)
+    return jax.device_put(
+        (params, state), jax.tree.map(partial(NamedSharding, mesh), specs)
     )
 
 
@@ -137,7 +145,7 @@ def test_vmap_equals_shard_map_bit_for_bit(settings):
     params, state = setup(tx)
     simulated = vmapped_step(tx, state, loss=linear_loss)
     sharded = shard_mapped_step(tx, state, make_mesh(8), loss=linear_loss)
-    a, b = (params, state), (params, state)
+    a, b = (params, state), place(params, state, make_mesh(8))
     for batch in batches(13):
         *a, _ = simulated(*a, batch)
         *b, _ = sharded(*b, batch)
@@ -156,7 +164,7 @@ def test_diloco_agrees_between_vmap_and_shard_map(wire):
     inner = optax.sgd(1e-2, momentum=0.9)
     tx = diloco(inner, axis_size=REPLICAS, inner_steps=3, wire_dtype=wire)
     params, state = setup(tx)
-    a = b = (params, state)
+    a, b = (params, state), place(params, state, make_mesh(8))
     simulated, sharded = (
         vmapped_step(tx, state),
         shard_mapped_step(tx, state, make_mesh(8)),
@@ -187,22 +195,23 @@ def test_host_dispatched_exchange_is_bitwise_identical():
             jax.shard_map(local, mesh=mesh, in_specs=specs_ps, out_specs=specs_ps)
         )
 
-    a = b = (params, state)
+    a = b = place(params, state, mesh)
     for number, batch in enumerate(batches(12), 1):
         *a, _ = combined(*a, batch)
         *b, _ = inner(*b, batch)
         if number % 3 == 0:
             row = partners("round_robin", REPLICAS, 4, number // 3 - 1)
-            b = exchange(row)(*b)
+            exchange_row = exchange(row)
+            b = exchange_row(*b)
             for p, slow in zip(
                 jax.tree.leaves(b[0]), jax.tree.leaves(b[1].slow), strict=True
             ):
                 np.testing.assert_array_equal(p, slow)  # theta is exactly phi
     chex.assert_trees_all_equal(tuple(a), tuple(b))
-    one = compiled_text(exchange(row), params, state)
+    one = compiled_text(exchange_row, *b)
     assert {c.kind for c in collectives(one)} == {"collective-permute"}
     assert len(collectives(one)) == len(WIDTHS) - 1
-    assert not collectives(compiled_text(inner, params, state, batch))
+    assert not collectives(compiled_text(inner, *b, batch))
 
 
 @pytest.mark.campaign
@@ -415,7 +424,8 @@ def test_varying_count_raises_at_trace_time():
 @pytest.mark.parametrize("replicas", [2, campaign(8)])
 def test_state_survives_jit_eager_and_abstract_init(replicas):
     tx = noloco(optax.adam(1e-2), axis_size=replicas, inner_steps=2)
-    params, state = setup(tx, replicas)
+    widths = (WIDTHS[0],) * 3  # each eager operation is compiled for each shape
+    params, state = setup(tx, replicas, widths)
     axes = replica_axes(state)
     eager = jax.vmap(
         partial(replica_step, tx),
@@ -433,7 +443,7 @@ def test_state_survives_jit_eager_and_abstract_init(replicas):
     jax.tree.map(partial(np.testing.assert_allclose, rtol=1e-4, atol=1e-6), a, b)
     abstract = jax.eval_shape(
         lambda p: replicate(tx.init(p), replicas),
-        init_params(np.random.default_rng(0)),
+        init_params(np.random.default_rng(0), widths),
     )
     chex.assert_trees_all_equal_shapes_and_dtypes(abstract, state)
 

@@ -177,7 +177,7 @@ def test_moments_are_averaged_with_the_same_partner(wire_dtype):
     tx = noloco(inner, inner_steps=3, exchange_inner=fields, **settings)
     _, state = train(tx, jnp.ones(80), grads)
     _, unexchanged = train(
-        noloco(inner, inner_steps=9, **settings), jnp.ones(80), grads
+        noloco(inner, inner_steps=None, **settings), jnp.ones(80), grads
     )
     tolerance = 1e-5 if wire_dtype is None else 2.0**-7
     for name in fields:
@@ -201,7 +201,7 @@ def test_moments_are_averaged_over_a_whole_group():
     tx = noloco(inner, inner_steps=3, exchange_inner=("mu", "nu"), **settings)
     _, state = train(tx, jnp.ones(80), grads)
     _, unexchanged = train(
-        noloco(inner, inner_steps=9, **settings), jnp.ones(80), grads
+        noloco(inner, inner_steps=None, **settings), jnp.ones(80), grads
     )
     for name in ("mu", "nu"):
         own, actual = (
