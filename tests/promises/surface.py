@@ -83,6 +83,8 @@ COMMANDS = (
     ),
 )
 """Commands without one, which must not be rejected."""
+PRELOADED = "jax", "optax", "typeguard", "jaxlab.research.verbs"
+"""Slow imports that many forks would repeat; none of them starts a thread."""
 REJECTED = re.compile(
     r"unrecogni|no command|unknown command|invalid choice|no such option", re.I
 )
@@ -293,6 +295,8 @@ def command_lines(released: dict[str, set[str]]) -> dict[str, Any]:
     """Returns each script's flags, and the subcommands that are accepted."""
     from jaxlab import config
 
+    for name in PRELOADED:
+        importlib.import_module(name)
     with tempfile.TemporaryDirectory() as agent:
         config.save(config.load("configs/gui_pix.py"), f"{agent}/config.json")
         accepted = {

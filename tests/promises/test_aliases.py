@@ -19,6 +19,7 @@ from jaxlab._moved import MODULES, NAMES, aliases
 from jaxlab.train import train
 from tests.support import ROOT
 from tests.support.runs import tiny
+from tests.training.support.cells import Blocks
 
 RELEASED = json.loads((ROOT / "tests/promises/v2/programs.json").read_text())["modules"]
 
@@ -158,15 +159,18 @@ def test_optimizer_with_released_copies_and_others_trains(tmp_path):
             others.return_value.__enter__.return_value = Recorder()
             return one_model(tx)._replace(others=others)
 
-    state = train(tiny(tmp_path, steps=2, optimizer=Custom()), say=lambda line: None)
+    run = tiny(tmp_path, steps=2, model=Blocks(), optimizer=Custom())
+    state = train(run, say=lambda line: None)
     assert steps == [(1, False), (2, True)] and jax.device_get(state.step) == 2
 
 
 def old_spellings(tree):
     """Yields the old names among imports and the attributes of imported modules."""
-    modules = {}
+    modules, attributes = {}, []
     for node in ast.walk(tree):
-        if isinstance(node, ast.Import):
+        if isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name):
+            attributes.append((node.value.id, node.attr))
+        elif isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names if alias.name in MODULES)
         elif isinstance(node, ast.ImportFrom) and node.module:
             for alias in node.names:
@@ -179,10 +183,9 @@ def old_spellings(tree):
         elif isinstance(node, ast.Constant) and "from jaxlab" in str(node.value):
             for line in re.findall(r"from jaxlab[\w.]* import [\w, ]*\w", node.value):
                 yield from old_spellings(ast.parse(line))
-    for node in ast.walk(tree):
-        if isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name):
-            if node.attr in NAMES.get(modules.get(node.value.id, ""), ()):
-                yield f"{modules[node.value.id]}.{node.attr}"
+    for name, attribute in attributes:
+        if attribute in NAMES.get(modules.get(name, ""), ()):
+            yield f"{modules[name]}.{attribute}"
 
 
 @pytest.mark.slow

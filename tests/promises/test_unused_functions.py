@@ -64,7 +64,9 @@ def test_plan_split_and_write_tokens_agree_with_prepare(corpus, tmp_path):
 def test_vlm_apply_and_multimodal_inputs():
     text = config.GPT(layers=1, width=8, heads=1).resolved(40)
     model = vlm_model.VisionGPT(text, SIZES, image_token=IMAGE, sections=(2, 1, 1))
-    params = jax.jit(vlm_model.init_params, static_argnums=0)(model, jax.random.key(0))
+    shapes = jax.eval_shape(lambda: vlm_model.init_params(model, jax.random.key(0)))
+    rng = np.random.default_rng(0)
+    params = jax.tree.map(lambda x: rng.normal(size=x.shape).astype(x.dtype), shapes)
     tokens_bt, images = batch(model)
     arguments = (model, params, tokens_bt, images.patches_nc, images.grids)
     logits = jax.jit(vlm_model.apply, static_argnums=(0, 4))(*arguments)
