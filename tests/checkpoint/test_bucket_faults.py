@@ -57,6 +57,7 @@ def test_run_ends_in_the_weights_of_an_undisturbed_one(proxy, bucket, tmp_path, 
         settings = config.Run(
             out=str(out),
             steps=saves,
+            batch_size=1,  # so on one device
             seq_len=16,
             model=cells.Blocks(),
             optimizer=config.AdamW(lr=1e-2, warmup=0),

@@ -244,6 +244,7 @@ def test_finetuned_model_chats(tokenizer, tmp_path, capsys, monkeypatch):
     run = tiny(
         tmp_path,
         steps=40,
+        batch_size=1,  # all examples are equal
         seq_len=32,
         data=config.Data(
             write_conversations(tmp_path / "talk.jsonl", 40),

@@ -87,7 +87,7 @@ def test_progress_goes_to_stderr(run, capsys, monkeypatch):
 @pytest.mark.slow
 def test_other_corpus_uses_the_tokenizer_of_the_run(tmp_path, capsys):
     """A BPE tokenizer retrained on the other corpus would have different tokens."""
-    run_config = tiny(tmp_path, steps=1, model=Pair())
+    run_config = tiny(tmp_path, steps=1, batch_size=1, model=Pair())
     text = dataclasses.replace(run_config.data, tokenizer="bpe:300")
     train(dataclasses.replace(run_config, data=text), lambda line: None)
     capsys.readouterr()
