@@ -21,10 +21,12 @@ from jaxlab.research.storage.workspace import open_workspace
 from jaxlab.research.writeup import facts
 from tests.research.support.runs import events_of, started_runs, text_of
 from tests.support import ROOT
+from tests.support.cases import campaign
 
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.skipif(bool(sandbox.check()), reason="no sandbox here"),
+    pytest.mark.usefixtures("plotting_bytecode"),
 ]
 EXAMPLE = ROOT / "examples/continued_study"
 FIRST = EXAMPLE / "first"
@@ -62,13 +64,13 @@ def run_in_process(argv, folder, env):
             assert not stop.code
 
 
-@pytest.mark.usefixtures("plotting_bytecode")
 @pytest.mark.parametrize(
     ("study", "run"),
-    [(FIRST, run_in_process), (SECOND, run_in_subprocess)],
+    [campaign(FIRST, run_in_process), (SECOND, run_in_subprocess)],
     ids=["first", "second"],
 )
 def test_documented_command_replays_the_study(tmp_path, study, run):
+    """CI replays the second study, which also has plotting scripts and earlier runs."""
     name = study.relative_to(ROOT)
     shutil.copytree(study, tmp_path / name)  # without the program and the other study
     (command,) = re.findall(rf"jaxlab research replay {name} --into \S+", read_docs())
