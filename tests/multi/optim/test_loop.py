@@ -4,16 +4,21 @@ import pytest
 
 from tests.support.runs import run_ranks
 
-PROGRAM = """
+PRELUDE = """
 import sys
-import jax, jax.numpy as jnp, numpy as np
+import jax, jax.numpy as jnp, numpy as np, orbax.checkpoint as ocp, pytest
 
-rank = int(sys.argv[2])
+rank, FOLDER = int(sys.argv[2]), sys.argv[3]
 jax.distributed.initialize(f"127.0.0.1:{sys.argv[1]}", 2, rank)
 
+from jaxlab import checkpoint, optim
 from jaxlab.optim import merge_replicas, replicate_state, replicate_step
+from jaxlab.optim.loop.diagnosis import MAX_IN_FLIGHT
 from tests.optim.support import regression
+"""
 
+
+STACKED = """
 tx, w = regression.make_optimizer(2), jnp.asarray(regression.INITIAL)
 
 
@@ -40,21 +45,12 @@ assert (np.asarray(noise.std(0)) > 0).all()
 
 
 UNSTACKED = """
-import sys
-import jax, jax.numpy as jnp, numpy as np
-
-rank = int(sys.argv[2])
-jax.distributed.initialize(f"127.0.0.1:{sys.argv[1]}", 2, rank)
-
-from jaxlab import checkpoint, optim
-from tests.optim.support import regression
-
 tx = regression.make_optimizer(2)
 step = optim.replicate_step(regression.make_step(tx), 2, stacked=False)
 batches = regression.make_batches()
 for stop in 3, len(batches):
     w = jnp.asarray(regression.INITIAL)
-    state, start, save = checkpoint.resume(FOLDER, [w, tx.init(w)])
+    state, start, save = checkpoint.resume(f"{FOLDER}/unstacked", [w, tx.init(w)])
     for batch in batches[start:stop]:
         *state, loss = step(*state, *batch)
     save(stop, state)
@@ -69,15 +65,6 @@ np.testing.assert_allclose(float(mean), losses.mean(), rtol=1e-5)
 
 
 BOXED = """
-import sys
-import jax, jax.numpy as jnp, numpy as np, orbax.checkpoint as ocp, pytest
-
-rank = int(sys.argv[2])
-jax.distributed.initialize(f"127.0.0.1:{sys.argv[1]}", 2, rank)
-
-from jaxlab import checkpoint, optim
-from tests.optim.support import regression
-
 tx = regression.make_optimizer(2)
 step = optim.replicate_step(regression.make_step(tx), 2)
 batches = regression.make_batches()
@@ -104,28 +91,17 @@ if rank == 0:  # as when only one process logs
 
 x, y = batches[0]
 y[-1] = np.nan
-for _ in range(3):
+for _ in range(1 + MAX_IN_FLIGHT):  # the report may be that late
     *state, _ = jax.block_until_ready(step(*state, x, y))
 optim.merge_replicas(state[0])
 """
 
 
 @pytest.mark.slow
-def test_two_processes_resume_merge_and_report_a_ruined_replica(tmp_path):
-    results = run_ranks(f"FOLDER = {str(tmp_path)!r}{BOXED}", 2)
+def test_two_processes_match_the_reference_resume_and_report_a_ruin(tmp_path):
+    """One job runs the three loops, since its start costs more than any of them."""
+    results = run_ranks(PRELUDE + STACKED + UNSTACKED + BOXED, 2, tmp_path)
     for rank, (code, _, errors) in enumerate(results):
         assert code == 0, errors[-3000:]
         assert "replica 1 is not finite, which ruins the mean" in errors
         assert ("replica 1 is not finite, and its" in errors) == (rank == 1)
-
-
-@pytest.mark.slow
-def test_two_processes_match_the_reference():
-    for code, _, errors in run_ranks(PROGRAM, 2):
-        assert code == 0, errors[-3000:]
-
-
-@pytest.mark.slow
-def test_each_process_sees_its_own_replica_and_resumes_it(tmp_path):
-    for code, _, errors in run_ranks(f"FOLDER = {str(tmp_path)!r}{UNSTACKED}", 2):
-        assert code == 0, errors[-3000:]

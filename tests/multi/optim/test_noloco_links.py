@@ -26,8 +26,8 @@ def command(*options):
 def test_exchange_matches_the_simulation_and_the_byte_count(links):
     """16 MiB of parameters: 4 MiB of int8.
 
-    CI runs `test_two_processes_match_the_reference`, and counts the bytes in
-    `test_exchange_bytes_matches_the_hlo`.
+    CI runs `test_two_processes_match_the_reference_resume_and_report_a_ruin`, and
+    counts the bytes in `test_exchange_bytes_matches_the_hlo`.
     """
     # Three rounds, because on a busy machine TCP may retransmit a lot in one.
     shape = ("--processes", "4", "--rates", "1000", "--sizes", "16", "--rounds", "3")
