@@ -86,6 +86,7 @@ def resume_training(
         mesh=config.MeshShape(**mesh),
         distributed=config.Distributed(),
         evaluate=config.Evaluate(every=0, batches=2),
+        sample=dataclasses.replace(run.sample, tokens=0),  # no result depends on it
         log_every=steps,
     )
     before, lines = metrics.read_jsonl(f"{folder}/metrics.jsonl"), []
