@@ -3,13 +3,11 @@
 import sys
 import time
 
-import jax
-import jax.numpy as jnp
+import numpy as np
 
-step_fn = jax.jit(lambda x: x * 0.99 + jnp.sin(x))
-x = jnp.ones(100)
+x = np.ones(100, np.float32)
 for step in range(int(sys.argv[1])):
-    x = step_fn(x)
+    x = x * 0.99 + np.sin(x)
     for done in range(0, 101, 5):
         print(f"\r{'#' * (done // 5):20} {done} %", end="")
     length = 200_000 if step % 5 == 0 else 0
