@@ -33,7 +33,7 @@ from jaxlab.train import train
 from jaxlab.training import signals, trained
 from jaxlab.training.loop import checkpointer, evaluator, progress, step_metrics
 from jaxlab.training.metrics import Writer
-from tests.core.support.pair import PAIR_FILE, Pair
+from tests.core.support.pair import PAIR_FILE
 from tests.support.cases import slow_after
 from tests.support.runs import (
     finish,
@@ -48,6 +48,7 @@ from tests.support.runs import (
 )
 from tests.support.waiting import wait_until
 from tests.training.support import cells
+from tests.training.support.programs import tiny_pair
 
 equal = chex.assert_trees_all_equal
 
@@ -175,7 +176,7 @@ def test_metrics_are_read_only_after_the_next_step_is_dispatched(tmp_path, monke
         step_metrics, "to_host", lambda x: reads.append(1) or to_host(x)
     )
     never = dict(evaluate=config.Evaluate(0, 1), checkpoint=Checkpoint(every=0))
-    run = tiny(tmp_path, model=Pair(), **never)
+    run = tiny_pair(tmp_path, **never)
     counts = []
     train(run, quiet, lambda *_: counts.append(len(reads)))
     assert counts == [0, 1, 2, 3, 4, 5] and len(reads) == 6
@@ -309,13 +310,8 @@ def test_preempted_batch_job_fails_until_its_last_step(finished, monkeypatch):
 
 
 @pytest.mark.slow
-def test_finished_run_can_be_extended(reference, tmp_path):
-    run = dataclasses.replace(
-        reference[0],
-        out=str(tmp_path / "run"),
-        model=Pair(),
-        optimizer=config.AdamW(schedule="constant", warmup=2),
-    )
+def test_finished_run_can_be_extended(tmp_path):
+    run = tiny_pair(tmp_path)
     train(dataclasses.replace(run, steps=4), quiet)
     lines = []
     train(dataclasses.replace(run, steps=4), lines.append)
@@ -434,7 +430,7 @@ def test_stopping_run_reports_saving_until_the_checkpoint_is_on_disk(
     tmp_path, monkeypatch
 ):
     """Otherwise a supervisor would kill it in the middle of the write."""
-    run, write, on_disk = tiny(tmp_path, model=Pair()), manifest.write_manifest, []
+    run, write, on_disk = tiny_pair(tmp_path), manifest.write_manifest, []
 
     class Watched(Monitor):
         def step(self, step):
@@ -460,7 +456,7 @@ def test_stopping_run_reports_saving_until_the_checkpoint_is_on_disk(
 @pytest.mark.slow
 def test_a_signal_to_one_of_two_processes_stops_and_saves_both(tmp_path):
     never = Checkpoint(every=0)
-    run = tiny(tmp_path, model=Pair(), steps=100_000, log_every=5, checkpoint=never)
+    run = tiny_pair(tmp_path, steps=100_000, log_every=5, checkpoint=never)
     address = f"--distributed.coordinator=127.0.0.1:{free_port()}"
     flags = "--code", PAIR_FILE, address, "--distributed.processes=2"
     pair = [launch(run, *flags, f"--distributed.index={i}") for i in range(2)]
@@ -642,7 +638,7 @@ train.main([*arguments, *(f"--distributed.{flag}" for flag in flags)])
 
 @pytest.mark.slow
 def test_two_processes_save_after_a_failing_evaluation(tmp_path):
-    run = tiny(tmp_path, model=Pair())
+    run = tiny_pair(tmp_path)
     config.save(run, tmp_path / "run.json")
     arguments = tmp_path / "run.json", "--code", PAIR_FILE
     results = run_ranks(FAILING_EVALUATION, 2, *arguments)

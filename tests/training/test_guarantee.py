@@ -27,6 +27,7 @@ from jaxlab.training.run_info import write_run_files
 from tests.core.support.pair import Pair
 from tests.support.runs import find_files_with, tiny
 from tests.support.spellings import SPELLINGS, enter_tree, spell
+from tests.training.support.programs import tiny_pair
 
 SECRET = "hunter2"
 
@@ -183,7 +184,7 @@ class FailingLogger:
 def train_with_secret(tmp_path, monkeypatch, url, out, steps):
     monkeypatch.setattr(sys, "argv", ["train.py", f"--url={url}"])
     loggers = ("jsonl", "tensorboard", FailingLogger(url))
-    run = tiny(tmp_path, model=Pair(), out=out, steps=steps, loggers=loggers)
+    run = tiny_pair(tmp_path, out=out, steps=steps, loggers=loggers)
     assert int(train(run).step) == steps
 
 

@@ -17,13 +17,14 @@ from jaxlab.cli import run_command
 from jaxlab.commands import overlap
 from jaxlab.errors import UserError
 from jaxlab.rl import launch
-from tests.core.support.pair import PAIR_FILE, Pair
+from tests.core.support.pair import PAIR_FILE
 from tests.research.support.toy import drive
 from tests.rl.support import runs as rl_runs
 from tests.support import ROOT
 from tests.support.cases import campaign
 from tests.support.runs import tiny, write_corpus
 from tests.support.spellings import SPELLINGS, enter_tree, spell
+from tests.training.support.programs import tiny_pair
 
 pytestmark = pytest.mark.slow
 
@@ -83,7 +84,7 @@ def test_overlap_and_configs(path, target):
 
 def test_islands(path, target, tmp_path):
     island = config.Island("a", rendezvous=path("group"), key=path("group.key"))
-    run = tiny(tmp_path, model=Pair(), steps=2, island=island)
+    run = tiny_pair(tmp_path, steps=2, island=island)
     config.save(run, target / "tiny.json")
     jaxlab("train", path("tiny.json"), "--code", PAIR_FILE, f"--out={path('run')}")
     assert (target / "group.key").is_file()

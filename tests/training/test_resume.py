@@ -11,6 +11,7 @@ from jaxlab.train import train
 from jaxlab.training import resume, run_info
 from tests.core.support.pair import Pair
 from tests.support.runs import metrics, tiny
+from tests.training.support.programs import tiny_pair
 
 
 def test_changed_batch_size_neither_skips_nor_repeats_data(tmp_path):
@@ -93,7 +94,7 @@ def test_failing_log_sink_does_not_stop_training(error, tmp_path):
     def say(line):
         raise error
 
-    run = tiny(tmp_path, model=Pair(), steps=2)
+    run = tiny_pair(tmp_path, steps=2)
     train(run, say)
     assert (tmp_path / "run/checkpoints/2").is_dir()
 

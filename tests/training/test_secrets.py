@@ -22,10 +22,11 @@ from jaxlab.rl.data_manager.schema import TABLES
 from jaxlab.rl.data_manager.store import Store
 from jaxlab.rl.env_cluster.factory import make_env
 from jaxlab.train import train
-from tests.core.support.pair import PAIR_FILE, Pair
+from tests.core.support.pair import PAIR_FILE
 from tests.rl.support import runs as rl_runs
 from tests.support import postgres, redis_server
-from tests.support.runs import find_files_with, free_port, tiny
+from tests.support.runs import find_files_with, free_port
+from tests.training.support.programs import tiny_pair
 
 pytestmark = pytest.mark.slow
 SECRET = "hunter2"
@@ -51,7 +52,7 @@ def redis_url():
 
 def make_island_run(tmp_path, url, steps):
     island = config.Island("a", rendezvous=url, key=str(tmp_path / "key"))
-    return tiny(tmp_path, model=Pair(), steps=steps, island=island)
+    return tiny_pair(tmp_path, steps=steps, island=island)
 
 
 @pytest.mark.requires("redis")

@@ -10,8 +10,9 @@ from jaxlab.health.protocol import MTBF_ENV
 from jaxlab.training import resume
 from jaxlab.training.inputs import provenance
 from jaxlab.training.loop.snapshot_schedule import SnapshotSchedule, read_mtbf
-from tests.core.support.pair import PAIR_FILE, Pair
+from tests.core.support.pair import PAIR_FILE
 from tests.support import runs
+from tests.training.support.programs import tiny_pair
 
 
 def snapshot_times(mtbf, cost, checkpoint_every=10**6, is_writing=False):
@@ -75,7 +76,7 @@ run_command(["train", *arguments, *(f"--distributed.{flag}" for flag in flags)])
 @pytest.mark.slow
 def test_processes_agree_on_snapshots_although_one_writes_slowly(tmp_path):
     options = config.Checkpoint(every=100, snapshot_seconds=1e-4)
-    run = runs.tiny(tmp_path, model=Pair(), steps=12, checkpoint=options)
+    run = tiny_pair(tmp_path, steps=12, checkpoint=options)
     config.save(run, tmp_path / "a.json")
     arguments = tmp_path / "a.json", "--code", PAIR_FILE
     for code, _, stderr in runs.run_ranks(SLOW_DISK, 2, *arguments):

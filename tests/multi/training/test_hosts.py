@@ -3,8 +3,9 @@
 import pytest
 
 from jaxlab import config
-from tests.core.support.pair import PAIR_FILE, Pair
-from tests.support.runs import run_ranks, tiny, without_gloo_lines, write_corpus
+from tests.core.support.pair import PAIR_FILE
+from tests.support.runs import run_ranks, without_gloo_lines, write_corpus
+from tests.training.support.programs import tiny_pair
 
 pytestmark = pytest.mark.slow
 
@@ -48,7 +49,7 @@ cli.run_main(lambda _: train(on_own_disk(["corpus", "copy"][rank]), None, fail))
 def results(tmp_path_factory):
     """The exit code, stdout and stderr of both processes."""
     folder = tmp_path_factory.mktemp("hosts")
-    config.save(tiny(folder, model=Pair()), folder / "run.json")
+    config.save(tiny_pair(folder), folder / "run.json")
     write_corpus(folder / "copy")
     write_corpus(folder / "incomplete", documents=23)
     return run_ranks(PROGRAM, 2, folder, PAIR_FILE)

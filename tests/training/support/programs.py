@@ -10,6 +10,8 @@ from jaxlab import checkpoint, config
 from jaxlab.data import byte_tokenizer
 from jaxlab.training import restore
 from jaxlab.training.program import build_program, resolve_init
+from tests.core.support.pair import Pair
+from tests.support.runs import tiny
 
 MODEL = config.GPT(layers=2, width=16, heads=2, mlp=32, vocab=320, dtype="float32")
 TOKENIZER = byte_tokenizer()
@@ -21,6 +23,12 @@ def make_program(out, base=None, **fields):
         init, data = config.Init(str(base)), config.Data(tokenizer="init")
         run = resolve_init(dataclasses.replace(run, init=init, data=data))
     return build_program(run, TOKENIZER.vocab_size)
+
+
+def tiny_pair(tmp_path, **fields):
+    """Returns a tiny run of `Pair`, whose compiled step is the same for any `steps`."""
+    constant = config.AdamW(lr=1e-2, schedule="constant", warmup=0)
+    return tiny(tmp_path, model=Pair(), optimizer=constant, **fields)
 
 
 def store_run(program, step=1):
