@@ -33,6 +33,7 @@ from jaxlab.rl.envs.elements import DECLINE
 from jaxlab.rl.envs.pix.env import PixEnv
 from jaxlab.rl.stored_settings import adopt_stored_settings
 from tests.rl.support.requirements import needs_browser
+from tests.rl.support.runs import train_forked
 
 PAGE = """<!doctype html><meta charset=utf-8>
 <input id=item aria-label=Item><button id=order>Order</button>
@@ -98,7 +99,7 @@ def folder(url, tmp_path_factory):
         rollout=Rollout(workers=1, buckets=(1,)),
         loggers=("jsonl",),
     )
-    rl.train(run)
+    train_forked(run)
     path = out / "config.json"
     path.write_text(path.read_text().replace(__name__, "no_such_module"))
     return out
