@@ -46,10 +46,14 @@ def pytest_itemcollected(item):
 
 
 def sort_slow_files_first(items):
-    """Sorts the files, since a long one at the end would leave other workers idle."""
+    """Sorts the files, since a long one at the end would leave other workers idle.
+
+    Ties go by name and not by folder, so that the workers do not all wait for the
+    processes of one package's tests at once.
+    """
     tests = collections.Counter(item.path for item in items)
     slow = collections.Counter(x.path for x in items if x.get_closest_marker("slow"))
-    items.sort(key=lambda item: -slow[item.path] / tests[item.path])
+    items.sort(key=lambda x: (-slow[x.path] / tests[x.path], x.path.name))
 
 
 @pytest.hookimpl(trylast=True)  # after `-m` and `-k`
