@@ -319,7 +319,7 @@ def test_the_monitor_waits_for_a_key_without_its_data():
     assert monitor_compat.unwrap_key(key) is key
 
 
-@without("jax._src.lib:_jax.get_distributed_runtime_service")
+@without("jaxlib._jax:get_distributed_runtime_service")
 def test_the_supervisor_names_the_remedy_without_a_coordinator():
     service = health_compat.coordination_service("127.0.0.1:0", 2)
     with pytest.raises(RuntimeError, match="upgrade jaxlab"), service:
