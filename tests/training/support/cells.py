@@ -44,7 +44,8 @@ class Blocks:
         def init(key):
             def fill(shape):  # quicker to compile than random numbers
                 index = jnp.arange(jax.ShapeDtypeStruct(shape, "int32").size)
-                return 0.3 * jnp.sin((index * index % 1009).reshape(shape) * 1.0)
+                # Weights of a weak type would compile the step twice.
+                return 0.3 * jnp.sin(jnp.float32(index * index % 1009).reshape(shape))
 
             return jax.tree.map(fill, shapes, is_leaf=lambda x: isinstance(x, tuple))
 
