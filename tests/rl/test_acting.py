@@ -33,7 +33,6 @@ from jaxlab.rl.envs.elements import DECLINE
 from jaxlab.rl.envs.pix.env import PixEnv
 from jaxlab.rl.stored_settings import adopt_stored_settings
 from tests.rl.support.requirements import needs_browser
-from tests.rl.support.runs import train_forked
 
 PAGE = """<!doctype html><meta charset=utf-8>
 <input id=item aria-label=Item><button id=order>Order</button>
@@ -76,9 +75,21 @@ def url(tmp_path_factory):
         server.shutdown()
 
 
+def train_with_fewer_contrasts(spec):
+    """Runs the trainer; the usual 1200 pairs would take most of its time."""
+    from jaxlab.rl.training import contrast_copies, trainer
+
+    contrast_copies.MAX_DEMONSTRATION_PAIRS = 240
+    trainer.trainer_main(spec)
+
+
 @pytest.fixture(scope="module")
 def folder(url, tmp_path_factory):
     """Returns a run whose environment no longer exists."""
+    # The environment's host imports this file, and needs no JAX.
+    from jaxlab.rl.launch import EntryPoints
+    from tests.rl.support.runs import train_forked
+
     out = tmp_path_factory.mktemp("run")
     envs = Envs(
         id=f"{__name__}:make",
@@ -99,7 +110,7 @@ def folder(url, tmp_path_factory):
         rollout=Rollout(workers=1, buckets=(1,)),
         loggers=("jsonl",),
     )
-    train_forked(run)
+    train_forked(run, mains=EntryPoints(learner=train_with_fewer_contrasts))
     path = out / "config.json"
     path.write_text(path.read_text().replace(__name__, "no_such_module"))
     return out
