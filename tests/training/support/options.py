@@ -54,6 +54,9 @@ class Elsewhere(NamedTuple):
 
 
 GPT = config.GPT(layers=1, width=16, heads=2, mlp=32, vocab=320)
+SGD = config.Optax("sgd", clip=None, schedule="constant", warmup=0)
+WITH_GPT = {"model": GPT, "optimizer": SGD}
+"""The model's fields need no optimizer state, which is slow to lower and to restore."""
 REPLICAS = {"mesh": config.MeshShape(replica=4)}
 CONTEXTS = {
     "plain": {},
@@ -73,18 +76,18 @@ CONTEXTS = {
     },
     "records": {"data.corpus": "records.jsonl"},
     "pairs": {"data.corpus": "pairs.jsonl"},
-    "gpt": {"model": GPT},
-    "qk_norm": {"model": GPT, "model.qk_norm": True},
-    "window": {"model": GPT, "model.window": 4},
+    "gpt": WITH_GPT,
+    "qk_norm": {**WITH_GPT, "model.qk_norm": True},
+    "window": {**WITH_GPT, "model.window": 4},
     "scaled": {
-        "model": GPT,
+        **WITH_GPT,
         "model.rope_scaling": config.RopeScaling(original_length=64),
     },
-    "experts": {"model": GPT, "model.experts": 3},
-    "top1": {"model": GPT, "model.experts": 3, "model.experts_per_token": 1},
-    "scan": {"model": GPT, "model.layers": 2, "model.scan": True},
-    "tensor": {"model": GPT, "mesh.tensor": 2},
-    "stages": {"model": GPT, "model.layers": 2, "model.scan": True, "mesh.stage": 2},
+    "experts": {**WITH_GPT, "model.experts": 3},
+    "top1": {**WITH_GPT, "model.experts": 3, "model.experts_per_token": 1},
+    "scan": {**WITH_GPT, "model.layers": 2, "model.scan": True},
+    "tensor": {**WITH_GPT, "mesh.tensor": 2},
+    "stages": {**WITH_GPT, "model.layers": 2, "model.scan": True, "mesh.stage": 2},
 }
 
 SIZE = "step error error"
