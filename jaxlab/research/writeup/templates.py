@@ -89,7 +89,7 @@ def _abstract(workspace: Workspace, plans: Plans, n: int, ledger: Ledger) -> Sec
     if plans[n].get("before", {}).get("own"):
         when = f"when {{fact:p{n}.before.own}} of them had ended"
     elif plans[n]["amends"] is not None:
-        when = "in a plan that was later amended"
+        when = "in a plan that amended an earlier one"
     arms = "one arm" if len(plans[n]["arms"]) == 1 else f"{{fact:p{n}.plan.arms}} arms"
     text = (
         f"{_state_question(n, ledger)} {' '.join(claims)} We preregistered "

@@ -18,7 +18,7 @@ from jaxlab.research.experimentation import preregistration, runner
 from jaxlab.research.experimentation.arms import run_environment
 from jaxlab.research.literature import library
 from jaxlab.research.review import checks, verify
-from jaxlab.research.statistics import analysis
+from jaxlab.research.statistics import analysis, history
 from jaxlab.research.storage.journal import read_journal
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.types import Interrupted, ToolError
@@ -363,6 +363,10 @@ def test_amendment_gets_the_remaining_alpha(tmp_path):
         before = context.workspace.read_json("plans/2.json")
         assert before["alpha"] == 0.025 and before["amends"] == 1
         runner.run_plan(context, 2)
+        facts.compute_facts(context)
+        plans = {2: history.load_plans(context.workspace)[2]}
+        abstract = templates.render_section(context.workspace, "abstract", 2, plans)
+        assert "in a plan that amended an earlier one" in abstract["blocks"][0]["text"]
         changes = {"seeds": [1, 2, 3, 4, 5, 6], "looks": [6]}
         if analysis.completed_looks(context.workspace, before) == [0]:
             amended = preregistration.amend_plan(

@@ -96,8 +96,9 @@ def describe_patches(workspace: Workspace, brief: bool = False) -> Iterator[str]
     }
     for patch, (arm, change) in changes.items():
         yield f"### Code of {format_arm(arm)}"
+        added = f"{change['added']} line{'s' * (change['added'] != 1)}"
         text = (
-            f"Patch {patch} (“{change['why']}”) adds {change['added']} lines to "
+            f"Patch {patch} (“{change['why']}”) adds {added} to "
             f"{', '.join(change['files'])} and removes {change['removed']}."
         )
         tests = ", ".join(change["tests"])
