@@ -28,6 +28,12 @@ ENDLESS = {
 }
 RESUMABLE = {"flax", "maxtext", "torch"}
 """Programs that resume from their own checkpoints."""
+SURVIVAL_OPTIONS = {
+    "flax": ("--recovery.standstill", "5"),
+    # Evicting a rank would leave one process, for which orbax reports no preemption.
+    # It would go on saving after SIGTERM, and the stop would wait for that.
+    "maxtext": ("--recovery.least", "2"),
+}
 STILL_SAVING = "600 s more; a second signal kills it"
 EXPECTED = {
     signal.SIGKILL: "CRASH rank {rank}, SIGKILL",
@@ -120,9 +126,7 @@ def job(tmp_path):
 
 
 def assert_survives(job, name, *faults):
-    running = job(
-        *ENDLESS[name], options=["--recovery.standstill", "5"] * (name == "flax")
-    )
+    running = job(*ENDLESS[name], options=SURVIVAL_OPTIONS.get(name, ()))
     generation, _ = running.steps()
     for signum in faults:
         rank = running.count - 1
