@@ -16,12 +16,13 @@ that are fitted to published measurements. Nothing is run. See docs/results/over
 import dataclasses
 import inspect
 import json
-import os
 import re
 import sys
 from collections.abc import Callable
 from functools import partial
 from typing import Any
+
+import jax
 
 from benchmarks.common.report import print_report
 from benchmarks.overlap.calibrate import H100_COPY_ENGINES
@@ -47,8 +48,6 @@ Step = tuple[Any, tuple[Any, ...], Any]
 
 def build_trainer_step(flags: str, mode: str) -> Step:
     """Builds the step of `jaxlab train FLAGS`, without its compiler options."""
-    import jax
-
     from jaxlab.training.program import build_program
 
     run = config.parse([*flags.split(), "--parallel.overlap", mode])
@@ -77,7 +76,6 @@ def build_layers_step(
     Activations are sharded along the sequence, or with `shard_width` along the width,
     as by MaxText's `tensor` axis. The devices that `tensor` leaves are used for FSDP.
     """
-    import jax
     import jax.numpy as jnp
     from jax import lax
 
@@ -151,7 +149,6 @@ def build_layers_step(
 
 def build_mlp_step(mode: str) -> Step:
     """Builds the gradients of a sequence-parallel MLP of Llama 3 70B's size."""
-    import jax
     import jax.numpy as jnp
 
     from jaxlab import overlap
@@ -215,8 +212,6 @@ class Options:
 
 def predict_case(case: str, columns: tuple[str, ...]) -> dict[str, dict[str, Any]]:
     """Compiles and summarizes one row of the table."""
-    import jax
-
     from jaxlab.overlap import compiler_options
     from jaxlab.overlap._compat import absent_gpu_options, assume_cudnn
 
@@ -266,7 +261,7 @@ def main(arguments: list[str]) -> None:
     options = parse_options(Options, arguments, "python -m benchmarks.overlap.predict")
     if unknown := [case for case in options.cases if case not in CASES]:
         raise UserError(f"there is no case {unknown[0]}; choose from {list(CASES)}")
-    os.environ.setdefault("JAX_PLATFORMS", "cpu")
+    jax.config.update("jax_platforms", "cpu")  # else the CUDA plugin looks for a GPU
 
     cases = {case: predict_case(case, COLUMNS) for case in options.cases}
     report = {"what": "prediction", "target": GPU}

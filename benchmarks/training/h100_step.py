@@ -10,9 +10,10 @@ scheduled between its start and its end. See docs/results/clusters.md.
 import dataclasses
 import inspect
 import json
-import os
 import sys
 from typing import Any
+
+import jax
 
 from benchmarks.common.report import print_report
 from jaxlab import config
@@ -70,8 +71,6 @@ def summarize(compiled: Any) -> dict[str, Any]:
 
 def compile_step(gpus: int, options: str) -> dict[str, Any]:
     """Compiles the train step for so many GPUs with a named set of XLA options."""
-    import jax
-
     from jaxlab.overlap import aot_compile
     from jaxlab.overlap.tuning.xla_options import maxtext_options
     from jaxlab.training.program import build_program
@@ -102,7 +101,7 @@ def main(arguments: list[str]) -> None:
     )
     if unknown := {*chosen.gpus, *chosen.options} - {*TARGETS, *Options.options}:
         raise UserError(f"there is no case {unknown.pop()}; see --help")
-    os.environ.setdefault("JAX_PLATFORMS", "cpu")
+    jax.config.update("jax_platforms", "cpu")  # else the CUDA plugin looks for a GPU
     results = []
     for gpus in chosen.gpus:
         for options in chosen.options:
