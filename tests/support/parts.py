@@ -15,7 +15,7 @@ OTHER_FILES = {
     "overlap": ["commands/test_overlap", "benchmarks/test_overlap"],
     "research": ["commands/test_research"],
     "rl": ["benchmarks/test_rl"],
-    "training": ["test_train", "test_config", "test_cli"],
+    "training": ["test_train", "test_config", "test_cli", "benchmarks/test_training"],
     "docs": ["test_docs", "test_examples", "test_api", "test_notebook"],
 }
 """Prefixes of the files that belong to a package without being in its folder."""
