@@ -85,6 +85,14 @@ def pytest_collection():
     return result
 
 
+@pytest.fixture(scope="module", autouse=True)
+def freeze_survivors():
+    """Spares the collector what a file leaves in JAX's caches: gigabytes in the end."""
+    yield
+    gc.collect()
+    gc.freeze()
+
+
 @functools.cache
 def compile_ray_agent():
     """Imports what Ray's agent does, since it gets only 15 seconds to start."""
