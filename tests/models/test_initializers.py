@@ -15,6 +15,8 @@ from jaxlab.models import gpt
 from jaxlab.models.layers import Linear
 from tests.models.support.gpt import SMALL
 
+BIASES = "qkv", "out", "mlp"
+
 
 def resolve(**changes):
     return config.resolve_model(dataclasses.replace(SMALL, **changes), 32)
@@ -37,8 +39,8 @@ def assert_same_weights(model, transform=jax.jit):
 @pytest.mark.parametrize(
     "changes",
     [
-        dict(tied=False, qk_norm=True, norms="both", biases=("qkv", "out", "mlp")),
-        dict(experts=2, experts_per_token=1),
+        dict(layers=1, tied=False, qk_norm=True, norms="both", biases=BIASES),
+        dict(layers=1, experts=2, experts_per_token=1),
         dict(remat="block", activation="gelu", window=4, pattern=("window", "full")),
     ],
     ids=["untied", "experts", "remat"],

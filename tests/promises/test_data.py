@@ -23,6 +23,7 @@ from jaxlab.research.patching import sandbox
 from tests.promises import read_samples, write_samples
 from tests.research.support.shortcuts import take_shortcuts
 from tests.rl.support.requirements import needs_browser
+from tests.rl.support.runs import fork_processes
 from tests.support import postgres
 
 __all__ = ["take_shortcuts"]  # a fixture
@@ -115,7 +116,8 @@ def test_sample_matches_recorded_values(extract, request, version, sample):
         for episode in recorded["agent"]["episodes"]:
             if episode[-2:] == [8, "limit"]:
                 episode[-2] = 2
-    values = read_samples.read(version, sample)
+    with fork_processes():
+        values = read_samples.read(version, sample)
     if (version, sample) == ("v1", "study"):
         # A resumed study gets today's paper, which has more facts.
         assert values["second, on"]["facts"] >= recorded["second, on"].pop("facts")

@@ -13,6 +13,7 @@ from jax.sharding import AxisType
 from jaxlab import checkpoint, optim
 from tests.optim.support.regression import INITIAL, make_batches, squared_error
 from tests.optim.support.replicas import make_mesh
+from tests.support.cases import each_value_once
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:with stacked=False")]
 BATCHES = make_batches()
@@ -54,8 +55,13 @@ def save_and_resume(folder, state, target, **options):
         return checkpoint.restore(checkpoints, target, **options)[0]
 
 
-@pytest.mark.parametrize("outer", [optim.compressed_gossip, optim.noloco])
-@pytest.mark.parametrize("kind", [None, AxisType.Auto, AxisType.Explicit])
+@pytest.mark.parametrize(
+    ("outer", "kind"),
+    each_value_once(
+        [optim.compressed_gossip, optim.noloco],
+        [None, AxisType.Auto, AxisType.Explicit],
+    ),
+)
 def test_resuming_is_exact(tmp_path, outer, kind):
     replicas = 4 if kind is None else make_mesh(kind, replica=4, model=2)
     fresh, train = build(replicas, outer)

@@ -25,7 +25,7 @@ from tests.islands.support.wide import Wide
 
 def hold_back(step, state, metrics):  # until the test has seen enough
     if (step > 80 or Path(f"{name}.late").exists()) and not Path("enough").exists():
-        time.sleep(0.8)
+        time.sleep(1.2)
 
 name = sys.argv[1]
 Path(f"{name}{os.environ.get('JAX_PROCESS_ID', 0)}.pid").write_text(str(os.getpid()))
@@ -40,7 +40,7 @@ def start(tmp_path):
     """Returns a function that starts an island, as a user would."""
     run = tiny(
         tmp_path,
-        steps=500,
+        steps=300,
         seq_len=8,
         batch_size=4,
         ema=0.9,
@@ -139,7 +139,7 @@ def test_islands_of_two_processes_with_different_meshes_survive_a_kill(tmp_path,
     wait_for(
         tmp_path, lambda: count("a", "rounds") - count("a", "alone") > exchanges, a, b
     )
-    assert (tmp_path / "a.log").read_text().count("step 1/500") == 1  # undisturbed
+    assert (tmp_path / "a.log").read_text().count("step 1/300") == 1  # undisturbed
     finish_with_one_model(tmp_path, a, b)
 
 

@@ -65,12 +65,17 @@ class _ForkingBackend(LocalBackend):
         return start_forked(_run_child, *arguments, preload=PRELOADED)
 
 
-def train_forked(run: RLRun, *arguments, **options) -> None:
-    """Calls `launch.train`, but forks the workers and trainers after their imports.
+def fork_processes():
+    """Returns a patch with which workers and trainers are forked after their imports.
 
     Those take half of a tiny run's CPU time. `capfd` misses the processes' output.
     """
-    with mock.patch.object(launch, "LocalBackend", _ForkingBackend):
+    return mock.patch.object(launch, "LocalBackend", _ForkingBackend)
+
+
+def train_forked(run: RLRun, *arguments, **options) -> None:
+    """Calls `launch.train` with `fork_processes`."""
+    with fork_processes():
         launch.train(run, *arguments, **options)
 
 
