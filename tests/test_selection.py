@@ -56,6 +56,13 @@ def test_deadline_lists_the_tests_that_it_left_out(run_tests):
     assert re.search(r"LEFT OUT: 1 tests.*\n +1  test_sample.py\n", output)
 
 
+@pytest.mark.slow
+def test_only_a_test_that_has_passed_is_not_repeated(run_tests):
+    assert not run_tests("--passed=passed.txt", "--deadline=0")[0]
+    assert run_tests("--passed=passed.txt")[0] == ["test_size[1]"]
+    assert run_tests("--passed=passed.txt", "--campaigns")[0] == ["test_size[2]"]
+
+
 def test_ci_meets_each_value_of_a_product():
     params = cases.each_value_once("abc", (1, 2))
     assert len(params) == 6

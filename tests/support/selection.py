@@ -2,6 +2,7 @@
 
 import collections
 import time
+from pathlib import Path
 
 import pytest
 
@@ -28,6 +29,12 @@ def pytest_addoption(parser):
         type=float,
         metavar="UNIX_TIME",
         help="start no test after this time, and list those that are left out",
+    )
+    parser.addoption(
+        "--passed",
+        type=Path,
+        metavar="FILE",
+        help="omit the tests that FILE lists, and add those that pass",
     )
 
 
@@ -56,12 +63,18 @@ def sort_slow_files_first(items):
     items.sort(key=lambda x: (-slow[x.path] / tests[x.path], x.path.name))
 
 
+def read_passed(path):
+    return set(path.read_text().splitlines()) if path and path.exists() else set()
+
+
 @pytest.hookimpl(trylast=True)  # after `-m` and `-k`
 def pytest_collection_modifyitems(config, items):
+    passed = read_passed(config.getoption("passed"))
+    omitted = {item for item in items if item.nodeid in passed}
     if not config.getoption("campaigns"):
-        campaigns = {item for item in items if item.get_closest_marker("campaign")}
-        config.hook.pytest_deselected(items=list(campaigns))
-        items[:] = [item for item in items if item not in campaigns]
+        omitted |= {item for item in items if item.get_closest_marker("campaign")}
+    config.hook.pytest_deselected(items=list(omitted))
+    items[:] = [item for item in items if item not in omitted]
     sort_slow_files_first(items)
 
 
@@ -76,8 +89,16 @@ def is_out_of_time(report) -> bool:
     return OUT_OF_TIME in str(report.longrepr)
 
 
-def pytest_terminal_summary(terminalreporter):
-    """Prints how many tests of each file missed the deadline."""
+def append_passed(path, reports):
+    with path.open("a") as file:
+        file.writelines(f"{report.nodeid}\n" for report in reports)
+
+
+def pytest_terminal_summary(terminalreporter, config):
+    """Records which tests passed, and prints how many missed the deadline."""
+    path = config.getoption("passed")
+    if path and not hasattr(config, "workerinput"):  # xdist's controller has them all
+        append_passed(path, terminalreporter.stats.get("passed", []))
     reports = filter(is_out_of_time, terminalreporter.stats.get("skipped", []))
     counts = collections.Counter(x.nodeid.partition("::")[0] for x in reports)
     if counts:
