@@ -64,9 +64,8 @@ SELECTION = $(addprefix --part=,$(PART))
 test: $(DEV)  ## run the quick tests, some of each package (ARGS='-k mesh')
 	$(VENV)/bin/python -m pytest -m 'not slow' $(SELECTION) $(ARGS)
 
-# Slow tests also wait for processes, so a third worker keeps two cores busy.
 test-all: $(PEER)  ## run all tests, as CI does (PART=health: one package)
-	$(PEERS)/bin/python -m pytest --numprocesses=3 $(SELECTION) $(ARGS)
+	$(PEERS)/bin/python -m pytest $(SELECTION) $(ARGS)
 
 test-campaigns: $(PEER)  ## run all tests with more sizes, seeds and random search; takes hours
 	$(PEERS)/bin/python -m pytest --campaigns --check-types --more-seeds=50 --random-search \
