@@ -86,7 +86,3 @@ set -- "$@" --constraint "$pins" $cuda --editable
       "skipped. Remove the folder to try again." >&2 ;;
   *) die "$name could not install jaxlab${extras:+[$extras]}: its error is above" ;;
 esac
-
-case ,$extras, in
-  *,dev,*) cp tests/support/jaxlab_tests.pth "$folder"/lib/python*/site-packages ;;
-esac

@@ -264,7 +264,6 @@ def run(program, folder, supervised):
     folder.mkdir()
     command = ["sh", "-c", program.shell.format(python=sys.executable)]
     env = environment(XLA_FLAGS="")
-    del env["PYTEST_VERSION"]  # with it, an exit flushes no unclosed file
     if supervised:
         options = ["--local", str(program.ranks), "--health", "../health"]
         options += ["--recovery.without-progress", "0", "--"]
