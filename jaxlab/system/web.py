@@ -71,6 +71,7 @@ def serve_in_thread(app: "Starlette", listener: socket.socket) -> Iterator[None]
 
     config = uvicorn.Config(
         app,
+        log_config=None,  # the default one closes all log handlers of the program
         log_level="error",
         access_log=False,  # it would contain the token
         lifespan="off",
