@@ -1,11 +1,12 @@
 """Tests the dashboards' web server and its token authentication."""
 
 import http.client
+import logging
 import re
 import socket
 import sys
 import threading
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from http.cookies import SimpleCookie
 
 import pytest
@@ -131,6 +132,13 @@ def test_listen_errors_are_one_line(monkeypatch):
     monkeypatch.setitem(sys.modules, "uvicorn", None)
     with pytest.raises(ConfigError, match=re.escape("pip install '.[web]'")):
         web.listen(0)
+
+
+def test_serving_leaves_the_programs_log_handlers_open(tmp_path):
+    log = tmp_path / "log"
+    with closing(logging.FileHandler(log, "w")) as handler, serve():
+        handler.handle(logging.makeLogRecord({"msg": "still open"}))
+    assert log.read_text() == "still open\n"
 
 
 @pytest.mark.slow
