@@ -1,5 +1,6 @@
 """Drives a tab of a headless Chromium."""
 
+import contextlib
 import itertools
 import json
 import os
@@ -9,6 +10,10 @@ import subprocess
 from tests.support.waiting import PATIENCE_S, wait_until
 
 CHROMIUM = os.environ.get("CHROMIUM") or shutil.which("chromium")
+
+
+class NavigatedError(Exception):
+    """The page was replaced while it evaluated an expression."""
 
 
 class Tab:
@@ -57,6 +62,8 @@ class Tab:
             line, _, self._rest = self._rest.partition(b"\0")
             answer = json.loads(line)
             if answer.get("id") == id:
+                if "target navigated" in str(answer.get("error")):
+                    raise NavigatedError(answer)
                 assert "error" not in answer, answer
                 return answer["result"]
 
@@ -65,8 +72,12 @@ class Tab:
         return result["result"].get("value")
 
     def wait_for(self, expression):
+        def evaluate():
+            with contextlib.suppress(NavigatedError):  # the next page is asked again
+                return self.get(expression)
+
         return wait_until(
-            lambda: self.get(expression),
+            evaluate,
             explain=lambda: (expression, self.get("document.body.innerText")),
             interval=0.1,
         )
