@@ -70,6 +70,7 @@ class Reporter:
         self._failures = set[str]()
         self._job = get_job()[1:]
         self._sweep: accounting.Sweep | None = None
+        self._work_sweep: accounting.Sweep | None = None
         self._profiles_requested = self._profiles_taken = 0
         # The rest is rank 0's.
         self._aligner: Aligner | None = None
@@ -177,7 +178,8 @@ class Reporter:
         by_rank = aligner.pop(math.inf if is_last else time.monotonic())
         if by_rank[0]:
             ended_at = max(step.end for step in by_rank[0] if step)
-            self._judge(accounting.combine_ranks(by_rank), ended_at, client)
+            times = accounting.combine_ranks(by_rank, self._latest)
+            self._judge(times, by_rank, ended_at, client)
 
     def _accept(self, aligner: Aligner, messages: list[Message]) -> None:
         for message in messages:
@@ -205,21 +207,47 @@ class Reporter:
         recorded = self._timeline.events
         events = [recorded.popleft() for _ in range(len(recorded))]
         self._sweep, causes = accounting.split_steps(sweep, events, ends)
+        work = self._split_work(steps, events)
         offset = time.time() - time.monotonic()
         losses = [math.nan] * len(steps)
         with self._log_failure("read the loss"):
             losses = [_read_loss(step.loss) for step in steps]
         return [
-            RankStep(x.epoch, x.number, end + offset, seconds, loss, x.compiled)
-            for x, end, seconds, loss in zip(steps, ends, causes, losses, strict=True)
+            RankStep(
+                epoch=step.epoch,
+                number=step.number,
+                end=ends[t] + offset,
+                causes=causes[t],
+                loss=losses[t],
+                compiled=step.compiled,
+                work=work[t],
+            )
+            for t, step in enumerate(steps)
         ]
 
-    def _judge(self, times: StepTimes, ended_at: float, client: Any) -> None:
+    def _split_work(
+        self, steps: list[Step], events: list[accounting.Event]
+    ) -> list[dict[str, float]]:
+        """Returns the host's work for each step, if there are ranks to compare."""
+        if self._job[1] == 1:
+            return [{} for _ in steps]
+        sweep = self._work_sweep or accounting.Sweep(steps[0].begin)
+        launches = [x.calls[-1].returned if x.calls else x.closed for x in steps]
+        self._work_sweep, work = accounting.split_work(sweep, events, launches)
+        return work
+
+    def _judge(
+        self,
+        times: StepTimes,
+        steps: list[list[RankStep | None]],
+        ended_at: float,
+        client: Any,
+    ) -> None:
         """Runs the detectors on new steps, and writes both."""
         findings = []
         is_first = not self._detectors.count
         with self._log_failure("run the detectors"):
-            findings += self._read_profiles(times)
+            findings += self._read_profiles(times, steps)
             if self._waits is not None:
                 self._waits, times = slow_device.apply_waits(self._waits, times)
             self._detectors, new = update_findings(self._detectors, times, interval=0.0)
@@ -330,7 +358,9 @@ class Reporter:
             if self._stop.wait(0.05):
                 return
 
-    def _read_profiles(self, times: StepTimes) -> list[Finding]:
+    def _read_profiles(
+        self, times: StepTimes, steps: list[list[RankStep | None]]
+    ) -> list[Finding]:
         """Updates the waits for slow devices once all ranks have sent a profile."""
         if len(self._collectives) < self._job[1]:
             return []
@@ -339,7 +369,8 @@ class Reporter:
         if not all(by_rank):
             self._locate_until = 0.0
             return []
-        self._waits = slow_device.find_waits(by_rank, times)
+        hidden_n = accounting.measure_hidden_work(steps, times)
+        self._waits = slow_device.find_waits(by_rank, times, hidden_n)
         if self._waits is None:  # else the detectors are about to name the rank
             self._locate_until = 0.0
         finding = slow_device.describe_slow_devices(by_rank, times, self._slow_since)

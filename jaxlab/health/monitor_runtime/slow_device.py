@@ -55,13 +55,18 @@ def measure_collectives(wait_for_steps: Callable[[], object]) -> dict[int, float
 
 
 def find_waits(
-    by_rank: Sequence[Mapping[int, float]], times: StepTimes
+    by_rank: Sequence[Mapping[int, float]],
+    times: StepTimes,
+    hidden_n: np.ndarray | float = 0.0,
 ) -> DeviceWaits | None:
-    """Returns the ranks' waits, from each one's profile and the recent steps."""
+    """Returns the ranks' waits, from each one's profile and the recent steps.
+
+    `hidden_n` is each rank's time in collectives that `times` counts as host work.
+    """
     assert times.causes is not None
     least_n = np.array([min(seconds.values()) for seconds in by_rank])
     # The last device to arrive waits for none, so its time is the communication itself.
-    wait_n = least_n - least_n.min()
+    wait_n = np.maximum(least_n - least_n.min() - hidden_n, 0.0)
     busy_tn = times.causes["device"] + times.causes["peers"]
     busy_tn = busy_tn[np.isfinite(busy_tn).all(1)]
     if not len(busy_tn) or wait_n.max() < _min_wait(times):

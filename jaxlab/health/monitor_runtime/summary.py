@@ -26,6 +26,11 @@ def suggest_remedy(finding: Finding) -> str:
         return "lower the learning rate, clip the gradients, or check those batches"
     if finding.kind == "hang":
         return "check what that line waits for; jaxlab supervise restarts a hung job"
+    if finding.ranks == (0,) and finding.cause in ("host", "device"):
+        return (
+            "if only rank 0 logs, saves or evaluates, mark that with pause(); "
+            "otherwise check its host with jaxlab doctor"
+        )
     if finding.ranks and finding.cause in (None, "host", "device"):
         return "check its host with jaxlab doctor, and its share of the work"
     if finding.cause in (None, "device"):

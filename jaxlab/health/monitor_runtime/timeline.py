@@ -28,12 +28,19 @@ from jaxlab.health.monitor_runtime._compat import (
     observe_launches,
     unwrap_key,
 )
-from jaxlab.health.monitor_runtime.accounting import IN_FLIGHT, INLINE, PAUSES, Event
+from jaxlab.health.monitor_runtime.accounting import (
+    IN_FLIGHT,
+    INLINE,
+    MAY_WAIT,
+    PAUSES,
+    Event,
+)
 from jaxlab.system.replicas import is_boxed
 
 MAX_QUEUED = 500_000  # steps or events, in case their reader is stuck on a file system
 MAX_CALLS = 256  # in one step
 MAX_HELD_SIZE = 2**18  # elements; larger intermediate results are not kept alive
+MAX_UNQUEUED_CALLS = 2  # unfinished ones, behind which a launch does not block
 MIN_GC_S = 2e-4  # shorter collections count as whatever they interrupt
 EXIT_TIMEOUT_S = 60.0
 
@@ -169,11 +176,35 @@ class Timeline(StepTimer):
         self._pauses += is_pause
         self.events.append((time.monotonic(), name, True))
         try:
-            yield
+            if name == "input":
+                with self._observe_loader():
+                    yield
+            else:
+                yield
         finally:
             self.events.append((time.monotonic(), name, False))
             self.progress += 1
             self._pauses -= is_pause
+
+    @contextlib.contextmanager
+    def _observe_loader(self) -> Iterator[None]:
+        """Records from when a loader uses the device, where it queues behind steps."""
+        start = time.monotonic()
+        since = math.inf
+
+        def on_launch(fun: Any, out: Any) -> None:
+            nonlocal since
+            # If steps have piled up, the launch itself may have waited for a slot.
+            has_backlog = self.call_count - self.finished_count > MAX_UNQUEUED_CALLS
+            since = min(since, start if has_backlog else time.monotonic())
+
+        try:
+            with observe_launches(self.hook_state, on_launch):
+                yield
+        finally:
+            if since < math.inf:
+                now = time.monotonic()
+                self.events.extend(((since, MAY_WAIT, True), (now, MAY_WAIT, False)))
 
     @contextlib.contextmanager
     def time_block(self) -> Iterator[None]:

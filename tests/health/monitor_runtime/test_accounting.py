@@ -11,6 +11,7 @@ from jaxlab.health.monitor_runtime.accounting import (
     RankStep,
     Sweep,
     combine_ranks,
+    measure_hidden_work,
     split_steps,
 )
 from jaxlab.health.monitor_runtime.exchange import PATIENCE_S, Aligner, Message
@@ -90,3 +91,16 @@ def test_profiled_waits_apply_until_the_device_recovers():
     even = [{0: 0.5, 1: 0.6}, {2: 0.55, 3: 0.6}]
     assert slow_device.find_waits(even, slow) is None
     assert slow_device.describe_slow_devices(even, slow, 5) is None
+
+
+def test_profile_does_not_take_the_wait_for_a_reading_rank_for_a_slow_device():
+    steps = [
+        [RankStep(0, 7, 9.0, causes, work={"input": 3.0})]
+        for causes in ({"input": 3.0, "device": 2.0}, {"device": 5.0})
+    ]
+    times = combine_ranks(steps)
+    assert times.causes["input"].tolist() == [[3.0, 3.0]]
+    hidden_n = measure_hidden_work(steps, times)
+    assert slow_device.find_waits([{0: 0.5}, {1: 3.5}], times, hidden_n) is None
+    waits = slow_device.find_waits([{0: 0.5}, {1: 4.5}], times, hidden_n)
+    assert slow_device.apply_waits(waits, times)[1].own.tolist() == [[5.0, 4.0]]

@@ -191,3 +191,20 @@ def test_two_threads_can_read_a_recorded_loss():
                 gc.callbacks.pop()
                 gc.set_threshold(*thresholds)
     assert shard_counts == {4}
+
+
+@pytest.mark.parametrize(("backlog", "since"), [(1, 2.0), (10, 0.0)])
+def test_loader_may_wait_once_it_uses_the_device(clock, backlog, since):
+    preprocess = jax.jit(lambda x: x + 1)
+    batch = preprocess(preprocess(jnp.ones(3)))
+    line = timeline.Timeline(None)
+    line.call_count = backlog
+    with line.section("input"):
+        clock.sleep(2.0)
+        preprocess(batch)
+        clock.sleep(1.0)
+    with line.section("input"):
+        clock.sleep(1.0)
+    line.close(0.0)
+    marks = [time for time, name, _ in line.events if name == timeline.MAY_WAIT]
+    assert marks == [since, 3.0]
