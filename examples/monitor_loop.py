@@ -1,4 +1,4 @@
-"""Reports a plain JAX loop to the supervisor, which finds and evicts a hanging rank.
+"""Reports a plain JAX loop to the supervisor, which names and ends a hang.
 
 `monitor` alone only warns; restarts need `jaxlab supervise`. So this script runs
 `jaxlab supervise --local 2 -- python monitor_loop.py` when it is started directly.
@@ -20,6 +20,7 @@ from jaxlab.health import monitor
 
 OUT = Path("runs/examples/monitor_loop")
 CHECKPOINT = OUT / "checkpoint.npz"
+HAS_HUNG = OUT / "has_hung"
 
 
 @jax.jit
@@ -30,8 +31,9 @@ def train_step(w: jax.Array, x: jax.Array) -> tuple[jax.Array, jax.Array]:
 
 
 def load_batch(step: int, sharding: NamedSharding) -> jax.Array:
-    """Returns the global batch of a step, or hangs: the fault that is to be found."""
-    if step == 55 and jax.process_index() == 1:
+    """Returns the global batch of a step, but hangs once: the fault to be found."""
+    if step == 55 and jax.process_index() == 1 and not HAS_HUNG.exists():
+        HAS_HUNG.touch()
         time.sleep(3600)
     x = np.random.default_rng(step).standard_normal((32, 8), np.float32)
     return jax.make_array_from_callback(x.shape, sharding, lambda index: x[index])
@@ -64,12 +66,10 @@ if __name__ == "__main__":
     else:
         shutil.rmtree(OUT, ignore_errors=True)
         supervise = [sys.executable, "-m", "jaxlab", "supervise", "--local", "2"]
+        supervise += ["--sizes", "2"]  # never with fewer processes
         supervise += ["--health", str(OUT / "health")]
         # Longer timeouts than the defaults, so that a busy laptop raises no alarm.
         supervise += ["--detect.stall-min", "4", "--detect.silent-after", "4"]
-        supervise += [
-            "--recovery.evict-after",
-            "0",
-        ]  # by default it waits three minutes
+        supervise += ["--recovery.evict-after", "0"]  # restart without a wait
         env = os.environ | {"JAX_PLATFORMS": "cpu"}
         sys.exit(subprocess.call([*supervise, "--", sys.executable, __file__], env=env))

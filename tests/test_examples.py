@@ -104,8 +104,8 @@ def test_monitor_loop_names_the_hanging_rank_and_resumes(run_example, tmp_path):
     assert sum(bool(f["lines"]) for f in faults) == 1, output
     assert re.search(r"rank 1: load_batch \(.*monitor_loop.py:", output), output
     progress = re.findall(r"step (\d+) on (\d) rank", output)
-    assert progress == [("25", "2"), ("50", "2"), ("75", "1"), ("100", "1")]
-    (loss,) = parse_numbers("step 100 on 1 rank(s): loss {}", output)
+    assert progress == [("25", "2"), ("50", "2"), ("75", "2"), ("100", "2")]
+    (loss,) = parse_numbers("step 100 on 2 rank(s): loss {}", output)
     assert loss < 0.01
 
 

@@ -76,7 +76,9 @@ class Options:
     port: int = 0
     """port at which the hosts reach this machine; 0: any free port"""
     sizes: tuple[int, ...] | None = None
-    """allowed process counts for elastic restarts; default: all that fit the mesh"""
+    """process counts that the job may run with; a single one forbids shrinking.
+    Default: all, or for `jaxlab train` those that keep its global batch
+    """
     min_processes: int = 1
     """minimum number of processes; with fewer, the job gives up"""
     connect_timeout: float = 60.0
@@ -84,7 +86,7 @@ class Options:
     patience: float = 30.0
     """seconds without a supervisor after which the hosts kill their processes"""
     grace: float = 20.0
-    """grace period: seconds to checkpoint after SIGTERM to the job, a host or a rank"""
+    """grace period: seconds to save after a signal to the job, a host or a rank"""
     hook: str = ""
     """command or webhook URL that receives diagnoses, restarts and the job's end as
     JSON, on stdin or by POST
@@ -96,6 +98,10 @@ class Options:
     profile: bool = False
     """let the supervisor profile a few steps and probe the links from inside the
     program, to locate slow devices, and slow links that TCP does not use
+    """
+    timeout: float = math.inf
+    """seconds without a step, or without output if there is no monitor, after which
+    the job is restarted. It must cover start-up and pauses; inf: learn their lengths
     """
 
 
@@ -221,6 +227,8 @@ def _supervise(options: _All, command: list[str]) -> int:
     for name, count in counts.items():
         if count is not None and count < 1:
             raise ConfigError(f"--{name} is {count}, and must be at least 1")
+    if not options.timeout > 0:
+        raise ConfigError(f"--timeout is {options.timeout:g}, and must be positive")
     if not options.recovery.mtbf > 0:
         raise ConfigError(
             f"--recovery.mtbf is {options.recovery.mtbf:g}, and must be a positive "
@@ -293,6 +301,7 @@ def _supervise(options: _All, command: list[str]) -> int:
             grace=options.grace,
             watch_only=options.watch,
             profile=options.profile,
+            timeout=options.timeout,
         )
         stack.enter_context(_on_stop_signal(supervisor.stop))
         return supervisor.run(slots, options.connect_timeout)

@@ -4,6 +4,7 @@
 |-----------|----------------------|----------|---------------------------------|
 | "who"     |                      | "hello"  | `Hello`                         |
 | "start"   | `Start`              |          |                                 |
+| "end"     | `End`                |          |                                 |
 | "kill"    | `Kill`               | "killed" | `Killed`                        |
 | "tell"    | `DiagnosticsRequest` | "told"   | `stack_report.DiagnosticsReply` |
 | "request" | `ProfileRequest`     | "looked" | `ProfileReply`                  |
@@ -12,8 +13,8 @@
 | "ping"    | `Ping`               |          |                                 |
 | "bye"     | `Dismissal`          |          |                                 |
 
-"end" (SIGTERM) and "warned" have no body and no reply. Agents also send a
-"report" (`Report`) several times a second, and "failed" (`CommandError`).
+"warned" has no body and no reply. Agents also send a "report" (`Report`) several times
+a second, and "failed" (`CommandError`).
 
 The names are sent, so they cannot change. Receivers still validate what they use.
 """
@@ -64,6 +65,12 @@ class Start(TypedDict):
     workers: list[WorkerSpec]
     coordinator: Coordinator | None
     """None unless this agent is to run it."""
+
+
+class End(TypedDict):
+    """A command to ask the workers to stop, with the name of the signal."""
+
+    signal: NotRequired[str]
 
 
 class Kill(TypedDict):
@@ -180,6 +187,8 @@ class Pauses(TypedDict):
     """The seconds of the latest pauses of each name, oldest first."""
     has_saved: bool
     """Whether a checkpoint holds progress that the step numbers do not show."""
+    counts_from_zero: NotRequired[bool]
+    """Whether the loop gives no step numbers, so that every attempt has the same."""
 
 
 class ProcessStatus(TypedDict):
@@ -202,6 +211,12 @@ class ProcessStatus(TypedDict):
     """Whether it has left on such a request."""
     saving: NotRequired[bool]
     """Whether it is writing a save; see `node.saves`."""
+    has_saved: NotRequired[bool]
+    """Whether it has been seen to write one."""
+    has_written: NotRequired[bool]
+    """Whether it has written anything at all to storage."""
+    is_unjoined: NotRequired[bool]
+    """Whether it has imported JAX, but never called `jax.distributed.initialize`."""
     unread: NotRequired[bool]
     """Whether it has output that is yet to be displayed."""
 

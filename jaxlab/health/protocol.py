@@ -144,6 +144,9 @@ def parse_worker_report(
         asked=bool(entry.get("asked")),
         unread=bool(entry.get("unread")),
         saving=bool(entry.get("saving")),
+        has_saved=bool(entry.get("has_saved")),
+        has_written=bool(entry.get("has_written")),
+        is_unjoined=bool(entry.get("is_unjoined")),
         told=now,
     )
     if "heartbeat" not in entry:
@@ -174,6 +177,7 @@ def _parse_pauses(pauses: Pauses) -> Pauses:
         name=str(pauses["name"]),
         launches=_parse_int(pauses["launches"]),
         has_saved=bool(pauses.get("has_saved")),
+        counts_from_zero=bool(pauses.get("counts_from_zero")),
         lengths={str(name): [*map(_parse_float, x)] for name, x in lengths.items()},
     )
 

@@ -1,22 +1,24 @@
-"""The rule for giving up: the job keeps failing at one point, and gets no further.
+"""A job's progress from one attempt to the next, and the rule for giving up.
 
-A restart loop never gives up, so it finishes every job that can be finished. This rule
-ends only jobs that repeat themselves. It ignores exit codes and error messages, since
-neither shows whether a fault is transient.
+An attempt has got further if it reaches a new step. Where step numbers cannot show
+that, a saved checkpoint does. The job is given up only if it keeps failing at one point
+without getting further. If there is no way to tell, it is restarted as a loop would.
 """
 
 import math
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-MAX_UNSAVED_S = 900.0
-"""Seconds within which a program without declared checkpoints is assumed to save."""
 SAME_TIME_S = 10.0
 SAME_TIME_FRACTION = 0.1
 """Run times count as equal if they differ by this fraction, or by `SAME_TIME_S`."""
 OUTAGE_FRACTION = 0.1
 """Fraction of its working time for which a job outlasts an outage, as of its data."""
 MAX_OUTAGE_S = 600.0
+MAX_BACKOFF_S = 30.0
+"""The time from one launch to the next doubles up to this, while attempts are blind."""
+NUM_COUNTERS = 16
+"""Number of earlier attempts whose counters are remembered."""
 
 
 class Attempt(NamedTuple):
@@ -28,11 +30,17 @@ class Attempt(NamedTuple):
     """The program's number for its last step; -1 before the first, and None if the
     program has no monitor."""
     counters: tuple[int, ...] = ()
-    """Further numbers that locate its end, such as an epoch."""
+    """Further numbers that locate its end, such as an epoch or a printed step."""
     has_saved: bool = False
-    """Whether it has saved progress that `step` does not show."""
+    """Whether it has saved progress that the numbers do not show."""
     is_program_error: bool = False
     """Whether the program itself has ended it, rather than a signal or a device."""
+    is_blind: bool = False
+    """Whether it may have got further without a step number or a save to show it."""
+    has_stepped: bool = False
+    """Whether its monitor has reported a complete step."""
+    stalled: float = 0.0
+    """The seconds for which a step had hung in host code when it was ended."""
 
 
 class Failure(NamedTuple):
@@ -49,19 +57,29 @@ class Retries(NamedTuple):
     worked: float = 0.0
     """Seconds of the attempts that got further."""
     failures: tuple[Failure, ...] = ()
+    counters: tuple[tuple[int, ...], ...] = ()
+    """The counters of the latest attempts that got further."""
+
+
+def has_got_further(retries: Retries, attempt: Attempt) -> bool:
+    """Returns whether `attempt` has reached a new step, or has saved."""
+    if attempt.step is not None and attempt.step > retries.furthest_step:
+        return True
+    # Printed numbers have no order: "steps: 1000" may be a setting, before "step 1".
+    if any(attempt.counters) and attempt.counters not in retries.counters:
+        return True
+    return attempt.has_saved
 
 
 def record_progress(retries: Retries, attempt: Attempt) -> Retries:
     """Forgets the earlier failures if `attempt` has got further."""
-    furthest = retries.furthest_step
-    if attempt.step is None:
-        is_further = attempt.seconds >= MAX_UNSAVED_S
-    else:
-        is_further = attempt.step > furthest or attempt.has_saved
-        furthest = max(furthest, attempt.step)
-    if not is_further:
+    if not has_got_further(retries, attempt):
         return retries
-    return Retries(furthest, retries.worked + attempt.seconds)
+    furthest_step = retries.furthest_step
+    if attempt.step is not None:
+        furthest_step = max(furthest_step, attempt.step)
+    counters = (*retries.counters, attempt.counters)[-NUM_COUNTERS:]
+    return Retries(furthest_step, retries.worked + attempt.seconds, (), counters)
 
 
 def record_failure(retries: Retries, attempt: Attempt, now: float) -> Retries:
@@ -70,10 +88,16 @@ def record_failure(retries: Retries, attempt: Attempt, now: float) -> Retries:
     return retries._replace(failures=(*retries.failures, Failure(attempt, now)))
 
 
-def list_repeats(retries: Retries) -> list[Failure]:
-    """Returns the failures at the point of the last one, which is included."""
-    failures = retries.failures
-    return [x for x in failures if _is_same_point(x.attempt, failures[-1].attempt)]
+def list_repeats(retries: Retries, attempt: Attempt) -> list[Failure]:
+    """Returns the recorded failures at the point that `attempt` has reached."""
+    return [x for x in retries.failures if _is_same_point(x.attempt, attempt)]
+
+
+def is_relapse(retries: Retries, attempt: Attempt) -> bool:
+    """Returns whether `attempt` shows that a restart has not cured the last failure."""
+    if attempt.is_blind or has_got_further(retries, attempt):
+        return False
+    return any(_is_same_point(x.attempt, attempt) for x in retries.failures[-1:])
 
 
 def _is_same_point(a: Attempt, b: Attempt) -> bool:
@@ -94,17 +118,28 @@ def compute_outage_limit(worked: float) -> float:
     return min(OUTAGE_FRACTION * worked, MAX_OUTAGE_S)
 
 
+def compute_backoff(retries: Retries) -> float:
+    """Returns the seconds to wait before the next attempt; long ones need no wait."""
+    if not retries.failures or not retries.failures[-1].attempt.is_blind:
+        return 0.0
+    doublings = min(len(retries.failures) - 1, 16)
+    interval = min(2.0**doublings - 1, MAX_BACKOFF_S)
+    return max(interval - retries.failures[-1].attempt.seconds, 0.0)
+
+
 def find_reason_to_give_up(retries: Retries, limit: int) -> str:
     """Returns why a job that gets `limit` retries at one point is over; "" if not."""
-    repeats = list_repeats(retries)
+    last = retries.failures[-1]
+    repeats = list_repeats(retries, last.attempt)
     if len(repeats) <= limit:
         return ""
-    duration = repeats[-1].time - repeats[0].time
-    if limit and duration < compute_outage_limit(retries.worked):
+    duration = last.time - repeats[0].time
+    may_be_outage = duration < compute_outage_limit(retries.worked)
+    if limit and (last.attempt.is_blind or may_be_outage):
         return ""
     return (
         f"{len(repeats) - 1} restarts without progress (--recovery.without-progress): "
-        f"the job always fails {_describe_point(repeats[-1].attempt)}"
+        f"the job always fails {_describe_point(last.attempt)}"
     )
 
 
@@ -116,10 +151,11 @@ def _describe_point(attempt: Attempt) -> str:
 
 def from_json(fields: Sequence[Any]) -> Retries:
     """Restores `Retries` from JSON, in which its tuples are lists."""
-    furthest_step, worked, rows = fields
+    stored = Retries(*fields)
     failures = []
-    for row, time in rows:
+    for row, time in fields[2]:
         attempt = Attempt(*row)
         attempt = attempt._replace(counters=tuple(attempt.counters))
         failures.append(Failure(attempt, time))
-    return Retries(furthest_step, worked, tuple(failures))
+    counters = tuple(map(tuple, stored.counters))
+    return stored._replace(failures=tuple(failures), counters=counters)

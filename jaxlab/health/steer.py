@@ -13,6 +13,9 @@ A restart has a cost, and most stalls end by themselves. So live ranks are kille
 once their fault has cost more than a restart would (the ski-rental rule). Unless the
 program declares checkpoints, the fault must also have lasted `evict_after`.
 
+A crash or hang restarts the job in place. A slot is evicted only for a fault that a
+restart does not cure: a slowdown, a dead link, corruption, or a failure that repeats.
+
 C4 (arXiv 2406.04594) also isolates a faulty node and restarts the job. The rules for
 when to do so, and their thresholds, are ours.
 """
@@ -25,6 +28,16 @@ from typing import Any, Literal, NamedTuple
 from jaxlab.health import retries
 from jaxlab.health.retries import Attempt, Retries
 from jaxlab.health.types import Diagnosis, Kind
+from jaxlab.system.auto import AutoFields, auto_field, is_auto
+
+Certainty = Literal["open", "tentative", "certain", "final"]
+"""The detectors' knowledge of whether a fault will end by itself.
+
+- "open": they have none, so the policy compares it with the program's earlier stalls.
+- "tentative": it is within a timeout, and causes no restart.
+- "certain": it has outlasted its phase's patience, and is ended once that pays.
+- "final": it has exceeded a timeout or cannot end any more, and is ended at once.
+"""
 
 
 class Slot(NamedTuple):
@@ -37,6 +50,17 @@ class Slot(NamedTuple):
         return f"{self.host}:{self.index}"
 
 
+class Suspicion(NamedTuple):
+    """A fault that has not cleared yet."""
+
+    diagnosis: Diagnosis
+    since: float
+    """The time of its first diagnosis."""
+    sightings: int = 1
+    """The number of consecutive diagnoses."""
+    certainty: Certainty = "open"
+
+
 class Job(NamedTuple):
     """The policy's state; all times are seconds on one clock."""
 
@@ -47,13 +71,12 @@ class Job(NamedTuple):
     evicted: tuple[tuple[Slot, float], ...] = ()
     """Evicted slots, with the time of eviction."""
     crashes: tuple[tuple[Slot, float], ...] = ()
-    """Slot and time of each recent crash or hang."""
+    """Slot and time of the latest crashes and hangs, while they hit the same slots."""
     restarts: tuple[tuple[float, int], ...] = ()
     """Time and step of each restart."""
     absent: frozenset[str] = frozenset()
     """Unresponsive hosts, whose slots cannot be used until they return."""
-    suspicion: tuple[Diagnosis, float, int] | None = None
-    """The current fault: its diagnosis, first sighting and consecutive count."""
+    suspicion: Suspicion | None = None
     asked: Literal["", "profile", "probe"] = ""
     """The last measurement that was requested to localize `suspicion`."""
     evictions: tuple[float, ...] = ()
@@ -63,10 +86,7 @@ class Job(NamedTuple):
     has_checkpoints: bool = False
     """Whether the program has declared a checkpoint, in any generation."""
     patience: float = 0.0
-    """Seconds for which a hang may still be one of the program's own stalls."""
-    phase_hang: Literal["", "tentative", "certain"] = ""
-    """Set if `suspicion` is a hang outside the steps. Phases have their own patience,
-    during which the hang is tentative, and causes no restart."""
+    """Twice the seconds of the longest stall in a step that has ended by itself."""
     retries: Retries = Retries()
     probation: tuple[Slot, ...] = ()
     """Readmitted slots with which the job has not yet run at its healthy speed."""
@@ -75,7 +95,7 @@ class Job(NamedTuple):
 
 
 @dataclass(frozen=True)
-class SteerConfig:
+class SteerConfig(AutoFields):
     """Thresholds for restarts, evictions and giving up."""
 
     confirm: int = 2
@@ -87,7 +107,9 @@ class SteerConfig:
     least: int = 1
     """minimum number of processes; with fewer, the job gives up"""
     crashes: int = 2
-    """crashes or hangs per hour after which a slot (a host's process) is evicted"""
+    """consecutive crashes or hangs of a slot (a host's process) in an hour after which
+    a spare replaces it; without one, it is evicted only if a restart has not helped
+    """
     evictions_per_hour: int = 4
     """maximum number of evictions per hour; further restarts keep their slots"""
     restarts_per_hour: int | float = math.inf
@@ -102,17 +124,17 @@ class SteerConfig:
     """minimum net speedup, as a fraction, for which a straggler is evicted"""
     settle: float = 0.2
     """seconds for which a hang must persist, so that newer reports confirm it"""
-    pause: float = 7200.0
+    pause: float = auto_field(7200.0)
     """timeout in seconds while all ranks pause outside a collective, as for an
     evaluation; the job then restarts on the same slots
     """
-    standstill: float = 300.0
+    standstill: float = auto_field(300.0)
     """timeout in seconds while all ranks are stopped by a signal, or stuck in a
     collective with working links; the job then restarts on the same slots
     """
     evict_after: float = 180.0
     """minimum seconds of a hang or slowdown before a restart, if the program declares
-    no checkpoints or hangs again. 0: always restart at once, whatever the cost
+    no checkpoints or hangs at the same step again. 0: restart whatever the cost
     """
     grow_after: float = 0.0
     """seconds for which more slots must have been usable before the job restarts on
@@ -148,6 +170,10 @@ RESIZE_CRASH_WINDOW_S = 300.0
 """Seconds after a restart in which a crash may be due to the new process count."""
 HOUR_S = 3600
 """The sliding window of `SteerConfig`'s limits on crashes, evictions and restarts."""
+BLIND_NOTICE = (
+    "the program shows neither step numbers nor saves, so it is restarted as in a "
+    "loop, with a backoff and no limit but --recovery.restarts-per-hour"
+)
 
 
 def decide(
@@ -159,6 +185,7 @@ def decide(
     config: SteerConfig | None = None,
     restart_cost: float = 0.0,
     attempt: Attempt | None = None,
+    certainty: Certainty = "open",
 ) -> tuple[Job, Action]:
     """Returns the new state and the action for a diagnosis of this generation's ranks.
 
@@ -170,18 +197,20 @@ def decide(
     config = config or SteerConfig()
     if attempt is None:
         launched_at = job.restarts[-1][0] if job.restarts else 0.0
-        attempt = Attempt(now - launched_at, step or None)
-    job, action = _choose_action(
-        job, diagnosis, now, step, slowdown, config, restart_cost, attempt
-    )
-    if action.kind not in ("restart", "reorder"):
+        attempt = Attempt(now - launched_at, step or None, is_blind=not step)
+    if diagnosis.kind == Kind.HEALTHY:
+        return _clear_suspicion(job, now, config), CONTINUE
+    job = _update_suspicion(job, diagnosis, now, certainty)
+    if diagnosis.kind in SLOW_KINDS:
+        return _handle_slowdown(job, now, slowdown, restart_cost, config)
+    if diagnosis.kind == Kind.CRASH:
+        job, action = _handle_crash(job, diagnosis, attempt, now, step, config)
+    else:
+        attempt = attempt._replace(stalled=_measure_stall(job, now))
+        job, action = _handle_hang(job, attempt, now, restart_cost, config)
+    if action.kind != "restart":
         return job, action
-    if diagnosis.kind in SLOW_KINDS:  # a slow job still finishes
-        return job, CONTINUE if _has_used_restarts(job, now, config) else action
-    job, action = limit_restart(job, action, attempt, now, config)
-    if diagnosis.kind == Kind.NONCOMM_HANG and not job.phase_hang:
-        job = _extend_patience(job, now, config)
-    return job, action
+    return limit_restart(job, action, attempt, now, config)
 
 
 def limit_restart(
@@ -194,7 +223,9 @@ def limit_restart(
         reason = f"{config.restarts_per_hour:g} restarts within an hour"
     if reason:
         return job, Action("give_up", f"{reason}; the last: {restart.reason}")
-    if (count := len(retries.list_repeats(job.retries))) > 1:
+    if attempt.is_blind:
+        return job, restart._replace(reason=f"{restart.reason}; {BLIND_NOTICE}")
+    if (count := len(retries.list_repeats(job.retries, attempt))) > 1:
         text = f"{restart.reason}; failure {count} at this point"
         return job, restart._replace(reason=text)
     return job, restart
@@ -204,91 +235,130 @@ def _has_used_restarts(job: Job, now: float, config: SteerConfig) -> bool:
     return sum(now - at < HOUR_S for at, _ in job.restarts) >= config.restarts_per_hour
 
 
-def _extend_patience(job: Job, now: float, config: SteerConfig) -> Job:
-    """Gives the next hang more time, since this one might have ended by itself."""
+def _get_suspicion(job: Job) -> Suspicion:
     assert job.suspicion is not None
-    patience = max(job.patience, config.evict_after)
-    if len(retries.list_repeats(job.retries)) > 1:
-        waited = now - job.suspicion[1]
-        patience = max(patience, min(PATIENCE_GROWTH * waited, MAX_HANG_WAIT_S))
-    return job._replace(patience=patience)
+    return job.suspicion
 
 
-def _choose_action(
-    job: Job,
-    diagnosis: Diagnosis,
-    now: float,
-    step: int,
-    slowdown: float,
-    config: SteerConfig,
-    restart_cost: float,
-    attempt: Attempt,
+def _handle_hang(
+    job: Job, attempt: Attempt, now: float, restart_cost: float, config: SteerConfig
 ) -> tuple[Job, Action]:
-    """Returns the response to a diagnosis, without the limits on restarts."""
-    kind = diagnosis.kind
-    if kind == Kind.HEALTHY:
-        return _clear_suspicion(job, now, config), CONTINUE
-    job = _update_suspicion(job, diagnosis, now)
-    assert job.suspicion is not None
-    suspected, since, count = job.suspicion
-    if kind == Kind.CRASH:
-        return _handle_crash(job, diagnosis, attempt, now, step, config)
-    if kind in SLOW_KINDS:
-        job, action = _handle_slowdown(job, suspected, now, slowdown, config)
-        # The job runs at 1 / slowdown of its healthy speed, and loses the rest.
-        lost = (now - since) * (1 - 1 / max(slowdown, 1.0))
-        is_due = _is_restart_due(job, now, lost, restart_cost, config)
-        is_measurement = action.kind in ("profile", "probe")
-        return job, action if is_due or is_measurement else CONTINUE
-    if count < config.confirm or kind == Kind.UNKNOWN:
+    """Confirms and locates a hang, freeze or corruption, and restarts when due."""
+    fault, since, sightings, certainty = _get_suspicion(job)
+    reason = str(fault)
+    has_settled = bool(job.asked) or now - since >= config.settle
+    is_confirmed = certainty == "final" or (sightings >= config.confirm and has_settled)
+    if not is_confirmed or fault.kind == Kind.UNKNOWN:
         return job, CONTINUE
-    if not job.asked and now - since < config.settle:
+    if fault.kind == Kind.COMM_HANG and not fault.links and job.asked != "probe":
+        return job._replace(asked="probe"), Action("probe", reason)
+
+    faulty = fault.ranks or _cover_links(fault.links)
+    if _affects_all_ranks(job, fault):
+        faulty = ()
+    if fault.kind == Kind.CORRUPT:
+        return _restart_without(job, faulty, now, config, reason)
+    if not _has_hung_too_long(job, attempt, now, restart_cost, config):
         return job, CONTINUE
-    if kind == Kind.COMM_HANG and not suspected.links and job.asked != "probe":
-        return job._replace(asked="probe"), Action("probe", str(diagnosis))
-    # If no rank is at fault, restart the same slots; the restart limits still apply.
-    faulty = suspected.ranks or _cover_links(suspected.links)
-    faulty = () if _affects_all_ranks(job, suspected) else faulty
+    if fault.kind == Kind.COMM_HANG and faulty:  # the probe has found a dead link
+        return _restart_without(job, faulty, now, config, reason)
+    # A program's own stall repeats at its step too, so only the last retry evicts.
+    failures = len(retries.list_repeats(job.retries, attempt)) + 1
+    is_in_loop = fault.kind == Kind.NONCOMM_HANG and attempt.has_stepped
+    may_be_own = is_in_loop and failures < config.without_progress
+    return _restart_in_place(job, faulty, attempt, may_be_own, now, config)
+
+
+def _has_hung_too_long(
+    job: Job, attempt: Attempt, now: float, restart_cost: float, config: SteerConfig
+) -> bool:
+    """Returns whether the suspected hang is to be ended."""
+    fault, since, _, certainty = _get_suspicion(job)
+    if certainty in ("tentative", "final"):
+        return certainty == "final"
+    seconds = now - since
+    patience = 0.0
+    if _is_stall_in_step(job):
+        patience = _compute_patience(job, attempt, config)
+    if _affects_all_ranks(job, fault):
+        field = _select_timeout(job, patience, config)
+        if seconds < getattr(config, field):
+            return False
+        if not is_auto(config, field):
+            return True
     cost = min(restart_cost, MAX_HANG_WAIT_S)
-    if kind == Kind.CORRUPT:
-        return _restart_without(job, faulty, now, config, str(suspected))
-    if not _is_restart_due(job, now, now - since, cost, config):
-        return job, CONTINUE
-    if job.has_checkpoints and config.evict_after and kind != Kind.COMM_HANG:
-        job, faulty = _count_failures(job, faulty, now, config)
-    return _restart_without(job, faulty, now, config, str(suspected))
+    if config.evict_after and seconds < patience:
+        return False
+    return _has_cost_a_restart(job, now, seconds, cost, config)
+
+
+def _select_timeout(job: Job, patience: float, config: SteerConfig) -> str:
+    """Returns the field of `config` that limits a hang of all ranks."""
+    if _get_suspicion(job).diagnosis.kind != Kind.NONCOMM_HANG:
+        return "standstill"
+    # It may be an undeclared evaluation. A restart shows that, if it loses little.
+    has_long_stalls = patience >= config.evict_after
+    if job.has_checkpoints and not has_long_stalls and is_auto(config, "pause"):
+        return "standstill"
+    return "pause"
+
+
+def _has_cost_a_restart(
+    job: Job, now: float, lost: float, cost: float, config: SteerConfig
+) -> bool:
+    """Applies the ski-rental rule to a fault that has `lost` some seconds."""
+    if not config.evict_after:
+        return True
+    is_short = now - _get_suspicion(job).since < config.evict_after
+    if is_short and not job.has_checkpoints:  # the cost is then only a guess
+        return False
+    return lost >= cost
+
+
+def _is_stall_in_step(job: Job) -> bool:
+    """Returns whether the suspicion is a hang in host code, outside any phase."""
+    if job.suspicion is None or job.suspicion.certainty != "open":
+        return False
+    return job.suspicion.diagnosis.kind == Kind.NONCOMM_HANG
+
+
+def _measure_stall(job: Job, now: float) -> float:
+    """Returns the seconds of the current stall in a step; 0 for any other fault."""
+    return now - _get_suspicion(job).since if _is_stall_in_step(job) else 0.0
+
+
+def _compute_patience(job: Job, attempt: Attempt, config: SteerConfig) -> float:
+    """Returns the seconds for which a stall in a step may be the program's own.
+
+    A hang that a restart has ended counts only if the job stalls at that step again.
+    """
+    repeats = retries.list_repeats(job.retries, attempt)
+    waited = max((x.attempt.stalled for x in repeats), default=0.0)
+    if not waited:
+        return job.patience
+    longer = min(PATIENCE_GROWTH * waited, MAX_HANG_WAIT_S)
+    return max(job.patience, config.evict_after, longer)
+
+
+def record_slow_start(job: Job, extra_seconds: float) -> Job:
+    """Recognizes the stall that a restart has ended in the start-up that follows."""
+    failures = job.retries.failures
+    if failures and 0 < failures[-1].attempt.stalled <= extra_seconds:
+        return _record_stall(job, extra_seconds, MAX_HANG_WAIT_S)
+    return job
+
+
+def _record_stall(job: Job, seconds: float, limit: float) -> Job:
+    """Lets later stalls last twice as long as one that has ended by itself."""
+    return job._replace(patience=max(job.patience, min(2 * seconds, limit)))
 
 
 def _clear_suspicion(job: Job, now: float, config: SteerConfig) -> Job:
-    """Ends the suspicion; a hang that has ended by itself may last twice as long."""
-    # A phase has its own history, and predicts nothing about the steps.
-    if job.phase_hang:
-        return job._replace(suspicion=None, asked="", phase_hang="")
-    if job.suspicion and job.suspicion[0].kind == Kind.NONCOMM_HANG:
-        hang, since, _ = job.suspicion
-        limit = config.evict_after if _affects_all_ranks(job, hang) else MAX_HANG_WAIT_S
-        job = job._replace(patience=max(job.patience, min(2 * (now - since), limit)))
+    limit = MAX_HANG_WAIT_S
+    if job.suspicion and _affects_all_ranks(job, job.suspicion.diagnosis):
+        limit = config.evict_after  # an evaluation says little about one rank's stalls
+    job = _record_stall(job, _measure_stall(job, now), limit)
     return job._replace(suspicion=None, asked="")
-
-
-def _is_restart_due(
-    job: Job, now: float, lost: float, cost: float, config: SteerConfig
-) -> bool:
-    """Returns whether the fault has lasted long enough, and `lost` a restart's cost."""
-    assert job.suspicion is not None
-    fault, since, _ = job.suspicion
-    if job.phase_hang == "tentative":
-        return False
-    patience = 0.0 if job.phase_hang else job.patience
-    may_be_own = fault.kind == Kind.NONCOMM_HANG
-    if fault.kind not in SLOW_KINDS and _affects_all_ranks(job, fault):
-        timeout = config.pause if may_be_own else config.standstill
-        if job.has_checkpoints and patience < config.evict_after:
-            timeout = min(timeout, config.standstill)
-        if now - since < timeout:
-            return False
-    wait = max(patience * may_be_own, config.evict_after * (not job.has_checkpoints))
-    return not config.evict_after or (now - since >= wait and lost >= cost)
 
 
 def decide_growth(
@@ -312,51 +382,70 @@ def should_report(job: Job, now: float = 0.0) -> bool:
     """
     if job.suspicion is None:
         return False
-    diagnosis, since, count = job.suspicion
+    diagnosis, since, sightings, _ = job.suspicion
     if diagnosis.kind in SLOW_KINDS:
         return True
     if _affects_all_ranks(job, diagnosis):
         is_long = now - since >= max(REPORT_PAUSE_S, job.patience)
         return is_long or diagnosis.kind == Kind.FROZEN
-    return count > 1 and bool(diagnosis.ranks or diagnosis.links)
+    return sightings > 1 and bool(diagnosis.ranks or diagnosis.links)
 
 
 def _affects_all_ranks(job: Job, diagnosis: Diagnosis) -> bool:
     return diagnosis.scope == "all" or len(diagnosis.ranks) == len(job.members)
 
 
-def _update_suspicion(job: Job, diagnosis: Diagnosis, now: float) -> Job:
-    before = job.suspicion
-    if before is None:
-        return job._replace(suspicion=(diagnosis, now, 1), asked="")
-    last, since, count = before
-    same = (last.kind, last.ranks) == (diagnosis.kind, diagnosis.ranks)
-    if same and last.scope == "all" and not diagnosis.links:
+def _update_suspicion(
+    job: Job, diagnosis: Diagnosis, now: float, certainty: Certainty
+) -> Job:
+    """Counts a diagnosis as another sighting of the suspected fault, or a new one."""
+    new = Suspicion(diagnosis, now, 1, certainty)
+    if job.suspicion is None:
+        return job._replace(suspicion=new, asked="")
+    last, since, sightings, _ = job.suspicion
+    is_same = (last.kind, last.ranks) == (diagnosis.kind, diagnosis.ranks)
+    if is_same and last.scope == "all" and not diagnosis.links:
         diagnosis = diagnosis._replace(scope="all")  # keep the probe's finding
     # A profile or probe runs only once, so its result confirms the earlier suspicion.
-    same_kind = last.kind == diagnosis.kind or {last.kind, diagnosis.kind} <= SLOW_KINDS
-    localized = bool(diagnosis.ranks or diagnosis.links)
-    if job.asked and same_kind and not localized and (last.ranks or last.links):
-        return job._replace(suspicion=(last, since, count + 1))
-    if same or (job.asked and same_kind and localized):
-        return job._replace(suspicion=(diagnosis, since, count + 1))
+    is_related = (
+        last.kind == diagnosis.kind or {last.kind, diagnosis.kind} <= SLOW_KINDS
+    )
+    if job.asked and is_related and (_is_located(last) or _is_located(diagnosis)):
+        is_same = True
+        diagnosis = diagnosis if _is_located(diagnosis) else last
+    if is_same:
+        suspicion = Suspicion(diagnosis, since, sightings + 1, certainty)
+        return job._replace(suspicion=suspicion)
     asked = job.asked if last.kind == diagnosis.kind else ""
-    return job._replace(suspicion=(diagnosis, now, 1), asked=asked)
+    return job._replace(suspicion=new, asked=asked)
 
 
-def _handle_slowdown(job, diagnosis, now, slowdown, config) -> tuple[Job, Action]:
-    """Localizes a slowdown, then reorders or evicts if that speeds up the job."""
-    reason = str(diagnosis)
-    if not diagnosis.ranks and not diagnosis.links:
+def _is_located(diagnosis: Diagnosis) -> bool:
+    return bool(diagnosis.ranks or diagnosis.links)
+
+
+def _handle_slowdown(
+    job: Job, now: float, slowdown: float, restart_cost: float, config: SteerConfig
+) -> tuple[Job, Action]:
+    """Locates a slowdown, then reorders or evicts if that speeds up the job."""
+    fault, since, _, certainty = _get_suspicion(job)
+    reason = str(fault)
+    if not _is_located(fault):
         # Step times alone cannot distinguish a straggler from a slow link.
         if not job.asked:
             return job._replace(asked="profile"), Action("profile", reason)
-        if diagnosis.kind == Kind.COMM_SLOW and job.asked == "profile":
+        if fault.kind == Kind.COMM_SLOW and job.asked == "profile":
             return job._replace(asked="probe"), Action("probe", reason)
         return job, CONTINUE  # uniformly slow: nothing to evict
-    if diagnosis.scope == "point":
-        return job, Action("reorder", reason, job.members, (), diagnosis.links)
-    return job, _evict_if_faster(job, diagnosis.ranks, now, slowdown, config, reason)
+
+    # The job runs at 1 / slowdown of its healthy speed, and loses the rest.
+    lost = (now - since) * (1 - 1 / max(slowdown, 1.0))
+    pays = _has_cost_a_restart(job, now, lost, restart_cost, config)
+    if not (pays or certainty == "final") or _has_used_restarts(job, now, config):
+        return job, CONTINUE  # a slow job still finishes
+    if fault.scope == "point":
+        return job, Action("reorder", reason, job.members, (), fault.links)
+    return job, _evict_if_faster(job, fault.ranks, now, slowdown, config, reason)
 
 
 def replace_reorder(
@@ -365,6 +454,25 @@ def replace_reorder(
     """Evicts an end of each slow link that no order avoids, if that pays."""
     ranks = _cover_links(reorder.links)
     return _evict_if_faster(job, ranks, now, slowdown, config, reorder.reason)
+
+
+def replace_straggler(
+    job: Job,
+    restart: Action,
+    fault: Diagnosis,
+    now: float,
+    slowdown: float,
+    config: SteerConfig,
+) -> Action:
+    """Lets a restart for another fault replace the slot of a slowdown by a spare.
+
+    That costs nothing, and the next generation would take the slowdown for normal.
+    """
+    ranks = fault.ranks or _cover_links(fault.links)
+    eviction = _evict_if_faster(job, ranks, now, slowdown, config, restart.reason)
+    if restart.evict or not eviction.evict or len(eviction.members) < len(job.members):
+        return restart
+    return eviction._replace(reason=f"{restart.reason}; it was also slow: {fault}")
 
 
 def _evict_if_faster(
@@ -406,30 +514,49 @@ def _handle_crash(
     step: int,
     config: SteerConfig,
 ) -> tuple[Job, Action]:
-    reason = str(crash)
     readmitted = _slots_to_readmit(job, now, step, config)
     if readmitted:
         job = job._replace(needed=len(job.members) + len(readmitted))
-        text = f"the job fails with {len(job.members)} processes: {reason}"
+        text = f"the job fails with {len(job.members)} processes: {crash}"
         return job, Action("restart", text, (*job.members, *readmitted))
-    job, repeated = _count_failures(job, crash.ranks, now, config)
-    would_shrink = len(next_members(job, repeated, now, config)) < len(job.members)
-    if attempt.is_program_error and would_shrink:
-        # Shrinking would hide the error, unless it only undoes a readmission.
-        repeated = tuple(r for r in repeated if job.members[r] in job.probation)
-    return _restart_without(job, repeated, now, config, reason)
+    # Shrinking would hide the program's error, unless it only undoes a readmission.
+    is_readmitted = any(job.members[rank] in job.probation for rank in crash.ranks)
+    may_be_own = attempt.is_program_error and not is_readmitted
+    return _restart_in_place(job, crash.ranks, attempt, may_be_own, now, config)
 
 
-def _count_failures(job, ranks, now, config) -> tuple[Job, tuple[int, ...]]:
-    """Records a failure of `ranks`; returns those to evict for failing repeatedly."""
-    recent = [c for c in job.crashes if now - c[1] < HOUR_S]
-    job = job._replace(crashes=(*recent, *((job.members[r], now) for r in ranks)))
-    slots = [slot for slot, _ in job.crashes]
-    repeated = tuple(r for r in ranks if slots.count(job.members[r]) >= config.crashes)
-    return job, repeated
+def _restart_in_place(
+    job: Job,
+    ranks: tuple[int, ...],
+    attempt: Attempt,
+    may_be_own: bool,
+    now: float,
+    config: SteerConfig,
+) -> tuple[Job, Action]:
+    """Restarts after a crash or hang of `ranks`, unless their slots keep failing.
+
+    Such a slot is evicted if the last restart has not cured it, and the fault cannot be
+    the program's own. Otherwise it changes places with a spare, if there is one.
+    """
+    reason = str(_get_suspicion(job).diagnosis)
+    slots = [job.members[rank] for rank in ranks]
+    earlier = [(s, at) for s, at in job.crashes if s in slots and now - at < HOUR_S]
+    job = job._replace(crashes=(*earlier, *((slot, now) for slot in slots)))
+    failed = [slot for slot, _ in job.crashes]
+    repeated = tuple(r for r in ranks if failed.count(job.members[r]) >= config.crashes)
+
+    is_lasting = retries.is_relapse(job.retries, attempt) and not may_be_own
+    if is_lasting or (config.crashes <= 1 and not attempt.is_program_error):
+        return _restart_without(job, repeated, now, config, reason)
+    members = next_members(job, repeated, now, config)
+    if repeated and len(members) >= len(job.members):
+        return job, Action("restart", reason, members)
+    return _restart_without(job, (), now, config, reason)
 
 
-def _slots_to_readmit(job, now, step, config) -> tuple[Slot, ...]:
+def _slots_to_readmit(
+    job: Job, now: float, step: int, config: SteerConfig
+) -> tuple[Slot, ...]:
     """Returns the slots just evicted, if the job has made no progress since.
 
     The program may need a fixed number of processes, which only an attempt reveals.
@@ -442,13 +569,17 @@ def _slots_to_readmit(job, now, step, config) -> tuple[Slot, ...]:
     return tuple(s for s, at in job.evicted if at == last and s.host not in job.absent)
 
 
-def _evictable(job, ranks, now, config) -> tuple[int, ...]:
+def _evictable(
+    job: Job, ranks: tuple[int, ...], now: float, config: SteerConfig
+) -> tuple[int, ...]:
     """Returns `ranks` if the job can run without them, else ()."""
     remaining = next_members(job, ranks, now, config)
     return ranks if len(remaining) >= max(config.least, job.needed, 1) else ()
 
 
-def _restart_without(job, ranks, now, config, reason) -> tuple[Job, Action]:
+def _restart_without(
+    job: Job, ranks: tuple[int, ...], now: float, config: SteerConfig, reason: str
+) -> tuple[Job, Action]:
     if not _may_evict(job, ranks, now, config):
         ranks = ()  # too many faulty slots: suspect the network, or the diagnoses
     ranks = _evictable(job, ranks, now, config)
@@ -459,7 +590,9 @@ def _restart_without(job, ranks, now, config, reason) -> tuple[Job, Action]:
     return job, Action("restart", reason, members, evicted)
 
 
-def _may_evict(job, ranks, now, config) -> bool:
+def _may_evict(
+    job: Job, ranks: tuple[int, ...], now: float, config: SteerConfig
+) -> bool:
     recent = [at for at in job.evictions if now - at < HOUR_S]
     return len(recent) + len(ranks) <= config.evictions_per_hour
 
@@ -506,12 +639,12 @@ def readmit(job: Job, slot: Slot) -> Job:
 def apply_restart(job: Job, action: Action, now: float, step: int) -> Job:
     """Returns the state after a restart or reorder at `step`."""
     members = set(action.members)
-    all_slots = (*job.members, *job.spares)
+    all_slots = (*job.spares, *job.members)  # a slot that was replaced waits longest
     evicted = tuple(e for e in job.evicted if e[0] not in members) + tuple(
         (slot, now) for slot in action.evict
     )
     assigned = members | {slot for slot, _ in evicted}
-    is_corrupt = job.suspicion is not None and job.suspicion[0].kind == Kind.CORRUPT
+    is_corrupt = job.suspicion and job.suspicion.diagnosis.kind == Kind.CORRUPT
     barred = [slot for slot in action.evict if is_corrupt or slot in job.probation]
     untested = [slot for slot, _ in job.evicted if slot in members]
     return job._replace(
@@ -523,7 +656,6 @@ def apply_restart(job: Job, action: Action, now: float, step: int) -> Job:
         restarts=(*job.restarts, (now, step)),
         suspicion=None,
         asked="",
-        phase_hang="",
         probation=(*job.probation, *untested),
         barred=(*job.barred, *barred),
     )

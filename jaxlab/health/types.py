@@ -228,9 +228,9 @@ class DetectConfig(AutoFields):
     link_false_alarms: float = 1e-3
     """false alarm probability for healthy, log-normal links with `link_spread`"""
 
-    uninstrumented_timeout: float = 900.0
+    uninstrumented_timeout: float = auto_field(900.0)
     """hang timeout for uninstrumented programs: seconds without output while a rank
-    is idle at a different stack than the waiting ranks
+    is idle. Unless you set it, the other ranks must also be seen to wait for that one
     """
     slow_unreported: float = 60.0
     """seconds for which a rank of an uninstrumented program must be starved of CPU,

@@ -136,6 +136,7 @@ class _TimingMonitor(Monitor):
 
     def step(self, step: int) -> None:
         self._timeline.begin_step(step)
+        self._report_numbering()
 
     def section(self, name: str) -> contextlib.AbstractContextManager[Any]:
         return self._timeline.section(str(name))
@@ -168,6 +169,7 @@ class _TimingMonitor(Monitor):
     @contextlib.contextmanager
     def timed(self, step: int) -> Iterator[None]:
         self._timeline.attach().begin_step(step)
+        self._report_numbering()
         profiler = self._block_profiler
         with profiler.around_step() if profiler else contextlib.nullcontext():
             with self._timeline.time_block():
@@ -188,6 +190,11 @@ class _TimingMonitor(Monitor):
             is_corrupt = self._recorder.rank in ranks
             with self._recorder.phase(Phase.CORRUPT if is_corrupt else Phase.OTHER):
                 time.sleep(TERMINATION_TIMEOUT_S)
+
+    def _report_numbering(self) -> None:
+        """Tells the supervisor whether the step numbers show the job's progress."""
+        if self._pause_writer is not None:
+            self._pause_writer.set_numbering(not self._timeline.has_step_numbers)
 
     def _make_profiler(self) -> "OnDemandProfiler | None":
         if (recorder := self._recorder) is None:
@@ -283,6 +290,7 @@ def monitor(
     try:
         with _open_monitor(has_reporter=True) as health:
             health._timeline.set_first_step(operator.index(first_step))
+            health._report_numbering()
             health.findings = findings = list[Finding]()
             reporter = Reporter(health._timeline, folder, profile, findings)
             with pauses.listen(health.pause):

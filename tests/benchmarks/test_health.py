@@ -1,6 +1,6 @@
 """Tests the scoring and statistics of the health benchmarks."""
 
-import contextlib
+import collections
 import json
 
 import numpy as np
@@ -8,9 +8,11 @@ import pytest
 
 from benchmarks.common.faults import Victim
 from benchmarks.common.hosts import Hosts
-from benchmarks.health import false_alarms, fault_injection, goodput
+from benchmarks.health import false_alarms, fault_injection, goodput, lifetime
 from benchmarks.health.fault_injection import is_correct
+from benchmarks.health.lifetime import Event
 from benchmarks.health.support.launchers import RestartLoop, Step
+from benchmarks.health.support.simulated import Program
 
 
 def make_event(name, time, kind="", ranks=(), links=()):
@@ -101,89 +103,39 @@ def test_nearby_alarms_count_as_one_incident():
     assert false_alarms.count_incidents([]) == 0
 
 
-HEALTHY = goodput.Calibration(
-    startup=10.0,
-    step=1.0,
-    save=0.06,
-    save_interval=6.0,
-    evaluation=5.0,
-    longest_pause=50.0,
-)
+def make_steps(first, time, pid):
+    return [Step(first + i, time + i, pid) for i in range(20)]
 
 
-def make_steps(first, time, pid, seconds=1.0):
-    return [Step(first + i, time + i * seconds, pid) for i in range(20)]
-
-
-@pytest.mark.parametrize(
-    "after, period, lost, extended",
-    [
-        (make_steps(21, 21.0, pid=1), 200, 0, False),
-        (make_steps(18, 51.0, pid=2), 200, 30 + 3, False),  # three steps are repeated
-        (make_steps(21, 51.0, pid=2), 20, 30 - 5, False),  # an evaluation is no loss
-        (make_steps(21, 22.0, pid=1, seconds=2.0), 200, 20 + 260 * 200 / 405, True),
-        ([], 200, 300, True),
-    ],
-)
-def test_fault_is_charged_until_the_horizon(after, period, lost, extended):
-    steps = make_steps(1, 1.0, pid=1) + after
-    row = goodput.charge_fault(steps, 20.5, period, HEALTHY)
-    assert (row["lost"], row["extended"]) == (pytest.approx(lost), extended)
+def test_downtime_lasts_until_the_job_has_caught_up():
+    steps = make_steps(1, 1.0, pid=1) + make_steps(18, 51.0, pid=2)
+    steps += make_steps(38, 80.0, pid=3)
+    assert goodput.measure_downtime(steps, Event("hang", 19, 0)) == 34
+    assert goodput.measure_downtime(steps, Event("crash", 36, 0)) == 10
 
 
 def test_loop_is_tuned_to_the_healthy_job():
-    tuned = HEALTHY.watchdog, HEALTHY.short_watchdog, HEALTHY.young_interval
-    assert tuned == pytest.approx((55, 11, 6))
+    healthy = goodput.Calibration(startup=10.0, step=1.0, save=0.1, evaluation=5.0)
+    assert (healthy.longest_silence, healthy.young_interval) == pytest.approx((10, 3))
+    assert healthy.predict_seconds(401) == 10 + 400 + 2 * 5
+
+
+def test_real_lifetime_has_the_mix_of_a_cluster():
+    kinds = collections.Counter(event.kind for event in goodput.draw_events(0))
+    assert kinds == {"crash": 16, "hang": 2, "slow": 1, "link": 1}
+
+
+def test_simulated_loop_pays_for_each_kind_of_fault():
+    program = Program(steps=100, step_time=1.0, startup=8.5, checkpoint_every=10)
+    costs = {"crash": 8.5 + 4, "hang": 11 + 8.5 + 4, "slow": 0.5 * 76, "link": 0.5 * 76}
+    for kind, cost in costs.items():
+        seconds = lifetime.run_loop(program, [Event(kind, 25, 0)])
+        assert seconds == pytest.approx(108.5 + cost)
 
 
 def test_watchdog_is_reset_by_each_step_and_each_start(tmp_path):
-    loop = RestartLoop(Hosts("head", (), 0.0), tmp_path, 200, 60.0, 5.0)
+    loop = RestartLoop(Hosts("head", (), 0.0), tmp_path, 60.0, 5.0)
     (tmp_path / "progress").write_text("[2, 100.0]\n[1, 102.0]\n[2, 1")
     assert loop.measure_silence(162.0) == 60
     loop.started_at = 163.0
     assert loop.measure_silence(170.0) == 7
-
-
-def test_report_of_a_start_up_hang_is_not_that_of_the_kill():
-    events = [
-        make_event("diagnosis", 100.0, "crash", ranks=[1]),
-        make_event("restart", 100.0),
-        make_event("diagnosis", 135.0, "crash", ranks=[2]),
-    ]
-    row = goodput.score_report(events, 105.0, Victim((1,)))
-    assert (row["reported"], row["right_culprit"]) == (30, False)
-    assert goodput.score_report(events, 105.0, Victim((2,)))["right_culprit"]
-
-
-@pytest.mark.slow
-def test_faults_weigh_the_same_if_a_trial_is_missing():
-    losses = {(1, "cut"): 300, (2, "cut"): 300, (3, "cut"): 300}
-    losses |= {(1, "kill"): 24, (2, "kill"): 36}
-    rows = {goodput.Trial(3, "kill", "supervised"): {"lost": 99}}
-    for key, lost in losses.items():
-        rows[goodput.Trial(*key, "supervised")] = {"lost": 30}
-        rows[goodput.Trial(*key, "loop")] = {"lost": lost}
-    result = goodput.compare_arms(rows, "lost")
-    assert (result["supervised"], result["loop"]) == pytest.approx((0.9, 0.45))
-    # Student's t with one degree of freedom is 12.706.
-    assert result["interval"] == pytest.approx((0.32294, 0.57706), abs=1e-4)
-
-
-def test_failed_trials_are_retried_and_finished_ones_skipped(tmp_path, monkeypatch):
-    calls = []
-
-    def run_trial(job, trial, healthy):
-        calls.append(trial.fault)
-        if trial.fault == "cut":
-            raise OSError("no such link")
-        return {"lost": 1.0, "extended": False}
-
-    monkeypatch.setattr(goodput, "start_job", lambda *_: contextlib.nullcontext())
-    monkeypatch.setattr(goodput, "run_trial", run_trial)
-    monkeypatch.setattr(goodput, "read_calibrations", lambda out: {"loop": HEALTHY})
-    monkeypatch.setattr(goodput, "run_on_cores", lambda tasks: [f() for f in tasks])
-    options = goodput.Options(arms=("loop",), faults=("cut", "kill"), trials=1)
-    goodput.measure(tmp_path, options)
-    assert calls == ["cut", "kill", "cut"]
-    goodput.measure(tmp_path, options)
-    assert calls[3:] == ["cut", "cut"]

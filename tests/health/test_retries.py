@@ -33,6 +33,12 @@ CASES = {
     "start-up, between advances": (at_steps(-1, -1, -1, 9, -1, -1, -1, 19), None),
     "a leak, with unnumbered steps": ([Attempt(5.0, 30, has_saved=True)] * 9, None),
     "no monitor": ([Attempt(600.0), Attempt(630.0)] * 2, 4),
+    "no monitor, hours": ([Attempt(7200.0, None, (23,))] * 9, 4),
+    "neither steps nor saves": ([Attempt(5.0, is_blind=True)] * 9, None),
+    "a printed setting, between advances": (
+        [Attempt(5.0, None, (i % 2 * i or 1000,)) for i in range(20)],
+        None,
+    ),
     "no monitor, other times": ([Attempt(20.0 * 2**i) for i in range(5)], None),
     "no monitor, an error after one printed step": (
         [Attempt(20.0 * i, None, (23,), is_program_error=True) for i in range(9)],
@@ -56,6 +62,22 @@ def test_long_job_outlasts_an_outage(worked, outage):
 
 def test_limit_of_zero_allows_no_retry():
     assert count_attempts([Attempt(1e6, 500)], limit=0) == 1
+    assert count_attempts([Attempt(5.0, is_blind=True)], limit=0) == 1
+
+
+@pytest.mark.parametrize(
+    ("attempt", "waits"),
+    [
+        (Attempt(0.0, is_blind=True), [0, 1, 3, 7, 15, 30, 30]),
+        (Attempt(600.0, is_blind=True), [0] * 7),
+        (Attempt(0.0, 5), [0] * 7),
+    ],
+)
+def test_only_short_blind_attempts_back_off(attempt, waits):
+    state = retries.Retries()
+    for wait in waits:
+        state = retries.record_failure(state, attempt, 0.0)
+        assert retries.compute_backoff(state) == wait
 
 
 @pytest.mark.parametrize(
@@ -82,4 +104,6 @@ def test_checkpoint_counts_where_step_numbers_hide_progress(
         with health.pause("checkpoint"):
             pass
     assert status_file.read_status_file(path).step == last
-    assert pause_file.read_pauses(path)["has_saved"] == has_saved
+    pauses = pause_file.read_pauses(path)
+    assert pauses["has_saved"] == has_saved
+    assert pauses["counts_from_zero"] == (not first_step and None in numbers)

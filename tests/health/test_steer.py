@@ -26,7 +26,9 @@ from jaxlab.health.types import Diagnosis, Kind
 
 SLOTS = tuple(Slot("a", i) for i in range(4))
 JOB = Job(SLOTS)
-at_once = functools.partial(SteerConfig, evict_after=0.0)
+at_once = functools.partial(SteerConfig, evict_after=0.0, crashes=1)
+"""Makes options that evict for the first fault, and without a wait."""
+SPARE = Slot("b", 0)
 
 
 def diagnose(kind, ranks=(), links=(), scope="rank"):
@@ -45,16 +47,61 @@ def decide_repeatedly(
     return job, action
 
 
-def test_first_crash_restarts_and_second_evicts():
-    crash = diagnose(Kind.CRASH, (2,))
-    job, action = decide_repeatedly(crash, 1)
-    assert (action.kind, action.members, action.evict) == ("restart", SLOTS, ())
-    job = apply_restart(job, action, 1.0, 10)
-    assert job.generation == 1 and job.suspicion is None
-    _, action = decide_repeatedly(crash, 1, job, now=100.0, step=20)
-    assert action.evict == (SLOTS[2],) and SLOTS[2] not in action.members
-    _, later = decide_repeatedly(crash, 1, job, now=5000.0, step=20)
-    assert later.evict == ()
+def fail_in_turn(job, kind, *failures):
+    """Returns the job after its restarts for faults, each of a rank and an attempt."""
+    config = SteerConfig(evict_after=0.0, sizes=(3, 4))
+    for number, (rank, attempt) in enumerate(failures):
+        fault, now = diagnose(kind, (rank,)), 100.0 * number
+        job, action = decide(job, fault, now, 1, 1.0, config, 0.0, attempt, "final")
+        assert action.kind == "restart"
+        job = apply_restart(job, action, now, 1)
+    return job
+
+
+def at_step(step, **more):
+    return Attempt(50.0, step, has_stepped=step > 0, **more)
+
+
+FAILURES = [Kind.CRASH, Kind.FROZEN, Kind.NONCOMM_HANG]
+
+
+@pytest.mark.parametrize("kind", FAILURES)
+@pytest.mark.parametrize(
+    "attempts",
+    [
+        [at_step(10), at_step(20), at_step(30)],
+        [at_step(90), at_step(-1), at_step(70)],
+        [Attempt(5.0, is_blind=True)] * 3,
+    ],
+    ids=["further", "other steps", "unknown"],
+)
+def test_faults_that_a_restart_cures_cost_no_slot(kind, attempts):
+    failures = [(2, attempt) for attempt in attempts]
+    assert fail_in_turn(JOB, kind, *failures).members == SLOTS
+    job = fail_in_turn(Job(SLOTS, (SPARE,)), kind, *failures[:2])
+    assert SPARE in job.members and job.spares == SLOTS[2:3] and not job.evicted
+
+
+def test_spare_replaces_only_a_slot_that_fails_twice_in_a_row():
+    failures = [(step % 2, at_step(10 * step)) for step in range(1, 9)]
+    assert fail_in_turn(Job(SLOTS, (SPARE,)), Kind.CRASH, *failures).members == SLOTS
+
+
+@pytest.mark.parametrize("kind", FAILURES)
+def test_slot_that_keeps_failing_in_start_up_is_evicted(kind):
+    job = fail_in_turn(JOB, kind, (2, at_step(-1)), (2, at_step(-1)))
+    assert job.members == (*SLOTS[:2], SLOTS[3]) and len(job.evicted) == 1
+
+
+def test_programs_own_error_never_shrinks_the_job():
+    failures = [(0, at_step(5, is_program_error=True))] * 3
+    assert fail_in_turn(JOB, Kind.CRASH, *failures).members == SLOTS
+
+
+@pytest.mark.parametrize(("times", "members"), [(2, SLOTS), (3, SLOTS[1:])])
+def test_hang_at_one_step_evicts_only_for_the_last_retry(times, members):
+    failures = [(0, at_step(5))] * times
+    assert fail_in_turn(JOB, Kind.NONCOMM_HANG, *failures).members == members
 
 
 @pytest.mark.parametrize("kind", [Kind.FROZEN, Kind.NONCOMM_HANG])
@@ -113,15 +160,10 @@ def test_evicted_slot_fills_in_if_the_job_cannot_run_otherwise():
     assert (action.kind, action.members) == ("restart", SLOTS[:1])
 
 
-@pytest.mark.parametrize("spares", [(), (Slot("b", 0),)])
-def test_programs_own_error_evicts_only_in_favor_of_a_spare(spares):
-    job = Job(SLOTS, spares, crashes=((SLOTS[0], 0.0),))
-    attempt = Attempt(1.0, 5, is_program_error=True)
-    _, action = decide(job, diagnose(Kind.CRASH, (0,)), 1.0, attempt=attempt)
-    assert action.members == (*SLOTS, *spares)[-4:]
-    job = job._replace(probation=SLOTS[:1])
-    _, action = decide(job, diagnose(Kind.CRASH, (0,)), 1.0, attempt=attempt)
-    assert action.evict == SLOTS[:1]
+def test_programs_own_error_undoes_a_readmission():
+    failures = [(0, at_step(-1, is_program_error=True))] * 2
+    job = fail_in_turn(JOB._replace(probation=SLOTS[:1]), Kind.CRASH, *failures)
+    assert job.members == SLOTS[1:] and job.barred == SLOTS[:1]
 
 
 def test_communication_hang_is_probed_first():
@@ -158,6 +200,25 @@ def test_pause_of_all_ranks_evicts_none(job, diagnosis):
         assert action.kind == "continue" and not should_report(job)
     _, action = decide(job, diagnosis, 7200.0, 10)
     assert (action.kind, action.members, action.evict) == ("restart", slots, ())
+
+
+@pytest.mark.parametrize(
+    ("kind", "field"), [(Kind.NONCOMM_HANG, "pause"), (Kind.FROZEN, "standstill")]
+)
+@pytest.mark.parametrize("has_checkpoints", [False, True])
+@pytest.mark.parametrize("seconds", [10.0, 2000.0])
+def test_timeout_of_the_user_is_obeyed_whatever_the_cost(
+    kind, field, has_checkpoints, seconds
+):
+    job = Job(SLOTS[:1], has_checkpoints=has_checkpoints, patience=60.0)
+    config = SteerConfig(**{field: seconds})
+    for now, expected in (
+        (0, "continue"),
+        (seconds - 1, "continue"),
+        (seconds, "restart"),
+    ):
+        job, action = decide(job, diagnose(kind, (0,)), now, 10, 1.0, config, 900.0)
+        assert action.kind == expected
 
 
 def test_fully_stopped_job_is_reported_and_awaited():
@@ -264,22 +325,15 @@ def test_gives_up_after_restarts_without_progress():
     assert action.kind == "restart"
 
 
-def crash_repeatedly(minutes, job, times=9):
-    """Returns the actions when rank 0 of an uninstrumented program keeps crashing."""
-    actions = []
-    for i in range(1, times + 1):
-        now = i * minutes * 60.0
-        job, action = decide_repeatedly(diagnose(Kind.CRASH, (0,)), 1, job, 0, now=now)
-        actions.append(action.kind)
-        if action.kind == "restart":
-            job = apply_restart(job, action, now, 0)
-    return actions
-
-
-@pytest.mark.parametrize("slots", [SLOTS[:1], SLOTS])
-def test_long_attempts_without_steps_count_as_progress(slots):
-    assert crash_repeatedly(30, Job(slots)) == ["restart"] * 9
-    assert crash_repeatedly(1, Job(slots), 4) == ["restart"] * 3 + ["give_up"]
+@pytest.mark.parametrize("minutes", [1, 30])
+def test_job_without_steps_or_saves_is_restarted_as_in_a_loop(minutes):
+    job = JOB
+    for number in range(1, 10):
+        now = number * minutes * 60.0
+        job, action = decide(job, diagnose(Kind.CRASH, (0,)), now)
+        assert (action.kind, action.members) == ("restart", SLOTS)
+        assert "--recovery.restarts-per-hour" in action.reason
+        job = apply_restart(job, action, now, 0)
 
 
 def test_only_slot_is_never_evicted_for_crashes():
@@ -324,7 +378,7 @@ def first_restart(diagnosis, cost, slowdown=1.0, job=JOB):
         (Kind.CORRUPT, 1.0, 600.0, 10),
     ],
 )
-def test_live_rank_is_evicted_after_minutes_and_once_that_pays(
+def test_live_rank_is_killed_after_minutes_and_once_that_pays(
     kind, slowdown, cost, seconds
 ):
     assert first_restart(diagnose(kind, (1,)), cost, slowdown)[0] == seconds

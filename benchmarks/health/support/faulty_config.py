@@ -2,9 +2,8 @@
 
 Requests are files in the working directory:
 
-- `hang-PHASE-RANK`: that rank hangs once, in that phase, and creates the file `hung`.
-- `slow-ADDRESS`: the steps of that host wait twice as long.
-- `long-evaluation`: evaluations have ten times as many batches.
+- `hang-PHASE-RANK`: that rank hangs once, in a `step` or a `checkpoint`.
+- `slow-ADDRESS`: the steps of that host wait `SLOWDOWN` times as long.
 
 The model and the logger are ordinary parts of a config. None of those runs on every
 host for each batch or save, so this file also wraps the input pipelines and
@@ -26,10 +25,9 @@ from jaxlab.config import Checkpoint, Data, Evaluate, MeshShape, Run, Sample
 RANKS = 3
 WAIT_S = 0.2
 """The time for which each batch waits, as for an accelerator."""
+SLOWDOWN = 1.5
 PERIOD = 200
-"""Steps between evaluations, unless the variable `PERIOD_ENV` is set."""
-PERIOD_ENV = "GOODPUT_EVALUATE_EVERY"
-"""Not a flag, since the supervisor keeps phase lengths only for the same command."""
+"""Steps between evaluations."""
 
 
 @dataclass(frozen=True)
@@ -43,14 +41,12 @@ class Bigram:
         import jax
 
         _wrap_trainer()
-        _hang_on_request("startup")
 
         def init(key: jax.Array) -> dict[str, jax.Array]:
             table = 0.02 * jax.random.normal(key, (vocab, self.width))
             return {"embed": table, "head": table.T}
 
         def apply(params: dict[str, jax.Array], tokens: jax.Array) -> jax.Array:
-            _hang_on_request("compilation")
             return params["embed"][tokens] @ params["head"]
 
         return init, apply
@@ -75,7 +71,7 @@ def config() -> Run:
         model=Bigram(),
         data=Data("../corpus.txt"),
         mesh=MeshShape(data=RANKS),
-        evaluate=Evaluate(every=int(os.environ.get(PERIOD_ENV, PERIOD)), batches=26),
+        evaluate=Evaluate(every=PERIOD, batches=26),
         checkpoint=Checkpoint(every=0),
         sample=Sample(tokens=0),
         loggers=("jsonl", log_step),
@@ -103,32 +99,21 @@ def _wrap_trainer() -> None:
 
 
 def _delay_training(batches: Iterator) -> Iterator:
-    import jax
-
     slow = Path(f"slow-{socket.gethostbyname(socket.gethostname())}")
     for batch in batches:
-        _hang_on_request("stuck")
-        time.sleep(2 * WAIT_S if slow.exists() else WAIT_S)
-        if _request_path("compilation").exists():
-            jax.clear_caches()
+        _hang_on_request("step")
+        time.sleep(SLOWDOWN * WAIT_S if slow.exists() else WAIT_S)
         yield batch
 
 
 def _delay_evaluation(batches: Iterator) -> Iterator:
-    _hang_on_request("evaluation")
-    repeats = 10 if Path("long-evaluation").exists() else 1
     for batch in batches:
-        for _ in range(repeats):
-            time.sleep(WAIT_S)
-            yield batch
-
-
-def _request_path(phase: str) -> Path:
-    return Path(f"hang-{phase}-{os.environ.get('JAX_PROCESS_ID', 0)}")
+        time.sleep(WAIT_S)
+        yield batch
 
 
 def _hang_on_request(phase: str) -> None:
-    if _request_path(phase).exists():
-        _request_path(phase).unlink()
-        Path("hung").touch()  # records the time
+    request = Path(f"hang-{phase}-{os.environ.get('JAX_PROCESS_ID', 0)}")
+    if request.exists():
+        request.unlink()
         time.sleep(3600)

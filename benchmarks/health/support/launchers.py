@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from benchmarks.common.hosts import HEAD, Hosts
 from benchmarks.common.namespaces import address
 from benchmarks.health.support import faulty_config
-from benchmarks.health.support.faulty_config import PERIOD_ENV, RANKS
+from benchmarks.health.support.faulty_config import RANKS
 from benchmarks.health.support.supervised import job_environment
 from jaxlab.errors import UserError
 from jaxlab.system.package import jaxlab_command
@@ -48,12 +48,14 @@ class Launcher(abc.ABC):
 
     hosts: Hosts
     folder: Path
-    period: int
-    """Steps between evaluations."""
+    watchdog: float
+    """The seconds without a step after which the job is restarted."""
 
     def __post_init__(self) -> None:
         self.processes: list[subprocess.Popen] = []
         self.started_at = 0.0
+        self._steps: list[Step] = []
+        self._read_bytes = 0
 
     @abc.abstractmethod
     def start(self) -> None:
@@ -67,13 +69,23 @@ class Launcher(abc.ABC):
     def list_pids(self) -> tuple[int, ...]:
         """Returns the process of each rank."""
 
+    def list_hosts(self) -> tuple[int, ...]:
+        """Returns the index of each rank's host."""
+        return tuple(range(RANKS))
+
     @abc.abstractmethod
     def read_events(self) -> list[dict[str, Any]]:
         """Returns the launcher's events, in the supervisor's format."""
 
     def read_steps(self) -> list[Step]:
         """Returns the logged steps; a restart repeats some."""
-        return [Step(*row) for row in read_lines(self.folder / "progress")]
+        with contextlib.suppress(FileNotFoundError):
+            with open(self.folder / "progress", "rb") as file:
+                file.seek(self._read_bytes)
+                lines = [line for line in file if line.endswith(b"\n")]
+            self._read_bytes += sum(map(len, lines))
+            self._steps += [Step(*json.loads(line)) for line in lines]
+        return self._steps
 
     def run_until(self, is_done: Callable[[], object], seconds: float) -> bool:
         """Runs the job for at most `seconds`; returns whether `is_done` came true."""
@@ -114,7 +126,6 @@ class Launcher(abc.ABC):
         mount = 'mount -t tmpfs tmpfs /dev/shm && exec "$@"'
         prefix += "unshare", "--mount", "sh", "-c", mount, "sh"
         env["JAXLAB_CACHE"] = str(self.folder.parent / "tokens")
-        env[PERIOD_ENV] = str(self.period)
         with open(self.folder / "log", "ab") as log:
             process = subprocess.Popen(
                 [*prefix, *jaxlab_command(*arguments)],
@@ -130,7 +141,7 @@ class Launcher(abc.ABC):
 
 @dataclasses.dataclass
 class Supervised(Launcher):
-    """`jaxlab supervise` with its default options, apart from the fault rate."""
+    """`jaxlab supervise` with its default options, the timeout and the fault rate."""
 
     mtbf: float
 
@@ -141,7 +152,7 @@ class Supervised(Launcher):
         (self.folder / "hosts.txt").write_text("".join(lines))
         flags = ["--hosts", "hosts.txt", "--address", HEAD]
         flags += ["--launch", "ip netns exec {host}"]
-        flags += ["--recovery.mtbf", str(self.mtbf)]
+        flags += ["--recovery.mtbf", str(self.mtbf), "--timeout", str(self.watchdog)]
         self._spawn(self.hosts.head, ["supervise", *flags, "--", "jaxlab", *TRAIN])
 
     def poll(self) -> None:
@@ -149,8 +160,15 @@ class Supervised(Launcher):
 
     def list_pids(self) -> tuple[int, ...]:
         """Returns the process of each rank."""
-        status = json.loads((self.folder / "run/health/status.json").read_text())
-        return tuple(rank["pid"] for rank in status["ranks"])
+        return tuple(rank["pid"] for rank in self._read_ranks())
+
+    def list_hosts(self) -> tuple[int, ...]:
+        """Returns the index of each rank's host."""
+        names = [rank["slot"].partition(":")[0] for rank in self._read_ranks()]
+        return tuple(map(self.hosts.names.index, names))
+
+    def _read_ranks(self) -> list[dict[str, Any]]:
+        return json.loads((self.folder / "run/health/status.json").read_text())["ranks"]
 
     def read_events(self) -> list[dict[str, Any]]:
         """Returns the supervisor's events."""
@@ -161,7 +179,6 @@ class Supervised(Launcher):
 class RestartLoop(Launcher):
     """Restarts all ranks on the same hosts when one exits or the watchdog expires."""
 
-    watchdog: float
     snapshot_seconds: float
     events: list[dict[str, Any]] = dataclasses.field(default_factory=list)
 
@@ -180,7 +197,7 @@ class RestartLoop(Launcher):
 
     def measure_silence(self, now: float) -> float:
         """Returns the seconds since the last step or start."""
-        return now - max([self.started_at, *(s.time for s in self.read_steps())])
+        return now - max([self.started_at, *(s.time for s in self.read_steps()[-1:])])
 
     def poll(self) -> None:
         """Restarts the job if that is due."""

@@ -166,12 +166,12 @@ class PhasedCluster(Agents):
     @property
     def _hang(self) -> Hang | None:
         hang = self.script.hang
-        is_due = self.generation == (self.script.crash_at is not None)
+        is_due = self.restarts == (self.script.crash_at is not None)
         return hang if hang and is_due and hang.stage == self._index else None
 
     @property
     def _exit_code(self) -> int | None:
-        if self.generation == 0 and self._index == self.script.crash_at:
+        if self.restarts == 0 and self._index == self.script.crash_at:
             return -9
         return 0 if self._index == len(self.script.stages) else None
 

@@ -13,6 +13,7 @@ import numpy as np
 
 from jaxlab.health.protocol import encode_delays
 from jaxlab.health.steer import SteerConfig
+from jaxlab.health.supervisor.launcher import JOB_FILE
 from jaxlab.health.supervisor.membership import Roster
 from jaxlab.health.supervisor.phases.history import HISTORY_FILE
 from jaxlab.health.supervisor.reporting.event_log import EventLog
@@ -21,7 +22,7 @@ from jaxlab.health.types import DetectConfig, Phase
 from jaxlab.system.channel import Channel, Message
 
 VICTIM, PEER = "a", "b"
-"""The host of every fault, and the other end of a faulty link."""
+"""The default host of a fault, and the other end of a faulty link."""
 
 
 class Fault(NamedTuple):
@@ -39,6 +40,8 @@ class Fault(NamedTuple):
     seconds: float = math.inf
     until: float = math.inf
     """The time at which it is repaired."""
+    host: str = VICTIM
+    peer: str = PEER
 
 
 @dataclasses.dataclass(frozen=True)
@@ -62,10 +65,12 @@ class Agents(Channel, abc.ABC):
 
     def __init__(self, ranks: int) -> None:
         """The job starts when the supervisor requests it."""
-        self.sizes: tuple[int, ...] = (ranks,)
+        self.sizes: tuple[int, ...] | None = (ranks,)
         self.hosts = "abcdefgh"[: ranks + 1]
         self.now = 0.0
         self.generation = 0
+        self.first_generation: int | None = None
+        """That of this run, which continues the numbers of an earlier one."""
         self.events: list[Mapping[str, Any]] = []
         self.members: dict[str, int] = {}
         self._inbox: list[Message] = []
@@ -89,6 +94,11 @@ class Agents(Channel, abc.ABC):
     def link_delay(self, source: str, target: str) -> float:
         """Returns the seconds that a fault adds to a link."""
 
+    @property
+    def restarts(self) -> int:
+        """The number of restarts in this run."""
+        return self.generation - (self.first_generation or 0)
+
     def select(self, *names: str) -> list[Mapping[str, Any]]:
         """Returns the supervisor's events with these names."""
         return [event for event in self.events if event["event"] in names]
@@ -100,6 +110,8 @@ class Agents(Channel, abc.ABC):
             for worker in body["workers"]:
                 self.members[host] = worker["rank"]
             self.generation = body["generation"]
+            if self.first_generation is None:
+                self.first_generation = self.generation
             self.start()
         elif kind == "kill":
             self.members = {}
@@ -142,7 +154,7 @@ class Cluster(Agents):
         """The program starts when the supervisor requests it."""
         super().__init__(program.ranks)
         self.program, self.faults = program, list(faults)
-        self.sizes += program.sizes
+        self.sizes = (program.ranks, *program.sizes)
         self.steps_run = 0
         self._saved_step = 0
 
@@ -172,40 +184,49 @@ class Cluster(Agents):
     def diagnose(self, host: str) -> dict[str, Any]:
         """Returns the stack and the counters of a host's rank."""
         process = 1, "python", "S", "", [("main", [("load", "train.py", 7)])]
-        waited = self.now * self._delay("starved") * (host == VICTIM)
+        waited = self.now * self._delay(host, "starved")
         stats = 0.02 * self.now, waited, 0
         return {"ranks": [(self.members[host], [process], ("", [], [], False), stats)]}
 
     def advance(self) -> dict[str, dict[str, Any]]:
-        """Runs for a step, or for half a second."""
-        self.now += max(self.program.step_time, 0.5)
+        """Runs until the agents' next report."""
+        self.now += self.choose_tick()
         return {host: self._describe(host, x) for host, x in self._run_steps().items()}
+
+    def choose_tick(self) -> float:
+        """Returns the seconds until the next report: a step, or half a second."""
+        return max(self.program.step_time, 0.5)
 
     def test_slot(self, host: str) -> str:
         """Finds a lack of CPU, but not a host that only the job's work slows down."""
-        return "it is starved" if host == VICTIM and self._delay("starved") else ""
+        return "it is starved" if self._delay(host, "starved") else ""
 
-    def _list_exits(self, host: str) -> list[str]:
-        """Returns the kinds of the program's own errors; they happen in rank 0."""
-        return ["error", "bug"] if self.members[host] == 0 else []
+    def _has_error(self, host: str) -> bool:
+        """Returns whether the program fails by itself, which happens in rank 0."""
+        is_due = any(f.kind in ("error", "bug") for f in self._active())
+        return is_due and self.members[host] == 0
 
     def _active(self) -> list[Fault]:
         lasting = "slow", "slow_out", "link", "starved"
         begun = [f for f in self.faults if f.step <= self._step and self.now < f.until]
         return [f for f in begun if f.step == self._step or f.kind in lasting]
 
-    def _delay(self, *kinds: str) -> float:
-        return math.fsum(f.seconds for f in self._active() if f.kind in kinds)
+    def _delay(self, host: str, *kinds: str) -> float:
+        faults = [f for f in self._active() if f.host == host and f.kind in kinds]
+        return math.fsum(f.seconds for f in faults)
 
     def link_delay(self, source: str, target: str) -> float:
         """Returns the seconds that a fault adds to a link."""
-        kinds = ["slow_out"] + ["link"] * (target == PEER)
-        return self._delay(*kinds) if source == VICTIM else 0.0
+        faults = [f for f in self._active() if f.kind == "link"]
+        own = [f.seconds for f in faults if (f.host, f.peer) == (source, target)]
+        return math.fsum(own) + self._delay(source, "slow_out")
 
     def _arrival(self, host: str) -> float:
-        kinds = ["crash", "stop", "hang", "stall", "slow"] * (host == VICTIM)
-        kinds += self._list_exits(host)
-        return self._began + 0.8 * self.program.step_time + self._delay("pause", *kinds)
+        if self._has_error(host):
+            return math.inf
+        delay = self._delay(host, "crash", "stop", "hang", "stall", "slow")
+        delay += math.fsum(f.seconds for f in self._active() if f.kind == "pause")
+        return self._began + 0.8 * self.program.step_time + delay
 
     def _run_steps(self) -> dict[str, list[tuple]]:
         program, ring = self.program, sorted(self.members, key=self.members.__getitem__)
@@ -213,7 +234,7 @@ class Cluster(Agents):
         while ring and not self._has_exited:
             end = max(map(self._arrival, ring)) + 0.2 * program.step_time
             end += max(map(self.link_delay, ring, ring[1:] + ring[:1]))
-            end += self._delay("starved") * (VICTIM in ring)
+            end += max(self._delay(host, "starved") for host in ring)
             if end > self.now:
                 break
             for host in ring:
@@ -229,7 +250,7 @@ class Cluster(Agents):
 
     def _describe(self, host: str, samples: list[tuple]) -> dict[str, Any]:
         age, waited = self.now - self._began, self.now - self._arrival(host)
-        kinds = [f.kind for f in self._active() if host == VICTIM and age >= 0]
+        kinds = [f.kind for f in self._active() if f.host == host and age >= 0]
         entry = {
             "code": 0 if self._has_exited else -9 if "crash" in kinds else None,
             "stopped": "stop" in kinds,
@@ -242,7 +263,7 @@ class Cluster(Agents):
             "step": self._step,
             "samples": samples,
         }
-        if age >= 0 and self._delay(*self._list_exits(host)):
+        if age >= 0 and self._has_error(host):
             # Exit handlers close the monitor, so the loop seems to have ended.
             entry |= {"code": 1, "phase": int(Phase.DONE)}
         if self._saved_at is not None and self.program.declares_checkpoints:
@@ -253,7 +274,7 @@ class Cluster(Agents):
 class _EventsOnly(EventLog):
     def write_json(self, name: str, contents: Mapping[str, Any]) -> None:
         """Skips the status file, which would be written for every simulated second."""
-        if name == HISTORY_FILE:
+        if name in (HISTORY_FILE, JOB_FILE):
             super().write_json(name, contents)
 
 
@@ -261,15 +282,20 @@ def supervise(
     *jobs: Agents,
     detect: DetectConfig | None = None,
     recovery: SteerConfig | None = None,
+    timeout: float = math.inf,
 ) -> None:
     """Supervises runs of one command to their ends, in turn and in the same folder."""
     with tempfile.TemporaryDirectory() as name:
         for job in jobs:
-            _run_supervisor(job, Path(name), detect, recovery or SteerConfig())
+            _run_supervisor(job, Path(name), detect, recovery or SteerConfig(), timeout)
 
 
 def _run_supervisor(
-    job: Agents, folder: Path, detect: DetectConfig | None, recovery: SteerConfig
+    job: Agents,
+    folder: Path,
+    detect: DetectConfig | None,
+    recovery: SteerConfig,
+    timeout: float,
 ) -> None:
     def clock() -> float:
         return job.now
@@ -284,6 +310,7 @@ def _run_supervisor(
             steer_config=dataclasses.replace(recovery, sizes=job.sizes),
             detect_config=detect,
             clock=clock,
+            timeout=timeout,
         )
         supervisor.run(dict.fromkeys(job.hosts, 1))
 

@@ -35,6 +35,7 @@ class PauseWriter:
         self._open_names: list[str] = []
         self._launches = 0
         self._has_saved = False
+        self._counts_from_zero = False
         self._lengths: dict[str, list[float]] = {}
         self._written_at = -math.inf
 
@@ -67,6 +68,13 @@ class PauseWriter:
         """Sets `Pauses.has_saved`, which is written when the current pause ends."""
         self._has_saved = True
 
+    def set_numbering(self, counts_from_zero: bool) -> None:
+        """Sets `Pauses.counts_from_zero`, and writes it if it has changed."""
+        if counts_from_zero != self._counts_from_zero:
+            with self._lock:
+                self._counts_from_zero = counts_from_zero
+                self._write()
+
     def _add_length(self, name: str, seconds: float) -> None:
         lengths = [*self._lengths.pop(name, []), round(seconds, 3)]
         self._lengths[name] = lengths[-NUM_LENGTHS:]
@@ -80,6 +88,7 @@ class PauseWriter:
             launches=self._launches,
             lengths=self._lengths,
             has_saved=self._has_saved,
+            counts_from_zero=self._counts_from_zero,
         )
         self._written_at = time.monotonic()
         with contextlib.suppress(OSError):  # a full disk must not fail the program
@@ -87,7 +96,7 @@ class PauseWriter:
 
 
 def read_pauses(status_path: Path) -> Pauses | None:
-    """Reads the pause file of a rank; returns None if it has declared no pause."""
+    """Reads the pause file of a rank; returns None if it has written none."""
     with contextlib.suppress(OSError, ValueError):
         return json.loads(Path(f"{status_path}{PAUSES_SUFFIX}").read_bytes())
     return None

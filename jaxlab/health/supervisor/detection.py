@@ -9,7 +9,7 @@ import numpy as np
 from jaxlab.health import steer
 from jaxlab.health.detectors import slow_link, straggler
 from jaxlab.health.detectors.hang import detect_stall
-from jaxlab.health.steer import Job
+from jaxlab.health.steer import Certainty, Job
 from jaxlab.health.supervisor import decisions
 from jaxlab.health.supervisor.accounting import StepAccount
 from jaxlab.health.supervisor.debugger import DebuggerTracker
@@ -24,6 +24,7 @@ from jaxlab.health.supervisor.uninstrumented import (
     UninstrumentedDetector,
     probe_starvation,
 )
+from jaxlab.health.supervisor.watchdog import Watchdog
 from jaxlab.health.types import (
     Baseline,
     DetectConfig,
@@ -34,10 +35,13 @@ from jaxlab.health.types import (
     format_list,
     format_ms,
 )
+from jaxlab.system.auto import is_auto
 from jaxlab.system.durations import format_seconds
 
 WINDOW_PERIOD_S = 0.4
 """Minimum seconds between two runs of the straggler test."""
+_STALL_KINDS = {Kind.FROZEN, Kind.NONCOMM_HANG, Kind.COMM_HANG}
+_UNKNOWN_STEP_S = 1.0
 _SMOOTHING_S = 5.0
 _STARVATION_PROBE_S = 2.0
 
@@ -65,7 +69,7 @@ def expect_step_time(memory: Memory, n: int) -> float:
 
 
 class FaultDetector:
-    """Diagnoses one generation; `profile` allows measurements inside the program."""
+    """Diagnoses one generation; see `Supervisor` for `profile` and `timeout`."""
 
     def __init__(
         self,
@@ -77,6 +81,7 @@ class FaultDetector:
         config: DetectConfig,
         clock: Callable[[], float],
         profile: bool,
+        timeout: float = math.inf,
     ) -> None:
         n = max(len(job.members), 1)
         self._size = n
@@ -87,12 +92,21 @@ class FaultDetector:
         self._config = config
         self._profile = profile
         self.phases = PhaseTracker(roster, config, clock, memory.phase_lengths)
-        self.phase_hang: Hang | None = None
+        self._phase_hang: Hang | None = None
+        self.watchdog = Watchdog(roster, timeout, clock())
+        self.certainty: Certainty = "open"
+        """That of the last result of `diagnose`."""
+        self.slow_fault: Diagnosis | None = None
+        """The current slowdown, even if a hang has taken its place as the suspicion."""
         self._transfers = TransferTracker(roster)
         self.baseline = straggler.init_baseline(config)
         self._stragglers = straggler.init_slow(n, config)
-        limits = config.uninstrumented_timeout, config.slow_unreported
-        self._uninstrumented = UninstrumentedDetector(roster, *limits)
+        self._uninstrumented = UninstrumentedDetector(
+            roster,
+            config.uninstrumented_timeout,
+            config.slow_unreported,
+            ends_standstill=not is_auto(config, "uninstrumented_timeout"),
+        )
         self.profiles = ProfileRequests(roster, event_log, clock)
         self._exits = FirstExits(roster)
         self.debuggers = DebuggerTracker(event_log)
@@ -100,35 +114,39 @@ class FaultDetector:
         self._recent_step = math.nan
         self.is_on_probation = not set(job.probation).isdisjoint(job.members)
         """Whether the job has yet to reach its healthy speed with a readmitted slot."""
-        self.healthy_step = (
-            expect_step_time(memory, n) if self.is_on_probation else math.nan
-        )
-        """The baseline's step time from before the current slowdown."""
+        self.healthy_step = math.nan
+        """The baseline's step time from before the current slowdown; NaN if unknown."""
+        if self.is_on_probation:
+            self.healthy_step = expect_step_time(memory, n)
 
     def export_memory(self) -> Memory:
         """Returns the memory for the next generation."""
         memory = self._memory._replace(phase_lengths=self.phases.lengths)
-        if hang := self.phase_hang:
+        if hang := self._phase_hang:
             memory = memory._replace(restarted_phase={self._account.step: hang.phase})
-        if self.healthy_step > 0:
+        if not math.isnan(self.healthy_step):
             steps = *memory.healthy_steps, (self._size, self.healthy_step)
             memory = memory._replace(healthy_steps=steps)
         return memory
 
+    @property
+    def _has_baseline(self) -> bool:
+        return self.baseline.step > 0  # it is NaN until the first steps
+
     def slowdown(self) -> float:
         """Returns the current step time divided by the healthy one."""
-        if not self.baseline.step > 0:
+        if not self._has_baseline:
             return self._uninstrumented.starvation.slowdown
-        excess = float(np.max(self._stragglers.excess, initial=0.0))
         if self.baseline.step > self.healthy_step:  # it has absorbed the slowdown
             return self._recent_step / self.healthy_step
-        return 1 + excess / self.baseline.step
+        return self.step_time() / self.baseline.step
 
     def step_time(self) -> float:
-        """Returns the current step time; an unknown baseline counts as 1 s."""
+        """Returns the seconds that a step takes now, or a guess if that is unknown."""
+        if not self._has_baseline:
+            return _UNKNOWN_STEP_S * self._uninstrumented.starvation.slowdown
         excess = float(np.max(self._stragglers.excess, initial=0.0))
-        step = self.baseline.step
-        return step + excess if step > 0 else self.slowdown()
+        return self.baseline.step + excess
 
     def read_status(self, now: float) -> JobStatus:
         """Returns the ranks' state, without debugger pauses and follow-on exits."""
@@ -142,15 +160,19 @@ class FaultDetector:
     def diagnose(self, job: Job, status: JobStatus, now: float) -> Diagnosis | None:
         """Runs the detectors, most urgent first; None if there is nothing to act on."""
         profiles = self.profiles
-        suspicion = job.suspicion
-        is_slow = suspicion is not None and suspicion[0].kind in steer.SLOW_KINDS
+        suspected = job.suspicion.diagnosis if job.suspicion else None
+        is_slow = suspected is not None and suspected.kind in steer.SLOW_KINDS
+        if is_slow or suspected is None:
+            self.slow_fault = suspected
+        has_slow_steps = is_slow and self._has_baseline
         baseline = self.baseline
-        if is_slow and baseline.step > 0:  # a straggler's steps are not hangs
+        if has_slow_steps:  # a straggler's steps are not hangs
             baseline = baseline._replace(step=self.step_time())
-        diagnosis = self._detect_hang(job, status, now, baseline)
+        diagnosis = self._detect_hang(suspected, status, now, baseline)
         if diagnosis.kind == Kind.HEALTHY:
             diagnosis = self._uninstrumented.poll(now)
-        has_cleared = suspicion is not None and not (is_slow and baseline.step > 0)
+        diagnosis, self.certainty = self._apply_timeouts(diagnosis, status, now)
+        has_cleared = suspected is not None and not has_slow_steps
         if diagnosis.kind != Kind.HEALTHY or has_cleared:
             return diagnosis
         if profiled := profiles.poll(self._account.step, self.baseline.step):
@@ -193,38 +215,75 @@ class FaultDetector:
         return None
 
     def _detect_hang(
-        self, job: Job, status: JobStatus, now: float, baseline: Baseline
+        self,
+        suspected: Diagnosis | None,
+        status: JobStatus,
+        now: float,
+        baseline: Baseline,
     ) -> Diagnosis:
         """Diagnoses a stall in the ordinary steps, or else a hang in another phase."""
-        suspected = job.suspicion[0] if job.suspicion else None
-        step_fault = None if self.phase_hang else suspected
+        step_fault = None if self._phase_hang else suspected
         status = self._transfers.excuse_ranks(status, step_fault, now)
         retried = self._memory.restarted_phase.get(self._account.step, "")
-        self.phases.update(status, now, baseline.step > 0, retried)
+        self.phases.update(status, now, self._has_baseline, retried)
         diagnosis = detect_stall(status, now, baseline, self._config, steps_only=True)
         is_stalled = diagnosis.kind != Kind.HEALTHY
-        self.phase_hang = None if is_stalled else self.phases.find_hang()
-        return self.phase_hang.diagnosis if self.phase_hang else diagnosis
+        self._phase_hang = None if is_stalled else self.phases.find_hang()
+        return self._phase_hang.diagnosis if self._phase_hang else diagnosis
+
+    def _apply_timeouts(
+        self, diagnosis: Diagnosis, status: JobStatus, now: float
+    ) -> tuple[Diagnosis, Certainty]:
+        """Decides whether a hang has timed out. The user's timeouts come first."""
+        watchdog = self.watchdog
+        has_monitor = self._account.has_monitor
+        is_excused = self.phases.has_limit() or self.debuggers.is_active(now)
+        watchdog.update(now, has_monitor, is_excused)
+        is_stall = diagnosis.kind in _STALL_KINDS
+        if watchdog.has_expired(now) and diagnosis.kind != Kind.CORRUPT:
+            return diagnosis if is_stall else watchdog.diagnose(status), "final"
+        if not is_stall:
+            return diagnosis, "open"
+
+        certainty: Certainty = "open"
+        has_limit = False
+        if hang := self._phase_hang:
+            certainty = "certain" if hang.is_certain else "tentative"
+            has_limit = hang.has_limit and hang.is_certain
+        elif diagnosis.kind == Kind.NONCOMM_HANG and not has_monitor:
+            certainty = "final"  # it has outlasted a long timeout of its own
+            has_limit = not is_auto(self._config, "uninstrumented_timeout")
+        if has_limit:
+            return diagnosis, "final"
+        if math.isfinite(watchdog.timeout):
+            return diagnosis, "tentative"
+        return diagnosis, certainty
+
+    def _smooth_step_time(self, window: Window) -> None:
+        seconds = float(window.step.sum())
+        step = seconds / len(window.step)
+        if math.isnan(self._recent_step):
+            self._recent_step = step
+        weight = min(seconds / _SMOOTHING_S, 1.0)
+        self._recent_step += weight * (step - self._recent_step)
 
     def _detect_stragglers(self, job: Job, window: Window, now: float) -> Diagnosis:
         self._stragglers, diagnosis = straggler.update_slow(
             self._stragglers, window, self.baseline, self._config
         )
         self.baseline = straggler.update_baseline(self.baseline, window, diagnosis)
-        seconds = float(window.step.sum())
-        weight = min(seconds / _SMOOTHING_S, 1.0) if self._recent_step > 0 else 1.0
-        recent = (1 - weight) * self._recent_step if weight < 1 else 0.0
-        self._recent_step = recent + weight * seconds / len(window.step)
+        self._smooth_step_time(window)
         if self.is_on_probation:
             if relapse := self._check_probation(job):
                 return diagnosis if diagnosis.ranks else relapse
         elif job.suspicion is None:
             self.healthy_step = self.baseline.step
-        elif job.asked and (job.suspicion[0].ranks or job.suspicion[0].links):
+        elif job.asked and not diagnosis.ranks:
             # The detector accepts a slowdown that it cannot locate as the new normal.
+            located = job.suspicion.diagnosis
             limit = self.healthy_step * (1 + self._config.min_slowdown)
-            if not diagnosis.ranks and self._recent_step > limit:
-                return job.suspicion[0]
+            if (located.ranks or located.links) and self._recent_step > limit:
+                return located
         if self._profile:
             if self.baseline.center is not None and len(job.members) != 1:
                 self.profiles.request_baseline(now, self.step_time())
@@ -240,7 +299,7 @@ class FaultDetector:
             return None
         step = min(self.baseline.step, self._recent_step)
         limit = self.healthy_step * (1 + self._config.min_slowdown)
-        if not step > limit:
+        if math.isnan(limit) or step <= limit:
             self.is_on_probation = False
             return None
         ranks = tuple(r for r, slot in enumerate(job.members) if slot in job.probation)

@@ -19,6 +19,8 @@ from jaxlab.health.types import (
 
 REPEAT_WARNING_S = 300.0
 """Seconds in which a fault that comes and goes is reported only once."""
+JOIN_S = 60.0
+"""Seconds after their launch by which ranks that use JAX should have joined the job."""
 
 
 class FaultReporter:
@@ -42,6 +44,7 @@ class FaultReporter:
         self._hardware = hardware
         self._clock = clock
         self._warned_at: dict[decisions.FaultKey, float] = {}
+        self._has_warned_of_joining = False
 
     def annotate(self, diagnosis: Diagnosis) -> Diagnosis:
         """Adds the hardware events that may explain a diagnosis."""
@@ -79,6 +82,22 @@ class FaultReporter:
             lines=finding.lines,
         )
         return state._replace(reported=key, last_report=str(diagnosis))
+
+    def warn_of_unjoined_ranks(self, now: float) -> None:
+        """Warns, once, if several ranks use JAX without being connected by it."""
+        states = self._roster.rank_states.values()
+        if self._has_warned_of_joining or len(states) < 2:
+            return
+        is_overdue = now - self._account.started_at >= JOIN_S
+        has_run = self._account.first_step_at is not None
+        has_run |= any(state["code"] == 0 for state in states)
+        if (is_overdue or has_run) and all(x.get("is_unjoined") for x in states):
+            self._has_warned_of_joining = True
+            text = (
+                "no rank has called jax.distributed.initialize() to join the others, "
+                "so each trains alone and takes itself for process 0"
+            )
+            self._event_log.record("warning", self._account.step, text)
 
     def warn(self, warning: Overdue, status: JobStatus, now: float) -> None:
         """Logs an overdue phase with all ranks' stacks."""

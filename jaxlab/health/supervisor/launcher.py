@@ -14,9 +14,7 @@ from jaxlab.health import protocol, steer
 from jaxlab.health.steer import Job, Slot, SteerConfig
 from jaxlab.health.supervisor.membership import Roster
 from jaxlab.health.supervisor.reporting.event_log import EventLog
-from jaxlab.health.types import (
-    format_list,
-)
+from jaxlab.health.types import format_list
 from jaxlab.health.worker import FALLBACK_SIZES_ENV
 from jaxlab.system.host_devices import SlotDevices, describe_division
 
@@ -51,10 +49,14 @@ class Launcher:
         self._plan_sizes = plan_sizes
         self._watch_only = watch_only
         self._hosts: Mapping[str, int] = {}
+        self._first_generation = 0
+        self._size = 0
+        """The last generation's number of processes, or at first the requested one."""
 
     def connect(self, hosts: Mapping[str, int], timeout: float) -> None:
         """Waits for the agents of `hosts`; raises `UserError` if none connects."""
         self._hosts = hosts
+        self._size = sum(hosts.values())
         grace = TAKEOVER_WAIT_S if self._job_file.exists() else 0.0
         connected = self._roster.wait_for_agents(list(hosts), timeout, grace)
         if not connected:
@@ -67,6 +69,7 @@ class Launcher:
             return None
         job = steer.from_json(json.loads(self._job_file.read_text()))
         if not self._roster.adopt(job.generation, job.members):
+            self._first_generation = job.generation + 1  # so that its logs are kept
             return None
         self._event_log.record(
             "takeover", text=f"took over generation {job.generation}"
@@ -81,7 +84,7 @@ class Launcher:
             raise UserError(
                 f"{len(slots)} slots are too few for any of the job's --sizes"
             )
-        job = Job(members, slots[len(members) :])
+        job = Job(members, slots[len(members) :], self._first_generation)
         if job.spares:
             text = f"using {len(members)} of {len(slots)} slots"
             self._event_log.record(
@@ -103,9 +106,22 @@ class Launcher:
         self._event_log.write_json(JOB_FILE, steer.to_json(job))
         slots = ", ".join(map(str, job.members))
         text = f"generation {job.generation}: {n} process{'es' * (n > 1)} on {slots}"
-        self._event_log.record(
-            "start", step, text + f", with {' '.join(args)}" * bool(args)
+        if args:
+            text += f", with {' '.join(args)}"
+        self._event_log.record("start", step, text)
+        self._warn_of_shrinking(n, step)
+        self._size = n
+
+    def _warn_of_shrinking(self, n: int, step: int) -> None:
+        """Warns unless the user or the trainer has declared this size to be usable."""
+        if n >= self._size or self.config.sizes:
+            return
+        requested = sum(self._hosts.values())
+        text = (
+            f"the job has {n} of its {requested} processes, so its global batch may "
+            f"change; --sizes {requested} forbids that"
         )
+        self._event_log.record("warning", step, text)
 
     def find_new_slots(self, job: Job) -> list[Slot]:
         """Returns the slots of hosts that have an agent, but no slot in the job yet."""

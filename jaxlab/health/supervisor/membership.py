@@ -63,7 +63,9 @@ class Roster:
         self.step_counts: dict[int, StepCount] = {}
         """Each rank's progress, by which the samples' steps count across epochs."""
         self.printed_counters: dict[str, int] = {}
-        """The result of `find_counters` for rank 0's output in this generation."""
+        """The result of `find_counters` for rank 0's output in all generations."""
+        self.output_length = 0
+        """The characters of that output."""
         self.slot_results: dict[Slot, str] = {}
         """The reason why each tested slot has failed; "" if it has passed."""
         self.responses: list[dict[str, Any]] = []
@@ -174,8 +176,8 @@ class Roster:
         self.samples[rank] += samples
         if rank == 0 and (output := entry.get("output")):
             self._show(str(output))
-            if "phase" not in state:
-                self.printed_counters |= find_counters(str(output))
+            self.printed_counters |= find_counters(str(output))
+            self.output_length += len(str(output))
 
     def job_status(self) -> JobStatus:
         """Returns the state of all ranks, with times on this roster's clock."""
@@ -199,6 +201,12 @@ class Roster:
         if not counts or any(c.last is None or c.is_restored for c in counts):
             return None
         return min(count.total for count in counts)
+
+    def slowest_step(self) -> int | None:
+        """Returns the same, but ignores the ranks that have not completed a step."""
+        counts = self.step_counts.values()
+        steps = [c.total for c in counts if c.last is not None and not c.is_restored]
+        return min(steps, default=None)
 
     def drain_output(self, seconds: float) -> None:
         """Displays the rest of rank 0's output, for up to `seconds`."""
@@ -269,7 +277,6 @@ class Roster:
         self._launched_at = self._clock()
         self.rank_states = {}
         self.responses = []
-        self.printed_counters = {}
         self.samples = {rank: [] for rank in range(len(members))}
         count = max(
             self.step_counts.values(), key=lambda c: c.total, default=StepCount()
@@ -323,9 +330,9 @@ class Roster:
             if slot.host in self._leaving or self.rank_states.get(rank, {}).get("asked")
         )
 
-    def terminate_workers(self) -> None:
-        """Asks all workers to checkpoint and exit."""
-        self._broadcast("end", {})
+    def terminate_workers(self, signal: str = "SIGTERM") -> None:
+        """Asks all workers to checkpoint and exit, by the signal of this name."""
+        self._broadcast("end", messages.End(signal=signal))
 
     def kill_workers(self) -> None:
         """Kills all workers with SIGKILL, since JAX ignores SIGTERM in a collective."""

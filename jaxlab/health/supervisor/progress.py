@@ -5,8 +5,10 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from jaxlab.health.protocol import STARTUP_S, WorkerState
-from jaxlab.health.retries import MAX_UNSAVED_S
 from jaxlab.health.types import Phase, RankSample
+
+MAX_UNSAVED_S = 900.0
+"""Seconds within which a program without declared checkpoints is assumed to save."""
 
 _COUNTER = re.compile(
     r"(step|iter|epoch)(?:ation|s)?[\s:=#\['\"]{0,12}(\d{1,12})(?!\.?\d)", re.IGNORECASE

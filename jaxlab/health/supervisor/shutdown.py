@@ -1,9 +1,10 @@
 """Graceful stops and preemptions, which lose at most one step.
 
-SIGTERM to the supervisor terminates the job. If only a host (drained or preempted) or a
-single worker is asked to stop, the job restarts afterwards. In both cases all workers
-receive SIGTERM, get a grace period to checkpoint, and are then killed. Neither a stop
-nor a restart kills a save that is still writing, for up to `CHECKPOINT_GRACE_S`.
+A signal to the supervisor terminates the job, and is passed on to the workers. If only
+a host (drained or preempted) or a single worker is asked to stop, all workers receive
+SIGTERM, and the job restarts afterwards. They get a grace period to checkpoint, and are
+then killed. Neither a stop nor a restart kills a save that is still writing, for up to
+`CHECKPOINT_GRACE_S`.
 """
 
 from collections.abc import Callable
@@ -56,11 +57,22 @@ class GracefulStop:
     def request(self, signal: str) -> None:
         """Requests that the job terminate; safe to call from a signal handler.
 
-        A second request raises KeyboardInterrupt, to exit immediately.
+        `signal` is the name of the one to pass on; any other text means SIGTERM. A
+        second request raises KeyboardInterrupt, to exit immediately.
         """
         if self._signal:
             raise KeyboardInterrupt
         self._signal = signal
+
+    def pause(self, seconds: float, publish_status: Callable[[], object]) -> bool:
+        """Waits while no worker runs; returns whether the job is to terminate."""
+
+        def is_requested() -> bool:
+            publish_status()
+            return bool(self._signal)
+
+        self._roster.receive_until(is_requested, seconds)
+        return bool(self._signal)
 
     def begin(self, request: StopRequest, step: int) -> None:
         """Asks the workers to save and exit."""
@@ -69,7 +81,7 @@ class GracefulStop:
         text = f"{request.reason}: the processes have {seconds:g} s to save; "
         text += "a second signal kills them" if request.final else "then restarting"
         self._event_log.record("stop", step, text)
-        self._roster.terminate_workers()
+        self._roster.terminate_workers(self._signal or "SIGTERM")
 
     def poll(self, now: float, step: int) -> StopRequest | None:
         """Forwards a new request to the workers, and checks whether they have exited.

@@ -78,6 +78,7 @@ class Supervisor:
         watch_only: bool = False,
         profile: bool = False,
         plan_sizes: Callable[[SlotDevices], Mapping[int, Sequence[str]]] | None = None,
+        timeout: float = math.inf,
     ) -> None:
         """Configures a job whose workers all run `command`; nothing starts until `run`.
 
@@ -87,6 +88,7 @@ class Supervisor:
         `profile` allows profiles and link probes inside the program. Once the hosts
         have reported their devices, `plan_sizes` returns the numbers of processes that
         the command supports, each with the arguments that replace `extra_args`.
+        A finite `timeout` ends a hang after exactly so many seconds without a step.
         """
         config = steer_config or SteerConfig()
         self._command = list(command)
@@ -94,6 +96,7 @@ class Supervisor:
         self._grace = grace
         self._watch_only = watch_only
         self._profile = profile
+        self._timeout = timeout
         self._roster = roster
         self._event_log = event_log
         self._clock = clock
@@ -173,8 +176,9 @@ class Supervisor:
         self._state = decisions.start_generation(self._state, job)
         self._account.start_generation(job.generation, self._clock())
         shared = job, self._roster, self._event_log, self._account
+        options = self._detect, self._clock, self._profile, self._timeout
         self._gen = _Generation(
-            FaultDetector(*shared, memory, self._detect, self._clock, self._profile),
+            FaultDetector(*shared, memory, *options),
             FaultReporter(*shared, self._analyzer, self._hardware, self._clock),
             exits.DepartureTracker(self._roster),
         )
@@ -194,6 +198,7 @@ class Supervisor:
         if stop := self._stopper.poll(now, self._account.step):
             self._publish_status()
             return self._finish_stop(stop, now, host_timeout) if stop.exited else None
+        gen.reporter.warn_of_unjoined_ranks(now)
         if decisions.is_complete(roster.exit_codes()):
             return self._finish("done", "all processes are done", 0)
         lost = self._update_job()
@@ -230,6 +235,10 @@ class Supervisor:
         self._account.pop_window(self._clock())
         self._record(event, text)
         return code
+
+    def _finish_stopped(self) -> int:
+        text = "the job was stopped before it completed"
+        return self._finish("stopped", text, EXIT_STOPPED)
 
     def _recover(self, crash: Finding) -> int | None:
         """Restarts a failed job, or in watch mode returns its own exit code."""
@@ -290,29 +299,38 @@ class Supervisor:
                 return absentees
         if self._job.suspicion is None or not steer.should_report(self._job):
             return None
-        cause = self._job.suspicion[0]
+        cause = self._job.suspicion.diagnosis
         is_stall = cause.kind not in steer.SLOW_KINDS and cause.scope != "all"
         return cause if is_stall and len(cause.ranks) < len(self._job.members) else None
 
     def _estimate_restart_cost(self, now: float, is_running: bool) -> float:
         """Returns the seconds that a restart costs; a running job may save first."""
         account = self._account
-        job = self._job
         states = self._roster.rank_states.values()
-        if is_running and any(s.get("phase") == Phase.CHECKPOINT for s in states):
+        phases = {state.get("phase") for state in states}
+        if is_running and Phase.CHECKPOINT in phases:
             return math.inf
-        until = job.suspicion[1] if job.suspicion else now
-        until = until if account.first_step_at is None else account.stepped_at
+        worked_until = now
+        if account.first_step_at is not None:
+            worked_until = account.stepped_at
+        elif self._job.suspicion:
+            worked_until = self._job.suspicion.since
         cost = estimate_restart_cost(
-            states, account.started_at, account.first_step_at, until
+            states, account.started_at, account.first_step_at, worked_until
         )
-        saves = all(s["listens"] for s in states) and not self._has_failed_to_save
-        # Without declared checkpoints, only growth assumes that the program saves.
-        saves = saves if job.has_checkpoints or cost.is_declared else not job.suspicion
-        seconds = cost.startup + cost.unsaved * (not (is_running and saves))
-        # Once a rank has left its loop, the others may be writing the job's results.
-        is_ending = any(state.get("phase") == Phase.DONE for state in states)
-        return max(seconds, self._steer.evict_after * is_ending)
+        seconds = cost.startup
+        if not (is_running and self._will_save(cost.is_declared)):
+            seconds += cost.unsaved
+        if Phase.DONE in phases:  # the other ranks may be writing the job's results
+            seconds = max(seconds, self._steer.evict_after)
+        return seconds
+
+    def _will_save(self, has_declared: bool) -> bool:
+        """Returns whether the running job is expected to save when asked to stop."""
+        if not (has_declared or self._job.has_checkpoints):
+            return self._job.suspicion is None  # only growth assumes that it does
+        listens = all(state["listens"] for state in self._roster.rank_states.values())
+        return listens and not self._has_failed_to_save
 
     def _readmit_slots(self, now: float) -> None:
         """Tests evicted slots, and ends the probation of those that have kept up."""
@@ -385,8 +403,7 @@ class Supervisor:
     def _finish_stop(self, stop: StopRequest, now: float, timeout: float) -> int | None:
         """Exits after a final stop; otherwise restarts once there are enough slots."""
         if stop.final:
-            text = "the job was stopped before it completed"
-            return self._finish("stopped", text, EXIT_STOPPED)
+            return self._finish_stopped()
         self._update_job()
         self._account.pop_window(now)
         job = self._job
@@ -406,12 +423,12 @@ class Supervisor:
             job = job._replace(retries=retries.record_progress(job.retries, attempt))
         if action.kind == "give_up":
             return self._finish("give_up", action.reason, 1)
-        if action.kind != "continue":
-            self._state = self._state._replace(job=job)
-            if is_growth or stop.action is None:
-                self._record("grow" if is_growth else "restart", action.reason)
-            self._relaunch(action, stop.since, 0.0, is_counted=not is_growth)
-        return None
+        if action.kind == "continue":
+            return None
+        self._state = self._state._replace(job=job)
+        if is_growth or stop.action is None:
+            self._record("grow" if is_growth else "restart", action.reason)
+        return self._relaunch(action, stop.since, 0.0, is_counted=not is_growth)
 
     def _update_job(self) -> Diagnosis | None:
         """Updates the job from the reports; returns a crash of unreported ranks."""
@@ -423,6 +440,7 @@ class Supervisor:
         states = self._roster.rank_states.values()
         if not is_adopted and any("saved" in state for state in states):
             job = job._replace(has_checkpoints=True)
+        job = steer.record_slow_start(job, self._account.extra_startup)
         self._state = self._state._replace(job=job)
         if not silent_ranks:
             return None
@@ -438,38 +456,28 @@ class Supervisor:
         """
         detector = self._gen.detector
         diagnosis = self._gen.reporter.annotate(diagnosis)
-        status = self._roster.job_status()
         config = self._steer
         step = self._account.step
         now = self._clock()
         broken = self._hardware.broken_slots(now, config)
         is_broken = any(self._job.members[rank] in broken for rank in diagnosis.ranks)
-        # The hang of an uninstrumented program has outlasted its own, long timeout.
-        is_unreported = diagnosis.kind == Kind.NONCOMM_HANG and (status.step < 0).all()
-        hang = detector.phase_hang
-        is_unreported &= hang is None
-        if urgent or is_broken or is_unreported:
-            config = dataclasses.replace(config, evict_after=0.0)
-        failed_at = now - self._detect.uninstrumented_timeout if is_unreported else now
-        attempt = self._account.describe_attempt(failed_at, diagnosis.ranks)
-        if finding is not None:
-            attempt = attempt._replace(is_program_error=finding.is_program_error)
+        certainty = "final" if urgent or is_broken else detector.certainty
+        attempt = self._describe_attempt(diagnosis, finding, now)
 
         def policy(job: Job) -> tuple[Job, Action]:
-            if hang is not None:
-                is_certain = hang.is_certain or urgent or is_broken
-                job = job._replace(phase_hang="certain" if is_certain else "tentative")
-            elif diagnosis.kind != Kind.HEALTHY:
-                job = job._replace(phase_hang="")
             slowdown = detector.slowdown()
-            states = self._roster.rank_states
-            cost = self._estimate_restart_cost(now, diagnosis.kind in steer.SLOW_KINDS)
-            if hang is not None and hang.age >= cost:
-                cost = 0.0  # the time before the diagnosis was lost too
-            result = steer.decide(
-                job, diagnosis, now, step, slowdown, config, cost, attempt
+            cost = self._estimate_remaining_cost(diagnosis, now)
+            job, action = steer.decide(
+                job, diagnosis, now, step, slowdown, config, cost, attempt, certainty
             )
-            return self._hardware.evict_broken_slots(*result, states, now, config)
+            slow = detector.slow_fault
+            is_failure = diagnosis.kind not in steer.SLOW_KINDS
+            if slow and is_failure and action.kind == "restart":
+                action = steer.replace_straggler(
+                    job, action, slow, now, slowdown, config
+                )
+            states = self._roster.rank_states
+            return self._hardware.evict_broken_slots(job, action, states, now, config)
 
         decision = decisions.decide(
             self._state,
@@ -485,9 +493,10 @@ class Supervisor:
             return self._investigate(diagnosis, urgent)
         is_measurement = action.kind in ("profile", "probe")
         if is_measurement and (located := detector.locate(diagnosis, action.kind, now)):
-            return self._respond(located)
+            return self._respond(located, urgent=urgent)
         if decision.report:
-            suspected = self._job.suspicion[0] if self._job.suspicion else diagnosis
+            suspicion = self._job.suspicion
+            suspected = suspicion.diagnosis if suspicion else diagnosis
             self._report(finding or Finding(suspected))
         if decision.recovered:
             baselines = detector.healthy_step, detector.baseline.step
@@ -496,8 +505,28 @@ class Supervisor:
         if action.kind == "give_up":
             return self._finish("give_up", action.reason, 1)
         if action.kind in ("restart", "reorder"):
-            self._restart(action)
+            return self._restart(action)
         return None
+
+    def _describe_attempt(
+        self, diagnosis: Diagnosis, finding: Finding | None, now: float
+    ) -> retries.Attempt:
+        failed_at = now
+        if diagnosis.kind != Kind.CRASH:  # the wait for a hang varies
+            failed_at -= self._gen.detector.watchdog.measure_silence(now)
+        is_program_error = finding is not None and finding.is_program_error
+        ranks = diagnosis.ranks
+        return self._account.describe_attempt(failed_at, ranks, is_program_error)
+
+    def _estimate_remaining_cost(self, diagnosis: Diagnosis, now: float) -> float:
+        """Returns the seconds that a fault must lose from its first diagnosis on."""
+        if diagnosis.kind in steer.SLOW_KINDS:
+            return self._estimate_restart_cost(now, is_running=True)
+        cost = self._estimate_restart_cost(now, is_running=False)
+        silence = self._gen.detector.watchdog.measure_silence(now)
+        if self._account.has_monitor and silence >= cost:
+            return 0.0  # the time before the diagnosis was lost too
+        return cost
 
     def _investigate(self, diagnosis: Diagnosis, urgent: bool) -> int | None:
         ranks = diagnosis.ranks
@@ -535,7 +564,7 @@ class Supervisor:
         slowdown = detector.slowdown()
         return steer.replace_reorder(self._job, reorder, now, slowdown, self._steer)
 
-    def _restart(self, action: Action) -> None:
+    def _restart(self, action: Action) -> int | None:
         job = self._job
         assert job.suspicion is not None
         if action.kind == "reorder":
@@ -544,25 +573,35 @@ class Supervisor:
             if action.kind == "continue":
                 self._state = self._state._replace(reorder_failed=True)
                 self._record("resigned", f"no rank order avoids it: {reason}")
-                return
+                return None
         excluded = {*action.evict, *(slot for slot, _ in job.evicted)}
         without = [slot for slot in job.members if slot in excluded]
         names = ", ".join(map(str, without))
         where = f"without {names}" if names else "on the same slots"
+        replaced = [slot for slot in job.members if slot not in action.members]
+        if replaced and not without:
+            where = f"with a spare in place of {format_list(replaced)}"
         self._roster.drain_output(1.0)
         self._record(action.kind, f"{where}: {action.reason}", without=without)
-        if job.has_checkpoints and job.suspicion[0].kind in steer.SLOW_KINDS:
+        if job.has_checkpoints and job.suspicion.diagnosis.kind in steer.SLOW_KINDS:
             return self._save_first(action, "the job is slow")
-        since = job.suspicion[1]
+        since = job.suspicion.since
         status = self._roster.job_status()
         self._stopper.wait_for_saves(self._publish_status)
         self._roster.kill_workers()
-        self._relaunch(action, since, max(since - float(status.progress.max()), 0.0))
+        detection_s = max(since - float(status.progress.max()), 0.0)
+        return self._relaunch(action, since, detection_s)
 
     def _relaunch(
         self, action: Action, since: float, detection_s: float, is_counted: bool = True
-    ) -> None:
-        """Starts the next generation; the restart limits see it if it `is_counted`."""
+    ) -> int | None:
+        """Starts the next generation; the restart limits see it if it `is_counted`.
+
+        Returns the exit code if the job is stopped before that.
+        """
+        backoff = retries.compute_backoff(self._job.retries)
+        if self._stopper.pause(backoff, self._publish_status):
+            return self._finish_stopped()
         now = self._clock()
         self._account.open_restart = Downtime(
             detection=detection_s, isolation=now - since
@@ -572,6 +611,7 @@ class Supervisor:
         job = steer.apply_restart(self._job, action, now, self._account.step)
         job = job if is_counted else job._replace(restarts=self._job.restarts)
         self._launch(job, action.reason)
+        return None
 
 
 def _crash(ranks: tuple[int, ...], evidence: str = "") -> Diagnosis:

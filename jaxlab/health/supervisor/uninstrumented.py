@@ -5,7 +5,7 @@ long it waited in the run queue, because of a CPU quota or other programs. The j
 output and CPU time show whether that starvation slows it down. A rank hangs if all
 stacks are unchanged for a long time and it is not where the others wait.
 
-A condition that most ranks share is never a fault, however long it lasts.
+A condition that most ranks share is a fault only if the user has set a timeout.
 """
 
 import math
@@ -95,8 +95,19 @@ class StatsSample(NamedTuple):
     stats: Mapping[int, ProcessStats]
 
 
+class Rates(NamedTuple):
+    """Each rank's counters per second, as float[rank]."""
+
+    cpu: np.ndarray
+    """The cores that it has used."""
+    waiting: np.ndarray
+    """The cores that it has waited for in the run queue."""
+    output: np.ndarray
+    """The bytes that it has added to its log."""
+
+
 def counter_rates(before: StatsSample, now: StatsSample) -> np.ndarray:
-    """Returns float[3, rank]: CPU time, run-queue wait and log bytes per second."""
+    """Returns the fields of `Rates` between two samples, as float[3, rank]."""
     deltas = [np.subtract(now.stats[r], before.stats[r]) for r in sorted(now.stats)]
     return np.maximum(deltas, 0.0).T / (now.time - before.time)
 
@@ -111,10 +122,15 @@ def estimate_slowdown(
     never be idle while its CPU time has dropped, and either the job's log output or the
     other ranks' CPU time must have dropped too. The smaller drop is returned.
     """
-    cpu, _, output = np.where(baseline > 0, baseline / np.maximum(current, 1e-9), 1.0)
-    busy = [cpu[r] for r in starved if current[:2, r].sum() > BOTTLENECK_CPU_DEMAND]
-    others = min(np.delete(cpu, starved), default=1.0)
-    return float(max(min(max(busy, default=1.0), max(output.max(), others)), 1.0))
+    rates = Rates(*current)
+    drops = Rates(*np.where(baseline > 0, baseline / np.maximum(current, 1e-9), 1.0))
+    demand = rates.cpu + rates.waiting
+    bottlenecks = [rank for rank in starved if demand[rank] > BOTTLENECK_CPU_DEMAND]
+    bottleneck_drop = max(drops.cpu[bottlenecks], default=1.0)
+    peer_drop = min(np.delete(drops.cpu, starved), default=1.0)
+    job_drop = max(drops.output.max(), peer_drop)
+    slowdown = min(bottleneck_drop, job_drop)
+    return float(max(slowdown, 1.0))
 
 
 class StarvationTracker:
@@ -124,7 +140,8 @@ class StarvationTracker:
         """A slowdown is estimated only after `patience` seconds of starvation."""
         self._patience = patience
         self._baseline: deque[np.ndarray] = deque(maxlen=BASELINE_POLLS)
-        self._starved: tuple[tuple[int, ...], StatsSample] | None = None
+        self._starved_ranks: tuple[int, ...] = ()
+        self._onset = StatsSample(0.0, {})
         self.slowdown = 1.0
         """The result of `estimate_slowdown`; 1 if there is no evidence."""
 
@@ -135,20 +152,21 @@ class StarvationTracker:
         baseline = np.median(self._baseline or [recent], axis=0)
         ran, waited, _ = baseline.sum(axis=1)
         # A rank that starts many threads also waits for CPUs, but its CPU time rises.
-        dropped = recent[0].sum() < STARVED_FRACTION * ran
-        earlier = ran / (ran + waited) if dropped else math.nan
+        has_dropped = Rates(*recent).cpu.sum() < STARVED_FRACTION * ran
+        earlier = ran / (ran + waited) if has_dropped else math.nan
         shares = {
             r: cpu_share(before.stats[r], now.stats[r], seconds) for r in now.stats
         }
         diagnosis = detect_starvation(shares, earlier)
         self.slowdown = 1.0
         if not diagnosis.ranks:
-            self._starved = None
+            self._starved_ranks = ()
             self._baseline.append(recent)
             return diagnosis
-        if self._starved is None or self._starved[0] != diagnosis.ranks:
-            self._starved = diagnosis.ranks, before
-        onset = self._starved[1]
+        if self._starved_ranks != diagnosis.ranks:
+            self._starved_ranks = diagnosis.ranks
+            self._onset = before
+        onset = self._onset
         if now.time - onset.time < POLL_INTERVAL_S:
             return HEALTHY  # the first intervals are too short for a diagnosis
         if not self._baseline or now.time - onset.time < self._patience:
@@ -181,10 +199,11 @@ def update_locations(
     for rank, report in reports.items():
         text = stack_report.format_rank_location(report)
         in_jax = stack_report.is_waiting_in_jax(report)
-        location = StackLocation(text, in_jax, now, report.stats)
         previous = before.get(rank)
-        same = previous is not None and previous[:2] == location[:2]
-        locations[rank] = previous if previous is not None and same else location
+        if previous is not None and (previous.text, previous.in_jax) == (text, in_jax):
+            locations[rank] = previous
+        else:
+            locations[rank] = StackLocation(text, in_jax, now, report.stats)
     return locations
 
 
@@ -220,18 +239,42 @@ def detect_hang(
     return Diagnosis(Kind.NONCOMM_HANG, outliers, (), "rank", text, confidence)
 
 
+def detect_standstill(
+    locations: Mapping[int, StackLocation],
+    stats: Mapping[int, ProcessStats],
+    now: float,
+    limit: float,
+) -> Diagnosis:
+    """Finds a job whose ranks are all idle; the arguments are as for `detect_hang`."""
+    seconds = min(now - location.since for location in locations.values())
+    used = max(stats[r].cpu_time - x.stats.cpu_time for r, x in locations.items())
+    if seconds < limit or used > MAX_IDLE_CPU * seconds:
+        return HEALTHY
+    text = f"the job is silent and idle, and no stack has changed for {seconds:.0f} s"
+    ranks = tuple(sorted(locations))
+    return Diagnosis(
+        Kind.NONCOMM_HANG, ranks, (), "all", text, 1 - limit / (2 * seconds)
+    )
+
+
 class UninstrumentedDetector:
     """Polls a `supervisor.membership.Roster` whose ranks do not report steps.
 
     `limit` is the hang timeout: seconds without any output, transfer of data or change
-    of stack. For `patience`, see `StarvationTracker`.
+    of stack. With `ends_standstill`, it also applies if all ranks are idle alike. For
+    `patience`, see `StarvationTracker`.
     """
 
     def __init__(
-        self, roster: Any, limit: float, patience: float = DetectConfig.slow_unreported
+        self,
+        roster: Any,
+        limit: float,
+        patience: float = DetectConfig.slow_unreported,
+        ends_standstill: bool = False,
     ) -> None:
         self._roster = roster
         self._limit = limit
+        self._ends_standstill = ends_standstill
         self._next_poll = self._last_output = self._next_stack_dump = -math.inf
         self._first_poll = math.inf
         self._last = StatsSample(-math.inf, {})
@@ -262,15 +305,15 @@ class UninstrumentedDetector:
             return self._diagnosis
         self._first_poll = min(self._first_poll, now)
         interval = max(now - self._first_poll, FIRST_POLL_INTERVAL_S)
-        self._next_poll = now + min(interval, POLL_INTERVAL_S)
+        self._next_poll = now + min(interval, POLL_INTERVAL_S, self._limit / 4)
         reports = self._roster.collect_diagnostics(0.0)
-        stats = {rank: report.stats for rank, report in reports.items()}
-        if sorted(stats) != list(range(len(rows))):
+        if sorted(reports) != list(range(len(rows))):
             return self._diagnosis  # a host is late; the next interval covers this one
+
         before = self._last
-        self._last = StatsSample(now, stats)
-        same_ranks = before.stats.keys() == stats.keys()
-        if not same_ranks or counter_rates(before, self._last)[2].any():
+        self._last = StatsSample(now, {rank: x.stats for rank, x in reports.items()})
+        is_first = not before.stats
+        if is_first or Rates(*counter_rates(before, self._last)).output.any():
             self._last_output = now
             self._locations = {}
         elif any(
@@ -279,18 +322,28 @@ class UninstrumentedDetector:
         ):
             self._locations = {}
         self._reports = reports
-        self._diagnosis = (
-            self.starvation.update(before, self._last) if same_ranks else HEALTHY
-        )
-        # Reading stacks takes time, so do it only after a long silence.
-        silent = now - self._last_output >= self._limit / 2
-        if silent and len(rows) > 1 and now >= self._next_stack_dump:
+        if is_first:
+            return HEALTHY
+        starvation = self.starvation.update(before, self._last)
+        hang = self._find_hang(now)
+        self._diagnosis = starvation if hang is HEALTHY else hang
+        return self._diagnosis
+
+    def _find_hang(self, now: float) -> Diagnosis:
+        """Follows the stacks in the second half of the timeout, since that is slow."""
+        stats = self._last.stats
+        half = self._limit / 2
+        can_hang = len(stats) > 1 or self._ends_standstill
+        is_silent = now - self._last_output >= half
+        if can_hang and is_silent and now >= self._next_stack_dump:
             self._next_stack_dump = now + self._limit / 20
             reports = self._roster.collect_diagnostics(
                 STACK_DUMP_TIMEOUT_S, native=False
             )
             self._locations = update_locations(self._locations, reports, now)
-        if self._locations.keys() == stats.keys():
-            hang = detect_hang(self._locations, stats, now, self._limit / 2)
-            self._diagnosis = self._diagnosis if hang is HEALTHY else hang
-        return self._diagnosis
+        if self._locations.keys() != stats.keys():
+            return HEALTHY
+        hang = detect_hang(self._locations, stats, now, half)
+        if hang is HEALTHY and self._ends_standstill:
+            return detect_standstill(self._locations, stats, now, half)
+        return hang

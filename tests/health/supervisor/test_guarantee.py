@@ -3,6 +3,8 @@
 The real supervisor runs simulated jobs on a controlled clock.
 """
 
+import math
+
 import pytest
 
 from benchmarks.health import phases
@@ -29,9 +31,9 @@ def make_job(*stages, **more):
     return PhasedCluster(script)
 
 
-def run(*stages, detect=None, **more):
+def run(*stages, detect=None, timeout=math.inf, **more):
     job = make_job(*stages, **more)
-    supervise(job, detect=detect)
+    supervise(job, detect=detect, timeout=timeout)
     assert job.events[-1]["event"] == "done", job.events
     return job
 
@@ -235,11 +237,34 @@ def test_hung_save_counts_the_work_that_a_restart_would_lose():
 
 @pytest.mark.parametrize("limit", [20.0, DetectConfig().evaluation_limit])
 @pytest.mark.parametrize("work", [phased.BLOCKED, phased.COMPUTE])
-def test_limit_of_the_user_decides_whatever_the_signs(limit, work):
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_limit_of_the_user_decides_whatever_the_signs(limit, work, ranks):
     detect = DetectConfig(evaluation_limit=limit)
-    job = run(EVALUATE, hang=BLOCKED._replace(work=work), detect=detect)
+    hang = BLOCKED._replace(rank=ranks - 1, work=work)
+    job = run(EVALUATE, hang=hang, detect=detect, ranks=ranks)
     assert limit <= delay(job, "diagnosis") <= 1.1 * limit
-    assert delay(job, "restart") <= 1.2 * limit + 60
+    assert delay(job, "restart") <= 1.1 * limit
+
+
+@pytest.mark.parametrize("stage", [0, 1, 2, len(KNOWN)])
+@pytest.mark.parametrize("work", [phased.BLOCKED, phased.COMPUTE])
+def test_timeout_ends_a_hang_in_any_phase_and_names_its_rank(stage, work):
+    job = run(EVALUATE, hang=Hang(stage, 1, work), timeout=30.0)
+    (restart,) = job.select("restart")
+    assert 10 <= delay(job, "restart") <= 33 and work.function in restart["text"]
+    assert job.select("diagnosis")[0]["ranks"] == (1,)
+
+
+def test_timeout_locates_a_dead_link():
+    hang = Hang(len(KNOWN), 1, SPINNING, cuts_link=True)
+    job = run(EVALUATE, hang=hang, ranks=4, timeout=30.0)
+    assert delay(job, "restart") <= 33 and job.select("restart")[0]["without"]
+
+
+def test_limit_of_a_phase_takes_precedence_over_the_timeout():
+    detect = DetectConfig(evaluation_limit=200.0)
+    job = run(EVALUATE._replace(seconds=150.0), detect=detect, timeout=30.0)
+    assert not job.select("restart")
 
 
 def test_starting_limit_spares_a_busy_rank():

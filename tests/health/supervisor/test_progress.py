@@ -1,10 +1,13 @@
 """Tests step numbers across epochs, the cost of a restart, and printed counters."""
 
 import contextlib
+import types
 
 import pytest
 
+from jaxlab.health import retries
 from jaxlab.health.measurement import status_file
+from jaxlab.health.supervisor.accounting import StepAccount
 from jaxlab.health.supervisor.exits import has_failed_at_end
 from jaxlab.health.supervisor.progress import (
     MAX_UNSAVED_S,
@@ -84,3 +87,46 @@ def test_counters_are_found_but_no_times(output, expected):
 )
 def test_has_failed_at_end(states, expected):
     assert has_failed_at_end(dict(enumerate(states)), (0,)) == expected
+
+
+def is_given_up(monitor, prints, stores, resumes, is_error):
+    """Fails a program nine times after 30 steps, as the agents would report that."""
+    roster = types.SimpleNamespace(rank_states={}, slowest_step=lambda: None)
+    account = StepAccount(roster, None, 0.0)
+    history = retries.Retries()
+    for number in range(1, 10):
+        step = 30 * number if resumes else 30
+        state = {"has_saved": stores == "saves", "has_written": bool(stores)}
+        if monitor:
+            state |= {"phase": 1, "step": step if monitor == "numbered" else 30}
+            state["pauses"] = {"counts_from_zero": monitor != "numbered"}
+            roster.slowest_step = lambda: 29
+        roster.rank_states = {0: state}
+        roster.step_counts = {0: StepCount()}
+        roster.printed_counters = {"step": step} if prints else {}
+        attempt = account.describe_attempt(5.0, (0,), is_error)
+        history = retries.record_failure(history, attempt, 5.0 * number)
+        if retries.find_reason_to_give_up(history, 3):
+            return True
+    return False
+
+
+@pytest.mark.parametrize("monitor", ["", "counting", "numbered"])
+@pytest.mark.parametrize("stores", ["little", "saves"])
+@pytest.mark.parametrize("prints", [False, True])
+@pytest.mark.parametrize("is_error", [False, True])
+def test_job_that_gets_further_is_never_given_up(monitor, prints, stores, is_error):
+    # This one alone cannot be told from a bug at the 30th step.
+    is_like_a_bug = (monitor, prints, stores, is_error) == ("counting", 0, "little", 1)
+    assert is_given_up(monitor, prints, stores, True, is_error) == is_like_a_bug
+
+
+@pytest.mark.parametrize("monitor", ["", "counting", "numbered"])
+@pytest.mark.parametrize("stores", ["", "little", "saves"])
+def test_bug_at_one_step_stops_the_job(monitor, stores):
+    assert is_given_up(monitor, True, stores, resumes=False, is_error=True)
+
+
+@pytest.mark.parametrize(("stores", "expected"), [("", True), ("little", False)])
+def test_silent_program_is_given_up_only_if_it_has_stored_nothing(stores, expected):
+    assert is_given_up("", False, stores, resumes=False, is_error=True) == expected

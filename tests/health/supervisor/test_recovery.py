@@ -25,9 +25,10 @@ def test_first_failure_is_detected_and_restarts_in_place(fault, kind, seconds):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["stop", "hang"])
-def test_second_hang_evicts(kind):
+def test_second_hang_is_ended_as_soon_as_the_first_and_takes_the_spare(kind):
     job = simulate(Program(step_time=1.0), Fault(kind, 30), Fault(kind, 70))
-    assert evicted(job) == [[], ["a"]]
+    assert evicted(job) == [[], []] and "a" not in job.members
+    assert len(job.members) == 4 and job.seconds_lost < 2 * 40
 
 
 @pytest.mark.slow
@@ -95,7 +96,7 @@ def test_program_without_checkpoints_gets_three_minutes():
     job = simulate(Program(declares_checkpoints=False), Fault("hang", 30))
     warning, _, restart = job.select("diagnosis", "restart")
     assert restart["time"] - warning["time"] == pytest.approx(180, abs=1)
-    assert evicted(job) == [["a"]] and "train.py:7" in warning["text"]
+    assert evicted(job) == [[]] and "train.py:7" in warning["text"]
 
 
 @pytest.mark.slow

@@ -5,6 +5,7 @@ import os
 import socket
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -44,7 +45,8 @@ def track(program, folder):
         command, cwd=folder, stderr=subprocess.DEVNULL, **pipes
     ) as process:
         assert process.stdout and process.stdout.readline()
-        tracker.sample([process.pid], transfers.read_uploads(), 0.0)
+        downloads = transfers.read_downloads()
+        tracker.sample([process.pid], transfers.read_uploads(), 0.0, downloads)
     return tracker
 
 
@@ -58,6 +60,35 @@ def test_save_ends_after_a_lull(tmp_path):
 
 def test_collectives_logs_and_reads_are_no_save(tmp_path):
     assert not track(TRAINS, tmp_path).is_saving(0.0, is_expected=True)
+
+
+@pytest.mark.parametrize(("echoes", "is_save"), [(False, False), (True, True)])
+def test_download_is_no_save_but_collectives_hide_none(echoes, is_save, tmp_path):
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        program = f"""
+import socket
+link = socket.create_connection({server.getsockname()})
+data = link.recv(2**20, socket.MSG_WAITALL)
+if {echoes}:
+    link.sendall(data)
+    link.recv(1)
+file = open('weights', 'wb'); file.write(data)
+"""
+
+        def serve():
+            link = server.accept()[0]
+            link.sendall(bytes(2**20))
+            if echoes:
+                link.recv(2**20, socket.MSG_WAITALL)
+                link.sendall(b"!")
+            return link
+
+        with ThreadPoolExecutor() as pool:
+            link = pool.submit(serve)
+            tracker = track(program, tmp_path)
+        link.result().close()
+    assert tracker.has_written and tracker.has_saved == is_save
+    assert tracker.is_saving(0.0, is_expected=True) == is_save
 
 
 def test_bytes_to_a_fixed_port_are_an_upload(tmp_path, monkeypatch):

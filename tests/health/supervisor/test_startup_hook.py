@@ -108,7 +108,9 @@ def run(text, folder):
         worker.log_thread.join(TIMEOUT_S)
         output = worker.log.read().decode()
     assert code == 0, output
-    return output, {path.suffix for path in folder.glob(f"{worker.board.name}.*")}
+    markers = {path.suffix for path in folder.glob(f"{worker.board.name}.*")}
+    markers.remove(hook.PROGRAM_SUFFIX)
+    return output, markers
 
 
 def test_program_and_its_children_behave_as_alone(tmp_path):
@@ -168,6 +170,16 @@ def test_launchers_child_becomes_the_program_by_joining(tmp_path):
     assert hook.STOP_SUFFIX in markers, output
     (failure,) = tmp_path.glob(f"*{hook.FAILED_SUFFIX}")
     assert failure.read_text().endswith(" 3"), output
+    (program,) = tmp_path.glob(f"*{hook.PROGRAM_SUFFIX}")
+    assert program.read_text().split() == failure.read_text().split()[:1]
+
+
+@pytest.mark.slow
+def test_program_is_told_that_jax_has_replaced_its_handler(tmp_path):
+    text = "import jax; signal.signal(15, print); jax.distributed.initialize()"
+    output, markers = run(text, tmp_path)
+    assert "handler of SIGTERM" in output and hook.LISTENS_SUFFIX not in markers
+    assert {hook.JAX_SUFFIX, hook.JOINED_SUFFIX} <= markers
 
 
 @pytest.mark.slow

@@ -1,9 +1,11 @@
 """The supervisor finishes the simulated jobs that a restart loop finishes."""
 
+import itertools
 import random
 
 import pytest
 
+from benchmarks.health import lifetime
 from benchmarks.health.support.simulated import (
     Cluster,
     Fault,
@@ -65,6 +67,60 @@ def test_random_job_ends_as_in_a_loop(seed):
     job = simulate(program, *faults)
     is_finished = outcome(job) == "done"
     assert is_finished == finishes_in_a_loop(program, faults), (faults, job.events)
+
+
+@pytest.mark.seeds(0)
+@pytest.mark.parametrize("scenario", ["kills", "hangs", "mix"])
+def test_lifetime_of_twenty_faults_takes_no_longer_than_in_a_loop(scenario, seed):
+    program, events = lifetime.draw_job(seed, scenario, period=100.0)
+    job = lifetime.run_supervised(program, events, "timeout")
+    healthy = lifetime.run_loop(program, [])
+    lead = healthy / job.now - healthy / lifetime.run_loop(program, events)
+    assert lead > -0.02
+    if scenario != "mix":
+        restarts = job.select("restart")
+        assert len(restarts) == 20 and not any(x["without"] for x in restarts)
+        assert len(job.members) == program.ranks
+
+
+@pytest.mark.parametrize("checkpoint_every", [1, 10])
+def test_last_hang_costs_no_more_than_the_first(checkpoint_every):
+    program = Program(steps=110, step_time=2.0, checkpoint_every=checkpoint_every)
+    hangs = [Fault("hang", 15 + 20 * i, host="ab"[i % 2]) for i in range(5)]
+    job = simulate(program, *hangs)
+    times = [event["time"] for event in job.select("restart")]
+    gaps = [b - a for a, b in itertools.pairwise(times)]
+    assert len(times) == 5 and max(gaps) <= 1.05 * min(gaps) and max(gaps) < 90
+
+
+@pytest.mark.parametrize("kind", ["crash", "hang"])
+def test_restart_for_another_fault_also_replaces_a_straggler(kind):
+    program = Program(steps=60, step_time=2.0, startup=100.0)
+    job = simulate(program, Fault("slow", 25, 1.0), Fault(kind, 45, host="c"))
+    assert len(job.select("restart")) == 1 and sorted(job.members) == [*"bcde"]
+
+
+def test_timeout_is_not_undercut():
+    job = Cluster(Program(steps=30, step_time=2.0), [Fault("stall", 25, 250.0)])
+    supervise(job, timeout=300.0)
+    assert job.select("diagnosis") and not job.select("restart")
+
+
+@pytest.mark.parametrize(("sizes", "warnings"), [(None, 1), ((2, 3), 0)])
+def test_job_that_shrinks_warns_unless_its_sizes_were_chosen(sizes, warnings):
+    job = Cluster(Program(steps=60, step_time=2.0, ranks=2), [Fault("slow", 25, 6.0)])
+    job.sizes = sizes
+    supervise(job)
+    texts = [event["text"] for event in job.select("warning")]
+    assert len(job.members) == 2 and len(texts) == warnings
+    assert all("global batch" in text and "--sizes 3" in text for text in texts)
+
+
+def test_rerun_continues_the_generations_and_so_keeps_the_logs():
+    first = Cluster(Program(steps=9), [Fault("crash", 5)])
+    second = Cluster(Program(steps=9), [])
+    supervise(first, second)
+    assert (first.generation, second.generation) == (1, 2)
 
 
 def test_job_that_advances_is_never_given_up():

@@ -224,6 +224,26 @@ def test_rank_that_downloads_is_not_hung_but_the_silence_is_reported():
     assert warned_at == [270, 540, 1080]
 
 
+@pytest.mark.parametrize("ranks", [1, 2])
+@pytest.mark.parametrize(
+    ("is_set", "cores", "is_hung"),
+    [(True, 0, True), (True, 1, False), (False, 0, False)],
+)
+def test_idle_job_hangs_as_a_whole_only_by_the_users_timeout(
+    ranks, is_set, cores, is_hung
+):
+    roster = FakeRoster()
+    roster.rank_states = {rank: {"code": None} for rank in range(ranks)}
+    detector = UninstrumentedDetector(roster, 20.0, ends_standstill=is_set)
+    hung_at = []
+    for now in range(60):
+        report = make_diagnostics(("load", "/me/a.py"), ran=float(cores * now))
+        roster.reports = dict.fromkeys(range(ranks), report)
+        if detector.poll(float(now)).kind == Kind.NONCOMM_HANG:
+            hung_at.append(now)
+    assert 20 <= hung_at[0] <= 25 if is_hung else not hung_at
+
+
 def test_late_host_does_not_break_polling():
     roster = FakeRoster()
     detector = UninstrumentedDetector(roster, 900.0)
@@ -244,7 +264,7 @@ def test_instrumented_program_is_not_polled():
 def test_job_that_fails_when_shrunk_is_restored_to_full_size():
     job = Job((Slot("a", 0), Slot("a", 1)))
     hang = Diagnosis(Kind.FROZEN, (1,), (), "rank", "stopped", 1.0)
-    at_once = steer.SteerConfig(evict_after=0.0)
+    at_once = steer.SteerConfig(evict_after=0.0, crashes=1)
     for now in (0.0, 1.0):
         job, action = steer.decide(job, hang, now, config=at_once)
     job = steer.apply_restart(job, action, 1.0, 0)

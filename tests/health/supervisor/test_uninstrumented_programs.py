@@ -1,6 +1,7 @@
 """Tests `jaxlab supervise` on programs that do not import jaxlab."""
 
 import contextlib
+import json
 import os
 import signal
 import socket
@@ -90,6 +91,32 @@ def test_sigterm_to_the_supervisor_lets_workers_save(supervised, tmp_path, prefi
     assert (tmp_path / "saved-0").exists() and (tmp_path / "saved-1").exists()
     text = log.read_text()
     assert "[stopped]" in text and "[done]" not in text
+
+
+@pytest.mark.slow
+def test_ctrl_c_reaches_ranks_that_are_warned_of_never_joining(supervised, tmp_path):
+    program = (
+        "import os, pathlib, signal, time\n"
+        "from jaxlab.health import start_monitor\n"
+        "train_step = start_monitor().wrap(time.sleep)\n"
+        "try:\n"
+        "    while True:\n"
+        "        train_step(0.05)\n"
+        "except KeyboardInterrupt:\n"
+        "    pathlib.Path('saved-' + os.environ['JAX_PROCESS_ID']).touch()\n"
+    )
+    previous = signal.signal(signal.SIGINT, signal.default_int_handler)  # if ignored
+    try:
+        log, process = supervised(program, "--local", "2")
+    finally:
+        signal.signal(signal.SIGINT, previous)
+    wait_until(lambda: "jax.distributed.initialize()" in log.read_text())
+    wait_until(
+        lambda: json.loads((tmp_path / "health/status.json").read_text())["step"]
+    )
+    process.send_signal(signal.SIGINT)
+    assert process.wait(TIMEOUT_S) == 130
+    assert (tmp_path / "saved-0").exists() and (tmp_path / "saved-1").exists()
 
 
 @pytest.mark.slow

@@ -28,12 +28,7 @@ ENDLESS = {
 }
 RESUMABLE = {"flax", "maxtext", "torch"}
 """Programs that resume from their own checkpoints."""
-SURVIVAL_OPTIONS = {
-    "flax": ("--recovery.standstill", "5"),
-    # Evicting a rank would leave one process, for which orbax reports no preemption.
-    # It would go on saving after SIGTERM, and the stop would wait for that.
-    "maxtext": ("--recovery.least", "2"),
-}
+SURVIVAL_OPTIONS = {"flax": ("--recovery.standstill", "5")}
 STILL_SAVING = "600 s more; a second signal kills it"
 EXPECTED = {
     signal.SIGKILL: "CRASH rank {rank}, SIGKILL",

@@ -57,8 +57,7 @@ def stop(*_):
     saver.wait_until_finished()
     sys.exit()
 
-if sys.argv[1] != "unhandled":
-    signal.signal(signal.SIGTERM, stop)
+signal.signal(signal.SIGTERM, stop)
 saver = ocp.AsyncCheckpointer(SlowStorage())
 saver.save(os.path.abspath("checkpoint"), args=Save({"w": np.arange(9)}))
 while sys.argv[1] != "error" or not os.path.exists("saving"):
@@ -69,9 +68,7 @@ raise ValueError("a corrupt batch")
 """
 
 
-@pytest.mark.parametrize(
-    "event", ["both", "peer", *map(campaign, ["agent", "unhandled", "error"])]
-)
+@pytest.mark.parametrize("event", ["both", "peer", *map(campaign, ["agent", "error"])])
 def test_asynchronous_save_outlasts_the_grace_period(event, job, tmp_path):
     command = [sys.executable, "-c", SAVES_WITH_ORBAX, event]
     supervised = job(processes=2 if event == "peer" else 1, command=command)
@@ -79,7 +76,7 @@ def test_asynchronous_save_outlasts_the_grace_period(event, job, tmp_path):
     wait_until((tmp_path / "saving").exists, running=[supervised.process])
     if event in ("agent", "both"):
         os.kill(psutil.Process(pids[0]).ppid(), signal.SIGTERM)
-    if event in ("unhandled", "both"):
+    if event == "both":
         supervised.process.terminate()
     if event == "peer":
         os.kill(pids[1], signal.SIGKILL)

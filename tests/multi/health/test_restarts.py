@@ -85,7 +85,7 @@ def test_job_recovers_from_an_exception_and_sigstop(job, tmp_path):
     command = [sys.executable, "-c", FAILS_ONCE]
     supervised = job(*AT_ONCE, processes=2, command=command)
     os.kill(supervised.pids(1)[1], signal.SIGSTOP)
-    assert len(supervised.pids(2)) == 1
+    assert len(supervised.pids(2)) == 2
     (tmp_path / "enough").touch()
     assert supervised.process.wait(TIMEOUT_S) == 0
     assert root_causes(supervised) == [("crash", [1]), ("frozen", [1])]
@@ -107,6 +107,7 @@ def test_error_that_repeats_at_the_same_step_ends_the_job(job):
 @pytest.mark.slow
 def test_stalled_rank_is_reported_then_evicted_then_readmitted(job):
     options = ["--recovery.evict-after", "3", "--recovery.readmit-after", "1"]
+    options += ["--recovery.crashes", "1"]
     supervised = job(*options, "--sizes", "1", "4", processes=4, command=IDLE)
     os.kill(supervised.pids(0)[1], signal.SIGSTOP)
     assert len(supervised.pids(1)) == 1 and len(supervised.pids(2)) == 4

@@ -55,9 +55,9 @@ def test_successful_job_exits_with_zero(job):
 
 @pytest.mark.slow
 def test_crash_freeze_and_hang_are_diagnosed_and_survived(job):
-    supervised = job("--sizes", "1", "2", "3", *AT_ONCE)
+    supervised = job(*AT_ONCE, processes=2)
     first = supervised.steps(0)
-    os.kill(first[2], signal.SIGKILL)
+    os.kill(first[1], signal.SIGKILL)
     second = supervised.steps(1)
     assert wait_for_exit(first)
     os.kill(second[1], signal.SIGSTOP)
@@ -66,15 +66,15 @@ def test_crash_freeze_and_hang_are_diagnosed_and_survived(job):
     # Alive and sending heartbeats, but never arriving: JAX would wait forever.
     (supervised.folder / "stuck-1").touch()
     fourth = supervised.steps(3)
-    assert wait_for_exit(third) and len(fourth) == 1
+    assert wait_for_exit(third) and len(fourth) == 2
     diagnoses = root_causes(supervised)
-    assert diagnoses == [("crash", [2]), ("frozen", [1]), ("noncomm_hang", [1])]
+    assert diagnoses == [("crash", [1]), ("frozen", [1]), ("noncomm_hang", [1])]
     # The event is written just after the status that shows the steps.
     supervised.wait(lambda: len(supervised.events("recovered")) == 3, "third recovery")
     recovered = supervised.events("recovered")
     assert all(e["reinit"] > 0 and e["isolation"] >= 0 for e in recovered)
     text = format_status(supervised.status(), time.time())
-    assert "generation 3" in text and "evicted" in text
+    assert "generation 3" in text and "evicted none" in text
     assert supervised.stop() == 130
     assert wait_for_exit(fourth) and supervised.status()["state"] == "stopped"
 

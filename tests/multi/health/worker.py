@@ -2,7 +2,7 @@
 
 python worker.py FOLDER STEPS
 
-Rank 0 logs its steps to FOLDER/steps. Creating FOLDER/stuck-R makes rank R hang.
+Rank 0 logs its steps to FOLDER/steps. Creating FOLDER/stuck-R makes rank R hang once.
 """
 
 import os
@@ -55,6 +55,7 @@ def main(folder: Path, steps: int) -> None:
         for step in range(1, steps + 1):
             health.step(step)
             if (folder / f"stuck-{rank}").exists():
+                (folder / f"stuck-{rank}").unlink()
                 time.sleep(3600)
             w, mean = step_fn(w, x)
             if last is not None:

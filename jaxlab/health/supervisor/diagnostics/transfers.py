@@ -86,6 +86,11 @@ def read_uploads() -> dict[int, int]:
     return {}
 
 
+def read_downloads() -> dict[int, int]:
+    """Returns each connection's bytes received minus its bytes sent, by inode."""
+    return {x.inode: x.received - x.sent for x in _list_connections()}
+
+
 def _list_connections() -> Iterator[_Connection]:
     for family in socket.AF_INET, socket.AF_INET6:
         with contextlib.suppress(OSError, struct.error):  # as in some sandboxes

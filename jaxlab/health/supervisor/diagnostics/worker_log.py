@@ -15,7 +15,7 @@ class WorkerLog:
     """A log file that only a background thread touches; errors lose its contents."""
 
     def __init__(self, path: Path, is_displayed: bool) -> None:
-        """Replaces the file; output is kept for `read` only if it `is_displayed`."""
+        """Appends to the file; output is kept for `read` only if it `is_displayed`."""
         self.path = path
         self.size = 0
         """The bytes of output so far."""
@@ -66,7 +66,7 @@ class WorkerLog:
             self._changed.notify_all()
 
     def _write_file(self) -> None:
-        flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_APPEND
+        flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND
         try:
             descriptor = os.open(self.path, flags, 0o666)
         except OSError:  # as on a full disk

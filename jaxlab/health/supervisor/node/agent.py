@@ -18,6 +18,7 @@ import json
 import math
 import os
 import queue
+import resource
 import secrets
 import shutil
 import signal
@@ -30,8 +31,6 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO, cast
-
-import psutil
 
 from jaxlab.errors import UserError
 from jaxlab.health import messages
@@ -53,9 +52,9 @@ from jaxlab.health.supervisor.diagnostics.collect import (
     is_traced,
 )
 from jaxlab.health.supervisor.diagnostics.process_stats import ThreadTimes
-from jaxlab.health.supervisor.diagnostics.transfers import read_uploads
+from jaxlab.health.supervisor.diagnostics.transfers import read_downloads, read_uploads
 from jaxlab.health.supervisor.diagnostics.worker_log import WorkerLog
-from jaxlab.health.supervisor.node import saves
+from jaxlab.health.supervisor.node import saves, signals
 from jaxlab.health.supervisor.node.in_worker import sitecustomize as hook
 from jaxlab.health.supervisor.node.slot_check import SlotChecker
 from jaxlab.health.types import Phase, RankSample
@@ -118,6 +117,8 @@ class Worker:
     threads: ThreadTimes = field(default_factory=dict)
     """State for `read_process_stats`."""
     save_tracker: saves.SaveTracker = field(default_factory=saves.SaveTracker)
+    signaled: set[int] = field(default_factory=set)
+    """The processes that have been asked to stop."""
 
     def read_marker(self, suffix: str) -> list[float]:
         """Returns the numbers in a marker file; [] if there is none."""
@@ -131,13 +132,17 @@ class Worker:
             return time.time() - os.stat(f"{self.board}{suffix}").st_mtime
         return math.inf
 
+    def has_marker(self, suffix: str) -> bool:
+        """Returns whether a marker file exists."""
+        return self.marker_age(suffix) < math.inf
+
     def stop_request_age(self) -> float:
         """Returns the seconds since the program was asked to stop, or infinity."""
         return self.marker_age(STOP_SUFFIX)
 
     def exit_code(self) -> int | None:
         """Returns the program's exit code; None while it is running."""
-        code = self.process.poll()
+        code = self._reap()
         failure = self.read_marker(FAILED_SUFFIX)
         if code is not None or len(failure) != 2:
             return code
@@ -147,6 +152,14 @@ class Worker:
         # A wrapper script may go on after a failed command, if that ever exits.
         lingers = self.marker_age(FAILED_SUFFIX) > WRAPPED_EXIT_S
         return code if lingers and read_state(pid)[0] not in DEAD_STATES else None
+
+    def _reap(self) -> int | None:
+        """Polls the process; the writes of one that has exited count as the agent's."""
+        before = resource.getrusage(resource.RUSAGE_CHILDREN).ru_oublock
+        code = self.process.poll()
+        if resource.getrusage(resource.RUSAGE_CHILDREN).ru_oublock > before:
+            self.save_tracker.has_written = True
+        return code
 
     def detach(self) -> None:
         """Lets its remaining descendants outlive the agent and write to its log."""
@@ -162,20 +175,38 @@ class Worker:
                 os.posix_spawnp("cat", ["cat"], os.environ, file_actions=actions)
         self.close_pidfd()
 
-    def terminate(self) -> None:
-        """Sends SIGTERM once, unless the program has already been asked to stop.
+    def terminate(self, received: int = signal.SIGTERM) -> None:
+        """Asks the program to stop; a later call asks the rest, once that has ended.
 
-        If the signal would end a save, it is left to a later call.
+        `received` is the signal to pass on. No process gets it twice, since many take
+        a second one as the order to exit without saving.
         """
-        asked = self.terminating or self.stop_request_age() < math.inf
-        if self.process.poll() is None and not asked:
-            pids = _sigterm_targets(self.process.pid)
-            if self.entry.get("saving") and not all(map(_catches_sigterm, pids)):
-                return
+        if self._reap() is not None:
+            return
+        if not self.terminating:
+            self.terminating = True
+            self._signal_programs(received)
+            return
+        pids = signals.list_processes(self.process.pid)
+        # A script may go on to copy the checkpoint.
+        if self.signaled.isdisjoint(pids) and not self.entry.get("saving"):
+            self.signaled.update(pids)
             for pid in pids:
-                with contextlib.suppress(ProcessLookupError):
-                    os.kill(pid, signal.SIGTERM)
-        self.terminating = True
+                signals.send_signal(pid, signals.choose_signal(pid, received, None))
+
+    def _signal_programs(self, received: int) -> None:
+        registered = [int(pid) for pid in self.read_marker(hook.PROGRAM_SUFFIX)]
+        programs = signals.find_programs(self.process.pid, registered)
+        self.signaled.update(programs)
+        if self.has_marker(STOP_SUFFIX):  # a scheduler has signaled it too
+            return
+        handlers = signals.Handlers(
+            sigterm=self.has_marker(hook.LISTENS_SUFFIX),
+            sigint=self.has_marker(hook.INTERRUPTS_SUFFIX),
+        )
+        for pid in programs:
+            known = handlers if pid in registered else None
+            signals.send_signal(pid, signals.choose_signal(pid, received, known))
 
     def kill(self) -> None:
         """Kills the process group and waits for the process to exit."""
@@ -193,9 +224,11 @@ class Worker:
     def is_saving(self, now: float) -> bool:
         """Returns whether it is writing a save, given the rest of its `entry`."""
         entry = self.entry
-        if entry["exited"] or entry["stopped"]:
+        has_no_step = entry.get("phase") == Phase.STARTING and not entry.get("exit_seq")
+        if entry["exited"] or entry["stopped"] or has_no_step:
             return False
-        is_ending = bool(entry["code"]) or self.stop_request_age() < STOP_RESPONSE_S
+        is_asked = self.terminating or self.stop_request_age() < STOP_RESPONSE_S
+        is_ending = bool(entry["code"]) or is_asked
         is_declared = entry.get("phase") == Phase.CHECKPOINT
         return self.save_tracker.is_saving(now, is_ending or is_declared)
 
@@ -295,7 +328,7 @@ def run_agent(
             if stop_signals and leave_at == math.inf:
                 leave_at = now + grace
                 last_report = -math.inf  # so that the supervisor learns of it at once
-                pool.terminate()
+                pool.terminate(stop_signals[0])
             is_leaving = leave_at < math.inf
 
             changed = pool.poll()
@@ -338,8 +371,9 @@ class _WorkerPool:
         self.clock = AwakeClock()
         """Measures the ages of the times in status files."""
         self._open_logs: list[WorkerLog] = []
-        self._is_terminating = False
+        self._stop_signal: int | None = None
         self._uploads: dict[int, int] = {}
+        self._downloads: dict[int, int] = {}
         self._sampled_at = -math.inf
         self.is_job_saving = False
         """The supervisor's latest `Ping`, while it is connected."""
@@ -383,28 +417,34 @@ class _WorkerPool:
         if self.workers and now - self._sampled_at >= saves.SAMPLE_PERIOD_S:
             self._sample_writes(now)
         changed = [w for w in self.workers.values() if _poll_worker(w, self.clock)]
-        if self._is_terminating:
+        if self._stop_signal is not None:
             for worker in self.workers.values():
-                worker.terminate()
+                worker.terminate(self._stop_signal)
         return changed
 
     def _sample_writes(self, now: float) -> None:
-        before = self._uploads
-        self._uploads = read_uploads()
+        uploads = read_uploads()
+        downloads = read_downloads()
+        sent = _subtract(uploads, self._uploads)
+        received = _subtract(downloads, self._downloads)
+        self._uploads = uploads
+        self._downloads = downloads
         self._sampled_at = now
-        sent = {inode: n - before.get(inode, 0) for inode, n in self._uploads.items()}
         sessions = saves.list_sessions()
         for worker in self.workers.values():
-            worker.save_tracker.sample(sessions.get(worker.process.pid, ()), sent, now)
+            pids = sessions.get(worker.process.pid, ())
+            # Once a program is known to train, it receives its data, not a download.
+            is_training = bool(worker.entry.get("exit_seq"))
+            worker.save_tracker.sample(pids, sent, now, {} if is_training else received)
 
     def extend_for_saves(self, deadline: float) -> float:
         """Returns when to kill the workers: later while the job is still saving."""
         is_saving = any(w.entry.get("saving") for w in self.workers.values())
         return deadline + CHECKPOINT_GRACE_S * (is_saving or self.is_job_saving)
 
-    def terminate(self) -> None:
-        """Has `poll` ask all workers to checkpoint and exit."""
-        self._is_terminating = True
+    def terminate(self, signal_name: str) -> None:
+        """Has `poll` ask all workers to checkpoint and exit; by default by SIGTERM."""
+        self._stop_signal = signal.Signals.__members__.get(signal_name, signal.SIGTERM)
         self._sampled_at = -math.inf
 
     def dismiss(self, done: bool, cancel_watchdog: Callable[[], None]) -> bool:
@@ -419,7 +459,7 @@ class _WorkerPool:
     def kill(self) -> None:
         """Kills all workers now, and shuts the coordinator down in the background."""
         self.checker.cancel()
-        self._is_terminating = False
+        self._stop_signal = None
         for worker in self.workers.values():
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(worker.process.pid, signal.SIGKILL)
@@ -455,6 +495,10 @@ class _WorkerPool:
         return None
 
 
+def _subtract(counts: Mapping[int, int], before: Mapping[int, int]) -> dict[int, int]:
+    return {inode: count - before.get(inode, 0) for inode, count in counts.items()}
+
+
 def _forward_replies(pool: _WorkerPool, channel: Channel) -> None:
     """Sends the supervisor a finished profile, and the replies of other threads."""
     response = pool.read_response()
@@ -473,7 +517,7 @@ def _handle_command(message: Message, pool: _WorkerPool, channel: Channel) -> No
         elif message.kind == "ping":
             pool.is_job_saving = bool(body.get("saving"))
         elif message.kind == "end":
-            pool.terminate()
+            pool.terminate(str(body.get("signal")))
         elif message.kind == "kill":
             pool.kill()
             port = free_port(body["address"])
@@ -556,28 +600,6 @@ def _env_marker(status_dir: str | Path) -> str:
     return f"{STATUS_FILE_ENV}={status_dir}/"
 
 
-def _sigterm_targets(pid: int) -> list[int]:
-    """Returns the pids that should receive a worker's SIGTERM.
-
-    A wrapper shell without a handler would die without forwarding it to the program.
-    """
-    with contextlib.suppress(psutil.Error, OSError):
-        name = Path(f"/proc/{pid}/comm").read_text().strip()
-        if name.endswith("sh") and not _catches_sigterm(pid):
-            children = psutil.Process(pid).children()
-            live = [c.pid for c in children if read_state(c.pid)[0] not in DEAD_STATES]
-            return [p for child in live for p in _sigterm_targets(child)] or [pid]
-    return [pid]
-
-
-def _catches_sigterm(pid: int) -> bool:
-    with contextlib.suppress(OSError, IndexError, ValueError):
-        status = Path(f"/proc/{pid}/status").read_text()
-        caught = int(status.partition("SigCgt:")[2].split()[0], 16)
-        return bool(caught >> (signal.SIGTERM - 1) & 1)
-    return False
-
-
 def _poll_worker(worker: Worker, clock: AwakeClock) -> bool:
     """Refreshes the worker's report entry; returns whether to report immediately."""
     code = worker.exit_code()
@@ -593,7 +615,7 @@ def _poll_worker(worker: Worker, clock: AwakeClock) -> bool:
     letter, _ = read_state(worker.process.pid)
     stalled = clock.measure_age(state.progress) > STALL_S if state else False
     exited = worker.process.returncode is not None and worker.log_thread is None
-    finished = not exited and worker.marker_age(hook.FINISHED_SUFFIX) < math.inf
+    finished = not exited and worker.has_marker(hook.FINISHED_SUFFIX)
     has_left = code is not None or finished
     timeouts = worker.read_marker(hook.JOINED_SUFFIX) if has_left else []
     before = worker.entry
@@ -608,7 +630,11 @@ def _poll_worker(worker: Worker, clock: AwakeClock) -> bool:
         "stopped": letter == "T",
         "traced": (letter == "t" or stalled)
         and is_traced(state.pid if state else worker.process.pid),
-        "listens": worker.marker_age(hook.LISTENS_SUFFIX) < math.inf,
+        "listens": worker.has_marker(hook.LISTENS_SUFFIX),
+        "has_saved": worker.save_tracker.has_saved,
+        "has_written": worker.save_tracker.has_written,
+        "is_unjoined": worker.has_marker(hook.JAX_SUFFIX)
+        and not worker.has_marker(hook.JOINED_SUFFIX),
         "asked": has_left and worker.stop_request_age() < STOP_RESPONSE_S,
     }
     if state is not None:

@@ -1,7 +1,8 @@
 """Recognizes a save in any program, by the bytes that it sends to storage.
 
 Storage is a file, or a server at a fixed port, such as a bucket's. Pipes, shared memory
-and the connections of collectives, whose ports the kernel assigns, do not count.
+and the connections of collectives, whose ports the kernel assigns, do not count. Nor
+does a download, in which a process writes what it has just received.
 """
 
 import contextlib
@@ -24,6 +25,8 @@ LULL_S = 2.0
 """Seconds without a write that end a save. A restart may be delayed by as much."""
 EXPECTED_LULL_S = 15.0
 """The same if there is another sign of a save; it covers barriers and the commit."""
+DOWNLOAD_BUFFER_S = 15.0
+"""Seconds for which a download may hold received bytes before it writes them."""
 
 
 class _Counters(NamedTuple):
@@ -41,35 +44,61 @@ class SaveTracker:
     """Follows one worker's writes; `sample` must be called every `SAMPLE_PERIOD_S`."""
 
     def __init__(self) -> None:
+        self.has_written = False
+        """Whether the worker has stored anything, even a log."""
         self._counters: dict[int, _Counters] = {}
         self._began_at = -math.inf
         self._wrote_at = -math.inf
+        self._buffered = 0.0  # bytes that it has received lately, and not written
+
+    @property
+    def has_saved(self) -> bool:
+        """Whether the worker has been seen in a save."""
+        return self._wrote_at > -math.inf
 
     def sample(
-        self, pids: Collection[int], uploads: Mapping[int, int], now: float
+        self,
+        pids: Collection[int],
+        uploads: Mapping[int, int],
+        now: float,
+        downloads: Mapping[int, int] | None = None,
     ) -> None:
-        """Reads its processes' counters; `uploads` has new bytes by socket inode."""
+        """Reads its processes' counters.
+
+        Args:
+            pids: the worker's processes.
+            uploads: the change of `read_uploads` since the last sample.
+            now: the time in seconds.
+            downloads: the change of `read_downloads`, if downloads are to be excluded.
+        """
         stored = 0
         is_flushing = False
         is_ongoing = now - self._wrote_at < LULL_S
+        self._buffered *= math.exp(-SAMPLE_PERIOD_S / DOWNLOAD_BUFFER_S)
         counters = {}
         for pid in pids:
             with contextlib.suppress(OSError, ValueError, KeyError):  # it has exited
                 before = self._counters.get(pid, _Counters())
                 counters[pid] = _read_counters(pid, before)
                 stored += _count_stored(before, counters[pid])
-                if sum(uploads.values()) >= MIN_BYTES:
-                    stored += sum(uploads.get(x, 0) for x in list_sockets(pid))
+                stored += _count_traffic(pid, uploads)
+                self._buffered += _count_traffic(pid, downloads or {})
                 is_flushing |= is_ongoing and _is_flushing(pid)
         self._counters = counters
-        if stored >= MIN_BYTES or is_flushing:
+        self.has_written |= stored > 0
+        is_download = stored <= 2 * self._buffered
+        self._buffered = max(self._buffered - stored, 0.0)
+        if is_flushing or (stored >= MIN_BYTES and not is_download):
             self._began_at = self._began_at if is_ongoing else now
             self._wrote_at = now
 
     def is_saving(self, now: float, is_expected: bool) -> bool:
         """Returns whether a save is in progress.
 
-        One `is_expected` in a declared checkpoint, and of a program that is ending.
+        Args:
+            now: the time in seconds.
+            is_expected: whether the program is in a declared checkpoint or is ending,
+                in which case a save may have longer gaps.
         """
         lull = now - self._wrote_at
         if is_expected:
@@ -85,6 +114,13 @@ def list_sessions() -> dict[int, list[int]]:
         with contextlib.suppress(OSError):  # it has just exited
             sessions.setdefault(os.getsid(pid), []).append(pid)
     return sessions
+
+
+def _count_traffic(pid: int, traffic: Mapping[int, int]) -> int:
+    """Sums a process's part of the host's `traffic`, which is by socket inode."""
+    if sum(map(abs, traffic.values())) < MIN_BYTES:  # listing sockets takes time
+        return 0
+    return max(sum(traffic.get(inode, 0) for inode in list_sockets(pid)), 0)
 
 
 def _count_stored(before: _Counters, after: _Counters) -> int:

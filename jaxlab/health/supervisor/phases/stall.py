@@ -3,6 +3,7 @@
 These are pure functions of the ranks' samples; `tracker` collects those.
 """
 
+import math
 import statistics
 from collections.abc import Mapping
 from typing import NamedTuple
@@ -80,6 +81,8 @@ class Hang(NamedTuple):
     """Whether it has lasted long enough to restart the job."""
     age: float
     """Seconds for which the phase has lasted."""
+    has_limit: bool = False
+    """Whether the user has set the phase's timeout."""
 
 
 def update_stall(
@@ -153,27 +156,29 @@ def select_phase(stall: Stall, phases: Mapping[int, RankPhase]) -> RankPhase:
 def detect_hang(stall: Stall, phase: RankPhase, stall_alone: float) -> Hang | None:
     """Returns the hang of an overdue phase that shows no progress, if that is so.
 
-    The patience is `stall_alone` times as long unless the fault has been located.
-    There is none if its cause is known and the phase stopped before it was overdue: a
-    phase that was still working then has shown that it is only slow.
+    The patience is `stall_alone` times as long, unless the fault has been located or
+    the user has set it. With an infinite factor, only a located hang is ever certain.
+    There is no patience if the cause is known and the phase stopped before it was
+    overdue: a phase that was still working then has shown that it is only slow.
     """
-    overdue, patience, limit, unprecedented = phase.timeouts
+    overdue, patience, limit, unprecedented, is_set = phase.timeouts
     max_spin = max(MAX_SPIN_S, stall_alone * patience)
     idle = stall.sample.time - min(stall.active_at, stall.advanced_at + max_spin)
     if limit is not None:
         idle = phase.age if phase.age >= limit else 0.0
     if phase.age < overdue or idle < IDLE_FRACTION * overdue:
         return None
-    if not _is_located(stall, phase):
+    is_obeyed = is_set and math.isfinite(stall_alone)
+    if not is_obeyed and not _is_located(stall, phase):
         patience *= stall_alone
-        if limit is None and stall.awaited.activity != Activity.HOST:
+        if stall.awaited.activity != Activity.HOST:
             patience *= DEVICE_MARGIN
     has_stopped_early = phase.age - idle <= overdue
     is_unprecedented = phase.age >= unprecedented
     if has_stopped_early and is_unprecedented and _is_cause_known(stall, phase):
         patience = 0.0
     diagnosis = _describe_hang(stall, phase, idle)
-    return Hang(phase.name, diagnosis, idle >= patience, phase.age)
+    return Hang(phase.name, diagnosis, idle >= patience, phase.age, is_set)
 
 
 def _is_cause_known(stall: Stall, phase: RankPhase) -> bool:
@@ -188,8 +193,6 @@ def _is_located(stall: Stall, phase: RankPhase) -> bool:
     size = len(stall.sample.reports)
     if stall.sample.dead_links:
         return True
-    if phase.timeouts.limit is not None:  # the user has ruled that out
-        return len(ranks) < size or bool(stall.sample.in_step)
     if own == Activity.HOST:
         return 2 * len(ranks) <= size
     # Steps do not grow, as evaluations may.

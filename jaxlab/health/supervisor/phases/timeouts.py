@@ -48,6 +48,8 @@ class Timeouts(NamedTuple):
     """A length that the user has set, at which it hangs whatever the signs."""
     unprecedented: float = math.inf
     """The length from which a hang with a known cause gets no further patience."""
+    is_set: bool = False
+    """Whether the user has set them, so that nothing else delays the restart."""
 
 
 def compute_timeouts(
@@ -77,4 +79,4 @@ def compute_timeouts(
         return Timeouts(overdue, patience, None, unprecedented)
     # `starting_limit` is for idle ranks, and so spares a long compilation.
     max_length = None if field == "starting_limit" else limit
-    return Timeouts(min(overdue, limit), limit, max_length)
+    return Timeouts(min(overdue, limit), limit, max_length, is_set=True)

@@ -112,6 +112,10 @@ class PhaseTracker:
         if now - self._sampled_at >= interval:
             self._sample(status)
 
+    def has_limit(self) -> bool:
+        """Returns whether a rank is in a phase whose timeout the user has set."""
+        return any(phase.timeouts.is_set for phase in self._phases.values())
+
     def pop_warning(self) -> Overdue | None:
         """Returns a warning once a phase is overdue, and whenever its age doubles."""
         if self._stall is None:

@@ -24,7 +24,7 @@ from jaxlab.redaction import MASK, redact_urls
 
 HOOK_EVENTS = frozenset(
     "diagnosis restart reorder resigned recovered lost takeover give_up done "
-    "stopped hardware grow overdue".split()
+    "stopped hardware grow overdue warning".split()
 )
 """The events that are delivered; the event log has all of them."""
 QUEUE_SIZE = 1000

@@ -6,8 +6,8 @@ and has four effects:
 - `jax.distributed.initialize()` joins the job, whatever its arguments. JAX itself reads
   the coordinator's address from the environment, but not the process count or id.
   The program's own choice of GPUs holds only within its slot.
-- The agent learns when a process is asked to stop. Such a process saves and exits with
-  code 0, which would otherwise look like success.
+- The agent learns which process to signal, which handlers that has, and when it is
+  asked to stop. It then saves and exits with code 0, which would look like success.
 - The agent learns when a program fails or finishes. Its process lives on, for minutes
   or for ever, while it waits for its threads and for its peers in JAX's shutdown.
 - The agent's `py-spy` may read the process's stacks.
@@ -35,10 +35,16 @@ STOP_SUFFIX = ".stop"
 """Appended to the status file's path, names the marker of a stop request."""
 LISTENS_SUFFIX = ".listens"
 """The same for a program that handles stop requests, and so can save on demand."""
+INTERRUPTS_SUFFIX = ".interrupts"
+"""The same while it has its own handler of SIGINT."""
+PROGRAM_SUFFIX = ".program"
+"""The same with the pid of each process that takes itself for the program."""
+JAX_SUFFIX = ".jax"
+"""The same for a program that has imported JAX."""
 FAILED_SUFFIX = ".failed"
 """The same for a failure; it holds the pid and the exit code."""
 JOINED_SUFFIX = ".joined"
-"""The same while JAX is connected; it holds the shutdown and heartbeat timeouts."""
+"""The same once JAX connects; until it leaves, it holds the values of `TIMEOUTS`."""
 FINISHED_SUFFIX = ".finished"
 """The same while JAX's shutdown waits for the other ranks."""
 FIRST_PID_ENV = "JAXLAB_HEALTH_FIRST"
@@ -69,10 +75,10 @@ def is_program() -> bool:
     return owner == str(os.getpid())
 
 
-def notify_agent(suffix: str, text: str = "") -> None:
-    """Creates the marker file with this suffix, for the agent to see."""
+def notify_agent(suffix: str, text: str = "", mode: str = "wb") -> None:
+    """Writes the marker file with this suffix, for the agent to see."""
     try:
-        with open(os.environ[STATUS_FILE_ENV] + suffix, "wb") as file:
+        with open(os.environ[STATUS_FILE_ENV] + suffix, mode) as file:
             file.write(text.encode())
     except (OSError, KeyError):
         pass
@@ -208,6 +214,17 @@ class StopHandler:
         return self.handler(number, frame)
 
 
+def report_sigint_handler(handler: object) -> None:
+    """Tells the agent whether the program has its own handler of SIGINT."""
+    # `asyncio.run`, as in a save of orbax, sets one that acts like the default.
+    origin = getattr(getattr(handler, "func", None), "__module__", "")
+    is_default = handler is signal.default_int_handler or origin == "asyncio.runners"
+    if callable(handler) and not is_default:
+        notify_agent(INTERRUPTS_SUFFIX)
+    else:
+        remove_marker(INTERRUPTS_SUFFIX)
+
+
 def install_stop_notice() -> None:
     """Wraps the program's handlers of SIGTERM, in the native module below `signal`.
 
@@ -223,10 +240,13 @@ def install_stop_notice() -> None:
         return handler.handler if isinstance(handler, StopHandler) else handler
 
     def set_wrapped(number: int, handler: object, /) -> object:
-        if number != signal.SIGTERM or not callable(handler) or not is_program():
-            return unwrap(set_handler(number, handler))
-        previous = set_handler(number, StopHandler(handler))
-        notify_agent(LISTENS_SUFFIX)
+        if number == signal.SIGTERM and callable(handler) and is_program():
+            previous = set_handler(number, StopHandler(handler))
+            notify_agent(LISTENS_SUFFIX)
+            return unwrap(previous)
+        previous = set_handler(number, handler)
+        if number == signal.SIGINT and is_program():
+            report_sigint_handler(handler)
         return unwrap(previous)
 
     def get_unwrapped(number: int, /) -> object:
@@ -254,7 +274,7 @@ def wrap_shutdown(shutdown: Callable[[], None]) -> Callable[[], None]:
             return shutdown()
         notify_agent(FINISHED_SUFFIX)
         shutdown()
-        remove_marker(JOINED_SUFFIX)
+        notify_agent(JOINED_SUFFIX)
         remove_marker(FINISHED_SUFFIX)
 
     return notifying
@@ -354,6 +374,26 @@ def warn_of_gpus(choice: str, gpus: list[str]) -> None:
     )
 
 
+def register_joiner() -> None:
+    """Makes this process the program, in place of any launcher and its handlers."""
+    notify_agent(PROGRAM_SUFFIX, f"{os.getpid()}\n")
+    report_sigint_handler(signal.getsignal(signal.SIGINT))
+    if callable(signal.getsignal(signal.SIGTERM)):
+        notify_agent(LISTENS_SUFFIX)
+    else:
+        remove_marker(LISTENS_SUFFIX)
+
+
+def warn_of_replaced_handler() -> None:
+    """Prints a warning if JAX has just taken SIGTERM from the program's handler."""
+    if callable(signal.getsignal(signal.SIGTERM)):  # Python does not know of the change
+        remove_marker(LISTENS_SUFFIX)
+        sys.stderr.write(
+            "warning: jax.distributed.initialize() has replaced this program's handler "
+            "of SIGTERM, which will not run. Set the handler after that call.\n"
+        )
+
+
 def patch_initialize(module: Any) -> None:
     """Patches `initialize` in JAX's distributed module to join the job.
 
@@ -374,6 +414,7 @@ def patch_initialize(module: Any) -> None:
         if arguments is None or not claim(JOINED_PID_ENV):
             return initialize(*args, **kwargs)
         install_notices()
+        register_joiner()
         arguments.pop("coordinator_bind_address", None)
         if os.environ.get(SLOT_GPUS_ENV):
             ids = arguments.get("local_device_ids")
@@ -385,6 +426,7 @@ def patch_initialize(module: Any) -> None:
         state.shutdown = wrap_shutdown(state.shutdown)
         if (manager := state.preemption_sync_manager) is not None:
             state.preemption_sync_manager = PreemptionNotifier(manager)
+            warn_of_replaced_handler()
 
     module.initialize = initialize_in_job
 
@@ -408,6 +450,7 @@ class PatchingFinder:
             def load_and_join(module: Any) -> None:
                 load(module)
                 patch_initialize(module)
+                notify_agent(JAX_SUFFIX)
                 # A launcher's script may join later, but `sys.exit(main())` looks up
                 # `exit` before. The children of multiprocessing end in another way.
                 if not is_multiprocessing_child():
@@ -451,6 +494,7 @@ def install() -> None:
     allow_stack_reading()
     claim(FIRST_PID_ENV)
     if is_program():
+        notify_agent(PROGRAM_SUFFIX, f"{os.getpid()}\n", "ab")  # a script may run many
         install_notices()
     if is_program() or JOINED_PID_ENV not in os.environ:
         sys.meta_path.insert(0, PatchingFinder())
