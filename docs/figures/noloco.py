@@ -27,12 +27,15 @@ METHODS = {
     "noloco": ("NoLoCo", "#009E73", "D"),
     "dp": ("Data parallelism", "#777777", "*"),
 }
+OPTIMIZERS = {"muon": "Muon", "adamw": "AdamW"}
 TICKS = 0.03, 0.1, 0.3, 1, 3, 10, 30
 
 
 def plot_method(axes: Any, rows: list[dict], method: str) -> None:
     """Draws the rows of one method."""
     own = [row for row in rows if row["setting"]["method"] == method]
+    if not own:
+        return
     own.sort(key=lambda row: row["bits"])
     losses = np.array([row["losses"] for row in own])
     mean = losses.mean(1)
@@ -50,16 +53,17 @@ def plot_method(axes: Any, rows: list[dict], method: str) -> None:
 def main(path: str) -> None:
     """Plots the benchmark report at `path`."""
     rows = json.loads(Path(path).read_text())["bits"]
-    rows = [row for row in rows if row["setting"]["inner"] == "muon"]
-    figure, axes = plt.subplots(figsize=(7, 3.8), layout="constrained")
-    for method in METHODS:
-        plot_method(axes, rows, method)
-    axes.set(title="Four replicas with Muon, one million parameters", xscale="log")
-    axes.set(xlabel="bits sent per parameter and step")
-    axes.set(ylabel="held-out loss, nats per byte")
-    axes.set_xticks(TICKS, list(map(str, TICKS)))
-    axes.grid(alpha=0.3)
-    axes.legend(fontsize="small")
+    figure, panels = plt.subplots(1, 2, figsize=(9, 3.8), layout="constrained")
+    for axes, (inner, name) in zip(panels, OPTIMIZERS.items(), strict=True):
+        own = [row for row in rows if row["setting"]["inner"] == inner]
+        for method in METHODS:
+            plot_method(axes, own, method)
+        axes.set(title=f"Four replicas with {name}", xscale="log")
+        axes.set(xlabel="bits sent per parameter and step")
+        axes.set_xticks(TICKS, list(map(str, TICKS)))
+        axes.grid(alpha=0.3)
+    panels[0].set(ylabel="held-out loss, nats per byte")
+    panels[0].legend(fontsize="small")
     figure.savefig(Path(__file__).with_name("noloco.svg"), metadata={"Date": None})
 
 

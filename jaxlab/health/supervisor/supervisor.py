@@ -599,7 +599,7 @@ class Supervisor:
 
         Returns the exit code if the job is stopped before that.
         """
-        backoff = retries.compute_backoff(self._job.retries)
+        backoff = retries.compute_backoff(self._job.retries) if is_counted else 0.0
         if self._stopper.pause(backoff, self._publish_status):
             return self._finish_stopped()
         now = self._clock()
