@@ -208,10 +208,13 @@ class Evaluate:
     every: int = 100
     """steps between evaluations; 0: only at the end"""
     batches: int = 16
-    """maximum number of batches in an evaluation; 0: all held-out data"""
+    """maximum number of batches, as a fixed sample of the held-out data; 0: all"""
     holdout_fraction: float = 0.0
     """fraction of the held-out data that training does not evaluate on, and which
     `jaxlab research confirm` uses"""
+    version: Literal[1, 2] = field(default=2, kw_only=True)
+    """1: the first batches instead of a sample, and no evaluation at step 0; set when
+    runs of jaxlab 0.7 and earlier resume"""
 
     def __post_init__(self) -> None:
         if not 0 <= self.holdout_fraction < 1:

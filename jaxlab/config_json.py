@@ -74,6 +74,7 @@ OLD_DEFAULTS: dict[str, dict[str, Any]] = {
     "AdamW": {"warmup_from_zero": True},
     "ElementPolicy": {"version": 1},
     "Envs": {"features_version": 1, "require_finish": False, "decline": False},
+    "Evaluate": {"version": 1},
     "Island": {"exchange": "rounds"},
 }
 """Values of fields that older saved configs lack, if they differ from the default."""
@@ -95,7 +96,7 @@ LATER_DEFAULTS = {
     "GPT": {"unweighted_top1": False},
     "Init": {"revision": None, "adapter": None},
     "Optax": {"muon_per_layer": True},
-    "Evaluate": {"holdout_fraction": 0.0},
+    "Evaluate": {"holdout_fraction": 0.0, "version": 2},
     "Health": {"monitor": True},
     "Island": {"may_differ": (), "exchange": "streaming", "max_mbit": 0.0},
     "Data": {"columns": (), "overlong": "truncate", "mix": (), "allow_change": False},

@@ -87,8 +87,11 @@ def train(
             )
             return state
         with open_loop(job, state, resume_step) as loop:
-            if owes_evaluation:
+            if start and owes_evaluation:
                 _evaluate(loop, start, state)
+            # If this evaluation has killed the last attempt, the run does without it.
+            elif not start and not owes_evaluation and _evaluates_base(run):
+                _evaluate_base(loop, run, state)
             return _run_steps(loop, run, state, start, callback)
 
 
@@ -145,6 +148,21 @@ def _evaluate(loop: Loop, step: int, state: State) -> None:
         loop.checkpointer.record_scores(step, result.scores)
     if result.failure:
         logger.warning(f"warning: step {step} is saved, but {result.failure}")
+
+
+def _evaluates_base(run: config.Run) -> bool:
+    """Returns whether the run is a fine-tune whose curve begins at step 0."""
+    is_wanted = run.evaluate.every > 0 and run.evaluate.version > 1
+    return is_wanted and run.init.path is not None
+
+
+def _evaluate_base(loop: Loop, run: config.Run, state: State) -> None:
+    with record_pending(run.out, 0):
+        result = loop.evaluate_base(state)
+    if result.scores:
+        loop.metrics.write_eval(0, result)
+    if result.failure:
+        logger.warning(f"warning: at step 0, {result.failure}")
 
 
 def _is_due(previous: int, step: int, every: int) -> bool:

@@ -116,7 +116,9 @@ def serve(index: int, processes: int) -> None:
     def loss(compiled: Any, alone: Any, params: Any) -> float:
         own = jax.tree.map(lambda x: jax.device_get(x.addressable_data(0)), params)
         own = jax.tree.map(lambda x: x[0], own) if compiled.outer else own
-        held_out = data.eval_batches(tokens.eval, length=LENGTH, batch=64, limit=4)
+        held_out = data.eval_batches(
+            tokens.eval, length=LENGTH, batch=64, limit=4, spread=False
+        )
         return mean_loss([alone.evaluate(own, x) for x in held_out])[0]
 
     def trial(

@@ -106,7 +106,7 @@ class Setting:
         self.apply = gpt.GPT(self.model).apply
         self.tokens = tokens
         held_out = data.eval_batches(
-            tokens.eval, length=options.seq_len, batch=128, limit=16
+            tokens.eval, length=options.seq_len, batch=128, limit=16, spread=False
         )
         self.held_out = jax.tree.map(lambda *x: np.concatenate(x), *held_out)
         recipe = config.AdamW(options.lr, options.b1, warmup=100, warmup_from_zero=True)

@@ -55,7 +55,9 @@ def train(stages: int, routing: Any, options: Options) -> dict[str, Any]:
     )
     tokens = program.load_tokens(run.data, run.data.corpus)
     text = data.train_batches(tokens.train, length=LENGTH, batch=BATCH, seed=run.seed)
-    held_out = data.eval_batches(tokens.eval, length=LENGTH, batch=128, limit=4)
+    held_out = data.eval_batches(
+        tokens.eval, length=LENGTH, batch=128, limit=4, spread=False
+    )
     mesh = make_mesh(run.mesh, devices=jax.devices()[: REPLICAS * stages])
     built: Any = program.build_program(run, tokens.tokenizer.vocab_size, mesh=mesh)
     result: dict[str, Any] = dict(stages=stages, routing=routing, loss=[], std=[])

@@ -20,7 +20,6 @@ jaxlab eval runs/gui_miniwob --actors policy --render-dir episodes
 import dataclasses
 import json
 import logging
-import math
 import re
 import sys
 from pathlib import Path
@@ -51,7 +50,7 @@ class Evaluation:
     corpus such as pydocs; None: the run's own eval split
     """
     batches: int = 0
-    """maximum number of batches of 16 sequences; 0: all"""
+    """maximum number of batches of 16 sequences, as a fixed sample; 0: all"""
     code: str | None = None
     """Python file that defines the run's custom model or optimizer; it is executed"""
     tasks: tuple[str, ...] = ()
@@ -66,6 +65,10 @@ class Evaluation:
     """the run's base model (--init.path), if it has moved"""
     step: int | Literal["best"] | None = None
     """the run's checkpoint: a step, or best for the lowest eval/loss; None: the latest
+    """
+    seq_len: int | None = None
+    """sequence length for --corpus; None: 512 for plain text, and enough for the
+    longest conversation, both within the model's context
     """
 
 
@@ -140,62 +143,62 @@ def _is_hf_checkpoint(folder: str | Path) -> bool:
 
 def evaluate_loss(options: Evaluation) -> dict[str, object]:
     """Returns a language model's loss, perplexity and bits per byte."""
-    from jaxlab.data import hub
     from jaxlab.data.corpora import BUILTIN_CORPORA
-    from jaxlab.training import trained
+    from jaxlab.inference import corpus_loss
 
     if _is_hf_checkpoint(options.folder) and options.corpus is None:
         raise ConfigError(
             f"{options.folder} has no corpus of its own to evaluate on: pass "
             "--corpus, such as --corpus pydocs, or --tasks"
         )
+    if options.seq_len is not None and (options.seq_len < 1 or not options.corpus):
+        raise ConfigError(
+            f"--seq-len is {options.seq_len}, but must be positive, and needs --corpus"
+        )
     model = _load_model(options)
-    data_config = model.run.data
-    corpus = options.corpus or data_config.corpus
-    use_all = corpus not in (*BUILTIN_CORPORA, data_config.corpus)
-    is_other = corpus != data_config.corpus
-    if is_other or not re.fullmatch(r"bytes|bpe:\d+", data_config.tokenizer):
-        # Use the saved tokenizer: bpe:4096 would train a new one, and a file may move.
-        folder = hub.resolve(options.folder, files=hub.TOKENIZER).folder
-        data_config = dataclasses.replace(
-            data_config, tokenizer=str(folder / "tokenizer.json")
-        )
-    if is_other:
-        validation = corpus if use_all else None
-        data_config = dataclasses.replace(
-            data_config, corpus=corpus, validation=validation, mix=()
-        )
-    model = model._replace(run=dataclasses.replace(model.run, data=data_config))
     with logs.forward_to(print, stderr_level=logging.INFO):
-        loss, targets, text_bytes = trained.held_out_loss(
-            model, corpus, options.batches
-        )
+        model, tokens = _load_corpus(options, model)
+        scores = corpus_loss.score_corpus(model, tokens, options.batches)
+    is_whole = options.corpus not in (None, *BUILTIN_CORPORA)
     return {
         "run": str(options.folder),
         "step": model.step,
-        "corpus": corpus,
-        "part": "all" if use_all else "held out",
-        "eval/loss": loss,
-        "perplexity": math.exp(loss),
-        "bits_per_byte": loss * targets / text_bytes / math.log(2),
-        "targets": targets,
+        "corpus": options.corpus or model.run.data.corpus,
+        "part": "all" if is_whole else "held out",
+        **scores,
     }
+
+
+def _load_corpus(options: Evaluation, model: Any) -> tuple[Any, Any]:
+    """Returns the model with the settings of its evaluation, and the tokens."""
+    from jaxlab.data import hub
+    from jaxlab.inference import corpus_loss
+    from jaxlab.training import trained
+
+    # Use the saved tokenizer: bpe:4096 would train a new one, and a file may move.
+    folder = hub.resolve(options.folder, files=hub.TOKENIZER).folder
+    tokenizer = str(folder / "tokenizer.json")
+    if options.corpus is not None:
+        model = corpus_loss.select_corpus(model, options.corpus, tokenizer)
+        tokens = trained.load_held_out(model, options.corpus)
+        context = _read_context(options, model)[1]
+        model = corpus_loss.choose_sequences(model, tokens, context, options.seq_len)
+        return model, tokens
+    own = model.run.data
+    if not re.fullmatch(r"bytes|bpe:\d+", own.tokenizer):  # else the cache has them
+        own = dataclasses.replace(own, tokenizer=tokenizer)
+        model = model._replace(run=dataclasses.replace(model.run, data=own))
+    return model, trained.load_held_out(model, own.corpus)
 
 
 def evaluate_tasks(options: Evaluation) -> dict[str, object]:
     """Returns a language model's results on lm-evaluation-harness tasks."""
     from jaxlab.inference import eval_harness
-    from jaxlab.models.hf.base_model import inspect_model, read_base
 
+    if options.seq_len is not None:
+        raise ConfigError("--tasks use the model's whole context; remove --seq-len")
     model = _load_model(options)
-    if _is_hf_checkpoint(options.folder):
-        base = inspect_model(options.folder)
-        length = base.context or model.run.seq_len
-    else:
-        base = read_base(
-            options.folder, model.run.init.path, model.run.out, options.base
-        )
-        length = max(base.context, model.run.seq_len)
+    base, length = _read_context(options, model)
     tasks = [
         str(normalize_path(task)) if task.endswith((".yaml", ".yml")) else task
         for task in options.tasks
@@ -208,6 +211,18 @@ def evaluate_tasks(options: Evaluation) -> dict[str, object]:
         shots=options.shots,
     )
     return {"run": str(options.folder), "step": model.step, "tasks": results}
+
+
+def _read_context(options: Evaluation, model: Any) -> tuple[Any, int]:
+    """Returns a model's `BaseModel`, and its context length as an export has it."""
+    from jaxlab.models.hf.base_model import inspect_model, read_base
+
+    run = model.run
+    if _is_hf_checkpoint(options.folder):
+        base = inspect_model(options.folder)
+        return base, base.context or run.seq_len
+    base = read_base(options.folder, run.init.path, run.out, options.base)
+    return base, max(base.context, run.seq_len)
 
 
 def _load_model(options: Evaluation) -> Any:

@@ -181,6 +181,7 @@ def eval_batches(
     eos: int | None = None,
     flags: TokenArray | None = None,
     overlong: Overlong = "split",
+    spread: bool = True,
 ) -> grain.MapDataset[Batch]:
     """Returns an unshuffled dataset that covers every target exactly once.
 
@@ -192,11 +193,13 @@ def eval_batches(
         length: sequence length.
         batch: global batch size.
         rows: the rows of each batch that this host loads; None: all.
-        limit: maximum number of batches; None: all.
+        limit: maximum number of batches; None: all. Fewer than all are a fixed sample,
+            which depends only on `limit * batch` and on the number of sequences.
         eos: as in `train_batches`.
         flags: as in `train_batches`.
         overlong: as in `train_batches`; only "split" covers every target. It is also
             used if no conversation would be left otherwise.
+        spread: if false, `limit` takes the first batches instead of a sample.
 
     Returns:
         Batches of shape [1, len(rows), length].
@@ -231,13 +234,28 @@ def eval_batches(
     if not sequences:
         sequences, gather = _index_sequences(tokens, length, eos, flags, "split", True)
 
-    def load(index: int) -> Batch:
-        return gather(index * batch + rows_1b)
-
     count = -(-sequences // batch)
-    if limit is not None:
-        count = min(count, limit)
+    sample = None
+    if limit is not None and limit < count:
+        count = limit
+        if spread:
+            sample = _sample_sequences(sequences, limit * batch)
+
+    def load(index: int) -> Batch:
+        indices_1b = index * batch + rows_1b
+        return gather(indices_1b if sample is None else sample[indices_1b])
+
     return grain.MapDataset.range(count).map(load)
+
+
+def _sample_sequences(sequences: int, size: int) -> np.ndarray:
+    """Returns one index from each of `size` equal stretches of the sequences.
+
+    Equal distances could match a period of the data, so the offsets are random.
+    """
+    bounds = np.arange(size + 1) * sequences // max(size, 1)
+    # Unlike that of a Generator, this stream is the same in all versions of NumPy.
+    return np.random.RandomState(0).randint(bounds[:-1], bounds[1:], dtype=np.int64)
 
 
 @contextlib.contextmanager

@@ -91,6 +91,7 @@ def rescore_run(
         eos=tokens.tokenizer.eos if is_isolated else None,
         flags=tokens.flags("eval"),
         overlong=options.overlong,
+        spread=config_json.get_recorded(run["evaluate"], "version") > 1,
     )
     if holdout and limit:  # an even sample of all its documents
         batches = batches[:: len(batches) // max(limit, MIN_HOLDOUT_SEQUENCES) or 1]

@@ -126,6 +126,15 @@ def describe_old_recipe(run: config.Run) -> Iterator[str]:
         )
 
 
+def pin_evaluation(run: config.Run) -> config.Run:
+    """Keeps the held-out batches by which a stored run has ranked its checkpoints."""
+    previous = load_resumed_config(run)
+    if previous is None or previous.evaluate.version >= run.evaluate.version:
+        return run
+    evaluate = dataclasses.replace(run.evaluate, version=previous.evaluate.version)
+    return dataclasses.replace(run, evaluate=evaluate)
+
+
 def pin_optimizer(run: config.Run) -> config.Run:
     """Keeps Muon off the stacked layers if the folder's checkpoint trained that way."""
     inner = get_inner(run.optimizer)

@@ -129,19 +129,31 @@ def held_out_loss(
     Args:
         trained: the model.
         corpus: any corpus that `data.prepare` accepts.
-        batches: the maximum number of batches; 0: all.
+        batches: the maximum number of batches, as a fixed sample; 0: all.
         rows: the batch size.
 
     Returns:
         The mean loss in nats per token, the number of targets, and their UTF-8 bytes.
     """
-    run = trained.run
-    tokens = load_tokens(run.data, corpus)
+    return score_held_out(trained, load_held_out(trained, corpus), batches, rows)
+
+
+def load_held_out(trained: TrainedModel, corpus: str) -> data.Tokens:
+    """Returns a corpus's tokens; raises `UserError` if they are not the model's."""
+    tokens = load_tokens(trained.run.data, corpus)
     if tokens.tokenizer.fingerprint != trained.tokenizer.fingerprint:
         raise UserError(
             f"the tokens of {corpus} are from another tokenizer than the model's; "
             "evaluate on text, or encode it with the run's tokenizer.json"
         )
+    return tokens
+
+
+def score_held_out(
+    trained: TrainedModel, tokens: data.Tokens, batches: int, rows: int
+) -> tuple[float, int, int]:
+    """Computes `held_out_loss` on tokens that are already loaded."""
+    run = trained.run
     model = build_model(trained.model, trained.tokenizer.vocab_size)
     held_out = data.eval_batches(
         tokens.eval,

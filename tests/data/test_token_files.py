@@ -531,6 +531,20 @@ def test_evaluation_covers_every_target_once(n, length, batch):
     assert targets == list(range(1, n))
 
 
+def list_starts(dataset):
+    return [int(x) for batch in dataset for x in batch.inputs_abt[0, :, 0]]
+
+
+def test_limited_evaluation_is_a_fixed_sample_of_all_sequences():
+    tokens = np.arange(4001)
+    starts = list_starts(eval_batches(tokens, length=4, batch=10, limit=4))
+    assert [start // 100 for start in starts] == [*range(40)]
+    assert len({start % 100 for start in starts}) > 10  # no period of the data matches
+    assert starts == list_starts(eval_batches(tokens, length=4, batch=1, limit=40))
+    first = eval_batches(tokens, length=4, batch=10, limit=4, spread=False)
+    assert list_starts(first) == [*range(0, 160, 4)]
+
+
 def test_evaluation_can_be_limited_and_sharded():
     options = {"length": 5, "batch": 4, "eos": 3}
     tokens = np.random.default_rng(0).integers(0, 9, 107).astype(np.uint16)

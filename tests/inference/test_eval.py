@@ -12,10 +12,12 @@ import jax
 import numpy as np
 import pytest
 
-from jaxlab import config
+from jaxlab import config, data
 from jaxlab.cli import run_command
+from jaxlab.data.encode import DOCUMENT_START, IN_LOSS
 from jaxlab.data.tokenizer import load_tokenizer
 from jaxlab.errors import UserError
+from jaxlab.inference import corpus_loss
 from jaxlab.inference.eval_harness import Harness
 from jaxlab.inference.generation import load_generator
 from jaxlab.train import train
@@ -53,6 +55,52 @@ def test_entire_file_is_evaluated(evaluate, run, tmp_path):
         nats * result["targets"] / (len(text) - 1) / math.log(2)
     )
     assert evaluate()["part"] == "held out"
+
+
+@pytest.mark.slow
+def test_run_and_its_export_score_the_same_rows(evaluate, run, tmp_path, capsys):
+    export = str(tmp_path / "export")
+    run_command(["export", run, export, "--dtype", "float32"])
+    corpus = config.load(f"{run}/config.json").data.corpus  # it has trained on that
+    flags = "--corpus", corpus, "--batches", "1"
+    own = evaluate(*flags)
+    run_command(["eval", export, *flags])
+    exported = json.loads(capsys.readouterr().out)
+    assert (own["part"], own["rows"], own["seq_len"]) == ("all", 24, 32)
+    assert own["sequences"] > own["sequences_scored"] == 16
+    assert exported | {"run": run, "step": 30} == pytest.approx(own, rel=1e-5)
+
+
+def make_conversations(*sizes):
+    flags = [[DOCUMENT_START] + [IN_LOSS] * (size - 1) for size in sizes]
+    flags = np.concatenate(flags).astype(np.uint8)
+    return data.Tokens(flags, flags, data.byte_tokenizer(), {"flags": {"eval": flags}})
+
+
+@pytest.mark.parametrize(
+    ("version", "longest", "context", "asked", "expected"),
+    [
+        (2, 9, 8192, None, 512),
+        (2, 9, 64, None, 64),
+        (2, 600, 8192, None, 1024),
+        (2, 9000, 8192, None, 8192),
+        (1, 9, 8192, None, 48),
+        (1, 600, 8192, None, 1024),
+        (1, 600, 8192, 100, 100),
+    ],
+)
+def test_named_corpus_is_scored_whatever_a_new_run_trained_with(
+    version, longest, context, asked, expected
+):
+    options = config.Data(isolate_documents=True, overlong="drop")
+    run = config.Run(
+        seq_len=48, data=options, evaluate=config.Evaluate(version=version)
+    )
+    model = trained.TrainedModel(run, run.model, {}, data.byte_tokenizer(), 1)
+    tokens = make_conversations(5, longest)
+    chosen = corpus_loss.choose_sequences(model, tokens, context, asked).run
+    assert chosen.seq_len == expected
+    assert chosen.data == (options if version == 1 and not asked else config.Data())
 
 
 @pytest.mark.slow

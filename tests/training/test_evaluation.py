@@ -1,14 +1,17 @@
-"""No evaluation can cost a run."""
+"""Tests what a run evaluates, and that no evaluation can cost the run."""
 
 import dataclasses
 import shutil
 
 import jax
+import numpy as np
 import pytest
 
-from jaxlab import config
+from jaxlab import config, data
+from jaxlab.data.encode import DOCUMENT_START, IN_LOSS
 from jaxlab.train import train
 from jaxlab.training import build_program, saved_run
+from jaxlab.training.inputs.held_out import describe_few_rows
 from jaxlab.training.loop import evaluator
 from tests.core.support.pair import Pair
 from tests.strategies.support.gradients import make_batch
@@ -66,6 +69,36 @@ def test_evaluation_that_always_kills_does_not_stop_the_training(tmp_path, monke
         with pytest.raises(SystemExit):
             train(run, None)
     assert int(train(run, None).step) == 6
+
+
+@pytest.mark.slow
+def test_fine_tune_of_a_mixture_logs_each_corpus_from_step_0(tmp_path):
+    base = tiny(tmp_path, model=Pair(), steps=1)
+    train(base, None)
+    other = tmp_path / "digits.txt"
+    other.write_text("0123456789" * 300)
+    options = dataclasses.replace(base.data, mix=(f"{other}=0.5",))
+    run = dataclasses.replace(
+        base, out=str(tmp_path / "tuned"), init=config.Init(base.out), data=options
+    )
+    train(run, None)
+    rows = metrics(run.out)
+    assert rows[0]["eval/loss"] == pytest.approx(metrics(base.out)[1]["eval/loss"])
+    for row in rows[0], rows[1]:
+        assert (
+            row["eval/loss/corpus"] == row["eval/loss"] != row["eval/loss/digits.txt"]
+        )
+
+
+@pytest.mark.parametrize(
+    ("size", "steps", "warns"), [(9, 6, 1), (9, 2, 0), (999, 6, 0)]
+)
+def test_few_rows_that_rank_checkpoints_get_a_warning(size, steps, warns, tmp_path):
+    flags = np.tile(np.uint8([DOCUMENT_START, IN_LOSS]), size)
+    tokens = data.Tokens(
+        flags, flags, data.byte_tokenizer(), {"flags": {"eval": flags}}
+    )
+    assert bool(describe_few_rows(tiny(tmp_path, steps=steps), tokens)) == warns
 
 
 def test_one_program_of_an_evaluation_is_in_flight():

@@ -2,10 +2,33 @@
 
 import numpy as np
 
-from jaxlab import data
+from jaxlab import config, data
 from jaxlab.data.packing import find_spans
 from jaxlab.data.sharded_array import ShardedArray, TokenArray
 from jaxlab.errors import ConfigError
+
+MIN_ROWS = 20
+"""Fewer conversations than this rank checkpoints mostly by chance."""
+MIN_TOKENS = 1000
+"""The same for plain text, of which one document may be a book."""
+
+
+def describe_few_rows(run: config.Run, tokens: data.Tokens) -> str | None:
+    """Returns a warning if little data decides between several checkpoints."""
+    saves_often = 0 < run.checkpoint.every < run.steps
+    evaluates_often = 0 < run.evaluate.every < run.steps
+    if not (run.checkpoint.keep_best and saves_often and evaluates_often):
+        return None
+    tokens = select_held_out(tokens, run.evaluate.holdout_fraction)
+    count, unit, minimum = len(tokens.eval), "tokens", MIN_TOKENS
+    if (flags := tokens.flags("eval")) is not None:
+        count, unit, minimum = len(find_spans(flags).document_starts), "rows", MIN_ROWS
+    if count >= minimum:
+        return None
+    return (
+        f"too few held-out {unit} ({count}) decide which checkpoint is the best; "
+        "raise --data.eval-fraction, or pass --data.validation"
+    )
 
 
 def select_held_out(

@@ -1,7 +1,7 @@
 """Evaluation during training: the held-out loss and a generated sample."""
 
 import itertools
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from typing import NamedTuple
 
 import chex
@@ -15,7 +15,9 @@ from jaxlab.core.state import State
 from jaxlab.core.step import mean_loss
 from jaxlab.data.tokenizer import Tokenizer, decode_completion, split_prompt
 from jaxlab.errors import UserError
+from jaxlab.redaction import redact_urls
 from jaxlab.system import allocator, coordination
+from jaxlab.training.loop.input_pipeline import open_held_out
 from jaxlab.training.program import Program
 
 _AGREEMENT_TIMEOUT_MS = 10_000
@@ -44,6 +46,7 @@ def evaluate(
         allocator.release_free_memory()
         params = program.weights(state)
         scores = _compute_scores(program, params, batches, state)
+        scores |= _score_mixture(program, params, tokens, scores["eval/loss"])
         allocator.release_free_memory()
         question = data.first_eval_prompt(tokens)
         sample = generate_sample(program, params, tokens.tokenizer, question)
@@ -92,6 +95,33 @@ def _compute_scores(
     if replica_sums:
         scores |= program.strategy.eval_metrics(replica_sums)
     return scores
+
+
+def _score_mixture(
+    program: Program, params: chex.ArrayTree, tokens: data.Tokens, main_loss: float
+) -> dict[str, float]:
+    """Returns the loss of each corpus of a mixture that has its own held-out data."""
+    options = program.run.data
+    if not tokens.mix or options.validation is not None:
+        return {}
+    scores = {_name_corpus_loss(options.corpus, ()): main_loss}
+    for name, _, corpus in tokens.mix:
+        try:
+            batches = open_held_out(program, tokens, corpus)()
+        except UserError:  # it is too small to hold anything out
+            continue
+        sums = [jax.block_until_ready(program.evaluate(params, x)) for x in batches]
+        if any(count for _, count in jax.device_get(sums)):
+            scores[_name_corpus_loss(name, scores)] = mean_loss(sums)[0]
+    return scores
+
+
+def _name_corpus_loss(corpus: str, taken: Container[str]) -> str:
+    """Returns a new tag with a corpus's last name, without the secrets of a URL."""
+    path = redact_urls(corpus).rstrip("/")
+    tag = f"eval/loss/{path.rpartition('/')[2]}"
+    numbered = (f"{tag}-{number}" for number in itertools.count(2))
+    return next(x for x in itertools.chain([tag], numbered) if x not in taken)
 
 
 def generate_sample(

@@ -18,10 +18,6 @@ def open_input_pipelines(
     run = program.run
     rows = run.batch_size // run.grad_accum_steps
     local = local_rows(program.mesh, rows)
-    # If one corpus of a mixture needs its documents isolated, all get segment ids.
-    corpora = [tokens, *(other.tokens for other in tokens.mix)]
-    ends = [document_end(run, program.model, corpus) for corpus in corpora]
-    eos = next((end for end in ends if end is not None), None)
     training = data.train_batches(
         tokens.train,
         length=run.seq_len,
@@ -29,7 +25,7 @@ def open_input_pipelines(
         seed=run.seed,
         rows=local,
         accumulate=run.grad_accum_steps,
-        eos=eos,
+        eos=_find_document_end(program, tokens),
         offset=offset,
         flags=tokens.flags("train"),
         overlong=run.data.overlong,
@@ -37,19 +33,36 @@ def open_input_pipelines(
         epochs=None if run.island else run.epochs,
         mix=tokens.mix,
     )
-    tokens = select_held_out(tokens, run.evaluate.holdout_fraction)
+    validation = select_held_out(tokens, run.evaluate.holdout_fraction)
+    read_held_out = open_held_out(program, tokens, validation)
+    prefetched = stack.enter_context(
+        data.prefetch(training, start=start, threads=run.data.threads)
+    )
+    put = partial(put_batch, program.mesh, rows=rows, local=local)
+    return map(put, prefetched), read_held_out
+
+
+def open_held_out(
+    program: Program, tokens: data.Tokens, corpus: data.Tokens
+) -> Callable[[], Iterator[data.Batch]]:
+    """Returns a factory of the held-out batches of one corpus of the run's `tokens`.
+
+    Raises:
+        UserError: the corpus has no held-out token in the loss.
+    """
+    run = program.run
+    rows = run.batch_size // run.grad_accum_steps
+    local = local_rows(program.mesh, rows)
     held_out = data.eval_batches(
-        tokens.eval,
+        corpus.eval,
         length=run.seq_len,
         batch=rows,
         rows=local,
-        eos=eos,
+        eos=_find_document_end(program, tokens),
         limit=run.evaluate.batches or None,
-        flags=tokens.flags("eval"),
+        flags=corpus.flags("eval"),
         overlong=run.data.overlong,
-    )
-    prefetched = stack.enter_context(
-        data.prefetch(training, start=start, threads=run.data.threads)
+        spread=run.evaluate.version > 1,
     )
     put = partial(put_batch, program.mesh, rows=rows, local=local)
 
@@ -57,4 +70,11 @@ def open_input_pipelines(
         with data.prefetch(held_out, threads=run.data.threads) as batches:
             yield from map(put, batches)
 
-    return map(put, prefetched), read_held_out
+    return read_held_out
+
+
+def _find_document_end(program: Program, tokens: data.Tokens) -> int | None:
+    # If one corpus of a mixture needs its documents isolated, all get segment ids.
+    corpora = [tokens, *(other.tokens for other in tokens.mix)]
+    ends = [document_end(program.run, program.model, corpus) for corpus in corpora]
+    return next((end for end in ends if end is not None), None)

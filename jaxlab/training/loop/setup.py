@@ -32,6 +32,7 @@ from jaxlab.training import loggers, precompile, restore, resume, run_info, save
 from jaxlab.training.fit.job import build_fitted_program
 from jaxlab.training.fit.search import suggest_remedies
 from jaxlab.training.inputs import load_tokens, provenance, resolve_init
+from jaxlab.training.inputs.held_out import describe_few_rows
 from jaxlab.training.inputs.trainable_tokens import choose_trainable_tokens
 from jaxlab.training.loop import evaluator, hosts, snapshot_schedule
 from jaxlab.training.loop.checkpointer import Checkpointer
@@ -82,6 +83,8 @@ class Loop(NamedTuple):
     sdc: ReplicaConsistencyCheck
     sync_peers: Callable[[int, State, bool], tuple[int, State]]
     evaluate: Callable[[State], evaluator.EvalResult]
+    evaluate_base: Callable[[State], evaluator.EvalResult]
+    """The same without a sample."""
     checkpointer: Checkpointer
     stop_signals: list[str]
 
@@ -129,7 +132,7 @@ def _build_job(run: config.Run, health: Monitor, stack: contextlib.ExitStack) ->
     with log_while_busy("preparing the base model and the data"):
         run, tokens, inputs = _load_inputs(resume.pin_recipe(run), before, compiler)
         run = resume.pin_exchange(resume.pin_smoothing(resume.pin_optimizer(run)))
-        run, total = _derive_steps(run, tokens)
+        run, total = _derive_steps(resume.pin_evaluation(run), tokens)
     for line in *find_unused_settings(run), *resume.describe_old_recipe(run):
         logger.warning(f"warning: {line}")
     with log_while_busy("building the program"):
@@ -250,6 +253,8 @@ def restore_or_init(job: Job) -> tuple[Job, State, int | None]:
         logger.info(line)
     for line in run_info.find_ineffective_settings(program):
         logger.warning(f"warning: {line}")
+    if message := describe_few_rows(program.run, job.tokens):
+        logger.warning(f"warning: {message}")
     if isinstance(job.peers, ObservesStart):
         job.peers.observe_start(state, step, partial(job.health.pause, "islands"))
     return job, state, step
@@ -316,6 +321,7 @@ def open_loop(job: Job, state: State, resume_step: int | None) -> Iterator[Loop]
             sdc=sdc,
             sync_peers=phases.sync_peers,
             evaluate=phases.evaluate,
+            evaluate_base=partial(phases.evaluate, with_sample=False),
             checkpointer=checkpointer,
             stop_signals=stop_signals,
         )
@@ -434,11 +440,14 @@ class _Phases:
             self.metrics.skip(skipped, state)
         return step + skipped, state
 
-    def evaluate(self, state: State) -> evaluator.EvalResult:
+    def evaluate(self, state: State, with_sample: bool = True) -> evaluator.EvalResult:
         notice: contextlib.AbstractContextManager = contextlib.nullcontext()
         if not self.has_evaluated:
             notice = log_while_busy("compiling and running the first evaluation")
             self.has_evaluated = True
-        job = self.job
+        program = self.job.program
+        if not with_sample:
+            run = dataclasses.replace(program.run, sample=config.Sample(tokens=0))
+            program = program._replace(run=run)
         with self.timer("evaluation"), notice:
-            return evaluator.evaluate(job.program, job.tokens, self.held_out(), state)
+            return evaluator.evaluate(program, self.job.tokens, self.held_out(), state)

@@ -140,6 +140,7 @@ ROWS = {
     "Evaluate.every": Row(1, "output", "one device"),
     "Evaluate.batches": Row(1, "batches"),
     "Evaluate.holdout_fraction": Row(0.99, "batches"),
+    "Evaluate.version": Row(1, "batches"),
     "Checkpoint.every": Row(1, "output", "one device"),
     "Checkpoint.keep_last": Row(1, "output", "one device"),
     "Checkpoint.keep_best": Row(-1, "error"),

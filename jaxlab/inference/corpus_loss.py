@@ -1,0 +1,132 @@
+"""Scores a language model on a corpus, in a way that depends on the model alone.
+
+A run, its export and the same weights on the Hub thus read the same rows, in the same
+sequences. Only a run's own held-out split is scored with the run's settings.
+"""
+
+import dataclasses
+import math
+
+import numpy as np
+
+from jaxlab import config, data
+from jaxlab.data.corpora import BUILTIN_CORPORA
+from jaxlab.data.encode import IN_LOSS
+from jaxlab.data.packing import find_spans, pack
+from jaxlab.system import logs
+from jaxlab.training import trained
+from jaxlab.training.trained import TrainedModel
+
+logger = logs.get_logger(__name__)
+
+TEXT_LENGTH = 512
+"""The sequence length for plain text, unless the model's context is shorter."""
+BATCH_SIZE = 16
+"""Sequences in a batch; a batch of longer ones than `TEXT_LENGTH` has fewer."""
+
+
+def select_corpus(model: TrainedModel, corpus: str, tokenizer: str) -> TrainedModel:
+    """Returns a model whose held-out data is all of a corpus, or a built-in's split."""
+    own = model.run.data
+    if corpus == own.corpus and corpus not in BUILTIN_CORPORA and model.step:
+        logger.warning(
+            f"warning: the run has trained on most of {corpus}, and all of that is "
+            "scored; omit --corpus to score only its held-out rows"
+        )
+    options = dataclasses.replace(
+        own,
+        corpus=corpus,
+        tokenizer=tokenizer,
+        validation=None if corpus in BUILTIN_CORPORA else corpus,
+        mix=(),
+    )
+    if model.run.evaluate.version > 1:
+        options = dataclasses.replace(options, eval_fraction=config.Data.eval_fraction)
+    return model._replace(run=dataclasses.replace(model.run, data=options))
+
+
+def choose_sequences(
+    model: TrainedModel, tokens: data.Tokens, context: int, seq_len: int | None
+) -> TrainedModel:
+    """Returns a model with the sequences in which a named corpus is scored.
+
+    Args:
+        model: the result of `select_corpus`.
+        tokens: its corpus.
+        context: the longest sequence that the model supports.
+        seq_len: the length that the user has asked for, if any.
+    """
+    run = model.run
+    options = dataclasses.replace(
+        run.data, isolate_documents=False, overlong="truncate"
+    )
+    length = min(TEXT_LENGTH, context)
+    if seq_len is None and (run.evaluate.version == 1 or not _is_exportable(model)):
+        options = run.data  # an earlier release's run scores as it did
+        length = run.seq_len
+    longest = _measure_longest_conversation(tokens)
+    if longest > length:
+        length = max(length, min(2 ** math.ceil(math.log2(longest)), context))
+    run = dataclasses.replace(run, seq_len=seq_len or length, data=options)
+    return model._replace(run=run)
+
+
+def _is_exportable(model: TrainedModel) -> bool:
+    """Returns whether it is the built-in model; another may need its own length."""
+    return isinstance(model.model, config.GPT)
+
+
+def _measure_longest_conversation(tokens: data.Tokens) -> int:
+    """Returns the positions that the longest conversation needs; 0 for plain text."""
+    flags = tokens.flags("eval")
+    if flags is None or not len(flags):
+        return 0
+    starts = find_spans(flags).document_starts
+    sizes = np.diff(starts, append=len(flags))
+    has_prompt = flags[starts] & IN_LOSS == 0  # else it is plain text, which is split
+    return int(sizes[has_prompt].max(initial=1)) - 1
+
+
+def score_corpus(
+    model: TrainedModel, tokens: data.Tokens, batches: int
+) -> dict[str, object]:
+    """Returns the loss of the held-out `tokens`, and what it covers.
+
+    `batches` limits it to a sample of so many times `BATCH_SIZE` sequences; 0: all.
+    """
+    run = model.run
+    halvings = max(math.ceil(math.log2(run.seq_len / TEXT_LENGTH)), 0)
+    rows = max(BATCH_SIZE >> halvings, 1)
+    limit = batches * BATCH_SIZE // rows
+    loss, targets, text_bytes = trained.score_held_out(model, tokens, limit, rows)
+    return {
+        "eval/loss": loss,
+        "perplexity": math.exp(loss),
+        "bits_per_byte": loss * targets / text_bytes / math.log(2),
+        "targets": targets,
+        **_describe_rows(run, tokens, batches * BATCH_SIZE),
+    }
+
+
+def _describe_rows(
+    run: config.Run, tokens: data.Tokens, limit: int
+) -> dict[str, object]:
+    """Returns the rows and sequences of the held-out data, and how many are scored."""
+    flags = tokens.flags("eval")
+    sequences = math.ceil((len(tokens.eval) - 1) / run.seq_len)
+    truncated = dropped = 0
+    if flags is not None:
+        packing = pack(flags, run.seq_len, run.data.overlong)
+        if not packing.sequences:  # as `eval_batches` does
+            packing = pack(flags, run.seq_len, "split")
+        sequences = packing.sequences
+        truncated = packing.truncated
+        dropped = packing.dropped + packing.without_loss
+    return {
+        "rows": tokens.meta.get("documents", {}).get("eval"),
+        "rows_truncated": truncated,
+        "rows_dropped": dropped,
+        "seq_len": run.seq_len,
+        "sequences": sequences,
+        "sequences_scored": min(sequences, limit or sequences),
+    }
