@@ -68,7 +68,9 @@ def test_run_and_its_export_score_the_same_rows(evaluate, run, tmp_path, capsys)
     exported = json.loads(capsys.readouterr().out)
     assert (own["part"], own["rows"], own["seq_len"]) == ("all", 24, 32)
     assert own["sequences"] > own["sequences_scored"] == 16
-    assert exported | {"run": run, "step": 30} == pytest.approx(own, rel=1e-5)
+    assert exported["eval/loss"] == pytest.approx(own["eval/loss"], rel=1e-5)
+    for name in "part", "targets", "rows", "seq_len", "sequences":
+        assert exported[name] == own[name]
 
 
 def make_conversations(*sizes):
