@@ -129,6 +129,9 @@ class Data:
     code=0.2; data.corpus gets the rest"""
     allow_change: bool = False
     """resume on another corpus than the run has trained on so far"""
+    order_version: Literal[1, 2] = field(default=2, kw_only=True)
+    """1: neighbors in the file share a sequence, and the JSON records of one line share
+    a split; set when runs of jaxlab 0.7 and earlier resume"""
 
 
 @dataclass(frozen=True)
@@ -494,13 +497,27 @@ def _load(
         raise ConfigError(f"no config file {path}; only JSON is read from a bucket")
     if not isinstance(path, Path) or path.suffix == ".json":
         namespace = None if code is None else vars(_execute_file(find_config(code)))
-        run = from_json(read_json(path), path.name, namespace)
-        is_saved_run = isinstance(run, Run) and path.name == "config.json"
-        return _anchor_paths(run, path.parent) if is_saved_run else run, None
+        stored = read_json(path)
+        run = from_json(stored, path.name, namespace)
+        if isinstance(run, Run) and path.name == "config.json":
+            run = _anchor_paths(_infer_order(run, stored, path.parent), path.parent)
+        return run, None
     module = _execute_file(path)
     if not hasattr(module, "config"):
         raise ConfigError(f"{path} has no function config() that returns a Run")
     return module.config(), module
+
+
+def _infer_order(run: Run, stored: dict[str, Any], folder: storage.AnyPath) -> Run:
+    """Gives a run that jaxlab 0.7 or earlier has started `data.order_version` 1.
+
+    A config that a user or `describe` wrote also lacks the field, but has no run.
+    """
+    if "order_version" in stored.get("data", {}) or not isinstance(run.data, Data):
+        return run
+    if not (folder / "versions.json").is_file():
+        return run
+    return dataclasses.replace(run, data=dataclasses.replace(run.data, order_version=1))
 
 
 def _anchor_paths(run: Run, folder: storage.AnyPath) -> Run:

@@ -98,7 +98,13 @@ LATER_DEFAULTS = {
     "Evaluate": {"holdout_fraction": 0.0},
     "Health": {"monitor": True},
     "Island": {"may_differ": (), "exchange": "streaming", "max_mbit": 0.0},
-    "Data": {"columns": (), "overlong": "truncate", "mix": (), "allow_change": False},
+    "Data": {
+        "columns": (),
+        "overlong": "truncate",
+        "mix": (),
+        "allow_change": False,
+        "order_version": 2,
+    },
     "Envs": {
         "labels": False,
         "prompt": None,

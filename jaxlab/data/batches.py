@@ -4,7 +4,8 @@ A run therefore resumes exactly from its step number, and neither the number of 
 nor gradient accumulation changes which sequences a step trains on.
 
 Sequence i is `tokens[i * length : i * length + length + 1]`, with targets shifted by
-one. Conversations are packed instead (`data.packing`).
+one. Conversations are packed instead (`data.packing`). For training, each epoch also
+changes which documents share a sequence (`data.shuffle`).
 
 Shape suffixes: a micro-batches, b examples per micro-batch, t sequence positions.
 """
@@ -24,6 +25,7 @@ import numpy as np
 from jaxlab.data.encode import IN_LOSS
 from jaxlab.data.packing import Overlong, Packing, find_spans, pack, token_offsets
 from jaxlab.data.sharded_array import ShardedArray, TokenArray
+from jaxlab.data.shuffle import ShuffledText, shuffle_packing
 from jaxlab.data.token_files import MixedCorpus, Tokens
 from jaxlab.errors import ConfigError, UserError
 
@@ -47,6 +49,14 @@ class _Sequences(NamedTuple):
     gather: Callable[[np.ndarray], Batch]
 
 
+class _Epochs(NamedTuple):
+    """The training sequences of one corpus, of which each epoch has `size`."""
+
+    size: int
+    arrange: Callable[[int], _Sequences]
+    """Returns an epoch's sequences, given its seed."""
+
+
 def train_batches(
     tokens: TokenArray,
     *,
@@ -61,6 +71,8 @@ def train_batches(
     overlong: Overlong = "truncate",
     epochs: float | None = None,
     mix: Sequence[MixedCorpus] = (),
+    documents: np.ndarray | None = None,
+    shuffle_documents: bool = True,
 ) -> grain.MapDataset[Batch]:
     """Returns an infinite, shuffled dataset whose item `step` is that step's batch.
 
@@ -86,6 +98,10 @@ def train_batches(
             after that many epochs (see `count_sequences`) are masked padding.
         mix: `Tokens.mix`, further corpora. Each is shuffled and repeated on its own,
             and gets its fraction of any run of consecutive examples.
+        documents: `Tokens.find_short_documents` of plain text; None: the text is
+            chunked into sequences in the order that it has.
+        shuffle_documents: whether each epoch draws anew which conversations, or
+            `documents`, share a sequence. False gives the batches of jaxlab 0.7.
 
     Returns:
         Batches of shape [accumulate, len(rows), length].
@@ -108,11 +124,12 @@ def train_batches(
         raise ConfigError(
             f"batch size {batch} must be divisible by the {accumulate} micro-batches"
         )
-    index = partial(_index_training_sequences, length, eos, overlong)
-    corpora = [index(tokens, flags, epochs is not None)]
+    index = partial(_index_epochs, length, eos, overlong, shuffle_documents)
+    corpora = [index(tokens, flags, documents, epochs is not None)]
     for name, _, other in mix:
+        starts = other.find_short_documents(length) if shuffle_documents else None
         try:
-            corpora.append(index(other.train, other.flags("train"), False))
+            corpora.append(index(other.train, other.flags("train"), starts, False))
         except UserError as error:
             raise UserError(f"{name}: {error}") from None
     fractions = _get_fractions(mix)
@@ -128,24 +145,30 @@ def train_batches(
         entropy = [seed, epoch, corpus] if corpus else [seed, epoch]
         return int(np.random.SeedSequence(entropy).generate_state(1)[0])
 
-    def locate(example: int) -> tuple[int, int]:
-        """Returns an example's corpus, and the index of its sequence there."""
+    @lru_cache(maxsize=2 * len(corpora))
+    def arrange(corpus: int, epoch: int) -> _Sequences:
+        return corpora[corpus].arrange(epoch_seed(corpus, epoch))
+
+    def locate(example: int) -> tuple[int, int, int]:
+        """Returns an example's corpus and epoch, and its sequence's index there."""
         if example >= stop:
-            return 0, corpora[0].size
+            return 0, 0, corpora[0].size
         corpus, ordinal = _interleave(example, fractions) if mix else (0, example)
         count = corpora[corpus].size
         epoch, position = divmod(ordinal, count)
         key = epoch_seed(corpus, epoch)
-        return corpus, index_shuffle(position, count - 1, key, 4)  # 4 rounds
+        return corpus, epoch, index_shuffle(position, count - 1, key, 4)  # 4 rounds
 
     def load(step: int) -> Batch:
         # Grain's shuffle().batch() would compute the global batch on every host.
         first = offset + step * batch
         located = np.array([locate(first + k) for k in examples_ab.ravel().tolist()])
-        corpus_ab, index_ab = located.T.reshape(2, *examples_ab.shape)
-        if mix:
-            return _gather_mixed(corpora, corpus_ab, index_ab)
-        return corpora[0].gather(index_ab)
+        index_ab = located[:, 2].reshape(examples_ab.shape)
+        pairs, source_of = np.unique(located[:, :2], axis=0, return_inverse=True)
+        sources = [arrange(corpus, epoch) for corpus, epoch in pairs.tolist()]
+        if len(sources) > 1:
+            return _gather_mixed(sources, source_of.reshape(index_ab.shape), index_ab)
+        return sources[0].gather(index_ab)
 
     return grain.MapDataset.range(sys.maxsize // batch).map(load)
 
@@ -164,9 +187,8 @@ def count_sequences(
     Raises:
         UserError: there is no sequence to train on.
     """
-    sequences = _index_training_sequences(
-        length, None, overlong, tokens.train, tokens.flags("train"), epochs is not None
-    )
+    index = partial(_index_epochs, length, None, overlong, False)
+    sequences = index(tokens.train, tokens.flags("train"), None, epochs is not None)
     passes = 1.0 if epochs is None else epochs
     return _count_examples(sequences.size, passes, _get_fractions(tokens.mix)[0])
 
@@ -297,28 +319,71 @@ def _count_examples(sequences: int, epochs: float, fraction: Fraction) -> int:
     return math.floor(math.ceil(Fraction(str(epochs)) * sequences) / fraction)
 
 
-def _index_training_sequences(
+def _index_epochs(
     length: int,
     eos: int | None,
     overlong: Overlong,
+    shuffle: bool,
     tokens: TokenArray,
     flags: TokenArray | None,
+    documents: np.ndarray | None,
     pad_last: bool,
-) -> _Sequences:
-    sequences = _index_sequences(tokens, length, eos, flags, overlong, pad_last)
-    if sequences.size > 0:
-        return sequences
+) -> _Epochs:
+    if shuffle and flags is not None:
+        epochs = _index_shuffled_packs(tokens, flags, length, eos, overlong)
+    else:
+        sequences = _index_sequences(tokens, length, eos, flags, overlong, pad_last)
+        epochs = _Epochs(sequences.size, lambda seed: sequences)
+        if shuffle and documents is not None:
+            epochs = _index_shuffled_text(tokens, documents, length, eos, epochs.size)
+    if epochs.size <= 0:
+        raise _explain_no_sequences(tokens, flags, length, overlong)
+    return epochs
+
+
+def _index_shuffled_packs(
+    tokens: TokenArray,
+    flags: TokenArray,
+    length: int,
+    eos: int | None,
+    overlong: Overlong,
+) -> _Epochs:
+    packing = pack(flags, length, overlong)
+
+    def arrange(seed: int) -> _Sequences:
+        shuffled = shuffle_packing(packing, seed)
+        gather = partial(_gather_packed, tokens, flags, shuffled, eos is not None)
+        return _Sequences(packing.sequences, gather)
+
+    return _Epochs(packing.sequences, arrange)
+
+
+def _index_shuffled_text(
+    tokens: TokenArray, documents: np.ndarray, length: int, eos: int | None, size: int
+) -> _Epochs:
+    ids = tokens[:]  # from a bucket, each document would otherwise cost a request
+
+    def arrange(seed: int) -> _Sequences:
+        text = ShuffledText(ids, documents, seed)
+        return _Sequences(size, partial(_gather_text, text, length, eos))
+
+    return _Epochs(size, arrange)
+
+
+def _explain_no_sequences(
+    tokens: TokenArray, flags: TokenArray | None, length: int, overlong: Overlong
+) -> UserError:
     if flags is not None and len(tokens) > 1:
-        raise UserError(
+        return UserError(
             f"no conversation has a response that fits into sequence length {length}"
             f" (--data.overlong {overlong}): raise --seq-len"
         )
     if not len(tokens):
-        raise UserError(
+        return UserError(
             "cannot train on the training split, which has 0 tokens: the entire corpus"
             " is held out, by its file names or by --data.validation"
         )
-    raise UserError(
+    return UserError(
         f"sequence length {length} exceeds the training split, which"
         f" has {len(tokens)} tokens: choose a shorter length or a larger corpus"
     )
@@ -345,7 +410,7 @@ def _index_sequences(
 def _gather_mixed(
     corpora: Sequence[_Sequences], corpus_ab: np.ndarray, index_ab: np.ndarray
 ) -> Batch:
-    """Gathers each example from its corpus."""
+    """Gathers each example from its corpus, or from its epoch of one."""
     corpus_of = corpus_ab.ravel()
     indices = index_ab.ravel()
     parts = [
@@ -363,11 +428,14 @@ def _gather_mixed(
 
 
 def _gather_text(
-    tokens: TokenArray, length: int, eos: int | None, sequences_ab: np.ndarray
+    tokens: TokenArray | ShuffledText,
+    length: int,
+    eos: int | None,
+    sequences_ab: np.ndarray,
 ) -> Batch:
     """Gathers sequences of plain text, padding past the end of `tokens`."""
     sequences = sequences_ab.ravel()
-    if isinstance(tokens, ShardedArray):
+    if isinstance(tokens, ShardedArray | ShuffledText):
         inputs, targets = _read_rows(tokens, sequences, length)
     else:
         inputs = _gather_rows(tokens[:-1], sequences, length)
@@ -413,7 +481,7 @@ def _gather_packed(
 
 
 def _read_rows(
-    tokens: ShardedArray, rows: np.ndarray, length: int
+    tokens: ShardedArray | ShuffledText, rows: np.ndarray, length: int
 ) -> tuple[np.ndarray, np.ndarray]:
     """Returns zero-padded inputs and targets, with one ranged read per sequence."""
     starts = rows * length

@@ -14,7 +14,8 @@ A built-in name takes precedence over a folder; write `./stdlib` for the folder.
 
 Files are read in sorted order, so the stream is the same on every machine. A document's
 name is its path relative to the corpus, plus a 1-based `:line` (JSON) or `:row`
-(tables), so it survives moving the corpus. Empty documents are skipped.
+(tables), so it survives moving the corpus. A JSON record whose line's number is taken
+gets the next free one. Empty documents are skipped.
 """
 
 from __future__ import annotations

@@ -43,6 +43,8 @@ class ReadOptions(NamedTuple):
     None: only prompt and response pairs are accepted."""
     columns: tuple[str, ...] = ()
     """A column mapping, such as `("prompt=Frage", "response=Antwort")`."""
+    split_by_line: bool = False
+    """Whether the JSON records of one line share their name, as in jaxlab 0.7."""
 
 
 class _MissingFieldError(UserError):
@@ -89,7 +91,12 @@ def _read_records(
     )
     is_arrow = readers.format_suffix(file.path) in (".parquet", ".arrow")
     unit = "row" if is_arrow else "line"
+    number = 0
     for count, record in enumerate(records):
+        # The name decides the split, so records that share a line are numbered on.
+        number = max(record.number, number + 1)
+        if options.split_by_line:
+            number = record.number
         row = record.values
         position = f"{unit} {readers.get_line(record)}"
         notes = [f"unused column: {name}" for name in names or () if name not in row]
@@ -111,7 +118,7 @@ def _read_records(
         report.rows += 1
         report.add(notes, f"{file.name}, {position}")
         for text in texts:
-            yield Document(f"{file.name}:{record.number}", text)
+            yield Document(f"{file.name}:{number}", text)
     for line in titles:
         report.add(["dropped: a line above the header"], f"{file.name}, line {line}")
 

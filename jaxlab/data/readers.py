@@ -42,7 +42,8 @@ ENCODING_BY_BOM = {
     codecs.BOM_UTF32_BE: "utf-32-be",
     codecs.BOM_UTF16_BE: "utf-16-be",
 }
-RECORD_SUFFIXES = (".jsonl", ".ndjson", ".json", ".csv", ".tsv", ".parquet", ".arrow")
+JSON_SUFFIXES = (".jsonl", ".ndjson", ".json")
+RECORD_SUFFIXES = (*JSON_SUFFIXES, ".csv", ".tsv", ".parquet", ".arrow")
 """Suffixes of files that hold one document per record."""
 MAX_RECORD_CHARACTERS = 2**26
 """The largest record; a long novel has 3 million characters."""

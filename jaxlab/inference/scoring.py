@@ -77,6 +77,8 @@ def rescore_run(
     """Scores a run's checkpoint on the held-out data that its config selects."""
     name = "run.json" if _is_in_study(folder) else "config.json"
     run = json.loads((folder / name).read_text())  # its model may be unknown here
+    if name == "config.json":  # jaxlab 0.7 and earlier did not store this field
+        run["data"].setdefault("order_version", 1)
     options = config_json.from_json(run["data"])
     tokens = load_tokens(options, options.corpus)
     fraction = run["evaluate"].get("holdout_fraction", 0.0)

@@ -126,6 +126,32 @@ def describe_old_recipe(run: config.Run) -> Iterator[str]:
         )
 
 
+def pin_order(run: config.Run) -> config.Run:
+    """Keeps the split and the batches that a run of jaxlab 0.7 or earlier has had."""
+    previous = load_resumed_config(run)
+    if previous is None or previous.data.order_version != 1:
+        return run
+    return dataclasses.replace(run, data=dataclasses.replace(run.data, order_version=1))
+
+
+def describe_old_order(run: config.Run, tokens: data.Tokens) -> Iterator[str]:
+    """Yields a message if `data.order_version` 1 keeps neighbors in one sequence."""
+    if run.data.order_version == 1 and _has_shared_sequences(tokens, run.seq_len):
+        yield (
+            "this run has the data order of jaxlab 0.7, so neighbors in the file share "
+            "a sequence; if the file is sorted, a new run with --data.order-version 2 "
+            "does better"
+        )
+
+
+def _has_shared_sequences(tokens: data.Tokens, length: int) -> bool:
+    """Returns whether a corpus of the mixture has documents that are shuffled."""
+    return any(
+        x.flags("train") is not None or x.find_short_documents(length) is not None
+        for x in (tokens, *(other.tokens for other in tokens.mix))
+    )
+
+
 def pin_optimizer(run: config.Run) -> config.Run:
     """Keeps Muon off the stacked layers if the folder's checkpoint trained that way."""
     inner = get_inner(run.optimizer)
@@ -184,6 +210,9 @@ def describe_new_order(run: config.Run, tokens: data.Tokens) -> str | None:
         f"--seq-len was {before.seq_len}": before.seq_len != run.seq_len,
         f"--seed was {before.seed}": before.seed != run.seed,
     }
+    if (version := before.data.order_version) != run.data.order_version:
+        is_affected = _has_shared_sequences(tokens, run.seq_len)
+        changes[f"--data.order-version was {version}"] = is_affected
     if tokens.flags("train") is not None:
         overlong = before.data.overlong
         changes[f"--data.overlong was {overlong}"] = overlong != run.data.overlong

@@ -166,6 +166,24 @@ def test_statistics_of_entire_arrays_are_not_restacked(tmp_path, models):
         restore_into(after)
 
 
+def test_run_of_0_7_keeps_its_data_order_and_a_mere_config_does_not(tmp_path):
+    run = config.Run(str(tmp_path))
+    stored = config.to_json(run)
+    del stored["data"]["order_version"]
+    path = tmp_path / "config.json"
+    path.write_text(json.dumps(stored))
+    assert config.load(path) == run
+    (tmp_path / "versions.json").write_text("{}")
+    assert config.load(path).data.order_version == 1
+    assert resume.pin_order(run) == run  # there is no state to resume
+    (tmp_path / "checkpoints/snapshots").mkdir(parents=True)
+    (tmp_path / "checkpoints/snapshots/1-0of1.snapshot").touch()
+    for _ in range(2):
+        pinned = resume.pin_order(run)
+        assert pinned.data.order_version == 1
+        config.save(pinned, path)
+
+
 def store_as_0_6(run):
     """Writes a config without the later fields, and a trace of a state to resume."""
     stored = config.to_json(run)

@@ -14,6 +14,7 @@ from jaxlab.data import corpora, hub
 from jaxlab.data.chat import get_chat_template
 from jaxlab.data.token_files.folder import hash_json
 from jaxlab.data.token_files.job import is_complete, write_folder
+from jaxlab.data.token_files.line_splits import make_split_key
 from jaxlab.data.token_files.workers import Workers
 from jaxlab.data.tokenizer import Tokenizer, bos_ids, byte_tokenizer, load_tokenizer
 from jaxlab.errors import ConfigError, UserError
@@ -107,7 +108,7 @@ def prepare(
 
 
 class CacheEntry:
-    """The place of a corpus in the cache; the arguments are those of `prepare`."""
+    """The place of a corpus in the cache; the arguments are those of `load`."""
 
     def __init__(
         self,
@@ -120,6 +121,7 @@ class CacheEntry:
         encoding: str | None,
         validation: str | None,
         columns: Sequence[str],
+        split_by_line: bool = False,
     ):
         check_eval_fraction(eval_fraction)
         self._tokenizer = resolved = resolve_tokenizer(tokenizer)
@@ -147,6 +149,9 @@ class CacheEntry:
         self._label = label.strip("-")[-64:]
         root = cache or os.environ.get("JAXLAB_CACHE") or "~/.cache/jaxlab"
         self._root = storage.as_path(root)
+        self._split_by_line = split_by_line
+        meta = _read_meta(self._locate(key))
+        key |= make_split_key(meta, corpus, validation, encoding, split_by_line)
         self.folder = self._locate(key)
 
     def fill(self, workers: Workers, keep_outdated: bool = False) -> storage.AnyPath:
@@ -167,7 +172,8 @@ class CacheEntry:
             folder = self._locate(key)
         try:
             if not is_complete(folder):
-                write_folder(folder, key, self._tokenizer, self._columns, workers)
+                reading = self._columns, self._split_by_line
+                write_folder(folder, key, self._tokenizer, *reading, workers)
         except OSError as error:
             if folder != self.folder:
                 logger.warning(

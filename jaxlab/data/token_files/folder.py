@@ -29,6 +29,8 @@ SPLITS = ("train", "eval")
 # Larger splits are checked only by size, unless `verify` is set.
 _HASHED_BYTES = 2**30
 _HASHED_BUCKET_BYTES = 2**26
+_SHORT_DOCUMENT_SEQUENCES = 4  # most sequences of longer documents have only one
+_MAX_SHUFFLED_TOKENS = 2**27  # each host reads them all at each start
 _REMEDY = "delete the folder and prepare the corpus again"
 
 
@@ -50,6 +52,24 @@ class Tokens(NamedTuple):
         Returns None unless the corpus has conversations.
         """
         return self.meta.get("flags", {}).get(side)
+
+    def find_short_documents(self, length: int) -> np.ndarray | None:
+        """Returns the offsets of the training documents, for `train_batches`.
+
+        Returns None unless the split is plain text of at most 2**27 tokens, whose
+        documents average less than four sequences of `length` and have one EOS each.
+        """
+        count = self.meta.get("documents", {}).get("train", 0)  # shards have no count
+        size = len(self.train)
+        is_short = 0 < size < count * length * _SHORT_DOCUMENT_SEQUENCES
+        is_plain = self.flags("train") is None
+        if not (is_plain and is_short and size <= _MAX_SHUFFLED_TOKENS):
+            return None
+        stops = np.flatnonzero(self.train[:] == self.tokenizer.eos) + 1
+        # In a formatted conversation EOS ends each turn, and those must stay together.
+        if len(stops) != count or stops[-1] != size:
+            return None
+        return np.append(0, stops[:-1])
 
     @property
     def mix(self) -> tuple[MixedCorpus, ...]:

@@ -71,6 +71,7 @@ class _Job(NamedTuple):
     folder: storage.AnyPath
     key: dict[str, Any]
     columns: tuple[str, ...]
+    split_by_line: bool
     parts: list[list[CorpusFile]]
     tokenizer: _PortableTokenizer | None  # None until BPE is trained
     # Known after the first pass:
@@ -79,9 +80,14 @@ class _Job(NamedTuple):
     spooled: frozenset[str] = frozenset()  # names in the work folder
 
     @property
+    def split_by(self) -> str:
+        """The unit of JSON that goes to one split; see `line_splits`."""
+        return "line" if self.split_by_line else "record"
+
+    @property
     def work(self) -> storage.AnyPath:
         """The folder of intermediate results, which no other reader shares."""
-        name = f".{self.folder.name}.{corpora.READER_VERSION}.work"
+        name = f".{self.folder.name}.{corpora.READER_VERSION}.{self.split_by}.work"
         return self.folder.with_name(name)
 
 
@@ -97,6 +103,7 @@ def write_folder(
     key: dict[str, Any],
     tokenizer: Tokenizer | int,
     columns: tuple[str, ...],
+    split_by_line: bool,
     workers: Workers,
 ) -> None:
     """Writes the token files of the corpus that the cache `key` describes."""
@@ -106,7 +113,7 @@ def write_folder(
     parts = _group_files(corpora.list_files(key["corpus"], validation))
     folder = absolute_path(folder) if isinstance(folder, Path) else folder
     given = None if isinstance(tokenizer, int) else _PortableTokenizer(tokenizer)
-    job = _Job(folder, key, columns, parts, given)
+    job = _Job(folder, key, columns, split_by_line, parts, given)
     # Callers wait for the first, unless they share the work and lock only to commit.
     alone = workers.hosts == 1 or len(parts) == 1
     folder.parent.mkdir(parents=True, exist_ok=True)
@@ -207,6 +214,7 @@ def _run_passes(
     left_out["files"] = report.skipped_files
     return job, job.key | {
         "split": split_method,
+        "split_by": job.split_by,
         "left_out": left_out,
         **encode.describe_tokenizer(tokenizer.value),
         "conversations": totals["conversations"],
@@ -260,7 +268,7 @@ def _make_read_options(job: _Job) -> corpora.ReadOptions:
         render = make_renderer(job.tokenizer.value)
     field = job.key["text_field"]
     encoding = job.key.get("encoding")
-    return corpora.ReadOptions(field, encoding, render, job.columns)
+    return corpora.ReadOptions(field, encoding, render, job.columns, job.split_by_line)
 
 
 def _name_spool(file: CorpusFile) -> str:

@@ -35,6 +35,7 @@ class _Options(NamedTuple):
     workers: Workers = Workers()
     verify: bool = False
     keep_outdated: bool = False
+    split_by_line: bool = False
 
 
 def load(
@@ -53,6 +54,7 @@ def load(
     verify: bool = False,
     keep_outdated: bool = False,
     before_bpe: Callable[[int], None] | None = None,
+    split_by_line: bool = False,
 ) -> Tokens:
     """Opens a corpus as tokens, and tokenizes it first if it is text.
 
@@ -77,6 +79,8 @@ def load(
             would now be read differently, as a run that began with them must.
         before_bpe: called with the requested vocabulary size before BPE is trained on
             a large text, to start work for the cores that this leaves idle.
+        split_by_line: put all JSON records of one line into the same split, as a run
+            that began with jaxlab 0.7 or earlier must.
 
     Raises:
         UserError: a corpus cannot be read, or was written with another tokenizer.
@@ -93,7 +97,7 @@ def load(
     fractions = _parse_mix(mix)
     reading = eval_fraction, text_field, encoding, tuple(columns)
     workers = Workers(*hosts, ray, before_bpe)
-    options = _Options(*reading, cache, workers, verify, keep_outdated)
+    options = _Options(*reading, cache, workers, verify, keep_outdated, split_by_line)
     tokens = _load_corpus(corpus, tokenizer, validation, options)
     mixed = tuple(
         MixedCorpus(name, fraction, _load_alike(name, tokens, options, validation))
@@ -166,6 +170,7 @@ def _tokenize(
         encoding=options.encoding,
         validation=validation,
         columns=options.columns,
+        split_by_line=options.split_by_line,
     )
     folder = entry.fill(options.workers, options.keep_outdated)
     tokens = open_tokens(folder, verify=options.verify)

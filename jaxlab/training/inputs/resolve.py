@@ -157,4 +157,5 @@ def load_tokens(
         keep_outdated=options.overlong == "split",
         hosts=get_process_position(),
         before_bpe=before_bpe,
+        split_by_line=options.order_version == 1,
     )

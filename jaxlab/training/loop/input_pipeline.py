@@ -22,6 +22,7 @@ def open_input_pipelines(
     corpora = [tokens, *(other.tokens for other in tokens.mix)]
     ends = [document_end(run, program.model, corpus) for corpus in corpora]
     eos = next((end for end in ends if end is not None), None)
+    shuffles = run.data.order_version != 1
     training = data.train_batches(
         tokens.train,
         length=run.seq_len,
@@ -36,6 +37,8 @@ def open_input_pipelines(
         # An island starts anywhere in the stream, so it runs past the last epoch's end.
         epochs=None if run.island else run.epochs,
         mix=tokens.mix,
+        documents=tokens.find_short_documents(run.seq_len) if shuffles else None,
+        shuffle_documents=shuffles,
     )
     tokens = select_held_out(tokens, run.evaluate.holdout_fraction)
     held_out = data.eval_batches(

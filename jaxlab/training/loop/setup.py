@@ -127,10 +127,12 @@ def _build_job(run: config.Run, health: Monitor, stack: contextlib.ExitStack) ->
     before = provenance.read_provenance(run.out)
     compiler = EarlyCompiler()
     with log_while_busy("preparing the base model and the data"):
-        run, tokens, inputs = _load_inputs(resume.pin_recipe(run), before, compiler)
+        run = resume.pin_order(resume.pin_recipe(run))
+        run, tokens, inputs = _load_inputs(run, before, compiler)
         run = resume.pin_exchange(resume.pin_smoothing(resume.pin_optimizer(run)))
         run, total = _derive_steps(run, tokens)
-    for line in *find_unused_settings(run), *resume.describe_old_recipe(run):
+    outdated = *resume.describe_old_recipe(run), *resume.describe_old_order(run, tokens)
+    for line in *find_unused_settings(run), *outdated:
         logger.warning(f"warning: {line}")
     with log_while_busy("building the program"):
         mesh = make_job_mesh(run)

@@ -138,7 +138,8 @@ def train(run):
     slow, momentum = fast, jax.tree.map(np.zeros_like, fast)
     initial, history = fast, []
     sizes = {"length": run.seq_len, "batch": run.batch_size}
-    batches = data.train_batches(tokens.train, **sizes, seed=run.seed)
+    starts = tokens.find_short_documents(run.seq_len)
+    batches = data.train_batches(tokens.train, **sizes, seed=run.seed, documents=starts)
     owner_b = np.arange(run.batch_size) // (run.batch_size // count)
     for step in range(1, run.steps + 1):
         batch, replicas = batches[step - 1], []
