@@ -201,6 +201,18 @@ def test_custom_scalars_page_starts_with_both_losses(reference):
     assert {"time/step"} in shown  # a mean, unlike the other times
 
 
+def test_tensorboard_sorts_the_losses_and_the_step_time_first(reference):
+    from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+
+    out = reference[0].out
+    events = EventAccumulator(out).Reload()
+    monitored = EventAccumulator(f"{out}/monitor").Reload().Tags()
+    tags = sorted(events.Tags()["scalars"] + monitored["scalars"] + monitored["images"])
+    for copy, tag in zip(tags, ["eval/loss", "train/loss", "time/step"], strict=False):
+        assert copy != tag and events.Scalars(copy) == events.Scalars(tag)
+        assert copy not in metrics(out)[6]
+
+
 def test_progress_lines_are_throttled_by_time():
     lines, now = [], 0
     with logs.forward_to(lines.append), progress.throttle_progress(5.0, lambda: now):

@@ -60,6 +60,7 @@ class Writer:
         self._events = RecordWriter(events)
         self._streams = [x for x in (rows, events) if isinstance(x, AppendStream)]
         self._loggers: list[Logger] = []
+        self._copies: dict[str, str] = {}
         protos: Any = event_pb2
         self._Event = protos.Event
         self._event(0, file_version="brain.Event:2")
@@ -78,10 +79,15 @@ class Writer:
         exact = {tag: _json_float(value) for tag, value in numbers.items()}
         self._rows.write(json.dumps({"step": int(step), **exact}) + "\n")
         self._rows.flush()
-        points = [{"tag": tag, "simple_value": v} for tag, v in numbers.items()]
+        copies = {new: numbers[x] for x, new in self._copies.items() if x in numbers}
+        points = [{"tag": x, "simple_value": v} for x, v in (numbers | copies).items()]
         self._event(step, summary={"value": points})
         for logger in self._loggers:
             logger.send(int(step), dict(numbers))
+
+    def copy_tags(self, copies: Mapping[str, str]) -> None:
+        """Repeats later scalars under a second tag, in TensorBoard: {tag: copy}."""
+        self._copies |= copies
 
     def add(self, others: Iterable[Logger]) -> None:
         """Also sends the scalars to these loggers, and closes them at the end."""

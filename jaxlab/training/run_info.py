@@ -29,6 +29,15 @@ from jaxlab.training.program import Program
 
 OVERLAP_FILE = "overlap.txt"
 """In the run folder: each collective of the forward pass, and how it is overlapped."""
+OVERVIEW_TAGS = {
+    "eval/loss": "0_overview/0_eval_loss",
+    "train/loss": "0_overview/0_train_loss",
+    "time/step": "0_overview/1_seconds_per_step",
+}
+"""The scalars that TensorBoard shows first, with the tags of their copies.
+
+It sorts its cards and the metrics of HParams by tag, and these precede the monitor's.
+"""
 
 
 def format_banner(
@@ -261,6 +270,7 @@ def write_run_files(
     writer.text(start, "config", f"```json\n{text}\n```")
     writer.hparams(flatten_config(redact_tree(config.to_json(run))), trial_id=run.out)
     writer.layout(_make_layout(program))
+    writer.copy_tags(OVERVIEW_TAGS)
     report = program.overlap_report and program.overlap_report()
     if report is not None:
         writer.text(start, "overlap/report", f"```text\n{report}\n```")

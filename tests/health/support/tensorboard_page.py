@@ -54,7 +54,7 @@ def fetch_json(url):
 
 
 @contextlib.contextmanager
-def open_first_page(url, profile, tags):
+def open_first_page(url, profile, tags, window=WINDOW):
     """Yields a tab with the page that a user sees first, once it shows `tags`."""
 
     def has_loaded():
@@ -64,7 +64,7 @@ def open_first_page(url, profile, tags):
     wait_until(has_loaded, interval=0.2)
     with contextlib.closing(Tab("about:blank", profile)) as tab:
         emulate = "Emulation.setDeviceMetricsOverride"
-        tab.call(emulate, **WINDOW, deviceScaleFactor=1, mobile=False)
+        tab.call(emulate, **window, deviceScaleFactor=1, mobile=False)
         tab.call("Page.navigate", url=url)
         for tag in tags:
             tab.wait_for(f"{CARDS}.some(([title]) => title == {json.dumps(tag)})")
