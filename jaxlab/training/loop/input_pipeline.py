@@ -18,6 +18,7 @@ def open_input_pipelines(
     run = program.run
     rows = run.batch_size // run.grad_accum_steps
     local = local_rows(program.mesh, rows)
+    shuffles = run.data.order_version != 1
     training = data.train_batches(
         tokens.train,
         length=run.seq_len,
@@ -32,6 +33,8 @@ def open_input_pipelines(
         # An island starts anywhere in the stream, so it runs past the last epoch's end.
         epochs=None if run.island else run.epochs,
         mix=tokens.mix,
+        documents=tokens.find_short_documents(run.seq_len) if shuffles else None,
+        shuffle_documents=shuffles,
     )
     validation = select_held_out(tokens, run.evaluate.holdout_fraction)
     read_held_out = open_held_out(program, tokens, validation)
