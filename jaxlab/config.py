@@ -283,7 +283,7 @@ class Init:
         if not isinstance(base, GPT):
             raise ConfigError(
                 f"init.path {self.path} has weights of a GPT, and the model is "
-                f"{type(base).__name__}"
+                f"{type(base).__name__}, which has no method load_weights(folder)"
             )
         kept = {name: getattr(base, name) for name in EXECUTION_FIELDS}
         return dataclasses.replace(hf.load_config(self.locate()), **kept)

@@ -57,6 +57,8 @@ class Generation:
     step: int | Literal["best"] | None = None
     """the run's checkpoint: a step, or best for the lowest eval/loss; None: the latest
     """
+    system: str | None = None
+    """system prompt; implies --chat; None: the chat template's default"""
 
 
 def main(arguments: list[str]) -> None:
@@ -76,10 +78,11 @@ def main(arguments: list[str]) -> None:
         generator = generation.load_vlm_generator(folder, images, tiles)
     else:
         generator = generation.load_generator(folder, code, base, step)
-    if options.pop("chat") or images:
+    system = options.pop("system")
+    if options.pop("chat") or images or system is not None:
         questions = [prompt] if prompt else _read_lines()
         for answer in generation.stream_chat(
-            generator, questions, num_images=len(images), **options
+            generator, questions, num_images=len(images), system=system, **options
         ):
             _print_stream(answer)
         return

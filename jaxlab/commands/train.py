@@ -20,6 +20,7 @@ from jaxlab.errors import ConfigError, UserError
 from jaxlab.redaction import redact_tree, redact_urls
 from jaxlab.system import logs
 from jaxlab.system.flags import program_name, take_option
+from jaxlab.system.flags.synonyms import describe_differences
 
 DEFAULT_CONFIG = "gpt_tiny"
 PROGRESS_INTERVAL_S = 5.0
@@ -50,6 +51,8 @@ def main(arguments: list[str]) -> None:
     if any(x.partition("=")[0] == "--target" for x in arguments):
         target, arguments = _take_target(arguments)
     run = _parse([a for a in arguments if a != "--dry-run"], dry)
+    for message in describe_differences(arguments, run):
+        print(f"warning: {message}", file=sys.stderr)
     if target:
         if not dry:
             raise ConfigError(

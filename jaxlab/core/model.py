@@ -115,6 +115,15 @@ class SupportsResolve(Protocol):
 
 
 @runtime_checkable
+class SupportsPretrained(Protocol):
+    """A custom model's config that reads the checkpoint in `init.path`."""
+
+    def load_weights(self, folder: str, /) -> Any:
+        """Returns a tree like that of `init`, with arrays in the host's memory."""
+        ...
+
+
+@runtime_checkable
 class SupportsMeshCheck(Protocol):
     """A model config that constrains the mesh."""
 

@@ -134,6 +134,15 @@ def to_hf_tokenizer(tokenizer: Tokenizer) -> Tokenizer:
     return tokenizer
 
 
+def is_same_tokenizer(first: Tokenizer, second: Tokenizer) -> bool:
+    """Returns whether two tokenizers save the same files, with all their settings."""
+    if first.fingerprint != second.fingerprint:
+        return False
+    if isinstance(first, _SubwordTokenizer) and isinstance(second, _SubwordTokenizer):
+        return first.to_config() == second.to_config()
+    return True
+
+
 def special_id(tokenizer: Any, kind: str) -> int | None:
     """Returns the id of the configured `kind` token (bos, eos, pad, ...), or None."""
     settings = getattr(tokenizer, "settings", {})
@@ -406,7 +415,8 @@ class _SubwordTokenizer:
         """Decodes ids, special tokens included."""
         return self._tokenizer.decode(list(map(int, ids)), skip_special_tokens=False)
 
-    def save(self, path: str | AnyPath) -> None:
+    def to_config(self) -> dict[str, Any]:
+        """Returns a tokenizer_config.json that suits any model and any transformers."""
         config = self.settings | {"eos_token": self._eos}
         # Other classes are unknown to some versions of transformers, or build a
         # tokenizer that differs from the file.
@@ -417,10 +427,12 @@ class _SubwordTokenizer:
             # transformers 5 reads both keys; 4 expects a list under the second.
             del config["extra_special_tokens"]
             config["additional_special_tokens"] = extra
+        return config
+
+    def save(self, path: str | AnyPath) -> None:
         write_text(path, self._definition)
-        write_text(
-            as_path(path).parent / "tokenizer_config.json", json.dumps(config) + "\n"
-        )
+        config_path = as_path(path).parent / "tokenizer_config.json"
+        write_text(config_path, json.dumps(self.to_config()) + "\n")
 
 
 def _read_text(path: AnyPath) -> str:

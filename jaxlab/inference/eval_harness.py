@@ -14,7 +14,7 @@ import optax
 
 from jaxlab.core.model import build_model
 from jaxlab.core.sampling import get_generate_fn
-from jaxlab.data.chat import Template, end_of_turn_id, get_chat_template
+from jaxlab.data.chat import Template, get_chat_template, list_stop_ids
 from jaxlab.data.tokenizer import ChatText, bos_ids, stream_decoder
 from jaxlab.errors import UserError, suggest_name
 from jaxlab.models.generate import bucket_length
@@ -71,8 +71,7 @@ class Harness:
         self.chat = chat
         self.tokenizer = trained.tokenizer
         self.model = build_model(trained.model, self.tokenizer.vocab_size)
-        stop_ids = {self.tokenizer.eos, end_of_turn_id(self.tokenizer), *ends}
-        self.ends = sorted(stop_ids - {None})
+        self.ends = list_stop_ids(self.tokenizer, ends)
 
         @jax.jit
         def score(

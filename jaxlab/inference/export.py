@@ -90,10 +90,12 @@ def export_language_model(options: Export, run: config.Run, warn: Sink) -> None:
             origin = _write_model(target, options, base, tokenizer, warn)
         hf_export.write_tokenizer(target, tokenizer, generation)
         tokenizer_folder = _fetch_tokenizer(run.data.tokenizer, base)
-        if tokenizer_folder is not None:
-            base_files.copy_tokenizer_files(tokenizer_folder, target, tokenizer)
+        sources = [x for x in (tokenizer_folder, origin) if x is not None]
+        for source in sources:
+            base_files.copy_tokenizer_files(source, target, tokenizer)
         if origin is not None:
-            base_files.copy_tokenizer_files(origin, target, tokenizer)
+            for source in reversed(sources):  # the run's own tokenizer has precedence
+                base_files.restore_tokenizer_config(source, target, tokenizer)
             base_files.copy_files(origin, target, base_files.LICENSES)
             if not options.text_only:
                 base_files.copy_processor_files(origin, target, tokenizer)
@@ -183,7 +185,11 @@ def _write_model(
         _check_same_settings(model, load_config(origin))
         base_files.write_multimodal(target, model, params, origin, **settings)
     else:
-        hf_export.write_model(target, model, params, tokenizer, **settings)
+        # transformers also chooses the tokenizer's class by the architecture.
+        preferred = base.config.get("architectures") or ()
+        hf_export.write_model(
+            target, model, params, tokenizer, preferred=preferred, **settings
+        )
     return origin
 
 

@@ -14,7 +14,7 @@ from jaxlab.core import sampling
 from jaxlab.core.model import build_model
 from jaxlab.core.state import weight_shardings
 from jaxlab.data import ChatText, Tokenizer, hub, load_tokenizer
-from jaxlab.data.chat import Template, end_of_turn_id
+from jaxlab.data.chat import Template, list_stop_ids
 from jaxlab.data.tokenizer import bos_ids, split_prompt, stream_decoder
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.models import gpt, hf
@@ -127,9 +127,7 @@ def load_generator(
             folder, code, base, sharded=True, step=step
         )
         inherited = read_base(folder, run.init.path, run.out, base).stop_ids
-        stop_ids = sorted(
-            {tokenizer.eos, end_of_turn_id(tokenizer), *inherited} - {None}
-        )
+        stop_ids = list_stop_ids(tokenizer, inherited)
         size = tokenizer.vocab_size
         generate_fn = partial(
             sampling.get_generate_fn(build_model(model, size), run.seq_len), params
@@ -215,6 +213,7 @@ def stream_chat(
     questions: Iterable[str],
     *,
     num_images: int = 0,
+    system: str | None = None,
     **options: Any,
 ) -> Iterator[Iterator[str]]:
     """Runs a multi-turn chat, yielding a stream of text for each question.
@@ -223,29 +222,40 @@ def stream_chat(
         generator: from `load_generator`.
         questions: the user's turns. Consume each response before advancing.
         num_images: images attached to the first turn, see `load_vlm_generator`.
+        system: the system prompt; None: the template's default, if it has one.
         options: `tokens`, `seed` and the sampling options of `stream_text`.
 
     Raises:
-        UserError: the tokenizer has no chat template.
+        UserError: the tokenizer has no chat template, or that takes no system prompt.
     """
     template = Template(generator.tokenizer)
     history = []
 
     def add_turn(role: str, text: str) -> None:
         # Some templates of vision-language models drop content that is not a list.
-        images = [{"type": "image"}] * (0 if history else num_images)
+        has_question = any(turn["role"] == "user" for turn in history)
+        is_first_question = role == "user" and not has_question
+        images = [{"type": "image"}] * (num_images if is_first_question else 0)
         content = [*images, {"type": "text", "text": text}] if num_images else text
         history.append({"role": role, "content": content})
 
     def answer() -> Iterator[str]:
         pieces = []
         text = template.text(history, ask=True)
+        # A template may rewrite the system prompt, as SmolLM3's does with /think.
+        if system is not None and system.strip() not in text:
+            if text == template.text(history[1:], ask=True):
+                raise UserError(
+                    "the chat template drops the system prompt; put it in the question"
+                )
         ids = generator.tokenizer.encode(text).tolist()
         for piece in stream_completion(generator, ids, continues=False, **options):
             pieces.append(piece)
             yield piece
         add_turn("assistant", "".join(pieces).strip())
 
+    if system is not None:
+        add_turn("system", system)
     for question in questions:
         add_turn("user", question)
         yield answer()

@@ -8,16 +8,18 @@ from typing import Any, NamedTuple
 
 import chex
 import jax
+import numpy as np
 from jax.sharding import AxisType, Mesh
+from jax.tree_util import KeyPath
 
 from jaxlab import checkpoint, config
 from jaxlab.checkpoint import manager, snapshot
 from jaxlab.config_json import to_checkpoint_json
 from jaxlab.core import lora
-from jaxlab.core.model import implements
+from jaxlab.core.model import SupportsPretrained, implements
 from jaxlab.core.param_types import materialize
 from jaxlab.core.state import State, init_state, with_frozen
-from jaxlab.data.hub import is_hub_name
+from jaxlab.data import hub
 from jaxlab.data.tokenizer import Tokenizer, load_tokenizer
 from jaxlab.errors import UserError
 from jaxlab.optimizers import OuterOptimizer, SupportsReplicas, get_inner, is_muon
@@ -67,7 +69,7 @@ def _match_layers(run: config.Run, saved: dict[str, Any]) -> config.Run:
 def _describe_frozen(init: config.Init) -> dict[str, str]:
     """Returns what finds and verifies the frozen weights from any working directory."""
     path = init.path or ""
-    if not (is_url(path) or is_hub_name(path) or init.revision):
+    if not (is_url(path) or hub.is_hub_name(path) or init.revision):
         path = str(normalize_path(path).resolve())
     revision = {"revision": init.revision} if init.revision else {}
     return {"path": path, "fingerprint": fingerprint_init(init)} | revision
@@ -275,9 +277,51 @@ def _load_init_weights(program: Program, convert: Callable[..., Any]) -> chex.Ar
     if saved_run.is_run(run.init.path):
         weights = _read_run(program, run.init, RestoredWeights.merge, True)
         return saved_run.fit_weights(weights, program.weight_shapes, transform)
-    shardings = jax.tree.map(lambda x: x.sharding, program.weight_shapes)
     dtype_fn = partial(lora.loading_dtype, program.tuning)
+    if implements(run.model, SupportsPretrained):
+        folder = hub.resolve(run.init.locate(), files=hub.WEIGHTS).folder
+        weights = run.model.load_weights(str(folder))
+        return _shard_weights(weights, program.weight_shapes, transform, dtype_fn)
+    shardings = jax.tree.map(lambda x: x.sharding, program.weight_shapes)
     return run.init.params(run.model, shardings, transform, dtype_fn)
+
+
+def _shard_weights(
+    weights: chex.ArrayTree,
+    shapes: chex.ArrayTree,
+    transform: Callable[..., Any] | None,
+    dtype_fn: Callable[[KeyPath], str],
+) -> chex.ArrayTree:
+    """Sends each device its shards of a custom model's pretrained weights.
+
+    Raises:
+        UserError: the weights do not have the model's names and shapes.
+    """
+    loaded = _list_shapes(weights)
+    expected = _list_shapes(shapes)
+    for name in sorted(loaded | expected):
+        if loaded.get(name) != expected.get(name):
+            raise UserError(
+                f"the shape of {name} is {loaded.get(name)} in the result of "
+                f"load_weights, and {expected.get(name)} in the model; set the model's "
+                "sizes to those of --init.path"
+            )
+    named = {lora.weight_name(p): x for p, x in jax.tree.leaves_with_path(weights)}
+
+    def shard(path: KeyPath, shape: jax.ShapeDtypeStruct) -> object:
+        values = np.asarray(named[lora.weight_name(path)])
+        dtype = dtype_fn(path) if transform else shape.dtype
+        x = jax.make_array_from_callback(
+            shape.shape, shape.sharding, lambda index: values[index].astype(dtype)
+        )
+        return x if transform is None else transform(path, x)
+
+    return jax.tree.map_with_path(shard, shapes)
+
+
+def _list_shapes(weights: chex.ArrayTree) -> dict[str, tuple[int, ...]]:
+    leaves = jax.tree.leaves_with_path(weights)
+    return {lora.weight_name(path): x.shape for path, x in leaves}
 
 
 def _read_run(
@@ -410,7 +454,7 @@ def _locate_frozen(
     """Finds the frozen weights: at `base`, where they were, or at `init.path`."""
     recorded = config.Init(saved["path"], saved.get("revision"))
     if base is not None:
-        has_revisions = is_hub_name(base) or saved_run.is_run(base)
+        has_revisions = hub.is_hub_name(base) or saved_run.is_run(base)
         candidates = [config.Init(base, recorded.revision if has_revisions else None)]
     elif not verify and recorded.revision:
         return recorded  # without downloading anything

@@ -11,11 +11,12 @@ import pytest
 from jaxlab import config, optimizers
 from jaxlab.config import MeshShape
 from jaxlab.core.model import build_model
-from jaxlab.errors import ConfigError
+from jaxlab.errors import ConfigError, UserError
 from jaxlab.inference.generation import stream_text
 from jaxlab.train import train
 from jaxlab.training import trained
 from jaxlab.training.program import build_program
+from jaxlab.training.restore import initial_state
 from tests.core.support.pair import Pair
 from tests.support import ROOT
 from tests.support.cases import campaign
@@ -68,6 +69,33 @@ def test_custom_model_trains_resumes_and_evaluates(name, tmp_path):
     assert loss < np.log(257) and targets > 0
     texts = ["".join(stream_text(run.out, "def", tokens=5, code=file)) for _ in "ab"]
     assert texts[0] and texts[0] == texts[1]
+
+
+@dataclasses.dataclass(frozen=True)
+class Bigram:
+    """A table of logits, whose pretrained one is a NumPy file."""
+
+    def build(self, vocab):
+        def init(key):
+            return {"table": jax.numpy.zeros((vocab, vocab))}
+
+        names = {"table": (None, "embed")}
+        return init, lambda weights, tokens: weights["table"][tokens], names
+
+    def load_weights(self, folder):
+        return {"table": np.load(f"{folder}/table.npy")}
+
+
+def test_custom_model_starts_from_sharded_pretrained_weights(tmp_path):
+    table = np.arange(64, dtype=np.float16).reshape(8, 8)
+    np.save(tmp_path / "table.npy", table)
+    init = config.Init(str(tmp_path))
+    run = config.Run(model=Bigram(), init=init, mesh=MeshShape(fsdp=2))
+    loaded = initial_state(build_program(run, vocab=8)).params["table"]
+    np.testing.assert_array_equal(loaded, table.astype(np.float32), strict=True)
+    assert loaded.addressable_shards[0].data.shape == (8, 4)
+    with pytest.raises(UserError, match=r"table is \(8, 8\) .* \(4, 4\) in the model"):
+        initial_state(build_program(run, vocab=4))
 
 
 def test_loading_without_the_code_file_explains_the_flag(tmp_path):

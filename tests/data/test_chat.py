@@ -2,11 +2,12 @@
 
 import io
 import json
+import shutil
 
 import numpy as np
 import pytest
 
-from jaxlab import config, data
+from jaxlab import config, data, inference
 from jaxlab.commands.generate import main as generate
 from jaxlab.data import chat
 from jaxlab.data.tokenizer import load_tokenizer
@@ -238,9 +239,62 @@ def test_rendering_matches_transformers(tokenizer):
         assert ours.text(CONVERSATION, add_prompt) == expected
 
 
+def change_settings(tokenizer, **changes):
+    path = tokenizer / "tokenizer_config.json"
+    path.write_text(json.dumps(json.loads(path.read_text()) | changes))
+    return tokenizer
+
+
+def test_tokens_have_the_tokenizer_of_the_model_whoever_cached_them(
+    tokenizer, tmp_path
+):
+    other = shutil.copytree(tokenizer, tmp_path / "other/tokenizer")
+    change_settings(other, chat_template=CHATML + " ", padding_side="left")
+    text = tmp_path / "text.txt"
+    text.write_text("hello world " * 100)
+    first = data.load(str(text), str(tokenizer), cache=tmp_path / "cache")
+    folder = first.meta["location"]
+    for corpus in str(text), folder:
+        second = data.load(corpus, str(other), cache=tmp_path / "cache")
+        assert second.meta["location"] == folder
+        assert second.tokenizer.settings == load_tokenizer(other).settings
+
+
+def test_tokenized_conversations_keep_their_template(tokenizer, tmp_path):
+    talks = write_conversations(tmp_path / "talk.jsonl", 10)
+    folder = data.prepare(talks, str(tokenizer), cache=tmp_path / "cache")
+    change_settings(tokenizer, chat_template=CHATML + " ")
+    tokens = data.load(str(folder), str(tokenizer))
+    assert chat.get_chat_template(tokens.tokenizer) == CHATML
+    assert "another chat template" in tokens.meta["notes"][-1]
+
+
+def test_system_prompt_starts_each_prompt_or_is_rejected(tokenizer):
+    def list_prompts():
+        loaded = load_tokenizer(tokenizer)
+        prompts = []
+
+        def answer_no(batch, **options):
+            prompts.append(loaded.decode(batch[0]))
+            yield loaded.encode("no")
+
+        generator = inference.TextGenerator(loaded, lambda text: ([], ""), answer_no)
+        for answer in inference.stream_chat(generator, ["hello"] * 2, system="more"):
+            assert "".join(answer) == "no"
+        return prompts
+
+    first = "system more user hello assistant"
+    assert list_prompts() == [first, f"{first} no user hello assistant"]
+    without_system = CHATML.replace("in messages", "in messages if m.role != 'system'")
+    change_settings(tokenizer, chat_template=without_system)
+    with pytest.raises(UserError, match="drops the system prompt"):
+        list_prompts()
+
+
 @pytest.mark.slow
 def test_finetuned_model_chats(tokenizer, tmp_path, capsys, monkeypatch):
     """A model that has memorized one conversation reproduces its responses."""
+    change_settings(tokenizer, eos_token="<|endoftext|>")  # which ends no turn
     run = tiny(
         tmp_path,
         steps=40,
@@ -266,3 +320,6 @@ def test_finetuned_model_chats(tokenizer, tmp_path, capsys, monkeypatch):
     monkeypatch.setattr("sys.stdin", io.StringIO("hello\nmore\n"))
     generate(argv)
     assert capsys.readouterr().out == "world\nno\n"
+    change_settings(tmp_path / "run", chat_template="{{ messages[-1].content }}")
+    with pytest.raises(UserError, match="drops the system prompt"):
+        generate([run.out, "--system", "more", "--prompt", "hello"])

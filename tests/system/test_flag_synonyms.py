@@ -6,6 +6,7 @@ import re
 import pytest
 
 from jaxlab import config
+from jaxlab.cli import run_command
 from jaxlab.errors import ConfigError
 from jaxlab.system.flags.synonyms import HINTS, SYNONYMS, translate_flag
 
@@ -40,6 +41,13 @@ def test_synonyms_compose_with_other_flags():
         config.parse("gpt_tiny --max_steps 5 --num_train_epochs 1".split())
     with pytest.raises(ConfigError, match="--envs.max-steps"):
         config.parse("gui_pix --max_steps 5".split())
+
+
+def test_only_a_flag_with_another_meaning_is_warned_of(capsys):
+    flags = "--gradient_accumulation_steps=2 --learning_rate 0.5 --seq-len 32 --dry-run"
+    run_command(["train", "gpt_tiny", *flags.split()])
+    (warning,) = capsys.readouterr().err.splitlines()
+    assert warning.startswith("warning: --gradient_accumulation_steps is taken as")
 
 
 def test_own_field_has_precedence():

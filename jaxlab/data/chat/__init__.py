@@ -16,6 +16,7 @@ from jaxlab.data.chat.template import (
     Template,
     end_of_turn_id,
     get_chat_template,
+    list_stop_ids,
 )
 from jaxlab.data.chat.turns import Renderer, make_renderer
 
@@ -29,6 +30,7 @@ __all__ = [
     "Template",
     "end_of_turn_id",
     "get_chat_template",
+    "list_stop_ids",
     "make_renderer",
     "parse_conversation",
 ]

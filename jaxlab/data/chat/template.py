@@ -8,7 +8,7 @@ import itertools
 import json
 import os
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any
 
@@ -53,6 +53,15 @@ def end_of_turn_id(tokenizer: Any) -> int | None:
     ]
     special_ids = [token for token in ids if not tokenizer.decode([token])]
     return special_ids[-1] if special_ids else None
+
+
+def list_stop_ids(tokenizer: Tokenizer, inherited: Iterable[int] = ()) -> list[int]:
+    """Returns the tokens that end a completion: EOS, a turn's end and `inherited`."""
+    stop_ids = {tokenizer.eos, *inherited}
+    end_of_turn = end_of_turn_id(tokenizer)
+    if end_of_turn is not None:
+        stop_ids.add(end_of_turn)
+    return sorted(stop_ids)
 
 
 class Template:

@@ -67,7 +67,8 @@ def prepare(
 
     Returns:
         The folder, for `open_tokens`. A local one holds train.bin, eval.bin,
-            tokenizer.json and meta.json.
+            tokenizer.json and meta.json. Models whose tokenizers give the same tokens
+            share it, so only `load` returns the settings of this very `tokenizer`.
 
     Raises:
         ConfigError: the tokenizer or the fraction is invalid.
@@ -122,7 +123,7 @@ class CacheEntry:
         columns: Sequence[str],
     ):
         check_eval_fraction(eval_fraction)
-        self._tokenizer = resolved = resolve_tokenizer(tokenizer)
+        self.tokenizer = resolved = resolve_tokenizer(tokenizer)
         self._columns = tuple(columns)
         key = {
             "format": _KEY_FORMAT,
@@ -167,7 +168,7 @@ class CacheEntry:
             folder = self._locate(key)
         try:
             if not is_complete(folder):
-                write_folder(folder, key, self._tokenizer, self._columns, workers)
+                write_folder(folder, key, self.tokenizer, self._columns, workers)
         except OSError as error:
             if folder != self.folder:
                 logger.warning(

@@ -12,6 +12,7 @@ import numpy as np
 
 from jaxlab import storage
 from jaxlab.data import corpora
+from jaxlab.data.chat import get_chat_template
 from jaxlab.data.readers import wrap_read_errors
 from jaxlab.data.token_files import bin_files
 from jaxlab.data.token_files.cache import (
@@ -21,6 +22,7 @@ from jaxlab.data.token_files.cache import (
 )
 from jaxlab.data.token_files.folder import MixedCorpus, Tokens, hash_json, open_tokens
 from jaxlab.data.token_files.workers import Workers
+from jaxlab.data.tokenizer import Tokenizer, bos_ids
 from jaxlab.errors import ConfigError, UserError
 
 
@@ -169,9 +171,13 @@ def _tokenize(
     )
     folder = entry.fill(options.workers, options.keep_outdated)
     tokens = open_tokens(folder, verify=options.verify)
-    if not tokenizer.startswith("bpe:"):  # the cache labels further corpora by it
-        tokens.meta["tokenizer_source"] = tokenizer
-    return tokens
+    if isinstance(entry.tokenizer, int):  # BPE that was trained on this corpus
+        return tokens
+    tokens.meta["tokenizer_source"] = (
+        tokenizer  # the cache labels further corpora by it
+    )
+    # The folder's copy has the settings of whichever model filled the cache.
+    return tokens._replace(tokenizer=entry.tokenizer)
 
 
 def _is_token_folder(corpus: str) -> bool:
@@ -200,7 +206,26 @@ def _open_folder(corpus: str, tokenizer: str, options: _Options) -> Tokens:
         )
     names = "eval_fraction", "text_field", "encoding", "columns"
     tokens.meta["notes"] = _list_unused(options, names, tokens.meta)
-    return tokens
+    if isinstance(requested, int):
+        return tokens
+    if setting := _find_conflict(tokens, requested):
+        tokens.meta["notes"].append(
+            f"warning: the tokens have another {setting} than {tokenizer}, so the model"
+            " gets the token folder's tokenizer; to keep its own, train on the text"
+        )
+        return tokens
+    return tokens._replace(tokenizer=requested)
+
+
+def _find_conflict(tokens: Tokens, tokenizer: Tokenizer) -> str | None:
+    """Returns a setting with which `tokenizer` would have written other tokens."""
+    stored = tokens.tokenizer
+    if bos_ids(stored) != bos_ids(tokenizer):
+        return "BOS token"
+    has_conversations = tokens.flags("train") is not None
+    if has_conversations and get_chat_template(stored) != get_chat_template(tokenizer):
+        return "chat template"
+    return None
 
 
 def _list_unused(

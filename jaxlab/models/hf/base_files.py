@@ -12,7 +12,12 @@ import optax
 from jax.tree_util import KeyPath
 
 from jaxlab.data import hub
-from jaxlab.data.tokenizer import Tokenizer, load_tokenizer, special_id
+from jaxlab.data.tokenizer import (
+    Tokenizer,
+    is_same_tokenizer,
+    load_tokenizer,
+    special_id,
+)
 from jaxlab.errors import UserError
 from jaxlab.models.gpt_config import GPT
 from jaxlab.models.hf.config import read_json_object, read_optional_json
@@ -37,6 +42,7 @@ VOCABULARY = (
 LICENSES = ("LICENSE*", "NOTICE*", "USE_POLICY*")
 SIDE_FILES = hub.TOKENIZER + VOCABULARY + hub.PROCESSOR + LICENSES
 """All that an export may copy. Code and pickles are not among them."""
+_GENERIC_CLASSES = ("PreTrainedTokenizerFast", "TokenizersBackend")
 
 
 def fetch_side_files(name_or_path: str | AnyPath) -> AnyPath:
@@ -69,6 +75,26 @@ def copy_tokenizer_files(source: AnyPath, target: Path, tokenizer: Tokenizer) ->
         copy_files(source, target, VOCABULARY)
         if _describe(load_tokenizer(source)) == _describe(tokenizer):
             copy_files(source, target, hub.TOKENIZER)
+
+
+def restore_tokenizer_config(
+    source: AnyPath, target: Path, tokenizer: Tokenizer
+) -> None:
+    """Replaces `target`'s tokenizer_config.json by that of the same tokenizer's source.
+
+    A saved tokenizer names transformers' generic class. The original class implies
+    more than any file records, such as Llama's and Gemma's padding on the left.
+    """
+    original = source / "tokenizer_config.json"
+    if not original.is_file() or not (source / "tokenizer.json").is_file():
+        return
+    settings = read_json_object(original)
+    is_generic = settings.get("tokenizer_class") in _GENERIC_CLASSES
+    needs_code = "auto_map" in settings  # which an export never has
+    if is_generic or needs_code:
+        return
+    if is_same_tokenizer(load_tokenizer(source), tokenizer):
+        (target / original.name).write_bytes(original.read_bytes())
 
 
 def copy_processor_files(source: AnyPath, target: Path, tokenizer: Tokenizer) -> None:

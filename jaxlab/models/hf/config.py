@@ -7,7 +7,7 @@ settings are read from `rope_parameters` (transformers 5) or from `rope_theta` a
 
 import json
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -163,6 +163,7 @@ def _find_architecture(values: dict, path: AnyPath) -> str:
         raise UserError(
             f"{path}: architecture {name} is not supported; the supported ones are: "
             + ", ".join(ARCHITECTURES)
+            + "; to fine-tune another, such as Gemma 4, see docs/tunix.md"
         )
     return name
 
@@ -357,12 +358,17 @@ def read_optional_json(path: AnyPath) -> dict[str, Any]:
 
 
 def to_hf_config(
-    model: GPT, tokenizer: Tokenizer | None, dtype: str, context: int
+    model: GPT,
+    tokenizer: Tokenizer | None,
+    dtype: str,
+    context: int,
+    preferred: Sequence[str] = (),
 ) -> dict:
     """Returns the config.json of the first architecture that can express `model`.
 
     `tokenizer` provides the EOS id, `dtype` is that of the tensors, and `context` the
-    training sequence length. Raises `UserError` if there is no such architecture.
+    training sequence length. The `preferred` architectures are tried before the others.
+    Raises `UserError` if there is no such architecture.
     """
     if model.width % model.heads and (not model.qk_norm or model.norms == "both"):
         raise UserError(
@@ -370,7 +376,8 @@ def to_hf_config(
             f"the number of heads ({model.heads})"
         )
     mismatches: dict[str, list[str]] = {}
-    for name, architecture in ARCHITECTURES.items():
+    for name in sorted(ARCHITECTURES, key=lambda name: name not in preferred):
+        architecture = ARCHITECTURES[name]
         if bool(model.experts) != ("num_experts_per_tok" in architecture.fields):
             continue
         values = _config_for_architecture(model, name, architecture.fields)

@@ -6,7 +6,7 @@ import math
 import os
 import shutil
 import tempfile
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, Literal
@@ -17,11 +17,11 @@ import numpy as np
 import optax
 from jax.tree_util import KeyPath
 
-from jaxlab.data.chat import end_of_turn_id
-from jaxlab.data.tokenizer import Tokenizer, special_id
+from jaxlab.data.chat import list_stop_ids
+from jaxlab.data.tokenizer import Tokenizer, special_id, to_hf_tokenizer
 from jaxlab.errors import UserError
 from jaxlab.models.gpt_config import GPT
-from jaxlab.models.hf.config import to_hf_config
+from jaxlab.models.hf.config import get_eos_ids, to_hf_config
 from jaxlab.models.hf.weight_map import TensorMapping, get_tensor_mapping
 from jaxlab.storage import AnyPath, BucketPath, as_path, copy_file, remove_tree
 
@@ -89,9 +89,13 @@ def write_model(
     dtype: str,
     context: int,
     max_shard_size: int,
+    preferred: Sequence[str] = (),
 ) -> None:
-    """Writes the weights and config.json into an existing folder; see `save`."""
-    config_json = to_hf_config(model, tokenizer, dtype, context)
+    """Writes the weights and config.json into an existing folder.
+
+    See `save` for the arguments, and `to_hf_config` for `preferred`.
+    """
+    config_json = to_hf_config(model, tokenizer, dtype, context, preferred)
     if tokenizer is not None:
         config_json["bos_token_id"] = special_id(tokenizer, "bos")
     mapping_fn = partial(get_tensor_mapping, model=model)
@@ -103,7 +107,7 @@ def write_tokenizer(
     target: Path, tokenizer: Tokenizer, generation: Mapping[str, Any]
 ) -> None:
     """Writes the tokenizer, and generation_config.json with its stop tokens."""
-    tokenizer.save(target / "tokenizer.json")
+    to_hf_tokenizer(tokenizer).save(target / "tokenizer.json")
     generation = _generation_config(tokenizer, generation)
     write_json(target / "generation_config.json", generation)
 
@@ -112,9 +116,7 @@ def _generation_config(
     tokenizer: Tokenizer, extra: Mapping[str, Any]
 ) -> dict[str, Any]:
     """Returns generation_config.json; both EOS and end-of-turn are stop tokens."""
-    stop_ids = extra.get("eos_token_id")
-    stop_ids = {*(stop_ids if isinstance(stop_ids, list) else [stop_ids])}
-    stop_ids = sorted({tokenizer.eos, end_of_turn_id(tokenizer), *stop_ids} - {None})
+    stop_ids = list_stop_ids(tokenizer, get_eos_ids(extra))
     pad = special_id(tokenizer, "pad")
     return {
         **extra,

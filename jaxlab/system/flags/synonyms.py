@@ -1,5 +1,6 @@
 """The flags of TRL, transformers and MaxText, and their counterparts in a config."""
 
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 from jaxlab.errors import ConfigError
@@ -36,7 +37,21 @@ SYNONYMS = {
     "warmup_steps": "optimizer.warmup",
     "weight_decay": "optimizer.weight-decay",
 }
-"""Flags that mean exactly the same as one of ours, and are accepted."""
+"""Flags that are accepted; those not in `DIFFERENCES` mean the same as ours."""
+
+_PACKED_LENGTH = (
+    "is the length of a sequence into which examples are packed, so a step can train "
+    "on more examples than --batch-size"
+)
+DIFFERENCES = {
+    "gradient_accumulation_steps": (
+        "splits --batch-size into micro-batches, whereas other trainers multiply the "
+        "batch by it; set --batch-size to the sequences of a whole optimizer step"
+    ),
+    "max_length": _PACKED_LENGTH,
+    "max_seq_length": _PACKED_LENGTH,
+}
+"""The meaning here of those synonyms that differ from the other trainer's flag."""
 
 _HINTS = {
     "base_output_directory run_name logging_dir": "--out, the run's own folder",
@@ -102,6 +117,18 @@ def translate_flag(argument: str, run: Any) -> str:
     if name in HINTS and _has_section(run, HINTS[name].split()[0].strip("-,")):
         raise ConfigError(f"there is no flag {flag}; pass {HINTS[name]}")
     return argument
+
+
+def describe_differences(arguments: Iterable[str], run: Any) -> Iterator[str]:
+    """Yields a warning for each accepted flag that means something else here."""
+    for argument in arguments:
+        flag = argument.partition("=")[0]
+        difference = DIFFERENCES.get(flag[2:].replace("-", "_"))
+        if difference is None:
+            continue
+        ours = translate_flag(flag, run)
+        if ours != flag:
+            yield f"{flag} is taken as {ours}, which {difference}"
 
 
 def _has_section(run: Any, flag: str) -> bool:

@@ -4,6 +4,7 @@ import dataclasses
 from collections.abc import Callable
 
 from jaxlab import config, data, storage
+from jaxlab.core.model import SupportsPretrained, implements
 from jaxlab.data import hub
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.system import logs
@@ -107,6 +108,8 @@ def _resolve_hf(run: config.Run) -> config.Run:
         )
     if run.data.tokenizer == "init":
         run = _with_tokenizer(run, tokenizer)
+    if implements(run.model, SupportsPretrained):
+        return dataclasses.replace(run, init=init)
     return dataclasses.replace(run, init=init, model=init.model(run.model))
 
 

@@ -11,7 +11,7 @@ from jaxlab import config
 from jaxlab.cli import run_command
 from jaxlab.core.param_types import LowRank
 from jaxlab.data import chat
-from jaxlab.data.tokenizer import byte_tokenizer, load_tokenizer, to_hf_tokenizer
+from jaxlab.data.tokenizer import byte_tokenizer, load_tokenizer
 from jaxlab.errors import UserError
 from jaxlab.models import hf
 from jaxlab.train import train
@@ -117,7 +117,7 @@ def test_byte_tokenizer_loads_in_transformers(tmp_path):
     import transformers
 
     ours, text = byte_tokenizer(), "Größe 😀\n\t x"
-    to_hf_tokenizer(ours).save(tmp_path / "tokenizer.json")
+    hf.save(tmp_path, *make_model(SHAPE.resolved(ours.vocab_size)), ours)
     theirs = transformers.AutoTokenizer.from_pretrained(tmp_path)
     assert theirs.encode(text) == ours.encode(text).tolist() == list(text.encode())
     assert theirs.decode(ours.encode(text)) == text
@@ -168,6 +168,44 @@ def fine_tune(tmp_path, base, **fields):
 
 def read_json(path):
     return json.loads(Path(path).read_text())
+
+
+@pytest.mark.slow
+@pytest.mark.requires("torch", "transformers")
+@pytest.mark.parametrize(
+    ("family", "sizes", "tokenizer_class"),
+    [
+        ("Llama", {}, "GemmaTokenizer"),  # the class implies padding on the left
+        ("Mistral", {"sliding_window": None}, "LlamaTokenizer"),  # fits Llama too
+    ],
+)
+def test_export_tokenizes_as_its_base(family, sizes, tokenizer_class, tmp_path):
+    import transformers
+
+    base = tmp_path / "base"
+    base.mkdir()
+    settings = read_json(llama_2(base) / "tokenizer_config.json")
+    settings |= {"tokenizer_class": tokenizer_class, "pad_token": "<unk>"}
+    (base / "tokenizer_config.json").write_text(json.dumps(settings))
+    model_config = getattr(transformers, f"{family}Config")(
+        vocab_size=load_tokenizer(base).vocab_size,
+        hidden_size=16,
+        intermediate_size=16,
+        num_hidden_layers=1,
+        num_attention_heads=2,
+        num_key_value_heads=2,
+        **sizes,
+    )
+    transformers.AutoModelForCausalLM.from_config(model_config).save_pretrained(base)
+    out = fine_tune(tmp_path, str(base), steps=1)
+    run_command(["export", out, str(tmp_path / "export")])
+
+    def describe(folder):
+        tokenizer = transformers.AutoTokenizer.from_pretrained(folder)
+        batch = tokenizer(["a", " hello a</s>a"], padding=True)
+        return type(tokenizer), dict(batch), tokenizer.chat_template
+
+    assert describe(tmp_path / "export") == describe(base)
 
 
 @pytest.mark.slow

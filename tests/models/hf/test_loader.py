@@ -17,7 +17,12 @@ from safetensors.numpy import load_file, save_file
 
 from jaxlab import config
 from jaxlab.commands.eval import main as evaluate
-from jaxlab.data.tokenizer import byte_tokenizer, load_tokenizer, train_bpe
+from jaxlab.data.tokenizer import (
+    byte_tokenizer,
+    load_tokenizer,
+    to_hf_tokenizer,
+    train_bpe,
+)
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.models import generate, gpt, gpt_sizes, hf
 from jaxlab.models.hf import tensor_files
@@ -358,7 +363,8 @@ def test_loading_has_little_memory_overhead(tmp_path):
 def test_tokenizer_is_saved_with_the_model(tmp_path):
     model, params = make_model(dataclasses.replace(SMALL, vocab=320))
     hf.save(tmp_path / "out", model, params, byte_tokenizer(), context=128)
-    assert load_tokenizer(tmp_path / "out").fingerprint == byte_tokenizer().fingerprint
+    saved = load_tokenizer(tmp_path / "out")
+    assert saved.fingerprint == to_hf_tokenizer(byte_tokenizer()).fingerprint
     assert hf.encode_prompt(tmp_path / "out", "aä") == [97, 195, 164]
     assert hf.load_eos_ids(tmp_path / "out") == [256]
     (tmp_path / "out/generation_config.json").write_text('{"eos_token_id": [3, 4]}')

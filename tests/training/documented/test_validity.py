@@ -41,8 +41,8 @@ def test_commands_fit_one_device_and_eight():
     commands = {documented.localize(x, PATHS) for x in documented.list_commands()}
     assert len(commands) > 50
     for command in sorted(commands):
-        # window.py imports Equinox, which is optional.
-        if command.arguments[0] not in {*UNWRITTEN, "window.py"}:
+        # These two files import Equinox and Tunix, which are optional.
+        if command.arguments[0] not in {*UNWRITTEN, "window.py", "gemma4.py"}:
             print(command)  # shown on failure
             check_validity(command)
 

@@ -25,6 +25,7 @@ TIMEOUT_S = 900
 NOT_RUN = {
     r"^finetune_hf$": "needs --init.path, which other commands give it",
     r"^(mine\.py|runs/mine/config\.json)": "a copy of gpt_tiny",
+    r"^gemma4\.py": "needs Tunix and a checkpoint; see core/test_tunix_guide.py",
     r"--loggers .*wandb": "needs an account",
     r"^train_(todo|admin)\.py": "needs a web application and recordings",
     r"^gui_(web|miniwob)": "needs a browser",
