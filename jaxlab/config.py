@@ -352,6 +352,14 @@ class Init:
 
         return peft_import.load_adapter(self.adapter or "", model, self.locate())
 
+    def read_stop_ids(self, out: str) -> list[int]:
+        """Returns the stop tokens of the base model of the run in the folder `out`."""
+        if self.path is None:
+            return []
+        from jaxlab.models.hf import base_model
+
+        return base_model.read_base(out, self.path, out).stop_ids
+
     def save_record(self, out: storage.AnyPath) -> None:
         """Stores in a run folder what an export needs to know of the base model."""
         from jaxlab.models.hf import base_model

@@ -16,7 +16,6 @@ from jaxlab.core.step import mean_loss
 from jaxlab.data.chat import list_stop_ids
 from jaxlab.data.tokenizer import Tokenizer, decode_completion, split_prompt
 from jaxlab.errors import UserError
-from jaxlab.models.hf.base_model import read_base
 from jaxlab.system import allocator, coordination
 from jaxlab.training.program import Program
 
@@ -113,7 +112,7 @@ def generate_sample(
         prompt = [int(i) for i in question]
         space = ""
         prefix = tokenizer.decode(question)
-    base = read_base(program.run.out, program.run.init.path, program.run.out)
+    inherited = program.run.init.read_stop_ids(program.run.out)
     generated = sampling.get_generate_fn(program.model, program.run.seq_len)(
         params,
         [prompt or [tokenizer.eos]],
@@ -122,7 +121,7 @@ def generate_sample(
         temperature=options.temperature,
         top_k=options.top_k,
         top_p=options.top_p,
-        eos=list_stop_ids(tokenizer, base.stop_ids),
+        eos=list_stop_ids(tokenizer, inherited),
         vocab=tokenizer.vocab_size,
     )
     completion = decode_completion(tokenizer, prompt, (ids[0] for ids in generated))
