@@ -289,7 +289,7 @@ class Init:
         if not isinstance(base, GPT):
             raise ConfigError(
                 f"init.path {self.path} has weights of a GPT, and the model is "
-                f"{type(base).__name__}"
+                f"{type(base).__name__}, which has no method load_weights(folder)"
             )
         kept = {name: getattr(base, name) for name in EXECUTION_FIELDS}
         return dataclasses.replace(hf.load_config(self.locate()), **kept)
@@ -357,6 +357,14 @@ class Init:
         from jaxlab.models.hf import peft_import
 
         return peft_import.load_adapter(self.adapter or "", model, self.locate())
+
+    def read_stop_ids(self, out: str) -> list[int]:
+        """Returns the stop tokens of the base model of the run in the folder `out`."""
+        if self.path is None:
+            return []
+        from jaxlab.models.hf import base_model
+
+        return base_model.read_base(out, self.path, out).stop_ids
 
     def save_record(self, out: storage.AnyPath) -> None:
         """Stores in a run folder what an export needs to know of the base model."""

@@ -96,7 +96,7 @@ LATER_DEFAULTS = {
     "GPT": {"unweighted_top1": False},
     "Init": {"revision": None, "adapter": None},
     "Optax": {"muon_per_layer": True},
-    "Evaluate": {"holdout_fraction": 0.0, "version": 2},
+    "Evaluate": {"holdout_fraction": 0.0, "version": 1},
     "Health": {"monitor": True},
     "Island": {"may_differ": (), "exchange": "streaming", "max_mbit": 0.0},
     "Data": {
@@ -146,7 +146,7 @@ LATER_DEFAULTS = {
         "max_env_steps": None,
     },
 }
-"""The fields added after 0.2.0, with their defaults."""
+"""The fields added after 0.2.0, with the values that their absence stands for."""
 
 
 @dataclasses.dataclass(frozen=True)

@@ -68,7 +68,8 @@ def prepare(
 
     Returns:
         The folder, for `open_tokens`. A local one holds train.bin, eval.bin,
-            tokenizer.json and meta.json.
+            tokenizer.json and meta.json. Models whose tokenizers give the same tokens
+            share it, so only `load` returns the settings of this very `tokenizer`.
 
     Raises:
         ConfigError: the tokenizer or the fraction is invalid.
@@ -124,7 +125,7 @@ class CacheEntry:
         split_by_line: bool = False,
     ):
         check_eval_fraction(eval_fraction)
-        self._tokenizer = resolved = resolve_tokenizer(tokenizer)
+        self.tokenizer = resolved = resolve_tokenizer(tokenizer)
         self._columns = tuple(columns)
         key = {
             "format": _KEY_FORMAT,
@@ -173,7 +174,7 @@ class CacheEntry:
         try:
             if not is_complete(folder):
                 reading = self._columns, self._split_by_line
-                write_folder(folder, key, self._tokenizer, *reading, workers)
+                write_folder(folder, key, self.tokenizer, *reading, workers)
         except OSError as error:
             if folder != self.folder:
                 logger.warning(

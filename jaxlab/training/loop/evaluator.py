@@ -13,6 +13,7 @@ from jaxlab import data
 from jaxlab.core import sampling
 from jaxlab.core.state import State
 from jaxlab.core.step import mean_loss
+from jaxlab.data.chat import list_stop_ids
 from jaxlab.data.tokenizer import Tokenizer, decode_completion, split_prompt
 from jaxlab.errors import UserError
 from jaxlab.redaction import redact_urls
@@ -141,6 +142,7 @@ def generate_sample(
         prompt = [int(i) for i in question]
         space = ""
         prefix = tokenizer.decode(question)
+    inherited = program.run.init.read_stop_ids(program.run.out)
     generated = sampling.get_generate_fn(program.model, program.run.seq_len)(
         params,
         [prompt or [tokenizer.eos]],
@@ -149,7 +151,7 @@ def generate_sample(
         temperature=options.temperature,
         top_k=options.top_k,
         top_p=options.top_p,
-        eos=tokenizer.eos,
+        eos=list_stop_ids(tokenizer, inherited),
         vocab=tokenizer.vocab_size,
     )
     completion = decode_completion(tokenizer, prompt, (ids[0] for ids in generated))
