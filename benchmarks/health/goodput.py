@@ -1,6 +1,6 @@
 """Runs `jaxlab train` through twenty faults, under `jaxlab supervise` and in a loop.
 
-    python -m benchmarks.health.goodput   # as root, on Linux; 25 minutes on two cores
+    python -m benchmarks.health.goodput   # as root, on Linux; 20 minutes on two cores
 
 Three ranks train `support/faulty_config.py` on simulated hosts. The two arms run at the
 same time, each on a core of its own:
@@ -11,7 +11,7 @@ same time, each on a core of its own:
   also given the fault rate, from which the trainer spaces its snapshots.
 
 Each arm first runs a healthy job, which fills the compilation cache and measures the
-start-up, the steps, an evaluation and a save. The watchdog allows a quarter more than
+start-up, the steps, an evaluation and a save. The watchdog allows half as much again as
 the longest silence of those jobs, since start-ups vary by that much.
 
 Both arms then meet the same faults at the same steps, in the proportions of
@@ -54,15 +54,15 @@ from jaxlab.system.files import write_text
 from jaxlab.system.flags import parse_options
 
 ARMS = "supervised", "loop"
-FAULT_STEPS = 120
+FAULT_STEPS = 90
 """The steps between two faults, in which the supervisor must learn its baseline."""
-FAULT_S = 45.0
+FAULT_S = 40.0
 """The approximate seconds between two faults, to space the snapshots."""
 TIMEOUT_S = 300.0
 """The longest wait for the step of the next fault."""
 SLOW_MBIT = 25.0
 """A slow link's rate, which makes a step about 1.5 times as long."""
-WATCHDOG_MARGIN = 1.25
+WATCHDOG_MARGIN = 1.5
 HANG_PHASES = "step", "checkpoint"
 
 Row = dict[str, Any]
@@ -148,8 +148,7 @@ def draw_events(seed: int) -> list[Event]:
     rng = random.Random(seed)
     kinds = [x for x, share in MIX.items() for _ in range(round(share * NUM_FAULTS))]
     rng.shuffle(kinds)
-    # The offset keeps them out of the evaluations.
-    steps = itertools.count(FAULT_STEPS - 13, FAULT_STEPS)
+    steps = itertools.count(FAULT_STEPS - 5, FAULT_STEPS)  # none is at an evaluation
     return [Event(kind, next(steps), rng.randrange(RANKS)) for kind in kinds]
 
 

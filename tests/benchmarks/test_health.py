@@ -115,8 +115,8 @@ def test_downtime_lasts_until_the_job_has_caught_up():
 
 
 def test_loop_is_tuned_to_the_healthy_job():
-    healthy = goodput.Calibration(startup=10.0, step=1.0, save=0.1, evaluation=5.0)
-    assert (healthy.longest_silence, healthy.young_interval) == pytest.approx((10, 3))
+    healthy = goodput.Calibration(startup=10.0, step=1.0, save=0.2, evaluation=5.0)
+    assert (healthy.longest_silence, healthy.young_interval) == pytest.approx((10, 4))
     assert healthy.predict_seconds(401) == 10 + 400 + 2 * 5
 
 

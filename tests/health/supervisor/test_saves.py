@@ -11,8 +11,9 @@ import pytest
 
 from jaxlab.health import protocol
 from jaxlab.health.supervisor.diagnostics import transfers
+from jaxlab.health.supervisor.diagnostics.worker_log import WorkerLog
 from jaxlab.health.supervisor.membership import Roster
-from jaxlab.health.supervisor.node import saves
+from jaxlab.health.supervisor.node import agent, saves
 from jaxlab.health.supervisor.reporting.event_log import EventLog
 from jaxlab.health.types import Phase
 from jaxlab.system.channel import Channel
@@ -56,6 +57,19 @@ def test_save_ends_after_a_lull(tmp_path):
     assert not tracker.is_saving(saves.LULL_S, is_expected=False)
     assert tracker.is_saving(saves.LULL_S, is_expected=True)
     assert not tracker.is_saving(saves.EXPECTED_LULL_S, is_expected=True)
+
+
+@pytest.mark.parametrize(("is_finished", "is_saving"), [(False, True), (True, False)])
+def test_failed_rank_that_only_waits_for_its_peers_is_not_saving(
+    is_finished, is_saving, tmp_path
+):
+    entry = {"code": 1, "exited": False, "stopped": False, "finished": is_finished}
+    with subprocess.Popen(["true"]) as process:
+        log = WorkerLog(tmp_path / "log", is_displayed=False)
+        log.close()
+    worker = agent.Worker(0, 0, process, tmp_path / "status", log, entry=entry)
+    worker.save_tracker = track(SAVES, tmp_path)
+    assert worker.is_saving(saves.LULL_S) == is_saving
 
 
 def test_collectives_logs_and_reads_are_no_save(tmp_path):

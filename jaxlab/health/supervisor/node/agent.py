@@ -230,7 +230,9 @@ class Worker:
         is_asked = self.terminating or self.stop_request_age() < STOP_RESPONSE_S
         is_ending = bool(entry["code"]) or is_asked
         is_declared = entry.get("phase") == Phase.CHECKPOINT
-        return self.save_tracker.is_saving(now, is_ending or is_declared)
+        # In JAX's shutdown it has joined its threads, so no save resumes after a gap.
+        is_expected = (is_ending or is_declared) and not entry["finished"]
+        return self.save_tracker.is_saving(now, is_expected)
 
     def is_lagging(self) -> bool:
         """Returns whether it may be about to hang, and so should be polled faster."""
