@@ -211,7 +211,10 @@ def _supervise(options: _All, command: list[str]) -> int:
     from jaxlab.health.supervisor.reporting import prometheus
     from jaxlab.health.supervisor.reporting.event_log import EventLog
     from jaxlab.health.supervisor.reporting.hook import open_hook
-    from jaxlab.health.supervisor.reporting.terminal import open_terminal
+    from jaxlab.health.supervisor.reporting.terminal import (
+        open_terminal,
+        share_terminal,
+    )
     from jaxlab.health.supervisor.supervisor import Supervisor
     from jaxlab.system import channel
     from jaxlab.training import metrics
@@ -246,14 +249,10 @@ def _supervise(options: _All, command: list[str]) -> int:
     with contextlib.ExitStack() as stack:
         stack.enter_context(locked_folder(folder))
         keys = load_or_create_keys(folder, options.address, options.port)
-        show = stack.enter_context(open_terminal())
+        show, log = share_terminal(stack.enter_context(open_terminal()))
         # Keep all metrics of an earlier supervisor, including those of later steps.
         writer = metrics.open_writer(folder, sys.maxsize >> 32)
         stack.callback(_close_quietly, writer.close)
-
-        def log(line: str) -> None:
-            show(f"{line}\n")
-
         on_event = stack.enter_context(open_hook(options.hook, log))
         event_log = EventLog(folder, writer, log, on_event=on_event)
         stack.callback(event_log.close)

@@ -65,7 +65,7 @@ def has_got_further(retries: Retries, attempt: Attempt) -> bool:
     """Returns whether `attempt` has reached a new step, or has saved."""
     if attempt.step is not None and attempt.step > retries.furthest_step:
         return True
-    # Printed numbers have no order: "steps: 1000" may be a setting, before "step 1".
+    # Printed numbers have no known order: an epoch's steps may count from zero.
     if any(attempt.counters) and attempt.counters not in retries.counters:
         return True
     return attempt.has_saved

@@ -73,7 +73,7 @@ class StepAccount:
                 return attempt
 
         # The monitor's numbers, if any, do not show how far the job is.
-        printed = tuple(roster.printed_counters.values())
+        printed = tuple(roster.printed_counters.latest.values())
         has_saved = any(x.get("has_saved") for x in (*pauses, *states))
         if printed and is_program_error:  # it may save, but start over each time
             has_saved = False

@@ -15,7 +15,12 @@ from jaxlab.health.supervisor.clock import AwakeClock
 from jaxlab.health.supervisor.diagnostics import stack_report
 from jaxlab.health.supervisor.diagnostics.stack_report import RankDiagnostics
 from jaxlab.health.supervisor.hardware_history import HostEvent, parse_host_events
-from jaxlab.health.supervisor.progress import StepCount, find_counters, renumber_samples
+from jaxlab.health.supervisor.progress import (
+    PrintedCounters,
+    StepCount,
+    renumber_samples,
+    update_counters,
+)
 from jaxlab.health.supervisor.reporting.event_log import EventLog
 from jaxlab.health.types import JobStatus, Phase, RankSample
 from jaxlab.system.channel import Channel, Message
@@ -62,8 +67,8 @@ class Roster:
         """Step samples by rank. The supervisor removes those that it has processed."""
         self.step_counts: dict[int, StepCount] = {}
         """Each rank's progress, by which the samples' steps count across epochs."""
-        self.printed_counters: dict[str, int] = {}
-        """The result of `find_counters` for rank 0's output in all generations."""
+        self.printed_counters = PrintedCounters()
+        """Those of rank 0's output in all generations."""
         self.output_length = 0
         """The characters of that output."""
         self.slot_results: dict[Slot, str] = {}
@@ -176,7 +181,7 @@ class Roster:
         self.samples[rank] += samples
         if rank == 0 and (output := entry.get("output")):
             self._show(str(output))
-            self.printed_counters |= find_counters(str(output))
+            self.printed_counters = update_counters(self.printed_counters, str(output))
             self.output_length += len(str(output))
 
     def job_status(self) -> JobStatus:

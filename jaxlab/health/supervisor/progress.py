@@ -1,7 +1,7 @@
 """A job's progress across epochs and restarts, and the cost of restarting it."""
 
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from jaxlab.health.protocol import STARTUP_S, WorkerState
@@ -10,14 +10,34 @@ from jaxlab.health.types import Phase, RankSample
 MAX_UNSAVED_S = 900.0
 """Seconds within which a program without declared checkpoints is assumed to save."""
 
+MAX_COUNTERS = 64
 _COUNTER = re.compile(
-    r"(step|iter|epoch)(?:ation|s)?[\s:=#\['\"]{0,12}(\d{1,12})(?!\.?\d)", re.IGNORECASE
+    r"\b(\w{0,32}?(?:step|iter|epoch)(?:ation|s)?)[\s:=#\['\"]{0,12}(\d{1,12})(?!\.?\d)",
+    re.IGNORECASE,
 )
 
 
-def find_counters(output: str) -> dict[str, int]:
-    """Returns the last step, iteration and epoch that a program's output names."""
-    return {name.lower(): int(number) for name, number in _COUNTER.findall(output)}
+class PrintedCounters(NamedTuple):
+    """The steps, iterations and epochs that a program's output has named."""
+
+    first: Mapping[str, int] = {}
+    """Each name's first value. One that never changes is a setting, like max_steps."""
+    latest: Mapping[str, int] = {}
+    """The last value of each name that has changed."""
+
+
+def update_counters(counters: PrintedCounters, output: str) -> PrintedCounters:
+    """Adds the numbers in a piece of the output."""
+    first = dict(counters.first)
+    latest = dict(counters.latest)
+    for word, digits in _COUNTER.findall(output):
+        name = word.lower()
+        number = int(digits)
+        if name not in first and len(first) < MAX_COUNTERS:
+            first[name] = number
+        if name in latest or number != first.get(name, number):
+            latest[name] = number
+    return PrintedCounters(first, latest)
 
 
 class StepCount(NamedTuple):

@@ -18,6 +18,8 @@ from jaxlab.health.types import format_list
 
 EXIT_STOPPED = 130
 """The supervisor's exit code if the job was stopped before it completed."""
+QUIET_WAIT_S = 3.0
+"""Seconds for which a restart waits for a save before it logs that."""
 
 
 class StopRequest(NamedTuple):
@@ -121,7 +123,14 @@ class GracefulStop:
             publish_status()
             return not self._roster.is_saving(is_stopping=False)
 
-        if self._request is None:  # a stop has waited already
+        if self._request is not None:  # a stop has waited already
+            return
+        self._roster.receive_until(has_saved, QUIET_WAIT_S)
+        if not has_saved():
+            text = (
+                f"a rank may still be saving, and gets up to {CHECKPOINT_GRACE_S:g} s"
+            )
+            self._event_log.record("waiting", text=text)
             self._roster.receive_until(has_saved, CHECKPOINT_GRACE_S)
 
     def _new_request(self, now: float) -> StopRequest | None:

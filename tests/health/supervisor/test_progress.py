@@ -11,10 +11,11 @@ from jaxlab.health.supervisor.accounting import StepAccount
 from jaxlab.health.supervisor.exits import has_failed_at_end
 from jaxlab.health.supervisor.progress import (
     MAX_UNSAVED_S,
+    PrintedCounters,
     StepCount,
     estimate_restart_cost,
-    find_counters,
     renumber_samples,
+    update_counters,
 )
 from jaxlab.health.types import Phase, RankSample
 
@@ -66,13 +67,18 @@ def test_status_file_remembers_the_last_checkpoint(tmp_path):
     ("output", "expected"),
     [
         ("12:00:01 step 7\r\n12:00:02 Step: 8, loss 2.5", {"step": 8}),
-        ("{'epoch': 2, 'global_step': 40}", {"epoch": 2, "step": 40}),
-        ("iteration   12/ 500", {"iter": 12}),
-        ("seconds per step: 12.53, pid 4711", {}),
+        (
+            "{'epoch': 1, 'global_step': 20} {'epoch': 2, 'global_step': 40}",
+            {"epoch": 2, "global_step": 40},
+        ),
+        ("iteration   11/ 500 iteration   12/ 500", {"iteration": 12}),
+        ("step 1 step 2 step 1", {"step": 1}),
+        ("seconds per step: 12.53, pid 4711, seconds per step: 13.1", {}),
+        ("warmup_steps=10 max_steps=201 warmup_steps=10", {}),
     ],
 )
-def test_counters_are_found_but_no_times(output, expected):
-    assert find_counters(output) == expected
+def test_counters_are_found_but_no_times_or_settings(output, expected):
+    assert update_counters(PrintedCounters(), output).latest == expected
 
 
 @pytest.mark.parametrize(
@@ -103,7 +109,7 @@ def is_given_up(monitor, prints, stores, resumes, is_error):
             roster.slowest_step = lambda: 29
         roster.rank_states = {0: state}
         roster.step_counts = {0: StepCount()}
-        roster.printed_counters = {"step": step} if prints else {}
+        roster.printed_counters = PrintedCounters({}, {"step": step} if prints else {})
         attempt = account.describe_attempt(5.0, (0,), is_error)
         history = retries.record_failure(history, attempt, 5.0 * number)
         if retries.find_reason_to_give_up(history, 3):

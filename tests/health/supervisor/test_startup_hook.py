@@ -187,6 +187,21 @@ def test_childs_monitor_leaves_the_status_file_to_the_program(tmp_path):
     run(MONITORS, tmp_path)
 
 
+@pytest.mark.parametrize(
+    ("method", "listens"), [("save", 0), ("reached_preemption", 1)]
+)
+def test_poll_of_orbax_alone_is_no_handler_of_the_program(method, listens, tmp_path):
+    text = f"""
+import runpy, types
+Notifier = runpy.run_path({hook.__file__!r})["PreemptionNotifier"]
+manager = Notifier(types.SimpleNamespace(reached_sync_point=bool))
+exec(compile("def {method}(): manager.reached_sync_point(1)", "/orbax/x.py", "exec"))
+{method}()
+"""
+    markers = run(text, tmp_path)[1]
+    assert markers == ({hook.LISTENS_SUFFIX, hook.STOP_SUFFIX} if listens else set())
+
+
 def test_only_the_agent_is_allowed_to_read_stacks(tmp_path):
     """Records the calls, since a test cannot turn Yama on."""
     (tmp_path / "scope").write_text("1\n")

@@ -14,7 +14,7 @@ import pytest
 from jaxlab.health import protocol
 from jaxlab.health.supervisor import root_cause
 from jaxlab.health.supervisor.node import agent
-from jaxlab.health.supervisor.reporting.terminal import open_terminal
+from jaxlab.health.supervisor.reporting.terminal import open_terminal, share_terminal
 from jaxlab.system import process_tree
 from tests.support import ROOT
 from tests.support.cases import campaign
@@ -239,6 +239,15 @@ def test_full_disk_does_not_crash_a_worker(tmp_path):
     with contextlib.closing(worker.log):
         assert worker.process.wait(TIMEOUT_S) == 0
     assert (tmp_path / "done").exists()
+
+
+def test_supervisors_line_does_not_continue_a_progress_bar():
+    texts = []
+    show, log = share_terminal(texts.append)
+    show("\r3/9")
+    log("[restart]")
+    log("[start]")
+    assert "".join(texts) == "\r3/9\n[restart]\n[start]\n"
 
 
 def test_stalled_terminal_does_not_block():

@@ -42,6 +42,25 @@ def open_terminal(
             thread.join(DRAIN_TIMEOUT_S)
 
 
+def share_terminal(
+    show: Callable[[str], None],
+) -> tuple[Callable[[str], None], Callable[[str], None]]:
+    """Returns functions that show a program's output, and a line of the supervisor."""
+    is_mid_line = False
+
+    def show_output(text: str) -> None:
+        nonlocal is_mid_line
+        is_mid_line = not text.endswith("\n")
+        show(text)
+
+    def log(line: str) -> None:
+        if is_mid_line:  # as after a progress bar
+            line = f"\n{line}"
+        show_output(f"{line}\n")
+
+    return show_output, log
+
+
 def _write(text: str) -> None:
     """Writes to stdout unbuffered: a held buffer lock would block the exit."""
     try:

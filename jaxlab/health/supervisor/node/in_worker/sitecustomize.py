@@ -280,6 +280,16 @@ def wrap_shutdown(shutdown: Callable[[], None]) -> Callable[[], None]:
     return notifying
 
 
+def is_in_orbax_save() -> bool:
+    """Returns whether orbax polls by itself; it then saves, but the program goes on."""
+    frame = sys._getframe(1)
+    while frame := frame.f_back:
+        code = frame.f_code
+        if code.co_name in ("save", "should_save") and "/orbax/" in code.co_filename:
+            return True
+    return False
+
+
 class PreemptionNotifier:
     """Wraps JAX's preemption sync manager to notify the agent of an agreed stop.
 
@@ -293,11 +303,12 @@ class PreemptionNotifier:
 
     def reached_sync_point(self, step: int) -> bool:
         """Returns whether all processes stop after this step."""
-        if not self._is_polled:
+        reached = self._manager.reached_sync_point(step)
+        if (reached or not self._is_polled) and not is_in_orbax_save():
             self._is_polled = True
             notify_agent(LISTENS_SUFFIX)
-        if reached := self._manager.reached_sync_point(step):
-            notify_agent(STOP_SUFFIX)
+            if reached:
+                notify_agent(STOP_SUFFIX)
         return reached
 
     def __getattr__(self, name: str) -> Any:
