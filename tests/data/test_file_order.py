@@ -81,8 +81,8 @@ def open_batches(tokens, **options):
     return data.train_batches(
         tokens.train,
         length=LENGTH,
-        batch=data.count_sequences(tokens, LENGTH, epochs=1),
-        epochs=2,
+        batch=data.count_sequences(tokens, LENGTH, epochs=1.0),
+        epochs=2.0,
         flags=tokens.flags("train"),
         documents=tokens.find_short_documents(LENGTH),
         **{"seed": 0} | options,

@@ -213,7 +213,7 @@ def test_timeout_of_the_user_is_obeyed_whatever_the_cost(
     job = Job(SLOTS[:1], has_checkpoints=has_checkpoints, patience=60.0)
     config = SteerConfig(**{field: seconds})
     for now, expected in (
-        (0, "continue"),
+        (0.0, "continue"),
         (seconds - 1, "continue"),
         (seconds, "restart"),
     ):

@@ -1,7 +1,6 @@
 """Tests step numbers across epochs, the cost of a restart, and printed counters."""
 
 import contextlib
-import types
 
 import pytest
 
@@ -9,6 +8,7 @@ from jaxlab.health import retries
 from jaxlab.health.measurement import status_file
 from jaxlab.health.supervisor.accounting import StepAccount
 from jaxlab.health.supervisor.exits import has_failed_at_end
+from jaxlab.health.supervisor.membership import Roster
 from jaxlab.health.supervisor.progress import (
     MAX_UNSAVED_S,
     PrintedCounters,
@@ -17,7 +17,9 @@ from jaxlab.health.supervisor.progress import (
     renumber_samples,
     update_counters,
 )
+from jaxlab.health.supervisor.reporting.event_log import EventLog
 from jaxlab.health.types import Phase, RankSample
+from jaxlab.system.channel import Channel
 
 
 def renumber(count, steps):
@@ -97,8 +99,9 @@ def test_has_failed_at_end(states, expected):
 
 def is_given_up(monitor, prints, stores, resumes, is_error):
     """Fails a program nine times after 30 steps, as the agents would report that."""
-    roster = types.SimpleNamespace(rank_states={}, slowest_step=lambda: None)
-    account = StepAccount(roster, None, 0.0)
+    event_log = EventLog.__new__(EventLog)  # neither it nor the channel is used
+    roster = Roster(Channel.__new__(Channel), event_log)
+    account = StepAccount(roster, event_log, 0.0)
     history = retries.Retries()
     for number in range(1, 10):
         step = 30 * number if resumes else 30
@@ -106,9 +109,8 @@ def is_given_up(monitor, prints, stores, resumes, is_error):
         if monitor:
             state |= {"phase": 1, "step": step if monitor == "numbered" else 30}
             state["pauses"] = {"counts_from_zero": monitor != "numbered"}
-            roster.slowest_step = lambda: 29
         roster.rank_states = {0: state}
-        roster.step_counts = {0: StepCount()}
+        roster.step_counts = {0: StepCount(29 if monitor else None)}
         roster.printed_counters = PrintedCounters({}, {"step": step} if prints else {})
         attempt = account.describe_attempt(5.0, (0,), is_error)
         history = retries.record_failure(history, attempt, 5.0 * number)

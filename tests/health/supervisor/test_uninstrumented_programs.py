@@ -272,7 +272,7 @@ def test_shadowed_sitecustomize_still_runs(tmp_path):
         command = [sys.executable, "-c", "import sys, sitecustomize; print(sys.path)"]
         env = {
             "PYTHONPATH": paths,
-            protocol.STATUS_FILE_ENV: "board",
+            protocol.STATUS_FILE_ENV: str(tmp_path / "board"),
             "JAX_NUM_PROCESSES": "1",
         }
         output = subprocess.check_output(command, env=env, text=True)

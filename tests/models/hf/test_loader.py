@@ -583,7 +583,7 @@ def test_duplicate_tied_head_must_match(tmp_path):
         hf.load_params(tmp_path / "out")
 
 
-def test_save_is_atomic(tmp_path):
+def test_save_is_atomic(tmp_path, monkeypatch):
     model, params = make_model(SMALL)
     (tmp_path / "full").mkdir()
     (tmp_path / "full/thesis.txt").write_text("mine")
@@ -595,12 +595,12 @@ def test_save_is_atomic(tmp_path):
     (tmp_path / "empty").mkdir()
     hf.save(tmp_path / "empty", model, params)
 
-    class InterruptedTokenizer(type(byte_tokenizer())):
-        def save(self, path):
-            raise KeyboardInterrupt
+    def interrupt(self, path):
+        raise KeyboardInterrupt
 
+    monkeypatch.setattr(type(to_hf_tokenizer(byte_tokenizer())), "save", interrupt)
     with pytest.raises(KeyboardInterrupt):
-        hf.save(tmp_path / "half", model, params, InterruptedTokenizer())
+        hf.save(tmp_path / "half", model, params, byte_tokenizer())
     remaining = {path.name for path in tmp_path.iterdir()}
     assert remaining == {"full", "file", "empty"}
     assert {p.name for p in (tmp_path / "full").iterdir()} == {"thesis.txt"}
