@@ -178,9 +178,8 @@ def _tokenize(
     tokens = open_tokens(folder, verify=options.verify)
     if isinstance(entry.tokenizer, int):  # BPE that was trained on this corpus
         return tokens
-    tokens.meta["tokenizer_source"] = (
-        tokenizer  # the cache labels further corpora by it
-    )
+    # The cache labels further corpora by it.
+    tokens.meta["tokenizer_source"] = tokenizer
     # The folder's copy has the settings of whichever model filled the cache.
     return tokens._replace(tokenizer=entry.tokenizer)
 
