@@ -20,9 +20,15 @@ def describe_few_rows(run: config.Run, tokens: data.Tokens) -> str | None:
     if not (run.checkpoint.keep_best and saves_often and evaluates_often):
         return None
     tokens = select_held_out(tokens, run.evaluate.holdout_fraction)
-    count, unit, minimum = len(tokens.eval), "tokens", MIN_TOKENS
-    if (flags := tokens.flags("eval")) is not None:
-        count, unit, minimum = len(find_spans(flags).document_starts), "rows", MIN_ROWS
+    flags = tokens.flags("eval")
+    if flags is None:
+        count = len(tokens.eval)
+        unit = "tokens"
+        minimum = MIN_TOKENS
+    else:
+        count = len(find_spans(flags).document_starts)
+        unit = "rows"
+        minimum = MIN_ROWS
     if count >= minimum:
         return None
     return (
