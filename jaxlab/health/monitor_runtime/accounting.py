@@ -322,7 +322,7 @@ def _separate_carried_waits(
 ) -> dict[str, np.ndarray]:
     """Returns the device and peers times with waits for the previous step moved.
 
-    If one rank's step goes on after the collective, as with an evaluation of its own,
+    If one rank's step continues after the collective, as with an evaluation of its own,
     the others wait for it in their next step. Only durations are compared, since the
     hosts' clocks may differ.
     """

@@ -188,7 +188,7 @@ class Worker:
             self._signal_programs(received)
             return
         pids = signals.list_processes(self.process.pid)
-        # A script may go on to copy the checkpoint.
+        # A script may still copy the checkpoint.
         if self.signaled.isdisjoint(pids) and not self.entry.get("saving"):
             self.signaled.update(pids)
             for pid in pids:

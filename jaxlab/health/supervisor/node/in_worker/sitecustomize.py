@@ -281,7 +281,7 @@ def wrap_shutdown(shutdown: Callable[[], None]) -> Callable[[], None]:
 
 
 def is_in_orbax_save() -> bool:
-    """Returns whether orbax polls by itself; it then saves, but the program goes on."""
+    """Returns whether orbax polls by itself; it then saves, and training continues."""
     frame = sys._getframe(1)
     while frame := frame.f_back:
         code = frame.f_code
