@@ -4,10 +4,9 @@ import contextlib
 import glob
 import json
 import os
-import re
 import shutil
 import time
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +18,7 @@ from jaxlab.research.experimentation import (
     program_commands,
     program_files,
     program_inputs,
+    snapshots,
 )
 from jaxlab.research.experimentation.program_schema import load_program
 from jaxlab.research.patching import outputs, patches, untracked, working_tree
@@ -37,7 +37,6 @@ logger = logs.get_logger(__name__)
 Json = dict[str, Any]
 _STUDY_OPTIONS = "alpha", "parallel", "author", "pass_env", "run_gpus"
 _REPLACED = "plans", "runs", "failed", "trees", REPOSITORY, patches.SNAPSHOT
-_MISSING_FILE = re.compile("No such file|FileNotFoundError|does not exist|not found")
 
 
 def list_text_fields(folder: str | Path, config: str) -> set[str]:
@@ -124,17 +123,10 @@ def run_baseline(context: Context) -> Json | None:
 
 
 def may_need_out_as_cwd(context: Context, error: ToolError) -> bool:
-    """Returns whether a baseline missed a file while `{out}` was a folder of its own.
-
-    Up to jaxlab 0.4, `{out}` was the working directory, so a program may use either
-    for the same file.
-    """
+    """Returns whether the baseline should run once more, in the folder `{out}`."""
     plan = history.load_plans(context.workspace).get(1)
     resolved = plan["resolved"][arm_name(0)] if plan else {}
-    if not {"program", "snapshot"} <= resolved.keys() or resolved["program"]["cwd"]:
-        return False
-    has_own_folder = program_commands.name_out_folder(resolved["program"]) != "."
-    return has_own_folder and bool(_MISSING_FILE.search(str(error)))
+    return program_commands.may_need_out_as_cwd(resolved, str(error))
 
 
 def _describe_stray_files(context: Context, since_ns: int) -> Iterator[str]:
@@ -151,7 +143,8 @@ def _describe_stray_files(context: Context, since_ns: int) -> Iterator[str]:
     written = [
         n for n in written if not n.endswith(outputs.SOURCES + working_tree.NOTES)
     ]
-    if strays := sorted(set(written) - _select_data(written, root, config)):
+    data = program_inputs.list_data(config, config.parent)
+    if strays := sorted(set(written) - snapshots.select_data(written, root, data)):
         yield (
             f"{strays[0]} in your checkout changed while the baseline ran; if the "
             "program wrote it, it has an absolute path, and runs may mix their files"
@@ -189,41 +182,11 @@ def _learn_outputs(context: Context, plan: StoredPlan) -> list[str]:
     resolved = plan["resolved"][arm_name(0)]
     if not {"program", "snapshot"} <= resolved.keys():
         return []
-    root = Path(resolved["snapshot"]["root"])
-    config = Path(context.options["baseline"]["config"])
-    stored = Repository(context.workspace).read_tree(BASE).keys()
-    written = outputs.read_written(context.workspace, plan["runs"][arm_name(0)])
-    sources = working_tree.list_tracked(root) or set(stored)
-    sources |= {name for name in stored if name.endswith(outputs.SCRIPTS)}
-    sources |= {str(config.relative_to(root)), *_select_data(written, root, config)}
-    known = outputs.list_patterns(context.events())
-    patterns = [p for p in outputs.to_patterns(written, sources) if p not in known]
-    if not patterns:
-        return []
-    context.record("outputs", n=0, patterns=patterns)
-    copied = resolved["data"]["copied"].keys() | resolved["data"]["shared"].keys()
-    leftovers = _select_leftovers([*stored, *copied], patterns, root, config)
+    runs = plan["runs"][arm_name(0)]
+    patterns, leftovers = snapshots.find_outputs(context, resolved, runs)
+    if patterns:
+        context.record("outputs", n=0, patterns=patterns)
     return sorted({outputs.find_output(name, patterns) or name for name in leftovers})
-
-
-def _select_data(names: Collection[str], root: Path, config: Path) -> set[str]:
-    """Returns those of `names` that are data, by declaration or by their folder."""
-    data = program_inputs.list_data(config, config.parent)
-    return {
-        name
-        for name in names
-        if untracked.is_usual_input(os.path.dirname(name) or name)
-        or any(map((root / name).is_relative_to, data))
-    }
-
-
-def _select_leftovers(
-    names: Sequence[str], patterns: Sequence[str], root: Path, config: Path
-) -> list[str]:
-    """Returns the outputs among `names` that are neither in git nor data."""
-    matching = {name for name in names if outputs.find_output(name, patterns)}
-    matching -= working_tree.list_tracked(root)
-    return sorted(matching - _select_data(matching, root, config))
 
 
 def _snapshot_project(
@@ -233,31 +196,22 @@ def _snapshot_project(
     try:
         root = patches.repository_root(config)
     except ToolError:
-        return {
-            "warnings": [
-                f"{config} is in no git checkout: only settings can vary, "
-                "and runs share its folder"
-            ]
-        }
+        return {"warnings": [snapshots.OUTSIDE_GIT.format(file=config)]}
     name = config.relative_to(root)
     protected = [*patches.PACKAGE_RULES]
     patterns = []
-    leftovers = []
     if config.suffix == ".toml":
         program = load_program(config)
         measures = [*program.measures]
         measures += map(glob.escape, program_files.scoring_files(program))
         protected += [str(name), *(os.path.normpath(name.parent / m) for m in measures)]
         patterns = sorted({*known_outputs, *program_files.list_outputs(program, root)})
-        leftovers = _select_leftovers(
-            patches.project_files(root), patterns, root, config
-        )
     elif package.PACKAGE.parent == root:  # a new file could shadow an installed module
         protected = ["*", *protected, f"!{name}"]
     repository = Repository(workspace)
     snapshot = {
         "root": str(root),
-        "hash": working_tree.commit_baseline(repository, root, set(leftovers)),
+        "hash": snapshots.store(repository, root, config, patterns),
     }
     repository.ensure_tree("none", protected)
     return {

@@ -6,6 +6,7 @@ script may show their runs beside its own.
 """
 
 import json
+import shutil
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -16,7 +17,7 @@ from jaxlab.research.experimentation.fingerprint import CHECKOUT
 from jaxlab.research.patching.patches import WRITTEN
 from jaxlab.research.statistics import history
 from jaxlab.research.storage.journal import Event, read_journal
-from jaxlab.research.storage.workspace import Workspace
+from jaxlab.research.storage.workspace import SNAPSHOTS, Workspace
 from jaxlab.research.stored_plan import Plans
 from jaxlab.research.types import ToolError
 from jaxlab.system import logs
@@ -126,6 +127,8 @@ def inherit_recorded(workspace: Workspace, options: Mapping[str, Any]) -> Json:
     if inherited["past"]:
         _copy_files(source, workspace, source.files(FOLDER) + source.files("patches"))
     _install_program(workspace, {**options, **inherited})
+    if (snapshots := source.root / SNAPSHOTS).is_dir():
+        shutil.copytree(snapshots, workspace.root / SNAPSHOTS, symlinks=True)
     return inherited
 
 

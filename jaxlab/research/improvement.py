@@ -9,6 +9,7 @@ on the holdout if there is one, and spends part of the study's alpha.
 import dataclasses
 import math
 import random
+import shutil
 import statistics
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
@@ -35,6 +36,7 @@ from jaxlab.research.statistics.attempts import (
 )
 from jaxlab.research.storage.journal import canonical_json
 from jaxlab.research.storage.state import find_denials
+from jaxlab.research.storage.workspace import REPOSITORY, SNAPSHOTS
 from jaxlab.research.stored_plan import StoredPlan
 from jaxlab.research.tool import Context, tool
 from jaxlab.research.types import Arm, Comparison, Plan, ToolError
@@ -354,8 +356,11 @@ def update_repository(context: Context) -> None:
             )
             repository.commit(arm_name(0), "", repository.read_tree(BASE), "Baseline\n")
         else:
-            root, _ = code_tools.find_project(context, read_goal(context)["config"])
-            working_tree.commit_baseline(repository, root)
+            code = code_tools.locate_code(context, read_goal(context)["config"])
+            if code.is_relative_to(workspace.root / SNAPSHOTS):
+                shutil.copytree(code.with_name(REPOSITORY), repository.path)
+            else:
+                working_tree.commit_baseline(repository, code)
     if attempts:
         working_tree.commit_tries(repository, attempts, select_try(attempts, None).arm)
 

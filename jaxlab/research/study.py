@@ -11,7 +11,7 @@ from jaxlab.config_json import from_stored_dict, to_stored_dict
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.redaction import redact_tree, restore_tree
 from jaxlab.research import config_names, continuation, study_format
-from jaxlab.research.experimentation import arms
+from jaxlab.research.experimentation import arms, snapshots
 from jaxlab.research.ideation.cost_estimate import MIN_SEEDS
 from jaxlab.research.llm import agent_models
 from jaxlab.research.llm.client import (
@@ -432,6 +432,8 @@ def _drive(
     ):
         for warning in describe_withheld_tools(registry):
             logger.warning(warning)
+        if "recorded" not in options:
+            snapshots.refresh(ws, journal.events)
         agents = registry.agents
         tools = registry.tools
         log = logger.info

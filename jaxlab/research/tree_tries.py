@@ -64,7 +64,7 @@ def try_working_tree(
         # A repeated call on changed data keeps the parent that it had.
         attempts = {attempt.arm: attempt for attempt in fold_attempts(context.events())}
         reference = attempts[plan["arms"][1]["name"]]
-        Edits(context, root).record(plan, reference, patch, settings)
+        Edits(context, root).record(reference, patch, settings)
         return True
 
     while result is None:
@@ -119,9 +119,9 @@ def _prepare_undo(context: Context, n: int, target: int | None = None) -> Undo:
     undo = edits.prepare_undo(attempts[n], attempts[target])
     if names := edits.list_other_work(attempts[n]):
         undo.warnings.append(
-            f"try {n} also ran changes of {', '.join(names[:5])} that are committed, "
-            "untracked, or not known to be read by its runs. They stay, and later "
-            "tries can run them too; if one belongs to this idea, undo it with "
+            f"try {n} also ran changes of {', '.join(names[:5])} that are committed "
+            "or untracked. They stay, and later tries run them too; if one belongs to "
+            "this idea, undo it with "
             f"`{edits.format_manual_undo(attempts[n])}`"
         )
     return undo

@@ -1,9 +1,8 @@
 """Tells a try's edit from the user's other work, and undoes the edit alone.
 
 A try runs the whole working tree, so that it scores as it would by hand. Its edit is
-only what is known to belong to it: the changes of files that its runs or its parent's
-have read. That excludes new files that git does not track, and also commits, unless the
-try consists of nothing else.
+what `git restore` would undo: the uncommitted changes of tracked files. Commits are the
+user's, unless the try consists of nothing else.
 """
 
 import dataclasses
@@ -12,12 +11,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from jaxlab.research import improvement
-from jaxlab.research.experimentation import preregistration
 from jaxlab.research.patching import merging, working_tree
 from jaxlab.research.patching.repository import Entries, Repository, compare_entries
 from jaxlab.research.statistics.attempts import Attempt, fold_attempts, list_lineage
-from jaxlab.research.stored_plan import StoredPlan
 from jaxlab.research.tool import Context
 
 
@@ -56,13 +52,11 @@ class Edits:
     def _read_code(self, patch: str) -> Entries:
         return self._repository.read_tree(self._repository.apply(patch))
 
-    def record(
-        self, plan: StoredPlan, parent: Attempt, patch: str, settings: dict[str, object]
-    ) -> None:
+    def record(self, parent: Attempt, patch: str, settings: dict[str, object]) -> None:
         """Stores the edit of the next try, which depends on what is committed now."""
         if patch == parent.patch:
             return
-        before, after = self._compare_known(plan, parent, patch, settings)
+        before, after = self._compare(parent.patch, patch)
         committed = {name: self._read_head(name, after[name]) for name in after}
         is_commit = committed == after and settings.items() <= parent.overrides.items()
         earlier = [(attempt, self.read(attempt)) for attempt in self._attempts]
@@ -90,10 +84,20 @@ class Edits:
         if self.context.workspace.exists(path):
             edit = Edit(**self.context.workspace.read_json(path))
         else:  # it ran a stored patch, or under an earlier release
-            plan = preregistration.read_plan(self.context.workspace, attempt.plan)
-            parent = self._attempts[attempt.parent]
-            edit = self._compare_known(plan, parent, attempt.patch, attempt.settings)
-        return self._omit_untracked(edit)
+            edit = self._compare(self._attempts[attempt.parent].patch, attempt.patch)
+        edit = self._omit_untracked(edit)
+        return edit if attempt.kept else self._omit_committed(edit, attempt)
+
+    def _omit_committed(self, edit: Edit, attempt: Attempt) -> Edit:
+        """Returns a discarded edit without the files that the user has since kept."""
+        names = _list_edited(edit)
+        committed = [
+            n for n in names if self._read_head(n, edit.after[n]) == edit.after[n]
+        ]
+        if committed == names and not attempt.settings:
+            return edit
+        before = edit.before | {name: edit.after[name] for name in committed}
+        return Edit(before, edit.after)
 
     def _omit_untracked(self, edit: Edit) -> Edit:
         """Returns an edit without its new files that git would never delete."""
@@ -103,32 +107,10 @@ class Edits:
         before = {n: entry for n, entry in edit.before.items() if entry or n in tracked}
         return Edit(before, {name: edit.after[name] for name in before})
 
-    def list_accessed(self, plans: Sequence[StoredPlan]) -> tuple[set[str], bool]:
-        """Returns the files that plans' runs have read, and whether those are all."""
-        workspace = self.context.workspace
-        config = Path(improvement.read_goal(self.context)["config"])
-        names = {str(config.relative_to(self.root))}
-        is_complete = config.suffix == ".toml"  # a config is executed before its runs
-        for plan in plans:
-            for _, _, run in preregistration.iter_runs(plan):
-                if workspace.exists(path := f"runs/{run}/accessed.json"):
-                    names.update(workspace.read_json(path))
-                else:
-                    is_complete = False
-        return names, is_complete
-
-    def _compare_known(
-        self, plan: StoredPlan, parent: Attempt, patch: str, settings: dict[str, object]
-    ) -> Edit:
-        old = self._read_code(parent.patch)
-        new = self._read_code(patch)
-        names = set(compare_entries(old, new))
-        accessed, is_complete = self.list_accessed([plan])
-        # Even without a record of reads, a try's only change is known to be the try.
-        is_alone = len(names) == 1 and settings.items() <= parent.overrides.items()
-        if is_complete or not is_alone:
-            names &= accessed
-        before = {name: old.get(name, "") for name in sorted(names)}
+    def _compare(self, old_patch: str, new_patch: str) -> Edit:
+        old = self._read_code(old_patch)
+        new = self._read_code(new_patch)
+        before = {name: old.get(name, "") for name in compare_entries(old, new)}
         return Edit(before, {name: new.get(name, "") for name in before})
 
     def _read_head(self, name: str, entry: str) -> str:
@@ -219,6 +201,11 @@ class Edits:
         command = working_tree.write_restore_patch(
             repository, self.root, before, after, label
         )
+        if len(names) > 1 or source.settings:
+            warnings.append(
+                f"`restore` undoes the changes of {', '.join(names)}; to keep one, "
+                "append --exclude=FILE to it, and commit that file"
+            )
         workspace = self.context.workspace
         copy = workspace.root / "restore" / source.arm
         copy.mkdir(parents=True, exist_ok=True)

@@ -11,15 +11,17 @@ from typing import Any
 
 from jaxlab.research import improvement, program_export, tree_tries
 from jaxlab.research.experimentation import (
+    arms,
     by_hand,
     code_tools,
     preregistration,
     program_files,
     runtime,
+    snapshots,
     written_program,
 )
 from jaxlab.research.experimentation.program_schema import load_program
-from jaxlab.research.patching import merging, outputs, patches, untracked, working_tree
+from jaxlab.research.patching import merging, outputs, untracked, working_tree
 from jaxlab.research.patching.repository import (
     BASE,
     Entries,
@@ -58,7 +60,7 @@ def apply_try(context: Context, n: int | None) -> Json:
         warnings = [program_export.UNREVIEWED]
     else:
         script = _locate_script(context, _find_start_folder(context, plan, winner))
-        changed, undo = _merge_code(context, attempts, winner, plan)
+        changed, undo = _merge_code(context, attempts, winner)
         first = _prepare_set_aside(context, plan, winner, script.parent)
         delivery = {"changed_files": changed, "undo": undo}
         delivery |= _write_script(context, plan, winner.arm, title, script, first)
@@ -196,7 +198,7 @@ def _find_start_folder(context: Context, plan: StoredPlan, winner: Attempt) -> P
 
 
 def _merge_code(
-    context: Context, attempts: Sequence[Attempt], winner: Attempt, plan: StoredPlan
+    context: Context, attempts: Sequence[Attempt], winner: Attempt
 ) -> tuple[list[str], str]:
     """Returns the files that the merge changed, and the command that undoes it."""
     if all(attempt.patch == "none" for attempt in attempts):
@@ -220,12 +222,12 @@ def _merge_code(
         }
     tries = [trees[attempt.patch] for attempt in attempts]
     if "snapshot" in context.options:
-        tries = _omit_other_work(Edits(context, root), tries, winner, plan)
+        tries = _omit_other_work(Edits(context, root), tries, winner)
     return merging.merge_try(repository, root, tries, tries[winner.n])
 
 
 def _omit_other_work(
-    edits: Edits, tries: list[Entries], winner: Attempt, plan: StoredPlan
+    edits: Edits, tries: list[Entries], winner: Attempt
 ) -> list[Entries]:
     """Returns each try's code without the user's work that only ran along with it."""
     attempts = fold_attempts(edits.context.events())
@@ -236,12 +238,7 @@ def _omit_other_work(
         parent = tries[attempt.parent or 0]
         tries[attempt.n] = edits.isolate(attempt, parent)
         names.update(compare_entries(parent, tries[attempt.n]))
-    workspace = edits.context.workspace
-    plans = [preregistration.read_plan(workspace, a.plan) for a in lineage]
-    accessed, is_complete = edits.list_accessed([plan, *plans])
-    names |= accessed
-    if not is_complete:  # the winner may then need any of its changes
-        names.update(compare_entries(tries[0], tries[winner.n]))
+    names.update(compare_entries(tries[0], tries[winner.n]))
     # Like git, the merge deletes no untracked file.
     names &= working_tree.list_tracked(edits.root) | tries[winner.n].keys()
     return [{name: code[name] for name in names & code.keys()} for code in tries]
@@ -256,12 +253,13 @@ def _prepare_set_aside(
     """
     if not {"program", "snapshot"} <= plan["resolved"][winner.arm].keys():
         return []
-    root = tree_tries.find_root(context)
-    config = Path(improvement.read_goal(context)["config"])
-    repository = Repository(context.workspace)
+    snapshot = plan["resolved"][winner.arm]["snapshot"]
+    root = Path(snapshot["root"])
+    config = arms.config_path(improvement.read_goal(context)["config"], context)
+    repository = snapshots.open_repository(context.workspace, snapshot)
     stored = repository.read_tree(repository.apply(winner.patch)).keys()
     written = outputs.read_written(context.workspace, plan["runs"][winner.arm]) - stored
-    frozen = context.workspace.root / patches.SNAPSHOT / config.relative_to(root)
+    frozen = snapshots.locate(context, config)
     data = [folder / path for path in program_files.data_paths(load_program(frozen))]
     program = plan["resolved"][winner.arm]["program"]
     results = {folder / program["metrics"], folder / program.get("rows", "")}

@@ -1,17 +1,16 @@
 """`restore` and `apply` leave a project as the same steps with git alone leave it."""
 
 import random
-import re
 import shutil
 from pathlib import Path
 
 import pytest
 
+from jaxlab.errors import UserError
 from jaxlab.research import verbs
-from tests.research.support.projects import describe_program, score_by_hand, shell
+from tests.research.support.projects import GIT, describe_program, score_by_hand, shell
 from tests.research.support.runs import edit
 
-# No search for names could tell which of these files the program uses.
 FIT = """import sys
 UNUSED = "scratch", "plot.py"
 levels = [int(open(f"part{i}.cfg").readline()) for i in range(2)]
@@ -25,10 +24,9 @@ FILES = {
     **dict.fromkeys(PARTS, "500\n1\n2\n3\n4\n5\n"),
 }
 CHORES = [
-    "echo '# {n}' >> plot.py",
     "echo '# {n}' >> scratch.py",
     "echo {n} >> notes.md",
-    "git restore plot.py",
+    "echo '# Plot {n}' >> plot.py && GIT commit -qm Plot plot.py",
     "rm -f scratch.py",
 ]
 
@@ -48,6 +46,7 @@ def test_drawn_tries_leave_the_files_as_git_does(make_project, tmp_path, seed):
     x = 0
 
     def type_in_both(command):
+        command = command.replace("GIT", GIT)
         shell(f"{command} && cd {twin} && {command}")
 
     for n in range(1, 5):
@@ -62,7 +61,7 @@ def test_drawn_tries_leave_the_files_as_git_does(make_project, tmp_path, seed):
         result = verbs.try_(study, f"Idea {n}.", {"x": new_x})
         assert result["kept"] == (step < 0)
         x = new_x if result["kept"] else x
-        shell(f"git -C {twin} {'add' if result['kept'] else 'restore'} 'part*'")
+        shell(f"git -C {twin} {'add -u' if result['kept'] else 'restore .'}")
         for chore in rng.sample(CHORES, 2):
             type_in_both(chore.format(n=-n))
         if n == 4:  # a later edit of a file that the try may have changed
@@ -77,26 +76,27 @@ def test_drawn_tries_leave_the_files_as_git_does(make_project, tmp_path, seed):
     assert score_by_hand(applied["command"]) == applied["score"]
 
 
-def test_restore_keeps_an_unread_script_and_an_untracked_input(make_project):
-    study = make_project(FILES)
-    verbs.open(study, "fit.toml")
-    shell("echo '# Mine' | tee plot.py scratch.py")
-    edit("import sys", "import sys, scratch", "fit.py")
-    shell(verbs.try_(study, "Worse.", {"x": 1})["restore"])
-    assert shell("git status --short") == " M plot.py\n?? scratch.py\n"
-
-
-@pytest.mark.slow
-def test_without_a_record_of_reads_only_a_single_change_is_undone(make_project):
+def test_restore_undoes_all_tracked_files_and_keeps_an_untracked_one(make_project):
     study = make_project(FILES | {"fit.py": f"import os\nos.system('git diff')\n{FIT}"})
     verbs.open(study, "fit.toml")
+    shell("echo '# Mine' > scratch.py")
+    edit("import sys", "import sys, scratch", "fit.py")
     edit("500", "600", "part0.cfg")
-    shell(verbs.try_(study, "Worse.")["restore"])
-    assert shell("git status --short") == ""
-    edit("500", "700", "part0.cfg")
+    result = verbs.try_(study, "Worse.", {"x": 1})
+    with pytest.raises(UserError, match="edit of try 1"):
+        verbs.try_(study, "Another idea.", {"x": -1})
+    shell(result["restore"])
+    assert shell("git status --short") == "?? scratch.py\n"
+
+
+def test_a_file_that_the_user_excludes_and_commits_stays(make_project):
+    study = make_project(FILES)
+    verbs.open(study, "fit.toml")
     shell("echo '# Mine' > plot.py")
-    result = verbs.try_(study, "Even worse.")
-    assert "restore" not in result and verbs.apply(study)["changed_files"] == []
-    (command,) = re.findall("`(.*)FILE`", result["warnings"][-1])
-    shell(f"{command}part0.cfg")
-    assert shell("git status --short") == " M plot.py\n?? run_a.sh\n"
+    edit("500", "600", "part0.cfg")
+    result = verbs.try_(study, "Worse.")
+    assert "part0.cfg, plot.py" in result["warnings"][0]
+    shell(f"{result['restore']} --exclude=plot.py && {GIT} commit -qam Plot")
+    assert verbs.apply(study)["changed_files"] == []
+    assert "restore" not in verbs.try_(study, "Also worse.", {"x": 1})
+    assert Path("plot.py").read_text() == "# Mine\n"

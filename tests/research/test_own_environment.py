@@ -22,6 +22,15 @@ assert not importlib.util.find_spec("jaxlab") and not importlib.util.find_spec("
 assert "/tree" in model.__file__, "it must come from the run's copy"
 print("loss=", model.LEVEL * (1 + math.sin(int(sys.argv[1]) - 1) / 100) + solver.ERROR)
 """
+FINDER = """
+import importlib.util, sys
+MAPPING = {{"model": {path!r}}}
+class Finder:
+    def find_spec(name, path=None, target=None):
+        if name in MAPPING:
+            return importlib.util.spec_from_file_location(name, MAPPING[name] + ".py")
+sys.meta_path.append(Finder)
+"""
 
 
 @pytest.fixture(autouse=True)
@@ -50,6 +59,19 @@ def test_a_run_gets_nothing_of_jaxlabs_environment(make_project, monkeypatch):
     install(site, 1000)
     monkeypatch.syspath_prepend(site)
     assert verbs.open(folder, "fit.toml")["tries"][0]["score"] == 110
+
+
+def test_a_try_imports_a_package_that_setuptools_has_mapped(make_project):
+    folder = create_project(make_project, ".venv/bin/python", ".venv")
+    (site,) = Path(".venv").glob("lib/*/site-packages")
+    # As `pip install -e` of a flat layout writes it, in short.
+    (site / "project.pth").write_text("import __editable___project_finder")
+    (site / "__editable___project_finder.py").write_text(
+        FINDER.format(path=os.path.abspath("lib/model"))
+    )
+    verbs.open(folder, "fit.toml")
+    Path("lib/model.py").write_text("LEVEL = 90\n")
+    assert verbs.try_(folder, "Lower the level.")["candidate"]["score"] == 100
 
 
 @pytest.mark.slow

@@ -85,8 +85,9 @@ class User(stateful.RuleBasedStateMachine):
         with (self.root / name).open("a") as file:
             file.write(remark)
         self.remarks.append((name, remark))
-        if name == "model.py":  # uncommitted, it would be the next try's edit
-            self.commit()
+        # Uncommitted, a tracked script would be part of the next try's edit.
+        if name != "notes.md" and shell(f"git -C {self.root} ls-files {name}"):
+            shell(f"cd {self.root} && {GIT} commit -qm Work {name}")
 
     @stateful.rule(library=st.sampled_from([0, 10]), shift=st.sampled_from([0, 10]))
     def change_environment(self, library, shift):

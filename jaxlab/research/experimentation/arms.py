@@ -10,7 +10,6 @@ import functools
 import json
 import os
 import re
-import shutil
 import subprocess
 import sys
 from collections.abc import Iterator, Mapping, Sequence
@@ -26,6 +25,7 @@ from jaxlab.research.experimentation import (
     program_inputs,
     program_schema,
     project_code,
+    snapshots,
     written_program,
 )
 from jaxlab.research.experimentation.environment import (
@@ -42,9 +42,8 @@ from jaxlab.research.experimentation.fingerprint import (
     program_fingerprint,
 )
 from jaxlab.research.experimentation.metric_parsers import OUTPUT
-from jaxlab.research.experimentation.program_schema import Program, load_program
+from jaxlab.research.experimentation.program_schema import load_program
 from jaxlab.research.patching import outputs, patches, untracked
-from jaxlab.research.patching.repository import Repository
 from jaxlab.research.storage.journal import canonical_json, hash_json
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.stored_plan import Resolution
@@ -103,11 +102,20 @@ def _hash_code(plan: Resolution) -> str:
     """Returns the hash of the code behind a plan's `trainer` and `resolved` arms."""
     trainer = Path(plan["trainer"])
     resolved = plan["resolved"].values()
-    if pinned := [a["snapshot"]["hash"] for a in resolved if "snapshot" in a]:
-        # The working tree may change; an installed jaxlab is outside the snapshot.
-        versions = library_versions() | package.installed_versions(["jaxlab"])
-        platforms = os.environ.get("JAX_PLATFORMS", "")
-        return hash_json({"snapshot": pinned[0], "versions": versions, "on": platforms})
+    pinned = sorted({a["snapshot"]["hash"] for a in resolved if "snapshot" in a})
+    live = [arm for arm in resolved if "snapshot" not in arm]
+    if not pinned:
+        return _hash_live_code(trainer, live)
+    # The working tree may change; an installed jaxlab is outside the snapshot.
+    versions = library_versions() | package.installed_versions(["jaxlab"])
+    platforms = os.environ.get("JAX_PLATFORMS", "")
+    code = {"snapshot": " ".join(pinned), "versions": versions, "on": platforms}
+    if live:
+        code["others"] = _hash_live_code(trainer, live)
+    return hash_json(code)
+
+
+def _hash_live_code(trainer: Path, resolved: Sequence[Mapping[str, Any]]) -> str:
     program_files = sorted({a["program"]["file"] for a in resolved if "program" in a})
     hashes = [program_fingerprint(load_program(Path(f))) for f in program_files]
     arms = [a for a in resolved if "program" not in a]
@@ -155,21 +163,25 @@ def launch_spec(
 ) -> dict[str, Any]:
     """Returns a run's `command`, `cwd` and, if its metrics need parsing, `reads`.
 
-    `resolved` comes from `resolve_arm`, `config` includes the seed, and `tree` is the
-    read-only copy with a model's patch, if the arm has one. Other runs of a snapshot,
-    and of a program if `is_isolated`, get a copy of their own, without the user's
-    ignored outputs if `is_isolated`. The `score` command runs in the same copy.
+    `resolved` comes from `resolve_arm`, and `config` includes the seed. A run of a
+    snapshot gets a copy of its own, without the user's ignored outputs if
+    `is_isolated`. For another run, `tree` is the read-only copy with a model's patch,
+    if it has one. The `score` command runs in the same copy.
     """
     program = dict(resolved.get("program", {}))
     if program and resolved.get("holdout"):
         program["score" if "score" in program else "words"] = program["holdout"]
     resolved = {**resolved, "program": program}
-    is_written = "written" in resolved
-    needs_copy = program and is_isolated and not tree and not is_written
-    if "snapshot" in resolved or needs_copy:
-        resolved = _make_own_tree(resolved, config, folder, is_isolated)
-        tree = folder / "tree" if "snapshot" in resolved else None
-    launch = _launch_in_copy(resolved, trainer, config, folder, tree)
+    inputs = []  # the paths that a sandbox lets the run read
+    if "snapshot" in resolved:
+        tree = folder / "tree"
+        inputs = _fill_tree(resolved, config, tree, is_isolated)
+        if "code" in resolved:
+            name = Path(resolved["code"]).relative_to(resolved["snapshot"]["tree"])
+            resolved["code"] = str(tree / name)
+    elif tree and "written" not in resolved:
+        inputs = untracked.link_untracked(Path(resolved["change"]["root"]), tree)
+    launch = _launch_in_copy(resolved, trainer, config, folder, tree, inputs)
     if program and tree and "change" in resolved and "snapshot" in resolved:
         launch["guarded"] = program_inputs.list_guarded(resolved, tree)
     if score := program.get("score"):
@@ -178,8 +190,8 @@ def launch_spec(
                 resolved, tree
             )
         scorer = {**resolved, "program": program | {"words": score}}
-        code = None if is_written else tree  # that scorer is frozen, imports included
-        launch["score"] = _launch_in_copy(scorer, trainer, config, folder, code)
+        code = None if "written" in resolved else tree  # that scorer is frozen
+        launch["score"] = _launch_in_copy(scorer, trainer, config, folder, code, inputs)
     elif resolved.get("rescore"):
         launch |= _rescoring_spec(resolved, folder, tree)
     if "rows" in program:
@@ -199,35 +211,20 @@ def launch_spec(
     return launch
 
 
-def _make_own_tree(
-    resolved: dict[str, Any], config: dict[str, Any], folder: Path, is_isolated: bool
-) -> dict[str, Any]:
-    """Fills a run's tree/; returns the arm with the `snapshot` that it is a copy of."""
-    tree = folder / "tree"
-    program = resolved["program"]
-    if snapshot := resolved.get("snapshot"):
-        repository = Repository(Workspace(folder.parent.parent))
-        repository.check_out(config.get("patch", "none"), tree)
-        if program:
-            repository.make_checkout(tree)
-    else:
-        try:
-            root = patches.repository_root(Path(program["file"]))
-        except ToolError:  # outside git, it runs in place
-            return resolved
-        shutil.rmtree(tree, ignore_errors=True)
-        patches.make_tree(root, "", tree)
-        snapshot = {"root": str(root), "tree": str(root)}
-    resolved = resolved | {"snapshot": snapshot}
+def _fill_tree(
+    resolved: Mapping[str, Any], config: dict[str, Any], tree: Path, is_isolated: bool
+) -> list[Path]:
+    """Fills a run's copy of its snapshot; returns what a sandbox must let it read."""
+    snapshot = resolved["snapshot"]
+    repository = snapshots.open_repository(Workspace(tree.parents[2]), snapshot)
+    repository.check_out(config.get("patch", "none"), tree)
     root = Path(snapshot["root"])
     inputs = [] if is_isolated and "code" not in resolved else [root]
-    if program:
+    if resolved["program"]:
+        repository.make_checkout(tree)
         inputs += program_inputs.list_declared(resolved)
-    elif "code" in resolved:
-        code = tree / Path(resolved["code"]).relative_to(snapshot["tree"])
-        resolved["code"] = str(code)
-    untracked.copy_inputs(root, tree, inputs)
-    return resolved
+    readable = untracked.copy_inputs(root, tree, inputs, "sandboxed" in resolved)
+    return [*readable, repository.path]
 
 
 def _rescoring_spec(
@@ -241,11 +238,11 @@ def _rescoring_spec(
     scorer_prefix = []
     model_prefix = []
     if snapshot:
-        original_tree = folder.parent.parent / patches.SNAPSHOT
-        original = snapshot | {"tree": str(original_tree)}
+        repository = snapshots.open_repository(Workspace(folder.parents[1]), snapshot)
+        original = snapshot | {"tree": str(repository.ensure_tree("none", []))}
         changed = snapshot | {"tree": str(tree)}
-        scorer_prefix = import_prefix(original, is_program=False)
-        model_prefix = import_prefix(changed, is_program=False)
+        scorer_prefix = import_prefix(original, sys.path, is_program=False)
+        model_prefix = import_prefix(changed, sys.path, is_program=False)
     elif tree:
         inputs = untracked.link_untracked(Path(resolved["change"]["root"]), tree)
         inputs.append(package.PACKAGE)
@@ -276,10 +273,12 @@ def _launch_in_copy(
     config: dict[str, Any],
     folder: Path,
     tree: Path | None,
+    inputs: Sequence[Path],
 ) -> dict[str, Any]:
     """Returns the launch settings of one command, which runs the code in `tree`.
 
-    A model's patch is sandboxed to write only to `work/`; the user's snapshot is not.
+    A model's patch is sandboxed. It can read `inputs`, and write only to its own copy
+    of a snapshot, or else to `work/`.
     """
     if "written" in resolved:
         return written_program.launch_sandboxed(
@@ -288,40 +287,41 @@ def _launch_in_copy(
     project = resolved.get("snapshot") or resolved.get("change") or {"root": "/"}
     root = Path(project["root"])
     program = resolved.get("program")
-    sandboxed = tree is not None and "snapshot" not in resolved
-    sandbox_tree = tree if sandboxed else None
-    inputs = []  # the paths that the sandbox lets the run read
-    if sandbox_tree:
-        inputs += untracked.link_untracked(root, sandbox_tree)
-
+    shared_tree = None if "snapshot" in resolved else tree
+    readable = [*inputs, *_absolute_paths(config)]
     if program:
         launch, data = _launch_program(program, project, config, folder, tree)
-        inputs += data
+        readable += data
     else:
-        if sandbox_tree and trainer != TRAINER:  # jaxlab's is on PYTHONPATH
-            trainer = sandbox_tree / trainer.relative_to(root)
-        launch = _launch_trainer(resolved, trainer, folder, sandbox_tree)
-        inputs += [folder / "run.json", Path(resolved.get("code", os.devnull))]
+        if shared_tree and trainer != TRAINER:  # jaxlab's is on PYTHONPATH
+            trainer = shared_tree / trainer.relative_to(root)
+        launch = _launch_trainer(resolved, trainer, folder, shared_tree)
+        readable += [folder / "run.json", Path(resolved.get("code", os.devnull))]
     if tree is None:
         return launch
 
-    is_script = bool(program) or trainer != TRAINER
-    searched = []
+    copy = {"root": str(root), "tree": str(tree)}
     if program:
+        words = program["words"]
         live_folder = _locate_file(program, project, root).parent
-        folders = [live_folder / program["cwd"], live_folder, root]
-        for python in libraries.find_pythons(program["words"], folders):
-            searched += python.search_path
-        if python := libraries.find_leading_python(program["words"], folders):
-            inputs += python.list_runtime_paths()
-    prefix = import_prefix({"root": str(root), "tree": str(tree)}, is_script, searched)
+        folders = libraries.list_project_folders(live_folder / program["cwd"], root)
+        pythons = libraries.find_pythons(words, folders)
+        searched = [path for python in pythons for path in python.search_path]
+        prefix = import_prefix(copy, searched, is_program=True)
+        prefix += libraries.protect_environment(words, folders)
+        readable += libraries.find_executables(words, folders)
+        readable.append(root / "pyproject.toml")  # uv reads those around its project
+        readable += [path for python in pythons for path in python.list_runtime_paths()]
+    else:
+        prefix = import_prefix(copy, sys.path, is_program=trainer != TRAINER)
     command = [*prefix, *launch["command"]]
-    if sandboxed:
-        inputs += _absolute_paths(config)
-        command = patches.sandboxed_command(
-            command, tree=tree, folder=folder / "work", readable=inputs
-        )
-    return launch | {"command": command, "sandboxed": sandboxed}
+    if shared_tree:
+        command = patches.sandboxed_command(command, tree, folder / "work", readable)
+    elif "sandboxed" in resolved:
+        (home := folder / "home").mkdir(exist_ok=True)
+        command = patches.sandboxed_command(command, tree, home, readable, [tree])
+    is_sandboxed = shared_tree is not None or "sandboxed" in resolved
+    return launch | {"command": command, "sandboxed": is_sandboxed}
 
 
 def _locate_file(
@@ -346,7 +346,7 @@ def _launch_program(
     loaded = load_program(file)
     program_files.remove_stale_bytecode(loaded)
     program = program | {"file": str(file)}
-    in_place = "hash" in project  # under the verbs, it runs as it would by hand
+    in_place = "hash" in project  # in a snapshot, it runs as it would by hand
     launch = program_commands.program_launch_spec(program, config, folder, in_place)
     launch |= {"links": {}, "in_place": in_place}
     if not in_place and not program["cwd"]:
@@ -397,11 +397,15 @@ def _resolve_patched_arm(arm: Arm, context: Context) -> dict[str, Any]:
         )
     record = workspace.read_json(record_path)
     unpatched = dataclasses.replace(arm, overrides=settings)
-    if added := record.get("settings"):
-        resolved = _resolve_with_settings(unpatched, context, added)
-    else:
-        resolved = _resolve_in_copy(unpatched, context, patch_id)
+    resolved = _resolve_in_copy(
+        unpatched, context, patch_id, record.get("settings", {})
+    )
     change = {"patch": patch_id} | {k: v for k, v in record.items() if k != "id"}
+    if "snapshot" in resolved and not is_led_by_user(context.options):
+        if "program" in resolved:
+            resolved["sandboxed"] = True
+        else:  # a model patches the trainer's project, and not the config's
+            del resolved["snapshot"]
     if "snapshot" in resolved:
         change["root"] = resolved["snapshot"]["root"]
     else:
@@ -409,24 +413,6 @@ def _resolve_patched_arm(arm: Arm, context: Context) -> dict[str, Any]:
         change["root"] = str(patches.repository_root(Path(file)))
     config = resolved["config"] | {"patch": patch_id}
     return resolved | {"config": config, "change": change}
-
-
-def _resolve_with_settings(
-    arm: Arm, context: Context, added: added_settings.Settings
-) -> dict[str, Any]:
-    """Resolves an arm whose patch adds settings, without running the patched code."""
-    path = config_path(arm.config, context)
-    if path.suffix == ".toml":
-        program = load_program(path)
-        if known := sorted(added.keys() & program.fields.keys()):
-            raise ToolError(f"the patch adds {known[0]}, which {path.name} has already")
-        program = dataclasses.replace(program, fields=program.fields | added)
-        return _resolve_program(arm, program, context.options)
-    values = {name: arm.overrides.get(name, added[name]) for name in added}
-    others = {name: x for name, x in arm.overrides.items() if name not in added}
-    resolved = _resolve_in_copy(Arm(arm.name, arm.config, others), context, "")
-    config = added_settings.add_to_config(resolved["config"], values)
-    return resolved | {"config": config}
 
 
 def resolve_arm(arm: Arm, context: Context) -> dict[str, Any]:
@@ -439,39 +425,71 @@ def resolve_arm(arm: Arm, context: Context) -> dict[str, Any]:
     if "patch" in arm.overrides:
         resolved = _resolve_patched_arm(arm, context)
     else:
-        resolved = _resolve_in_copy(arm, context, "")
-    if "program" in resolved and (
-        context.format.isolates_runs or is_led_by_user(context.options)
-    ):
-        resolved["outputs"] = outputs.list_baseline_patterns(context.events())
+        resolved = _resolve_in_copy(arm, context, "none", {})
+    if "program" not in resolved:
+        return resolved
+    if snapshot := resolved.get("snapshot"):
+        resolved["outputs"] = _list_outputs(resolved, snapshot, context)
+    elif context.format.isolates_runs or is_led_by_user(context.options):
+        resolved["outputs"] = None
     return resolved
 
 
-def _resolve_in_copy(arm: Arm, context: Context, patch: str) -> dict[str, Any]:
-    """Resolves an arm in the study's snapshot with `patch`, if the study has one."""
+def _list_outputs(
+    resolved: Mapping[str, Any], snapshot: Mapping[str, Any], context: Context
+) -> list[str] | None:
+    """Returns the patterns of what a snapshot's program writes, if they are known."""
+    learned = outputs.list_baseline_patterns(context.events(), snapshot["root"])
+    if is_led_by_user(context.options):  # `open` has recorded the declared ones too
+        return learned
+    program = load_program(Path(resolved["program"]["file"]))
+    declared = program_files.list_outputs(program, Path(snapshot["tree"]))
+    return sorted({*declared, *(learned or ())})
+
+
+def _resolve_in_copy(
+    arm: Arm, context: Context, patch: str, added: added_settings.Settings
+) -> dict[str, Any]:
+    """Resolves an arm in its snapshot, if it has one; a `patch` may add settings."""
     path = config_path(arm.config, context)
     options = context.options
-    if "snapshot" not in options:
-        return _resolve_config(arm, path, options, [])
-    root = options["snapshot"]["root"]
-    repository = Repository(context.workspace)
-    tree = repository.ensure_tree(patch or "none", options["protected"])
-    snapshot = options["snapshot"] | {"tree": str(tree)}
-    name = path.relative_to(root)
-    if path.suffix != ".toml":  # a config may import or name ignored files
-        untracked.link_untracked(Path(root), tree)
-    prefix = import_prefix(snapshot, is_program=False)
-    return _resolve_config(arm, tree / name, options, prefix) | {"snapshot": snapshot}
+    is_program = path.suffix == ".toml"
+    is_verb = is_led_by_user(options)
+    is_jaxlabs = not is_program and not is_verb and path in shipped_configs()
+    snapshot = None if is_jaxlabs else snapshots.find(context, path)
+    prefix = []
+    if snapshot:
+        # Resolving a config executes it, which a model's code does only in a sandbox.
+        version = patch if is_program or is_verb else "none"
+        repository = snapshots.open_repository(context.workspace, snapshot)
+        tree = repository.ensure_tree(version, options.get("protected", []))
+        snapshot = snapshot | {"tree": str(tree)}
+        path = tree / path.relative_to(snapshot["root"])
+        if not is_program:  # a config may import or name ignored files
+            untracked.link_untracked(Path(snapshot["root"]), tree)
+            prefix = import_prefix(snapshot, sys.path, is_program=False)
+    if is_program:
+        resolved = _resolve_program(arm, path, added, is_verb)
+        if (snapshot or {}).get("out_is_cwd") or options.get("out_is_cwd"):
+            resolved["program"]["out"] = "."
+    else:
+        others = {name: x for name, x in arm.overrides.items() if name not in added}
+        without_added = dataclasses.replace(arm, overrides=others)
+        resolved = _resolve_config(without_added, path, options, prefix)
+        values = {name: arm.overrides.get(name, added[name]) for name in added}
+        resolved["config"] = added_settings.add_to_config(resolved["config"], values)
+    return resolved | {"snapshot": snapshot} if snapshot else resolved
 
 
 def _resolve_program(
-    arm: Arm, program: Program, options: Mapping[str, Any]
+    arm: Arm, path: Path, added: added_settings.Settings, is_trusted: bool
 ) -> dict[str, Any]:
-    is_trusted = is_led_by_user(options)
+    program = load_program(path)
+    if known := sorted(added.keys() & program.fields.keys()):
+        raise ToolError(f"the patch adds {known[0]}, which {path.name} has already")
+    program = dataclasses.replace(program, fields=program.fields | added)
     resolved = program_commands.resolve_program_arm(program, arm, is_trusted)
-    if options.get("out_is_cwd"):
-        resolved["program"]["out"] = "."
-    if patches.is_written(program.path.parent):
+    if patches.is_written(path.parent):
         resolved["written"] = {"folder": patches.WRITTEN}
     return resolved
 
@@ -479,8 +497,6 @@ def _resolve_program(
 def _resolve_config(
     arm: Arm, path: Path, options: dict[str, Any], prefix: list[str]
 ) -> dict[str, Any]:
-    if path.suffix == ".toml":
-        return _resolve_program(arm, load_program(path), options)
     command = [*prefix, *trainer_command(trainer_path(options)), str(path)]
     for name, value in arm.overrides.items():
         if not re.fullmatch(r"[a-z_][a-z0-9_]*(\.[a-z_][a-z0-9_]*)*", name):

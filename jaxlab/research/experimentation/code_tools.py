@@ -16,6 +16,7 @@ from jaxlab.research.experimentation import (
     environment,
     libraries,
     program_files,
+    snapshots,
     written_program,
 )
 from jaxlab.research.experimentation.fingerprint import TRAINER
@@ -43,9 +44,11 @@ def read_code(
         lines: number of lines.
         of: TOML file of an external program; empty: the study's only one, or jaxlab.
     """
-    root, _ = find_project(context, of or _only_program(context))
+    of = of or _only_program(context)
+    live, _ = find_project(context, of)
+    root = locate_code(context, of)
     files = patches.project_files(root)
-    path = path.removeprefix(f"{root}/")
+    path = path.removeprefix(f"{live}/")
     if patches.is_written(root):
         path = path.removeprefix(patches.WRITTEN)
     path = path.strip("/.") if path.strip("./") == "" else path.strip("/")
@@ -96,7 +99,8 @@ def propose_patch(
     """
     workspace = context.workspace
     of = of or _only_program(context)
-    root, protected = find_project(context, of)
+    _, protected = find_project(context, of)
+    root = locate_code(context, of)
     is_editable = None
     if context.format.protects_scorer:
         is_editable = patches.editable(protected)
@@ -143,8 +147,7 @@ def propose_patch(
         if recorded_file.exists():
             workspace.write_bytes(record_path, recorded_file.read_bytes())
     if not workspace.exists(record_path):
-        python = _choose_test_python(context, of, root)
-        _test_patch(context, patch_id, root, tests, is_editable, python)
+        _test_patch(context, patch_id, of, tests, is_editable)
         record = {"id": patch_id, "why": why, "tests": tests}
         workspace.write_json(record_path, record | changed)
 
@@ -174,30 +177,33 @@ def _choose_test_python(context: Context, of: str, root: Path) -> libraries.Pyth
     path = arms.config_path(of, context)
     if path.suffix != ".toml":
         return own
-    program = load_program(path)
+    program = load_program(snapshots.locate(context, path))
     words = command_lines.split_command(program.command)
-    python = libraries.find_leading_python(words, [path.parent / program.cwd, root])
-    if python and any(Path(x, "pytest").is_dir() for x in python.search_path):
-        return python
+    folders = libraries.list_project_folders(path.parent / program.cwd, root)
+    for python in libraries.find_pythons(words, folders):
+        if any(Path(x, "pytest").is_dir() for x in python.search_path):
+            return python
     return own
 
 
 def _test_patch(
     context: Context,
     patch_id: str,
-    root: Path,
+    of: str,
     tests: list[str],
     is_editable: Callable[[str], bool] | None,
-    python: libraries.Python,
 ) -> None:
     """Runs `tests` in a temporary, patched copy; raises `ToolError` if they fail."""
     # The tests run the model's code, so they get none of the user's `pass_env`.
     env = environment.run_environment(context.options | {"pass_env": ()})
     # The copy is named after this call, so that no run uses it when it is removed.
     call_hash = patches.patch_hash(context.call)
+    code = locate_code(context, of)
     tree = patches.ensure_tree(
-        context.workspace, patch_id, root, code=call_hash, is_editable=is_editable
+        context.workspace, patch_id, code, call_hash, is_editable
     )
+    root, _ = find_project(context, of)
+    python = _choose_test_python(context, of, root)
     readable = untracked.link_untracked(root, tree) + python.list_runtime_paths()
     failure = None
     try:
@@ -234,14 +240,24 @@ def find_project(context: Context, of: str) -> tuple[Path, tuple[str, ...]]:
     path = arms.config_path(of, context)
     if path.suffix != ".toml":
         return find_project(context, "")
-    root = patches.repository_root(path)
+    snapshot = snapshots.find(context, path)
+    root = Path(snapshot["root"]) if snapshot else patches.repository_root(path)
     folder = path.parent.relative_to(root)
-    program = load_program(path)
+    program = load_program(snapshots.locate(context, path))
     measures = [*program.measures]
     if context.format.protects_scorer:
         measures += program_files.scoring_files(program)
     protected = (str(folder / name) for name in measures)
     return root, (*patches.PACKAGE_RULES, str(path.relative_to(root)), *protected)
+
+
+def locate_code(context: Context, of: str) -> Path:
+    """Returns the folder with the code that a patch changes: a program's snapshot."""
+    if of and (path := arms.config_path(of, context)).suffix == ".toml":
+        if snapshot := snapshots.find(context, path):
+            repository = snapshots.open_repository(context.workspace, snapshot)
+            return repository.ensure_tree("none", [])
+    return find_project(context, of)[0]
 
 
 TOOLS = (read_code, propose_patch)

@@ -2,7 +2,6 @@
 
 import os
 import re
-import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -90,19 +89,19 @@ def gpu_memory_variables(options: Mapping[str, Any]) -> dict[str, str]:
 
 
 def import_prefix(
-    snapshot: Mapping[str, str], is_program: bool, searched: Sequence[str] = ()
+    snapshot: Mapping[str, str], searched: Sequence[str], is_program: bool
 ) -> list[str]:
     """Returns the argv prefix with which Python imports from the copy `tree`.
 
     Otherwise an editable install of the project would load the working tree, `root`.
-    `searched` is the search path of the program's Python, which may not be jaxlab's.
+    `searched` is the search path of that Python, which may not be jaxlab's.
     """
     root = Path(snapshot["root"])
     tree = Path(snapshot["tree"])
     python_path = os.environ.get("PYTHONPATH", "")
     inherited = [entry for entry in python_path.split(os.pathsep) if entry]
     # An environment in the project's folder may belong to another Python.
-    sources = [x for x in (*searched, *sys.path) if Path(x).name not in SITE_FOLDERS]
+    sources = [x for x in searched if Path(x).name not in SITE_FOLDERS]
     # Each folder of the project that Python searches is preceded by its copy.
     copies = []
     for entry in inherited + sources:

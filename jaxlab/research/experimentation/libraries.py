@@ -30,6 +30,9 @@ _PYTHON = re.compile(r"(python|pypy)[\d.]*t?")
 _PROBE = """import json, os, site, sys
 standard = os.path.dirname(os.__file__)
 paths = [path for path in sys.path if path != standard]
+for name, module in list(sys.modules.items()):
+    if name.startswith("__editable__"):  # setuptools maps each package to its folder
+        paths += map(os.path.dirname, getattr(module, "MAPPING", {}).values())
 if sys.prefix == sys.base_prefix:
     paths.insert(0, site.getusersitepackages())
 print(json.dumps([sys.version.split()[0], paths, [sys.prefix, sys.base_prefix]]))
@@ -51,6 +54,30 @@ class Python(NamedTuple):
         return [Path(prefix, name) for prefix in self.prefixes for name in names]
 
 
+def list_project_folders(cwd: Path, root: Path) -> list[Path]:
+    """Returns a command's working directory, and its parents up to the project's."""
+    cwd = Path(os.path.normpath(cwd))
+    parents = [folder for folder in cwd.parents if root in folder.parents]
+    return [cwd, *parents, root]
+
+
+def _list_environments(folders: Sequence[Path]) -> list[Path]:
+    """Returns the places at which uv would keep a project's environment."""
+    name = os.environ.get("UV_PROJECT_ENVIRONMENT") or ".venv"
+    return [folder / name for folder in folders]
+
+
+def protect_environment(words: Sequence[str], folders: Sequence[Path]) -> list[str]:
+    """Returns the variables with which `uv run` only reads the user's environment.
+
+    It would otherwise install the run's copy of the project there. If the user has no
+    environment, uv makes one in that copy.
+    """
+    is_shared = os.path.isabs(os.environ.get("UV_PROJECT_ENVIRONMENT", ""))
+    is_shared = is_shared or any(map(Path.exists, _list_environments(folders)))
+    return ["UV_NO_SYNC=1"] if is_shared or "--active" in words else []
+
+
 def find_executables(words: Sequence[str], folders: Sequence[Path]) -> list[Path]:
     """Returns a command's executable and the Pythons that it may start.
 
@@ -68,7 +95,7 @@ def find_executables(words: Sequence[str], folders: Sequence[Path]) -> list[Path
     pythons = [token for token in tokens if _PYTHON.fullmatch(Path(token).name)]
     if words[0] not in pythons:  # a launcher such as uv, make or a shell script
         pythons = pythons or ["python", "python3"]
-        pythons += [str(folder / ".venv/bin/python") for folder in folders]
+        pythons += [str(env / "bin/python") for env in _list_environments(folders)]
     return executables + [path for python in pythons for path in locate(python)]
 
 
@@ -80,13 +107,6 @@ def find_pythons(words: Sequence[str], folders: Sequence[Path]) -> list[Python]:
         for path in paths
         if _PYTHON.fullmatch(path.name)
     ]
-
-
-def find_leading_python(words: Sequence[str], folders: Sequence[Path]) -> Python | None:
-    """Returns the Python that is a command's first word; None behind a launcher."""
-    if not _PYTHON.fullmatch(Path(words[0]).name):
-        return None
-    return next(iter(find_pythons(words[:1], folders)), None)
 
 
 def _read_shebang(path: Path) -> list[str]:

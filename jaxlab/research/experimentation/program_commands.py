@@ -13,6 +13,8 @@ from jaxlab.research.experimentation.program_files import absolute_if_file, matc
 from jaxlab.research.experimentation.program_schema import OUT_FOLDER, Program
 from jaxlab.research.types import Arm, ToolError
 
+_MISSING_FILE = re.compile("No such file|FileNotFoundError|does not exist|not found")
+
 
 def _find_switches(program: Program) -> dict[str, switches.Switch]:
     """Returns the `switches`, and the on/off flags that the program's code declares."""
@@ -147,6 +149,18 @@ def name_out_folder(program: Mapping[str, Any]) -> str:
     commands = [program[key] for key in ("words", "score", "holdout") if key in program]
     is_used = all("out" in command_lines.list_placeholders(x) for x in commands)
     return program.get("out", OUT_FOLDER if is_used or program["cwd"] else ".")
+
+
+def may_need_out_as_cwd(resolved: Mapping[str, Any], error: str) -> bool:
+    """Returns whether an arm missed a file while `{out}` was a folder of its own.
+
+    In earlier releases, `{out}` was the working directory, so a program may use either
+    for the same file.
+    """
+    if not {"program", "snapshot"} <= resolved.keys() or resolved["program"]["cwd"]:
+        return False
+    has_own_folder = name_out_folder(resolved["program"]) != "."
+    return has_own_folder and bool(_MISSING_FILE.search(error))
 
 
 def program_launch_spec(

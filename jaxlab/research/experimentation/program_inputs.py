@@ -18,7 +18,6 @@ from jaxlab.research.experimentation import (
 )
 from jaxlab.research.experimentation.program_schema import load_program
 from jaxlab.research.patching import outputs, patches, untracked
-from jaxlab.research.types import ToolError
 
 
 def list_declared(resolved: Mapping[str, Any]) -> list[Path]:
@@ -52,18 +51,12 @@ def hash_data(resolved: Mapping[str, Any]) -> input_hashes.Hashes:
     data = list_data(file, live)
     if "written" in resolved:
         return input_hashes.hash_inputs(live, [], data)
-    if "snapshot" not in resolved:
-        try:
-            root = patches.repository_root(file)
-        except ToolError:  # outside git, nothing is copied
-            hashes = input_hashes.hash_inputs(live, [], data)
-            hashes["shared"] |= project_code.hash_other_files(file)
-            return hashes
+    if "snapshot" not in resolved:  # outside git, nothing is copied
+        hashes = input_hashes.hash_inputs(live, [], data)
+        hashes["shared"] |= project_code.hash_other_files(file)
+        return hashes
     declared = list_declared(resolved)
     copied = untracked.list_inputs(root, declared)
-    if "snapshot" not in resolved:  # nothing pins the data that git stores
-        inside = [path for path in data if path.is_relative_to(root) and path.exists()]
-        copied |= {str(path.relative_to(root)) for path in inside}
     data += [path for path in declared if path.suffix in scorers.DATA_SUFFIXES]
     outside = [path for path in data if not path.is_relative_to(root)]
     return input_hashes.hash_inputs(root, copied, outside)
@@ -81,10 +74,13 @@ def list_guarded(resolved: Mapping[str, Any], tree: Path) -> list[str]:
     root, live = locate_project(resolved)
     folder = live.relative_to(root)
     file = tree / folder / Path(resolved["program"]["file"]).name
-    names = [
-        os.path.normpath(folder / n)
-        for n in program_files.scoring_files(load_program(file))
+    program = load_program(file)
+    names = [os.path.normpath(folder / n) for n in program_files.scoring_files(program)]
+    measures = [os.path.normpath(folder / pattern) for pattern in program.measures]
+    names += [
+        n for n in patches.project_files(tree) if patches.is_protected(n, measures)
     ]
+    names += patches.STARTUP_HOOKS
     if (patterns := resolved.get("outputs")) is not None:
         names = [name for name in names if not outputs.find_output(name, patterns)]
     else:  # any other file may be one that the baseline writes too

@@ -1,9 +1,7 @@
-"""Hashes the files that a run is given from the user's project.
+"""Hashes the code that runs get from the user's project, beyond a snapshot's files.
 
-Two runs have the same code if these files have the same names and contents, whichever
-of them a run reads. In git, they are the checkout's files, and a snapshot pins them.
-Outside git, they are the files in the folder of the program or config. Studies, caches
-and untracked logs do not count, since they change while a study runs.
+Outside git, that is the folder of the program or config. Studies, caches and logs do
+not count, since they change while a study runs.
 """
 
 from collections.abc import Iterable, Mapping
@@ -12,12 +10,12 @@ from typing import Any
 
 from jaxlab.research.experimentation import fingerprint, input_hashes, program_files
 from jaxlab.research.experimentation.program_schema import load_program
-from jaxlab.research.patching import outputs, patches, untracked, working_tree
+from jaxlab.research.patching import outputs, patches, untracked
 from jaxlab.research.storage.journal import hash_json
 from jaxlab.research.stored_plan import Resolution
-from jaxlab.research.types import ToolError
+from jaxlab.system.package import PACKAGE
 
-_LOGS = ".log", ".out", ".err", ".swp"
+LOGS = ".log", ".out", ".err", ".swp"
 """Suffixes of a study's redirected output, and of the journal of an open editor."""
 
 
@@ -29,6 +27,10 @@ def hash_projects(plan: Resolution) -> dict[str, str]:
     is_used = any("program" not in arm for arm in plan["resolved"].values())
     if is_used and trainer != fingerprint.TRAINER:
         hashes[str(trainer)] = hash_scripts(trainer.parent)
+    for arm in plan["resolved"].values():
+        if "snapshot" in arm and "program" not in arm:
+            if not PACKAGE.is_relative_to(arm["snapshot"]["root"]):
+                hashes[str(PACKAGE)] = fingerprint.code_fingerprint(trainer)
     return hashes
 
 
@@ -41,7 +43,8 @@ def list_changes(old: Mapping[str, str], new: Mapping[str, str]) -> list[str]:
 def hash_scripts(folder: Path, output_patterns: Iterable[str] = ()) -> str:
     """Hashes the scripts and modules in a folder and below it."""
     names = _list_folder(folder, [*output_patterns])
-    return _hash_files(folder, [n for n in names if n.endswith(outputs.SCRIPTS)])
+    scripts = [name for name in names if name.endswith(outputs.SCRIPTS)]
+    return hash_json({ascii(n): input_hashes.hash_file(folder / n) for n in scripts})
 
 
 def hash_other_files(file: Path) -> dict[str, str]:
@@ -56,7 +59,7 @@ def hash_other_files(file: Path) -> dict[str, str]:
     hashes = {
         name: input_hashes.hash_path(folder / name)
         for name in _list_folder(folder, patterns)
-        if name != file.name and not name.endswith(outputs.SCRIPTS + _LOGS)
+        if name != file.name and not name.endswith(outputs.SCRIPTS + LOGS)
     }
     return {f"a file beside {file.name}": hash_json(hashes)[:16]} if hashes else {}
 
@@ -64,6 +67,8 @@ def hash_other_files(file: Path) -> dict[str, str]:
 def _find_source(arm: Mapping[str, Any]) -> Path | None:
     """Returns an arm's TOML file or config; None if its other hashes cover it all."""
     snapshot = arm.get("snapshot")
+    if snapshot and "config" in snapshot:  # the agents' snapshots can be replaced
+        return Path(snapshot["config"])
     if "program" in arm:
         return None if snapshot or "written" in arm else Path(arm["program"]["file"])
     if "code" not in arm:  # the run gets only the config's values
@@ -73,42 +78,16 @@ def _find_source(arm: Mapping[str, Any]) -> Path | None:
 
 
 def _hash_project(file: Path, arm: Mapping[str, Any]) -> str:
-    if "snapshot" in arm:
-        return _hash_ignored(Path(arm["snapshot"]["root"]))
+    if snapshot := arm.get("snapshot"):
+        ignored = _hash_ignored(Path(snapshot["root"])) if "code" in arm else ""
+        return snapshot["hash"] + ignored if "config" in snapshot else ignored
     if not file.is_file():
         return ""
-    root = _find_checkout(file)
     if "program" not in arm:
-        if root is None:
-            return hash_scripts(file.parent)
-        return hash_json([_hash_checkout(root, []), _hash_ignored(root)])
+        return hash_scripts(file.parent)
     program = load_program(file)
-    patterns = program_files.list_outputs(program, root or file.parent)
-    if root is None:
-        code = hash_scripts(file.parent, patterns)
-    else:
-        code = _hash_checkout(root, patterns)
+    code = hash_scripts(file.parent, program_files.list_outputs(program, file.parent))
     return hash_json([code, fingerprint.program_fingerprint(program)])
-
-
-def _find_checkout(file: Path) -> Path | None:
-    """Returns the root of a file's git checkout, unless that is a study's folder."""
-    try:
-        root = patches.repository_root(file)
-    except ToolError:
-        return None
-    return None if (root / patches.JOURNAL).exists() else root
-
-
-def _hash_checkout(root: Path, output_patterns: list[str]) -> str:
-    tracked = working_tree.list_tracked(root)
-    names = [
-        name
-        for name in patches.project_files(root)
-        if name in tracked
-        or not (name.endswith(_LOGS) or outputs.find_output(name, output_patterns))
-    ]
-    return _hash_files(root, names)
 
 
 def _hash_ignored(root: Path) -> str:
@@ -130,7 +109,3 @@ def _list_folder(folder: Path, output_patterns: list[str]) -> list[str]:
     if (folder / patches.JOURNAL).exists():  # its subfolders are the study's
         names = (name for name in names if "/" not in name)
     return [name for name in names if not outputs.find_output(name, output_patterns)]
-
-
-def _hash_files(root: Path, names: Iterable[str]) -> str:
-    return hash_json({ascii(n): input_hashes.hash_file(root / n) for n in names})

@@ -27,17 +27,18 @@ from jaxlab.research.experimentation import (
     fork_server,
     input_hashes,
     preregistration,
+    program_commands,
     program_inputs,
     program_schema,
     ray_executor,
+    snapshots,
     worker,
 )
 from jaxlab.research.experimentation.fingerprint import CHECKOUT
 from jaxlab.research.patching import patches
-from jaxlab.research.patching.repository import Repository
 from jaxlab.research.statistics import analysis, hypothesis_tests
 from jaxlab.research.storage.journal import hash_json
-from jaxlab.research.storage.state import find_denials
+from jaxlab.research.storage.state import find_denials, fold_events
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.stored_plan import StoredPlan
 from jaxlab.research.tool import Context, Result, tool
@@ -310,6 +311,8 @@ def run_all(
             for run in list(unfinished):
                 if run in previous and run not in active:
                     _handle_exit(context, backend, run)
+                    arm = plan["resolved"][unfinished[run][1]]
+                    _review_run(context, backend, arm, run, previous)
                 if _record_if_finished(context, run):
                     del unfinished[run]
             active = [run for run in active if run in unfinished]
@@ -337,6 +340,46 @@ def run_all(
     finally:
         if isinstance(backend, LocalExecutor):
             backend.close()
+
+
+def _review_run(
+    context: Context,
+    backend: Executor,
+    resolved: dict[str, Any],
+    run: str,
+    started: Sequence[str],
+) -> None:
+    """Learns from a run of the agents' snapshot what `open` learns from a baseline.
+
+    If the snapshot has to be revised, it cancels the `started` runs and raises
+    `ToolError`.
+    """
+    snapshot = resolved.get("snapshot", {})
+    is_original = "program" in resolved and "change" not in resolved
+    if "folder" not in snapshot or not is_original or "recorded" in context.options:
+        return
+    workspace = context.workspace
+    failure = (analysis.read_result(workspace, run) or {}).get("reason", "")
+    statuses = fold_events(context.events()).runs
+    has_score = "done" in statuses.values()
+    patterns, leftovers = snapshots.find_outputs(context, resolved, [run])
+    reason = ""
+    if leftovers:
+        snapshots.revise(workspace, snapshot, leftovers)
+        reason = f"the program writes {leftovers[0]}, so runs start without your copy"
+    elif not has_score and program_commands.may_need_out_as_cwd(resolved, failure):
+        snapshots.revise(workspace, snapshot, [], out_is_cwd=True)
+        reason = f"{failure}, so runs start in the folder {{out}}"
+    if patterns:
+        context.record("outputs", n=0, root=snapshot["root"], patterns=patterns)
+    if not reason:
+        return
+    for other in started:
+        if statuses[other] == "running":
+            backend.end(workspace.root / "runs" / other)
+            _write_result(workspace, other, "cancelled", reason)
+            _record_end(context, other)
+    raise ToolError(f"{reason}; amend the plan, or call open, try or confirm again")
 
 
 def find_free_gpus(context: Context, backend: Executor) -> dict[str, str] | None:
@@ -395,6 +438,8 @@ def _start_run(
     is_logged = bool(plans) if arms.is_led_by_user(context.options) else number in plans
     if not is_logged and not is_recorded:
         _log_environment(context.options)
+        if "program" in resolved and not {"snapshot", "written"} & resolved.keys():
+            logger.info(snapshots.OUTSIDE_GIT.format(file=resolved["program"]["file"]))
     context.start_run(run, plan=number, arm=arm, seed=seed)
     folder = workspace.root / "runs" / run
     for file in ("result.json", "process.json"):  # left by a cancelled attempt
@@ -417,10 +462,8 @@ def prepare_run(
     folder = workspace.root / name
     config = resolved["config"] | {"seed": seed}
     tree = None
-    if "snapshot" in resolved:  # its config may name files of this checkout
-        Repository(workspace).ensure_tree(
-            config.get("patch", "none"), context.options["protected"]
-        )
+    if "snapshot" in resolved and not is_recorded:
+        resolved = _check_out_snapshot(context, resolved)
     elif "change" in resolved and not is_recorded:
         patch_id = resolved["change"]["patch"]
         root = Path(resolved["change"]["root"])
@@ -450,10 +493,8 @@ def prepare_run(
             config,
             folder,
             tree,
-            context.format.isolates_runs,
+            context.format.isolates_runs or not arms.is_led_by_user(context.options),
         )
-    if "snapshot" in resolved:  # see `try_edits`
-        spec["lists_accessed"] = True
     if spec.get("sandboxed"):  # a model's code receives no secrets
         spec["unset"] = environment.passed_secrets(context.options)
     if "reads" in spec:  # an interrupted external program restarts from scratch
@@ -463,12 +504,28 @@ def prepare_run(
     return spec
 
 
+def _check_out_snapshot(context: Context, resolved: dict[str, Any]) -> dict[str, Any]:
+    """Returns an arm whose paths lead to its snapshot, also if the study has moved."""
+    snapshot = resolved["snapshot"]
+    repository = snapshots.open_repository(context.workspace, snapshot)
+    patch = resolved["config"].get("patch", "none")
+    tree = repository.ensure_tree(patch, context.options.get("protected", []))
+    if "program" not in resolved:
+        return resolved
+    file = tree / Path(resolved["program"]["file"]).relative_to(snapshot["tree"])
+    return resolved | {
+        "snapshot": snapshot | {"tree": str(tree)},
+        "program": resolved["program"] | {"file": str(file)},
+    }
+
+
 def _check_data(context: Context, resolved: dict[str, Any]) -> None:
     """Raises `ToolError` if a run would get other data than its plan names.
 
     Shared inputs are not checked, since the plan's runs may have written to them.
     """
-    if (planned := program_inputs.read_hashes(resolved)) is None:
+    planned = program_inputs.read_hashes(resolved)
+    if planned is None or "snapshot" not in resolved:  # the latter copies nothing
         return
     current = program_inputs.hash_data(resolved)
     if changed := input_hashes.list_changes(planned["copied"], current["copied"]):

@@ -17,6 +17,7 @@ from jaxlab.research.experimentation import (
     input_hashes,
     libraries,
     project_code,
+    snapshots,
 )
 from jaxlab.research.experimentation.arms import is_led_by_user
 from jaxlab.research.experimentation.program_inputs import locate_project
@@ -81,7 +82,7 @@ def _iter_executables(arm: Mapping[str, Any]) -> Iterator[tuple[Path, Path]]:
         if "written" in arm:  # the sandbox has only jaxlab's interpreter
             yield Path(sys.executable), root
             return
-        folders = [folder / program["cwd"], folder, root]
+        folders = libraries.list_project_folders(folder / program["cwd"], root)
         for executable in libraries.find_executables(words, folders):
             yield executable, root
 
@@ -125,7 +126,11 @@ def list_changes(context: Context, plan: StoredPlan) -> list[str]:
     current = plan.copy()
     current["environment"] = read_environment(context, plan)
     if "projects" in plan:
-        current["projects"] = project_code.hash_projects(plan)
+        current["resolved"] = {
+            name: snapshots.update_arm(context.workspace, arm)
+            for name, arm in plan["resolved"].items()
+        }
+        current["projects"] = project_code.hash_projects(current)
     return compare_plans(plan, current)
 
 

@@ -4,9 +4,8 @@ It is started as `python -I -S worker.py RUN_FOLDER` in its own session, so it o
 the driver and may import only the standard library. The folder's `spec.json` gives the
 command, limits, GPUs and `links` to inputs, and may give a second command, `score`,
 whose metrics count instead. A program that runs `in_place`, in the folder's `tree`, may
-not change the `guarded` files; `outputs.json` lists those that it wrote. With
-`lists_accessed`, `accessed.json` lists those that it read, if known. `result.json` is
-written atomically when the run and all processes that it started are over:
+not change the `guarded` files; `outputs.json` lists those that it wrote. `result.json`
+is written atomically when the run and all processes that it started are over:
 
     status    done, failed, diverged, timeout or cancelled
     reason    one line, for any status but done
@@ -156,7 +155,6 @@ def main(folder: Path, start: Callable[..., Any] = start) -> None:
     reads = spec.get("reads")
     _remove_metrics(folder, spec)  # the project may hold those of an earlier run
     copied_files = _list_files(folder / "tree")
-    watched = _clear_access_times(copied_files) if spec.get("lists_accessed") else []
     guarded = {name: _read_version(name) for name in spec.get("guarded", ())}
     stored = {name: _read_version(name) for name in spec.get("stored_outputs", ())}
     extra: dict[str, Any] = {}
@@ -179,15 +177,10 @@ def main(folder: Path, start: Callable[..., Any] = start) -> None:
         verdict = "cancelled", f"stopped by {signal.Signals(signals[0]).name}"
     usage = resource.getrusage(resource.RUSAGE_CHILDREN)
 
-    if accessed := _list_accessed(folder / "tree", watched):
-        (folder / "accessed.json").write_text(json.dumps(accessed))
-
     metrics_status = None
     if reads:
         metrics_status = _convert_metrics(folder, reads, stage.log_offset)
         extra["counter"] = _read_counter(folder, reads, stage.log_offset)
-    if spec.get("in_place"):
-        shutil.rmtree(folder / "tree/.git", ignore_errors=True)
     written = _remove_unchanged(folder / "tree", copied_files)
     if not (folder / "work").exists():  # a link into a tree without outputs is broken
         (folder / "work").unlink(missing_ok=True)
@@ -213,7 +206,8 @@ def main(folder: Path, start: Callable[..., Any] = start) -> None:
     )
     if status == "done" and not spec.get("keep_checkpoints"):
         for parent in (folder, folder / "work"):
-            shutil.rmtree(parent / "checkpoints", ignore_errors=True)
+            if parent.resolve().is_relative_to(folder.resolve()):  # not through a link
+                shutil.rmtree(parent / "checkpoints", ignore_errors=True)
 
 
 def _catch_stop_signals() -> list[int]:
@@ -267,28 +261,6 @@ def _list_files(folder: Path) -> set[tuple[Path, int]]:
     """Returns each file and symbolic link with its modification time."""
     paths = (p for p in folder.rglob("*") if p.is_symlink() or p.is_file())
     return {(path, path.lstat().st_mtime_ns) for path in paths}
-
-
-def _clear_access_times(files: set[tuple[Path, int]]) -> list[Path]:
-    """Sets the access time of files to zero, and returns those that now have it.
-
-    A file system mounted with `relatime`, as is usual, then records the next read.
-    """
-    cleared = []
-    for path, mtime in files:
-        with contextlib.suppress(OSError):
-            os.utime(path, ns=(0, mtime), follow_symlinks=False)
-            if not path.lstat().st_atime_ns:
-                cleared.append(path)
-    return cleared
-
-
-def _list_accessed(tree: Path, cleared: list[Path]) -> list[str]:
-    """Returns the files that a run has read; empty if that is unknown."""
-    paths = [p for p in cleared if os.path.lexists(p) and p.lstat().st_atime_ns]
-    if tree / ".git/index" in paths:  # a tracker's `git diff` reads every file
-        return []
-    return sorted(str(path.relative_to(tree)) for path in paths)
 
 
 def _read_version(name: str) -> tuple[int, int] | None:
@@ -351,6 +323,10 @@ def _convert_rows(folder: Path, rows: dict[str, Any]) -> tuple[str, str, Any]:
 
 def _remove_unchanged(tree: Path, before: set[tuple[Path, int]]) -> list[str]:
     """Leaves only the run's outputs in its copy of the project, and returns them."""
+    shutil.rmtree(tree / ".git", ignore_errors=True)
+    for path, _ in _list_files(tree) - before:
+        if path.name == "pyvenv.cfg" and path.parent != tree:  # as `uv run` makes one
+            shutil.rmtree(path.parent, ignore_errors=True)
     outputs = []
     for path, mtime in _list_files(tree):
         if (path, mtime) in before or path.suffix == ".pyc":

@@ -32,9 +32,10 @@ def list_patterns(events: Sequence[Event]) -> list[str]:
     return sorted({pattern for record in records for pattern in record["patterns"]})
 
 
-def list_baseline_patterns(events: Sequence[Event]) -> list[str] | None:
-    """Returns the patterns of the baseline's outputs; None if none were recorded."""
+def list_baseline_patterns(events: Sequence[Event], root: str) -> list[str] | None:
+    """Returns the patterns of what a project's own code writes; None if unrecorded."""
     first = [e for e in events if e.kind == "outputs" and e.data["n"] == 0]
+    first = [e for e in first if e.data.get("root", root) == root]
     return list_patterns(first) if first else None
 
 

@@ -1,9 +1,9 @@
 """Code patches as experiment arms, applied to a temporary copy of the project.
 
 An arm with the override `patch=ID` runs the patched code, and is hashed, run and
-compared like any other. The copy holds the working-tree files that git lists. It is
-stored in the workspace and removed after the plan's runs, so the repository is never
-modified. Its runs and tests use the `sandbox`.
+compared like any other. The copy is stored in the workspace and removed after the
+plan's runs, so the user's files are never modified. The runs and tests of a model's
+patch use the `sandbox`.
 
     patches/<id>.patch      the diff; the id is a prefix of its SHA-256
     patches/<id>.json       the rationale, files, line counts and tests passed
@@ -25,7 +25,7 @@ from pathlib import Path, PurePosixPath
 from typing import Any
 
 from jaxlab.research.patching import sandbox, tampering
-from jaxlab.research.storage.workspace import Workspace
+from jaxlab.research.storage.workspace import REPOSITORY, Workspace
 from jaxlab.research.types import ToolError
 
 TEST_PATTERNS = "tests/*", "test_*.py", "*/test_*.py", "*_test.py", "*conftest.py"
@@ -43,7 +43,7 @@ decide how a run is configured, evaluated or logged."""
 PACKAGE_RULES = ("jaxlab/*", *(f"!{pattern}" for pattern in PATCHABLE))
 MEASURES = ("benchmarks/*", "configs/*", "scripts/*", *PACKAGE_RULES)
 """The default rules for `is_protected`."""
-_STARTUP_HOOKS = "sitecustomize.py", "usercustomize.py", "jaxlab.py"
+STARTUP_HOOKS = "sitecustomize.py", "usercustomize.py", "jaxlab.py"
 """New files that Python would run first, since the copy leads PYTHONPATH."""
 HARDWARE_PATHS = "/proc/cpuinfo", "/proc/meminfo", "/proc/stat", "/sys/devices/system"
 OS_PATHS = "/usr/share/doc", "/usr/share/zoneinfo", "/etc/localtime", "/bin", "/usr/bin"
@@ -84,6 +84,10 @@ def project_files(root: Path) -> list[str]:
     """Returns a project's tracked and unignored files, excluding study workspaces."""
     if is_written(root):
         return sorted(path.name for path in root.iterdir() if path.is_file())
+    if root.name == SNAPSHOT and (root.parent / REPOSITORY).is_dir():
+        listing = ["ls-tree", "-rz", "--name-only", "refs/base"]
+        process = run_git([f"--git-dir={REPOSITORY}", *listing], root.parent)
+        return [name for name in process.stdout.split("\0") if name]
     argv = ["ls-files", "-z", "--cached", "--others", "--exclude-standard"]
     process = run_git(argv, root)
     names = dict.fromkeys(name for name in process.stdout.split("\0") if name)
@@ -141,7 +145,7 @@ def is_protected(name: str, rules: Sequence[str] = MEASURES) -> bool:
     also covers `a/*`, since a package shadows a module. Only paths are checked; see
     also `tampering`.
     """
-    for rule in reversed((*_STARTUP_HOOKS, *rules)):
+    for rule in reversed((*STARTUP_HOOKS, *rules)):
         if rule.startswith("!"):
             if fnmatch.fnmatchcase(name, rule[1:]):
                 return False
@@ -271,18 +275,22 @@ def remove_trees(workspace: Workspace) -> None:
 
 
 def sandboxed_command(
-    command: Sequence[str], tree: Path, folder: Path, readable: Iterable[Path] = ()
+    command: Sequence[str],
+    tree: Path,
+    folder: Path,
+    readable: Iterable[Path] = (),
+    writable: Iterable[Path] = (),
 ) -> list[str]:
     """Returns the command that runs the code of the copy `tree` in the sandbox.
 
-    It can also read `readable`, and write only to `folder` and the copy's cache.
+    It can also read `readable`, and write only to `folder`, `writable` and its cache.
     """
     limits = sandbox.Limits(cpu=-1, memory=-1, file=-1, files=4096, processes=4096)
     read_paths = [tree, *map(Path, (*HARDWARE_PATHS, *OS_PATHS)), *readable]
     cache = tree / CACHE
     env = {"PYTHONPATH": tree, "HOME": folder, "TMPDIR": folder, "JAXLAB_CACHE": cache}
     variables = [f"{name}={value}" for name, value in env.items()]
-    writable = [cache, Path(os.devnull)]
+    writable = [cache, Path(os.devnull), *writable]
     sandboxed = sandbox.confined_command(command, folder, limits, read_paths, writable)
     return ["env", "PYTHONDONTWRITEBYTECODE=1", *variables, *sandboxed]
 

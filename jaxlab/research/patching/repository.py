@@ -35,11 +35,13 @@ class Repository:
     """Stores and checks out a study's code. The caller holds the study's lock."""
 
     workspace: Workspace
+    folder: str = ""
+    """The folder in the workspace that holds it; see `experimentation.snapshots`."""
 
     @property
     def path(self) -> Path:
         """The bare repository's folder."""
-        return self.workspace.root / REPOSITORY
+        return self.workspace.root / self.folder / REPOSITORY
 
     def command(self, folder: Path, index: Path) -> list[str]:
         """Returns the git command for a work tree, without the user's git settings."""
@@ -61,7 +63,8 @@ class Repository:
         init = _init_command(hashes.strip() or "sha1")
         _run([*init, "--bare", "-b", "best", str(self.path)])
         attributes = "* -text -filter -ident -working-tree-encoding !diff\n"
-        self.workspace.write_text(f"{REPOSITORY}/info/attributes", attributes)
+        (self.path / "info").mkdir()
+        (self.path / "info/attributes").write_text(attributes)
         tree = self.write_tree(self.hash_files(root, names))
         self.git(["update-ref", BASE, tree])
         return tree
@@ -70,7 +73,8 @@ class Repository:
         self, root: Path, names: Iterable[str], store: bool = True
     ) -> Entries:
         """Returns the entries of files in `root`, and optionally stores the files."""
-        add = ["update-index", "--add", *["--info-only"] * (not store), "-z", "--stdin"]
+        flags = [] if store else ["--info-only"]
+        add = ["update-index", "--add", *flags, "-z", "--stdin"]
         listing = ["ls-files", "-sz"]
         text = "\0".join(names)
         return _parse_entries(self.git(add, listing, text=text, folder=root))
@@ -133,9 +137,14 @@ class Repository:
 
     def ensure_tree(self, patch: str, protected: list[str]) -> Path:
         """Returns the checkout in which configs are read; `ToolError` if it tampers."""
-        base = self.workspace.root / patches.SNAPSHOT
-        tree = base if patch == "none" else base.parent / f"trees/{patch}-{base.name}"
+        base = self.workspace.root / self.folder / patches.SNAPSHOT
+        tree = base
+        if patch != "none":
+            project = Path(self.folder).name or base.name
+            tree = self.workspace.root / f"trees/{patch}-{project}"
         if not tree.is_dir():
+            if tree != base:
+                self.ensure_tree("none", protected)  # the patch is compared with it
             self.check_out(patch, staging := tree.with_name(f".{tree.name}"))
             names = patches.changed_files(self.diff(BASE, self.apply(patch)))
             tampering.check_files(base, staging, names, patches.editable(protected))

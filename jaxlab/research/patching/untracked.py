@@ -7,6 +7,8 @@ import subprocess
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
+from jaxlab.research.types import ToolError
+
 _PRIVATE = re.compile(
     r"(^|/)\.(?!venv$)|secret|credential|passw|(?<![a-z])(keys?|token)(?![a-z])"
     r"|\.pem$|\.env$|id_[rde]\w*$",
@@ -51,18 +53,29 @@ def list_inputs(root: Path, declared: Iterable[Path]) -> set[str]:
     return names
 
 
-def copy_inputs(root: Path, tree: Path, declared: Iterable[Path]) -> None:
-    """Copies a project's `list_inputs` into `tree`; large ones are linked instead."""
+def copy_inputs(
+    root: Path, tree: Path, declared: Iterable[Path], is_sandboxed: bool = False
+) -> list[Path]:
+    """Copies a project's `list_inputs` into `tree`; large ones are linked instead.
+
+    Returns those that sandboxed code may read. It gets no copy of the others.
+    """
+    readable = []
     for name, target in _iter_targets(root, tree, list_inputs(root, declared)):
+        is_withheld = is_sandboxed and bool(_PRIVATE.search(name))
+        if target.is_absolute() and not is_withheld:
+            readable.append(target)
         if os.path.lexists(tree / name):
             continue
-        if not target.is_absolute() or is_virtualenv(target) or not can_copy(target):
+        is_link = not target.is_absolute() or is_withheld or is_virtualenv(target)
+        if is_link or not can_copy(target):
             (tree / name).symlink_to(target)
         else:
             (shutil.copytree if target.is_dir() else shutil.copy2)(target, tree / name)
     for name in list_ignored(root):  # a program may expect its output folder
         if (root / name).is_dir() and not os.path.lexists(tree / name):
             (tree / name).mkdir(parents=True)
+    return readable
 
 
 def is_virtualenv(path: Path) -> bool:
@@ -124,6 +137,8 @@ def _iter_targets(
 
 
 def _list_files(root: Path, *flags: str) -> list[str]:
+    if not root.is_dir():
+        raise ToolError(f"the study's project is no longer at {root}; move it back")
     command = ["git", "ls-files", "-z", "--exclude-standard", *flags]
     output = subprocess.run(command, cwd=root, capture_output=True).stdout
     paths = [Path(os.fsdecode(name)) for name in output.split(b"\0") if name]

@@ -8,6 +8,7 @@ directory on a path is opened with O_NOFOLLOW, which prevents time-of-check race
     runs/<id>/               spec.json metrics.jsonl stdout.log process.json result.json
     failed/<id>-<k>/         the k-th failure of a run that was started again
     code.git/ restore/       the code of all tries (see `patching.repository`)
+    snapshots/               the agents' projects (see `experimentation.snapshots`)
     facts/ledger.json        facts, from which figures/ paper/ reviews/ are derived
     notes/past_findings.md   findings, negative results, open questions
     agents/<name>/           each agent's own files
@@ -40,6 +41,8 @@ FOLDERS = (
     *("reviews", "inbox/new", "inbox/cur", "outbox"),
 )
 REPOSITORY = "code.git"
+SNAPSHOTS = "snapshots"
+"""The folder with the user's projects, which is closed to the agents' file tools."""
 DIRECTORY_FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 
 
@@ -223,9 +226,10 @@ class Workspace:
         start = self.resolve(under) if under else self.root
         paths = []
         for folder, folders, names in os.walk(start):
-            folders[:] = [
-                f for f in folders if f != REPOSITORY
-            ]  # links are not followed
+            closed = (
+                {REPOSITORY, SNAPSHOTS} if folder == str(self.root) else {REPOSITORY}
+            )
+            folders[:] = [f for f in folders if f not in closed]  # no link is followed
             for name in names:
                 path = Path(folder, name)
                 if path.is_file() and not path.is_symlink():
@@ -282,4 +286,6 @@ def _split_path(relative: str) -> list[str]:
     parts = [part for part in relative.split("/") if part not in ("", ".")]
     if not parts or ".." in parts:
         raise PathError(f"{relative!r} is no path inside the workspace")
+    if parts[0] == SNAPSHOTS:
+        raise PathError(f"{relative!r} is the user's code, which only read_code reads")
     return parts

@@ -1,5 +1,6 @@
 """Tests that runs get a program's environment, data and GPUs, and leave no process."""
 
+import shutil
 import signal
 import sys
 
@@ -210,19 +211,24 @@ def test_interrupt_kills_daemons_that_ignore_sigterm(tmp_path):
 
 
 READER = "print('loss=%f' % len(open('data/rows.txt').read()))"
-READER += "; open('data/rows.txt', 'w')"
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("named_by", ["data", "files", "variable", None])
-def test_relative_paths_reach_the_inputs(tmp_path, monkeypatch, named_by):
+@pytest.mark.parametrize(
+    ("named_by", "in_git"),
+    [("data", False), ("files", False), ("variable", False), ("", False), ("", True)],
+)
+def test_relative_paths_reach_the_inputs(tmp_path, monkeypatch, named_by, in_git):
     settings = {"data": 'data = ["data"]', "files": 'files = ["*.py", "data/*"]'}
-    toml = make_project(tmp_path, READER, settings.get(named_by, ""))
+    script = READER + "; open('data/rows.txt', 'w')" * in_git  # only git has a copy
+    toml = make_project(tmp_path, script, settings.get(named_by, ""))
+    if not in_git:
+        shutil.rmtree(tmp_path / "project/.git")
     monkeypatch.setenv("DATA_DIR", "data" if named_by == "variable" else "")
     with study(tmp_path / "ws", configs=[toml]) as context:
         run, _ = run_pilot(context, toml)
-    assert run["loss"] == 5 if named_by else "under `data`" in run["reason"]
-    assert not list(tmp_path.glob("ws/runs/*/work/**/rows.txt"))
+    assert run["loss"] == 5 if named_by or in_git else "under `data`" in run["reason"]
+    assert in_git or not list(tmp_path.glob("ws/runs/*/work/**/rows.txt"))
     assert (tmp_path / "project/data/rows.txt").read_text() == "12345"
 
 

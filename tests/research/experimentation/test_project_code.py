@@ -60,11 +60,14 @@ def test_any_given_file_changes_the_run_ids(make_project, in_git):
         edit(f"fit/{name}")
     with study(Path("fit/second"), configs=configs) as context:
         assert register(context) == runs
-        for name in given:
-            edit(name)
+    for i, name in enumerate(given):
+        edit(name)
+        with study(Path(f"fit/study{i}"), configs=configs) as context:
             assert runs != (runs := register(context)), name
-        with pytest.raises(ToolError, match="the project of fit.toml"):
-            runner.run_plan(context, 1)
+    if not in_git:  # there is no snapshot that the first plan could run
+        with study(Path("fit/second"), configs=configs) as context:
+            with pytest.raises(ToolError, match="the project of fit.toml"):
+                runner.run_plan(context, 1)
 
 
 @pytest.mark.parametrize("in_git", [True, False])
