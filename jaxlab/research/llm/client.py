@@ -111,7 +111,7 @@ class ModelOptions:
     max_new_tokens: int | None = None
     """maximum output tokens per response; None: the model's"""
     timeout: float = 300.0
-    """request timeout, in seconds"""
+    """seconds to wait for a response, or for the next part of a streamed one"""
     attempts: int = 5
     """attempts per turn before the study stops for the user"""
     price: tuple[float, float] | None = None
@@ -249,7 +249,7 @@ class Backend:
                 self.fallbacks.add("prompted_tools")  # all that older journals record
             elif event.kind == "reply":
                 self._has_called_tools |= any(parse_calls(event.data["message"]))
-        self.fallbacks.discard("no_images")  # the server may have gained an encoder
+        self.fallbacks -= {"no_images", "no_stream"}  # the server may have gained them
 
     def close(self) -> None:
         """Closes connections and the event loop."""
@@ -326,7 +326,6 @@ class Backend:
 
     async def _request(self, messages, tools, poll, max_tokens) -> "ModelResponse":
         from pydantic_ai import exceptions
-        from pydantic_ai.direct import model_request
         from pydantic_ai.models import ModelRequestParameters
         from pydantic_ai.output import OutputObjectDefinition
 
@@ -353,14 +352,7 @@ class Backend:
             schema = prompted_tool_calls.call_schema(tools)
             output = OutputObjectDefinition(schema, "call")
             params = ModelRequestParameters(output_mode="native", output_object=output)
-        request = asyncio.ensure_future(
-            model_request(
-                self._model,
-                sent,
-                model_settings=self._settings(self._model, max_tokens),
-                model_request_parameters=params,
-            )
-        )
+        request = asyncio.ensure_future(self._send(sent, params, max_tokens))
         try:
             while not request.done():
                 await asyncio.wait({request}, timeout=0.1)
@@ -378,6 +370,8 @@ class Backend:
             raise self._handle_http_error(error, sent) from None
         except Exception as error:  # a malformed response can raise anything
             text = self._redact_key(f"{type(error).__name__}: {error}")[:300]
+            if "Streamed response ended without content" in text:  # it sent plain JSON
+                self.fallbacks.add("no_stream")
             misused = isinstance(error, exceptions.UserError)
             unsent = misused or getattr(error, "phase", None) in ("pool", "connect")
             raise ModelFailure(text, not misused, billable=not unsent) from None
@@ -386,6 +380,27 @@ class Backend:
                 request.cancel()
                 with contextlib.suppress(BaseException):
                     await request
+
+    async def _send(self, messages, params, max_tokens: int) -> "ModelResponse":
+        """Returns a response, and streams it from a hosted model if it may be long."""
+        from pydantic_ai import direct
+
+        model = self._model
+        assert model is not None
+        settings = self._settings(model, max_tokens)
+        arguments = {"model_settings": settings, "model_request_parameters": params}
+        is_hosted = self.options.is_llm and model.system != server_compat.COMPATIBLE
+        is_long = max_tokens > token_limits.HOSTED_OUTPUT
+        if not (is_hosted and is_long) or "no_stream" in self.fallbacks:
+            return await direct.model_request(model, messages, **arguments)
+        if "timeout" in settings:  # this one limits only the wait for each event
+            settings.pop("request_timeout")
+        async with direct.model_request_stream(model, messages, **arguments) as stream:
+            async for _ in stream:
+                pass
+        if stream.get().finish_reason is None:
+            raise ModelFailure("the response broke off", retryable=True)
+        return stream.get()
 
     def _settings(self, model: "Model", max_tokens: int) -> "ModelSettings":
         options = self.options

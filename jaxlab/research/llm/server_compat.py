@@ -18,6 +18,7 @@ COMPATIBLE = "openai-compatible"
 CALL_IDS = "call_ids"
 """Key in a response's metadata: the provider's IDs of its calls, by the journal's."""
 MAX_ARGUMENT_DEPTH = 50
+_NO_STREAM = re.compile(r"(verified to|not support) stream|stream.{,20}supported", re.I)
 _SINGLE_CALLS = re.compile(r"(single|one|parallel|multiple)[- _](tool|function)", re.I)
 
 
@@ -33,6 +34,7 @@ def find_fallback(
         "no_images": rejects_images(error) and has_images(sent),
         # If roles still do not alternate, the template has none for tool results.
         "prompted_tools": rejects_tools(error) or bad_roles,
+        "no_stream": _NO_STREAM.search(error),
         "no_schema": "prompted_tools" in active and rejects_output_schema(error),
     }
     return next((k for k, v in applies.items() if v and k not in active), None)
@@ -118,6 +120,8 @@ def normalize_messages(
                 if own_id not in ids.values():
                     ids[id] = own_id
         parts = [_with_portable_id(part, ids) for part in message.parts]
+        if isinstance(message, ModelResponse):
+            parts = _end_with_output(parts)
         parts = parts if send_images else [_without_image(part) for part in parts]
         if alternate_roles and isinstance(message, ModelRequest):
             parts = _merge_user_prompts(parts)
@@ -128,6 +132,17 @@ def normalize_messages(
                 parts = parts[num_results:]
         normalized.append(dataclasses.replace(message, parts=parts))
     return normalized
+
+
+def _end_with_output(parts: list[Any]) -> list[Any]:
+    """Drops the reasoning at a response's end, which OpenAI and Anthropic reject."""
+    from pydantic_ai.messages import TextPart
+
+    for i, part in reversed(list(enumerate(parts))):
+        is_text = part.part_kind == "text" and part.content.strip()
+        if is_text or part.part_kind == "tool-call":
+            return parts[: i + 1]
+    return [TextPart("(No answer.)")]
 
 
 def _with_portable_id(part: Any, ids: dict[str, str]) -> Any:

@@ -1,6 +1,7 @@
 """Tests each provider's wire format, and the dollar cap, against mocks on loopback."""
 
 import json
+import time
 
 import pytest
 
@@ -11,7 +12,12 @@ from jaxlab.research.storage.state import fold_events
 from jaxlab.research.study import replay
 from jaxlab.research.types import Budget
 from tests.research.support.client import events_of, respond_in_order
-from tests.research.support.server import RawResponse, chat_completion, fake_server
+from tests.research.support.server import (
+    RawResponse,
+    chat_completion,
+    fake_server,
+    iter_events,
+)
 from tests.research.support.toy import drive, quiet, toy_parts
 
 pytestmark = pytest.mark.slow
@@ -229,3 +235,45 @@ def test_a_thinking_level_is_sent_or_rejected(lead):
     _, (request,) = lead("openai:gpt-5", answer, hosted=True, thinking="high")
     assert request["reasoning"]["effort"] == "high"
     assert request["max_output_tokens"] == 16_384
+
+
+def test_reasoning_that_was_cut_off_is_not_sent_back(lead):
+    cut = openai_response(LIST)
+    cut |= {"output": cut["output"][:1], "status": "incomplete"}
+    cut["incomplete_details"] = {"reason": "max_output_tokens"}
+    answers = cut, openai_response(FINISH)
+    outcome, (_, request) = lead("openai:gpt-5", *answers, hosted=True)
+    assert outcome.code == 0 and "cut off" in json.dumps(request["input"][-1])
+    assert "reasoning" not in [item.get("type") for item in request["input"]]
+
+
+@pytest.mark.requires("anthropic")
+def test_a_stream_has_no_deadline_and_a_broken_one_is_repeated(lead):
+    def iter_slowly(response):
+        for event in iter_events(response):
+            time.sleep(0.15)
+            yield event
+
+    cut = anthropic_message(LIST) | {"stop_reason": "max_tokens"}
+    cut["content"] = cut["content"][:1]
+    broken = iter([*iter_events(anthropic_message(LIST))][:-2])
+    answers = cut, broken, iter_slowly(anthropic_message(FINISH))
+    name = "anthropic:claude-sonnet-4-5"
+    outcome, requests = lead(name, *answers, hosted=True, timeout=1.2)
+    assert outcome.code == 0 and [r["stream"] for r in requests] == [True] * 3
+    assert requests[1] == requests[2]
+    assert [b["type"] for b in requests[1]["messages"][1]["content"]] == ["text"]
+
+
+@pytest.mark.parametrize(
+    "first",
+    [
+        RawResponse(400, b'{"error": "Your organization must be verified to stream"}'),
+        RawResponse(200, json.dumps(openai_response(LIST)).encode()),
+    ],
+)
+def test_a_server_that_cannot_stream_need_not(lead, first):
+    answers = first, openai_response(FINISH)
+    outcome, requests = lead("openai:gpt-5", *answers, hosted=True, attempts=1)
+    assert outcome.code == 0
+    assert [bool(request.get("stream")) for request in requests] == [True, False]

@@ -72,6 +72,36 @@ def chat_completion(*requested, text=None, usage=None):
     }
 
 
+def iter_events(response):
+    """Yields the server-sent events of a response; an iterator has its own."""
+    if not isinstance(response, dict):
+        yield from response
+    elif "choices" in response:  # Chat Completions
+        (choice,) = response["choices"]
+        calls = choice["message"].get("tool_calls", ())
+        delta = choice["message"] | {
+            "tool_calls": [call | {"index": i} for i, call in enumerate(calls)]
+        }
+        chunk = {"index": 0, "delta": delta, "finish_reason": choice["finish_reason"]}
+        yield response | {"object": "chat.completion.chunk", "choices": [chunk]}
+    elif "output" in response:  # Responses
+        yield {"type": "response.created", "response": response | {"output": []}}
+        for i, item in enumerate(response["output"]):
+            for stage in ("added", "done"):
+                kind = f"response.output_item.{stage}"
+                yield {"type": kind, "output_index": i, "item": item}
+        yield {"type": f"response.{response['status']}", "response": response}
+    else:  # Messages
+        start = response | {"content": [], "stop_reason": None}
+        yield {"type": "message_start", "message": start}
+        for i, block in enumerate(response["content"]):
+            yield {"type": "content_block_start", "index": i, "content_block": block}
+            yield {"type": "content_block_stop", "index": i}
+        delta = {"stop_reason": response["stop_reason"]}
+        yield {"type": "message_delta", "delta": delta, "usage": response["usage"]}
+        yield {"type": "message_stop"}
+
+
 @contextlib.contextmanager
 def fake_server(answer, listing=None):
     """Runs the server; yields its URL and the list of request bodies.
@@ -97,7 +127,10 @@ def fake_server(answer, listing=None):
             body = Request(json.loads(self.rfile.read(length)), self.path, self.headers)
             requests.append(body)
             try:
-                status, headers, reply = 200, {}, json.dumps(answer(body)).encode()
+                response = answer(body)
+                if body.get("stream"):
+                    return self.send_events(iter_events(response))
+                status, headers, reply = 200, {}, json.dumps(response).encode()
             except RawResponse as raw:
                 time.sleep(raw.hang)
                 status, headers, reply = raw.status, raw.headers, raw.body
@@ -119,6 +152,16 @@ def fake_server(answer, listing=None):
                 self.send_header("content-length", str(len(reply)))
                 self.end_headers()
                 self.wfile.write(reply)
+
+        def send_events(self, events):
+            self.send_response(200)
+            self.send_header("content-type", "text/event-stream")
+            self.send_header("connection", "close")
+            self.end_headers()
+            with contextlib.suppress(OSError):
+                for event in events:
+                    name = f"event: {event['type']}\n" if "type" in event else ""
+                    self.wfile.write(f"{name}data: {json.dumps(event)}\n\n".encode())
 
         def log_message(self, *args):
             pass
