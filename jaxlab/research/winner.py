@@ -9,6 +9,8 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+
 from jaxlab.research import improvement, program_export, tree_tries
 from jaxlab.research.experimentation import (
     by_hand,
@@ -52,16 +54,15 @@ def apply_try(context: Context, n: int | None) -> Json:
     tests = [e.data for e in context.events() if e.kind == "confirm"]
     plans = [test["plan"] for test in tests if test["attempt"] == winner.n]
     plan = preregistration.read_plan(context.workspace, [winner.plan, *plans][-1])
-    title = f"Try {winner.n}: {winner.idea}"
+    title = _format_title(winner)
     if "written" in plan["resolved"][winner.arm]:
         delivery = _export(context, plan, winner.arm, title)
         warnings = [program_export.UNREVIEWED]
     else:
         script = _locate_script(context, _find_start_folder(context, plan, winner))
         changed, undo = _merge_code(context, attempts, winner, plan)
-        first = _prepare_set_aside(context, plan, winner, script.parent)
         delivery = {"changed_files": changed, "undo": undo}
-        delivery |= _write_script(context, plan, winner.arm, title, script, first)
+        delivery |= _write_script(context, plan, winner.arm, title, script)
         warnings = []
     return {
         "try": winner.n,
@@ -101,13 +102,13 @@ def _export(context: Context, plan: StoredPlan, arm: str, title: str) -> Json:
     patch = plan["resolved"][arm]["config"].get("patch", "none")
     files = program_export.export_program(context.workspace, patch, folder)
     result = {"changed_files": files, "undo": ""}
-    return result | _write_script(context, plan, arm, title, script, [])
+    return result | _write_script(context, plan, arm, title, script)
 
 
 def _locate_script(context: Context, folder: Path) -> Path:
     """Returns the script's path; `ToolError` if a file of the user's is there."""
     script = folder / tree_tries.name_script(context)
-    is_ours = script.is_file() and context.workspace.exists(_name_copy(script))
+    is_ours = script.is_file() and _is_unedited(context, script)
     if os.path.lexists(script) and not is_ours:
         raise ToolError(
             f"{script} exists, and is not as this study's `apply` wrote it, so nothing "
@@ -116,52 +117,78 @@ def _locate_script(context: Context, folder: Path) -> Path:
     return script
 
 
+def _is_unedited(context: Context, script: Path) -> bool:
+    """Returns whether `apply` wrote a script for any arm of this study."""
+    if context.workspace.exists(_name_copy(script)):
+        return True
+    # Up to 0.6.0, a study kept no copy, so the script is formatted again.
+    text = script.read_text(errors="replace")
+    titles = {a.arm: _format_title(a) for a in fold_attempts(context.events())}
+    for n, plan in history.load_plans(context.workspace).items():
+        for arm in plan["runs"]:
+            for title in titles.get(arm, ""), f"Arm {arm} of plan {n}":
+                if text.startswith(f"{SCRIPT_HEADER}# {title}\n"):
+                    if text == _format_script(context, plan, arm, title, script):
+                        return True
+    return False
+
+
+def _format_title(attempt: Attempt) -> str:
+    return f"Try {attempt.n}: {attempt.idea}"
+
+
 def _name_copy(script: Path) -> str:
     """Returns the path at which a study keeps a script that it has written."""
     return f"restore/scripts/{hashlib.sha256(script.read_bytes()).hexdigest()}.sh"
 
 
 def _write_script(
-    context: Context,
-    plan: StoredPlan,
-    arm: str,
-    title: str,
-    script: Path,
-    first: list[str],
+    context: Context, plan: StoredPlan, arm: str, title: str, script: Path
 ) -> Json:
-    """Writes the script that runs `first` and an arm; returns the expected scores."""
-    workspace = context.workspace
-    # A plan that an interim analysis has decided lacks its last seeds.
-    looks = analysis.completed_looks(workspace, plan) or [-1]
-    values = analysis.metric_by_arm(workspace, plan)[arm][: plan["looks"][looks[-1]]]
-    scores = {
-        str(seed): value if math.isfinite(value) else None
-        for seed, value in zip(plan["seeds"], values.tolist(), strict=False)
-    }
-    data = "the data of the tries"
-    if "holdout" in plan:
-        data = "the holdout"
-    elif "written" in plan["resolved"][arm]:
-        data = "the split valid"
-    unit = "seed" if history.passes_seed(plan) else "run"
-    summary = f"{plan['metric']} on {data}, by {unit}"
+    """Writes the script that runs an arm; returns the expected scores."""
     folder = script.parent
-    commands = first + _format_commands(plan, arm, folder, '"$seed"', script.stem)
-    write_text(script, _format_script(title, summary, scores, commands))
-    workspace.write_bytes(_name_copy(script), script.read_bytes())
+    text = _format_script(context, plan, arm, title, script)
+    write_text(script, text)
+    context.workspace.write_bytes(_name_copy(script), script.read_bytes())
     script.chmod(0o755)
+    ignore = folder / by_hand.EARLIER / ".gitignore"
+    if by_hand.EARLIER in text and not ignore.exists():
+        ignore.parent.mkdir(exist_ok=True)
+        write_text(ignore, "*\n")
     seed = str(plan["seeds"][0])
-    commands = first + _format_commands(plan, arm, folder, seed, script.stem)
+    commands = _format_commands(context, plan, arm, script, seed)
+    scores = _read_scores(context, plan, arm)
+    values = [score for score in scores.values() if score is not None]
     return {
         "settings": _list_settings(plan, arm),
         "command": " && ".join([f"cd {shlex.quote(str(folder))}", *commands]),
         "script": str(script),
         "metric": plan["metric"],
-        "scored_on": data,
+        "scored_on": _name_data(plan, arm),
         "score": scores[seed],
         "scores_by_seed": scores,
-        "mean_score": None if None in scores.values() else float(values.mean()),
+        "mean_score": float(np.mean(values)) if len(values) == len(scores) else None,
     }
+
+
+def _read_scores(context: Context, plan: StoredPlan, arm: str) -> Json:
+    """Returns an arm's score by seed; None if its run failed."""
+    workspace = context.workspace
+    # A plan that an interim analysis has decided lacks its last seeds.
+    looks = analysis.completed_looks(workspace, plan) or [-1]
+    values = analysis.metric_by_arm(workspace, plan)[arm][: plan["looks"][looks[-1]]]
+    return {
+        str(seed): value if math.isfinite(value) else None
+        for seed, value in zip(plan["seeds"], values.tolist(), strict=False)
+    }
+
+
+def _name_data(plan: StoredPlan, arm: str) -> str:
+    if "holdout" in plan:
+        return "the holdout"
+    if "written" in plan["resolved"][arm]:
+        return "the split valid"
+    return "the data of the tries"
 
 
 def _select_winner(attempts: Sequence[Attempt], n: int | None) -> Attempt:
@@ -247,23 +274,24 @@ def _omit_other_work(
     return [{name: code[name] for name in names & code.keys()} for code in tries]
 
 
-def _prepare_set_aside(
-    context: Context, plan: StoredPlan, winner: Attempt, folder: Path
+def _format_set_aside(
+    context: Context, plan: StoredPlan, arm: str, folder: Path
 ) -> list[str]:
     """Returns the command, if any, that lets a run start without earlier outputs.
 
     The study's runs did, and a program may resume from them or decline to replace them.
     """
-    if not {"program", "snapshot"} <= plan["resolved"][winner.arm].keys():
+    if not {"program", "snapshot"} <= plan["resolved"][arm].keys():
         return []
     root = tree_tries.find_root(context)
     config = Path(improvement.read_goal(context)["config"])
     repository = Repository(context.workspace)
-    stored = repository.read_tree(repository.apply(winner.patch)).keys()
-    written = outputs.read_written(context.workspace, plan["runs"][winner.arm]) - stored
+    patch = plan["resolved"][arm]["config"].get("patch", "none")
+    stored = repository.read_tree(repository.apply(patch)).keys()
+    written = outputs.read_written(context.workspace, plan["runs"][arm]) - stored
     frozen = context.workspace.root / patches.SNAPSHOT / config.relative_to(root)
     data = [folder / path for path in program_files.data_paths(load_program(frozen))]
-    program = plan["resolved"][winner.arm]["program"]
+    program = plan["resolved"][arm]["program"]
     results = {folder / program["metrics"], folder / program.get("rows", "")}
     patterns = outputs.list_patterns(context.events())
     kept = [context.workspace.root, *data, *(root / name for name in stored)]
@@ -279,32 +307,32 @@ def _prepare_set_aside(
         is_output = outputs.find_output(os.path.dirname(name), patterns)
         has_own_folder = is_output and path.parent not in occupied
         paths.add(os.path.relpath(path.parent if has_own_folder else path, folder))
-    if not paths:
-        return []
-    (folder / by_hand.EARLIER).mkdir(exist_ok=True)
-    if not (ignore := folder / by_hand.EARLIER / ".gitignore").exists():
-        write_text(ignore, "*\n")
-    return [by_hand.format_set_aside(sorted(paths))]
+    return [by_hand.format_set_aside(sorted(paths))] if paths else []
 
 
 def _format_commands(
-    plan: StoredPlan, arm: str, folder: Path, seed: str, name: str
+    context: Context, plan: StoredPlan, arm: str, script: Path, seed: str
 ) -> list[str]:
     resolved = plan["resolved"][arm]
+    folder = script.parent
     if "program" in resolved:
-        return by_hand.format_program(resolved, folder, seed)
-    out = f"runs/{name}"
+        first = _format_set_aside(context, plan, arm, folder)
+        return first + by_hand.format_program(resolved, folder, seed)
     (config,) = (x["config"] for x in plan["arms"] if x["name"] == arm)
     if Path(config).is_relative_to(folder):
         config = os.path.relpath(config, folder)
     return by_hand.format_training(
-        resolved, config, _list_settings(plan, arm), seed, out
+        resolved, config, _list_settings(plan, arm), seed, f"runs/{script.stem}"
     )
 
 
 def _format_script(
-    title: str, summary: str, scores: Json, commands: Sequence[str]
+    context: Context, plan: StoredPlan, arm: str, title: str, script: Path
 ) -> str:
+    unit = "seed" if history.passes_seed(plan) else "run"
+    summary = f"{plan['metric']} on {_name_data(plan, arm)}, by {unit}"
+    scores = _read_scores(context, plan, arm)
+    commands = _format_commands(context, plan, arm, script, '"$seed"')
     lines = [
         f"# {title}",
         f"# {' '.join(summary.split())}:",

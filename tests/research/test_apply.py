@@ -1,6 +1,7 @@
 """Tests of `apply`, and that git leaves a study alone."""
 
 import json
+import shutil
 from pathlib import Path
 
 import pytest
@@ -141,6 +142,16 @@ def test_an_edited_script_is_not_replaced(study):
     with pytest.raises(UserError, match="run_a.sh exists"):
         verbs.apply(study, 0)
     assert script.read_text() == text and "A = 1" in Path("model.py").read_text()
+
+
+def test_the_script_of_a_release_that_kept_no_copy_is_recognized(study):
+    script = Path(verbs.apply(study)["script"])
+    shutil.rmtree(study / "restore/scripts")
+    script.write_text((text := script.read_text()) + "echo mine\n")
+    with pytest.raises(UserError, match="run_a.sh exists"):
+        verbs.apply(study, 0)
+    script.write_text(text)
+    assert verbs.apply(study, 0)["try"] == 0 and "# Try 0" in script.read_text()
 
 
 def test_the_command_sets_aside_what_a_program_would_not_replace(make_project):
