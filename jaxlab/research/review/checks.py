@@ -90,7 +90,12 @@ def check_runs(workspace: Workspace, events: Events) -> Iterator[str]:
     The appendix reports unfinished plans; only agents can be sent back to finish one.
     """
     withdrawn = caveats.read_retractions(workspace).by_plan
-    for n, plan in preregistration.active_plans(workspace, events).items():
+    plans = preregistration.active_plans(workspace, events)
+    if plans and _has_agents(events) and _is_live(events):
+        statuses = analysis.run_statuses(workspace, plans[max(plans)]).values()
+        if {status for arm in statuses for status in arm} <= {"failed", "timeout"}:
+            yield f"plan {max(plans)}: all its runs failed; see their stdout.log"
+    for n, plan in plans.items():
         is_test = plan["comparisons"] and n not in withdrawn
         if is_test and _has_agents(events):
             yield from check_looks(workspace, events, plan, n)
@@ -107,8 +112,15 @@ def check_looks(
         return
     state = analysis.summarize(workspace, plan)
     endings = [e.data.get("status") for e in events if e.kind == "finish"]
-    if not state["over"] and "budget" not in endings:
+    is_partial = "budget" in endings and not _is_live(events)
+    if not state["over"] and not is_partial:
         yield f"plan {n}: {state['looks_taken']} of {len(plan['looks'])} looks taken"
+
+
+def _is_live(events: Events) -> bool:
+    """Returns whether a study can still make runs, being neither over nor a replay."""
+    kinds = [e.kind for e in events if e.kind in ("resume", "finish")]
+    return kinds[-1:] != ["finish"] and "recorded" not in events[0].data["options"]
 
 
 def _has_agents(events: Events) -> bool:
