@@ -1,5 +1,9 @@
 r"""Improves a metric or answers a question by experiments, and writes a verified paper.
 
+Test whether a branch's gain is real; only a confirmed one exits with 0:
+
+    jaxlab research compare main HEAD fit.toml
+
 Lead a study yourself, or let your coding agent; each command prints JSON:
 
     jaxlab research open studies/a gpt_tiny        snapshot the code, run the baseline
@@ -41,8 +45,8 @@ The library that all studies can read and cite:
 The verbs, run, resume, replay, serve and log list their options with --help.
 
 Exit codes of run, resume and replay: 0 the paper passed all checks; 3 stopped by a
-limit, the user or a signal; 4 a check failed; 5 user input is needed. paper and verify
-exit with 0 or 4. Usage errors exit with 2, and all other errors with 1.
+limit, the user or a signal; 4 a check failed; 5 user input is needed. compare, paper
+and verify exit with 0 or 4. Usage errors exit with 2, and all other errors with 1.
 """
 
 import dataclasses
@@ -96,7 +100,7 @@ class CommonOptions:
     auto: unless the server rejects images (default)
     no: send text only"""
     timeout: float | None = None
-    """timeout of a model request, in seconds; default: 300"""
+    """seconds to wait for a response, or a streamed one's next part; default: 300"""
     price: tuple[float, float] | None = None
     """USD per million input tokens and per million output tokens"""
     budget: str | None = None
@@ -209,6 +213,7 @@ class LibraryAdd:
 
 
 _VERBS = "open", "try", "confirm", "retract", "apply", "facts", "paper", "verify"
+_VERBS += ("compare",)
 
 
 def main(arguments: list[str]) -> None:
@@ -253,14 +258,40 @@ def _call_verb(name: str, argv: Sequence[str], prog: str) -> None:
     from jaxlab.system import logs
 
     arguments = verb_flags.parse_arguments(verbs.VERBS[name], argv, f"{prog} {name}")
-    if name == "verify" and not arguments.pop("json", False):
+    is_json = arguments.pop("json", True)
+    if name == "verify" and not is_json:
         if not _is_led_by_verbs(arguments["workspace"]):
             return _verify(arguments["workspace"])
     with logs.forward_to(lambda line: print(line, file=sys.stderr)):
         result = verbs.VERBS[name](**arguments)
-    print(json.dumps(result, indent=1, ensure_ascii=False))
+    if name == "compare" and not is_json:
+        _print_comparison(result)
+    else:
+        print(json.dumps(result, indent=1, ensure_ascii=False))
     if not result.get("ok", True):
         sys.exit(4)
+
+
+def _print_comparison(result: dict[str, Any]) -> None:
+    def format_number(value: float | None, missing: str = "nan") -> str:
+        return missing if value is None else f"{value:.4g}"
+
+    for warning in result["warnings"]:
+        print(f"warning: {warning}", file=sys.stderr)
+    if result["left_out"]:
+        print(f"both ran with BASE's {', '.join(result['left_out'])}")
+    for name, value in result["settings"].items():
+        print(f"HEAD ran with its own {name}={value}")
+    for name in ("base", "head"):
+        score = format_number(result[name]["score"])
+        print(f"{name} {result[name]['commit'][:8]}: {result['metric']} {score}")
+    low, high = result["interval"]
+    print(
+        f"difference {format_number(result['difference'])}, "
+        f"{100 * (1 - result['alpha']):.6g}% interval {format_number(low, '-inf')} to "
+        f"{format_number(high, 'inf')}, {result['data']}"
+    )
+    print(f"verdict: {result['verdict']}; alpha left: {result['alpha_left']:.3g}")
 
 
 def _is_led_by_verbs(workspace: str) -> bool:

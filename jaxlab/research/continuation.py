@@ -14,7 +14,7 @@ from jaxlab.research import memory
 from jaxlab.research.experimentation import preregistration, task_settings
 from jaxlab.research.experimentation.fingerprint import CHECKOUT
 from jaxlab.research.patching.patches import WRITTEN
-from jaxlab.research.statistics import history
+from jaxlab.research.statistics import alpha_spending, history
 from jaxlab.research.storage.journal import Event, read_journal
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.stored_plan import Plans
@@ -43,6 +43,7 @@ def _extend_summary(summary: Json) -> Json:
         "code_hashes": sorted({plan["code_hash"] for plan in plans.values()}),
         "configs": list(events[0].data["options"].get("configs", ())),
         "holdout_tests": _list_holdout_tests(events, plans),
+        "plans": summarize_plans(source, events, plans),
         "task_settings": task_settings.read_names(events),
         "library": source.files("library"),
     }
@@ -69,6 +70,14 @@ def _format_verdicts(
         ledger = facts.compute_standard_facts(cached, n)
         verdicts += [manuscript.format_claim(f"{n}/{name}", ledger) for name in names]
     return verdicts
+
+
+def summarize_plans(source: Workspace, events: Sequence[Event], plans: Plans) -> Json:
+    """Returns the plans of this study and of those before it, by their ids."""
+    summaries = alpha_spending.merge_earlier_plans(events[0].data["options"])
+    for n, event in preregistration.registration_events(events).items():
+        summaries[event.hash] = alpha_spending.summarize_plan(source, plans, n)
+    return summaries
 
 
 def _list_holdout_tests(events: Sequence[Event], plans: Plans) -> list[str]:

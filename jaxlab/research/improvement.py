@@ -26,7 +26,13 @@ from jaxlab.research.experimentation import (
 from jaxlab.research.patching import patches, working_tree
 from jaxlab.research.patching.repository import BASE, Repository
 from jaxlab.research.review import old_scores
-from jaxlab.research.statistics import analysis, history, jumps, matched_budget
+from jaxlab.research.statistics import (
+    alpha_spending,
+    analysis,
+    history,
+    jumps,
+    matched_budget,
+)
 from jaxlab.research.statistics.attempts import (
     Attempt,
     arm_name,
@@ -46,6 +52,7 @@ SEED_CHECKS = 2, 3, 4
 """Numbers of seeds run until a metric varies; a count of errors can tie by chance."""
 _MAX_SEEDS = 1000
 """The most seeds of a try or a test."""
+_LOW_ALPHA = 0.001
 _FRESH_SEEDS = range(1000, 2**31)
 """The seeds of tests: above the small ones that tries use, and within int32. A replay
 draws the same seeds only from the same range."""
@@ -306,7 +313,7 @@ def confirm(
         "interval": [*map(analysis.round_metric, (verdict.low, verdict.high))],
         "p": analysis.round_metric(verdict.p),
         "alpha": plan["alpha"],
-        "alpha_left": analysis.round_metric(preregistration.remaining_alpha(context)),
+        "alpha_left": _read_alpha_left(context),
         "seeds": plan["seeds"],
         "candidate": new,
         "reference": old,
@@ -337,7 +344,7 @@ def describe_loop(context: Context) -> Json:
         "incumbent": select_try(attempts, None).n,
         "tries": [attempt.json() for attempt in attempts],
         "tests": tests,
-        "alpha_left": analysis.round_metric(preregistration.remaining_alpha(context)),
+        "alpha_left": _read_alpha_left(context),
         "notes": memory.past_findings(context),
     }
 
@@ -466,7 +473,7 @@ def _register_test(
         return None
     holdout = _count_holdout_uses(context) + 1 if has_holdout else None
     plan = _plan_test(context, goal, pair, _draw_seeds(context, pair, seeds), holdout)
-    plan = preregistration.with_alpha(context, plan, alpha)
+    plan = dataclasses.replace(plan, alpha=alpha)
     return preregistration.register(context, plan).value["plan"]
 
 
@@ -506,14 +513,26 @@ def _renew_test(
     return preregistration.register(context, plan, why).value["plan"]
 
 
+def _name_holdout(context: Context) -> str | None:
+    baseline = fold_attempts(context.events())[0]
+    plan = preregistration.read_plan(context.workspace, baseline.plan)
+    return alpha_spending.name_holdout(plan)
+
+
+def _read_alpha_left(context: Context) -> float | None:
+    remaining = preregistration.remaining_alpha(context, _name_holdout(context))
+    return analysis.round_metric(remaining)
+
+
 def _count_holdout_uses(context: Context) -> int:
     """Returns the tests on the holdout so far, including those of earlier studies."""
-    numbers = preregistration.registration_events(context.events())
-    plans = [preregistration.read_plan(context.workspace, n) for n in numbers]
+    plans = preregistration.read_plans(context.workspace, context.events()).values()
+    earlier = alpha_spending.merge_earlier_plans(context.options).values()
+    others = [t for t in earlier if t["holdout"] not in (None, _name_holdout(context))]
     # An amendment continues an earlier test, so it is no further use.
-    return context.options.get("holdout_uses", 0) + sum(
-        "holdout" in plan and not plan["amends"] for plan in plans
-    )
+    uses = sum("holdout" in plan and not plan["amends"] for plan in plans)
+    uses -= sum(not test["amends"] for test in others)
+    return context.options.get("holdout_uses", 0) + uses
 
 
 def _iter_caveats(context: Context, plan: StoredPlan) -> Iterator[str]:
@@ -522,6 +541,9 @@ def _iter_caveats(context: Context, plan: StoredPlan) -> Iterator[str]:
         yield "without a holdout, a gain may only fit the data that selected the tries"
     elif plan["holdout"] > 1:
         yield "alpha holds only if earlier holdout results did not guide this try"
+    if plan["alpha"] < _LOW_ALPHA:
+        renewal = alpha_spending.describe_renewal(context.workspace, plan)
+        yield f"at alpha {plan['alpha']:g}, only a large gain shows. {renewal}"
     if _needs_retry(context, plan):
         yield "runs failed, so nothing is confirmed; repeat the call to run them again"
     elif not plan.get("rows"):

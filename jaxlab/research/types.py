@@ -148,8 +148,8 @@ class Plan:
     seeds: tuple[int, ...]
     looks: tuple[int, ...]
     """Numbers of seeds at which interim and final analyses take place."""
-    alpha: float = 0.05
-    """Family-wise error rate."""
+    alpha: float | None = 0.05
+    """Family-wise error rate; None: registration chooses it."""
     correction: Literal["holm"] = "holm"
     test: Literal["t", "sign-flip"] = "t"
     min_effect: float = 0.0

@@ -18,8 +18,6 @@ from jaxlab.system.flags import ArgumentParser
 from jaxlab.system.flags.dicts import parse_value
 from jaxlab.system.parsing import decode_text
 
-POSITIONAL = "workspace", "config", "idea", "markdown"
-
 
 def _parse_setting(text: str) -> tuple[str, str]:
     name, equals, word = text.partition("=")
@@ -84,15 +82,14 @@ def parse_arguments(
         default = parameter.default
         if default is not parameter.empty and default and name != "tree":
             options["help"] += f" (default: {default})"
-        if name in POSITIONAL or default is parameter.empty:
+        if name == "config" or default is parameter.empty:
             nargs: Any = None if default is parameter.empty else "?"
             parser.add_argument(name, nargs=nargs, **options)
         else:
             aliases = ["--set"] if name == "settings" else []
             parser.add_argument(f"--{name.replace('_', '-')}", *aliases, **options)
-    if verb.__name__ == "verify":
-        text = "print JSON for a study of the built-in agents too"
-        parser.add_argument("--json", action="store_true", help=text)
+    if verb.__name__ in ("compare", "verify"):
+        parser.add_argument("--json", action="store_true", help="always print JSON")
     parsed = vars(parser.parse_intermixed_args(argv))
     convert = {"settings": dict, "scripts": dict, "past": tuple, "pass_env": tuple}
     arguments = {

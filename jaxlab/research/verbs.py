@@ -1,9 +1,8 @@
 """The verbs with which a user's own agent leads a study.
 
-`open`, `try_`, `confirm`, `retract`, `apply`, `facts`, `paper` and `verify` are the
-same in Python, as `jaxlab research` commands and as MCP tools; their docstrings are the
-help of all three. Each locks the workspace, does its work as the built-in agents would,
-and returns JSON.
+They are the same in Python, as `jaxlab research` commands and as MCP tools; their
+docstrings are the help of all three. Each locks the workspace, does its work as the
+built-in agents would, and returns JSON.
 """
 
 import contextlib
@@ -19,6 +18,7 @@ from typing import Any
 from jaxlab.errors import ConfigError, UserError, explain_missing_module
 from jaxlab.research import (
     baseline,
+    comparison,
     improvement,
     memory,
     retraction,
@@ -28,8 +28,15 @@ from jaxlab.research import (
 from jaxlab.research.experimentation import arms, environment, runner
 from jaxlab.research.llm.client import find_secrets
 from jaxlab.research.patching import outputs
+from jaxlab.research.statistics import alpha_spending
 from jaxlab.research.statistics.attempts import fold_attempts
-from jaxlab.research.storage.journal import Event, open_journal, read_journal
+from jaxlab.research.storage.journal import (
+    Event,
+    Journal,
+    hash_json,
+    open_journal,
+    read_journal,
+)
 from jaxlab.research.storage.state import fold_events
 from jaxlab.research.storage.workspace import (
     REPOSITORY,
@@ -42,7 +49,8 @@ from jaxlab.research.types import ToolError
 from jaxlab.system import logs
 from jaxlab.system.files import normalize_path
 
-__all__ = ["apply", "confirm", "facts", "open", "paper", "retract", "try_", "verify"]
+__all__ = ["apply", "compare", "confirm", "facts", "open", "paper", "retract"]
+__all__ += ["try_", "verify"]
 
 logger = logs.get_logger(__name__)
 INSTRUCTIONS = Path(__file__).with_name("AGENTS.md")
@@ -306,9 +314,128 @@ def verify(workspace: str | Path) -> dict[str, Any]:
     return report.json() | {"warnings": list(report.warnings)}
 
 
+def compare(
+    base: str,
+    head: str,
+    config: str = "",
+    seeds: int = 6,
+    workspace: str = "",
+    parallel: int | None = None,
+    pass_env: tuple[str, ...] = (),
+) -> dict[str, Any]:
+    """Tests whether one git commit beats another, on fresh seeds and the holdout.
+
+    It only reads your checkout, and `ok` is true only for a confirmed gain. Comparisons
+    on one holdout share an alpha. A repeated call resumes, or returns the same verdict.
+
+    Args:
+        base: the reference, such as main. Its TOML file and scorer measure both.
+        head: the commit that claims a gain.
+        config: the program's TOML file; default: the one in the working directory.
+        seeds: fresh seeds, each of which runs both.
+        workspace: the comparisons' directory; default: jaxlab-compare in `.git`.
+        parallel: concurrent runs; default: one for each GPU, or half the cores.
+        pass_env: names of secret environment variables that runs may receive.
+    """
+    with _translate_errors(), contextlib.ExitStack() as stack:
+        file = comparison.find_config(config)
+        root = Path(comparison.run_git(file.parent, "rev-parse", "--show-toplevel"))
+        commits = [comparison.resolve_commit(root, ref) for ref in (base, head)]
+        if commits[0] == commits[1]:
+            raise ConfigError(f"{base} and {head} are one commit; commit your change")
+        git = root / comparison.run_git(root, "rev-parse", "--git-common-dir")
+        folder = normalize_path(workspace or git / "jaxlab-compare").resolve()
+        if not folder.exists():
+            folder.mkdir(parents=True)
+            hide_from_git(folder)
+        journal = stack.enter_context(open_journal(folder / "comparisons.jsonl"))
+        clone = stack.enter_context(
+            comparison.open_clone(root, file, commits, folder / "clone")
+        )
+        request = {"base": commits[0], "head": commits[1], "seeds": seeds}
+        request["inputs"] = hash_json([str(clone.program.path), clone.inputs])
+        for event in journal.events:
+            if event.kind == "verdict" and event.data["request"] == request:
+                logger.info("these commits were compared before, with this result")
+                return event.data["result"]
+        options = {"parallel": parallel, "pass_env": pass_env}
+        study, warnings = _open_comparison(journal, clone, request, options)
+        result = _test_commit(study, clone, request)
+        result["warnings"] = [*warnings, *result["warnings"]]
+        journal.append("external", "verdict", request=request, result=result)
+        return result
+
+
 VERBS: dict[str, Callable[..., dict[str, Any]]]
 VERBS = {"open": open, "try": try_, "confirm": confirm, "retract": retract}
 VERBS |= {"apply": apply, "facts": facts, "paper": paper, "verify": verify}
+VERBS |= {"compare": compare}
+
+
+def _open_comparison(
+    journal: Journal,
+    clone: comparison.Clone,
+    request: dict[str, Any],
+    options: dict[str, Any],
+) -> tuple[Path, list[str]]:
+    """Returns the study whose baseline is BASE, and its warnings.
+
+    It gets the alpha that the last one on its holdout has left, so only that resumes.
+    """
+    program = clone.program
+    holdout = [str(program.path.parent.relative_to(clone.root)), program.holdout]
+    opened = [event.data for event in journal.events if event.kind == "study"]
+    earlier = [study for study in opened if study["holdout"] == holdout]
+    studies = journal.path.with_name("studies")
+    if earlier and earlier[-1]["request"] == request:
+        return studies / earlier[-1]["name"], earlier[-1]["warnings"]
+    if earlier and program.holdout:
+        options["alpha"] = open(studies / earlier[-1]["name"])["alpha_left"]
+        if options["alpha"] <= alpha_spending.MIN_ALPHA:
+            remedy = f"{alpha_spending.NEW_HOLDOUT}, and commit that to BASE"
+            raise UserError(f"earlier comparisons have left no alpha. {remedy}")
+    name = f"{len(opened) + 1}-{hash_json([request, options])[:8]}"
+    warnings = open(studies / name, str(program.path), **options)["warnings"]
+    data = {"name": name, "request": request, "holdout": holdout, "warnings": warnings}
+    journal.append("external", "study", **data)
+    return studies / name, warnings
+
+
+def _test_commit(
+    study: Path, clone: comparison.Clone, request: dict[str, Any]
+) -> dict[str, Any]:
+    """Returns the result of `compare`; raises `UserError` if a run fails."""
+    settings = clone.switch(request["head"])
+    tried = try_(study, f"Commit {request['head']}.", settings, parent=0)
+    if error := tried["candidate"].get("error"):
+        raise UserError(f"HEAD did not run: {error} {study}")
+    test = confirm(study, tried["try"], against=0, seeds=request["seeds"])
+    for arm in test["candidate"], test["reference"]:
+        if arm["status"] not in ("done", "diverged"):
+            raise UserError(f"{arm['error']} {study}; repeat the command")
+    goal = open(study)
+    verdict = test["found"]
+    if verdict in ("higher", "lower"):
+        verdict = "better" if verdict == goal["direction"] else "worse"
+    names = "difference", "interval", "p", "alpha", "alpha_left", "data"
+    # `left_out` names the protected files, and the test repeats a jump's warning.
+    warnings = [w for w in tried.get("warnings", ()) if "`open`" not in w]
+    warnings = [w for w in warnings if w not in " ".join(test["warnings"])]
+    warnings += test["warnings"]
+    if budget := test.get("budget_change"):
+        warnings.append(f"the commits have unequal budgets: {json.dumps(budget)}")
+    return {
+        "ok": test["confirmed"],
+        "verdict": verdict,
+        "metric": goal["metric"],
+        "base": {"commit": request["base"], "score": test["reference"]["score"]},
+        "head": {"commit": request["head"], "score": test["candidate"]["score"]},
+        **{name: test[name] for name in names},
+        "settings": settings,
+        "left_out": tried.get("left_out", []),
+        "warnings": warnings,
+        "study": str(study),
+    }
 
 
 def _create_study(

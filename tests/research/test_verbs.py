@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -194,7 +195,7 @@ def test_flags_follow_the_signatures(capsys):
     for name in verbs.VERBS:
         with pytest.raises(SystemExit, match="0"):
             command.main([name, "--help"])
-        assert "the study's directory" in capsys.readouterr().out
+        assert re.search("the (study's|comparisons') dir", capsys.readouterr().out)
 
 
 def test_a_paper_is_decoded_or_rejected_with_the_remedy(tmp_path):

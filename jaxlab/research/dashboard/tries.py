@@ -39,7 +39,6 @@ def _describe_until(ws: Workspace, index: int, hash: str) -> Json:
     changes = [event for event in events if event.kind == "data_change"]
     # A test whose failed runs were repeated has several events, and the last counts.
     tests = {event.data["plan"]: event for event in events if event.kind == "confirm"}
-    alpha = float(options.get("alpha", 0.05))
     loop = {
         "metric": goal["metric"],
         "direction": goal["direction"],
@@ -50,13 +49,12 @@ def _describe_until(ws: Workspace, index: int, hash: str) -> Json:
             for test in tests.values()
         ],
         "data_changes": [change.data for change in changes],
-        "alpha": alpha,
+        "alpha": alpha_spending.total_alpha(options),
         "alpha_left": None,
         "warnings": [],
     }
     try:
-        numbers = preregistration.registration_events(events)
-        plans = {n: preregistration.read_plan(ws, n) for n in numbers}
+        plans = preregistration.read_plans(ws, events)
         for row, attempt in zip(loop["tries"], attempts, strict=True):
             row |= _compare_with_parent(ws, plans[attempt.plan], attempt, attempts)
         for test in loop["tests"]:
@@ -64,6 +62,8 @@ def _describe_until(ws: Workspace, index: int, hash: str) -> Json:
             # Only a try records a change, so an earlier test may have had the new data.
             if _has_same_data(plans[test["plan"]], plans[attempts[-1].plan]):
                 test["stale"] = False
+        holdout = alpha_spending.name_holdout(plans[attempts[0].plan])
+        alpha = alpha_spending.total_alpha(options, holdout)
         loop["alpha_left"] = alpha_spending.remaining_alpha(ws, plans, alpha)
         loop["warnings"] = old_scores.list_warnings(ws)
     except ToolError as error:  # the journal alone still gives scores and verdicts

@@ -4,7 +4,7 @@ import dataclasses
 import json
 import math
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal
 
@@ -55,45 +55,65 @@ def iter_runs(plan: StoredPlan) -> Iterator[tuple[int, str, str]]:
 def register(context: Context, plan: Plan, why: str | None = None) -> Result:
     """Validates a plan, writes plans/<n>.json, and records its hash in the journal.
 
-    An identical plan gets the existing number; an invalid one raises `ToolError`.
+    Every test gets its alpha here. An identical plan gets the existing number; an
+    invalid one raises `ToolError`.
     """
+    workspace = context.workspace
+    plans = read_plans(workspace, context.events())
+    if plan.amends is None:
+        plan = minimum_effect.apply_option(context, plan, plans)
     validate_plan(plan)
     if context.format.keeps_min_effect:
         minimum_effect.check_plan(plan)
-    body = _recorded_plan(context, plan) or _resolve_plan(context, plan)
-    plans = _all_plans(context)
+    recorded = _recorded_plan(context, plan)
+    body = recorded or _resolve_plan(context, plan)
     for n, other in plans.items():
-        if _proposed_fields(other) == _proposed_fields(body):
+        if _proposed_fields(other, plan) == _proposed_fields(body, plan):
             return _registration_result(context, n)
-    if plan.amends is not None and not history.describe_amendment(
-        plans[plan.amends], body
-    ):
+        if plan.amends and other["amends"] == plan.amends and not recorded:
+            raise ToolError(f"plan {plan.amends} was replaced by plan {n}; amend that")
+    if plan.comparisons and not recorded:
+        alpha = alpha_spending.grant_alpha(workspace, context.options, plans, body)
+        validate_plan(dataclasses.replace(plan, alpha=alpha))
+        body["alpha"] = alpha
+    if plan.amends and not history.describe_amendment(plans[plan.amends], body):
         raise ToolError(f"plan {plan.amends} is like that already")
     if "recorded" not in context.options:
         if plan.comparisons:
             configs = {arm: info["config"] for arm, info in body["resolved"].items()}
             resource = matched_budget.matched_resource(plan.question)
             matched_budget.check_budgets(plan.arms, resource, configs)
-        alpha_spending.check_unseen(context.events(), plans, body)
+            # Another test of undecided runs would be chosen in view of their results.
+            reusable = {
+                n: other
+                for n, other in plans.items()
+                if n == plan.amends
+                or not alpha_spending.reserved_alpha(workspace, other)
+            }
+            alpha_spending.check_unseen(context.events(), reusable, body)
         before = history.prior_knowledge(context, plans, body)
         body |= {"rules": hypothesis_tests.RULES, "before": before}
     n = len(plans) + 1
-    ref = context.workspace.write_json(f"plans/{n}.json", body, redact=False)
+    ref = workspace.write_json(f"plans/{n}.json", body, redact=False)
     extra = {} if why is None else {"why": why, "amends": plan.amends}
     kind = "plan" if why is None else "amendment"
     context.record(kind, n=n, sha256=ref.sha256, **extra)
     return _registration_result(context, n)
 
 
-def _proposed_fields(body: StoredPlan) -> dict[str, Any]:
-    return {name: value for name, value in body.items() if name not in ADDED_KEYS}
+def _proposed_fields(body: Mapping[str, Any], plan: Plan) -> dict[str, Any]:
+    """Returns a plan's fields, without those that registration decides for `plan`."""
+    added = [*ADDED_KEYS]
+    if plan.alpha is None or plan.amends:
+        added.append("alpha")
+    return {name: value for name, value in body.items() if name not in added}
 
 
 def _recorded_plan(context: Context, plan: Plan) -> StoredPlan | None:
     """In a replay, returns the matching recorded plan, with its original run ids."""
     if "recorded" not in context.options:
         return None
-    fields = dataclasses.asdict(plan)
+    fields = _proposed_fields(dataclasses.asdict(plan), plan)
     paths = sorted(Path(context.options["recorded"], "plans").glob("*.json"))
     bodies = [json.loads(path.read_text()) for path in paths]
     if context.format.tracks_environment:  # two plans may differ in nothing else
@@ -241,7 +261,7 @@ def validate_plan(plan: Plan) -> None:
         raise ToolError(
             "looks are increasing numbers of seeds; the last is all of them"
         )
-    if not 0 < plan.alpha < 0.5:
+    if plan.alpha is not None and not 0 < plan.alpha < 0.5:
         raise ToolError(f"alpha {plan.alpha} is no level of a test")
     for name, value in plan.limits.items():
         if name not in LIMITS or not 0 < value <= LIMITS[name]:
@@ -270,7 +290,7 @@ def _check_comparisons(plan: Plan) -> None:
             )
         if abs(sum(c.weights.values())) > 1e-9 * sum(map(abs, c.weights.values())):
             raise ToolError(f"comparison {c.name}: the weights do not add up to zero")
-    if plan.comparisons:
+    if plan.comparisons and plan.alpha:
         final_level = hypothesis_tests.look_levels(looks, plan.alpha)[-1]
         level = final_level / len(plan.comparisons)
         if hypothesis_tests.smallest_p(looks[-1], plan.test) > level:
@@ -337,7 +357,7 @@ def propose_plan(
         ),
         seeds=tuple(seeds),
         looks=tuple(looks or [len(seeds)]),
-        alpha=0.05,
+        alpha=alpha if alpha is not None or comparisons else 0.05,
         test=test,
         min_effect=min_effect,
         power=power,
@@ -346,8 +366,7 @@ def propose_plan(
         limits=limits or {},
         based_on=refs,
     )
-    alpha = alpha if alpha is not None or comparisons else 0.05
-    return register(context, with_alpha(context, plan, alpha))
+    return register(context, plan)
 
 
 @tool("idempotent")
@@ -387,73 +406,21 @@ def amend_plan(
     fields |= {"amends": plan, "holdout": None}  # only `confirm` uses the holdout
     if context.format.keeps_min_effect and fields["min_effect"] != old["min_effect"]:
         fields["power"] = None  # it was the power to detect the old one
-    plans = _all_plans(context)
-    if (existing := _find_registered(plans, Plan(**fields))) is not None:
-        return register(context, existing, why)
-    if amendments := [n for n, body in plans.items() if body["amends"] == plan]:
-        raise ToolError(
-            f"plan {plan} was replaced by plan {amendments[0]}; amend that one"
-        )
     if fields["comparisons"]:
-        total = _total_alpha(context)
-        available = alpha_spending.amendment_alpha(
-            context.workspace, plans, plan, total
-        )
-        fields["alpha"] = min(available, changes.get("alpha", available))
-        if fields["alpha"] <= alpha_spending.MIN_ALPHA:
-            raise ToolError(f"plan {plan} is over; register a new one")
+        fields["alpha"] = changes.get("alpha")
     return register(context, Plan(**fields), why)
 
 
-def with_alpha(context: Context, plan: Plan, alpha: float | None) -> Plan:
-    """Returns the plan with the user's `min_effect`, and with its `alpha` set.
-
-    None takes half of the alpha that remains.
-    """
-    plans = _all_plans(context)
-    plan = minimum_effect.apply_option(context, plan, plans)
-    existing = _find_registered(plans, plan)
-    if existing is not None and alpha in (None, existing.alpha):
-        return existing
-    remaining = remaining_alpha(context)
-    alpha = alpha_spending.default_alpha(remaining) if alpha is None else alpha
-    updated = dataclasses.replace(plan, alpha=alpha)
-    if "recorded" in context.options or not plan.comparisons:
-        return updated
-    validate_plan(dataclasses.replace(plan, alpha=alpha or alpha_spending.MIN_ALPHA))
-    if updated.alpha > remaining + 1e-12 or remaining < alpha_spending.MIN_ALPHA:
-        raise ToolError(
-            f"alpha {updated.alpha:.4g} is more than the {remaining:.4f} that earlier "
-            "plans of this question have left; request less, or lower an unfinished "
-            "plan's alpha with amend_plan. Report what is untestable as open"
-        )
-    return updated
-
-
-def _find_registered(plans: Plans, plan: Plan) -> Plan | None:
-    """Returns `plan` with its stored alpha if it was registered before a crash."""
-    for other in plans.values():
-        candidate = dataclasses.replace(plan, alpha=other["alpha"])
-        fields = dataclasses.asdict(candidate)
-        if canonical_json({k: other.get(k) for k in fields}) == canonical_json(fields):
-            return candidate
-    return None
-
-
-def _all_plans(context: Context) -> Plans:
-    numbers = registration_events(context.events())
-    return {n: read_plan(context.workspace, n) for n in numbers}
-
-
-def remaining_alpha(context: Context) -> float:
-    """Returns the part of the question's alpha that no registered plan reserves."""
-    plans = _all_plans(context)
-    total = _total_alpha(context)
+def remaining_alpha(context: Context, holdout: str | None = None) -> float:
+    """Returns the alpha that is left for a test, which may use `holdout`."""
+    plans = read_plans(context.workspace, context.events())
+    total = alpha_spending.total_alpha(context.options, holdout)
     return alpha_spending.remaining_alpha(context.workspace, plans, total)
 
 
-def _total_alpha(context: Context) -> float:
-    return float(context.options.get("alpha", 0.05))
+def read_plans(workspace: Workspace, events: Sequence[Event]) -> Plans:
+    """Returns the plans that `events` have registered, by number."""
+    return {n: read_plan(workspace, n) for n in registration_events(events)}
 
 
 def registration_events(events: Sequence[Event]) -> dict[int, Event]:
@@ -465,10 +432,9 @@ def registration_events(events: Sequence[Event]) -> dict[int, Event]:
 def active_plans(workspace: Workspace, events: Sequence[Event]) -> Plans:
     """Returns the question's plans that no amendment has replaced, by number."""
     question = events[0].data["question"] if events else ""
-    registrations = registration_events(events)
-    replaced = {e.data.get("amends") for e in registrations.values()}
-    bodies = {n: read_plan(workspace, n) for n in registrations if n not in replaced}
-    return {n: p for n, p in bodies.items() if p["question"] == question}
+    plans = read_plans(workspace, events)
+    active = {n: plans[n] for n in plans if not history.amendment_of(plans, n)}
+    return {n: p for n, p in active.items() if p["question"] == question}
 
 
 def _from_dict(cls: Callable[..., Any], fields: object, label: str) -> Any:

@@ -239,7 +239,7 @@ def _propose_main(
     plan = _shared_fields(experiment) | {
         "arms": arms,
         "comparisons": comparisons,
-        "seeds": list(range(1, n_seeds + 1)),
+        "seeds": _choose_seeds(context, n_seeds),
         "looks": looks,
         "alpha": alpha,
         "min_effect": effect,
@@ -248,6 +248,16 @@ def _propose_main(
         "based_on": [f"plans/{n}.json"],
     }
     return {"next": "confirmatory", "why": why, "plan": plan}
+
+
+def _choose_seeds(context: Context, count: int) -> list[int]:
+    """Returns the first seeds that are fresh, or that have settled this question."""
+    question = context.events()[0].data["question"]
+    used = set()
+    for plan in alpha_spending.merge_earlier_plans(context.options).values():
+        if not plan["settled"] or plan["question"] != question:
+            used.update(plan["seeds"])
+    return [s for s in range(1, count + len(used) + 1) if s not in used][:count]
 
 
 def _largest_sd_bound(values: Mapping[str, np.ndarray], reference: str) -> float:
@@ -319,10 +329,10 @@ def _propose_follow_up(
         return {"next": "none", "why": "one follow-up is the most that a question gets"}
     if verdicts and all(v.found == "unstable" for v in verdicts.values()):
         return _propose_lower_lr(context, experiment, n, body)
-    if experiment["kind"] != "sweep":
-        return {"next": "none", "why": f"plan {n} has its verdicts, and no rule fires"}
     values = analysis.metric_by_arm(context.workspace, body)
     usable = {a: v for a, v in values.items() if np.isfinite(v).any()}
+    if experiment["kind"] != "sweep" or not usable:
+        return {"next": "none", "why": f"plan {n} has its verdicts, and no rule fires"}
     best = _best_arm(usable, experiment["direction"])
     factors = body["factors"]
     numbers = sorted(v for v in factors.values() if isinstance(v, int | float))
@@ -394,9 +404,9 @@ def _propose_lower_lr(
         | {
             "arms": arms,
             "comparisons": _comparisons_with(reference, names),
-            "seeds": list(range(1, seeds + 1)),
+            "seeds": _choose_seeds(context, seeds),
             "looks": [seeds],
-            "alpha": experiment["alpha"],
+            "alpha": preregistration.remaining_alpha(context),
             "min_effect": effect,
             "stage": "follow-up",
             "based_on": [f"plans/{n}.json"],

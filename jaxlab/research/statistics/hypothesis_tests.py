@@ -23,13 +23,14 @@ from typing import NamedTuple, Protocol, runtime_checkable
 import numpy as np
 
 Floats = Sequence[float] | np.ndarray
-RULES = 3
+RULES = 4
 """Version of the analysis rules; a stored plan keeps its own.
 
 1: the t interval, at the look's level divided by the number of comparisons. 2: the
 interval dual to the test, at the level of its step in Holm's procedure, so it excludes
 zero exactly when a difference is claimed; for equivalent arms, the interval within the
-margin. 3: as 2, and arms that ignore their seed count as one pair."""
+margin. 3: as 2, and arms that ignore their seed count as one pair. 4: as 3, and the
+looks before a divergence keep their alpha."""
 _MAX_SIGN_FLIP_PAIRS = 20
 """The exact test holds all 2^n sums in memory, which is a million at this size."""
 _MAX_CONSTANT_ROWS = 1000

@@ -7,8 +7,10 @@ from pathlib import Path
 import pytest
 
 from jaxlab.errors import UserError
+from jaxlab.research import continuation
 from jaxlab.research.experimentation import preregistration, runner
 from jaxlab.research.ideation import next_plan, question_parser, question_rewriter
+from jaxlab.research.review import checks
 from jaxlab.research.types import Budget, BudgetSpent, NeedsHuman, ToolError
 from tests.research.support.study import TRAINER, study, write_config
 
@@ -327,6 +329,42 @@ def test_a_sweep_whose_best_is_at_its_edge_is_extended_once(tmp_path):
     # The main plan found a difference, so its alpha is recycled.
     assert main["alpha"] == pytest.approx(0.04) and later["alpha"] == 0.025
     assert "one follow-up" in why
+
+
+@pytest.mark.usefixtures("inline_runs")
+def test_a_question_that_stayed_open_is_continued_on_fresh_seeds(tmp_path):
+    a, b = write_config(tmp_path, "a"), write_config(tmp_path, "b", salt="b")
+    options = {"configs": [a, b], "compare": [b, a], "seeds": 3}
+    with study(tmp_path / "first", **options) as context:
+        (_, first), _ = run_all_plans(context)
+        assert preregistration.remaining_alpha(context) == 0
+    options["past"] = continuation.summarize_studies([tmp_path / "first"])
+    with study(tmp_path / "second", taken_over=[], **options) as context:
+        (_, second), _ = run_all_plans(context)
+    assert (first["seeds"], second["seeds"]) == ([1, 2, 3], [4, 5, 6])
+    assert second["alpha"] == 0.05
+
+
+@pytest.mark.usefixtures("inline_runs")
+def test_a_resumed_study_cannot_end_without_the_runs_of_its_last_plan(tmp_path):
+    a, b = write_config(tmp_path, "a", crash=1), write_config(tmp_path, "b", crash=2)
+    with study(tmp_path / "ws", configs=[a, b]) as context:
+
+        def check():
+            return " ".join(checks.check_runs(context.workspace, context.events()))
+
+        arms = [{"name": "a", "config": a}, {"name": "b", "config": b}]
+        tested = [{"name": "b_vs_a", "weights": {"b": 1, "a": -1}}]
+        preregistration.propose_plan(
+            context, "eval/loss", "lower", arms, [1, 2], tested
+        )
+        context.record("agent_start")
+        context.record("finish", status="budget")
+        assert not check()  # a partial report
+        context.record("resume")
+        assert "0 of 1 looks" in check()
+        runner.run_plan(context, 1)
+        assert "all its runs failed" in check()
 
 
 def test_budget_caps_the_number_of_seeds(tmp_path):

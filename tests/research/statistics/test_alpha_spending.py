@@ -2,12 +2,13 @@
 
 import functools
 import itertools
-import math
 from pathlib import Path
 
 import numpy as np
 import pytest
 
+from benchmarks.research.alpha_account import History, simulate_histories
+from jaxlab.research.experimentation import preregistration, runner
 from jaxlab.research.statistics import alpha_spending, hypothesis_tests
 from jaxlab.research.storage.journal import Event
 from jaxlab.research.storage.workspace import Workspace
@@ -64,14 +65,65 @@ def simulate_question(rng, seen, true):
     return claims
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("true", [(0, 0, 0), (1, 0, 0)])
-def test_family_wise_error_rate_is_at_most_alpha(seen, true):
-    rng, studies, false = np.random.default_rng(7), 150, 0
-    for _ in range(studies):
-        claims = simulate_question(rng, seen, true)
-        false += any(c and not t for (c, _), t in zip(claims, true, strict=True))
-    assert false / studies <= ALPHA + 3 * math.sqrt(ALPHA * (1 - ALPHA) / studies)
+def test_random_studies_of_no_effect_lose_at_most_alpha():
+    """By Bonferroni's inequality, at most that part of them then claims an effect."""
+    for summary in simulate_histories(12).values():
+        assert summary["tests"] >= 10
+        assert ALPHA / 2 < summary["most alpha lost"] <= ALPHA
+
+
+@pytest.mark.campaign
+def test_random_studies_of_no_effect_rarely_claim_one():
+    for summary in simulate_histories(500).values():
+        assert summary["interval"][0] <= ALPHA
+
+
+def propose(context, seeds, **arguments):
+    arms = [{"name": f"x{x}", "config": "fit", "overrides": {"x": x}} for x in (1, 2)]
+    tested = [{"name": "x1_vs_x2", "weights": {"x1": 1, "x2": -1}}]
+    return preregistration.propose_plan(
+        context, "eval/loss", "lower", arms, seeds, tested, **arguments
+    ).value
+
+
+def test_a_spent_study_continues_only_on_fresh_seeds():
+    history = History(0)
+    with history.patch_runs():
+        first = history.open_study(None)
+        runner.run_plan(first, propose(first, [1, 2, 3], alpha=0.01)["plan"])
+        with pytest.raises(ToolError, match="already known"):
+            propose(first, [1, 2], alpha=0.04)
+        runner.run_plan(first, propose(first, [4, 5, 6], alpha=0.04)["plan"])
+        with pytest.raises(ToolError, match="left no alpha.*new seeds.*--past"):
+            propose(first, [7, 8, 9])
+        second = history.open_study(first)
+        with pytest.raises(ToolError, match="already known"):
+            propose(second, [1, 2, 3])
+        assert propose(second, [7, 8, 9])["alpha"] == ALPHA / 2
+
+
+def test_an_amendment_is_not_granted_twice():
+    history = History(0)
+    with history.patch_runs():
+        context = history.open_study(None)
+        propose(context, [1, 2, 3])
+        for _ in range(2):
+            amended = preregistration.amend_plan(context, 1, "More", {"seeds": [1, 2]})
+            assert amended.value["plan"] == 2
+        history.version += 1
+        with pytest.raises(ToolError, match="replaced by plan 2"):
+            preregistration.amend_plan(context, 1, "More", {"seeds": [1, 2]})
+
+
+@pytest.mark.parametrize(("rules", "looks"), [(3, 0), (4, 1)])
+def test_looks_before_a_divergence_keep_their_alpha(monkeypatch, rules, looks):
+    verdicts = hypothesis_tests.decide({"c": [0.0] * 8}, [4, 8], ALPHA, unstable=["c"])
+    monkeypatch.setattr(
+        alpha_spending.analysis, "compute_verdicts", lambda *_: verdicts
+    )
+    monkeypatch.setattr(alpha_spending.analysis, "completed_looks", lambda *_: [0, 1])
+    spent = alpha_spending.reserved_alpha(UNUSED_WORKSPACE, plan(ALPHA, rules=rules))
+    assert spent == sum(hypothesis_tests.look_levels([4, 8], ALPHA)[:looks])
 
 
 def reference_levels(claimed):
