@@ -34,7 +34,7 @@ def test_about_250_names_are_public():
     added = {"Gossip", "auto", "compressed_gossip"}
     added |= {"ElementPolicy", "WebAppEnv", "WebProblem"}
     added |= {"resume", "start_monitor", "Replicas", "select_replica"}
-    added |= {"ActResult", "act", "apply", "retract"}
+    added |= {"ActResult", "act", "apply", "retract", "compare"}
     names = [name for module in PUBLIC_MODULES for name in public_names(module)]
     assert added <= {*names}
     assert 200 <= len(names) - len(added) <= 280
