@@ -292,7 +292,7 @@ def confirm(
         test["data"] = UNSEEN_DATA if "holdout" in plan else NO_HOLDOUT
         if not history.passes_seed(plan):
             test["data"] = test["data"].replace("fresh seeds", "repeated runs")
-        test["holdout_uses"] = _count_holdout_uses(context)
+        test["holdout_uses"] = preregistration.count_holdout_uses(context)
         details = _describe_budget(context, number) | {
             "warnings": [*_iter_caveats(context, plan)]
         }
@@ -315,7 +315,7 @@ def confirm(
         "interval": [*map(analysis.round_metric, (verdict.low, verdict.high))],
         "p": analysis.round_metric(verdict.p),
         "alpha": plan["alpha"],
-        "alpha_left": _read_alpha_left(context),
+        "alpha_left": analysis.round_metric(preregistration.remaining_alpha(context)),
         "seeds": plan["seeds"],
         "candidate": new,
         "reference": old,
@@ -346,7 +346,7 @@ def describe_loop(context: Context) -> Json:
         "incumbent": select_try(attempts, None).n,
         "tries": [attempt.json() for attempt in attempts],
         "tests": tests,
-        "alpha_left": _read_alpha_left(context),
+        "alpha_left": analysis.round_metric(preregistration.remaining_alpha(context)),
         "notes": memory.past_findings(context),
     }
 
@@ -476,7 +476,7 @@ def _register_test(
     # Without rows, the seeds are the test's only source of variance.
     if not has_rows and not _check_seeds_matter(context, goal, pair):
         return None
-    holdout = _count_holdout_uses(context) + 1 if has_holdout else None
+    holdout = preregistration.count_holdout_uses(context) + 1 if has_holdout else None
     plan = _plan_test(context, goal, pair, _draw_seeds(context, pair, seeds), holdout)
     plan = dataclasses.replace(plan, alpha=alpha)
     return preregistration.register(context, plan).value["plan"]
@@ -516,28 +516,6 @@ def _renew_test(
         plan, alpha=old["alpha"], min_effect=old["min_effect"], amends=n, why=why
     )
     return preregistration.register(context, plan, why).value["plan"]
-
-
-def _name_holdout(context: Context) -> str | None:
-    baseline = fold_attempts(context.events())[0]
-    plan = preregistration.read_plan(context.workspace, baseline.plan)
-    return alpha_spending.name_holdout(plan)
-
-
-def _read_alpha_left(context: Context) -> float | None:
-    remaining = preregistration.remaining_alpha(context, _name_holdout(context))
-    return analysis.round_metric(remaining)
-
-
-def _count_holdout_uses(context: Context) -> int:
-    """Returns the tests on the holdout so far, including those of earlier studies."""
-    plans = preregistration.read_plans(context.workspace, context.events()).values()
-    earlier = alpha_spending.merge_earlier_plans(context.options).values()
-    others = [t for t in earlier if t["holdout"] not in (None, _name_holdout(context))]
-    # An amendment continues an earlier test, so it is no further use.
-    uses = sum("holdout" in plan and not plan["amends"] for plan in plans)
-    uses -= sum(not test["amends"] for test in others)
-    return context.options.get("holdout_uses", 0) + uses
 
 
 def _iter_caveats(context: Context, plan: StoredPlan) -> Iterator[str]:

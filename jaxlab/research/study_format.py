@@ -74,6 +74,8 @@ class StudyFormat:
     """A gain far outside the study's history is flagged."""
     stops_after_crashes = _Since(4)
     """The rules propose no lower learning rate for a pilot that crashed."""
+    tests_on_holdout = _Since(5)
+    """Every test of a program uses its holdout, and not only `confirm`'s."""
 
     # The contents that a paper may have.
     rejects_single_points = _Since(2)
@@ -84,7 +86,7 @@ class StudyFormat:
     """A citation that is not a stored entry's key fails the paper's check."""
 
 
-LATEST = StudyFormat(4)
+LATEST = StudyFormat(5)
 
 
 def read_format(options: Mapping[str, Any]) -> StudyFormat:

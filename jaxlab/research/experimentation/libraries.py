@@ -135,12 +135,14 @@ def iter_versions(executable: Path, project: Path) -> Versions:
         is_site = folder.name in SITE_FOLDERS
         # `fingerprint` decides which parts of a checkout of jaxlab count.
         is_jaxlab = os.path.exists(folder / PACKAGE.name / "__init__.py")
-        if not is_site and (folder.is_relative_to(project) or is_jaxlab):
+        if is_jaxlab and not is_site:
             continue
         with contextlib.suppress(OSError):  # Python also skips what it cannot read
-            versions.update(_iter_installed(folder))
-            if not is_site:
-                versions.update(_iter_sources(folder, project))
+            sources = {} if is_site else dict(_iter_sources(folder, project))
+            if is_site or not folder.is_relative_to(project):
+                versions |= dict(_iter_installed(folder)) | sources
+            else:  # the project's own packages are no libraries, and shadow those
+                versions = {n: x for n, x in versions.items() if n not in sources}
     for name, version in versions.items():
         yield f"the library {name}", version
 

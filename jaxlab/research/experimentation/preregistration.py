@@ -76,6 +76,9 @@ def register(context: Context, plan: Plan, why: str | None = None) -> Result:
         alpha = alpha_spending.grant_alpha(workspace, context.options, plans, body)
         validate_plan(dataclasses.replace(plan, alpha=alpha))
         body["alpha"] = alpha
+        if "holdout" in body and not plan.holdout:
+            is_new_use = not plan.amends or "holdout" not in plans[plan.amends]
+            body["holdout"] = count_holdout_uses(context) + is_new_use
     if plan.amends and not history.describe_amendment(plans[plan.amends], body):
         raise ToolError(f"plan {plan.amends} is like that already")
     if "recorded" not in context.options:
@@ -106,6 +109,8 @@ def _proposed_fields(body: Mapping[str, Any], plan: Plan) -> dict[str, Any]:
     added = [*ADDED_KEYS]
     if plan.alpha is None or plan.amends:
         added.append("alpha")
+    if plan.holdout is None:
+        added.append("holdout")
     return {name: value for name, value in body.items() if name not in added}
 
 
@@ -175,12 +180,21 @@ def check_environment(context: Context, plan: StoredPlan) -> None:
         )
 
 
+def uses_holdout(context: Context, resolved: Mapping[str, Any], metric: str) -> bool:
+    """Returns whether any test of these arms is scored by their `holdout` commands."""
+    programs = [arm.get("program", {}) for arm in resolved.values()]
+    have_holdout = all("holdout" in x and x["metric"] == metric for x in programs)
+    return have_holdout and context.format.tests_on_holdout
+
+
 def _resolve_plan(context: Context, plan: Plan) -> StoredPlan:
     resolved = {arm.name: _resolve_with_data(arm, context) for arm in plan.arms}
     if plan.comparisons and plan.metric == "eval/loss":
         for info in resolved.values():  # see `jaxlab.inference.scoring`
             if {"snapshot", "change"} <= set(info) and info["config"]["type"] == "Run":
                 info["rescore"] = True
+    if plan.comparisons and uses_holdout(context, resolved, plan.metric):
+        plan = dataclasses.replace(plan, holdout=plan.holdout or 1)  # see `register`
     for info in resolved.values() if plan.holdout else ():
         info |= {"holdout": True, "rescore": "program" not in info}
         info["data"] = {"holdout": info["data"]}  # so that the runs have other ids
@@ -321,8 +335,8 @@ def propose_plan(
     """Preregisters an experiment and returns its plan number, for `run_plan`.
 
     Every arm is trained once per seed, and comparisons are paired by seed with Holm's
-    correction. Only `amend_plan` can change a registered plan. Plans are scored on the
-    validation data; only `confirm` uses a holdout.
+    correction. Only `amend_plan` can change a registered plan. A pilot is scored on
+    the validation data, and a test on the program's holdout if it has one.
 
     Args:
         metric: a logged metric such as "eval/loss"; each run's last value is used.
@@ -403,7 +417,7 @@ def amend_plan(
         fields["looks"] = [len(fields["seeds"])]
     for name in ("seeds", "looks"):
         fields[name] = tuple(fields[name])
-    fields |= {"amends": plan, "holdout": None}  # only `confirm` uses the holdout
+    fields |= {"amends": plan, "holdout": None}  # `register` decides on the holdout
     if context.format.keeps_min_effect and fields["min_effect"] != old["min_effect"]:
         fields["power"] = None  # it was the power to detect the old one
     if fields["comparisons"]:
@@ -411,11 +425,26 @@ def amend_plan(
     return register(context, Plan(**fields), why)
 
 
-def remaining_alpha(context: Context, holdout: str | None = None) -> float:
-    """Returns the alpha that is left for a test, which may use `holdout`."""
+def remaining_alpha(context: Context) -> float:
+    """Returns the alpha that is left for a test of the last plan's program."""
     plans = read_plans(context.workspace, context.events())
-    total = alpha_spending.total_alpha(context.options, holdout)
+    total = alpha_spending.total_alpha(context.options, _name_holdout(plans))
     return alpha_spending.remaining_alpha(context.workspace, plans, total)
+
+
+def count_holdout_uses(context: Context) -> int:
+    """Returns the tests on the holdout so far, including those of earlier studies."""
+    plans = read_plans(context.workspace, context.events())
+    earlier = alpha_spending.merge_earlier_plans(context.options).values()
+    others = [t for t in earlier if t["holdout"] not in (None, _name_holdout(plans))]
+    # An amendment continues an earlier test, so it is no further use.
+    uses = sum("holdout" in plan and not plan["amends"] for plan in plans.values())
+    uses -= sum(not test["amends"] for test in others)
+    return context.options.get("holdout_uses", 0) + uses
+
+
+def _name_holdout(plans: Plans) -> str | None:
+    return alpha_spending.name_holdout(plans[max(plans)]) if plans else None
 
 
 def read_plans(workspace: Workspace, events: Sequence[Event]) -> Plans:

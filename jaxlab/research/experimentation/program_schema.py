@@ -11,11 +11,10 @@
     [limits]                      # per run
     wall = 60
 
-Under the verbs, a run starts in the TOML file's folder in its own copy of the project.
-Elsewhere it starts in `{out}`, which has links to `files` and `data`. Arguments and
-fields that name a file next to the TOML file become absolute paths. Runs are repeated
-when a file that matches `files` changes (default `*.py`; relative to the TOML file, and
-* also matches "/").
+A run starts in the TOML file's folder in its own copy of the project. Outside git, it
+starts in `{out}`, which has links to `files` and `data`. Arguments and fields that name
+a file next to the TOML file become absolute paths. `files` (default `*.py`) is relative
+to the TOML file, and * also matches "/".
 """
 
 import dataclasses
@@ -68,7 +67,7 @@ class Program:
     score: str | list[str] = ""
     """A second command, which alone writes the metrics; its script is protected."""
     holdout: str | list[str] = ""
-    """The command with which `confirm` replaces `score`, or without one `command`."""
+    """The command with which a test replaces `score`, or without one `command`."""
     rows: str = ""
     """A file that the program writes with the metric of each evaluated row."""
     statistic: str = ""

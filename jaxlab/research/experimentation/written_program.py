@@ -59,7 +59,7 @@ def write_program(
             writes its model or predictions to the working directory. Lines that it
             prints like "step=100 loss=0.52" become learning curves.
         score: score.py. Its arguments are the split and the seed. The split is "valid",
-            or "test" under `confirm`, which must be other data. It reads what train.py
+            or "test" in any test, which must be other data. It reads what train.py
             wrote, must not import it, and prints a line "NAME: VALUE" for each metric.
         metric: the name of the main metric, such as "loss".
         direction: the direction in which that metric improves.
