@@ -67,12 +67,14 @@ def _write_cache_from_this_process() -> None:
 def cpu_compiler_options(dtype: str, few_rows: bool = False) -> dict[str, Any]:
     """Returns `jax.jit` compiler options that speed up matmuls on an x86 CPU.
 
-    XLA sends matmuls to YNNPACK by default. XLA's own kernels are faster, and on Intel
-    in bfloat16 so are oneDNN's, which use AMX (jax 0.12 and later). In float32 oneDNN
-    is not worth it: a program that calls it cannot be cached, so every restart would
-    recompile. Reductions stay with YNNPACK. On AMD with AVX-512 YNNPACK's matmuls reach
-    peak, except with `few_rows`, where it transposes the weights on every call. Returns
-    {} if the user has set these flags, or XLA lacks them.
+    XLA sends matmuls to YNNPACK by default. XLA's own kernels are faster, and in
+    bfloat16 so are oneDNN's (jax 0.12 and later), if the CPU has instructions for it.
+    Without those, oneDNN falls back to a reference implementation that takes minutes
+    for a step. In float32 oneDNN is not worth it: a program that calls it cannot be
+    cached, so every restart would recompile. Reductions stay with YNNPACK. On AMD with
+    AVX-512 YNNPACK's matmuls reach peak, except with `few_rows`, where it transposes
+    the weights on every call. Returns {} if the user has set these flags, or XLA lacks
+    them.
     """
     flags = os.environ.get("XLA_FLAGS", "")
     ynnpack = "xla_cpu_experimental_ynn_fusion_type"
@@ -83,7 +85,7 @@ def cpu_compiler_options(dtype: str, few_rows: bool = False) -> dict[str, Any]:
     if not (few_rows or intel or avx2_only) or ynnpack in flags or onednn in flags:
         return {}
     options: dict[str, Any] = {ynnpack: "LIBRARY_FUSION_TYPE_REDUCE"}
-    if dtype == "bfloat16":
+    if dtype == "bfloat16" and _has_bfloat16_instructions(cpu):
         options[onednn] = True
     try:
         jax.jit(lambda: 0, compiler_options=options).lower().compile()
@@ -92,6 +94,25 @@ def cpu_compiler_options(dtype: str, few_rows: bool = False) -> dict[str, Any]:
     return options
 
 
+def explain_emulated_bfloat16() -> str:
+    """Returns why XLA widens bfloat16 matmuls to float32 on this x86 CPU, or ""."""
+    cpu = _read_cpuinfo()
+    if "sse2" not in cpu:  # another architecture, or an unknown one
+        return ""
+    if not _has_bfloat16_instructions(cpu):
+        return "this CPU has neither AMX nor AVX512-BF16"
+    if "GenuineIntel" in cpu and jax.__version_info__ < (0, 12):
+        return (
+            f"jax {jax.__version__} does not use this CPU's bfloat16 units (0.12 does)"
+        )
+    return ""
+
+
+def _has_bfloat16_instructions(cpuinfo: str) -> bool:
+    return "amx_bf16" in cpuinfo or "avx512_bf16" in cpuinfo
+
+
+@functools.cache
 def _read_cpuinfo() -> str:
     """Returns /proc/cpuinfo, for the CPU's vendor and instruction sets; or ""."""
     with contextlib.suppress(OSError):

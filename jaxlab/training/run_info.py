@@ -15,6 +15,7 @@ import jax
 import numpy as np
 
 from jaxlab import config, data, storage
+from jaxlab._compat import explain_emulated_bfloat16
 from jaxlab.core.model import compute_dtype, implements
 from jaxlab.core.state import device_bytes, parameter_count, with_frozen
 from jaxlab.data import Tokens
@@ -22,6 +23,7 @@ from jaxlab.health.monitor_runtime.accounting import CAUSES, PAUSES
 from jaxlab.optimizers import HasLearningRate, SupportsSchedule, get_inner
 from jaxlab.parallel.slices import format_links
 from jaxlab.redaction import redact_tree
+from jaxlab.system.device_specs import is_before_ampere
 from jaxlab.system.flatten import flatten_config
 from jaxlab.system.package import installed_versions
 from jaxlab.training import metrics
@@ -65,6 +67,7 @@ def format_banner(
         yield f"{'':10}{line}"
     millions = count_weights(program) / 1e6
     yield f"model     {millions:.2f} M parameters, computed in {dtype}"
+    yield from _format_slow_dtype(dtype, device)
     if program.outer and isinstance(run.optimizer, config.Gossip):
         count = program.outer["axis_size"]
         gossip: Any = program.strategy
@@ -95,6 +98,19 @@ def format_banner(
     if resume_step is not None:
         source = f"restored from step {resume_step}"
     yield f"state     {source}, in {run.out}"
+
+
+def _format_slow_dtype(dtype: str, device: Any) -> Iterator[str]:
+    """Yields a line if the device emulates the run's bfloat16 matmuls."""
+    if dtype != "bfloat16":
+        return
+    reason = ""
+    if device.platform == "cpu":
+        reason = explain_emulated_bfloat16()
+    elif is_before_ampere(device):
+        reason = "this GPU has no bfloat16 matmuls"
+    if reason:
+        yield f"{'':10}bfloat16 is slower than float32 here: {reason}"
 
 
 def _format_short_schedule(run: config.Run) -> Iterator[str]:

@@ -21,6 +21,7 @@ from jaxlab.models import gpt
 from jaxlab.parallel.mesh import make_mesh
 from jaxlab.strategies.base import DataParallel
 from jaxlab.training import program as programs
+from jaxlab.training import run_info
 from tests.support.cases import campaign
 
 MODEL = config.resolve_model(
@@ -384,3 +385,27 @@ def test_compiler_options_depend_on_the_cpu_and_respect_xla_flags(
     np.testing.assert_allclose(actual, [[5, 14], [14, 50]])
     monkeypatch.setenv("XLA_FLAGS", "--xla_cpu_experimental_ynn_fusion_type=dot")
     assert get_options(dtype) == {}
+
+
+@pytest.mark.parametrize(
+    ("cpu", "version", "uses_onednn", "reason"),
+    [
+        ("GenuineIntel sse2 avx512f", (0, 12, 1), False, "neither AMX"),
+        ("GenuineIntel sse2 avx512f amx_bf16", (0, 12, 1), True, None),
+        ("GenuineIntel sse2 avx512f amx_bf16", (0, 10, 2), True, "0.12 does"),
+        ("AuthenticAMD sse2 avx2", (0, 12, 1), False, "neither AMX"),
+        ("asimd bf16", (0, 12, 1), False, None),
+    ],
+)
+def test_bfloat16_without_instructions_avoids_onednn_and_is_reported(
+    monkeypatch, cpu, version, uses_onednn, reason
+):
+    monkeypatch.setattr(_compat, "_read_cpuinfo", lambda: cpu)
+    monkeypatch.delenv("XLA_FLAGS", raising=False)
+    options = _compat.cpu_compiler_options.__wrapped__("bfloat16", few_rows=True)
+    assert any("onednn" in name for name in options) == uses_onednn
+    monkeypatch.setattr(jax, "__version_info__", version)
+    device = jax.devices()[0]
+    lines = list(run_info._format_slow_dtype("bfloat16", device))
+    assert [reason in line for line in lines] == ([True] if reason else [])
+    assert not list(run_info._format_slow_dtype("float32", device))
