@@ -2,6 +2,7 @@
 
 python -m benchmarks.training.throughput > throughput.json
 python -m benchmarks.training.throughput --dtype bfloat16 --activation swiglu
+python -m benchmarks.training.throughput --dtype both --no-loop --no-eager
 python -m benchmarks.training.throughput --preset 124m --dtype bfloat16 --seq-len 2048
 python3.12 -m benchmarks.training.throughput --torch-python .venv-peers/bin/python
 
@@ -58,8 +59,8 @@ class Options:
     """size of the model"""
     activation: Literal["gelu", "swiglu"] = "gelu"
     """MLP of the model"""
-    dtype: Literal["float32", "bfloat16"] = "float32"
-    """compute type"""
+    dtype: Literal["float32", "bfloat16", "both"] = "float32"
+    """compute dtype; both: interleave their arms, and report each under its name"""
     batch_size: int = 16
     """sequences a step"""
     seq_len: int = 256
@@ -70,6 +71,10 @@ class Options:
     """steps of an arm in a round"""
     torch: bool = True
     """compare with torch, where it is installed"""
+    loop: bool = True
+    """also measure jaxlab's full loop"""
+    eager: bool = True
+    """also measure torch without torch.compile"""
     untuned: bool = True
     """on CPU, also measure torch without jaxlab's malloc settings"""
     first_step: bool = True
@@ -80,6 +85,7 @@ class Options:
 
 def model_of(options: Options) -> config.GPT:
     """Returns the config of the model that both frameworks build."""
+    assert options.dtype != "both", "each worker has one dtype"
     shape = PRESETS[options.preset]
     model = config.GPT(**shape, activation=options.activation, dtype=options.dtype)
     return config.resolve_model(model, shape["vocab"])
@@ -285,7 +291,7 @@ def work(kind: str, options: Options, folder: Path) -> None:
             arm.wait(loss)
             seconds = (time.perf_counter() - begin) / options.steps
             cpu = (time.process_time() - cpu) / options.steps
-        rate = max(flops / min(map(timed, [f] * 6)) for flops, f in matmuls)
+        rate = max(flops / min(map(timed, [f] * 3)) for flops, f in matmuls)
         print(
             json.dumps(
                 {
@@ -383,9 +389,11 @@ def arms_of(options: Options) -> list[str]:
     import importlib.util
     import shutil
 
-    arms = ["jaxlab_step", "jaxlab_loop"]
+    arms = ["jaxlab_step"]
+    if options.loop:
+        arms.append("jaxlab_loop")
     if options.torch and (options.torch_python or importlib.util.find_spec("torch")):
-        peers = ["torch_eager"]
+        peers = ["torch_eager"] if options.eager else []
         if shutil.which("c++") or shutil.which("g++"):
             peers.append("torch_compile")
         on_cpu = allocator.is_cpu_only(os.environ)
@@ -394,29 +402,60 @@ def arms_of(options: Options) -> list[str]:
     return arms
 
 
+class Workers(NamedTuple):
+    """The running arms of one dtype, and their replies so far."""
+
+    options: Options
+    folder: Path
+    ask: dict[str, Callable[[str], dict]]
+    losses: dict[str, list[float]]
+    versions: dict[str, str]
+    rounds: list[dict[str, dict]]
+
+
+def start_workers(
+    options: Options, folder: Path, stack: contextlib.ExitStack
+) -> Workers:
+    """Starts the arms of one dtype, and checks that their losses agree."""
+    ask, checked, versions = {}, {}, {}
+    for arm in arms_of(options):
+        ask[arm] = stack.enter_context(worker(arm, options, folder))
+        ready = ask[arm]("")
+        checked |= {arm: ready["losses"]} if ready else {}
+        versions |= ready.get("versions", {})
+    for arm, losses in checked.items():
+        error = np.max(np.abs(np.divide(losses, checked["jaxlab_step"]) - 1))
+        if not error < TOLERANCE[options.dtype]:
+            raise UserError(
+                f"{arm} computes something else: losses {losses}, "
+                f"and jaxlab's are {checked['jaxlab_step']}"
+            )
+    return Workers(options, folder, ask, checked, versions, rounds=[])
+
+
 def measure(options: Options, folder: Path) -> dict[str, Any]:
-    """Measures all arms in interleaved rounds."""
+    """Measures all arms of all dtypes in interleaved rounds."""
+    dtypes = list(TOLERANCE) if options.dtype == "both" else [options.dtype]
+    by_dtype = {}
+    with contextlib.ExitStack() as stack:
+        for dtype in dtypes:
+            (folder / dtype).mkdir()
+            one_dtype = dataclasses.replace(options, dtype=dtype)
+            by_dtype[dtype] = start_workers(one_dtype, folder / dtype, stack)
+        for _ in range(options.rounds):
+            for dtype, workers in by_dtype.items():
+                row = {arm: ask("go") for arm, ask in workers.ask.items()}
+                workers.rounds.append(row)
+                print(dtype, json.dumps(row), file=sys.stderr)
+    reports = {dtype: summarize(workers) for dtype, workers in by_dtype.items()}
+    return reports if options.dtype == "both" else reports[options.dtype]
+
+
+def summarize(workers: Workers) -> dict[str, Any]:
+    """Returns the report of one dtype; measures its first step, if that is enabled."""
     from jaxlab.models.gpt import train_flops_per_token
 
-    arms, rounds = arms_of(options), []
-    with contextlib.ExitStack() as stack:
-        ask, checked, versions = {}, {}, {}
-        for arm in arms:
-            ask[arm] = stack.enter_context(worker(arm, options, folder))
-            ready = ask[arm]("")
-            checked |= {arm: ready["losses"]} if ready else {}
-            versions |= ready.get("versions", {})
-        for arm, losses in checked.items():
-            error = np.max(np.abs(np.divide(losses, checked["jaxlab_step"]) - 1))
-            if not error < TOLERANCE[options.dtype]:
-                raise UserError(
-                    f"{arm} computes something else: losses {losses}, "
-                    f"and jaxlab's are {checked['jaxlab_step']}"
-                )
-        for _ in range(options.rounds):
-            rounds.append({arm: ask[arm]("go") for arm in arms})
-            print(json.dumps(rounds[-1]), file=sys.stderr)
-
+    options, folder, arms, checked, versions, rounds = workers
     tokens = options.batch_size * options.seq_len
     flops = train_flops_per_token(model_of(options), options.seq_len)
     gemm = max(answer["gemm"] for row in rounds for answer in row.values())
@@ -424,16 +463,16 @@ def measure(options: Options, folder: Path) -> dict[str, Any]:
     for arm in arms:
         rates = [tokens / row[arm]["seconds"] for row in rounds]
         cpu = [row[arm]["cpu_seconds"] for row in rounds]
+        # Per round, not of the medians: both arms had the same noise.
+        ratios = [row[arm]["seconds"] / row["jaxlab_step"]["seconds"] for row in rounds]
         results[arm] = {
             "tokens_per_second": statistics.median(rates),
             "spread": [min(rates), max(rates)],
             "cpu_seconds_per_step": statistics.median(cpu) if cpu[0] else None,
             "mfu": statistics.median(rates) * flops / gemm,
             "peak_memory_bytes": rounds[-1][arm]["memory"],
-            # Per round, not of the medians: both arms had the same noise.
-            "jaxlab_step_over_this": statistics.median(
-                row[arm]["seconds"] / row["jaxlab_step"]["seconds"] for row in rounds
-            ),
+            "jaxlab_step_over_this": statistics.median(ratios),
+            "ratio_spread": [min(ratios), max(ratios)],
         }
     return {
         "options": dataclasses.asdict(options),
