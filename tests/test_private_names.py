@@ -152,7 +152,7 @@ def check_plain_function():
     assert overlap(layer, on_skip="ignore") is layer
     with pytest.raises(ValueError, match="lacks"):
         overlap(layer, on_skip="error")
-    assert [site.form for site in explain_layer().sites] == ["skipped"]
+    assert [site.form for site in explain_layer().sites] == ["skipped", "plain"]
 
 
 @without("jax._src.core:NamedAxisEffect", "jax._src.interpreters.ad:LinearizeTracer")

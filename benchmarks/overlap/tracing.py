@@ -23,7 +23,8 @@ from jax.sharding import PartitionSpec as P
 from benchmarks.common.machine import median_and_range
 from benchmarks.common.report import print_report
 from jaxlab.cli import run_main
-from jaxlab.overlap import Policy, explain, overlap
+from jaxlab.overlap import Policy, overlap
+from jaxlab.overlap.transform import plan_rewrite
 from jaxlab.system.flags import parse_options
 
 STYLES = "automatic", "explicit", "manual"
@@ -115,7 +116,7 @@ def measure(style: str, options: Options) -> dict[str, Any]:
     loss = build_loss(style, options.layers)
     overlapped = overlap(loss, policy=ring, on_skip="error")
     with jax.set_mesh(mesh):
-        report = explain(loss, *args, policy=ring, log=lambda text: None)
+        report = plan_rewrite(loss, *args, policy=ring)
         results: dict[str, Any] = {"forward_rings": len(report.rewritten)}
         for name, wrap in {"forward": lambda f: f, "gradient": jax.grad}.items():
             runs = [

@@ -145,6 +145,7 @@ def compile_step(
 
     from jaxlab import overlap
     from jaxlab.overlap.analysis import aot
+    from jaxlab.overlap.transform import plan_rewrite
     from jaxlab.training import program
 
     parallel: Any = config.Parallel(form)  # pyright: ignore[reportArgumentType]
@@ -163,11 +164,10 @@ def compile_step(
             )
             raise UserError(f"{form} for {target}: {lines[0]}{remedy}") from error
         seconds = time.monotonic() - start
-        sites = overlap.explain(
+        sites = plan_rewrite(
             inspect.unwrap(built.step),  # a jit with compiler options cannot be nested
             *avals,
             policy=overlap.Policy(mode="plain"),
-            log=lambda text: None,
         ).sites
         forward: Any = built.overlap_report() if built.overlap_report else None
     report = overlap.schedule_report(compiled)

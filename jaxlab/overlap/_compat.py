@@ -302,7 +302,7 @@ def is_nnx_jit(fn: object) -> bool:
 
 def read_argnums(jitted: Any, count: int) -> tuple[list[int], list[int]]:
     """Returns which of a jit's `count` positional arguments are static, and donated."""
-    info = getattr(jitted.jitted_fn if is_nnx_jit(jitted) else jitted, _JIT_INFO, None)
+    info = _find_jit_info(jitted)
     if info is None:
         return [], []
 
@@ -310,6 +310,22 @@ def read_argnums(jitted: Any, count: int) -> tuple[list[int], list[int]]:
         return [i for i in range(count) if i in argnums or i - count in argnums]
 
     return resolve(info.static_argnums), resolve(info.donate_argnums)
+
+
+def read_static_argnames(jitted: Any) -> tuple[str, ...] | None:
+    """Returns the names of a jit's static arguments; None if JAX hides them."""
+    info = _find_jit_info(jitted)
+    return None if info is None else tuple(info.static_argnames)
+
+
+def _find_jit_info(jitted: Any) -> Any:
+    return getattr(jitted.jitted_fn if is_nnx_jit(jitted) else jitted, _JIT_INFO, None)
+
+
+def is_eager() -> bool:
+    """Returns whether no transformation is tracing, and jits are enabled."""
+    is_traced = type(core.find_top_trace(())).__name__ != "EvalTrace"
+    return not is_traced and not jax.config.jax_disable_jit  # pyright: ignore
 
 
 def split_compiler_options(fn: Any) -> tuple[Callable[..., Any], dict[str, Any]]:
@@ -470,7 +486,7 @@ def source_location(eqn: JaxprEqn) -> str:
     return text.removeprefix(os.path.join(os.getcwd(), ""))
 
 
-_LIBRARY_PATH = re.compile(r"-packages/(flax|equinox|haiku|optax)/")
+LIBRARY_PATH = re.compile(r"-packages/(flax|equinox|haiku|optax)/")
 
 
 @functools.lru_cache(4096)  # reading a traceback is slow, and copies of `eqn` share it
@@ -478,7 +494,7 @@ def _summarize(traceback: Any) -> str:
     """Returns the innermost frame outside the model libraries, if there is one."""
     info = source_info_util.SourceInfo(traceback, source_info_util.NameStack())
     frames = source_info_util.summarize(info, num_frames=sys.maxsize).splitlines()
-    own = [frame for frame in frames if not _LIBRARY_PATH.search(frame)]
+    own = [frame for frame in frames if not LIBRARY_PATH.search(frame)]
     return "".join((own or frames)[-1:])
 
 

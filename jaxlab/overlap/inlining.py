@@ -14,12 +14,11 @@ from jax.sharding import AxisType, NamedSharding
 
 from jaxlab.overlap import _compat
 from jaxlab.overlap._compat import Atom, Jaxpr, JaxprEqn, Literal, ShapedArray, Var
+from jaxlab.overlap.collective_matmul.permute import RING_NAME
 
 CALLS = (*_compat.JITS, "custom_jvp_call", "custom_vjp_call")
 CONTROL_FLOW = ("scan", "while", "cond", "remat2", "checkpoint")
 _MERGED = ("convert_element_type", "reshape", "reshard", "sharding_constraint")
-RING_NAME = "overlap_ring"
-"""The name of the jit around each ring."""
 
 
 def is_ring(eqn: JaxprEqn) -> bool:

@@ -12,6 +12,7 @@ import numpy as np
 
 from jaxlab.overlap import _compat, inlining, primitives, structure
 from jaxlab.overlap._compat import REWRITABLE_PRIMITIVES, Atom, Jaxpr, JaxprEqn
+from jaxlab.overlap.collective_matmul.permute import RING_NAME
 from jaxlab.overlap.policy import Match, Policy, Site, choose_form, make_site
 from jaxlab.overlap.rewriting import matching
 from jaxlab.overlap.rewriting.blockwise_matching import BlockwiseMatch
@@ -227,7 +228,7 @@ def _run_ring(
         return {numbers[v]: y for v, y in emit(jaxpr, match, lookup, options).items()}
 
     if key not in context.traces:
-        ring.__name__ = inlining.RING_NAME
+        ring.__name__ = RING_NAME
         context.traces[key] = jax.jit(ring)
     arrays = list(map(read, inputs))
     variables = list(numbers)

@@ -79,9 +79,19 @@ def _has_matmul(eqn: JaxprEqn) -> bool:
     return is_matmul or any(map(_compat.has_matmul, _compat.subjaxprs(eqn)))
 
 
+class Program(NamedTuple):
+    """A jitted call, with its rings if it has any."""
+
+    run: Callable[..., list[Any]]
+    """A function of the call's inputs."""
+    compiled: jax.stages.Compiled
+    excess: str
+    """What it sends or holds beyond XLA's program, or empty."""
+
+
 def compile_call(
     call: JittedCall, rewrite: Callable[..., list[Any]], options: dict[str, Any]
-) -> tuple[Callable[..., list[Any]], str]:
+) -> Program:
     """Jits a call with rings, or as it is if it gets none.
 
     Args:
@@ -89,9 +99,6 @@ def compile_call(
         rewrite: evaluates its jaxpr with rings, given the list of the results'
             shardings and then the inputs.
         options: the jit's compiler options.
-
-    Returns:
-        A function of its inputs, and what that sends or holds beyond XLA's program.
     """
     specified = find_out_shardings(call)
     # JAX lets XLA reuse donated arguments freely only while a result is unspecified.
@@ -113,6 +120,7 @@ def compile_call(
     reference = program.lower(*call.inputs).compile()
     shardings = reference.output_shardings[0]
     rewritten, consts = _compat.trace(lambda *xs: rewrite(shardings, *xs), call.inputs)
+    compiled = reference
     excess = ""
     if rings := list(_find_rings(rewritten)):
         # Left to itself, XLA would derive the results' shardings from the rings.
@@ -120,7 +128,7 @@ def compile_call(
         program = jit(rewritten, consts, [own or xlas for own, xlas in pairs])
         compiled = program.lower(*call.inputs).compile()  # the call reuses it
         excess = _describe_excess(compiled, reference, rings)
-    return lambda *inputs: program(*inputs)[0], excess
+    return Program(lambda *inputs: program(*inputs)[0], compiled, excess)
 
 
 def find_out_shardings(call: JittedCall) -> list[Any]:

@@ -136,14 +136,15 @@ def _lift_to_nnx(
         with nnx.split_context(TAG) as context:
 
             def split_module(x):
-                return _SplitModule(*context.split(x)) if is_module(x) else x
+                # As in `nnx.jit`: unlike `split`, `flatten` copies no variable.
+                return _SplitModule(*context.flatten(x)) if is_module(x) else x
 
             return jax.tree.map(split_module, tree, is_leaf=is_module)
 
     def merge(tree: chex.ArrayTree, inner: bool) -> Any:
         is_split = lambda x: isinstance(x, _SplitModule)  # noqa: E731
         with nnx.merge_context(TAG, inner=inner) as context:
-            merge_module = lambda x: context.merge(*x) if is_split(x) else x  # noqa: E731
+            merge_module = lambda x: context.unflatten(*x) if is_split(x) else x  # noqa: E731
             return jax.tree.map(merge_module, tree, is_leaf=is_split)
 
     def transformed(fn: Callable[..., Any]) -> Callable[..., Any]:

@@ -20,6 +20,8 @@ from jaxlab.overlap.rewriting.match_cost import Match
 
 OVERLAPPED_FORMS = ("ring", "bidirectional", "pallas")
 """The values of `Site.form` that overlap communication with compute."""
+FSDP_GATHER = "FSDP-sharded weights: XLA schedules their all-gather"
+"""The `Site.reason` of an all-gather of weights."""
 MIN_SITE_GAIN = 0.01
 """The fraction of its own time that a ring must save in mode "auto"."""
 MIN_PROGRAM_GAIN = 0.03
@@ -55,7 +57,7 @@ class Site(NamedTuple):
     """One collective in a function, and how `overlap` handled it."""
 
     what: str
-    """The collective (all-gather, reduce-scatter or all-reduce) and its shapes."""
+    """The collective (such as all-gather or all-reduce) and its shapes."""
     where: str
     """Source file, line and function."""
     form: str
@@ -85,6 +87,9 @@ class Explanation(NamedTuple):
     """The result of `explain`: all collectives of a function. `str` formats it."""
 
     sites: tuple[Site, ...]
+    compile_error: str = ""
+    """The reason that the function could not be compiled, or empty. If there is one,
+    the sites lack the collectives that XLA inserts unexpectedly."""
 
     @property
     def rewritten(self) -> tuple[Site, ...]:
@@ -106,6 +111,8 @@ class Explanation(NamedTuple):
             )
         counts = collections.Counter(map(str, self.sites))
         lines = [f"{n:3} x {text}" for text, n in counts.items()]
+        if self.compile_error:
+            lines.append(f"XLA may insert more; not compiled: {self.compile_error}")
         return "\n".join([head, *lines])
 
 

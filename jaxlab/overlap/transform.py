@@ -15,13 +15,22 @@ import jax
 from jax.core import Tracer
 from jax.sharding import AbstractMesh, Mesh, NamedSharding
 
-from jaxlab.overlap import _compat, inlining, interpreter, jitted_call
+from jaxlab._compat import get_target_device
+from jaxlab.overlap import (
+    _compat,
+    dispatch,
+    exposed,
+    inlining,
+    interpreter,
+    jitted_call,
+)
 from jaxlab.overlap._compat import Atom, Jaxpr, JaxprEqn
 from jaxlab.overlap.analysis.matmul_flops import independent_flops
 from jaxlab.overlap.collective_matmul.matmul import OverlapSkipped
 from jaxlab.overlap.interpreter import Context
 from jaxlab.overlap.mutable_args import preserve_mutations
 from jaxlab.overlap.policy import (
+    FSDP_GATHER,
     OVERLAPPED_FORMS,
     Explanation,
     Policy,
@@ -37,8 +46,6 @@ from jaxlab.overlap.spmd.propagation import MeshInfo
 from jaxlab.system.logs import get_logger
 
 T = TypeVar("T")
-MAX_COMPILED = 2048
-"""The number of programs that one result of `overlap` keeps, as JAX's caches do."""
 
 logger = get_logger(__name__)
 
@@ -70,10 +77,11 @@ def overlap(
         policy: selects the implementation of each collective; None: `Policy()`.
         on_skip: what to do if a collective next to a matmul cannot be overlapped, or
             if rewriting fails and `fn` runs unchanged: warn with `OverlapSkipped`,
-            raise, or ignore it. The same happens if the rings send or hold more than
-            XLA's own program. Unless this is "ignore", it also warns if nothing at
-            all is overlapped on several devices, in mode "auto" through `logging`,
-            and logs every other collective that it leaves alone at level INFO.
+            raise, or ignore it. In place of a jit, the same happens if the compiled
+            program has a further such collective, or sends or holds more than XLA's
+            own. Unless this is "ignore", it also warns if nothing at all is
+            overlapped on several devices, in mode "auto" through `logging`, and logs
+            every other collective that it leaves alone at level INFO.
 
     Raises:
         ValueError: with `on_skip="error"`, giving the source line and the reason.
@@ -166,6 +174,8 @@ def explain(
 ) -> Explanation:
     """Logs and returns what `jax.jit(overlap(fn))` does with each collective.
 
+    It compiles that program, and lists its rings and all its other collectives.
+
     Args:
         fn: the untransformed function.
         args: its arguments. Nothing is computed, so `jax.ShapeDtypeStruct`s work.
@@ -182,22 +192,64 @@ def explain(
         >>> x, ring = jnp.eye(4), Policy(mode="ring")
         >>> with jax.set_mesh(jax.make_mesh((2,), ("tp",))):
         ...     report = explain(layer, x, policy=ring, log=lambda text: None)
-        >>> [site.form for site in report.sites]
-        ['ring']
+        >>> [(site.form, site.what.split()[0]) for site in report.sites]
+        [('ring', 'all-reduce'), ('plain', 'all-gather')]
     """
+    policy = policy or Policy()
+    planned, traced, options = _trace_plan(fn, args, kwargs, policy)
+    try:
+        text = _compile(traced, (args, kwargs), options).as_text() or ""
+    except Exception as error:  # as with a mesh that has no devices
+        cause = next(iter(str(error).splitlines()), type(error).__name__)
+        explanation = Explanation(tuple(planned), compile_error=cause)
+    else:
+        present, further = exposed.reconcile_sites(planned, text, policy)
+        explanation = Explanation((*present, *further))
+    log(str(explanation))
+    return explanation
+
+
+def _compile(
+    traced: jax.stages.Traced, args: object, options: dict[str, Any]
+) -> jax.stages.Compiled:
+    """Compiles a trace, also if its arguments or mesh are those of a `target_mesh`."""
+    shardings = map(partitioner.concrete_sharding, jax.tree.leaves(args))
+    meshes = [s.mesh for s in shardings if s and isinstance(s.mesh, Mesh)]
+    device = meshes[0].devices.flat[0] if meshes else get_target_device()
+    lowered = traced.lower()
+    if device in jax.devices() or device.platform == "cpu":
+        return lowered.compile(options or None)
+    if device.platform == "gpu":
+        options = _compat.absent_gpu_options() | options
+    with _compat.skip_cache_writes():
+        return lowered.compile(options or None)
+
+
+def plan_rewrite(fn: Callable[..., Any], *args: object, policy: Policy) -> Explanation:
+    """Returns the sites of `explain` that tracing finds; it compiles nothing."""
+    return Explanation(tuple(_trace_plan(fn, args, {}, policy)[0]))
+
+
+def _trace_plan(
+    fn: Callable[..., Any],
+    args: tuple[Any, ...],
+    kwargs: dict[str, Any],
+    policy: Policy,
+) -> tuple[list[Site], jax.stages.Traced, dict[str, Any]]:
+    """Traces `overlap(fn)`; returns its sites, the trace, and the compiler options."""
     if isinstance(fn, functools.partial) and _compat.is_jitted(fn.func):
         args = (*fn.args, *args)
         kwargs = fn.keywords | kwargs
         fn = fn.func
     sites: list[Site] = []
     is_input = jitted_call.select_inputs(fn)
-    fn, _ = _compat.split_compiler_options(fn)
-    overlapped = _transform(fn, policy or Policy(), sites.append)
+    fn, options = _compat.split_compiler_options(fn)
+    overlapped = _transform(fn, policy, sites.append)
     if site := _check_internals():
         sites.append(site)
         overlapped = fn
     leaves, tree = jax.tree.flatten((args, kwargs))
-    traced = {
+    inputs = {
         i: x
         for i, x in enumerate(leaves)
         if is_input(x) or isinstance(x, jax.ShapeDtypeStruct)
@@ -207,12 +259,13 @@ def explain(
         merged = [arrays.get(i, x) for i, x in enumerate(leaves)]
         args, kwargs = jax.tree.unflatten(tree, merged)
         outputs = jax.tree.leaves(overlapped(*args, **kwargs))
+        # An NNX step updates its arguments, and XLA would remove unused gradients.
+        given = set(map(id, merged))
+        outputs += [x for x in jax.tree.leaves((args, kwargs)) if id(x) not in given]
         return list(filter(interpreter.is_array, outputs))
 
-    jax.eval_shape(call, traced)
-    explanation = Explanation(tuple(sites))
-    log(str(explanation))
-    return explanation
+    traced = jax.jit(call).trace(inputs)
+    return sites, traced, options
 
 
 def _ignore(text: str) -> None:
@@ -235,6 +288,7 @@ def _transform(
     is_jax_jit = _compat.is_jitted(fn) and not _compat.is_nnx_jit(fn)
     is_input = jitted_call.select_inputs(fn)
     runner = _Runner(policy, options, record, report_unchanged, report_cost)
+    programs = dispatch.ProgramCache()
 
     def rewrite(
         pure: Callable[..., Any], traceable: Callable[..., Any] | None = None
@@ -258,8 +312,41 @@ def _transform(
 
         return call
 
+    def rewrite_once(
+        static: dispatch.StaticArgs,
+        pure: Callable[..., Any],
+        traceable: Callable[..., Any] | None = None,
+    ) -> Callable[..., Any]:
+        """Is like `rewrite`, but traces only the first of equal calls."""
+
+        def call(*args: Any, **kwargs: Any) -> Any:
+            leaves, tree = jax.tree.flatten((args, kwargs))
+            program = programs.find(
+                dispatch.compute_signature(static, tree, leaves),
+                functools.partial(runner.compile, traceable or pure, args, kwargs),
+            )
+            if program is None:
+                return rewrite(pure, traceable)(*args, **kwargs)
+            return program(leaves)
+
+        return call
+
+    def call_jitted(
+        static: dispatch.StaticArgs, args: list[Any], kwargs: dict[str, Any]
+    ) -> Any:
+        bound = static.bind(fn)
+        if is_jax_jit:
+            return rewrite_once(static, bound, static.bind(nestable))(*args, **kwargs)
+        transform = functools.partial(rewrite_once, static)
+        return preserve_mutations(transform, bound)(*args, **kwargs)
+
+    is_jitted = _compat.is_jitted(fn)
+
     @functools.wraps(fn)
     def overlapped(*args: Any, **kwargs: Any) -> Any:
+        is_eager_jit = is_jitted and _compat.is_eager()
+        if is_eager_jit and (split := dispatch.split_static(fn, args, kwargs)):
+            return call_jitted(*split)
         # `jax.jit` mutates no argument. But the tracers of a module have no shardings,
         # so `preserve_mutations` must then apply its annotations.
         leaves = jax.tree.leaves((args, kwargs)) if is_jax_jit else []
@@ -289,7 +376,7 @@ class _Runner:
 
     def run(self, jaxpr: Jaxpr, inputs: list[Any]) -> list[Any]:
         if call := jitted_call.find_jitted_call(jaxpr, inputs):
-            return self._run_jitted(call)
+            return self._find_program(call)(*call.inputs)
         if self.compiler_options:
             raise _EvaluationError("compiler_options need overlap to be outermost")
         shardings = [partitioner.concrete_sharding(x) for x in inputs]
@@ -305,21 +392,52 @@ class _Runner:
             )
         return outputs
 
-    def _run_jitted(self, call: jitted_call.JittedCall) -> list[Any]:
+    def compile(
+        self, jitted: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> dispatch.FlatProgram | None:
+        """Compiles a call without static arguments; None if it is not one jit."""
+        try:
+            jaxpr, inputs, rebuild = interpreter.trace_function(
+                jitted, args, kwargs, is_input=lambda leaf: True
+            )
+        except Exception:  # the caller traces it again, and reports that
+            return None
+        call = jitted_call.find_jitted_call(jaxpr, inputs)
+        if call is None:
+            return None
+        try:
+            program = self._find_program(call)
+        except _EvaluationError:
+            return None
+        # The program keeps the constants, but none of this call's arguments.
+        consts = inputs[: len(inputs) - len(jax.tree.leaves((args, kwargs)))]
+        literals = call.inputs[len(inputs) :]
+        return lambda leaves: rebuild(program(*consts, *leaves, *literals))
+
+    def _find_program(self, call: jitted_call.JittedCall) -> Callable[..., list[Any]]:
         shardings = [partitioner.concrete_sharding(x) for x in call.inputs]
         key = call.key, *shardings
-        if key not in self.programs:
-            rewrite = functools.partial(self._evaluate, call.jaxpr, shardings, False)
-            program, excess = jitted_call.compile_call(
-                call, rewrite, self.compiler_options
-            )
-            if excess:
-                self.report_cost(excess)
-            if len(self.programs) == MAX_COMPILED:
-                # A dict keeps its insertion order, so this drops the oldest program.
-                del self.programs[next(iter(self.programs))]
-            self.programs[key] = program
-        return self.programs[key](*call.inputs)
+        if key in self.programs:
+            return self.programs[key]
+        planned: list[Site] = []
+
+        def record(site: Site) -> None:
+            planned.append(site)
+            self.record(site)
+
+        runner = dataclasses.replace(self, record=record)
+        rewrite = functools.partial(runner._evaluate, call.jaxpr, shardings, False)
+        program = jitted_call.compile_call(call, rewrite, self.compiler_options)
+        if program.excess:
+            self.report_cost(program.excess)
+        # A program without rings has been reported as unchanged.
+        if Explanation(tuple(planned)).rewritten:
+            text = program.compiled.as_text() or ""
+            _, further = exposed.reconcile_sites(planned, text, self.policy)
+            for site in further:
+                self.record(site)
+        dispatch.store_program(self.programs, key, program.run)
+        return program.run
 
     def _evaluate(
         self,
@@ -552,6 +670,5 @@ class _RegionRewriter:
 
     def report_fsdp(self, eqn: JaxprEqn, weights: Atom) -> None:
         what = f"all-gather to {weights.aval.str_short(short_dtypes=True)}"
-        reason = "FSDP-sharded weights: XLA schedules their all-gather"
         where = _compat.source_location(eqn)
-        self.context.record(Site(what, where, "plain", reason=reason))
+        self.context.record(Site(what, where, "plain", reason=FSDP_GATHER))

@@ -140,6 +140,7 @@ def _overlap_forward(
     from jaxlab import overlap
     from jaxlab.overlap.analysis.cost_model import find_hardware
     from jaxlab.overlap.policy import reject_manual_collectives, revert_sites
+    from jaxlab.overlap.transform import plan_rewrite
     from jaxlab.overlap.tuning.xla_options import COPY_ENGINES, merge_options
 
     if mode == "ring-memcpy" and not has_local_gpu_rings(mesh):
@@ -168,7 +169,8 @@ def _overlap_forward(
 
     @cache
     def report() -> overlap.Explanation:
-        explanation = overlap.explain(logits, *args, policy=policy, log=lambda _: None)
+        # All collectives are manual here, so tracing finds them without compilation.
+        explanation = plan_rewrite(logits, *args, policy=policy)
         if mode != "auto" or not explanation.rewritten:
             return explanation
         jaxpr: Any = jax.make_jaxpr(logits)(*args).jaxpr

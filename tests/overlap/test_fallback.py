@@ -301,7 +301,8 @@ def test_unreduced_sums_and_reduced_weights_are_overlapped():
     wrap = functools.partial(overlap, policy=RING, on_skip="ignore")
     with jax.set_mesh(mesh):
         report = list_sites(f, *place(mesh))
-        assert len(report.rewritten) == 2 == len(report.sites)
+        # The others reshard the input, and sum the loss over each axis.
+        assert [site.form for site in report.sites] == ["ring"] * 2 + ["alone"] * 3
         use = lambda wrap, *args: jax.value_and_grad(wrap(f), (0, 1, 2))(*args)  # noqa: E731
         check_rewritten(use, *place(mesh), wrap=wrap)
 

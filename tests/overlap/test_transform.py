@@ -370,7 +370,8 @@ def test_min_bytes_and_axes_filter_collectives():
     report = explain(baseline, *args, policy=small, log=lambda text: None)
     assert [s.reason for s in report.sites] == ["smaller than min_bytes"] * 2
     other = Policy(mode="ring", axes=("other",))
-    assert not explain(baseline, *args, policy=other, log=lambda text: None).sites
+    report = explain(baseline, *args, policy=other, log=lambda text: None)
+    assert [s.reason for s in report.sites] == ["no ring runs along its mesh axes"] * 2
 
 
 def in_custom_jvp(x, up, down, bias):
@@ -384,7 +385,8 @@ def test_custom_jvp_is_skipped_and_reported():
     baseline, args = on_mesh(in_custom_jvp, 4), arguments(4)
     report = explain(baseline, *args, policy=RING, log=lambda text: None)
     assert [s.reason for s in report.sites] == [
-        "it is inside custom_jvp_call, which is not rewritten"
+        "it is inside custom_jvp_call, which is not rewritten",
+        *["no ring runs along its mesh axes"] * 2,
     ]
     actual = compiled(overlap(baseline, policy=RING, on_skip="ignore"))(*args)
     assert_close(actual, compiled(baseline)(*args))
@@ -405,7 +407,9 @@ def test_pallas_values_and_gradients_match(f):
     baseline, args = on_mesh(f, 4), arguments(4)
     kernels = overlap(baseline, policy=KERNELS, on_skip="error")
     report = explain(baseline, *args, policy=KERNELS, log=lambda text: None)
-    assert {s.form for s in report.sites} == {"pallas"}
+    assert {s.form for s in report.rewritten} == {"pallas"}
+    exposed = [s for s in report.sites if s.form != "pallas"]
+    assert all("completes a ring" in s.reason for s in exposed)
 
     def both(f):
         return compiled(with_grad(f))(*args)

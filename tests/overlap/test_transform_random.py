@@ -13,7 +13,8 @@ import numpy as np
 import pytest
 from hypothesis import strategies as st
 
-from jaxlab.overlap import Policy, explain, overlap
+from jaxlab.overlap import Policy, overlap
+from jaxlab.overlap.transform import plan_rewrite
 from tests.overlap.support.programs import (
     WRAPPERS,
     Block,
@@ -303,7 +304,7 @@ def check_explanation(plain, rewritten, args, policy):
     """Checks that each collective is listed once, and that rewritten ones are gone."""
     before = count_collectives(jax.make_jaxpr(plain)(*args).jaxpr)
     after = count_collectives(jax.make_jaxpr(rewritten)(*args).jaxpr)
-    report = explain(plain, *args, policy=policy, log=lambda text: None)
+    report = plan_rewrite(plain, *args, policy=policy)
     names = {"all-gather": "all_gather", "reduce-scatter": "reduce_scatter"}
     kinds = [names.get(s.what.split()[0], "psum") for s in report.sites]
     assert collections.Counter(kinds) == before
@@ -456,7 +457,7 @@ def test_generated_programs_cover_all_ops_and_are_rewritten():
             jax.ShapeDtypeStruct(a.shape, program.dtype) for a in arguments(program)
         ]
         policy = Policy(mode="ring")
-        report = explain(as_jax(program), *args, policy=policy, log=lambda text: None)
+        report = plan_rewrite(as_jax(program), *args, policy=policy)
         forms.update(site.form for site in report.sites)
         rings.update(site.what.split()[0] for site in report.rewritten)
     kinds = "gather scatter psum mine dot bias add multiply unary reshape transpose"

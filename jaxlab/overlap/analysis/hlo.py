@@ -136,7 +136,7 @@ Stacks = dict[int, list[tuple[str, str]]]
 """(function, file:line) frames, innermost first, by stack frame ID."""
 
 
-def parse_stacks(text: str) -> Stacks:
+def parse_stacks(text: str, full_paths: bool = False) -> Stacks:
     """Parses the source stack tables at the top of an HLO module."""
 
     def table(title: str) -> dict[int, str]:
@@ -159,7 +159,9 @@ def parse_stacks(text: str) -> Stacks:
         callers = []
         while n in frames:
             location = locations[frames[n]["file_location_id"]]
-            file = files[location["file_name_id"]].strip('"').rsplit("/", 1)[-1]
+            file = files[location["file_name_id"]].strip('"')
+            if not full_paths:
+                file = file.rsplit("/", 1)[-1]
             function = functions[location["function_name_id"]].strip('"')
             callers.append((function.rsplit(">.", 1)[-1], f"{file}:{location['line']}"))
             n = frames[n]["parent_frame_id"] - 1  # XLA prints the ID plus one

@@ -56,10 +56,8 @@ def collectives(text: str) -> list[Collective]:
             name,
             name not in unconditional,
             _result_bytes(i),
-            tuple(
-                (a, b) for a, b in _device_lists(i.attributes, "source_target_pairs")
-            ),
-            _device_lists(i.attributes, "replica_groups"),
+            tuple((a, b) for a, b in device_lists(i.attributes, "source_target_pairs")),
+            device_lists(i.attributes, "replica_groups"),
         )
         for name, body in module.computations.items()
         for i in body.values()
@@ -100,7 +98,7 @@ def _result_bytes(instruction: hlo.Instruction) -> int:
     return sum(nbytes)
 
 
-def _device_lists(attributes: str, name: str) -> tuple[tuple[int, ...], ...]:
+def device_lists(attributes: str, name: str) -> tuple[tuple[int, ...], ...]:
     """Parses a device-list attribute in its explicit, iota or mesh form."""
     match = re.search(rf"{name}=\{{(\{{.*?\}})\}}", attributes)
     if match:

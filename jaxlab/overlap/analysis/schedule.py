@@ -281,19 +281,19 @@ class _ScheduleWalker:
 
     def compute(self, clock: _Clock, scope: Scope, inst: Instruction, times: int):
         """Simulates a compute or control-flow instruction."""
-        has_matmul = _has_matmul(self.module, inst)
+        is_matmul = has_matmul(self.module, inst)
         if inst.op in ("while", "conditional", "call"):
             self.branch(clock, scope, inst, times)
         else:
             estimate = re.search(r'"estimated_cycles":"(\d+)"', inst.attributes)
             cycles = int(estimate[1]) if estimate else None
             self.cycles += [] if cycles is None else [cycles]
-            self.matmul_cycles += [cycles or 0] if has_matmul else []
+            self.matmul_cycles += [cycles or 0] if is_matmul else []
             if (target := self.hardware) is not None:
                 seconds = _compute_time(self.module, scope.body, inst, cycles, target)
-                clock.now += seconds if has_matmul else 0.0
-                clock.rest += 0.0 if has_matmul else seconds
-        if has_matmul:
+                clock.now += seconds if is_matmul else 0.0
+                clock.rest += 0.0 if is_matmul else seconds
+        if is_matmul:
             for entry in clock.pending.values():
                 entry.dots.append(inst.name)
 
@@ -336,7 +336,8 @@ def _nested_matmuls(module: Module, inst: Instruction) -> list[tuple]:
     return [(body, i) for body, i in module.walk(inst) if _is_matmul(i)]
 
 
-def _has_matmul(module: Module, inst: Instruction) -> bool:
+def has_matmul(module: Module, inst: Instruction) -> bool:
+    """Returns whether an instruction is or contains a matmul."""
     return _is_matmul(inst) or bool(_nested_matmuls(module, inst))
 
 
@@ -346,7 +347,7 @@ def _compute_time(
     """Estimates an instruction's time from XLA's cycles, or from FLOPs and bytes."""
     if target.clock is not None:
         return (cycles or 0) / target.clock
-    if _has_matmul(module, inst):
+    if has_matmul(module, inst):
         matmuls = _nested_matmuls(module, inst) or [(body, inst)]
         return sum(_matmul_time(where, dot, target) for where, dot in matmuls)
     if inst.op not in ("fusion", "copy", "concatenate", "transpose", "reduce"):

@@ -32,6 +32,9 @@ from jaxlab.overlap.collective_matmul.concurrency import transfer_during
 
 MAX_UNROLLED = 16
 """Larger rings use a `fori_loop` instead of unrolled steps, to bound compile time."""
+RING_NAME = "overlap_ring"
+"""The name of the jit around each ring of `overlap`, and the scope of all rings'
+permutes. It identifies them in a compiled program."""
 
 Index = int | jax.Array
 Axis = str | tuple[str, ...]
@@ -71,7 +74,8 @@ class Ring(NamedTuple):
         count = range(self.size)
         groups = self.groups or (tuple(count),)
         pairs = [(g[(i + shift) % self.size], g[i]) for g in groups for i in count]
-        return _permute(x, axis_names(self.axis_name), pairs)
+        with jax.named_scope(RING_NAME):
+            return _permute(x, axis_names(self.axis_name), pairs)
 
     def permute_chunks(self, blocks: list[jax.Array], sign: int) -> list[jax.Array]:
         """Permutes each chunk one step in its direction, multiplied by `sign`."""

@@ -11,7 +11,7 @@ import jax.numpy as jnp
 from jaxlab.overlap._compat import is_jitted, is_nnx_jit
 from jaxlab.overlap.analysis.aot import compiler_options
 from jaxlab.overlap.policy import Policy
-from jaxlab.overlap.transform import explain, overlap
+from jaxlab.overlap.transform import overlap, plan_rewrite
 from jaxlab.overlap.tuning import store
 from jaxlab.overlap.tuning._compat import get_compiler_options
 from jaxlab.overlap.tuning.consensus import RejectedError, run_on_hosts
@@ -282,7 +282,7 @@ def _build(
         return jit(fn, donate_argnums=donated, compiler_options=own | candidate)
     policy, extra = (candidate, {}) if isinstance(candidate, Policy) else candidate
     annotated = jit(fn, in_shardings=shardings)
-    if not explain(annotated, *args, policy=policy, log=lambda text: None).rewritten:
+    if not plan_rewrite(annotated, *args, policy=policy).rewritten:
         raise RejectedError("it overlaps nothing; `explain` gives the reasons")
     needed = compiler_options("cuda") if jax.default_backend() == "gpu" else {}
     overlapped = overlap(annotated, policy=policy, on_skip="ignore")
