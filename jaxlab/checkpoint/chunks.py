@@ -28,7 +28,9 @@ from jaxlab.storage import AnyPath
 
 CHUNK_BYTES = 2**22
 BATCH_BYTES = 2**30
-"""Bytes that are written or read at a time, which bounds the extra host memory."""
+"""Bytes that are written at a time, which bounds the extra host memory."""
+READ_BATCH_BYTES = 2**27
+"""Bytes that are read at a time; the host holds them encoded and decoded."""
 DATA = "d"
 """The folder of a process's database that holds chunks; the rest is a small index."""
 _PREFIXES = {
@@ -86,14 +88,14 @@ def choose_chunk_shape(block: Block) -> list[int]:
     return chunk
 
 
-def batch_leaves(sizes: Mapping[str, int]) -> Iterator[list[str]]:
-    """Groups leaves into batches of about `BATCH_BYTES`."""
+def batch_leaves(sizes: Mapping[str, int], limit: int) -> Iterator[list[str]]:
+    """Groups leaves into batches of about `limit` bytes."""
     batch = []
     total = 0
     for number, (leaf, size) in enumerate(sizes.items(), 1):
         batch.append(leaf)
         total += size
-        if total >= BATCH_BYTES or number == len(sizes):
+        if total >= limit or number == len(sizes):
             yield batch
             batch = []
             total = 0
@@ -140,7 +142,7 @@ def write_blocks(blocks: Sequence[Block], folder: AnyPath, upload: bool) -> None
     sizes = {leaf: sum(x.values.nbytes for x in shards[leaf]) for leaf in shards}
     memory = ts.KvStore.open("memory://", context=context).result()
     with translate_errors():
-        for batch in batch_leaves(sizes):
+        for batch in batch_leaves(sizes, BATCH_BYTES):
             transaction = ts.Transaction(atomic=True)  # one commit, and few files
             arrays = {x: start_opening(shards[x][0], transaction) for x in batch}
             writes = [
@@ -167,12 +169,15 @@ def _move_files(memory: Any, folder: AnyPath) -> None:
     layout.map_threads(move, memory.list().result())
 
 
-def merge_indexes(indexes: Sequence[Mapping[str, bytes]]) -> dict[str, bytes]:
-    """Returns the files of a database that refers to the chunks of all processes'.
+def merge_indexes(
+    indexes: Sequence[Mapping[str, bytes]], items: Iterable[str]
+) -> dict[str, bytes]:
+    """Returns the files of a database per item, with the chunks of all processes'.
 
     Args:
-        indexes: for each process, the files of its database that are not chunks. All
+        indexes: for each process, the files of its databases that are not chunks. All
             paths are relative to the checkpoint.
+        items: the folders that hold the processes' databases.
     """
     import tensorstore as ts
 
@@ -183,16 +188,17 @@ def merge_indexes(indexes: Sequence[Mapping[str, bytes]]) -> dict[str, bytes]:
         memory[name] = data
 
     def open_database(folder: str) -> Any:
-        spec = _DATABASE | {"base": f"memory://{folder}/"}
+        spec = _DATABASE | {"base": posixpath.join("memory://", folder, "")}
         return ts.KvStore.open(spec, context=context).result()
 
     with translate_errors():
-        transaction = ts.Transaction(atomic=True)
-        merged = open_database(layout.STATE).with_transaction(transaction)
-        for folder, name in map(posixpath.split, given):
-            if name == _ROOT:
-                open_database(folder).experimental_copy_range_to(merged).result()
-        transaction.commit_sync()
+        for item in items:
+            transaction = ts.Transaction(atomic=True)
+            merged = open_database(item).with_transaction(transaction)
+            for folder, name in map(posixpath.split, given):
+                if name == _ROOT and posixpath.dirname(folder) == item:
+                    open_database(folder).experimental_copy_range_to(merged).result()
+            transaction.commit_sync()
     names = [key.decode() for key in memory.list().result()]
     return {name: memory[name] for name in names if name not in given}
 

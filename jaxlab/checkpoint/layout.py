@@ -19,7 +19,7 @@ import re
 import secrets
 import stat
 import tempfile
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, TypeGuard
@@ -36,6 +36,8 @@ TREE_METADATA = "_METADATA"
 """Marks a folder, such as `STATE`, in which orbax has stored a pytree."""
 STRINGS = "_strings.json"
 DESCRIPTION = "description/metadata"
+CONTINUATION = "jaxlab.json"
+"""The description in another program's layout, where a folder would be an item."""
 METRICS = "metrics.json"
 ORBAX_MARKER = "_CHECKPOINT_METADATA"
 """Written after the manifest, and also marks an old checkpoint that has none."""
@@ -44,7 +46,7 @@ CLAIM = "jaxlab-unfinished"
 QUARANTINE = "damaged"
 THREADS = 8
 # orbax ignores a folder with its own suffix, and the rest identifies jaxlab's.
-_STAGING = ".orbax-checkpoint-tmp-jaxlab-"
+STAGING = ".orbax-checkpoint-tmp-jaxlab-"
 _LOST_WRITE = errno.EIO, errno.ENOSPC, errno.EDQUOT, errno.ESTALE
 
 
@@ -122,12 +124,8 @@ def list_numbered(root: AnyPath) -> list[int]:
 def list_committed(root: AnyPath) -> list[int]:
     """Returns the steps of the complete checkpoints, ascending; raises UserError."""
     with report_unreachable(root):
-        return select_committed(root, list_numbered(root))
-
-
-def select_committed(root: AnyPath, steps: Sequence[int]) -> list[int]:
-    """Returns those of the steps whose folders are complete."""
-    flags = map_threads(is_committed, [root / str(step) for step in steps])
+        steps = list_numbered(root)
+        flags = map_threads(is_committed, [root / str(step) for step in steps])
     return [step for step, ok in zip(steps, flags, strict=True) if ok]
 
 
@@ -152,9 +150,9 @@ def make_token() -> str:
     return secrets.token_hex(4)
 
 
-def staging_folder(root: AnyPath, step: int, token: str) -> AnyPath:
+def staging_folder(root: AnyPath, name: str, token: str) -> AnyPath:
     """Returns the folder that a checkpoint is written to."""
-    return root / (f"{step}{_STAGING}{token}" if isinstance(root, Path) else str(step))
+    return root / (f"{name}{STAGING}{token}" if isinstance(root, Path) else name)
 
 
 def is_local(folder: AnyPath) -> TypeGuard[Path]:
@@ -173,9 +171,8 @@ def local_workspace(folder: AnyPath) -> Iterator[Path]:
         yield Path(scratch, folder.name)
 
 
-def vacate(root: AnyPath, step: int) -> None:
+def vacate(folder: AnyPath) -> None:
     """Makes sure that a save overwrites nothing; raises FileExistsError if it would."""
-    folder = root / str(step)
     if isinstance(folder, Path):
         names = list_names(folder)
     else:
@@ -199,9 +196,9 @@ def claim(folder: AnyPath, token: str) -> None:
         storage.write_text(folder / CLAIM, token)
 
 
-def commit(root: AnyPath, step: int, token: str) -> None:
+def commit(root: AnyPath, name: str, token: str) -> None:
     """Publishes a staged checkpoint that has its manifest, durably."""
-    staged = staging_folder(root, step, token)
+    staged = staging_folder(root, name, token)
     try:
         if not isinstance(staged, Path) and (staged / CLAIM).read_text() != token:
             raise FileNotFoundError
@@ -211,7 +208,7 @@ def commit(root: AnyPath, step: int, token: str) -> None:
     if isinstance(staged, Path):
         for folder, _, _ in _walk(staged):
             sync_folder(Path(folder))
-        staged.rename(staged.with_name(str(step)))
+        staged.rename(staged.with_name(name))
         sync_folder(root)
 
 
@@ -230,15 +227,16 @@ def sync_folder(folder: AnyPath) -> None:
             raise
 
 
-def remove_incomplete(root: AnyPath, committed: Collection[int] = ()) -> None:
+def remove_incomplete(root: AnyPath, committed: Collection[str] = ()) -> None:
     """Removes what interrupted saves and removals left; `committed` go unchecked.
 
     Only the folder's writer may call this, as a pending save looks the same.
     """
     if isinstance(root, Path):
-        leftovers = [root / name for name in list_names(root) if _STAGING in name]
+        leftovers = [root / name for name in list_names(root) if STAGING in name]
     else:
-        leftovers = [root / str(x) for x in list_numbered(root) if x not in committed]
+        steps = [name for name in list_names(root) if name[-1].isdigit()]
+        leftovers = [root / name for name in steps if name not in committed]
     map_threads(_remove_leftover, leftovers)
 
 
@@ -262,7 +260,7 @@ def discard(folder: AnyPath) -> None:
     storage.check_lock(folder)
     token = make_token()
     if isinstance(folder, Path):
-        trash = folder.with_name(f"{folder.name.partition('.')[0]}{_STAGING}{token}")
+        trash = folder.with_name(f"{folder.name.partition('.')[0]}{STAGING}{token}")
         with contextlib.suppress(FileNotFoundError):
             folder.rename(trash)
         if trash.is_symlink():  # its target may belong to another run
@@ -274,20 +272,20 @@ def discard(folder: AnyPath) -> None:
     storage.remove_tree(folder, last=CLAIM)
 
 
-def quarantine(root: AnyPath, step: int) -> str:
+def quarantine(source: AnyPath) -> str:
     """Moves a checkpoint into `damaged/`, and returns its name there."""
+    root = source.parent
     storage.check_lock(root)
     taken = list_names(root / QUARANTINE)
-    name = str(step)
+    name = source.name
     count = 1
     while name in taken:
         count += 1
-        name = f"{step}-{count}"
-    if isinstance(root, Path):
+        name = f"{source.name}-{count}"
+    if isinstance(source, Path):
         (root / QUARANTINE).mkdir(exist_ok=True)
-        (root / str(step)).rename(root / QUARANTINE / name)
+        source.rename(source.parent / QUARANTINE / name)
         return name
-    source = root / str(step)
     target = root / QUARANTINE / name
 
     def copy(file: Any) -> None:

@@ -20,6 +20,9 @@ from jax.extend.core.primitives import convert_element_type_p
 from jaxlab.checkpoint import nnx_objects
 from jaxlab.checkpoint.shards import STRING, parse_leaf_type
 from jaxlab.errors import UserError
+from jaxlab.system import allocator
+
+_LARGE_BYTES = 2**21
 
 
 class Leaf(NamedTuple):
@@ -131,10 +134,11 @@ def leaf_types(state: Any) -> dict[str, str]:
 
 def describe_types(state: FlatState) -> dict[str, str]:
     """Returns the `leaf_types` of a flattened state."""
-    return {leaf.name: _format_type(leaf.value) for leaf in state.leaves}
+    return {leaf.name: describe_type(leaf.value) for leaf in state.leaves}
 
 
-def _format_type(x: Any) -> str:
+def describe_type(x: Any) -> str:
+    """Returns the type with which a leaf is stored."""
     if isinstance(x, str):
         return STRING
     x = np.asarray(x) if _is_python_number(x) else x
@@ -160,7 +164,7 @@ def wrap_key_types(target: FlatState, stored: Mapping[str, str]) -> dict[str, st
     for name, _, x in target.leaves:
         key = describe_key(x)
         if key and stored.get(name) == format_type("uint32", key[1]):
-            types[name] = _format_type(x)
+            types[name] = describe_type(x)
     return types
 
 
@@ -201,7 +205,7 @@ def expect_types(target: FlatState, stored: Mapping[str, str]) -> dict[str, str]
 
 def _converts(stored_type: str, target: Any) -> bool:
     """Returns whether the types differ only as a host value and its JAX array do."""
-    types = (stored_type, _format_type(target))
+    types = (stored_type, describe_type(target))
     if any(x == STRING or x.startswith("key<") for x in types):
         return False
     dtype, shape = parse_leaf_type(types[0])
@@ -230,8 +234,21 @@ def load(
     """
     requests = [x._replace(value=_plan_read(x, stored[x.name])) for x in target.leaves]
     values = read(requests) if requests else []
-    pairs = zip(target.leaves, values, strict=True)
-    return target.unflatten([_convert(x, value, x.name in weak) for x, value in pairs])
+    for i, leaf in enumerate(target.leaves):
+        is_large = isinstance(values[i], np.ndarray) and values[i].nbytes > _LARGE_BYTES
+        values[i] = _convert(leaf, values[i], leaf.name in weak)
+        if is_large:  # the host's copy is freed before the next array is transferred
+            jax.block_until_ready(values[i])
+            allocator.trim_default_heap()
+    return target.unflatten(values)
+
+
+def delete_arrays(state: FlatState) -> None:
+    """Frees the memory of a state's JAX arrays; they still serve as a target."""
+    for _, _, x in state.leaves:
+        if isinstance(x, jax.Array) and not _is_key(x):
+            x.delete()
+    allocator.trim_default_heap()
 
 
 def _plan_read(leaf: Leaf, stored_type: str) -> Any:

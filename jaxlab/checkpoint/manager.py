@@ -8,6 +8,8 @@ background, with checksums. `restore` verifies what it reads against those.
     <step>/metrics.json           metrics that were added later; see `records`
     <step>/manifest.json          written last; see `manifest` and `layout`
 
+In a folder that orbax or Flax began, it has their layout instead; see `continuation`.
+
 A checkpoint is moved or removed only if its contents prove that jaxlab wrote it. If its
 bytes are wrong it is moved to `damaged/`, and if it has expired it is removed. A failed
 read is an error, and changes nothing. So is a folder that holds only corrupt ones.
@@ -26,7 +28,7 @@ import operator
 import os
 import re
 import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from pathlib import Path
 from typing import Any, NamedTuple, SupportsIndex
@@ -37,6 +39,7 @@ import numpy as np
 from jaxlab.checkpoint import (
     arrays,
     chunks,
+    continuation,
     foreign,
     layout,
     leaves,
@@ -46,6 +49,7 @@ from jaxlab.checkpoint import (
     records,
     replicas,
     retention,
+    series,
     shared_variables,
     writer,
 )
@@ -86,8 +90,13 @@ class Checkpoints:
         writing: step of the most recently started save, or -1.
         steps: steps of the complete checkpoints.
         pending: the save in progress, and the steps that remain if it succeeds.
-        foreign: the folder's name for each step that orbax wrote without jaxlab.
+        foreign: the folder's name for each step that orbax or Flax wrote.
         lineage: the steps that were saved or restored on the way to the current state.
+        names: the folder's name for each step that was found or saved.
+        ignored: the names in the folder that are none of its checkpoints.
+        template: the layout of new checkpoints, if another program began the folder.
+        other_items: on process 0, the latest files of that layout's items that are no
+            pytrees.
     """
 
     folder: AnyPath
@@ -101,6 +110,10 @@ class Checkpoints:
     pending: tuple[Future[Remaining], set[int]] | None = None
     foreign: dict[int, str] = dataclasses.field(default_factory=dict)
     lineage: set[int] = dataclasses.field(default_factory=set)
+    names: dict[int, str] = dataclasses.field(default_factory=dict)
+    ignored: list[str] = dataclasses.field(default_factory=list)
+    template: continuation.Template | None = None
+    other_items: dict[str, bytes] = dataclasses.field(default_factory=dict, repr=False)
 
     def wait(self) -> None:
         """Blocks until the pending save is stored; raises UserError if it failed."""
@@ -153,7 +166,7 @@ def open_checkpoints(
     keep_best: int = 1,
     read_only: bool = False,
 ) -> Checkpoints:
-    """Opens or creates a checkpoint folder; it may hold orbax's checkpoints too.
+    """Opens or creates a checkpoint folder; orbax or Flax may have begun it.
 
     Args:
         folder: a folder, or an s3:// or gs:// URL, used only for checkpoints.
@@ -220,28 +233,48 @@ class _LazyOrbaxManager:
 
 
 def _reload(manager: Checkpoints) -> None:
-    """Reads the folder's steps, and their origins and losses unless it is read-only."""
+    """Reads the folder's steps; unless it is read-only, also what a save needs."""
     root = manager.root
 
-    def scan() -> tuple[list[int], list[Any], list[tuple[int, str]]]:
-        steps = layout.list_committed(root)
-        folders = [] if manager.read_only else [root / str(step) for step in steps]
+    def scan() -> tuple[list[tuple[int, str]], list[str], list[Any], Any]:
         with layout.report_unreachable(manager.folder):
+            names, ignored = series.find_series(root)
+            pairs = sorted(names.items())
+            folders = [] if manager.read_only else [root / name for _, name in pairs]
             inspections = layout.map_threads(records.inspect_folder, folders)
-            formatted = {} if steps else foreign.list_formatted(root)
-        return steps, inspections, list(formatted.items())
+            template, manager.other_items = _find_template(folders, inspections)
+        return pairs, ignored, inspections, template
 
-    steps, inspections, formatted = broadcast_from_process_0(scan)
-    manager.foreign = dict(formatted)
-    manager.steps = {*steps, *manager.foreign}
+    pairs, manager.ignored, inspections, template = broadcast_from_process_0(scan)
+    manager.template = continuation.Template(*template) if template else None
+    manager.names = dict(pairs)
+    manager.steps = set(manager.names)
+    manager.foreign = {}
     manager.keep.losses = {}
-    for step, (origin, loss, _) in zip(steps, inspections, strict=False):
+    for (step, name), (origin, loss, _) in zip(pairs, inspections, strict=False):
         manager.keep.set_loss(step, loss)
         if origin == Origin.ORBAX:
-            manager.foreign[step] = str(step)
+            manager.foreign[step] = name
         elif origin == Origin.UNKNOWN:
             manager.damaged.add(step)
-            _warn(_describe_unknown(manager.folder / str(step)))
+            _warn(_describe_unknown(manager.folder / name))
+
+
+def _find_template(
+    folders: Sequence[AnyPath], inspections: Sequence[records.Inspection]
+) -> tuple[continuation.Template | None, dict[str, bytes]]:
+    """Returns the layout and the other items of the last checkpoint that has either."""
+    for folder, inspection in reversed(list(zip(folders, inspections, strict=True))):
+        if inspection.origin != Origin.ORBAX and not records.is_continuation(folder):
+            continue
+        # A corrupt one is reported if it is restored. An earlier one has the layout.
+        with contextlib.suppress(ValueError, KeyError):
+            if layout.is_listed(folder / manifest.FILENAME):
+                manifest.verify_files(folder)
+            template = continuation.read_template(folder)
+            if template.items:
+                return template, continuation.read_other_items(folder)
+    return None, {}
 
 
 def _warn(message: str) -> None:
@@ -268,24 +301,28 @@ def latest_description(manager: Checkpoints, step: int | None = None) -> dict[st
     With `step`, only that checkpoint is considered.
     """
     steps = [x for x in list_steps(manager) if step in (None, x)]
-    return broadcast_from_process_0(lambda: read_description(manager.root, steps))
+    folders = list(_locate_all(manager, steps).values())
+    return broadcast_from_process_0(lambda: _read_latest(folders, "description"))
 
 
 def latest_leaves(manager: Checkpoints) -> dict[str, str]:
     """Returns the `leaf_types` of the latest readable checkpoint, or {} if none."""
-    steps = list_steps(manager)
-    return broadcast_from_process_0(lambda: _read_latest(manager.root, steps, "leaves"))
+    folders = list(_locate_all(manager, list_steps(manager)).values())
+    return broadcast_from_process_0(lambda: _read_latest(folders, "leaves"))
 
 
 def read_description(root: AnyPath, steps: Sequence[int]) -> dict[str, Any]:
     """Returns the description of the last readable of these steps; no collective."""
-    return _read_latest(root, steps, "description")
+    return _read_latest([root / str(step) for step in steps], "description")
 
 
-def _read_latest(root: AnyPath, steps: Sequence[int], key: str) -> dict[str, Any]:
-    for step in reversed(steps):
-        with layout.report_unreachable(root), contextlib.suppress(CorruptionError):
-            return records.read_record(root / str(step))[key]
+def _read_latest(folders: Sequence[AnyPath], key: str) -> dict[str, Any]:
+    for folder in reversed(folders):
+        with (
+            layout.report_unreachable(folder.parent),
+            contextlib.suppress(CorruptionError),
+        ):
+            return records.read_record(folder)[key]
     return {}
 
 
@@ -345,6 +382,9 @@ def save(
                 f"a checkpoint of step {step if step in existing else existing[-1]}"
             )
         return False
+    if manager.template is not None:
+        state, values = foreign.split_json_items(state, manager.template.json_items)
+        manager.other_items |= continuation.encode_json_items(values)
     flat = leaves.flatten(state)
     aliases = shared_variables.list_aliases(state, flat)
     flat = replicas.stack(flat, description)
@@ -357,22 +397,52 @@ def save(
         record["weak"] = weak
     if aliases:
         record["aliases"] = {alias: [x.name, x.path] for alias, x in aliases.items()}
-    text = json.dumps(record).encode()
-    outline = orbax_io.outline_state(flat)
-    shards = arrays.copy_to_host(flat.leaves)
+    name, items, make_metadata = _plan_files(manager, step, flat, record)
+    shards = {item: arrays.copy_to_host(x.leaves) for item, x in items.items()}
+    committed = [x.name for x in _locate_all(manager, existing).values()]
     manager.writing = step
+    manager.names[step] = name
     manager.lineage.add(step)
     manager.keep.set_loss(step, records.find_loss(encoded))
     own = _list_own(manager) | {step}
     expire = functools.partial(
-        retention.remove_expired, manager.root, manager.keep, own, step
+        retention.remove_expired, _locate_all(manager, own), manager.keep, step
     )
     request = writer.SaveRequest(
-        manager.root, step, text, outline, shards, existing, expire, before_commit
+        manager.root, name, make_metadata, shards, committed, expire, before_commit
     )
     kept = manager.keep.select(own, step) | manager.foreign.keys()
     manager.pending = writer.start_save(request), kept
     return True
+
+
+def _plan_files(
+    manager: Checkpoints, step: int, state: leaves.FlatState, record: dict[str, Any]
+) -> tuple[str, dict[str, leaves.FlatState], Callable[[], dict[str, bytes]]]:
+    """Returns a checkpoint's name, its items, and the function for its metadata."""
+    template = manager.template
+    if template is None:
+        outline = orbax_io.outline_state(state)
+        text = json.dumps(record).encode()
+        make_metadata = functools.partial(orbax_io.make_metadata, outline, text)
+        return str(step), {layout.STATE: state}, make_metadata
+    name = template.format_name(step)
+    items = continuation.split_state(template, state)
+    others = manager.other_items
+    if items is None:
+        _warn(
+            f"the state is no dict of {', '.join(template.items)}, the items in "
+            f"{manager.folder}; orbax finds it in {name} as the item {layout.STATE}"
+        )
+        template = template._replace(marker={})
+        items = {layout.STATE: state}
+        others = {}
+    record = record | {"name": name, "metric_tags": template.metric_tags}
+    text = json.dumps(record).encode()
+    make_metadata = functools.partial(
+        continuation.make_metadata, template, items, others, record["metrics"], text
+    )
+    return name, items, make_metadata
 
 
 def _check_writable(manager: Checkpoints) -> None:
@@ -395,7 +465,7 @@ def record_metrics(
     step = check_step(step)
     manager.wait()
     encoded = records.encode_metrics(metrics)
-    folder = manager.root / str(step)
+    folder, _ = _locate(manager, step)
 
     def store() -> Remaining:
         with layout.report_unreachable(manager.folder):
@@ -409,8 +479,8 @@ def record_metrics(
                 records.add_metrics(folder, encoded)
         loss = records.find_loss(encoded) if BEST_METRIC in encoded else inspection.loss
         manager.keep.set_loss(step, loss)
-        own = _list_own(manager) | {step}
-        return retention.remove_expired(manager.root, manager.keep, own, step)
+        own = _locate_all(manager, _list_own(manager) | {step})
+        return retention.remove_expired(own, manager.keep, step)
 
     _update_steps(manager, broadcast_from_process_0(store))
 
@@ -432,10 +502,11 @@ def restore(
     step: int | None = None,
     partial: bool = False,
     in_place: bool = False,
+    donate: bool = False,
 ) -> tuple[Any, int] | None:
     """Restores the latest valid checkpoint exactly, sharded like `abstract_state`.
 
-    It may be one that orbax wrote, which has no description and no checksums.
+    It may be one that orbax or Flax wrote, which has no description and no checksums.
 
     Args:
         manager: from `open_checkpoints`.
@@ -448,6 +519,8 @@ def restore(
         partial: `abstract_state` may omit leaves (or have None for them), which are
             then not read.
         in_place: update the NNX objects in `abstract_state`, rather than clones.
+        donate: delete the JAX arrays in `abstract_state` once a checkpoint matches
+            them and before it is read, so that the devices hold only one state.
 
     Returns:
         The state and its step, or None if the folder never had a checkpoint.
@@ -473,37 +546,47 @@ def restore(
             f"{', '.join(map(str, steps[-10:])) or 'none'}"
         )
     log = log if jax.process_index() == 0 else lambda line: None
-    request = _RestoreRequest(
-        abstract_state, leaves.flatten(abstract_state), description, partial, log
-    )
+    leaves.flatten(abstract_state)  # rejects a leaf even if there is no checkpoint
+    request = _RestoreRequest(abstract_state, description, partial, log, donate)
     while candidates := [x for x in list_steps(manager) if step in (None, x)]:
         candidate = candidates[-1]
         try:
-            state = _restore_step(manager, candidate, request)
+            state, json_items = _restore_step(manager, candidate, request)
         except (CorruptionError, CheckpointError) as error:
             _skip_step(manager, candidate, error, is_required=step is not None, log=log)
             continue
         manager.lineage = {x for x in manager.lineage if x < candidate} | {candidate}
-        return nnx_objects.merge(abstract_state, state, in_place), candidate
+        target, _ = foreign.split_json_items(abstract_state, json_items)
+        state = nnx_objects.merge(target, state, in_place)
+        return (state | json_items if json_items else state), candidate
     if manager.damaged or broadcast_from_process_0(lambda: _has_quarantined(manager)):
         raise _explain_unrestorable(manager)
     return None
 
 
 class _RestoreRequest(NamedTuple):
-    """The arguments of `restore`, and the flattened `abstract_state`."""
+    """The arguments of `restore`."""
 
     abstract_state: Any
-    target: leaves.FlatState
     description: dict[str, Any] | None
     partial: bool
     log: Sink
+    donate: bool
+
+
+_Restored = tuple[Any, dict[str, Any]]
+"""A state without orbax's JSON items, and those of them that the caller's state has."""
 
 
 def _locate(manager: Checkpoints, step: int) -> tuple[AnyPath, AnyPath]:
     """Returns a step's folder, and its spelling for messages."""
-    name = manager.foreign.get(step, str(step))
+    name = manager.names.get(step, str(step))
     return manager.root / name, manager.folder / name
+
+
+def _locate_all(manager: Checkpoints, steps: Iterable[int]) -> dict[int, AnyPath]:
+    """Returns the folder of each step, ascending."""
+    return {step: _locate(manager, step)[0] for step in sorted(steps)}
 
 
 def _read_origin(manager: Checkpoints, step: int) -> Origin:
@@ -519,7 +602,9 @@ def _read_origin(manager: Checkpoints, step: int) -> Origin:
     return Origin(broadcast_from_process_0(read))
 
 
-def _restore_step(manager: Checkpoints, step: int, request: _RestoreRequest) -> Any:
+def _restore_step(
+    manager: Checkpoints, step: int, request: _RestoreRequest
+) -> _Restored:
     """Restores one checkpoint; raises the same error on all processes or on none."""
     folder, path = _locate(manager, step)
     subject = f"checkpoint {path}"
@@ -530,9 +615,16 @@ def _restore_step(manager: Checkpoints, step: int, request: _RestoreRequest) -> 
         manifest.verify_files(folder, jax.process_index(), jax.process_count())
         return True
 
-    def load() -> Any:
+    def load() -> _Restored:
+        record = records.read_record(folder)
+        if not verified:
+            request.log(
+                f"checkpoint {path} has no manifest.json; restoring it unverified"
+            )
+        if records.is_continuation(folder):
+            return _load_items(folder, path, request, record)
         try:
-            return _load_own(folder, path, request, verified)
+            return _load_own(folder, path, request, record), {}
         except FileNotFoundError:
             # orbax reports some failed reads in this way too, so seek the proof.
             if not verified:
@@ -541,39 +633,70 @@ def _restore_step(manager: Checkpoints, step: int, request: _RestoreRequest) -> 
             raise
 
     if _read_origin(manager, step) == Origin.ORBAX:
-        return run_on_all_processes(lambda: _load_orbax(folder, path, request), subject)
+        return run_on_all_processes(lambda: _load_items(folder, path, request), subject)
     verified = run_on_all_processes(verify, subject)
     return run_on_all_processes(load, subject)
 
 
 def _load_own(
-    folder: AnyPath, path: AnyPath, request: _RestoreRequest, verified: bool
+    folder: AnyPath, path: AnyPath, request: _RestoreRequest, record: dict[str, Any]
 ) -> Any:
-    state, target, description, partial, log = request
-    record = records.read_record(folder)
+    state, description, partial, log, donate = request
+    given = leaves.flatten(state)
     read = functools.partial(orbax_io.restore, folder)
     aliases = record.get("aliases", {})
     stored, read = shared_variables.add_aliases(record["leaves"], aliases, read)
-    stored = shared_variables.drop_aliases(stored, state, target)
-    target, stored, read = replicas.adapt(target, stored, read, log)
+    stored = shared_variables.drop_aliases(stored, state, given)
+    target, stored, read = replicas.adapt(given, stored, read, log)
     check_target(record["description"], stored, description, target, partial, path)
-    if not verified:
-        log(f"checkpoint {path} has no manifest.json; restoring it unverified")
+    if donate:
+        leaves.delete_arrays(given)
     return leaves.load(target, stored, set(record.get("weak", ())), read)
 
 
-def _load_orbax(folder: AnyPath, path: AnyPath, request: _RestoreRequest) -> Any:
-    _, target, _, partial, log = request
-    stored, read = foreign.open_state(folder, target)
-    target, stored, read = replicas.adapt(target, stored, read, log)
+def _load_items(
+    folder: AnyPath,
+    path: AnyPath,
+    request: _RestoreRequest,
+    record: dict[str, Any] | None = None,
+) -> _Restored:
+    """Loads a checkpoint in the layout of orbax or Flax; jaxlab's has a record."""
+    state, description, partial, log, donate = request
+    json_items = foreign.list_json_items(folder)
+    state, wanted = foreign.split_json_items(state, json_items)
+    given = leaves.flatten(state)
+    stored, read = foreign.open_state(folder, given)
+    if record is not None:
+        names = {leaf.name for leaf in given.leaves}
+        aliases = record.get("aliases", {})
+        aliases = {k: x for k, x in aliases.items() if k in names and x[0] in stored}
+        stored, read = shared_variables.add_aliases(stored, aliases, read)
+    target, stored, read = replicas.adapt(given, stored, read, log)
+    weak = set(stored)  # orbax does not record weak types, so the target decides
+    if record is not None:
+        weak = set(record.get("weak", ()))
+        _check_model(record["description"], description, path)
     remedy = _STATE_REMEDY
     if len(items := foreign.list_items(folder)) > 1:
         remedy = f"pass a dict of orbax's items {', '.join(items)} as the state"
     _check_types(stored, target, partial, path, remedy)
-    if others := foreign.list_other_items(folder):
-        log(f"checkpoint {path} also has {', '.join(others)}; only orbax restores that")
-    # orbax does not record weak types, so the target decides.
-    return leaves.load(target, stored, stored.keys(), read)
+    for item in foreign.list_other_items(folder):
+        if item not in wanted:
+            log(_describe_other_item(path, item, item in json_items))
+    values = {item: foreign.read_json_item(folder, item) for item in wanted}
+    if donate:
+        leaves.delete_arrays(given)
+    return leaves.load(target, stored, weak, read), values
+
+
+def _describe_other_item(path: AnyPath, item: str, is_json: bool) -> str:
+    message = (
+        f"checkpoint {path} also has {item}; only orbax restores that, and new "
+        "checkpoints get an unchanged copy"
+    )
+    if is_json:
+        message += f", unless the state is a dict of the items that includes {item}"
+    return message
 
 
 def _skip_step(
@@ -657,7 +780,7 @@ def _quarantine(manager: Checkpoints, step: int) -> str:
 
     def move() -> str:
         with layout.report_unreachable(manager.folder):
-            return layout.quarantine(manager.root, step)
+            return layout.quarantine(_locate(manager, step)[0])
 
     name = broadcast_from_process_0(move)
     manager.steps.discard(step)
@@ -680,12 +803,17 @@ def check_target(
     path: AnyPath,
 ) -> None:
     """Raises a UserError unless a stored state can be restored into the target."""
-    remedy = _STATE_REMEDY
-    if description is not None:
-        remedy = _RUN_REMEDY
-        model = json.loads(json.dumps(description)).get("model")
-        check_compatible(stored_description.get("model"), model, "model", path)
+    _check_model(stored_description, description, path)
+    remedy = _STATE_REMEDY if description is None else _RUN_REMEDY
     _check_types(stored_types, target, partial, path, remedy)
+
+
+def _check_model(
+    stored: dict[str, Any], description: dict[str, Any] | None, path: AnyPath
+) -> None:
+    if description is not None:
+        model = json.loads(json.dumps(description)).get("model")
+        check_compatible(stored.get("model"), model, "model", path)
 
 
 def _check_types(
@@ -734,7 +862,7 @@ def _prepare_folder(folder: AnyPath, root: AnyPath) -> None:
 
 def _write_probe(root: Path) -> None:
     """Writes an array as a save does, since TensorStore rejects some valid paths."""
-    staged = layout.staging_folder(root, _PROBE_STEP, layout.make_token())
+    staged = layout.staging_folder(root, str(_PROBE_STEP), layout.make_token())
     database = staged / layout.STATE / "ocdbt.process_0"
     block = chunks.Block("probe", (1,), ((0, 1),), np.zeros(1, np.uint8))
     try:

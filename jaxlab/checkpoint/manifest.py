@@ -77,11 +77,12 @@ def _hash_and_sync(path: Path) -> dict[str, Any]:
         return {"size": file.tell(), "sha256": digest}
 
 
-def read_digest(folder: AnyPath, name: str) -> str | None:
-    """Returns a file's SHA-256; None if no manifest of jaxlab's lists the file."""
+def read_digest(folder: AnyPath, *names: str) -> str | None:
+    """Returns the SHA-256 of the first of the files that a manifest of jaxlab's has."""
     with contextlib.suppress(ValueError, KeyError, TypeError):
         with layout.detect_missing(folder, FILENAME):
-            return json.loads((folder / FILENAME).read_bytes())["files"][name]["sha256"]
+            files = json.loads((folder / FILENAME).read_bytes())["files"]
+        return next((files[x]["sha256"] for x in names if x in files), None)
     return None
 
 

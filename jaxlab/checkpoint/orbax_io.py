@@ -30,6 +30,7 @@ from jaxlab.checkpoint import arrays, chunks, layout
 from jaxlab.checkpoint.leaves import FlatState, Leaf, describe_key, join_keys
 from jaxlab.errors import UserError
 from jaxlab.storage import AnyPath, copy_file
+from jaxlab.system import allocator
 
 _KEYS_FILE = f"{layout.STATE}/array_metadatas/process_0"
 
@@ -96,7 +97,7 @@ def make_metadata(outline: Any, record: bytes) -> dict[str, bytes]:
         outline: from `outline_state`.
         record: the description file.
     """
-    values, structure = jax.tree.flatten(_to_containers(outline))
+    values, structure = jax.tree.flatten(to_containers(outline))
     # Strings may change in some processes only, but all must count the same saves.
     has_strings = any(isinstance(value, str) for value in values)
     describe = _describe_tree if has_strings else _describe_tree_once
@@ -175,14 +176,16 @@ def _save_tree(folder: Path, tree: Any) -> None:
         checkpointer.wait_until_finished()
 
 
-def _to_containers(tree: Any) -> Any:
+def to_containers(tree: Any) -> Any:
     """Rebuilds a tree from dicts and lists, as orbax cannot map every custom node."""
-    if isinstance(tree, str | _ArrayPath):
+    if jax.tree_util.all_leaves([tree]):
         return tree
     children = jax.tree.leaves_with_path(tree, is_leaf=lambda x: x is not tree)
     if not children:
-        return tree if type(tree) in (dict, list, tuple) else None
-    items = {join_keys(path): _to_containers(x) for path, x in children}
+        if isinstance(tree, Mapping):
+            return {}
+        return tree if type(tree) in (list, tuple) else None
+    items = {join_keys(path): to_containers(x) for path, x in children}
     is_sequence = isinstance(children[0][0][0], jax.tree_util.SequenceKey)
     return list(items.values()) if is_sequence else items
 
@@ -207,11 +210,12 @@ def _make_restore_handler(
             wanted = [name for name in by_leaf if name in targets]
             sizes = {name: arrays.count_local_bytes(targets[name]) for name in wanted}
             restored = {}
-            for batch in chunks.batch_leaves(sizes):
+            for batch in chunks.batch_leaves(sizes, chunks.READ_BATCH_BYTES):
                 values = await self._read(
                     [by_leaf[x] for x in batch], [targets[x] for x in batch]
                 )
                 restored.update(zip(batch, values, strict=True))
+                allocator.trim_default_heap()  # or else each thread keeps its buffers
             return [restored.get(name) for name in by_leaf]
 
         async def _read(self, infos: list[Any], leaves: list[Any]) -> Any:

@@ -5,12 +5,16 @@ from typing import Any, NamedTuple, SupportsIndex
 
 import jax
 
-from jaxlab.checkpoint import leaves, manager, records
-from jaxlab.errors import ConfigError
+from jaxlab.checkpoint import layout, leaves, manager, records
+from jaxlab.errors import CheckpointError, ConfigError
 from jaxlab.parallel.multihost import broadcast_from_process_0
 from jaxlab.storage import AnyPath
 from jaxlab.system import pauses
-from jaxlab.system.logs import Sink
+from jaxlab.system.logs import Sink, get_logger
+
+logger = get_logger(__name__)
+_MAX_NAMES = 5
+"""The number of ignored files that a warning names."""
 
 
 class Resumed(NamedTuple):
@@ -85,18 +89,24 @@ def resume(
     keep_last: int = 2,
     keep_best: int = 1,
     log: Sink = print,
+    donate: bool = False,
 ) -> Resumed:
     """Restores a loop's latest valid checkpoint, if it has one.
 
     Args:
         folder: a folder, or an s3:// or gs:// URL, used only for checkpoints. Those
-            of orbax's `CheckpointManager` are restored too, and never changed.
+            of orbax's `CheckpointManager` or `flax.training.checkpoints` are restored
+            too, and never changed; new ones then get their layout. A warning names
+            anything else in it.
         state: the initial state, as for `restore`. NNX objects in it are updated in
             place.
         every: number of steps between checkpoints.
         keep_last: number of most recent checkpoints to keep.
         keep_best: number with the lowest `eval/loss` in their metrics to keep as well.
-        log: called on process 0 for the restored step, and for a corrupt checkpoint.
+        log: called on process 0 with the step from which the loop starts, and for a
+            corrupt checkpoint.
+        donate: if there is a checkpoint, delete the JAX arrays of `state` before it is
+            read, so that the devices never hold both.
 
     Returns:
         The state, its step, and a function `save(step, state, metrics=None,
@@ -106,6 +116,7 @@ def resume(
     Examples:
         >>> from jaxlab.checkpoint import resume
         >>> state, start, save = resume("resumed", {"total": 0}, every=2)
+        no checkpoint in resumed; starting from step 0
         >>> for step in range(start, 5):
         ...     state = {"total": state["total"] + step}
         ...     _ = save(step + 1, state)
@@ -120,8 +131,40 @@ def resume(
     checkpoints = manager.open_checkpoints(
         folder, keep_last=keep_last, keep_best=keep_best
     )
-    restored = manager.restore(checkpoints, state, log=log, in_place=True)
-    state, step = restored or (state, 0)
-    if restored is not None and jax.process_index() == 0:
-        log(f"resumed from step {step} in {checkpoints.folder}")
+    if checkpoints.ignored:
+        _report_ignored(checkpoints)
+    restored = manager.restore(
+        checkpoints, state, log=log, in_place=True, donate=donate
+    )
+    if restored is None:
+        step = 0
+        message = f"no checkpoint in {checkpoints.folder}; starting from step 0"
+    else:
+        state, step = restored
+        message = f"resumed from step {step} in {checkpoints.folder}"
+    if jax.process_index() == 0:
+        log(message)
     return Resumed(state, step, Saver(checkpoints, every, step))
+
+
+def _report_ignored(checkpoints: manager.Checkpoints) -> None:
+    """Warns of the folder's other contents; raises if they are a checkpoint's files."""
+    folder = checkpoints.folder
+    ignored = checkpoints.ignored
+    is_checkpoint = layout.ORBAX_MARKER in ignored or layout.TREE_METADATA in ignored
+    if is_checkpoint and not checkpoints.steps:
+        raise CheckpointError(
+            f"{folder} is itself a checkpoint, or a part of one; pass the folder that "
+            "holds the checkpoints of all steps"
+        )
+    names = ", ".join(ignored[:_MAX_NAMES])
+    if len(ignored) > _MAX_NAMES:
+        names += f" and {len(ignored) - _MAX_NAMES} more"
+    message = f"{folder} holds {names}, which `resume` does not read"
+    if not checkpoints.steps:
+        message += (
+            "; to continue an earlier run, pass the folder that directly holds its "
+            "checkpoints, whose names end with their steps"
+        )
+    if jax.process_index() == 0:
+        logger.warning(message)

@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from jaxlab import storage
-from jaxlab.checkpoint import foreign, layout, manifest
+from jaxlab.checkpoint import flax_msgpack, foreign, layout, manifest
 from jaxlab.checkpoint.layout import CorruptionError
 from jaxlab.storage import AnyPath
 
@@ -30,6 +30,7 @@ class Origin(enum.StrEnum):
     JAXLAB = enum.auto()
     """Only such a folder is ever moved, removed or added to."""
     ORBAX = enum.auto()
+    """orbax, or Flax with or without it."""
     UNKNOWN = enum.auto()
     ABSENT = enum.auto()
     """The folder is missing or incomplete, as while another process removes it."""
@@ -51,9 +52,10 @@ def inspect_folder(folder: AnyPath) -> Inspection:
     Either a description or a manifest proves it to be jaxlab's, so that one may be
     corrupt.
     """
-    digest = manifest.read_digest(folder, layout.DESCRIPTION)
+    digest = manifest.read_digest(folder, layout.DESCRIPTION, layout.CONTINUATION)
     if digest is None and not layout.is_committed(folder):
-        return Inspection(Origin.ABSENT)
+        is_flax = flax_msgpack.is_checkpoint(folder)
+        return Inspection(Origin.ORBAX if is_flax else Origin.ABSENT)
     try:
         text = _read_description(folder)
         metrics = _parse_record(text)["metrics"]
@@ -87,9 +89,15 @@ def read_record(folder: AnyPath) -> dict[str, Any]:
     return _parse_record(_read_description(folder))
 
 
+def is_continuation(folder: AnyPath) -> bool:
+    """Returns whether jaxlab wrote a checkpoint in the layout of another program."""
+    return layout.is_listed(folder / layout.CONTINUATION)
+
+
 def _read_description(folder: AnyPath) -> bytes:
-    with layout.detect_missing(folder, layout.DESCRIPTION):
-        return (folder / layout.DESCRIPTION).read_bytes()
+    name = layout.CONTINUATION if is_continuation(folder) else layout.DESCRIPTION
+    with layout.detect_missing(folder, name):
+        return (folder / name).read_bytes()
 
 
 def _parse_record(text: bytes) -> dict[str, Any]:

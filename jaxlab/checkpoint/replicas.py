@@ -19,7 +19,7 @@ import numpy as np
 from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 
 from jaxlab.checkpoint.leaves import FlatState, Leaf, Read, describe_types, flatten
-from jaxlab.checkpoint.shards import parse_leaf_type
+from jaxlab.checkpoint.shards import parse_leaf_type, place_array
 from jaxlab.system.logs import Sink
 from jaxlab.system.replicas import box
 
@@ -154,7 +154,7 @@ def _adapt_unstacked(
             if name in initial:
                 values[name] = _fill(request, initial[name])
             elif name in stacked and mesh is None:
-                values[name] = _place(values[name][0, ...], request.sharding)
+                values[name] = place_array(values[name][0, ...], request.sharding)
         return [values[x.name] for x in requests]
 
     return types, read_adapted
@@ -229,13 +229,7 @@ def _unstack(arrays: dict[str, jax.Array], mesh: Mesh) -> dict[str, jax.Array]:
 
 
 def _fill(request: jax.ShapeDtypeStruct, value: float) -> Any:
-    return _place(np.full(request.shape, value, request.dtype), request.sharding)
-
-
-def _place(values: np.ndarray, sharding: Any) -> Any:
-    if sharding is None:
-        return values
-    return jax.make_array_from_callback(values.shape, sharding, values.__getitem__)
+    return place_array(np.full(request.shape, value, request.dtype), request.sharding)
 
 
 def _get_mesh(x: Any) -> Mesh | None:

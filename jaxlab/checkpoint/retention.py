@@ -2,7 +2,8 @@
 
 import contextlib
 import dataclasses
-from collections.abc import Collection, Iterable, Iterator
+import itertools
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from jaxlab.checkpoint import layout, records
@@ -59,34 +60,40 @@ class RetentionPolicy:
 
 
 def remove_expired(
-    root: AnyPath, policy: RetentionPolicy, steps: Collection[int], current: int
+    folders: Mapping[int, AnyPath], policy: RetentionPolicy, current: int
 ) -> Remaining:
-    """Removes those of jaxlab's `steps` that expire with the save of `current`.
+    """Removes those of jaxlab's checkpoints that expire with the save of `current`.
 
     A failure is only logged: that checkpoint remains, and expires again next time.
     """
     policy = dataclasses.replace(policy, losses=dict(policy.losses))
-    remaining = set(steps)
+    root = folders[current].parent
+    remaining = set(folders)
     expired = remaining - policy.select(remaining, current)
     if expired:
         with _log_failure(f"the expired checkpoints in {root} were not removed"):
             # One that another process has removed cannot stand in for an older one.
-            remaining = set(layout.select_committed(root, sorted(remaining)))
+            flags = layout.map_threads(layout.is_committed, folders.values())
+            remaining = set(itertools.compress(folders, flags))
             for step in sorted(expired & remaining):
-                with _log_failure(f"checkpoint {root / str(step)} was not removed"):
-                    if _remove_if_expired(root, policy, remaining, step, current):
+                with _log_failure(f"checkpoint {folders[step]} was not removed"):
+                    if _remove_if_expired(folders, policy, remaining, step, current):
                         remaining.remove(step)
     return {str(step): policy.losses.get(step) for step in remaining}
 
 
 def _remove_if_expired(
-    root: AnyPath, policy: RetentionPolicy, steps: set[int], step: int, current: int
+    folders: Mapping[int, AnyPath],
+    policy: RetentionPolicy,
+    steps: set[int],
+    step: int,
+    current: int,
 ) -> bool:
     """Returns whether a step is gone, and updates the losses that decide about it.
 
     They are read again, as another process may have replaced or scored a checkpoint.
     """
-    folder = root / str(step)
+    folder = folders[step]
     origin, loss, has_lost_metrics = records.inspect_folder(folder)
     if origin == records.Origin.ABSENT:
         return True
@@ -100,7 +107,7 @@ def _remove_if_expired(
     policy.set_loss(step, loss)
     if loss is not None:
         for rival in set(policy.list_best(steps)) - {step, current}:
-            policy.set_loss(rival, records.inspect_folder(root / str(rival)).loss)
+            policy.set_loss(rival, records.inspect_folder(folders[rival]).loss)
     if step in policy.select(steps, current):
         return False
     layout.discard(folder)

@@ -3,6 +3,9 @@
 A file consists of a magic line, the header's SHA-256, the header's length, the header
 (JSON) and the shards' bytes. A set of files is a complete state if its shards cover
 every leaf. It can be read back with any sharding.
+
+In format 1 each shard has a SHA-256, which can take several times as long as writing
+it. Format 2 has a CRC-32 instead. Islands exchange format 1, which every release reads.
 """
 
 import functools
@@ -11,9 +14,10 @@ import itertools
 import json
 import math
 import re
+import zlib
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import chex
 import jax
@@ -28,6 +32,7 @@ from jaxlab.storage import AnyPath
 from jaxlab.system.files import write_chunks
 
 MAGIC = b"jaxlab snapshot 1\n"
+_MAGIC_2 = b"jaxlab snapshot 2\n"
 STRING = "str"
 """The type of a leaf that is a string; a snapshot holds its UTF-8 bytes."""
 Range = tuple[tuple[int, int], ...]
@@ -43,6 +48,9 @@ class Shard(NamedTuple):
     """In bytes from the end of the header."""
     size: int
     sha256: str
+    """Empty in format 2."""
+    crc32: int | None = None
+    """Only in format 2."""
 
 
 class Header(NamedTuple):
@@ -99,8 +107,18 @@ def build_array(x: Any, blocks: dict[Range, np.ndarray]) -> jax.Array | np.ndarr
     return jax.make_array_from_callback(x.shape, x.sharding, lookup, dtype=x.dtype)
 
 
+def place_array(values: np.ndarray, sharding: Any) -> jax.Array | np.ndarray:
+    """Returns global values with a sharding; without one, they stay on the host."""
+    if sharding is None:
+        return values
+    return jax.make_array_from_callback(values.shape, sharding, values.__getitem__)
+
+
 def write_file(
-    path: AnyPath, header: Header, pieces: Sequence[tuple[int, Range, np.ndarray]]
+    path: AnyPath,
+    header: Header,
+    pieces: Sequence[tuple[int, Range, np.ndarray]],
+    version: Literal[1, 2] = 1,
 ) -> None:
     """Atomically writes `pieces`, each (leaf index, range, values), to a file.
 
@@ -112,15 +130,19 @@ def write_file(
     offset = 0
     for leaf, bounds, data in pieces:
         blob = np.ascontiguousarray(data).reshape(-1).view(np.uint8)
-        digest = hashlib.sha256(blob.data).hexdigest()
-        shards.append(Shard(leaf, bounds, offset, blob.nbytes, digest))
+        location = leaf, bounds, offset, blob.nbytes
+        if version == 1:
+            shards.append((*location, hashlib.sha256(blob.data).hexdigest()))
+        else:
+            shards.append((*location, "", zlib.crc32(blob.data)))
         blobs.append(blob)
         offset += blob.nbytes
-    fields = header._replace(shards=tuple(shards))._asdict()
+    fields = header._asdict() | {"shards": shards}
     if not header.weak:
         del fields["weak"]
     text = json.dumps(fields).encode()
-    prefix = MAGIC + hashlib.sha256(text).digest() + len(text).to_bytes(8, "little")
+    magic = MAGIC if version == 1 else _MAGIC_2
+    prefix = magic + hashlib.sha256(text).digest() + len(text).to_bytes(8, "little")
     parts = [prefix, text, *(blob.data for blob in blobs)]
     if isinstance(path, Path):
         write_chunks(path, parts, sync=False, mode=None)
@@ -137,9 +159,9 @@ def read_header(path: AnyPath) -> tuple[Header, int]:
     """
     with path.open("rb") as file:
         prefix = file.read(len(MAGIC) + 40)
-        if re.match(rb"jaxlab snapshot ([2-9]|[1-9][0-9]+)\n", prefix):
+        if re.match(rb"jaxlab snapshot ([3-9]|[1-9][0-9]+)\n", prefix):
             raise ValueError(f"{path.name} has a later format; upgrade jaxlab")
-        if len(prefix) < len(MAGIC) + 40 or not prefix.startswith(MAGIC):
+        if len(prefix) < len(MAGIC) + 40 or not prefix.startswith((MAGIC, _MAGIC_2)):
             raise CorruptionError("not a snapshot file")
         digest = prefix[len(MAGIC) : -8]
         size = int.from_bytes(prefix[-8:], "little")
@@ -151,8 +173,8 @@ def read_header(path: AnyPath) -> tuple[Header, int]:
         data_offset = file.tell()
     fields = json.loads(text)
     shards = tuple(
-        Shard(leaf, tuple((a, b) for a, b in bounds), offset, size, digest)
-        for leaf, bounds, offset, size, digest in fields["shards"]
+        Shard(leaf, tuple((a, b) for a, b in bounds), *rest)
+        for leaf, bounds, *rest in fields["shards"]
     )
     weak = tuple(fields.get("weak", ()))
     return Header(fields["description"], fields["leaves"], shards, weak), data_offset
@@ -252,10 +274,16 @@ def read_shard(leaf: str, dtype: DTypeLike, piece: StoredShard) -> np.ndarray:
     with piece.path.open("rb") as file:
         file.seek(piece.data_offset + shard.offset)
         data = file.read(shard.size)
-    if hashlib.sha256(data).hexdigest() != shard.sha256:
+    if shard.crc32 is None:
+        kind = "sha256"
+        is_valid = hashlib.sha256(data).hexdigest() == shard.sha256
+    else:
+        kind = "crc32"
+        is_valid = zlib.crc32(data) == shard.crc32
+    if not is_valid:
         slices = ",".join(f"{a}:{b}" for a, b in shard.range)
         raise CorruptionError(
-            f"{piece.path.name}: {leaf}[{slices}] has a checksum mismatch (sha256)"
+            f"{piece.path.name}: {leaf}[{slices}] has a checksum mismatch ({kind})"
         )
     return np.frombuffer(data, dtype).reshape([b - a for a, b in shard.range])
 

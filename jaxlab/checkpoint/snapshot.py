@@ -17,7 +17,7 @@ failure domains (see `replication`). That is a collective, so the processes agre
 steps. File names include a launch id, as a returning host may have stale files.
 
 Files are written atomically, and their headers list each shard's leaf, range and
-SHA-256. A restore uses the latest step whose valid shards cover every leaf, on any mesh
+CRC-32. A restore uses the latest step whose valid shards cover every leaf, on any mesh
 and any number of processes. It deletes a snapshot only if that is corrupt or was never
 finished; a failed read is an error.
 """
@@ -266,7 +266,7 @@ class Snapshots:
             try:
                 if before_commit is not None and jax.process_index() == 0:
                     before_commit()
-                write_file(path, header, host_shards)
+                write_file(path, header, host_shards, version=2)
                 if self.is_leader:
                     self._prune()
             except (OSError, UserError) as error:
@@ -276,6 +276,7 @@ class Snapshots:
                     "but a fault would lose more work"
                 )
             finally:
+                host_shards.clear()  # frees the host's copy of the state
                 self.write_cpu_seconds = time.thread_time() - start
                 self.busy.clear()
 
@@ -305,6 +306,10 @@ class Snapshots:
     def close(self) -> None:
         """Finishes writing, and deletes snapshots up to the last checkpoint."""
         self._stop_writer()
+        self.delete_superseded()
+
+    def delete_superseded(self) -> None:
+        """Deletes the snapshots up to the last checkpoint."""
         if self.seconds > 0 and self.is_leader:
             with contextlib.suppress(OSError, UserError):  # they only take up space
                 if _list_snapshots(self.folder):

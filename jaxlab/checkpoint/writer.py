@@ -13,14 +13,15 @@ import atexit
 import contextlib
 import itertools
 import json
-from collections.abc import Callable, Sequence
+import posixpath
+from collections.abc import Callable, Collection
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import jax
 
-from jaxlab.checkpoint import chunks, layout, manifest, orbax_io
+from jaxlab.checkpoint import chunks, layout, manifest
 from jaxlab.checkpoint.retention import Remaining
 from jaxlab.errors import UserError
 from jaxlab.storage import AnyPath, check_lock
@@ -36,21 +37,21 @@ _unreported: dict[Future[Remaining], str] = {}
 Files = dict[str, Any]
 """The manifest's entries, by relative path."""
 Metadata = Future[dict[str, bytes]]
-"""The finished result of `orbax_io.make_metadata`, or its error."""
+"""The finished result of a request's `make_metadata`, or its error."""
 
 
 class SaveRequest(NamedTuple):
     """The contents of a checkpoint, and its effect on the others."""
 
     root: AnyPath
-    step: int
-    record: bytes
-    """The description file."""
-    outline: Any
-    """From `orbax_io.outline_state`."""
-    shards: list[chunks.Block]
-    """The shards that this process writes."""
-    existing: Sequence[int]
+    name: str
+    """Of the step's folder."""
+    make_metadata: Callable[[], dict[str, bytes]]
+    """Runs in the caller's thread; see `orbax_io.make_metadata`."""
+    shards: dict[str, list[chunks.Block]]
+    """The shards that this process writes, for each item."""
+    existing: Collection[str]
+    """The names of the complete checkpoints."""
     remove_expired: Callable[[], Remaining]
     """Runs in process 0 after the commit; its result is that of the save."""
     before_commit: Callable[[], object] | None
@@ -60,14 +61,14 @@ def start_save(request: SaveRequest) -> Future[Remaining]:
     """Starts writing; the future raises OSError if any process could not write."""
     metadata: Metadata = Future()
     try:
-        metadata.set_result(orbax_io.make_metadata(request.outline, request.record))
+        metadata.set_result(request.make_metadata())
     except Exception as error:  # raised in the thread, so that all processes get it
         metadata.set_exception(error)
     pool = ThreadPoolExecutor(1, "checkpoint")
-    key = f"jaxlab/checkpoint/{next(_serial)}-{request.step}"
+    key = f"jaxlab/checkpoint/{next(_serial)}-{request.name}"
     future = pool.submit(_save, request, metadata, key)
     pool.shutdown(wait=False)
-    _unreported[future] = str(request.root / str(request.step))
+    _unreported[future] = str(request.root / request.name)
     if not _CAN_FINISH_AT_EXIT:
         future.exception()  # waits
     return future
@@ -111,7 +112,8 @@ def _save(request: SaveRequest, metadata: Metadata, key: str) -> Remaining:
         peers.announce(outcome)
         return _unpack(outcome)
     finally:
-        request.shards.clear()
+        for blocks in request.shards.values():
+            blocks.clear()
 
 
 class _Peers:
@@ -157,15 +159,18 @@ def _unpack(message: str) -> Any:
 
 
 def _write_shards(request: SaveRequest, token: str) -> Files:
-    """Writes this process's database, and returns its files."""
-    if not request.shards:
-        return {}
-    folder = layout.staging_folder(request.root, request.step, token)
-    name = f"{layout.STATE}/ocdbt.process_{jax.process_index()}"
+    """Writes this process's database of each item, and returns their files."""
+    folder = layout.staging_folder(request.root, request.name, token)
     upload = not layout.is_local(folder)
-    chunks.write_blocks(request.shards, folder / name, upload)
-    request.shards.clear()  # frees the host's copy of the state
-    return manifest.describe_database(folder, name)
+    files = {}
+    for item, blocks in request.shards.items():
+        if not blocks:
+            continue
+        name = posixpath.join(item, f"ocdbt.process_{jax.process_index()}")
+        chunks.write_blocks(blocks, folder / name, upload)
+        blocks.clear()  # frees the host's copy of the state
+        files |= manifest.describe_database(folder, name)
+    return files
 
 
 def _read_index(folder: AnyPath, process: int, files: Files) -> dict[str, bytes]:
@@ -187,12 +192,12 @@ def _follow(request: SaveRequest, metadata: Metadata, token: str) -> Files:
 
 def _stage(request: SaveRequest, metadata: Metadata, peers: _Peers, token: str) -> None:
     """Writes all files; in a bucket, orbax's completion markers follow the manifest."""
-    folder = layout.staging_folder(request.root, request.step, token)
+    folder = layout.staging_folder(request.root, request.name, token)
     contents = metadata.result()
     layout.claim(folder, token)
     written = peers.run_together(token, lambda: _write_shards(request, token))
     indexes = layout.map_threads(lambda x: _read_index(folder, *x), enumerate(written))
-    contents = contents | chunks.merge_indexes(indexes)
+    contents = contents | chunks.merge_indexes(indexes, request.shards)
     files = {name: entry for part in written for name, entry in part.items()}
     markers = {name for name in contents if name.endswith(_MARKERS)}
 
@@ -209,16 +214,16 @@ def _stage(request: SaveRequest, metadata: Metadata, peers: _Peers, token: str) 
 
 def _lead(request: SaveRequest, metadata: Metadata, peers: _Peers) -> Remaining:
     root = request.root
-    step = request.step
+    name = request.name
     check_lock(root)  # TensorStore's writes do not
     layout.remove_incomplete(root, request.existing)
-    layout.vacate(root, step)
+    layout.vacate(root / name)
     token = layout.make_token()
     try:
         _stage(request, metadata, peers, token)
-        layout.commit(root, step, token)
+        layout.commit(root, name, token)
     except Exception:
         with contextlib.suppress(OSError, UserError):  # or else before the next save
-            layout.discard(layout.staging_folder(root, step, token))
+            layout.discard(layout.staging_folder(root, name, token))
         raise
     return request.remove_expired()

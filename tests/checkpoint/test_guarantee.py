@@ -211,7 +211,12 @@ class CheckpointMachine(Machine):
 
     def damage(self):
         if steps := sorted(self.values.keys() - self.corrupt):
-            corrupt(self.folder / f"{steps[-1]}/state/manifest.ocdbt")
+            # After a checkpoint of orbax, the item has the name that orbax gave it.
+            files = read_tree(self.folder / str(steps[-1]))
+            (root,) = files.keys() & {
+                f"{x}/manifest.ocdbt" for x in ("state", "default")
+            }
+            corrupt(self.folder / f"{steps[-1]}/{root}")
             self.corrupt.add(steps[-1])
 
     def second_process(self):
@@ -368,7 +373,7 @@ def test_snapshots_outlast_a_start_that_fails(tmp_path):
 
 def test_snapshot_of_a_later_format_is_kept(tmp_path):
     storage.write_bytes(
-        tmp_path / "1-0of1.snapshot", b"jaxlab snapshot 2\n" + b" " * 99
+        tmp_path / "1-0of1.snapshot", b"jaxlab snapshot 3\n" + b" " * 99
     )
     snapshots = checkpoint.open_snapshots(tmp_path, 1.0)
     with pytest.raises(CheckpointError, match="upgrade jaxlab"):
@@ -424,7 +429,7 @@ def test_half_removed_checkpoint_does_not_count_as_kept(folder):
         manager.wait()
         # Another process is killed while it takes step 2 out of use.
         if isinstance(folder, Path):
-            (folder / "2").rename(layout.staging_folder(folder, 2, "0"))
+            (folder / "2").rename(layout.staging_folder(folder, "2", "0"))
         else:
             for name in ("_CHECKPOINT_METADATA", "manifest.json"):
                 (folder / "2" / name).unlink()

@@ -344,6 +344,7 @@ def test_keys_numpy_and_empty_arrays_are_restored(tmp_path):
 )
 def test_any_tree_is_restored_in_batches(folder, make, monkeypatch, caplog):
     monkeypatch.setattr(chunks, "BATCH_BYTES", 1)
+    monkeypatch.setattr(chunks, "READ_BATCH_BYTES", 1)
     monkeypatch.setattr(chunks, "CHUNK_BYTES", 2**11)
     state = make(jnp.arange(1001.0))
     with open_checkpoints(folder) as manager:

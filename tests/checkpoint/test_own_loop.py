@@ -12,7 +12,9 @@ from flax import nnx
 from flax.training.train_state import TrainState
 
 from jaxlab import checkpoint
+from jaxlab.checkpoint import orbax_io
 from jaxlab.errors import ConfigError, UserError
+from tests.checkpoint.support.leaves import assert_same
 from tests.support import ROOT
 
 
@@ -34,7 +36,35 @@ def test_interrupted_loop_ends_like_an_uninterrupted_one(tmp_path):
 
     assert train(tmp_path / "a", 3)[1] == [2]
     assert train(tmp_path / "a", 7) == train(tmp_path / "b", 7)
-    assert lines == [f"resumed from step 2 in {tmp_path / 'a'}"]
+    assert lines == [
+        f"no checkpoint in {tmp_path / 'a'}; starting from step 0",
+        f"resumed from step 2 in {tmp_path / 'a'}",
+        f"no checkpoint in {tmp_path / 'b'}; starting from step 0",
+    ]
+
+
+def test_donated_state_is_freed_before_the_checkpoint_is_read(tmp_path, monkeypatch):
+    def make(value):
+        w = jax.device_put(jnp.full(2, value, jnp.int32), jax.devices()[1])
+        return {"w": w, "again": w, "model": nnx.Linear(1, 1, rngs=nnx.Rngs(value))}
+
+    saved, _, save = checkpoint.resume(tmp_path, make(1), donate=True)
+    save(1, saved)
+    save.wait()
+    state = make(2)
+    with pytest.raises(UserError, match="state.more"):
+        checkpoint.resume(tmp_path, state | {"more": 0}, donate=True)
+    checkpoint.resume(tmp_path, state)
+    arrays = jax.tree.leaves(state)
+    assert not any(x.is_deleted() for x in arrays)
+    read = orbax_io.restore
+
+    def check_and_read(*arguments):
+        assert all(x.is_deleted() for x in arrays)
+        return read(*arguments)
+
+    monkeypatch.setattr(orbax_io, "restore", check_and_read)
+    assert_same(checkpoint.resume(tmp_path, state, donate=True).state, saved)
 
 
 @pytest.mark.slow

@@ -1,0 +1,201 @@
+"""Writes checkpoints in the layout of the program that began their folder.
+
+That program's other scripts must still read the folder. So a new checkpoint has the
+names, items and handlers of the last one in that layout. jaxlab's description and
+manifest are files beside the items, which orbax and Flax ignore.
+"""
+
+import base64
+import functools
+import json
+import posixpath
+from collections.abc import Collection, Mapping
+from typing import Any, NamedTuple
+
+import jax
+import numpy as np
+
+from jaxlab.checkpoint import foreign, layout, leaves, orbax_io, records, series
+from jaxlab.checkpoint.leaves import FlatState
+from jaxlab.errors import UserError
+from jaxlab.storage import AnyPath
+
+Files = dict[str, bytes]
+"""Contents by relative path."""
+_SHARDINGS = "_sharding"
+_METRICS_FILE = f"{foreign.METRICS_ITEM}/metrics"
+
+
+class Template(NamedTuple):
+    """The layout of a checkpoint of orbax or Flax; it is sent as JSON."""
+
+    prefix: str
+    width: int
+    """The number of digits to which the step is padded with zeros."""
+    items: dict[str, list[str]]
+    """The names of the leaves of each pytree; "" is the step's folder itself."""
+    device_items: list[str]
+    """The items whose arrays were saved with their shardings, and not from NumPy."""
+    json_items: list[str]
+    marker: dict[str, Any]
+    """The entries of orbax's marker that are the same at each step."""
+    metric_tags: list[str]
+    """The metrics that the manager was given, which its `best_fn` may read."""
+
+    def format_name(self, step: int) -> str:
+        """Returns the name of a step's folder."""
+        return self.prefix + str(step).zfill(self.width)
+
+
+def read_template(folder: AnyPath) -> Template:
+    """Returns a checkpoint's layout; raises `CorruptionError` or OSError."""
+    prefix, digits = series.split_name(folder.name)
+    width = len(digits) if digits.startswith("0") else 0
+    if folder.is_file():  # Flax's reader takes a file and a folder of orbax alike
+        names = list(foreign.list_leaves(folder)[""])
+        return Template(prefix, width, {"": names}, [], [], {}, [])
+    items = {}
+    device_items = []
+    for item in foreign.list_items(folder):
+        entries = foreign.read_entries(folder, item)
+        items[item] = ["/".join(keys) for keys in entries]
+        if "jax.Array" in entries.values():
+            device_items.append(item)
+    marker = foreign.read_marker(folder)
+    shared = {k: marker[k] for k in ("item_handlers", "custom_metadata") if k in marker}
+    json_items = foreign.list_json_items(folder)
+    tags = _read_metric_tags(folder)
+    return Template(prefix, width, items, device_items, json_items, shared, tags)
+
+
+def _read_metric_tags(folder: AnyPath) -> list[str]:
+    if records.is_continuation(folder):  # this step may have had no metrics
+        return records.read_record(folder)["metric_tags"]
+    if not (folder / _METRICS_FILE).is_file():
+        return []
+    metrics = json.loads((folder / _METRICS_FILE).read_bytes())
+    return list(metrics) if isinstance(metrics, dict) else []
+
+
+def read_other_items(folder: AnyPath) -> Files:
+    """Returns the files of the items that are no pytrees."""
+    items = foreign.list_other_items(folder)
+    paths = [path for item in items for path in layout.list_files(folder / item)]
+    return {str(path.relative_to(folder)): path.read_bytes() for path in paths}
+
+
+def encode_json_items(values: Mapping[str, Any]) -> Files:
+    """Returns the files of JSON items; raises UserError if a value is no JSON."""
+    files = {}
+    for item, value in values.items():
+        try:
+            files[f"{item}/{foreign.JSON_FILE}"] = json.dumps(value).encode()
+        except TypeError as error:
+            raise UserError(
+                f"state.{item} must be JSON, as orbax saved it that way: {error}"
+            ) from error
+    return files
+
+
+def split_state(template: Template, state: FlatState) -> dict[str, FlatState] | None:
+    """Returns the part of a state for each item; None if it lacks those parts."""
+    values = [x.value for x in state.leaves]
+    tree = orbax_io.to_containers(state.unflatten(values, keep_static=False))
+    if not foreign.is_keyed_by_item(state, template.items):
+        tree = dict.fromkeys(template.items, tree)
+    if not isinstance(tree, dict) or tree.keys() != template.items.keys():
+        return None
+    return {
+        item: leaves.flatten(_unwrap_variables(tree[item], set(names), ()))
+        for item, names in template.items.items()
+    }
+
+
+def _unwrap_variables(tree: Any, names: Collection[str], keys: tuple[str, ...]) -> Any:
+    """Replaces each NNX variable by its value, if it was stored as a pure dict."""
+    if isinstance(tree, list):
+        pairs = enumerate(tree)
+        return [_unwrap_variables(x, names, (*keys, str(i))) for i, x in pairs]
+    if not isinstance(tree, dict):
+        return tree
+    if tree.keys() == {"value"} and "/".join(keys) in names:
+        return tree["value"]
+    return {k: _unwrap_variables(x, names, (*keys, k)) for k, x in tree.items()}
+
+
+def make_metadata(
+    template: Template,
+    items: Mapping[str, FlatState],
+    others: Files,
+    metrics: records.Metrics,
+    record: bytes,
+) -> Files:
+    """Returns all files but the arrays' databases, like `orbax_io.make_metadata`.
+
+    Args:
+        template: the layout.
+        items: from `split_state`.
+        others: the files of the items that are no pytrees.
+        metrics: the step's metrics.
+        record: the description file.
+    """
+    described = {
+        item: orbax_io.make_metadata(orbax_io.outline_state(state), record)
+        for item, state in items.items()
+    }
+    if jax.process_index() > 0:
+        return {}
+    files = others | {layout.CONTINUATION: record, layout.ORBAX_COMMIT: b""}
+    for item, state in items.items():
+        own = _select_state(described[item])
+        if own:
+            own |= _describe_kinds(own, state, item in template.device_items)
+        files |= {posixpath.join(item, name): data for name, data in own.items()}
+    marker = json.loads(next(iter(described.values()))[layout.ORBAX_MARKER])
+    handler = marker["item_handlers"].get(layout.STATE)
+    marker["item_handlers"] = handler if "" in items else dict.fromkeys(items, handler)
+    marker |= template.marker
+    # With only some of them, the manager's `best_fn` might fail.
+    if template.metric_tags and set(template.metric_tags) <= metrics.keys():
+        marker["metrics"] = {tag: float(x) for tag, x in metrics.items()}
+        files[_METRICS_FILE] = json.dumps(marker["metrics"]).encode()
+    return files | {layout.ORBAX_MARKER: json.dumps(marker).encode()}
+
+
+def _select_state(files: Files) -> Files:
+    prefix = f"{layout.STATE}/"
+    return {k.removeprefix(prefix): x for k, x in files.items() if k.startswith(prefix)}
+
+
+def _describe_kinds(files: Files, state: FlatState, with_shardings: bool) -> Files:
+    """Returns the files from which orbax tells JAX arrays and numbers from NumPy's."""
+    values = {x.path: x.value for x in state.leaves}
+    metadata = json.loads(files[layout.TREE_METADATA])
+    shardings = {}
+    for entry in metadata["tree_metadata"].values():
+        path = ".".join(str(x["key"]) for x in entry["key_metadata"])
+        value = values.get(path)
+        if isinstance(value, int | float | np.number):
+            entry["value_metadata"]["value_type"] = "scalar"
+        elif with_shardings and isinstance(value, jax.Array):
+            if text := _serialize_sharding(value.sharding):
+                entry["value_metadata"]["value_type"] = "jax.Array"
+                shardings[base64.urlsafe_b64encode(path.encode()).decode()] = text
+    changed = {layout.TREE_METADATA: json.dumps(metadata).encode()}
+    if shardings:
+        changed[_SHARDINGS] = json.dumps(shardings).encode()
+    return changed
+
+
+@functools.lru_cache(maxsize=256)
+def _serialize_sharding(sharding: Any) -> str | None:
+    """Returns a sharding as orbax stores it; None for a kind that it cannot store."""
+    import orbax.checkpoint as ocp
+
+    if isinstance(sharding, jax.NamedSharding):
+        kind = ocp.metadata.NamedShardingMetadata
+    elif isinstance(sharding, jax.sharding.SingleDeviceSharding):
+        kind = ocp.metadata.SingleDeviceShardingMetadata
+    else:
+        return None
+    return kind.from_jax_sharding(sharding).to_serialized_string()

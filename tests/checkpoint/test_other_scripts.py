@@ -1,0 +1,282 @@
+"""A folder that orbax or Flax began stays readable by the calls that read it before.
+
+The twin of each folder is one to which the same library saved the later steps too.
+"""
+
+import shutil
+import warnings
+
+import flax
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import orbax.checkpoint as ocp
+import pytest
+from flax import nnx, serialization
+from flax.training import checkpoints
+from flax.training.train_state import TrainState
+
+from jaxlab import checkpoint, storage
+from jaxlab.errors import CheckpointError, UserError
+from tests.checkpoint.support.faults import copy_tree, read_tree
+from tests.support.cases import slow_after
+
+ADAM = optax.adam(0.1)
+
+
+def make_state(step):
+    params = {"dense": {"w": jnp.full((2, 3), step, jnp.bfloat16)}}
+    state = TrainState.create(apply_fn=None, params=params, tx=ADAM)
+    return state.replace(step=step)
+
+
+def describe(tree):
+    """Returns the structure, and each leaf's class, dtype, sharding and values."""
+
+    def describe_leaf(x):
+        kind = type(x), getattr(x, "dtype", None), getattr(x, "sharding", None)
+        if isinstance(x, jax.Array) and jnp.issubdtype(x.dtype, jax.dtypes.prng_key):
+            x = jax.random.key_data(x)
+        return kind, np.asarray(x).tolist()
+
+    values, structure = jax.tree.flatten(tree)
+    return structure, list(map(describe_leaf, values))
+
+
+def continue_loop(folder, make, start, steps):
+    """Resumes from `start`, and saves the steps."""
+    state, step, save = checkpoint.resume(folder, make(0), log=len)
+    assert step == start
+    assert describe(state) == describe(make(start))
+    for step in steps:
+        save(step, make(step))
+    save.wait()
+
+
+def list_names(folder):
+    return {x.split("/")[0] for x in read_tree(folder)} - {"metadata"}
+
+
+def save_with_flax(folder, state, step, use_orbax=True, **options):
+    with (
+        flax.config.temp_flip_flag("use_orbax_checkpointing", use_orbax),
+        warnings.catch_warnings(action="ignore", category=DeprecationWarning),
+    ):
+        checkpoints.save_checkpoint(folder, state, step, keep=9, **options)
+
+
+def save_with_orbax(folder, step, args, metrics=None, **options):
+    options = ocp.CheckpointManagerOptions(**options)
+    with ocp.CheckpointManager(folder, options=options) as manager:
+        manager.save(step, args=args, metrics=metrics)
+
+
+def read_with_orbax(folder, args=None, **options):
+    options = ocp.CheckpointManagerOptions(**options)
+    with ocp.CheckpointManager(folder, options=options) as manager:
+        return manager.restore(manager.latest_step(), args=args)
+
+
+# orbax warns of each restore that takes its shardings from the checkpoint.
+pytestmark = pytest.mark.filterwarnings("ignore:.*[Ss]harding info:UserWarning")
+
+
+@pytest.mark.parametrize(
+    ("use_orbax", "prefix"),
+    slow_after(2, [(True, "checkpoint_"), (False, "model"), (True, "run1_")]),
+)
+def test_flax_reads_the_latest_step(tmp_path, use_orbax, prefix):
+    ours, twin = tmp_path / "ours", tmp_path / "twin"
+    save_with_flax(ours, make_state(8), 8, use_orbax, prefix=prefix)
+    save_with_flax(twin, make_state(12), 12, use_orbax, prefix=prefix)
+    files = read_tree(ours)
+    continue_loop(ours, make_state, 8, [9, 10])
+    continue_loop(ours, make_state, 10, [11, 12])
+    assert list_names(ours) == {f"{prefix}{x}" for x in (8, 11, 12)}
+    assert files.items() <= read_tree(ours).items()
+    for target in make_state(0), None:
+        actual, expected = (
+            checkpoints.restore_checkpoint(x, target, prefix=prefix)
+            for x in (ours, twin)
+        )
+        if use_orbax:
+            assert describe(actual) == describe(expected)
+        else:  # one is read by orbax, and the other from msgpack
+            np.testing.assert_equal(*map(jax.tree.leaves, (actual, expected)))
+
+
+def make_varied_state(step):
+    mesh = jax.make_mesh((2,), ("x",), axis_types=(jax.sharding.AxisType.Auto,))
+    sharding = jax.NamedSharding(mesh, jax.P("x"))
+    return {
+        "train": make_state(step),
+        "sharded": jax.device_put(jnp.full(4, step, jnp.int32), sharding),
+        "key": jax.random.key(step),
+        "host": [np.full(2, step), step / 2, None, {}, flax.core.FrozenDict()],
+    }
+
+
+@pytest.mark.parametrize(
+    ("kind", "options"),
+    slow_after(
+        1,
+        [
+            ("Standard", {"step_prefix": "run"}),
+            ("Standard", {}),
+            ("PyTree", {"step_format_fixed_length": 2}),
+            ("PyTree", {"step_prefix": "a", "step_format_fixed_length": 6}),
+        ],
+    ),
+)
+def test_manager_reads_the_latest_step(tmp_path, kind, options):
+    save = getattr(ocp.args, f"{kind}Save")
+    restore = getattr(ocp.args, f"{kind}Restore")
+    ours, twin = tmp_path / "ours", tmp_path / "twin"
+    save_with_orbax(ours, 7, save(make_varied_state(7)), **options)
+    (original,) = list_names(ours)
+    save_with_orbax(twin, 11, save(make_varied_state(11)), **options)
+    continue_loop(ours, make_varied_state, 7, [8])
+    shutil.rmtree(ours / original)  # the layout outlasts the user's cleaning up
+    continue_loop(ours, make_varied_state, 8, [9, 10, 11])
+    assert len(list_names(ours)) == 2 and list_names(twin) < list_names(ours)
+    for args in None, restore(make_varied_state(0)):
+        actual, expected = (read_with_orbax(x, args, **options) for x in (ours, twin))
+        assert describe(actual) == describe(expected)
+    save_with_orbax(ours, 12, save(make_varied_state(12)), **options)  # and back
+    continue_loop(ours, make_varied_state, 12, [])
+
+
+def test_composite_keeps_its_items(tmp_path):
+    def make(step):
+        return {
+            "params": {"w": jnp.full(2, step, jnp.int32)},
+            "ema": {"w": jnp.full(3, -step, jnp.int32)},
+            "progress": {"seen": list(range(step))},
+        }
+
+    def to_args(step):
+        state = make(step)
+        return ocp.args.Composite(
+            params=ocp.args.StandardSave(state["params"]),
+            ema=ocp.args.PyTreeSave(state["ema"]),
+            progress=ocp.args.JsonSave(state["progress"]),
+            description=ocp.args.JsonSave({"width": 2}),
+        )
+
+    ours, twin = tmp_path / "ours", tmp_path / "twin"
+    save_with_orbax(ours, 1, to_args(1))
+    save_with_orbax(twin, 4, to_args(4))
+    continue_loop(ours, make, 1, [2, 3])
+    continue_loop(ours, make, 3, [4])
+    assert list_names(ours) == {"1", "3", "4"}
+    actual, expected = (dict(read_with_orbax(x).items()) for x in (ours, twin))
+    assert describe(actual) == describe(expected)
+    lines = []
+    _, _, save = checkpoint.resume(ours, make(0), log=lines.append)
+    assert "also has description" in lines[0] and "unchanged copy" in lines[0]
+    with pytest.raises(UserError, match="state.progress must be JSON"):
+        save(5, make(5) | {"progress": jnp.ones(2)})
+
+
+@pytest.mark.slow
+def test_state_without_the_items_is_saved_with_a_warning(tmp_path, caplog):
+    items = {x: ocp.args.StandardSave({"w": jnp.ones(2)}) for x in "ab"}
+    save_with_orbax(tmp_path, 1, ocp.args.Composite(**items))
+    with checkpoint.open_checkpoints(tmp_path) as manager:
+        checkpoint.save(manager, 2, {"total": 5})
+    assert "no dict of a, b" in caplog.text
+    assert checkpoint.resume(tmp_path, {"total": 0})[:2] == ({"total": 5}, 2)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("convert", [nnx.to_pure_dict, jax.device_get, lambda x: x])
+def test_nnx_module_is_saved_in_the_form_that_orbax_got(tmp_path, convert):
+    def to_args(seed):
+        model = nnx.Sequential(nnx.Linear(2, 2, rngs=nnx.Rngs(seed)))
+        return model, ocp.args.StandardSave(convert(nnx.state(model)))
+
+    save_with_orbax(tmp_path / "ours", 1, to_args(1)[1])
+    save_with_orbax(tmp_path / "twin", 2, to_args(2)[1])
+    _, _, save = checkpoint.resume(tmp_path / "ours", to_args(0)[0])
+    save(2, to_args(2)[0])
+    save.wait()
+    actual, expected = (read_with_orbax(tmp_path / x) for x in ("ours", "twin"))
+    assert describe(actual) == describe(expected)
+    assert checkpoint.resume(tmp_path / "ours", to_args(0)[0]).step == 2
+
+
+@pytest.mark.slow
+def test_manager_ranks_new_steps_by_their_metrics(tmp_path):
+    best = {"best_fn": lambda metrics: metrics["accuracy"]}
+    save_with_orbax(tmp_path, 1, ocp.args.StandardSave([1]), {"accuracy": 0.5}, **best)
+    for step, metrics in (2, {"other": 1}), (3, {"accuracy": 0.75}), (4, None):
+        _, _, save = checkpoint.resume(tmp_path, [0])
+        save(step, [step], metrics)
+        save.wait()
+    options = ocp.CheckpointManagerOptions(**best)
+    with ocp.CheckpointManager(tmp_path, options=options) as manager:
+        assert (manager.best_step(), manager.latest_step()) == (3, 4)
+
+
+def test_corrupt_continuation_gives_way_to_the_previous(folder, tmp_path, caplog):
+    save_with_flax(tmp_path / "flax", make_state(1), 1, use_orbax=False)
+    run = folder / "run"
+    copy_tree(tmp_path / "flax", run)
+    continue_loop(run, make_state, 1, [2, 3, 4])
+    storage.write_text(run / "checkpoint_4/jaxlab.json", "corrupt")
+    continue_loop(run, make_state, 3, [5])
+    assert list_names(run) == {f"checkpoint_{x}" for x in (1, 3, 5)} | {"damaged"}
+    assert "does not read" not in caplog.text
+    copy_tree(run, tmp_path / "copy")
+    assert checkpoints.restore_checkpoint(tmp_path / "copy", None)["step"] == 5
+
+
+def test_every_kind_of_leaf_comes_from_msgpack(tmp_path, monkeypatch):
+    monkeypatch.setattr(serialization, "MAX_CHUNK_SIZE", 32)
+    state = make_varied_state(3) | {"key": jax.random.PRNGKey(3)}
+    state |= {"large": np.arange(30.0).reshape(5, 6), "rest": ("a", 1j, np.int8(3))}
+    save_with_flax(tmp_path, state, 3, use_orbax=False)
+    target = jax.tree.map(lambda x: x * 0, state)
+    assert describe(checkpoint.resume(tmp_path, target).state) == describe(state)
+    path = tmp_path / "checkpoint_3"
+    path.write_bytes(path.read_bytes()[:-9])
+    with pytest.raises(CheckpointError, match="checkpoint_3 is truncated"):
+        checkpoint.resume(tmp_path, target)
+
+
+@pytest.mark.slow
+def test_folder_that_0_7_continued_gets_its_prefix_back(tmp_path):
+    _, _, save = checkpoint.resume(tmp_path / "native", [0])
+    save(5, [5])
+    save.wait()
+    save_with_orbax(tmp_path / "run", 2, ocp.args.StandardSave([2]), step_prefix="a")
+    shutil.copytree(tmp_path / "native/5", tmp_path / "run/5")
+    continue_loop(tmp_path / "run", lambda step: [step], 5, [6, 7])
+    assert list_names(tmp_path / "run") == {"a_2", "a_6", "a_7"}
+    assert read_with_orbax(tmp_path / "run", step_prefix="a") == [7]
+
+
+def test_other_contents_of_the_folder_are_named(tmp_path, caplog):
+    def start(folder):
+        caplog.clear()
+        lines = []
+        checkpoint.resume(folder, {"x": 0}, log=lines.append)
+        return lines, [x.message for x in caplog.records if "jaxlab" in x.name]
+
+    run = tmp_path / "run"
+    assert start(run) == ([f"no checkpoint in {run}; starting from step 0"], [])
+    save_with_flax(run, {"x": 5}, 5)
+    assert start(run) == ([f"resumed from step 5 in {run}"], [])
+    (line,), (warning,) = start(tmp_path)
+    assert "starting from step 0" in line and f"{tmp_path} holds run," in warning
+    with pytest.raises(CheckpointError, match="is itself a checkpoint"):
+        start(run / "checkpoint_5")
+    continue_loop(run, lambda step: {"x": step}, 5, [6])
+    shutil.copytree(run / "checkpoint_6", run / "backup_9")
+    save_with_flax(run, {"x": 7}, 7, use_orbax=False, prefix="best_")
+    save_with_flax(run, {"x": 7}, 7.5, use_orbax=False)
+    (run / "checkpoint_8").write_text("text")
+    (line,), (warning,) = start(run)
+    assert "resumed from step 6" in line
+    assert "holds backup_9, best_7, checkpoint_7.5, checkpoint_8," in warning
