@@ -87,7 +87,11 @@ def train(
             )
             return state
         with open_loop(job, state, resume_step) as loop:
-            if start and owes_evaluation:
+            if _lacks_checkpoint(loop, run, start):
+                # This comes first, as the evaluation may be what killed the run.
+                loop.checkpointer.save(start, state, wait=True)
+                _evaluate(loop, start, state)
+            elif start and owes_evaluation:
                 _evaluate(loop, start, state)
             # If this evaluation has killed the last attempt, the run does without it.
             elif not start and not owes_evaluation and _evaluates_base(run):
@@ -118,11 +122,11 @@ def _run_steps(
         if done or _is_due(previous, step, run.evaluate.every):
             loop.metrics.flush(state)
             with record_pending(run.out, step):
-                if saves:
+                if final:
                     loop.checkpointer.save(step, state, wait=True)
                 else:
                     loop.checkpointer.secure(step, state)
-                _evaluate(loop, step, state)
+                _evaluate(loop, step, state, saves)
         elif saves:
             loop.metrics.flush(state)
             loop.checkpointer.save(step, state, wait=final)
@@ -138,16 +142,27 @@ def _run_steps(
     return state
 
 
-def _evaluate(loop: Loop, step: int, state: State) -> None:
-    """Evaluates a step that is saved, and records the result."""
+def _evaluate(loop: Loop, step: int, state: State, saves: bool = False) -> None:
+    """Evaluates a step that is on disk; with `saves`, then starts its checkpoint."""
     result = loop.evaluate(state)
     if result.failure:  # unlike a snapshot, `jaxlab eval` can load a checkpoint
         loop.checkpointer.save(step, state, wait=True)
     if result.scores:
         loop.metrics.write_eval(step, result)
+    if not loop.checkpointer.has_checkpoint(step):
+        if saves:
+            loop.checkpointer.save(step, state, scores=result.scores)
+    elif result.scores:
         loop.checkpointer.record_scores(step, result.scores)
     if result.failure:
         logger.warning(f"warning: step {step} is saved, but {result.failure}")
+
+
+def _lacks_checkpoint(loop: Loop, run: config.Run, start: int) -> bool:
+    """Returns whether the run died between an evaluation's snapshot and checkpoint."""
+    intervals = run.evaluate.every, run.checkpoint.every
+    are_both_due = start > 0 and all(_is_due(start - 1, start, x) for x in intervals)
+    return are_both_due and not loop.checkpointer.has_checkpoint(start)
 
 
 def _evaluates_base(run: config.Run) -> bool:

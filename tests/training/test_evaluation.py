@@ -2,17 +2,20 @@
 
 import dataclasses
 import shutil
+from pathlib import Path
 
 import jax
 import numpy as np
 import pytest
 
 from jaxlab import config, data
+from jaxlab.checkpoint import records
+from jaxlab.checkpoint.layout import list_committed
 from jaxlab.data.encode import DOCUMENT_START, IN_LOSS
 from jaxlab.train import train
 from jaxlab.training import build_program, saved_run
 from jaxlab.training.inputs.held_out import describe_few_rows
-from jaxlab.training.loop import evaluator
+from jaxlab.training.loop import evaluator, pending_evaluation
 from tests.core.support.pair import Pair
 from tests.strategies.support.gradients import make_batch
 from tests.support.runs import metrics, tiny
@@ -20,6 +23,15 @@ from tests.support.runs import metrics, tiny
 
 def read_eval_losses(out):
     return {k: x["eval/loss"] for k, x in metrics(out).items() if "eval/loss" in x}
+
+
+def make_run(tmp_path, **changes):
+    run = tiny(tmp_path, model=Pair(), **changes)
+    return dataclasses.replace(
+        run,
+        evaluate=dataclasses.replace(run.evaluate, every=2),
+        checkpoint=dataclasses.replace(run.checkpoint, every=4),
+    )
 
 
 def copy_at_evaluations(monkeypatch, out):
@@ -45,17 +57,24 @@ def resume_copy(run, out):
 def test_kill_in_an_evaluation_loses_neither_a_step_nor_the_score(
     tmp_path, monkeypatch
 ):
-    # It saves after steps 2, 4 and 6, and evaluates after 3 and 6. The monitor's thread
+    # It saves after steps 4 and 6, and evaluates after 2, 4 and 6. The monitor's thread
     # would change files while they are copied.
-    run = tiny(tmp_path, model=Pair(), health=config.Health(monitor=False))
+    run = make_run(tmp_path, health=config.Health(monitor=False))
     copy_at_evaluations(monkeypatch, run.out)
     train(run, None)
     expected = read_eval_losses(run.out)
-    for step in 3, 6:
-        out = f"{run.out}-{step}"
+    assert list_committed(Path(f"{run.out}-4/checkpoints")) == []  # it did not wait
+    # Without this file, the kill came after the evaluation, during the checkpoint.
+    shutil.copytree(f"{run.out}-4", f"{run.out}-late")
+    Path(f"{run.out}-late", pending_evaluation.FILENAME).unlink()
+    for name, step in (2, 2), (4, 4), ("late", 4), (6, 6):
+        out = f"{run.out}-{name}"
         assert resume_copy(run, out) == list(range(step + 1, 7))
         assert read_eval_losses(out) == expected
         assert saved_run.find_best_step(saved_run.to_folder(out)) == 6
+        for folder in out, run.out:
+            stored = records.read_metrics(Path(folder, "checkpoints/4"))
+            assert stored["eval/loss"] == pytest.approx(expected[4])
 
 
 @pytest.mark.slow
@@ -64,11 +83,12 @@ def test_evaluation_that_always_kills_does_not_stop_the_training(tmp_path, monke
         raise SystemExit
 
     monkeypatch.setattr(evaluator, "evaluate", kill)
-    run = tiny(tmp_path, model=Pair())
-    for _ in range(4):  # each of the two evaluations is tried twice
+    run = make_run(tmp_path)
+    for _ in range(6):  # each of the three evaluations is tried twice
         with pytest.raises(SystemExit):
             train(run, None)
     assert int(train(run, None).step) == 6
+    assert list_committed(Path(run.out, "checkpoints")) == [4, 6]
 
 
 @pytest.mark.slow

@@ -31,7 +31,17 @@ class Checkpointer:
     schedule: SnapshotSchedule | None = None
     """Replaces `snapshots.due`."""
 
-    def save(self, step: int, state: State, wait: bool = False) -> None:
+    def has_checkpoint(self, step: int) -> bool:
+        """Returns whether a step's checkpoint exists or is being written."""
+        return step in checkpoint.list_steps(self.checkpoints)
+
+    def save(
+        self,
+        step: int,
+        state: State,
+        wait: bool = False,
+        scores: dict[str, float] | None = None,
+    ) -> None:
         """Starts a checkpoint, and with `wait` blocks until it is on disk."""
         # Wait inside the timer's block: the supervisor allows a save more time.
         with self.timer("checkpoint"):
@@ -41,6 +51,7 @@ class Checkpointer:
                 step,
                 verified,
                 self.description,
+                scores,
                 before_commit=self.before_commit,
             )
             if wait:
@@ -54,6 +65,7 @@ class Checkpointer:
             verified = self.sdc.verify_for_saving(state)
             self.checkpoints.wait()
             self.snapshots.wait()  # a host-local snapshot is skipped during another
+            self.snapshots.delete_superseded()
             self.snapshots.save(step, verified, self.description, self.before_commit)
             self.snapshots.wait()
             all_gather_text("")
@@ -61,10 +73,9 @@ class Checkpointer:
             self.schedule.record_save()
 
     def record_scores(self, step: int, scores: dict[str, float]) -> None:
-        """Adds an evaluation's scores to the step's checkpoint, if it has one."""
-        if step in checkpoint.list_steps(self.checkpoints):
-            with self.timer("checkpoint"):
-                record_metrics(self.checkpoints, step, scores)
+        """Adds an evaluation's scores to the step's checkpoint."""
+        with self.timer("checkpoint"):
+            record_metrics(self.checkpoints, step, scores)
 
     def may_snapshot(self, step: int) -> bool:
         """Returns whether to call `snapshot` after this step; call it once per step."""

@@ -176,7 +176,7 @@ def _open_stores(
     folder = storage.as_path(run.out) / "checkpoints"
     local = options.snapshot_folder
     seconds = options.snapshot_seconds or snapshot_schedule.read_mtbf()
-    if _evaluates_between_checkpoints(run):
+    if 0 < run.evaluate.every < run.steps:
         seconds = seconds or _NEVER_S
     snapshots = stack.enter_context(
         open_snapshots(folder / "snapshots", seconds, logger.info, local=local)
@@ -186,12 +186,6 @@ def _open_stores(
     )
     stack.callback(checkpoints.close)
     return checkpoints, snapshots
-
-
-def _evaluates_between_checkpoints(run: config.Run) -> bool:
-    evaluations = run.evaluate.every
-    saves = run.checkpoint.every
-    return 0 < evaluations < run.steps and (saves <= 0 or evaluations % saves > 0)
 
 
 def _load_inputs(
