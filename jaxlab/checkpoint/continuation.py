@@ -168,7 +168,7 @@ def _select_state(files: Files) -> Files:
 
 
 def _describe_kinds(files: Files, state: FlatState, with_shardings: bool) -> Files:
-    """Returns the files from which orbax tells JAX arrays and numbers from NumPy's."""
+    """Returns the files that make orbax return JAX arrays and Python numbers."""
     values = {x.path: x.value for x in state.leaves}
     metadata = json.loads(files[layout.TREE_METADATA])
     shardings = {}
@@ -193,9 +193,9 @@ def _serialize_sharding(sharding: Any) -> str | None:
     import orbax.checkpoint as ocp
 
     if isinstance(sharding, jax.NamedSharding):
-        kind = ocp.metadata.NamedShardingMetadata
+        stored = ocp.metadata.NamedShardingMetadata.from_jax_sharding(sharding)
     elif isinstance(sharding, jax.sharding.SingleDeviceSharding):
-        kind = ocp.metadata.SingleDeviceShardingMetadata
+        stored = ocp.metadata.SingleDeviceShardingMetadata.from_jax_sharding(sharding)
     else:
         return None
-    return kind.from_jax_sharding(sharding).to_serialized_string()
+    return stored.to_serialized_string()

@@ -20,7 +20,8 @@ from flax.training.train_state import TrainState
 from jaxlab import checkpoint, storage
 from jaxlab.errors import CheckpointError, UserError
 from tests.checkpoint.support.faults import copy_tree, read_tree
-from tests.support.cases import slow_after
+from tests.support.cases import campaign
+from tests.support.runs import run_ranks
 
 ADAM = optax.adam(0.1)
 
@@ -84,7 +85,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:.*[Ss]harding info:UserWarning")
 
 @pytest.mark.parametrize(
     ("use_orbax", "prefix"),
-    slow_after(2, [(True, "checkpoint_"), (False, "model"), (True, "run1_")]),
+    [(True, "checkpoint_"), (False, "model"), campaign(True, "run1_")],
 )
 def test_flax_reads_the_latest_step(tmp_path, use_orbax, prefix):
     ours, twin = tmp_path / "ours", tmp_path / "twin"
@@ -119,15 +120,12 @@ def make_varied_state(step):
 
 @pytest.mark.parametrize(
     ("kind", "options"),
-    slow_after(
-        1,
-        [
-            ("Standard", {"step_prefix": "run"}),
-            ("Standard", {}),
-            ("PyTree", {"step_format_fixed_length": 2}),
-            ("PyTree", {"step_prefix": "a", "step_format_fixed_length": 6}),
-        ],
-    ),
+    [
+        ("Standard", {"step_prefix": "run"}),
+        ("PyTree", {"step_format_fixed_length": 2}),
+        campaign("Standard", {}),
+        campaign("PyTree", {"step_prefix": "a", "step_format_fixed_length": 6}),
+    ],
 )
 def test_manager_reads_the_latest_step(tmp_path, kind, options):
     save = getattr(ocp.args, f"{kind}Save")
@@ -190,7 +188,9 @@ def test_state_without_the_items_is_saved_with_a_warning(tmp_path, caplog):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("convert", [nnx.to_pure_dict, jax.device_get, lambda x: x])
+@pytest.mark.parametrize(
+    "convert", [nnx.to_pure_dict, jax.device_get, campaign(lambda x: x)]
+)
 def test_nnx_module_is_saved_in_the_form_that_orbax_got(tmp_path, convert):
     def to_args(seed):
         model = nnx.Sequential(nnx.Linear(2, 2, rngs=nnx.Rngs(seed)))
@@ -280,3 +280,44 @@ def test_other_contents_of_the_folder_are_named(tmp_path, caplog):
     (line,), (warning,) = start(run)
     assert "resumed from step 6" in line
     assert "holds backup_9, best_7, checkpoint_7.5, checkpoint_8," in warning
+
+
+TWO_PROCESSES = """
+    import sys
+    import jax, numpy as np, orbax.checkpoint as ocp
+    from jaxlab import checkpoint
+
+    port, rank, folder = int(sys.argv[1]), int(sys.argv[2]), sys.argv[3]
+    # JAX caches for process 0 only, and 0.12 hangs if just one process compiles.
+    jax.config.update("jax_enable_compilation_cache", False)
+    jax.distributed.initialize(f"localhost:{port}", 2, rank)
+    mesh = jax.make_mesh((2,), ("x",), axis_types=(jax.sharding.AxisType.Auto,))
+
+    def make(step):
+        w = np.arange(4.0, dtype=np.float32) + step
+        sharding = jax.NamedSharding(mesh, jax.P("x"))
+        item = {"w": jax.make_array_from_callback((4,), sharding, w.__getitem__)}
+        return {"a": item, "b": item, "notes": {"step": step}}
+
+    state, start, save = checkpoint.resume(folder, make(0), donate=True)
+    assert start == state["notes"]["step"] == 1
+    for step in 2, 3, 4:
+        save(step, make(step))
+    save.wait()
+    assert checkpoint.resume(folder, make(0)).state["notes"] == {"step": 4}
+    options = ocp.CheckpointManagerOptions(step_prefix="run")
+    with ocp.CheckpointManager(folder, options=options) as manager:
+        items = manager.restore(manager.latest_step())
+    assert items.notes == {"step": 4}
+    assert items.b["w"].addressable_data(0).tolist() == [4 + 2 * rank, 5 + 2 * rank]
+"""
+
+
+@pytest.mark.campaign
+def test_two_processes_continue_a_composite(tmp_path):
+    item = ocp.args.StandardSave({"w": jnp.ones(4)})
+    items = ocp.args.Composite(a=item, b=item, notes=ocp.args.JsonSave({"step": 1}))
+    save_with_orbax(tmp_path, 1, items, step_prefix="run")
+    results = run_ranks(TWO_PROCESSES, 2, str(tmp_path))
+    assert [code for code, _, _ in results] == [0, 0], results
+    assert list_names(tmp_path) == {"run_1", "run_3", "run_4"}
