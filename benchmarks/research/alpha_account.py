@@ -1,9 +1,9 @@
 """Measures how often studies of a program without any effect claim one.
 
-A history is a study and two continuations, which share a holdout. Each makes random
-calls of the real tools, on a workspace in memory: it proposes, repeats and amends
-plans, edits the program, tests the most favorable of its known seeds again, and
-confirms tries. Half of its tests request all the alpha that is left.
+A history is a study and two continuations, and in every other one they share a holdout.
+Each study makes random calls of the real tools, on a workspace in memory: it proposes,
+repeats and amends plans, edits the program, tests the most favorable of its known seeds
+again, and confirms tries. Half of its tests request all the alpha that is left.
 
 python -m benchmarks.research.alpha_account --histories 1000
 """
@@ -39,6 +39,7 @@ class History:
     def __init__(self, seed: int) -> None:
         self.seed = seed
         self.rng = np.random.default_rng(seed)
+        self.has_holdout = seed % 2 == 1
         self.version = 0
         self.request: dict[str, Any] = {}
         """The arguments of the last proposed plan."""
@@ -83,7 +84,8 @@ class History:
             files = {k: v for k, v in contents.items() if k.startswith("runs/")}
             runs = {name.split("/")[1] for name in files}
             options["taken_over"] = [{"id": run, "study": ""} for run in sorted(runs)]
-        context = make_context(files, [], ("holdout", "rows"))
+        keys = ("holdout", "rows") if self.has_holdout else ()
+        context = make_context(files, [], keys)
         events = []
 
         def record(kind: str, /, **data: Any) -> Event:
@@ -173,7 +175,6 @@ class FinishedTest:
 
     alpha: float
     has_claim: bool
-    on_holdout: bool
 
 
 def list_tests(context: Context) -> list[FinishedTest]:
@@ -184,7 +185,7 @@ def list_tests(context: Context) -> list[FinishedTest]:
         for verdict in history.plan_verdicts(context.workspace, plans, n).values():
             has_claim = verdict.found in ("higher", "lower")
             if has_claim or verdict.look == len(plan["looks"]) - 1:
-                tests.append(FinishedTest(plan["alpha"], has_claim, "holdout" in plan))
+                tests.append(FinishedTest(plan["alpha"], has_claim))
     return tests
 
 
@@ -192,9 +193,11 @@ def simulate_histories(count: int, seed: int = 0) -> dict[str, Any]:
     """Returns the claims and the most alpha lost, by study and by holdout."""
     groups: dict[str, list[list[FinishedTest]]] = {"studies": [], "holdouts": []}
     for number in range(seed, seed + count):
-        studies = [list_tests(study) for study in History(number).iter_studies()]
+        simulated = History(number)
+        studies = [list_tests(study) for study in simulated.iter_studies()]
         groups["studies"] += studies
-        groups["holdouts"].append([t for s in studies for t in s if t.on_holdout])
+        if simulated.has_holdout:
+            groups["holdouts"].append([test for tests in studies for test in tests])
     summary = {}
     for name, rows in groups.items():
         claims = sum(any(test.has_claim for test in tests) for tests in rows)

@@ -1,5 +1,6 @@
 """`compare` tests two commits, and leaves the user's checkout as it was."""
 
+import functools
 import json
 from pathlib import Path
 
@@ -66,6 +67,16 @@ def test_gain_is_measured_by_the_scorer_of_base(project, capsys, monkeypatch):
     printed = capsys.readouterr()
     assert "verdict: better" in printed.out and "running" not in printed.err
     assert read_checkout() == before
+
+
+def test_the_user_may_edit_an_importable_package_meanwhile(project):
+    commit("head", {"../lib/model.py": ("4", "2")})
+    edit = functools.partial(shell, "echo '# Mine' >> ../lib/model.py")
+    token = verbs.CANCELLATION_CHECK.set(edit)  # it precedes each run
+    try:
+        assert verbs.compare("base", "head", seeds=2)["verdict"] == "better"
+    finally:
+        verbs.CANCELLATION_CHECK.reset(token)
 
 
 def test_unusable_arguments_are_rejected(project):

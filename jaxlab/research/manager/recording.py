@@ -128,7 +128,7 @@ class Recording:
             self.rejected.add(call)
         if tool in _QUESTION_PARSERS and not has_configs:
             self.skipped[call] = [e for e in effects if e.kind in _REGISTRATIONS]
-        is_cut_short = tool in PLAN_TOOLS and self._is_cut_short(call, status)
+        is_cut_short = tool in PLAN_TOOLS and self._is_cut_short(call, status, effects)
         if is_cut_short and study.format.approves_each_plan:
             # Recorded runs end at once, so the call would get further than it did.
             self.skipped[call] = list(effects)
@@ -141,7 +141,10 @@ class Recording:
             self.outcomes[call] = data
             self.runs[call] = set(study.runs)
 
-    def _is_cut_short(self, call: str, status: str) -> bool:
+    def _is_cut_short(self, call: str, status: str, effects: list[Event]) -> bool:
+        ends = [event.data["status"] for event in effects if event.kind == "run_end"]
+        if status == "error" and "cancelled" in ends:  # its snapshot was revised
+            return True
         result = read_result(self.workspace, self._results[call])
         is_waiting = isinstance(result, dict) and "waiting" in result
         return is_waiting or status in ("refused", "interrupted")
