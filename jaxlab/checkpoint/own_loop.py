@@ -15,6 +15,7 @@ from jaxlab.system.logs import Sink, get_logger
 logger = get_logger(__name__)
 _MAX_NAMES = 5
 """The number of ignored files that a warning names."""
+_Shapes = dict[str, tuple[int, ...]]
 
 
 class Resumed(NamedTuple):
@@ -35,10 +36,17 @@ class Saver:
         checkpoints: the open folder.
     """
 
-    def __init__(self, checkpoints: manager.Checkpoints, every: int, step: int) -> None:
+    def __init__(
+        self,
+        checkpoints: manager.Checkpoints,
+        every: int,
+        step: int,
+        shapes: _Shapes | None = None,
+    ) -> None:
         self.checkpoints = checkpoints
         self._every = every
         self._last = step
+        self._unchecked_shapes = shapes
 
     def __call__(
         self,
@@ -62,6 +70,9 @@ class Saver:
                 f"cannot save step {step}, as {self.checkpoints.folder} is at step "
                 f"{self._last}; count on from the step that `resume` returned"
             )
+        if self._unchecked_shapes:
+            _report_other_shapes(self._unchecked_shapes, _read_shapes(state))
+            self._unchecked_shapes = None
         with pauses.pause("checkpoint"):
             started = manager.save(self.checkpoints, step, state, metrics=metrics)
         self._last = max(self._last, step)
@@ -144,7 +155,24 @@ def resume(
         message = f"resumed from step {step} in {checkpoints.folder}"
     if jax.process_index() == 0:
         log(message)
-    return Resumed(state, step, Saver(checkpoints, every, step))
+    return Resumed(state, step, Saver(checkpoints, every, step, _read_shapes(state)))
+
+
+def _read_shapes(state: Any) -> _Shapes:
+    flat = leaves.flatten(state)
+    return {leaf.name: tuple(getattr(leaf.value, "shape", ())) for leaf in flat.leaves}
+
+
+def _report_other_shapes(resumed: _Shapes, saved: _Shapes) -> None:
+    """Warns if the next `resume` would reject the state that is being saved."""
+    changed = [name for name in saved if resumed.get(name, saved[name]) != saved[name]]
+    if changed and jax.process_index() == 0:
+        name = changed[0]
+        logger.warning(
+            f"state.{name} is saved with the shape {saved[name]}, but `resume` got "
+            f"{resumed[name]}, so a restart will reject this checkpoint; with pmap, "
+            "save flax.jax_utils.unreplicate(state)"
+        )
 
 
 def _report_ignored(checkpoints: manager.Checkpoints) -> None:
@@ -152,7 +180,8 @@ def _report_ignored(checkpoints: manager.Checkpoints) -> None:
     folder = checkpoints.folder
     ignored = checkpoints.ignored
     is_checkpoint = layout.ORBAX_MARKER in ignored or layout.TREE_METADATA in ignored
-    if is_checkpoint and not checkpoints.steps:
+    has_progress = any(checkpoints.steps)  # the loop itself may have saved step 0
+    if is_checkpoint and not has_progress:
         raise CheckpointError(
             f"{folder} is itself a checkpoint, or a part of one; pass the folder that "
             "holds the checkpoints of all steps"
@@ -161,7 +190,7 @@ def _report_ignored(checkpoints: manager.Checkpoints) -> None:
     if len(ignored) > _MAX_NAMES:
         names += f" and {len(ignored) - _MAX_NAMES} more"
     message = f"{folder} holds {names}, which `resume` does not read"
-    if not checkpoints.steps:
+    if not has_progress:
         message += (
             "; to continue an earlier run, pass the folder that directly holds its "
             "checkpoints, whose names end with their steps"

@@ -124,9 +124,13 @@ def _choose_group(
 
 
 def _precedes(root: AnyPath, group: dict[int, _Member], step: int) -> bool:
-    """Returns whether 0.7 may have continued these with plain names, up to a step.
+    """Returns whether plain names, up to a step, continue the run of these.
 
-    It restored only the checkpoints of a manager, which have named items.
+    Their readers would otherwise take an older step for the latest. Flax's with another
+    prefix, such as "best_", are a series of their own; a manager's have named items.
     """
     last = max(group)
-    return last < step and any(foreign.list_items(root / group[last].name))
+    name = group[last].name
+    if last >= step:
+        return False
+    return split_name(name)[0] == _FLAX_PREFIX or any(foreign.list_items(root / name))

@@ -257,6 +257,23 @@ def test_folder_that_0_7_continued_gets_its_prefix_back(tmp_path):
     assert read_with_orbax(tmp_path / "run", step_prefix="a") == [7]
 
 
+@pytest.mark.parametrize(("prefix", "step"), [("checkpoint_", 7), ("best_", 0)])
+def test_step_0_may_be_saved_after_jaxlab_has_begun(tmp_path, prefix, step):
+    _, _, save = checkpoint.resume(tmp_path, make_state(0))
+    save(5, make_state(5))
+    save.wait()
+    save_with_flax(tmp_path, make_state(0), 0, prefix=prefix)
+    continue_loop(tmp_path, make_state, 5, [6, 7])
+    assert checkpoints.restore_checkpoint(tmp_path, None, prefix=prefix)["step"] == step
+
+
+def test_saving_the_device_axis_of_pmap_is_reported(tmp_path, caplog):
+    state, _, save = checkpoint.resume(tmp_path, {"w": jnp.ones(3)})
+    save(1, flax.jax_utils.replicate(state))
+    save.wait()
+    assert "state.w" in caplog.text and "unreplicate" in caplog.text
+
+
 def test_other_contents_of_the_folder_are_named(tmp_path, caplog):
     def start(folder):
         caplog.clear()
@@ -272,6 +289,10 @@ def test_other_contents_of_the_folder_are_named(tmp_path, caplog):
     assert "starting from step 0" in line and f"{tmp_path} holds run," in warning
     with pytest.raises(CheckpointError, match="is itself a checkpoint"):
         start(run / "checkpoint_5")
+    shutil.copytree(run / "checkpoint_5", inner := tmp_path / "inner")
+    save_with_flax(inner, {"x": 0}, 0)  # as a new run's loop does
+    with pytest.raises(CheckpointError, match="is itself a checkpoint"):
+        start(inner)
     continue_loop(run, lambda step: {"x": step}, 5, [6])
     shutil.copytree(run / "checkpoint_6", run / "backup_9")
     save_with_flax(run, {"x": 7}, 7, use_orbax=False, prefix="best_")
