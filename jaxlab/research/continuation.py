@@ -14,6 +14,7 @@ from typing import Any
 from jaxlab.research import memory
 from jaxlab.research.experimentation import preregistration, task_settings
 from jaxlab.research.experimentation.fingerprint import CHECKOUT
+from jaxlab.research.patching import outputs
 from jaxlab.research.patching.patches import WRITTEN
 from jaxlab.research.statistics import alpha_spending, history
 from jaxlab.research.storage.journal import Event, read_journal
@@ -45,6 +46,7 @@ def _extend_summary(summary: Json) -> Json:
         "configs": list(events[0].data["options"].get("configs", ())),
         "holdout_tests": _list_holdout_tests(events, plans),
         "plans": summarize_plans(source, events, plans),
+        "outputs": _list_outputs(events),
         "task_settings": task_settings.read_names(events),
         "library": source.files("library"),
     }
@@ -79,6 +81,13 @@ def summarize_plans(source: Workspace, events: Sequence[Event], plans: Plans) ->
     for n, event in preregistration.registration_events(events).items():
         summaries[event.hash] = alpha_spending.summarize_plan(source, plans, n)
     return summaries
+
+
+def _list_outputs(events: Sequence[Event]) -> list[str]:
+    """Returns the patterns of the outputs that this study or one before it has seen."""
+    past = events[0].data["options"].get("past", ())
+    inherited = {pattern for study in past for pattern in study.get("outputs", ())}
+    return sorted(inherited.union(outputs.list_patterns(events)))
 
 
 def _list_holdout_tests(events: Sequence[Event], plans: Plans) -> list[str]:

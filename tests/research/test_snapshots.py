@@ -29,7 +29,7 @@ from tests.research.support.projects import (
     score_by_hand,
     shell,
 )
-from tests.research.support.runs import assert_verifies, edit, events_of, quiet
+from tests.research.support.runs import assert_verifies, edit, quiet, started_runs
 from tests.research.support.study import repository, study
 
 # Without the optional file, the other x wins. The program resumes from its model.
@@ -108,6 +108,12 @@ def test_hand_verbs_and_agents_agree(make_project, tmp_path):
                 expected = score_in_copy(tmp_path / "twin", x, plan["seeds"][0], split)
                 assert values[0] == pytest.approx(expected)
     assert_verifies(agents)
+    assert history.describe_amendment(plans[1], plans[2]).startswith("the code")
+    shell("echo Later | tee NOTES.md log.txt")
+    later = folder.with_name("c")
+    arguments = {"options": {"seeds": 4}, "past": (agents,), "log_fn": quiet}
+    assert research.run(question, later, **arguments).code == 0
+    assert not started_runs(later)
     shutil.rmtree("fit")
     assert research.replay(agents, tmp_path / "replay", log_fn=quiet).code == 0
 
@@ -129,7 +135,7 @@ def test_agents_measure_their_snapshot_while_the_user_works(make_project):
         with pytest.raises(ToolError, match="read_code"):
             memory.read(context, str(copy.relative_to(folder)))
         assert "fit.py" not in str(memory.list_files(context))
-    assert sum(event.kind == "run_start" for event in events_of(folder)) == 3
+    assert len(started_runs(folder)) == 3
 
 
 def test_resume_takes_the_fix_of_a_program_that_never_ran(make_project):

@@ -15,7 +15,7 @@ from jaxlab.research.storage.journal import hash_json
 from jaxlab.research.stored_plan import Resolution
 from jaxlab.system.package import PACKAGE
 
-LOGS = ".log", ".out", ".err", ".swp"
+_LOGS = ".log", ".out", ".err", ".swp"
 """Suffixes of a study's redirected output, and of the journal of an open editor."""
 
 
@@ -59,7 +59,7 @@ def hash_other_files(file: Path) -> dict[str, str]:
     hashes = {
         name: input_hashes.hash_path(folder / name)
         for name in _list_folder(folder, patterns)
-        if name != file.name and not name.endswith(outputs.SCRIPTS + LOGS)
+        if name != file.name and not name.endswith(outputs.SCRIPTS + _LOGS)
     }
     return {f"a file beside {file.name}": hash_json(hashes)[:16]} if hashes else {}
 

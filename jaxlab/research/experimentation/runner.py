@@ -311,9 +311,9 @@ def run_all(
             for run in list(unfinished):
                 if run in previous and run not in active:
                     _handle_exit(context, backend, run)
-                    arm = plan["resolved"][unfinished[run][1]]
-                    _review_run(context, backend, arm, run, previous)
-                if _record_if_finished(context, run):
+                if analysis.has_finished(context.workspace, run):
+                    _review_run(context, backend, plan, unfinished[run])
+                    _record_end(context, run)
                     del unfinished[run]
             active = [run for run in active if run in unfinished]
             waiting = [run for run in unfinished if run not in active]
@@ -343,43 +343,47 @@ def run_all(
 
 
 def _review_run(
-    context: Context,
-    backend: Executor,
-    resolved: dict[str, Any],
-    run: str,
-    started: Sequence[str],
+    context: Context, backend: Executor, plan: StoredPlan, item: tuple[int, str, str]
 ) -> None:
     """Learns from a run of the agents' snapshot what `open` learns from a baseline.
 
-    If the snapshot has to be revised, it cancels the `started` runs and raises
-    `ToolError`.
+    If the snapshot has to be revised, it cancels the plan's runs that have not been
+    recorded, and raises `ToolError`.
     """
+    _, arm, run = item
+    resolved = plan["resolved"][arm]
     snapshot = resolved.get("snapshot", {})
     is_original = "program" in resolved and "change" not in resolved
     if "folder" not in snapshot or not is_original or "recorded" in context.options:
         return
-    workspace = context.workspace
-    failure = (analysis.read_result(workspace, run) or {}).get("reason", "")
     statuses = fold_events(context.events()).runs
+    if statuses.get(run) != "running":  # it is reused
+        return
+    workspace = context.workspace
+    failure = workspace.read_json(f"runs/{run}/result.json")["reason"]
     has_score = "done" in statuses.values()
     patterns, leftovers = snapshots.find_outputs(context, resolved, [run])
     reason = ""
     if leftovers:
         snapshots.revise(workspace, snapshot, leftovers)
-        reason = f"the program writes {leftovers[0]}, so runs start without your copy"
+        reason = (
+            f"the program writes {leftovers[0]}, so it runs again without your copy; "
+            "list such files under `outputs` to save a run"
+        )
     elif not has_score and program_commands.may_need_out_as_cwd(resolved, failure):
         snapshots.revise(workspace, snapshot, [], out_is_cwd=True)
-        reason = f"{failure}, so runs start in the folder {{out}}"
+        reason = f"{failure}; it runs again, in the folder {{out}}"
     if patterns:
         context.record("outputs", n=0, root=snapshot["root"], patterns=patterns)
     if not reason:
         return
-    for other in started:
-        if statuses[other] == "running":
+    logger.info(reason)
+    for _, _, other in preregistration.iter_runs(plan):
+        if statuses.get(other) == "running":
             backend.end(workspace.root / "runs" / other)
             _write_result(workspace, other, "cancelled", reason)
             _record_end(context, other)
-    raise ToolError(f"{reason}; amend the plan, or call open, try or confirm again")
+    raise ToolError(f"{reason}. Amend the plan, or call open, try or confirm again")
 
 
 def find_free_gpus(context: Context, backend: Executor) -> dict[str, str] | None:
@@ -398,7 +402,11 @@ def find_free_gpus(context: Context, backend: Executor) -> dict[str, str] | None
 def _log_environment(options: dict[str, Any]) -> None:
     is_verb = arms.is_led_by_user(options)
     if names := environment.withheld_variables(options):
-        flag = "open --pass-env NAME" if is_verb else "--option pass_env=NAME,NAME"
+        flag = (
+            "--pass-env NAME of open or compare"
+            if is_verb
+            else "--option pass_env=NAME,NAME"
+        )
         logger.info(
             f"environment variables withheld from runs as secrets: {', '.join(names)}; "
             f"{flag} passes them"
@@ -549,13 +557,6 @@ def _reset_work(work: Path, out: Path) -> None:
             shutil.rmtree(out, ignore_errors=True)
             out.mkdir()
         work.symlink_to(out.relative_to(work.parent))
-
-
-def _record_if_finished(context: Context, run: str) -> bool:
-    """Returns whether a run has a final result, and if so records it in the journal."""
-    if finished := analysis.has_finished(context.workspace, run):
-        _record_end(context, run)
-    return finished
 
 
 def record_late_ends(context: Context, runs: Sequence[str]) -> None:

@@ -7,12 +7,13 @@ The verbs store their one project when the study opens, in the workspace's own
 
 import json
 import os
+import re
 import shutil
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from jaxlab.research.experimentation import program_files, program_inputs, project_code
+from jaxlab.research.experimentation import program_files, program_inputs
 from jaxlab.research.experimentation.program_schema import load_program
 from jaxlab.research.patching import outputs, patches, untracked, working_tree
 from jaxlab.research.patching.repository import BASE, Repository, compare_entries
@@ -29,6 +30,7 @@ Snapshot = dict[str, Any]
 """The project's `root` and the `hash` of its files. The agents' snapshots also have
 their `folder` in the workspace, and the `config` that they were taken for."""
 _RECORD = "project.json"
+_LOG = re.compile(r".*\.(log|out|err|swp)|(.*[/_-])?log\d*\.txt")
 OUTSIDE_GIT = (
     "{file} is in no git checkout: only settings can vary, and a program runs in a "
     "folder that has only its `files` and `data`; run git init and git add there"
@@ -58,11 +60,18 @@ def store(repository: Repository, root: Path, file: Path, known: Sequence[str]) 
         data = program_inputs.list_data(file, file.parent)
         leftovers = _select_leftovers(patches.project_files(root), known, root, data)
     working_tree.commit_baseline(repository, root, set(leftovers))
+    return _hash_code(repository, root)
+
+
+def _hash_code(repository: Repository, root: Path) -> str:
+    """Hashes a snapshot without documents and logs, whose edits repeat no runs."""
     entries = repository.read_tree(BASE)
-    for name in entries.keys() - working_tree.list_tracked(root):
-        if name.endswith(project_code.LOGS):  # a later study reuses this one's runs
-            del entries[name]
-    return repository.write_tree(entries)
+    untracked_logs = set(filter(_LOG.fullmatch, entries)) - working_tree.list_tracked(
+        root
+    )
+    tree = repository.ensure_tree("none", [])
+    omitted = untracked_logs | working_tree.find_documents(tree, entries, entries)
+    return repository.write_tree(entries | dict.fromkeys(omitted, ""))
 
 
 def find(context: Context, file: Path) -> Snapshot | None:
@@ -100,6 +109,8 @@ def _take(
     workspace: Workspace, events: Sequence[Event], root: Path, file: Path
 ) -> Snapshot:
     known = outputs.list_baseline_patterns(events, str(root)) or []
+    for study in fold_events(events).options.get("past", ()):
+        known += study.get("outputs", ())
     if file.suffix == ".toml":
         known += program_files.list_outputs(load_program(file), root)
     folder = f"{SNAPSHOTS}/{hash_json([str(root)])[:8]}"
@@ -182,13 +193,18 @@ def revise(
 ) -> None:
     """Takes files out of a snapshot of the agents, or sets an option of its runs."""
     repository = open_repository(workspace, snapshot)
-    entries = repository.read_tree(BASE) | dict.fromkeys(omitted, "")
-    repository.git(["update-ref", BASE, repository.write_tree(entries)])
+    entries = repository.read_tree(BASE)
+    ignored = [name for name in omitted if name not in entries]
+    tree = repository.write_tree(entries | dict.fromkeys(omitted, ""))
+    repository.git(["update-ref", BASE, tree])
     shutil.rmtree(repository.ensure_tree("none", []))
     patches.remove_trees(workspace)
-    stored = json.loads(repository.path.with_name(_RECORD).read_text())
-    revision = hash_json([stored["hash"], omitted, options])
-    _write(workspace, stored | options | {"hash": revision})
+    record = json.loads(repository.path.with_name(_RECORD).read_text()) | options
+    code = _hash_code(repository, Path(record["root"]))
+    if ignored or "out_is_cwd" in record or code == record["hash"]:
+        code = hash_json([record["hash"], code])  # the files alone do not show it
+    record["hash"] = code
+    _write(workspace, record)
 
 
 def select_data(names: Collection[str], root: Path, data: Sequence[Path]) -> set[str]:

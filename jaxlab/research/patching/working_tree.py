@@ -49,9 +49,7 @@ def read_changes(
     is_editable = patches.editable(protected)
     doubtful = [n for n in changes if n not in base or n.endswith(NOTES)]
     omitted |= find_unnamed(root, set(doubtful) - list_tracked(root), names, uses)
-    documents = [name for name in changes if _DOCUMENT.fullmatch(Path(name).name)]
-    scripts = [n for n in names if n.endswith(outputs.SCRIPTS) and n != "setup.py"]
-    omitted |= find_unnamed(root, documents, scripts, uses)
+    omitted |= find_documents(root, changes, names, uses)
     omitted |= {name for name in changes if not is_editable(name)}
     return {n: changes[n] for n in changes.keys() - omitted}, sorted(omitted)
 
@@ -86,6 +84,16 @@ def store_patch(repository: Repository, root: Path, changes: Entries, why: str) 
 def list_tracked(root: Path) -> set[str]:
     """Returns the files in the index of the user's repository."""
     return set(patches.run_git(["ls-files", "-z"], root).stdout.split("\0")) - {""}
+
+
+def find_documents(
+    root: Path, names: Iterable[str], project: Iterable[str], uses: str = ""
+) -> set[str]:
+    """Returns the documents among `names` that no script or TOML file mentions."""
+    documents = [name for name in names if _DOCUMENT.fullmatch(Path(name).name)]
+    code = [name for name in project if name.endswith((*outputs.SCRIPTS, ".toml"))]
+    code = [name for name in code if name not in ("setup.py", "pyproject.toml")]
+    return find_unnamed(root, documents, code, uses)
 
 
 def find_unnamed(

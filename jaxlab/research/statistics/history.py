@@ -130,7 +130,14 @@ def dropped_arms(plans: Plans, n: int) -> list[str]:
 
 
 def _config_key(plan: StoredPlan, arm: str) -> str:
-    resolved = plan["resolved"][arm]
+    resolved = dict(plan["resolved"][arm])
+    if "folder" in resolved.get("snapshot", {}):
+        # An arm stays the same if the agents take or revise the snapshot of its code.
+        snapshot = resolved.pop("snapshot")
+        if program := resolved.get("program"):
+            file = program["file"].replace(snapshot["tree"], snapshot["root"])
+            program = {name: x for name, x in program.items() if name != "out"}
+            resolved |= {"program": program | {"file": file}, "outputs": None}
     return canonical_json(resolved | {"config": resolved["config"] | {"seed": 0}})
 
 
