@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from jaxlab import research
+from jaxlab.errors import UserError
 from jaxlab.research import memory, verbs
 from jaxlab.research.experimentation import (
     arms,
@@ -143,6 +144,10 @@ def test_resume_takes_the_fix_of_a_program_that_never_ran(make_project):
     with study(folder, configs=[os.path.abspath("fit.toml")]) as context:
         assert run_pilot(context, "fit.toml")["status"] == "failed"
         edit("/ 0", "/ 2", "fit.py")
+        edit("metric =", "metrc =", "fit.toml")
+        with pytest.raises(UserError, match="did you mean 'metric'"):
+            snapshots.refresh(context.workspace, context.events())
+        edit("metrc =", "metric =", "fit.toml")
         snapshots.refresh(context.workspace, context.events())
         assert run_pilot(context, "fit.toml")["loss"] == 0.5
 

@@ -62,7 +62,7 @@ def list_project_folders(cwd: Path, root: Path) -> list[Path]:
 
 
 def _list_environments(folders: Sequence[Path]) -> list[Path]:
-    """Returns the places at which uv would keep a project's environment."""
+    """Returns the folders in which uv would keep a project's environment."""
     name = os.environ.get("UV_PROJECT_ENVIRONMENT") or ".venv"
     return [folder / name for folder in folders]
 

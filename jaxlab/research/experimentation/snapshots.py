@@ -13,6 +13,7 @@ from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from jaxlab.errors import UserError
 from jaxlab.research.experimentation import program_files, program_inputs
 from jaxlab.research.experimentation.program_schema import load_program
 from jaxlab.research.patching import outputs, patches, untracked, working_tree
@@ -66,11 +67,10 @@ def store(repository: Repository, root: Path, file: Path, known: Sequence[str]) 
 def _hash_code(repository: Repository, root: Path) -> str:
     """Hashes a snapshot without documents and logs, whose edits repeat no runs."""
     entries = repository.read_tree(BASE)
-    untracked_logs = set(filter(_LOG.fullmatch, entries)) - working_tree.list_tracked(
-        root
-    )
+    log_files = {name for name in entries if _LOG.fullmatch(name)}
     tree = repository.ensure_tree("none", [])
-    omitted = untracked_logs | working_tree.find_documents(tree, entries, entries)
+    omitted = log_files - working_tree.list_tracked(root)
+    omitted |= working_tree.find_documents(tree, entries, entries)
     return repository.write_tree(entries | dict.fromkeys(omitted, ""))
 
 
@@ -153,7 +153,10 @@ def refresh(workspace: Workspace, events: Sequence[Event]) -> None:
         if not config.is_file():  # the next run reports it, if there is one
             continue
         if has_failed or not has_plan:
-            _take(workspace, events, root, config)
+            try:
+                _take(workspace, events, root, config)
+            except ToolError as error:
+                raise UserError(f"{error}; fix this and repeat the command") from None
             continue
         repository = open_repository(workspace, snapshot)
         stored = repository.read_tree(BASE)
