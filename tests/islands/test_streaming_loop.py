@@ -300,15 +300,20 @@ def test_first_to_finish_takes_the_model_of_a_peer_with_more_work(
         monkeypatch.setattr(bootstrap, "locate_final", lambda *_: None)
     warnings = []
     monkeypatch.setattr(finale.logger, "warning", warnings.append)
+    is_waiting = threading.Event()
     is_called = threading.Event()
 
     def hurry(island, step, gradient):
+        """Finishes only once b waits, or b could adopt the model before it has work."""
+        if all(x.is_set() for x in pair.has_exchanged.values()):
+            assert is_waiting.wait(PATIENCE_S)
         return gradient
 
     def gain_work(island, step, gradient):
         """Stops until a has finished, and meanwhile gets the work of other islands."""
         has_exchanged = all(x.is_set() for x in pair.has_exchanged.values())
         if has_exchanged and not is_called.is_set():
+            is_waiting.set()
             wait_until(island._peers.is_ending)
             is_called.set()
             island._exchange._group._planner.standing = Standing({"c/0": 3.0})
