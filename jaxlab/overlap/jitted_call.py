@@ -86,7 +86,7 @@ class Program(NamedTuple):
     """A function of the call's inputs."""
     compiled: jax.stages.Compiled
     excess: str
-    """What it sends or holds beyond XLA's program, or empty."""
+    """The warning if it sends more bytes or needs more memory than XLA's; or empty."""
 
 
 def compile_call(
