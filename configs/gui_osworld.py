@@ -40,7 +40,11 @@ def config() -> RLRun:
             id="jaxlab/OSWorld-v0",
             python=".venv-osworld/bin/python",
             tasks=("evaluation_examples/test_all.json",),
-            arguments={"provider_name": "docker", "headless": True},
+            arguments={
+                "provider_name": "docker",
+                "headless": True,
+                "fail_at_limit": True,
+            },
             hosts=8,
             slots=4,
             max_steps=MAX_STEPS,

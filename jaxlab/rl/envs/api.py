@@ -273,8 +273,8 @@ def _end_episode(
     if not supports_done(env):
         return 0.0, info
     action = Action(Kind.DONE).to_dict()
-    if getattr(env.unwrapped, "ignores_done", False):
-        action["at_limit"] = True  # `ScreenAdapter` does not let a policy give up
+    if getattr(env.unwrapped, "reads_at_limit", False):
+        action["at_limit"] = True
     _, reward, _, _, info = env.step(action)
     return float(reward), info
 
@@ -284,8 +284,10 @@ def score_episode(
 ) -> tuple[float, Mapping[str, Any]]:
     """Returns an episode's reward in [0, 1] and its final `info`.
 
-    An episode that the environment has not `ended` is scored in its current state. A
-    success flag in `info` overrules a return that contradicts it.
+    An episode that the environment has not `ended` is sent `Kind.DONE`. If the
+    environment sets `reads_at_limit`, that action has the entry `at_limit`, which tells
+    it from the policy's own. A success flag in `info` overrules a return that
+    contradicts it.
     """
     if not ended:
         last_reward, info = _end_episode(env, info)

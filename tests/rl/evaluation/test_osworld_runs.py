@@ -4,22 +4,23 @@ import contextlib
 import json
 import shlex
 import sys
+import tempfile
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
-from jaxlab import rl
+from jaxlab import config, rl
 from jaxlab.commands import env as env_command
 from jaxlab.data import bpe
 from jaxlab.errors import UserError
 from jaxlab.rl.config import Curation, Envs, RLRun, Rollout, VLMPolicy
 from jaxlab.rl.env_cluster.factory import make_env
-from jaxlab.rl.envs.api import Crash
+from jaxlab.rl.envs.api import Crash, score_truncated_episode
 from jaxlab.rl.envs.desktop import osworld
 from jaxlab.rl.envs.desktop.osworld_tasks import expand_tasks
-from jaxlab.rl.envs.gestures import Done
+from jaxlab.rl.envs.gestures import Done, Series, Type
 from jaxlab.rl.evaluation import evaluate
 from jaxlab.rl.evaluation.report import verify_report
 from tests.rl.support.runs import tiny, train_forked
@@ -29,6 +30,7 @@ from tests.support.waiting import PATIENCE_S
 
 PACKAGE = """
 import io
+from pathlib import Path
 from PIL import Image
 
 def log(*words):
@@ -36,10 +38,14 @@ def log(*words):
         print(*words, file=file)
 
 class DesktopEnv:
-    def __init__(self, action_space, require_a11y_tree, provider_name="", headless=0):
+    def __init__(self, action_space, require_a11y_tree, cache_dir="cache",
+                 provider_name="", headless=0):
+        self.cache = cache_dir
         log("start")
     def reset(self, task_config):
         self.task = task_config
+        self.note = Path(self.cache, task_config["id"], "note")
+        self.note.parent.mkdir(parents=True, exist_ok=True)
         log("reset", task_config["id"])
         return self._get_obs()
     def _get_obs(self):
@@ -48,9 +54,18 @@ class DesktopEnv:
         return {"screenshot": None if self.task["id"] == "dead" else file.getvalue()}
     def step(self, action, pause=2):
         log("step", pause)
+        self.gave_up = action == "FAIL"
+        if "write" in action:
+            self.note.write_text("1")
         return self._get_obs(), 0, action in ("DONE", "FAIL"), {}
     def evaluate(self):
         log("evaluate")
+        if self.task["score"] == "infeasible":
+            return self.gave_up
+        if self.gave_up:
+            return 0
+        if self.note.exists():
+            return float(self.note.read_text())
         return self.task["score"]
     def close(self):
         log("close")
@@ -109,6 +124,51 @@ def test_episode_follows_the_benchmarks_runner(envs, monkeypatch):
         with pytest.raises(Crash, match="no screenshot"):
             env.reset(options={"task": FILES[3]})
     assert take_calls()[-1] == "close"
+
+
+def open_machine(envs, **arguments):
+    arguments |= {"boot_seconds": 0, "settle_seconds": 0}
+    envs = replace(envs, size=(32, 32), max_steps=2, arguments=arguments)
+    return contextlib.closing(make_env(envs))
+
+
+def test_episodes_share_no_files(envs, tmp_path, monkeypatch):
+    monkeypatch.setattr(tempfile, "tempdir", tempfile.mkdtemp(dir=tmp_path))
+    Path("cache/a").mkdir(parents=True)
+    Path("cache/a/note").write_text("0.25")
+    with open_machine(envs) as solver, open_machine(envs) as idle:
+        for task, untouched in (FILES[0], 0.25), (FILES[2], 0):
+            solver.reset(options={"task": task})
+            idle.reset(options={"task": task})
+            solver.step(Type("x"))
+            assert idle.step(Done())[1] == untouched
+            assert solver.step(Done())[1] == 1
+            solver.reset()
+            assert solver.step(Done())[1] == untouched
+    assert Path("cache/a/note").read_text() == "0.25"
+    assert not list(Path(tempfile.gettempdir()).iterdir())
+
+
+@pytest.mark.parametrize("is_recipe", [True, False])
+def test_recipe_gives_up_at_the_step_limit(envs, is_recipe):
+    task = {"id": "none", "instruction": "Install Python 4.", "score": "infeasible"}
+    Path("none.json").write_text(json.dumps(task))
+    arguments = config.load("gui_osworld").envs.arguments if is_recipe else {}
+
+    def score_both(end):
+        scores = []
+        for file in FILES[0], "none.json":
+            env.reset(options={"task": file})
+            env.step(Type("x"))
+            scores.append(end())
+        return scores
+
+    unfinished = [0, 1] if is_recipe else [1, 0]
+    with open_machine(envs, **arguments) as env:
+        assert score_both(lambda: env.step(Type("x"))[1]) == unfinished
+        assert score_both(lambda: score_truncated_episode(env)) == unfinished
+        assert score_both(lambda: env.step(Series((Type("x"), Done())))[1]) == [1, 0]
+        assert score_both(lambda: env.step(Done(success=False))[1]) == [0, 1]
 
 
 @pytest.mark.slow

@@ -72,6 +72,8 @@ class ScreenAdapter(gymnasium.Env[dict[str, Any], dict[str, Any]]):
     metadata = {"render_modes": ["rgb_array"], "render_fps": 4}
     vocabulary: Sequence[str] = ()
     """Empty, since typing is not supported."""
+    reads_at_limit = True
+    """See `api.score_episode`."""
 
     def __init__(
         self,
