@@ -125,8 +125,8 @@ class Envs:
     """height and width to resize screenshots to, for an environment with its own
     spaces; empty: unchanged, up to 160 pixels a side"""
     returns: tuple[float, float] = (0.0, 1.0)
-    """episode returns (or scores) that count as failure and as success, for an
-    environment with its own spaces"""
+    """for an environment with its own spaces: the return (or score) of a failure, and
+    the lowest one that counts as a success"""
     labels: bool = field(default=False, kw_only=True)
     """append the labels of the clickable elements, from the DOM, to the instruction;
     policy.action_format label sets it"""

@@ -21,6 +21,8 @@ from jaxlab.rl.config import RLRun, normalize_out, resolve_defaults, validate
 from jaxlab.rl.dashboard.metrics import (
     RunStats,
     build_table,
+    count_episodes,
+    describe_collapse,
     describe_trajectory,
     filmstrip,
     format_dropped,
@@ -28,7 +30,7 @@ from jaxlab.rl.dashboard.metrics import (
     table_rows,
 )
 from jaxlab.rl.dashboard.server import serve
-from jaxlab.rl.data_manager import identity, retention
+from jaxlab.rl.data_manager import identity, queries, retention
 from jaxlab.rl.data_manager.store import Store
 from jaxlab.rl.data_manager.trajectory import Trajectory
 from jaxlab.rl.env_cluster.factory import describe_lower_limit, make_env
@@ -132,6 +134,8 @@ def train(
             if not needs_expert and transfer.lacks_demonstrations(run, store):
                 probe_env(run)  # no recording was usable, so an expert is needed
             retention.delete_orphan_blobs(store)
+            stats = RunStats(run)
+            stats.restore_results(store.database)
         signals = stack.enter_context(catch_stop_signals())
         backend = open_backend(run)
         keys = messages.new_keys(backend.address)
@@ -140,7 +144,7 @@ def train(
         # Other processes may have a different working directory, and log no metrics.
         absolute = dataclasses.replace(run, out=str(absolute_path(out)), loggers=())
         add_processes(backend, absolute, keys._replace(master_secret=""), space, mains)
-        loop = MainLoop(run, coordinator, backend, logger.info)
+        loop = MainLoop(run, coordinator, backend, logger.info, stats)
         dashboard = (
             None if run.dashboard_port is None else stack.enter_context(serve(run))
         )
@@ -167,6 +171,16 @@ def train(
             )
         if is_interrupted:
             raise_if_restart_needed(signals)
+        else:
+            _warn_of_collapse(run)
+
+
+def _warn_of_collapse(run: RLRun) -> None:
+    with Store(run.out, run.store) as store:
+        for task in run.envs.tasks:
+            history = queries.success_history(store.database, task)
+            if description := describe_collapse(history):
+                logger.warning(f"warning: {task}: {description}")
 
 
 def probe_env(run: RLRun, needs_expert: bool = True) -> Space:
@@ -245,12 +259,17 @@ class MainLoop:
     """The main process's loop: routes messages, restarts processes, logs metrics."""
 
     def __init__(
-        self, run: RLRun, coordinator: Coordinator, backend: Backend, log: logs.Sink
+        self,
+        run: RLRun,
+        coordinator: Coordinator,
+        backend: Backend,
+        log: logs.Sink,
+        stats: RunStats | None = None,
     ) -> None:
         self.run = run
         self.coordinator = coordinator
         self.backend = backend
-        self.stats = RunStats(run)
+        self.stats = stats or RunStats(run)
         self.step = 0
         self._log = log
         self._writer: Any = None
@@ -310,12 +329,15 @@ class MainLoop:
             self.backend.kill(processes[name].handle)
 
     def _log_status(self) -> None:
-        hint = self.stats.hint()
         status = format_status(self.coordinator, self.stats)
         if crashes := self.coordinator.env_crashes:
             status += f"; {crashes} env crashes since the last episode"
             status += f"; last error: {self.coordinator.last_env_error}"
         self.log(status)
+        self._log_new_hint()
+
+    def _log_new_hint(self) -> None:
+        hint = self.stats.hint()
         if hint and hint != self._last_hint:
             self._last_hint = hint
             self.log(hint)
@@ -387,6 +409,7 @@ class MainLoop:
             write_run_info(self.run, out)
             self._writer = metrics.open_writer(out, body["step"], configured)
             self._writer.add(loggers.open_loggers(configured, out))
+            self.stats.restart_timing(self.coordinator)
             return
         assert "figures" in body and "metrics" in body
         self.stats.record_update(body["figures"])
@@ -394,6 +417,7 @@ class MainLoop:
             return
         values = {f"rl/{name}": value for name, value in body["metrics"].items()}
         values |= {f"rl/{name}": value for name, value in body["figures"].items()}
+        values.pop("rl/success", None)  # the learner's covers only the trained steps
         values |= self.stats.scalars(self.coordinator)
         self._writer.scalars(self.step, values)
         now = time.monotonic()
@@ -404,14 +428,23 @@ class MainLoop:
                 self.step, "rl/episode", describe_trajectory(self._latest)
             )
         if self._live is None:
-            total = "" if self.run.max_env_steps else f"/{self.run.steps}"
-            self.log(
-                f"update {self.step}{total}: success "
-                f"{values.get('rl/success', 0):.3f}, reward {values['rl/reward']:.3f}, "
-                f"staleness {values['rl/lag_mean']:.2f}, "
-                f"{values['rl/actions_per_minute']:.0f} actions/min, environments "
-                f"{100 * values['rl/env_utilisation']:.0f} % busy"
+            self._log_update(values)
+
+    def _log_update(self, values: dict[str, float]) -> None:
+        total = "" if self.run.max_env_steps else f"/{self.run.steps}"
+        results = "success not known yet"
+        if "rl/success" in values:
+            results = (
+                f"success {values['rl/success']:.3f}, reward {values['rl/reward']:.3f}"
             )
+        self.log(
+            f"update {self.step}{total}: {results}, "
+            f"{count_episodes(self.coordinator, self.stats)} episodes, "
+            f"staleness {values['rl/lag_mean']:.2f}, "
+            f"{self.stats.format_activity(self.coordinator)}"
+        )
+        if self.stats.best > 0:  # the hint on zero rewards would repeat at each update
+            self._log_new_hint()
 
     @contextlib.contextmanager
     def live_display(self) -> Iterator[None]:

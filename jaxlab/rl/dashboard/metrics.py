@@ -1,13 +1,17 @@
 """Live metrics of a run, for TensorBoard, the terminal and the dashboard."""
 
 import time
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
+from statistics import fmean, variance
 from typing import Any
 
 import numpy as np
 
-from jaxlab.rl.config import RLRun
+from jaxlab.rl.config import Envs, RLRun
+from jaxlab.rl.data_manager import queries
+from jaxlab.rl.data_manager.database import Database
 from jaxlab.rl.data_manager.queries import DROP_REASONS
 from jaxlab.rl.data_manager.schema import CurationCounts
 from jaxlab.rl.data_manager.trajectory import Trajectory
@@ -30,6 +34,11 @@ MAX_LISTED_TASKS = 6
 """With more tasks than this, the status line lists only the worst ones."""
 NO_REWARD_EPISODES = 64
 """Episodes without any reward after which the user gets a hint."""
+_WINDOW = 64
+"""A task's success rate and reward are means over this many of its latest rollouts."""
+_MIN_PERIOD_GROUPS = 16
+_MIN_COLLAPSE = 0.2
+"""A smaller drop in the success rate is not reported, however certain it is."""
 
 
 class RunStats:
@@ -37,7 +46,12 @@ class RunStats:
 
     def __init__(self, run: RLRun) -> None:
         self.run = run
-        self.rewards = {task: deque(maxlen=64) for task in run.envs.tasks}
+        self.rewards = {task: deque(maxlen=_WINDOW) for task in run.envs.tasks}
+        """For each task's latest rollouts, 1 for a success and otherwise 0."""
+        self._returns = defaultdict(partial(deque[float], maxlen=_WINDOW))
+        """The rewards of the same rollouts."""
+        self._lowest_positive = 1.0
+        self._has_succeeded = False
         self.lengths: deque[int] = deque(maxlen=256)
         self.capped: deque[bool] = deque(maxlen=256)
         self.stored = self.consumed = self.injected = 0
@@ -63,6 +77,22 @@ class RunStats:
         self.at_limit = 0
         self._last_totals: dict[str, float] = {}
         self._last_time = time.monotonic()
+        self._start_totals: dict[str, float] = {}
+        """The env hosts' counters when RL began or resumed."""
+
+    def restore_results(self, database: Database) -> None:
+        """Reads the latest results of a run that resumes."""
+        for task in self.run.envs.tasks:
+            for reward, is_success in queries.recent_results(database, task, _WINDOW):
+                self._record_result(task, reward, is_success)
+
+    def _record_result(self, task: str, reward: float, is_success: bool) -> None:
+        self.rewards.setdefault(task, deque(maxlen=_WINDOW)).append(float(is_success))
+        self._returns[task].append(reward)
+        self._has_succeeded |= is_success
+        self.best = max(self.best, reward)
+        if reward > 0:
+            self._lowest_positive = min(self._lowest_positive, reward)
 
     def record_trajectories(self, trajectories: Iterable[Trajectory]) -> None:
         """Records newly stored trajectories."""
@@ -70,11 +100,9 @@ class RunStats:
             self.stored += 1
             self._count_env_steps(self.env_steps + traj.length)
             self.lengths.append(traj.length)
-            self.best = max(self.best, traj.reward)
             self.at_limit += traj.truncated and traj.length == self.run.envs.max_steps
             self.capped.append(traj.cap_truncated)
-            recent = self.rewards.setdefault(traj.task, deque(maxlen=64))
-            recent.append(float(traj.is_success))
+            self._record_result(traj.task, traj.reward, traj.is_success)
 
     def record_startup(self, coordinator: Coordinator) -> None:
         """Counts started slots and workers, until the trainer's first report."""
@@ -121,8 +149,44 @@ class RunStats:
     def hint(self) -> str:
         """Returns a hint on why the run is not learning; empty if there is none."""
         if self.best > 0 or self.stored < NO_REWARD_EPISODES:
-            return self.wait_notice
+            return self.wait_notice or self._describe_partial_rewards()
         return format_no_reward_hint(self.run, self.stored, self.at_limit / self.stored)
+
+    def _describe_partial_rewards(self) -> str:
+        """Explains how to define success, if only rewards below 1 have occurred."""
+        envs = self.run.envs
+        defines_success = envs.id.startswith("jaxlab/") or envs.returns != Envs.returns
+        if defines_success or self._has_succeeded or self.best == 0:
+            return ""
+        return (
+            f"episodes have earned returns of {self._lowest_positive:.2f} to "
+            f"{self.best:.2f}, but only 1 counts as a success; if they were solved, "
+            "set envs.returns to 0 and the lowest return of a success, or have the "
+            'environment set info["success"]'
+        )
+
+    def restart_timing(self, coordinator: Coordinator) -> None:
+        """Excludes the time so far, such as that of cloning, from later rates."""
+        self.scalars(coordinator)
+        self._start_totals = coordinator.hosts.total()
+
+    def format_activity(self, coordinator: Coordinator) -> str:
+        """Formats the environments' throughput and load since `restart_timing`.
+
+        One update is too short for these, since it may train on earlier rollouts alone.
+        As in the live table, an environment is busy while it has a rollout.
+        """
+        totals = defaultdict(float, coordinator.hosts.total())
+        for name, value in self._start_totals.items():
+            totals[name] -= value
+        slot_seconds = max(sum(totals[state] for state in SLOT_STATES), 1e-9)
+        busy_seconds = totals["busy"] + totals["reset"] + totals["wait_policy"]
+        slots = self.run.envs.hosts * self.run.envs.slots
+        minutes = slot_seconds / slots / 60
+        return (
+            f"{totals['steps'] / minutes:.0f} actions/min, "
+            f"environments {100 * busy_seconds / slot_seconds:.1f} % busy"
+        )
 
     def scalars(self, coordinator: Coordinator) -> dict[str, float]:
         """Returns the metrics since the last call, by TensorBoard tag."""
@@ -165,7 +229,8 @@ class RunStats:
         success = self.success_rates()
         values |= {f"rl/success/{task}": rate for task, rate in success.items()}
         if success:
-            values["rl/success"] = sum(success.values()) / len(success)
+            values["rl/success"] = fmean(success.values())
+            values["rl/reward"] = fmean(map(fmean, self._returns.values()))
         return values
 
 
@@ -222,9 +287,39 @@ def format_no_reward_hint(run: RLRun, episodes: int, at_limit: float) -> str:
     )
 
 
+def describe_collapse(history: Sequence[tuple[int, float]]) -> str:
+    """Describes a success rate that has ended far below its peak; otherwise empty.
+
+    `history` is from `queries.success_history`. Its last tenth is compared with the
+    best one. The unit is a group, because rollouts of one problem are not independent.
+    """
+    size = max(len(history) // 10, _MIN_PERIOD_GROUPS)
+    if len(history) < 2 * size:
+        return ""
+    updates, rates = zip(*history, strict=True)
+    starts = range(len(rates) % size, len(rates), size)
+    peak_start = max(starts, key=lambda start: sum(rates[start : start + size]))
+    peak = rates[peak_start : peak_start + size]
+    final = rates[-size:]
+    # The best of ten periods is partly luck, which three standard errors allow for.
+    standard_error = ((variance(peak) + variance(final)) / size) ** 0.5
+    if fmean(peak) - fmean(final) < max(_MIN_COLLAPSE, 3 * standard_error):
+        return ""
+    return (
+        f"success fell from {fmean(peak):.2f} near update "
+        f"{updates[peak_start + size // 2]} to {fmean(final):.2f} at the end; train "
+        "again with objective.replay or a lower optimizer.lr"
+    )
+
+
 def task_success_rates(coordinator: Coordinator, stats: RunStats) -> dict[str, float]:
     """Returns success rates by task, falling back to the monitoring rollouts."""
     return {**coordinator.monitoring.success_rates(), **stats.success_rates()}
+
+
+def count_episodes(coordinator: Coordinator, stats: RunStats) -> int:
+    """Counts the policy's episodes since the command started, trained on or not."""
+    return stats.stored + coordinator.monitoring.finished
 
 
 def format_success(success: Mapping[str, float]) -> str:
@@ -284,7 +379,11 @@ def format_status(coordinator: Coordinator, stats: RunStats) -> str:
     rates = task_success_rates(coordinator, stats)
     counts_steps = phase.name == LEARNING and stats.run.max_env_steps
     unit = " environment steps" if counts_steps else ""
-    return f"{format_phase(phase, unit)}; success: {format_success(rates)}"
+    episodes = count_episodes(coordinator, stats)
+    return (
+        f"{format_phase(phase, unit)}; success: {format_success(rates)}; "
+        f"{episodes} episodes"
+    )
 
 
 def build_table(rows: Sequence[tuple[str, str]]) -> Any:
@@ -309,18 +408,20 @@ def table_rows(
     versions = sorted(w.version for w in router.workers.values() if w.version >= 0)
     serving = f"{router.num_serving()} of {run.rollout.workers} serving"
     phase = next(p for p in stats.progress.phases(time.monotonic()) if p.now)
-    trained = f"{stats.consumed} trained in {step} updates"
+    rollouts = f"{stats.stored} stored, {stats.consumed} trained in {step} updates"
+    if monitored := coordinator.monitoring.finished:
+        rollouts += f"; {monitored} more during cloning"
     cells = [
         ("phase", format_phase(phase)),
         ("success", format_success(task_success_rates(coordinator, stats))),
-        ("rollouts", f"{stats.stored} stored, {trained}"),
+        ("rollouts", rollouts),
         ("environments", f"{working} of {run.envs.hosts * run.envs.slots} busy"),
         ("workers", f"{serving}, versions {versions}"),
     ]
     if phase.name == EXPERT:
         cells[1:3] = [("expert success", format_success(stats.expert))]
     if phase.name == CLONING and stats.loss is not None:
-        cells[2] = "loss", f"{stats.loss:.3f} nats per action"
+        cells.insert(2, ("loss", f"{stats.loss:.3f} nats per action"))
     if dropped := coordinator.store_writer.dropped:
         cells.append(("dropped", format_dropped(dropped)))
     hint = stats.hint()

@@ -34,6 +34,8 @@ class MonitoringRollouts:
         self.run = run
         self._clock = clock
         self.rewards = {task: deque(maxlen=SUCCESS_WINDOW) for task in run.envs.tasks}
+        self.finished = 0
+        """The number of monitoring rollouts that ran to their end."""
         self._count = 0
         self._unfinished: set[int] = set()
         self._first_end: float | None = None
@@ -66,6 +68,7 @@ class MonitoringRollouts:
     ) -> None:
         """Records the end of a rollout; a reward of None means that it was lost."""
         if reward is not None:
+            self.finished += 1
             self.rewards.setdefault(task, deque(maxlen=SUCCESS_WINDOW)).append(reward)
         if rollout in self._unfinished:
             self._unfinished.discard(rollout)

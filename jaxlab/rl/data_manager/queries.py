@@ -63,12 +63,29 @@ def count_env_steps(database: Database) -> int:
     return int(database.query("SELECT SUM(steps) FROM trajectory")[0][0] or 0)
 
 
-def mean_recent_reward(database: Database, window: int = 64) -> float:
-    """Returns the mean reward of the latest rollouts; 0 if there are none."""
+def recent_results(
+    database: Database, task: str, window: int
+) -> list[tuple[float, bool]]:
+    """Returns (reward, is success) for a task's latest rollouts, oldest first."""
     rows = database.query(
-        "SELECT reward FROM trajectory ORDER BY rollout DESC LIMIT ?", window
+        f"SELECT reward, {IS_SUCCESS} FROM trajectory WHERE task = ?"
+        " ORDER BY rollout DESC LIMIT ?",
+        *(task, window),
     )
-    return sum(reward for (reward,) in rows) / max(len(rows), 1)
+    return [(reward, bool(is_success)) for reward, is_success in reversed(rows)]
+
+
+def success_history(database: Database, task: str) -> list[tuple[int, float]]:
+    """Returns (update at its start, success rate) for a task's finished groups."""
+    rows = database.query(
+        f"SELECT checkpoint.step, AVG(CASE WHEN {IS_SUCCESS} THEN 1.0 ELSE 0.0 END)"
+        " FROM trajectory JOIN grouping ON grouping.id = trajectory.grouping"
+        " JOIN checkpoint ON checkpoint.version = grouping.version"
+        " WHERE trajectory.task = ? AND grouping.state <> 'OPEN'"
+        " GROUP BY grouping.id, checkpoint.step ORDER BY grouping.id",
+        task,
+    )
+    return [(update, float(rate)) for update, rate in rows]
 
 
 def group_counts(database: Database) -> dict[str, int]:

@@ -41,6 +41,9 @@ from jaxlab.system.process_tree import kill_children_on_exit
 
 CHECKED_PROBLEMS = 5
 """Of each task of a web application, since only some may be infeasible."""
+_MAX_RANDOM_EPISODES = 200
+_RANDOM_SECONDS = 5.0
+"""Limits on the random episodes that show which returns a task pays."""
 
 
 def diagnose_env(
@@ -63,10 +66,10 @@ def diagnose_env(
         for task in expand_tasks(envs.id, envs.tasks):
             try:
                 yield from _check_reset(env, task, seed, scenes)
+                yield from _check_episodes(env, envs, task, seed, image_dir, scenes)
             except Crash as error:
                 yield False, f"{task}: {error}"
                 return
-            yield from _check_episodes(env, envs, task, seed, image_dir, scenes)
         if envs.elements:
             yield _check_action_count(envs, scenes)
         else:
@@ -151,6 +154,7 @@ def _check_episodes(
     all_scenes: list[Scene],
 ) -> Iterator[tuple[bool, str]]:
     """Runs one episode of random actions and one of the expert, if there is one."""
+    returns = []
     for actor in ("random", "oracle") if has_expert(env) else ("random",):
         scenes: list[Scene] = []
         episode = run_episode(env, actor, None, task, seed, envs.max_steps, scenes)
@@ -178,7 +182,6 @@ def _check_episodes(
                 yield True, f"{task}: new instruction for action {number}: {shown!r}"
                 break
         inner = env.unwrapped
-        (low, high) = envs.returns
         if not isinstance(inner, ScreenAdapter):
             continue
         flag = find_number(SUCCESS_KEYS, inner.info, inner.inner_observation)
@@ -190,13 +193,62 @@ def _check_episodes(
                 f"not by its rewards, {inner.inner_return:g} in all; to use those, "
                 "remove that entry in a wrapper",
             )
-        elif flag is None and not low <= inner.inner_return <= high:
-            yield (
-                False,
-                f"{task}: rewards add up to {inner.inner_return:g}, outside {low:g} to "
-                f"{high:g}; set envs.returns to the returns of a failure and of a "
-                "success",
-            )
+        elif flag is None and inner.ignores_done:  # it has no scoring method
+            returns.append(inner.inner_return)
+    if returns:
+        random_returns = _sample_random_returns(env, task, seed + 1, envs.max_steps)
+        yield from _check_returns(envs, task, returns, random_returns)
+
+
+def _sample_random_returns(
+    env: gymnasium.Env, task: str, first_seed: int, limit: int
+) -> list[float]:
+    """Returns the returns of random episodes, before `envs.returns` scales them."""
+    adapter = env.unwrapped
+    assert isinstance(adapter, ScreenAdapter)
+    deadline = time.monotonic() + _RANDOM_SECONDS
+    returns = []
+    for seed in range(first_seed, first_seed + _MAX_RANDOM_EPISODES):
+        episode = run_episode(env, "random", None, task, seed, limit)
+        if episode.outcome == "crash":
+            raise Crash(f"seed {seed} raised {episode.error}")
+        returns.append(adapter.inner_return)
+        if time.monotonic() > deadline:
+            break
+    return returns
+
+
+def _check_returns(
+    envs: Envs, task: str, first_returns: list[float], further_returns: list[float]
+) -> Iterator[tuple[bool, str]]:
+    """Checks `envs.returns`, for a task that has no other signal of success.
+
+    Only the `first_returns` must be within the default bounds, since it does no harm to
+    clip a rare penalty among the further ones.
+    """
+    low, high = envs.returns
+    returns = first_returns + further_returns
+    remedy = "set envs.returns to a failure's return and the lowest one of a success"
+    is_default = envs.returns == Envs.returns
+    outside = [value for value in first_returns if not low <= value <= high]
+    # The user's own bounds are thresholds, which returns may pass, but not all of them.
+    if (is_default and outside) or min(returns) > high:
+        farthest = max(outside, key=abs)
+        fault = f"rewards add up to {farthest:g}, outside {low:g} to {high:g}"
+        yield False, f"{task}: {fault}; {remedy}"
+        return
+    successes = sum(value >= high for value in returns)
+    if is_default and max(returns) == high:
+        return
+    line = f"{task}: {successes} of {len(returns)} episodes reach the return {high:g}, "
+    line += "which counts as success"
+    if rewarded := [value for value in returns if value > low]:
+        line += f"; {len(rewarded)} return {min(rewarded):.3g} to {max(rewarded):.3g}"
+    else:
+        line += f"; the highest return is {max(returns):.3g}"
+    if not successes:
+        line += f"; if a solved episode returns less than {high:g}, {remedy}"
+    yield True, line
 
 
 def _check_action_count(envs: Envs, scenes: list[Scene]) -> tuple[bool, str]:

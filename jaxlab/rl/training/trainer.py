@@ -502,7 +502,7 @@ class Trainer:
     def _describe_batch(
         self, lease: Lease, groups: list[list[Trajectory]]
     ) -> dict[str, float]:
-        """Returns the size, staleness and reward of an update's groups."""
+        """Returns the size and staleness of an update's groups."""
         trajectories = list(chain.from_iterable(groups))
         # Trajectories injected from the pool do not count toward staleness.
         sampled = []
@@ -512,17 +512,14 @@ class Trainer:
                 sampled.append(traj)
         if sampled:
             lag = self.version - np.concatenate([traj.version for traj in sampled])
-            reward = float(np.mean([traj.reward for traj in sampled]))
         else:  # the update consisted of replay
             lag = np.zeros(1)
-            reward = queries.mean_recent_reward(self.store.database)
         figures = {
             "lag_mean": float(lag.mean()),
             "lag_max": int(lag.max()),
             "steps": sum(traj.length for traj in trajectories),
             "trajectories": len(trajectories),
             "injected": len(trajectories) - len(sampled),
-            "reward": reward,
         }
         if sampled and self.policy.gestures:
             actions = [self.policy.action(x) for traj in sampled for x in traj.tokens]

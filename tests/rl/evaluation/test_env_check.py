@@ -115,6 +115,20 @@ def check(capsys, env, *flags):
     return True, capsys.readouterr().out
 
 
+def test_returns_below_one_are_shown_with_the_setting(capsys):
+    flags = "--arguments", "worth", "0.93"
+    passes, output = check(capsys, "Coin", *flags)
+    assert passes and "0.93 to 0.93" in output and "set envs.returns" in output
+    passes, output = check(capsys, "Coin", *flags, "--returns", "0", "0.5")
+    assert passes and "the expert gets 1.00" in output
+    assert "set envs.returns" not in output
+
+
+def test_threshold_that_every_episode_passes_is_rejected(capsys):
+    passes, output = check(capsys, "Coin", "--returns", "-2", "-1")
+    assert not passes and "set envs.returns" in output
+
+
 def test_score_that_replaces_the_rewards_is_named(capsys):
     passes, output = check(capsys, "Arcade")
     assert passes and "entry `score`, 0, and not by its rewards, 3 in all" in output

@@ -3,13 +3,17 @@
 from typing import Any
 from unittest import mock
 
+import numpy as np
+import pytest
 from rich.console import Console
 
+from jaxlab.rl import Store, launch, messages
 from jaxlab.rl.config import Cloning, Envs, RLRun
 from jaxlab.rl.dashboard.metrics import (
     NO_REWARD_EPISODES,
     RunStats,
     build_table,
+    describe_collapse,
     format_no_reward_hint,
     format_status,
     format_success,
@@ -24,6 +28,8 @@ from jaxlab.rl.data_manager.eval_rollouts import (
 from jaxlab.rl.data_manager.trajectory import Trajectory
 from jaxlab.rl.runtime.coordinator import Coordinator
 from jaxlab.rl.runtime.progress import ProgressTracker, format_phase
+from jaxlab.system import logs
+from tests.rl.support.store import add_done
 
 
 def test_eta_follows_recent_updates():
@@ -132,3 +138,65 @@ def test_capped_failure_counts_in_the_success_rate():
     capped.cap_truncated = True
     stats.record_trajectories([episode(1.0), capped])
     assert stats.success_rates() == {"a": 0.5}
+
+
+def test_returns_below_one_name_the_setting_until_one_succeeds():
+    stats = RunStats(RLRun(envs=Envs(id="maze:Maze", tasks=("a",))))
+    stats.record_trajectories([episode(0.0), episode(0.99), episode(0.88)])
+    assert "0.88 to 0.99" in stats.hint() and "envs.returns" in stats.hint()
+    stats.record_trajectories([episode(1.0)])
+    assert stats.hint() == ""
+
+
+@pytest.fixture
+def coordinator(tmp_path):
+    run = RLRun(out=str(tmp_path), envs=Envs(tasks=("a",), hosts=1, slots=2))
+    with messages.listen(messages.new_keys("127.0.0.1")) as channel:
+        yield Coordinator(run, channel)
+
+
+def test_reward_covers_rejected_groups_and_those_before_a_resume(coordinator):
+    stats = RunStats(coordinator.run)
+    with Store(coordinator.run.out) as store:
+        add_done(store, (1.0, 0.5), task="a")
+        stats.restore_results(store.database)
+    stats.record_trajectories([episode(0.0)] * 8)
+    values = stats.scalars(coordinator)
+    assert (values["rl/reward"], values["rl/success"]) == (0.15, 0.1)
+
+
+def test_log_counts_the_episodes_of_cloning_but_not_its_time(coordinator):
+    stats = RunStats(coordinator.run)
+    coordinator.monitoring.record_result(-2, "a", 0.0)
+    coordinator.hosts.update("host0", {"wait_task": 1000.0, "steps": 5.0})
+    stats.record_progress({"step": 0})
+    stats.restart_timing(coordinator)
+    totals = {"wait_task": 1030.0, "wait_policy": 89.0, "busy": 1.0, "steps": 105.0}
+    coordinator.hosts.update("host0", totals)
+    stats.record_trajectories([episode(0.0)] * 2)
+    assert format_status(coordinator, stats).endswith("3 episodes")
+    activity = stats.format_activity(coordinator)
+    assert "100 actions/min" in activity and "75.0 % busy" in activity
+
+
+def test_run_that_ends_far_below_its_peak_says_so(tmp_path):
+    run = RLRun(out=str(tmp_path), envs=Envs(tasks=("falls", "rises")))
+    with Store(run.out) as store:
+        for version, reward in enumerate((1.0, 0.0)):
+            store.publish(version, 7 + version, "weights", "00")
+            for _ in range(16):
+                add_done(store, (reward,), version, task="falls")
+                add_done(store, (1 - reward,), version, task="rises")
+    lines = []
+    with logs.forward_to(lines.append):
+        launch._warn_of_collapse(run)
+    (line,) = lines
+    assert "falls" in line and "1.00 near update 7 to 0.00" in line
+
+
+@pytest.mark.parametrize("groups", [40, 160, 800])
+def test_noise_is_rarely_taken_for_a_collapse(groups):
+    """In the noisiest case, a group's rollouts all succeed or all fail."""
+    runs = np.random.default_rng(0).integers(2, size=(200, groups)).astype(float)
+    alarms = [describe_collapse(list(enumerate(rates))) for rates in runs.tolist()]
+    assert sum(map(bool, alarms)) <= 0.05 * len(runs)
