@@ -19,7 +19,7 @@ from jaxlab.research.review.verify import verify
 from jaxlab.research.statistics import analysis
 from jaxlab.research.storage.workspace import open_workspace
 from jaxlab.research.writeup import facts
-from tests.research.support.runs import events_of, started_runs, text_of
+from tests.research.support.runs import events_of, started_runs, text_of, unpack_example
 from tests.support import ROOT
 from tests.support.cases import campaign
 
@@ -29,8 +29,11 @@ pytestmark = [
     pytest.mark.usefixtures("plotting_bytecode"),
 ]
 EXAMPLE = ROOT / "examples/continued_study"
-FIRST = EXAMPLE / "first"
-SECOND = EXAMPLE / "second"
+
+
+@pytest.fixture(scope="module")
+def records(tmp_path_factory):
+    return unpack_example(EXAMPLE.name, tmp_path_factory.mktemp("records"))
 
 
 def read_docs():
@@ -65,15 +68,16 @@ def run_in_process(argv, folder, env):
 
 
 @pytest.mark.parametrize(
-    ("study", "run"),
-    [campaign(FIRST, run_in_process), (SECOND, run_in_subprocess)],
+    ("name", "run"),
+    [campaign("first", run_in_process), ("second", run_in_subprocess)],
     ids=["first", "second"],
 )
-def test_documented_command_replays_the_study(tmp_path, study, run):
+def test_documented_command_replays_the_study(records, tmp_path, name, run):
     """CI replays the second study, which also has plotting scripts and earlier runs."""
-    name = study.relative_to(ROOT)
-    shutil.copytree(study, tmp_path / name)  # without the program and the other study
-    (command,) = re.findall(rf"jaxlab research replay {name} --into \S+", read_docs())
+    study = records / name
+    copy = EXAMPLE.relative_to(ROOT) / name
+    shutil.copytree(study, tmp_path / copy)  # without the program and the other study
+    (command,) = re.findall(rf"jaxlab research replay {copy} --into \S+", read_docs())
     argv = shlex.split(command)
     # There is no key, and no program on the PATH with which a run could start.
     env = {"HOME": str(tmp_path), "PATH": str(tmp_path), "PYTHONPATH": str(ROOT)}
@@ -87,11 +91,14 @@ def test_documented_command_replays_the_study(tmp_path, study, run):
         assert (replay / path).read_bytes() == (study / path).read_bytes()
     text = " ".join(text_of(replay / "paper/paper.pdf").split())
     assert "--train_fraction 0.6 --lr 0.01" in text
-    assert ("The code or the libraries differ" in text) == (study == SECOND)
+    assert ("The code or the libraries differ" in text) == (name == "second")
 
 
-@pytest.mark.parametrize(("study", "plan"), [(FIRST, 3), (SECOND, 2)], ids="12")
-def test_docs_state_the_verified_facts(study, plan):
+@pytest.mark.parametrize(("name", "plan"), [("first", 3), ("second", 2)], ids="12")
+def test_docs_state_the_verified_facts(records, name, plan):
+    study = records / name
+    paper = EXAMPLE / f"{name}.pdf"
+    assert paper.read_bytes() == (study / "paper/paper.pdf").read_bytes()
     assert verify(study).findings == ()
     ledger = facts.load_ledger(open_workspace(study))
     arms = "wd0", "wd1e-5", "wd1e-2"
@@ -103,16 +110,17 @@ def test_docs_state_the_verified_facts(study, plan):
     assert events[0].data["question"] in docs
 
 
-def test_changed_code_repeats_a_run_that_has_the_same_config():
-    first = open_workspace(FIRST).read_json("plans/3.json")
-    second = open_workspace(SECOND).read_json("plans/2.json")
+def test_changed_code_repeats_a_run_that_has_the_same_config(records):
+    first = open_workspace(records / "first").read_json("plans/3.json")
+    second = open_workspace(records / "second").read_json("plans/2.json")
     assert first["seeds"] == second["seeds"]
     assert first["resolved"]["wd0"]["config"] == second["resolved"]["wd0"]["config"]
-    assert {*second["runs"]["wd0"]} <= {*started_runs(SECOND)} - {*started_runs(FIRST)}
+    new_runs = {*started_runs(records / "second")} - {*started_runs(records / "first")}
+    assert {*second["runs"]["wd0"]} <= new_runs
 
 
-def test_shipped_program_gives_the_recorded_accuracy(tmp_path):
-    workspace = open_workspace(SECOND)
+def test_shipped_program_gives_the_recorded_accuracy(records, tmp_path):
+    workspace = open_workspace(records / "second")
     plan = workspace.read_json("plans/2.json")
     run = plan["runs"]["wd1"][0]
     program = plan["resolved"]["wd1"]["program"] | {"file": EXAMPLE / "grok.toml"}

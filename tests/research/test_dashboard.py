@@ -12,8 +12,8 @@ from jaxlab.research.statistics.attempts import Attempt
 from jaxlab.research.storage import journal
 from jaxlab.research.storage.workspace import open_workspace
 from jaxlab.research.writeup import facts
+from tests.research.support.runs import unpack_example
 from tests.research.support.study import repository
-from tests.support import ROOT
 
 BASELINE = Attempt(0, 1, None, "", {}, [], {}, "done", 1.0, None, True)
 FILES = {"a.py": "one\n", "b c.py": "two\n", "gone.py": "three\n"}
@@ -82,8 +82,8 @@ def test_a_status_check_does_not_lock_a_verb_out(tmp_path, monkeypatch):
             assert journal.is_locked(path)
 
 
-def test_answers_match_the_paper_and_entries_have_their_full_text():
-    ws = open_workspace(ROOT / "examples/continued_study/first")
+def test_answers_match_the_paper_and_entries_have_their_full_text(tmp_path):
+    ws = open_workspace(unpack_example("continued_study", tmp_path) / "first")
     events = journal.read_journal(ws.root / "journal.jsonl")
     ledger = facts.load_ledger(ws)
     shown = answers.summarize_plans(ws, events)[2]["answers"]

@@ -19,7 +19,7 @@ from jaxlab.research.manager.interventions import unread_messages
 from jaxlab.research.storage.journal import open_journal, read_journal
 from jaxlab.research.storage.workspace import open_workspace
 from jaxlab.research.types import GateResult
-from tests.research.support.runs import edit
+from tests.research.support.runs import edit, unpack_example
 from tests.research.support.study import repository
 from tests.research.support.toy import drive, release_runs, toy_gates
 from tests.support import ROOT
@@ -312,7 +312,8 @@ def test_dashboard_shows_the_studies_of_earlier_releases(tmp_path, sample, data)
 @pytest.mark.slow
 @needs_browser
 def test_dashboard_leads_with_the_answer_and_what_awaits_the_user(tmp_path, folder):
-    shutil.copytree(ROOT / "examples/continued_study/first", folder)
+    records = unpack_example("continued_study", tmp_path / "records")
+    shutil.copytree(records / "first", folder)
     question = f"{'Which width? ' * 99}{MARKUP}"
     request = {"target": "plan-4", "what": "run_plan(plan=4)", "shown": MARKUP}
     with (

@@ -23,7 +23,7 @@ from tests.research.support.study import study
 from tests.research.support.toy import drive, toy_parts
 from tests.support import ROOT
 
-PAPER = ROOT / "examples/continued_study/second/paper/paper.pdf"
+PAPER = ROOT / "examples/continued_study/second.pdf"
 
 
 def run_with_paper(folder, answer, /, **options):

@@ -1,6 +1,7 @@
 """Runs whole studies and inspects what they stored."""
 
 import os
+import tarfile
 from pathlib import Path
 
 from jaxlab.research.manager.driver import Settings
@@ -8,6 +9,7 @@ from jaxlab.research.storage.journal import read_journal
 from jaxlab.research.study import resume, run
 from jaxlab.research.types import Budget
 from tests.research.support.study import TRAINER, write_config
+from tests.support import ROOT
 
 QUESTION = "Is b better than a?"
 
@@ -40,6 +42,13 @@ def run_study(folder, name="ws", past=(), budget=60, fsync=os.fsync, **fields):
         say=quiet,
         fsync=fsync,
     )
+
+
+def unpack_example(name, folder):
+    """Unpacks the recorded studies of `examples/NAME` into a folder, and returns it."""
+    with tarfile.open(ROOT / "examples" / name / "records.tar.xz") as archive:
+        archive.extractall(folder, filter="data")
+    return folder
 
 
 def events_of(folder):
