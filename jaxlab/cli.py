@@ -9,7 +9,7 @@ import traceback
 from collections.abc import Callable, Sequence
 
 from jaxlab import __version__
-from jaxlab.commands import COMMANDS, MODULES
+from jaxlab.commands import COMMANDS, GROUPS, MODULES
 from jaxlab.errors import (
     ConfigError,
     UserError,
@@ -31,12 +31,9 @@ def main() -> None:
 
 def run_command(arguments: list[str]) -> None:
     """Runs the command that the first argument names, or raises ConfigError."""
-    name, rest = (arguments[0], arguments[1:]) if arguments else ("--help", [])
+    name, *rest = arguments or ["--help"]
     if name in ("-h", "--help", "help"):
-        print("usage: jaxlab COMMAND ...\n")
-        print("\n".join(f"  {name:11}{what}" for name, what in COMMANDS.items()))
-        print("\nStart with: jaxlab train gpt_tiny")
-        print("Options of a command: jaxlab COMMAND --help")
+        _print_help()
     elif name == "--version":
         print(f"jaxlab {__version__}")
     elif name in COMMANDS:
@@ -44,6 +41,16 @@ def run_command(arguments: list[str]) -> None:
     else:
         hint = suggest_name(name, COMMANDS) or f"; there are {', '.join(COMMANDS)}"
         raise ConfigError(f"there is no command {name!r}{hint}")
+
+
+def _print_help() -> None:
+    print("usage: jaxlab COMMAND ...")
+    for heading, commands in GROUPS.items():
+        print(f"\n{heading}:")
+        for name, purpose in commands.items():
+            print(f"  {name:11}{purpose}")
+    print("\nStart with: jaxlab train gpt_tiny")
+    print("Options of a command: jaxlab COMMAND --help")
 
 
 def _shorten_missing_gpu(record: logging.LogRecord) -> bool:

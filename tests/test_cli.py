@@ -57,6 +57,7 @@ def test_help_lists_every_command(jaxlab):
     assert all(
         f"  {name} " in output and what in output for name, what in COMMANDS.items()
     )
+    assert "\n\nGUI agents:\n  env " in output
     modules = {path.stem for path in (ROOT / "jaxlab/commands").rglob("[!_]*.py")}
     assert modules == set(COMMANDS)
 
@@ -151,6 +152,7 @@ def test_train_help_fits_one_screen(train_help, name):
             "gpt_tiny -h",
             ["--steps 1000 ", "--data.tokenizer bpe:2048 ", "lora, island"],
         ),
+        ("--help", ["gpt_tiny", "`jaxlab configs`"]),
         ("gpt_tiny --help --optimizer noloco", ["--optimizer.inner.lr 0.005 "]),
         ("gpt_tiny --optimizer gossip --help optimizer.inner", ["--optimizer.bits"]),
         ("gui_pix --help", ["--envs.tasks click check enter ", "curation"]),

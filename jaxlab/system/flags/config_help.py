@@ -118,7 +118,8 @@ def format_summary(config: Any, sections: Sequence[str], prog: str) -> str:
         _format_row("--help-all", "all flags"),
     ]
     paragraphs = [
-        f"usage: {prog} [--FLAG VALUE ...]",
+        f"usage: {prog} [--FLAG VALUE ...]\n"
+        "CONFIG is a file, or a name such as gpt_tiny; `jaxlab configs` lists them.",
         *_describe_class(type(config)),
         "\n".join(["Usual flags, with this config's values:", *rows]),
         "\n".join(["Further flags:", *more]),
