@@ -1,4 +1,4 @@
-"""Fine-tunes a Hugging Face checkpoint (Llama, Mistral, Qwen3) on your own text.
+"""Fine-tunes a Hugging Face language model on your own text or conversations.
 
     jaxlab train finetune_hf --init.path MODEL --data.corpus TEXT --epochs 1
 

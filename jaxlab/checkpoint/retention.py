@@ -28,7 +28,7 @@ class RetentionPolicy:
     losses: dict[int, float] = dataclasses.field(default_factory=dict)
 
     def set_loss(self, step: int, loss: float | None) -> None:
-        """Ranks a step by this loss, or with None not at all."""
+        """Records a step's evaluation loss; None removes it."""
         if loss is None:
             self.losses.pop(step, None)
         else:

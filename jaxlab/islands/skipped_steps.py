@@ -1,8 +1,10 @@
-"""Counts an island's skipped steps in optimizer states that have other units.
+"""Advances optimizer counters that do not count steps, when an island skips ahead.
 
 `optax.MultiSteps` counts updates, and a schedule-free optimizer sums their weights.
-Neither state shows what one step is worth, so that is read off the island's own steps.
-Skipped steps are owed until it is known. `advance_schedules` moves all other counters.
+Neither state records how much one step adds, so that is measured on the island's own
+steps. Skipped steps are added up until that measurement exists, and are then applied.
+With four steps per update, for example, nine skipped steps add two updates, and one
+step is carried over. `advance_schedules` moves all other counters.
 """
 
 import collections
@@ -19,7 +21,7 @@ from jaxlab.optim.islands import advance_schedules
 
 
 class SkippedSteps:
-    """The steps that an island still owes to each such state."""
+    """Tracks, for each of those states, the skipped steps that are not yet applied."""
 
     def __init__(self) -> None:
         self._accumulators = collections.defaultdict(_Accumulator)

@@ -51,7 +51,7 @@ from jaxlab.optim.compressed_step import gossip_step
 from jaxlab.optim.outer_update import as_update, map_present, mask_params
 from jaxlab.optim.pairing import neighbor_table
 from jaxlab.optim.settings import check_static
-from jaxlab.optim.smoothing import UNSET
+from jaxlab.optim.smoothing import Default
 
 UNKNOWN = float("inf")
 """Marks the expected parameters before the first step. NaN would stop `debug_nans`."""
@@ -103,8 +103,8 @@ def compressed_gossip(
     axis_size: int,
     bits: int = 2,
     inner_steps: int | None = None,
-    momentum: optax.ScalarOrSchedule = UNSET.momentum,
-    direct: optax.ScalarOrSchedule = UNSET.direct,
+    momentum: optax.ScalarOrSchedule = Default(0.8),  # noqa: B008
+    direct: optax.ScalarOrSchedule = Default(0.25),  # noqa: B008
     overlap: bool = True,
     fan_out: bool | None = None,
     axis_name: str = "replica",
@@ -175,13 +175,13 @@ def compressed_gossip(
         [2.0, 2.0]
     """
     check_static(axis_size=axis_size, bits=bits, inner_steps=inner_steps)
-    should_measure = momentum is UNSET.momentum and direct is UNSET.direct
+    should_measure = isinstance(momentum, Default) and isinstance(direct, Default)
     settings = resolve_settings(
         axis_size=axis_size,
         bits=bits,
         inner_steps=1 if inner_steps is None else inner_steps,
-        momentum=None if momentum is UNSET.momentum else momentum,
-        direct=None if direct is UNSET.direct else direct,
+        momentum=None if isinstance(momentum, Default) else momentum,
+        direct=None if isinstance(direct, Default) else direct,
         overlap=overlap,
         fan_out=fan_out,
         axis_name=axis_name,

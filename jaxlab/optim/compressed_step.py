@@ -77,7 +77,7 @@ class _LeafState(NamedTuple):
 
 
 class _Replica(NamedTuple):
-    """All that a step changes."""
+    """The arrays of one replica that a step changes."""
 
     leaves: list[_LeafState]
     replica_std: jax.Array

@@ -14,6 +14,20 @@ where alpha is the momentum, beta the outer learning rate and gamma the gossip s
 and code: the printed "- beta" would ascend). For any grouping, the mean over replicas
 moves as in DiLoCo (arXiv 2311.08105). With a single global group this is DiLoCo.
 
+For one pair of replicas, stacked along the first axis, the whole outer step is:
+
+    >>> import numpy as np
+    >>> def exchange(theta, phi, m, alpha=0.5, beta=0.7, gamma=0.7):
+    ...     u = beta * (theta - phi).mean(0) - gamma * (phi - phi.mean(0))
+    ...     m = alpha * m + u
+    ...     return phi + m, m
+    >>> phi, m = exchange(theta=np.array([1.0, 3.0]), phi=np.zeros(2), m=np.zeros(2))
+    >>> phi.tolist()
+    [1.4, 1.4]
+
+`noloco` wraps that step around an optax optimizer, and `_take_outer_step` computes it
+with collectives.
+
 The paper sends Delta and phi; we send one tensor. With the quantizer q and the payload
 s = beta Delta + gamma phi, replicas i and j compute
 
@@ -208,16 +222,17 @@ def noloco(
         def zeros():
             return jax.tree.map(jnp.zeros_like, slow)
 
-        num_tensors = 1 if exchange == "fused" else 2
+        residual = ()
+        if error_feedback:
+            num_tensors = 1 if exchange == "fused" else 2
+            residual = tuple(zeros() for _ in range(num_tensors))
         return NoLoCoState(
             count=jnp.zeros((), jnp.int32),
             key=key_data(seed),
             inner=inner.init(params),
             slow=slow,
             momentum=zeros(),
-            residual=tuple(zeros() for _ in range(num_tensors))
-            if error_feedback
-            else (),
+            residual=residual,
             replica_std=jnp.full((), jnp.nan, jnp.float32),
         )
 
@@ -487,6 +502,7 @@ def _take_outer_step(
     theta: optax.Params,
     carry: dict[str, Any],
 ) -> tuple[optax.Params, dict[str, Any]]:
+    """Applies the module's equations to one replica; `update` is their u."""
     outer_round, key, hparams, alive, weight = current
     beta, _, gamma = hparams
     slow = carry["slow"]
@@ -511,18 +527,25 @@ def _take_outer_step(
         sq_distance = _unscale_distance(sq_distance, beta)
     else:
         pair = settings.exchange == "pair"
+        tensors = (delta, slow) if pair else (payload,)
+        if row is None:
+            table = build_table(settings)
+            table_row = key, outer_round  # these select this round's partners
+        else:
+            table = single_row_table(settings, row)
+            table_row = 0
         change, residual, sq_distance, extras_change = gossip.average_groups(
-            (delta, slow) if pair else (payload,),
+            tensors,
             residual,
-            build_table(settings) if row is None else single_row_table(settings, row),
-            0 if row is not None else (key, outer_round),
+            table,
+            table_row,
             settings.axis_name,
             wire_dtype,
             alive,
             weight,
             extras,
             # With "pair", the list is repeated: once for Delta and once for phi.
-            gossip.measure_updates(delta, carry["replica_std"]) * (1 + pair),
+            gossip.measure_updates(delta, carry["replica_std"]) * len(tensors),
         )
         extras = jax.tree.map(jnp.add, extras, extras_change)
         if pair:

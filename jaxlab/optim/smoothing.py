@@ -31,8 +31,8 @@ class Smoothing(NamedTuple):
     direct: Any
 
 
-class _Unset(float):
-    """A default that can be told from an equal argument.
+class Default(float):
+    """A default value, which its type distinguishes from an equal argument.
 
     None would do that too, but `optax.inject_hyperparams` stores numeric defaults.
     """
@@ -40,7 +40,6 @@ class _Unset(float):
 
 DEFAULT = Smoothing(momentum=0.8, direct=0.25)
 """Tuned for an optimizer without momentum."""
-UNSET = Smoothing(*map(_Unset, DEFAULT))
 RARE_MOMENTUM = 0.5
 """The limit of the momentum for many local steps, which is also NoLoCo's default."""
 MIN_LOCAL_DIRECT = 0.5

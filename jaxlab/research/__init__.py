@@ -1,6 +1,7 @@
 """LLM agents that plan and run training experiments and write them up (freephdlabor).
 
-The agents launch `jaxlab train` and read the files that it writes.
+An experiment runs `jaxlab train`, or any program that reports a metric. A study is led
+by the built-in agents, or by the user or their own agent through the verbs.
 
 | module | contents |
 | --- | --- |

@@ -258,16 +258,16 @@ def confirm(
     goal = read_goal(context)
     attempts = fold_attempts(context.events())
     candidate = select_try(attempts, attempt)
-    confirmed = [a.n for a in attempts if a.confirmed and a.n < candidate.n]
-    reference = select_try(
-        attempts, max([0, *confirmed]) if against is None else against
-    )
+    if against is None:
+        confirmed = [a.n for a in attempts if a.confirmed and a.n < candidate.n]
+        against = max(confirmed, default=0)
+    reference = select_try(attempts, against)
     if candidate.n == reference.n:
         raise ToolError(f"try {candidate.n} would be tested against itself; try first")
-    for bad in (a for a in (candidate, reference) if a.status != "done"):
-        if context.format.repeats_failed_runs:
+    for side in (candidate, reference):
+        if side.status != "done" and context.format.repeats_failed_runs:
             raise ToolError(
-                f"try {bad.n} ended as {bad.status}; repeat or fix it first"
+                f"try {side.n} ended as {side.status}; repeat or fix it first"
             )
     if not 2 <= seeds <= _MAX_SEEDS:
         raise ToolError(f"seeds is {seeds}, but a test takes 2 to {_MAX_SEEDS}")
@@ -275,8 +275,10 @@ def confirm(
     name = "_vs_".join(arm.name for arm in pair)
     # A repeated call continues its test, since a new one would spend alpha again.
     number = _find_test(context, name, seeds)
-    number = number and _renew_test(context, goal, pair, number)
-    number = number or _register_test(context, goal, pair, seeds, alpha)
+    if number:
+        number = _renew_test(context, goal, pair, number)
+    if not number:
+        number = _register_test(context, goal, pair, seeds, alpha)
     if number is None or not _run_plan(context, number):
         return WAITING
     plan = preregistration.read_plan(context.workspace, number)
@@ -293,9 +295,8 @@ def confirm(
         if not history.passes_seed(plan):
             test["data"] = test["data"].replace("fresh seeds", "repeated runs")
         test["holdout_uses"] = preregistration.count_holdout_uses(context)
-        details = _describe_budget(context, number) | {
-            "warnings": [*_iter_caveats(context, plan)]
-        }
+        details = _describe_budget(context, number)
+        details["warnings"] = list(_iter_caveats(context, plan))
         details["rows"] = analysis.count_rows(context.workspace, plan)
         if groups := analysis.count_groups(context.workspace, plan):
             details["groups"] = groups

@@ -3,7 +3,7 @@
 import dataclasses
 import os
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -30,7 +30,7 @@ from jaxlab.research.manager.registry import (
 )
 from jaxlab.research.manager.rule_model import make_policy
 from jaxlab.research.storage.journal import Event, is_locked, open_journal, read_journal
-from jaxlab.research.storage.state import fold_events
+from jaxlab.research.storage.state import Study, fold_events
 from jaxlab.research.storage.workspace import Workspace, open_workspace
 from jaxlab.research.types import Budget, to_jsonable
 from jaxlab.system import logs
@@ -270,24 +270,18 @@ def status(workspace: str | Path, lines: int = 12) -> dict[str, Any]:
         if state == "running" and not is_running and not has_agents:
             state = "unfinished"  # its verb was killed, and continues when repeated
         counts[state] = counts.get(state, 0) + 1
-    finished = study.finished
-    state = "running" if is_running else "ended" if finished else "dead"
-    state = "paused" if is_running and study.paused else state
-    state = state if is_running or has_agents else "idle"
-    wall = study.wall(time.time()) if is_running else usage.wall
-    if not has_agents:  # the time between two verbs is not the study's
+    if has_agents:
+        wall = study.wall(time.time()) if is_running else usage.wall
+        logged = events[-8 * lines :]
+    else:
+        # The time between two verbs is not the study's.
         wall = sum(e.data.get("seconds", 0.0) for e in events if e.kind == "run_end")
-    logged = events[-8 * lines :]
-    if not has_agents:  # the many runs of a test would push the tries out
-        kinds = "try", "confirm", "retract", "data_change"
-        logged = [e for e in events if e.kind in kinds]
-        starts = {e.data["run"]: e for e in events if e.kind == "run_start"}
-        logged += [e for run, e in starts.items() if study.runs[run] == "running"]
+        logged = _select_verb_events(study, events)
     return {
         "question": study.question,
         "led_by": "agents" if has_agents else "verbs",
-        "state": state,
-        "ending": finished,
+        "state": _name_state(study, is_running, has_agents),
+        "ending": study.finished,
         "active": active and {"agent": active.agent, "task": active.task},
         "events": len(events),
         "age": time.time() - events[-1].t if events else None,
@@ -311,6 +305,25 @@ def status(workspace: str | Path, lines: int = 12) -> dict[str, Any]:
         },
         "last": [line for e in logged if (line := format_event(e))][-lines:],
     }
+
+
+def _name_state(study: Study, is_running: bool, has_agents: bool) -> str:
+    if is_running:
+        return "paused" if study.paused else "running"
+    if not has_agents:
+        return "idle"
+    return "ended" if study.finished else "dead"
+
+
+def _select_verb_events(study: Study, events: Sequence[Event]) -> list[Event]:
+    """Returns the verbs' results, and the starts of the runs that have not ended.
+
+    Other runs are omitted, since those of one test would push the tries out of view.
+    """
+    kinds = "try", "confirm", "retract", "data_change"
+    results = [e for e in events if e.kind in kinds]
+    starts = {e.data["run"]: e for e in events if e.kind == "run_start"}
+    return results + [e for run, e in starts.items() if study.runs[run] == "running"]
 
 
 def format_event(event: Event) -> str | None:

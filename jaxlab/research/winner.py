@@ -278,18 +278,19 @@ def _format_set_aside(
 
     The study's runs did, and a program may resume from them or decline to replace them.
     """
-    if not {"program", "snapshot"} <= plan["resolved"][arm].keys():
+    resolved = plan["resolved"][arm]
+    if not {"program", "snapshot"} <= resolved.keys():
         return []
-    snapshot = plan["resolved"][arm]["snapshot"]
+    snapshot = resolved["snapshot"]
     root = Path(snapshot["root"])
     config = arms.config_path(improvement.read_goal(context)["config"], context)
     repository = snapshots.open_repository(context.workspace, snapshot)
-    patch = plan["resolved"][arm]["config"].get("patch", "none")
+    patch = resolved["config"].get("patch", "none")
     stored = repository.read_tree(repository.apply(patch)).keys()
     written = outputs.read_written(context.workspace, plan["runs"][arm]) - stored
     frozen = snapshots.locate(context, config)
     data = [folder / path for path in program_files.data_paths(load_program(frozen))]
-    program = plan["resolved"][arm]["program"]
+    program = resolved["program"]
     results = {folder / program["metrics"], folder / program.get("rows", "")}
     patterns = outputs.list_patterns(context.events())
     kept = [context.workspace.root, *data, *(root / name for name in stored)]

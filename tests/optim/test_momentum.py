@@ -10,6 +10,7 @@ import pytest
 
 from jaxlab import optim
 from jaxlab.optim import momentum, smoothing
+from jaxlab.optim.smoothing import DEFAULT
 
 PARAMS = {"bias": np.zeros(5, "float32"), "kernel": np.zeros((7, 5), "float32")}
 WARMUP = optax.warmup_cosine_decay_schedule(0, 1e-3, 2000, 10**5)
@@ -172,3 +173,4 @@ def test_injected_state_keeps_the_defaults():
     inject = optax.inject_hyperparams(factory, ("axis_size", "bits"))
     state = inject(optax.identity(), axis_size=2).init(jnp.zeros(3))
     assert state.hyperparams == pytest.approx({"momentum": 0.8, "direct": 0.25})
+    assert state.hyperparams == pytest.approx(DEFAULT._asdict())

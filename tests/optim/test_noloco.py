@@ -1,6 +1,8 @@
 """Tests NoLoCo against its equations, with replicas simulated by vmap."""
 
 import contextlib
+import doctest
+import importlib
 import warnings
 from functools import partial
 
@@ -548,3 +550,10 @@ def test_a_fresh_state_can_be_donated_with_its_parameters():
         return optax.apply_updates(params, updates), state
 
     step(params, state)
+
+
+def test_plain_form_of_the_docstring():
+    module = importlib.import_module("jaxlab.optim.noloco")
+    (example,) = doctest.DocTestFinder(recurse=False).find(module, globs={})
+    result = doctest.DocTestRunner().run(example)
+    assert result.attempted and not result.failed

@@ -53,16 +53,16 @@ from jaxlab.islands.streaming.speed import SpeedMeter
 from jaxlab.islands.streaming.standing import Standing
 
 WEAK_INTERVALS = 5
-"""A neighbor is weak if exchanges with it are that rare."""
+"""A neighbor is weak if its exchanges are this many usual intervals apart."""
 STALL_STEPS = 8
 """The longest skip that causes no debt: twice a step at a quarter of the speed."""
 ADOPTION_DEBT_INTERVALS = 32
 """The debt after an adoption, whose transfer takes as long as so many exchanges."""
 PAUSE_FACTOR = 4
-"""After an implausible exchange, a pair pauses for this many times a far lag."""
+"""After an implausible exchange, a pair pauses for this many times `far_steps`."""
 LATE_FACTOR = 3
 LATE_MARGIN_STEPS = 6
-"""A request is refused from that multiple of the usual age, plus this margin."""
+"""A request older than `LATE_FACTOR` times the usual age plus this is refused."""
 ROUNDING_ERROR = 0.007
 """The RMS error of normal values in 8 bits, relative to their own RMS."""
 NORM_STEPS = 8
@@ -71,6 +71,9 @@ NORM_STEPS = 8
 
 class Planner:
     """Schedules one island's exchanges.
+
+    `plan` goes through five phases, and the private methods follow in that order. Each
+    appends to `self._plan`, whose actions are later run on the arrays in sequence.
 
     Attributes:
         progress: the clock and the lineage after the latest plan.
@@ -132,26 +135,33 @@ class Planner:
         """
         self.progress = self.progress._replace(step=step)
         self.standing = standing.count_step(self.standing, self.progress)
+
+        # 1. Update the neighbors, since only their messages are read.
         self._expire_initial()
         self._set_neighbors(neighbors)
+
+        # 2. Join and receive. An adoption comes before the new messages, so that it
+        # uses only fragments whose outcome `record_outcome` has already checked.
         self._adopt_if_complete()
         for peer, message in inbox:
             if peer in self.edges:
                 self._receive(self.edges[peer], message)
         self._choose_source()
         self._request_shared()
+
+        # 3. Skip to the neighbors' step, so that exchanges carry the new step and debt.
         self._follow_clock()
         self.speed.count_step(self._step)
+
+        # 4. Exchange. A fragment that is still overdue afterwards steps alone.
         self._engage_spare()
         self._exchange(dict(room), budget)
         self._step_overdue_fragments()
-        if self._own_steps % NORM_STEPS == 0:
-            self._plan.actions.append(actions.MeasureNorm())
-        self._own_steps += 1
-        for edge in self.edges.values():
-            is_idle = self._is_idle(edge)
-            if statuses.is_due(self._position, edge, is_idle, self._sizes.fragments):
-                self._send_status(edge)
+
+        # 5. Report last, so that the statuses include all of the above.
+        self._measure_norm_if_due()
+        self._send_due_statuses()
+
         plan = self._plan
         self._plan = Plan()
         return plan
@@ -184,7 +194,7 @@ class Planner:
         self._set_standing(standing.check_norm(self.standing, norm, self.progress))
 
     def take_warnings(self) -> list[str]:
-        """Returns the warnings since the last plan, which the next one then lacks."""
+        """Removes and returns the warnings that have arisen since the last plan."""
         warnings = self._plan.warnings
         self._plan.warnings = []
         return warnings
@@ -233,10 +243,6 @@ class Planner:
         lateness = min((x.lateness or 0.0 for x in self.edges.values()), default=0.0)
         return joining.count_far_steps(max(self.interval, lateness))
 
-    def _discard_initial(self) -> None:
-        self._plan.actions += map(actions.ClearSlot, sorted(self._unused_slots))
-        self._unused_slots.clear()
-
     @property
     def _step(self) -> int:
         return self.progress.step
@@ -257,21 +263,15 @@ class Planner:
         error = ROUNDING_ERROR * self.standing.norm / math.sqrt(values)
         return any((edge.distance or 0.0) >= error for edge in self.edges.values())
 
-    def _set_standing(self, new: Standing) -> None:
-        """Informs the user and the neighbors if the weights have just diverged."""
-        has_diverged = self.standing.is_healthy and not new.is_healthy
-        self.standing = new
-        if has_diverged:
-            self._plan.warnings.append(
-                "has diverged: its weights are not finite or implausibly large. It "
-                "takes a healthy neighbor's model if there is one; check its data and "
-                "its learning rate"
-            )
-            self._broadcast_status()
+    # 1. Neighbors
 
     def _expire_initial(self) -> None:
         if self._step - self._first_step > self.far_steps:
             self._discard_initial()
+
+    def _discard_initial(self) -> None:
+        self._plan.actions += map(actions.ClearSlot, sorted(self._unused_slots))
+        self._unused_slots.clear()
 
     def _set_neighbors(self, neighbors: Neighbors) -> None:
         peers = neighbors.regular + neighbors.spare
@@ -295,16 +295,70 @@ class Planner:
         self.edges[peer] = Edge(peer, slot, owned, estimated, opened_at=self._step)
         self._send_status(self.edges[peer], wants_status=True)
 
-    def _send_status(self, edge: Edge, wants_status: bool = False) -> None:
-        edge.status_at = self._step
-        edge.announced = standing.rank(self.standing)
-        record = statuses.build_record(self._position, self._sizes)
-        status = Status(record, self.is_joining, wants_status, self._early_checksum)
-        self._plan.sends.append(Send(edge.peer, status))
+    def _list_ready(self) -> list[Edge]:
+        """Returns the neighbors that are neither joining nor paused."""
+        return [
+            edge
+            for edge in self.edges.values()
+            if edge.partner and not edge.is_joining and edge.paused_until <= self._step
+        ]
 
-    def _broadcast_status(self) -> None:
+    def _list_level(self) -> list[Edge]:
+        """Returns the neighbors with which this island can average."""
+        if self.is_joining:
+            return []
+        position = self._position
+        return [x for x in self._list_ready() if not joining.is_apart(position, x)]
+
+    # 2. Joining and receiving
+
+    def _adopt_if_complete(self) -> None:
+        source = self._joiner.source
+        if source is None or self.edges.get(source.peer) is not source:
+            return
+        transfer = self._joiner.finish(self._position)
+        if transfer is None:
+            return
+        self._plan_adoption(source)
+        self._plan.replaced = transfer.own, source.history
+        self._restart_from(source)
+
+    def _plan_adoption(self, source: Edge) -> None:
+        """Plans to replace the weights, and warns of what the source cannot send."""
+        is_recovery = not self.standing.is_healthy
+        adopt = actions.Adopt(source.slot, is_recovery, source.supports_exact)
+        self._plan.actions.append(adopt)
+        if not adopt.is_exact:
+            self._plan.warnings.append(
+                "adopts a model in 8 bits, which is too coarse for fine-tuning: "
+                "install the same version of jaxlab on all islands"
+            )
+        self._plan.adopts_shared = self._sizes.has_shared and source.offers_shared
+        if self._sizes.has_shared and not source.offers_shared:
+            self._plan.warnings.append(
+                "adopts only the weights, and not the rest of the state, such as a "
+                "moving average: give all islands the same state and the same version "
+                "of jaxlab"
+            )
+        self._plan.adopted_from = source.peer
+        self.counts["adoptions"] += 1
+
+    def _restart_from(self, source: Edge) -> None:
+        """Takes the source's clock and lineage, and drops all other estimates."""
+        adopted, self.standing = identity.adopt_history(self.history, source.history)
+        self.progress = adopted._replace(step=self._step)
+        lag = joining.measure_lag(self.progress, source)
+        self.progress = joining.shift_lineage(self.progress, max(-lag, 0))
+        self._skip(lag)
+        self.speed.restart(self._step)
+        self._fragments.restart(self._step, ADOPTION_DEBT_INTERVALS * self.interval)
+        self._discard_initial()
+        source.unconfirmed.clear()
         for edge in self.edges.values():
-            self._send_status(edge)
+            edge.pending.clear()
+            if edge is not source:
+                edge.estimated.clear()
+        self._broadcast_status()
 
     def _receive(self, edge: Edge, message: GossipMessage) -> None:
         if isinstance(message, Close):
@@ -326,6 +380,13 @@ class Planner:
                 elif fragment != SHARED:  # a refused one is repeated
                     self._receive_answer(edge, fragment, pending, message)
 
+    def _receive_status(self, edge: Edge, status: Status) -> None:
+        self._plan.warnings += statuses.record_status(
+            self._position, edge, status, self._early_checksum
+        )
+        if status.wants_status:
+            self._send_status(edge)
+
     def _accept_shared_request(self, edge: Edge, request: SharedRequest) -> None:
         if self.is_joining or not self.standing.is_healthy:
             refusal = Refusal(request.number, self._step, has_estimate=True)
@@ -336,25 +397,6 @@ class Planner:
     def _receive_block(self, block: SharedBlock) -> None:
         if (offset := self._joiner.record_block(block)) is not None:
             self._plan.shared_blocks.append((offset, block.payload))
-
-    def _request_shared(self) -> None:
-        source = self._joiner.source
-        offset = self._joiner.shared_offset
-        if source is None or offset is None or SHARED in source.pending:
-            return
-        self._requests_sent += 1
-        number = self._requests_sent
-        self._joiner.record_shared_request(number)
-        source.pending[SHARED] = Pending(number, self._step, is_restart=True)
-        request = SharedRequest(number, self._step, offset)
-        self._plan.sends.append(Send(source.peer, request))
-
-    def _receive_status(self, edge: Edge, status: Status) -> None:
-        self._plan.warnings += statuses.record_status(
-            self._position, edge, status, self._early_checksum
-        )
-        if status.wants_status:
-            self._send_status(edge)
 
     def _receive_answer(
         self, edge: Edge, fragment: int, pending: Pending, answer: Reply | Refusal
@@ -387,21 +429,6 @@ class Planner:
             edge.paused_until = self._step + math.ceil(PAUSE_FACTOR * self.far_steps)
             self._plan.warnings.append(statuses.describe_rejection(edge))
 
-    def _list_ready(self) -> list[Edge]:
-        """Returns the neighbors that are neither joining nor paused."""
-        return [
-            edge
-            for edge in self.edges.values()
-            if edge.partner and not edge.is_joining and edge.paused_until <= self._step
-        ]
-
-    def _list_level(self) -> list[Edge]:
-        """Returns the neighbors with which this island can average."""
-        if self.is_joining:
-            return []
-        position = self._position
-        return [x for x in self._list_ready() if not joining.is_apart(position, x)]
-
     def _choose_source(self) -> None:
         """Starts or ends joining, and informs the neighbors."""
         was_joining = self.is_joining
@@ -409,45 +436,19 @@ class Planner:
         if was_joining != self.is_joining:
             self._broadcast_status()
 
-    def _adopt_if_complete(self) -> None:
+    def _request_shared(self) -> None:
         source = self._joiner.source
-        if source is None or self.edges.get(source.peer) is not source:
+        offset = self._joiner.shared_offset
+        if source is None or offset is None or SHARED in source.pending:
             return
-        transfer = self._joiner.finish(self._position)
-        if transfer is None:
-            return
-        is_recovery = not self.standing.is_healthy
-        adopt = actions.Adopt(source.slot, is_recovery, source.supports_exact)
-        self._plan.actions.append(adopt)
-        if not adopt.is_exact:
-            self._plan.warnings.append(
-                "adopts a model in 8 bits, which is too coarse for fine-tuning: "
-                "install the same version of jaxlab on all islands"
-            )
-        self._plan.adopts_shared = self._sizes.has_shared and source.offers_shared
-        if self._sizes.has_shared and not source.offers_shared:
-            self._plan.warnings.append(
-                "adopts only the weights, and not the rest of the state, such as a "
-                "moving average: give all islands the same state and the same version "
-                "of jaxlab"
-            )
-        self._plan.adopted_from = source.peer
-        self._plan.replaced = transfer.own, source.history
-        self.counts["adoptions"] += 1
-        adopted, self.standing = identity.adopt_history(self.history, source.history)
-        self.progress = adopted._replace(step=self._step)
-        lag = joining.measure_lag(self.progress, source)
-        self.progress = joining.shift_lineage(self.progress, max(-lag, 0))
-        self._skip(lag)
-        self.speed.restart(self._step)
-        self._fragments.restart(self._step, ADOPTION_DEBT_INTERVALS * self.interval)
-        self._discard_initial()
-        source.unconfirmed.clear()
-        for edge in self.edges.values():
-            edge.pending.clear()
-            if edge is not source:
-                edge.estimated.clear()
-        self._broadcast_status()
+        self._requests_sent += 1
+        number = self._requests_sent
+        self._joiner.record_shared_request(number)
+        source.pending[SHARED] = Pending(number, self._step, is_restart=True)
+        request = SharedRequest(number, self._step, offset)
+        self._plan.sends.append(Send(source.peer, request))
+
+    # 3. The clock
 
     def _follow_clock(self) -> None:
         lags = (joining.measure_lag(self.progress, x) for x in self._list_level())
@@ -466,6 +467,8 @@ class Planner:
             self._plan.actions.append(actions.Skip(steps))
             self.progress = self.progress._replace(step=self._step + steps)
             self.counts["skipped"] += steps
+
+    # 4. Exchanges
 
     def _engage_spare(self) -> None:
         """Uses the spare neighbor while a regular one is silent or far away."""
@@ -604,7 +607,7 @@ class Planner:
     def _apply(
         self, edge: Edge, index: int, message: Request | Reply, fraction: float
     ) -> None:
-        """Plans an exchange's outer step, and updates all that is measured."""
+        """Plans an exchange's outer step, and updates intervals, debt and lineage."""
         self._fragments.record_exchange(index, self._step, self.counts["exchanges"])
         if index in edge.exchanged_at:
             elapsed = self._step - edge.exchanged_at[index]
@@ -629,6 +632,42 @@ class Planner:
             rates = self._fragments.advance_rates(index, self._step, edges)
             self._plan.actions.append(actions.StepAlone(index, rates))
             self.counts["alone"] += 1
+
+    # 5. Reports
+
+    def _measure_norm_if_due(self) -> None:
+        if self._own_steps % NORM_STEPS == 0:
+            self._plan.actions.append(actions.MeasureNorm())
+        self._own_steps += 1
+
+    def _set_standing(self, new: Standing) -> None:
+        """Informs the user and the neighbors if the weights have just diverged."""
+        has_diverged = self.standing.is_healthy and not new.is_healthy
+        self.standing = new
+        if has_diverged:
+            self._plan.warnings.append(
+                "has diverged: its weights are not finite or implausibly large. It "
+                "takes a healthy neighbor's model if there is one; check its data and "
+                "its learning rate"
+            )
+            self._broadcast_status()
+
+    def _send_due_statuses(self) -> None:
+        for edge in self.edges.values():
+            is_idle = self._is_idle(edge)
+            if statuses.is_due(self._position, edge, is_idle, self._sizes.fragments):
+                self._send_status(edge)
+
+    def _broadcast_status(self) -> None:
+        for edge in self.edges.values():
+            self._send_status(edge)
+
+    def _send_status(self, edge: Edge, wants_status: bool = False) -> None:
+        edge.status_at = self._step
+        edge.announced = standing.rank(self.standing)
+        record = statuses.build_record(self._position, self._sizes)
+        status = Status(record, self.is_joining, wants_status, self._early_checksum)
+        self._plan.sends.append(Send(edge.peer, status))
 
 
 def _is_valid_reply(reply: Reply) -> bool:

@@ -46,36 +46,46 @@ def independent_flops(jaxpr: Jaxpr, indices: Iterable[int]) -> float:
     if jaxpr not in _ORDERS:
         _ORDERS[jaxpr] = _order_matmuls(jaxpr)
     flops, related = _ORDERS[jaxpr]
-    mask = 0
+    dependent = 0  # a bit mask, as in `related`
     own = 0.0
-    total = 0.0
     for i in indices:
-        mask |= related[i]
+        dependent |= related[i]
         own += flops.get(i, 0.0)
-    for bit, n in enumerate(flops.values()):
-        total += 0.0 if mask >> bit & 1 else n
-        if total >= 16 * own:
-            return 16 * own
-    return min(2.0 ** math.ceil(math.log2(total)), 16 * own) if total else 0.0
+    limit = 16 * own
+    total = 0.0
+    for bit, matmul_flops in enumerate(flops.values()):
+        if not dependent & (1 << bit):
+            total += matmul_flops
+        if total >= limit:
+            return limit
+    if not total:
+        return 0.0
+    return min(2.0 ** math.ceil(math.log2(total)), limit)
 
 
 class _Order(NamedTuple):
     flops: dict[int, float]
     """The FLOPs of each equation that has any, by index."""
     related: list[int]
-    """For each equation, a bit mask of the keys of `flops` that are ordered with it."""
+    """For each equation, the matmuls that it depends on or that depend on it. Bit k of
+    the mask stands for the k-th entry of `flops`."""
 
 
 _ORDERS: weakref.WeakKeyDictionary[Jaxpr, _Order] = weakref.WeakKeyDictionary()
 
 
 def _order_matmuls(jaxpr: Jaxpr) -> _Order:
+    """Finds the matmuls that must run before or after each equation."""
     eqns = list(enumerate(jaxpr.eqns))
     flops = {i: n for i, eqn in eqns if (n := count_eqn_flops(eqn))}
     bits = {i: 1 << bit for bit, i in enumerate(flops)}
-    ends = [(i, _compat.variables(eqn.invars), eqn.outvars) for i, eqn in eqns]
+    forward = [(i, _compat.variables(eqn.invars), eqn.outvars) for i, eqn in eqns]
+    backward = [(i, outputs, inputs) for i, inputs, outputs in reversed(forward)]
     related = [0] * len(eqns)
-    for sweep in (ends, [(i, outs, ins) for i, ins, outs in reversed(ends)]):
+    # Each variable carries the set of matmuls that the sweep has passed on its way
+    # there: ancestors going forward, and descendants going backward. The sets are bit
+    # masks, which keeps their unions cheap in a large model.
+    for sweep in (forward, backward):
         masks: dict[Atom, int] = {}
         for i, sources, targets in sweep:
             mask = bits.get(i, 0)

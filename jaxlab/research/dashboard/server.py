@@ -21,7 +21,7 @@ from jaxlab.research.dashboard import answers, diffs, timeline, tries
 from jaxlab.research.manager import interventions
 from jaxlab.research.statistics.attempts import list_attempts
 from jaxlab.research.storage.journal import Event, JournalError, read_journal
-from jaxlab.research.storage.state import fold_events
+from jaxlab.research.storage.state import Study, fold_events
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.types import ToolError
 from jaxlab.system import logs, web
@@ -157,16 +157,14 @@ def dashboard_state(root: Path) -> dict[str, Any]:
     has_agents = status["led_by"] == "agents"
     plans = answers.summarize_plans(ws, events) if has_agents else []
     axes = {run: p["axis"] for p in plans for arm in p["arms"] for run in arm["runs"]}
-    for metric in (plan["metric"] if plan else "eval/loss", "train/loss"):
+    main_metric = plan["metric"] if plan else "eval/loss"
+    for metric in (main_metric, "train/loss"):
         curves = {
             run: read_curve(ws, run, metric, axes.get(run, "step"))
             for run, _ in recent_runs
         }
         if any(len(points) > 1 for points in curves.values()):
             break  # otherwise no run has two evaluations yet
-    replies: dict[str, list[str]] = {}
-    for ack in (e.data for e in events if e.kind == "ack"):
-        replies.setdefault(ack["message"], []).append(ack["decision"])
     loop = tries.describe_loop(ws, events)
     if loop and status["led_by"] == "verbs":
         loop = loop | {"apply": shlex.join(["jaxlab", "research", "apply", str(root)])}
@@ -181,10 +179,7 @@ def dashboard_state(root: Path) -> dict[str, Any]:
         "loop": loop,
         "plan": plan,
         "metric": metric,
-        "said": [
-            {"id": r.id, "text": r.text, "answer": " — ".join(replies.get(r.id, ()))}
-            for r in current.remarks
-        ],
+        "said": _list_messages(current, events),
         "sessions": [
             {"agent": s.agent, "task": s.task, "status": s.status, "turns": s.turns}
             for s in current.sessions.values()
@@ -201,6 +196,18 @@ def dashboard_state(root: Path) -> dict[str, Any]:
         },
         "paper": pdf.stat().st_mtime if pdf.is_file() else None,
     }
+
+
+def _list_messages(current: Study, events: Sequence[Event]) -> list[dict[str, str]]:
+    """Returns the user's messages, each with the agents' replies."""
+    replies: dict[str, list[str]] = {}
+    for event in events:
+        if event.kind == "ack":
+            replies.setdefault(event.data["message"], []).append(event.data["decision"])
+    return [
+        {"id": r.id, "text": r.text, "answer": " — ".join(replies.get(r.id, ()))}
+        for r in current.remarks
+    ]
 
 
 def _list_approvals(

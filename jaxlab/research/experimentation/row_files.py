@@ -54,21 +54,23 @@ class Rows(NamedTuple):
 
 def parse_rows(text: str, kind: str, metric: str, statistic: str = "mean") -> Rows:
     """Parses a json, jsonl or csv file of rows; raises ValueError if it is invalid."""
+    # For each column that the statistic needs, this has its name in the file.
     sources = {"value" if x == "loss" else x: x for x in STATISTICS[statistic]}
     if statistic in _MEANS:
         sources["value"] = normalize_name(metric)
     records = _read_records(text, kind, sources)
     if len(records) < 2:
         raise ValueError("it has fewer than two rows")
+    present = {name for record in records for name in record}
     # A plain mean's rows may have a `weight` that is only a feature.
-    if statistic != "mean" and any("weight" in record for record in records):
+    if statistic != "mean" and "weight" in present:
         sources["weight"] = "weight"
 
     columns = {}
     for column, name in sources.items():
-        if statistic == "mean" and not any(name in record for record in records):
-            raise ValueError(f"row 1 has no number {metric!r}; {_REMEDY}")
-        if statistic != "mean" and not any(name in record for record in records):
+        if name not in present:
+            if statistic == "mean":
+                raise ValueError(f"row 1 has no number {metric!r}; {_REMEDY}")
             example = json.dumps(dict.fromkeys(sources.values(), 1))
             raise ValueError(f"there is no column {name!r}; a row is like {example}")
         if statistic == "macro_f1" and column in _PREDICTIONS:
@@ -78,7 +80,7 @@ def parse_rows(text: str, kind: str, metric: str, statistic: str = "mean") -> Ro
     if statistic == "macro_f1":
         classes = _number_labels(columns["target"] + columns["prediction"])
         columns |= {name: [classes[x] for x in columns[name]] for name in _PREDICTIONS}
-    if sources.get("value") != "group" and any("group" in r for r in records):
+    if sources.get("value") != "group" and "group" in present:
         labels = _read_labels(records, "group")
         groups = _number_labels(labels)
         columns["group"] = [groups[label] for label in labels]

@@ -242,11 +242,8 @@ class Backend:
         for event in history:
             if event.kind == "request" and "fallbacks" in event.data:
                 self.fallbacks = {*event.data["fallbacks"].get(self.options.model, ())}
-            elif (
-                event.kind == "model_error"
-                and "dropped the tools" in event.data["text"]
-            ):
-                self.fallbacks.add("prompted_tools")  # all that older journals record
+            elif _is_old_tools_fallback(event):
+                self.fallbacks.add("prompted_tools")
             elif event.kind == "reply":
                 self._has_called_tools |= any(parse_calls(event.data["message"]))
         self.fallbacks -= {"no_images", "no_stream"}  # the server may have gained them
@@ -734,3 +731,11 @@ def backend_context(
         yield backend
     finally:
         backend.close()
+
+
+def _is_old_tools_fallback(event: Event) -> bool:
+    """Returns whether an event marks an older journal's switch to prompted tools.
+
+    Such a journal lists no fallbacks, so the error's stored text is its only record.
+    """
+    return event.kind == "model_error" and "dropped the tools" in event.data["text"]

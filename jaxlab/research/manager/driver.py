@@ -1,9 +1,20 @@
 """The agent loop: a model proposes tool calls, and the driver validates and runs them.
 
-Each turn reads user messages, checks the budget, compacts the transcript, queries the
-model and journals its response. Each call in the response is then checked against the
-agent's tools, journaled, run, and journaled again with its result. A study that is
-killed at any point can therefore resume from its journal.
+In its plain form, each agent runs this loop, which is `Driver._run_session`:
+
+    while the agent has not finished:
+        add the user's new messages to the transcript
+        stop if the budget is spent
+        response = model(transcript, tools)
+        for call in response:
+            add the result of the call to the transcript
+
+As in freephdlabor, no workflow is fixed. The tool `delegate` runs the same loop for
+another agent, and the manager's `finish` succeeds only if the quality gates pass.
+
+Each response, call and result is journaled, so a study that is killed at any point can
+resume. A replay runs the same loop on recorded responses; the methods that only a
+replay needs are at the end of `Driver`.
 """
 
 import dataclasses
@@ -145,7 +156,6 @@ class Driver:
         self.settings = settings
         self._gates = gates
         self._log = log
-        # As in freephdlabor, delegation is a tool call, so no workflow is fixed.
         bound_delegate = dataclasses.replace(delegate, fn=self._delegate)
         self.tools = {**tools, "finish": finish, "delegate": bound_delegate}
         self.study: Study = fold_events(journal.events)
@@ -164,20 +174,7 @@ class Driver:
     ) -> StudyOutcome:
         """Starts or resumes the study, and runs it until it finishes or is stopped."""
         self._recording = Recording(options)
-        unreviewed = {} if options.get("reviewed", True) else {"reviewed": False}
-        if self.journal.events:
-            data = {"since": len(self.journal.events), "settings": self.settings}
-            data |= unreviewed | self._describe_models()
-            interventions.end_unread_pause(self.ws)
-            self._append("driver", "resume", **data)
-            self._complete_finish()
-            revert_report(self.ws)
-        else:
-            options = (
-                options | self._describe_models() | self._recording.initial_options
-            )
-            header = {"schema": 1, "question": question, "options": options}
-            self._append("driver", "study", **header, **unreviewed)
+        self._record_start(question, options)
         try:
             with self._inbox.catch_signals():
                 root = self.study.sessions.get("s0")
@@ -204,34 +201,26 @@ class Driver:
         except NeedsHuman as stop:
             return self._end_study(5, "person", str(stop))
 
-    def _describe_models(self) -> dict[str, object]:
-        """Returns the agents' models, and the variables that runs must not receive."""
-        if self._is_replay:
-            return {}
-        models = {agent: backend.options for agent, backend in self._backends.items()}
-        return {
-            "agent_models": {agent: [m.model] for agent, m in models.items()},
-            "later_key_envs": sorted({m.key_env for m in models.values()} - {""}),
-        }
-
     def _run_session(self, session: Session) -> None:
+        """Alternates between the model and its tool calls until the agent finishes."""
         spec = self.agents[session.agent]
         # Calls may follow `finish` in a response, and a crash may come between them.
         while session.status is None or session.pending():
             self._inbox.process_messages()
             for call in session.pending():
-                self._recording.check_stop(self.journal.events, self.ws, self._append)
+                self._replay_stop()
                 self._run_call(session, spec, call)
                 self._inbox.process_messages()
             if session.status is None:
-                self._recording.check_stop(self.journal.events, self.ws, self._append)
+                self._replay_stop()
                 self._check_stuck(session, spec)
             if session.status is None:
-                self._recording.check_stop(self.journal.events, self.ws, self._append)
+                self._replay_stop()
                 self._check_limits(between_turns=True)
                 self._run_turn(session, spec)
 
     def _run_turn(self, session: Session, spec: AgentSpec) -> None:
+        """Requests one response from the agent's model, and journals it."""
         request = TurnRequest(
             ws=self.ws,
             journal=self.journal,
@@ -289,11 +278,12 @@ class Driver:
         self._log(f"{spec.name}: {calls_text}")
 
     def _report_text(self, session: Session, line: str) -> None:
-        """Logs an agent's words, which answer the last message that it was sent."""
+        """Logs an agent's text, and sends it as a reply to the user's last message."""
         self._log(line)
         remarks = [e for e in session.entries if isinstance(e, Remark)]
-        for remark in [r for r in remarks if r.origin == "human"][-1:]:
-            self._answer(session, remark.id, line)
+        from_user = [remark for remark in remarks if remark.origin == "human"]
+        if from_user:
+            self._answer(session, from_user[-1].id, line)
 
     def _answer(self, session: Session, message: str, text: str) -> None:
         data = {"message": message, "session": session.id, "decision": text}
@@ -301,6 +291,7 @@ class Driver:
         interventions.write_reply(self.ws, message, text)
 
     def _run_call(self, session: Session, spec: AgentSpec, call: Call) -> None:
+        """Runs a call; a failure becomes its result, which the model then reads."""
         record = partial(self._record_outcome, session, spec, call)
         try:
             self._execute_call(session, spec, call)
@@ -347,12 +338,8 @@ class Driver:
             return record("unknown", "the driver died during this call; check it")
         ids = {"session": session.id, "call": call.id}
         self._append(spec.name, "tool_start", **ids, tool=call.tool, args=call.args)
-        if call.id in self._recording.rejected:
-            return record("error", None)  # replaced by the recorded outcome
-        if call.id in self._recording.skipped:
-            effects = self._recording.skipped[call.id]
-            self._recording.copy_effects(effects, self.ws, self._append)
-            return record("ok", None)  # likewise
+        if status := self._replay_call(call):
+            return record(status, None)  # replaced by the recorded outcome
         tool_context = self._context(spec.name, call.id)
         if admission:
             tool_context = admission.guard(tool_context)
@@ -404,9 +391,7 @@ class Driver:
             value = {"blob": sha, "head": text[: context.PREFIX_CHARS]}
         ids = {"session": session.id, "call": call.id, "tool": call.tool}
         data = {"status": status, "result": value, "refs": [r.json() for r in refs]}
-        if recorded := self._recording.outcomes.get(call.id):
-            self._recording.copy_blobs(recorded, self.ws)
-            data = recorded | {"refs": rebind_refs(recorded["refs"], self.ws)}
+        data = self._replay_outcome(call) or data
         self._append(spec.name, "tool_end", **ids | data)
 
     def _delegate(
@@ -450,11 +435,14 @@ class Driver:
     def _complete_finish(self) -> None:
         """Closes the session whose `finish` succeeded just before a crash."""
         session = self.study.active()
-        last = session.entries[-1] if session and session.entries else None
-        if session and isinstance(last, Outcome) and last.call.tool == "finish":
-            if last.status == "ok" and session.turns > session.reopened_at:
-                summary = (last.call.args or {})["summary"][:MAX_SUMMARY_CHARS]
-                self._close_session(session, "done", summary, last.refs)
+        if session is None or not session.entries:
+            return
+        last = session.entries[-1]
+        if not isinstance(last, Outcome) or last.call.tool != "finish":
+            return
+        if last.status == "ok" and session.turns > session.reopened_at:
+            summary = (last.call.args or {})["summary"][:MAX_SUMMARY_CHARS]
+            self._close_session(session, "done", summary, last.refs)
 
     def _failed_gates(self) -> list[GateResult]:
         results = list(self._gates(self.ws, self.journal.events))
@@ -489,8 +477,9 @@ class Driver:
         if limits.disk is not None and disk_check_due:
             self._disk_bytes = self.ws.size()
             self._disk_checked_at = now
-        # The request in flight does not count, so that the last one can finish.
-        turns = self.study.usage.requests - (not between_turns)
+        turns = self.study.usage.requests
+        if not between_turns:
+            turns -= 1  # the request in flight does not count, so that it can finish
         wall = self.study.active_seconds(self.journal.now())
         usage = dataclasses.replace(self.study.usage, wall=wall, requests=turns)
         if why := budget.exhausted_limit(usage, self._disk_bytes, limits):
@@ -509,11 +498,7 @@ class Driver:
         # The state changes only through journaled events, so a resume can rebuild it.
         event = self.journal.append(agent, kind, **to_jsonable(data))
         self.study.apply(event)
-        if kind in ("study", "resume") and self._recording.initial_options:
-            row = self.study.options["settings"]
-            self.settings = Settings(**row | {"budget": Budget(**row["budget"])})
-        if due := self._recording.next_intervention(self.journal.events):
-            self._append(due.agent, due.kind, **due.data | {"replayed": True})
+        self._replay_user_input(kind)
         return event
 
     def _record(self, agent: str, kind: str, /, **data: object) -> Event:
@@ -532,6 +517,33 @@ class Driver:
             partial(self._start_run, agent, call),
             self._inbox.poll,
         )
+
+    def _record_start(self, question: str, options: dict[str, Any]) -> None:
+        """Journals the start of a new study, or the resumption of an earlier one."""
+        unreviewed = {} if options.get("reviewed", True) else {"reviewed": False}
+        if self.journal.events:
+            data = {"since": len(self.journal.events), "settings": self.settings}
+            data |= unreviewed | self._describe_models()
+            interventions.end_unread_pause(self.ws)
+            self._append("driver", "resume", **data)
+            self._complete_finish()
+            revert_report(self.ws)
+        else:
+            options = (
+                options | self._describe_models() | self._recording.initial_options
+            )
+            header = {"schema": 1, "question": question, "options": options}
+            self._append("driver", "study", **header, **unreviewed)
+
+    def _describe_models(self) -> dict[str, object]:
+        """Returns the agents' models, and the variables that runs must not receive."""
+        if self._is_replay:
+            return {}
+        models = {agent: backend.options for agent, backend in self._backends.items()}
+        return {
+            "agent_models": {agent: [m.model] for agent, m in models.items()},
+            "later_key_envs": sorted({m.key_env for m in models.values()} - {""}),
+        }
 
     def _open_session(
         self, agent: str, task: str, refs: Sequence[Ref], call: str | None
@@ -557,8 +569,10 @@ class Driver:
         return StudyOutcome(code, status, why)
 
     def _parse_refs(self, rows: Refs) -> tuple[Ref, ...]:
+        if self._is_replay:
+            rows = rebind_refs(rows, self.ws)
         refs = []
-        for row in rebind_refs(rows, self.ws) if self._is_replay else rows:
+        for row in rows:
             try:
                 ref = Ref(**{"kind": "file", **row})
                 if ref.kind not in get_args(RefKind) or not isinstance(ref.id, str):
@@ -577,3 +591,35 @@ class Driver:
                 row = self.ws.read_json(path)
                 jobs.append(Process(row["pid"], row["started"]))
         terminate_groups(*jobs)
+
+    # Replay. A live study has an empty recording, so these methods do nothing in it.
+
+    def _replay_stop(self) -> None:
+        """Raises `StoppedByUser` at the point where the recorded study was stopped."""
+        self._recording.check_stop(self.journal.events, self.ws, self._append)
+
+    def _replay_call(self, call: Call) -> str | None:
+        """Copies a call that cannot run again, and returns its status; else None."""
+        if call.id in self._recording.rejected:
+            return "error"
+        if call.id in self._recording.skipped:
+            effects = self._recording.skipped[call.id]
+            self._recording.copy_effects(effects, self.ws, self._append)
+            return "ok"
+        return None
+
+    def _replay_outcome(self, call: Call) -> dict[str, Any] | None:
+        """Returns the recorded outcome that replaces a call's own, if there is one."""
+        recorded = self._recording.outcomes.get(call.id)
+        if not recorded:
+            return None
+        self._recording.copy_blobs(recorded, self.ws)
+        return recorded | {"refs": rebind_refs(recorded["refs"], self.ws)}
+
+    def _replay_user_input(self, kind: str) -> None:
+        """Applies the settings or intervention that followed an event of this kind."""
+        if kind in ("study", "resume") and self._recording.initial_options:
+            row = self.study.options["settings"]
+            self.settings = Settings(**row | {"budget": Budget(**row["budget"])})
+        if due := self._recording.next_intervention(self.journal.events):
+            self._append(due.agent, due.kind, **due.data | {"replayed": True})

@@ -186,6 +186,7 @@ class TryRow(NamedTuple):
 
 
 def _draw_progress(axes: Any, rows: Sequence[Any]) -> None:
+    """Draws each try's score, and the incumbent's score as a line."""
     tries = [TryRow(*row) for row in rows]
     results = [t for t in tries if not t.retracted]
     scores = {t.number: t.score for t in results if t.score is not None}
@@ -210,42 +211,55 @@ def _draw_progress(axes: Any, rows: Sequence[Any]) -> None:
         best_scores = [scores.get(n, math.nan) for n in incumbents]
         axes.step(range(len(tries)), best_scores, **line)
 
+    on_scale = {n: score for n, score in scores.items() if n not in off_scale}
+    _mark_scores(axes, tries, on_scale, kept)
+    _mark_on_edge(axes, tries, off_scale, at_top=gain <= 0)
+    axes.set_xlim(-0.5, tries[-1].number + 0.5)
+    axes.margins(y=0.1)
+    _fit_scale(axes, "y", on_scale.values())
+    axes.xaxis.get_major_locator().set_params(integer=True, min_n_ticks=1)
+
+
+def _mark_scores(
+    axes: Any, tries: Sequence[TryRow], scores: dict[int, float], kept: list[int]
+) -> None:
+    """Draws a dot for each score, and an outline if its try was tested or flagged."""
+
     def mark(label: str, numbers: list[int], marker: str, **style: Any) -> None:
-        xs = [n for n in scores if n in numbers and n not in off_scale]
+        xs = [n for n in scores if n in numbers]
         if xs:
             axes.plot(xs, [scores[n] for n in xs], marker, label=label, **style)
 
     discarded = [n for n in scores if n not in kept]
     confirmed = [t.number for t in tries if t.confirmed is True]
     not_confirmed = [t.number for t in tries if t.confirmed is False]
-    gray = {"color": "0.55", "ms": 4}
     ring = {"mfc": "none", "ms": 11, "mew": 1.5}
     mark("kept", kept, "o", color=_color(0), ms=5)
-    mark("discarded", discarded, "o", **gray)
+    mark("discarded", discarded, "o", color="0.55", ms=4)
     mark("confirmed", confirmed, "o", **ring, color=_color(2))
     mark("not confirmed", not_confirmed, "s", **ring, color=_color(1))
     flagged = [t.number for t in tries if t.flagged]
     mark("flagged jump", flagged, "D", **ring, color=_color(4))
 
-    # Tries without a place on the scale go on the edge of the worse scores. With this
-    # transform, y is 0 at the bottom of the axes and 1 at the top.
-    edge = gray | {"transform": axes.get_xaxis_transform(), "clip_on": False}
-    edge_y = 1 if gain <= 0 else 0
-    arrow = "v" if gain > 0 else "^"
-    failed = [t.number for t in results if t.score is None]
-    if retracted := [t.number for t in tries if t.retracted]:
-        style = edge | {"color": _color(1), "ms": 7, "label": "retracted"}
-        axes.plot(retracted, [edge_y] * len(retracted), "X", **style)
-    if off_scale:
-        axes.plot(
-            off_scale, [edge_y] * len(off_scale), arrow, label="off scale", **edge
-        )
-    if failed:
-        axes.plot(failed, [edge_y] * len(failed), "x", label="failed", **edge)
-    axes.set_xlim(-0.5, tries[-1].number + 0.5)
-    axes.margins(y=0.1)
-    _fit_scale(axes, "y", (scores[n] for n in scores if n not in off_scale))
-    axes.xaxis.get_major_locator().set_params(integer=True, min_n_ticks=1)
+
+def _mark_on_edge(
+    axes: Any, tries: Sequence[TryRow], off_scale: list[int], at_top: bool
+) -> None:
+    """Marks the tries that have no score on the scale, on the side of worse scores."""
+    # With this transform, y is 0 at the bottom of the axes and 1 at the top.
+    edge = {"transform": axes.get_xaxis_transform(), "clip_on": False}
+    y = 1 if at_top else 0
+    arrow = "^" if at_top else "v"
+
+    def mark(label: str, numbers: list[int], marker: str, **style: Any) -> None:
+        if numbers:
+            axes.plot(numbers, [y] * len(numbers), marker, label=label, **edge, **style)
+
+    retracted = [t.number for t in tries if t.retracted]
+    failed = [t.number for t in tries if t.score is None and not t.retracted]
+    mark("retracted", retracted, "X", color=_color(1), ms=7)
+    mark("off scale", off_scale, arrow, color="0.55", ms=4)
+    mark("failed", failed, "x", color="0.55", ms=4)
 
 
 def _draw_data_changes(

@@ -108,7 +108,8 @@ def test_train_step_gets_the_fastest_correct_candidate(tx, dtype, axis_type):
     assert list(reasons(tuning)) == ["wrong"]
     assert "['down'] is off by 2.5e-01" in reasons(tuning)["wrong"]
     assert lines[0].startswith("[1/3] baseline: compiling and checking")
-    assert "|      ring |   500.00 |   2.000 | 2.000 to 2.000 |      7 |" in lines[-1]
+    table = " ".join(lines[-1].split())
+    assert "| ring | 500.00 | 2.000 | 2.000 to 2.000 | 7 |" in table
     assert "- Chosen: ring: 2.00 times as fast as baseline" in lines[-1]
     assert "- Devices: 8 x cpu, 1 process(es)" in lines[-1]
 
