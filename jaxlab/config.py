@@ -1,9 +1,9 @@
-"""The config of a run: frozen dataclasses, their loading, saving and validation.
+"""The settings of a run, as frozen dataclasses, with `load`, `parse` and `save`.
 
 A config file (`configs/*.py`) is ordinary Python with a function `config() -> Run`.
 Command-line flags override single fields (`--optimizer.lr 1e-3`), and the run folder
-gets a `config.json` that reproduces the run. Nothing here touches a device:
-incompatible fields fail before compilation, with both values in the message.
+gets a `config.json` that reproduces the run. The trainer rejects incompatible fields
+before it compiles anything, with both values in the message.
 """
 
 import contextlib
@@ -22,7 +22,6 @@ from jaxlab.config_json import from_json, omit_later_defaults, read_json, to_jso
 from jaxlab.core.model import (
     Model,
     ModelConfig,
-    SupportsMeshCheck,
     SupportsResolve,
     implements,
 )
@@ -30,21 +29,24 @@ from jaxlab.errors import ConfigError
 from jaxlab.islands.config import Island
 from jaxlab.models.gpt_config import GPT
 from jaxlab.models.gpt_sizes import (
-    ADJUSTABLE_FIELDS,
-    EXECUTION_FIELDS,
+    ADJUSTABLE_FIELDS as ADJUSTABLE_FIELDS,
+)
+from jaxlab.models.gpt_sizes import (
+    EXECUTION_FIELDS as EXECUTION_FIELDS,
+)
+from jaxlab.models.gpt_sizes import (
     RopeScaling,
     Scales,
 )
+from jaxlab.models.pretrained import PretrainedLoader
 from jaxlab.optimizers import (
     AdamW,
     Gossip,
     NoLoCo,
     Optax,
     OptimizerConfig,
-    SupportsReplicas,
-    get_inner,
 )
-from jaxlab.parallel.mesh_config import Distributed, MeshShape, check_multiple
+from jaxlab.parallel.mesh_config import Distributed, MeshShape
 from jaxlab.system.allocator import is_cpu_only
 from jaxlab.system.auto import AutoFields, auto, auto_field
 from jaxlab.system.package import find_config
@@ -265,7 +267,7 @@ class Sample:
 
 
 @dataclass(frozen=True)
-class Init:
+class Init(PretrainedLoader):
     """Pretrained weights to start from."""
 
     path: str | None = None
@@ -278,101 +280,10 @@ class Init:
     """a peft adapter, or a LoRA run as RUN[@STEP], to continue on the base model in
     init.path; it is set for you if init.path is one"""
 
-    def model(self, base: ModelConfig) -> GPT:
-        """Returns the checkpoint's architecture, with `scan`, `remat`, `dtype` kept.
-
-        Raises:
-            UserError: the folder has no model that jaxlab can load.
-        """
-        from jaxlab.models import hf
-
-        if not isinstance(base, GPT):
-            raise ConfigError(
-                f"init.path {self.path} has weights of a GPT, and the model is "
-                f"{type(base).__name__}, which has no method load_weights(folder)"
-            )
-        kept = {name: getattr(base, name) for name in EXECUTION_FIELDS}
-        return dataclasses.replace(hf.load_config(self.locate()), **kept)
-
-    def params(
-        self,
-        model: ModelConfig,
-        shardings: "chex.ArrayTree",
-        keep: Any = None,
-        dtype_fn: Any = None,
-    ) -> "chex.ArrayTree":
-        """Loads the weights with these shardings; see `hf.load_params`.
-
-        The model's `ADJUSTABLE_FIELDS` may differ from the checkpoint's.
-
-        Raises:
-            UserError: they belong to another model.
-        """
-        from jaxlab.models import hf
-
-        assert isinstance(model, GPT)
-        stored = hf.load_config(self.locate())
-        settings = {name: getattr(stored, name) for name in ADJUSTABLE_FIELDS}
-        model = dataclasses.replace(model, **settings)
-        return hf.load_params(self.locate(), model, shardings, keep, dtype_fn)[1]
-
-    def fingerprint(self) -> str:
-        """Returns a quick hash of the weight files; "" if there are none."""
-        from jaxlab.models.hf import base_model
-
-        return base_model.fingerprint_weights(self.locate()) if self.path else ""
-
-    def locate(self) -> str:
-        """Returns `OWNER/NAME@COMMIT` for a Hub model, or else the absolute path."""
-        from jaxlab.data import hub
-
-        assert self.path is not None
-        revision = self.revision if hub.is_hub_name(self.path) else None  # or a step
-        return hub.resolve(self.path, revision).spec
-
-    def fit_vocab(self, model: GPT, tokenizer_vocab: int, requested: int | None) -> GPT:
-        """Grows the checkpoint's vocabulary, if the tokenizer has more tokens."""
-        from jaxlab.models.hf import base_model
-
-        return base_model.fit_vocab(model, tokenizer_vocab, requested)
-
-    def find_untrained_tokens(self, ids: list[int]) -> list[int]:
-        """Returns those of the tokens that the checkpoint has not learned."""
-        from jaxlab.models.hf import token_rows
-
-        return token_rows.find_untrained_tokens(self.locate(), ids)
-
     def split_adapter(self) -> "Init":
         """Moves a peft adapter from `path` to `adapter`, and puts its base there."""
-        from jaxlab.data import hub
-        from jaxlab.models.hf import peft_import
-
-        source = hub.resolve(self.path or "", self.revision)
-        if not peft_import.is_adapter(source):
-            return self
-        return Init(*peft_import.find_base(source.spec), source.spec)
-
-    def load_adapter(self, model: GPT) -> dict[str, Any]:
-        """Returns the changes of the peft adapter; see `peft_import.load_adapter`."""
-        from jaxlab.models.hf import peft_import
-
-        return peft_import.load_adapter(self.adapter or "", model, self.locate())
-
-    def read_stop_ids(self, out: str) -> list[int]:
-        """Returns the stop tokens of the base model of the run in the folder `out`."""
-        if self.path is None:
-            return []
-        from jaxlab.models.hf import base_model
-
-        return base_model.read_base(out, self.path, out).stop_ids
-
-    def save_record(self, out: storage.AnyPath) -> None:
-        """Stores in a run folder what an export needs to know of the base model."""
-        from jaxlab.models.hf import base_model
-
-        if self.path is not None:
-            record = json.dumps(base_model.describe_base(self.locate()), indent=1)
-            storage.write_text(out / base_model.RECORD, record + "\n")
+        sources = self._find_base_and_adapter()
+        return self if sources is None else Init(*sources)
 
 
 @dataclass(frozen=True)
@@ -657,102 +568,8 @@ def describe(run: Any) -> dict[str, Any]:
     return {"config": omit_later_defaults(to_json(run)), "data": version}
 
 
-# ----------------------------------------------------------------- checks
-
-
 def resolve_model(model: ModelConfig, tokenizer_vocab: int) -> ModelConfig:
     """Fills in tokenizer-dependent fields; raises ConfigError on incompatible sizes."""
     if implements(model, SupportsResolve):
         return model.resolved(tokenizer_vocab)
     return model
-
-
-def check_counts(run: Run) -> None:
-    """Raises ConfigError for a count below 1, with which no program can be built."""
-    for name in ("steps", "batch_size", "seq_len", "grad_accum_steps", "log_every"):
-        if getattr(run, name) < 1:
-            raise ConfigError(f"{name} is {getattr(run, name)}, and must be at least 1")
-
-
-def validate(run: Run, mesh: MeshShape) -> None:
-    """Raises ConfigError on out-of-range or incompatible fields of a resolved run."""
-    check_counts(run)
-    if run.ema is not None and not 0 < run.ema < 1:
-        raise ConfigError(f"ema is {run.ema}, and must be between 0 and 1")
-    for name in ("z_loss", "balance_loss"):
-        if not (getattr(run, name) or 0) >= 0:
-            raise ConfigError(f"{name} is {getattr(run, name)}, and must be at least 0")
-    if run.checkpoint.keep_last < 1:
-        raise ConfigError(
-            f"checkpoint.keep_last is {run.checkpoint.keep_last}, and "
-            "must be at least 1, or there is nothing to resume from"
-        )
-    if not 0 <= run.checkpoint.snapshot_seconds < float("inf"):
-        raise ConfigError(
-            f"checkpoint.snapshot_seconds is {run.checkpoint.snapshot_seconds}, and "
-            "must be 0 (none) or a number of seconds"
-        )
-    if run.health.sdc_check_every < 0:
-        raise ConfigError(
-            f"health.sdc_check_every is {run.health.sdc_check_every}, and must be a "
-            "number of steps, or 0 (never)"
-        )
-    check_strategy(run)
-    if run.parallel.microbatches < 0:
-        raise ConfigError(
-            f"parallel.microbatches is {run.parallel.microbatches}, and must be at "
-            "least 1, or 0 (four for each stage)"
-        )
-    routing = run.optimizer.routing if isinstance(run.optimizer, NoLoCo) else "fixed"
-    if routing != "fixed" and mesh.stage == 1:
-        raise ConfigError(
-            f"optimizer.routing {routing} is between the stages of a pipeline, and "
-            "mesh.stage is 1: set --mesh.stage 2, or --optimizer.routing fixed"
-        )
-    check_batch_size(run, mesh)
-    if implements(run.model, SupportsMeshCheck):
-        run.model.check(mesh)
-    mode = run.parallel.overlap
-    if run.parallel.is_manual and run.seq_len % mesh.tensor:
-        raise ConfigError(
-            f"seq_len {run.seq_len} is not a multiple of mesh.tensor {mesh.tensor}, "
-            f"but parallel.overlap {mode} shards the sequence dimension; change either "
-            "value, or pass --parallel.overlap off"
-        )
-
-
-def check_strategy(run: Run) -> None:
-    """Raises ConfigError if more than one setting averages replicas of the model."""
-    name = type(run.optimizer).__name__
-    inner = get_inner(run.optimizer)
-    if run.island and implements(run.optimizer, SupportsReplicas):
-        raise ConfigError(
-            f"island and optimizer {name} both average replicas of the model; pass "
-            "--optimizer adamw (or another single-replica optimizer), or --no-island"
-        )
-    if inner is not run.optimizer and implements(inner, SupportsReplicas):
-        raise ConfigError(
-            f"optimizer {name} and optimizer.inner {type(inner).__name__} both average "
-            "replicas of the model; pass --optimizer.inner adamw or muon"
-        )
-
-
-def check_epochs(run: Run) -> None:
-    """Raises ConfigError unless `epochs` is unset or a positive number."""
-    if run.epochs is not None and not 0 < run.epochs < float("inf"):
-        raise ConfigError(f"epochs is {run.epochs}, and must be a positive number")
-
-
-def check_batch_size(run: Run, mesh: MeshShape) -> None:
-    """Raises ConfigError unless the batch can be sharded over a resolved mesh."""
-    shards = mesh.replica * mesh.data * mesh.fsdp
-    micro_batch = run.batch_size // run.grad_accum_steps
-    check_multiple(
-        run.batch_size, "batch_size", run.grad_accum_steps, "grad_accum_steps"
-    )
-    check_multiple(
-        micro_batch,
-        "batch_size / grad_accum_steps",
-        shards,
-        "mesh.replica x data x fsdp",
-    )

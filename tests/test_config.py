@@ -20,6 +20,7 @@ from jaxlab.errors import ConfigError
 from jaxlab.models import gpt_sizes
 from jaxlab.parallel import mesh_config
 from jaxlab.system.flags import parse_options
+from jaxlab.training.inputs import checks
 from tests.support import ROOT
 
 CONFIGS = sorted((ROOT / "configs").glob("*.py"))
@@ -258,7 +259,7 @@ def test_invalid_meshes_are_rejected(shape, devices, words):
 def test_indivisible_sizes_are_rejected(change, mesh, words):
     run = Run(model=config.resolve_model(GPT(), 257))
     with pytest.raises(ConfigError) as caught:
-        config.validate(dataclasses.replace(run, **change), mesh)
+        checks.validate(dataclasses.replace(run, **change), mesh)
     assert all(word in str(caught.value) for word in words)
 
 

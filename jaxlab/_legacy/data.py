@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from jaxlab.data.corpora import _describe_files, _find_corpus, empty_error
+from jaxlab.data.corpora import _describe_files, empty_error, find_corpus
 from jaxlab.data.documents import CorpusFile, Document, ReadOptions, read_file
 from jaxlab.data.encode import (
     describe_tokenizer,
@@ -109,7 +109,7 @@ def read_documents(
             text field.
     """
     options = ReadOptions(text_field, encoding, render, tuple(columns))
-    files = _describe_files(corpus, _find_corpus(corpus))
+    files = _describe_files(corpus, find_corpus(corpus))
     return _read_corpus(corpus, files, options, log, report or Report())
 
 

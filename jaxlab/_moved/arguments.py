@@ -29,7 +29,6 @@ ARGUMENTS: dict[str, dict[str, dict[str, str]]] = {
         "compile_step": {"how": "form"},
         "describe": {"found": "report"},
     },
-    "jaxlab.config": {"Init.model": {"ours": "base"}},
     "jaxlab.core.chunked_loss": {"sums": {"of_logits": "sum_losses"}},
     "jaxlab.core.lora": {
         "keep": {"tuning": "plan"},
@@ -286,6 +285,7 @@ ARGUMENTS: dict[str, dict[str, dict[str, str]]] = {
         "product": {"by_hand": "manual"},
         "weight": {"by_hand": "manual"},
     },
+    "jaxlab.models.pretrained": {"PretrainedLoader.model": {"ours": "base"}},
     "jaxlab.models.rotary": {"rotate": {"turn_bte": "rope_bte"}},
     "jaxlab.models.vlm.hf_config": {"VLMArchitecture.__new__": {"usual": "defaults"}},
     "jaxlab.models.vlm.image_processing": {

@@ -76,9 +76,14 @@ NAMES: dict[str, dict[str, str]] = {
     "jaxlab.commands.research": {"Added": "LibraryAdd", "Driving": "CommonOptions"},
     "jaxlab.commands.supervise": {"STOPS": "STOP_SIGNALS", "Words": "ExtraArgs"},
     "jaxlab.config": {
-        "check_rows": "check_batch_size",
+        "check_batch_size": "jaxlab.training.inputs.checks:check_batch_size",
+        "check_counts": "jaxlab.training.inputs.checks:check_counts",
+        "check_epochs": "jaxlab.training.inputs.checks:check_epochs",
+        "check_rows": "jaxlab.training.inputs.checks:check_batch_size",
+        "check_strategy": "jaxlab.training.inputs.checks:check_strategy",
         "described": "jaxlab.config_json:to_checkpoint_json",
         "resolve_mesh": "jaxlab.parallel.mesh_config:resolve_mesh",
+        "validate": "jaxlab.training.inputs.checks:validate",
     },
     "jaxlab.config_json": {
         "BEFORE": "OLD_DEFAULTS",
@@ -149,7 +154,9 @@ NAMES: dict[str, dict[str, str]] = {
         "documents": "jaxlab._legacy.data:read_documents",
         "has_rows": "has_records",
         "read_documents": "jaxlab._legacy.data:read_documents",
-        "read_otherwise": "differs_from_v1_reader",
+        "read_otherwise": (
+            "jaxlab.data.token_files.earlier_readers:differs_from_v1_reader"
+        ),
     },
     "jaxlab.data.encode": {
         "FIRST": "DOCUMENT_START",
@@ -211,8 +218,11 @@ NAMES: dict[str, dict[str, str]] = {
     "jaxlab.health.detectors.straggler": {
         "detect_slow_from_start": "jaxlab._legacy.health:detect_slow_from_start",
         "excesses": "excess_and_margin",
+        "init_baseline": "jaxlab.health.detectors.baseline:init_baseline",
         "slow_from_start": "jaxlab._legacy.health:detect_slow_from_start",
-        "statistics": "step_statistics",
+        "statistics": "jaxlab.health.detectors.baseline:step_statistics",
+        "step_statistics": "jaxlab.health.detectors.baseline:step_statistics",
+        "update_baseline": "jaxlab.health.detectors.baseline:update_baseline",
     },
     "jaxlab.health.planning.topology": {
         "grid_cost": "jaxlab._legacy.health:grid_cost",

@@ -22,6 +22,7 @@ from jaxlab import config
 from jaxlab.errors import ConfigError, UserError, suggest_name
 from jaxlab.system import logs
 from jaxlab.system.flags import ArgumentParser, program_name
+from jaxlab.training.inputs import checks
 
 if TYPE_CHECKING:
     from jaxlab.data import Batch
@@ -117,7 +118,7 @@ def build_step(baseline: "Program", mode: Any) -> Any:
     run = dataclasses.replace(baseline.run, parallel=parallel)
     mesh = baseline.mesh
     try:
-        config.validate(run, config.MeshShape(**mesh.shape))
+        checks.validate(run, config.MeshShape(**mesh.shape))
         program = build_program(run, baseline.vocab, mesh=mesh)
     except ConfigError as error:
         raise RejectedError(str(error).partition(";")[0]) from error

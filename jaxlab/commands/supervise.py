@@ -340,6 +340,7 @@ def _plan_elasticity(
         return Path("runs/supervised"), None
     from jaxlab import config
     from jaxlab.training import elastic
+    from jaxlab.training.inputs import checks
 
     run = config.parse(train_args, "jaxlab train")
     if not isinstance(run, config.Run):
@@ -347,7 +348,7 @@ def _plan_elasticity(
             f"{train_args[0]} is an RL run, which starts and restarts its own "
             "processes; run it without `jaxlab supervise`"
         )
-    config.check_strategy(run)
+    checks.check_strategy(run)
     plan_sizes = functools.partial(elastic.plan_sizes, run, processes)
     plan_sizes(SlotDevices())  # rejects a run that fits no devices, before hosts start
     return as_path(run.out), plan_sizes

@@ -27,19 +27,18 @@ import os
 import platform
 import re
 import sysconfig
-from collections.abc import Mapping, Sequence, Set
+from collections.abc import Sequence, Set
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from jaxlab.data import hf_datasets
-from jaxlab.data.chat.layouts import parse_columns
 from jaxlab.data.documents import CorpusFile
 from jaxlab.data.documents import Document as Document
 from jaxlab.data.documents import ReadOptions as ReadOptions
 from jaxlab.data.documents import read_file as read_file
 from jaxlab.data.readers import RECORD_SUFFIXES, format_suffix, wrap_read_errors
 from jaxlab.data.report import Report
-from jaxlab.data.splits import V2_KEYWORDS, assign_files, split_from_name
+from jaxlab.data.splits import assign_files
 from jaxlab.errors import UserError
 from jaxlab.storage import AnyPath, as_path, is_url
 from jaxlab.system.files import absolute_path
@@ -54,7 +53,8 @@ TEXT_SUFFIXES = frozenset(
 METADATA_FILES = ("dataset_info.json", "dataset_dict.json", "state.json")
 """Metadata files that `datasets` writes next to the data."""
 
-_TABLES = (".json", ".csv", ".tsv")  # a folder may have such files for other purposes
+TABLE_SUFFIXES = (".json", ".csv", ".tsv")
+"""A folder may also have files with these suffixes for other purposes."""
 
 READER_VERSION = 6
 """Stored with token files; raising it has cached conversations tokenized again."""
@@ -62,7 +62,9 @@ READER_VERSION = 6
 DEBIAN_DOCS = Path("/usr/share/doc")
 
 
-class _Corpus(NamedTuple):
+class CorpusListing(NamedTuple):
+    """The files of a corpus, and the version that `corpus_version` describes."""
+
     version: str
     root: AnyPath  # document names are relative to it
     files: Sequence[AnyPath]
@@ -70,6 +72,7 @@ class _Corpus(NamedTuple):
 
     @property
     def names(self) -> list[str]:
+        """The files' paths relative to `root`."""
         return [_relative_name(file, self.root) for file in self.files]
 
 
@@ -83,11 +86,11 @@ def list_files(corpus: str, validation: str | None = None) -> list[CorpusFile]:
     Raises:
         UserError: a corpus is missing, or no file is left to train on.
     """
-    files = _describe_files(corpus, _find_corpus(corpus))
+    files = _describe_files(corpus, find_corpus(corpus))
     if validation is not None:
         if absolute_name(validation) == absolute_name(corpus):
             return [file._replace(split="eval") for file in files]
-        held_out = _describe_files(validation, _find_corpus(validation))
+        held_out = _describe_files(validation, find_corpus(validation))
         held_out = [f for f in held_out if f.split == "eval"] or held_out
         taken = {_identify(file.path) for file in held_out}
         files = [
@@ -103,11 +106,13 @@ def list_files(corpus: str, validation: str | None = None) -> list[CorpusFile]:
     return files
 
 
-def _describe_files(corpus: str, source: _Corpus) -> list[CorpusFile]:
+def _describe_files(corpus: str, source: CorpusListing) -> list[CorpusFile]:
     names = source.names
     splits = [None] * len(names) if corpus in BUILTIN_CORPORA else assign_files(names)
     return [
-        CorpusFile(file, name, split, len(names) > 1 and format_suffix(file) in _TABLES)
+        CorpusFile(
+            file, name, split, len(names) > 1 and format_suffix(file) in TABLE_SUFFIXES
+        )
         for file, name, split in zip(source.files, names, splits, strict=True)
     ]
 
@@ -130,7 +135,7 @@ def is_hub_dataset(corpus: str) -> bool:
 
 def describe_ignored_files(corpus: str) -> list[str]:
     """Returns a line for each file that is beside a saved dataset, and is not read."""
-    files = () if corpus in BUILTIN_CORPORA else _find_corpus(corpus).ignored
+    files = () if corpus in BUILTIN_CORPORA else find_corpus(corpus).ignored
     return [f"left out: {file} is not part of the saved dataset" for file in files]
 
 
@@ -163,67 +168,18 @@ def corpus_version(corpus: str) -> str:
     Raises:
         UserError: the corpus is missing.
     """
-    return _find_corpus(corpus).version
-
-
-def differs_from_v1_reader(corpus: str) -> bool:
-    """Returns whether the first version of the reader produced other documents.
-
-    It read a table as one document, and trained on validation splits.
-    """
-    if corpus in BUILTIN_CORPORA:
-        return False
-    source = _find_corpus(corpus)
-    splits = {split_from_name(name, V2_KEYWORDS) for name in source.names}
-    tables = any(format_suffix(file) in _TABLES for file in source.files)
-    return tables or bool(splits & {"eval", "test"})
-
-
-def reading_key(
-    corpus: str, validation: str | None = None, columns: Sequence[str] = ()
-) -> dict[str, Any]:
-    """Returns the entries of a token cache's key that depend on how files are read.
-
-    They are those of earlier releases wherever these chose the same files.
-    """
-    key: dict[str, Any] = {"reading": 2} if differs_from_v1_reader(corpus) else {}
-    if corpus not in BUILTIN_CORPORA:
-        splits = [file.split for file in list_files(corpus, validation)]
-        if splits != _assign_as_v2(corpus, validation):
-            key["reading"] = 3
-    if columns:
-        key["columns"] = [f"{k}={v}" for k, v in sorted(parse_columns(columns).items())]
-    return key
-
-
-def _assign_as_v2(corpus: str, validation: str | None) -> list[str | None]:
-    """Returns the splits of `list_files` as release 0.2.0 assigned them."""
-    splits = [split_from_name(x, V2_KEYWORDS) for x in _find_corpus(corpus).names]
-    if "train" not in splits or not {"eval", "test"} & set(splits):
-        splits = ["train"] * len(splits)
-    if validation is not None:
-        held_out = ["eval"] * len(_find_corpus(validation).files)
-        return [*("train" if x == "train" else "test" for x in splits), *held_out]
-    rest = "train" if "eval" in splits else None
-    return [split if split in ("eval", "test") else rest for split in splits]
-
-
-def is_outdated(meta: Mapping[str, Any]) -> bool:
-    """Returns whether a token cache may hold misread or incomplete conversations."""
-    if "report" not in meta:  # releases up to 0.2.0 dropped conversations silently
-        return "template" in meta
-    has_responses = any("response" in note for note in meta["report"]["notes"])
-    return has_responses and meta.get("reader", 0) < READER_VERSION
+    return find_corpus(corpus).version
 
 
 def has_records(corpus: str) -> bool:
     """Returns whether any file of the corpus holds one document per record."""
     return corpus not in BUILTIN_CORPORA and any(
-        format_suffix(file) in RECORD_SUFFIXES for file in _find_corpus(corpus).files
+        format_suffix(file) in RECORD_SUFFIXES for file in find_corpus(corpus).files
     )
 
 
-def _find_corpus(corpus: str) -> _Corpus:
+def find_corpus(corpus: str) -> CorpusListing:
+    """Returns a corpus's files and version; raises UserError if it is missing."""
     if corpus == "stdlib":
         return _find_stdlib()
     if corpus == "pydocs":
@@ -240,7 +196,7 @@ def _find_corpus(corpus: str) -> _Corpus:
         if commit is None and matches != [path]:
             files = hf_datasets.select_files(root, matches, whole=root == path)
     ignored = sorted({*matches} - {*files}, key=str)
-    return _Corpus(commit or _digest(root, files), root, files, ignored)
+    return CorpusListing(commit or _digest(root, files), root, files, ignored)
 
 
 def _find_files(corpus: str, path: AnyPath) -> tuple[AnyPath, Sequence[AnyPath]]:
@@ -297,7 +253,7 @@ def _relative_name(file: Any, root: AnyPath) -> str:
     return file.relative_to(root).as_posix()
 
 
-def _find_stdlib() -> _Corpus:
+def _find_stdlib() -> CorpusListing:
     root = Path(sysconfig.get_path("stdlib"))
     # Skip third-party packages, tests and codec tables.
     skip = {"site-packages", "dist-packages", "test", "tests", "idle_test", "encodings"}
@@ -312,10 +268,10 @@ def _find_stdlib() -> _Corpus:
     if not files:
         raise UserError(f"the corpus stdlib is empty: no Python source below {root}")
     version = f"{platform.python_implementation()} {platform.python_version()}"
-    return _Corpus(version, root, files)
+    return CorpusListing(version, root, files)
 
 
-def _find_debian_docs(corpus: str, pattern: str, apt: str) -> _Corpus:
+def _find_debian_docs(corpus: str, pattern: str, apt: str) -> CorpusListing:
     """Returns the .rst files of the newest installed version of a doc package."""
     roots = [root for root in DEBIAN_DOCS.glob(pattern) if root.is_dir()]
     if not roots:
@@ -329,7 +285,7 @@ def _find_debian_docs(corpus: str, pattern: str, apt: str) -> _Corpus:
         raise UserError(f"the corpus {corpus} is empty: no .rst files below {root}")
     package = root.relative_to(DEBIAN_DOCS).parts[0]
     version = _package_version(package) or _digest(root, files)
-    return _Corpus(f"{package} {version}", root, files)
+    return CorpusListing(f"{package} {version}", root, files)
 
 
 def _package_version(package: str) -> str | None:

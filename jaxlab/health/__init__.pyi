@@ -1,3 +1,4 @@
+from .detectors.baseline import init_baseline, update_baseline
 from .detectors.hang import detect_stall
 from .detectors.silent_corruption import (
     ReplicaMismatch,
@@ -12,13 +13,7 @@ from .detectors.step_times.anomalies import (
     update_findings,
 )
 from .detectors.step_times.times import Finding, StepTimes
-from .detectors.straggler import (
-    detect_slow,
-    init_baseline,
-    init_slow,
-    update_baseline,
-    update_slow,
-)
+from .detectors.straggler import detect_slow, init_slow, update_slow
 from .measurement.link_probe import ppermute_probe, tcp_probe
 from .measurement.profiler import sample_profile
 from .measurement.recorder import Recorder, instrument, watch

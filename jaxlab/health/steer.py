@@ -640,11 +640,12 @@ def apply_restart(job: Job, action: Action, now: float, step: int) -> Job:
     """Returns the state after a restart or reorder at `step`."""
     members = set(action.members)
     all_slots = (*job.spares, *job.members)  # a slot that was replaced waits longest
-    evicted = tuple(e for e in job.evicted if e[0] not in members) + tuple(
-        (slot, now) for slot in action.evict
-    )
+    still_evicted = [(slot, at) for slot, at in job.evicted if slot not in members]
+    newly_evicted = [(slot, now) for slot in action.evict]
+    evicted = tuple(still_evicted + newly_evicted)
     assigned = members | {slot for slot, _ in evicted}
     is_corrupt = job.suspicion and job.suspicion.diagnosis.kind == Kind.CORRUPT
+    # A slot is barred if it has corrupted data, or has failed again after readmission.
     barred = [slot for slot in action.evict if is_corrupt or slot in job.probation]
     untested = [slot for slot, _ in job.evicted if slot in members]
     return job._replace(
@@ -669,17 +670,24 @@ def to_json(job: Job) -> dict[str, Any]:
 
 def from_json(rows: Mapping[str, Any]) -> Job:
     """Restores a job from the result of `to_json`."""
+
+    def read_slots(entries: Sequence[Any]) -> tuple[Slot, ...]:
+        return tuple(Slot(*slot) for slot in entries)
+
+    def read_timed_slots(entries: Sequence[Any]) -> tuple[tuple[Slot, float], ...]:
+        return tuple((Slot(*slot), at) for slot, at in entries)
+
     return Job(
-        tuple(Slot(*slot) for slot in rows["members"]),
-        tuple(Slot(*slot) for slot in rows["spares"]),
-        int(rows["generation"]),
-        tuple((Slot(*slot), at) for slot, at in rows["evicted"]),
-        tuple((Slot(*slot), at) for slot, at in rows["crashes"]),
-        tuple((at, step) for at, step in rows["restarts"]),
+        members=read_slots(rows["members"]),
+        spares=read_slots(rows["spares"]),
+        generation=int(rows["generation"]),
+        evicted=read_timed_slots(rows["evicted"]),
+        crashes=read_timed_slots(rows["crashes"]),
+        restarts=tuple((at, step) for at, step in rows["restarts"]),
         evictions=tuple(rows.get("evictions", ())),
         needed=int(rows.get("needed", 0)),
         patience=float(rows.get("patience", 0.0)),
         retries=retries.from_json(rows.get("retries", Retries())),
-        probation=tuple(Slot(*slot) for slot in rows.get("probation", ())),
-        barred=tuple(Slot(*slot) for slot in rows.get("barred", ())),
+        probation=read_slots(rows.get("probation", ())),
+        barred=read_slots(rows.get("barred", ())),
     )

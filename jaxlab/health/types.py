@@ -259,7 +259,7 @@ class DetectConfig(AutoFields):
 class Baseline(NamedTuple):
     """Timing statistics of the healthy job, maintained by `update_baseline`.
 
-    The arrays have the 3n + 3 columns of `straggler.step_statistics`. `detect_stall`
+    The arrays have the 3n + 3 columns of `baseline.step_statistics`. `detect_stall`
     needs only `step`.
     """
 

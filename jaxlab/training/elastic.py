@@ -14,6 +14,7 @@ from jaxlab.parallel import mesh_config
 from jaxlab.system.allocator import is_cpu_only
 from jaxlab.system.auto import is_auto
 from jaxlab.system.host_devices import SlotDevices
+from jaxlab.training.inputs import checks
 
 
 def choose_mesh_shape(
@@ -21,7 +22,7 @@ def choose_mesh_shape(
 ) -> config.MeshShape:
     """Returns the largest resolved mesh that can shard the run's batch.
 
-    If none can, it returns the mesh over all devices, which `config.validate` rejects.
+    If none can, it returns the mesh over all devices, which `checks.validate` rejects.
 
     Args:
         run: the config.
@@ -41,7 +42,7 @@ def choose_mesh_shape(
     sequences = run.batch_size
     # On an accelerator, open micro-batches are fitted to the mesh afterwards.
     if on_cpu or not _has_open_accumulation(run):
-        sequences //= max(run.grad_accum_steps, 1)  # `config.validate` rejects less
+        sequences //= max(run.grad_accum_steps, 1)  # `checks.validate` rejects less
     for size in (total, *range(min(devices) * processes, 0, -processes)):
         with contextlib.suppress(ConfigError):
             shape = mesh_config.resolve_mesh(run.mesh, size)
@@ -121,7 +122,7 @@ def feasible_meshes(
         mesh = choose_mesh_shape(run, [local] * count, on_cpu=on_cpu, supervised=True)
         is_fitted = not on_cpu and _has_open_accumulation(run)
         if not is_fitted or run.batch_size % _count_batch_shards(mesh):
-            config.check_batch_size(run, mesh)
+            checks.check_batch_size(run, mesh)
         return mesh
 
     by_count = {processes: resolve(processes)}

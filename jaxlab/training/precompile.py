@@ -27,6 +27,7 @@ from jaxlab.health.worker import Monitor
 from jaxlab.parallel.host_batch import batch_sharding
 from jaxlab.strategies.base import StepFn
 from jaxlab.system.flags import parse_options
+from jaxlab.training.inputs import checks
 from jaxlab.training.program import Program, build_program, fit_mesh
 
 
@@ -107,7 +108,7 @@ def build_smaller_program(
     run = parse_options(type(run), flags, "", default=run) if flags else run
     devices = [d for d in jax.devices() if d.process_index < count]
     mesh = fit_mesh(run, devices)
-    config.check_batch_size(run, config.MeshShape(**mesh.shape))
+    checks.check_batch_size(run, config.MeshShape(**mesh.shape))
     if not vocab and isinstance(run.model, config.GPT):
         vocab = run.model.vocab or 0
     return build_program(run, vocab, mesh=mesh)

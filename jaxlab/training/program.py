@@ -40,6 +40,7 @@ from jaxlab.parallel.xla_options import (
 from jaxlab.strategies.base import EvalFn, StepFn, Strategy
 from jaxlab.strategies.pipeline_parallel import Route
 from jaxlab.training.elastic import choose_mesh_shape
+from jaxlab.training.inputs import checks
 from jaxlab.training.inputs import load_tokens as load_tokens
 from jaxlab.training.inputs import resolve_init as resolve_init
 from jaxlab.training.state_plan import StatePlan, plan_state
@@ -282,9 +283,9 @@ def _measure_delays(run: config.Run) -> np.ndarray | None:
 
 def build_valid_program(run: config.Run, vocab: int, mesh: Mesh) -> Program:
     """Builds a program to train with; raises ConfigError if fields are incompatible."""
-    config.check_counts(run)
+    checks.check_counts(run)
     program = build_program(run, vocab, mesh=mesh)
-    config.validate(program.run, config.MeshShape(**mesh.shape))
+    checks.validate(program.run, config.MeshShape(**mesh.shape))
     return program
 
 

@@ -30,6 +30,7 @@ from jaxlab.parallel.mesh import STAGE
 from jaxlab.strategies.base import DataParallel, Strategy
 from jaxlab.strategies.lookup_tables import replicate_lookup_tables
 from jaxlab.strategies.pipeline_parallel import Route, pipeline_model
+from jaxlab.training.inputs import checks
 from jaxlab.training.muon import build_optimizer
 
 
@@ -72,7 +73,7 @@ def plan_state(
     if getattr(type(run.model), "build", None) is not config.GPT.build:
         # A user's `build` may have changed a GPT's functions, but not these.
         base = base._replace(routed=None)
-    config.check_strategy(run)
+    checks.check_strategy(run)
     if run.data.isolate_documents:
         check_segments(base.apply, type(run.model).__name__)
 

@@ -18,6 +18,7 @@ from hypothesis import strategies as st
 from jaxlab import config_json, data
 from jaxlab.data import corpora, readers, splits
 from jaxlab.data.report import Report
+from jaxlab.data.token_files import earlier_readers
 from jaxlab.errors import UserError
 from tests.data.support.corpora import read_corpus
 
@@ -278,7 +279,7 @@ def test_cache_key_changes_only_with_the_choice_of_files(tmp_path):
     keys = []
     for name in "train", "validation", "eval":
         (tmp_path / f"{name}.jsonl").write_text(LINES)
-        keys.append(corpora.reading_key(str(tmp_path)))
+        keys.append(earlier_readers.reading_key(str(tmp_path)))
     assert keys == [{}, {"reading": 2}, {"reading": 3}]
 
 

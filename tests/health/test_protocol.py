@@ -11,8 +11,8 @@ import pytest
 from hypothesis import example, given, settings
 
 from jaxlab.health import protocol
+from jaxlab.health.detectors.baseline import init_baseline
 from jaxlab.health.detectors.hang import detect_stall
-from jaxlab.health.detectors.straggler import init_baseline
 from jaxlab.health.types import Diagnosis, Kind, Phase, RankSample, align
 from jaxlab.system.process import cpu_time
 

@@ -12,6 +12,7 @@ from jaxlab.islands.clock import Progress
 from jaxlab.islands.config import Island
 from jaxlab.islands.membership import profiles
 from jaxlab.islands.rounds import member
+from jaxlab.training.inputs import checks
 from tests.islands.support.in_memory import InMemoryGroup, InMemoryPeers
 from tests.support.runs import tiny
 
@@ -133,4 +134,4 @@ def test_invalid_settings_are_rejected(fields, message):
 def test_island_rejects_a_replicated_optimizer(tmp_path):
     run = tiny(tmp_path, island=Island(), optimizer=config.NoLoCo())
     with pytest.raises(ConfigError, match="island and optimizer NoLoCo"):
-        config.validate(run, config.MeshShape(data=1))
+        checks.validate(run, config.MeshShape(data=1))

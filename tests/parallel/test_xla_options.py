@@ -8,6 +8,7 @@ from jaxlab.config import MeshShape
 from jaxlab.parallel.mesh import make_mesh
 from jaxlab.parallel.mesh_config import resolve_mesh
 from jaxlab.parallel.xla_options import gpu_compiler_options
+from jaxlab.training.inputs import checks
 from tests.parallel.support.devices import gpus
 
 
@@ -32,7 +33,7 @@ def test_gradient_collectives_are_pipelined_unless_the_user_decides(monkeypatch)
 def test_llama3_8b_fits_its_meshes(devices, flags):
     run = config.parse(["llama3_8b", *flags])
     model = config.resolve_model(run.model, 32768)
-    config.check_batch_size(run, resolve_mesh(run.mesh, devices))
+    checks.check_batch_size(run, resolve_mesh(run.mesh, devices))
     model.check(resolve_mesh(run.mesh, devices))
     shapes = jax.tree.leaves(model.build(32768).shapes)
     assert sum(x.size for x in shapes) == 8_030_261_248  # as Meta's checkpoint

@@ -14,6 +14,7 @@ from jaxlab.parallel.host_batch import batch_sharding
 from jaxlab.parallel.mesh import make_mesh
 from jaxlab.strategies.pipeline_parallel import run_pipeline
 from jaxlab.train import train
+from jaxlab.training.inputs import checks
 from jaxlab.training.program import build_program
 from tests.strategies.support.gradients import draw_state, make_batch
 from tests.support import runs
@@ -45,7 +46,7 @@ def build(run, **sizes):
     shape = config.MeshShape(**{"data": 1} | sizes)
     devices = jax.devices()[: np.prod([*shape.axes().values()])]
     program = build_program(run, 64, mesh=make_mesh(shape, devices=devices))
-    config.validate(program.run, shape)
+    checks.validate(program.run, shape)
     return program
 
 

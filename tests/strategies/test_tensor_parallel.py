@@ -20,6 +20,7 @@ from jaxlab.parallel.host_batch import local_rows, put_batch
 from jaxlab.parallel.xla_options import step_compiler_options
 from jaxlab.strategies.overlap_choice import list_modes
 from jaxlab.train import train
+from jaxlab.training.inputs import checks
 from jaxlab.training.program import build_program
 from tests.strategies.support.gradients import (
     SMALL,
@@ -354,11 +355,11 @@ def test_indivisible_sizes_are_rejected(change, words):
     run = dataclasses.replace(run, **change)
     run = dataclasses.replace(run, model=config.resolve_model(run.model, 64))
     with pytest.raises(ConfigError) as caught:
-        config.validate(run, config.MeshShape(data=1, tensor=4))
+        checks.validate(run, config.MeshShape(data=1, tensor=4))
     assert all(word in str(caught.value) for word in words)
     off = dataclasses.replace(run, parallel=config.Parallel())
     if "seq_len" in change:
-        config.validate(off, config.MeshShape(data=1, tensor=4))
+        checks.validate(off, config.MeshShape(data=1, tensor=4))
 
 
 @pytest.mark.slow

@@ -7,9 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from jaxlab.config import Checkpoint, Evaluate, MeshShape, Run, check_batch_size
+from jaxlab.config import Checkpoint, Evaluate, MeshShape, Run
 from jaxlab.errors import ConfigError
 from jaxlab.training.elastic import feasible_meshes, same_batch_flags
+from jaxlab.training.inputs.checks import check_batch_size
 from tests.core.support.pair import PAIR_FILE, Pair
 from tests.support.runs import finish, launch, tiny
 

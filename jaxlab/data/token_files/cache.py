@@ -12,6 +12,7 @@ from typing import Any
 from jaxlab import storage
 from jaxlab.data import corpora, hub
 from jaxlab.data.chat import get_chat_template
+from jaxlab.data.token_files import earlier_readers
 from jaxlab.data.token_files.folder import hash_json
 from jaxlab.data.token_files.job import is_complete, write_folder
 from jaxlab.data.token_files.line_splits import make_split_key
@@ -134,7 +135,7 @@ class CacheEntry:
             "tokenizer": getattr(resolved, "fingerprint", resolved),
             "eval_fraction": eval_fraction,
             "text_field": text_field,
-            **corpora.reading_key(corpus, validation, self._columns),
+            **earlier_readers.reading_key(corpus, validation, self._columns),
         }
         if not isinstance(resolved, int) and (start := bos_ids(resolved)):
             key["start"] = start
@@ -165,9 +166,8 @@ class CacheEntry:
         folder = self.folder
         if is_complete(folder):
             meta = _read_meta(folder)
-            if (keep_outdated and "report" not in meta) or not corpora.is_outdated(
-                meta
-            ):
+            is_kept = keep_outdated and "report" not in meta
+            if is_kept or not earlier_readers.is_outdated(meta):
                 return folder
             key = key | {"renewed": corpora.READER_VERSION}
             folder = self._locate(key)

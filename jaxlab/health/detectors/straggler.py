@@ -1,45 +1,28 @@
 """Detects stragglers and slow communication with a sequential test.
 
 As in C4 (arXiv 2406.04594), a straggler is the rank that reaches a collective last. The
-statistics, the null hypothesis and the thresholds below are ours.
+test is ours. In its plain form, a rank's evidence grows with each block of steps in
+which the rank is unusually late, and shrinks with every other block:
 
-**Statistics.** For each rank and step, in seconds:
+    >>> def has_alarm(delays, margin=0.1, p=0.2, threshold=1000):
+    ...     evidence = 0.0
+    ...     for delay in delays:  # seconds for which the other ranks waited
+    ...         is_anomalous = delay > margin  # has probability p in a healthy job
+    ...         evidence = (evidence + 1) * (0.2 + 0.8 * is_anomalous / p)
+    ...     return evidence >= threshold
+    >>> has_alarm([0.0, 0.3, 0.0, 0.0, 0.3])  # two bursts of load
+    False
+    >>> has_alarm([0.3, 0.3, 0.3, 0.3, 0.3])  # a straggler
+    True
 
-    busy      the rank's local time, excluding waits for other ranks
-    relative  busy minus the median of the other ranks, which cancels common load
-    late      the others' median wait minus its own: the time they wait for it
+`update_slow` runs that test for each rank, for all ranks together and for the
+communication. `excess_and_margin` compares a block with the job's history, which the
+module `baseline` keeps. `_predict_anomaly` learns p, and `_observe` has the recursion.
 
-and for each step, the median busy time and the communication time. Steps are averaged
-over blocks of half a second. The baseline holds the median and robust standard
-deviation of each statistic over healthy blocks. Each rank is thus compared with its own
-history, and hosts may be heterogeneous.
-
-**Anomalous blocks.** A block is anomalous for a rank if all three of its statistics
-exceed the baseline by a margin; for the whole job if the median busy time does; and for
-the communication if that has grown by more than the busy time, since a loaded host is
-slow at both. Nothing is anomalous while the step time is normal: with asynchronous
-dispatch, ranks drift apart and wait for the last one without any step taking longer.
-
-A step longer than a block counts as several blocks: one per half second (or normal step
-time, if longer) of excess, up to `_MAX_BLOCKS_PER_STEP`. A severe slowdown is thus
-detected after a few steps, but never after just one.
-
-**Alarms.** Load bursts cause runs of anomalous blocks in healthy jobs too. The null
-hypothesis is therefore a Markov chain in which a block is anomalous with probability at
-most p after a normal block and q after an anomalous one. Both are learned online and
-pooled across ranks. Under the null, 0.2 + 0.8 [anomalous] / p (or q) is an e-value: its
-conditional expectation is at most 1. The Shiryaev-Roberts sum of their products over
-all change points is an e-detector (Shin, Ramdas, Rinaldo, arXiv 2203.03532): for any
-noise distribution, the average run length to a false alarm is at least the threshold.
-For n ranks and two more hypotheses (all ranks, communication) the threshold is
-multiplied by n + 2. The false alarm rate is thus at most the configured one as long as
-p and q hold. Unprecedented events, such as a host's first ten-second burst, do raise an
-alarm.
-
-**Time lost.** The test needs many anomalous blocks in a row, against a baseline that
-follows the job. It is thus blind to drift, periodic stalls and a straggler that moves.
-For those, `update_slow` also runs the detectors of `step_times`, and raises an alarm
-once they have cost a fifth of the time and half a minute.
+The test needs many anomalous blocks in a row, against a baseline that follows the job.
+It thus misses drift, periodic stalls and a straggler that moves. For those,
+`update_slow` also runs the detectors of `step_times`, and raises an alarm once they
+have cost a fifth of the time and half a minute.
 """
 
 import math
@@ -47,8 +30,17 @@ from typing import NamedTuple
 
 import numpy as np
 
+from jaxlab.health.detectors.baseline import (
+    COMM_TIME,
+    MEDIAN_BUSY,
+    STEP_TIME,
+    average_blocks,
+    count_ranks,
+    skip_seen,
+    split_rank_columns,
+)
 from jaxlab.health.detectors.step_times.anomalies import FindingsState, update_findings
-from jaxlab.health.detectors.step_times.history import Anomaly, median_of_others
+from jaxlab.health.detectors.step_times.history import Anomaly
 from jaxlab.health.detectors.step_times.sentences import describe_anomaly
 from jaxlab.health.detectors.step_times.times import StepTimes
 from jaxlab.health.types import (
@@ -59,23 +51,17 @@ from jaxlab.health.types import (
     Window,
     format_list,
     format_ms,
-    nanmedian,
 )
 
 _PRIOR_COUNT = 8.0  # pseudo-count of the configured probabilities
 _BET_FRACTION = 0.8  # fraction of the evidence that is bet on "anomalous", at fair odds
 _MAX_BLOCKS_PER_STEP = 5  # low enough that a single long step cannot raise an alarm
-_MAD_TO_STD = 1.4826  # standard deviation / median absolute deviation, if Gaussian
-_MAD_STANDARD_ERROR = 1.17  # of that estimate, in sigmas, times sqrt(observations)
-_MIN_SHIFTED_BLOCKS = 8  # from which a new baseline is learned
-_MIN_FAST_BLOCKS = 4  # after which the former baseline returns
-_COSTLY_FRACTION, _COSTLY_S = 0.2, 30.0  # time lost at which a finding is an alarm
+_MAD_STANDARD_ERROR = 1.17  # of the baseline's scale, in sigmas, times sqrt(blocks)
+_COSTLY_FRACTION = 0.2  # a finding is an alarm once it has cost this much of the time
+_COSTLY_S = 30.0  # and also this many seconds
 _FINDINGS_INTERVAL_S = 5.0  # how often that is checked
 _MAX_PROBABILITY = 0.9
 """Caps the learned p and q; at 1, an anomalous block would be no evidence at all."""
-_MIN_HEALTHY_CONFIDENCE = 0.5
-"""Below this, the log evidence is over halfway to an alarm, so a fault may have
-begun."""
 _MAX_AGE_STEPS = 8
 """Steps since a drift or a straggler was last seen, up to which it is ongoing."""
 _MIN_STEPS_BEFORE = 8
@@ -83,195 +69,10 @@ _MIN_STEPS_BEFORE = 8
 _MIN_STEP_RATIO = 1.15
 """A finding's step time over that mean, from which steps count as longer."""
 
-# The last columns of `step_statistics`, which describe the whole job.
-_MEDIAN_BUSY = -3
-_COMM_TIME = -2
-_STEP_TIME = -1
 # Positions among the n + 2 hypotheses about what is slow.
 _EACH_RANK = slice(None, -2)
 _ALL_RANKS = -2
 _COMMUNICATION = -1
-
-
-def step_statistics(window: Window) -> np.ndarray:
-    """Computes each step's statistics (see the module docstring), float64[T, 3n+3].
-
-    The columns are busy, relative and late for each rank, then the median busy time,
-    the communication time and the step time.
-    """
-    busy_tn = np.asarray(window.local, np.float64)
-    relative_tn = busy_tn - median_of_others(busy_tn)
-    # The upper median here, because a second straggler waits less.
-    late_tn = -median_of_others(-window.wait) - window.wait
-    job_t3 = np.stack([nanmedian(busy_tn, axis=1), window.pure_comm, window.step], 1)
-    return np.concatenate([busy_tn, relative_tn, late_tn, job_t3], axis=1)
-
-
-def _count_ranks(statistics: np.ndarray) -> int:
-    return statistics.shape[-1] // 3 - 1
-
-
-def _split_rank_columns(row: np.ndarray) -> np.ndarray:
-    """Returns busy, relative and late from a row of `step_statistics`, float[3, n]."""
-    return row[:_MEDIAN_BUSY].reshape(3, -1)
-
-
-def _skip_seen(window: Window, last: int, seconds: float) -> tuple[Window, int, float]:
-    """Returns the steps after the last one seen, and the new last one's identity.
-
-    Numbers may restart, so a step is identified by its number and its duration.
-    """
-    if window.number is None or not len(window.number):
-        return window, last, seconds
-    differs = np.abs(window.step - seconds) > 1e-9  # False if either is unknown
-    seen = np.flatnonzero((window.number == last) & ~differs)
-    new = slice(seen[0] + 1 if len(seen) else 0, None)
-    rest = Window(*(np.asarray(x)[new] for x in window))
-    return rest, int(window.number[-1]), float(window.step[-1])
-
-
-def _average_blocks(
-    pending: np.ndarray | None, window: Window, cfg: DetectConfig
-) -> tuple[np.ndarray, np.ndarray]:
-    """Returns the complete blocks' means, and the leftover steps."""
-    rows = step_statistics(window)
-    if pending is not None:
-        if pending.shape[1] != rows.shape[1]:
-            raise ValueError(
-                f"the window has {_count_ranks(rows)} ranks, the state "
-                f"{_count_ranks(pending)}: start with a new baseline and state"
-            )
-        rows = np.concatenate([pending, rows])
-    starts = [0]
-    elapsed = 0.0
-    for t, seconds in enumerate(rows[:, _STEP_TIME]):
-        elapsed += 0.0 if math.isnan(seconds) else seconds
-        # Rounding must not add a step to a block that is exactly full.
-        if elapsed >= cfg.block * (1 - 1e-9):
-            starts.append(t + 1)
-            elapsed = 0.0
-    *starts, end = starts
-    complete = rows[:end]
-    if not starts:
-        return complete, rows
-    present = np.isfinite(complete)
-    count = np.add.reduceat(present, starts, axis=0, dtype=np.float64)
-    total = np.add.reduceat(np.where(present, complete, 0.0), starts, axis=0)
-    mean = np.divide(total, count, out=np.full_like(total, np.nan), where=count > 0)
-    return mean, rows[end:]
-
-
-def init_baseline(cfg: DetectConfig = DetectConfig()) -> Baseline:  # noqa: B008
-    """Returns an empty baseline."""
-    return Baseline(cfg)
-
-
-def update_baseline(
-    baseline: Baseline, window: Window, diagnosis: Diagnosis | None = None
-) -> Baseline:
-    """Updates the baseline with a window's new steps, unless the job was slow in it.
-
-    Call `update_slow` with the same window first, and pass its diagnosis (None means
-    healthy). A window that is unhealthy, or healthy with a confidence below 0.5, is
-    discarded. Below a confidence of 1, new blocks are held back; otherwise a young
-    baseline would absorb the onset of a fault as noise, and then the rest of it. If
-    an alarm that names no rank lasts for `cfg.rebaseline_after` seconds, as after a
-    change of the batch size, its blocks become the baseline, until steps are as fast as
-    before.
-
-    Returns:
-        The new baseline. Its `center` is None until it has `cfg.warmup` blocks.
-
-    Raises:
-        ValueError: the number of ranks has changed.
-    """
-    cfg = baseline.cfg
-    window, last, seconds = _skip_seen(window, baseline.last, baseline.last_seconds)
-    blocks, pending = _average_blocks(baseline.pending, window, cfg)
-    baseline = baseline._replace(pending=pending, last=last, last_seconds=seconds)
-    if diagnosis is not None and _is_level_shift(diagnosis):
-        return _follow_level_shift(baseline, blocks)
-    baseline = _undo_level_shift(baseline._replace(shifted=None), blocks)
-    warming_up = baseline.center is None
-    unhealthy = diagnosis is not None and (
-        diagnosis.kind not in (Kind.HEALTHY, Kind.UNKNOWN)
-        or (
-            diagnosis.kind == Kind.HEALTHY
-            and diagnosis.confidence < _MIN_HEALTHY_CONFIDENCE
-        )
-    )
-    if unhealthy:
-        return baseline._replace(pending=pending[:0], doubted=None)
-    if baseline.doubted is not None:
-        blocks = np.concatenate([baseline.doubted, blocks])
-    if diagnosis is not None and diagnosis.confidence < 1 and not warming_up:
-        return baseline._replace(doubted=blocks)
-    baseline = baseline._replace(doubted=None)
-    seen = baseline.seen + np.arange(len(blocks))
-    stride = np.where(seen < cfg.history, 1, cfg.history_stride)
-    blocks = blocks[seen % stride == 0]
-    history = baseline.history
-    if len(blocks):
-        history = blocks if history is None else np.concatenate([history, blocks])
-        history = history[-cfg.history :]
-    baseline = baseline._replace(history=history, seen=baseline.seen + len(seen))
-    if history is None:  # less than one block: a first estimate of the step time
-        return baseline._replace(step=float(nanmedian(pending[:, _STEP_TIME], axis=0)))
-    if not len(blocks):
-        return baseline
-    if warming_up and len(history) < cfg.warmup:
-        return baseline._replace(step=float(nanmedian(history[:, _STEP_TIME], axis=0)))
-    return _fit_baseline(baseline, history)
-
-
-def _is_level_shift(diagnosis: Diagnosis) -> bool:
-    is_slow = diagnosis.kind in (Kind.NONCOMM_SLOW, Kind.COMM_SLOW)
-    return is_slow and not diagnosis.ranks and not diagnosis.links
-
-
-def _follow_level_shift(baseline: Baseline, blocks: np.ndarray) -> Baseline:
-    """Collects the blocks of an alarm, and adopts them once it has lasted."""
-    cfg = baseline.cfg
-    if baseline.shifted is not None:
-        blocks = np.concatenate([baseline.shifted, blocks])
-    enough = max(cfg.history, round(cfg.rebaseline_after / cfg.block))
-    baseline = baseline._replace(shifted=blocks[-enough:], doubted=None)
-    seconds = np.fmax(blocks[:, _STEP_TIME], cfg.block).sum()
-    if seconds < cfg.rebaseline_after or len(blocks) < _MIN_SHIFTED_BLOCKS:
-        return baseline
-    former = baseline.history if baseline.former is None else baseline.former
-    return _replace_history(baseline, blocks[-cfg.history :], former)
-
-
-def _undo_level_shift(baseline: Baseline, blocks: np.ndarray) -> Baseline:
-    """Restores the baseline from before a slowdown that has ended.
-
-    Otherwise the next fault would pass as normal for minutes.
-    """
-    if baseline.former is None:
-        return baseline
-    step = float(nanmedian(baseline.former[:, _STEP_TIME], axis=0))
-    limit = step * (1 + baseline.cfg.min_slowdown)
-    count = baseline.fast_blocks
-    for seconds in blocks[:, _STEP_TIME]:
-        count = count + 1 if seconds <= limit else 0
-    if count < _MIN_FAST_BLOCKS:
-        return baseline._replace(fast_blocks=count)
-    return _replace_history(baseline, baseline.former, None)
-
-
-def _replace_history(
-    baseline: Baseline, history: np.ndarray, former: np.ndarray | None
-) -> Baseline:
-    baseline = baseline._replace(history=history, seen=len(history), former=former)
-    baseline = baseline._replace(shifted=None, doubted=None, fast_blocks=0)
-    return _fit_baseline(baseline, history)
-
-
-def _fit_baseline(baseline: Baseline, history: np.ndarray) -> Baseline:
-    center = nanmedian(history, axis=0)
-    scale = _MAD_TO_STD * nanmedian(np.abs(history - center), axis=0)
-    return baseline._replace(center=center, scale=scale, step=float(center[_STEP_TIME]))
 
 
 class SlowState(NamedTuple):
@@ -298,7 +99,7 @@ class SlowState(NamedTuple):
     last: int = -1
     """Number of the last step seen."""
     last_seconds: float = math.nan
-    """Its duration, which tells it from its namesake in another epoch."""
+    """The duration of that step, since step numbers may restart in each epoch."""
     findings: FindingsState = FindingsState()
     """State of the detectors that judge by time lost."""
     announced: tuple[tuple[str, float], ...] = ()
@@ -322,87 +123,90 @@ def init_slow(n: int, cfg: DetectConfig = DetectConfig()) -> SlowState:  # noqa:
     )
 
 
-def alarm_limit(n: int, cfg: DetectConfig) -> float:
-    """Returns the log evidence at which one of n + 2 hypotheses raises an alarm."""
-    blocks_per_hour = 3600 / cfg.block
-    mean_blocks = max(blocks_per_hour / cfg.false_alarms_per_hour, 1.0)
-    # An e-detector's mean run length to a false alarm is at least its threshold (Shin,
-    # Ramdas, Rinaldo). The hypotheses share the allowed rate equally.
-    return math.log((n + 2) * mean_blocks)
+def update_slow(
+    state: SlowState,
+    window: Window,
+    baseline: Baseline,
+    cfg: DetectConfig = DetectConfig(),  # noqa: B008
+) -> tuple[SlowState, Diagnosis]:
+    """Feeds a window to the straggler test; returns the new state and a diagnosis.
 
+    `state` comes from `init_slow` or the previous call, and `baseline` must have the
+    same `cfg.block`. Steps already seen are skipped; their numbers may restart.
 
-def excess_and_margin(
-    block: np.ndarray, baseline: Baseline, cfg: DetectConfig
-) -> tuple[np.ndarray, np.ndarray]:
-    """Returns a block's excess over the baseline, and the margin for an anomaly.
+    Returns:
+        The state, and a `Diagnosis`: NONCOMM_SLOW with scope "rank", or with scope
+        "all" and no ranks if all slowed down equally; COMM_SLOW with scope "none"
+        (`classify_matrix` locates the link); HEALTHY; or UNKNOWN during warm-up. Since
+        a straggler can slow the communication, COMM_SLOW is deferred while the evidence
+        against a rank is above half the threshold. Drift of all ranks, periodic stalls
+        and a moving straggler are NONCOMM_SLOW with scope "all", for about 10 s.
 
-    `block` has the columns of `step_statistics`, and `baseline` must be warmed up. Both
-    results are float64[n+2], in seconds per step; NaN if unknown.
+    Raises:
+        ValueError: window, state and baseline differ in the number of ranks.
     """
-    center = baseline.center
-    scale = baseline.scale
-    assert center is not None and scale is not None
-    n = _count_ranks(center)
-    delta = block - center
-    busy, relative, late = _split_rank_columns(delta)
-    excess = np.full(n + 2, np.nan)
-    margin = np.empty(n + 2)
-    # All three must exceed the margin, but `fmin` ignores waits that are unknown.
-    excess[_EACH_RANK] = np.fmin(np.minimum(busy, relative), late)
-    excess[_ALL_RANKS] = delta[_MEDIAN_BUSY]
-    if n > 1:
-        # On a loaded host, communication is expected to slow down as much as local
-        # work. This does not apply if the busy time is a small part of the step: for an
-        # unsplit step it is only the host's work before dispatch.
-        informative = center[_MEDIAN_BUSY] > cfg.min_slowdown * baseline.step
-        growth = block[_MEDIAN_BUSY] / center[_MEDIAN_BUSY] if informative else 1.0
-        expected = center[_COMM_TIME] * np.fmax(growth, 1.0)
-        excess[_COMMUNICATION] = block[_COMM_TIME] - expected
-    if delta[_STEP_TIME] <= cfg.min_slowdown * baseline.step:
-        excess = np.minimum(excess, 0.0)
-    _, relative_scale, late_scale = _split_rank_columns(scale)
-    margin[_EACH_RANK] = np.fmax(relative_scale, late_scale)
-    margin[_ALL_RANKS] = scale[_MEDIAN_BUSY]
-    margin[_COMMUNICATION] = scale[_COMM_TIME]
-    assert baseline.history is not None
-    # A young baseline's estimates are less certain, so its margin is wider.
-    inflation = 1 + _MAD_STANDARD_ERROR / math.sqrt(len(baseline.history))
-    floor = cfg.min_slowdown * baseline.step
-    return excess, np.fmax(inflation * cfg.deviations * margin, floor)
+    n = len(state.run) - 2
+    window, last, seconds = skip_seen(window, state.last, state.last_seconds)
+    blocks, pending = average_blocks(state.pending, window, cfg)
+    steps = window.number
+    if steps is None:
+        steps = state.findings.count + np.arange(len(window.step))
+    times = StepTimes(steps, window.step, window.local)
+    findings, _ = update_findings(state.findings, times, interval=_FINDINGS_INTERVAL_S)
+    state = state._replace(
+        pending=pending, last=last, last_seconds=seconds, findings=findings
+    )
+    if baseline.center is None:
+        count = 0 if baseline.history is None else len(baseline.history)
+        evidence = f"the baseline has {count} of {cfg.warmup} blocks"
+        return state, Diagnosis(Kind.UNKNOWN, evidence=evidence)
+    if len(baseline.center) != 3 * n + 3:
+        raise ValueError(
+            f"the baseline has {count_ranks(baseline.center)} ranks, the state {n}: "
+            "start with a new baseline and state"
+        )
+    for block in blocks:
+        state = _advance(state, block, baseline, cfg)
+    diagnosis = _diagnose(state, baseline, cfg)
+    if diagnosis.kind != Kind.HEALTHY:
+        return state, diagnosis
+    state, costly = _diagnose_time_lost(state)
+    return state, costly or diagnosis
 
 
-def _predict_anomaly(state: SlowState, cfg: DetectConfig) -> np.ndarray:
-    """Returns the probability that a healthy job's next block is anomalous, [n+2]."""
-    after_normal, onsets, after_anomalous, continuations = state.chain
-    min_p = np.full(len(onsets), cfg.chance, float)
-    min_q = np.full(len(onsets), cfg.persistence, float)
-    min_q[_ALL_RANKS] = cfg.persistence_all
-    p = _estimate_probability(onsets, after_normal, min_p)
-    q = _estimate_probability(continuations, after_anomalous, min_q)
-    return np.where(state.unusual, q, p)
+def detect_slow(
+    window: Window,
+    baseline: Baseline,
+    cfg: DetectConfig = DetectConfig(),  # noqa: B008
+) -> Diagnosis:
+    """Detects stragglers in a single window; use `update_slow` for a stream.
 
+    With the default thresholds, an alarm takes 9 consecutive anomalous blocks of half a
+    second (14 for 4096 ranks), or two or three steps that are many times slower than
+    before. A shorter suspicious window is HEALTHY with a low confidence.
 
-def _estimate_probability(
-    hits: np.ndarray, trials: np.ndarray, floor: np.ndarray
-) -> np.ndarray:
-    """Estimates a transition probability of at least `floor` for each hypothesis.
-
-    Counts are pooled across ranks, so a host that has had no load burst yet is expected
-    to behave like the others.
+    Examples:
+        >>> from jaxlab import health
+        >>> def window(*local):  # 40 steps with these local times per rank
+        ...     return health.align([
+        ...         [health.RankSample(s, 9 * s, 9 * s + t, 9 * s + max(local))
+        ...          for s in range(40)] for t in local])
+        >>> baseline = health.update_baseline(health.init_baseline(), window(1, 1, 1))
+        >>> health.detect_slow(window(1, 2, 1), baseline).ranks
+        (1,)
     """
-    pooled = floor.copy()
-    pooled_hits = _PRIOR_COUNT * floor[_EACH_RANK] + hits[_EACH_RANK].sum()
-    pooled[_EACH_RANK] = pooled_hits / (_PRIOR_COUNT + trials[_EACH_RANK].sum())
-    pooled = np.fmax(pooled, floor)
-    # This is the posterior mean under a beta prior whose mean is the pooled rate.
-    posterior = (_PRIOR_COUNT * pooled + hits) / (_PRIOR_COUNT + trials)
-    return np.clip(posterior, floor, _MAX_PROBABILITY)
+    return update_slow(init_slow(window.local.shape[1], cfg), window, baseline, cfg)[1]
 
 
 def _advance(
     state: SlowState, block: np.ndarray, baseline: Baseline, cfg: DetectConfig
 ) -> SlowState:
-    """Updates the test with one block, counted several times if its steps are long."""
+    """Updates the test with one block, counted several times if its steps are long.
+
+    A step longer than a block counts as several blocks: one per half second (or normal
+    step time, if longer) of excess, up to `_MAX_BLOCKS_PER_STEP`. A severe slowdown is
+    thus detected after a few steps, but never after just one.
+    """
     excess, margin = excess_and_margin(block, baseline, cfg)
     anomalous = excess > margin
     # Slow ranks may explain slow communication.
@@ -414,6 +218,53 @@ def _advance(
     return state
 
 
+def excess_and_margin(
+    block: np.ndarray, baseline: Baseline, cfg: DetectConfig
+) -> tuple[np.ndarray, np.ndarray]:
+    """Returns a block's excess over the baseline, and the margin for an anomaly.
+
+    A block is anomalous for a rank if all three of its statistics exceed the baseline
+    by a margin; for the whole job if the median busy time does; and for the
+    communication if that has grown by more than the busy time, since a loaded host is
+    slow at both. Nothing is anomalous while the step time is normal: with asynchronous
+    dispatch, ranks drift apart and wait for the last one without any step taking
+    longer.
+
+    `block` has the columns of `step_statistics`, and `baseline` must be warmed up. Both
+    results are float64[n+2], in seconds per step; NaN if unknown.
+    """
+    center = baseline.center
+    scale = baseline.scale
+    assert center is not None and scale is not None
+    n = count_ranks(center)
+    delta = block - center
+    busy, relative, late = split_rank_columns(delta)
+    excess = np.full(n + 2, np.nan)
+    margin = np.empty(n + 2)
+    # All three must exceed the margin, but `fmin` ignores waits that are unknown.
+    excess[_EACH_RANK] = np.fmin(np.minimum(busy, relative), late)
+    excess[_ALL_RANKS] = delta[MEDIAN_BUSY]
+    if n > 1:
+        # On a loaded host, communication is expected to slow down as much as local
+        # work. This does not apply if the busy time is a small part of the step: for an
+        # unsplit step it is only the host's work before dispatch.
+        informative = center[MEDIAN_BUSY] > cfg.min_slowdown * baseline.step
+        growth = block[MEDIAN_BUSY] / center[MEDIAN_BUSY] if informative else 1.0
+        expected = center[COMM_TIME] * np.fmax(growth, 1.0)
+        excess[_COMMUNICATION] = block[COMM_TIME] - expected
+    if delta[STEP_TIME] <= cfg.min_slowdown * baseline.step:
+        excess = np.minimum(excess, 0.0)
+    _, relative_scale, late_scale = split_rank_columns(scale)
+    margin[_EACH_RANK] = np.fmax(relative_scale, late_scale)
+    margin[_ALL_RANKS] = scale[MEDIAN_BUSY]
+    margin[_COMMUNICATION] = scale[COMM_TIME]
+    assert baseline.history is not None
+    # A young baseline's estimates are less certain, so its margin is wider.
+    inflation = 1 + _MAD_STANDARD_ERROR / math.sqrt(len(baseline.history))
+    floor = cfg.min_slowdown * baseline.step
+    return excess, np.fmax(inflation * cfg.deviations * margin, floor)
+
+
 def _observe(
     state: SlowState,
     excess: np.ndarray,
@@ -421,7 +272,17 @@ def _observe(
     mask: np.ndarray,
     cfg: DetectConfig,
 ) -> SlowState:
-    """Adds one block to the evidence of the hypotheses selected by `mask`."""
+    """Adds one block to the evidence of the hypotheses selected by `mask`.
+
+    Under the null hypothesis of `_predict_anomaly`, 0.2 + 0.8 [anomalous] / p (or q) is
+    an e-value: its conditional expectation is at most 1. The Shiryaev-Roberts sum of
+    their products over all change points is an e-detector (Shin, Ramdas, Rinaldo, arXiv
+    2203.03532): for any noise distribution, the average run length to a false alarm is
+    at least the threshold. For n ranks and two more hypotheses (all ranks,
+    communication) the threshold is multiplied by n + 2. The false alarm rate is thus at
+    most the configured one as long as p and q hold. Unprecedented events, such as a
+    host's first ten-second burst, do raise an alarm.
+    """
     n = len(state.run) - 2
     p = _predict_anomaly(state, cfg)
     # This is the e-value. Betting everything would let one normal block erase all
@@ -459,126 +320,47 @@ def _observe(
     return state._replace(**masked)
 
 
-def update_slow(
-    state: SlowState,
-    window: Window,
-    baseline: Baseline,
-    cfg: DetectConfig = DetectConfig(),  # noqa: B008
-) -> tuple[SlowState, Diagnosis]:
-    """Feeds a window to the straggler test; returns the new state and a diagnosis.
+def alarm_limit(n: int, cfg: DetectConfig) -> float:
+    """Returns the log evidence at which one of n + 2 hypotheses raises an alarm."""
+    blocks_per_hour = 3600 / cfg.block
+    mean_blocks = max(blocks_per_hour / cfg.false_alarms_per_hour, 1.0)
+    # An e-detector's mean run length to a false alarm is at least its threshold (Shin,
+    # Ramdas, Rinaldo). The hypotheses share the allowed rate equally.
+    return math.log((n + 2) * mean_blocks)
 
-    `state` comes from `init_slow` or the previous call, and `baseline` must have the
-    same `cfg.block`. Steps already seen are skipped; their numbers may restart.
 
-    Returns:
-        The state, and a `Diagnosis`: NONCOMM_SLOW with scope "rank", or with scope
-        "all" and no ranks if all slowed down equally; COMM_SLOW with scope "none"
-        (`classify_matrix` locates the link); HEALTHY; or UNKNOWN during warm-up. Since
-        a straggler can slow the communication, COMM_SLOW is deferred while the evidence
-        against a rank is above half the threshold. Drift of all ranks, periodic stalls
-        and a moving straggler are NONCOMM_SLOW with scope "all", for about 10 s.
+def _predict_anomaly(state: SlowState, cfg: DetectConfig) -> np.ndarray:
+    """Returns the probability that a healthy job's next block is anomalous, [n+2].
 
-    Raises:
-        ValueError: window, state and baseline differ in the number of ranks.
+    Load bursts cause runs of anomalous blocks in healthy jobs too. The null hypothesis
+    is therefore a Markov chain in which a block is anomalous with probability at most p
+    after a normal block and q after an anomalous one. Both are learned online and
+    pooled across ranks.
     """
-    n = len(state.run) - 2
-    window, last, seconds = _skip_seen(window, state.last, state.last_seconds)
-    blocks, pending = _average_blocks(state.pending, window, cfg)
-    steps = window.number
-    if steps is None:
-        steps = state.findings.count + np.arange(len(window.step))
-    times = StepTimes(steps, window.step, window.local)
-    findings, _ = update_findings(state.findings, times, interval=_FINDINGS_INTERVAL_S)
-    state = state._replace(
-        pending=pending, last=last, last_seconds=seconds, findings=findings
-    )
-    if baseline.center is None:
-        count = 0 if baseline.history is None else len(baseline.history)
-        evidence = f"the baseline has {count} of {cfg.warmup} blocks"
-        return state, Diagnosis(Kind.UNKNOWN, evidence=evidence)
-    if len(baseline.center) != 3 * n + 3:
-        raise ValueError(
-            f"the baseline has {_count_ranks(baseline.center)} ranks, the state {n}: "
-            "start with a new baseline and state"
-        )
-    for block in blocks:
-        state = _advance(state, block, baseline, cfg)
-    diagnosis = _diagnose(state, baseline, cfg)
-    if diagnosis.kind != Kind.HEALTHY:
-        return state, diagnosis
-    state, costly = _diagnose_time_lost(state)
-    return state, costly or diagnosis
+    after_normal, onsets, after_anomalous, continuations = state.chain
+    min_p = np.full(len(onsets), cfg.chance, float)
+    min_q = np.full(len(onsets), cfg.persistence, float)
+    min_q[_ALL_RANKS] = cfg.persistence_all
+    p = _estimate_probability(onsets, after_normal, min_p)
+    q = _estimate_probability(continuations, after_anomalous, min_q)
+    return np.where(state.unusual, q, p)
 
 
-def _is_costly(anomaly: Anomaly, findings: FindingsState) -> bool:
-    """Returns whether an anomaly is ongoing, costly, and of a kind the test misses."""
-    table = findings.table
-    assert table is not None
-    if anomaly.lost < max(_COSTLY_FRACTION * anomaly.seconds, _COSTLY_S):
-        return False
-    length = anomaly.end - anomaly.start
-    age = findings.summarized - anomaly.end
-    if anomaly.kind == "periodic_stall":
-        return age <= length / 3
-    if anomaly.kind not in ("drift", "straggler") or age > _MAX_AGE_STEPS:
-        return False
-    # Steps must have become longer: with asynchronous dispatch a rank may be late at no
-    # cost, and a host that was slower from the start may be intended.
-    before = table.start < anomaly.start
-    count, seconds = (table.sums[name][before].sum() for name in ("count", "seconds"))
-    if count < _MIN_STEPS_BEFORE:
-        return anomaly.moving
-    return bool(anomaly.seconds / length >= _MIN_STEP_RATIO * seconds / count)
+def _estimate_probability(
+    hits: np.ndarray, trials: np.ndarray, floor: np.ndarray
+) -> np.ndarray:
+    """Estimates a transition probability of at least `floor` for each hypothesis.
 
-
-def _diagnose_time_lost(state: SlowState) -> tuple[SlowState, Diagnosis | None]:
-    """Returns the alarm for a costly finding, if any.
-
-    Only a steady straggler is named, since a named rank may be evicted; a periodic
-    stall of one rank may be a checkpoint that it writes.
+    Counts are pooled across ranks, so a host that has had no load burst yet is expected
+    to behave like the others.
     """
-    findings = state.findings
-    for anomaly in findings.current:
-        if not _is_costly(anomaly, findings):
-            continue
-        is_steady = anomaly.kind == "straggler" and not anomaly.moving
-        ranks = anomaly.columns if is_steady else ()
-        if not ranks:
-            announced = {anomaly.kind: findings.clock} | dict(state.announced)
-            state = state._replace(announced=tuple(announced.items()))
-            if findings.clock - announced[anomaly.kind] > 2 * _FINDINGS_INTERVAL_S:
-                continue
-        evidence = describe_anomaly(anomaly, findings.ranks, ongoing=True).message
-        confidence = 1 - 0.5 * _COSTLY_FRACTION * anomaly.seconds / anomaly.lost
-        scope = "rank" if ranks else "all"
-        return state, Diagnosis(
-            Kind.NONCOMM_SLOW, ranks, (), scope, evidence, confidence
-        )
-    return state, None
-
-
-def detect_slow(
-    window: Window,
-    baseline: Baseline,
-    cfg: DetectConfig = DetectConfig(),  # noqa: B008
-) -> Diagnosis:
-    """Detects stragglers in a single window; use `update_slow` for a stream.
-
-    With the default thresholds, an alarm takes 9 consecutive anomalous blocks of half a
-    second (14 for 4096 ranks), or two or three steps that are many times slower than
-    before. A shorter suspicious window is HEALTHY with a low confidence.
-
-    Examples:
-        >>> from jaxlab import health
-        >>> def window(*local):  # 40 steps with these local times per rank
-        ...     return health.align([
-        ...         [health.RankSample(s, 9 * s, 9 * s + t, 9 * s + max(local))
-        ...          for s in range(40)] for t in local])
-        >>> baseline = health.update_baseline(health.init_baseline(), window(1, 1, 1))
-        >>> health.detect_slow(window(1, 2, 1), baseline).ranks
-        (1,)
-    """
-    return update_slow(init_slow(window.local.shape[1], cfg), window, baseline, cfg)[1]
+    pooled = floor.copy()
+    pooled_hits = _PRIOR_COUNT * floor[_EACH_RANK] + hits[_EACH_RANK].sum()
+    pooled[_EACH_RANK] = pooled_hits / (_PRIOR_COUNT + trials[_EACH_RANK].sum())
+    pooled = np.fmax(pooled, floor)
+    # This is the posterior mean under a beta prior whose mean is the pooled rate.
+    posterior = (_PRIOR_COUNT * pooled + hits) / (_PRIOR_COUNT + trials)
+    return np.clip(posterior, floor, _MAX_PROBABILITY)
 
 
 def _diagnose(state: SlowState, baseline: Baseline, cfg: DetectConfig) -> Diagnosis:
@@ -621,3 +403,50 @@ def _diagnose(state: SlowState, baseline: Baseline, cfg: DetectConfig) -> Diagno
     confidence = 1 - 0.5 * margin[flagged] / np.fmax(excess, margin[flagged])
     stragglers = tuple(int(rank) for rank in flagged) if scope == "rank" else ()
     return Diagnosis(kind, stragglers, (), scope, evidence, float(confidence.min()))
+
+
+def _diagnose_time_lost(state: SlowState) -> tuple[SlowState, Diagnosis | None]:
+    """Returns the alarm for a costly finding, if any.
+
+    Only a steady straggler is named, since a named rank may be evicted; a periodic
+    stall of one rank may be a checkpoint that it writes.
+    """
+    findings = state.findings
+    for anomaly in findings.current:
+        if not _is_costly(anomaly, findings):
+            continue
+        is_steady = anomaly.kind == "straggler" and not anomaly.moving
+        ranks = anomaly.columns if is_steady else ()
+        if not ranks:
+            announced = {anomaly.kind: findings.clock} | dict(state.announced)
+            state = state._replace(announced=tuple(announced.items()))
+            if findings.clock - announced[anomaly.kind] > 2 * _FINDINGS_INTERVAL_S:
+                continue
+        evidence = describe_anomaly(anomaly, findings.ranks, ongoing=True).message
+        confidence = 1 - 0.5 * _COSTLY_FRACTION * anomaly.seconds / anomaly.lost
+        scope = "rank" if ranks else "all"
+        return state, Diagnosis(
+            Kind.NONCOMM_SLOW, ranks, (), scope, evidence, confidence
+        )
+    return state, None
+
+
+def _is_costly(anomaly: Anomaly, findings: FindingsState) -> bool:
+    """Returns whether an anomaly is ongoing, costly, and of a kind the test misses."""
+    table = findings.table
+    assert table is not None
+    if anomaly.lost < max(_COSTLY_FRACTION * anomaly.seconds, _COSTLY_S):
+        return False
+    length = anomaly.end - anomaly.start
+    age = findings.summarized - anomaly.end
+    if anomaly.kind == "periodic_stall":
+        return age <= length / 3
+    if anomaly.kind not in ("drift", "straggler") or age > _MAX_AGE_STEPS:
+        return False
+    # Steps must have become longer: with asynchronous dispatch a rank may be late at no
+    # cost, and a host that was slower from the start may be intended.
+    before = table.start < anomaly.start
+    count, seconds = (table.sums[name][before].sum() for name in ("count", "seconds"))
+    if count < _MIN_STEPS_BEFORE:
+        return anomaly.moving
+    return bool(anomaly.seconds / length >= _MIN_STEP_RATIO * seconds / count)

@@ -8,6 +8,7 @@ import numpy as np
 
 from jaxlab.health import steer
 from jaxlab.health.detectors import slow_link, straggler
+from jaxlab.health.detectors.baseline import init_baseline, update_baseline
 from jaxlab.health.detectors.hang import detect_stall
 from jaxlab.health.steer import Certainty, Job
 from jaxlab.health.supervisor import decisions
@@ -95,11 +96,11 @@ class FaultDetector:
         self._phase_hang: Hang | None = None
         self.watchdog = Watchdog(roster, timeout, clock())
         self.certainty: Certainty = "open"
-        """That of the last result of `diagnose`."""
+        """The certainty of the last result of `diagnose`."""
         self.slow_fault: Diagnosis | None = None
         """The current slowdown, even if a hang has taken its place as the suspicion."""
         self._transfers = TransferTracker(roster)
-        self.baseline = straggler.init_baseline(config)
+        self.baseline = init_baseline(config)
         self._stragglers = straggler.init_slow(n, config)
         self._uninstrumented = UninstrumentedDetector(
             roster,
@@ -271,7 +272,7 @@ class FaultDetector:
         self._stragglers, diagnosis = straggler.update_slow(
             self._stragglers, window, self.baseline, self._config
         )
-        self.baseline = straggler.update_baseline(self.baseline, window, diagnosis)
+        self.baseline = update_baseline(self.baseline, window, diagnosis)
         self._smooth_step_time(window)
         if self.is_on_probation:
             if relapse := self._check_probation(job):

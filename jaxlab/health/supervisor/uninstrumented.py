@@ -61,11 +61,16 @@ def detect_starvation(
     while they wait for it, it is compared with the job's `earlier_share`.
     """
     known = {rank: share for rank, share in shares.items() if math.isfinite(share)}
-    upper_half = sorted(known.values())[len(known) // 2 :]
-    usual, label = (float(np.median(upper_half)), "others") if known else (math.nan, "")
+    if not known:
+        return HEALTHY
     if len(known) == 1:
         usual = earlier_share
         label = "earlier"
+    else:
+        # Up to half of the ranks may be starved, so only the others set the standard.
+        upper_half = sorted(known.values())[len(known) // 2 :]
+        usual = float(np.median(upper_half))
+        label = "others"
     starved = tuple(sorted(r for r in known if known[r] < STARVED_FRACTION * usual))
     if not starved or 2 * len(starved) > max(len(shares), 2):
         return HEALTHY

@@ -19,6 +19,7 @@ from jaxlab.training.fit.footprint import (
     has_segments,
     measure_step,
 )
+from jaxlab.training.inputs import checks
 from jaxlab.training.program import Program, assemble_program
 from jaxlab.training.state_plan import StatePlan, plan_state
 
@@ -40,9 +41,9 @@ def build_fitted_program(
 
     def build(candidate: config.Run) -> Program:
         nonlocal overlap_reason  # the last candidate built is the one that runs
-        config.check_counts(candidate)
+        checks.check_counts(candidate)
         plan = plan_state(candidate, tokens.tokenizer.vocab_size, mesh, pairs=pairs)
-        config.validate(plan.run, config.MeshShape(**mesh.shape))
+        checks.validate(plan.run, config.MeshShape(**mesh.shape))
         best, overlap_reason = _choose_overlap(plan)
         return assemble_program(plan, best)
 

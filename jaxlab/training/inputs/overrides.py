@@ -15,8 +15,8 @@ logger = logs.get_logger(__name__)
 def apply_overrides(run: config.Run, requested: object) -> config.Run:
     """Takes the fields of `run.model_overrides` from the `requested` model config.
 
-    `run.model` is the base model. An adjustable field of `requested` that yields to it
-    causes a warning.
+    `run.model` is the base model. If `requested` sets an adjustable field that is not
+    among the overrides, the base model's value is kept, with a warning.
 
     Raises:
         ConfigError: an override contradicts the weights.
@@ -33,10 +33,11 @@ def apply_overrides(run: config.Run, requested: object) -> config.Run:
                 "--init.path"
             )
     run = dataclasses.replace(run, model=model)
-    for name in _list_yielding(run, requested):
+    for name in _list_ignored(run, requested):
         logger.warning(
-            f"warning: the config's model.{name} yields to that of {run.init.path}, "
-            f"{getattr(model, name)}; to keep it, pass --model-overrides {name}"
+            f"warning: the config's model.{name} is ignored, because the checkpoint "
+            f"{run.init.path} sets it to {getattr(model, name)}; to keep it, pass "
+            f"--model-overrides {name}"
         )
     return run
 
@@ -46,7 +47,7 @@ def list_overridden(run: config.Run) -> set[str]:
     return {name.partition(".")[0] for name in run.model_overrides}
 
 
-def _list_yielding(run: config.Run, requested: config.GPT) -> Iterator[str]:
+def _list_ignored(run: config.Run, requested: config.GPT) -> Iterator[str]:
     """Yields the adjustable fields that `requested` sets, and the run's model lacks."""
     assert isinstance(run.model, config.GPT)
     # A stored config has the resolved values.

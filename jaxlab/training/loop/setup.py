@@ -31,7 +31,7 @@ from jaxlab.system import logs
 from jaxlab.training import loggers, precompile, restore, resume, run_info, saved_run
 from jaxlab.training.fit.job import build_fitted_program
 from jaxlab.training.fit.search import suggest_remedies
-from jaxlab.training.inputs import load_tokens, provenance, resolve_init
+from jaxlab.training.inputs import checks, load_tokens, provenance, resolve_init
 from jaxlab.training.inputs.held_out import describe_few_rows
 from jaxlab.training.inputs.trainable_tokens import choose_trainable_tokens
 from jaxlab.training.loop import evaluator, hosts, snapshot_schedule
@@ -96,8 +96,8 @@ def open_job(run: config.Run) -> Iterator[Job]:
     if not storage.is_url(run.out):  # config.json must name the same folder anywhere
         run = dataclasses.replace(run, out=str(storage.as_path(run.out)))
     check_secrets(config.to_json(run, stored=False))
-    config.check_epochs(run)
-    config.check_strategy(run)
+    checks.check_epochs(run)
+    checks.check_strategy(run)
     choose_preempted_exit_code(os.environ)  # rejects a bad value now
     if run.island:  # another one may start on this host at any time
         share_gpu_memory()

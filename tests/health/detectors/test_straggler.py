@@ -1,5 +1,7 @@
 """Tests the straggler detector: statistics, false alarms, power and attribution."""
 
+import doctest
+import importlib
 import math
 
 import hypothesis.strategies as st
@@ -8,14 +10,16 @@ import pytest
 from hypothesis import given, settings
 
 from jaxlab.health.detectors import straggler
+from jaxlab.health.detectors.baseline import (
+    init_baseline,
+    step_statistics,
+    update_baseline,
+)
 from jaxlab.health.detectors.straggler import (
     alarm_limit,
     detect_slow,
-    init_baseline,
     init_slow,
     median_of_others,
-    step_statistics,
-    update_baseline,
     update_slow,
 )
 from jaxlab.health.types import DetectConfig, Kind, Window
@@ -643,3 +647,10 @@ def test_scales_to_4096_ranks():
     slow[:, [3, 2222]] += 0.1
     result = detect_slow(make_window(slow, first=1000), baseline, cfg)
     assert (result.kind, result.ranks) == (Kind.NONCOMM_SLOW, (3, 2222))
+
+
+def test_plain_form_of_the_docstring():
+    module = importlib.import_module("jaxlab.health.detectors.straggler")
+    (example,) = doctest.DocTestFinder(recurse=False).find(module, globs={})
+    result = doctest.DocTestRunner().run(example)
+    assert result.attempted and not result.failed

@@ -10,6 +10,7 @@ from jaxlab.parallel.mesh_config import count_devices
 from jaxlab.rl.config import resolve_trainer_mesh
 from jaxlab.system.host_devices import SlotDevices
 from jaxlab.training import elastic
+from jaxlab.training.inputs import checks
 from tests.training.support import documented
 
 PATHS = re.compile(r"--(out|data\.corpus)$")
@@ -29,11 +30,11 @@ def check_validity(command):
         return
     run = dataclasses.replace(run, model=config.resolve_model(run.model, 2048))
     for devices in count_devices(run.mesh), 8:
-        config.validate(run, elastic.choose_mesh_shape(run, [devices], on_cpu=True))
+        checks.validate(run, elastic.choose_mesh_shape(run, [devices], on_cpu=True))
     gpus = SlotDevices("gpu", 8 // command.ranks, is_exact=True)
     for devices in SlotDevices("cpu", 1), SlotDevices("cpu", 8), gpus:
         meshes = elastic.feasible_meshes(run, command.ranks, devices)
-        config.validate(run, meshes[command.ranks])
+        checks.validate(run, meshes[command.ranks])
 
 
 @pytest.mark.usefixtures("in_folder")

@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 
+from jaxlab.health.detectors.baseline import init_baseline
 from jaxlab.health.detectors.hang import detect_stall
-from jaxlab.health.detectors.straggler import init_baseline
 from jaxlab.health.supervisor.debugger import DebuggerTracker
 from jaxlab.health.supervisor.diagnostics import stack_report
 from jaxlab.health.supervisor.diagnostics.log_errors import (
