@@ -80,12 +80,12 @@ def test_private_imports_are_recognized():
     source = (
         "import jaxlab.rl.envs, jaxlab.cli\n"
         "from jaxlab import config, optimizers\n"
-        "from jaxlab.config import Run, validate"
+        "from jaxlab.config import Run, describe"
     )
     assert list(private_imports(source)) == [
         "jaxlab.cli",
         "jaxlab.optimizers",
-        "jaxlab.config.validate",
+        "jaxlab.config.describe",
     ]
 
 

@@ -219,6 +219,9 @@ NAMES: dict[str, dict[str, str]] = {
         "detect_slow_from_start": "jaxlab._legacy.health:detect_slow_from_start",
         "excesses": "excess_and_margin",
         "init_baseline": "jaxlab.health.detectors.baseline:init_baseline",
+        "median_of_others": (
+            "jaxlab.health.detectors.step_times.history:median_of_others"
+        ),
         "slow_from_start": "jaxlab._legacy.health:detect_slow_from_start",
         "statistics": "jaxlab.health.detectors.baseline:step_statistics",
         "step_statistics": "jaxlab.health.detectors.baseline:step_statistics",

@@ -3,11 +3,11 @@
 GROUPS = {
     "Training": {
         "train": "train a language model or a GUI agent from a config",
-        "configs": "list the shipped configs, or copy one to edit",
-        "data": "tokenize a corpus ahead of training",
-        "eval": "evaluate a trained run",
         "generate": "generate text with a trained model",
+        "eval": "evaluate a trained run",
         "export": "export a trained run for transformers, vLLM and llama.cpp",
+        "data": "tokenize a corpus ahead of training",
+        "configs": "list the shipped configs, or copy one to edit",
     },
     "Communication": {
         "islands": "show the jobs that train one model together, or run a relay",

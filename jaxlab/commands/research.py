@@ -491,7 +491,8 @@ def _send(command: str, argv: Sequence[str]) -> None:
         _reject_verb_study(argv[0])
     has_target = command in ("approve", "deny")
     if len(argv) < (2 if has_target or command == "message" else 1):
-        operand = " TARGET" if has_target else " TEXT" if command == "message" else ""
+        operands = {"approve": " TARGET", "deny": " TARGET", "message": " TEXT"}
+        operand = operands.get(command, "")
         raise ConfigError(f"{command} takes a WORKSPACE{operand}")
     target = argv[1] if has_target else ""
     words = argv[2 if has_target else 1 :]

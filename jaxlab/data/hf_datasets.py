@@ -53,7 +53,7 @@ def select_files(root: AnyPath, files: Sequence[AnyPath], whole: bool) -> list[A
     if len(kept) > 1 and (card := root / "README.md") in kept and _is_card(card):
         kept.remove(card)
     for folder in sorted(folders, key=str):  # a dataset precedes its subfolders
-        prefix = str(folder / "_")[:-1]
+        prefix = str(folder / "_")[:-1]  # with a separator at the end, or "" for "."
         inside = {file for file in kept if str(file).startswith(prefix)}
         shards = _list_shards(folder) if inside else None
         if shards is not None:

@@ -233,7 +233,7 @@ class LoopStatus(TypedDict, total=False):
     saved: float
     """The start of its last declared checkpoint."""
     used: float
-    """Its CPU seconds, while it is stalled."""
+    """The worker's CPU seconds, which are reported while it is stalled."""
     pauses: Pauses
 
 

@@ -337,6 +337,8 @@ def encode_delays(delay: np.ndarray) -> list[Any]:
     def encode(cell: Any) -> Any:
         if isinstance(cell, list):
             return [encode(c) for c in cell]
-        return None if math.isnan(cell) else "inf" if math.isinf(cell) else cell
+        if math.isnan(cell):
+            return None
+        return "inf" if math.isinf(cell) else cell
 
     return encode(np.asarray(delay, float).tolist())

@@ -85,12 +85,14 @@ class Diagnosis(NamedTuple):
     def __str__(self) -> str:
         location = []
         if self.ranks:
-            prefix = f"{self.scope} of " * (self.scope in ("row", "column"))
-            plural = "s" * (len(self.ranks) > 1)
-            location.append(f"{prefix}rank{plural} {format_list(self.ranks)}")
+            noun = "ranks" if len(self.ranks) > 1 else "rank"
+            if self.scope in ("row", "column"):
+                noun = f"{self.scope} of {noun}"
+            location.append(f"{noun} {format_list(self.ranks)}")
         if self.links:
             links = [f"{source}->{destination}" for source, destination in self.links]
-            location.append(f"link{'s' * (len(links) > 1)} {format_list(links)}")
+            noun = "links" if len(links) > 1 else "link"
+            location.append(f"{noun} {format_list(links)}")
         if self.scope == "all" and not location:
             location.append("everywhere")
         head = " ".join([self.kind.value.upper(), ", ".join(location)]).strip()
@@ -100,7 +102,9 @@ class Diagnosis(NamedTuple):
 def format_list(items: Sequence[object], limit: int = 8) -> str:
     """Joins items as "1, 2, 3", truncating the list after `limit` of them."""
     shown = ", ".join(str(item) for item in items[:limit])
-    return shown + f" and {len(items) - limit} more" * (len(items) > limit)
+    if len(items) > limit:
+        shown += f" and {len(items) - limit} more"
+    return shown
 
 
 def format_ms(seconds: float) -> str:
@@ -282,7 +286,7 @@ class Baseline(NamedTuple):
     """float[blocks, 3n+3]: blocks held back while there is evidence of a slowdown.
     They join `history` if the evidence fades, and are discarded if it grows."""
     last_seconds: float = math.nan
-    """Duration of step `last`, which tells it from its namesake in another epoch."""
+    """The duration of step `last`, since step numbers may restart in each epoch."""
     shifted: np.ndarray | None = None
     """float[blocks, 3n+3]: blocks during an alarm that names no rank. They replace
     `history` if it lasts."""

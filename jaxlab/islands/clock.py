@@ -21,7 +21,7 @@ DIVERGED_ROUNDS = 4
 """Rounds that islands may always train apart and still be averaged."""
 MAX_ANCESTORS = 256
 ROOT = "weights:"
-"""Prefix of an ancestor that is no island, but the weights that one started from."""
+"""Prefix of an ancestor that names initial weights instead of an island."""
 
 
 class Progress(NamedTuple):

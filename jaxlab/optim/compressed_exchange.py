@@ -105,7 +105,11 @@ def _exchange_message(
     table_rn = neighbor_table(settings.axis_size)
     bits = settings.bits
     parts = [low_bit.pack(*low_bit.encode(_replicate_small(x), bits)) for x in values]
-    gather = _replicate if sum(x.size for x in parts) <= MAX_GATHERED else lambda x: x
+    is_small = sum(x.size for x in parts) <= MAX_GATHERED
+
+    def gather(x: jax.Array) -> jax.Array:
+        return _replicate(x) if is_small else x
+
     parts = list(map(gather, parts))
     bounds = list(itertools.pairwise(np.cumsum([0, *map(len, parts)]).tolist()))
     padding = (0, -bounds[-1][1] % len(table_rn)), (0, 0)
@@ -124,9 +128,10 @@ def _exchange_message(
     reply_fgb, sketch_fs, short_count_f = _split_tail(gather(reply_fgb), bits)
     steps_ahead_f = short_count_f - short_count  # wraps, as the short counts do
 
-    both = [low_bit.unpack(x) for x in (blocks_fgb, reply_fgb)]
-    is_valid_f = jax.vmap(gossip.norms_plausible)(*([scale] for _, scale in both))
-    # At another row, the partner has sent what it owes to another neighbor.
+    own_codes_fgb, own_scale_fg = low_bit.unpack(blocks_fgb)
+    reply_codes_fgb, reply_scale_fg = low_bit.unpack(reply_fgb)
+    is_valid_f = jax.vmap(gossip.norms_plausible)([own_scale_fg], [reply_scale_fg])
+    # A partner at another row of the table has sent another neighbor's difference.
     is_valid_f &= steps_ahead_f % len(table_rn) == 0
     is_valid_f = inner_axes.holds_on_all_shards(is_valid_f, settings.axis_name)
 
@@ -144,7 +149,9 @@ def _exchange_message(
     sq_distance = gossip.sum_of_squares(sketch_fs - sketch_s[None]) / (2 * partners)
     is_faulty = jnp.any(is_paired_f & (~is_valid_f | (steps_ahead_f != 0)))
     sq_distance += jnp.where(is_faulty, jnp.inf, 0)  # NaN stays NaN
-    return Exchange(decode(*both[0]), decode(*both[1]), sq_distance)
+    sent = decode(own_codes_fgb, own_scale_fg)
+    received = decode(reply_codes_fgb, reply_scale_fg)
+    return Exchange(sent, received, sq_distance)
 
 
 def _find_partners(settings: GossipSettings, count: jax.Array) -> jax.Array:

@@ -280,7 +280,7 @@ def mark_unknown(params: optax.Params) -> optax.Params:
 def _add_outside_changes(
     state: TrackedGossipState, params: optax.Params
 ) -> TrackedGossipState:
-    """Adds to what each neighbor is owed how far the parameters have been moved."""
+    """Adds outside changes of the parameters to each neighbor's unsent difference."""
 
     def add_change(unsent: Any, expected: Any, theta: Any) -> Any:
         if is_absent(unsent) or theta is None:

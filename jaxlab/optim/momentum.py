@@ -30,7 +30,7 @@ MAX_PULL = 0.05
 MAX_DECAY = 0.95
 """Removing a decay rate b amplifies an update 1 / (1 - b) times, and its errors too."""
 MAX_NORMALIZED_DECAY = 0.9
-"""The same where an orthogonalization adds noise after the average."""
+"""Replaces `MAX_DECAY` where an orthogonalization adds noise after the average."""
 UNDOES_CHANGES = (
     "the optimizer pulls the parameters back to a copy in its state, and would undo "
     "every exchange: choose another one, or train its master weights as the parameters"
@@ -137,7 +137,7 @@ class _Trial(NamedTuple):
     initial: ArrayLike = 0.0
     """The parameters' value at `init`."""
     current: ArrayLike = 0.0
-    """Their value in all steps. At zero, weight decay adds nothing."""
+    """The parameters' value in all steps. At zero, weight decay adds nothing."""
 
 
 def _run_trial(program: Any, trial: _Trial) -> np.ndarray:

@@ -38,7 +38,7 @@ class PriorKnowledge(TypedDict):
     runs: int
     """The study's finished runs."""
     own: int
-    """Those of them that the plan reuses."""
+    """The number of finished runs that the plan reuses."""
     looks: int
     """The completed analyses of the plan that it amends."""
     studies: list[EarlierStudy]

@@ -159,5 +159,7 @@ def same_batch_flags(
             return []
         flags = ["--grad-accum-steps", str(accumulate)]
         batches = run.evaluate.batches * (accumulate // run.grad_accum_steps)
-        return flags + ["--evaluate.batches", str(batches)] * bool(batches)
+        if batches:
+            flags += ["--evaluate.batches", str(batches)]
+        return flags
     return []

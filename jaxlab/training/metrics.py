@@ -262,7 +262,9 @@ def read_jsonl(path: str | AnyPath) -> list[dict[str, Any]]:
 def _json_float(value: float) -> float | str:
     if math.isfinite(value):
         return value
-    return "NaN" if math.isnan(value) else "Infinity" if value > 0 else "-Infinity"
+    if math.isnan(value):
+        return "NaN"
+    return "Infinity" if value > 0 else "-Infinity"
 
 
 def _read_rows(path: AnyPath) -> list[tuple[str, dict[str, Any]]]:

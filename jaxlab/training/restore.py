@@ -67,7 +67,7 @@ def _match_layers(run: config.Run, saved: dict[str, Any]) -> config.Run:
 
 
 def _describe_frozen(init: config.Init) -> dict[str, str]:
-    """Returns what finds and verifies the frozen weights from any working directory."""
+    """Returns a record with which to find and verify frozen weights from any folder."""
     path = init.path or ""
     if not (is_url(path) or hub.is_hub_name(path) or init.revision):
         path = str(normalize_path(path).resolve())
@@ -363,7 +363,7 @@ class RestoredWeights(NamedTuple):
     """The result of `restore_weights`."""
 
     program: Program
-    """Its config has the place where the frozen weights were found."""
+    """The program, whose config has the path at which the frozen weights were found."""
     tokenizer: Tokenizer
     state: State
     """Has only what `program.weights` reads."""

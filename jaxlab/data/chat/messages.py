@@ -393,7 +393,9 @@ def _as_list(value: Any) -> list[Any]:
     if value is None:
         return []
     value = parse_cell(value)
-    return [] if is_blank(value) else [*value] if isinstance(value, list) else [value]
+    if is_blank(value):
+        return []
+    return list(value) if isinstance(value, list) else [value]
 
 
 def _normalize_call(call: Any) -> dict[str, Any]:

@@ -27,7 +27,7 @@ class Markup(NamedTuple):
     question_end: str
     """The start of `bridge`, which ends the user's turn."""
     ending: str
-    """All that follows the answer."""
+    """The template's text after the answer."""
     context_tail: int
     """The number of characters at the end of `ending` that are not in the loss."""
     stops: tuple[str, ...]

@@ -122,10 +122,7 @@ def detect_stall(
         findings.append((Kind.FROZEN, frozen, evidence, 1 - 0.5 * margin))
     if hung.any():
         waiting = int((inside & overdue).sum())
-        evidence = f"has made no progress for {_format_longest(age[hung])}"
-        evidence += f", {waiting} wait inside a collective" * bool(waiting)
-        if done[hung].all():
-            evidence = f"has left the loop early, {waiting} wait inside a collective"
+        evidence = _describe_hung(age[hung], bool(done[hung].all()), waiting)
         hung_age = np.maximum(age[hung], _MIN_AGE_S)
         margin = np.where(running, limits, limit)[hung] / hung_age
         confidence = 1 - 0.5 * min(margin.max(), 1)
@@ -178,6 +175,16 @@ def _in_grace_period(
     waited = age[inside].min()
     in_step = status.exit_seq[inside].max() <= status.exit_seq + 1
     return in_step & (waited < age - waited)
+
+
+def _describe_hung(age: np.ndarray, has_left: bool, waiting: int) -> str:
+    """Returns the evidence against hung ranks, for which `waiting` others wait."""
+    if has_left:
+        return f"has left the loop early, {waiting} wait inside a collective"
+    evidence = f"has made no progress for {_format_longest(age)}"
+    if waiting:
+        evidence += f", {waiting} wait inside a collective"
+    return evidence
 
 
 def _format_longest(seconds: np.ndarray) -> str:

@@ -91,7 +91,7 @@ class ReplicaMismatch(NamedTuple):
     arrays: tuple[str, ...]
     """Paths of the arrays that differ."""
     share: float
-    """Their fraction of all replicated arrays."""
+    """The fraction of the replicated arrays that differ."""
 
     @property
     def processes(self) -> tuple[int, ...]:
@@ -99,7 +99,7 @@ class ReplicaMismatch(NamedTuple):
         return tuple(sorted({device.process_index for device in self.devices}))
 
     def __str__(self) -> str:
-        devices = f"device{'s' * (len(self.devices) > 1)} "
+        devices = "devices " if len(self.devices) > 1 else "device "
         devices += format_list([device.id for device in self.devices])
         arrays = format_list(self.arrays, 2)
         if self.known:

@@ -143,7 +143,7 @@ def format_report(
         )
     yield from _format_links(measured)
     if order is not None and n > 1:
-        unchanged = " (unchanged)" * (order == tuple(range(n)))
+        unchanged = " (unchanged)" if order == tuple(range(n)) else ""
         yield f"order     {' '.join(map(str, order))}{unchanged}"
     for outlier in outliers:
         yield f"outlier   {outlier.text}"

@@ -205,9 +205,9 @@ class KernelLog:
     def _follow(self, command: Sequence[str]) -> None:
         if not shutil.which(command[0]):
             return
-        prefix = ["setpriv", "--pdeathsig", "KILL", "--"] * bool(
-            shutil.which("setpriv")
-        )
+        prefix = []
+        if shutil.which("setpriv"):  # so that the reader exits with this process
+            prefix = ["setpriv", "--pdeathsig", "KILL", "--"]
         self._process = subprocess.Popen(
             [*prefix, *command],
             stdin=subprocess.DEVNULL,

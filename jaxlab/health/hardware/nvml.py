@@ -145,7 +145,9 @@ def throttle_events(
         reasons = query("nvmlDeviceGetCurrentClocksThrottleReasons") or 0
     if reasons & THERMAL_REASONS:
         degrees = query("nvmlDeviceGetTemperature", pynvml.NVML_TEMPERATURE_GPU)
-        text = "is throttled by heat" + f", {degrees} C" * (degrees is not None)
+        text = "is throttled by heat"
+        if degrees is not None:
+            text += f", {degrees} C"
         yield HardwareEvent("heat", text, "slowed", bus=bus)
     elif reasons & HARDWARE_REASONS:
         text = "is throttled in hardware, by a power brake or by heat"

@@ -91,7 +91,9 @@ class Reporter:
         self._seconds = collections.defaultdict[str, float](float)
         self._compiled = collections.deque[RankStep](maxlen=1000)
         # Hangs have their own thread, since a file system that hangs stops this one.
-        targets = [self._run] + [self._report_hangs] * (timeline.recorder is None)
+        targets = [self._run]
+        if timeline.recorder is None:
+            targets.append(self._report_hangs)
         self._threads = [
             threading.Thread(target=target, name="jaxlab-monitor", daemon=True)
             for target in targets
@@ -154,8 +156,12 @@ class Reporter:
     def _report(self, is_last: bool) -> None:
         # The program may initialize jax.distributed late, and shut it down early.
         client, *job = get_job()
-        rank, size = self._job = self._job if client is None else tuple(job)
-        collectives = None if is_last else self._serve_profile(client if rank else None)
+        if client is not None:
+            self._job = tuple(job)
+        rank, size = self._job
+        collectives = None
+        if not is_last:
+            collectives = self._serve_profile(client if rank else None)
         message = Message(rank, self._take_steps(is_last), collectives, is_last)
         if rank:
             if client and (message.steps or is_last or collectives is not None):

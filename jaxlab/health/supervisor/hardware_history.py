@@ -208,7 +208,9 @@ def _relevant_verdicts(kind: Kind) -> Sequence[Verdict]:
     """Returns the verdicts that can explain a kind of fault, most likely first."""
     if kind in SLOW_KINDS:
         return "slowed", "broken"
-    return ("broken", "failed") + ("slowed",) * (kind != Kind.CRASH)
+    if kind == Kind.CRASH:
+        return "broken", "failed"
+    return "broken", "failed", "slowed"
 
 
 def _affected_ranks(

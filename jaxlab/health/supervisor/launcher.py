@@ -105,7 +105,8 @@ class Launcher:
         self._roster.start(job.generation, job.members, [*self._command, *args], env)
         self._event_log.write_json(JOB_FILE, steer.to_json(job))
         slots = ", ".join(map(str, job.members))
-        text = f"generation {job.generation}: {n} process{'es' * (n > 1)} on {slots}"
+        noun = "processes" if n > 1 else "process"
+        text = f"generation {job.generation}: {n} {noun} on {slots}"
         if args:
             text += f", with {' '.join(args)}"
         self._event_log.record("start", step, text)

@@ -68,7 +68,7 @@ class Roster:
         self.step_counts: dict[int, StepCount] = {}
         """Each rank's progress, by which the samples' steps count across epochs."""
         self.printed_counters = PrintedCounters()
-        """Those of rank 0's output in all generations."""
+        """The counters that rank 0 has printed, in all generations."""
         self.output_length = 0
         """The characters of that output."""
         self.slot_results: dict[Slot, str] = {}

@@ -150,7 +150,8 @@ class RootCauseAnalyzer:
         diagnostics = self._roster.collect_diagnostics(0.0)
         last = diagnostics.get(ranks[0], RankDiagnostics()).log_tail.error
         text = f"rank {format_list(ranks)} left early, and the others {fate}"
-        text += f"; its last output: {last}" * bool(last)
+        if last:
+            text += f"; its last output: {last}"
         log = self._folder / "logs" / f"g{job.generation}-r{ranks[0]}.log"
         crash = Diagnosis(Kind.CRASH, ranks, (), "rank", text, 1.0)
         return Finding(crash, (f"full log: {log}",), is_program_error=True)
@@ -232,7 +233,9 @@ def _append_location(
     group, location = stack_report.group_by_location(awaited, str(Path.cwd()))[0]
     if not location:
         return diagnosis
-    subject = f"{stack_report.format_ranks(group)} " * (len(group) < len(suspects))
+    subject = ""
+    if len(group) < len(suspects):
+        subject = f"{stack_report.format_ranks(group)} "
     return diagnosis._replace(evidence=f"{diagnosis.evidence}; {subject}in {location}")
 
 

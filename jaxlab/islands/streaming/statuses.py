@@ -12,7 +12,7 @@ from jaxlab.islands.streaming.plan import Sizes
 STATUS_PERIOD = 0.5
 """The time between statuses, as a fraction of the lag that is far for their link."""
 IDLE_STATUS_PERIOD = 4.0
-"""The same for a neighbor with which there are no regular exchanges."""
+"""Replaces `STATUS_PERIOD` for a neighbor with which there are no regular exchanges."""
 STATUS_EXCHANGES = 24
 """The fewest exchanges with a neighbor between two statuses."""
 MAX_PAYLOAD_BYTES = 2**32 - 1

@@ -21,7 +21,7 @@ class Endpoints(NamedTuple):
     """The two sides of a listening socket."""
 
     bound: str
-    """Its port is 0 if the system is to choose one."""
+    """The address to listen on; with port 0, the system chooses a port."""
     forwarded: str = ""
     """The endpoint that peers connect to, if that is not the bound one."""
 

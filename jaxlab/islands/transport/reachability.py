@@ -15,7 +15,8 @@ from jaxlab.islands.transport.messages import Ack, Packet, Part, Ping, Pong
 FIRST_CONTACT_PINGS = RENEWALS_PER_TERM
 """Unanswered pings after which a new peer is reported: one term of a lease."""
 LOST_CONTACT_PINGS = RENEWALS_PER_TERM + 3
-"""The same for a peer that has answered. If it has died, its lease expires sooner."""
+"""Unanswered pings after which a peer that once answered is reported. If the peer has
+died, its lease expires before that."""
 STORE_PINGS = RENEWALS_PER_TERM
 """Pings without a read of the store, after which that is reported."""
 

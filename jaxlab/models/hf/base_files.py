@@ -41,7 +41,7 @@ VOCABULARY = (
 """Other forms of tokenizer.json; llama.cpp's converter needs the SentencePiece one."""
 LICENSES = ("LICENSE*", "NOTICE*", "USE_POLICY*")
 SIDE_FILES = hub.TOKENIZER + VOCABULARY + hub.PROCESSOR + LICENSES
-"""All that an export may copy. Code and pickles are not among them."""
+"""The files that an export may copy. Code and pickles are not among them."""
 _GENERIC_CLASSES = ("PreTrainedTokenizerFast", "TokenizersBackend")
 
 

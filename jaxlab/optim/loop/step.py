@@ -140,7 +140,7 @@ class _Structure(NamedTuple):
 
 
 class _LastCall(NamedTuple):
-    """All that is needed to run another call with the same kinds of arguments."""
+    """The cached parts of a call, for the next with the same kinds of arguments."""
 
     shortcut: dispatch.Shortcut
     run: Any

@@ -49,7 +49,10 @@ class Python(NamedTuple):
     """The folders of its environment and of its installation."""
 
     def list_runtime_paths(self) -> list[Path]:
-        """Returns what it must read to run; a prefix may also hold the user's files."""
+        """Returns the paths that the interpreter must read to run.
+
+        The prefixes themselves are not listed, since they may hold the user's files.
+        """
         names = "bin", "lib", "lib64", "pyvenv.cfg"
         return [Path(prefix, name) for prefix in self.prefixes for name in names]
 

@@ -375,4 +375,6 @@ def _is_counter(name: str) -> bool:
 
 
 def _name_non_finite(value: float) -> str:
-    return "NaN" if math.isnan(value) else "Infinity" if value > 0 else "-Infinity"
+    if math.isnan(value):
+        return "NaN"
+    return "Infinity" if value > 0 else "-Infinity"

@@ -43,7 +43,7 @@ class NewOutputs(NamedTuple):
 
     patterns: list[str]
     leftovers: list[str]
-    """Those that the runs started with, since a run by hand had left them."""
+    """The outputs that existed before the runs, because a manual run had left them."""
 
 
 def open_repository(workspace: Workspace, snapshot: Mapping[str, Any]) -> Repository:
@@ -172,7 +172,7 @@ def refresh(workspace: Workspace, events: Sequence[Event]) -> None:
 def find_outputs(
     context: Context, resolved: Mapping[str, Any], runs: Sequence[str]
 ) -> NewOutputs:
-    """Returns what runs of a snapshot's program wrote, if the study did not know it."""
+    """Returns the outputs of these runs that the study has not recorded yet."""
     root, live = program_inputs.locate_project(resolved)
     known = outputs.list_baseline_patterns(context.events(), str(root)) or []
     written = outputs.read_written(context.workspace, runs)

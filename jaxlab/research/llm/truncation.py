@@ -16,7 +16,7 @@ MAX_CHARS_PER_TOKEN = 20
 class _Request(NamedTuple):
     characters: int
     result_characters: int
-    """Those of the tools' text, since servers may omit reasoning and images."""
+    """The characters of tool results alone; servers may omit reasoning and images."""
     tokens: int
 
 

@@ -55,7 +55,7 @@ class Recording:
         self.settled: set[str] = set()
         """Calls whose approval and timing the recording has settled."""
         self.unstarted: set[str] = set()
-        """Those of them that were denied, held or invalid."""
+        """The settled calls that were denied, held or invalid."""
         self._stop: tuple[int, str] | None = None
         self._effects_before_stop: list[Event] = []
         self._starts: collections.Counter[str] = collections.Counter()

@@ -89,7 +89,13 @@ def confine(folder: str, readable: Sequence[str], writable: Sequence[str] = ()) 
     net = ACCESS_TCP if version >= 4 else 0
     scopes = SCOPES if version >= 6 else 0
     ruleset = struct.pack("QQQ", rights, net, scopes)
-    size = 8 if version < 4 else 16 if version < 6 else 24
+    # The kernel gets only the 8-byte fields that its version of Landlock has.
+    if version < 4:
+        size = 8
+    elif version < 6:
+        size = 16
+    else:
+        size = 24
     fd = syscall(SYS_CREATE_RULESET, ruleset, ctypes.c_size_t(size), 0)
     grants = [(path, rights & ~ACCESS_EXECUTE) for path in (folder, *writable)]
     grants += [(path, ACCESS_READ | ACCESS_EXECUTE) for path in readable]

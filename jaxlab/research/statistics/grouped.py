@@ -63,7 +63,7 @@ class GroupedSample:
     difference_s: np.ndarray
     """The difference in the statistic of all rows; NaN if a run failed."""
     without_sg: np.ndarray
-    """The same with each group left out."""
+    """The difference in the statistic, with each group omitted in turn."""
     fraction_sg: np.ndarray
     """Each group's fraction of the rows' weight."""
     roundoff_s: np.ndarray

@@ -68,7 +68,9 @@ def p_value(differences: Floats, test: str = "t") -> float:
 
 def smallest_p(n: int, test: str = "t") -> float:
     """Returns the smallest attainable p-value: 2^(1-n) for sign-flip, 0 for t."""
-    return 1.0 if n < 2 else 2.0 ** (1 - n) if test == "sign-flip" else 0.0
+    if n < 2:
+        return 1.0
+    return 2.0 ** (1 - n) if test == "sign-flip" else 0.0
 
 
 def confidence_interval(

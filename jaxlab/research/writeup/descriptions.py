@@ -58,7 +58,8 @@ def describe_arms(
             labels[a.arm] = " plus ".join(changes)
             continue
         count = len(earlier)
-        stacked = f", with {count} earlier change{'s' * (count > 1)}" if count else ""
+        noun = "changes" if count > 1 else "change"
+        stacked = f", with {count} earlier {noun}" if count else ""
         labels[a.arm] = f"{_quote_idea(a)} (try {a.n}{stacked})"
     return labels
 

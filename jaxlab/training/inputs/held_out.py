@@ -10,7 +10,7 @@ from jaxlab.errors import ConfigError
 MIN_ROWS = 20
 """Fewer conversations than this rank checkpoints mostly by chance."""
 MIN_TOKENS = 1000
-"""The same for plain text, of which one document may be a book."""
+"""The minimum for plain text, which counts tokens since one document may be a book."""
 
 
 def describe_few_rows(run: config.Run, tokens: data.Tokens) -> str | None:

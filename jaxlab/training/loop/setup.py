@@ -68,7 +68,7 @@ class Job(NamedTuple):
     peers: PeerSync
     inputs: provenance.Provenance
     inputs_before: provenance.Provenance | None
-    """What the run folder had recorded."""
+    """The inputs that the run folder had recorded before this start."""
     total_sequences: int | None
     """The sequences of `run.epochs`; None if the run counts steps."""
     compiler: EarlyCompiler
@@ -84,7 +84,7 @@ class Loop(NamedTuple):
     sync_peers: Callable[[int, State, bool], tuple[int, State]]
     evaluate: Callable[[State], evaluator.EvalResult]
     evaluate_base: Callable[[State], evaluator.EvalResult]
-    """The same without a sample."""
+    """Like `evaluate`, but generates no sample."""
     checkpointer: Checkpointer
     stop_signals: list[str]
 

@@ -50,7 +50,7 @@ class FindingsState(NamedTuple):
     count: int = 0
     """Steps received."""
     clock: float = 0.0
-    """Their total duration."""
+    """The total seconds of the steps received."""
     judged_at: float = 0.0
     """The clock when the detectors last ran."""
     pending: tuple[StepTimes, ...] = ()

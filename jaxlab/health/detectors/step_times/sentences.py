@@ -34,7 +34,8 @@ def format_ranks(numbers: Iterable[int]) -> str:
     if len(runs) > _MAX_RUNS:
         return f"{len(ranks)} ranks from {ranks[0]} to {ranks[-1]}"
     spans = [f"{run[0]}-{run[-1]}" if len(run) > 1 else str(run[0]) for run in runs]
-    return f"rank{'s' * (len(ranks) != 1)} {', '.join(spans)}"
+    noun = "rank" if len(ranks) == 1 else "ranks"
+    return f"{noun} {', '.join(spans)}"
 
 
 def describe_anomaly(

@@ -55,7 +55,7 @@ def find_waste(table: Table, unit: float) -> list[Anomaly]:
             if sums[name][rows].sum() < min_steps or lost < 2e-3 * count:
                 continue
             columns = find_outliers(spent_rn[rows].sum(0))
-            text = "the job has " * (not columns) + symptom
+            text = symptom if columns else f"the job has {symptom}"
             anomaly = make_anomaly(name, table, rows, lost)._replace(
                 columns=columns,
                 symptom=text.format(format_seconds(lost / count)),
@@ -185,8 +185,8 @@ def _describe_stalls(
     excess_n = stalls.sums["excess"][rows].sum(0)
     columns = find_outliers(excess_n) if excess_n.max() >= lost / 2 else ()
     added = {name: float(x[rows].max(1).sum()) for name, x in stalls.causes.items()}
+    if not columns:
+        symptom = f"the job has {symptom}"
     return make_anomaly(kind, stalls, rows, lost)._replace(
-        columns=columns,
-        symptom="the job has " * (not columns) + symptom,
-        cause=find_cause(added, float(lost)),
+        columns=columns, symptom=symptom, cause=find_cause(added, float(lost))
     )

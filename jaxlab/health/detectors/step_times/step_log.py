@@ -43,7 +43,9 @@ def format_times(times: StepTimes) -> str:
 def _encode_loss(loss: float) -> float | str | None:
     if math.isfinite(loss):
         return float(f"{loss:.6g}")
-    return None if math.isnan(loss) else "Infinity" if loss > 0 else "-Infinity"
+    if math.isnan(loss):
+        return None
+    return "Infinity" if loss > 0 else "-Infinity"
 
 
 def append_times(folder: str | Path, times: StepTimes) -> None:

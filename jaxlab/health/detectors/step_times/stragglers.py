@@ -122,9 +122,11 @@ def _describe_straggler(table: Table, rows: slice, columns: tuple[int, ...]) -> 
     added.pop("peers", None)
     delay = f"{format_seconds(lost / count)} per step slower than the rest"
     symptom = f"taken turns being {delay}" if moving else f"been {delay}"
+    if not columns:
+        symptom = f"the ranks have {symptom}"
     return make_anomaly("straggler", table, rows, lost)._replace(
         columns=columns,
-        symptom="the ranks have " * (not columns) + symptom,
+        symptom=symptom,
         cause=find_cause(added, steady if columns else lag),
         moving=bool(moving),
     )

@@ -48,7 +48,7 @@ def _format_summary(summary: Summary) -> str:
     def format_cost(seconds: float) -> str:
         return f"{format_time(seconds)} ({100 * seconds / max(total, 1e-9):.0f} %)"
 
-    ranks = f" on {summary.ranks} ranks" * (summary.ranks > 1)
+    ranks = f" on {summary.ranks} ranks" if summary.ranks > 1 else ""
     lines = [
         f"{_format_count(summary.steps, summary.unit)}{ranks} in "
         f"{format_time(total)}, median {format_time(summary.median_seconds)}",
@@ -86,7 +86,9 @@ def _format_summary(summary: Summary) -> str:
 
 
 def _format_count(count: int, noun: str) -> str:
-    return f"{count:,} {noun}{'s' * (count != 1)}"
+    if count != 1:
+        noun += "s"
+    return f"{count:,} {noun}"
 
 
 def _format_causes(spent: Mapping[str, float], total: float) -> str:
@@ -94,7 +96,9 @@ def _format_causes(spent: Mapping[str, float], total: float) -> str:
     percent = {name: 100 * seconds / whole for name, seconds in spent.items()}
     names = sorted(percent, key=lambda name: -percent[name])
     parts = [f"{name} {percent[name]:.0f} %" for name in names if percent[name] >= 0.5]
-    return f"time by cause: {', '.join(parts)}" * bool(parts)
+    if not parts:
+        return ""
+    return f"time by cause: {', '.join(parts)}"
 
 
 def _format_lines(lines: LineCounts | None) -> str:

@@ -39,7 +39,7 @@ _PDB_PAUSES = {
 }
 """The library functions in which pdb, and debuggers built on bdb, hold a program."""
 _PYDEVD_PAUSES = ("do_wait_suspend", "wait_for_ready_to_run", "_wait_for_attach")
-"""The same for pydevd, of which VS Code and PyCharm each bring their own copy."""
+"""The functions in which pydevd holds a program; VS Code and PyCharm each bundle it."""
 
 T = TypeVar("T")
 
@@ -158,7 +158,9 @@ def format_rank_location(diagnostics: RankDiagnostics, folder: str = "") -> str:
     if busy:
         text += f"; child process {format_list([p.pid for p in busy], 3)} in "
         text += format_location(busy[0].threads[0].stack, folder)
-    return text + ", stopped by a signal" * (main.state == "T")
+    if main.state == "T":
+        text += ", stopped by a signal"
+    return text
 
 
 def has_failed(diagnostics: RankDiagnostics) -> bool:
@@ -250,7 +252,7 @@ def format_report(
     ]
     for group in groups[:MAX_GROUPS]:
         first = group[0]
-        more = f"; of these, rank {first}" * (len(group) > 1)
+        more = f"; of these, rank {first}" if len(group) > 1 else ""
         lines += ["", f"{format_ranks(group)}{more} on {hosts[first]}:"]
         for process in diagnostics[first].processes:
             lines += _format_process(process, folder)
@@ -292,7 +294,7 @@ def _is_recorder(thread: Thread) -> bool:
 
 
 def _format_process(process: Process, folder: str) -> list[str]:
-    stopped = ", stopped" * (process.state in ("T", "t"))
+    stopped = ", stopped" if process.state in ("T", "t") else ""
     asleep = "" if process.wait in ("", "0") else f", in the kernel's {process.wait}"
     lines = [f"  process {process.pid} {process.name}{stopped}{asleep}"]
     if process.error:
@@ -304,6 +306,6 @@ def _format_process(process: Process, folder: str) -> list[str]:
     for stack, names in names_by_stack.items():
         lines.append(f"    {format_list(names, 4)}:")
         for f in stack:
-            line = f":{f.line}" * bool(f.line)
+            line = f":{f.line}" if f.line else ""
             lines.append(f"      {f.function} ({shorten_path(f.file, folder)}{line})")
     return lines

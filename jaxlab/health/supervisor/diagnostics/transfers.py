@@ -31,7 +31,7 @@ class Transfers(NamedTuple):
     """Byte counts of a rank's processes; zero if the kernel has none."""
 
     total: int = 0
-    """All that they have read and written. It drops when a connection closes."""
+    """The bytes read and written. The count drops when a connection closes."""
     main_written: int = 0
     """Written by their main threads, as opposed to a thread that logs a status."""
 

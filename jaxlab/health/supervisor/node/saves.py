@@ -24,7 +24,7 @@ MIN_BYTES = 2**16
 LULL_S = 2.0
 """Seconds without a write that end a save. A restart may be delayed by as much."""
 EXPECTED_LULL_S = 15.0
-"""The same if there is another sign of a save; it covers barriers and the commit."""
+"""Replaces `LULL_S` if a save is expected, to cover its barriers and its commit."""
 DOWNLOAD_BUFFER_S = 15.0
 """Seconds for which a download may hold received bytes before it writes them."""
 

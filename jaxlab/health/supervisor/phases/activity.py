@@ -40,7 +40,7 @@ class Activity(enum.IntEnum):
     """A rank's occupation, in the order in which ranks wait for each other."""
 
     HOST = 0
-    """Its own work on the host, including compilation."""
+    """The rank works on the host, which includes compilation."""
     UNCLEAR = 1
     """A native call that may wait for a lock or for the devices."""
     WAITING = 2

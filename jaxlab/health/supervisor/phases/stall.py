@@ -67,7 +67,7 @@ class Stall(NamedTuple):
     advanced_at: float
     """The time of the last sample with a launch, a transfer or a new stack."""
     active_at: float
-    """The same, but CPU time, output and other ranks' steps count too."""
+    """Like `advanced_at`, but CPU time, output and other ranks' steps count too."""
     window_start: Sample
     """The sample since which transfers are added up."""
 

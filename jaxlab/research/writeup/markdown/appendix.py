@@ -37,9 +37,9 @@ def format_appendix(workspace: Workspace, ledger: Facts) -> str:
     withdrawn = caveats.read_retractions(workspace).by_plan
     for n in sorted(plans.keys() - {attempt.plan for attempt in tries}):
         names = [program.format_arm(arm["name"]) for arm in plans[n]["arms"]]
-        arms = (
-            ", ".join(names) if len(names) <= MAX_NAMED_ARMS else f"{len(names)} arms"
-        )
+        arms = ", ".join(names)
+        if len(names) > MAX_NAMED_ARMS:
+            arms = f"{len(names)} arms"
         runs = "denied by the user" if n in denied else _count_runs(ledger, n)
         is_void = n in denied or n in withdrawn
         tests = "–" if is_void else _count_tests(workspace, plans, n)

@@ -96,7 +96,7 @@ def describe_patches(workspace: Workspace, brief: bool = False) -> Iterator[str]
     }
     for patch, (arm, change) in changes.items():
         yield f"### Code of {format_arm(arm)}"
-        added = f"{change['added']} line{'s' * (change['added'] != 1)}"
+        added = "1 line" if change["added"] == 1 else f"{change['added']} lines"
         text = (
             f"Patch {patch} (“{change['why']}”) adds {added} to "
             f"{', '.join(change['files'])} and removes {change['removed']}."

@@ -120,7 +120,7 @@ class Names(NamedTuple):
     tested: frozenset[str]
     """The metrics of its plans, and the last word of each."""
     metrics: frozenset[str]
-    """The same for every logged metric, except those that describe a setting."""
+    """Every logged metric and its last word, except metrics that describe a setting."""
 
     @classmethod
     def from_ledger(cls, ledger: Facts) -> "Names":
