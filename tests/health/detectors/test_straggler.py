@@ -15,11 +15,11 @@ from jaxlab.health.detectors.baseline import (
     step_statistics,
     update_baseline,
 )
+from jaxlab.health.detectors.step_times.history import median_of_others
 from jaxlab.health.detectors.straggler import (
     alarm_limit,
     detect_slow,
     init_slow,
-    median_of_others,
     update_slow,
 )
 from jaxlab.health.types import DetectConfig, Kind, Window
