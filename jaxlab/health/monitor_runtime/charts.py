@@ -188,8 +188,10 @@ def draw_ranks(overview: Overview) -> bytes:
         lowest = BOTTOM - 16 - LINE * (len(slow) + 1 - row)
         y = min(max(find_y(ranks[0]), y + LINE), lowest)
         card.draw.line((RIGHT, find_y(ranks[0]), RIGHT + 20, y), ALERT, 3)
-        more = f" +{len(ranks) - 1}" if len(ranks) > 1 else ""
-        card.write(RIGHT + 26, y, f"rank {ranks[0]}{more}: {cause}", ALERT)
+        label = f"rank {ranks[0]}"
+        if len(ranks) > 1:
+            label += f" +{len(ranks) - 1}"
+        card.write(RIGHT + 26, y, f"{label}: {cause}", ALERT)
     return card.encode()
 
 
