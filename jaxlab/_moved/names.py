@@ -1614,7 +1614,7 @@ NAMES: dict[str, dict[str, str]] = {
     },
     "jaxlab.rl.data_manager.store": {
         "Choose": "GroupFilter",
-        "schema_name": "jaxlab.rl.data_manager.identity:schema_name",
+        "schema_name": "jaxlab.rl.data_manager.released_schemas:schema_name",
     },
     "jaxlab.rl.data_manager.trajectory": {
         "LARGEST": "MAX_BLOB_BYTES",

@@ -5,7 +5,6 @@ a folder that is moved, and a new folder at the same path starts without any. SQ
 needs no id, since its file is in the folder.
 """
 
-import contextlib
 import hashlib
 import json
 import re
@@ -15,8 +14,8 @@ from typing import NamedTuple
 
 from jaxlab.errors import UserError
 from jaxlab.redaction import redact_urls
-from jaxlab.rl.data_manager import queries
-from jaxlab.rl.data_manager.database import Database, copy_schema, has_schema
+from jaxlab.rl.data_manager import queries, released_schemas
+from jaxlab.rl.data_manager.database import Database, copy_schema
 from jaxlab.rl.data_manager.schema import TABLES
 from jaxlab.storage.locks import locked_file
 from jaxlab.system import logs
@@ -87,13 +86,6 @@ def claim_rows(folder: Path, database: Database) -> None:
     _write_id(folder, database.schema)
 
 
-def schema_name(folder: str | Path) -> str:
-    """Returns the schema of releases up to 0.6: the folder's name and path's hash."""
-    path = Path(folder).absolute()
-    slug = re.sub(r"[^a-z0-9]+", "_", path.name.lower())[:30].strip("_")
-    return f"rl_{slug}_{hashlib.sha256(str(path).encode()).hexdigest()[:8]}"
-
-
 def _generate_id() -> str:
     return f"run_{uuid.uuid4().hex}"
 
@@ -125,20 +117,10 @@ def _find_missing_file(folder: Path, database: Database, has_moved: bool) -> str
 
 def _find_released_id(folder: Path, address: str) -> RunId | None:
     """Finds the schema of a run from before ids, by the checksums of its files."""
-    # Releases up to 0.5 hashed the path as it was typed, with its links.
-    by_path = [schema_name(folder), schema_name(folder.resolve())]
-    by_path = [name for name in dict.fromkeys(by_path) if has_schema(address, name)]
     checksums = _list_checksums(folder)
-    with contextlib.closing(Database(address, "public")) as database:
-        names = [*by_path, *_list_released_schemas(database)] if checksums else []
-        matches = {x: len(checksums & _read_checksums(database, x)) for x in names}
-        if any(matches.values()):
-            best = max(matches, key=lambda name: matches[name])
-            return RunId(best, str(folder.resolve()) if best in by_path else "")
-        for name in by_path:
-            # If it listed files, they would be those of a deleted run.
-            if not _read_checksums(database, name):
-                return RunId(name, str(folder.resolve()))
+    if schema := released_schemas.find_schema(folder, address, checksums):
+        has_moved = schema not in released_schemas.list_names(folder)
+        return RunId(schema, "" if has_moved else str(folder.resolve()))
     if checksums and not (folder / ID_FILE).exists():
         raise _make_unknown_run_error(folder, address)
     return None
@@ -152,32 +134,6 @@ def _list_checksums(folder: Path) -> set[str]:
         with weights[version].open("rb") as file:
             checksums.add(hashlib.file_digest(file, "sha256").hexdigest()[:16])
     return checksums
-
-
-def _list_released_schemas(database: Database) -> list[str]:
-    rows = database.query(
-        "SELECT nspname FROM pg_namespace JOIN pg_class"
-        " ON pg_namespace.oid = relnamespace WHERE relname = 'trajectory'"
-        " AND nspname ~ '^rl_[a-z0-9_]*_[0-9a-f]{8}$'"
-        " AND has_schema_privilege(pg_namespace.oid, 'USAGE')"
-        " AND has_table_privilege(pg_class.oid, 'SELECT') ORDER BY 1"
-    )
-    return [name for (name,) in rows]
-
-
-def _read_checksums(database: Database, schema: str) -> set[str]:
-    """Returns the checksums that a schema lists, as `_list_checksums` does."""
-    tables = database.query(
-        "SELECT table_name FROM information_schema.columns"
-        " WHERE table_schema = ? AND column_name = 'sha256'",
-        schema,
-    )
-    return {
-        sha256[:16]
-        for (table,) in tables
-        if table in ("trajectory", "experience", "replay", "checkpoint")
-        for (sha256,) in database.query(f'SELECT sha256 FROM "{schema}".{table}')
-    }
 
 
 def _make_unknown_run_error(folder: Path, address: str) -> UserError:

@@ -14,6 +14,7 @@ import pytest
 from jaxlab.errors import UserError
 from jaxlab.rl.algorithm.curation import Experience, PoolState, Source, pool_add
 from jaxlab.rl.data_manager import demonstrations, identity, queries, replay_index
+from jaxlab.rl.data_manager.released_schemas import schema_name
 from jaxlab.rl.data_manager.retention import delete_orphan_blobs, prune_blobs
 from jaxlab.rl.data_manager.schema import CurationCounts, GroupDecision, TrajectoryRef
 from jaxlab.rl.data_manager.store import Store
@@ -485,7 +486,7 @@ def train_once(folder, address, seed=3):
 def remove_id(folder, address):
     """Leaves a PostgreSQL run as releases up to 0.6 stored it."""
     with Store(folder, address) as store, store.database.transaction() as tx:
-        released = identity.schema_name(folder)
+        released = schema_name(folder)
         tx.execute(f"ALTER SCHEMA {store.database.schema} RENAME TO {released}")
     (folder / identity.ID_FILE).unlink()
 
@@ -509,7 +510,7 @@ def test_run_without_an_id_keeps_its_schema(postgres, tmp_path):
     train_once(folder, postgres, 1)
     remove_id(folder, postgres)
     assert train_once(folder, postgres, 2) == [1, 2]
-    assert identity.schema_name(folder) in (folder / identity.ID_FILE).read_text()
+    assert schema_name(folder) in (folder / identity.ID_FILE).read_text()
 
 
 def test_copy_whose_original_has_trained_on_is_rejected(postgres, tmp_path):
