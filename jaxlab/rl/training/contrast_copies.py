@@ -150,10 +150,14 @@ def _find_names(
     return list(names.values())
 
 
-def _describe_control(element: Element) -> Control | None:
+def _describe_control(element: Element, kind: str = "") -> Control | None:
     """Returns what acting on an element does; None if no short label tells."""
     if not 0 < len(split_words(element.name)) <= MAX_LABEL_WORDS:
         return None
+    if element.role == "key":
+        return None
+    if kind == "clear":
+        return Control("clear", element.name)
     if "editable" in element.state or element.options:
         return Control("set", element.name)
     if element.role in _TOGGLE_ROLES:
@@ -172,8 +176,9 @@ def _describe_request(solution: Sequence[Example], names: Sequence[Name]) -> Req
             continue
         target = page.elements[action.element]
         picks_record = any(name.step == step for name in names)
-        if text or (target.role in _TOGGLE_ROLES and not picks_record):
-            changes.append(_describe_control(target))
+        toggles = target.role in _TOGGLE_ROLES and not picks_record
+        if text or toggles or action.kind == "clear":
+            changes.append(_describe_control(target, action.kind))
         if text and find_span(page, text):
             values.append(text)
     subject, value, *_ = [*named[-1:], *values, "", ""]
@@ -208,7 +213,9 @@ def _build_repertoire(solutions: dict[str, list[list[Example]]]) -> Repertoire:
         requests, verbs, [*filter(None, used)], unused
     )
     labels = [x.label for x in controls if x.effect != "press"]
-    return Repertoire(requests, labels, phrases)
+    changed = [x.control for x in requests if x.control]
+    cleared = [x.label for x in changed if x.effect == "clear"]
+    return Repertoire(requests, labels, phrases, cleared)
 
 
 def _derive_pair(

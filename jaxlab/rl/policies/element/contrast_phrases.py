@@ -6,7 +6,7 @@ time, and W somebody else.
 
 from typing import Literal
 
-Effect = Literal["set", "on", "off", "press"]
+Effect = Literal["set", "clear", "on", "off", "press"]
 CONTROL_PHRASES: dict[Effect, str] = {
     "set": """set the L of A to B|change A's L to B|update the L for A to B
     |update A's L: B|A's L should be B|A's L is now B|A has a new L: B|use B as A's L
@@ -24,6 +24,9 @@ CONTROL_PHRASES: dict[Effect, str] = {
     |put B on A|A wants to use B rather than the old one|swap A's old L for B
     |overwrite the L of A with B|amend the L of A to B|update the L of A. It is B
     |move A over to B|set L = B on A|change A to B|fix the L for A, it's B""",
+    "clear": """clear the L of A|empty A's L|remove the L of A|delete A's L|erase A's L
+    |blank the L field for A|remove the L from A|leave the L of A empty|unset A's L
+    |A no longer has a L|A's L should be blank|wipe the L on A|take the L off A""",
     "on": """turn on L for A|enable L for A|give A L|grant A L|grant L to A|make A L
     |make A a L|mark A as L|tick L for A|check the L box for A|set A to L|set A as L
     |A should be L|A needs L|A should have L|switch on the L flag of A|flag A as L

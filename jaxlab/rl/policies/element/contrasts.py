@@ -48,6 +48,8 @@ class Repertoire(NamedTuple):
     """Of the fields and checkboxes on their pages."""
     other_phrases: Sequence[Sequence[str]]
     """Groups of phrases for what none of the requests asks for."""
+    cleared: Sequence[str] = ()
+    """The labels of the fields that a request empties."""
 
 
 def list_other_phrases(
@@ -120,7 +122,7 @@ def write_pair(
     """
     feasible = _rephrase_request(_paraphrase(request, rng), request, rng)
     writers = _negate, _ask, _write_other_task, _write_two_tasks
-    [write] = rng.choices(writers, weights=(2, 2, 4, 2))
+    [write] = rng.choices(writers, weights=(2, 2, 4, 3))
     infeasible = write(request, repertoire, rng)
     if write not in (_negate, _ask):
         infeasible = _rephrase_request(infeasible, request, rng)
@@ -215,9 +217,10 @@ def _ask(request: Request, repertoire: Repertoire, rng: Random) -> str:
 
 def _write_other_task(request: Request, repertoire: Repertoire, rng: Random) -> str:
     is_about_record = request.subject and not request.control
-    if is_about_record and repertoire.labels and rng.random() < 0.2:
+    labels = [x for x in repertoire.labels if x not in repertoire.cleared]
+    if is_about_record and labels and rng.random() < 0.2:
         # To delete a record's address is not to delete the record.
-        label = rng.choice(_shorten_label(rng.choice(repertoire.labels)))
+        label = rng.choice(_shorten_label(rng.choice(labels)))
         part = _fill(rng.choice(["the L of A", "A's L"]), request, L=label)
         return _replace_subject(_paraphrase(request, rng), request, part)
     phrase = rng.choice(rng.choice(repertoire.other_phrases))
@@ -229,21 +232,20 @@ def _write_two_tasks(request: Request, repertoire: Repertoire, rng: Random) -> s
     other = rng.choice(repertoire.requests)
     name = invent_name(request.subject, rng)
     kind = rng.random()
-    if kind < 0.2 and request.subject and request.subject not in request.value:
+    if kind < 0.15 and request.subject and request.subject not in request.value:
         names = rng.sample([request.subject, name], 2)
         both = rng.choice(["{} and {}", "both {} and {}", "{}, {}"]).format(*names)
         return substitute(first, {request.subject: both})
-    if kind < 0.4:
+    if kind < 0.65:
         second = _write_other_task(request, repertoire, rng)
     else:
-        second = _paraphrase(other, rng)
-        is_same_task = other.control == request.control
-        if not is_same_task and rng.random() < 0.5:
-            return f"{first} and {_refer_back(second, other, rng)}"
-        second = substitute(second, {other.subject: name})
-    return rng.choice(split_options(phrases.CONNECTORS)).join(
-        rng.sample([first, second], 2)
-    )
+        if other.control != request.control and rng.random() < 0.6:
+            name = request.subject
+        second = substitute(_paraphrase(other, rng), {other.subject: name})
+    first, second = rng.sample([first, second], 2)
+    if request.subject in first and rng.random() < 0.8:
+        second = _refer_back(second, request, rng)
+    return first + rng.choice(split_options(phrases.CONNECTORS)) + second
 
 
 def _fill(phrase: str, request: Request, **slots: str) -> str:
