@@ -58,7 +58,8 @@ def main(arguments: list[str]) -> None:
     run = RLRun(envs=replace(envs, tokenizer=None, prompt=None))
     if envs.elements:
         run = replace(run, policy=ElementPolicy())
-        envs = replace(envs, decline=resolve_defaults(run).envs.decline)
+        implied = resolve_defaults(run).envs
+        envs = replace(envs, decline=implied.decline, page_version=implied.page_version)
     validate(replace(run, envs=replace(run.envs, decline=None)))
     failures = 0
     for passed, message in diagnose_env(envs, image_dir=envs.render_dir):

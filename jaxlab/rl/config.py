@@ -159,9 +159,10 @@ class Envs:
     """in a WebAppEnv, an episode lasts until the agent finishes, and that state is
     rewarded; False: it ends as soon as the success check is true, so the agent never
     learns to stop; None: the stored run's, or else True"""
-    page_version: Literal[1, 2, 3] | None = field(default=None, kw_only=True)
+    page_version: Literal[1, 2, 3, 4] | None = field(default=None, kw_only=True)
     """with elements: the way in which they are found, named and scrolled to; 1: as in
-    jaxlab 0.4.0; 2: as in 0.5.0; None: the stored run's, or else 3"""
+    jaxlab 0.4.0; 2: as in 0.5.0; 3: as in 0.7.0, without `clear`, libraries' sliders
+    and keys other than Enter; None: the stored run's, or 4 in a new run"""
     decline: bool | None = field(default=None, kw_only=True)
     """the agent may decline an instruction, and an ElementPolicy learns when to from
     infeasible copies of its successes; None: the stored run's, or else True for an
@@ -385,6 +386,8 @@ def resolve_defaults(run: RLRun) -> RLRun:
     if page_format := _find_page_format(policy):
         envs = replace(run.envs, elements=True, page_format=page_format)
         run = replace(run, envs=envs)
+    if run.envs.elements and run.envs.page_version is None:
+        run = replace(run, envs=replace(run.envs, page_version=4))
     if run.envs.decline is None and _can_decline(policy):
         # All problems of the built-in benchmarks are feasible.
         is_own = not run.envs.id.startswith("jaxlab/")

@@ -27,5 +27,7 @@ def adopt_stored_settings(run: RLRun) -> RLRun:
         recorded = stored.get(section, {})
         if recorded.get("type") == kind and getattr(options, name, "") is None:
             value = get_recorded(recorded, name)
+            if name == "page_version" and recorded.get("elements"):
+                value = value or 3  # releases 0.6 and 0.7 recorded None for it
             run = replace(run, **{section: replace(options, **{name: value})})
     return run

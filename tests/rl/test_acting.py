@@ -274,3 +274,12 @@ def test_a_stored_run_keeps_the_pages_of_its_release(release, expected, tmp_path
     (tmp_path / "config.json").write_text(json.dumps(stored))
     assert config.load(tmp_path / "config.json").envs.page_version == expected
     assert adopt_stored_settings(run).envs.page_version == expected
+
+
+def test_a_run_that_recorded_no_page_version_resumes_with_3(tmp_path):
+    run = RLRun(out=str(tmp_path), policy=ElementPolicy())
+    stored = config.to_json(resolve_defaults(run))
+    assert stored["envs"]["page_version"] == 4
+    stored["envs"]["page_version"] = None
+    (tmp_path / "config.json").write_text(json.dumps(stored))
+    assert resolve_defaults(adopt_stored_settings(run)).envs.page_version == 3

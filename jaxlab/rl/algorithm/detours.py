@@ -39,9 +39,11 @@ def find_detours(pages: Sequence[Page | None]) -> np.ndarray:
 
 def _extract_state(page: Page) -> object:
     """Returns what a page shows, without the focus and the history of actions."""
+    # Keys come and go with the focus, and shift the ids of the elements after them.
+    controls = [x._replace(id=0) for x in page.elements if x.role != "key"]
     elements = tuple(
         element._replace(state=tuple(x for x in element.state if x != "focused"))
-        for element in page.elements
+        for element in controls
     )
     return page.instruction, page.text, page.scrolls, elements
 
@@ -55,7 +57,7 @@ def _is_reversible(before: Page, after: Page) -> bool:
         return True
     if action.element < 0:
         return False
-    if action.kind in ("type", "select"):
+    if action.kind in ("type", "clear", "select"):
         return after.elements[action.element].value == action.text
     is_toggle = action.kind == "click" and action.role in _TOGGLE_ROLES
     return is_toggle and _extract_state(before) != _extract_state(after)

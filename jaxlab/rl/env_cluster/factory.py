@@ -73,6 +73,7 @@ def prepare_env(env: gymnasium.Env, envs: Envs) -> Any:
         env.get_wrapper_attr("use_elements")(envs.screenshots)
     if isinstance(inner, PageEnv):
         inner.list_offscreen = envs.offscreen
+        # A new run records its version; one of 0.6 or 0.7 recorded None.
         inner.page_version = envs.page_version or 3
         inner.separates_cells = envs.features_version == 3
     if envs.require_finish and not isinstance(inner, WebAppEnv):

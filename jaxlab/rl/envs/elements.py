@@ -18,9 +18,9 @@ from jaxlab.rl.envs.gestures import ElementAction
 BASIC_KINDS = ("click", "type", "select", "scroll_up", "scroll_down", "finish")
 """The kinds of action that every policy has; stored policies depend on their order."""
 KINDS = (*BASIC_KINDS, "hover", "double_click")
-"""The kinds that `list_actions` returns; stored policies depend on their number."""
-ALL_KINDS = (*KINDS, "decline")
-"""The values of `ElementAction.kind`."""
+"""The kinds that the element policy numbers; stored policies depend on their count."""
+ALL_KINDS = (*KINDS, "decline", "clear")
+"""The values of `ElementAction.kind`; stored episodes depend on their order."""
 DECLINE = ElementAction("decline")
 """Ends an episode, and reports that the instruction cannot or should not be followed.
 It is valid on every page, but only a policy with `envs.decline` is offered it."""
@@ -29,7 +29,7 @@ CELL_SEPARATOR = "\t"
 BASIC_STATES = ("checked", "selected", "expanded", "focused", "editable", "invalid")
 """The states that every policy observes; stored policies depend on their order."""
 STATES = (*BASIC_STATES, "offscreen", "hoverable", "double_clickable")
-"""The words that `Element.state` may hold."""
+"""The element policy's features of `Element.state`, which may also be "clearable"."""
 _PREFIX = '{"page":'
 _QUOTED = re.compile(r"""["“„«「](.+?)["”“»」]|(?<!\w)['‘](.+?)['’](?!\w)""")
 
@@ -40,7 +40,8 @@ class Element(NamedTuple):
     id: int
     """Index into `Page.elements`, which is in document order."""
     role: str
-    """ARIA role, such as button, link, textbox, checkbox or combobox."""
+    """ARIA role, such as button, link, textbox, checkbox or combobox; or "key" for a
+    key of the keyboard, which a click presses."""
     name: str
     """Accessible name; it may be empty, or equal to another element's."""
     state: tuple[str, ...] = ()
@@ -150,6 +151,8 @@ def list_actions(page: Page) -> list[ElementAction]:
             kind = "type"
             choices = page.values if "editable" in element.state else ()
         actions += [ElementAction(kind, element.id, i) for i in range(len(choices))]
+        if "clearable" in element.state:
+            actions.append(ElementAction("clear", element.id))
         if "hoverable" in element.state:
             actions.append(ElementAction("hover", element.id))
         if "double_clickable" in element.state:
@@ -194,7 +197,7 @@ def resolve_text(page: Page, action: ElementAction) -> str:
 def format_element(element: Element) -> str:
     """Returns a line such as `[3] textbox "Name" = "Ada" (focused)`."""
     value = f' = "{element.value}"' if element.value else ""
-    state = ", ".join(word for word in element.state if word != "editable")
+    state = ", ".join(x for x in element.state if x not in ("editable", "clearable"))
     return _format_name(element) + value + (f" ({state})" if state else "")
 
 

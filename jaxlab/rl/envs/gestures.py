@@ -50,8 +50,8 @@ class ElementAction:
     """Acts on an element of a page, or on the page itself; see `envs.elements`."""
 
     kind: str
-    """click, double_click, hover, type (replaces a field's text), select, scroll_up,
-    scroll_down, finish or decline"""
+    """click, double_click, hover, type (replaces a field's text), clear (empties it),
+    select, scroll_up, scroll_down, finish or decline"""
     element: int = -1
     """The element's id, for the kinds that act on one."""
     choice: int = -1

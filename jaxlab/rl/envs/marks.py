@@ -63,7 +63,9 @@ def to_display_image(image: np.ndarray, text: str) -> np.ndarray:
 
 
 def _list_visible(page: Page) -> list[Element]:
-    return [element for element in page.elements if "offscreen" not in element.state]
+    visible = [x for x in page.elements if "offscreen" not in x.state]
+    # Keys share the box of their field. Stored policies were trained with Enter's mark.
+    return [x for x in visible if x.role != "key" or x.name == "Enter"]
 
 
 def _scale_box(element: Element, size: tuple[int, int]) -> list[int]:

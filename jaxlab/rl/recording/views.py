@@ -87,18 +87,21 @@ def _describe_page(page: elements.Page) -> dict[str, Any]:
     for element in page.elements:
         if "editable" in element.state:  # also if the instruction has no listed value
             kinds[element.id]["type"] = None
+        # The box of a key would cover that of its field.
+        has_box = "offscreen" not in element.state and element.role != "key"
         rows.append(
             {
                 "id": element.id,
                 "label": elements.format_element(element),
                 "context": element.context,
-                "box": None if "offscreen" in element.state else element.box,
+                "box": element.box if has_box else None,
                 "kinds": list(kinds[element.id]),
                 "options": element.options,
             }
         )
     return {
         "elements": rows,
+        "keys": [(x.name, x.id) for x in page.elements if x.role == "key"],
         "scrolls": page.scrolls,
         "values": page.values,
         "text": page.text,

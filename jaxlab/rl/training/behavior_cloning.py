@@ -322,6 +322,8 @@ def _cache_keys(
     `checksums` identify a user's episodes.
     """
     ignored = {k: getattr(Envs(), k) for k in ("hosts", "slots", "step_timeout")}
+    if run.envs.page_version == 3:  # releases 0.6 and 0.7 hashed it as None
+        ignored["page_version"] = None
     envs = dataclasses.replace(run.envs, **ignored)
     cloning = dataclasses.replace(run.cloning, recordings=None)
     demo_config = dataclasses.replace(

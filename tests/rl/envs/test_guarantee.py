@@ -83,7 +83,8 @@ for (const type of ['click', 'input']) root.addEventListener(type, ({target}) =>
     reached.push([node.row.name, target.localName]);
 });
 // The page changes after its own handlers have run, as it would by a timer.
-for (const type of ['mousemove', 'mousedown', 'mouseup', 'click', 'focusin', 'select'])
+for (const type of ['mousemove', 'mousedown', 'mouseup', 'click', 'focusin', 'select',
+  'keyup'])
   document.addEventListener(type, () => {
     if (pending?.[0] != type) return;
     const [, names, renderer] = pending;
@@ -172,6 +173,15 @@ def test_pages_of_version_1_have_the_same_guarantee(app, monkeypatch):
             check_action(app, "table", renderer, "click", moment, *rows)
 
 
+@pytest.mark.parametrize("renderer", RENDERERS)
+def test_typing_does_not_continue_in_another_row(app, renderer):
+    show(app, LIST, 'Type "xyz"')
+    for layout in LAYOUTS:
+        for changed in ["Ada", "Bo"], ["tea", "Bo", "Ada"], ["Ada"]:
+            rows = ["Bo", "Ada"], "Bo", changed
+            check_action(app, layout, renderer, "type", "keyup", *rows)
+
+
 def act_after(app, html, script, action, **options):
     """Acts on a page that a script has changed since it was observed; returns `got`."""
     show(app, f"{html}<script>const got = []</script>", 'Type "x"', **options)
@@ -247,7 +257,7 @@ def act_after(app, html, script, action, **options):
             "<li><input id=y onblur='x.innerText = 2'><b id=x>1</b>"
             "<button onclick='got.push(1)'>Save</button><script>y.focus()</script>",
             "0",
-            ElementAction("click", 1),
+            ElementAction("click", 4),  # after the field's three keys
             [1],
         ),
     ],

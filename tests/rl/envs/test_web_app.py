@@ -62,7 +62,7 @@ def test_only_visible_enabled_controls_are_listed(app):
     page = decode_page(observation["text"])
     assert page.instruction == "Öffne"
     assert [element[:5] for element in page.elements] == [
-        (0, "textbox", "Größe", ("editable",), "1"),
+        (0, "textbox", "Größe", ("editable", "clearable"), "1"),
         (1, "checkbox", "同意", ("checked",), ""),
         (2, "button", "own", (), ""),
         (3, "button", "shadow", (), ""),

@@ -1,7 +1,8 @@
-"""Tests of the browser driver on real builds of four component libraries, from npm."""
+"""Tests of the browser driver on real builds of component libraries, from npm."""
 
 import fcntl
 import hashlib
+import json
 import os
 import shutil
 import subprocess
@@ -21,6 +22,9 @@ pytestmark = [
 
 SOURCES = Path(__file__).with_name("libraries")
 ENTRIES = ("antd.jsx", "element.js", "bootstrap.js", "shoelace.js")
+WIDGETS = Path(__file__).with_name("widgets")
+WIDGET_ENTRIES = ("mui.jsx", "radix.jsx", "plain.jsx", "grid.jsx")
+JOBS = json.loads((WIDGETS / "jobs.json").read_text())
 
 
 def click(*names):
@@ -103,28 +107,28 @@ IN_CI = """
 """Pages of every library, which together have each kind of step."""
 
 
-def build_bundles():
-    """Returns the folder of the bundles, which are cached by their sources' content."""
-    content = b"".join(path.read_bytes() for path in sorted(SOURCES.glob("*.js*")))
+def build_bundles(sources, *arguments):
+    """Returns esbuild's files by URL path; they are cached by their sources."""
+    content = b"".join(path.read_bytes() for path in sorted(sources.glob("*.js*")))
     cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
     folder = cache / "jaxlab-tests" / hashlib.sha256(content).hexdigest()[:16]
     folder.mkdir(parents=True, exist_ok=True)
     with (folder / "lock").open("a") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)  # other workers may be building them
         if not (folder / "bundles").exists():
-            work = shutil.copytree(SOURCES, folder / "work", dirs_exist_ok=True)
+            work = shutil.copytree(sources, folder / "work", dirs_exist_ok=True)
             install = "npm ci --ignore-scripts --no-audit --no-fund --prefer-offline"
             bundle = "node_modules/.bin/esbuild --bundle --minify --outdir=bundles"
-            for command in (install.split(), [*bundle.split(), *ENTRIES]):
+            for command in (install.split(), [*bundle.split(), *arguments]):
                 subprocess.run(command, cwd=work, check=True, timeout=10 * TIMEOUT_S)
             (work / "bundles").rename(folder / "bundles")
             shutil.rmtree(work)
-    return folder / "bundles"
+    return {f"/{path.name}": path.read_bytes() for path in folder.glob("bundles/*")}
 
 
 @pytest.fixture(scope="module")
 def app():
-    files = {f"/{path.name}": path.read_bytes() for path in build_bundles().iterdir()}
+    files = build_bundles(SOURCES, *ENTRIES)
     with open_app() as server:
         server.files = {"/antd.css": b" "} | files
         yield server
@@ -173,3 +177,19 @@ def test_page_is_solved_and_named_as_in_chromium(app, page):
     )
     assert [pair for pair in pairs if pair[0] != pair[1]] == []
     assert pairs or page == "antd-cards"  # which has only icons
+
+
+@pytest.mark.campaign
+@pytest.mark.parametrize("name", JOBS)
+def test_widget_saves_the_value(app, name):
+    """CI has a small page for each kind of widget in test_web_keyboard.py."""
+    job = JOBS[name]
+    bundle, widget = job["page"].split("#")
+    app.files |= build_bundles(WIDGETS, "--jsx=automatic", *WIDGET_ENTRIES)
+    app.files["/cities"] = b'["Oslo"]'
+    html = f"""<link rel=stylesheet href=/{bundle}.css><div id=app></div>
+        <script src=/{bundle}.js></script>"""
+    check = (
+        f"JSON.stringify(window.saved) == JSON.stringify({json.dumps(job['saved'])})"
+    )
+    solve(app, html, check, job["steps"], path=f"?{name}#{widget}", offscreen=True)

@@ -63,7 +63,7 @@ def list_states(page):
         ("<h1>Sign up</h1><p>Age <input>", ["Age"]),
         (
             "<h1>Users</h1><dialog open><p>Drop Ada?<p><button>Yes</button></dialog>",
-            ["Drop Ada? Yes"],
+            ["Drop Ada? Yes", ""],
         ),
     ],
 )
@@ -130,7 +130,8 @@ def test_page_behind_a_modal_is_neither_listed_nor_scrolled(app, modal):
     content = f"<p tabindex=0 style='height: 500px'>Terms</p>{OK}"
     html = f"Orders {GAP}<button>behind</button>{modal.format(content)}"
     page = show(app, html, offscreen=True)
-    assert list(list_states(page)) == ["OK"] and page.text == "Terms"
+    assert [x.name for x in page.elements if x.role != "key"] == ["OK"]
+    assert page.text == "Terms"
     solve(app, html, "window.ok && !scrollY", click("OK"))
 
 

@@ -319,10 +319,10 @@ class BrowserGymEnv(PageEnv):
 
     def _send_request(self, request: Request) -> None:
         page = self._inner.unwrapped.page
-        commands = inputs.to_commands(page.evaluate(request.to_script()))
         session = page.context.new_cdp_session(page)
-        for method, params in commands:
-            session.send(method, params)
+        for events in inputs.generate_events(request.to_script(), page.evaluate):
+            for method, params in events:
+                session.send(method, params)
         session.detach()
         page.evaluate(SETTLE_JS)
 

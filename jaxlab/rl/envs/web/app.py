@@ -50,7 +50,8 @@ class WebProblem(NamedTuple):
     requested state; see `require_finish` of `WebAppEnv`."""
     solution: Sequence[Sequence[str]] = ()
     """An optional demonstration, with steps `("click", name)`, `("hover", name)`,
-    `("double_click", name)`, `("type", name, text)` and `("select", name, option)`.
+    `("double_click", name)`, `("type", name, text)`, `("clear", name)`,
+    `("select", name, option)` and `("press", key)`. Typing a number sets a slider.
     A word of its hint names an element that has no name. A further entry chooses among
     elements of equal name, by text in their row."""
     path: str = ""
@@ -352,7 +353,8 @@ class WebAppEnv(PageEnv):
 
     def _observe(self) -> None:
         windows = self._require_windows()
-        snapshot = windows.observe(self._observe_js if self.by_element else "")
+        script = self._observe_js if self.by_element else ""
+        snapshot = windows.observe(script, can_clear=self.page_version >= 4)
         if self.by_element:
             self._read_page(snapshot)
         if self.screenshots != "none" and (png := windows.capture()):

@@ -1,13 +1,46 @@
 """Mouse and key events as CDP commands, which a page cannot tell from a user's."""
 
+import string
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
 from jaxlab.rl.envs.web.connection import Command
 
 _KEY_EVENT = "Input.dispatchKeyEvent"
 _SHORTCUT_MODIFIER = 4 if sys.platform == "darwin" else 2  # Meta, Control
+_PROCEED_JS = "jaxlabPage.proceed()"
+_MAX_INPUTS = 2**14
+"""More than an instruction has characters; it ends a page's endless series."""
+_NAMED_KEYS = {
+    "Backspace": 8,
+    "Tab": 9,
+    "Enter": 13,
+    "Escape": 27,
+    "ArrowLeft": 37,
+    "ArrowUp": 38,
+    "ArrowRight": 39,
+    "ArrowDown": 40,
+    "Delete": 46,
+}
+_US_LAYOUT = {
+    **{x.lower() + x: (f"Key{x}", ord(x)) for x in string.ascii_uppercase},
+    **{f"{i}{x}": (f"Digit{i}", ord("0") + i) for i, x in enumerate(")!@#$%^&*(")},
+    " ": ("Space", 32),
+    ";:": ("Semicolon", 186),
+    "=+": ("Equal", 187),
+    ",<": ("Comma", 188),
+    "-_": ("Minus", 189),
+    ".>": ("Period", 190),
+    "/?": ("Slash", 191),
+    "`~": ("Backquote", 192),
+    "[{": ("BracketLeft", 219),
+    "\\|": ("Backslash", 220),
+    "]}": ("BracketRight", 221),
+    "'\"": ("Quote", 222),
+}
+"""The DOM's `code` and `keyCode` of each key, by the characters that it types."""
+_CHARACTER_KEYS = {x: key for characters, key in _US_LAYOUT.items() for x in characters}
 
 
 def make_mouse_event(kind: str, at: tuple[float, ...], **params: object) -> Command:
@@ -30,43 +63,58 @@ def make_clicks(at: tuple[float, ...], clicks: int) -> list[Command]:
     return events
 
 
-def make_key_press(name: str, code: int, text: str) -> list[Command]:
-    """Returns the events of a key with a DOM name and a code, which types `text`."""
-    key: dict[str, Any] = {"key": name, "windowsVirtualKeyCode": code}
-    if len(name) > 1:
-        key["code"] = name
-    down = {**key, "type": "keyDown" if text else "rawKeyDown"}
-    if text:
-        down["text"] = text
-    return [(_KEY_EVENT, down), (_KEY_EVENT, {**key, "type": "keyUp"})]
+def make_key_presses(keys: Iterable[str]) -> list[Command]:
+    """Returns the events of keys, each a character or a DOM name such as "Enter"."""
+    events = []
+    for key in keys:
+        if key in _NAMED_KEYS:
+            code, number = key, _NAMED_KEYS[key]
+            text = "\r" if key == "Enter" else ""
+        else:
+            code, number = _CHARACTER_KEYS.get(key, ("", 0))
+            text = key
+        params = {"key": key, "code": code, "windowsVirtualKeyCode": number}
+        down = "keyDown" if text else "rawKeyDown"
+        events.append((_KEY_EVENT, {**params, "type": down, "text": text}))
+        events.append((_KEY_EVENT, {**params, "type": "keyUp"}))
+    return events
 
 
-def to_commands(prepared: Mapping[str, Any] | None) -> list[Command]:
-    """Returns the events for a result of `jaxlabPage.prepare`; see page/act.js."""
-    if not prepared:
-        return []
+def generate_events(
+    script: str, evaluate: Callable[[str], Any]
+) -> Iterator[list[Command]]:
+    """Yields the events of an action by element in batches; see page/act.js.
+
+    Send each batch before taking the next, which depends on the page's reply.
+
+    Args:
+        script: the call of `jaxlabPage.prepare`.
+        evaluate: returns the awaited value of a JavaScript expression in the page.
+    """
+    for _ in range(_MAX_INPUTS):
+        prepared = evaluate(script)
+        if not prepared:
+            return
+        yield _to_commands(prepared)
+        if prepared.get("isLast"):
+            return
+        script = _PROCEED_JS
+
+
+def _to_commands(prepared: Mapping[str, Any]) -> list[Command]:
     if "point" in prepared:
-        return make_clicks(
-            tuple(map(float, prepared["point"])), min(prepared["clicks"], 2)
-        )
-    if "key" in prepared:
-        return make_key_press("Enter", 13, "\r")
-    select_all = _make_select_all() if prepared["selectAll"] else []
-    return select_all + _make_typing(prepared["text"])
+        point = tuple(map(float, prepared["point"]))
+        return make_clicks(point, min(prepared["clicks"], 2))
+    if "keys" in prepared:
+        return make_key_presses(prepared["keys"])
+    return _make_select_all()
 
 
 def _make_select_all() -> list[Command]:
-    shortcut = {"code": "KeyA", "modifiers": _SHORTCUT_MODIFIER}
-    (_, down), (_, up) = make_key_press("a", ord("A"), "")
+    (_, down), (_, up) = make_key_presses("a")
+    shortcut = {"modifiers": _SHORTCUT_MODIFIER}
+    command = {"type": "rawKeyDown", "text": "", "commands": ["selectAll"]}
     return [
-        (_KEY_EVENT, {**down, **shortcut, "commands": ["selectAll"]}),
+        (_KEY_EVENT, {**down, **shortcut, **command}),
         (_KEY_EVENT, {**up, **shortcut}),
     ]
-
-
-def _make_typing(text: str) -> list[Command]:
-    """Inserts a text at once, but for a last key press, which wakes key listeners."""
-    last = text[-1:]
-    has_key = last.isascii() and last.isalnum()
-    events = [("Input.insertText", {"text": text[:-1]})] if text[:-1] else []
-    return [*events, *make_key_press(last, ord(last.upper()) if has_key else 0, last)]

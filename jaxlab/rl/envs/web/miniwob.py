@@ -38,9 +38,8 @@ from jaxlab.rl.envs.web.cdp import Command, Tab
 from jaxlab.rl.envs.web.inputs import (
     make_button_event,
     make_clicks,
-    make_key_press,
+    make_key_presses,
     make_mouse_event,
-    to_commands,
 )
 from jaxlab.rl.envs.web.miniwob_tasks import ELEMENT_TASKS, TASKS
 from jaxlab.rl.envs.web.page_env import (
@@ -60,14 +59,14 @@ _OFF_PAGE = (490.0, 310.0)
 _SCROLLS = (Kind.SCROLL_UP, Kind.SCROLL_DOWN)
 # The DOM name, key code and typed text of each key.
 _KEYS = {
-    "ENTER": ("Enter", 13, "\r"),
-    "TAB": ("Tab", 9, ""),
-    "ESCAPE": ("Escape", 27, ""),
-    "BACKSPACE": ("Backspace", 8, ""),
-    "UP": ("ArrowUp", 38, ""),
-    "DOWN": ("ArrowDown", 40, ""),
-    "LEFT": ("ArrowLeft", 37, ""),
-    "RIGHT": ("ArrowRight", 39, ""),
+    "ENTER": "Enter",
+    "TAB": "Tab",
+    "ESCAPE": "Escape",
+    "BACKSPACE": "Backspace",
+    "UP": "ArrowUp",
+    "DOWN": "ArrowDown",
+    "LEFT": "ArrowLeft",
+    "RIGHT": "ArrowRight",
 }
 READY_JS = (
     "document.readyState === 'complete' && typeof core === 'object' && core.cover_div"
@@ -397,10 +396,8 @@ class MiniWoBEnv(PageEnv):
         """Performs an action by element, observes, and returns done and reward."""
         if request.kind not in ("hover", "double_click"):  # see page/emulate.js
             return self._observe_elements(request.to_script("emulate"))
-        tab = self._require_tab()
-        prepared = tab.evaluate(request.to_script(), self.timeout, wait=True)
         self._hovering = True
-        tab.call(*to_commands(prepared), timeout=self.timeout)
+        self._require_tab().perform(request.to_script(), self.timeout)
         return self._observe_elements(SETTLE_JS)
 
     def _execute(self, action: Action | Request) -> bool:
@@ -449,9 +446,8 @@ def to_input_events(
         delta = SCROLL_PIXELS if kind is Kind.SCROLL_DOWN else -SCROLL_PIXELS
         return [make_mouse_event("mouseWheel", at, deltaX=0, deltaY=delta)]
     if kind is Kind.KEY:
-        return make_key_press(*_KEYS[KEYS[action.key]])
-    text = text_to_type(action, fields)
-    return [event for c in text for event in make_key_press(c, ord(c.upper()[0]), c)]
+        return make_key_presses([_KEYS[KEYS[action.key]]])
+    return make_key_presses(text_to_type(action, fields))
 
 
 def to_pixel(

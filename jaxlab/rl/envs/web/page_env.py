@@ -17,9 +17,9 @@ from jaxlab.rl.envs.gestures import ElementAction
 from jaxlab.rl.envs.marks import BLANK_SHAPE, draw_marks
 
 _SCRIPTS = "dom listeners quiet frames names context layout hover scan observe".split()
-_SCRIPTS += ["dates", "identity", "act", "emulate", "version1"]
+_SCRIPTS += ["dates", "identity", "keyboard", "act", "emulate", "version1"]
 _EXPORTS = "settings, observe, snapshot, reset, find, controlAt, begin, prepare, "
-_EXPORTS += "emulate, settle, observeVersion1"
+_EXPORTS += "proceed, emulate, settle, observeVersion1"
 SETTLE_JS = "jaxlabPage.settle()"
 """Evaluates to a promise that resolves when the page is quiet."""
 HIDE_JS = "document.documentElement.style.opacity = 0"
@@ -45,7 +45,7 @@ class Request(NamedTuple):
     """Its index in `Page.history`."""
 
     def to_script(self, function: str = "prepare") -> str:
-        """Returns JavaScript for a promise; `inputs.to_commands` takes prepare's."""
+        """Returns JavaScript for a promise; see `inputs.generate_events`."""
         return f"jaxlabPage.{function}({json.dumps(self._asdict())})"
 
 
@@ -77,7 +77,7 @@ class PageEnv(BrowserEnv):
     by_element = False
     list_offscreen = False
     """Whether `page` also has the elements that scrolling would bring into view."""
-    page_version = 3
+    page_version = 4
     """The way in which elements are found and named; see `Envs.page_version`."""
     separates_cells = False
     """Whether a record's text has `elements.CELL_SEPARATOR` between its cells."""
@@ -139,7 +139,7 @@ class PageEnv(BrowserEnv):
         # A list's controls need no scrolling if those off the screen are listed.
         lists_first = self.page_version >= 3 and not self.list_offscreen
         options = {"offscreen": self.list_offscreen, "listsFirst": lists_first}
-        options = json.dumps(options)
+        options = json.dumps(options | {"version": self.page_version})
         separator = json.dumps(elements.CELL_SEPARATOR if self.separates_cells else " ")
         setting = f"jaxlabPage.settings.cellSeparator = {separator}"
         return f"({setting}, jaxlabPage.observe({options}))"

@@ -7,7 +7,7 @@ from jaxlab.errors import ConfigError
 from jaxlab.rl.envs.elements import CELL_SEPARATOR, Element, Page, find_span, is_valid
 from jaxlab.rl.envs.gestures import ElementAction
 
-_KINDS = ("click", "double_click", "hover", "type", "select")
+_KINDS = ("click", "double_click", "hover", "clear", "press", "type", "select")
 _TEXT_KINDS = ("type", "select")
 
 
@@ -19,7 +19,8 @@ def check_solution(solution: Sequence[Sequence[str]]) -> None:
         if kind not in _KINDS or len(step) < 2 + (kind in _TEXT_KINDS):
             raise ConfigError(
                 f"the solution's step {step!r} must be (kind, name) for click, "
-                "double_click and hover, or (kind, name, text) for type and select"
+                "double_click, hover, clear and press, or (kind, name, text) for type "
+                "and select"
             )
 
 
@@ -47,11 +48,16 @@ def _find_action(
         if matches(element, name) and all(part in texts[element.id] for part in row)
     ]
 
-    def rank(element: Element) -> tuple[bool, bool]:
+    if kind == "press":  # a key is listed as an element, which a click presses
+        kind = "click"
+        elements = [element for element in elements if element.role == "key"]
+
+    def rank(element: Element) -> tuple[bool, bool, bool]:
         """The row "Bo" is not that of "Bob" or of "Bo Li", if they all exist."""
         cells = element.context.split(CELL_SEPARATOR)
         has_words = all(_has_words(texts[element.id], part) for part in row)
-        return not has_words, not all(part in cells for part in row)
+        has_cells = all(part in cells for part in row)
+        return not has_words, not has_cells, element.role == "key"
 
     elements.sort(key=rank)
     actions = (_make_action(page, element, kind, text) for element in elements)

@@ -2,13 +2,14 @@
 
 import base64
 import contextlib
+import functools
 import json
 import time
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from jaxlab.rl.envs.api import Crash
-from jaxlab.rl.envs.web import chromium
+from jaxlab.rl.envs.web import chromium, inputs
 from jaxlab.rl.envs.web.connection import Command
 from jaxlab.rl.envs.web.network import NAVIGATION, RequestLog
 from jaxlab.rl.envs.web.storage_state import StorageState
@@ -118,6 +119,12 @@ class Tab:
                 return value
         self.failure = reason
         raise Crash(reason)
+
+    def perform(self, script: str, timeout: float) -> None:
+        """Sends the events of an action by element; raises like `evaluate`."""
+        evaluate = functools.partial(self.evaluate, timeout=timeout, wait=True)
+        for events in inputs.generate_events(script, evaluate):
+            self.call(*events, timeout=timeout)
 
     def install_script(self, source: str, timeout: float) -> None:
         """Sets `script`."""

@@ -91,8 +91,7 @@ class Windows:
             tab.close()
         else:
             with self._allow_interruption(tab):
-                prepared = tab.evaluate(request.to_script(), self._timeout, wait=True)
-                tab.call(*inputs.to_commands(prepared), timeout=self._timeout)
+                tab.perform(request.to_script(), self._timeout)
 
     def send(self, events: Sequence[Command]) -> None:
         """Sends input events to the window of the last observation."""
@@ -102,17 +101,18 @@ class Windows:
             tab.evaluate(Request().to_script(), self._timeout, wait=True)
             tab.call(*events, timeout=self._timeout)
 
-    def observe(self, script: str) -> str:
+    def observe(self, script: str, can_clear: bool = False) -> str:
         """Waits until the current window is quiet, and returns a script's snapshot.
 
-        Without a script it only waits. Raises `Crash` if the page dies or hangs.
+        Without a script it only waits. With `can_clear`, a prompt's field offers that
+        action. Raises `Crash` if the page dies or hangs.
         """
         for _ in range(_MAX_WINDOW_CHANGES):
             tab = self._observed = self.current
             prompt = tab.prompt
             self._shows_prompt = prompt is not None
             if prompt is not None:
-                return _describe_prompt(prompt, tab.browser._window)
+                return _describe_prompt(prompt, tab.browser._window, can_clear)
             with self._allow_interruption(tab):
                 tab.evaluate_settled(SETTLE_JS, self._timeout)
                 snapshot = script and tab.evaluate_settled(script, self._timeout)
@@ -187,11 +187,13 @@ class Windows:
         return json.dumps(fields)
 
 
-def _describe_prompt(prompt: Prompt, window: Mapping[str, int]) -> str:
+def _describe_prompt(prompt: Prompt, window: Mapping[str, int], can_clear: bool) -> str:
     """Returns the snapshot of a page with a prompt's field and its two buttons."""
     message = " ".join(prompt.message.split())[:_MAX_CONTEXT]
     name = message[:_MAX_NAME]
     state = ("focused", "editable")
+    if can_clear and prompt.text:
+        state += ("clearable",)
     elements = [
         Element(_PROMPT_FIELD, "textbox", name, state, prompt.text[:_MAX_NAME]),
         Element(_PROMPT_OK, "button", "OK"),
@@ -210,7 +212,7 @@ def _describe_prompt(prompt: Prompt, window: Mapping[str, int]) -> str:
 
 
 def _act_on_prompt(tab: Tab, prompt: Prompt, request: Request) -> None:
-    if request.kind == "type":
+    if request.kind in ("type", "clear"):
         tab.prompt = prompt._replace(text=request.text)
     elif request.element in (_PROMPT_OK, _PROMPT_CANCEL):
         tab.answer_prompt(prompt.text if request.element == _PROMPT_OK else None)

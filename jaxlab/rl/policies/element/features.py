@@ -208,7 +208,7 @@ class PageEncoder:
             [index in verbs[:1] for index in range(len(lexicon.VERBS))],
             self._embeddings[last.name] @ self._to_label,
             earlier @ self._to_label / len(names) ** 0.5,
-            [last.kind == kind for kind in KINDS],
+            _describe_kind(last.kind),
             [last.role == role for role in ROLES],
             [kind in kinds for kind in KINDS],
             [steps > count for count in range(MAX_COUNT)],
@@ -349,7 +349,7 @@ class PageEncoder:
             hints[zlib.crc32(word.encode()) % HINT_BUCKETS] = 1
         return table.quantize(
             self._embeddings[_choose_label(element)] @ self._to_label,
-            [kind == other for other in KINDS],
+            _describe_kind(kind),
             [element.role == role for role in ROLES],
             [state in element.state for state in STATES],
             [bool(option) and option == element.value],
@@ -366,6 +366,13 @@ def _draw_projection(width: int, size: int) -> np.ndarray:
         return np.eye(width, size, dtype=np.float32)
     # Unlike `default_rng`, `RandomState` is the same in every version of NumPy.
     return np.random.RandomState(0).randn(width, size) / size**0.5
+
+
+def _describe_kind(kind: str) -> list[int]:
+    """Returns a one-hot vector; that of `clear` is the negative of that of `type`."""
+    if kind == "clear":  # a further entry would not fit the weights of stored policies
+        return [-x for x in _describe_kind("type")]
+    return [int(kind == other) for other in KINDS]
 
 
 def _make_valid(text: str) -> str:

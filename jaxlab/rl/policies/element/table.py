@@ -32,6 +32,8 @@ MAX_CHARACTERS = 2**14
 _ELEMENT_IDS = 2**14
 DECLINE_TOKEN = 1 + len(KINDS) + KINDS.index("finish")
 """It would mean to finish on element 0, so all other tokens keep their meaning."""
+_CLEAR_OPTION = 0
+"""For the same reason, `clear` is stored as a click with this option."""
 
 
 class Rows(NamedTuple):
@@ -97,9 +99,12 @@ def encode_target(action: ElementAction) -> int:
     """Returns an action's first token, which is positive."""
     if action == DECLINE:
         return DECLINE_TOKEN
-    option = action.choice if action.kind == "select" else -1
+    kind = action.kind
+    option = action.choice if kind == "select" else -1
+    if kind == "clear":
+        kind, option = "click", _CLEAR_OPTION
     arguments = (option + 1) * _ELEMENT_IDS + action.element + 1
-    return 1 + arguments * len(KINDS) + KINDS.index(action.kind)
+    return 1 + arguments * len(KINDS) + KINDS.index(kind)
 
 
 def encode_action(action: ElementAction) -> np.ndarray:
@@ -116,6 +121,8 @@ def decode_action(tokens: np.ndarray) -> ElementAction:
         return DECLINE
     arguments, kind = divmod(max(target - 1, 0), len(KINDS))
     option, element = divmod(arguments, _ELEMENT_IDS)
+    if KINDS[kind] == "click" and option - 1 == _CLEAR_OPTION:
+        return ElementAction("clear", element - 1)
     if not is_typing(target):
         return ElementAction(KINDS[kind], element - 1, option - 1)
     if text < MAX_CHARACTERS:

@@ -24,6 +24,7 @@ REQUEST = (
     "VALUE, select ELEMENT OPTION, scroll_up, scroll_down or finish."
 )
 DECLINE_HINT = "If this cannot be done, answer decline."
+CLEAR_HINT = "To empty a field, answer clear ELEMENT."
 RESPONSE_TOKENS = 20
 """Room for a response and its EOS, even at one token per character."""
 RECENT_ACTIONS = 4
@@ -55,6 +56,8 @@ def format_prompt(page: Page, decline: bool = False) -> str:
     lines = [page.instruction, *[DECLINE_HINT] * decline]
     if any("editable" in element.state for element in page.elements):
         lines.append(f"Values: {_format_choices(page.values)}")
+    if any("clearable" in element.state for element in page.elements):
+        lines.append(CLEAR_HINT)
     if recent := page.history[-RECENT_ACTIONS:]:
         lines.append("Done: " + ", ".join(f"{x.kind} {x.name}".strip() for x in recent))
     names = [element.name for element in page.elements]

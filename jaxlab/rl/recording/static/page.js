@@ -100,6 +100,7 @@ function renderPage(page) {
   setOptions('suggestions', page.values.map((value) => [value, value]));
   $('typing').hidden = !fields.length;
   $('buttons').replaceChildren(...page.scrolls.map((kind) => makeButton(spell(kind), () => act({ kind }))));
+  $('buttons').append(...page.keys.map(([key, element]) => makeButton(`press ${key}`, () => act({ kind: 'click', element }))));
   $('elements').replaceChildren(...page.elements.map(makeListItem));
   $('page-text').textContent = page.text;
   // Small elements come last, so that one inside another can be clicked.

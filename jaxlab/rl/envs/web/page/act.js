@@ -1,10 +1,16 @@
 // Prepares an action on an element of the last observation.
 //
-// The result is the input for ../inputs.py to send: { point, clicks }, { text, selectAll }
-// or { key }. It is null if nothing is left to send. What only a native popup could
-// choose, an option or a date, is set here.
+// An action is a series of inputs for ../inputs.py to send: { point, clicks }, { keys } or
+// { selectAll }. `prepare` returns the first and `proceed` each further one, until one is
+// null or has `isLast`. What only a native popup could choose, an option or a date, is set
+// by script.
 
-const SET_BY_VALUE = /^(date|time|datetime-local|month|week|range)$/;
+let nextInput = () => null;
+const proceed = async () => nextInput();
+const startInputs = (generator) => {
+  nextInput = async () => (await generator.next()).value ?? null;
+  return proceed();
+};
 
 const notify = (e) => {
   for (const type of ['input', 'change']) e.dispatchEvent(new Event(type, { bubbles: true, composed: type === 'input' }));
@@ -55,12 +61,7 @@ const prepareMouse = async (chosen, action) => {
   targets[action.step] = entry.e;
   const clicks = { hover: 0, click: 1, double_click: 2 }[action.kind];
   if (clicks) guardMouse(entry, action, point);
-  return { point, clicks };
-};
-const prepareEnter = (entry, action) => {
-  if (findFocused() !== entry.e) return miss(action);
-  guardKeys(entry, action);
-  return { key: entry.key };
+  return { point, clicks, isLast: true };
 };
 // Returns whether the focus has moved to the element, or on to a field of its choice.
 const takeFocus = (entry) => {
@@ -71,23 +72,6 @@ const takeFocus = (entry) => {
   // A page may sort its rows when another one loses the focus.
   if (leavesRecord && before !== entry.e && !isIntact(entry.e)) return false;
   return findFocused() === entry.e || findFocused() !== before;
-};
-const prepareTyping = (entry, action) => {
-  const { e } = entry;
-  const { text } = action;
-  if (!takeFocus(entry)) return miss(action);
-  if (SET_BY_VALUE.test(e.type)) {
-    // React ignores a value that is set through the element's own property.
-    const { set } = Object.getOwnPropertyDescriptor(HTMLInputElement.prototype, 'value');
-    set.call(e, toNativeValue(e.type, text));
-    notify(e);
-    return null;
-  }
-  // An editor keeps a selection of its own, which only the shortcut changes.
-  const selectAll = e.isContentEditable || (e.localName === 'textarea' && Boolean(widgetOf(e)));
-  if (!selectAll) e.select();
-  guardKeys(entry, action);
-  return { text: toFieldText(e, text), selectAll };
 };
 const selectOption = (entry, action) => {
   const { e } = entry;
@@ -107,6 +91,7 @@ const scroll = async (e, action) => {
   return null;
 };
 const prepareInFrame = async ({ e, index }, action) => {
+  nextInput = () => callFrame(e, 'proceed');
   const input = await callFrame(e, 'prepare', { ...action, element: index });
   if (!input?.point) return input;
   const point = shift(input.point, originOf(e));
@@ -134,8 +119,8 @@ const prepare = async (action) => {
   if (entry?.offscreen) entry = await revealChosen(entry);
   if (!entry) return miss(action);
   targets[step] = entry.e;
-  if (entry.key) return prepareEnter(entry, action);
-  if (kind === 'type') return prepareTyping(entry, action);
+  if (entry.key) return startInputs(pressKey(entry, action));
+  if (kind === 'type' || kind === 'clear') return startInputs(enterText(entry, action));
   if (kind === 'select') return selectOption(entry, action);
   return prepareMouse(entry, action);
 };

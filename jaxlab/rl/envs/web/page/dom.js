@@ -2,10 +2,12 @@
 // The files of this folder share one scope; ../page_env.py joins them.
 
 // size: the screen, if smaller than the window; ignore: a selector of parts to omit;
-// enter: whether to list the Enter key; maxTimerMs: the longest timer that is awaited;
+// enter: whether to list keys; maxTimerMs: the longest timer that is awaited;
 // patient: whether the page may go on rendering without a timer, as frameworks do;
-// cellSeparator: the white space between the texts of a record.
-const settings = { size: null, ignore: null, enter: true, maxTimerMs: 500, patient: true, cellSeparator: ' ' };
+// cellSeparator: the white space between the texts of a record; version: `Envs.page_version`.
+const settings = { size: null, ignore: null, enter: true, maxTimerMs: 500, patient: true, cellSeparator: ' ', version: 3 };
+// Version 4 adds the keys other than Enter, the action `clear` and the sliders of libraries.
+const hasAllKeys = () => settings.enter && settings.version >= 4;
 const MAX_NAME = 100;
 const DIALOGS = 'dialog, [role=dialog], [role=alertdialog], [aria-modal=true]';
 const RECORDS = 'tr, li, article, [role=row], [role=listitem], [role=article]';

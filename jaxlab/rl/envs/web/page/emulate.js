@@ -24,8 +24,9 @@ const emulateTyping = (e, text) => {
   fire(e, KeyboardEvent, 'keyup', key);
 };
 const emulate = async (action) => {
-  const input = await prepare(action);
+  let input = await prepare(action);
+  if (input?.selectAll) input = await proceed();
   if (input?.point) emulateClick(targets[action.step], input.point);
-  else if (input) emulateTyping(targets[action.step], input.text);
+  else if (input) emulateTyping(targets[action.step], input.keys.join(''));
   await settle();
 };

@@ -131,14 +131,65 @@ const guardMouse = (entry, action, point) => {
   const last = action.kind === 'double_click' ? 'dblclick' : 'click';
   guard = { action, types: MOUSE_EVENTS, accepts, isLast: ({ type }) => type === last };
 };
-const guardKeys = (entry, action) => {
+const guardKey = (entry, action) => {
   const focused = findFocused();
   const isIntact = watchRecord(entry);
   const accepts = (event, path) => path.includes(focused) && isIntact(entry.e);
-  // Once text has arrived, the page may change the row or move the focus in reply.
-  const isLast = (event) => !event.ctrlKey && !event.metaKey;
-  guard = { action, types: KEY_EVENTS, accepts, isLast };
+  // Once the key is down, the page may change the row or move the focus in reply.
+  guard = { action, types: KEY_EVENTS, accepts, isLast: () => true };
 };
+
+// Returns the words of a field's row. In a flat list, that begins after the last such field.
+const readRow = (field) => {
+  const parts = childrenOf(findRecord(field));
+  const ends = parts.flatMap((node, i) => (node.localName === field.localName && labelOf(node) === labelOf(field) ? [i] : []));
+  const end = parts.indexOf(field);
+  const own = ends.length > 1 ? parts.slice(ends.findLast((i) => i < end) ?? 0, end) : parts;
+  return collectTexts(own).join(' ').match(/[\p{L}\d]+/gu)?.join(' ') ?? '';
+};
+// Returns a test of whether a node is still in an entry's row while text arrives. The row
+// may reply with a new total or a message, so only text that moves between rows counts.
+const watchRowOrder = ({ e, identity }) => {
+  const root = e.getRootNode();
+  const readRows = () => {
+    const fields = [...root.querySelectorAll(e.localName)].filter((other) => labelOf(other) === identity.label);
+    return new Map(fields.map((field) => [field, readRow(field)]));
+  };
+  const record = findRecord(e);
+  const own = readRow(e);
+  const before = readRows();
+  return (node) => {
+    if (!contains(record, node)) return readRow(node) === own;
+    const current = readRow(e.isConnected ? e : node);
+    if (current === own) return true;
+    const after = readRows();
+    const changed = [...before.keys(), ...after.keys()].filter((other) =>
+      other !== e && other !== node && before.get(other) !== after.get(other));
+    return !changed.some((other) => before.get(other) === current || after.get(other) === own);
+  };
+};
+const guardTyping = (entry, action) => {
+  const first = findFocused();
+  const isIntact = watchRecord(entry);
+  const isInRow = entry.isInList && first === entry.e ? watchRowOrder(entry) : () => true;
+  const firstBox = boxOf(first);
+  // The boxes of a code and the parts of a date pass the focus on, along their line.
+  const continuesField = (node) => {
+    const [, top, , bottom] = first.isConnected ? boxOf(first) : firstBox;
+    return isField(node) && boxOf(node)[1] < bottom && boxOf(node)[3] > top;
+  };
+  let hasTyped = false;
+  const accepts = (event) => {
+    if (event.type === 'keyup') return true; // the last box may have passed the focus to a button
+    clearCaches();
+    const focused = findFocused();
+    if (hasTyped) return (contains(first, focused) || continuesField(focused)) && isInRow(focused);
+    hasTyped = !event.ctrlKey && !event.metaKey;
+    return contains(first, focused) && isIntact(entry.e);
+  };
+  guard = { action, types: KEY_EVENTS, accepts, isLast: () => false };
+};
+const canSendKeys = () => Boolean(guard) && !guard.isBroken && receivesKeys();
 // Events for a frame go to its own window, so any that arrives here is astray.
 const guardFrame = (action) => {
   guard = { action, types: MOUSE_EVENTS, accepts: () => false };

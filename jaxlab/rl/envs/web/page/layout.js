@@ -101,9 +101,16 @@ const findEditorBox = (e) => {
   if (!e.checkVisibility({ visibilityProperty: true }) || !(isTiny(e) || isTiny(parentOf(e)))) return null;
   return findAncestor(parentOf(e), (p) => !isTiny(p) && heightOf(boxOf(p)) > 1);
 };
-// Returns the box that a library draws around the input of a select, a switch or an editor.
+// A library's slider clips its input away, inside the thumb that it draws.
+const findThumb = (e) => {
+  const isClipped = (p) => liveStyleOf(p).clip !== 'auto' || liveStyleOf(p).clipPath !== 'none' || areaOf(boxOf(p)) <= 1;
+  const clipped = [parentOf(e), e].find(isClipped);
+  return clipped && e.checkVisibility({ visibilityProperty: true }) ? parentOf(clipped) : null;
+};
+// Returns the box that a library draws around the input of a select, a switch, a slider or an editor.
 const widgetOf = memoize((e) => {
   if (e.localName === 'textarea') return findEditorBox(e);
+  if (e.type === 'range' && isSlider(e)) return findThumb(e);
   if (e.localName !== 'input' || !/^(combobox|checkbox|radio|switch)$/.test(roleOf(e))) return null;
   let widget = null;
   let p = parentOf(e);

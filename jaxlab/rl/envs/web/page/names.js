@@ -40,6 +40,8 @@ const roleOf = (e) => {
   return e.localName === 'a' ? 'link' : INPUT_ROLES[e.type] ?? 'button';
 };
 
+const isSlider = (e) => hasAllKeys() && roleOf(e) === 'slider' && !isField(e) && e.ariaReadOnly !== 'true';
+
 const isUnnamable = (e) => e.getAttribute('aria-hidden') === 'true' ||
   styleOf(e).display === 'none' || styleOf(e).visibility !== 'visible' || isIgnored(e);
 const readPseudo = (e, pseudo) => {
@@ -131,7 +133,7 @@ const stateOf = (e) => {
     selected: aria('selected'),
     expanded: aria('expanded') || (e.localName === 'summary' && e.parentElement.open),
     focused: e === e.getRootNode().activeElement,
-    editable: (isField(e) || e.type === 'range') && !e.readOnly,
+    editable: (isField(e) || e.type === 'range' || isSlider(e)) && !e.readOnly,
     invalid: aria('invalid'),
   };
   return Object.keys(state).filter((word) => state[word]);

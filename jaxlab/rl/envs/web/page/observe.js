@@ -3,7 +3,6 @@
 const MAX_TEXT = 1000;
 const MAX_OFFSCREEN = 300;
 const SCROLL_FRACTION = 0.5; // of a box's height, per action
-const KEYS = ['keydown', 'keypress', 'keyup'];
 
 // The entries of the last observation. `e` is the element, or its frame, in whose own
 // list it has an `index`.
@@ -14,39 +13,42 @@ let scrollers = {}; // the element that each kind of scroll moves
 let targets = []; // the element of each action so far
 let scrollerAges = new Map();
 
-const takesEnter = (e) => {
-  if (!settings.enter || e !== findFocused() || !isField(e) || e.readOnly || !valueOf(e).trim()) return false;
-  // In a text of several lines, it matters only if the page reacts to it.
-  return e.localName === 'input' || [e, parentOf(e), e.form].some((p) => p && (handles(p, KEYS) || listensTo(p, KEYS)));
-};
 const describe = (entry, findContext) => {
   const { e, offscreen, hoverable, doubleClickable } = entry;
   const role = entry.role ?? roleOf(e);
   const name = nameOf(e);
-  const extra = { offscreen, hoverable, double_clickable: doubleClickable };
   // A library's select shows its choice beside an input that stays empty, as does a code editor.
   const display = isField(e) ? widgetOf(e) : role === 'combobox' && e.localName !== 'select' && e;
+  const value = clean(valueOf(e) || (display ? textOf(display) : ''));
+  const clearable = hasAllKeys() && isField(e) && !e.readOnly && value;
+  const extra = { offscreen, hoverable, double_clickable: doubleClickable, clearable };
   return {
     role,
     name,
     state: [...stateOf(e), ...Object.keys(extra).filter((word) => extra[word])],
-    value: clean(valueOf(e) || (display ? textOf(display) : '')),
+    value,
     options: optionsOf(e).map((option) => clean(option.label)),
     context: findContext(e, name),
     hint: hintOf(e, name),
   };
 };
-const describeKey = ({ e, key, offscreen }) =>
-  ({ role: 'key', name: key, state: offscreen ? ['offscreen'] : [], value: '', options: [], context: nameOf(e), hint: '' });
+// Returns the entry of a key, which is listed after the element of another entry.
+const makeKeyEntry = (entry, key) => {
+  const focused = findFocused();
+  const state = entry.offscreen ? ['offscreen'] : [];
+  const context = entry.e === focused ? nameOf(focused) : '';
+  return { ...entry, key, focused, fields: { role: 'key', name: key, state, value: '', options: [], context, hint: '' } };
+};
 
 // Returns the entries of a frame's snapshot, in this window's coordinates.
 const adoptElements = (frame, { elements }) => {
   const origin = originOf(frame);
+  const controls = elements.filter(({ fields }) => !hasAllKeys() || fields.role !== 'key');
   return elements.flatMap(({ box, point, fields }, index) => {
     const outerPoint = shift(point, origin);
     if (outerPoint && hitTest(...outerPoint) !== frame) return [];
     // An editor's frame is what its label names.
-    const name = fields.name || (fields.state.includes('editable') && elements.length <= 2 ? nameOf(frame) : '');
+    const name = fields.name || (fields.state.includes('editable') && controls.length <= 2 ? nameOf(frame) : '');
     const context = fields.context || nameOf(frame);
     return [{ e: frame, index, box: shift(box, origin), point: outerPoint, offscreen: !point, fields: { ...fields, name, context } }];
   });
@@ -108,7 +110,8 @@ const joinPageText = (texts) => {
 };
 
 // Returns what this document and its frames show within `clip`, in its own pixels.
-const snapshot = async ({ offscreen, listsFirst, clip }) => {
+const snapshot = async ({ offscreen, listsFirst, version, clip }) => {
+  settings.version = version;
   clearCaches();
   guard = null;
   const { candidates, texts, scrollViews, views } = scanPage(makeRootView(intersect(clip, screenBox())));
@@ -118,18 +121,19 @@ const snapshot = async ({ offscreen, listsFirst, clip }) => {
   });
   scanned = candidates.map(({ e }) => e);
   const findContext = makeContextFinder(scanned);
-  const own = keepNearest(located).flatMap((entry) => {
+  const nearest = keepNearest(located);
+  const keys = assignKeys(nearest.map(({ e }) => e));
+  const own = nearest.flatMap((entry) => {
     if (isFrame(entry.e)) return [entry];
     const fields = describe(entry, findContext);
     const described = { ...entry, fields, identity: identify(entry.e, fields.context) };
-    const key = { ...described, key: 'Enter' };
-    return takesEnter(entry.e) ? [described, { ...key, fields: describeKey(key) }] : [described];
+    return [described, ...(keys.get(entry.e) ?? []).map((key) => makeKeyEntry(described, key))];
   });
   const allTexts = listTexts(texts, offscreen);
 
   const inFrames = new Map();
   for (const { e, view, box, offscreen: isAway } of own.filter((entry) => isFrame(entry.e))) {
-    const inner = await callFrame(e, 'snapshot', { offscreen, listsFirst, clip: isAway ? null : shift(box, originOf(e), -1) });
+    const inner = await callFrame(e, 'snapshot', { offscreen, listsFirst, version, clip: isAway ? null : shift(box, originOf(e), -1) });
     if (!inner) continue;
     inFrames.set(e, inner);
     allTexts.push(...inner.texts);
@@ -155,9 +159,9 @@ const snapshot = async ({ offscreen, listsFirst, clip }) => {
 // Returns the page as JSON, which CDP transfers much faster than nested arrays. With
 // `offscreen`, it includes what scrolling would bring into view; for `listsFirst`, see
 // `chooseScrollers`.
-const observe = async ({ offscreen, listsFirst }) => {
+const observe = async ({ offscreen, listsFirst, version }) => {
   const screen = screenBox();
-  const { elements, texts, ...rest } = await snapshot({ offscreen, listsFirst, clip: screen });
+  const { elements, texts, ...rest } = await snapshot({ offscreen, listsFirst, version, clip: screen });
   const toRow = ({ box, fields: { role, name, state, value, options, context, hint } }, id) => {
     const normalized = box.map((side, i) => Math.round(1e3 * side / screen[2 + (i % 2)]) / 1e3);
     return [id, role, name, state, value, options, context, hint, normalized];

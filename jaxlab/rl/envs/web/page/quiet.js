@@ -10,6 +10,7 @@ const MAX_BUSY_TIMER_MS = 2500; // awaited only while the page shows that it is 
 const MAX_INTERVAL_MS = 100;
 const MAX_ANIMATION_MS = 1000; // a longer one is content, such as a countdown
 const MAX_REPLY_MS = 150;
+const MAX_KEY_MS = 30; // a fast typist's pause between two keys
 const MAX_IDLE_ROUNDS = 40;
 const MAX_IDLE_FRAMES = 3;
 const MAX_FRAME_MS = 50; // a hidden document gets no animation frames
@@ -148,6 +149,14 @@ const beginAction = () => {
     if (loop.rounds || delay < 0) loops.set(loop.key, loop);
   }
   if (settings.patient) oldAnimations = new WeakSet(listAnimations());
+};
+// Waits for the short timers and animation frames with which a page replies to a key.
+const settleKey = async () => {
+  if (!settings.patient) return;
+  const pending = [...jobs].filter(([, { loop, delay }]) => !loop.background && delay <= MAX_KEY_MS);
+  if (pending.some(([, { delay }]) => delay < 0)) await nextFrame();
+  const delays = pending.filter(([id]) => jobs.has(id)).map(([, { delay }]) => delay);
+  if (delays.length) await sleep(Math.max(...delays));
 };
 const settleDocument = async () => {
   const deadline = now() + MAX_WAIT_MS;
