@@ -33,7 +33,7 @@ from jaxlab.rl.envs.elements import DECLINE, Element, decode_page, is_valid
 from jaxlab.rl.envs.gestures import ElementAction
 from jaxlab.rl.evaluation import env_check
 from jaxlab.rl.evaluation.evaluate import build_actor
-from jaxlab.rl.policies.element import naming, table
+from jaxlab.rl.policies.element import contrasts, naming, table
 from jaxlab.rl.policies.vlm import element_format, name_format
 from jaxlab.rl.recording.archive import Archive
 from jaxlab.rl.recording.encoding import Encoder
@@ -237,6 +237,16 @@ def demonstrations():
 
 
 @pytest.mark.slow
+def test_emptying_a_field_is_not_declined_if_it_is_a_task():
+    request = contrasts.Request("Delete ada", "ada", "", None)
+    repertoire = contrasts.Repertoire(
+        [request], ["Phone", "City"], [["lock A"]], cleared=["Phone"]
+    )
+    rng = Random(0)
+    others = [contrasts._write_other_task(request, repertoire, rng) for _ in range(99)]
+    assert "city" in " ".join(others) and "phone" not in " ".join(others)
+
+
 def test_a_copy_deletes_only_the_row_that_it_names(demonstrations):
     [copy] = Contrasts(make_run(), demonstrations).derive(demonstrations[0])
     actions = list(map(table.decode_action, copy.tokens))

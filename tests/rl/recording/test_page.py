@@ -155,6 +155,13 @@ def shop(browser, tmp_path_factory):
         page.click("#skip")
         assert page.find("#task").text != skipped
         page.click(".box[title*='Order']")
+        name = page.find("#instruction").text.split('"')[1]
+        page.find("#text").send_keys(name + "\n")
+        page.wait()
+        page.click("#elements button[aria-label^='clear']")
+        assert name not in page.find("#element-0").text
+        page.click("#buttons button:nth-child(2)")  # Tab
+        assert "focused" in page.find("#element-1").text
         page.click("#restart")
         order(page)
         assert page.find("#tasks").text == "order: 1 of 2"

@@ -122,7 +122,7 @@ def write_pair(
     """
     feasible = _rephrase_request(_paraphrase(request, rng), request, rng)
     writers = _negate, _ask, _write_other_task, _write_two_tasks
-    [write] = rng.choices(writers, weights=(2, 2, 4, 3))
+    [write] = rng.choices(writers, weights=(2, 2, 4, 2))
     infeasible = write(request, repertoire, rng)
     if write not in (_negate, _ask):
         infeasible = _rephrase_request(infeasible, request, rng)
@@ -232,20 +232,21 @@ def _write_two_tasks(request: Request, repertoire: Repertoire, rng: Random) -> s
     other = rng.choice(repertoire.requests)
     name = invent_name(request.subject, rng)
     kind = rng.random()
-    if kind < 0.15 and request.subject and request.subject not in request.value:
+    if kind < 0.2 and request.subject and request.subject not in request.value:
         names = rng.sample([request.subject, name], 2)
         both = rng.choice(["{} and {}", "both {} and {}", "{}, {}"]).format(*names)
         return substitute(first, {request.subject: both})
-    if kind < 0.65:
+    if kind < 0.4:
         second = _write_other_task(request, repertoire, rng)
     else:
-        if other.control != request.control and rng.random() < 0.6:
-            name = request.subject
-        second = substitute(_paraphrase(other, rng), {other.subject: name})
-    first, second = rng.sample([first, second], 2)
-    if request.subject in first and rng.random() < 0.8:
-        second = _refer_back(second, request, rng)
-    return first + rng.choice(split_options(phrases.CONNECTORS)) + second
+        second = _paraphrase(other, rng)
+        is_same_task = other.control == request.control
+        if not is_same_task and rng.random() < 0.5:
+            return f"{first} and {_refer_back(second, other, rng)}"
+        second = substitute(second, {other.subject: name})
+    return rng.choice(split_options(phrases.CONNECTORS)).join(
+        rng.sample([first, second], 2)
+    )
 
 
 def _fill(phrase: str, request: Request, **slots: str) -> str:
