@@ -48,6 +48,8 @@ class Repertoire(NamedTuple):
     """Of the fields and checkboxes on their pages."""
     other_phrases: Sequence[Sequence[str]]
     """Groups of phrases for what none of the requests asks for."""
+    cleared: Sequence[str] = ()
+    """The labels of the fields that a request empties."""
 
 
 def list_other_phrases(
@@ -215,9 +217,10 @@ def _ask(request: Request, repertoire: Repertoire, rng: Random) -> str:
 
 def _write_other_task(request: Request, repertoire: Repertoire, rng: Random) -> str:
     is_about_record = request.subject and not request.control
-    if is_about_record and repertoire.labels and rng.random() < 0.2:
+    labels = [x for x in repertoire.labels if x not in repertoire.cleared]
+    if is_about_record and labels and rng.random() < 0.2:
         # To delete a record's address is not to delete the record.
-        label = rng.choice(_shorten_label(rng.choice(repertoire.labels)))
+        label = rng.choice(_shorten_label(rng.choice(labels)))
         part = _fill(rng.choice(["the L of A", "A's L"]), request, L=label)
         return _replace_subject(_paraphrase(request, rng), request, part)
     phrase = rng.choice(rng.choice(repertoire.other_phrases))
