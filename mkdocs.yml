@@ -1,3 +1,4 @@
+# mkdocs-material is maintained until May 2027. Its successor, Zensical, reads this file.
 site_name: jaxlab
 site_description: A framework for training models in JAX, whose components also work alone
 docs_dir: docs
@@ -5,7 +6,7 @@ site_dir: site
 exclude_docs: |
   *.py
   __pycache__/
-hooks: [docs/hooks.py, docs/command_help.py]
+hooks: [docs/hooks.py, docs/command_help.py, docs/front_page.py]
 extra_css: [assets/tables.css]
 extra:
   polyfills: [assets/iframe-worker.js]
@@ -53,26 +54,29 @@ nav:
           - GPUs: gpus.md
           - Sharding: sharding.md
           - Clusters and buckets: clusters.md
-          - Preflight check: doctor.md
           - Checkpoints: checkpoints.md
           - TensorBoard: tensorboard.md
-      - Components:
-          - Gossip and NoLoCo: noloco.md
-          - Optax transforms: optax.md
-          - Islands: islands.md
-          - "T3: overlap": overlap.md
-          - "C4: monitor a loop": health.md
-          - "C4: analyze a run": analyze.md
-          - "C4: the supervisor": supervisor.md
-          - "DART: GUI agents": rl.md
-          - "DART: your web application": web_app.md
-          - "DART: Django's admin": web_app_django.md
-          - "DART: vision-language models": rl_vlm.md
-          - Desktop environments: desktop.md
-          - "DART: OSWorld": osworld.md
-          - "freephdlabor: improve a metric": research.md
-          - "freephdlabor: built-in agents": research_agents.md
           - Combining features: composition.md
+      - Communication:
+          - Train over slow links: noloco.md
+          - Add gossip to your own loop: optax.md
+          - Train on machines that come and go: islands.md
+          - Speed up tensor parallelism: overlap.md
+      - Faults and slow steps:
+          - Find where training loses time: health.md
+          - Analyze a log: analyze.md
+          - Check devices and links: doctor.md
+          - Restart a job after faults: supervisor.md
+      - GUI agents:
+          - Train a GUI agent: rl.md
+          - Train on your web application: web_app.md
+          - Train on Django's admin: web_app_django.md
+          - Train a vision-language model: rl_vlm.md
+          - Train on a desktop: desktop.md
+          - Train on OSWorld: osworld.md
+      - Research:
+          - Test whether a gain is real: research.md
+          - Let agents run a study: research_agents.md
   - Reference:
       - Commands: reference/commands.md
       - Environment variables: reference/environment.md
@@ -88,14 +92,14 @@ nav:
           - Metrics: reference/metrics.md
       - Gossip and NoLoCo: reference/noloco.md
       - Islands: reference/islands.md
-      - T3: reference/overlap.md
-      - "C4: the monitor": reference/monitor.md
-      - "C4: analyze": reference/analyze.md
-      - "C4: the supervisor": reference/health.md
-      - "C4: SLURM, Kubernetes and Ray": reference/schedulers.md
-      - DART: reference/rl.md
-      - "DART: web applications": reference/web_app.md
-      - freephdlabor: reference/research.md
+      - Overlap (T3): reference/overlap.md
+      - The monitor: reference/monitor.md
+      - Log analysis: reference/analyze.md
+      - The supervisor: reference/health.md
+      - SLURM, Kubernetes and Ray: reference/schedulers.md
+      - GUI agents (DART): reference/rl.md
+      - Web applications: reference/web_app.md
+      - Research (freephdlabor): reference/research.md
       - API:
           - api/index.md
           - config: api/config.md
@@ -125,19 +129,19 @@ nav:
       - Training: results/training.md
       - Clusters: results/clusters.md
       - Gossip, NoLoCo and islands: results/noloco.md
-      - T3: results/overlap.md
-      - C4: results/health.md
-      - DART: results/rl.md
-      - freephdlabor: results/research.md
+      - Overlap (T3): results/overlap.md
+      - Monitor and supervisor (C4): results/health.md
+      - GUI agents (DART): results/rl.md
+      - Research (freephdlabor): results/research.md
   - Design:
       - Architecture: architecture.md
       - Guarantees: guarantees.md
       - Dependencies: dependencies.md
       - Gossip, NoLoCo and islands: design/noloco.md
-      - T3: design/overlap.md
-      - C4: design/health.md
-      - DART: design/rl.md
-      - freephdlabor: design/research.md
+      - Overlap (T3): design/overlap.md
+      - Monitor and supervisor (C4): design/health.md
+      - GUI agents (DART): design/rl.md
+      - Research (freephdlabor): design/research.md
 
 markdown_extensions:
   - admonition

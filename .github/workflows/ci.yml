@@ -30,6 +30,11 @@ jobs:
           python-version: "3.11"
       - run: make lint
       - run: make docs
+      - name: Keep the built manual, with its references of the API and the commands
+        uses: actions/upload-artifact@v4
+        with:
+          name: manual
+          path: site
       - run: make e2e
       - run: make installed ARGS="${{ steps.newest.outputs.python-path }}"
 

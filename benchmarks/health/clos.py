@@ -6,7 +6,7 @@ Simulates the paper's scenarios on 16 nodes of 8 NICs, each with two bonded port
 Gbit/s. The paper's results and test bed are taken from secondary sources, not from the
 paper itself. Two parameters were fitted to two of the results ("origin": "used"). The
 rest are predictions, and are also printed for all other parameter choices, so misses
-are not tuned away. See docs/results/health.md.
+are not tuned away.
 """
 
 import dataclasses

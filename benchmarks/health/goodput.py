@@ -20,6 +20,10 @@ is the time that the loop's job would take without faults, divided by an arm's t
 fault's downtime lasts until the job logs a step that it had not reached before.
 
 A rerun skips the calibrations and arms that have a result in `--out`.
+
+Each step waits 0.2 s on the host, in place of an accelerator, and a fault comes every
+90 steps. The supervisor's agents share the job's core, and it waits for a snapshot that
+is being written. Both add to its downtime.
 """
 
 import contextlib

@@ -5,6 +5,10 @@
 The real supervisor has its default options. A job has 1 to 6 ranks, whose waits may
 spin, and phases of a second to ten minutes. The healthy ones have one phase that is far
 longer than usual. Times count from the start of the hang.
+
+A healthy job's long phase is a 40-minute compilation, a tenfold evaluation or first
+step, or a transfer of up to an hour. The culprit counts as right only if it is named in
+time. In the jobs that have one rank, any report counts.
 """
 
 import dataclasses

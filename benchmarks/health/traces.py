@@ -5,6 +5,10 @@
 FOLDER holds `bytedance_*.csv`, in the format of `jaxlab analyze`, and
 `nanogpt_step_ms.npz`, with each log's step times in ms. docs/results/health.md gives
 their sources. The logs are split by position: thresholds were chosen on the even ones.
+
+ByteDance's traces are reduced to each rank's own work per step. A log is classified by
+its median step time: a jump of 15% is a change of the schedule, and a rise of 5%
+without a jump is drift. The stream has 20 steps at a time.
 """
 
 import argparse

@@ -4,6 +4,10 @@
 
 The four islands either all exchange with each other, or form a ring in which the two
 fast ones are adjacent. All arms have the same hyperparameters and links.
+
+The slow islands share the fast ones' links, so the weights drift further apart. A ring
+gains a little more, but four islands do not form one by default, since it leaves them
+no third neighbor with which to bypass a slow link.
 """
 
 import dataclasses

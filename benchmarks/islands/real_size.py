@@ -7,6 +7,9 @@ second island starts late, and adopts the first one's model. For each way to cal
 `islands.join`, this prints each island's peak memory in multiples of the model, which
 include the model itself, and the CPU seconds that applying a fragment takes, and
 that removing the momentum takes in each step.
+
+glibc keeps memory that JAX has freed, which would double the peak. On CPU, `join`
+therefore calls `malloc_trim` for a large model, and pays for that with page faults.
 """
 
 import dataclasses

@@ -12,6 +12,11 @@ tuning has not used; `seconds` ends with the last step.
 - `diloco` and `alone` need no network. They get as many steps as fit into the seconds
   of streaming gossip, or into a multiple of them. `diloco` is tuned for 3,000 steps
   only, so it is no fair opponent in a shorter run.
+
+A step has 128 tokens of `pydocs`. The links' rate includes packet headers, and has the
+ratio of 100 Mbit/s to 1B parameters and steps of 2.5 s. DiLoCo has gossip's latency and
+headers, but its link is always full, encoding costs it nothing, and its loss is that of
+the workers' mean. Runs of gossip differ by about 0.01 through timing alone.
 """
 
 import contextlib

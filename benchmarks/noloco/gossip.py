@@ -15,6 +15,9 @@ then confirmed with two new seeds:
 
 A rival's trials include other ways to spend its bits. Gossip's vary only the inner
 optimizer, since it derives its outer settings.
+
+The links of `clock` have 10 Mbit/s and a round trip of 5 ms. The length of data
+parallelism's run is a multiple of 50 steps.
 """
 
 import contextlib

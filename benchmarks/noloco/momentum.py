@@ -9,6 +9,11 @@ the reported seeds, which favors it over the unchanged optimizer.
 - `gossip`: four replicas, beside data parallelism on four workers.
 - `slower island`, `late island`: two islands, of which the second runs at half speed or
   joins halfway. Beside them are the first alone, and data parallelism on two workers.
+
+The GPT has one layer of width 32 and reads `pydocs`; the classifier is an MLP on a
+random teacher's labels. Islands run on a simulated clock. The recipes are `momentum=0`
+for gossip and `inner_momentum=0` for islands, and also an inner momentum of 0 for SGD
+and of 0.3 for AdamW. At these rates, less momentum also helps one machine.
 """
 
 import dataclasses

@@ -12,6 +12,12 @@ balanced rate, sending a case's bytes takes as long as computing it. The arms ar
 The limit is the longer of `compute` (the faster of XLA's program and the ring, on
 unlimited links) and `communication` (the ring's bytes in permutes alone). The table
 goes to stderr, and JSON to stdout. See docs/results/overlap.md.
+
+The sublayers have 1,024 tokens, width 1,024 and hidden size 8,192. The training step is
+that of `jaxlab train`, with AdamW and 1,024 byte tokens. SmolLM2 has its published
+weights and 384 tokens. A time is that of the slowest process, and a speed-up is the
+median of the rounds' ratios. `--also ring:2 ring:4 bidirectional` shows that neither
+chunks nor a second direction help on CPU.
 """
 
 import collections

@@ -5,7 +5,10 @@
 It simulates the paper's sublayers: the output projection and second MLP layer forward,
 and the first MLP layer and input projection backward. The paper's values come from its
 abstract and public summaries. The report includes the assumptions and their
-sensitivity; mismatches are not tuned away. See docs/design/overlap.md.
+sensitivity; mismatches are not tuned away.
+
+The batch sizes are unverified. The simulator does not reproduce the paper's memory
+contention, so its agreement in the case with arbitration is not evidence.
 """
 
 import dataclasses

@@ -11,6 +11,9 @@ distribution instead of a training job.
                that the pilot predicts for a power of 0.9
 
 python -m benchmarks.research.error_rates --studies 200
+
+Plans understate their power, because they use the pilot's upper 80 % bound on the
+standard deviation.
 """
 
 import argparse

@@ -7,6 +7,11 @@ exactly in the population, so every confirmed gain is false. The control is the 
 data without the column `group`. Rates have 95 % Wilson intervals.
 
 The test and its allowance for skew were chosen on the seeds 997 to 999.
+
+Equal groups have 30 rows, and unequal ones a lognormal number with about that mean.
+Skewed effects are exponential: most groups gain a little, and a few lose a lot. In
+seeded trials, each of six seeds adds an effect on all groups. For the power, the true
+gain is four standard errors of the groups' mean effect.
 """
 
 import argparse

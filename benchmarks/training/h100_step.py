@@ -5,6 +5,13 @@
 The train step is compiled ahead of time with XLA's default options, with MaxText's, and
 with those of `jaxlab train`. Nothing is run. A collective is exposed if no matmul is
 scheduled between its start and its end. See docs/results/clusters.md.
+
+The step has cuDNN attention and rematerialized blocks. One node takes four
+micro-batches, and eight nodes take one. jaxlab's options are three of the twelve that
+come from MaxText's GPU scripts. The full set hides more of the reduce-scatters, but
+exposes more of the all-gathers, which are larger. The predicted wait depends on small
+details of the schedule: on one node, a third of it is one all-gather in each layer's
+backward pass.
 """
 
 import dataclasses

@@ -16,6 +16,12 @@ allocator and noise affects all of them. On CPU, `torch_*` is torch as its
 users run it and `torch_*_tuned` has the malloc settings that jaxlab's scripts give
 themselves (`jaxlab.system.allocator`). `mfu` is the model's FLOPs (PaLM, appendix B)
 over the best matmul rate that any arm reached in the same run.
+
+The default model has 6 layers of width 256, GELU and a vocabulary of 8,192, and a batch
+has 16 sequences of 256 tokens. One CPU device computes jaxlab's step in micro-batches
+of 1,024 tokens. Only jaxlab's full loop includes data loading, logging and the monitor.
+Without bfloat16 instructions, a lead in bfloat16 only reflects PyTorch's slow
+emulation.
 """
 
 import contextlib

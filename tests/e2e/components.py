@@ -1,7 +1,7 @@
 """Runs each of the five components once, and asserts its effect.
 
 `installed.py` runs this file in an empty folder, with only the wheel installed. Gossip
-runs the README's snippet, and T3 and C4 those of the manual's home page.
+runs the README's snippet.
 """
 
 import json
@@ -16,20 +16,19 @@ import jax.numpy as jnp
 import numpy as np
 
 ROOT = Path(__file__).parents[2]
-PAGES = (ROOT / "README.md").read_text() + (ROOT / "docs/index.md").read_text()
 
 
-def run_snippet(package, **names):
-    """Runs the one block that imports from a package; returns its variables."""
-    blocks = re.findall(r"```python.*?\n(.*?)```", PAGES, re.DOTALL)
-    (code,) = [block for block in blocks if f"from jaxlab.{package} import" in block]
-    names["jax"] = jax  # which the first snippet imports
+def run_snippet():
+    """Runs the README's one Python block, and returns its variables."""
+    readme = (ROOT / "README.md").read_text()
+    (code,) = re.findall(r"```python.*?\n(.*?)```", readme, re.DOTALL)
+    names = {}
     exec(code, names)
     return names
 
 
 def check_gossip():
-    names = run_snippet("optim")
+    names = run_snippet()
     assert (names["model"].sum() - 1) ** 2 < 0.1  # the loss, which starts at 1
     arguments = names["params"], names["state"], jnp.ones((64, 8))
     text = jax.jit(names["step"]).lower(*arguments).as_text()
@@ -38,6 +37,8 @@ def check_gossip():
 
 
 def check_overlap():
+    from jaxlab.overlap import Policy, explain, overlap
+
     mesh = jax.make_mesh((4,), ("t",), axis_types=(jax.sharding.AxisType.Auto,))
 
     def shard(x, *spec):
@@ -49,7 +50,9 @@ def check_overlap():
         return shard(jnp.tanh(hidden) @ shard(weights[1], "t"), "t")
 
     x, *weights = np.random.default_rng(0).normal(size=(3, 8, 8)).astype("float32")
-    fast = run_snippet("overlap", mlp=mlp, x=x, weights=weights)["overlapped_mlp"]
+    rings = Policy(mode="ring")
+    fast = overlap(jax.jit(mlp), policy=rings)
+    assert explain(mlp, x, weights, policy=rings).rewritten
     text = jax.jit(fast).lower(x, weights).compile().as_text()
     assert "collective-permute" in text
     assert "all-gather(" not in text
@@ -57,15 +60,20 @@ def check_overlap():
 
 
 def check_monitor():
+    from jaxlab.health import monitor
+
     def load_batches():
         for step in range(130):
             time.sleep(0.1 * (step >= 100))
             yield np.float32(step)
 
     step = jax.jit(lambda state, x: (state + x, x))
-    inputs = dict(train_step=step, batches=load_batches(), state=jnp.zeros(()))
-    findings = run_snippet("health", **inputs)["health"].findings
-    assert "input_stall" in [finding.kind for finding in findings]
+    state = jnp.zeros(())
+    with monitor("logs") as health:
+        step = health.wrap(step)
+        for batch in health.iterate(load_batches()):
+            state, _ = step(state, batch)
+    assert "input_stall" in [finding.kind for finding in health.findings]
 
 
 def check_rl():

@@ -15,10 +15,9 @@ ROOT = Path(__file__).parents[2]
 
 
 def read_programs() -> list[str]:
-    """Returns the code of the README, the home page, the examples and the notebooks."""
+    """Returns the code of the README, the examples and the notebooks."""
     find_blocks = runpy.run_path(str(ROOT / "tests/support/markdown.py"))["blocks"]
     blocks = find_blocks((ROOT / "README.md").read_text())
-    blocks += find_blocks((ROOT / "docs/index.md").read_text())
     programs = [code for info, _, code in blocks if info.startswith("python")]
     programs += [path.read_text() for path in ROOT.glob("examples/*.py")]
     for path in ROOT.glob("examples/*.ipynb"):
