@@ -3,6 +3,10 @@
     jaxlab train gpt_tiny        (or: make train)
 
 docs/results/training.md explains how the sizes were chosen.
+
+`--model.scales.embedding 8` lowered the loss by 0.09 on one seed. It is not the
+default, because no Hugging Face architecture has that multiplier with this model's
+other options, so the model could not be exported.
 """
 
 from jaxlab.config import GPT, AdamW, Checkpoint, Data, Evaluate, Run, Sample

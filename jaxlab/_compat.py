@@ -1,4 +1,14 @@
-"""Differences between JAX versions (0.10.2 to 0.12.2), and uses of JAX internals."""
+"""Differences between JAX versions (0.10.2 to 0.12.2), and uses of JAX internals.
+
+These are the private names, and what happens if a release lacks them:
+
+- `get_concrete_mesh` gives the mesh's devices under `jit`. Without it, kernels and cost
+  models are chosen for the first local device.
+- `_cache_write` and `put_executable_and_time` cache the programs of every process of a
+  CPU job. Without them, all but process 0 compile again after a restart.
+- `num_available_tpu_chips_and_device_id` finds a TPU without libtpu. Without it, there
+  is no warning about an unused TPU.
+"""
 
 import contextlib
 import functools

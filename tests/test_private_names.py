@@ -1,5 +1,6 @@
 """Each private name of another package has one home, and jaxlab survives without it."""
 
+import ast
 import collections
 import functools
 import importlib
@@ -79,7 +80,7 @@ def test_only_their_homes_mention_private_modules():
     assert [path for path, text in users.items() if statement.search(text)] == []
 
 
-def test_each_name_has_one_home_a_test_and_a_line_in_the_docs():
+def test_each_name_has_one_home_a_test_and_a_line_in_a_docstring():
     homes = collections.defaultdict(list)
     for path, text in read_sources().items():
         if path not in OTHER_HOMES:
@@ -88,7 +89,8 @@ def test_each_name_has_one_home_a_test_and_a_line_in_the_docs():
     assert len(homes) > 10
     assert {name: paths for name, paths in homes.items() if len(paths) > 1} == {}
     assert [x for x in homes if not any(y.startswith(x) for y in REMOVED)] == []
-    docs = (ROOT / "docs/dependencies.md").read_text()
+    users = [text for text in read_sources().values() if "find_private" in text]
+    docs = "\n".join(ast.get_docstring(ast.parse(text)) for text in users)
     assert [x for x in REMOVED if re.split("[.:]", x)[-1] not in docs] == []
 
 

@@ -98,7 +98,7 @@ def encode_json_items(values: Mapping[str, Any]) -> Files:
 
 
 def split_state(template: Template, state: FlatState) -> dict[str, FlatState] | None:
-    """Returns the part of a state for each item; None if it lacks those parts."""
+    """Splits a state into the template's items; returns None if they do not match."""
     values = [x.value for x in state.leaves]
     tree = orbax_io.to_containers(state.unflatten(values, keep_static=False))
     if not foreign.is_keyed_by_item(state, template.items):

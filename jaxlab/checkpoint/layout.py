@@ -10,6 +10,9 @@ takes its claim away, so that save fails instead of committing what is left of i
 
 The listings here raise their errors. `Path.glob` would return nothing instead, and an
 outage would look like an empty folder.
+
+In a bucket, a save replaces an unfinished `state/` or `description/` at its own step.
+Two saves of the same step that overlap there can lose that step.
 """
 
 import contextlib
@@ -51,7 +54,7 @@ _LOST_WRITE = errno.EIO, errno.ENOSPC, errno.EDQUOT, errno.ESTALE
 
 
 class CorruptionError(ValueError):
-    """A file was read, and is not as it was written; or its folder lacks it."""
+    """A checkpoint's file is missing, or differs from what was written."""
 
 
 @contextlib.contextmanager

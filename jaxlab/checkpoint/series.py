@@ -2,6 +2,9 @@
 
 jaxlab's own prefix is empty. An orbax manager may have a `step_prefix` or leading
 zeros, and `flax.training.checkpoints` has "checkpoint_" unless it gets another.
+
+If a folder has several prefixes, the one under which jaxlab has saved comes first, then
+plain numbers, and then Flax's default. Any other choice is an error.
 """
 
 import contextlib

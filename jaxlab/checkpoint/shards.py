@@ -75,7 +75,7 @@ def range_shape(bounds: Range) -> tuple[int, ...]:
 
 
 def intersect(first: Range, second: Range) -> Range | None:
-    """Returns the overlap of two ranges, or None if they have none."""
+    """Returns the overlap of two ranges, or None if they are disjoint."""
     pairs = zip(first, second, strict=True)
     overlap = tuple((max(a, c), min(b, d)) for (a, b), (c, d) in pairs)
     return overlap if all(a < b for a, b in overlap) else None

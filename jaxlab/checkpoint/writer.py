@@ -7,6 +7,9 @@
 
 The threads exchange these messages through JAX's coordination service, as a collective
 would interleave with those of the training step. A failure in any process reaches all.
+
+Python's private `threading._register_atexit` finishes a pending save at exit. Without
+it, `save` returns only when the checkpoint is stored.
 """
 
 import atexit

@@ -9,6 +9,9 @@ gradients by the cotangent.
 Tokens in the loss are sorted to the front, and the loop ends after the last of them, so
 prompts and padding cost no logits.
 
+The trainer does not use this loss if `mesh.tensor` shards the vocabulary, or if the
+batch of a replica of gossip or NoLoCo is sharded.
+
 Dims: b batch, t sequence, d model width, v vocabulary, n tokens, c tokens of a chunk.
 """
 

@@ -149,7 +149,7 @@ def implements(config: object, protocol: type[_P]) -> TypeGuard[_P]:
 
 
 def build_model(config: object, vocab: int) -> Model:
-    """Builds a model from its config; raises ConfigError if that is not one."""
+    """Builds a model, or raises ConfigError if `config` is not a model config."""
     name = type(config).__name__
     if not implements(config, ModelConfig):
         raise ConfigError(f"model {name} has no method build(vocab)")

@@ -7,6 +7,8 @@ Sequence i is `tokens[i * length : i * length + length + 1]`, with targets shift
 one. Conversations are packed instead (`data.packing`). For training, each epoch also
 changes which documents share a sequence (`data.shuffle`).
 
+The order of the batches depends on Grain's permutation.
+
 Shape suffixes: a micro-batches, b examples per micro-batch, t sequence positions.
 """
 
@@ -428,7 +430,7 @@ def _index_sequences(
 def _gather_mixed(
     corpora: Sequence[_Sequences], corpus_ab: np.ndarray, index_ab: np.ndarray
 ) -> Batch:
-    """Gathers each example from its corpus, or from its epoch of one."""
+    """Gathers a batch whose examples come from several corpora or epochs."""
     corpus_of = corpus_ab.ravel()
     indices = index_ab.ravel()
     parts = [

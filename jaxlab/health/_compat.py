@@ -1,6 +1,11 @@
 """Wrappers for the private JAX APIs that `health` uses (jax 0.10.2 to 0.12.0.1).
 
 The agent imports this module, and must not pay for importing JAX.
+
+`ProfilerSession` and `_profile_state` let a profile give way to the program's own.
+Without them, the monitor takes no profiles. jaxlib's `get_distributed_runtime_service`
+starts a coordinator that outlives every rank. Without it, the supervisor cannot start
+several processes, and reports why.
 """
 
 import contextlib

@@ -18,6 +18,9 @@ restart does not cure: a slowdown, a dead link, corruption, or a failure that re
 
 C4 (arXiv 2406.04594) also isolates a faulty node and restarts the job. The rules for
 when to do so, and their thresholds, are ours.
+
+If a slot keeps failing because the program raises an error, only a spare replaces it.
+The job does not shrink for that, since it could hide a bug.
 """
 
 import math

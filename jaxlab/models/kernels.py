@@ -5,6 +5,9 @@ attention on TPUs). On XLA:CPU, the transposes that autodiff emits become stride
 elementwise loops that cost more than the matmuls, so custom VJPs avoid them.
 `plain=True` selects JAX's implementation, which the tests use as the reference.
 
+The loss, the softmax, RMSNorm and GELU need no custom gradients for speed: each saved
+at most 2% of a small step's CPU time.
+
 Shape suffixes: b batch, t queries, s keys, h query heads, k KV heads, g query heads per
 KV head, m = g x t, e head dimension.
 """

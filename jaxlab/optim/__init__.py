@@ -21,11 +21,14 @@ from jaxlab.optim.replicas import (
 from jaxlab.optim.stability import contraction, gamma_max, stationary_variance
 from jaxlab.system.replicas import Replicas
 
-__all__ = [
+# The API reference keeps this order, so the names that most programs need come first.
+__all__ = [  # noqa: RUF022
+    "compressed_gossip",
+    "replicate_step",
+    "merge_replicas",
     "NoLoCoState",
     "Replicas",
     "adamw",
-    "compressed_gossip",
     "contraction",
     "diloco",
     "exchange_bytes",
@@ -33,7 +36,6 @@ __all__ = [
     "learning_rate",
     "map_replicas",
     "mean_params",
-    "merge_replicas",
     "noloco",
     "outer_step",
     "partners",
@@ -41,7 +43,6 @@ __all__ = [
     "replica_specs",
     "replicate",
     "replicate_state",
-    "replicate_step",
     "resize",
     "select_replica",
     "stationary_variance",

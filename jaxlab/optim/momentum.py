@@ -3,6 +3,10 @@
 The optimizer gets a constant gradient, which is then reversed. With the decay rate b,
 its updates keep their direction until b^k has fallen to 1/2. That holds with any
 schedule or clipping, and through Muon's orthogonalization.
+
+The measurement compiles the optimizer once more. It sees only the first steps of a new
+state, on arrays of the right rank but not size, so it fails for an optimizer that
+closes over traced values or over arrays of the parameters' shapes.
 """
 
 from collections.abc import Mapping

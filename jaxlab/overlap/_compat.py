@@ -1,4 +1,23 @@
-"""Jaxpr utilities, and all uses of JAX's private modules (jax 0.10.2 to 0.12.2)."""
+"""Jaxpr utilities, and all uses of JAX's private modules (jax 0.10.2 to 0.12.2).
+
+These are the private names, and what happens if a release lacks them:
+
+- `NamedAxisEffect`, `LinearizeTracer` and the jaxpr in the result of `jax.vjp` are
+  needed to rewrite a function. Without them, `overlap` warns and changes nothing.
+- A jitted step's `_jit_info` has its options. Without it, every call is traced, a step
+  with options runs unchanged, and `tune` rejects static arguments.
+- A tracer's `_trace` shows that only a derivative will run. Without it, tracing takes
+  longer.
+- `check_cudnn_version`, `check_compute_capability` and `_custom_name_maps` are replaced
+  while cuDNN's attention compiles for an absent GPU. Without them, XLA's attention is
+  compiled, with a warning.
+- `persistent_cache_min_compile_time_secs` keeps the programs of `aot_compile` out of
+  the cache. Without it, JAX warns that it cannot read them.
+- `get_tpu_library_path`, `pjrt_plugin_loaded` and `load_pjrt_plugin_dynamically` load
+  libtpu without its profiler. Otherwise JAX loads it with the profiler.
+
+`overlap` also reads the parameters of the equations that JAX's upgrade flags produce.
+"""
 
 import contextlib
 import copy
@@ -329,9 +348,9 @@ def is_eager() -> bool:
 
 
 def split_compiler_options(fn: Any) -> tuple[Callable[..., Any], dict[str, Any]]:
-    """Returns a jitted function without its `compiler_options`, and those.
+    """Splits a jitted function into one without `compiler_options`, and the options.
 
-    JAX rejects them under any trace. Other functions are returned as they are.
+    JAX rejects the options under any trace. Other functions are returned as they are.
     """
     if isinstance(fn, functools.partial):
         inner, options = split_compiler_options(fn.func)

@@ -92,7 +92,7 @@ class Program(NamedTuple):
 def compile_call(
     call: JittedCall, rewrite: Callable[..., list[Any]], options: dict[str, Any]
 ) -> Program:
-    """Jits a call with rings, or as it is if it gets none.
+    """Jits the rewritten call, or the original call if the rewrite adds no ring.
 
     Args:
         call: the call.

@@ -395,7 +395,10 @@ class _Runner:
     def compile(
         self, jitted: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> dispatch.FlatProgram | None:
-        """Compiles a call without static arguments; None if it is not one jit."""
+        """Compiles a call that has no static arguments.
+
+        Returns None if the call is more than a single `jit`, or cannot be rewritten.
+        """
         try:
             jaxpr, inputs, rebuild = interpreter.trace_function(
                 jitted, args, kwargs, is_input=lambda leaf: True

@@ -1,4 +1,9 @@
-"""Cluster detection through JAX internals, and XLA options (jax 0.10.2 to 0.12.2)."""
+"""Cluster detection through JAX internals, and XLA options (jax 0.10.2 to 0.12.2).
+
+The private `GceTpuCluster` and `K8sCluster` count the hosts of a Cloud TPU or
+Kubernetes job. Without them, only the environment and the `--distributed` flags can
+specify the job.
+"""
 
 import functools
 import importlib.util

@@ -100,7 +100,10 @@ def _plan_slices(
 
 
 def format_links(mesh: jax.sharding.Mesh) -> Iterator[str]:
-    """Yields which mesh axes cross slices, and advice if that is slow; none for one."""
+    """Yields log lines on which mesh axes cross slices, with advice if that is slow.
+
+    A mesh within a single slice yields nothing.
+    """
     slices = group_by_slice(list(mesh.devices.flat))
     if len(slices) == 1:
         return

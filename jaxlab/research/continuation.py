@@ -134,7 +134,7 @@ def inherit(workspace: Workspace, options: Mapping[str, Any]) -> Json:
 
 
 def inherit_recorded(workspace: Workspace, options: Mapping[str, Any]) -> Json:
-    """Does what `inherit` did for the study that is replayed, from its own copies."""
+    """Copies into a replay the files that the recorded study took from `--past`."""
     source = Workspace(Path(options["recorded"]))
     recorded = read_journal(source.root / "journal.jsonl")[0].data["options"]
     inherited = {name: recorded.get(name, []) for name in ("past", "taken_over")}

@@ -180,7 +180,11 @@ def describe_protected(context: Context, omitted: Sequence[str]) -> Iterator[str
 def _is_free_of_outputs(
     context: Context, changes: Collection[str], plan: StoredPlan
 ) -> bool:
-    """Records a try's new outputs; returns whether its code holds none of them."""
+    """Records the new files that a try's runs wrote.
+
+    Returns False if one of those files is among the try's `changes`. That file is then
+    a leftover of a run by hand, and the try must run again without it.
+    """
     candidate = plan["arms"][0]["name"]
     known = outputs.list_patterns(context.events())
     stored = Repository(context.workspace).read_tree(BASE).keys()

@@ -380,7 +380,8 @@ def _open_comparison(
 ) -> tuple[Path, list[str]]:
     """Returns the study whose baseline is BASE, and its warnings.
 
-    It gets the alpha that the last one on its holdout has left, so only that resumes.
+    A new study inherits the remaining alpha of the latest study on the same holdout.
+    So only the latest study can be resumed.
     """
     program = clone.program
     holdout = [str(program.path.parent.relative_to(clone.root)), program.holdout]

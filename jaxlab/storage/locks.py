@@ -4,6 +4,9 @@ A lease is a small file that changes only by compare-and-swap (in a bucket, a
 conditional put). Its holder rewrites it several times per `LEASE_SECONDS`. Another
 process takes over once it has seen no change for that long, so hosts need not agree on
 the time. A holder that could not renew for half as long writes nothing until it has.
+
+Only process 0 of a job checks the lock. A request that is under way when a job is
+suspended can still arrive after another job has taken over.
 """
 
 import contextlib
@@ -208,7 +211,11 @@ def _identify_pid_space() -> str | None:
 
 
 def _read(path: AnyPath) -> tuple[dict[str, Any], Any]:
-    """Returns a lock file's record, empty if it has none, and its version, if any."""
+    """Returns a lock file's record and version.
+
+    The record is empty if the file is missing or invalid. The version is None if the
+    file is missing.
+    """
 
     def get(client: Any) -> tuple[bytes, Any]:
         result = client.get(path.key)  # pyright: ignore[reportAttributeAccessIssue]

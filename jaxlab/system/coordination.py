@@ -2,6 +2,9 @@
 
 Unlike a collective, it needs only the links to the coordinator, works in any thread,
 and works while the devices are blocked. Each key can be used once in a job.
+
+The store is in `distributed.global_state`. Without that, the monitor does not compare
+ranks, and training, tuning and saving in several processes raise an error.
 """
 
 import json

@@ -1,7 +1,8 @@
 """Looks up private names of other packages, which any release may move or remove.
 
 Each name is looked up in one module, at the time of its use, and the caller handles its
-absence. docs/dependencies.md lists them, and tests/test_private_names.py removes each.
+absence. That module's docstring lists its names, and tests/test_private_names.py
+removes each one.
 """
 
 import pkgutil

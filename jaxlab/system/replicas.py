@@ -2,6 +2,9 @@
 
 `jaxlab.optim` creates such arrays. Checkpoints and the monitor receive them, and do not
 depend on that package, so the type is defined here.
+
+`Replicas` wraps each array and not the whole state, because an NNX object is updated in
+place and must keep its type.
 """
 
 import operator

@@ -2,6 +2,9 @@
 
 Two state machines draw actions and faults. Their oracle is a record of what was saved,
 and a comparison of the files before and after each action.
+
+A crash is an operation from which on all operations fail, and the second process is a
+second open folder. TensorStore's own reads and writes never fail here.
 """
 
 import contextlib

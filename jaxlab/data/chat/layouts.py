@@ -291,7 +291,7 @@ def _as_turns(value: Any) -> Any:
 def _append_response(
     prompt: list[dict], response: Any, columns: Mapping[str, str], notes: list[str]
 ) -> list[dict]:
-    """Returns the messages of a prompt, none of them in the loss, and its response."""
+    """Joins a prompt and its response, and excludes the prompt from the loss."""
     turns = _as_turns(response)
     if turns is None:
         turns = [

@@ -159,7 +159,7 @@ def _has_offset_table(size: int, head: bytes) -> bool:
 
 
 def _find_header(size: int, head: bytes) -> str | None:
-    """Describes what precedes or replaces the ids in a file; None if nothing does."""
+    """Returns the reason why a file is not a plain array of ids, or None."""
     for signature, kind in _SIGNATURES.items():
         if re.match(signature, head, re.DOTALL):
             return f"it is {kind}"

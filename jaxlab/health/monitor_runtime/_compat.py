@@ -1,4 +1,14 @@
-"""Wrappers for the private JAX APIs that the monitor uses (jax 0.10.2 to 0.12.1)."""
+"""Wrappers for the private JAX APIs that the monitor uses (jax 0.10.2 to 0.12.1).
+
+These are the private names, and what happens if a release lacks them:
+
+- `backends_are_initialized` shows that the job's store is connected. Without it, ranks
+  are compared only if JAX's preemption service is on, as it is by default.
+- `_post_hook_state` times each jitted call within a step. Without it, a step is timed
+  by its output.
+- A PRNG key's `_base_array` is awaited if a key is a step's smallest output. Without
+  it, the key itself is awaited.
+"""
 
 import contextlib
 import re

@@ -8,6 +8,19 @@ A launched step may also be waiting for another rank, which only the comparison 
 ranks shows. So each rank also reports its host's work for a step, overlapped or not.
 A rank that did the same work as the one it waited for has lost that time to the work.
 
+The split has these limits:
+
+- Python code delays the monitor's clock by up to 5 ms a step, and native code for as
+  long as it holds the GIL. That time can count as `device`. Only the supervisor reports
+  a hang that holds the GIL.
+- On CPU, a program with callbacks or a small loop runs inside its call, so the Python
+  code before it counts as `device`.
+- Host work cannot always be distinguished from a wait for the device, as in
+  `float(loss)`. If such work fills the step on all ranks, the rank that launches its
+  steps last can be named.
+- A loader that waits for a background thread counts as working, even if that thread
+  waits for the device. One rank's slow loader can then be reported as the whole job's.
+
 Shape suffixes in names: t is the step, n the rank.
 """
 

@@ -10,7 +10,10 @@ from jaxlab.health.types import Diagnosis, JobStatus, Kind
 
 
 class Watchdog:
-    """Follows one generation's steps, or its output if it has no monitor."""
+    """Measures the time since the job's last step.
+
+    A program without the monitor reports no steps, so its last output counts instead.
+    """
 
     def __init__(self, roster: Roster, timeout: float, now: float) -> None:
         self.timeout = timeout

@@ -1,4 +1,8 @@
-"""Connects a training run to a group of islands that exchange in rounds."""
+"""Connects a training run to a group of islands that exchange in rounds.
+
+The steps that such an island skips do not advance `optax.MultiSteps` or a schedule-free
+optimizer's average.
+"""
 
 import contextlib
 import time

@@ -1,4 +1,8 @@
-"""Limits the time that an island spends on encoding and applying messages."""
+"""Limits the time that an island spends on encoding and applying messages.
+
+Until it has enough samples, an island allows one exchange a step, and pauses afterwards
+if those were costly. A short run can therefore exceed the budget.
+"""
 
 import collections
 import statistics

@@ -289,7 +289,7 @@ class StreamingFinale(Finale):
         self._warn(f"replaces its weights; a copy is in {path}")
 
     def _save_copy(self, state: Any, name: str) -> Path | None:
-        """Returns the file to which it has written the weights; None if it cannot."""
+        """Saves the weights; returns the file, or None if no folder is writable."""
         for folder in self._options.backup_folder, Path(tempfile.gettempdir()):
             try:
                 self._processes.save_params(state, folder / name)

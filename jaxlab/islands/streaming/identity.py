@@ -2,6 +2,13 @@
 
 The identity is the model's lineage: a checksum of the initial weights, and the random
 IDs of the islands that have trained them. It is stored beside the checkpoints.
+
+An island belongs to a group in these cases:
+
+- It starts at step 0, from weights with the group's initial checksum.
+- It resumes with its lineage, and one island has trained both models. If no island of
+  the group has ever resumed, equal initial weights are enough.
+- It resumes without a lineage, and the group started from the same checkpoint.
 """
 
 import hashlib

@@ -7,6 +7,10 @@ healthy neighbor.
 
 A pair compares the ranks in their latest statuses, not their current ones. Both thus
 compare the same two values, and never adopt each other's models.
+
+The weights are fetched last, so that they are the freshest, and so that their checks
+show whether the neighbor has diverged. The island then takes a new ID, so that its
+former partners do not mistake the new model for a relative of theirs.
 """
 
 import math

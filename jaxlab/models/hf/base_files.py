@@ -1,4 +1,8 @@
-"""Completes an export with the files and tensors of its base that a run lacks."""
+"""Completes an export with the files and tensors of its base that a run lacks.
+
+Without a usable `tokenizer_config.json` from a base model, an export names the class
+`PreTrainedTokenizerFast`, which pads on the right by default.
+"""
 
 import json
 from collections.abc import Iterable, Iterator

@@ -1,4 +1,8 @@
-"""Reads the options of a jitted function, which JAX has no public interface for."""
+"""Reads the options of a jitted function, which JAX has no public interface for.
+
+They are in its private `_jit_info`. Without that, `replicate_step` warns, and nothing
+is static or donated.
+"""
 
 import warnings
 from collections.abc import Callable

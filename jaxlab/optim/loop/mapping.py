@@ -2,6 +2,10 @@
 
 On a mesh, only the replica axis is manual, so the exchange compiles to permutes and the
 compiler partitions each replica over the other axes. On one device, it is a `vmap`.
+
+A `vmap` on the mesh would accept steps that name their mesh. However, it runs both
+branches of a conditional whose predicate differs between replicas, and it needs an
+all-reduce to end a `while_loop`.
 """
 
 import contextlib

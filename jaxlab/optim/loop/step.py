@@ -295,7 +295,7 @@ class ReplicatedStep:
         return program, converters, inputs
 
     def _replicate_arguments(self, call: Call) -> Call:
-        """Returns the call with `Replicas` for its state, or itself if it has them."""
+        """Converts the call's state to `Replicas`, unless it is replicated already."""
         form, count = find_form(call.values)
         size = self.layout.size
         if form == Form.STACKED or (form == Form.REPLICAS and count == size):

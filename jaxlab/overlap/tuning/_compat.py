@@ -1,4 +1,8 @@
-"""The parts of JAX's internals that tuning needs (jax 0.10.2 to 0.12.1)."""
+"""The parts of JAX's internals that tuning needs (jax 0.10.2 to 0.12.1).
+
+A lowered step's `_lowering` has its compiler options. Without it, the candidates lack
+those options, and `tune` warns.
+"""
 
 import warnings
 from typing import Any

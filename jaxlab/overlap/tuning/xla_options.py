@@ -1,4 +1,9 @@
-"""XLA options that are candidates for tuning, and their merge with the user's."""
+"""XLA options that are candidates for tuning, and their merge with the user's.
+
+With the windowed einsum's options, jax 0.12.1 compiles an MLP's gradient for H100s to
+permutes if the activations are [batch, sequence, width], and fails for [tokens, width].
+jax 0.10.2 keeps its all-gathers and reduce-scatters.
+"""
 
 import functools
 import os

@@ -214,7 +214,7 @@ def launch_spec(
 def _fill_tree(
     resolved: Mapping[str, Any], config: dict[str, Any], tree: Path, is_isolated: bool
 ) -> list[Path]:
-    """Fills a run's copy of its snapshot; returns what a sandbox must let it read."""
+    """Copies the snapshot for a run; returns the paths that the run must read."""
     snapshot = resolved["snapshot"]
     repository = snapshots.open_repository(Workspace(tree.parents[2]), snapshot)
     repository.check_out(config.get("patch", "none"), tree)

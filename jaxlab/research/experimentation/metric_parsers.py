@@ -1,6 +1,10 @@
 """Converts external programs' metrics to jaxlab's `metrics.jsonl` format.
 
 The worker imports this module, so it may import only the standard library.
+
+Nested keys are joined, as in `test/accuracy`. In a file, a blank or `null` means that
+the metric was not due, if it was blank before or the record has other columns instead.
+Otherwise it is an error, since pandas writes NaN that way.
 """
 
 import contextlib

@@ -15,6 +15,10 @@ A run starts in the TOML file's folder in its own copy of the project. Outside g
 starts in `{out}`, which has links to `files` and `data`. Arguments and fields that name
 a file next to the TOML file become absolute paths. `files` (default `*.py`) is relative
 to the TOML file, and * also matches "/".
+
+In git, `{out}` is the new folder `study_output` if all commands use it or there is a
+`cwd`, and otherwise the working directory. If the name under `metrics` or `rows` has a
+`*`, the last written match counts. A variable named like `DATA_DIR` counts as `data`.
 """
 
 import dataclasses

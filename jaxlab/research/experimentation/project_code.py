@@ -65,7 +65,10 @@ def hash_other_files(file: Path) -> dict[str, str]:
 
 
 def _find_source(arm: Mapping[str, Any]) -> Path | None:
-    """Returns an arm's TOML file or config; None if its other hashes cover it all."""
+    """Returns the TOML file or config beside which an arm's code must be hashed.
+
+    Returns None if the arm's other hashes already cover all of its code.
+    """
     snapshot = arm.get("snapshot")
     if snapshot and "config" in snapshot:  # the agents' snapshots can be replaced
         return Path(snapshot["config"])

@@ -2,6 +2,9 @@
 
 They are part of each run's id, so runs from two environments are never compared. A
 change of the `project_code` is reported in the same way.
+
+A plan stores each variable's name and a 32-bit hash, never its value. A library that
+changes while a run is in progress is not noticed for that run.
 """
 
 import hashlib

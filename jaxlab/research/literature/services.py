@@ -2,6 +2,10 @@
 
 Requests, limits and errors follow https://info.arxiv.org/help/api/user-manual.html,
 arXiv's terms of use, and https://api.semanticscholar.org/api-docs/graph.
+
+Only the standard library is used. The client `arxiv` 4.1 has no timeout, so it could
+block a study forever, and `semanticscholar` 0.12 returns an empty response for HTTP 502
+and 503.
 """
 
 import dataclasses

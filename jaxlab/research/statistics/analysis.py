@@ -152,7 +152,7 @@ def count_groups(workspace: Workspace, plan: StoredPlan) -> int:
 
 
 def list_row_caveats(workspace: Workspace, plan: StoredPlan) -> list[str]:
-    """Returns what the test of a plan's rows assumes, and why it could find nothing."""
+    """Lists a row test's assumptions, and any reason why it cannot be significant."""
     record = describe_rows(workspace, plan)
     if "groups" not in record:  # earlier releases did not record them
         return []

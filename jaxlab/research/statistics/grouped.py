@@ -7,6 +7,10 @@ symmetric. Its interval comes from the mean effects of random subsets of the gro
 seeds by adding the squares of their half-widths (Zou and Donner 2008). P-values invert
 that interval.
 
+With 20 groups of unequal size and skewed effects, the percentile bootstrap, the
+studentized bootstrap and the jackknife's t-test all exceed alpha. This test can too,
+under stronger skew, at a smaller alpha, or if effects depend on a group's size.
+
 Dimensions: s seeds, g groups, r resamples.
 """
 

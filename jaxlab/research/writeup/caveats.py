@@ -1,4 +1,8 @@
-"""Keeps retracted tries out of a paper's results, and qualifies claims of jumps."""
+"""Keeps retracted tries out of a paper's results, and qualifies claims of jumps.
+
+The check does not cover a script's facts and figure, or a plan that runs a retracted
+change under another name.
+"""
 
 import dataclasses
 import re

@@ -76,7 +76,7 @@ def describe_holdout(plans: Plans) -> Iterator[str]:
 
 
 def describe_earlier_studies(plans: Plans, brief: bool = False) -> Iterator[str]:
-    """Yields what was taken from each study and, unless `brief`, what it found."""
+    """Describes each earlier study's reused runs and, unless `brief`, its findings."""
     n, first = next(iter(plans.items()))
     for i, study in enumerate(read_prior_knowledge(first)["studies"]):
         text = (

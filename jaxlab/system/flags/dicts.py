@@ -83,7 +83,7 @@ def parse_value(text: str, *, allows_none: bool = False) -> object:
 
 
 def _keep_type(previous: object, value: Any, text: str, name: str) -> object:
-    """Returns a key's new value with the type of its previous one, if it has one."""
+    """Converts a key's new value to the type of its previous value, if any."""
     if previous is None or value is None:
         return value
     if isinstance(previous, str):

@@ -115,7 +115,7 @@ def _find_exceptional(
 ) -> np.ndarray:
     """Marks each stall that outweighs all those around it, such as one recompilation.
 
-    In their series, it would determine the mean length and the cause.
+    If such a stall joined a series, it would dominate the mean length and the cause.
     """
     exceptional_s = np.zeros(len(lost_s), bool)
     for rows in _find_costly_spans(lost_s, clock_s, unit):

@@ -121,7 +121,10 @@ def _join_by_rank(
 
 
 def _join_losses(parts: Sequence[StepTimes]) -> np.ndarray | None:
-    """Joins the losses, with NaN for the parts that have none; None if none has."""
+    """Concatenates the losses, with NaN where a part has no losses.
+
+    Returns None if no part has losses.
+    """
     if all(part.loss is None for part in parts):
         return None
     losses = []

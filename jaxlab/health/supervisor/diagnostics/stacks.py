@@ -2,6 +2,11 @@
 
 `py-spy` reads Python stacks from a process's memory, without pausing it. For any other
 process, only the kernel's state is available.
+
+With `kernel.yama.ptrace_scope` at 1, as on Ubuntu, the start-up hook grants the
+permission. That case is tested only with a mock.
+
+`faulthandler` is not used, because its signal can crash a healthy program.
 """
 
 import contextlib

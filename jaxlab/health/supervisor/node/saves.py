@@ -3,6 +3,9 @@
 Storage is a file, or a server at a fixed port, such as a bucket's. Pipes, shared memory
 and the connections of collectives, whose ports the kernel assigns, do not count. Nor
 does a download, in which a process writes what it has just received.
+
+Saves with short gaps count as one. So a program that ignores SIGTERM and saves every
+few seconds delays a stop for the whole grace period.
 """
 
 import contextlib

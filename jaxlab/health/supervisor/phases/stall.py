@@ -1,6 +1,15 @@
 """Follows a phase that is taking long, and decides whether it hangs.
 
 These are pure functions of the ranks' samples; `tracker` collects those.
+
+The job is restarted as soon as a hang in a known phase is reported, if a dead link or a
+minority of the ranks is at fault, progress stopped before the phase was overdue, and no
+recent stall of a similar length has ended by itself. Without such a culprit the wait is
+`stall_alone` times as long, because a long computation on the devices shows no sign of
+progress either. A first or recompiled step gets no such allowance, since steps do not
+get longer over a run.
+
+A phase that keeps finishing wrapped steps is never overdue.
 """
 
 import math

@@ -72,7 +72,7 @@ def _rank_loss_tag(tag: str) -> int:
 def _align_losses(
     points: np.ndarray, clock: np.ndarray, step: np.ndarray
 ) -> np.ndarray:
-    """Returns a loss for each row that has one of its step next to it in time."""
+    """Assigns each loss to the adjacent row of the same step; other rows get NaN."""
     loss_clock, loss_step, value = points.T
     value = np.where(np.isfinite(value), value, np.inf)
     loss = np.full(len(step), np.nan)

@@ -1,4 +1,11 @@
-"""Reads the rows in the lines that trainers print."""
+"""Reads the rows in the lines that trainers print.
+
+The known layouts are those of nanoGPT and its descendants, llm.c, MaxText, Megatron,
+NeMo, torchtitan, LitGPT, fairseq, timm, Swin, torchvision, PyTorch's examples,
+mmengine, detectron2 and MXNet, and the progress bars of tqdm, Keras and Ultralytics. A
+log must keep one layout throughout. A loss on a line of its own belongs to the step
+before it.
+"""
 
 import itertools
 import re

@@ -56,7 +56,7 @@ def keep_one_rank(rows: Rows, ledger: Ledger) -> Rows:
 
 
 def number_rows(rows: Rows, ledger: Ledger) -> Rows:
-    """Gives steps to a log that has none: its epochs, or else its rows' positions."""
+    """Numbers the rows by epoch or by position, if the log has no step column."""
     if "step" in rows.source.columns:
         return rows
     if rows.epoch is not None and _are_rows_epochs(rows.epoch):
