@@ -1,6 +1,6 @@
 """Captures the dashboard of a study that the built-in agents led.
 
-    tar -xf examples/idea_study/records.tar.xz -C examples/idea_study
+tar -xf examples/idea_study/records.tar.xz -C examples/idea_study
 PYTHONPATH=. python docs/figures/research_page.py examples/idea_study/study
 """
 
