@@ -9,6 +9,10 @@ training are excluded, and counted. Intervals are 95 % Wilson intervals over epi
 so they omit the variation between training seeds. CPU time covers all processes, with
 compilation and the browser. Finished stages are kept in `--out`, so the same command
 resumes.
+
+Four of the 25 episodes of `choose-list` need only one step, because the right option is
+already selected. The longest pages exceed `envs.tokens` and lose the end of their
+prompt, so the run warns of that.
 """
 
 import dataclasses

@@ -7,6 +7,21 @@ Trained weights depend on the order and meaning of the features: a change needs 
 
 No feature depends on the order of the instruction's values, so that a policy transfers
 to other wordings.
+
+All tasks have these features:
+
+- sentence embeddings of the request (the instruction with its values masked), of the
+  element, of the earlier actions' elements, and of each word in its context;
+- English word classes of the request's verbs, and function words;
+- the words and numbers that the instruction shares with the element and the page;
+- comparisons with the same control in other rows: how much of its record the
+  instruction mentions, and whether its quantities are the least or the greatest;
+- in version 3, whether the instruction has the element's whole name, or a longer one;
+- the action's kind, and the element's role, state and hashed classes;
+- the kinds and number of earlier actions, and the words already typed.
+
+Version 3 reads words from the encoder's fourth layer of six, because the last layers
+turn every word toward the topic, which a request shares with its negation.
 """
 
 import functools
