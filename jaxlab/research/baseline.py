@@ -1,4 +1,4 @@
-"""Starts a study that the verbs lead: stores the project, and checks its baseline."""
+"""Implements `research open`: stores the project, and runs it once unchanged."""
 
 import contextlib
 import glob

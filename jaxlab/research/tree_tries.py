@@ -1,4 +1,8 @@
-"""Runs the user's working tree as a try, and reports what did not become part of it."""
+"""Runs the user's working tree as a try, and reports what did not become part of it.
+
+A *try* is one candidate change, which `jaxlab research try` runs and compares with an
+earlier version, its *parent*.
+"""
 
 import re
 from collections.abc import Collection, Iterator, Sequence

@@ -1,4 +1,4 @@
-"""Keeps rendered conversations between a job's passes, so that each is parsed once."""
+"""Caches rendered conversations on disk, so that tokenizing parses each only once."""
 
 import json
 import tempfile

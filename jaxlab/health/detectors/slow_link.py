@@ -33,6 +33,17 @@ class FaultyCells(NamedTuple):
     """Single cells outside these rows and columns."""
 
 
+class _SearchResult(NamedTuple):
+    """The result of the forward search. All values are logarithms."""
+
+    typical: float
+    """The mean of the healthy cells."""
+    limit: float
+    """The margin by which a healthy cell may exceed that mean."""
+    cutoff: float
+    """The smallest outlier, or infinity if there is none."""
+
+
 def cover_faulty_cells(bad: np.ndarray, measured: np.ndarray) -> FaultyCells:
     """Greedily covers the bad cells with few rows, columns and single cells.
 
@@ -42,27 +53,37 @@ def cover_faulty_cells(bad: np.ndarray, measured: np.ndarray) -> FaultyCells:
     """
     bad = bad.copy()
     measured = measured.copy()
+    # A line is a row (axis 0) or a column (axis 1). These three are indexed by axis.
     selected: tuple[list[int], list[int]] = ([], [])
-    counts = [(bad.sum(1 - axis), measured.sum(1 - axis)) for axis in (0, 1)]
+    bad_counts = [bad.sum(axis=1), bad.sum(axis=0)]
+    measured_counts = [measured.sum(axis=1), measured.sum(axis=0)]
     while True:
-        best = []
-        for hits, cells in counts:
+        scores = []
+        for hits, cells in zip(bad_counts, measured_counts, strict=True):
             qualifies = (hits >= _MIN_LINE_CELLS) & (hits >= _LINE_FRACTION * cells)
-            best.append(np.where(qualifies, hits, 0))
-        max_hits = [int(hits.max(initial=0)) for hits in best]
-        if not max(max_hits):
+            scores.append(np.where(qualifies, hits, 0))
+        best_scores = [score.max(initial=0) for score in scores]
+        axis = int(np.argmax(best_scores))
+        if best_scores[axis] == 0:
             break
-        axis = int(max_hits[1] > max_hits[0])
         # Parallel lines share no cell, so all the best ones are removed at once.
-        lines = np.flatnonzero(best[axis] == max_hits[axis])
+        lines = np.flatnonzero(scores[axis] == best_scores[axis])
         selected[axis].extend(lines.tolist())
-        for k, table in enumerate((bad, measured)):
-            view = table if axis == 0 else table.T
-            counts[1 - axis][k][:] -= view[lines].sum(0)
-            counts[axis][k][lines] = 0
-            view[lines] = False
+        _clear_lines(bad, bad_counts, axis, lines)
+        _clear_lines(measured, measured_counts, axis, lines)
+    rows, columns = selected
     points = tuple((int(i), int(j)) for i, j in np.argwhere(bad))
-    return FaultyCells(tuple(sorted(selected[0])), tuple(sorted(selected[1])), points)
+    return FaultyCells(tuple(sorted(rows)), tuple(sorted(columns)), points)
+
+
+def _clear_lines(
+    mask: np.ndarray, counts: list[np.ndarray], axis: int, lines: np.ndarray
+) -> None:
+    """Clears rows or columns of `mask` in place, and updates its sums in `counts`."""
+    view = mask if axis == 0 else mask.T
+    counts[1 - axis] -= view[lines].sum(axis=0)
+    counts[axis][lines] = 0
+    view[lines] = False
 
 
 def classify_matrix(
@@ -112,10 +133,12 @@ def classify_matrix(
     ratio = delay[finite] / reference[finite]
     # A delay of 0, below the clock's resolution, counts as the shortest one measured.
     shortest = ratio.min(where=ratio > 0, initial=np.inf)
-    ratio = np.log(np.maximum(ratio, shortest if math.isfinite(shortest) else 1.0))
+    if not math.isfinite(shortest):
+        shortest = 1.0
+    log_ratio = np.log(np.maximum(ratio, shortest))
 
-    typical, limit, cutoff = _forward_search(ratio, cfg)
-    deviation = ratio - typical
+    typical, limit, cutoff = _forward_search(log_ratio, cfg)
+    deviation = log_ratio - typical
     unit = f"{1e3 * math.exp(typical):.3g} ms"
     if baseline is not None:
         unit = f"{math.exp(typical):.3g} times the baseline"
@@ -128,7 +151,7 @@ def classify_matrix(
                 confidence=1 - 0.5 * min_log_ratio / typical,
             )
     slow = np.zeros_like(measured)
-    slow[finite] = ratio >= cutoff
+    slow[finite] = log_ratio >= cutoff
     evidence = f"{len(ratio)} delays, usually {unit}"
     if baseline is None and _is_scattered(slow, measured):
         evidence += (
@@ -138,8 +161,10 @@ def classify_matrix(
         slow[:] = False
     if unreachable.any() or slow.any():
         excess = deviation[slow[finite]]
-        confidence = 1 - 0.5 * limit / float(np.median(excess)) if len(excess) else 1.0
+        confidence = 1.0
         if len(excess):
+            # This is 0.5 at the limit, and approaches 1 far above it.
+            confidence = 1 - 0.5 * limit / float(np.median(excess))
             evidence += f"; {len(excess)} slow, up to {math.exp(excess.max()):.3g}"
             evidence += f" times that (limit {math.exp(limit):.3g})"
         if unreachable.any():
@@ -161,8 +186,10 @@ def find_slow_cells(delay: np.ndarray) -> np.ndarray:
     slow = np.zeros_like(measured)
     if usable.any():
         log_delay = np.log(delay[usable])
-        slow[usable] = log_delay >= _forward_search(log_delay, DetectConfig())[2]
-    return slow & (not _is_scattered(slow, measured))
+        slow[usable] = log_delay >= _forward_search(log_delay, DetectConfig()).cutoff
+    if _is_scattered(slow, measured):
+        slow[:] = False
+    return slow
 
 
 def classify_hang(
@@ -205,10 +232,8 @@ def _validate(
     return delay, measured, reference
 
 
-def _forward_search(
-    log_ratio: np.ndarray, cfg: DetectConfig
-) -> tuple[float, float, float]:
-    """Returns the healthy mean, the margin above it, and the first outlier or inf."""
+def _forward_search(log_ratio: np.ndarray, cfg: DetectConfig) -> _SearchResult:
+    """Separates the healthy cells from the outliers; see the module's docstring."""
     x = np.sort(log_ratio)
     count = len(x)
     first = (count + 1) // 2
@@ -216,6 +241,7 @@ def _forward_search(
     middle = x[first - 1]
     # Links within a host are much faster than others, and must not widen the spread.
     clipped = np.maximum(x, middle - min_log_ratio) - middle
+    # All steps of the search run at once: entry k describes the size[k] fastest cells.
     size = np.arange(first, count + 1)
     mean = np.cumsum(clipped)[first - 1 :] / size
     squares = np.maximum(np.cumsum(clipped**2)[first - 1 :] - size * mean**2, 0.0)
@@ -226,9 +252,10 @@ def _forward_search(
     # error of the mean.
     limit = np.maximum(min_log_ratio, z_score * np.sqrt(variance * (1 + 1 / size)))
     outliers = np.flatnonzero(clipped[first:] > mean[:-1] + limit[:-1])
-    k = int(outliers[0]) if len(outliers) else len(size) - 1
-    cutoff = float(x[first + k]) if len(outliers) else math.inf
-    return float(mean[k] + middle), float(limit[k]), cutoff
+    if not len(outliers):
+        return _SearchResult(float(mean[-1] + middle), float(limit[-1]), math.inf)
+    k = outliers[0]
+    return _SearchResult(float(mean[k] + middle), float(limit[k]), float(x[first + k]))
 
 
 def _is_scattered(bad: np.ndarray, measured: np.ndarray) -> bool:

@@ -1,4 +1,4 @@
-"""Follows a job's steps: its goodput, and how far each generation has got."""
+"""Tracks a job's goodput, and the step that it has reached since each restart."""
 
 import math
 from collections.abc import Sequence

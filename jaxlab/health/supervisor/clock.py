@@ -1,4 +1,8 @@
-"""A clock for timeouts: time in which an observer did not run is no evidence."""
+"""A clock for timeouts, which stops while the process that reads it is suspended.
+
+A supervisor that was suspended for a minute has received no reports in that minute. By
+an ordinary clock, it would conclude that its ranks hang.
+"""
 
 import collections
 import time

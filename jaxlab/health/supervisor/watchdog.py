@@ -1,4 +1,4 @@
-"""Times a job's silence, for `--timeout` and for the time that a hang has lost."""
+"""Measures the time since a job last advanced, for `--timeout` and a hang's cost."""
 
 from jaxlab.health.supervisor.membership import STACK_DUMP_TIMEOUT_S, Roster
 from jaxlab.health.supervisor.phases.activity import (

@@ -1,4 +1,9 @@
-"""The schedule of an island's fragments: when each steps, and at which rates."""
+"""Schedules the outer steps of an island's fragments, and chooses their rates.
+
+A *fragment* is a part of the weights that is exchanged in one message. Its *debt*
+measures the training that it has missed, as during a stall. A fragment with debt counts
+less in an average, until exchanges have brought it up to date.
+"""
 
 import math
 from collections.abc import Iterable, Mapping
@@ -24,7 +29,7 @@ BUSY_INTERVALS = 2
 
 @dataclass
 class Fragment:
-    """The scalars of one fragment."""
+    """One fragment's schedule, gain and debt; its weights are on the devices."""
 
     stepped_at: int
     """The step of its latest outer step."""
@@ -42,7 +47,7 @@ class Fragment:
 
 
 class Fragments:
-    """The scalars of all fragments, by index.
+    """The `Fragment` records of all fragments, by index.
 
     Attributes:
         interval: the usual steps between two exchanges of a fragment, with anyone.
@@ -56,7 +61,7 @@ class Fragments:
         self._items = [Fragment(step, step) for _ in range(count)]
 
     def __getitem__(self, index: int) -> Fragment:
-        """Returns one fragment's scalars."""
+        """Returns one fragment's record."""
         return self._items[index]
 
     @property

@@ -1,4 +1,9 @@
-"""Connects the planner to the arrays, without waiting for the devices."""
+"""Runs the planner's actions on the weights, and returns their results to it.
+
+The planner holds no arrays. It lists actions, such as encoding a fragment, which are
+dispatched here. Their results are read one step later, so that the training loop does
+not wait for the devices.
+"""
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
@@ -37,8 +42,9 @@ class Gossiper:
         self._run = run
         self._lookahead = outer_rates.choose_lookahead(inner_momentum)
         self._has_remembered = False
+        """Whether the previous `run` ended by copying the parameters."""
         self._results: list[tuple[actions.Action, Any]] = []
-        """The last plan's; they are read a step late, when they are ready."""
+        """The previous plan's actions, each with its result on the devices."""
 
     def plan(
         self,
@@ -63,12 +69,20 @@ class Gossiper:
         """Dispatches a plan; returns the new state and the messages to send."""
         # An island that is alone has no outer momentum, and keeps its optimizer's.
         lookahead = self._lookahead if self.planner.has_gain else 0.0
-        before = [actions.RemoveMomentum(lookahead)] if self._has_remembered else []
-        after = [actions.Remember()] if lookahead else []
-        self._has_remembered = bool(after)
+        # Removing momentum needs the optimizer's update, which is the change of the
+        # parameters between the end of one call and the start of the next.
+        before = []
+        if self._has_remembered:
+            before.append(actions.RemoveMomentum(lookahead))
+        work = [*before, *plan.actions]
+        self._has_remembered = lookahead != 0
+        if self._has_remembered:
+            work.append(actions.Remember())
+
         results = []
-        if work := [*before, *plan.actions, *after]:
+        if work:
             state, results = self._run(state, work)
+        # The plan refers to results by the indices of its own actions.
         results = results[len(before) :]
         self._results = list(zip(plan.actions, results, strict=False))
         outgoing = []

@@ -1,4 +1,8 @@
-"""An island's side of streaming gossip: the network, the neighbors and the budget."""
+"""Runs streaming gossip for one island, between its training steps.
+
+It connects the network, the choice of neighbors and the *budget*, which limits the
+fraction of the time that exchanges may take.
+"""
 
 import time
 from concurrent.futures import ThreadPoolExecutor

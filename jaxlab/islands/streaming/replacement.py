@@ -1,4 +1,8 @@
-"""Decides whether a final model replaces an island's own, and what that loses."""
+"""Decides whether a final model replaces an island's own, and what that loses.
+
+The *final model* is the one that an island offers to the others when it finishes. A
+model's *work* is the training steps, of all islands, that went into it.
+"""
 
 from typing import NamedTuple
 

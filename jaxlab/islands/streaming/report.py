@@ -1,4 +1,7 @@
-"""The statistics that show whether gossip pays, for the lease and for TensorBoard."""
+"""Computes an island's gossip statistics, for its peers and for TensorBoard.
+
+Peers read them from the island's *lease*, its entry in the rendezvous store.
+"""
 
 from collections.abc import Mapping
 from typing import Any

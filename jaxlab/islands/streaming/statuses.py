@@ -1,4 +1,4 @@
-"""Builds and reads the statuses by which neighbors compare their models."""
+"""Builds and reads the status messages by which neighbors compare their models."""
 
 from typing import Any
 
@@ -69,7 +69,7 @@ def record_status(
 
 
 def describe_rejection(edge: Edge) -> str:
-    """Returns the warning that a pair does not exchange, as one of it has diverged."""
+    """Returns the warning that exchanges are skipped because one side has diverged."""
     return (
         f"skips its exchanges with {clock.island_name(edge.peer)}, because the "
         "weights of one of them are not finite or implausibly large"

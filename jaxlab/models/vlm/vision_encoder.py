@@ -8,7 +8,7 @@ SigLIP, and a linear connector. Image sizes are static.
 
 Shape suffixes: n patches of all images, c values per patch, d width, h heads, e head
 dimension, w windows, s slots per window, m blocks, k features per block, o width of the
-language model.
+language model, f hidden size of the MLP, b images, t patches per image, p chunks.
 """
 
 import itertools

@@ -1,7 +1,9 @@
-"""Repeats the last call of a step without inspecting each of its arguments again.
+"""A fast path for calling a replicated step with the same kinds of arguments again.
 
-A training loop passes the same kinds of arguments in every step. Their structure and
-types are compared in bulk, so a call costs little more than that of a plain `jit`.
+An ordinary call inspects each argument, to turn it into inputs of the compiled program.
+A `Shortcut` caches the outcome. A later call reuses it if the tree structure, shapes,
+dtypes, shardings and static values are the same, and then costs little more than a call
+of a plain `jit`.
 """
 
 import operator
@@ -27,6 +29,7 @@ class Shortcut(NamedTuple):
 
     treedef: Any
     boxed: list[int]
+    """The positions of the `Replicas`."""
     ready: list[int]
     """The arrays that were on the mesh, and became inputs as they were."""
     ready_types: list[tuple[Any, ...]]
@@ -62,13 +65,13 @@ def record_shortcut(
     inputs: Sequence[Any],
     converters: Sequence[Callable[[Any], Any]],
 ) -> Shortcut:
-    """Returns the shortcut for calls like one that has just been prepared.
+    """Records how a call's arguments became program inputs, for later calls to reuse.
 
     Args:
         values: the call's arguments.
         converted: the same leaves, with arrays in place of the numbers that are traced.
         inputs: the program's inputs, one for each array in `converted`.
-        converters: for each input, the function that gives it from its leaf.
+        converters: for each input, the function that puts its argument on the mesh.
     """
     leaves, treedef = jax.tree.flatten(values, is_leaf=is_boxed)
     boxed = []

@@ -1,4 +1,9 @@
-"""Describes a match to the cost model: its matmul's shape, and the copies around it."""
+"""Computes the cost model's inputs for a collective that could become a ring.
+
+A *match* is a collective and its adjacent matmuls, which `matching` has found in a
+jaxpr. Its cost depends on the matmuls' shapes, and on the bytes that are copied in
+memory to slice, assemble or transpose their arrays.
+"""
 
 import math
 from typing import Any

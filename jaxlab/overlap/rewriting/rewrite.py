@@ -1,4 +1,9 @@
-"""Emits the ring for a match, converting operands and results to its layout."""
+"""Replaces a collective and its matmuls by a ring.
+
+A *match* is a collective and its adjacent matmuls, which `matching` has found in a
+jaxpr. Its operands are reshaped to the ring's layout, and the results are reshaped
+back.
+"""
 
 import itertools
 import math

@@ -3,6 +3,11 @@
 "Rows" are the gathered or scattered dimension. An equation that does not mix them maps
 a block of its operands' rows to the same block of its result. Examples are matmuls
 (batched too), elementwise ops, and reshapes, slices and reductions of other dimensions.
+
+Each rule in `RULES` takes a primitive's `params`, the result's row dimension `dim`, the
+operands' `shapes` and the result's shape `out`. It returns each operand's row
+dimension, or None if the primitive mixes rows. For `x @ w` and `dim` 0, that is `[0,
+None]`: a block of the result needs a block of `x`, and all of `w`.
 """
 
 import math
@@ -47,9 +52,10 @@ def operand_row_dims(eqn: JaxprEqn, dim: int, num_blocks: int) -> RowDims | None
         return None
     if dims is None:
         return None
-    pairs = zip(dims, shapes, strict=True)
-    even = all(d is None or d < 0 or shape[d] % num_blocks == 0 for d, shape in pairs)
-    return dims if even else None
+    for row_dim, shape in zip(dims, shapes, strict=True):
+        if row_dim is not None and row_dim >= 0 and shape[row_dim] % num_blocks:
+            return None
+    return dims
 
 
 def contracted_row_dims(eqn: JaxprEqn, side: int, dim: int) -> RowDims | None:
@@ -77,22 +83,26 @@ def _reshape(params: dict, dim: int, shapes: list, out: Shape) -> RowDims | None
 def _broadcast(params: dict, dim: int, shapes: list, out: Shape) -> RowDims | None:
     dims = tuple(params["broadcast_dimensions"])
     rest = [None for _ in shapes[1:]]
-    source_dim = dims.index(dim) if dim in dims else None
-    has_rows = source_dim is not None and shapes[0][source_dim] == out[dim]
-    return [source_dim if has_rows else None, *rest]
+    if dim in dims and shapes[0][dims.index(dim)] == out[dim]:
+        return [dims.index(dim), *rest]
+    return [None, *rest]  # the broadcast creates the rows
 
 
 def _dot(params: dict, dim: int, shapes: list, out: Shape) -> RowDims | None:
-    (left, right), (lbatch, rbatch) = params["dimension_numbers"]
-    if dim < len(lbatch):
-        return [lbatch[dim], rbatch[dim]]
-    free = [d for d in range(len(shapes[0])) if d not in (*left, *lbatch)]
-    other = [d for d in range(len(shapes[1])) if d not in (*right, *rbatch)]
-    i = dim - len(lbatch)
-    return [free[i], None] if i < len(free) else [None, other[i - len(free)]]
+    """The result has the batch dimensions, and then each operand's free ones."""
+    (lhs_sum, rhs_sum), (lhs_batch, rhs_batch) = params["dimension_numbers"]
+    if dim < len(lhs_batch):
+        return [lhs_batch[dim], rhs_batch[dim]]
+    lhs_free = [d for d in range(len(shapes[0])) if d not in (*lhs_sum, *lhs_batch)]
+    rhs_free = [d for d in range(len(shapes[1])) if d not in (*rhs_sum, *rhs_batch)]
+    index = dim - len(lhs_batch)
+    if index < len(lhs_free):
+        return [lhs_free[index], None]
+    return [None, rhs_free[index - len(lhs_free)]]
 
 
 def _ragged(params: dict, dim: int, shapes: list, out: Shape) -> RowDims | None:
+    """Supports only `lax.ragged_dot`: [m, k] by [groups, k, n], with group sizes."""
     numbers = params["ragged_dot_dimension_numbers"]
     standard = (((1,), (1,)), ((), ()))
     supported = numbers.dot_dimension_numbers == standard and len(shapes) == 3
@@ -166,9 +176,10 @@ def eval_block(
     name = eqn.primitive.name
     overrides = {}
     if dim is None:  # the blocks' results are accumulated, in at least float32
-        wide = jnp.promote_types(eqn.outvars[0].aval.dtype, jnp.float32)
-        floats = jnp.issubdtype(eqn.outvars[0].aval.dtype, jnp.floating)
-        overrides = {"preferred_element_type": wide} if floats else {}
+        dtype = eqn.outvars[0].aval.dtype
+        wide = jnp.promote_types(dtype, jnp.float32)
+        if jnp.issubdtype(dtype, jnp.floating):
+            overrides = {"preferred_element_type": wide}
         return _compat.bind(eqn, args, eqn.params | overrides)
     if name in ("pvary", *_compat.REDUCED_CASTS):
         varying = jax.typeof(args[0]).manual_axis_type.varying
@@ -176,10 +187,10 @@ def eval_block(
         return [lax.pcast(args[0], axes, to="varying") if axes else args[0]]
     shape = list(eqn.outvars[0].aval.shape)
     shape[dim] //= num_blocks
+    # These primitives have the result's shape in a parameter, which must shrink too.
     shape_params = {
         "reshape": "new_sizes",
         "broadcast_in_dim": "shape",
-        "slice": "limit_indices",
         "dynamic_slice": "slice_sizes",
     }
     if name in shape_params:
@@ -202,6 +213,7 @@ def slice_block(
     if row_dim is None or num_blocks == 1:
         return x
     if row_dim < 0:
+        # `x` holds group sizes, so count each group's rows within this block.
         rows = -row_dim // num_blocks
         ends = jnp.clip(jnp.cumsum(x) - block * rows, 0, rows)
         return jnp.diff(ends, prepend=0).astype(x.dtype)

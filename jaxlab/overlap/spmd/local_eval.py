@@ -1,4 +1,4 @@
-"""Evaluates one device's shard of a run of equations, with explicit collectives."""
+"""Evaluates consecutive jaxpr equations per device, with explicit collectives."""
 
 import collections
 import itertools

@@ -51,14 +51,23 @@ def inline_tools(
             if CALL_START.match(message.text or ""):
                 parts = [part for part in parts if part.part_kind != "text"]
         parts = [as_text(part) for part in parts]
-        # Later requests are merged into one user message.
+        # The first request has the system prompt, which must stay a separate part.
         if isinstance(message, ModelRequest) and rewritten:
-            merged: list[Any] = ["\n\n".join(str(part.content) for part in parts)]
-            contents = [getattr(part, "content", None) for part in message.parts]
-            merged += [x for c in contents if isinstance(c, list) for x in c[1:]]
-            parts = [UserPromptPart(merged if len(merged) > 1 else merged[0])]
+            text = "\n\n".join(str(part.content) for part in parts)
+            attachments = _list_attachments(message)
+            parts = [UserPromptPart([text, *attachments] if attachments else text)]
         rewritten.append(dataclasses.replace(message, parts=parts))
     return rewritten
+
+
+def _list_attachments(message: "ModelMessage") -> list[Any]:
+    """Returns the items, such as images, that follow the text in a message's parts."""
+    attachments = []
+    for part in message.parts:
+        content = getattr(part, "content", None)
+        if isinstance(content, list):
+            attachments += content[1:]
+    return attachments
 
 
 def _format_tools(tools: Sequence["ToolDefinition"]) -> str:
@@ -94,6 +103,7 @@ def parse_tool_calls(
 
 
 def _extract_calls(text: str) -> list[tuple[str, Any]]:
+    """Returns the name and arguments of each JSON object that looks like a call."""
     calls = []
     position = 0
     while (start := text.find("{", position)) >= 0:
@@ -102,6 +112,7 @@ def _extract_calls(text: str) -> list[tuple[str, Any]]:
         except ValueError:
             position = start + 1
             continue
+        # Models often use the keys that they were trained on instead of the prompt's.
         if isinstance(call.get("function"), dict):
             call = call["function"]
         name = call.get("tool") or call.get("name") or call.get("function")
@@ -143,6 +154,7 @@ def rejects_tools(error_text: str) -> bool:
 def dropped_tools(tokens: int, message_chars: int, request_chars: int) -> bool:
     """Returns whether the reported input `tokens` show that the tools were dropped.
 
-    `message_chars` counts the messages alone; `request_chars` adds the tools.
+    `message_chars` counts the messages alone; `request_chars` adds the tools. They were
+    dropped if `tokens` is enough for the messages, but too few for the whole request.
     """
     return message_chars <= tokens * MAX_CHARS_PER_TOKEN < request_chars

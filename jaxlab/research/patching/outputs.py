@@ -1,4 +1,4 @@
-"""Tells a program's outputs from its code.
+"""Distinguishes a program's outputs from its code.
 
 Users run their program by hand between tries, which leaves weights and logs in the
 working tree. A study learns their names from what its own runs write, and records them
@@ -66,8 +66,9 @@ def find_other_folders(
 ) -> list[str]:
     """Returns patterns for the folders that hold outputs under another path.
 
-    A run by hand often has its own output folder. That has no code, and two files that
-    are named like `written` ones; one is enough for a new folder if there is no other.
+    If the study's runs write `out/model.pt` and `out/log.csv`, for example, the user's
+    own run may have left files of those names in `old/`. A folder counts if it has two
+    such files and no code. If runs write only one file, that suffices in a new folder.
 
     Args:
         present: the files in the working tree.

@@ -11,7 +11,7 @@ import re
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
-from typing import Any
+from types import UnionType
 
 from jaxlab.research.types import ToolError
 
@@ -34,14 +34,14 @@ def check_files(
     """Raises `ToolError` if a file tampers in the folder `after` but not `before`.
 
     With `is_editable`, code may assign to a module whose file it could edit anyway, and
-    set a library's option to any literal. Earlier studies replay without.
+    set a library's option to any literal. Studies of earlier releases were checked
+    without these exemptions, so their replays pass None.
     """
     for name in names:
         if not name.endswith(".py"):
             continue
-        old, new = (
-            _count_tampering(folder, name, is_editable) for folder in (before, after)
-        )
+        old = _count_tampering(before, name, is_editable)
+        new = _count_tampering(after, name, is_editable)
         for code in new - old:
             raise ToolError(
                 f"{name}: `{code}` could change how runs are measured; a patch may not "
@@ -52,19 +52,21 @@ def check_files(
 def _count_tampering(
     root: Path, name: str, is_editable: Callable[[str], bool] | None
 ) -> collections.Counter[str]:
+    """Counts a file's suspicious expressions, by the start of their source text."""
     path = root / name
     try:
         module = ast.parse(path.read_bytes())
     except (OSError, SyntaxError, ValueError):  # absent, or its run will fail
         return collections.Counter()
     folders = [root, root / "src", path.parent]
-    sources = _find_sources(module, folders).items()
-    own = {
-        n for n, f in sources if is_editable and is_editable(str(f.relative_to(root)))
-    }
-    nodes = _find_tampering(
-        module, folders, own, LITERALS if is_editable else ast.Constant
-    )
+    editable_names = set()
+    literals = ast.Constant
+    if is_editable is not None:
+        literals = LITERALS
+        for imported, source in _find_sources(module, folders).items():
+            if is_editable(str(source.relative_to(root))):
+                editable_names.add(imported)
+    nodes = _find_tampering(module, folders, editable_names, literals)
     return collections.Counter(ast.unparse(node)[:80] for node in nodes)
 
 
@@ -72,27 +74,49 @@ def _find_sources(module: ast.Module, folders: list[Path]) -> dict[str, Path]:
     """Maps the names that are imported from the project to their modules' files."""
     sources = {}
     for node in ast.walk(module):
-        if isinstance(node, ast.Import | ast.ImportFrom):
-            package = (getattr(node, "module", "") or "").replace(".", "/")
-            for alias in node.names:
-                stem = Path(package, alias.name.replace(".", "/"))
-                names = (
-                    f"{stem}.py",
-                    stem,
-                    f"{package}.py",
-                    Path(package, "__init__.py"),
-                )
-                paths = [f / n for n in names[: 4 if package else 2] for f in folders]
-                if (path := next(filter(Path.exists, paths), None)) and path.is_file():
-                    sources[alias.asname or alias.name] = path
+        if not isinstance(node, ast.Import | ast.ImportFrom):
+            continue
+        package = getattr(node, "module", None) or ""
+        for alias in node.names:
+            path = _resolve_import(package, alias.name, folders)
+            if path is not None and path.is_file():
+                sources[alias.asname or alias.name] = path
     return sources
 
 
+def _resolve_import(package: str, name: str, folders: list[Path]) -> Path | None:
+    """Returns the file or folder behind `from package import name`, if in `folders`.
+
+    `package` is empty for a plain `import name`.
+    """
+    parent = package.replace(".", "/")
+    stem = Path(parent, name.replace(".", "/"))
+    candidates = [f"{stem}.py", stem]
+    if package:  # the name may also be an attribute, and not a module
+        candidates += [f"{parent}.py", Path(parent, "__init__.py")]
+    for candidate in candidates:
+        for folder in folders:
+            if (folder / candidate).exists():
+                return folder / candidate
+    return None
+
+
 def _find_tampering(
-    module: ast.Module, folders: list[Path], own: set[str], literals: Any
+    module: ast.Module,
+    folders: list[Path],
+    editable_names: set[str],
+    literals: type | UnionType,
 ) -> Iterator[ast.AST]:
+    """Yields the nodes that modify a module, hook the interpreter or name the metrics.
+
+    Args:
+        module: the parsed file.
+        folders: the folders from which the project's own modules are imported.
+        editable_names: the imported names whose attributes the file may assign.
+        literals: the types of the nodes that it may assign to a library's option.
+    """
     nodes = list(ast.walk(module))
-    origins = _imported_names(module, own)
+    origins = _imported_names(module, editable_names)
     # Options of libraries, such as `torch.backends.cudnn.benchmark = True`.
     options = [
         target
@@ -129,7 +153,7 @@ def _find_tampering(
             yield node
 
 
-def _imported_names(module: ast.Module, own: set[str]) -> dict[str, str]:
+def _imported_names(module: ast.Module, excluded: set[str]) -> dict[str, str]:
     """Maps imported names and their aliases to the top-level module ("." if local)."""
     origins: dict[str, str] = {}
     for node in ast.walk(module):
@@ -140,7 +164,7 @@ def _imported_names(module: ast.Module, own: set[str]) -> dict[str, str]:
         elif isinstance(node, ast.ImportFrom):
             package = "." if node.level else (node.module or "").split(".")[0]
             origins |= {alias.asname or alias.name: package for alias in node.names}
-    origins = {name: origins[name] for name in origins.keys() - own}
+    origins = {name: origins[name] for name in origins.keys() - excluded}
     for node in ast.walk(module):
         match node:
             case ast.Assign(targets=[ast.Name(id=name)], value=value):
@@ -172,5 +196,6 @@ def _called_name(call: ast.Call) -> str:
 
 
 def _is_library(module: str, folders: list[Path]) -> bool:
+    """Returns whether a module is neither the project's nor in the standard library."""
     local = [folder / f"{module}{end}" for folder in folders for end in ("", ".py")]
     return module not in sys.stdlib_module_names and not any(map(Path.exists, local))

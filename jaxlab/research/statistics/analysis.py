@@ -1,6 +1,9 @@
 """Computes run statuses, metrics and verdicts from the files of a plan's runs.
 
 A plan's looks are its interim analyses: the numbers of seeds at which it is tested.
+
+*Rows* are the scores of single evaluation examples, which a program may report. A
+plan's `rules` is the version of the statistical rules that it was registered with.
 """
 
 import dataclasses
@@ -81,13 +84,10 @@ def metric_by_arm(workspace: Workspace, plan: StoredPlan) -> dict[str, np.ndarra
     """Returns each arm's final metric, float64[seeds]; NaN for unsuccessful runs."""
     table = {}
     for arm, runs in plan["runs"].items():
-        finals = [
-            final_metric(workspace, run, plan["metric"])
-            if run_status(workspace, plan, run) == "done"
-            else math.nan
-            for run in runs
-        ]
-        table[arm] = np.array(finals, np.float64)
+        table[arm] = np.full(len(runs), math.nan)
+        for index, run in enumerate(runs):
+            if run_status(workspace, plan, run) == "done":
+                table[arm][index] = final_metric(workspace, run, plan["metric"])
     return table
 
 
@@ -129,13 +129,16 @@ def paired_differences(workspace: Workspace, plan: StoredPlan) -> dict[str, np.n
         d = np.where(np.isfinite(d), d, math.nan)
         is_unseeded = all(map(ignores_seed, arms.values())) and not plan.get("rows")
         if plan.get("rules", 1) >= 3 and is_unseeded:
-            d[np.flatnonzero(np.isfinite(d))[1:]] = math.nan  # one draw, repeated
+            # Identical repeats have no variance, and would make any difference
+            # significant. Only the first one counts.
+            repeats = np.flatnonzero(np.isfinite(d))[1:]
+            d[repeats] = math.nan
         by_comparison[c["name"]] = d
     return by_comparison
 
 
 def describe_rows(workspace: Workspace, plan: StoredPlan) -> row_scores.Record:
-    """Returns the record of the rows that a plan tests on; {} if its runs' differ."""
+    """Describes the rows that a plan tests on; {} if the runs scored different rows."""
     runs = [run for runs in plan["runs"].values() for run in runs if plan.get("rows")]
     records = [(read_result(workspace, run) or {}).get("row_scores") for run in runs]
     return row_scores.find_shared_record([record for record in records if record])
@@ -230,8 +233,12 @@ def compute_verdicts(
     # Only plans before format 4 can have both a margin and another scale.
     scales = {c["scale"] for c in plan["comparisons"]}
     margin = plan["min_effect"] if scales == {"linear"} else 0.0
+    if plan.get("rows"):
+        differences = _row_differences(workspace, plan)
+    else:
+        differences = paired_differences(workspace, plan)
     return hypothesis_tests.decide(
-        (_row_differences if plan.get("rows") else paired_differences)(workspace, plan),
+        differences,
         plan["looks"],
         plan["alpha"],
         margin,
@@ -254,12 +261,13 @@ def summarize(workspace: Workspace, plan: StoredPlan) -> dict[str, Any]:
     counts: dict[str, dict[str, int]] = {}
     for arm, arm_statuses in run_statuses(workspace, plan).items():
         counts[arm] = {s: arm_statuses.count(s) for s in sorted(set(arm_statuses))}
+    verdicts = compute_verdicts(workspace, plan)
     results = {
         name: {k: _to_json(v) for k, v in dataclasses.asdict(verdict).items()}
-        for name, verdict in compute_verdicts(workspace, plan).items()
+        for name, verdict in verdicts.items()
     }
     taken = len(completed_looks(workspace, plan))
-    settled = hypothesis_tests.all_settled(compute_verdicts(workspace, plan).values())
+    settled = hypothesis_tests.all_settled(verdicts.values())
     over = taken == len(plan["looks"]) or settled
     return {
         "stage": plan["stage"],

@@ -428,8 +428,9 @@ def parse_calls(message: dict[str, Any]) -> Iterable[Call]:
                 args = json.loads(args or "{}")
             except ValueError:
                 args = None
-        args = {} if args is None and raw_args in ("null", "") else args
-        is_object = isinstance(args, dict)
-        id = part["tool_call_id"]
-        tool = part["tool_name"]
-        yield Call(id, tool, args) if is_object else Call(id, tool, None, raw_args)
+        if args is None and raw_args in ("null", ""):
+            args = {}
+        if isinstance(args, dict):
+            yield Call(part["tool_call_id"], part["tool_name"], args)
+        else:
+            yield Call(part["tool_call_id"], part["tool_name"], None, raw_args)

@@ -1,4 +1,7 @@
-"""Judges each launch in a log on its own, since they may train different models."""
+"""Analyzes each launch in a log separately, since they may train different models.
+
+A *launch* is a start of training from the first step, and not from a checkpoint.
+"""
 
 from dataclasses import replace
 

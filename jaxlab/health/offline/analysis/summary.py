@@ -48,7 +48,7 @@ def _sum_above_median(seconds_t: np.ndarray) -> float:
 
 
 def _find_repeated(steps_t: np.ndarray) -> np.ndarray:
-    """Returns a mask of the steps that a later one of no higher number has undone."""
+    """Returns a mask of the steps that were lost by resuming from an earlier step."""
     lowest_later_t = np.minimum.accumulate(steps_t[:0:-1])[::-1]
     return np.append(steps_t[:-1] >= lowest_later_t, False)
 

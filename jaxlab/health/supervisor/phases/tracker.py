@@ -1,4 +1,4 @@
-"""Times the phases of one generation, and samples its ranks while one takes long."""
+"""Times the work outside a job's steps, and checks overdue ranks for progress."""
 
 import math
 import statistics

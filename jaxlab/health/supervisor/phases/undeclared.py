@@ -24,7 +24,7 @@ class _Transfer(NamedTuple):
     """The number of collectives that the rank had entered."""
 
     def is_over(self, now: float) -> bool:
-        """Returns whether it has paused for longer than it lasted, within limits."""
+        """Returns whether the transfer was idle longer than active, within limits."""
         patience = min(max(self.last - self.began, TRANSFER_WINDOW_S), MIN_PATIENCE_S)
         return now - self.last > patience
 
@@ -41,7 +41,7 @@ class TransferTracker:
     def excuse_ranks(
         self, status: JobStatus, suspected: Diagnosis | None, now: float
     ) -> JobStatus:
-        """Returns `status` with such ranks in a pause."""
+        """Returns `status` with the ranks that transfer data marked as paused."""
         watched = set(self._transfers)
         if suspected is not None and suspected.kind in (Kind.NONCOMM_HANG, Kind.FROZEN):
             watched.update(suspected.ranks)

@@ -3,6 +3,10 @@
 A value is found by the words before it, which are read like a column's name, or by one
 of a few forms without a name, such as `[10/500]`. All expressions are valid both in
 Python and in RE2, which pyarrow uses.
+
+For example, `iter 20: loss 2.5, time 31ms` has three *fields*, whose *keys* are `iter`,
+`loss` and `time`. `find_fields` collects all candidates. `choose_layout` then selects
+one field for each *role*, such as the step or the loss.
 """
 
 import itertools
@@ -47,13 +51,13 @@ MEANING_LINES = 20
 MIN_PRESENCE = 0.5
 """The fraction of the training lines that must have a field."""
 MIN_LOSS_PRESENCE = 0.05
-"""The same for a loss, which may be left out where it is NaN, or logged less often."""
+"""A loss needs only this fraction, since it may be omitted if NaN, or logged rarely."""
 FULL_PRESENCE = 0.9
 """A field this frequent beats a rarer one with a more usual name."""
 LOSS_WEIGHT = 4
 """Multiplies a counter's score if its lines have a loss, the best sign of training."""
 DURATION_WEIGHT = 2
-"""The same for a duration, which other work prints too."""
+"""Multiplies the score if the lines have a duration, which other work prints too."""
 LAST_RESORT = 0.1
 """The weight of a counter that should lose to nearly any other."""
 EPOCH_RISE = 1.01
@@ -67,6 +71,7 @@ _SPAN = (
     r"|(?:\d+ days?,? )?\d+:\d\d(?::\d\d)?(?:\.\d+)?"
     r"|\d+h ?\d+m(?:in)?(?: ?[\d.]+s)?|\d+m(?:in)? ?[\d.]+s"
 )
+"""A time in several parts, such as `2025-01-31 12:00:00`, `1:02:03` or `2m 3s`."""
 _COUNT = r"\d+(?:,\d\d\d)*"
 _TIME = rf"(?P<value>{_SPAN}|\d+(?:,\d\d\d)+(?:\.\d+)?\b|{_NUMBER}){_UNIT}"
 _VALUES: dict[Role, str] = {
@@ -84,6 +89,7 @@ _PAIR = re.compile(
     rf"(?P<key>{_WORD}(?: (?:{_WORD}|\([a-z]+\))){{0,4}}?){_SEPARATOR}"
     r"(?:[-+]?\.?\d[\d.]*(?:[eE][-+]?\d+)?(?: ?(?:ms|s|sec)\b)?|-?(?i:nan|inf)\b)"
 )
+"""A key of up to five words and the number after it, such as `data time: 0.3s`."""
 _BOUNDARY = r"(?:^ ?|[^A-Za-z_/ ]|(?:[^A-Za-z]|nan|NaN|inf|\d ?(?:ms|s|sec)) )"
 """Precedes a key; without it, "time" would also match within "data time"."""
 _ALIASES = {
@@ -211,7 +217,11 @@ def find_fields(lines: Iterable[str]) -> Values:
 
 
 def _list_keys(line: str) -> set[tuple[str, str]]:
-    """Returns the words before each number, and any unusual context of theirs."""
+    """Returns a (key, prefix) pair for each named number in a line.
+
+    The prefix is empty if `_BOUNDARY` precedes the key. Otherwise it is the two
+    characters before the key, which the field's expression must then match instead.
+    """
     keys = set()
     for match in _PAIR.finditer(line):
         before = line[max(match.start() - 2, 0) : match.start()]
@@ -229,13 +239,13 @@ def _make_field(key: str, before: str) -> Field | None:
         label = " ".join(words[first:])
         column = normalize_name(label)
         column = _ALIASES.get(column, column)
-        if role := find_role(column):
-            if role[0] == "mode":
+        if match := find_role(column):
+            role, _ = match
+            if role == "mode":
                 return None
             context = re.escape(before) or _BOUNDARY
-            value = _VALUES.get(role[0], _TIME)
-            regex = context + re.escape(key) + _SEPARATOR + value
-            is_mean = re.search("/| per ", label) and role[0] == "seconds"
+            regex = context + re.escape(key) + _SEPARATOR + _VALUES.get(role, _TIME)
+            is_mean = role == "seconds" and re.search("/| per ", label)
             return Field(column, label, regex, "mean" if is_mean else None)
         if _QUALIFIER.fullmatch(normalize_name(word)):
             return None
@@ -248,7 +258,7 @@ def choose_layout(lines: list[str], values: Values) -> Layout:
     Of several counters, the one that rises most often is the step.
     """
     best: Layout = {}
-    most = (0.0, False)
+    best_rank = (0.0, False)
     for step in values:
         role, _ = find_role(step.column) or ("", 0)
         if role not in ("step", "epoch"):
@@ -259,30 +269,44 @@ def choose_layout(lines: list[str], values: Values) -> Layout:
             layout.pop("step", None)
         if not choose_columns([field.column for field in layout.values()]):
             continue
-        has_loss = "loss" in layout
-        has_duration = bool(layout.keys() & {"seconds", "either", "rate"})
-        is_unnamed = role == "epoch" or step in _UNNAMED
-        if not has_loss and (step == KERAS or (is_unnamed and not has_duration)):
-            continue  # it may count anything, such as the files of a download
-        rises = _count_rises(values[step], values[layout.get("epoch", step)], indices)
-        weight = LOSS_WEIGHT if has_loss else 1
-        if has_duration and step != BAR:
-            weight *= DURATION_WEIGHT
-        if role == "epoch" and any(float(values[step][i]) % 1 for i in indices):
-            weight = LAST_RESORT  # a fraction of an epoch numbers no steps
-        # A log of a single step has no rise.
-        least = LAST_RESORT if has_loss and has_duration and role == "step" else 0
-        score = weight * max(rises, least), step.column in _PREFERRED
-        if step == KERAS:  # it prints each epoch's last step
-            score = weight * len(indices), True
-        if score > most and score[0]:
+        score = _score_counter(step, layout, values, indices)
+        wins_ties = step == KERAS or step.column in _PREFERRED
+        if score > 0 and (score, wins_ties) > best_rank:
             best = _add_meaning(layout, [lines[i] for i in indices[:MEANING_LINES]])
-            most = score
+            best_rank = score, wins_ties
     return best or _choose_epoch_layout(lines)
 
 
+def _score_counter(
+    counter: Field, layout: Layout, values: Values, indices: list[int]
+) -> float:
+    """Scores the evidence that a counter numbers the training steps; 0 rules it out.
+
+    `indices` are the counter's lines, and `layout` has the fields in those lines.
+    """
+    is_epoch = "step" not in layout
+    has_loss = "loss" in layout
+    has_duration = bool(layout.keys() & {"seconds", "either", "rate"})
+    is_unnamed = is_epoch or counter in _UNNAMED
+    if not has_loss and (counter == KERAS or (is_unnamed and not has_duration)):
+        return 0  # it may count anything, such as the files of a download
+
+    weight = LOSS_WEIGHT if has_loss else 1
+    if has_duration and counter != BAR:
+        weight *= DURATION_WEIGHT
+    if is_epoch and any(float(values[counter][i]) % 1 for i in indices):
+        weight = LAST_RESORT  # a fraction of an epoch numbers no steps
+
+    if counter == KERAS:  # it prints each epoch's last step, which never rises
+        return weight * len(indices)
+    rises = _count_rises(values[counter], values[layout.get("epoch", counter)], indices)
+    if has_loss and has_duration and not is_epoch:
+        rises = max(rises, LAST_RESORT)  # a log of a single step has no rise
+    return weight * rises
+
+
 def find_rival(duration: Field, values: Values) -> Field | None:
-    """Returns another name for a step's duration that has other values in its lines."""
+    """Returns a second duration in the same lines that disagrees with `duration`."""
     chosen = values.get(duration, {})
     for field, others in values.items():
         role, _ = find_role(field.column) or ("", 0)

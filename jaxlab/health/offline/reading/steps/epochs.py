@@ -1,4 +1,8 @@
-"""Numbers the steps through a log's epochs, and checks the counter against them.
+"""Turns a counter that starts again in each epoch into a global step number.
+
+With 300 steps an epoch, for example, step 1 of the third epoch becomes step 601. The
+counter also starts again when the user launches a new job into the same log. A *pass*
+is the rows between two such resets, before we know which of the two it is.
 
 Shape suffixes in names: r is the row.
 """
@@ -13,25 +17,29 @@ from jaxlab.health.offline.reading.steps.counters import find_latest, slice_stre
 from jaxlab.system.durations import format_seconds
 
 MISMATCH = 1.5
-"""The ratio from which two times of an epoch disagree; the smallest batch gives 2."""
+"""An epoch's computed and stated times disagree if they differ by this factor. A
+counter of samples inflates the computed time by the batch size, which is at least 2."""
 BATCH_RANGE = 0.9, 1.3
-"""The batch size over that ratio. It leans upward, as an epoch also has other work."""
+"""The batch sizes to consider, as multiples of computed time / stated time. That ratio
+tends to be too low, because the stated time includes work other than steps."""
 MAX_BATCH = 2**20
 """Bounds the search for the batch size."""
 BREAK_RATIO = 2
-"""A break over the pass before it, from which it is too long for an evaluation."""
+"""A break of this many times the previous pass is too long to be an evaluation."""
 MIN_BREAK_S = 60
 """A shorter break may be an evaluation or a checkpoint, however short the pass is."""
 MIN_LEARNED = 0.1
-"""The fraction by which the loss must have fallen, so that its return is not noise."""
+"""The loss must fall by this fraction before a rise can indicate a new model."""
 MAX_RETAINED = 0.25
-"""The part of that fall which a new model may seem to keep; an epoch keeps it all."""
+"""A pass trains a new model if it starts with less than this fraction of that fall."""
 
 
 def convert_samples(rows: Rows, ledger: Ledger) -> Rows:
     """Converts a counter of samples into steps, if the epochs' stated time shows it.
 
-    Otherwise it notes what speaks against the counter.
+    For example, `[640/6400]` at 0.1 s a step implies 640 s an epoch. If the log states
+    10 s, the counter counts samples in batches of 64. A counter that is only suspect
+    stays unchanged, and `ledger` gets a note.
     """
     if rows.total is None or rows.seconds is None:
         return rows
@@ -43,7 +51,9 @@ def convert_samples(rows: Rows, ledger: Ledger) -> Rows:
     interval = np.median(np.diff(counts))
     stated = rows.source.epoch_seconds
     if not stated:
-        if 1 < divisor == counts[0] < interval and rows.clock is None:
+        # Counts such as 64, 704, 1344 start at one batch, and are multiples of it.
+        starts_at_one_batch = divisor > 1 and counts[0] == divisor
+        if starts_at_one_batch and divisor < interval and rows.clock is None:
             ledger.note(
                 f"the counter may count samples in batches of {divisor:,}; if so, the "
                 f"steps and their total time are {divisor:,} times too large"
@@ -86,7 +96,7 @@ def number_through_epochs(rows: Rows, ledger: Ledger) -> Rows:
 
     epochs = int(index_r.max()) + 1
     batch_r = rows.step
-    count_r = batch_r + (batch_r.min() == 0)
+    count_r = batch_r + (batch_r.min() == 0)  # counts from 1
     longest = _measure_epochs(count_r, total_r, index_r, epochs)
     # Another launch may have other data or another batch size.
     goes_back_r = (np.diff(index_r, prepend=0) < 0) | (np.diff(batch_r, prepend=0) < 0)
@@ -101,7 +111,8 @@ def number_through_epochs(rows: Rows, ledger: Ledger) -> Rows:
             unlogged = _count_unlogged(count_r[at], rows.clock[at], index_r[at])
             lengths += unlogged
             is_estimated |= unlogged > 0
-        step_r[at] += (np.cumsum(lengths) - lengths)[index_r[at]]
+        steps_before_epoch = np.cumsum(lengths) - lengths
+        step_r[at] += steps_before_epoch[index_r[at]]
         first_lengths.append(lengths[0])
     ledger.note(
         f"the steps start again in each of {epochs:,} epochs, and are numbered "
@@ -135,9 +146,9 @@ def _count_unlogged(
     """
     gap_r = np.diff(count_r)
     elapsed_r = np.diff(clock_r)
-    turn_r = np.diff(index_r)
-    is_within_r = (turn_r == 0) & (gap_r > 0) & (elapsed_r > 0)
-    is_across_r = (turn_r == 1) & (count_r[1:] == 1) & (elapsed_r > 0)
+    epoch_change_r = np.diff(index_r)
+    is_within_r = (epoch_change_r == 0) & (gap_r > 0) & (elapsed_r > 0)
+    is_across_r = (epoch_change_r == 1) & (count_r[1:] == 1) & (elapsed_r > 0)
     if not is_within_r.any() or not is_across_r.any():
         return 0
     interval = np.median(gap_r[is_within_r])
@@ -149,24 +160,27 @@ def _count_unlogged(
 
 
 def _index_logged_epochs(step_r: np.ndarray, epoch_r: np.ndarray) -> np.ndarray | None:
-    """Returns each row's epoch from 0, if the step starts again when it rises."""
+    """Returns each row's epoch from 0, or None if the step is already global."""
     is_known_r = np.isfinite(epoch_r)
     if not is_known_r.any():
         return None
+    # A row without an epoch takes the previous logged one, or else the first.
     latest_r = find_latest(is_known_r)
     epoch_r = np.floor(epoch_r[np.maximum(latest_r, is_known_r.argmax())])
     gaps = np.diff(step_r)[np.diff(epoch_r) > 0]
     # Where a step equals the one before, the epoch may also end within a global count.
     is_constant = not np.any(np.diff(step_r) > 0)
-    if not len(gaps) or np.mean((gaps < 0) | (is_constant & (gaps == 0))) < 0.5:
+    is_reset = (gaps < 0) | (is_constant & (gaps == 0))
+    if not len(gaps) or is_reset.mean() < 0.5:
         return None
     return np.searchsorted(np.unique(epoch_r), epoch_r)
 
 
 def _index_inferred_epochs(rows: Rows, total_r: np.ndarray) -> np.ndarray | None:
-    """Returns each row's epoch from 0, if the step returns from its end to its start.
+    """Infers each row's epoch from the counter's resets; None if they are no epochs.
 
-    Without a total, a single return is more likely a restart.
+    A reset goes from the counter's highest value to its lowest. If the log does not
+    give an epoch's length, it takes two resets, since one is more likely a restart.
     """
     step_r = rows.step
     gap_r = np.diff(step_r)
@@ -175,15 +189,16 @@ def _index_inferred_epochs(rows: Rows, total_r: np.ndarray) -> np.ndarray | None
     interval = np.median(gap_r[gap_r > 0])
     has_total = np.isfinite(total_r).all()
     end = total_r[:-1] if has_total else step_r.max()
-    returns_r = (gap_r < 0) & (step_r[1:] <= step_r.min() + interval)
-    returns_r &= step_r[:-1] >= end - interval
+    is_reset_r = (gap_r < 0) & (step_r[1:] <= step_r.min() + interval)
+    is_reset_r &= step_r[:-1] >= end - interval
     if rows.clock is not None and not has_total:
-        returns_r &= ~(np.diff(rows.clock) < 0)  # another job's or rank's lines
-    if returns_r.sum() < (1 if has_total else 2):
+        is_reset_r &= ~(np.diff(rows.clock) < 0)  # another job's or rank's lines
+    min_resets = 1 if has_total else 2
+    if is_reset_r.sum() < min_resets:
         return None
-    if _are_launches(rows, 1 + np.flatnonzero(returns_r)):
+    if _are_launches(rows, 1 + np.flatnonzero(is_reset_r)):
         return None
-    return np.append(0, np.cumsum(returns_r))
+    return np.append(0, np.cumsum(is_reset_r))
 
 
 def _are_launches(rows: Rows, starts: np.ndarray) -> bool:
