@@ -27,7 +27,7 @@ class Source(NamedTuple):
     meaning: Meaning | None = None
     """The meaning of a duration, if the log shows it."""
     assumed: Meaning = "mean"
-    """The same, if neither the format nor a clock shows it."""
+    """The meaning to assume if neither the format nor a clock shows it."""
     epoch_seconds: float | None = None
     """The median time of an epoch, if other lines state it."""
     lone_losses: int = 0

@@ -23,7 +23,8 @@ USUAL_RESTARTS = 5
 MIN_ROWS_PER_RESUME = 10
 """A job logs many rows between two resumes; interleaved jobs go back all the time."""
 MIN_ROWS_PER_LAUNCH = 3
-"""The same with launches, which may be short trials. Two jobs in turns give two."""
+"""A launch may be a short trial, so it needs fewer rows than a resume. Two interleaved
+jobs go back every two rows, which must not count."""
 MIN_RANK_REPEATS = 1.3
 """Rows per step. Two ranks give up to two, and restarts repeat only a few steps."""
 MAX_ROWS_PER_LAG = 200

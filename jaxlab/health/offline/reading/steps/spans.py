@@ -16,7 +16,7 @@ would pass for a slowdown."""
 LEVEL_ROWS = 3
 """Rows that make a new level. An evaluation and a checkpoint may lengthen two."""
 HIGH_LEVEL_ROWS = 5
-"""The same for a level above `HIGH_RATIO`, which is more likely a run of stalls."""
+"""A level above `HIGH_RATIO` needs this many rows, since it may be a run of stalls."""
 HIGH_RATIO = 2
 """The ratio from which the detectors call a single step a stall."""
 
