@@ -16,6 +16,7 @@ import threading
 import time
 import traceback
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from functools import partial
 from itertools import chain
 from pathlib import Path
@@ -164,6 +165,21 @@ def _heartbeat(spec: TrainerSpec, stopping: threading.Event) -> None:
                 with contextlib.suppress(UserError):  # the main thread waits it out
                     store.renew(CONSUMER)
     stopping.set()
+
+
+@dataclass
+class _GroupWait:
+    """The counts of one update's wait for groups with differing rewards."""
+
+    max_rejected: int | None
+    rejected: int = 0
+    best: float = 0.0
+    """The highest reward so far."""
+
+    @property
+    def is_exhausted(self) -> bool:
+        """Whether the update should accept a smaller batch."""
+        return self.max_rejected is not None and self.rejected >= self.max_rejected
 
 
 class Trainer:
@@ -352,51 +368,28 @@ class Trainer:
         It ends if the run should end. With replay, a lease may have no groups.
         """
         run = self.run
-        rejected = 0
-        max_rejected = run.curation.max_rejected
-        if max_rejected is None and run.objective.replay:
+        wait = _GroupWait(run.curation.max_rejected)
+        if wait.max_rejected is None and run.objective.replay:
             # Replay can learn without any informative group, so the wait is bounded.
-            max_rejected = 2 * run.groups
-        bounded = max_rejected is not None
-        group_filter = make_group_filter(run.curation, self.version, run.seed)
-        best = 0.0
-
-        def counting_filter(
-            group: int, task: str, rewards: Sequence[float], pool: Callable
-        ) -> GroupDecision:
-            nonlocal rejected, best
-            successes = queries.group_successes(self.store.database, group)
-            decision = group_filter(group, task, rewards, pool, successes)
-            rejected = rejected + (not decision.keep)
-            best = max(best, *rewards)
-            self.solved_streak = self.solved_streak + 1 if all(successes) else 0
-            if (
-                not decision.keep
-                and rejected in NOTICE_COUNTS
-                and not self._can_replay()
-            ):
-                self._log(format_wait_notice(self.step + 1, rejected, best, bounded))
-            return decision
-
+            wait.max_rejected = 2 * run.groups
         lease_groups = partial(
             self.store.lease,
             run.groups,
             self.version,
             run.rollout.max_lag,
-            counting_filter,
+            partial(self._filter_group, wait),
             consumer=CONSUMER,
             # A group of one has no baseline, so its advantage is zero.
             smallest=1 if run.curation.keep_uninformative else 2,
         )
         while not self.stopping.is_set():
-            accept_partial = max_rejected is not None and rejected >= max_rejected
-            self.stop_reason = self.stop_reason or self._find_stop_reason(
-                accept_partial
-            )
+            accept_partial = wait.is_exhausted
+            if not self.stop_reason:
+                self.stop_reason = self._find_stop_reason(accept_partial)
             if self.stop_reason and self.has_new_rollouts and self._can_replay():
                 # One last update learns from the successes since the previous one.
                 self.has_new_rollouts = False
-                yield lease_groups(least=0), rejected
+                yield lease_groups(least=0), wait.rejected
             if self.stop_reason:
                 self._log(f"stopping after update {self.step}: {self.stop_reason}")
                 return
@@ -404,7 +397,30 @@ class Trainer:
             least = None
             if accept_partial:
                 least = 0 if self._can_replay() else 1
-            yield lease_groups(least=least, wait_for_stragglers=True), rejected
+            yield lease_groups(least=least, wait_for_stragglers=True), wait.rejected
+
+    def _filter_group(
+        self,
+        wait: _GroupWait,
+        group: int,
+        task: str,
+        rewards: Sequence[float],
+        pool: Callable[[], list[PoolEntry]],
+    ) -> GroupDecision:
+        """Applies curation to a ready group, and explains a long wait to the user."""
+        successes = queries.group_successes(self.store.database, group)
+        decide = make_group_filter(self.run.curation, self.version, self.run.seed)
+        decision = decide(group, task, rewards, pool, successes)
+        wait.best = max(wait.best, *rewards)
+        self.solved_streak = self.solved_streak + 1 if all(successes) else 0
+        if decision.keep:
+            return decision
+        wait.rejected += 1
+        if wait.rejected in NOTICE_COUNTS and not self._can_replay():
+            bounded = wait.max_rejected is not None
+            step = self.step + 1
+            self._log(format_wait_notice(step, wait.rejected, wait.best, bounded))
+        return decision
 
     def _can_replay(self) -> bool:
         return self.run.objective.replay > 0 and replay_index.has_entries(self.store)
