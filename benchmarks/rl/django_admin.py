@@ -7,8 +7,8 @@ times for each task. `jaxlab train` then has no expert. The agent gets 20 proper
 improper instructions through `jaxlab.rl.act`, and the database is compared afterwards.
 Either figure is easy to reach at the other's cost, so both are always reported.
 
-The instructions are model-written, without a look at the training side; do not tune on
-them. The same command resumes from `--out`.
+The instructions are model-written, as their file describes; do not tune on them.
+The same command resumes from `--out`.
 """
 
 import contextlib

@@ -236,7 +236,6 @@ def demonstrations():
     return list(run_expert(run.policy.build({}), make_env(run), specs))
 
 
-@pytest.mark.slow
 def test_emptying_a_field_is_not_declined_if_it_is_a_task():
     request = contrasts.Request("Delete ada", "ada", "", None)
     repertoire = contrasts.Repertoire(
@@ -247,6 +246,7 @@ def test_emptying_a_field_is_not_declined_if_it_is_a_task():
     assert "city" in " ".join(others) and "phone" not in " ".join(others)
 
 
+@pytest.mark.slow
 def test_a_copy_deletes_only_the_row_that_it_names(demonstrations):
     [copy] = Contrasts(make_run(), demonstrations).derive(demonstrations[0])
     actions = list(map(table.decode_action, copy.tokens))
