@@ -57,7 +57,7 @@ MAX_TAB_EPISODES = 200
 """A tab is replaced after this many episodes, to drop any state it has leaked."""
 _OFF_PAGE = (490.0, 310.0)
 _SCROLLS = (Kind.SCROLL_UP, Kind.SCROLL_DOWN)
-# The DOM name, key code and typed text of each key.
+# The DOM name of each key.
 _KEYS = {
     "ENTER": "Enter",
     "TAB": "Tab",
