@@ -88,15 +88,21 @@ class TrainerSpec(NamedTuple):
 def trainer_main(spec: TrainerSpec) -> None:
     """Trains to `run.steps`, or until the coordinator sends "stop"."""
     stopping = threading.Event()
-    threading.Thread(target=_heartbeat, args=(spec, stopping), daemon=True).start()
+    saved = threading.Event()
+    beat = partial(_heartbeat, spec, stopping, saved)
+    heartbeat = threading.Thread(target=beat, daemon=True)
+    heartbeat.start()
     store = Store(spec.run.out, spec.run.store)
     store.database.log_retries = False  # the main process already logs outages
     with store, messages.connect(spec.keys) as channel:
-        with _join_job(spec), _save_on_signal(spec, stopping):
-            Trainer(spec, channel, store, stopping).train()
+        try:
+            with _join_job(spec), _save_on_signal(spec, stopping):
+                Trainer(spec, channel, store, stopping).train()
+        finally:
+            saved.set()
         if spec.index == 0:
             channel.send("finished", {})
-        stopping.wait(_STOP_TIMEOUT_S)
+        heartbeat.join(_STOP_TIMEOUT_S)
 
 
 @contextlib.contextmanager
@@ -152,19 +158,32 @@ def _join_job(spec: TrainerSpec) -> Iterator[None]:
         jax.distributed.shutdown()
 
 
-def _heartbeat(spec: TrainerSpec, stopping: threading.Event) -> None:
+def _tick_until_saved(
+    channel: messages.Channel, stopping: threading.Event, saved: threading.Event
+) -> Iterator[None]:
+    """Yields at each heartbeat, and sets `stopping` when "stop" arrives."""
+    yield from heartbeat_ticks(channel)
+    stopping.set()
+    # A silent trainer would be killed as frozen during its last update or its save.
+    while not saved.wait(messages.HEARTBEAT_INTERVAL_S):
+        channel.receive(0.0)  # the replies only repeat "stop"
+        yield
+
+
+def _heartbeat(
+    spec: TrainerSpec, stopping: threading.Event, saved: threading.Event
+) -> None:
     """Sends heartbeats and renews leases, also during a long update."""
     store = Store(spec.run.out, spec.run.store)
     renewed = time.monotonic()
     store.database.retry_timeout = 1.0  # heartbeats must not block on the server
     with store, messages.connect(spec.keys) as channel:
-        for _ in heartbeat_ticks(channel):
+        for _ in _tick_until_saved(channel, stopping, saved):
             channel.send("beat", protocol.Beat(name=spec.name, totals={}))
             if spec.index == 0 and time.monotonic() - renewed > _LEASE_RENEWAL_S:
                 renewed = time.monotonic()
                 with contextlib.suppress(UserError):  # the main thread waits it out
                     store.renew(CONSUMER)
-    stopping.set()
 
 
 @dataclass

@@ -1,8 +1,15 @@
 """Tests that deadlines end hung processes, and spare slow ones."""
 
+import threading
+
 import pytest
 
+from jaxlab.rl import messages
+from jaxlab.rl.config import RLRun
+from jaxlab.rl.envs import observation_space
 from jaxlab.rl.runtime.deadlines import Deadlines
+from jaxlab.rl.training import trainer
+from tests.support.waiting import wait_until
 
 COMPILING = "loading or compiling"
 
@@ -53,3 +60,28 @@ def test_connected_worker_that_hangs_expires_and_the_next_gets_longer():
     deadlines.record("w", "sampling")
     assert stay_silent(deadlines, "sampling", 9000)[-1] == (310, True)
     assert stay_silent(deadlines, "sampling", 9000)[-1] == (610, True)
+
+
+def test_trainer_sends_heartbeats_until_it_has_saved(tmp_path, monkeypatch):
+    monkeypatch.setattr(messages, "HEARTBEAT_INTERVAL_S", 0.02)
+    keys = messages.new_keys("127.0.0.1")
+    space = observation_space(8, 8, 4, 4, 4)
+    spec = trainer.TrainerSpec("learner", keys, RLRun(out=str(tmp_path)), space)
+    stopping = threading.Event()
+    saved = threading.Event()
+    thread = threading.Thread(target=trainer._heartbeat, args=(spec, stopping, saved))
+
+    def answer_with_stop():
+        beats = channel.receive(0.05)
+        for beat in beats:
+            channel.send("stop", {}, beat.sender)
+        return bool(beats) and stopping.is_set()
+
+    with messages.listen(keys) as channel:
+        thread.start()
+        try:
+            for _ in range(5):
+                wait_until(answer_with_stop)
+        finally:
+            saved.set()
+            thread.join()
