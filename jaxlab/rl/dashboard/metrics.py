@@ -336,6 +336,20 @@ def format_success(success: Mapping[str, float]) -> str:
     )
 
 
+def _format_run_success(coordinator: Coordinator, stats: RunStats) -> str:
+    success = format_success(task_success_rates(coordinator, stats))
+    age = _describe_monitoring(coordinator, stats)
+    return f"{success} ({age})" if age else success
+
+
+def _describe_monitoring(coordinator: Coordinator, stats: RunStats) -> str:
+    """Dates the success rates if they come from the rare rollouts during cloning."""
+    monitoring = coordinator.monitoring
+    if stats.success_rates() or not monitoring.finished:
+        return ""
+    return f"success was last measured at step {monitoring.cloning_steps} of cloning"
+
+
 def format_dropped(dropped: Mapping[tuple[str, str], int]) -> str:
     """Formats counts by reason and task as one line: `9 stale (a 8, b 1); ...`."""
     parts = []
@@ -365,7 +379,7 @@ def progress_summary(coordinator: Coordinator, stats: RunStats) -> dict[str, Any
             for task in stats.run.envs.tasks
         ],
         "loss": stats.loss,
-        "note": stats.hint(),
+        "note": stats.hint() or _describe_monitoring(coordinator, stats),
     }
 
 
@@ -376,14 +390,11 @@ def format_status(coordinator: Coordinator, stats: RunStats) -> str:
         return f"{format_phase(phase)}; expert success: {format_success(stats.expert)}"
     if phase.name in (START, DERIVING):
         return format_phase(phase)
-    rates = task_success_rates(coordinator, stats)
+    success = _format_run_success(coordinator, stats)
     counts_steps = phase.name == LEARNING and stats.run.max_env_steps
     unit = " environment steps" if counts_steps else ""
     episodes = count_episodes(coordinator, stats)
-    return (
-        f"{format_phase(phase, unit)}; success: {format_success(rates)}; "
-        f"{episodes} episodes"
-    )
+    return f"{format_phase(phase, unit)}; success: {success}; {episodes} episodes"
 
 
 def build_table(rows: Sequence[tuple[str, str]]) -> Any:
@@ -413,7 +424,7 @@ def table_rows(
         rollouts += f"; {monitored} more during cloning"
     cells = [
         ("phase", format_phase(phase)),
-        ("success", format_success(task_success_rates(coordinator, stats))),
+        ("success", _format_run_success(coordinator, stats)),
         ("rollouts", rollouts),
         ("environments", f"{working} of {run.envs.hosts * run.envs.slots} busy"),
         ("workers", f"{serving}, versions {versions}"),

@@ -36,6 +36,8 @@ class MonitoringRollouts:
         self.rewards = {task: deque(maxlen=SUCCESS_WINDOW) for task in run.envs.tasks}
         self.finished = 0
         """The number of monitoring rollouts that ran to their end."""
+        self.cloning_steps = 0
+        """The optimizer steps that the weights of the latest round had taken."""
         self._count = 0
         self._unfinished: set[int] = set()
         self._first_end: float | None = None

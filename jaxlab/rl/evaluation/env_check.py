@@ -173,6 +173,13 @@ def _check_episodes(
             f"{task}: {label} gets {episode.reward:.2f} in {episode.steps} actions, "
             f"{step_time:.3f} s each" + (f"; see {image_path}" if image_path else ""),
         )
+        pending_step = getattr(env.unwrapped, "pending_step", None)
+        if actor == "oracle" and pending_step and not episode.success:
+            yield (
+                False,
+                f"{task}: the solution did not get past {pending_step!r}; check that "
+                "name, that nothing covers or clips the element, and envs.max_steps",
+            )
         if episode.outcome == "stuck" and (page := decode_page(scenes[-1].text)):
             listed = ", ".join(map(format_element, page.elements))
             yield False, f"{task}: the expert has no action among {listed}"
@@ -248,6 +255,7 @@ def _check_returns(
         line += f"; the highest return is {max(returns):.3g}"
     if not successes:
         line += f"; if a solved episode returns less than {high:g}, {remedy}"
+        line = f"warning: {line}"
     yield True, line
 
 
@@ -258,7 +266,7 @@ def _check_action_count(envs: Envs, scenes: list[Scene]) -> tuple[bool, str]:
     most = max(len(list_choices(page)) for page in pages if page) + bool(envs.decline)
     fits = most <= envs.max_actions
     line = f"pages have up to {most} valid actions"
-    return fits, line + ("" if fits else f"; raise envs.max_actions {envs.max_actions}")
+    return fits, line + ("" if fits else f"; set envs.max_actions to at least {most}")
 
 
 def _read_instruction(env: gymnasium.Env, scene: Scene) -> tuple[str, int]:

@@ -368,6 +368,8 @@ class Coordinator:
         if self.version >= 0:
             return
         requests = self.monitoring.start_round()
+        if requests:  # the steps of cloning count up to -1
+            self.monitoring.cloning_steps = body["step"] + self.run.cloning.updates + 1
         # Also publish if no worker serves: the round's weights may have been pruned.
         if requests or not self.router.num_serving():
             self._send(self.router.publish(ModelVersion(**body)))

@@ -139,6 +139,12 @@ def test_field_is_cleared(app, html):
     assert "clear" not in [action.kind for action in list_actions(app.env.page)]
 
 
+def test_list_whose_name_includes_its_value_is_found_by_its_label(app):
+    html = """<b id=y>Status</b><div id=x role=combobox aria-labelledby="y x"
+        onclick="window.isOpen = true">Pending</div>"""
+    solve(app, html, "window.isOpen === true", [("click", "Status")])
+
+
 def test_prompt_is_cleared(app):
     html = "<button onclick='window.got = prompt(`A`, `old`)'>Ask</button>"
     steps = [("click", "Ask"), ("clear", "A"), ("click", "OK")]

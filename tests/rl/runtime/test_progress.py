@@ -170,11 +170,12 @@ def test_log_counts_the_episodes_of_cloning_but_not_its_time(coordinator):
     coordinator.monitoring.record_result(-2, "a", 0.0)
     coordinator.hosts.update("host0", {"wait_task": 1000.0, "steps": 5.0})
     stats.record_progress({"step": 0})
+    assert "at step 0 of cloning" in format_status(coordinator, stats)
     stats.restart_timing(coordinator)
     totals = {"wait_task": 1030.0, "wait_policy": 89.0, "busy": 1.0, "steps": 105.0}
     coordinator.hosts.update("host0", totals)
     stats.record_trajectories([episode(0.0)] * 2)
-    assert format_status(coordinator, stats).endswith("3 episodes")
+    assert format_status(coordinator, stats).endswith("a 0.00; 3 episodes")
     activity = stats.format_activity(coordinator)
     assert "100 actions/min" in activity and "75.0 % busy" in activity
 

@@ -239,12 +239,18 @@ class WebAppEnv(PageEnv):
         """Whether the problem has a solution, which needs actions by element."""
         return self.by_element and bool(self._problem.solution or not self.is_feasible)
 
+    @property
+    def pending_step(self) -> Sequence[str] | None:
+        """The solution's first step that has not taken effect; None if all have."""
+        solution = self._problem.solution
+        done = sum(not past.kind.startswith("scroll") for past in self.page.history)
+        return solution[done] if done < len(solution) else None
+
     def oracle_action(self) -> ElementAction | None:
         """Returns the next action of the problem's solution; None if there is none."""
         solution = self._problem.solution
-        done = sum(not past.kind.startswith("scroll") for past in self.page.history)
-        if done < len(solution):
-            return follow_step(self.page, solution[done])
+        if self.pending_step is not None:
+            return follow_step(self.page, self.pending_step)
         if not self.is_feasible:
             return DECLINE
         return ElementAction("finish") if solution and self.require_finish else None

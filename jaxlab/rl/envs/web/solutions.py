@@ -29,7 +29,11 @@ def follow_step(page: Page, step: Sequence[str]) -> ElementAction | None:
     rising = bool(page.history) and page.history[-1].kind == "scroll_up"
     kind = "scroll_up" if rising or "scroll_down" not in page.scrolls else "scroll_down"
     scroll = ElementAction(kind) if kind in page.scrolls else None
-    action = _find_action(page, step, _has_name) or _find_action(page, step, _has_hint)
+    action = (
+        _find_action(page, step, _has_name)
+        or _find_action(page, step, _has_hint)
+        or _find_action(page, step, _has_name_and_value)
+    )
     is_all_listed = any("offscreen" in element.state for element in page.elements)
     if action is None and (scroll is None or is_all_listed):
         action = _find_action(page, step, _has_icon_and_name)
@@ -66,6 +70,12 @@ def _find_action(
 
 def _has_name(element: Element, name: str) -> bool:
     return _trim_label(element.name) == _trim_label(name)
+
+
+def _has_name_and_value(element: Element, name: str) -> bool:
+    """Returns whether the element's value follows the name, as in "Status Pending"."""
+    label = element.name.removesuffix(f" {element.value}")
+    return _trim_label(label) == _trim_label(name)
 
 
 def _has_hint(element: Element, name: str) -> bool:

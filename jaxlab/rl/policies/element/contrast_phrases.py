@@ -26,7 +26,7 @@ CONTROL_PHRASES: dict[Effect, str] = {
     |move A over to B|set L = B on A|change A to B|fix the L for A, it's B""",
     "clear": """clear the L of A|empty A's L|remove the L of A|delete A's L|erase A's L
     |blank the L field for A|remove the L from A|leave the L of A empty|unset A's L
-    |A no longer has a L|A's L should be blank|wipe the L on A|take the L off A""",
+    |A's L should be blank|wipe the L on A|take the L off A""",
     "on": """turn on L for A|enable L for A|give A L|grant A L|grant L to A|make A L
     |make A a L|mark A as L|tick L for A|check the L box for A|set A to L|set A as L
     |A should be L|A needs L|A should have L|switch on the L flag of A|flag A as L
