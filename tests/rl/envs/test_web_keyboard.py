@@ -4,11 +4,13 @@ import string
 
 import pytest
 
+from jaxlab.rl.config import Envs
 from jaxlab.rl.dashboard.manual import parse_manual_action, serialize_manual_action
 from jaxlab.rl.envs import Action, Kind
 from jaxlab.rl.envs.elements import encode_page, list_actions
 from jaxlab.rl.envs.web.chromium import find_browser
 from jaxlab.rl.envs.web.solutions import follow_step
+from jaxlab.rl.evaluation import env_check
 from jaxlab.rl.policies.element import table
 from jaxlab.rl.policies.vlm import element_format, name_format
 from tests.rl.support.requirements import needs_browser
@@ -143,6 +145,13 @@ def test_list_whose_name_includes_its_value_is_found_by_its_label(app):
     html = """<b id=y>Status</b><div id=x role=combobox aria-labelledby="y x"
         onclick="window.isOpen = true">Pending</div>"""
     solve(app, html, "window.isOpen === true", [("click", "Status")])
+
+
+def test_check_names_the_step_that_a_solution_does_not_get_past(app):
+    show(app, FIELD, solution=[("clear", "A"), ("click", "Absent")])
+    results = env_check._check_episodes(app.env, Envs(max_steps=2), "task", 0, "", [])
+    failures = [line for passed, line in results if not passed]
+    assert any("('click', 'Absent')" in line for line in failures)
 
 
 def test_prompt_is_cleared(app):
