@@ -99,6 +99,7 @@ def _print_stream(pieces: Iterable[str]) -> None:
 
 def _read_lines() -> Iterator[str]:
     """Yields lines of stdin until an empty line or EOF."""
+    prompt = "> " if sys.stdin.isatty() else ""
     with contextlib.suppress(EOFError):
-        while line := input("> " if sys.stdin.isatty() else ""):
+        while line := input(prompt):
             yield line

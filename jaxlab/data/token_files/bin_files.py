@@ -50,13 +50,11 @@ def find_in_folder(folder: storage.AnyPath) -> list[storage.AnyPath]:
             entries += subfolder.iterdir()
     files = sorted((path for path in entries if path.suffix == ".bin"), key=str)
     others = [p for p in entries if p.suffix != ".bin" and "token" not in p.name]
-    is_shards = files and (
-        not others
-        or any(get_split(file) == "train" for file in files)
-        or _parse_magic((probe := _read_head(files[0]))[1]) in _LLMC_FORMATS
-        or _has_offset_table(*probe)
-    )
-    return files if is_shards else []
+    if not files or not others or any(get_split(file) == "train" for file in files):
+        return files
+    size, head = _read_head(files[0])
+    has_header = _parse_magic(head) in _LLMC_FORMATS or _has_offset_table(size, head)
+    return files if has_header else []
 
 
 def check_suffix(path: storage.AnyPath) -> None:

@@ -61,11 +61,10 @@ def decide(
     diagnosis comes from a root-cause analysis.
     """
     kind = diagnosis.kind
-    if (
-        (kind in (Kind.HEALTHY, Kind.UNKNOWN) and not state.job.suspicion)
-        or (kind == Kind.COMM_SLOW and state.reorder_failed)
-        or (diagnosis[:3] in state.suppressed and not investigated)
-    ):
+    is_quiet = kind in (Kind.HEALTHY, Kind.UNKNOWN) and not state.job.suspicion
+    has_no_remedy = kind == Kind.COMM_SLOW and state.reorder_failed
+    is_suppressed = diagnosis[:3] in state.suppressed and not investigated
+    if is_quiet or has_no_remedy or is_suppressed:
         return Decision(state)
     job, action = policy(state.job)
     kills_workers = action.kind in ("restart", "give_up")

@@ -371,8 +371,11 @@ class NetworkPeers:
         peers = {}
         known = {}
         for name, lease in compatible_peers(self._lease, observed).items():
-            profile = profiles.decode_profile(entries.get(name, b""))
-            if profile := profile if name in entries else self._profiles.get(name):
+            if name in entries:
+                profile = profiles.decode_profile(entries[name])
+            else:
+                profile = self._profiles.get(name)
+            if profile:
                 known[name] = profile
             if self._accepts(name, profile):
                 peers[name] = lease

@@ -151,13 +151,15 @@ def find_state(
         state_args = leading
     elif state_args is None:
         state_args = _infer_state(arguments, values, leading, shared_args)
-    return tuple(
-        argument in optimizers
-        or any(trees.find_boxed(value))
-        or not argument.is_in(shared_args)
-        and (argument.is_in(state_args) or trees.has_modules(value))
-        for argument, value in zip(arguments, values, strict=True)
-    )
+
+    def is_state(argument: Argument, value: Any) -> bool:
+        if argument in optimizers or any(trees.find_boxed(value)):
+            return True
+        if argument.is_in(shared_args):
+            return False
+        return argument.is_in(state_args) or trees.has_modules(value)
+
+    return tuple(is_state(*pair) for pair in zip(arguments, values, strict=True))
 
 
 def _infer_state(

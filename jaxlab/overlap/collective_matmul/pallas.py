@@ -56,7 +56,9 @@ def _all_gather(plan: Plan, keep: bool, save: bool, x, w):
 
 def _all_gather_forward(plan: Plan, keep: bool, save: bool, x, w):
     y, gathered = gather(plan, x, w)
-    return (y, gathered if keep else None), (gathered if save else x, w)
+    outputs = y, gathered if keep else None
+    residuals = gathered if save else x, w
+    return outputs, residuals
 
 
 def _all_gather_backward(plan: Plan, keep: bool, save: bool, saved, cotangents):

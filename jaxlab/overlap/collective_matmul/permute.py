@@ -277,10 +277,12 @@ def circulate_sums(ring: Ring, compute, ws, side_gather=(None, None, None)):
         incoming = []
         output = None
         for phase in range(ring.phases):
+            outgoing_chunks = [] if last else chunks
+            outgoing_sums = [] if last and phase else sums
             (arrived, sent), (sums, results) = transfer_during(
                 functools.partial(run_phase, s, phase, ws, received, chunks, results),
                 transfer,
-                ([] if last else chunks, [] if last and phase else sums),
+                (outgoing_chunks, outgoing_sums),
             )
             incoming = incoming + arrived
             chunks = []  # they are all gathered in the first phase

@@ -59,11 +59,15 @@ def from_named_sharding(
     entries = [*sharding.spec, *[None] * (len(shape) - len(sharding.spec))]
     if PartitionSpec.UNCONSTRAINED in entries or set(sharding.mesh.shape) - {*sizes}:
         return None
-    dim_axes = tuple(
-        () if axes is None else axes if isinstance(axes, tuple) else (axes,)
-        for axes in entries
-    )
-    return drop_indivisible(dim_axes, shape, sizes)
+    dim_axes = []
+    for entry in entries:
+        if entry is None:
+            dim_axes.append(())
+        elif isinstance(entry, tuple):
+            dim_axes.append(entry)
+        else:
+            dim_axes.append((entry,))
+    return drop_indivisible(tuple(dim_axes), shape, sizes)
 
 
 def drop_indivisible(
@@ -78,7 +82,13 @@ def drop_indivisible(
 
 def to_spec(sharding: DimAxes) -> PartitionSpec:
     """Converts a sharding to a `PartitionSpec`."""
-    return PartitionSpec(*(a if len(a) > 1 else a[0] if a else None for a in sharding))
+    entries = []
+    for axes in sharding:
+        if len(axes) == 1:
+            entries.append(axes[0])
+        else:
+            entries.append(axes or None)
+    return PartitionSpec(*entries)
 
 
 def replicated(atom: Atom) -> DimAxes:

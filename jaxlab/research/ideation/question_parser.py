@@ -231,7 +231,8 @@ def _parse_free_text(
         if literal:
             return literal  # its error names the unknown config
         hint = "write one, or give --compare CONFIG CONFIG or --sweep FIELD=VALUE,VALUE"
-        hint = f"the nearest is {nearest!r}" if (nearest := suggest(default)) else hint
+        if nearest := suggest(default):
+            hint = f"the nearest is {nearest!r}"
         raise QuestionError(
             f"the rule policy cannot read {text[:120]!r}: no comparison, sweep, "
             f"ablation or scaling in a form that it knows; {hint}"
@@ -275,8 +276,9 @@ def _check_against_arms(text: str, arms: list[Arm], context: Context) -> None:
         value = _parse_literal(value)
         is_named = name or not isinstance(value, str | bool)
         if is_named and not any(v == value and leaf in ("", k) for k, v in have):
+            setting = f"{name}={value}" if name else value
             raise QuestionError(
-                f"the question has {name}{'=' * bool(name)}{value}, but no arm that "
+                f"the question has {setting}, but no arm that "
                 "the options describe does; ask without them, as in 'does A with "
                 "FIELD=VALUE match B'"
             )

@@ -83,7 +83,9 @@ class DashboardApp:
         """Returns the description and fields of each valid action by element."""
         if (page := decode_page(text)) is None:
             return []
-        actions = list_actions(page) + [DECLINE] * bool(self.dashboard.run.envs.decline)
+        actions = list_actions(page)
+        if self.dashboard.run.envs.decline:
+            actions = [*actions, DECLINE]
         choices = [(format_action(page, x), asdict(x)) for x in actions]
         for element in page.elements:
             if "editable" in element.state:  # the page fills in the text

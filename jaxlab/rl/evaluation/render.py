@@ -203,18 +203,9 @@ class EpisodeGallery:
         ):
             return None
         self._seeds[path] = episode.seed
-        goals = [extract_instruction(scene.text) for scene in scenes]
-        captions = [
-            f"{number}. "
-            + (f"[{goal}] " if goal != previous else "")
-            + describe_action(scene.action, scene.text, vocabulary)
-            if scene.action is not None
-            else END_CAPTIONS.get(episode.outcome, episode.outcome)
-            for number, (scene, previous, goal) in enumerate(
-                zip(scenes, [goals[0], *goals], goals, strict=False), 1
-            )
-        ]
-        image = draw_episode(f"{episode.task}: {goals[0]}", scenes, captions)
+        title = f"{episode.task}: {extract_instruction(scenes[0].text)}"
+        captions = _list_captions(scenes, episode.outcome, vocabulary)
+        image = draw_episode(title, scenes, captions)
         try:
             self.folder.mkdir(parents=True, exist_ok=True)
             image.save(path, optimize=True)
@@ -223,6 +214,25 @@ class EpisodeGallery:
                 f"cannot write {path}: {error.strerror}; pass another --render-dir"
             ) from error
         return path
+
+
+def _list_captions(
+    scenes: Sequence[Scene], outcome: str, vocabulary: Sequence[str]
+) -> list[str]:
+    """Returns each scene's numbered action, after its instruction if that is new."""
+    captions = []
+    previous_instruction = extract_instruction(scenes[0].text)
+    for number, scene in enumerate(scenes, 1):
+        instruction = extract_instruction(scene.text)
+        if scene.action is None:
+            captions.append(END_CAPTIONS.get(outcome, outcome))
+        else:
+            caption = describe_action(scene.action, scene.text, vocabulary)
+            if instruction != previous_instruction:
+                caption = f"[{instruction}] {caption}"
+            captions.append(f"{number}. {caption}")
+        previous_instruction = instruction
+    return captions
 
 
 def _file_name(task: str) -> str:

@@ -70,11 +70,12 @@ class ProgressTracker:
         current = names.index(self.current)
         phases = []
         for index, (name, total) in enumerate(self.totals.items()):
-            active = index == current
-            done = self.done if active else total if index < current else 0
-            phases.append(
-                Phase(name, done, total, active, self.eta(at) if active else None)
-            )
+            if index < current:
+                phases.append(Phase(name, total, total, False, None))
+            elif index == current:
+                phases.append(Phase(name, self.done, total, True, self.eta(at)))
+            else:
+                phases.append(Phase(name, 0, total, False, None))
         return phases
 
 

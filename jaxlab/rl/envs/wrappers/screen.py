@@ -197,10 +197,16 @@ class ScreenAdapter(gymnasium.Env[dict[str, Any], dict[str, Any]]):
             self.inner_done = bool(terminated or truncated)
             if not self._shuffled:
                 self.text = self._find_new_instruction() or self.text
-        done = bool(terminated or truncated)
-        score = self.score(self.inner_observation, self.info) if done else 0.0
-        outcome = "solved" if score >= 1 else "limit" if truncated else "failed"
-        info = {**self.info, "success": score >= 1, "outcome": outcome if done else ""}
+        score, outcome = 0.0, ""
+        if terminated or truncated:
+            score = self.score(self.inner_observation, self.info)
+            if score >= 1:
+                outcome = "solved"
+            elif truncated:
+                outcome = "limit"
+            else:
+                outcome = "failed"
+        info = {**self.info, "success": score >= 1, "outcome": outcome}
         return self._observe(), score, bool(terminated), bool(truncated), info
 
     @property

@@ -138,8 +138,10 @@ def _to_call(gesture: g.Gesture, coords: CoordinateMap) -> Call:
         case g.Move(at):
             return {"action": "mouse_move", "coordinate": xy(at)}
         case g.Scroll(at, down, right, held) if not (down and right):
-            direction = ("up" if down < 0 else "down") if not right else None
-            direction = direction or ("left" if right < 0 else "right")
+            if right:
+                direction = "left" if right < 0 else "right"
+            else:
+                direction = "up" if down < 0 else "down"
             scroll = {"scroll_direction": direction, "scroll_amount": abs(down + right)}
             text = _format_chord(held)
             return {"action": "scroll", "coordinate": xy(at), **scroll, "text": text}

@@ -34,11 +34,13 @@ def split_words(text: str) -> tuple[str, ...]:
 @functools.lru_cache(2**14)
 def parse_numbers(text: str) -> tuple[int, ...]:
     """Returns a text's integers; English number words and months count too."""
-    numbers = (
-        int(match[1]) if (match := _NUMERAL.fullmatch(x)) else _NUMBER_WORDS.get(x)
-        for x in split_words(text)
-    )
-    return tuple(number for number in numbers if number is not None)
+    numbers = []
+    for word in split_words(text):
+        if match := _NUMERAL.fullmatch(word):
+            numbers.append(int(match[1]))
+        elif word in _NUMBER_WORDS:
+            numbers.append(_NUMBER_WORDS[word])
+    return tuple(numbers)
 
 
 def contains_phrase(text: str, phrase: str) -> bool:
