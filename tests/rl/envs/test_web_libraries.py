@@ -1,4 +1,9 @@
-"""Tests of the browser driver on real builds of component libraries, from npm."""
+"""Tests of the browser driver on real builds of component libraries, from npm.
+
+Pages of Ant Design, Element Plus, Bootstrap and Shoelace are solved, and their roles
+and names are compared with Chromium's accessibility tree. The jobs in `widgets/` check
+the value that a widget saves.
+"""
 
 import fcntl
 import hashlib

@@ -1,4 +1,7 @@
 // Lists a page's controls. The fields of an element are those of `Element` in elements.py.
+//
+// A control is listed if a hit test finds it, or if it is among the `MAX_OFFSCREEN` nearest
+// that scrolling would reveal.
 
 const MAX_TEXT = 1000;
 const MAX_OFFSCREEN = 300;

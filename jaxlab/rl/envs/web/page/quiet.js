@@ -2,7 +2,8 @@
 //
 // A job is a pending timer, animation frame, transaction or reply. Jobs with the same
 // callback and delay form a loop. One that was running before the action, or that keeps
-// repeating, is the page's own animation or poll, and is not awaited.
+// repeating, is the page's own animation or poll. It is not awaited, so it delays at most
+// one step. Transitions are skipped.
 
 const MAX_WAIT_MS = 3000;
 const MAX_LOOP_MS = 500;
