@@ -8,9 +8,11 @@ The passes over the flags, in order:
    class, and so decide which other flags exist. Help is printed at this point.
 4. `_set_fields` applies the other flags. Its `parse_options` rewrites released
    spellings, dict entries and booleans, and leaves the rest to tyro.
-5. If the config adapts its defaults to the result, 3 and 4 are repeated on those.
-6. `_check_optax_options` and `_choose_duration` check the result against the flags,
-   and `_record_model_overrides` lists those that must outlast `init.path`.
+5. If `adapt` derives new defaults from the result, passes 3 and 4 apply the same flags
+   to these defaults.
+6. `_check_optax_options` and `_choose_duration` check the result against the flags.
+   `_record_model_overrides` lists the model's fields that flags have set, so that the
+   model at `init.path` does not overwrite them.
 """
 
 import dataclasses
@@ -113,7 +115,7 @@ def _select_optimizer(pending: _Pending) -> _Pending:
 
 
 def _forward_to_inner(flag: str, optimizer: OuterOptimizer) -> str:
-    """Rewrites `--optimizer.lr` to `--optimizer.inner.lr`, if only that exists."""
+    """Rewrites `--optimizer.X` to `--optimizer.inner.X` if only `inner` has an X."""
     rest = flag.removeprefix("--optimizer.")
     path = rename_flag(f"--{rest}", optimizer.inner)[2:].partition("=")[0]
     name = path.partition(".")[0].replace("-", "_").removeprefix("no_")
@@ -139,7 +141,8 @@ def _select_island(pending: _Pending) -> _Pending:
     if on:
         run = _add_island(run)
     if any(map(_is_flag_for_rounds, on)) and is_auto(run.island, "exchange"):
-        # A flag may repeat a default, which its value alone does not show.
+        # A flag for rounds selects them even if it sets its field to the default. The
+        # config would not show such a flag, so the choice is made here.
         island = dataclasses.replace(run.island, exchange="rounds")
         run = dataclasses.replace(run, island=island)
     if off:
@@ -180,12 +183,16 @@ def _name_loggers(run: Any) -> Any:
 
 
 def _set_fields(pending: _Pending, prog: str) -> Any:
-    """Applies the flags that set single fields."""
+    """Applies the flags that set single fields.
+
+    A command line can only name loggers. So the user's logger objects are replaced by
+    their names for the parser, and put back afterwards.
+    """
     if not pending.flags:  # tyro is slow to import and to set up
         return pending.run
     named = _name_loggers(pending.run)
     run = parse_options(type(named), pending.flags, prog, default=named)
-    if named is pending.run:
+    if named is pending.run:  # no logger was replaced
         return run
     loggers = pending.run.loggers
     if run.loggers != named.loggers:
@@ -214,7 +221,7 @@ def _choose_duration(run: Any, flags: Sequence[str]) -> Any:
 
 
 def _record_model_overrides(run: Any, flags: Sequence[str]) -> Any:
-    """Adds each `--model` flag's field to `model_overrides`, if there is a base."""
+    """Adds each `--model` flag's field to `model_overrides`, given `init.path`."""
     if run.init.path is None or not isinstance(run.model, GPT):
         return run
     names = set(run.model_overrides)

@@ -36,13 +36,15 @@ _SYNTAX = "OWNER/NAME[@REVISION][:CONFIG[:SPLIT]]"
 def select_files(root: AnyPath, files: Sequence[AnyPath], whole: bool) -> list[AnyPath]:
     """Removes the files that are in a dataset's folder, but not part of the dataset.
 
-    `map`, `filter` and `shuffle` leave their results there, and saving over an earlier
-    dataset leaves its shards and splits. A copy of a Hub repository has its card.
+    Such files are the cached results of `map`, `filter` and `shuffle`, the shards and
+    splits of an earlier dataset that was saved to the same folder, and the dataset card
+    (`README.md`) in a copy of a Hub repository.
 
     Args:
         root: the folder that contains all `files`.
         files: the files of a folder, or the matches of a glob.
-        whole: whether `files` must include every shard of their datasets.
+        whole: True if `files` is a whole folder, which must hold every shard of its
+            datasets. False for a glob, which may select only some shards.
 
     Raises:
         UserError: a dataset is incomplete, or its layout is unknown.
@@ -50,20 +52,24 @@ def select_files(root: AnyPath, files: Sequence[AnyPath], whole: bool) -> list[A
     folders = {file.parent for file in files if file.suffix == ".arrow"}
     folders |= {folder.parent for folder in folders if folder != root}
     kept = list(files)
-    if len(kept) > 1 and (card := root / "README.md") in kept and _is_card(card):
+    card = root / "README.md"
+    if len(kept) > 1 and card in kept and _is_card(card):
         kept.remove(card)
     for folder in sorted(folders, key=str):  # a dataset precedes its subfolders
         prefix = str(folder / "_")[:-1]  # with a separator at the end, or "" for "."
         inside = {file for file in kept if str(file).startswith(prefix)}
         shards = _list_shards(folder) if inside else None
         if shards is not None:
-            if whole and (missing := sorted(map(str, shards - inside))):
+            missing = sorted(map(str, shards - inside))
+            if whole and missing:
                 raise UserError(f"{missing[0]} is missing: copy or save {folder} again")
             kept = [file for file in kept if file in shards or file not in inside]
         elif (folder / _INFO).is_file():  # the cache of `load_dataset`
             derived = {file for file in inside if file.name.startswith("cache-")}
             kept = [file for file in kept if file not in derived]
-    return kept if kept or whole else list(files)
+    if not kept and not whole:
+        return list(files)  # the glob asks for nothing but such files, so use them
+    return kept
 
 
 def _is_card(file: AnyPath) -> bool:
@@ -108,8 +114,9 @@ def _list_split(folder: AnyPath) -> set[AnyPath]:
 def _load_shard_names(folder: Path, state: bytes) -> tuple[str, ...]:
     """Returns the files that `datasets` opens; () if it is not installed or fails.
 
-    It also fails for harmless reasons, such as an output format that is not installed.
-    Reading the files reports a real fault with its location.
+    Errors are ignored, because `datasets` also fails for harmless reasons, such as an
+    output format that is not installed. If a file is corrupt, jaxlab's reader reports
+    the fault later, with its location.
     """
     del state  # part of the cache's key
     with contextlib.suppress(Exception):
@@ -122,7 +129,9 @@ def _load_shard_names(folder: Path, state: bytes) -> tuple[str, ...]:
 def is_hub_dataset(corpus: str) -> bool:
     """Returns whether `corpus` has the form of a Hub name and is not a path."""
     name = corpus.partition(":")[0]
-    if name != corpus and "@" not in name:  # a config rules out a mistyped path too
+    if name != corpus and "@" not in name:
+        # A `:CONFIG` suffix shows that this is no mistyped path. `is_hub_name` draws
+        # that conclusion only from a revision, so add one.
         name += "@main"
     return not os.path.lexists(corpus) and hub.is_hub_name(name, "dataset")
 
@@ -168,7 +177,8 @@ def _build_dataset(
     with tempfile.TemporaryDirectory(
         dir=folder.parent, ignore_cleanup_errors=True
     ) as work:
-        # With its usual cache, a failed request makes it return another commit's rows.
+        # The cache is a new folder: after a failed request, `datasets` would return
+        # another commit's records from its usual cache.
         dataset = datasets.load_dataset(
             name,
             config or None,

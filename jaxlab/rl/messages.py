@@ -30,7 +30,8 @@ ORPHANED_CODE = 3
 """The exit code of such a process, and of one whose parent is gone."""
 MAX_MESSAGE_BYTES = 2**27
 LARGE_BYTES = 2**18
-"""A larger screenshot is sent compressed, and a larger blob through the run folder."""
+"""Above this size, a screenshot is sent compressed, and a blob is passed through the
+run folder instead of in a message."""
 _ARRAY_EXT_CODE = 1
 _IMAGE_EXT_CODE = 2
 _DTYPES = {name: np.dtype(name) for name in ("uint8", "int32", "float32", "bool")}
@@ -53,7 +54,7 @@ Screenshot = np.ndarray | CompressedImage
 
 
 def compress_image(image: np.ndarray) -> Screenshot:
-    """Returns a screenshot in the form in which it is cheapest to pass on."""
+    """Compresses a uint8 image above `LARGE_BYTES`; returns any other unchanged."""
     if image.nbytes <= LARGE_BYTES or image.dtype != np.uint8:
         return image
     return CompressedImage(image.shape, zlib.compress(image.tobytes(), 1))

@@ -23,7 +23,14 @@ class Watchdog:
         self._diagnosis: Diagnosis | None = None
 
     def update(self, now: float, has_monitor: bool, is_excused: bool) -> None:
-        """Restarts the timer if the job has advanced, or need not advance now."""
+        """Restarts the timer if the job has advanced, or need not advance now.
+
+        Args:
+            now: the current time in seconds.
+            has_monitor: whether the program reports its steps.
+            is_excused: whether the timeout is suspended, as under a debugger or in a
+                phase that has its own limit.
+        """
         roster = self._roster
         position = roster.slowest_step() if has_monitor else roster.output_length
         if is_excused or (position is not None and position != self._position):
@@ -49,15 +56,20 @@ class Watchdog:
         size = len(status.alive)
         text = f"the job has not advanced for {self.timeout:g} s (--timeout)"
         everyone = Diagnosis(
-            Kind.NONCOMM_HANG, tuple(range(size)), (), "all", text, 1.0
+            Kind.NONCOMM_HANG,
+            ranks=tuple(range(size)),
+            scope="all",
+            evidence=text,
+            confidence=1.0,
         )
         reports = self._roster.collect_diagnostics(STACK_DUMP_TIMEOUT_S, native=False)
-        if size == 1 or len(reports) < size:
+        if size == 1 or len(reports) < size:  # the ranks cannot all be compared
             return everyone
         in_step = [r for r in reports if status.enter_seq[r] > status.exit_seq[r]]
         ranks, activity = find_awaited(reports, classify_ranks(reports, in_step))
-        if len(ranks) < size:
+        if len(ranks) < size:  # the other ranks wait for these
             return everyone._replace(ranks=ranks, scope="rank")
         if activity == Activity.HOST:
             return everyone
+        # No rank stands out and none works on the host, so communication is stuck.
         return Diagnosis(Kind.COMM_HANG, evidence=text, confidence=1.0)

@@ -15,6 +15,10 @@ CHUNK_BYTES = 2**18
 """Chunk size; the last chunk of a payload may be shorter."""
 TARGET_LATENCY_S = 0.5
 """Chunk latency above which the window shrinks."""
+_INITIAL_WINDOW = 4.0
+_MIN_WINDOW = 2
+_WINDOW_STEP = 0.5
+"""Each chunk grows the window by this much if it was fast, or else shrinks it."""
 MAX_WINDOW = 64
 """Maximum number of outstanding chunk requests."""
 RETRY_AFTER_S = 2.0
@@ -64,8 +68,8 @@ class Buffers(NamedTuple):
             view_start = self.ends[view_index] - len(view)
             piece = view[start - view_start : stop - view_start]
             yield piece
-            start = start + len(piece)
-            view_index = view_index + 1
+            start += len(piece)
+            view_index += 1
 
 
 def buffers_from_arrays(arrays: Sequence[np.ndarray]) -> Buffers:
@@ -88,7 +92,7 @@ class Download:
         self.started_at = self.last_activity = now
         self._next_index = 0
         self._requested_at = dict[int, float]()
-        self._window = 4.0
+        self._window = _INITIAL_WINDOW
 
     @property
     def is_complete(self) -> bool:
@@ -97,8 +101,9 @@ class Download:
 
     def next_requests(self, now: float) -> list[int]:
         """Returns the indices of the chunks to request now."""
-        lost = [*self._requested_at] if now - self.last_activity > RETRY_AFTER_S else []
-        if lost:
+        lost: list[int] = []
+        if self._requested_at and now - self.last_activity > RETRY_AFTER_S:
+            lost = list(self._requested_at)
             self.last_activity = now
         free_slots = int(self._window) - len(self._requested_at)
         stop = min(self._next_index + max(free_slots, 0), self.buffers.num_chunks)
@@ -112,7 +117,7 @@ class Download:
         if index not in self._requested_at or not self.buffers.write_chunk(index, data):
             return False
         is_fast = now - self._requested_at.pop(index) < TARGET_LATENCY_S
-        window = self._window + (0.5 if is_fast else -0.5)
-        self._window = min(max(window, 2), MAX_WINDOW)
+        window = self._window + (_WINDOW_STEP if is_fast else -_WINDOW_STEP)
+        self._window = min(max(window, _MIN_WINDOW), MAX_WINDOW)
         self.last_activity = now
         return True

@@ -4,14 +4,16 @@ The vision encoder's outputs replace the embeddings of the image tokens. Qwen us
 multimodal RoPE (M-RoPE): an image's tokens share a time and differ in row and column.
 
 Shape suffixes: b batch, t sequence, n patches, c values per patch, m image tokens, d
-width, e RoPE frequencies, k features per image token.
+width, e RoPE frequencies, k features per image token, s shards. An image token's first
+feature replaces its embedding; any others are DeepStack residuals, which are added
+after the first layers.
 """
 
 import functools
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import chex
 import jax
@@ -68,7 +70,8 @@ def encode_images(
     shards = count_shards("batch", len(grids)) if len(set(grids)) == 1 else 1
     if shards == 1:
         return encode(patches_nc, grids)
-    # Indices into the patches of all images would make XLA gather them on each device.
+    # Encode each shard's images separately. Indexing into the patches of all images
+    # would make XLA gather all patches on each device.
     patches_snc = constrain(
         patches_nc.reshape(shards, -1, patches_nc.shape[1]), "batch"
     )
@@ -90,7 +93,8 @@ def merge_image_features(
         model: the config.
         params: see `init_params`.
         tokens_bt: ids after `expand_image_tokens`; images fill the placeholders in
-            row-major order. If their number is wrong, logits are NaN from the first on.
+            row-major order. If the number of placeholders differs from m, the logits
+            are NaN from the first placeholder on.
         features_kmd: from `encode_images`.
         grids: from `preprocess_images`; static under `jax.jit`.
     """
@@ -98,6 +102,7 @@ def merge_image_features(
     (index_m,) = jnp.nonzero(
         is_image, size=features_kmd.shape[1], fill_value=is_image.size
     )
+    # The count is traced under `jit`, so a mismatch cannot raise an error.
     features_kmd = jnp.where(is_image.sum() == len(index_m), features_kmd, jnp.nan)
 
     def put(x_btd: Array, features_md: Array) -> Array:
@@ -252,34 +257,49 @@ def generate(
     )
 
 
+class _ImageInputs(NamedTuple):
+    """The inputs that the prompts' images add to `prefill` and `decode`."""
+
+    prefill_kwargs: dict[str, Array]
+    """The result of `merge_image_features` for the padded prompts."""
+    shift_b: Array | None
+    """A generated token's RoPE position less its index; None without M-RoPE."""
+
+
 def _multimodal_programs(
-    model, params, prompts, images, tokens, sampling
+    model: VisionGPT,
+    params: Mapping[str, Any],
+    prompts: Sequence[Sequence[int]],
+    images: ImagePatches,
+    tokens: int,
+    sampling: dict[str, Any],
 ) -> text.Programs:
     """Returns `prefill` and `decode` functions that pass the image inputs along.
 
-    The images are encoded on the first call, when input is validated and the mesh is
-    set.
+    The images are encoded on the first call of either function, because only then has
+    the input been validated and the mesh been set.
     """
     sampling = {"temperature": 1.0} | sampling
 
     @functools.cache
-    def image_inputs():
+    def image_inputs() -> _ImageInputs:
         padded = text.choose_shapes(prompts, tokens).padded
         tokens_bt, _ = text.pad_prompts(prompts, padded)
         features_kmd = _encode_separately(model, params, images)
         kwargs = _merge_jit(model, params, tokens_bt, features_kmd, images.grids)
         if not model.sections:
-            return kwargs, None
+            return _ImageInputs(kwargs, None)
         # No prompt ends with an image, so all three axes agree from there on.
-        return kwargs, kwargs["places_bte"][:, -1, 0] - padded
+        return _ImageInputs(kwargs, kwargs["places_bte"][:, -1, 0] - padded)
 
     def prefill(params, cache, tokens_bt, start):
         end = start + tokens_bt.shape[1]
-        chunk = {name: x[..., start:end, :] for name, x in image_inputs()[0].items()}
+        kwargs = image_inputs().prefill_kwargs
+        chunk = {name: x[..., start:end, :] for name, x in kwargs.items()}
         return text.prefill(model.text, params, cache, tokens_bt, start, **chunk)
 
     def decode(*args, **options):
         options |= sampling
-        return text.decode(model.text, *args, shift_b=image_inputs()[1], **options)
+        return text.decode(model.text, *args, shift_b=image_inputs().shift_b, **options)
 
     return text.Programs(prefill, decode)

@@ -1,8 +1,9 @@
 """Unshards the arrays that a step indexes, where XLA would abort the process.
 
-Next to a manual axis, such as the replicas', XLA's partitioner fails a check on a
-gather or scatter that it must partition over two further mesh axes. That is the case
-for an embedding, and for the label's logit in a cross-entropy.
+If a mesh has a manual axis, such as the replica axis, XLA's partitioner fails a check
+on a gather or scatter that it must partition over two further mesh axes. Examples are
+an embedding lookup, and the selection of the label's logit in a cross-entropy. The
+workaround is to replicate the indexed array, called the *table* here.
 """
 
 from typing import Any
@@ -29,9 +30,10 @@ def _is_table_lookup(eqn: JaxprEqn) -> bool:
 
 
 def replicate_table(eqn: JaxprEqn) -> JaxprEqn:
-    """Returns a lookup that replicates its table, or any other equation as it is.
+    """Rewrites a gather or scatter so that it replicates its table first.
 
-    If each example has its own table, the batch's dimensions stay sharded.
+    Other equations are returned unchanged. If each example has its own table, the
+    batch dimensions stay sharded.
     """
     if not _is_table_lookup(eqn):
         return eqn
@@ -44,7 +46,9 @@ def replicate_table(eqn: JaxprEqn) -> JaxprEqn:
 
     def lookup(table: jax.Array, *others: jax.Array) -> jax.Array:
         result = eqn.primitive.bind(replicate(table), *others, **eqn.params)
-        return result if eqn.primitive.name == "gather" else replicate(result)
+        if eqn.primitive.name == "gather":
+            return result
+        return replicate(result)  # a scatter returns the updated table
 
     def lookup_on_auto_axes(*arrays: jax.Array) -> jax.Array:
         axes = jax.sharding.get_abstract_mesh().explicit_axes
@@ -55,6 +59,7 @@ def replicate_table(eqn: JaxprEqn) -> JaxprEqn:
         call: Any = jax.sharding.auto_axes(lookup, axes=axes, out_sharding=spec)
         return call(*arrays)
 
+    # `jit` wraps the replacement in a single equation, which can take `eqn`'s place.
     with eqn.ctx.manager:
         avals = [x.aval for x in eqn.invars]
         (call,) = jax.make_jaxpr(jax.jit(lookup_on_auto_axes))(*avals).eqns

@@ -19,8 +19,9 @@ class Workload(NamedTuple):
     abstract: tuple[Any, ...]
     """The arguments, or their shapes and shardings."""
     make_args: Callable[[Any], tuple[Any, ...]]
-    """Returns the same values each time. It gets a pytree like them of booleans, which
-    are true for the arrays that the call will donate."""
+    """`make_args(donated)` returns the arguments, with the same values each time.
+    `donated` has their tree structure, and is True for each array that the call will
+    donate."""
     select: Callable[[Any], Any] = lambda outputs: outputs
     """Returns the part of the outputs to compare."""
 
@@ -41,12 +42,18 @@ def compile_trial(name: str, lowered: Any) -> Trial:
 
 
 def count_bytes(trial: Trial, *, arguments: bool) -> int:
-    """Returns the compiler's estimate of a device's memory; 0 if it gives none."""
+    """Returns the compiler's estimate of a call's bytes per device; 0 if unavailable.
+
+    It counts temporaries and outputs, and also the arguments if `arguments` is true.
+    """
     sizes = trial.compiled.memory_analysis()
     if sizes is None:
         return 0
     outputs = sizes.output_size_in_bytes - sizes.alias_size_in_bytes
-    return sizes.temp_size_in_bytes + outputs + arguments * sizes.argument_size_in_bytes
+    total = sizes.temp_size_in_bytes + outputs
+    if arguments:
+        total += sizes.argument_size_in_bytes
+    return total
 
 
 def measure_free_bytes() -> int | None:
@@ -79,11 +86,12 @@ def record_call(
             the baseline's, and the inputs are not recorded.
 
     Raises:
-        RejectedError: it does not fit in memory or fails, on any process.
+        RejectedError: the step does not fit in memory or fails, on any process.
     """
     args = run_on_devices(partial(_place_args, trial, workload, noise))
     if like is not None:
-        # A process that runs out of memory later leaves the others in a collective.
+        # Check first: a process that ran out of memory during the call would leave the
+        # other processes waiting in a collective.
         run_on_hosts(partial(_check_memory, trial))
 
     def call() -> comparison.Call:

@@ -1,7 +1,8 @@
 """Computes a try's diff against its parent for display, without writing to the study.
 
-A stored patch is cumulative, so the diff between two tries comes from applying both to
-temporary copies of the files that they change.
+A *try* (`Attempt`) stores its patch against the baseline, not against its parent. So
+the diff between two tries comes from applying both patches to temporary copies of the
+files that they change.
 """
 
 import os

@@ -3,8 +3,9 @@
 `py-spy` reads Python stacks from a process's memory, without pausing it. For any other
 process, only the kernel's state is available.
 
-With `kernel.yama.ptrace_scope` at 1, as on Ubuntu, the start-up hook grants the
-permission. That case is tested only with a mock.
+With `kernel.yama.ptrace_scope` at 1, as on Ubuntu, `py-spy` needs a process's
+permission to read its memory. The start-up hook grants it, with `PR_SET_PTRACER`. That
+case is tested only with a mock.
 
 `faulthandler` is not used, because its signal can crash a healthy program.
 """
@@ -34,7 +35,8 @@ MAX_FRAMES = 48
 """Limit per thread."""
 MAX_NAME_LENGTH = 200
 MAX_ATTEMPTS = 20
-"""Limit per process. If its stacks change all the time, every second attempt fails."""
+"""Runs of `py-spy` per process. A read can fail if the stacks change during it, which
+happens in about half of the runs if they change all the time."""
 _TIMED_OUT = "py-spy did not finish in time"
 
 
@@ -89,10 +91,12 @@ def list_process_tree(
 def dump_stacks(
     workers: Mapping[int, tuple[int, Path]], seconds: float, native: bool = True
 ) -> dict[int, list[Process]]:
-    """Reads the stacks of all processes of some ranks, given by pid and status file.
+    """Returns the processes of each rank, with their stacks.
 
-    Stacks that have not been read after `seconds` are omitted. `native` adds native
-    frames, which briefly pauses the processes.
+    Args:
+        workers: each rank's pid and status file; only the pid is used.
+        seconds: the time limit. Stacks that have not been read by then are omitted.
+        native: whether to add native frames, which briefly pauses the processes.
     """
     deadline = time.monotonic() + seconds
     dumps: dict[int, list[Process]] = {rank: [] for rank in workers}
@@ -100,6 +104,7 @@ def dump_stacks(
     def read(rank: int, pid: int) -> None:
         pids = list_process_tree(pid)[:MAX_PROCESSES]
         processes = [_read_kernel_state(p) for p in pids]
+        # Each entry keeps this error unless its stacks are read before the deadline.
         dumps[rank] = [process._replace(error=_TIMED_OUT) for process in processes]
         for i, process in enumerate(processes):
             dumps[rank][i] = _add_stacks(process, deadline)
@@ -119,13 +124,16 @@ def dump_stacks(
 
 
 def _read_kernel_state(pid: int) -> Process:
-    values = []
-    for file in ("comm", "wchan"):
-        try:
-            values.append(Path(f"/proc/{pid}/{file}").read_text().strip())
-        except OSError:
-            values.append("")
-    return Process(pid, values[0], read_state(pid)[0], values[1])
+    name = _read_proc_file(pid, "comm")
+    wait = _read_proc_file(pid, "wchan")
+    return Process(pid, name, read_state(pid)[0], wait)
+
+
+def _read_proc_file(pid: int, file: str) -> str:
+    try:
+        return Path(f"/proc/{pid}/{file}").read_text().strip()
+    except OSError:
+        return ""
 
 
 @functools.cache
@@ -191,7 +199,7 @@ def _run_py_spy(
 
 def _parse_threads(output: str, pid: int, native: bool = False) -> tuple[Thread, ...]:
     rows = json.loads(output)[::-1]  # oldest first
-    rows.sort(key=lambda row: row["os_thread_id"] != pid)
+    rows.sort(key=lambda row: row["os_thread_id"] != pid)  # the main thread first
     threads = []
     for row in rows:
         # Functions are named as in a traceback, without their class. A frame that has

@@ -15,6 +15,10 @@ from jaxlab.rl.envs.desktop.display import Display
 from jaxlab.rl.envs.desktop.tasks import PROGRAMS, STEP_LIMIT, read_files, sample_scene
 from jaxlab.rl.envs.gestures import Ask, Done, Gesture, list_gestures
 
+_HEIGHT = 480
+_WIDTH = 640
+_FINAL_WAIT_S = 0.5
+"""Time that a program gets to write its files after an episode's last action."""
 _SETTINGS = {
     ".config/gtk-3.0/settings.ini": "[Settings]\ngtk-cursor-blink=0\n"
     "gtk-enable-animations=0\n",
@@ -52,13 +56,14 @@ class DesktopEnv(GestureEnv):
     ) -> None:
         if scale not in (1, 2, 4):
             raise ValueError(f"scale {scale} must be 1, 2 or 4")
-        super().__init__(task, max_steps, render_mode, (480 // scale, 640 // scale))
+        size = (_HEIGHT // scale, _WIDTH // scale)
+        super().__init__(task, max_steps, render_mode, size)
         if max_steps is not None and max_steps < 1:
             raise ValueError(f"max_steps {max_steps} must be at least 1")
         self.scene = sample_scene(task, 0)  # fail early on an unknown task
         display.require_programs(display.PACKAGES | PROGRAMS)
         self.scale = scale
-        self._screen = np.zeros((480, 640, 3), np.uint8)
+        self._screen = np.zeros((_HEIGHT, _WIDTH, 3), np.uint8)
         self._display: Display | None = None
 
     def reset(
@@ -77,14 +82,15 @@ class DesktopEnv(GestureEnv):
         if unknown := set(options) - {"task", "shuffled"}:
             raise ValueError(f"no option {sorted(unknown)[0]!r}; use task or shuffled")
         task = options.get("task", self.task)
-        sample_scene(task, 0)
+        sample_scene(task, 0)  # rejects an unknown task before any state changes
         self.task = task
         self._start_episode(seed)
         self.scene = sample_scene(task, self.seed)
-        self.text = sample_scene(task, self.seed + bool(options.get("shuffled"))).text
+        text_seed = self.seed + 1 if options.get("shuffled") else self.seed
+        self.text = sample_scene(task, text_seed).text
         try:
             self._launch_task()
-        except Crash:
+        except Crash:  # retry once, on a new display
             self._launch_task()
         return self._observation(), self._info(False)
 
@@ -96,14 +102,15 @@ class DesktopEnv(GestureEnv):
         Raises like `PixEnv.step`, ValueError for an invalid key, and `Crash` if the
         display dies or hangs; the episode is then lost.
         """
-        gesture, clipped = self._to_gesture(action, 640, 480)
+        gesture, clipped = self._to_gesture(action, _WIDTH, _HEIGHT)
         if self._display is None:
             raise Crash("the environment has no screen; reset")
         self._display.act(gesture)
         self._capture(self._display)
         limit = self.max_steps or STEP_LIMIT
         ended = isinstance(list_gestures(gesture)[-1], Done | Ask)
-        solved = self.judge(0.5 if ended or self.actions >= limit else 0.0)
+        is_last = ended or self.actions >= limit
+        solved = self.judge(_FINAL_WAIT_S if is_last else 0.0)
         self.raw_reward = float(solved)
         return self._finish_step(solved or ended, limit, clipped)
 
@@ -153,11 +160,11 @@ class DesktopEnv(GestureEnv):
     def _launch_task(self) -> None:
         """Starts the scene's program on a new display.
 
-        An X server would keep the last episode's lock keys, held buttons, pointer and
-        whatever a program has set in it.
+        The display is not reused, because its X server would keep the last episode's
+        lock keys, held buttons, pointer position and any settings made by a program.
         """
         self._close_display()
-        display = self._display = Display(640, 480)
+        display = self._display = Display(_WIDTH, _HEIGHT)
         home = self._home(display)
         for name, text in (_SETTINGS | dict(self.scene.files)).items():
             (home / name).parent.mkdir(parents=True, exist_ok=True)
@@ -179,6 +186,6 @@ class DesktopEnv(GestureEnv):
             self._image = self._screen
         else:
             blocks = self._screen.reshape(
-                480 // factor, factor, 640 // factor, factor, 3
+                _HEIGHT // factor, factor, _WIDTH // factor, factor, 3
             )
             self._image = blocks.mean((1, 3)).astype(np.uint8)

@@ -66,6 +66,8 @@ _DIRECTIONS = {"down": (1, 0), "up": (-1, 0), "right": (0, 1), "left": (0, -1)}
 _ACTION = re.compile(r"^[ \t]*Action:", re.MULTILINE)
 _NAME = re.compile(r"\s*(\w+)\(\s*")
 _KEYWORD = re.compile(r"(\w+)\s*=\s*(?=['\"])")
+# A string may contain unescaped quotes, as in `type(content='it's here')`. So a quote
+# ends it only before a `)` that ends the line, or before the next `, name='`.
 _CLOSED = r"(?=\s*\)[ \t]*(?:\n|\Z)|\s*,\s*\w+\s*=\s*['\"])"
 _STRINGS = {
     quote: re.compile(
@@ -77,6 +79,7 @@ _STRINGS = {
 _ESCAPE = re.compile(r"\\([ntr\\'\"])")
 _ESCAPED = {"n": "\n", "t": "\t", "r": "\r"}
 _TAGS = re.compile(r"<\|box_(?:start|end)\|>|</?(?:point|bbox)>")
+# Integers separated by commas or spaces, optionally in brackets: `(5,3)` or `5 3`.
 _NUMBERS = re.compile(r"[(\[]?\s*(\d{1,6}(?:(?:\s*,\s*|\s+)\d{1,6})*)\s*[)\]]?")
 
 
@@ -89,6 +92,7 @@ def parse_response(text: str, coords: CoordinateMap) -> Response:
     body = text.rstrip()
     position = action.end()
     gestures = []
+    # The index in `gestures` of each `press`, which a later release makes a `KeyDown`.
     pressed: dict[g.Chord, int] = {}
     while position < len(body):
         name, arguments, position = _parse_call(body, position)
@@ -168,7 +172,7 @@ def _to_gesture(name: str, args: dict[str, str], coords: CoordinateMap) -> g.Ges
             return g.Done(text)
         case "call_user":
             return g.Ask(text)
-        case _:
+        case _:  # click, left_single, left_double or right_single
             button = "right" if name == "right_single" else "left"
             return g.Click(at, button, 2 if name == "left_double" else 1)
 
