@@ -87,7 +87,7 @@ class UnstackedStep(ReplicatedStep):
 
 
 class _Step(NamedTuple):
-    """One replica's step, and what finds its results for each example."""
+    """One replica's step, and the functions that find its per-example results."""
 
     flat: mapping.FlatStep
     probe: Callable[..., Any]

@@ -12,7 +12,8 @@ In a folder that orbax or Flax began, it has their layout instead; see `continua
 
 A checkpoint is moved or removed only if its contents prove that jaxlab wrote it. If its
 bytes are wrong it is moved to `damaged/`, and if it has expired it is removed. A failed
-read is an error, and changes nothing. So is a folder that holds only corrupt ones.
+read raises an error and changes nothing, and so does a restore from a folder whose
+checkpoints are all corrupt.
 
 In a multi-process job, all processes call these functions in the same order, and get
 the same results and errors. Only process 0 lists, commits, moves and removes.

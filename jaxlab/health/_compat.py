@@ -32,10 +32,11 @@ def load_coordinator() -> Any:
 def coordination_service(address: str, processes: int) -> Iterator[None]:
     """Runs JAX's coordinator at HOST:PORT in this process, to outlive every rank.
 
-    `jax.distributed.initialize` also starts one in process 0. If
-    `JAX_COORDINATOR_BIND_ADDRESS=127.0.0.1:0` is set there, that one stays unused.
-    This one starts before the program has chosen its timeouts, so it has none, and the
-    supervisor enforces the program's.
+    `jax.distributed.initialize` starts a second coordinator in process 0, which stays
+    unused if `JAX_COORDINATOR_BIND_ADDRESS=127.0.0.1:0` is set in that process.
+
+    This function's coordinator has no timeouts, because it starts before the program
+    has chosen them. The supervisor enforces the program's timeouts instead.
     """
     start = load_coordinator()
     if start is None:

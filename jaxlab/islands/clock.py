@@ -40,8 +40,9 @@ class MergePlan(NamedTuple):
     """One island's part in an exchange."""
 
     catch_up: tuple[float, float] = (0.0, 0.0)
-    """For this island and for its partner, the fraction of their distance that it
-    closes before they average; 1: it adopts the other's weights. At least one is 0."""
+    """The fractions by which this island and its partner each move towards the other's
+    weights before averaging. Only the island that is behind moves, so at least one
+    fraction is 0. An island with 1 adopts the other's weights."""
     skip: int = 0
     """Steps by which this island's clock advances."""
     fetch: bool = False

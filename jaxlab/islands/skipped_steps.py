@@ -43,7 +43,8 @@ class SkippedSteps:
     def settle(self, tree: Any, skipped: int) -> Any:
         """Returns the tree after a step and its skip, or `tree` if nothing changes.
 
-        Call it in every step. It waits for the counters of those states.
+        Call this in every step. It waits for the counters of the tree's `MultiSteps`
+        and schedule-free states.
         """
         if self._age is not None:
             skipped = self._age

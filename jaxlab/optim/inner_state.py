@@ -35,7 +35,14 @@ def _is_named(path: tuple[Any, ...], fields: Collection[str]) -> bool:
 
 
 def extract(state: optax.OptState, fields: Collection[str]) -> ExchangedState:
-    """Returns the exchanged subset. Raises ValueError for a field without arrays."""
+    """Returns the state's copies of the parameters, and its arrays in `fields`.
+
+    `fields` are attribute names, such as Adam's "mu" and "nu". Copies of the parameters
+    are returned even if `fields` is empty.
+
+    Raises:
+        ValueError: the state has no array under one of the names.
+    """
     nodes = jax.tree.leaves(state, is_leaf=holds_params)
     leaves = jax.tree_util.tree_flatten_with_path(state)[0] if fields else []
     for field in fields:

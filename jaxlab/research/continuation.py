@@ -1,8 +1,8 @@
 """Gives a new study the program, verdicts, paper and runs of the studies in `--past`.
 
-It gets copies, so it resumes and replays without those studies. Their verdicts are
-quoted, and never mixed into its own: those rest only on runs of the present code. A
-script may show their runs beside its own.
+The new study gets copies, so it resumes and replays without the past studies. Past
+verdicts are only quoted: new verdicts rest only on runs of the present code. A script
+may show past runs beside new ones.
 """
 
 import json

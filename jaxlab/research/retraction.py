@@ -1,8 +1,9 @@
 """Takes a try and its descendants out of a study's results.
 
-Alpha stays as it is. It bounds the probability that any test errs, retracted or not, so
-it also bounds that for the remaining ones. A refund only returned what its own test had
-taken, and revoking it would charge the user for reporting a mistake.
+A retraction does not change the alpha that has been spent. Alpha bounds the probability
+of an error in any test, retracted or not, so the bound holds for the remaining tests.
+Refunds of alpha stand too: each returned only what its own test had spent, and revoking
+one would penalize the user for reporting a mistake.
 """
 
 from typing import Any

@@ -17,7 +17,7 @@ _FIELDS = (
 
 
 def adopt_stored_settings(run: RLRun) -> RLRun:
-    """Returns the run with those fields as its folder has recorded them, if it has."""
+    """Fills the `_FIELDS` that are None from the run's `config.json`, if it exists."""
     try:
         stored = json.loads(Path(run.out, "config.json").read_bytes())
     except (OSError, ValueError):

@@ -23,7 +23,7 @@ def reading_key(
 ) -> dict[str, Any]:
     """Returns the entries of a token cache's key that depend on how files are read.
 
-    They are those of earlier releases wherever these chose the same files.
+    If an earlier release chose the same files, the entries equal that release's.
     """
     key: dict[str, Any] = {"reading": 2} if differs_from_v1_reader(corpus) else {}
     if corpus not in corpora.BUILTIN_CORPORA:

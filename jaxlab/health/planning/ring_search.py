@@ -205,6 +205,19 @@ def minimize_bottleneck(
 
     `search` only minimizes a sum, so links above the threshold are penalized to cost
     more than any plan without them, and unreachable links more still.
+
+    Args:
+        order: the plan to start from, as an array of nodes.
+        totals: link costs for the sum: one [n, n] matrix for a ring or a pairing, and
+            one per axis for a mesh.
+        worsts: link costs for the bottleneck, one matrix for each of `totals`.
+        lower_bound: a cost below which no plan's slowest link can be.
+        noise: the fraction by which the slowest link may worsen for a lower sum.
+        cost: evaluates a plan.
+        search: `search(order, matrices)` returns a plan with a low sum of link costs.
+
+    Returns:
+        The best plan found.
     """
     levels = np.unique(np.concatenate([w[np.isfinite(w)] for w in worsts]))
 

@@ -1,8 +1,9 @@
 """Ranks that leave before the others: how long to wait for the rest.
 
-Without a supervisor, the other ranks go on when one fails or finishes, until they need
-it or JAX's timeout expires. They may be writing the final model. So they get the same
-time here, unless they only wait for the rank that has left.
+Without a supervisor, when one rank fails or finishes, the remaining ranks continue
+until they need that rank or JAX's timeout expires. They may be writing the final model.
+The supervisor therefore gives them as much time, unless they are only waiting for the
+rank that has exited.
 """
 
 import math

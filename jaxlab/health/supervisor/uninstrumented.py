@@ -57,8 +57,8 @@ def detect_starvation(
 ) -> Diagnosis:
     """Finds ranks whose `cpu_share` (NaN if unknown) is far below that of most others.
 
-    If only one rank's share is known, because it is the only rank or the others sleep
-    while they wait for it, it is compared with the job's `earlier_share`.
+    If only one share is known, it is compared with the job's `earlier_share`. That
+    happens in a job of one rank, and when all other ranks sleep while they wait.
     """
     known = {rank: share for rank, share in shares.items() if math.isfinite(share)}
     if not known:

@@ -207,8 +207,9 @@ class GossipArrays:
     def inspect_start(self, params: Arrays) -> tuple[int, bool]:
         """Compares the parameters after the first steps with the initial ones.
 
-        Returns their hash, or 0 if they have not moved; and whether they are still near
-        the initial ones, which they are not if weights were loaded in between.
+        Returns:
+            A hash of `params`, or 0 if they have not moved; and whether they are near
+            the initial parameters. False means that weights were loaded in between.
         """
         with self._enter_mesh():
             theta = self._programs.take(self._to_auto(params), np.int32(0))

@@ -50,7 +50,8 @@ def hash_scripts(folder: Path, output_patterns: Iterable[str] = ()) -> str:
 def hash_other_files(file: Path) -> dict[str, str]:
     """Hashes the rest of the folder of a program outside git, as one shared input.
 
-    Its runs may write there, so a change prevents their reuse, but ends no plan.
+    The program's runs may write to that folder. So a changed hash prevents the reuse of
+    earlier runs, but does not end a plan.
     """
     folder = file.parent
     if (folder / patches.JOURNAL).exists():  # the other files are the study's

@@ -58,7 +58,7 @@ def copy_inputs(
 ) -> list[Path]:
     """Copies a project's `list_inputs` into `tree`; large ones are linked instead.
 
-    Returns those that sandboxed code may read. It gets no copy of the others.
+    Returns the inputs that sandboxed code may read. Other inputs are never copied.
     """
     readable = []
     for name, target in _iter_targets(root, tree, list_inputs(root, declared)):

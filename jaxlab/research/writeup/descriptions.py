@@ -40,8 +40,9 @@ def describe_arms(
 ) -> dict[str, str]:
     """Returns the idea and number of each arm that is a try.
 
-    Changes stack, so it also names the earlier ones that the other arms lack. A
-    `brief` label, as for a figure, only counts them.
+    A try includes the changes of the tries that it builds on, so its label also names
+    the earlier changes that another arm lacks. A `brief` label, as for a figure, gives
+    only the number of these changes.
     """
     lineages = trace_lineages(tries)
     compared = []

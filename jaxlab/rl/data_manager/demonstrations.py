@@ -1,6 +1,6 @@
 """A user's successes in the store: recordings, and episodes from the dashboard.
 
-They are always listed for replay, even if it is off, so none is ever evicted.
+These successes are listed for replay even if replay is off, so they are never evicted.
 """
 
 from collections.abc import Sequence
@@ -43,8 +43,8 @@ def replace_recordings(
 ) -> int:
     """Replaces the copies of recordings; returns how many were added or removed.
 
-    `per_task` is the capacity of the experience pool; None: there is none. Call it at
-    the start of a run, while no trainer reads them.
+    `per_task` is the capacity of the experience pool, or None without a pool. Call this
+    function at the start of a run, while no trainer reads the copies.
     """
     blobs = [store.write_success(x, _RECORDING_STEM) for x in recordings]
     new = {sha256 for _, sha256 in blobs}

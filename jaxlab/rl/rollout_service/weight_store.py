@@ -4,8 +4,9 @@
     7.shards/*           the same in several files, if they are large
     frozen.safetensors   the weights that are not trained, stored once, likewise
 
-A file's metadata lists the files that complete it, each with its SHA-256. It is written
-after them, so its own checksum covers them all. Format 1 has no such list.
+The metadata of a main file, such as `7.safetensors`, lists the files that complete it,
+each with its SHA-256. The main file is written last, so its checksum covers the listed
+files too. Format 1 has no such list.
 """
 
 import hashlib

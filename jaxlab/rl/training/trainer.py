@@ -141,8 +141,9 @@ def _save_on_signal(spec: TrainerSpec, stopping: threading.Event) -> Iterator[No
 def _join_job(spec: TrainerSpec) -> Iterator[None]:
     """Runs the block as one of the trainer's processes.
 
-    After an error it exits at once, and the main process restarts them all. Otherwise
-    it would wait for the others at JAX's shutdown barrier, and they for it.
+    If there are several, a process that fails exits at once, and the main process
+    restarts all of them. A normal exit would deadlock: the failed process would wait at
+    JAX's shutdown barrier for peers that are waiting for it.
     """
     try:
         sharding.join_trainers(spec.run, spec.index, spec.attempt, spec.keys.address)

@@ -47,7 +47,8 @@ def young_interval(cost: float, mtbf: float) -> float:
 class SnapshotSchedule:
     """Decides after which steps to take a snapshot, identically on all processes.
 
-    Their clocks differ, so they compare them after an agreed number of steps.
+    The processes' clocks differ, so the processes compare their elapsed times after an
+    agreed number of steps.
 
     Attributes:
         cost: the seconds for which the last snapshot blocked training.

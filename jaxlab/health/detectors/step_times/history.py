@@ -130,24 +130,28 @@ def _subtract_planned_work(times: StepTimes) -> tuple[StepTimes, np.ndarray]:
 
 
 def summarize_steps(times: StepTimes, first: int, rows: slice) -> tuple[Table, Table]:
-    """Returns a table of the steps `rows`, and one of the stalls among them.
+    """Returns two tables with one row per step: the steps, and the stalls among them.
 
-    A stall is a step of at least twice the median around it. `first` is the position of
-    `times`' first step. The sums of the steps are:
+    `rows` selects the steps from `times`, and `first` is the position in the run of
+    `times`' first step. A step's *usual* duration is the median of the steps around it,
+    and a stall takes at least twice as long. The first table's `sums` are below; [n]
+    marks those with a value per rank.
 
         count      steps
-        seconds    step time, without planned work
+        seconds    step time, without planned work (`PLANNED`)
         level      the same, with the usual duration in place of a stall
-        excess     [n] a rank's own time less the median of the others'
+        excess     [n] a rank's `StepTimes.own` less the median of the other ranks'
         square     [n] the square of `excess`
         late       [n] steps in which `excess` is over 5 % of the step
         lag        the largest `excess`, which the job waits for
         usual_lag  the same, but at most the usual duration, so that no stall dominates
         lagging    steps in which `lag` is over 10 % of the step
-        NAME       for each name in `WASTE`, steps in which it is over its fraction
+        NAME       for each name in `WASTE`, steps in which that cause exceeds its
+                   fraction of the step
 
-    Stalls have `count`, `seconds`, and `lost`; their `excess` and causes are what was
-    added to the usual.
+    The table of stalls has the sums `count`, `seconds`, `lost` (`seconds` less the
+    usual duration) and `excess`. Its `excess` and `causes` are the increases over their
+    medians in the surrounding steps.
     """
     times, judged_t = _subtract_planned_work(times)
     position_t = first + np.flatnonzero(judged_t)

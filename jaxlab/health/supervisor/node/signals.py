@@ -1,8 +1,8 @@
 """Chooses which processes of a rank receive a request to stop, and by which signal.
 
-The rank's program gets it first. Its wrapper script, a `tee` and its loaders must
-outlive it, or it could not save. The start-up hook tells the agent which processes are
-the program, and which handlers they have.
+The rank's program gets the request first. A wrapper script, a `tee` and the data
+loaders must outlive the program, or it could not save. The start-up hook reports to the
+agent which processes are the program, and which handlers they have.
 """
 
 import contextlib

@@ -30,8 +30,9 @@ from jaxlab.system.durations import format_seconds
 WATCH_FRACTION = 0.5
 """Fraction of `Timeouts.overdue` after which the ranks are sampled."""
 IDLE_FRACTION = 1 / 3
-"""Fraction of it without progress that makes an overdue phase a hang. It is below
-`WATCH_FRACTION`, so that most hangs are known as such when they become overdue."""
+"""An overdue phase is a hang after this fraction of `Timeouts.overdue` without
+progress. The value is below `WATCH_FRACTION`, so that most hangs are recognized by the
+time the phase becomes overdue."""
 DEVICE_MARGIN = 1.5
 """Extends the patience with the devices, to cover tenfold growth and its variation."""
 NUM_VOTES = 5

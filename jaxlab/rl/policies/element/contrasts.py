@@ -33,11 +33,12 @@ class Request(NamedTuple):
 
     instruction: str
     subject: str
-    """The name of the record that it is about, or else a text that it types."""
+    """The name of the instruction's record, or else a text that the solution types."""
     value: str
-    """Another text that it types or selects; empty if there is none."""
+    """Another text that the solution types or selects; empty if there is none."""
     control: Control | None
-    """The one control that it changes in a named record; None: none or several."""
+    """The control that the solution changes in a named record; None unless it changes
+    exactly one."""
 
 
 class Repertoire(NamedTuple):

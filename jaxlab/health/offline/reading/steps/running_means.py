@@ -44,9 +44,11 @@ def undo_running_mean(rows: Rows, ledger: Ledger) -> Rows:
 
 
 def _recover_samples(mean_r: np.ndarray, batch_r: np.ndarray) -> np.ndarray:
-    """Returns each epoch's first duration, and its usual one in the other rows.
+    """Recovers step durations from a running mean that restarts in each epoch.
 
-    Rounding spoils the differences of neighbors, so only the epoch's ends are used.
+    An epoch's first row gets the first step's duration, and its other rows get the mean
+    of the later steps. The logged means are rounded, so differences between neighboring
+    rows are unreliable, and only the epoch's first and last rows are used.
     """
     starts_e, sizes_e = _find_epochs(batch_r)
     ends_e = starts_e + sizes_e - 1
