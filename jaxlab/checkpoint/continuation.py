@@ -112,7 +112,17 @@ def split_state(template: Template, state: FlatState) -> dict[str, FlatState] | 
 
 
 def _unwrap_variables(tree: Any, names: Collection[str], keys: tuple[str, ...]) -> Any:
-    """Replaces each NNX variable by its value, if it was stored as a pure dict."""
+    """Replaces each NNX variable by its value, where the template stores bare values.
+
+    In `tree`, a variable is a dict `{"value": x}`. Such a dict becomes `x` if its own
+    path is the name of a stored leaf, as it is after the other program has saved a pure
+    dict.
+
+    Args:
+        tree: a part of the state, made of dicts and lists.
+        names: the names of the template's leaves, such as "params/kernel".
+        keys: the path of `tree` within its item; () at the top.
+    """
     if isinstance(tree, list):
         pairs = enumerate(tree)
         return [_unwrap_variables(x, names, (*keys, str(i))) for i, x in pairs]
@@ -168,7 +178,18 @@ def _select_state(files: Files) -> Files:
 
 
 def _describe_kinds(files: Files, state: FlatState, with_shardings: bool) -> Files:
-    """Returns the files that make orbax return JAX arrays and Python numbers."""
+    """Returns the metadata files that record which kind of value each leaf is.
+
+    With these files, orbax restores a leaf as a JAX array or as a Python number,
+    instead of as a NumPy array.
+
+    Args:
+        files: the metadata files of one item, by relative path. The result replaces
+            some of these files, or adds to them.
+        state: the leaves of that item.
+        with_shardings: whether to mark JAX arrays as such, and to record their
+            shardings. Numbers are marked in any case.
+    """
     values = {x.path: x.value for x in state.leaves}
     metadata = json.loads(files[layout.TREE_METADATA])
     shardings = {}

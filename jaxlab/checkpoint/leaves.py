@@ -44,7 +44,11 @@ class FlatState(NamedTuple):
     """The leaves that are code or configuration, by position among all leaves."""
 
     def unflatten(self, values: Collection[Any], keep_static: bool = True) -> Any:
-        """Returns the tree with these values, one for each stored leaf."""
+        """Rebuilds the tree from `values`, which has one value for each stored leaf.
+
+        The static leaves are put back in their positions. If `keep_static` is false,
+        None takes their place.
+        """
         merged = list(values)
         for position, value in self.static.items():
             merged.insert(position, value if keep_static else None)
@@ -159,7 +163,12 @@ def describe_key(x: Any) -> tuple[str, tuple[int, ...]] | None:
 
 
 def wrap_key_types(target: FlatState, stored: Mapping[str, str]) -> dict[str, str]:
-    """Returns the stored types, with the target's PRNG keys in place of their data."""
+    """Returns the stored types, with a key type wherever the target has a PRNG key.
+
+    A checkpoint may list a key under the type of its raw data, such as "uint32[2]". If
+    the target's leaf of that name is a key with such data, the result has the type of
+    the key instead, so that the two types compare equal.
+    """
     types = dict(stored)
     for name, _, x in target.leaves:
         key = describe_key(x)
@@ -194,7 +203,12 @@ def to_stored(leaf: Leaf) -> jax.Array | np.ndarray | str:
 
 
 def expect_types(target: FlatState, stored: Mapping[str, str]) -> dict[str, str]:
-    """Returns the target's `leaf_types`, with the stored one wherever that converts."""
+    """Returns the type that a checkpoint must have for each leaf of the target.
+
+    That is usually the leaf's own type, as in `leaf_types`. If the stored type differs
+    but can be converted to the leaf's type, as a Python float can to a float32 scalar,
+    the result has the stored type.
+    """
     expected = describe_types(target)
     for name, _, value in target.leaves:
         stored_type = stored.get(name, expected[name])
@@ -204,7 +218,16 @@ def expect_types(target: FlatState, stored: Mapping[str, str]) -> dict[str, str]
 
 
 def _converts(stored_type: str, target: Any) -> bool:
-    """Returns whether the types differ only as a host value and its JAX array do."""
+    """Returns whether a value of `stored_type` may be loaded into the leaf `target`.
+
+    The shapes must be equal, and neither side may be a string or a PRNG key. The dtypes
+    may differ in these cases:
+
+    - The target is a Python number.
+    - The stored value is an int64 or float64 scalar, so it may have been a Python
+      number, and the target is an integer or a float, respectively.
+    - JAX maps both dtypes to the same one, as it maps float64 to float32 by default.
+    """
     types = (stored_type, describe_type(target))
     if any(x == STRING or x.startswith("key<") for x in types):
         return False
@@ -329,7 +352,11 @@ def _to_device(value: np.ndarray, sharding: Any) -> jax.Array:
 
 
 def _to_python_number(number: Any, kind: type) -> Any:
-    """Converts to the target's type, unless a sum that began as 0 is now 2.5."""
+    """Converts a number to the Python type `kind`, unless that changes its value.
+
+    For example, a running sum may start as the int 0 and be saved as 2.5. The target
+    then has an int, but the restored value stays 2.5.
+    """
     try:
         return kind(number) if kind(number) == number else number
     except (TypeError, ValueError, OverflowError):  # complex, NaN or infinite

@@ -264,7 +264,15 @@ def _reload(manager: Checkpoints) -> None:
 def _find_template(
     folders: Sequence[AnyPath], inspections: Sequence[records.Inspection]
 ) -> tuple[continuation.Template | None, dict[str, bytes]]:
-    """Returns the layout and the other items of the last checkpoint that has either."""
+    """Finds the layout for new checkpoints, in a folder that another program began.
+
+    The layout is read from the last usable checkpoint that orbax or Flax wrote, or that
+    jaxlab wrote in their layout.
+
+    Returns:
+        That layout, and the files of the same checkpoint's items that are not pytrees.
+        (None, {}) if there is no such checkpoint.
+    """
     for folder, inspection in reversed(list(zip(folders, inspections, strict=True))):
         if inspection.origin != Origin.ORBAX and not records.is_continuation(folder):
             continue
@@ -420,7 +428,14 @@ def save(
 def _plan_files(
     manager: Checkpoints, step: int, state: leaves.FlatState, record: dict[str, Any]
 ) -> tuple[str, dict[str, leaves.FlatState], Callable[[], dict[str, bytes]]]:
-    """Returns a checkpoint's name, its items, and the function for its metadata."""
+    """Decides how a checkpoint is laid out: in jaxlab's way, or by the template.
+
+    `record` is the contents of the checkpoint's description file.
+
+    Returns:
+        The name of the step's folder; the part of the state that goes into each item,
+        by the item's name; and a function that returns the metadata files.
+    """
     template = manager.template
     if template is None:
         outline = orbax_io.outline_state(state)

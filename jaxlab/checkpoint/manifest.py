@@ -78,7 +78,11 @@ def _hash_and_sync(path: Path) -> dict[str, Any]:
 
 
 def read_digest(folder: AnyPath, *names: str) -> str | None:
-    """Returns the SHA-256 of the first of the files that a manifest of jaxlab's has."""
+    """Returns the SHA-256 that a folder's manifest records for one of its files.
+
+    `names` are relative paths, and the first one that the manifest lists is used. The
+    result is None if the manifest lists none of them, is missing or cannot be parsed.
+    """
     with contextlib.suppress(ValueError, KeyError, TypeError):
         with layout.detect_missing(folder, FILENAME):
             files = json.loads((folder / FILENAME).read_bytes())["files"]

@@ -34,7 +34,13 @@ _EXPECTED_PARAMS = re.compile(r"(^|/)expected_params(/|$)")
 
 
 def stack(state: FlatState, description: Mapping[str, Any] | None) -> FlatState:
-    """Gives the arrays of unstacked replicas their axis, and leaves other states."""
+    """Adds a leading replica axis to a state of the form `stacked=False`.
+
+    In that form, each replica has its own values in arrays that JAX takes to be
+    replicated. Without the axis, only one replica's values would be saved. Any other
+    state is returned unchanged, and so is a state whose `description` has the key
+    "replicas".
+    """
     # The trainer records its replicas. An island's mesh may have the axis without any.
     if "replicas" in (description or {}):
         return state
@@ -64,7 +70,20 @@ def stack(state: FlatState, description: Mapping[str, Any] | None) -> FlatState:
 def adapt(
     target: FlatState, stored: Mapping[str, str], read: Read, log: Sink
 ) -> tuple[FlatState, dict[str, str], Read]:
-    """Returns a target, stored types and their reader, that agree on the replicas."""
+    """Reconciles a target and a checkpoint that represent replicas differently.
+
+    Either side may have `Replicas`, bare arrays with a leading replica axis, or arrays
+    without that axis.
+
+    Args:
+        target: the state to restore into.
+        stored: the type of each stored leaf, by name.
+        read: reads the stored leaves.
+        log: receives a message if only the first of several replicas is restored.
+
+    Returns:
+        The values to use in place of `target`, `stored` and `read`.
+    """
     has_boxes = any(_is_boxed(name) and _MARKER.search(name) for name in stored)
     target = _box_target(target, stored)
     stored, read = _box_stored(target, stored, read)
@@ -80,7 +99,10 @@ def _name_boxed(name: str) -> str:
 
 
 def _box_target(target: FlatState, stored: Mapping[str, str]) -> FlatState:
-    """Gives the target `Replicas` of the stored number wherever those were stored."""
+    """Changes a target's arrays into `Replicas` where the checkpoint has `Replicas`.
+
+    Each such array gets a leading axis whose size is the stored number of replicas.
+    """
     names = {x.name for x in target.leaves}
     plain = {x for x in names - stored.keys() if _name_boxed(x) in stored}
     if not plain:
@@ -104,7 +126,12 @@ def _box_target(target: FlatState, stored: Mapping[str, str]) -> FlatState:
 def _box_stored(
     target: FlatState, stored: Mapping[str, str], read: Read
 ) -> tuple[dict[str, str], Read]:
-    """Lets a target's `Replicas` read the bare arrays of the released forms."""
+    """Lets a target with `Replicas` load a checkpoint that has bare arrays instead.
+
+    The array inside `Replicas` has a longer name than a bare array in the same
+    position. The returned types use the longer names, and the returned reader
+    translates those names back to the stored ones.
+    """
     missing = {x.name for x in target.leaves} - stored.keys()
     bare = {_name_boxed(x): x for x in stored if _name_boxed(x) in missing}
     types = {k: v for k, v in stored.items() if _name_boxed(k) not in bare}
@@ -121,10 +148,17 @@ def _box_stored(
 def _adapt_unstacked(
     target: FlatState, stored: Mapping[str, str], read: Read, log: Sink, has_boxes: bool
 ) -> tuple[dict[str, str], Read]:
-    """Returns the stored types and their reader, as they appear to this target.
+    """Adapts a checkpoint's types and reader to a target without a replica axis.
 
-    A replica axis that the target lacks goes back onto the devices. The parts of
+    If a stored array has a leading replica axis that the target's array lacks, the
+    reader puts each replica's values on that replica's devices. Without a mesh for the
+    replicas, the reader returns the first replica's values and logs that. The parts of
     gossip's state that were not stored get their initial values.
+
+    `has_boxes` is whether the optimizer's state was stored as `Replicas`.
+
+    Returns:
+        The values to use in place of `stored` and `read`.
     """
     wanted = describe_types(target)
     count = _count_replicas(stored)
@@ -169,7 +203,16 @@ def _count_replicas(stored: Mapping[str, str]) -> int:
 def _list_initial_values(
     wanted: Mapping[str, str], stored: Mapping[str, str], may_resize: bool
 ) -> dict[str, float]:
-    """Returns the value of each array of gossip's state that may be missing."""
+    """Returns fill values, by name, for gossip's arrays that a checkpoint lacks.
+
+    The result is empty if the checkpoint has no gossip state.
+
+    Args:
+        wanted: the type of each leaf of the target.
+        stored: the type of each stored leaf.
+        may_resize: whether the number of replicas may have changed. The target may then
+            have more neighbors than were stored, and their arrays start at zero.
+    """
     if not any(map(_UNSENT.search, stored)):
         return {}
     missing = [name for name in wanted if name not in stored]
@@ -201,7 +244,12 @@ def _is_sharded(target: FlatState) -> bool:
 
 
 def _widen(request: Leaf, count: int, mesh: Mesh | None) -> Leaf:
-    """Returns the request for all replicas of an array; without a mesh, to the host."""
+    """Changes a request for one replica's array into one for all `count` replicas.
+
+    The requested array gets a leading axis, which is sharded over the replica axis of
+    `mesh`. If `mesh` is None, the request has no sharding, so the array is read to the
+    host.
+    """
     x = request.value
     sharding = None if mesh is None else _add_axis(mesh, x)
     value = jax.ShapeDtypeStruct((count, *x.shape), x.dtype, sharding=sharding)

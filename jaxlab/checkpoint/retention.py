@@ -89,9 +89,20 @@ def _remove_if_expired(
     step: int,
     current: int,
 ) -> bool:
-    """Returns whether a step is gone, and updates the losses that decide about it.
+    """Removes one checkpoint if it has expired; returns whether it is now gone.
 
-    They are read again, as another process may have replaced or scored a checkpoint.
+    Another process may have replaced a checkpoint or added metrics to it. So the losses
+    that decide about this checkpoint are first read again, and updated in `policy`.
+
+    Args:
+        folders: the folder of each step.
+        policy: the retention policy.
+        steps: the steps that still have a checkpoint.
+        step: the step that may have expired.
+        current: the step that has just been saved.
+
+    Raises:
+        UserError: the checkpoint is not jaxlab's, or its added metrics are corrupt.
     """
     folder = folders[step]
     origin, loss, has_lost_metrics = records.inspect_folder(folder)

@@ -69,7 +69,12 @@ def find_series(root: AnyPath) -> tuple[Series, list[str]]:
 
 
 def _identify(path: AnyPath) -> Origin:
-    """Returns a step's writer; ABSENT for its remains, UNKNOWN for anything else."""
+    """Returns which program wrote the checkpoint at a path.
+
+    The result is ABSENT for an unfinished save of jaxlab's, or a folder without files.
+    It is UNKNOWN for anything that does not count as a checkpoint, such as a name that
+    does not end in an integer step, or a renamed copy of one of jaxlab's checkpoints.
+    """
     _, digits = split_name(path.name)
     if not digits or _FRACTION.search(path.name):
         return Origin.UNKNOWN
@@ -127,10 +132,16 @@ def _choose_group(
 
 
 def _precedes(root: AnyPath, group: dict[int, _Member], step: int) -> bool:
-    """Returns whether plain names, up to a step, continue the run of these.
+    """Returns whether checkpoints with a prefix are the earlier part of jaxlab's run.
 
-    Their readers would otherwise take an older step for the latest. Flax's with another
-    prefix, such as "best_", are a series of their own; a manager's have named items.
+    `group` holds the checkpoints of one prefix, and `step` is the latest step whose
+    name is a plain number. The group must end before that step. It must also have
+    Flax's default prefix, or have named items as the checkpoints of an orbax manager
+    do. Flax's checkpoints with another prefix, such as "best_", are a series of their
+    own.
+
+    If such a group were not continued, the programs that read only its names would take
+    an older step for the latest.
     """
     last = max(group)
     name = group[last].name

@@ -281,11 +281,15 @@ class Snapshots:
                 self.busy.clear()
 
     def _prune(self, keep: int = 2) -> None:
-        """Deletes files older than the latest `keep` snapshots that are complete here.
+        """Deletes the files that precede the latest `keep` complete snapshots.
 
-        On host-local disks a snapshot starts only after all processes have written the
-        previous one, so of two that are complete here, one is complete everywhere.
-        After a rollback, the later steps do not count, and stay.
+        A snapshot counts as complete if this folder has the file of every process that
+        writes to the folder. On host-local disks, the other hosts may still be writing
+        the latest such snapshot. But a snapshot starts only after all processes have
+        written the previous one, so keeping two ensures that one is complete on every
+        host.
+
+        After a rollback, snapshots of later steps are neither counted nor deleted.
         """
         num_local = self.domain.count(self.domain[jax.process_index()])
         complete = sorted(
