@@ -13,10 +13,11 @@ SAME_TIME_S = 10.0
 SAME_TIME_FRACTION = 0.1
 """Run times count as equal if they differ by this fraction, or by `SAME_TIME_S`."""
 OUTAGE_FRACTION = 0.1
-"""Fraction of its working time for which a job outlasts an outage, as of its data."""
+"""A job that keeps failing at one point is still restarted for this fraction of the
+time that it has worked. The cause may be a passing outage, as of its data source."""
 MAX_OUTAGE_S = 600.0
 MAX_BACKOFF_S = 30.0
-"""The time from one launch to the next doubles up to this, while attempts are blind."""
+"""Limits the enforced time from one launch to the next; see `compute_backoff`."""
 NUM_COUNTERS = 16
 """Number of earlier attempts whose counters are remembered."""
 
@@ -114,12 +115,22 @@ def _is_same_point(a: Attempt, b: Attempt) -> bool:
 
 
 def compute_outage_limit(worked: float) -> float:
-    """Returns the seconds of an outage that a job outlasts after `worked` seconds."""
+    """Returns for how long failures at one point are taken for a passing outage.
+
+    During that many seconds the job is still restarted. `worked` is the seconds for
+    which the job has made progress, so a long job gets more time.
+    """
     return min(OUTAGE_FRACTION * worked, MAX_OUTAGE_S)
 
 
 def compute_backoff(retries: Retries) -> float:
-    """Returns the seconds to wait before the next attempt; long ones need no wait."""
+    """Returns the seconds to wait before the next attempt.
+
+    There is a wait only if the last attempt was blind; see `Attempt.is_blind`. The time
+    from one launch to the next is then at least 0, 1, 3, 7, ... seconds, up to
+    `MAX_BACKOFF_S`. The failed attempt's own run time counts towards that, so a long
+    attempt needs no wait.
+    """
     if not retries.failures or not retries.failures[-1].attempt.is_blind:
         return 0.0
     doublings = min(len(retries.failures) - 1, 16)
@@ -128,7 +139,12 @@ def compute_backoff(retries: Retries) -> float:
 
 
 def find_reason_to_give_up(retries: Retries, limit: int) -> str:
-    """Returns why a job that gets `limit` retries at one point is over; "" if not."""
+    """Returns the reason to give the job up, or "" if it should be restarted.
+
+    The job is given up once it has failed more than `limit` times at the same point.
+    Unless `limit` is 0, there are two exceptions: the last attempt may have made
+    progress unseen, or the failures are recent enough to be a passing outage.
+    """
     last = retries.failures[-1]
     repeats = list_repeats(retries, last.attempt)
     if len(repeats) <= limit:

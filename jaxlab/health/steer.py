@@ -309,7 +309,12 @@ def _select_timeout(job: Job, patience: float, config: SteerConfig) -> str:
 def _has_cost_a_restart(
     job: Job, now: float, lost: float, cost: float, config: SteerConfig
 ) -> bool:
-    """Applies the ski-rental rule to a fault that has `lost` some seconds."""
+    """Returns whether a fault has lost at least as much time as a restart costs.
+
+    This is the ski-rental rule; `lost` and `cost` are in seconds. If the program
+    declares no checkpoints, the fault must also have lasted `config.evict_after`
+    seconds. If that setting is 0, the result is always True.
+    """
     if not config.evict_after:
         return True
     is_short = now - _get_suspicion(job).since < config.evict_after
@@ -331,9 +336,11 @@ def _measure_stall(job: Job, now: float) -> float:
 
 
 def _compute_patience(job: Job, attempt: Attempt, config: SteerConfig) -> float:
-    """Returns the seconds for which a stall in a step may be the program's own.
+    """Returns for how many seconds a stall in a step may be the program's own work.
 
-    A hang that a restart has ended counts only if the job stalls at that step again.
+    That is usually `job.patience`. If a restart has already ended a stall at this very
+    step, the stall may be a long piece of work, so the wait grows by `PATIENCE_GROWTH`.
+    Hangs that were ended at other steps have no effect.
     """
     repeats = retries.list_repeats(job.retries, attempt)
     waited = max((x.attempt.stalled for x in repeats), default=0.0)
@@ -344,7 +351,13 @@ def _compute_patience(job: Job, attempt: Attempt, config: SteerConfig) -> float:
 
 
 def record_slow_start(job: Job, extra_seconds: float) -> Job:
-    """Recognizes the stall that a restart has ended in the start-up that follows."""
+    """Raises the job's patience if a stall has come back as a slow start-up.
+
+    Suppose that a restart has ended a stall, and the next start-up takes
+    `extra_seconds` longer than the one before. If that is at least as long as the stall
+    had lasted, the stall is taken to be the program's own work, which has now finished.
+    Later stalls may then last twice `extra_seconds`.
+    """
     failures = job.retries.failures
     if failures and 0 < failures[-1].attempt.stalled <= extra_seconds:
         return _record_stall(job, extra_seconds, MAX_HANG_WAIT_S)
@@ -454,7 +467,12 @@ def _handle_slowdown(
 def replace_reorder(
     job: Job, reorder: Action, now: float, slowdown: float, config: SteerConfig
 ) -> Action:
-    """Evicts an end of each slow link that no order avoids, if that pays."""
+    """Returns the action to take if no order of the ranks avoids the slow links.
+
+    The action evicts at least one end of each link in `reorder.links`, if that is
+    allowed and makes the job faster. Otherwise the job continues. `slowdown` is the
+    current step time divided by the healthy one.
+    """
     ranks = _cover_links(reorder.links)
     return _evict_if_faster(job, ranks, now, slowdown, config, reorder.reason)
 
@@ -467,9 +485,20 @@ def replace_straggler(
     slowdown: float,
     config: SteerConfig,
 ) -> Action:
-    """Lets a restart for another fault replace the slot of a slowdown by a spare.
+    """Extends a restart for another fault, so that it also evicts the slow slots.
 
-    That costs nothing, and the next generation would take the slowdown for normal.
+    The eviction costs nothing extra. Without it, the next generation would learn the
+    slow step time as its baseline. `restart` is returned unchanged if it already evicts
+    a slot, if the eviction is not allowed or does not pay, or if too few spares can
+    take over.
+
+    Args:
+        job: the policy's state.
+        restart: the restart that has been decided for the other fault.
+        fault: the diagnosis of the slowdown.
+        now: the time in seconds.
+        slowdown: the current step time divided by the healthy one.
+        config: the thresholds.
     """
     ranks = fault.ranks or _cover_links(fault.links)
     eviction = _evict_if_faster(job, ranks, now, slowdown, config, restart.reason)
@@ -536,10 +565,14 @@ def _restart_in_place(
     now: float,
     config: SteerConfig,
 ) -> tuple[Job, Action]:
-    """Restarts after a crash or hang of `ranks`, unless their slots keep failing.
+    """Restarts after a crash or hang of `ranks`, and replaces slots that keep failing.
 
-    Such a slot is evicted if the last restart has not cured it, and the fault cannot be
-    the program's own. Otherwise it changes places with a spare, if there is one.
+    A slot keeps failing if it has failed `config.crashes` times in a row within an
+    hour. Such a slot is evicted if the last restart has not cured the failure, unless
+    `may_be_own` says that the program itself may be the cause. If `config.crashes` is
+    1, the slot is also evicted at its first failure, unless that is an error of the
+    program. A slot that keeps failing but is not evicted changes places with a spare,
+    if there is one.
     """
     reason = str(_get_suspicion(job).diagnosis)
     slots = [job.members[rank] for rank in ranks]
@@ -560,9 +593,12 @@ def _restart_in_place(
 def _slots_to_readmit(
     job: Job, now: float, step: int, config: SteerConfig
 ) -> tuple[Slot, ...]:
-    """Returns the slots just evicted, if the job has made no progress since.
+    """Returns the slots to take back after a crash, because the job may need them.
 
-    The program may need a fixed number of processes, which only an attempt reveals.
+    The program may need a fixed number of processes, which only an attempt reveals. So
+    the slots that the last restart evicted are returned if the job crashes within
+    `RESIZE_CRASH_WINDOW_S` of that restart, and is still at the same `step`. The result
+    is () if `config.sizes` lists the usable process counts.
     """
     if config.sizes or not job.restarts or job.restarts[-1][1] != step:
         return ()

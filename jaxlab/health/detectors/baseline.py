@@ -64,9 +64,14 @@ def split_rank_columns(row: np.ndarray) -> np.ndarray:
 
 
 def skip_seen(window: Window, last: int, seconds: float) -> tuple[Window, int, float]:
-    """Returns the steps after the last one seen, and the new last one's identity.
+    """Drops the steps of a window that an earlier call has already seen.
 
-    Numbers may restart, so a step is identified by its number and its duration.
+    Step numbers may restart, so the last step seen is identified by both its number,
+    `last`, and its duration, `seconds`.
+
+    Returns:
+        The steps after that step, or the whole window if the step is not in it; and the
+        values of `last` and `seconds` for the next call.
     """
     if window.number is None or not len(window.number):
         return window, last, seconds

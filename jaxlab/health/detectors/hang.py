@@ -167,8 +167,15 @@ def _in_grace_period(
 ) -> np.ndarray:
     """Returns bool[n]: ranks that have taken less than twice as long as those waiting.
 
-    This excuses the last rank to return from a common pause, such as an evaluation. It
-    does not apply if the others are several collectives ahead.
+    This excuses the last rank to return from a common pause, such as an evaluation. If
+    the other ranks took 60 s and then entered a collective, the last rank is excused
+    until 120 s. A rank is not excused if the waiting ranks are several collectives
+    ahead of it.
+
+    Args:
+        status: the status of all ranks.
+        inside: bool[n]: the ranks that wait in a collective.
+        age: float[n]: the seconds since each rank's last progress.
     """
     if not inside.any():
         return np.zeros(len(age), bool)

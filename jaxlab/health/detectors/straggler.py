@@ -406,10 +406,15 @@ def _diagnose(state: SlowState, baseline: Baseline, cfg: DetectConfig) -> Diagno
 
 
 def _diagnose_time_lost(state: SlowState) -> tuple[SlowState, Diagnosis | None]:
-    """Returns the alarm for a costly finding, if any.
+    """Turns a costly finding of the `step_times` detectors into a diagnosis.
 
-    Only a steady straggler is named, since a named rank may be evicted; a periodic
-    stall of one rank may be a checkpoint that it writes.
+    Only a steady straggler's ranks are named, because a named rank may be evicted. A
+    periodic stall of one rank, for example, may only be a checkpoint that the rank
+    writes. A finding that names no rank gives a diagnosis only for a short time after
+    its kind first appears.
+
+    Returns:
+        The new state, and the diagnosis or None.
     """
     findings = state.findings
     for anomaly in findings.current:

@@ -144,7 +144,12 @@ def split_work(
 
 
 def _estimate_work(elapsed_t: np.ndarray, unblocked_t: np.ndarray) -> np.ndarray:
-    """Returns an activity's seconds of work, given an upper and a lower bound."""
+    """Estimates the seconds that the host really worked on an activity, in each step.
+
+    `elapsed_t` is the activity's whole duration, which is an upper bound. `unblocked_t`
+    is the part in which the host cannot have been waiting for the device, which is a
+    lower bound.
+    """
     # Outputs also become ready in the middle of real work. The steps in which that
     # happens early, or not at all, show how long the work takes. Unusually long steps
     # do other work, such as a save, and show nothing about the rest.
@@ -266,11 +271,20 @@ def measure_hidden_work(
 def _separate_waits(
     causes: Mapping[str, np.ndarray], total_tn: np.ndarray, end_tn: np.ndarray
 ) -> dict[str, np.ndarray]:
-    """Returns the host, device and peers times with the waits moved to the last.
+    """Finds the time that ranks waited for each other, and counts it as "peers".
 
-    With a collective in the step, all ranks finish together, and the one that started
-    last did not wait. If they start together and finish apart instead, they meet after
-    the step, and the early ones wait on the host.
+    With a collective in the step, all ranks finish together, and the rank that started
+    last did not wait. The other ranks' extra "device" time is then a wait. If the ranks
+    instead start together and finish at different times, they synchronize after the
+    step, and the early ranks' wait is part of their "host" time.
+
+    Args:
+        causes: the seconds of each cause, [t, n].
+        total_tn: each rank's step time.
+        end_tn: the time at which each rank's step ended.
+
+    Returns:
+        The new values of the causes "host", "device" and "peers".
     """
 
     def highest(x_tn: np.ndarray) -> np.ndarray:
@@ -297,12 +311,24 @@ def _restore_hidden_work(
     work: Mapping[str, np.ndarray],
     wait_tn: np.ndarray,
 ) -> dict[str, np.ndarray]:
-    """Returns the causes with each wait moved to the same work that was waited for.
+    """Counts a wait as host work if the waiting rank did the same work meanwhile.
 
-    A rank that reads its loss loads the next batch afterwards. One that does not loads
-    it while its step waits for the first rank, and its loader is no faster for that.
-    The ranks thus differ in a cause only as much as their work does. None exceeds the
-    rank that lost most to the cause, so work that delays no rank still costs nothing.
+    Suppose that all ranks have an equally slow data loader. Rank 0 reads its loss
+    before it loads the next batch, so the loading shows as "input". Rank 1 loads while
+    its step already waits for rank 0, so the same time shows as "peers". Rank 0 would
+    then look like a straggler. This function moves rank 1's time from "peers" to
+    "input", so that ranks differ in a cause only as much as their work does.
+
+    No rank gets more of a cause than the rank that lost most to that cause. So work
+    that delays no rank still costs nothing.
+
+    Args:
+        causes: the seconds of each cause, [t, n].
+        work: the seconds that the host worked on each cause, overlapped or not.
+        wait_tn: the seconds of waiting that may be moved.
+
+    Returns:
+        The new values of "peers", and of the causes that are also in `work`.
     """
     restored = {"peers": causes["peers"]}
     rows = np.arange(len(wait_tn))
@@ -333,11 +359,19 @@ def _restore_hidden_work(
 def _separate_carried_waits(
     causes: Mapping[str, np.ndarray], total_tn: np.ndarray, previous: StepTimes | None
 ) -> dict[str, np.ndarray]:
-    """Returns the device and peers times with waits for the previous step moved.
+    """Counts as "peers" the device time spent waiting for a rank's previous step.
 
-    If one rank's step continues after the collective, as with an evaluation of its own,
-    the others wait for it in their next step. Only durations are compared, since the
-    hosts' clocks may differ.
+    One rank's step may continue after the collective, as with an evaluation of its own.
+    The other ranks then wait for that rank in their next step. Only durations are
+    compared, since the hosts' clocks may differ.
+
+    Args:
+        causes: the seconds of each cause, [t, n].
+        total_tn: each rank's step time.
+        previous: the steps just before these, if any.
+
+    Returns:
+        The new values of the causes "device" and "peers".
     """
 
     def excess(x_tn: np.ndarray) -> np.ndarray:

@@ -59,8 +59,10 @@ class Mailbox:
     def claim_hang(self, client: Any, steps: int, place: str | None) -> bool:
         """Returns whether this rank is the first to report a hang after `steps` steps.
 
-        Each `place` at which ranks hang is reported once. None is a wait for other
-        ranks, which is reported only if nothing else has been.
+        `place` is the code location at which this rank hangs, and each location is
+        reported by only one rank. None means that this rank only waits for other ranks.
+        Such a wait is reported only if no hang has been reported within one step of
+        `steps`.
         """
         folder = f"{self._prefix}/hangs"
         if place is None:

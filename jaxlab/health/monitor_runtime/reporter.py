@@ -276,7 +276,15 @@ class Reporter:
             self._request_profile(client, since[0])
 
     def _hold_unlocated(self, findings: list[Finding]) -> list[Finding]:
-        """Holds unlocated findings until one names the device; returns the others."""
+        """Holds back the findings that blame the devices but name no rank.
+
+        A profile may yet show which device is slow. If a finding that names the slow
+        device's rank arrives, the held findings are dropped. Otherwise `_publish`
+        reports them later.
+
+        Returns:
+            The findings that are not held back.
+        """
         self._unlocated += filter(_is_unlocated, findings)
         if any(x.cause == "device" and x.ranks for x in findings):
             self._unlocated = []

@@ -77,7 +77,13 @@ def find_waits(
 def apply_waits(
     waits: DeviceWaits, times: StepTimes
 ) -> tuple[DeviceWaits | None, StepTimes]:
-    """Moves the waits from device to peers; returns None once the device recovers."""
+    """Counts the profiled waits for a slow device as "peers" instead of "device".
+
+    Returns:
+        The `waits` to apply to the next steps, and the corrected `times`. The former is
+        None once the waits have fallen to half of what was profiled, which shows that
+        the device has recovered.
+    """
     assert times.causes is not None and times.own is not None
     device_tn = times.causes["device"]
     peers_tn = times.causes["peers"]

@@ -121,9 +121,12 @@ class Timeline(StepTimer):
 
     @property
     def has_hidden_progress(self) -> bool:
-        """Whether the loop has advanced, although a resumed one may have its numbers.
+        """Whether the loop has made progress that its step numbers cannot show.
 
-        The first step does not count, since it may be a repeat of the saved one.
+        That is so if the numbers have restarted, as in a new epoch, or if the loop
+        gives no numbers and is past its first step. In both cases, a loop that resumes
+        from a checkpoint may report the same numbers again. The first step does not
+        count, since it may be a repeat of the saved step.
         """
         if (step := self._step) is None:
             return False
@@ -273,7 +276,12 @@ class Timeline(StepTimer):
         self.events.extend(((since, INLINE, True), (now, INLINE, False)))
 
     def _count_step(self, step_fn: object) -> None:
-        """Begins a step if the loop does not: whenever its first function recurs."""
+        """Begins a new step before a call of `step_fn`, if one is due.
+
+        If the loop does not mark its steps, a step begins whenever the function that
+        began the current step is called again. In any loop, a step also begins if there
+        is none yet, or if the current one has `MAX_CALLS` calls.
+        """
         step = self._step
         if step is None or len(step.calls) >= MAX_CALLS:
             self._open_step(None)

@@ -62,10 +62,12 @@ def find_hangs(timeline: Timeline, sleep: Callable[[float], bool]) -> Iterator[F
 def claim_hang(
     timeline: Timeline, mailbox: Mailbox, sleep: Callable[[float], bool]
 ) -> bool:
-    """Returns whether this rank should log its hang, which stops all the others too.
+    """Returns whether this rank should log its hang.
 
-    It should unless another rank hangs at the same line, or it only waits for one that
-    has logged. If the ranks cannot be reached, each logs.
+    One hung rank stops all the other ranks too, and not all of them should log. A rank
+    stays silent if another rank has reported a hang at the same line. It also stays
+    silent if it only waits for its peers, and another rank has already reported. If the
+    job's key-value store cannot be reached, every rank logs.
     """
     (client, _, size) = get_job()
     if client is None or size == 1:

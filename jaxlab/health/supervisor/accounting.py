@@ -55,7 +55,14 @@ class StepAccount:
     def describe_attempt(
         self, until: float, ranks: Sequence[int] = (), is_program_error: bool = False
     ) -> Attempt:
-        """Returns how far `ranks`, or else all, have got by working until `until`."""
+        """Returns how far this generation has got, for the rule on giving up.
+
+        Args:
+            until: the time at which the generation stopped working.
+            ranks: the ranks whose step counts, of which the slowest is taken; () for
+                all ranks.
+            is_program_error: whether the program itself has ended the attempt.
+        """
         roster = self._roster
         states = roster.rank_states.values()
         pauses = [state["pauses"] for state in states if "pauses" in state]

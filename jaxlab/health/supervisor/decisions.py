@@ -118,7 +118,11 @@ def has_too_few_slots(job: Job, now: float, config: SteerConfig) -> bool:
 def wait_for_hosts(
     state: State, ranks_lost: bool, now: float, timeout: float, config: SteerConfig
 ) -> tuple[State, bool]:
-    """Returns the new state, and whether to wait for indispensable lost hosts."""
+    """Returns the new state, and whether to keep waiting for lost hosts.
+
+    The supervisor waits only if ranks have been lost (`ranks_lost`) and the remaining
+    slots are too few to run the job. It waits for at most `timeout` seconds.
+    """
     if ranks_lost and has_too_few_slots(state.job, now, config):
         since = min(state.waiting_since, now)
         if now - since < timeout:

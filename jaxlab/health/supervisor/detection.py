@@ -292,9 +292,12 @@ class FaultDetector:
         return diagnosis
 
     def _check_probation(self, job: Job) -> Diagnosis | None:
-        """Names the readmitted ranks if the job is slow; else ends their probation.
+        """Blames the readmitted ranks if the job is slower than its healthy speed.
 
-        The straggler test cannot, since it learns its baseline from this generation.
+        The straggler test cannot find such a slowdown, because that test learns its
+        baseline from this generation, which has been slow from the start. If the job is
+        fast enough, the probation ends. The result is None in that case, and also while
+        the baseline is still being learned.
         """
         if self.baseline.center is None:
             return None

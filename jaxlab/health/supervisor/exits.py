@@ -77,10 +77,12 @@ class DepartureTracker:
         )
 
     def is_winding_down(self, now: float, limit: float, grace: float) -> bool:
-        """Returns whether any process of a failed generation is still at work.
+        """Returns whether to keep waiting for the processes of a failed generation.
 
-        Ranks that JAX does not connect get `limit` seconds. Failed programs get `grace`
-        seconds for their threads and exit handlers.
+        Ranks that are still running may work on for as long as JAX would let them
+        continue without the ranks that have left. If JAX does not connect the ranks,
+        they get `limit` seconds instead. After that work has ended, the programs that
+        are already exiting get `grace` seconds for their threads and exit handlers.
         """
         states = self._roster.rank_states
         since = min(self.left_at.values(), default=now)
@@ -100,7 +102,12 @@ class DepartureTracker:
         return is_exiting and now < max(self._worked_at, since) + grace
 
     def _check_peers(self, peers: Collection[int], waited: float, now: float) -> bool:
-        """Returns whether any of the peers does more than wait in a collective."""
+        """Returns whether any of the ranks `peers` does more than wait in a collective.
+
+        The answer comes from the ranks' stacks and CPU time, and is cached. `waited` is
+        the seconds since the first rank left; the longer that is, the less often the
+        stacks are read.
+        """
         states = self._roster.rank_states
         peers = [rank for rank in peers if not _is_stuck_in_step(states[rank], now)]
         if not peers:

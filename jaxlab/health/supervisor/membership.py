@@ -349,7 +349,11 @@ class Roster:
         self.receive_until(lambda: expected <= self._killed, HOST_TIMEOUT_S)
 
     def ping(self) -> None:
-        """Sends the agents whether a host that is stopping has to wait for a save."""
+        """Sends all agents a ping, which states whether any rank is still saving.
+
+        An agent whose host is stopping then waits before it kills its workers, since
+        the save may need those workers.
+        """
         self._broadcast("ping", messages.Ping(saving=self.is_saving(is_stopping=True)))
 
     def is_saving(self, is_stopping: bool) -> bool:

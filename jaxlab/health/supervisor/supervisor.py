@@ -326,7 +326,14 @@ class Supervisor:
         return seconds
 
     def _will_save(self, has_declared: bool) -> bool:
-        """Returns whether the running job is expected to save when asked to stop."""
+        """Returns whether the running job is expected to save when asked to stop.
+
+        A program that has declared a checkpoint, in this generation (`has_declared`) or
+        an earlier one, is expected to save if all its ranks handle stop requests,
+        unless it failed to save when the supervisor last asked. Any other program is
+        assumed to save only while no fault is suspected, that is, when the job is
+        stopped in order to grow.
+        """
         if not (has_declared or self._job.has_checkpoints):
             return self._job.suspicion is None  # only growth assumes that it does
         listens = all(state["listens"] for state in self._roster.rank_states.values())
@@ -519,7 +526,12 @@ class Supervisor:
         return self._account.describe_attempt(failed_at, ranks, is_program_error)
 
     def _estimate_remaining_cost(self, diagnosis: Diagnosis, now: float) -> float:
-        """Returns the seconds that a fault must lose from its first diagnosis on."""
+        """Returns the seconds that a fault must lose before a restart pays off.
+
+        The seconds count from the fault's first diagnosis, and are usually the cost of
+        a restart. For a hang, the result is 0 if a monitored job has already gone that
+        long without a step.
+        """
         if diagnosis.kind in steer.SLOW_KINDS:
             return self._estimate_restart_cost(now, is_running=True)
         cost = self._estimate_restart_cost(now, is_running=False)
@@ -595,9 +607,17 @@ class Supervisor:
     def _relaunch(
         self, action: Action, since: float, detection_s: float, is_counted: bool = True
     ) -> int | None:
-        """Starts the next generation; the restart limits see it if it `is_counted`.
+        """Starts the next generation, after any backoff.
 
-        Returns the exit code if the job is stopped before that.
+        Args:
+            action: the restart, with the slots of the next generation.
+            since: the time at which the fault was first diagnosed, or the stop began.
+            detection_s: the seconds from the job's last progress until `since`.
+            is_counted: whether the restart counts towards the limits on restarts. False
+                also skips the backoff.
+
+        Returns:
+            None, or the exit code if the job is stopped before the launch.
         """
         backoff = retries.compute_backoff(self._job.retries) if is_counted else 0.0
         if self._stopper.pause(backoff, self._publish_status):

@@ -335,7 +335,11 @@ class UninstrumentedDetector:
         return self._diagnosis
 
     def _find_hang(self, now: float) -> Diagnosis:
-        """Follows the stacks in the second half of the timeout, since that is slow."""
+        """Diagnoses a hang from the ranks' stacks; HEALTHY if there is none.
+
+        Reading stacks is slow, so it begins only after half of the timeout has passed
+        without output. The stacks must then stay unchanged for the other half.
+        """
         stats = self._last.stats
         half = self._limit / 2
         can_hang = len(stats) > 1 or self._ends_standstill

@@ -180,10 +180,13 @@ def run_detectors(table: Table, stalls: Table, brief: bool) -> list[Anomaly]:
 
 
 def _restate_as_waste(anomaly: Anomaly, table: Table, unit: float) -> Anomaly:
-    """Returns the waste that explains a slowdown or straggler, or else the anomaly.
+    """Replaces a slowdown or straggler by the `find_waste` anomaly that explains it.
 
-    A cause need explain only half of the lost time, so the other detectors can reach
-    their thresholds before `find_waste`. The warning must not depend on that order.
+    A problem such as slow input can be found both as a slowdown and as waste, and the
+    slowdown may reach its threshold first. The warning must not depend on that order.
+    So if the anomaly's cause is in `WASTE`, `find_waste` runs again with half the
+    `unit`. Its result is used if it describes the same problem and covers at least half
+    of the lost time. Otherwise the anomaly is returned unchanged.
     """
     if anomaly.cause not in WASTE or anomaly.kind not in ("slowdown", "straggler"):
         return anomaly

@@ -274,12 +274,19 @@ def find_spans(
 
 
 def find_outliers(seconds_n: np.ndarray) -> tuple[int, ...]:
-    """Returns the columns with at least half of the largest value, unless all have."""
+    """Returns the indices of the ranks whose value is at least half of the largest.
+
+    If that holds for every rank, no rank stands out, and the result is ().
+    """
     columns = np.flatnonzero(seconds_n >= seconds_n.max() / 2)
     return tuple(columns.tolist()) if len(columns) < len(seconds_n) else ()
 
 
 def find_cause(added: Mapping[str, float], lost: float) -> str | None:
-    """Returns the cause that explains half of the lost time; the peers' comes last."""
+    """Returns the cause that explains at least half of `lost` seconds, or None.
+
+    `added` has the extra seconds of each cause. If several causes qualify, the largest
+    wins, but "peers" is chosen only if no other cause qualifies.
+    """
     enough = [name for name, seconds in added.items() if seconds >= lost / 2]
     return max(enough, key=lambda name: (name != "peers", added[name]), default=None)

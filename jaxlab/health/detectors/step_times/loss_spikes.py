@@ -64,7 +64,11 @@ def find_loss_spikes(losses: Losses, initial: float, first: int = 0) -> list[Ano
 
 
 def find_divergences(losses: Losses, first: int = 0) -> list[Anomaly]:
-    """Returns the runs of infinite losses from index `first` on, but for relapses."""
+    """Returns an anomaly for each run of non-finite losses from index `first` on.
+
+    A run that starts within `MEMORY` values of an earlier non-finite loss belongs to
+    the same problem, and is not reported again.
+    """
     is_finite = np.append(np.isfinite(losses.values), True)
     at = np.flatnonzero(~is_finite)
     starts = at[(np.diff(at, prepend=-2 * MEMORY) > MEMORY) & (at >= first)].tolist()

@@ -115,7 +115,11 @@ def _group_pieces(table: Table, pieces: list[slice]) -> list[list[slice]]:
 
 
 def _measure_jump(table: Table, a: slice, b: slice) -> float:
-    """Returns the log ratio of two neighbors' step times; 0 if small or gradual."""
+    """Returns the log of the step time in the rows `b` over that in the rows `a`.
+
+    `b` follows `a` directly. The result is 0 if the change is too small to be a level
+    shift, or if the step time changes gradually and not at the boundary.
+    """
     jump = math.log(_level(table, b) / _level(table, a))
     if abs(jump) < math.log(SHIFT_RATIO):
         return 0.0
@@ -129,7 +133,19 @@ def _measure_jump(table: Table, a: slice, b: slice) -> float:
 def _describe_slowdown(
     kind: str, table: Table, before: slice, rows: slice, now: slice
 ) -> Anomaly | None:
-    """Returns the slowdown of `rows`, or None if it is a straggler's doing."""
+    """Returns the anomaly of a level shift or a drift.
+
+    The result is None if no time was lost, or if waiting for a straggler explains more
+    than half of the lost time.
+
+    Args:
+        kind: "slowdown" or "drift".
+        table: the steps.
+        before: the rows that give the earlier, faster step time.
+        rows: the affected rows, over which the lost time is summed.
+        now: the rows that give the new step time. For a level shift they are `rows`,
+            and for a drift they are the end of `rows`.
+    """
     count_r = table.sums["count"]
     scale = count_r[rows].sum() / count_r[before].sum()
 

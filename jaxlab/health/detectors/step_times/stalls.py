@@ -66,7 +66,11 @@ def find_waste(table: Table, unit: float) -> list[Anomaly]:
 
 
 def _trim_onset(per_step_r: np.ndarray, rows: slice) -> slice:
-    """Returns a span without the few first rows that lose under half of its mean."""
+    """Moves the start of the span `rows` past first rows that lose little time.
+
+    `per_step_r` is each row's lost seconds per step. Up to `MAX_BLIP_ROWS` rows are
+    dropped, if they lose less than half of the span's mean.
+    """
     span = per_step_r[rows]
     is_typical = span[: MAX_BLIP_ROWS + 1] >= span.mean() / 2
     # If none is, the loss grows gradually, and `argmax` keeps the onset.
@@ -74,7 +78,12 @@ def _trim_onset(per_step_r: np.ndarray, rows: slice) -> slice:
 
 
 def _continues(per_step_r: np.ndarray, rows: slice) -> bool:
-    """Returns whether few rows follow a span, and each loses at least half as much."""
+    """Returns whether the waste in the span `rows` lasts to the end of the table.
+
+    That is so if fewer rows follow the span than are in it, and each following row
+    loses at least half of the span's mean. `per_step_r` is each row's lost seconds per
+    step.
+    """
     span = per_step_r[rows]
     rest = per_step_r[rows.stop :]
     return len(rest) < len(span) and bool(np.all(rest >= span.mean() / 2))
@@ -166,7 +175,13 @@ def _find_period(positions: np.ndarray) -> int | None:
 
 
 def _subtract_rhythm(stalls: Table) -> np.ndarray:
-    """Returns the seconds that each stall lost, beyond the program's own rhythm."""
+    """Returns the seconds that each stall lost, beyond the program's own rhythm.
+
+    A *rhythm* is a stall that all ranks have had from the start of the run, with a
+    period of at most `MAX_RHYTHM` steps, as with gradient accumulation. If there is
+    one, the median loss of the first stalls is subtracted from every stall, and small
+    remainders become 0. Otherwise the losses are returned unchanged.
+    """
     lost_s = stalls.sums["lost"]
     first = slice(0, FIRST_STALLS)
     period = _find_period(stalls.start[first])

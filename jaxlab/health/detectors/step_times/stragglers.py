@@ -93,7 +93,12 @@ def _group_spans(spans: list[tuple[int, slice]]) -> list[Group]:
 
 
 def _drop_turns(table: Table, groups: list[Group]) -> list[Group]:
-    """Drops stragglers that take over from each other, to count as one that moves."""
+    """Removes the straggler groups that are really one straggler that moves.
+
+    A group is a set of ranks and the rows in which they are slow. Groups are removed if
+    at least `MIN_TURNS` different sets of ranks are slow within one span of lost time,
+    and no group accounts for half of the time that the job waits in that span.
+    """
     if len(groups) < MIN_TURNS:
         return groups
     lag_r = table.sums["usual_lag"]

@@ -22,17 +22,24 @@ from jaxlab.system.durations import format_seconds
 MAX_ROWS = 2**17
 """Rows of the detectors' table. A longer run's steps are merged, to bound memory."""
 RHYTHM_FRACTION = 1 / 3
-"""The part of the time from which even a program's own rhythm is worth reporting."""
+"""The fraction of the time that stalls with a period of at most `MAX_RHYTHM` steps must
+cost to be reported. It is high, since such stalls are usually the program's own
+work."""
 MIN_RISE = {"slowdown": 1.1, "drift": 1.06}
-"""The rise over a longer past. It is below the detectors' own, as it only confirms."""
+"""The factor by which the step time must have risen to confirm a slowdown or a drift.
+These factors are below the detectors' own, since this check only confirms a finding."""
 SMALL_RATIO = 5
-"""A rise needs confirming only if its steps take this many times what it costs."""
+"""A slowdown or drift is checked for being a mere fluctuation only if it loses at most
+1 / `SMALL_RATIO` of its steps' time."""
 MIN_ROWS = 3
-"""Rows on each side of a rise: the fewest of which a median outvotes one stall."""
+"""The log rows that are needed before and after a rise of the step time. Three is the
+smallest number whose median ignores one stall."""
 SAME_COST = 0.05
-"""Two measures of one series differ by this fraction, since their baselines differ."""
+"""Two estimates of the time that a series of stalls loses count as equal if they differ
+by less than this fraction. They differ at all because they use different baselines."""
 MIN_SHARED = 0.01
-"""A smaller overlap of two findings vanishes in the rounding of their messages."""
+"""A message mentions the time that it shares with other findings only from this
+fraction of its cost on. Less would vanish when the numbers are rounded."""
 _CHUNK = 2**15
 
 
@@ -85,9 +92,11 @@ def _detect_anomalies(times: StepTimes, brief: bool) -> list[Anomaly]:
 
 
 def _is_fluctuation(anomaly: Anomaly, table: Table) -> bool:
-    """Returns whether a small slowdown or drift only follows a few fast steps.
+    """Returns whether a small slowdown or drift is only a return to the usual speed.
 
-    The detectors compare with the latest level, which in a noisy log may be a dip.
+    The detectors compare with the latest level of the step time, which in a noisy log
+    may be a dip of a few fast steps. This function compares with a longer stretch
+    before the anomaly, and requires a rise by `MIN_RISE`.
     """
     if anomaly.kind not in MIN_RISE or anomaly.lost > anomaly.seconds / SMALL_RATIO:
         return False
@@ -104,9 +113,12 @@ def _is_fluctuation(anomaly: Anomaly, table: Table) -> bool:
 
 
 def _has_enough_rows(anomaly: Anomaly, times: StepTimes, resolution: int) -> bool:
-    """Returns whether several measurements show both levels of a slowdown or drift.
+    """Returns whether a slowdown or drift rests on enough separate measurements.
 
-    The detectors take each of a row's steps for a measurement of its own.
+    A log may have only one row for every `resolution` steps, but the detectors take
+    each of those steps for a measurement of its own. So the anomaly must span about
+    `MIN_ROWS` rows, and a slowdown needs as many rows before it. The median step time
+    must also have risen by `MIN_RISE`. Other kinds of anomaly always pass.
     """
     if resolution == 1 or anomaly.kind not in MIN_RISE:
         return True
@@ -170,7 +182,17 @@ def _list_causes(times: StepTimes, stalls: Stalls) -> set[str]:
 
 
 def _explains(anomaly: Anomaly, series: Anomaly, causes: set[str]) -> bool:
-    """Returns whether a detector has reported a series, or its rank or cause."""
+    """Returns whether a detector's anomaly already covers a series of stalls.
+
+    An anomaly that has one of `causes`, or that names ranks but no cause, must overlap
+    the series and lose at least half as much time. Any other anomaly must have the same
+    period as the series, and about the same cost.
+
+    Args:
+        anomaly: a result of the detectors.
+        series: the anomaly of the recurring stalls.
+        causes: the causes that rise in the stalled steps; see `_list_causes`.
+    """
     shared = min(anomaly.end, series.end) - max(anomaly.start, series.start)
     if anomaly.cause in causes or (anomaly.columns and not anomaly.cause):
         return shared > 0 and anomaly.lost >= series.lost / 2
@@ -180,7 +202,11 @@ def _explains(anomaly: Anomaly, series: Anomaly, causes: set[str]) -> bool:
 
 
 def _describe(anomaly: Anomaly, lost: float, times: StepTimes) -> Finding:
-    """Returns the finding for an anomaly, of whose cost `lost` counts."""
+    """Returns the finding for an anomaly, with `lost` seconds as its cost.
+
+    `lost` is the part of `anomaly.lost` that no other finding counts. If the two differ
+    noticeably, the message gives both parts.
+    """
     if anomaly.kind != "loss_spike":
         ongoing = is_ongoing(anomaly, len(times.steps))
         finding = describe_anomaly(anomaly._replace(lost=lost), times.rank_ids, ongoing)

@@ -70,8 +70,12 @@ def subtract_planned_work(times: StepTimes) -> np.ndarray:
 def measure_usual(seconds_t: np.ndarray) -> np.ndarray:
     """Returns the usual time of the steps around each step.
 
-    The fourth of nine is no stall even if every other step is one. An opening by five
-    steps keeps the first steps of a slowdown from counting as stalls.
+    The usual time is the larger of two estimates from the nine surrounding steps:
+
+    - The fourth shortest of the nine. That is not a stall even if every other step is.
+    - The morphological opening with a width of five steps, which removes shorter peaks
+      but keeps a lasting rise. The first steps of a slowdown thus do not count as
+      stalls.
     """
     padded_t = np.pad(seconds_t, CONTEXT, "reflect")
     usual_t = np.empty(len(seconds_t))
@@ -127,9 +131,17 @@ def _number_steps(steps_t: np.ndarray) -> np.ndarray:
 def _complete_series(
     stalls: Stalls, number_t: np.ndarray, lost_t: np.ndarray, is_free_t: np.ndarray
 ) -> Stalls:
-    """Returns the series with a shorter period, if `stalls` is only a part of one.
+    """Returns the whole series, if `stalls` has only some members of a denser one.
 
-    Of stalls near the threshold only some pass it, and those are any multiple apart.
+    If a series' stalls are near the threshold, only some of them pass it, and the
+    period that is found may be a multiple of the true one. So the divisors of that
+    period are tried, the shortest first. If none fits, `stalls` is returned.
+
+    Args:
+        stalls: the series that was found.
+        number_t: each step's number; see `_number_steps`.
+        lost_t: each step's seconds above the usual time.
+        is_free_t: the steps that are at least faintly slow, and in no other series.
     """
     assert stalls.period is not None
     numbers = number_t[stalls.positions]
@@ -151,8 +163,15 @@ def _find_series(
 ) -> tuple[int, np.ndarray]:
     """Returns the clearest period, and a mask of the stalls that recur with it.
 
-    Noise is mostly shorter than what recurs, so each doubling of the shortest stall
-    that is admitted gets a try.
+    Random stalls are mostly shorter than recurring ones. So the search is repeated with
+    a minimum length for a stall, which doubles each time, and the best result is kept.
+    The period is 0 if none is found.
+
+    Args:
+        at_s: each stall's step number, ascending.
+        lost_s: each stall's seconds above the usual time.
+        length: the number of steps in the run.
+        resolution: the number of steps to which a stall's position is known.
     """
     starts_burst_s = np.diff(at_s, prepend=-2) > 1
     burst_s = np.cumsum(starts_burst_s) - 1
@@ -215,7 +234,16 @@ def _search_period(
 def _has_enough_links(
     links: int, stalls: int, slots: float, tolerance: int, resolution: int
 ) -> bool:
-    """Returns whether enough of the stalls, and of a period's slots, are linked."""
+    """Returns whether enough stalls follow each other by a period to form a series.
+
+    Args:
+        links: the number of stalls that have another stall one period later.
+        stalls: the number of all stalls.
+        slots: the number of links that an unbroken series would have, between the first
+            link and the last.
+        tolerance: the steps by which a distance may differ from the period.
+        resolution: the number of steps to which a stall's position is known.
+    """
     if tolerance > 2 * resolution:  # any stalls are roughly evenly spaced
         return links >= MIN_FILLED * max(stalls, slots)
     return links >= min(MIN_LINKED * stalls, ENOUGH_LINKS) and links > slots / 2

@@ -176,10 +176,14 @@ class Worker:
         self.close_pidfd()
 
     def terminate(self, received: int = signal.SIGTERM) -> None:
-        """Asks the program to stop; a later call asks the rest, once that has ended.
+        """Asks the worker to stop; call it repeatedly until the worker has exited.
 
-        `received` is the signal to pass on. No process gets it twice, since many take
-        a second one as the order to exit without saving.
+        The first call signals only the training program. A later call signals the
+        worker's remaining processes, such as a wrapper script, once the program has
+        exited and nothing is being saved.
+
+        `received` is the signal to pass on. No process gets the signal twice, since
+        many programs take a second signal as the order to exit without saving.
         """
         if self._reap() is not None:
             return

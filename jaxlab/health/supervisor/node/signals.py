@@ -36,7 +36,12 @@ def list_processes(leader: int) -> list[int]:
 
 
 def find_programs(leader: int, registered: Collection[int]) -> list[int]:
-    """Returns a worker's program, given the Python processes that claim to be that."""
+    """Returns the pids of the processes that are a worker's training program.
+
+    `leader` is the worker's first process, and `registered` has the pids that the
+    start-up hook has reported as the program. If none of those is alive, the result is
+    the leader itself or, if the leader is a shell, the commands that it runs.
+    """
     pids = [pid for pid in list_processes(leader) if pid in registered]
     pids = pids or _skip_shells(leader)
     # Ranks have no stdin, so a process that reads a pipe is most likely a log's filter.

@@ -38,7 +38,9 @@ DEVICE_MARGIN = 1.5
 NUM_VOTES = 5
 """Samples whose median is a rank's activity; one may catch a waiting thread awake."""
 MAX_SPIN_S = 7200.0
-"""Seconds for which CPU time and output alone count, as endless loops have both."""
+"""The seconds for which CPU time and output count as progress, after the last launch,
+transfer or new stack. They cannot count forever, since an endless loop has both. A
+longer patience extends this time."""
 
 
 class RankPhase(NamedTuple):
@@ -164,12 +166,17 @@ def select_phase(stall: Stall, phases: Mapping[int, RankPhase]) -> RankPhase:
 
 
 def detect_hang(stall: Stall, phase: RankPhase, stall_alone: float) -> Hang | None:
-    """Returns the hang of an overdue phase that shows no progress, if that is so.
+    """Returns the hang of a phase that is overdue and shows no progress; else None.
 
-    The patience is `stall_alone` times as long, unless the fault has been located or
-    the user has set it. With an infinite factor, only a located hang is ever certain.
-    There is no patience if the cause is known and the phase stopped before it was
-    overdue: a phase that was still working then has shown that it is only slow.
+    The hang is certain once the time without progress reaches the phase's patience,
+    which is adjusted in two cases:
+
+    - The patience is multiplied by `stall_alone` if the stall could be a long
+      computation (see `_is_located`), unless the user has set the timeout. An infinite
+      `stall_alone` applies even then, so that only a located hang is ever certain.
+    - The patience is zero if the cause is known, progress stopped before the phase was
+      overdue, and the phase has reached the length `Timeouts.unprecedented`. A phase
+      that was still working when it became overdue has shown that it is only slow.
     """
     overdue, patience, limit, unprecedented, is_set = phase.timeouts
     max_spin = max(MAX_SPIN_S, stall_alone * patience)

@@ -59,11 +59,16 @@ def compute_timeouts(
     is_retry: bool = False,
     stalls: Sequence[float] = (),
 ) -> Timeouts:
-    """Returns the timeouts of a phase with these earlier `lengths`.
+    """Returns the timeouts of one occurrence of a phase.
 
-    `is_retry` means that the last restart ended this very occurrence. It may just be
-    long, so it gets the patience of a new phase. `stalls` are the lengths at which
-    earlier hangs in this phase have ended by themselves.
+    Args:
+        name: the phase's name, which selects its limit in `config`.
+        lengths: the seconds that the phase's earlier occurrences took.
+        config: the limits.
+        is_retry: whether the last restart ended this very occurrence. The occurrence
+            may just be long, so it gets at least the patience of a new phase.
+        stalls: the lengths at which earlier hangs in this phase have ended by
+            themselves.
     """
     field = LIMIT_FIELDS.get(name, "other_limit")
     limit = getattr(config, field)

@@ -158,7 +158,11 @@ class PhaseTracker:
         return any("phase" in state for state in self._roster.rank_states.values())
 
     def _find_warning_age(self, phase: RankPhase) -> float:
-        """Returns when to warn: after a restart, as soon as a new monitor would."""
+        """Returns the age in seconds at which a phase gets its first warning.
+
+        That is the age at which the phase is overdue. If only earlier generations have
+        timed the phase, the warning comes no later than for a new phase.
+        """
         if phase.name in self._own:
             return phase.timeouts.overdue
         return min(phase.timeouts.overdue, timeouts.NEW_OVERDUE_S)

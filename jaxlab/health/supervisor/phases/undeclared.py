@@ -24,7 +24,11 @@ class _Transfer(NamedTuple):
     """The number of collectives that the rank had entered."""
 
     def is_over(self, now: float) -> bool:
-        """Returns whether the transfer was idle longer than active, within limits."""
+        """Returns whether the transfer has been idle for too long to count as ongoing.
+
+        A transfer may be idle for as long as it had been active, but for at least
+        `TRANSFER_WINDOW_S` and at most `MIN_PATIENCE_S`.
+        """
         patience = min(max(self.last - self.began, TRANSFER_WINDOW_S), MIN_PATIENCE_S)
         return now - self.last > patience
 

@@ -72,7 +72,13 @@ def _rank_loss_tag(tag: str) -> int:
 def _align_losses(
     points: np.ndarray, clock: np.ndarray, step: np.ndarray
 ) -> np.ndarray:
-    """Assigns each loss to the adjacent row of the same step; other rows get NaN."""
+    """Returns the loss of each row; NaN for a row that has none.
+
+    `points` has the wall time, step and value of each loss, and `clock` and `step`
+    describe the rows. Step numbers may repeat, so a loss goes only to the row just
+    before or just after it in time, and only if that row has the same step. A loss that
+    is not finite becomes infinity.
+    """
     loss_clock, loss_step, value = points.T
     value = np.where(np.isfinite(value), value, np.inf)
     loss = np.full(len(step), np.nan)

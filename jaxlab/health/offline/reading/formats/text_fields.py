@@ -51,7 +51,8 @@ MEANING_LINES = 20
 MIN_PRESENCE = 0.5
 """The fraction of the training lines that must have a field."""
 MIN_LOSS_PRESENCE = 0.05
-"""A loss needs only this fraction, since it may be omitted if NaN, or logged rarely."""
+"""The fraction of the training lines that must have a loss for it to be used. It is
+low, since a loss may be omitted if it is NaN, or be logged rarely."""
 FULL_PRESENCE = 0.9
 """A field this frequent beats a rarer one with a more usual name."""
 LOSS_WEIGHT = 4
@@ -61,7 +62,9 @@ DURATION_WEIGHT = 2
 LAST_RESORT = 0.1
 """The weight of a counter that should lose to nearly any other."""
 EPOCH_RISE = 1.01
-"""The score of a new epoch; above 1, so that a step beats the epoch's own counter."""
+"""The score of a line in which a counter does not rise, but the epoch does. A rise of
+the counter itself scores 1. With a little more, a step counter that restarts in each
+epoch beats the epoch number, even if both rise in the same number of lines."""
 
 _NUMBER = r"\d+(?:\.\d*)?(?:[eE][-+]?\d+)?"
 _SEPARATOR = r"""["']?\s*[:=]?\s*(?:tensor\(|np\.float\d+\(|Array\()?["'\[(]?\s*"""

@@ -185,13 +185,21 @@ def _describe_text(layout: Layout, epoch_times: Rows) -> Source:
 
 
 def _find_epoch_seconds(stated: np.ndarray) -> float | None:
-    """Returns the median of the epochs' times, unless they may be a clock."""
+    """Returns the median of the epoch times that a log states.
+
+    The result is None if there are fewer than two values. It is also None if the values
+    keep rising, since they may then be the total time so far.
+    """
     is_rising = len(stated) > 2 and np.mean(np.diff(stated) > 0) > CLOCK_RISES
     return None if is_rising or len(stated) < 2 else float(np.median(stated))
 
 
 def _choose_lone_loss(file: TextFile) -> Field:
-    """Returns the more frequent spelling; the other may be a whole run's mean."""
+    """Returns the field for a loss that is printed on a line of its own.
+
+    Such a line may be labeled "loss" or "train loss", and the more frequent label wins.
+    The rarer label may belong to the mean loss of a whole run.
+    """
     sample = "\n".join(_sample_lines(file, r"[Ll]oss"))
     fields = (_LONE_LOSS, _LONE_TRAIN_LOSS)
     return max(fields, key=lambda x: len(re.findall(x.regex, sample, re.MULTILINE)))
@@ -276,7 +284,12 @@ def _keep_bar(rows: Rows, total: float, ledger: Ledger) -> Rows:
 
 
 def _refine_keras_times(rows: Rows) -> Rows:
-    """Takes the step time from the epoch's, if Keras has rounded that one less."""
+    """Computes the step time from the epoch's time, where that is more precise.
+
+    Keras prints both an epoch's whole seconds (`rows.either`) and a rounded time per
+    step (`rows.seconds`). For example, "1400s 1s/step" with 1000 steps gives 1.4 s a
+    step.
+    """
     assert rows.seconds is not None and rows.either is not None
     assert rows.total is not None
     rounding = 1e3 ** np.floor(np.log10(rows.seconds.clip(1e-6)) / 3)  # s, ms or us
@@ -384,7 +397,13 @@ def _sample_matches(file: TextFile, regex: re.Pattern) -> list[str]:
 
 
 def _select_extras(layout: Layout, groups: list[str]) -> Layout:
-    """Returns the fields of the matching lines for which the pattern has no group."""
+    """Returns the automatically found fields that complete the user's pattern.
+
+    `layout` has the fields that were found in the matching lines, and `groups` the
+    names of the pattern's groups. A field such as the loss or the epoch is kept if no
+    group has its role. The clock is kept only if the pattern has no group for a time or
+    a rate.
+    """
     roles = {role[0] for name in groups if (role := find_role(name))}
     wanted = {"loss", "epoch", "input", "rank", "nans"} - roles
     if not roles & {"seconds", "either", "clock", "rate"}:

@@ -15,13 +15,17 @@ from jaxlab.system.durations import format_seconds
 MIN_TICKS = 20
 """Whole seconds between two rows, at which rounding changes a step time by 5 %."""
 MIN_INTERVALS = 4
-"""Joining rows leaves this many intervals, so that there is something to compare."""
+"""Rows are joined only so far that about this many intervals between time stamps
+remain, so that there is something to compare."""
 ROUNDING_S = 3
-"""Rounding may add a second to a gap, and take two from twice a short one."""
+"""With time stamps in whole seconds, a gap is a stall if it exceeds twice a short gap
+by this much. Rounding may add one second to the gap, and take one from the short gap,
+which counts twice."""
 BURST_GAP_S = 0.01
 """A logger that flushes its buffer stamps the rows closer together than this."""
 BURST_RATIO = 20
-"""The mean gap over one within a burst, so that fast steps alone make no burst."""
+"""A gap within a burst must also be this many times shorter than the mean gap.
+Otherwise a log of uniformly fast steps would look like one burst."""
 
 
 def measure_intervals(rows: Rows) -> np.ndarray:

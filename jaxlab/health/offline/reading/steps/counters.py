@@ -15,24 +15,29 @@ from jaxlab.health.offline.reading.rows import Rows
 MAX_STRETCHES = 200
 """Launches or restarts that are measured separately; this bounds a loop in Python."""
 MIN_RANK_ROWS = 3
-"""With fewer rows each, the supposed ranks are other numbers, such as line numbers."""
+"""A column counts as ranks only if some value occurs in this many rows. Otherwise it
+holds other numbers, such as line numbers."""
 MAX_ROWS_PER_EPOCH = 4
 """An epoch may log its start, training, validation and end. More rows are steps."""
 USUAL_RESTARTS = 5
 """A job may go back this often, however short its log is."""
 MIN_ROWS_PER_RESUME = 10
-"""A job logs many rows between two resumes; interleaved jobs go back all the time."""
+"""One job resumes at most once in this many rows, besides `USUAL_RESTARTS`. If the step
+goes back more often, the log interleaves several jobs."""
 MIN_ROWS_PER_LAUNCH = 3
 """A launch may be a short trial, so it needs fewer rows than a resume. Two interleaved
 jobs go back every two rows, which must not count."""
 MIN_RANK_REPEATS = 1.3
-"""Rows per step. Two ranks give up to two, and restarts repeat only a few steps."""
+"""The mean number of rows per step from which several ranks may be writing the log. Two
+ranks give up to two rows per step, whereas restarts repeat only a few steps."""
 MAX_ROWS_PER_LAG = 200
-"""Ranks' buffers are flushed this often or more, and restarts are rarer."""
+"""If the step goes back more often than once in this many rows, the cause is taken to
+be ranks that flush their buffered lines in turn. Restarts are rarer."""
 MIN_UNIX_S = 1e9
 """A clock above this is a date, which a restart cannot set back."""
 STRAY_RATIO = 10
-"""A jump over the gap between its neighbors. A lost or added digit causes as much."""
+"""A row is a stray if its step jumps by over this many times the difference between the
+steps of its two neighbors. A lost or added digit causes such a jump."""
 
 
 def drop_marked_evaluations(rows: Rows, ledger: Ledger) -> Rows:
@@ -79,7 +84,11 @@ def _are_rows_epochs(epoch_r: np.ndarray) -> bool:
 
 
 def drop_unmarked_evaluations(rows: Rows, ledger: Ledger) -> Rows:
-    """Drops rows without a loss that are behind the training, if most rows have one."""
+    """Drops the rows of evaluations that the log does not label as such.
+
+    A row counts as an evaluation's if it has no loss, and its step is below that of the
+    latest row with a loss. The rule applies only if most rows have a loss.
+    """
     if rows.loss is None:
         return rows
     has_loss_r = ~np.isnan(rows.loss)
@@ -90,7 +99,11 @@ def drop_unmarked_evaluations(rows: Rows, ledger: Ledger) -> Rows:
 
 
 def merge_repeats(rows: Rows, ledger: Ledger) -> Rows:
-    """Merges neighboring rows of one step into their first values, or a NaN loss."""
+    """Merges neighboring rows that have the same step into one row.
+
+    Each column takes the first value that is known among those rows. But if any of the
+    rows logged a non-finite loss, the merged loss is infinite.
+    """
     is_first_r = np.diff(rows.step, prepend=-1) != 0
     if is_first_r.all():
         return rows
@@ -114,7 +127,12 @@ def merge_repeats(rows: Rows, ledger: Ledger) -> Rows:
 
 
 def drop_unnamed_ranks(rows: Rows, ledger: Ledger) -> Rows:
-    """Keeps each step's first line, if unnamed ranks repeat most of a text's steps."""
+    """Keeps only each step's first line, if several ranks print to one text log.
+
+    The lines do not name their ranks, so the ranks are inferred. There must be at least
+    `MIN_RANK_REPEATS` rows per step. Also, either the step goes back more often than
+    restarts explain, or the date goes back whenever the step does.
+    """
     if not rows.source.is_text:
         return rows
     goes_back_r = np.diff(rows.step) < 0

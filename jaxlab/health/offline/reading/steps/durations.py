@@ -15,15 +15,20 @@ from jaxlab.health.offline.reading.steps.spans import STALL_RATIO, Spans, divide
 from jaxlab.system.durations import format_seconds
 
 MIN_STRETCH = 4
-"""Rows after a restart that show their own interval: three gaps have a majority."""
+"""The rows that a stretch between restarts needs to get its own logging interval. Four
+rows have three gaps, of which two can form a majority."""
 EPOCH_GAPS = 3
-"""Short epochs have three gaps: the interval, the rest of the epoch, and its turn."""
+"""The number of different gaps between the rows of a regular log with short epochs: the
+logging interval, the rest of an epoch, and the gap into the next epoch."""
 EPOCH_GAP_FRACTION = 0.9
-"""The part of the rows that must have those gaps; the others allow for lost lines."""
+"""The fraction of the rows that must have one of the `EPOCH_GAPS` most frequent gaps
+for the log to count as regular. The remainder allows for lost lines."""
 WAIT_ROUNDING = 1.01
 """Rounding alone may make a wait this much longer than the step that contains it."""
 MAX_LONG_WAITS = 0.1
-"""A part cannot exceed the whole, but may seem to in a few rows if one is smoothed."""
+"""The fraction of the rows in which the wait for data may exceed the step's duration,
+and still count as a part of that duration. A few such rows occur if one of the two
+values is smoothed. With more, the wait is added to the duration."""
 EXPECTED_DISCOUNT = 0.8
 """Scales the expected meaning's error, since with steady steps a sample and a mean fit
 the clock equally well, and noise would decide."""
@@ -81,7 +86,12 @@ def measure_durations(
 
 
 def _count_steps(step_r: np.ndarray, are_means: bool) -> tuple[np.ndarray, np.ndarray]:
-    """Returns the steps that each row stands for, and its interval of logging."""
+    """Returns, for each row, the steps that it stands for and the logging interval.
+
+    A row usually stands for the steps since the row before. The first row, and a row
+    after a restart or a long gap, stands for at most one interval. For `are_means`, see
+    `_find_interval`.
+    """
     gap_r = np.diff(step_r, prepend=0)
     interval_r = np.full(len(step_r), _find_interval(step_r, are_means))
     for at in slice_stretches(gap_r < 0):  # a job may return with other settings
@@ -95,7 +105,12 @@ def _count_steps(step_r: np.ndarray, are_means: bool) -> tuple[np.ndarray, np.nd
 
 
 def _find_interval(step_r: np.ndarray, are_means: bool) -> int:
-    """Returns the interval of logging; 1 if it is irregular, unless rows are means."""
+    """Returns the usual number of steps from one logged row to the next.
+
+    If the gaps between rows are irregular, the result is 1. But if each row has a mean
+    or a total over the steps since the row before (`are_means`), irregular gaps give
+    the largest gap instead.
+    """
     gap_r = np.diff(step_r)
     gaps, counts = np.unique(gap_r[gap_r > 0], return_counts=True)
     if not len(gaps):
@@ -185,7 +200,12 @@ def _compare_with_clock(
 
 
 def _find_pauses(missing_r: np.ndarray, spans: Spans, tick: float) -> np.ndarray:
-    """Returns the time that a row's duration misses if that is a pause, and else 0."""
+    """Returns each row's seconds of a pause that only the clock shows; else 0.
+
+    `missing_r` is the time by which the clock has advanced beyond a row's durations.
+    That time counts as a pause if it is too long to be rounding or noise, and the
+    neighboring rows do not make up for it. `tick` is the clock's resolution.
+    """
     # A line that is written late makes one interval longer and the next one shorter.
     lasting_r = np.minimum(missing_r, np.convolve(missing_r, np.ones(3))[1:-1])
     is_pause_r = lasting_r > PAUSE_TICKS * tick + (STALL_RATIO - 1) * spans.total

@@ -140,9 +140,16 @@ def _measure_epochs(
 def _count_unlogged(
     count_r: np.ndarray, clock_r: np.ndarray, index_r: np.ndarray
 ) -> int:
-    """Estimates the steps between an epoch's last row and the next one's first step.
+    """Estimates how many steps at the end of an epoch come after its last row.
 
-    Without them, their time would be a stall of that step.
+    For example, an epoch of 25 steps that logs steps 1, 11 and 21 has four such steps.
+    Their number is inferred from the clock. If they were not counted, their time would
+    look like a stall in the first step of the next epoch.
+
+    Args:
+        count_r: each row's step within its epoch.
+        clock_r: each row's time stamp.
+        index_r: each row's epoch.
     """
     gap_r = np.diff(count_r)
     elapsed_r = np.diff(clock_r)

@@ -84,9 +84,17 @@ def _remove_placeholders(loss_r: np.ndarray, ledger: Ledger) -> np.ndarray:
 def place_losses(
     losses: Losses, rows: Rows, spans: Spans, is_merged: bool
 ) -> np.ndarray:
-    """Returns each step's loss, also from rows that were joined or had no time.
+    """Returns the loss of each step, float[t]; NaN where it is unknown.
 
-    If `is_merged`, all steps of a row have become one.
+    `losses` may come from rows that have since been joined with others, or dropped for
+    lack of a time. Such a loss goes to its step within the next remaining row.
+
+    Args:
+        losses: the known losses.
+        rows: the rows that remain.
+        spans: the steps that each of these rows stands for.
+        is_merged: whether all steps of a row have become one step, which then takes the
+            row's last loss.
     """
     end_r = np.cumsum(spans.steps)
     if end_r[-1] == len(rows) and np.array_equal(rows.line, losses.line):

@@ -13,11 +13,13 @@ from jaxlab.health.offline.reading.ledger import Ledger
 from jaxlab.health.offline.reading.rows import Rows
 
 MIN_EPOCHS = 3
-"""The fewest of which a median outvotes one unusual epoch, such as the first."""
+"""The epochs that are needed to recognize a running mean. Three is the smallest number
+whose median ignores one unusual epoch, such as the first."""
 MAX_EPOCHS = 100
 """Epochs that are examined; this bounds a loop in Python."""
 MIN_ROWS = 16
-"""An epoch needs these rows for two changes in its first eighth."""
+"""Only epochs with this many rows are examined, so that their first eighth has two
+changes from row to row."""
 SETTLING = 1.5
 """The ratio by which the changes shrink after an eighth, and again after a third of the
 epoch. A running mean gives 2 to 3, and independent values give 1."""

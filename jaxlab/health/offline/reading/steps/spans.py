@@ -11,12 +11,15 @@ from numpy.lib.stride_tricks import sliding_window_view
 from jaxlab.health.offline.reading.rows import Meaning
 
 STALL_RATIO = 1.15
-"""A row's step time over its neighbors'. Spread over all of the row's steps, this much
-would pass for a slowdown."""
+"""A row holds a stall if its step time exceeds the level of its neighbors by this
+factor. If that excess were spread over all of the row's steps, it would pass for a
+slowdown."""
 LEVEL_ROWS = 3
-"""Rows that make a new level. An evaluation and a checkpoint may lengthen two."""
+"""The consecutive slow rows that count as a new level of the step time, and not as
+stalls. Two are too few, since an evaluation and a checkpoint may each lengthen one."""
 HIGH_LEVEL_ROWS = 5
-"""A level above `HIGH_RATIO` needs this many rows, since it may be a run of stalls."""
+"""Replaces `LEVEL_ROWS` for a level that is over `HIGH_RATIO` times its surroundings,
+since such rows may be a run of stalls."""
 HIGH_RATIO = 2
 """The ratio from which the detectors call a single step a stall."""
 

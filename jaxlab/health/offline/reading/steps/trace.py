@@ -116,7 +116,11 @@ def _merge_steps(rows: Rows, spans: Spans) -> tuple[Rows, Spans]:
 def _locate_launches(
     rows: Rows, spans: Spans, launch_lines: np.ndarray
 ) -> tuple[Launch, ...]:
-    """Returns the first launch, and those from the given lines on that have rows."""
+    """Returns each launch's first step position, and its usual steps per row.
+
+    `launch_lines` are the line numbers at which the launches after the first begin. A
+    launch of which no rows remain is omitted.
+    """
     firsts = np.unique(np.searchsorted(rows.line, launch_lines))
     launches = []
     start = 0

@@ -19,17 +19,21 @@ MIN_UNIX_MS = 1e12
 SPREADSHEET_DAYS = 40_000, 60_000
 """The years 2009 to 2064, in a spreadsheet's days since 1900."""
 MAX_SPREADSHEET_GAP = 0.01
-"""The gap between rows: 14 minutes in days, but an unlikely 10 ms in seconds."""
+"""Time stamps in the range `SPREADSHEET_DAYS` are read as days if their median gap is
+below this. As days the gap is 14 minutes; as seconds it would be an unlikely 10 ms."""
 MIN_RATE = 1e-15
 """A lower rate stands for zero, which trainers log before their first measurement."""
 RISES_PER_FALL = 5
-"""A clock falls only at a restart, whereas a duration falls as often as it rises."""
+"""A clock's values must rise over this many times as often as they fall. A clock falls
+only at a restart, whereas a duration falls as often as it rises."""
 CHANCE_RISES = 3
 """A few durations may rise this often in a row by chance."""
 MAX_RISING_MEAN_S = 60
-"""Few steps take longer, so rising values above this are a clock that began earlier."""
+"""Rising values that are all above this many seconds are a clock that began before the
+log did. Few steps take so long, so the values are hardly a mean step time."""
 MIN_CLOCK_GROWTH = 1.9
-"""A clock from zero about doubles by its second row, whereas a mean only creeps up."""
+"""Rising values are a clock if the largest exceeds the smallest by this factor. A clock
+from zero about doubles by its second row, whereas a mean step time only creeps up."""
 
 
 def convert_to_seconds(rows: Rows) -> Rows:
@@ -82,7 +86,12 @@ def invert_rate(rows: Rows, ledger: Ledger) -> Rows:
 
 
 def check_clock(rows: Rows, ledger: Ledger) -> Rows:
-    """Continues a time of day past midnight, and drops a spare clock that is stuck."""
+    """Corrects the clock column at midnight, and drops the column if it is useless.
+
+    If the time stamps are times of day, a day is added whenever they wrap around. If
+    the clock does not rise with the step and the log has another time column, the clock
+    is dropped with a note.
+    """
     if rows.clock is None:
         return rows
     name = rows.source.columns["clock"]
