@@ -19,9 +19,11 @@ TICKET_FILE = "island.json"
 def assign_data_offset(
     out: Path, peers: Peers, name: str = "", log: Sink = print
 ) -> float:
-    """Returns the data offset in epochs, which is stored in `out`.
+    """Returns this island's data offset in epochs, and stores it in the folder `out`.
 
-    A folder gets a new one if it was another island's, or a live peer has the same.
+    An island that resumes keeps the stored offset. It gets a new offset if the folder
+    was written by an island with another `name`, or if a live peer already has the same
+    offset.
     """
     stored = read_record(out / TICKET_FILE)
     network = peers if isinstance(peers, GroupPeers) else None

@@ -107,7 +107,13 @@ class Finale(abc.ABC):
         return bool(self._has_stored_final() or self.is_done or is_called)
 
     def _conclude(self, state: Any, may_serve: bool = True) -> Any:
-        """Returns the final model and leaves; or `state`, if its island disappears."""
+        """Takes part in the end of training, and returns the state to continue with.
+
+        The result is normally the group's final model, and this island then leaves the
+        group. If no final model is adopted, as when the island that offered it
+        disappears, the result is `state`, and an island that has steps left trains on.
+        `may_serve` is whether this island's own model may become the final one.
+        """
         if self._can_take_stored_final():
             state = self._adopt_stored_final(state, may_serve)
         else:

@@ -30,9 +30,10 @@ class SkippedSteps:
         self._age: int | None = None
 
     def restart(self, tree: Any, age: int) -> None:
-        """Continues from another island's state, which lacks the last `age` steps.
+        """Starts over with `tree`, a state that was taken from another island.
 
-        They take the place of the skip in the next call of `settle`.
+        That state is `age` steps old. The next call of `settle` advances its counters
+        by `age` steps, and ignores its own argument `skipped`.
         """
         self._accumulators.clear()
         self._averages.clear()
@@ -41,10 +42,12 @@ class SkippedSteps:
         self._age = age
 
     def settle(self, tree: Any, skipped: int) -> Any:
-        """Returns the tree after a step and its skip, or `tree` if nothing changes.
+        """Returns `tree` with its counters advanced for the steps that were skipped.
 
-        Call this in every step. It waits for the counters of the tree's `MultiSteps`
-        and schedule-free states.
+        Call this after every step, with the number of steps that were `skipped` in it,
+        which may be 0. If no counter changes, the result is `tree` itself. The call
+        blocks until the counters of the tree's `MultiSteps` and schedule-free states
+        have been computed.
         """
         if self._age is not None:
             skipped = self._age

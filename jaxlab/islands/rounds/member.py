@@ -220,7 +220,11 @@ class Member(NoPeers):
         )
 
     def _is_behind(self, step: int, peer_round: int | None) -> bool:
-        """Returns whether the peers are far ahead. If behind, they adopt later."""
+        """Returns whether this island is over `MAX_LAG_ROUNDS` behind its peers.
+
+        The opposite case needs no check here: peers that are far behind this island
+        adopt its state later.
+        """
         own_round = step // self._settings.inner_steps
         return (peer_round or 0) - own_round > MAX_LAG_ROUNDS
 

@@ -303,7 +303,12 @@ class Runner:
     def _follow(
         self, fragment: FragmentState, partner: Progress, plan: MergePlan
     ) -> None:
-        """Moves the clock and the lineage along with the merged weights."""
+        """Updates the clock and the lineage after a fragment has been merged.
+
+        The clock skips ahead by `plan.skip`, less the steps that it has already skipped
+        since this fragment last caught up. The schedules in the state move with the
+        clock, and the partner's ancestors are added to this island's.
+        """
         own = self.progress
         assert own is not None
         # Only a step of its own, or the final model, takes an island to the end.

@@ -29,7 +29,8 @@ STATE_BYTES = 16
 """The most that the offset and the estimates take for each parameter."""
 MOMENTUM_BYTES = 6
 TRIM_FROM_BYTES = 2**26
-"""For a smaller model, returning freed memory to the kernel is not worth the time."""
+"""The model size from which freed heap memory is returned to the kernel before a large
+allocation on CPU. For a smaller model, that is not worth the time."""
 ALLOCATING = actions.Exchange, actions.OfferEstimate, actions.TakeEstimate
 """The actions that allocate new state for a fragment."""
 Arrays = list[jax.Array]

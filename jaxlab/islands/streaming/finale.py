@@ -266,7 +266,24 @@ class StreamingFinale(Finale):
     def _save_replaced(
         self, state: Any, step: int, own: History, new: History, late: float = 0.0
     ) -> None:
-        """Saves weights before they are replaced, as no model has their last steps."""
+        """Saves a backup of this island's weights before another model replaces them.
+
+        No other model has the training of their last steps. If the new model holds the
+        rest of their work, the backup is optional and overwrites the previous such
+        backup. Weights that are not finite are saved only if the state has shared
+        arrays.
+
+        Args:
+            state: the train state that is about to be replaced.
+            step: its step, for the name of the file.
+            own: the history of its weights.
+            new: the history of the model that replaces them.
+            late: the work that the new model's counts may lack; see `Candidate.late`.
+
+        Raises:
+            UserError: the weights hold work that the new model lacks, and they cannot
+                be saved.
+        """
         self._processes.pause()
         name = f"replaced-{own.progress.island.replace('/', '-')}-{step}.npz"
         if not math.isfinite(self._processes.measure_norm(state)):

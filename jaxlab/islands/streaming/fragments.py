@@ -84,7 +84,11 @@ class Fragments:
             fragment.debt += steps
 
     def record_exchange(self, index: int, step: int, earlier: int) -> None:
-        """Updates the interval; `earlier` counts the exchanges of all fragments."""
+        """Records that fragment `index` was exchanged at `step`; updates `interval`.
+
+        `earlier` is the number of earlier exchanges, of all fragments together. While
+        that number is small, each exchange has a larger weight in the average.
+        """
         fragment = self._items[index]
         longest = MAX_INTERVAL_GROWTH * self.interval
         elapsed = min(float(step - fragment.exchanged_at), longest)

@@ -11,8 +11,9 @@ from jaxlab.system import logs
 logger = logs.get_logger(__name__)
 
 SGD_DELAY_FRACTION = 1 / 3
-"""The part of SGD's delay that is removed. Nothing bounds its steps, so at a rate that
-was tuned with momentum, it diverges without."""
+"""The fraction of the momentum's delay that is removed from an optimizer like SGD,
+whose updates grow with the gradient. Nothing bounds such updates, so at a learning rate
+that was tuned with momentum, training diverges if all of the momentum is removed."""
 
 
 def measure_inner_momentum(optimizer: Any, params: optax.Params, remedy: str) -> float:

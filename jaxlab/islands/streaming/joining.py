@@ -26,7 +26,8 @@ from jaxlab.islands.streaming.standing import Standing
 
 FAR_INTERVALS = 8
 FAR_MARGIN_STEPS = 32
-"""A lag of so many intervals and steps is closed by gossip, which loses no work."""
+"""An island is far behind if it lags by over `FAR_INTERVALS` exchange intervals plus
+this many steps. A smaller lag is closed by gossip, which loses no work."""
 ROUND_INTERVALS = 4
 """The length of a round, by which `clock` decides what is unrelated."""
 MAX_FETCHES = 2
@@ -168,7 +169,12 @@ class Joiner:
             self._fetched.discard(fragment)
 
     def finish(self, own: Position) -> Transfer | None:
-        """Ends joining and returns its start, once all fragments have arrived."""
+        """Ends joining if all fragments and shared arrays have arrived.
+
+        Returns:
+            The two models as they were when the transfer began; None if this island is
+            not joining, or if the transfer is incomplete.
+        """
         if self.source is None or self._fetched != self._fragments:
             return None
         if self.shared_offset is not None:

@@ -15,8 +15,9 @@ from typing import NamedTuple
 
 MAX_NEIGHBORS = 3
 PLAIN_RING_SIZES = (5, 6)
-"""In these groups, using the third neighbor would only make each estimate older. With
-four islands it lowers the loss, since every update then arrives in one exchange."""
+"""The group sizes in which the third neighbor is only a spare. Exchanging with that
+neighbor would only make each estimate older. With four islands, the third neighbor does
+lower the loss, since every update then arrives in one exchange."""
 
 
 class Neighbors(NamedTuple):

@@ -12,9 +12,11 @@ from jaxlab.optim.streaming_gossip import FRACTION_STEPS, KEPT_MOMENTUM
 ERROR_REMOVED = 2 / math.pi
 """The fraction of a normal difference's square that one bit per value conveys."""
 MAX_GAIN_ISLANDS = 3.0
-"""Counting a third neighbor drives the islands further apart, and gains nothing."""
+"""The most islands that count towards the gain: an island and two neighbors. Counting a
+third neighbor drives the islands further apart, and does not improve training."""
 DEBT_DECAY = 0.9
-"""Only differences matter, so a debt that all islands have must not accumulate."""
+"""The factor by which each exchange shrinks a fragment's debt. Only differences between
+debts matter, so a debt that all islands have must not accumulate."""
 
 
 class Tuning(NamedTuple):
@@ -43,7 +45,14 @@ def choose_gain(tuning: Tuning, islands: float, interval: float) -> float:
 def choose_rates(
     tuning: Tuning, gain: float, next_gain: float, elapsed: int
 ) -> tuple[float, ...]:
-    """Returns the `Rates` of an outer step, `elapsed` steps after the last one."""
+    """Returns the fields of `streaming_gossip.Rates` for a fragment's outer step.
+
+    Args:
+        tuning: the constants.
+        gain: the gain that has applied since the fragment's last outer step.
+        next_gain: the gain that applies from this outer step on.
+        elapsed: the training steps since the fragment's last outer step.
+    """
     # With an exponential, two short intervals close as much of the lag as one long one.
     follow = 1 - math.exp(-elapsed / tuning.follow_steps)
     # The parameters take as much of a correction as they have of their own progress.

@@ -55,9 +55,13 @@ from jaxlab.islands.streaming.standing import Standing
 WEAK_INTERVALS = 5
 """A neighbor is weak if its exchanges are this many usual intervals apart."""
 STALL_STEPS = 8
-"""The longest skip that causes no debt: twice a step at a quarter of the speed."""
+"""The most steps that the clock may skip at once without causing debt. An island at a
+quarter of the group's speed sees four steps pass in each of its own; this is twice
+that."""
 ADOPTION_DEBT_INTERVALS = 32
-"""The debt after an adoption, whose transfer takes as long as so many exchanges."""
+"""The debt with which an adopted model starts, in exchange intervals. Transferring the
+model takes as long as this many exchanges, so the weights arrive that much out of
+date."""
 PAUSE_FACTOR = 4
 """After an implausible exchange, a pair pauses for this many times `far_steps`."""
 LATE_FACTOR = 3
@@ -255,9 +259,11 @@ class Planner:
 
     @property
     def _may_round(self) -> bool:
-        """Whether neighbors are known to differ by more than an 8-bit estimate errs.
+        """Whether a new estimate may be sent in 8 bits instead of exactly.
 
-        In fine-tuning they differ by far less, and the error would swamp the exchanges.
+        That is so if the measured distance to some neighbor is at least the error of
+        8-bit quantization. In fine-tuning, islands differ by far less than that error,
+        which would then swamp the exchanges.
         """
         values = self._sizes.fragments * self._sizes.target_bytes
         error = ROUNDING_ERROR * self.standing.norm / math.sqrt(values)
@@ -471,7 +477,12 @@ class Planner:
     # 4. Exchanges
 
     def _engage_spare(self) -> None:
-        """Uses the spare neighbor while a regular one is silent or far away."""
+        """Turns on exchanges with the spare neighbor while a regular neighbor is weak.
+
+        A neighbor is weak if it is joining, or if its exchanges are more than
+        `WEAK_INTERVALS` usual intervals apart. The spare neighbor stays in use for
+        `far_steps` steps after the last such call.
+        """
 
         def is_weak(edge: Edge) -> bool:
             interval = self.measure_interval(edge) or self._step - edge.opened_at

@@ -10,7 +10,8 @@ from jaxlab.islands.streaming import identity, standing
 from jaxlab.islands.streaming.identity import History
 
 LATE_WORK = 2.0
-"""The work, in far lags, that may be missing from a count that has come two hops."""
+"""The work that a model's counts may lack because they arrive late, in multiples of
+`far_steps`. It allows for a count that has passed through two links."""
 
 
 class Candidate(NamedTuple):
@@ -36,7 +37,11 @@ def should_decline(own: Candidate, final: Candidate) -> bool:
 
 
 def continues(new: History, old: History, late: float) -> bool:
-    """Returns whether a model holds all of another's work, but for the latest steps."""
+    """Returns whether the model `new` holds nearly all the training that `old` has.
+
+    `old` may have up to `late` of work that `new` lacks, as a fraction of the run. The
+    result is False if `old` has diverged, or may belong to another experiment.
+    """
     if identity.is_foreign(old, new) or not old.standing.is_healthy:
         return False
     return standing.measure_lead(old.standing, new.standing) <= late

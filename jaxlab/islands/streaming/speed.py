@@ -3,7 +3,8 @@
 WINDOW_STEPS = 100
 SLOW_BELOW = 0.6
 FAST_ABOVE = 0.8
-"""Fractions of the clock's steps that an island takes itself; between them it stays."""
+"""An island's speed is the fraction of the clock's steps that it takes itself. The
+island becomes slow below `SLOW_BELOW`, and stays slow until it reaches `FAST_ABOVE`."""
 
 
 class SpeedMeter:

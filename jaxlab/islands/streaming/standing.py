@@ -46,7 +46,11 @@ def start_standing(progress: Progress) -> Standing:
 
 
 def rewind(standing: Standing, progress: Progress, step: int) -> Standing:
-    """Returns the standing of a checkpoint from the same run's earlier `step`."""
+    """Estimates the standing that this run had at the checkpoint of an earlier `step`.
+
+    `standing` and `progress` describe the later state. Every island's work is scaled by
+    `step / progress.step`, and the checkpoint is assumed to be healthy.
+    """
     fraction = min(step / max(progress.step, 1), 1.0)
     work = {island: fraction * count for island, count in standing.work.items()}
     return standing._replace(work=work, is_healthy=True)
@@ -58,7 +62,11 @@ def rank(standing: Standing) -> Rank:
 
 
 def is_clearly_better(own: Standing, other: Standing, late: float) -> bool:
-    """Returns whether `own` ranks higher, if counts may lack the work `late`."""
+    """Returns whether `own` outranks `other` by more than late counts could explain.
+
+    `own` must hold more than `late` of work that `other` lacks. It must also still rank
+    higher after its total work is scaled down by `EQUAL_WORK`.
+    """
     is_healthy, work = rank(own)
     has_lead = measure_lead(own, other) > late
     return has_lead and (is_healthy, EQUAL_WORK * work) > rank(other)
@@ -83,10 +91,11 @@ def merge_work(own: Standing, partner: Standing) -> Standing:
 
 
 def measure_lead(own: Standing, other: Standing) -> float:
-    """Returns the work that `own` holds and `other` lacks, at the least.
+    """Returns a lower bound on the work that `own` holds and `other` lacks.
 
-    Every count may be late, so of the islands that both know, only one counts. Unknown
-    ones all do, since each restart divides an island's work among more IDs.
+    Any count may be out of date. So among the island IDs that both standings have, only
+    the largest lead is counted. The work of IDs that only `own` has is counted in full,
+    since each restart divides an island's work among more IDs.
     """
     leads = [n - other.work[x] for x, n in own.work.items() if x in other.work]
     unknown = [n for x, n in own.work.items() if x not in other.work]

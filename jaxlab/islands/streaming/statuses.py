@@ -28,7 +28,14 @@ def build_record(own: Position, sizes: Sizes) -> dict[str, Any]:
 
 
 def is_due(own: Position, edge: Edge, is_idle: bool, fragments: int) -> bool:
-    """Returns whether it is time to send a neighbor another status."""
+    """Returns whether it is time to send a neighbor another status.
+
+    Args:
+        own: this island's clock, and its usual interval between exchanges.
+        edge: the record of the neighbor.
+        is_idle: whether there are no regular exchanges with this neighbor.
+        fragments: the number of fragments.
+    """
     is_in_use = edge.interval is not None and not is_idle
     period = STATUS_PERIOD if is_in_use else IDLE_STATUS_PERIOD
     # On a slow link or for a tiny model, statuses would crowd out the exchanges.

@@ -367,7 +367,12 @@ class NetworkPeers:
     def _update_peers(
         self, observed: Mapping[str, ObservedLease], entries: Mapping[str, bytes]
     ) -> None:
-        """Selects the live peers; those that joined at once with this one may clash."""
+        """Updates the live, compatible peers after a read of the rendezvous store.
+
+        The peers' settings are compared again here, because two islands that join at
+        the same moment may not have seen each other. `observed` has the leases with
+        their ages, and `entries` the encoded leases of this read, both by name.
+        """
         peers = {}
         known = {}
         for name, lease in compatible_peers(self._lease, observed).items():

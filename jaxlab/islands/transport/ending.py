@@ -59,7 +59,11 @@ def remove_peer(state: State, name: str) -> State:
 
 
 def list_stages(state: State, peers: Collection[str], now: float) -> dict[str, int]:
-    """Returns the stages of the live peers that have answered, or may yet."""
+    """Returns the stage of each of the live `peers`, except those that are silent.
+
+    A peer is silent if `SILENCE_S` have passed both since its last answer and since
+    this island stopped training. A peer that has not answered yet counts as TRAINING.
+    """
     latest = {name: state.received.get(name, (TRAINING, 0.0)) for name in peers}
     return {
         name: stage

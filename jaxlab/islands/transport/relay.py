@@ -21,7 +21,8 @@ ECHO_TIMEOUT_S = 10.0
 """Timeout for a relay to echo an island's first message."""
 SENDER_HEARTBEAT_S = 2
 LISTENER_HEARTBEAT_S = 10
-"""Heartbeats take from a slow link, and only the sender's lead to a reconnect."""
+"""Seconds between heartbeats on the listening socket. They are rare because heartbeats
+use up part of a slow link, and only those of the sending socket cause a reconnect."""
 RECONNECT_S = 2.0
 """The least time between two attempts to replace a connection.
 

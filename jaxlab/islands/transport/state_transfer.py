@@ -48,7 +48,11 @@ class StateSender:
         self._serializing = False
 
     def handle_fetch(self, now: float, since: float = 0.0) -> Packet | None:
-        """Answers a `Fetch`: `Here` once a state newer than `since` is ready."""
+        """Returns the answer to a peer's `Fetch`; None if this island shares no state.
+
+        The answer is `Here` if a recently cached state was read no earlier than the
+        time `since`. Otherwise the answer is `Soon`, and a thread serializes the state.
+        """
         if self.state is None:
             return None
         for number, cached in self._cache.items():

@@ -9,7 +9,8 @@ from jaxlab.islands.transport.messages import Ack, Chunk
 from jaxlab.islands.transport.stream import Receiver, Sender
 
 BURST_S = 0.05
-"""Time for which an unused allowance is kept, and that the largest chunk takes."""
+"""The upload limit lets an idle island save up this many seconds of its rate for a
+burst. A chunk is also sized to take at most about this long at that rate."""
 PACKET_BYTES = 320
 """An allowance for the headers of a chunk, and for its acknowledgement."""
 WIRE_FACTOR = 1.08
