@@ -273,7 +273,10 @@ def resolve_settings(
 
 
 def mark_unknown(params: optax.Params) -> optax.Params:
-    """Returns expected parameters with which any parameters count as unchanged."""
+    """Returns a value for `expected_params` that is `UNKNOWN` in every element.
+
+    The next update then assumes that nothing has changed the parameters from outside.
+    """
     return jax.tree.map(lambda x: jnp.full_like(x, UNKNOWN, jnp.result_type(x)), params)
 
 

@@ -90,7 +90,11 @@ def _exchange(
     smoothings: list[Smoothing],
     number: jax.Array,
 ) -> _Replica:
-    """Takes a step with exchange `number`, whose partner heads the queue `unsent`."""
+    """Takes one step that includes the exchange with the index `number`.
+
+    The first entry of each array's `unsent` must belong to that exchange's partner.
+    `updates` and `smoothings` have one entry for each array of `replica`.
+    """
     thetas = [leaf.theta for leaf in replica.leaves]
     outgoing = [dtypes.widen(leaf.unsent[0]) for leaf in replica.leaves]
     if not settings.overlap:

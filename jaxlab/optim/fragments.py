@@ -53,7 +53,11 @@ def put_fragment(
 def round_fragment(
     arrays: Sequence[jax.Array], pieces: Pieces, index: ArrayLike, count: int
 ) -> Pieces:
-    """Returns the pieces as `take_fragment` would after `put_fragment`."""
+    """Rounds a fragment's pieces to the precision of the arrays that they belong to.
+
+    The padding becomes zero. The result equals that of storing the pieces with
+    `put_fragment`, and reading them again with `take_fragment`.
+    """
 
     def round_slice(x: jax.Array, values: jax.Array) -> jax.Array:
         shape = x.shape or (1,)

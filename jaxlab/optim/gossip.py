@@ -134,7 +134,11 @@ def add_residuals(
 
 
 def measure_updates(delta: object, replica_std: jax.Array) -> list[jax.Array]:
-    """Returns each array's largest update, or the replicas' distance if larger."""
+    """Returns for each array the `update_size` with which `modular` encodes it.
+
+    The size is the largest magnitude in that array of `delta`, the outer gradient, or
+    `replica_std` if that is larger. It is 0 for an array that has not changed.
+    """
     sizes = (jnp.max(jnp.abs(x), initial=0) for x in jax.tree.leaves(delta))
     return [
         jnp.where(x > 0, jnp.fmax(*dtypes.promote(x, replica_std)), 0) for x in sizes
@@ -146,7 +150,12 @@ def encode_all(
     wire_dtypes: list[str | None],
     update_sizes: Sequence[jax.Array],
 ) -> list[Message]:
-    """Encodes arrays; the leading ones are weights with `measure_updates`'s sizes."""
+    """Encodes each array of `values` in its communication dtype from `wire_dtypes`.
+
+    The first arrays are weights, and `update_sizes` has the result of `measure_updates`
+    for each of those. Such an array is encoded by `modular` where that applies. All
+    other arrays are encoded by `compression`.
+    """
     return [
         modular.encode(x, update_sizes[i])
         if i < len(update_sizes) and modular.applies(x, wire_dtype)

@@ -22,12 +22,15 @@ from jaxlab.optim import compression, dtypes
 RANGE = 16
 """Partners may differ by this many times the largest update."""
 MAX_REFINEMENT = 64
-"""Keeps the range above the plain step, so a plain row can decode a fine one."""
+"""A fine step is at most this many times smaller than the row's plain int8 step. The
+range that a low byte spans then exceeds the plain step, so weights that are known only
+to the plain step suffice to decode a fine row."""
 PLAIN_EVERY = 16
 MARKER = np.uint32(0xFF000000)
 """As a float32 it is about -2e38, so islands of jaxlab 0.3 reject the message."""
 CHECKSUM_BITS = 15
-"""With the exponent's 8 bits, they fill the mantissa, so a header stays finite."""
+"""The bits of a fine row's checksum. Together with the 8 bits for the exponent of the
+step, they fill the mantissa of the float32 header, which therefore stays finite."""
 MANTISSA_BITS = 23
 """The bits of a float32 below its exponent."""
 ROUNDING_ERROR = 0.51

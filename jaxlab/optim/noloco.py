@@ -434,7 +434,19 @@ def _exchange_if_due(
     exchange_now: Callable[[dict[str, Any]], tuple[optax.Params, dict[str, Any]]],
     otherwise: optax.Params,
 ) -> tuple[optax.Params, NoLoCoState]:
-    """Runs `exchange_now` at the end of a round, and else returns `otherwise`."""
+    """Takes the outer step if `state.count` is a positive multiple of `inner_steps`.
+
+    Args:
+        settings: the settings of the exchange.
+        state: this replica's state.
+        inner_steps: local steps per round (H).
+        exchange_now: maps the result of `_extract_carry` to a tree like the parameters,
+            and the new carry.
+        otherwise: the tree to return if no exchange is due.
+
+    Returns:
+        The tree from `exchange_now`, or else `otherwise`; and the new state.
+    """
     carry = _extract_carry(settings, state)
     result, carry = jax.lax.cond(
         (state.count % inner_steps == 0) & (state.count > 0),

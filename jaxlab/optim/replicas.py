@@ -198,8 +198,9 @@ def _check_untracked_params(tree: Any) -> None:
 def _restart_gossip(state: Tree, axis_size: int) -> Tree:
     """Averages the first `axis_size` replicas, and clears what they had to send.
 
-    That includes `expected_params`, so the next update sends each replica's offset from
-    the mean, if the parameters were not averaged here.
+    `expected_params` is averaged too. If the parameters are not in `state`, they stay
+    as they were, and so differ from `expected_params`. The next update then treats each
+    replica's offset from the mean as an outside change, and sends it.
     """
 
     def average(x: Any) -> Any:

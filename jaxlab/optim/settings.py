@@ -221,9 +221,11 @@ def varies_over(x: jax.Array, axis_name: str) -> bool:
 def _call_if_varying(x: jax.Array, axis_name: str, action: Callable[[], None]) -> None:
     """Calls `action` at trace time if `x` varies over an axis of `shard_map` or `vmap`.
 
-    In a `jit`, `scan` or `cond` inside the `vmap`, the call comes when that is batched,
-    and only if it closes over `x`, as the `cond` of `optax.apply_if_finite` does.
-    Programs may pass an argument that is batched but equal on all replicas.
+    A `jit`, `scan` or `cond` inside the `vmap` is traced first and batched later, so
+    `action` is then called later too. It is called only if that inner function closes
+    over `x`, as the `cond` of `optax.apply_if_finite` does. If `x` is an argument of
+    the inner function, `action` is not called, because a program may pass a value that
+    is batched but equal on all replicas.
     """
     if axis_name in jax.sharding.get_abstract_mesh().manual_axes:
         if axis_name in jax.typeof(x).manual_axis_type.varying:

@@ -42,9 +42,11 @@ Shapes = Sequence[jax.Array | jax.ShapeDtypeStruct]
 DIFFERENCE_BITS = 1
 TARGET_BITS = 8
 FRACTION_STEPS = 256
-"""A fraction must be a multiple of its inverse, for the products to be exact."""
+"""The averaging fraction must be a multiple of 1 / `FRACTION_STEPS`, so that the
+products in the update of the estimate are exact in float32."""
 OVERRELAXATION = 1.25
-"""One bit conveys only 64% of a difference on average; this makes up for a part."""
+"""The factor on each correction. A one-bit message conveys only 64% of a difference on
+average, and this factor makes up for a part of the rest."""
 MAX_MOVE_RATIO = 20.0
 """An island has diverged if it has moved further than the size of the weights, and this
 many times as far as its partner. Unequal speeds explain a ratio of 4."""
@@ -55,8 +57,9 @@ TARGET_ROUNDING = 4 * float(np.finfo(np.float32).eps)
 KEPT_MOMENTUM = 0.3
 """The decay rate of the inner momentum that suits gossip best, found by tuning."""
 ADOPTION_TOLERANCE = 2.5
-"""The error of an 8-bit target in half spacings, with a margin. The scale is rounded,
-so a block's largest value errs by a whole spacing."""
+"""The largest difference between a value and an 8-bit target that counts as
+quantization error, in half spacings of the levels. A block's scale is rounded, so its
+largest value errs by a whole spacing (2); the rest is a margin."""
 SKETCH_SIZE = 16
 """The buckets of the sketch in a message, which give a distance to about 20%."""
 TRAILER_BYTES = 4 + 4 * SKETCH_SIZE
@@ -193,9 +196,11 @@ def decode_exact_target(message: jax.Array, like: Shapes) -> tuple[Pieces, Outco
 
 
 def adopt_target(theta: Pieces, target: Pieces) -> Pieces:
-    """Returns a result of `decode_target`, but keeps the values that round to it.
+    """Returns a neighbor's 8-bit `target`, but keeps the values of `theta` that match.
 
-    Values that both islands have, such as constants, thus keep their precision.
+    `target` is a result of `decode_target`. A value of `theta` matches if it differs
+    from the target by no more than the quantization error. Values that both islands
+    have, such as constants, thus keep their full precision.
     """
     adopted = []
     for x, z in zip(theta, target, strict=True):

@@ -20,11 +20,16 @@ Keys = tuple[str, ...]
 
 
 def find_copies(state: Any, params: optax.Params) -> dict[int, int | None]:
-    """Maps the index of each leaf of `state` that is a copy to that of its parameter.
+    """Finds the copies of the parameters among the leaves of `state`.
 
-    `state` is any tree that contains optimizer states. A copy has its parameter's shape
-    and path, or the end of that path if the optimizer was given a subtree. It maps to
-    None unless exactly one parameter fits.
+    `state` is any tree that contains optimizer states. A copy belongs to the parameter
+    with the same shape and path. If the optimizer was given a subtree, the copy's path
+    is only the end of the parameter's path.
+
+    Returns:
+        A map from each copy's index among the leaves of `state` to its parameter's
+        index among the leaves of `params`. The value is None unless exactly one
+        parameter fits.
     """
     copies = list(_list_copies(state))
     if not copies:

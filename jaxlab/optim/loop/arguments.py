@@ -168,10 +168,15 @@ def _infer_state(
     leading: range,
     shared_args: Selection,
 ) -> Selection:
-    """Returns the arguments that are not the batch, by their positions.
+    """Guesses which arguments of a step are state; returns their names or positions.
 
-    The batch follows the optimizer's state, or else precedes it. A step need not keep
-    to that, which `tables.check_batch` and `warn_if_ambiguous` detect.
+    The batch is taken to be the arguments after the optimizer's state that have
+    examples, and that hold neither a model nor a shared argument. If there are none, it
+    is such arguments before the optimizer's state. The state is all models, and the
+    other arguments at the positions `leading`, which precede the optimizer's state.
+
+    A step need not follow this convention. `tables.check_batch` and `warn_if_ambiguous`
+    detect a wrong guess.
     """
     param_shapes = _count_param_shapes(values)
 
@@ -203,8 +208,15 @@ def warn_if_ambiguous(
 ) -> None:
     """Warns of arguments that were inferred to be state, but may be the batch.
 
-    State comes back as `Replicas` in the second call. An argument that does not is a
-    constant, which is harmless, or a batch that all replicas would train on in full.
+    Real state comes back from the step as `Replicas`, and is passed as such in the
+    second call. An argument that is still plain then is either a constant, which is
+    harmless, or a batch that every replica would train on in full.
+
+    Args:
+        arguments: the position and name of each argument.
+        values: the value of each argument.
+        is_state: whether each argument was inferred to be state.
+        batch: the names of the arrays that are divided among the replicas.
     """
     param_shapes = _count_param_shapes(values)
     names = []

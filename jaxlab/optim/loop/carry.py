@@ -22,9 +22,14 @@ _MOMENTS = {"inner", "momentum", "residual", "lag", "unsent", "expected_params"}
 
 
 def match_state(state: dict[int, trees.ArrayLeaf], outputs: Any) -> dict[int, int]:
-    """Returns for each result that continues an input of the state that input's key.
+    """Finds the results of a step that are new values of its state inputs.
 
-    A result does so if it has the input's type, and its path ends in the input's.
+    A result matches an input if it has the same shape and dtype, and its path ends in
+    the input's path. Each input is matched at most once.
+
+    Returns:
+        A map from the position of each such array in `outputs` to the key of its input
+        in `state`.
     """
     waiting: dict[tuple[Any, ...], list[int]] = {}
     for index, (path, x, _) in state.items():

@@ -118,7 +118,13 @@ def pad_batch(
 def map_shards(
     per_shard: Callable[..., Any], roles: list[Role], layout: Layout
 ) -> Callable[..., Any]:
-    """Maps a function that returns arrays to concatenate, others, and a structure."""
+    """Wraps one replica's function in a `shard_map` over the replica axis.
+
+    `roles` has the role of each argument, which decides whether the argument is divided
+    among the replicas. `per_shard` must return three values: the arrays to concatenate
+    over the replicas, the arrays that are the same on all replicas, and the structure
+    that joins both; see `trees.separate`.
+    """
     mesh = layout.mesh
     assert isinstance(mesh, Mesh)
     sharded = PartitionSpec(layout.axis)

@@ -154,9 +154,10 @@ def _has_one_entry_per_device(x: Any) -> bool:
 
 
 def _count_own_dims(leaf: trees.ArrayLeaf) -> int:
-    """Returns the rank up to which an array has no replica axis.
+    """Returns the number of dimensions that a leaf may have without a replica axis.
 
-    The shared `count` and `key` have that axis only under `pmap`.
+    That is 1 for the shared `key`, which is uint32[2], and 0 for any other leaf. The
+    shared `count` and `key` have a replica axis only under `pmap`.
     """
     return 1 if leaf.shared and leaf.value.dtype == jnp.uint32 else 0
 

@@ -461,9 +461,14 @@ class ReplicatedStep:
 def _check_not_fed_back(
     earlier: dict[int, tuple[int, ...]], shapes: dict[int, tuple[int, ...]]
 ) -> None:
-    """Detects state that passed for a batch of one example per replica.
+    """Raises ValueError if an argument that was divided as a batch is really state.
 
-    Each replica then received it with an axis of length 1, and returned it so.
+    If state of the shape (replicas, ...) is mistaken for a batch, each replica receives
+    one example, with a leading axis of length 1. The step returns it with that axis, so
+    the next call passes the shape (replicas, 1, ...).
+
+    `earlier` and `shapes` are the shapes of the batch's arrays in an earlier call and
+    in this call, by their index among all arrays.
     """
     for index, (size, *rest) in earlier.items():
         if shapes.get(index) == (size, 1, *rest):

@@ -81,7 +81,17 @@ def check_batch(jaxpr: Jaxpr, batch: Mapping[int, str]) -> None:
 def _find_tables(
     jaxpr: Jaxpr, inputs: Sequence[_Value], tables: dict[_Source, set[str]]
 ) -> list[_Value]:
-    """Adds indexed inputs to `tables`, by the indices' source; returns the outputs."""
+    """Records which arrays of the batch a jaxpr indexes along their divided axis.
+
+    Args:
+        jaxpr: one replica's step, or a jaxpr nested in it.
+        inputs: the analysis of each of its inputs.
+        tables: receives the names of the indexed arrays, grouped by where the indices
+            come from.
+
+    Returns:
+        The analysis of each of the jaxpr's outputs.
+    """
     values = dict(zip(jaxpr.invars, inputs, strict=True))
 
     def read(var: Any) -> _Value:
