@@ -400,8 +400,11 @@ def find_constant_outputs(vjp_fn: Any) -> list[bool]:
 def apply_vjp(vjp_fn: Any, cotangents: Sequence[Any]) -> list[Any]:
     """Applies the result of `jax.vjp` for flat arrays, with None as a symbolic zero.
 
-    An array of zeros would give NaN where a derivative is infinite, and an error where
-    there is none. So what only those outputs need is removed, as with `has_aux`.
+    An output whose cotangent is None is removed from the backward pass, along with the
+    equations that only this output needs, as with `has_aux`. Passing an array of zeros
+    instead would give NaN where the output's derivative is infinite, and an error where
+    it has no derivative. The gradient of an input that the backward pass does not reach
+    is None.
     """
     residual_spec, is_constant, jaxpr, out_avals = vjp_fn.fun.args
     is_zero = []

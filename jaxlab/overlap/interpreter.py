@@ -213,7 +213,12 @@ def _run_ring(
     read: Callable[[Atom], Any],
     context: Context,
 ) -> dict[Atom, Any]:
-    """Runs a match's ring as a jit that equal matches share; returns its results."""
+    """Runs the ring for a match, and returns the values of the variables it defines.
+
+    The ring is a jitted function that is cached in `context.traces`, so matches with
+    the same structure, as in equal layers, are traced once. `options` are from
+    `policy.choose_form`, and `read` returns the value of a variable.
+    """
     covered = _covered_eqns(jaxpr, graph, match)
     eqns = [jaxpr.eqns[i] for i in covered]
     inputs = list(dict.fromkeys(_compat.variables(_ring_inputs(jaxpr, match))))

@@ -12,7 +12,9 @@ def describe_eqns(
 ) -> tuple[Hashable, dict[Atom, int]]:
     """Returns a key that is equal for equations that compute the same function.
 
-    The second result numbers the inputs and results in a way that equal keys share.
+    The second result gives each variable a number: first the `inputs`, and then the
+    equations' results in order. If two lists of equations have equal keys, their
+    corresponding variables have equal numbers.
     """
     numbers: dict[Atom, int] = {v: i for i, v in enumerate(inputs)}
 

@@ -572,7 +572,11 @@ def _find_obstacle(
 def _attempt(
     jaxpr: Jaxpr, rewrite: Callable[[Context], T], context: Context, devices: int = 1
 ) -> T | None:
-    """Runs a rewrite and records its sites; returns None to keep the original."""
+    """Runs `rewrite` and records its sites; returns None to keep the original jaxpr.
+
+    The original is kept if the rewrite raises an error, if it overlaps nothing, or if
+    mode "auto" rejects the rewrite as a whole. `devices` is as for `reject_rewrite`.
+    """
     # Sites are held back, since the rewrite may yet fail or be rejected as a whole.
     sites: list[Site] = []
     record = sites.append
@@ -599,7 +603,18 @@ def _partition(
     mesh: MeshInfo,
     context: Context,
 ) -> vjp.Partitioned:
-    """Rewrites the collectives that XLA would insert; a `vjp.Partition`."""
+    """Puts rings in place of the collectives that XLA would insert into a jaxpr.
+
+    With `mesh` and `context` bound, this is a `vjp.Partition`.
+
+    Args:
+        jaxpr: the jaxpr.
+        ins: the known shardings of its inputs.
+        outs: the known shardings of its outputs.
+        copies: describes its last inputs, which are gathered copies of other inputs.
+        mesh: the mesh.
+        context: the settings and the shared state of the rewrite.
+    """
     kept = vjp.Partitioned(jaxpr, None, ins, outs)
 
     def rewrite(context: Context) -> vjp.Partitioned:

@@ -63,21 +63,30 @@ def _cast_like(arrays, references):
 
 
 def _mark_trained(weights):
-    """Returns a residual whose shapes record which weights are differentiated.
+    """Returns a mark for each weight: an array of size 2 if differentiated, else 1.
 
-    The barriers would keep XLA from removing the gradient of a frozen weight. A static
-    residual cannot serve, as a traced `custom_vjp` has one structure for all its uses.
+    The marks are residuals, by which the backward pass omits the gradients of frozen
+    weights. XLA cannot remove those gradients itself, because of the ring's
+    optimization barriers. The flag is stored in a shape because a static residual
+    cannot serve: a traced `custom_vjp` has one structure of residuals for all its uses.
     """
     return tuple(jnp.zeros(1 + w.perturbed, bool) for w in weights)
 
 
 def _select_trained(arrays, marks):
-    """Returns those of one array per weight whose weight is differentiated."""
+    """Selects the entries of `arrays` that belong to differentiated weights.
+
+    `arrays` has one entry for each weight, and `marks` is from `_mark_trained`.
+    """
     return tuple(x for x, mark in zip(arrays, marks, strict=True) if mark.size > 1)
 
 
 def _insert_frozen(gradients, ws, marks):
-    """Returns the trained weights' gradients in their dtypes, and None for the rest."""
+    """Returns one gradient for each weight of `ws`, with None for a frozen weight.
+
+    `gradients` has entries only for the weights that `marks` shows to be trained. Each
+    is cast to its weight's dtype.
+    """
     remaining = iter(_cast_like(gradients or (), _select_trained(ws, marks)))
     return tuple(next(remaining) if mark.size > 1 else None for mark in marks)
 
@@ -208,10 +217,12 @@ class _WeightGrads(NamedTuple):
 
 
 def _add_grad_part(ring: Ring, x, dys, sums, index: int):
-    """Adds the weight gradients of one of `size - 1` parts of the tokens.
+    """Adds the weight gradients of one part of the tokens to the running `sums`.
 
-    This gives each transfer an equal share to hide behind. XLA on CPU would start the
-    entire matmul at once, and so delay the first transfer.
+    The tokens of `x` and `dys` are divided into `ring.size - 1` parts, one for each
+    transfer of the ring, and `index` selects the part. `sums` is None for the first
+    part. Each transfer thus has an equal amount of compute to overlap with. XLA on CPU
+    would start an undivided matmul at once, and so delay the first transfer.
     """
 
     def take_part(full):

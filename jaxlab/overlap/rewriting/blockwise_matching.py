@@ -246,7 +246,10 @@ def _keeps_most_elements(eqn: JaxprEqn) -> bool:
 
 
 def _follows_matmul(graph: Graph, eqn: JaxprEqn) -> bool:
-    """Returns whether an operand comes from a matmul, through transparent ops."""
+    """Returns whether an operand of `eqn` derives from the result of a matmul.
+
+    Only operations for which `_keeps_most_elements` holds may lie in between.
+    """
     todo = list(eqn.invars)
     seen = set()
     while todo:
@@ -299,10 +302,17 @@ def _build_match(
     collective: VarRowDims,
     keep: bool = False,
 ) -> BlockwiseMatch | str:
-    """Builds the match, collecting the steps' external inputs.
+    """Builds a blockwise match, or returns the reason that there can be none.
 
-    `internal` has the row dimensions of the variables that the steps or the ring
-    produce, and `collective` that of the collective's array.
+    Args:
+        graph: the jaxpr's def-use graph.
+        i: the index of the collective's equation.
+        steps: the equations that are evaluated per block, by index.
+        internal: the row dimension of each variable that the steps or the ring produce.
+            All other operands of the steps become the match's inputs.
+        results: the variables that the ring outputs, with their row dimensions.
+        collective: a single entry: the collective's array and its row dimension.
+        keep: whether the gathered array is used elsewhere too.
     """
     eqns = graph.eqns
     inputs = {}

@@ -140,7 +140,19 @@ def _match_candidate(
     layouts: list[_OutputLayout],
     ring: set[int],
 ) -> _Candidate | None:
-    """Matches an elementwise op on blocks of one layout, scalars and row broadcasts."""
+    """Returns a candidate if `eqn` can run on each block of the ring; else None.
+
+    The equation must be elementwise. Each operand must be a blockwise value, a scalar
+    or a broadcast over all rows, and all blockwise operands must have one layout. The
+    scalars and broadcasts must not depend on the ring.
+
+    Args:
+        graph: the jaxpr's def-use graph.
+        eqn: the equation.
+        matmul_of: for each blockwise value, a matmul with the same output shape.
+        layouts: the output layout of each matmul.
+        ring: the indices of the equations that the ring replaces.
+    """
     operands = _compat.variables(eqn.invars)
     sources = [matmul_of[operand] for operand in operands if operand in matmul_of]
     if not sources or not is_elementwise(eqn):

@@ -275,7 +275,12 @@ def _find_gather_uses(graph: Graph, i: int, claimed: set[int]) -> _GatherUses:
 def _choose_matmuls(
     graph: Graph, i: int, matmuls: list[MatmulOperand]
 ) -> list[MatmulOperand]:
-    """Returns the matmuls that resemble the first and need no result of the ring."""
+    """Selects the matmuls of all-gather `i` that one ring can compute together.
+
+    Each must be compatible with the first matmul; see `_can_share_ring`. Its weights
+    must not depend on the all-gather or on a matmul that was selected earlier, since
+    the ring needs all weights before it starts.
+    """
     chosen = []
     ring = {i}
     for matmul in matmuls:

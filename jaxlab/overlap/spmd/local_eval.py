@@ -150,7 +150,11 @@ class Region:
         return list(map(LocalShard, results, plan.outs))
 
     def _deferred_axes(self, eqn: JaxprEqn) -> tuple[str, ...]:
-        """Returns the axes of the operands' pending psum, if it can be deferred."""
+        """Returns the mesh axes over which a psum can be postponed until after `eqn`.
+
+        That needs a linear equation whose operands are all partial sums over the same
+        axes, and are used nowhere else. Otherwise the result is ().
+        """
         if eqn.primitive.name not in propagation.LINEAR:
             return ()
         if any(isinstance(a, Literal) or self.use_counts[a] > 1 for a in eqn.invars):

@@ -219,15 +219,17 @@ def partition(
     gathers: regions.Gathers,
     times: int = 1,
 ) -> Jaxpr:
-    """Returns a jaxpr with the regions replaced that `rewriter` accepts.
+    """Returns a jaxpr in which each region that `rewriter` accepts is replaced.
 
     Args:
         jaxpr: a jaxpr with its calls inlined. It is returned if nothing is replaced.
-        shardings: the shardings of its variables.
-        mesh: their mesh.
-        rewriter: receives each region and each matmul that is left to XLA.
-        gathers: the gathered copies of its inputs that it also takes. On return, it
-            has those too that a ring gathers for an output; they are further outputs.
+        shardings: the shardings of the jaxpr's variables.
+        mesh: the mesh of those shardings.
+        rewriter: receives each region, and each matmul that is left to XLA.
+        gathers: the inputs of the jaxpr that are all-gathered copies of other inputs.
+            This map is updated in place. If one of the jaxpr's outputs is gathered
+            anyway, its copy is added to the map, and to the end of the result's
+            outputs.
         times: how often the jaxpr runs.
     """
     given = dict(gathers)
@@ -520,8 +522,10 @@ def report_guessed_weights(
 ) -> None:
     """Reports matmuls that need no collective only if their weights are replicated.
 
-    Propagation assumes that of an input about which nothing is known. It is doubtful
-    if the matmul then leaves a mesh axis unused.
+    Propagation assumes that an input is replicated if its entry in `ins` is None and no
+    annotation gives its sharding. That guess is doubtful for the weights of a matmul
+    whose operands then leave a mesh axis unused. Such a matmul is reported to
+    `rewriter` as skipped.
     """
     if mesh.explicit:
         return

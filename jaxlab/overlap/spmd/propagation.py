@@ -386,11 +386,16 @@ class _Propagation:
         self.unreduced[result] = unreduced
 
     def _find_neighbor_sharding(self, result: Atom, axes: set[str]) -> DimAxes:
-        """Returns `result` with `axes` where its nearest sharded neighbor has them.
+        """Returns a sharding of `result` over `axes`, copied from a nearby variable.
 
-        XLA propagates through all other operations before it crosses a matmul. So the
-        cotangent of an MLP's hidden layer is sharded like the activation that it is
-        multiplied by, whereas the next matmul's preference would gather the weights.
+        The search is breadth-first, over the variables that share dimensions with
+        `result`, and never crosses a matmul. The first variable that is sharded over
+        any of `axes` decides. If there is none, the result is replicated.
+
+        This follows XLA, which propagates through all other operations before it
+        crosses a matmul. For example, the cotangent of an MLP's hidden layer is sharded
+        like the activation that it is multiplied by. Following the next matmul's
+        preference would gather the weights instead.
         """
         rank = len(result.aval.shape)
         # Each variable comes with the dimension of `result` that each of its own is.
@@ -442,9 +447,11 @@ def _find_contested_axes(
 def _follow_dims(
     eqn: JaxprEqn, source: Atom, dims: sharding_rules.Labels
 ) -> Iterator[tuple[Atom, sharding_rules.Labels]]:
-    """Yields the variables that share a dimension with `source`, unless in a matmul.
+    """Yields the operands and results of `eqn` that share a dimension with `source`.
 
-    `dims` names the dimensions of `source`, and each variable gets the same names.
+    `dims` has a name for each dimension of `source`. Each variable is yielded with the
+    names of its own dimensions, which are None where not shared. Nothing is yielded for
+    a matmul, or for an equation without a sharding rule.
     """
     rule = sharding_rules.rule_for(eqn)
     if rule is None or eqn.primitive.name == "dot_general":
@@ -549,7 +556,10 @@ def _restrict_axes(
     allowed: set[str],
     free_labels: list[Any],
 ) -> DimAxes:
-    """Keeps only the `allowed` axes of a result's sharding, except at `free_labels`."""
+    """Removes the mesh axes that are not `allowed` from the sharding of a result.
+
+    A dimension whose label in `rule` is among `free_labels` keeps all its axes.
+    """
     restricted = []
     for label, axes in zip(rule.outs[0], sharding, strict=True):
         if label not in free_labels:

@@ -131,7 +131,18 @@ def _linearize(
     tangents: Sequence[Any],
     partition: Partition,
 ) -> tuple[list, list]:
-    """Returns the JVP of `fn`, with a partitioned forward pass and transpose."""
+    """Returns the outputs of `fn` and their tangents, as a `custom_jvp` rule does.
+
+    The forward pass is partitioned. The tangents come from a linear primitive, whose
+    transpose is the partitioned backward pass.
+
+    Args:
+        fn: the original function, before partitioning.
+        ins: the shardings of its inputs.
+        primals: its inputs.
+        tangents: their tangents, which may be symbolic zeros.
+        partition: partitions the forward and the backward pass.
+    """
     perturbed = []
     for i, tangent in enumerate(tangents):
         if not isinstance(tangent, SymbolicZero) and _is_inexact(tangent):

@@ -80,7 +80,12 @@ def maxtext_options(platform: str, device_kind: str = "") -> dict[str, Any]:
 
 
 def merge_options(defaults: dict[str, Any], own: dict[str, Any]) -> dict[str, Any]:
-    """Adds defaults to the user's options and flags, which win; disabled passes add."""
+    """Returns the XLA options `defaults`, merged with the user's `own` options.
+
+    A default is dropped if the user has set the same option, in `own` or in the
+    environment's flags. The list of disabled passes is the exception: the result
+    disables the passes of both.
+    """
     parts = (flag.lstrip("-").partition("=") for flag in read_flags())
     flags = {name: value for name, _, value in parts}
     merged = {k: v for k, v in defaults.items() if k not in flags} | own
