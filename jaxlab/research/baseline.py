@@ -95,8 +95,10 @@ def create_study(
 def run_baseline(context: Context) -> Json | None:
     """Runs the baseline and checks the holdout command; returns `open`'s result.
 
-    Returns None if the snapshot holds outputs of a run by hand, from which a program
-    might resume. The study then knows them, and must be created again.
+    Returns None if the snapshot holds output files that the user's own earlier run of
+    the program has left, since the program might resume from those files. Their
+    patterns are then recorded in the journal, and the caller must create the study
+    again without the files.
     """
     warnings = list(context.options["warnings"])
     started = time.time_ns()
@@ -123,7 +125,10 @@ def run_baseline(context: Context) -> Json | None:
 
 
 def may_need_out_as_cwd(context: Context, error: ToolError) -> bool:
-    """Returns whether the baseline should run once more, in the folder `{out}`."""
+    """Returns whether to repeat a failed baseline, starting it in the folder `{out}`.
+
+    `error` is the baseline's failure; see `program_commands.may_need_out_as_cwd`.
+    """
     plan = history.load_plans(context.workspace).get(1)
     resolved = plan["resolved"][arm_name(0)] if plan else {}
     return program_commands.may_need_out_as_cwd(resolved, str(error))
@@ -178,7 +183,11 @@ def _format_commands(context: Context, plan: StoredPlan) -> str:
 
 
 def _learn_outputs(context: Context, plan: StoredPlan) -> list[str]:
-    """Records what the baseline wrote; returns the outputs that it started with."""
+    """Records the patterns of the files that the baseline's runs have written.
+
+    Returns the outputs that already existed before those runs, because the user's own
+    run of the program had left them.
+    """
     resolved = plan["resolved"][arm_name(0)]
     if not {"program", "snapshot"} <= resolved.keys():
         return []
@@ -259,7 +268,11 @@ def _describe_inputs(context: Context, plan: StoredPlan) -> Iterator[str]:
 
 
 def _inherit_settings(workspace: Workspace, options: Mapping[str, Any]) -> Json:
-    """Returns the last earlier study's best settings; warns if its code is missing."""
+    """Returns the settings of the best try in the last earlier study that has tries.
+
+    That try may also have a patch. If the new study's snapshot lacks the patch, a
+    warning is appended to `options["warnings"]`.
+    """
     tries = [row for study in options["past"] for row in study["tries"]]
     if not tries:
         return {}

@@ -55,7 +55,11 @@ def _extend_summary(summary: Json) -> Json:
 def _format_verdicts(
     source: Workspace, events: Sequence[Event], plans: Plans
 ) -> list[str]:
-    """Returns a sentence for each test that stands; `ToolError` if a run was edited."""
+    """Returns a sentence for each verdict of the earlier study `source`.
+
+    Plans that include a retracted try are omitted. Raises `ToolError` if the files of a
+    run behind a verdict no longer match the hashes in that study's journal.
+    """
     # These are slow to import, and only a study with `--past` needs them here.
     from jaxlab.research.review.checks import check_run_files
     from jaxlab.research.writeup import caveats, facts, manuscript
@@ -108,7 +112,13 @@ def _merge_holdout_tests(past: Sequence[Json]) -> list[str]:
 
 
 def inherit(workspace: Workspace, options: Mapping[str, Any]) -> Json:
-    """Copies the files of the option `past`, and returns the options that follow."""
+    """Copies runs, papers and the program from the studies of `--past` into a new one.
+
+    Returns the options to add to the new study: `taken_over` (the copied runs),
+    `holdout_uses` (the number of earlier tests on the holdout), and where they apply,
+    `past_runs` (a hash of the earlier runs) and `configs` (the earlier studies'
+    configs, followed by the study's own).
+    """
     past = options["past"]
     taken_over = memory.import_runs(workspace, past)
     for number, study in enumerate(past, 1):

@@ -397,7 +397,11 @@ def select_try(attempts: Sequence[Attempt], n: int | None) -> Attempt:
 
 
 def describe_abandoned(attempts: Sequence[Attempt]) -> list[str]:
-    """Returns a warning if a discarded try has made an earlier one the incumbent."""
+    """Returns a warning if the incumbent is no longer the last try that was kept.
+
+    That happens when a try builds on an earlier one, by `--parent`, and is discarded:
+    its parent then becomes the incumbent. Otherwise the list is empty.
+    """
     last_kept = [a.n for a in attempts if a.kept and not a.retracted][-1]
     incumbent = select_try(attempts, None).n
     if incumbent == last_kept:
@@ -446,7 +450,11 @@ def _run_pilot(
 
 
 def _needs_retry(context: Context, plan: StoredPlan) -> bool:
-    """Returns whether a plan has failed runs; earlier agents replay without a retry."""
+    """Returns whether a plan has failed runs that should be started again.
+
+    It is always False in a study of the built-in agents whose format lacks
+    `repeats_failed_runs`, so that such a study replays as it was recorded.
+    """
     is_allowed = context.format.repeats_failed_runs or "led_by" in context.options
     return is_allowed and bool(runner.failed_runs(context.workspace, plan))
 
@@ -465,7 +473,12 @@ def _run_plan(context: Context, number: int) -> bool:
 def _register_test(
     context: Context, goal: Json, pair: Sequence[Arm], seeds: int, alpha: float | None
 ) -> int | None:
-    """Preregisters a test; returns its plan's number, or None if it paused."""
+    """Preregisters a test of a pair of arms on fresh seeds; returns the plan's number.
+
+    Unless the program reports a score for each row, pilot runs first check that the
+    metric depends on the seed. The result is None if those runs were paused. `seeds` is
+    the number of seeds, and an `alpha` of None lets registration choose it.
+    """
     metric = goal["metric"]
     resolved = (
         arms.resolve_arm(pair[1], context)
@@ -503,7 +516,13 @@ def _plan_test(
 def _renew_test(
     context: Context, goal: Json, pair: Sequence[Arm], n: int
 ) -> int | None:
-    """Returns the plan that continues test `n` here; None if it takes a new test."""
+    """Returns the number of the plan with which the test of plan `n` can continue.
+
+    That is `n` itself if the code, libraries and variables are unchanged. After a
+    change, a test that has no result yet starts over as an amendment, with the same
+    seeds and alpha. If it already has a result, this returns None: a new test is
+    needed.
+    """
     old = preregistration.read_plan(context.workspace, n)
     if not (changes := runtime.list_changes(context, old)):
         return n
@@ -623,7 +642,11 @@ def _record_changes(
 
 
 def _describe_jump(context: Context, old: float | None, new: float) -> str:
-    """Returns a warning if the next try's gain is a jump, or ""."""
+    """Returns a warning if a new try's gain is too large to take on trust, or "".
+
+    `new` is the try's score, and `old` the score that it is compared with. See
+    `statistics.jumps`.
+    """
     is_flagged = context.format.flags_jumps or arms.is_led_by_user(context.options)
     if old is None or not is_flagged:
         return ""
@@ -674,9 +697,10 @@ def _list_changed_inputs(
     arm: str,
     kinds: Sequence[str] = preregistration.ALL_INPUTS,
 ) -> list[str]:
-    """Returns an arm's inputs that have changed since a plan; none for the agents.
+    """Returns the inputs of an arm that have changed since its plan was registered.
 
-    Their results must not depend on the project's files, which a replay lacks.
+    In a study that the built-in agents lead, the list is always empty. The results of
+    their tool calls must not depend on the project's files, which a replay lacks.
     """
     if not arms.is_led_by_user(context.options):
         return []
@@ -684,7 +708,11 @@ def _list_changed_inputs(
 
 
 def _has_unpatched_scorer(context: Context, plan: StoredPlan) -> bool:
-    """Returns whether the verbs must not reuse a plan, whose scores may be wrong."""
+    """Returns whether a plan must not be reused because its scores may be wrong.
+
+    An earlier release may have run an arm's `score` command without the arm's edits;
+    see `old_scores`. This applies only to a study that the verbs lead.
+    """
     is_wrong = any(map(old_scores.has_unpatched_scorer, plan["resolved"].values()))
     return is_wrong and arms.is_led_by_user(context.options)
 
@@ -715,7 +743,12 @@ def _held_out_data(config: Mapping[str, Any]) -> Json:
 
 
 def _check_seeds_matter(context: Context, goal: Json, pair: Sequence[Arm]) -> bool:
-    """Raises `ToolError` if an arm ignores its seed; returns False if it paused."""
+    """Checks with pilot runs that the metric of both arms depends on the seed.
+
+    It runs as many seeds as `SEED_CHECKS` lists, until the metric varies. Returns True
+    if it does, and False if the runs were paused before they had finished. Raises
+    `ToolError` if an arm ignores its seed, or one of its runs fails.
+    """
     for n_seeds in SEED_CHECKS:
         number = _run_pilot(context, goal, pair, n_seeds, "Checks that seeds matter.")
         if number is None:
@@ -736,7 +769,13 @@ def _check_seeds_matter(context: Context, goal: Json, pair: Sequence[Arm]) -> bo
 
 
 def _find_test(context: Context, name: str, seeds: int) -> int | None:
-    """Returns the plan that a call continues: unfinished, failed or just repeated."""
+    """Returns the number of an existing test that a call of `confirm` should continue.
+
+    The test's only comparison must be called `name`. A test that has already been
+    reported qualifies only if it has the same number of `seeds`, and either is the
+    latest plan or has failed runs to repeat. A test whose copied inputs have changed
+    never qualifies. Returns None if a new test is needed.
+    """
     events = context.events()
     finished = {test["plan"] for test in _tests(context)}
     numbers = preregistration.registration_events(events)

@@ -52,9 +52,11 @@ def select_best_arm(context: Context) -> tuple[int, str]:
 
 
 def list_controls(context: Context, plan: StoredPlan) -> set[str]:
-    """Returns the arms of a plan whose task is not the study's.
+    """Returns the names of a plan's controls: the arms that change the program's task.
 
-    That is the program's default task, or the only one that the study's plans have.
+    See `task_settings`. An arm is a control if its task differs from the program's
+    default task. But if all arms of the study's active plans have the same task, that
+    task is the study's, and there are no controls.
     """
     workspace = context.workspace
     events = context.events()

@@ -127,7 +127,11 @@ def run(
 
 
 def _load_installed(options: Mapping[str, Any]) -> Registry:
-    """Returns the default registry; a file is never executed on a journal's word."""
+    """Returns the registry of the built-in agents and the installed plug-ins.
+
+    Raises `ConfigError` if the study's options name plug-in files. A file is never
+    executed just because a journal names it, so the user must pass those files again.
+    """
     if files := options.get("plugins"):
         raise ConfigError(
             f"the study needs its plug-ins; pass --plugin {' '.join(files)}"

@@ -51,7 +51,12 @@ def name_script(context: Context) -> str:
 def try_working_tree(
     context: Context, idea: str, settings: Json, parent: int | None, seeds: int | None
 ) -> Json:
-    """Runs the working tree's code; again without a file that the run itself writes."""
+    """Runs the code in the user's working tree as a try, and returns the result.
+
+    A changed file may turn out to be one that the run itself writes. It is then a
+    leftover of the user's own run, and the try is repeated without that file. `parent`
+    is the number of the try to compare with; None: the incumbent.
+    """
     repository = Repository(context.workspace)
     root = find_root(context)
     base = improvement.select_try(fold_attempts(context.events()), parent)
@@ -99,7 +104,10 @@ def try_working_tree(
 
 
 def add_restore(context: Context, retraction: Json) -> Json:
-    """Adds to `retract`'s result how to take the edits out of the working tree."""
+    """Adds a command that undoes the retracted edits to the result of `retract`.
+
+    The command takes the retracted tries' edits out of the user's working tree.
+    """
     attempts = fold_attempts(context.events())
     retracted = [attempts[n] for n in retraction["retracted"]]
     edits = Edits(context, find_root(context))
@@ -115,7 +123,11 @@ def add_restore(context: Context, retraction: Json) -> Json:
 
 
 def _prepare_undo(context: Context, n: int, target: int | None = None) -> Undo:
-    """Returns the way back from try `n`, by default to its parent."""
+    """Returns the `Undo` that takes the working tree from try `n` to try `target`.
+
+    `target` is by default the parent of try `n`. The result has a warning if try `n`
+    also ran committed or untracked changes, which the undo leaves in place.
+    """
     attempts = fold_attempts(context.events())
     edits = Edits(context, find_root(context))
     if target is None:
@@ -211,9 +223,12 @@ def _is_free_of_outputs(
 def _check_overridden(
     context: Context, plan: StoredPlan, old: str, new: str
 ) -> list[str]:
-    """Returns a warning for each field whose default is edited between two patches.
+    """Warns of edits to a default value that a program's field overrides anyway.
 
-    Raises `ToolError` if the scores are also equal, since the idea has then not run.
+    `old` and `new` are the patch ids of the parent and of the try. The result has a
+    warning for each field whose default seems to differ between the two. If the try
+    also has exactly its parent's scores, the edit has had no effect, and this raises
+    `ToolError`.
     """
     candidate, parent = (arm["name"] for arm in plan["arms"])
     resolved = plan["resolved"][candidate]

@@ -89,7 +89,12 @@ class Edits:
         return edit if attempt.kept else self._omit_committed(edit, attempt)
 
     def _omit_committed(self, edit: Edit, attempt: Attempt) -> Edit:
-        """Returns a discarded edit without the files that the user has since kept."""
+        """Takes the files that the user has committed out of a discarded try's edit.
+
+        Committing a file as it was tried shows that the user wants to keep it, so it
+        must not be undone. But if all edited files are committed and the try changed no
+        setting, the commit is the try's whole idea, and the edit is returned as it is.
+        """
         names = _list_edited(edit)
         committed = [
             n for n in names if self._read_head(n, edit.after[n]) == edit.after[n]
@@ -100,7 +105,10 @@ class Edits:
         return Edit(before, edit.after)
 
     def _omit_untracked(self, edit: Edit) -> Edit:
-        """Returns an edit without its new files that git would never delete."""
+        """Returns an edit without the new files that the user's git does not track.
+
+        `git restore` would not delete such a file, so undoing the edit must not either.
+        """
         if all(edit.before.values()):
             return edit
         tracked = working_tree.list_tracked(self.root)
@@ -128,7 +136,11 @@ class Edits:
         return [name for name in attempt.files if before.get(name) != old.get(name, "")]
 
     def format_manual_undo(self, attempt: Attempt) -> str:
-        """Returns the command that undoes all changes that a try ran of one FILE."""
+        """Returns a command that undoes all of a try's changes to a single file.
+
+        This includes the changes that are no part of the try's edit. The command ends
+        in `--include=FILE`, where the user fills in the file's name.
+        """
         repository = self._repository
         parent = self._attempts[attempt.parent or 0]
         old, new = (repository.apply(a.patch) for a in (attempt, parent))
@@ -138,9 +150,11 @@ class Edits:
         return f"{command} --include=FILE"
 
     def find_rejected(self, parent: Attempt, patch: str) -> Attempt | None:
-        """Returns a try whose whole edit is in the code `patch`, but not in `parent`'s.
+        """Returns an earlier try whose edit is in `patch`, but not in `parent`'s code.
 
-        A try that crashed does not count once its code was edited further.
+        The whole edit must be present, which suggests that the user forgot to undo it.
+        A try that crashed counts only if its code is exactly `patch`, since the user
+        may have fixed the crash by further edits. Returns None if there is no such try.
         """
         repository = self._repository
         lines = working_tree.list_changed_lines(repository, parent.patch, patch)
@@ -155,7 +169,11 @@ class Edits:
         return None
 
     def find_present(self, tries: Sequence[Attempt]) -> Attempt:
-        """Returns the last of `tries` whose edit the working tree has, or the first."""
+        """Returns the last of `tries` whose edit is still in the working tree.
+
+        An edit counts as present if one of its files is closer to the edited version
+        than to the version before. If no edit is present, the result is the first try.
+        """
         for attempt in reversed(tries):
             edit = self.read(attempt)
             names = _list_edited(edit)
@@ -173,7 +191,13 @@ class Edits:
         return self._repository.hash_files(self.root, present)
 
     def prepare_undo(self, source: Attempt, target: Attempt) -> Undo:
-        """Returns the way from try `source` to try `target`, which keeps other work."""
+        """Returns the `Undo` that takes the working tree from try `source` to `target`.
+
+        Its command reverts the edits that only `source` and its ancestors have, and
+        applies those that only `target` and its ancestors have. The user's other work
+        stays. A file in which that work overlaps the edits is left as it is, with a
+        warning.
+        """
         repository = self._repository
         old = list_lineage(self._attempts, source.n)
         new = list_lineage(self._attempts, target.n)
@@ -230,7 +254,11 @@ class Edits:
         return entry
 
     def isolate(self, attempt: Attempt, parent: Entries) -> Entries:
-        """Returns the code `parent` with a try's edit, and without the other work."""
+        """Returns the files `parent` with only the edit of the try `attempt` applied.
+
+        The user's other changes, which merely ran along with that try, are left out. A
+        file stays as it is in `parent` if the edit cannot be separated from them.
+        """
         edit = self.read(attempt)
         code = dict(parent)
         for name in _list_edited(edit):

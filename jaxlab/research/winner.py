@@ -256,7 +256,13 @@ def _merge_code(
 def _omit_other_work(
     edits: Edits, tries: list[Entries], winner: Attempt
 ) -> list[Entries]:
-    """Returns each try's code without the user's work that only ran along with it."""
+    """Returns each try's files as the merge of the winner should see them.
+
+    A try runs the whole working tree, so its files may include unrelated work of the
+    user's, which the merge must not revert. So each try outside the winner's lineage is
+    reduced to its own edit. The result has only the files that those edits or the
+    winner change, and no untracked file that the winner lacks.
+    """
     attempts = fold_attempts(edits.context.events())
     lineage = list_lineage(attempts, winner.n)
     tries = list(tries)
@@ -274,9 +280,11 @@ def _omit_other_work(
 def _format_set_aside(
     context: Context, plan: StoredPlan, arm: str, folder: Path
 ) -> list[str]:
-    """Returns the command, if any, that lets a run start without earlier outputs.
+    """Returns a shell command that moves a program's earlier outputs out of the way.
 
-    The study's runs did, and a program may resume from them or decline to replace them.
+    The study's runs started without such outputs. A run by the user should too, since
+    the program may resume from old outputs or decline to replace them. The command is
+    for `folder` as its working directory. The list is empty if nothing needs moving.
     """
     resolved = plan["resolved"][arm]
     if not {"program", "snapshot"} <= resolved.keys():
@@ -348,7 +356,11 @@ def _format_script(
 def _iter_warnings(
     context: Context, attempts: Sequence[Attempt], winner: Attempt, plan: StoredPlan
 ) -> Iterator[str]:
-    """Yields why the gain is uncertain, or the command may score otherwise."""
+    """Yields the warnings that `apply` gives about the winning try.
+
+    They say why the winner's gain is uncertain, as when it is unconfirmed, or why the
+    delivered command may score differently, as when the data have changed since.
+    """
     incumbent = improvement.select_try(attempts, None)
     if winner.n and winner.confirmed is None:
         yield f"try {winner.n} is not confirmed, so its gain may be luck; run `confirm`"

@@ -161,12 +161,20 @@ def launch_spec(
     tree: Path | None = None,
     is_isolated: bool = False,
 ) -> dict[str, Any]:
-    """Returns a run's `command`, `cwd` and, if its metrics need parsing, `reads`.
+    """Returns the settings with which a worker launches one run of an arm.
 
-    `resolved` comes from `resolve_arm`, and `config` includes the seed. A run of a
-    snapshot gets a copy of its own, without the user's ignored outputs if
-    `is_isolated`. For another run, `tree` is the read-only copy with a model's patch,
-    if it has one. The `score` command runs in the same copy.
+    They include `command`, `cwd` and, if the run's metrics need parsing, `reads`. If
+    the arm has a snapshot, this also copies the snapshot to `folder/tree` for this run
+    alone. A `score` command runs in the same copy as the training.
+
+    Args:
+        resolved: the arm, from `resolve_arm`.
+        trainer: the training script, for an arm that is no external program.
+        config: the run's config, including the seed.
+        folder: the run's folder.
+        tree: for an arm that has a model's patch and no snapshot, the read-only copy of
+            the project with that patch.
+        is_isolated: whether the copy of a snapshot omits the user's ignored outputs.
     """
     program = dict(resolved.get("program", {}))
     if program and resolved.get("holdout"):
@@ -214,7 +222,11 @@ def launch_spec(
 def _fill_tree(
     resolved: Mapping[str, Any], config: dict[str, Any], tree: Path, is_isolated: bool
 ) -> list[Path]:
-    """Copies the snapshot for a run; returns the paths that the run must read."""
+    """Fills `tree` with a run's copy of the snapshot, with the arm's patch and inputs.
+
+    Returns the paths outside `tree` that a sandbox must let the run read: the inputs
+    and the snapshot's repository. The other arguments are those of `launch_spec`.
+    """
     snapshot = resolved["snapshot"]
     repository = snapshots.open_repository(Workspace(tree.parents[2]), snapshot)
     repository.check_out(config.get("patch", "none"), tree)
@@ -277,8 +289,10 @@ def _launch_in_copy(
 ) -> dict[str, Any]:
     """Returns the launch settings of one command, which runs the code in `tree`.
 
-    A model's patch is sandboxed. It can read `inputs`, and write only to its own copy
-    of a snapshot, or else to `work/`.
+    If the code has a model's patch, the command runs in the sandbox. It can then read
+    `inputs`. It can write only to the run's own copy of the snapshot, or to the run's
+    `work/` if the arm has no snapshot. With `tree` None, the command runs the original
+    code. The other arguments are those of `launch_spec`.
     """
     if "written" in resolved:
         return written_program.launch_sandboxed(
@@ -450,7 +464,11 @@ def _list_outputs(
 def _resolve_in_copy(
     arm: Arm, context: Context, patch: str, added: added_settings.Settings
 ) -> dict[str, Any]:
-    """Resolves an arm in its snapshot, if it has one; a `patch` may add settings."""
+    """Resolves an arm from the study's snapshot of its project, if there is a snapshot.
+
+    `patch` is the id of the arm's patch, or "none". `added` has the settings that the
+    patch adds to the program or config, with their defaults.
+    """
     path = config_path(arm.config, context)
     options = context.options
     is_program = path.suffix == ".toml"

@@ -81,9 +81,11 @@ def set_switches(
 def fill_word(
     word: str, values: Mapping[str, str], quote: Callable[[str], str] = str
 ) -> str:
-    """Substitutes `values` in a word, and applies `quote` to the text around them.
+    """Replaces each placeholder `{NAME}` in a command's word by `values[NAME]`.
 
-    Other braces, as in Hydra's `${paths.root}`, are text.
+    `quote` is applied to the text around the placeholders, and not to the values.
+    Braces around a name that is not in `values`, as in Hydra's `${paths.root}`, are
+    ordinary text.
     """
     parts = []
     start = 0

@@ -84,7 +84,11 @@ def find_axis(records: Sequence[Record], metric: str) -> Axis | None:
 def _list_positions(
     records: Sequence[Record], metric: str, name: str
 ) -> list[int | float]:
-    """Returns the counter's latest value at each record of the metric that has one."""
+    """Returns the value of the counter `name` at each record that has `metric`.
+
+    A record without the counter gets the value that was last logged before it. Records
+    from before the counter's first value are skipped.
+    """
     positions = []
     latest = None
     for record in records:

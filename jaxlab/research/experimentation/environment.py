@@ -91,10 +91,16 @@ def gpu_memory_variables(options: Mapping[str, Any]) -> dict[str, str]:
 def import_prefix(
     snapshot: Mapping[str, str], searched: Sequence[str], is_program: bool
 ) -> list[str]:
-    """Returns the argv prefix with which Python imports from the copy `tree`.
+    """Returns the argv prefix that makes Python import a project from its copy.
 
-    Otherwise an editable install of the project would load the working tree, `root`.
-    `searched` is the search path of that Python, which may not be jaxlab's.
+    Without the prefix, an editable install of the project would load the user's working
+    tree.
+
+    Args:
+        snapshot: has the paths `root`, the working tree, and `tree`, its copy.
+        searched: the module search path of the Python that will run, which may not be
+            jaxlab's.
+        is_program: False for jaxlab's trainer, which also gets `PYTHONSAFEPATH`.
     """
     root = Path(snapshot["root"])
     tree = Path(snapshot["tree"])

@@ -26,9 +26,11 @@ _NUMBER = re.compile(
 
 
 def check_holdout(context: Context, plan: StoredPlan, arm: str) -> list[str]:
-    """Runs the holdout command on an arm's first run, and returns warnings on its rows.
+    """Checks that a program's holdout command works, on the first run of an arm.
 
-    Raises `ToolError` if the command fails.
+    Returns warnings if the rows that the command evaluates would make a test on the
+    holdout useless. Raises `ToolError` if the command fails; numbers in the error are
+    hidden, since one may be the score.
     """
     program = plan["resolved"][arm].get("program", {})
     if "holdout" not in program:

@@ -71,10 +71,12 @@ def _list_environments(folders: Sequence[Path]) -> list[Path]:
 
 
 def protect_environment(words: Sequence[str], folders: Sequence[Path]) -> list[str]:
-    """Returns the variables with which `uv run` only reads the user's environment.
+    """Returns the variables that keep `uv run` from changing the user's environment.
 
-    It would otherwise install the run's copy of the project there. If the user has no
-    environment, uv makes one in that copy.
+    Otherwise uv would install the run's copy of the project into that virtual
+    environment. If the user has no environment, the result is empty, and uv creates one
+    in the run's copy. `words` is the command, and `folders` are the folders that may
+    hold an environment.
     """
     is_shared = os.path.isabs(os.environ.get("UV_PROJECT_ENVIRONMENT", ""))
     is_shared = is_shared or any(map(Path.exists, _list_environments(folders)))

@@ -151,10 +151,13 @@ def classify_metrics(path: Path, metric: str) -> tuple[str, str]:
 
 
 def read_budget(config: dict[str, Any], outputs: dict[Path, str]) -> dict[str, float]:
-    """Returns the last counts of steps, tokens and epochs in fields and outputs.
+    """Returns a run's counts of steps, tokens and epochs, by the program's own names.
 
-    A logged index, such as `step`, may stop short of the total, so a field such as
-    `max_iters` takes its place.
+    The counts come from the fields in `config`, and from the last values in `outputs`,
+    which maps each file that the run wrote to its format.
+
+    A logged index, such as `step`, may stop short of the total. So it is omitted if
+    `config` has a field for the same unit, such as `max_iters`.
     """
     fields = _parse_fields(dict(_flatten(config, "")))
     values = dict(fields)
@@ -284,7 +287,10 @@ def _flatten(value: object, name: str) -> Iterator[tuple[str, Any]]:
 
 
 def _find_decimal_mark(rows: Sequence[Fields], kind: str, metric: str) -> str:
-    """Returns the decimal mark that the metric's own values show, or ""."""
+    """Returns the decimal mark, "." or ",", that the values of `metric` use.
+
+    Returns "" if no value shows it. A decimal comma is accepted only if `kind` is csv.
+    """
     texts = (row[metric] for row in rows if isinstance(row.get(metric), str))
     decimal = parsing.find_decimal_mark(texts)
     # Only spreadsheets separate thousands by points.
@@ -322,10 +328,13 @@ def _check_last_value(
 
 
 def _drop_other_records(rows: list[Fields], metric: str) -> list[Fields]:
-    """Drops the rows of a sparse table in which the metric was not due.
+    """Drops the rows whose blank `metric` only means that it was not measured there.
 
-    pandas also leaves a cell blank for NaN. So a blank counts as a value if the metric
-    was in every row until then, and its row has nothing new instead.
+    A blank is ambiguous, since pandas also writes NaN as a blank. If a blank precedes
+    the last value, the table is sparse, and all rows with a blank are dropped.
+    Otherwise the metric was in every row until the blanks began. A row with a blank is
+    then kept, as a possible NaN, unless it fills a column that the metric's last row
+    does not.
     """
     filled = [i for i, row in enumerate(rows) if row[metric] not in _BLANKS]
     if not filled:

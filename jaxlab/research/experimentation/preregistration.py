@@ -105,7 +105,11 @@ def register(context: Context, plan: Plan, why: str | None = None) -> Result:
 
 
 def _proposed_fields(body: Mapping[str, Any], plan: Plan) -> dict[str, Any]:
-    """Returns a plan's fields, without those that registration decides for `plan`."""
+    """Returns the stored plan `body` without the fields that registration fills in.
+
+    Those are the `ADDED_KEYS`, and also `alpha` and `holdout` where the proposed `plan`
+    leaves them to registration. An amendment always leaves `alpha` to it.
+    """
     added = [*ADDED_KEYS]
     if plan.alpha is None or plan.amends:
         added.append("alpha")

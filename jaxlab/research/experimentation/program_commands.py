@@ -141,10 +141,14 @@ def _check_value(
 
 
 def name_out_folder(program: Mapping[str, Any]) -> str:
-    """Returns the path of a resolved program's `{out}`, from its TOML file's folder.
+    """Returns the folder that `{out}` stands for, relative to the program's TOML file.
 
-    A command without `{out}` may expect the other's files in its working directory.
-    The entry `out` records that the baseline did so too.
+    That is `OUT_FOLDER` if all of the program's commands use `{out}`, or if it has a
+    `cwd`. Otherwise it is ".", since a command without `{out}` may expect to find
+    another command's files in its working directory.
+
+    The program's entry `out` takes precedence. It is set to "." when the baseline has
+    turned out to expect its files in the working directory too.
     """
     commands = [program[key] for key in ("words", "score", "holdout") if key in program]
     is_used = all("out" in command_lines.list_placeholders(x) for x in commands)
@@ -152,10 +156,11 @@ def name_out_folder(program: Mapping[str, Any]) -> str:
 
 
 def may_need_out_as_cwd(resolved: Mapping[str, Any], error: str) -> bool:
-    """Returns whether an arm missed a file while `{out}` was a folder of its own.
+    """Returns whether a failed run might succeed with `{out}` as its working directory.
 
-    In earlier releases, `{out}` was the working directory, so a program may use either
-    for the same file.
+    This is so if `error` reports a missing file, and `{out}` was a separate folder. In
+    earlier releases `{out}` was the working directory, so a program may write a file to
+    one of the two and read it from the other.
     """
     if not {"program", "snapshot"} <= resolved.keys() or resolved["program"]["cwd"]:
         return False

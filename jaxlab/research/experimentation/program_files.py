@@ -73,9 +73,11 @@ def data_paths(program: Program) -> list[Path]:
 
 
 def input_links(program: Program, live: Path) -> dict[str, str]:
-    """Returns the target of each link to an input, by its path in a run's folder.
+    """Returns the symbolic links that give a run's folder the program's files and data.
 
-    The program may be a copy; `live` is its folder in the working tree.
+    The keys are the links' paths within the run's folder, and the values are their
+    targets. `program` may have been loaded from a copy of the project; `live` is the
+    program's folder in the user's working tree.
     """
     base = program.path.parent
     files = [f.relative_to(p) for p in {base, live} for f in match_files(program, p)]

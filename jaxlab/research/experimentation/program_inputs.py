@@ -89,7 +89,11 @@ def list_guarded(resolved: Mapping[str, Any], tree: Path) -> list[str]:
 
 
 def list_stored_outputs(resolved: Mapping[str, Any], tree: Path) -> list[str]:
-    """Returns the outputs that a run's copy has from git, and that are not its data."""
+    """Returns the output files that a run's copy, `tree`, has because git stores them.
+
+    The worker removes these files before scoring, unless the run has rewritten them.
+    The program's data and the stores of experiment trackers are not listed.
+    """
     root, live = locate_project(resolved)
     data = list_data(Path(resolved["program"]["file"]), live)
     patterns = [

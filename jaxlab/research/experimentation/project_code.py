@@ -48,10 +48,12 @@ def hash_scripts(folder: Path, output_patterns: Iterable[str] = ()) -> str:
 
 
 def hash_other_files(file: Path) -> dict[str, str]:
-    """Hashes the rest of the folder of a program outside git, as one shared input.
+    """Hashes the files beside the TOML `file` of a program that is not in git.
 
-    The program's runs may write to that folder. So a changed hash prevents the reuse of
-    earlier runs, but does not end a plan.
+    Scripts, logs and known outputs are omitted. All other files get one hash, which
+    counts as a shared input, since the program's runs may write to that folder. A
+    change of the hash therefore prevents the reuse of earlier runs, but does not end a
+    plan.
     """
     folder = file.parent
     if (folder / patches.JOURNAL).exists():  # the other files are the study's

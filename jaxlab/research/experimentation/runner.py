@@ -247,7 +247,10 @@ def failed_runs(workspace: Workspace, plan: StoredPlan) -> list[str]:
 
 
 def _find_sporadic(workspace: Workspace, plan: StoredPlan) -> list[str]:
-    """Returns the runs that failed for the first time, in arms with a finished run."""
+    """Returns the runs whose failure may be sporadic, and so is worth one repetition.
+
+    Such a run has failed for the first time, and another run of its arm has succeeded.
+    """
     statuses = analysis.run_statuses(workspace, plan)
     return [
         run
@@ -345,10 +348,15 @@ def run_all(
 def _review_run(
     context: Context, backend: Executor, plan: StoredPlan, item: tuple[int, str, str]
 ) -> None:
-    """Learns from a run of the agents' snapshot what `open` learns from a baseline.
+    """Checks whether a finished run shows a fault in the built-in agents' snapshot.
 
-    If the snapshot has to be revised, it cancels the plan's runs that have not been
-    recorded, and raises `ToolError`.
+    The verb `open` makes the same checks on its baseline. They apply to runs of an
+    unpatched program; `item` is the run's (seed index, arm, run id). The patterns of
+    the run's outputs are recorded.
+
+    The snapshot is revised if it holds outputs of the user's own runs, or if the
+    program seems to need `{out}` as its working directory. In that case the plan's runs
+    whose end has not been recorded are cancelled, and `ToolError` is raised.
     """
     _, arm, run = item
     resolved = plan["resolved"][arm]

@@ -118,8 +118,9 @@ def compare_plans(old: Resolution, new: Resolution) -> list[str]:
 def list_changes(context: Context, plan: StoredPlan) -> list[str]:
     """Returns the code, libraries and variables that have changed since a plan.
 
-    A replay does not inspect its own machine. It sees the change to which the recorded
-    call responded with a new plan.
+    A replay does not inspect the machine that it runs on. If the same call in the
+    recorded study registered a new plan, the replay returns the differences between
+    `plan` and that new plan, and otherwise no changes.
     """
     if "environment" not in plan:
         return []

@@ -17,9 +17,12 @@ DATA_SUFFIXES = (
 def find_scorer_files(
     folder: Path, command: Sequence[str], scoring: Sequence[str]
 ) -> list[str]:
-    """Returns the files in `folder` that the words `scoring` name, but not `command`.
+    """Returns the files in `folder` that only the scoring commands use.
 
-    They include the data files of a named folder, and those that a named script names.
+    `command` has the words of the training command, and `scoring` those of the scoring
+    commands. A path counts if `scoring` names it and `command` does not. For such a
+    folder, the result has the data files in it. For such a Python script, it has the
+    script and the data files whose paths occur in the script.
     """
     trained = set(_iter_named(folder, command))
     names = set()

@@ -140,9 +140,11 @@ def update_arm(workspace: Workspace, resolved: dict[str, Any]) -> dict[str, Any]
 
 
 def refresh(workspace: Workspace, events: Sequence[Event]) -> None:
-    """Takes a resumed study's snapshots again if it has no plan, or only failed runs.
+    """Updates a resumed study's snapshots of the user's projects, if that is harmless.
 
-    Otherwise they stay, and it logs the edits that the study does not measure.
+    It is harmless if the study has no plan yet, or if all of its runs have failed.
+    Otherwise the snapshots stay as they are, and a warning names the source files whose
+    edits the study does not measure.
     """
     statuses = set(fold_events(events).runs.values())
     has_failed = bool(statuses - {"cancelled"}) and not statuses & {"done", "running"}
@@ -194,7 +196,11 @@ def find_outputs(
 def revise(
     workspace: Workspace, snapshot: Snapshot, omitted: Sequence[str], **options: bool
 ) -> None:
-    """Takes files out of a snapshot of the agents, or sets an option of its runs."""
+    """Changes a snapshot of the built-in agents, and gives the snapshot a new hash.
+
+    The files in `omitted` are removed from it. `options`, such as `out_is_cwd`, are
+    stored with the snapshot and apply to its runs.
+    """
     repository = open_repository(workspace, snapshot)
     entries = repository.read_tree(BASE)
     ignored = [name for name in omitted if name not in entries]

@@ -280,7 +280,11 @@ def _check_guarded(versions: dict[str, Any]) -> tuple[str, str] | None:
 
 
 def _remove_stale(versions: dict[str, Any]) -> None:
-    """Removes the outputs that the training has not replaced, lest they be scored."""
+    """Removes the old outputs that the training has not rewritten.
+
+    The scorer could otherwise score those files. `versions` has each file's
+    `_read_version` from before the training.
+    """
     for name, version in versions.items():
         if _read_version(name) == version:
             Path(name).unlink(missing_ok=True)
@@ -322,7 +326,12 @@ def _convert_rows(folder: Path, rows: dict[str, Any]) -> tuple[str, str, Any]:
 
 
 def _remove_unchanged(tree: Path, before: set[tuple[Path, int]]) -> list[str]:
-    """Leaves only the run's outputs in its copy of the project, and returns them."""
+    """Deletes all but a run's outputs from `tree`, its copy of the project.
+
+    `before` is the result of `_list_files` from before the run. Files that are new or
+    modified since then are outputs, except for bytecode and new virtual environments.
+    Returns the outputs' paths, relative to `tree`.
+    """
     shutil.rmtree(tree / ".git", ignore_errors=True)
     for path, _ in _list_files(tree) - before:
         if path.name == "pyvenv.cfg" and path.parent != tree:  # as `uv run` makes one

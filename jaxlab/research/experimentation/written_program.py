@@ -113,7 +113,13 @@ def _check_source(name: str, source: str) -> None:
 
 
 def _check_unfrozen(context: Context) -> None:
-    """Raises `ToolError` once the scorer could be fitted to a comparison's result."""
+    """Raises `ToolError` if the agents may no longer replace their program and scorer.
+
+    Both are frozen once comparisons have begun, since the scorer could then be fitted
+    to the results. That is when an improvement loop has been opened on the program, or
+    when one version of it has finished runs with two different configs. It also raises
+    while a run of the program is in progress.
+    """
     events = context.events()
     statuses = fold_events(events).runs
     scored = set()

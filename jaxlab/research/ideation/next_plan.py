@@ -255,7 +255,11 @@ def _propose_main(
 
 
 def _choose_seeds(context: Context, count: int) -> list[int]:
-    """Returns the first seeds that are fresh, or that have settled this question."""
+    """Returns the `count` lowest seeds, from 1, that a new plan may use.
+
+    Seeds that a plan of an earlier study has used are skipped. The exception is a plan
+    that has settled the very same question: its seeds may be used again.
+    """
     question = context.events()[0].data["question"]
     used = set()
     for plan in alpha_spending.merge_earlier_plans(context.options).values():
@@ -450,7 +454,12 @@ def _amend_arms(
     plan: StoredPlan,
     request: str,
 ) -> tuple[list[StoredArm], dict[str, Any]]:
-    """Returns the arms and factors of plan `n`, after a request to drop or add one."""
+    """Applies a user's request to drop or add an arm to plan number `n`.
+
+    `request` has the form "drop ARM", "also try FIELD=VALUE" or "also compare CONFIG";
+    any other raises `QuestionError`. `experiment` is the parsed question. Returns the
+    new arms, and the new `factors`: the value of the varied field, by arm.
+    """
     arms = list(plan["arms"])
     factors = dict(plan["factors"])
     # Drops a leading label, such as the ID of a message, and filler words.

@@ -62,10 +62,17 @@ _INCREASE = re.compile(
 def find_unaccounted(
     question: str, form: str, values: Mapping[str, Any], known: Iterable[str] = ()
 ) -> str | None:
-    """Returns the first words of `question` that `form` ignores or misreads, or None.
+    """Returns the first part of a question that its rewritten form ignores or misreads.
 
-    `values` has the fields that the form's configs agree on, by their last name, and
-    None for the others. `known` has the names of those configs and of the metric.
+    Args:
+        question: the user's free text.
+        form: the question in the parser's grammar, from `question_rewriter`.
+        values: the fields of the configs in `form`, by the last part of their dotted
+            names. A field's value is None if the configs disagree on it.
+        known: the names of those configs, and of the metric.
+
+    Returns:
+        The words in question, or None if `form` accounts for all of the text.
     """
     text = re.sub(r"[@#]|['’]s\b|n['’]t\b", "", question.lower())
     return next(_iter_unaccounted(text, form.lower(), values, known), None)
@@ -86,7 +93,13 @@ def find_ignored_negation(question: str, form: str) -> str | None:
 def _mask(
     text: str, form: str, known: Iterable[str]
 ) -> tuple[str, list[rewriter.Topic]]:
-    """Returns the words with @, # and "config" for what `form` has, and its topics."""
+    """Replaces the parts of a question that `form` accounts for by markers.
+
+    The name of a field that `form` varies becomes "@", and a choice of that field
+    becomes "#". Names of configs and the other `known` names become "config". Settings
+    of the form FIELD=VALUE are removed. Returns the new text, and the question's topics
+    that `form` varies.
+    """
     text = rewriter.strip_high_lr(rewriter.GROUP.sub(" ", text))[1]
     topics = rewriter.find_topics(text)
     topics = [t for t in topics if re.search(rf"\b{t.field}(=| over)", form)]
@@ -139,7 +152,12 @@ def _iter_unaccounted(
 
 
 def _check_settings(text: str, form: str) -> Iterator[str]:
-    """Yields each FIELD=VALUE that the form lacks, or makes an arm of by mistake."""
+    """Yields the FIELD=VALUE settings of a question that its rewritten `form` misreads.
+
+    These are the settings that `form` lacks. The second of two groups of settings is
+    yielded too if the groups share no field and no word between them, such as "than" or
+    "vs", asks for a comparison. `form` would then wrongly make that group an arm.
+    """
     for setting in re.findall(rewriter.SETTING, text):
         is_micro_batch = setting.startswith("batch") and "accumulate=" in form
         if setting.replace(" ", "") not in re.split(",? ", form) and not is_micro_batch:
@@ -152,7 +170,13 @@ def _check_settings(text: str, form: str) -> Iterator[str]:
 
 
 def _check_factors(text: str, topics: list[rewriter.Topic]) -> Iterator[str]:
-    """Yields a doubling or halving unless it is the only one, and covers all fields."""
+    """Yields a word such as "double" or "halve" if the rewritten form would misread it.
+
+    The rewriter applies one factor to all fields. That is wrong if the question both
+    doubles and halves, if it has a field or a factor outside a phrase such as "double
+    the batch size", or if one of the `topics` is categorical. `text` comes from
+    `_mask`.
+    """
     factors = re.findall(_FACTOR, text)
     rest = _SCALED.sub("", text)
     if factors and (
@@ -170,7 +194,20 @@ def _check_numbers(
     topics: list[rewriter.Topic],
     words: set[str],
 ) -> Generator[str, None, str]:
-    """Yields numbers that are no value of a varied field; returns the rest."""
+    """Yields the numbers in a question that are no value of a field that `form` varies.
+
+    A number that only restates the config, as in "with 8 replicas", is accepted.
+
+    Args:
+        text: the question, from `_mask`.
+        form: the rewritten question.
+        values: as in `find_unaccounted`.
+        topics: the topics that `form` varies.
+        words: the words of `form`; a name among them may contain digits.
+
+    Returns:
+        The text for further checks, without the nouns of the restated values.
+    """
     planned = {_to_number(word) for word in re.split(r"[ ,=]+", form)}
     current = [values.get(topic.field) for topic in topics]
     unit = _UNITS.get(topics[0].field, "@") if topics else "@"

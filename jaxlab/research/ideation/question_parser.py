@@ -213,7 +213,13 @@ def _parse_form(text: str) -> dict[str, Any]:
 def _parse_free_text(
     text: str, literal: dict[str, Any], context: Context
 ) -> dict[str, Any]:
-    """Returns the experiment of a rewritten question; failing that, `literal`."""
+    """Rewrites a free-text question into the grammar, and returns its experiment.
+
+    `literal` is the result of parsing the text as it stands. If the text cannot be
+    rewritten, `literal` is returned, or `QuestionError` is raised if `literal` is
+    empty. `QuestionError` is also raised if the rewritten form leaves out a part of the
+    question.
+    """
     configs = _available_configs(context)
     user_configs = [Path(c).stem for c in context.options.get("configs", ())]
     default = user_configs[0] if len(user_configs) == 1 else "gpt_tiny"
@@ -267,7 +273,11 @@ def _select_format(context: Context) -> StudyFormat:
 
 
 def _check_against_arms(text: str, arms: list[Arm], context: Context) -> None:
-    """Rejects a number or setting of the question that no arm from the options has."""
+    """Raises `QuestionError` if a question names a number or setting that no arm has.
+
+    This is for `arms` that were built from options, such as `--compare`, and not from
+    the question's `text`.
+    """
     fields = [config_fields(arm.config, context) | arm.overrides for arm in arms]
     have = [(k.rpartition(".")[2], v) for arm in fields for k, v in arm.items()]
     for name, value in re.findall(r"(?<![^\s,])(?:([\w.]+)=)?([^\s,;]+)", text):

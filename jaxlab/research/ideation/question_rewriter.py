@@ -176,7 +176,14 @@ def _find_configs(text: str, configs: Mapping[str, str]) -> list[str]:
 def _compare_explicit(
     configs: list[str], groups: list[str], default_config: str
 ) -> str | None:
-    """Returns the comparison of groups of settings, or else of configs, if clear."""
+    """Rewrites a question that spells out its settings or configs as a comparison.
+
+    Each of `groups` is a list of FIELD=VALUE from the question. Two groups are compared
+    with each other, and a single group with the unchanged config. That config is the
+    one in `configs`, or else `default_config`. Without groups, the `configs` are
+    compared with each other. Returns None if the comparison is unclear, as with three
+    groups.
+    """
     if groups:
         if len(configs) > 1 or len(groups) > 2:
             return None
@@ -258,7 +265,12 @@ def find_topics(text: str) -> list[Topic]:
 def _scale_all(
     text: str, topics: list[Topic], values: Mapping[str, Any]
 ) -> list[str] | None:
-    """Returns settings that double or halve all topics, if the text asks so."""
+    """Returns the two arms' settings for a question that doubles or halves its topics.
+
+    The first arm scales the `values` of all topics, as in "lr=0.02, batch=64". The
+    second is "", the unchanged config. Returns None if the text asks for neither, or a
+    topic's value is no number.
+    """
     factor = 2.0 if re.search(r"\bdoubl\w+|\btwice\b|\b2x\b", text) else None
     factor = 0.5 if re.search(r"\bhal(?:f|v\w+)\b", text) else factor
     if factor is None or not all(_is_number(values.get(t.field)) for t in topics):

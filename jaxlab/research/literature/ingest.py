@@ -205,7 +205,11 @@ def _store_pdf(path: Path, library_dir: Path) -> str:
 
 
 def _match_titles(page: str, titles: dict[str, str]) -> list[str]:
-    """Returns the keys whose title fills whole lines, and is no part of another's."""
+    """Returns the keys of the entries whose title appears on a PDF's page.
+
+    `titles` has the normalized titles by key. A title must fill one or more whole lines
+    of `page`. A matching title is ignored if it is part of another one that matches.
+    """
     lines = [normalize_title(line) for line in page.splitlines()]
     spans = {
         "".join(lines[start : start + count])

@@ -76,7 +76,12 @@ def assign_models(
 def _derive_options(
     study: ModelOptions, agent: str, own: Mapping[str, Any]
 ) -> ModelOptions:
-    """Applies an agent's `own` options to the study's; a key stays with its server."""
+    """Returns an agent's model options: the study's, overridden by the agent's `own`.
+
+    The study's API key (`key_env`) is inherited only if the agent uses the same
+    provider and server. The `_MODEL_FIELDS` are inherited only if it uses the same
+    model on the same server. Raises `ConfigError` for an unknown or invalid option.
+    """
     from pydantic import TypeAdapter, ValidationError
 
     study = dataclasses.replace(study, agents={})

@@ -291,7 +291,13 @@ class Backend:
     def _check_tools_arrived(
         self, messages: Sequence["ModelMessage"], response: "ModelResponse", size: int
     ) -> None:
-        """Switches to prompted calls if a response without calls suggests no tools."""
+        """Switches to prompted tool calls if the server seems to drop the tools.
+
+        `response` has no tool calls, and `size` is the request's size in characters.
+        There are two signs: the server reports too few input tokens for that size, or a
+        model on the user's own server has only ever answered in text. After a switch, a
+        retryable `ModelFailure` is raised so that the request is sent again.
+        """
         tokens = response.usage.input_tokens
         characters = count_characters(messages, ())
         # Hosted APIs keep the tools, and some do not count earlier reasoning as input.
@@ -536,7 +542,11 @@ class ReplayBackend(Backend):
     def max_cost_usd(
         self, input_tokens: int, max_tokens: int | None = None
     ) -> float | None:
-        """Returns 0, or infinity at the request that the recording could not afford."""
+        """Returns 0, since a replayed request costs nothing.
+
+        If the recorded study ended at its dollar limit, the result is infinity once all
+        recorded responses are used up. The replay thus stops at the same request.
+        """
         return math.inf if self._reached_cap and not self._recorded else 0.0
 
     def request_turn(self, messages, tools, key, poll, max_tokens=None) -> Turn:

@@ -392,10 +392,17 @@ def choose_compaction(
 def choose_lasting_compaction(
     session: Session, size: Callable[[Compaction], int], window: Window
 ) -> Compaction | None:
-    """Returns the mildest compaction that frees most of what can be freed, or None.
+    """Returns a compaction that leaves room for many turns, or None if none is needed.
 
-    The thresholds are fractions of the room that the instructions, tools and digest
-    leave. These alone may exceed a fixed fraction of the window, in every turn.
+    The instructions, tools and digest cannot be compacted. They alone may exceed a
+    fixed fraction of the window, which would trigger a compaction in every turn. So the
+    thresholds here are fractions of the remaining room, which is the window minus the
+    smallest possible request.
+
+    Once `COMPACT_ABOVE` of that room is used, this drops only images if that reduces
+    the use to `COMPACT_TO`. Otherwise it takes the mildest compaction that reduces the
+    use to `KEPT_FRACTION`. Results that the model has not read yet are kept if they
+    fit. `size` is as in `choose_compaction`.
     """
     current = Compaction(session.digest_end, session.offload)
     if size(current) <= window.max_chars(COMPACT_ABOVE):

@@ -111,7 +111,10 @@ def hide_other_accounts(model: str, base_url: str | None) -> Iterator[None]:
 def merge_model_options(
     stored: Mapping[str, Any], flags: Mapping[str, Any]
 ) -> dict[str, Any]:
-    """Returns a study's model options with new flags; a key stays with its server.
+    """Returns a study's stored model options, overridden by those of new flags.
+
+    If the server changes, the stored `key_env` is dropped with a warning, unless the
+    flags repeat it. So an API key is not sent to a server that it was not meant for.
 
     Raises:
         ConfigError: the provider changes, and it is unclear whether the server does.

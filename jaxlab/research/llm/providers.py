@@ -113,7 +113,8 @@ def _open_chat_model(name: str, base_url: str, key: str) -> "Model":
 def look_up_cost(model: "Model", response: "ModelResponse") -> float | None:
     """Returns a response's cost in USD by pydantic-ai's price table; None: unlisted.
 
-    A server may answer under a name that the table lacks, so the requested one is next.
+    The price is looked up under the model name in the response. A server may answer
+    under a name that the table lacks, so the name of the requested model is tried next.
     """
     source = {"provider_name": model.system, "provider_url": model.base_url}
     for name in filter(None, (response.model_name, model.model_name)):

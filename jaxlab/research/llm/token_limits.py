@@ -59,7 +59,19 @@ def choose_limits(
     profile: Mapping[str, Any],
     thinking_tokens: int = 0,
 ) -> TokenLimits:
-    """Returns the user's `window` and `output`, or the server's, or the `profile`'s."""
+    """Chooses a model's context window and output limit, in tokens.
+
+    Each limit comes from the first of these that has one: the user, the server, the
+    profile, and a default. An output limit that the user has not set is reduced to at
+    most `MAX_OUTPUT_FRACTION` of the window, plus the thinking budget.
+
+    Args:
+        window: the user's `--window`, or None.
+        output: the user's `--max-new-tokens`, or None.
+        served: what the server reports about the model.
+        profile: pydantic-ai's profile of the model.
+        thinking_tokens: the thinking budget, which counts as output.
+    """
     window, window_origin = _select_first(
         (window, "--window"),
         (served.window, "the server"),

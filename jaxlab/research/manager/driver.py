@@ -350,7 +350,11 @@ class Driver:
         record("ok", result.value, result.refs)
 
     def _create_admission(self, session: Session, call: Call) -> Admission | None:
-        """Returns the user's control over a call; None if a recording settles it."""
+        """Returns the `Admission` through which the user can hold or deny a call.
+
+        Returns None in a replay, if the recording already shows how the call was
+        decided.
+        """
         if call.id in self._recording.settled:
             return None
         autonomy = self.settings.autonomy

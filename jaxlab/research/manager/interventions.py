@@ -124,7 +124,10 @@ def has_unread_text(ws: Workspace) -> bool:
 
 
 def end_unread_pause(ws: Workspace) -> None:
-    """Ends a pause that was sent before this resumption, and is still in the inbox."""
+    """Sends a `resume` message if an unread `pause` is still in the inbox.
+
+    Otherwise a pause that was sent before the study was resumed would take effect now.
+    """
     if any(message.command == "pause" for message in unread_messages(ws)):
         send_message(ws, "resume")
 

@@ -113,7 +113,14 @@ class Recording:
     def _load_call(
         self, study: Study, end: Event, effects: list[Event], has_configs: bool
     ) -> None:
-        """Decides how to replay a call, which has journaled `effects` before `end`."""
+        """Decides how to replay one recorded call, and stores that decision.
+
+        Args:
+            study: the recorded study's state at the end of the call.
+            end: the call's `tool_end` event.
+            effects: the events that the call journaled before `end`.
+            has_configs: whether the user's configs are available to the replay.
+        """
         data = end.data
         call = data["call"]
         tool = data["tool"]
@@ -165,7 +172,12 @@ class Recording:
     def check_stop(
         self, events: Sequence[Event], target: Workspace, append: Callable[..., Event]
     ) -> None:
-        """Raises `StoppedByUser`, once, where the user stopped the study for good."""
+        """Raises `StoppedByUser` where the user stopped the recorded study for good.
+
+        `events` are the replay's events so far. The events of a call that the stop cut
+        short are first copied to the workspace `target`, with `append`. Nothing is
+        raised if the replay has already ended once and was resumed.
+        """
         if self._stop is None:
             return
         position, why = self._stop
@@ -183,7 +195,10 @@ class Recording:
             target.put_blob(self.workspace.read_text(f"blobs/{result['image']}"))
 
     def next_intervention(self, events: Sequence[Event]) -> Event | None:
-        """Returns the recorded event that is due after the replay's `events`."""
+        """Returns the user's next recorded intervention, if the replay has reached it.
+
+        `events` are the replay's events so far. Returns None if no intervention is due.
+        """
         if not self._interventions:
             return None
         position = sum(event.kind in _STEPS for event in events)

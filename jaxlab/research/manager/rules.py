@@ -53,7 +53,11 @@ def manager(view: TranscriptView) -> Action:
 
 
 def _take_over(view: TranscriptView, agent: str) -> Action | None:
-    """Returns the next step of a removed agent, if its work has fallen to this one."""
+    """Returns the next action in the role of a removed `agent`, for the agent at work.
+
+    The action comes from the removed agent's rule. Returns None if the agent at work
+    was not given the removed agent's tool, or if that role's work is finished.
+    """
     if NEEDED_TOOLS.get(agent) not in view.tools:
         return None
     (spec,) = (spec for spec in AGENTS if spec.name == agent)
@@ -230,7 +234,11 @@ def _delegate(view: TranscriptView, agent: str, task: str) -> Action:
 
 
 def _was_delegated(view: TranscriptView, agent: str, since: int = 0) -> bool:
-    """Returns whether the agent was delegated to; if it uses runs, after `since`."""
+    """Returns whether a task has been delegated to `agent`.
+
+    Only the calls from index `since` on count, since most agents must work again after
+    new runs. For the agents "ideation" and "experiment", all calls count.
+    """
     if agent in ("ideation", "experiment"):
         since = 0
     delegations = [d for d in view.done[since:] if d.tool == "delegate"]

@@ -55,7 +55,24 @@ def _merge_file(
     theirs: str,
     versions: Sequence[str],
 ) -> str:
-    """Returns the entry of a merged file, which is "" if the file is absent."""
+    """Merges the winning try's version of one file into the user's version.
+
+    Versions are given as entries: a file's mode and object id, or "" if it is absent.
+
+    Args:
+        repository: the study's repository, which stores all versions.
+        root: the user's working tree, for the error message.
+        name: the file's path.
+        ours: the version in the working tree.
+        theirs: the winner's version.
+        versions: the version of each try, beginning with the baseline's.
+
+    Returns:
+        The merged file's entry.
+
+    Raises:
+        ToolError: the user's own edits overlap the winner's.
+    """
     if ours in versions:
         return theirs
     if not ours:  # the user has deleted it

@@ -40,9 +40,10 @@ def list_baseline_patterns(events: Sequence[Event], root: str) -> list[str] | No
 
 
 def find_output(name: str, patterns: Iterable[str]) -> str | None:
-    """Returns the output that a file is or belongs to, or None.
+    """Returns the outermost folder of a file that matches a pattern of outputs.
 
-    A script counts only by its own name, not by its folder's.
+    If no folder matches, the result is the file's own path if that matches, or else
+    None. A script is an output only if its own path matches, whatever its folder.
     """
     path = PurePosixPath(name)
     folders = [] if name.endswith(SCRIPTS) else reversed(path.parents[:-1])
@@ -95,9 +96,12 @@ def _list_folders(names: Iterable[str]) -> set[PurePosixPath]:
 
 
 def to_patterns(written: Iterable[str], sources: Collection[str]) -> list[str]:
-    """Returns a pattern for each written file, or for its folder if no source is in it.
+    """Returns glob patterns that cover the files that runs have `written`.
 
-    The folder counts since many programs name each run's outputs by the time.
+    `sources` are the project's own files. If a written file is in a folder that holds
+    no source, the pattern is the outermost such folder, since many programs name each
+    run's outputs by the time. Otherwise the pattern is the file's path. A source file
+    that a run has rewritten gets no pattern if its suffix is in `SOURCES`.
     """
     occupied = _list_folders(sources)
     patterns = set()

@@ -250,7 +250,11 @@ def ensure_tree(
     code: str,
     is_editable: Callable[[str], bool] | None = None,
 ) -> Path:
-    """Returns the copy of `root` (code hash `code`) with a patch; made if missing."""
+    """Returns a copy of the project `root` with a patch applied; creates it if missing.
+
+    `patch` is the id of a stored patch, and `code` is the hash of the project's code.
+    Together they name the copy's folder. `is_editable` is passed on to `make_tree`.
+    """
     tree = workspace.root / "trees" / f"{patch}-{code[:8]}"
     if not tree.is_dir():
         make_tree(

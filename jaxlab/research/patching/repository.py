@@ -136,7 +136,12 @@ class Repository:
         _run([*self.command(folder, git / "index"), "read-tree", commit.strip()])
 
     def ensure_tree(self, patch: str, protected: list[str]) -> Path:
-        """Returns the checkout in which configs are read; `ToolError` if it tampers."""
+        """Returns a checkout of the code with a patch, and creates it if it is missing.
+
+        Configs are read from this checkout. `patch` is a patch's id, or "none". Raises
+        `ToolError` if the patch tampers with the measurement; see `tampering`.
+        `protected` has the patterns of the files that a patch may not change.
+        """
         base = self.workspace.root / self.folder / patches.SNAPSHOT
         tree = base
         if patch != "none":

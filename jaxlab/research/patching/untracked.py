@@ -58,7 +58,9 @@ def copy_inputs(
 ) -> list[Path]:
     """Copies a project's `list_inputs` into `tree`; large ones are linked instead.
 
-    Returns the inputs that sandboxed code may read. Other inputs are never copied.
+    Returns the paths of the inputs that the run may read. With `is_sandboxed`, inputs
+    that are hidden or named like a secret are withheld: they are not in the result, and
+    are only linked, never copied.
     """
     readable = []
     for name, target in _iter_targets(root, tree, list_inputs(root, declared)):

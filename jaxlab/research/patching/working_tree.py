@@ -32,10 +32,18 @@ def read_changes(
     uses: str,
     output_patterns: Sequence[str],
 ) -> tuple[Entries, list[str]]:
-    """Returns the working tree's changes since the baseline, and the omitted ones.
+    """Returns the working tree's changes since the baseline, and the omitted files.
 
-    Those are outputs, tests and `protected` files. So are documents such as a README,
-    untracked notes and new untracked files, unless code or the text `uses` names them.
+    Changes to outputs, tests and `protected` files are omitted. Documents such as a
+    README, untracked notes and new untracked files are omitted too, unless the code or
+    the text `uses` mentions them.
+
+    Args:
+        repository: the study's repository, which has the baseline.
+        root: the user's working tree.
+        protected: patterns of the files that a try may not change.
+        uses: further text that may name files, such as a try's settings.
+        output_patterns: patterns of the files that runs write.
     """
     base = repository.read_tree(BASE)
     names = patches.project_files(root)
@@ -137,7 +145,11 @@ def compare_lines(repository: Repository, old: str, new: str) -> set[tuple[str, 
 def write_restore_patch(
     repository: Repository, root: Path, old: str, new: str, name: str
 ) -> str:
-    """Returns the command that turns one tree into another, or "" if they are equal."""
+    """Writes a patch from the git tree `old` to `new`; returns the command to apply it.
+
+    The patch is stored in the workspace as `restore/NAME.patch`, and the command
+    applies it to the working tree `root`. Returns "" if the two trees are equal.
+    """
     if not (diff := repository.diff(old, new)):
         return ""
     ref = repository.workspace.write_bytes(f"restore/{name}.patch", os.fsencode(diff))

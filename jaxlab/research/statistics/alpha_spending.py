@@ -35,7 +35,9 @@ def grant_alpha(
 ) -> float:
     """Returns the alpha of a new test, or raises `ToolError` if too little is left.
 
-    A test that requests none gets the default, and an amendment its plan's rest.
+    If the plan `new` requests no alpha, it gets `default_alpha`. An amendment instead
+    gets the alpha that the amended plan has not spent, or less if it requests less.
+    `plans` are the study's earlier plans, and `options` are the study's options.
     """
     requested = new["alpha"]
     holdout = name_holdout(new) if "holdout" in new else None
@@ -61,7 +63,10 @@ def grant_alpha(
 
 
 def describe_renewal(workspace: Workspace, test: StoredPlan) -> str:
-    """Returns the way to a new alpha, for a user whose own does not cover a test."""
+    """Returns advice on how to get new alpha, for when too little is left for `test`.
+
+    A test on the holdout needs a new holdout. Any other needs a new study on new seeds.
+    """
     if "holdout" in test:
         return f"{NEW_HOLDOUT}; then compare again, or open a study with --past"
     return f"For a new alpha, test new seeds in a study with --past {workspace.root}"
@@ -136,8 +141,9 @@ def reserved_alpha(
 def amendment_alpha(workspace: Workspace, plans: Plans, n: int, alpha: float) -> float:
     """Returns the alpha available to an amendment of plan `n`.
 
-    This is the plan's alpha minus what its completed looks spent, or less if the plan
-    had released its alpha and another has taken it since.
+    This is the plan's alpha, minus what the plan's completed looks (interim analyses)
+    have spent. It is less if plan `n` had released its alpha, and another plan has
+    reserved that alpha since. `alpha` is the study's total.
     """
     taken = len(analysis.completed_looks(workspace, plans[n]))
     amendment = plans[n].copy()
@@ -151,8 +157,10 @@ def amendment_alpha(workspace: Workspace, plans: Plans, n: int, alpha: float) ->
 def check_unseen(events: Sequence[Event], plans: Plans, new: StoredPlan) -> None:
     """Rejects post hoc tests: comparisons chosen after their results were known.
 
-    Plan `new` may test a pair of runs if one of them has not finished, if it is in one
-    of `plans`, or if an earlier study has settled it. Else this raises `ToolError`.
+    For each comparison and seed, the plan `new` compares a set of runs. That is allowed
+    if at least one of these runs has not finished, if one of `plans` already tests the
+    same runs, or if an earlier study has settled a test of them. Otherwise this raises
+    `ToolError`.
     """
     options = events[0].data.get("options", {})
     ends = [e.data for e in events if e.kind == "run_end"]

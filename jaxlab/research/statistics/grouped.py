@@ -113,7 +113,11 @@ class GroupedSample:
         return _round(low), _round(high)
 
     def _find_tail(self, rejects: Callable[[float, float], bool]) -> float:
-        """Returns the smallest tail probability whose interval `rejects`, or 1."""
+        """Finds the smallest tail probability at which the confidence interval rejects.
+
+        `rejects(low, high)` returns whether an interval with these bounds rejects the
+        null hypothesis. The result is 1 if not even the narrowest interval does.
+        """
         small = _SMALLEST_TAIL
         large = 0.5
         if not rejects(*self._find_bounds(large)):
@@ -138,7 +142,12 @@ class GroupedSample:
         return low, high
 
     def _find_group_margins(self, tail: float) -> tuple[float, float]:
-        """Returns the distances from the mean to the bounds of the sign-flip test."""
+        """Returns how far the sign-flip interval extends below and above the mean.
+
+        This is the part of the uncertainty that is due to the groups. `tail` is the
+        probability beyond each bound. Both distances are infinite if there are too few
+        groups for that probability.
+        """
         from scipy.special import stdtrit
 
         if tail == 0 or tail < 2.0**-self.groups:
@@ -205,7 +214,12 @@ def _merge_groups(parts_g2: np.ndarray) -> np.ndarray:
 
 @functools.lru_cache(32)  # a paper asks for each verdict many times
 def _resample_effects(parts: bytes) -> np.ndarray:
-    """Returns the sorted ratios of two columns' sums over the nonempty subsets."""
+    """Returns the sorted mean effects of the subsets of groups from `_list_subsets`.
+
+    `parts` holds the bytes of a float64 array [groups, 2]: each group's contribution to
+    the effect, and its fraction of the weight. A subset's mean effect is the sum of its
+    contributions divided by the sum of its fractions.
+    """
     from scipy import stats
 
     parts_g2 = np.frombuffer(parts).reshape(-1, 2)

@@ -111,7 +111,11 @@ def finished_runs(workspace: Workspace, plans: Plans) -> set[str]:
 
 
 def unused_runs(workspace: Workspace, plans: Plans, n: int, arm: str) -> list[str]:
-    """Returns an amended plan's finished runs of `arm` in no active or later plan."""
+    """Returns the finished runs of `arm` that an amendment of plan `n` has left unused.
+
+    A run is unused if no active plan, and no plan after `n`, includes it. The list is
+    empty if plan `n` was not amended.
+    """
     others = [p for m, p in plans.items() if m > n or amendment_of(plans, m) is None]
     if amendment_of(plans, n) is None:
         return []

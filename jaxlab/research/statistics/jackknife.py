@@ -71,7 +71,11 @@ def _r2(rows: _Rows) -> np.ndarray:
 
 
 def _auc(rows: _Rows) -> np.ndarray:
-    """Subtracts the pairs of a positive and a negative that touch each group."""
+    """Returns the AUC with each group left out in turn, and last that of all rows.
+
+    It counts the correctly ranked pairs of a positive and a negative row once. For each
+    group, it then subtracts the pairs that include a row of that group.
+    """
     # AUC is the fraction of those pairs that are ranked correctly, with ties as half.
     positive_n = rows.columns["target"]
     negative_n = 1 - positive_n

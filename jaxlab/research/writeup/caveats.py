@@ -67,7 +67,11 @@ def read_retractions(workspace: Workspace) -> Retractions:
 
 
 def _select_tries(plan: StoredPlan, tries: Sequence[Attempt]) -> list[Attempt]:
-    """Returns the tries that a plan runs; an interrupted one may share a name."""
+    """Returns the tries that are arms of a plan.
+
+    Both the arm's name and its overrides must match, since a try that was interrupted
+    may have had the same name as a later one.
+    """
     arms = [(arm["name"], arm["overrides"]) for arm in plan["arms"]]
     return [attempt for attempt in tries if (attempt.arm, attempt.overrides) in arms]
 

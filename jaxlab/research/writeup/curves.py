@@ -9,7 +9,11 @@ from jaxlab.research.stored_plan import StoredPlan
 def read_curves(
     workspace: Workspace, plan: StoredPlan, arm: str, run: str
 ) -> dict[str, Curve]:
-    """Returns a finished run's curves by name, and the plan's metric in any case."""
+    """Returns a finished run's curves, by the name of the logged value.
+
+    A value needs at least two records to make a curve, except for the plan's metric,
+    which is included even with one. The result is empty for a run without a result.
+    """
     if (result := analysis.read_result(workspace, run)) is None:
         return {}
     metric = plan["metric"]

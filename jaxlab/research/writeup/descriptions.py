@@ -90,7 +90,10 @@ def describe_data(workspace: Workspace, plan: NumberedPlan) -> str:
 
 
 def _has_other_runs(workspace: Workspace, other: StoredPlan, plan: StoredPlan) -> bool:
-    """Returns whether `other` has results beside `plan`'s; a denied plan has none."""
+    """Returns whether the plan `other` has a finished run that `plan` does not include.
+
+    A plan that the user has denied has no such run.
+    """
     shared = {run for runs in plan["runs"].values() for run in runs}
     return bool(history.finished_runs(workspace, {0: other}) - shared)
 

@@ -357,9 +357,11 @@ def tabulate_settings(plan: StoredPlan) -> dict[str, dict[str, Any]]:
 
 
 def swept_values(plan: StoredPlan) -> tuple[str, dict[str, float]] | None:
-    """Returns the one number in which three or more arms differ: field and values.
+    """Returns the field that a plan sweeps and its value by arm; None without a sweep.
 
-    An arm without that number, such as one without the patch that adds it, is omitted.
+    A plan is a sweep if three or more arms each have a different number in one field,
+    and agree in all other fields. An arm that has no number in that field, such as an
+    arm without the patch that adds the field, is omitted.
     """
     columns = tabulate_settings(plan)
     for field, column in columns.items():

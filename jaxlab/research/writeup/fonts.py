@@ -23,7 +23,10 @@ def format_code_point(char: str) -> str:
 
 
 def embed_fonts(workspace: Workspace, text: str) -> tuple[str, list[Ref]]:
-    """Stores the glyphs that `text` needs; returns the characters left, and files."""
+    """Stores fonts in the workspace for the characters of `text` that Typst lacks.
+
+    Returns the characters for which no font was found, and references to the new files.
+    """
     chars = "".join(
         sorted(c for c in set(text) if not (" " <= c <= "~" or c.isspace()))
     )
@@ -38,7 +41,11 @@ def embed_fonts(workspace: Workspace, text: str) -> tuple[str, list[Ref]]:
 
 
 def _find_missing(chars: str, folder: Path) -> str:
-    """Returns the characters that Typst draws as it does a noncharacter."""
+    """Returns the `chars` for which Typst has no glyph, with the fonts in `folder`.
+
+    Each character is drawn on its own page. It has no glyph if that page equals the
+    page of U+FDD0, a code point that is no character.
+    """
     if not chars:
         return ""
     import typst

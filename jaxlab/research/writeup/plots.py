@@ -245,7 +245,11 @@ def _mark_scores(
 def _mark_on_edge(
     axes: Any, tries: Sequence[TryRow], off_scale: list[int], at_top: bool
 ) -> None:
-    """Marks the tries that have no score on the scale, on the side of worse scores."""
+    """Marks the tries without a plotted score on the top or bottom edge of the axes.
+
+    These are the retracted tries, the failed ones, and those whose numbers are in
+    `off_scale`. `at_top` is whether the top is the side of worse scores.
+    """
     # With this transform, y is 0 at the bottom of the axes and 1 at the top.
     edge = {"transform": axes.get_xaxis_transform(), "clip_on": False}
     y = 1 if at_top else 0

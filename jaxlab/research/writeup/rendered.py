@@ -23,9 +23,10 @@ def hash_renderer() -> str:
 
 
 def withhold_hashes(context: Context, refs: Sequence[Ref]) -> tuple[Ref, ...]:
-    """Journals the hashes of derived files, and returns references without them.
+    """Journals the hashes of derived files, and returns the references without hashes.
 
-    An agent's reference to such a file then stays valid when it is rendered again.
+    An agent's reference to such a file then stays valid when the file is rendered
+    again.
     """
     # No model sees a partial report, whose hashes count only until the study resumes.
     if context.call == "closing":

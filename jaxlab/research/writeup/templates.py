@@ -125,7 +125,11 @@ def _answer(workspace: Workspace, plan: StoredPlan, n: int, ledger: Ledger) -> s
 
 
 def _untested_answer(plan: StoredPlan, n: int, ledger: Ledger) -> str:
-    """Returns the means of a plan without comparisons, else that it is undecided."""
+    """Returns the paper's answer for a plan that has no verdict.
+
+    For a plan without comparisons, it states each arm's mean. For other plans, and if
+    the ledger lacks the needed facts, it is `UNTESTED_TEXT`.
+    """
     means = [
         f"{{fact:p{n}.mean.{arm}}} for {{fact:p{n}.arm.{arm}}}"
         for arm in (a["name"] for a in plan["arms"])

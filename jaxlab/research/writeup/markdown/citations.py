@@ -114,9 +114,12 @@ def _has_name(bibtex: str, name: str) -> bool:
 
 
 def _find_authors(text: str, nearby: str, anywhere: str) -> Iterator[str]:
-    """Yields the author-year citations whose first author no cited entry has.
+    """Yields the typed citations by author in `text` that no cited entry backs.
 
-    A year names one work, so its entry must be `nearby`, in the same paragraph.
+    A citation is backed if its first author's name occurs in the BibTeX of a cited
+    entry. A citation with a year names one work, so the name must be in `nearby`, the
+    BibTeX of the entries that the same paragraph cites. Without a year, the name may be
+    in `anywhere`, the BibTeX of all entries that the paper cites.
     """
     for match in _AUTHORS.finditer(text):
         has_year = match["year"] or match["bracketed"]

@@ -146,7 +146,12 @@ def _check_sentence(
 
 
 def _find_evidence(text: str, ledger: Facts) -> tuple[list[str], bool]:
-    """Returns the tests that a text draws on, and whether it has untested results."""
+    """Returns the evidence that a text's placeholders refer to.
+
+    The first result lists the tests, each as "PLAN/COMPARISON", that the text claims or
+    whose measured values it states. The second is whether the text also states a
+    measured value that no test covers, such as another metric than the plan's.
+    """
     tests = {
         f"{name[1:].partition('.')[0]}/{fact['selector']['comparison']}"
         for name, fact in ledger.items()
@@ -192,7 +197,13 @@ def _agrees(
 
 
 def _find_subject(sentence: str, word: str, plan: int, pair: tuple[str, str]) -> str:
-    """Returns the arm that leads the clause of `word`; by default the pair's first."""
+    """Returns the arm of `pair` that is the subject of the comparative `word`.
+
+    In "b is better than a", that is b. The result is the first arm named in the nearest
+    clause before `word` that names one, ignoring arms after prepositions such as
+    "than". If no arm is named, it is the first of `pair`. `plan` is the plan's number,
+    by which the arms' placeholders are recognized.
+    """
     text = re.sub(rf"\{{fact:p{plan}\.arm\.([^{{}}]*)\}}", r"\1", sentence)
     before = PLACEHOLDER.sub(" ", text).partition(word)[0]
     before = re.sub(

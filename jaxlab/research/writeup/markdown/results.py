@@ -147,7 +147,13 @@ class Statement(NamedTuple):
 def _search(
     patterns: tuple[str, ...], sentence: str, names: Names
 ) -> list[re.Match[str]]:
-    """Matches patterns in what a sentence asserts, with § for each placeholder."""
+    """Returns the matches of `patterns` in the part of a sentence that is asserted.
+
+    Questions, hypotheses, aims and settings are removed first, and placeholders become
+    §, except for those of arms and of the plan's metric. In the patterns, capitalized
+    terms such as OUTCOME and ARM stand for word lists, which include the study's
+    `names`.
+    """
     text = re.sub(r"\{fact:p\d+\.arm\.[^{}]*\}", "arms", sentence)
     text = re.sub(r"\{fact:p\d+\.plan\.metric\}", "result", text)
     text = _NO_RESULT.sub(
@@ -190,7 +196,11 @@ def find_statements(sentence: str, names: Names) -> list[Statement]:
 
 
 def read_formula(source: str) -> str:
-    """Returns a formula or code as prose if it is a name or a value, else "x"."""
+    """Returns the plain text that stands for a formula or for code in the lint.
+
+    A single name, or a value such as `loss = 0.3`, is returned without its TeX markup,
+    so that it is checked like prose. Anything else becomes "x".
+    """
     text = source.replace(r"\times", "×").replace(r"\approx", "≈").replace(r"\pm", "±")
     text = re.sub(r"\\(?:text|mathrm)\b|[{}]|\\[,;]|\\(?=%)", "", text).strip()
     value = rf"(?:[\w/]+\s*[=<≈]\s*)?{_NUMBER}\s*(?:[%×]|±.*)?"
