@@ -190,7 +190,12 @@ def _find_window_size(starts: Sequence[Sequence[Trajectory]]) -> tuple[int, int]
 
 
 def _is_familiar(page: Page, starts: Sequence[Sequence[Trajectory]]) -> bool:
-    """Returns whether a page has half of the controls with which some task begins."""
+    """Returns whether a page resembles the first page of a task from training.
+
+    `starts` has some stored episodes of each task. A task's usual controls are those
+    whose names are on the first page of all its episodes. The page is familiar if it
+    has at least half of some task's usual controls, or if `starts` is empty.
+    """
 
     def list_names(page: Page | None) -> set[str]:
         return {element.name for element in page.elements} if page else set()

@@ -49,7 +49,12 @@ def _extract_state(page: Page) -> object:
 
 
 def _is_reversible(before: Page, after: Page) -> bool:
-    """Returns whether the action between two pages is undone by restoring the first."""
+    """Returns whether the action between two pages had no effect beyond the page.
+
+    Only then does a return to the page `before` undo the action. This holds for
+    scrolling and hovering, for typing, clearing or selecting if the element shows the
+    new value, and for a click that visibly toggles a control such as a checkbox.
+    """
     if not after.history or after.history == before.history:
         return False
     action = after.history[-1]

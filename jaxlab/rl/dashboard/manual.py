@@ -51,7 +51,11 @@ def _parse_element_action(fields: Mapping[str, Any], page: Page) -> ElementActio
 
 
 def _list_forms(page: Page, kind: str, element: int, text: str) -> list[ElementAction]:
-    """Returns the valid actions with this effect: by a span, and by an index."""
+    """Returns the valid actions of this `kind` on an element that enter `text`.
+
+    A text to type can be given in two ways: as a span of the instruction, which comes
+    first in the result, and as an index into `Page.values`.
+    """
     forms = [
         action
         for action in (*elements.list_actions(page), elements.DECLINE)
@@ -110,7 +114,11 @@ def encode_manual_action(
     vocabulary: Sequence[str],
     envs: Envs,
 ) -> np.ndarray:
-    """Returns the tokens by which the policy takes an action, up to its grid."""
+    """Returns the policy's action tokens for an action that the user has taken.
+
+    Coordinates are rounded to the policy's grid. Raises ValueError if the policy has no
+    tokens for the action.
+    """
     text = observation["text"]
     image = observation["image"]
     try:

@@ -288,10 +288,12 @@ def format_no_reward_hint(run: RLRun, episodes: int, at_limit: float) -> str:
 
 
 def describe_collapse(history: Sequence[tuple[int, float]]) -> str:
-    """Describes a success rate that has ended far below its peak; otherwise empty.
+    """Returns a warning if the success rate has ended far below its peak, or else "".
 
-    `history` is from `queries.success_history`. Its last tenth is compared with the
-    best one. The unit is a group, because rollouts of one problem are not independent.
+    `history` is from `queries.success_history`. It is divided into periods of a tenth
+    of its length, but at least `_MIN_PERIOD_GROUPS`, and the last period is compared
+    with the best period. The statistical unit is a group, because the rollouts of one
+    problem are not independent.
     """
     size = max(len(history) // 10, _MIN_PERIOD_GROUPS)
     if len(history) < 2 * size:
@@ -343,7 +345,11 @@ def _format_run_success(coordinator: Coordinator, stats: RunStats) -> str:
 
 
 def _describe_monitoring(coordinator: Coordinator, stats: RunStats) -> str:
-    """Dates the success rates if they come from the rare rollouts during cloning."""
+    """Returns a note on when the displayed success rates were measured, or "".
+
+    The note is needed while the rates come from monitoring rollouts, which run only now
+    and then during behavior cloning.
+    """
     monitoring = coordinator.monitoring
     if stats.success_rates() or not monitoring.finished:
         return ""

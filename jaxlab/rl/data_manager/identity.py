@@ -58,10 +58,14 @@ def find_run_id(folder: Path, address: str) -> RunId:
 
 
 def claim_rows(folder: Path, database: Database) -> None:
-    """Makes `database` refer to rows that only this folder trains with.
+    """Makes `database` use rows that no other run folder trains with.
 
-    A moved folder cannot be told from a copy whose original is still in use, so both
-    get a copy of the rows. Raises UserError if the rows do not describe the folder.
+    On PostgreSQL, a folder at a new path may have been moved, or may be a copy whose
+    original is still in use. The two cases cannot be told apart, so in both the rows
+    are copied to a new schema, to which `database` switches.
+
+    Raises UserError if the rows do not describe the folder, as when they list files
+    that the folder lacks.
     """
     has_trained = any(_list_weights(folder)) or any(folder.glob("blobs/[0-9]*/*"))
     if has_trained and queries.latest_version(database) is None:
@@ -102,7 +106,12 @@ def _list_weights(folder: Path) -> dict[int, Path]:
 
 
 def _find_missing_file(folder: Path, database: Database, has_moved: bool) -> str | None:
-    """Returns a file that shows the rows to be ahead of the folder, if there is one."""
+    """Returns a file that the database lists and the run folder lacks, or None.
+
+    Such a file shows that training has continued elsewhere since the folder was copied.
+    The blobs of groups that are not used up yet are checked, and so are the latest
+    weights, unless a folder that has not moved has no weights at all.
+    """
     rows = database.query(
         "SELECT path FROM trajectory JOIN grouping ON grouping.id = trajectory.grouping"
         " WHERE state IN ('OPEN', 'READY', 'LEASED', 'TRAINED')"

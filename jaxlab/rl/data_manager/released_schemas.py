@@ -9,9 +9,10 @@ from jaxlab.rl.data_manager.database import Database, has_schema
 
 
 def find_schema(folder: Path, address: str, checksums: set[str]) -> str | None:
-    """Returns the schema that lists most of the checksums of a folder's files.
+    """Returns the schema that lists the most of `checksums`, those of a folder's files.
 
-    If none lists any, it is an empty schema that is named after the folder, or None.
+    If no schema lists any of them, the result is a schema that is named after the
+    folder and lists no files, or None if there is no such schema.
     """
     by_path = [name for name in list_names(folder) if has_schema(address, name)]
     with contextlib.closing(Database(address, "public")) as database:

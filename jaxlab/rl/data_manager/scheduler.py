@@ -80,9 +80,15 @@ def group_capacity(mode: str, pending: PendingGroups, batch: int, max_lag: int) 
 def count_free_slots(
     mode: str, slots: int, running: int, queued: int, held: int
 ) -> int:
-    """Returns how many of the `slots` live environments need a rollout.
+    """Returns how many environments need a new rollout; the result may be negative.
 
-    `running` and `queued` count rollouts; `held` counts all rollouts of open groups.
+    Args:
+        mode: the scheduling mode, `rollout.mode`.
+        slots: the number of live environments.
+        running: the number of rollouts that are running.
+        queued: the number of rollouts that wait for an environment.
+        held: the number of all rollouts of unfinished groups. In the mode "task", each
+            occupies an environment until its whole group has finished.
     """
     return slots - (max(held, running + queued) if mode == "task" else running + queued)
 
@@ -231,9 +237,16 @@ class RolloutScheduler:
     def _next_task(
         self, backlog: dict[str, int], started: dict[str, int], index: int
     ) -> str:
-        """Samples the next group's task, or picks the least recently started one.
+        """Chooses the task of the next group.
 
-        Picking the smallest backlog would always favor tasks whose groups are rejected.
+        With `curation.dynamic_tasks` the task is sampled, and otherwise it is the least
+        recently started one. Choosing the task with the smallest backlog instead would
+        always favor tasks whose groups are rejected.
+
+        Args:
+            backlog: the number of pending groups of each task that is not paused.
+            started: the tasks that have had a group, least recently started first.
+            index: the new group's number, which seeds the sampling.
         """
         if not self.run.curation.dynamic_tasks:
             order = {task: rank for rank, task in enumerate(started, 1)}

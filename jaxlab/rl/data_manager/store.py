@@ -100,9 +100,14 @@ class Store:
         caps: Sequence[tuple[int, bool]],
         version: int,
     ) -> list[RolloutRequest]:
-        """Creates a group at the latest published `version`; queues its rollouts.
+        """Creates a group of rollouts, queues them, and returns their requests.
 
-        `seed` is shared or per rollout; `caps` has each one's (step limit, is probe).
+        Args:
+            task: the task's name.
+            seed: the episode seed of all rollouts, or one seed for each.
+            caps: for each rollout, its step limit and whether it is a probe, which is
+                exempt from the dynamic length cap.
+            version: the latest published version of the weights.
         """
         seeds = [seed] * len(caps) if isinstance(seed, int) else list(seed)
         with self.database.transaction() as tx:

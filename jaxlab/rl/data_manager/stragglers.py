@@ -13,10 +13,15 @@ WINDOW = 256
 
 
 def must_wait(tx: Transaction, batch: int, version: int, max_lag: int) -> bool:
-    """Returns whether an update at `version` would cost a task too many rollouts.
+    """Returns whether the trainer should wait for a slow task's unfinished groups.
 
-    Unfinished groups are trained on at the earliest in the next updates, oldest first
-    and `batch` at a time. None of a group's actions is older than the group.
+    It should if an update now, at `version`, would make more than `MAX_STALE_FRACTION`
+    of some task's recent rollouts stale.
+
+    The unfinished groups can be trained on at the earliest in the following updates,
+    oldest first and `batch` groups at a time. A group is at risk if its update would
+    come more than `max_lag` versions after the version at which the group started. None
+    of a group's actions is older than that version.
     """
     unfinished = tx.fetch_all(
         "SELECT task, version, size FROM grouping WHERE state = 'OPEN'"

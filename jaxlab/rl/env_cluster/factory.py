@@ -51,7 +51,11 @@ def make_env(envs: Envs) -> Any:
 
 
 def _delegate_to_osworld(envs: Envs) -> Envs:
-    """Turns settings into arguments of `OSWorldEnv`, which stays in this Python."""
+    """Moves `envs.python` and `envs.size` into the arguments of `OSWorldEnv`.
+
+    `OSWorldEnv` runs in this process, and itself starts OSWorld in the other Python and
+    resizes the screenshots. It also gets `envs.step_timeout` as its timeout.
+    """
     arguments: dict[str, Any] = {"python": envs.python, "timeout": envs.step_timeout}
     if envs.size:
         arguments["size"] = envs.size

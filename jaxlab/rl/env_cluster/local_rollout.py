@@ -83,12 +83,19 @@ def run_rollouts(
 ) -> Iterator[Trajectory]:
     """Rolls out a policy and yields each trajectory as it finishes.
 
-    The environments, which need equal spaces and a `task` option in `reset`, step
-    together in a fixed-size batch; each takes the next episode when its own ends.
-    Sampling depends only on `key` and the episode's spec; `temperature` 0 is greedy.
+    The environments step together in a batch of fixed size. When an environment's
+    episode ends, that environment takes the next of `specs`.
 
-    `version` is only recorded. `options` are extra options for `reset`, such as
-    {"shuffled": True}. `act` is a jitted `policy.act`; None: it is jitted here.
+    Args:
+        policy: the policy.
+        params: its weights.
+        envs: environments with equal spaces, whose `reset` takes the option `task`.
+        specs: the episodes to run.
+        key: the PRNG key. Sampling depends only on it and on the episode's spec.
+        temperature: the sampling temperature; 0 is greedy.
+        version: the version of the weights, which is only recorded in each step.
+        options: further options for `reset`, such as {"shuffled": True}.
+        act: a jitted `policy.act`; None: it is jitted here.
     """
     act_fn = jax.jit(policy.act) if act is None else act
     queue = iter(specs)
@@ -243,14 +250,22 @@ def collect_demonstrations(
     stopped: Callable[[], bool] = lambda: False,
     folder: Path | None = None,
 ) -> Iterator[Trajectory]:
-    """Yields `count` expert demonstrations, with clicks at the center of their targets.
+    """Yields the expert's demonstrations, with clicks at the center of their targets.
 
-    Episodes are ordered by task, since loading a new page is slower than a reset;
-    repeat a task to increase its weight. Each has at most `limit` steps, and a seed
-    below `max_seed` that is sampled from `seed`. Each of `envs` needs an
-    `oracle_action` and runs in its own thread; their number does not affect the result.
-    `stopped` is polled before each episode. Episodes cached in `folder` are not run
-    again.
+    Episodes are ordered by task, since loading a new page is slower than a reset.
+
+    Args:
+        policy: the policy in whose action tokens the demonstrations are recorded.
+        envs: environments with an `oracle_action`. Each runs in its own thread, and
+            their number does not affect the result.
+        tasks: the tasks to demonstrate; repeat a task to increase its weight.
+        count: the number of episodes to run. Fewer are yielded if `run_expert` drops
+            some, or after a stop.
+        seed: the seed from which the episodes' seeds are sampled.
+        limit: the most steps of an episode.
+        max_seed: all episode seeds are below this.
+        stopped: is called before each episode; True skips the episode.
+        folder: a cache of episodes, which are then not run again; None: no cache.
     """
     specs = [
         EpisodeSpec(i, *problem, limit=limit)

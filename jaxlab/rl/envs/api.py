@@ -284,10 +284,13 @@ def score_episode(
 ) -> tuple[float, Mapping[str, Any]]:
     """Returns an episode's reward in [0, 1] and its final `info`.
 
-    An episode that the environment has not `ended` is sent `Kind.DONE`. If the
-    environment sets `reads_at_limit`, that action has the entry `at_limit`, which tells
-    it from the policy's own. A success flag in `info` overrules a return that
-    contradicts it.
+    If the environment has not `ended` the episode, it is first sent `Kind.DONE`. If the
+    environment sets `reads_at_limit`, that action has the extra entry `at_limit`, by
+    which the environment can tell it from a DONE that the policy chose.
+
+    The reward is the clipped return. A success flag in `info` overrules a return that
+    contradicts it: a reward of 0 with a flagged success, or of 1 with a flagged
+    failure.
     """
     if not ended:
         last_reward, info = _end_episode(env, info)

@@ -230,8 +230,10 @@ def _check_returns(
 ) -> Iterator[tuple[bool, str]]:
     """Checks `envs.returns`, for a task that has no other signal of success.
 
-    Only the `first_returns` must be within the default bounds, since it does no harm to
-    clip a rare penalty among the further ones.
+    It yields (passed, description), as `diagnose_env` does. `first_returns` are the
+    returns of the episodes that the check has already run, and `further_returns` those
+    of additional random episodes. Only `first_returns` must be within the default
+    bounds, since it does no harm to clip a rare penalty among the further returns.
     """
     low, high = envs.returns
     returns = first_returns + further_returns
@@ -270,7 +272,12 @@ def _check_action_count(envs: Envs, scenes: list[Scene]) -> tuple[bool, str]:
 
 
 def _read_instruction(env: gymnasium.Env, scene: Scene) -> tuple[str, int]:
-    """Returns the part of an instruction that its ids hold, and the ids it needs."""
+    """Returns a scene's instruction as the policy reads it, and its length in tokens.
+
+    The text is what the observation's token ids hold, so it may be truncated or have
+    unknown words. The length is the number of ids that the whole instruction needs, or
+    0 for a policy that acts by element.
+    """
     if page := decode_page(scene.text):
         return page.instruction, 0
     assert scene.instruction is not None

@@ -133,11 +133,21 @@ def evaluate(
 ) -> list[Episode]:
     """Runs every actor on every task and seed; returns the episodes in that order.
 
-    `make(task)` creates an environment; `workers` of them run at once, a thread each.
-    `actors` must be of `ACTORS` or "swapped" (ConfigError otherwise); all but "oracle"
-    and "random" need the agent `actor`. An episode is scored after `limit` steps (None:
-    the environment's limit) and passed to `on_episode`, by one thread at a time.
-    `gallery` renders the first actor's episodes. Those in `finished` do not run again.
+    Args:
+        make: creates an environment for a task.
+        actor: the agent, which all `actors` but "oracle" and "random" need.
+        tasks: the tasks' names.
+        seeds: the episode seeds.
+        actors: the names of the actors to run: any of `ACTORS`, and "swapped".
+        workers: the number of environments that run at once, each in its own thread.
+        on_episode: receives each new episode, from one thread at a time.
+        limit: the steps after which an episode is scored; None: the environment's
+            limit.
+        gallery: renders the episodes of the first of `actors`.
+        finished: episodes of an earlier evaluation, which do not run again.
+
+    Raises:
+        ConfigError: a name in `actors` is unknown.
     """
     for name in actors:
         if name not in _KNOWN_ACTORS:
@@ -151,7 +161,11 @@ def evaluate(
     def run_twice(
         env: Any, name: str, task: str, seed: int, render: bool
     ) -> tuple[Any, Episode, list[Scene] | None]:
-        """Runs an episode, again if it crashes; the environment is None if broken."""
+        """Runs an episode, and once more in a new environment if it crashes.
+
+        An `env` of None is created first. Returns the environment for the next episode,
+        which is None after two crashes, the episode, and with `render` its scenes.
+        """
         error = ""
         for _ in range(2):
             try:

@@ -24,9 +24,11 @@ Problem = tuple[str, int]
 def mark_seen(
     folder: str | Path, run: RLRun, episodes: Sequence[Episode], rehash: bool
 ) -> list[Episode]:
-    """Returns the episodes with `seen` set, unless they crashed.
+    """Sets each episode's `seen`: whether its problem also occurred in training.
 
-    `rehash`: they ran in another browser than training did, whose pixels differ.
+    Episodes that crashed are returned unchanged. Set `rehash` if the evaluation ran in
+    another browser than training did, whose pixels differ. The problems are then hashed
+    again in the run's own environment.
     """
     if is_osworld(run.envs.id):
         return _mark_by_task_id(folder, run, episodes)

@@ -24,7 +24,11 @@ logger = logs.get_logger(__name__)
 
 
 def may_replace_expert(run: RLRun) -> bool:
-    """Returns whether a run may do without an expert, before its store is opened."""
+    """Returns whether a run can start although its environment has no expert.
+
+    It can if a successful recording exists for one of its tasks, or if it has a store
+    already and `lacks_demonstrations` is False. This function creates no store.
+    """
     recordings, _ = Archive(find_folder(run)).read_all()
     if any(x.success and x.task in run.envs.tasks for x in recordings):
         return True
@@ -35,7 +39,10 @@ def may_replace_expert(run: RLRun) -> bool:
 
 
 def lacks_demonstrations(run: RLRun, store: Store) -> bool:
-    """Returns whether a run has yet to clone, and has no episode of a user."""
+    """Returns whether a run still needs behavior cloning, but has no user's episodes.
+
+    Cloning is still needed if `cloning.updates` is set and no weights were published.
+    """
     if not run.cloning.updates or queries.latest_version(store.database) is not None:
         return False
     return not demonstrations.list_human(store, run.envs.tasks)

@@ -465,9 +465,10 @@ class Coordinator:
                     self.stored.append(trajectory)
 
     def check_deadlines(self, seconds: float, running: Sequence[str]) -> list[str]:
-        """Lets `seconds` pass for the running processes; returns those to restart.
+        """Advances the processes' deadlines by `seconds`; returns the names to restart.
 
-        An overdue worker loses its requests to the others, until its next message.
+        `running` has the names of the running processes. If a rollout worker is
+        overdue, its requests go to the other workers until it sends a message again.
         """
         activities: dict[str, Activity] = {x: self._find_activity(x) for x in running}
         expired = []

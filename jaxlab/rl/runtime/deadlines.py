@@ -68,7 +68,12 @@ class Deadlines:
         return silence.reported_at > 0
 
     def advance(self, seconds: float, running: Mapping[str, Activity]) -> list[Lapse]:
-        """Adds time to the running processes, and returns the lapses to act on."""
+        """Adds `seconds` to each process's silence; returns the lapses to act on.
+
+        `running` has the current activity of each running process, by name. Processes
+        that it does not list are forgotten. A lapse is a process that is overdue, or
+        that is to be restarted.
+        """
         self._silences = {x: self._silences.get(x, _Silence()) for x in running}
         lapses = []
         for name, silence in list(self._silences.items()):

@@ -12,9 +12,11 @@ from jaxlab.rl.policies.api import Scores
 
 
 def find_distinct_screens(batch: Batch) -> tuple[np.ndarray, np.ndarray]:
-    """Returns a step that shows each distinct screen, and each step's index in those.
+    """Finds the distinct screenshots of a batch.
 
-    Padding gets index 0.
+    Returns two arrays. The first has, for each distinct screenshot, the index of a step
+    that shows it. The second has, for each step, the position of its screenshot in the
+    first array, which is 0 for a padding step.
     """
     indices: dict[bytes, int] = {}
     screen = np.zeros(len(batch.group), np.int32)
@@ -30,10 +32,11 @@ def encode_screens(batch: Batch, encode: Callable[[np.ndarray], Any]) -> Batch:
 
 
 def sort_by_prompt(batch: Batch, block: int, pad: Callable[[int], int]) -> Batch:
-    """Reorders the steps so that each aligned block of `block` steps has one prompt.
+    """Reorders a batch so that each block of `block` steps shares one prompt.
 
-    A prompt is the instruction, the screen and its history. Blocks are filled up with
-    padding that repeats their prompt, and the batch to at least `pad(steps)`.
+    Blocks begin at multiples of `block`. A prompt consists of the instruction, the
+    screenshot and the history. A block that is not full is filled with padding steps
+    that repeat its prompt. The batch is then padded to at least `pad(steps)` steps.
     """
     screen = find_distinct_screens(batch)[1]
     by_prompt = defaultdict(list)

@@ -156,7 +156,11 @@ def _find_expert_tasks(
 def _repeat_to_match(
     human: Sequence[Trajectory], expert: Sequence[Trajectory]
 ) -> list[Trajectory]:
-    """Repeats a user's few episodes of a task, to about an expert's number per task."""
+    """Repeats a user's episodes, so that they weigh about as much as the expert's.
+
+    Each task of `human` gets up to as many episodes as `expert` has per task on
+    average. Every episode is kept at least once.
+    """
     per_task = len(expert) // max(len({demo.task for demo in expert}), 1)
     counts = Counter(demo.task for demo in human)
     return [x for x in human for _ in range(max(per_task // counts[x.task], 1))]

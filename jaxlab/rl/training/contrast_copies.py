@@ -61,10 +61,11 @@ class Name(NamedTuple):
 
 
 class Contrasts:
-    """Derives copies of a run's successes; the same ones every time.
+    """Derives feasible and infeasible copies of a run's successes, deterministically.
 
-    `demonstrations` show which requests the agent is to follow, and which words of an
-    instruction are a name: those that another demonstration of the task does not need.
+    The `demonstrations` show which requests the agent is to follow. They also show
+    which words of an instruction name a record: words that match the element which the
+    solution acts on, but not the elements of every demonstration of that task.
     """
 
     def __init__(self, run: RLRun, demonstrations: Sequence[Trajectory]) -> None:
@@ -124,7 +125,13 @@ def _list_targets(solution: Sequence[Example]) -> list[Element]:
 def _find_names(
     solution: Sequence[Example], others: Sequence[Sequence[Example]]
 ) -> list[Name]:
-    """Returns the names in a solution's instruction, given others of its task."""
+    """Returns the texts by which a solution's instruction picks a record (a row, say).
+
+    Such a text occurs both in the instruction and in the name or context of an element
+    that the solution acts on. `others` are the demonstrations of the same task. A text
+    that occurs in the target elements of all of them is part of the request, and no
+    name.
+    """
     records = [
         " ".join(f"{x.name} {x.context}" for x in _list_targets(other))
         for other in others
@@ -224,7 +231,13 @@ def _derive_pair(
     repertoire: Repertoire,
     rng: Random,
 ) -> Iterator[Example]:
-    """Yields a few steps of a feasible instruction, and of infeasible ones."""
+    """Yields training examples for one new pair of instructions, based on a solution.
+
+    One instruction is infeasible, and its examples have the action `DECLINE`. The other
+    asks for the same as the solution's instruction, with other names and texts to type,
+    and its examples keep the solution's actions. `_vary_record` may add examples in
+    which the named record is missing. `names` comes from `_find_names`.
+    """
     request = _describe_request(solution, names)
     typed = [resolve_text(page, x) for page, x in solution if x.kind == "type"]
     new_texts = invent_typed_texts(typed, rng)
@@ -281,7 +294,12 @@ def _invent_twins(name: Name, rng: Random) -> tuple[str, str]:
 def _vary_record(
     example: Example, name: str, twin: str, rng: Random
 ) -> Iterator[Example]:
-    """Yields the step that picks a record, and the same step without that record."""
+    """Yields variants of an example whose action picks the record called `name`.
+
+    In the first, the record is on the page, perhaps beside one with the similar name
+    `twin`, and the action still picks it. In the others, the record is replaced or
+    removed, and the action is `DECLINE`.
+    """
     page, action = example
     present = rng.choice([[name], [name], [name, twin], [twin, name]])
     varied, ids = _replace_record(page, action.element, name, present)

@@ -180,7 +180,13 @@ def prepare_success(
 ) -> Success:
     """Collates an episode and its copies, and finds the steps to clone.
 
-    The reworded `copies` have the episode's own steps; all steps of `derived` are used.
+    Args:
+        entry: the episode's entry in the store.
+        trajectory: the episode. If the policy produced it, its detours are not cloned.
+        history_length: the number of screenshots that the policy sees.
+        encode: replaces the screenshots by their features; None: they are kept.
+        copies: reworded copies, of which the same steps are cloned as of the episode.
+        derived: copies from `contrast_copies`, of which all steps are cloned.
     """
     # The policy is cloned at temperature 1, whatever it was sampled at.
     untempered = [x._replace(temperature=None) for x in (trajectory, *copies, *derived)]
@@ -205,7 +211,11 @@ def select_successes(
 ) -> list[Success]:
     """Returns the successes to keep of one task's `entries`, which are newest first.
 
-    The policy's own take at most `capacity` bytes, except that one is always kept.
+    All demonstrations are kept. Of the policy's own successes, only the shortest for
+    each problem is kept, and only if it is shorter than any demonstration of that
+    problem. The policy's own successes take at most `capacity` bytes, newest first,
+    except that one is always kept. `load` returns None for an entry that is to be
+    skipped.
     """
     demonstrations = [x for e in entries if e.source != "self" and (x := load(e))]
     shortest: dict[str, int] = {}

@@ -144,9 +144,11 @@ def place_weights(weights: Any) -> Any:
 
 
 def encode_locally(encode: Callable[..., Any]) -> Callable[..., Any]:
-    """Runs `Policy.encode` on a copy of the frozen weights in this process.
+    """Wraps `Policy.encode` so that it runs on this process's own copy of the weights.
 
-    Processes may differ in which screens they find cached, so it must not communicate.
+    The first call copies the weights to the host; the encoder's weights are frozen, so
+    that copy stays valid. Encoding must not communicate, because the processes may
+    differ in which screenshots they find cached.
     """
     copies = []
 

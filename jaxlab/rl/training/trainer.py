@@ -383,9 +383,11 @@ class Trainer:
         return split_adapters(params)[1]
 
     def _poll_groups(self) -> Iterator[tuple[Lease | None, int]]:
-        """Yields a lease, None while there is none, and the count of rejected groups.
+        """Polls the store for the next update's groups, and yields each result.
 
-        It ends if the run should end. With replay, a lease may have no groups.
+        A result is a pair: the lease, or None if too few groups are ready, and the
+        number of groups rejected so far. With replay, a lease may have no groups. The
+        iteration ends if the run should end.
         """
         run = self.run
         wait = _GroupWait(run.curation.max_rejected)
@@ -593,7 +595,11 @@ class Trainer:
 
 
 def _print_finding(message: str) -> None:
-    """Prints the monitor's messages but its summary, which advises against waiting."""
+    """Prints a message of the monitor to stderr, unless it is the monitor's summary.
+
+    The summary advises against time spent waiting, but this trainer is meant to wait
+    for rollouts.
+    """
     if not message.startswith("monitor:"):
         print(message, file=sys.stderr, flush=True)
 

@@ -155,7 +155,11 @@ def find_interpreter(python: str) -> Path:
 
 
 def _build_variables(interpreter: Path) -> dict[str, str]:
-    """Returns variables with which it finds the user's modules, but not our NumPy."""
+    """Returns the environment variables for the other Python, `interpreter`.
+
+    Its PYTHONPATH is this process's module search path without the standard library and
+    site-packages. So it finds the user's modules, but not this Python's NumPy.
+    """
     libraries = [
         *site.getsitepackages(),
         site.getusersitepackages(),

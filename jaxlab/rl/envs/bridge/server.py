@@ -118,7 +118,12 @@ class Server:
         return getattr(self.unwrapped, name)(*args, **kwargs)
 
     def _find_reset(self) -> Any:
-        """Returns the outermost `reset` that does not just pass a seed on."""
+        """Returns the `reset` method whose signature shows which arguments to pass.
+
+        That is the outermost `reset`, except that wrappers which accept a seed only
+        through `**kwargs` are skipped. Such a wrapper merely passes the seed on,
+        perhaps to a `reset` that takes none.
+        """
         env = self.env
         while env is not self.unwrapped:
             if _takes(env.reset, "seed") or not _accepts(env.reset, seed=0):

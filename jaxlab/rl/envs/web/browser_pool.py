@@ -65,10 +65,12 @@ class BrowserPool:
             raise
 
     def exchange(self, page: Page, name: str) -> Page:
-        """Caches `page` and returns a cached tab that has `name` loaded.
+        """Trades the tab `page` for a tab in which to run the web page `name`.
 
-        Loading a page takes ten times as long as resetting it. On a cache miss this
-        opens a new tab, or returns `page` itself if that is dead or the cache is full.
+        Loading a page takes ten times as long as resetting it. So if a cached tab has
+        `name` loaded, that tab is returned, and otherwise a new tab is. `page` goes
+        into the cache. `page` itself is returned if its tab is dead or of an old
+        browser, or if no cached tab has `name` and the cache is full.
         """
         with self._lock:
             if page.tab.failure or page.tab.browser is not self._current:

@@ -41,9 +41,11 @@ def find_elements_js(width: int, height: int) -> str:
 
 
 def match_label(response: str, labels: Sequence[str]) -> str | None:
-    """Returns the first label that equals the response, or else begins with it.
+    """Returns the label that a policy's response names, or None.
 
-    Case and a final period count only as long as some label matches with them.
+    That is the first label that equals the response, or else the first that begins with
+    the response. If there is neither, the same search is repeated, ignoring case and
+    the response's final period.
     """
     loose = response.rstrip(".").casefold()
     matches = (

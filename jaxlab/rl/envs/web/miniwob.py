@@ -296,7 +296,12 @@ class MiniWoBEnv(PageEnv):
             self._pool.close(tab)
 
     def _sample_problem(self) -> None:
-        """Starts the seed's first problem that is on its side of `held_out`."""
+        """Resets the page to a problem that `held_out` allows for the episode's seed.
+
+        An evaluation seed needs a problem that is reserved for evaluation, and a
+        training seed needs one that is not. Further seeds are derived from the
+        episode's until one gives such a problem. Raises ValueError if none does.
+        """
         for attempt in range(_MAX_RESAMPLES):
             self._reset_page(self.seed + attempt * 2**32)
             if not self.held_out:
@@ -369,7 +374,10 @@ class MiniWoBEnv(PageEnv):
         self._image = decode_screenshot(png)
 
     def _observe_elements(self, first: str = "") -> tuple[Any, Any]:
-        """Awaits the script `first`, updates the page, and returns done and reward."""
+        """Reads the page's elements; returns the task's done flag and raw reward.
+
+        `first` is JavaScript for a promise that is awaited before the page is read.
+        """
         script = f"{self._observe_js}.then({_SNAPSHOT_JS})"
         result = self._require_tab().evaluate_settled(script, self.timeout, first)
         done, raw, snapshot, emphasized = result

@@ -15,10 +15,11 @@ _POLL_GAP_S = 0.1
 
 
 class RequestLog:
-    """The requests in flight; thread-safe.
+    """A tab's requests in flight, and which of them a step must await; thread-safe.
 
-    Requests with the same method, path and body share a key. A key whose request takes
-    too long, or keeps repeating, is a poll for as long as the page keeps it up.
+    A step does not await polls, which a page may send forever. Requests with the same
+    method, path and body share a key. A key becomes a poll if its request takes too
+    long or keeps repeating, and stays a poll for as long as the page keeps sending it.
     """
 
     def __init__(self) -> None:

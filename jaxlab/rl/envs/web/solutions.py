@@ -57,7 +57,11 @@ def _find_action(
         elements = [element for element in elements if element.role == "key"]
 
     def rank(element: Element) -> tuple[bool, bool, bool]:
-        """The row "Bo" is not that of "Bob" or of "Bo Li", if they all exist."""
+        """Returns a sort key that puts first the elements whose row matches exactly.
+
+        A step for the row "Bo" thus picks that row, even if "Bob" and "Bo Li" exist
+        too.
+        """
         cells = element.context.split(CELL_SEPARATOR)
         has_words = all(_has_words(texts[element.id], part) for part in row)
         has_cells = all(part in cells for part in row)

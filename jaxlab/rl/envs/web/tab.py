@@ -93,8 +93,12 @@ class Tab:
     def evaluate_settled(self, expression: str, timeout: float, first: str = "") -> Any:
         """Returns an expression's awaited value once the page has stopped loading.
 
-        The promise `first` is awaited before it, once and in the same round trip.
-        Raises `Crash` like `call`, and if the page loads or throws until the timeout.
+        `first` is JavaScript for a promise that is awaited before the expression, in
+        the same round trip. It runs only once, even if the expression is evaluated
+        again.
+
+        Raises `Crash` like `call`, and also if the page is still loading, or the
+        expression still throws, at the timeout.
         """
         deadline = time.monotonic() + timeout
         patience = time.monotonic() + min(SLOW_REQUEST_S, timeout / 2)

@@ -147,7 +147,11 @@ class Windows:
         return format_storage_state(reply["cookies"], origin, items)
 
     def cancel_prompt(self) -> None:
-        """Cancels an open prompt, and accepts the defaults of any more this episode."""
+        """Cancels any open `prompt()` dialog.
+
+        For the rest of the episode, further prompts are answered with their default
+        text.
+        """
         self.tab.keeps_prompts = False
         for tab in self._list_windows():
             if tab.prompt is not None:

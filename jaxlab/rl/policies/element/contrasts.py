@@ -260,7 +260,11 @@ def _fill(phrase: str, request: Request, **slots: str) -> str:
 
 
 def _replace_subject(text: str, request: Request, new: str) -> str:
-    """Replaces the subject together with its noun, as in "the user ada"."""
+    """Replaces the first mention of the request's subject in `text` by `new`.
+
+    A noun phrase that introduces the subject is replaced with it: for the subject
+    "ada", all of "the user ada" is.
+    """
     noun = r"(?:\bthe \w+ (?:of |called |named )?)?"
     pattern = rf"{noun}(?<!\w){re.escape(request.subject)}(?!\w)"
     return re.sub(pattern, lambda _: new, text, count=1) if request.subject else text

@@ -187,7 +187,12 @@ class PageEncoder:
     def _write_feasibility(
         self, rows: table.Rows, page: Page, actions: Sequence[ElementAction]
     ) -> None:
-        """Writes the features that version 3 adds."""
+        """Writes into `rows` the features that version 3 adds for declining.
+
+        Each action gets whether it is `DECLINE`, and how exactly the instruction names
+        its element; see `naming`. `rows.request` gets the features of the instruction's
+        words.
+        """
         namings = naming.find_namings(page.instruction, page.elements)
         namings = naming.discount_extended(page.instruction, page.elements, namings)
         unnamed = naming.Naming(naming.Mention(), naming.Mention())
@@ -263,7 +268,11 @@ class PageEncoder:
             row[2] = table.encode_span(*span) if span else 0
 
     def _read_missing(self, instructions: Iterable[str]) -> None:
-        """Caches the features of `Rows.words` and `Rows.request` that need no page."""
+        """Computes and caches the word features of instructions not yet cached.
+
+        These are the features in `Rows.words` and `Rows.request` that depend only on
+        the instruction, and not on the page.
+        """
         if len(self._words) > INSTRUCTION_CACHE_SIZE:
             self._words = {}
         missing = sorted(set(instructions) - self._words.keys())
@@ -329,7 +338,12 @@ class PageEncoder:
     def _find_anchor(
         self, page: Page, action: ElementAction, label: np.ndarray
     ) -> tuple[int, float]:
-        """Returns the word that is most like a field's label, and their cosine."""
+        """Finds the instruction's word that is most similar to a text field's label.
+
+        `label` is the label's embedding. Returns the word's index and the cosine
+        similarity, which counts as 0 for a quoted word. For an action that does not
+        type, the result is (0, 0.0).
+        """
         words = split_instruction(page.instruction)
         if action.kind != "type" or not words:
             return 0, 0.0
@@ -347,7 +361,11 @@ class PageEncoder:
         element: Element,
         option: str,
     ) -> np.ndarray:
-        """Returns the features that depend on neither history nor other elements."""
+        """Returns an action's features that do not depend on history or other elements.
+
+        They are those of `_describe_look`, followed by comparisons of the element's
+        texts and of `option` with the instruction and its `values`.
+        """
         visible = element.name, element.value, element.context
         matches = []
         for text in (*visible, element.hint, option):
@@ -358,7 +376,12 @@ class PageEncoder:
         return np.concatenate([look, table.quantize(matches)])
 
     def _describe_look(self, kind: str, element: Element, option: str) -> np.ndarray:
-        """Returns those of them that do not depend on the instruction either."""
+        """Returns the features that depend only on `kind`, `element` and `option`.
+
+        They are the embedding of the element's label, the action's kind, the element's
+        role and state, whether `option` is already selected, and the hashed words of
+        the element's hint.
+        """
         hints = np.zeros(HINT_BUCKETS)
         for word in filter(str.isalpha, matching.split_words(element.hint)):
             hints[zlib.crc32(word.encode()) % HINT_BUCKETS] = 1

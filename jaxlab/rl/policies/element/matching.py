@@ -57,7 +57,13 @@ def _pad_words(text: str) -> str:
 
 
 def match_words(instruction: str, values: tuple[str, ...], text: str) -> list[float]:
-    """Returns how much of a text the instruction has, and which values the text has."""
+    """Returns features that compare a page's text with the instruction.
+
+    In order, they are: whether the text is not empty; the fraction of its words that
+    the instruction has; whether the instruction has the whole text; whether the two
+    share a word, and more than one; whether the text has any of the instruction's
+    `values`; and whether it has each of the first `MAX_VALUES` values.
+    """
     words = {*split_words(text)}
     has_value = [contains_phrase(text, x) for x in values]
     shared = words.intersection(split_words(instruction))
@@ -94,7 +100,12 @@ def _collect_ascii_words(values: tuple[str, ...]) -> frozenset[str] | None:
 
 
 def compare_numbers(instruction: str, text: str) -> list[float]:
-    """Returns whether a text's first number is <, = or > each in the instruction."""
+    """Compares the first number in `text` with the numbers in the instruction.
+
+    For each of the instruction's first `MAX_NUMBERS` numbers, there are three features:
+    whether the text's number is less, equal or greater. All three are 0 if either
+    number is missing.
+    """
     features = [0.0] * (3 * MAX_NUMBERS)
     for number in parse_numbers(text)[:1]:
         for index, target in enumerate(parse_numbers(instruction)[:MAX_NUMBERS]):

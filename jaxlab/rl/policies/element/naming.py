@@ -76,7 +76,11 @@ def find_namings(instruction: str, elements: Sequence[Element]) -> list[Naming]:
 def discount_extended(
     instruction: str, elements: Sequence[Element], namings: Sequence[Naming]
 ) -> list[Naming]:
-    """Makes a mention partial if the instruction continues it, as in "lamp shade"."""
+    """Marks a mention as partial if the instruction seems to name something longer.
+
+    For example, "delete the lamp shade" has the whole cell "lamp", but it means another
+    record. `namings` come from `find_namings`, one for each of `elements`.
+    """
     words = split_instruction(instruction)
     labels = {word for x in elements for word in split_words(x.name)}
 
@@ -182,7 +186,11 @@ def _describe_mention(
 
 
 def _may_extend_name(word: Word | None, labels: Collection[str]) -> bool:
-    """Returns whether a word beside a name has no other role, as in "lamp shade"."""
+    """Returns whether a word beside a name may be part of a longer name.
+
+    "shade" may be, in "lamp shade". Function words, verbs, inflected words, the
+    `NAME_BOUNDARIES` and the words of the page's `labels` have other roles.
+    """
     if word is None or not split_words(word.text):
         return False
     text = word.text.casefold()
@@ -208,7 +216,12 @@ def _looks_like_name(word: Word | None) -> bool:
 
 
 def describe_named_words(count: int, namings: Sequence[Naming]) -> list[list[bool]]:
-    """Returns whether each word, and each of its neighbors, is in a kind of mention."""
+    """Returns 12 features for each of an instruction's `count` words.
+
+    There are four kinds of mention: of an element's name or of its record, each either
+    whole or partial. For each kind, three features tell whether the previous word, the
+    word itself and the next word are part of such a mention.
+    """
     kinds = [
         {i for naming in namings for i in naming[part].words if test(naming[part])}
         for part in range(len(Naming._fields))

@@ -77,10 +77,12 @@ def _compare_peers(
 def _match_record(
     instruction: str, record: tuple[str, ...], shared: frozenset[str]
 ) -> tuple[tuple[int, float], range]:
-    """Returns how well the instruction mentions a record, and with which words.
+    """Returns a score of how well the instruction mentions a record, and the mention.
 
-    The score is the number of letters mentioned, then the fraction of the record's
-    words. Neither counts the `shared` words, which all records have.
+    `record` has the record's words, and the mention is a range of the instruction's
+    words. The score is a pair: the number of letters mentioned, and then the fraction
+    of the record's words that are mentioned. Neither counts the `shared` words, which
+    all records have.
     """
     words = split_instruction(instruction)
     own = set(record) - shared

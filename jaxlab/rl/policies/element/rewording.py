@@ -105,7 +105,11 @@ def invent_text(rng: Random) -> str:
 
 
 def rephrase(text: str, rng: Random) -> str:
-    """Replaces the longest phrase that a text fits; returns the text if none does."""
+    """Rewrites a text with a random phrase of the same meaning.
+
+    The new phrase is from the group in `PHRASES` that has the longest phrase which the
+    text fits. A text that fits no phrase is returned unchanged.
+    """
     group, slots = _match_phrase(strip_courtesies(text))
     return _SLOT.sub(lambda x: slots[x[0]], rng.choice(group)) if group else text
 

@@ -74,9 +74,11 @@ def _warn_of_length() -> None:
 
 
 def find_mention(words: Sequence[Word], text: Sequence[str]) -> range:
-    """Returns the indices of the longest run of words that the text also has in a row.
+    """Returns the indices of the longest run of `words` that also occurs in `text`.
 
-    `text` is a result of `split_words`. Stop words alone are no mention.
+    `words` are an instruction's, and `text` is a result of `split_words`. Length is
+    measured in letters, without those of stop words. A run of stop words alone does not
+    count, and the range is empty if there is no other.
     """
     haystack = f" {' '.join(text)} "
     best = range(0)
@@ -173,7 +175,12 @@ def describe_words(words: Sequence[Word]) -> np.ndarray:
 def _estimate_span_logits(
     word: Word, opens: bool, closes: bool, is_request: bool
 ) -> lexicon.SpanLogits:
-    """Favors whole quotations, then spans without the main verb or function words."""
+    """Returns the prior logits that a text to type starts at, ends at and has a word.
+
+    They favor whole quotations, and after those, spans without the instruction's main
+    verb or function words. `opens` and `closes` are whether the word is the first and
+    the last of a quotation, and `is_request` is whether it is the main verb.
+    """
     if word.quotation >= 0:
         return 3 * opens, 3 * closes, 0
     if word.is_quote_mark:

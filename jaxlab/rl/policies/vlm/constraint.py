@@ -13,9 +13,11 @@ from jaxlab.models.kernels import MASKED
 def mask_next_token(
     logits_v: jax.Array, valid_na: jax.Array, response_a: jax.Array, index: ArrayLike
 ) -> jax.Array:
-    """Masks the tokens with which no valid response continues `response_a[:index]`.
+    """Masks the logits of the tokens that cannot come next in any valid response.
 
-    `response_a[index]` stays too, so that an unlisted demonstration has a finite loss.
+    `valid_na` lists the valid responses, and `response_a[:index]` is the response so
+    far. The token `response_a[index]` is never masked, so that a demonstration that is
+    not among the valid responses has a finite loss.
     """
     is_later_1a = jnp.arange(len(response_a))[None] >= index
     matches_n = ((valid_na == response_a[None]) | is_later_1a).all(1)

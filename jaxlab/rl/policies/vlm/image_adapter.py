@@ -44,9 +44,11 @@ def apply_adapter(
 def calibrate_adapter(
     scale: float, params: Mapping[str, Any], features: Sequence[np.ndarray]
 ) -> dict[str, Any]:
-    """Sets A so that f A is 0 for mean screens, and else about `scale` times f's size.
+    """Returns `params` with the adapter's fixed matrix A fitted to sample screens.
 
-    `features` has one array [n, 1, m, d] per task.
+    For the features f of each task's mean screen, f A is then 0. For other screens, f A
+    is about `scale` times as large as f. `features` has one array [n, 1, m, d] per
+    task.
     """
     width = features[0].shape[-1]
     means_md = np.concatenate([x.mean(0).reshape(-1, width) for x in features])

@@ -262,7 +262,12 @@ class PageTree(gymnasium.ObservationWrapper):
 
 
 def _list_tokens(page: Page, action: ElementAction) -> tuple[int, int]:
-    """Returns an action's token, and that of the span with the same text, if any."""
+    """Returns an action's token, and an equivalent token.
+
+    An action that types one of `Page.values` can also be written as typing a span of
+    the instruction, and the second token is that of the span. If there is no such span,
+    both tokens are the same.
+    """
     token = encode_action(action)
     assert token is not None
     if action.kind != "type":

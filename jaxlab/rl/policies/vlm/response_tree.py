@@ -36,9 +36,10 @@ class ResponseTree(NamedTuple):
 
 
 def build_tree(responses: Sequence[tuple[int, ...]]) -> ResponseTree:
-    """Returns the tree of sorted responses that all end in EOS, and only there.
+    """Builds the prefix tree of a sorted list of responses.
 
-    Each of several equal responses gets its own branch at EOS.
+    Each response must end in EOS, and have no EOS elsewhere. If several responses are
+    equal, each gets its own branch at EOS.
     """
     nodes = []
     branches = []
